@@ -103,6 +103,40 @@ fn a_rep_move_crosses_pages_and_can_be_interrupted() {
 }
 
 #[test]
+fn a_rep_move_downwards_equals_single_moves_for_any_overlap() {
+    const DATA: u32 = 0x2_0000;
+    const COUNT: u32 = 2500;
+    let distances = [-5000, -4096, -9, -4, -1, 0, 1, 3, 4, 100, 4096, 5001];
+    for (from, distance) in [0x6000, 0x6ffc, 0x6ffe]
+        .into_iter()
+        .flat_map(|from| distances.map(|distance| (from, distance)))
+    {
+        let to = u32::wrapping_add_signed(from, distance);
+        let mut guest = Guest::long_mode(|a| {
+            a.mov(esi, DATA + from).unwrap();
+            a.mov(edi, DATA + to).unwrap();
+            a.mov(ecx, COUNT).unwrap();
+            a.std().unwrap();
+            a.rep().movsd().unwrap();
+            a.hlt().unwrap();
+        });
+        let mut expected: Vec<u8> = (0..=250).cycle().take(0x9000).collect();
+        guest.load(DATA.into(), &expected);
+        for below in (0..COUNT).map(|number| 4 * number) {
+            let (from, to) = ((from - below) as usize, (to - below) as usize);
+            expected.copy_within(from..from + 4, to);
+        }
+        assert_eq!(guest.run(), Exit::Halt);
+        let mut found = vec![0; expected.len()];
+        let data = vm_memory::GuestAddress(DATA.into());
+        vm_memory::Bytes::read_slice(&guest.memory, &mut found, data).unwrap();
+        assert!(found == expected, "from {from:#x} by {distance}");
+        let ends = [from, to].map(|start| u64::from(DATA + start - 4 * COUNT));
+        assert_eq!([guest.gpr(6), guest.gpr(7)], ends);
+    }
+}
+
+#[test]
 fn a_fault_with_no_handler_is_a_shutdown() {
     let mut guest = Guest::long_mode(|a| a.ud2().unwrap());
     assert_eq!(guest.run(), Exit::Shutdown);

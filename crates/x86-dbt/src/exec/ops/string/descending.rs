@@ -1,0 +1,61 @@
+//! REP MOVS towards lower addresses, in bulk: `memmove` for ranges that overlap, and the way in
+//! which a compressed Linux moves itself.
+
+use super::{DI, SI};
+use crate::alu::Width;
+use crate::cpu::Cpu;
+use crate::cpu::segment::ES;
+use crate::exec::op::Op;
+use crate::memory::layout::Bank;
+use crate::memory::pages::PAGE;
+use crate::memory::ram::HostPage;
+use crate::memory::target::Kind;
+
+impl Cpu {
+    /// Moves up to `count` elements at once if the result cannot differ from single steps; returns
+    /// their number.
+    pub(super) fn move_descending<T: Width>(&mut self, op: &Op, count: u64) -> u64 {
+        let Some((from, from_end, above)) = self.descent::<T>(SI, op.segment, op, Kind::Read)
+        else {
+            return 0;
+        };
+        let Some((to, to_end, room)) = self.descent::<T>(DI, ES, op, Kind::Write) else {
+            return 0;
+        };
+        let count = count.min(above).min(room);
+        let len = count * T::BYTES as u64;
+        // If the destination is just below the source, later elements copy earlier results.
+        if from == to && to_end < from_end && from_end < to_end + len {
+            return 0;
+        }
+        to.copy_from(to_end - len, from, from_end - len, len as usize);
+        self.advance::<T>(SI, op, count);
+        self.advance::<T>(DI, op, count);
+        count
+    }
+
+    /// The page of RAM with the element at `segment:register`, the offset of the element's end,
+    /// and the number of elements from there down that stay in the page and do not wrap.
+    fn descent<T: Width>(
+        &mut self,
+        register: u8,
+        segment: u8,
+        op: &Op,
+        kind: Kind,
+    ) -> Option<(HostPage, u64, u64)> {
+        if self.derived.unchecked & (1 << segment) == 0 || self.derived.bank == Bank::Slow {
+            return None;
+        }
+        let (offset, size) = (self.at(register, op), T::BYTES as u64);
+        let linear = self.linear(segment, offset, T::BYTES, kind).ok()?;
+        let in_page = linear % PAGE;
+        let entry = self.tlb.entry(self.derived.bank, linear);
+        let tag = match kind {
+            Kind::Write => entry.write,
+            _ => entry.read,
+        };
+        let is_whole = in_page + size <= PAGE && offset.checked_add(size)? <= op.address_mask();
+        let count = in_page.min(offset) / size + 1;
+        (is_whole && tag == linear - in_page).then_some((entry.host, in_page + size, count))
+    }
+}
