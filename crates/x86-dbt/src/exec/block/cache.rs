@@ -1,12 +1,13 @@
 //! The decoded code of a processor, by address.
 
 use std::collections::hash_map::Entry;
+use std::ops::BitOr;
 use std::rc::Rc;
 
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::outside::Reached;
-use super::{BLOCKS_MAX, Block, Key, MappedPage, OPS_MAX};
+use super::{BLOCKS_MAX, Block, INSTRUCTION_MAX, Key, MappedPage, OPS_MAX};
 use crate::exec::op::Op;
 use crate::memory::code_pages::PageHolder;
 use crate::memory::pages::PAGE;
@@ -40,6 +41,21 @@ pub(super) struct Numbered {
     pub(super) page: Rc<MappedPage>,
 }
 
+/// The blocks with bytes on a page.
+#[derive(Default)]
+pub(super) struct OnPage {
+    blocks: Vec<Rc<Block>>,
+    /// The [`lines`] in which they have or had bytes. A starting kernel patches 100,000 places
+    /// beside code that has run.
+    lines: u64,
+}
+
+/// A bit for each 64 bytes of a page that `len` bytes at `offset` touch.
+fn lines(offset: u64, len: u64) -> u64 {
+    let last = (offset + len.max(1) - 1).min(PAGE - 1);
+    (u64::MAX << (offset / 64)) & (u64::MAX >> (63 - last / 64))
+}
+
 pub(crate) struct BlockCache {
     /// By [`MappedPage::number_of`].
     pub(super) blocks: FxHashMap<u64, Rc<Block>>,
@@ -52,8 +68,8 @@ pub(crate) struct BlockCache {
     /// The latest block of programs' 64-bit code at each physical address: the next program may map
     /// it at another linear one.
     pub(super) latest: FxHashMap<u64, Rc<Block>>,
-    /// The blocks with bytes on a page.
-    pub(super) pages: FxHashMap<u64, Vec<Rc<Block>>>,
+    /// By physical page number.
+    pub(super) pages: FxHashMap<u64, OnPage>,
     /// Registers this processor's code on the pages in `pages`.
     pub(super) holder: PageHolder,
     pub(super) jumps: Box<[Option<Jump>]>,
@@ -142,9 +158,10 @@ impl BlockCache {
 
     /// Adds `block`; returns the block that it replaces.
     pub(super) fn insert(&mut self, block: Rc<Block>) -> Option<Rc<Block>> {
-        self.attach(block.gpa(), &block);
+        let used = block.stretches().map(|(start, len)| lines(start, len));
+        self.attach(block.gpa(), &block, used.fold(0, BitOr::bitor));
         if let Some(second) = block.second_page() {
-            self.attach(second, &block);
+            self.attach(second, &block, lines(0, INSTRUCTION_MAX as u64));
         }
         if block.page.is_movable() && block.second_page.is_none() {
             self.latest.insert(block.gpa(), Rc::clone(&block));
@@ -153,30 +170,28 @@ impl BlockCache {
         let replaced = self.blocks.insert(number, block);
         if let Some(replaced) = &replaced {
             replaced.valid.set(false);
-            self.detach(replaced.gpa());
+            self.detach(replaced.gpa(), replaced);
             if let Some(second) = replaced.second_page() {
-                self.detach(second);
+                self.detach(second, replaced);
             }
         }
         replaced
     }
 
-    /// Removes the invalid blocks of a page.
-    fn detach(&mut self, gpa: u64) {
+    /// Removes a block from the list of a page.
+    fn detach(&mut self, gpa: u64, block: &Rc<Block>) {
         if let Some(here) = self.pages.get_mut(&(gpa / PAGE)) {
-            here.retain(|block| block.valid.get());
+            here.blocks.retain(|other| !Rc::ptr_eq(other, block));
         }
     }
 
-    fn attach(&mut self, gpa: u64, block: &Rc<Block>) {
-        let page = gpa / PAGE;
-        match self.pages.entry(page) {
-            Entry::Occupied(mut here) => here.get_mut().push(Rc::clone(block)),
-            Entry::Vacant(here) => {
-                here.insert(vec![Rc::clone(block)]);
-                self.holder.hold(page);
-            }
-        }
+    fn attach(&mut self, gpa: u64, block: &Rc<Block>, lines: u64) {
+        let here = self.pages.entry(gpa / PAGE).or_insert_with(|| {
+            self.holder.hold(gpa / PAGE);
+            OnPage::default()
+        });
+        here.blocks.push(Rc::clone(block));
+        here.lines |= lines;
     }
 
     /// Drops the blocks with bytes in `[gpa, gpa + len)`, all on one page, and returns them.
@@ -187,7 +202,12 @@ impl BlockCache {
             return Vec::new();
         };
         let mut gone = Vec::new();
-        here.get_mut().retain(|block| {
+        // The first block shows that the page still has code.
+        let is_live = (here.get().blocks.first()).is_some_and(|block| block.valid.get());
+        if is_live && here.get().lines & lines(gpa % PAGE, len) == 0 {
+            return gone;
+        }
+        here.get_mut().blocks.retain(|block| {
             let hit = block.valid.get() && block.overlaps(gpa, len);
             if hit {
                 block.valid.set(false);
@@ -201,7 +221,7 @@ impl BlockCache {
             }
             block.valid.get()
         });
-        if here.get().is_empty() {
+        if here.get().blocks.is_empty() {
             here.remove();
             self.copies.remove(&page);
             self.holder.release(page);
@@ -239,7 +259,7 @@ impl BlockCache {
         });
         self.latest.retain(|_, block| block.valid.get());
         let holder = &mut self.holder;
-        self.pages.retain(|&page, here| {
+        self.pages.retain(|&page, OnPage { blocks: here, .. }| {
             here.retain(|block| block.valid.get());
             if here.is_empty() {
                 holder.release(page);
