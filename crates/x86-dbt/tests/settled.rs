@@ -14,7 +14,7 @@ const ADDS: u32 = 45;
 /// Size of each function in bytes.
 const SIZE: u32 = 3 * ADDS + 1;
 /// Iterations over all functions, each with 250,000 instructions.
-const TURNS: u32 = 2850;
+const TURNS: u32 = 6200;
 
 #[test]
 fn code_that_has_run_for_long_is_translated_once_more() {

@@ -12,6 +12,9 @@ const LOOK_AFTER: u64 = 1 << 27;
 /// off.
 const LOOKS: u32 = 4;
 const OTHERS: usize = 64;
+/// Likewise while no programs run. Linux's self-tests of ciphers take seven checks, and its start
+/// goes on after them.
+const KERNEL_LOOKS: u32 = 10;
 /// Number of checks that are skipped after a caller has asked which code runs: the guest is about
 /// to migrate, which takes seconds, and its clients would wait while units are translated.
 const REST: u32 = 64;
@@ -24,6 +27,8 @@ pub(super) struct Settling {
     looked: u64,
     /// The number of units at that check.
     units: usize,
+    /// The number of system calls at that check.
+    calls: u64,
     /// Checks in a row that found hardly any new units.
     looks: u32,
     /// Checks that are still to be skipped.
@@ -38,6 +43,7 @@ impl Default for Settling {
         Self {
             looked: 0,
             units: 0,
+            calls: 0,
             looks: 0,
             rest: 0,
             enough: Some(UNITS_MIN),
@@ -62,7 +68,7 @@ impl Settling {
     }
 
     /// Checks the number of units; returns whether to translate them again.
-    fn look(&mut self, ticks: u64, units: usize) -> bool {
+    fn look(&mut self, ticks: u64, units: usize, has_programs: bool) -> bool {
         self.looked = ticks;
         let new = units.abs_diff(std::mem::replace(&mut self.units, units));
         if self.rest > 0 {
@@ -71,7 +77,7 @@ impl Settling {
         }
         let is_quiet = new * OTHERS <= units;
         self.looks = if is_quiet { self.looks + 1 } else { 0 };
-        if self.looks < LOOKS {
+        if self.looks < if has_programs { LOOKS } else { KERNEL_LOOKS } {
             return false;
         }
         let Some(enough) = self.enough else {
@@ -93,7 +99,12 @@ impl Cpu {
         let Translator {
             settling, units, ..
         } = &mut self.translator;
-        if settling.is_due(self.ticks) && settling.look(self.ticks, units.len()) {
+        if !settling.is_due(self.ticks) {
+            return;
+        }
+        let calls = self.run.system_calls;
+        let has_programs = std::mem::replace(&mut settling.calls, calls) != calls || self.cpl == 3;
+        if settling.look(self.ticks, units.len(), has_programs) {
             self.forget_translations();
         }
     }
@@ -109,7 +120,7 @@ mod tests {
         let mut ticks = settling.looked;
         units.iter().position(|&units| {
             ticks += LOOK_AFTER;
-            settling.look(ticks, units)
+            settling.look(ticks, units, true)
         })
     }
 
@@ -136,6 +147,13 @@ mod tests {
         settling.postpone();
         assert_eq!(looks(settling, &[5000; 64]), None);
         assert_eq!(looks(settling, &[5000; 4]), Some(3));
+    }
+
+    #[test]
+    fn a_kernel_without_programs_must_be_quiet_for_longer() {
+        let settling = &mut Settling::default();
+        let renewed = (0..100).find(|look| settling.look(look * LOOK_AFTER, 5000, false));
+        assert_eq!(renewed, Some(10));
     }
 
     #[test]
