@@ -5,7 +5,7 @@ use std::io;
 use std::mem::offset_of;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use super::layout::{Header, SIGNAL_STACK};
 use crate::arena::Mapping;
@@ -32,6 +32,25 @@ pub struct Kicker {
 struct Bell {
     event: OnceLock<OwnedFd>,
     is_heard: AtomicBool,
+    /// The descriptor may be readable.
+    has_rung: AtomicBool,
+    /// Called instead of writing to the descriptor.
+    relay: Mutex<Option<Relay>>,
+}
+
+type Relay = Arc<dyn Fn() + Send + Sync>;
+
+impl Bell {
+    /// May be called by handlers of signals, so it does not wait for the lock.
+    fn ring(&self, event: &OwnedFd) {
+        if let Ok(Some(relay)) = self.relay.try_lock().as_deref() {
+            return relay();
+        }
+        let one = 1_u64;
+        // SAFETY: eight bytes are read from `one`.
+        unsafe { libc::write(event.as_raw_fd(), (&raw const one).cast(), 8) };
+        self.has_rung.store(true, Ordering::SeqCst);
+    }
 }
 
 impl Kicker {
@@ -48,10 +67,7 @@ impl Kicker {
         if self.bell.is_heard.load(Ordering::SeqCst)
             && let Some(event) = self.bell.event.get()
         {
-            let one = 1_u64;
-            // SAFETY: eight bytes are read from `one`.
-            unsafe { libc::write(event.as_raw_fd(), (&raw const one).cast(), 8) };
-            return;
+            return self.bell.ring(event);
         }
         let budget = self.budget();
         let mut left = budget.load(Ordering::SeqCst);
@@ -95,12 +111,22 @@ impl Kicker {
         Ok(Some(event.as_fd()))
     }
 
+    /// Has kicks call `relay` on the kicking thread while a thread [listens](Self::listen), usually
+    /// instead of waking that thread: it may share its core with the user code, and have to wait
+    /// for it. `relay` must stop that code, and be safe in handlers of signals.
+    pub fn relay(&self, relay: Arc<dyn Fn() + Send + Sync>) {
+        let mut place = (self.bell.relay.lock()).unwrap_or_else(PoisonError::into_inner);
+        *place = Some(relay);
+    }
+
     /// Ends what [`listen`](Self::listen) has begun. Kicks until now are answered.
     pub fn ignore(&self) {
         self.bell.is_heard.store(false, Ordering::SeqCst);
         self.answer();
         // Also if a kick has come too late to be seen there: the next one to listen is not stopped.
-        if let Some(event) = self.bell.event.get() {
+        if self.bell.has_rung.swap(false, Ordering::SeqCst)
+            && let Some(event) = self.bell.event.get()
+        {
             let mut count = 0_u64;
             // SAFETY: eight bytes are written to `count`.
             unsafe { libc::read(event.as_raw_fd(), (&raw mut count).cast(), 8) };
