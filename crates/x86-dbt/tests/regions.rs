@@ -73,6 +73,24 @@ fn code_whose_memory_is_another_one_is_decoded_again() {
 }
 
 #[test]
+fn the_first_write_to_each_huge_page_is_reported() {
+    let mut guest = Guest::protected_mode(|a| {
+        a.mov(eax, dword_ptr(0x4000)).unwrap();
+        for at in [0x5004, 0x7000, ADDED + 8, 0x6000, ADDED + 0x20_0000] {
+            a.mov(dword_ptr(at), eax).unwrap();
+        }
+        a.hlt().unwrap();
+    });
+    let memory = guest.memory.insert_region(region(ADDED, 5)).unwrap();
+    guest.cpu.set_ram(Ram::new(memory).unwrap());
+    let (sender, reported) = std::sync::mpsc::channel();
+    (guest.cpu).on_first_writes(move |gpa| sender.send(gpa).unwrap());
+    guest.run();
+    let reported: Vec<_> = reported.try_iter().collect();
+    assert_eq!(reported, [0x5004, ADDED + 8], "the last address has no RAM");
+}
+
+#[test]
 fn writes_to_read_only_memory_go_to_devices() {
     const ROM: u64 = 0x5000;
     let mut guest = Guest::protected_mode(|a| {

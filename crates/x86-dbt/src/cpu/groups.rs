@@ -10,6 +10,7 @@ use super::{Mode, TableRegister};
 use crate::codegen::unit::Shape;
 use crate::exec::counting::Counting;
 use crate::exec::coverage::Coverage;
+use crate::exec::first_writes::FirstWrites;
 use crate::exec::linear_access::LinearAccess;
 use crate::exec::observe::Watch;
 use crate::exec::stops::Stops;
@@ -115,6 +116,7 @@ pub(crate) struct Onlookers {
     pub(crate) stops: Stops,
     pub(crate) coverage: Coverage,
     pub(crate) counting: Counting,
+    pub(crate) first_writes: Option<FirstWrites>,
 }
 
 impl SystemRegisters {

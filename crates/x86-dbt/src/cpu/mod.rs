@@ -358,6 +358,7 @@ impl Cpu {
             self.blocks = BlockCache::new(ram.holder(self.tlb.frame.kicker()));
         }
         self.ram = ram;
+        self.onlookers.first_writes = None;
         self.flush_tlb();
         self.tlb.forget_worlds();
         self.user.change(|changes| changes.everything = true);

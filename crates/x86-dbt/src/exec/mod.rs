@@ -8,6 +8,7 @@ pub(crate) mod coverage;
 mod debug;
 pub(crate) mod decode;
 mod exempt_code;
+pub(crate) mod first_writes;
 mod inspect;
 pub(crate) mod linear_access;
 pub(crate) mod observe;

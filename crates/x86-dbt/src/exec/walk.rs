@@ -371,6 +371,7 @@ impl Cpu {
             return Target::Mmio { gpa };
         };
         if is_write {
+            self.note_write(gpa);
             self.ram.keep(gpa);
         }
         if is_write && self.ram.is_tracked() {

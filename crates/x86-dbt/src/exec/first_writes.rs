@@ -1,0 +1,36 @@
+//! Tells a monitor when the guest begins to use memory, so that the monitor can allocate a huge
+//! page there. Hosts do that by themselves for anonymous memory, but not for files.
+
+use crate::cpu::Cpu;
+use crate::memory::page_set::PageSet;
+
+const HUGE_PAGE: u64 = 2 << 20;
+
+/// The monitor's function, and the huge pages that it was called for.
+pub(crate) struct FirstWrites {
+    notify: Box<dyn FnMut(u64) + Send>,
+    told: PageSet,
+}
+
+impl Cpu {
+    /// Calls `notify` with a guest-physical address when this processor is about to write to the
+    /// aligned 2 MiB of RAM around it for the first time. A hint: writes to page tables and pages
+    /// that are writable in the TLB are not reported. [`set_ram`](Self::set_ram) drops the function.
+    pub fn on_first_writes(&mut self, notify: impl FnMut(u64) + Send + 'static) {
+        self.onlookers.first_writes = Some(FirstWrites {
+            notify: Box::new(notify),
+            told: PageSet::default(),
+        });
+    }
+
+    /// Must come before a write that has missed the TLB.
+    #[inline]
+    pub(super) fn note_write(&mut self, gpa: u64) {
+        if let Some(writes) = &mut self.onlookers.first_writes
+            && !writes.told.contains(gpa / HUGE_PAGE)
+        {
+            writes.told.insert(gpa / HUGE_PAGE);
+            (writes.notify)(gpa);
+        }
+    }
+}
