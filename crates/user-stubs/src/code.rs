@@ -41,12 +41,12 @@ pub(crate) fn handler() -> u64 {
     place(&raw const user_stubs_handler)
 }
 
-/// The addresses after the permitted system calls: each allows only one kind of call.
+/// The addresses after the permitted system calls, each for its own calls.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sites {
     /// [`STOP`]: the stub has stopped, and waits.
     pub(crate) told: u64,
-    /// `mmap` and `munmap`.
+    /// `mmap`, `munmap`, and `arch_prctl` for CPUID.
     pub(crate) ordered: u64,
     /// `rt_sigreturn`.
     pub(crate) returned: u64,

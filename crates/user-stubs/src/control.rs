@@ -13,7 +13,7 @@ use crate::image::call;
 use crate::layout::{
     CALL, CONTROL_BYTES, HEADER, ORDERS, SHARED, SHARED_IN_CONTROL, STACK, WINDOW,
 };
-use crate::orders::Order;
+use crate::orders::Call;
 
 /// The memory for all communication with the stub. The stub cannot write to the first part.
 #[derive(Debug)]
@@ -47,22 +47,22 @@ impl Control {
             pages: pages.map_err(io::Error::other)?,
             used: 0,
         };
-        control.order(&[]);
+        control.order([]);
         Ok((control, file))
     }
 
     /// Replaces all previous orders, so that none of them can be repeated.
-    pub(crate) fn order(&mut self, orders: &[Order]) {
+    pub(crate) fn order(&mut self, calls: impl IntoIterator<Item = Call>) {
         const END: u64 = u64::MAX;
-        let mut bytes = Vec::with_capacity((orders.len() + 1) * CALL as usize);
-        for order in orders {
-            let (number, arguments, answer) = order.call();
+        let mut bytes = Vec::with_capacity(4 * CALL as usize);
+        for (number, arguments, answer) in calls {
             bytes.extend(call(number.unsigned_abs(), arguments, answer));
         }
-        for _ in orders.len()..=self.used.max(orders.len()) {
+        let count = bytes.len() / CALL as usize;
+        for _ in count..=self.used.max(count) {
             bytes.extend(call(END, [END; 6], 0));
         }
-        self.used = orders.len();
+        self.used = count;
         self.write((ORDERS - HEADER) as usize, &bytes);
     }
 

@@ -7,6 +7,7 @@ use crate::layout::{
     CALL, CODE, CONTROL, DATA, FIRST_RAM, HEADER, IMAGE_END, ORDERS_END, PAGE, SCRIPT, SHARED,
     SHARED_END, SHARED_IN_CONTROL, SOCKET, STACK, STOPS, USER_END, WINDOW,
 };
+use crate::orders::ARCH_SET_CPUID;
 
 /// A system call of the script, with its required result, if any.
 struct Step {
@@ -71,8 +72,6 @@ const SIGNALS: [i32; 7] = [
     libc::SIGALRM,
 ];
 const SA_RESTORER: u64 = 0x0400_0000;
-/// `arch_prctl`: makes CPUID cause a signal.
-const ARCH_SET_CPUID: u64 = 0x1012;
 const SYS_MSEAL: i64 = 462;
 
 /// Creates the program for a stub with the parent process `parent` and `files` files of memory.
@@ -235,7 +234,7 @@ fn script(parent: u32, files: usize, data: &mut Data) -> Vec<Step> {
             ..step(
                 "have CPUID raise a signal",
                 libc::SYS_arch_prctl,
-                &[ARCH_SET_CPUID, 0],
+                &[ARCH_SET_CPUID.into(), 0],
             )
         },
         control(

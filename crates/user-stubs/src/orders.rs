@@ -1,4 +1,4 @@
-//! Orders for a stub to map and unmap memory.
+//! Orders for a stub to map and unmap memory, and to trap CPUID.
 
 use crate::context::Rights;
 use crate::layout::{FIRST_RAM, PAGE, REACH, USER_END, WINDOW};
@@ -10,6 +10,18 @@ pub(crate) struct Order {
     pub(crate) length: u64,
     /// The file, the offset, and the permissions; `None` to unmap.
     pub(crate) from: Option<(usize, u64, Rights)>,
+}
+
+/// A system call, its arguments, and the required result.
+pub(crate) type Call = (i64, [u64; 6], u64);
+
+/// The option of `arch_prctl` that makes CPUID cause a signal, with 0, or work, with 1.
+pub(crate) const ARCH_SET_CPUID: u32 = 0x1012;
+
+/// The call that turns the trap for CPUID on or off.
+pub(crate) fn trap_cpuid(is_trapped: bool) -> Call {
+    let arguments = [ARCH_SET_CPUID.into(), (!is_trapped).into(), 0, 0, 0, 0];
+    (libc::SYS_arch_prctl, arguments, 0)
 }
 
 /// Up to this length all pages are mapped at once, so that their first use causes no page fault on
@@ -40,8 +52,7 @@ impl Order {
         extends
     }
 
-    /// Returns the system call, its arguments, and the required result.
-    pub(crate) fn call(&self) -> (i64, [u64; 6], u64) {
+    pub(crate) fn call(&self) -> Call {
         let Some((file, offset, rights)) = self.from else {
             return (libc::SYS_munmap, [self.at, self.length, 0, 0, 0, 0], 0);
         };

@@ -4,6 +4,7 @@ use std::ffi::CString;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::ptr;
+use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use std::time::Duration;
 
 use rustix::io::fcntl_dupfd_cloexec;
@@ -13,6 +14,8 @@ use rustix::io::fcntl_dupfd_cloexec;
 pub(crate) struct Process {
     pid: libc::pid_t,
     has_ended: bool,
+    /// The id for other threads, until the host may give it to another process.
+    shared_pid: Arc<Mutex<Option<libc::pid_t>>>,
 }
 
 /// Higher than all file descriptors of a stub.
@@ -52,6 +55,7 @@ impl Process {
         Ok(Self {
             pid,
             has_ended: false,
+            shared_pid: Arc::new(Mutex::new(Some(pid))),
         })
     }
 
@@ -85,6 +89,18 @@ impl Process {
         self.signal(libc::SIGALRM);
     }
 
+    /// A function by which any thread sends that signal.
+    pub(crate) fn remote_alarm(&self) -> impl Fn() + Send + Sync + use<> {
+        let pid = Arc::clone(&self.shared_pid);
+        // Its lock is held only by a thread that sends the same signal, or waits for the stub.
+        move || {
+            if let Ok(Some(pid)) = pid.try_lock().as_deref() {
+                // SAFETY: the process is not waited for while the lock is held.
+                unsafe { libc::kill(*pid, libc::SIGALRM) };
+            }
+        }
+    }
+
     fn signal(&self, signal: i32) {
         if !self.has_ended {
             // SAFETY: the process was started here and not waited for, so its id cannot have been
@@ -113,6 +129,7 @@ impl Process {
         if self.has_ended {
             return None;
         }
+        let mut shared_pid = (self.shared_pid.lock()).unwrap_or_else(PoisonError::into_inner);
         let mut status = 0;
         // SAFETY: `status` is written before the call returns.
         let waited = unsafe { libc::waitpid(self.pid, &raw mut status, options) };
@@ -122,7 +139,7 @@ impl Process {
             return None;
         }
         // Other code that waits for all children may have been faster.
-        self.has_ended = true;
+        (self.has_ended, *shared_pid) = (true, None);
         Some(match libc::WIFEXITED(status) {
             true => libc::WEXITSTATUS(status),
             false => 128 + libc::WTERMSIG(status),
@@ -213,6 +230,11 @@ fn check(error: i32) -> io::Result<()> {
 /// see the host's features, and may use some that their kernel does not support.
 #[must_use]
 pub fn hides_cpuid() -> bool {
+    static HAS_FLAG: LazyLock<bool> = LazyLock::new(has_cpuid_fault);
+    *HAS_FLAG
+}
+
+fn has_cpuid_fault() -> bool {
     let text = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let flags = text.lines().find(|line| line.starts_with("flags"));
     flags.is_some_and(|flags| {

@@ -13,8 +13,8 @@ use crate::control::Control;
 use crate::frame::{Frame, selectors};
 use crate::image::image;
 use crate::layout::{IMAGE_END, OBEYED, ORDERS_MAX, PAGE, REACH, REFUSED, WINDOW};
-use crate::orders::{Order, is_free};
-use crate::process::Process;
+use crate::orders::{Order, is_free, trap_cpuid};
+use crate::process::{Process, hides_cpuid};
 use crate::stops::Stops;
 
 /// A process that contains only the mappings requested here, and runs guest code.
@@ -37,6 +37,8 @@ pub struct Stub {
     /// How long to wait for it to stop after its time limit, on a busy host.
     pub(crate) grace: Duration,
     orders: Vec<Order>,
+    /// Whether CPUID is to be trapped from the next entry on, if that changes.
+    cpuid_order: Option<bool>,
 }
 
 /// Maximum number of memory files for one stub.
@@ -122,6 +124,7 @@ impl Stub {
             files: memory.len(),
             grace: GRACE,
             orders: Vec::new(),
+            cpuid_order: None,
         })
     }
 
@@ -181,6 +184,13 @@ impl Stub {
         self.order(Order { at, length, from })
     }
 
+    /// Sets whether CPUID stops guest code, as it does at first, or returns the host's features.
+    /// On a host that is itself a virtual machine the trap makes every stop much slower. Without
+    /// effect unless the host [hides CPUID](crate::hides_cpuid).
+    pub fn trap_cpuid(&mut self, is_trapped: bool) {
+        self.cpuid_order = hides_cpuid().then_some(is_trapped);
+    }
+
     fn order(&mut self, mut order: Order) -> Result<(), StubError> {
         let is_whole = (order.at | order.length).is_multiple_of(PAGE) && order.length > 0;
         assert!(is_whole, "a mapping has whole pages");
@@ -194,7 +204,8 @@ impl Stub {
             part.length = order.length.min(REACH - PAGE);
             let last = self.orders.last_mut();
             if !last.is_some_and(|last| last.extend(&part)) {
-                if self.orders.len() == ORDERS_MAX {
+                // One slot is for the order about CPUID.
+                if self.orders.len() == ORDERS_MAX - 1 {
                     self.obey()?;
                 }
                 self.orders.push(part);
@@ -284,6 +295,12 @@ impl Stub {
         Ok(exit)
     }
 
+    /// Returns a function by which any thread stops guest code with [`Exit::Time`]: at once, or at
+    /// the next entry. It never blocks, and does nothing after the process has ended.
+    pub fn interrupter(&self) -> impl Fn() + Send + Sync + use<> {
+        self.process.remote_alarm()
+    }
+
     /// The segment selectors of guest code when it last stopped. If they differ from those with
     /// which it is [entered](Self::enter), its kernel must run it in another way: they are lost at
     /// the next entry, and CS may select 32-bit code.
@@ -296,8 +313,9 @@ impl Stub {
         if self.process.has_ended() {
             return Err(StubError::Ended);
         }
-        self.control.order(&self.orders);
-        self.orders.clear();
+        let mappings = self.orders.drain(..).map(|order| order.call());
+        let cpuid = self.cpuid_order.take().map(trap_cpuid);
+        self.control.order(mappings.chain(cpuid));
         // A host that freezes processes interrupts the call in which the stub waits; the stub then
         // repeats it.
         while !self.stops.resume()? {

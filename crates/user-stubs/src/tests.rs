@@ -100,6 +100,8 @@ program!(endless: "2: inc rax" "jmp 2b");
 
 program!(idle: "syscall");
 
+program!(features: "xor eax, eax" "cpuid" "syscall");
+
 /// Addresses of programs and their data, which follow each other in the file.
 const CODE: u64 = 0x40_0000;
 const DATA: u64 = 0x50_0000;
@@ -161,6 +163,29 @@ impl Test {
         self.memory.read_exact_at(&mut word, page * PAGE).unwrap();
         u64::from_le_bytes(word)
     }
+}
+
+#[test]
+fn cpuid_is_trapped_unless_the_monitor_allows_it() {
+    let Some(mut test) = Test::new(features()).filter(|_| crate::hides_cpuid()) else {
+        eprintln!("SKIPPED: this host cannot trap CPUID");
+        return;
+    };
+    let trapped = Exit::Exception { vector: 13 };
+    assert_eq!(test.run().unwrap(), trapped);
+    test.stub.trap_cpuid(false);
+    assert_eq!(test.run().unwrap(), Exit::SystemCall);
+    let vendor = std::arch::x86_64::__cpuid(0).ebx;
+    assert_eq!(test.context.gpr[3], u64::from(vendor));
+    // With all slots for orders in use.
+    for page in 0..crate::layout::ORDERS_MAX as u64 - 1 {
+        test.stub
+            .unmap(0x1000_0000 + 2 * page * PAGE, PAGE)
+            .unwrap();
+    }
+    test.stub.trap_cpuid(true);
+    test.context.rip = CODE;
+    assert_eq!(test.run().unwrap(), trapped);
 }
 
 #[test]
@@ -323,6 +348,24 @@ fn time_ends() {
     }
     assert!(test.context.gpr[0] > 0);
     assert!(test.stub.processor_time().unwrap() > before);
+}
+
+#[test]
+fn another_thread_interrupts_a_program() {
+    let Some(mut test) = Test::new(endless()) else {
+        return;
+    };
+    let interrupt = test.stub.interrupter();
+    let never = Duration::from_secs(1 << 20);
+    std::thread::scope(|scope| {
+        scope.spawn(&interrupt);
+        assert_eq!(
+            test.stub.enter(&mut test.context, never).unwrap(),
+            Exit::Time
+        );
+    });
+    drop(test);
+    interrupt();
 }
 
 #[test]

@@ -97,6 +97,22 @@ fn no_call_of_the_stubs_is_the_programs() {
 }
 
 #[test]
+fn a_program_cannot_end_the_trap_for_cpuid_or_use_other_options() {
+    const ARCH_GET_FS: u64 = 0x1003;
+    for option in [crate::orders::ARCH_SET_CPUID.into(), ARCH_GET_FS] {
+        let Some(mut test) = thief() else {
+            return;
+        };
+        test.context.fs_base = 0x1234;
+        ask(&mut test, libc::SYS_arch_prctl, sites().ordered - 2);
+        (test.context.gpr[7], test.context.gpr[6]) = (option, DATA);
+        let result = test.run();
+        assert!(result.is_err(), "{option:#x}: {result:?}");
+        assert_eq!(test.word(1), 0);
+    }
+}
+
+#[test]
 fn a_mapping_of_ones_own_ends_the_process() {
     let Some(mut test) = thief() else {
         return;
