@@ -66,6 +66,11 @@ impl Copies {
         !self.traps_cpuid
     }
 
+    /// Whether a page with this code may run only while the stub traps CPUID.
+    pub(crate) fn need_trap(&self, code: &Code) -> bool {
+        self.traps_cpuid && questions(code).next().is_some()
+    }
+
     /// Whether a page with this code needs a copy before it is executed.
     pub(crate) fn need(&self, code: &Code) -> bool {
         self.replaced(code).next().is_some()

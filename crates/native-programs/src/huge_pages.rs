@@ -91,8 +91,13 @@ impl Region {
 /// Makes huge pages of memory that has a file, where a guest is about to be loaded to `places`.
 pub fn prepare_memory(memory: &GuestMemoryMmap, places: &[Range<u64>]) {
     let mut pages = HugePages::new(memory, Instant::now());
-    for region in &mut pages.regions {
-        for place in places {
+    places.iter().for_each(|place| pages.prepare(place));
+}
+
+impl HugePages {
+    /// Makes huge pages for a range of guest-physical addresses that is about to be written.
+    pub fn prepare(&mut self, place: &Range<u64>) {
+        for region in &mut self.regions {
             let offset = |gpa: u64| {
                 let inside = gpa.clamp(region.start, region.start + region.length) - region.start;
                 usize::try_from(region.file.start() + inside).unwrap_or(usize::MAX)
@@ -103,9 +108,7 @@ pub fn prepare_memory(memory: &GuestMemoryMmap, places: &[Range<u64>]) {
             }
         }
     }
-}
 
-impl HugePages {
     /// For the regions of `memory` that are in files.
     #[must_use]
     pub fn new<B>(memory: &GuestMemoryMmap<B>, now: Instant) -> Self

@@ -3,6 +3,7 @@
 mod check;
 mod context;
 mod counters;
+mod cpuid_trap;
 mod features;
 mod files;
 mod host_number;

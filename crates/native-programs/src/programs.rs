@@ -34,8 +34,9 @@ pub struct NativePrograms {
     trial: Trial,
     rests: Rests,
     counters: Counters,
-    /// Processor time of a stub for each time that it is entered.
-    way: Duration,
+    /// Processor time of a stub for each time that it is entered: without the trap for CPUID, and
+    /// with it.
+    ways: [Duration; 2],
     processor: Option<OneProcessor>,
     /// What runs are compared with, if that is wanted.
     check: Option<Check>,
@@ -73,7 +74,10 @@ impl NativePrograms {
         let files = Files::new(memory, has_v3).map_err(StubError::from)?;
         let files = files.ok_or(Error::Memory)?;
         // What the host refuses, it refuses now.
-        let way = pace::way(&mut Stub::new(&files.all())?)?;
+        let mut stub = Stub::new(&files.all())?;
+        let trapping = pace::way(&mut stub)?;
+        stub.trap_cpuid(false);
+        let ways = [pace::way(&mut stub)?, trapping];
         Ok(Self {
             files,
             after,
@@ -81,7 +85,7 @@ impl NativePrograms {
             trial: Trial::default(),
             rests: Rests::default(),
             counters: Counters::default(),
-            way,
+            ways,
             processor: None,
             check: None,
             huge_pages: None,

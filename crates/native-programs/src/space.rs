@@ -10,6 +10,7 @@ use user_stubs::{Rights, Stub, StubError};
 use x86_dbt::Cpu;
 use x86_dbt::guest_paging::x86::spec::{ACCESSED, ADDRESS, DIRTY, NO_EXECUTE, PRESENT, WRITE};
 
+use crate::cpuid_trap::CpuidTrap;
 use crate::features::{Code, CopiedPage};
 use crate::files::Files;
 use crate::pace::Pace;
@@ -23,6 +24,9 @@ pub(crate) struct Space {
     /// Where its page tables begin.
     pub(crate) root: u64,
     pub(crate) stub: Stub,
+    cpuid: CpuidTrap,
+    /// The stub's present setting.
+    pub(crate) traps_cpuid: bool,
     /// By linear address over 2 MiB.
     regions: BTreeMap<u64, Region>,
     /// Guest-physical pages that were mapped writable, and may be still.
@@ -72,6 +76,8 @@ impl Space {
         Ok(Self {
             root,
             stub: Stub::new(&files.all())?,
+            cpuid: CpuidTrap::default(),
+            traps_cpuid: true,
             regions: BTreeMap::new(),
             written: HashSet::new(),
             executed: HashSet::new(),
@@ -138,6 +144,22 @@ impl Space {
     pub(crate) fn renew_copies(&self, cpu: &Cpu, files: &Files) -> Result<(), StubError> {
         for page in self.copied.values() {
             files.copies.renew(cpu.ram(), page)?;
+        }
+        Ok(())
+    }
+
+    /// Must come before each entry, after pages were mapped: turns the trap for CPUID on or off.
+    pub(crate) fn guard_cpuid(&mut self) -> Result<(), StubError> {
+        for linear in self.cpuid.enter() {
+            if let Some(region) = self.regions.get_mut(&(linear / REGION)) {
+                region[(linear % REGION / PAGE) as usize] = 0;
+                self.copied.remove(&linear);
+                self.stub.unmap(linear, PAGE)?;
+            }
+        }
+        if self.traps_cpuid != self.cpuid.is_needed() {
+            self.traps_cpuid = !self.traps_cpuid;
+            self.stub.trap_cpuid(self.traps_cpuid);
         }
         Ok(())
     }
@@ -244,14 +266,21 @@ impl Space {
             if mapping & NO_EXECUTE == 0 {
                 let code = code(cpu, linear);
                 let needs_copy = files.copies.need(&code);
-                if needs_copy && execute && near == at {
+                let needs_trap = files.copies.need_trap(&code);
+                let is_executed = execute && near == at;
+                if needs_trap && is_executed {
+                    self.cpuid.add_asking(linear);
+                }
+                if needs_copy && is_executed {
                     let Some(copy) = files.copies.copy(entry & ADDRESS, &code)? else {
                         return Ok(Fault::Unmappable);
                     };
                     place = (files.copied(), copy.offset);
                     mapping &= !WRITE;
                     self.copied.insert(linear, copy);
-                } else if needs_copy || files.copies.cannot_help(&code) {
+                } else if !is_executed
+                    && (needs_copy || needs_trap || files.copies.cannot_help(&code))
+                {
                     // Until it is executed.
                     mapping |= NO_EXECUTE;
                 }
@@ -269,6 +298,8 @@ impl Space {
                 self.written.insert(entry & ADDRESS);
                 cpu.ram().before_write(entry & ADDRESS, PAGE);
             }
+            let gpa = entry & ADDRESS;
+            (self.cpuid).add_mapping(gpa, rights.execute, self.written.contains(&gpa));
             self.stub.map(linear, PAGE, place, rights)?;
         }
         Ok(Fault::Mapped)

@@ -37,7 +37,14 @@ static void *worker(void *p) {
     for (int i = 0; i < 200; i++) { uint64_t x = mix((uintptr_t)p + i, 500); pthread_mutex_lock(&lock); sum += x; pthread_mutex_unlock(&lock); }
     return 0;
 }
+/* On a page of its own, which is not executed for long between two calls. */
+__attribute__((noipa, aligned(4096), section(".text.asks"))) static unsigned features(void) {
+    unsigned a, b = 0, c, d; __get_cpuid_count(7, 0, &a, &b, &c, &d); return b;
+}
+__asm__(".pushsection .text.asks, 1; .balign 4096; .popsection");
 int main(void) {
+    unsigned early = 0;
+    for (int i = 0; i < 300; i++) { syscall(SYS_getpid); if (i % 100 == 99) early |= features(); }
     pthread_t t[4];
     for (intptr_t i = 0; i < 4; i++) pthread_create(&t[i], 0, worker, (void *)i);
     for (int i = 0; i < 4; i++) pthread_join(t[i], 0);
@@ -96,7 +103,7 @@ int main(void) {
     FILE *info = fopen("/proc/cpuinfo", "r"); while (fscanf(info, "%63s", word) == 1) known |= !strcmp(word, "avx2");
     /* The same in code that was made here: push rbx; mov eax, 7; xor ecx, ecx; cpuid; mov eax, ebx; pop rbx; ret */
     memcpy(code + 64, "\x53\xb8\7\0\0\0\x31\xc9\x0f\xa2\x89\xd8\x5b\xc3", 14);
-    printf("cpuid %d %d\n", known == (b >> 5 & 1), ((unsigned (*)(void))(code + 64))() == b);
+    printf("cpuid %d %d %d\n", known == (b >> 5 & 1), early == b, ((unsigned (*)(void))(code + 64))() == b);
 }
 "#;
 

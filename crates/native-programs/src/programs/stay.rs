@@ -1,6 +1,7 @@
 //! One stay of a program in its stub: entering, serving its page faults, and returning to the
 //! translator.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use pc_platform::{NativeTime, Platform};
@@ -104,7 +105,8 @@ impl NativePrograms {
         let space = self.spaces.last_mut().filter(|space| space.root == root);
         let verdict = space.and_then(|space| {
             let pace = &mut space.pace;
-            let verdict = pace.stop(&space.stub, started, need, self.way)?;
+            let way = self.ways[usize::from(space.traps_cpuid)];
+            let verdict = pace.stop(&space.stub, started, need, way)?;
             Some((verdict, space.began.elapsed()))
         });
         match verdict {
@@ -150,8 +152,10 @@ impl NativePrograms {
         let end = space.entered + due;
         let mut now = space.entered;
         let kicker = cpu.kicker();
+        kicker.relay(Arc::new(space.stub.interrupter()));
         let exit = loop {
             let left = end.saturating_duration_since(now).max(STAY_MIN);
+            space.guard_cpuid()?;
             space.pace.enter(&mut space.stub)?;
             let Some(bell) = kicker.listen()? else {
                 return Ok(Stay::Interrupted);
