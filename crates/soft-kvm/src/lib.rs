@@ -10,6 +10,7 @@ mod chips;
 mod clock;
 mod controllers;
 mod cpuid;
+mod delay;
 mod events;
 mod guest;
 mod host;

@@ -32,6 +32,11 @@ pub(crate) fn note_filter() {
     IS_CONFINED.store(true, Ordering::Relaxed);
 }
 
+/// Whether some thread of the VMM has limited its system calls.
+pub(crate) fn is_confined() -> bool {
+    IS_CONFINED.load(Ordering::Relaxed)
+}
+
 /// After how many instructions programs run natively; `None` if none may.
 fn after() -> Option<u64> {
     static AFTER: LazyLock<Option<u64>> = LazyLock::new(|| {
@@ -56,15 +61,15 @@ fn after() -> Option<u64> {
 
 /// Whether the guest's memory should be in a file, for programs that run natively.
 pub(crate) fn needs_files() -> bool {
-    after().is_some() && !IS_CONFINED.load(Ordering::Relaxed)
+    after().is_some() && !is_confined()
 }
 
 /// What runs natively of one processor's programs.
 #[derive(Debug, Default)]
 pub(crate) struct Native {
     running: Option<Running>,
-    /// Before that: a kernel uses most of its memory for the first time before any program runs.
-    huge_pages: Option<HugePages>,
+    /// The processor allocates huge pages before it writes.
+    has_huge_pages: bool,
     /// The host or the guest's memory does not allow it.
     is_refused: bool,
 }
@@ -98,19 +103,20 @@ impl Native {
         cpu: &mut Cpu,
         around: &mut Around<'_>,
         length: u64,
-        memory: impl FnOnce() -> Option<GuestMemoryMmap>,
+        memory: impl Fn() -> Option<GuestMemoryMmap>,
     ) -> Exit {
         let Some(after) = after().filter(|_| !self.is_refused) else {
             return cpu.run(around, length);
         };
+        if !std::mem::replace(&mut self.has_huge_pages, true)
+            && let Some(memory) = memory()
+        {
+            use_huge_pages(cpu, &memory);
+        }
         if after != 0 && cpu.ticks() < STARTED {
-            // Firmware changes the slots often, and each change begins the search again.
-            if around.id == 0 && cpu.ticks() >= MILLISECOND && cpu.page_table_root() != 0 {
-                self.gather_pages(memory);
-            }
             return cpu.run(around, length);
         }
-        if IS_CONFINED.load(Ordering::Relaxed) {
+        if is_confined() {
             // To end the processes takes system calls, too.
             std::mem::forget(self.running.take());
             self.is_refused = true;
@@ -132,17 +138,17 @@ impl Native {
         };
         running.programs.run(cpu, around, length)
     }
+}
 
-    /// Moves memory to huge pages while the guest starts: each small page of a file costs a fault,
-    /// and a copy later.
-    fn gather_pages(&mut self, memory: impl FnOnce() -> Option<GuestMemoryMmap>) {
-        if IS_CONFINED.load(Ordering::Relaxed) {
-            return;
+/// Has `cpu` allocate a huge page before it writes to new memory: each small page of a file costs a
+/// fault, and a copy later.
+fn use_huge_pages(cpu: &mut Cpu, memory: &GuestMemoryMmap) {
+    let mut pages = HugePages::new(memory, Instant::now());
+    cpu.on_first_writes(move |gpa| {
+        if !is_confined() {
+            pages.prepare(&(gpa..gpa + 1));
         }
-        let now = Instant::now();
-        let new = || HugePages::new(&memory().unwrap_or_default(), now);
-        self.huge_pages.get_or_insert_with(new).gather(now);
-    }
+    });
 }
 
 impl NativeTime for Around<'_> {

@@ -10,6 +10,7 @@ use std::collections::{HashMap, VecDeque};
 use x86_dbt::MsrAnswer;
 
 use crate::clock::ClockRequest;
+use crate::delay::Delay;
 use crate::events::IoEvents;
 use crate::msr_exits::MsrExits;
 use crate::run_page::{DeviceAccess, Kind};
@@ -70,6 +71,7 @@ pub(crate) struct Pending {
     pub(crate) clocks: Vec<ClockRequest>,
     pub(crate) events: IoEvents,
     pub(crate) zones: Zones,
+    pub(crate) delay: Delay,
     /// A vector that has ended, of which the VMM's own I/O APIC is to hear.
     pub(crate) ended: Option<u8>,
 }

@@ -224,7 +224,9 @@ impl Clock for Around<'_> {
     }
 
     fn tsc(&mut self) -> u64 {
-        now()
+        let time = now();
+        self.own.delay.read(time);
+        time
     }
 
     fn deadline(&mut self) -> u64 {

@@ -2,7 +2,7 @@
 //! ...`.
 
 use std::ffi::{OsStr, OsString};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -109,7 +109,10 @@ fn library() -> Option<PathBuf> {
 fn is_static(path: &Path) -> bool {
     const INTERPRETER: u32 = 3;
     const HEADER: usize = 56;
-    let bytes = fs::read(path).unwrap_or_default();
+    /// Linkers put the headers first. Files that have them elsewhere count as not static.
+    const START: u64 = 64 << 10;
+    let mut bytes = Vec::new();
+    let _ = fs::File::open(path).and_then(|file| file.take(START).read_to_end(&mut bytes));
     let word = |at: usize, length: usize| {
         let bytes = bytes.get(at..at.checked_add(length)?)?;
         Some(

@@ -11,9 +11,12 @@ use super::Processor;
 use super::debug::next_address;
 use super::msrs::TSC_OFFSET;
 use crate::Answer;
+use crate::allocator;
 use crate::chips::Chips;
 use crate::clock::now;
+use crate::delay;
 use crate::machine::Guest;
+use crate::native::is_confined;
 use crate::pending::Asked;
 use crate::platform::{Around, budget};
 use crate::run_page::{Common, DeviceAccess, Kind};
@@ -87,6 +90,8 @@ impl Processor {
         let wants_exit = self.wants_exit(call);
         let exit = is_started.then(|| self.enter(guest, wants_exit));
         self.seat.enter(Phase::Away);
+        let (ticks, has_paused) = (guest.cpu.ticks(), guest.cpu.has_paused());
+        let is_delay = guest.pending.delay.end_run(ticks, has_paused);
         call.has_run |= !(is_started && self.wants_exit(call));
         let is_idle = match exit {
             None => true,
@@ -100,8 +105,10 @@ impl Processor {
             return Ok(Some(answer));
         }
         if is_idle {
-            self.sleep(guest);
-        } else if guest.cpu.has_paused() {
+            self.sleep(guest, NAP);
+        } else if is_delay {
+            self.sleep(guest, delay::STEP);
+        } else if has_paused && guest.cpu.ram().is_parallel() {
             call.pauses += 1;
             if call.pauses > PATIENCE {
                 MutexGuard::unlocked(guest, thread::yield_now);
@@ -188,9 +195,9 @@ impl Processor {
         let chips = self.machine.shared_chips();
         let deadline = chips.and_then(|chips| chips.lock().deadline(self.index()));
         let has_others = guest.cpu.ram().is_parallel();
-        if has_others {
-            guest.cpu.set_pause_exit(true);
-        }
+        // The first request drops all translations, so the first run makes it.
+        let sees_pauses = has_others || !guest.has_run || guest.pending.delay.is_possible();
+        guest.cpu.set_pause_exit(sees_pauses);
         // An instruction that waits for its answer comes before an injected exception.
         let is_answered = guest.pending.is_answered();
         let length = match wants_exit || is_answered && guest.pending.exception.is_some() {
@@ -200,7 +207,9 @@ impl Processor {
         if !std::mem::take(&mut guest.pending.has_written) {
             guest.cpu.expect_outside_writes();
         }
-        guest.has_run = true;
+        if !std::mem::replace(&mut guest.has_run, true) && !is_confined() {
+            allocator::grow();
+        }
         guest.pending.wants_window = self.page.wants_window();
         guest.pending.begin(guest.cpu.ticks(), length);
         let Guest {
@@ -269,9 +278,8 @@ impl Processor {
         Next::Answer
     }
 
-    /// Sleeps while the processor is halted, or was never started, until there is an event or a
-    /// signal.
-    fn sleep(&self, guest: &mut MutexGuard<'_, Guest>) {
+    /// Sleeps until there is an event or a signal, for `longest` nanoseconds at most.
+    fn sleep(&self, guest: &mut MutexGuard<'_, Guest>, longest: u64) {
         const INTERRUPTS: u64 = 1 << 9;
         let bed = self.page.bed();
         self.seat.enter(Phase::Sleeps);
@@ -285,9 +293,9 @@ impl Processor {
                 true => Some(0),
                 false => chips.deadline(self.index()),
             };
-            due.map_or(NAP, |due| due.saturating_sub(now()).min(NAP))
+            due.map_or(longest, |due| due.saturating_sub(now()).min(longest))
         };
-        let time = self.machine.chips().map_or(NAP, rest);
+        let time = self.machine.chips().map_or(longest, rest);
         if time > 0 && !guest.pending.nmi {
             MutexGuard::unlocked(guest, || bed.sleep(seen, time));
         }
