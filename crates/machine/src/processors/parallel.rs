@@ -38,6 +38,9 @@ const SHORTEST: u64 = 2_000;
 const PATIENCE: u32 = 20;
 /// The longest sleep without a look at the clock.
 const NAP: Duration = Duration::from_millis(5);
+/// After a sleep shorter than this, the next one begins with polling for as long, as in KVM: a
+/// processor often waits for another that takes a device's interrupt, and waking a core is slow.
+const POLL: Duration = Duration::from_micros(200);
 
 /// All that the threads share during a run.
 struct Shared {
@@ -183,7 +186,7 @@ impl Shared {
         mut direct: Option<&mut NativePrograms>,
     ) {
         let seat = &self.seats[number];
-        let mut pauses = 0;
+        let (mut pauses, mut polls) = (0, false);
         processor.cpu.set_pause_exit(self.seats.len() > 1);
         while !self.is_over() {
             if number == 0 && Instant::now() >= self.end {
@@ -196,7 +199,12 @@ impl Shared {
                 processor.is_woken(board.lapic(number))
             });
             if !is_awake {
-                self.sleep(processor);
+                let begun = Instant::now();
+                // An event that the processor does not take is no reason to poll.
+                if !(polls && !seat.has_event() && seat.poll(begun + POLL)) {
+                    self.sleep(processor);
+                }
+                polls = self.seats.len() > 1 && begun.elapsed() < POLL && seat.has_event();
                 continue;
             }
             seat.enter(RUNS);
@@ -265,6 +273,18 @@ impl Shared {
 impl Seat {
     fn enter(&self, phase: u8) {
         self.phase.store(phase, Ordering::SeqCst);
+    }
+
+    fn has_event(&self) -> bool {
+        self.waits.load(Ordering::SeqCst) != 0
+    }
+
+    /// Waits for an event without sleeping; returns whether one has come before `end`.
+    fn poll(&self, end: Instant) -> bool {
+        while !self.has_event() && Instant::now() < end {
+            thread::yield_now();
+        }
+        self.has_event()
     }
 
     /// Has the processor look at what waits for it.
