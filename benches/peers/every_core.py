@@ -1,11 +1,14 @@
 #!/usr/bin/env python3
 """Wall time of guests with one processor and with two threads, beside the host and QEMU's TCG.
 
-every_core.py FOLDER [ROUNDS]: FOLDER has C files that compile one by one, such as Lua's source.
-Needs two free cores, gcc, make, qemu-system-x86_64, and
+every_core.py FOLDER [ROUNDS [NAME...]]: FOLDER has C files that compile one by one, such as Lua's
+source, with the options in $CFLAGS or -O2. Each NAME selects the runs that contain it, such as
+"make: boot". Needs two free cores, gcc, make, qemu-system-x86_64, and
 `cargo build --release -p boot -p soft-kvm`.
 """
 
+import os
+import shlex
 import shutil
 import statistics
 import sys
@@ -21,19 +24,20 @@ JOBS = {
     "gzips": "gzip -c /tmp/input | cksum",
     "compilers": "gcc -O2 -S -o - $first | cksum",
 }
-PAIRS = """export LC_ALL=C; set -- *.c; first=$1
+PAIRS = """export LC_ALL=C; first=$(find * -name "*.c" | sort | head -n 1)
 head -c 8000000 "$(gcc -print-prog-name=cc1)" > /tmp/input
 """ + "".join(
     f"job() {{ {job}; }}; job & job; wait; echo @@ start; job & job; wait; echo @@ {name}\n"
     for name, job in JOBS.items()
 )
-MAKE = """export LC_ALL=C
-make -s -B -j$processors CFLAGS=-O2 $(ls *.c | sed 's/c$/o/') && echo "sum $(cat *.o | cksum)"
-echo @@ make
+# The largest files come first, so that neither processor ends long before the other.
+MAKE = f"""export LC_ALL=C; objects=$(ls -S $(find * -name '*.c') | sed 's/c$/o/')
+make -s -B -j$processors CFLAGS={shlex.quote(os.environ.get("CFLAGS", "-O2"))} $objects &&
+echo "sum $(cat $objects | cksum)"; echo @@ make
 """
 
 
-def measure(folder, rounds):
+def measure(folder, rounds, names):
     """Lists of seconds by row and number of processors."""
     host = lambda count, script: ["sh", "-c", script]
     ours = lambda count, script: boot(folder, count, script)
@@ -41,13 +45,18 @@ def measure(folder, rounds):
     soft_kvm = lambda count, script: qemu(folder, count, script, "kvm")
     tcg = lambda count, script: qemu(folder, count, script, "tcg,thread=multi")
     runs = [
-        ("the host", host, MAKE, (1, 2)),
-        ("boot", ours, MAKE, (1, 2)),
-        ("QEMU over soft-kvm", soft_kvm, MAKE, (1, 2)),
-        ("QEMU's TCG", tcg, MAKE, (2,)),
-        ("boot --direct=off", translated, PAIRS, (1, 2)),
-        ("QEMU over soft-kvm", soft_kvm, PAIRS, (1, 2)),
+        ("make: the host", host, MAKE, (1, 2)),
+        ("make: boot", ours, MAKE, (1, 2)),
+        ("make: QEMU over soft-kvm", soft_kvm, MAKE, (1, 2)),
+        ("make: QEMU's TCG", tcg, MAKE, (2,)),
+        ("pairs: boot --direct=off", translated, PAIRS, (1, 2)),
+        ("pairs: QEMU over soft-kvm", soft_kvm, PAIRS, (1, 2)),
     ]
+    for name in names:
+        if not any(name in engine for engine, *_ in runs):
+            sys.exit(f"no run has {name!r} in its name: they are {[row[0] for row in runs]}")
+    # The host's objects are needed for comparison.
+    runs[1:] = [row for row in runs[1:] if any(name in row[0] for name in names or [""])]
     times, expected = defaultdict(lambda: defaultdict(list)), None
     for turn in range(1, rounds + 1):
         for engine, command, script, counts in runs:
@@ -58,21 +67,23 @@ def measure(folder, rounds):
                 if script == MAKE and (checksum is None or checksum != expected):
                     sys.exit(f"{engine}: make failed, or made other objects than on the host")
                 for job, took in seconds.items():
-                    times[f"{job}: {engine}"][count].append(took)
+                    times[f"{job}: {engine.split(': ')[1]}"][count].append(took)
     return times
 
 
 def main():
     source, rounds = [*sys.argv[1:], "3", ""][:2]
-    if len(sys.argv) not in (2, 3) or not rounds.isdigit() or int(rounds) == 0:
+    if len(sys.argv) < 2 or not rounds.isdigit() or int(rounds) == 0:
         sys.exit(__doc__)
-    if not any(Path(source).glob("*.c")):
+    if not any(Path(source).rglob("*.c")):
         sys.exit(f"{source} has no C files: name a folder with some")
     require_programs()
     with tempfile.TemporaryDirectory() as folder:
-        for file in Path(source).glob("*.[ch]"):
-            shutil.copy(file, folder)
-        times = measure(folder, int(rounds))
+        for file in Path(source).rglob("*.[ch]"):
+            copy = folder / file.relative_to(source)
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(file, copy)
+        times = measure(folder, int(rounds), sys.argv[3:])
     print(f"{'medians':34}{'one':>9}{'two':>9}{'gain':>7}")
     for row, by_count in times.items():
         two = statistics.median(by_count[2])
