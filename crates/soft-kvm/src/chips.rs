@@ -43,6 +43,9 @@ pub(crate) struct Chips {
     ended: Option<u8>,
 }
 
+/// `IA32_APIC_BASE`.
+pub(crate) const APIC_BASE: u32 = 0x1b;
+
 /// A read or a write of a device's register.
 #[derive(Debug)]
 pub(crate) enum Access<'a> {
@@ -296,6 +299,15 @@ impl Chips {
                     let output = self.lapics[id].write(offset, data);
                     self.route(output, id);
                 }
+            }
+            return true;
+        }
+        // KVM keeps the page of an APIC that is off or in x2APIC mode, too. QEMU would take a
+        // write there for an interrupt message.
+        let base = self.lapics[id].read_msr(APIC_BASE);
+        if base.is_ok_and(|base| within(base & !0xfff, LocalApic::LENGTH).is_some()) {
+            if let Access::Read(data) = access {
+                data.fill(0xff);
             }
             return true;
         }

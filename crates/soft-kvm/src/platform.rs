@@ -4,7 +4,7 @@ use apic::LocalApic;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use x86_dbt::{Clock, InterruptSource, Mmio, MsrAnswer, PortIo};
 
-use crate::chips::{Access, Chips};
+use crate::chips::{APIC_BASE, Access, Chips};
 use crate::clock::{CLOCK_MSRS, ClockRequest, now};
 use crate::msr_exits::is_offered;
 use crate::pending::Pending;
@@ -234,7 +234,5 @@ impl Clock for Around<'_> {
     }
 }
 
-/// `IA32_APIC_BASE`.
-const APIC_BASE: u32 = 0x1b;
 /// The interrupt command register in x2APIC mode.
 const X2APIC_COMMAND: u32 = 0x830;

@@ -17,6 +17,7 @@ pub(crate) use msrs::{CommonCounter, TSC_OFFSET};
 use parking_lot::Mutex;
 
 use crate::argument::Argument;
+use crate::chips::APIC_BASE;
 use crate::clock::{HZ, now};
 use crate::machine::{Guest, Machine};
 use crate::run_page::RunPage;
@@ -276,6 +277,3 @@ fn no_nested_state() -> [u8; 128] {
     (header[2], header[4]) = (FORMAT_SVM, 128);
     header
 }
-
-/// `IA32_APIC_BASE`.
-const APIC_BASE: u32 = 0x1b;

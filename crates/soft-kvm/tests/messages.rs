@@ -42,3 +42,17 @@ fn a_level_triggered_message_is_asserted_without_saying_so() {
     // As QEMU's I/O APIC sends it, beside local APICs in KVM.
     assert_eq!(received(0xfee0_0000, VECTOR | LEVEL), [true, true]);
 }
+
+#[test]
+fn the_page_of_an_apic_without_registers_there_does_not_reach_the_vmm() {
+    const OFF: u64 = 0xfee0_0100;
+    const X2APIC: u64 = 0xfee0_0d00;
+    for apic_base in [OFF, X2APIC] {
+        // mov [0], al; mov al, [0x30]; out dx, al
+        let mut guest = Guest::with_chips(&[0xa2, 0, 0, 0xa0, 0x30, 0, 0xee]);
+        let mut system = guest.processor.get_sregs().unwrap();
+        (system.ds.base, system.apic_base) = (0xfee0_0000, apic_base);
+        guest.processor.set_sregs(&system).unwrap();
+        assert_eq!(guest.written(), (0x3f8, vec![0xff]), "{apic_base:#x}");
+    }
+}
