@@ -15,7 +15,8 @@ pub(crate) struct FirstWrites {
 impl Cpu {
     /// Calls `notify` with a guest-physical address when this processor is about to write to the
     /// aligned 2 MiB of RAM around it for the first time. A hint: writes to page tables and pages
-    /// that are writable in the TLB are not reported. [`set_ram`](Self::set_ram) drops the function.
+    /// that are writable in the TLB are not reported. [`set_ram`](Self::set_ram) drops the
+    /// function.
     pub fn on_first_writes(&mut self, notify: impl FnMut(u64) + Send + 'static) {
         self.onlookers.first_writes = Some(FirstWrites {
             notify: Box::new(notify),
