@@ -28,7 +28,7 @@ impl CpuidTrap {
         self.asking.insert(linear);
     }
 
-    /// Notes a mapping of the page `gpa`, which `is_written` by this or an earlier one.
+    /// Notes a mapping of the page `gpa`, which `is_written` if this or an earlier one allows it.
     pub(crate) fn add_mapping(&mut self, gpa: u64, is_executable: bool, is_written: bool) {
         if is_executable {
             self.code.insert(gpa);

@@ -298,8 +298,10 @@ impl Space {
                 self.written.insert(entry & ADDRESS);
                 cpu.ram().before_write(entry & ADDRESS, PAGE);
             }
+            // The guest's kernel writes for the program, too, where the stub cannot.
             let gpa = entry & ADDRESS;
-            (self.cpuid).add_mapping(gpa, rights.execute, self.written.contains(&gpa));
+            let is_written = entry & WRITE != 0 || self.written.contains(&gpa);
+            self.cpuid.add_mapping(gpa, rights.execute, is_written);
             self.stub.map(linear, PAGE, place, rights)?;
         }
         Ok(Fault::Mapped)
