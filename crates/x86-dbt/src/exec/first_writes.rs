@@ -1,10 +1,9 @@
 //! Tells a monitor when the guest begins to use memory, so that the monitor can allocate a huge
 //! page there. Hosts do that by themselves for anonymous memory, but not for files.
 
+use crate::arena::HUGE_PAGE;
 use crate::cpu::Cpu;
 use crate::memory::page_set::PageSet;
-
-const HUGE_PAGE: u64 = 2 << 20;
 
 /// The monitor's function, and the huge pages that it was called for.
 pub(crate) struct FirstWrites {
@@ -27,10 +26,11 @@ impl Cpu {
     /// Must come before a write that has missed the TLB.
     #[inline]
     pub(super) fn note_write(&mut self, gpa: u64) {
+        let page = gpa / HUGE_PAGE as u64;
         if let Some(writes) = &mut self.onlookers.first_writes
-            && !writes.told.contains(gpa / HUGE_PAGE)
+            && !writes.told.contains(page)
         {
-            writes.told.insert(gpa / HUGE_PAGE);
+            writes.told.insert(page);
             (writes.notify)(gpa);
         }
     }

@@ -12,8 +12,8 @@ const LOOK_AFTER: u64 = 1 << 27;
 /// off.
 const LOOKS: u32 = 4;
 const OTHERS: usize = 64;
-/// Likewise while no programs run. Linux's self-tests of ciphers take seven checks, and its start
-/// goes on after them.
+/// Likewise while no programs run. Linux's self-tests of ciphers take seven checks, and the kernel
+/// reuses its units when it resumes booting.
 const KERNEL_LOOKS: u32 = 10;
 /// Number of checks that are skipped after a caller has asked which code runs: the guest is about
 /// to migrate, which takes seconds, and its clients would wait while units are translated.

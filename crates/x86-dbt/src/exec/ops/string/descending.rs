@@ -49,13 +49,9 @@ impl Cpu {
         let (offset, size) = (self.at(register, op), T::BYTES as u64);
         let linear = self.linear(segment, offset, T::BYTES, kind).ok()?;
         let in_page = linear % PAGE;
-        let entry = self.tlb.entry(self.derived.bank, linear);
-        let tag = match kind {
-            Kind::Write => entry.write,
-            _ => entry.read,
-        };
+        let page = self.cached_page(linear, kind)?;
         let is_whole = in_page + size <= PAGE && offset.checked_add(size)? <= op.address_mask();
         let count = in_page.min(offset) / size + 1;
-        (is_whole && tag == linear - in_page).then_some((entry.host, in_page + size, count))
+        is_whole.then_some((page, in_page + size, count))
     }
 }
