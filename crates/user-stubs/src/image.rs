@@ -7,7 +7,7 @@ use crate::layout::{
     CALL, CODE, CONTROL, DATA, FIRST_RAM, HEADER, IMAGE_END, ORDERS_END, PAGE, SCRIPT, SHARED,
     SHARED_END, SHARED_IN_CONTROL, SOCKET, STACK, STOPS, USER_END, WINDOW,
 };
-use crate::orders::ARCH_SET_CPUID;
+use crate::orders::trap_cpuid;
 
 /// A system call of the script, with its required result, if any.
 struct Step {
@@ -212,6 +212,7 @@ fn script(parent: u32, files: usize, data: &mut Data) -> Vec<Step> {
             &[option.unsigned_abs().into(), value],
         )
     };
+    let (trap, trap_arguments, _) = trap_cpuid(true);
     all.extend([
         control(
             "have a name (system call prctl PR_SET_NAME)",
@@ -231,11 +232,7 @@ fn script(parent: u32, files: usize, data: &mut Data) -> Vec<Step> {
         Step {
             // Not supported by all processors: see `hides_cpuid`.
             answer: None,
-            ..step(
-                "have CPUID raise a signal",
-                libc::SYS_arch_prctl,
-                &[ARCH_SET_CPUID.into(), 0],
-            )
+            ..step("have CPUID raise a signal", trap, &trap_arguments)
         },
         control(
             "give up new privileges (system call prctl PR_SET_NO_NEW_PRIVS)",
