@@ -48,7 +48,7 @@ impl CpuidTrap {
     }
 }
 
-/// To map a page again costs as much as the trap does in three entries.
+/// Entries before pages with CPUID are unmapped: a program that needs one again pays an extra stop.
 const ENTRIES: u32 = 32;
 
 #[cfg(test)]
