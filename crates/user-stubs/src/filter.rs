@@ -1,4 +1,4 @@
-//! The system calls that a stub process can make: five, each from a single place in its code. All
+//! The system calls that a stub process can make: six, each from a single place in its code. All
 //! others cause a signal.
 //!
 //! The call with which it stops is answered by its monitor, so it needs a second filter. If the two
@@ -58,16 +58,22 @@ pub(crate) fn filter(sites: &Sites) -> Vec<Instruction> {
     ];
     all.extend(site(sites.told, &[call(STOP)]));
     all.extend(site(sites.returned, &[call(libc::SYS_rt_sigreturn)]));
-    // The site of orders has two kinds of calls: after a mismatch the second kind is tried.
-    all.extend([
-        (EQUAL, 0, 6, sites.ordered as u32),
-        (LOAD, 0, 0, NUMBER),
-        (EQUAL, 0, 3, libc::SYS_arch_prctl.unsigned_abs() as u32),
-        (LOAD, 0, 0, argument(0)),
-        (EQUAL, 0, 1, ARCH_SET_CPUID),
-        (RETURN, 0, 0, ALLOW),
-        (LOAD, 0, 0, FROM),
-    ]);
+    // The site of orders has three kinds of calls: after a mismatch the next kind is tried.
+    let traps = [
+        (libc::SYS_arch_prctl, ARCH_SET_CPUID),
+        (libc::SYS_prctl, libc::PR_SET_TSC.unsigned_abs()),
+    ];
+    for (number, option) in traps {
+        all.extend([
+            (EQUAL, 0, 6, sites.ordered as u32),
+            (LOAD, 0, 0, NUMBER),
+            (EQUAL, 0, 3, number.unsigned_abs() as u32),
+            (LOAD, 0, 0, argument(0)),
+            (EQUAL, 0, 1, option),
+            (RETURN, 0, 0, ALLOW),
+            (LOAD, 0, 0, FROM),
+        ]);
+    }
     let mapping = [libc::SYS_mmap, libc::SYS_munmap].map(|number| number.unsigned_abs() as u32);
     all.extend(site(
         sites.ordered,

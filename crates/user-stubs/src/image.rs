@@ -7,7 +7,7 @@ use crate::layout::{
     CALL, CODE, CONTROL, DATA, FIRST_RAM, HEADER, IMAGE_END, ORDERS_END, PAGE, SCRIPT, SHARED,
     SHARED_END, SHARED_IN_CONTROL, SOCKET, STACK, STOPS, USER_END, WINDOW,
 };
-use crate::orders::trap_cpuid;
+use crate::orders::{Call, trap_cpuid, trap_rdtsc};
 
 /// A system call of the script, with its required result, if any.
 struct Step {
@@ -212,7 +212,7 @@ fn script(parent: u32, files: usize, data: &mut Data) -> Vec<Step> {
             &[option.unsigned_abs().into(), value],
         )
     };
-    let (trap, trap_arguments, _) = trap_cpuid(true);
+    let order = |what, (call, arguments, _): Call| step(what, call, &arguments);
     all.extend([
         control(
             "have a name (system call prctl PR_SET_NAME)",
@@ -224,15 +224,14 @@ fn script(parent: u32, files: usize, data: &mut Data) -> Vec<Step> {
             libc::PR_SET_DUMPABLE,
             0,
         ),
-        control(
+        order(
             "have RDTSC raise a signal (system call prctl PR_SET_TSC)",
-            libc::PR_SET_TSC,
-            libc::PR_TSC_SIGSEGV as u64,
+            trap_rdtsc(true),
         ),
         Step {
             // Not supported by all processors: see `hides_cpuid`.
             answer: None,
-            ..step("have CPUID raise a signal", trap, &trap_arguments)
+            ..order("have CPUID raise a signal", trap_cpuid(true))
         },
         control(
             "give up new privileges (system call prctl PR_SET_NO_NEW_PRIVS)",

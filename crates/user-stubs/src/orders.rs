@@ -1,4 +1,4 @@
-//! Orders for a stub to map and unmap memory, and to trap CPUID.
+//! Orders for a stub to map and unmap memory, and to trap CPUID and RDTSC.
 
 use crate::context::Rights;
 use crate::layout::{FIRST_RAM, PAGE, REACH, USER_END, WINDOW};
@@ -22,6 +22,16 @@ pub(crate) const ARCH_SET_CPUID: u32 = 0x1012;
 pub(crate) fn trap_cpuid(is_trapped: bool) -> Call {
     let arguments = [ARCH_SET_CPUID.into(), (!is_trapped).into(), 0, 0, 0, 0];
     (libc::SYS_arch_prctl, arguments, 0)
+}
+
+/// The call that turns the trap for RDTSC and RDTSCP on or off.
+pub(crate) fn trap_rdtsc(is_trapped: bool) -> Call {
+    let mode = match is_trapped {
+        true => libc::PR_TSC_SIGSEGV,
+        false => libc::PR_TSC_ENABLE,
+    };
+    let [option, mode] = [libc::PR_SET_TSC, mode].map(|value| value.unsigned_abs().into());
+    (libc::SYS_prctl, [option, mode, 0, 0, 0, 0], 0)
 }
 
 /// Up to this length all pages are mapped at once, so that their first use causes no page fault on

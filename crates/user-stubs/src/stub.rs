@@ -13,7 +13,7 @@ use crate::control::Control;
 use crate::frame::{Frame, selectors};
 use crate::image::image;
 use crate::layout::{IMAGE_END, OBEYED, ORDERS_MAX, PAGE, REACH, REFUSED, WINDOW};
-use crate::orders::{Order, is_free, trap_cpuid};
+use crate::orders::{Order, is_free, trap_cpuid, trap_rdtsc};
 use crate::process::{Process, hides_cpuid};
 use crate::stops::Stops;
 
@@ -39,6 +39,8 @@ pub struct Stub {
     orders: Vec<Order>,
     /// Whether CPUID is to be trapped from the next entry on, if that changes.
     cpuid_order: Option<bool>,
+    /// Likewise for RDTSC.
+    rdtsc_order: Option<bool>,
 }
 
 /// Maximum number of memory files for one stub.
@@ -125,6 +127,7 @@ impl Stub {
             grace: GRACE,
             orders: Vec::new(),
             cpuid_order: None,
+            rdtsc_order: None,
         })
     }
 
@@ -191,6 +194,12 @@ impl Stub {
         self.cpuid_order = hides_cpuid().then_some(is_trapped);
     }
 
+    /// Sets whether RDTSC and RDTSCP stop guest code, as they do at first, or read the host's
+    /// counter. This trap slows stops, too.
+    pub fn trap_rdtsc(&mut self, is_trapped: bool) {
+        self.rdtsc_order = Some(is_trapped);
+    }
+
     fn order(&mut self, mut order: Order) -> Result<(), StubError> {
         let is_whole = (order.at | order.length).is_multiple_of(PAGE) && order.length > 0;
         assert!(is_whole, "a mapping has whole pages");
@@ -204,8 +213,8 @@ impl Stub {
             part.length = order.length.min(REACH - PAGE);
             let last = self.orders.last_mut();
             if !last.is_some_and(|last| last.extend(&part)) {
-                // One slot is for the order about CPUID.
-                if self.orders.len() == ORDERS_MAX - 1 {
+                // Two slots are for the orders about traps.
+                if self.orders.len() == ORDERS_MAX - 2 {
                     self.obey()?;
                 }
                 self.orders.push(part);
@@ -315,7 +324,8 @@ impl Stub {
         }
         let mappings = self.orders.drain(..).map(|order| order.call());
         let cpuid = self.cpuid_order.take().map(trap_cpuid);
-        self.control.order(mappings.chain(cpuid));
+        let rdtsc = self.rdtsc_order.take().map(trap_rdtsc);
+        self.control.order(mappings.chain(cpuid).chain(rdtsc));
         // A host that freezes processes interrupts the call in which the stub waits; the stub then
         // repeats it.
         while !self.stops.resume()? {

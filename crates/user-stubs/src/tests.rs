@@ -178,12 +178,29 @@ fn cpuid_is_trapped_unless_the_monitor_allows_it() {
     let vendor = std::arch::x86_64::__cpuid(0).ebx;
     assert_eq!(test.context.gpr[3], u64::from(vendor));
     // With all slots for orders in use.
-    for page in 0..crate::layout::ORDERS_MAX as u64 - 1 {
+    for page in 0..crate::layout::ORDERS_MAX as u64 - 2 {
         test.stub
             .unmap(0x1000_0000 + 2 * page * PAGE, PAGE)
             .unwrap();
     }
     test.stub.trap_cpuid(true);
+    test.stub.trap_rdtsc(false);
+    test.context.rip = CODE;
+    assert_eq!(test.run().unwrap(), trapped);
+}
+
+#[test]
+fn rdtsc_is_trapped_unless_the_monitor_allows_it() {
+    // rdtsc; syscall
+    let Some(mut test) = Test::new(&[0x0f, 0x31, 0x0f, 0x05]) else {
+        return;
+    };
+    let trapped = Exit::Exception { vector: 13 };
+    assert_eq!(test.run().unwrap(), trapped);
+    test.stub.trap_rdtsc(false);
+    assert_eq!(test.run().unwrap(), Exit::SystemCall);
+    assert_ne!(test.context.gpr[0] | test.context.gpr[2], 0);
+    test.stub.trap_rdtsc(true);
     test.context.rip = CODE;
     assert_eq!(test.run().unwrap(), trapped);
 }

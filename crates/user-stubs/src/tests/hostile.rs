@@ -97,15 +97,25 @@ fn no_call_of_the_stubs_is_the_programs() {
 }
 
 #[test]
-fn a_program_cannot_end_the_trap_for_cpuid_or_use_other_options() {
+fn a_program_cannot_end_a_trap_or_use_other_options() {
     const ARCH_GET_FS: u64 = 0x1003;
-    for option in [crate::orders::ARCH_SET_CPUID.into(), ARCH_GET_FS] {
+    let enable = libc::PR_TSC_ENABLE as u64;
+    for (call, option, value) in [
+        (
+            libc::SYS_arch_prctl,
+            crate::orders::ARCH_SET_CPUID.into(),
+            1,
+        ),
+        (libc::SYS_arch_prctl, ARCH_GET_FS, DATA),
+        (libc::SYS_prctl, libc::PR_SET_TSC as u64, enable),
+        (libc::SYS_prctl, libc::PR_GET_TSC as u64, DATA),
+    ] {
         let Some(mut test) = thief() else {
             return;
         };
         test.context.fs_base = 0x1234;
-        ask(&mut test, libc::SYS_arch_prctl, sites().ordered - 2);
-        (test.context.gpr[7], test.context.gpr[6]) = (option, DATA);
+        ask(&mut test, call, sites().ordered - 2);
+        (test.context.gpr[7], test.context.gpr[6]) = (option, value);
         let result = test.run();
         assert!(result.is_err(), "{option:#x}: {result:?}");
         assert_eq!(test.word(1), 0);
