@@ -1,6 +1,7 @@
-//! Instructions that would show the host's features to a native program: CPUID, unless the host can
-//! trap it, and [XSAVE](crate::saves). Programs run a copy of each page with such code, with an
-//! invalid instruction in its place, and the translator executes the original.
+//! Instructions that would show the host's features to a native program: CPUID and
+//! [XSAVE](crate::saves). Programs run a copy of each page with such code, with an
+//! invalid instruction in its place, and the translator executes the original. Where the host
+//! can [trap](crate::traps) CPUID, only unmistakable ones are replaced.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -17,6 +18,7 @@ use x86_dbt::Ram;
 
 use crate::host_number::asks_for_number;
 use crate::saves::{Save, saves};
+use crate::traps::Trapped;
 
 /// A page of code, and the byte behind it, with which its last instruction may end.
 pub(crate) type Code = [u8; PAGE + 1];
@@ -66,9 +68,12 @@ impl Copies {
         !self.traps_cpuid
     }
 
-    /// Whether a page with this code may run only while the stub traps CPUID.
-    pub(crate) fn need_trap(&self, code: &Code) -> bool {
-        self.traps_cpuid && questions(code).next().is_some()
+    /// The traps without which a page with this code may not run. `around` has the page at `start`.
+    pub(crate) fn traps(&self, code: &Code, around: &[u8], start: usize) -> Trapped {
+        let is_replaced = |offset| self.replaced(code).any(|at| at == offset);
+        let mut traps = Trapped::in_page(around, start, is_replaced);
+        traps.cpuid &= self.traps_cpuid;
+        traps
     }
 
     /// Whether a page with this code needs a copy before it is executed.
@@ -83,9 +88,9 @@ impl Copies {
 
     /// The offsets of the instructions that a copy replaces.
     fn replaced(&self, code: &Code) -> impl Iterator<Item = usize> {
-        let questions = (!self.traps_cpuid).then(|| questions(code));
+        let questions = questions(code).filter(|&at| !self.traps_cpuid || sets_leaf(&code[..at]));
         let saves = self.saves(code).filter(|save| save.is_certain);
-        (questions.into_iter().flatten()).chain(saves.map(|save| save.at))
+        questions.chain(saves.map(|save| save.at))
     }
 
     fn saves(&self, code: &Code) -> impl Iterator<Item = Save> {
@@ -148,9 +153,19 @@ fn questions(code: &Code) -> impl Iterator<Item = usize> {
     memmem::find_iter(code, &CPUID).filter(|&at| is_instruction(code, at))
 }
 
+/// Whether `code` ends with an instruction that chooses a leaf of CPUID: with CPUID's own two bytes
+/// that hardly occurs in data or inside other instructions.
+fn sets_leaf(code: &[u8]) -> bool {
+    // xor eax, eax; xor ecx, ecx; mov eax, leaf; mov ecx, leaf
+    matches!(
+        code,
+        [.., 0x31, 0xc0 | 0xc9] | [.., 0xb8 | 0xb9, _, 0, 0, 0 | 0x40 | 0x80]
+    )
+}
+
 /// Whether an instruction begins at `at`. Nobody says where the first one in a page does, but
 /// wherever one begins to decode, it soon goes on with the same ones.
-pub(crate) fn is_instruction(code: &Code, at: usize) -> bool {
+pub(crate) fn is_instruction(code: &[u8], at: usize) -> bool {
     const BEFORE: usize = 64;
     const LONGEST: usize = 15;
     let first = at.saturating_sub(BEFORE);
@@ -193,6 +208,19 @@ mod tests {
             assert_eq!(found, [before + 5]);
         }
         assert_eq!(questions(&code(100, &others)).count(), 0);
+    }
+
+    #[test]
+    fn an_unmistakable_question_is_replaced_and_others_need_the_trap() {
+        let mut copies = Copies::new(false).unwrap();
+        copies.traps_cpuid = true;
+        let ways = |code: &Code| (copies.need(code), copies.traps(code, code, 0).cpuid);
+        // xor eax, eax; cpuid
+        assert_eq!(ways(&code(9, &[0x31, 0xc0, 0x0f, 0xa2])), (true, false));
+        // mov eax, edi; cpuid
+        assert_eq!(ways(&code(9, &[0x89, 0xf8, 0x0f, 0xa2])), (false, true));
+        let both = [0x31, 0xc0, 0x0f, 0xa2, 0x89, 0xf8, 0x0f, 0xa2];
+        assert_eq!(ways(&code(9, &both)), (true, true));
     }
 
     #[test]

@@ -3,7 +3,6 @@
 mod check;
 mod context;
 mod counters;
-mod cpuid_trap;
 mod features;
 mod files;
 mod host_number;
@@ -13,7 +12,9 @@ mod programs;
 mod rests;
 mod saves;
 mod space;
+mod traps;
 mod trial;
+mod ways;
 
 pub use check::Checks;
 pub use counters::{Counters, Error};

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
-use user_stubs::{Context, Stub, StubError};
+use user_stubs::{Stub, StubError};
 
 /// What a program costs that runs directly. Looking at clocks costs something as well, so not all
 /// of its stops are judged while it pays.
@@ -107,7 +107,7 @@ impl Pace {
     }
 
     /// The stub has stopped for `need`; `started` is what [`start`](Self::start) has answered, and
-    /// `way` what [`way`] has.
+    /// `way` the cost of one entry.
     pub(crate) fn stop(
         &mut self,
         stub: &Stub,
@@ -164,22 +164,6 @@ impl Spent {
         let all = (self.here + self.there).saturating_sub(way * self.extra * 2);
         (all, own)
     }
-}
-
-/// What a way to a stub and back takes of the stub's processor time on this host.
-pub(crate) fn way(stub: &mut Stub) -> Result<Duration, StubError> {
-    const ROUNDS: u32 = 4;
-    const WAYS: u32 = 16;
-    let mut least = Duration::MAX;
-    for _ in 0..ROUNDS {
-        let began = stub.processor_time()?;
-        for _ in 0..WAYS {
-            // Nothing is mapped: it stops at once.
-            stub.enter(&mut Context::default(), Duration::from_secs(1))?;
-        }
-        least = least.min(stub.processor_time()?.saturating_sub(began) / WAYS);
-    }
-    Ok(least)
 }
 
 /// Processor time of this thread.

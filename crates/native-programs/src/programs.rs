@@ -18,10 +18,11 @@ use crate::check::{Check, Checks};
 use crate::counters::{Counters, Error};
 use crate::files::{Files, MemoryFile};
 use crate::huge_pages::HugePages;
-use crate::pace::{self, Pace};
+use crate::pace::Pace;
 use crate::rests::{Rests, StackPage};
 use crate::space::Space;
 use crate::trial::Trial;
+use crate::ways::Ways;
 
 /// Runs user code on the host's processor where that pays.
 #[derive(Debug)]
@@ -34,9 +35,7 @@ pub struct NativePrograms {
     trial: Trial,
     rests: Rests,
     counters: Counters,
-    /// Processor time of a stub for each time that it is entered: without the trap for CPUID, and
-    /// with it.
-    ways: [Duration; 2],
+    ways: Ways,
     processor: Option<OneProcessor>,
     /// What runs are compared with, if that is wanted.
     check: Option<Check>,
@@ -74,10 +73,7 @@ impl NativePrograms {
         let files = Files::new(memory, has_v3).map_err(StubError::from)?;
         let files = files.ok_or(Error::Memory)?;
         // What the host refuses, it refuses now.
-        let mut stub = Stub::new(&files.all())?;
-        let trapping = pace::way(&mut stub)?;
-        stub.trap_cpuid(false);
-        let ways = [pace::way(&mut stub)?, trapping];
+        let ways = Ways::measure(&mut Stub::new(&files.all())?)?;
         Ok(Self {
             files,
             after,

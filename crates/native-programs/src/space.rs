@@ -10,10 +10,10 @@ use user_stubs::{Rights, Stub, StubError};
 use x86_dbt::Cpu;
 use x86_dbt::guest_paging::x86::spec::{ACCESSED, ADDRESS, DIRTY, NO_EXECUTE, PRESENT, WRITE};
 
-use crate::cpuid_trap::CpuidTrap;
 use crate::features::{Code, CopiedPage};
 use crate::files::Files;
 use crate::pace::Pace;
+use crate::traps::{AFTER, BEFORE, Trapped, Traps};
 
 /// Last-level entries for 2 MiB, as the stub has them mapped: R/W is only set where it may write. 0
 /// is not mapped.
@@ -24,9 +24,9 @@ pub(crate) struct Space {
     /// Where its page tables begin.
     pub(crate) root: u64,
     pub(crate) stub: Stub,
-    cpuid: CpuidTrap,
+    traps: Traps,
     /// The stub's present setting.
-    pub(crate) traps_cpuid: bool,
+    pub(crate) trapped: Trapped,
     /// By linear address over 2 MiB.
     regions: BTreeMap<u64, Region>,
     /// Guest-physical pages that were mapped writable, and may be still.
@@ -76,8 +76,8 @@ impl Space {
         Ok(Self {
             root,
             stub: Stub::new(&files.all())?,
-            cpuid: CpuidTrap::default(),
-            traps_cpuid: true,
+            traps: Traps::default(),
+            trapped: Trapped::ALL,
             regions: BTreeMap::new(),
             written: HashSet::new(),
             executed: HashSet::new(),
@@ -148,19 +148,23 @@ impl Space {
         Ok(())
     }
 
-    /// Must come before each entry, after pages were mapped: turns the trap for CPUID on or off.
-    pub(crate) fn guard_cpuid(&mut self) -> Result<(), StubError> {
-        for linear in self.cpuid.enter() {
+    /// Must come before each entry, after pages were mapped: turns the traps on or off.
+    pub(crate) fn set_traps(&mut self) -> Result<(), StubError> {
+        for linear in self.traps.enter() {
             if let Some(region) = self.regions.get_mut(&(linear / REGION)) {
                 region[(linear % REGION / PAGE) as usize] = 0;
                 self.copied.remove(&linear);
                 self.stub.unmap(linear, PAGE)?;
             }
         }
-        if self.traps_cpuid != self.cpuid.is_needed() {
-            self.traps_cpuid = !self.traps_cpuid;
-            self.stub.trap_cpuid(self.traps_cpuid);
+        let needed = self.traps.needed();
+        if needed.cpuid != self.trapped.cpuid {
+            self.stub.trap_cpuid(needed.cpuid);
         }
+        if needed.rdtsc != self.trapped.rdtsc {
+            self.stub.trap_rdtsc(needed.rdtsc);
+        }
+        self.trapped = needed;
         Ok(())
     }
 
@@ -266,10 +270,13 @@ impl Space {
             if mapping & NO_EXECUTE == 0 {
                 let code = code(cpu, linear);
                 let needs_copy = files.copies.need(&code);
-                let needs_trap = files.copies.need_trap(&code);
+                let follows_code = near == 0 || entries[near - 1] & NO_EXECUTE == 0;
+                let (around, start) = with_neighbours(cpu, linear, &code, follows_code);
+                let traps = files.copies.traps(&code, &around, start);
+                let needs_trap = traps != Trapped::NONE;
                 let is_executed = execute && near == at;
                 if needs_trap && is_executed {
-                    self.cpuid.add_asking(linear);
+                    self.traps.add_page(linear, traps);
                 }
                 if needs_copy && is_executed {
                     let Some(copy) = files.copies.copy(entry & ADDRESS, &code)? else {
@@ -301,7 +308,7 @@ impl Space {
             // The guest's kernel writes for the program, too, where the stub cannot.
             let gpa = entry & ADDRESS;
             let is_written = entry & WRITE != 0 || self.written.contains(&gpa);
-            self.cpuid.add_mapping(gpa, rights.execute, is_written);
+            self.traps.add_mapping(gpa, rights.execute, is_written);
             self.stub.map(linear, PAGE, place, rights)?;
         }
         Ok(Fault::Mapped)
@@ -313,6 +320,18 @@ fn code(cpu: &Cpu, linear: u64) -> Code {
     let mut code = [0; _];
     cpu.read_linear(linear & !(PAGE - 1), &mut code);
     code
+}
+
+/// The page `code` at `linear` with the nearest bytes of its neighbours, and its offset in them.
+fn with_neighbours(cpu: &Cpu, linear: u64, code: &Code, follows_code: bool) -> (Vec<u8>, usize) {
+    let (mut before, mut after) = ([0; BEFORE], [0; AFTER]);
+    let start = match follows_code {
+        true => cpu.read_linear(linear - BEFORE as u64, &mut before),
+        false => 0,
+    };
+    cpu.read_linear(linear + PAGE, &mut after);
+    let page = &code[..code.len() - 1];
+    ([&before[..start], page, &after].concat(), start)
 }
 
 /// Which pages are mapped with one: its neighbours, and all that go on in memory as they do in the

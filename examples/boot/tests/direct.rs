@@ -41,10 +41,12 @@ static void *worker(void *p) {
 __attribute__((noipa, aligned(4096), section(".text.asks"))) static unsigned features(void) {
     unsigned a, b = 0, c, d; __get_cpuid_count(7, 0, &a, &b, &c, &d); return b;
 }
+__attribute__((noipa, aligned(4096), section(".text.asks"))) static uint64_t counter(void) { return __builtin_ia32_rdtsc(); }
 __asm__(".pushsection .text.asks, 1; .balign 4096; .popsection");
 int main(void) {
     unsigned early = 0;
-    for (int i = 0; i < 300; i++) { syscall(SYS_getpid); if (i % 100 == 99) early |= features(); }
+    uint64_t counted = 0;
+    for (int i = 0; i < 300; i++) { syscall(SYS_getpid); if (i % 100 == 99) early |= features(); if (i == 250) counted = counter(); }
     pthread_t t[4];
     for (intptr_t i = 0; i < 4; i++) pthread_create(&t[i], 0, worker, (void *)i);
     for (int i = 0; i < 4; i++) pthread_join(t[i], 0);
@@ -103,6 +105,9 @@ int main(void) {
     FILE *info = fopen("/proc/cpuinfo", "r"); while (fscanf(info, "%63s", word) == 1) known |= !strcmp(word, "avx2");
     /* The same in code that was made here: push rbx; mov eax, 7; xor ecx, ecx; cpuid; mov eax, ebx; pop rbx; ret */
     memcpy(code + 64, "\x53\xb8\7\0\0\0\x31\xc9\x0f\xa2\x89\xd8\x5b\xc3", 14);
+    /* rdtsc; shl rdx, 32; or rax, rdx; ret. The host's counter would be ahead of the guest's. */
+    memcpy(code + 256, "\x0f\x31\x48\xc1\xe2\x20\x48\x09\xd0\xc3", 10);
+    printf("rdtsc %d\n", counted < ((uint64_t (*)(void))(code + 256))());
     printf("cpuid %d %d %d\n", known == (b >> 5 & 1), early == b, ((unsigned (*)(void))(code + 64))() == b);
 }
 "#;
@@ -118,7 +123,7 @@ fn programs_do_what_they_do_on_the_host() {
     };
     let expected = Command::new(&program).output().unwrap().stdout;
     let expected = String::from_utf8(expected).unwrap();
-    assert_eq!(expected.lines().count(), 8, "{expected}");
+    assert_eq!(expected.lines().count(), 9, "{expected}");
     let folder = given.folder().to_str().unwrap();
     // The first stretches are run again by the translator, which must come to the same.
     let ended: Ended = on_last_processor(&boot(&[

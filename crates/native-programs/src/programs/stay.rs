@@ -105,7 +105,7 @@ impl NativePrograms {
         let space = self.spaces.last_mut().filter(|space| space.root == root);
         let verdict = space.and_then(|space| {
             let pace = &mut space.pace;
-            let way = self.ways[usize::from(space.traps_cpuid)];
+            let way = self.ways.with(space.trapped);
             let verdict = pace.stop(&space.stub, started, need, way)?;
             Some((verdict, space.began.elapsed()))
         });
@@ -155,7 +155,7 @@ impl NativePrograms {
         kicker.relay(Arc::new(space.stub.interrupter()));
         let exit = loop {
             let left = end.saturating_duration_since(now).max(STAY_MIN);
-            space.guard_cpuid()?;
+            space.set_traps()?;
             space.pace.enter(&mut space.stub)?;
             let Some(bell) = kicker.listen()? else {
                 return Ok(Stay::Interrupted);
