@@ -1,4 +1,4 @@
-//! A guest that runs the same code for a long time: its translations are renewed, and it behaves
+//! A server that runs the same code for a long time: its translations are renewed, and it behaves
 //! the same.
 
 use crate::common::Guest;
@@ -14,15 +14,35 @@ const ADDS: u32 = 45;
 /// Size of each function in bytes.
 const SIZE: u32 = 3 * ADDS + 1;
 /// Iterations over all functions, each with 250,000 instructions.
-const TURNS: u32 = 6200;
+const TURNS: u32 = 4000;
+/// System calls in each iteration, as a server makes them.
+const CALLS: u32 = 10;
+const EFER: u32 = 0xc000_0080;
+const LSTAR: u32 = 0xc000_0082;
 
 #[test]
 fn code_that_has_run_for_long_is_translated_once_more() {
     let mut guest = Guest::long_mode(|a| {
-        let [mut again, mut next] = [(); 2].map(|()| a.create_label());
+        let [mut again, mut next, mut call, mut called] = [(); 4].map(|()| a.create_label());
+        a.mov(ecx, EFER).unwrap();
+        a.rdmsr().unwrap();
+        a.or(eax, 1).unwrap();
+        a.wrmsr().unwrap();
+        a.mov(ecx, LSTAR).unwrap();
+        a.lea(rax, ptr(called)).unwrap();
+        a.wrmsr().unwrap();
         a.xor(eax, eax).unwrap();
         a.mov(ecx, TURNS).unwrap();
         a.set_label(&mut again).unwrap();
+        // System calls that only continue at the next instruction.
+        a.mov(esi, ecx).unwrap();
+        a.mov(edx, CALLS).unwrap();
+        a.set_label(&mut call).unwrap();
+        a.syscall().unwrap();
+        a.set_label(&mut called).unwrap();
+        a.dec(edx).unwrap();
+        a.jne(call).unwrap();
+        a.mov(ecx, esi).unwrap();
         a.mov(ebx, FAR).unwrap();
         a.set_label(&mut next).unwrap();
         a.call(rbx).unwrap();

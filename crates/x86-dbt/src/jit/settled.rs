@@ -12,9 +12,11 @@ const LOOK_AFTER: u64 = 1 << 27;
 /// off.
 const LOOKS: u32 = 4;
 const OTHERS: usize = 64;
-/// Likewise while no programs run. Linux's self-tests of ciphers take seven checks, and the kernel
-/// reuses its units when it resumes booting.
-const KERNEL_LOOKS: u32 = 10;
+/// Likewise while programs make fewer than [`CALLS`] system calls between two checks. Only the
+/// kernel's code is scattered, so a guest that computes gains little, and should lose less.
+const COMPUTING_LOOKS: u32 = 64;
+/// One in 100,000 instructions: servers make ten times as many.
+const CALLS: u64 = LOOK_AFTER / 100_000;
 /// Number of checks that are skipped after a caller has asked which code runs: the guest is about
 /// to migrate, which takes seconds, and its clients would wait while units are translated.
 const REST: u32 = 64;
@@ -68,7 +70,7 @@ impl Settling {
     }
 
     /// Checks the number of units; returns whether to translate them again.
-    fn look(&mut self, ticks: u64, units: usize, has_programs: bool) -> bool {
+    fn look(&mut self, ticks: u64, units: usize, serves: bool) -> bool {
         self.looked = ticks;
         let new = units.abs_diff(std::mem::replace(&mut self.units, units));
         if self.rest > 0 {
@@ -77,7 +79,7 @@ impl Settling {
         }
         let is_quiet = new * OTHERS <= units;
         self.looks = if is_quiet { self.looks + 1 } else { 0 };
-        if self.looks < if has_programs { LOOKS } else { KERNEL_LOOKS } {
+        if self.looks < if serves { LOOKS } else { COMPUTING_LOOKS } {
             return false;
         }
         let Some(enough) = self.enough else {
@@ -103,8 +105,8 @@ impl Cpu {
             return;
         }
         let calls = self.run.system_calls;
-        let has_programs = std::mem::replace(&mut settling.calls, calls) != calls || self.cpl == 3;
-        if settling.look(self.ticks, units.len(), has_programs) {
+        let serves = calls.wrapping_sub(std::mem::replace(&mut settling.calls, calls)) >= CALLS;
+        if settling.look(self.ticks, units.len(), serves) {
             self.forget_translations();
         }
     }
@@ -150,10 +152,10 @@ mod tests {
     }
 
     #[test]
-    fn a_kernel_without_programs_must_be_quiet_for_longer() {
+    fn a_guest_that_computes_must_be_quiet_for_longer() {
         let settling = &mut Settling::default();
         let renewed = (0..100).find(|look| settling.look(look * LOOK_AFTER, 5000, false));
-        assert_eq!(renewed, Some(10));
+        assert_eq!(renewed, Some(64));
     }
 
     #[test]
