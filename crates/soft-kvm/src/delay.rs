@@ -7,14 +7,17 @@ const ROUND_MAX: u64 = 200;
 const PATIENCE: u64 = 300_000;
 /// Nanoseconds of each sleep, by which a delay may end too late.
 pub(crate) const STEP: u64 = 100_000;
+/// Runs after a read of the clock that end at a PAUSE. A loop may read devices between its rounds,
+/// and would then spin for a whole run.
+const WATCHED: u32 = 16;
 
 /// Watches the runs of one processor.
 #[derive(Debug, Default)]
 pub(crate) struct Delay {
     /// The time that the guest has read last in the present run.
     read: Option<u64>,
-    /// The previous run has read the clock.
-    is_possible: bool,
+    /// How many more runs end at a PAUSE, unless one of them reads the clock.
+    watched: u32,
     /// Instructions executed at the end of the previous run.
     ticks: u64,
     /// The time that the loop's first round has read.
@@ -29,14 +32,17 @@ impl Delay {
 
     /// Whether the next run should end at a PAUSE, as it may be a round of such a loop.
     pub(crate) fn is_possible(&self) -> bool {
-        self.is_possible
+        self.watched > 0
     }
 
     /// Must follow each run; returns whether the thread should sleep for a [`STEP`].
     pub(crate) fn end_run(&mut self, ticks: u64, has_paused: bool) -> bool {
         let length = ticks.wrapping_sub(std::mem::replace(&mut self.ticks, ticks));
         let read = self.read.take();
-        self.is_possible = read.is_some();
+        self.watched = match read {
+            Some(_) => WATCHED,
+            None => self.watched.saturating_sub(1),
+        };
         let Some(time) = read.filter(|_| has_paused && length <= ROUND_MAX) else {
             self.began = None;
             return false;
@@ -60,6 +66,18 @@ mod tests {
             ticks += length;
             delay.end_run(ticks, pauses)
         })
+    }
+
+    #[test]
+    fn pauses_are_watched_for_some_runs_after_a_read_of_the_clock() {
+        let mut delay = Delay::default();
+        assert!(!delay.is_possible());
+        delay.read(0);
+        let watched = (0..100).take_while(|&ticks| {
+            delay.end_run(ticks, false);
+            delay.is_possible()
+        });
+        assert_eq!(watched.count(), WATCHED as usize);
     }
 
     #[test]
