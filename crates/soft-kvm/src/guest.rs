@@ -23,6 +23,8 @@ pub(crate) struct Guest {
     pub(crate) native: Native,
     /// Its model cannot be changed any more.
     pub(crate) has_run: bool,
+    /// Some slot logged dirty pages when it was last arranged.
+    pub(crate) is_logged: bool,
     /// The [version](State::version) of the machine that it was last arranged for.
     version: u64,
     /// Which of the [memories](crate::slots::Slots::ram) the processor has.
@@ -55,6 +57,7 @@ impl Guest {
             debug: Debug::default(),
             native: Native::default(),
             has_run: false,
+            is_logged: false,
             version: 0,
             edition: 0,
         })
@@ -85,6 +88,7 @@ impl Guest {
             self.edition = edition;
         }
         self.pending.msrs.rules = Arc::clone(&machine.msr_rules);
+        self.is_logged = machine.slots.are_logged();
         self.version = machine.version();
         Ok(())
     }

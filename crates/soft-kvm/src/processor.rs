@@ -7,7 +7,7 @@ mod msrs;
 mod run;
 
 use std::ffi::c_int;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 pub(crate) use debug::{Debug, DebugExit};
 use kvm_bindings::*;
@@ -15,6 +15,7 @@ use kvm_state::processor::{VcpuState, from_kvm, general, registers, take_system,
 use kvm_state::vectors;
 pub(crate) use msrs::{CommonCounter, TSC_OFFSET};
 use parking_lot::Mutex;
+use x86_dbt::Kicker;
 
 use crate::argument::Argument;
 use crate::chips::APIC_BASE;
@@ -30,6 +31,8 @@ pub(crate) struct Processor {
     id: u32,
     seat: Arc<Seat>,
     page: Arc<RunPage>,
+    /// Ends its runs, once it has run and can no longer be made anew.
+    kicker: OnceLock<Kicker>,
     /// As the VMM has described it.
     cpuid: Mutex<Vec<kvm_cpuid_entry2>>,
 }
@@ -41,6 +44,7 @@ impl Processor {
             id,
             seat,
             page,
+            kicker: OnceLock::new(),
             cpuid: Mutex::default(),
         }
     }

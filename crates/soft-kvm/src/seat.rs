@@ -2,7 +2,7 @@
 //! run; others ask for it with a kick, or wake the thread while the processor is halted.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering, fence};
 
 use parking_lot::{Mutex, MutexGuard};
 use x86_dbt::Kicker;
@@ -55,13 +55,15 @@ impl Seat {
         *self.kicker.lock() = guest.cpu.kicker();
     }
 
+    /// Other threads see a new phase after [`looks`](Self::looks) at the latest.
     pub(crate) fn enter(&self, phase: Phase) {
-        self.phase.store(phase as u8, Ordering::SeqCst);
+        self.phase.store(phase as u8, Ordering::Relaxed);
     }
 
     /// Must come before the thread looks for events.
     pub(crate) fn looks(&self) {
-        self.is_called.store(false, Ordering::SeqCst);
+        self.is_called.store(false, Ordering::Relaxed);
+        fence(Ordering::SeqCst);
     }
 
     /// Tells the thread that there is an event, unless it knows.

@@ -46,9 +46,16 @@ impl Processor {
         let mut guest = self.seat.guest();
         self.take_answer(&mut guest);
         self.mark_code(&guest);
-        let (kicker, signals) = (guest.cpu.kicker(), signals::count());
+        let first;
+        let kicker = if guest.has_run {
+            self.kicker.get_or_init(|| guest.cpu.kicker())
+        } else {
+            first = guest.cpu.kicker();
+            &first
+        };
+        let signals = signals::count();
         let mut call = Call::default();
-        signals::disturbing(self.page.bed(), &kicker, || {
+        signals::disturbing(self.page.bed(), kicker, || {
             loop {
                 call.is_interrupted |= signals::count() != signals;
                 if let Some(answer) = self.turn(&mut guest, &mut call)? {
@@ -321,6 +328,10 @@ impl Processor {
     /// Notes the page that a guest without paging begins on as written, as KVM does.
     fn mark_code(&self, guest: &Guest) {
         const CR0_PG: u64 = 1 << 31;
+        // Processors that run at the same time should not meet at the machine's lock.
+        if !guest.is_logged && !guest.is_outdated(self.machine.version()) {
+            return;
+        }
         let mut machine = self.machine.lock();
         if machine.slots.are_logged() {
             let cpu = guest.cpu.state();
