@@ -10,13 +10,13 @@ const LOOK_AFTER: u64 = 1 << 27;
 /// The guest has settled when this many checks in a row have found at most one new unit for every
 /// [`OTHERS`]: translating them anew takes between a tenth of a second and a second, and must pay
 /// off.
-const LOOKS: u32 = 4;
+const LOOKS: usize = 4;
 const OTHERS: usize = 64;
-/// Likewise while programs make fewer than [`CALLS`] system calls between two checks. Only the
-/// kernel's code is scattered, so a guest that computes gains little, and should lose less.
-const COMPUTING_LOOKS: u32 = 64;
-/// One in 100,000 instructions: servers make ten times as many.
+/// Each of these checks must also find this many new system calls; servers make a few times more.
 const CALLS: u64 = LOOK_AFTER / 100_000;
+/// A guest that computes gains up to a tenth, so it waits for one such check for this many units:
+/// by then it would have gained about as much as translating them costs.
+const UNITS_PER_LOOK: usize = 384;
 /// Number of checks that are skipped after a caller has asked which code runs: the guest is about
 /// to migrate, which takes seconds, and its clients would wait while units are translated.
 const REST: u32 = 64;
@@ -32,7 +32,9 @@ pub(super) struct Settling {
     /// The number of system calls at that check.
     calls: u64,
     /// Checks in a row that found hardly any new units.
-    looks: u32,
+    looks: usize,
+    /// The latest of them that found many system calls, too.
+    serving: usize,
     /// Checks that are still to be skipped.
     rest: u32,
     /// The number of units from which on they are translated again; `None` until the guest has
@@ -47,6 +49,7 @@ impl Default for Settling {
             units: 0,
             calls: 0,
             looks: 0,
+            serving: 0,
             rest: 0,
             enough: Some(UNITS_MIN),
         }
@@ -66,7 +69,7 @@ impl Settling {
 
     /// Keeps all units for a while: a caller is about to read their list.
     pub(super) fn postpone(&mut self) {
-        (self.looks, self.rest) = (0, REST);
+        (self.looks, self.serving, self.rest) = (0, 0, REST);
     }
 
     /// Checks the number of units; returns whether to translate them again.
@@ -79,7 +82,12 @@ impl Settling {
         }
         let is_quiet = new * OTHERS <= units;
         self.looks = if is_quiet { self.looks + 1 } else { 0 };
-        if self.looks < if serves { LOOKS } else { COMPUTING_LOOKS } {
+        self.serving = if is_quiet && serves {
+            self.serving + 1
+        } else {
+            0
+        };
+        if self.serving < LOOKS && self.looks < LOOKS.max(units / UNITS_PER_LOOK) {
             return false;
         }
         let Some(enough) = self.enough else {
@@ -153,9 +161,12 @@ mod tests {
 
     #[test]
     fn a_guest_that_computes_must_be_quiet_for_longer() {
-        let settling = &mut Settling::default();
-        let renewed = (0..100).find(|look| settling.look(look * LOOK_AFTER, 5000, false));
-        assert_eq!(renewed, Some(64));
+        for (units, expected) in [(5000, 13), (100_000, 260)] {
+            let settling = &mut Settling::default();
+            // Programs make many system calls when they start.
+            let renewed = (0..999).find(|at| settling.look(at * LOOK_AFTER, units, at % 4 != 0));
+            assert_eq!(renewed, Some(expected));
+        }
     }
 
     #[test]
