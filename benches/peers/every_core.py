@@ -18,28 +18,32 @@ from pathlib import Path
 
 from guests import boot, qemu, require_programs, run
 
-# Each job runs twice at once. The first round translates its code, and is not timed.
+# Each job runs twice at once, five times. The first two translate its code and are not timed.
 JOBS = {
     "shell loops": "i=0; while [ $i -lt 150000 ]; do i=$((i + 1)); done",
-    "gzips": "gzip -c /tmp/input | cksum",
+    "gzips": "gzip -c $input | cksum",
     "compilers": "gcc -O2 -S -o - $first | cksum",
 }
 PAIRS = """export LC_ALL=C; first=$(find * -name "*.c" | sort | head -n 1)
-head -c 8000000 "$(gcc -print-prog-name=cc1)" > /tmp/input
+input=$(mktemp); trap 'rm $input' EXIT; head -c 8000000 "$(gcc -print-prog-name=cc1)" > $input
+pairs() { for _ in $(seq $1); do job & job; wait; done; }
 """ + "".join(
-    f"job() {{ {job}; }}; job & job; wait; echo @@ start; job & job; wait; echo @@ {name}\n"
+    f"job() {{ {job}; }}; pairs 2; echo @@ start; pairs 3; echo @@ {name}\n"
     for name, job in JOBS.items()
 )
-# The largest files come first, so that neither processor ends long before the other.
+CFLAGS = shlex.quote(os.environ.get("CFLAGS", "-O2"))
+# The largest files come first, so that neither processor ends long before the other. The first
+# build's time includes the boot.
 MAKE = f"""export LC_ALL=C; objects=$(ls -S $(find * -name '*.c') | sed 's/c$/o/')
-make -s -B -j$processors CFLAGS={shlex.quote(os.environ.get("CFLAGS", "-O2"))} $objects &&
-echo "sum $(cat $objects | cksum)"; echo @@ make
+build() {{ make -s -B -j$processors CFLAGS={CFLAGS} $objects; }}
+build && echo @@ make && build && echo "sum $(cat $objects | cksum)"; echo @@ make again
 """
 
 
 def measure(folder, rounds, names):
     """Lists of seconds by row and number of processors."""
-    host = lambda count, script: ["sh", "-c", script]
+    cores = lambda count: ",".join(map(str, sorted(os.sched_getaffinity(0))[:count]))
+    host = lambda count, script: ["taskset", "-c", cores(count), "sh", "-c", script]
     ours = lambda count, script: boot(folder, count, script)
     translated = lambda count, script: boot(folder, count, script, ["--direct=off"])
     soft_kvm = lambda count, script: qemu(folder, count, script, "kvm")
@@ -49,6 +53,7 @@ def measure(folder, rounds, names):
         ("make: boot", ours, MAKE, (1, 2)),
         ("make: QEMU over soft-kvm", soft_kvm, MAKE, (1, 2)),
         ("make: QEMU's TCG", tcg, MAKE, (2,)),
+        ("pairs: the host", host, PAIRS, (1, 2)),
         ("pairs: boot --direct=off", translated, PAIRS, (1, 2)),
         ("pairs: QEMU over soft-kvm", soft_kvm, PAIRS, (1, 2)),
     ]

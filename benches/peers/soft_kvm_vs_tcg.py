@@ -26,15 +26,12 @@ COMPILE = f"""job() {{ gcc -O2 -x c -DSTB_TRUETYPE_IMPLEMENTATION -S -o - {HEADE
 job; echo @@ start; echo "sum $(job)"; echo @@ gcc"""
 
 
-def processor_time(folder, script, accelerator):
-    """Of a guest with Debian's cloud kernel and busybox, with the processes that QEMU starts."""
-    initrd = Path(folder, "initrd")
-    write = [BOOT, "--run", script, "--write-initrd", initrd]
-    subprocess.run(write, check=True, capture_output=True)
+def processor_time(folder, accelerator):
+    """Of Debian's cloud kernel with the folder's initrd, with the processes that QEMU starts."""
     kernel = max(TARGET.glob("guests/linux-image-*cloud*/boot/vmlinuz*"))
     command = ["qemu-system-x86_64", "-accel", accelerator, "-m", "256", "-nodefaults"]
     command += ["-display", "none", "-serial", "stdio", "-no-reboot", "-kernel", kernel]
-    command += ["-initrd", initrd, "-append", "console=ttyS0 quiet panic=-1"]
+    command += ["-initrd", Path(folder, "initrd"), "-append", "console=ttyS0 quiet panic=-1"]
     if accelerator == "kvm":
         command.insert(0, TARGET / "release/softmetal-kvm")
     before = os.times()
@@ -43,21 +40,31 @@ def processor_time(folder, script, accelerator):
     return sum(after[2:4]) - sum(before[2:4])
 
 
+def turns(row, rounds):
+    """The accelerators in turns. Each run follows the other's run of the same job: a host that is a
+    virtual machine is slower with memory that has not been used for a while."""
+    for turn in range(1, rounds + 1):
+        print(f"{row}: round {turn} of {rounds}", file=sys.stderr)
+        yield from ("kvm", "tcg")
+
+
 def measure(folder, rounds):
     """Lists of seconds by row and accelerator."""
     times = defaultdict(lambda: defaultdict(list))
-    for turn in range(1, rounds + 1):
+    # Short runs vary more, so they are repeated more often.
+    for row, script, repeats in ("boot", NOTHING, 5), ("boot and work", WORK, 3):
+        write = [BOOT, "--run", script, "--write-initrd", Path(folder, "initrd")]
+        subprocess.run(write, check=True, capture_output=True)
+        for accelerator in turns(row, rounds * repeats):
+            times[row][accelerator].append(processor_time(folder, accelerator))
+    row = "gcc -O2, wall time"
+    for accelerator in turns(row, rounds):
         seconds, expected = run(["sh", "-c", COMPILE], folder)
-        times["gcc -O2, wall time"]["host"].append(seconds["gcc"])
-        for accelerator in "kvm", "tcg":
-            print(f"round {turn} of {rounds}: {accelerator}", file=sys.stderr)
-            booted = processor_time(folder, NOTHING, accelerator)
-            times["boot"][accelerator].append(booted)
-            times["work"][accelerator].append(processor_time(folder, WORK, accelerator) - booted)
-            seconds, checksum = run(qemu(folder, 1, COMPILE, accelerator), folder)
-            if checksum != expected:
-                sys.exit(f"{accelerator}: gcc failed, or wrote other code than on the host")
-            times["gcc -O2, wall time"][accelerator].append(seconds["gcc"])
+        times[row]["host"].append(seconds["gcc"])
+        seconds, checksum = run(qemu(folder, 1, COMPILE, accelerator), folder)
+        if checksum != expected:
+            sys.exit(f"{accelerator}: gcc failed, or wrote other code than on the host")
+        times[row][accelerator].append(seconds["gcc"])
     return times
 
 
