@@ -149,7 +149,6 @@ impl Copies {
 
 /// Where CPUID instructions begin, and not only their bytes in the middle of others.
 fn questions(code: &Code) -> impl Iterator<Item = usize> {
-    const CPUID: [u8; 2] = [0x0f, 0xa2];
     memmem::find_iter(code, &CPUID).filter(|&at| is_instruction(code, at))
 }
 
@@ -166,7 +165,6 @@ fn sets_leaf(code: &[u8]) -> bool {
 /// Whether an instruction begins at `at`. Nobody says where the first one in a page does, but
 /// wherever one begins to decode, it soon goes on with the same ones.
 pub(crate) fn is_instruction(code: &[u8], at: usize) -> bool {
-    const BEFORE: usize = 64;
     const LONGEST: usize = 15;
     let first = at.saturating_sub(BEFORE);
     (first..=at.min(first + LONGEST)).any(|start| {
@@ -180,6 +178,9 @@ pub(crate) fn is_instruction(code: &[u8], at: usize) -> bool {
 }
 
 pub(crate) const PAGE: usize = 4096;
+pub(crate) const CPUID: [u8; 2] = [0x0f, 0xa2];
+/// Bytes that [`is_instruction`] decodes before an offset.
+pub(crate) const BEFORE: usize = 64;
 /// Pages with CPUID that programs have executed: `rustc` has some hundred.
 const COPIES_MAX: u64 = 4096;
 /// In 64-bit code an invalid instruction, whatever follows.

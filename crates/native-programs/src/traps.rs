@@ -8,7 +8,7 @@ use std::ops::BitOr;
 
 use memchr::memmem;
 
-use crate::features::{PAGE, is_instruction};
+use crate::features::{self, PAGE, is_instruction};
 
 /// The instructions that code has, or that a stub traps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -18,8 +18,6 @@ pub(crate) struct Trapped {
     pub(crate) rdtsc: bool,
 }
 
-/// Bytes of the page before a page of code that help to tell where its instructions begin.
-pub(crate) const BEFORE: usize = 64;
 /// Bytes of the next page with which such an instruction may end.
 pub(crate) const AFTER: usize = 2;
 
@@ -44,7 +42,7 @@ impl Trapped {
             })
         };
         Self {
-            cpuid: has(&[0x0f, 0xa2]),
+            cpuid: has(&features::CPUID),
             rdtsc: has(&[0x0f, 0x31]) || has(&[0x0f, 0x01, 0xf9]),
         }
     }
@@ -115,6 +113,7 @@ const ENTRIES: u32 = 32;
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::features::BEFORE;
 
     const CPUID: Trapped = Trapped {
         cpuid: true,

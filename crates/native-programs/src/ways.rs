@@ -1,4 +1,4 @@
-//! The cost of a way to a stub and back on this host, in the stub's processor time.
+//! The cost of entering and leaving a stub on this host, in the stub's processor time.
 
 use std::time::Duration;
 

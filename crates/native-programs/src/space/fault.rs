@@ -7,9 +7,9 @@ use x86_dbt::Cpu;
 use x86_dbt::guest_paging::x86::spec::{ACCESSED, ADDRESS, DIRTY, NO_EXECUTE, WRITE};
 
 use super::{PAGE, REGION, Space};
-use crate::features::Code;
+use crate::features::{BEFORE, Code};
 use crate::files::Files;
-use crate::traps::{AFTER, BEFORE, Trapped};
+use crate::traps::{AFTER, Trapped};
 
 /// What became of a page fault in the stub.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -153,7 +153,7 @@ impl Space {
     }
 }
 
-/// What is in the page of `linear`.
+/// Reads the page that contains `linear`.
 fn code(cpu: &Cpu, linear: u64) -> Code {
     let mut code = [0; _];
     cpu.read_linear(linear & !(PAGE - 1), &mut code);
@@ -172,8 +172,8 @@ fn with_neighbours(cpu: &Cpu, linear: u64, code: &Code, follows_code: bool) -> (
     ([&before[..start], page, &after].concat(), start)
 }
 
-/// Which pages are mapped with one: its neighbours, and all that go on in memory as they do in the
-/// address space, as in a large page.
+/// The pages to map for a fault on page `at`: its neighbours, and all pages that are physically
+/// contiguous with it, as in a large page.
 fn around(at: usize, entries: &[u64; 512]) -> Range<usize> {
     let goes_on = |from: usize, to: usize| {
         let flags = ACCESSED | DIRTY | WRITE | NO_EXECUTE;
