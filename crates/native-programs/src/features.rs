@@ -127,12 +127,11 @@ impl Copies {
     /// Must come before a program goes on that has the copy: its kernel may have written to the
     /// page.
     pub(crate) fn renew(&self, ram: &Ram, page: &CopiedPage) -> io::Result<()> {
-        let mut code = *page.code.borrow();
-        ram.read_page(page.gpa, &mut code[..PAGE]);
-        let is_same = code == *page.code.borrow();
-        if is_same {
+        if ram.page_equals(page.gpa, &page.code.borrow()[..PAGE]) {
             return Ok(());
         }
+        let mut code = *page.code.borrow();
+        ram.read_page(page.gpa, &mut code[..PAGE]);
         self.write(page, &code)
     }
 

@@ -1,6 +1,7 @@
 #![doc = include_str!("../README.md")]
 
 mod check;
+mod code_page;
 mod context;
 mod counters;
 mod features;

@@ -4,13 +4,16 @@
 mod fault;
 
 use std::collections::{BTreeMap, HashSet};
+use std::fmt;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Instant;
 
 use user_stubs::{Stub, StubError};
 use x86_dbt::Cpu;
 use x86_dbt::guest_paging::x86::spec::{ACCESSED, ADDRESS, DIRTY, NO_EXECUTE, PRESENT, WRITE};
 
+use crate::code_page::CodePage;
 use crate::features::CopiedPage;
 use crate::files::Files;
 use crate::pace::Pace;
@@ -21,11 +24,14 @@ pub(crate) use fault::Fault;
 /// is not mapped.
 type Region = Box<[u64; 512]>;
 
-#[derive(Debug)]
 pub(crate) struct Space {
     /// Where its page tables begin.
     pub(crate) root: u64,
     pub(crate) stub: Stub,
+    /// Stops the stub from other threads.
+    pub(crate) interrupter: Arc<dyn Fn() + Send + Sync>,
+    /// The buffer for pages that are examined.
+    code: Box<CodePage>,
     traps: Traps,
     /// The stub's present setting.
     pub(crate) trapped: Trapped,
@@ -56,9 +62,12 @@ pub(crate) struct Space {
 
 impl Space {
     pub(crate) fn new(root: u64, files: &Files, pace: Pace) -> Result<Self, StubError> {
+        let stub = Stub::new(&files.all())?;
         Ok(Self {
             root,
-            stub: Stub::new(&files.all())?,
+            interrupter: Arc::new(stub.interrupter()),
+            stub,
+            code: Box::new(CodePage::EMPTY),
             traps: Traps::default(),
             trapped: Trapped::ALL,
             regions: BTreeMap::new(),
@@ -175,6 +184,14 @@ impl Space {
             }
         }
         Ok(())
+    }
+}
+
+impl fmt::Debug for Space {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Space")
+            .field("root", &self.root)
+            .finish_non_exhaustive()
     }
 }
 

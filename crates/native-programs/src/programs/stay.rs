@@ -152,7 +152,7 @@ impl NativePrograms {
         let end = space.entered + due;
         let mut now = space.entered;
         let kicker = cpu.kicker();
-        kicker.relay(Arc::new(space.stub.interrupter()));
+        kicker.relay(Arc::clone(&space.interrupter));
         let exit = loop {
             let left = end.saturating_duration_since(now).max(STAY_MIN);
             space.set_traps()?;

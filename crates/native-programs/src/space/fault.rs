@@ -7,9 +7,9 @@ use x86_dbt::Cpu;
 use x86_dbt::guest_paging::x86::spec::{ACCESSED, ADDRESS, DIRTY, NO_EXECUTE, WRITE};
 
 use super::{PAGE, REGION, Space};
-use crate::features::{BEFORE, Code};
+use crate::code_page::Needs;
 use crate::files::Files;
-use crate::traps::{AFTER, Trapped};
+use crate::traps::Trapped;
 
 /// What became of a page fault in the stub.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,8 +55,12 @@ impl Space {
         if files.find(entry & ADDRESS).is_none() {
             return Ok(Fault::Guest);
         }
-        if execute && files.copies.cannot_help(&code(cpu, address)) {
-            return Ok(Fault::Ours);
+        let follows_code = |at: usize| at == 0 || entries[at - 1] & NO_EXECUTE == 0;
+        if execute {
+            self.code.read(cpu, address & !(PAGE - 1), follows_code(at));
+            if self.code.needs(&files.copies).translator {
+                return Ok(Fault::Ours);
+            }
         }
         if write && cpu.has_code(entry & ADDRESS) {
             cpu.memory_written(entry & ADDRESS, PAGE);
@@ -106,26 +110,20 @@ impl Space {
             }
             self.copied.remove(&linear);
             if mapping & NO_EXECUTE == 0 {
-                let code = code(cpu, linear);
-                let needs_copy = files.copies.need(&code);
-                let follows_code = near == 0 || entries[near - 1] & NO_EXECUTE == 0;
-                let (around, start) = with_neighbours(cpu, linear, &code, follows_code);
-                let traps = files.copies.traps(&code, &around, start);
-                let needs_trap = traps != Trapped::NONE;
+                self.code.read(cpu, linear, follows_code(near));
+                let needs = self.code.needs(&files.copies);
                 let is_executed = execute && near == at;
-                if needs_trap && is_executed {
-                    self.traps.add_page(linear, traps);
+                if needs.traps != Trapped::NONE && is_executed {
+                    self.traps.add_page(linear, needs.traps);
                 }
-                if needs_copy && is_executed {
-                    let Some(copy) = files.copies.copy(entry & ADDRESS, &code)? else {
+                if needs.copy && is_executed {
+                    let Some(copy) = files.copies.copy(entry & ADDRESS, self.code.code())? else {
                         return Ok(Fault::Unmappable);
                     };
                     place = (files.copied(), copy.offset);
                     mapping &= !WRITE;
                     self.copied.insert(linear, copy);
-                } else if !is_executed
-                    && (needs_copy || needs_trap || files.copies.cannot_help(&code))
-                {
+                } else if !is_executed && needs != Needs::default() {
                     // Until it is executed.
                     mapping |= NO_EXECUTE;
                 }
@@ -151,25 +149,6 @@ impl Space {
         }
         Ok(Fault::Mapped)
     }
-}
-
-/// Reads the page that contains `linear`.
-fn code(cpu: &Cpu, linear: u64) -> Code {
-    let mut code = [0; _];
-    cpu.read_linear(linear & !(PAGE - 1), &mut code);
-    code
-}
-
-/// The page `code` at `linear` with the nearest bytes of its neighbours, and its offset in them.
-fn with_neighbours(cpu: &Cpu, linear: u64, code: &Code, follows_code: bool) -> (Vec<u8>, usize) {
-    let (mut before, mut after) = ([0; BEFORE], [0; AFTER]);
-    let start = match follows_code {
-        true => cpu.read_linear(linear - BEFORE as u64, &mut before),
-        false => 0,
-    };
-    cpu.read_linear(linear + PAGE, &mut after);
-    let page = &code[..code.len() - 1];
-    ([&before[..start], page, &after].concat(), start)
 }
 
 /// The pages to map for a fault on page `at`: its neighbours, and all pages that are physically

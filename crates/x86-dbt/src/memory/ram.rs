@@ -232,6 +232,16 @@ impl Ram {
         page.is_some()
     }
 
+    /// Whether the page of `gpa` is RAM and holds `bytes`.
+    ///
+    /// # Panics
+    ///
+    /// If `bytes` is not as long as a page.
+    #[must_use]
+    pub fn page_equals(&self, gpa: u64, bytes: &[u8]) -> bool {
+        self.page(gpa).is_some_and(|page| page.equals(bytes))
+    }
+
     /// Registers a processor, whose runs `kicker` ends, as a holder of decoded code.
     pub(crate) fn holder(&self, kicker: &Kicker) -> PageHolder {
         let code = Arc::clone(&self.code);
