@@ -4,7 +4,7 @@ use std::ffi::CString;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::ptr;
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use rustix::io::fcntl_dupfd_cloexec;
@@ -14,6 +14,8 @@ use rustix::io::fcntl_dupfd_cloexec;
 pub(crate) struct Process {
     pid: libc::pid_t,
     has_ended: bool,
+    /// Its clock of processor time: asking for it takes a system call.
+    clock: OnceLock<libc::clockid_t>,
     /// The id for other threads, until the host may give it to another process.
     shared_pid: Arc<Mutex<Option<libc::pid_t>>>,
 }
@@ -55,6 +57,7 @@ impl Process {
         Ok(Self {
             pid,
             has_ended: false,
+            clock: OnceLock::new(),
             shared_pid: Arc::new(Mutex::new(Some(pid))),
         })
     }
@@ -68,10 +71,13 @@ impl Process {
         if self.has_ended {
             return Err(io::Error::from_raw_os_error(libc::ESRCH));
         }
+        if let Some(&clock) = self.clock.get() {
+            return Ok(clock);
+        }
         let mut clock = 0;
         // SAFETY: `clock` is written before the call returns.
         check(unsafe { libc::clock_getcpuclockid(self.pid, &raw mut clock) })?;
-        Ok(clock)
+        Ok(*self.clock.get_or_init(|| clock))
     }
 
     /// The part of it spent in the process's own code, not in the host's kernel. Zero if the host
