@@ -194,7 +194,7 @@ impl Processor {
             return Err(libc::EINVAL);
         }
         let cpuid = cpuid::described(self.id, entries);
-        if cpuid != guest.cpuid {
+        if !guest.has_run && cpuid != guest.cpuid {
             guest.renew(cpuid)?;
             self.seat.is_renewed(&guest);
         }

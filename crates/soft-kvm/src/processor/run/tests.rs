@@ -34,3 +34,21 @@ fn a_second_start_up_message_keeps_no_processor_awake() {
         assert!(!has_event(), "{command:#x} is done with");
     }
 }
+
+#[test]
+fn a_processor_that_has_run_keeps_its_model() {
+    let machine = Machine::new();
+    let file = machine.ioctl(request::CREATE_VCPU, number(0)).unwrap();
+    let Some(Object::Processor(processor)) = objects::get(file) else {
+        panic!("no processor");
+    };
+    let model = || processor.seat.guest().cpuid.clone();
+    let first = model();
+    // The VMM has set no entries before, so that an empty list is no change for KVM.
+    processor.seat.guest().has_run = true;
+    assert_eq!(processor.describe(&[], true), Ok(0));
+    assert_eq!(model(), first);
+    processor.seat.guest().has_run = false;
+    assert_eq!(processor.describe(&[], true), Ok(0));
+    assert_ne!(model(), first);
+}
