@@ -55,8 +55,8 @@ struct Shared {
     stop: Mutex<Option<Stop>>,
     /// Processors that no interrupt can wake.
     dead: AtomicUsize,
-    /// Nanoseconds spent executing, of all threads together.
-    busy: AtomicU64,
+    /// Time spent executing, of all threads together.
+    busy: Mutex<Duration>,
 }
 
 /// The board, lent for a run.
@@ -66,7 +66,8 @@ struct Lent(*mut Board);
 // for the others before it uses the board again.
 unsafe impl Send for Lent {}
 
-/// A processor as other threads reach it.
+/// A processor as other threads reach it. Each has cache lines of its own.
+#[repr(align(128))]
 struct Seat {
     kicker: Kicker,
     thread: Thread,
@@ -105,13 +106,13 @@ impl Processors {
             is_over: AtomicBool::new(false),
             stop: Mutex::default(),
             dead: AtomicUsize::new(0),
-            busy: AtomicU64::new(0),
+            busy: Mutex::default(),
         };
         workers.run(&shared, &mut self.all);
         // Runs that are counted in instructions can follow.
         board.switch_to(0, self.all[0].cpu.ticks(), 1);
         let stop = lock(&shared.stop).take();
-        let busy = Duration::from_nanos(shared.busy.into_inner());
+        let busy = *lock(&shared.busy);
         (stop.unwrap_or(Stop::TimeLimit), busy)
     }
 }
@@ -157,13 +158,19 @@ impl Shared {
             ];
             let all = all.iter().filter(|(waits, _)| *waits);
             let waits = all.fold(0, |waits, (_, bit)| waits | bit);
-            let before = seat.waits.swap(waits, Ordering::SeqCst);
+            // Stores of the same value would take the cache line from a processor that polls it.
+            let before = seat.waits.load(Ordering::SeqCst);
+            if waits != before {
+                seat.waits.store(waits, Ordering::SeqCst);
+            }
             if waits & !before != 0 && number != own {
                 seat.stir();
             }
         }
         let deadline = board.next_deadline().unwrap_or(u64::MAX);
-        self.deadline.store(deadline, Ordering::SeqCst);
+        if deadline != self.deadline.load(Ordering::SeqCst) {
+            self.deadline.store(deadline, Ordering::SeqCst);
+        }
         if let Some(outcome) = board.outcome()
             && !self.is_over()
         {
@@ -186,7 +193,7 @@ impl Shared {
         mut direct: Option<&mut NativePrograms>,
     ) {
         let seat = &self.seats[number];
-        let (mut pauses, mut polls) = (0, false);
+        let (mut pauses, mut polls, mut busy) = (0, false, Duration::ZERO);
         processor.cpu.set_pause_exit(self.seats.len() > 1);
         while !self.is_over() {
             if number == 0 && Instant::now() >= self.end {
@@ -218,8 +225,7 @@ impl Shared {
                 None => processor.cpu.run(&mut reach, budget),
             };
             seat.enter(AWAY);
-            let passed = u64::try_from(begun.elapsed().as_nanos()).unwrap_or(0);
-            self.busy.fetch_add(passed, Ordering::Relaxed);
+            busy += begun.elapsed();
             match exit {
                 Exit::Shutdown => self.finish(Stop::Shutdown),
                 Exit::Halt => {
@@ -244,6 +250,7 @@ impl Shared {
             pauses = 0;
         }
         seat.enter(AWAY);
+        *lock(&self.busy) += busy;
     }
 
     /// Sleeps until something comes for the processor, a device's deadline, or the end.

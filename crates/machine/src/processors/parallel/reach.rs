@@ -118,7 +118,10 @@ impl NativeTime for Reach<'_> {
     }
 
     fn pass(&mut self, _: Duration) {
-        self.board(|_| ());
+        // Native programs stop every few microseconds, and should not meet at the board's lock.
+        if self.time_left() == Some(Duration::ZERO) {
+            self.board(|_| ());
+        }
     }
 
     fn is_interrupted(&mut self) -> bool {
