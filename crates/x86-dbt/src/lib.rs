@@ -57,7 +57,7 @@ pub use pc_platform::{
     Clock, InterruptSource, Mmio, MsrAnswer, NativeTime, Platform, PortIo, SteadyTsc,
 };
 pub use vm_memory;
-pub use warm_up::warm_up;
+pub use warm_up::{grow_thread_heap, warm_up};
 
 /// x87, MMX, SSE and AVX instructions, executed by the host's own: re-exports of [`x86_native`].
 pub mod native {

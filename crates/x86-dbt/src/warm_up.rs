@@ -1,5 +1,7 @@
-//! One-time initialisation of a process, done on another thread before its first guest needs it.
+//! One-time initialisation of a process and its threads, before the first guest needs it.
 
+use std::cell::Cell;
+use std::hint::black_box;
 use std::thread;
 
 use iced_x86::{Decoder, DecoderOptions, Encoder};
@@ -21,6 +23,33 @@ pub fn warm_up(heap: usize) {
     };
     // If no thread can be created, everything is initialised on demand.
     let _ = thread::Builder::new().name("warm up".into()).spawn(warm);
+}
+
+/// Makes room in this thread's heap for the decoded code of a kernel, in huge pages. Call it on
+/// each new thread that runs a processor.
+///
+/// glibc grows a thread's heap by one `mprotect` and one page fault for every 4 KiB, but keeps the
+/// address range when the heap shrinks. The memory is allocated only when it is used.
+#[expect(unsafe_code, reason = "advice about memory has no safe interface")]
+pub fn grow_thread_heap() {
+    /// Less than glibc maps on its own.
+    const SIZE: usize = 100 << 10;
+    const BLOCKS: usize = 400;
+    const HUGE: usize = 2 << 20;
+    thread_local!(static IS_DONE: Cell<bool> = const { Cell::new(false) });
+    if IS_DONE.replace(true) {
+        return;
+    }
+    let blocks = [(); BLOCKS].map(|()| black_box(Vec::<u8>::with_capacity(SIZE)));
+    let (first, last) = (blocks[0].as_ptr(), blocks[BLOCKS - 1].as_ptr());
+    let length = last.addr().wrapping_sub(first.addr());
+    drop(blocks);
+    // Other allocators place the blocks differently.
+    if (HUGE..(BLOCKS + 1) * SIZE).contains(&length) {
+        let start = first.map_addr(|address| address.next_multiple_of(HUGE));
+        // SAFETY: the advice changes no content, and fails where nothing is mapped.
+        unsafe { libc::madvise(start.cast_mut().cast(), length - HUGE, libc::MADV_HUGEPAGE) };
+    }
 }
 
 /// The memory that the allocator will hand out next.

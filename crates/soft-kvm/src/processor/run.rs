@@ -5,13 +5,12 @@ use std::thread;
 
 use kvm_bindings::*;
 use parking_lot::MutexGuard;
-use x86_dbt::{Cpu, Exit};
+use x86_dbt::{Cpu, Exit, grow_thread_heap};
 
 use super::Processor;
 use super::debug::next_address;
 use super::msrs::TSC_OFFSET;
 use crate::Answer;
-use crate::allocator;
 use crate::chips::Chips;
 use crate::clock::now;
 use crate::delay;
@@ -215,7 +214,7 @@ impl Processor {
             guest.cpu.expect_outside_writes();
         }
         if !std::mem::replace(&mut guest.has_run, true) && !is_confined() {
-            allocator::grow();
+            grow_thread_heap();
         }
         guest.pending.wants_window = self.page.wants_window();
         guest.pending.begin(guest.cpu.ticks(), length);

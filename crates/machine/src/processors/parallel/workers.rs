@@ -119,6 +119,7 @@ impl Worker {
         let (orders, taken) = mpsc::channel::<Order>();
         let (answer, answers) = mpsc::channel();
         let work = move || {
+            x86_dbt::grow_thread_heap();
             let mut direct = None;
             let mut made_by: Option<Arc<DirectPlan>> = None;
             for order in taken {
