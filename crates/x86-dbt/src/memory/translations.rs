@@ -25,6 +25,9 @@ pub(crate) const SPACES_MAX: usize = 8;
 /// translations.
 const CHANGES_MAX: usize = 1 << 11;
 
+/// A table that is cleared with fewer translations than this gives up most of its capacity.
+const FEW: usize = 64;
+
 /// Translations by linear page and bank, with a record of changes since they were
 /// [restored](Self::begin): restoring the same state again only needs to undo those.
 #[derive(Default)]
@@ -58,7 +61,12 @@ impl Pages {
     }
 
     fn clear(&mut self) {
+        let used = self.known.len();
         self.known.clear();
+        // Clearing takes time by capacity, and a guest without PCIDs clears at each task switch.
+        if (1..FEW).contains(&used) {
+            self.known.shrink_to(4 * FEW);
+        }
         self.changes = None;
     }
 
