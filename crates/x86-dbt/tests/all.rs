@@ -12,6 +12,7 @@ mod hypervisor;
 mod interpreter;
 mod interrupts;
 mod listing;
+mod loops;
 mod mapped_elsewhere;
 mod mov_ss;
 mod observe;

@@ -346,7 +346,7 @@ impl Lowering<'_> {
         use Mnemonic as M;
         let parts = [access.base, access.index].map(Register::full_register);
         let is_part = |register| register != Register::None && parts.contains(&register);
-        self.guest.instructions.iter().all(|i| {
+        self.guest.translated().iter().all(|i| {
             let moves = matches!(i.mnemonic(), M::Add | M::Sub | M::Inc | M::Dec);
             moves || !writes(self.factory.info(i), is_part)
         })

@@ -209,8 +209,7 @@ fn text(i: &Instruction) -> Option<Text> {
     (is_plain && i.has_rep_prefix()).then_some(text)
 }
 
-/// How `i` uses the flags. Shifts, multiplications and scans leave some flags unchanged on some
-/// processors, and all of them with a count of zero.
+/// How `i` uses the flags. Those that it leaves [undefined](super::undefined) count as written.
 pub(super) fn flag_use(i: &Instruction) -> FlagUse {
     use Mnemonic as M;
     let (reads, modifies) = (i.rflags_read() & STATUS, i.rflags_modified() & STATUS);
@@ -225,6 +224,9 @@ pub(super) fn flag_use(i: &Instruction) -> FlagUse {
             | M::Xor
             | M::Test
             | M::Xadd
+            | M::Cmpxchg
+            | M::Mul
+            | M::Imul
             | M::Ptest
             | M::Comisd
             | M::Comiss
@@ -241,9 +243,19 @@ pub(super) fn flag_use(i: &Instruction) -> FlagUse {
     match () {
         () if modifies == 0 && reads == 0 => FlagUse::None,
         () if modifies == 0 => FlagUse::Reads,
-        () if fully => FlagUse::Overwrites,
+        () if fully || is_constant_shift(i) => FlagUse::Overwrites,
         () => FlagUse::Changes { reads: reads != 0 },
     }
+}
+
+/// Whether `i` shifts 32 or 64 bits by a constant that is not 0, and so writes all status flags.
+pub(super) fn is_constant_shift(i: &Instruction) -> bool {
+    use Mnemonic as M;
+    matches!(i.mnemonic(), M::Shl | M::Sal | M::Shr | M::Sar)
+        && is_gpr(i, 0)
+        && i.op0_register().size() >= 4
+        && i.op1_kind() == OpKind::Immediate8
+        && i.rflags_modified() != 0
 }
 
 fn float_class(native: &NativeOp, mode: Mode) -> Class {

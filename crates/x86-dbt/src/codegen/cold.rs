@@ -227,8 +227,23 @@ impl Lowering<'_> {
             None => turn.from.push(from),
         }
         self.flags.host = false;
+        self.end_turns();
+    }
+
+    /// Likewise with the flags in the header.
+    pub(super) fn turn_to_top(&mut self, executed: usize) {
+        self.change_budget(Alu::Sub, executed);
+        // The unit is valid as long as it runs.
+        let from = self.code.jcc(GREATER_EQUAL);
+        self.code.bind(from, self.top);
+        self.end_turns();
+    }
+
+    /// Exits, as the budget is too small for another iteration.
+    fn end_turns(&mut self) {
         self.change_budget(Alu::Add, self.guest.instructions.len());
         self.spill_flags();
+        self.exchange();
         self.leave_for(self.guest.rip);
     }
 

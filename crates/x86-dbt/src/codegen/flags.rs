@@ -68,6 +68,7 @@ impl Lowering<'_> {
             self.spill_flags();
         }
         self.flags.host = false;
+        self.flags.undefined = Undefined::NONE;
     }
 
     /// Puts the flags into the header, where the interpreter and other units find them. Clobbers
@@ -86,8 +87,8 @@ impl Lowering<'_> {
         if flags.host {
             return self.code.save_flags(flags.undefined);
         }
-        self.remake_flags(flags.source.expect("the flags are somewhere"));
-        self.code.save_flags(Undefined::NONE);
+        let undefined = self.remake_flags(flags.source.expect("the flags are somewhere"));
+        self.code.save_flags(undefined);
     }
 
     /// Must come before `i`: saves the flags to the header if `i` would read undefined flags, or if
@@ -103,8 +104,12 @@ impl Lowering<'_> {
         if self.flags.host {
             return;
         }
-        match self.flags.source {
-            Some(source) => self.remake_flags(source),
+        match self.flags.source.map(|source| self.remake_flags(source)) {
+            Some(Undefined::NONE) => {}
+            Some(undefined) => {
+                self.code.save_flags(undefined);
+                self.code.restore_flags();
+            }
             None => self.code.restore_flags(),
         }
         self.flags.host = true;
@@ -140,7 +145,7 @@ impl Lowering<'_> {
 
     /// Whether the flags before instruction `op` are overwritten before any code can read them.
     fn are_flags_dead(&self, op: usize) -> bool {
-        for (i, class) in self.guest.instructions.iter().zip(&self.classes).skip(op) {
+        for (i, class) in self.guest.translated().iter().zip(&self.classes).skip(op) {
             match class {
                 Class::Nothing | Class::Lea => continue,
                 Class::Ident(ident) if ident.span == 0 => {}
@@ -156,22 +161,25 @@ impl Lowering<'_> {
     }
 
     /// Whether instruction `op` saves its memory operand to the header.
-    pub(super) fn keeps_operand(&self, op: usize) -> bool {
-        let i = &self.guest.instructions[op];
-        needs_operand(i) && !self.counts_edges && self.are_flags_released(op + 1)
+    pub(super) fn copies_operand(&self, op: usize) -> bool {
+        needs_operand(&self.guest.instructions[op]) && self.are_flags_released(op + 1)
     }
 
-    /// Whether instruction `op` must read the saved copy of its memory operand: memory may have
-    /// changed since, and recomputed flags would be those of another value.
+    /// Whether later code relies on that copy.
+    pub(super) fn keeps_operand(&self, op: usize) -> bool {
+        !self.counts_edges && self.copies_operand(op)
+    }
+
+    /// Whether instruction `op` must read the copy itself: memory may have changed since, and
+    /// recomputed flags would be those of another value.
     pub(super) fn reads_copy(&self, op: usize) -> bool {
-        let i = &self.guest.instructions[op];
-        self.is_parallel && needs_operand(i) && self.are_flags_released(op + 1)
+        self.is_parallel && self.copies_operand(op)
     }
 
     /// Whether the flags before instruction `op` are still needed when other code clobbers the
     /// host's.
     fn are_flags_released(&self, op: usize) -> bool {
-        for (i, class) in self.guest.instructions.iter().zip(&self.classes).skip(op) {
+        for (i, class) in self.guest.translated().iter().zip(&self.classes).skip(op) {
             match class {
                 Class::Nothing | Class::Lea | Class::Branch => {}
                 Class::Ident(ident) if ident.span == 0 => match flag_use(i) {

@@ -2,6 +2,8 @@
 
 use iced_x86::Instruction;
 
+use super::exchange::Exchanges;
+use super::ident::is_moved;
 use crate::native::NativeOp;
 
 /// Consecutive instructions, of which only the last may jump out of the block.
@@ -10,13 +12,32 @@ pub(crate) struct GuestCode<'a> {
     /// Where the first is in linear memory, and in the code segment.
     pub(crate) linear: u64,
     pub(crate) rip: u64,
-    /// Decoded from `bytes`.
+    /// Decoded from `bytes`, with the names of `exchanges` exchanged.
     pub(crate) instructions: &'a [Instruction],
+    pub(crate) exchanges: Exchanges,
     pub(crate) bytes: &'a [u8],
     /// One for each instruction.
     pub(crate) details: Vec<Detail<'a>>,
     /// Whether execution may continue after the last instruction.
     pub(crate) falls_through: bool,
+}
+
+impl GuestCode<'_> {
+    pub(super) fn bytes_of(&self, op: usize) -> &[u8] {
+        &self.bytes[self.details[op].start..][..self.instructions[op].len()]
+    }
+
+    /// Whether instruction `op` has a register operand that is not in the host register of the same
+    /// name.
+    pub(super) fn has_moved(&self, op: usize) -> bool {
+        let i = &self.instructions[op];
+        self.exchanges.renames(op, i) || (0..i.op_count()).any(|n| is_moved(i, n))
+    }
+
+    /// The instructions that get host code: a loop with [`Exchanges`] is left at its end.
+    pub(super) fn translated(&self) -> &[Instruction] {
+        &self.instructions[..self.exchanges.length().unwrap_or(self.instructions.len())]
+    }
 }
 
 /// The interpreter's information about an instruction.

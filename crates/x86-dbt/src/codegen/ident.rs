@@ -6,7 +6,7 @@ use core::mem::offset_of;
 use iced_x86::{Code as Opcode, Instruction, MemoryOperand, Mnemonic, OpAccess, OpKind, Register};
 
 use super::access::Access;
-use super::classify::{FlagUse, Ident, Registers, flag_use, is_high_byte};
+use super::classify::{Ident, Registers, is_high_byte};
 use super::either::takes_memory;
 use super::emit::*;
 use super::lower::Lowering;
@@ -47,20 +47,21 @@ impl At {
 }
 
 impl Lowering<'_> {
-    pub(super) fn ident_registers(&mut self, op: usize, i: &Instruction, bytes: &[u8]) {
+    pub(super) fn ident_registers(&mut self, op: usize, i: &Instruction) {
         self.keep_count(op, i);
         self.prepare_flags(op, i);
-        self.keep(i, bytes, &[S0, S1]);
+        // S0 comes last, as it may hold the distance of a shared check.
+        self.keep(op, &[S1, S0]);
         self.settle_flags(op, i);
     }
 
-    /// Emits `i`, which has no memory operand and the encoding `bytes`. Registers that the host
-    /// keeps elsewhere are replaced by the `free` ones, or by their slots in memory.
-    pub(super) fn keep(&mut self, i: &Instruction, bytes: &[u8], free: &[Reg]) {
-        if !self.is_wide() || (0..i.op_count()).any(|n| is_moved(i, n)) {
-            self.encode_moved(i, free);
+    /// Emits instruction `op`, which has no memory operand. Registers that the host keeps elsewhere
+    /// are replaced by the `free` ones, or by their slots in memory.
+    pub(super) fn keep(&mut self, op: usize, free: &[Reg]) {
+        if self.is_wide() && !self.guest.has_moved(op) {
+            self.code.put(self.guest.bytes_of(op));
         } else {
-            self.code.put(bytes);
+            self.encode_moved(&self.guest.instructions[op], free);
         }
     }
 
@@ -72,10 +73,8 @@ impl Lowering<'_> {
             ..Access::read(ident.span, i)
         };
         let is_x87 = ident.registers == Registers::X87;
-        // To save or recompute flags, the operand's own address must be in S0.
-        let is_move = flag_use(i) == FlagUse::None && !is_high_store(i);
-        if is_move
-            && !is_x87
+        // These need the operand's own address in S0.
+        if !(is_x87 || is_high_store(i) || self.copies_operand(op))
             && let Some((base, displacement)) = self.reach_beside(op, Operand::Memory, access)
         {
             let at = At {
@@ -83,6 +82,7 @@ impl Lowering<'_> {
                 index: Register::R14,
                 displacement: i64::from(displacement).cast_unsigned(),
             };
+            self.prepare_flags(op, i);
             self.encode_at(i, at, &[S1]);
             return self.settle_flags(op, i);
         }
@@ -503,7 +503,7 @@ pub(super) fn gpr_number(register: Register) -> u8 {
 }
 
 /// The part of host register `host` that is as wide as `register`.
-fn same_size(register: Register, host: Reg) -> Register {
+pub(super) fn same_size(register: Register, host: Reg) -> Register {
     let base = match register.size() {
         1 => {
             // AL CL DL BL AH CH DH BH SPL ..: this is only called for registers from R8 on.

@@ -15,9 +15,9 @@ use super::classify::{Class, FENCE, Registers, classify, is_near};
 use super::cluster::{ClusterPolicy, clusters};
 use super::cold::{Cold, Turn};
 use super::emit::*;
+use super::exchange::named;
 use super::flags::Flags;
 use super::guest_code::{Detail, GuestCode};
-use super::ident::is_moved;
 use super::share::{Lead, Shares};
 use super::site::Site;
 use super::system::System;
@@ -88,6 +88,8 @@ pub(crate) struct Lowering<'a> {
     pub(super) encoder: Encoder,
     pub(super) flags: Flags,
     pub(super) factory: InstructionInfoFactory,
+    /// Where an iteration starts whose budget is charged and whose flags are in the header.
+    pub(super) top: usize,
     pub(super) turn: Option<Turn>,
     pub(super) cold: Vec<Cold>,
     /// Ranges of the code out of line.
@@ -164,7 +166,11 @@ impl<'a> Lowering<'a> {
         let shares = if policy.checks_alone || mode.is_narrow() || policy.counts_edges {
             Shares::default()
         } else {
-            Shares::of(instructions, &as_executed(&classes, &ends), &mut factory)
+            Shares::of(
+                guest.translated(),
+                &as_executed(&classes, &ends),
+                &mut factory,
+            )
         };
         let registers = classes.iter().map(|class| match class {
             Class::Ident(ident) => ident.registers,
@@ -185,6 +191,7 @@ impl<'a> Lowering<'a> {
             encoder: Encoder::new(64),
             flags: Flags::ENTRY,
             factory,
+            top: 0,
             turn: None,
             cold: Vec::new(),
             cold_ranges: Vec::new(),
@@ -209,9 +216,8 @@ impl<'a> Lowering<'a> {
     pub(crate) fn list(mut self) -> (Lowered, Vec<Mark>, Vec<Treatment>) {
         self.marks = Some(Vec::new());
         let ops = self.classes.iter().zip(&self.untranslated);
-        let guest = self.guest.instructions.iter().zip(&self.guest.details);
-        let treatments = ops.zip(guest).map(|((class, untranslated), (i, detail))| {
-            Treatment::of(*class, *untranslated, i, detail)
+        let treatments = ops.enumerate().map(|(op, (class, untranslated))| {
+            Treatment::of(*class, *untranslated, self.guest, op)
         });
         let treatments = treatments.collect();
         self.lower();
@@ -233,6 +239,8 @@ impl<'a> Lowering<'a> {
         self.mark(None);
         self.check_budget();
         self.load_registers();
+        self.exchange();
+        self.top = self.code.here();
         self.count_edge();
         self.body();
         self.out_of_line();
@@ -289,7 +297,11 @@ impl<'a> Lowering<'a> {
         let mut op = 0;
         let instructions = self.guest.instructions;
         while let Some(i) = instructions.get(op) {
-            self.instruction(op, i, self.bytes_of(op), self.classes[op]);
+            if op >= self.guest.translated().len() {
+                self.mark(None);
+                return self.exit(op, i.ip());
+            }
+            self.instruction(op, i, self.classes[op]);
             op = usize::from(self.ends[op]);
         }
         if self.guest.falls_through && !self.ends_in_jump(instructions.len() - 1) {
@@ -297,11 +309,6 @@ impl<'a> Lowering<'a> {
             self.mark(None);
             self.exit(instructions.len(), self.after(last));
         }
-    }
-
-    pub(super) fn bytes_of(&self, op: usize) -> &'a [u8] {
-        let start = self.guest.details[op].start;
-        &self.guest.bytes[start..start + self.guest.instructions[op].len()]
     }
 
     /// Charges the whole unit to the budget, and exits if the budget is too small.
@@ -368,13 +375,13 @@ impl<'a> Lowering<'a> {
             .store_imm(offset_of!(Header, fop), u32::from(opcode));
     }
 
-    pub(super) fn instruction(&mut self, op: usize, i: &Instruction, bytes: &[u8], class: Class) {
+    pub(super) fn instruction(&mut self, op: usize, i: &Instruction, class: Class) {
         self.mark(Some(op));
         let dies = self.keep_flags(op);
         let (start, flags, cold) = (self.code.here(), self.flags, self.cold.len());
         let x87 = self.x87;
         self.was_held = self.held.take();
-        self.template(op, i, bytes, class);
+        self.template(op, i, class);
         if self.leaves_s0(i, class) {
             self.held = self.was_held;
         }
@@ -427,21 +434,21 @@ impl<'a> Lowering<'a> {
 
     /// Whether the code for `i` clobbers no more than S1, and is never resumed from out of line.
     fn leaves_s0(&self, i: &Instruction, class: Class) -> bool {
+        let spilled = || named(i).filter(|&number| is_spilled(number)).count();
         match class {
-            Class::Nothing => true,
-            Class::Ident(ident) => {
-                ident.span == 0 && self.is_wide() && !(0..i.op_count()).any(|n| is_moved(i, n))
-            }
+            Class::Nothing | Class::Branch => true,
+            Class::Ident(ident) => ident.span == 0 && self.is_wide() && spilled() < 2,
+            Class::Lea => self.is_wide() && spilled() == 0,
             _ => false,
         }
     }
 
-    pub(super) fn template(&mut self, op: usize, i: &Instruction, bytes: &[u8], class: Class) {
+    pub(super) fn template(&mut self, op: usize, i: &Instruction, class: Class) {
         match class {
             Class::Nothing => {}
             Class::Ident(ident) => {
                 if ident.span == 0 {
-                    self.ident_registers(op, i, bytes);
+                    self.ident_registers(op, i);
                 } else {
                     self.ident_memory(op, i, ident);
                 }
@@ -479,9 +486,17 @@ impl<'a> Lowering<'a> {
     pub(super) fn call_simulate(&mut self, op: usize) {
         let end = usize::from(self.ends[op]);
         let site = Site::new(self.unit, op, end, self.untranslated[op]);
+        self.exchange();
         self.code.store_site(site);
         self.code.call_frame(offset_of!(Header, simulate));
+        self.exchange();
         self.load_registers();
+    }
+
+    /// Moves the registers of a loop to their [other places](super::exchange), or back. Clobbers
+    /// S0.
+    pub(super) fn exchange(&mut self) {
+        self.code.exchange(&self.guest.exchanges);
     }
 }
 

@@ -13,6 +13,7 @@ mod cold;
 mod either;
 pub(crate) mod emit;
 pub(crate) mod entry_check;
+pub(crate) mod exchange;
 mod flags;
 pub(crate) mod guest_code;
 mod ident;

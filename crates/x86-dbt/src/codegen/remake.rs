@@ -8,12 +8,14 @@ use core::mem::offset_of;
 
 use iced_x86::{Code as Opcode, Instruction, Mnemonic, OpKind, Register};
 
-use super::classify::is_high_byte;
+use super::classify::{is_constant_shift, is_high_byte};
 use super::emit::*;
 use super::flags::Source;
-use super::ident::{KEPT_OPERAND, gpr_number, is_wide, with_either_operand};
+use super::ident::{KEPT_OPERAND, gpr_number, is_wide, same_size, with_either_operand};
 use super::lower::Lowering;
+use super::undefined::Undefined;
 use crate::memory::layout::Header;
+use crate::native::undefined_flags;
 
 /// How the flags are recomputed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,6 +28,8 @@ enum Remake {
     Undo,
     /// INC and DEC: likewise, with the carry flag from the header.
     Count,
+    /// Shifts by a constant: shift the old value, which is in the header, once more.
+    Shift,
 }
 
 impl Remake {
@@ -46,6 +50,7 @@ impl Remake {
             M::And | M::Or | M::Xor if is_register(0) => Self::Test,
             M::Add | M::Sub if is_whole && !is_same => Self::Undo,
             M::Inc | M::Dec if is_whole => Self::Count,
+            _ if is_whole && is_constant_shift(i) => Self::Shift,
             _ => return None,
         })
     }
@@ -64,13 +69,14 @@ pub(super) fn needs_operand(i: &Instruction) -> bool {
 
 /// Whether this needs more than the registers.
 pub(super) fn needs_header(i: &Instruction) -> bool {
-    needs_operand(i) || Remake::of(i) == Some(Remake::Count)
+    needs_operand(i) || matches!(Remake::of(i), Some(Remake::Count | Remake::Shift))
 }
 
 /// The full registers that must keep the values that `i` left.
 pub(super) fn remade_from(i: &Instruction) -> impl Iterator<Item = Register> {
     let count = match Remake::of(i) {
         Some(Remake::Test | Remake::Count) => 1,
+        Some(Remake::Shift) => 0,
         _ => i.op_count(),
     };
     (0..count)
@@ -86,6 +92,8 @@ impl Lowering<'_> {
             let size = u8::try_from(i.memory_size().size()).expect("a word at most");
             self.code.load_at(size, S1, S0);
             self.code.store(S1, offset_of!(Header, operand));
+        } else if Remake::of(i) == Some(Remake::Shift) {
+            self.put_by(i.op_register(0));
         } else if !self.flags.header {
             self.code.save_carry();
         }
@@ -115,8 +123,9 @@ impl Lowering<'_> {
         self.code.store(from, offset_of!(Header, operand));
     }
 
-    /// Recomputes the flags of `source` in the host's. Clobbers S1.
-    pub(super) fn remake_flags(&mut self, source: Source) {
+    /// Recomputes the flags of `source` in the host's; returns those that are undefined. Clobbers
+    /// S1.
+    pub(super) fn remake_flags(&mut self, source: Source) -> Undefined {
         let i = self.guest.instructions[source.op];
         match Remake::of(&i).expect("it was asked before") {
             Remake::Repeat => self.repeat(source, &i),
@@ -136,7 +145,14 @@ impl Lowering<'_> {
                 self.code.restore_carry();
                 self.code.count(is_wide(&i), is_dec, S1);
             }
+            Remake::Shift => {
+                self.code.load(S1, offset_of!(Header, operand));
+                let mut shift = i;
+                shift.set_op0_register(same_size(i.op0_register(), S1));
+                self.encode(&shift);
+            }
         }
+        Undefined::Always(undefined_flags(&i))
     }
 
     fn repeat(&mut self, source: Source, i: &Instruction) {
@@ -144,7 +160,7 @@ impl Lowering<'_> {
         match moved {
             Some(moved) => self.encode_at(&moved, KEPT_OPERAND, &[S1]),
             None if needs_operand(i) => self.encode_at(i, KEPT_OPERAND, &[S1]),
-            None => self.keep(i, self.bytes_of(source.op), &[S1]),
+            None => self.keep(source.op, &[S1]),
         }
     }
 

@@ -177,6 +177,8 @@ impl Lowering<'_> {
                 } else {
                     Way::Tlb(self.fill_slot(stretch))
                 };
+                // The code out of line comes back with the distance in S0, too.
+                self.held = Some(stretch.slot);
                 self.lead = Some(Lead {
                     way,
                     stretch,
@@ -264,6 +266,7 @@ impl Lowering<'_> {
     /// in the header.
     pub(super) fn unshare(&mut self, executed: usize) {
         self.settle_budget(executed);
+        self.exchange();
         let next = self.guest.instructions[executed].ip();
         self.link_as(next, LinkKind::Alone);
     }

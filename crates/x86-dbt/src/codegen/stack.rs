@@ -96,10 +96,14 @@ impl Lowering<'_> {
         let word = stack_word(i);
         let number = gpr_number(i.op_register(0));
         if number != 4
-            && !is_spilled(number)
             && let Some((base, above)) = self.reach_word_beside(op, Access::pop(word))
         {
-            self.code.load_beside(number, base, above);
+            if is_spilled(number) {
+                self.code.load_beside(S1, base, above);
+                self.code.store(S1, spill_slot(number));
+            } else {
+                self.code.load_beside(number, base, above);
+            }
             return self.move_stack(STACK, word.into());
         }
         self.reach_stack(op, Access::pop(word));

@@ -4,6 +4,7 @@ use core::mem::offset_of;
 
 use iced_x86::{Decoder, DecoderOptions, Instruction, Mnemonic, OpKind, Register};
 
+use super::exchange::Exchanges;
 use super::guest_code::{Detail, GuestCode};
 use super::lower::{Lowered, Lowering, Policy};
 use super::unit::{Mode, Shape, UnitId};
@@ -35,6 +36,7 @@ fn lower(bytes: &[u8]) -> Lowered {
         linear: START,
         rip: START,
         instructions: &instructions,
+        exchanges: Exchanges::default(),
         bytes,
         details: details.collect(),
         falls_through: false,

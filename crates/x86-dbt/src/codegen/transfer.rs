@@ -321,15 +321,13 @@ impl Lowering<'_> {
             return self.turn(executed, flags);
         }
         self.spill_flags();
-        self.settle_budget(executed);
         self.settle_x87(self.x87);
         if turns {
-            // The unit is valid as long as it runs.
-            let from = self.code.jmp();
-            self.code.bind(from, 0);
-        } else {
-            self.link(target);
+            return self.turn_to_top(executed);
         }
+        self.settle_budget(executed);
+        self.exchange();
+        self.link(target);
     }
 
     /// Leaves translated code for `target`, by code that a jump can overwrite. The overwritten

@@ -3,10 +3,8 @@
 use std::fmt;
 
 use super::classify::Class;
-use super::guest_code::Detail;
-use super::ident::is_moved;
+use super::guest_code::GuestCode;
 use super::system::System;
-use iced_x86::Instruction;
 
 /// How an instruction is translated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,7 +12,8 @@ use iced_x86::Instruction;
 pub enum Treatment {
     /// The same instruction, on the same registers.
     Same,
-    /// The same, except for registers that the host's code uses itself: RSP and R13 to R15.
+    /// The same, except for registers that the host's code uses itself: RSP and R13 to R15. In a
+    /// loop, others may change places with the last three.
     Moved,
     /// The same, once its address is found in the TLB.
     Checked,
@@ -31,13 +30,13 @@ pub enum Treatment {
 }
 
 impl Treatment {
-    pub(super) fn of(class: Class, untranslated: bool, i: &Instruction, of: &Detail<'_>) -> Self {
+    pub(super) fn of(class: Class, untranslated: bool, guest: &GuestCode<'_>, op: usize) -> Self {
         match class {
-            Class::Simulate if of.is_trapping && !untranslated => Self::Adapted,
+            Class::Simulate if guest.details[op].is_trapping && !untranslated => Self::Adapted,
             Class::Simulate => Self::Interpreted,
             Class::Nothing => Self::Dropped,
             Class::Ident(ident) if ident.span > 0 => Self::Checked,
-            Class::Ident(_) if (0..i.op_count()).any(|n| is_moved(i, n)) => Self::Moved,
+            Class::Ident(_) if guest.has_moved(op) => Self::Moved,
             Class::Ident(_) => Self::Same,
             Class::Jump
             | Class::Branch

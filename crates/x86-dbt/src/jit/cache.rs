@@ -13,6 +13,7 @@ use super::settled::Settling;
 use super::{THRESHOLD, THRESHOLD_ELSEWHERE, TranslatorCounters};
 use crate::arena::{Arena, Parts};
 use crate::codegen::entry_check::{Entries, with_entry_check};
+use crate::codegen::exchange::Exchanges;
 use crate::codegen::guest_code::{Detail, GuestCode};
 use crate::codegen::lower::{Lowered, Lowering, Mark, Policy};
 use crate::codegen::moved::{self, Conditions, Pattern};
@@ -262,12 +263,21 @@ impl Translator {
         bytes: &[u8],
         taken: u64,
     ) -> Lowered {
-        let instructions = decode(block, mode, bytes);
-        let guest = guest_code(block, &instructions, bytes, taken);
+        let mut instructions = decode(block, mode, bytes);
+        let exchanges = self.exchange(&mut instructions, mode);
+        let guest = guest_code(block, (&instructions, exchanges), bytes, taken);
         Lowering::new(&guest, mode, id, self.policy(is_alone)).run()
     }
 
-    /// Likewise for the branches that were taken so far, which are also returned. If these bytes
+    fn exchange(&self, instructions: &mut [Instruction], mode: Mode) -> Exchanges {
+        // A unit that is left in the middle would count an edge that the interpreter does not.
+        if mode.is_narrow() || self.counts_edges {
+            return Exchanges::default();
+        }
+        Exchanges::apply(instructions)
+    }
+
+    /// As [`lower_anew`](Self::lower_anew), for the branches that were taken so far, which are also returned. If these bytes
     /// were translated at another address, that translation is copied.
     fn lower(
         &self,
@@ -310,8 +320,9 @@ impl Translator {
             ..
         } = &self.units[unit];
         let id = UnitId(unit as u32);
-        let instructions = decode(block, *mode, bytes);
-        let guest = guest_code(block, &instructions, bytes, block.taken());
+        let mut instructions = decode(block, *mode, bytes);
+        let exchanges = self.exchange(&mut instructions, *mode);
+        let guest = guest_code(block, (&instructions, exchanges), bytes, block.taken());
         Lowering::new(&guest, *mode, id, self.policy(*is_alone)).list()
     }
 
@@ -431,7 +442,7 @@ fn decode(block: &Block, mode: Mode, bytes: &[u8]) -> Vec<Instruction> {
 /// bit for each branch that may be taken.
 fn guest_code<'a>(
     block: &'a Block,
-    instructions: &'a [Instruction],
+    (instructions, exchanges): (&'a [Instruction], Exchanges),
     bytes: &'a [u8],
     taken: u64,
 ) -> GuestCode<'a> {
@@ -456,6 +467,7 @@ fn guest_code<'a>(
         linear: block.linear(),
         rip: block.rip(),
         instructions,
+        exchanges,
         bytes,
         details: details.collect(),
         falls_through: instructions.last().is_some_and(falls_through),

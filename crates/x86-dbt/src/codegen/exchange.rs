@@ -1,0 +1,229 @@
+//! Host registers for R13 to R15 in loops that use them much.
+//!
+//! Such a register changes places with one that the loop uses less, for as long as the loop runs.
+//! The loop is translated as if it had been written with the two names exchanged. They change back
+//! wherever the loop is left, and around each call of the interpreter.
+
+use iced_x86::{
+    FlowControl, Instruction, InstructionInfo, InstructionInfoFactory, OpKind, Register,
+};
+
+use super::classify::{is_gpr, is_high_byte, is_near};
+use super::emit::*;
+use super::flags::written;
+use super::ident::gpr_number;
+
+/// Estimated host instructions for a register in the header, each time it is read and written.
+const READ: u32 = 1;
+const WRITE: u32 = 2;
+/// The least saving in each iteration. Exchanging a pair and changing it back takes six.
+const SAVING_MIN: u32 = 4;
+const RSP: Reg = 4;
+
+/// The registers that have changed places in a loop.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Exchanges {
+    /// A register of the header, and the one whose host register it has.
+    pairs: Vec<(Reg, Reg)>,
+    /// The number of instructions in the loop.
+    length: usize,
+}
+
+/// How a loop uses the general registers.
+#[derive(Default)]
+struct Uses {
+    /// The cost of each if it were in the header.
+    costs: [u32; 16],
+    /// Registers that an instruction needs under their own name.
+    fixed: [bool; 16],
+}
+
+impl Exchanges {
+    /// Chooses the pairs for 64-bit code that may branch back to its start, and exchanges their
+    /// names in the loop's `instructions`.
+    pub(crate) fn apply(instructions: &mut [Instruction]) -> Self {
+        let length = loop_length(instructions);
+        let in_loop = &mut instructions[..length];
+        if !in_loop.iter().flat_map(named).any(is_spilled) {
+            return Self::default();
+        }
+        let pairs = Uses::of(in_loop).best_pairs();
+        if pairs.is_empty() {
+            return Self::default();
+        }
+        let exchanges = Self { pairs, length };
+        in_loop.iter_mut().for_each(|i| exchanges.rename(i));
+        exchanges
+    }
+
+    /// The number of instructions with exchanged names, if there are any: the unit is left after
+    /// them.
+    pub(super) fn length(&self) -> Option<usize> {
+        (!self.pairs.is_empty()).then_some(self.length)
+    }
+
+    /// Whether `i`, instruction `op` of the unit, has another register than the guest wrote.
+    pub(super) fn renames(&self, op: usize, i: &Instruction) -> bool {
+        let is_paired = |number| self.pairs.iter().any(|&(a, b)| number == a || number == b);
+        op < self.length && named(i).any(is_paired)
+    }
+
+    fn rename(&self, i: &mut Instruction) {
+        for n in 0..i.op_count() {
+            match i.op_kind(n) {
+                OpKind::Register => i.set_op_register(n, self.other(i.op_register(n))),
+                OpKind::Memory => {
+                    i.set_memory_base(self.other(i.memory_base()));
+                    i.set_memory_index(self.other(i.memory_index()));
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// The same part of the register that `register` has changed places with.
+    fn other(&self, register: Register) -> Register {
+        if !register.is_gpr() {
+            return register;
+        }
+        let mut both_ways = self.pairs.iter().flat_map(|&(a, b)| [(a, b), (b, a)]);
+        let Some((_, to)) = both_ways.find(|&(from, _)| from == gpr_number(register)) else {
+            return register;
+        };
+        let first = match register.size() {
+            // AH to BH lie between BL and SPL.
+            1 if to >= RSP => Register::AH,
+            1 => Register::AL,
+            2 => Register::AX,
+            4 => Register::EAX,
+            _ => Register::RAX,
+        };
+        first + u32::from(to)
+    }
+}
+
+impl Code {
+    /// Exchanges the values of each pair, or changes them back. Clobbers S0.
+    pub(super) fn exchange(&mut self, exchanges: &Exchanges) {
+        for &(spilled, host) in &exchanges.pairs {
+            self.load(S0, spill_slot(spilled));
+            self.store(host, spill_slot(spilled));
+            self.mov(host, S0);
+        }
+    }
+}
+
+impl Uses {
+    fn of(instructions: &[Instruction]) -> Self {
+        let (mut uses, mut factory) = (Self::default(), InstructionInfoFactory::new());
+        uses.fixed[usize::from(RSP)] = true;
+        for i in instructions {
+            uses.add(i, factory.info(i));
+        }
+        uses
+    }
+
+    fn add(&mut self, i: &Instruction, info: &InstructionInfo) {
+        let used = || {
+            let all = info.used_registers().iter().map(|used| used.register());
+            all.filter(|register| register.is_gpr())
+        };
+        let is_implicit = |number: Reg| number != RSP && !named(i).any(|other| other == number);
+        // AH to BH cannot be encoded together with a register from R8 on.
+        let is_rigid = used().any(|used| is_high_byte(used) || is_implicit(gpr_number(used)));
+        for number in used().map(gpr_number).chain(named(i)) {
+            // Some encodings name these three, and allow no other register.
+            self.fixed[usize::from(number)] |= is_rigid || [RAX, RCX, RDX].contains(&number);
+        }
+        for number in named(i) {
+            self.costs[usize::from(number)] += READ;
+        }
+        for register in written(info).filter(|register| register.is_gpr()) {
+            self.costs[register.number()] += WRITE;
+        }
+    }
+
+    /// Pairs the most costly registers of the header with the least costly of the others.
+    fn best_pairs(&self) -> Vec<(Reg, Reg)> {
+        let cost = |number: &Reg| self.costs[usize::from(*number)];
+        let (mut spilled, mut hosts): (Vec<_>, Vec<_>) = (0..16).partition(|&n| is_spilled(n));
+        hosts.retain(|&number| !self.fixed[usize::from(number)]);
+        spilled.sort_by_key(cost);
+        hosts.sort_by_key(cost);
+        let pairs = spilled.into_iter().rev().zip(hosts);
+        pairs
+            .filter(|(spilled, host)| cost(spilled) >= cost(host) + SAVING_MIN)
+            .collect()
+    }
+}
+
+/// The number of instructions up to the last branch back to the first, if only direct branches
+/// leave them.
+fn loop_length(instructions: &[Instruction]) -> usize {
+    use FlowControl as F;
+    let stays = |i: &&Instruction| {
+        matches!(
+            i.flow_control(),
+            F::Next | F::ConditionalBranch | F::UnconditionalBranch
+        )
+    };
+    let goes_back = |i: &Instruction| is_near(i) && i.near_branch_target() == instructions[0].ip();
+    let plain = &instructions[..instructions.iter().take_while(stays).count()];
+    plain.iter().rposition(goes_back).map_or(0, |last| last + 1)
+}
+
+/// The numbers of the general registers among the operands of `i`, and in its address.
+pub(super) fn named(i: &Instruction) -> impl Iterator<Item = Reg> {
+    let operands = (0..i.op_count()).filter(|&n| is_gpr(i, n));
+    let address = [i.memory_base(), i.memory_index()];
+    (operands.map(|n| i.op_register(n)))
+        .chain(address.into_iter().filter(|register| register.is_gpr()))
+        .map(gpr_number)
+}
+
+#[cfg(test)]
+mod tests {
+    use iced_x86::code_asm::*;
+
+    use super::*;
+
+    /// The pairs for a loop around `body`.
+    fn pairs(body: impl Fn(&mut CodeAssembler) -> Result<(), IcedError>) -> Vec<(Reg, Reg)> {
+        let mut a = CodeAssembler::new(64).unwrap();
+        body(&mut a).unwrap();
+        a.jne(0).unwrap();
+        let bytes = a.assemble(0).unwrap();
+        let decoder = iced_x86::Decoder::new(64, &bytes, iced_x86::DecoderOptions::NONE);
+        Exchanges::apply(&mut decoder.into_iter().collect::<Vec<_>>()).pairs
+    }
+
+    #[test]
+    fn the_most_used_register_gets_the_place_of_the_least_used() {
+        let found = pairs(|a| {
+            a.add(r13, rax)?;
+            a.add(r13, r15)?;
+            a.xor(r15, rbx)?;
+            a.xor(r15, r14)?;
+            a.shl(r15, cl)
+        });
+        assert_eq!(found, [(15, RDX), (13, 5)]);
+    }
+
+    #[test]
+    fn registers_that_an_instruction_needs_keep_their_place() {
+        let found = pairs(|a| {
+            a.mul(r13)?;
+            a.mov(ch, byte_ptr(rbx + rbp))?;
+            a.movsb()?;
+            a.imul_2(r13, r13)
+        });
+        assert_eq!(found, [(13, 8)]);
+    }
+
+    #[test]
+    fn a_loop_with_a_call_or_little_to_gain_is_left_alone() {
+        assert_eq!(pairs(|a| a.inc(r13)), []);
+        let calls = |a: &mut CodeAssembler| a.imul_2(r13, r13).and_then(|()| a.call(rax));
+        assert_eq!(pairs(calls), []);
+    }
+}
