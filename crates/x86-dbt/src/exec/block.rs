@@ -10,6 +10,7 @@ mod longer;
 mod lookup;
 mod moving;
 mod outside;
+mod recent;
 mod rest;
 mod shorter;
 

@@ -7,23 +7,11 @@ use std::rc::Rc;
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::outside::Reached;
+use super::recent::Recent;
 use super::{BLOCKS_MAX, Block, INSTRUCTION_MAX, Key, MappedPage, OPS_MAX};
 use crate::exec::op::Op;
 use crate::memory::code_pages::PageHolder;
 use crate::memory::pages::PAGE;
-
-pub(super) const JUMPS: usize = 1 << 12;
-
-/// A cached result of [`Cpu::block`].
-#[derive(Clone)]
-pub(super) struct Jump {
-    pub(super) linear: u64,
-    /// The TLB's epoch, the code size and the privilege for which the result is valid.
-    pub(super) epoch: u64,
-    pub(super) code_bits: u8,
-    pub(super) user: bool,
-    pub(super) block: Rc<Block>,
-}
 
 /// The instructions of `block` from number `at` on, which are at `rip`.
 pub(crate) struct Rest {
@@ -72,7 +60,7 @@ pub(crate) struct BlockCache {
     pub(super) pages: FxHashMap<u64, OnPage>,
     /// Registers this processor's code on the pages in `pages`.
     pub(super) holder: PageHolder,
-    pub(super) jumps: Box<[Option<Jump>]>,
+    pub(super) recent: Recent,
     /// Copies of pages on which blocks were [decoded ahead](super::ahead).
     pub(super) ahead: FxHashMap<u64, Rc<[u8]>>,
     /// Copies of the pages in `pages`, if their code [may change without notice](super::outside).
@@ -96,7 +84,7 @@ impl BlockCache {
             latest: FxHashMap::default(),
             pages: FxHashMap::default(),
             holder,
-            jumps: vec![None; JUMPS].into_boxed_slice(),
+            recent: Recent::new(),
             ahead: FxHashMap::default(),
             copies: FxHashMap::default(),
             reached: Reached::default(),
@@ -267,9 +255,7 @@ impl BlockCache {
             !here.is_empty()
         });
         self.copies.retain(|page, _| self.pages.contains_key(page));
-        for jump in &mut self.jumps {
-            jump.take_if(|jump| !jump.block.valid.get());
-        }
+        self.recent.forget_invalid();
         self.forget_pages();
     }
 
@@ -299,6 +285,6 @@ impl BlockCache {
         self.ahead.clear();
         self.copies.clear();
         self.holder.release_all();
-        self.jumps.fill(None);
+        self.recent = Recent::new();
     }
 }

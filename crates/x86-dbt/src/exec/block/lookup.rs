@@ -2,7 +2,6 @@
 
 use std::rc::Rc;
 
-use super::cache::{JUMPS, Jump};
 use super::{Block, INSTRUCTION_MAX, Key, MappedPage, OPS_MAX, SHORT};
 use crate::cpu::Cpu;
 use crate::cpu::events::{EVENT_BREAK, EVENT_POLL};
@@ -20,45 +19,35 @@ impl Cpu {
     #[inline]
     pub(crate) fn block(&mut self, p: &mut dyn Platform) -> Result<Rc<Block>> {
         let linear = self.code_address();
-        let user = self.cpl == 3;
-        let slot = jump_slot(linear);
-        if let Some(jump) = &self.blocks.jumps[slot]
-            && jump.linear == linear
-            && jump.epoch == self.tlb.epoch
-            && jump.code_bits == self.derived.code_bits
-            && jump.user == user
-            && jump.block.valid.get()
-            && jump.block.page.base() == self.derived.base[usize::from(CS)]
-        {
-            return Ok(Rc::clone(&jump.block));
-        }
-        let block = match self.jump_again(linear, slot, user) {
-            Some(block) => block,
-            None => self.find_or_decode(p, linear)?,
+        let block = match self.blocks.recent.get(linear) {
+            Some(block) if self.is_at(block, linear) => Rc::clone(block),
+            _ => {
+                let block = self.find_or_decode(p, linear)?;
+                let blocks = self.blocks.blocks.len();
+                self.blocks.recent.set(linear, &block, blocks);
+                block
+            }
         };
         self.note_user(&block.page);
-        self.blocks.jumps[slot] = Some(Jump {
-            linear,
-            epoch: self.tlb.epoch,
-            code_bits: self.derived.code_bits,
-            user,
-            block: Rc::clone(&block),
-        });
         Ok(block)
     }
 
-    /// The block that was at `linear` before the TLB changed, if the same page is still there.
-    fn jump_again(&mut self, linear: u64, slot: usize, user: bool) -> Option<Rc<Block>> {
-        let jump = self.blocks.jumps[slot].as_ref()?;
-        // Its image may have moved.
-        let is_here = jump.linear == linear && jump.block.linear() == linear;
-        let same = is_here && jump.code_bits == self.derived.code_bits && jump.user == user;
-        let in_place = jump.block.page.base() == self.derived.base[usize::from(CS)];
-        if !same || !in_place || !jump.block.valid.get() || jump.block.second_page.is_some() {
-            return None;
+    /// Whether the guest would fetch `block` at `linear`, as far as the TLB's first way tells.
+    #[inline]
+    fn is_at(&self, block: &Block, linear: u64) -> bool {
+        let Some(gpa) = self.tlb.fetched(self.fetch_bank(), linear) else {
+            return false;
+        };
+        block.key() == self.key(linear, gpa) && block.is_valid() && block.second_page.is_none()
+    }
+
+    fn key(&self, linear: u64, gpa: u64) -> Key {
+        Key {
+            gpa,
+            linear,
+            base: self.derived.base[usize::from(CS)],
+            code_bits: self.derived.code_bits,
         }
-        let block = Rc::clone(&jump.block);
-        (self.tlb.fetched(self.fetch_bank(), linear) == Some(block.gpa())).then_some(block)
     }
 
     fn find_or_decode(&mut self, p: &mut dyn Platform, linear: u64) -> Result<Rc<Block>> {
@@ -69,12 +58,7 @@ impl Cpu {
             Target::Ram { gpa, .. } | Target::Mmio { gpa } => gpa,
         };
         self.settle_ahead(gpa);
-        let key = Key {
-            gpa,
-            linear,
-            base: self.derived.base[usize::from(CS)],
-            code_bits: self.derived.code_bits,
-        };
+        let key = self.key(linear, gpa);
         let known = self.blocks.find(key).map(Rc::clone);
         if let Some(block) = known.or_else(|| self.fetch_image(key)) {
             let Some(second) = block.second_page() else {
@@ -254,8 +238,4 @@ impl Cpu {
             }
         }
     }
-}
-
-fn jump_slot(linear: u64) -> usize {
-    ((linear ^ (linear >> 12)) as usize) & (JUMPS - 1)
 }
