@@ -55,11 +55,7 @@ impl CodePage {
     }
 
     fn search(&self, copies: &Copies) -> Needs {
-        Needs {
-            copy: copies.need(self.code()),
-            traps: copies.traps(self.code(), self.around(), self.before),
-            translator: copies.cannot_help(self.code()),
-        }
+        copies.needs(self.code(), self.around(), self.before)
     }
 }
 

@@ -16,6 +16,7 @@ use memchr::memmem;
 use rustix::fs::{MemfdFlags, memfd_create};
 use x86_dbt::Ram;
 
+use crate::code_page::Needs;
 use crate::host_number::asks_for_number;
 use crate::saves::{Save, saves};
 use crate::traps::Trapped;
@@ -68,33 +69,31 @@ impl Copies {
         !self.traps_cpuid
     }
 
-    /// The traps without which a page with this code may not run. `around` has the page at `start`.
-    pub(crate) fn traps(&self, code: &Code, around: &[u8], start: usize) -> Trapped {
-        let is_replaced = |offset| self.replaced(code).any(|at| at == offset);
-        let mut traps = Trapped::in_page(around, start, is_replaced);
+    /// The precautions for a page with this code. `around` has the page at `start`.
+    pub(crate) fn needs(&self, code: &Code, around: &[u8], start: usize) -> Needs {
+        let saves = self.saves(code);
+        let replaced = self.replaced(code, &saves);
+        let mut traps = Trapped::in_page(around, start, |offset| replaced.contains(&offset));
         traps.cpuid &= self.traps_cpuid;
-        traps
-    }
-
-    /// Whether a page with this code needs a copy before it is executed.
-    pub(crate) fn need(&self, code: &Code) -> bool {
-        self.replaced(code).next().is_some()
-    }
-
-    /// Whether a page with this code cannot run natively, not even as a copy.
-    pub(crate) fn cannot_help(&self, code: &Code) -> bool {
-        asks_for_number(code) || self.saves(code).any(|save| !save.is_certain)
+        Needs {
+            copy: !replaced.is_empty(),
+            traps,
+            translator: asks_for_number(code) || saves.iter().any(|save| !save.is_certain),
+        }
     }
 
     /// The offsets of the instructions that a copy replaces.
-    fn replaced(&self, code: &Code) -> impl Iterator<Item = usize> {
+    fn replaced(&self, code: &Code, saves: &[Save]) -> Vec<usize> {
         let questions = questions(code).filter(|&at| !self.traps_cpuid || sets_leaf(&code[..at]));
-        let saves = self.saves(code).filter(|save| save.is_certain);
-        questions.chain(saves.map(|save| save.at))
+        let saves = saves.iter().filter(|save| save.is_certain);
+        questions.chain(saves.map(|save| save.at)).collect()
     }
 
-    fn saves(&self, code: &Code) -> impl Iterator<Item = Save> {
-        self.has_xsave.then(|| saves(code)).into_iter().flatten()
+    fn saves(&self, code: &Code) -> Vec<Save> {
+        match self.has_xsave {
+            true => saves(code).collect(),
+            false => Vec::new(),
+        }
     }
 
     /// The copy of a page that has this code. `None` if there are too many.
@@ -137,7 +136,7 @@ impl Copies {
 
     fn write(&self, page: &CopiedPage, code: &Code) -> io::Result<()> {
         let mut copy = *code;
-        for at in self.replaced(code) {
+        for at in self.replaced(code, &self.saves(code)) {
             copy[at] = INVALID;
         }
         self.file.write_all_at(&copy[..PAGE], page.offset)?;
@@ -214,7 +213,10 @@ mod tests {
     fn an_unmistakable_question_is_replaced_and_others_need_the_trap() {
         let mut copies = Copies::new(false).unwrap();
         copies.traps_cpuid = true;
-        let ways = |code: &Code| (copies.need(code), copies.traps(code, code, 0).cpuid);
+        let ways = |code: &Code| {
+            let needs = copies.needs(code, code, 0);
+            (needs.copy, needs.traps.cpuid)
+        };
         // xor eax, eax; cpuid
         assert_eq!(ways(&code(9, &[0x31, 0xc0, 0x0f, 0xa2])), (true, false));
         // mov eax, edi; cpuid

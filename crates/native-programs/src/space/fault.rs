@@ -56,11 +56,12 @@ impl Space {
             return Ok(Fault::Guest);
         }
         let follows_code = |at: usize| at == 0 || entries[at - 1] & NO_EXECUTE == 0;
-        if execute {
+        let executed = execute.then(|| {
             self.code.read(cpu, address & !(PAGE - 1), follows_code(at));
-            if self.code.needs(&files.copies).translator {
-                return Ok(Fault::Ours);
-            }
+            self.code.needs(&files.copies)
+        });
+        if executed.is_some_and(|needs| needs.translator) {
+            return Ok(Fault::Ours);
         }
         if write && cpu.has_code(entry & ADDRESS) {
             cpu.memory_written(entry & ADDRESS, PAGE);
@@ -110,9 +111,12 @@ impl Space {
             }
             self.copied.remove(&linear);
             if mapping & NO_EXECUTE == 0 {
-                self.code.read(cpu, linear, follows_code(near));
-                let needs = self.code.needs(&files.copies);
-                let is_executed = execute && near == at;
+                let known = executed.filter(|_| near == at);
+                let is_executed = known.is_some();
+                if known.is_none_or(|needs| needs.copy) {
+                    self.code.read(cpu, linear, follows_code(near));
+                }
+                let needs = known.unwrap_or_else(|| self.code.needs(&files.copies));
                 if needs.traps != Trapped::NONE && is_executed {
                     self.traps.add_page(linear, needs.traps);
                 }
