@@ -190,11 +190,11 @@ impl Processor {
     /// Makes the processor the one that a VMM describes. It can no longer change once it has run.
     fn describe(&self, entries: &[kvm_cpuid_entry2], is_same: bool) -> Answer {
         let mut guest = self.seat.guest();
-        if guest.has_run && !is_same {
-            return Err(libc::EINVAL);
+        if guest.has_run {
+            return if is_same { Ok(0) } else { Err(libc::EINVAL) };
         }
         let cpuid = cpuid::described(self.id, entries);
-        if !guest.has_run && cpuid != guest.cpuid {
+        if cpuid != guest.cpuid {
             guest.renew(cpuid)?;
             self.seat.is_renewed(&guest);
         }
