@@ -225,6 +225,9 @@ fn own_guest(args: &Args, path: &Path) -> anyhow::Result<Kernel> {
     })
 }
 
+/// About as much as the decoded code of a boot takes.
+const HEAP: usize = 40 << 20;
+
 /// Linux with busybox.
 fn linux(args: &Args) -> anyhow::Result<Kernel> {
     if args.payload.initrd.is_some() {
@@ -253,6 +256,7 @@ fn linux(args: &Args) -> anyhow::Result<Kernel> {
             });
         }
     };
+    machine::x86_dbt::warm_up(HEAP);
     let image = read(&args.payload, &files.kernel)?;
     if args.payload.own_kernel().is_some() && !is_linux(&image) {
         bail!(
