@@ -75,8 +75,9 @@ pub use pc_board::{
     Exits, GenerationId, GraphicsCard, IommuConfig, MemoryBalloon, NetworkConfig, NoMemory,
     Outcome, Place, PlugError, SaveError, SavedBoard, Section, SerialPort, SerialTerminal, Signal,
     Signalling, SlotDevice, Socket, SoundCard, StateError, TSC_HZ, Tap, TapError, VirtioDisk,
-    VirtioEntropy, VirtioExits, VirtioFunction, VirtioPci, VirtioPorts, VirtioScsiDisks,
-    VirtioShare, VirtioSlot, VirtioTerminal, Waiting, Wire, e1000_function, layout, virtio,
+    VirtioEntropy, VirtioExits, VirtioFiles, VirtioFunction, VirtioPci, VirtioPorts,
+    VirtioScsiDisks, VirtioShare, VirtioSlot, VirtioTerminal, Waiting, Wire, e1000_function,
+    layout, virtio,
 };
 #[cfg(feature = "network")]
 pub use pc_board::{
@@ -86,7 +87,7 @@ pub use pc_board::{
 #[expect(deprecated, reason = "programs of earlier releases use them")]
 pub use pc_board::{DiskError, DiskImage};
 pub use pc_board::{
-    ac97, disk_image, pci_config, virtio_9p, virtio_balloon, virtio_console, virtio_gpu,
+    ac97, disk_image, pci_config, virtio_9p, virtio_balloon, virtio_console, virtio_fs, virtio_gpu,
     virtio_net, virtio_pci, virtio_scsi,
 };
 

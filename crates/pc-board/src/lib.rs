@@ -30,7 +30,7 @@ pub use board::{
 pub use devices::{
     Adapter, AdapterKind, AtaDisk, Console, GenerationId, GraphicsCard, MemoryBalloon,
     NetworkConfig, SerialPort, SerialTerminal, SoundCard, VirtioDisk, VirtioEntropy, VirtioExits,
-    VirtioFunction, VirtioPci, VirtioPorts, VirtioScsiDisks, VirtioShare, VirtioSlot,
+    VirtioFiles, VirtioFunction, VirtioPci, VirtioPorts, VirtioScsiDisks, VirtioShare, VirtioSlot,
     VirtioTerminal, Wire, e1000_function,
 };
 #[cfg(feature = "iommu")]
@@ -55,6 +55,6 @@ pub use virtual_lan;
 #[cfg(feature = "iommu")]
 pub use vtd;
 pub use {
-    ac97, apic, disk_image, pci_config, virtio_9p, virtio_balloon, virtio_console, virtio_gpu,
-    virtio_net, virtio_pci, virtio_scsi,
+    ac97, apic, disk_image, pci_config, virtio_9p, virtio_balloon, virtio_console, virtio_fs,
+    virtio_gpu, virtio_net, virtio_pci, virtio_scsi,
 };

@@ -10,19 +10,26 @@ use arbitrary::{Result, Unstructured};
 
 /// What one run can make: each message makes one thing at most.
 const MESSAGES_MAX: usize = 64;
-const SECRET: &str = "beside the share";
+pub(crate) const SECRET: &str = "beside the share";
 
 /// Sends `data` as messages to a share, which stays within its folder.
 pub fn virtio_9p(data: &[u8]) {
+    with_share(|share| {
+        // The end of the input is the end of the run.
+        let _ended = drive(&mut Unstructured::new(data), share).is_err();
+    });
+}
+
+/// Runs `work` on a folder with a file, and a link to a file beside the folder, which must stay as
+/// it is.
+pub(crate) fn with_share(work: impl FnOnce(&Path)) {
     let outside = Temporary::new();
     let share = outside.0.join("share");
     fs::create_dir(&share).expect("a folder");
     fs::write(outside.0.join("secret"), SECRET).expect("a file");
     fs::write(share.join("a"), "a file").expect("a file");
     std::os::unix::fs::symlink("../secret", share.join("b")).expect("a link");
-    let mut u = Unstructured::new(data);
-    // The end of the input is the end of the run.
-    let _ended = drive(&mut u, &share).is_err();
+    work(&share);
     let secret = fs::read_to_string(outside.0.join("secret"));
     assert_eq!(secret.expect("still there"), SECRET);
     assert_eq!(fs::read_dir(&outside.0).expect("a folder").count(), 2);
@@ -87,7 +94,7 @@ const KINDS: [u8; 28] = [
     8, 12, 12, 14, 16, 18, 20, 22, 24, 26, 30, 32, 40, 50, 52, 54, 70, 72, 74, 76, 104, 108, 110,
     110, 116, 118, 120, 122,
 ];
-const NAMES: [&[u8]; 12] = [
+pub(crate) const NAMES: [&[u8]; 12] = [
     b"a",
     b"b",
     b"c",

@@ -53,6 +53,7 @@ targets! {
     vfio_user_messages,
     vhost_user_messages,
     virtio_9p,
+    virtio_fs,
     virtio_balloon,
     virtio_blk,
     virtio_console,

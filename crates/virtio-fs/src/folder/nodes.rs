@@ -1,0 +1,170 @@
+//! The files and folders that a guest has looked up, by their numbers.
+//!
+//! A node is a path, so that a guest can visit more files than a process may keep open.
+
+use std::collections::{HashMap, VecDeque};
+use std::fs::{File, Metadata};
+use std::os::fd::AsRawFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::Arc;
+
+use rustix::fs::{Mode, OFlags, open, openat};
+use rustix::io::{Errno, Result};
+
+/// `FUSE_ROOT_ID`.
+const ROOT: u64 = 1;
+const NODES_MAX: usize = 1 << 20;
+/// The files read last stay open, so that programs survive the replacement of their files.
+const OPEN_MAX: usize = 256;
+
+#[derive(Debug)]
+pub(super) struct Nodes {
+    root: File,
+    known: HashMap<u64, Node>,
+    by_path: HashMap<Arc<Path>, u64>,
+    /// The number of the latest node; numbers are not used again.
+    latest: u64,
+    /// The one read last comes first.
+    open: VecDeque<(u64, File)>,
+}
+
+#[derive(Debug)]
+struct Node {
+    /// Relative to the root.
+    path: Arc<Path>,
+    /// The device and inode that were found there.
+    identity: (u64, u64),
+    /// Lookups that the guest has not forgotten.
+    lookups: u64,
+}
+
+impl Nodes {
+    pub(super) fn new(root: File) -> Self {
+        Self {
+            root,
+            known: HashMap::new(),
+            by_path: HashMap::new(),
+            latest: ROOT,
+            open: VecDeque::new(),
+        }
+    }
+
+    /// Forgets all but the root.
+    pub(super) fn clear(&mut self) {
+        self.known.clear();
+        self.by_path.clear();
+        self.open.clear();
+    }
+
+    /// Finds `name` in the folder `parent`; returns its node and its attributes.
+    pub(super) fn look_up(&mut self, parent: u64, name: &[u8]) -> Result<(u64, Metadata)> {
+        if matches!(name, b"" | b"." | b"..") || name.contains(&b'/') {
+            return Err(Errno::INVAL);
+        }
+        let name = Path::new(std::ffi::OsStr::from_bytes(name));
+        let found = metadata(&step(&self.find(parent)?, name)?)?;
+        let path: Arc<Path> = match self.known.get(&parent) {
+            Some(parent) => parent.path.join(name).into(),
+            None => name.into(),
+        };
+        if let Some(&number) = self.by_path.get(&path)
+            && let Some(node) = self.known.get_mut(&number)
+            && node.identity == identity(&found)
+        {
+            node.lookups += 1;
+            return Ok((number, found));
+        }
+        if self.known.len() == NODES_MAX {
+            return Err(Errno::NFILE);
+        }
+        self.latest += 1;
+        self.by_path.insert(Arc::clone(&path), self.latest);
+        let node = Node {
+            path,
+            identity: identity(&found),
+            lookups: 1,
+        };
+        self.known.insert(self.latest, node);
+        Ok((self.latest, found))
+    }
+
+    /// Takes back so many lookups, and drops the node after the last.
+    pub(super) fn forget(&mut self, number: u64, lookups: u64) {
+        let Some(node) = self.known.get_mut(&number) else {
+            return;
+        };
+        node.lookups = node.lookups.saturating_sub(lookups);
+        if node.lookups > 0 {
+            return;
+        }
+        // A newer node may have the same path.
+        if self.by_path.get(&node.path) == Some(&number) {
+            self.by_path.remove(&node.path);
+        }
+        self.known.remove(&number);
+        self.open.retain(|(open, _)| *open != number);
+    }
+
+    /// A descriptor of the node, good for its attributes. `ESTALE` makes Linux look the name up
+    /// again.
+    pub(super) fn find(&self, number: u64) -> Result<File> {
+        let mut here = step(&self.root, Path::new("."))?;
+        if number == ROOT {
+            return Ok(here);
+        }
+        let node = self.known.get(&number).ok_or(Errno::STALE)?;
+        for name in node.path.iter() {
+            here = step(&here, name.as_ref()).map_err(|error| match error {
+                Errno::NOENT | Errno::NOTDIR => Errno::STALE,
+                error => error,
+            })?;
+        }
+        match identity(&metadata(&here)?) == node.identity {
+            true => Ok(here),
+            false => Err(Errno::STALE),
+        }
+    }
+
+    /// The node opened for reading, if it is a regular file.
+    pub(super) fn file(&mut self, number: u64) -> Result<&File> {
+        let at = self.open.iter().position(|(open, _)| *open == number);
+        let open = match at.and_then(|at| self.open.remove(at)) {
+            Some(open) => open,
+            None => (number, reopen(&self.find(number)?, Metadata::is_file)?),
+        };
+        self.open.truncate(OPEN_MAX - 1);
+        self.open.push_front(open);
+        Ok(&self.open[0].1)
+    }
+}
+
+/// Opens `name` in `folder` without following a link, and without any effect on a device or pipe.
+fn step(folder: &File, name: &Path) -> Result<File> {
+    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    Ok(openat(folder, name, flags, Mode::empty())?.into())
+}
+
+/// Opens a [found](Nodes::find) node for reading, if it `is_expected`.
+pub(super) fn reopen(found: &File, is_expected: fn(&Metadata) -> bool) -> Result<File> {
+    if !is_expected(&metadata(found)?) {
+        return Err(Errno::INVAL);
+    }
+    let flags = OFlags::RDONLY | OFlags::CLOEXEC;
+    Ok(open(link(found), flags, Mode::empty())?.into())
+}
+
+/// A path that leads to exactly this file.
+pub(super) fn link(file: &File) -> String {
+    format!("/proc/self/fd/{}", file.as_raw_fd())
+}
+
+pub(super) fn metadata(file: &File) -> Result<Metadata> {
+    let metadata = file.metadata();
+    metadata.map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))
+}
+
+fn identity(metadata: &Metadata) -> (u64, u64) {
+    (metadata.dev(), metadata.ino())
+}

@@ -1,0 +1,79 @@
+//! The device, tested with our own driver side.
+
+use virtio_fs::virtqueue::testing::{self, segment};
+use virtio_fs::virtqueue::vm_memory::{Bytes, GuestAddress};
+use virtio_fs::virtqueue::{Serve, VirtioDevice};
+use virtio_fs::{Request, Server, VirtioFs};
+
+/// Replies with the node and the arguments, or fails with the opcode as the error.
+struct Echo;
+
+impl Server for Echo {
+    fn handle(&mut self, request: Request<'_>, reply: &mut Vec<u8>) -> Result<(), u16> {
+        reply.push(request.node.try_into().unwrap());
+        reply.extend(request.arguments);
+        match request.opcode {
+            0 => Ok(()),
+            error => Err(error.try_into().unwrap()),
+        }
+    }
+}
+
+/// Request 7 for node 3, whose header claims `length` bytes.
+fn request(length: u32, opcode: u32, arguments: &[u8]) -> Vec<u8> {
+    let header = [u64::from(length) | u64::from(opcode) << 32, 7, 3, 0, 0];
+    [header.map(u64::to_le_bytes).as_flattened(), arguments].concat()
+}
+
+fn reply(error: i32, body: &[u8]) -> Vec<u8> {
+    let length = u32::try_from(16 + body.len()).unwrap().to_le_bytes();
+    [&length, &error.to_le_bytes(), &7u64.to_le_bytes()[..], body].concat()
+}
+
+/// The reply to `request`, in a buffer of `room` bytes.
+fn ask(request: &[u8], room: u32) -> Vec<u8> {
+    const VERSION_1: u64 = 1 << 32;
+    let (memory, mut device) = (testing::memory(0x1_0000), VirtioFs::new("tag").unwrap());
+    assert!(device.negotiate(VERSION_1));
+    let (mut driver, mut queue) = testing::ends(&memory, VERSION_1, 8, 0x1000);
+    memory.write_slice(request, GuestAddress(0x8000)).unwrap();
+    let readable = [segment(0x8000, request.len().try_into().unwrap())];
+    let writable = Vec::from_iter((room > 0).then(|| segment(0x9000, room)));
+    driver.add(&readable, &writable).unwrap();
+    let _ = driver.publish().unwrap();
+    let _ = device.serve(1, &mut queue, &memory, &mut Echo, 0).unwrap();
+    assert_eq!(device.wants(&Echo), 0);
+    let written = driver.take_used().unwrap().unwrap().written;
+    let mut reply = vec![0; written as usize];
+    memory.read_slice(&mut reply, GuestAddress(0x9000)).unwrap();
+    reply
+}
+
+#[test]
+fn a_reply_has_its_length_and_the_number_of_its_request() {
+    assert_eq!(ask(&request(42, 0, b"abc"), 19), reply(0, b"\x03ab"));
+    assert_eq!(ask(&request(42, 2, b"ab"), 99), reply(-2, b""));
+    assert_eq!(ask(&request(40, 0, b""), 0), b"", "as for FORGET");
+}
+
+#[test]
+fn wrong_lengths_are_an_error_for_the_driver() {
+    for (length, room) in [(39, 99), (43, 99), (u32::MAX, 99), (42, 18)] {
+        assert_eq!(ask(&request(length, 0, b"ab"), room), reply(-5, b""));
+    }
+    assert_eq!(ask(&request(40, 0, b"")[..39], 99), b"");
+}
+
+#[test]
+fn the_configuration_has_the_tag_and_one_queue_for_requests() {
+    let mut config = [0xff; 44];
+    VirtioFs::new("tools").unwrap().read_config(0, &mut config);
+    assert_eq!(
+        config[..],
+        [&b"tools"[..], &[0; 31], &[1], &[0; 7]].concat()
+    );
+    assert!(VirtioFs::new(&"x".repeat(36)).is_ok());
+    for tag in ["", "a\0", &"x".repeat(37)] {
+        assert!(VirtioFs::new(tag).is_err(), "{tag:?}");
+    }
+}
