@@ -78,6 +78,7 @@ pub struct RamDisk<'a> {
     programs: &'a [(String, Vec<u8>)],
     user: Option<&'a str>,
     own_kernel: bool,
+    virtio_fs_tools: bool,
     later: bool,
 }
 
@@ -126,6 +127,7 @@ impl<'a> RamDisk<'a> {
             programs: &[],
             user: None,
             own_kernel: false,
+            virtio_fs_tools: false,
             later: false,
         }
     }
@@ -161,6 +163,15 @@ impl<'a> RamDisk<'a> {
     #[must_use]
     pub fn with_host_files(self, files: Option<&'a HostFiles>) -> Self {
         Self { files, ..self }
+    }
+
+    /// Mounts the folder [`TOOLS`] by virtio-fs instead of 9p.
+    #[must_use]
+    pub fn with_virtio_fs_tools(self, virtio_fs_tools: bool) -> Self {
+        Self {
+            virtio_fs_tools,
+            ..self
+        }
     }
 
     /// Mounts further folders of the host, each by its tag, at its place.
@@ -257,7 +268,9 @@ impl<'a> RamDisk<'a> {
         if self.own_kernel {
             setup += &scripts::checks(self.streams.is_some(), self.files.is_some());
         }
-        setup += &self.files.map_or_else(String::new, HostFiles::tools);
+        if let Some(files) = self.files {
+            setup += &files.tools(self.virtio_fs_tools);
+        }
         if !self.later {
             setup += &self.mounts();
         }

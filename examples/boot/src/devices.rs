@@ -3,18 +3,19 @@
 
 use anyhow::{Context, bail};
 use linux_guests::initramfs::{SHARE, TOOLS};
-use linux_guests::share;
+use linux_guests::{debian, share};
 use machine::disk_image::{Backing, DiskImage, MovableImage, Options};
 use machine::kernel::Ram;
 use machine::virtio_9p::Folder;
 use machine::virtio_balloon::BalloonFeatures;
+use machine::virtio_fs::ReadOnlyFolder;
 use machine::virtio_scsi::ScsiDisk;
 use machine::{
-    AtaDisk, Board, SerialPort, SerialTerminal, VirtioDisk, VirtioEntropy, VirtioScsiDisks,
-    VirtioShare, VirtioSlot, VirtioTerminal,
+    AtaDisk, Board, SerialPort, SerialTerminal, VirtioDisk, VirtioEntropy, VirtioFiles,
+    VirtioScsiDisks, VirtioShare, VirtioSlot, VirtioTerminal,
 };
 
-use crate::args::{Args, Bus, Check, ConsoleArg, Monitor};
+use crate::args::{Args, Bus, Check, ConsoleArg, GuestArg, Monitor};
 use crate::console::Console;
 use crate::qemu::{DebugExit, End, PortsDevice, Screen};
 use crate::streams;
@@ -30,6 +31,8 @@ pub(crate) struct Extra {
     /// On the SCSI host.
     scsi_disks: Vec<(MovableImage, ScsiDisk)>,
     shares: Vec<(String, Folder)>,
+    /// The host's root, unless it is among `shares`.
+    tools: Option<ReadOnlyFolder>,
     ports: Vec<PortsDevice>,
     /// Further serial ports.
     lines: Vec<End>,
@@ -49,6 +52,22 @@ pub(crate) struct Extra {
 pub(crate) fn tags() -> impl Iterator<Item = String> {
     let more = (1..).map(|number| format!("{SHARE}{number}"));
     std::iter::once(SHARE.to_owned()).chain(more)
+}
+
+/// Whether the host's programs come by virtio-fs, which saves most of 9p's requests.
+///
+/// Other kernels than Debian's present one may lack the driver. Saved machines, recordings, counts
+/// of instructions and RAM disks for other VMMs rely on 9p.
+pub(crate) fn has_virtio_fs(args: &Args) -> bool {
+    let (payload, state) = (&args.payload, &args.state);
+    let is_kept = state.save.is_some() || state.restore.is_some() || args.program.warm;
+    args.storage.host_tools
+        && args.processor.direct.is_some()
+        && !is_kept
+        && payload.write_initrd.is_none()
+        && payload.kernel.is_empty()
+        && payload.guest != GuestArg::Host
+        && debian::has_apt()
 }
 
 /// Whether the guest has to look for a PCI bus.
@@ -127,7 +146,9 @@ impl Extra {
             let open = share::open(&folder.path, folder.read_only)?;
             shares.push((folder.tag.clone(), open));
         }
-        if args.storage.host_tools {
+        let tools = has_virtio_fs(args).then(|| ReadOnlyFolder::open("/"));
+        let tools = tools.transpose().context("cannot share /")?;
+        if args.storage.host_tools && tools.is_none() {
             let root = Folder::open("/", true).context("cannot share /")?;
             shares.push((TOOLS.to_owned(), root));
         }
@@ -152,6 +173,7 @@ impl Extra {
             disks,
             scsi_disks,
             shares,
+            tools,
             ports: front.map_or_else(Vec::new, |front| front.ports.clone()),
             lines: lines?,
             screen: front.map(|_| Screen::default()),
@@ -201,6 +223,10 @@ impl Extra {
         for (tag, folder) in self.shares.drain(..) {
             let share = VirtioShare::new(&tag, folder)?;
             board.plug(|socket| VirtioSlot::new(share, ram, socket))?;
+        }
+        if let Some(root) = self.tools.take() {
+            let files = VirtioFiles::new(TOOLS, root)?;
+            board.plug(|socket| VirtioSlot::new(files, ram, socket))?;
         }
         for device in self.ports.drain(..) {
             device.put_on(board, ram)?;

@@ -13,6 +13,7 @@ mod disks;
 mod docker;
 mod engines;
 mod gdb;
+mod host_tools;
 mod install;
 mod kernels;
 mod left;

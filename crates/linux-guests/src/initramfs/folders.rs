@@ -25,15 +25,17 @@ impl HostFiles {
 
     /// Mounts all files of the host, if the guest has its programs from there: each folder is in
     /// its place then, under `/host`.
-    pub(super) fn tools(&self) -> String {
+    pub(super) fn tools(&self, by_virtio_fs: bool) -> String {
         if !self.tools {
             return String::new();
         }
-        // The host's files change under the guest's feet seldom, and what it caches of them is
-        // fast.
-        let mount = format!(
-            "mkdir /host\n{NINE},ro,cache=loose {TOOLS} /host || cannot 'mount the files of the host'\n"
-        );
+        // The host's files rarely change, so the guest may cache them.
+        let mount = match by_virtio_fs {
+            true => "mount -t virtiofs -o ro".to_owned(),
+            false => format!("{NINE},ro,cache=loose"),
+        };
+        let mount =
+            format!("mkdir /host\n{mount} {TOOLS} /host || cannot 'mount the files of the host'\n");
         mount + &scripts::furnish("/host", "tmp run") + scripts::OWN_NAME
     }
 }

@@ -66,6 +66,7 @@ pub(crate) fn with_ram_disk<T>(
         .with_drivers(&drivers)
         .with_programs(programs)
         .with_host_files(host_files.as_ref())
+        .with_virtio_fs_tools(devices::has_virtio_fs(args))
         .with_folders(&folders)
         .with_root(root.as_deref())
         .with_user(args.program.user.as_deref())
@@ -84,6 +85,9 @@ fn modules(args: &Args, files: &debian::Files) -> anyhow::Result<Vec<PathBuf>> {
     }
     if !args.storage.share.is_empty() {
         names.extend(["virtio_pci", "9pnet_virtio", "9p"]);
+    }
+    if devices::has_virtio_fs(args) {
+        names.push("virtiofs");
     }
     if args.devices.console == ConsoleArg::Virtio {
         names.extend(["virtio_pci", "virtio_console"]);

@@ -1,0 +1,42 @@
+//! The host's files, as a guest with `--host-tools` reads them. Skipped without apt.
+
+use std::process::Command;
+
+use crate::common::{Given, has_apt, run};
+
+/// Names, attributes, links and contents, as the host's own programs print them.
+const LOOK: &str = "export LC_ALL=C
+find /usr/bin /usr/sbin -printf '%p %y %m %U %G %s %T@ %l\\n' | sort | cksum
+cat /bin/sh /bin/ls | cksum";
+/// Prints the file system, then the number of interrupts for 200 opens and 200 missing names.
+const COUNT: &str = "awk '$2 == \"/\" { kind = $3 } END { print kind }' /proc/mounts
+interrupts() { awk '/virtio/ { sum += $2 } END { print sum }' /proc/interrupts; }
+cd /; all=$(seq 200); interrupts > /dev/null; before=$(interrupts)
+for _ in $all; do true < /etc/passwd; [ -e /usr/no-such-file ]; done
+echo $(($(interrupts) - before))";
+
+#[test]
+fn they_are_the_same_by_9p_and_by_virtio_fs_which_caches_opens_and_misses() {
+    if !has_apt() {
+        return;
+    }
+    let expected = Command::new("sh").args(["-c", LOOK]).output().unwrap();
+    let expected = String::from_utf8(expected.stdout).unwrap();
+    let given = Given::new("script", format!("{LOOK}\n{COUNT}").as_bytes());
+    let share = ["--share", given.folder().to_str().unwrap(), "--host-tools"];
+    for (direct, kind, requests) in [
+        ("--direct=off", "9p", 400..u32::MAX),
+        ("--direct", "virtiofs", 0..40),
+    ] {
+        let ended = run(&[&share[..], &[direct, "--run", "sh script"]].concat());
+        if ended.errors.contains("does not let a stub process") {
+            return eprintln!("SKIPPED: {}", ended.errors);
+        }
+        let rest = ended.out.strip_prefix(&format!("{expected}{kind}\n"));
+        let counted = rest.and_then(|rest| rest.trim().parse().ok());
+        assert!(
+            counted.is_some_and(|counted| requests.contains(&counted)),
+            "{expected}{ended:?}"
+        );
+    }
+}
