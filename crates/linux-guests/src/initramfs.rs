@@ -79,6 +79,7 @@ pub struct RamDisk<'a> {
     user: Option<&'a str>,
     own_kernel: bool,
     virtio_fs_tools: bool,
+    late_processors: bool,
     later: bool,
 }
 
@@ -128,6 +129,7 @@ impl<'a> RamDisk<'a> {
             user: None,
             own_kernel: false,
             virtio_fs_tools: false,
+            late_processors: false,
             later: false,
         }
     }
@@ -191,6 +193,16 @@ impl<'a> RamDisk<'a> {
     #[must_use]
     pub fn with_own_kernel(self, own_kernel: bool) -> Self {
         Self { own_kernel, ..self }
+    }
+
+    /// Starts the processors that the kernel has left out, as with `maxcpus=1`, once the guest is
+    /// set up.
+    #[must_use]
+    pub fn with_late_processors(self, late_processors: bool) -> Self {
+        Self {
+            late_processors,
+            ..self
+        }
     }
 
     /// The guest waits for what [`start`](Self::start) makes, so that a machine which is saved then
@@ -273,6 +285,9 @@ impl<'a> RamDisk<'a> {
         }
         if !self.later {
             setup += &self.mounts();
+        }
+        if self.late_processors {
+            setup += scripts::PROCESSORS;
         }
         archive.add("etc/rc", EXECUTABLE, scripts::rc(&setup).as_bytes())?;
         if self.later || self.reports() {

@@ -3,7 +3,7 @@
 
 use anyhow::{Context, bail};
 use linux_guests::initramfs::{SHARE, TOOLS};
-use linux_guests::{debian, share};
+use linux_guests::share;
 use machine::disk_image::{Backing, DiskImage, MovableImage, Options};
 use machine::kernel::Ram;
 use machine::virtio_9p::Folder;
@@ -15,7 +15,7 @@ use machine::{
     VirtioScsiDisks, VirtioShare, VirtioSlot, VirtioTerminal,
 };
 
-use crate::args::{Args, Bus, Check, ConsoleArg, GuestArg, Monitor};
+use crate::args::{Args, Bus, Check, ConsoleArg, Monitor};
 use crate::console::Console;
 use crate::qemu::{DebugExit, End, PortsDevice, Screen};
 use crate::streams;
@@ -56,18 +56,13 @@ pub(crate) fn tags() -> impl Iterator<Item = String> {
 
 /// Whether the host's programs come by virtio-fs, which saves most of 9p's requests.
 ///
-/// Other kernels than Debian's present one may lack the driver. Saved machines, recordings, counts
-/// of instructions and RAM disks for other VMMs rely on 9p.
+/// Saved machines, recordings, counts of instructions and RAM disks for other VMMs rely on 9p.
 pub(crate) fn has_virtio_fs(args: &Args) -> bool {
-    let (payload, state) = (&args.payload, &args.state);
-    let is_kept = state.save.is_some() || state.restore.is_some() || args.program.warm;
+    let is_saved = args.state.save.is_some() || args.state.restore.is_some() || args.program.warm;
     args.storage.host_tools
         && args.processor.direct.is_some()
-        && !is_kept
-        && payload.write_initrd.is_none()
-        && payload.kernel.is_empty()
-        && payload.guest != GuestArg::Host
-        && debian::has_apt()
+        && !is_saved
+        && args.payload.boots_debians_kernel()
 }
 
 /// Whether the guest has to look for a PCI bus.

@@ -17,6 +17,7 @@ use sha2::{Digest, Sha256};
 use crate::args::{Args, ConsoleArg, GuestArg, IommuArg, PayloadArgs};
 use crate::direct::Allocate;
 use crate::{embedded, screen};
+use ram_disk::starts_processors_late;
 pub(crate) use ram_disk::{initrd, packages, with_ram_disk};
 
 /// A guest before it is loaded.
@@ -383,7 +384,9 @@ fn default_command_line(args: &Args) -> String {
     let screen = args.devices.screen.as_ref().map_or("", |_| "console=tty0 ");
     let ours = format!("{screen}console=ttyS0{second}{verbosity} cryptomgr.notests panic=-1");
     let remapping = args.devices.iommu.map(IommuArg::kernel_parameter);
-    let parts = remapping.into_iter().chain(args.payload.append.as_deref());
+    let processors = starts_processors_late(args).then_some("maxcpus=1");
+    let parts = [remapping, processors, args.payload.append.as_deref()];
+    let parts = parts.into_iter().flatten();
     parts.fold(ours, |line, part| format!("{line} {part}"))
 }
 

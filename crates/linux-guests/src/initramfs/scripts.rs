@@ -96,6 +96,17 @@ pub(super) const OWN_NAME: &str = "\
 mount --bind /etc/hosts.tools /host/etc/hosts 2> /dev/null || hostname localhost
 ";
 
+/// Starts all processors. Each would wait a tenth of a second for grace periods that are not
+/// expedited.
+pub(super) const PROCESSORS: &str = "\
+read -r expedited < /sys/kernel/rcu_expedited
+echo 1 > /sys/kernel/rcu_expedited
+for online in /sys/devices/system/cpu/cpu*/online; do
+    [ ! -e $online ] || echo 1 > $online || cannot 'start all processors'
+done
+echo $expedited > /sys/kernel/rcu_expedited
+";
+
 /// Has the system on a disk its own name, if it is one that it can find.
 pub(super) fn name_of_disk() -> String {
     format!(

@@ -64,6 +64,14 @@ impl PayloadArgs {
         self.kernel.first().map(PathBuf::as_path)
     }
 
+    /// Whether this run boots Debian's present kernel, whose drivers and features are known.
+    pub(crate) fn boots_debians_kernel(&self) -> bool {
+        self.kernel.is_empty()
+            && self.guest != GuestArg::Host
+            && self.write_initrd.is_none()
+            && linux_guests::debian::has_apt()
+    }
+
     /// The file of a kernel that was named.
     pub(crate) fn own_kernel(&self) -> Option<&Path> {
         self.kernel().filter(|_| self.kernel_version().is_none())

@@ -67,11 +67,21 @@ pub(crate) fn with_ram_disk<T>(
         .with_programs(programs)
         .with_host_files(host_files.as_ref())
         .with_virtio_fs_tools(devices::has_virtio_fs(args))
+        .with_late_processors(starts_processors_late(args))
         .with_folders(&folders)
         .with_root(root.as_deref())
         .with_user(args.program.user.as_deref())
         .with_own_kernel(args.payload.own_kernel().is_some());
     Ok(make(disk))
+}
+
+/// Whether Linux boots on one processor, and starts the others when it is set up. A boot does one
+/// thing after the other, and each processor would translate its code again.
+pub(super) fn starts_processors_late(args: &Args) -> bool {
+    let (processor, payload) = (&args.processor, &args.payload);
+    let mut appended = payload.append.iter().flat_map(|text| text.split(' '));
+    let is_chosen = payload.cmdline.is_some() || appended.any(|word| word.starts_with("maxcpus="));
+    processor.threads && processor.cpus > 1 && !is_chosen && payload.boots_debians_kernel()
 }
 
 /// Drivers for what the guest was given beside its network, in the order in which they go in.
