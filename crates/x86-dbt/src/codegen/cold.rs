@@ -6,7 +6,8 @@ use super::access::{Miss, Repin};
 use super::classify::Registers;
 use super::emit::*;
 use super::flags::Flags;
-use super::lower::{Latest, LinkKind, Lowering};
+use super::lower::{Latest, Lowering};
+use super::lowered::LinkKind;
 use super::share::Lead;
 use crate::memory::layout::Header;
 

@@ -12,61 +12,18 @@ use iced_x86::{Encoder, Instruction, InstructionInfoFactory, Mnemonic, Register}
 
 use super::access::{Miss, Repin};
 use super::classify::{Class, FENCE, Registers, classify, is_near};
-use super::cluster::{ClusterPolicy, clusters};
 use super::cold::{Cold, Turn};
 use super::emit::*;
 use super::exchange::named;
 use super::flags::Flags;
-use super::guest_code::{Detail, GuestCode};
+use super::guest_code::GuestCode;
+use super::interpret::{as_executed, ends};
+use super::lowered::{Link, Lowered, Mark};
 use super::share::{Lead, Shares};
-use super::site::Site;
 use super::system::System;
 use super::treatment::Treatment;
 use super::unit::{Mode, UnitId};
 use crate::memory::layout::{EDGE_COUNTS, Header, location};
-
-/// Host code for one block, not yet placed.
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Lowered {
-    pub(crate) code: Code,
-    /// Its rarely executed parts.
-    pub(crate) cold: Vec<Range<usize>>,
-    pub(crate) links: Vec<Link>,
-    /// Instructions without a template.
-    pub(crate) untranslated: usize,
-}
-
-/// A direct jump out of the unit, to be chained to another.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Link {
-    /// Start of the code that leaves the unit, to be overwritten by a jump of [`LINK_BYTES`].
-    pub(crate) at: usize,
-    /// Offset of the link's number, which is filled in later.
-    pub(crate) number_at: usize,
-    pub(crate) target: u64,
-    pub(crate) kind: LinkKind,
-}
-
-/// Start of the host code for one instruction of the guest's, or for none.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Mark {
-    pub(crate) at: usize,
-    pub(crate) op: Option<usize>,
-    /// It belongs to the later iterations of a loop.
-    pub(crate) is_later: bool,
-}
-
-/// The target of a link.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LinkKind {
-    Jump,
-    /// The target of a call, entered by a call of the host's.
-    Call,
-    /// The return address of a call, entered from any page.
-    Return,
-    /// A unit in which accesses share no checks.
-    Alone,
-}
 
 /// RIP and opcode of the latest x87 instruction of the unit.
 pub(super) type Latest = Option<(u64, u16)>;
@@ -75,9 +32,9 @@ pub(crate) struct Lowering<'a> {
     pub(super) guest: &'a GuestCode<'a>,
     /// How each instruction is translated.
     pub(super) classes: Vec<Class>,
-    untranslated: Vec<bool>,
+    pub(super) untranslated: Vec<bool>,
     /// For each instruction, the end of the interpreter's run that starts there.
-    ends: Vec<u8>,
+    pub(super) ends: Vec<u8>,
     pub(super) mode: Mode,
     pub(super) unit: UnitId,
     pub(super) registers: Registers,
@@ -474,68 +431,12 @@ impl<'a> Lowering<'a> {
         }
     }
 
-    // The interpreter.
-
-    pub(super) fn simulate(&mut self, op: usize) {
-        self.spill_flags();
-        self.settle_x87(self.x87);
-        self.call_simulate(op);
-        self.flags = Flags::ENTRY;
-    }
-
-    pub(super) fn call_simulate(&mut self, op: usize) {
-        let end = usize::from(self.ends[op]);
-        let site = Site::new(self.unit, op, end, self.untranslated[op]);
-        self.exchange();
-        self.code.store_site(site);
-        self.code.call_frame(offset_of!(Header, simulate));
-        self.exchange();
-        self.load_registers();
-    }
-
     /// Moves the registers of a loop to their [other places](super::exchange), or back. Clobbers
     /// S0.
     pub(super) fn exchange(&mut self) {
         self.code.exchange(&self.guest.exchanges);
     }
 }
-
-/// The end of each interpreter run by the instruction at which it starts: after it, or after its
-/// cluster.
-fn ends(simulated: &[bool], details: &[Detail]) -> Vec<u8> {
-    let after = |op: usize| u8::try_from(op + 1).expect("a block is short");
-    let mut ends: Vec<_> = (0..simulated.len()).map(after).collect();
-    let mut first = 0;
-    // The run ends where the guest jumps elsewhere.
-    for part in details.split_inclusive(|detail| detail.is_joint) {
-        let end = first + part.len();
-        for cluster in clusters(&simulated[first..end], CLUSTERS) {
-            ends[first + cluster.start] = after(first + cluster.end - 1);
-        }
-        first = end;
-    }
-    ends
-}
-
-/// `classes`, with all instructions that the interpreter's runs cover marked as simulated.
-fn as_executed(classes: &[Class], ends: &[u8]) -> Vec<Class> {
-    let mut executed = classes.to_vec();
-    let mut op = 0;
-    while let Some(&end) = ends.get(op) {
-        let end = usize::from(end);
-        if end > op + 1 {
-            executed[op..end].fill(Class::Simulate);
-        }
-        op = end;
-    }
-    executed
-}
-
-/// Calling the interpreter and returning costs about as much as interpreting five instructions.
-const CLUSTERS: ClusterPolicy = ClusterPolicy {
-    gap: 3,
-    longest: 48,
-};
 
 fn is_branch_to(i: &Instruction, target: u64) -> bool {
     is_near(i) && i.near_branch_target() == target

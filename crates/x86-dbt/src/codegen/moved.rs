@@ -3,7 +3,8 @@
 
 use std::ops::Range;
 
-use super::lower::{Lowered, Policy};
+use super::lower::Policy;
+use super::lowered::Lowered;
 use super::site::Site;
 use super::unit::{Mode, UnitId};
 

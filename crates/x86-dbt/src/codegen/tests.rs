@@ -6,7 +6,8 @@ use iced_x86::{Decoder, DecoderOptions, Instruction, Mnemonic, OpKind, Register}
 
 use super::exchange::Exchanges;
 use super::guest_code::{Detail, GuestCode};
-use super::lower::{Lowered, Lowering, Policy};
+use super::lower::{Lowering, Policy};
+use super::lowered::Lowered;
 use super::unit::{Mode, Shape, UnitId};
 use crate::memory::layout::{Bank, Header};
 

@@ -14,7 +14,8 @@ use super::cold::Cold;
 use super::emit::*;
 use super::flags::Flags;
 use super::ident::gpr_number;
-use super::lower::{Link, LinkKind, Lowering};
+use super::lower::Lowering;
+use super::lowered::{Link, LinkKind};
 use super::stack::stack_word;
 use super::unit::{Mode, Shape};
 use crate::memory::layout::{

@@ -15,7 +15,8 @@ use crate::arena::{Arena, Parts};
 use crate::codegen::entry_check::{Entries, with_entry_check};
 use crate::codegen::exchange::Exchanges;
 use crate::codegen::guest_code::{Detail, GuestCode};
-use crate::codegen::lower::{Lowered, Lowering, Mark, Policy};
+use crate::codegen::lower::{Lowering, Policy};
+use crate::codegen::lowered::{Lowered, Mark};
 use crate::codegen::moved::{self, Conditions, Pattern};
 use crate::codegen::site::Site;
 use crate::codegen::split::Split;
@@ -277,8 +278,8 @@ impl Translator {
         Exchanges::apply(instructions)
     }
 
-    /// As [`lower_anew`](Self::lower_anew), for the branches that were taken so far, which are also returned. If these bytes
-    /// were translated at another address, that translation is copied.
+    /// As [`lower_anew`](Self::lower_anew) for the branches that were taken so far, which are also
+    /// returned. If these bytes were translated at another address, that translation is copied.
     fn lower(
         &self,
         block: &Block,

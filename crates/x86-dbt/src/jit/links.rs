@@ -4,7 +4,7 @@ use rustc_hash::FxHashMap;
 
 use super::cache::{Translator, Unit};
 use crate::codegen::emit::{LINK_BYTES, NOP, WHOLE_LINK, call, called, jump};
-use crate::codegen::lower::LinkKind;
+use crate::codegen::lowered::LinkKind;
 use crate::codegen::unit::UnitId;
 use crate::exec::block::Block;
 use crate::memory::layout::AWAY;

@@ -4,7 +4,7 @@ use core::mem::offset_of;
 use std::ops::Range;
 
 use crate::codegen::emit::WHOLE_LINK;
-use crate::codegen::lower::{Lowered, Mark};
+use crate::codegen::lowered::{Lowered, Mark};
 use crate::codegen::treatment::Treatment;
 use crate::cpu::Cpu;
 use crate::memory::layout::{Header, JUMP_CACHES, PARTS, PINS, RETURN_CACHES, TLB};

@@ -29,7 +29,7 @@ mod vectors;
 use std::ops::AddAssign;
 use std::rc::Rc;
 
-use crate::codegen::lower::LinkKind;
+use crate::codegen::lowered::LinkKind;
 use crate::codegen::site::Site;
 use crate::codegen::unit::{Mode, UnitId};
 use crate::cpu::control::{CR0_EM, CR0_TS, CR4_OSFXSR};

@@ -1,0 +1,67 @@
+//! Calls of the interpreter, for one instruction or for a cluster of them.
+
+use core::mem::offset_of;
+
+use super::classify::Class;
+use super::cluster::{ClusterPolicy, clusters};
+use super::flags::Flags;
+use super::guest_code::Detail;
+use super::lower::Lowering;
+use super::site::Site;
+use crate::memory::layout::Header;
+
+impl Lowering<'_> {
+    pub(super) fn simulate(&mut self, op: usize) {
+        self.spill_flags();
+        self.settle_x87(self.x87);
+        self.call_simulate(op);
+        self.flags = Flags::ENTRY;
+    }
+
+    pub(super) fn call_simulate(&mut self, op: usize) {
+        let end = usize::from(self.ends[op]);
+        let site = Site::new(self.unit, op, end, self.untranslated[op]);
+        self.exchange();
+        self.code.store_site(site);
+        self.code.call_frame(offset_of!(Header, simulate));
+        self.exchange();
+        self.load_registers();
+    }
+}
+
+/// The end of each interpreter run by the instruction at which it starts: after it, or after its
+/// cluster.
+pub(super) fn ends(simulated: &[bool], details: &[Detail]) -> Vec<u8> {
+    let after = |op: usize| u8::try_from(op + 1).expect("a block is short");
+    let mut ends: Vec<_> = (0..simulated.len()).map(after).collect();
+    let mut first = 0;
+    // The run ends where the guest jumps elsewhere.
+    for part in details.split_inclusive(|detail| detail.is_joint) {
+        let end = first + part.len();
+        for cluster in clusters(&simulated[first..end], CLUSTERS) {
+            ends[first + cluster.start] = after(first + cluster.end - 1);
+        }
+        first = end;
+    }
+    ends
+}
+
+/// `classes`, with all instructions that the interpreter's runs cover marked as simulated.
+pub(super) fn as_executed(classes: &[Class], ends: &[u8]) -> Vec<Class> {
+    let mut executed = classes.to_vec();
+    let mut op = 0;
+    while let Some(&end) = ends.get(op) {
+        let end = usize::from(end);
+        if end > op + 1 {
+            executed[op..end].fill(Class::Simulate);
+        }
+        op = end;
+    }
+    executed
+}
+
+/// Calling the interpreter and returning costs about as much as interpreting five instructions.
+const CLUSTERS: ClusterPolicy = ClusterPolicy {
+    gap: 3,
+    longest: 48,
+};

@@ -1,0 +1,48 @@
+//! The result of code generation, before it has a place.
+
+use std::ops::Range;
+
+use super::emit::Code;
+
+/// Host code for one block, not yet placed.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Lowered {
+    pub(crate) code: Code,
+    /// Its rarely executed parts.
+    pub(crate) cold: Vec<Range<usize>>,
+    pub(crate) links: Vec<Link>,
+    /// Instructions without a template.
+    pub(crate) untranslated: usize,
+}
+
+/// A direct jump out of the unit, to be chained to another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Link {
+    /// Start of the code that leaves the unit, to be overwritten by a jump of [`LINK_BYTES`].
+    pub(crate) at: usize,
+    /// Offset of the link's number, which is filled in later.
+    pub(crate) number_at: usize,
+    pub(crate) target: u64,
+    pub(crate) kind: LinkKind,
+}
+
+/// Start of the host code for one instruction of the guest's, or for none.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Mark {
+    pub(crate) at: usize,
+    pub(crate) op: Option<usize>,
+    /// It belongs to the later iterations of a loop.
+    pub(crate) is_later: bool,
+}
+
+/// The target of a link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LinkKind {
+    Jump,
+    /// The target of a call, entered by a call of the host's.
+    Call,
+    /// The return address of a call, entered from any page.
+    Return,
+    /// A unit in which accesses share no checks.
+    Alone,
+}
