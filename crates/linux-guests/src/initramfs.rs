@@ -1,6 +1,7 @@
 //! The initial RAM disk: busybox as init and shell, in a cpio archive.
 
 mod archive;
+mod commands;
 mod drivers;
 mod folders;
 mod scripts;
@@ -15,7 +16,6 @@ use std::path::PathBuf;
 use crate::debian::modules;
 use crate::libraries;
 use archive::{Archive, DIRECTORY, EXECUTABLE, FILE, FOR_EVERYBODY, LINK, PIPE};
-use scripts::ROOT;
 
 pub use scripts::quoted;
 pub use streams::Streams;
@@ -361,110 +361,5 @@ impl<'a> RamDisk<'a> {
             archive.add("etc/udhcpc", EXECUTABLE, scripts::UDHCPC.as_bytes())?;
         }
         Ok(setup)
-    }
-
-    fn mounts(&self) -> String {
-        if let Some(root) = self.shared_root {
-            return scripts::mount_shared_root(root);
-        }
-        let root = self.root.map(|root| {
-            let furnished = match self.starts_system() {
-                true => String::new(),
-                false => {
-                    scripts::furnish(ROOT, "run")
-                        + &scripts::modules_of_disk()
-                        + &scripts::name_of_disk()
-                }
-            };
-            scripts::mount_root(root) + &furnished
-        });
-        let base = if root.is_some() { ROOT } else { "" };
-        let files = self.files.map(|files| files.mounts(base, self.folders));
-        let has_names = self.files.is_some_and(|files| files.tools) && !self.network.is_empty();
-        let names = has_names.then(|| scripts::NAMES.to_owned());
-        [root, files, names].into_iter().flatten().collect()
-    }
-
-    /// Whether the guest hands over to the system on its disk.
-    fn starts_system(&self) -> bool {
-        self.shared_root.is_some()
-            || self.root.is_some() && (self.streams.is_none() || self.commands.is_none())
-    }
-
-    /// Whether the commands' end is reported.
-    fn reports(&self) -> bool {
-        self.streams.is_some() && self.commands.is_some()
-    }
-
-    /// The files that say what init runs.
-    fn init(&self) -> Vec<(&'static str, u32, String)> {
-        let mut files = match self.streams {
-            _ if self.later => return streams::waiting().into(),
-            Some(streams) if self.reports() => vec![
-                ("etc/inittab", FILE, streams.inittab()),
-                ("etc/streams", EXECUTABLE, streams.script()),
-            ],
-            _ => {
-                let inittab = match self.commands {
-                    Some(_) => scripts::INITTAB_RUN,
-                    None => scripts::INITTAB_SHELL,
-                };
-                vec![
-                    ("etc/inittab", FILE, inittab.to_owned()),
-                    ("etc/off", EXECUTABLE, scripts::OFF.to_owned()),
-                ]
-            }
-        };
-        let run = self
-            .commands
-            .map_or_else(String::new, |run| self.script(run));
-        let enter = match self.files {
-            Some(files) if files.tools => Some(scripts::run_in("/host", "/tmp", self.user)),
-            _ if self.root.is_some() && !self.starts_system() => {
-                Some(scripts::run_in(ROOT, "/root", self.user))
-            }
-            _ => self.user.map(scripts::run_as),
-        };
-        match enter {
-            Some(enter) => {
-                files.extend([("etc/commands", FILE, run), ("etc/run", EXECUTABLE, enter)]);
-            }
-            None => files.push(("etc/run", EXECUTABLE, run)),
-        }
-        files
-    }
-
-    /// What a guest is told that was to get its [commands later](Self::with_commands_later): a
-    /// shell script. Of this RAM disk it takes the commands, their streams and user, and where
-    /// folders of the host are.
-    #[must_use]
-    pub fn start(&self) -> String {
-        let mut script = scripts::cannot() + &self.mounts();
-        let mut programs = String::new();
-        for (name, mode, text) in self.init() {
-            script += &format!("printf %s {} > /{name}\n", quoted(&text));
-            if mode == EXECUTABLE {
-                programs += &format!(" /{name}");
-            }
-        }
-        script += &format!("chmod +x{programs}\n");
-        script + self.streams.map_or("", Streams::begin)
-    }
-
-    /// What runs the commands, where they are to run.
-    fn script(&self, commands: &str) -> String {
-        let commands = format!("export LANG=C.UTF-8\n{commands}");
-        match (self.files, self.streams) {
-            (None, _) => format!("#!/bin/sh\n{commands}\n"),
-            (Some(files), Some(_)) => {
-                format!("#!/bin/sh\ncd {} || exit\n{commands}\n", quoted(&files.at))
-            }
-            // Who works on files of the host wants to know whether it worked.
-            (Some(files), None) => format!(
-                "#!/bin/sh\ncd {}\n(\n{commands}\n)\n\
-                 status=$?\n[ $status = 0 ] || echo \"{FAILED}$status\"\n",
-                quoted(&files.at)
-            ),
-        }
     }
 }

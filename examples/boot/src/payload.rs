@@ -1,5 +1,6 @@
 //! What is booted: a kernel with what belongs to it, or firmware.
 
+mod command_line;
 mod ram_disk;
 
 use std::ffi::OsStr;
@@ -14,10 +15,10 @@ use machine::kernel::{self, ElfEntry, Format, Guest, GuestError, KernelImage, Lo
 use machine::{Chipset, PciRoot, StartState, StoredMachine};
 use sha2::{Digest, Sha256};
 
-use crate::args::{Args, ConsoleArg, GuestArg, IommuArg, PayloadArgs};
+use crate::args::{Args, GuestArg, IommuArg, PayloadArgs};
 use crate::direct::Allocate;
 use crate::{embedded, screen};
-use ram_disk::starts_processors_late;
+pub(crate) use command_line::command_line;
 pub(crate) use ram_disk::{initrd, packages, with_ram_disk};
 
 /// A guest before it is loaded.
@@ -365,29 +366,6 @@ fn embedded_guest(args: &Args) -> anyhow::Result<Kernel> {
         screen: None,
         is_fallback: false,
     })
-}
-
-/// What a Linux is told.
-pub(crate) fn command_line(args: &Args) -> String {
-    let given = args.payload.cmdline.clone();
-    given.unwrap_or_else(|| default_command_line(args))
-}
-
-/// Without the self-tests of the crypto code a boot is a third of the instructions.
-fn default_command_line(args: &Args) -> String {
-    let verbosity = if args.program.verbose { "" } else { " quiet" };
-    let second = match args.devices.console {
-        ConsoleArg::Serial => "",
-        ConsoleArg::Virtio => " console=hvc0",
-    };
-    // What is named last has the commands' output.
-    let screen = args.devices.screen.as_ref().map_or("", |_| "console=tty0 ");
-    let ours = format!("{screen}console=ttyS0{second}{verbosity} cryptomgr.notests panic=-1");
-    let remapping = args.devices.iommu.map(IommuArg::kernel_parameter);
-    let processors = starts_processors_late(args).then_some("maxcpus=1");
-    let parts = [remapping, processors, args.payload.append.as_deref()];
-    let parts = parts.into_iter().flatten();
-    parts.fold(ours, |line, part| format!("{line} {part}"))
 }
 
 #[cfg(test)]
