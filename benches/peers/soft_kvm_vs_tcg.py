@@ -27,7 +27,8 @@ job; echo @@ start; echo "sum $(job)"; echo @@ gcc"""
 
 
 def processor_time(folder, accelerator):
-    """Of Debian's cloud kernel with the folder's initrd, with the processes that QEMU starts."""
+    """User and system time of Debian's cloud kernel with the folder's initrd, with the processes
+    that QEMU starts."""
     kernel = max(TARGET.glob("guests/linux-image-*cloud*/boot/vmlinuz*"))
     command = ["qemu-system-x86_64", "-accel", accelerator, "-m", "256", "-nodefaults"]
     command += ["-display", "none", "-serial", "stdio", "-no-reboot", "-kernel", kernel]
@@ -37,7 +38,7 @@ def processor_time(folder, accelerator):
     before = os.times()
     run(command, folder)
     after = os.times()
-    return sum(after[2:4]) - sum(before[2:4])
+    return after[2] - before[2], after[3] - before[3]
 
 
 def turns(row, rounds):
@@ -56,7 +57,9 @@ def measure(folder, rounds):
         write = [BOOT, "--run", script, "--write-initrd", Path(folder, "initrd")]
         subprocess.run(write, check=True, capture_output=True)
         for accelerator in turns(row, rounds * repeats):
-            times[row][accelerator].append(processor_time(folder, accelerator))
+            user, system = processor_time(folder, accelerator)
+            times[row][accelerator].append(user + system)
+            times[f"{row}, user time"][accelerator].append(user)
     row = "gcc -O2, wall time"
     for accelerator in turns(row, rounds):
         seconds, expected = run(["sh", "-c", COMPILE], folder)
@@ -78,12 +81,12 @@ def main():
     with tempfile.TemporaryDirectory() as folder:
         shutil.copy(HEADER, folder)
         times = measure(folder, int(rounds))
-    print(f"{'medians':20}{'soft-kvm':>10}{'TCG':>10}{'ratio':>7}{'to the host':>13}")
+    print(f"{'medians':26}{'soft-kvm':>10}{'TCG':>10}{'ratio':>7}{'to the host':>13}")
     for row, lists in times.items():
         median = {name: statistics.median(seconds) for name, seconds in lists.items()}
         ours, tcg = median["kvm"], median["tcg"]
         host = f"{ours / median['host']:13.1f}" if "host" in median else ""
-        print(f"{row:20}{ours:8.2f} s{tcg:8.2f} s{ours / tcg:7.2f}{host}")
+        print(f"{row:26}{ours:8.2f} s{tcg:8.2f} s{ours / tcg:7.2f}{host}")
 
 
 main()
