@@ -11,7 +11,7 @@ use iced_x86::{
 use super::classify::{is_gpr, is_high_byte, is_near};
 use super::emit::*;
 use super::flags::written;
-use super::ident::gpr_number;
+use super::ident::{gpr_number, same_size};
 
 /// Estimated host instructions for a register in the header, each time it is read and written.
 const READ: u32 = 1;
@@ -25,8 +25,8 @@ const RSP: Reg = 4;
 pub(crate) struct Exchanges {
     /// A register of the header, and the one whose host register it has.
     pairs: Vec<(Reg, Reg)>,
-    /// The number of instructions in the loop.
-    length: usize,
+    /// The number of instructions in the loop; 0 without pairs.
+    pub(super) length: usize,
 }
 
 /// How a loop uses the general registers.
@@ -56,12 +56,6 @@ impl Exchanges {
         exchanges
     }
 
-    /// The number of instructions with exchanged names, if there are any: the unit is left after
-    /// them.
-    pub(super) fn length(&self) -> Option<usize> {
-        (!self.pairs.is_empty()).then_some(self.length)
-    }
-
     /// Whether `i`, instruction `op` of the unit, has another register than the guest wrote.
     pub(super) fn renames(&self, op: usize, i: &Instruction) -> bool {
         let is_paired = |number| self.pairs.iter().any(|&(a, b)| number == a || number == b);
@@ -87,18 +81,8 @@ impl Exchanges {
             return register;
         }
         let mut both_ways = self.pairs.iter().flat_map(|&(a, b)| [(a, b), (b, a)]);
-        let Some((_, to)) = both_ways.find(|&(from, _)| from == gpr_number(register)) else {
-            return register;
-        };
-        let first = match register.size() {
-            // AH to BH lie between BL and SPL.
-            1 if to >= RSP => Register::AH,
-            1 => Register::AL,
-            2 => Register::AX,
-            4 => Register::EAX,
-            _ => Register::RAX,
-        };
-        first + u32::from(to)
+        let pair = both_ways.find(|&(from, _)| from == gpr_number(register));
+        pair.map_or(register, |(_, to)| same_size(register, to))
     }
 }
 

@@ -13,7 +13,7 @@ pub(crate) struct GuestCode<'a> {
     pub(crate) linear: u64,
     pub(crate) rip: u64,
     /// Decoded from `bytes`, with the names of `exchanges` exchanged.
-    pub(crate) instructions: &'a [Instruction],
+    pub(crate) instructions: Vec<Instruction>,
     pub(crate) exchanges: Exchanges,
     pub(crate) bytes: &'a [u8],
     /// One for each instruction.
@@ -36,7 +36,10 @@ impl GuestCode<'_> {
 
     /// The instructions that get host code: a loop with [`Exchanges`] is left at its end.
     pub(super) fn translated(&self) -> &[Instruction] {
-        &self.instructions[..self.exchanges.length().unwrap_or(self.instructions.len())]
+        match self.exchanges.length {
+            0 => &self.instructions,
+            length => &self.instructions[..length],
+        }
     }
 }
 

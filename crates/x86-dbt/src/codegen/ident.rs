@@ -505,11 +505,9 @@ pub(super) fn gpr_number(register: Register) -> u8 {
 /// The part of host register `host` that is as wide as `register`.
 pub(super) fn same_size(register: Register, host: Reg) -> Register {
     let base = match register.size() {
-        1 => {
-            // AL CL DL BL AH CH DH BH SPL ..: this is only called for registers from R8 on.
-            debug_assert!(host >= 8);
-            return Register::R8L + u32::from(host - 8);
-        }
+        // AH to BH lie between BL and SPL.
+        1 if host >= 4 => Register::AH,
+        1 => Register::AL,
         2 => Register::AX,
         4 => Register::EAX,
         _ => Register::RAX,

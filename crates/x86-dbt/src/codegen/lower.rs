@@ -92,7 +92,7 @@ pub(crate) struct Policy {
 
 impl<'a> Lowering<'a> {
     pub(crate) fn new(guest: &'a GuestCode<'a>, mode: Mode, unit: UnitId, policy: Policy) -> Self {
-        let instructions = guest.instructions;
+        let instructions = &guest.instructions[..];
         let pairs = instructions.iter().zip(&guest.details);
         let mut classes: Vec<_> = pairs
             .map(|(i, detail)| match i.mnemonic() {
@@ -252,7 +252,7 @@ impl<'a> Lowering<'a> {
     pub(super) fn body(&mut self) {
         self.held = None;
         let mut op = 0;
-        let instructions = self.guest.instructions;
+        let instructions = &self.guest.instructions[..];
         while let Some(i) = instructions.get(op) {
             if op >= self.guest.translated().len() {
                 self.mark(None);

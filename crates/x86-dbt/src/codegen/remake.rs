@@ -50,7 +50,7 @@ impl Remake {
             M::And | M::Or | M::Xor if is_register(0) => Self::Test,
             M::Add | M::Sub if is_whole && !is_same => Self::Undo,
             M::Inc | M::Dec if is_whole => Self::Count,
-            _ if is_whole && is_constant_shift(i) => Self::Shift,
+            _ if is_constant_shift(i) => Self::Shift,
             _ => return None,
         })
     }

@@ -36,7 +36,7 @@ fn lower(bytes: &[u8]) -> Lowered {
     let guest = GuestCode {
         linear: START,
         rip: START,
-        instructions: &instructions,
+        instructions: instructions.clone(),
         exchanges: Exchanges::default(),
         bytes,
         details: details.collect(),

@@ -4,8 +4,6 @@ use std::io;
 use std::ops::Range;
 use std::rc::Rc;
 
-use iced_x86::{Decoder, DecoderOptions, Instruction, Mnemonic};
-
 use super::links::Link;
 #[cfg(debug_assertions)]
 use super::moved_check::Origin;
@@ -13,8 +11,6 @@ use super::settled::Settling;
 use super::{THRESHOLD, THRESHOLD_ELSEWHERE, TranslatorCounters};
 use crate::arena::{Arena, Parts};
 use crate::codegen::entry_check::{Entries, with_entry_check};
-use crate::codegen::exchange::Exchanges;
-use crate::codegen::guest_code::{Detail, GuestCode};
 use crate::codegen::lower::{Lowering, Policy};
 use crate::codegen::lowered::{Lowered, Mark};
 use crate::codegen::moved::{self, Conditions, Pattern};
@@ -23,7 +19,6 @@ use crate::codegen::split::Split;
 use crate::codegen::treatment::Treatment;
 use crate::codegen::unit::{Mode, UnitId};
 use crate::exec::block::Block;
-use crate::exec::op::falls_through;
 use crate::memory::frame::Frame;
 use crate::memory::layout::UnitPages;
 use crate::memory::ram::Ram;
@@ -264,18 +259,8 @@ impl Translator {
         bytes: &[u8],
         taken: u64,
     ) -> Lowered {
-        let mut instructions = decode(block, mode, bytes);
-        let exchanges = self.exchange(&mut instructions, mode);
-        let guest = guest_code(block, (&instructions, exchanges), bytes, taken);
+        let guest = self.guest_code(block, mode, bytes, taken);
         Lowering::new(&guest, mode, id, self.policy(is_alone)).run()
-    }
-
-    fn exchange(&self, instructions: &mut [Instruction], mode: Mode) -> Exchanges {
-        // A unit that is left in the middle would count an edge that the interpreter does not.
-        if mode.is_narrow() || self.counts_edges {
-            return Exchanges::default();
-        }
-        Exchanges::apply(instructions)
     }
 
     /// As [`lower_anew`](Self::lower_anew) for the branches that were taken so far, which are also
@@ -321,9 +306,7 @@ impl Translator {
             ..
         } = &self.units[unit];
         let id = UnitId(unit as u32);
-        let mut instructions = decode(block, *mode, bytes);
-        let exchanges = self.exchange(&mut instructions, *mode);
-        let guest = guest_code(block, (&instructions, exchanges), bytes, block.taken());
+        let guest = self.guest_code(block, *mode, bytes, block.taken());
         Lowering::new(&guest, *mode, id, self.policy(*is_alone)).list()
     }
 
@@ -426,51 +409,4 @@ pub(super) fn with_numbers(
     }
     let cold = std::mem::take(&mut lowered.cold);
     with_entry_check(id, called, &lowered.code, cold, pages, block.rip())
-}
-
-fn decode(block: &Block, mode: Mode, bytes: &[u8]) -> Vec<Instruction> {
-    let (mut instructions, mut at) = (Vec::with_capacity(block.ops.len()), 0);
-    for part in block.parts() {
-        let rip = block.rip().wrapping_add(block.start(part.start));
-        let mut decoder = Decoder::with_ip(mode.bits(), &bytes[at..], rip, DecoderOptions::NONE);
-        instructions.extend(part.map(|_| decoder.decode()));
-        at += decoder.position();
-    }
-    instructions
-}
-
-/// `block` as input of code generation; `instructions` were decoded from `bytes`, and `taken` has a
-/// bit for each branch that may be taken.
-fn guest_code<'a>(
-    block: &'a Block,
-    (instructions, exchanges): (&'a [Instruction], Exchanges),
-    bytes: &'a [u8],
-    taken: u64,
-) -> GuestCode<'a> {
-    let pairs = instructions.iter().zip(block.ops.iter()).enumerate();
-    let mut end = 0;
-    let details = pairs.map(|(at, (i, op))| Detail {
-        start: {
-            end += i.len();
-            end - i.len()
-        },
-        is_joint: block.is_joint(at),
-        address_mask: op.address_mask(),
-        size: op.size,
-        is_repeated: op.repeat != 0,
-        is_exchange: i.mnemonic() == Mnemonic::Pause && op.r0 != 0,
-        native: op.native.as_deref(),
-        x87_opcode: op.immediate as u16,
-        is_trapping: block.is_trapping(at),
-        is_taken: taken >> at & 1 != 0,
-    });
-    GuestCode {
-        linear: block.linear(),
-        rip: block.rip(),
-        instructions,
-        exchanges,
-        bytes,
-        details: details.collect(),
-        falls_through: instructions.last().is_some_and(falls_through),
-    }
 }

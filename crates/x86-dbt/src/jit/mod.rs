@@ -13,6 +13,7 @@ mod cache;
 #[expect(unsafe_code, reason = "enters translated code, which calls back")]
 mod enter;
 mod expected;
+mod input;
 mod lend;
 mod links;
 mod listing;
