@@ -48,7 +48,8 @@ pub struct VirtioFs {
     features: Negotiated<Features>,
     /// The queues in which a call has left requests, a bit each.
     pending: u64,
-    /// Reused storage.
+    /// Reused storage; a chain has the size of its queue.
+    chains: [Option<Chain>; QUEUES as usize],
     request: Vec<u8>,
     reply: Vec<u8>,
 }
@@ -79,6 +80,7 @@ impl VirtioFs {
             tag: padded,
             features: Negotiated::new(Features::ALL),
             pending: 0,
+            chains: Default::default(),
             request: Vec::new(),
             reply: Vec::new(),
         })
@@ -159,6 +161,7 @@ impl VirtioDevice for VirtioFs {
     fn reset(&mut self) {
         self.features.reset();
         self.pending = 0;
+        self.chains = Default::default();
     }
 }
 
@@ -182,7 +185,9 @@ impl<S: Server> Serve<S> for VirtioFs {
         server: &mut S,
         _: u64,
     ) -> Result<Notify, QueueError> {
-        let mut chain = Chain::new(queue.config());
+        let index = usize::from(index.min(QUEUES - 1));
+        let kept = self.chains[index].take();
+        let mut chain = kept.unwrap_or_else(|| Chain::new(queue.config()));
         // Limited to one ring size, so that a driver that adds requests continuously cannot keep
         // the device in this loop.
         let limit = queue.config().config().size;
@@ -190,9 +195,9 @@ impl<S: Server> Serve<S> for VirtioFs {
         queue.serve(&mut chain, limit, |chain| {
             self.answer(chain, memory, server)
         })?;
-        let bit = index.min(QUEUES - 1);
+        self.chains[index] = Some(chain);
         let has_more = queue.enable_kicks()? == Pending::More;
-        self.pending = self.pending & !(1 << bit) | u64::from(has_more) << bit;
+        self.pending = self.pending & !(1 << index) | u64::from(has_more) << index;
         Ok(queue.flush()?)
     }
 

@@ -4,6 +4,7 @@ mod nodes;
 mod wire;
 
 use std::fs::{File, Metadata};
+use std::io::ErrorKind;
 use std::mem::MaybeUninit;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -15,7 +16,7 @@ use rustix::fs::{
 use rustix::io::{Errno, Result, pread};
 
 use crate::device::{Request, Server};
-use nodes::{Nodes, link, metadata, reopen};
+use nodes::{DESCRIPTORS, Nodes};
 use wire::{Fields, put};
 
 /// Seconds for which the guest may cache a name and its attributes. They do not expire, as Linux
@@ -38,12 +39,17 @@ pub struct ReadOnlyFolder {
 }
 
 impl ReadOnlyFolder {
-    /// Shares `path`. Reading needs `/proc`.
+    /// Shares `path`.
     ///
     /// # Errors
     ///
-    /// The host's error if `path` is not a folder that this process can reach.
+    /// The host's error if `path` is not a folder that this process can reach. `Unsupported` if
+    /// `/proc`, through which files are opened, is not mounted.
     pub fn open(path: impl AsRef<Path>) -> std::io::Result<Self> {
+        if !Path::new(DESCRIPTORS).is_dir() {
+            let message = format!("{DESCRIPTORS} does not exist: mount /proc");
+            return Err(std::io::Error::new(ErrorKind::Unsupported, message));
+        }
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let root = File::from(open(path.as_ref(), flags, Mode::empty())?);
         Ok(Self {
@@ -68,21 +74,24 @@ impl ReadOnlyFolder {
                 }
             }
             wire::GETATTR => {
-                let found = metadata(&self.nodes.find(node)?)?;
+                let found = self.nodes.find(node)?.metadata;
                 put(reply, &[FOUND_SECONDS, 0], &[]);
                 self.put_attributes(&found, reply);
             }
-            wire::READLINK => reply.extend(readlinkat(self.nodes.find(node)?, "", [])?.as_bytes()),
+            wire::READLINK => {
+                let target = readlinkat(self.nodes.find(node)?.file, "", [])?;
+                reply.extend(target.as_bytes());
+            }
             wire::READ => read(self.nodes.file(node)?, stretch(fields)?, reply)?,
             // Nothing is kept: each READDIR says where it continues.
             wire::OPENDIR => {
-                reopen(&self.nodes.find(node)?, Metadata::is_dir)?;
+                self.nodes.find(node)?.reopen(Metadata::is_dir)?;
                 put(reply, &[0, 0], &[]);
             }
             wire::READDIR => self.list(node, stretch(fields)?, reply)?,
             wire::RELEASEDIR => {}
             wire::STATFS => {
-                let of = fstatvfs(self.nodes.find(node)?)?;
+                let of = fstatvfs(self.nodes.find(node)?.file)?;
                 let counts = [of.f_blocks, of.f_bfree, of.f_bavail, of.f_files, of.f_ffree];
                 put(reply, &counts, &[of.f_bsize, of.f_namemax, of.f_frsize]);
                 put(reply, &[], &[0; 7]);
@@ -146,8 +155,8 @@ impl ReadOnlyFolder {
     /// As many entries of a folder as fit, from `offset` on.
     fn list(&mut self, node: u64, (offset, room): (u64, usize), reply: &mut Vec<u8>) -> Result<()> {
         const BEFORE_NAME: usize = 24;
-        let folder = reopen(&self.nodes.find(node)?, Metadata::is_dir)?;
-        let device = metadata(&folder)?.dev();
+        let found = self.nodes.find(node)?;
+        let (folder, device) = (found.reopen(Metadata::is_dir)?, found.metadata.dev());
         seek(&folder, SeekFrom::Start(offset))?;
         let mut buffer = [MaybeUninit::uninit(); 4096];
         let mut entries = RawDir::new(&folder, &mut buffer);
@@ -176,10 +185,10 @@ impl ReadOnlyFolder {
         }
         let (found, mut value) = (self.nodes.find(node)?, Vec::with_capacity(XATTR_MAX));
         if let Some(name) = name {
-            getxattr(link(&found), name, spare_capacity(&mut value))?;
+            getxattr(found.link(), name, spare_capacity(&mut value))?;
             return Ok(value);
         }
-        listxattr(link(&found), spare_capacity(&mut value))?;
+        listxattr(found.link(), spare_capacity(&mut value))?;
         let names = value.split_inclusive(|&byte| byte == 0);
         let visible = names.filter(|name| name.starts_with(XATTR_PREFIX));
         Ok(visible.flatten().copied().collect())

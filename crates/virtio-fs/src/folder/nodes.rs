@@ -13,6 +13,7 @@ use std::sync::Arc;
 use rustix::fs::{Mode, OFlags, open, openat};
 use rustix::io::{Errno, Result};
 
+pub(super) const DESCRIPTORS: &str = "/proc/self/fd";
 /// `FUSE_ROOT_ID`.
 const ROOT: u64 = 1;
 const NODES_MAX: usize = 1 << 20;
@@ -40,6 +41,34 @@ struct Node {
     lookups: u64,
 }
 
+/// A descriptor of a node that is good for its attributes only, and those attributes.
+pub(super) struct Found {
+    pub(super) file: File,
+    pub(super) metadata: Metadata,
+}
+
+impl Found {
+    fn new(file: File) -> Result<Self> {
+        let errno = |error| Errno::from_io_error(&error).unwrap_or(Errno::IO);
+        let metadata = file.metadata().map_err(errno)?;
+        Ok(Self { file, metadata })
+    }
+
+    /// Opens the node for reading, if it `is_expected`.
+    pub(super) fn reopen(&self, is_expected: fn(&Metadata) -> bool) -> Result<File> {
+        if !is_expected(&self.metadata) {
+            return Err(Errno::INVAL);
+        }
+        let flags = OFlags::RDONLY | OFlags::CLOEXEC;
+        Ok(open(self.link(), flags, Mode::empty())?.into())
+    }
+
+    /// A path that leads to exactly this file.
+    pub(super) fn link(&self) -> String {
+        format!("{DESCRIPTORS}/{}", self.file.as_raw_fd())
+    }
+}
+
 impl Nodes {
     pub(super) fn new(root: File) -> Self {
         Self {
@@ -64,7 +93,7 @@ impl Nodes {
             return Err(Errno::INVAL);
         }
         let name = Path::new(std::ffi::OsStr::from_bytes(name));
-        let found = metadata(&step(&self.find(parent)?, name)?)?;
+        let found = Found::new(step(&self.find(parent)?.file, name)?)?.metadata;
         let path: Arc<Path> = match self.known.get(&parent) {
             Some(parent) => parent.path.join(name).into(),
             None => name.into(),
@@ -107,12 +136,11 @@ impl Nodes {
         self.open.retain(|(open, _)| *open != number);
     }
 
-    /// A descriptor of the node, good for its attributes. `ESTALE` makes Linux look the name up
-    /// again.
-    pub(super) fn find(&self, number: u64) -> Result<File> {
+    /// Follows the node's path. `ESTALE` makes Linux look the name up again.
+    pub(super) fn find(&self, number: u64) -> Result<Found> {
         let mut here = step(&self.root, Path::new("."))?;
         if number == ROOT {
-            return Ok(here);
+            return Found::new(here);
         }
         let node = self.known.get(&number).ok_or(Errno::STALE)?;
         for name in node.path.iter() {
@@ -121,8 +149,9 @@ impl Nodes {
                 error => error,
             })?;
         }
-        match identity(&metadata(&here)?) == node.identity {
-            true => Ok(here),
+        let found = Found::new(here)?;
+        match identity(&found.metadata) == node.identity {
+            true => Ok(found),
             false => Err(Errno::STALE),
         }
     }
@@ -132,7 +161,7 @@ impl Nodes {
         let at = self.open.iter().position(|(open, _)| *open == number);
         let open = match at.and_then(|at| self.open.remove(at)) {
             Some(open) => open,
-            None => (number, reopen(&self.find(number)?, Metadata::is_file)?),
+            None => (number, self.find(number)?.reopen(Metadata::is_file)?),
         };
         self.open.truncate(OPEN_MAX - 1);
         self.open.push_front(open);
@@ -144,25 +173,6 @@ impl Nodes {
 fn step(folder: &File, name: &Path) -> Result<File> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     Ok(openat(folder, name, flags, Mode::empty())?.into())
-}
-
-/// Opens a [found](Nodes::find) node for reading, if it `is_expected`.
-pub(super) fn reopen(found: &File, is_expected: fn(&Metadata) -> bool) -> Result<File> {
-    if !is_expected(&metadata(found)?) {
-        return Err(Errno::INVAL);
-    }
-    let flags = OFlags::RDONLY | OFlags::CLOEXEC;
-    Ok(open(link(found), flags, Mode::empty())?.into())
-}
-
-/// A path that leads to exactly this file.
-pub(super) fn link(file: &File) -> String {
-    format!("/proc/self/fd/{}", file.as_raw_fd())
-}
-
-pub(super) fn metadata(file: &File) -> Result<Metadata> {
-    let metadata = file.metadata();
-    metadata.map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))
 }
 
 fn identity(metadata: &Metadata) -> (u64, u64) {
