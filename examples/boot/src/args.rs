@@ -29,7 +29,7 @@ pub(crate) use count::CountArgs;
 pub(crate) use devices::DeviceArgs;
 pub(crate) use monitor::Monitor;
 pub(crate) use network::NetworkArgs;
-pub(crate) use payload::PayloadArgs;
+pub(crate) use payload::{Origin, PayloadArgs};
 pub(crate) use processor::ProcessorArgs;
 pub(crate) use programs::ProgramArgs;
 pub(crate) use search::{SearchArgs, SearchTime, with_check_race};

@@ -15,7 +15,7 @@ use machine::kernel::{self, ElfEntry, Format, Guest, GuestError, KernelImage, Lo
 use machine::{Chipset, PciRoot, StartState, StoredMachine};
 use sha2::{Digest, Sha256};
 
-use crate::args::{Args, GuestArg, IommuArg, PayloadArgs};
+use crate::args::{Args, GuestArg, IommuArg, Origin, PayloadArgs};
 use crate::direct::Allocate;
 use crate::{embedded, screen};
 pub(crate) use command_line::command_line;
@@ -299,48 +299,48 @@ fn needs_linux(args: &Args) -> bool {
 
 /// The kernel that the command line names, with busybox.
 pub(crate) fn files(args: &Args) -> anyhow::Result<debian::Files> {
-    if let Some(kernel) = args.payload.own_kernel() {
-        return Ok(debian::beside(kernel, args.network.net)?);
-    }
-    let flavour = match args.payload.guest {
-        GuestArg::Host => return Ok(host::obtain(args.network.net)?),
-        GuestArg::Cloud if !args.storage.share.is_empty() => {
-            say(
-                "guest:   Debian's full kernel, since the one for clouds has no shared folders (9p)",
-            );
-            Flavour::Full
+    let net = args.network.net;
+    Ok(match args.payload.origin() {
+        Origin::File(kernel) => debian::beside(kernel, net)?,
+        Origin::Host => host::obtain(net)?,
+        _ if args.payload.guest == GuestArg::Embedded => bail!("the embedded guest is no Linux"),
+        Origin::Debian => present_debian(args)?,
+        Origin::DebianVersion(version) => debian::obtain_version(version, flavour(args), net)?,
+        Origin::HostWithoutApt => {
+            say("guest:   this host's own kernel, since there is no apt to get Debian's with");
+            host::obtain(net)?
         }
-        GuestArg::Cloud if args.devices.gpu.is_some() || args.devices.ac97 => {
-            say(
-                "guest:   Debian's full kernel, since the one for clouds has no drivers for graphics and sound",
-            );
-            Flavour::Full
-        }
-        GuestArg::Cloud => Flavour::Cloud,
-        GuestArg::Full => Flavour::Full,
-        GuestArg::Embedded => bail!("the embedded guest is no Linux"),
+    })
+}
+
+/// Debian's kernel for clouds, unless the full one was asked for or is needed.
+fn flavour(args: &Args) -> Flavour {
+    let lacks = match args.payload.guest {
+        GuestArg::Full => return Flavour::Full,
+        _ if !args.storage.share.is_empty() => "shared folders (9p)",
+        _ if args.devices.gpu.is_some() || args.devices.ac97 => "drivers for graphics and sound",
+        _ => return Flavour::Cloud,
     };
-    if let Some(version) = args.payload.kernel_version() {
-        return Ok(debian::obtain_version(version, flavour, args.network.net)?);
+    say(format_args!(
+        "guest:   Debian's full kernel, since the one for clouds has no {lacks}"
+    ));
+    Flavour::Full
+}
+
+fn present_debian(args: &Args) -> anyhow::Result<debian::Files> {
+    let flavour = flavour(args);
+    let files = debian::obtain(flavour, args.network.net)
+        .context("cannot get Debian's packages (--guest host takes this host's own kernel)")?;
+    // A restored machine has new random numbers only if its kernel learns of the restore.
+    let is_safe =
+        args.state.save.is_none() || args.processor.icount || files.modules(&["vmgenid"]).is_ok();
+    if is_safe || flavour == Flavour::Full {
+        return Ok(files);
     }
-    if debian::has_apt() {
-        let files = debian::obtain(flavour, args.network.net)
-            .context("cannot get Debian's packages (--guest host takes this host's own kernel)")?;
-        // Whoever goes on from a saved machine has random numbers of his own only if its kernel
-        // hears of it.
-        let hears = args.state.save.is_none()
-            || args.processor.icount
-            || files.modules(&["vmgenid"]).is_ok();
-        if hears || flavour == Flavour::Full {
-            return Ok(files);
-        }
-        say(
-            "guest:   Debian's full kernel, since this one for clouds would have the same random numbers each time it is restored",
-        );
-        return Ok(debian::obtain(Flavour::Full, args.network.net)?);
-    }
-    say("guest:   this host's own kernel, since there is no apt to get Debian's with");
-    Ok(host::obtain(args.network.net)?)
+    say(
+        "guest:   Debian's full kernel, since this one for clouds would have the same random numbers each time it is restored",
+    );
+    Ok(debian::obtain(Flavour::Full, args.network.net)?)
 }
 
 fn embedded_guest(args: &Args) -> anyhow::Result<Kernel> {

@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use clap::Args;
 
@@ -58,18 +59,39 @@ pub(crate) struct PayloadArgs {
     pub(crate) own_modules: Vec<PathBuf>,
 }
 
+/// Where a Linux kernel comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin<'a> {
+    File(&'a Path),
+    Host,
+    /// Debian's present kernel.
+    Debian,
+    DebianVersion(&'a str),
+    /// The host's, because Debian's cannot be fetched.
+    HostWithoutApt,
+}
+
 impl PayloadArgs {
     /// The kernel that was named, if any; with several kernels, each has a run of its own.
     pub(crate) fn kernel(&self) -> Option<&Path> {
         self.kernel.first().map(PathBuf::as_path)
     }
 
+    /// Where a Linux kernel comes from.
+    pub(crate) fn origin(&self) -> Origin<'_> {
+        static HAS_APT: LazyLock<bool> = LazyLock::new(linux_guests::debian::has_apt);
+        match (self.own_kernel(), self.kernel_version()) {
+            (Some(file), _) => Origin::File(file),
+            _ if self.guest == GuestArg::Host => Origin::Host,
+            (_, Some(version)) => Origin::DebianVersion(version),
+            _ if *HAS_APT => Origin::Debian,
+            _ => Origin::HostWithoutApt,
+        }
+    }
+
     /// Whether this run boots Debian's present kernel, whose drivers and features are known.
     pub(crate) fn boots_debians_kernel(&self) -> bool {
-        self.kernel.is_empty()
-            && self.guest != GuestArg::Host
-            && self.write_initrd.is_none()
-            && linux_guests::debian::has_apt()
+        self.origin() == Origin::Debian && self.write_initrd.is_none()
     }
 
     /// The file of a kernel that was named.
