@@ -19,14 +19,8 @@ fn two_targets(a: &mut CodeAssembler) {
     a.set_label(&mut turns).unwrap();
     a.mov(dword_ptr(rsi), ecx).unwrap();
     a.add(rax, rcx).unwrap();
-    // An indirect jump, so that the loop does not become a single translation unit that is never
-    // left.
-    a.lea(rdx, ptr(turns)).unwrap();
-    let mut out = a.create_label();
     a.dec(ecx).unwrap();
-    a.jz(out).unwrap();
-    a.jmp(rdx).unwrap();
-    a.set_label(&mut out).unwrap();
+    a.jnz(turns).unwrap();
     a.xchg(rsi, rdi).unwrap();
     a.dec(ebx).unwrap();
     a.jnz(again).unwrap();
@@ -51,6 +45,8 @@ fn an_instruction_that_traps_often_is_left_to_the_interpreter_until_it_cools() {
     let (translated, stats) = run(DEVICE, DATA, Some(2));
     assert_eq!((stats.adapted, stats.cooled), (1, 1), "{stats:?}");
     assert!(stats.simulated_trapped > 150, "{stats:?}");
+    // The loop that was running has changed to its new translation.
+    assert!(stats.simulated < 250, "{stats:?}");
     let (interpreted, none) = run(DEVICE, DATA, None);
     assert_eq!(none, TranslatorCounters::default());
     assert_eq!(translated.cpu.state(), interpreted.cpu.state());

@@ -404,7 +404,10 @@ impl Cpu {
         let resumes = goes_on || stays && self.resume_elsewhere(p);
         if resumes {
             self.translator.publish();
-            self.translator.end = self.ticks + self.budget();
+            // A loop must not go on in a unit that was just replaced.
+            let unit = site.unit();
+            let is_replaced = goes_on && !self.translator.units[unit.0 as usize].is_current(unit);
+            self.translator.end = self.ticks + if is_replaced { charged } else { self.budget() };
             self.lend(self.translator.end - self.ticks - charged);
         }
         self.translator.simulated = !resumes;

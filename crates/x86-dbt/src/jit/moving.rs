@@ -29,13 +29,8 @@ impl Translator {
     /// Moves one unit; returns whether it still exists.
     fn move_unit(&mut self, frame: &mut Frame, id: UnitId, by: u64) -> bool {
         let unit = &self.units[id.0 as usize];
-        let known = if unit.is_alone {
-            unit.block.unit_alone()
-        } else {
-            unit.block.unit(unit.mode)
-        };
         // The unit is no longer reachable.
-        if known != Some(id) || !unit.block.is_valid() {
+        if !unit.is_current(id) || !unit.block.is_valid() {
             return false;
         }
         let Some(words) = unit.words.clone() else {
