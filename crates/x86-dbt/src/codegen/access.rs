@@ -17,7 +17,8 @@ use super::lower::Lowering;
 use super::share::Operand;
 use super::stack_pin::RepinStack;
 use crate::memory::layout::{
-    Bank, Entry, Header, Jump, LAST_JUMP, LAST_SET, PINS, PINS_EACH, Pin, REACH, table,
+    Bank, Entry, FILLED_PINS, Header, Jump, LAST_JUMP, LAST_SET, PIN_GROUP, PINS, PINS_EACH, Pin,
+    REACH, table,
 };
 use crate::memory::pages::PAGE;
 
@@ -320,6 +321,8 @@ impl Lowering<'_> {
             .store_imm(pin + offset_of!(Pin, limit), Pin::LIMIT);
         self.code
             .store_imm(pin + offset_of!(Pin, wide_limit), Pin::WIDE_LIMIT);
+        let group = (pin - PINS) / size_of::<Pin>() / PIN_GROUP;
+        self.code.store8_imm(FILLED_PINS + group, 1);
         self.code.load(S0, offset);
         let jump = self.code.jmp();
         self.code.bind(jump, back);

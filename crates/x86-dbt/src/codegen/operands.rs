@@ -217,6 +217,12 @@ impl Code {
         self.below_frame(0x8b, reg, place);
     }
 
+    /// `mov byte [rsp + offset], value`.
+    pub(super) fn store8_imm(&mut self, offset: usize, value: u8) {
+        self.frame_sized(0, &[0xc6], 0, offset);
+        self.put(&[value]);
+    }
+
     /// `test byte [rsp + offset], value`.
     pub(super) fn test8_frame(&mut self, offset: usize, value: u8) {
         self.frame_sized(0, &[0xf6], 0, offset);

@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 use super::kick::Kicker;
 use super::layout::{
-    BYTES, Bank, EDGE_COUNTS, EDGES, ENTRIES, Entry, FETCH_PAGES, FETCH_PAGES_MAX, Header,
-    JUMP_CACHE_BYTES, JUMP_CACHES, JUMPS, Jump, MODES, PARTS, PARTS_EACH, PIN_COUNT, PINS, Part,
-    Parts, Pin, RETURN_CACHES, Returns, SIGNAL_STACK, STACK_PIN_COUNT, STACK_PINS, StackPin, TLB,
-    TLB_PAGE, WAYS, called,
+    BYTES, Bank, EDGE_COUNTS, EDGES, ENTRIES, Entry, FETCH_PAGES, FETCH_PAGES_MAX, FILLED_PINS,
+    Header, JUMP_CACHE_BYTES, JUMP_CACHES, JUMPS, Jump, MODES, PARTS, PARTS_EACH, PIN_COUNT,
+    PIN_GROUP, PINS, Part, Parts, Pin, RETURN_CACHES, Returns, SIGNAL_STACK, STACK_PIN_COUNT,
+    STACK_PINS, StackPin, TLB, TLB_PAGE, WAYS, called,
 };
 use super::pages::PAGE;
 use super::ram::HostPage;
@@ -170,8 +170,15 @@ impl Frame {
     /// Clears the pins, and the pages that are [watched in part](Self::open_part); must follow
     /// every removal of a translation or a permission.
     pub(crate) fn unpin(&mut self) {
-        for pin in self.pins() {
-            (pin.limit, pin.wide_limit) = (0, 0);
+        let filled = std::mem::replace(self.filled_pins(), [0; _]);
+        if filled != [0; _] {
+            let groups = self.pins().chunks_mut(PIN_GROUP).zip(filled);
+            for pin in groups
+                .filter(|group| group.1 != 0)
+                .flat_map(|group| group.0)
+            {
+                (pin.limit, pin.wide_limit) = (0, 0);
+            }
         }
         self.unpin_stacks(|_| true);
         self.close_parts();
@@ -208,6 +215,12 @@ impl Frame {
         // SAFETY: the pins lie in this frame's own memory, page-aligned, and every bit pattern is a
         // `Pin`; `&mut self` is the only way to them.
         unsafe { &mut *at }
+    }
+
+    fn filled_pins(&mut self) -> &mut [u8; PIN_COUNT / PIN_GROUP] {
+        // SAFETY: the bytes lie in this frame's own memory, and `&mut self` is the only way to
+        // them.
+        unsafe { &mut *self.base().wrapping_add(FILLED_PINS).cast() }
     }
 
     fn parts(&mut self) -> &mut Parts {

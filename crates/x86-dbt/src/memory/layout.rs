@@ -66,7 +66,11 @@ pub(crate) const PARTS_EACH: usize = 64;
 pub(crate) const PARTS: usize = TLB_END;
 /// Offset of the last part in a bank.
 pub(crate) const LAST_PART: usize = (PARTS_EACH - 1) * size_of::<Part>();
-const PARTS_END: usize = PARTS + size_of::<Parts>();
+/// Offset of a byte for each [`PIN_GROUP`] pins, which is set when one of them is filled. Clearing
+/// all pins would displace half of the host's first cache.
+pub(crate) const FILLED_PINS: usize = (PARTS + size_of::<Parts>()).next_multiple_of(64);
+pub(crate) const PIN_GROUP: usize = 8;
+const VIEW_END: usize = FILLED_PINS + PIN_COUNT / PIN_GROUP;
 
 /// Offset of the last entry in a bank of the TLB.
 pub(crate) const LAST_SET: i32 = 0x1_ffe0;
@@ -87,7 +91,7 @@ pub(crate) const JUMP_CACHE_BYTES: usize = JUMPS * size_of::<Jump>();
 
 /// Bytes of a view.
 pub(crate) const BYTES: usize = SIGNAL_STACK + JUMP_CACHES + MODES * JUMP_CACHE_BYTES;
-const _: () = assert!(EDGE_COUNTS + EDGES <= PINS && PARTS_END <= JUMP_CACHES);
+const _: () = assert!(EDGE_COUNTS + EDGES <= PINS && VIEW_END <= JUMP_CACHES);
 
 /// Offset of the last slot in a jump cache.
 pub(crate) const LAST_JUMP: i32 = 0xf_fff0;
