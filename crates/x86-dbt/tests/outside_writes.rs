@@ -96,3 +96,32 @@ fn without_paging_new_code_runs_once_it_is_expected() {
         }
     }
 }
+
+#[test]
+fn a_change_is_found_in_any_part_of_a_page() {
+    // In the middle of a line of 64 bytes, across two, and in the page's first and last.
+    let places = [0x810, 0x13e, 0xffb, 0].map(|offset| FUNCTION + offset);
+    let mut guest = Guest::long_mode(|a| {
+        a.mov(rax, cr3).unwrap();
+        a.mov(cr3, rax).unwrap();
+        a.call(rsi).unwrap();
+        a.hlt().unwrap();
+        a.jmp(CODE).unwrap();
+    });
+    tell_nobody(&mut guest, None);
+    let mut expected = 0;
+    for n in [1, 2, 1] {
+        for at in places {
+            guest.load(at, &function(n));
+        }
+        for at in places {
+            let mut registers = guest.cpu.registers();
+            registers.gpr[6] = at;
+            guest.cpu.set_registers(&registers);
+            guest.cpu.wake();
+            assert_eq!(guest.run(), Exit::Halt);
+            expected += u64::from(n);
+            assert_eq!(guest.gpr(3), expected, "{n} at {at:#x}");
+        }
+    }
+}

@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use super::outside::Reached;
+use super::outside::{CodeCopy, Reached};
 use super::recent::Recent;
 use super::{BLOCKS_MAX, Block, INSTRUCTION_MAX, Key, MappedPage, OPS_MAX};
 use crate::exec::op::Op;
@@ -35,13 +35,18 @@ pub(super) struct OnPage {
     blocks: Vec<Rc<Block>>,
     /// The [`lines`] in which they have or had bytes. A starting kernel patches 100,000 places
     /// beside code that has run.
-    lines: u64,
+    pub(super) lines: u64,
+    /// Of those lines, if they [may change without notice](super::outside).
+    pub(super) copy: CodeCopy,
 }
 
-/// A bit for each 64 bytes of a page that `len` bytes at `offset` touch.
-fn lines(offset: u64, len: u64) -> u64 {
+/// Bytes of a line.
+pub(super) const LINE: u64 = 64;
+
+/// A bit for each line of a page that `len` bytes at `offset` touch.
+pub(super) fn lines(offset: u64, len: u64) -> u64 {
     let last = (offset + len.max(1) - 1).min(PAGE - 1);
-    (u64::MAX << (offset / 64)) & (u64::MAX >> (63 - last / 64))
+    (u64::MAX << (offset / LINE)) & (u64::MAX >> (63 - last / LINE))
 }
 
 pub(crate) struct BlockCache {
@@ -63,8 +68,6 @@ pub(crate) struct BlockCache {
     pub(super) recent: Recent,
     /// Copies of pages on which blocks were [decoded ahead](super::ahead).
     pub(super) ahead: FxHashMap<u64, Rc<[u8]>>,
-    /// Copies of the pages in `pages`, if their code [may change without notice](super::outside).
-    pub(super) copies: FxHashMap<u64, Box<[u8]>>,
     pub(super) reached: Reached,
     /// The rest of the block in which the latest run ended.
     pub(super) rest: Option<Rest>,
@@ -86,7 +89,6 @@ impl BlockCache {
             holder,
             recent: Recent::new(),
             ahead: FxHashMap::default(),
-            copies: FxHashMap::default(),
             reached: Reached::default(),
             rest: None,
             new: 0,
@@ -211,7 +213,6 @@ impl BlockCache {
         });
         if here.get().blocks.is_empty() {
             here.remove();
-            self.copies.remove(&page);
             self.holder.release(page);
         }
         gone
@@ -254,7 +255,6 @@ impl BlockCache {
             }
             !here.is_empty()
         });
-        self.copies.retain(|page, _| self.pages.contains_key(page));
         self.recent.forget_invalid();
         self.forget_pages();
     }
@@ -283,7 +283,6 @@ impl BlockCache {
         self.latest.clear();
         self.pages.clear();
         self.ahead.clear();
-        self.copies.clear();
         self.holder.release_all();
         self.recent = Recent::new();
     }

@@ -1,11 +1,81 @@
 //! Code in memory that others write without notice, as the devices of a VMM do.
 //!
-//! A system maps a page anew before it runs other code there. So there is a copy of each page with
-//! decoded code, which is compared with memory when a page walk finds the page.
+//! A system maps a page anew before it runs other code there. So there is a copy of all decoded
+//! code, which is compared with memory when a page walk finds its page.
 
+use super::cache::{LINE, lines};
 use crate::cpu::Cpu;
 use crate::cpu::control::CR0_PG;
 use crate::memory::pages::{PAGE, PAGE_MASK};
+use crate::memory::ram::HostPage;
+
+type Line = [u8; LINE as usize];
+
+/// The lines of a page that have code. Most pages have few, and are compared at each task switch.
+#[derive(Default)]
+pub(super) struct CodeCopy {
+    /// The lines that are copied, a bit each.
+    lines: u64,
+    /// Their bytes, in ascending order.
+    bytes: Vec<Line>,
+}
+
+impl CodeCopy {
+    /// The place in `bytes` of the line at `offset`.
+    fn index(&self, offset: u64) -> usize {
+        (self.lines & !(u64::MAX << (offset / LINE))).count_ones() as usize
+    }
+
+    /// Copies those of `lines` that are not copied yet.
+    fn extend(&mut self, host: HostPage, lines: u64) {
+        for offset in offsets(lines & !self.lines) {
+            self.bytes.insert(self.index(offset), read(host, offset));
+            self.lines |= 1 << (offset / LINE);
+        }
+    }
+
+    /// Copies exactly `len` bytes at `start` again: their neighbours may have unseen changes.
+    fn renew(&mut self, host: HostPage, start: u64, len: u64) {
+        for offset in offsets(self.lines & lines(start, len)) {
+            let (from, to) = (start.max(offset), (start + len).min(offset + LINE));
+            let index = self.index(offset);
+            let part = (from - offset) as usize..(to - offset) as usize;
+            host.read(from, &mut self.bytes[index][part]);
+        }
+    }
+
+    /// The offset of the first byte that has changed, and the length from there to the last.
+    fn difference(&self, host: HostPage) -> Option<(u64, u64)> {
+        let mut changed = None;
+        for (offset, copy) in offsets(self.lines).zip(&self.bytes) {
+            let line = read(host, offset);
+            // Without a branch for each byte, and without a call.
+            if line.iter().zip(copy).fold(0, |all, (a, b)| all | a ^ b) == 0 {
+                continue;
+            }
+            for at in (0..LINE).filter(|&at| line[at as usize] != copy[at as usize]) {
+                let first = changed.map_or(offset + at, |(first, _)| first);
+                changed = Some((first, offset + at + 1 - first));
+            }
+        }
+        changed
+    }
+}
+
+/// The offsets in their page of `lines`, which has a bit for each.
+fn offsets(mut lines: u64) -> impl Iterator<Item = u64> {
+    std::iter::from_fn(move || {
+        let lowest = lines.trailing_zeros();
+        lines &= lines.checked_sub(1)?;
+        Some(u64::from(lowest) * LINE)
+    })
+}
+
+fn read(host: HostPage, offset: u64) -> Line {
+    let mut line = [0; _];
+    host.read(offset, &mut line);
+    line
+}
 
 /// The pages with code that may be in the TLB, as long as comparing them all is cheaper than
 /// flushing it: a guest that polls a device runs on one or two.
@@ -33,28 +103,24 @@ impl Reached {
 }
 
 impl Cpu {
-    /// Copies the page of `gpa`, on which code was decoded, if that may change without notice.
+    /// Copies the code that was decoded on the page of `gpa`, if it may change without notice.
     pub(super) fn copy_code(&mut self, gpa: u64) {
-        let page = gpa / PAGE;
-        if !self.ram.is_written_outside() || self.blocks.copies.contains_key(&page) {
-            return;
-        }
-        if let Some(host) = self.ram.page(gpa) {
-            let mut copy = vec![0; PAGE as usize];
-            host.read(0, &mut copy);
-            self.blocks.copies.insert(page, copy.into());
+        if self.ram.is_written_outside()
+            && let Some(here) = self.blocks.pages.get_mut(&(gpa / PAGE))
+            && let Some(host) = self.ram.page(gpa)
+        {
+            here.copy.extend(host, here.lines);
             self.blocks.reached.add(gpa & PAGE_MASK);
         }
     }
 
     /// Must follow a write that is noticed: `len` bytes at `gpa`, all on one page.
     pub(super) fn copy_again(&mut self, gpa: u64, len: u64) {
-        if let Some(copy) = self.blocks.copies.get_mut(&(gpa / PAGE))
+        if self.ram.is_written_outside()
+            && let Some(here) = self.blocks.pages.get_mut(&(gpa / PAGE))
             && let Some(host) = self.ram.page(gpa)
         {
-            let start = gpa % PAGE;
-            let written = start as usize..(start + len) as usize;
-            host.read(start, &mut copy[written]);
+            here.copy.renew(host, gpa % PAGE, len);
         }
     }
 
@@ -62,21 +128,19 @@ impl Cpu {
     /// walk that finds code there.
     #[inline]
     pub(crate) fn compare_code(&mut self, gpa: u64) {
-        if !self.blocks.copies.is_empty() {
+        if self.ram.is_written_outside() {
             self.compare_copy(gpa & PAGE_MASK);
         }
     }
 
     #[inline(never)]
     fn compare_copy(&mut self, gpa: u64) {
-        let Some(copy) = self.blocks.copies.get(&(gpa / PAGE)) else {
+        let Some(here) = self.blocks.pages.get(&(gpa / PAGE)) else {
             return;
         };
         self.blocks.reached.add(gpa);
-        if let Some(host) = self.ram.page(gpa)
-            && !host.equals(copy)
-        {
-            let (start, len) = host.difference(copy);
+        let host = self.ram.page(gpa);
+        if let Some((start, len)) = host.and_then(|host| here.copy.difference(host)) {
             self.drop_code(gpa + start, len);
         }
     }
