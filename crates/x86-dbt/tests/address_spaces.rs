@@ -6,17 +6,17 @@ use iced_x86::code_asm::*;
 use x86_dbt::Exit;
 
 /// PML4 tables of the two address spaces, each followed by its other tables, one page each.
-const ROOTS: [u64; 2] = [0x10_0000, 0x11_0000];
+pub(crate) const ROOTS: [u64; 2] = [0x10_0000, 0x11_0000];
 /// The page that the two address spaces map differently.
-const SHARED: u64 = 0x4000;
-const TURNS: u64 = 300;
+pub(crate) const SHARED: u64 = 0x4000;
+pub(crate) const TURNS: u64 = 300;
 
-fn page_table(root: u64) -> u64 {
+pub(crate) fn page_table(root: u64) -> u64 {
     root + 0x3000
 }
 
 /// Maps 1 MiB and the memory after it to the same addresses, and `SHARED` to `target`.
-fn map(guest: &Guest, root: u64, target: u64) {
+pub(crate) fn map(guest: &Guest, root: u64, target: u64) {
     for table in 0..3 {
         let entry = root + (table + 1) * 0x1000;
         guest.load(root + table * 0x1000, &(entry | 7).to_le_bytes());
@@ -32,7 +32,7 @@ fn map(guest: &Guest, root: u64, target: u64) {
 
 /// Writes two functions that add to RAX and RBX, and continue on each other's page with a direct
 /// jump.
-fn function(guest: &Guest, at: u64, amount: i32) {
+pub(crate) fn function(guest: &Guest, at: u64, amount: i32) {
     let mut code = CodeAssembler::new(64).unwrap();
     code.add(rax, amount).unwrap();
     code.ret().unwrap();
@@ -48,7 +48,7 @@ fn function(guest: &Guest, at: u64, amount: i32) {
 /// Calls the page in both address spaces alternately, directly and through a register. The second
 /// one's entry is changed while the first one is active; the values `loads` for CR3 allow the
 /// processor to keep translations.
-fn calls(a: &mut CodeAssembler, loads: [u64; 2]) {
+pub(crate) fn calls(a: &mut CodeAssembler, loads: [u64; 2]) {
     let mut top = a.create_label();
     let entry = page_table(ROOTS[1]) + 8 * (SHARED >> 12);
     a.mov(edx, 0x4100).unwrap();

@@ -36,4 +36,5 @@ mod user_code;
 mod vectors;
 mod vmx;
 mod waiting;
+mod walks_ahead;
 mod ways;

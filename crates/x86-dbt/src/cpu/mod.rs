@@ -27,6 +27,7 @@ use crate::exec::block::BlockCache;
 use crate::exec::svm::Svm;
 use crate::exec::user_changes::UserCode;
 use crate::exec::vmx::Vmx;
+use crate::exec::walk_ahead::RecentSpaces;
 use crate::flags;
 use crate::jit::{Translator, second_ways, stack_pins};
 use crate::memory::device_pages::DevicePages;
@@ -90,6 +91,7 @@ pub struct Cpu {
     pub(crate) written: Vec<u64>,
     pub(crate) tlb: Tlb,
     pub(crate) devices: DevicePages,
+    pub(crate) recent_spaces: RecentSpaces,
     pub(crate) blocks: BlockCache,
     pub(crate) native: NativeUnit,
     pub(crate) translator: Translator,
@@ -170,6 +172,7 @@ impl Cpu {
             written: Vec::new(),
             tlb,
             devices: DevicePages::default(),
+            recent_spaces: RecentSpaces::default(),
             native: NativeUnit::new()?,
             svm: Box::default(),
             vmx: Box::default(),

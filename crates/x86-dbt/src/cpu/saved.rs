@@ -135,6 +135,8 @@ impl Cpu {
             stats: _,
             onlookers: _,
             user: _,
+            // Only for runs that do not repeat.
+            recent_spaces: _,
             // Only speeds up the next restore.
             origin: _,
         } = self;

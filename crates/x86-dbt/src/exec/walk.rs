@@ -294,6 +294,17 @@ impl Cpu {
                 ));
             }
         };
+        Ok(self.learn(linear, bank, known, &found))
+    }
+
+    /// Stores the result of a walk, in addition to the rights that were already `known`.
+    pub(super) fn learn(
+        &mut self,
+        linear: u64,
+        bank: Bank,
+        known: Option<Translation>,
+        found: &Found,
+    ) -> Translation {
         let gpa = found.gpa;
         let properties = [
             (found.reads, Translation::READ),
@@ -312,7 +323,7 @@ impl Cpu {
         if found.fetches {
             self.compare_code(gpa);
         }
-        Ok(translation)
+        translation
     }
 
     /// Walks the tables of a world whose physical addresses are the machine's.
@@ -340,24 +351,31 @@ impl Cpu {
                 &mut (),
             )
         })?;
-        let permits = |kind| {
-            self.derived
-                .paging
-                .permits(&found, self::access(kind, bank))
-        };
+        Ok(self.found(&found, access, bank))
+    }
+
+    /// The rights in `bank` to the page that a walk for `access` has found.
+    pub(super) fn found(&self, found: &x86::Translation, access: Access, bank: Bank) -> Found {
+        let permits = |kind| self.derived.paging.permits(found, self::access(kind, bank));
         let is_dirty =
             access.kind == AccessKind::Write || found.attributes.contains(Attributes::DIRTY);
-        Ok(Found {
+        Found {
             gpa: found.gpa.0 & self.system.a20_mask,
             reads: permits(AccessKind::Read),
             writes: is_dirty && permits(AccessKind::Write),
             fetches: permits(AccessKind::Fetch),
             is_global: found.attributes.contains(Attributes::GLOBAL),
-        })
+        }
     }
 
     /// Enters a translation into the TLB, with the rights that the fast path may use.
-    fn fill(&mut self, linear: u64, kind: Kind, bank: Bank, translation: Translation) -> Target {
+    pub(super) fn fill(
+        &mut self,
+        linear: u64,
+        kind: Kind,
+        bank: Bank,
+        translation: Translation,
+    ) -> Target {
         let gpa = translation.gpa() | linear & (PAGE - 1);
         let reads_seen = self.sees_page(linear, gpa, Kind::Read);
         let writes_seen = reads_seen || self.sees_page(linear, gpa, Kind::Write);

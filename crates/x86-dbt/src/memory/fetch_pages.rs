@@ -65,16 +65,23 @@ impl FetchPage {
 }
 
 impl FetchPages {
+    /// The number of `fetch_page`, if it has one.
+    pub(crate) fn find(&self, fetch_page: FetchPage) -> Option<FetchPageId> {
+        let here = self.by_linear.get(&fetch_page.linear)?;
+        let found = here.iter().find(|(known, _)| *known == fetch_page);
+        found.map(|(_, id)| *id)
+    }
+
     /// The number of `fetch_page`; `None` if there are too many.
     pub(crate) fn number(&mut self, fetch_page: FetchPage) -> Option<FetchPageId> {
-        let here = self.by_linear.entry(fetch_page.linear).or_default();
-        if let Some((_, id)) = here.iter().find(|(known, _)| *known == fetch_page) {
-            return Some(*id);
+        if let Some(id) = self.find(fetch_page) {
+            return Some(id);
         }
         if self.count == FETCH_PAGES_MAX {
             return None;
         }
         let id = FetchPageId(self.count as u32);
+        let here = self.by_linear.entry(fetch_page.linear).or_default();
         here.push((fetch_page, id));
         self.count += 1;
         Some(id)

@@ -175,6 +175,8 @@ impl Ram {
     /// [`Mmio::take_written`](crate::Mmio::take_written) or
     /// [`Cpu::memory_written`](crate::Cpu::memory_written) must report each write to a page that
     /// may have had code.
+    ///
+    /// As such runs do not repeat, processors may also walk page tables in advance.
     #[must_use]
     pub fn with_outside_writes(mut self) -> Self {
         self.is_written_outside = true;

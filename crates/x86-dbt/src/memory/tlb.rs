@@ -172,6 +172,17 @@ impl Tlb {
             .allow_fetch(&mut self.frame, fetch_page, is_global);
     }
 
+    /// Likewise for all code that was translated for the page which `translation` maps at `linear`.
+    pub(crate) fn allow_fetches(&mut self, bank: Bank, linear: u64, translation: Translation) {
+        for can_move in [false, true] {
+            let page = FetchPage::new((linear, can_move), translation.gpa(), bank);
+            if let Some(number) = self.fetch_pages.find(page) {
+                let is_global = || translation.has(Translation::GLOBAL);
+                (self.fetch_pages).allow_fetch(&mut self.frame, number, is_global);
+            }
+        }
+    }
+
     /// Forgets the numbers of pages; no translated code may remain.
     pub(crate) fn forget_fetch_pages(&mut self) {
         self.fetch_pages.clear(&mut self.frame);

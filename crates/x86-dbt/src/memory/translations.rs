@@ -25,6 +25,8 @@ pub(crate) const SPACES_MAX: usize = 8;
 /// translations.
 const CHANGES_MAX: usize = 1 << 11;
 
+const BANKS: [Bank; 3] = [Bank::Supervisor, Bank::User, Bank::SupervisorAc];
+
 /// A table that is cleared with fewer translations than this gives up most of its capacity.
 const FEW: usize = 64;
 
@@ -47,6 +49,18 @@ impl Pages {
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u64, Translation)> {
         self.known.iter().map(|(&key, &found)| (key, found))
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.known.len()
+    }
+
+    /// The banks and linear pages.
+    pub(crate) fn pages(&self) -> impl Iterator<Item = (Bank, u64)> {
+        self.known.keys().filter_map(|&known| {
+            let bank = BANKS.into_iter().find(|&bank| key(bank, known) == known)?;
+            Some((bank, known & PAGE_MASK))
+        })
     }
 
     pub(crate) fn insert(&mut self, key: u64, translation: Translation) {
@@ -230,7 +244,7 @@ impl Translations {
 
     /// Removes one page from the current address space, and from all if it is global.
     pub(crate) fn remove(&mut self, linear: u64) {
-        for bank in [Bank::Supervisor, Bank::User, Bank::SupervisorAc] {
+        for bank in BANKS {
             let key = key(bank, linear);
             self.here.remove(key);
             self.global.remove(key);

@@ -178,7 +178,7 @@ impl Cpu {
     /// Must come before blocks on the page of `gpa` are looked up: drops those that were decoded
     /// ahead from other bytes than memory holds now.
     #[inline]
-    pub(super) fn settle_ahead(&mut self, gpa: u64) {
+    pub(crate) fn settle_ahead(&mut self, gpa: u64) {
         if !self.blocks.ahead.is_empty() {
             self.compare_ahead(gpa & PAGE_MASK);
         }

@@ -207,6 +207,7 @@ impl Cpu {
         if self.is_pae(self.system.cr0, self.system.cr4) {
             self.system.pdptes = self.latch_pdptes(value)?;
         }
+        self.leave_space();
         let left = self.pcid();
         self.system.cr3 = value;
         self.tlb.change_space(left, self.pcid(), keep);
@@ -215,6 +216,7 @@ impl Cpu {
             self.user.change(|changes| changes.spaces.push(root));
         }
         self.root_changed();
+        self.enter_space();
         Ok(())
     }
 

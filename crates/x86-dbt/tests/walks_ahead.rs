@@ -1,0 +1,98 @@
+//! Pages that are walked in advance when a guest without PCIDs returns to an address space.
+
+use crate::address_spaces::{ROOTS, SHARED, TURNS, calls, function, map, page_table};
+use crate::common::Guest;
+use iced_x86::code_asm::*;
+use x86_dbt::{Exit, Ram};
+
+const DATA: u64 = 0x2_0000;
+const ACCESSED: u64 = 1 << 5;
+
+fn guest(code: impl FnOnce(&mut CodeAssembler), walks_ahead: bool) -> Guest {
+    let mut guest = Guest::long_mode(code);
+    if walks_ahead {
+        let ram = Ram::new(guest.memory.clone()).unwrap();
+        guest.cpu.set_ram(ram.with_outside_writes());
+    }
+    map(&guest, ROOTS[0], 0x5000);
+    map(&guest, ROOTS[1], 0x6000);
+    for (at, amount) in [(0x5000, 1), (0x6000, 1000), (0x7000, 1_000_000)] {
+        function(&guest, at, amount);
+    }
+    guest.cpu.set_translation(Some(1));
+    guest
+}
+
+/// Enters each address space, calls its function, and reads `DATA` unless R8 is set; then halts.
+fn turns(a: &mut CodeAssembler) {
+    let mut top = a.create_label();
+    a.set_label(&mut top).unwrap();
+    for root in ROOTS {
+        let mut after = a.create_label();
+        a.mov(rsi, root).unwrap();
+        a.mov(cr3, rsi).unwrap();
+        a.call(SHARED).unwrap();
+        a.test(r8, r8).unwrap();
+        a.jnz(after).unwrap();
+        a.add(rbx, qword_ptr(DATA)).unwrap();
+        a.set_label(&mut after).unwrap();
+    }
+    a.hlt().unwrap();
+    a.jmp(top).unwrap();
+}
+
+fn run(guest: &mut Guest, turns: u64) {
+    for _ in 0..turns {
+        guest.cpu.wake();
+        assert_eq!(guest.run(), Exit::Halt);
+    }
+}
+
+#[test]
+fn translated_code_is_left_less_often() {
+    let [alone, ahead] = [false, true].map(|walks_ahead| {
+        let mut guest = guest(turns, walks_ahead);
+        run(&mut guest, TURNS);
+        assert_eq!(guest.gpr(0), TURNS * 1001);
+        let stats = guest.cpu.translator_stats();
+        stats.entries + stats.simulated - stats.simulated_untranslated
+    });
+    assert!(ahead * 2 < alone, "{ahead} times instead of {alone}");
+}
+
+#[test]
+fn a_page_that_was_replaced_meanwhile_is_found() {
+    let mut guest = guest(|a| calls(a, ROOTS), true);
+    run(&mut guest, 1);
+    let sum = TURNS + TURNS / 2 * 1000 + TURNS / 2 * 1_000_000;
+    assert_eq!((guest.gpr(0), guest.gpr(3)), (2 * sum, 2 * sum));
+}
+
+#[test]
+fn code_that_a_device_has_written_meanwhile_runs() {
+    let mut guest = guest(turns, true);
+    let mut expected = 0;
+    for amount in 2..20 {
+        function(&guest, 0x6000, amount);
+        run(&mut guest, 5);
+        expected += 5 * (1 + u64::from(amount.cast_unsigned()));
+        assert_eq!(guest.gpr(0), expected);
+    }
+}
+
+#[test]
+fn a_page_is_marked_as_accessed_by_its_use_only() {
+    let mut guest = guest(turns, true);
+    run(&mut guest, 10);
+    let at = page_table(ROOTS[1]) + 8 * (DATA >> 12);
+    let entry = guest.read_u64(at);
+    assert_ne!(entry & ACCESSED, 0);
+    guest.load(at, &(entry & !ACCESSED).to_le_bytes());
+    for (skips, expected) in [(1, entry & !ACCESSED), (0, entry)] {
+        let mut registers = guest.cpu.registers();
+        registers.gpr[8] = skips;
+        guest.cpu.set_registers(&registers);
+        run(&mut guest, 1);
+        assert_eq!(guest.read_u64(at), expected);
+    }
+}
