@@ -5,6 +5,9 @@ every_core.py FOLDER [ROUNDS [NAME...]]: FOLDER has C files that compile one by 
 source, with the options in $CFLAGS or -O2. Each NAME selects the runs that contain it, such as
 "make: boot". Needs two free cores, gcc, make, qemu-system-x86_64, and
 `cargo build --release -p boot -p soft-kvm`.
+
+On a shared host others slow each core at times, and a pair of jobs waits for the slower core. The
+fastest of many short runs are then nearest to free cores; the host's own gain shows how near.
 """
 
 import os
@@ -18,7 +21,7 @@ from pathlib import Path
 
 from guests import boot, qemu, require_programs, run
 
-# Each job runs twice at once, five times. The first two translate its code and are not timed.
+# Each job runs twice at once, ten times. The first two translate its code and are not timed.
 JOBS = {
     "shell loops": "i=0; while [ $i -lt 150000 ]; do i=$((i + 1)); done",
     "gzips": "gzip -c $input | cksum",
@@ -26,11 +29,9 @@ JOBS = {
 }
 PAIRS = """export LC_ALL=C; first=$(find * -name "*.c" | sort | head -n 1)
 input=$(mktemp); trap 'rm $input' EXIT; head -c 8000000 "$(gcc -print-prog-name=cc1)" > $input
-pairs() { for _ in $(seq $1); do job & job; wait; done; }
-""" + "".join(
-    f"job() {{ {job}; }}; pairs 2; echo @@ start; pairs 3; echo @@ {name}\n"
-    for name, job in JOBS.items()
-)
+pair() { job & job; wait; }
+pairs() { pair; pair; echo @@ start; for n in $(seq 8); do pair; echo "@@ $1/$n"; done; }
+""" + "".join(f"job() {{ {job}; }}; pairs '{name}'\n" for name, job in JOBS.items())
 CFLAGS = shlex.quote(os.environ.get("CFLAGS", "-O2"))
 # The largest files come first, so that neither processor ends long before the other. The first
 # build's time includes the boot.
@@ -71,9 +72,19 @@ def measure(folder, rounds, names):
                 expected = expected or checksum
                 if script == MAKE and (checksum is None or checksum != expected):
                     sys.exit(f"{engine}: make failed, or made other objects than on the host")
-                for job, took in seconds.items():
+                for mark, took in seconds.items():
+                    job = mark.split("/")[0]
                     times[f"{job}: {engine.split(': ')[1]}"][count].append(took)
     return times
+
+
+def cells(by_count, choose):
+    """The chosen time of one processor and of two, and the gain."""
+    two = choose(by_count[2])
+    if not by_count[1]:
+        return f"{'':9}{two:7.2f} s{'':7}"
+    one = choose(by_count[1])
+    return f"{one:7.2f} s{two:7.2f} s{one / two:7.2f}"
 
 
 def main():
@@ -89,14 +100,10 @@ def main():
             copy.parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(file, copy)
         times = measure(folder, int(rounds), sys.argv[3:])
-    print(f"{'medians':34}{'one':>9}{'two':>9}{'gain':>7}")
+    print(f"{'':34}{'median':>25}{'fastest':>25}")
+    print(f"{'':34}" + 2 * f"{'one':>9}{'two':>9}{'gain':>7}")
     for row, by_count in times.items():
-        two = statistics.median(by_count[2])
-        if by_count[1]:
-            one = statistics.median(by_count[1])
-            print(f"{row:34}{one:7.1f} s{two:7.1f} s{one / two:7.2f}")
-        else:
-            print(f"{row:34}{'':9}{two:7.1f} s")
+        print(f"{row:34}{cells(by_count, statistics.median)}{cells(by_count, min)}")
 
 
 main()
