@@ -14,6 +14,7 @@ pub(crate) mod linear_access;
 pub(crate) mod observe;
 pub(crate) mod op;
 pub(crate) mod ops;
+mod refill;
 pub(crate) mod run;
 pub(crate) mod single;
 pub(crate) mod stop_reason;

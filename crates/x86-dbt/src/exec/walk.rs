@@ -11,7 +11,7 @@ use crate::cpu::Cpu;
 use crate::cpu::control::{CR0_PG, CR4_PAE};
 use crate::cpu::events::EVENT_BREAK;
 use crate::cpu::exception::{Exception, GP0, Result, Vector};
-use crate::memory::layout::{Bank, Entry, REACH};
+use crate::memory::layout::Bank;
 use crate::memory::pages::PAGE;
 use crate::memory::ram::Ram;
 use crate::memory::target::{Kind, Target};
@@ -27,18 +27,6 @@ pub(crate) struct Found {
     pub(crate) writes: bool,
     pub(crate) fetches: bool,
     pub(crate) is_global: bool,
-}
-
-/// Whether translated code can use the page that it has requested; the values are compared by the
-/// calling code.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(u64)]
-pub(crate) enum Refilled {
-    No = 0,
-    /// The page is in the first way.
-    Yes = 1,
-    /// For one access, in [`Header::passing`](crate::memory::layout::Header::passing).
-    Passes = 2,
 }
 
 impl TableMemory for Ram {
@@ -173,90 +161,12 @@ impl Cpu {
         Ok(self.fill(linear, kind, bank, translation))
     }
 
-    /// Loads the page of `linear` into the first way of the TLB for translated code, which has not
-    /// found it there. The guest cannot observe this: accesses that need a walk, or must be
-    /// recorded, are left to the interpreter. An access that `keeps_page` will use the first way
-    /// again without a check.
-    pub(crate) fn refill(&mut self, linear: u64, kind: Kind, keeps_page: bool) -> Refilled {
-        let bank = self.derived.bank;
-        let is_there = |cpu: &Self| {
-            let entry = cpu.tlb.entry(bank, linear);
-            let tag = match kind {
-                Kind::Write => entry.write,
-                _ => entry.read,
-            };
-            tag == linear & !(PAGE - 1)
-        };
-        // If the page is there, the access extends beyond it.
-        if bank == Bank::Slow || is_there(self) {
-            return Refilled::No;
-        }
-        if self.tlb.promote(bank, linear) && is_there(self) {
-            return Refilled::Yes;
-        }
-        let known = self.tlb.translations.get(bank, linear);
-        let known = known.filter(|known| known.allows(kind) && !known.has(Translation::DEVICE));
-        let known = known.filter(|known| !self.is_apic_page(known.gpa()));
-        let Some(known) = known.filter(|_| !self.is_observed()) else {
-            return Refilled::No;
-        };
-        if kind == Kind::Write && (self.ram.is_tracked() || self.ram.is_clean(known.gpa())) {
-            return Refilled::No;
-        }
-        if self.sees_page(linear, known.gpa(), kind) {
-            return match !keeps_page && self.passes(linear, kind, known) {
-                true => Refilled::Passes,
-                false => Refilled::No,
-            };
-        }
-        self.fill(linear, kind, bank, known);
-        match is_there(self) {
-            true => Refilled::Yes,
-            false => Refilled::No,
-        }
-    }
-
     /// Whether accesses of this kind to a page must take the slow path, as some of it is watched.
     /// Instructions that change memory in place only check the write tag.
-    fn sees_page(&self, linear: u64, gpa: u64, kind: Kind) -> bool {
+    pub(super) fn sees_page(&self, linear: u64, gpa: u64, kind: Kind) -> bool {
         let watches = &self.onlookers.stops.watches;
         watches.has_page(linear, gpa, Kind::Read)
             || kind == Kind::Write && watches.has_page(linear, gpa, Kind::Write)
-    }
-
-    /// Permits translated code one access to a partly watched page, if the access cannot reach the
-    /// watched part.
-    fn passes(&mut self, linear: u64, kind: Kind, known: Translation) -> bool {
-        let bank = self.derived.bank;
-        let (page, offset) = (linear & !(PAGE - 1), linear & (PAGE - 1));
-        let (gpa, length) = (known.gpa() | offset, REACH.min(PAGE - offset));
-        let watches = &self.onlookers.stops.watches;
-        let is_written = kind == Kind::Write;
-        let is_hit = watches.hit(linear, gpa, length, Kind::Read)
-            || is_written && watches.hit(linear, gpa, length, Kind::Write);
-        let is_noted = is_written
-            && (self.blocks.has_code(gpa)
-                || self.onlookers.watch.has(gpa)
-                || self.ram.is_read_only(gpa));
-        let host = self.ram.page(gpa).filter(|_| !is_noted);
-        if let Some(host) = host
-            && known.allows(Kind::Read)
-            && !self.tlb.frame.has_part(bank, page, is_written)
-        {
-            let open = self.onlookers.stops.watches.open(linear, gpa, REACH);
-            let frame = &mut self.tlb.frame;
-            frame.open_part(bank, page, is_written, (host, open));
-        }
-        let host = host.filter(|_| !is_hit);
-        if let Some(host) = host {
-            self.tlb.frame.header().passing = Entry {
-                read: page,
-                write: page,
-                host,
-                fetch: page,
-            };
-        }
-        host.is_some()
     }
 
     /// Walks the page tables and stores the result, in addition to the rights that were already

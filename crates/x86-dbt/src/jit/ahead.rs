@@ -1,7 +1,7 @@
 //! Translations that are made before the guest reaches their code, since another processor has
 //! found it worth translating.
 
-use super::cache::Unit;
+use super::unit::Unit;
 use crate::codegen::unit::{Mode, UnitId};
 use crate::cpu::Cpu;
 use crate::exec::block::{Block, HotBlock};

@@ -8,6 +8,7 @@ use super::links::Link;
 #[cfg(debug_assertions)]
 use super::moved_check::Origin;
 use super::settled::Settling;
+use super::unit::Unit;
 use super::{THRESHOLD, THRESHOLD_ELSEWHERE, TranslatorCounters};
 use crate::arena::{Arena, Parts};
 use crate::codegen::entry_check::{Entries, with_entry_check};
@@ -30,64 +31,6 @@ const ARENA_BYTES: [u64; 2] = [256 << 20, 512 << 20];
 const LINKS_MAX: usize = 1 << 22;
 /// Number of times that an instruction must trap, or not trap, before its translation changes.
 const ADAPT_AFTER: u8 = 32;
-
-pub(super) struct Unit {
-    pub(super) block: Rc<Block>,
-    pub(super) mode: Mode,
-    /// Its accesses share no checks: only links from places where sharing failed lead to it.
-    pub(super) is_alone: bool,
-    pub(super) pages: UnitPages,
-    /// The distance by which its block has moved since the translation was made.
-    pub(super) moved_by: u64,
-    /// Its entry for jumps from other pages, an offset in the arena.
-    pub(super) checked_entry: u32,
-    /// Its entry for calls, if it has one.
-    pub(super) call_entry: Option<u32>,
-    /// The start of its code, after the entry check.
-    pub(super) code: u32,
-    /// The end of its hot part.
-    pub(super) end: u32,
-    /// Links that are chained to it.
-    pub(super) incoming: Vec<u32>,
-    /// Whether it has run since the [watch](super::Cpu::watch_code) began.
-    pub(super) is_recent: bool,
-    /// How often its entry check was reached while another unit was at its address.
-    pub(super) strays: u8,
-    /// For each instruction the number of recent traps, or of recent runs without a trap if it is
-    /// left to the interpreter.
-    heat: Vec<u8>,
-    /// The entries of [`Translator::words`] that belong to it, if it can move.
-    pub(super) words: Option<Range<u32>>,
-    #[cfg(debug_assertions)]
-    pub(super) origin: Origin,
-}
-
-impl Unit {
-    /// Whether it is the present translation of its block.
-    pub(super) fn is_current(&self, id: UnitId) -> bool {
-        let known = match self.is_alone {
-            true => self.block.unit_alone(),
-            false => self.block.unit(self.mode),
-        };
-        known == Some(id)
-    }
-
-    /// Removes the unit from all lookups.
-    fn forget(&self, frame: &mut Frame) {
-        if self.is_alone {
-            self.block.set_unit_alone(None);
-        } else {
-            self.block.set_unit(self.mode, None);
-            frame.forget_jump(self.mode.index(), self.block.entry());
-        }
-    }
-
-    /// The jump cache's key for the target of `link`, which leaves this unit.
-    pub(super) fn target(&self, link: &Link) -> u64 {
-        self.block
-            .entry_at(self.block.rip().wrapping_add(link.distance))
-    }
-}
 
 pub(crate) struct Translator {
     /// Number of times that a block is interpreted before it is translated.

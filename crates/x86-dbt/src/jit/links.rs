@@ -2,7 +2,8 @@
 
 use rustc_hash::FxHashMap;
 
-use super::cache::{Translator, Unit};
+use super::cache::Translator;
+use super::unit::Unit;
 use crate::codegen::emit::{LINK_BYTES, NOP, WHOLE_LINK, call, called, jump};
 use crate::codegen::lowered::LinkKind;
 use crate::codegen::unit::UnitId;

@@ -1,7 +1,7 @@
 //! The translator: blocks that run often are translated to host code that keeps the guest's
 //! registers in the host's.
 //!
-//! A [`Unit`](cache::Unit) is one block's host code for one [`Mode`]. It is entered only if the
+//! A [`Unit`](unit::Unit) is one block's host code for one [`Mode`]. It is entered only if the
 //! budget suffices for all of its instructions, and charges those that ran when it exits. It exits
 //! through a link to a unit that is not chained yet, to the interpreter for one instruction (a TLB
 //! miss, a device, or no template), or because the budget ends. Links and the entries of the jump
@@ -25,17 +25,16 @@ mod recent;
 #[expect(unsafe_code, reason = "called by translated code")]
 mod second_way;
 mod settled;
+mod simulate;
+mod unit;
 mod vectors;
 
 use std::ops::AddAssign;
 use std::rc::Rc;
 
 use crate::codegen::lowered::LinkKind;
-use crate::codegen::site::Site;
 use crate::codegen::unit::{Mode, UnitId};
 use crate::cpu::control::{CR0_EM, CR0_TS, CR4_OSFXSR};
-use crate::cpu::events::{EVENT_BREAK, EVENT_POLL};
-use crate::cpu::exception::Origin;
 use crate::cpu::segment::CS;
 use crate::cpu::{Call, Cpu};
 use crate::exec::block::{Block, MappedPage, OPS_MAX, entry};
@@ -349,155 +348,8 @@ impl Cpu {
         self.rip = self.translator.leave(header.link, header.rip);
     }
 
-    /// Interprets the instruction that translated code has reached, and its cluster; returns
-    /// whether translated code must be left.
-    fn simulate(&mut self, p: &mut dyn Platform) -> bool {
-        self.take_ring();
-        self.take_x87();
-        self.take_system();
-        let budget = self.tlb.frame.kicker().take_budget();
-        let site = Site(self.tlb.frame.header().site as u32);
-        let (first, end) = (site.first(), site.end());
-        let unit = &self.translator.units[site.unit().0 as usize];
-        let (block, mode) = (Rc::clone(&unit.block), unit.mode);
-        // The whole unit has been charged to the budget.
-        let whole = block.ops.len() as u64;
-        let start = (self.translator.end - whole).wrapping_add_signed(-budget);
-        self.ticks = start + first as u64;
-        self.rip = block.rip().wrapping_add(block.start(first));
-        let (epoch, protections) = (self.tlb.epoch, self.tlb.protections);
-        let mut at = first;
-        let mut after = self.simulate_one(p, &block, site, at);
-        let fetches = (self.derived.code_bits, self.fetch_bank());
-        while after.is_straight
-            && at + 1 < end
-            && block.is_valid()
-            && self.ticks < self.run.deadline
-            // The next bytes are still those that would be fetched.
-            && self.tlb.epoch == epoch
-            && (self.derived.code_bits, self.fetch_bank()) == fetches
-        {
-            at += 1;
-            after = self.simulate_one(p, &block, site, at);
-        }
-        self.translator.stats.clusters += u64::from(at > first);
-        let ahead = (block.ops.len() - at) as u64;
-        let is_kicked = self.is_kicked();
-        let goes_on = after.is_straight
-            && !is_kicked
-            && at + 1 == end
-            && ahead > 1
-            && block.is_valid()
-            // The unit's checks are still valid.
-            && self.tlb.epoch == epoch
-            && self.tlb.protections == protections
-            && self.translation_mode() == Some(mode)
-            && self.run.deadline.saturating_sub(self.ticks) >= ahead - 1;
-        if !goes_on {
-            let done = self.ticks.wrapping_sub(start) as usize;
-            self.depart(&block, block.ops.len(), done);
-        }
-        // The instructions that follow are already charged.
-        let charged = if goes_on { whole - end as u64 } else { 0 };
-        // If user code runs outside, `run` must check when it continues.
-        let stays = after.is_settled && !is_kicked && !self.user.is_elsewhere();
-        let resumes = goes_on || stays && self.resume_elsewhere(p);
-        if resumes {
-            self.translator.publish();
-            // A loop must not go on in a unit that was just replaced.
-            let unit = site.unit();
-            let is_replaced = goes_on && !self.translator.units[unit.0 as usize].is_current(unit);
-            self.translator.end = self.ticks + if is_replaced { charged } else { self.budget() };
-            self.lend(self.translator.end - self.ticks - charged);
-        }
-        self.translator.simulated = !resumes;
-        !resumes
-    }
-
-    /// Handles the events of an instruction; returns whether nothing more needs to be handled.
-    fn has_settled(&mut self, p: &mut dyn Platform) -> bool {
-        self.events & !(EVENT_BREAK | EVENT_POLL) == 0
-            && self.attend(p).is_none()
-            && self.events == 0
-            && !self.is_careful()
-    }
-
-    /// Makes translated code resume at RIP, which is not after the instruction just run; returns
-    /// whether that is possible.
-    fn resume_elsewhere(&mut self, p: &mut dyn Platform) -> bool {
-        if self.ticks >= self.run.deadline {
-            return false;
-        }
-        let code = match self.known_code() {
-            Some(code) => code,
-            // A fault is ignored here: the run loop finds it again and raises it.
-            None => {
-                if !self.is_code_in_ram() {
-                    return false;
-                }
-                let Ok(block) = self.block(p) else {
-                    return false;
-                };
-                let Some(code) = self.host_code(&block).filter(|_| self.events == 0) else {
-                    return false;
-                };
-                code
-            }
-        };
-        self.tlb.frame.header().resume = code as u64;
-        true
-    }
-
     /// Number of instructions to the deadline, limited to a signed word.
     fn budget(&self) -> u64 {
         (self.run.deadline - self.ticks).min(i64::MAX.cast_unsigned() / 2)
     }
-
-    /// Interprets instruction `at` of `block`, at RIP, and records whether it traps.
-    fn simulate_one(
-        &mut self,
-        p: &mut dyn Platform,
-        block: &Block,
-        site: Site,
-        at: usize,
-    ) -> After {
-        let op = &block.ops[at];
-        self.run.call = Call::None;
-        let next = self.rip.wrapping_add(u64::from(op.len)) & self.derived.ip_mask;
-        let traps = self.stats.mmio + self.stats.traced_writes;
-        self.translator.stats.simulated += 1;
-        self.begin_instruction(next);
-        let faulted = match (op.handler)(self, p, op) {
-            Ok(()) => {
-                self.rip = self.instruction.next_rip;
-                self.ticks += 1;
-                false
-            }
-            Err(exception) => {
-                self.raise(p, exception, Origin::Fault);
-                true
-            }
-        };
-        let trapped = self.stats.mmio + self.stats.traced_writes != traps;
-        let stats = &mut self.translator.stats;
-        stats.simulated_untranslated += u64::from(site.is_untranslated());
-        if !site.is_untranslated() && (trapped || block.is_trapping(at)) {
-            self.translator
-                .adapt(&mut self.tlb.frame, site.unit(), at, trapped);
-        }
-        let is_settled = self.events == 0 || self.has_settled(p);
-        After {
-            is_settled,
-            is_straight: is_settled && !faulted && self.rip == next,
-        }
-    }
-}
-
-/// The state of the processor after the interpreter.
-#[derive(Clone, Copy)]
-struct After {
-    /// No event is pending.
-    is_settled: bool,
-    /// In addition, execution continues at the next instruction.
-    is_straight: bool,
 }

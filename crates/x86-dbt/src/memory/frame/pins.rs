@@ -1,0 +1,122 @@
+//! Pages that translated code has cached beside the TLB: pins, and the open parts of watched pages.
+
+use super::Frame;
+use crate::memory::layout::{
+    Bank, FILLED_PINS, PARTS, PARTS_EACH, PIN_COUNT, PIN_GROUP, PINS, Part, Parts, Pin,
+    STACK_PIN_COUNT, STACK_PINS, StackPin,
+};
+use crate::memory::ram::HostPage;
+
+impl Frame {
+    /// Clears the pins, and the pages that are [watched in part](Self::open_part); must follow
+    /// every removal of a translation or a permission.
+    pub(crate) fn unpin(&mut self) {
+        let filled = std::mem::replace(self.filled_pins(), [0; _]);
+        if filled != [0; _] {
+            let groups = self.pins().chunks_mut(PIN_GROUP).zip(filled);
+            for pin in groups
+                .filter(|group| group.1 != 0)
+                .flat_map(|group| group.0)
+            {
+                (pin.limit, pin.wide_limit) = (0, 0);
+            }
+        }
+        self.unpin_stacks(|_| true);
+        self.close_parts();
+    }
+
+    /// The same for one linear page.
+    pub(crate) fn unpin_page(&mut self, page: u64) {
+        for pin in self.pins().iter_mut().filter(|pin| pin.page == page) {
+            (pin.limit, pin.wide_limit) = (0, 0);
+        }
+        self.unpin_stacks(|pin| pin.page == page);
+        self.close_part(page);
+    }
+
+    pub(super) fn unpin_stacks(&mut self, is_meant: impl Fn(&StackPin) -> bool) {
+        let at = self.base().wrapping_offset(STACK_PINS.into());
+        // SAFETY: the pins lie in this frame's own memory, below the header, and every bit pattern
+        // is a `StackPin`; `&mut self` is the only way to them.
+        let pins = unsafe { &mut *at.cast::<[StackPin; STACK_PIN_COUNT]>() };
+        for pin in pins.iter_mut().filter(|pin| is_meant(pin)) {
+            (pin.limit, pin.wide_limit) = (0, 0);
+        }
+    }
+
+    /// Makes translated code request a partly watched page again.
+    pub(crate) fn close_part(&mut self, page: u64) {
+        for bank in &mut self.parts().banks {
+            bank[part_slot(page)].open = 0;
+        }
+    }
+
+    fn pins(&mut self) -> &mut [Pin; PIN_COUNT] {
+        let at = self.base().wrapping_add(PINS).cast::<[Pin; PIN_COUNT]>();
+        // SAFETY: the pins lie in this frame's own memory, page-aligned, and every bit pattern is a
+        // `Pin`; `&mut self` is the only way to them.
+        unsafe { &mut *at }
+    }
+
+    fn filled_pins(&mut self) -> &mut [u8; PIN_COUNT / PIN_GROUP] {
+        // SAFETY: the bytes lie in this frame's own memory, and `&mut self` is the only way to
+        // them.
+        unsafe { &mut *self.base().wrapping_add(FILLED_PINS).cast() }
+    }
+
+    fn parts(&mut self) -> &mut Parts {
+        let at = self.base().wrapping_add(PARTS).cast::<Parts>();
+        // SAFETY: the parts lie in this frame's own memory, aligned as the TLB's entries before
+        // them, and every bit pattern is a `Parts`; `&mut self` is the only way to them.
+        unsafe { &mut *at }
+    }
+
+    /// Whether translated code has requested this page of `bank` here, and may access part of it.
+    pub(crate) fn has_part(&mut self, bank: Bank, page: u64, is_written: bool) -> bool {
+        let part = &self.parts().banks[bank as usize][part_slot(page)];
+        let tag = if is_written { part.write } else { part.read };
+        tag == page && part.open != 0
+    }
+
+    /// Permits translated code to access the parts of a page that are not watched: reads, and
+    /// writes if `is_written`.
+    pub(crate) fn open_part(
+        &mut self,
+        bank: Bank,
+        page: u64,
+        is_written: bool,
+        (host, open): (HostPage, u64),
+    ) {
+        let (bank, slot, parts) = (bank as usize, part_slot(page), self.parts());
+        let part = &mut parts.banks[bank][slot];
+        let was_written = part.write == page && part.open != 0;
+        *part = Part {
+            read: page,
+            // The complement is a page of another slot, so that it never matches.
+            write: if is_written || was_written {
+                page
+            } else {
+                !page
+            },
+            host,
+            open,
+        };
+        parts.used[bank] |= 1 << slot;
+    }
+
+    /// The same for all of them.
+    pub(crate) fn close_parts(&mut self) {
+        let parts = self.parts();
+        for (bank, used) in parts.banks.iter_mut().zip(&mut parts.used) {
+            while *used != 0 {
+                bank[used.trailing_zeros() as usize].open = 0;
+                *used &= *used - 1;
+            }
+        }
+    }
+}
+
+/// The slot of a partly watched page in each bank.
+fn part_slot(page: u64) -> usize {
+    (page >> 12) as usize & (PARTS_EACH - 1)
+}

@@ -1,0 +1,244 @@
+//! The TLB alone, and against a model of the entries that may remain.
+
+use proptest::collection::vec;
+use proptest::prelude::*;
+use rustc_hash::FxHashMap;
+
+use super::*;
+
+fn fill(linear: u64, global: bool) -> Fill {
+    Fill {
+        linear,
+        gpa: 0x5000,
+        read: true,
+        write: true,
+        fetch: false,
+        global,
+    }
+}
+
+fn context() -> guest_paging::x86::Context {
+    use guest_paging::x86::{Context, Registers};
+    let cpuid = crate::Cpuid::new(crate::Vendor::Amd, crate::Features::ALL, 0);
+    Context::new(&cpuid.processor(), &Registers::default())
+}
+
+fn readable(tlb: &Tlb, linear: u64) -> bool {
+    tlb.entry(Bank::Supervisor, linear).read == linear & PAGE_MASK
+}
+
+#[test]
+fn two_aliasing_pages_stay_both() {
+    let mut tlb = Tlb::new().unwrap();
+    let (a, b) = (0x1000, 0x1000 + 4096 * SETS as u64);
+    tlb.fill(Bank::Supervisor, fill(a, false), HostPage::NONE);
+    tlb.fill(Bank::Supervisor, fill(b, false), HostPage::NONE);
+    assert!(readable(&tlb, b) && !readable(&tlb, a));
+    assert!(tlb.promote(Bank::Supervisor, a) && readable(&tlb, a));
+    assert!(tlb.promote(Bank::Supervisor, b) && readable(&tlb, b));
+}
+
+#[test]
+fn a_flush_keeps_global_entries_when_asked() {
+    let mut tlb = Tlb::new().unwrap();
+    tlb.fill(Bank::Supervisor, fill(0x1000, true), HostPage::NONE);
+    tlb.fill(Bank::Supervisor, fill(0x2000, false), HostPage::NONE);
+    tlb.flush_local();
+    assert!(readable(&tlb, 0x1000) && !readable(&tlb, 0x2000));
+    tlb.flush();
+    assert!(!readable(&tlb, 0x1000));
+}
+
+#[test]
+fn a_page_that_is_watched_is_looked_at_in_each_address_space() {
+    let mut tlb = Tlb::new().unwrap();
+    for (left, entered) in [(0, 1), (1, 2), (2, 1)] {
+        tlb.fill(Bank::User, fill(0x1000, false), HostPage::NONE);
+        tlb.change_space(left, entered, true);
+    }
+    let is_known = |tlb: &Tlb| tlb.entry(Bank::User, 0x1000).write == 0x1000;
+    assert!(is_known(&tlb));
+    tlb.forget_page(0x1000);
+    for (left, entered) in [(1, 2), (2, 0), (0, 1)] {
+        tlb.change_space(left, entered, true);
+        assert!(!is_known(&tlb), "in space {entered}");
+    }
+}
+
+#[test]
+fn invalidating_a_page_again_and_again_takes_no_more_memory() {
+    let mut tlb = Tlb::new().unwrap();
+    for _ in 0..10 * ENTRIES {
+        tlb.fill(Bank::Supervisor, fill(0x1000, false), HostPage::NONE);
+        tlb.flush_page(0x1000);
+    }
+    assert_eq!(tlb.table.filled(), 1);
+}
+
+#[test]
+fn protecting_a_page_takes_only_its_write_tag() {
+    let mut tlb = Tlb::new().unwrap();
+    tlb.fill(Bank::Supervisor, fill(0x1000, false), HostPage::NONE);
+    tlb.protect(0x5123);
+    assert!(readable(&tlb, 0x1000));
+    assert_ne!(tlb.entry(Bank::Supervisor, 0x1000).write, 0x1000);
+}
+
+#[derive(Clone, Debug)]
+enum Step {
+    Fill(Fill),
+    Enter {
+        pcid: u16,
+        keep: bool,
+    },
+    /// VMRUN or #VMEXIT.
+    EnterWorld(u32),
+    FlushPageOf {
+        asid: u32,
+        page: u64,
+    },
+    ForgetWorlds,
+    FlushPage(u64),
+    FlushLocal,
+    ForgetSpace(u16),
+    ForgetSpaces,
+    Protect(u64),
+    Flush,
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    // Three pages of two slots.
+    let page = || prop::sample::select(vec![0x1000u64, 0x2000, 0x1000 + 4096 * SETS as u64]);
+    let gpa = || (0..3u64).prop_map(|page| page << 12);
+    let pcid = || 0..12u16;
+    let filled = (page(), gpa(), any::<[bool; 2]>());
+    prop_oneof![
+        8 => filled.prop_map(|(linear, gpa, [write, global])| {
+            Step::Fill(Fill { linear, gpa, write, ..fill(linear, global) })
+        }),
+        6 => (pcid(), prop::bool::weighted(0.8)).prop_map(|(pcid, keep)| Step::Enter { pcid, keep }),
+        4 => (0..6u32).prop_map(Step::EnterWorld),
+        1 => (0..6u32, page()).prop_map(|(asid, page)| Step::FlushPageOf { asid, page }),
+        1 => Just(Step::ForgetWorlds),
+        2 => page().prop_map(Step::FlushPage),
+        1 => Just(Step::FlushLocal),
+        1 => pcid().prop_map(Step::ForgetSpace),
+        1 => Just(Step::ForgetSpaces),
+        2 => gpa().prop_map(Step::Protect),
+        1 => Just(Step::Flush),
+    ]
+}
+
+proptest! {
+    /// Each entry of the TLB was inserted for this address space, or for all, and was not
+    /// removed since.
+    #[test]
+    fn nothing_outlives_its_invalidation(steps in vec(step(), 1..80)) {
+        let mut tlb = Tlb::new().unwrap();
+        let mut valid: Vec<(u16, Fill)> = Vec::new();
+        let mut here = 0;
+        let (mut asid, mut context) = (0, context());
+        // The entries of other worlds, with the PCID in which each was left.
+        let mut others: FxHashMap<u32, Vec<(u16, Fill)>> = FxHashMap::default();
+        for step in steps {
+            match step {
+                Step::Fill(fill) => {
+                    tlb.fill(Bank::Supervisor, fill, HostPage::NONE);
+                    valid.push((here, fill));
+                }
+                Step::EnterWorld(entered) if entered == asid => {}
+                Step::EnterWorld(entered) => {
+                    let left = Left { asid, pcid: here, ..Left::nowhere() };
+                    others.insert(asid, std::mem::take(&mut valid));
+                    let was = tlb.change_world(left, entered, &mut context);
+                    if let Some((was, _)) = was {
+                        prop_assert_eq!(was.asid, entered);
+                        here = was.pcid;
+                        valid = others.remove(&entered).unwrap_or_default();
+                    } else {
+                        here = 0;
+                        others.remove(&entered);
+                    }
+                    asid = entered;
+                }
+                Step::FlushPageOf { asid: of, page } if of != asid => {
+                    let space = tlb.worlds().find(|world| world.left.asid == of);
+                    let space = space.map(|world| world.left.pcid);
+                    tlb.forget_page_of(of, page);
+                    if let Some(known) = others.get_mut(&of) {
+                        known.retain(|(in_space, fill)| {
+                            fill.linear != page || Some(*in_space) != space && !fill.global
+                        });
+                    }
+                }
+                Step::FlushPageOf { .. } => {}
+                Step::ForgetWorlds => {
+                    tlb.forget_worlds();
+                    others.values_mut().for_each(Vec::clear);
+                }
+                Step::Enter { pcid, keep } => {
+                    tlb.change_space(here, pcid, keep);
+                    here = pcid;
+                    valid.retain(|(of, fill)| keep || *of != pcid || fill.global);
+                }
+                Step::FlushPage(page) => {
+                    tlb.flush_page(page);
+                    valid.retain(|(of, fill)| fill.linear != page || *of != here && !fill.global);
+                }
+                Step::FlushLocal => {
+                    tlb.flush_local();
+                    valid.retain(|(of, fill)| *of != here || fill.global);
+                }
+                Step::ForgetSpace(pcid) if pcid != here => {
+                    tlb.forget_space(pcid);
+                    valid.retain(|(of, fill)| *of != pcid || fill.global);
+                }
+                Step::ForgetSpace(_) => {}
+                Step::ForgetSpaces => {
+                    tlb.forget_spaces();
+                    valid.retain(|(of, fill)| *of == here || fill.global);
+                }
+                Step::Protect(gpa) => {
+                    tlb.protect(gpa);
+                    for (_, fill) in others.values_mut().flatten().chain(&mut valid) {
+                        fill.write &= fill.gpa != gpa;
+                    }
+                }
+                Step::Flush => {
+                    tlb.flush();
+                    valid.clear();
+                }
+            }
+            for page in [0x1000, 0x2000, 0x1000 + 4096 * SETS as u64] {
+                // Checks both ways.
+                for _ in 0..2 {
+                    let entry = *tlb.entry(Bank::Supervisor, page);
+                    let gpa = tlb.physical(Bank::Supervisor, page);
+                    let is_valid = |write: bool| valid.iter().any(|(of, fill)| {
+                        (*of == here || fill.global) && (fill.linear, fill.gpa) == (page, gpa) && fill.write >= write
+                    });
+                    prop_assert!(entry.read != page || is_valid(false), "{page:#x} is read");
+                    prop_assert!(entry.write != page || is_valid(true), "{page:#x} is written");
+                    tlb.promote(Bank::Supervisor, page);
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn address_spaces_that_take_turns_are_all_kept() {
+    let mut tlb = Tlb::new().unwrap();
+    let turn = |from: u16| (from, (from + 1) % 6);
+    let mut refills = 0;
+    for round in 0..10 {
+        for (left, entered) in (0..6).map(turn) {
+            tlb.change_space(left, entered, round > 0);
+            if !readable(&tlb, 0x1000) {
+                tlb.fill(Bank::Supervisor, fill(0x1000, false), HostPage::NONE);
+                refills += usize::from(round > 3);
+            }
+        }
+    }
+    assert_eq!(refills, 0);
+}
