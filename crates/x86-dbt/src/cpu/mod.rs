@@ -27,13 +27,13 @@ use crate::exec::block::BlockCache;
 use crate::exec::svm::Svm;
 use crate::exec::user_changes::UserCode;
 use crate::exec::vmx::Vmx;
-use crate::exec::walk_ahead::RecentSpaces;
 use crate::flags;
 use crate::jit::{Translator, second_ways, stack_pins};
 use crate::memory::device_pages::DevicePages;
 use crate::memory::kick::Kicker;
 use crate::memory::layout::Bank;
 use crate::memory::ram::Ram;
+use crate::memory::recent_spaces::RecentSpaces;
 use crate::memory::tlb::Tlb;
 use crate::native::{FxState, NativeUnit};
 

@@ -25,5 +25,5 @@ pub(crate) mod user;
 pub(crate) mod user_changes;
 pub(crate) mod vmx;
 mod walk;
-pub(crate) mod walk_ahead;
+mod walk_ahead;
 pub(crate) mod watchpoints;

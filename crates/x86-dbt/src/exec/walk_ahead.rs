@@ -14,27 +14,6 @@ use crate::memory::layout::Bank;
 use crate::memory::target::Kind;
 use crate::memory::translations::Translation;
 
-/// Number of address spaces that are remembered.
-const SPACES_MAX: usize = 4;
-/// A turn with more pages is long enough to find them one by one.
-const PAGES_MAX: usize = 64;
-/// Turns without walks in advance, which show the pages that a program uses each time.
-const WATCHED: u8 = 2;
-/// Turns after which the pages are found anew, as the use of a page that was walked is not seen.
-const TURNS: u8 = 64;
-
-/// The address spaces that were entered last, the latest first.
-#[derive(Default)]
-pub(crate) struct RecentSpaces(Vec<Space>);
-
-struct Space {
-    cr3: u64,
-    /// Completed turns, modulo [`TURNS`].
-    turns: u8,
-    /// The linear pages that each watched turn has used.
-    pages: Vec<(Bank, u64)>,
-}
-
 /// Whether all entries of a walk are marked as accessed, as those of a cached translation must be.
 struct AreAccessed(bool);
 
@@ -56,21 +35,7 @@ impl Cpu {
 
     /// Must come before a load of CR3: records the pages of the turn that ends.
     pub(crate) fn leave_space(&mut self) {
-        let latest = self.recent_spaces.0.first_mut();
-        let Some(space) = latest.filter(|space| space.cr3 == self.system.cr3) else {
-            return;
-        };
-        let translations = &self.tlb.translations;
-        if space.turns == 0 {
-            space.pages.clear();
-            if translations.here.len() <= PAGES_MAX {
-                space.pages.extend(translations.here.pages());
-            }
-        } else if space.turns < WATCHED {
-            let is_used = |&(bank, page): &(Bank, u64)| translations.get(bank, page).is_some();
-            space.pages.retain(is_used);
-        }
-        space.turns = (space.turns + 1) % TURNS;
+        (self.recent_spaces).leave(self.system.cr3, &self.tlb.translations);
     }
 
     /// Must follow a load of CR3: walks the pages that the address space is expected to use.
@@ -78,20 +43,11 @@ impl Cpu {
         if !self.walks_ahead() {
             return;
         }
-        let (cr3, spaces) = (self.system.cr3, &mut self.recent_spaces.0);
-        let mut space = match spaces.iter().position(|space| space.cr3 == cr3) {
-            Some(at) => spaces.remove(at),
-            None => Space {
-                cr3,
-                turns: 0,
-                pages: Vec::new(),
-            },
-        };
-        spaces.truncate(SPACES_MAX - 1);
-        if space.turns >= WATCHED {
-            (space.pages).retain(|&(bank, page)| self.walk_ahead(bank, page));
+        let mut spaces = std::mem::take(&mut self.recent_spaces);
+        if let Some(pages) = spaces.enter(self.system.cr3) {
+            pages.retain(|&(bank, page)| self.walk_ahead(bank, page));
         }
-        self.recent_spaces.0.insert(0, space);
+        self.recent_spaces = spaces;
     }
 
     /// Enters `page` into the TLB if that changes no page table; returns whether it did.

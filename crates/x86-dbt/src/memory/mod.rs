@@ -15,6 +15,7 @@ pub(crate) mod layout;
 pub(crate) mod page_set;
 pub(crate) mod pages;
 pub(crate) mod ram;
+pub(crate) mod recent_spaces;
 pub(crate) mod remote_code;
 mod runs;
 mod table;

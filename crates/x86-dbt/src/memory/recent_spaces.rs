@@ -1,0 +1,60 @@
+//! The pages that recent address spaces use in each of their turns, for a guest without PCIDs.
+
+use super::layout::Bank;
+use super::translations::Translations;
+
+/// Number of address spaces that are remembered.
+const SPACES_MAX: usize = 4;
+/// A turn with more pages is long enough to find them one by one.
+const PAGES_MAX: usize = 64;
+/// Turns without walks in advance, which show the pages that a program uses each time.
+const WATCHED: u8 = 2;
+/// Turns after which the pages are found anew, as the use of a page that was walked is not seen.
+const TURNS: u8 = 64;
+
+/// The address spaces that were entered last, the latest first.
+#[derive(Default)]
+pub(crate) struct RecentSpaces(Vec<Space>);
+
+struct Space {
+    cr3: u64,
+    /// Completed turns, modulo [`TURNS`].
+    turns: u8,
+    /// The linear pages that each watched turn has used.
+    pages: Vec<(Bank, u64)>,
+}
+
+impl RecentSpaces {
+    /// Begins a turn of `cr3`; returns the pages to walk in advance, unless the turn is watched.
+    pub(crate) fn enter(&mut self, cr3: u64) -> Option<&mut Vec<(Bank, u64)>> {
+        let space = match self.0.iter().position(|space| space.cr3 == cr3) {
+            Some(at) => self.0.remove(at),
+            None => Space {
+                cr3,
+                turns: 0,
+                pages: Vec::new(),
+            },
+        };
+        self.0.truncate(SPACES_MAX - 1);
+        self.0.insert(0, space);
+        let space = &mut self.0[0];
+        (space.turns >= WATCHED).then_some(&mut space.pages)
+    }
+
+    /// Ends the turn of `cr3`, which has used `translations`.
+    pub(crate) fn leave(&mut self, cr3: u64, translations: &Translations) {
+        let Some(space) = self.0.first_mut().filter(|space| space.cr3 == cr3) else {
+            return;
+        };
+        if space.turns == 0 {
+            space.pages.clear();
+            if translations.here.len() <= PAGES_MAX {
+                space.pages.extend(translations.here.pages());
+            }
+        } else if space.turns < WATCHED {
+            let is_used = |&(bank, page): &(Bank, u64)| translations.get(bank, page).is_some();
+            space.pages.retain(is_used);
+        }
+        space.turns = (space.turns + 1) % TURNS;
+    }
+}
