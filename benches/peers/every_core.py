@@ -6,8 +6,8 @@ source, with the options in $CFLAGS or -O2. Each NAME selects the runs that cont
 "make: boot". Needs two free cores, gcc, make, qemu-system-x86_64, and
 `cargo build --release -p boot -p soft-kvm`.
 
-On a shared host others slow each core at times, and a pair of jobs waits for the slower core. The
-fastest of many short runs are then nearest to free cores; the host's own gain shows how near.
+On a shared host others slow each core at times, which distorts the gain between two runs. So with
+two processors a job also runs alone before each pair: "in turns" is twice its time over the pair's.
 """
 
 import os
@@ -30,7 +30,11 @@ JOBS = {
 PAIRS = """export LC_ALL=C; first=$(find * -name "*.c" | sort | head -n 1)
 input=$(mktemp); trap 'rm $input' EXIT; head -c 8000000 "$(gcc -print-prog-name=cc1)" > $input
 pair() { job & job; wait; }
-pairs() { pair; pair; echo @@ start; for n in $(seq 8); do pair; echo "@@ $1/$n"; done; }
+alone() { [ $processors = 1 ] || { job; echo "@@ $1/alone"; }; }
+pairs() {
+    pair; pair; echo @@ start
+    for n in $(seq 8); do alone "$1/$n"; pair; echo "@@ $1/$n"; done
+}
 """ + "".join(f"job() {{ {job}; }}; pairs '{name}'\n" for name, job in JOBS.items())
 CFLAGS = shlex.quote(os.environ.get("CFLAGS", "-O2"))
 # The largest files come first, so that neither processor ends long before the other. The first
@@ -39,6 +43,16 @@ MAKE = f"""export LC_ALL=C; objects=$(ls -S $(find * -name '*.c') | sed 's/c$/o/
 build() {{ make -s -B -j$processors CFLAGS={CFLAGS} $objects; }}
 build && echo @@ make && build && echo "sum $(cat $objects | cksum)"; echo @@ make again
 """
+
+
+def record(times, engine, count, seconds):
+    """Adds the `seconds` of one run, by their marks, to the rows of `times`."""
+    for mark, took in seconds.items():
+        if not mark.endswith("/alone"):
+            row = times[f"{mark.split('/')[0]}: {engine}"]
+            row[count].append(took)
+            if f"{mark}/alone" in seconds:
+                row["in turns"].append(2 * seconds[f"{mark}/alone"] / took)
 
 
 def measure(folder, rounds, names):
@@ -72,19 +86,8 @@ def measure(folder, rounds, names):
                 expected = expected or checksum
                 if script == MAKE and (checksum is None or checksum != expected):
                     sys.exit(f"{engine}: make failed, or made other objects than on the host")
-                for mark, took in seconds.items():
-                    job = mark.split("/")[0]
-                    times[f"{job}: {engine.split(': ')[1]}"][count].append(took)
+                record(times, engine.split(": ")[1], count, seconds)
     return times
-
-
-def cells(by_count, choose):
-    """The chosen time of one processor and of two, and the gain."""
-    two = choose(by_count[2])
-    if not by_count[1]:
-        return f"{'':9}{two:7.2f} s{'':7}"
-    one = choose(by_count[1])
-    return f"{one:7.2f} s{two:7.2f} s{one / two:7.2f}"
 
 
 def main():
@@ -100,10 +103,13 @@ def main():
             copy.parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(file, copy)
         times = measure(folder, int(rounds), sys.argv[3:])
-    print(f"{'':34}{'median':>25}{'fastest':>25}")
-    print(f"{'':34}" + 2 * f"{'one':>9}{'two':>9}{'gain':>7}")
-    for row, by_count in times.items():
-        print(f"{row:34}{cells(by_count, statistics.median)}{cells(by_count, min)}")
+    print(f"{'medians':34}{'one':>9}{'two':>9}{'gain':>7}{'in turns':>10}")
+    for row, lists in times.items():
+        median = {name: statistics.median(values) for name, values in lists.items()}
+        one = f"{median[1]:7.2f} s" if 1 in median else ""
+        gain = f"{median[1] / median[2]:.2f}" if 1 in median else ""
+        turns = f"{median['in turns']:.2f}" if "in turns" in median else ""
+        print(f"{row:34}{one:>9}{median[2]:7.2f} s{gain:>7}{turns:>10}")
 
 
 main()
