@@ -65,7 +65,7 @@ impl Cpu {
         let resumes = goes_on || stays && self.resume_elsewhere(p);
         if resumes {
             self.translator.publish();
-            // A loop must not go on in a unit that was just replaced.
+            // No budget for another iteration: a loop then exits from a replaced unit.
             let unit = site.unit();
             let is_replaced = goes_on && !self.translator.units[unit.0 as usize].is_current(unit);
             self.translator.end = self.ticks + if is_replaced { charged } else { self.budget() };
