@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ffi::c_int;
 use std::num::NonZeroUsize;
+use std::ops::Range;
 use std::ptr;
 
 use kvm_bindings::{
@@ -38,6 +39,12 @@ struct Slot {
     shared: Vec<SharedRange>,
 }
 
+impl Slot {
+    fn range(&self) -> Range<u64> {
+        self.gpa..self.gpa + self.length
+    }
+}
+
 /// All slots of a machine, and what its processors run on.
 #[derive(Debug, Default)]
 pub(crate) struct Slots {
@@ -63,17 +70,18 @@ impl Slots {
             let page = NonZeroUsize::new(PAGE as usize).expect("a page has bytes");
             let memory = self.memory(|length| AtomicBitmap::new(length, page))?;
             self.logged = Some(memory.clone());
-            Ram::new(memory)
+            // QEMU always logs its frame buffer, which must not slow down all other memory.
+            let logged = self.slots.values().filter(|slot| slot.is_logged);
+            Ram::new(memory).map(|ram| ram.with_tracked(logged.map(Slot::range)))
         } else {
             self.logged = None;
             Ram::new(self.memory(|_| ())?)
         };
         let read_only = self.slots.values().filter(|slot| slot.is_read_only);
-        let read_only = read_only.map(|slot| slot.gpa..slot.gpa + slot.length);
         // The VMM's devices write to it.
         let mut ram = ram
             .map_err(|_| libc::EINVAL)?
-            .with_read_only(read_only)
+            .with_read_only(read_only.map(Slot::range))
             .with_outside_writes();
         if self.is_shared {
             ram = ram.in_parallel();

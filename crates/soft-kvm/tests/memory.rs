@@ -1,6 +1,8 @@
 //! Memory slots, and what a VMM finds in them.
 
-use kvm_bindings::{KVM_MEM_READONLY, Msrs, kvm_clock_data, kvm_msr_entry};
+use kvm_bindings::{
+    KVM_MEM_LOG_DIRTY_PAGES, KVM_MEM_READONLY, Msrs, kvm_clock_data, kvm_msr_entry,
+};
 use kvm_ioctls::VcpuExit;
 
 use crate::guest::{BYTES, CODE, Guest, Memory, set_slot};
@@ -36,6 +38,34 @@ fn slots_move_between_two_runs() {
     set_slot(&guest.machine, 1, ROM, &other, 0);
     guest.halts();
     assert_eq!(guest.rax(), 9);
+}
+
+#[test]
+fn a_slot_is_logged_from_the_moment_that_the_vmm_asks() {
+    // again: inc byte [0x9000]; inc byte [0x3000]; hlt; jmp again
+    let mut guest = Guest::new(&[
+        0xfe, 0x06, 0x00, 0x90, 0xfe, 0x06, 0x00, 0x30, 0xf4, 0xeb, 0xf5,
+    ]);
+    let screen = Box::new(Memory([0; BYTES]));
+    set_slot(&guest.machine, 1, ROM, &screen, KVM_MEM_LOG_DIRTY_PAGES);
+    let log = |guest: &Guest, slot| guest.machine.get_dirty_log(slot, BYTES).unwrap();
+    for _ in 0..40 {
+        guest.halts();
+        assert_eq!(log(&guest, 1), [0b10]);
+    }
+    set_slot(
+        &guest.machine,
+        0,
+        CODE,
+        &guest.memory,
+        KVM_MEM_LOG_DIRTY_PAGES,
+    );
+    assert_eq!(log(&guest, 0), [0]);
+    for _ in 0..40 {
+        guest.halts();
+        // The page with the code counts as written, as in KVM.
+        assert_eq!([log(&guest, 0), log(&guest, 1)], [[0b101], [0b10]]);
+    }
 }
 
 #[test]

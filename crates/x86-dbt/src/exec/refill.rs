@@ -46,10 +46,11 @@ impl Cpu {
         let Some(known) = known.filter(|_| !self.is_observed()) else {
             return Refilled::No;
         };
-        if kind == Kind::Write && (self.ram.is_tracked() || self.ram.is_clean(known.gpa())) {
+        let gpa = known.gpa();
+        if kind == Kind::Write && (self.ram.is_tracked(gpa) || self.ram.is_clean(gpa)) {
             return Refilled::No;
         }
-        if self.sees_page(linear, known.gpa(), kind) {
+        if self.sees_page(linear, gpa, kind) {
             return match !keeps_page && self.passes(linear, kind, known) {
                 true => Refilled::Passes,
                 false => Refilled::No,

@@ -302,7 +302,8 @@ impl Cpu {
             self.note_write(gpa);
             self.ram.keep(gpa);
         }
-        if is_write && self.ram.is_tracked() {
+        let is_tracked = self.ram.is_tracked(gpa);
+        if is_write && is_tracked {
             self.ram.mark_dirty(translation.gpa());
             if self.written.last() != Some(&translation.gpa()) {
                 self.written.push(translation.gpa());
@@ -315,7 +316,7 @@ impl Cpu {
             write: translation.has(Translation::WRITE)
                 // A page that is only read stays clean in the memory's bitmap, even if the guest's
                 // tables mark it as dirty.
-                && (is_write || !self.ram.is_tracked())
+                && (is_write || !is_tracked)
                 && !is_read_only
                 && !self.ram.is_clean(gpa)
                 && !self.blocks.has_code(gpa)

@@ -2,6 +2,7 @@
 //!
 //! This module converts guest addresses to host memory; a wrong pointer here lets a guest escape.
 
+mod checkpoints;
 mod host_page;
 
 use std::fmt;
@@ -15,7 +16,8 @@ use vm_memory::{GuestAddress, GuestMemoryBackend, GuestMemoryRegion};
 use super::code_pages::{CodePages, PageHolder};
 use super::kick::Kicker;
 use super::pages::PAGE;
-use super::undo::{Checkpoint, Undo};
+use super::undo::Undo;
+pub use checkpoints::WriteNotice;
 pub(crate) use host_page::HostPage;
 
 /// Size of a region from which huge pages pay off: small machines often run only for a moment.
@@ -32,8 +34,8 @@ pub struct Ram {
     regions: Regions,
     code: Arc<CodePages>,
     undo: Arc<Undo>,
-    /// Whether the memory has a dirty bitmap.
-    is_tracked: bool,
+    /// Ranges whose writes are marked in the memory's dirty bitmap.
+    tracked: Arc<[Range<u64>]>,
     /// Ranges that the guest can only read.
     read_only: Arc<[Range<u64>]>,
     /// Others write to it without notice.
@@ -50,11 +52,6 @@ pub(crate) struct Regions {
     /// Keeps the mappings that `pinned` points into.
     memory: Arc<Mutex<dyn Memory + Send>>,
 }
-
-/// Notifies the checkpoints of a [`Ram`] before devices write. It can be sent to other threads, and
-/// used by several.
-#[derive(Clone)]
-pub struct WriteNotice(Arc<Undo>);
 
 /// The memory from which RAM was made, without its type.
 trait Memory {
@@ -147,12 +144,13 @@ impl Ram {
             pinned: regions.into(),
             memory: Arc::new(Mutex::new(memory)),
         };
+        // A memory without a bitmap uses `()`.
+        let has_bitmap = size_of::<<M::R as GuestMemoryRegion>::B>() != 0;
         Ok(Self {
             code: Arc::default(),
             undo: Arc::new(Undo::new(regions.clone())),
             regions,
-            // A memory without a bitmap uses `()`.
-            is_tracked: size_of::<<M::R as GuestMemoryRegion>::B>() != 0,
+            tracked: has_bitmap.then_some(0..u64::MAX).into_iter().collect(),
             read_only: Arc::default(),
             is_written_outside: false,
             is_parallel: false,
@@ -165,6 +163,14 @@ impl Ram {
     #[must_use]
     pub fn with_read_only(mut self, stretches: impl IntoIterator<Item = Range<u64>>) -> Self {
         self.read_only = stretches.into_iter().collect();
+        self
+    }
+
+    /// Marks writes in the dirty bitmap only in these ranges of whole pages, such as a frame
+    /// buffer. Other pages are faster: each run's first write to a tracked page takes the slow path.
+    #[must_use]
+    pub fn with_tracked(mut self, ranges: impl IntoIterator<Item = Range<u64>>) -> Self {
+        self.tracked = ranges.into_iter().collect();
         self
     }
 
@@ -322,14 +328,15 @@ impl Ram {
         Arc::strong_count(&self.code) == 2
     }
 
-    /// Whether writes must be reported by [`Self::mark_dirty`].
-    pub(crate) fn is_tracked(&self) -> bool {
-        self.is_tracked
+    /// Whether writes to the page of `gpa` must be reported by [`Self::mark_dirty`].
+    #[inline]
+    pub(crate) fn is_tracked(&self, gpa: u64) -> bool {
+        self.tracked.iter().any(|range| range.contains(&gpa))
     }
 
     /// Marks the page that starts at `gpa` as written.
     pub(crate) fn mark_dirty(&self, gpa: u64) {
-        if self.is_tracked {
+        if self.is_tracked(gpa) {
             let memory = self.regions.memory.lock();
             memory
                 .unwrap_or_else(PoisonError::into_inner)
@@ -352,81 +359,6 @@ impl Ram {
         assert!(gpa.is_multiple_of(8));
         // SAFETY: as in `atomic_u32`.
         Some(unsafe { AtomicU64::from_ptr(page.at(gpa % PAGE).cast()) })
-    }
-}
-
-impl Ram {
-    /// Creates a checkpoint of memory, to [restore](Self::go_back) later.
-    ///
-    /// This copies nothing at first: from now on each page is copied when it is first written.
-    /// Writes of the guest, of [`Cpu::write_linear`](crate::Cpu::write_linear) and of page walks do
-    /// so automatically; all other code must call [`before_write`](Self::before_write) before it
-    /// writes to memory. No processor may be in the middle of a run.
-    ///
-    /// There may be any number of checkpoints; [`forget`](Self::forget) those that you no longer
-    /// need.
-    #[must_use]
-    pub fn checkpoint(&self) -> Checkpoint {
-        self.code.protect_all();
-        self.undo.checkpoint()
-    }
-
-    /// Restores memory to a checkpoint, and removes all later ones; returns the number of changed
-    /// pages. `None` if that checkpoint was itself removed.
-    ///
-    /// Processors keep decoded and translated code, except where the code itself changes. The
-    /// caller must [restore](crate::Cpu::restore) their registers. No processor may be in the
-    /// middle of a run.
-    pub fn go_back(&self, to: Checkpoint) -> Option<usize> {
-        let restored = self.undo.go_back(to, |gpa| self.code.is_held(gpa))?;
-        if restored.is_pruned {
-            self.code.protect_all();
-        }
-        for (gpa, len) in restored.code {
-            self.code.tell_written(gpa, len);
-        }
-        for &gpa in &restored.pages {
-            self.mark_dirty(gpa);
-        }
-        Some(restored.pages.len())
-    }
-
-    /// Removes a checkpoint, and frees the memory that only it needs; returns whether it existed.
-    /// Others are unchanged.
-    pub fn forget(&self, checkpoint: Checkpoint) -> bool {
-        self.undo.forget(checkpoint)
-    }
-
-    /// The guest-physical addresses of the pages that differ from a checkpoint, in order: the pages
-    /// that an incremental snapshot must contain. `None` if the checkpoint was removed.
-    #[must_use]
-    pub fn changed_since(&self, checkpoint: Checkpoint) -> Option<Vec<u64>> {
-        self.undo.changed_since(checkpoint)
-    }
-
-    /// Number of page copies, of 4 KiB each, that a checkpoint holds. `None` if it was removed.
-    #[must_use]
-    pub fn copies(&self, checkpoint: Checkpoint) -> Option<usize> {
-        self.undo.pages_of(checkpoint)
-    }
-
-    /// Notifies checkpoints that something other than a processor is about to write `len` bytes at
-    /// `gpa`.
-    pub fn before_write(&self, gpa: u64, len: u64) {
-        self.undo.before_write(gpa, len);
-    }
-
-    /// [`before_write`](Self::before_write) for devices that cannot hold a `Ram`.
-    #[must_use]
-    pub fn write_notice(&self) -> WriteNotice {
-        WriteNotice(Arc::clone(&self.undo))
-    }
-}
-
-impl WriteNotice {
-    /// As [`Ram::before_write`].
-    pub fn before_write(&self, gpa: u64, len: u64) {
-        self.0.before_write(gpa, len);
     }
 }
 
@@ -473,12 +405,6 @@ impl Regions {
     }
 }
 
-impl fmt::Debug for WriteNotice {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WriteNotice").finish_non_exhaustive()
-    }
-}
-
 impl fmt::Debug for Ram {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let regions = self
@@ -489,6 +415,7 @@ impl fmt::Debug for Ram {
         f.debug_map().entries(regions).finish()
     }
 }
+
 /// Requests huge pages for `len` bytes at `host`, which must be a region of guest memory, if it is
 /// large.
 fn ask_for_huge_pages(host: *mut u8, len: u64) {
