@@ -7,9 +7,9 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use x86_dbt::MsrAnswer;
+use x86_dbt::{MsrAnswer, RealTimeBudget};
 
-use crate::clock::ClockRequest;
+use crate::clock::{self, ClockRequest};
 use crate::delay::Delay;
 use crate::events::IoEvents;
 use crate::msr_exits::MsrExits;
@@ -71,6 +71,7 @@ pub(crate) struct Pending {
     pub(crate) clocks: Vec<ClockRequest>,
     pub(crate) events: IoEvents,
     pub(crate) zones: Zones,
+    budget: RealTimeBudget,
     pub(crate) delay: Delay,
     /// A vector that has ended, of which the VMM's own I/O APIC is to hear.
     pub(crate) ended: Option<u8>,
@@ -148,8 +149,15 @@ impl Pending {
         if self.leaves { self.now } else { self.until }
     }
 
-    /// Has the run end after so many instructions more at the latest.
-    pub(crate) fn hurry(&mut self, budget: u64) {
+    /// The instructions to run after `ticks`, until a timer is `due`.
+    pub(crate) fn budget(&mut self, due: Option<u64>, ticks: u64) -> u64 {
+        let until = |due| self.budget.until(due, clock::now(), ticks);
+        due.map_or(RealTimeBudget::WITHOUT_TIMER, until)
+    }
+
+    /// Has the run end when a timer is `due`, at the latest.
+    pub(crate) fn hurry(&mut self, due: Option<u64>) {
+        let budget = self.budget(due, self.now);
         self.until = self.until.min(self.now.saturating_add(budget));
     }
 

@@ -16,17 +16,6 @@ pub(crate) struct Around<'a> {
     pub(crate) id: usize,
 }
 
-/// Instructions between two looks at what the VMM wants.
-const SLICE: u64 = 200_000;
-/// A timer may be late by so many.
-const SHORTEST: u64 = 2_000;
-
-/// Instructions until a timer is due. A guest runs one in a nanosecond at most.
-pub(crate) fn budget(deadline: Option<u64>) -> u64 {
-    let left = deadline.map(|due| due.saturating_sub(now()));
-    left.map_or(SLICE, |left| left.clamp(SHORTEST, SLICE))
-}
-
 impl<'a> Around<'a> {
     pub(crate) fn chips(&self) -> Option<MutexGuard<'a, Chips>> {
         self.chips.map(Mutex::lock)
@@ -196,7 +185,7 @@ impl InterruptSource for Around<'_> {
                     self.own.apic_base = value;
                 }
                 // Its timer may be due before the run was to end.
-                self.own.hurry(budget(chips.deadline(id)));
+                self.own.hurry(chips.deadline(id));
                 let ended = chips.take_ended();
                 drop(chips);
                 self.tell_end(ended);

@@ -9,6 +9,7 @@ compile_error!(
     "x86-dbt executes guest arithmetic by the host's own instructions and needs an x86-64 host"
 );
 
+mod budget;
 mod codegen;
 mod cpu;
 mod exec;
@@ -20,6 +21,7 @@ mod warm_up;
 use pc_platform as platform;
 use x86_native::{alu, arena, flags};
 
+pub use budget::RealTimeBudget;
 pub use codegen::cluster::{Cluster, ClusterPolicy, ClusterRole};
 pub use codegen::treatment::Treatment;
 pub use cpu::cpuid::{

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use native_programs::NativePrograms;
 use pc_board::Board;
-use x86_dbt::{Exit, Kicker};
+use x86_dbt::{Exit, Kicker, RealTimeBudget};
 
 use self::reach::Reach;
 pub(crate) use self::workers::Workers;
@@ -31,9 +31,6 @@ const AWAY: u8 = 0;
 const RUNS: u8 = 1;
 const SLEEPS: u8 = 2;
 
-/// Instructions of a run at most, and at least: a timer may be late by so many.
-const LONGEST: u64 = 50_000;
-const SHORTEST: u64 = 2_000;
 /// PAUSEs in a row after which a thread lets others run: one that it waits for may have no core.
 const PATIENCE: u32 = 20;
 /// The longest sleep without a look at the clock.
@@ -178,11 +175,9 @@ impl Shared {
         }
     }
 
-    /// Instructions until a device's deadline.
-    fn budget(&self) -> u64 {
-        let deadline = self.deadline.load(Ordering::SeqCst);
-        let left = deadline.saturating_sub(self.now());
-        left.clamp(SHORTEST, LONGEST)
+    /// The instructions to run after `ticks`, until a device's deadline.
+    fn budget(&self, pace: &mut RealTimeBudget, ticks: u64) -> u64 {
+        pace.until(self.deadline.load(Ordering::SeqCst), self.now(), ticks)
     }
 
     /// Runs a processor until the run is over.
@@ -194,6 +189,7 @@ impl Shared {
     ) {
         let seat = &self.seats[number];
         let (mut pauses, mut polls, mut busy) = (0, false, Duration::ZERO);
+        let mut pace = RealTimeBudget::default();
         processor.cpu.set_pause_exit(self.seats.len() > 1);
         while !self.is_over() {
             if number == 0 && Instant::now() >= self.end {
@@ -216,8 +212,9 @@ impl Shared {
             }
             seat.enter(RUNS);
             let begun = Instant::now();
-            let budget = self.budget();
-            let mut reach = Reach::new(self, number, processor.cpu.ticks(), budget);
+            let ticks = processor.cpu.ticks();
+            let budget = self.budget(&mut pace, ticks);
+            let mut reach = Reach::new((self, number), &mut pace, ticks, budget);
             processor.activity = Activity::Runs;
             processor.cpu.expect_outside_writes();
             let exit = match &mut direct {

@@ -17,7 +17,7 @@ use crate::delay;
 use crate::machine::Guest;
 use crate::native::is_confined;
 use crate::pending::Asked;
-use crate::platform::{Around, budget};
+use crate::platform::Around;
 use crate::run_page::{Common, DeviceAccess, Kind};
 use crate::seat::Phase;
 use crate::signals;
@@ -208,7 +208,7 @@ impl Processor {
         let is_answered = guest.pending.is_answered();
         let length = match wants_exit || is_answered && guest.pending.exception.is_some() {
             true => 1,
-            false => budget(deadline),
+            false => guest.pending.budget(deadline, guest.cpu.ticks()),
         };
         if !std::mem::take(&mut guest.pending.has_written) {
             guest.cpu.expect_outside_writes();

@@ -3,23 +3,30 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use x86_dbt::{Clock, InterruptSource, Mmio, NativeTime, PortIo};
+use x86_dbt::{Clock, InterruptSource, Mmio, NativeTime, PortIo, RealTimeBudget};
 
 use super::{MASKABLE, NMI, Shared};
 
 pub(super) struct Reach<'a> {
     shared: &'a Shared,
     number: usize,
+    pace: &'a mut RealTimeBudget,
     /// Instructions that the processor had executed at the last look, and where its run is to end.
     now: u64,
     until: u64,
 }
 
 impl<'a> Reach<'a> {
-    pub(super) fn new(shared: &'a Shared, number: usize, now: u64, budget: u64) -> Self {
+    pub(super) fn new(
+        (shared, number): (&'a Shared, usize),
+        pace: &'a mut RealTimeBudget,
+        now: u64,
+        budget: u64,
+    ) -> Self {
         Self {
             shared,
             number,
+            pace,
             now,
             until: now.saturating_add(budget),
         }
@@ -28,8 +35,8 @@ impl<'a> Reach<'a> {
     fn board<T>(&mut self, act: impl FnOnce(&mut pc_board::Board) -> T) -> T {
         let result = self.shared.with_board(self.number, act);
         // A timer may be due before the run was to end.
-        let until = self.now.saturating_add(self.shared.budget());
-        self.until = self.until.min(until);
+        let budget = self.shared.budget(self.pace, self.now);
+        self.until = self.until.min(self.now.saturating_add(budget));
         result
     }
 
