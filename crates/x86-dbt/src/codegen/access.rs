@@ -12,7 +12,7 @@ use iced_x86::{Instruction, Mnemonic, Register};
 
 use super::emit::*;
 use super::flags::writes;
-use super::ident::gpr_number;
+use super::forms::gpr_number;
 use super::lower::Lowering;
 use super::share::Operand;
 use super::stack_pin::RepinStack;

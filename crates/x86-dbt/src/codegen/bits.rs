@@ -6,7 +6,7 @@ use iced_x86::{Instruction, Mnemonic, Register};
 
 use super::access::Access;
 use super::emit::*;
-use super::ident::gpr_number;
+use super::forms::gpr_number;
 use super::lower::Lowering;
 use crate::memory::layout::Header;
 

@@ -4,8 +4,9 @@ use iced_x86::{
     Code, CodeSize, EncodingKind, FlowControl, Instruction, Mnemonic, OpKind, Register, RflagsBits,
 };
 
+use super::forms::is_moved;
 use super::guest_code::Detail;
-use super::ident::{is_high_store, is_moved};
+use super::ident::is_high_store;
 use super::stack::stack_word;
 use super::system::{System, system};
 use super::unit::Mode;

@@ -11,7 +11,7 @@ use iced_x86::{
 use super::classify::{is_gpr, is_high_byte, is_near};
 use super::emit::*;
 use super::flags::written;
-use super::ident::{gpr_number, same_size};
+use super::forms::{gpr_number, same_size};
 
 /// Estimated host instructions for a register in the header, each time it is read and written.
 const READ: u32 = 1;

@@ -170,12 +170,6 @@ impl Lowering<'_> {
         !self.counts_edges && self.copies_operand(op)
     }
 
-    /// Whether instruction `op` must read the copy itself: memory may have changed since, and
-    /// recomputed flags would be those of another value.
-    pub(super) fn reads_copy(&self, op: usize) -> bool {
-        self.is_parallel && self.copies_operand(op)
-    }
-
     /// Whether the flags before instruction `op` are still needed when other code clobbers the
     /// host's.
     fn are_flags_released(&self, op: usize) -> bool {

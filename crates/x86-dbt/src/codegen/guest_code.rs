@@ -3,7 +3,7 @@
 use iced_x86::Instruction;
 
 use super::exchange::Exchanges;
-use super::ident::is_moved;
+use super::forms::is_moved;
 use crate::native::NativeOp;
 
 /// Consecutive instructions, of which only the last may jump out of the block.

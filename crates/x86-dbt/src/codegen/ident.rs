@@ -3,12 +3,15 @@
 
 use core::mem::offset_of;
 
-use iced_x86::{Code as Opcode, Instruction, MemoryOperand, Mnemonic, OpAccess, OpKind, Register};
+use iced_x86::{Code as Opcode, Instruction, MemoryOperand, OpAccess, OpKind, Register};
 
 use super::access::Access;
 use super::classify::{Ident, Registers, is_high_byte};
-use super::either::takes_memory;
 use super::emit::*;
+use super::forms::{
+    gpr_number, is_gpr_operand, is_moved, is_otherwise_in_memory, long_form, same_size, sized,
+    with_either_operand,
+};
 use super::lower::Lowering;
 use super::share::Operand;
 use crate::memory::layout::Header;
@@ -108,8 +111,8 @@ impl Lowering<'_> {
             self.code.exchange_bytes(number);
             self.code.store_at(1, number, S0);
             self.code.exchange_bytes(number);
-        } else if self.reads_copy(op) {
-            self.encode_at(i, KEPT_OPERAND, &[S1]);
+        } else if self.copies_operand(op) {
+            self.encode_loaded(i);
         } else {
             self.encode_moved(i, &[S1]);
         }
@@ -129,6 +132,32 @@ impl Lowering<'_> {
 
     /// Likewise with the memory operand somewhere else.
     pub(super) fn encode_at(&mut self, i: &Instruction, at: At, free: &[Reg]) {
+        self.encode_with(i, free, |moved, _| {
+            moved.set_memory_base(at.base);
+            moved.set_memory_index(at.index);
+            moved.set_memory_index_scale(1);
+            moved.set_memory_displacement64(at.displacement);
+            moved.set_memory_displ_size(at.displacement_size());
+        });
+    }
+
+    /// Likewise with the value of the memory operand in S1, where it was loaded to be saved. Another
+    /// processor may have changed memory since, and recomputed flags would then differ.
+    fn encode_loaded(&mut self, i: &Instruction) {
+        let loaded = sized(i.memory_size().size(), S1);
+        self.encode_with(i, &[S0], |moved, n| {
+            moved.set_op_kind(n, OpKind::Register);
+            moved.set_op_register(n, loaded);
+        });
+    }
+
+    /// Likewise with a function that replaces the memory operand, given its number.
+    fn encode_with(
+        &mut self,
+        i: &Instruction,
+        free: &[Reg],
+        replace: impl Fn(&mut Instruction, u32),
+    ) {
         if let Some(moved) = self.with_slot_operand(i) {
             return self.encode(&moved);
         }
@@ -140,11 +169,7 @@ impl Lowering<'_> {
             match i.op_kind(n) {
                 OpKind::Memory => {
                     moved.set_segment_prefix(Register::None);
-                    moved.set_memory_base(at.base);
-                    moved.set_memory_index(at.index);
-                    moved.set_memory_index_scale(1);
-                    moved.set_memory_displacement64(at.displacement);
-                    moved.set_memory_displ_size(at.displacement_size());
+                    replace(&mut moved, n);
                 }
                 OpKind::Register if i.op_register(n).is_gpr() => {
                     let register = i.op_register(n);
@@ -337,60 +362,6 @@ impl Lowering<'_> {
             _ => register,
         }
     }
-
-    pub(super) fn divide(&mut self, op: usize, i: &Instruction, signed: bool) {
-        let memory = i.op_kind(0) == OpKind::Memory;
-        let size = if is_wide(i) { 8 } else { 4 };
-        if memory {
-            self.reach_alone(op, i, Access::read(size.into(), i));
-            self.code.load_at(size, S0, S0);
-        } else {
-            self.spill_flags();
-            match gpr_number(i.op_register(0)) {
-                number if is_spilled(number) => self.code.load(S0, spill_slot(number)),
-                4 => self.code.mov(S0, STACK),
-                number => self.code.mov(S0, number),
-            }
-        }
-        if signed {
-            self.guard_signed(is_wide(i));
-        } else {
-            self.guard_unsigned(is_wide(i));
-        }
-        let register = if is_wide(i) {
-            Register::R14
-        } else {
-            Register::R14D
-        };
-        let opcode = match (signed, is_wide(i)) {
-            (false, false) => Opcode::Div_rm32,
-            (false, true) => Opcode::Div_rm64,
-            (true, false) => Opcode::Idiv_rm32,
-            (true, true) => Opcode::Idiv_rm64,
-        };
-        let divide = Instruction::with1(opcode, register).expect("DIV takes a register");
-        self.encode(&divide);
-    }
-
-    /// The quotient fits exactly if the high half is below the divisor.
-    pub(super) fn guard_unsigned(&mut self, wide: bool) {
-        self.code.alu(Alu::Cmp, wide, RDX, S0);
-        let overflow = self.code.jcc(ABOVE_EQUAL);
-        self.slow.push(overflow);
-    }
-
-    /// Lets through only dividends that are one word sign-extended, and divisors other than 0 and
-    /// -1.
-    pub(super) fn guard_signed(&mut self, wide: bool) {
-        self.code.mov(S1, RAX);
-        self.code.sar(wide, S1, if wide { 63 } else { 31 });
-        self.code.alu(Alu::Cmp, wide, S1, RDX);
-        let long = self.code.jcc(NOT_EQUAL);
-        self.code.lea_sized(wide, S1, S0, 1);
-        self.code.alu_imm(Alu::Cmp, wide, S1, 1);
-        let edge = self.code.jcc(BELOW_EQUAL);
-        self.slow.extend([long, edge]);
-    }
 }
 
 /// A guest register that lives in the header, brought to a free host register for one instruction.
@@ -399,118 +370,4 @@ struct TempReg {
     number: Reg,
     host: Reg,
     written: bool,
-}
-
-/// `i` with its register operand `n` where a memory operand can stand, and its place there.
-pub(super) fn with_either_operand(i: &Instruction, n: u32) -> Option<(Instruction, u32)> {
-    let mut swapped = *i;
-    if takes_memory(i, n) {
-        return Some((swapped, n));
-    }
-    let (first, second) = (i.op_register(0), i.op_register(1));
-    if i.mnemonic() == Mnemonic::Test {
-        swapped.set_op_register(0, second);
-        swapped.set_op_register(1, first);
-        return Some((swapped, 0));
-    }
-    swapped.set_code(load_form(i.code())?);
-    takes_memory(&swapped, n).then_some((swapped, n))
-}
-
-/// The encodings of INC and DEC in 64-bit code, where the short forms are prefixes, and MOV with a
-/// register for the address.
-fn long_form(code: Opcode) -> Opcode {
-    match code {
-        Opcode::Mov_AL_moffs8 => Opcode::Mov_r8_rm8,
-        Opcode::Mov_AX_moffs16 => Opcode::Mov_r16_rm16,
-        Opcode::Mov_EAX_moffs32 => Opcode::Mov_r32_rm32,
-        Opcode::Mov_moffs8_AL => Opcode::Mov_rm8_r8,
-        Opcode::Mov_moffs16_AX => Opcode::Mov_rm16_r16,
-        Opcode::Mov_moffs32_EAX => Opcode::Mov_rm32_r32,
-        Opcode::Inc_r16 => Opcode::Inc_rm16,
-        Opcode::Inc_r32 => Opcode::Inc_rm32,
-        Opcode::Dec_r16 => Opcode::Dec_rm16,
-        Opcode::Dec_r32 => Opcode::Dec_rm32,
-        _ => code,
-    }
-}
-
-/// The same operation with a register as destination and anything as source.
-fn load_form(store_form: Opcode) -> Option<Opcode> {
-    use Opcode as C;
-    Some(match store_form {
-        C::Mov_rm32_r32 => C::Mov_r32_rm32,
-        C::Mov_rm64_r64 => C::Mov_r64_rm64,
-        C::Add_rm32_r32 => C::Add_r32_rm32,
-        C::Add_rm64_r64 => C::Add_r64_rm64,
-        C::Adc_rm32_r32 => C::Adc_r32_rm32,
-        C::Adc_rm64_r64 => C::Adc_r64_rm64,
-        C::Sub_rm32_r32 => C::Sub_r32_rm32,
-        C::Sub_rm64_r64 => C::Sub_r64_rm64,
-        C::Sbb_rm32_r32 => C::Sbb_r32_rm32,
-        C::Sbb_rm64_r64 => C::Sbb_r64_rm64,
-        C::And_rm32_r32 => C::And_r32_rm32,
-        C::And_rm64_r64 => C::And_r64_rm64,
-        C::Or_rm32_r32 => C::Or_r32_rm32,
-        C::Or_rm64_r64 => C::Or_r64_rm64,
-        C::Xor_rm32_r32 => C::Xor_r32_rm32,
-        C::Xor_rm64_r64 => C::Xor_r64_rm64,
-        C::Cmp_rm8_r8 => C::Cmp_r8_rm8,
-        C::Cmp_rm16_r16 => C::Cmp_r16_rm16,
-        C::Cmp_rm32_r32 => C::Cmp_r32_rm32,
-        C::Cmp_rm64_r64 => C::Cmp_r64_rm64,
-        _ => return None,
-    })
-}
-
-/// Whether `i` has a memory operand, or would do something else if it had one.
-fn is_otherwise_in_memory(i: &Instruction) -> bool {
-    use Mnemonic as M;
-    i.op_kinds().any(|kind| kind == OpKind::Memory)
-        || matches!(
-            i.mnemonic(),
-            // With a memory operand, a bit offset in a register reaches beyond the operand, and
-            // XCHG locks.
-            M::Bt | M::Bts | M::Btr | M::Btc | M::Xchg | M::Xadd | M::Cmpxchg
-        )
-}
-
-fn is_gpr_operand(i: &Instruction, n: u32, number: Reg) -> bool {
-    i.op_kind(n) == OpKind::Register
-        && i.op_register(n).is_gpr()
-        && gpr_number(i.op_register(n)) == number
-}
-
-pub(super) fn is_wide(i: &Instruction) -> bool {
-    match i.op_kind(0) {
-        OpKind::Memory => i.memory_size().size() == 8,
-        _ => i.op_register(0).is_gpr64(),
-    }
-}
-
-/// Whether operand `n` is a general register that is not in the host register of the same name.
-pub(super) fn is_moved(i: &Instruction, n: u32) -> bool {
-    i.op_kind(n) == OpKind::Register && {
-        let register = i.op_register(n);
-        let number = gpr_number(register);
-        register.is_gpr() && (number == 4 || is_spilled(number))
-    }
-}
-
-/// The number of the full register; AH to BH belong to RAX to RBX.
-pub(super) fn gpr_number(register: Register) -> u8 {
-    u8::try_from(register.full_register().number()).expect("there are 16 general registers")
-}
-
-/// The part of host register `host` that is as wide as `register`.
-pub(super) fn same_size(register: Register, host: Reg) -> Register {
-    let base = match register.size() {
-        // AH to BH lie between BL and SPL.
-        1 if host >= 4 => Register::AH,
-        1 => Register::AL,
-        2 => Register::AX,
-        4 => Register::EAX,
-        _ => Register::RAX,
-    };
-    base + u32::from(host)
 }

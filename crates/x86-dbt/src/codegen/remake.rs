@@ -11,7 +11,8 @@ use iced_x86::{Code as Opcode, Instruction, Mnemonic, OpKind, Register};
 use super::classify::{is_constant_shift, is_high_byte};
 use super::emit::*;
 use super::flags::Source;
-use super::ident::{KEPT_OPERAND, gpr_number, is_wide, same_size, with_either_operand};
+use super::forms::{gpr_number, is_wide, same_size, with_either_operand};
+use super::ident::KEPT_OPERAND;
 use super::lower::Lowering;
 use super::undefined::Undefined;
 use crate::memory::layout::Header;
@@ -86,7 +87,7 @@ pub(super) fn remade_from(i: &Instruction) -> impl Iterator<Item = Register> {
 
 impl Lowering<'_> {
     /// Saves the values that the registers will not hold after `i`, which comes next; its memory
-    /// operand is at S0. Clobbers S1.
+    /// operand is at S0. Clobbers S1, which holds that operand if it was saved.
     pub(super) fn keep_in_header(&mut self, i: &Instruction) {
         if needs_operand(i) {
             let size = u8::try_from(i.memory_size().size()).expect("a word at most");

@@ -15,7 +15,7 @@ use super::classify::Class;
 use super::cold::Cold;
 use super::emit::*;
 use super::flags::Flags;
-use super::ident::gpr_number;
+use super::forms::gpr_number;
 use super::lower::Lowering;
 use super::lowered::LinkKind;
 use super::stack_pin::RepinStack;

@@ -13,7 +13,7 @@ use super::classify::{Class, Counted};
 use super::cold::Cold;
 use super::emit::*;
 use super::flags::Flags;
-use super::ident::gpr_number;
+use super::forms::gpr_number;
 use super::lower::Lowering;
 use super::lowered::{Link, LinkKind};
 use super::stack::stack_word;

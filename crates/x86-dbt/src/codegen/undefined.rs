@@ -6,7 +6,7 @@ use core::mem::offset_of;
 use iced_x86::{Instruction, Mnemonic, OpKind, Register};
 
 use super::emit::*;
-use super::ident::is_wide;
+use super::forms::is_wide;
 use crate::alu::image;
 use crate::flags::{CF, OF};
 use crate::memory::layout::Header;

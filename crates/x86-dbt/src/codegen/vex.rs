@@ -4,7 +4,7 @@ use iced_x86::Instruction;
 
 use super::classify::{Class, Ident, Registers, is_gpr};
 use super::emit::is_spilled;
-use super::ident::gpr_number;
+use super::forms::gpr_number;
 use super::unit::Mode;
 use crate::native::{NativeMemory, NativeOp, Vex};
 
