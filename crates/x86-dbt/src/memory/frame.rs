@@ -177,11 +177,18 @@ impl Frame {
 
     /// The target in host code of jumps to `linear`, if it is known.
     pub(crate) fn jump(&mut self, mode: usize, linear: u64) -> Option<*const u8> {
-        let known = self.known_jumps[mode];
-        let jumps = self.jumps(mode);
-        let mut slots = jump_slots(linear).into_iter();
-        let found = slots.find(|&slot| is_known(&known, slot) && jumps[slot].linear == linear);
-        found.map(|slot| jumps[slot].code)
+        for slot in jump_slots(linear) {
+            let is_known = is_known(&self.known_jumps[mode], slot);
+            let jump = is_known.then(|| self.jumps(mode)[slot])?;
+            if jump.linear == linear {
+                return Some(jump.code);
+            }
+            // Only displaced entries are in their second slot, which is rarely in the host's caches.
+            if jump.code.is_null() {
+                break;
+            }
+        }
+        None
     }
 
     /// Records that the page of the cache that contains `slot` holds an entry.

@@ -32,8 +32,9 @@ pub(super) struct Numbered {
 /// The blocks with bytes on a page.
 #[derive(Default)]
 pub(super) struct OnPage {
-    blocks: Vec<Rc<Block>>,
-    /// The [`lines`] in which they have or had bytes. A starting kernel patches 100,000 places
+    /// Each with its [`lines`], so that a write need not load the others.
+    blocks: Vec<(Rc<Block>, u64)>,
+    /// The lines in which they have or had bytes. A starting kernel patches 100,000 places
     /// beside code that has run.
     pub(super) lines: u64,
     /// Of those lines, if they [may change without notice](super::outside).
@@ -171,7 +172,7 @@ impl BlockCache {
     /// Removes a block from the list of a page.
     fn detach(&mut self, gpa: u64, block: &Rc<Block>) {
         if let Some(here) = self.pages.get_mut(&(gpa / PAGE)) {
-            here.blocks.retain(|other| !Rc::ptr_eq(other, block));
+            here.blocks.retain(|(other, _)| !Rc::ptr_eq(other, block));
         }
     }
 
@@ -180,7 +181,7 @@ impl BlockCache {
             self.holder.hold(gpa / PAGE);
             OnPage::default()
         });
-        here.blocks.push(Rc::clone(block));
+        here.blocks.push((Rc::clone(block), lines));
         here.lines |= lines;
     }
 
@@ -193,11 +194,15 @@ impl BlockCache {
         };
         let mut gone = Vec::new();
         // The first block shows that the page still has code.
-        let is_live = (here.get().blocks.first()).is_some_and(|block| block.valid.get());
-        if is_live && here.get().lines & lines(gpa % PAGE, len) == 0 {
+        let is_live = (here.get().blocks.first()).is_some_and(|(block, _)| block.valid.get());
+        let written = lines(gpa % PAGE, len);
+        if is_live && here.get().lines & written == 0 {
             return gone;
         }
-        here.get_mut().blocks.retain(|block| {
+        here.get_mut().blocks.retain(|(block, lines)| {
+            if is_live && lines & written == 0 {
+                return true;
+            }
             let hit = block.valid.get() && block.overlaps(gpa, len);
             if hit {
                 block.valid.set(false);
@@ -249,7 +254,7 @@ impl BlockCache {
         self.latest.retain(|_, block| block.valid.get());
         let holder = &mut self.holder;
         self.pages.retain(|&page, OnPage { blocks: here, .. }| {
-            here.retain(|block| block.valid.get());
+            here.retain(|(block, _)| block.valid.get());
             if here.is_empty() {
                 holder.release(page);
             }

@@ -28,6 +28,7 @@ impl Cpu {
                 block
             }
         };
+        self.blocks.recent.follow(linear);
         self.note_user(&block.page);
         Ok(block)
     }

@@ -2,7 +2,8 @@
 //!
 //! A kernel that starts runs 100,000 blocks a few times each, so a lookup mostly waits for the
 //! host's memory. A slot of this table has the addresses of a block and of its instructions, and
-//! the host loads both at the same time.
+//! the host loads both at the same time. It also names the slot that was used next, whose block
+//! the host loads while this one runs.
 
 use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
 use std::rc::Rc;
@@ -12,56 +13,88 @@ use crate::memory::pages::PAGE;
 
 /// The table grows with the number of blocks, so that a small guest starts quickly.
 const SLOTS_MIN: usize = 1 << 12;
-const SLOTS_MAX: usize = 1 << 16;
+const SLOTS_MAX: usize = 1 << u16::BITS;
 const LINE: usize = 64;
+/// Bytes of the counts of an `Rc`, which lie before its value.
+const COUNTS: usize = 2 * size_of::<usize>();
 /// Bytes of the instructions that are loaded in advance: most runs end within them.
 const OPS_AHEAD: usize = 5 * LINE;
 
-#[derive(Clone)]
+#[derive(Clone, Default)]
 struct Slot {
-    block: Rc<Block>,
-    /// The address of the block's instructions.
-    ops: usize,
+    block: Option<Rc<Block>>,
+    /// The distance from the block to its instructions; any value if they are too far apart.
+    ops: i32,
+    /// The slot that was used after this one, last time.
+    next: u16,
 }
 
 /// A direct-mapped cache without tags: the caller checks a block before it runs.
-pub(super) struct Recent(Box<[Option<Slot>]>);
+pub(super) struct Recent {
+    slots: Box<[Slot]>,
+    /// The slot that was used last.
+    last: u16,
+}
+
+impl Slot {
+    #[inline]
+    fn prefetch_block(&self) {
+        if let Some(block) = &self.block {
+            let address = Rc::as_ptr(block).addr();
+            prefetch(address - COUNTS, size_of::<Block>() + LINE);
+            prefetch(address.wrapping_add_signed(self.ops as isize), OPS_AHEAD);
+        }
+    }
+}
 
 impl Recent {
     pub(super) fn new() -> Self {
-        Self(vec![None; SLOTS_MIN].into())
+        Self {
+            slots: vec![Slot::default(); SLOTS_MIN].into(),
+            last: 0,
+        }
     }
 
     /// The blocks of a page lie near each other, as they run at about the same time.
     fn index(&self, linear: u64) -> usize {
         let page = (linear / PAGE).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
-        (page + linear % PAGE / 4) as usize & (self.0.len() - 1)
+        (page + linear % PAGE / 4) as usize & (self.slots.len() - 1)
     }
 
     /// The block that may be at `linear`.
     #[inline]
     pub(super) fn get(&self, linear: u64) -> Option<&Rc<Block>> {
-        let slot = self.0[self.index(linear)].as_ref()?;
-        prefetch(Rc::as_ptr(&slot.block).addr(), size_of::<Block>() + LINE);
-        prefetch(slot.ops, OPS_AHEAD);
-        Some(&slot.block)
+        let slot = &self.slots[self.index(linear)];
+        slot.prefetch_block();
+        let next = &self.slots[usize::from(slot.next)];
+        prefetch(std::ptr::from_ref(next).addr(), LINE);
+        slot.block.as_ref()
+    }
+
+    /// Records that the block at `linear` runs now, and has the host load the one that is expected
+    /// after it.
+    #[inline]
+    pub(super) fn follow(&mut self, linear: u64) {
+        let here = self.index(linear);
+        self.slots[usize::from(self.slots[here].next)].prefetch_block();
+        let before = std::mem::replace(&mut self.last, here as u16);
+        self.slots[usize::from(before)].next = self.last;
     }
 
     /// Records that `block` was found at `linear`, as one of so many `blocks`.
     pub(super) fn set(&mut self, linear: u64, block: &Rc<Block>, blocks: usize) {
-        if blocks > self.0.len() && self.0.len() < SLOTS_MAX {
-            self.0 = vec![None; self.0.len() * 4].into();
+        if blocks > self.slots.len() && self.slots.len() < SLOTS_MAX {
+            self.slots = vec![Slot::default(); self.slots.len() * 4].into();
         }
-        self.0[self.index(linear)] = Some(Slot {
-            block: Rc::clone(block),
-            ops: block.ops.as_ptr().addr(),
-        });
+        let ops = (block.ops.as_ptr().addr()).wrapping_sub(Rc::as_ptr(block).addr());
+        let slot = &mut self.slots[self.index(linear)];
+        (slot.block, slot.ops) = (Some(Rc::clone(block)), ops.cast_signed() as i32);
     }
 
     /// Releases the blocks that were dropped.
     pub(super) fn forget_invalid(&mut self) {
-        for slot in &mut self.0 {
-            slot.take_if(|slot| !slot.block.is_valid());
+        for slot in &mut self.slots {
+            slot.block.take_if(|block| !block.is_valid());
         }
     }
 }
@@ -71,7 +104,7 @@ impl Recent {
 #[expect(unsafe_code, reason = "the instruction has no safe interface")]
 fn prefetch(address: usize, bytes: usize) {
     for line in 0..bytes / LINE {
-        let at = std::ptr::without_provenance(address + line * LINE);
+        let at = std::ptr::without_provenance(address.wrapping_add(line * LINE));
         // SAFETY: every x86-64 processor has the instruction, which accepts any address.
         unsafe { _mm_prefetch::<_MM_HINT_T0>(at) };
     }
