@@ -356,9 +356,13 @@ impl Block {
         self.pattern.get_or_init(|| Rc::new(pattern));
     }
 
-    /// The translation in which each access has a check of its own, for any mode.
-    pub(crate) fn unit_alone(&self) -> Option<UnitId> {
-        self.alone.get()
+    /// The translation for `mode`; or, if it `is_alone`, the one in which each access has a check
+    /// of its own, which may be for any mode.
+    pub(crate) fn unit_of_kind(&self, mode: Mode, is_alone: bool) -> Option<UnitId> {
+        match is_alone {
+            true => self.alone.get(),
+            false => self.unit(mode),
+        }
     }
 
     pub(crate) fn set_unit_alone(&self, unit: Option<UnitId>) {

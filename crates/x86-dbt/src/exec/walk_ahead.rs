@@ -5,6 +5,7 @@
 //! may walk at any time (Intel SDM volume 3, 4.10.2.3). The pages are not saved with the processor,
 //! so this is for RAM that others write, with which runs do not repeat anyway.
 
+use guest_paging::x86::spec::ACCESSED;
 use guest_paging::{Gva, Observer, Reference, x86};
 
 use super::walk::access;
@@ -19,7 +20,6 @@ struct AreAccessed(bool);
 
 impl Observer for AreAccessed {
     fn reference(&mut self, reference: Reference) {
-        const ACCESSED: u64 = 1 << 5;
         self.0 &= reference.entry & ACCESSED != 0;
     }
 }
@@ -35,7 +35,9 @@ impl Cpu {
 
     /// Must come before a load of CR3: records the pages of the turn that ends.
     pub(crate) fn leave_space(&mut self) {
-        (self.recent_spaces).leave(self.system.cr3, &self.tlb.translations);
+        if self.walks_ahead() {
+            (self.recent_spaces).leave(self.system.cr3, &self.tlb.translations);
+        }
     }
 
     /// Must follow a load of CR3: walks the pages that the address space is expected to use.
@@ -52,6 +54,9 @@ impl Cpu {
 
     /// Enters `page` into the TLB if that changes no page table; returns whether it did.
     fn walk_ahead(&mut self, bank: Bank, page: u64) -> bool {
+        if self.tlb.translations.get(bank, page).is_some() {
+            return false;
+        }
         let (access, mut accessed) = (access(Kind::Read, bank), AreAccessed(true));
         let paging = &self.derived.paging;
         let walked = x86::probe(&self.ram, paging, Gva(page), access, &mut accessed);
@@ -59,8 +64,7 @@ impl Cpu {
             return false;
         };
         let found = self.found(&walked, access, bank);
-        let known = self.tlb.translations.get(bank, page);
-        if known.is_some() || self.ram.page(found.gpa).is_none() {
+        if self.ram.page(found.gpa).is_none() {
             return false;
         }
         let translation = self.learn(page, bank, None, &found);

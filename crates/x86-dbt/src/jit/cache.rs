@@ -180,10 +180,8 @@ impl Translator {
 
     /// `block`'s translation for `mode`, if it has one.
     pub(super) fn find(&self, block: &Block, mode: Mode, is_alone: bool) -> Option<UnitId> {
-        if !is_alone {
-            return block.unit(mode);
-        }
-        (block.unit_alone()).filter(|unit| self.units[unit.0 as usize].mode == mode)
+        let unit = block.unit_of_kind(mode, is_alone);
+        unit.filter(|unit| !is_alone || self.units[unit.0 as usize].mode == mode)
     }
 
     pub(super) fn pages(&self, unit: UnitId) -> UnitPages {

@@ -245,11 +245,7 @@ impl Cpu {
             return None;
         }
         let bytes = self.code_to_translate(block, mode)?;
-        let replaced = match is_alone {
-            true => block.unit_alone(),
-            false => block.unit(mode),
-        };
-        if let Some(other) = replaced {
+        if let Some(other) = block.unit_of_kind(mode, is_alone) {
             self.translator.detach(&mut self.tlb.frame, other);
         }
         let (kind, bank) = ((mode, is_alone), self.fetch_bank());

@@ -45,11 +45,7 @@ pub(super) struct Unit {
 impl Unit {
     /// Whether it is the present translation of its block.
     pub(super) fn is_current(&self, id: UnitId) -> bool {
-        let known = match self.is_alone {
-            true => self.block.unit_alone(),
-            false => self.block.unit(self.mode),
-        };
-        known == Some(id)
+        self.block.unit_of_kind(self.mode, self.is_alone) == Some(id)
     }
 
     /// Removes the unit from all lookups.

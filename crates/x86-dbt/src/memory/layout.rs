@@ -326,6 +326,11 @@ pub(crate) enum Bank {
     Slow = 3,
 }
 
+impl Bank {
+    /// The banks that can have entries.
+    pub(crate) const FILLED: [Self; 3] = [Self::Supervisor, Self::User, Self::SupervisorAc];
+}
+
 /// One translation. The tags hold the linear page address for each permitted kind of access, and
 /// [`no_tag`](super::table::no_tag) for others.
 #[derive(Clone, Copy)]

@@ -160,7 +160,7 @@ impl Table {
     /// Removes the entries of one page, or with `global` only its global ones.
     pub(crate) fn flush_page(&mut self, frame: &mut Frame, page: u64, global: bool) {
         let entries = frame.entries_mut();
-        for bank in [Bank::Supervisor, Bank::User, Bank::SupervisorAc] {
+        for bank in Bank::FILLED {
             let slot = slot(bank, page);
             for at in [slot, slot + ENTRIES] {
                 if entries[at].holds(page) && (!global || self.physical(at).is_global()) {

@@ -25,8 +25,6 @@ pub(crate) const SPACES_MAX: usize = 8;
 /// translations.
 const CHANGES_MAX: usize = 1 << 11;
 
-const BANKS: [Bank; 3] = [Bank::Supervisor, Bank::User, Bank::SupervisorAc];
-
 /// A table that is cleared with fewer translations than this gives up most of its capacity.
 const FEW: usize = 64;
 
@@ -58,7 +56,9 @@ impl Pages {
     /// The banks and linear pages.
     pub(crate) fn pages(&self) -> impl Iterator<Item = (Bank, u64)> {
         self.known.keys().filter_map(|&known| {
-            let bank = BANKS.into_iter().find(|&bank| key(bank, known) == known)?;
+            let bank = Bank::FILLED
+                .into_iter()
+                .find(|&bank| key(bank, known) == known)?;
             Some((bank, known & PAGE_MASK))
         })
     }
@@ -244,7 +244,7 @@ impl Translations {
 
     /// Removes one page from the current address space, and from all if it is global.
     pub(crate) fn remove(&mut self, linear: u64) {
-        for bank in BANKS {
+        for bank in Bank::FILLED {
             let key = key(bank, linear);
             self.here.remove(key);
             self.global.remove(key);

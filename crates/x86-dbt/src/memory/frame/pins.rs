@@ -7,19 +7,15 @@ use crate::memory::layout::{
 };
 use crate::memory::ram::HostPage;
 
+const GROUPS: usize = PIN_COUNT / PIN_GROUP;
+
 impl Frame {
     /// Clears the pins, and the pages that are [watched in part](Self::open_part); must follow
     /// every removal of a translation or a permission.
     pub(crate) fn unpin(&mut self) {
         let filled = std::mem::replace(self.filled_pins(), [0; _]);
         if filled != [0; _] {
-            let groups = self.pins().chunks_mut(PIN_GROUP).zip(filled);
-            for pin in groups
-                .filter(|group| group.1 != 0)
-                .flat_map(|group| group.0)
-            {
-                (pin.limit, pin.wide_limit) = (0, 0);
-            }
+            self.unpin_groups(filled, |_| true);
         }
         self.unpin_stacks(|_| true);
         self.close_parts();
@@ -27,11 +23,20 @@ impl Frame {
 
     /// The same for one linear page.
     pub(crate) fn unpin_page(&mut self, page: u64) {
-        for pin in self.pins().iter_mut().filter(|pin| pin.page == page) {
-            (pin.limit, pin.wide_limit) = (0, 0);
-        }
+        let filled = *self.filled_pins();
+        self.unpin_groups(filled, |pin| pin.page == page);
         self.unpin_stacks(|pin| pin.page == page);
         self.close_part(page);
+    }
+
+    fn unpin_groups(&mut self, filled: [u8; GROUPS], is_meant: impl Fn(&Pin) -> bool) {
+        let groups = self.pins().chunks_mut(PIN_GROUP).zip(filled);
+        let pins = groups
+            .filter(|group| group.1 != 0)
+            .flat_map(|group| group.0);
+        for pin in pins.filter(|pin| is_meant(pin)) {
+            (pin.limit, pin.wide_limit) = (0, 0);
+        }
     }
 
     pub(super) fn unpin_stacks(&mut self, is_meant: impl Fn(&StackPin) -> bool) {
@@ -58,7 +63,7 @@ impl Frame {
         unsafe { &mut *at }
     }
 
-    fn filled_pins(&mut self) -> &mut [u8; PIN_COUNT / PIN_GROUP] {
+    fn filled_pins(&mut self) -> &mut [u8; GROUPS] {
         // SAFETY: the bytes lie in this frame's own memory, and `&mut self` is the only way to
         // them.
         unsafe { &mut *self.base().wrapping_add(FILLED_PINS).cast() }
