@@ -93,7 +93,11 @@ impl Nodes {
             return Err(Errno::INVAL);
         }
         let name = Path::new(std::ffi::OsStr::from_bytes(name));
-        let found = Found::new(step(&self.find(parent)?.file, name)?)?.metadata;
+        let file = match parent {
+            ROOT => step(&self.root, name)?,
+            _ => step(&self.find(parent)?.file, name)?,
+        };
+        let found = Found::new(file)?.metadata;
         let path: Arc<Path> = match self.known.get(&parent) {
             Some(parent) => parent.path.join(name).into(),
             None => name.into(),
