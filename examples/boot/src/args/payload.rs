@@ -80,8 +80,8 @@ impl PayloadArgs {
     /// Where a Linux kernel comes from.
     pub(crate) fn origin(&self) -> Origin<'_> {
         static HAS_APT: LazyLock<bool> = LazyLock::new(linux_guests::debian::has_apt);
-        match (self.own_kernel(), self.kernel_version()) {
-            (Some(file), _) => Origin::File(file),
+        match (self.kernel(), self.kernel_version()) {
+            (Some(file), None) => Origin::File(file),
             _ if self.guest == GuestArg::Host => Origin::Host,
             (_, Some(version)) => Origin::DebianVersion(version),
             _ if *HAS_APT => Origin::Debian,
