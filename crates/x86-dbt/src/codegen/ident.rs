@@ -141,8 +141,8 @@ impl Lowering<'_> {
         });
     }
 
-    /// Likewise with the value of the memory operand in S1, where it was loaded to be saved. Another
-    /// processor may have changed memory since, and recomputed flags would then differ.
+    /// Likewise with the value of the memory operand in S1, where it was loaded to be saved.
+    /// Another processor may have changed memory since, and recomputed flags would then differ.
     fn encode_loaded(&mut self, i: &Instruction) {
         let loaded = sized(i.memory_size().size(), S1);
         self.encode_with(i, &[S0], |moved, n| {

@@ -183,7 +183,7 @@ impl Frame {
             if jump.linear == linear {
                 return Some(jump.code);
             }
-            // Only displaced entries are in their second slot, which is rarely in the host's caches.
+            // Only displaced entries are in the second slot, which the host has rarely cached.
             if jump.code.is_null() {
                 break;
             }

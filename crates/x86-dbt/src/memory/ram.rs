@@ -4,14 +4,14 @@
 
 mod checkpoints;
 mod host_page;
+mod regions;
 
 use std::fmt;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU32, AtomicU64};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
-use vm_memory::bitmap::Bitmap;
-use vm_memory::{GuestAddress, GuestMemoryBackend, GuestMemoryRegion};
+use vm_memory::{GuestMemoryBackend, GuestMemoryRegion};
 
 use super::code_pages::{CodePages, PageHolder};
 use super::kick::Kicker;
@@ -19,9 +19,9 @@ use super::pages::PAGE;
 use super::undo::Undo;
 pub use checkpoints::WriteNotice;
 pub(crate) use host_page::HostPage;
-
-/// Size of a region from which huge pages pay off: small machines often run only for a moment.
-const HUGE_FROM: u64 = 64 << 20;
+pub use regions::RamError;
+pub(crate) use regions::Regions;
+use regions::ask_for_huge_pages;
 
 /// The RAM of a machine, at fixed host addresses for as long as this value, or a clone of it,
 /// lives.
@@ -45,62 +45,6 @@ pub struct Ram {
     split: Arc<Mutex<()>>,
 }
 
-/// The host addresses of guest memory.
-#[derive(Clone)]
-pub(crate) struct Regions {
-    pinned: Arc<[Pinned]>,
-    /// Keeps the mappings that `pinned` points into.
-    memory: Arc<Mutex<dyn Memory + Send>>,
-}
-
-/// The memory from which RAM was made, without its type.
-trait Memory {
-    /// Marks the page at `gpa` in the dirty bitmap.
-    fn mark_dirty(&self, gpa: u64);
-}
-
-impl<M: GuestMemoryBackend> Memory for M {
-    fn mark_dirty(&self, gpa: u64) {
-        if let Some((region, at)) = self.to_region_addr(GuestAddress(gpa)) {
-            region.bitmap().mark_dirty(at.0 as usize, PAGE as usize);
-        }
-    }
-}
-
-/// One region: `len` bytes at guest-physical `gpa`, mapped at host address `host`.
-#[derive(Clone, Copy)]
-struct Pinned {
-    gpa: u64,
-    len: u64,
-    host: *mut u8,
-    /// The number of pages in the regions before it.
-    pages_before: u64,
-}
-
-// SAFETY: it is an address; code that reads or writes there argues why that is sound.
-unsafe impl Send for Pinned {}
-// SAFETY: as above.
-unsafe impl Sync for Pinned {}
-
-/// Why a region cannot be pinned as RAM.
-#[derive(Debug, thiserror::Error)]
-pub enum RamError {
-    /// Regions must start and end on page boundaries.
-    #[error("the region at {gpa:#x} of {len:#x} bytes is not a multiple of the page size")]
-    Unaligned {
-        /// Start of the region.
-        gpa: u64,
-        /// Its length in bytes.
-        len: u64,
-    },
-    /// The region has no single host mapping.
-    #[error("the region at {gpa:#x} has no host address")]
-    Unmapped {
-        /// Start of the region.
-        gpa: u64,
-    },
-}
-
 impl Ram {
     /// Pins every region of `memory`, and requests huge pages from the host for the large ones, as
     /// guests access more pages than its TLB holds.
@@ -115,35 +59,7 @@ impl Ram {
     where
         M: GuestMemoryBackend + Send + 'static,
     {
-        let mut regions = Vec::new();
-        for region in memory.iter() {
-            let (gpa, len) = (region.start_addr().0, region.len());
-            if gpa % PAGE != 0 || len % PAGE != 0 {
-                return Err(RamError::Unaligned { gpa, len });
-            }
-            let slice = region
-                .as_volatile_slice()
-                .map_err(|_| RamError::Unmapped { gpa })?;
-            let host = slice.ptr_guard_mut().as_ptr();
-            ask_for_huge_pages(host, len);
-            regions.push(Pinned {
-                gpa,
-                len,
-                host,
-                pages_before: 0,
-            });
-        }
-        // The largest first: most walks and misses look it up.
-        regions.sort_by_key(|region| std::cmp::Reverse(region.len));
-        let mut pages = 0;
-        for region in &mut regions {
-            region.pages_before = pages;
-            pages += region.len / PAGE;
-        }
-        let regions = Regions {
-            pinned: regions.into(),
-            memory: Arc::new(Mutex::new(memory)),
-        };
+        let regions = Regions::pin(memory)?;
         // A memory without a bitmap uses `()`.
         let has_bitmap = size_of::<<M::R as GuestMemoryRegion>::B>() != 0;
         Ok(Self {
@@ -167,7 +83,7 @@ impl Ram {
     }
 
     /// Marks writes in the dirty bitmap only in these ranges of whole pages, such as a frame
-    /// buffer. Other pages are faster: each run's first write to a tracked page takes the slow path.
+    /// buffer. Other pages are faster, as each run's first write to a tracked page is interpreted.
     #[must_use]
     pub fn with_tracked(mut self, ranges: impl IntoIterator<Item = Range<u64>>) -> Self {
         self.tracked = ranges.into_iter().collect();
@@ -337,10 +253,7 @@ impl Ram {
     /// Marks the page that starts at `gpa` as written.
     pub(crate) fn mark_dirty(&self, gpa: u64) {
         if self.is_tracked(gpa) {
-            let memory = self.regions.memory.lock();
-            memory
-                .unwrap_or_else(PoisonError::into_inner)
-                .mark_dirty(gpa);
+            self.regions.mark_dirty(gpa);
         }
     }
 
@@ -362,65 +275,10 @@ impl Ram {
     }
 }
 
-impl Regions {
-    /// The total size of all regions.
-    pub(crate) fn size(&self) -> u64 {
-        self.pinned.iter().map(|region| region.len).sum()
-    }
-
-    /// The parts of `len` bytes at `gpa` that are RAM: first address and length of each. There are
-    /// as many as regions at most, however far apart these are.
-    pub(crate) fn parts(&self, gpa: u64, len: u64) -> impl Iterator<Item = (u64, u64)> + '_ {
-        let end = gpa.saturating_add(len);
-        self.pinned.iter().filter_map(move |region| {
-            let start = gpa.max(region.gpa);
-            // A region may end with the address space.
-            let before_end = end.saturating_sub(start);
-            let len = before_end.min(region.len.checked_sub(start - region.gpa)?);
-            (len > 0).then_some((start, len))
-        })
-    }
-
-    #[inline]
-    fn region(&self, gpa: u64) -> Option<&Pinned> {
-        let mut regions = self.pinned.iter();
-        regions.find(|region| gpa.wrapping_sub(region.gpa) < region.len)
-    }
-
-    /// The number of the page of `gpa` among those of RAM.
-    #[inline]
-    pub(crate) fn number(&self, gpa: u64) -> Option<u64> {
-        let region = self.region(gpa)?;
-        Some(region.pages_before + (gpa - region.gpa) / PAGE)
-    }
-
-    /// The host page that backs the guest page that holds `gpa`.
-    #[inline]
-    pub(crate) fn page(&self, gpa: u64) -> Option<HostPage> {
-        let page = gpa & !(PAGE - 1);
-        let region = self.region(page)?;
-        Some(HostPage(
-            region.host.wrapping_add((page - region.gpa) as usize),
-        ))
-    }
-}
-
 impl fmt::Debug for Ram {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let regions = self
-            .regions
-            .pinned
-            .iter()
-            .map(|region| (region.gpa, region.len));
-        f.debug_map().entries(regions).finish()
-    }
-}
-
-/// Requests huge pages for `len` bytes at `host`, which must be a region of guest memory, if it is
-/// large.
-fn ask_for_huge_pages(host: *mut u8, len: u64) {
-    if len >= HUGE_FROM {
-        // SAFETY: a region is mapped there, and the advice does not change its contents.
-        unsafe { libc::madvise(host.cast(), len as usize, libc::MADV_HUGEPAGE) };
+        f.debug_map()
+            .entries(self.regions.parts(0, u64::MAX))
+            .finish()
     }
 }

@@ -1,0 +1,162 @@
+//! The regions of guest memory, and their host addresses.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use vm_memory::bitmap::Bitmap;
+use vm_memory::{GuestAddress, GuestMemoryBackend, GuestMemoryRegion};
+
+use super::host_page::HostPage;
+use crate::memory::pages::PAGE;
+
+/// Size of a region from which huge pages pay off: small machines often run only for a moment.
+const HUGE_FROM: u64 = 64 << 20;
+
+/// The host addresses of guest memory.
+#[derive(Clone)]
+pub(crate) struct Regions {
+    pinned: Arc<[Pinned]>,
+    /// Keeps the mappings that `pinned` points into.
+    memory: Arc<Mutex<dyn Memory + Send>>,
+}
+
+/// The memory from which RAM was made, without its type.
+trait Memory {
+    /// Marks the page at `gpa` in the dirty bitmap.
+    fn mark_dirty(&self, gpa: u64);
+}
+
+impl<M: GuestMemoryBackend> Memory for M {
+    fn mark_dirty(&self, gpa: u64) {
+        if let Some((region, at)) = self.to_region_addr(GuestAddress(gpa)) {
+            region.bitmap().mark_dirty(at.0 as usize, PAGE as usize);
+        }
+    }
+}
+
+/// One region: `len` bytes at guest-physical `gpa`, mapped at host address `host`.
+#[derive(Clone, Copy)]
+struct Pinned {
+    gpa: u64,
+    len: u64,
+    host: *mut u8,
+    /// The number of pages in the regions before it.
+    pages_before: u64,
+}
+
+// SAFETY: it is an address; code that reads or writes there argues why that is sound.
+unsafe impl Send for Pinned {}
+// SAFETY: as above.
+unsafe impl Sync for Pinned {}
+
+/// Why a region cannot be pinned as RAM.
+#[derive(Debug, thiserror::Error)]
+pub enum RamError {
+    /// Regions must start and end on page boundaries.
+    #[error("the region at {gpa:#x} of {len:#x} bytes is not a multiple of the page size")]
+    Unaligned {
+        /// Start of the region.
+        gpa: u64,
+        /// Its length in bytes.
+        len: u64,
+    },
+    /// The region has no single host mapping.
+    #[error("the region at {gpa:#x} has no host address")]
+    Unmapped {
+        /// Start of the region.
+        gpa: u64,
+    },
+}
+
+impl Regions {
+    /// Pins every region of `memory`, and requests huge pages for the large ones.
+    pub(super) fn pin<M>(memory: M) -> Result<Self, RamError>
+    where
+        M: GuestMemoryBackend + Send + 'static,
+    {
+        let mut regions = Vec::new();
+        for region in memory.iter() {
+            let (gpa, len) = (region.start_addr().0, region.len());
+            if gpa % PAGE != 0 || len % PAGE != 0 {
+                return Err(RamError::Unaligned { gpa, len });
+            }
+            let slice = region
+                .as_volatile_slice()
+                .map_err(|_| RamError::Unmapped { gpa })?;
+            let host = slice.ptr_guard_mut().as_ptr();
+            ask_for_huge_pages(host, len);
+            regions.push(Pinned {
+                gpa,
+                len,
+                host,
+                pages_before: 0,
+            });
+        }
+        // The largest first: most walks and misses look it up.
+        regions.sort_by_key(|region| std::cmp::Reverse(region.len));
+        let mut pages = 0;
+        for region in &mut regions {
+            region.pages_before = pages;
+            pages += region.len / PAGE;
+        }
+        Ok(Self {
+            pinned: regions.into(),
+            memory: Arc::new(Mutex::new(memory)),
+        })
+    }
+
+    /// Marks the page that starts at `gpa` in the dirty bitmap.
+    pub(super) fn mark_dirty(&self, gpa: u64) {
+        let memory = self.memory.lock().unwrap_or_else(PoisonError::into_inner);
+        memory.mark_dirty(gpa);
+    }
+
+    /// The total size of all regions.
+    pub(crate) fn size(&self) -> u64 {
+        self.pinned.iter().map(|region| region.len).sum()
+    }
+
+    /// The parts of `len` bytes at `gpa` that are RAM: first address and length of each. There are
+    /// as many as regions at most, however far apart these are.
+    pub(crate) fn parts(&self, gpa: u64, len: u64) -> impl Iterator<Item = (u64, u64)> + '_ {
+        let end = gpa.saturating_add(len);
+        self.pinned.iter().filter_map(move |region| {
+            let start = gpa.max(region.gpa);
+            // A region may end with the address space.
+            let before_end = end.saturating_sub(start);
+            let len = before_end.min(region.len.checked_sub(start - region.gpa)?);
+            (len > 0).then_some((start, len))
+        })
+    }
+
+    #[inline]
+    fn region(&self, gpa: u64) -> Option<&Pinned> {
+        let mut regions = self.pinned.iter();
+        regions.find(|region| gpa.wrapping_sub(region.gpa) < region.len)
+    }
+
+    /// The number of the page of `gpa` among those of RAM.
+    #[inline]
+    pub(crate) fn number(&self, gpa: u64) -> Option<u64> {
+        let region = self.region(gpa)?;
+        Some(region.pages_before + (gpa - region.gpa) / PAGE)
+    }
+
+    /// The host page that backs the guest page that holds `gpa`.
+    #[inline]
+    pub(crate) fn page(&self, gpa: u64) -> Option<HostPage> {
+        let page = gpa & !(PAGE - 1);
+        let region = self.region(page)?;
+        Some(HostPage(
+            region.host.wrapping_add((page - region.gpa) as usize),
+        ))
+    }
+}
+
+/// Requests huge pages for `len` bytes at `host`, which must be a region of guest memory, if it is
+/// large.
+pub(super) fn ask_for_huge_pages(host: *mut u8, len: u64) {
+    if len >= HUGE_FROM {
+        // SAFETY: a region is mapped there, and the advice does not change its contents.
+        unsafe { libc::madvise(host.cast(), len as usize, libc::MADV_HUGEPAGE) };
+    }
+}
