@@ -6,36 +6,37 @@ source, with the options in $CFLAGS or -O2. Each NAME selects the runs that cont
 "make: boot". Needs two free cores, gcc, make, qemu-system-x86_64, and
 `cargo build --release -p boot -p soft-kvm`.
 
-On a shared host others slow each core at times, which distorts the gain between two runs. So with
-two processors a job also runs alone before each pair: "in turns" is twice its time over the pair's.
+On a shared host others slow each core for seconds at a time. So the runs with one processor and
+with two take turns, and the gain is the median of the turns' ratios.
 """
 
 import os
 import shlex
 import shutil
-import statistics
 import sys
 import tempfile
 from collections import defaultdict
+from functools import partial
+from itertools import chain, product
 from pathlib import Path
+from statistics import median
 
-from guests import boot, qemu, require_programs, run
+from guests import Shell, boot, qemu, require_programs, run
 
-# Each job runs twice at once, ten times. The first two translate its code and are not timed.
+# Each job runs twice at once.
 JOBS = {
     "shell loops": "i=0; while [ $i -lt 150000 ]; do i=$((i + 1)); done",
-    "gzips": "gzip -c $input | cksum",
-    "compilers": "gcc -O2 -S -o - $first | cksum",
+    "gzips": "gzip -nc $inputs/bytes | cksum",
+    "compilers": "gcc -O2 -S -o - $inputs/first.i | cksum",
 }
-PAIRS = """export LC_ALL=C; first=$(find * -name "*.c" | sort | head -n 1)
-input=$(mktemp); trap 'rm $input' EXIT; head -c 8000000 "$(gcc -print-prog-name=cc1)" > $input
-pair() { job & job; wait; }
-alone() { [ $processors = 1 ] || { job; echo "@@ $1/alone"; }; }
-pairs() {
-    pair; pair; echo @@ start
-    for n in $(seq 8); do alone "$1/$n"; pair; echo "@@ $1/$n"; done
-}
-""" + "".join(f"job() {{ {job}; }}; pairs '{name}'\n" for name, job in JOBS.items())
+# The inputs are in the guest's memory: QEMU's file server would need a third core.
+PAIRS = f"""export LC_ALL=C; inputs=$(mktemp -d); trap 'rm -r $inputs' EXIT
+head -c 8000000 "$(gcc -print-prog-name=cc1)" > $inputs/bytes
+gcc -O2 -E -o $inputs/first.i $(find * -name "*.c" | sort | head -n 1)
+pair() {{ echo "sum" $(job & job; wait); }}
+{Shell.SCRIPT}"""
+# Turns of each job that translate its code and are not timed, and timed ones in each round.
+WARM_UP, TURNS = 3, 5
 CFLAGS = shlex.quote(os.environ.get("CFLAGS", "-O2"))
 # The largest files come first, so that neither processor ends long before the other. The first
 # build's time includes the boot.
@@ -45,49 +46,66 @@ build && echo @@ make && build && echo "sum $(cat $objects | cksum)"; echo @@ ma
 """
 
 
-def record(times, engine, count, seconds):
-    """Adds the `seconds` of one run, by their marks, to the rows of `times`."""
-    for mark, took in seconds.items():
-        if not mark.endswith("/alone"):
-            row = times[f"{mark.split('/')[0]}: {engine}"]
-            row[count].append(took)
-            if f"{mark}/alone" in seconds:
-                row["in turns"].append(2 * seconds[f"{mark}/alone"] / took)
+def host(folder, count, script):
+    cores = ",".join(map(str, sorted(os.sched_getaffinity(0))[:count]))
+    return ["taskset", "-c", cores, "sh", "-c", script]
 
 
-def measure(folder, rounds, names):
-    """Lists of seconds by row and number of processors."""
-    cores = lambda count: ",".join(map(str, sorted(os.sched_getaffinity(0))[:count]))
-    host = lambda count, script: ["taskset", "-c", cores(count), "sh", "-c", script]
-    ours = lambda count, script: boot(folder, count, script)
-    translated = lambda count, script: boot(folder, count, script, ["--direct=off"])
-    soft_kvm = lambda count, script: qemu(folder, count, script, "kvm")
-    tcg = lambda count, script: qemu(folder, count, script, "tcg,thread=multi")
-    runs = [
-        ("make: the host", host, MAKE, (1, 2)),
-        ("make: boot", ours, MAKE, (1, 2)),
-        ("make: QEMU over soft-kvm", soft_kvm, MAKE, (1, 2)),
-        ("make: QEMU's TCG", tcg, MAKE, (2,)),
-        ("pairs: the host", host, PAIRS, (1, 2)),
-        ("pairs: boot --direct=off", translated, PAIRS, (1, 2)),
-        ("pairs: QEMU over soft-kvm", soft_kvm, PAIRS, (1, 2)),
-    ]
-    for name in names:
-        if not any(name in engine for engine, *_ in runs):
-            sys.exit(f"no run has {name!r} in its name: they are {[row[0] for row in runs]}")
-    # The host's objects are needed for comparison.
-    runs[1:] = [row for row in runs[1:] if any(name in row[0] for name in names or [""])]
-    times, expected = defaultdict(lambda: defaultdict(list)), None
-    for turn in range(1, rounds + 1):
-        for engine, command, script, counts in runs:
-            for count in counts:
-                print(f"round {turn} of {rounds}: {engine} with {count}", file=sys.stderr)
-                seconds, checksum = run(command(count, f"processors={count}; {script}"), folder)
-                expected = expected or checksum
-                if script == MAKE and (checksum is None or checksum != expected):
-                    sys.exit(f"{engine}: make failed, or made other objects than on the host")
-                record(times, engine.split(": ")[1], count, seconds)
-    return times
+def translated(folder, count, script):
+    return boot(folder, count, script, ["--direct=off"])
+
+
+SOFT_KVM = partial(qemu, accelerator="kvm")
+TCG = partial(qemu, accelerator="tcg,thread=multi")
+# The host comes first, as its results are the expected ones.
+RUNS = {
+    "make: the host": host,
+    "make: boot": boot,
+    "make: QEMU over soft-kvm": SOFT_KVM,
+    "make: QEMU's TCG": TCG,
+    "pairs: the host": host,
+    "pairs: boot --direct=off": translated,
+    "pairs: QEMU over soft-kvm": SOFT_KVM,
+}
+
+
+def select(kind, names):
+    """The engines of one kind of run that `names` select, with the host if there are any."""
+    runs = [run for run in RUNS if run.startswith(kind)]
+    if not any(name in run for name in names for run in runs):
+        return {}
+    wanted = [run for run in runs if RUNS[run] is host or any(name in run for name in names)]
+    return {run.split(": ")[1]: RUNS[run] for run in wanted}
+
+
+def time_make(folder, rounds, engines):
+    """Yields the row, the number of processors and the seconds of each build."""
+    expected = None
+    for turn, (engine, command) in product(range(1, rounds + 1), engines.items()):
+        for count in [2] if command is TCG else [1, 2]:
+            print(f"make, round {turn} of {rounds}: {engine} with {count}", file=sys.stderr)
+            seconds, checksum = run(command(folder, count, f"processors={count}; {MAKE}"), folder)
+            expected = expected or checksum
+            if checksum is None or checksum != expected:
+                sys.exit(f"{engine}: make failed, or made other objects than on the host")
+            yield from ((f"{mark}: {engine}", count, took) for mark, took in seconds.items())
+
+
+def time_pairs(folder, rounds, engines):
+    """Likewise for each pair. All guests stay booted, and idle while another one has its turn."""
+    guests = product(engines.items(), [1, 2])
+    shells = {(name, n): Shell(command(folder, n, PAIRS), folder) for (name, command), n in guests}
+    turns, expected = WARM_UP + TURNS * rounds, {}
+    for (job, script), turn in product(JOBS.items() if shells else [], range(1, turns + 1)):
+        print(f"{job}: turn {turn} of {turns}", file=sys.stderr)
+        for (engine, count), shell in shells.items():
+            seconds, checksum = shell.time(f"job() {{ {script}; }}; pair")
+            if checksum != expected.setdefault(job, checksum):
+                sys.exit(f"{engine}: the {job} have other results than on the host")
+            if turn > WARM_UP:
+                yield f"{job}: {engine}", count, seconds
+    for shell in shells.values():
+        shell.close()
 
 
 def main():
@@ -96,20 +114,27 @@ def main():
         sys.exit(__doc__)
     if not any(Path(source).rglob("*.c")):
         sys.exit(f"{source} has no C files: name a folder with some")
+    names = sys.argv[3:] or [""]
+    for name in names:
+        if not any(name in run for run in RUNS):
+            sys.exit(f"no run has {name!r} in its name: they are {list(RUNS)}")
     require_programs()
+    times = defaultdict(lambda: defaultdict(list))
     with tempfile.TemporaryDirectory() as folder:
         for file in Path(source).rglob("*.[ch]"):
             copy = folder / file.relative_to(source)
             copy.parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(file, copy)
-        times = measure(folder, int(rounds), sys.argv[3:])
-    print(f"{'medians':34}{'one':>9}{'two':>9}{'gain':>7}{'in turns':>10}")
+        builds = time_make(folder, int(rounds), select("make", names))
+        pairs = time_pairs(folder, int(rounds), select("pairs", names))
+        for row, count, seconds in chain(builds, pairs):
+            times[row][count].append(seconds)
+    print(f"{'medians':34}{'one':>9}{'two':>9}{'gain':>7}  least, most")
     for row, lists in times.items():
-        median = {name: statistics.median(values) for name, values in lists.items()}
-        one = f"{median[1]:7.2f} s" if 1 in median else ""
-        gain = f"{median[1] / median[2]:.2f}" if 1 in median else ""
-        turns = f"{median['in turns']:.2f}" if "in turns" in median else ""
-        print(f"{row:34}{one:>9}{median[2]:7.2f} s{gain:>7}{turns:>10}")
+        one = f"{median(lists[1]):7.2f} s" if lists[1] else ""
+        gains = [alone / both for alone, both in zip(lists[1], lists[2])]
+        gain = f"{median(gains):7.2f}  {min(gains):.2f}, {max(gains):.2f}" if gains else ""
+        print(f"{row:34}{one:>9}{median(lists[2]):7.2f} s{gain}")
 
 
 main()

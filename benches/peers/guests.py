@@ -1,5 +1,6 @@
 """Runs a shell script in `boot`, in QEMU over soft-kvm, or in QEMU's TCG, and times its parts."""
 
+import atexit
 import os
 import subprocess
 import sys
@@ -37,26 +38,60 @@ def qemu(folder, processors, script, accelerator):
     return [TARGET / "release/softmetal-kvm", *command] if accelerator == "kvm" else command
 
 
-def run(command, folder):
-    """Seconds to each mark, from the previous one or from the start; and the objects' checksum."""
-    seconds, checksum, lines = {}, None, []
+def start(command, folder, stdin):
+    environment = os.environ | {"SOFT_KVM": "soft"}
+    output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    return subprocess.Popen(command, cwd=folder, env=environment, stdin=stdin, **output)
+
+
+def marks(process):
+    """Yields each mark's name, the seconds since the previous one was taken or since the start, and
+    the last checksum so far. Exits if the process fails."""
+    checksum, lines = None, []
     before = time.monotonic()
-    with subprocess.Popen(
-        command,
-        cwd=folder,
-        env=os.environ | {"SOFT_KVM": "soft"},
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-    ) as process:
-        for line in process.stdout:
-            now, line = time.monotonic(), line.decode(errors="replace").strip()
-            lines.append(line)
-            if "@@ " in line:
-                seconds[line.split("@@ ")[1]], before = now - before, now
-            elif "sum " in line:
-                checksum = line.split("sum ")[1]
-    seconds.pop("start", None)
-    if process.returncode or not seconds:
-        sys.exit("\n".join([*lines[-20:], f"{command[0]} failed"]))
-    return seconds, checksum
+    for line in process.stdout:
+        now, line = time.monotonic(), line.decode(errors="replace").strip()
+        lines.append(line)
+        if "@@ " in line:
+            yield line.split("@@ ")[1], now - before, checksum
+            before = time.monotonic()
+        elif "sum " in line:
+            checksum = line.split("sum ")[1]
+    if process.wait() or not any("@@ " in line for line in lines):
+        sys.exit("\n".join([*lines[-20:], f"{process.args[0]} failed"]))
+
+
+def run(command, folder):
+    """Seconds to each mark, from the previous one or from the start; and the last checksum."""
+    with start(command, folder, subprocess.DEVNULL) as process:
+        found = list(marks(process))
+    return {mark: seconds for mark, seconds, _ in found if mark != "start"}, found[-1][2]
+
+
+class Shell:
+    """A guest that stays booted and runs one command at a time, so that guests can take turns."""
+
+    SCRIPT = 'echo @@ up; while read -r job; do echo @@ go; eval "$job"; echo @@ done; done'
+
+    def __init__(self, command, folder):
+        """`command` must run a script that ends with `SCRIPT`."""
+        self.process = start(command, folder, subprocess.PIPE)
+        # A guest would otherwise outlive a bench that fails.
+        atexit.register(self.process.kill)
+        self.marks = marks(self.process)
+        next(self.marks)
+
+    def send(self, line):
+        self.process.stdin.write(f"{line}\n".encode())
+        self.process.stdin.flush()
+
+    def time(self, line):
+        """The seconds that `line` takes, and the last checksum."""
+        self.send(line)
+        # The console's input is slow, and is not timed.
+        next(self.marks)
+        return next(self.marks)[1:]
+
+    def close(self):
+        self.send("break")
+        list(self.marks)
