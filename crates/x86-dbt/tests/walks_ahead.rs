@@ -1,4 +1,5 @@
-//! Pages that are walked in advance when a guest without PCIDs returns to an address space.
+//! Pages that are walked in advance: when a guest without PCIDs returns to an address space, and
+//! when translated code checks them.
 
 use crate::address_spaces::{ROOTS, SHARED, TURNS, calls, function, map, page_table};
 use crate::common::Guest;
@@ -7,6 +8,7 @@ use x86_dbt::{Exit, Ram};
 
 const DATA: u64 = 0x2_0000;
 const ACCESSED: u64 = 1 << 5;
+const DIRTY: u64 = 1 << 6;
 
 fn guest(code: impl FnOnce(&mut CodeAssembler), walks_ahead: bool) -> Guest {
     let mut guest = Guest::long_mode(code);
@@ -94,5 +96,75 @@ fn a_page_is_marked_as_accessed_by_its_use_only() {
         guest.cpu.set_registers(&registers);
         run(&mut guest, 1);
         assert_eq!(guest.read_u64(at), expected);
+    }
+}
+
+/// Enters the first address space; in each turn drops the translation of `page`, and runs `body`.
+fn after_invlpg(page: u64, body: impl FnOnce(&mut CodeAssembler), walks_ahead: bool) -> Guest {
+    let code = |a: &mut CodeAssembler| {
+        let mut top = a.create_label();
+        a.mov(rsi, ROOTS[0]).unwrap();
+        a.mov(cr3, rsi).unwrap();
+        a.set_label(&mut top).unwrap();
+        a.invlpg(byte_ptr(page)).unwrap();
+        body(a);
+        a.hlt().unwrap();
+        a.jmp(top).unwrap();
+    };
+    guest(code, walks_ahead)
+}
+
+/// Enough instructions that the interpreter does not run the next one together with INVLPG.
+fn pass_time(a: &mut CodeAssembler) {
+    (0..8).for_each(|_| a.inc(r9).unwrap());
+}
+
+#[test]
+fn translated_code_walks_pages_without_the_interpreter() {
+    let body = |a: &mut CodeAssembler| {
+        pass_time(a);
+        a.add(qword_ptr(DATA), 3).unwrap();
+    };
+    let [alone, ahead] = [false, true].map(|walks_ahead| {
+        let mut guest = after_invlpg(DATA, body, walks_ahead);
+        run(&mut guest, TURNS);
+        assert_eq!(guest.read_u64(DATA), 3 * TURNS);
+        let stats = guest.cpu.translator_stats();
+        stats.simulated - stats.simulated_untranslated
+    });
+    assert!(alone > TURNS / 2 && ahead == 0, "{ahead} and {alone}");
+}
+
+#[test]
+fn a_write_of_translated_code_marks_its_page() {
+    let body = |a: &mut CodeAssembler| {
+        pass_time(a);
+        a.mov(qword_ptr(DATA), r9).unwrap();
+    };
+    let mut guest = after_invlpg(DATA, body, true);
+    run(&mut guest, 10);
+    let at = page_table(ROOTS[0]) + 8 * (DATA >> 12);
+    let entry = guest.read_u64(at);
+    assert_eq!(entry & (ACCESSED | DIRTY), ACCESSED | DIRTY);
+    for cleared in [DIRTY, ACCESSED, ACCESSED | DIRTY] {
+        guest.load(at, &(entry & !cleared).to_le_bytes());
+        run(&mut guest, 1);
+        assert_eq!(guest.read_u64(at), entry, "{cleared:#x}");
+    }
+}
+
+#[test]
+fn new_code_runs_after_translated_code_has_read_its_page() {
+    let body = |a: &mut CodeAssembler| {
+        pass_time(a);
+        a.mov(rbx, qword_ptr(SHARED)).unwrap();
+        a.call(SHARED).unwrap();
+    };
+    let (mut guest, mut expected) = (after_invlpg(SHARED, body, true), 0);
+    for amount in 2..20 {
+        function(&guest, 0x5000, amount);
+        run(&mut guest, 5);
+        expected += 5 * u64::from(amount.cast_unsigned());
+        assert_eq!(guest.gpr(0), expected);
     }
 }

@@ -1,4 +1,4 @@
-//! Misses of translated code in the soft TLB that need neither a page walk nor the interpreter.
+//! Misses of translated code in the soft TLB that do not need the interpreter.
 
 use crate::cpu::Cpu;
 use crate::memory::layout::{Bank, Entry, REACH};
@@ -20,9 +20,9 @@ pub(crate) enum Refilled {
 
 impl Cpu {
     /// Loads the page of `linear` into the first way of the TLB for translated code, which has not
-    /// found it there. The guest cannot observe this: accesses that need a walk, or must be
-    /// recorded, are left to the interpreter. An access that `keeps_page` will use the first way
-    /// again without a check.
+    /// found it there. Accesses that must be recorded are left to the interpreter, and so are page
+    /// walks where [runs must repeat](super::walk_ahead). An access that `keeps_page` will use the
+    /// first way again without a check.
     pub(crate) fn refill(&mut self, linear: u64, kind: Kind, keeps_page: bool) -> Refilled {
         let bank = self.derived.bank;
         let is_there = |cpu: &Self| {
@@ -41,6 +41,7 @@ impl Cpu {
             return Refilled::Yes;
         }
         let known = self.tlb.translations.get(bank, linear);
+        let known = known.or_else(|| self.walk_for_data(bank, linear));
         let known = known.filter(|known| known.allows(kind) && !known.has(Translation::DEVICE));
         let known = known.filter(|known| !self.is_apic_page(known.gpa()));
         let Some(known) = known.filter(|_| !self.is_observed()) else {

@@ -1,14 +1,16 @@
-//! Page walks in advance, for a guest without PCIDs that returns to an address space.
+//! Page walks before an instruction needs them, which spare translated code the interpreter.
 //!
-//! Two programs that exchange data use the same few pages in each turn, and each load of CR3 drops
-//! them. Walking them in a loop costs less than leaving translated code once for each. Processors
-//! may walk at any time (Intel SDM volume 3, 4.10.2.3). The pages are not saved with the processor,
-//! so this is for RAM that others write, with which runs do not repeat anyway.
+//! Without PCIDs, two programs that exchange data use the same few pages in each turn, and each
+//! load of CR3 drops them. So they are walked in a loop when their address space is entered. Other
+//! pages are walked when translated code checks them, which may be for a later access.
+//!
+//! Processors may walk at any time (Intel SDM volume 3, 4.10.2.3). But the interpreter would walk
+//! at other times, so this is for RAM that others write, with which runs do not repeat anyway.
 
 use guest_paging::x86::spec::ACCESSED;
 use guest_paging::{Gva, Observer, Reference, x86};
 
-use super::walk::access;
+use super::walk::{Found, access};
 use crate::cpu::Cpu;
 use crate::cpu::control::{CR0_PG, CR4_PCIDE};
 use crate::memory::layout::Bank;
@@ -25,12 +27,15 @@ impl Observer for AreAccessed {
 }
 
 impl Cpu {
-    fn walks_ahead(&self) -> bool {
+    fn may_walk_early(&self) -> bool {
         self.ram.is_written_outside()
-            && self.system.cr4 & CR4_PCIDE == 0
             && self.system.cr0 & CR0_PG != 0
             && !self.is_in_guest()
             && !self.is_observed()
+    }
+
+    fn walks_ahead(&self) -> bool {
+        self.system.cr4 & CR4_PCIDE == 0 && self.may_walk_early()
     }
 
     /// Must come before a load of CR3: records the pages of the turn that ends.
@@ -57,16 +62,9 @@ impl Cpu {
         if self.tlb.translations.get(bank, page).is_some() {
             return false;
         }
-        let (access, mut accessed) = (access(Kind::Read, bank), AreAccessed(true));
-        let paging = &self.derived.paging;
-        let walked = x86::probe(&self.ram, paging, Gva(page), access, &mut accessed);
-        let Some(walked) = walked.ok().filter(|_| accessed.0) else {
+        let Some(found) = self.walk_unseen(bank, page) else {
             return false;
         };
-        let found = self.found(&walked, access, bank);
-        if self.ram.page(found.gpa).is_none() {
-            return false;
-        }
         let translation = self.learn(page, bank, None, &found);
         self.fill(page, Kind::Read, bank, translation);
         if translation.has(Translation::FETCH) {
@@ -74,5 +72,26 @@ impl Cpu {
             self.tlb.allow_fetches(bank, page, translation);
         }
         true
+    }
+
+    /// Walks the unknown page of `linear` for translated code that is running. That code relies on
+    /// the known translations, and on its own bytes: so none is dropped, and no code is compared.
+    pub(super) fn walk_for_data(&mut self, bank: Bank, linear: u64) -> Option<Translation> {
+        let may_walk = self.may_walk_early()
+            && self.derived.code_bits == 64
+            && self.is_canonical(linear)
+            && self.tlb.translations.has_room();
+        let mut found = may_walk.then(|| self.walk_unseen(bank, linear))??;
+        found.fetches = false;
+        Some(self.learn(linear, bank, None, &found))
+    }
+
+    /// The readable page of RAM at `linear`, if a walk there would change no page table.
+    fn walk_unseen(&self, bank: Bank, linear: u64) -> Option<Found> {
+        let (access, mut accessed) = (access(Kind::Read, bank), AreAccessed(true));
+        let paging = &self.derived.paging;
+        let walked = x86::probe(&self.ram, paging, Gva(linear), access, &mut accessed).ok()?;
+        let found = self.found(&walked, access, bank);
+        (accessed.0 && self.ram.page(found.gpa).is_some()).then_some(found)
     }
 }

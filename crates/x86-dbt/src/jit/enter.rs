@@ -343,7 +343,7 @@ unsafe extern "sysv64" fn simulate(call: *mut Call<'_, '_>) -> u64 {
     }
 }
 
-/// Fills the soft TLB for translated code, if that needs no page walk; panics must not unwind
+/// Fills the soft TLB for translated code, if that needs no interpreter; panics must not unwind
 /// through that.
 unsafe extern "sysv64" fn refill(call: *mut Call<'_, '_>, linear: u64, access: u64) -> u64 {
     // SAFETY: as in `simulate`.

@@ -57,8 +57,8 @@ const fn part(tag: usize) -> usize {
 /// values for an entry that holds the page: that of the first way, if only the access extends
 /// beyond the page; that of the second way, which is sometimes exchanged with the first; that of
 /// the first way after filling it; or a [`Part`] or [`Header::passing`], for this access alone. If
-/// a page walk is needed, S0 is all ones and the address is in [`Header::stretch`]. Clobbers the
-/// flags.
+/// the interpreter is needed, S0 is all ones and the address is in [`Header::stretch`]. Clobbers
+/// the flags.
 #[unsafe(naked)]
 unsafe extern "sysv64" fn look_up<const TAG: usize, const ACCESS: u64>() {
     naked_asm!(

@@ -205,12 +205,17 @@ impl Translations {
         known.copied()
     }
 
+    /// Whether another page can be added without dropping the others.
+    pub(crate) fn has_room(&self) -> bool {
+        self.here.known.len().max(self.global.known.len()) < PAGES_MAX
+    }
+
     /// The data to drop before a page gets `translation`, if `old` is its known one.
     pub(crate) fn change(&self, old: Option<Translation>, translation: Translation) -> Change {
         match old {
             Some(old) if translation.extends(old) => Change::None,
             Some(_) => Change::Page,
-            None if self.here.known.len().max(self.global.known.len()) < PAGES_MAX => Change::None,
+            None if self.has_room() => Change::None,
             None => Change::Everything,
         }
     }
