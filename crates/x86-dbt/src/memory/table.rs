@@ -8,7 +8,7 @@
 
 use super::frame::Frame;
 use super::layout::{Bank, ENTRIES, Entry, FetchPageId, SETS, WAYS};
-use super::pages::PAGE_MASK;
+use super::pages::{PAGE, PAGE_MASK};
 use super::ram::HostPage;
 use super::tlb::slot;
 
@@ -31,6 +31,9 @@ pub(crate) struct Table {
     local: Vec<u16>,
     /// The state of each slot: [`FIRST`] and the like.
     slots: Box<[u8; ENTRIES]>,
+    /// The slot in which a guest-physical page may have a write tag, by [`bucket`], or [`SEVERAL`].
+    /// A boot protects 5,000 pages, and would otherwise search all slots for each.
+    writers: Box<[u16]>,
     missed: Missed,
 }
 
@@ -62,6 +65,14 @@ const IS_LOCAL: u8 = 1 << 3;
 
 /// Maximum number of missed pages; with more the table is flushed.
 const MISSED_MAX: usize = 256;
+/// The length of [`Table::writers`]. Pages of a linear mapping that share a bucket share a slot.
+const BUCKETS: usize = 4 * SETS;
+/// In [`Table::writers`]: any slot.
+const SEVERAL: u16 = u16::MAX;
+
+fn bucket(page: u64) -> usize {
+    (page / PAGE) as usize % BUCKETS
+}
 
 impl Table {
     /// For the current view of `frame`, which is new: its entries are zeroes.
@@ -78,6 +89,7 @@ impl Table {
             filled: Vec::new(),
             local: Vec::new(),
             slots: Box::new([0; ENTRIES]),
+            writers: vec![0; BUCKETS].into(),
             missed: Missed::default(),
         }
     }
@@ -129,10 +141,30 @@ impl Table {
             *known |= IS_LOCAL;
         }
         *known |= FIRST | IS_FILLED;
+        if entry.write == page {
+            self.note_writer(entries, slot, bucket(physical.page()));
+        }
+    }
+
+    /// Records that `slot` has a write tag for a page of `here`, which is a bucket.
+    fn note_writer(&mut self, entries: &[Entry], slot: usize, here: usize) {
+        let other = usize::from(self.writers[here]);
+        if other == slot || other == usize::from(SEVERAL) {
+            return;
+        }
+        let writes = |at: usize| {
+            bucket(self.physical(at).page()) == here && entries[at].write != no_tag(other)
+        };
+        let is_shared = writes(other) || writes(other + ENTRIES);
+        self.writers[here] = if is_shared { SEVERAL } else { slot as u16 };
     }
 
     /// Removes all entries.
     pub(crate) fn flush(&mut self, frame: &mut Frame) {
+        // A search is short for a guest that flushes often.
+        if self.filled.len() > BUCKETS / 64 {
+            self.writers.fill(0);
+        }
         let entries = frame.entries_mut();
         for slot in self.filled.drain(..).map(usize::from) {
             entries[slot] = Entry::empty(slot);
@@ -173,7 +205,16 @@ impl Table {
     /// Removes the write permission from every entry of these guest-physical pages.
     pub(crate) fn protect(&mut self, frame: &mut Frame, pages: &[u64]) {
         let entries = frame.entries_mut();
-        for slot in self.filled.iter().copied().map(usize::from) {
+        let writers: Vec<_> = pages
+            .iter()
+            .map(|&page| self.writers[bucket(page)])
+            .collect();
+        let slots = if writers.contains(&SEVERAL) {
+            &self.filled
+        } else {
+            &writers
+        };
+        for slot in slots.iter().copied().map(usize::from) {
             for at in [slot, slot + ENTRIES] {
                 if pages.contains(&self.physical(at).page()) {
                     entries[at].write = no_tag(slot);

@@ -109,7 +109,8 @@ enum Step {
 fn step() -> impl Strategy<Value = Step> {
     // Three pages of two slots.
     let page = || prop::sample::select(vec![0x1000u64, 0x2000, 0x1000 + 4096 * SETS as u64]);
-    let gpa = || (0..3u64).prop_map(|page| page << 12);
+    // Tables look for the write tags of the last two in the same place.
+    let gpa = || prop::sample::select(vec![0u64, 0x1000, 0x1000 + (1 << 30)]);
     let pcid = || 0..12u16;
     let filled = (page(), gpa(), any::<[bool; 2]>());
     prop_oneof![
