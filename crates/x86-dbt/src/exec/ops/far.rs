@@ -61,6 +61,15 @@ impl Cpu {
 
     /// Enters the code segment `cs`, already checked, at `offset`; the new CPL is its RPL.
     pub(crate) fn enter_code(&mut self, cs: Segment, offset: u64) -> Result {
+        self.go_to(cs, offset)?;
+        self.cpl = rpl(cs.selector);
+        self.system.seg[usize::from(CS)] = cs;
+        self.mode_changed();
+        Ok(())
+    }
+
+    /// Continues at `offset`, which must be in `cs`; the caller loads that segment.
+    pub(crate) fn go_to(&mut self, cs: Segment, offset: u64) -> Result {
         let to_64_bit = self.is_long() && cs.has(LONG);
         let allowed = if to_64_bit {
             self.is_canonical(offset)
@@ -70,11 +79,8 @@ impl Cpu {
         if !allowed {
             return Err(GP0);
         }
-        self.cpl = rpl(cs.selector);
-        self.system.seg[usize::from(CS)] = cs;
         self.instruction.next_rip = offset;
         self.events |= EVENT_BREAK | EVENT_POLL;
-        self.mode_changed();
         Ok(())
     }
 

@@ -105,8 +105,14 @@ impl Cpu {
         let outward = rpl(selector) > self.cpl;
         if with_stack {
             let stack = self.return_stack(p, stack, cs)?;
-            self.enter_code(cs, rip)?;
-            self.set_segment(SS, stack);
+            let loaded = [CS, SS].map(|number| self.system.seg[usize::from(number)]);
+            // Linux serializes by an IRET to itself, 100,000 times in a boot.
+            if !outward && loaded == [cs, stack] {
+                self.go_to(cs, rip)?;
+            } else {
+                self.enter_code(cs, rip)?;
+                self.set_segment(SS, stack);
+            }
             self.set_stack_pointer(sp);
         } else {
             self.set_stack_pointer(self.stack_pointer().wrapping_add(3 * u64::from(size)));
