@@ -11,11 +11,11 @@ use core::mem::offset_of;
 use iced_x86::{Instruction, Mnemonic, Register};
 
 use super::emit::*;
-use super::flags::writes;
 use super::forms::gpr_number;
 use super::lower::Lowering;
 use super::share::Operand;
 use super::stack_pin::RepinStack;
+use super::written::Written;
 use crate::memory::layout::{
     Bank, Entry, FILLED_PINS, Header, Jump, LAST_JUMP, LAST_SET, PIN_GROUP, PINS, PINS_EACH, Pin,
     REACH, table,
@@ -252,8 +252,8 @@ impl Lowering<'_> {
         }
     }
 
-    /// Handles `miss` out of line: checks the second way, and fills the first way if no page walk
-    /// is needed. Jumps back if the entry was found.
+    /// Handles `miss` out of line: checks the second way, and fills the first way if that needs
+    /// no interpreter. Jumps back if the entry was found.
     pub(super) fn look_again(&mut self, miss: Miss) {
         let here = self.code.here();
         self.code.bind(miss.from, here);
@@ -347,11 +347,10 @@ impl Lowering<'_> {
     /// Whether the unit changes the address's registers only by advancing them.
     fn strides(&mut self, access: Access) -> bool {
         use Mnemonic as M;
-        let parts = [access.base, access.index].map(Register::full_register);
-        let is_part = |register| register != Register::None && parts.contains(&register);
         self.guest.translated().iter().all(|i| {
             let moves = matches!(i.mnemonic(), M::Add | M::Sub | M::Inc | M::Dec);
-            moves || !writes(self.factory.info(i), is_part)
+            let written = Written::by(i, &mut self.factory);
+            moves || !(written.has(access.base) || written.has(access.index))
         })
     }
 

@@ -2,6 +2,7 @@
 
 use core::mem::offset_of;
 
+use super::Few;
 use super::access::{Miss, Repin};
 use super::classify::Registers;
 use super::emit::*;
@@ -27,9 +28,9 @@ pub(super) enum Cold {
     /// The interpreter executes instruction `op`; then, if possible, translated code continues at
     /// `resume`.
     Simulate {
-        from: Vec<Fixup>,
-        misses: Vec<Miss>,
-        repins: Vec<Repin>,
+        from: Few<Fixup>,
+        misses: Few<Miss>,
+        repins: Few<Repin>,
         op: usize,
         resume: usize,
         before: Flags,

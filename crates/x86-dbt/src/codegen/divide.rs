@@ -1,10 +1,10 @@
 //! DIV and IDIV: the host executes them where they cannot fault.
 
-use iced_x86::{Code as Opcode, Instruction, OpKind, Register};
+use iced_x86::{Code as Opcode, Instruction, OpKind};
 
 use super::access::Access;
 use super::emit::*;
-use super::forms::{gpr_number, is_wide};
+use super::forms::{gpr_number, is_wide, sized};
 use super::lower::Lowering;
 
 impl Lowering<'_> {
@@ -27,11 +27,7 @@ impl Lowering<'_> {
         } else {
             self.guard_unsigned(is_wide(i));
         }
-        let register = if is_wide(i) {
-            Register::R14
-        } else {
-            Register::R14D
-        };
+        let register = sized(size.into(), S0);
         let opcode = match (signed, is_wide(i)) {
             (false, false) => Opcode::Div_rm32,
             (false, true) => Opcode::Div_rm64,

@@ -2,6 +2,7 @@
 
 use core::mem::offset_of;
 
+use super::PerOp;
 use super::undefined::Undefined;
 use crate::memory::layout::Header;
 
@@ -51,12 +52,12 @@ pub(crate) struct Code {
     /// Jumps to a known place: the offset of the displacement, and the target.
     pub(super) bound: Vec<(usize, usize)>,
     /// Words that hold addresses near the guest's code: see [`super::moved`].
-    pub(super) addresses: Vec<usize>,
+    pub(super) addresses: PerOp<usize>,
     /// Likewise in exits that also pass the number of their link or unit: the handler adds the
     /// distance by which the unit has moved.
-    pub(super) exits: Vec<usize>,
+    pub(super) exits: PerOp<usize>,
     /// Half words that hold a [`super::site::Site`].
-    pub(super) sites: Vec<usize>,
+    pub(super) sites: PerOp<usize>,
     /// An address near the guest's code does not take a word of its own, so that the code cannot
     /// move.
     pub(super) is_fixed: bool,
@@ -79,10 +80,7 @@ impl Code {
         Self {
             bytes: Vec::with_capacity(bytes),
             bound: Vec::with_capacity(bytes / 16),
-            addresses: Vec::with_capacity(bytes / 64),
-            exits: Vec::with_capacity(bytes / 64),
-            sites: Vec::with_capacity(bytes / 64),
-            is_fixed: false,
+            ..Self::default()
         }
     }
 
@@ -199,10 +197,9 @@ impl Code {
     /// The same on the way out through a link, or an entry check.
     pub(super) fn mov_exit(&mut self, to: Reg, value: u64) {
         self.mov_address(to, value);
-        self.exits.extend(
-            self.addresses
-                .pop_if(|at| *at + size_of::<u64>() == self.bytes.len()),
-        );
+        if self.addresses.last().map(|at| at + size_of::<u64>()) == Some(self.here()) {
+            self.exits.extend(self.addresses.pop());
+        }
     }
 
     /// `op to, from`, of 32 or 64 bits.
@@ -363,9 +360,9 @@ impl Code {
     pub(super) fn truncate(&mut self, end: usize) {
         self.bytes.truncate(end);
         self.bound.retain(|&(from, _)| from < end);
-        self.addresses.retain(|&at| at < end);
-        self.exits.retain(|&at| at < end);
-        self.sites.retain(|&at| at < end);
+        self.addresses.retain(|&mut at| at < end);
+        self.exits.retain(|&mut at| at < end);
+        self.sites.retain(|&mut at| at < end);
     }
 
     /// Appends `other`; the sites of calls to the interpreter are not kept.

@@ -4,6 +4,7 @@
 use core::mem::offset_of;
 use std::ops::Range;
 
+use super::Few;
 use super::emit::*;
 use super::split::Split;
 use super::unit::{Mode, UnitId};
@@ -25,7 +26,7 @@ pub(crate) fn with_entry_check(
     unit: UnitId,
     called: Option<Mode>,
     body: &Code,
-    cold: Vec<Range<usize>>,
+    cold: Few<Range<usize>>,
     at: UnitPages,
     rip: u64,
 ) -> (Split, Entries) {
@@ -34,7 +35,7 @@ pub(crate) fn with_entry_check(
         code.take_return(mode);
     }
     let checked = code.here();
-    let mut absent = Vec::new();
+    let mut absent = Few::new();
     for fetch_page in [Some(at.first), at.second].into_iter().flatten() {
         code.test8_frame(FETCH_PAGES + fetch_page.index(), PRESENT);
         absent.push(code.jcc(EQUAL));

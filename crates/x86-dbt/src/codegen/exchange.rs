@@ -10,8 +10,8 @@ use iced_x86::{
 
 use super::classify::{is_gpr, is_high_byte, is_near};
 use super::emit::*;
-use super::flags::written;
 use super::forms::{gpr_number, same_size};
+use super::written::Written;
 
 /// Estimated host instructions for a register in the header, each time it is read and written.
 const READ: u32 = 1;
@@ -103,6 +103,9 @@ impl Uses {
         uses.fixed[usize::from(RSP)] = true;
         for i in instructions {
             uses.add(i, factory.info(i));
+            for number in Written::by(i, &mut factory).numbers() {
+                uses.costs[number] += WRITE;
+            }
         }
         uses
     }
@@ -121,9 +124,6 @@ impl Uses {
         }
         for number in named(i) {
             self.costs[usize::from(number)] += READ;
-        }
-        for register in written(info).filter(|register| register.is_gpr()) {
-            self.costs[register.number()] += WRITE;
         }
     }
 

@@ -2,13 +2,15 @@
 
 use core::mem::offset_of;
 
-use iced_x86::{Instruction, InstructionInfo, OpAccess, Register};
+use iced_x86::{Instruction, Register};
 
+use super::Few;
 use super::classify::{Class, FlagUse, flag_use};
 use super::emit::RCX;
 use super::lower::Lowering;
 use super::remake::{is_remade, needs_header, needs_operand, remade_from};
 use super::undefined::{Undefined, is_by_cl};
+use super::written::Written;
 use crate::memory::layout::Header;
 
 /// Where the flags are: in the host's flags, in the header, or in neither, to be recomputed on
@@ -261,31 +263,13 @@ impl Lowering<'_> {
     }
 
     /// The registers that instruction `op` changes and that are needed to recompute the flags.
-    fn changed(&mut self, op: usize, source: Source) -> Vec<Register> {
-        let info = self.factory.info(&self.guest.instructions[op]);
-        let mut changed: Vec<_> = remade_from(&self.guest.instructions[source.op])
+    fn changed(&mut self, op: usize, source: Source) -> Few<Register> {
+        let written = Written::by(&self.guest.instructions[op], &mut self.factory);
+        let mut changed: Few<_> = remade_from(&self.guest.instructions[source.op])
             .filter(|&register| source.moved != Some(register))
-            .filter(|&register| writes(info, |written| written == register))
+            .filter(|&register| written.has(register))
             .collect();
         changed.dedup();
         changed
     }
-}
-
-/// Whether an instruction may change one of the full registers that `wanted` names.
-pub(super) fn writes(info: &InstructionInfo, wanted: impl Fn(Register) -> bool) -> bool {
-    written(info).any(wanted)
-}
-
-/// The full registers that an instruction may change.
-pub(super) fn written(info: &InstructionInfo) -> impl Iterator<Item = Register> {
-    let changes = |access| {
-        !matches!(
-            access,
-            OpAccess::None | OpAccess::Read | OpAccess::CondRead | OpAccess::NoMemAccess
-        )
-    };
-    let used = info.used_registers().iter();
-    used.filter(move |used| changes(used.access()))
-        .map(|used| used.register().full_register())
 }

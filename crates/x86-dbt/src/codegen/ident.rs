@@ -23,13 +23,6 @@ pub(super) fn is_high_store(i: &Instruction) -> bool {
         && is_high_byte(i.op_register(1))
 }
 
-/// The operand that is saved to recompute flags.
-pub(super) const KEPT_OPERAND: At = At {
-    base: Register::RSP,
-    index: Register::None,
-    displacement: offset_of!(Header, operand) as u64,
-};
-
 /// The host address of an instruction's memory operand.
 #[derive(Clone, Copy)]
 pub(super) struct At {

@@ -2,6 +2,7 @@
 
 use core::mem::offset_of;
 
+use super::PerOp;
 use super::classify::Class;
 use super::cluster::{ClusterPolicy, clusters};
 use super::flags::Flags;
@@ -31,9 +32,9 @@ impl Lowering<'_> {
 
 /// The end of each interpreter run by the instruction at which it starts: after it, or after its
 /// cluster.
-pub(super) fn ends(simulated: &[bool], details: &[Detail]) -> Vec<u8> {
+pub(super) fn ends(simulated: &[bool], details: &[Detail]) -> PerOp<u8> {
     let after = |op: usize| u8::try_from(op + 1).expect("a block is short");
-    let mut ends: Vec<_> = (0..simulated.len()).map(after).collect();
+    let mut ends: PerOp<_> = (0..simulated.len()).map(after).collect();
     let mut first = 0;
     // The run ends where the guest jumps elsewhere.
     for part in details.split_inclusive(|detail| detail.is_joint) {
@@ -47,8 +48,8 @@ pub(super) fn ends(simulated: &[bool], details: &[Detail]) -> Vec<u8> {
 }
 
 /// `classes`, with all instructions that the interpreter's runs cover marked as simulated.
-pub(super) fn as_executed(classes: &[Class], ends: &[u8]) -> Vec<Class> {
-    let mut executed = classes.to_vec();
+pub(super) fn as_executed(classes: &[Class], ends: &[u8]) -> PerOp<Class> {
+    let mut executed = PerOp::from_slice(classes);
     let mut op = 0;
     while let Some(&end) = ends.get(op) {
         let end = usize::from(end);

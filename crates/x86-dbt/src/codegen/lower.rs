@@ -23,6 +23,7 @@ use super::share::{Lead, Shares};
 use super::system::System;
 use super::treatment::Treatment;
 use super::unit::{Mode, UnitId};
+use super::{Few, PerOp};
 use crate::memory::layout::{EDGE_COUNTS, Header, location};
 
 /// RIP and opcode of the latest x87 instruction of the unit.
@@ -31,10 +32,10 @@ pub(super) type Latest = Option<(u64, u16)>;
 pub(crate) struct Lowering<'a> {
     pub(super) guest: &'a GuestCode<'a>,
     /// How each instruction is translated.
-    pub(super) classes: Vec<Class>,
-    pub(super) untranslated: Vec<bool>,
+    pub(super) classes: PerOp<Class>,
+    pub(super) untranslated: PerOp<bool>,
     /// For each instruction, the end of the interpreter's run that starts there.
-    pub(super) ends: Vec<u8>,
+    pub(super) ends: PerOp<u8>,
     pub(super) mode: Mode,
     pub(super) unit: UnitId,
     pub(super) registers: Registers,
@@ -50,14 +51,14 @@ pub(crate) struct Lowering<'a> {
     pub(super) turn: Option<Turn>,
     pub(super) cold: Vec<Cold>,
     /// Ranges of the code out of line.
-    pub(super) cold_ranges: Vec<Range<usize>>,
+    pub(super) cold_ranges: Few<Range<usize>>,
     pub(super) links: Vec<Link>,
     /// Checks of the current instruction that exit to the interpreter when they fail.
-    pub(super) slow: Vec<Fixup>,
+    pub(super) slow: Few<Fixup>,
     /// Lookups of the current instruction in the TLB's first way and the jump cache.
-    pub(super) misses: Vec<Miss>,
+    pub(super) misses: Few<Miss>,
     /// Pins of the current instruction that may hold another page.
-    pub(super) repins: Vec<Repin>,
+    pub(super) repins: Few<Repin>,
     pub(super) shares: Shares,
     /// The check of the current instruction that others share.
     pub(super) lead: Option<Lead>,
@@ -94,7 +95,7 @@ impl<'a> Lowering<'a> {
     pub(crate) fn new(guest: &'a GuestCode<'a>, mode: Mode, unit: UnitId, policy: Policy) -> Self {
         let instructions = &guest.instructions[..];
         let pairs = instructions.iter().zip(&guest.details);
-        let mut classes: Vec<_> = pairs
+        let mut classes: PerOp<_> = pairs
             .map(|(i, detail)| match i.mnemonic() {
                 Mnemonic::Pause if policy.has_waits && !detail.is_exchange => {
                     Class::System(System::Pause)
@@ -116,7 +117,7 @@ impl<'a> Lowering<'a> {
                 *class = Class::Simulate;
             }
         }
-        let simulated = classes.iter().map(is_simulated).collect::<Vec<_>>();
+        let simulated = classes.iter().map(is_simulated).collect::<PerOp<_>>();
         let ends = ends(&simulated, &guest.details);
         let mut factory = InstructionInfoFactory::new();
         // Where a shared check fails, the unit is left in the middle and would be counted twice.
@@ -150,12 +151,12 @@ impl<'a> Lowering<'a> {
             factory,
             top: 0,
             turn: None,
-            cold: Vec::new(),
-            cold_ranges: Vec::new(),
+            cold: Vec::with_capacity(instructions.len() + 2),
+            cold_ranges: Few::new(),
             links: Vec::new(),
-            slow: Vec::new(),
-            misses: Vec::new(),
-            repins: Vec::new(),
+            slow: Few::new(),
+            misses: Few::new(),
+            repins: Few::new(),
             shares,
             lead: None,
             held: None,

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use super::Few;
 use super::emit::Code;
 
 /// Host code for one block, not yet placed.
@@ -9,7 +10,7 @@ use super::emit::Code;
 pub(crate) struct Lowered {
     pub(crate) code: Code,
     /// Its rarely executed parts.
-    pub(crate) cold: Vec<Range<usize>>,
+    pub(crate) cold: Few<Range<usize>>,
     pub(crate) links: Vec<Link>,
     /// Instructions without a template.
     pub(crate) untranslated: usize,

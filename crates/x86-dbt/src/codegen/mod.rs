@@ -42,3 +42,9 @@ pub(crate) mod undefined;
 pub(crate) mod unit;
 mod values;
 mod vex;
+mod written;
+
+/// A value for each instruction of a unit, or fewer, without an allocation for most units.
+type PerOp<T> = smallvec::SmallVec<[T; 24]>;
+/// A list that seldom has more than one value, such as the checks of an instruction.
+type Few<T> = smallvec::SmallVec<[T; 1]>;

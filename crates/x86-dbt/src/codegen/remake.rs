@@ -12,11 +12,18 @@ use super::classify::{is_constant_shift, is_high_byte};
 use super::emit::*;
 use super::flags::Source;
 use super::forms::{gpr_number, is_wide, same_size, with_either_operand};
-use super::ident::KEPT_OPERAND;
+use super::ident::At;
 use super::lower::Lowering;
 use super::undefined::Undefined;
 use crate::memory::layout::Header;
 use crate::native::undefined_flags;
+
+/// The operand that is saved to recompute flags.
+const KEPT_OPERAND: At = At {
+    base: Register::RSP,
+    index: Register::None,
+    displacement: offset_of!(Header, operand) as u64,
+};
 
 /// How the flags are recomputed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

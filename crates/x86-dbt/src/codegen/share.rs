@@ -10,6 +10,7 @@ use core::mem::offset_of;
 
 use iced_x86::{Instruction, InstructionInfoFactory, Register};
 
+use super::PerOp;
 use super::access::{Access, Miss, Repin};
 use super::classify::Class;
 use super::cold::Cold;
@@ -49,7 +50,7 @@ pub(super) struct Stretch {
 
 /// The sharing accesses of a unit.
 #[derive(Default)]
-pub(super) struct Shares(Vec<(usize, Operand, Share)>);
+pub(super) struct Shares(PerOp<(usize, Operand, Share)>);
 
 /// An access whose address is known relative to a register.
 #[derive(Clone, Copy, Debug)]
@@ -85,7 +86,7 @@ impl Shares {
         classes: &[Class],
         factory: &mut InstructionInfoFactory,
     ) -> Self {
-        let mut seen = Vec::new();
+        let mut seen = PerOp::new();
         let mut registers = Values::new();
         let mut branches = 0;
         for (op, (i, &class)) in instructions.iter().zip(classes).enumerate() {
@@ -290,9 +291,9 @@ fn place_of(slot: usize) -> usize {
 }
 
 /// Finds a leader for each access that can have one.
-fn share(seen: &[Seen]) -> Vec<(usize, Operand, Share)> {
-    let mut shares: Vec<(usize, Operand, Share)> = Vec::new();
-    let mut taken = vec![false; seen.len()];
+fn share(seen: &[Seen]) -> PerOp<(usize, Operand, Share)> {
+    let mut shares: PerOp<(usize, Operand, Share)> = PerOp::new();
+    let mut taken = PerOp::from_elem(false, seen.len());
     let mut slot = 0;
     for at in 0..seen.len() {
         if slot == SHARES || taken[at] || !may_lead(seen, at) {
@@ -326,7 +327,7 @@ fn may_lead(seen: &[Seen], at: usize) -> bool {
 }
 
 struct Followers {
-    members: Vec<usize>,
+    members: PerOp<usize>,
     /// Start and end of the stretch, relative to the leader's address.
     low: i64,
     high: i64,
@@ -347,7 +348,7 @@ fn followers(seen: &[Seen], taken: &[bool], at: usize) -> Followers {
         other.write && other.branches == leader.branches && distance(other).is_some()
     };
     let mut found = Followers {
-        members: Vec::new(),
+        members: PerOp::new(),
         low: 0,
         high: leader.span.into(),
         write: leader.write || seen[at..].iter().any(is_written),

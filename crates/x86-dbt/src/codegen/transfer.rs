@@ -8,6 +8,7 @@ use core::mem::offset_of;
 
 use iced_x86::{Instruction, Mnemonic, OpKind, Register};
 
+use super::Few;
 use super::access::Access;
 use super::classify::{Class, Counted};
 use super::cold::Cold;
@@ -181,9 +182,9 @@ impl Lowering<'_> {
         let code = self.jump_cache() + offset_of!(Jump, code);
         self.code.return_indexed(S1, code);
         self.cold.push(Cold::Simulate {
-            from: Vec::new(),
+            from: Few::new(),
             misses: std::mem::take(&mut self.misses),
-            repins: Vec::new(),
+            repins: Few::new(),
             op,
             resume: self.code.here(),
             before: Flags::ENTRY,

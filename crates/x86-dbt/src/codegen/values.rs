@@ -3,9 +3,9 @@
 use iced_x86::{Instruction, InstructionInfoFactory, Mnemonic, OpKind, Register};
 
 use super::classify::{Class, Ident, Registers};
-use super::flags::written;
 use super::share::Operand;
 use super::system::System;
+use super::written::Written;
 
 /// An address as the earlier value of a register plus a displacement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,12 +109,13 @@ impl Values {
                 if let Some(place) = self.result(i) {
                     self.registers[i.op_register(0).number()] = place;
                 } else {
-                    written(factory.info(i)).for_each(|register| self.forget(register));
+                    let written = Written::by(i, factory).numbers();
+                    written.for_each(|n| self.forget_number(n));
                 }
             }
             Class::Nothing | Class::Branch | Class::BitString | Class::System(_) => {}
             // The interpreter may change any of them; the other classes end the unit, or are rare.
-            _ => (0..16).for_each(|n| self.forget(Register::RAX + n)),
+            _ => (0..16).for_each(|n| self.forget_number(n)),
         }
     }
 
@@ -143,12 +144,16 @@ impl Values {
     fn forget(&mut self, register: Register) {
         let register = register.full_register();
         if register.is_gpr64() {
-            self.registers[register.number()] = Place {
-                value: self.next,
-                offset: 0,
-            };
-            self.next += 1;
+            self.forget_number(register.number());
         }
+    }
+
+    fn forget_number(&mut self, number: usize) {
+        self.registers[number] = Place {
+            value: self.next,
+            offset: 0,
+        };
+        self.next += 1;
     }
 }
 

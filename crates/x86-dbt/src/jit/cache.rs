@@ -4,6 +4,8 @@ use std::io;
 use std::ops::Range;
 use std::rc::Rc;
 
+use smallvec::SmallVec;
+
 use super::links::Link;
 #[cfg(debug_assertions)]
 use super::moved_check::Origin;
@@ -307,7 +309,7 @@ impl Translator {
             call_entry: called.map(|_| at.hot),
             code: split.place(start, at),
             end: at.hot + hot as u32,
-            incoming: Vec::new(),
+            incoming: SmallVec::new(),
             is_recent: true,
             strays: 0,
             heat: Vec::new(),

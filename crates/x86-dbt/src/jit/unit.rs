@@ -3,6 +3,8 @@
 use std::ops::Range;
 use std::rc::Rc;
 
+use smallvec::SmallVec;
+
 use super::links::Link;
 #[cfg(debug_assertions)]
 use super::moved_check::Origin;
@@ -28,7 +30,7 @@ pub(super) struct Unit {
     /// The end of its hot part.
     pub(super) end: u32,
     /// Links that are chained to it.
-    pub(super) incoming: Vec<u32>,
+    pub(super) incoming: SmallVec<[u32; 4]>,
     /// Whether it has run since the [watch](super::Cpu::watch_code) began.
     pub(super) is_recent: bool,
     /// How often its entry check was reached while another unit was at its address.

@@ -4,6 +4,7 @@
 //! The code after such a jump starts elsewhere on the page. The interpreter runs the block up to
 //! the jump, and looks up the next one.
 
+use std::borrow::Cow;
 use std::ops::Range;
 use std::rc::Rc;
 
@@ -77,7 +78,8 @@ impl Cpu {
         if self.derived.code_bits != 64 || !is_whole || self.is_code_noted() {
             return None;
         }
-        let mut ops = block.ops.to_vec();
+        // Most blocks are not extended.
+        let mut ops = Cow::Borrowed(&*block.ops);
         let (mut left_after, mut trapping) = (block.left_after.get(), block.trapping.get());
         let mut last = Rc::clone(block);
         while let Some(next) = self.always_next(&last) {
@@ -93,7 +95,7 @@ impl Cpu {
             }
             left_after |= next.left_after.get() << ops.len();
             trapping |= next.trapping.get() << ops.len();
-            ops.extend(next.ops.iter().cloned().map(|op| Op {
+            ops.to_mut().extend(next.ops.iter().cloned().map(|op| Op {
                 start: op.start.wrapping_add(distance),
                 ..op
             }));

@@ -1,0 +1,100 @@
+//! The general registers that an instruction may change.
+
+use iced_x86::{Instruction, InstructionInfoFactory, Mnemonic, OpAccess, OpKind, Register};
+
+use super::forms::gpr_number;
+
+/// A set of general registers, a bit each.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Written(u16);
+
+impl Written {
+    /// The registers that `i` may change.
+    pub(super) fn by(i: &Instruction, factory: &mut InstructionInfoFactory) -> Self {
+        Self::common(i).unwrap_or_else(|| Self::listed(i, factory))
+    }
+
+    /// Likewise for the most common instructions, for which the decoder's list costs too much.
+    fn common(i: &Instruction) -> Option<Self> {
+        use Mnemonic as M;
+        let first = match i.op0_kind() {
+            OpKind::Register => Self::default().with(i.op0_register()),
+            _ => Self::default(),
+        };
+        Some(match i.mnemonic() {
+            M::Mov | M::Movzx | M::Movsx | M::Movsxd | M::Lea => first,
+            M::Add | M::Sub | M::And | M::Or | M::Xor => first,
+            M::Cmp | M::Test | M::Nop | M::Jmp => Self::default(),
+            M::Push | M::Call | M::Ret => Self::default().with(Register::RSP),
+            M::Pop => first.with(Register::RSP),
+            _ if i.is_jcc_short_or_near() => Self::default(),
+            _ => return None,
+        })
+    }
+
+    fn listed(i: &Instruction, factory: &mut InstructionInfoFactory) -> Self {
+        use OpAccess as A;
+        let changes = |access| !matches!(access, A::None | A::Read | A::CondRead | A::NoMemAccess);
+        let used = factory.info(i).used_registers().iter();
+        used.filter(|used| changes(used.access()))
+            .fold(Self::default(), |all, used| all.with(used.register()))
+    }
+
+    /// Adds `register`, if it is a general one.
+    fn with(self, register: Register) -> Self {
+        match register.is_gpr() {
+            true => Self(self.0 | 1 << gpr_number(register)),
+            false => self,
+        }
+    }
+
+    /// Whether `register`, of any size, is one of them.
+    pub(super) fn has(self, register: Register) -> bool {
+        register.is_gpr() && self.with(register) == self
+    }
+
+    /// Their numbers.
+    pub(super) fn numbers(self) -> impl Iterator<Item = usize> {
+        let mut left = self.0;
+        std::iter::from_fn(move || {
+            let lowest = left.trailing_zeros();
+            left &= left.checked_sub(1)?;
+            Some(lowest as usize)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use iced_x86::{Decoder, DecoderOptions};
+
+    use super::*;
+
+    #[test]
+    fn common_instructions_change_the_registers_that_the_decoder_lists() {
+        let (mut factory, mut compared) = (InstructionInfoFactory::new(), 0);
+        let prefixes: [&[u8]; 6] = [&[], &[0x66], &[0x4d], &[0x0f], &[0x40], &[0x45, 0x0f]];
+        for (bits, prefix) in [16, 32, 64]
+            .iter()
+            .flat_map(|&bits| prefixes.map(|p| (bits, p)))
+        {
+            for opcode_and_operands in 0..=u16::MAX {
+                let bytes = [prefix, &opcode_and_operands.to_be_bytes(), &[1; 12]].concat();
+                let i = Decoder::new(bits, &bytes, DecoderOptions::NONE).decode();
+                if let Some(common) = Written::common(&i) {
+                    assert_eq!(common, Written::listed(&i, &mut factory), "{bytes:x?}");
+                    compared += 1;
+                }
+            }
+        }
+        assert!(compared > 250_000, "{compared}");
+    }
+
+    #[test]
+    fn a_register_counts_at_any_size() {
+        let written = Written::default().with(Register::AH).with(Register::R9D);
+        assert_eq!(written.numbers().collect::<Vec<_>>(), [0, 9]);
+        assert!(written.has(Register::RAX) && written.has(Register::R9L));
+        assert!(!written.has(Register::RSP) && !written.has(Register::RIP));
+    }
+}
