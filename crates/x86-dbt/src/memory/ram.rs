@@ -86,7 +86,10 @@ impl Ram {
     /// buffer. Other pages are faster, as each run's first write to a tracked page is interpreted.
     #[must_use]
     pub fn with_tracked(mut self, ranges: impl IntoIterator<Item = Range<u64>>) -> Self {
-        self.tracked = ranges.into_iter().collect();
+        // A memory without a bitmap has nothing to mark.
+        if !self.tracked.is_empty() {
+            self.tracked = ranges.into_iter().collect();
+        }
         self
     }
 
