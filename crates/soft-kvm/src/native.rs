@@ -1,5 +1,6 @@
 //! Programs of the guest that run natively on the host's processor.
 
+use std::ops::Range;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, ThreadId};
@@ -143,7 +144,14 @@ impl Native {
 /// Has `cpu` allocate a huge page before it writes to new memory: each small page of a file costs a
 /// fault, and a copy later.
 fn use_huge_pages(cpu: &mut Cpu, memory: &GuestMemoryMmap) {
+    /// Firmware has the VMM copy a kernel there, which the processor does not see.
+    const LOADED: Range<u64> = 0..16 << 20;
+    const CR0_PE: u64 = 1;
     let mut pages = HugePages::new(memory, Instant::now());
+    let starts_firmware = cpu.state().cr0 & CR0_PE == 0;
+    if starts_firmware && !is_confined() {
+        pages.prepare(&LOADED);
+    }
     cpu.on_first_writes(move |gpa| {
         if !is_confined() {
             pages.prepare(&(gpa..gpa + 1));

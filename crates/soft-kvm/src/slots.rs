@@ -164,7 +164,7 @@ impl Slots {
             return Ok(0);
         }
         let overlaps = |(number, other): (&u32, &Slot)| {
-            *number != region.slot && gpa < other.gpa + other.length && other.gpa < gpa + length
+            *number != region.slot && gpa < other.range().end && other.gpa < gpa + length
         };
         if self.slots.iter().any(overlaps) {
             return Err(libc::EEXIST);
@@ -253,7 +253,7 @@ impl Slots {
         let length = bytes.len() as u64;
         let end = gpa.saturating_add(length);
         let mut slots = self.slots.values();
-        let slot = slots.find(|slot| gpa >= slot.gpa && end <= slot.gpa + slot.length);
+        let slot = slots.find(|slot| gpa >= slot.gpa && end <= slot.range().end);
         let Some(slot) = slot.filter(|slot| !slot.is_read_only) else {
             return;
         };
