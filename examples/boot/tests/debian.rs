@@ -115,12 +115,16 @@ fn processors_compute_at_the_same_time() {
 
 #[test]
 fn threads_start_after_the_boot_unless_the_user_says_how_many_boot() {
-    let commands = "nproc; cat /sys/kernel/rcu_expedited; dmesg | grep -o 'Brought up.*'";
+    let commands = "nproc; cat /sys/kernel/rcu_expedited; dmesg | grep -o 'Brought up.*'
+        dmesg | grep -c 'switching to SMP code' | sed 's/^/patched /'";
     for (append, booted) in [("quiet", "1 CPU"), ("maxcpus=2", "2 CPUs")] {
         if let Some(out) = printed(&["--cpus=3", "--threads", "--append", append], commands) {
             let running = if append == "quiet" { "3" } else { "2" };
             let booted = format!("Brought up 1 node, {booted}");
-            assert!(has_lines(&out, &[running, "0", &booted]), "{out}");
+            assert!(
+                has_lines(&out, &[running, "0", &booted, "patched 0"]),
+                "{out}"
+            );
         }
     }
 }

@@ -20,7 +20,8 @@ fn default_command_line(args: &Args) -> String {
     let screen = args.devices.screen.as_ref().map_or("", |_| "console=tty0 ");
     let ours = format!("{screen}console=ttyS0{second}{verbosity} cryptomgr.notests panic=-1");
     let remapping = args.devices.iommu.map(IommuArg::kernel_parameter);
-    let processors = starts_processors_late(args).then_some("maxcpus=1");
+    // Linux would otherwise remove its 9,000 LOCK prefixes, and then put them back.
+    let processors = starts_processors_late(args).then_some("maxcpus=1 noreplace-smp");
     let parts = [remapping, processors, args.payload.append.as_deref()];
     let parts = parts.into_iter().flatten();
     parts.fold(ours, |line, part| format!("{line} {part}"))
