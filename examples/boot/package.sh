@@ -21,8 +21,15 @@ else
     built=$(cargo metadata --format-version 1 --no-deps | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')
     program=$built/$target/release/boot
     # Other programs load this one, and so it needs the C library that they have.
-    cargo build --release --locked -p soft-kvm
-    built=$built/release
+    if ../../crates/soft-kvm/tune.sh >&2; then
+        built=$built/tuned
+    elif [ $? = 3 ]; then
+        echo "softmetal-kvm is built without a profile, and needs more processor time" >&2
+        cargo build --release --locked -p soft-kvm
+        built=$built/release
+    else
+        exit 1
+    fi
 fi
 library=$built/libsoft_kvm.so
 glibc=$(grep -ao 'GLIBC_2\.[0-9]*' "$library" | sort -uV | tail -n 1 | cut -d _ -f 2)

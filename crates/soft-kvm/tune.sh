@@ -1,0 +1,53 @@
+#!/bin/sh
+# Builds softmetal-kvm and its library in target/tuned, optimized with a profile of two guests.
+# Decoding, translating and interpreting are spread over many functions, which the compiler then
+# inlines and places by their use.
+# usage: tune.sh; exits with 3 if llvm-profdata is missing.
+set -eu
+if [ $# -gt 0 ]; then
+    echo "usage: tune.sh" >&2
+    exit 2
+fi
+cd "$(dirname "$0")"
+
+# Profiles have the format of the compiler's own LLVM.
+llvm=$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
+PATH=$(rustc --print target-libdir)/../bin:$PATH
+for merge in "llvm-profdata-$llvm" llvm-profdata ''; do
+    if [ -z "$merge" ]; then
+        echo "llvm-profdata $llvm is missing:" \
+            "run 'rustup component add llvm-tools', or install the package llvm-$llvm" >&2
+        exit 3
+    fi
+    ! "$merge" --version 2> /dev/null | grep -q "LLVM version $llvm\." || break
+done
+
+target=$(cargo metadata --format-version 1 --no-deps |
+    sed 's/.*"target_directory":"\([^"]*\)".*/\1/')
+counts=$target/tuned/counts
+profile=$target/tuned/guests.profdata
+
+# Builds with these options of the compiler, which may contain spaces.
+build() {
+    CARGO_ENCODED_RUSTFLAGS=$(IFS=$(printf '\037') && echo "$*") \
+        cargo build --locked --profile tuned -p soft-kvm
+}
+
+# Boots Debian with these options of `boot`, and runs short programs and pipes.
+train() {
+    SOFT_KVM=soft "$target/tuned/softmetal-kvm" "$target/release/boot" --engine kvm "$@" --run '
+        for file in $(find /sys/kernel -type f | head -n 150); do wc -c $file; done > /tmp/log 2>&1
+        for round in 1 2 3 4; do cat /proc/kallsyms; done | md5sum
+        sort /proc/kallsyms | bzip2 | wc -c' < /dev/null >&2
+}
+
+cargo build --locked --release -p boot
+build "-Cprofile-generate=$counts"
+# Build scripts have left counts of their own.
+rm -rf "$counts"
+train --cpus 2
+# Like QEMU's default processor.
+train --append 'nopcid noxsave'
+"$merge" merge --sparse --output "$profile" "$counts"
+build "-Cprofile-use=$profile" -Clink-arg=-Wl,-z,keep-text-section-prefix
+echo "$target/tuned"
