@@ -58,24 +58,18 @@ def translated(folder, count, script):
 SOFT_KVM = partial(qemu, accelerator="kvm")
 TCG = partial(qemu, accelerator="tcg,thread=multi")
 # The host comes first, as its results are the expected ones.
-RUNS = {
-    "make: the host": host,
-    "make: boot": boot,
-    "make: QEMU over soft-kvm": SOFT_KVM,
-    "make: QEMU's TCG": TCG,
-    "pairs: the host": host,
-    "pairs: boot --direct=off": translated,
-    "pairs: QEMU over soft-kvm": SOFT_KVM,
+ENGINES = {
+    "make": {"the host": host, "boot": boot, "QEMU over soft-kvm": SOFT_KVM, "QEMU's TCG": TCG},
+    "pairs": {"the host": host, "boot --direct=off": translated, "QEMU over soft-kvm": SOFT_KVM},
 }
+RUNS = [f"{kind}: {engine}" for kind, engines in ENGINES.items() for engine in engines]
 
 
 def select(kind, names):
     """The engines of one kind of run that `names` select, with the host if there are any."""
-    runs = [run for run in RUNS if run.startswith(kind)]
-    if not any(name in run for name in names for run in runs):
-        return {}
-    wanted = [run for run in runs if RUNS[run] is host or any(name in run for name in names)]
-    return {run.split(": ")[1]: RUNS[run] for run in wanted}
+    engines = ENGINES[kind]
+    named = [engine for engine in engines if any(name in f"{kind}: {engine}" for name in names)]
+    return {engine: engines[engine] for engine in ["the host", *named]} if named else {}
 
 
 def time_make(folder, rounds, engines):
@@ -117,7 +111,7 @@ def main():
     names = sys.argv[3:] or [""]
     for name in names:
         if not any(name in run for run in RUNS):
-            sys.exit(f"no run has {name!r} in its name: they are {list(RUNS)}")
+            sys.exit(f"no run has {name!r} in its name: they are {RUNS}")
     require_programs()
     times = defaultdict(lambda: defaultdict(list))
     with tempfile.TemporaryDirectory() as folder:

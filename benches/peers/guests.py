@@ -22,7 +22,12 @@ def boot(folder, processors, script, options=()):
     return [BOOT, "--engine", "dbt", *threads, *options, *shared, "--run", script]
 
 
-def qemu(folder, processors, script, accelerator):
+def launcher(profile):
+    """softmetal-kvm as cargo builds it in `profile`."""
+    return TARGET / profile / "softmetal-kvm"
+
+
+def qemu(folder, processors, script, accelerator, profile="release"):
     initrd = Path(folder, "initrd")
     write = [*boot(folder, 1, script), "--write-initrd", initrd]
     subprocess.run(write, check=True, capture_output=True)
@@ -35,7 +40,7 @@ def qemu(folder, processors, script, accelerator):
     for tag, path in ("tools", "/,readonly=on"), ("share", folder):
         options = f"local,path={path},mount_tag={tag},security_model=none,multidevs=remap"
         command += ["-virtfs", options]
-    return [TARGET / "release/softmetal-kvm", *command] if accelerator == "kvm" else command
+    return [launcher(profile), *command] if accelerator == "kvm" else command
 
 
 def start(command, folder, stdin):

@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
 """The same QEMU and guest over soft-kvm and with TCG, in turns, with one processor.
 
-soft_kvm_vs_tcg.py [ROUNDS]: needs gcc, qemu-system-x86_64, libstb-dev, and
-`cargo build --release -p boot -p soft-kvm`.
+soft_kvm_vs_tcg.py [ROUNDS [tuned]]: needs gcc, qemu-system-x86_64, libstb-dev, and
+`cargo build --release -p boot -p soft-kvm`. With `tuned` it measures the library of the packages,
+which crates/soft-kvm/tune.sh builds.
 """
 
 import os
@@ -14,7 +15,7 @@ import tempfile
 from collections import defaultdict
 from pathlib import Path
 
-from guests import BOOT, TARGET, qemu, require_programs, run
+from guests import BOOT, TARGET, launcher, qemu, require_programs, run
 
 HEADER = Path("/usr/include/stb/stb_truetype.h")
 NOTHING = "echo @@ done"
@@ -26,7 +27,7 @@ COMPILE = f"""job() {{ gcc -O2 -x c -DSTB_TRUETYPE_IMPLEMENTATION -S -o - {HEADE
 job; echo @@ start; echo "sum $(job)"; echo @@ gcc"""
 
 
-def processor_time(folder, accelerator):
+def processor_time(folder, accelerator, profile):
     """User and system time of Debian's cloud kernel with the folder's initrd, with the processes
     that QEMU starts."""
     kernel = max(TARGET.glob("guests/linux-image-*cloud*/boot/vmlinuz*"))
@@ -34,7 +35,7 @@ def processor_time(folder, accelerator):
     command += ["-display", "none", "-serial", "stdio", "-no-reboot", "-kernel", kernel]
     command += ["-initrd", Path(folder, "initrd"), "-append", "console=ttyS0 quiet panic=-1"]
     if accelerator == "kvm":
-        command.insert(0, TARGET / "release/softmetal-kvm")
+        command.insert(0, launcher(profile))
     before = os.times()
     run(command, folder)
     after = os.times()
@@ -49,7 +50,7 @@ def turns(row, rounds):
         yield from ("kvm", "tcg")
 
 
-def measure(folder, rounds):
+def measure(folder, rounds, profile):
     """Lists of seconds by row and accelerator."""
     times = defaultdict(lambda: defaultdict(list))
     # Short runs vary more, so they are repeated more often.
@@ -57,14 +58,14 @@ def measure(folder, rounds):
         write = [BOOT, "--run", script, "--write-initrd", Path(folder, "initrd")]
         subprocess.run(write, check=True, capture_output=True)
         for accelerator in turns(row, rounds * repeats):
-            user, system = processor_time(folder, accelerator)
+            user, system = processor_time(folder, accelerator, profile)
             times[row][accelerator].append(user + system)
             times[f"{row}, user time"][accelerator].append(user)
     row = "gcc -O2, wall time"
     for accelerator in turns(row, rounds):
         seconds, expected = run(["sh", "-c", COMPILE], folder)
         times[row]["host"].append(seconds["gcc"])
-        seconds, checksum = run(qemu(folder, 1, COMPILE, accelerator), folder)
+        seconds, checksum = run(qemu(folder, 1, COMPILE, accelerator, profile), folder)
         if checksum != expected:
             sys.exit(f"{accelerator}: gcc failed, or wrote other code than on the host")
         times[row][accelerator].append(seconds["gcc"])
@@ -73,14 +74,17 @@ def measure(folder, rounds):
 
 def main():
     rounds = [*sys.argv[1:], "3"][0]
-    if len(sys.argv) > 2 or not rounds.isdigit() or int(rounds) == 0:
+    if sys.argv[2:] not in ([], ["tuned"]) or not rounds.isdigit() or int(rounds) == 0:
         sys.exit(__doc__)
+    profile = [*sys.argv[2:], "release"][0]
+    if not launcher(profile).exists():
+        sys.exit(f"{launcher(profile)} is missing: build it first\n{__doc__}")
     if not HEADER.exists():
         sys.exit(f"{HEADER} is missing: install the package libstb-dev")
     require_programs()
     with tempfile.TemporaryDirectory() as folder:
         shutil.copy(HEADER, folder)
-        times = measure(folder, int(rounds))
+        times = measure(folder, int(rounds), profile)
     print(f"{'medians':26}{'soft-kvm':>10}{'TCG':>10}{'ratio':>7}{'to the host':>13}")
     for row, lists in times.items():
         median = {name: statistics.median(seconds) for name, seconds in lists.items()}
