@@ -24,6 +24,10 @@ pub trait PortIo {
     fn takes_strings(&self) -> bool {
         false
     }
+    /// Whether [`takes_strings`](Self::takes_strings) applies to OUTS as well as to INS.
+    fn takes_string_writes(&self) -> bool {
+        true
+    }
     /// Reads several elements of `size` bytes each, at most 4,096 bytes in all.
     fn port_read_string(&mut self, port: u16, size: usize, data: &mut [u8]) {
         for element in data.chunks_mut(size) {

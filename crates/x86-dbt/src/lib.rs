@@ -25,8 +25,8 @@ pub use budget::RealTimeBudget;
 pub use codegen::cluster::{Cluster, ClusterPolicy, ClusterRole};
 pub use codegen::treatment::Treatment;
 pub use cpu::cpuid::{
-    CRYSTAL_HZ, Cpuid, ECX_PCID, ECX_TSC_DEADLINE, ECX_X2APIC, EDX_APIC, EDX_FXSR, EDX_MTRR,
-    EDX_SSE, EDX_VME, Features, InvalidPhysicalBits, LacksV3, Vendor,
+    CRYSTAL_HZ, Cpuid, CpuidEntry, ECX_PCID, ECX_TSC_DEADLINE, ECX_X2APIC, EDX_APIC, EDX_FXSR,
+    EDX_MTRR, EDX_SSE, EDX_VME, Features, InvalidPhysicalBits, LacksV3, Vendor,
 };
 pub use cpu::exception::{Exception, Vector};
 pub use cpu::saved::{InvalidState, SavedCpu, SavedSpace, SavedTlb, SavedTranslation};
@@ -34,6 +34,7 @@ pub use cpu::segment::Segment;
 pub use cpu::send::SendCpu;
 pub use cpu::state::{Registers, State};
 pub use cpu::vector_state::VectorState;
+pub use cpu::vmm::Interruptibility;
 pub use cpu::{Counters, Cpu, TableRegister};
 pub use exec::counting::InstructionCounts;
 pub use exec::observe::PagingObserver;

@@ -12,6 +12,7 @@ pub(crate) mod segment;
 pub(crate) mod send;
 pub(crate) mod state;
 pub(crate) mod vector_state;
+pub(crate) mod vmm;
 
 use std::fmt;
 use std::ops::AddAssign;

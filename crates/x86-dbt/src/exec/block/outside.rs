@@ -6,6 +6,7 @@
 use super::cache::{LINE, lines};
 use crate::cpu::Cpu;
 use crate::cpu::control::CR0_PG;
+use crate::cpu::events::EVENT_BREAK;
 use crate::memory::pages::{PAGE, PAGE_MASK};
 use crate::memory::ram::HostPage;
 
@@ -84,6 +85,8 @@ pub(super) struct Reached {
     pages: [u64; 4],
     /// Beyond the length of `pages` if there are more.
     count: usize,
+    /// A device may have written, and there were too many pages to compare.
+    is_postponed: bool,
 }
 
 impl Reached {
@@ -145,21 +148,35 @@ impl Cpu {
         }
     }
 
-    /// Has code be compared with [memory that others write](crate::Ram::with_outside_writes) where
-    /// the guest cannot map it anew, as it has no paging. Call this before a run if a device may
-    /// have written since the latest one.
+    /// Compares code with [memory that others write](crate::Ram::with_outside_writes). Call this
+    /// before a run if a device may have written since the latest one.
+    ///
+    /// With paging and more than a few pages of code, a page is compared only once the guest maps
+    /// it anew, or its kernel serializes with CPUID.
     pub fn expect_outside_writes(&mut self) {
-        if self.system.cr0 & CR0_PG != 0 || !self.ram.is_written_outside() {
+        if !self.ram.is_written_outside() {
             return;
         }
         let reached = self.blocks.reached;
-        if let Some(pages) = reached.all() {
-            for &gpa in pages {
-                self.compare_copy(gpa);
-            }
-        } else {
-            self.blocks.reached = Reached::default();
-            self.flush_tlb();
+        match reached.all() {
+            Some(pages) => pages.iter().for_each(|&gpa| self.compare_copy(gpa)),
+            None if self.system.cr0 & CR0_PG == 0 => self.compare_all_code(),
+            None => self.blocks.reached.is_postponed = true,
+        }
+    }
+
+    /// Compares each page of code with [memory that others
+    /// write](crate::Ram::with_outside_writes) before it runs again, at the cost of a TLB flush.
+    pub fn compare_all_code(&mut self) {
+        self.blocks.reached = Reached::default();
+        self.flush_tlb();
+    }
+
+    /// For CPUID. User mode is exempt, as each program executes CPUID when it starts.
+    pub(crate) fn compare_postponed_code(&mut self) {
+        if self.blocks.reached.is_postponed && self.cpl == 0 {
+            self.compare_all_code();
+            self.events |= EVENT_BREAK;
         }
     }
 }

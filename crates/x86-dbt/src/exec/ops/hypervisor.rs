@@ -58,11 +58,21 @@ impl Cpu {
     /// the next instruction, or behind it if that is INT3 or INTO.
     pub fn inject_exception(&mut self, p: &mut dyn Platform, vector: u8, error: Option<u16>) {
         const TRAPS: [u8; 2] = [Vector::Breakpoint as u8, Vector::Overflow as u8];
+        self.inject_event(p, vector, error, TRAPS.contains(&vector).into());
+    }
+
+    /// Delivers an interrupt between two runs, as a hypervisor injects one: even if RFLAGS.IF is
+    /// clear.
+    pub fn inject_interrupt(&mut self, p: &mut dyn Platform, vector: u8) {
+        self.inject_event(p, vector, None, 0);
+    }
+
+    /// The handler returns `length` bytes behind RIP.
+    fn inject_event(&mut self, p: &mut dyn Platform, vector: u8, error: Option<u16>, length: u64) {
         self.begin_run();
         self.begin_stops();
         self.wake();
         self.events &= !(EVENT_SHADOW | EVENT_SHADOW_DEBUG);
-        let length = u64::from(TRAPS.contains(&vector));
         let event = Event {
             vector,
             error,

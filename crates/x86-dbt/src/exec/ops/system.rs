@@ -619,12 +619,11 @@ pub(crate) fn rdpmc(cpu: &mut Cpu, _: &mut dyn Platform, _: &Op) -> Result {
 pub(crate) fn cpuid(cpu: &mut Cpu, p: &mut dyn Platform, _: &Op) -> Result {
     cpu.serialize();
     cpu.intercept(codes::CPUID)?;
+    cpu.compare_postponed_code();
     cpu.tell_cpuid();
     let number = cpu.reg(0);
-    let mut leaf = match number {
-        0xd => cpu.cpuid.save_areas(cpu.reg(1), cpu.system.msr.xcr0),
-        _ => cpu.cpuid.leaf(number, cpu.reg(1), cpu.system.cr4),
-    };
+    let (cr4, xcr0) = (cpu.system.cr4, cpu.system.msr.xcr0);
+    let mut leaf = cpu.cpuid.answer(number, cpu.reg(1), cr4, xcr0);
     if matches!(number, 1 | 0x8000_0001) && !p.apic_enabled() {
         leaf[3] &= !EDX_APIC;
     }

@@ -131,7 +131,10 @@ impl Cpu {
             (fields::GUEST_RSP, self.regs[4]),
             (fields::GUEST_RIP, self.rip),
             (fields::GUEST_RFLAGS, self.flags | resumes),
-            (fields::INTERRUPTIBILITY, self.interruptibility().into()),
+            (
+                fields::INTERRUPTIBILITY,
+                self.vmcs_interruptibility().into(),
+            ),
             (
                 fields::ACTIVITY,
                 if self.halted { HALTED.into() } else { 0 },
@@ -164,7 +167,7 @@ impl Cpu {
         }
     }
 
-    fn interruptibility(&self) -> u32 {
+    fn vmcs_interruptibility(&self) -> u32 {
         let shadow = self.instruction.shadow | self.events;
         let blocked = match () {
             () if shadow & EVENT_SHADOW_DEBUG != 0 => BLOCKED_BY_MOV_SS,

@@ -33,7 +33,7 @@ impl Cpu {
         access: PortAccess,
         count: u64,
     ) -> Result<Option<Elements>> {
-        if !p.takes_strings() {
+        if !p.takes_strings() || !access.is_read && !p.takes_string_writes() {
             return Ok(None);
         }
         let (register, segment, kind) = match access.is_read {
