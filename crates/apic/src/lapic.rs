@@ -8,6 +8,7 @@ mod msr;
 mod page;
 pub(crate) mod registers;
 mod timer;
+mod vmm;
 
 pub use timer::TimerState;
 

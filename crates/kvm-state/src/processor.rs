@@ -122,7 +122,7 @@ pub fn to_kvm(saved: &SavedCpu, tsc: u64) -> Result<VcpuState, Foreign> {
     let [d0, d1, d2, d3, _, _, dr6, dr7] = state.debug;
     Ok(VcpuState {
         regs: general(&state.registers),
-        sregs: system(saved),
+        sregs: system(state),
         fx: state.fx,
         vectors: saved.vectors.clone().unwrap_or_default(),
         debug: kvm_debugregs {
@@ -270,8 +270,8 @@ pub fn registers(from: &kvm_regs) -> Registers {
     }
 }
 
-fn system(saved: &SavedCpu) -> kvm_sregs {
-    let state = &saved.state;
+/// System registers for KVM, without those of the local APIC.
+pub fn system(state: &State) -> kvm_sregs {
     let [es, cs, ss, ds, fs, gs] = state.segments.map(usable);
     kvm_sregs {
         cs,
@@ -323,14 +323,14 @@ fn usable(from: Segment) -> kvm_segment {
 
 fn segment_of(from: kvm_segment) -> Segment {
     let fields = [
-        (from.type_, 0),
-        (from.s, 4),
-        (from.dpl, 5),
-        (from.present & (1 - from.unusable), 7),
-        (from.avl, 12),
-        (from.l, 13),
-        (from.db, 14),
-        (from.g, 15),
+        (from.type_ & 15, 0),
+        (from.s & 1, 4),
+        (from.dpl & 3, 5),
+        (from.present & u8::from(from.unusable == 0), 7),
+        (from.avl & 1, 12),
+        (from.l & 1, 13),
+        (from.db & 1, 14),
+        (from.g & 1, 15),
     ];
     let attributes = fields.iter().map(|&(value, at)| u16::from(value) << at);
     Segment {

@@ -1,6 +1,7 @@
 //! The x87, SSE and AVX state in the standard format of XSAVE, and XCR0. Intel SDM volume 1, 13.4.
 
 use kvm_bindings::{kvm_xcr, kvm_xcrs};
+use x86_dbt::VectorState;
 
 use crate::processor::VcpuState;
 
@@ -22,13 +23,17 @@ const SSE_CONTROL: [u8; 4] = 0x1f80_u32.to_le_bytes();
 
 /// The area of a processor. It has the upper halves of the YMM registers if XCR0 enables them.
 pub fn area(state: &VcpuState) -> Area {
+    encode(&state.fx, &state.vectors, state.vectors.xcr0 & AVX != 0)
+}
+
+/// The area for an image of FXSAVE64, with the upper halves of the YMM registers if `has_avx`.
+pub fn encode(fx: &[u8; 512], vectors: &VectorState, has_avx: bool) -> Area {
     let mut area = [0; 4096];
-    area[..HEADER].copy_from_slice(&state.fx);
-    let has_avx = state.vectors.xcr0 & AVX != 0;
+    area[..HEADER].copy_from_slice(fx);
     let components = X87 | SSE | if has_avx { AVX } else { 0 };
     area[HEADER..HEADER + 8].copy_from_slice(&components.to_le_bytes());
     if has_avx {
-        let words = state.vectors.ymm_upper.as_flattened();
+        let words = vectors.ymm_upper.as_flattened();
         for (bytes, word) in area[YMM_UPPER].chunks_exact_mut(8).zip(words) {
             bytes.copy_from_slice(&word.to_le_bytes());
         }
@@ -38,25 +43,30 @@ pub fn area(state: &VcpuState) -> Area {
 
 /// Takes the registers from an area. Components that its header leaves out are as after a reset.
 pub fn take_area(state: &mut VcpuState, area: &Area) {
+    decode(area, &mut state.fx, &mut state.vectors);
+}
+
+/// Like [`take_area`], for an image of FXSAVE64 and the YMM registers.
+pub fn decode(area: &Area, fx: &mut [u8; 512], vectors: &mut VectorState) {
     let word = |at: usize| u64::from_le_bytes(std::array::from_fn(|byte| area[at + byte]));
     let has = |component: u64| word(HEADER) & component != 0;
-    state.fx.copy_from_slice(&area[..HEADER]);
+    fx.copy_from_slice(&area[..HEADER]);
     if !has(X87) {
-        state.fx[..24].fill(0);
-        state.fx[..2].copy_from_slice(&CONTROL);
-        state.fx[X87_REGISTERS].fill(0);
+        fx[..24].fill(0);
+        fx[..2].copy_from_slice(&CONTROL);
+        fx[X87_REGISTERS].fill(0);
     }
     if !has(SSE) {
-        state.fx[XMM_REGISTERS].fill(0);
+        fx[XMM_REGISTERS].fill(0);
     }
     if !has(SSE | AVX) {
-        state.fx[MXCSR].copy_from_slice(&SSE_CONTROL);
+        fx[MXCSR].copy_from_slice(&SSE_CONTROL);
     }
     let upper = YMM_UPPER.step_by(16).map(|at| match has(AVX) {
         true => [word(at), word(at + 8)],
         false => [0; 2],
     });
-    for (register, value) in state.vectors.ymm_upper.iter_mut().zip(upper) {
+    for (register, value) in vectors.ymm_upper.iter_mut().zip(upper) {
         *register = value;
     }
 }
