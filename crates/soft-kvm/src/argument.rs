@@ -1,7 +1,7 @@
 //! What an ioctl's last argument is or points to.
 
 use std::ffi::{c_int, c_void};
-use std::{ptr, slice};
+use std::ptr;
 
 use crate::Answer;
 
@@ -58,14 +58,19 @@ impl Argument {
         }
         let from = self.at::<T>(HEADER)?;
         // SAFETY: as above: so many entries follow.
-        Ok(unsafe { slice::from_raw_parts(from, count) }.to_vec())
+        let entry = |index| unsafe { from.wrapping_add(index).read_unaligned() };
+        Ok((0..count).map(entry).collect())
     }
 
     /// Writes entries over those of a list that has as many or more.
     pub(crate) fn write_entries<T: Copy>(self, entries: &[T]) -> Answer {
-        let to = self.at::<T>(HEADER)?;
+        self.copy_to(HEADER, entries)
+    }
+
+    fn copy_to<T: Copy>(self, offset: usize, entries: &[T]) -> Answer {
+        let to = self.at::<u8>(offset)?;
         // SAFETY: as above.
-        unsafe { ptr::copy_nonoverlapping(entries.as_ptr(), to, entries.len()) };
+        unsafe { ptr::copy_nonoverlapping(entries.as_ptr().cast(), to, size_of_val(entries)) };
         Ok(0)
     }
 
@@ -77,9 +82,6 @@ impl Argument {
         if room < entries.len() {
             return Err(libc::E2BIG);
         }
-        let to = self.at::<T>(header)?;
-        // SAFETY: as above.
-        unsafe { ptr::copy_nonoverlapping(entries.as_ptr(), to, entries.len()) };
-        Ok(0)
+        self.copy_to(header, entries)
     }
 }

@@ -1,50 +1,59 @@
 //! The interrupt controllers and the timer that KVM has beside its processors, and the ways to
 //! them.
 
+mod gsi;
+mod pit;
+mod state;
+
 use std::sync::Arc;
 
 use apic::{
     DeliveryMode, IoApic, IoApicVersion, LocalApic, LocalApicConfig, Output, Pending, deliver,
-    msi_message,
 };
-use pc_devices::{I8254, I8259Pair};
+pub(crate) use gsi::Source;
+use pc_devices::I8259Pair;
 
+use crate::Answer;
 use crate::clock::{HZ, now};
-use crate::controllers::GivenPic;
+use crate::eventfd::EventFd;
+use crate::machine::PROCESSORS_MAX;
+use crate::msrs::APIC_BASE;
 use crate::nmis::Nmis;
-use crate::routes::{Route, Routes};
+use crate::routes::Routes;
 use crate::seat::Seat;
 
-/// Where the I/O APIC is.
-pub(crate) const IOAPIC: u64 = 0xfec0_0000;
-/// The addresses of interrupt messages begin here.
-const MSI_WINDOW: u64 = 0xfee0_0000;
-const MSI_ASSERT: u32 = 1 << 14;
+/// The local APIC's EOI register in memory, and two of its MSRs in x2APIC mode.
+const EOI: u64 = 0xb0;
+const X2APIC_EOI: u32 = 0x80b;
+const X2APIC_ICR: u32 = 0x830;
 
 #[derive(Debug)]
 pub(crate) struct Chips {
-    pub(crate) pic: I8259Pair,
-    pub(crate) given: [Option<GivenPic>; 2],
-    pub(crate) ioapic: IoApic,
+    pic: I8259Pair,
+    given: [Option<state::GivenPic>; 2],
+    ioapic: IoApic,
+    ioapic_base: u64,
     /// By the processors' numbers.
     pub(crate) lapics: Vec<LocalApic>,
     pub(crate) nmis: Nmis,
-    pub(crate) pit: Option<I8254>,
+    pit: Option<pit::Pit>,
     pub(crate) routes: Routes,
-    /// Levels of the interrupt lines, as they were last driven.
-    pub(crate) lines: u32,
+    levels: gsi::Levels,
+    /// The GSIs of resampling irqfds, each with the eventfd for acknowledgements.
+    resamplers: Vec<(u32, Arc<EventFd>)>,
+    /// The flags of `KVM_CAP_X2APIC_API`.
+    pub(crate) x2apic_api: u32,
+    /// With a split irqchip, the vector that the VMM's 8259A has for each vCPU.
+    external: [Option<u8>; PROCESSORS_MAX as usize],
     /// A bit for each processor whose HLT another one has ended, or will end.
     kicked: u32,
     /// Only the local APICs are here; the VMM has the others.
-    is_split: bool,
+    pub(crate) is_split: bool,
     /// The processors by their numbers, to tell them of events.
     seats: Vec<Option<Arc<Seat>>>,
     /// A vector that has just ended, of which a VMM's own I/O APIC is to hear.
     ended: Option<u8>,
 }
-
-/// `IA32_APIC_BASE`.
-pub(crate) const APIC_BASE: u32 = 0x1b;
 
 /// A read or a write of a device's register.
 #[derive(Debug)]
@@ -53,16 +62,16 @@ pub(crate) enum Access<'a> {
     Write(&'a [u8]),
 }
 
-pub(crate) fn lapic_config(id: u32) -> LocalApicConfig {
+fn lapic_config(id: u32) -> LocalApicConfig {
     LocalApicConfig {
         id,
         bootstrap: id == 0,
         x2apic: true,
-        // KVM's others begin with LINT0 masked.
-        virtual_wire: id == 0,
+        virtual_wire: false,
         timer_hz: HZ.into(),
         tsc_hz: HZ.into(),
-        physical_address_bits: 40,
+        // The vCPU checks the base against its own CPUID.
+        physical_address_bits: 52,
     }
 }
 
@@ -80,7 +89,11 @@ impl Chips {
             } else {
                 Routes::of_a_pc()
             },
-            lines: 0,
+            ioapic_base: 0xfec0_0000,
+            levels: gsi::Levels::default(),
+            resamplers: Vec::new(),
+            x2apic_api: 0,
+            external: [None; PROCESSORS_MAX as usize],
             kicked: 0,
             is_split,
             seats: Vec::new(),
@@ -101,7 +114,48 @@ impl Chips {
             let mut lapic = LocalApic::new(lapic_config(id));
             lapic.advance(now());
             self.lapics.push(lapic);
+            self.after_reset(id as usize);
         }
+    }
+
+    /// `KVM_X86_QUIRK_LINT0_REENABLED`: the bootstrap vCPU takes the 8259A's interrupts.
+    pub(crate) fn after_reset(&mut self, id: usize) {
+        const LINT0: usize = 3;
+        const EXTINT: u32 = 0x700;
+        if id == 0 {
+            self.change_lapic(id, |state| state.lvt[LINT0] = EXTINT);
+        }
+    }
+
+    /// `KVM_INTERRUPT`.
+    pub(crate) fn raise_external(&mut self, id: usize, vector: u8) -> Answer {
+        if !self.is_split {
+            return Err(libc::ENXIO);
+        }
+        if self.external[id].is_some() {
+            return Err(libc::EEXIST);
+        }
+        self.external[id] = Some(vector);
+        self.change_lapic(id, |state| state.lint[0] = true);
+        Ok(0)
+    }
+
+    /// Whether a vector of `KVM_INTERRUPT` would reach the vCPU.
+    pub(crate) fn accepts_external(&self, id: usize) -> bool {
+        self.is_split && self.external[id].is_none() && self.lapics[id].accepts_external()
+    }
+
+    /// WRMSR to a local APIC; `false` for #GP.
+    pub(crate) fn write_lapic_msr(&mut self, id: usize, index: u32, mut value: u64) -> bool {
+        self.lapics[id].advance(now());
+        match index {
+            // KVM ignores the delivery status, where hardware raises #GP.
+            X2APIC_ICR => value &= !(1 << 12),
+            X2APIC_EOI => self.before_eoi(id),
+            _ => {}
+        }
+        let output = self.lapics[id].write_msr(index, value);
+        output.map(|output| self.route(output, id)).is_ok()
     }
 
     /// Lets timers come to the present, those of processor `id` among them.
@@ -143,54 +197,16 @@ impl Chips {
         is_kicked
     }
 
-    pub(crate) fn advance_pit(&mut self) {
-        let now = now();
-        let due = |pit: &Option<I8254>| pit.as_ref()?.next_deadline().filter(|due| *due <= now);
-        while let Some(due) = due(&self.pit) {
-            let level = self.pit.as_mut().is_some_and(|pit| {
-                pit.advance(due);
-                pit.irq()
-            });
-            self.set_line(0, level);
-        }
-        if let Some(pit) = &mut self.pit {
-            pit.advance(now);
-        }
+    /// A thread may sleep until a timer is due, which may be sooner now.
+    fn deadline_changed(&self) {
+        (self.seats.iter().flatten()).for_each(|seat| seat.look_again());
     }
 
     /// When the next timer is due: that of processor `id`, or the machine's.
     pub(crate) fn deadline(&self, id: usize) -> Option<u64> {
-        let pit = self.pit.as_ref().and_then(I8254::next_deadline);
+        let pit = self.pit.as_ref().and_then(pit::Pit::deadline);
         let own = self.lapics[id].next_deadline();
         [own, pit].into_iter().flatten().min()
-    }
-
-    /// Drives an interrupt line, by the number that the VMM has for it.
-    pub(crate) fn set_line(&mut self, line: u32, level: bool) {
-        if line < 24 {
-            self.lines = self.lines & !(1 << line) | u32::from(level) << line;
-        }
-        for route in self.routes.of(line) {
-            match route {
-                Route::Pic(pin) => self.pic.set_line(pin, level),
-                Route::IoApic(pin) => self.ioapic.set_line(pin, level),
-                Route::Message(address, data) if level => {
-                    self.send_message(address, data);
-                }
-                Route::Message(..) => {}
-            }
-        }
-        self.settle();
-    }
-
-    /// Sends an MSI; how many processors take it.
-    pub(crate) fn send_message(&mut self, address: u64, data: u32) -> usize {
-        // KVM ignores these bits, and QEMU leaves them out: its devices pass only the offset in the
-        // window, and its I/O APIC does not say that a level is asserted.
-        let message = msi_message(MSI_WINDOW | address & 0xf_ffff, data | MSI_ASSERT);
-        let taken = message.map_or(0, |message| deliver(&message, &mut self.lapics, None));
-        self.wake();
-        taken
     }
 
     /// Carries what waits in the I/O APIC and the 8259A pair to the processors.
@@ -220,7 +236,7 @@ impl Chips {
     }
 
     /// Does what a processor's local APIC has to say.
-    pub(crate) fn route(&mut self, output: Option<Output>, sender: usize) {
+    fn route(&mut self, output: Option<Output>, sender: usize) {
         match output {
             Some(Output::EndOfInterrupt(vector)) if self.is_split => self.ended = Some(vector),
             Some(Output::EndOfInterrupt(vector)) => self.ioapic.end_of_interrupt(vector),
@@ -243,7 +259,11 @@ impl Chips {
     pub(crate) fn acknowledge(&mut self, id: usize) -> Option<u8> {
         let vector = match self.lapics[id].acknowledge()? {
             Pending::Vector(vector) => vector,
-            Pending::External => self.pic.acknowledge(),
+            Pending::External if self.is_split => {
+                self.lapics[id].set_lint(0, false);
+                self.external[id].take()?
+            }
+            Pending::External => self.with_pic(I8259Pair::acknowledge),
         };
         self.settle();
         Some(vector)
@@ -255,7 +275,7 @@ impl Chips {
     }
 
     fn has_timer_at(&self, port: u16) -> bool {
-        self.pit.is_some() && is_in(I8254::PORTS, port)
+        self.pit.as_ref().is_some_and(|pit| pit.has_port(port))
     }
 
     /// Makes an access to a port; `false` if no chip here has it.
@@ -263,23 +283,14 @@ impl Chips {
         if !self.has_port(port) {
             return false;
         }
-        if !self.has_timer_at(port) {
-            match access {
-                Access::Read(data) => self.pic.read(port, data),
-                Access::Write(data) => self.pic.write(port, data),
-            }
-            self.settle();
+        if self.has_timer_at(port) {
+            self.access_pit(port, access);
             return true;
         }
-        self.advance_pit();
-        if let Some(pit) = &mut self.pit {
-            match access {
-                Access::Read(data) => pit.read(port, data),
-                Access::Write(data) => pit.write(port, data),
-            }
-        }
-        // A thread may sleep until the timer is due, which may be sooner now.
-        (self.seats.iter().flatten()).for_each(|seat| seat.look_again());
+        self.with_pic(|pic| match access {
+            Access::Read(data) => pic.read(port, data),
+            Access::Write(data) => pic.write(port, data),
+        });
         self.settle();
         true
     }
@@ -296,6 +307,9 @@ impl Chips {
             match access {
                 Access::Read(data) => self.lapics[id].read(offset, data),
                 Access::Write(data) => {
+                    if offset == EOI {
+                        self.before_eoi(id);
+                    }
                     let output = self.lapics[id].write(offset, data);
                     self.route(output, id);
                 }
@@ -311,7 +325,8 @@ impl Chips {
             }
             return true;
         }
-        let Some(offset) = within(IOAPIC, IoApic::LENGTH).filter(|_| !self.is_split) else {
+        let Some(offset) = within(self.ioapic_base, IoApic::LENGTH).filter(|_| !self.is_split)
+        else {
             return false;
         };
         match access {

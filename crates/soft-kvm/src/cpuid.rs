@@ -1,38 +1,57 @@
 //! The processor that guests see: what there is, and what of it a VMM describes.
 
+use std::ffi::c_int;
+
 use kvm_bindings::{KVM_CPUID_FLAG_SIGNIFCANT_INDEX, kvm_cpuid_entry2};
-use x86_dbt::{Cpuid, Features, Vendor};
+use x86_dbt::{Cpuid, CpuidEntry, Features, Vendor};
 
 use crate::clock::HZ;
+use crate::require;
 
 /// Leaves of a hypervisor: its name, and what it offers.
 const HYPERVISOR: u32 = 0x4000_0000;
-/// No delays after ports, kvmclock by its new MSRs, and that it is the same on all processors.
-const OFFERED: u32 = 1 << 1 | 1 << 3 | 1 << 24;
+/// kvmclock by both sets of MSRs, no delays after ports, asynchronous page faults, steal time,
+/// paravirtual EOI, and a clock that is the same on all vCPUs.
+const OFFERED: u32 = 0b111_1011 | 1 << 24;
+/// As KVM has them.
+const ENTRIES_MAX: usize = 256;
 
+/// In leaf 1's EDX.
+const MTRR: u32 = 1 << 12;
 /// In leaf 1's ECX.
 const XSAVE: u32 = 1 << 26;
 /// In leaf 7's EBX.
 const TSC_ADJUST: u32 = 1 << 1;
-const AVX2: u32 = 1 << 5;
+const BMI: u32 = 1 << 3 | 1 << 8;
 
 /// Processor `id` before a VMM has described it: with all that there is.
 pub(crate) fn processor(id: u32) -> Cpuid {
     let [a, b, c] = [*b"KVMK", *b"VMKV", *b"M\0\0\0"].map(u32::from_le_bytes);
-    let cpuid = Cpuid::new(Vendor::Amd, Features::DEFAULT, HZ.into())
+    let mut features = Features::DEFAULT;
+    features.leaf1_edx |= MTRR;
+    let cpuid = Cpuid::new(Vendor::Amd, features, HZ.into())
         .with_apic_id(id as u8)
         .with_tsc_adjust()
         .with_hypervisor([[HYPERVISOR + 1, a, b, c], [OFFERED, 0, 0, 0]]);
     with_avx2(cpuid)
 }
 
-/// The processor that a VMM describes, as far as there is one.
-pub(crate) fn described(id: u32, entries: &[kvm_cpuid_entry2]) -> Cpuid {
+/// The processor that a VMM describes. As with KVM, CPUID answers with the VMM's values, even
+/// where they offer a feature that is not [`supported`].
+pub(crate) fn described(entries: &[kvm_cpuid_entry2]) -> Result<Cpuid, c_int> {
+    if entries.len() > ENTRIES_MAX {
+        return Err(libc::E2BIG);
+    }
+    let subleaf = |entry: &kvm_cpuid_entry2| {
+        (entry.flags & KVM_CPUID_FLAG_SIGNIFCANT_INDEX != 0).then_some(entry.index)
+    };
     let leaf = |function| {
-        let found = entries.iter().find(|entry| entry.function == function);
+        let found = entries
+            .iter()
+            .find(|entry| entry.function == function && subleaf(entry).unwrap_or(0) == 0);
         found.copied().unwrap_or_default()
     };
-    let is_intel = leaf(0).ebx.to_le_bytes() == *b"Genu";
+    let is_amd = matches!(&leaf(0).ebx.to_le_bytes(), b"Auth" | b"Hygo");
     let features = Features {
         leaf1_edx: leaf(1).edx,
         leaf1_ecx: leaf(1).ecx,
@@ -41,20 +60,35 @@ pub(crate) fn described(id: u32, entries: &[kvm_cpuid_entry2]) -> Cpuid {
         ext_edx: leaf(0x8000_0001).edx,
         ext_ecx: leaf(0x8000_0001).ecx,
     };
-    let processors = (leaf(1).ebx >> 16 & 0x7f).max(1);
-    let hypervisor = [leaf(HYPERVISOR), leaf(HYPERVISOR + 1)];
-    let mut hypervisor = hypervisor.map(|leaf| [leaf.eax, leaf.ebx, leaf.ecx, leaf.edx]);
-    hypervisor[1][0] &= OFFERED;
-    let vendor = if is_intel { Vendor::Intel } else { Vendor::Amd };
+    let [physical_bits, linear_bits, ..] = leaf(0x8000_0008).eax.to_le_bytes();
+    require(matches!(linear_bits, 0 | 48 | 57))?;
+    let answers = entries.iter().map(|entry| CpuidEntry {
+        leaf: entry.function,
+        subleaf: subleaf(entry),
+        registers: [entry.eax, entry.ebx, entry.ecx, entry.edx],
+    });
+    let vendor = if is_amd { Vendor::Amd } else { Vendor::Intel };
     let mut cpuid = Cpuid::new(vendor, features, HZ.into())
-        .with_apic_id(id as u8)
-        .with_processors(processors as u8)
-        .with_hypervisor(hypervisor);
+        .with_entries(answers)
+        .with_physical_bits(if physical_bits == 0 {
+            36
+        } else {
+            physical_bits
+        })
+        .map_err(|_| libc::EINVAL)?;
     if leaf(7).ebx & TSC_ADJUST != 0 {
         cpuid = cpuid.with_tsc_adjust();
     }
-    let has_avx2 = leaf(1).ecx & XSAVE != 0 && leaf(7).ebx & AVX2 != 0;
-    if has_avx2 { with_avx2(cpuid) } else { cpuid }
+    // The features of x86-64-v3 are implemented together.
+    let needs_v3 = leaf(1).ecx & XSAVE != 0 || leaf(7).ebx & BMI != 0;
+    Ok(if needs_v3 { with_avx2(cpuid) } else { cpuid })
+}
+
+/// The bits of `IA32_APIC_BASE` that must be 0.
+pub(crate) fn reserved_in_apic_base(cpuid: &Cpuid) -> u64 {
+    const X2APIC: u32 = 1 << 21;
+    let lacks_x2apic = cpuid.features().leaf1_ecx & X2APIC == 0;
+    u64::MAX << cpuid.processor().maxphyaddr | 0x2ff | u64::from(lacks_x2apic) << 10
 }
 
 /// The same processor with AVX2, and all that x86-64-v3 has beside it, if the host has that.

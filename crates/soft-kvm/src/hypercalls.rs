@@ -2,7 +2,6 @@
 
 use apic::{DeliveryMode, Destination, Message, Shorthand, Trigger};
 
-use crate::clock::{ClockKind, ClockRequest};
 use crate::platform::Around;
 
 const VAPIC_POLL_IRQ: u64 = 1;
@@ -31,10 +30,7 @@ impl Around<'_> {
             }
             CLOCK_PAIRING if second != 0 => NOT_SUPPORTED,
             CLOCK_PAIRING => {
-                self.own.clocks.push(ClockRequest {
-                    gpa: first,
-                    kind: ClockKind::Pair,
-                });
+                self.own.emulated.paravirt.pairing = Some(first);
                 // The guest reads it at once.
                 self.own.leaves = true;
                 0

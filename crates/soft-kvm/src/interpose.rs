@@ -3,14 +3,31 @@
 //!
 //! All but what is for `/dev/kvm` goes to the kernel as it came.
 
+mod descriptors;
+mod memory;
+mod presence;
+
 use std::ffi::{CStr, c_char, c_int, c_long, c_ulong, c_void};
 
-use crate::argument::Argument;
-use crate::objects::{self, Object};
-use crate::{host, native};
+use kvm_bindings::KVMIO;
 
-/// The type of all of KVM's requests.
-const KVMIO: c_ulong = 0xae;
+use crate::argument::Argument;
+use crate::{host, host_memory, native, objects};
+
+/// Defines functions of the C library as one call each.
+macro_rules! replace {
+    ($([$($name:ident),+] $parameters:tt => $call:expr;)*) => {$($(
+        /// # Safety
+        ///
+        /// As for the C library's.
+        #[unsafe(no_mangle)]
+        unsafe extern "C-unwind" fn $name $parameters -> c_int {
+            // SAFETY: the caller's promise.
+            unsafe { $call }
+        }
+    )+)*};
+}
+use replace;
 
 fn set_errno(errno: c_int) -> c_int {
     // SAFETY: it has no condition.
@@ -20,7 +37,7 @@ fn set_errno(errno: c_int) -> c_int {
     -1
 }
 
-pub(crate) fn answer(answer: c_long) -> c_int {
+fn answer(answer: c_long) -> c_int {
     answer as c_int
 }
 
@@ -29,7 +46,7 @@ pub(crate) fn answer(answer: c_long) -> c_int {
 /// # Safety
 ///
 /// `path` is a C string, or null.
-pub(crate) unsafe fn is_our_kvm(path: *const c_char) -> bool {
+unsafe fn is_our_kvm(path: *const c_char) -> bool {
     // SAFETY: the caller's promise.
     !path.is_null() && unsafe { CStr::from_ptr(path) } == c"/dev/kvm" && !host::has_kvm()
 }
@@ -40,65 +57,19 @@ pub(crate) unsafe fn is_our_kvm(path: *const c_char) -> bool {
 unsafe fn open_at(folder: c_int, path: *const c_char, flags: c_int, mode: c_int) -> c_int {
     // SAFETY: the caller's promise: a C string, unless the call fails for it.
     if unsafe { is_our_kvm(path) } {
-        let file = objects::add(Object::System, 0).unwrap_or_else(set_errno);
-        if file >= 0 && flags & libc::O_CLOEXEC == 0 {
-            // SAFETY: the file is ours.
-            unsafe { libc::syscall(libc::SYS_fcntl, file, libc::F_SETFD, 0) };
-        }
-        return file;
+        return objects::open_system(flags & libc::O_CLOEXEC != 0).unwrap_or_else(set_errno);
     }
     // SAFETY: the caller's promise.
     answer(unsafe { libc::syscall(libc::SYS_openat, folder, path, flags, mode) })
 }
 
-macro_rules! opens {
-    ($($name:ident,)*) => {
-        $(
-            /// # Safety
-            ///
-            /// As for `open`.
-            #[unsafe(no_mangle)]
-            unsafe extern "C-unwind" fn $name(path: *const c_char, flags: c_int, mode: c_int) -> c_int {
-                // SAFETY: the caller's promise.
-                unsafe { open_at(libc::AT_FDCWD, path, flags, mode) }
-            }
-        )*
-    };
-}
-
-// The last two are what the compiler makes of calls without a mode.
-opens!(open, open64, __open_2, __open64_2,);
-
-macro_rules! opens_at {
-    ($($name:ident,)*) => {
-        $(
-            /// # Safety
-            ///
-            /// As for `openat`.
-            #[unsafe(no_mangle)]
-            unsafe extern "C-unwind" fn $name(
-                folder: c_int,
-                path: *const c_char,
-                flags: c_int,
-                mode: c_int,
-            ) -> c_int {
-                // SAFETY: the caller's promise.
-                unsafe { open_at(folder, path, flags, mode) }
-            }
-        )*
-    };
-}
-
-opens_at!(openat, openat64, __openat_2, __openat64_2,);
-
-/// # Safety
-///
-/// As for the C library's.
-#[unsafe(no_mangle)]
-unsafe extern "C-unwind" fn close(file: c_int) -> c_int {
-    objects::remove(file);
-    // SAFETY: the caller's promise.
-    answer(unsafe { libc::syscall(libc::SYS_close, file) })
+// With `_FORTIFY_SOURCE`, calls without a mode become the names that end in `_2`.
+replace! {
+    [open, open64, __open_2, __open64_2](path: *const c_char, flags: c_int, mode: c_int)
+        => open_at(libc::AT_FDCWD, path, flags, mode);
+    [openat, openat64, __openat_2, __openat64_2]
+        (folder: c_int, path: *const c_char, flags: c_int, mode: c_int)
+        => open_at(folder, path, flags, mode);
 }
 
 /// # Safety
@@ -106,13 +77,22 @@ unsafe extern "C-unwind" fn close(file: c_int) -> c_int {
 /// As for the C library's.
 #[unsafe(no_mangle)]
 unsafe extern "C-unwind" fn ioctl(file: c_int, request: c_ulong, argument: *mut c_void) -> c_int {
-    if request >> 8 & 0xff == KVMIO
+    const UFFDIO_REGISTER: u32 = 0xc020_aa00;
+    // The kernel ignores the upper half, into which callers often extend the sign.
+    let code = request as u32;
+    // SAFETY: the caller's promise: it is what this request asks for.
+    let typed = unsafe { Argument::new(argument) };
+    if code >> 8 & 0xff == KVMIO
         && let Some(object) = objects::get(file)
     {
-        let (number, size) = ((request & 0xff) as u32, (request >> 16 & 0x3fff) as usize);
-        // SAFETY: the caller's promise: it is what this request asks for.
-        let argument = unsafe { Argument::new(argument) };
-        return crate::ioctl(&object, number, size, argument).unwrap_or_else(set_errno);
+        return crate::ioctl(&object, code, typed).unwrap_or_else(set_errno);
+    }
+    if code == UFFDIO_REGISTER
+        && let Ok([start, length]) = typed.read::<[u64; 2]>()
+        && (start | length).is_multiple_of(4096)
+        && let Err(errno) = host_memory::make_private(&(start..start.saturating_add(length)))
+    {
+        return set_errno(errno);
     }
     // SAFETY: the caller's promise.
     answer(unsafe { libc::syscall(libc::SYS_ioctl, file, request, argument) })
@@ -131,8 +111,14 @@ unsafe extern "C" fn prctl(
     fourth: c_ulong,
     fifth: c_ulong,
 ) -> c_int {
-    if matches!(option, libc::PR_SET_NO_NEW_PRIVS | libc::PR_SET_SECCOMP) {
+    if matches!(option, libc::PR_SET_NO_NEW_PRIVS | libc::PR_SET_SECCOMP)
+        && crate::fork::owns_state()
+    {
         native::note_filter();
+        // Keeping memory in a file takes system calls that the filter may forbid.
+        if let Err(errno) = host_memory::make_private(&(0..u64::MAX)) {
+            return set_errno(errno);
+        }
     }
     // SAFETY: the caller's promise.
     answer(unsafe { libc::syscall(libc::SYS_prctl, option, second, third, fourth, fifth) })

@@ -8,28 +8,32 @@ mod allocator;
 mod argument;
 mod chips;
 mod clock;
-mod controllers;
 mod cpuid;
 mod delay;
-mod events;
+mod eventfd;
+mod fork;
 mod guest;
 mod host;
+mod host_memory;
 mod hypercalls;
 mod interpose;
+mod ioeventfd;
+mod irqfd;
 mod machine;
+mod mce;
 mod msr_exits;
+mod msrs;
 mod native;
 mod nmis;
 mod objects;
+mod paravirt;
 mod pending;
 mod platform;
-mod presence;
 mod processor;
 mod request;
 mod routes;
 mod run_page;
 mod seat;
-mod shared_memory;
 mod signals;
 mod sleep;
 mod slots;
@@ -44,10 +48,23 @@ use objects::Object;
 /// What a request answers: a number, or the number of an error.
 type Answer = Result<c_int, c_int>;
 
-fn ioctl(object: &Object, number: u32, size: usize, argument: Argument) -> Answer {
+/// `EINVAL` unless `is_valid`.
+fn require(is_valid: bool) -> Answer {
+    if is_valid { Ok(0) } else { Err(libc::EINVAL) }
+}
+
+fn errno() -> c_int {
+    std::io::Error::last_os_error()
+        .raw_os_error()
+        .unwrap_or(libc::EIO)
+}
+
+fn ioctl(object: &Object, request: u32, argument: Argument) -> Answer {
+    let _internal = host_memory::Internal::enter();
     match object {
-        Object::System => system::ioctl(number, argument),
-        Object::Machine(machine) => machine.ioctl(number, argument),
-        Object::Processor(processor) => processor.ioctl(number, size, argument),
+        Object::System => system::ioctl(request, argument),
+        Object::Machine(machine) => machine.ioctl(request, argument),
+        Object::Processor(processor) => processor.ioctl(request, argument),
+        Object::Foreign => Err(libc::EIO),
     }
 }

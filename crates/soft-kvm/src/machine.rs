@@ -1,40 +1,42 @@
 //! A virtual machine: its memory, its chips, and its processors, each of which the VMM runs on a
 //! thread of its own.
 //!
-//! Locks are taken in this order: a processor's, the machine's, and that of the chips.
+//! Locks are taken in this order: host memory's, the vCPUs' by rising id, the machine's, that of
+//! the irqfds, and that of the chips.
 
 use std::collections::BTreeMap;
 use std::ffi::c_int;
+use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use kvm_bindings::*;
 use parking_lot::{Mutex, MutexGuard};
-use pc_devices::I8254;
 
-use crate::allocator;
 use crate::argument::Argument;
-use crate::chips::Chips;
-use crate::clock::{CLOCK_MSRS, ClockRequest, now, wall};
-use crate::events::{Interrupts, IoEvents};
+use crate::chips::{Chips, Source};
+use crate::clock::{now, wall};
 pub(crate) use crate::guest::Guest;
+use crate::ioeventfd::IoEvents;
+use crate::irqfd::Irqfds;
 use crate::msr_exits::MsrRules;
 use crate::objects::{self, Object};
-use crate::processor::{CommonCounter, Processor, TSC_OFFSET};
-use crate::routes::Routes;
-use crate::run_page::{RUN_BYTES, RunPage};
+use crate::processor::{CommonCounter, Processor};
+use crate::routes::{GSIS_MAX, Routes};
+use crate::run_page::RunPage;
 use crate::seat::Seat;
 use crate::slots::Slots;
-use crate::system::{CLOCK_FLAGS, extension};
+use crate::system::{CLOCK_FLAGS, X2APIC_API_FLAGS, extension};
 use crate::zones::Zones;
-use crate::{Answer, controllers, native, request};
+use crate::{Answer, allocator, host_memory, request, require};
 
 pub(crate) const PROCESSORS_MAX: u32 = 32;
 
 #[derive(Debug, Default)]
 pub(crate) struct Machine {
     state: Mutex<State>,
-    chips: OnceLock<Mutex<Chips>>,
+    chips: OnceLock<Arc<Mutex<Chips>>>,
+    irqfds: OnceLock<Irqfds>,
     /// Changes with the machine's memory and rules: processors look before each run.
     version: Arc<AtomicU64>,
 }
@@ -53,8 +55,9 @@ pub(crate) struct State {
     /// What the guest's counters are ahead of the machine's time.
     pub(crate) counter: Option<CommonCounter>,
     /// What kvmclock is ahead of it.
-    clock: u64,
-    interrupts: Option<Interrupts>,
+    pub(crate) clock: u64,
+    /// The flags of `KVM_CAP_X2APIC_API`, which may be enabled before the chips exist.
+    x2apic_api: u32,
     pub(crate) msr_rules: Arc<MsrRules>,
 }
 
@@ -63,23 +66,8 @@ impl State {
         self.version.load(Ordering::SeqCst)
     }
 
-    /// Has all processors [arranged](Guest::arrange) before their next runs.
-    pub(crate) fn note_change(&self) {
-        self.version.fetch_add(1, Ordering::SeqCst);
-    }
-
     fn seats(&self) -> Vec<Arc<Seat>> {
         self.seats.values().cloned().collect()
-    }
-
-    /// Writes the clocks that a guest has asked for, whose counter is `offset` ahead.
-    pub(crate) fn write_clocks(&mut self, clocks: &[ClockRequest], offset: u64) {
-        for request in clocks {
-            let time = now();
-            let kvmclock = time.wrapping_add(self.clock);
-            let bytes = request.bytes(time.wrapping_add(offset), kvmclock);
-            self.slots.write(request.gpa, &bytes);
-        }
     }
 
     /// Refuses processors from this number on. That can be said once, before there are any.
@@ -129,137 +117,157 @@ impl Machine {
 
     /// The same for code that takes the lock by itself.
     pub(crate) fn shared_chips(&self) -> Option<&Mutex<Chips>> {
-        self.chips.get()
+        self.chips.get().map(Arc::as_ref)
+    }
+
+    /// The chips, after all signalled irqfds have reached them.
+    pub(crate) fn flushed_chips(&self) -> Result<MutexGuard<'_, Chips>, c_int> {
+        self.irqfds.get().inspect(|irqfds| irqfds.flush());
+        self.chips()
+    }
+
+    /// Changes the machine while no vCPU is in a run. Each is [arranged](Guest::arrange) anew
+    /// before it touches memory again, so none uses an old mapping or marks an old dirty bitmap.
+    pub(crate) fn change<T>(
+        &self,
+        change: impl FnOnce(&mut State, &mut [MutexGuard<'_, Guest>]) -> T,
+    ) -> T {
+        loop {
+            let seats = self.lock().seats();
+            let mut guests: Vec<_> = seats.iter().map(|seat| seat.guest()).collect();
+            let mut state = self.lock();
+            // Another thread may have created a vCPU meanwhile.
+            if state.seats.len() == seats.len() {
+                self.version.fetch_add(1, Ordering::SeqCst);
+                return change(&mut state, &mut guests);
+            }
+        }
     }
 
     fn create_chips(&self, is_split: bool) -> Answer {
-        if !self.lock().seats.is_empty() {
-            return Err(libc::EEXIST);
+        let state = self.lock();
+        if !state.seats.is_empty() && self.chips.get().is_none() {
+            return Err(if is_split { libc::EEXIST } else { libc::EINVAL });
         }
-        let chips = Mutex::new(Chips::new(is_split));
-        self.chips.set(chips).map_err(|_| libc::EEXIST)?;
-        Ok(0)
-    }
-
-    fn create_timer(&self) -> Answer {
-        let mut chips = self.chips()?;
-        if chips.pit.is_some() {
-            return Err(libc::EEXIST);
-        }
-        let mut pit = I8254::new();
-        pit.advance(now());
-        chips.pit = Some(pit);
-        Ok(0)
-    }
-
-    fn set_slot(&self, region: &kvm_userspace_memory_region) -> Answer {
-        let mut state = self.lock();
-        state.slots.set(region, native::needs_files())?;
-        state.note_change();
-        let seats = state.seats();
-        drop(state);
-        // The VMM may unmap what was there: no processor is in the middle of a run with it.
-        seats.iter().for_each(|seat| drop(seat.guest()));
+        let mut chips = Chips::new(is_split);
+        chips.x2apic_api = state.x2apic_api;
+        self.chips
+            .set(Arc::new(Mutex::new(chips)))
+            .map_err(|_| libc::EEXIST)?;
         Ok(0)
     }
 
     fn set_clock(&self, data: &kvm_clock_data) -> Answer {
-        let passed = match data.flags & KVM_CLOCK_REALTIME {
-            0 => 0,
-            _ => wall().saturating_sub(data.realtime),
-        };
-        let mut state = self.lock();
-        state.clock = data.clock.wrapping_add(passed).wrapping_sub(now());
-        let seats = state.seats();
-        drop(state);
-        for seat in seats {
-            // Guests read it by what was written to their memory for them.
-            let guest = seat.guest();
-            let value = guest.pending.others.get(&CLOCK_MSRS[1]);
-            let request = value.and_then(|value| ClockRequest::of_msr(CLOCK_MSRS[1], *value));
-            if let Some(request) = request {
-                let offset = guest.cpu.state().msrs[TSC_OFFSET];
-                self.lock().write_clocks(&[request], offset);
-            }
-        }
+        require(data.flags & !CLOCK_FLAGS == 0)?;
+        self.change(|state, guests| {
+            let passed = match data.flags & KVM_CLOCK_REALTIME {
+                0 => 0,
+                _ => wall().saturating_sub(data.realtime),
+            };
+            state.clock = data.clock.wrapping_add(passed).wrapping_sub(now());
+            guests
+                .iter_mut()
+                .for_each(|guest| guest.pending.emulated.paravirt.clock_changed());
+        });
         Ok(0)
     }
 
-    fn add_irqfd(self: &Arc<Self>, irqfd: &kvm_irqfd) -> Answer {
-        drop(self.chips()?);
-        let mut state = self.lock();
-        if state.interrupts.is_none() {
-            state.interrupts = Some(Interrupts::new(Arc::downgrade(self))?);
+    fn change_irqfd(&self, request: &kvm_irqfd) -> Answer {
+        let chips = self.chips.get().ok_or(libc::EINVAL)?;
+        if let Some(irqfds) = self.irqfds.get() {
+            return irqfds.change(request);
         }
-        let interrupts = state.interrupts.as_ref().ok_or(libc::EINVAL)?;
-        interrupts.change(irqfd)
+        let new = Irqfds::new(Arc::clone(chips))?;
+        self.irqfds.get_or_init(|| new).change(request)
+    }
+
+    fn enable(&self, request: &kvm_enable_cap) -> Answer {
+        require(request.flags == 0)?;
+        match (request.cap, request.args[0]) {
+            (KVM_CAP_SPLIT_IRQCHIP, pins) if pins <= GSIS_MAX.into() => self.create_chips(true),
+            (KVM_CAP_MAX_VCPU_ID, limit) => self.lock().limit_ids(limit),
+            (KVM_CAP_X86_USER_SPACE_MSR, reasons) => {
+                self.change(|state, _| Arc::make_mut(&mut state.msr_rules).set_reasons(reasons))
+            }
+            (KVM_CAP_X2APIC_API, flags) if flags & !u64::from(X2APIC_API_FLAGS) == 0 => {
+                let mut state = self.lock();
+                state.x2apic_api |= flags as u32;
+                if let Ok(mut chips) = self.chips() {
+                    chips.x2apic_api = state.x2apic_api;
+                }
+                Ok(0)
+            }
+            _ => Err(libc::EINVAL),
+        }
+    }
+
+    fn dirty_log(&self, log: &kvm_dirty_log) -> Answer {
+        // A vCPU marks the pages that it has written when its run ends.
+        let seats = self.lock().seats();
+        seats.iter().for_each(|seat| drop(seat.guest()));
+        self.lock().slots.take_log(log)
+    }
+
+    fn set_routes(&self, argument: Argument) -> Answer {
+        let [count, flags] = argument.read::<[u32; 2]>()?;
+        require(count <= GSIS_MAX && flags == 0)?;
+        let mut chips = self.flushed_chips().map_err(|_| libc::EINVAL)?;
+        chips.routes = Routes::of_entries(&argument.list()?, chips.is_split)?;
+        Ok(0)
+    }
+
+    fn signal_msi(&self, message: &kvm_msi) -> Answer {
+        require(message.flags & !KVM_MSI_VALID_DEVID == 0)?;
+        let address = u64::from(message.address_hi) << 32 | u64::from(message.address_lo);
+        let mut chips = self.chips().map_err(|_| libc::EINVAL)?;
+        Ok(chips.send_message(address, message.data))
     }
 
     pub(crate) fn ioctl(self: &Arc<Self>, number: u32, argument: Argument) -> Answer {
         match number {
             request::CHECK_EXTENSION => Ok(extension(argument.number() as u32)),
-            request::CREATE_VCPU => self.create_processor(argument.number()),
-            request::SET_USER_MEMORY_REGION => self.set_slot(&argument.read()?),
-            request::GET_DIRTY_LOG => self.lock().slots.take_log(&argument.read()?),
-            // The first two are for hardware only; but QEMU's first version of them is refused once
-            // processors run.
-            request::SET_IDENTITY_MAP_ADDR if !self.lock().seats.is_empty() => Err(libc::EINVAL),
-            request::SET_NR_MMU_PAGES
-            | request::SET_TSS_ADDR
-            | request::SET_IDENTITY_MAP_ADDR
-            | request::REINJECT_CONTROL => Ok(0),
+            request::ENABLE_CAP => self.enable(&argument.read()?),
+            request::CREATE_VCPU => {
+                self.change(|state, _| self.create_processor(state, argument.number()))
+            }
+            request::SET_USER_MEMORY_REGION => host_memory::set_slot(self, &argument.read()?),
+            request::GET_DIRTY_LOG => self.dirty_log(&argument.read()?),
+            // These three grant KVM memory that it needs on some hardware only.
+            request::SET_IDENTITY_MAP_ADDR => require(self.lock().seats.is_empty()),
+            request::SET_TSS_ADDR => require(argument.number() <= 0xffff_d000),
+            request::SET_NR_MMU_PAGES => require(argument.number() >= 64),
             request::REGISTER_COALESCED_MMIO => self.lock().zones.change(&argument.read()?, true),
             request::UNREGISTER_COALESCED_MMIO => {
                 self.lock().zones.change(&argument.read()?, false)
             }
-            request::CREATE_IRQCHIP => self.create_chips(false),
-            request::ENABLE_CAP => {
-                let wanted = argument.read::<kvm_enable_cap>()?;
-                match wanted.cap {
-                    KVM_CAP_SPLIT_IRQCHIP => self.create_chips(true),
-                    KVM_CAP_MAX_VCPU_ID => self.lock().limit_ids(wanted.args[0]),
-                    KVM_CAP_X86_USER_SPACE_MSR => self
-                        .lock()
-                        .change_msr_rules(|rules| rules.set_reasons(wanted.args[0])),
-                    _ => Err(libc::EINVAL),
-                }
-            }
             request::X86_SET_MSR_FILTER => {
                 let filter = argument.read()?;
-                self.lock()
-                    .change_msr_rules(|rules| rules.set_filter(&filter))
+                self.change(|state, _| Arc::make_mut(&mut state.msr_rules).set_filter(&filter))
             }
-            request::IRQ_LINE => {
-                let line = argument.read::<kvm_irq_level>()?;
-                // SAFETY: it is the form that KVM reads.
-                let number = unsafe { line.__bindgen_anon_1.irq };
-                self.chips()?.set_line(number, line.level != 0);
-                Ok(0)
+            request::CREATE_IRQCHIP => self.create_chips(false),
+            request::IRQ_LINE | request::IRQ_LINE_STATUS => {
+                let [gsi, level] = argument.read::<[u32; 2]>()?;
+                let status = self.chips()?.set_gsi(gsi, Source::Vmm, level != 0);
+                if number == request::IRQ_LINE {
+                    Ok(0)
+                } else {
+                    argument.write(status)
+                }
             }
             request::GET_IRQCHIP => {
-                let mut chip = argument.read()?;
-                controllers::get(&*self.chips()?, &mut chip)?;
-                argument.write(chip)
+                argument.write(self.flushed_chips()?.irqchip(argument.read()?)?)
             }
-            request::SET_IRQCHIP => controllers::set(&mut *self.chips()?, &argument.read()?),
-            request::SET_GSI_ROUTING => {
-                self.chips()?.routes = Routes::of_entries(&argument.list()?)?;
-                Ok(0)
-            }
-            request::CREATE_PIT2 => self.create_timer(),
-            request::GET_PIT2_OR_VCPU_EVENTS => {
-                argument.write(controllers::timer(&*self.chips()?)?)
-            }
-            request::SET_PIT2_OR_VCPU_EVENTS => {
-                controllers::set_timer(&mut *self.chips()?, &argument.read()?)
-            }
-            request::SIGNAL_MSI => {
-                let message = argument.read::<kvm_msi>()?;
-                let address = u64::from(message.address_hi) << 32 | u64::from(message.address_lo);
-                let taken = self.chips()?.send_message(address, message.data);
-                c_int::try_from(taken).map_err(|_| libc::EINVAL)
-            }
-            request::IRQFD => self.add_irqfd(&argument.read()?),
+            request::SET_IRQCHIP => self.flushed_chips()?.set_irqchip(&argument.read()?),
+            request::SET_GSI_ROUTING => self.set_routes(argument),
+            request::CREATE_PIT2 => self
+                .chips()
+                .map_err(|_| libc::ENOENT)?
+                .create_pit(&argument.read()?),
+            request::GET_PIT2 => argument.write(self.chips()?.pit_state()?),
+            request::SET_PIT2 => self.chips()?.set_pit_state(argument.read()?),
+            request::REINJECT_CONTROL => self.chips()?.set_reinjection(argument.read::<u8>()? != 0),
+            request::SIGNAL_MSI => self.signal_msi(&argument.read()?),
+            request::IRQFD => self.change_irqfd(&argument.read()?),
             request::IOEVENTFD => self.lock().events.change(&argument.read()?),
             request::SET_CLOCK => self.set_clock(&argument.read()?),
             request::GET_CLOCK => argument.write(self.lock().clock_data()),
@@ -278,8 +286,7 @@ impl Machine {
         }
     }
 
-    fn create_processor(self: &Arc<Self>, id: u64) -> Answer {
-        let mut state = self.lock();
+    fn create_processor(self: &Arc<Self>, state: &mut State, id: u64) -> Answer {
         let limit = state.ids_limit.unwrap_or(PROCESSORS_MAX);
         let id = u32::try_from(id).ok().filter(|&id| id < limit);
         let id = id.ok_or(libc::EINVAL)?;
@@ -289,23 +296,28 @@ impl Machine {
         if state.seats.len() == 1 {
             // From now on the first one runs at the same time as others.
             state.slots.share();
-            state.note_change();
         }
         let mut guest = Guest::new(id, state.slots.ram()?.0)?;
         guest.pending.events = state.events.clone();
         guest.pending.zones = state.zones.clone();
-        guest.arrange(&mut state)?;
-        let file = objects::create(RUN_BYTES)?;
-        let page = Arc::new(RunPage::map(file)?);
+        guest.arrange(state)?;
+        if id != 0 && self.chips.get().is_some() {
+            guest.mp_state = KVM_MP_STATE_UNINITIALIZED;
+        }
+        // A vCPU that is plugged in later has the time of the others.
+        guest
+            .cpu
+            .set_tsc_offset(state.counter.map_or(0, |counter| counter.offset));
+        guest.pending.emulated.paravirt.clock_changed();
+        let file = objects::create_file()?;
+        let page = Arc::new(RunPage::map(file.as_raw_fd())?);
         state.zones.offer(page.ring());
         let seat = Arc::new(Seat::new(guest, Arc::clone(&page)));
         if let Ok(mut chips) = self.chips() {
             chips.add_processor(id, Arc::clone(&seat));
         }
         state.seats.insert(id, Arc::clone(&seat));
-        drop(state);
         let processor = Processor::new(Arc::clone(self), id, seat, page);
-        objects::put(file, Object::Processor(Arc::new(processor)));
-        Ok(file)
+        objects::register(file, Object::Processor(Arc::new(processor)))
     }
 }

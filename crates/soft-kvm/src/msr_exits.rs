@@ -9,7 +9,7 @@ use kvm_bindings::*;
 use x86_dbt::MsrAnswer;
 
 use crate::Answer;
-use crate::machine::State;
+use crate::msrs::is_known;
 
 /// What all processors of a machine follow.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -102,20 +102,6 @@ impl MsrRules {
     }
 }
 
-impl State {
-    /// Changes what all processors follow.
-    pub(crate) fn change_msr_rules(
-        &mut self,
-        change: impl FnOnce(&mut MsrRules) -> Answer,
-    ) -> Answer {
-        let mut rules = (*self.msr_rules).clone();
-        change(&mut rules)?;
-        self.msr_rules = Arc::new(rules);
-        self.note_change();
-        Ok(0)
-    }
-}
-
 /// RDMSR or WRMSR of a register that the VMM is asked about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MsrQuestion {
@@ -162,24 +148,6 @@ impl MsrExits {
         });
         Some(MsrAnswer::Later)
     }
-}
-
-/// Whether there can be a register of this number: processors have two ranges, AMD's a third, and
-/// hypervisors one each.
-pub(crate) fn is_known(index: u32) -> bool {
-    matches!(index >> 16, 0 | 0xc000 | 0xc001 | 0x4000 | 0x4b56)
-}
-
-/// Whether a guest has the register. Others of those that are [known](is_known) are 0 until they
-/// are written, since systems read some without looking whether they are there.
-pub(crate) fn is_offered(index: u32) -> bool {
-    let is_hidden = matches!(
-        index,
-        // SPEC_CTRL, PRED_CMD and FLUSH_CMD; banks of machine checks; x2APIC, of which this asks
-        // only where there is none.
-        0x48 | 0x49 | 0x10b | 0x400..0x480 | 0x800..0xc00
-    );
-    is_known(index) && !is_hidden
 }
 
 #[cfg(test)]

@@ -173,7 +173,7 @@ impl NativeTime for Around<'_> {
     }
 
     fn is_interrupted(&mut self) -> bool {
-        self.own.nmi || self.interrupt_pending()
+        self.own.nmis > 0 || self.interrupt_pending()
     }
 
     fn is_over(&mut self) -> bool {

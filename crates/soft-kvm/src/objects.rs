@@ -1,92 +1,151 @@
-//! Descriptors that KVM would have given. Each is a file in memory, so that `mmap` and `dup` need
-//! no answer of ours.
+//! The descriptors of `/dev/kvm`, of VMs and of vCPUs.
+//!
+//! Each is a memfd, so the kernel serves `mmap` of `kvm_run`. A table maps descriptor numbers to
+//! objects, and an object lives until its last number is closed. The file's length tells its kind
+//! in a process that inherited or received the descriptor.
 
 use std::ffi::c_int;
-use std::sync::Arc;
+use std::ops::RangeInclusive;
+use std::os::fd::{AsRawFd, FromRawFd, IntoRawFd, OwnedFd};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use parking_lot::RwLock;
-
-use crate::Answer;
 use crate::machine::Machine;
 use crate::processor::Processor;
+use crate::{Answer, errno, fork};
 
-/// What a descriptor is for.
+/// The object behind a descriptor.
 #[derive(Clone, Debug)]
 pub(crate) enum Object {
     System,
     Machine(Arc<Machine>),
     Processor(Arc<Processor>),
+    /// A VM or vCPU of another address space, which KVM refuses to serve.
+    Foreign,
 }
 
-/// By descriptor: each request looks here, and descriptors are small numbers.
-static OBJECTS: RwLock<Vec<Option<Object>>> = RwLock::new(Vec::new());
-
-fn place(file: c_int) -> usize {
-    usize::try_from(file).unwrap_or(usize::MAX)
+#[derive(Clone, Debug)]
+pub(crate) struct Entry {
+    object: Object,
+    inode: libc::ino_t,
 }
 
-/// A new descriptor, of a file of so many bytes.
-pub(crate) fn add(object: Object, bytes: usize) -> Answer {
-    let file = create(bytes)?;
-    put(file, object);
-    Ok(file)
+/// Indexed by descriptor number.
+pub(crate) type Table = Vec<Option<Entry>>;
+
+/// The standard library's lock, as a child may unlock it after `fork`.
+static TABLE: RwLock<Table> = RwLock::new(Vec::new());
+
+/// Arbitrary lengths that mark our files: `/dev/kvm`, and all others, with room for `kvm_run`.
+const SYSTEM_LENGTH: libc::off_t = 0x1ae;
+const OBJECT_LENGTH: libc::off_t = 0x31ae;
+
+fn table() -> RwLockReadGuard<'static, Table> {
+    TABLE.read().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A file without an object yet.
-pub(crate) fn create(bytes: usize) -> Answer {
+pub(crate) fn table_mut() -> RwLockWriteGuard<'static, Table> {
+    TABLE.write().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn entry(fd: c_int) -> Option<Entry> {
+    table().get(usize::try_from(fd).ok()?)?.clone()
+}
+
+fn memfd(length: libc::off_t, flags: u32) -> Result<OwnedFd, c_int> {
     // SAFETY: the name is a C string.
-    let file = unsafe { libc::memfd_create(c"soft-kvm".as_ptr(), libc::MFD_CLOEXEC) };
-    let bytes = libc::off_t::try_from(bytes).map_err(|_| libc::EINVAL)?;
-    // SAFETY: the file is new, and this process's own.
-    if file < 0 || unsafe { libc::ftruncate(file, bytes) } < 0 {
-        return Err(libc::EMFILE);
+    let fd = unsafe { libc::memfd_create(c"soft-kvm".as_ptr(), flags) };
+    if fd < 0 {
+        return Err(errno());
+    }
+    // SAFETY: the descriptor is new.
+    let file = unsafe { OwnedFd::from_raw_fd(fd) };
+    // SAFETY: the file is ours.
+    if unsafe { libc::ftruncate(fd, length) } < 0 {
+        return Err(errno());
     }
     Ok(file)
 }
 
-pub(crate) fn put(file: c_int, object: Object) {
-    let place = place(file);
-    let mut objects = OBJECTS.write();
-    if objects.len() <= place {
-        objects.resize(place + 1, None);
+/// Opens `/dev/kvm`.
+pub(crate) fn open_system(closes_on_exec: bool) -> Answer {
+    let flags = if closes_on_exec { libc::MFD_CLOEXEC } else { 0 };
+    register(memfd(SYSTEM_LENGTH, flags)?, Object::System)
+}
+
+/// A file for a VM or a vCPU.
+pub(crate) fn create_file() -> Result<OwnedFd, c_int> {
+    memfd(OBJECT_LENGTH, libc::MFD_CLOEXEC)
+}
+
+/// Hands `file` to the VMM as the descriptor of `object`.
+pub(crate) fn register(file: OwnedFd, object: Object) -> Answer {
+    let inode = status(file.as_raw_fd()).ok_or_else(errno)?.st_ino;
+    set(file.as_raw_fd(), Some(Entry { object, inode }));
+    Ok(file.into_raw_fd())
+}
+
+fn set(fd: c_int, entry: Option<Entry>) {
+    let Some(index) = usize::try_from(fd).ok().filter(|_| fork::owns_state()) else {
+        return;
+    };
+    let mut table = table_mut();
+    if table.len() <= index {
+        table.resize(index + 1, None);
     }
-    // One whose descriptor was closed without this library's `close`. Its end closes others, which
-    // looks here again.
-    let old = objects[place].replace(object);
-    drop(objects);
+    let old = std::mem::replace(&mut table[index], entry);
+    // Dropping a VM closes descriptors, which takes the lock again.
+    drop(table);
     drop(old);
 }
 
-/// The object of a descriptor, or of the one that it was duplicated from.
-pub(crate) fn get(file: c_int) -> Option<Object> {
-    let own = OBJECTS.read().get(place(file)).cloned().flatten();
-    own.or_else(|| {
-        let wanted = identity(file)?;
-        let objects = OBJECTS.read();
-        let all = (0..).zip(&*objects);
-        let mut all = all.filter_map(|(file, object)| Some((file, object.as_ref()?)));
-        let (_, object) = all.find(|(other, _)| identity(*other) == Some(wanted))?;
-        let object = object.clone();
-        drop(objects);
-        put(file, object.clone());
-        Some(object)
-    })
+/// The object behind `fd`; `None` for other files.
+pub(crate) fn get(fd: c_int) -> Option<Object> {
+    Some(entry(fd).or_else(|| recognize(fd))?.object)
 }
 
-/// Must come before a descriptor is closed.
-pub(crate) fn remove(file: c_int) {
-    let place = place(file);
-    if matches!(OBJECTS.read().get(place), Some(Some(_))) {
-        // Dropped after the lock is released: a machine's end closes descriptors, too.
-        let _object = OBJECTS.write()[place].take();
+/// For a descriptor that was inherited, received over a socket, or duplicated by a raw system call.
+#[cold]
+fn recognize(fd: c_int) -> Option<Entry> {
+    let status = status(fd).filter(|status| status.st_nlink == 0)?;
+    let inode = status.st_ino;
+    let object = match status.st_size {
+        SYSTEM_LENGTH => Object::System,
+        OBJECT_LENGTH => {
+            let table = table();
+            let original = table.iter().flatten().find(|entry| entry.inode == inode);
+            original.map_or(Object::Foreign, |entry| entry.object.clone())
+        }
+        _ => return None,
+    };
+    let entry = Some(Entry { object, inode });
+    set(fd, entry.clone());
+    entry
+}
+
+/// Must follow each successful duplication of `from`.
+pub(crate) fn duplicated(from: c_int, to: c_int) {
+    let original = entry(from);
+    if original.is_some() || entry(to).is_some() {
+        set(to, original);
     }
 }
 
-/// The file behind a descriptor.
-fn identity(file: c_int) -> Option<(libc::dev_t, libc::ino_t)> {
+/// Must accompany the closing of descriptors.
+pub(crate) fn remove(fds: RangeInclusive<u32>) {
+    let end = table().len();
+    for fd in fds
+        .take_while(|&fd| (fd as usize) < end)
+        .map(u32::cast_signed)
+    {
+        if entry(fd).is_some() {
+            set(fd, None);
+        }
+    }
+}
+
+fn status(fd: c_int) -> Option<libc::stat> {
     // SAFETY: plain data.
     let mut status: libc::stat = unsafe { std::mem::zeroed() };
     // SAFETY: the call writes to `status`.
-    let found = unsafe { libc::fstat(file, &raw mut status) } == 0;
-    found.then_some((status.st_dev, status.st_ino))
+    (unsafe { libc::fstat(fd, &raw mut status) } == 0).then_some(status)
 }

@@ -5,14 +5,15 @@
 //! next run executes that again, and finds the answers here. So nothing of an exit is on a stack,
 //! and a VMM may save, change or drop a processor in the middle of one.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 
 use x86_dbt::{MsrAnswer, RealTimeBudget};
 
-use crate::clock::{self, ClockRequest};
+use crate::clock;
 use crate::delay::Delay;
-use crate::events::IoEvents;
+use crate::ioeventfd::IoEvents;
 use crate::msr_exits::MsrExits;
+use crate::msrs::EmulatedMsrs;
 use crate::run_page::{DeviceAccess, Kind};
 use crate::zones::Zones;
 
@@ -42,8 +43,10 @@ pub(crate) struct Pending {
     pub(crate) msrs: MsrExits,
     /// The latest exit, if the VMM answers it.
     pub(crate) asked: Option<Asked>,
-    /// The latest exit was a write, by which no device says that it has written to memory.
-    pub(crate) has_written: bool,
+    /// The first of `exits` is a write to protected host memory, which the next run repeats.
+    pub(crate) has_faulted: bool,
+    /// The reason of an exit that has no details.
+    pub(crate) plain_exit: Option<u32>,
     /// The VMM's answers to the reads of the instruction at `answered_at`, and how many of them it
     /// has taken.
     answers: Vec<[u8; 8]>,
@@ -56,7 +59,9 @@ pub(crate) struct Pending {
     /// A vector that the VMM injects.
     pub(crate) interrupt: Option<u8>,
     pub(crate) exception: Option<Injected>,
-    pub(crate) nmi: bool,
+    /// NMIs that wait until the guest does not block them, and one that does not wait.
+    pub(crate) nmis: u8,
+    pub(crate) is_nmi_injected: bool,
     /// A debugger does not want interrupts while it steps.
     pub(crate) blocks_interrupts: bool,
     /// The VMM wants to hear when an interrupt could be injected, and whether that is so.
@@ -65,10 +70,8 @@ pub(crate) struct Pending {
     /// CR8 and the APIC's base where there is no APIC here.
     pub(crate) priority: u8,
     pub(crate) apic_base: u64,
-    /// Model-specific registers that only keep what is written.
-    pub(crate) others: HashMap<u32, u64>,
-    /// Where the guest wants to read kvmclock.
-    pub(crate) clocks: Vec<ClockRequest>,
+    pub(crate) apic_base_reserved: u64,
+    pub(crate) emulated: EmulatedMsrs,
     pub(crate) events: IoEvents,
     pub(crate) zones: Zones,
     budget: RealTimeBudget,
@@ -86,6 +89,17 @@ impl Pending {
         if self.answered_at != now {
             self.drop_answers();
         }
+    }
+
+    /// Whether the VMM has injected an event that the next run delivers first.
+    pub(crate) fn has_injection(&self) -> bool {
+        self.exception.is_some() || self.interrupt.is_some() || self.is_nmi_injected
+    }
+
+    /// Whether `IA32_APIC_BASE` can have this value.
+    pub(crate) fn is_apic_base(&self, value: u64) -> bool {
+        let is_x2apic_while_disabled = value >> 10 & 3 == 1;
+        value & self.apic_base_reserved == 0 && !is_x2apic_while_disabled
     }
 
     fn drop_answers(&mut self) {
@@ -133,6 +147,7 @@ impl Pending {
     pub(crate) fn forget(&mut self) {
         self.drop_answers();
         self.exits.clear();
+        self.has_faulted = false;
         (self.msrs.question, self.asked) = (None, None);
     }
 

@@ -1,12 +1,13 @@
 //! All that one processor reaches during a run: chips that are here, and the VMM's devices.
 
 use apic::LocalApic;
+use kvm_bindings::KVM_EXIT_SET_TPR;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use x86_dbt::{Clock, InterruptSource, Mmio, MsrAnswer, PortIo};
 
-use crate::chips::{APIC_BASE, Access, Chips};
-use crate::clock::{CLOCK_MSRS, ClockRequest, now};
-use crate::msr_exits::is_offered;
+use crate::chips::{Access, Chips};
+use crate::clock::now;
+use crate::msrs::{APIC_BASE, EmulatedMsrs, TSC, TSC_ADJUST, TSC_DEADLINE};
 use crate::pending::Pending;
 use crate::run_page::Kind;
 
@@ -31,6 +32,36 @@ impl<'a> Around<'a> {
         Some(MutexGuard::map(self.chips()?, |chips| {
             &mut chips.lapics[id]
         }))
+    }
+
+    /// Whether the VMM waits to inject an interrupt, and only the guest's flags can prevent that.
+    fn awaits_window(&self) -> bool {
+        self.own.wants_window
+            && !self.own.has_window
+            && self
+                .chips()
+                .is_none_or(|chips| chips.accepts_external(self.id))
+    }
+
+    /// An access of the guest to an MSR that is not the processor's own.
+    fn emulate_msr(&mut self, index: u32, written: Option<u64>) -> Option<MsrAnswer> {
+        let emulated = &mut self.own.emulated;
+        if written.is_some() && matches!(index, TSC | TSC_ADJUST) {
+            emulated.paravirt.clock_changed();
+            self.own.leaves = true;
+        }
+        if !EmulatedMsrs::owns(index) {
+            return None;
+        }
+        let result = match written {
+            Some(value) => emulated.write(index, value, false).then_some(0),
+            None => emulated.read(index, false),
+        };
+        // The guest reads the structure at once.
+        self.own.leaves |= emulated.paravirt.is_due(self.own.now);
+        result
+            .map(MsrAnswer::Done)
+            .or_else(|| self.own.msrs.access(index, written, true))
     }
 
     /// Leaves the guest if an interrupt has ended of which the VMM's own I/O APIC is to hear.
@@ -59,10 +90,13 @@ impl PortIo for Around<'_> {
         self.own.take_wait()
     }
 
-    /// The processor stops once for all elements. The VMM gets one exit for those of INS, and one
-    /// for each of OUTS, as from KVM: Firecracker drops a write that has several.
     fn takes_strings(&self) -> bool {
         true
+    }
+
+    /// As with KVM, each element of OUTS is an exit, at which the registers show the progress.
+    fn takes_string_writes(&self) -> bool {
+        false
     }
 
     fn port_read_string(&mut self, port: u16, size: usize, data: &mut [u8]) {
@@ -87,10 +121,13 @@ impl Mmio for Around<'_> {
     fn mmio_write(&mut self, gpa: u64, data: &[u8]) {
         let write = |mut chips: MutexGuard<'_, Chips>| {
             let is_here = chips.memory(gpa, self.id, Access::Write(data));
-            is_here.then(|| chips.take_ended())
+            is_here.then(|| (chips.take_ended(), chips.deadline(self.id)))
         };
         match self.chips().and_then(write) {
-            Some(ended) => self.tell_end(ended),
+            Some((ended, deadline)) => {
+                self.own.hurry(deadline);
+                self.tell_end(ended);
+            }
             None => self.own.write(Kind::Memory, gpa, data),
         }
     }
@@ -98,30 +135,32 @@ impl Mmio for Around<'_> {
 
 impl InterruptSource for Around<'_> {
     fn interrupt_pending(&mut self) -> bool {
-        if self.own.is_finishing() || self.own.blocks_interrupts {
+        if self.own.is_finishing() || self.own.has_injection() || self.own.blocks_interrupts {
             return false;
         }
-        let own = &self.own;
-        let is_wanted = own.interrupt.is_some() || own.wants_window && !own.has_window;
-        is_wanted || self.lapic().is_some_and(|lapic| lapic.pending().is_some())
+        self.awaits_window() || self.lapic().is_some_and(|lapic| lapic.pending().is_some())
     }
 
     fn acknowledge(&mut self) -> Option<u8> {
-        let injected = self.own.interrupt.take();
-        let vector = injected.or_else(|| self.chips()?.acknowledge(self.id));
-        if vector.is_none() {
-            // The guest would take one: that is what the VMM waits for.
+        let vector = self
+            .chips()
+            .and_then(|mut chips| chips.acknowledge(self.id));
+        if vector.is_none() && self.awaits_window() {
             (self.own.has_window, self.own.leaves) = (true, true);
         }
         vector
     }
 
     fn take_nmi(&mut self) -> bool {
-        !self.own.is_finishing()
-            && (std::mem::take(&mut self.own.nmi)
-                || self
-                    .chips()
-                    .is_some_and(|mut chips| chips.take_nmi(self.id)))
+        if self.own.is_finishing() || self.own.has_injection() || self.own.blocks_interrupts {
+            return false;
+        }
+        if self.own.nmis > 0 {
+            self.own.nmis -= 1;
+            return true;
+        }
+        self.chips()
+            .is_some_and(|mut chips| chips.take_nmi(self.id))
     }
 
     fn task_priority(&mut self) -> u8 {
@@ -130,14 +169,17 @@ impl InterruptSource for Around<'_> {
     }
 
     fn set_task_priority(&mut self, class: u8) {
-        self.own.priority = class;
         if let Some(mut lapic) = self.lapic() {
             lapic.set_task_priority(class);
+        } else if class < self.own.priority {
+            // The VMM's local APIC may have an interrupt now.
+            (self.own.plain_exit, self.own.leaves) = (Some(KVM_EXIT_SET_TPR), true);
         }
+        self.own.priority = class;
     }
 
     fn apic_enabled(&mut self) -> bool {
-        self.lapic().is_none_or(|lapic| lapic.is_enabled())
+        self.own.apic_base & 1 << 11 != 0
     }
 
     fn msr_read(&mut self, index: u32) -> Option<u64> {
@@ -147,17 +189,16 @@ impl InterruptSource for Around<'_> {
             lapic.advance(now());
             return lapic.read_msr(index).ok();
         }
-        // What Linux reads without looking whether it is there, such as the microcode's version, is
-        // 0.
-        let kept = || self.own.others.get(&index).copied().unwrap_or(0);
         match index {
             APIC_BASE => Some(self.own.apic_base),
-            _ => is_offered(index).then(kept),
+            TSC_DEADLINE => Some(0),
+            _ => None,
         }
     }
 
     fn msr_access(&mut self, index: u32, written: Option<u64>, refuses: bool) -> Option<MsrAnswer> {
         let answer = self.own.msrs.access(index, written, refuses);
+        let answer = answer.or_else(|| self.emulate_msr(index, written));
         self.own.leaves |= answer == Some(MsrAnswer::Later);
         answer
     }
@@ -167,41 +208,21 @@ impl InterruptSource for Around<'_> {
     }
 
     fn msr_write(&mut self, index: u32, value: u64) -> bool {
-        let id = self.id;
-        match self.chips.map(Mutex::lock) {
-            Some(mut chips) if LocalApic::owns_msr(index) => {
-                chips.lapics[id].advance(now());
-                // KVM ignores the delivery status, where hardware raises #GP.
-                let value = match index {
-                    X2APIC_COMMAND => value & !(1 << 12),
-                    _ => value,
-                };
-                let Ok(output) = chips.lapics[id].write_msr(index, value) else {
-                    return false;
-                };
-                chips.route(output, id);
-                if index == APIC_BASE {
-                    // VMMs read it in `kvm_run`.
-                    self.own.apic_base = value;
-                }
-                // Its timer may be due before the run was to end.
-                self.own.hurry(chips.deadline(id));
-                let ended = chips.take_ended();
-                drop(chips);
-                self.tell_end(ended);
+        if !LocalApic::owns_msr(index) || index == APIC_BASE && !self.own.is_apic_base(value) {
+            return false;
+        }
+        if let Some(mut chips) = self.chips() {
+            if !chips.write_lapic_msr(self.id, index, value) {
+                return false;
             }
-            _ if index == APIC_BASE => self.own.apic_base = value,
-            _ if !is_offered(index) => return false,
-            _ => {
-                if CLOCK_MSRS.contains(&index)
-                    && let Some(request) = ClockRequest::of_msr(index, value)
-                {
-                    self.own.clocks.push(request);
-                    // The guest reads it at once.
-                    self.own.leaves = true;
-                }
-                self.own.others.insert(index, value);
-            }
+            // Its timer may be due before the run was to end.
+            self.own.hurry(chips.deadline(self.id));
+            self.tell_end(chips.take_ended());
+        } else if !matches!(index, APIC_BASE | TSC_DEADLINE) {
+            return false;
+        }
+        if index == APIC_BASE {
+            self.own.apic_base = value;
         }
         true
     }
@@ -222,6 +243,3 @@ impl Clock for Around<'_> {
         self.own.deadline()
     }
 }
-
-/// The interrupt command register in x2APIC mode.
-const X2APIC_COMMAND: u32 = 0x830;

@@ -4,9 +4,14 @@ use std::collections::BTreeMap;
 use std::ffi::c_int;
 
 use kvm_bindings::{
-    KVM_IRQ_ROUTING_IRQCHIP, KVM_IRQ_ROUTING_MSI, KVM_IRQCHIP_PIC_MASTER, KVM_IRQCHIP_PIC_SLAVE,
-    kvm_irq_routing_entry,
+    KVM_IRQ_ROUTING_IRQCHIP, KVM_IRQ_ROUTING_MSI, KVM_IRQCHIP_IOAPIC, KVM_IRQCHIP_PIC_MASTER,
+    KVM_IRQCHIP_PIC_SLAVE, kvm_irq_routing_entry,
 };
+
+use crate::require;
+
+/// As KVM has them.
+pub(crate) const GSIS_MAX: u32 = 4096;
 
 /// One end of a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,10 +36,22 @@ impl Routes {
         Self((0..16).map(both).chain((16..24).map(one)).collect())
     }
 
-    pub(crate) fn of_entries(entries: &[kvm_irq_routing_entry]) -> Result<Self, c_int> {
+    pub(crate) fn of_entries(
+        entries: &[kvm_irq_routing_entry],
+        is_split: bool,
+    ) -> Result<Self, c_int> {
         let mut routes = BTreeMap::<_, Vec<_>>::new();
         for entry in entries {
-            routes.entry(entry.gsi).or_default().push(route(entry)?);
+            require(entry.gsi < GSIS_MAX && entry.flags == 0)?;
+            let (new, others) = (route(entry)?, routes.entry(entry.gsi).or_default());
+            require(!is_split || matches!(new, Route::Message(..)))?;
+            // A GSI has one message, or one pin on each chip.
+            require(others.iter().all(|other| match (*other, new) {
+                (Route::Pic(a), Route::Pic(b)) => a / 8 != b / 8,
+                (Route::Pic(_), Route::IoApic(_)) | (Route::IoApic(_), Route::Pic(_)) => true,
+                _ => false,
+            }))?;
+            others.push(new);
         }
         Ok(Self(routes))
     }
@@ -53,10 +70,8 @@ fn route(entry: &kvm_irq_routing_entry) -> Result<Route, c_int> {
             match (chip.irqchip, pin) {
                 (KVM_IRQCHIP_PIC_MASTER, 0..8) => Ok(Route::Pic(pin)),
                 (KVM_IRQCHIP_PIC_SLAVE, 0..8) => Ok(Route::Pic(8 + pin)),
-                (KVM_IRQCHIP_PIC_MASTER | KVM_IRQCHIP_PIC_SLAVE, _) | (_, 24..) => {
-                    Err(libc::EINVAL)
-                }
-                _ => Ok(Route::IoApic(pin)),
+                (KVM_IRQCHIP_IOAPIC, 0..24) => Ok(Route::IoApic(pin)),
+                _ => Err(libc::EINVAL),
             }
         }
         KVM_IRQ_ROUTING_MSI => {

@@ -109,6 +109,32 @@ impl RunPage {
         self.read::<u8>(std::mem::offset_of!(kvm_run, request_interrupt_window)) != 0
     }
 
+    pub(crate) fn cr8(&self) -> u64 {
+        self.read(std::mem::offset_of!(kvm_run, cr8))
+    }
+
+    /// `kvm_valid_regs`: the parts of the state that the VMM wants with each exit.
+    pub(crate) fn valid_registers(&self) -> u64 {
+        self.read(std::mem::offset_of!(kvm_run, kvm_valid_regs))
+    }
+
+    /// `kvm_dirty_regs`: the parts that the VMM has changed.
+    pub(crate) fn dirty_registers(&self) -> u64 {
+        self.read(std::mem::offset_of!(kvm_run, kvm_dirty_regs))
+    }
+
+    pub(crate) fn clear_dirty_registers(&self) {
+        self.write(std::mem::offset_of!(kvm_run, kvm_dirty_regs), 0_u64);
+    }
+
+    pub(crate) fn registers(&self) -> kvm_sync_regs {
+        self.read(std::mem::offset_of!(kvm_run, s))
+    }
+
+    pub(crate) fn set_registers(&self, registers: &kvm_sync_regs) {
+        self.write(std::mem::offset_of!(kvm_run, s), *registers);
+    }
+
     pub(crate) fn reason(&self) -> u32 {
         self.read(std::mem::offset_of!(kvm_run, exit_reason))
     }
@@ -119,7 +145,7 @@ impl RunPage {
         let (takes, is_ready) = (common.takes_interrupts, common.is_ready);
         self.write(offset_of!(kvm_run, if_flag), u8::from(takes));
         let ready = offset_of!(kvm_run, ready_for_interrupt_injection);
-        self.write(ready, u8::from(takes && is_ready));
+        self.write(ready, u8::from(is_ready));
         self.write(offset_of!(kvm_run, cr8), u64::from(common.priority));
         self.write(offset_of!(kvm_run, apic_base), common.apic_base);
     }

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering, fence};
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use x86_dbt::Kicker;
@@ -44,10 +45,15 @@ impl Seat {
 
     /// The processor, once it is not in the middle of a run.
     pub(crate) fn guest(&self) -> MutexGuard<'_, Guest> {
-        self.guest.try_lock().unwrap_or_else(|| {
+        let mut guest = self.guest.try_lock();
+        loop {
+            if let Some(guest) = guest {
+                return guest;
+            }
+            // A kick can be lost.
             self.kicker.lock().kick();
-            self.guest.lock()
-        })
+            guest = self.guest.try_lock_for(Duration::from_millis(2));
+        }
     }
 
     /// Must follow each change of the processor for another one.

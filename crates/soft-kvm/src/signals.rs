@@ -18,6 +18,13 @@ unsafe extern "C" {
     fn __sigaction(signal: c_int, new: *const libc::sigaction, old: *mut libc::sigaction) -> c_int;
 }
 
+const FAULTS: [c_int; 5] = [
+    libc::SIGSEGV,
+    libc::SIGBUS,
+    libc::SIGFPE,
+    libc::SIGILL,
+    libc::SIGTRAP,
+];
 const SIGNALS: usize = 65;
 /// The program's handlers, by the signals' numbers.
 static HANDLERS: [AtomicUsize; SIGNALS] = [const { AtomicUsize::new(0) }; SIGNALS];
@@ -89,13 +96,6 @@ unsafe extern "C" fn sigaction(
     new: *const libc::sigaction,
     old: *mut libc::sigaction,
 ) -> c_int {
-    const FAULTS: [c_int; 5] = [
-        libc::SIGSEGV,
-        libc::SIGBUS,
-        libc::SIGFPE,
-        libc::SIGILL,
-        libc::SIGTRAP,
-    ];
     let place = usize::try_from(signal).ok().and_then(|at| HANDLERS.get(at));
     let Some(place) = place.filter(|_| !FAULTS.contains(&signal)) else {
         // SAFETY: the caller's promise.
@@ -127,4 +127,78 @@ unsafe extern "C" fn sigaction(
         }
     }
     result
+}
+
+/// Installs a handler as the older functions do, which do not call [`sigaction`] by that name.
+///
+/// # Safety
+///
+/// As for `signal`.
+unsafe fn install(signal: c_int, handler: libc::sighandler_t, flags: c_int) -> libc::sighandler_t {
+    // SAFETY: plain data.
+    let [mut new, mut old]: [libc::sigaction; 2] = unsafe { std::mem::zeroed() };
+    (new.sa_sigaction, new.sa_flags) = (handler, flags);
+    // SAFETY: the caller's promise.
+    match unsafe { sigaction(signal, &raw const new, &raw mut old) } {
+        0 => old.sa_sigaction,
+        _ => libc::SIG_ERR,
+    }
+}
+
+macro_rules! installers {
+    ($flags:expr => $($name:ident),+) => {$(
+        /// # Safety
+        ///
+        /// As for the C library's.
+        #[unsafe(no_mangle)]
+        unsafe extern "C" fn $name(number: c_int, new: libc::sighandler_t) -> libc::sighandler_t {
+            // SAFETY: the caller's promise.
+            unsafe { install(number, new, $flags) }
+        }
+    )+};
+}
+
+installers!(libc::SA_RESTART => signal, bsd_signal, ssignal);
+installers!(libc::SA_RESETHAND | libc::SA_NODEFER => sysv_signal, __sysv_signal);
+
+/// Blocks further signals in this thread until it is dropped. Signal `n` is bit `n - 1` of a mask.
+#[derive(Debug)]
+pub(crate) struct Blocked {
+    mask: u64,
+    previous: u64,
+}
+
+impl Blocked {
+    pub(crate) fn new(mask: u64) -> Self {
+        /// The C library needs signals 32 to 34 in all threads, for `setuid` and cancellation.
+        const RESERVED: u64 = 7 << 31;
+        let faults: u64 = FAULTS.iter().map(|signal| 1 << (signal - 1)).sum();
+        let reserved = RESERVED & ((1 << (libc::SIGRTMIN() - 1)) - 1);
+        let previous = change_mask(libc::SIG_BLOCK, mask & !(faults | reserved));
+        Self { mask, previous }
+    }
+
+    /// Whether a signal is pending that the thread had blocked and the mask does not. Under
+    /// `KVM_SET_SIGNAL_MASK` such a signal ends `KVM_RUN` and stays pending, so it is polled:
+    /// unblocking would deliver it.
+    pub(crate) fn has_unmasked_signal(&self) -> bool {
+        let mut pending = 0_u64;
+        // SAFETY: the kernel writes eight bytes.
+        unsafe { libc::syscall(libc::SYS_rt_sigpending, &raw mut pending, size_of::<u64>()) };
+        pending & !self.mask != 0
+    }
+}
+
+impl Drop for Blocked {
+    fn drop(&mut self) {
+        change_mask(libc::SIG_SETMASK, self.previous);
+    }
+}
+
+fn change_mask(how: c_int, mask: u64) -> u64 {
+    let mut previous = 0_u64;
+    let (new, old) = (&raw const mask, &raw mut previous);
+    // SAFETY: the kernel reads and writes eight bytes.
+    unsafe { libc::syscall(libc::SYS_rt_sigprocmask, how, new, old, size_of::<u64>()) };
+    previous
 }

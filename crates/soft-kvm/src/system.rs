@@ -3,34 +3,32 @@
 use std::ffi::c_int;
 
 use kvm_bindings::*;
-use kvm_state::processor::MSRS;
 
 use crate::argument::Argument;
-use crate::clock::CLOCK_MSRS;
 use crate::machine::{Machine, PROCESSORS_MAX};
-use crate::objects::{Object, add};
+use crate::objects::{self, Object};
+use crate::processor::{DEBUG_FLAGS, SYNCED_REGISTERS};
+use crate::routes::GSIS_MAX;
 use crate::run_page::RUN_BYTES;
 use crate::slots::SLOTS_MAX;
-use crate::{Answer, cpuid, request};
+use crate::{Answer, cpuid, mce, msrs, request};
 
 pub(crate) fn ioctl(number: u32, argument: Argument) -> Answer {
     match number {
         request::GET_API_VERSION => Ok(KVM_API_VERSION.cast_signed()),
         // Machines of other kinds have a type.
         request::CREATE_VM if argument.number() != 0 => Err(libc::EINVAL),
-        request::CREATE_VM => add(Object::Machine(Machine::new()), 0),
-        request::GET_MSR_INDEX_LIST => {
-            let others = [TSC, TSC_ADJUST, EFER, TSC_DEADLINE]
-                .into_iter()
-                .chain(CLOCK_MSRS);
-            let msrs: Vec<_> = others.chain(MSRS).collect();
-            argument.fill(4, &msrs)
+        request::CREATE_VM => {
+            objects::register(objects::create_file()?, Object::Machine(Machine::new()))
         }
-        request::GET_MSR_FEATURE_INDEX_LIST => argument.fill(4, &[ARCH_CAPABILITIES]),
+        request::GET_MSR_INDEX_LIST => argument.fill(4, &msrs::saved()),
+        request::GET_MSR_FEATURE_INDEX_LIST => argument.fill(4, &msrs::FEATURES),
         request::GET_MSRS => {
-            let mut features = argument.list::<kvm_msr_entry>()?;
-            // None of them says anything here.
-            features.iter_mut().for_each(|feature| feature.data = 0);
+            let entries = argument.list::<kvm_msr_entry>()?.into_iter();
+            let known = entries.take_while(|entry| msrs::FEATURES.contains(&entry.index));
+            let features: Vec<_> = known
+                .map(|entry| kvm_msr_entry { data: 0, ..entry })
+                .collect();
             argument.write_entries(&features)?;
             c_int::try_from(features.len()).map_err(|_| libc::E2BIG)
         }
@@ -45,8 +43,10 @@ pub(crate) fn ioctl(number: u32, argument: Argument) -> Answer {
             };
             argument.fill(8, &[movbe])
         }
-        request::X86_GET_MCE_CAP_SUPPORTED => argument.write(0_u64),
-        _ => Err(libc::ENOTTY),
+        request::X86_GET_MCE_CAP_SUPPORTED => argument.write(mce::CAPABILITIES),
+        // Without this empty list, QEMU assumes the features of old kernels.
+        request::GET_SUPPORTED_HV_CPUID => argument.fill::<kvm_cpuid_entry2>(8, &[]),
+        _ => Err(libc::EINVAL),
     }
 }
 
@@ -55,12 +55,30 @@ pub(crate) fn extension(number: u32) -> c_int {
     match number {
         KVM_CAP_NR_VCPUS | KVM_CAP_MAX_VCPUS | KVM_CAP_MAX_VCPU_ID => PROCESSORS_MAX.cast_signed(),
         KVM_CAP_NR_MEMSLOTS => SLOTS_MAX.cast_signed(),
-        // QEMU does not start without.
-        KVM_CAP_IRQ_ROUTING => 4096,
+        KVM_CAP_IRQ_ROUTING => GSIS_MAX.cast_signed(),
+        KVM_CAP_MCE => mce::BANKS_MAX.into(),
+        KVM_CAP_SYNC_REGS => SYNCED_REGISTERS.cast_signed(),
+        KVM_CAP_SET_GUEST_DEBUG2 => DEBUG_FLAGS.cast_signed(),
+        KVM_CAP_X2APIC_API => X2APIC_API_FLAGS.cast_signed(),
         KVM_CAP_ADJUST_CLOCK => CLOCK_FLAGS.cast_signed(),
         // The page of `kvm_run` that has postponed writes.
         KVM_CAP_COALESCED_MMIO => 2,
         KVM_CAP_IRQCHIP
+        | KVM_CAP_HLT
+        | KVM_CAP_SYNC_MMU
+        | KVM_CAP_INTERNAL_ERROR_DATA
+        | KVM_CAP_X86_ROBUST_SINGLESTEP
+        | KVM_CAP_IRQ_INJECT_STATUS
+        | KVM_CAP_IRQFD_RESAMPLE
+        | KVM_CAP_INTR_SHADOW
+        | KVM_CAP_KVMCLOCK_CTRL
+        | KVM_CAP_CLOCKSOURCE
+        | KVM_CAP_NOP_IO_DELAY
+        | KVM_CAP_GET_MSR_FEATURES
+        | KVM_CAP_EXT_EMUL_CPUID
+        | KVM_CAP_IOEVENTFD_NO_LENGTH
+        | KVM_CAP_HYPERV_CPUID
+        | KVM_CAP_SYS_HYPERV_CPUID
         | KVM_CAP_PIT2
         | KVM_CAP_PIT_STATE2
         | KVM_CAP_IRQFD
@@ -98,8 +116,5 @@ pub(crate) fn extension(number: u32) -> c_int {
 /// What is known of the machine's clock.
 pub(crate) const CLOCK_FLAGS: u32 = KVM_CLOCK_TSC_STABLE | KVM_CLOCK_REALTIME | KVM_CLOCK_HOST_TSC;
 
-pub(crate) const TSC: u32 = 0x10;
-pub(crate) const TSC_ADJUST: u32 = 0x3b;
-pub(crate) const EFER: u32 = 0xc000_0080;
-pub(crate) const TSC_DEADLINE: u32 = 0x6e0;
-const ARCH_CAPABILITIES: u32 = 0x10a;
+pub(crate) const X2APIC_API_FLAGS: u32 =
+    KVM_X2APIC_API_USE_32BIT_IDS | KVM_X2APIC_API_DISABLE_BROADCAST_QUIRK;

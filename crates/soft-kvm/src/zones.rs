@@ -5,8 +5,8 @@ use std::sync::Arc;
 use kvm_bindings::kvm_coalesced_mmio_zone;
 use parking_lot::Mutex;
 
-use crate::Answer;
 use crate::run_page::{DeviceAccess, Kind, Ring};
+use crate::{Answer, require};
 
 /// A stretch of addresses whose writes are postponed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,15 +31,19 @@ impl Zones {
     /// `KVM_REGISTER_COALESCED_MMIO`, and its opposite.
     pub(crate) fn change(&self, zone: &kvm_coalesced_mmio_zone, is_there: bool) -> Answer {
         // SAFETY: both forms of the union are the same word.
-        let is_port = unsafe { zone.__bindgen_anon_1.pio } != 0;
+        let pio = unsafe { zone.__bindgen_anon_1.pio };
+        require(pio <= 1)?;
         let zone = Zone {
-            kind: if is_port { Kind::Port } else { Kind::Memory },
+            kind: if pio == 1 { Kind::Port } else { Kind::Memory },
             first: zone.addr,
             length: zone.size.into(),
         };
         let zones = &mut self.0.lock().zones;
-        zones.retain(|other| *other != zone);
-        zones.extend(is_there.then_some(zone));
+        if is_there {
+            zones.push(zone);
+        } else {
+            zones.retain(|other| !other.contains(&zone));
+        }
         Ok(0)
     }
 
@@ -52,16 +56,20 @@ impl Zones {
     pub(crate) fn put(&self, access: &DeviceAccess) -> bool {
         let postponed = self.0.lock();
         let ring = postponed.ring.as_ref();
-        postponed.has(access.kind, access.address) && ring.is_some_and(|ring| ring.put(access))
+        let written = Zone {
+            kind: access.kind,
+            first: access.address,
+            length: access.length.into(),
+        };
+        postponed.zones.iter().any(|zone| zone.contains(&written))
+            && ring.is_some_and(|ring| ring.put(access))
     }
 }
 
-impl Postponed {
-    fn has(&self, kind: Kind, address: u64) -> bool {
-        let is_inside = |zone: &Zone| {
-            let offset = address.checked_sub(zone.first);
-            zone.kind == kind && offset.is_some_and(|offset| offset < zone.length)
-        };
-        self.zones.iter().any(is_inside)
+impl Zone {
+    fn contains(&self, other: &Self) -> bool {
+        let offset = other.first.checked_sub(self.first);
+        let end = offset.and_then(|offset| offset.checked_add(other.length));
+        self.kind == other.kind && end.is_some_and(|end| end <= self.length)
     }
 }

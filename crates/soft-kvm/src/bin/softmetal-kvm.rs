@@ -19,6 +19,9 @@ run guests that you do not trust in a container.
 
 SOFT_KVM=host uses this host's own KVM, SOFT_KVM=soft never does. By default it is
 used where the processor has virtualization and /dev/kvm can be opened.
+
+SOFT_KVM_NATIVE=10 runs a guest's program natively after 10 ms of work (default: 2).
+SOFT_KVM_NATIVE=off translates all code.
 ";
 const LIBRARY: &str = "libsoft_kvm.so";
 
@@ -34,10 +37,27 @@ fn main() -> ExitCode {
     let Some(program) = arguments.next() else {
         return refuse(2, USAGE.trim_end());
     };
+    if let Some(message) = invalid_setting() {
+        return refuse(2, &format!("softmetal-kvm: {message}"));
+    }
     match run(&program, arguments) {
         Ok(never) => match never {},
         Err((code, message)) => refuse(code, &format!("softmetal-kvm: {message}")),
     }
+}
+
+/// The library cannot refuse a setting, and would use the default.
+fn invalid_setting() -> Option<String> {
+    let check = |name: &str, choices: &str, is_valid: fn(&str) -> bool| {
+        let value = env::var_os(name).filter(|value| !value.is_empty())?;
+        let is_invalid = !value.to_str().is_some_and(is_valid);
+        is_invalid.then(|| format!("{name} cannot be {value:?}: set it to {choices}, or unset it"))
+    };
+    let is_delay = |value: &str| value == "off" || value.parse::<u64>().is_ok();
+    check("SOFT_KVM", "host or soft", |value| {
+        matches!(value, "host" | "soft")
+    })
+    .or_else(|| check("SOFT_KVM_NATIVE", "off or whole milliseconds", is_delay))
 }
 
 /// It is no error if the reader closes the pipe.

@@ -3,16 +3,17 @@
 use kvm_bindings::*;
 use x86_dbt::{Cpu, State, StopReason, Vector, WatchKind, WatchedAddress, Watchpoint};
 
-use super::run::CS;
-use crate::Answer;
 use crate::machine::Guest;
 use crate::pending::Injected;
+use crate::{Answer, require};
 
 /// What the VMM's debugger wants to hear of.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Debug {
     /// Each instruction.
     pub(crate) steps: bool,
+    /// INT3.
+    has_software_breakpoints: bool,
     /// DR0 to DR3 and DR7, as the VMM has set them.
     registers: [u64; 4],
     control: u64,
@@ -30,6 +31,16 @@ pub(crate) struct DebugExit {
     pub(crate) pc: u64,
 }
 
+/// `KVM_CAP_SET_GUEST_DEBUG2`.
+pub(crate) const DEBUG_FLAGS: u32 = KVM_GUESTDBG_ENABLE
+    | KVM_GUESTDBG_SINGLESTEP
+    | KVM_GUESTDBG_USE_SW_BP
+    | KVM_GUESTDBG_USE_HW_BP
+    | KVM_GUESTDBG_INJECT_DB
+    | KVM_GUESTDBG_INJECT_BP
+    | KVM_GUESTDBG_BLOCKIRQ;
+/// In `State::segments`.
+const CS: usize = 1;
 const DR6_FIXED: u64 = 0xffff_0ff0;
 const DR6_STEP: u64 = 1 << 14;
 const DR6_DETECTED: u64 = 1 << 13;
@@ -110,6 +121,29 @@ impl Debug {
         Some(self.exit(cpu, vector, dr6))
     }
 
+    /// Makes `cpu` stop where the debugger wants.
+    pub(crate) fn arm(&self, cpu: &mut Cpu) {
+        let breakpoints = u32::from(self.has_software_breakpoints) << Vector::Breakpoint as u32;
+        let detection = u32::from(self.control & DR7_DETECT != 0) << Vector::Debug as u32;
+        cpu.set_exception_stops(breakpoints | detection);
+        let (code, data): (Vec<_>, Vec<_>) = self
+            .enabled()
+            .partition(|(.., watched)| *watched == Watched::Instruction);
+        let code: Vec<_> = code.into_iter().map(|(_, address, ..)| address).collect();
+        cpu.set_stops(&code);
+        let data = data
+            .into_iter()
+            .map(|(_, address, length, watched)| Watchpoint {
+                start: WatchedAddress::Linear(address),
+                length,
+                kind: match watched {
+                    Watched::Write => WatchKind::Write,
+                    _ => WatchKind::ReadWrite,
+                },
+            });
+        cpu.set_watches(&data.collect::<Vec<_>>());
+    }
+
     /// After a single step.
     pub(crate) fn stepped(&self, cpu: &Cpu) -> DebugExit {
         self.exit(cpu, Vector::Debug, DR6_STEP)
@@ -124,8 +158,9 @@ pub(super) fn next_address(state: &State) -> u64 {
 /// Does what the VMM asks for, in place of what it has asked for before.
 pub(super) fn set(guest: &mut Guest, wanted: &kvm_guest_debug) -> Answer {
     let has = |flag: u32| wanted.control & KVM_GUESTDBG_ENABLE != 0 && wanted.control & flag != 0;
-    let injects_debug = has(KVM_GUESTDBG_INJECT_DB);
-    if injects_debug || has(KVM_GUESTDBG_INJECT_BP) {
+    require(wanted.control & !DEBUG_FLAGS == 0)?;
+    let injects_debug = wanted.control & KVM_GUESTDBG_INJECT_DB != 0;
+    if injects_debug || wanted.control & KVM_GUESTDBG_INJECT_BP != 0 {
         if guest.pending.exception.is_some() {
             return Err(libc::EBUSY);
         }
@@ -144,39 +179,20 @@ pub(super) fn set(guest: &mut Guest, wanted: &kvm_guest_debug) -> Answer {
     let own_control = guest.debug.own_control.take();
     guest.debug = Debug {
         steps: has(KVM_GUESTDBG_SINGLESTEP),
+        has_software_breakpoints: has(KVM_GUESTDBG_USE_SW_BP),
         registers: [arch[0], arch[1], arch[2], arch[3]],
         control: if has_registers { arch[7] } else { 0 },
         own_control: None,
     };
     guest.pending.blocks_interrupts = has(KVM_GUESTDBG_BLOCKIRQ);
-    let mut exceptions = 0;
-    if has(KVM_GUESTDBG_USE_SW_BP) {
-        exceptions |= 1 << Vector::Breakpoint as u32;
-    }
-    let mut state = guest.cpu.state();
     let detects = guest.debug.control & DR7_DETECT != 0;
     if detects || own_control.is_some() {
-        let own = own_control.unwrap_or(state.debug[DR7]);
-        state.debug[DR7] = own | if detects { DR7_DETECT } else { 0 };
-        guest.cpu.set_state(&state);
+        let own = own_control.unwrap_or_else(|| guest.cpu.state().debug[DR7]);
+        guest.change_state(|state| state.debug[DR7] = own | if detects { DR7_DETECT } else { 0 });
         guest.debug.own_control = detects.then_some(own);
-        exceptions |= u32::from(detects) << Vector::Debug as u32;
     }
-    guest.cpu.set_exception_stops(exceptions);
-    let (code, data): (Vec<_>, Vec<_>) =
-        (guest.debug.enabled()).partition(|(.., watched)| *watched == Watched::Instruction);
-    let code: Vec<_> = code.into_iter().map(|(_, address, ..)| address).collect();
-    guest.cpu.set_stops(&code);
-    let data = data
-        .into_iter()
-        .map(|(_, address, length, watched)| Watchpoint {
-            start: WatchedAddress::Linear(address),
-            length,
-            kind: match watched {
-                Watched::Write => WatchKind::Write,
-                _ => WatchKind::ReadWrite,
-            },
-        });
-    guest.cpu.set_watches(&data.collect::<Vec<_>>());
+    guest.debug.arm(&mut guest.cpu);
+    // The debugger may have written or removed an INT3.
+    guest.cpu.compare_all_code();
     Ok(0)
 }

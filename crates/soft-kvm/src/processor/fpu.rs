@@ -1,8 +1,10 @@
-//! The x87 and SSE state in `kvm_fpu`.
+//! The x87, SSE and AVX state in `kvm_fpu`, `kvm_xsave` and `kvm_xcrs`.
 
-use kvm_bindings::kvm_fpu;
+use kvm_bindings::{KVM_MAX_XCRS, kvm_fpu, kvm_xcrs};
+use kvm_state::vectors::{self, Area};
+use x86_dbt::{Cpu, VectorState};
 
-use crate::Answer;
+use crate::{Answer, require};
 
 /// As FXSAVE64 stores it.
 type Image = [u8; 512];
@@ -24,7 +26,15 @@ pub(super) fn fpu(image: &Image) -> kvm_fpu {
     }
 }
 
-pub(super) fn set_fpu(fpu: &kvm_fpu, image: &mut Image) -> Answer {
+pub(super) fn set_fpu(cpu: &mut Cpu, fpu: &kvm_fpu) -> Answer {
+    let mut image = cpu.state().fx;
+    merge(fpu, &mut image);
+    cpu.set_fx(&image);
+    Ok(0)
+}
+
+/// KVM ignores `mxcsr`, and VMMs leave it 0, which would unmask all exceptions.
+fn merge(fpu: &kvm_fpu, image: &mut Image) {
     let mut put = |at: usize, bytes: &[u8]| image[at..at + bytes.len()].copy_from_slice(bytes);
     put(0, &fpu.fcw.to_le_bytes());
     put(2, &fpu.fsw.to_le_bytes());
@@ -32,10 +42,44 @@ pub(super) fn set_fpu(fpu: &kvm_fpu, image: &mut Image) -> Answer {
     put(6, &fpu.last_opcode.to_le_bytes());
     put(8, &fpu.last_ip.to_le_bytes());
     put(16, &fpu.last_dp.to_le_bytes());
-    put(24, &fpu.mxcsr.to_le_bytes());
     let registers = (32..).step_by(16).zip(fpu.fpr.iter().chain(&fpu.xmm));
     registers.for_each(|(at, register)| put(at, register));
+}
+
+pub(super) fn xsave(cpu: &Cpu) -> Area {
+    let state = cpu.vector_state().unwrap_or_default();
+    let has_avx = state.ymm_upper != VectorState::default().ymm_upper;
+    vectors::encode(&cpu.state().fx, &state, has_avx)
+}
+
+pub(super) fn set_xsave(cpu: &mut Cpu, area: &Area) -> Answer {
+    /// x87, SSE and AVX in `XSTATE_BV`; the rest of the header is reserved.
+    const COMPONENTS: u8 = 7;
+    let header = &area[512..576];
+    require(header[0] & !COMPONENTS == 0 && header[1..].iter().all(|byte| *byte == 0))?;
+    let has_reserved_mxcsr = area[26..28] != [0, 0];
+    require(header[0] == 0 || !has_reserved_mxcsr)?;
+    let (mut image, mut state) = ([0; 512], cpu.vector_state().unwrap_or_default());
+    vectors::decode(area, &mut image, &mut state);
+    set_vectors(cpu, &state)?;
+    cpu.set_fx(&image);
     Ok(0)
+}
+
+pub(super) fn xcrs(cpu: &Cpu) -> kvm_xcrs {
+    vectors::xcrs(cpu.vector_state().unwrap_or_default().xcr0)
+}
+
+pub(super) fn set_xcrs(cpu: &mut Cpu, xcrs: &kvm_xcrs) -> Answer {
+    require(xcrs.flags == 0 && xcrs.nr_xcrs <= KVM_MAX_XCRS)?;
+    let mut state = cpu.vector_state().unwrap_or_default();
+    state.xcr0 = vectors::xcr0(xcrs).unwrap_or(state.xcr0);
+    set_vectors(cpu, &state)
+}
+
+/// A processor without XSAVE has only the initial state.
+fn set_vectors(cpu: &mut Cpu, state: &VectorState) -> Answer {
+    require(cpu.set_vector_state(state).is_ok() || *state == VectorState::default())
 }
 
 #[cfg(test)]
@@ -46,9 +90,10 @@ mod tests {
     fn registers_keep_their_places() {
         let image: Image = std::array::from_fn(|at| (at % 251) as u8);
         let mut back = [0; 512];
-        set_fpu(&fpu(&image), &mut back).unwrap();
+        merge(&fpu(&image), &mut back);
         assert_eq!(back[32..416], image[32..416]);
-        assert_eq!((back[0], back[24], back[27]), (0, 24, 27));
+        assert_eq!(back[6..24], image[6..24]);
+        assert_eq!(back[24..28], [0; 4], "MXCSR");
         assert_eq!((back[5], back[28]), (0, 0), "KVM has no place for them");
     }
 }

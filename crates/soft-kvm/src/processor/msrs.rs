@@ -1,124 +1,82 @@
-//! Model-specific registers: the processor's, its APIC's, and those that only keep what is written.
+//! `KVM_GET_MSRS` and `KVM_SET_MSRS`: both stop at the first entry that fails, and return the
+//! number of entries before it.
 
 use std::ffi::c_int;
 
 use kvm_bindings::kvm_msr_entry;
-use kvm_state::processor::{MSRS, VcpuState};
 
 use super::Processor;
+use super::registers::EFER_KNOWN;
 use crate::Answer;
 use crate::argument::Argument;
-use crate::clock::{CLOCK_MSRS, ClockRequest, now};
+use crate::clock::now;
 use crate::machine::Guest;
-use crate::msr_exits::is_known;
-use crate::system::{EFER, TSC, TSC_ADJUST, TSC_DEADLINE};
+use crate::msrs::{APIC_BASE, EFER, EmulatedMsrs, TSC, TSC_ADJUST};
 
-/// The register in the processor's state, if it is there.
-fn place(state: &mut VcpuState, index: u32) -> Option<&mut u64> {
-    match index {
-        TSC => Some(&mut state.tsc),
-        EFER => Some(&mut state.sregs.efer),
-        _ => {
-            let at = MSRS.iter().position(|&msr| msr == index)?;
-            Some(&mut state.msrs[at])
-        }
-    }
-}
-
-fn is_kept(index: u32) -> bool {
-    !matches!(index, TSC | TSC_ADJUST | EFER | TSC_DEADLINE) && !MSRS.contains(&index)
-}
-
-/// As KVM does it: all before the first that no processor has.
-fn known(mut entries: Vec<kvm_msr_entry>) -> Vec<kvm_msr_entry> {
-    let is_unknown =
-        |entry: &kvm_msr_entry| (2..0x10).contains(&entry.index) || !is_known(entry.index);
-    let end = entries.iter().position(is_unknown);
-    entries.truncate(end.unwrap_or(entries.len()));
-    entries
-}
-
-fn count(entries: &[kvm_msr_entry]) -> Answer {
-    c_int::try_from(entries.len()).map_err(|_| libc::E2BIG)
+fn entries(argument: Argument) -> Result<Vec<kvm_msr_entry>, c_int> {
+    const LIMIT: usize = 256;
+    Some(argument.list()?)
+        .filter(|entries| entries.len() < LIMIT)
+        .ok_or(libc::E2BIG)
 }
 
 impl Processor {
-    /// `KVM_GET_MSRS`.
-    pub(super) fn read_msrs(&self, argument: Argument) -> Answer {
-        let mut entries = known(argument.list()?);
-        let mut state = self.state()?;
-        let guest = self.seat.guest();
-        for entry in &mut entries {
-            let kept = || guest.pending.others.get(&entry.index).copied();
-            entry.data = match place(&mut state, entry.index) {
-                Some(place) => *place,
-                None if entry.index == TSC_ADJUST => guest.cpu.save().tsc_adjust.unwrap_or(0),
-                None if entry.index == TSC_DEADLINE => {
-                    self.machine.chips().map_or(0, |mut chips| {
-                        let lapic = &mut chips.lapics[self.index()];
-                        lapic.advance(now());
-                        lapic.read_msr(entry.index).unwrap_or(0)
-                    })
-                }
-                None => kept().unwrap_or(0),
-            };
-        }
+    pub(super) fn read_msrs(&self, guest: &mut Guest, argument: Argument) -> Answer {
+        let read = |entry: kvm_msr_entry| {
+            let data = self.read_msr(guest, entry.index)?;
+            Some(kvm_msr_entry { data, ..entry })
+        };
+        let entries: Vec<_> = entries(argument)?.into_iter().map_while(read).collect();
         argument.write_entries(&entries)?;
-        count(&entries)
+        Ok((entries.len() as u32).cast_signed())
     }
 
-    /// `KVM_SET_MSRS`.
-    pub(super) fn write_msrs(&self, argument: Argument) -> Answer {
-        let entries = known(argument.list()?);
-        self.change(|state| {
-            for entry in &entries {
-                if let Some(place) = place(state, entry.index) {
-                    *place = entry.data;
-                }
+    pub(super) fn write_msrs(&self, guest: &mut Guest, argument: Argument) -> Answer {
+        let write = |entry: &kvm_msr_entry| self.write_msr(guest, entry.index, entry.data);
+        let written = entries(argument)?.into_iter().take_while(write).count();
+        Ok((written as u32).cast_signed())
+    }
+
+    fn read_msr(&self, guest: &mut Guest, index: u32) -> Option<u64> {
+        if EmulatedMsrs::owns(index) {
+            return guest.pending.emulated.read(index, true);
+        }
+        let value = guest.cpu.msr(&mut self.around(&mut guest.pending), index);
+        // VMMs save all listed MSRs, also those that their model lacks.
+        value.or_else(|| (index == TSC_ADJUST).then_some(0))
+    }
+
+    fn write_msr(&self, guest: &mut Guest, index: u32, value: u64) -> bool {
+        match index {
+            TSC => self.set_counter(guest, value),
+            TSC_ADJUST => guest.cpu.set_tsc_adjust(value),
+            APIC_BASE if guest.pending.is_apic_base(value) => self.set_apic_base(guest, value),
+            EFER if value & !EFER_KNOWN == 0 => guest.change_state(|state| state.efer = value),
+            _ if EmulatedMsrs::owns(index) => {
+                return guest.pending.emulated.write(index, value, true);
             }
-            Ok(0)
-        })?;
-        let mut guest = self.seat.guest();
-        if let Some(counter) = entries.iter().rfind(|entry| entry.index == TSC) {
-            self.align_counter(&mut guest, counter.data);
-        }
-        if let Some(entry) = entries.iter().rfind(|entry| entry.index == TSC_ADJUST) {
-            // A VMM sets it without a change of the counter.
-            let mut saved = guest.cpu.save();
-            saved.tsc_adjust = Some(entry.data);
-            guest.cpu.restore(&saved).map_err(|_| libc::EINVAL)?;
-        }
-        let offset = guest.cpu.state().msrs[TSC_OFFSET];
-        if let Ok(mut chips) = self.machine.chips() {
-            let lapic = &mut chips.lapics[self.index()];
-            lapic.advance(now());
-            // Its timer can count by the guest's counter.
-            lapic.set_tsc_offset(offset);
-            for deadline in entries.iter().filter(|entry| entry.index == TSC_DEADLINE) {
-                // Ignored where the timer is in another mode, as by KVM.
-                let _ = lapic.write_msr(deadline.index, deadline.data);
+            _ => {
+                return guest
+                    .cpu
+                    .set_msr(&mut self.around(&mut guest.pending), index, value);
             }
         }
-        let mut clocks = Vec::new();
-        for entry in entries.iter().filter(|entry| is_kept(entry.index)) {
-            guest.pending.others.insert(entry.index, entry.data);
-            if entry.index == CLOCK_MSRS[1] {
-                clocks.extend(ClockRequest::of_msr(entry.index, entry.data));
-            }
-        }
-        self.machine.lock().write_clocks(&clocks, offset);
-        count(&entries)
+        true
     }
 
     /// Gives the processor the counter of the others if its VMM means the same time.
-    fn align_counter(&self, guest: &mut Guest, written: u64) {
-        let mut state = guest.cpu.state();
-        let own = state.msrs[TSC_OFFSET];
-        let counter = &mut self.machine.lock().counter;
-        let common = guests_counter(counter, self.id, own, written == 0);
-        if common != own {
-            state.msrs[TSC_OFFSET] = common;
-            guest.cpu.set_state(&state);
+    fn set_counter(&self, guest: &mut Guest, value: u64) {
+        let own = value.wrapping_sub(now());
+        let offset = guests_counter(&mut self.machine.lock().counter, self.id, own, value == 0);
+        guest.cpu.set_tsc_offset(offset);
+        guest.pending.emulated.paravirt.clock_changed();
+        self.update_deadline_timer(guest);
+    }
+
+    /// Must follow each change of the time-stamp counter, by which the APIC's timer can count.
+    pub(super) fn update_deadline_timer(&self, guest: &Guest) {
+        if let Ok(mut chips) = self.machine.chips() {
+            chips.lapics[self.index()].set_tsc_offset(guest.cpu.tsc_offset());
         }
     }
 }
@@ -127,7 +85,7 @@ impl Processor {
 /// that its VMM has set since.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CommonCounter {
-    offset: u64,
+    pub(crate) offset: u64,
     set: u32,
 }
 
@@ -153,9 +111,6 @@ fn guests_counter(common: &mut Option<CommonCounter>, id: u32, own: u64, is_zero
     common.set |= bit;
     common.offset
 }
-
-/// In `State::msrs`.
-pub(crate) const TSC_OFFSET: usize = 10;
 
 #[cfg(test)]
 mod tests {

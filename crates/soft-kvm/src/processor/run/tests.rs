@@ -46,9 +46,15 @@ fn a_processor_that_has_run_keeps_its_model() {
     let first = model();
     // The VMM has set no entries before, so that an empty list is no change for KVM.
     processor.seat.guest().has_run = true;
-    assert_eq!(processor.describe(&[], true), Ok(0));
+    assert_eq!(
+        processor.describe(&mut processor.seat.guest(), Vec::new()),
+        Ok(0)
+    );
     assert_eq!(model(), first);
     processor.seat.guest().has_run = false;
-    assert_eq!(processor.describe(&[], true), Ok(0));
+    assert_eq!(
+        processor.describe(&mut processor.seat.guest(), Vec::new()),
+        Ok(0)
+    );
     assert_ne!(model(), first);
 }

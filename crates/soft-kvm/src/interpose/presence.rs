@@ -5,7 +5,7 @@ use std::ffi::{c_char, c_int, c_uint, c_void};
 
 use libc::{AT_EACCESS, AT_FDCWD, AT_SYMLINK_NOFOLLOW};
 
-use crate::interpose::{answer, is_our_kvm};
+use super::{answer, is_our_kvm, replace};
 
 /// # Safety
 ///
@@ -45,20 +45,6 @@ unsafe fn access_at(folder: c_int, path: *const c_char, mode: c_int, flags: c_in
     }
     // SAFETY: as above.
     answer(unsafe { libc::syscall(libc::SYS_faccessat, folder, path, mode) })
-}
-
-/// Defines functions of the C library as one call each.
-macro_rules! replace {
-    ($([$($name:ident),+] $parameters:tt => $call:expr;)*) => {$($(
-        /// # Safety
-        ///
-        /// As for the C library's.
-        #[unsafe(no_mangle)]
-        unsafe extern "C" fn $name $parameters -> c_int {
-            // SAFETY: the caller's promise.
-            unsafe { $call }
-        }
-    )+)*};
 }
 
 replace! {
