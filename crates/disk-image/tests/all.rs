@@ -2,8 +2,6 @@
 
 mod common;
 #[cfg(feature = "vm-memory")]
-mod firecracker;
-#[cfg(feature = "vm-memory")]
 mod guest_memory;
 mod in_place;
 mod locks;
@@ -12,11 +10,3 @@ mod movable;
 mod qcow2;
 mod refusals;
 mod snapshots;
-
-/// The part of Firecracker that its adapter uses.
-#[cfg(feature = "vm-memory")]
-mod vstate {
-    pub(crate) mod memory {
-        pub(crate) use disk_image::vm_memory::{GuestAddress, GuestMemoryMmap};
-    }
-}
