@@ -84,7 +84,7 @@ ram_disk() {
 	file=${module##*/}.ko
 	build disk/delayed
 	cp "guest/$file" disk/racy
-	edit mend
+	edit true
 	build disk/fixed
 	strip --strip-debug disk/{delayed,racy,fixed}/*
 	cp "$(command -v busybox)" disk/bin
@@ -190,7 +190,7 @@ for race; do
 		tries="$shown of 10 | $plain of 1 | $wrongly of 1"
 		rm state
 	else
-		edit mend
+		edit true
 	fi
 	build guest
 	fixed=$(search fixed.log --races=15 --check ../report/race-1)

@@ -45,14 +45,6 @@ CALL(seq, send)
 	write(fd, events, sizeof *events);
 	read(fd, buffer, 256);
 }
-CALL(seq, pool)
-{
-	struct snd_seq_client_pool pool = { client(fd), 10 + i % 4, 10 + i % 3, 5 };
-	struct snd_seq_remove_events all = { .remove_mode = 3 };
-	ioctl(fd, SNDRV_SEQ_IOCTL_SET_CLIENT_POOL, &pool);
-	ioctl(fd, SNDRV_SEQ_IOCTL_REMOVE_EVENTS, &all);
-}
-CALL(seq, proc) { read_file(i & 1 ? "/proc/asound/seq/clients" : "/proc/asound/seq/timer"); }
 
 GROUP(timer, "snd-timer snd-hrtimer", ":") { return open("/dev/snd/timer", DEVICE); }
 CALL(timer, select)

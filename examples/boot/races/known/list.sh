@@ -1,9 +1,8 @@
 # The known races, for prove.sh. `describe NAME` sets the commit that fixed the race, the module's
 # path in Linux, the modules to load and the commands that prepare the guest. `put_back` edits the
-# source in the current folder so that the race is there again. For a race that Debian still has,
-# `mend` edits it to fix the race.
+# source in the current folder so that the race is there again.
 known='timer-select timer-read seq-port pcm-free zram-stat can-filter vsock-size hdlc-flush
-	fuse-interrupt uhid-input vivid-stop loop-stack seq-pool'
+	fuse-interrupt uhid-input vivid-stop loop-stack'
 
 # within FILE FUNCTION SED-COMMAND
 within() {
@@ -15,8 +14,6 @@ within() {
 
 describe() {
 	prepare=
-	put_back() { :; }
-	mend() { :; }
 	case $1 in
 	timer-select)
 		fix=af368027a49a module=sound/core/snd-timer load=snd-timer
@@ -82,13 +79,6 @@ describe() {
 		put_back() {
 			within loop.c loop_global_lock_killable '/^{/a global = false;'
 			within loop.c loop_global_unlock '/^{/a global = false;'
-		} ;;
-	seq-pool)
-		fix=ours module=sound/core/seq/snd-seq load=snd-seq
-		mend() {
-			within seq_clientmgr.c snd_seq_info_clients_read \
-				'/snd_seq_info_dump_ports/i mutex_lock(&client->ioctl_mutex);
-				/^\t\tsnd_seq_client_unlock/i mutex_unlock(&client->ioctl_mutex);'
 		} ;;
 	*) fail "there is no race $1; known are $(echo $known)" ;;
 	esac
