@@ -23,31 +23,81 @@ pub struct BarMove {
 }
 
 /// The places of a function's BARs and ROM, for VMMs that keep them mapped and only move them.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-pub struct BarPlaces([Option<u64>; ROM + 1]);
+#[cfg_attr(feature = "serde", serde(from = "Addresses", into = "Addresses"))]
+pub struct BarPlaces {
+    addresses: [Option<u64>; ROM + 1],
+    /// The last move of each range, the newest last. Ranges can overlap, so an address alone does
+    /// not identify one.
+    moves: Vec<BarMove>,
+}
+
+impl PartialEq for BarPlaces {
+    fn eq(&self, other: &Self) -> bool {
+        self.addresses == other.addresses
+    }
+}
+
+impl Eq for BarPlaces {}
+
+/// The stored form of [`BarPlaces`].
+#[cfg(feature = "serde")]
+#[derive(serde::Serialize, serde::Deserialize)]
+#[serde(rename = "BarPlaces")]
+struct Addresses([Option<u64>; ROM + 1]);
+
+#[cfg(feature = "serde")]
+impl From<Addresses> for BarPlaces {
+    fn from(Addresses(addresses): Addresses) -> Self {
+        let moves = Vec::new();
+        Self { addresses, moves }
+    }
+}
+
+#[cfg(feature = "serde")]
+impl From<BarPlaces> for Addresses {
+    fn from(places: BarPlaces) -> Self {
+        Self(places.addresses)
+    }
+}
 
 impl BarPlaces {
     /// Where the VMM has mapped this one; `None` if it has not.
     #[must_use]
     pub fn get(&self, index: usize) -> Option<u64> {
-        *self.0.get(index)?
+        *self.addresses.get(index)?
     }
 
     /// Writes an address to a BAR (0 to 5) or to the ROM's register (6), as firmware does, and
     /// notes that the VMM has mapped the range there. Other indices are ignored.
     pub fn put(&mut self, space: &mut ConfigSpace, index: usize, address: u64) {
-        let Some(place) = self.0.get_mut(index) else {
+        let Some(place) = self.addresses.get_mut(index) else {
             return;
         };
         *place = Some(address);
+        self.moves.retain(|moved| moved.index != index);
         space.set_address(index, address);
     }
 
     /// Returns the range that [`update`](Self::update) has moved to `to` to its address `from`,
     /// because the VMM could not map it there.
+    ///
+    /// Snapshots contain no moves. If one is restored between the two calls and several ranges are
+    /// at `to`, nothing changes: use [`put`](Self::put) with [`BarMove::index`] then.
     pub fn undo(&mut self, space: &mut ConfigSpace, from: u64, to: u64) {
-        if let Some(index) = self.0.iter().position(|&place| place == Some(to)) {
+        let recorded = self
+            .moves
+            .iter()
+            .rfind(|moved| (moved.from, moved.to) == (from, to));
+        let index = recorded.map(|moved| moved.index).or_else(|| {
+            let mut candidates = (0..=ROM).filter(|&index| self.get(index) == Some(to));
+            let is_undone = self.addresses.contains(&Some(from));
+            candidates
+                .next()
+                .filter(|_| !is_undone && candidates.next().is_none())
+        });
+        if let Some(index) = index {
             self.put(space, index, from);
         }
     }
@@ -59,7 +109,7 @@ impl BarPlaces {
             ROM => space.rom(),
             _ => space.bar(index),
         };
-        let places = self.0.iter_mut().enumerate();
+        let places = self.addresses.iter_mut().enumerate();
         let moved = places.filter_map(|(index, place)| {
             let bar: Bar = wanted(index).filter(|bar| bar.enabled)?;
             let from = (*place).filter(|&from| from != bar.address)?;
@@ -72,6 +122,10 @@ impl BarPlaces {
                 kind: bar.kind,
             })
         });
-        moved.collect()
+        let moved: Vec<_> = moved.collect();
+        self.moves
+            .retain(|old| moved.iter().all(|new| new.index != old.index));
+        self.moves.extend(&moved);
+        moved
     }
 }

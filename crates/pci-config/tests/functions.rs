@@ -220,3 +220,27 @@ fn a_function_is_made_from_its_snapshot_alone() {
         assert!(error.to_string().contains(part), "{error}");
     }
 }
+
+#[test]
+fn undo_reverts_the_moved_bar_when_bars_overlap() {
+    let before = [0xe000_0000, 0xe001_0000];
+    let [low, high] = before;
+    for wanted in [[low, low], [high, high], [high, low], [0xf000_0000; 2]] {
+        let mut space = ConfigSpace::new(Header::default());
+        let mut places = BarPlaces::default();
+        for (index, address) in before.into_iter().enumerate() {
+            space.add_bar(index, MEMORY, 0x1000).unwrap();
+            places.put(&mut space, index, u64::from(address));
+        }
+        write(&mut space, BAR_0, wanted[0]);
+        write(&mut space, BAR_0 + 4, wanted[1]);
+        write(&mut space, COMMAND, 2);
+        let moves = places.update(&space);
+        // A repeated undo changes nothing.
+        for moved in moves.iter().rev().chain(&moves) {
+            places.undo(&mut space, moved.from, moved.to);
+        }
+        assert_eq!([BAR_0, BAR_0 + 4].map(|at| read(&mut space, at)), before);
+        assert!(places.update(&space).is_empty());
+    }
+}
