@@ -20,7 +20,8 @@ impl Context {
     /// For a folder, such as one written by [`Rdd::save_as_text_file`], the lines of all its files
     /// in the order of their names, except those that begin with `_` or `.`. Files whose names end
     /// in `.gz` are decompressed (feature `gzip`); they cannot be split, so one task reads each, as
-    /// it does text in UTF-16 and text whose lines end in CR alone.
+    /// it does text in UTF-16 and text whose lines end in CR alone. A dangling symbolic link is
+    /// skipped, with a note on standard error.
     ///
     /// An action fails if the file cannot be read, or is neither UTF-8 text nor UTF-16 text with a
     /// byte-order mark.
@@ -80,8 +81,9 @@ pub(crate) trait Bytes: Send + Sync {
     fn length(&self) -> io::Result<u64>;
     /// Opens the bytes from `at` on.
     fn open(&self, at: u64) -> io::Result<Box<dyn Read>>;
-    /// The files that contain the bytes, in order; `None` if this is a single file.
-    fn files(&self) -> io::Result<Option<Vec<PathBuf>>> {
+    /// The files that contain the bytes, in order; `None` if this is a single file. Dangling
+    /// symbolic links are left out, and passed to the callback.
+    fn files(&self, _skipped: &dyn Fn(&Path)) -> io::Result<Option<Vec<PathBuf>>> {
         Ok(None)
     }
 }
@@ -101,7 +103,7 @@ impl Bytes for PathBuf {
         Ok(Box::new(file))
     }
 
-    fn files(&self) -> io::Result<Option<Vec<PathBuf>>> {
+    fn files(&self, skipped: &dyn Fn(&Path)) -> io::Result<Option<Vec<PathBuf>>> {
         if !fs::metadata(self)?.is_dir() {
             return Ok(None);
         }
@@ -111,8 +113,18 @@ impl Bytes for PathBuf {
             let name = entry.file_name();
             let is_hidden = name.as_encoded_bytes().starts_with(b"_")
                 || name.as_encoded_bytes().starts_with(b".");
-            if !is_hidden && fs::metadata(entry.path())?.is_file() {
-                files.push(entry.path());
+            if is_hidden {
+                continue;
+            }
+            let path = entry.path();
+            match fs::metadata(&path) {
+                Ok(metadata) => files.extend(metadata.is_file().then_some(path)),
+                Err(error)
+                    if path.is_symlink() && error.kind() != io::ErrorKind::PermissionDenied =>
+                {
+                    skipped(&path)
+                }
+                Err(error) => return Err(error),
             }
         }
         if files.is_empty() {
@@ -178,7 +190,13 @@ fn each_line(
         path: bytes.path(),
         source,
     };
-    let files = bytes.files().map_err(failed)?;
+    // Every split lists the directory; one note is enough.
+    let skipped = |link: &Path| {
+        if p == 0 {
+            eprintln!("rdd: skipped {}, a dangling symbolic link", link.display());
+        }
+    };
+    let files = bytes.files(&skipped).map_err(failed)?;
     let files: Vec<&dyn Bytes> = match &files {
         Some(files) => files.iter().map(|file| file as _).collect(),
         None => vec![bytes],

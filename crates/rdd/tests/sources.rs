@@ -212,3 +212,22 @@ mod parquet {
         assert!(wrong(&[]).contains("short"), "no metadata");
     }
 }
+
+#[cfg(unix)]
+#[test]
+fn dangling_links_in_a_directory_are_skipped() {
+    let folder = tempfile::tempdir().unwrap();
+    std::fs::write(folder.path().join("a"), "line\n").unwrap();
+    for (link, target) in [("alias", "a"), ("gone", "missing"), ("loop", "loop")] {
+        std::os::unix::fs::symlink(target, folder.path().join(link)).unwrap();
+    }
+    let context = rdd::Context::local(2).unwrap();
+    let lines = context.text_file(folder.path(), 3).collect().unwrap();
+    assert_eq!(lines, ["line", "line"]);
+    assert!(
+        context
+            .text_file(folder.path().join("gone"), 1)
+            .collect()
+            .is_err()
+    );
+}

@@ -171,3 +171,25 @@ fn a_volume_in_use_is_not_changed() {
     drop(machine);
     works(&["put", &image, "a"], b"text");
 }
+
+#[test]
+fn dangling_links_are_skipped_with_a_note() {
+    let here = tempfile::tempdir().unwrap();
+    let path = |name: &str| here.path().join(name).to_str().unwrap().to_owned();
+    fs::write(path("page"), "text").unwrap();
+    let dangling = [
+        (".#page", "me@host.1"),
+        ("loop", "loop"),
+        ("below", "page/x"),
+    ];
+    for (link, target) in dangling.into_iter().chain([("alias", "page")]) {
+        std::os::unix::fs::symlink(target, path(link)).unwrap();
+    }
+    let made = shfs(&["make", &path("image"), &path("")], b"");
+    assert!(made.stdout.starts_with(b"2 files"), "{made:?}");
+    let notes = String::from_utf8_lossy(&made.stderr);
+    for (link, _) in dangling {
+        assert!(notes.contains(&format!("{link}, a dangling")), "{notes}");
+    }
+    assert_eq!(works(&["get", &path("image"), "alias"], b""), b"text");
+}

@@ -79,6 +79,12 @@ fn programs(folder: &Path) -> Result<Vec<String>> {
     let mut programs = Vec::new();
     for entry in std::fs::read_dir(folder)? {
         let path = entry?.path();
+        if path.is_symlink() && !path.exists() {
+            linux_guests::output::say(format_args!(
+                "skipped: {}, a dangling symbolic link",
+                path.display()
+            ));
+        }
         let is_program = path
             .metadata()
             .is_ok_and(|metadata| metadata.is_file() && metadata.permissions().mode() & 0o111 != 0);

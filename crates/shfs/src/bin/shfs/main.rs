@@ -116,8 +116,16 @@ fn files(folder: &Path, image: &Path) -> Result<Vec<(PathBuf, String)>> {
             fs::read_dir(&inner).map_err(|error| format!("{}: {error}", inner.display()))?;
         for entry in entries {
             let path = entry?.path();
-            let kind =
-                fs::metadata(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+            let kind = match fs::metadata(&path) {
+                Ok(kind) => kind,
+                Err(error)
+                    if path.is_symlink() && error.kind() != io::ErrorKind::PermissionDenied =>
+                {
+                    eprintln!("skipped: {}, a dangling symbolic link", path.display());
+                    continue;
+                }
+                Err(error) => return Err(format!("{}: {error}", path.display()).into()),
+            };
             if kind.is_dir() && !path.is_symlink() {
                 folders.push(path);
             } else if image.is_some() && path.canonicalize().ok() == image {
