@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use machine::virtio_9p::Folder;
-use rustix::process::{Resource, getrlimit, setrlimit};
+use machine::virtio_9p::{Folder, Owner};
+use rustix::process::{Resource, getegid, geteuid, getrlimit, setrlimit};
 
 use crate::Result;
 use crate::error::Named;
@@ -24,4 +24,23 @@ pub fn raise_file_limit() {
 pub fn open(path: &Path, read_only: bool) -> Result<Folder> {
     raise_file_limit();
     Folder::open(path, read_only).doing(|| format!("share {}", path.display()))
+}
+
+/// Like [`open`], but this process's files appear to belong to `shown_as`, and the guest can change
+/// their owners without privileges on the host.
+///
+/// # Errors
+///
+/// As [`open`].
+pub fn open_mapped(path: &Path, read_only: bool, shown_as: Owner) -> Result<Folder> {
+    Ok(open(path, read_only)?.with_mapped_owners(host_user(), shown_as))
+}
+
+/// Returns this process's effective user and group.
+#[must_use]
+pub fn host_user() -> Owner {
+    Owner {
+        uid: geteuid().as_raw(),
+        gid: getegid().as_raw(),
+    }
 }

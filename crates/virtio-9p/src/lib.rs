@@ -11,6 +11,8 @@ mod virtio;
 pub use device::{MSIZE_MAX, P9Counters, Server, TagTooLong, Virtio9p};
 pub use features::P9Features;
 #[cfg(feature = "folder")]
-pub use folder::{FidState, Folder, FolderError, FolderState, InvalidFolderState, OpenState};
+pub use folder::{
+    FidState, Folder, FolderError, FolderState, InvalidFolderState, OpenState, Owner,
+};
 pub use state::{InvalidState, P9State};
 pub use virtqueue;

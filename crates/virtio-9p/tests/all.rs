@@ -6,6 +6,7 @@ mod device;
 mod escapes;
 mod files;
 mod names;
+mod owners;
 mod peer;
 mod read_only;
 mod saving;

@@ -4,14 +4,15 @@ use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
 
 use rustix::fs::{
-    AtFlags, CWD, FileType, Gid, Mode, OFlags, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT, Uid,
-    chmodat, chownat, fstatvfs, utimensat,
+    AtFlags, CWD, FileType, Mode, OFlags, Timespec, Timestamps, UTIME_NOW, UTIME_OMIT, chmodat,
+    fstatvfs, utimensat,
 };
 use rustix::io::Errno;
 
 use super::Folder;
 use super::fids::{Fid, Open, errno};
 use super::files::reopen;
+use super::owners::Owners;
 use super::wire::{Fields, Put};
 
 impl Folder {
@@ -23,9 +24,10 @@ impl Folder {
         let (number, _wanted) = (fields.u32()?, fields.u64()?);
         let path = self.fids.get(number)?.path.clone();
         let metadata = path.metadata().map_err(errno)?;
+        let owner = self.owners.get(self.fids.get(number)?, &metadata);
         reply.put_u64(BASIC);
         reply.put_qid(self.qid(&path)?);
-        for value in [metadata.mode(), metadata.uid(), metadata.gid()] {
+        for value in [metadata.mode(), owner.uid, owner.gid] {
             reply.put_u32(value);
         }
         let mut times = [
@@ -63,9 +65,11 @@ impl Folder {
         let (mode, uid, gid, size) = (fields.u32()?, fields.u32()?, fields.u32()?, fields.u64()?);
         let times = [fields.u64()?, fields.u64()?, fields.u64()?, fields.u64()?];
         if has(UID | GID) {
-            change_owner(fid, has(UID).then_some(uid), has(GID).then_some(gid))?;
+            let (uid, gid) = (has(UID).then_some(uid), has(GID).then_some(gid));
+            self.owners.set(fid, uid, gid)?;
         }
         if has(MODE) {
+            self.owners.before_chmod(fid, mode)?;
             change_mode(fid, mode)?;
         }
         if has(SIZE) {
@@ -109,22 +113,18 @@ impl Folder {
 
 /// Changes the owner of a new file to the user who created it, if the host permits that, and sets
 /// the requested mode regardless of this process's umask.
-pub(super) fn hand_over(made: &Fid, gid: u32, mode: Option<u32>) -> Result<(), Errno> {
-    match change_owner(made, made.user, Some(gid)) {
+pub(super) fn hand_over(
+    owners: &mut Owners,
+    made: &Fid,
+    gid: u32,
+    mode: Option<u32>,
+) -> Result<(), Errno> {
+    match owners.set(made, made.user, Some(gid)) {
         // INVAL: the user does not exist in this process's user namespace.
         Ok(()) | Err(Errno::PERM | Errno::INVAL) => {}
         Err(error) => return Err(error),
     }
     mode.map_or(Ok(()), |mode| change_mode(made, mode))
-}
-
-fn change_owner(fid: &Fid, uid: Option<u32>, gid: Option<u32>) -> Result<(), Errno> {
-    // All ones mean "unchanged".
-    let given = |id: &u32| *id != u32::MAX;
-    let uid = uid.filter(given).map(Uid::from_raw);
-    let gid = gid.filter(given).map(Gid::from_raw);
-    // As in `change_mode`: gVisor refuses descriptors with `O_PATH` here.
-    chownat(CWD, fid.link(), uid, gid, AtFlags::empty())
 }
 
 fn change_mode(fid: &Fid, mode: u32) -> Result<(), Errno> {

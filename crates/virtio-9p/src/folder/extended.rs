@@ -3,9 +3,9 @@
 use rustix::fs::{XattrFlags, getxattr, listxattr, removexattr, setxattr};
 use rustix::io::Errno;
 
-use super::Folder;
 use super::fids::{Fid, NewAttribute, Open};
 use super::wire::{Fields, Put};
+use super::{Folder, owners};
 
 impl Folder {
     /// Creates a fid for reading an attribute's value, or the names of all attributes if no name is
@@ -98,7 +98,8 @@ pub(super) fn finish(fid: Fid) -> Result<(), Errno> {
 }
 
 fn is_open(name: &[u8]) -> bool {
-    name.starts_with(b"user.")
+    // The host ends a name at its first NUL, and a list has one after each name.
+    name.starts_with(b"user.") && name.split(|&byte| byte == 0).next() != Some(owners::ATTRIBUTE)
 }
 
 /// `XATTR_SIZE_MAX` of Linux, also for a list of names.

@@ -50,7 +50,7 @@ impl Folder {
                     Mode::empty(),
                 )?;
                 let mut fid = Fid::new(path.into(), folder.user)?;
-                hand_over(&fid, gid, Some(mode))?;
+                hand_over(&mut self.owners, &fid, gid, Some(mode))?;
                 fid.open = Open::File(Arc::new(file));
                 fid
             }

@@ -5,6 +5,7 @@ mod extended;
 mod fids;
 mod files;
 mod names;
+mod owners;
 mod repeatable;
 mod state;
 mod wire;
@@ -19,12 +20,14 @@ use rustix::io::Errno;
 
 use crate::device::{MSIZE_MAX, Server};
 use fids::{FDS, Fid, Fids, Open, errno};
+use owners::Owners;
 use wire::{
     Fields, Put, Qid, RLERROR, TATTACH, TCLUNK, TFLUSH, TFSYNC, TGETATTR, TGETLOCK, TLCREATE,
     TLINK, TLOCK, TLOPEN, TMKDIR, TMKNOD, TREAD, TREADDIR, TREADLINK, TREMOVE, TRENAMEAT, TSETATTR,
     TSTATFS, TSYMLINK, TUNLINKAT, TVERSION, TWALK, TWRITE, TXATTRCREATE, TXATTRWALK, checked,
 };
 
+pub use owners::Owner;
 pub use state::{FidState, FolderState, InvalidFolderState, OpenState};
 
 /// A folder of the host that is shared with a guest: all its content, and nothing outside of it.
@@ -42,6 +45,7 @@ pub struct Folder {
     /// The negotiated message length.
     msize: usize,
     fids: Fids,
+    owners: Owners,
     /// Device numbers of other file systems below the root, in the order in which they were found.
     devices: Vec<u64>,
 }
@@ -110,6 +114,7 @@ impl Folder {
             is_repeatable: false,
             msize: MSIZE_MAX,
             fids: Fids::default(),
+            owners: Owners::default(),
             devices: Vec::new(),
         })
     }

@@ -75,7 +75,7 @@ impl Folder {
         reply: &mut Vec<u8>,
     ) -> Result<(), Errno> {
         let made = lookup(self.fids.get(folder)?, name)?;
-        hand_over(&made, gid, mode)?;
+        hand_over(&mut self.owners, &made, gid, mode)?;
         reply.put_qid(self.qid(&made.path)?);
         Ok(())
     }
@@ -93,7 +93,8 @@ impl Folder {
         let (from, old) = (fields.u32()?, fields.name()?);
         let (to, new) = (fields.u32()?, fields.name()?);
         let (from, to) = (self.fids.get(from)?, self.fids.get(to)?);
-        renameat(&*from.path, old, &*to.path, new)
+        let rename = || renameat(&*from.path, old, &*to.path, new);
+        self.owners.removing(to, new, rename)
     }
 
     pub(super) fn unlinkat(&mut self, fields: &mut Fields<'_>) -> Result<(), Errno> {
@@ -103,7 +104,9 @@ impl Folder {
             REMOVEDIR => AtFlags::REMOVEDIR,
             _ => return Err(Errno::INVAL),
         };
-        unlinkat(&*self.fids.get(number)?.path, name, flags)
+        let directory = self.fids.get(number)?;
+        let unlink = || unlinkat(&*directory.path, name, flags);
+        self.owners.removing(directory, name, unlink)
     }
 }
 
