@@ -46,7 +46,13 @@ jobs:
         run: |
           sudo apt-get update
           cargo bench --no-run
-          boot --count -k 6.8 --results counts.json --threshold 1 -- cargo --quiet bench 2>&1 > /dev/null |
+          # With a separate baseline, counts.json is written after a regression, too.
+          options=(-k 6.8 --results counts.json --threshold 1)
+          if [ -e counts.json ]; then
+            mv counts.json "$RUNNER_TEMP/baseline.json"
+            options+=(--baseline "$RUNNER_TEMP/baseline.json")
+          fi
+          boot --count "${options[@]}" -- cargo --quiet bench 2>&1 > /dev/null |
             tee -a "$GITHUB_STEP_SUMMARY"
 
       # Also after a regression: once it is on the main branch, it is the new baseline.

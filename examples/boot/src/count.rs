@@ -8,7 +8,10 @@ mod criterion;
 mod guest;
 mod random;
 mod results;
+mod warm_up;
 
+use std::io::IsTerminal;
+use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
@@ -22,9 +25,10 @@ use comparison::Comparison;
 pub(crate) use counter::Counter;
 use guest::Program;
 use results::Results;
+use warm_up::FirstCalls;
 
 /// The results of a command, or its exit code if it has failed.
-type Counted = std::result::Result<Results, ExitCode>;
+type Counted<T = Results> = std::result::Result<T, ExitCode>;
 
 /// Counts the command, reports, compares and stores the results.
 pub(crate) fn run(args: Args) -> ExitCode {
@@ -45,8 +49,8 @@ fn count_and_compare(args: Args) -> Result<ExitCode> {
     }
     // Before the work, which may take long.
     let previous = options.results.as_ref().filter(|file| file.is_file());
-    let before = options.baseline.as_ref().or(previous);
-    let before = before.map(|file| Results::read(file)).transpose()?;
+    let baseline = options.baseline.as_ref().or(previous);
+    let before = baseline.map(|file| Results::read(file)).transpose()?;
     if let Some(file) = &options.results {
         NewFile::create(file).with_context(|| format!("cannot write {}", file.display()))?;
     }
@@ -54,6 +58,13 @@ fn count_and_compare(args: Args) -> Result<ExitCode> {
         true => cargo::run(&args)?,
         false => in_guest(args)?,
     };
+    // Checked after the run, when the writer of a pipe has had time.
+    let input = std::io::stdin();
+    if !input.is_terminal() && rustix::io::ioctl_fionread(input).is_ok_and(|bytes| bytes > 0) {
+        complain(
+            "boot: warning: --count does not pass standard input on: let the program read a file",
+        );
+    }
     let results = match counted {
         Ok(results) => results,
         Err(code) => {
@@ -66,18 +77,64 @@ fn count_and_compare(args: Args) -> Result<ExitCode> {
     }
     let comparison = Comparison::new(&results, before.as_ref(), options.threshold);
     complain(&comparison);
+    let passes = comparison.regressions() == 0 && !comparison.is_disjoint();
     if let Some(file) = &options.results {
-        results.write(file)?;
+        // Otherwise a second attempt would pass.
+        if !passes && baseline.is_some_and(|baseline| is_same_file(baseline, file)) {
+            complain(format_args!(
+                "boot: the baseline is unchanged; to accept the new counts, delete {}",
+                file.display()
+            ));
+        } else {
+            results.write(file)?;
+        }
     }
-    Ok(match comparison.regressions() {
-        0 => ExitCode::SUCCESS,
-        _ => ExitCode::FAILURE,
+    if comparison.is_disjoint() {
+        complain(
+            "boot: nothing was compared: the baseline has none of these names; use one of this command",
+        );
+    }
+    Ok(if passes {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
     })
 }
 
+fn is_same_file(one: &Path, other: &Path) -> bool {
+    matches!((one.canonicalize(), other.canonicalize()), (Ok(one), Ok(other)) if one == other)
+}
+
+/// Counts a program, and in a second run the warm iterations of its criterion benchmarks.
+fn in_guest(args: Args) -> Result<Counted> {
+    let (mut results, benchmarks) = match run_once(args.clone(), None)? {
+        Ok(first) => first,
+        Err(code) => return Ok(Err(code)),
+    };
+    if benchmarks.is_empty() {
+        return Ok(Ok(results));
+    }
+    // The first counts stay valid if this fails, as it may with a profiler that criterion starts.
+    let second = run_once(args, Some(benchmarks.clone()))?;
+    let warm = second.map(|(warm, _)| warm.sections).unwrap_or_default();
+    for (name, _) in benchmarks {
+        let expected = warm_up::section_name(&name);
+        if !warm.iter().any(|section| section.name.ends_with(&expected)) {
+            complain(format_args!(
+                "boot: warning: {name:?} has no warm count, so one-time work can hide a regression"
+            ));
+        }
+    }
+    results.sections.extend(warm);
+    Ok(Ok(results))
+}
+
 /// Runs the program in a machine that has booted before.
-fn in_guest(mut args: Args) -> Result<Counted> {
-    let program = Program::of(&args)?;
+fn run_once(
+    mut args: Args,
+    warm_run: Option<FirstCalls>,
+) -> Result<Counted<(Results, FirstCalls)>> {
+    let program = Program::of(&args, warm_run)?;
     let (setting, preparation) = guest::describe(&mut args, &program)?;
     warm::take(&mut args)?;
     let start = args.program.start.get_or_insert_default();
@@ -94,5 +151,6 @@ fn in_guest(mut args: Args) -> Result<Counted> {
         return Ok(Err(code));
     }
     let counter = session.counter.take().context("the counter is gone")?;
-    Ok(Ok(Results::new(setting, counter.finish()?)))
+    let (sections, benchmarks) = counter.finish()?;
+    Ok(Ok((Results::new(setting, sections), benchmarks)))
 }

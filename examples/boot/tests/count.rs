@@ -102,27 +102,59 @@ fn counts_are_exact_and_repeat_and_growth_is_named() {
     let line = line.unwrap_or_default();
     assert!(line.starts_with("- calls"), "{more:?}");
     assert!(line.ends_with("system call getppid +1, allocation malloc +1"));
+    assert_eq!(
+        sections(&folder.join("a.json")),
+        counts,
+        "the baseline stays"
+    );
 
     let failed = count(folder, &["--results=c.json", "--", "./program", "0"]);
     assert_eq!(failed.code, Some(7), "{failed:?}");
     assert!(!folder.join("c.json").exists());
 }
 
-/// Prints and reads the clock as criterion does with `--test`.
+/// Prints and reads the clock as criterion does with `--test` and `--profile-time`.
 const BENCH: &str = r#"
-use std::time::Instant;
-fn main() {
-    assert!(std::env::var("CRITERION_HOME").is_ok() && std::env::args().any(|word| word == "--test"));
-    println!("Testing parent");
+use std::hint::black_box;
+use std::time::{Duration, Instant};
+#[inline(never)]
+fn call(iterations: u32, measured: &mut dyn FnMut(u32)) -> Duration {
     let all = Instant::now();
-    std::hint::black_box(std::process::id());
-    let measured = Instant::now();
-    std::hint::black_box(std::os::unix::process::parent_id());
-    std::hint::black_box((measured.elapsed(), all.elapsed()));
-    println!("Success");
-    println!("Testing marked");
-    let (_, counted) = count_all::measure("", || std::hint::black_box(Box::new(1)));
-    println!("Success");
+    black_box(std::process::id());
+    measured(iterations);
+    black_box(all.elapsed())
+}
+fn bench(name: &str, measured: &mut dyn FnMut(u32)) {
+    if std::env::args().any(|word| word == "--test") {
+        println!("Testing {name}");
+        call(1, measured);
+        return println!("Success");
+    }
+    assert!(std::env::args().any(|word| word == "--profile-time=1"));
+    eprintln!("{}", format!("Benchmarking {name}: Profiling for 1.0000 s"));
+    let (mut iterations, mut elapsed) = (1, Duration::ZERO);
+    while elapsed.as_secs() < 1 {
+        elapsed += call(iterations, measured);
+        iterations *= 2;
+    }
+    println!("Benchmarking {name}: Complete (Analysis Disabled)");
+}
+fn main() {
+    assert!(std::env::var("CRITERION_HOME").is_ok());
+    let once = std::sync::Once::new();
+    bench("parent", &mut |iterations| {
+        let start = Instant::now();
+        for _ in 0..iterations {
+            once.call_once(std::thread::yield_now);
+            black_box(std::os::unix::process::parent_id());
+        }
+        black_box(start.elapsed());
+    });
+    let mut counted = None;
+    bench("marked", &mut |iterations| {
+        let work = || (0..iterations).for_each(|_| drop(black_box(Box::new(1))));
+        counted = count_all::measure("", work).1;
+    });
     println!("{}", counted.unwrap());
 }
 "#;
@@ -148,13 +180,19 @@ fn cargo_builds_on_the_host_and_its_benchmarks_are_counted() {
     assert_eq!(ended.code, Some(0), "{ended:?}");
     let counts = sections(&given.folder().join("a"));
     assert_eq!(counts[0]["name"], "mine/timed: parent");
-    assert_eq!(counts[0]["system_calls"], json!({ "getppid": 1 }));
+    assert_eq!(
+        counts[0]["system_calls"],
+        json!({ "getppid": 1, "sched_yield": 1 })
+    );
     assert_eq!(counts[1]["name"], "mine/timed: marked");
     assert_eq!(counts[1]["allocations"], json!({ "malloc": 1 }));
     let sum = ["program", "kernel"].map(|part| counts[1][part].as_u64().unwrap());
     let told = format!("Success\n{}\n", sum[0] + sum[1]);
     assert!(ended.out.ends_with(&told), "{ended:?}");
-    assert_eq!(counts[2], Value::Null);
+    assert_eq!(counts[2]["name"], "mine/timed: parent (warm x2)");
+    assert_eq!(counts[2]["system_calls"], json!({ "getppid": 2 }));
+    assert_eq!(counts[3]["allocations"], json!({ "malloc": 2 }));
+    assert_eq!(counts[4], Value::Null);
 }
 
 #[test]
@@ -177,6 +215,25 @@ fn a_program_without_markers_is_counted_whole() {
     assert_eq!(counts["system_calls"]["write"], 100);
     assert_eq!(counts["system_calls"]["execve"], 1);
     assert!(counts["page_faults"].as_u64() > Some(10));
+    assert!(!ended.errors.contains("warning"), "{ended:?}");
+
+    // Another program has no count in common with that baseline, and gets no input.
+    let mut other = boot(&[
+        "--count",
+        "--cpus=2",
+        "--baseline=a",
+        "--results=b",
+        "--",
+        "wc",
+    ]);
+    other
+        .current_dir(&folder)
+        .stdin(fs::File::open(folder.path().join("a")).unwrap());
+    let other = Ended::from(other.output().unwrap());
+    assert_eq!(other.code, Some(1), "{other:?}");
+    assert!(other.errors.contains("nothing was compared"), "{other:?}");
+    assert!(other.errors.contains("standard input"), "{other:?}");
+    assert_eq!(sections(&folder.path().join("b"))[0]["name"], "wc");
 }
 
 #[test]

@@ -12,7 +12,8 @@ pub(crate) struct CountArgs {
     #[arg(long, requires = "command",
           conflicts_with_all = ["races", "direct", "threads", "clusters", "disk", "root", "install", "module", "save", "record", "check", "gdb", "net_tap", "net_outside", "forward", "expect", "qmp", "svm", "vmx"])]
     pub(crate) count: bool,
-    /// Write the counts to this file as JSON, after comparing them with those that it had.
+    /// Write the counts to this file as JSON, after comparing them with those that it had. If
+    /// that comparison fails, the file is kept.
     #[arg(long, value_name = "FILE", requires = "count")]
     pub(crate) results: Option<PathBuf>,
     /// Compare the counts with those in this file instead.
@@ -25,7 +26,7 @@ pub(crate) struct CountArgs {
     /// that it has here. Repeat it for more variables.
     #[arg(long, value_name = "NAME[=VALUE]", requires = "count")]
     pub(crate) env: Vec<String>,
-    /// Let criterion take its samples and print its report, instead of running each benchmark once.
+    /// Let criterion take its samples and print its report, instead of counting iterations.
     #[arg(long, requires = "count", conflicts_with_all = ["results", "baseline"])]
     pub(crate) sample: bool,
     /// Cargo has started this run, which appends its results to this file.

@@ -34,6 +34,11 @@ impl<'a> Comparison<'a> {
             .count()
     }
 
+    /// Whether there is a baseline, but no count to compare with it.
+    pub(super) fn is_disjoint(&self) -> bool {
+        self.before.is_some() && self.pairs().next().is_none()
+    }
+
     /// The sections that both runs have.
     fn pairs(&self) -> impl Iterator<Item = (&Section, &Counts)> {
         let sections = self.now.sections.iter();

@@ -13,6 +13,7 @@ use super::criterion::{self, Benchmark};
 use super::guest::Program;
 use super::random::Random;
 use super::results::{Counts, Section};
+use super::warm_up::{self, FirstCalls, WarmUp};
 
 /// When the program has ended, the guest's shell signals this process, which cannot exist.
 pub(super) const END_PROCESS: u64 = 2_147_483_646;
@@ -48,6 +49,8 @@ pub(crate) struct Counter {
     allocator: Allocator,
     random: Random,
     benchmark: Option<Benchmark<Totals>>,
+    warm_up: Option<WarmUp<Totals>>,
+    first_calls: FirstCalls,
     /// Sections that have begun, the latest last.
     open: Vec<(String, Totals)>,
     /// In the order in which they first ended.
@@ -78,6 +81,8 @@ impl Counter {
             allocator: Allocator::default(),
             random: Random::default(),
             benchmark: None,
+            warm_up: None,
+            first_calls: Vec::new(),
             open: Vec::new(),
             sections: Vec::new(),
             is_empty_harness: false,
@@ -102,8 +107,9 @@ impl Counter {
         matches!(self.phase, Phase::Ended(_))
     }
 
-    /// The program's sections, or the whole program if it has none.
-    pub(super) fn finish(mut self) -> Result<Vec<Section>> {
+    /// The program's sections, or the whole program if it has none, and the benchmarks that need a
+    /// warm count.
+    pub(super) fn finish(mut self) -> Result<(Vec<Section>, FirstCalls)> {
         let name = self.program.name;
         let Phase::Ended(counts) = self.phase else {
             bail!("{name} was not seen to run to its end");
@@ -124,7 +130,7 @@ impl Counter {
         if self.sections.is_empty() && !self.program.is_criterion && !self.is_empty_harness {
             self.sections.push(Section { name, counts });
         }
-        Ok(self.sections)
+        Ok((self.sections, self.first_calls))
     }
 
     fn handle(&mut self, engine: &mut DbtEngine, number: usize, reason: StopReason) {
@@ -139,7 +145,7 @@ impl Counter {
             StopReason::SystemCall { vector: None } => self.system_call(engine, number),
             StopReason::SystemCall { .. } => self.totals.system_calls[CALLS - 1] += 1,
             StopReason::Marker { subleaf } => self.marker(engine, number, subleaf),
-            StopReason::Clock => self.reads_clock(engine),
+            StopReason::Clock => self.reads_clock(engine, number),
             _ => {}
         }
     }
@@ -179,17 +185,24 @@ impl Counter {
                 add_stops(engine, &self.allocator.maps(gpr[RDI], gpr[RSI], gpr[R9]));
             }
             (_, Some(Sysno::getrandom)) => add_stops(engine, &[self.random.calls(&registers)]),
-            (_, Some(Sysno::write)) if gpr[RDI] == 1 && self.reads_output() => {
+            (_, Some(Sysno::write)) if self.reads_output(gpr[RDI]) => {
                 let line = string(cpu, gpr[RSI], gpr[RDX].min(LINE_MAX));
-                self.prints(engine, &line);
+                match self.program.warm_run {
+                    Some(_) => self.prints_in_warm_run(&line),
+                    None => self.prints(engine, &line),
+                }
+                for cpu in engine.all_processors() {
+                    cpu.set_clock_stops(self.benchmark.is_some() || self.warm_up.is_some());
+                }
             }
             _ => {}
         }
         self.totals.system_calls[call.min(CALLS - 1)] += 1;
     }
 
-    fn reads_output(&self) -> bool {
-        self.program.is_criterion || self.program.is_of_cargo
+    fn reads_output(&self, descriptor: u64) -> bool {
+        descriptor == 1 && (self.program.is_criterion || self.program.is_of_cargo)
+            || descriptor == 2 && self.program.warm_run.is_some()
     }
 
     fn prints(&mut self, engine: &mut DbtEngine, line: &str) {
@@ -201,22 +214,43 @@ impl Counter {
         }
         if let (None, Some(name)) = (&self.benchmark, criterion::announced(line)) {
             self.benchmark = Some(Benchmark::new(name, self.now(engine)));
-        } else if let Some(benchmark) = self.benchmark.take_if(|_| criterion::is_end(line))
-            && !benchmark.is_marked
-        {
-            let end = self.now(engine);
-            let (from, to) = benchmark.measured(&end);
-            self.add(&benchmark.name, to.since(from));
-        }
-        for cpu in engine.all_processors() {
-            cpu.set_clock_stops(self.benchmark.is_some());
+        } else if let Some(benchmark) = self.benchmark.take_if(|_| criterion::is_end(line)) {
+            if !benchmark.is_marked {
+                let end = self.now(engine);
+                let (from, to) = benchmark.measured(&end);
+                self.add(&benchmark.name, to.since(from));
+            }
+            if self.program.needs_warm_run && self.first_calls.len() < SECTIONS_MAX {
+                self.first_calls.push((benchmark.name, benchmark.call));
+            }
         }
     }
 
-    fn reads_clock(&mut self, engine: &mut DbtEngine) {
+    fn prints_in_warm_run(&mut self, line: &str) {
+        if let (Some(name), Some(calls)) = (warm_up::announced(line), &mut self.program.warm_run) {
+            let first = calls.extract_if(.., |(known, _)| known == name).next();
+            self.warm_up = first.map(|(name, call)| WarmUp::new(name, call));
+        } else if let Some(benchmark) = self.warm_up.take_if(|_| warm_up::is_end(line)) {
+            let name = warm_up::section_name(&benchmark.name);
+            if let Some(counts) = benchmark.finish(|from, to| to.since(from)) {
+                self.add(&name, counts);
+            }
+        }
+    }
+
+    fn reads_clock(&mut self, engine: &mut DbtEngine, number: usize) {
         let now = self.now(engine);
+        let cpu = processor(engine, number);
+        let mut registers = cpu.registers();
+        let gpr = &mut registers.gpr;
+        let tsc = gpr[RDX] << 32 | gpr[RAX];
         if let Some(benchmark) = &mut self.benchmark {
             benchmark.reads_clock(now);
+            benchmark.call.reads_clock(tsc);
+        } else if let Some(benchmark) = &mut self.warm_up {
+            let tsc = tsc.wrapping_add(benchmark.reads_clock(now, gpr[RSP]));
+            (gpr[RAX], gpr[RDX]) = (tsc & 0xffff_ffff, tsc >> 32);
+            cpu.set_registers(&registers);
         }
     }
 
@@ -252,6 +286,11 @@ impl Counter {
         let counts = now.since(&self.open.remove(index).1);
         let instructions = counts.instructions();
         match &mut self.benchmark {
+            _ if self.program.warm_run.is_some() => {
+                if let (Some(benchmark), "") = (&mut self.warm_up, name) {
+                    benchmark.add_marked(counts);
+                }
+            }
             Some(benchmark) if name.is_empty() => {
                 benchmark.is_marked = true;
                 let name = benchmark.name.clone();

@@ -7,19 +7,19 @@
 use std::fs;
 use std::path::Path;
 
+use super::warm_up::FirstCall;
+
 /// Whether `cargo bench` would start criterion with this command.
 pub(super) fn is_benchmark(program: &Path, arguments: &[String]) -> bool {
     let has_criterion = |bytes: Vec<u8>| memchr::memmem::find(&bytes, b"CRITERION_HOME").is_some();
     arguments.iter().any(|word| word == "--bench") && fs::read(program).is_ok_and(has_criterion)
 }
 
-pub(super) fn run_once(arguments: &mut Vec<String>) {
-    if !arguments
+/// Whether the user has chosen a mode in which criterion takes no samples.
+pub(super) fn has_mode(arguments: &[String]) -> bool {
+    arguments
         .iter()
         .any(|word| word == "--test" || word == "--list")
-    {
-        arguments.insert(0, "--test".to_owned());
-    }
 }
 
 /// The benchmark that a line of output announces.
@@ -38,6 +38,7 @@ pub(super) struct Benchmark<T> {
     pub(super) name: String,
     /// It has markers, which are more exact.
     pub(super) is_marked: bool,
+    pub(super) call: FirstCall,
     start: T,
     /// The first two and the latest two.
     readings: Vec<T>,
@@ -48,6 +49,7 @@ impl<T> Benchmark<T> {
         Self {
             name: name.to_owned(),
             is_marked: false,
+            call: FirstCall::default(),
             start,
             readings: Vec::new(),
         }

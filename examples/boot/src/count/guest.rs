@@ -13,6 +13,7 @@ use sha2::{Digest, Sha256};
 
 use super::counter::END_PROCESS;
 use super::results::Setting;
+use super::warm_up::{self, FirstCalls};
 use super::{cargo, criterion};
 use crate::args::{Args, ConsoleArg, EngineArg, StreamsArg, hidden, text};
 use crate::payload;
@@ -27,12 +28,16 @@ pub(super) struct Program {
     pub(super) is_criterion: bool,
     /// Cargo has started it, among others.
     pub(super) is_of_cargo: bool,
+    /// A second run follows, for criterion's warm counts.
+    pub(super) needs_warm_run: bool,
+    /// In that second run: the benchmarks of the first that have not begun yet.
+    pub(super) warm_run: Option<FirstCalls>,
     arguments: Vec<String>,
     folder: PathBuf,
 }
 
 impl Program {
-    pub(super) fn of(args: &Args) -> Result<Self> {
+    pub(super) fn of(args: &Args, warm_run: Option<FirstCalls>) -> Result<Self> {
         let mut arguments = words(args)?;
         let folder = match &args.count.count_in {
             Some(folder) => folder.clone(),
@@ -46,10 +51,14 @@ impl Program {
             false => name.to_owned(),
         };
         let is_criterion = criterion::is_benchmark(&path, &arguments);
-        if is_criterion && !args.count.sample {
-            criterion::run_once(&mut arguments);
+        let sets_mode = is_criterion && !args.count.sample && !criterion::has_mode(&arguments);
+        if sets_mode {
+            let mode = warm_run.as_ref().map_or("--test", |_| warm_up::ARGUMENT);
+            arguments.insert(0, mode.to_owned());
         }
         Ok(Self {
+            needs_warm_run: sets_mode && warm_run.is_none(),
+            warm_run,
             name,
             path: text(&path)?.to_owned(),
             is_criterion,
@@ -195,13 +204,18 @@ fn commands(program: &Program, environment: &BTreeMap<String, String>) -> Result
     let words = words.chain(program.arguments.iter().cloned());
     let words: Vec<_> = words.map(|word| quoted(&word)).collect();
     let (folder, path) = (quoted(text(&program.folder)?), quoted(&program.path));
+    // The first run has shown the program's output already.
+    let skip_output = program
+        .warm_run
+        .as_ref()
+        .map_or("", |_| "[ $code != 0 ] || exit 0\n");
     Ok(format!(
         "cd {folder} || exit\n\
          {BUSYBOX} cat {path} {LIBRARIES} > /dev/null 2>&1\n\
          ({BUSYBOX} usleep 1000; exec {BUSYBOX} env -i {}) > /run/count/output 2> /run/count/errors\n\
          code=$?\n\
          kill -0 {END_PROCESS} 2> /dev/null\n\
-         {BUSYBOX} cat /run/count/output\n\
+         {skip_output}{BUSYBOX} cat /run/count/output\n\
          {BUSYBOX} cat /run/count/errors >&2\n\
          exit $code",
         words.join(" ")

@@ -1,0 +1,183 @@
+//! Warm counts of criterion's benchmarks. One-time work in the first iteration, such as filling a
+//! table, can hide any regression, so a second run counts the next two iterations.
+//!
+//! With `--profile-time 1` criterion calls a benchmark with 1, 2, 4, ... iterations until a second
+//! has passed. The first call reads the clock as often as it did with `--test`, which tells where
+//! the second call begins. Its last reading is moved ahead, so that there is no third.
+
+use std::collections::BTreeMap;
+
+use super::results::Counts;
+
+/// How a benchmark used the clock in the run with `--test`.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct FirstCall {
+    readings: usize,
+    first_tsc: u64,
+    ticks: u64,
+}
+
+/// By the benchmark's name, in the order of the run: groups can repeat a name.
+pub(super) type FirstCalls = Vec<(String, FirstCall)>;
+
+impl FirstCall {
+    pub(super) fn reads_clock(&mut self, tsc: u64) {
+        if self.readings == 0 {
+            self.first_tsc = tsc;
+        }
+        self.readings += 1;
+        self.ticks = tsc.saturating_sub(self.first_tsc);
+    }
+}
+
+/// A benchmark in the second run, with the totals `T` at some of its readings of the clock.
+#[derive(Debug)]
+pub(super) struct WarmUp<T> {
+    pub(super) name: String,
+    /// The sum of the second call's markers, which are more exact than the clock.
+    marked: Option<Counts>,
+    first: FirstCall,
+    readings: usize,
+    /// The stack pointer at a call's last reading. It tells that reading from the measured code's.
+    last_stack: u64,
+    /// By the number of the reading in the second call.
+    totals: BTreeMap<usize, T>,
+}
+
+impl<T> WarmUp<T> {
+    pub(super) fn new(name: String, first: FirstCall) -> Self {
+        Self {
+            name,
+            marked: None,
+            first,
+            readings: 0,
+            last_stack: 0,
+            totals: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the ticks to add to this reading.
+    pub(super) fn reads_clock(&mut self, totals: T, stack: u64) -> u64 {
+        let per_call = self.first.readings;
+        self.readings += 1;
+        let Some(number) = self.readings.checked_sub(per_call + 1) else {
+            self.last_stack = stack;
+            // A long first call must not use up the second.
+            let starts_long_call = self.readings == 1 && self.first.ticks > SECOND / 2;
+            return if starts_long_call {
+                self.first.ticks
+            } else {
+                0
+            };
+        };
+        self.totals.insert(number, totals);
+        self.totals.retain(|&kept, _| {
+            kept < 2 || kept + 1 >= number || (kept + 1..=kept + 2).contains(&per_call)
+        });
+        if number > 0 && stack == self.last_stack {
+            2 * SECOND
+        } else {
+            0
+        }
+    }
+
+    pub(super) fn add_marked(&mut self, counts: Counts) {
+        if self.readings > self.first.readings {
+            self.marked.get_or_insert_default().add(counts);
+        }
+    }
+
+    /// The counts of the second call, unless the readings do not fit exactly two calls.
+    pub(super) fn finish(self, between: impl Fn(&T, &T) -> Counts) -> Option<Counts> {
+        let first = self.first.readings;
+        let second = self.readings.checked_sub(first)?;
+        if !(2..2 * first).contains(&second) {
+            return None;
+        }
+        let span = |from, to| Some(between(self.totals.get(&from)?, self.totals.get(&to)?));
+        self.marked.or_else(|| match second {
+            ..4 => span(0, second - 1),
+            // `iter_batched` times each iteration, with the setup between them.
+            _ if first >= 4 && second == 2 * first - 2 => {
+                let mut counts = span(1, first - 2)?;
+                counts.add(span(first - 1, second - 2)?);
+                Some(counts)
+            }
+            _ => span(1, second - 2),
+        })
+    }
+}
+
+/// The benchmark that a line of output announces.
+pub(super) fn announced(line: &str) -> Option<&str> {
+    let rest = line.strip_prefix("Benchmarking ")?;
+    Some(rest.rsplit_once(": Profiling for ")?.0)
+}
+
+/// Whether a line of output ends a benchmark.
+pub(super) fn is_end(line: &str) -> bool {
+    line.contains(": Complete (Analysis Disabled)")
+}
+
+/// The name in the results.
+pub(super) fn section_name(benchmark: &str) -> String {
+    format!("{benchmark} (warm x2)")
+}
+
+pub(super) const ARGUMENT: &str = "--profile-time=1";
+/// In ticks of the time-stamp counter.
+const SECOND: u64 = machine::TSC_HZ;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn warm_up(readings: usize, ticks: u64) -> WarmUp<u64> {
+        WarmUp::new(
+            String::new(),
+            FirstCall {
+                readings,
+                first_tsc: 0,
+                ticks,
+            },
+        )
+    }
+
+    #[test]
+    fn only_the_measured_code_of_the_second_call_is_counted() {
+        // Each bit stands for the code after one reading of the second call.
+        for (first, second, expected) in [
+            (2, 2, Some(0b1)),
+            (4, 4, Some(0b10)),
+            (4, 6, Some(0b1010)),
+            (5, 6, Some(0b1110)),
+            (5, 8, Some(0b11_0110)),
+            (4, 0, None),
+            (4, 8, None),
+            (0, 0, None),
+        ] {
+            let mut run = warm_up(first, 0);
+            for total in std::iter::repeat_n(0, first).chain((0..second).map(|bit| 1 << bit)) {
+                run.reads_clock(total, 0);
+            }
+            let counts = run.finish(|from, to| Counts {
+                program: to - from,
+                ..Counts::default()
+            });
+            assert_eq!(
+                counts.map(|counts| counts.program),
+                expected,
+                "{first} {second}"
+            );
+        }
+    }
+
+    #[test]
+    fn the_warm_up_ends_after_the_second_call_however_long_the_first_takes() {
+        for (ticks, shift) in [(1000, 0), (5 * SECOND, 5 * SECOND)] {
+            let mut run = warm_up(3, ticks);
+            let shifts = [7, 8, 7, 7, 8, 8, 7].map(|stack| run.reads_clock(0, stack));
+            assert_eq!(shifts, [shift, 0, 0, 0, 0, 0, 2 * SECOND]);
+        }
+    }
+}
