@@ -90,10 +90,24 @@ fn busybox_in(package: &Path) -> Result<PathBuf> {
     found.ok_or_else(|| Error::invalid("the package busybox-static", "has no busybox"))
 }
 
-/// Whether the host has apt, which [`obtain`] asks.
+/// Whether the host has what [`obtain`] needs: apt with at least one source, and `dpkg-deb`.
 #[must_use]
 pub fn has_apt() -> bool {
-    programs::find("apt-get").is_some()
+    // Other distributions have apt without sources, or an `apt-get` that wraps their own tool.
+    let has_sources = |mut apt: std::process::Command| {
+        // Otherwise apt reads all indexes first, which takes a second.
+        apt.args([
+            "-oDir::State::lists=/nonexistent",
+            "-oDir::State::status=/dev/null",
+        ]);
+        apt.args(["-oDir::Cache::pkgcache=", "-oDir::Cache::srcpkgcache="]);
+        let listed = apt.args(["indextargets", "--no-release-info"]).output();
+        listed.is_ok_and(|listed| listed.status.success() && !listed.stdout.is_empty())
+    };
+    ["apt-cache", "dpkg-deb"]
+        .iter()
+        .all(|name| programs::find(name).is_some())
+        && programs::command("apt-get").is_ok_and(has_sources)
 }
 
 /// The folder that a package of Debian's is unpacked in, downloaded and checked as those of

@@ -25,15 +25,15 @@ pub(crate) fn command(name: &str) -> Result<Command> {
 
 /// The error for a program that the host lacks.
 pub(crate) fn missing(name: &str) -> Error {
-    let package = match name {
-        "busybox" | "dpkg-deb" => name,
-        "mke2fs" | "e2fsck" | "debugfs" => "e2fsprogs",
+    let remedy = match name {
+        "busybox" => "install the package busybox",
+        "dpkg-deb" => "install the package dpkg",
+        "mke2fs" | "e2fsck" | "debugfs" => "install the package e2fsprogs",
+        "apt-get" | "apt-cache" | "apt-config" => {
+            "packages are downloaded with apt, so run this in a Debian or Ubuntu container; \
+             a kernel file of your own needs only busybox"
+        }
         _ => "",
-    };
-    let remedy = match package {
-        "" => String::new(),
-        "dpkg-deb" => "install the package dpkg".into(),
-        _ => format!("install the package {package}"),
     };
     Error::missing(format!("there is no {name} on this host"), remedy)
 }
@@ -66,6 +66,11 @@ mod tests {
     #[test]
     fn programs_are_found_and_missing_ones_named() {
         assert!(find("sh").is_some());
+        assert!(
+            missing("apt-cache")
+                .to_string()
+                .contains("Debian or Ubuntu")
+        );
         // A folder is no program.
         assert!(find(".").is_none());
         let error = command("softmetal-no-such-program").unwrap_err();
