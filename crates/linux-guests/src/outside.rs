@@ -1,13 +1,14 @@
 //! The world outside for a guest, by sockets of this process: that takes no rights on the host.
 
 mod datagrams;
+mod dns;
 pub mod links;
 mod ports;
 mod services;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::sync::mpsc::{self, Receiver, Sender};
@@ -43,12 +44,12 @@ pub struct Outside {
     events: Events,
     links: Links,
     datagrams: Datagrams,
-    /// By the host's port.
-    ports: BTreeMap<u16, Forwarded>,
+    /// By the host's address.
+    ports: BTreeMap<SocketAddr, Forwarded>,
     orders: (Sender<Order>, Receiver<Order>),
     services: Services,
     leads_out: bool,
-    resolver: SocketAddr,
+    dns: dns::Forwarder,
     look_at: u64,
     /// When the guest last sent a frame.
     sent_at: u64,
@@ -72,7 +73,9 @@ impl Outside {
             orders: mpsc::channel(),
             services: Services::default(),
             leads_out: false,
-            resolver: resolver(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default()),
+            dns: dns::Forwarder::new(
+                &std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default(),
+            ),
             look_at: 0,
             sent_at: 0,
         })
@@ -97,6 +100,12 @@ impl Outside {
         }
     }
 
+    /// Resolves a name to the address at which the guest reaches this host.
+    pub(crate) fn with_host_name(mut self, name: &'static str) -> Self {
+        self.dns.add_name(name, self.nat.addresses().router());
+        self
+    }
+
     /// Runs a shell command on the host for each TCP connection of the guest to this address, with
     /// the connection as its standard input and output.
     #[must_use]
@@ -112,8 +121,13 @@ impl Outside {
     ///
     /// When the port is taken, or not for this user.
     pub fn forward(&mut self, port: u16, to: u16) -> io::Result<u16> {
-        let mut listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port).into())?;
-        let port = listener.local_addr()?.port();
+        self.listen((Ipv4Addr::LOCALHOST, port).into(), to)
+    }
+
+    fn listen(&mut self, address: SocketAddr, to: u16) -> io::Result<u16> {
+        let mut listener = TcpListener::bind(address)?;
+        let address = listener.local_addr()?;
+        let port = address.port();
         let token = Token(LISTENERS + usize::from(port));
         let registry = self.poll.registry();
         registry.register(&mut listener, token, Interest::READABLE)?;
@@ -122,7 +136,7 @@ impl Outside {
             to,
             has_waiting: false,
         };
-        self.ports.insert(port, forwarded);
+        self.ports.insert(address, forwarded);
         Ok(port)
     }
 
@@ -134,9 +148,13 @@ impl Outside {
 
     fn follow(&mut self, order: Order) {
         match order {
-            Order::Forward { port, to, answer } => drop(answer.send(self.forward(port, to))),
-            Order::Close { port, answer } => {
-                self.ports.remove(&port);
+            Order::Forward {
+                address,
+                to,
+                answer,
+            } => drop(answer.send(self.listen(address, to))),
+            Order::Close { address, answer } => {
+                self.ports.remove(&address);
                 let _ = answer.send(());
             }
             Order::Connect { socket, to } => self.open(as_link(socket), to),
@@ -153,8 +171,8 @@ impl Outside {
     }
 
     /// Accepts the clients of a port.
-    fn accept(&mut self, port: u16) {
-        while let Some(port) = self.ports.get_mut(&port) {
+    fn accept(&mut self, address: SocketAddr) {
+        while let Some(port) = self.ports.get_mut(&address) {
             let to = port.to;
             match port.listener.accept() {
                 Ok((socket, _)) => self.open(socket, to),
@@ -178,11 +196,19 @@ impl Outside {
         let is_names = *to.ip() == addresses.names() || Ok(*to.ip()) == usual;
         match to.port() {
             _ if !self.leads_out => None,
-            53 if is_host || is_names => Some(self.resolver),
+            dns::PORT if is_host || is_names => Some(self.dns.tcp_server),
             port if is_host => Some((Ipv4Addr::LOCALHOST, port).into()),
             _ if is_names => None,
             _ => Some(to.into()),
         }
+    }
+
+    /// Whether this is the network's own name server, rather than one that the guest has chosen.
+    fn is_name_server(&self, to: SocketAddrV4) -> bool {
+        to.port() == dns::PORT
+            && self
+                .place(to)
+                .is_some_and(|place| place != to.into() || *to.ip() == self.nat.addresses().names())
     }
 
     /// Leads a connection of the guest to a service or a socket, or refuses it.
@@ -202,15 +228,16 @@ impl Outside {
     }
 
     /// Passes on all that can go on now.
-    fn work(&mut self) {
+    fn work(&mut self, now: u64) {
         // Without sockets, and after a signal, there are no events.
         let _ = self.poll.poll(&mut self.events, Some(Duration::ZERO));
+        let mut has_dns_event = false;
         for event in &self.events {
             match event.token().0 {
+                DNS => has_dns_event = true,
                 token @ LISTENERS.. => {
-                    let port = u16::try_from(token - LISTENERS).ok();
-                    if let Some(port) = port.and_then(|port| self.ports.get_mut(&port)) {
-                        port.has_waiting = true;
+                    for (address, port) in &mut self.ports {
+                        port.has_waiting |= usize::from(address.port()) == token - LISTENERS;
                     }
                 }
                 token @ DATAGRAMS.. => self.datagrams.receive(token - DATAGRAMS, &mut self.nat),
@@ -228,6 +255,9 @@ impl Outside {
         for request in requests {
             match request {
                 NatRequest::Connect { id, to } => self.connect(id, to),
+                NatRequest::Datagram { from, to, bytes } if self.is_name_server(to) => {
+                    self.dns.ask((to, from), bytes)
+                }
                 NatRequest::Datagram { from, to, bytes } => {
                     if let Some(place) = self.place(to) {
                         let registry = self.poll.registry();
@@ -236,6 +266,10 @@ impl Outside {
                 }
                 _ => {}
             }
+        }
+        for ((server, port), response) in self.dns.advance(now, has_dns_event, self.poll.registry())
+        {
+            self.nat.deliver(server, port, &response);
         }
         self.links.pass(&mut self.nat);
     }
@@ -249,9 +283,10 @@ impl Wire for Outside {
 
     fn advance(&mut self, now: u64, frames: &mut VecDeque<Vec<u8>>) {
         self.nat.advance(now, frames);
-        self.work();
+        self.work(now);
         self.nat.advance(now, frames);
-        let has_sockets = self.links.count() > 0 || !self.datagrams.is_empty();
+        let has_sockets =
+            self.links.count() > 0 || !self.datagrams.is_empty() || !self.dns.is_idle();
         let is_busy = has_sockets && now.saturating_sub(self.sent_at) < IDLE_AFTER_NS;
         let next = if is_busy { BUSY_NS } else { QUIET_NS };
         self.look_at = now + next;
@@ -281,19 +316,10 @@ fn as_link(socket: UnixStream) -> TcpStream {
     TcpStream::from_std(OwnedFd::from(socket).into())
 }
 
-/// The first name server of `resolv.conf` that this process can ask.
-fn resolver(text: &str) -> SocketAddr {
-    let mut servers = text.lines().filter_map(|line| {
-        let address = line.trim().strip_prefix("nameserver")?.trim();
-        address.parse::<IpAddr>().ok()
-    });
-    let own = IpAddr::V4(Ipv4Addr::LOCALHOST);
-    SocketAddr::new(servers.next().unwrap_or(own), 53)
-}
-
 /// Tokens: connections have their numbers, and these begin the others.
 const DATAGRAMS: usize = 1 << 48;
 const LISTENERS: usize = 1 << 49;
+const DNS: usize = 1 << 50;
 /// From one look at the sockets to the next, while they are in use, and else.
 const BUSY_NS: u64 = 200_000;
 const QUIET_NS: u64 = 2_000_000;
@@ -308,7 +334,7 @@ mod tests {
     fn names_are_asked_at_either_address() {
         let outside = Outside::new().unwrap().leading_out();
         let place = |outside: &Outside, address: &str| outside.place(address.parse().unwrap());
-        let resolver = Some(outside.resolver);
+        let resolver = Some(outside.dns.tcp_server);
         assert_eq!(place(&outside, "10.0.2.2:53"), resolver);
         assert_eq!(place(&outside, "10.0.2.3:53"), resolver);
         assert_eq!(place(&outside, "10.0.2.3:80"), None);
@@ -322,14 +348,5 @@ mod tests {
         assert_eq!(place(&outside, "10.9.0.7:53"), resolver);
         assert_eq!(place(&outside, "10.9.2.3:53"), resolver);
         assert!(place(&outside, "10.0.2.3:53").is_some(), "somebody outside");
-    }
-
-    #[test]
-    fn names_are_asked_where_the_host_asks() {
-        let text =
-            "# nameserver 1.1.1.1\nsearch x\nnameserver fe80::1%eth0\n nameserver\t10.9.8.7 \n";
-        assert_eq!(resolver(text), "10.9.8.7:53".parse().unwrap());
-        assert_eq!(resolver("nameserver ::1"), "[::1]:53".parse().unwrap());
-        assert_eq!(resolver(""), "127.0.0.1:53".parse().unwrap());
     }
 }

@@ -1,7 +1,7 @@
 //! UDP: a socket for each port that the guest sends from, so that anybody can answer.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 
 use machine::Nat;
 use mio::net::UdpSocket;
@@ -11,8 +11,8 @@ use super::DATAGRAMS;
 
 #[derive(Debug, Default)]
 pub(super) struct Datagrams {
-    /// By the guest's port, and whether they are IPv6's: a name server of this host may be there.
-    sockets: BTreeMap<(u16, bool), Port>,
+    /// By the guest's port.
+    sockets: BTreeMap<u16, Port>,
     sent: u64,
 }
 
@@ -39,16 +39,15 @@ impl Datagrams {
         bytes: &[u8],
         registry: &Registry,
     ) {
-        let key = (from, place.is_ipv6());
         self.sent += 1;
-        if !self.sockets.contains_key(&key) {
+        if !self.sockets.contains_key(&from) {
             self.make_room();
-            let Some(port) = open(key, registry) else {
+            let Some(port) = open(from, registry) else {
                 return;
             };
-            self.sockets.insert(key, port);
+            self.sockets.insert(from, port);
         }
-        if let Some(port) = self.sockets.get_mut(&key) {
+        if let Some(port) = self.sockets.get_mut(&from) {
             port.used = self.sent;
             if place != SocketAddr::V4(to) && port.seen.len() < SEEN_MAX {
                 port.seen.insert(place, to);
@@ -59,8 +58,8 @@ impl Datagrams {
 
     /// Brings the guest what has come to a socket, by the rest of its token.
     pub(super) fn receive(&mut self, token: usize, nat: &mut Nat) {
-        let port = u16::try_from(token >> 1).unwrap_or_default();
-        let Some(known) = self.sockets.get(&(port, token & 1 == 1)) else {
+        let port = u16::try_from(token).unwrap_or_default();
+        let Some(known) = self.sockets.get(&port) else {
             return;
         };
         let mut bytes = [0; LONGEST];
@@ -88,13 +87,9 @@ impl Datagrams {
     }
 }
 
-fn open((port, is_ipv6): (u16, bool), registry: &Registry) -> Option<Port> {
-    let anybody: SocketAddr = match is_ipv6 {
-        true => (Ipv6Addr::UNSPECIFIED, 0).into(),
-        false => (Ipv4Addr::UNSPECIFIED, 0).into(),
-    };
-    let mut socket = UdpSocket::bind(anybody).ok()?;
-    let token = Token(DATAGRAMS + (usize::from(port) << 1 | usize::from(is_ipv6)));
+fn open(port: u16, registry: &Registry) -> Option<Port> {
+    let mut socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0).into()).ok()?;
+    let token = Token(DATAGRAMS + usize::from(port));
     let watched = registry.register(&mut socket, token, Interest::READABLE);
     watched.ok()?;
     Some(Port {

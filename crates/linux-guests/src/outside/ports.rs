@@ -1,6 +1,7 @@
 //! Ports of a running guest, for other threads.
 
 use std::io::{self, ErrorKind};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::net::UnixStream;
 use std::sync::mpsc::{self, Sender};
 
@@ -12,12 +13,12 @@ pub struct Ports(Sender<Order>);
 #[derive(Debug)]
 pub(super) enum Order {
     Forward {
-        port: u16,
+        address: SocketAddr,
         to: u16,
         answer: Sender<io::Result<u16>>,
     },
     Close {
-        port: u16,
+        address: SocketAddr,
         answer: Sender<()>,
     },
     Connect {
@@ -37,7 +38,15 @@ impl Ports {
     ///
     /// When the port is taken or privileged, or the machine is gone.
     pub fn forward(&self, port: u16, to: u16) -> io::Result<u16> {
-        self.ask(|answer| Order::Forward { port, to, answer })?
+        self.forward_at((Ipv4Addr::LOCALHOST, port).into(), to)
+    }
+
+    pub(crate) fn forward_at(&self, address: SocketAddr, to: u16) -> io::Result<u16> {
+        self.ask(|answer| Order::Forward {
+            address,
+            to,
+            answer,
+        })?
     }
 
     /// Closes a forwarded port of the host. Its open connections continue.
@@ -46,7 +55,11 @@ impl Ports {
     ///
     /// When the machine is gone.
     pub fn close(&self, port: u16) -> io::Result<()> {
-        self.ask(|answer| Order::Close { port, answer })
+        self.close_at((Ipv4Addr::LOCALHOST, port).into())
+    }
+
+    pub(crate) fn close_at(&self, address: SocketAddr) -> io::Result<()> {
+        self.ask(|answer| Order::Close { address, answer })
     }
 
     /// Connects to a TCP port of the guest without opening a port of the host. If the guest refuses
