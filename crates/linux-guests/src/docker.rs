@@ -22,7 +22,9 @@ mod guest;
 mod mounts;
 mod published;
 mod relay;
+mod space;
 mod system;
+mod time_zone;
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -42,7 +44,6 @@ use crate::initramfs::quoted;
 use crate::{Error, Result, limits, new_file, share};
 use api::Api;
 use guest::Guest;
-use mounts::Mounts;
 use published::Published;
 use relay::Relay;
 pub use system::{System, client};
@@ -106,6 +107,7 @@ pub struct Settings {
 
 impl Settings {
     /// Images, containers and volumes are kept in the file `disk`, which is made if it is missing.
+    /// A file with `.reserve` added to that name holds 64 MiB back for pruning a full store.
     #[must_use]
     pub fn new(disk: PathBuf) -> Self {
         Self {
@@ -136,7 +138,9 @@ pub struct Daemon {
     /// With the device and inode that each had: a path may lead to a new folder later.
     folders: Vec<(SharedFolder, (u64, u64))>,
     shares: usize,
-    mounts: Arc<Mounts>,
+    disk: PathBuf,
+    /// The bytes that the guest may add to the disk, if space was low at the start.
+    space_limit: Option<u64>,
 }
 
 impl Daemon {
@@ -159,7 +163,8 @@ impl Daemon {
             api,
             folders: Vec::new(),
             shares: 0,
-            mounts: Arc::default(),
+            disk: settings.disk.clone(),
+            space_limit: space::reserve_or_limit(&settings.disk),
         };
         match daemon.prepare(settings) {
             Ok(()) => Ok(daemon),
@@ -173,6 +178,10 @@ impl Daemon {
 
     fn prepare(&mut self, settings: &Settings) -> Result<()> {
         self.attach(&settings.disk)?;
+        if let Some(bytes) = self.space_limit {
+            self.guest
+                .run("limit the disk", &format!("limit_disk {bytes}"))?;
+        }
         for folder in &settings.folders {
             self.share(folder)?;
         }
@@ -241,13 +250,14 @@ impl Daemon {
         let action = format!("share {}", folder.at);
         let tag = format!("share{}", self.shares);
         self.shares += 1;
-        let device = VirtioShare::new(&tag, share::open(&folder.path, folder.read_only)?);
+        // As with Docker on the host, the user's files keep their owner, for `-u "$(id -u)"`.
+        let opened = share::open_mapped(&folder.path, folder.read_only, share::host_user())?;
+        let device = VirtioShare::new(&tag, opened);
         let device = device.doing(|| action.clone())?;
         self.guest
             .plug(|board, ram| board.plug(|socket| VirtioSlot::new(device, ram, socket)))?;
         let script = format!("mount_folder {tag} {}", quoted(&folder.at));
         self.guest.run(&action, &script)?;
-        self.mounts.add(at);
         self.folders.push((folder.clone(), found));
         Ok(())
     }
@@ -265,11 +275,16 @@ impl Daemon {
         published.follow_events()?;
         let relay = Relay {
             api: self.api.clone(),
-            mounts: Arc::clone(&self.mounts),
             published,
         };
         limits::spawn(move || relay.serve(&listener))?;
         Ok(())
+    }
+
+    /// Whether the host's file system with the disk is nearly full, or was so at the start.
+    #[must_use]
+    pub fn is_low_on_space(&self) -> bool {
+        self.space_limit.is_some() || space::is_low(&self.disk)
     }
 
     /// Stops containers and the daemon, unmounts the disk, and ends the machine.
@@ -283,10 +298,10 @@ impl Daemon {
     }
 }
 
-/// Commands that give the daemon this process's proxies and certificate authorities: sandboxes
-/// often reach registries through a proxy of their own.
+/// Commands that give the daemon this process's time zone, proxies and certificate authorities:
+/// sandboxes often reach registries through a proxy of their own.
 fn surroundings() -> String {
-    let mut script = String::new();
+    let mut script = time_zone::script("/etc".as_ref());
     for upper in ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"] {
         if let Ok(value) = env::var(upper).or_else(|_| env::var(upper.to_lowercase())) {
             script += &format!("export {upper}={}\n", quoted(&value));

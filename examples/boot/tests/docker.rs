@@ -50,6 +50,9 @@ fn wrong_input_is_refused_before_anything_is_downloaded() {
 }
 
 mod with_a_daemon {
+    mod mounts;
+    mod store;
+
     use std::io::{BufRead, BufReader, Read};
     use std::net::{TcpListener, TcpStream};
 
@@ -157,15 +160,33 @@ mod with_a_daemon {
         let setting = Setting::new();
         let kept = setting.run("one", &["env"]);
         assert!(kept.out.contains("export DOCKER_HOST='unix://"), "{kept:?}");
-        let script = "for port in 7 127.0.0.1::7; do docker port \
-            $(docker run -d -p $port box nc -ll -p 7 -e /busybox echo hello); done";
-        let ports = setting.succeeds("one", script);
-        let addresses = ports.lines().filter(|line| line.contains(".0.0."));
-        let addresses: Vec<_> = addresses
-            .map(|line| format!("127.0.0.1:{}", line.rsplit(':').next().unwrap()))
-            .collect();
-        assert_eq!(addresses.len(), 2, "{ports}");
-        for address in &addresses {
+        let free = TcpListener::bind("127.0.0.2:0")
+            .unwrap()
+            .local_addr()
+            .unwrap()
+            .port();
+        let mut published = format!("7 127.0.0.1::7 127.0.0.2:{free}:7 127.0.0.3:{free}:7");
+        let has_ipv6 = TcpListener::bind("[::1]:0").is_ok();
+        match has_ipv6 {
+            true => published += &format!(" '[::1]:{free}:7'"),
+            false => eprintln!("SKIPPED: ports on ::1, as the host has no IPv6"),
+        }
+        let script = format!(
+            r#"for port in {published}; do
+                id=$(docker run -d -p "$port" box nc -ll -p 7 -e /busybox echo "$port")
+                docker port $id 7 | sed "s/$/ $port/"
+            done"#
+        );
+        let ports = setting
+            .succeeds("one", &script)
+            .replace("0.0.0.0", "127.0.0.1");
+        let ports = ports.replace("[::]:", "[::1]:").replace(":::", "[::1]:");
+        let lines = ports
+            .lines()
+            .filter(|line| has_ipv6 || line.starts_with("127."));
+        let addresses: Vec<_> = lines.map(|line| line.split_once(' ').unwrap()).collect();
+        assert_eq!(addresses.len(), if has_ipv6 { 6 } else { 4 }, "{ports}");
+        for (address, name) in &addresses {
             // As with any Docker, connections are closed until the program listens.
             let mut answer = String::new();
             while answer.is_empty() {
@@ -173,10 +194,21 @@ mod with_a_daemon {
                     .unwrap()
                     .read_to_string(&mut answer);
             }
-            assert_eq!(answer, "hello\n");
+            assert_eq!(answer.trim(), *name);
         }
         setting.succeeds("one", "docker rm -f $(docker ps -q)");
-        assert!(TcpStream::connect(&addresses[0]).is_err());
+        for (address, _) in addresses {
+            assert!(TcpStream::connect(address).is_err(), "{address}");
+        }
+
+        let script = "docker network create own > /dev/null; for network in bridge own; do \
+            docker run --rm --network $network box nslookup host.docker.internal.; done";
+        let found = setting.succeeds("one", script);
+        assert_eq!(
+            found.matches("internal\nAddress: 10.0.2.2\n").count(),
+            2,
+            "{found}"
+        );
 
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = taken.local_addr().unwrap().port();

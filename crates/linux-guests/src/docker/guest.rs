@@ -2,7 +2,7 @@
 
 use std::error::Error as StdError;
 use std::fs::File;
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, Receiver, Sender, TryRecvError};
 use std::thread::JoinHandle;
@@ -14,7 +14,7 @@ use machine::{
     Stop,
 };
 
-use super::System;
+use super::system::{System, is_on_tmpfs};
 use crate::error::Named;
 use crate::outside::{Outside, Ports};
 use crate::{Error, Result, limits};
@@ -35,7 +35,10 @@ impl Guest {
         saved: &Path,
         ended: impl FnOnce() + Send + 'static,
     ) -> Result<Self> {
-        let network = Outside::new()?.leading_out();
+        let network = Outside::new()?
+            .leading_out()
+            .with_host_name("host.docker.internal")
+            .with_host_name("gateway.docker.internal");
         let ports = network.ports();
         let (orders, taken) = mpsc::channel();
         let saved = PathBuf::from(saved);
@@ -79,25 +82,7 @@ impl Guest {
 
     /// Runs commands with the functions of `guest.sh`. If they fail, the error has their output.
     pub(super) fn run(&self, action: &str, script: &str) -> Result<()> {
-        let script = format!(
-            ". /etc/docker.sh\n(\nset -e\n{script}\n) < /dev/null 2>&1\necho \"{STATUS}$?\"; exit\n"
-        );
-        let mut printed = Vec::new();
-        let exchanged = self.ports.connect(SHELL).and_then(|mut shell| {
-            shell.set_read_timeout(Some(PATIENCE))?;
-            shell.set_write_timeout(Some(PATIENCE))?;
-            shell.write_all(script.as_bytes())?;
-            shell.take(OUTPUT_MAX).read_to_end(&mut printed)
-        });
-        exchanged.doing(|| action.to_owned())?;
-        let printed = String::from_utf8_lossy(&printed);
-        match printed.rsplit_once(STATUS).unwrap_or((&printed, "")) {
-            (_, "0\n") => Ok(()),
-            (printed, _) => Err(Error::Guest {
-                reason: format!("cannot {action}"),
-                printed: printed.trim_end().to_owned(),
-            }),
-        }
+        output(&self.ports, action, script).map(drop)
     }
 
     /// Ends the machine, and waits until its disk is written.
@@ -105,6 +90,29 @@ impl Guest {
         drop(self.orders);
         let panicked = |_| Error::Machine("the machine's thread has panicked".into());
         self.thread.join().map_err(panicked)?
+    }
+}
+
+/// As [`Guest::run`], from any thread; returns the output.
+pub(super) fn output(ports: &Ports, action: &str, script: &str) -> Result<String> {
+    let script = format!(
+        ". /etc/docker.sh\n(\nset -e\n{script}\n) < /dev/null 2>&1\necho \"{STATUS}$?\"; exit\n"
+    );
+    let mut printed = Vec::new();
+    let exchanged = ports.connect(SHELL).and_then(|mut shell| {
+        shell.set_read_timeout(Some(PATIENCE))?;
+        shell.set_write_timeout(Some(PATIENCE))?;
+        shell.write_all(script.as_bytes())?;
+        shell.take(OUTPUT_MAX).read_to_end(&mut printed)
+    });
+    exchanged.doing(|| action.to_owned())?;
+    let printed = String::from_utf8_lossy(&printed);
+    match printed.rsplit_once(STATUS).unwrap_or((&printed, "")) {
+        (printed, "0\n") => Ok(printed.to_owned()),
+        (printed, _) => Err(Error::Guest {
+            reason: format!("cannot {action}"),
+            printed: printed.trim_end().to_owned(),
+        }),
     }
 }
 
@@ -128,17 +136,24 @@ fn resumed(
         }
         Ok(engine)
     };
-    let mut machine = if system.direct {
-        // Native programs map the guest's memory, so it cannot be the saved file's.
-        let ram = kernel::allocate_shared_ram(system.mebibytes << 20)?;
+    // A snapshot that was made on tmpfs and copied elsewhere is too compact to be mapped.
+    let point = match system.direct || is_on_tmpfs(&file) {
+        true => None,
+        false => ForkPoint::open(File::open(saved)?).ok(),
+    };
+    let mut machine = if let Some((point, _)) = point {
+        let machine = system.without_kernel(network);
+        machine.engine_by(engine).fork(&point)?
+    } else {
+        let ram = match system.direct {
+            // Native programs map the guest's memory, so it cannot be the saved file's.
+            true => kernel::allocate_shared_ram(system.mebibytes << 20)?,
+            false => kernel::allocate_ram(system.mebibytes << 20)?,
+        };
         let machine = Machine::loaded(ram, StartState::reset());
         let mut machine = system.devices(machine, network).engine_by(engine).build()?;
         machine.restore(&SavedMachine::open(file)?.0)?;
         machine
-    } else {
-        let (point, _) = ForkPoint::open(file)?;
-        let machine = system.without_kernel(network);
-        machine.engine_by(engine).fork(&point)?
     };
     let mut generation = [0; 16];
     getrandom::fill(&mut generation)?;
@@ -165,7 +180,13 @@ fn drive(mut machine: Machine, orders: &Receiver<Order>) -> Result<()> {
     };
     failures.extend(machine.board_mut().finish());
     if let Some(failure) = failures.first() {
-        let reason = format!("data was lost: {}", failure.error);
+        let advice = match failure.error.kind() {
+            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
+                "; the store is full: free space on the host, or run \"docker system prune\""
+            }
+            _ => "",
+        };
+        let reason = format!("data was lost: {}{advice}", failure.error);
         return Err(Error::invalid("the disk of images", reason));
     }
     let Some(reason) = crash else {

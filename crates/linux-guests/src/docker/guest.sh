@@ -20,6 +20,12 @@ prepare() {
     mkdir -p /var/lib/docker /etc/ssl/certs /etc/docker "$TMPDIR"
     [ -e /var/run ] || ln -s ../run /var/run
     echo 'PRETTY_NAME="softmetal"' > /etc/os-release
+    mkdir -p /usr/libexec/runtimes
+    for runtime in crun runc; do
+        program=$(realpath "$(command -v $runtime)")
+        mv "$program" /usr/libexec/runtimes/$runtime
+        ln -s /etc/runtime.sh "$program"
+    done
     mount -t cgroup2 none /sys/fs/cgroup
     mkdir /sys/fs/cgroup/daemon
     # The older kind of rules takes less time, where the kernel still has it.
@@ -60,8 +66,22 @@ format_disk() {
     mkfs.ext4 -q -m 0 -J size=64 -E lazy_itable_init=1,lazy_journal_init=1,nodiscard /dev/vda
 }
 
+# Docker syncs the record of a layer, but not its files. Without delayed allocation, ext4 writes
+# their data before any later commit; if the host refuses that data, nothing more is committed.
 mount_disk() {
-    mount -t ext4 -o noatime,discard,noinit_itable /dev/vda /var/lib/docker
+    ordered=nodelalloc,data=ordered,data_err=abort,errors=remount-ro,commit=1
+    mount -t ext4 -o "noatime,discard,noinit_itable,$ordered" /dev/vda /var/lib/docker
+    # The daemon must start on a full disk to prune it, so it gets most of ext4's own reserve.
+    [ "$(stat -f -c %a /var/lib/docker)" -ge 2048 ] ||
+        echo 1024 > /sys/fs/ext4/vda/reserved_clusters
+}
+
+# Takes the bytes that may still be written, so that ext4 is full before the host is.
+limit_disk() {
+    # The host still holds blocks whose transaction was never committed.
+    fstrim /var/lib/docker
+    excess=$(($(stat -f -c %f /var/lib/docker) - $1 / 4096))
+    [ "$excess" -le 4096 ] || echo "$excess" > /sys/fs/ext4/vda/reserved_clusters
 }
 
 mount_folder() {
@@ -100,6 +120,24 @@ fail() {
 lead_in() {
     echo 32768 60999 > /proc/sys/net/ipv4/ip_local_port_range
     iptables -t nat -A PREROUTING -i eth0 -p tcp -j DNAT --to 127.0.0.1
+}
+
+# Takes a loopback address with a port, which the host cannot reach, and forwards a free port to it.
+# Prints the proxy's process ID and that port.
+start_proxy() {
+    socat -b 131072 -t 100000000 TCP4-LISTEN:0,bind=127.0.0.1,fork,backlog=256,nodelay \
+        "TCP:$1,nodelay" > /dev/null 2>&1 &
+    for _ in $(seq 500); do
+        # Debian's busybox has no netstat -p. State 0A is LISTEN, and field 10 the socket's inode.
+        files=$(stat -c %N /proc/$!/fd/* 2> /dev/null | tr '\n' ' ')
+        port=$(awk -v files="$files" \
+            '$4 == "0A" && index(files, "[" $10 "]") { print substr($2, 10) }' /proc/net/tcp)
+        [ -z "$port" ] || { echo "$! $((0x$port))"; return; }
+        kill -0 $!
+        sleep 0.02
+    done
+    kill $!
+    return 1
 }
 
 stop_daemon() {

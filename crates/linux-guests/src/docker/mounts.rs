@@ -1,75 +1,57 @@
-//! Bind mounts. For a folder that the guest lacks Docker would mount a new, empty one, so such a
-//! container is not started.
-
-use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+//! Docker's errors about bind mounts. `runtime.sh` refuses sources that are not shared, but Docker
+//! fails earlier on some, and calls a path missing that the user can see on the host.
 
 use serde_json::Value;
 
-use super::api::Api;
-use super::system;
-
-/// The paths at which the guest has folders of the host.
-#[derive(Debug, Default)]
-pub(super) struct Mounts(Mutex<Vec<PathBuf>>);
-
-impl Mounts {
-    pub(super) fn add(&self, at: &Path) {
-        self.shared().push(at.to_owned());
+/// The HTTP response with advice added, if it is such an error.
+pub(super) fn with_advice(response: &[u8]) -> Option<String> {
+    if !matches!(response.strip_prefix(b"HTTP/1.1 ")?, [b'4' | b'5', ..]) {
+        return None;
     }
-
-    /// Why a container must not start, if so.
-    pub(super) fn refusal(&self, api: &Api, name: &str) -> Option<String> {
-        let container = api.request("GET", &format!("/containers/{name}/json"));
-        let container: Value = serde_json::from_str(&container.ok()?).ok()?;
-        let source = self.missing(&container)?;
-        // The client of `docker run --rm` waits for this after a failed start.
-        if container["HostConfig"]["AutoRemove"] == true {
-            let _ = api.request("DELETE", &format!("/containers/{name}?v=1"));
-        }
-        Some(format!(
-            "{source} is not shared with the daemon: name it, or a folder above it, with --share"
-        ))
+    let (head, body) = str::from_utf8(response).ok()?.split_once("\r\n\r\n")?;
+    let mut error: Value = serde_json::from_str(body).ok()?;
+    let message = error["message"].as_str()?;
+    let matches = |parts: &&[&str]| parts.iter().all(|part| message.contains(part));
+    if !MISSING_SOURCE.iter().any(matches) {
+        return None;
     }
-
-    /// A mount's source that the host has and the guest lacks. System paths, such as that of the
-    /// daemon's socket, mean the guest's.
-    fn missing<'a>(&self, container: &'a Value) -> Option<&'a str> {
-        let mounts = container["Mounts"].as_array()?.iter();
-        let binds = mounts.filter(|mount| mount["Type"] == "bind");
-        let mut sources = binds.filter_map(|mount| mount["Source"].as_str());
-        sources.find(|source| {
-            let source = Path::new(source);
-            let is_shared = self.shared().iter().any(|at| source.starts_with(at));
-            !is_shared && !system::needs(source) && source.exists()
-        })
-    }
-
-    fn shared(&self) -> MutexGuard<'_, Vec<PathBuf>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
+    error["message"] = format!("{message}; {ADVICE}").into();
+    let advised = error.to_string();
+    let length = |body: &str| format!("Content-Length: {}", body.len());
+    let head = head.replace(&length(body), &length(&advised));
+    Some(format!("{head}\r\n\r\n{advised}"))
 }
+
+/// Parts of the messages for `--mount`, a symbolic link, and a volume with `o=bind`.
+const MISSING_SOURCE: [&[&str]; 3] = [
+    &["bind source path does not exist"],
+    &["error while creating mount source path", "file exists"],
+    &["failed to mount local volume", "no such file"],
+];
+const ADVICE: &str = "the daemon sees only the current folder and those named with --share, \
+    also through symbolic links";
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
+    fn response(status: u16, message: &str) -> String {
+        let body = format!(r#"{{"message":"{message}"}}"#);
+        format!(
+            "HTTP/1.1 {status} X\r\nContent-Length: {}\r\n\r\n{body}",
+            body.len()
+        )
+    }
+
     #[test]
-    fn only_files_of_the_host_can_be_missing() {
-        let folder = tempfile::tempdir().unwrap();
-        let own = folder.path().to_str().unwrap();
-        let mounts = Mounts::default();
-        let is_missing = |kind, source: &str| {
-            let container = json!({"Mounts": [{"Type": kind, "Source": source}]});
-            mounts.missing(&container).is_some()
-        };
-        assert!(is_missing("bind", own) && !is_missing("volume", own));
-        for source in ["/", "/dev/null", "/run/docker.sock", &format!("{own}/new")] {
-            assert!(!is_missing("bind", source), "{source}");
-        }
-        mounts.add(folder.path());
-        assert!(!is_missing("bind", own));
+    fn only_errors_about_missing_sources_get_advice() {
+        let advised = |status, message| with_advice(response(status, message).as_bytes());
+        let missing = "bind source path does not exist: /data";
+        assert_eq!(
+            advised(400, missing),
+            Some(response(400, &format!("{missing}; {ADVICE}")))
+        );
+        assert_eq!(advised(200, missing), None);
+        assert_eq!(advised(404, "no such file"), None);
     }
 }

@@ -1,13 +1,15 @@
-//! Ports that containers publish: each is forwarded from the same port of the host's loopback
-//! interface.
+//! Ports that containers publish: each is forwarded from the same address and port of the host's
+//! loopback interface.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind, Read};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use serde::Deserialize;
 
 use super::api::Api;
+use super::guest;
 use crate::limits;
 use crate::output::say;
 
@@ -20,7 +22,8 @@ pub(super) struct Published {
 
 #[derive(Debug, Default)]
 struct State {
-    open: BTreeSet<u16>,
+    /// With the process ID of the proxy in the guest, if there is one.
+    open: BTreeMap<Binding, Option<u32>>,
     /// Containers that were killed as the host refused a port, and why.
     refused: Vec<(Container, String)>,
 }
@@ -37,15 +40,57 @@ struct Container {
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Port {
+    #[serde(rename = "IP")]
+    ip: Option<String>,
     public_port: Option<u16>,
     r#type: String,
 }
 
+/// A published port on the host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Binding {
+    address: SocketAddr,
+    /// The host's connections arrive at the guest's 127.0.0.1, where this port is not published.
+    needs_proxy: bool,
+    /// Docker adds `::` by itself, also if the host has no IPv6.
+    is_optional: bool,
+}
+
 impl Container {
-    fn tcp_ports(&self) -> impl Iterator<Item = u16> {
+    fn tcp_addresses(&self) -> impl Iterator<Item = SocketAddr> {
         let ports = self.ports.iter().flatten();
         let tcp = ports.filter(|port| port.r#type == "tcp");
-        tcp.filter_map(|port| port.public_port)
+        tcp.filter_map(|port| {
+            let ip = port.ip.as_ref().and_then(|ip| ip.parse().ok());
+            Some(SocketAddr::new(
+                ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into()),
+                port.public_port?,
+            ))
+        })
+    }
+
+    fn bindings(&self) -> impl Iterator<Item = Binding> {
+        let addresses: BTreeSet<_> = self.tcp_addresses().collect();
+        self.tcp_addresses().filter_map(move |published| {
+            let port = published.port();
+            let (ip, needs_proxy) = match published.ip() {
+                IpAddr::V4(Ipv4Addr::UNSPECIFIED | Ipv4Addr::LOCALHOST) => {
+                    (Ipv4Addr::LOCALHOST.into(), false)
+                }
+                IpAddr::V6(Ipv6Addr::UNSPECIFIED) => {
+                    let has_ipv4 = addresses.contains(&(Ipv4Addr::UNSPECIFIED, port).into());
+                    (Ipv6Addr::LOCALHOST.into(), !has_ipv4)
+                }
+                ip if ip.is_loopback() => (ip, true),
+                // An address that only the guest has, such as a bridge's.
+                _ => return None,
+            };
+            Some(Binding {
+                address: SocketAddr::new(ip, port),
+                needs_proxy,
+                is_optional: published.ip() == Ipv6Addr::UNSPECIFIED,
+            })
+        })
     }
 
     /// Whether a request that names a container in this way means this one.
@@ -101,11 +146,15 @@ impl Published {
             Ok(containers) => containers,
             Err(error) => return say(format_args!("docker: its list of containers: {error}")),
         };
-        let wanted: BTreeSet<_> = containers.iter().flat_map(Container::tcp_ports).collect();
-        for &port in state.open.difference(&wanted) {
-            let _ = self.api.ports.close(port);
-        }
-        state.open.retain(|port| wanted.contains(port));
+        let wanted: BTreeSet<_> = containers.iter().flat_map(Container::bindings).collect();
+        state.open.retain(|binding, proxy| {
+            let is_wanted = wanted.contains(binding);
+            if !is_wanted {
+                let _ = self.api.ports.close_at(binding.address);
+                self.stop_proxy(*proxy);
+            }
+            is_wanted
+        });
         for container in containers {
             if let Err(reason) = self.open(&container, &mut state.open) {
                 say(format_args!("docker: killed {}: {reason}", container.id));
@@ -118,14 +167,51 @@ impl Published {
         }
     }
 
-    fn open(&self, container: &Container, open: &mut BTreeSet<u16>) -> Result<(), String> {
-        for port in container.tcp_ports() {
-            if !open.contains(&port) {
-                let forwarded = self.api.ports.forward(port, port);
-                open.insert(forwarded.map_err(|error| refusal(port, &error))?);
+    fn open(
+        &self,
+        container: &Container,
+        open: &mut BTreeMap<Binding, Option<u32>>,
+    ) -> Result<(), String> {
+        for binding in container.bindings() {
+            if open.contains_key(&binding) {
+                continue;
             }
+            let proxy = match self.forward(binding) {
+                Ok(proxy) => proxy,
+                Err(error) if binding.is_optional && error.kind() != ErrorKind::AddrInUse => None,
+                Err(error) => return Err(refusal(binding.address, &error)),
+            };
+            open.insert(binding, proxy);
         }
         Ok(())
+    }
+
+    /// Opens the host's port; returns the process ID of its proxy.
+    fn forward(&self, binding: Binding) -> io::Result<Option<u32>> {
+        let address = binding.address;
+        let proxy = binding.needs_proxy.then(|| self.start_proxy(address));
+        let (process, port) = proxy.transpose()?.unzip();
+        let forwarded = self
+            .api
+            .ports
+            .forward_at(address, port.unwrap_or(address.port()));
+        forwarded.inspect_err(|_| self.stop_proxy(process))?;
+        Ok(process)
+    }
+
+    fn start_proxy(&self, to: SocketAddr) -> io::Result<(u32, u16)> {
+        let script = format!("start_proxy '{to}'");
+        let printed = guest::output(&self.api.ports, "start a proxy", &script);
+        let printed = printed.map_err(io::Error::other)?;
+        let words = printed.trim().split_once(' ');
+        let proxy = words.and_then(|(id, port)| id.parse().ok().zip(port.parse().ok()));
+        proxy.ok_or_else(|| io::Error::other(format!("cannot start a proxy: {printed}")))
+    }
+
+    fn stop_proxy(&self, process: Option<u32>) {
+        if let Some(id) = process {
+            let _ = guest::output(&self.api.ports, "stop a proxy", &format!("kill {id}"));
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -134,13 +220,13 @@ impl Published {
 }
 
 /// In Docker's own words, which some clients look for.
-fn refusal(port: u16, error: &io::Error) -> String {
+fn refusal(address: SocketAddr, error: &io::Error) -> String {
     let reason = match error.kind() {
         ErrorKind::AddrInUse => "port is already allocated on the host".to_owned(),
         ErrorKind::PermissionDenied => "it needs root on the host; use one above 1023".to_owned(),
         _ => error.to_string(),
     };
-    format!("Bind for 127.0.0.1:{port} failed: {reason}")
+    format!("Bind for {address} failed: {reason}")
 }
 
 /// With the filter `{"event":["start","die"]}`.
@@ -155,10 +241,24 @@ mod tests {
     fn only_published_tcp_ports_are_forwarded() {
         let list = r#"[{"Id":"8dfafdbc","Names":["/web"],"Ports":[
             {"IP":"0.0.0.0","PrivatePort":80,"PublicPort":8080,"Type":"tcp"},
+            {"IP":"::","PrivatePort":80,"PublicPort":8080,"Type":"tcp"},
+            {"IP":"127.0.0.2","PrivatePort":80,"PublicPort":81,"Type":"tcp"},
+            {"IP":"172.17.0.1","PrivatePort":80,"PublicPort":82,"Type":"tcp"},
             {"PrivatePort":53,"PublicPort":5353,"Type":"udp"},{"PrivatePort":443,"Type":"tcp"}]},
             {"Id":"9cd87474","Names":null,"Ports":null}]"#;
         let containers: Vec<Container> = serde_json::from_str(list).unwrap();
-        assert!(containers.iter().flat_map(Container::tcp_ports).eq([8080]));
+        let bindings = containers.iter().flat_map(Container::bindings);
+        let bindings: Vec<_> = bindings
+            .map(|one| format!("{} {}", one.address, one.needs_proxy))
+            .collect();
+        assert_eq!(
+            bindings,
+            [
+                "127.0.0.1:8080 false",
+                "[::1]:8080 false",
+                "127.0.0.2:81 true"
+            ]
+        );
         assert!(containers[0].is_called("web") && containers[0].is_called("8df"));
         assert!(!containers[0].is_called("we") && !containers[1].is_called("web"));
     }

@@ -1,7 +1,8 @@
 //! The daemon's socket on the host. Bytes pass unchanged, so that streams and upgraded connections
 //! work; only the answer to a request that starts or stops a container is held back until the
-//! host's ports match.
+//! host's ports match, and errors about mounts get advice.
 
+use std::borrow::Cow;
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -11,7 +12,7 @@ use std::thread;
 use std::time::Duration;
 
 use super::api::Api;
-use super::mounts::Mounts;
+use super::mounts;
 use super::published::Published;
 use crate::limits;
 
@@ -26,7 +27,6 @@ enum Change {
 #[derive(Clone, Debug)]
 pub(super) struct Relay {
     pub(super) api: Api,
-    pub(super) mounts: Arc<Mounts>,
     pub(super) published: Arc<Published>,
 }
 
@@ -81,17 +81,13 @@ impl Relay {
     ) -> io::Result<()> {
         copy(client, daemon, |bytes| {
             let Some(change) = change_of(bytes) else {
-                return true;
+                return Some(bytes.into());
             };
             if let Change::Start(name) = &change {
-                if let Some(reason) = self.mounts.refusal(&self.api, name) {
-                    refuse(client, &reason);
-                    return false;
-                }
                 // That was about an earlier start.
                 self.published.take_refusal(name);
             }
-            changes.send(change).is_ok()
+            changes.send(change).ok().map(|()| bytes.into())
         })
     }
 
@@ -107,28 +103,32 @@ impl Relay {
                     self.published.update();
                     if let Some(reason) = self.published.take_refusal(&name) {
                         refuse(client, &reason);
-                        return false;
+                        return None;
                     }
                 }
                 Ok(Change::Stop) if self.published.has_ports() => self.published.update(),
                 _ => {}
             }
-            true
+            let advised = mounts::with_advice(bytes);
+            Some(advised.map_or(bytes.into(), |text| text.into_bytes().into()))
         })
     }
 }
 
-/// Copies to the end, or until `passes` rejects what was read.
+/// Copies through `filter` to the end, or until it returns `None`.
 fn copy(
     mut from: &UnixStream,
     mut to: &UnixStream,
-    mut passes: impl FnMut(&[u8]) -> bool,
+    mut filter: impl FnMut(&[u8]) -> Option<Cow<'_, [u8]>>,
 ) -> io::Result<()> {
     let mut buffer = vec![0; BUFFER];
     loop {
         match from.read(&mut buffer) {
-            Ok(count) if count > 0 && passes(&buffer[..count]) => to.write_all(&buffer[..count])?,
-            Ok(_) => return Ok(()),
+            Ok(0) => return Ok(()),
+            Ok(count) => match filter(&buffer[..count]) {
+                Some(bytes) => to.write_all(&bytes)?,
+                None => return Ok(()),
+            },
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }

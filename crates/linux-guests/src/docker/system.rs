@@ -77,7 +77,7 @@ impl System {
         machine.run_until(BOOTED)?;
         let file = new.file().try_clone().at(saved)?;
         let section = Section::new(1, &());
-        let written = match self.direct {
+        let written = match self.direct || is_on_tmpfs(&file) {
             // This file is read instead of mapped, so its zeros are left out.
             true => machine.save_to(file, &section),
             false => machine.save_to_map(file, &section),
@@ -122,12 +122,22 @@ pub fn client() -> Result<PathBuf> {
     }
 }
 
+/// On tmpfs, reading a hole through a mapping allocates it, and raises SIGBUS when there is no
+/// space. A snapshot there must not be mapped.
+pub(super) fn is_on_tmpfs(file: &fs::File) -> bool {
+    const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
+    rustix::fs::fstatfs(file).is_ok_and(|status| status.f_type == TMPFS_MAGIC)
+}
+
 fn ram_disk(files: &debian::Files) -> Result<Vec<u8>> {
     let packages = debian::packages(&PACKAGES)?;
     let busybox = fs::read(&files.busybox).at(&files.busybox)?;
     let loaded = files.modules_if_any(&LOADED.split(' ').collect::<Vec<_>>())?;
     let on_demand = files.modules_if_any(&ON_DEMAND.split(' ').collect::<Vec<_>>())?;
-    let scripts = [("etc/docker.sh".to_owned(), SCRIPT.into())];
+    let scripts = [
+        ("etc/docker.sh".to_owned(), SCRIPT.into()),
+        ("etc/runtime.sh".to_owned(), RUNTIME.into()),
+    ];
     let commands = format!(". /etc/docker.sh; boot {}", initramfs::quoted(BOOTED));
     let disk = RamDisk::new(&busybox, Addressing::Dhcp)
         .with_commands(Some(&commands))
@@ -169,6 +179,7 @@ const ON_DEMAND: &str = "iptable_raw iptable_mangle ip6table_filter ip6table_nat
     nft_compat nft_chain_nat xt_set ip_set_hash_net xt_comment xt_mark xt_multiport xt_REDIRECT \
     xt_owner tun fuse loop dummy macvlan ipvlan vxlan sch_netem binfmt_misc";
 const SCRIPT: &str = include_str!("guest.sh");
+const RUNTIME: &str = include_str!("runtime.sh");
 /// Docker refuses to start containers if the kernel has `apparmor` and its tools are missing.
 /// With random addresses each process needs new translations, and `docker run` takes twice as long.
 /// Retpolines are slow in translated code, and do not cover the translator's own indirect jumps.

@@ -122,6 +122,8 @@ impl Leases {
             "commands are using the daemon; it stops when they have ended"
         } else if ![&plan.options, &Options::default()].contains(&&request.options) {
             "the daemon is running already, and keeps the options that it was started with"
+        } else if daemon.is_low_on_space() {
+            "the store is full, or nearly: free space on the host, or run \"docker system prune\""
         } else {
             ""
         };

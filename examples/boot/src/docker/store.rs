@@ -146,7 +146,7 @@ impl Store {
             bail!("commands are using the daemon: try again when they have ended");
         };
         let mut own = vec![self.socket(), self.control(), self.log()];
-        own.extend([MACHINES, CLIENT, NEW_DISK].map(|name| self.folder.join(name)));
+        own.extend([MACHINES, CLIENT, NEW_DISK, RESERVE].map(|name| self.folder.join(name)));
         own.extend((!keep_images).then(|| self.disk()));
         for path in own {
             let removed = match path.is_dir() {
@@ -168,5 +168,6 @@ const MACHINES: &str = "machines";
 const CLIENT: &str = "client";
 const DISK: &str = "images.ext4";
 const NEW_DISK: &str = "images.ext4.new";
+const RESERVE: &str = "images.ext4.reserve";
 /// `sun_path` without its zero.
 const SOCKET_PATH_MAX: usize = 107;

@@ -1,0 +1,74 @@
+//! A container's writes to a bind mount reach the host, or the container does not start.
+
+use super::*;
+
+#[test]
+fn mounts_reach_the_host_or_are_refused() {
+    if !has_apt() {
+        return;
+    }
+    let setting = Setting::new();
+    assert_eq!(setting.run("one", &["env"]).code, Some(0));
+    unshared_sources_are_refused(&setting);
+    shared_and_system_sources_work(&setting);
+    restarts_need_their_directory(&setting);
+}
+
+fn unshared_sources_are_refused(setting: &Setting) {
+    let root = setting.0.path().display();
+    let prepare = format!(
+        "ln -s ../two link; ln -s .. up
+        docker volume create -o type=none -o o=bind -o device={root}/two absent
+        docker volume create -o type=none -o o=bind -o device={root} parent"
+    );
+    setting.succeeds("one", &prepare);
+    for options in [
+        &format!("-v {root}/new:/out"),
+        &format!("--runtime runc -v '{root}/a \"b\":/out'"),
+        &format!("--mount type=bind,src={root}/two,dst=/out"),
+        "-v $PWD/link:/out",
+        "-v $PWD/up:/out",
+        "-v absent:/out",
+        "-v parent:/out",
+        "-v /etc/new:/out",
+    ] {
+        let script = format!("docker run --rm --network none {options} box touch /out/file");
+        let ended = setting.run("one", &["--", "sh", "-c", &script]);
+        assert_ne!(ended.code, Some(0), "{options}");
+        assert!(ended.errors.contains("--share"), "{options}: {ended:?}");
+    }
+}
+
+fn shared_and_system_sources_work(setting: &Setting) {
+    let script = r#"
+        docker volume create -o type=none -o o=bind -o device=$PWD here > /dev/null
+        docker volume create -o type=tmpfs -o device=tmpfs scratch > /dev/null
+        odd='a&b "ü" \n'
+        docker run --rm -v "$PWD/$odd:/new" -v here:/here -v scratch:/scratch -v plain:/plain \
+            -v /var/run/docker.sock:/socket -v /etc/localtime:/localtime:ro \
+            -v /etc/timezone:/timezone:ro box sh -ec '
+            echo new > /new/file; cp /localtime /timezone /here
+            mkdir /here/data; chown 999 /here/data'
+        cat "$odd/file"
+        head -c 4 localtime
+        [ ! -e /etc/localtime ] || cmp localtime /etc/localtime
+        [ ! -e /etc/timezone ] || cmp timezone /etc/timezone
+        docker run --rm --runtime runc -u 999 -v $PWD/data:/data box sh -ec '
+            mkdir /data/own; touch /data/own/file; stat -c " %u" /data/own/file'"#;
+    assert_eq!(setting.succeeds("one", script), "new\nTZif 999\n");
+}
+
+fn restarts_need_their_directory(setting: &Setting) {
+    let start = "docker run -d --init --restart unless-stopped --name service -v $PWD/data:/data \
+        box sleep 999";
+    setting.succeeds("one", start);
+    assert_eq!(setting.run("one", &["stop"]).code, Some(0));
+    let inspect = "docker inspect -f '{{.State.Running}} {{.State.Error}}' service";
+    let state = setting.succeeds("two", inspect);
+    assert!(
+        state.starts_with("false") && state.contains("--share"),
+        "{state}"
+    );
+    setting.succeeds("one", "docker exec service /busybox touch /data/record");
+    assert!(setting.0.path().join("one/data/record").exists());
+}

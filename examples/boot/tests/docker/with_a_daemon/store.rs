@@ -1,0 +1,67 @@
+//! The store stays usable after its machine was killed, and after the host ran out of space.
+
+use std::os::unix::net::UnixStream;
+
+use rustix::net::sockopt::socket_peercred;
+
+use super::*;
+
+#[test]
+fn an_image_is_whole_after_the_machine_was_killed() {
+    if !has_apt() {
+        return;
+    }
+    let setting = Setting::new();
+    assert_eq!(setting.run("one", &["env"]).code, Some(0));
+    // The tag syncs a file, which commits the record of the layer.
+    let import = "cp busybox echo; tar c echo | docker import - new; docker tag new other";
+    setting.succeeds("one", import);
+    let mut socket = UnixStream::connect(setting.0.path().join("docker/docker.sock")).unwrap();
+    kill_process(socket_peercred(&socket).unwrap().pid, Signal::KILL).unwrap();
+    // Returns when the process has ended.
+    let _ = socket.read(&mut [0]);
+    let output = setting.succeeds("one", "docker run --rm --pull never new /echo works");
+    assert_eq!(output, "works\n");
+}
+
+/// Takes `boot` and a busybox. Leaves 8 MiB free, and writes 100 MiB twice.
+const FILL_AND_PRUNE: &str = r#"
+mkdir store; mount -t tmpfs -o size=1G none store
+with_docker() { "$0" docker --store store -- sh -ec "$1"; }
+cp "$1" busybox
+with_docker 'tar c busybox | docker import - box
+    docker run box /busybox dd if=/busybox of=/copy bs=1M' >&2
+fill='docker run box /busybox dd if=/dev/zero of=/large bs=1M count=100 conv=fsync'
+take_space='fallocate -l $((($(stat -f -c %a store) - 2048) * 4096)) store/other'
+for script in "$take_space; $fill" "$fill"; do
+    with_docker "$script" > log 2>&1 || grep -om 1 'the store is full' log
+    cat log >&2
+done
+with_docker 'docker container prune -f >&2; docker ps -aq; docker run --rm box /busybox echo works'
+"#;
+
+#[test]
+fn a_full_store_is_named_and_can_be_pruned() {
+    if !has_apt() {
+        return;
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let in_namespace = |script| {
+        let mut command = Command::new("unshare");
+        command
+            .args(["-rm", "sh", "-ec", script])
+            .current_dir(&folder);
+        command
+    };
+    let probe = in_namespace("mount -t tmpfs none .").output();
+    if !probe.is_ok_and(|probe| probe.status.success()) {
+        eprintln!("SKIPPED: a small tmpfs needs unshare and user namespaces");
+        return;
+    }
+    let busybox = debian::obtain(Flavour::Full, None).unwrap().busybox;
+    let mut command = in_namespace(FILL_AND_PRUNE);
+    command.arg(env!("CARGO_BIN_EXE_boot")).arg(busybox);
+    let ended = Ended::from(command.output().unwrap());
+    let expected = "the store is full\nthe store is full\nworks\n";
+    assert_eq!((ended.code, &*ended.out), (Some(0), expected), "{ended:?}");
+}
