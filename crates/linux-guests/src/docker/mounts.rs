@@ -1,9 +1,39 @@
-//! Docker's errors about bind mounts. `runtime.sh` refuses sources that are not shared, but Docker
-//! fails earlier on some, and calls a path missing that the user can see on the host.
+//! Bind mounts of paths that are not shared, where Docker does not get as far as `runtime.sh`.
 
 use serde_json::Value;
 
-/// The HTTP response with advice added, if it is such an error.
+use super::api::Api;
+use super::guest;
+use crate::initramfs::quoted;
+
+/// The reason to refuse a request, if it is `docker cp` into a container with such a mount.
+pub(super) fn copy_refusal(api: &Api, request: &[u8]) -> Option<String> {
+    let path = request
+        .strip_prefix(b"PUT /")?
+        .split(|byte| b" ?".contains(byte))
+        .next()?;
+    let path = str::from_utf8(path).ok()?.strip_suffix("/archive")?;
+    let container = api.request("GET", &format!("/{path}/json")).ok()?;
+    let container: Value = serde_json::from_str(&container).ok()?;
+    let binds = container["Mounts"]
+        .as_array()?
+        .iter()
+        .filter(|mount| mount["Type"] == "bind");
+    let sources: Vec<_> = binds
+        .filter_map(|mount| mount["Source"].as_str().map(quoted))
+        .collect();
+    if sources.is_empty() {
+        return None;
+    }
+    let script = format!("/etc/runtime.sh --check {}", sources.join(" "));
+    match guest::output(&api.ports, "check the container's mounts", &script) {
+        Ok(source) if source.is_empty() => None,
+        Ok(source) => Some(format!("{source} is not shared: {ADVICE}")),
+        Err(error) => Some(format!("{error:#}")),
+    }
+}
+
+/// The HTTP response with advice added, if it calls a source missing that the host may have.
 pub(super) fn with_advice(response: &[u8]) -> Option<String> {
     if !matches!(response.strip_prefix(b"HTTP/1.1 ")?, [b'4' | b'5', ..]) {
         return None;

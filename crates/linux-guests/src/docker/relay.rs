@@ -80,6 +80,12 @@ impl Relay {
         changes: &Sender<Change>,
     ) -> io::Result<()> {
         copy(client, daemon, |bytes| {
+            if let Some(reason) = mounts::copy_refusal(&self.api, bytes) {
+                refuse(client, &reason);
+                // A client that cannot send its archive reports a broken pipe instead.
+                let _ = io::copy(&mut &*client, &mut io::sink());
+                return None;
+            }
             let Some(change) = change_of(bytes) else {
                 return Some(bytes.into());
             };
@@ -110,7 +116,7 @@ impl Relay {
                 _ => {}
             }
             let advised = mounts::with_advice(bytes);
-            Some(advised.map_or(bytes.into(), |text| text.into_bytes().into()))
+            Some(advised.map_or_else(|| bytes.into(), |text| text.into_bytes().into()))
         })
     }
 }

@@ -45,6 +45,16 @@ refuse() {
 }
 
 V9FS_MAGIC=1021997
+# With --check, prints the first of the other arguments that a container cannot mount.
+if [ "$1" = --check ]; then
+    shift
+    for path; do
+        # As Docker would, before it mounts the path.
+        [ -e "$path" ] || mkdir -p "$path" 2> /dev/null
+        is_available "$path" || exec printf %s "$path"
+    done
+    exit 0
+fi
 bundle='' log=/proc/self/fd/2 previous=''
 for argument; do
     case $previous in

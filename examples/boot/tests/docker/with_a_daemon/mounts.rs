@@ -11,6 +11,7 @@ fn mounts_reach_the_host_or_are_refused() {
     assert_eq!(setting.run("one", &["env"]).code, Some(0));
     unshared_sources_are_refused(&setting);
     shared_and_system_sources_work(&setting);
+    copies_need_a_shared_source(&setting);
     restarts_need_their_directory(&setting);
 }
 
@@ -56,6 +57,20 @@ fn shared_and_system_sources_work(setting: &Setting) {
         docker run --rm --runtime runc -u 999 -v $PWD/data:/data box sh -ec '
             mkdir /data/own; touch /data/own/file; stat -c " %u" /data/own/file'"#;
     assert_eq!(setting.succeeds("one", script), "new\nTZif 999\n");
+}
+
+fn copies_need_a_shared_source(setting: &Setting) {
+    let copy = |source| {
+        format!("echo text > note; docker cp note $(docker create -v {source}:/in box):/in")
+    };
+    setting.succeeds("one", &copy("$PWD/copies"));
+    assert_eq!(
+        fs::read(setting.0.path().join("one/copies/note")).unwrap(),
+        b"text\n"
+    );
+    let refused = setting.run("one", &["--", "sh", "-c", &copy("${PWD%/*}/copies")]);
+    assert_eq!(refused.code, Some(1), "{refused:?}");
+    assert!(refused.errors.contains("--share"), "{refused:?}");
 }
 
 fn restarts_need_their_directory(setting: &Setting) {
