@@ -256,7 +256,7 @@ impl Outside {
             match request {
                 NatRequest::Connect { id, to } => self.connect(id, to),
                 NatRequest::Datagram { from, to, bytes } if self.is_name_server(to) => {
-                    self.dns.ask((to, from), bytes)
+                    self.dns.ask((to, from), bytes);
                 }
                 NatRequest::Datagram { from, to, bytes } => {
                     if let Some(place) = self.place(to) {

@@ -122,7 +122,7 @@ impl Bytes for PathBuf {
                 Err(error)
                     if path.is_symlink() && error.kind() != io::ErrorKind::PermissionDenied =>
                 {
-                    skipped(&path)
+                    skipped(&path);
                 }
                 Err(error) => return Err(error),
             }

@@ -63,7 +63,7 @@ impl Container {
         tcp.filter_map(|port| {
             let ip = port.ip.as_ref().and_then(|ip| ip.parse().ok());
             Some(SocketAddr::new(
-                ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into()),
+                ip.unwrap_or_else(|| Ipv4Addr::UNSPECIFIED.into()),
                 port.public_port?,
             ))
         })
@@ -194,7 +194,7 @@ impl Published {
         let forwarded = self
             .api
             .ports
-            .forward_at(address, port.unwrap_or(address.port()));
+            .forward_at(address, port.unwrap_or_else(|| address.port()));
         forwarded.inspect_err(|_| self.stop_proxy(process))?;
         Ok(process)
     }

@@ -164,7 +164,7 @@ impl Query {
                 Err(error) => return error.kind() == ErrorKind::WouldBlock,
                 Ok(response) if response.len() < HEADER => {}
                 Ok(response) if [SERVFAIL, NOTIMP, REFUSED].contains(&(response[3] & 0xf)) => {
-                    self.fallback = response
+                    self.fallback = response;
                 }
                 Ok(response) => _ = usable.get_or_insert((*server, response)),
             }
