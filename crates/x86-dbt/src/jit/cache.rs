@@ -316,6 +316,7 @@ impl Translator {
             words,
             #[cfg(debug_assertions)]
             origin: Origin {
+                trapping: block.trapping(),
                 taken,
                 at,
                 first_link,

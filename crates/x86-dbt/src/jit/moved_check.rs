@@ -11,6 +11,8 @@ use crate::exec::block::MappedPage;
 pub(super) struct Origin {
     /// Branches that were expected to be taken, a bit each.
     pub(super) taken: u64,
+    /// Instructions that were expected to trap, likewise.
+    pub(super) trapping: u64,
     pub(super) at: Parts,
     pub(super) first_link: usize,
 }
@@ -31,9 +33,14 @@ impl Translator {
         let unit = &self.units[id.0 as usize];
         let Origin {
             taken,
+            trapping,
             at,
             first_link,
         } = unit.origin;
+        // The block's other unit has adapted it. This one is still correct, but a new one differs.
+        if trapping != unit.block.trapping() {
+            return;
+        }
         let mut lowered =
             self.lower_anew(&unit.block, (unit.mode, unit.is_alone), id, bytes, taken);
         let called = unit.call_entry.map(|_| unit.mode);
