@@ -11,6 +11,7 @@ mod hot_code;
 mod hypervisor;
 mod interpreter;
 mod interrupts;
+mod large_pages;
 mod listing;
 mod loops;
 mod mapped_elsewhere;

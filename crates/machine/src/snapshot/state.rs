@@ -60,7 +60,10 @@ impl SavedState {
     /// A hash to which memory is still to be added.
     pub(super) fn digest(&self) -> XxHash3_64 {
         let mut digest = XxHash3_64::new();
-        digest.write(Section::new(1, &(&self.processors, &self.board)).bytes());
+        let processors: Vec<_> = (self.processors.iter())
+            .map(|(cpu, activity)| (cpu.without_page_sizes(), activity))
+            .collect();
+        digest.write(Section::new(1, &(&processors, &self.board)).bytes());
         digest
     }
 

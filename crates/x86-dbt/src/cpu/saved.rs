@@ -88,6 +88,21 @@ pub struct SavedCpu {
     pub tsc_adjust: Option<u64>,
 }
 
+impl SavedCpu {
+    /// A copy whose translations do not record the size of their pages, for digests that must stay
+    /// equal across releases. Do not restore it: INVLPG would miss parts of large pages.
+    #[must_use]
+    pub fn without_page_sizes(&self) -> Self {
+        let mut copy = self.clone();
+        copy.tlb.clear_page_sizes();
+        let svm = copy.svm.iter_mut().flat_map(|svm| &mut svm.worlds);
+        let vmx = copy.vmx.iter_mut().flat_map(|vmx| &mut vmx.worlds);
+        svm.chain(vmx)
+            .for_each(|world| world.tlb.clear_page_sizes());
+        copy
+    }
+}
+
 impl Cpu {
     /// Everything that this processor's further execution depends on, as plain data.
     ///

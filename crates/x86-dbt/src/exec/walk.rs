@@ -22,6 +22,8 @@ use crate::memory::translations::Translation;
 pub(crate) struct Found {
     /// The address in the machine's memory.
     pub(crate) gpa: u64,
+    /// The size of the page in the innermost guest's tables.
+    pub(crate) size: x86::PageSize,
     pub(crate) reads: bool,
     /// Writable without another walk: dirty bits are set.
     pub(crate) writes: bool,
@@ -225,7 +227,7 @@ impl Cpu {
         ];
         let properties = properties.into_iter().filter(|(has, _)| *has);
         let properties = properties.fold(0, |all, (_, property)| all | property);
-        let translation = Translation::new(gpa, properties);
+        let translation = Translation::new(gpa, found.size, properties);
         if self.tlb.learn((bank, linear), known, translation) {
             // The code that is executing may now be at another address.
             self.events |= EVENT_BREAK;
@@ -271,6 +273,7 @@ impl Cpu {
             access.kind == AccessKind::Write || found.attributes.contains(Attributes::DIRTY);
         Found {
             gpa: found.gpa.0 & self.system.a20_mask,
+            size: found.size,
             reads: permits(AccessKind::Read),
             writes: is_dirty && permits(AccessKind::Write),
             fetches: permits(AccessKind::Fetch),

@@ -127,7 +127,10 @@ impl Tlb {
         let change = self.translations.change(old, translation);
         match change {
             Change::None => {}
-            Change::Page => self.flush_page(linear),
+            Change::Page => {
+                self.remove_page(linear & PAGE_MASK);
+                self.changed();
+            }
             Change::Everything => self.flush(),
         }
         self.translations.insert(bank, linear, translation);
@@ -352,16 +355,22 @@ impl Tlb {
         self.epoch += 1;
     }
 
-    /// INVLPG: removes one page from every bank.
+    /// INVLPG: removes the guest's page around `linear`, of any size, from every bank.
     pub(crate) fn flush_page(&mut self, linear: u64) {
-        let page = linear & PAGE_MASK;
+        for part in self.translations.take_large(linear) {
+            self.remove_page(part);
+        }
+        self.remove_page(linear & PAGE_MASK);
+        self.changed();
+    }
+
+    fn remove_page(&mut self, page: u64) {
         self.translations.remove(page);
         self.table.flush_page(&mut self.frame, page, false);
         for table in &mut self.away {
             table.miss_page(page);
         }
         self.fetch_pages.revoke_page(&mut self.frame, page);
-        self.changed();
     }
 
     /// Removes the write permission from every entry of the guest-physical page `gpa`, after code

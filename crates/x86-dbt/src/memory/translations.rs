@@ -8,7 +8,8 @@
 //! The soft TLB's tables, its pins, the jump caches and the known pages of devices are caches of
 //! this data, and hold nothing else.
 
-use rustc_hash::{FxBuildHasher, FxHashMap};
+use guest_paging::x86::PageSize;
+use rustc_hash::{FxBuildHasher, FxHashMap, FxHashSet};
 
 use super::layout::Bank;
 use super::pages::PAGE_MASK;
@@ -33,6 +34,8 @@ const FEW: usize = 64;
 #[derive(Default)]
 pub(crate) struct Pages {
     known: FxHashMap<u64, Translation>,
+    /// The [large pages](large_page) of which `known` may have parts.
+    large: FxHashSet<u64>,
     /// `None` if the record is incomplete.
     changes: Option<Vec<u64>>,
 }
@@ -41,7 +44,7 @@ impl Pages {
     pub(crate) fn with_capacity(count: usize) -> Self {
         Self {
             known: FxHashMap::with_capacity_and_hasher(count, FxBuildHasher),
-            changes: None,
+            ..Self::default()
         }
     }
 
@@ -65,7 +68,22 @@ impl Pages {
 
     pub(crate) fn insert(&mut self, key: u64, translation: Translation) {
         self.known.insert(key, translation);
+        if let Some(large) = translation.large_page(key) {
+            self.large.insert(large);
+        }
         self.note(key);
+    }
+
+    /// Adds to `parts` the known 4 KiB pages of large pages that contain `linear`. The caller must
+    /// remove them.
+    fn take_large(&mut self, linear: u64, parts: &mut Vec<u64>) {
+        for large in LARGE_SIZES.map(|size| large_page(linear, size)) {
+            if self.large.remove(&large) {
+                let inside =
+                    (self.iter()).filter(|(key, found)| found.large_page(*key) == Some(large));
+                parts.extend(inside.map(|(key, _)| key & PAGE_MASK));
+            }
+        }
     }
 
     fn remove(&mut self, key: u64) {
@@ -77,6 +95,7 @@ impl Pages {
     fn clear(&mut self) {
         let used = self.known.len();
         self.known.clear();
+        self.large.clear();
         // Clearing takes time by capacity, and a guest without PCIDs clears at each task switch.
         if (1..FEW).contains(&used) {
             self.known.shrink_to(4 * FEW);
@@ -114,9 +133,9 @@ impl Pages {
         keys.dedup();
         for &key in &keys {
             match was(key) {
-                Some(was) => self.known.insert(key, was),
-                None => self.known.remove(&key),
-            };
+                Some(was) => self.insert(key, was),
+                None => self.remove(key),
+            }
         }
         self.begin();
         Some(keys)
@@ -144,12 +163,23 @@ impl Translation {
     pub(crate) const GLOBAL: u64 = 1 << 3;
     /// There is no RAM at this address.
     pub(crate) const DEVICE: u64 = 1 << 4;
+    /// The size of the guest's page: 0 for 4 KiB, else 1 + its index in [`LARGE_SIZES`].
+    pub(crate) const SIZE: u64 = 3 << Self::SIZE_SHIFT;
+    const SIZE_SHIFT: u32 = 5;
     /// All of these.
-    pub(crate) const KNOWN: u64 = 0x1f;
+    pub(crate) const KNOWN: u64 = 0x7f;
 
-    /// A translation to the page of `gpa`.
-    pub(crate) fn new(gpa: u64, properties: u64) -> Self {
-        Self(gpa & PAGE_MASK | properties)
+    /// A translation to the 4 KiB around `gpa`, which the guest maps with a page of `size`.
+    pub(crate) fn new(gpa: u64, size: PageSize, properties: u64) -> Self {
+        let index = LARGE_SIZES.iter().position(|&large| large == size);
+        let size = index.map_or(0, |index| index as u64 + 1);
+        Self(gpa & PAGE_MASK | size << Self::SIZE_SHIFT | properties)
+    }
+
+    /// The [large page](large_page), if any, from which this translation of `linear` came.
+    fn large_page(self, linear: u64) -> Option<u64> {
+        let index = ((self.0 & Self::SIZE) >> Self::SIZE_SHIFT).checked_sub(1)?;
+        Some(large_page(linear, LARGE_SIZES[index as usize]))
     }
 
     pub(crate) fn from_bits(bits: u64) -> Self {
@@ -182,7 +212,7 @@ impl Translation {
     /// stays valid.
     fn extends(self, old: Self) -> bool {
         let is_same = |bits: u64| (self.0 ^ old.0) & bits == 0;
-        is_same(PAGE_MASK | Self::GLOBAL) && old.0 & !self.0 == 0
+        is_same(PAGE_MASK | Self::GLOBAL) && old.0 & !self.0 & !Self::SIZE == 0
     }
 }
 
@@ -247,6 +277,15 @@ impl Translations {
         self.here.clear();
     }
 
+    /// The known 4 KiB parts of large pages that contain `linear`, which the caller must
+    /// [remove](Self::remove): one INVLPG invalidates all of them (Intel SDM volume 3, 4.10.2.3).
+    pub(crate) fn take_large(&mut self, linear: u64) -> Vec<u64> {
+        let mut parts = Vec::new();
+        self.here.take_large(linear, &mut parts);
+        self.global.take_large(linear, &mut parts);
+        parts
+    }
+
     /// Removes one page from the current address space, and from all if it is global.
     pub(crate) fn remove(&mut self, linear: u64) {
         for bank in Bank::FILLED {
@@ -279,6 +318,13 @@ impl Translations {
     pub(crate) fn forget_spaces(&mut self) {
         self.away.clear();
     }
+}
+
+const LARGE_SIZES: [PageSize; 3] = [PageSize::Size2M, PageSize::Size4M, PageSize::Size1G];
+
+/// The page of `size` around `linear`: its address, with the size in the low bits.
+fn large_page(linear: u64, size: PageSize) -> u64 {
+    linear & !size.offset_mask() | size as u64
 }
 
 /// A linear page, with the bank in the low bits.

@@ -56,6 +56,16 @@ impl fmt::Debug for SavedTranslation {
 }
 
 impl SavedTlb {
+    pub(crate) fn clear_page_sizes(&mut self) {
+        let others = self.others.iter_mut().map(|space| &mut space.translations);
+        for saved in others
+            .chain([&mut self.global, &mut self.present])
+            .flatten()
+        {
+            saved.1 &= !Translation::SIZE;
+        }
+    }
+
     pub(crate) fn of(translations: &Translations) -> Self {
         let Translations { global, here, away } = translations;
         let others = away.iter().map(|(pcid, pages)| SavedSpace {

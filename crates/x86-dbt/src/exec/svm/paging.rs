@@ -172,6 +172,7 @@ impl Cpu {
                     .all(|found| found.attributes.contains(Attributes::DIRTY));
                 Ok(Ok(Found {
                     gpa: host.gpa.0,
+                    size: guest.size,
                     reads: both(Kind::Read),
                     writes: both(Kind::Write) && (is_dirty || access.kind == Kind::Write),
                     fetches: both(Kind::Fetch),

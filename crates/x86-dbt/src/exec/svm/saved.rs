@@ -31,7 +31,7 @@ pub struct SavedSvm {
     /// The registers.
     pub state: SvmState,
     /// The TLB's translations for other ASIDs, least recently used first.
-    worlds: Vec<SavedWorld>,
+    pub(crate) worlds: Vec<SavedWorld>,
 }
 
 /// An ASID that is not the current one.
@@ -41,7 +41,7 @@ pub(crate) struct SavedWorld {
     asid: u32,
     pcid: u16,
     rights: Rights,
-    tlb: SavedTlb,
+    pub(crate) tlb: SavedTlb,
 }
 
 impl SavedWorld {

@@ -180,6 +180,7 @@ impl Cpu {
                     && (!ept.flags() || host.rights.contains(Rights::DIRTY));
                 Ok(Ok(Found {
                     gpa: host.address.0,
+                    size: guest.size,
                     reads: permits(Kind::Read, Rights::READ),
                     writes: permits(Kind::Write, Rights::WRITE)
                         && (is_marked || access.kind == Kind::Write),

@@ -191,20 +191,22 @@ impl Tlb {
     /// Removes a page of another ASID: from the address space in which that was left, and from all
     /// if it is global.
     pub(crate) fn forget_page_of(&mut self, asid: u32, linear: u64) {
-        let page = linear & PAGE_MASK;
         let Some(at) = self.position(asid) else {
             return;
         };
         let world = &mut self.worlds[at];
-        world.translations.remove(page);
+        let parts = world.translations.take_large(linear);
         self.frame.show(world.table.view);
-        world.table.flush_page(&mut self.frame, page, false);
+        for page in parts.into_iter().chain([linear & PAGE_MASK]) {
+            world.translations.remove(page);
+            world.table.flush_page(&mut self.frame, page, false);
+            for table in &mut world.away {
+                table.miss_page(page);
+            }
+            self.fetch_pages.revoke_page_in(&mut world.presence, page);
+        }
         self.frame.unpin();
         self.frame.show(self.table.view);
-        for table in &mut world.away {
-            table.miss_page(page);
-        }
-        self.fetch_pages.revoke_page_in(&mut world.presence, page);
     }
 
     /// The other ASIDs, least recently used first.

@@ -1,0 +1,76 @@
+//! Invalidating one address of a large page invalidates the whole page.
+
+use iced_x86::code_asm::*;
+use x86_dbt::Exit;
+
+use crate::common::Guest;
+
+/// The linear address of the page under test.
+const LARGE: u64 = 1 << 30;
+/// The offset that is read, and the one that is invalidated.
+const READ: u64 = 0x9_0000;
+const INVALIDATED: u64 = 0x1f_0000;
+const DESCRIPTOR: u64 = 0x9_1000;
+const PRESENT_LARGE: u64 = 0x83;
+const GLOBAL: u64 = 0x100;
+
+fn read_twice(a: &mut CodeAssembler, invalidate: fn(&mut CodeAssembler)) {
+    a.mov(eax, dword_ptr(LARGE + READ)).unwrap();
+    a.hlt().unwrap();
+    invalidate(a);
+    a.mov(ebx, dword_ptr(LARGE + READ)).unwrap();
+    a.hlt().unwrap();
+}
+
+fn invlpg(a: &mut CodeAssembler) {
+    a.invlpg(byte_ptr(LARGE + INVALIDATED)).unwrap();
+}
+
+fn invpcid(a: &mut CodeAssembler) {
+    a.invpcid(rcx, xmmword_ptr(DESCRIPTOR)).unwrap();
+}
+
+/// Between the two reads, points the page's `entry` to a device, which reads as ones. Later rounds
+/// start from a restored processor.
+fn assert_invalidated(mut guest: Guest, entry: u64, flags: u64) {
+    guest.load(READ, &[7]);
+    guest.load(DESCRIPTOR + 8, &(LARGE + INVALIDATED).to_le_bytes());
+    guest.load(entry, &flags.to_le_bytes());
+    assert_eq!(guest.run(), Exit::Halt);
+    guest.load(entry, &(LARGE | flags).to_le_bytes());
+    guest.cpu.wake();
+    let saved = guest.cpu.save();
+    for translation in [None, None, Some(0), Some(0)] {
+        guest.cpu.set_translation(translation);
+        assert_eq!(guest.run(), Exit::Halt);
+        assert_eq!((guest.gpr(0), guest.gpr(3)), (7, 0xffff_ffff));
+        guest.cpu.restore(&saved).unwrap();
+        guest.bare.retired = saved.ticks;
+    }
+}
+
+#[test]
+fn pages_of_2_mib_and_1_gib_are_invalidated_whole() {
+    const POINTER: u64 = 0x10_1008;
+    const DIRECTORY: u64 = 0x10_3000;
+    for entry in [DIRECTORY, POINTER] {
+        for (invalidate, global) in [(invlpg as fn(&mut _), 0), (invlpg, GLOBAL), (invpcid, 0)] {
+            let guest = Guest::long_mode(|a| read_twice(a, invalidate));
+            guest.load(POINTER, &(DIRECTORY | 3).to_le_bytes());
+            assert_invalidated(guest, entry, PRESENT_LARGE | global);
+        }
+    }
+}
+
+#[test]
+fn pages_of_4_mib_are_invalidated_whole() {
+    const DIRECTORY: u64 = 0x10_0000;
+    let mut guest = Guest::protected_mode(|a| {
+        read_twice(a, |a| a.invlpg(byte_ptr(LARGE + (3 << 20))).unwrap());
+    });
+    guest.load(DIRECTORY, &PRESENT_LARGE.to_le_bytes());
+    let mut state = guest.cpu.state();
+    (state.cr0, state.cr3, state.cr4) = (0x8000_0011, DIRECTORY, 0x10);
+    guest.cpu.set_state(&state);
+    assert_invalidated(guest, DIRECTORY + (LARGE >> 22) * 4, PRESENT_LARGE);
+}
