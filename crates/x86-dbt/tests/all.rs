@@ -7,6 +7,7 @@ mod checkpoints;
 mod cold_code;
 mod common;
 mod coverage;
+mod delivery_traps;
 mod hot_code;
 mod hypervisor;
 mod interpreter;

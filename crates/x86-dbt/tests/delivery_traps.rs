@@ -1,0 +1,62 @@
+//! Data breakpoints that the delivery of an event hits.
+
+use iced_x86::code_asm::*;
+use x86_dbt::Exit;
+
+use crate::common::{Guest, STACK, assembled};
+use crate::saved::handle;
+
+const HANDLER: u64 = 0x2000;
+/// DR7 for four bytes at DR0.
+const WRITES: u64 = 0xd_0401;
+
+/// A guest that pushes AX. The handler of #DB and of vector 32 copies SP to AX.
+fn watching(address: u64) -> Guest {
+    let mut guest = Guest::real_mode(|a| a.push(ax).unwrap());
+    guest.load(
+        HANDLER,
+        &assembled(16, HANDLER, |a| {
+            a.mov(ax, sp).unwrap();
+            a.hlt().unwrap();
+        }),
+    );
+    for vector in [1, 32] {
+        guest.load(vector * 4, &HANDLER.to_le_bytes());
+    }
+    let mut state = guest.cpu.state();
+    (state.debug[0], state.debug[7]) = (address, WRITES);
+    state.registers.rflags = 0x202;
+    guest.cpu.set_state(&state);
+    guest
+}
+
+#[test]
+fn the_trap_precedes_the_handler_with_any_budget() {
+    // Two frames of six bytes; without an interrupt also AX.
+    for (interrupt, pushed) in [(None, 14), (Some(32), 12)] {
+        for budgets in [&[2][..], &[1, 1], &[0, 1, 0, 1]] {
+            let mut guest = watching(STACK - 4);
+            guest.bare.vector = interrupt;
+            for &budget in budgets {
+                guest.run_for(budget);
+            }
+            assert_eq!(guest.gpr(0), STACK - pushed, "{interrupt:?} {budgets:?}");
+        }
+    }
+}
+
+#[test]
+fn endless_traps_end_the_run() {
+    const TSS: u64 = 0x6_0000;
+    let mut guest = Guest::long_mode(|a| a.push(rax).unwrap());
+    handle(&mut guest, 1, |a| a.hlt().unwrap());
+    let mut state = guest.cpu.state();
+    // With IST 1, each #DB pushes to the same watched address.
+    guest.load(state.idtr.base + 16 + 4, &[1]);
+    guest.load(TSS + 36, &STACK.to_le_bytes());
+    state.tr.base = TSS;
+    (state.debug[0], state.debug[7]) = (STACK - 8, WRITES);
+    guest.cpu.set_state(&state);
+    assert_eq!(guest.run_for(1), Exit::Shutdown);
+    assert!(guest.cpu.stats().exceptions[1] > 1000);
+}
