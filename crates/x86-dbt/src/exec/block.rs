@@ -13,6 +13,7 @@ mod outside;
 mod recent;
 mod rest;
 mod shorter;
+mod watched;
 
 use std::cell::{Cell, OnceCell};
 use std::hash::{Hash, Hasher};

@@ -8,6 +8,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::outside::{CodeCopy, Reached};
 use super::recent::Recent;
+use super::watched::Watched;
 use super::{BLOCKS_MAX, Block, INSTRUCTION_MAX, Key, MappedPage, OPS_MAX};
 use crate::exec::op::Op;
 use crate::memory::code_pages::PageHolder;
@@ -66,6 +67,8 @@ pub(crate) struct BlockCache {
     pub(super) pages: FxHashMap<u64, OnPage>,
     /// Registers this processor's code on the pages in `pages`.
     pub(super) holder: PageHolder,
+    /// Further pages that `holder` holds.
+    pub(super) watched: Watched,
     pub(super) recent: Recent,
     /// Copies of pages on which blocks were [decoded ahead](super::ahead).
     pub(super) ahead: FxHashMap<u64, Rc<[u8]>>,
@@ -88,6 +91,7 @@ impl BlockCache {
             latest: FxHashMap::default(),
             pages: FxHashMap::default(),
             holder,
+            watched: Watched::default(),
             recent: Recent::new(),
             ahead: FxHashMap::default(),
             reached: Reached::default(),
@@ -188,8 +192,12 @@ impl BlockCache {
     /// Drops the blocks with bytes in `[gpa, gpa + len)`, all on one page, and returns them.
     pub(super) fn invalidate(&mut self, gpa: u64, len: u64) -> Vec<Rc<Block>> {
         let page = gpa / PAGE;
+        let was_watched = self.watched.end(page);
         let Entry::Occupied(mut here) = self.pages.entry(page) else {
             self.holder.release_reserved(page);
+            if was_watched {
+                self.holder.release(page);
+            }
             return Vec::new();
         };
         let mut gone = Vec::new();
@@ -255,7 +263,7 @@ impl BlockCache {
         let holder = &mut self.holder;
         self.pages.retain(|&page, OnPage { blocks: here, .. }| {
             here.retain(|(block, _)| block.valid.get());
-            if here.is_empty() {
+            if here.is_empty() && !self.watched.contains(page) {
                 holder.release(page);
             }
             !here.is_empty()
@@ -288,6 +296,7 @@ impl BlockCache {
         self.latest.clear();
         self.pages.clear();
         self.ahead.clear();
+        self.watched.end_all();
         self.holder.release_all();
         self.recent = Recent::new();
     }
