@@ -131,6 +131,12 @@ impl Frame {
     }
 }
 
+/// Returns whether the mask registers or the wider or additional vector registers are in use.
+pub(crate) fn has_avx512_state(vectors: &[u8; VECTORS]) -> bool {
+    const AVX512: u64 = 7 << 5;
+    word(vectors, PRESENT) & AVX512 != 0
+}
+
 /// Returns the program's segment selectors.
 pub(crate) fn selectors(bytes: &[u8; FRAME], told: &Told) -> Selectors {
     let frame = |at: usize| u16::from_le_bytes([bytes[at], bytes[at + 1]]);

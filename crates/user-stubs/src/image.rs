@@ -228,17 +228,18 @@ fn script(parent: u32, files: usize, data: &mut Data) -> Vec<Step> {
             "have RDTSC raise a signal (system call prctl PR_SET_TSC)",
             trap_rdtsc(true),
         ),
-        Step {
-            // Not supported by all processors: see `hides_cpuid`.
-            answer: None,
-            ..order("have CPUID raise a signal", trap_cpuid(true))
-        },
         control(
             "give up new privileges (system call prctl PR_SET_NO_NEW_PRIVS)",
             libc::PR_SET_NO_NEW_PRIVS,
             1,
         ),
     ]);
+    if crate::hides_cpuid() {
+        all.push(order(
+            "have CPUID raise a signal (system call arch_prctl ARCH_SET_CPUID)",
+            trap_cpuid(true),
+        ));
+    }
     let close = |what, file: i32| step(what, libc::SYS_close, &[file.unsigned_abs().into()]);
     let filter_mode = libc::SECCOMP_SET_MODE_FILTER.into();
     let listener = data.add_filter(&stops(&code::sites()));

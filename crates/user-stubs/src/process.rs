@@ -12,7 +12,7 @@ use rustix::io::fcntl_dupfd_cloexec;
 /// A process, which is ended when this value is dropped.
 #[derive(Debug)]
 pub(crate) struct Process {
-    pid: libc::pid_t,
+    pub(crate) pid: libc::pid_t,
     has_ended: bool,
     /// Its clock of processor time: asking for it takes a system call.
     clock: OnceLock<libc::clockid_t>,
@@ -234,6 +234,8 @@ fn check(error: i32) -> io::Result<()> {
 
 /// Returns whether the host's processor can make CPUID cause a signal in stubs. Otherwise, programs
 /// see the host's features, and may use some that their kernel does not support.
+///
+/// For tests, `USER_STUBS_NO_CPUID_FAULT=1` in the environment imitates a host that cannot.
 #[must_use]
 pub fn hides_cpuid() -> bool {
     static HAS_FLAG: LazyLock<bool> = LazyLock::new(has_cpuid_fault);
@@ -241,6 +243,9 @@ pub fn hides_cpuid() -> bool {
 }
 
 fn has_cpuid_fault() -> bool {
+    if std::env::var_os("USER_STUBS_NO_CPUID_FAULT").is_some_and(|value| value == "1") {
+        return false;
+    }
     let text = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let flags = text.lines().find(|line| line.starts_with("flags"));
     flags.is_some_and(|flags| {

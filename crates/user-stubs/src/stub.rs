@@ -1,16 +1,17 @@
 //! A stub process, as used by its monitor.
 
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 
 use crate::StubError;
 use crate::context::{Context, Exit, Rights, Selectors};
 use crate::control::Control;
-use crate::frame::{Frame, selectors};
+use crate::frame::{Frame, has_avx512_state, selectors};
 use crate::image::image;
 use crate::layout::{IMAGE_END, OBEYED, ORDERS_MAX, PAGE, REACH, REFUSED, WINDOW};
 use crate::orders::{Order, is_free, trap_cpuid, trap_rdtsc};
@@ -28,11 +29,13 @@ use crate::stops::Stops;
 /// answers, and `rt_sigreturn` loads the registers.
 #[derive(Debug)]
 pub struct Stub {
-    process: Process,
+    pub(crate) process: Process,
     control: Control,
     stops: Stops,
     frame: Frame,
     selectors: Selectors,
+    has_lost_registers: bool,
+    has_used_avx512: bool,
     files: usize,
     /// How long to wait for it to stop after its time limit, on a busy host.
     pub(crate) grace: Duration,
@@ -69,9 +72,7 @@ impl Stub {
     pub fn new(memory: &[BorrowedFd<'_>]) -> Result<Self, StubError> {
         assert!(memory.len() <= FILES_MAX, "a stub has {FILES_MAX} files");
         let image = image(std::process::id(), memory.len());
-        let program = memfd_create("user-stub", MemfdFlags::CLOEXEC);
-        let step = "have a file in memory (system call memfd_create)";
-        let program = program.map_err(|error| StubError::of(step, error.into()))?;
+        let program = executable_file()?;
         let mut rest = &image.bytes[..];
         while !rest.is_empty() {
             let written = rustix::io::write(&program, rest).map_err(io::Error::from)?;
@@ -122,6 +123,8 @@ impl Stub {
             stops,
             frame,
             selectors: Selectors::default(),
+            has_lost_registers: false,
+            has_used_avx512: false,
             control,
             files: memory.len(),
             grace: GRACE,
@@ -263,8 +266,8 @@ impl Stub {
     ///
     /// The process has ended then, with all that it had mapped, and cannot be entered again.
     /// [`StubError::Refused`]: nothing has run, and `context` is as it was.
-    /// [`StubError::Trespass`]: `context` says where. [`StubError::Ended`]: what guest code has
-    /// done since it was entered is not known.
+    /// [`StubError::Trespass`]: `context` says where. For other errors see
+    /// [`has_lost_registers`](Self::has_lost_registers).
     pub fn enter(&mut self, context: &mut Context, limit: Duration) -> Result<Exit, StubError> {
         self.enter_unless(context, limit, None)
     }
@@ -284,12 +287,14 @@ impl Stub {
         self.frame.put(context);
         self.control.enter(&self.frame, context);
         self.resume()?;
+        self.has_lost_registers = true;
         if !self.stops.wait_unless(limit, bell)? {
             self.process.alarm();
             self.expect_stop()?;
         }
         let told = self.control.told();
         if told.signal == REFUSED {
+            self.has_lost_registers = false;
             return Err(self.end(StubError::Refused));
         }
         if told.frame != self.frame.at {
@@ -297,6 +302,8 @@ impl Stub {
         }
         let (frame, vectors) = self.control.registers(&self.frame);
         let exit = self.frame.take(&frame, &vectors, &told, context);
+        self.has_lost_registers = false;
+        self.has_used_avx512 = has_avx512_state(&vectors);
         self.selectors = selectors(&frame, &told);
         if (WINDOW..WINDOW + IMAGE_END).contains(&context.rip) {
             return Err(self.end(StubError::Trespass));
@@ -316,6 +323,20 @@ impl Stub {
     #[must_use]
     pub fn selectors(&self) -> Selectors {
         self.selectors
+    }
+
+    /// Whether the process ended while guest code ran. The program cannot continue then: its memory
+    /// may be newer than its last [`Context`].
+    #[must_use]
+    pub fn has_lost_registers(&self) -> bool {
+        self.has_lost_registers
+    }
+
+    /// Whether guest code had AVX-512 registers in use when it last stopped. The next entry clears
+    /// them.
+    #[must_use]
+    pub fn has_used_avx512(&self) -> bool {
+        self.has_used_avx512
     }
 
     fn resume(&mut self) -> Result<(), StubError> {
@@ -351,6 +372,25 @@ impl Stub {
         self.process.end();
         error
     }
+}
+
+/// An empty memfd that can be executed, also where `vm.memfd_noexec` is 1.
+fn executable_file() -> Result<OwnedFd, StubError> {
+    let create = |flags| memfd_create("user-stub", MemfdFlags::CLOEXEC | flags);
+    let file = match create(MemfdFlags::EXEC) {
+        // Before Linux 6.3.
+        Err(Errno::INVAL) => create(MemfdFlags::empty()),
+        file => file,
+    };
+    file.map_err(|error| {
+        let step = match error {
+            Errno::ACCESS => {
+                "start from memory (system call memfd_create: set vm.memfd_noexec to 0 or 1)"
+            }
+            _ => "have a file in memory (system call memfd_create)",
+        };
+        StubError::of(step, error.into())
+    })
 }
 
 /// Interval for checking a starting process.

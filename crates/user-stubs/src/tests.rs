@@ -190,6 +190,50 @@ fn cpuid_is_trapped_unless_the_monitor_allows_it() {
 }
 
 #[test]
+fn use_of_avx512_registers_is_reported() {
+    if !is_x86_feature_detected!("avx512f") {
+        return eprintln!("SKIPPED: this host lacks AVX-512");
+    }
+    let avx2 = b"\xc5\xfd\x76\xc0\x0f\x05"; // vpcmpeqd ymm0, ymm0, ymm0; syscall
+    let avx512 = b"\xc5\xfc\x46\xc8\x0f\x05"; // kxnorw k1, k0, k0; syscall
+    for code in [avx2, avx512] {
+        let Some(mut test) = Test::new(code) else {
+            return;
+        };
+        assert_eq!(test.run().unwrap(), Exit::SystemCall);
+        assert_eq!(test.stub.has_used_avx512(), code == avx512);
+    }
+}
+
+#[test]
+fn registers_are_lost_only_if_the_stub_is_killed_while_it_runs() {
+    for is_running in [false, true] {
+        // mov byte [rdi], 1; jmp $
+        let Some(mut test) = Test::new(b"\xc6\x07\x01\xeb\xfe") else {
+            return;
+        };
+        test.context.gpr[7] = DATA;
+        let (pid, memory) = (test.stub.process.pid, test.memory.try_clone().unwrap());
+        if !is_running {
+            test.stub.process.end();
+        }
+        let killer = is_running.then(|| {
+            std::thread::spawn(move || {
+                let mut started = [0];
+                while started == [0] {
+                    memory.read_exact_at(&mut started, PAGE).unwrap();
+                }
+                // SAFETY: the stub runs, so the id is still its own.
+                unsafe { libc::kill(pid, libc::SIGKILL) }
+            })
+        });
+        assert!(matches!(test.run(), Err(StubError::Ended)));
+        assert_eq!(test.stub.has_lost_registers(), is_running);
+        assert!(killer.is_none_or(|killer| killer.join().unwrap() == 0));
+    }
+}
+
+#[test]
 fn rdtsc_is_trapped_unless_the_monitor_allows_it() {
     // rdtsc; syscall
     let Some(mut test) = Test::new(&[0x0f, 0x31, 0x0f, 0x05]) else {
