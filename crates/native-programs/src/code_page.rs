@@ -1,116 +1,167 @@
-//! A page of a program's code, and what its instructions need before it can run natively.
+//! The search of a page for [sensitive](crate::sensitive) instructions.
+//!
+//! Nothing tells where instructions begin, so the page is decoded from every likely start. Data that
+//! is mistaken for such an instruction only costs time: the page is translated, and never changed.
 
+use iced_x86::{Code, Decoder, DecoderOptions, FlowControl, Instruction, Mnemonic};
 use x86_dbt::Cpu;
 
-use crate::features::{BEFORE, Code, Copies, PAGE};
-use crate::traps::{AFTER, Trapped};
+use crate::sensitive::{Encoding, classify, has_opcode};
 
-/// A page with the nearest bytes of its neighbours.
-pub(crate) struct CodePage {
-    bytes: [u8; BEFORE + PAGE + AFTER],
-    /// The number of bytes that belong to code of the page before.
-    before: usize,
-}
+const PAGE: usize = 4096;
+/// Bytes that are read of each neighbour. Decoders that start at different offsets agree by then.
+const MARGIN: usize = 64;
+const LENGTH: usize = PAGE + 2 * MARGIN;
+const INSTRUCTION_MAX: usize = 15;
+const NOP: u8 = 0x90;
 
-/// The precautions for one page.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Needs {
-    pub(crate) copy: bool,
-    pub(crate) traps: Trapped,
-    /// It cannot run natively, not even as a copy.
-    pub(crate) translator: bool,
-}
+/// A page with the nearest bytes of its neighbours. An instruction that crosses a border needs both
+/// pages, so it is found with the one that is searched later.
+pub(crate) struct CodePage([u8; LENGTH]);
 
 impl CodePage {
-    pub(crate) const EMPTY: Self = Self {
-        bytes: [0; _],
-        before: 0,
-    };
-
-    /// Reads the page at `linear`, which `follows_code` if the page before is executable.
-    pub(crate) fn read(&mut self, cpu: &Cpu, linear: u64, follows_code: bool) {
-        let (before, rest) = self.bytes.split_at_mut(BEFORE);
-        self.before = match follows_code {
-            true => cpu.read_linear(linear - BEFORE as u64, before),
-            false => 0,
-        };
-        let read = cpu.read_linear(linear, rest);
-        rest[read..].fill(0);
+    /// Reads the page at `linear`.
+    pub(crate) fn read(cpu: &Cpu, linear: u64) -> Self {
+        let mut bytes = [NOP; LENGTH];
+        let (before, rest) = bytes.split_at_mut(MARGIN);
+        // Neighbours that are not mapped stay NOPs.
+        let _ = cpu.read_linear(linear - MARGIN as u64, before);
+        let _ = cpu.read_linear(linear, rest);
+        Self(bytes)
     }
 
-    pub(crate) fn code(&self) -> &Code {
-        self.bytes[BEFORE..].first_chunk().expect("a page follows")
-    }
-
-    pub(crate) fn needs(&self, copies: &Copies) -> Needs {
-        // A compiler maps thousands of pages, and few of them need the exact search.
-        match has_opcode(self.around()) {
-            true => self.search(copies),
-            false => Needs::default(),
+    /// Whether the page must be translated. An instruction is known to begin at offset `entry`.
+    pub(crate) fn is_sensitive(&self, entry: Option<usize>, traps_cpuid: bool) -> bool {
+        if !has_opcode(&self.0, traps_cpuid) {
+            return false;
         }
+        let entry = entry.map(|offset| MARGIN + offset);
+        let mut starts: Vec<_> = (0..INSTRUCTION_MAX).chain(entry).collect();
+        let mut is_seen = [false; MARGIN + PAGE];
+        let mut instruction = Instruction::default();
+        while let Some(mut at) = starts.pop() {
+            if is_seen.get(at) != Some(&false) {
+                continue;
+            }
+            let mut decoder = self.decoder(at);
+            while at < is_seen.len() && !is_seen[at] {
+                is_seen[at] = true;
+                decoder.decode_out(&mut instruction);
+                let end = at + instruction.len();
+                if let Some(encoding) = classify(&instruction, traps_cpuid)
+                    && end > MARGIN
+                    && (encoding == Encoding::Rare || self.is_plausible(end))
+                {
+                    return true;
+                }
+                if let Some(start) = other_start(&instruction) {
+                    starts.extend(usize::try_from(start));
+                }
+                at = end;
+            }
+        }
+        false
     }
 
-    fn around(&self) -> &[u8] {
-        &self.bytes[BEFORE - self.before..]
+    fn decoder(&self, at: usize) -> Decoder<'_> {
+        Decoder::with_ip(64, &self.0[at..], at as u64, DecoderOptions::NONE)
     }
 
-    fn search(&self, copies: &Copies) -> Needs {
-        copies.needs(self.code(), self.around(), self.before)
+    /// Whether the next few instructions from `at` could be a program's.
+    fn is_plausible(&self, at: usize) -> bool {
+        for instruction in self.decoder(at).into_iter().take(4) {
+            if is_data(&instruction) {
+                return false;
+            }
+            if instruction.flow_control() != FlowControl::Next {
+                break;
+            }
+        }
+        true
     }
 }
 
-/// Whether `code` has the opcode of an instruction that needs a precaution.
-fn has_opcode(code: &[u8]) -> bool {
-    let all = code.iter().zip(&code[1..]).zip(&code[2..]);
-    // Without branches, so that the compiler compares many bytes at once.
-    all.fold(false, |found, ((&escape, &second), &third)| {
-        let is_cpuid_or_rdtsc = (second == 0xa2) | (second == 0x31);
-        let is_save_or_rdpid = (second == 0xae) | (second == 0xc7);
-        let is_rdtscp = (second == 0x01) & (third == 0xf9);
-        let is_lsl = (second == 0x03) & (third >= 0xc0);
-        found | (escape == 0x0f) & (is_cpuid_or_rdtsc | is_save_or_rdpid | is_rdtscp | is_lsl)
-    })
+/// Whether `instruction` is invalid, or has the opcode 0 as padding has.
+fn is_data(instruction: &Instruction) -> bool {
+    matches!(instruction.code(), Code::INVALID | Code::Add_rm8_r8)
+}
+
+/// An offset besides its end at which `instruction` suggests that another begins.
+fn other_start(instruction: &Instruction) -> Option<u64> {
+    if is_data(instruction) {
+        Some(instruction.ip() + 1)
+    } else if instruction.mnemonic() == Mnemonic::Lea && instruction.is_ip_rel_memory_operand() {
+        Some(instruction.ip_rel_memory_address())
+    } else {
+        Some(instruction.near_branch_target()).filter(|&target| target != 0)
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn page(at: usize, instructions: &[u8]) -> CodePage {
-        let mut bytes = [0x90; _];
-        for (to, from) in bytes.iter_mut().skip(at).zip(instructions) {
-            *to = *from;
-        }
-        let before = BEFORE;
-        CodePage { bytes, before }
+    const MIDDLE: usize = MARGIN + 1000;
+
+    fn page(at: usize, code: &[u8]) -> CodePage {
+        let mut bytes = [NOP; LENGTH];
+        bytes[at..][..code.len()].copy_from_slice(code);
+        CodePage(bytes)
     }
 
     #[test]
-    fn the_quick_search_misses_no_opcode() {
-        let copies = Copies::new(true).unwrap();
-        let mut found = 0;
-        for second in 0..=255 {
-            // ModRM bytes of XSAVE, LSL, RDPID and RDTSCP.
-            for third in [0x24, 0xc0, 0xf8, 0xf9] {
-                // mov eax, 0x7b, as in Linux's vDSO; then a prefix or NOP.
-                for prefix in [0xf3, 0x90] {
-                    let code = [0xb8, 0x7b, 0, 0, 0, prefix, 0x0f, second, third, 0x24];
-                    let page = page(BEFORE + 99, &code);
-                    let needs = page.search(&copies);
-                    assert_eq!(page.needs(&copies), needs, "{code:x?}");
-                    found += usize::from(needs != Needs::default());
-                }
+    fn instructions_are_found_if_they_have_a_byte_in_the_page() {
+        let all: [(&str, &[u8]); 10] = [
+            ("cpuid", b"\x0f\xa2"),
+            ("xgetbv", b"\x0f\x01\xd0"),
+            ("xsavec64", b"\x48\x0f\xc7\x27"),
+            ("rdpid", b"\xf3\x0f\xc7\xf8"),
+            ("lsl", b"\x0f\x03\xc0"),
+            ("sgdt", b"\x0f\x01\x00"),
+            ("sysenter", b"\x0f\x34"),
+            ("vmcall", b"\x0f\x01\xc1"),
+            ("vmmcall", b"\x0f\x01\xd9"),
+            ("vmfunc", b"\x0f\x01\xd4"),
+        ];
+        for (name, code) in all {
+            for at in [MARGIN, MARGIN + PAGE]
+                .into_iter()
+                .flat_map(|border| border - 5..border + 2)
+            {
+                let is_inside = at + code.len() > MARGIN && at < MARGIN + PAGE;
+                assert_eq!(
+                    page(at, code).is_sensitive(None, false),
+                    is_inside,
+                    "{name} at {at}"
+                );
             }
+            assert_eq!(page(MIDDLE, code).is_sensitive(None, true), name != "cpuid");
         }
-        assert!(found > 20, "only {found} instructions need a precaution");
     }
 
     #[test]
-    fn the_quick_search_reaches_both_ends_of_the_page() {
-        let copies = Copies::new(true).unwrap();
-        for at in [BEFORE - 2, BEFORE + PAGE - 1] {
-            let needs = page(at, &[0x0f, 0x01, 0xf9]).needs(&copies);
-            assert!(needs.traps.rdtsc, "RDTSCP at {at}");
+    fn operands_and_small_integers_are_no_instructions() {
+        let all: [(&str, &[u8]); 4] = [
+            ("mov eax, 0xa20f", b"\xb8\x0f\xa2\0\0"),
+            ("and eax, 15; add eax, edx", b"\x83\xe0\x0f\x01\xd0"),
+            ("mfence", b"\x0f\xae\xf0"),
+            (".long 15", b"\x0f\0\0\0"),
+        ];
+        for (name, code) in all {
+            assert!(!page(MARGIN, code).is_sensitive(None, false), "{name}");
         }
+    }
+
+    #[test]
+    fn instructions_inside_others_are_found_by_their_entries() {
+        let all: [(&str, &[u8]); 3] = [
+            ("a jump", b"\xeb\x01\xb8\x0f\xa2"),
+            ("an address", b"\x48\x8d\x05\x01\0\0\0\xb8\x0f\xa2"),
+            ("padding", b"\0\0\0\x0f\xa2"),
+        ];
+        for (name, code) in all {
+            assert!(page(MIDDLE, code).is_sensitive(None, false), "{name}");
+        }
+        assert!(page(MARGIN, b"\xb8\x0f\xa2").is_sensitive(Some(1), false));
     }
 }

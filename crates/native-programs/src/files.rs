@@ -1,12 +1,9 @@
 //! Guest memory as files, which other processes can map.
 
-use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 
 use user_stubs::FILES_MAX;
 use vm_memory::{FileOffset, GuestMemoryBackend, GuestMemoryRegion};
-
-use crate::features::Copies;
 
 /// A range of guest memory whose content is in a file.
 #[derive(Clone, Debug)]
@@ -39,12 +36,11 @@ pub(crate) struct Files {
     ranges: Vec<(usize, MemoryFile)>,
     /// Each file once.
     files: Vec<FileOffset>,
-    pub(crate) copies: Copies,
 }
 
 impl Files {
     /// `None` if there are more files than a stub can have.
-    pub(crate) fn new(ranges: Vec<MemoryFile>, has_xsave: bool) -> io::Result<Option<Self>> {
+    pub(crate) fn new(ranges: Vec<MemoryFile>) -> Option<Self> {
         let mut files: Vec<FileOffset> = Vec::new();
         let number = |range: MemoryFile| {
             let file = range.file.file().as_raw_fd();
@@ -56,25 +52,11 @@ impl Files {
             (number, range)
         };
         let ranges = ranges.into_iter().map(number).collect();
-        if files.len() >= FILES_MAX {
-            return Ok(None);
-        }
-        let copies = Copies::new(has_xsave)?;
-        Ok(Some(Self {
-            ranges,
-            files,
-            copies,
-        }))
+        (files.len() <= FILES_MAX).then_some(Self { ranges, files })
     }
 
     pub(crate) fn all(&self) -> Vec<BorrowedFd<'_>> {
-        let files = self.files.iter().map(|file| file.file().as_fd());
-        files.chain([self.copies.file()]).collect()
-    }
-
-    /// The number of the file with [copies](Self::copies).
-    pub(crate) fn copied(&self) -> usize {
-        self.files.len()
+        self.files.iter().map(|file| file.file().as_fd()).collect()
     }
 
     /// The number of the file that has the page of `gpa`, and where; `None` where no RAM is.

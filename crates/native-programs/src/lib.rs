@@ -4,16 +4,13 @@ mod check;
 mod code_page;
 mod context;
 mod counters;
-mod features;
 mod files;
-mod host_number;
 mod huge_pages;
 mod pace;
 mod programs;
 mod rests;
-mod saves;
+mod sensitive;
 mod space;
-mod traps;
 mod trial;
 mod ways;
 

@@ -10,7 +10,7 @@ mod stay;
 use std::time::{Duration, Instant};
 
 use pc_platform::{NativeTime, Platform};
-use user_stubs::{OneProcessor, Stub, StubError};
+use user_stubs::{OneProcessor, Stub};
 use vm_memory::GuestMemoryMmap;
 use x86_dbt::{Cpu, Exit, UserContext, UserStops, UserUnfit};
 
@@ -22,7 +22,7 @@ use crate::pace::Pace;
 use crate::rests::{Rests, StackPage};
 use crate::space::Space;
 use crate::trial::Trial;
-use crate::ways::Ways;
+use crate::ways;
 
 /// Runs user code on the host's processor where that pays.
 #[derive(Debug)]
@@ -35,7 +35,9 @@ pub struct NativePrograms {
     trial: Trial,
     rests: Rests,
     counters: Counters,
-    ways: Ways,
+    /// The cost of entering and leaving a stub.
+    way: Duration,
+    has_v3: bool,
     processor: Option<OneProcessor>,
     /// What runs are compared with, if that is wanted.
     check: Option<Check>,
@@ -70,10 +72,9 @@ impl NativePrograms {
     ///
     /// [`Error`] says what the host or the machine lacks.
     pub fn new(memory: Vec<MemoryFile>, has_v3: bool, after: u64) -> Result<Self, Error> {
-        let files = Files::new(memory, has_v3).map_err(StubError::from)?;
-        let files = files.ok_or(Error::Memory)?;
+        let files = Files::new(memory).ok_or(Error::Memory)?;
         // What the host refuses, it refuses now.
-        let ways = Ways::measure(&mut Stub::new(&files.all())?)?;
+        let way = ways::measure(&mut Stub::new(&files.all())?)?;
         Ok(Self {
             files,
             after,
@@ -81,7 +82,8 @@ impl NativePrograms {
             trial: Trial::default(),
             rests: Rests::default(),
             counters: Counters::default(),
-            ways,
+            way,
+            has_v3,
             processor: None,
             check: None,
             huge_pages: None,

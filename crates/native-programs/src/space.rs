@@ -2,27 +2,21 @@
 //! TLB of its own.
 
 mod fault;
+mod mappings;
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeSet, HashSet};
 use std::fmt;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
 use user_stubs::{Stub, StubError};
-use x86_dbt::Cpu;
 use x86_dbt::guest_paging::x86::spec::{ACCESSED, ADDRESS, DIRTY, NO_EXECUTE, PRESENT, WRITE};
+use x86_dbt::{Cpu, UserChanges};
 
-use crate::code_page::CodePage;
-use crate::features::CopiedPage;
 use crate::files::Files;
 use crate::pace::Pace;
-use crate::traps::{Trapped, Traps};
 pub(crate) use fault::Fault;
-
-/// Last-level entries for 2 MiB, as the stub has them mapped: R/W is only set where it may write. 0
-/// is not mapped.
-type Region = Box<[u64; 512]>;
+use mappings::{Mappings, SEARCHED};
 
 pub(crate) struct Space {
     /// Where its page tables begin.
@@ -30,27 +24,14 @@ pub(crate) struct Space {
     pub(crate) stub: Stub,
     /// Stops the stub from other threads.
     pub(crate) interrupter: Arc<dyn Fn() + Send + Sync>,
-    /// The buffer for pages that are examined.
-    code: Box<CodePage>,
-    traps: Traps,
-    /// The stub's present setting.
-    pub(crate) trapped: Trapped,
-    /// By linear address over 2 MiB.
-    regions: BTreeMap<u64, Region>,
-    /// Guest-physical pages that were mapped writable, and may be still.
-    written: HashSet<u64>,
+    mappings: Mappings,
     /// Linear pages that were ever mapped for execution.
     executed: HashSet<u64>,
-    /// Pages that it has copies of, by linear address.
-    copied: BTreeMap<u64, Rc<CopiedPage>>,
     /// Regions to be compared with the page tables before the stub runs.
-    stale: Vec<u64>,
+    stale: BTreeSet<u64>,
     all_stale: bool,
     /// The latest fault, and how often it came again though its page was mapped.
     repeated: (u64, u32),
-    /// How often a page that the program may both write and execute was mapped for the other of the
-    /// two, since this was 0.
-    pub(crate) turns: u32,
     /// The latest fault that was for the guest's kernel: the instruction, the address and the error
     /// code.
     pub(crate) awaited: Option<(u64, u64, u32)>,
@@ -67,17 +48,11 @@ impl Space {
             root,
             interrupter: Arc::new(stub.interrupter()),
             stub,
-            code: Box::new(CodePage::EMPTY),
-            traps: Traps::default(),
-            trapped: Trapped::ALL,
-            regions: BTreeMap::new(),
-            written: HashSet::new(),
+            mappings: Mappings::default(),
             executed: HashSet::new(),
-            copied: BTreeMap::new(),
-            stale: Vec::new(),
+            stale: BTreeSet::new(),
             all_stale: false,
             repeated: (0, 0),
-            turns: 0,
             awaited: None,
             entered: Instant::now(),
             began: Instant::now(),
@@ -85,103 +60,61 @@ impl Space {
         })
     }
 
-    /// Has all mappings looked at again.
-    pub(crate) fn doubt_all(&mut self) {
-        self.all_stale = true;
-    }
-
-    /// Has that of a linear address looked at again.
-    pub(crate) fn doubt(&mut self, linear: u64) {
-        let region = linear / REGION;
-        if self.stale.last() != Some(&region) && self.regions.contains_key(&region) {
-            self.stale.push(region);
+    /// Applies the processor's invalidations. `written` are searched pages that have changed.
+    pub(crate) fn apply(
+        &mut self,
+        changes: &UserChanges,
+        written: &[u64],
+    ) -> Result<(), StubError> {
+        self.all_stale |= changes.everything || changes.spaces.contains(&self.root);
+        for &linear in &changes.pages {
+            self.stale.extend(self.mappings.regions_of_page(linear));
         }
+        for &gpa in &changes.code {
+            self.unmap(self.mappings.aliases(gpa, gpa, WRITE))?;
+        }
+        for &gpa in written {
+            self.unmap(self.mappings.aliases(gpa, gpa, SEARCHED))?;
+        }
+        Ok(())
     }
 
-    /// Takes away what the page tables, which must be the present ones, no longer have. `false` if
-    /// nothing is left: the program has ended, and another has its page tables' place.
+    /// Unmaps pages that the page tables, which must be the current ones, no longer have. `false`
+    /// if none is left: the program has ended, and another uses its page tables' address.
     pub(crate) fn refresh(&mut self, cpu: &Cpu) -> Result<bool, StubError> {
-        let was_empty = self.regions.is_empty();
-        let stale = match std::mem::take(&mut self.all_stale) {
-            true => self.regions.keys().copied().collect(),
-            false => std::mem::take(&mut self.stale),
-        };
-        self.stale.clear();
-        let mut entries = [0; 512];
-        for number in stale {
-            let Some(region) = self.regions.get_mut(&number) else {
+        let was_empty = self.mappings.is_empty();
+        if std::mem::take(&mut self.all_stale) {
+            self.stale = self.mappings.region_numbers().collect();
+        }
+        for number in std::mem::take(&mut self.stale) {
+            let Some(region) = self.mappings.region(number) else {
                 continue;
             };
+            let mut entries = [0; 512];
             cpu.user_entries(number * REGION, &mut entries);
-            let mut is_empty = true;
-            for ((at, mapped), &entry) in (0..).zip(region.iter_mut()).zip(&entries) {
+            let mut outdated = Vec::new();
+            for ((at, &mapped), &entry) in (0..).zip(region).zip(&entries) {
                 // Pages with new code are not listed if there were too many changes.
-                let writes_code = || *mapped & WRITE != 0 && cpu.has_code(*mapped & ADDRESS);
-                if *mapped != 0 && (!holds(*mapped, entry) || writes_code()) {
-                    *mapped = 0;
-                    let linear = number * REGION + at * PAGE;
-                    self.copied.remove(&linear);
-                    self.stub.unmap(linear, PAGE)?;
+                let writes_code = || mapped & WRITE != 0 && cpu.has_code(mapped & ADDRESS);
+                if mapped != 0 && (!holds(mapped, entry) || writes_code()) {
+                    outdated.push(number * REGION + at * PAGE);
                 }
-                is_empty &= *mapped == 0;
             }
-            if is_empty {
-                self.regions.remove(&number);
-            }
+            self.unmap(outdated)?;
+            self.mappings.remove_if_empty(number);
         }
-        Ok(was_empty || !self.regions.is_empty())
+        Ok(was_empty || !self.mappings.is_empty())
     }
 
-    /// Has copies be what their pages are now.
-    pub(crate) fn renew_copies(&self, cpu: &Cpu, files: &Files) -> Result<(), StubError> {
-        for page in self.copied.values() {
-            files.copies.renew(cpu.ram(), page)?;
-        }
-        Ok(())
-    }
-
-    /// Must come before each entry, after pages were mapped: turns the traps on or off.
-    pub(crate) fn set_traps(&mut self) -> Result<(), StubError> {
-        for linear in self.traps.enter() {
-            if let Some(region) = self.regions.get_mut(&(linear / REGION)) {
-                region[(linear % REGION / PAGE) as usize] = 0;
-                self.copied.remove(&linear);
-                self.stub.unmap(linear, PAGE)?;
-            }
-        }
-        let needed = self.traps.needed();
-        if needed.cpuid != self.trapped.cpuid {
-            self.stub.trap_cpuid(needed.cpuid);
-        }
-        if needed.rdtsc != self.trapped.rdtsc {
-            self.stub.trap_rdtsc(needed.rdtsc);
-        }
-        self.trapped = needed;
-        Ok(())
-    }
-
-    /// Takes away writable mappings of a guest-physical page: code was decoded from there.
-    pub(crate) fn protect(&mut self, gpa: u64) -> Result<(), StubError> {
-        match self.written.remove(&gpa) {
-            true => self.protect_where(|entry| entry & ADDRESS == gpa),
-            false => Ok(()),
-        }
-    }
-
-    /// Takes away all writable mappings: the next write to each page is to be seen.
+    /// Unmaps all writable pages, so that the next write to each is seen.
     pub(crate) fn protect_all(&mut self) -> Result<(), StubError> {
-        self.written.clear();
-        self.protect_where(|_| true)
+        self.unmap(self.mappings.aliases(0, u64::MAX, WRITE))
     }
 
-    fn protect_where(&mut self, is_meant: impl Fn(u64) -> bool) -> Result<(), StubError> {
-        for (&number, region) in &mut self.regions {
-            for (at, mapped) in (0..).zip(region.iter_mut()) {
-                if *mapped & WRITE != 0 && is_meant(*mapped) {
-                    *mapped = 0;
-                    self.stub.unmap(number * REGION + at * PAGE, PAGE)?;
-                }
-            }
+    fn unmap(&mut self, pages: Vec<u64>) -> Result<(), StubError> {
+        for linear in pages {
+            self.mappings.set(linear, 0);
+            self.stub.unmap(linear, PAGE)?;
         }
         Ok(())
     }

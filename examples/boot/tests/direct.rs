@@ -1,9 +1,26 @@
 //! Programs directly on the host's processor, each from its first instruction. Skipped without apt
 //! or gcc.
 
+mod toolchains;
+mod transparency;
+
 use std::process::Command;
 
 use crate::common::{Ended, Given, boot, compile, has_apt, run};
+
+const NO_CPUID_FAULT: &str = "USER_STUBS_NO_CPUID_FAULT";
+
+/// The value in a row of `--counters`.
+fn counter(ended: &Ended, label: &str) -> u64 {
+    let row = ended.errors.lines().find(|line| line.contains(label));
+    let number = row.and_then(|row| row.split('┆').nth(1));
+    number
+        .expect(&ended.errors)
+        .trim()
+        .replace(',', "")
+        .parse()
+        .unwrap()
+}
 
 /// What page tables, signals and the scheduler are used for: threads, forks, mapped files, faults
 /// that are handled, code that changes, timers; and the processor's number, its features and the
@@ -142,12 +159,7 @@ fn programs_do_what_they_do_on_the_host() {
         return;
     }
     assert_eq!(ended.out, expected, "{}", ended.errors);
-    let count = |label| {
-        let row = ended.errors.lines().find(|line| line.contains(label));
-        let number = row.and_then(|row| row.split('┆').nth(1));
-        let number = number.expect(&ended.errors).trim().replace(',', "");
-        number.parse::<u64>().unwrap()
-    };
+    let count = |label| counter(&ended, label);
     assert!(count("same result") > 200, "{}", ended.errors);
     assert_eq!(count("DIFFERENT"), 0, "{}", ended.errors);
     assert!(count("system calls and exceptions") > 1_000);

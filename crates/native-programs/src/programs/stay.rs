@@ -1,6 +1,7 @@
 //! One stay of a program in its stub: entering, serving its page faults, and returning to the
 //! translator.
 
+use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -42,12 +43,16 @@ impl NativePrograms {
         cpu.leave_user();
         let passed = entered.elapsed();
         self.counters.time += passed;
-        match &stay {
-            // It has not run.
-            Err(StubError::Refused) => {}
-            // After a trespass the guest finds nothing there, and tells the program.
-            Ok(_) | Err(StubError::Trespass) => from_stub(user, &context),
-            Err(_) => user.registers.rip = NOWHERE,
+        // Also after an error: the program may have run and written to memory before it.
+        from_stub(user, &context);
+        if self
+            .spaces
+            .last()
+            .is_some_and(|space| space.stub.has_lost_registers())
+        {
+            user.registers.rip = NOWHERE;
+            // The guest can only report a segmentation fault, which hides the cause.
+            let _ = writeln!(io::stderr(), "{KILLED}");
         }
         if let Ok(Stay::Segments(_, selectors)) = stay {
             user.selectors = in_order(selectors);
@@ -62,7 +67,7 @@ impl NativePrograms {
         // Only now, as devices write to memory.
         platform.pass(passed);
         match stay {
-            Ok(Stay::Interrupted) => {}
+            Ok(Stay::Interrupted | Stay::CodeWritten) => {}
             Ok(Stay::Trapped) => cpu.trap_after_step(),
             Ok(Stay::Instruction(_)) => {
                 let exit = cpu.step(platform);
@@ -98,15 +103,14 @@ impl NativePrograms {
         let started = space.and_then(|space| space.pace.start(&space.stub));
         let stay = self.serve(cpu, due, is_checked, context)?;
         let need = match stay {
-            Stay::Instruction(StubExit::PageFault { .. }) => Need::Page,
+            Stay::Instruction(StubExit::PageFault { .. }) | Stay::CodeWritten => Need::Page,
             Stay::Instruction(_) | Stay::Ours => Need::Call,
             _ => Need::None,
         };
         let space = self.spaces.last_mut().filter(|space| space.root == root);
         let verdict = space.and_then(|space| {
             let pace = &mut space.pace;
-            let way = self.ways.with(space.trapped);
-            let verdict = pace.stop(&space.stub, started, need, way)?;
+            let verdict = pace.stop(&space.stub, started, need, self.way)?;
             Some((verdict, space.began.elapsed()))
         });
         match verdict {
@@ -127,94 +131,97 @@ impl NativePrograms {
         is_checked: bool,
         context: &mut Context,
     ) -> Result<Stay, StubError> {
-        self.hear(cpu)?;
-        let Some(space) = self.spaces.last_mut() else {
-            return Ok(Stay::Interrupted);
-        };
-        if !space.refresh(cpu)? {
-            self.spaces.pop();
-            self.set_stops(cpu);
+        if !self.synchronize(cpu)? {
             return Ok(Stay::Interrupted);
         }
+        let space = self.spaces.last_mut().expect(CURRENT);
         if is_checked {
             space.protect_all()?;
+        }
+        space.entered = Instant::now();
+        let end = space.entered + due;
+        if space.is_translated(context.rip) {
+            return Ok(Stay::Ours);
         }
         // The kernel has served a page fault, and the program comes for the page.
         if let Some((rip, address, error)) = space.awaited.take()
             && rip == context.rip
-            && space.fault(cpu, &mut self.files, rip, (address, error))? == Fault::Mapped
+            && space.fault(cpu, &self.files, rip, (address, error))? == Fault::Mapped
         {
             self.counters.faults += 1;
         }
-        space.renew_copies(cpu, &self.files)?;
-        space.turns = 0;
-        space.entered = Instant::now();
-        let end = space.entered + due;
-        let mut now = space.entered;
-        let kicker = cpu.kicker();
-        kicker.relay(Arc::clone(&space.interrupter));
-        let exit = loop {
-            let left = end.saturating_duration_since(now).max(STAY_MIN);
-            space.set_traps()?;
-            space.pace.enter(&mut space.stub)?;
-            let Some(bell) = kicker.listen()? else {
-                return Ok(Stay::Interrupted);
-            };
-            let exit = space.stub.enter_unless(context, left, Some(bell));
-            kicker.ignore();
-            let exit = exit?;
-            now = Instant::now();
-            let selectors = space.stub.selectors();
-            if selectors != Selectors::default() {
-                return Ok(Stay::Segments(exit, selectors));
+        cpu.kicker().relay(Arc::clone(&space.interrupter));
+        // Each fault may change which pages have code.
+        while self.synchronize(cpu)? {
+            if let Some(stay) = self.run_stub(cpu, end, context)? {
+                self.counters.exits += u64::from(matches!(stay, Stay::Instruction(_) | Stay::Ours));
+                return Ok(stay);
             }
-            match exit {
-                StubExit::Time => return Ok(Stay::Interrupted),
-                DEBUG => return Ok(Stay::Trapped),
-                StubExit::PageFault { address, error } => {
-                    match space.fault(cpu, &mut self.files, context.rip, (address, error))? {
-                        Fault::Mapped if space.turns > TURNS_MAX => {
-                            return Ok(Stay::Returns("code that changes all the time"));
-                        }
-                        Fault::Mapped => self.counters.faults += 1,
-                        Fault::Guest => {
-                            space.awaited = Some((context.rip, address, error));
-                            break exit;
-                        }
-                        Fault::Ours => {
-                            self.counters.exits += 1;
-                            return Ok(Stay::Ours);
-                        }
-                        Fault::Unmappable => {
-                            return Ok(Stay::Returns("pages that a stub cannot have"));
-                        }
-                    }
-                    if now >= end {
-                        return Ok(Stay::Interrupted);
-                    }
-                }
-                StubExit::SystemCall | StubExit::Exception { .. } => break exit,
-            }
-        };
-        self.counters.exits += 1;
-        Ok(Stay::Instruction(exit))
-    }
-
-    /// Takes up what the guest has changed in its page tables, and where it has code.
-    fn hear(&mut self, cpu: &mut Cpu) -> Result<(), StubError> {
-        let changes = cpu.take_user_changes();
-        for space in &mut self.spaces {
-            if changes.everything || changes.spaces.contains(&space.root) {
-                space.doubt_all();
-            }
-            for &page in &changes.pages {
-                space.doubt(page);
-            }
-            for &gpa in &changes.code {
-                space.protect(gpa)?;
+            self.counters.faults += 1;
+            if Instant::now() >= end {
+                break;
             }
         }
-        Ok(())
+        Ok(Stay::Interrupted)
+    }
+
+    /// Enters the last space's stub once; `None` if it only needed a page mapped.
+    fn run_stub(
+        &mut self,
+        cpu: &mut Cpu,
+        end: Instant,
+        context: &mut Context,
+    ) -> Result<Option<Stay>, StubError> {
+        let space = self.spaces.last_mut().expect(CURRENT);
+        let left = end.saturating_duration_since(Instant::now()).max(STAY_MIN);
+        space.pace.enter(&mut space.stub)?;
+        let kicker = cpu.kicker();
+        let Some(bell) = kicker.listen()? else {
+            return Ok(Some(Stay::Interrupted));
+        };
+        let exit = space.stub.enter_unless(context, left, Some(bell));
+        kicker.ignore();
+        let exit = exit?;
+        let selectors = space.stub.selectors();
+        // They would silently lose their values. The translator raises #UD at their next use.
+        let has_absent_registers =
+            space.stub.has_used_avx512() || !self.has_v3 && context.ymm_upper != [[0; 2]; 16];
+        Ok(Some(match exit {
+            _ if selectors != Selectors::default() => Stay::Segments(exit, selectors),
+            DEBUG => Stay::Trapped,
+            _ if has_absent_registers => Stay::Returns("vector registers that the guest lacks"),
+            StubExit::Time => Stay::Interrupted,
+            StubExit::SystemCall | StubExit::Exception { .. } => Stay::Instruction(exit),
+            StubExit::PageFault { address, error } => {
+                match space.fault(cpu, &self.files, context.rip, (address, error))? {
+                    Fault::Mapped => return Ok(None),
+                    Fault::CodeWritten => Stay::CodeWritten,
+                    Fault::Guest => {
+                        space.awaited = Some((context.rip, address, error));
+                        Stay::Instruction(exit)
+                    }
+                    Fault::Ours => Stay::Ours,
+                    Fault::Unmappable => Stay::Returns("pages that a stub cannot have"),
+                }
+            }
+        }))
+    }
+
+    /// Applies changes of page tables and code to all spaces; returns whether the last one remains.
+    fn synchronize(&mut self, cpu: &mut Cpu) -> Result<bool, StubError> {
+        let (changes, written) = (cpu.take_user_changes(), cpu.take_written_code());
+        let root = cpu.page_table_root();
+        // A waiting program loses nothing with its stub.
+        self.spaces
+            .retain_mut(|space| space.root == root || space.apply(&changes, &written).is_ok());
+        let space = self.spaces.last_mut().expect(CURRENT);
+        space.apply(&changes, &written)?;
+        let remains = space.refresh(cpu)?;
+        if !remains {
+            self.spaces.pop();
+            self.set_stops(cpu);
+        }
+        Ok(remains)
     }
 }
 
@@ -222,21 +229,22 @@ impl NativePrograms {
 fn run_page<P: Platform + NativeTime>(cpu: &mut Cpu, platform: &mut P) -> Option<Exit> {
     let page = |cpu: &Cpu| cpu.registers().rip / 4096;
     let here = page(cpu);
-    let mut left = PAGE_STEPS;
-    while left > 0 && page(cpu) == here && !platform.is_over() {
-        let exit = cpu.step(platform);
-        if exit.is_some_and(|exit| exit != Exit::Deadline) {
+    for _ in 0..PAGE_STEPS {
+        let exit = cpu.step(platform).filter(|exit| *exit != Exit::Deadline);
+        if exit.is_some() || page(cpu) != here || platform.is_over() {
             return exit;
         }
-        left -= 1;
     }
-    None
+    // A loop, for which single steps are too slow.
+    Some(cpu.run(platform, LOOP_BUDGET)).filter(|exit| *exit != Exit::Deadline)
 }
 
 /// Why user code has stopped.
 enum Stay {
     /// Nothing is to be done for it.
     Interrupted,
+    /// It writes to a page with code, which costs as much as a page fault of the guest.
+    CodeWritten,
     /// It was single-stepped.
     Trapped,
     /// Its next instruction is one for our own processor.
@@ -258,7 +266,9 @@ const STAY_MIN: Duration = Duration::from_micros(50);
 const CHECKED_STAY: Duration = Duration::from_secs(1);
 /// Instructions that run here at once of a page that a stub may not run: reading a clock takes some
 /// 60.
-const PAGE_STEPS: u32 = 1000;
-/// How often code may run after a write to its page, or be written after it ran, in one stay: each
-/// time takes some 20 us.
-const TURNS_MAX: u32 = 64;
+const PAGE_STEPS: u32 = 200;
+/// Instructions that are translated at once if a program stays in such a page for longer.
+const LOOP_BUDGET: u64 = 200_000;
+const CURRENT: &str = "the current program has the last space";
+const KILLED: &str = "softmetal: the host process `user-stub` ended while it ran a guest program, \
+    so that program crashes; check the host's memory limit, or turn native execution off";

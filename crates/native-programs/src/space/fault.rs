@@ -1,4 +1,6 @@
 //! Page faults in a stub: maps the page and its neighbours, if the guest's page tables have them.
+//!
+//! No page is both writable and executable in stubs, so that code is searched after every write.
 
 use std::ops::Range;
 
@@ -6,16 +8,18 @@ use user_stubs::{Rights, Stub, StubError};
 use x86_dbt::Cpu;
 use x86_dbt::guest_paging::x86::spec::{ACCESSED, ADDRESS, DIRTY, NO_EXECUTE, WRITE};
 
+use super::mappings::{SEARCHED, index};
 use super::{PAGE, REGION, Space};
-use crate::code_page::Needs;
+use crate::code_page::CodePage;
 use crate::files::Files;
-use crate::traps::Trapped;
 
 /// What became of a page fault in the stub.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
     /// It was the stub's alone, and the page is there now.
     Mapped,
+    /// Likewise, for a write to a page with code.
+    CodeWritten,
     /// It is for the guest's kernel, or a device.
     Guest,
     /// Its code must run on our own processor: the host's would tell of itself.
@@ -37,7 +41,7 @@ impl Space {
     pub(crate) fn fault(
         &mut self,
         cpu: &mut Cpu,
-        files: &mut Files,
+        files: &Files,
         rip: u64,
         (address, error): (u64, u32),
     ) -> Result<Fault, StubError> {
@@ -45,114 +49,113 @@ impl Space {
         if !cpu.touch_user_page(address, write, execute) {
             return Ok(Fault::Guest);
         }
-        if !Stub::has_room(address & !(PAGE - 1), PAGE) {
+        let page = address & !(PAGE - 1);
+        if !Stub::has_room(page, PAGE) {
             return Ok(Fault::Unmappable);
+        }
+        if execute && self.is_translated(page) {
+            return Ok(Fault::Ours);
         }
         let mut entries = [0; 512];
         cpu.user_entries(address, &mut entries);
-        let (number, at) = (address / REGION, (address % REGION / PAGE) as usize);
-        let entry = entries[at];
-        if files.find(entry & ADDRESS).is_none() {
+        let entry = entries[index(page)];
+        let gpa = entry & ADDRESS;
+        // Another processor may have removed the entry since the walk.
+        if entry == 0 || files.find(gpa).is_none() {
             return Ok(Fault::Guest);
         }
-        let follows_code = |at: usize| at == 0 || entries[at - 1] & NO_EXECUTE == 0;
-        let executed = execute.then(|| {
-            self.code.read(cpu, address & !(PAGE - 1), follows_code(at));
-            self.code.needs(&files.copies)
-        });
-        if executed.is_some_and(|needs| needs.translator) {
+        let writes_code = write && cpu.has_code(gpa);
+        if writes_code && !release_code(cpu, gpa, rip) {
             return Ok(Fault::Ours);
         }
-        if write && cpu.has_code(entry & ADDRESS) {
-            cpu.memory_written(entry & ADDRESS, PAGE);
-            if cpu.has_code(entry & ADDRESS) {
-                // Another processor's, which has yet to drop it.
-                return Ok(Fault::Ours);
-            }
+        let before = self.mappings.get(page);
+        let pages = self.pages_to_map(files, page, &entries, execute);
+        let code = pages.iter().filter(|(_, entry)| entry & NO_EXECUTE == 0);
+        cpu.watch_user_code(&code.map(|(_, entry)| entry & ADDRESS).collect::<Vec<_>>());
+        for (linear, entry) in pages {
+            self.map(cpu, files, linear, mapping(cpu, linear, entry, rip))?;
         }
-        // Code that a program writes may ask what nobody sees but here: such a page is mapped for
-        // writing or for execution.
-        let are_copied = files.copies.are_needed_for_new_code();
-        let is_apart = |mapping: u64| are_copied && mapping & (WRITE | NO_EXECUTE) == WRITE;
-        let is_here = |rip: u64| rip & !(PAGE - 1) == address & !(PAGE - 1);
-        let is_split = is_apart(entry) || self.copied.contains_key(&(address & !(PAGE - 1)));
-        if write && is_split && (is_here(rip) || is_here(rip + INSTRUCTION_MAX - 1)) {
-            // The instruction needs both.
-            return Ok(Fault::Ours);
-        }
-        let region = self
-            .regions
-            .entry(number)
-            .or_insert_with(|| Box::new([0; 512]));
-        let wanted = mapping(cpu, entry);
-        if region[at] == wanted && self.repeated.0 == address {
-            self.repeated.1 += 1;
-            if self.repeated.1 > REPEATS_MAX {
-                return Ok(Fault::Unmappable);
-            }
+        let is_repeated = self.mappings.get(page) == before && self.repeated.0 == address;
+        self.repeated = (address, if is_repeated { self.repeated.1 + 1 } else { 0 });
+        Ok(if execute && self.is_translated(page) {
+            Fault::Ours
+        } else if self.repeated.1 > REPEATS_MAX {
+            Fault::Unmappable
+        } else if writes_code {
+            Fault::CodeWritten
         } else {
-            self.repeated = (address, 0);
-        }
-        for near in around(at, &entries) {
-            let entry = entries[near];
-            let linear = number * REGION + near as u64 * PAGE;
-            let is_new = region[near] == 0 && entry & ACCESSED != 0;
-            if near != at && !(is_new && Stub::has_room(linear, PAGE)) {
-                continue;
-            }
-            let Some(mut place) = files.find(entry & ADDRESS) else {
-                continue;
-            };
-            let mut mapping = mapping(cpu, entry);
-            if is_apart(mapping) {
-                mapping ^= if execute { WRITE } else { NO_EXECUTE };
-                let turns = region[near] != 0 && (region[near] ^ mapping) & NO_EXECUTE != 0;
-                self.turns += u32::from(turns);
-            }
-            self.copied.remove(&linear);
-            if mapping & NO_EXECUTE == 0 {
-                let known = executed.filter(|_| near == at);
-                let is_executed = known.is_some();
-                if known.is_none_or(|needs| needs.copy) {
-                    self.code.read(cpu, linear, follows_code(near));
-                }
-                let needs = known.unwrap_or_else(|| self.code.needs(&files.copies));
-                if needs.traps != Trapped::NONE && is_executed {
-                    self.traps.add_page(linear, needs.traps);
-                }
-                if needs.copy && is_executed {
-                    let Some(copy) = files.copies.copy(entry & ADDRESS, self.code.code())? else {
-                        return Ok(Fault::Unmappable);
-                    };
-                    place = (files.copied(), copy.offset);
-                    mapping &= !WRITE;
-                    self.copied.insert(linear, copy);
-                } else if !is_executed && needs != Needs::default() {
-                    // Until it is executed.
-                    mapping |= NO_EXECUTE;
-                }
-            }
-            let is_counted = mapping & NO_EXECUTE == 0 && self.executed.len() < EXECUTED_MAX;
-            if is_counted && self.executed.insert(linear) {
-                self.pace.add_code_page();
-            }
-            region[near] = mapping;
-            let rights = Rights {
-                write: mapping & WRITE != 0,
-                execute: mapping & NO_EXECUTE == 0,
-            };
-            if rights.write {
-                self.written.insert(entry & ADDRESS);
-                cpu.ram().before_write(entry & ADDRESS, PAGE);
-            }
-            // The guest's kernel writes for the program, too, where the stub cannot.
-            let gpa = entry & ADDRESS;
-            let is_written = entry & WRITE != 0 || self.written.contains(&gpa);
-            self.traps.add_mapping(gpa, rights.execute, is_written);
-            self.stub.map(linear, PAGE, place, rights)?;
-        }
-        Ok(Fault::Mapped)
+            Fault::Mapped
+        })
     }
+
+    /// Whether the page of `linear` is known to have a sensitive instruction.
+    pub(crate) fn is_translated(&self, linear: u64) -> bool {
+        self.mappings.get(linear) & (SEARCHED | NO_EXECUTE) == SEARCHED | NO_EXECUTE
+    }
+
+    /// The addresses and entries of `page` and its new neighbours, executable only if the fault was
+    /// to `execute`.
+    fn pages_to_map(
+        &self,
+        files: &Files,
+        page: u64,
+        entries: &[u64; 512],
+        execute: bool,
+    ) -> Vec<(u64, u64)> {
+        let mut pages = Vec::new();
+        for near in around(index(page), entries) {
+            let (linear, entry) = (page - page % REGION + near as u64 * PAGE, entries[near]);
+            // Only its first use tells whether such a page has code or data.
+            let is_ambiguous = execute && entry & (WRITE | NO_EXECUTE) == WRITE;
+            let is_wanted = entry & ACCESSED != 0
+                && !is_ambiguous
+                && self.mappings.get(linear) == 0
+                && Stub::has_room(linear, PAGE)
+                && files.find(entry & ADDRESS).is_some();
+            if linear == page || is_wanted {
+                pages.push((linear, if execute { entry } else { entry | NO_EXECUTE }));
+            }
+        }
+        pages
+    }
+
+    fn map(
+        &mut self,
+        cpu: &Cpu,
+        files: &Files,
+        linear: u64,
+        mapping: u64,
+    ) -> Result<(), StubError> {
+        let place = files
+            .find(mapping & ADDRESS)
+            .expect("only pages in files are chosen");
+        let rights = Rights {
+            write: mapping & WRITE != 0,
+            execute: mapping & NO_EXECUTE == 0,
+        };
+        if rights.execute && self.executed.len() < EXECUTED_MAX && self.executed.insert(linear) {
+            self.pace.add_code_page();
+        }
+        if rights.write {
+            cpu.ram().before_write(mapping & ADDRESS, PAGE);
+        }
+        self.mappings.set(linear, mapping);
+        self.stub.map(linear, PAGE, place, rights)
+    }
+}
+
+/// Drops the code of page `gpa`; returns whether the instruction at `rip` may write there natively.
+fn release_code(cpu: &mut Cpu, gpa: u64, rip: u64) -> bool {
+    let is_here = |linear| {
+        cpu.physical_address(linear)
+            .is_some_and(|at| at & ADDRESS == gpa)
+    };
+    if is_here(rip) || is_here(rip.wrapping_add(INSTRUCTION_MAX - 1)) {
+        return false;
+    }
+    cpu.memory_written(gpa, PAGE);
+    // Other processors drop theirs later.
+    !cpu.has_code(gpa)
 }
 
 /// The pages to map for a fault on page `at`: its neighbours, and all pages that are physically
@@ -170,11 +173,16 @@ fn around(at: usize, entries: &[u64; 512]) -> Range<usize> {
     near.min(first.unwrap_or(0))..(near + AROUND).max(last.map_or(512, |last| last + 1))
 }
 
-/// What the stub has of an entry: pages are written only once they are dirty, and no code has been
-/// decoded from them.
-fn mapping(cpu: &Cpu, entry: u64) -> u64 {
-    let is_writable = entry & DIRTY != 0 && !cpu.has_code(entry & ADDRESS);
-    entry & if is_writable { u64::MAX } else { !WRITE }
+/// The stub's mapping for the `entry` of page `linear`: writable only if the page is dirty and has
+/// no code, executable only if it has no sensitive instruction.
+fn mapping(cpu: &Cpu, linear: u64, entry: u64, rip: u64) -> u64 {
+    if entry & NO_EXECUTE != 0 {
+        let is_writable = entry & DIRTY != 0 && !cpu.has_code(entry & ADDRESS);
+        return if is_writable { entry } else { entry & !WRITE };
+    }
+    let start = (rip / PAGE == linear / PAGE).then_some((rip % PAGE) as usize);
+    let is_sensitive = CodePage::read(cpu, linear).is_sensitive(start, user_stubs::hides_cpuid());
+    entry & !WRITE | SEARCHED | if is_sensitive { NO_EXECUTE } else { 0 }
 }
 
 #[cfg(test)]

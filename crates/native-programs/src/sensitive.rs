@@ -1,0 +1,78 @@
+//! Instructions that do not trap in a stub, but would show or change the host's state.
+
+use iced_x86::{Instruction, Mnemonic as M};
+
+/// How often an instruction's encoding occurs in data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Encoding {
+    Rare,
+    /// As in small integers: 15 decodes as SLDT.
+    Common,
+}
+
+/// `None` if `instruction` may run natively.
+pub(crate) fn classify(instruction: &Instruction, traps_cpuid: bool) -> Option<Encoding> {
+    match instruction.mnemonic() {
+        M::Cpuid if traps_cpuid => None,
+        M::Cpuid
+        | M::Xgetbv
+        | M::Xsave
+        | M::Xsave64
+        | M::Xsaveopt
+        | M::Xsaveopt64
+        | M::Xsavec
+        | M::Xsavec64
+        | M::Xrstor
+        | M::Xrstor64
+        | M::Rdpkru
+        | M::Wrpkru
+        | M::Rdpid
+        | M::Rdpru
+        | M::Rdrand
+        | M::Rdseed
+        | M::Vmcall
+        | M::Vmmcall
+        | M::Vmgexit
+        | M::Vmfunc => Some(Encoding::Rare),
+        M::Sgdt
+        | M::Sidt
+        | M::Sldt
+        | M::Str
+        | M::Smsw
+        | M::Lar
+        | M::Lsl
+        | M::Verr
+        | M::Verw
+        | M::Rdpmc
+        | M::Sysenter => Some(Encoding::Common),
+        _ => None,
+    }
+}
+
+/// Whether such an instruction's opcode is at any offset of `code`: a filter before decoding.
+pub(crate) fn has_opcode(code: &[u8], traps_cpuid: bool) -> bool {
+    memchr::memchr_iter(0x0f, code).any(|at| match code[at + 1..] {
+        [0x00..=0x03 | 0x33 | 0x34 | 0xae | 0xc7, ..] => true,
+        [0xa2, ..] => !traps_cpuid,
+        _ => false,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use iced_x86::{Decoder, DecoderOptions};
+
+    use super::*;
+
+    #[test]
+    fn the_filter_misses_no_sensitive_instruction() {
+        for prefix in [0x48, 0xf3] {
+            for [opcode, modrm] in (0..=u16::MAX).map(u16::to_le_bytes) {
+                let code = [prefix, 0x0f, opcode, modrm, 9, 9, 9, 9, 9];
+                let instruction = Decoder::new(64, &code, DecoderOptions::NONE).decode();
+                let is_sensitive = classify(&instruction, false).is_some();
+                assert!(!is_sensitive || has_opcode(&code, false), "{code:x?}");
+            }
+        }
+    }
+}

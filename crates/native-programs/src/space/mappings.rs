@@ -1,0 +1,115 @@
+//! The record of a stub's mappings, by linear and by guest-physical address.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use x86_dbt::guest_paging::x86::spec::{ADDRESS, WRITE};
+
+use super::{PAGE, REGION};
+
+/// A software bit of a mapping: the page's code was searched. It is not executable if it must be
+/// translated.
+pub(super) const SEARCHED: u64 = 1 << 9;
+const GIB: u64 = 1 << 30;
+
+/// Each mapping is a page-table entry with the stub's rights, or 0.
+#[derive(Default)]
+pub(super) struct Mappings {
+    /// By linear address over 2 MiB.
+    regions: BTreeMap<u64, Box<[u64; 512]>>,
+    /// Guest-physical and linear addresses of the pages that are writable or searched.
+    by_gpa: BTreeSet<(u64, u64)>,
+    /// Regions that may be part of a 1 GiB page, as a mapping had the alignment for it.
+    gigantic: BTreeSet<u64>,
+}
+
+impl Mappings {
+    pub(super) fn get(&self, linear: u64) -> u64 {
+        self.region(linear / REGION)
+            .map_or(0, |region| region[index(linear)])
+    }
+
+    pub(super) fn set(&mut self, linear: u64, mapping: u64) {
+        let region = (self.regions.entry(linear / REGION)).or_insert_with(|| Box::new([0; 512]));
+        let old = std::mem::replace(&mut region[index(linear)], mapping);
+        if old & (WRITE | SEARCHED) != 0 {
+            self.by_gpa.remove(&(old & ADDRESS, linear));
+        }
+        if mapping & (WRITE | SEARCHED) != 0 {
+            self.by_gpa.insert((mapping & ADDRESS, linear));
+        }
+        if mapping != 0 && (mapping & ADDRESS) % GIB == linear % GIB {
+            self.gigantic.insert(linear / REGION);
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.regions.is_empty()
+    }
+
+    pub(super) fn region(&self, number: u64) -> Option<&[u64; 512]> {
+        self.regions.get(&number).map(|region| &**region)
+    }
+
+    pub(super) fn region_numbers(&self) -> impl Iterator<Item = u64> {
+        self.regions.keys().copied()
+    }
+
+    pub(super) fn remove_if_empty(&mut self, number: u64) {
+        if self.region(number) == Some(&[0; 512]) {
+            self.regions.remove(&number);
+            self.gigantic.remove(&number);
+        }
+    }
+
+    /// The regions that may have parts of the guest's page around `linear`.
+    pub(super) fn regions_of_page(&self, linear: u64) -> impl Iterator<Item = u64> {
+        let own = Some(linear / REGION).filter(|number| self.regions.contains_key(number));
+        let first = (linear - linear % GIB) / REGION;
+        self.gigantic
+            .range(first..first + GIB / REGION)
+            .copied()
+            .chain(own)
+    }
+
+    /// The linear pages with `bit`, `WRITE` or [`SEARCHED`], that map `first` to `last`.
+    pub(super) fn aliases(&self, first: u64, last: u64, bit: u64) -> Vec<u64> {
+        let all = self.by_gpa.range((first, 0)..=(last, u64::MAX));
+        all.map(|&(_, linear)| linear)
+            .filter(|&linear| self.get(linear) & bit != 0)
+            .collect()
+    }
+}
+
+/// The place of a page in its region.
+pub(super) fn index(linear: u64) -> usize {
+    (linear % REGION / PAGE) as usize
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_address_of_a_1_gib_page_finds_all_its_regions() {
+        let mut mappings = Mappings::default();
+        for offset in [PAGE, 300 * REGION] {
+            mappings.set(GIB + offset, (4 * GIB + offset) | WRITE);
+        }
+        mappings.set(2 * GIB, PAGE | WRITE);
+        let regions = |linear| mappings.regions_of_page(linear).collect::<Vec<_>>();
+        assert_eq!(regions(GIB + 7 * REGION), [512, 812]);
+        assert_eq!(regions(2 * GIB), [1024]);
+        assert!(regions(2 * GIB + REGION).is_empty());
+    }
+
+    #[test]
+    fn aliases_follow_changes() {
+        let mut mappings = Mappings::default();
+        mappings.set(0x10_000, PAGE | WRITE);
+        mappings.set(0x20_000, PAGE | SEARCHED);
+        assert_eq!(mappings.aliases(PAGE, PAGE, WRITE), [0x10_000]);
+        assert_eq!(mappings.aliases(PAGE, PAGE, SEARCHED), [0x20_000]);
+        mappings.set(0x10_000, (2 * PAGE) | WRITE);
+        assert!(mappings.aliases(PAGE, PAGE, WRITE).is_empty());
+    }
+}

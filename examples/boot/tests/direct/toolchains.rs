@@ -1,0 +1,79 @@
+//! Large programs, two of which generate code, give the host's output in each of 50 runs.
+
+use std::process::{Command, Stdio};
+
+use super::{NO_CPUID_FAULT, counter};
+use crate::common::{Ended, Given, has_apt};
+
+/// With CPUID faulting, and as many without.
+const RUNS: usize = 25;
+
+fn assert_output_of_host(tool: &str, source: &Given, script: &str) {
+    if !has_apt() {
+        return;
+    }
+    if Command::new(tool).arg("--version").output().is_err() {
+        return eprintln!("SKIPPED: install {tool}");
+    }
+    let run = |command: &mut Command| -> Ended {
+        command
+            .current_dir(source.folder())
+            .stdin(Stdio::null())
+            .output()
+            .unwrap()
+            .into()
+    };
+    let host = run(Command::new("sh").args(["-ec", script]));
+    assert!(host.code == Some(0) && !host.out.is_empty(), "{host:?}");
+    let repeated = format!("for run in $(seq {RUNS}); do {script}; done");
+    for no_fault in ["0", "1"] {
+        let guest = run(Command::new(env!("CARGO_BIN_EXE_boot"))
+            .args([
+                "--engine=dbt",
+                "--timeout=3000",
+                "--counters",
+                "--",
+                "sh",
+                "-ec",
+                &repeated,
+            ])
+            .env(NO_CPUID_FAULT, no_fault));
+        assert_eq!(
+            guest.out,
+            host.out.repeat(RUNS),
+            "{NO_CPUID_FAULT}={no_fault}: {}",
+            guest.errors
+        );
+        if guest.errors.contains("all programs are translated") {
+            return eprintln!("SKIPPED: {}", guest.errors);
+        }
+        assert!(counter(&guest, "programs switched") > 0);
+    }
+}
+
+#[test]
+fn long_javac_gives_the_hosts_output() {
+    let source = Given::new("A.java", b"class A { int square(int n) { return n * n; } }");
+    assert_output_of_host("javac", &source, "javac A.java; cksum A.class; rm A.class");
+}
+
+#[test]
+fn long_rustc_gives_the_hosts_output() {
+    let source = Given::new("a.rs", b"fn main() { dbg!(std::env::args().count()); }");
+    assert_output_of_host(
+        "rustc",
+        &source,
+        "rustc -O --emit=obj a.rs; cksum a.o; rm a.o",
+    );
+}
+
+#[test]
+fn long_node_gives_the_hosts_output() {
+    let source = Given::new(
+        "a.js",
+        b"let sum = 0;
+        for (let i = 0; i < 1e7; i++) sum = Math.imul(sum, 31) + i ^ 0xa20f;
+        console.log(sum, /(\\d)\\1/.test(sum));",
+    );
+    assert_output_of_host("node", &source, "node a.js");
+}

@@ -1,0 +1,49 @@
+//! A program computes the same natively as in the translator.
+
+use super::{NO_CPUID_FAULT, counter, on_last_processor};
+use crate::common::{Ended, Given, boot, compile, has_apt, run};
+
+#[test]
+fn programs_see_their_own_bytes_and_the_guests_processor() {
+    let given = Given::new("transparency.c", include_bytes!("transparency.c"));
+    if !has_apt() || compile(&given, &["-O1", "-static", "-pthread"]).is_none() {
+        return;
+    }
+    let program = [
+        "--counters",
+        "--share",
+        given.folder().to_str().unwrap(),
+        "--run",
+        "./program",
+    ];
+    let translated = run(&[&["--direct=off"], &program[..]].concat());
+    // The brand string begins with "soft".
+    let known = "operand a20f\ntable 2464ae0fa20fc031\nown_code a20f\nbeside_code 7f0d7d6fa20f\n\
+        brand 74666f73\nhidden 74666f73\ncrossing 74666f73\n"
+        .to_owned()
+        + &"rewritten 74666f73\n".repeat(5);
+    assert!(
+        translated.out.starts_with(&known) && translated.out.contains("smsw"),
+        "{translated:?}"
+    );
+    for (no_fault, vcpus) in [("0", &[][..]), ("1", &["--cpus=2", "--threads"])] {
+        let mut command = boot(&[&["--direct=0"], vcpus, &program].concat());
+        if vcpus.is_empty() {
+            command = on_last_processor(&command);
+        }
+        let native: Ended = command
+            .env(NO_CPUID_FAULT, no_fault)
+            .output()
+            .unwrap()
+            .into();
+        if native.errors.contains("does not let a stub process") {
+            return eprintln!("SKIPPED: {}", native.errors);
+        }
+        assert_eq!(
+            native.out, translated.out,
+            "{NO_CPUID_FAULT}={no_fault}: {}",
+            native.errors
+        );
+        assert!(counter(&native, "system calls and exceptions") > 100);
+    }
+}
