@@ -10,3 +10,4 @@ mod owners;
 mod peer;
 mod read_only;
 mod saving;
+mod write_back;

@@ -21,11 +21,12 @@ impl Folder {
         fields: &mut Fields<'_>,
         reply: &mut Vec<u8>,
     ) -> Result<(), Errno> {
-        let (number, _wanted) = (fields.u32()?, fields.u64()?);
+        let (number, wanted) = (fields.u32()?, fields.u64()?);
         let path = self.fids.get(number)?.path.clone();
         let metadata = path.metadata().map_err(errno)?;
         let owner = self.owners.get(self.fids.get(number)?, &metadata);
-        reply.put_u64(BASIC);
+        let has_size = self.write_back.reports_size(&metadata, wanted == ALL);
+        reply.put_u64(if has_size { BASIC } else { BASIC & !HAS_SIZE });
         reply.put_qid(self.qid(&path)?);
         for value in [metadata.mode(), owner.uid, owner.gid] {
             reply.put_u32(value);
@@ -74,6 +75,8 @@ impl Folder {
         }
         if has(SIZE) {
             resize(fid, size)?;
+            let metadata = fid.path.metadata().map_err(errno)?;
+            self.write_back.note_resize(&metadata);
         }
         if has(ATIME | MTIME) {
             let [atime, atime_nsec, mtime, mtime_nsec] = times;
@@ -182,6 +185,10 @@ pub(super) fn version(metadata: &Metadata) -> u32 {
 
 /// `P9_STATS_BASIC`: all fields up to the blocks.
 const BASIC: u64 = 0x7ff;
+/// `P9_STATS_ALL`, which Linux requests for `stat`.
+const ALL: u64 = 0x3fff;
+/// `P9_STATS_SIZE`.
+const HAS_SIZE: u64 = 0x200;
 // `P9_ATTR_*`.
 const MODE: u32 = 1 << 0;
 const UID: u32 = 1 << 1;

@@ -25,8 +25,7 @@ impl Folder {
         let fid = self.fids.get_mut(number)?;
         let file = reopen(fid, host_flags(flags)?)?;
         fid.open = Open::File(Arc::new(file));
-        let path = fid.path.clone();
-        self.put_opened(&path, reply)
+        self.finish_open(number, flags, reply)
     }
 
     /// Creates a file; the folder's fid refers to the file from then on.
@@ -41,7 +40,7 @@ impl Folder {
         let host = host_flags(flags)?;
         let new = host | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let permissions = Mode::from_raw_mode(mode & PERMISSIONS);
-        let fid = match openat(&folder.path, name, new, permissions) {
+        let (fid, flags) = match openat(&folder.path, name, new, permissions) {
             Ok(file) => {
                 let file = File::from(file);
                 let path = open(
@@ -52,24 +51,35 @@ impl Folder {
                 let mut fid = Fid::new(path.into(), folder.user)?;
                 hand_over(&mut self.owners, &fid, gid, Some(mode))?;
                 fid.open = Open::File(Arc::new(file));
-                fid
+                // The guest knows that the file is empty.
+                (fid, flags | TRUNC)
             }
             // Another process on the host has created it in the meantime.
             Err(Errno::EXIST) if flags & EXCL == 0 => {
                 let mut fid = lookup(folder, name)?;
                 fid.open = Open::File(Arc::new(reopen(&fid, host)?));
-                fid
+                (fid, flags)
             }
             Err(error) => return Err(error),
         };
-        let path = fid.path.clone();
         self.fids.set(number, fid);
-        self.put_opened(&path, reply)
+        self.finish_open(number, flags, reply)
     }
 
     /// Writes the qid, and the maximum message length, which is the negotiated one.
-    fn put_opened(&mut self, path: &File, reply: &mut Vec<u8>) -> Result<(), Errno> {
-        reply.put_qid(self.qid(path)?);
+    fn finish_open(&mut self, number: u32, flags: u32, reply: &mut Vec<u8>) -> Result<(), Errno> {
+        let fid = self.fids.get(number)?.clone();
+        let mut qid = self.qid(&fid.path)?;
+        if !self.read_only {
+            self.write_back
+                .open(number, fid.file()?, flags)
+                .map_err(errno)?;
+        }
+        if self.write_back.must_bypass_cache(number) {
+            // Linux does not cache reads and writes on a fid without a version.
+            qid.version = 0;
+        }
+        reply.put_qid(qid);
         reply.put_u32(0);
         Ok(())
     }
@@ -100,6 +110,7 @@ impl Folder {
                 reply.resize(start + count, 0);
                 let read = file.read_at(&mut reply[start..], offset).map_err(errno)?;
                 reply.truncate(start + read);
+                self.write_back.note_read(number, offset, read);
                 read
             }
             Open::Value(value) => {
@@ -123,7 +134,10 @@ impl Folder {
         let (number, offset, count) = (fields.u32()?, fields.u64()?, fields.u32()?);
         let data = fields.bytes(usize::try_from(count).unwrap_or(usize::MAX))?;
         let written = match &mut self.fids.get_mut(number)?.open {
-            Open::File(file) => file.write_at(data, offset).map_err(errno)?,
+            Open::File(file) => {
+                let written = self.write_back.write(number, file, data, offset);
+                written.map_err(errno)?
+            }
             Open::Attribute(attribute) => attribute.write(data, offset)?,
             _ => return Err(Errno::BADF),
         };
@@ -221,9 +235,9 @@ pub(super) fn reopen(fid: &Fid, flags: OFlags) -> Result<File, Errno> {
 /// architectures.
 fn host_flags(flags: u32) -> Result<OFlags, Errno> {
     let access = match flags & ACCESS {
-        0 => OFlags::RDONLY,
-        1 => OFlags::WRONLY,
-        2 => OFlags::RDWR,
+        RDONLY => OFlags::RDONLY,
+        WRONLY => OFlags::WRONLY,
+        RDWR => OFlags::RDWR,
         _ => return Err(Errno::INVAL),
     };
     let others = [
@@ -273,11 +287,16 @@ const LOCK_SUCCESS: u8 = 0;
 /// `F_UNLCK`.
 const UNLOCKED: u8 = 2;
 // `P9_DOTL_*`.
-const ACCESS: u32 = 0o3;
+pub(super) const ACCESS: u32 = 0o3;
+pub(super) const RDONLY: u32 = 0;
+const WRONLY: u32 = 1;
+pub(super) const RDWR: u32 = 2;
 const EXCL: u32 = 0o200;
-const TRUNC: u32 = 0o1000;
-const APPEND: u32 = 0o2000;
+pub(super) const TRUNC: u32 = 0o1000;
+pub(super) const APPEND: u32 = 0o2000;
 const DSYNC: u32 = 0o10000;
+pub(super) const DIRECT: u32 = 0o40000;
+pub(super) const LARGEFILE: u32 = 0o100_000;
 const DIRECTORY: u32 = 0o200_000;
 const SYNC: u32 = 0o4_000_000;
 /// Flags that permit no changes. CREATE and EXCL have no effect on existing files; NOCTTY,
@@ -290,8 +309,8 @@ const HARMLESS: u32 = 0o100
     | 0o4000
     | DSYNC
     | 0o20000
-    | 0o40000
-    | 0o100_000
+    | DIRECT
+    | LARGEFILE
     | DIRECTORY
     | 0o400_000
     | 0o1_000_000

@@ -9,6 +9,7 @@ mod owners;
 mod repeatable;
 mod state;
 mod wire;
+mod write_back;
 
 use std::fs::File;
 use std::io;
@@ -26,6 +27,7 @@ use wire::{
     TLINK, TLOCK, TLOPEN, TMKDIR, TMKNOD, TREAD, TREADDIR, TREADLINK, TREMOVE, TRENAMEAT, TSETATTR,
     TSTATFS, TSYMLINK, TUNLINKAT, TVERSION, TWALK, TWRITE, TXATTRCREATE, TXATTRWALK, checked,
 };
+use write_back::WriteBack;
 
 pub use owners::Owner;
 pub use state::{FidState, FolderState, InvalidFolderState, OpenState};
@@ -46,6 +48,7 @@ pub struct Folder {
     msize: usize,
     fids: Fids,
     owners: Owners,
+    write_back: WriteBack,
     /// Device numbers of other file systems below the root, in the order in which they were found.
     devices: Vec<u64>,
 }
@@ -115,6 +118,7 @@ impl Folder {
             msize: MSIZE_MAX,
             fids: Fids::default(),
             owners: Owners::default(),
+            write_back: WriteBack::default(),
             devices: Vec::new(),
         })
     }
@@ -176,7 +180,7 @@ impl Folder {
         if msize < MSIZE_MIN {
             return Err(Errno::INVAL);
         }
-        self.fids.clear();
+        self.reset();
         self.msize = msize.min(MSIZE_MAX);
         reply.put_u32(u32::try_from(self.msize).unwrap_or(0));
         let known = version == VERSION;
@@ -228,20 +232,25 @@ impl Folder {
             reply.put_qid(qid);
         }
         if walked == count {
+            self.write_back.close(to);
             self.fids.set(to, fid);
         }
         Ok(())
     }
 
     fn clunk(&mut self, fields: &mut Fields<'_>) -> Result<(), Errno> {
-        let fid = self.fids.remove(fields.u32()?)?;
-        extended::finish(fid)
+        extended::finish(self.remove_fid(fields.u32()?)?)
+    }
+
+    fn remove_fid(&mut self, number: u32) -> Result<Fid, Errno> {
+        self.write_back.close(number);
+        self.fids.remove(number)
     }
 
     /// The fid is removed even if this fails. Linux removes files by name, which a fid does not
     /// have.
     fn remove(&mut self, fields: &mut Fields<'_>) -> Result<(), Errno> {
-        self.fids.remove(fields.u32()?)?;
+        self.remove_fid(fields.u32()?)?;
         Err(if self.read_only {
             Errno::ROFS
         } else {
@@ -301,6 +310,7 @@ impl Server for Folder {
 
     fn reset(&mut self) {
         self.fids.clear();
+        self.write_back = WriteBack::default();
         self.msize = MSIZE_MAX;
     }
 }

@@ -11,9 +11,10 @@ use std::sync::Arc;
 use rustix::fs::{OFlags, fcntl_getfl};
 use rustix::io::Errno;
 
-use super::fids::{Fid, Fids, NewAttribute, Open, link_of};
+use super::fids::{Fid, Fids, NewAttribute, Open, errno, link_of};
 use super::files::reopen;
 use super::wire::checked;
+use super::write_back::WriteBack;
 use super::{Folder, MSIZE_MIN, lookup};
 use crate::device::MSIZE_MAX;
 
@@ -132,13 +133,19 @@ impl Folder {
             return Err(InvalidFolderState::MessageSize { msize });
         }
         let mut fids = Fids::default();
+        let mut write_back = WriteBack::default();
         for saved in state.fids {
             let number = saved.number;
             let free = fids.check_free(number);
             free.map_err(|_| InvalidFolderState::Number { number })?;
             let names = saved.path.iter().map(|name| OsStr::from_bytes(name));
             let path = names.collect();
-            let fid = self.reopened(saved);
+            let fid = self.reopened(saved).and_then(|fid| {
+                if let Open::File(file) = &fid.open {
+                    write_back.restore(number, file).map_err(errno)?;
+                }
+                Ok(fid)
+            });
             fids.set(
                 number,
                 fid.map_err(|error| InvalidFolderState::Open {
@@ -149,6 +156,7 @@ impl Folder {
             );
         }
         self.fids = fids;
+        self.write_back = write_back;
         self.msize = msize;
         Ok(())
     }

@@ -1,0 +1,310 @@
+//! Tells the write-back of a guest's page cache from its `write` calls. Both arrive as `Twrite`.
+//!
+//! Linux has two designs, and each corrupts files if all writes are taken literally:
+//!
+//! - 6.1 sends a `write` at once, and then writes back the mapped page that it overlaps, with the
+//!   old content. It opens a dedicated fid for write-back: the only one without `O_LARGEFILE`.
+//! - 6.12 caches writes, and writes back through the file's newest writable fid, even if that one
+//!   appends. It opens all writable fids with `O_RDWR`, and never sends `O_LARGEFILE`. It
+//!   passes `O_APPEND` on only if the program also reads.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fs::{File, Metadata};
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::{FileExt, MetadataExt};
+
+use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
+
+use super::files::{ACCESS, APPEND, DIRECT, LARGEFILE, RDONLY, RDWR, TRUNC};
+
+const PAGE: u64 = 4096;
+/// How many writes and lookups are remembered. A stale page follows its write immediately, as an
+/// open follows its lookup.
+const RECENT_MAX: usize = 64;
+
+/// Device and inode.
+type FileId = (u64, u64);
+
+/// The open regular files of a writable folder.
+#[derive(Debug, Default)]
+pub(super) struct WriteBack {
+    files: BTreeMap<FileId, OpenFile>,
+    file_of_fid: BTreeMap<u32, FileId>,
+    /// The sizes that were last reported for files that were not open, newest first.
+    reported: VecDeque<(FileId, u64)>,
+}
+
+#[derive(Debug, Default)]
+struct OpenFile {
+    /// The size as the guest knows it.
+    size: u64,
+    /// False if `size` is only the size at the first open.
+    is_size_certain: bool,
+    /// The guest has no cached data beyond this offset.
+    cached_end: u64,
+    fids: BTreeMap<u32, Role>,
+}
+
+#[derive(Debug)]
+enum Role {
+    /// Needs no special treatment.
+    Plain,
+    /// 6.1: carries `write` calls. The guest's cached pages may lack the `recent` ones.
+    Uncached { recent: VecDeque<Range<u64>> },
+    /// 6.1: carries only write-back.
+    Dedicated,
+    /// 6.12: carries write-back at any offset.
+    Cached,
+    /// 6.12: carries appends, and the write-back of pages below `mapped_end` if it is mapped.
+    Appending { mapped_end: u64 },
+}
+
+impl WriteBack {
+    /// Registers a fid that was opened with the 9P `flags`.
+    pub(super) fn open(&mut self, fid: u32, file: &File, flags: u32) -> io::Result<()> {
+        self.close(fid);
+        let metadata = file.metadata()?;
+        if !metadata.is_file() {
+            return Ok(());
+        }
+        let open = self.files.entry(id(&metadata)).or_default();
+        if open.fids.is_empty() || flags & TRUNC != 0 {
+            (open.size, open.cached_end) = (metadata.len(), 0);
+            let reported = self
+                .reported
+                .iter()
+                .find(|(file, _)| *file == id(&metadata));
+            open.is_size_certain =
+                flags & TRUNC != 0 || reported.is_some_and(|&(_, size)| size == open.size);
+            self.reported.retain(|(file, _)| *file != id(&metadata));
+        }
+        let role = open.role(flags);
+        let guest_chooses_offsets = matches!(role, Role::Cached) && flags & APPEND != 0;
+        open.fids.insert(fid, role);
+        self.file_of_fid.insert(fid, id(&metadata));
+        if guest_chooses_offsets {
+            fcntl_setfl(file, fcntl_getfl(file)? - OFlags::APPEND)?;
+        }
+        Ok(())
+    }
+
+    /// Registers a fid of a saved state, which has neither the 9P flags nor the pages read.
+    pub(super) fn restore(&mut self, fid: u32, file: &File) -> io::Result<()> {
+        let (metadata, flags) = (file.metadata()?, fcntl_getfl(file)?);
+        let open = self.files.entry(id(&metadata)).or_default();
+        (open.size, open.cached_end) = (metadata.len(), metadata.len());
+        let role = match (flags.contains(OFlags::RDWR), flags.contains(OFlags::APPEND)) {
+            (true, true) => Role::Appending {
+                mapped_end: open.size,
+            },
+            (true, false) => Role::Cached,
+            (false, _) => Role::Plain,
+        };
+        open.fids.insert(fid, role);
+        self.file_of_fid.insert(fid, id(&metadata));
+        Ok(())
+    }
+
+    pub(super) fn close(&mut self, fid: u32) {
+        if let Some(id) = self.file_of_fid.remove(&fid)
+            && let Some(open) = self.files.get_mut(&id)
+        {
+            open.fids.remove(&fid);
+            if open.fids.is_empty() {
+                self.files.remove(&id);
+            }
+        }
+    }
+
+    /// Whether the guest must send each `write` on this fid at once, for the host to append.
+    pub(super) fn must_bypass_cache(&mut self, fid: u32) -> bool {
+        let role = self.file(fid).and_then(|open| open.fids.get(&fid));
+        matches!(role, Some(Role::Appending { .. }))
+    }
+
+    /// Whether a `Tgetattr` should report the file's size. `is_stat` is false for a lookup.
+    ///
+    /// 6.12 adopts the reported size even if it has extended the file in its cache since the
+    /// request, and then loses data or hangs. So `stat` gets only a size that is new to the guest.
+    pub(super) fn reports_size(&mut self, metadata: &Metadata, is_stat: bool) -> bool {
+        let size = metadata.len();
+        let Some(open) = self.files.get_mut(&id(metadata)) else {
+            self.reported.push_front((id(metadata), size));
+            self.reported.truncate(RECENT_MAX);
+            return true;
+        };
+        if !is_stat {
+            return true;
+        }
+        // The guest has a separate inode for each hard link.
+        let is_known = open.is_size_certain && open.size == size && metadata.nlink() <= 1;
+        (open.size, open.is_size_certain) = (size, true);
+        !(is_known && open.has(|role| matches!(role, Role::Cached)))
+    }
+
+    /// Notes that the guest has set a file's size. It fills the new pages without reading them.
+    pub(super) fn note_resize(&mut self, metadata: &Metadata) {
+        let Some(open) = self.files.get_mut(&id(metadata)) else {
+            return;
+        };
+        (open.size, open.cached_end) = (metadata.len(), metadata.len());
+        for role in open.fids.values_mut() {
+            match role {
+                Role::Appending { mapped_end } => *mapped_end = open.size,
+                Role::Uncached { recent } => recent.clear(),
+                _ => {}
+            }
+        }
+    }
+
+    /// Notes a read, which may have filled cached pages.
+    pub(super) fn note_read(&mut self, fid: u32, offset: u64, length: usize) {
+        let fills_pages = offset.is_multiple_of(PAGE) && length > 0;
+        let Some(open) = self.file(fid).filter(|_| fills_pages) else {
+            return;
+        };
+        let range = range(offset, length);
+        open.cached_end = open.cached_end.max(range.end.min(open.size));
+        if let Some(Role::Appending { mapped_end }) = open.fids.get_mut(&fid) {
+            *mapped_end = open.cached_end;
+        }
+        open.take_recent(&range);
+    }
+
+    /// Executes a `Twrite`, and returns the number of bytes that it took.
+    pub(super) fn write(
+        &mut self,
+        fid: u32,
+        file: &File,
+        data: &[u8],
+        offset: u64,
+    ) -> io::Result<usize> {
+        let Some(open) = self.file(fid) else {
+            return file.write_at(data, offset);
+        };
+        let wanted = range(offset, data.len());
+        let is_whole_pages = offset.is_multiple_of(PAGE)
+            && (wanted.end.is_multiple_of(PAGE) || wanted.end == open.size);
+        let count = match open.fids.get(&fid) {
+            Some(Role::Dedicated) if offset.is_multiple_of(PAGE) => {
+                write_except(file, data, offset, open.take_recent(&wanted))?
+            }
+            Some(&Role::Appending { mapped_end })
+                if is_whole_pages && offset < mapped_end && wanted.end <= open.size =>
+            {
+                write_in_place(file, data, offset)?
+            }
+            // Earlier data is still in the guest's cache.
+            Some(Role::Appending { .. })
+                if open.has(|role| matches!(role, Role::Cached))
+                    && offset > file.metadata()?.len() =>
+            {
+                write_in_place(file, data, offset)?
+            }
+            _ => file.write_at(data, offset)?,
+        };
+        open.note_write(fid, range(offset, count));
+        Ok(count)
+    }
+
+    fn file(&mut self, fid: u32) -> Option<&mut OpenFile> {
+        self.files.get_mut(self.file_of_fid.get(&fid)?)
+    }
+}
+
+impl OpenFile {
+    fn role(&self, flags: u32) -> Role {
+        // With `O_DIRECT`, Linux writes dirty pages back before the write.
+        if flags & (LARGEFILE | DIRECT) == LARGEFILE && flags & ACCESS != RDONLY {
+            Role::Uncached {
+                recent: VecDeque::new(),
+            }
+        } else if flags & (LARGEFILE | ACCESS) != RDWR {
+            Role::Plain
+        } else if flags == RDWR && self.has(|role| matches!(role, Role::Uncached { .. })) {
+            Role::Dedicated
+        } else if flags & APPEND == 0 || self.has(|role| matches!(role, Role::Cached)) {
+            // As the newest fid, an appending one gets the write-back of the older ones.
+            Role::Cached
+        } else {
+            Role::Appending {
+                mapped_end: self.cached_end,
+            }
+        }
+    }
+
+    fn has(&self, test: impl Fn(&Role) -> bool) -> bool {
+        self.fids.values().any(test)
+    }
+
+    fn note_write(&mut self, fid: u32, written: Range<u64>) {
+        self.is_size_certain |= written.end >= self.size;
+        self.size = self.size.max(written.end);
+        if self.has(|role| matches!(role, Role::Dedicated))
+            && let Some(Role::Uncached { recent }) = self.fids.get_mut(&fid)
+        {
+            match recent.front_mut() {
+                // A long write comes as several messages.
+                Some(last) if last.end == written.start => last.end = written.end,
+                _ => recent.push_front(written),
+            }
+            recent.truncate(RECENT_MAX);
+        }
+    }
+
+    /// Removes and returns the parts of recent writes that lie in `range`.
+    fn take_recent(&mut self, range: &Range<u64>) -> Vec<Range<u64>> {
+        let mut taken = Vec::new();
+        for role in self.fids.values_mut() {
+            let Role::Uncached { recent } = role else {
+                continue;
+            };
+            for Range { start, end } in std::mem::take(recent) {
+                taken.push(start.max(range.start)..end.min(range.end));
+                let outside = [start..end.min(range.start), start.max(range.end)..end];
+                recent.extend(outside.into_iter().filter(|part| !part.is_empty()));
+            }
+            recent.truncate(RECENT_MAX);
+        }
+        taken.retain(|part| !part.is_empty());
+        taken
+    }
+}
+
+fn id(metadata: &Metadata) -> FileId {
+    (metadata.dev(), metadata.ino())
+}
+
+fn range(offset: u64, length: usize) -> Range<u64> {
+    offset..offset.saturating_add(length as u64)
+}
+
+/// Writes `data` at `offset`, except for the file's ranges `kept`.
+fn write_except(
+    file: &File,
+    data: &[u8],
+    offset: u64,
+    mut kept: Vec<Range<u64>>,
+) -> io::Result<usize> {
+    let index = |at: u64| usize::try_from(at - offset).unwrap_or(data.len());
+    kept.sort_unstable_by_key(|part| part.start);
+    let mut next = offset;
+    for part in kept {
+        if next < part.start {
+            file.write_all_at(&data[index(next)..index(part.start)], next)?;
+        }
+        next = next.max(part.end);
+    }
+    file.write_all_at(&data[index(next)..], next)?;
+    Ok(data.len())
+}
+
+/// Writes at `offset` despite `O_APPEND`, with which Linux's `pwrite` ignores the offset.
+fn write_in_place(file: &File, data: &[u8], offset: u64) -> io::Result<usize> {
+    let flags = fcntl_getfl(file)?;
+    fcntl_setfl(file, flags - OFlags::APPEND)?;
+    let written = file.write_at(data, offset);
+    fcntl_setfl(file, flags)?;
+    written
+}
