@@ -36,6 +36,8 @@ pub struct ReadOnlyFolder {
     nodes: Nodes,
     /// The file systems that were found in the folder, beginning with its own.
     devices: Vec<u64>,
+    /// A user and group of the host, and those that the guest sees instead.
+    mapped_owner: [(u32, u32); 2],
 }
 
 impl ReadOnlyFolder {
@@ -55,7 +57,15 @@ impl ReadOnlyFolder {
         Ok(Self {
             devices: vec![root.metadata()?.dev()],
             nodes: Nodes::new(root),
+            mapped_owner: [(0, 0); 2],
         })
+    }
+
+    /// Shows the user and group `host` as those of `guest`. Both are `(UID, GID)`.
+    #[must_use]
+    pub fn with_mapped_owner(mut self, host: (u32, u32), guest: (u32, u32)) -> Self {
+        self.mapped_owner = [host, guest];
+        self
     }
 
     fn answer(&mut self, request: Request<'_>, reply: &mut Vec<u8>) -> Result<()> {
@@ -137,7 +147,11 @@ impl ReadOnlyFolder {
         let seconds = [of.atime(), of.mtime(), of.ctime()].map(i64::cast_unsigned);
         let fractions = [of.atime_nsec(), of.mtime_nsec(), of.ctime_nsec()];
         put(reply, &seconds, &fractions.map(i64::cast_unsigned));
-        let [mode, user, group] = [of.mode(), of.uid(), of.gid()].map(u64::from);
+        let [host, guest] = self.mapped_owner;
+        let map = |id, from, to| if id == from { to } else { id };
+        let user = map(of.uid(), host.0, guest.0);
+        let group = map(of.gid(), host.1, guest.1);
+        let [mode, user, group] = [of.mode(), user, group].map(u64::from);
         let rest = [mode, of.nlink(), user, group, of.rdev(), of.blksize(), 0];
         put(reply, &[], &rest);
     }
