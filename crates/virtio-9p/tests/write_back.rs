@@ -7,7 +7,7 @@ use crate::client::{Client, u32_at};
 
 const RDWR: u32 = 2;
 const APPEND: u32 = 0o2000;
-/// Linux 6.1 sends it for a program's opens, and 6.12 never.
+/// Linux 6.1 sends it with a program's `Tlopen`, and 6.12 does not.
 const LARGEFILE: u32 = 0o100_000;
 
 /// Opens a file with `text` once for each of `flags`.
@@ -28,7 +28,7 @@ fn content(client: &Client) -> String {
 
 #[test]
 fn an_append_follows_data_that_the_host_has_added() {
-    for flags in [1 | APPEND, RDWR | APPEND, RDWR | APPEND | LARGEFILE] {
+    for flags in [RDWR | APPEND, RDWR | APPEND | LARGEFILE] {
         let (mut client, [fid]) = opened("", [flags]);
         fs::write(client.path("file"), "host ").unwrap();
         client.read(fid, 0, 4096).unwrap();

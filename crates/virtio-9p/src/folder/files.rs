@@ -10,6 +10,7 @@ use rustix::io::Errno;
 use super::attributes::{PERMISSIONS, hand_over, qid_kind};
 use super::fids::{Fid, Open, errno, link_of};
 use super::wire::{Fields, Put, Qid};
+use super::write_back::Opened;
 use super::{Folder, HEADER, lookup, repeatable};
 
 impl Folder {
@@ -25,7 +26,7 @@ impl Folder {
         let fid = self.fids.get_mut(number)?;
         let file = reopen(fid, host_flags(flags)?)?;
         fid.open = Open::File(Arc::new(file));
-        self.finish_open(number, flags, reply)
+        self.finish_open(number, flags, Opened::ByOpen, reply)
     }
 
     /// Creates a file; the folder's fid refers to the file from then on.
@@ -40,7 +41,7 @@ impl Folder {
         let host = host_flags(flags)?;
         let new = host | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let permissions = Mode::from_raw_mode(mode & PERMISSIONS);
-        let (fid, flags) = match openat(&folder.path, name, new, permissions) {
+        let (fid, how) = match openat(&folder.path, name, new, permissions) {
             Ok(file) => {
                 let file = File::from(file);
                 let path = open(
@@ -51,28 +52,33 @@ impl Folder {
                 let mut fid = Fid::new(path.into(), folder.user)?;
                 hand_over(&mut self.owners, &fid, gid, Some(mode))?;
                 fid.open = Open::File(Arc::new(file));
-                // The guest knows that the file is empty.
-                (fid, flags | TRUNC)
+                (fid, Opened::NewFile)
             }
             // Another process on the host has created it in the meantime.
             Err(Errno::EXIST) if flags & EXCL == 0 => {
                 let mut fid = lookup(folder, name)?;
                 fid.open = Open::File(Arc::new(reopen(&fid, host)?));
-                (fid, flags)
+                (fid, Opened::ExistingFile)
             }
             Err(error) => return Err(error),
         };
         self.fids.set(number, fid);
-        self.finish_open(number, flags, reply)
+        self.finish_open(number, flags, how, reply)
     }
 
     /// Writes the qid, and the maximum message length, which is the negotiated one.
-    fn finish_open(&mut self, number: u32, flags: u32, reply: &mut Vec<u8>) -> Result<(), Errno> {
+    fn finish_open(
+        &mut self,
+        number: u32,
+        flags: u32,
+        how: Opened,
+        reply: &mut Vec<u8>,
+    ) -> Result<(), Errno> {
         let fid = self.fids.get(number)?.clone();
         let mut qid = self.qid(&fid.path)?;
         if !self.read_only {
             self.write_back
-                .open(number, fid.file()?, flags)
+                .open(number, fid.file()?, flags, how)
                 .map_err(errno)?;
         }
         if self.write_back.must_bypass_cache(number) {
@@ -294,7 +300,7 @@ pub(super) const RDWR: u32 = 2;
 const EXCL: u32 = 0o200;
 pub(super) const TRUNC: u32 = 0o1000;
 pub(super) const APPEND: u32 = 0o2000;
-const DSYNC: u32 = 0o10000;
+pub(super) const DSYNC: u32 = 0o10000;
 pub(super) const DIRECT: u32 = 0o40000;
 pub(super) const LARGEFILE: u32 = 0o100_000;
 const DIRECTORY: u32 = 0o200_000;

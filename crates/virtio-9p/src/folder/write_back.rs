@@ -5,8 +5,8 @@
 //! - 6.1 sends a `write` at once, and then writes back the mapped page that it overlaps, with the
 //!   old content. It opens a dedicated fid for write-back: the only one without `O_LARGEFILE`.
 //! - 6.12 caches writes, and writes back through the file's newest writable fid, even if that one
-//!   appends. It opens all writable fids with `O_RDWR`, and never sends `O_LARGEFILE`. It
-//!   passes `O_APPEND` on only if the program also reads.
+//!   appends. It opens all writable fids with `O_RDWR`, and sends `O_LARGEFILE` only with
+//!   `Tlcreate`. It passes `O_APPEND` on only if the program also reads.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::{File, Metadata};
@@ -16,7 +16,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 
-use super::files::{ACCESS, APPEND, DIRECT, LARGEFILE, RDONLY, RDWR, TRUNC};
+use super::files::{ACCESS, APPEND, DIRECT, DSYNC, LARGEFILE, RDONLY, RDWR, TRUNC};
 
 const PAGE: u64 = 4096;
 /// How many writes and lookups are remembered. A stale page follows its write immediately, as an
@@ -29,6 +29,8 @@ type FileId = (u64, u64);
 /// The open regular files of a writable folder.
 #[derive(Debug, Default)]
 pub(super) struct WriteBack {
+    /// Whether the guest has the design of 6.12, once a `Tlopen` has shown that.
+    caches_writes: Option<bool>,
     files: BTreeMap<FileId, OpenFile>,
     file_of_fid: BTreeMap<u32, FileId>,
     /// The sizes that were last reported for files that were not open, newest first.
@@ -51,7 +53,11 @@ enum Role {
     /// Needs no special treatment.
     Plain,
     /// 6.1: carries `write` calls. The guest's cached pages may lack the `recent` ones.
-    Uncached { recent: VecDeque<Range<u64>> },
+    Uncached {
+        recent: VecDeque<Range<u64>>,
+        /// The fid was created before the design was known, and may be like `Cached`.
+        may_cache: bool,
+    },
     /// 6.1: carries only write-back.
     Dedicated,
     /// 6.12: carries write-back at any offset.
@@ -60,26 +66,58 @@ enum Role {
     Appending { mapped_end: u64 },
 }
 
+impl Role {
+    /// Whether the guest may hold written data for this fid in its cache.
+    fn may_cache(&self) -> bool {
+        match self {
+            Self::Cached | Self::Dedicated => true,
+            Self::Uncached { may_cache, .. } => *may_cache,
+            Self::Plain | Self::Appending { .. } => false,
+        }
+    }
+}
+
+/// The request that opened a fid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Opened {
+    /// `Tlopen`.
+    ByOpen,
+    /// `Tlcreate`.
+    NewFile,
+    /// `Tlcreate`, after the host had created the file.
+    ExistingFile,
+}
+
 impl WriteBack {
     /// Registers a fid that was opened with the 9P `flags`.
-    pub(super) fn open(&mut self, fid: u32, file: &File, flags: u32) -> io::Result<()> {
+    pub(super) fn open(
+        &mut self,
+        fid: u32,
+        file: &File,
+        flags: u32,
+        how: Opened,
+    ) -> io::Result<()> {
+        if how == Opened::ByOpen && flags != RDWR {
+            self.caches_writes = Some(flags & LARGEFILE == 0);
+        }
+        let is_emptied = how == Opened::NewFile || flags & TRUNC != 0;
         self.close(fid);
         let metadata = file.metadata()?;
         if !metadata.is_file() {
             return Ok(());
         }
         let open = self.files.entry(id(&metadata)).or_default();
-        if open.fids.is_empty() || flags & TRUNC != 0 {
+        if open.fids.is_empty() || is_emptied {
             (open.size, open.cached_end) = (metadata.len(), 0);
             let reported = self
                 .reported
                 .iter()
                 .find(|(file, _)| *file == id(&metadata));
             open.is_size_certain =
-                flags & TRUNC != 0 || reported.is_some_and(|&(_, size)| size == open.size);
+                is_emptied || reported.is_some_and(|&(_, size)| size == open.size);
             self.reported.retain(|(file, _)| *file != id(&metadata));
         }
-        let role = open.role(flags);
+        let role = open.role(flags, self.caches_writes);
         let guest_chooses_offsets = matches!(role, Role::Cached) && flags & APPEND != 0;
         open.fids.insert(fid, role);
         self.file_of_fid.insert(fid, id(&metadata));
@@ -140,7 +178,7 @@ impl WriteBack {
         // The guest has a separate inode for each hard link.
         let is_known = open.is_size_certain && open.size == size && metadata.nlink() <= 1;
         (open.size, open.is_size_certain) = (size, true);
-        !(is_known && open.has(|role| matches!(role, Role::Cached)))
+        !(is_known && open.has(Role::may_cache))
     }
 
     /// Notes that the guest has set a file's size. It fills the new pages without reading them.
@@ -152,7 +190,7 @@ impl WriteBack {
         for role in open.fids.values_mut() {
             match role {
                 Role::Appending { mapped_end } => *mapped_end = open.size,
-                Role::Uncached { recent } => recent.clear(),
+                Role::Uncached { recent, .. } => recent.clear(),
                 _ => {}
             }
         }
@@ -197,8 +235,7 @@ impl WriteBack {
             }
             // Earlier data is still in the guest's cache.
             Some(Role::Appending { .. })
-                if open.has(|role| matches!(role, Role::Cached))
-                    && offset > file.metadata()?.len() =>
+                if open.has(Role::may_cache) && offset > file.metadata()?.len() =>
             {
                 write_in_place(file, data, offset)?
             }
@@ -214,22 +251,32 @@ impl WriteBack {
 }
 
 impl OpenFile {
-    fn role(&self, flags: u32) -> Role {
-        // With `O_DIRECT`, Linux writes dirty pages back before the write.
-        if flags & (LARGEFILE | DIRECT) == LARGEFILE && flags & ACCESS != RDONLY {
-            Role::Uncached {
-                recent: VecDeque::new(),
+    fn role(&self, flags: u32, caches_writes: Option<bool>) -> Role {
+        let is_read_write = flags & ACCESS == RDWR;
+        let may_cache = is_read_write && caches_writes != Some(false);
+        let has_uncached = self.has(|role| matches!(role, Role::Uncached { .. }));
+        if may_cache && flags & APPEND != 0 {
+            match self.has(Role::may_cache) {
+                // As the newest fid, this one gets the write-back of the older ones.
+                true => Role::Cached,
+                false => Role::Appending {
+                    mapped_end: self.cached_end,
+                },
             }
-        } else if flags & (LARGEFILE | ACCESS) != RDWR {
-            Role::Plain
-        } else if flags == RDWR && self.has(|role| matches!(role, Role::Uncached { .. })) {
+        } else if flags == RDWR && has_uncached && caches_writes != Some(true) {
             Role::Dedicated
-        } else if flags & APPEND == 0 || self.has(|role| matches!(role, Role::Cached)) {
-            // As the newest fid, an appending one gets the write-back of the older ones.
+        } else if flags == RDWR || is_read_write && caches_writes == Some(true) {
+            Role::Cached
+        } else if flags & ACCESS == RDONLY || flags & DIRECT != 0 {
+            // With `O_DIRECT`, Linux writes dirty pages back before the write.
+            Role::Plain
+        } else if may_cache && flags & DSYNC != 0 {
+            // 6.12 sends synchronous writes through their own fid, so they would look like 6.1's.
             Role::Cached
         } else {
-            Role::Appending {
-                mapped_end: self.cached_end,
+            Role::Uncached {
+                recent: VecDeque::new(),
+                may_cache,
             }
         }
     }
@@ -242,7 +289,7 @@ impl OpenFile {
         self.is_size_certain |= written.end >= self.size;
         self.size = self.size.max(written.end);
         if self.has(|role| matches!(role, Role::Dedicated))
-            && let Some(Role::Uncached { recent }) = self.fids.get_mut(&fid)
+            && let Some(Role::Uncached { recent, .. }) = self.fids.get_mut(&fid)
         {
             match recent.front_mut() {
                 // A long write comes as several messages.
@@ -257,7 +304,7 @@ impl OpenFile {
     fn take_recent(&mut self, range: &Range<u64>) -> Vec<Range<u64>> {
         let mut taken = Vec::new();
         for role in self.fids.values_mut() {
-            let Role::Uncached { recent } = role else {
+            let Role::Uncached { recent, .. } = role else {
                 continue;
             };
             for Range { start, end } in std::mem::take(recent) {
