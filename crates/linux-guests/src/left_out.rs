@@ -27,6 +27,15 @@ impl LeftOut {
         self.add(path, kind(metadata.file_type()));
     }
 
+    /// Notes `path` if it is a symbolic link without a target, and returns whether it is.
+    pub(crate) fn add_if_dangling(&mut self, path: &Path) -> bool {
+        let is_dangling = path.is_symlink() && !path.exists();
+        if is_dangling {
+            self.add(path, "a link that leads nowhere");
+        }
+        is_dangling
+    }
+
     /// One line for all, if there are any.
     pub(crate) fn line(&self) -> Option<String> {
         let more = match self.count - self.first.len() {

@@ -75,9 +75,7 @@ impl Packed {
             }
             // What a link leads to is taken.
             match path.metadata() {
-                Err(_) if path.is_symlink() => {
-                    taking.left_out.add(&path, "a link that leads nowhere");
-                }
+                Err(_) if taking.left_out.add_if_dangling(&path) => {}
                 Err(error) => taking.left_out.add(&path, error),
                 Ok(metadata) if metadata.is_dir() => {
                     // A link to a folder may lead back here.

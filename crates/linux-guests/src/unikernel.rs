@@ -15,6 +15,7 @@ use std::str::FromStr;
 use cpio::newc;
 
 use crate::error::Named;
+use crate::left_out::LeftOut;
 use crate::{Error, Packed, Result, debian};
 use libraries::{FOLDERS, closure, find, list, without_version};
 
@@ -270,23 +271,28 @@ impl Program {
     }
 
     /// A file or folder of this host, with all that is in it, at a path of the guest's.
+    /// Dangling symbolic links in a folder are skipped, with a note on standard error.
     ///
     /// # Errors
     ///
     /// When it cannot be read.
     pub fn files(mut self, from: &Path, to: &str) -> Result<Self> {
-        self.take(from, to)?;
+        let mut left_out = LeftOut::default();
+        self.take(from, to, &mut left_out)?;
+        left_out.tell();
         Ok(self)
     }
 
-    fn take(&mut self, from: &Path, to: &str) -> Result<()> {
+    fn take(&mut self, from: &Path, to: &str, left_out: &mut LeftOut) -> Result<()> {
         let metadata = from.metadata().at(from)?;
         if metadata.is_dir() {
             for entry in fs::read_dir(from).at(from)? {
                 let entry = entry.at(from)?;
                 let name = entry.file_name();
                 let to = format!("{}/{}", to.trim_end_matches('/'), name.to_string_lossy());
-                self.take(&entry.path(), &to)?;
+                if !left_out.add_if_dangling(&entry.path()) {
+                    self.take(&entry.path(), &to, left_out)?;
+                }
             }
             return Ok(());
         }

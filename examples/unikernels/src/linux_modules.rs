@@ -100,6 +100,10 @@ fn read_folder(folder: &Path, modules: &mut BTreeMap<String, Module>) -> Result<
         if entry.file_type()?.is_dir() {
             read_folder(&path, modules)?;
         } else if let Some(name) = name(&path) {
+            if !path.exists() {
+                eprintln!("left out: {} (a link that leads nowhere)", path.display());
+                continue;
+            }
             modules.insert(
                 name,
                 read(&path).with_context(|| path.display().to_string())?,

@@ -9,12 +9,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use machine::kernel::KernelImage;
 
 use crate::error::Named;
+use crate::left_out::LeftOut;
 use crate::{Error, Result};
 
 /// The modules of one kernel.
 pub(super) struct Modules {
-    files: HashMap<String, PathBuf>,
-    built_in: HashSet<String>,
+    pub(super) files: HashMap<String, PathBuf>,
+    pub(super) built_in: HashSet<String>,
 }
 
 impl Modules {
@@ -87,6 +88,7 @@ impl Modules {
 }
 
 fn list(tree: &Path, files: &mut HashMap<String, PathBuf>) -> Result<()> {
+    let mut left_out = LeftOut::default();
     let mut open = vec![tree.to_path_buf()];
     while let Some(folder) = open.pop() {
         let entries = match fs::read_dir(&folder) {
@@ -103,10 +105,14 @@ fn list(tree: &Path, files: &mut HashMap<String, PathBuf>) -> Result<()> {
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                 open.push(path);
             } else if let Some(name) = name(&path) {
-                files.insert(name, path);
+                let is_file = entry.file_type().is_ok_and(|kind| kind.is_file());
+                if is_file || !left_out.add_if_dangling(&path) {
+                    files.insert(name, path);
+                }
             }
         }
     }
+    left_out.tell();
     Ok(())
 }
 
