@@ -5,6 +5,7 @@ mod apt;
 mod commands;
 mod dependencies;
 mod kernel_packages;
+mod module_index;
 pub(crate) mod modules;
 mod record;
 mod trees;
@@ -17,6 +18,7 @@ use apt::Apt;
 use modules::Modules;
 use trees::kernel_in;
 
+pub use module_index::ModuleIndex;
 pub(crate) use trees::{kernels_in, release, release_of_build};
 
 /// What a boot needs.

@@ -1,9 +1,11 @@
 //! The initial RAM disk: busybox as init and shell, in a cpio archive.
 
 mod archive;
+mod caller;
 mod commands;
 mod drivers;
 mod folders;
+mod full_setup;
 mod scripts;
 mod streams;
 mod trees;
@@ -13,10 +15,12 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 use std::path::PathBuf;
 
-use crate::debian::modules;
+use crate::debian::{ModuleIndex, modules};
 use crate::libraries;
 use archive::{Archive, DIRECTORY, EXECUTABLE, FILE, FOR_EVERYBODY, LINK, PIPE};
 
+pub use caller::Caller;
+pub use full_setup::numeric_user;
 pub use scripts::quoted;
 pub use streams::Streams;
 pub use trees::of_folders;
@@ -81,6 +85,9 @@ pub struct RamDisk<'a> {
     virtio_fs_tools: bool,
     late_processors: bool,
     later: bool,
+    full_setup: bool,
+    module_index: Option<&'a ModuleIndex>,
+    caller: Option<&'a Caller>,
 }
 
 /// Files of the host that the guest sees, shared by the tag [`SHARE`].
@@ -131,6 +138,9 @@ impl<'a> RamDisk<'a> {
             virtio_fs_tools: false,
             late_processors: false,
             later: false,
+            full_setup: false,
+            module_index: None,
+            caller: None,
         }
     }
 
@@ -276,12 +286,16 @@ impl<'a> RamDisk<'a> {
             // inittab.
             archive.add("init", LINK, b"bin/busybox")?;
         }
-        let mut setup = self.modules(&mut archive)?;
+        let mut setup = String::new();
+        if self.is_full() {
+            setup += &self.add_full_setup(&mut archive)?;
+        }
+        setup += &self.modules(&mut archive)?;
         if self.own_kernel {
             setup += &scripts::checks(self.streams.is_some(), self.files.is_some());
         }
         if let Some(files) = self.files {
-            setup += &files.tools(self.virtio_fs_tools);
+            setup += &files.tools(self.virtio_fs_tools, &self.complete_root("/host"));
         }
         if !self.later {
             setup += &self.mounts();
@@ -290,7 +304,7 @@ impl<'a> RamDisk<'a> {
             setup += scripts::PROCESSORS;
         }
         archive.add("etc/rc", EXECUTABLE, scripts::rc(&setup).as_bytes())?;
-        if self.later || self.reports() {
+        if (self.later || self.reports()) && !self.is_full() {
             for pipe in streams::PIPES {
                 archive.add(pipe, PIPE, b"")?;
             }
@@ -298,7 +312,9 @@ impl<'a> RamDisk<'a> {
         for (name, mode, text) in self.init() {
             archive.add(name, mode, text.as_bytes())?;
         }
-        drivers::add(&mut archive, self.drivers)?;
+        if self.usable_module_index().is_none() {
+            drivers::add(&mut archive, self.drivers)?;
+        }
         archive.finish()
     }
 
@@ -323,6 +339,7 @@ impl<'a> RamDisk<'a> {
                 files: None,
                 folders: &[],
                 user: None,
+                caller: None,
                 ..described
             };
         }

@@ -15,6 +15,17 @@ pub fn memory() -> Option<u64> {
     lowest(Path::new(ROOT), &groups, "memory", &files)
 }
 
+/// Bytes of memory that the host has, if `/proc` says so.
+#[must_use]
+pub fn host_memory() -> Option<u64> {
+    let text = fs::read_to_string("/proc/meminfo").ok()?;
+    let total = text
+        .lines()
+        .find_map(|line| line.strip_prefix("MemTotal:"))?;
+    let kib: u64 = total.split_whitespace().next()?.parse().ok()?;
+    kib.checked_mul(1024)
+}
+
 /// The limits on processes and threads, in words: the usual reason why none can be started.
 #[must_use]
 pub fn processes() -> Option<String> {

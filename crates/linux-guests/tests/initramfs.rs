@@ -3,7 +3,9 @@
 use std::io;
 
 use cpio::newc;
-use linux_guests::initramfs::{Addressing, HostFiles, RamDisk, build};
+use linux_guests::initramfs::{Addressing, HostFiles, RamDisk, Streams, build};
+use linux_guests::unikernel::Program;
+use sha2::{Digest, Sha256};
 
 /// Types and permissions, as `stat` has them.
 const LINK: u32 = 0o120_777;
@@ -58,4 +60,46 @@ fn the_archive_holds_what_init_needs() {
     ] {
         assert!(found.contains(&(name.to_owned(), mode)), "{name}");
     }
+}
+
+/// Users store digests and counts of instructions, which depend on each byte of the RAM disk.
+#[test]
+fn the_default_ram_disk_never_changes() {
+    let files = HostFiles {
+        at: "/project".to_owned(),
+        tools: true,
+    };
+    let streams = Streams::Apart {
+        input: true,
+        joined: false,
+        virtio: true,
+    };
+    let shell = RamDisk::new(b"ELF", Addressing::Dhcp);
+    let commands = shell.clone().with_commands(Some("true"));
+    let piped = commands.clone().with_streams(Some(streams));
+    let on_disk = piped.clone().with_root(Some("/dev/vda"));
+    let tools = piped.clone().with_host_files(Some(&files));
+    let as_user = tools.clone().with_user(Some("nobody"));
+    let waiting = tools.clone().with_commands_later(true);
+    let mut hash = Sha256::new();
+    for disk in [shell, commands, piped, on_disk, tools, as_user, waiting] {
+        hash.update(disk.build().unwrap());
+        hash.update(disk.start());
+    }
+    let prefix = u64::from_be_bytes(*hash.finalize().first_chunk().unwrap());
+    assert_eq!(prefix, 0x5f48_b27b_59d2_030a);
+}
+
+#[test]
+fn a_unikernel_gets_a_directory_without_its_dangling_links() {
+    let directory = tempfile::tempdir().unwrap();
+    let link = directory.path().join(".#page");
+    std::fs::write(directory.path().join("page"), "text").unwrap();
+    std::os::unix::fs::symlink("user@host.1234", &link).unwrap();
+    let program = Program::default().files(directory.path(), "/www").unwrap();
+    let archive = program.archive().unwrap();
+    let archive = String::from_utf8_lossy(&archive);
+    assert!(archive.contains("www/page") && !archive.contains(".#page"));
+    // A file that is named explicitly must exist.
+    assert!(Program::default().files(&link, "/page").is_err());
 }

@@ -34,12 +34,33 @@ impl Archive {
         contents: &[u8],
     ) -> io::Result<()> {
         let path = path.trim_start_matches('/');
+        self.add_parents(path)?;
+        self.add(path, mode, contents)
+    }
+
+    pub(super) fn add_character_device(
+        &mut self,
+        path: &str,
+        permissions: u32,
+        major: u32,
+        minor: u32,
+    ) -> io::Result<()> {
+        self.add_parents(path)?;
+        self.inode += 1;
+        let entry = newc::Builder::new(path).ino(self.inode).nlink(1);
+        let entry = entry.mode(CHARACTER_DEVICE | permissions);
+        let entry = entry.rdev_major(major).rdev_minor(minor);
+        self.bytes = entry.write(std::mem::take(&mut self.bytes), 0).finish()?;
+        Ok(())
+    }
+
+    fn add_parents(&mut self, path: &str) -> io::Result<()> {
         for (end, _) in path.match_indices('/') {
             if !self.folders.contains(&path[..end]) {
                 self.add(&path[..end], DIRECTORY, b"")?;
             }
         }
-        self.add(path, mode, contents)
+        Ok(())
     }
 
     pub(super) fn finish(self) -> io::Result<Vec<u8>> {
@@ -48,6 +69,7 @@ impl Archive {
 }
 
 const KIND: u32 = 0o170_000;
+const CHARACTER_DEVICE: u32 = 0o020_000;
 pub(super) const DIRECTORY: u32 = 0o040_755;
 pub(super) const FOR_EVERYBODY: u32 = 0o041_777;
 pub(super) const EXECUTABLE: u32 = 0o100_755;

@@ -13,7 +13,7 @@ impl RamDisk<'_> {
             let furnished = match self.starts_system() {
                 true => String::new(),
                 false => {
-                    scripts::furnish(ROOT, "run")
+                    self.complete_root(ROOT)
                         + &scripts::modules_of_disk()
                         + &scripts::name_of_disk()
                 }
@@ -44,7 +44,7 @@ impl RamDisk<'_> {
             _ if self.later => return streams::waiting().into(),
             Some(streams) if self.reports() => vec![
                 ("etc/inittab", FILE, streams.inittab()),
-                ("etc/streams", EXECUTABLE, streams.script()),
+                ("etc/streams", EXECUTABLE, streams.script(self.is_full())),
             ],
             _ => {
                 let inittab = match self.commands {
@@ -61,6 +61,7 @@ impl RamDisk<'_> {
             .commands
             .map_or_else(String::new, |run| self.script(run));
         let enter = match self.files {
+            _ if self.is_full() => Some(self.launcher()),
             Some(files) if files.tools => Some(scripts::run_in("/host", "/tmp", self.user)),
             _ if self.root.is_some() && !self.starts_system() => {
                 Some(scripts::run_in(ROOT, "/root", self.user))

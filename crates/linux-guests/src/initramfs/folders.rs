@@ -25,7 +25,7 @@ impl HostFiles {
 
     /// Mounts all files of the host, if the guest has its programs from there: each folder is in
     /// its place then, under `/host`.
-    pub(super) fn tools(&self, by_virtio_fs: bool) -> String {
+    pub(super) fn tools(&self, by_virtio_fs: bool, complete_root: &str) -> String {
         if !self.tools {
             return String::new();
         }
@@ -36,7 +36,7 @@ impl HostFiles {
         };
         let mount =
             format!("mkdir /host\n{mount} {TOOLS} /host || cannot 'mount the files of the host'\n");
-        mount + &scripts::furnish("/host", "tmp run") + scripts::OWN_NAME
+        mount + complete_root + scripts::OWN_NAME
     }
 }
 

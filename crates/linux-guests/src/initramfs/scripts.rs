@@ -126,7 +126,7 @@ pub(super) fn run_in(base: &str, home: &str, user: Option<&str>) -> String {
     };
     format!(
         "#!/bin/sh\ncp /etc/commands {base}/run/commands\n{tool}\
-         export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME={home}\n\
+         export PATH={PATH} HOME={home}\n\
          exec chroot {base} {shell}\n"
     )
 }
@@ -136,7 +136,7 @@ pub(super) fn run_as(user: &str) -> String {
     format!("#!/bin/sh\nexec {}\n", su(user, "/bin/sh /etc/commands"))
 }
 
-fn su(user: &str, command: &str) -> String {
+pub(super) fn su(user: &str, command: &str) -> String {
     format!("su -s /bin/sh -c {} {}", quoted(command), quoted(user))
 }
 
@@ -179,6 +179,9 @@ pub fn quoted(text: &str) -> String {
 
 /// Where a disk with a system of its own is mounted.
 pub(super) const ROOT: &str = "/root-of-disk";
+
+/// The search path of commands in another root.
+pub(super) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// What the guest is called.
 const NAME: &str = "softmetal";

@@ -35,6 +35,10 @@ impl Streams {
     pub const STARTED: &str = "started";
     /// What it says before the exit code.
     pub const EXIT: &str = "exit ";
+    /// Reported before the exit code, with the full setup, if SIGILL has killed any process.
+    pub const ILLEGAL_INSTRUCTION: &str = "illegal";
+    /// Likewise if the kernel has refused an allocation as too large.
+    pub const REFUSED_ALLOCATION: &str = "refused";
     /// What the guest is told, as a line on the port that reports, when nobody reads the commands'
     /// output any more.
     pub const OUTPUT_CLOSED: &str = "out";
@@ -57,11 +61,16 @@ impl Streams {
     }
 
     /// Runs the commands of `/etc/run`, reports, and ends the machine.
-    pub(super) fn script(self) -> String {
+    pub(super) fn script(self, is_full: bool) -> String {
         let start = match self {
             // Ctrl-C is for the commands. Before them it is the host's, and one that came in
             // between leaves them out.
             Self::Terminal => AT_TERMINAL.to_owned(),
+            Self::Apart {
+                input,
+                joined,
+                virtio,
+            } if is_full => with_anonymous_pipes(input, joined, virtio),
             Self::Apart {
                 input,
                 joined,
@@ -90,8 +99,38 @@ impl Streams {
             Self::Apart { .. } => "",
         };
         let end = END.replace("@ROOT@", ROOT);
-        format!("#!/bin/sh\n{start}{drain}{REPORT}{END_LEFT}{end}")
+        let causes = if is_full { REPORT_CAUSES } else { "" };
+        format!("#!/bin/sh\n{start}{drain}{causes}{REPORT}{END_LEFT}{end}")
     }
+}
+
+/// Runs the commands with anonymous pipes. With named ones, opening `/dev/stdin` would block once
+/// all input has arrived, and so would `/dev/stdout` once its reader has gone.
+fn with_anonymous_pipes(input: bool, joined: bool, virtio: bool) -> String {
+    // Busybox makes a pipe for a here-document, and /proc opens its other end.
+    let pipe = |read: u8, write: u8| format!("exec {read}<<E\nE\nexec {write}> /dev/fd/{read}\n");
+    let port = if virtio { "/dev/hvc" } else { "/dev/ttyS" };
+    let copy = |name: &str, stream: u8| {
+        let (pipe, to) = (pipe(9, stream + 3), stream + 5);
+        format!(
+            "exec {to}> {port}{stream}\n{pipe}\
+             (trap '' TERM; exec cat <&9 >&{to} 3<&- 4>&- 5>&-) & {name}=$!\nexec 9<&-\n"
+        )
+    };
+    let pump = match input {
+        true => format!("{}{INPUT} >&9 3<&- & input=$!\n", pipe(3, 9)),
+        false => "exec 3< /dev/null\n".to_owned(),
+    };
+    let output = copy("out", 1);
+    let errors = match joined {
+        true => "exec 5>&4\n".to_owned(),
+        false => copy("err", 2),
+    };
+    let close = "3<&- 4>&- 5>&-";
+    format!(
+        "exec 8> /dev/ttyS3\n{pump}{output}{errors}{READERS}\
+         /etc/run <&3 >&4 2>&5 {close} 6>&- 7>&- 8>&-\ncode=$?\nexec {close}\n"
+    )
 }
 
 /// What init runs in a guest that gets its commands later: they come as input does.
@@ -149,6 +188,12 @@ code=$?
 /// Setting a mode waits until a port has sent all. A shell that was killed may have left the
 /// terminal to a job of its own.
 const DRAIN_CONSOLE: &str = "trap '' TTOU\nstty cs8\n";
+/// The kernel logs these events below the level that a quiet console shows.
+const REPORT_CAUSES: &str = "\
+log=$(dmesg -r)
+case $log in *'trap invalid opcode'*) echo illegal > /dev/ttyS3 ;; esac
+case $log in *__vm_enough_memory:*) echo refused > /dev/ttyS3 ;; esac
+";
 const REPORT: &str = "echo \"exit $code\" > /dev/ttyS3\n";
 /// Sends a signal to all that the commands have left, and notes whether there is something.
 const END_LEFT: &str = "\

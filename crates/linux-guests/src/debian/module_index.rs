@@ -1,0 +1,229 @@
+//! The lists by which `modprobe` finds a kernel's modules. Kernel packages come without them, and
+//! the host may have no `depmod`.
+
+use std::collections::BTreeMap;
+use std::fmt::Write;
+use std::fs::{self, File};
+use std::io;
+use std::io::ErrorKind::{Other, PermissionDenied};
+use std::path::{Path, PathBuf};
+
+use object::{Object, ObjectSection, ReadCache, ReadRef};
+use sha2::{Digest, Sha256};
+
+use super::modules::{self, Modules};
+use super::{Files, release_of_build};
+use crate::error::Named;
+use crate::left_out::LeftOut;
+use crate::{Result, cache, new_file};
+
+/// Drivers for physical hardware: half of a distribution's modules, and slow to unpack.
+const NOT_INDEXED: [&str; 8] = [
+    "drivers/gpu",
+    "drivers/infiniband/hw",
+    "drivers/media",
+    "drivers/net/ethernet",
+    "drivers/net/wireless",
+    "drivers/staging",
+    "sound/pci",
+    "sound/soc",
+];
+/// Changes whenever the content of an index does.
+const FORMAT: u32 = 1;
+/// Lines of `PATH MAJOR MINOR`.
+const DEVICES: &str = "devices";
+
+/// A cached index of a kernel's modules, for
+/// [`RamDisk::with_module_index`](crate::initramfs::RamDisk::with_module_index).
+#[derive(Clone, Debug)]
+pub struct ModuleIndex {
+    pub(crate) release: String,
+    pub(crate) directory: PathBuf,
+    pub(crate) tree: PathBuf,
+    /// Character devices that load their module when opened: path below `/dev`, major, minor.
+    pub(crate) devices: Vec<(String, u32, u32)>,
+}
+
+impl ModuleIndex {
+    /// Where the index expects the tree of modules, below the RAM disk's root.
+    pub(crate) const TREE: &str = "module-tree";
+    /// Configuration that makes kmod's `modprobe` call [`MODPROBE`](Self::MODPROBE).
+    pub(crate) const KMOD_CONFIG: &str = "kmod.conf";
+    /// The command that runs the RAM disk's `modprobe` from another root.
+    const MODPROBE: &str = "/proc/1/root/bin/busybox chroot /proc/1/root modprobe";
+}
+
+impl Files {
+    /// Indexes the kernel's modules, unless the cache has their index. `None` if it has no modules.
+    ///
+    /// # Errors
+    ///
+    /// If the directory of modules cannot be read, or the cache cannot be written.
+    pub fn module_index(&self) -> Result<Option<ModuleIndex>> {
+        let Some(tree) = self.tree() else {
+            return Ok(None);
+        };
+        let hash = Sha256::digest(tree.as_os_str().as_encoded_bytes());
+        let name: String = hash[..12]
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect();
+        let directory = cache::directory()?.join("modules").join(name);
+        let modules = Modules::of(&tree)?;
+        let times = [&self.kernel, &tree.join("modules.order")];
+        let times = times.map(|file| file.metadata().and_then(|file| file.modified()).ok());
+        let stamp = format!("{FORMAT} {} {times:?}", modules.files.len());
+        let stamp_file = directory.join("stamp");
+        let is_current = || fs::read_to_string(&stamp_file).is_ok_and(|old| old == stamp);
+        if !is_current() {
+            fs::create_dir_all(&directory).at(&directory)?;
+            let lock = File::create(directory.join("lock")).at(&directory)?;
+            lock.lock().at(&directory)?;
+            // Another process may have written the index meanwhile.
+            if !is_current() {
+                write_index(&modules, &tree, &directory).at(&directory)?;
+                fs::write(&stamp_file, &stamp).at(&stamp_file)?;
+            }
+        }
+        let devices = fs::read_to_string(directory.join(DEVICES)).at(&directory)?;
+        let installed = || tree.file_name().unwrap_or_default().display().to_string();
+        Ok(Some(ModuleIndex {
+            release: release_of_build(&tree).unwrap_or_else(installed),
+            directory: directory.canonicalize().at(&directory)?,
+            tree: tree.canonicalize().at(&tree)?,
+            devices: devices.lines().filter_map(parse_device).collect(),
+        }))
+    }
+}
+
+fn parse_device(line: &str) -> Option<(String, u32, u32)> {
+    let (path, numbers) = line.split_once(' ')?;
+    let (major, minor) = numbers.split_once(' ')?;
+    Some((path.to_owned(), major.parse().ok()?, minor.parse().ok()?))
+}
+
+struct Module {
+    /// In the guest: absolute, or relative to the index.
+    path: String,
+    dependencies: Vec<String>,
+    aliases: Vec<String>,
+}
+
+fn write_index(modules: &Modules, tree: &Path, directory: &Path) -> io::Result<()> {
+    let all = read_modules(modules, tree, directory)?;
+    let [mut dependencies, mut aliases, mut devices, mut kmod] = [const { String::new() }; 4];
+    let modprobe = ModuleIndex::MODPROBE;
+    for (name, module) in &all {
+        let mut order = Vec::new();
+        load_order(name, &all, &mut Vec::new(), &mut order);
+        // The module itself comes first, and modprobe loads from the end of the line.
+        order.reverse();
+        let _ = writeln!(dependencies, "{}: {}", module.path, order[1..].join(" "));
+        // Aliases with a colon are for udev.
+        for alias in module.aliases.iter().filter(|alias| !alias.contains(':')) {
+            let _ = writeln!(aliases, "alias {alias} {name}");
+        }
+        let alias = |prefix| {
+            module
+                .aliases
+                .iter()
+                .find_map(|alias| alias.strip_prefix(prefix))
+        };
+        if let (Some(path), Some(numbers)) = (alias("devname:"), alias("char-major-")) {
+            let _ = writeln!(devices, "{path} {}", numbers.replace('-', " "));
+        }
+        let _ = writeln!(kmod, "install {name} {modprobe} {name} $CMDLINE_OPTS");
+        let _ = writeln!(kmod, "remove {name} {modprobe} -r {name}");
+    }
+    for name in &modules.built_in {
+        let _ = writeln!(kmod, "install {name} true");
+    }
+    for (name, text) in [
+        ("modules.dep", dependencies),
+        ("modules.alias", aliases),
+        (DEVICES, devices),
+        (ModuleIndex::KMOD_CONFIG, kmod),
+    ] {
+        new_file::write(&directory.join(name), text.as_bytes())?;
+    }
+    Ok(())
+}
+
+/// Appends the paths of a module's dependencies to `order`, and then its own.
+fn load_order<'a>(
+    name: &'a str,
+    all: &'a BTreeMap<String, Module>,
+    seen: &mut Vec<&'a str>,
+    order: &mut Vec<&'a str>,
+) {
+    if let Some(module) = all.get(name).filter(|_| !seen.contains(&name)) {
+        seen.push(name);
+        for dependency in &module.dependencies {
+            load_order(dependency, all, seen, order);
+        }
+        order.push(&module.path);
+    }
+}
+
+fn read_modules(
+    modules: &Modules,
+    tree: &Path,
+    directory: &Path,
+) -> io::Result<BTreeMap<String, Module>> {
+    let is_indexed = |file: &Path| {
+        let mut parents = file.strip_prefix(tree).unwrap_or(file).ancestors();
+        !parents.any(|parent| NOT_INDEXED.iter().any(|end| parent.ends_with(end)))
+    };
+    let indexed = modules.files.iter().filter(|(_, file)| is_indexed(file));
+    let mut pending: Vec<_> = indexed.map(|(name, _)| name.clone()).collect();
+    let (mut all, mut left_out) = (BTreeMap::new(), LeftOut::default());
+    while let Some(name) = pending.pop() {
+        let Some(file) = modules
+            .files
+            .get(&name)
+            .filter(|_| !all.contains_key(&name))
+        else {
+            continue;
+        };
+        match read_module(&name, file, tree, directory) {
+            Ok(module) => {
+                pending.extend_from_slice(&module.dependencies);
+                all.insert(name, module);
+            }
+            // A bad module is skipped, but a full disk must not leave a partial index.
+            Err(error) if matches!(error.kind(), Other | PermissionDenied) => {
+                left_out.add(file, error)
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    left_out.tell();
+    Ok(all)
+}
+
+fn read_module(name: &str, file: &Path, tree: &Path, directory: &Path) -> io::Result<Module> {
+    let (path, information) = if file.extension().is_some_and(|end| end == "ko") {
+        let relative = file.strip_prefix(tree).unwrap_or(file);
+        let path = format!("/{}/{}", ModuleIndex::TREE, relative.display());
+        (path, modinfo(&ReadCache::new(File::open(file)?))?)
+    } else {
+        // Busybox cannot unpack zstd, and makes the kernel log an error for other formats.
+        let (path, unpacked) = (format!("{name}.ko"), modules::read(file)?);
+        fs::write(directory.join(&path), &unpacked)?;
+        (path, modinfo(&unpacked[..])?)
+    };
+    Ok(Module {
+        path,
+        dependencies: modules::dependencies(&information),
+        aliases: modules::information(&information, "alias"),
+    })
+}
+
+fn modinfo<'a>(module: impl ReadRef<'a>) -> io::Result<Vec<u8>> {
+    let elf = object::read::elf::ElfFile64::<object::Endianness, _>::parse(module).ok();
+    let section = elf.as_ref().and_then(|elf| elf.section_by_name(".modinfo"));
+    let data = section.and_then(|section| section.data().ok());
+    Ok(data
+        .ok_or_else(|| io::Error::other("not a kernel module"))?
+        .to_vec())
+}
