@@ -4,6 +4,7 @@ mod choices;
 mod command;
 mod count;
 mod devices;
+mod environment;
 mod folders;
 mod monitor;
 mod network;
@@ -12,6 +13,7 @@ mod processor;
 mod programs;
 mod purpose;
 mod search;
+mod setup;
 mod state;
 mod storage;
 mod values;
@@ -109,6 +111,9 @@ impl Args {
         }
         if let Some(iommu) = self.devices.iommu {
             shape.push(format!("--iommu={}", name(iommu.to_possible_value())));
+        }
+        if let Some(owner) = self.storage.shown_owner {
+            shape.push(format!("--shown-owner={owner}"));
         }
         let flags = [
             ("--net-intx", self.network.net_intx),

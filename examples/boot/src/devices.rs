@@ -142,10 +142,17 @@ impl Extra {
             shares.push((folder.tag.clone(), open));
         }
         let tools = has_virtio_fs(args).then(|| ReadOnlyFolder::open("/"));
-        let tools = tools.transpose().context("cannot share /")?;
+        let mut tools = tools.transpose().context("cannot share /")?;
         if args.storage.host_tools && tools.is_none() {
             let root = Folder::open("/", true).context("cannot share /")?;
             shares.push((TOOLS.to_owned(), root));
+        }
+        if let Some(guest) = args.storage.shown_owner {
+            let host = share::host_user();
+            let map = |(tag, folder): (_, Folder)| (tag, folder.with_mapped_owners(host, guest));
+            shares = shares.into_iter().map(map).collect();
+            tools = tools
+                .map(|root| root.with_mapped_owner((host.uid, host.gid), (guest.uid, guest.gid)));
         }
         if args.count.count {
             let all = shares.into_iter();

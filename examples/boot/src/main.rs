@@ -57,6 +57,9 @@ fn main() -> ExitCode {
     if args.payload.kernel.len() > 1 {
         return kernels::run_on_each(&args.payload.kernel);
     }
+    if let Err(error) = args.choose_setup(std::env::args_os()) {
+        return refuse(&error);
+    }
     if args.count.count {
         let code = count::run(args);
         signals::end();

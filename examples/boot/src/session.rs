@@ -1,5 +1,6 @@
 //! One run of a guest: time slices, the keyboard, what is waited for, and the verdict.
 
+mod hints;
 mod verdict;
 
 use std::process::ExitCode;
@@ -137,6 +138,7 @@ impl Session {
             complain(self.console.last_lines());
             output::let_out();
         }
+        self.print_hints(args);
         ExitCode::from(code)
     }
 

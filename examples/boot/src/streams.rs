@@ -27,6 +27,8 @@ struct Said {
     /// The commands get what is typed.
     has_started: bool,
     code: Option<u8>,
+    illegal_instruction: bool,
+    refused_allocation: bool,
     /// What the kernel says after the commands' end goes there.
     console: Option<Console>,
 }
@@ -144,6 +146,16 @@ impl Reports {
         self.said().code
     }
 
+    /// Whether an illegal instruction has killed any process.
+    pub(crate) fn saw_illegal_instruction(&self) -> bool {
+        self.said().illegal_instruction
+    }
+
+    /// Whether the kernel has refused an allocation as too large.
+    pub(crate) fn saw_refused_allocation(&self) -> bool {
+        self.said().refused_allocation
+    }
+
     /// The guest is where it had not ended yet.
     pub(crate) fn forget(&self) {
         let mut said = self.said();
@@ -179,6 +191,10 @@ impl Write for Reports {
                 said.wants_input = true;
             } else if line.contains(Streams::STARTED) {
                 said.has_started = true;
+            } else if line.contains(Streams::ILLEGAL_INSTRUCTION) {
+                said.illegal_instruction = true;
+            } else if line.contains(Streams::REFUSED_ALLOCATION) {
+                said.refused_allocation = true;
             }
         }
         Ok(bytes.len())

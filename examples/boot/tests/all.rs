@@ -17,6 +17,7 @@ mod host_tools;
 mod install;
 mod kernels;
 mod left;
+mod ordinary;
 mod output;
 mod outside;
 mod qemu;

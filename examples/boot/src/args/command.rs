@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use linux_guests::initramfs::quoted;
 
+use super::environment::{exec_with, is_shell_name, words};
 use super::folders::SharedFolder;
 use super::{Args, ConsoleArg};
 
@@ -33,26 +34,27 @@ impl Args {
             self.devices.console = ConsoleArg::Virtio;
         }
         let here = env::current_dir().context("this folder cannot be had")?;
-        let mut script = String::new();
-        if self.storage.root.is_none() {
-            self.storage.host_tools = true;
-            // The guest has one where this host's programs may have none.
-            script += "unset LANG\n";
-            script += &environment(env::vars_os());
-            self.share_too(&here, "")?;
-            if let Some(folder) = hidden(&here, Path::new(&self.program.command[0])) {
-                self.share_too(&folder, ":ro")?;
+        let exec = format!("exec{}", words(&self.program.command));
+        if self.storage.root.is_some() {
+            self.program.run = Some(exec);
+            return Ok(());
+        }
+        self.storage.host_tools = true;
+        self.share_too(&here, "")?;
+        let program = Path::new(&self.program.command[0]);
+        let in_var_tmp =
+            || hidden_in(&["/var/tmp"], &here, program).filter(|_| self.has_full_setup());
+        if let Some(folder) = hidden(&here, program).or_else(in_var_tmp) {
+            self.share_too(&folder, ":ro")?;
+        }
+        let enter = format!("cd {} || exit\n", quoted(text(&here)?));
+        self.program.run = Some(match self.has_full_setup() {
+            true => {
+                enter + git_discovery(&here) + &exec_with(env::vars_os(), &self.program.command)
             }
-            script += &format!("cd {} || exit\n", quoted(text(&here)?));
-        }
-        script += "exec";
-        for word in &self.program.command {
-            let word = word.to_str();
-            let word = word.context("a program's arguments must be UTF-8 to reach the guest")?;
-            script += " ";
-            script += &quoted(word);
-        }
-        self.program.run = Some(script);
+            // The guest sets LANG, which the caller may not have.
+            false => format!("unset LANG\n{}{enter}{exec}", environment(env::vars_os())),
+        });
         Ok(())
     }
 
@@ -72,28 +74,37 @@ impl Args {
     }
 }
 
+/// Lets git find a repository above `here`, which is a mount point only in the guest.
+fn git_discovery(here: &Path) -> &'static str {
+    match here.ancestors().position(|path| path.join(".git").exists()) {
+        Some(1..) => "export GIT_DISCOVERY_ACROSS_FILESYSTEM=1\n",
+        _ => "",
+    }
+}
+
 /// The folder of a program that is among the host's temporary files, where the guest has its own: a
 /// whole project's, since programs come with others.
 pub(crate) fn hidden(here: &Path, program: &Path) -> Option<PathBuf> {
+    hidden_in(&HIDDEN, here, program)
+}
+
+fn hidden_in(places: &[&str], here: &Path, program: &Path) -> Option<PathBuf> {
     let program = here.join(program).canonicalize().ok()?;
-    let place = HIDDEN.iter().find(|place| program.starts_with(place))?;
+    let place = places.iter().find(|place| program.starts_with(place))?;
     let inside = program.strip_prefix(place).ok()?;
     let folder = Path::new(place).join(inside.components().next()?);
     (folder != program && !folder.starts_with(here)).then_some(folder)
 }
 
-/// The environment as shell commands. What a shell cannot name, and where this process has its
-/// temporary files, stays here.
+/// The environment for the minimal setup, as shell commands: without `TMPDIR`, and without the
+/// variables that a shell cannot name.
 fn environment(variables: impl Iterator<Item = (OsString, OsString)>) -> String {
     let mut script = String::new();
     for (name, value) in variables {
         let (Some(name), Some(value)) = (name.to_str(), value.to_str()) else {
             continue;
         };
-        let is_word = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
-        let named =
-            name.bytes().all(is_word) && !name.starts_with(|first: char| first.is_ascii_digit());
-        if named && !name.is_empty() && !OURS.contains(&name) {
+        if is_shell_name(name) && !OURS.contains(&name) {
             script += &format!("export {name}={}\n", quoted(value));
         }
     }

@@ -8,8 +8,10 @@ use super::{Check, CpuArg, EngineArg, MachineArg};
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct ProcessorArgs {
-    /// Guest memory in MiB, or with a unit, such as 2G.
-    #[arg(long, value_name = "SIZE", default_value = "512", value_parser = memory)]
+    /// Guest memory in MiB, or with a unit, such as 2G. By default half of the host's or the
+    /// container's memory, from 256 MiB to 2 GiB; 512 MiB for runs that must repeat, and for guests
+    /// that bring their own RAM disk or firmware.
+    #[arg(long, value_name = "SIZE", default_value = "512", hide_default_value = true, value_parser = memory)]
     pub(crate) memory: u64,
     /// Number of processors. Software processors take turns on one thread, unless there are
     /// --threads.

@@ -3,8 +3,10 @@
 use std::ffi::OsString;
 
 use clap::Args;
+use linux_guests::initramfs::Caller;
 
 use super::StreamsArg;
+use super::setup::SetupArg;
 use super::values::duration;
 
 #[derive(Clone, Debug, Args)]
@@ -13,9 +15,14 @@ pub(crate) struct ProgramArgs {
     /// powers off, and this program ends with the exit code of the commands.
     #[arg(long, value_name = "COMMANDS")]
     pub(crate) run: Option<String>,
-    /// The user who runs the commands, by a name that the guest knows; by default root.
-    #[arg(long, value_name = "NAME")]
+    /// The user who runs the commands, by a name that the guest knows or by number; by default
+    /// root.
+    #[arg(long, value_name = "NAME|UID[:GID]")]
     pub(crate) user: Option<String>,
+    /// How the guest is set up: by default full, but minimal with --icount, --count, --races and
+    /// --write-initrd.
+    #[arg(long, value_enum)]
+    pub(crate) setup: Option<SetupArg>,
     /// Run the commands in a machine that has already booted, within half a second. The first run
     /// boots and saves it, as does the first run with another kernel or other options.
     #[arg(long, conflicts_with_all = ["disk", "root", "initrd", "firmware", "save", "restore", "record", "replay", "check", "gdb", "net_tap", "write_initrd", "module"])]
@@ -44,6 +51,9 @@ pub(crate) struct ProgramArgs {
     /// Where the streams of the commands go, in a machine that has ports for them.
     #[arg(long, hide = true, value_enum)]
     pub(crate) streams: Option<StreamsArg>,
+    /// The process attributes that the program inherits.
+    #[arg(skip)]
+    pub(crate) caller: Option<Caller>,
     /// Only the output of the commands is shown.
     #[arg(skip)]
     pub(crate) quiet: bool,

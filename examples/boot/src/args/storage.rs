@@ -4,6 +4,7 @@ use std::ffi::OsString;
 
 use clap::Args;
 use clap::builder::{OsStringValueParser, TypedValueParser};
+use machine::virtio_9p::Owner;
 
 use super::values::{DiskArg, RootArg, disk, root};
 
@@ -28,4 +29,7 @@ pub(crate) struct StorageArgs {
     /// write only to shared folders.
     #[arg(long, requires = "share")]
     pub(crate) host_tools: bool,
+    /// The owner that the guest sees for the caller's files. Without it, owners are not mapped.
+    #[arg(long, hide = true, value_parser = |text: &str| Owner::parse(text).ok_or("expected UID:GID"))]
+    pub(crate) shown_owner: Option<Owner>,
 }

@@ -53,7 +53,14 @@ pub(crate) fn with_ram_disk<T>(
         false => &logins,
     };
     let drivers = files.modules_if_any(&volumes::drivers(&volumes, files))?;
+    let module_index = match args.has_full_setup() && args.storage.host_tools {
+        true => files.module_index()?,
+        false => None,
+    };
     let disk = RamDisk::new(&busybox, args.network.addressing())
+        .with_full_setup(args.has_full_setup())
+        .with_module_index(module_index.as_ref())
+        .with_caller(args.program.caller.as_ref())
         .with_commands(args.program.run.as_deref())
         .with_commands_later(args.program.awaits_commands)
         .with_streams(

@@ -6,7 +6,9 @@ use anyhow::{Result, bail};
 use clap::CommandFactory;
 use clap::parser::ValueSource;
 
-use crate::args::{Args, DeviceArgs, NetworkArgs, ProcessorArgs, ProgramArgs, StateArgs};
+use crate::args::{
+    Args, DeviceArgs, NetworkArgs, ProcessorArgs, ProgramArgs, StateArgs, StorageArgs,
+};
 
 const SHAPE: &[&str] = &[
     "--memory",
@@ -34,6 +36,7 @@ const SHAPE: &[&str] = &[
     "--ac97",
     "--streams",
     "--turns",
+    "--shown-owner",
     "--from-end",
     "--finding",
 ];
@@ -113,6 +116,10 @@ pub(super) fn merge(given: Args, built: &Args) -> Args {
             ac97: devices.ac97,
             ..given.devices
         },
+        storage: StorageArgs {
+            shown_owner: built.storage.shown_owner,
+            ..given.storage
+        },
         state: StateArgs {
             from_end: built.state.from_end,
             finding: built.state.finding.clone(),
@@ -147,7 +154,7 @@ mod tests {
     fn what_is_saved_can_be_restored() {
         let args = parsed(
             "boot --net virtio --net-delay 7 --net-intx --net-queues --iommu --test-device --svm --x86-64-v3 --icount --rng --balloon --gpu=800x600 --ac97 \
-             --memory 77 --cpus 3 --cpu max --ns-per-instruction 3 --console virtio --streams apart",
+             --memory 77 --cpus 3 --cpu max --ns-per-instruction 3 --console virtio --streams apart --shown-owner 5:6",
         );
         let saved = args.shape();
         check(&saved).unwrap();

@@ -1,0 +1,34 @@
+//! Names the option that helps when a program in the guest has hit a limit of the machine.
+
+use linux_guests::output::complain;
+use machine::Engine;
+
+use super::Session;
+use crate::args::Args;
+
+/// Linux prints this even with `quiet`. A cgroup's limit has another message.
+const OUT_OF_MEMORY: [&str; 2] = ["] Out of memory: Kill", "System is deadlocked on memory"];
+/// The exit code of a shell whose command got SIGILL.
+const ILLEGAL_INSTRUCTION: u8 = 128 + 4;
+
+impl Session {
+    pub(super) fn print_hints(&self, args: &Args) {
+        let code = self.reports.code();
+        // A program may probe for memory and do with less.
+        let was_refused = self.reports.saw_refused_allocation() && code != Some(0);
+        if was_refused || OUT_OF_MEMORY.iter().any(|text| self.console.has_said(text)) {
+            complain(format_args!(
+                "boot: the guest ran out of its {} MiB of memory: raise --memory",
+                args.processor.memory
+            ));
+        }
+        // Only the full setup reads the kernel's log.
+        let was_illegal = self.reports.saw_illegal_instruction()
+            || !args.has_full_setup() && code == Some(ILLEGAL_INSTRUCTION);
+        if was_illegal && !args.processor.v3 && !matches!(self.engine, Engine::Kvm(_)) {
+            complain(
+                "boot: a program was killed by an illegal instruction: if it needs AVX2, BMI or FMA, add --x86-64-v3",
+            );
+        }
+    }
+}

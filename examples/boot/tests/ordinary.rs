@@ -1,0 +1,226 @@
+//! `boot -- COMMAND` gives the host's results, for root and for an ordinary user.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{MetadataExt, symlink};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use linux_guests::{Flavour, cache, debian};
+use tempfile::TempDir;
+
+use crate::common::{Ended, Given, boot, compile, has_apt, run};
+
+const PROBE: &[u8] = include_bytes!("ordinary/probe.c");
+const ANYWHERE: &str = include_str!("ordinary/anywhere.sh");
+const GUEST_ROOT: &str = include_str!("ordinary/guest_root.sh");
+const GUEST_ROOT_OUTPUT: &str = "0\ncgroup2fs\nbpf_fs\ndebugfs\ntracefs\nmqueue\n\
+    /sys/class/net/test\n/sys/module/tun\n999:998\n999:998\n999:998\n";
+/// Runs its arguments with attributes that no guest has by default, and with pipes of its own user.
+const CALLER: &str = "set -o pipefail; umask 027; ulimit -Sn 777; ulimit -Sc 24; trap '' USR2
+    { echo input | nice -n 1 \"$@\" 2>&1 >&3 | cat >&2; } 3>&1 | cat";
+
+/// A git repository with a subdirectory `work`, and the user who owns it.
+struct Project {
+    directory: TempDir,
+    drops_root: bool,
+}
+
+impl Project {
+    fn new(as_root: bool, kernel: &str) -> Option<Self> {
+        let is_root = rustix::process::geteuid().is_root();
+        if as_root && !is_root || !has_apt() || Command::new("git").output().is_err() {
+            eprintln!("SKIPPED: needs apt and git, and root to test as root");
+            return None;
+        }
+        let files = debian::obtain_version(kernel, Flavour::Full, None);
+        let files = files
+            .inspect_err(|error| eprintln!("SKIPPED: {error:#}"))
+            .ok()?;
+        files.module_index().unwrap();
+        // Outside /tmp, so that the guest reads the repository through the host's root.
+        let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        let top = directory.path();
+        let source = Given::new("probe.c", PROBE);
+        fs::copy(compile(&source, &[])?, top.join("probe")).unwrap();
+        succeed(top, "git init -q; mkdir -m 755 work");
+        let drops_root = is_root && !as_root;
+        if drops_root {
+            link_cache(&top.join("softmetal/guests"));
+            succeed(top, "chown -R 65534:65534 .");
+        }
+        Some(Self {
+            directory,
+            drops_root,
+        })
+    }
+
+    /// Runs a script after `prefix`, and takes the files that it wrote.
+    fn run(&self, prefix: &[&str], script: &str) -> (Ended, BTreeMap<PathBuf, String>) {
+        let work = self.directory.path().join("work");
+        let mut command = Command::new("setpriv");
+        if self.drops_root {
+            command.args(["--reuid=65534", "--regid=65534", "--groups=44,54321"]);
+            let is_private = |path: &Path| path.metadata().unwrap().mode() & 1 == 0;
+            if work.ancestors().skip(2).any(is_private) {
+                // The build is in root's home.
+                command.args([
+                    "--inh-caps=+dac_read_search",
+                    "--ambient-caps=+dac_read_search",
+                ]);
+            }
+        }
+        command
+            .args(["bash", "-c", CALLER, "caller"])
+            .args(prefix)
+            .args(["sh", "-c", script]);
+        command.envs(["HOME", "XDG_CACHE_HOME"].map(|name| (name, self.directory.path())));
+        let ended = Ended::from(command.current_dir(&work).output().unwrap());
+        assert_eq!(ended.code, Some(0), "{ended:?}");
+        (ended, take_files(&work))
+    }
+
+    /// Compares `ANYWHERE` on the host and in a guest, which then runs `extra` too.
+    fn compare(&self, options: &[&str], extra: &str, extra_output: &str) {
+        let (host, host_files) = self.run(&[], ANYWHERE);
+        let boot = [env!("CARGO_BIN_EXE_boot"), "--engine=dbt", "--timeout=200"];
+        let prefix = [&boot[..], options, &["--"]].concat();
+        let (guest, guest_files) = self.run(&prefix, &format!("{ANYWHERE}{extra}"));
+        assert_eq!(guest.out, host.out + extra_output);
+        assert_eq!(guest.errors, host.errors);
+        assert!(guest_files.keys().eq(host_files.keys()));
+        for (path, content) in host_files {
+            assert_eq!(guest_files[&path], content, "{path:?}");
+        }
+    }
+}
+
+/// Empties a directory, and returns the content of its files.
+fn take_files(directory: &Path) -> BTreeMap<PathBuf, String> {
+    let mut files = BTreeMap::new();
+    for entry in fs::read_dir(directory).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            files.extend(take_files(&path));
+            fs::remove_dir(path).unwrap();
+        } else {
+            files.insert(path.clone(), fs::read_to_string(&path).unwrap());
+            fs::remove_file(path).unwrap();
+        }
+    }
+    files
+}
+
+fn succeed(directory: &Path, script: &str) {
+    let status = Command::new("sh")
+        .args(["-ec", script])
+        .current_dir(directory)
+        .status();
+    assert!(status.unwrap().success(), "{script}");
+}
+
+/// Gives another user a cache with this user's packages and indexes, to save the downloads.
+fn link_cache(to: &Path) {
+    fs::create_dir_all(to).unwrap();
+    let from = cache::directory().unwrap();
+    for entry in fs::read_dir(from).unwrap() {
+        let entry = entry.unwrap();
+        let name = entry.file_name().into_string().unwrap();
+        if name.starts_with("linux-") || name.starts_with("busybox") || name == "modules" {
+            symlink(entry.path(), to.join(name)).unwrap();
+        } else if name == "answers" {
+            // A file that another test replaces meanwhile is made again.
+            Command::new("cp")
+                .arg("-a")
+                .arg(entry.path())
+                .arg(to)
+                .status()
+                .unwrap();
+        }
+    }
+}
+
+fn gives_the_hosts_results(as_root: bool, kernel: &str) {
+    if let Some(project) = Project::new(as_root, kernel) {
+        project.compare(&["-k", kernel], GUEST_ROOT, GUEST_ROOT_OUTPUT);
+    }
+}
+
+#[test]
+fn root_on_6_1() {
+    gives_the_hosts_results(true, "6.1");
+}
+
+#[test]
+fn root_on_6_12() {
+    gives_the_hosts_results(true, "6.12");
+}
+
+#[test]
+fn user_on_6_1() {
+    gives_the_hosts_results(false, "6.1");
+}
+
+#[test]
+fn user_on_6_12() {
+    gives_the_hosts_results(false, "6.12");
+}
+
+#[test]
+fn the_caller_keeps_its_identity_with_the_user_option() {
+    if let Some(project) = Project::new(false, "6.1") {
+        let name = project.run(&[], "id -un || id -u").0.out;
+        project.compare(
+            &["--user", name.trim()],
+            "id",
+            &project.run(&[], "id").0.out,
+        );
+    }
+}
+
+#[test]
+fn environment_and_arguments_arrive_byte_for_byte() {
+    if !has_apt() {
+        return;
+    }
+    let given = Given::new("file", b"");
+    let printed = |command: &mut Command| {
+        command.env_remove("PWD").env_remove("_").env_remove("TERM");
+        command.env("a.b-c", "it's\n").env("TMPDIR", given.folder());
+        command.env("BYTES", OsStr::from_bytes(b"\xff'\n"));
+        command.arg("-0").arg(OsStr::from_bytes(b"PWD=\xfe\n"));
+        let output = command.current_dir(given.folder()).output().unwrap().stdout;
+        let variables = output.split(|&byte| byte == 0);
+        variables
+            .map(|bytes| OsStr::from_bytes(bytes).to_owned())
+            .collect::<BTreeSet<_>>()
+    };
+    let guest = printed(&mut boot(&["--", "env"]));
+    let host = printed(&mut Command::new("env"));
+    assert_eq!(&guest ^ &host, BTreeSet::new());
+}
+
+#[test]
+fn a_killed_child_names_the_option_that_helps() {
+    let given = Given::new("probe.c", PROBE);
+    if !has_apt() || compile(&given, &[]).is_none() {
+        return;
+    }
+    let script = "./program illegal; ./program memory; true";
+    let mut command = boot(&["--memory=160", "--", "sh", "-c", script]);
+    let ended = Ended::from(command.current_dir(given.folder()).output().unwrap());
+    assert_eq!(ended.code, Some(0), "{ended:?}");
+    for hint in ["160 MiB of memory: raise --memory", "add --x86-64-v3"] {
+        assert!(ended.errors.contains(hint), "{ended:?}");
+    }
+}
+
+#[test]
+fn busybox_commands_have_standard_streams_and_may_mount_tracefs() {
+    if has_apt() {
+        let script = "mount -t tracefs none /sys/kernel/tracing && echo mounted > /dev/stdout";
+        assert_eq!(run(&["--run", script]).out, "mounted\n");
+    }
+}
