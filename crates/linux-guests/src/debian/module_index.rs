@@ -9,6 +9,7 @@ use std::io::ErrorKind::{Other, PermissionDenied};
 use std::path::{Path, PathBuf};
 
 use object::{Object, ObjectSection, ReadCache, ReadRef};
+use rustix::fs::{FlockOperation, flock};
 use sha2::{Digest, Sha256};
 
 use super::modules::{self, Modules};
@@ -78,7 +79,8 @@ impl Files {
         if !is_current() {
             fs::create_dir_all(&directory).at(&directory)?;
             let lock = File::create(directory.join("lock")).at(&directory)?;
-            lock.lock().at(&directory)?;
+            let locked = flock(&lock, FlockOperation::LockExclusive);
+            locked.map_err(io::Error::from).at(&directory)?;
             // Another process may have written the index meanwhile.
             if !is_current() {
                 write_index(&modules, &tree, &directory).at(&directory)?;
@@ -192,7 +194,7 @@ fn read_modules(
             }
             // A bad module is skipped, but a full disk must not leave a partial index.
             Err(error) if matches!(error.kind(), Other | PermissionDenied) => {
-                left_out.add(file, error)
+                left_out.add(file, error);
             }
             Err(error) => return Err(error),
         }

@@ -164,7 +164,8 @@ impl<'a> RamDisk<'a> {
             Some(gid) => writeln!(script, "gid={gid}"),
             None => writeln!(
                 script,
-                "gid=$(awk -F: '$3 == {uid} {{ print $4; exit }}' {root}/etc/passwd)\n: ${{gid:={uid}}}"
+                "gid=$(awk -F: '$3 == {uid} {{ print $4; exit }}' {root}/etc/passwd 2> /dev/null)\n\
+                 : ${{gid:={uid}}}"
             ),
         };
         if groups.is_empty() {

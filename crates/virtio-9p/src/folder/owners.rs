@@ -227,7 +227,9 @@ fn with_write_permission(
         Err(Errno::ACCESS) => {
             let mode = Mode::from_raw_mode(metadata.mode());
             chmod(fid.link(), mode | Mode::WUSR)?;
-            change().and(chmod(fid.link(), mode))
+            let result = change();
+            chmod(fid.link(), mode)?;
+            result
         }
         result => result,
     }
