@@ -30,9 +30,14 @@ impl CodePage {
         Self(bytes)
     }
 
+    /// Whether [`is_sensitive`](Self::is_sensitive) has to decode the page.
+    pub(crate) fn needs_decoding(&self, traps_cpuid: bool) -> bool {
+        has_opcode(&self.0, traps_cpuid)
+    }
+
     /// Whether the page must be translated. An instruction is known to begin at offset `entry`.
     pub(crate) fn is_sensitive(&self, entry: Option<usize>, traps_cpuid: bool) -> bool {
-        if !has_opcode(&self.0, traps_cpuid) {
+        if !self.needs_decoding(traps_cpuid) {
             return false;
         }
         let entry = entry.map(|offset| MARGIN + offset);

@@ -51,10 +51,14 @@ pub(crate) fn classify(instruction: &Instruction, traps_cpuid: bool) -> Option<E
 
 /// Whether such an instruction's opcode is at any offset of `code`: a filter before decoding.
 pub(crate) fn has_opcode(code: &[u8], traps_cpuid: bool) -> bool {
-    memchr::memchr_iter(0x0f, code).any(|at| match code[at + 1..] {
-        [0x00..=0x03 | 0x33 | 0x34 | 0xae | 0xc7, ..] => true,
-        [0xa2, ..] => !traps_cpuid,
-        _ => false,
+    let all = code.iter().zip(&code[1..]).zip(&code[2..]).zip(&code[3..]);
+    // Without branches, so that the compiler compares many bytes at once.
+    all.fold(false, |found, (((&escape, &opcode), &modrm), &next)| {
+        // A small integer would be followed by data, which the search ignores anyway.
+        let is_descriptor = (opcode <= 3) & (modrm | next != 0);
+        let is_state = (opcode == 0xc7) | (opcode == 0xae) & (modrm < 0xc0);
+        let is_single = (opcode == 0x33) | (opcode == 0x34) | (opcode == 0xa2) & !traps_cpuid;
+        found | (escape == 0x0f) & (is_descriptor | is_state | is_single)
     })
 }
 

@@ -180,8 +180,14 @@ fn mapping(cpu: &Cpu, linear: u64, entry: u64, rip: u64) -> u64 {
         let is_writable = entry & DIRTY != 0 && !cpu.has_code(entry & ADDRESS);
         return if is_writable { entry } else { entry & !WRITE };
     }
+    let (code, traps_cpuid) = (CodePage::read(cpu, linear), user_stubs::hides_cpuid());
+    let is_reached = (linear - INSTRUCTION_MAX..linear + PAGE).contains(&rip);
+    if !is_reached && code.needs_decoding(traps_cpuid) {
+        // Most neighbours never run.
+        return entry & !WRITE | NO_EXECUTE;
+    }
     let start = (rip / PAGE == linear / PAGE).then_some((rip % PAGE) as usize);
-    let is_sensitive = CodePage::read(cpu, linear).is_sensitive(start, user_stubs::hides_cpuid());
+    let is_sensitive = code.is_sensitive(start, traps_cpuid);
     entry & !WRITE | SEARCHED | if is_sensitive { NO_EXECUTE } else { 0 }
 }
 
