@@ -1,15 +1,57 @@
-//! Debian's QEMU with `-accel kvm`, as it comes, over the preloaded library.
+//! Unchanged QEMUs with `-accel kvm`, and tools built on KVM, over the preloaded library.
 
-use std::path::Path;
+/// Makes two tests of each function, which takes a QEMU: the installed one, and Debian 13's.
+macro_rules! on_each_qemu {
+    ($($test:ident),+) => {$(
+        mod $test {
+            #[test]
+            fn installed() {
+                if let Some(qemu) = crate::qemu::installed() {
+                    super::$test(qemu);
+                }
+            }
+
+            #[test]
+            fn debian13() {
+                if let Some(directory) = crate::qemu::debian13("qemu") {
+                    super::$test(directory.join(crate::qemu::QEMU).to_str().unwrap());
+                }
+            }
+        }
+    )+};
+}
+
+mod lifecycle;
+mod linux;
+mod options;
+mod tools;
+mod vm;
+
+use std::env;
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-/// Says why a test cannot run here.
-fn qemu() -> bool {
-    let found = Command::new("qemu-system-x86_64").arg("--version").output();
+const QEMU: &str = "qemu-system-x86_64";
+
+fn installed() -> Option<&'static str> {
+    let found = Command::new(QEMU).arg("--version").output();
     if found.is_err() {
         eprintln!("SKIPPED: install qemu-system-x86");
     }
-    found.is_ok()
+    found.is_ok().then_some(QEMU)
+}
+
+/// The directory that `.ci/debian13 PART` has filled.
+fn debian13(part: &str) -> Option<PathBuf> {
+    let cache = env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
+    let found = cache
+        .or_else(|| Some(env::home_dir()?.join(".cache")))
+        .map(|cache| cache.join("softmetal-debian13").join(part))
+        .filter(|directory| directory.join("installed").exists());
+    if found.is_none() {
+        eprintln!("SKIPPED: run `.ci/debian13 {part}`");
+    }
+    found
 }
 
 fn command(program: &str, arguments: &[&str]) -> Command {
@@ -17,62 +59,6 @@ fn command(program: &str, arguments: &[&str]) -> Command {
     command.arg(program).args(arguments).env("SOFT_KVM", "soft");
     command.stdin(Stdio::null());
     command
-}
-
-/// A boot sector that prints "ok" on the serial line and ends QEMU by its debug port.
-const SECTOR: &[u8] = &[
-    0xba, 0xf8, 0x03, // mov dx, 0x3f8
-    0xb0, b'o', 0xee, 0xb0, b'k', 0xee, // mov al, 'o'; out dx, al; and 'k'
-    0xb8, 0x07, 0x00, 0xba, 0x01, 0x05, 0xee, // mov ax, 7; mov dx, 0x501; out dx, al
-    0xeb, 0xfe, // jmp $
-];
-
-fn boot(disk: &Path, processors: &str, controllers: &str) -> (Option<i32>, String) {
-    let drive = format!("file={},format=raw,if=ide", disk.display());
-    let machine = format!("pc,kernel-irqchip={controllers}");
-    let arguments = [
-        "-accel",
-        "kvm",
-        "-machine",
-        &machine,
-        "-smp",
-        processors,
-        "-m",
-        "32",
-        "-nodefaults",
-        "-display",
-        "none",
-        "-serial",
-        "stdio",
-        "-device",
-        "isa-debug-exit",
-        "-drive",
-        &drive,
-    ];
-    let output = command("qemu-system-x86_64", &arguments).output().unwrap();
-    let text = [output.stdout, output.stderr].concat();
-    (
-        output.status.code(),
-        String::from_utf8_lossy(&text).into_owned(),
-    )
-}
-
-#[test]
-fn qemu_starts_from_a_disk_with_each_kind_of_interrupt_controller() {
-    if !qemu() {
-        return;
-    }
-    let folder = tempfile::tempdir().unwrap();
-    let disk = folder.path().join("disk.img");
-    let mut sector = SECTOR.to_vec();
-    sector.resize(510, 0);
-    sector.extend([0x55, 0xaa]);
-    std::fs::write(&disk, sector).unwrap();
-    for (processors, controllers) in [("1", "on"), ("1", "off"), ("1", "split"), ("4", "on")] {
-        let (code, text) = boot(&disk, processors, controllers);
-        assert_eq!(code, Some(15), "{controllers}: {text}");
-        assert!(text.contains("ok"), "{controllers}: {text}");
-    }
 }
 
 #[test]

@@ -1,0 +1,60 @@
+//! Tools that use KVM, run by an ordinary user of Debian 13 without /dev/kvm or a network.
+//!
+//! Linux guests print their clock sources: only KVM offers kvm-clock, so TCG cannot pass.
+
+use std::process::{Command, Stdio};
+
+/// Runs a script of `tools/`, which must print all of `expected`.
+fn assert_prints(script: &str, expected: &[&str]) {
+    let Some(root) = super::debian13("tools") else {
+        return;
+    };
+    let probe = Command::new("unshare").args(["--mount", "true"]).output();
+    if !probe.is_ok_and(|probe| probe.status.success()) {
+        return eprintln!("SKIPPED: entering Debian 13's root directory needs root");
+    }
+    let output = Command::new("unshare")
+        .args(["--mount", "--net", "--pid", "--kill-child"])
+        .arg(concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/tests/qemu/tools/enter.sh"
+        ))
+        .arg(root)
+        .args([env!("CARGO_BIN_EXE_softmetal-kvm"), script])
+        .stdin(Stdio::null())
+        .output()
+        .unwrap();
+    let [out, errors] = [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
+    let is_complete = expected.iter().all(|words| out.contains(words));
+    assert!(
+        output.status.success() && is_complete,
+        "{}\n{out}\n{errors}",
+        output.status
+    );
+}
+
+#[test]
+fn long_libguestfs_writes_a_file_system() {
+    assert_prints("libguestfs.sh", &["kvm-clock", "written by the appliance"]);
+}
+
+#[test]
+fn long_libvirt_saves_and_restores_a_session_domain() {
+    assert_prints("libvirt.sh", &["kvm-clock", "restored 42"]);
+}
+
+#[test]
+fn long_virtme_ng_runs_on_virtiofsd() {
+    assert_prints("virtme-ng.sh", &["kvm-clock", " / virtiofs"]);
+}
+
+#[test]
+fn long_mkosi_boots_an_image() {
+    assert_prints("mkosi.sh", &["kvm-clock"]);
+}
+
+/// Hyperlight has no emulator to fall back to.
+#[test]
+fn long_hyperlight_restores_a_snapshot() {
+    assert_prints("hyperlight.py", &["changed 8", "restored 7"]);
+}
