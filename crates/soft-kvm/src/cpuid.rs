@@ -51,6 +51,11 @@ pub(crate) fn described(entries: &[kvm_cpuid_entry2]) -> Result<Cpuid, c_int> {
             .find(|entry| entry.function == function && subleaf(entry).unwrap_or(0) == 0);
         found.copied().unwrap_or_default()
     };
+    if leaf(HYPERVISOR + 1).eax.to_le_bytes() == *b"Hv#1" {
+        // VMMs report only the error's number, and QEMU would abort at the first of its MSRs.
+        eprintln!("soft-kvm: Hyper-V's interface is not supported: remove the CPU's hv-* options");
+        return Err(libc::EINVAL);
+    }
     let is_amd = matches!(&leaf(0).ebx.to_le_bytes(), b"Auth" | b"Hygo");
     let features = Features {
         leaf1_edx: leaf(1).edx,

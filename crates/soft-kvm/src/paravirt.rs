@@ -62,13 +62,13 @@ impl Paravirt {
     pub(crate) fn write(&mut self, index: u32, value: u64) -> bool {
         match index {
             WALL_CLOCK | WALL_CLOCK_NEW => {
-                (self.wall_clock, self.is_wall_clock_due) = (value, value != 0)
+                (self.wall_clock, self.is_wall_clock_due) = (value, value != 0);
             }
             SYSTEM_TIME | SYSTEM_TIME_NEW => {
-                (self.system_time, self.is_system_time_due) = (value, true)
+                (self.system_time, self.is_system_time_due) = (value, true);
             }
             STEAL_TIME if value & STEAL_RESERVED == 0 => {
-                (self.steal_time, self.steal_due) = (value, 0)
+                (self.steal_time, self.steal_due) = (value, 0);
             }
             _ => return false,
         }

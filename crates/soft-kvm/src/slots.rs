@@ -307,7 +307,7 @@ impl Slots {
         }
         // SAFETY: the VMM gives a bit for each page of the slot.
         unsafe {
-            ptr::copy_nonoverlapping(slot.written.as_ptr().cast(), bitmap, 8 * slot.written.len())
+            ptr::copy_nonoverlapping(slot.written.as_ptr().cast(), bitmap, 8 * slot.written.len());
         };
         slot.written.fill(0);
         Ok(0)

@@ -1,11 +1,15 @@
 //! All tests in one program, so that what they share is compiled once.
 
+mod api;
 mod debugger;
 mod devices;
+mod differential;
 mod guest;
+mod launcher;
 mod memory;
 mod messages;
 mod native;
 mod processors;
 mod qemu;
 mod registers;
+mod table;

@@ -127,7 +127,7 @@ fn code_outside_all_memory_is_an_internal_error() {
 fn a_clock_that_a_vmm_sets_is_the_one_that_the_guest_reads() {
     const SYSTEM_TIME: u32 = 0x4b56_4d01;
     const HOUR: u64 = 3_600_000_000_000;
-    let guest = Guest::new(&[]);
+    let mut guest = Guest::new(&[0xf4]);
     let entry = kvm_msr_entry {
         index: SYSTEM_TIME,
         data: 0x2001,
@@ -140,6 +140,7 @@ fn a_clock_that_a_vmm_sets_is_the_one_that_the_guest_reads() {
         ..Default::default()
     };
     guest.machine.set_clock(&clock).unwrap();
+    guest.halts();
     // `pvclock_vcpu_time_info.system_time`, in memory that begins at 0x1000.
     let time = &guest.memory.0[0x1010..][..8];
     let time = u64::from_le_bytes(time.try_into().unwrap());

@@ -68,7 +68,7 @@ fn a_program_saves_only_the_state_that_the_guest_has() {
         eprintln!("SKIPPED: guests have XSAVE only on a host with AVX2");
         return;
     }
-    // xsavec [rsp + 64], which runs in a copy of its page; xsavec [rbp + 64]
+    // xsavec [rsp + 64]; xsavec [rbp + 64]
     let saves: [&[u8]; 2] = [&[0x0f, 0xc7, 0x64, 0x24, 0x40], &[0x0f, 0xc7, 0x65, 0x40]];
     for save in saves {
         // again: lea r8, [rip - 7]; mov esp, 0x30000; mov ebp, esp; mov al, 0xff; xor edx, edx

@@ -113,7 +113,7 @@ mod tests {
         let mut parts = Vec::new();
         let range = mebibytes.start * MIB..mebibytes.end * MIB;
         filter.take_movable(&range, |part| {
-            parts.push((part.start / MIB, part.end / MIB))
+            parts.push((part.start / MIB, part.end / MIB));
         });
         parts.sort_unstable();
         parts

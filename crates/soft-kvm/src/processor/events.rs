@@ -145,7 +145,7 @@ pub(super) fn machine_check(guest: &mut Guest, error: &kvm_x86_mce) -> Answer {
             pending.exception = Some(Injected {
                 vector: MACHINE_CHECK,
                 error: None,
-            })
+            });
         }
         Effect::Shutdown => pending.plain_exit = Some(KVM_EXIT_SHUTDOWN),
     }

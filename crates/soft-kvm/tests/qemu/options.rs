@@ -21,6 +21,7 @@ const REFUSED: &[(&str, &str)] = &[
     ("-M q35,smm=on", "System Management Mode"),
     ("-cpu host,+vmx,enforce", "vmx"),
     ("-cpu host,tsc-frequency=2500000000", "TSC scaling"),
+    ("-cpu host,hv-time", "Hyper-V"),
     ("-smp 200", "maximum cpus"),
     ("-cpu Skylake-Server,enforce", "avx512f"),
 ];

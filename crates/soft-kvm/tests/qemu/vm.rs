@@ -92,7 +92,7 @@ impl Vm {
         self.monitor.get_mut().write_all(request.as_bytes()).ok()?;
         loop {
             let message = self.message()?;
-            if message.get("return").or(message.get("error")).is_some() {
+            if message.get("return").is_some() || message.get("error").is_some() {
                 return Some(message);
             }
             self.events.push(message);

@@ -1,0 +1,32 @@
+//! `doc/api.md` lists as implemented exactly the requests and capabilities that are.
+
+use std::collections::BTreeSet;
+
+/// The upper-case names that follow `prefix`.
+fn names<'a>(text: &'a str, prefix: &'a str) -> impl Iterator<Item = &'a str> {
+    let is_end = |letter: char| !matches!(letter, 'A'..='Z' | '0'..='9' | '_');
+    let names = text
+        .split(prefix)
+        .skip(1)
+        .filter_map(move |rest| rest.split(is_end).next());
+    names.filter(|name| !name.is_empty())
+}
+
+#[test]
+fn the_table_matches_the_source() {
+    let column = |index| -> BTreeSet<_> {
+        let rows = include_str!("../doc/api.md")
+            .lines()
+            .filter(|row| row.contains("| yes |"));
+        rows.flat_map(|row| names(row.split('|').nth(index).unwrap(), "`"))
+            .collect()
+    };
+    assert_eq!(
+        column(1),
+        names(include_str!("../src/request.rs"), "const ").collect()
+    );
+    assert_eq!(
+        column(2),
+        names(include_str!("../src/system.rs"), "KVM_CAP_").collect()
+    );
+}
