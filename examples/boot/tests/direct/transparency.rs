@@ -47,3 +47,45 @@ fn programs_see_their_own_bytes_and_the_guests_processor() {
         assert!(counter(&native, "system calls and exceptions") > 100);
     }
 }
+
+/// Each page is the guest's zero page, and so needs a mapping of its own. Pages are counted in a
+/// register and in memory, which differ if the program goes back to older registers.
+const MANY_MAPPINGS: &[u8] = br#"
+#include <stdio.h>
+#include <sys/mman.h>
+int main(void) {
+    volatile long counted = 0;
+    for (int area = 0; area < 300; area++) {
+        int rights = area % 2 ? PROT_READ : PROT_READ | PROT_EXEC;
+        volatile char *zeroes = mmap(0, 1 << 20, rights, MAP_PRIVATE | MAP_ANON | MAP_POPULATE, -1, 0);
+        for (int page = 0; page < 256; page++) counted += 1 + zeroes[page << 12];
+    }
+    printf("%ld\n", counted);
+}
+"#;
+
+#[test]
+fn long_a_program_continues_after_a_refused_mapping() {
+    let limit = std::fs::read_to_string("/proc/sys/vm/max_map_count").unwrap_or_default();
+    if limit.trim() != "65530" {
+        return eprintln!("SKIPPED: vm.max_map_count is not Linux's default");
+    }
+    let given = Given::new("many.c", MANY_MAPPINGS);
+    if !has_apt() || compile(&given, &["-O1", "-static"]).is_none() {
+        return;
+    }
+    let directory = given.folder().to_str().unwrap();
+    let ended = run(&[
+        "--direct=0",
+        "--counters",
+        "--share",
+        directory,
+        "--run",
+        "./program",
+    ]);
+    if ended.errors.contains("does not let a stub process") {
+        return eprintln!("SKIPPED: {}", ended.errors);
+    }
+    assert_eq!(ended.out, "76800\n", "{}", ended.errors);
+    assert!(counter(&ended, "could not map memory") > 0);
+}
