@@ -136,7 +136,7 @@ impl Vm {
         vm.ram.set(0x1000, 0x2027);
         (0..4).for_each(|index| {
             vm.ram
-                .set(0x2000 + 8 * index, 0x3027 + 0x1000 * index as u64)
+                .set(0x2000 + 8 * index, 0x3027 + 0x1000 * index as u64);
         });
         (0..2048).for_each(|index| vm.ram.set(0x3000 + 8 * index, (index as u64) << 21 | 0xe7));
         // The GDT: code and data.

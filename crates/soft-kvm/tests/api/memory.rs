@@ -125,8 +125,8 @@ fn userfaultfd_fills_a_discarded_page() {
         return eprintln!("SKIPPED: this host has no userfaultfd");
     }
     let file = owned(fd.try_into().unwrap());
-    // SAFETY: each request gets its structure.
     let control = |code, words: &mut [usize]| {
+        // SAFETY: each request gets its structure.
         checked(unsafe { libc::ioctl(file.as_raw_fd(), code, words.as_mut_ptr()) })
     };
     let page = Memory::new(4096);
