@@ -44,7 +44,7 @@ pub(crate) fn ioctl(number: u32, argument: Argument) -> Answer {
             argument.fill(8, &[movbe])
         }
         request::X86_GET_MCE_CAP_SUPPORTED => argument.write(mce::CAPABILITIES),
-        // Without this empty list, QEMU assumes the features of old kernels.
+        // Only with this empty list does QEMU refuse its hv-* options.
         request::GET_SUPPORTED_HV_CPUID => argument.fill::<kvm_cpuid_entry2>(8, &[]),
         _ => Err(libc::EINVAL),
     }
@@ -77,6 +77,7 @@ pub(crate) fn extension(number: u32) -> c_int {
         | KVM_CAP_GET_MSR_FEATURES
         | KVM_CAP_EXT_EMUL_CPUID
         | KVM_CAP_IOEVENTFD_NO_LENGTH
+        | KVM_CAP_HYPERV
         | KVM_CAP_HYPERV_CPUID
         | KVM_CAP_SYS_HYPERV_CPUID
         | KVM_CAP_PIT2
