@@ -1,7 +1,7 @@
 //! The search of a page for [sensitive](crate::sensitive) instructions.
 //!
-//! Nothing tells where instructions begin, so the page is decoded from every likely start. Data that
-//! is mistaken for such an instruction only costs time: the page is translated, and never changed.
+//! Nothing tells where instructions begin, so the page is decoded from every likely start. Data
+//! that is mistaken for such an instruction only costs time: the page is translated, never changed.
 
 use iced_x86::{Code, Decoder, DecoderOptions, FlowControl, Instruction, Mnemonic};
 use x86_dbt::Cpu;

@@ -56,8 +56,8 @@ impl Cpu {
         }
     }
 
-    /// The addresses of [watched](Self::watch_user_code) pages that may have been written since the last
-    /// call.
+    /// The addresses of [watched](Self::watch_user_code) pages that may have been written since
+    /// the last call.
     pub fn take_written_code(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.blocks.watched.ended)
     }
