@@ -131,7 +131,8 @@ fn bench(name: &str, measured: &mut dyn FnMut(u32)) {
         return println!("Success");
     }
     assert!(std::env::args().any(|word| word == "--profile-time=1"));
-    eprintln!("{}", format!("Benchmarking {name}: Profiling for 1.0000 s"));
+    let one_write = format!("Benchmarking {name}: Profiling for 1.0000 s");
+    eprintln!("{one_write}");
     let (mut iterations, mut elapsed) = (1, Duration::ZERO);
     while elapsed.as_secs() < 1 {
         elapsed += call(iterations, measured);
