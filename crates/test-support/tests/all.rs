@@ -1,0 +1,54 @@
+//! Runs this executable again, and reads how its harness reports a missing requirement.
+
+use std::process::Command;
+use std::{env, fs};
+
+use test_support::require;
+
+#[test]
+fn present_requirement_yields_its_value() {
+    let sum = || {
+        require!("flag", true);
+        assert!(require!(program "sh").ends_with("sh"));
+        Some(require!("option", Some(1)) + require!("result", "2".parse::<u8>()))
+    };
+    assert_eq!(sum(), Some(3));
+}
+
+#[test]
+fn missing_requirement_is_reported_or_fails() {
+    const TEST: &str = "missing_requirement_is_reported_or_fails";
+    if env::var_os("IS_CHILD").is_some() {
+        require!(program "no-such-peer");
+        panic!("the test continued");
+    }
+    let line = format!("SKIPPED {TEST}: needs no-such-peer (not installed)\n");
+    let total = "skipped, though counted as passed above: 1 (no-such-peer: 1)\n";
+    for (allowed, passes) in [
+        (None, true),
+        (Some("kvm no-such-peer"), true),
+        (Some("kvm no-such"), false),
+        (Some(""), false),
+    ] {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let output = Command::new(env::current_exe().unwrap())
+            .arg(TEST)
+            .env("IS_CHILD", "1")
+            .env("SOFTMETAL_SKIP_LOG", log.path())
+            .env_remove("RUST_TEST_NOCAPTURE")
+            .env_remove("SOFTMETAL_ALLOWED_SKIPS")
+            .envs(allowed.map(|names| ("SOFTMETAL_ALLOWED_SKIPS", names)))
+            .output()
+            .unwrap();
+        assert_eq!(output.status.success(), passes, "{allowed:?}: {output:?}");
+        if passes {
+            assert_eq!(
+                String::from_utf8_lossy(&output.stderr),
+                line.clone() + total
+            );
+            assert_eq!(fs::read_to_string(&log).unwrap(), line);
+        } else {
+            assert!(String::from_utf8_lossy(&output.stdout).contains("needs no-such-peer"));
+        }
+    }
+}
