@@ -2,7 +2,7 @@
 //! their own tasks.
 //!
 //! The workers are further instances of this binary, so it has no test harness: it only implements
-//! what nextest needs.
+//! the filters of `cargo test` and nextest.
 #![expect(clippy::print_stdout, reason = "the list of tests is read by nextest")]
 
 use std::collections::BTreeMap;
@@ -33,14 +33,28 @@ fn main() {
     serve_if_worker(|context| rdd::collect_job(&sums(context, signs(parent_id())).0));
     let args: Vec<String> = std::env::args().skip(1).collect();
     let has = |flag: &str| args.iter().any(|arg| arg == flag);
-    if has("--list") {
-        let listed = TESTS.iter().filter(|_| !has("--ignored"));
-        listed.for_each(|(name, _)| println!("{name}: test"));
+    if has("--ignored") {
         return;
     }
-    let wanted: Vec<&String> = args.iter().filter(|arg| !arg.starts_with('-')).collect();
+    let (mut wanted, mut excluded) = (Vec::new(), Vec::new());
+    let mut words = args.iter().flat_map(|arg| arg.splitn(2, '='));
+    while let Some(word) = words.next() {
+        match word {
+            "--skip" => excluded.extend(words.next()),
+            // An option's value is not a filter.
+            "--color" | "--format" | "--test-threads" | "-Z" => _ = words.next(),
+            _ if word.starts_with('-') => {}
+            _ => wanted.push(word),
+        }
+    }
     for (name, test) in TESTS {
-        if wanted.is_empty() || wanted.iter().any(|part| name.contains(part.as_str())) {
+        let matches = |parts: &[&str]| parts.iter().any(|&part| name.contains(part));
+        if matches(&excluded) || !(wanted.is_empty() || matches(&wanted)) {
+            continue;
+        }
+        if has("--list") {
+            println!("{name}: test");
+        } else {
             test();
             println!("{name}: ok");
         }
