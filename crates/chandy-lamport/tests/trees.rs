@@ -148,7 +148,7 @@ fn an_increment_is_of_its_time_however_much_changes_before_it_is_read() {
 
 /// Long files are loaded differently from short ones, as long as they are in order.
 #[test]
-fn long_files_of_trees_and_of_tables_load_into_trees() {
+fn large_files_of_trees_and_of_tables_load_into_trees() {
     let folder = tempfile::tempdir().unwrap();
     let trees = Trees::open(folder.path(), 1 << 20).unwrap();
     let mut tree = KeyedTree::new(&trees, groups(), 0..16).unwrap();

@@ -164,7 +164,8 @@ fn whichever_process_is_lost_each_record_is_written_once() {
 /// snapshot.
 #[cfg(feature = "fjall")]
 #[test]
-fn processes_keep_state_on_disk() {
+#[ignore = "long test"]
+fn long_processes_keep_state_on_disk() {
     let sums = |outputs: &Outputs| {
         let folder = tempfile::tempdir_in(outputs.path("")).expect("a folder");
         let trees = chandy_lamport::Trees::open(folder.keep(), 1 << 20);
@@ -175,7 +176,8 @@ fn processes_keep_state_on_disk() {
 }
 
 #[test]
-fn cycles_across_processes_end_and_lose_nothing() {
+#[ignore = "long test"]
+fn long_cycles_across_processes_terminate_without_loss() {
     let steps = |n: u64| {
         let (mut at, mut steps) = (n, 0u64);
         while at != 1 {

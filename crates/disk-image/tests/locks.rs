@@ -4,6 +4,7 @@ use std::io::{Read, Write};
 use std::process::{Child, Command, Stdio};
 
 use disk_image::{Access, DiskImage, OpenError};
+use test_support::require;
 
 use crate::common::*;
 
@@ -41,10 +42,9 @@ fn a_file_that_was_opened_elsewhere_is_left_without_locks() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn qemu_respects_our_locks() {
-    if !has("qemu-io") {
-        return;
-    }
+    require!(program "qemu-io");
     let folder = Folder::new();
     let path = folder.file("disk.img", &sectors(8));
     let write = || {
@@ -62,10 +62,9 @@ fn qemu_respects_our_locks() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn we_respect_qemus_locks() {
-    if !has("qemu-system-x86_64") {
-        return;
-    }
+    require!(program "qemu-system-x86_64");
     let folder = Folder::new();
     let path = folder.file("disk.img", &sectors(8));
     for (read_only, can_read) in [("off", false), ("on", true)] {

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use disk_image::{Access, Backing, DiskImage, Format, OpenError, Options};
+use test_support::require;
 
 use crate::common::*;
 
@@ -69,10 +70,9 @@ fn assert_is(folder: &Folder, image: &Path, bytes: &[u8]) {
 }
 
 #[test]
+#[ignore = "system test"]
 fn an_image_is_read_and_written_in_place() {
-    if !has("qemu-img") {
-        return;
-    }
+    require!(program "qemu-img");
     let folder = Folder::new();
     let mut expected = sectors(8192);
     let path = convert(&folder, "disk.qcow2", &expected);
@@ -97,10 +97,9 @@ fn an_image_is_read_and_written_in_place() {
 
 /// Small clusters, so that new tables are needed all the time.
 #[test]
+#[ignore = "system test"]
 fn an_image_grows() {
-    if !has("qemu-img") {
-        return;
-    }
+    require!(program "qemu-img");
     let folder = Folder::new();
     let path = folder.path("disk.qcow2");
     let made = ["create", "-f", "qcow2", "-o", "cluster_size=512"];
@@ -118,10 +117,9 @@ fn an_image_grows() {
 
 /// Flushed data is in the file, even if the process is killed.
 #[test]
+#[ignore = "system test"]
 fn a_flush_leaves_a_whole_image() {
-    if !has("qemu-img") {
-        return;
-    }
+    require!(program "qemu-img");
     let folder = Folder::new();
     let path = folder.path("disk.qcow2");
     qemu_img(&["create", "-f", "qcow2"], &[&path, Path::new("4M")]);
@@ -135,10 +133,9 @@ fn a_flush_leaves_a_whole_image() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn backing_files_are_below() {
-    if !has("qemu-img") {
-        return;
-    }
+    require!(program "qemu-img");
     let folder = Folder::new();
     let mut expected = sectors(4096);
     let base = folder.file("base.raw", &expected);
@@ -162,10 +159,9 @@ fn backing_files_are_below() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn a_missing_backing_file_is_named() {
-    if !has("qemu-img") {
-        return;
-    }
+    require!(program "qemu-img");
     let folder = Folder::new();
     let base = folder.file("base.raw", &sectors(8));
     let top = child(&folder, "top.qcow2", &base, "raw");
@@ -180,10 +176,9 @@ fn a_missing_backing_file_is_named() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn a_backing_file_elsewhere_must_be_allowed() {
-    if !has("qemu-img") {
-        return;
-    }
+    require!(program "qemu-img");
     let (folder, other) = (Folder::new(), Folder::new());
     let secret = other.file("secret", &sectors(8));
     let top = child(&folder, "top.qcow2", &secret, "raw");
@@ -200,10 +195,9 @@ fn a_backing_file_elsewhere_must_be_allowed() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn an_image_below_itself_is_refused() {
-    if !has("qemu-img") {
-        return;
-    }
+    require!(program "qemu-img");
     let folder = Folder::new();
     let base = convert(&folder, "base.qcow2", &sectors(128));
     let top = child(&folder, "top.qcow2", &base, "qcow2");
@@ -227,10 +221,9 @@ fn a_damaged_header_is_an_error() {
 /// Changes bytes of the header and of tables: the result must be an error, or a disk with other
 /// content.
 #[test]
+#[ignore = "system test"]
 fn damaged_images_do_no_harm() {
-    if !has("qemu-img") {
-        return;
-    }
+    require!(program "qemu-img");
     let folder = Folder::new();
     let good = fs::read(convert(&folder, "good.qcow2", &sectors(512))).unwrap();
     let mut random = 1_u64;
@@ -271,10 +264,9 @@ fn damaged_images_do_no_harm() {
 
 /// The header and tables of such an image would be overwritten.
 #[test]
+#[ignore = "system test"]
 fn lost_reference_counts_must_be_repaired_first() {
-    if !has("qemu-img") {
-        return;
-    }
+    require!(program "qemu-img");
     let folder = Folder::new();
     let good = convert(&folder, "disk.qcow2", &sectors(512));
     let mut bytes = fs::read(&good).unwrap();
@@ -300,10 +292,9 @@ fn lost_reference_counts_must_be_repaired_first() {
 /// If a process is killed, the file has the state between two writes: each table in use must have a
 /// reference count.
 #[test]
+#[ignore = "system test"]
 fn a_process_that_ends_leaves_a_whole_image() {
-    if !has("qemu-img") {
-        return;
-    }
+    require!(program "qemu-img");
     let folder = Folder::new();
     // An L2 table covers 32 KiB, and a refcount block 128 KiB of the file.
     let path = create(&folder, "disk.qcow2", "cluster_size=512", "8M");
@@ -322,10 +313,9 @@ fn a_process_that_ends_leaves_a_whole_image() {
 /// Such an image results from a process that was killed between using a table and writing its
 /// reference count.
 #[test]
+#[ignore = "system test"]
 fn a_table_that_is_not_counted_must_be_repaired_first() {
-    if !has("qemu-img") {
-        return;
-    }
+    require!(program "qemu-img");
     let folder = Folder::new();
     let good = convert(&folder, "disk.qcow2", &sectors(512));
     let mut bytes = fs::read(&good).unwrap();
@@ -349,10 +339,9 @@ fn a_table_that_is_not_counted_must_be_repaired_first() {
 
 /// The library would misread them as plain data, or reject them without advice.
 #[test]
+#[ignore = "system test"]
 fn what_is_not_supported_is_named_with_its_remedy() {
-    if !has("qemu-img") {
-        return;
-    }
+    require!(program "qemu-img");
     let folder = Folder::new();
     let aes = encrypted(&folder);
     let mut bytes = fs::read(&aes).unwrap();
@@ -386,10 +375,9 @@ fn what_is_not_supported_is_named_with_its_remedy() {
 
 /// In version 2, the library does not find the format of a backing file.
 #[test]
+#[ignore = "system test"]
 fn a_backing_file_in_another_format_is_refused() {
-    if !has("qemu-img") {
-        return;
-    }
+    require!(program "qemu-img");
     let folder = Folder::new();
     let vmdk = folder.path("base.vmdk");
     qemu_img(&["create", "-f", "vmdk"], &[&vmdk, Path::new("1M")]);
@@ -441,10 +429,9 @@ fn a_backing_file_in_another_format_is_refused() {
 
 /// Version 2 has no zero clusters: discarding does nothing, and zeros are written.
 #[test]
+#[ignore = "system test"]
 fn images_of_version_2_forget_and_clear() {
-    if !has("qemu-img") {
-        return;
-    }
+    require!(program "qemu-img");
     let folder = Folder::new();
     let path = create(&folder, "disk.qcow2", "compat=0.10", "4M");
     let mut expected = vec![0; 4 << 20];
@@ -462,10 +449,9 @@ fn images_of_version_2_forget_and_clear() {
 /// A program that writes to an image must mark its bitmaps as outdated; one that does not must
 /// leave them unchanged.
 #[test]
+#[ignore = "system test"]
 fn a_refused_image_keeps_its_bitmaps() {
-    if !has("qemu-img") {
-        return;
-    }
+    require!(program "qemu-img");
     let folder = Folder::new();
     let base = folder.file("base.raw", &sectors(2048));
     let top = child(&folder, "top.qcow2", &base, "raw");
@@ -482,10 +468,9 @@ fn a_refused_image_keeps_its_bitmaps() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn data_that_is_apart_has_several_readers() {
-    if !has("qemu-img") {
-        return;
-    }
+    require!(program "qemu-img");
     let folder = Folder::new();
     let data = folder.path("data.raw");
     let options = format!("data_file={}", data.display());

@@ -4,6 +4,7 @@ use std::error::Error;
 use std::process::{Command, Stdio};
 
 use disk_image::{Access, DiskImage, ForeignFormat, OpenError};
+use test_support::require;
 
 use crate::common::*;
 
@@ -60,10 +61,9 @@ fn other_formats_are_named() {
 
 /// The same for images created by QEMU.
 #[test]
+#[ignore = "system test"]
 fn qemu_makes_images_that_are_named() {
-    if !has("qemu-img") {
-        return;
-    }
+    require!(program "qemu-img");
     let folder = Folder::new();
     let formats = [
         ("vmdk", ForeignFormat::Vmdk),
@@ -83,7 +83,10 @@ fn qemu_makes_images_that_are_named() {
             .output()
             .unwrap();
         if !made.status.success() {
-            eprintln!("skipped: this qemu-img makes no {name}");
+            test_support::skip(
+                &format!("qemu-img-{name}"),
+                String::from_utf8_lossy(&made.stderr),
+            );
             continue;
         }
         match DiskImage::open(&path, Access::Read) {

@@ -36,8 +36,7 @@ const PHASE: u32 = 1_250;
 const BAR: u64 = 0xfebc_0000;
 
 impl Qemu {
-    /// Returns `None` if QEMU is not installed.
-    fn start() -> Option<Self> {
+    fn start() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let path = |name: &str| directory.path().join(name);
         // At the reset vector: cli and hlt in a loop.
@@ -62,7 +61,7 @@ impl Qemu {
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
             .spawn()
-            .ok()?;
+            .unwrap();
         let input = process.stdin.take().unwrap();
         let output = BufReader::new(process.stdout.take().unwrap());
         let mut qemu = Self {
@@ -76,7 +75,7 @@ impl Qemu {
         let there = qemu.wire.connect(qemu.socket());
         there.expect("QEMU bound its socket before it answered");
         qemu.wire.set_nonblocking(true).unwrap();
-        Some(qemu)
+        qemu
     }
 
     fn socket(&self) -> impl AsRef<Path> + use<> {
@@ -447,12 +446,11 @@ impl Pair {
 }
 
 #[test]
+#[ignore = "system test"]
 fn ten_thousand_steps_like_qemu() {
     let steps = std::env::var("E1000_STEPS").ok();
     let steps = steps.and_then(|steps| steps.parse().ok()).unwrap_or(10_000);
-    let Some(qemu) = Qemu::start() else {
-        eprintln!("skipped: there is no qemu-system-x86_64 here");
-        return;
-    };
+    test_support::require!(program "qemu-system-x86_64");
+    let qemu = Qemu::start();
     Pair::new(qemu, 0x9e37_79b9_7f4a_7c15).run(steps);
 }

@@ -94,11 +94,9 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "system test"]
     fn disks_are_made_checked_and_read() {
-        if programs::find("mke2fs").is_none() {
-            eprintln!("skipped: there is no mke2fs");
-            return;
-        }
+        test_support::require!("mke2fs", programs::find("mke2fs"));
         let folder = tempfile::tempdir().unwrap();
         let disk = folder.path().join("disk");
         make(&disk, 8).unwrap();

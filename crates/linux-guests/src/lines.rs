@@ -151,7 +151,10 @@ mod tests {
     use std::process::Command;
 
     #[test]
+    #[ignore = "system test"]
     fn a_place_in_a_function_has_a_line() {
+        test_support::require!(program "cc");
+        test_support::require!("addr2line", programs::find("addr2line"));
         let folder = tempfile::tempdir().unwrap();
         let (source, module) = (folder.path().join("mine.c"), folder.path().join("mine.ko"));
         fs::write(
@@ -164,10 +167,7 @@ mod tests {
             .args(["-g", "-O1", "-fcf-protection=none", "-c", "-o"])
             .args([&module, &source])
             .status();
-        if !compiled.is_ok_and(|status| status.success()) || programs::find("addr2line").is_none() {
-            eprintln!("skipped: there is no C compiler, or no addr2line");
-            return;
-        }
+        assert!(compiled.unwrap().success());
         let lines = Lines::of(None, &[module]);
         let line = |function, module| lines.find(0, function, 0, module);
         assert_eq!(line("add", Some("mine")).as_deref(), Some("mine.c:4"));

@@ -5,11 +5,9 @@ use linux_guests::{Flavour, debian, kernel};
 use machine::{Machine, Outcome, Stop};
 
 #[test]
+#[ignore = "system test"]
 fn commands_run_and_the_guest_powers_off() {
-    if !debian::has_apt() {
-        eprintln!("skipped: Debian's packages need apt-get");
-        return;
-    }
+    test_support::require!("debian-packages", debian::has_apt());
     let files = debian::obtain(Flavour::Cloud, None).unwrap();
     let busybox = std::fs::read(&files.busybox).unwrap();
     let disk = RamDisk::new(&busybox, Addressing::Manual).with_commands(Some("echo $((6 * 7))"));

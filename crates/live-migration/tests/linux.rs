@@ -16,16 +16,10 @@ use live_migration::linux::vm_memory::GuestMemoryMmap;
 use live_migration::linux::{Channel, End, GuestRam, Receiver, Sender, WriteLog};
 use live_migration::{Accepts, Config, DestinationPhase, Failure, Features, PageRange, Prepaging};
 
-/// Whether the kernel permits this user to log writes and to wait for pages.
-fn can_run() -> bool {
+/// Fails unless the kernel permits this user to log writes and to wait for pages.
+fn probe_write_log() -> io::Result<()> {
     let memory = guest::memory();
-    match WriteLog::start(&GuestRam::new(&memory).unwrap()) {
-        Ok(_) => true,
-        Err(error) => {
-            eprintln!("SKIPPED: no userfaultfd with asynchronous write protection: {error}");
-            false
-        }
-    }
+    WriteLog::start(&GuestRam::new(&memory).unwrap()).map(drop)
 }
 
 /// Migrates a guest over connections made by `connect` and `accept`, until the end, and returns the
@@ -79,9 +73,7 @@ fn unix_pair(name: &str) -> (tempfile::TempDir, PathBuf, UnixListener) {
 
 #[test]
 fn a_writing_guest_moves_by_every_strategy() {
-    if !can_run() {
-        return;
-    }
+    test_support::require!("userfaultfd-wp-async", probe_write_log());
     let recorded = vec![PageRange {
         first: 9,
         count: 99,
@@ -116,9 +108,7 @@ fn a_writing_guest_moves_by_every_strategy() {
 
 #[test]
 fn a_guest_moves_over_several_tcp_connections() {
-    if !can_run() {
-        return;
-    }
+    test_support::require!("userfaultfd-wp-async", probe_write_log());
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let connect = || {
@@ -133,9 +123,7 @@ fn a_guest_moves_over_several_tcp_connections() {
 
 #[test]
 fn a_guest_moves_between_files_in_memory() {
-    if !can_run() {
-        return;
-    }
+    test_support::require!("userfaultfd-wp-async", probe_write_log());
     for config in [Config::PRE_COPY, Config::HYBRID] {
         let (_folder, path, listener) = unix_pair("migration");
         let connect = || vec![Channel::unix(UnixStream::connect(&path).unwrap()).unwrap()];
@@ -148,9 +136,7 @@ fn a_guest_moves_between_files_in_memory() {
 
 #[test]
 fn a_guest_with_huge_pages_finds_what_it_wrote_last() {
-    if !can_run() {
-        return;
-    }
+    test_support::require!("userfaultfd-wp-async", probe_write_log());
     for config in [Config::HYBRID, Config::POST_COPY, Config::PRE_COPY] {
         let (_folder, path, listener) = unix_pair("migration");
         let connect = || vec![Channel::unix(UnixStream::connect(&path).unwrap()).unwrap()];
@@ -191,9 +177,7 @@ fn short(path: &Path, left: usize) -> Channel {
 
 #[test]
 fn a_guest_moves_over_a_link_that_is_cut_again_and_again() {
-    if !can_run() {
-        return;
-    }
+    test_support::require!("userfaultfd-wp-async", probe_write_log());
     for config in [Config::HYBRID, Config::POST_COPY] {
         let (_folder, path, listener) = unix_pair("migration");
         let mut left = 30_000;
@@ -209,9 +193,7 @@ fn a_guest_moves_over_a_link_that_is_cut_again_and_again() {
 
 #[test]
 fn a_guest_stays_where_no_destination_is_or_where_it_is_wanted() {
-    if !can_run() {
-        return;
-    }
+    test_support::require!("userfaultfd-wp-async", probe_write_log());
     let memory = guest::memory();
     let ram = GuestRam::new(&memory).unwrap();
     let source = guest::Source::new(&ram, Guest::start(&memory));
@@ -242,9 +224,7 @@ fn a_guest_stays_where_no_destination_is_or_where_it_is_wanted() {
 #[test]
 fn the_log_has_the_pages_that_were_written() {
     use live_migration::linux::vm_memory::{Bytes, GuestAddress};
-    if !can_run() {
-        return;
-    }
+    test_support::require!("userfaultfd-wp-async", probe_write_log());
     let memory = guest::memory();
     memory.write_obj(1_u64, GuestAddress(0x5008)).unwrap();
     let mut log = WriteLog::start(&GuestRam::new(&memory).unwrap()).unwrap();

@@ -176,7 +176,7 @@ mod tests {
         let probe = Probe::run();
         eprintln!("{probe}");
         match probe {
-            Probe::Absent { reason } => eprintln!("skipped: {reason}"),
+            Probe::Absent { reason } => test_support::skip("kvm", reason),
             Probe::Measured { mips } => assert!(mips > 0.01, "{mips}"),
         }
     }

@@ -201,7 +201,7 @@ mod tests {
             pages.gather(now);
         }
         if small(&pages) == 0 || small(&pages) == all {
-            eprintln!("SKIPPED: this host puts no pages together");
+            test_support::skip("huge-pages", "the kernel collapsed no pages");
         } else {
             assert_eq!(all - small(&pages), 4, "they and the next, and no others");
         }

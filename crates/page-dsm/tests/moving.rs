@@ -14,32 +14,29 @@ const WHICH: &str = "PAGE_DSM_HOSTS_A_THREAD";
 /// Its pointers to other frames of its stack, and its return addresses, are valid in all processes.
 #[test]
 fn a_thread_goes_on_in_another_process() {
-    if let Err(error) = thread::keep_addresses() {
-        eprintln!("SKIPPED: programs lie where chance has it: {error}");
-        return;
+    if let Ok(which) = std::env::var(WHICH) {
+        return host_thread(&which);
     }
+    test_support::require!("disable-aslr", thread::keep_addresses());
     let folder = tempfile::tempdir().unwrap();
     let start = |node: u8| {
         let mut process = Command::new(std::env::current_exe().unwrap());
         let which = format!("{node} {}", folder.path().display());
-        process.args(["moving::one_that_hosts_the_thread", "--exact"]);
+        process.args(["moving::a_thread_goes_on_in_another_process", "--exact"]);
         process.env(WHICH, which).spawn().unwrap()
     };
     for mut process in (0..3).map(start).collect::<Vec<_>>() {
         let ended = process.wait().unwrap();
         if ended.code() == Some(SKIPPED) {
-            eprintln!("SKIPPED: this kernel has no userfaultfd for shared memory");
+            test_support::skip("userfaultfd", "not available for shared memory");
         } else {
             assert!(ended.success(), "{ended}");
         }
     }
 }
 
-#[test]
-fn one_that_hosts_the_thread() {
-    let Ok(which) = std::env::var(WHICH) else {
-        return;
-    };
+/// The part of each child process.
+fn host_thread(which: &str) {
     let (node, folder) = which.split_once(' ').unwrap();
     let node = node.parse().unwrap();
     let peers = Peers::Folder(folder.into());

@@ -55,7 +55,7 @@ fn join(
     match Region::join_with(options, faults) {
         Ok(region) => Some(region),
         Err(JoinError::Memory(error)) => {
-            eprintln!("SKIPPED: this kernel has no userfaultfd for shared memory: {error}");
+            test_support::skip("userfaultfd", error);
             None
         }
         Err(error) => panic!("{error:?}"),
@@ -224,7 +224,7 @@ fn other_options_are_refused() {
         let mine = join(0, 4).map(drop);
         for result in [mine, other.join().unwrap()] {
             match result {
-                Err(JoinError::Memory(error)) => eprintln!("SKIPPED: no userfaultfd: {error}"),
+                Err(JoinError::Memory(error)) => test_support::skip("userfaultfd", error),
                 Err(JoinError::OtherOptions(_)) => {}
                 result => panic!("{result:?}"),
             }
@@ -326,7 +326,7 @@ fn snapshots_of_another_number_of_nodes_stay() {
             let mut options = Options::new(0, nodes, peers, 8);
             snapshots(&mut options);
             match Region::join(options) {
-                Err(JoinError::Memory(error)) => eprintln!("SKIPPED: no userfaultfd: {error}"),
+                Err(JoinError::Memory(error)) => test_support::skip("userfaultfd", error),
                 Err(JoinError::Snapshot(error)) => {
                     let text = error.to_string();
                     let expected = format!("has snapshots of 3 nodes, and this memory has {nodes}");
@@ -475,7 +475,7 @@ fn nodes_meet_over_tcp() {
         let other = scope.spawn(|| join(1));
         for result in [join(0), other.join().unwrap()] {
             match result {
-                Err(JoinError::Memory(error)) => eprintln!("SKIPPED: no userfaultfd: {error}"),
+                Err(JoinError::Memory(error)) => test_support::skip("userfaultfd", error),
                 Err(JoinError::Connect(error)) => {
                     assert!(error.to_string().contains("on one machine"), "{error}");
                 }
@@ -546,7 +546,7 @@ fn strangers_are_refused() {
                 thread::yield_now();
             }
             match joining.join().unwrap() {
-                Err(JoinError::Memory(error)) => eprintln!("SKIPPED: no userfaultfd: {error}"),
+                Err(JoinError::Memory(error)) => test_support::skip("userfaultfd", error),
                 Err(JoinError::Connect(_)) => {}
                 result => panic!("{result:?}"),
             }

@@ -19,12 +19,12 @@ const WHAT: &str = "PAGE_DSM_TOUCHES_A_LOST_PAGE";
 
 #[test]
 fn a_lost_page_is_a_bus_error() {
+    if let Ok(what) = std::env::var(WHAT) {
+        return touch_lost_page(&what);
+    }
     for faults in ["service", "thread"] {
         let ended = touch(&format!("{faults}, default"));
-        if ended.code() == Some(SKIPPED) {
-            eprintln!("SKIPPED: this kernel has no userfaultfd for shared memory");
-            return;
-        }
+        test_support::require!("userfaultfd", ended.code() != Some(SKIPPED));
         assert_eq!(ended.signal(), Some(SIGBUS), "{faults}: {ended}");
         let ended = touch(&format!("{faults}, handler"));
         assert_eq!(ended.code(), Some(HANDLED), "{faults}: {ended}");
@@ -33,17 +33,13 @@ fn a_lost_page_is_a_bus_error() {
 
 /// Runs the function below in a separate process.
 fn touch(what: &str) -> ExitStatus {
-    let name = "signals::one_that_touches_a_lost_page";
+    let name = "signals::a_lost_page_is_a_bus_error";
     let mut process = Command::new(std::env::current_exe().unwrap());
     let ended = process.args([name, "--exact"]).env(WHAT, what).output();
     ended.unwrap().status
 }
 
-#[test]
-fn one_that_touches_a_lost_page() {
-    let Ok(what) = std::env::var(WHAT) else {
-        return;
-    };
+fn touch_lost_page(what: &str) {
     if what.ends_with("handler") {
         let always = Arc::new(AtomicBool::new(true));
         signal_hook::flag::register_conditional_shutdown(SIGBUS, HANDLED, always).unwrap();

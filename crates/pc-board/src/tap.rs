@@ -149,7 +149,7 @@ mod tests {
         // same.
         match Tap::open("lo") {
             Err(TapError::Attach { name, .. }) => assert_eq!(name, "lo"),
-            Err(TapError::Open(error)) => eprintln!("skipped: no /dev/net/tun: {error}"),
+            Err(TapError::Open(error)) => test_support::skip("tun", error),
             other => panic!("{other:?}"),
         }
     }

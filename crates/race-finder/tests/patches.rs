@@ -86,8 +86,8 @@ fn report(used: u64, freed: u64, module: &Module<'_>) -> Report {
     Report::new(&kernel("").1, &finding, &[], module)
 }
 
-/// Applies a patch with git and compiles the result; `None` if git or the compiler is missing.
-fn patched(patch: &str, source: &str) -> Option<String> {
+/// Applies a patch with git and compiles the result.
+fn patched(patch: &str, source: &str) -> String {
     let folder = tempfile::tempdir().unwrap();
     let write = |name, text| std::fs::write(folder.path().join(name), text).unwrap();
     write("mine.c", source);
@@ -105,18 +105,22 @@ fn patched(patch: &str, source: &str) -> Option<String> {
     for command in ["git apply --no-index delay.patch", compile] {
         let words: Vec<_> = command.split(' ').collect();
         let mut command = Command::new(words[0]);
-        let Ok(output) = command.args(&words[1..]).current_dir(&folder).output() else {
-            eprintln!("skipped: there is no {}", words[0]);
-            return None;
-        };
+        let output = command
+            .args(&words[1..])
+            .current_dir(&folder)
+            .output()
+            .unwrap();
         assert!(output.status.success(), "{output:?}\n{patch}");
     }
     let text = std::fs::read_to_string(folder.path().join("mine.c")).unwrap();
-    Some(text.split_whitespace().collect::<Vec<_>>().join(" "))
+    text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 #[test]
+#[ignore = "system test"]
 fn a_delay_comes_before_the_use_and_after_the_free() {
+    test_support::require!(program "git");
+    test_support::require!(program "cc");
     let windows = SOURCE.replace('\n', "\r\n");
     for (used, freed, source, expected) in [
         (
@@ -159,9 +163,8 @@ fn a_delay_comes_before_the_use_and_after_the_free() {
             "{text}"
         );
         assert!(text.ends_with(patch));
-        if let Some(text) = patched(patch, source) {
-            assert!(text.contains(expected), "{text}");
-        }
+        let text = patched(patch, source);
+        assert!(text.contains(expected), "{text}");
     }
 }
 

@@ -45,19 +45,10 @@ fn planted_bugs_are_found() {
     use raft_log::Mutation;
 
     let (one, two) = (Bounds::terms(1), Bounds::terms(2));
-    let three = Bounds {
-        elections: 3,
-        ..Bounds::terms(3)
-    };
     let crash = Bounds { crashes: 1, ..one };
     let late = Bounds {
         late_disks: true,
         ..crash
-    };
-    let read = Bounds {
-        reads: 1,
-        heartbeats: 1,
-        ..two
     };
     for (mutation, bounds) in [
         (Mutation::VoteTwice, one),
@@ -71,24 +62,42 @@ fn planted_bugs_are_found() {
         (Mutation::VoteForAnyLog, two),
         (Mutation::CompareIndexOnly, two),
         (Mutation::ObeyOldTerm, two),
-        (Mutation::NoPreviousCheck, three),
-        (Mutation::VoteForLongestLog, three),
-        (Mutation::ReadByOldRound, read),
     ] {
-        // The last three have 80,000 to 800,000 states.
-        if cfg!(debug_assertions) && (bounds == three || bounds == read) {
-            eprintln!("skipped: {mutation:?} takes a release build");
-            continue;
-        }
-        let bounds = Bounds {
-            mutation: Some(mutation),
-            ..bounds
-        };
-        let explored = explore(bounds, 2_000_000);
-        let Some((broken, path)) = explored.violation else {
-            panic!("{mutation:?} is not found in {} states", explored.states);
-        };
-        let (events, states) = (path.len(), explored.states);
-        eprintln!("| `{mutation:?}` | {states} | {events} | {broken} |");
+        assert_found(mutation, bounds);
     }
+}
+
+/// These take 80,000 to 800,000 states each.
+#[cfg(feature = "mutation")]
+#[test]
+#[ignore = "long test"]
+fn long_planted_bugs_are_found_in_large_state_spaces() {
+    use raft_log::Mutation;
+
+    let three = Bounds {
+        elections: 3,
+        ..Bounds::terms(3)
+    };
+    let read = Bounds {
+        reads: 1,
+        heartbeats: 1,
+        ..Bounds::terms(2)
+    };
+    assert_found(Mutation::NoPreviousCheck, three);
+    assert_found(Mutation::VoteForLongestLog, three);
+    assert_found(Mutation::ReadByOldRound, read);
+}
+
+#[cfg(feature = "mutation")]
+fn assert_found(mutation: raft_log::Mutation, bounds: Bounds) {
+    let bounds = Bounds {
+        mutation: Some(mutation),
+        ..bounds
+    };
+    let explored = explore(bounds, 2_000_000);
+    let Some((broken, path)) = explored.violation else {
+        panic!("{mutation:?} is not found in {} states", explored.states);
+    };
+    let (events, states) = (path.len(), explored.states);
+    eprintln!("| `{mutation:?}` | {states} | {events} | {broken} |");
 }

@@ -49,7 +49,8 @@ const OPERATORS: [&str; 32] = [
 ];
 
 #[test]
-fn pyspark_gives_the_same_multisets() {
+#[ignore = "long test"]
+fn long_results_match_pyspark() {
     let python = std::env::var("RDD_PYTHON").unwrap_or_else(|_| "python3".to_owned());
     let script =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../../benches/peers/spark/sequences.py");
@@ -60,10 +61,9 @@ fn pyspark_gives_the_same_multisets() {
             .status();
         ran.is_ok_and(|status| status.success())
     };
-    if !has("import pyspark") || !script.exists() {
-        eprintln!("skipped: {python} has no pyspark");
-        return;
-    }
+    test_support::require!("pyspark", has("import pyspark"));
+    // The published crate lacks the script.
+    test_support::require!("repository", script.exists());
     let count = std::env::var("RDD_SEQUENCES")
         .ok()
         .and_then(|text| text.parse().ok())

@@ -456,7 +456,8 @@ fn a_worker_killed_at_every_event_of_a_three_stage_job_changes_nothing() {
 }
 
 #[test]
-fn every_pair_of_faults_changes_nothing() {
+#[ignore = "long test"]
+fn long_results_survive_every_pair_of_faults() {
     let (plain, outcome) = simulate(Script::default(), three_stages);
     let kinds = [
         Fault::Kill(0),

@@ -307,7 +307,7 @@ struct TinyDisk(tempfile::TempDir);
 
 impl TinyDisk {
     fn mounted() -> Option<Self> {
-        let folder = tempfile::tempdir().ok()?;
+        let folder = tempfile::tempdir().unwrap();
         let mounted = std::process::Command::new("mount")
             .args(["-t", "tmpfs", "-o", "size=64k", "none"])
             .arg(folder.path())
@@ -328,11 +328,9 @@ impl Drop for TinyDisk {
 }
 
 #[test]
+#[ignore = "system test"]
 fn a_full_disk_is_an_error_of_the_task_and_leaves_no_files() {
-    let Some(disk) = TinyDisk::mounted() else {
-        eprintln!("skipped: a small file system needs root");
-        return;
-    };
+    let disk = test_support::require!("root", TinyDisk::mounted().ok_or("cannot mount a tmpfs"));
     // Too large a table, and too large a block.
     for (table_bytes, memory_bytes) in [(1000, usize::MAX), (usize::MAX, 1000)] {
         let options = ThreadOptions {

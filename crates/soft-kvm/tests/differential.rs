@@ -28,10 +28,8 @@ fn own_files() -> Vec<(String, Vec<u8>)> {
 }
 
 fn compare_with(version: &str) {
-    let files = match debian::obtain_version(version, Flavour::Cloud, None) {
-        Ok(files) => files,
-        Err(error) => return eprintln!("SKIPPED: no Linux {version}: {error:#}"),
-    };
+    let files = debian::obtain_version(version, Flavour::Cloud, None);
+    let files = test_support::require!("debian-packages", files);
     let seeds = env::var("SOFT_KVM_SEEDS").map_or(20, |seeds| seeds.parse().unwrap());
     let mut programs = own_files();
     programs.push(("bin/trace".into(), sequences::trace(seeds).into()));
@@ -59,6 +57,7 @@ fn compare_with(version: &str) {
     let ended = guest.run_to_end();
     let console = guest.console();
     let has_passed = console.contains("test result: ok") && console.contains("expected_trace");
+    // `require!` reports a skip in the guest on standard error, which is the console.
     assert!(
         has_passed && !console.contains("SKIPPED"),
         "{ended:?}\n{console}"
@@ -66,11 +65,13 @@ fn compare_with(version: &str) {
 }
 
 #[test]
+#[ignore = "system test"]
 fn linux_6_12_agrees() {
     compare_with("6.12");
 }
 
 #[test]
+#[ignore = "long test"]
 fn long_linux_6_1_agrees() {
     compare_with("6.1");
 }

@@ -9,10 +9,9 @@ fn launcher() -> Command {
 }
 
 #[test]
+#[ignore = "system test"]
 fn a_descriptor_of_dev_kvm_survives_exec() {
-    if Command::new("perl").arg("-v").output().is_err() {
-        return eprintln!("SKIPPED: perl is not installed");
-    }
+    test_support::require!(program "perl");
     let script = "exec perl -e 'print ioctl(STDIN, 0xae00, 0)' < /dev/kvm";
     let output = launcher().args(["sh", "-c", script]).output().unwrap();
     assert_eq!(output.stdout, b"12", "{output:?}");

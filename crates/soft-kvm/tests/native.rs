@@ -64,10 +64,8 @@ fn a_program_and_its_kernel_take_turns() {
 /// The guest has enabled only the x87 state; a host has at least SSE's and AVX's as well.
 #[test]
 fn a_program_saves_only_the_state_that_the_guest_has() {
-    if !std::is_x86_feature_detected!("avx2") {
-        eprintln!("SKIPPED: guests have XSAVE only on a host with AVX2");
-        return;
-    }
+    // Guests have XSAVE only on a host with AVX2.
+    test_support::require!("avx2", is_x86_feature_detected!("avx2"));
     // xsavec [rsp + 64]; xsavec [rbp + 64]
     let saves: [&[u8]; 2] = [&[0x0f, 0xc7, 0x64, 0x24, 0x40], &[0x0f, 0xc7, 0x65, 0x40]];
     for save in saves {
@@ -145,10 +143,8 @@ fn expect(program: &[u8], results: &[u8]) {
 
 #[test]
 fn programs_run_natively() {
-    if native_programs::user_stubs::Stub::new(&[]).is_err() {
-        eprintln!("SKIPPED: this host does not let programs run natively");
-        return;
-    }
+    let probe = native_programs::user_stubs::Stub::new(&[]).map(drop);
+    test_support::require!("native-execution", probe);
     let mut command = Command::new(env::current_exe().unwrap());
     let command = command
         .args(["native::a_program_", "--test-threads=1"])

@@ -33,10 +33,8 @@ fn the_upper_halves_of_vectors_are_kept() {
     const AVX2: u32 = 1 << 5;
     let cpuid = supported();
     let mut leaves = cpuid.as_slice().iter();
-    if !leaves.any(|leaf| leaf.function == 7 && leaf.ebx & AVX2 != 0) {
-        eprintln!("SKIPPED: the host has no AVX2");
-        return;
-    }
+    let has_avx2 = leaves.any(|leaf| leaf.function == 7 && leaf.ebx & AVX2 != 0);
+    test_support::require!("avx2", has_avx2);
     let guest = Guest::new(&[]);
     guest.processor.set_cpuid2(&cpuid).unwrap();
     let mut xcrs = kvm_xcrs {

@@ -2,23 +2,31 @@
 
 /// Makes two tests of each function, which takes a QEMU: the installed one, and Debian 13's.
 macro_rules! on_each_qemu {
-    ($($test:ident),+) => {$(
+    (system: $($test:ident),+) => {
+        $(on_each_qemu!($test, "system test", installed, debian13);)+
+    };
+    (long: $($test:ident),+) => {
+        $(on_each_qemu!($test, "long test", long_installed, long_debian13);)+
+    };
+    ($test:ident, $tier:tt, $installed:ident, $debian13:ident) => {
         mod $test {
+            use crate::qemu::QEMU;
+
             #[test]
-            fn installed() {
-                if let Some(qemu) = crate::qemu::installed() {
-                    super::$test(qemu);
-                }
+            #[ignore = $tier]
+            fn $installed() {
+                test_support::require!(program QEMU);
+                super::$test(QEMU);
             }
 
             #[test]
-            fn debian13() {
-                if let Some(directory) = crate::qemu::debian13("qemu") {
-                    super::$test(directory.join(crate::qemu::QEMU).to_str().unwrap());
-                }
+            #[ignore = $tier]
+            fn $debian13() {
+                let directory = test_support::require!("qemu-10", crate::qemu::debian13("qemu"));
+                super::$test(directory.join(QEMU).to_str().unwrap());
             }
         }
-    )+};
+    };
 }
 
 mod lifecycle;
@@ -33,25 +41,14 @@ use std::process::{Command, Stdio};
 
 const QEMU: &str = "qemu-system-x86_64";
 
-fn installed() -> Option<&'static str> {
-    let found = Command::new(QEMU).arg("--version").output();
-    if found.is_err() {
-        eprintln!("SKIPPED: install qemu-system-x86");
-    }
-    found.is_ok().then_some(QEMU)
-}
-
 /// The directory that `.ci/debian13 PART` has filled.
-fn debian13(part: &str) -> Option<PathBuf> {
+fn debian13(part: &str) -> Result<PathBuf, String> {
     let cache = env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
-    let found = cache
+    cache
         .or_else(|| Some(env::home_dir()?.join(".cache")))
         .map(|cache| cache.join("softmetal-debian13").join(part))
-        .filter(|directory| directory.join("installed").exists());
-    if found.is_none() {
-        eprintln!("SKIPPED: run `.ci/debian13 {part}`");
-    }
-    found
+        .filter(|directory| directory.join("installed").exists())
+        .ok_or_else(|| format!("run `.ci/debian13 {part}`"))
 }
 
 fn command(program: &str, arguments: &[&str]) -> Command {

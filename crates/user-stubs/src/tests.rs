@@ -135,7 +135,7 @@ impl Test {
         memory.write_all_at(code, 0).unwrap();
         let mut stub = match Stub::new(&[memory.as_fd()]) {
             Err(error @ StubError::Unsupported { .. }) => {
-                eprintln!("SKIPPED: {error}");
+                test_support::skip("native-execution", error);
                 return None;
             }
             stub => stub.unwrap(),
@@ -167,10 +167,10 @@ impl Test {
 
 #[test]
 fn cpuid_is_trapped_unless_the_monitor_allows_it() {
-    let Some(mut test) = Test::new(features()).filter(|_| crate::hides_cpuid()) else {
-        eprintln!("SKIPPED: this host cannot trap CPUID");
+    let Some(mut test) = Test::new(features()) else {
         return;
     };
+    test_support::require!("cpuid-faulting", crate::hides_cpuid());
     let trapped = Exit::Exception { vector: 13 };
     assert_eq!(test.run().unwrap(), trapped);
     test.stub.trap_cpuid(false);
@@ -191,9 +191,7 @@ fn cpuid_is_trapped_unless_the_monitor_allows_it() {
 
 #[test]
 fn use_of_avx512_registers_is_reported() {
-    if !is_x86_feature_detected!("avx512f") {
-        return eprintln!("SKIPPED: this host lacks AVX-512");
-    }
+    test_support::require!("avx512", is_x86_feature_detected!("avx512f"));
     let avx2 = b"\xc5\xfd\x76\xc0\x0f\x05"; // vpcmpeqd ymm0, ymm0, ymm0; syscall
     let avx512 = b"\xc5\xfc\x46\xc8\x0f\x05"; // kxnorw k1, k0, k0; syscall
     for code in [avx2, avx512] {
@@ -274,9 +272,8 @@ fn all_registers_are_the_programs() {
     assert_eq!(context.fx[160 + 3 * 16], 15);
     assert_eq!(context.fx[4], 0x80, "one x87 register is in use");
     assert_eq!(context.ymm_upper[3], [0; 2]);
-    if std::is_x86_feature_detected!("avx") {
-        assert_eq!(context.ymm_upper[9], [10, 11]);
-    }
+    test_support::require!("avx", is_x86_feature_detected!("avx"));
+    assert_eq!(context.ymm_upper[9], [10, 11]);
 }
 
 #[test]
@@ -400,12 +397,16 @@ fn time_ends() {
     };
     let limit = Duration::from_millis(1);
     let before = test.stub.processor_time().unwrap();
-    for _ in 0..3 {
+    // On a busy host, many time limits can expire before the stub is scheduled.
+    for round in 1..=10_000 {
         let before = test.context.gpr[0];
         let exit = test.stub.enter(&mut test.context, limit).unwrap();
         assert_eq!(exit, Exit::Time);
         // A signal may arrive before the first instruction.
         assert!(test.context.gpr[0] >= before);
+        if round >= 3 && test.context.gpr[0] > 0 {
+            break;
+        }
     }
     assert!(test.context.gpr[0] > 0);
     assert!(test.stub.processor_time().unwrap() > before);

@@ -107,9 +107,7 @@ fn attributes_of_the_user_are_set_listed_and_removed() {
         }
         client.clunk(new)
     };
-    if set(b"user.colour", b"green", 5) == Err(OPNOTSUPP) {
-        return; // The file system of this host has none.
-    }
+    test_support::require!("xattr", set(b"user.colour", b"green", 5) != Err(OPNOTSUPP));
     set(b"user.shape", b"round", 5).unwrap();
     assert_eq!(
         set(b"user.shape", b"ro", 5),
@@ -151,6 +149,7 @@ fn the_file_system_is_described() {
 
 /// A sandbox often has only one user. `chown` to another then fails with `EINVAL`, not `EPERM`.
 #[test]
+#[ignore = "system test"]
 fn a_user_that_the_host_does_not_know_makes_files_too() {
     const INSIDE: &str = "IN_A_SMALL_USER_NAMESPACE";
     if std::env::var_os(INSIDE).is_some() {
@@ -165,16 +164,14 @@ fn a_user_that_the_host_does_not_know_makes_files_too() {
         return;
     }
     let alone = ["-U", "--map-user=1000"];
-    let unshare = |arguments: &[&str]| Command::new("unshare").args(alone).args(arguments).output();
-    if !unshare(&["true"]).is_ok_and(|output| output.status.success()) {
-        eprintln!("skipped: this host makes no user namespace");
-        return;
-    }
+    test_support::require!(program "unshare");
+    let probe = Command::new("unshare").args(alone).arg("true").output();
+    test_support::require!("user-namespaces", probe.unwrap().status.success());
     let test = "attributes::a_user_that_the_host_does_not_know_makes_files_too";
     let output = Command::new("unshare")
         .args(alone)
         .arg(std::env::current_exe().unwrap())
-        .args(["--exact", test])
+        .args(["--include-ignored", "--exact", test])
         .env(INSIDE, "1")
         .output()
         .unwrap();

@@ -60,9 +60,8 @@ fn every_kind_of_file_can_be_given_away_and_taken_back() {
 fn an_owner_survives_a_restart_a_rename_and_a_chmod() {
     let mut client = Client::new();
     let flags = rustix::fs::XattrFlags::empty();
-    if rustix::fs::setxattr(client.folder.path(), "user.test", b"1", flags).is_err() {
-        return eprintln!("SKIPPED: the temporary directory has no extended attributes");
-    }
+    let probe = rustix::fs::setxattr(client.folder.path(), "user.test", b"1", flags);
+    test_support::require!("xattr", probe);
     restart(&mut client);
     fs::write(client.path("old"), "").unwrap();
     assert_eq!(owner(&mut client, "old"), (70, 71));

@@ -54,7 +54,7 @@ fn header_data_and_status_may_be_cut_anywhere() {
 }
 
 #[test]
-fn long_requests_are_moved_in_pieces() {
+fn large_requests_are_moved_in_pieces() {
     let memory = memory();
     let mut machine = Machine::new(&memory, BlkConfig::new(2048));
     machine.disk.bytes = (0..2048 * SECTOR)

@@ -171,9 +171,8 @@ fn only_extended_attributes_of_users_are_visible() {
     let mut share = Share::new();
     let node = share.find("d a").unwrap();
     assert_eq!(share.ask(22, node, &[99], "security.capability"), Err(95));
-    if setxattr(share.path.join("d/a"), "user.x", b"abc", XattrFlags::CREATE).is_err() {
-        return eprintln!("SKIPPED: the temporary folder has no extended attributes");
-    }
+    let probe = setxattr(share.path.join("d/a"), "user.x", b"abc", XattrFlags::CREATE);
+    test_support::require!("xattr", probe);
     assert_eq!(share.ask(22, node, &[99], "user.x").unwrap(), b"abc");
     assert_eq!(word(&share.ask(22, node, &[0], "user.x").unwrap(), 0), 3);
     assert_eq!(share.ask(22, node, &[2], "user.x"), Err(34), "ERANGE");

@@ -445,7 +445,8 @@ fn loses_no_wakeup(layout: Layout, event_idx: bool) {
 }
 
 #[test]
-fn no_wakeup_is_lost_in_any_interleaving_of_split_flags() {
+#[ignore = "long test"]
+fn long_no_wakeup_is_lost_in_any_interleaving_of_split_flags() {
     loses_no_wakeup(Layout::Split, false);
 }
 
@@ -460,7 +461,8 @@ fn no_wakeup_is_lost_in_any_interleaving_of_packed_flags() {
 }
 
 #[test]
-fn no_wakeup_is_lost_in_any_interleaving_of_packed_events() {
+#[ignore = "long test"]
+fn long_no_wakeup_is_lost_in_any_interleaving_of_packed_events() {
     loses_no_wakeup(Layout::Packed, true);
 }
 

@@ -34,22 +34,6 @@ fn make() -> (Vec<u8>, Vec<u8>) {
     (whole, writer.finish().unwrap().1)
 }
 
-/// Creates the files, if they do not exist.
-#[test]
-#[ignore = "they are made once"]
-fn make_files() {
-    let (whole, child) = make();
-    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data");
-    for (name, bytes) in [("v1.snapshot", whole), ("v1-child.snapshot", child)] {
-        let path = format!("{folder}/{name}");
-        assert!(
-            std::fs::metadata(&path).is_ok_and(|file| file.len() == 0),
-            "{path} is there"
-        );
-        std::fs::write(path, bytes).unwrap();
-    }
-}
-
 /// This test may be changed together with the writer.
 #[test]
 fn the_writer_still_makes_the_same_files() {

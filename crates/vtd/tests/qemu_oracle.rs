@@ -31,8 +31,7 @@ struct Qemu {
 }
 
 impl Qemu {
-    /// Returns `None` if QEMU is not installed.
-    fn start() -> Option<Self> {
+    fn start() -> Self {
         let directory = tempfile::tempdir().unwrap();
         // At the reset vector: cli and hlt in a loop.
         let mut rom = vec![0xf4; 0x1_0000];
@@ -51,7 +50,7 @@ impl Qemu {
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
             .spawn()
-            .ok()?;
+            .unwrap();
         let input = process.stdin.take().unwrap();
         let output = BufReader::new(process.stdout.take().unwrap());
         let mut qemu = Self {
@@ -65,7 +64,7 @@ impl Qemu {
             qemu.command(&format!("outl 0xcf8 {address:#x}"));
             qemu.command(&format!("outl 0xcfc {value:#x}"));
         }
-        Some(qemu)
+        qemu
     }
 
     fn command(&mut self, line: &str) -> String {
@@ -128,22 +127,22 @@ const TABLE_COUNT: u64 = 6;
 const DATA: u64 = 0x40_0000;
 
 impl Pair {
-    fn start(seed: u64) -> Option<Self> {
-        let qemu = Qemu::start()?;
+    fn start(seed: u64) -> Self {
+        let qemu = Qemu::start();
         let mut capabilities = Capabilities::legacy();
         capabilities.host_address_bits = 48;
         capabilities.fault_records = 1;
         capabilities.features |= Features::COLLAPSE_FAULTS;
         capabilities.features -=
             Features::SNOOP_CONTROL | Features::INTERRUPT_REMAPPING | Features::EXTENDED_INTERRUPTS;
-        Some(Self {
+        Self {
             ours: Guest::new(capabilities),
             qemu,
             random: seed,
             step: 0,
             buffer: 0,
             last: String::new(),
-        })
+        }
     }
 
     /// Marsaglia's xorshift64.
@@ -432,15 +431,14 @@ impl Pair {
 }
 
 #[test]
+#[ignore = "system test"]
 fn qemu_translates_as_we_do() {
     let scenarios = std::env::var("VTD_STEPS").ok();
     let scenarios = scenarios
         .and_then(|steps| steps.parse().ok())
         .unwrap_or(300);
-    let Some(mut pair) = Pair::start(0x9e37_79b9_7f4a_7c15) else {
-        eprintln!("skipped: there is no qemu-system-x86_64 here");
-        return;
-    };
+    test_support::require!(program "qemu-system-x86_64");
+    let mut pair = Pair::start(0x9e37_79b9_7f4a_7c15);
     for page in 0..4_u64 {
         for (small, offset) in [(0, 0), (0x1000, 8)] {
             let at = DATA + page * 0x20_0000 + small + offset;
@@ -489,11 +487,10 @@ fn qemu_translates_as_we_do() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn qemu_runs_the_queue_as_we_do() {
-    let Some(mut pair) = Pair::start(0x2545_f491_4f6c_dd1d) else {
-        eprintln!("skipped: there is no qemu-system-x86_64 here");
-        return;
-    };
+    test_support::require!(program "qemu-system-x86_64");
+    let mut pair = Pair::start(0x2545_f491_4f6c_dd1d);
     pair.set_quad(IQA, QUEUE);
     pair.command(QIE, 0);
     let mut errors = 0;

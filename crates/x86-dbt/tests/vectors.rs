@@ -21,13 +21,7 @@ const XCR0: u64 = 7;
 /// A processor with x86-64-v3; prints a message if the host does not support it.
 fn cpuid() -> Option<Cpuid> {
     let plain = Cpuid::new(Vendor::Amd, Features::ALL, 1_000_000_000);
-    match plain.with_x86_64_v3() {
-        Ok(cpuid) => Some(cpuid),
-        Err(lacks) => {
-            eprintln!("SKIPPED: {lacks}");
-            None
-        }
-    }
+    Some(test_support::require!("avx2", plain.with_x86_64_v3()))
 }
 
 /// 64-bit code with AVX enabled.

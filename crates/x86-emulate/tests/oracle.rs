@@ -180,13 +180,7 @@ fn segment(selector: u16) -> Segment {
 fn random_instructions_end_as_on_the_host() {
     let mut emulator = Emulator::new().unwrap();
     let cases = run::cases(Effort::from_environment(1));
-    let report = match run::compare_cases(&mut emulator, cases) {
-        Ok(report) => report,
-        Err(reason) => {
-            eprintln!("SKIPPED: the host's processor cannot be stepped here: {reason}");
-            return;
-        }
-    };
+    let report = test_support::require!("single-step", run::compare_cases(&mut emulator, cases));
     eprintln!("{} cases of {} forms", report.cases, report.forms.len());
     report.assert_agreement();
     assert!(report.forms.len() > 1500, "{} forms", report.forms.len());

@@ -192,9 +192,7 @@ impl Host {
     /// Opens KVM and tests its handling of an interrupt; returns `None` and prints the reason if
     /// KVM is not available.
     pub(crate) fn open() -> Option<Self> {
-        let kvm = Kvm::new()
-            .inspect_err(|error| eprintln!("skipped: no /dev/kvm to compare with: {error}"))
-            .ok()?;
+        let kvm = test_support::require!("kvm", Kvm::new());
         let mut host = Self {
             kvm,
             keeps_in_service: true,

@@ -1,7 +1,7 @@
-//! Files for disks, and QEMU's tools for comparison.
+//! Files for disks.
 
 use std::path::PathBuf;
-use std::process::Command;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tempfile::TempDir;
 
@@ -10,6 +10,7 @@ pub(crate) struct Folder(TempDir);
 
 impl Folder {
     pub(crate) fn new() -> Self {
+        exclude_other_tests();
         Self(tempfile::tempdir().unwrap())
     }
 
@@ -24,6 +25,17 @@ impl Folder {
     }
 }
 
+/// Holds a mutex until the test's thread ends. A child process shares all file locks until its
+/// `exec`, so one test's child could keep an image locked that another test has closed.
+fn exclude_other_tests() {
+    static MUTEX: Mutex<()> = Mutex::new(());
+    thread_local! {
+        static GUARD: MutexGuard<'static, ()> =
+            MUTEX.lock().unwrap_or_else(PoisonError::into_inner);
+    }
+    GUARD.with(|_| ());
+}
+
 /// Sectors that begin with their own number.
 pub(crate) fn sectors(count: u32) -> Vec<u8> {
     let sector = |number: u32| {
@@ -32,13 +44,4 @@ pub(crate) fn sectors(count: u32) -> Vec<u8> {
         sector
     };
     (0..count).flat_map(sector).collect()
-}
-
-/// Returns whether a tool of QEMU is installed. If not, prints a message, and the test is skipped.
-pub(crate) fn has(tool: &str) -> bool {
-    let found = Command::new(tool).arg("--version").output().is_ok();
-    if !found {
-        eprintln!("skipped: {tool} is not installed");
-    }
-    found
 }

@@ -19,9 +19,7 @@ pub(crate) struct Guest {
 impl Guest {
     /// Returns `None`, and prints the reason to stderr, if KVM is not available.
     pub(crate) fn new(memory: &GuestMemoryMmap, maxphyaddr: Option<u8>) -> Option<Self> {
-        let kvm = Kvm::new()
-            .map_err(|error| eprintln!("skipped: no /dev/kvm: {error}"))
-            .ok()?;
+        let kvm = test_support::require!("kvm", Kvm::new());
         let vm = kvm.create_vm().unwrap();
         for (slot, region) in (0..).zip(memory.iter()) {
             let host = region.get_host_address(MemoryRegionAddress(0)).unwrap();

@@ -35,7 +35,7 @@ pub(crate) fn huge_memory() -> GuestMemoryMmap {
         // SAFETY: the mapping has this length, and the advice does not change its contents.
         let advised = unsafe { madvise(region.as_ptr().cast(), length, Advice::LinuxHugepage) };
         if let Err(error) = advised {
-            eprintln!("the kernel has no huge pages: {error}");
+            test_support::skip("huge-pages", error);
         }
     }
     memory

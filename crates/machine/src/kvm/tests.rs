@@ -38,13 +38,8 @@ fn run(code: &[u8], start: &StartState, chipset: Chipset, controllers: Controlle
     let ram = allocate_ram(1 << 20).unwrap();
     write_boot_tables(&ram).unwrap();
     ram.write_slice(code, GuestAddress(CODE)).unwrap();
-    let mut engine = match KvmEngine::new(&ram, start, chipset, controllers) {
-        Ok(engine) => engine,
-        Err(error) => {
-            eprintln!("skipped: {error}: {:?}", std::error::Error::source(&error));
-            return None;
-        }
-    };
+    let engine = KvmEngine::new(&ram, start, chipset, controllers);
+    let mut engine = test_support::require!("kvm", engine);
     let output = Shared::default();
     let mut board = Board::new(BoardConfig {
         chipset,

@@ -13,13 +13,7 @@ const IN_PACKAGE: &str = "usr/share/gocode/src/go.etcd.io/etcd/raft";
 pub(crate) fn scripts(kind: &str) -> Vec<Script> {
     let folder = match env::var_os("ETCD_SCRIPTS") {
         Some(folder) => PathBuf::from(folder),
-        None => match download() {
-            Ok(folder) => folder,
-            Err(reason) => {
-                eprintln!("skipped: no {PACKAGE}, so etcd's {kind} is not run: {reason}");
-                return Vec::new();
-            }
-        },
+        None => test_support::require!("debian-packages", download()),
     };
     let files = fs::read_dir(folder.join(kind)).expect("the scripts' folder");
     let paths = files.map(|file| file.expect("a file").path());

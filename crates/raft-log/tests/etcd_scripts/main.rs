@@ -16,6 +16,7 @@ mod server;
 use fetch::scripts;
 
 #[test]
+#[ignore = "system test"]
 fn etcd_counts_majorities_the_same() {
     for script in scripts("quorum/testdata") {
         quorum::run(&script);
@@ -23,6 +24,7 @@ fn etcd_counts_majorities_the_same() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn etcd_changes_memberships_to_the_same() {
     for script in scripts("confchange/testdata") {
         changes::run(&script);
@@ -30,6 +32,7 @@ fn etcd_changes_memberships_to_the_same() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn etcd_clusters_end_up_in_the_same_state() {
     let failed: Vec<_> = scripts("testdata")
         .iter()

@@ -121,9 +121,7 @@ fn userfaultfd_fills_a_discarded_page() {
     let (vm, mut vcpu) = reader();
     // SAFETY: the call has no conditions.
     let fd = unsafe { libc::syscall(libc::SYS_userfaultfd, libc::O_CLOEXEC | USER_MODE_ONLY) };
-    if fd < 0 {
-        return eprintln!("SKIPPED: this host has no userfaultfd");
-    }
+    test_support::require!("userfaultfd", fd >= 0);
     let file = owned(fd.try_into().unwrap());
     let control = |code, words: &mut [usize]| {
         // SAFETY: each request gets its structure.

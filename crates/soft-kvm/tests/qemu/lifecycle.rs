@@ -11,21 +11,18 @@ const PC: &str = "-M pc -smp 2 -device virtio-balloon";
 const Q35_MEMFD: &str = "-M q35,memory-backend=ram -cpu host -smp 2 -device virtio-balloon \
     -object memory-backend-memfd,id=ram,size=256M,share=on";
 
-on_each_qemu!(
-    linux_survives_each_operation,
-    long_linux_survives_each_operation_on_q35_with_memfd,
-    long_linux_restarts_in_each_way
-);
+on_each_qemu!(system: linux_survives_each_operation);
+on_each_qemu!(long: linux_survives_each_operation_on_q35_with_memfd, linux_restarts_in_each_way);
 
 fn linux_survives_each_operation(qemu: &str) {
     each_operation(qemu, PC);
 }
 
-fn long_linux_survives_each_operation_on_q35_with_memfd(qemu: &str) {
+fn linux_survives_each_operation_on_q35_with_memfd(qemu: &str) {
     each_operation(qemu, Q35_MEMFD);
 }
 
-fn long_linux_restarts_in_each_way(qemu: &str) {
+fn linux_restarts_in_each_way(qemu: &str) {
     let Some(linux) = Linux::new(qemu) else {
         return;
     };
@@ -104,7 +101,7 @@ fn migrate(mut source: Vm, mut target: Vm, is_postcopy: bool) -> Vm {
         .request("migrate-set-capabilities", &capabilities)
         .unwrap();
     if answer.to_string().contains("Postcopy is not supported") && !has_userfaultfd() {
-        eprintln!("SKIPPED: post-copy needs userfaultfd: {answer}");
+        test_support::skip("userfaultfd", &answer);
         return source;
     }
     assert!(answer["error"].is_null(), "{answer}");
@@ -147,14 +144,12 @@ fn await_migration(vm: &mut Vm, wanted: &str) {
 }
 
 fn snapshot(linux: &Linux, vm: &mut Vm) {
+    test_support::require!(program "qemu-img");
     let created = Command::new("qemu-img")
         .args(["create", "-qf", "qcow2", "state", "1M"])
         .current_dir(&linux.directory)
         .status();
-    let Ok(created) = created else {
-        return eprintln!("SKIPPED: savevm needs qemu-utils");
-    };
-    assert!(created.success());
+    assert!(created.unwrap().success());
     vm.qmp(
         "blockdev-add",
         &json!({

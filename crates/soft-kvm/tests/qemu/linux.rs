@@ -18,10 +18,7 @@ pub(super) struct Linux {
 impl Linux {
     /// `None` if the test must be skipped.
     pub(super) fn new(qemu: &str) -> Option<Self> {
-        if !debian::has_apt() {
-            eprintln!("SKIPPED: the guest's kernel needs apt");
-            return None;
-        }
+        test_support::require!("debian-packages", debian::has_apt());
         let files = debian::obtain(Flavour::Cloud, None).unwrap();
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path().join("root");

@@ -45,10 +45,10 @@ const TRIPLE_FAULT: &[u8] = &[
 ];
 
 on_each_qemu!(
-    firmware_boots_or_the_option_is_refused,
-    halt_and_triple_fault_end_with_a_reset,
-    long_linux_boots_with_each_option
+    system: firmware_boots_or_the_option_is_refused,
+    halt_and_triple_fault_end_with_a_reset
 );
+on_each_qemu!(long: linux_boots_with_each_option);
 
 /// Starts a boot sector that prints and then runs `code`.
 fn start_sector(qemu: &str, options: &str, code: &[u8]) -> Result<Vm, String> {
@@ -97,7 +97,7 @@ fn halt_and_triple_fault_end_with_a_reset(qemu: &str) {
     }
 }
 
-fn long_linux_boots_with_each_option(qemu: &str) {
+fn linux_boots_with_each_option(qemu: &str) {
     let Some(linux) = Linux::new(qemu) else {
         return;
     };

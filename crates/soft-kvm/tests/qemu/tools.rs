@@ -6,13 +6,10 @@ use std::process::{Command, Stdio};
 
 /// Runs a script of `tools/`, which must print all of `expected`.
 fn assert_prints(script: &str, expected: &[&str]) {
-    let Some(root) = super::debian13("tools") else {
-        return;
-    };
+    let root = test_support::require!("debian13-tools", super::debian13("tools"));
+    test_support::require!(program "unshare");
     let probe = Command::new("unshare").args(["--mount", "true"]).output();
-    if !probe.is_ok_and(|probe| probe.status.success()) {
-        return eprintln!("SKIPPED: entering Debian 13's root directory needs root");
-    }
+    test_support::require!("root", probe.unwrap().status.success());
     let output = Command::new("unshare")
         .args(["--mount", "--net", "--pid", "--kill-child"])
         .arg(concat!(
@@ -34,27 +31,32 @@ fn assert_prints(script: &str, expected: &[&str]) {
 }
 
 #[test]
+#[ignore = "long test"]
 fn long_libguestfs_writes_a_file_system() {
     assert_prints("libguestfs.sh", &["kvm-clock", "written by the appliance"]);
 }
 
 #[test]
+#[ignore = "long test"]
 fn long_libvirt_saves_and_restores_a_session_domain() {
     assert_prints("libvirt.sh", &["kvm-clock", "restored 42"]);
 }
 
 #[test]
+#[ignore = "long test"]
 fn long_virtme_ng_runs_on_virtiofsd() {
     assert_prints("virtme-ng.sh", &["kvm-clock", " / virtiofs"]);
 }
 
 #[test]
+#[ignore = "long test"]
 fn long_mkosi_boots_an_image() {
     assert_prints("mkosi.sh", &["kvm-clock"]);
 }
 
 /// Hyperlight has no emulator to fall back to.
 #[test]
+#[ignore = "long test"]
 fn long_hyperlight_restores_a_snapshot() {
     assert_prints("hyperlight.py", &["changed 8", "restored 7"]);
 }

@@ -32,14 +32,13 @@ fn step([leads, follows]: &mut [Guest; 2]) -> Result<(), Divergence> {
 /// Wherever the leading host is lost, the other has the same disk with an intact file system.
 /// `LOG_POINTS=1000` tries more points.
 #[test]
-fn both_disks_are_the_same_at_any_point_of_the_log() {
+#[ignore = "long test"]
+fn long_disks_match_at_every_log_position() {
     let folder = tempfile::tempdir().unwrap();
     let [first, here, there, lost] =
         ["first", "here", "there", "lost"].map(|name| folder.path().join(name));
-    if !debian::has_apt() || ext4::make(&first, 16).is_err() {
-        eprintln!("skipped: there is no apt or no mke2fs");
-        return;
-    }
+    test_support::require!("debian-packages", debian::has_apt());
+    test_support::require!("mke2fs", ext4::make(&first, 16));
     for file in [&here, &there] {
         fs::copy(&first, file).unwrap();
     }

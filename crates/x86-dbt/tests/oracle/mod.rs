@@ -125,10 +125,8 @@ fn two_runs_of_every_form_on_the_host_agree() {
     let mut endings = BTreeMap::new();
     for batch in cases.chunks(512) {
         let states: Vec<&State> = batch.iter().map(|(_, state)| &**state).collect();
-        let (Ok(first), Ok(second)) = (host::run(&states), host::run(&states)) else {
-            eprintln!("SKIPPED: the host's processor cannot be stepped here");
-            return;
-        };
+        let first = test_support::require!("single-step", host::run(&states));
+        let second = test_support::require!("single-step", host::run(&states));
         for (state, (first, second)) in states.iter().zip(first.iter().zip(&second)) {
             let found = compare::differences(state, first, second);
             assert!(
@@ -221,6 +219,7 @@ fn the_host_has_the_segments_that_cases_use() {
     let ldt = if host::offers_ldt() {
         &segments::LDT[..]
     } else {
+        test_support::skip("ldt", "for its descriptors");
         &[]
     };
     for segment in segments::GDT[2..].iter().chain(ldt) {
@@ -230,13 +229,8 @@ fn the_host_has_the_segments_that_cases_use() {
             state.len = 3;
             host::run(&[&state]).map(|mut outcomes| outcomes.remove(0))
         });
-        let (rights, limit) = match (rights, limit) {
-            (Ok(rights), Ok(limit)) => (rights.gpr[0], limit.gpr[2]),
-            (Err(reason), _) | (_, Err(reason)) => {
-                skipping(Err(reason));
-                return;
-            }
-        };
+        let rights = test_support::require!("single-step", rights).gpr[0];
+        let limit = test_support::require!("single-step", limit).gpr[2];
         assert_eq!(
             rights & 0xf0_ff00,
             segment.descriptor() >> 32 & 0xf0_ff00,
@@ -252,11 +246,5 @@ fn compared(subject: &mut dyn Subject, effort: Effort) -> Option<Report> {
 
 /// Returns `None` and prints a message if the host cannot be used as an oracle.
 fn skipping(result: Result<Report, Unavailable>) -> Option<Report> {
-    match result {
-        Ok(report) => Some(report),
-        Err(reason) => {
-            eprintln!("SKIPPED: the host's processor cannot be stepped here: {reason}");
-            None
-        }
-    }
+    Some(test_support::require!("single-step", result))
 }

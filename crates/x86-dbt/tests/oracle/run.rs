@@ -156,9 +156,7 @@ pub(crate) fn modes() -> &'static [Mode] {
     if host::offers_ldt() {
         return &ALL;
     }
-    eprintln!(
-        "SKIPPED: 16-bit code and segments with limits, since the kernel does not offer an LDT"
-    );
+    test_support::skip("ldt", "for 16-bit code and segments with limits");
     &ALL[..2]
 }
 

@@ -168,13 +168,8 @@ mod tests {
         ];
         let ram = GuestMemoryMmap::<()>::from_ranges(&regions).unwrap();
         ram.write_obj(1_u64, GuestAddress(0x5000)).unwrap();
-        let log = match SoftDirty::start(&GuestRam::new(&ram).unwrap()) {
-            Ok(log) => log,
-            Err(error) => {
-                eprintln!("SKIPPED: a kernel without soft-dirty bits: {error}");
-                return;
-            }
-        };
+        let started = SoftDirty::start(&GuestRam::new(&ram).unwrap());
+        let log = test_support::require!("soft-dirty", started);
         log.take().unwrap();
         assert!(log.take().unwrap().is_empty());
         for address in [0x3ff8, 0x1f_f000, (1 << 32) + 0x3000] {

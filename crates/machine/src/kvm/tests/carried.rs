@@ -112,10 +112,8 @@ impl Machine {
     /// `None`, said aloud, where the host has no KVM that is like our processor.
     fn kvm(chipset: Chipset) -> Option<Self> {
         let (ram, start) = (allocate_ram(MEMORY).unwrap(), StartState::linux_64(CODE));
-        if let Err(error) = KvmEngine::portable(&ram, &start, chipset, CpuModel::Default) {
-            eprintln!("skipped: {error}");
-            return None;
-        }
+        let probe = KvmEngine::portable(&ram, &start, chipset, CpuModel::Default);
+        test_support::require!("kvm", probe.map(drop));
         Some(Self::new(chipset, |ram, start| {
             let engine = KvmEngine::portable(ram, start, chipset, CpuModel::Default);
             Engine::Kvm(Box::new(engine.unwrap()))
@@ -205,13 +203,8 @@ fn kvm_what_is_saved_is_what_goes_on() {
 #[test]
 fn kvm_a_guest_that_sees_the_hosts_processor_stays_there() {
     let (ram, start) = (allocate_ram(MEMORY).unwrap(), StartState::linux_64(CODE));
-    let engine = match KvmEngine::new(&ram, &start, Chipset::Acpi, Controllers::Kernel) {
-        Ok(engine) => engine,
-        Err(error) => {
-            eprintln!("skipped: {error}");
-            return;
-        }
-    };
+    let engine = KvmEngine::new(&ram, &start, Chipset::Acpi, Controllers::Kernel);
+    let engine = test_support::require!("kvm", engine);
     let mut board = Board::new(BoardConfig::new(MEMORY, Box::new(std::io::sink())));
     let error = Engine::Kvm(Box::new(engine)).save(&mut board).unwrap_err();
     let expected = KvmStateError::Unlike.to_string();
@@ -227,13 +220,8 @@ fn kvm_a_machine_of_ours_finishes_there() {
     ours.run_until("two").unwrap();
     let saved = ours.save().unwrap();
     let (ram, start) = (saved.allocate_ram().unwrap(), StartState::reset());
-    let kvm = match KvmEngine::portable(&ram, &start, Chipset::Acpi, CpuModel::Default) {
-        Ok(kvm) => kvm,
-        Err(error) => {
-            eprintln!("skipped: {error}");
-            return;
-        }
-    };
+    let kvm = KvmEngine::portable(&ram, &start, Chipset::Acpi, CpuModel::Default);
+    let kvm = test_support::require!("kvm", kvm);
     let mut engine = Engine::Kvm(Box::new(kvm));
     let mut board = Board::new(BoardConfig::new(16 << 20, Box::new(std::io::sink())));
     engine.restore(&mut board, &saved).unwrap();

@@ -139,13 +139,8 @@ mod tests {
     use crate::cpu::cpuid::{Features, Vendor};
 
     fn cpuid(features: Features) -> Option<Cpuid> {
-        match Cpuid::new(Vendor::Amd, features, 0).with_x86_64_v3() {
-            Ok(cpuid) => Some(cpuid),
-            Err(lacks) => {
-                eprintln!("SKIPPED: {lacks}");
-                None
-            }
-        }
+        let plain = Cpuid::new(Vendor::Amd, features, 0);
+        Some(test_support::require!("avx2", plain.with_x86_64_v3()))
     }
 
     #[test]

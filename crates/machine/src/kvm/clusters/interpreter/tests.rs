@@ -357,13 +357,7 @@ fn kvm_random_programs_leave_the_same_with_clusters() {
                 KvmEngine::new(&ram, &start, Chipset::Legacy, Controllers::Board)
                     .map_err(Into::into)
             };
-            let mut engine = match engine {
-                Ok(engine) => engine,
-                Err(error) => {
-                    eprintln!("skipped: {error}: {:?}", std::error::Error::source(&error));
-                    return None;
-                }
-            };
+            let mut engine = test_support::require!("kvm", engine);
             let stop = engine.run(&mut board, Duration::from_secs(20)).unwrap();
             assert_eq!(stop, Stop::Outcome(Outcome::DebugExit(7)), "seed {seed}");
             Some((traces(&ram, &mut board), engine.cluster_counters()))
