@@ -12,6 +12,7 @@ mod nested;
 mod nested_model;
 mod rights;
 mod shadow;
+mod shadow_allocations;
 mod tlb;
 mod two_stages;
 mod vtd;

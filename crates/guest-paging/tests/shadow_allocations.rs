@@ -6,13 +6,9 @@ use std::cell::Cell;
 use guest_paging::shadow::{Config, Guest};
 use guest_paging::x86::{Access, AccessKind, Privilege};
 use guest_paging::{Gpa, Gva};
-use support::random::Random;
-use support::shadow_world::{FRAMES, Mode, World};
 
-mod support {
-    pub(crate) mod random;
-    pub(crate) mod shadow_world;
-}
+use crate::support::random::Random;
+use crate::support::shadow_world::{FRAMES, Mode, World};
 
 struct Counting;
 

@@ -1,14 +1,13 @@
 //! The faults that detectors find in a kernel of about twenty instructions, and correct code that
 //! they accept.
 
-mod common;
-
-use common::{ALLOCATOR, CODE, KFREE, KSIZE, MEMSET, MODULE, OBJECT, SIZE, kernel, put};
 use iced_x86::code_asm::*;
 use machine::kernel::Ram;
 use machine::{Machine, StartState};
 use race_finder::{Certainty, Detectors, Fault, Finding, Ran};
 use vm_memory::{Bytes, GuestAddress};
+
+use crate::common::{ALLOCATOR, CODE, KFREE, KSIZE, MEMSET, MODULE, OBJECT, SIZE, kernel, put};
 
 /// Runs a module that executes this code after it has freed an object.
 fn after_free(module: impl FnOnce(&mut CodeAssembler)) -> Ran {

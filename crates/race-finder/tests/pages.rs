@@ -1,11 +1,10 @@
 //! Freed pages, and unmapped addresses.
 
-mod common;
-
-use common::{CODE, MEMSET, MODULE, OBJECT, PAGES, kernel, put};
 use iced_x86::code_asm::*;
 use machine::{Machine, StartState};
 use race_finder::{Certainty, Detectors, Fault, Finding, Ran};
+
+use crate::common::{CODE, MEMSET, MODULE, OBJECT, PAGES, kernel, put};
 
 /// Functions of a kernel that only return.
 const FREE: u64 = 0x1_5000;

@@ -1,15 +1,14 @@
 //! Delay patches and landmarks, with made-up debug information.
 
-mod common;
-
 use std::process::Command;
 
-use common::{CODE, MODULE, kernel, put};
 use machine::{Machine, StartState};
 use race_finder::{
     Certainty, Fault, Finding, Landmark, Missing, Place, Report, Setting, SourceFile, SourceLine,
     Sources,
 };
+
+use crate::common::{CODE, MEMSET, MODULE, kernel, put};
 
 const SOURCE: &str = "\
 #ifdef NEVER
@@ -80,7 +79,7 @@ fn report(used: u64, freed: u64, module: &Module<'_>) -> Report {
         },
         certainty: Certainty::Certain,
         processor: 0,
-        stack: vec![common::MEMSET + 1, MODULE + used + 1],
+        stack: vec![MEMSET + 1, MODULE + used + 1],
         origin: Some((1, vec![MODULE + freed + 1])),
     };
     Report::new(&kernel("").1, &finding, &[], module)

@@ -1,14 +1,13 @@
 //! One processor frees an object that the other has just found to be in use.
 
-mod common;
-
 use std::sync::Arc;
 
-use common::{ALLOCATOR, CODE, KFREE, MODULE, OBJECT, kernel, put};
 use iced_x86::code_asm::*;
 use machine::{Machine, StartState, Turns};
 use race_finder::{Detectors, Fault, Finding, Next, Ran, Search};
 use vm_memory::{Bytes, GuestAddress};
+
+use crate::common::{ALLOCATOR, CODE, KFREE, MODULE, OBJECT, kernel, put};
 
 /// The start address of the second processor, and its endless loop.
 const START_UP: u64 = 0x8000;

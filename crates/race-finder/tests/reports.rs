@@ -1,14 +1,13 @@
 //! What is reported beside a fault: its other side, and functions that sleep.
 
-mod common;
-
 use std::sync::Arc;
 
-use common::{CODE, MODULE, kernel, put};
 use iced_x86::code_asm::*;
 use machine::{Machine, StartState};
 use race_finder::{Kernel, Next, Search};
 use vm_memory::{Bytes, GuestAddress};
+
+use crate::common::{CODE, MODULE, kernel, put};
 
 const PANIC: u64 = 0x1_5000;
 const SCHEDULE: u64 = 0x1_6000;

@@ -1,15 +1,14 @@
 //! A race like that of `loop`: the writer waits for a grace period between its two steps, which
 //! does not end while the reader's processor stands still.
 
-mod common;
-
 use std::sync::Arc;
 
-use common::{CODE, MODULE, kernel, put};
 use iced_x86::code_asm::*;
 use machine::{Machine, StartState};
 use race_finder::{Fault, Found, Kernel, Next, Search};
 use vm_memory::{Bytes, GuestAddress};
+
+use crate::common::{CODE, MODULE, kernel, put};
 
 const START_UP: u64 = 0x8000;
 const WRITER: u64 = 0x3000;

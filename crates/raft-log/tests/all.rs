@@ -1,5 +1,6 @@
 //! All tests in one program, so that shared code is compiled once.
 
+mod etcd_scripts;
 mod exam;
 mod model;
 mod mutations;

@@ -6,5 +6,6 @@ mod dirty;
 mod hostile;
 mod hotplug;
 mod lost_wakeups;
+mod no_allocation;
 mod suppression;
 mod virtio_queue_peer;

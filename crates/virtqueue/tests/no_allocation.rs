@@ -1,12 +1,11 @@
 //! Processing chains does not allocate, which is checked with a counting allocator.
 
-mod common;
-
 use std::alloc::{GlobalAlloc, Layout as Block, System};
 use std::cell::Cell;
 
-use common::{BUFFERS, config, device, indirect_driver, memory, segment};
 use virtqueue::{Layout, RingFeatures};
+
+use crate::common::{BUFFERS, config, device, indirect_driver, memory, segment};
 
 struct Counting;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use raft_log::{Membership, NodeId};
 
-use crate::script::{Script, Step, number};
+use super::script::{Script, Step, number};
 
 pub(crate) fn run(script: &Script) {
     let mut now = Membership::default();

@@ -11,11 +11,11 @@ use raft_log::{
     ProposeError, Raft, Snapshot,
 };
 
-use crate::changes::changed;
-use crate::compare::compare;
-use crate::reference::Reference;
-use crate::script::{Script, Step, number};
-use crate::server::{Server, TICK, Threads};
+use super::changes::changed;
+use super::compare::compare;
+use super::reference::Reference;
+use super::script::{Script, Step, number};
+use super::server::{Server, TICK, Threads};
 
 /// Our servers next to etcd's.
 #[derive(Default)]

@@ -2,9 +2,9 @@
 
 use raft_log::{Index, Mode, NodeId, Payload, Raft, Standing, Term};
 
-use crate::cluster::Cluster;
-use crate::reference::{Known, Reference, Said};
-use crate::script::{Step, number};
+use super::cluster::Cluster;
+use super::reference::{Known, Reference, Said};
+use super::script::{Step, number};
 
 /// Compares everything known of all servers, or of `ids`. Committed entries and membership are
 /// compared only for idle servers.

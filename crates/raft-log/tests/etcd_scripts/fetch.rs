@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
-use crate::script::Script;
+use super::script::Script;
 
 const PACKAGE: &str = "golang-etcd-server-dev";
 const IN_PACKAGE: &str = "usr/share/gocode/src/go.etcd.io/etcd/raft";

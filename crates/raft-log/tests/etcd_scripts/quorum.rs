@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use raft_log::{Membership, NodeId, Tally};
 
-use crate::script::{Script, Step, number};
+use super::script::{Script, Step, number};
 
 pub(crate) fn run(script: &Script) {
     for step in &script.steps {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raft_log::{Index, NodeId, Standing, Term};
 
-use crate::script::{Step, number};
+use super::script::{Step, number};
 
 /// One of etcd's servers. State that a quiet script hides is unknown.
 #[derive(Clone, Debug, Default)]

@@ -1,5 +1,4 @@
 //! A small guest memory with one queue, accessed from both sides.
-#![allow(dead_code, reason = "each test binary uses its part")]
 
 use virtqueue::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use virtqueue::{
