@@ -78,15 +78,6 @@ pub(crate) fn fails_on_a_full_disk(program: &str, arguments: &[&str]) {
     );
 }
 
-/// Whether Debian's kernels can be fetched; says so if not.
-pub(crate) fn has_apt() -> bool {
-    let found = Command::new("apt-get").arg("--version").output().is_ok();
-    if !found {
-        eprintln!("skipped: Debian's kernels need apt-get");
-    }
-    found
-}
-
 /// The cells of the first row of a printed table whose first cell starts with `name`.
 #[track_caller]
 pub(crate) fn cells<'a>(printed: &'a str, name: &str) -> Vec<&'a str> {

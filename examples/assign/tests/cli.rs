@@ -1,14 +1,15 @@
 //! A device in another process, as a user would try it.
 
-use crate::as_user::{ends_with, has_apt, succeed};
+use test_support::require;
+
+use crate::as_user::{ends_with, succeed};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_assign");
 
 #[test]
 fn the_guest_drives_a_device_in_another_process() {
-    if has_apt() {
-        succeed(PROGRAM, &["demo"]);
-    }
+    require!(program "apt-get");
+    succeed(PROGRAM, &["demo"]);
 }
 
 #[test]

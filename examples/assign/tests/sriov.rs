@@ -3,14 +3,13 @@
 use linux_guests::initramfs::{Addressing, RamDisk};
 use linux_guests::{Flavour, Net, debian};
 use machine::Machine;
+use test_support::require;
 
-use crate::as_user::{has_apt, succeed};
+use crate::as_user::succeed;
 
 #[test]
 fn linux_turns_virtual_functions_on() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let files = debian::obtain(Flavour::Cloud, Some(Net::Virtio)).unwrap();
     let busybox = std::fs::read(&files.busybox).unwrap();
     let initrd = RamDisk::new(&busybox, Addressing::Dhcp).with_network(&files.modules);
@@ -56,7 +55,6 @@ fn linux_turns_virtual_functions_on() {
 
 #[test]
 fn guests_of_the_guest_have_a_function_each() {
-    if has_apt() {
-        succeed(env!("CARGO_BIN_EXE_assign"), &["sriov"]);
-    }
+    require!(program "apt-get");
+    succeed(env!("CARGO_BIN_EXE_assign"), &["sriov"]);
 }

@@ -4,8 +4,9 @@
 use std::path::Path;
 
 use hound::{SampleFormat, WavReader, WavSpec, WavWriter};
+use test_support::require;
 
-use crate::common::{Ended, boot, has_apt};
+use crate::common::{Ended, boot};
 use crate::screen::picture;
 
 /// The guest's time is that of its instructions, so that a busy host changes nothing.
@@ -22,9 +23,7 @@ fn text(path: &Path) -> &str {
 
 #[test]
 fn what_aplay_plays_is_in_the_recording() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
     let (given, heard) = (
         folder.path().join("given.wav"),
@@ -72,9 +71,7 @@ fn what_aplay_plays_is_in_the_recording() {
 
 #[test]
 fn what_modetest_draws_is_in_the_picture() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("screen.png");
     // It draws until somebody presses a key. The monitor has a number that it is called by.

@@ -6,8 +6,9 @@ use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 
-use crate::common::{Ended, Given, boot, has_apt, run};
+use crate::common::{Ended, Given, boot, run};
 use linux_guests::{Flavour, debian};
+use test_support::require;
 
 /// A run whose commands read `input`.
 fn fed(arguments: &[&str], input: Vec<u8>) -> std::process::Output {
@@ -27,9 +28,7 @@ fn fed(arguments: &[&str], input: Vec<u8>) -> std::process::Output {
 
 #[test]
 fn boot_ends_with_the_code_of_the_commands() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
     let share = folder.path().to_str().unwrap();
     let tools = ["--share", share, "--host-tools"];
@@ -47,9 +46,7 @@ fn boot_ends_with_the_code_of_the_commands() {
 
 #[test]
 fn commands_find_the_programs_that_the_user_has() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let tools = Given::new("own-tool", b"#!/bin/sh\necho found\n");
     fs::set_permissions(tools.path(), fs::Permissions::from_mode(0o755)).unwrap();
     let path = std::env::var("PATH").unwrap();
@@ -67,9 +64,7 @@ fn commands_find_the_programs_that_the_user_has() {
 
 #[test]
 fn a_program_of_the_host_runs_as_it_does_here() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("file"), "read\n").unwrap();
     let script = "cat file -; printf '%s\\n' \"$TEXT\" \"$1\"; pwd; echo error >&2; echo written > new; exit 7";
@@ -96,9 +91,7 @@ fn a_program_of_the_host_runs_as_it_does_here() {
 
 #[test]
 fn a_kernel_of_ones_own_has_folders_and_a_user() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let package = debian::obtain(Flavour::Full, None).unwrap();
     let kernel = package.kernel.to_str().unwrap();
     let folder = tempfile::tempdir().unwrap();
@@ -146,9 +139,7 @@ fn a_kernel_of_ones_own_has_folders_and_a_user() {
 
 #[test]
 fn every_byte_comes_and_goes_as_it_is() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     // All bytes, and more of them than Linux keeps for a terminal.
     let input: Vec<u8> = (0..100_000_u32)
         .map(|at| (at.wrapping_mul(2_654_435_761) >> 24).to_le_bytes()[0])
@@ -167,9 +158,7 @@ fn every_byte_comes_and_goes_as_it_is() {
 
 #[test]
 fn output_and_errors_keep_their_order_in_one_file() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let (mut reader, writer) = std::io::pipe().unwrap();
     let commands = "for n in 1 2 3; do echo out $n; echo error $n >&2; done";
     let mut command = boot(&["--run", commands]);
@@ -185,9 +174,8 @@ fn output_and_errors_keep_their_order_in_one_file() {
 
 #[test]
 fn commands_run_in_the_system_of_a_disk_by_its_name() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
+    require!(program "mke2fs");
     let disk = Given::new("disk.img", &[]);
     let root = disk.folder().join("root");
     for folder in ["bin", "dev", "proc", "run", "sbin", "sys"] {
@@ -207,10 +195,7 @@ fn commands_run_in_the_system_of_a_disk_by_its_name() {
         .args(["-q", "-t", "ext4", "-L", "my-root", "-d"])
         .args([root.to_str().unwrap(), disk.path(), "32M"])
         .status();
-    if !made.is_ok_and(|status| status.success()) {
-        eprintln!("skipped: there is no mke2fs");
-        return;
-    }
+    assert!(made.unwrap().success());
     let written = format!("{},rw", disk.path());
     let on = |root: &str, commands: &str| -> Ended {
         run(&["--disk", &written, "--root", root, "--run", commands])
@@ -234,9 +219,7 @@ fn commands_run_in_the_system_of_a_disk_by_its_name() {
 
 #[test]
 fn drivers_of_file_systems_come_when_they_are_needed() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let disk = Given::new("disk.img", &vec![0; 8 << 20]);
     let disk = format!("{},snapshot", disk.path());
     let commands = "mkdosfs /dev/vda > /dev/null; mount /dev/vda /mnt; echo kept > /mnt/file; umount /mnt; \
@@ -252,10 +235,8 @@ fn drivers_of_file_systems_come_when_they_are_needed() {
 
 #[test]
 fn files_of_the_host_can_be_mapped_and_written() {
-    if !has_apt() || Command::new("python3").arg("--version").output().is_err() {
-        eprintln!("skipped: this needs apt and Python");
-        return;
-    }
+    require!(program "apt-get");
+    require!(program "python3");
     let file = Given::new("mapped", b"before");
     let folder = file.folder().to_str().unwrap();
     let map = "import mmap; file = open(\"mapped\", \"r+b\"); mmap.mmap(file.fileno(), 6)[:] = b\"after!\"";
@@ -267,9 +248,7 @@ fn files_of_the_host_can_be_mapped_and_written() {
 
 #[test]
 fn a_script_can_tell_the_guest_that_is_built_in() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     // An apt that knows of no packages.
     let folder = tempfile::tempdir().unwrap();
     let lists = folder.path().join("lists/partial");

@@ -3,7 +3,9 @@
 use std::fs;
 use std::process::Command;
 
-use crate::common::{Ended, has_apt};
+use test_support::require;
+
+use crate::common::Ended;
 
 const BOOT: &str = env!("CARGO_BIN_EXE_boot");
 
@@ -14,16 +16,14 @@ fn works(words: &[&str]) -> bool {
 
 #[test]
 fn make_has_the_same_verdict_in_gvisor() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
+    require!(program "runsc");
+    require!(program "make");
     // Releases before 2023 have only `ptrace`.
     let mut platforms = ["--platform=systrap", "--platform=ptrace"].into_iter();
     let gvisor = |platform| ["runsc", "--rootless", "--network=none", platform, "do"];
     let has_make = |platform: &_| works(&[&gvisor(*platform)[..], &["make", "-v"]].concat());
-    let Some(gvisor) = platforms.find(has_make).map(gvisor) else {
-        return eprintln!("SKIPPED: this needs gVisor and make: apt-get install runsc make");
-    };
+    let gvisor = require!("gvisor-sandbox", platforms.find(has_make).map(gvisor));
     let rules = "passes:\n\t@cat given && echo made > new && mkdir d && mv new d && cat d/new\n\
                  fails:\n\t@grep absent given\n";
     for (target, code, printed) in [("passes", 0, "given\nmade\n"), ("fails", 2, "")] {
@@ -45,18 +45,17 @@ fn make_has_the_same_verdict_in_gvisor() {
 
 #[test]
 fn a_container_without_rights_works_and_its_memory_limit_is_named() {
-    if !has_apt() {
-        return;
-    }
-    if !works(&[
+    require!(program "apt-get");
+    require!(program "unshare");
+    require!(program "setpriv");
+    let probe = [
         "unshare",
         "--mount",
         "setpriv",
         "--bounding-set=-all",
         "true",
-    ]) {
-        return eprintln!("SKIPPED: this needs root, unshare and setpriv");
-    }
+    ];
+    require!("root", works(&probe));
     // The packages must be in the cache, which is all that stays writable.
     assert!(works(&[BOOT, "--", "true"]));
     let cache = linux_guests::cache::directory().unwrap();

@@ -4,8 +4,9 @@ use std::fs;
 use std::path::Path;
 
 use serde_json::{Value, json};
+use test_support::require;
 
-use crate::common::{Ended, Given, boot, compile, has_apt, run};
+use crate::common::{Ended, Given, boot, compile, run};
 
 const PROGRAM: &str = r#"
 #include <dirent.h>
@@ -64,7 +65,8 @@ fn sections(file: &Path) -> Value {
 #[test]
 fn counts_are_exact_and_repeat_and_growth_is_named() {
     let given = Given::new("work.c", PROGRAM.as_bytes());
-    if !has_apt() || compile(&given, &["-O1", "-pthread"]).is_none() {
+    require!(program "apt-get");
+    if compile(&given, &["-O1", "-pthread"]).is_none() {
         return;
     }
     let folder = given.folder();
@@ -162,9 +164,7 @@ fn main() {
 
 #[test]
 fn cargo_builds_on_the_host_and_its_benchmarks_are_counted() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let given = Given::new("timed.rs", BENCH.as_bytes());
     let markers = concat!(env!("CARGO_MANIFEST_DIR"), "/../../crates/count-all");
     let manifest = format!(
@@ -198,9 +198,7 @@ fn cargo_builds_on_the_host_and_its_benchmarks_are_counted() {
 
 #[test]
 fn a_program_without_markers_is_counted_whole() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
     let dd = [
         "dd",

@@ -5,8 +5,9 @@ use std::path::Path;
 use std::process::Stdio;
 
 use linux_guests::{Flavour, debian};
+use test_support::require;
 
-use crate::common::{Given, boot, has_apt, run};
+use crate::common::{Given, boot, run};
 
 /// Whether these lines come one after the other.
 fn has_lines(out: &str, lines: &[&str]) -> bool {
@@ -16,9 +17,7 @@ fn has_lines(out: &str, lines: &[&str]) -> bool {
 
 /// What commands print in Debian's guest.
 fn printed(arguments: &[&str], commands: &str) -> Option<String> {
-    if !has_apt() {
-        return None;
-    }
+    require!(program "apt-get");
     let ended = run(&[arguments, &["--run", commands]].concat());
     assert_eq!(ended.code, Some(0), "{}\n{}", ended.out, ended.errors);
     Some(ended.out)
@@ -26,9 +25,7 @@ fn printed(arguments: &[&str], commands: &str) -> Option<String> {
 
 #[test]
 fn commands_typed_before_the_guest_is_up_arrive_whole() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let mut child = boot(&[])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -186,9 +183,7 @@ fn intels_timer_runs_at_the_crystals_rate() {
 
 #[test]
 fn a_guest_with_svm_has_a_kvm_of_its_own() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     // The guest has no network to get them by.
     debian::obtain(Flavour::Cloud, None).unwrap();
     let program = Path::new(env!("CARGO_BIN_EXE_boot"));

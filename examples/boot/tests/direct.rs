@@ -6,7 +6,9 @@ mod transparency;
 
 use std::process::Command;
 
-use crate::common::{Ended, Given, boot, compile, has_apt, run};
+use test_support::{require, skip};
+
+use crate::common::{Ended, Given, boot, compile, run};
 
 const NO_CPUID_FAULT: &str = "USER_STUBS_NO_CPUID_FAULT";
 
@@ -131,9 +133,7 @@ int main(void) {
 
 #[test]
 fn programs_do_what_they_do_on_the_host() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let given = Given::new("all.c", PROGRAM);
     let Some(program) = compile(&given, &["-O2", "-static", "-pthread", "-lm"]) else {
         return;
@@ -155,8 +155,7 @@ fn programs_do_what_they_do_on_the_host() {
     .unwrap()
     .into();
     if ended.code == Some(2) && ended.errors.contains("does not let a stub process") {
-        eprintln!("SKIPPED: {}", ended.errors);
-        return;
+        return skip("native-execution", &ended.errors);
     }
     assert_eq!(ended.out, expected, "{}", ended.errors);
     let count = |label| counter(&ended, label);
@@ -169,9 +168,7 @@ fn programs_do_what_they_do_on_the_host() {
 /// possible.
 #[test]
 fn host_programs_run_directly_unless_told_otherwise() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let given = Given::new("file", b"");
     let folder = given.folder().to_str().unwrap();
     let work = "i=0; while [ $i -lt 300000 ]; do i=$((i+1)); done; echo $i";
@@ -182,10 +179,7 @@ fn host_programs_run_directly_unless_told_otherwise() {
             .errors
             .contains("programs switched to native execution")
     };
-    if !has_run(&["--host-tools"]) {
-        eprintln!("SKIPPED: this host lets no programs run directly");
-        return;
-    }
+    require!("native-execution", has_run(&["--host-tools"]));
     assert!(!has_run(&["--host-tools", "--direct=off"]));
     assert!(!has_run(&["--host-tools", "--icount"]));
     assert!(!has_run(&[]), "they are the guest's own");
@@ -263,9 +257,7 @@ int main(void) {
 
 #[test]
 fn what_a_stub_cannot_keep_runs_in_the_translator() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let given = Given::new("awkward.c", AWKWARD);
     let Some(program) = compile(&given, &["-O1", "-static", "-mno-red-zone"]) else {
         return;
@@ -280,8 +272,7 @@ fn what_a_stub_cannot_keep_runs_in_the_translator() {
             .unwrap()
             .into();
         if ended.errors.contains("does not let a stub process") {
-            eprintln!("SKIPPED: {}", ended.errors);
-            return;
+            return skip("native-execution", &ended.errors);
         }
         assert_eq!(ended.out, expected, "{direct}: {}", ended.errors);
     }

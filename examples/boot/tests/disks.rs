@@ -6,18 +6,19 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::common::{Given, boot, has_apt, run};
+use test_support::require;
+
+use crate::common::{Given, boot, run};
 
 /// A disk of 64 MiB with an empty ext4, if the host can make one.
 fn formatted() -> Option<Given> {
+    require!(program "apt-get");
+    require!(program "mke2fs");
     let disk = Given::new("disk.img", &[]);
     let made = Command::new("mke2fs")
         .args(["-q", "-t", "ext4", disk.path(), "64M"])
         .status();
-    if !has_apt() || !made.is_ok_and(|status| status.success()) {
-        eprintln!("skipped: there is no apt or no mke2fs");
-        return None;
-    }
+    assert!(made.unwrap().success());
     Some(disk)
 }
 
@@ -75,9 +76,7 @@ fn a_guest_that_is_killed_keeps_what_it_had_synced() {
 /// Names of an old disk may be in Latin-1.
 #[test]
 fn files_may_have_names_that_are_no_text() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let own = Given::new("unused", &[]);
     let name = |bytes| own.folder().join(OsStr::from_bytes(bytes));
     let (disk, folder) = (name(b"M\xfcll.img"), name(b"M\xfcll"));
@@ -105,9 +104,7 @@ fn files_may_have_names_that_are_no_text() {
 
 #[test]
 fn the_entropy_device_feeds_linux() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let commands = "cat /sys/class/misc/hw_random/rng_current; head -c 100 /dev/hwrng | wc -c";
     let ended = run(&["--rng", "--icount", "--run", commands]);
     assert_eq!(ended.code, Some(0), "{ended:?}");

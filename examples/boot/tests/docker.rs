@@ -59,9 +59,9 @@ mod with_a_daemon {
     use linux_guests::{Flavour, debian};
     use rustix::process::{Pid, Signal, kill_process};
     use tempfile::TempDir;
+    use test_support::{require, skip};
 
     use super::*;
-    use crate::common::has_apt;
 
     /// A store with the image `box`, and two folders to work in.
     struct Setting(TempDir);
@@ -107,9 +107,7 @@ mod with_a_daemon {
 
     #[test]
     fn commands_share_a_daemon_that_stops_after_the_last() {
-        if !has_apt() {
-            return;
-        }
+        require!(program "apt-get");
         let setting = Setting::new();
         assert!(!setting.is_running());
         let script = "echo ready; exec cat";
@@ -154,9 +152,7 @@ mod with_a_daemon {
 
     #[test]
     fn published_ports_are_open_when_the_container_has_started() {
-        if !has_apt() {
-            return;
-        }
+        require!(program "apt-get");
         let setting = Setting::new();
         let kept = setting.run("one", &["env"]);
         assert!(kept.out.contains("export DOCKER_HOST='unix://"), "{kept:?}");
@@ -169,7 +165,7 @@ mod with_a_daemon {
         let has_ipv6 = TcpListener::bind("[::1]:0").is_ok();
         match has_ipv6 {
             true => published += &format!(" '[::1]:{free}:7'"),
-            false => eprintln!("SKIPPED: ports on ::1, as the host has no IPv6"),
+            false => skip("ipv6", "cannot listen on ::1"),
         }
         let script = format!(
             r#"for port in {published}; do

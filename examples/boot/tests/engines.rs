@@ -3,8 +3,9 @@
 use std::io::Write;
 use std::process::Stdio;
 
-use crate::common::{Ended, boot, has_apt, run};
+use crate::common::{Ended, boot, run};
 use linux_guests::{Flavour, Net, debian};
+use test_support::require;
 
 /// A run with something typed.
 fn typed(arguments: &[&str], text: &str) -> Ended {
@@ -34,13 +35,11 @@ const QUESTIONS: &str = "echo word: $word; echo count $(cat /count); ping -c 1 1
 /// KVM is that of a guest with SVM, so that this needs no hardware: the second run is inside it.
 #[test]
 fn a_running_guest_goes_on_on_kvm_and_comes_back() {
-    if !has_apt() {
-        return;
-    }
-    if let Err(error) = debian::obtain(Flavour::Full, Some(Net::Virtio)) {
-        eprintln!("skipped: no packages: {error:#}");
-        return;
-    }
+    require!(program "apt-get");
+    require!(
+        "debian-packages",
+        debian::obtain(Flavour::Full, Some(Net::Virtio))
+    );
     let folder = tempfile::tempdir().unwrap();
     let file = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
     let (first, last) = (file("first.vm"), file("last.vm"));

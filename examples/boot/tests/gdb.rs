@@ -3,6 +3,8 @@
 use std::io::{BufRead, BufReader, Lines};
 use std::process::{Child, ChildStderr, Command, Stdio};
 
+use test_support::require;
+
 use crate::common::{Given, boot, kernel};
 
 const CONNECT: &str = "set remotetimeout 100
@@ -52,10 +54,7 @@ struct Waiting {
 impl Waiting {
     /// `None` where there is no gdb.
     fn new(arguments: &[&str]) -> Option<Self> {
-        if Command::new("gdb").arg("--version").output().is_err() {
-            eprintln!("skipped: there is no gdb");
-            return None;
-        }
+        require!(program "gdb");
         let mut guest = boot(&[arguments, &["--gdb", "0"]].concat())
             .stdout(Stdio::null())
             .stderr(Stdio::piped())

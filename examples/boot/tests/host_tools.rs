@@ -2,7 +2,9 @@
 
 use std::process::Command;
 
-use crate::common::{Given, has_apt, run};
+use test_support::{require, skip};
+
+use crate::common::{Given, run};
 
 /// Names, attributes, links and contents, as the host's own programs print them.
 const LOOK: &str = "export LC_ALL=C
@@ -17,9 +19,7 @@ echo $(($(interrupts) - before))";
 
 #[test]
 fn they_are_the_same_by_9p_and_by_virtio_fs_which_caches_opens_and_misses() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let expected = Command::new("sh").args(["-c", LOOK]).output().unwrap();
     let expected = String::from_utf8(expected.stdout).unwrap();
     let given = Given::new("script", format!("{LOOK}\n{COUNT}").as_bytes());
@@ -30,7 +30,7 @@ fn they_are_the_same_by_9p_and_by_virtio_fs_which_caches_opens_and_misses() {
     ] {
         let ended = run(&[&share[..], &[direct, "--run", "sh script"]].concat());
         if ended.errors.contains("does not let a stub process") {
-            return eprintln!("SKIPPED: {}", ended.errors);
+            return skip("native-execution", &ended.errors);
         }
         let rest = ended.out.strip_prefix(&format!("{expected}{kind}\n"));
         let counted = rest.and_then(|rest| rest.trim().parse().ok());

@@ -8,20 +8,14 @@ use std::path::Path;
 use std::process::Command;
 use std::thread;
 
+use test_support::require;
+
 use crate::common::Ended;
 
 fn run(program: &Path, folder: &Path, arguments: &[&str]) -> Ended {
     let mut command = Command::new(program);
     let output = command.args(arguments).current_dir(folder).output();
     output.unwrap().into()
-}
-
-fn has(program: &str, package: &str) -> bool {
-    let is_there = Command::new(program).arg("--version").output().is_ok();
-    if !is_there {
-        eprintln!("SKIPPED: this needs {program}: apt-get install {package}");
-    }
-    is_there
 }
 
 /// Makes the package files in `out`, and returns the archive's path.
@@ -59,9 +53,8 @@ fn serve(status: &'static str, body: Vec<u8>) -> String {
 
 #[test]
 fn one_line_downloads_and_installs_the_archive() {
-    if !has("xz", "xz-utils") || !has("curl", "curl") {
-        return;
-    }
+    require!(program "xz");
+    require!(program "curl");
     let folder = tempfile::tempdir().unwrap();
     let here = folder.path();
     let archive = fs::read(here.join(pack(here))).unwrap();
@@ -80,9 +73,7 @@ fn one_line_downloads_and_installs_the_archive() {
 
 #[test]
 fn the_archive_is_installed_replaced_and_removed() {
-    if !has("xz", "xz-utils") {
-        return;
-    }
+    require!(program "xz");
     let folder = tempfile::tempdir().unwrap();
     let here = folder.path();
     let archive = &*pack(here);

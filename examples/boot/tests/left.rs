@@ -4,8 +4,9 @@
 use std::io::{Read, Write};
 use std::process::{Child, Stdio};
 
-use crate::common::{boot, has_apt, run};
+use crate::common::{boot, run};
 use rustix::pipe::fcntl_setpipe_size;
+use test_support::require;
 
 /// One that only waits, and one that ignores signals and keeps writing.
 const LEFT: [&str; 2] = [
@@ -26,9 +27,7 @@ fn started(arguments: &[&str]) -> Child {
 
 #[test]
 fn a_process_that_is_left_behind_costs_no_output() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     for left in LEFT {
         let commands = format!("{left} seq 1 20000; exit 3");
         for arguments in ways(&commands) {
@@ -54,9 +53,7 @@ fn a_process_that_is_left_behind_costs_no_output() {
 /// As `yes | head -n 1` ends on a host: 128 and the number of SIGPIPE.
 #[test]
 fn commands_end_when_nobody_reads_them() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     for mut arguments in ways("yes") {
         // Input that nobody takes does not keep them.
         let mut command = boot(&std::mem::take(&mut arguments));
@@ -77,9 +74,7 @@ fn commands_end_when_nobody_reads_them() {
 /// The kernel's messages are there, too, and the commands are not done with them.
 #[test]
 fn the_code_is_the_commands_own_without_a_reader_of_errors() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let mut command = boot(&["--verbose", "--run", "yes >&2; exit 6"]);
     let command = command.stdout(Stdio::null());
     let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
@@ -91,9 +86,7 @@ fn the_code_is_the_commands_own_without_a_reader_of_errors() {
 
 #[test]
 fn the_rest_of_a_script_runs_without_its_reader() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
     let share = folder.path().to_str().unwrap();
     let commands = "yes; echo after > after; exit 5";
@@ -109,9 +102,7 @@ fn the_rest_of_a_script_runs_without_its_reader() {
 /// Each line has an interrupt, for which its driver has nothing left to do.
 #[test]
 fn a_long_output_leaves_the_interrupts_on() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let commands = "i=0; while [ $i -lt 100100 ]; do echo $i; i=$((i+1)); done > /dev/hvc0; dmesg | grep -c 'nobody cared'";
     let ended = run(&["--console=virtio", "--run", commands]);
     assert_eq!(ended.out, "0\n", "{}", ended.errors.len());

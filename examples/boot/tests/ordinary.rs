@@ -10,8 +10,9 @@ use std::process::Command;
 
 use linux_guests::{Flavour, cache, debian};
 use tempfile::TempDir;
+use test_support::require;
 
-use crate::common::{Ended, Given, boot, compile, has_apt, run};
+use crate::common::{Ended, Given, boot, compile, run};
 
 const PROBE: &[u8] = include_bytes!("ordinary/probe.c");
 const ANYWHERE: &str = include_str!("ordinary/anywhere.sh");
@@ -31,14 +32,11 @@ struct Project {
 impl Project {
     fn new(as_root: bool, kernel: &str) -> Option<Self> {
         let is_root = rustix::process::geteuid().is_root();
-        if as_root && !is_root || !has_apt() || Command::new("git").output().is_err() {
-            eprintln!("SKIPPED: needs apt and git, and root to test as root");
-            return None;
-        }
+        require!("root", is_root || !as_root);
+        require!(program "apt-get");
+        require!(program "git");
         let files = debian::obtain_version(kernel, Flavour::Full, None);
-        let files = files
-            .inspect_err(|error| eprintln!("SKIPPED: {error:#}"))
-            .ok()?;
+        let files = require!("debian-packages", files);
         files.module_index().unwrap();
         // Outside /tmp, so that the guest reads the repository through the host's root.
         let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
@@ -182,9 +180,7 @@ fn the_caller_keeps_its_identity_with_the_user_option() {
 
 #[test]
 fn environment_and_arguments_arrive_byte_for_byte() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let given = Given::new("file", b"");
     let printed = |command: &mut Command| {
         command.env_remove("PWD").env_remove("_").env_remove("TERM");
@@ -205,7 +201,8 @@ fn environment_and_arguments_arrive_byte_for_byte() {
 #[test]
 fn a_killed_child_names_the_option_that_helps() {
     let given = Given::new("probe.c", PROBE);
-    if !has_apt() || compile(&given, &[]).is_none() {
+    require!(program "apt-get");
+    if compile(&given, &[]).is_none() {
         return;
     }
     let script = "./program illegal; ./program memory; true";
@@ -219,8 +216,7 @@ fn a_killed_child_names_the_option_that_helps() {
 
 #[test]
 fn busybox_commands_have_standard_streams_and_may_mount_tracefs() {
-    if has_apt() {
-        let script = "mount -t tracefs none /sys/kernel/tracing && echo mounted > /dev/stdout";
-        assert_eq!(run(&["--run", script]).out, "mounted\n");
-    }
+    require!(program "apt-get");
+    let script = "mount -t tracefs none /sys/kernel/tracing && echo mounted > /dev/stdout";
+    assert_eq!(run(&["--run", script]).out, "mounted\n");
 }

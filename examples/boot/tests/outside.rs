@@ -5,7 +5,9 @@ use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::thread;
 
-use crate::common::{boot, has_apt, run};
+use test_support::require;
+
+use crate::common::{boot, run};
 
 /// Answers each connection's first line with as many bytes as it says, and a last line.
 fn server() -> u16 {
@@ -32,9 +34,7 @@ fn answer(mut socket: TcpStream) {
 
 #[test]
 fn a_guest_reaches_this_host_when_it_may() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let (port, files) = (server(), UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap());
     let udp = files.local_addr().unwrap().port();
     thread::spawn(move || {
@@ -62,9 +62,7 @@ fn a_guest_reaches_this_host_when_it_may() {
 
 #[test]
 fn this_host_reaches_a_port_of_the_guest() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let commands = "echo from the guest | nc -l -p 80 > /tmp/got; cat /tmp/got";
     let mut child = boot(&["--forward", "0:80", "--run", commands])
         .stdout(std::process::Stdio::piped())

@@ -9,8 +9,9 @@ use std::process::{Child, Command, Stdio};
 
 use iced_x86::code_asm::*;
 use linux_guests::{Flavour, debian};
+use test_support::require;
 
-use crate::common::{Ended, Given, boot, has_apt, kernel, print, run};
+use crate::common::{Ended, Given, boot, kernel, print, run};
 
 /// Prints B on COM1, and leaves with code 3.
 const PRINTS_B: [u8; 11] = [
@@ -123,9 +124,7 @@ fn a_small_kernel_has_a_cursor_to_move() {
 /// SeaBIOS has drivers of its own for each.
 #[test]
 fn firmware_starts_a_disk_on_any_bus() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let mut sector = PRINTS_B.to_vec();
     sector.resize(1 << 20, 0);
     sector[510..512].copy_from_slice(&[0x55, 0xaa]);
@@ -150,9 +149,7 @@ fn firmware_starts_a_disk_on_any_bus() {
 /// A disc that is no disk as well: ISO 9660's boot record (El Torito 1.0) leads to its program.
 #[test]
 fn firmware_starts_a_disc_in_its_drive() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     const BLOCK: usize = 2048;
     let mut disc = vec![0; 32 * BLOCK];
     let mut put = |at: usize, bytes: &[u8]| disc[at..at + bytes.len()].copy_from_slice(bytes);
@@ -175,9 +172,7 @@ fn firmware_starts_a_disc_in_its_drive() {
 
 #[test]
 fn ports_lead_to_sockets_and_a_monitor_ends_the_machine() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let kernel = debian::obtain(Flavour::Cloud, None).unwrap().kernel;
     let folder = tempfile::tempdir().unwrap();
     let initrd = folder.path().join("initrd");
@@ -268,9 +263,7 @@ fn ports_lead_to_sockets_and_a_monitor_ends_the_machine() {
 /// Linux's own driver reads them from the PC's keyboard, and its console has the text.
 #[test]
 fn keys_that_a_monitor_presses_are_typed() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
     let monitor = folder.path().join("monitor");
     let mut machine = boot(&[
@@ -316,9 +309,7 @@ fn linux(given: &Given, options: &str) -> Ended {
 
 #[test]
 fn a_program_of_the_host_answers_on_a_restricted_network() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let given =
         with_ram_disk("ip address add 10.0.2.15/24 dev eth0; echo 12345 | nc 10.0.2.100 445");
     let line = "-nic user,model=virtio,restrict=on,guestfwd=tcp:10.0.2.100:445-cmd:md5sum";
@@ -332,9 +323,7 @@ fn a_program_of_the_host_answers_on_a_restricted_network() {
 /// The command line of sandboxes: a microvm in a seccomp filter, whose network is a socket.
 #[test]
 fn a_sandboxed_linux_talks_to_its_peer_on_a_stream() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let given = with_ram_disk("ip address add 10.9.0.2/24 dev eth0; arping -f -w 60 10.9.0.1");
     let listener = UnixListener::bind(given.folder().join("cable")).unwrap();
     let peer = std::thread::spawn(move || {

@@ -4,7 +4,9 @@ use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
-use crate::common::{Ended, has_apt};
+use test_support::require;
+
+use crate::common::Ended;
 
 fn races(folder: &tempfile::TempDir, arguments: &[&str]) -> Ended {
     let mut command = Command::new(env!("CARGO_BIN_EXE_boot"));
@@ -18,9 +20,7 @@ fn races(folder: &tempfile::TempDir, arguments: &[&str]) -> Ended {
 
 #[test]
 fn an_update_that_is_lost_is_found_and_had_again() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
     // Both add one, by reading and writing; the second starts when the first should be done. What
     // the program prints goes through a module.
@@ -103,9 +103,7 @@ fn what_cannot_be_searched_says_why() {
 
 #[test]
 fn a_check_passes_only_if_each_position_is_reached() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
     let check = |function: &str| {
         let positions = format!("\tvfs_write\tvfs_write\t\t0\t\n\t{function}\t{function}\t\t0\t\n");
@@ -126,9 +124,7 @@ fn a_check_passes_only_if_each_position_is_reached() {
 
 #[test]
 fn each_program_of_a_folder_is_tried() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
     let program = folder.path().join("crash");
     std::fs::write(&program, "#!/bin/sh\necho c >&3\n").unwrap();

@@ -7,21 +7,18 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use linux_guests::{Flavour, debian};
+use test_support::require;
 
-use crate::common::{has_apt, run};
+use crate::common::run;
 
 /// QEMU, and not a link to this program.
 fn real() -> Option<PathBuf> {
     let path = std::env::var_os("PATH")?;
     let mut files = std::env::split_paths(&path).map(|folder| folder.join(NAME));
-    let found = files.find(|file| {
+    files.find(|file| {
         let real = file.canonicalize().unwrap_or_default();
         real.file_name().is_some_and(|name| name == NAME)
-    });
-    if found.is_none() {
-        eprintln!("SKIPPED: there is no {NAME}: apt-get install qemu-system-x86");
-    }
-    found
+    })
 }
 
 /// What the guest says between two marks, and QEMU's exit code.
@@ -42,12 +39,8 @@ fn outcome(program: &Path, folder: &Path, line: &str) -> (Vec<String>, Option<i3
 
 #[test]
 fn the_same_line_has_the_same_outcome() {
-    let Some(real) = real() else {
-        return;
-    };
-    if !has_apt() {
-        return;
-    }
+    let real = require!(NAME, real());
+    require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
     let own = folder.join(NAME);

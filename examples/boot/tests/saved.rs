@@ -6,6 +6,7 @@ use linux_guests::{Flavour, Net, debian};
 use machine::disk_image::DiskImage;
 use machine::kernel::KernelImage;
 use machine::{Machine, MachineBuilder, VirtioDisk, VirtioEntropy, VirtioSlot};
+use test_support::require;
 
 /// How often a run is saved; `SAVED_POINTS` sets another number, for longer tests.
 const POINTS: u64 = 3;
@@ -24,13 +25,7 @@ impl Guest {
             Net::E1000 => Flavour::Full,
             _ => Flavour::Cloud,
         };
-        let files = match debian::obtain(flavour, Some(net)) {
-            Ok(files) => files,
-            Err(error) => {
-                eprintln!("skipped: no packages: {error:#}");
-                return None;
-            }
-        };
+        let files = require!("debian-packages", debian::obtain(flavour, Some(net)));
         let busybox = std::fs::read(&files.busybox).unwrap();
         let disk = files.modules(&["virtio_pci", "virtio_blk"]).unwrap();
         let initrd = RamDisk::new(&busybox, Addressing::Dhcp)

@@ -6,8 +6,9 @@ use std::path::Path;
 use std::process::{Output, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
+use test_support::require;
 
-use crate::common::{Ended, Given, boot, has_apt, kernel, print, run};
+use crate::common::{Ended, Given, boot, kernel, print, run};
 
 /// A run with something typed.
 fn typed(arguments: &[&str], text: &str) -> Ended {
@@ -25,9 +26,7 @@ fn typed(arguments: &[&str], text: &str) -> Ended {
 
 #[test]
 fn a_booted_guest_goes_on_again_and_again() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let place = Given::new("m.vm", b"");
     let saved = run(&[
         "--net",
@@ -83,9 +82,7 @@ fn what_is_no_saved_machine_is_refused() {
 
 #[test]
 fn a_recorded_run_is_had_again() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     for cpus in ["1", "3"] {
         let place = Given::new("run", b"");
         let record = ["--net", "virtio", "--cpus", cpus, "--record", place.path()];

@@ -5,13 +5,13 @@ use std::io::BufReader;
 use std::path::Path;
 use std::process::Command;
 
-use crate::common::{Ended, has_apt};
+use test_support::require;
+
+use crate::common::Ended;
 
 #[test]
 fn what_linux_draws_is_in_the_picture() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("screen.png");
     // An empty screen without a cursor, and two red cells at its beginning, of 8 by 16 points each.
@@ -45,9 +45,7 @@ pub(crate) fn picture(path: &Path) -> ((u32, u32), Vec<u8>) {
 
 #[test]
 fn what_linux_plays_is_in_the_recording() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("sound.wav");
     let mut command = Command::new(env!("CARGO_BIN_EXE_boot"));

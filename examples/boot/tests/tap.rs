@@ -7,8 +7,9 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::common::{Given, has_apt, run};
+use crate::common::{Given, run};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
+use test_support::require;
 
 const HOST: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 1);
 const TALK: &str = "ip address add 10.9.0.2/24 dev eth0; ping -c 2 10.9.0.1; nc 10.9.0.1 7000";
@@ -40,11 +41,10 @@ fn tell_time(listener: &TcpListener) {
 
 #[test]
 fn frames_of_the_hosts_network_come_again_without_it() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
+    require!(program "ip");
     let place = Given::new("run", b"");
-    let recorded = std::thread::scope(|scope| {
+    let recorded: Result<_, String> = std::thread::scope(|scope| {
         let alone = scope.spawn(|| {
             enter_network()?;
             let listener = TcpListener::bind((HOST, 7000)).unwrap();
@@ -56,13 +56,7 @@ fn frames_of_the_hosts_network_come_again_without_it() {
         });
         alone.join().unwrap()
     });
-    let recorded = match recorded {
-        Ok(recorded) => recorded,
-        Err::<_, String>(why) => {
-            eprintln!("skipped: a tap device in a network of its own needs root: {why}");
-            return;
-        }
-    };
+    let recorded = require!("tun", recorded);
     assert_eq!(recorded.code, Some(0), "{}", recorded.errors);
     let said = recorded.out.matches("it is ").count();
     assert_eq!(said, 50, "{}", recorded.out);

@@ -5,10 +5,11 @@ use std::io::{Read, Write};
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, Stdio};
 
-use crate::common::{Given, boot, has_apt, kernel};
+use crate::common::{Given, boot, kernel};
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{LocalModes, tcgetattr};
+use test_support::require;
 
 /// A terminal: the end that a user has, and the program's.
 fn terminal() -> (File, File) {
@@ -54,9 +55,7 @@ fn a_signal_leaves_no_raw_terminal() {
 /// The guest has no program yet that could get it.
 #[test]
 fn ctrl_c_ends_a_machine_that_boots() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     for arguments in [&["--", "sleep", "1000"][..], &[]] {
         let (mut user, terminal) = terminal();
         let mut child = boot(arguments)
@@ -76,6 +75,7 @@ fn ctrl_c_ends_a_machine_that_boots() {
 
 #[test]
 fn a_job_in_the_background_runs() {
+    require!(program "setsid");
     let (_user, terminal) = terminal();
     // A shell whose terminal this is, and which gives a job of its own no part in it.
     let program = env!("CARGO_BIN_EXE_boot");
@@ -84,15 +84,12 @@ fn a_job_in_the_background_runs() {
     );
     let mut shell = Command::new("setsid");
     let shell = shell.args(["--ctty", "--wait", "bash", "-c", &job]);
-    let child = shell
+    let mut child = shell
         .stdin(terminal.try_clone().unwrap())
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
-        .spawn();
-    let Ok(mut child) = child else {
-        eprintln!("skipped: there is no setsid");
-        return;
-    };
+        .spawn()
+        .unwrap();
     let mut text = String::new();
     let mut out = child.stdout.take().unwrap();
     out.read_to_string(&mut text).unwrap();

@@ -2,13 +2,13 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::common::{Ended, boot, has_apt, run};
+use test_support::require;
+
+use crate::common::{Ended, boot, run};
 
 #[test]
 fn commands_run_in_a_machine_that_has_booted_before() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let run_in = |folder: &tempfile::TempDir, code: u8| -> Ended {
         let script = format!(
@@ -45,9 +45,7 @@ fn a_warm_machine_needs_commands() {
 
 #[test]
 fn a_warm_run_repeats_with_icount() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let random = "od -An -N 8 -tx8 /dev/urandom";
     let [first, second] = [(); 2].map(|()| run(&["--warm", "--icount", "--run", random]));
     assert_eq!(first.code, Some(0), "{first:?}");

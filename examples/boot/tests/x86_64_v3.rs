@@ -2,7 +2,9 @@
 
 use std::process::Command;
 
-use crate::common::{Given, compile, has_apt, run};
+use test_support::require;
+
+use crate::common::{Given, compile, run};
 
 /// Sums that AVX2, FMA and BMI2 compute.
 const PROGRAM: &[u8] = br#"
@@ -30,22 +32,17 @@ int main(void) {
 "#;
 
 fn has_v3() -> bool {
-    let has = is_x86_feature_detected!("avx2")
+    is_x86_feature_detected!("avx2")
         && is_x86_feature_detected!("fma")
         && is_x86_feature_detected!("f16c")
         && is_x86_feature_detected!("bmi2")
-        && is_x86_feature_detected!("movbe");
-    if !has {
-        eprintln!("SKIPPED: the host's processor has no x86-64-v3");
-    }
-    has
+        && is_x86_feature_detected!("movbe")
 }
 
 #[test]
 fn a_program_for_it_computes_what_it_does_on_the_host() {
-    if !has_v3() || !has_apt() {
-        return;
-    }
+    require!("avx2", has_v3());
+    require!(program "apt-get");
     let given = Given::new("sums.c", PROGRAM);
     let Some(program) = compile(&given, &["-O3", "-march=x86-64-v3", "-static"]) else {
         return;

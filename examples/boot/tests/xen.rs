@@ -1,17 +1,16 @@
 //! Debian's Xen with Debian's kernel as its Dom0. Skipped without apt.
 
-use crate::common::{Given, has_apt, run};
+use crate::common::{Given, run};
 use linux_guests::{Flavour, debian};
+use test_support::require;
 
 #[test]
 fn xen_starts_linux_as_dom0() {
-    if !has_apt() {
-        return;
-    }
-    let xen = match debian::package("xen-hypervisor-4.17-amd64") {
-        Ok(xen) => xen,
-        Err(error) => return eprintln!("skipped: Xen 4.17 comes with Debian 12: {error:#}"),
-    };
+    require!(program "apt-get");
+    let xen = require!(
+        "debian-packages",
+        debian::package("xen-hypervisor-4.17-amd64")
+    );
     let xen = xen.join("boot/xen-4.17-amd64.gz");
     let linux = debian::obtain(Flavour::Full, None).unwrap().kernel;
     let disk = Given::new("initrd.img", b"");

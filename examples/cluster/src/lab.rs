@@ -253,6 +253,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use machine::virtual_lan::Link;
+    use test_support::require;
 
     use super::*;
     use crate::guests::Software;
@@ -260,10 +261,7 @@ mod tests {
     /// `RUNS=100` has so many, on one thread and on three, translated and not.
     #[test]
     fn each_run_of_a_seed_is_the_same() {
-        if !linux_guests::debian::has_apt() {
-            eprintln!("skipped: Debian's kernels need apt-get");
-            return;
-        }
+        require!("apt-get", linux_guests::debian::has_apt());
         let runs = std::env::var("RUNS").ok();
         let runs = runs.map(|runs| runs.parse().unwrap());
         let kinds: &[_] = match runs {

@@ -127,14 +127,13 @@ const HAS: &str = "has ";
 
 #[cfg(test)]
 mod tests {
+    use test_support::require;
+
     use super::*;
 
     #[test]
     fn both_ways_keep_all_money() {
-        if !linux_guests::debian::has_apt() {
-            eprintln!("skipped: Debian's kernels need apt-get");
-            return;
-        }
+        require!("apt-get", linux_guests::debian::has_apt());
         let outcomes = [by_markers(2, 3).unwrap(), in_step(2, 3).unwrap()];
         let all = |outcome: &Outcome| outcome.money == Some(2 * EACH_HAS);
         assert!(outcomes.iter().all(all), "{outcomes:?}");

@@ -7,7 +7,8 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use cli::{ends_with, has_apt, output, run, succeed};
+use cli::{ends_with, output, run, succeed};
+use test_support::{find_program, require, skip};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_cluster");
 
@@ -18,8 +19,8 @@ fn state(printed: &str) -> &str {
 
 /// What the program prints, with gdb where it waits for it; and what gdb says, if there is one.
 fn under_gdb(arguments: &[&str], script: &str) -> (String, Option<String>) {
-    if Command::new("gdb").arg("--version").output().is_err() {
-        eprintln!("not tested with gdb: there is none");
+    if find_program("gdb").is_none() {
+        skip("gdb", "not installed");
         return (succeed(PROGRAM, arguments), None);
     }
     let mut program = Command::new(PROGRAM)
@@ -53,9 +54,7 @@ fn under_gdb(arguments: &[&str], script: &str) -> (String, Option<String>) {
 
 #[test]
 fn machines_reach_each_other_as_the_network_lets_them() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     // n1 is away from second 3 to 6; a frame takes 2 ms each way.
     let pings = "ping -c 8 n1 | sed 's/.*seq=/seq /; s/ttl=.. //'";
     let arguments = |threads| {
@@ -119,9 +118,8 @@ fn mistakes_have_exit_codes_and_reasons() {
     ends_with(2, PROGRAM, &["--gdb", "n1", "true"]);
     ends_with(2, PROGRAM, &["--gdb", "n1@1", "true"]);
     ends_with(2, PROGRAM, &["--nodes", "1", "snapshot"]);
-    if has_apt() {
-        ends_with(1, PROGRAM, &["exit 3"]);
-    }
+    require!(program "apt-get");
+    ends_with(1, PROGRAM, &["exit 3"]);
 }
 
 /// A leader whose clock stood still trusts a lease that the others know to have ended; a majority
@@ -129,9 +127,9 @@ fn mistakes_have_exit_codes_and_reasons() {
 #[test]
 fn a_suspended_leader_answers_with_old_values_by_its_lease() {
     let server = Path::new(PROGRAM).with_file_name("raft-kv");
-    if !has_apt() || !server.exists() {
-        eprintln!("not tested: it takes apt-get, and {}", server.display());
-        return;
+    require!(program "apt-get");
+    if !server.exists() {
+        return skip("raft-kv", "run `cargo build -p example-raft-kv`");
     }
     // One of them leads when its turn comes.
     let faults = [(0, 1), (1, 4), (2, 7)]
@@ -152,22 +150,19 @@ fn a_suspended_leader_answers_with_old_values_by_its_lease() {
 
 #[test]
 fn services_are_multiplied_moved_and_started_by_a_request() {
-    if has_apt() {
-        let printed = succeed(PROGRAM, &["services"]);
-        assert!(
-            printed.contains("of 900 visitors 900 were counted"),
-            "{printed}"
-        );
-        let split = "of 300 visitors they counted 100, 100, 100";
-        assert!(printed.contains(split), "{printed}");
-    }
+    require!(program "apt-get");
+    let printed = succeed(PROGRAM, &["services"]);
+    assert!(
+        printed.contains("of 900 visitors 900 were counted"),
+        "{printed}"
+    );
+    let split = "of 300 visitors they counted 100, 100, 100";
+    assert!(printed.contains(split), "{printed}");
 }
 
 #[test]
 fn guests_are_spread_moved_off_a_host_and_packed() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let printed = succeed(PROGRAM, &["hosts"]);
     let [first, balanced, emptied, packed] = [
         "at first: host 0 [a b], host 1 [c], host 2 []; ",
@@ -188,9 +183,7 @@ fn guests_are_spread_moved_off_a_host_and_packed() {
 
 #[test]
 fn services_are_placed_by_their_needs_and_only_the_database_keeps_its_data() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let printed = succeed(PROGRAM, &["needs"]);
     for (service, wanted) in [
         ("web", ["stateless", "anything"]),

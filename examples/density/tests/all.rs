@@ -5,13 +5,14 @@ mod cli;
 
 use std::time::Duration;
 
-use cli::{ends_with, has_apt, succeed};
+use cli::{ends_with, succeed};
 use linux_guests::initramfs::{Addressing, RamDisk};
 use linux_guests::{Flavour, debian};
 use machine::kernel::allocate_ram;
 use machine::virtio_balloon::{Statistic, VirtioBalloon};
 use machine::vm_replay::Header;
 use machine::{Machine, Recording, Replay, ReplayOutcome, StartState};
+use test_support::require;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_density");
 const SIZE: u64 = 128 << 20;
@@ -51,9 +52,7 @@ fn wait(machine: &mut Machine, is_so: impl Fn(&VirtioBalloon) -> bool) {
 
 #[test]
 fn linux_gives_memory_back_and_a_run_repeats() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let mut machine = boot();
     // The host gets the memory of a deleted file back without asking for it.
     let own = |machine: &Machine| machine.resident_memory().unwrap().own;
@@ -122,9 +121,7 @@ fn linux_gives_memory_back_and_a_run_repeats() {
 
 #[test]
 fn guests_compute_within_a_budget() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let small = ["--guests", "3", "--rest", "1", "--busy", "2", "--memory"];
     let printed = succeed(PROGRAM, &[&small[..], &["1G"]].concat());
     assert!(printed.contains("2 guests computed"), "{printed}");

@@ -4,6 +4,7 @@
 mod cli;
 
 use cli::{ends_with, run};
+use test_support::skip;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_dsm-vs-rdd");
 
@@ -16,8 +17,7 @@ fn the_sum_of_ranks_is_the_same_whenever_a_worker_is_lost() {
     // The program compares them.
     let (code, printed) = run(PROGRAM, &arguments);
     if printed.contains("needs Linux with userfaultfd") {
-        eprintln!("SKIPPED: {printed}");
-        return;
+        return skip("userfaultfd", &printed);
     }
     assert_eq!(code, Some(0), "{printed}");
     assert!(std::fs::read_to_string(drawing).unwrap().contains("</svg>"));

@@ -3,7 +3,7 @@
 #[path = "../../cli.rs"]
 mod cli;
 
-use std::process::Command;
+use test_support::{find_program, require};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_fault-tolerant");
 
@@ -14,20 +14,15 @@ fn run(arguments: &[&str]) -> (Option<i32>, String) {
     cli::run(PROGRAM, &[&PATIENT, arguments].concat())
 }
 
-/// Returns whether disks can be created here; prints a message if not.
+/// Whether guests can have a disk. Reports a skip if not; the rest of the test still runs.
 fn has_ext4() -> bool {
-    let found = Command::new("/sbin/mke2fs").arg("-V").output().is_ok();
-    if !found {
-        eprintln!("the guest has no disk: there is no mke2fs");
-    }
-    found
+    require!("mke2fs", find_program("/sbin/mke2fs"));
+    true
 }
 
 #[test]
 fn clients_see_one_machine_though_its_hosts_are_killed() {
-    if !cli::has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
     let [page, disk] = ["timeline.html", "disk.img"].map(|name| folder.path().join(name));
     let page = page.to_str().unwrap();
@@ -58,9 +53,7 @@ fn clients_see_one_machine_though_its_hosts_are_killed() {
 
 #[test]
 fn one_goes_on_when_the_line_is_cut() {
-    if !cli::has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let (code, text) = run(&["--partition", "--cpus", "2"]);
     assert_eq!(code, Some(0), "{text}");
     let one = text.contains("host a continues, host b halts");
@@ -70,9 +63,7 @@ fn one_goes_on_when_the_line_is_cut() {
 
 #[test]
 fn without_the_output_rule_clients_see_two_machines() {
-    if !cli::has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     // This is only possible if an answer was sent that the other host did not know of yet.
     let is_noticed = (0..3).any(|_| {
         let (code, text) = run(&["--no-output-rule"]);
@@ -85,9 +76,7 @@ fn without_the_output_rule_clients_see_two_machines() {
 
 #[test]
 fn without_an_arbiter_both_go_on_and_clients_notice() {
-    if !cli::has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let (code, text) = run(&["--split-brain"]);
     assert_eq!(code, Some(1), "{text}");
     assert!(
@@ -98,9 +87,7 @@ fn without_an_arbiter_both_go_on_and_clients_notice() {
 
 #[test]
 fn a_cluster_goes_on_without_an_arbiter() {
-    if !cli::has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let disk = has_ext4().then_some("--disk");
     let arguments: Vec<_> = ["--hosts", "3"].into_iter().chain(disk).collect();
     let (code, text) = run(&arguments);
@@ -115,9 +102,7 @@ fn a_cluster_goes_on_without_an_arbiter() {
 
 #[test]
 fn a_backup_that_differs_is_found_and_replaced() {
-    if !cli::has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let (code, text) = run(&["--flip"]);
     assert_eq!(code, Some(0), "{text}");
     assert!(text.contains("detected after"), "{text}");
@@ -126,9 +111,7 @@ fn a_backup_that_differs_is_found_and_replaced() {
 
 #[test]
 fn checkpoints_do_for_guests_that_cannot_be_played() {
-    if !cli::has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let disk = has_ext4().then_some("--disk");
     let arguments: Vec<_> = ["--checkpoints", "50"].into_iter().chain(disk).collect();
     let (code, text) = run(&arguments);
@@ -138,9 +121,7 @@ fn checkpoints_do_for_guests_that_cannot_be_played() {
 
 #[test]
 fn a_bug_in_the_guest_ends_both_copies() {
-    if !cli::has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let (code, text) = run(&["--bug"]);
     assert_eq!(code, Some(1), "{text}");
     let both = "the guest of host a has crashed\nthe guest of host b has crashed\n";
@@ -149,9 +130,7 @@ fn a_bug_in_the_guest_ends_both_copies() {
 
 #[test]
 fn an_array_makes_checkpoints_large_and_not_the_log() {
-    if !cli::has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     // Costs are known for whole seconds with a backup.
     let arguments = "--busy array --checkpoints 200 --seconds 4 --silence 3000";
     let text = cli::succeed(PROGRAM, &arguments.split(' ').collect::<Vec<_>>());

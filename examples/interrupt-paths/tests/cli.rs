@@ -3,15 +3,14 @@
 #[path = "../../cli.rs"]
 mod cli;
 
-use cli::{ends_with, has_apt, succeed};
+use cli::{ends_with, succeed};
+use test_support::require;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_interrupt-paths");
 
 #[test]
 fn the_designs_agree_at_every_interrupt() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
     let drawing = folder.path().join("paths.svg");
     let drawing = drawing.to_str().unwrap();

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::process::Command;
 
 use rustix::thread::{UnshareFlags, unshare_unsafe};
+use test_support::{require, skip};
 
 use crate::common::{End, MIGRATE, can_move, cli};
 
@@ -84,20 +85,18 @@ fn a_guest_moves_to_kvm_and_back_while_its_client_goes_on() {
     if !can_move() {
         return;
     }
+    require!(program "ip");
     let folder = Path::new(MIGRATE).parent().unwrap();
     let boot = folder.join("boot");
     if !boot.exists() {
-        eprintln!("SKIPPED: the machine with KVM needs the program boot: cargo build -p boot");
-        return;
+        return skip("boot", "run `cargo build -p boot`");
     }
     let (boot, folder) = (boot.to_str().unwrap(), folder.to_str().unwrap());
     let done = std::thread::scope(|scope| {
         let alone = scope.spawn(|| enter_network().map(|()| there_and_back(boot, folder)));
         alone.join().unwrap()
     });
-    if let Err(why) = done {
-        eprintln!("SKIPPED: a tap device in a network of its own needs root: {why}");
-    }
+    require!("tun", done);
 }
 
 #[test]

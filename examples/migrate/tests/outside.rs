@@ -1,5 +1,7 @@
 //! Guests on a shared network, and encrypted connections.
 
+use test_support::skip;
+
 use crate::common::{MIGRATE, can_move, cli};
 
 /// One boot, and one move for each kind of failure. In the last one the guest stays.
@@ -16,8 +18,7 @@ fn a_client_on_another_host_keeps_its_connection_through_moves_and_accidents() {
     let secret = ["--secret", secret.to_str().unwrap()];
     let (code, text) = cli::run(MIGRATE, &[&hosts[..], &moves, &secret].concat());
     if text.contains("the hosts' network namespaces need root") {
-        eprintln!("SKIPPED: {text}");
-        return;
+        return skip("root", &text);
     }
     assert_eq!(code, Some(0), "{text}");
     assert!(text.contains("4 moves while a client outside"), "{text}");

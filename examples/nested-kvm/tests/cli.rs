@@ -3,15 +3,14 @@
 #[path = "../../cli.rs"]
 mod cli;
 
-use cli::{ends_with, has_apt, succeed};
+use cli::{ends_with, succeed};
+use test_support::require;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_nested-kvm");
 
 #[test]
 fn exits_of_a_nested_guest_are_counted() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
     for maker in ["amd", "intel"] {
         let path = folder.path().join(maker);
@@ -40,9 +39,7 @@ fn exits_of_a_nested_guest_are_counted() {
 
 #[test]
 fn composed_tables_change_what_walks_read_and_nothing_else() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
     let [nested, composed] = ["nested", "composed"].map(|walks| {
         let rows = folder.path().join(walks);
@@ -72,9 +69,7 @@ fn mistakes_have_exit_codes() {
 
 #[test]
 fn the_module_is_loaded_again_without_nested_tables() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let printed = succeed(PROGRAM, &["--no-npt", "--count", "10", "--kinds", "cpuid"]);
     assert!(printed.contains("one CPUID of L2 costs L0 "), "{printed}");
 }

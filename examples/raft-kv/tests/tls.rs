@@ -9,6 +9,7 @@ use raft_kv::client::{Client, ClientError};
 use raft_kv::protocol::{Currency, Operation};
 use raft_kv::tls::Tls;
 use tempfile::TempDir;
+use test_support::require;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -121,6 +122,7 @@ fn a_server_without_tls_says_so_and_a_certificate_must_name_its_host() {
 /// authority shows that.
 #[test]
 fn a_certificate_that_tls_does_not_take_is_refused_with_what_it_lacks() {
+    require!(program "openssl");
     let folder = TempDir::new().unwrap();
     let openssl = |arguments: &str| {
         let mut command = Command::new("openssl");
@@ -134,12 +136,8 @@ fn a_certificate_that_tls_does_not_take_is_refused_with_what_it_lacks() {
         "req -newkey rsa:2048 -nodes -keyout c.key -out c.csr -subj /CN=client",
         "x509 -req -in c.csr -CA ca.pem -CAkey ca.key -CAcreateserial -days 9 -out c.pem",
     ];
-    if !signed
-        .iter()
-        .all(|arguments| openssl(arguments).is_ok_and(|status| status.success()))
-    {
-        eprintln!("skipped: needs openssl");
-        return;
+    for arguments in signed {
+        assert!(openssl(arguments).unwrap().success(), "{arguments}");
     }
     let file = |name| folder.path().join(name);
     let refused = Tls::from_pem(&file("ca.pem"), &file("c.pem"), &file("c.key")).unwrap_err();

@@ -4,6 +4,7 @@
 mod cli;
 
 use cli::{ends_with, fails_on_a_full_disk, succeed, succeeds_unread};
+use test_support::require;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_shadow-vs-nested");
 
@@ -35,9 +36,7 @@ fn the_commands_of_the_course_run() {
 
 #[test]
 fn an_e1000_exits_more_often_for_a_round_trip_and_gains_more() {
-    if !cli::has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let printed = succeed(PROGRAM, &["--round-trips"]);
     let [e1000, virtio] = ["e1000", "virtio"].map(|name| {
         let cells = cli::cells(&printed, name);

@@ -6,14 +6,16 @@ mod cli;
 use std::fs;
 use std::process::{Command, Stdio};
 
+use test_support::{require, skip};
+
 const PROGRAM: &str = env!("CARGO_BIN_EXE_shared-guest");
 
-/// Returns whether processes can share memory on this host; prints a message if not.
+/// Returns whether processes can share memory on this host; reports a skip if not.
 fn can_share() -> bool {
     let (code, printed) = cli::run(PROGRAM, &["count", "--rounds", "1", "--way", "apart"]);
     let can = code == Some(0) || !printed.contains("userfaultfd is not available");
     if !can {
-        eprintln!("SKIPPED: {printed}");
+        skip("userfaultfd", &printed);
     }
     can
 }
@@ -46,7 +48,8 @@ fn interpreted_instructions_are_atomic_for_both_processes() {
 
 #[test]
 fn debian_runs_on_two_processes() {
-    if !cli::has_apt() || !can_share() {
+    require!(program "apt-get");
+    if !can_share() {
         return;
     }
     let sum = "dd if=/dev/zero bs=64k count=16 2>/dev/null | md5sum";

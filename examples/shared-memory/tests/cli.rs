@@ -3,14 +3,16 @@
 #[path = "../../cli.rs"]
 mod cli;
 
+use test_support::skip;
+
 const PROGRAM: &str = env!("CARGO_BIN_EXE_shared-memory");
 
-/// Returns whether processes can share memory on this host; prints a message if not.
+/// Returns whether processes can share memory on this host; reports a skip if not.
 fn can_share() -> bool {
     let (code, printed) = cli::run(PROGRAM, &["ping-pong", "--steps", "1", "--remedy", "parts"]);
     let can = code == Some(0) || !printed.contains("userfaultfd is not available");
     if !can {
-        eprintln!("SKIPPED: {printed}");
+        skip("userfaultfd", &printed);
     }
     can
 }

@@ -3,15 +3,14 @@
 #[path = "../../cli.rs"]
 mod cli;
 
-use cli::{ends_with, has_apt, succeed};
+use cli::{ends_with, succeed};
+use test_support::require;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_table-6-2");
 
 #[test]
 fn every_adapter_has_a_row() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
     let file = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
     let (drawing, rows) = (file("exits.svg"), file("exits.json"));
@@ -39,9 +38,7 @@ fn every_adapter_has_a_row() {
 
 #[test]
 fn a_status_that_is_read_without_exits_leaves_the_driver_without_frames() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let printed = succeed(PROGRAM, &["--readable-status", "--segments", "100"]);
     assert!(printed.contains("0 such exits, 0 frames sent"), "{printed}");
 }

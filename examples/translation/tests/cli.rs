@@ -3,7 +3,8 @@
 #[path = "../../cli.rs"]
 mod cli;
 
-use cli::{ends_with, has_apt, run, succeed};
+use cli::{ends_with, run, succeed};
+use test_support::require;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_translation");
 
@@ -42,9 +43,7 @@ fn is_prime_is_shown_as_far_as_it_ran() {
 
 #[test]
 fn a_guest_shows_what_it_runs_most() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
     let page = folder.path().join("hot.html");
     let page = page.to_str().unwrap();
@@ -94,9 +93,7 @@ fn a_store_is_interpreted_only_while_it_traps() {
 
 #[test]
 fn software_pays_for_system_calls_and_shadow_tables_for_page_faults() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
     let svg = folder.path().join("bars.svg");
     // 10,000 system calls, and new processes.

@@ -4,6 +4,8 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use test_support::require;
+
 use crate::as_user;
 
 const UNIKERNELS: &str = env!("CARGO_BIN_EXE_unikernels");
@@ -11,17 +13,14 @@ const UNIKERNELS: &str = env!("CARGO_BIN_EXE_unikernels");
 /// Compiles a program, and runs it both ways.
 #[track_caller]
 fn compare(name: &str, memory: &str) {
+    require!(program "cc");
     let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/calls");
     let folder = tempfile::tempdir().unwrap();
     let program = folder.path().join(name);
     let mut compiler = Command::new("cc");
     compiler.args(["-O1", "-pthread", "-o"]).arg(&program);
     let compiled = compiler.arg(sources.join(format!("{name}.c"))).status();
-    let Ok(status) = compiled else {
-        eprintln!("skipped: this host has no C compiler");
-        return;
-    };
-    assert!(status.success());
+    assert!(compiled.unwrap().success());
     let program = program.to_str().unwrap();
     let linux = Command::new(program).stdin(Stdio::null()).output().unwrap();
     let arguments = ["program", "--memory", memory, program];

@@ -10,6 +10,7 @@ use example_unikernels::{allocators, calls, graph, linux_modules, lookup, module
 use machine::disk_image::{Access, DiskImage};
 use machine::{Machine, MachineBuilder, VirtioDisk, VirtioSlot};
 use shfs::{HostFile, Store};
+use test_support::require;
 
 fn machine(image: &Image, command_line: &str) -> Machine {
     builder(image, command_line).build().unwrap()
@@ -226,9 +227,7 @@ fn an_application_chooses_its_pages() {
 /// Linux walks the same way, with pages that it chooses itself.
 #[test]
 fn linux_fetches_pages_as_well() {
-    if !as_user::has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let (own, linux) = (
         graph::walks(256, 128).unwrap(),
         graph::on_linux(256, 128).unwrap(),
@@ -297,9 +296,7 @@ fn images_use_the_versions_of_the_workspace() {
 
 #[test]
 fn a_network_driver_of_linux_needs_other_modules_and_the_core() {
-    if !as_user::has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let report = linux_modules::report().unwrap();
     // NFS is in `fs`, and needs the remote procedure calls of `net`.
     assert!(as_user::cells(&report, "fs")[3].contains("net"), "{report}");
@@ -315,9 +312,7 @@ fn a_network_driver_of_linux_needs_other_modules_and_the_core() {
 
 #[test]
 fn a_unikernel_greets_in_each_monitor_and_is_smaller_than_linux() {
-    if !as_user::has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let table = systems::table(1).unwrap().to_string();
     let bytes = |guest| as_user::cells(&table, guest)[2].parse::<usize>().unwrap();
     let hello = Image::build("hello").unwrap().kernel().unwrap().bytes.len();
@@ -330,4 +325,7 @@ fn a_unikernel_greets_in_each_monitor_and_is_smaller_than_linux() {
     let xen = table.lines().find(|row| row.contains("Xen")).unwrap();
     let has_xen = linux_guests::debian::package("xen-hypervisor-4.17-amd64").is_ok();
     assert_eq!(xen.contains(" ms"), has_xen, "{table}");
+    // The table has a row for a missing monitor too, but that monitor was not tested.
+    require!("qemu-system-x86_64", qemu);
+    require!("debian-packages", has_xen);
 }

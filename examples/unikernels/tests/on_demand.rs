@@ -9,6 +9,7 @@ use example_unikernels::on_demand::ports::parse;
 use example_unikernels::on_demand::{Front, Policy};
 use example_unikernels::program::Program;
 use example_unikernels::{kv, process};
+use test_support::require;
 
 use crate::as_user;
 
@@ -91,9 +92,7 @@ fn who_finds_no_guest_is_refused() {
 
 #[test]
 fn redis_starts_for_each_client() {
-    if !as_user::has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let redis = Program::of_packages(&["redis-server"], "redis-server").unwrap();
     let redis = redis.arguments(["--protected-mode", "no", "--save", ""]);
     let server = process::server(&redis, 64 << 20, 6379, "").unwrap();

@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use shfs::{HostFile, Store};
+use test_support::require;
 
 use crate::as_user;
 
@@ -86,9 +87,7 @@ fn a_port_answers_again_after_too_many_clients() {
 
 #[test]
 fn nginx_is_measured_under_kvm() {
-    if !as_user::has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let table = as_user::succeed(PROGRAM, &["kvm", "nginx", "--requests", "60"]);
     let rate = |row| as_user::cells(&table, row)[1].parse::<u32>().unwrap();
     for guest in ["unikernel", "Debian"] {

@@ -8,6 +8,7 @@ use example_unikernels::guest::Guest;
 use example_unikernels::load::{self, KeyValue, Load};
 use example_unikernels::process;
 use example_unikernels::program::Program;
+use test_support::require;
 
 use crate::as_user;
 
@@ -34,10 +35,7 @@ fn output(program: &str, arguments: &[&str], input: &str) -> Output {
 /// code.
 #[track_caller]
 fn compare(command: &[&str], input: &str) {
-    if Command::new(command[0]).arg("--version").output().is_err() {
-        eprintln!("skipped: this host has no {}", command[0]);
-        return;
-    }
+    require!(program command[0]);
     let expected = output(command[0], &command[1..], input);
     let arguments = [&["program", "--stdin"], command].concat();
     let found = output(UNIKERNELS, &arguments, input);
@@ -128,9 +126,7 @@ fn what_a_program_lacks_is_said() {
 /// Most of an interpreter is in files that no program names.
 #[test]
 fn an_interpreter_has_its_modules() {
-    if !as_user::has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let script = "import json, sqlite3; print(json.dumps([sum(range(10))]))";
     let arguments = ["program", "--package", "python3", "python3", "-c", script];
     let printed = as_user::output(UNIKERNELS, &arguments);
@@ -139,9 +135,7 @@ fn an_interpreter_has_its_modules() {
 
 #[test]
 fn webassembly_runs_in_its_interpreter() {
-    if !as_user::has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     // (module (func (export "f") (result i32) (i32.mul (i32.const 6) (i32.const 7))))
     let module = b"\0asm\x01\0\0\0\x01\x05\x01\x60\0\x01\x7f\x03\x02\x01\0\
         \x07\x05\x01\x01f\0\0\x0a\x09\x01\x07\0\x41\x06\x41\x07\x6c\x0b";
@@ -168,9 +162,7 @@ fn webassembly_runs_in_its_interpreter() {
 /// Redis from Debian's package, asked by clients that check each answer.
 #[test]
 fn redis_serves_as_it_is() {
-    if !as_user::has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let redis = Program::of_packages(&["redis-server"], "redis-server").unwrap();
     let arguments = "--protected-mode no --appendonly no --save";
     let redis = redis.arguments(arguments.split(' ')).arguments([""]);
@@ -192,9 +184,7 @@ fn redis_serves_as_it_is() {
 /// time by itself.
 #[test]
 fn a_program_in_go_runs() {
-    if !as_user::has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("here.json");
     std::fs::write(&file, r#"{"names": ["one", "two"]}"#).unwrap();

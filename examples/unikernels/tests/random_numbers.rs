@@ -10,8 +10,7 @@ use example_unikernels::process;
 use example_unikernels::program::Program;
 use machine::kernel::allocate_ram;
 use machine::{Machine, StartState};
-
-use crate::as_user;
+use test_support::require;
 
 const MEMORY: u64 = 64 << 20;
 
@@ -59,9 +58,7 @@ fn forks_draw_their_own_numbers_and_the_same_for_the_same_id() {
 /// nginx takes them from OpenSSL, which begins with the system's when the first client asks.
 #[test]
 fn servers_on_demand_draw_their_own_numbers() {
-    if !as_user::has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let settings = "daemon off; master_process off; events {}
         http { access_log off; server { listen 80; location / { return 200 $request_id; } } }";
     let nginx = Program::of_packages(&["nginx"], "nginx").unwrap();

@@ -8,6 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, SystemTime};
 
 use machine::{Machine, Section, greeting};
+use test_support::require;
 
 use crate::as_user;
 
@@ -64,9 +65,7 @@ impl Drop for Restored {
 
 #[test]
 fn redis_goes_on_from_a_file_any_number_of_times() {
-    if !as_user::has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("redis.vm");
     let arguments = format!(

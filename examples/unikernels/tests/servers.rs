@@ -10,6 +10,7 @@ use example_unikernels::kv;
 use example_unikernels::load::{self, KeyValue, Load, Page};
 use example_unikernels::web;
 use shfs::{HostFile, Store};
+use test_support::require;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -331,9 +332,7 @@ fn a_value_that_is_too_long_is_refused_and_the_client_stays() {
 
 #[test]
 fn nginx_serves_from_a_container() {
-    if !linux_guests::debian::has_apt() {
-        return;
-    }
+    require!("apt-get", linux_guests::debian::has_apt());
     let container = web::forms().unwrap().container;
     let guest = Guest::start(container, Duration::from_secs(120)).unwrap();
     let load = Load {

@@ -7,6 +7,8 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use test_support::require;
+
 use crate::as_user;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_unikernels");
@@ -72,10 +74,7 @@ fn a_folder_can_be_for_reading_alone() {
 /// What a program writes there another reads, in the guest and on this host.
 #[test]
 fn a_database_is_the_same_on_both_sides() {
-    if Command::new("sqlite3").arg("--version").output().is_err() {
-        eprintln!("skipped: this host has no sqlite3");
-        return;
-    }
+    require!(program "sqlite3");
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("a.db");
     let queries = "create table t(a integer primary key, b);
@@ -113,9 +112,7 @@ fn a_database_is_the_same_on_both_sides() {
 
 #[test]
 fn nginx_serves_a_folder_as_it_is_now() {
-    if !as_user::has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
     let site = folder.path().join("site");
     fs::create_dir(&site).unwrap();

@@ -5,9 +5,11 @@ use std::process::{Command, Stdio};
 
 use example_unikernels::image::Image;
 use shfs::{HostFile, Store};
+use test_support::require;
 
 /// Runs an image there until it ends: what it printed. `None` without QEMU.
 fn run(kernel: &str, command_line: &str, more: &[&str]) -> Option<String> {
+    require!(program "qemu-system-x86_64");
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("kernel");
     let image = Image::build(kernel).unwrap();
@@ -26,11 +28,8 @@ fn run(kernel: &str, command_line: &str, more: &[&str]) -> Option<String> {
         .arg(&file)
         .args(more)
         .stdin(Stdio::null())
-        .output();
-    let Ok(ran) = ran else {
-        eprintln!("skipped: there is no qemu-system-x86_64");
-        return None;
-    };
+        .output()
+        .unwrap();
     let printed = String::from_utf8_lossy(&ran.stdout).into_owned();
     let errors = String::from_utf8_lossy(&ran.stderr);
     // The device ends QEMU with twice the code and 1.

@@ -15,6 +15,7 @@ use example_vhost_user::layout::{
     EVENT_IDX, INDIRECT_DESC, RING_PACKED, RingKind, VERSION_1, ring_features,
 };
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
+use test_support::require;
 use vhost_user::linux::config_space::{CONFIG, GET_CONFIG, Part, SET_CONFIG};
 use vhost_user::linux::memory::{Memory, shared};
 use vhost_user::linux::served::{Notifications, Served};
@@ -336,14 +337,7 @@ const PACKET: [u8; 16] = [16, 0, 8, 0, 0, 0x80, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0];
 
 #[test]
 fn qemu_starts_from_it() {
-    if Command::new("qemu-system-x86_64")
-        .arg("--version")
-        .output()
-        .is_err()
-    {
-        eprintln!("skipped: there is no qemu-system-x86_64 here");
-        return;
-    }
+    require!(program "qemu-system-x86_64");
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("disk.img");
     let mut disk: Vec<u8> = (0..=250).cycle().take(1 << 20).collect();

@@ -8,17 +8,10 @@ use example_vhost_user::driver::{Driver, DriverOptions, Traffic};
 use example_vhost_user::layout::{IN_ORDER, MRG_RXBUF, RING_PACKED, RingKind, VERSION_1};
 use example_vhost_user::server::{Server, Waiting};
 use example_vhost_user::testpmd::{Forward, Peer, Testpmd, socket_path};
+use test_support::require;
 use vhost_user::linux::socket::Socket;
 
 const PACKETS: u64 = 50_000;
-
-fn is_there() -> bool {
-    let found = Testpmd::is_installed();
-    if !found {
-        eprintln!("skipped: no dpdk-testpmd (Debian: dpdk-dev)");
-    }
-    found
-}
 
 /// Tests our device with the generator's `virtio_user`. Returns the packets that the generator
 /// counted, and ours.
@@ -100,9 +93,7 @@ fn driver_beside_vhost(traffic: Traffic, kind: RingKind, waiting: Waiting) {
 
 #[test]
 fn dpdk_virtio_user_sends_to_our_device() {
-    if !is_there() {
-        return;
-    }
+    require!(program "dpdk-testpmd");
     for kind in [RingKind::Split, RingKind::Packed] {
         for in_order in [false, true] {
             device_beside_virtio_user(Role::Sink, kind, in_order, Waiting::Poll);
@@ -112,9 +103,7 @@ fn dpdk_virtio_user_sends_to_our_device() {
 
 #[test]
 fn dpdk_virtio_user_receives_from_our_device() {
-    if !is_there() {
-        return;
-    }
+    require!(program "dpdk-testpmd");
     for kind in [RingKind::Split, RingKind::Packed] {
         for in_order in [false, true] {
             device_beside_virtio_user(Role::Source, kind, in_order, Waiting::Poll);
@@ -124,9 +113,7 @@ fn dpdk_virtio_user_receives_from_our_device() {
 
 #[test]
 fn dpdk_virtio_user_kicks_our_device_awake() {
-    if !is_there() {
-        return;
-    }
+    require!(program "dpdk-testpmd");
     for kind in [RingKind::Split, RingKind::Packed] {
         device_beside_virtio_user(Role::Sink, kind, false, Waiting::Event);
     }
@@ -134,9 +121,7 @@ fn dpdk_virtio_user_kicks_our_device_awake() {
 
 #[test]
 fn dpdk_vhost_receives_from_our_driver() {
-    if !is_there() {
-        return;
-    }
+    require!(program "dpdk-testpmd");
     for kind in [RingKind::Split, RingKind::Packed] {
         driver_beside_vhost(Traffic::Transmit, kind, Waiting::Poll);
     }
@@ -144,9 +129,7 @@ fn dpdk_vhost_receives_from_our_driver() {
 
 #[test]
 fn dpdk_vhost_sends_to_our_driver() {
-    if !is_there() {
-        return;
-    }
+    require!(program "dpdk-testpmd");
     for kind in [RingKind::Split, RingKind::Packed] {
         driver_beside_vhost(Traffic::Receive, kind, Waiting::Poll);
         driver_beside_vhost(Traffic::Receive, kind, Waiting::Event);
@@ -155,9 +138,7 @@ fn dpdk_vhost_sends_to_our_driver() {
 
 #[test]
 fn dpdk_vhost_sends_back_what_our_driver_sends() {
-    if !is_there() {
-        return;
-    }
+    require!(program "dpdk-testpmd");
     for kind in [RingKind::Split, RingKind::Packed] {
         driver_beside_vhost(Traffic::Both, kind, Waiting::Poll);
     }

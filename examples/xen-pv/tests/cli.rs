@@ -3,20 +3,19 @@
 #[path = "../../cli.rs"]
 mod cli;
 
-use cli::{ends_with, has_apt, run};
+use cli::{ends_with, run};
+use test_support::{require, skip};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_xen-pv");
 
 #[test]
 fn hypercalls_of_forks_are_counted() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
     let json = folder.path().join("forks.json");
     let (code, printed) = run(PROGRAM, &["--count", "5", "--json", json.to_str().unwrap()]);
     if printed.contains("which comes with Debian 12") {
-        return eprintln!("skipped: {printed}");
+        return skip("debian-packages", &printed);
     }
     assert_eq!(code, Some(0), "{printed}");
     let report: serde_json::Value = serde_json::from_slice(&std::fs::read(json).unwrap()).unwrap();

@@ -154,6 +154,7 @@ mod tests {
 
     use machine::user_stubs::Stub;
     use rustix::thread::{sched_getaffinity, sched_setaffinity};
+    use test_support::require;
 
     use super::*;
 
@@ -185,9 +186,7 @@ mod tests {
     /// As the seccomp profile of a container would.
     #[test]
     fn the_call_that_blocks_native_programs_is_named() {
-        if let Err(error) = Stub::new(&[]) {
-            return eprintln!("SKIPPED: {error}");
-        }
+        require!("native-execution", Stub::new(&[]));
         for (call, name) in [
             (libc::SYS_memfd_create, "memfd_create"),
             (libc::SYS_socketpair, "socketpair"),

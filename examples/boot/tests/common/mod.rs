@@ -7,8 +7,7 @@ use std::process::{Command, Output, Stdio};
 use iced_x86::code_asm::*;
 use machine::layout::{ACPI_PM, COM1, S5_SLEEP_TYPE};
 use tempfile::TempDir;
-
-pub(crate) use crate::as_user::has_apt;
+use test_support::skip;
 
 /// The program with these arguments, on our own engine, and nothing typed.
 pub(crate) fn boot(arguments: &[&str]) -> Command {
@@ -80,7 +79,7 @@ pub(crate) fn compile(given: &Given, options: &[&str]) -> Option<PathBuf> {
     let least = Given::new("least.c", b"int main(void) { return 0; }");
     let can = gcc(least.path(), &program).is_ok_and(|made| made.status.success());
     if !can {
-        eprintln!("SKIPPED: no gcc that makes programs with {options:?}");
+        skip("gcc", format!("cannot build a program with {options:?}"));
         return None;
     }
     let made = gcc(given.path(), &program).expect("it has started before");

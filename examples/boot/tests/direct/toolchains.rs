@@ -2,19 +2,17 @@
 
 use std::process::{Command, Stdio};
 
+use test_support::{require, skip};
+
 use super::{NO_CPUID_FAULT, counter};
-use crate::common::{Ended, Given, has_apt};
+use crate::common::{Ended, Given};
 
 /// With CPUID faulting, and as many without.
 const RUNS: usize = 25;
 
 fn assert_output_of_host(tool: &str, source: &Given, script: &str) {
-    if !has_apt() {
-        return;
-    }
-    if Command::new(tool).arg("--version").output().is_err() {
-        return eprintln!("SKIPPED: install {tool}");
-    }
+    require!(program "apt-get");
+    require!(program tool);
     let run = |command: &mut Command| -> Ended {
         command
             .current_dir(source.folder())
@@ -45,7 +43,7 @@ fn assert_output_of_host(tool: &str, source: &Given, script: &str) {
             guest.errors
         );
         if guest.errors.contains("all programs are translated") {
-            return eprintln!("SKIPPED: {}", guest.errors);
+            return skip("native-execution", &guest.errors);
         }
         assert!(counter(&guest, "programs switched") > 0);
     }

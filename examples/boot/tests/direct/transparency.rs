@@ -1,12 +1,15 @@
 //! A program computes the same natively as in the translator.
 
+use test_support::{require, skip};
+
 use super::{NO_CPUID_FAULT, counter, on_last_processor};
-use crate::common::{Ended, Given, boot, compile, has_apt, run};
+use crate::common::{Ended, Given, boot, compile, run};
 
 #[test]
 fn programs_see_their_own_bytes_and_the_guests_processor() {
     let given = Given::new("transparency.c", include_bytes!("transparency.c"));
-    if !has_apt() || compile(&given, &["-O1", "-static", "-pthread"]).is_none() {
+    require!(program "apt-get");
+    if compile(&given, &["-O1", "-static", "-pthread"]).is_none() {
         return;
     }
     let program = [
@@ -37,7 +40,7 @@ fn programs_see_their_own_bytes_and_the_guests_processor() {
             .unwrap()
             .into();
         if native.errors.contains("does not let a stub process") {
-            return eprintln!("SKIPPED: {}", native.errors);
+            return skip("native-execution", &native.errors);
         }
         assert_eq!(
             native.out, translated.out,
@@ -67,11 +70,10 @@ int main(void) {
 #[test]
 fn long_a_program_continues_after_a_refused_mapping() {
     let limit = std::fs::read_to_string("/proc/sys/vm/max_map_count").unwrap_or_default();
-    if limit.trim() != "65530" {
-        return eprintln!("SKIPPED: vm.max_map_count is not Linux's default");
-    }
+    require!("default-max-map-count", limit.trim() == "65530");
     let given = Given::new("many.c", MANY_MAPPINGS);
-    if !has_apt() || compile(&given, &["-O1", "-static"]).is_none() {
+    require!(program "apt-get");
+    if compile(&given, &["-O1", "-static"]).is_none() {
         return;
     }
     let directory = given.folder().to_str().unwrap();
@@ -84,7 +86,7 @@ fn long_a_program_continues_after_a_refused_mapping() {
         "./program",
     ]);
     if ended.errors.contains("does not let a stub process") {
-        return eprintln!("SKIPPED: {}", ended.errors);
+        return skip("native-execution", &ended.errors);
     }
     assert_eq!(ended.out, "76800\n", "{}", ended.errors);
     assert!(counter(&ended, "could not map memory") > 0);

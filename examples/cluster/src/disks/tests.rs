@@ -5,13 +5,13 @@ use std::fs::File;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use crash_disk::{Recorded, Step};
 use machine::disk_image::SECTOR;
 use machine::virtual_lan::{Lan, Link};
 use machine::{MachineBuilder, Machines};
+use test_support::require;
 
 use super::*;
 use crate::guests::{BEGINS, Guests, Software};
@@ -133,14 +133,8 @@ pub(super) fn write(image: &Path, disk: &CrashDisk<DiskImage>, luck: &mut Luck) 
 /// The guest makes, moves and deletes files.
 #[test]
 fn ext4_is_whole_after_any_loss_of_power() {
-    if !linux_guests::debian::has_apt() {
-        eprintln!("skipped: Debian's kernels need apt-get");
-        return;
-    }
-    if Command::new("e2fsck").arg("-V").output().is_err() {
-        eprintln!("skipped: there is no e2fsck");
-        return;
-    }
+    require!("apt-get", linux_guests::debian::has_apt());
+    require!(program "e2fsck");
     let work = "cd /data; i=0; while :; do i=$((i + 1)); mkdir $i; echo $i > $i/a; mv $i/a $((i % 50)).b; cat *.b > $((i % 7)).c; rm -rf $((i - 9)); \
                 [ $((i % 5)) != 0 ] || sync; done";
     let software = Software {

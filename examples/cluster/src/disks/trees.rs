@@ -5,12 +5,12 @@ use std::env;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::process::Command;
 
 use chandy_lamport::{Directory, KeyGroups, Keyed, KeyedTree, Storage, Trees};
 use crash_disk::Step;
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode};
 use linux_guests::{Packed, ext4};
+use test_support::require;
 
 use super::tests::{disk_after, states, write, written_by_a_guest};
 use super::*;
@@ -22,14 +22,8 @@ fn trees_and_snapshots_have_all_that_they_acknowledged() {
     if let Some(folder) = env::var_os(FOLDER) {
         keep(folder.as_ref());
     }
-    if !linux_guests::debian::has_apt() {
-        eprintln!("skipped: Debian's kernels need apt-get");
-        return;
-    }
-    if Command::new("debugfs").arg("-V").output().is_err() {
-        eprintln!("skipped: there is no debugfs");
-        return;
-    }
+    require!("apt-get", linux_guests::debian::has_apt());
+    require!(program "debugfs");
     let states = states(16);
     let seconds = if states > 1000 { 5 } else { 2 };
     let (before, steps) = written_by_a_guest(&this_program(), seconds);

@@ -6,9 +6,11 @@ pub(crate) mod cli;
 use std::io::{BufRead, BufReader, Lines, PipeReader};
 use std::process::{Child, Command, Stdio};
 
+use test_support::require;
+
 pub(crate) const MIGRATE: &str = env!("CARGO_BIN_EXE_migrate");
 
-/// Returns whether guests can move on this host; prints a message if not.
+/// Returns whether guests can move on this host; reports a skip if not.
 pub(crate) fn can_move() -> bool {
     // Logging writes requires Linux 6.7.
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
@@ -16,10 +18,9 @@ pub(crate) fn can_move() -> bool {
         .split('.')
         .map(|part| part.parse::<u32>().unwrap_or(0));
     let is_old = (numbers.next(), numbers.next()) < (Some(6), Some(7));
-    if is_old {
-        eprintln!("SKIPPED: this needs Linux 6.7, and here is {release}");
-    }
-    !is_old && cli::has_apt()
+    require!("userfaultfd-wp-async", !is_old);
+    require!(program "apt-get");
+    true
 }
 
 /// A process that is killed at the end of the test, with its output and that of its guest.

@@ -4,9 +4,7 @@ use super::*;
 
 #[test]
 fn mounts_reach_the_host_or_are_refused() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let setting = Setting::new();
     assert_eq!(setting.run("one", &["env"]).code, Some(0));
     unshared_sources_are_refused(&setting);

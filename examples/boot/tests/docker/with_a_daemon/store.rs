@@ -8,9 +8,7 @@ use super::*;
 
 #[test]
 fn an_image_is_whole_after_the_machine_was_killed() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
     let setting = Setting::new();
     assert_eq!(setting.run("one", &["env"]).code, Some(0));
     // The tag syncs a file, which commits the record of the layer.
@@ -42,9 +40,8 @@ with_docker 'docker container prune -f >&2; docker ps -aq; docker run --rm box /
 
 #[test]
 fn a_full_store_is_named_and_can_be_pruned() {
-    if !has_apt() {
-        return;
-    }
+    require!(program "apt-get");
+    require!(program "unshare");
     let folder = tempfile::tempdir().unwrap();
     let in_namespace = |script| {
         let mut command = Command::new("unshare");
@@ -54,10 +51,7 @@ fn a_full_store_is_named_and_can_be_pruned() {
         command
     };
     let probe = in_namespace("mount -t tmpfs none .").output();
-    if !probe.is_ok_and(|probe| probe.status.success()) {
-        eprintln!("SKIPPED: a small tmpfs needs unshare and user namespaces");
-        return;
-    }
+    require!("user-namespaces", probe.unwrap().status.success());
     let busybox = debian::obtain(Flavour::Full, None).unwrap().busybox;
     let mut command = in_namespace(FILL_AND_PRUNE);
     command.arg(env!("CARGO_BIN_EXE_boot")).arg(busybox);

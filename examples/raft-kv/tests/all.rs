@@ -1,7 +1,7 @@
 //! Servers as processes, and the commands that talk to them.
 
 mod belonging;
-#[path = "../../../cli.rs"]
+#[path = "../../cli.rs"]
 mod cli;
 mod commands;
 mod copies;
@@ -9,7 +9,9 @@ mod earlier;
 mod failures;
 mod limits;
 mod names;
+mod namespaces;
 mod recovery;
+mod tls;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

@@ -1,50 +1,25 @@
 //! Servers and clients that are given host names, in a network and with a name server of their own.
 
-use std::env;
 use std::fs;
 use std::net::UdpSocket;
-use std::process::Command;
 
-use crate::{Cluster, put};
+use test_support::require;
+
+use crate::{Cluster, namespaces, put};
 
 /// The name server is there and says nothing; `here` has two addresses, of which the first leads
 /// nowhere.
-const HOUSE: &str = r#"
-    ip link set lo up && cd "$1" && echo "nameserver 127.0.0.1" > resolv && printf '::1 here\n127.0.0.1 here\n' > hosts &&
-    mount --bind resolv /etc/resolv.conf && mount --bind hosts /etc/hosts && shift && exec "$@"
-"#;
-
-/// Runs the ignored test of that name where it may do as it likes.
-fn in_a_house(test: &str) {
-    let folder = tempfile::tempdir().unwrap();
-    let mut possible = Command::new("unshare");
-    possible.args(["-mn", "ip", "link", "set", "lo", "up"]);
-    if !possible.status().is_ok_and(|status| status.success()) {
-        eprintln!("skipped: needs root, unshare and ip");
-        return;
-    }
-    let mut command = Command::new("unshare");
-    command
-        .args(["-mn", "sh", "-c", HOUSE, "sh"])
-        .arg(folder.path());
-    command.arg(env::current_exe().unwrap());
-    command.args([test, "--exact", "--ignored", "--nocapture"]);
-    let output = command.output().unwrap();
-    let said = String::from_utf8_lossy(&output.stdout);
-    assert!(
-        output.status.success() && said.contains("1 passed"),
-        "{said}{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-}
+const NETWORK: &str = r#"
+    ip link set lo up && cd "$1" && echo "nameserver 127.0.0.1" > resolv &&
+    printf '::1 here\n127.0.0.1 here\n' > hosts &&
+    mount --bind resolv /etc/resolv.conf && mount --bind hosts /etc/hosts"#;
 
 #[test]
 fn two_of_three_serve_while_the_name_server_is_silent() {
-    in_a_house("names::the_third_cannot_be_found");
+    require!(program "ip");
+    namespaces::run("-mn", NETWORK, the_third_cannot_be_found);
 }
 
-#[test]
-#[ignore = "the test before runs it in a network of its own"]
 fn the_third_cannot_be_found() {
     let _silent = UdpSocket::bind("127.0.0.1:53").unwrap();
     let mut cluster = Cluster::new();
@@ -68,11 +43,10 @@ fn the_third_cannot_be_found() {
 
 #[test]
 fn every_address_of_a_name_is_tried() {
-    in_a_house("names::the_second_address_is_right");
+    require!(program "ip");
+    namespaces::run("-mn", NETWORK, the_second_address_is_right);
 }
 
-#[test]
-#[ignore = "the test before runs it in a network of its own"]
 fn the_second_address_is_right() {
     assert!(fs::read_to_string("/etc/hosts").unwrap().contains("here"));
     let mut cluster = Cluster::new();

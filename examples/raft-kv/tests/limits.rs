@@ -1,6 +1,5 @@
 //! Servers that run short of something: files that may be open, and space on the disk.
 
-use std::env;
 use std::fs::{self, File};
 use std::io::Write;
 use std::process::Command;
@@ -10,7 +9,7 @@ use std::time::Duration;
 use raft_kv::client::Client;
 use raft_kv::protocol::Currency;
 
-use crate::{Cluster, put};
+use crate::{Cluster, namespaces, put};
 
 #[test]
 fn more_clients_than_files_are_turned_away_and_the_others_served() {
@@ -48,40 +47,15 @@ fn more_clients_than_files_are_turned_away_and_the_others_served() {
     assert_eq!(next.get(b"a", Currency::Lease).unwrap().unwrap(), b"1");
 }
 
-/// Runs the ignored test with a small disk of its own for temporary files.
-#[test]
-fn a_full_disk_turns_writes_away_and_ends_nothing() {
-    let folder = tempfile::tempdir().unwrap();
-    let mount =
-        r#"mount -t tmpfs -o size=128m none "$1" && export TMPDIR="$1" && shift && exec "$@""#;
-    let mut possible = Command::new("unshare");
-    possible.args(["-m", "sh", "-c", mount, "sh"]);
-    possible.arg(folder.path()).arg("true");
-    if !possible.status().is_ok_and(|status| status.success()) {
-        eprintln!("skipped: needs root and unshare");
-        return;
-    }
-    let mut command = Command::new("unshare");
-    command.args(["-m", "sh", "-c", mount, "sh"]);
-    command.arg(folder.path()).arg(env::current_exe().unwrap());
-    command.args([
-        "limits::the_disk_is_full",
-        "--exact",
-        "--ignored",
-        "--nocapture",
-    ]);
-    let output = command.output().unwrap();
-    let said = String::from_utf8_lossy(&output.stdout);
-    assert!(
-        output.status.success() && said.contains("1 passed"),
-        "{said}{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-}
+/// Gives temporary files a small file system of their own.
+const SMALL_DISK: &str = r#"mount -t tmpfs -o size=128m none "$1" && export TMPDIR="$1""#;
 
 #[test]
-#[ignore = "the test before runs it on a disk of its own"]
-fn the_disk_is_full() {
+fn a_full_disk_turns_writes_away_and_ends_nothing() {
+    namespaces::run("-m", SMALL_DISK, write_to_a_full_disk);
+}
+
+fn write_to_a_full_disk() {
     let mut cluster = Cluster::new();
     cluster.spawn_among(1, [1]);
     let mut client = cluster.client_of([1]);

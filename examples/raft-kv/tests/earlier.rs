@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use raft_kv::protocol::Currency;
+use test_support::require;
 
 use crate::{Cluster, put};
 
@@ -12,6 +13,8 @@ use crate::{Cluster, put};
 /// none.
 #[test]
 fn folders_of_df08319_open_whole_and_take_up_an_identity() {
+    require!(program "tar");
+    require!(program "xz");
     let mut cluster = Cluster::new();
     let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/df08319.tar.xz");
     let mut tar = Command::new("tar");
@@ -19,10 +22,7 @@ fn folders_of_df08319_open_whole_and_take_up_an_identity() {
         .arg(data)
         .arg("-C")
         .arg(cluster.folder.path());
-    if !tar.status().is_ok_and(|status| status.success()) {
-        eprintln!("skipped: needs tar and xz");
-        return;
-    }
+    assert!(tar.status().unwrap().success());
     for id in 1..=3 {
         let unpacked = cluster.folder.path().join("kv").join(id.to_string());
         fs::rename(unpacked, cluster.data(id)).unwrap();

@@ -1,0 +1,38 @@
+//! Runs the body of a test in Linux namespaces of its own.
+
+use std::process::Command;
+use std::{env, thread};
+
+use test_support::require;
+
+/// Set in the child process, which is inside the namespaces.
+const INSIDE: &str = "RAFT_KV_TEST_IN_NAMESPACES";
+
+/// Runs the current test again under `unshare` with `options`, and calls `body` there. The shell
+/// command `setup` runs first, with an empty directory as `$1`.
+pub(crate) fn run(options: &str, setup: &str, body: fn()) {
+    if env::var_os(INSIDE).is_some() {
+        return body();
+    }
+    require!(program "unshare");
+    let probe = Command::new("unshare").args([options, "true"]).status();
+    require!("root", probe.unwrap().success());
+    let directory = tempfile::tempdir().unwrap();
+    let script = format!(r#"{setup} && shift && exec "$@""#);
+    // The harness names each test's thread after the test.
+    let test = thread::current();
+    let output = Command::new("unshare")
+        .args([options, "sh", "-c", &script, "sh"])
+        .arg(directory.path())
+        .arg(env::current_exe().unwrap())
+        .args([test.name().unwrap(), "--exact", "--nocapture"])
+        .env(INSIDE, "1")
+        .output()
+        .unwrap();
+    let printed = String::from_utf8_lossy(&output.stdout);
+    assert!(
+        output.status.success() && printed.contains("1 passed"),
+        "{printed}{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+}
