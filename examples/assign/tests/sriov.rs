@@ -54,7 +54,8 @@ fn linux_turns_virtual_functions_on() {
 }
 
 #[test]
-fn guests_of_the_guest_have_a_function_each() {
+#[ignore = "long test"]
+fn long_each_nested_guest_gets_a_virtual_function() {
     require!(program "apt-get");
     succeed(env!("CARGO_BIN_EXE_assign"), &["sriov"]);
 }

@@ -15,7 +15,8 @@ fn works(words: &[&str]) -> bool {
 }
 
 #[test]
-fn make_has_the_same_verdict_in_gvisor() {
+#[ignore = "long test"]
+fn long_make_gives_the_same_result_in_gvisor() {
     require!(program "apt-get");
     require!(program "runsc");
     require!(program "make");
@@ -44,7 +45,8 @@ fn make_has_the_same_verdict_in_gvisor() {
 }
 
 #[test]
-fn a_container_without_rights_works_and_its_memory_limit_is_named() {
+#[ignore = "long test"]
+fn long_an_unprivileged_container_works_and_its_memory_limit_is_reported() {
     require!(program "apt-get");
     require!(program "unshare");
     require!(program "setpriv");

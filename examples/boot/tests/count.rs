@@ -197,7 +197,8 @@ fn cargo_builds_on_the_host_and_its_benchmarks_are_counted() {
 }
 
 #[test]
-fn a_program_without_markers_is_counted_whole() {
+#[ignore = "long test"]
+fn long_a_program_without_markers_is_counted_whole() {
     require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
     let dd = [

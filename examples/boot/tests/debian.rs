@@ -182,7 +182,8 @@ fn intels_timer_runs_at_the_crystals_rate() {
 }
 
 #[test]
-fn a_guest_with_svm_has_a_kvm_of_its_own() {
+#[ignore = "long test"]
+fn long_a_guest_with_svm_runs_kvm() {
     require!(program "apt-get");
     // The guest has no network to get them by.
     debian::obtain(Flavour::Cloud, None).unwrap();

@@ -106,7 +106,8 @@ mod with_a_daemon {
     }
 
     #[test]
-    fn commands_share_a_daemon_that_stops_after_the_last() {
+    #[ignore = "long test"]
+    fn long_commands_share_a_daemon_that_stops_after_the_last() {
         require!(program "apt-get");
         let setting = Setting::new();
         assert!(!setting.is_running());
@@ -151,7 +152,8 @@ mod with_a_daemon {
     }
 
     #[test]
-    fn published_ports_are_open_when_the_container_has_started() {
+    #[ignore = "long test"]
+    fn long_published_ports_are_open_when_the_container_has_started() {
         require!(program "apt-get");
         let setting = Setting::new();
         let kept = setting.run("one", &["env"]);

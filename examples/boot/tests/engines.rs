@@ -34,7 +34,8 @@ const QUESTIONS: &str = "echo word: $word; echo count $(cat /count); ping -c 1 1
 
 /// KVM is that of a guest with SVM, so that this needs no hardware: the second run is inside it.
 #[test]
-fn a_running_guest_goes_on_on_kvm_and_comes_back() {
+#[ignore = "long test"]
+fn long_a_running_guest_switches_to_kvm_and_back() {
     require!(program "apt-get");
     require!(
         "debian-packages",

@@ -102,7 +102,8 @@ fn what_cannot_be_searched_says_why() {
 }
 
 #[test]
-fn a_check_passes_only_if_each_position_is_reached() {
+#[ignore = "long test"]
+fn long_a_check_passes_only_if_each_position_is_reached() {
     require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
     let check = |function: &str| {
@@ -123,7 +124,8 @@ fn a_check_passes_only_if_each_position_is_reached() {
 }
 
 #[test]
-fn each_program_of_a_folder_is_tried() {
+#[ignore = "long test"]
+fn long_each_program_in_a_directory_is_tried() {
     require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
     let program = folder.path().join("crash");

@@ -97,7 +97,8 @@ fn a_guest_with_virtio_devices_does_not_notice() {
 }
 
 #[test]
-fn nor_does_one_with_four_processors_and_an_e1000() {
+#[ignore = "long test"]
+fn long_snapshots_are_transparent_with_four_vcpus_and_an_e1000() {
     let Some(guest) = Guest::new(Net::E1000, Some(SCRIPT)) else {
         return;
     };

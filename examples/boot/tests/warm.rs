@@ -44,7 +44,8 @@ fn a_warm_machine_needs_commands() {
 }
 
 #[test]
-fn a_warm_run_repeats_with_icount() {
+#[ignore = "long test"]
+fn long_a_warm_run_is_deterministic_with_icount() {
     require!(program "apt-get");
     let random = "od -An -N 8 -tx8 /dev/urandom";
     let [first, second] = [(); 2].map(|()| run(&["--warm", "--icount", "--run", random]));

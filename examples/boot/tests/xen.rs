@@ -5,7 +5,8 @@ use linux_guests::{Flavour, debian};
 use test_support::require;
 
 #[test]
-fn xen_starts_linux_as_dom0() {
+#[ignore = "long test"]
+fn long_xen_starts_linux_as_dom0() {
     require!(program "apt-get");
     let xen = require!(
         "debian-packages",

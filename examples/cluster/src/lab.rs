@@ -260,7 +260,8 @@ mod tests {
 
     /// `RUNS=100` has so many, on one thread and on three, translated and not.
     #[test]
-    fn each_run_of_a_seed_is_the_same() {
+    #[ignore = "long test"]
+    fn long_runs_with_the_same_seed_are_identical() {
         require!("apt-get", linux_guests::debian::has_apt());
         let runs = std::env::var("RUNS").ok();
         let runs = runs.map(|runs| runs.parse().unwrap());

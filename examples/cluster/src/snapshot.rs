@@ -132,7 +132,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_ways_keep_all_money() {
+    #[ignore = "long test"]
+    fn long_both_snapshot_methods_preserve_the_total_balance() {
         require!("apt-get", linux_guests::debian::has_apt());
         let outcomes = [by_markers(2, 3).unwrap(), in_step(2, 3).unwrap()];
         let all = |outcome: &Outcome| outcome.money == Some(2 * EACH_HAS);

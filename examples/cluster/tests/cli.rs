@@ -125,7 +125,8 @@ fn mistakes_have_exit_codes_and_reasons() {
 /// A leader whose clock stood still trusts a lease that the others know to have ended; a majority
 /// would have told it so.
 #[test]
-fn a_suspended_leader_answers_with_old_values_by_its_lease() {
+#[ignore = "long test"]
+fn long_a_suspended_leader_serves_stale_lease_reads() {
     let server = Path::new(PROGRAM).with_file_name("raft-kv");
     require!(program "apt-get");
     if !server.exists() {
@@ -149,7 +150,8 @@ fn a_suspended_leader_answers_with_old_values_by_its_lease() {
 }
 
 #[test]
-fn services_are_multiplied_moved_and_started_by_a_request() {
+#[ignore = "long test"]
+fn long_services_are_scaled_migrated_and_started_on_demand() {
     require!(program "apt-get");
     let printed = succeed(PROGRAM, &["services"]);
     assert!(
@@ -182,7 +184,8 @@ fn guests_are_spread_moved_off_a_host_and_packed() {
 }
 
 #[test]
-fn services_are_placed_by_their_needs_and_only_the_database_keeps_its_data() {
+#[ignore = "long test"]
+fn long_services_are_placed_by_their_needs_and_only_the_database_keeps_its_data() {
     require!(program "apt-get");
     let printed = succeed(PROGRAM, &["needs"]);
     for (service, wanted) in [

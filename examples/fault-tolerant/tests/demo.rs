@@ -52,7 +52,8 @@ fn clients_see_one_machine_though_its_hosts_are_killed() {
 }
 
 #[test]
-fn one_goes_on_when_the_line_is_cut() {
+#[ignore = "long test"]
+fn long_one_replica_continues_after_a_network_partition() {
     require!(program "apt-get");
     let (code, text) = run(&["--partition", "--cpus", "2"]);
     assert_eq!(code, Some(0), "{text}");
@@ -62,7 +63,8 @@ fn one_goes_on_when_the_line_is_cut() {
 }
 
 #[test]
-fn without_the_output_rule_clients_see_two_machines() {
+#[ignore = "long test"]
+fn long_without_the_output_rule_clients_see_two_machines() {
     require!(program "apt-get");
     // This is only possible if an answer was sent that the other host did not know of yet.
     let is_noticed = (0..3).any(|_| {
@@ -101,7 +103,8 @@ fn a_cluster_goes_on_without_an_arbiter() {
 }
 
 #[test]
-fn a_backup_that_differs_is_found_and_replaced() {
+#[ignore = "long test"]
+fn long_a_diverged_backup_is_detected_and_replaced() {
     require!(program "apt-get");
     let (code, text) = run(&["--flip"]);
     assert_eq!(code, Some(0), "{text}");
@@ -110,7 +113,8 @@ fn a_backup_that_differs_is_found_and_replaced() {
 }
 
 #[test]
-fn checkpoints_do_for_guests_that_cannot_be_played() {
+#[ignore = "long test"]
+fn long_checkpoints_replicate_guests_that_cannot_be_replayed() {
     require!(program "apt-get");
     let disk = has_ext4().then_some("--disk");
     let arguments: Vec<_> = ["--checkpoints", "50"].into_iter().chain(disk).collect();
@@ -120,7 +124,8 @@ fn checkpoints_do_for_guests_that_cannot_be_played() {
 }
 
 #[test]
-fn a_bug_in_the_guest_ends_both_copies() {
+#[ignore = "long test"]
+fn long_a_guest_bug_stops_both_replicas() {
     require!(program "apt-get");
     let (code, text) = run(&["--bug"]);
     assert_eq!(code, Some(1), "{text}");
@@ -129,7 +134,8 @@ fn a_bug_in_the_guest_ends_both_copies() {
 }
 
 #[test]
-fn an_array_makes_checkpoints_large_and_not_the_log() {
+#[ignore = "long test"]
+fn long_an_array_enlarges_checkpoints_but_not_the_log() {
     require!(program "apt-get");
     // Costs are known for whole seconds with a backup.
     let arguments = "--busy array --checkpoints 200 --seconds 4 --silence 3000";

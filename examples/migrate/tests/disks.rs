@@ -42,7 +42,8 @@ fn disks_and_a_folder_move_there_and_back_while_the_guest_writes_them() {
 }
 
 #[test]
-fn a_link_that_is_cut_in_the_hand_over_costs_no_write() {
+#[ignore = "long test"]
+fn long_a_link_failure_during_handover_loses_no_write() {
     if !can_move() {
         return;
     }
@@ -56,7 +57,8 @@ fn a_link_that_is_cut_in_the_hand_over_costs_no_write() {
 }
 
 #[test]
-fn an_end_that_is_killed_in_the_hand_over_leaves_whole_disks() {
+#[ignore = "long test"]
+fn long_disks_stay_intact_if_one_side_is_killed_during_handover() {
     if !can_move() {
         return;
     }

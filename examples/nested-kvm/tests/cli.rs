@@ -68,7 +68,8 @@ fn mistakes_have_exit_codes() {
 }
 
 #[test]
-fn the_module_is_loaded_again_without_nested_tables() {
+#[ignore = "long test"]
+fn long_the_kvm_module_is_reloaded_without_nested_paging() {
     require!(program "apt-get");
     let printed = succeed(PROGRAM, &["--no-npt", "--count", "10", "--kinds", "cpuid"]);
     assert!(printed.contains("one CPUID of L2 costs L0 "), "{printed}");

@@ -30,12 +30,14 @@ fn exits_together_are_beside_exits_one_by_one() {
 }
 
 #[test]
-fn the_commands_of_the_course_run() {
+#[ignore = "long test"]
+fn long_the_commands_of_the_course_run() {
     cli::follows_the_course(PROGRAM);
 }
 
 #[test]
-fn an_e1000_exits_more_often_for_a_round_trip_and_gains_more() {
+#[ignore = "long test"]
+fn long_an_e1000_causes_more_exits_per_round_trip_than_virtio() {
     require!(program "apt-get");
     let printed = succeed(PROGRAM, &["--round-trips"]);
     let [e1000, virtio] = ["e1000", "virtio"].map(|name| {

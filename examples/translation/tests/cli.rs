@@ -92,7 +92,8 @@ fn a_store_is_interpreted_only_while_it_traps() {
 }
 
 #[test]
-fn software_pays_for_system_calls_and_shadow_tables_for_page_faults() {
+#[ignore = "long test"]
+fn long_translation_slows_system_calls_and_shadow_paging_slows_page_faults() {
     require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
     let svg = folder.path().join("bars.svg");

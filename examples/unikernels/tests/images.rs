@@ -176,7 +176,8 @@ fn files_are_read_from_a_virtio_disk() {
 
 /// Nothing is linked but the modules that an image names, and what it uses of them.
 #[test]
-fn images_have_the_modules_that_they_name() {
+#[ignore = "long test"]
+fn long_images_link_only_the_modules_that_they_enable() {
     const MODULES: [&str; 7] = [
         "alloc::",
         "unikernel::heap",
@@ -226,7 +227,8 @@ fn an_application_chooses_its_pages() {
 
 /// Linux walks the same way, with pages that it chooses itself.
 #[test]
-fn linux_fetches_pages_as_well() {
+#[ignore = "long test"]
+fn long_graph_walks_give_the_same_results_with_linux_paging() {
     require!(program "apt-get");
     let (own, linux) = (
         graph::walks(256, 128).unwrap(),

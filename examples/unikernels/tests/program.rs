@@ -86,7 +86,8 @@ fn a_port_answers_again_after_too_many_clients() {
 }
 
 #[test]
-fn nginx_is_measured_under_kvm() {
+#[ignore = "long test"]
+fn long_nginx_is_measured_under_kvm() {
     require!(program "apt-get");
     let table = as_user::succeed(PROGRAM, &["kvm", "nginx", "--requests", "60"]);
     let rate = |row| as_user::cells(&table, row)[1].parse::<u32>().unwrap();

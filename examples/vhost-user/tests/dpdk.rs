@@ -92,7 +92,8 @@ fn driver_beside_vhost(traffic: Traffic, kind: RingKind, waiting: Waiting) {
 }
 
 #[test]
-fn dpdk_virtio_user_sends_to_our_device() {
+#[ignore = "long test"]
+fn long_dpdk_virtio_user_sends_to_our_device() {
     require!(program "dpdk-testpmd");
     for kind in [RingKind::Split, RingKind::Packed] {
         for in_order in [false, true] {
@@ -102,7 +103,8 @@ fn dpdk_virtio_user_sends_to_our_device() {
 }
 
 #[test]
-fn dpdk_virtio_user_receives_from_our_device() {
+#[ignore = "long test"]
+fn long_dpdk_virtio_user_receives_from_our_device() {
     require!(program "dpdk-testpmd");
     for kind in [RingKind::Split, RingKind::Packed] {
         for in_order in [false, true] {
@@ -112,7 +114,8 @@ fn dpdk_virtio_user_receives_from_our_device() {
 }
 
 #[test]
-fn dpdk_virtio_user_kicks_our_device_awake() {
+#[ignore = "long test"]
+fn long_dpdk_virtio_user_kicks_our_device_awake() {
     require!(program "dpdk-testpmd");
     for kind in [RingKind::Split, RingKind::Packed] {
         device_beside_virtio_user(Role::Sink, kind, false, Waiting::Event);
@@ -120,7 +123,8 @@ fn dpdk_virtio_user_kicks_our_device_awake() {
 }
 
 #[test]
-fn dpdk_vhost_receives_from_our_driver() {
+#[ignore = "long test"]
+fn long_dpdk_vhost_receives_from_our_driver() {
     require!(program "dpdk-testpmd");
     for kind in [RingKind::Split, RingKind::Packed] {
         driver_beside_vhost(Traffic::Transmit, kind, Waiting::Poll);
@@ -128,7 +132,8 @@ fn dpdk_vhost_receives_from_our_driver() {
 }
 
 #[test]
-fn dpdk_vhost_sends_to_our_driver() {
+#[ignore = "long test"]
+fn long_dpdk_vhost_sends_to_our_driver() {
     require!(program "dpdk-testpmd");
     for kind in [RingKind::Split, RingKind::Packed] {
         driver_beside_vhost(Traffic::Receive, kind, Waiting::Poll);
@@ -137,7 +142,8 @@ fn dpdk_vhost_sends_to_our_driver() {
 }
 
 #[test]
-fn dpdk_vhost_sends_back_what_our_driver_sends() {
+#[ignore = "long test"]
+fn long_dpdk_vhost_sends_back_what_our_driver_sends() {
     require!(program "dpdk-testpmd");
     for kind in [RingKind::Split, RingKind::Packed] {
         driver_beside_vhost(Traffic::Both, kind, Waiting::Poll);

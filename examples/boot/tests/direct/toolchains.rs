@@ -50,12 +50,14 @@ fn assert_output_of_host(tool: &str, source: &Given, script: &str) {
 }
 
 #[test]
+#[ignore = "long test"]
 fn long_javac_gives_the_hosts_output() {
     let source = Given::new("A.java", b"class A { int square(int n) { return n * n; } }");
     assert_output_of_host("javac", &source, "javac A.java; cksum A.class; rm A.class");
 }
 
 #[test]
+#[ignore = "long test"]
 fn long_rustc_gives_the_hosts_output() {
     let source = Given::new("a.rs", b"fn main() { dbg!(std::env::args().count()); }");
     assert_output_of_host(
@@ -66,6 +68,7 @@ fn long_rustc_gives_the_hosts_output() {
 }
 
 #[test]
+#[ignore = "long test"]
 fn long_node_gives_the_hosts_output() {
     let source = Given::new(
         "a.js",

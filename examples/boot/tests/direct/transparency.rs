@@ -68,6 +68,7 @@ int main(void) {
 "#;
 
 #[test]
+#[ignore = "long test"]
 fn long_a_program_continues_after_a_refused_mapping() {
     let limit = std::fs::read_to_string("/proc/sys/vm/max_map_count").unwrap_or_default();
     require!("default-max-map-count", limit.trim() == "65530");

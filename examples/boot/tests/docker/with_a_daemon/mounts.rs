@@ -3,7 +3,8 @@
 use super::*;
 
 #[test]
-fn mounts_reach_the_host_or_are_refused() {
+#[ignore = "long test"]
+fn long_mounts_reach_the_host_or_are_refused() {
     require!(program "apt-get");
     let setting = Setting::new();
     assert_eq!(setting.run("one", &["env"]).code, Some(0));

@@ -7,7 +7,8 @@ use rustix::net::sockopt::socket_peercred;
 use super::*;
 
 #[test]
-fn an_image_is_whole_after_the_machine_was_killed() {
+#[ignore = "long test"]
+fn long_an_image_is_intact_after_the_vm_is_killed() {
     require!(program "apt-get");
     let setting = Setting::new();
     assert_eq!(setting.run("one", &["env"]).code, Some(0));
@@ -39,7 +40,8 @@ with_docker 'docker container prune -f >&2; docker ps -aq; docker run --rm box /
 "#;
 
 #[test]
-fn a_full_store_is_named_and_can_be_pruned() {
+#[ignore = "long test"]
+fn long_a_full_store_is_reported_and_can_be_pruned() {
     require!(program "apt-get");
     require!(program "unshare");
     let folder = tempfile::tempdir().unwrap();
