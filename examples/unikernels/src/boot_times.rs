@@ -68,7 +68,7 @@ pub fn table(runs: u16) -> Result<Table> {
         "machine built, run and gone",
     ]);
     for name in ["hello", "mapped", "threads"] {
-        let image = Image::build(name)?;
+        let image = Image::build_with_lto(name)?;
         let word = first_word(&image, runs)?;
         table.add_row([
             name.to_owned(),
@@ -80,7 +80,7 @@ pub fn table(runs: u16) -> Result<Table> {
         ]);
     }
     for name in ["kv", "web", "linux"] {
-        let size = Image::build(name)?.kernel()?.bytes.len();
+        let size = Image::build_with_lto(name)?.kernel()?.bytes.len();
         table.add_row([name, &size.to_string(), &plain_size(name)?, "", "", ""]);
     }
     Ok(table)

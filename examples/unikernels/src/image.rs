@@ -10,6 +10,10 @@ use anyhow::{Context, Result, bail, ensure};
 use machine::kernel::KernelImage;
 use object::{Object, ObjectSymbol, SymbolKind};
 
+/// If this environment variable is set, images are built without link-time optimization. They are
+/// larger, but reuse the machine code of their common dependencies.
+pub const NO_LTO: &str = "UNIKERNELS_NO_LTO";
+
 /// An image with its symbols.
 #[derive(Clone, Debug)]
 pub struct Image {
@@ -31,12 +35,22 @@ pub struct Symbol {
 }
 
 impl Image {
-    /// Builds the image `name`, unless it is there already.
+    /// Builds the image `name`, unless it is there already. It has link-time optimization (LTO)
+    /// unless [`NO_LTO`] is set.
     ///
     /// # Errors
     ///
     /// With what cargo says.
     pub fn build(name: &str) -> Result<Self> {
+        Self::build_for(None, name, lto_is_enabled())
+    }
+
+    /// The same with LTO in any case, to measure the size and contents of an image.
+    ///
+    /// # Errors
+    ///
+    /// With cargo's output if the build fails.
+    pub fn build_with_lto(name: &str) -> Result<Self> {
         Self::build_for(None, name, true)
     }
 
@@ -55,7 +69,7 @@ impl Image {
     ///
     /// With what cargo says.
     pub fn build_for_linux(name: &str) -> Result<Vec<u8>> {
-        Ok(Self::build_for(Some("x86_64-unknown-linux-gnu"), name, true)?.elf)
+        Ok(Self::build_for(Some("x86_64-unknown-linux-gnu"), name, lto_is_enabled())?.elf)
     }
 
     /// With a target that is named, what is built to run on this host has flags of its own.
@@ -162,6 +176,10 @@ impl Image {
         let mut own = places.filter(|line| !line.contains("/rustc/") && !line.contains("??"));
         own.next().map(str::to_owned)
     }
+}
+
+fn lto_is_enabled() -> bool {
+    env::var_os(NO_LTO).is_none()
 }
 
 /// What cargo says. Once it compiles something, people are told what they wait for.

@@ -42,7 +42,7 @@ const PARTS: [(&str, &str); 6] = [
 pub fn left_out() -> Result<String> {
     let mut text = String::new();
     for name in ["hello", "threads", "kv"] {
-        let symbols = Image::build(name)?.symbols()?;
+        let symbols = Image::build_with_lto(name)?.symbols()?;
         let has = |start: &str| symbols.iter().any(|symbol| symbol.name.contains(start));
         let absent = PARTS.iter().filter(|(start, _)| !has(start));
         let absent: Vec<_> = absent.map(|(_, part)| *part).collect();

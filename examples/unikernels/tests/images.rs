@@ -22,15 +22,26 @@ fn builder(image: &Image, command_line: &str) -> MachineBuilder {
     builder.time_limit(Duration::from_secs(60))
 }
 
-#[test]
-fn the_smallest_image_prints_and_ends() {
-    let image = Image::build("hello").unwrap();
-    let mut machine = machine(&image, "");
+fn assert_prints_hello(image: &Image) {
+    let mut machine = machine(image, "");
     machine.run_to_end().unwrap();
     assert_eq!(machine.console(), "hello from a unikernel\r\n");
     assert_eq!(machine.exit_code(), Some(0));
-    let size = image.kernel().unwrap().bytes.len();
-    assert!(size <= 25_000, "{size} bytes");
+}
+
+#[test]
+fn the_smallest_image_prints_and_ends() {
+    assert_prints_hello(&Image::build("hello").unwrap());
+}
+
+#[test]
+#[ignore = "long test"]
+fn long_lto_images_are_small() {
+    let [hello, kv] = ["hello", "kv"].map(|name| Image::build_with_lto(name).unwrap());
+    let size = |image: &Image| image.kernel().unwrap().bytes.len();
+    assert!(size(&hello) <= 25_000, "{} bytes", size(&hello));
+    assert!(size(&kv) < 400_000, "{} bytes", size(&kv));
+    assert_prints_hello(&hello);
 }
 
 #[test]
@@ -203,7 +214,7 @@ fn long_images_link_only_the_modules_that_they_enable() {
         ("kv", &MODULES[..5]),
         ("web", &MODULES[..]),
     ] {
-        let symbols = Image::build(name).unwrap().symbols().unwrap();
+        let symbols = Image::build_with_lto(name).unwrap().symbols().unwrap();
         let has = |module: &str| symbols.iter().any(|symbol| symbol.name.contains(module));
         let found: Vec<_> = MODULES.into_iter().filter(|module| has(module)).collect();
         assert_eq!(found, modules, "{name}");

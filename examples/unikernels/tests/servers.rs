@@ -27,8 +27,6 @@ fn ask(guest: &Guest, stream: &mut TcpStream, request: &str, length: usize) -> S
 #[test]
 fn keys_and_values_are_served() {
     let image = Image::build("kv").unwrap();
-    let size = image.kernel().unwrap().bytes.len();
-    assert!(size < 400_000, "{size} bytes");
     let guest = Guest::start(kv::description(&image, 7 << 20).unwrap(), PATIENCE).unwrap();
 
     // Many connections at once, and requests in pieces.
