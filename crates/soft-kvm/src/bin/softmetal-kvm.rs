@@ -37,10 +37,11 @@ fn main() -> ExitCode {
     let Some(program) = arguments.next() else {
         return refuse(2, USAGE.trim_end());
     };
-    if let Some(message) = invalid_setting() {
+    let arguments: Vec<_> = arguments.collect();
+    if let Some(message) = invalid_setting().or_else(|| qemu_livelock(&program, &arguments)) {
         return refuse(2, &format!("softmetal-kvm: {message}"));
     }
-    match run(&program, arguments) {
+    match run(&program, &arguments) {
         Ok(never) => match never {},
         Err((code, message)) => refuse(code, &format!("softmetal-kvm: {message}")),
     }
@@ -60,6 +61,36 @@ fn invalid_setting() -> Option<String> {
     .or_else(|| check("SOFT_KVM_NATIVE", "off or whole milliseconds", is_delay))
 }
 
+/// With a userspace APIC, QEMU 7.2 spins after the first start-up IPI and makes no further request,
+/// also on Linux's KVM. The library cannot refuse that setup: it is valid for other VMMs.
+fn qemu_livelock(program: &OsStr, arguments: &[OsString]) -> Option<String> {
+    let properties = |options: &[&str]| -> Vec<&str> {
+        let pairs = arguments
+            .windows(2)
+            .filter_map(|pair| pair[0].to_str().zip(pair[1].to_str()));
+        pairs
+            .filter(|(option, _)| options.contains(&option.trim_start_matches('-')))
+            .flat_map(|(_, value)| value.split(','))
+            .collect()
+    };
+    let irqchip = properties(&["M", "machine", "accel"])
+        .into_iter()
+        .rfind(|property| property.replace('_', "-").starts_with("kernel-irqchip="))?;
+    let has_several_vcpus = properties(&["smp"])
+        .iter()
+        .filter_map(|property| property.rsplit('=').next()?.parse::<u32>().ok())
+        .any(|count| count > 1);
+    let is_qemu = Path::new(program)
+        .file_name()?
+        .as_bytes()
+        .starts_with(b"qemu");
+    (is_qemu && irqchip.ends_with("=off") && has_several_vcpus).then(|| {
+        "QEMU cannot start a second vCPU with kernel-irqchip=off, on any KVM: \
+         use kernel-irqchip=split, or -smp 1"
+            .to_owned()
+    })
+}
+
 /// It is no error if the reader closes the pipe.
 fn print(text: &str) -> ExitCode {
     match io::stdout().write_all(text.as_bytes()) {
@@ -77,10 +108,7 @@ fn refuse(code: u8, message: &str) -> ExitCode {
 }
 
 /// Becomes the program. Codes are those of shells: 127 if it is not found, 126 if it cannot run.
-fn run(
-    program: &OsStr,
-    arguments: impl Iterator<Item = OsString>,
-) -> Result<std::convert::Infallible, (u8, String)> {
+fn run(program: &OsStr, arguments: &[OsString]) -> Result<std::convert::Infallible, (u8, String)> {
     let name = Path::new(program).display();
     let path = find(program).ok_or_else(|| (127, format!("{name} is not found")))?;
     let library = library().ok_or_else(|| {

@@ -22,13 +22,15 @@ const REFUSED: &[(&str, &str)] = &[
     ("-cpu host,+vmx,enforce", "vmx"),
     ("-cpu host,tsc-frequency=2500000000", "TSC scaling"),
     ("-cpu host,hv-time", "Hyper-V"),
+    ("-M pc,kernel_irqchip=off -smp 2", "second vCPU"),
+    ("-accel kvm,kernel-irqchip=off --smp cores=2", "second vCPU"),
     ("-smp 200", "maximum cpus"),
     ("-cpu Skylake-Server,enforce", "avx512f"),
 ];
 
 /// Likewise for options that only newer QEMUs refuse.
 const REFUSED_BY_NEWER: &[(&str, &str)] = &[
-    ("-M kernel-irqchip=off", "userspace APIC"),
+    ("-M kernel-irqchip=off -smp 1", "userspace APIC"),
     ("-overcommit cpu-pm=on", "stopping CPU"),
 ];
 
