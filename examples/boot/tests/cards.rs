@@ -22,6 +22,7 @@ fn text(path: &Path) -> &str {
 }
 
 #[test]
+#[ignore = "system test"]
 fn what_aplay_plays_is_in_the_recording() {
     require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
@@ -70,6 +71,7 @@ fn what_aplay_plays_is_in_the_recording() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn what_modetest_draws_is_in_the_picture() {
     require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();

@@ -27,6 +27,7 @@ fn fed(arguments: &[&str], input: Vec<u8>) -> std::process::Output {
 }
 
 #[test]
+#[ignore = "system test"]
 fn boot_ends_with_the_code_of_the_commands() {
     require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
@@ -45,6 +46,7 @@ fn boot_ends_with_the_code_of_the_commands() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn commands_find_the_programs_that_the_user_has() {
     require!(program "apt-get");
     let tools = Given::new("own-tool", b"#!/bin/sh\necho found\n");
@@ -63,6 +65,7 @@ fn commands_find_the_programs_that_the_user_has() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn a_program_of_the_host_runs_as_it_does_here() {
     require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
@@ -90,6 +93,7 @@ fn a_program_of_the_host_runs_as_it_does_here() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn a_kernel_of_ones_own_has_folders_and_a_user() {
     require!(program "apt-get");
     let package = debian::obtain(Flavour::Full, None).unwrap();
@@ -138,6 +142,7 @@ fn a_kernel_of_ones_own_has_folders_and_a_user() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn every_byte_comes_and_goes_as_it_is() {
     require!(program "apt-get");
     // All bytes, and more of them than Linux keeps for a terminal.
@@ -157,6 +162,7 @@ fn every_byte_comes_and_goes_as_it_is() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn output_and_errors_keep_their_order_in_one_file() {
     require!(program "apt-get");
     let (mut reader, writer) = std::io::pipe().unwrap();
@@ -173,6 +179,7 @@ fn output_and_errors_keep_their_order_in_one_file() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn commands_run_in_the_system_of_a_disk_by_its_name() {
     require!(program "apt-get");
     require!(program "mke2fs");
@@ -218,6 +225,7 @@ fn commands_run_in_the_system_of_a_disk_by_its_name() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn drivers_of_file_systems_come_when_they_are_needed() {
     require!(program "apt-get");
     let disk = Given::new("disk.img", &vec![0; 8 << 20]);
@@ -234,6 +242,7 @@ fn drivers_of_file_systems_come_when_they_are_needed() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn files_of_the_host_can_be_mapped_and_written() {
     require!(program "apt-get");
     require!(program "python3");
@@ -247,6 +256,7 @@ fn files_of_the_host_can_be_mapped_and_written() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn a_script_can_tell_the_guest_that_is_built_in() {
     require!(program "apt-get");
     // An apt that knows of no packages.

@@ -63,6 +63,7 @@ fn sections(file: &Path) -> Value {
 }
 
 #[test]
+#[ignore = "system test"]
 fn counts_are_exact_and_repeat_and_growth_is_named() {
     let given = Given::new("work.c", PROGRAM.as_bytes());
     require!(program "apt-get");
@@ -163,6 +164,7 @@ fn main() {
 "#;
 
 #[test]
+#[ignore = "system test"]
 fn cargo_builds_on_the_host_and_its_benchmarks_are_counted() {
     require!(program "apt-get");
     let given = Given::new("timed.rs", BENCH.as_bytes());

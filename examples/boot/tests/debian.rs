@@ -24,6 +24,7 @@ fn printed(arguments: &[&str], commands: &str) -> Option<String> {
 }
 
 #[test]
+#[ignore = "system test"]
 fn commands_typed_before_the_guest_is_up_arrive_whole() {
     require!(program "apt-get");
     let mut child = boot(&[])
@@ -41,6 +42,7 @@ fn commands_typed_before_the_guest_is_up_arrive_whole() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn the_files_that_programs_look_for_are_there() {
     let commands = "ping -c 1 localhost > /dev/null && id -un && stat -c %a /tmp /dev/shm \
                     && grep -c -E 'devpts|/dev/shm' /proc/mounts && grep root /etc/group";
@@ -54,6 +56,7 @@ fn the_files_that_programs_look_for_are_there() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn linux_finds_its_clock_and_its_randomness_at_once() {
     let commands = "dmesg | grep -E 'crng init done|TSC'; head -c 8 /dev/urandom | wc -c";
     let Some(out) = printed(&["--icount"], commands) else {
@@ -68,6 +71,7 @@ fn linux_finds_its_clock_and_its_randomness_at_once() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn each_machine_has_random_numbers_of_its_own() {
     let commands = "cat /proc/sys/kernel/random/boot_id";
     let id = |arguments: &[&str]| {
@@ -83,6 +87,7 @@ fn each_machine_has_random_numbers_of_its_own() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn a_run_repeats_to_the_instruction() {
     // Translated after a while or at once, and with several processors.
     for processors in ["1", "2"] {
@@ -101,6 +106,7 @@ fn a_run_repeats_to_the_instruction() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn processors_compute_at_the_same_time() {
     let commands = "for n in 1 2 3 4; do head -c 3000000 /dev/zero | sha256sum & done; wait; nproc";
     if let Some(out) = printed(&["--cpus", "2", "--threads"], commands) {
@@ -111,6 +117,7 @@ fn processors_compute_at_the_same_time() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn threads_start_after_the_boot_unless_the_user_says_how_many_boot() {
     let commands = "nproc; cat /sys/kernel/rcu_expedited; dmesg | grep -o 'Brought up.*'
         dmesg | grep -c 'switching to SMP code' | sed 's/^/patched /'";
@@ -127,6 +134,7 @@ fn threads_start_after_the_boot_unless_the_user_says_how_many_boot() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn linux_has_the_disk() {
     let mut disk = b"sector 0".to_vec();
     disk.resize(1 << 20, 0);
@@ -141,6 +149,7 @@ fn linux_has_the_disk() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn fragments_reach_the_network_and_come_back() {
     let commands = "ping -c 1 -s 3000 10.0.2.2";
     if let Some(out) = printed(&["--net", "virtio"], commands) {
@@ -149,6 +158,7 @@ fn fragments_reach_the_network_and_come_back() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn linux_finds_processors_and_interrupts_without_acpi() {
     let commands = "nproc; grep -c IO-APIC.*ttyS0 /proc/interrupts";
     let arguments = ["--guest", "full", "--cpus", "2", "--append", "acpi=off"];
@@ -158,6 +168,7 @@ fn linux_finds_processors_and_interrupts_without_acpi() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn intels_timer_runs_at_the_crystals_rate() {
     // Linux takes the rate from CPUID there. A timer that is faster interrupts each time before it
     // is due.

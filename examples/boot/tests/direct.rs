@@ -132,6 +132,7 @@ int main(void) {
 "#;
 
 #[test]
+#[ignore = "system test"]
 fn programs_do_what_they_do_on_the_host() {
     require!(program "apt-get");
     let given = Given::new("all.c", PROGRAM);
@@ -167,6 +168,7 @@ fn programs_do_what_they_do_on_the_host() {
 /// Only programs of the host's own run there though nobody says so, and only where that is
 /// possible.
 #[test]
+#[ignore = "system test"]
 fn host_programs_run_directly_unless_told_otherwise() {
     require!(program "apt-get");
     let given = Given::new("file", b"");
@@ -256,6 +258,7 @@ int main(void) {
 "#;
 
 #[test]
+#[ignore = "system test"]
 fn what_a_stub_cannot_keep_runs_in_the_translator() {
     require!(program "apt-get");
     let given = Given::new("awkward.c", AWKWARD);

@@ -41,6 +41,7 @@ fn content(disk: &Given, file: &str) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "system test"]
 fn a_guest_that_powers_off_leaves_a_clean_disk() {
     let Some(disk) = formatted() else { return };
     let written = format!("{},rw", disk.path());
@@ -52,6 +53,7 @@ fn a_guest_that_powers_off_leaves_a_clean_disk() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn a_guest_that_is_killed_keeps_what_it_had_synced() {
     let Some(disk) = formatted() else { return };
     let written = format!("{},rw", disk.path());
@@ -75,6 +77,7 @@ fn a_guest_that_is_killed_keeps_what_it_had_synced() {
 
 /// Names of an old disk may be in Latin-1.
 #[test]
+#[ignore = "system test"]
 fn files_may_have_names_that_are_no_text() {
     require!(program "apt-get");
     let own = Given::new("unused", &[]);
@@ -103,6 +106,7 @@ fn files_may_have_names_that_are_no_text() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn the_entropy_device_feeds_linux() {
     require!(program "apt-get");
     let commands = "cat /sys/class/misc/hw_random/rng_current; head -c 100 /dev/hwrng | wc -c";

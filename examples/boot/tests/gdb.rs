@@ -107,6 +107,7 @@ fn assert_lines(text: &str, expected: &[&str]) {
 }
 
 #[test]
+#[ignore = "system test"]
 fn a_guest_is_stepped_both_ways() {
     let Some(text) = debug(BOTH_WAYS, "1") else {
         return;
@@ -126,6 +127,7 @@ fn a_guest_is_stepped_both_ways() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn processors_are_threads_and_can_be_changed() {
     let Some(text) = debug(TWO_PROCESSORS, "2") else {
         return;
@@ -142,6 +144,7 @@ fn processors_are_threads_and_can_be_changed() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn one_debugger_leaves_and_another_comes() {
     let image = kernel(|a| {
         let mut forever = a.create_label();
@@ -170,6 +173,7 @@ fn one_debugger_leaves_and_another_comes() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn floating_point_registers_are_real() {
     let script = r#"
 stepi

@@ -18,6 +18,7 @@ for _ in $all; do true < /etc/passwd; [ -e /usr/no-such-file ]; done
 echo $(($(interrupts) - before))";
 
 #[test]
+#[ignore = "system test"]
 fn they_are_the_same_by_9p_and_by_virtio_fs_which_caches_opens_and_misses() {
     require!(program "apt-get");
     let expected = Command::new("sh").args(["-c", LOOK]).output().unwrap();

@@ -52,6 +52,7 @@ fn serve(status: &'static str, body: Vec<u8>) -> String {
 }
 
 #[test]
+#[ignore = "system test"]
 fn one_line_downloads_and_installs_the_archive() {
     require!(program "xz");
     require!(program "curl");
@@ -72,6 +73,7 @@ fn one_line_downloads_and_installs_the_archive() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn the_archive_is_installed_replaced_and_removed() {
     require!(program "xz");
     let folder = tempfile::tempdir().unwrap();

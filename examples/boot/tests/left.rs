@@ -26,6 +26,7 @@ fn started(arguments: &[&str]) -> Child {
 }
 
 #[test]
+#[ignore = "system test"]
 fn a_process_that_is_left_behind_costs_no_output() {
     require!(program "apt-get");
     for left in LEFT {
@@ -52,6 +53,7 @@ fn a_process_that_is_left_behind_costs_no_output() {
 
 /// As `yes | head -n 1` ends on a host: 128 and the number of SIGPIPE.
 #[test]
+#[ignore = "system test"]
 fn commands_end_when_nobody_reads_them() {
     require!(program "apt-get");
     for mut arguments in ways("yes") {
@@ -73,6 +75,7 @@ fn commands_end_when_nobody_reads_them() {
 
 /// The kernel's messages are there, too, and the commands are not done with them.
 #[test]
+#[ignore = "system test"]
 fn the_code_is_the_commands_own_without_a_reader_of_errors() {
     require!(program "apt-get");
     let mut command = boot(&["--verbose", "--run", "yes >&2; exit 6"]);
@@ -85,6 +88,7 @@ fn the_code_is_the_commands_own_without_a_reader_of_errors() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn the_rest_of_a_script_runs_without_its_reader() {
     require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
@@ -101,6 +105,7 @@ fn the_rest_of_a_script_runs_without_its_reader() {
 
 /// Each line has an interrupt, for which its driver has nothing left to do.
 #[test]
+#[ignore = "system test"]
 fn a_long_output_leaves_the_interrupts_on() {
     require!(program "apt-get");
     let commands = "i=0; while [ $i -lt 100100 ]; do echo $i; i=$((i+1)); done > /dev/hvc0; dmesg | grep -c 'nobody cared'";

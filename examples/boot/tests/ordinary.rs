@@ -147,26 +147,31 @@ fn gives_the_hosts_results(as_root: bool, kernel: &str) {
 }
 
 #[test]
+#[ignore = "system test"]
 fn root_on_6_1() {
     gives_the_hosts_results(true, "6.1");
 }
 
 #[test]
+#[ignore = "system test"]
 fn root_on_6_12() {
     gives_the_hosts_results(true, "6.12");
 }
 
 #[test]
+#[ignore = "system test"]
 fn user_on_6_1() {
     gives_the_hosts_results(false, "6.1");
 }
 
 #[test]
+#[ignore = "system test"]
 fn user_on_6_12() {
     gives_the_hosts_results(false, "6.12");
 }
 
 #[test]
+#[ignore = "system test"]
 fn the_caller_keeps_its_identity_with_the_user_option() {
     if let Some(project) = Project::new(false, "6.1") {
         let name = project.run(&[], "id -un || id -u").0.out;
@@ -179,6 +184,7 @@ fn the_caller_keeps_its_identity_with_the_user_option() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn environment_and_arguments_arrive_byte_for_byte() {
     require!(program "apt-get");
     let given = Given::new("file", b"");
@@ -199,6 +205,7 @@ fn environment_and_arguments_arrive_byte_for_byte() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn a_killed_child_names_the_option_that_helps() {
     let given = Given::new("probe.c", PROBE);
     require!(program "apt-get");
@@ -215,6 +222,7 @@ fn a_killed_child_names_the_option_that_helps() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn busybox_commands_have_standard_streams_and_may_mount_tracefs() {
     require!(program "apt-get");
     let script = "mount -t tracefs none /sys/kernel/tracing && echo mounted > /dev/stdout";

@@ -33,6 +33,7 @@ fn answer(mut socket: TcpStream) {
 }
 
 #[test]
+#[ignore = "system test"]
 fn a_guest_reaches_this_host_when_it_may() {
     require!(program "apt-get");
     let (port, files) = (server(), UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap());
@@ -61,6 +62,7 @@ fn a_guest_reaches_this_host_when_it_may() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn this_host_reaches_a_port_of_the_guest() {
     require!(program "apt-get");
     let commands = "echo from the guest | nc -l -p 80 > /tmp/got; cat /tmp/got";

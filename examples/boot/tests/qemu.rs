@@ -123,6 +123,7 @@ fn a_small_kernel_has_a_cursor_to_move() {
 
 /// SeaBIOS has drivers of its own for each.
 #[test]
+#[ignore = "system test"]
 fn firmware_starts_a_disk_on_any_bus() {
     require!(program "apt-get");
     let mut sector = PRINTS_B.to_vec();
@@ -148,6 +149,7 @@ fn firmware_starts_a_disk_on_any_bus() {
 
 /// A disc that is no disk as well: ISO 9660's boot record (El Torito 1.0) leads to its program.
 #[test]
+#[ignore = "system test"]
 fn firmware_starts_a_disc_in_its_drive() {
     require!(program "apt-get");
     const BLOCK: usize = 2048;
@@ -171,6 +173,7 @@ fn firmware_starts_a_disc_in_its_drive() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn ports_lead_to_sockets_and_a_monitor_ends_the_machine() {
     require!(program "apt-get");
     let kernel = debian::obtain(Flavour::Cloud, None).unwrap().kernel;
@@ -262,6 +265,7 @@ fn ports_lead_to_sockets_and_a_monitor_ends_the_machine() {
 
 /// Linux's own driver reads them from the PC's keyboard, and its console has the text.
 #[test]
+#[ignore = "system test"]
 fn keys_that_a_monitor_presses_are_typed() {
     require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
@@ -308,6 +312,7 @@ fn linux(given: &Given, options: &str) -> Ended {
 }
 
 #[test]
+#[ignore = "system test"]
 fn a_program_of_the_host_answers_on_a_restricted_network() {
     require!(program "apt-get");
     let given =
@@ -322,6 +327,7 @@ fn a_program_of_the_host_answers_on_a_restricted_network() {
 
 /// The command line of sandboxes: a microvm in a seccomp filter, whose network is a socket.
 #[test]
+#[ignore = "system test"]
 fn a_sandboxed_linux_talks_to_its_peer_on_a_stream() {
     require!(program "apt-get");
     let given = with_ram_disk("ip address add 10.9.0.2/24 dev eth0; arping -f -w 60 10.9.0.1");

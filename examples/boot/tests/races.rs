@@ -19,6 +19,7 @@ fn races(folder: &tempfile::TempDir, arguments: &[&str]) -> Ended {
 }
 
 #[test]
+#[ignore = "system test"]
 fn an_update_that_is_lost_is_found_and_had_again() {
     require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();

@@ -38,6 +38,7 @@ fn outcome(program: &Path, folder: &Path, line: &str) -> (Vec<String>, Option<i3
 }
 
 #[test]
+#[ignore = "system test"]
 fn the_same_line_has_the_same_outcome() {
     let real = require!(NAME, real());
     require!(program "apt-get");

@@ -79,6 +79,7 @@ ping -c 2 10.0.2.2; nc 10.0.2.2 7 < /etc/rc & sleep 0.1
 dd if=/dev/vda bs=64k count=32 | md5sum; dd if=/tmp/x of=/dev/vda bs=4096; sync";
 
 #[test]
+#[ignore = "system test"]
 fn a_guest_with_virtio_devices_does_not_notice() {
     let Some(guest) = Guest::new(Net::Virtio, Some(SCRIPT)) else {
         return;
@@ -111,6 +112,7 @@ fn long_snapshots_are_transparent_with_four_vcpus_and_an_e1000() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn a_shell_answers_what_commands_print_and_how_they_end() {
     let Some(guest) = Guest::new(Net::Virtio, None) else {
         return;

@@ -25,6 +25,7 @@ fn typed(arguments: &[&str], text: &str) -> Ended {
 }
 
 #[test]
+#[ignore = "system test"]
 fn a_booted_guest_goes_on_again_and_again() {
     require!(program "apt-get");
     let place = Given::new("m.vm", b"");
@@ -81,6 +82,7 @@ fn what_is_no_saved_machine_is_refused() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn a_recorded_run_is_had_again() {
     require!(program "apt-get");
     for cpus in ["1", "3"] {

@@ -10,6 +10,7 @@ use test_support::require;
 use crate::common::Ended;
 
 #[test]
+#[ignore = "system test"]
 fn what_linux_draws_is_in_the_picture() {
     require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
@@ -44,6 +45,7 @@ pub(crate) fn picture(path: &Path) -> ((u32, u32), Vec<u8>) {
 }
 
 #[test]
+#[ignore = "system test"]
 fn what_linux_plays_is_in_the_recording() {
     require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();

@@ -40,6 +40,7 @@ fn tell_time(listener: &TcpListener) {
 }
 
 #[test]
+#[ignore = "system test"]
 fn frames_of_the_hosts_network_come_again_without_it() {
     require!(program "apt-get");
     require!(program "ip");

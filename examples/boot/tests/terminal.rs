@@ -54,6 +54,7 @@ fn a_signal_leaves_no_raw_terminal() {
 
 /// The guest has no program yet that could get it.
 #[test]
+#[ignore = "system test"]
 fn ctrl_c_ends_a_machine_that_boots() {
     require!(program "apt-get");
     for arguments in [&["--", "sleep", "1000"][..], &[]] {
@@ -74,6 +75,7 @@ fn ctrl_c_ends_a_machine_that_boots() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn a_job_in_the_background_runs() {
     require!(program "setsid");
     let (_user, terminal) = terminal();

@@ -7,6 +7,7 @@ use test_support::require;
 use crate::common::{Ended, boot, run};
 
 #[test]
+#[ignore = "system test"]
 fn commands_run_in_a_machine_that_has_booted_before() {
     require!(program "apt-get");
     let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());

@@ -40,6 +40,7 @@ fn has_v3() -> bool {
 }
 
 #[test]
+#[ignore = "system test"]
 fn a_program_for_it_computes_what_it_does_on_the_host() {
     require!("avx2", has_v3());
     require!(program "apt-get");

@@ -32,8 +32,8 @@ fn step([leads, follows]: &mut [Guest; 2]) -> Result<(), Divergence> {
 /// Wherever the leading host is lost, the other has the same disk with an intact file system.
 /// `LOG_POINTS=1000` tries more points.
 #[test]
-#[ignore = "long test"]
-fn long_disks_match_at_every_log_position() {
+#[ignore = "system test"]
+fn disks_match_at_every_log_position() {
     let folder = tempfile::tempdir().unwrap();
     let [first, here, there, lost] =
         ["first", "here", "there", "lost"].map(|name| folder.path().join(name));

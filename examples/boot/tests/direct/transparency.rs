@@ -6,6 +6,7 @@ use super::{NO_CPUID_FAULT, counter, on_last_processor};
 use crate::common::{Ended, Given, boot, compile, run};
 
 #[test]
+#[ignore = "system test"]
 fn programs_see_their_own_bytes_and_the_guests_processor() {
     let given = Given::new("transparency.c", include_bytes!("transparency.c"));
     require!(program "apt-get");
