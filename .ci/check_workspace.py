@@ -1,0 +1,130 @@
+#!/usr/bin/env python3
+"""Checks the rules of this workspace that no cargo command checks.
+
+usage: check_workspace.py edges|features|scripts|tests...
+"""
+
+import json
+import os
+import re
+import subprocess
+import sys
+import tomllib
+from collections import defaultdict
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+TESTED_PACKAGES = ["--workspace", "--exclude=benches", "--exclude=fuzz"]
+# No rule names their users: any test, images outside the workspace, and nothing.
+WITHOUT_EDGE_RULE = {"test-support", "unikernel", "workspace-hack"}
+# These need features that the shards `kafka` and `parquet` enable.
+TESTED_BY_SHARDS = {
+    "crates/dataflow/tests/broker.rs",
+    "crates/dataflow/tests/kafka.rs",
+    "crates/rdd/src/objects.rs",
+    "crates/rdd/tests/sources.rs",
+    "examples/fraud/tests/kafka.rs",
+}
+
+
+def output(*command: str) -> str:
+    return subprocess.check_output(command, text=True)
+
+
+def packages() -> dict[Path, Any]:
+    """The workspace's members, by directory."""
+    metadata = json.loads(output("cargo", "metadata", "--no-deps", "--format-version=1"))
+    return {
+        Path(package["manifest_path"]).parent.relative_to(Path.cwd()): package
+        for package in metadata["packages"]
+    }
+
+
+def source_files() -> list[Path]:
+    names = output("git", "ls-files", "-z", "--cached", "--others", "--exclude-standard")
+    return [path for path in map(Path, names.split("\0")) if path.is_file()]
+
+
+def edges() -> Iterator[str]:
+    """deny.toml has a rule for each crate, and allows each dependency between ours."""
+    rules = tomllib.loads(Path("deny.toml").read_text())["bans"]["deny"]
+    users = {rule["crate"]: rule.get("wrappers", []) for rule in rules}
+    for directory, package in packages().items():
+        name = package["name"]
+        if directory.parent.name == "crates" and name not in users.keys() | WITHOUT_EDGE_RULE:
+            yield f"deny.toml has no rule for {name}: list the packages that may use it"
+        for used in {dependency["name"] for dependency in package["dependencies"]}:
+            if used in users and name not in users[used]:
+                yield f"deny.toml does not let {name} use {used}: add the edge and its reason"
+
+
+def features() -> Iterator[str]:
+    """The system tests reuse every library that `cargo test` has built."""
+
+    def builds(*selection: str) -> set[str]:
+        tree = output("cargo", "tree", "--prefix=none", "--format={p} [{f}]", *selection)
+        return {line.removesuffix(" (*)") for line in tree.splitlines()}
+
+    system = builds(*TESTED_PACKAGES)
+    for build in sorted(builds() - system):
+        others = [other for other in system if other.split()[:2] == build.split()[:2]]
+        yield f"{build} is rebuilt as {others}: add the missing features to crates/workspace-hack"
+
+
+def scripts() -> Iterator[str]:
+    """Shell and Python pass their linters, except for the files in .ci/unchecked-scripts."""
+    unchecked = Path(".ci/unchecked-scripts").read_text().splitlines()
+    shell, python = [], []
+    for path in source_files():
+        if str(path) in unchecked:
+            continue
+        with path.open("rb") as file:
+            first_line = file.readline(100)
+        if path.suffix == ".sh" or re.match(rb"#!/.*\b(ba)?sh\b", first_line):
+            shell.append(path)
+        elif path.suffix == ".py" or re.match(rb"#!/.*\bpython", first_line):
+            python.append(path)
+    typed = [p for p in python if "tests" not in p.parts and not p.name.startswith("test_")]
+    mypy = "mypy --disallow-untyped-defs --follow-imports=silent --scripts-are-modules"
+    for command, paths in [
+        ("shellcheck --external-sources", shell),
+        ("ruff check --no-cache", python),
+        (f"{mypy} --cache-dir={os.devnull}", typed),
+    ]:
+        if subprocess.call([*command.split(), *paths]):
+            yield f"{command.split()[0]} failed: see its messages above"
+
+
+def tests() -> Iterator[str]:
+    """No test is hidden by a feature, a missing `mod` or `test = false`, or is in two tiers."""
+    listing = output("cargo", "nextest", "list", "--message-format=json", *TESTED_PACKAGES)
+    built = defaultdict(set)
+    for suite in json.loads(listing)["rust-suites"].values():
+        for name, case in suite["testcases"].items():
+            built[suite["package-name"]].add(name.split("::")[-1])
+            if re.search("(^|::)long_", name) and not case["ignored"]:
+                yield f'{name} is named as a long test: add #[ignore = "long test"], or rename it'
+    members = packages()
+    for path in source_files():
+        if path.suffix != ".rs" or str(path) in TESTED_BY_SHARDS:
+            continue
+        package = next((members[p]["name"] for p in path.parents if p in members), None)
+        # Several packages include the files that lie directly in examples/.
+        known = built[package] if package else set().union(*built.values())
+        for name in re.findall(r"#\[test\]\s*(?:#\[[^\]]*\]\s*)*fn (\w+)", path.read_text()):
+            if name not in known:
+                yield f"{path}: no command runs {name}: check its module, target and features"
+
+
+def main() -> None:
+    os.chdir(Path(__file__).resolve().parents[1])
+    checks = {check.__name__: check for check in (edges, features, scripts, tests)}
+    if not sys.argv[1:] or not checks.keys() >= set(sys.argv[1:]):
+        sys.exit(__doc__)
+    if errors := [error for name in sys.argv[1:] for error in checks[name]()]:
+        sys.exit("\n".join(errors))
+
+
+if __name__ == "__main__":
+    main()

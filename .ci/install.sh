@@ -1,0 +1,58 @@
+# shellcheck shell=bash
+# Installs peers and tools by package name. A failure names the package and ends the run.
+
+tools=${XDG_CACHE_HOME:-$HOME/.cache}/softmetal-tools
+python_environment=$tools/python
+# An ordinary user's PATH lacks the directory of mke2fs.
+export PATH=$PATH:/usr/sbin:$tools/bin
+
+fail() {
+  echo "error: $*" >&2
+  exit 1
+}
+
+update_package_lists() {
+  if [ "$(id -u)" = 0 ] && [ -z "${lists_are_current:-}" ]; then
+    apt-get update -qq
+    lists_are_current=1
+  fi
+}
+
+install_packages() {
+  [ "$(id -u)" = 0 ] || fail "packages are missing: as root, run apt-get install $*"
+  echo "installing $*"
+  if ! update_package_lists ||
+    ! DEBIAN_FRONTEND=noninteractive apt-get install -qq --no-install-recommends "$@" > /dev/null; then
+    fail "apt cannot install $*: install these in another way, and run this step again"
+  fi
+}
+
+# Each argument is PROGRAM:PACKAGE, or a program that has the name of its Debian package.
+install_programs() {
+  local pair missing=()
+  for pair; do
+    command -v "${pair%:*}" > /dev/null || missing+=("${pair#*:}")
+  done
+  [ ${#missing[@]} = 0 ] || install_packages "${missing[@]}"
+}
+
+install_python_packages() {
+  if [ ! -x "$python_environment/bin/pip" ]; then
+    python3 -c 'import ensurepip' 2> /dev/null || install_packages python3-venv
+    python3 -m venv "$python_environment"
+  fi
+  "$python_environment/bin/pip" install --quiet --disable-pip-version-check "$@"
+}
+
+# conda-forge's build is tried first: building one of these tools takes minutes.
+install_cargo_tool() {
+  command -v "$1" > /dev/null && return
+  echo "installing $1"
+  if command -v micromamba > /dev/null &&
+    micromamba create --yes --quiet --prefix "$tools/$1" --channel conda-forge "$1"; then
+    mkdir -p "$tools/bin"
+    ln -sf "$tools/$1/bin/$1" "$tools/bin/"
+  else
+    CARGO_PROFILE_DEV_DEBUG=0 cargo install --locked --quiet --debug --root "$tools" "$1"
+  fi
+}

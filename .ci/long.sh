@@ -1,0 +1,137 @@
+# shellcheck shell=bash disable=SC2034,SC2154 # It shares variables with .ci/run.
+# The slow suites. Each shard installs its own peers, so shards can run on separate machines.
+
+shards=(slow toolchains tools dpdk pyspark selftests threads kafka parquet ballista semver
+  benches iommu features alone outside publish packages libafl)
+
+# Long tests that need large peers have shards of their own.
+toolchain_tests='test(/^direct::toolchains::/)'
+tool_tests='test(/^qemu::tools::/)'
+dpdk_tests='test(/^dpdk::/)'
+pyspark_tests='test(/^pyspark::/)'
+
+run_long_tests() { nextest --run-ignored only -E "$long_tests and ($1)"; }
+
+step_slow() {
+  step_peers
+  install_programs make runsc
+  run_long_tests "not ($toolchain_tests or $tool_tests or $dpdk_tests or $pyspark_tests)"
+}
+
+step_toolchains() {
+  update_package_lists
+  install_programs javac:default-jdk-headless node:nodejs
+  run_long_tests "$toolchain_tests"
+}
+
+step_tools() {
+  update_package_lists
+  install_programs debootstrap pip:python3-pip
+  .ci/debian13 tools
+  run_long_tests "$tool_tests"
+}
+
+step_dpdk() {
+  install_programs dpdk-testpmd:dpdk-dev
+  run_long_tests "$dpdk_tests"
+}
+
+step_pyspark() {
+  install_programs java:default-jre-headless
+  install_python_packages 'pyspark==4.*'
+  PATH=$python_environment/bin:$PATH run_long_tests "$pyspark_tests"
+}
+
+step_selftests() {
+  .ci/selftests-x86
+  .ci/selftests-kvm
+}
+
+step_threads() {
+  update_package_lists
+  install_programs gcc make qemu-system-x86_64:qemu-system-x86
+  .ci/threads
+}
+
+step_kafka() {
+  install_programs c++:g++ make
+  cargo test -p dataflow -p example-fraud --features example-fraud/kafka --test all -- kafka broker
+}
+
+step_parquet() {
+  cargo test -p rdd --features csv,object-store,parquet --lib --test all -- sources objects
+}
+
+step_sources() {
+  step_parquet
+  step_kafka
+}
+
+step_ballista() {
+  local cluster=(cargo run -q --manifest-path crates/rdd-ballista/Cargo.toml --example cluster --)
+  "${cluster[@]}" sums | grep "100000 keys, sum 1500000"
+  "${cluster[@]}" sums --kill | grep "an executor died"
+  "${cluster[@]}" pagerank --size 100000 | grep "pages ranked"
+  "${cluster[@]}" pagerank --size 100000 --kill | grep "an executor died"
+}
+
+# Compares the APIs of the published crates with the last release.
+step_semver() {
+  local crates
+  install_cargo_tool cargo-semver-checks
+  mapfile -t crates < <(.ci/publish --list)
+  cargo semver-checks --baseline-rev 7fb4af55 "${crates[@]/#/--package=}"
+}
+
+# Runs each bench once.
+step_benches() { cargo bench -p benches --profile dev -- --test > /dev/null; }
+
+# vm-memory's IOMMU changes the types that every other build uses.
+step_iommu() { cargo bench -p benches --profile dev --features iommu --bench vtd -- --test; }
+
+step_features() {
+  install_programs c++:g++ make
+  cargo clippy --workspace --all-targets --all-features -- -D warnings
+  RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --all-features
+}
+
+# Each package builds without the features that its neighbours enable.
+step_alone() {
+  local manifest
+  for manifest in {crates,examples}/*/Cargo.toml; do
+    [[ $manifest == */rdd-ballista/* ]] ||
+      cargo check -q --manifest-path "$manifest" --no-default-features
+  done
+}
+
+# The first example of each README works outside this workspace.
+step_outside() { .ci/outside; }
+
+# The published crates build from their packages. Nothing is uploaded.
+step_publish() { .ci/publish; }
+
+# The installable archive runs in an empty environment.
+step_packages() {
+  local directory=target/package llvm
+  rm -rf $directory
+  llvm=$(rustc -vV | grep -oP 'LLVM version: \K\d+')
+  (install_packages "llvm-$llvm") || echo "soft-kvm is built without profile-guided optimization"
+  examples/boot/package.sh $directory
+  tar -C $directory -xJf $directory/*.tar.xz
+  env -i $directory/*/boot --guest embedded
+  # The loader prints a message if it cannot preload the library.
+  [ -z "$(env $directory/*/softmetal-kvm true 2>&1)" ]
+}
+
+step_libafl() {
+  cargo build -q --release --manifest-path examples/libafl/Cargo.toml
+  # It reports its progress every second.
+  cargo run -q --release --manifest-path examples/libafl/Cargo.toml -- --runs 200000 2> /dev/null
+}
+
+# Five seconds of libFuzzer for each target. Not a shard: sanitizers need a nightly compiler.
+step_fuzz() {
+  install_cargo_tool cargo-fuzz
+  cargo +nightly fuzz list |
+    xargs -I TARGET cargo +nightly fuzz run --dev TARGET -- -max_total_time=5 -verbosity=0
+}

@@ -1,0 +1,57 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  schedule:
+    - cron: "0 3 * * 0"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  check:
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    # The system tests use Debian 12's packages, and create namespaces and tap devices.
+    container: &debian
+      image: rust:1.95-bookworm
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v4
+      - &prepare
+        run: |
+          git config --global --add safe.directory "$PWD"
+          rustup component add clippy rustfmt
+      - run: .ci/run
+
+  long:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 180
+    container: *debian
+    strategy:
+      fail-fast: false
+      matrix:
+        shards:
+          - slow
+          - toolchains tools
+          - dpdk pyspark
+          - selftests
+          - threads
+          - kafka parquet
+          - ballista
+          - semver publish
+          - benches iommu
+          - features alone
+          - outside
+          - packages libafl
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # `semver` compares with an earlier commit.
+          fetch-depth: 0
+      - *prepare
+      - run: .ci/run long ${{ matrix.shards }}
