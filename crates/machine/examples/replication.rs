@@ -12,10 +12,10 @@ use machine::kernel::{ElfEntry, Guest, Loader, Ram, allocate_ram};
 use machine::vm_replay::Header;
 use machine::{LogSegment, Machine, Replicated, RunOutcome, StartState, greeting};
 
-const TURNS: usize = 9;
+const ROUNDS: usize = 9;
 /// Instructions in a turn, and in a part of the log: 10 ms or so.
-const TURN: u64 = 300_000_000;
-const PART: u64 = 5_000_000;
+const ROUND_TICKS: u64 = 300_000_000;
+const SEGMENT_TICKS: u64 = 5_000_000;
 /// Instructions between two looks at what the guest gave out.
 const SLICE: u64 = 200_000;
 
@@ -23,92 +23,95 @@ fn main() -> Result<(), Box<dyn Error>> {
     let (ram, start) = load()?;
     let (mut alone, _) = machine(ram, start)?;
     let (ram, start) = load()?;
-    let (mut first, mut leads) = machine(ram, start)?;
-    leads.on(&mut first).part()?;
+    let (mut first, mut primary) = machine(ram, start)?;
+    primary.on(&mut first).part()?;
     let copy = first.save()?;
-    let (mut second, mut follows) = machine(copy.allocate_ram()?, StartState::reset())?;
+    let (mut second, mut backup) = machine(copy.allocate_ram()?, StartState::reset())?;
     let (engine, board) = second.parts_mut();
     copy.put(engine, board)?;
-    follows.join_at(&leads.on(&mut first).sync_point());
+    backup.join_at(&primary.on(&mut first).sync_point());
 
     let mut best = [f64::MAX; 3];
     let mut log = 0;
-    for _ in 0..TURNS {
+    for _ in 0..ROUNDS {
         let mut parts = Vec::new();
         let times = [
             time(|| {
-                alone.run_for(TURN);
+                alone.run_for(ROUND_TICKS);
                 Ok(())
             })?,
             time(|| {
-                parts = lead(&mut leads, &mut first)?;
+                parts = lead(&mut primary, &mut first)?;
                 Ok(())
             })?,
-            time(|| follow(&mut follows, &mut second, &parts))?,
+            time(|| follow(&mut backup, &mut second, &parts))?,
         ];
         log = parts.iter().map(|part| part.bytes.len()).sum();
         for (best, time) in best.iter_mut().zip(times) {
             *best = best.min(time);
         }
     }
-    let [alone, leads, follows] = best;
+    let [alone, primary, backup] = best;
     let more = |time: f64| (time / alone - 1.0) * 100.0;
     eprintln!(
         "by itself      {:.3} ns for an instruction",
         alone / 3e8 * 1e9
     );
-    eprintln!("with its log   {:+.1} %", more(leads));
-    eprintln!("as the backup  {:+.1} %", more(follows));
+    eprintln!("with its log   {:+.1} %", more(primary));
+    eprintln!("as the backup  {:+.1} %", more(backup));
     eprintln!(
         "the log        {log} bytes for {} million instructions",
-        TURN / 1_000_000
+        ROUND_TICKS / 1_000_000
     );
     Ok(())
 }
 
-fn lead(twin: &mut Replicated, machine: &mut Machine) -> Result<Vec<LogSegment>, Box<dyn Error>> {
-    let mut twin = twin.on(machine);
+fn lead(
+    replicated: &mut Replicated,
+    machine: &mut Machine,
+) -> Result<Vec<LogSegment>, Box<dyn Error>> {
+    let mut replicated = replicated.on(machine);
     let mut parts = Vec::new();
-    for _ in 0..TURN / PART {
-        for _ in 0..PART / SLICE {
-            let ran = twin.run(SLICE, Duration::ZERO);
+    for _ in 0..ROUND_TICKS / SEGMENT_TICKS {
+        for _ in 0..SEGMENT_TICKS / SLICE {
+            let ran = replicated.run(SLICE, Duration::ZERO);
             assert_eq!(ran, RunOutcome::GoesOn, "the guest computes for ever");
         }
-        parts.push(twin.part()?);
+        parts.push(replicated.part()?);
     }
     Ok(parts)
 }
 
 fn follow(
-    twin: &mut Replicated,
+    replicated: &mut Replicated,
     machine: &mut Machine,
     parts: &[LogSegment],
 ) -> Result<(), Box<dyn Error>> {
     for part in parts {
-        twin.on(machine).follow(&part.bytes, part.log)?;
+        replicated.on(machine).follow(&part.bytes, part.log)?;
     }
     Ok(())
 }
 
 /// Seconds of processor time.
-fn time(what: impl FnOnce() -> Result<(), Box<dyn Error>>) -> Result<f64, Box<dyn Error>> {
+fn time(action: impl FnOnce() -> Result<(), Box<dyn Error>>) -> Result<f64, Box<dyn Error>> {
     let now = || -> Result<f64, Box<dyn Error>> {
-        let said = std::fs::read_to_string("/proc/thread-self/schedstat")?;
-        let first = said.split(' ').next().unwrap_or_default();
+        let schedstat = std::fs::read_to_string("/proc/thread-self/schedstat")?;
+        let first = schedstat.split(' ').next().unwrap_or_default();
         Ok(first.parse::<f64>()? / 1e9)
     };
     let before = now()?;
-    what()?;
+    action()?;
     Ok(now()? - before)
 }
 
 fn machine(ram: Ram, start: StartState) -> Result<(Machine, Replicated), Box<dyn Error>> {
-    let twin = Replicated::new(&Header {
+    let replicated = Replicated::new(&Header {
         ns_per_tick: 2,
         ..Header::default()
     });
-    let machine = Machine::loaded(ram, start).console(twin.console());
-    Ok((machine.build()?, twin))
+    let machine = Machine::loaded(ram, start).console(replicated.console());
+    Ok((machine.build()?, replicated))
 }
 
 /// A guest that computes, and changes memory all over.

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn auto_takes_kvm_only_when_it_is_fast() {
+    fn auto_selects_kvm_only_if_fast() {
         let auto = |probe| EngineChoice::Auto.decide_with(|| probe);
         assert!(auto(Probe::Measured { mips: 2000.0 }).kvm);
         let slow = auto(Probe::Measured { mips: 1.5 });
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn an_explicit_choice_is_not_probed() {
+    fn explicit_choice_skips_probe() {
         let never = || -> Probe { panic!("probed") };
         assert!(EngineChoice::Kvm.decide_with(never).kvm);
         assert!(!EngineChoice::Dbt.decide_with(never).kvm);

@@ -1,7 +1,7 @@
 //! The `dbt` engine: our own processor over the board's devices, in the board's virtual time.
 
-mod ahead;
-mod direct;
+mod native;
+mod pretranslate;
 mod run;
 mod stops;
 mod threads;
@@ -16,22 +16,22 @@ use x86_dbt::{
 };
 
 use crate::memory::for_each_chunk;
-use crate::processors::{Processors, SavedProcessor, Switch, Turns, Workers};
+use crate::processors::{SavedVcpu, Switch, Turns, VcpuSet, Workers};
 use crate::snapshot::MachineStateError;
 use crate::stop::{EngineError, Stop};
-pub use ahead::HotCode;
-pub(crate) use direct::DirectPlan;
 use guest_boot::StartState;
+pub(crate) use native::NativeConfig;
 use native_programs::NativePrograms;
 pub use native_programs::{
     Checks as DirectChecks, Counters as DirectCounters, Error as DirectError,
 };
+pub use pretranslate::HotCode;
 pub use threads::ThreadsError;
 
 /// A virtual machine with processors of ours.
 #[derive(Debug)]
 pub struct DbtEngine {
-    pub(crate) processors: Processors,
+    pub(crate) processors: VcpuSet,
     /// What processors are made of.
     cpuid: Cpuid,
     pub(crate) pinned: x86_dbt::Ram,
@@ -93,9 +93,9 @@ pub enum IdleTime {
 
 /// How far a guest ran without sleeping.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Awake {
-    GoesOn,
-    Sleeps,
+pub(crate) enum SliceOutcome {
+    Runnable,
+    Idle,
     Ended(Stop),
 }
 
@@ -154,7 +154,7 @@ impl DbtEngine {
         };
         let features = features(chipset, model);
         let cpuid = Cpuid::new(vendor, features, TSC_HZ).with_processors(count);
-        let mut processors = Processors::new(cpus(count, &cpuid, &pinned)?);
+        let mut processors = VcpuSet::new(cpus(count, &cpuid, &pinned)?);
         let cpu = processors.bootstrap();
         let state = state(start, &cpu.state());
         cpu.set_state(&state);
@@ -220,7 +220,7 @@ impl DbtEngine {
     ///
     /// [`DirectError`] says what the machine or the host has not.
     pub fn with_direct(mut self, after: u64) -> Result<Self, DirectError> {
-        let plan = DirectPlan {
+        let plan = NativeConfig {
             memory: self.ram.clone(),
             has_v3: self.processors.bootstrap().vector_state().is_some(),
             after,
@@ -274,7 +274,7 @@ impl DbtEngine {
     fn with_cpuid(mut self, cpuid: Cpuid) -> Result<Self, EngineError> {
         (self.cpuid, self.ahead) = (cpuid, None);
         let start = self.processors.bootstrap().state();
-        self.processors = Processors::new(self.new_cpus()?);
+        self.processors = VcpuSet::new(self.new_cpus()?);
         self.processors.bootstrap().set_state(&start);
         if let Some(after) = self.translate_after {
             self.processors.set_translation(after);
@@ -311,7 +311,7 @@ impl DbtEngine {
     }
 
     /// Goes on with saved processors. Memory must be what it was then.
-    pub(crate) fn restore(&mut self, saved: &[SavedProcessor]) -> Result<(), MachineStateError> {
+    pub(crate) fn restore(&mut self, saved: &[SavedVcpu]) -> Result<(), MachineStateError> {
         let own = self.processors.cpus().count();
         if own != saved.len() {
             let saved = saved.len();
@@ -319,7 +319,7 @@ impl DbtEngine {
         }
         let restored = match self.ahead.take() {
             Some(ahead) => self.processors.restore(ahead, saved),
-            None if self.processors.know_no_code() => self.processors.go_back(saved, None),
+            None if self.processors.have_decoded_nothing() => self.processors.go_back(saved, None),
             // New ones: the old have translated code that is no longer in memory.
             None => self.processors.restore(self.new_cpus()?, saved),
         };
@@ -331,7 +331,7 @@ impl DbtEngine {
             direct.forget_all();
         }
         if let Some(workers) = &mut self.workers {
-            workers.forget_programs();
+            workers.reset_native_execution();
         }
         Ok(())
     }

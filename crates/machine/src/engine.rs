@@ -67,7 +67,7 @@ impl Engine {
         program: &Section,
     ) -> Result<W, MachineStateError> {
         let saved = SavedMachine::without_memory(self, board)?;
-        saved.write_over(self.guest_ram()?, out, program)
+        saved.write_with_ram(self.guest_ram()?, out, program)
     }
 
     /// Goes on from a saved machine, whichever engine it was saved on. The two must have been built
@@ -82,7 +82,7 @@ impl Engine {
         board: &mut Board,
         saved: &Snapshot<M>,
     ) -> Result<(), MachineStateError> {
-        saved.put_on(self, board)
+        saved.restore_into(self, board)
     }
 
     /// Lets time pass for the guest that it was not there for, such as that since it was
@@ -166,9 +166,13 @@ impl MachineEngine for Engine {
         }
     }
 
-    fn translate_ahead(&mut self, code: &mut HotCode, most: usize) -> Result<usize, EngineError> {
+    fn translate_ahead(
+        &mut self,
+        code: &mut HotCode,
+        max_blocks: usize,
+    ) -> Result<usize, EngineError> {
         if let Self::Dbt(engine) = self {
-            return engine.translate_ahead(code, most);
+            return engine.translate_ahead(code, max_blocks);
         }
         // Nothing is translated.
         *code = HotCode::default();

@@ -3,19 +3,19 @@
 //! Time is the host's monotonic clock. With an in-kernel interrupt controller the 8259A, 8254 and
 //! APICs are KVM's and the board supplies the rest; without one, everything is the board's.
 
-mod calls;
-mod carry;
 mod clusters;
 mod error;
 mod exits;
+mod ioctls;
 mod memory;
 mod model;
-mod others;
+mod portable;
 mod registers;
 #[cfg(test)]
 mod tests;
 mod ticker;
 mod vcpu;
+mod vcpu_threads;
 
 use std::fmt;
 use std::thread;
@@ -27,14 +27,14 @@ use pc_board::{Board, Chipset};
 use x86_dbt::InterruptSource;
 
 use crate::stop::{EngineError, Stop};
-use carry::Twin;
 pub use clusters::ClusterCounters;
 use clusters::Clusters;
 pub use error::KvmStateError;
 use guest_boot::StartState;
 use guest_boot::kernel::Ram;
-use others::Others;
+use portable::PortableState;
 use ticker::Ticker;
+use vcpu_threads::VcpuThreads;
 
 /// Whose interrupt controllers and timer the guest sees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,7 +48,7 @@ pub enum Controllers {
 /// A virtual machine of the host's KVM.
 pub struct KvmEngine {
     /// They leave the virtual machine before it goes.
-    others: Option<Others>,
+    others: Option<VcpuThreads>,
     vcpu: VcpuFd,
     vm: VmFd,
     controllers: Controllers,
@@ -58,7 +58,7 @@ pub struct KvmEngine {
     /// HLT was executed, and the board's controllers have had nothing since.
     halted: bool,
     /// Of a machine that can be saved.
-    twin: Option<Box<Twin>>,
+    portable: Option<Box<PortableState>>,
     /// Of a machine whose exits are handled together.
     clusters: Option<Box<Clusters>>,
     /// Exits to devices.
@@ -69,13 +69,13 @@ pub struct KvmEngine {
 
 /// Why the processor has left the guest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Left {
+enum ExitOutcome {
     /// A signal came, or KVM was told not to enter.
     Interrupted,
     /// For something that is answered now.
-    Answered,
+    Handled,
     /// For good.
-    Stops(Stop),
+    Stopped(Stop),
 }
 
 impl fmt::Debug for KvmEngine {
@@ -111,7 +111,7 @@ impl KvmEngine {
         vm.set_tss_address(TSS_ADDRESS)
             .map_err(failed("place the TSS"))?;
         let wanted = chipset == Chipset::Acpi && controllers == Controllers::Kernel;
-        let controllers = if wanted && create_controllers(&vm)? {
+        let controllers = if wanted && create_irqchip(&vm)? {
             Controllers::Kernel
         } else {
             Controllers::Board
@@ -128,7 +128,7 @@ impl KvmEngine {
             started: (0, Instant::now()),
             lines: 0,
             halted: false,
-            twin: None,
+            portable: None,
             clusters: None,
             accesses: 0,
             ram: ram.clone(),
@@ -156,19 +156,19 @@ impl KvmEngine {
         }
         let kvm = Kvm::new().map_err(failed("open /dev/kvm"))?;
         let common = model::cpuid(&kvm, chipset, Controllers::Kernel)?;
-        let tell = |vcpu: &VcpuFd, number| {
-            let own = model::of_several(&common, number, count);
+        let set_cpuid = |vcpu: &VcpuFd, number| {
+            let own = model::with_topology(&common, number, count);
             vcpu.set_cpuid2(&own).map_err(failed("set CPUID"))
         };
-        tell(&engine.vcpu, 0)?;
+        set_cpuid(&engine.vcpu, 0)?;
         let mut others = Vec::new();
         for number in 1..count {
             let vcpu = engine.vm.create_vcpu(number.into());
             let vcpu = vcpu.map_err(failed("create a processor"))?;
-            tell(&vcpu, number)?;
+            set_cpuid(&vcpu, number)?;
             others.push(vcpu);
         }
-        engine.others = Some(Others::start(others)?);
+        engine.others = Some(VcpuThreads::start(others)?);
         Ok(engine)
     }
 
@@ -220,8 +220,8 @@ impl KvmEngine {
                 }
             }
             self.halted = false;
-            self.offer_interrupts(board)?;
-            if let Left::Stops(stop) = self.enter(board)? {
+            self.deliver_interrupts(board)?;
+            if let ExitOutcome::Stopped(stop) = self.enter(board)? {
                 return Ok(stop);
             }
         }
@@ -237,11 +237,11 @@ impl KvmEngine {
         self.started = (ns, Instant::now());
     }
 
-    fn offer_interrupts(&mut self, board: &mut Board) -> Result<(), EngineError> {
+    fn deliver_interrupts(&mut self, board: &mut Board) -> Result<(), EngineError> {
         match self.controllers {
             Controllers::Kernel => {
-                signal_messages(&self.vm, board)?;
-                drive_lines(&self.vm, &mut self.lines, board.lines())
+                signal_msis(&self.vm, board)?;
+                update_irq_lines(&self.vm, &mut self.lines, board.lines())
             }
             Controllers::Board => self.inject(board),
         }
@@ -252,12 +252,15 @@ impl KvmEngine {
         let run = self.vcpu.get_kvm_run();
         board.set_task_priority(u8::try_from(run.cr8 & 0xf).expect("four bits"));
         let ready = run.ready_for_interrupt_injection != 0 && run.if_flag != 0;
-        let asks = board.interrupt_pending();
-        run.request_interrupt_window = u8::from(asks && !ready);
+        let has_interrupt = board.interrupt_pending();
+        run.request_interrupt_window = u8::from(has_interrupt && !ready);
         if board.take_nmi() {
             self.vcpu.nmi().map_err(failed("inject an NMI"))?;
         }
-        let Some(vector) = (asks && ready).then(|| board.acknowledge()).flatten() else {
+        let Some(vector) = (has_interrupt && ready)
+            .then(|| board.acknowledge())
+            .flatten()
+        else {
             return Ok(());
         };
         let mut events = self
@@ -287,7 +290,7 @@ impl KvmEngine {
 }
 
 /// Passes interrupt messages to KVM's local APICs.
-fn signal_messages(vm: &VmFd, board: &mut Board) -> Result<(), EngineError> {
+fn signal_msis(vm: &VmFd, board: &mut Board) -> Result<(), EngineError> {
     for message in board.take_messages() {
         let [a, b, c, d, e, f, g, h] = message.address.to_le_bytes();
         let message = kvm_msi {
@@ -304,7 +307,7 @@ fn signal_messages(vm: &VmFd, board: &mut Board) -> Result<(), EngineError> {
 
 /// Passes interrupt lines that have changed since they were `known` to KVM's controllers. KVM
 /// routes each to the 8259A and to the I/O APIC.
-fn drive_lines(vm: &VmFd, known: &mut u32, lines: u32) -> Result<(), EngineError> {
+fn update_irq_lines(vm: &VmFd, known: &mut u32, lines: u32) -> Result<(), EngineError> {
     // The timer is KVM's own.
     let lines = lines & !1;
     let changed = *known ^ lines;
@@ -322,7 +325,7 @@ fn board_has_nmi(board: &Board) -> bool {
     board.chipset() == Chipset::Acpi && board.lapic(0).has_nmi()
 }
 
-fn create_controllers(vm: &VmFd) -> Result<bool, EngineError> {
+fn create_irqchip(vm: &VmFd) -> Result<bool, EngineError> {
     if vm.create_irq_chip().is_err() {
         return Ok(false);
     }
@@ -332,7 +335,7 @@ fn create_controllers(vm: &VmFd) -> Result<bool, EngineError> {
         ..kvm_pit_config::default()
     };
     vm.create_pit2(pit).map_err(failed("create the timer"))?;
-    calls::route_lines(vm)?;
+    ioctls::set_gsi_routing(vm)?;
     Ok(true)
 }
 

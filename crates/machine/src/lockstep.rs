@@ -16,18 +16,18 @@ use crate::stop::{EngineError, Stop};
 /// guest is idle.
 #[derive(Debug)]
 pub struct Lockstep {
-    subject: Machine,
-    reference: Machine,
+    subject: Instance,
+    reference: Instance,
     /// The reference's devices; the subject's are the caller's.
     board: Board,
-    budgets: Budgets,
+    budgets: BudgetRng,
     compared: u64,
     memory_compared_at: u64,
 }
 
 /// An engine and the memory to compare.
 #[derive(Debug)]
-struct Machine {
+struct Instance {
     engine: DbtEngine,
     ram: GuestMemoryMmap,
 }
@@ -35,9 +35,9 @@ struct Machine {
 /// The lengths of runs between comparisons: irregular, so that every place in a block becomes an
 /// end.
 #[derive(Debug)]
-struct Budgets(u64);
+struct BudgetRng(u64);
 
-impl Budgets {
+impl BudgetRng {
     fn next(&mut self) -> u64 {
         // Marsaglia's xorshift64 (2003), with his first triple.
         self.0 ^= self.0 << 13;
@@ -56,14 +56,14 @@ impl Lockstep {
         reference: (DbtEngine, GuestMemoryMmap),
         board: Board,
     ) -> Self {
-        let machine = |(engine, ram)| Machine { engine, ram };
+        let machine = |(engine, ram)| Instance { engine, ram };
         let (subject, mut reference) = (machine(subject), machine(reference));
         reference.engine.processors.set_translation(None);
         Self {
             subject,
             reference,
             board,
-            budgets: Budgets(0x9e37_79b9_7f4a_7c15),
+            budgets: BudgetRng(0x9e37_79b9_7f4a_7c15),
             compared: 0,
             memory_compared_at: 0,
         }

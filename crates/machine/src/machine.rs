@@ -1,13 +1,13 @@
 //! A whole machine as one value: for tests and programs that boot a kernel and talk to it.
 
 mod builder;
+mod checkpoint;
 mod fork;
-mod moment;
 mod output;
 mod running;
 mod saved;
+mod shell;
 mod steps;
-mod talk;
 mod unfinished;
 
 use std::io;
@@ -22,8 +22,7 @@ use crate::engine::MachineEngine;
 use crate::snapshot::MachineStateError;
 use crate::stop::{EngineError, Stop};
 use builder::Guest;
-use output::Output;
-pub(crate) use output::{Output as Printed, Wanted};
+pub(crate) use output::{ConsoleLog, TextSearch};
 
 pub use builder::{BuildError, MachineBuilder};
 pub use running::{Running, RunningError};
@@ -44,7 +43,7 @@ pub struct Machine<E = DbtEngine> {
     engine: E,
     board: Board,
     ram: Ram,
-    output: Output,
+    output: ConsoleLog,
     /// How much of the output was waited for already.
     read: usize,
     ended: Option<Stop>,
@@ -78,7 +77,7 @@ impl Machine {
             engine,
             board,
             ram,
-            output: Output::default(),
+            output: ConsoleLog::default(),
             read: 0,
             ended: None,
             failure: None,
@@ -95,7 +94,7 @@ impl<E: MachineEngine> Machine<E> {
     ///
     /// When the guest ends without, or the time is up: with its last lines.
     pub fn run_until(&mut self, text: &str) -> Result<(), Unfinished> {
-        let mut wanted = Wanted::new(text, self.read);
+        let mut wanted = TextSearch::new(text, self.read);
         let mut ended = None;
         loop {
             if let Some(end) = self.output.find(&mut wanted) {
@@ -224,7 +223,7 @@ impl<E: MachineEngine> Machine<E> {
     }
 
     /// What the guest prints, to revert it with the machine.
-    pub(crate) fn output(&self) -> Output {
+    pub(crate) fn output(&self) -> ConsoleLog {
         self.output.clone()
     }
 

@@ -1,12 +1,12 @@
 //! Several machines on one network, which run in step.
 
-mod cable;
 mod faults;
-#[cfg(feature = "replay")]
-mod look_back;
+mod history;
+mod link;
 mod node;
-mod past;
-mod places;
+mod replace;
+#[cfg(feature = "replay")]
+mod reverse;
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,11 +17,11 @@ use std::time::Duration;
 use virtual_lan::{Arrival, Lan};
 
 use crate::machine::{
-    BuildError, Machine, MachineBuilder, Printed, Reason, RunningError, Unfinished, Wanted,
+    BuildError, ConsoleLog, Machine, MachineBuilder, Reason, RunningError, TextSearch, Unfinished,
 };
 use crate::snapshot::MachineStateError;
 use crate::stop::Stop;
-use node::{Node, Report};
+use node::{Node, StepReport};
 
 /// Machines on one network, with one time for all of them.
 ///
@@ -44,32 +44,32 @@ use node::{Node, Report};
 /// ```
 pub struct Machines {
     lan: Lan,
-    describe: Arc<Describe>,
+    describe: Arc<BuilderFactory>,
     /// Machine `n` is on thread `n` modulo how many there are.
-    threads: Vec<Sender<Order>>,
-    known: Vec<Known>,
-    outputs: Vec<Printed>,
+    threads: Vec<Sender<Command>>,
+    status: Vec<NodeStatus>,
+    outputs: Vec<ConsoleLog>,
     /// Frames that have not been given to their machines yet.
-    under_way: Vec<Arrival>,
+    in_flight: Vec<Arrival>,
     now: u64,
     /// Moments that were taken so far.
-    moments: u64,
+    checkpoints: u64,
 }
 
 /// What is known of a machine between two steps.
 #[derive(Clone, Copy, Debug, Default)]
-struct Known {
+struct NodeStatus {
     /// When it next does something by itself.
     next: u64,
     ended: Option<Stop>,
     /// How much of its output was waited for already.
     read: usize,
     /// Until when it stands still.
-    still_until: u64,
+    paused_until: u64,
     /// Until when its clock stands still, too.
     suspended_until: u64,
     /// By how much its clock is behind the time of all machines.
-    behind: u64,
+    clock_lag: u64,
     /// How often it was switched on again.
     restarts: u64,
 }
@@ -80,7 +80,7 @@ pub struct CommonMoment {
     id: u64,
     now: u64,
     lan: Lan,
-    known: Vec<Known>,
+    status: Vec<NodeStatus>,
     frames: usize,
 }
 
@@ -116,9 +116,9 @@ pub enum CommonMomentError {
 }
 
 /// Done on the thread of some machines.
-type Order = Box<dyn FnOnce(&mut [Node]) + Send>;
+type Command = Box<dyn FnOnce(&mut [Node]) + Send>;
 /// What a machine of a number is.
-type Describe = dyn Fn(usize) -> MachineBuilder + Send + Sync;
+type BuilderFactory = dyn Fn(usize) -> MachineBuilder + Send + Sync;
 
 impl Machines {
     /// Builds as many machines as the network has ports, on so many `threads`. `describe` gets the
@@ -133,10 +133,10 @@ impl Machines {
         threads: usize,
         describe: impl Fn(usize) -> MachineBuilder + Send + Sync + 'static,
     ) -> Result<Self, BuildError> {
-        let (describe, count): (Arc<Describe>, _) = (Arc::new(describe), lan.ports());
+        let (describe, count): (Arc<BuilderFactory>, _) = (Arc::new(describe), lan.ports());
         let threads = threads.clamp(1, count.max(1));
         let started = (0..threads).map(|first| {
-            let (orders, taken) = mpsc::channel::<Order>();
+            let (commands, receiver) = mpsc::channel::<Command>();
             let (built, is_built) = mpsc::channel();
             let describe = Arc::clone(&describe);
             let work = move || {
@@ -145,34 +145,34 @@ impl Machines {
                 match nodes.collect::<Result<Vec<_>, _>>() {
                     Ok(mut nodes) => {
                         let _ = built.send(Ok(nodes.iter().map(Node::output).collect::<Vec<_>>()));
-                        taken.into_iter().for_each(|order| order(&mut nodes));
+                        receiver.into_iter().for_each(|command| command(&mut nodes));
                     }
                     Err(error) => drop(built.send(Err(error))),
                 }
             };
             let name = format!("machines {first}");
             thread::Builder::new().name(name).spawn(work)?;
-            Ok((orders, is_built))
+            Ok((commands, is_built))
         });
         let started = started.collect::<Result<Vec<_>, BuildError>>()?;
-        let mut outputs = vec![Printed::default(); count];
-        let mut orders = Vec::new();
+        let mut outputs = vec![ConsoleLog::default(); count];
+        let mut commands = Vec::new();
         for (first, (thread, is_built)) in started.into_iter().enumerate() {
             let gone = |_| std::io::Error::other(RunningError::Gone);
             let own = is_built.recv().map_err(gone)??;
-            let places = outputs[first..].iter_mut().step_by(threads);
-            places.zip(own).for_each(|(place, output)| *place = output);
-            orders.push(thread);
+            let slots = outputs[first..].iter_mut().step_by(threads);
+            slots.zip(own).for_each(|(index, output)| *index = output);
+            commands.push(thread);
         }
         Ok(Self {
             lan,
             describe,
-            threads: orders,
-            known: vec![Known::default(); count],
+            threads: commands,
+            status: vec![NodeStatus::default(); count],
             outputs,
-            under_way: Vec::new(),
+            in_flight: Vec::new(),
             now: 0,
-            moments: 0,
+            checkpoints: 0,
         })
     }
 
@@ -223,13 +223,13 @@ impl Machines {
     ) -> Result<(), Unfinished> {
         let nanoseconds = u64::try_from(limit.as_nanos()).unwrap_or(u64::MAX);
         let end = self.now.saturating_add(nanoseconds);
-        let mut wanted = Wanted::new(text, self.known[number].read);
+        let mut wanted = TextSearch::new(text, self.status[number].read);
         loop {
             if let Some(at) = self.outputs[number].find(&mut wanted) {
-                self.known[number].read = at;
+                self.status[number].read = at;
                 return Ok(());
             }
-            let ended = self.known[number].ended;
+            let ended = self.status[number].ended;
             let reason = match ended {
                 Some(stop) => Reason::Ended(stop),
                 None if self.now >= end => Reason::TimeLimit(limit),
@@ -280,7 +280,7 @@ impl Machines {
     /// When there is no such machine.
     #[must_use]
     pub fn ended(&self, number: usize) -> Option<Stop> {
-        self.known[number].ended
+        self.status[number].ended
     }
 
     /// Does something with a machine between two steps, and answers what that answers.
@@ -295,30 +295,30 @@ impl Machines {
     pub fn with<T: Send + 'static>(
         &mut self,
         number: usize,
-        what: impl FnOnce(&mut Machine) -> T + Send + 'static,
+        action: impl FnOnce(&mut Machine) -> T + Send + 'static,
     ) -> Result<T, RunningError> {
         self.with_node(number, |node| {
-            node.forget_past();
-            what(&mut node.machine)
+            node.clear_history();
+            action(&mut node.machine)
         })
     }
 
     fn with_node<T: Send + 'static>(
         &mut self,
         number: usize,
-        what: impl FnOnce(&mut Node) -> T + Send + 'static,
+        action: impl FnOnce(&mut Node) -> T + Send + 'static,
     ) -> Result<T, RunningError> {
-        assert!(number < self.known.len(), "there is no machine {number}");
+        assert!(number < self.status.len(), "there is no machine {number}");
         let frames = self.frames_for(|port| port == number);
-        let place = number / self.threads.len();
-        let answer = self.tell(number % self.threads.len(), move |nodes| {
-            nodes[place].give(frames);
-            what(&mut nodes[place])
+        let index = number / self.threads.len();
+        let reply = self.submit(number % self.threads.len(), move |nodes| {
+            nodes[index].receive(frames);
+            action(&mut nodes[index])
         });
-        let answer = answer.recv().map_err(|_| RunningError::Gone);
+        let reply = reply.recv().map_err(|_| RunningError::Gone);
         // It may do something at once now.
-        self.known[number].next = 0;
-        answer
+        self.status[number].next = 0;
+        reply
     }
 
     /// Remembers all machines and the network as they are now.
@@ -327,18 +327,18 @@ impl Machines {
     ///
     /// Names a machine that cannot be saved.
     pub fn moment(&mut self) -> Result<CommonMoment, CommonMomentError> {
-        self.moments += 1;
-        let id = self.moments;
+        self.checkpoints += 1;
+        let id = self.checkpoints;
         let mut frames = 0;
-        for machine in 0..self.known.len() {
-            let kept = self.with_node(machine, move |node| node.keep(id))?;
+        for machine in 0..self.status.len() {
+            let kept = self.with_node(machine, move |node| node.checkpoint(id))?;
             frames += kept.map_err(|source| CommonMomentError::State { machine, source })?;
         }
         Ok(CommonMoment {
             id,
             now: self.now,
             lan: self.lan.clone(),
-            known: self.known.clone(),
+            status: self.status.clone(),
             frames,
         })
     }
@@ -352,8 +352,8 @@ impl Machines {
         let id = to.id;
         self.for_each(move |node| node.go_back(id))?;
         self.lan.clone_from(&to.lan);
-        self.known.clone_from(&to.known);
-        self.under_way.clear();
+        self.status.clone_from(&to.status);
+        self.in_flight.clear();
         self.now = to.now;
         Ok(())
     }
@@ -366,46 +366,46 @@ impl Machines {
     ///
     /// When a machine's thread has panicked.
     pub fn advance(&mut self, end: u64) -> Result<(), RunningError> {
-        let arrivals = self.under_way.iter().map(|frame| frame.at);
-        let next = self.known.iter().map(|known| known.next);
+        let arrivals = self.in_flight.iter().map(|frame| frame.at);
+        let next = self.status.iter().map(|status| status.next);
         let earliest = next.chain(arrivals).min().unwrap_or(u64::MAX);
         // Until then no machine sends anything.
         let earliest = earliest.max(self.now);
-        let ahead = self.lan.lookahead().min(LONGEST);
+        let ahead = self.lan.lookahead().min(MAX_STEP_NS);
         let until = earliest.saturating_add(ahead).min(end);
-        for known in &mut self.known {
-            known.suspend_to(self.now, until);
+        for status in &mut self.status {
+            status.suspend_to(self.now, until);
         }
 
         let count = self.threads.len();
-        let answers: Vec<_> = (0..count)
+        let replies: Vec<_> = (0..count)
             .map(|thread| {
                 let mut frames = self.frames_for(|port| port % count == thread);
-                let known = self.known.iter().skip(thread).step_by(count);
-                let times: Vec<_> = known
-                    .map(|known| [until, known.still_until].map(|time| known.own_time(time)))
+                let status = self.status.iter().skip(thread).step_by(count);
+                let times: Vec<_> = status
+                    .map(|status| [until, status.paused_until].map(|time| status.local_time(time)))
                     .collect();
-                self.tell(thread, move |nodes| -> Vec<Report> {
-                    let run = |(place, node): (usize, &mut Node)| {
-                        let own = frames.extract_if(.., |frame| frame.port / count == place);
-                        node.give(own.collect());
-                        let [until, still_until] = times[place];
-                        node.run_to(until, still_until)
+                self.submit(thread, move |nodes| -> Vec<StepReport> {
+                    let run = |(index, node): (usize, &mut Node)| {
+                        let own = frames.extract_if(.., |frame| frame.port / count == index);
+                        node.receive(own.collect());
+                        let [until, paused_until] = times[index];
+                        node.run_to(until, paused_until)
                     };
                     nodes.iter_mut().enumerate().map(run).collect()
                 })
             })
             .collect();
         let mut sent = Vec::new();
-        for (thread, answer) in answers.into_iter().enumerate() {
-            let reports = answer.recv().map_err(|_| RunningError::Gone)?;
-            for (place, report) in reports.into_iter().enumerate() {
-                let number = place * count + thread;
-                let known = &mut self.known[number];
+        for (thread, reply) in replies.into_iter().enumerate() {
+            let reports = reply.recv().map_err(|_| RunningError::Gone)?;
+            for (index, report) in reports.into_iter().enumerate() {
+                let number = index * count + thread;
+                let status = &mut self.status[number];
                 let frames = report.sent.into_iter();
-                sent.extend(frames.map(|(at, frame)| (at + known.behind, number, frame)));
-                known.next = known.next_time(report.next, until);
-                known.ended = report.ended;
+                sent.extend(frames.map(|(at, frame)| (at + status.clock_lag, number, frame)));
+                status.next = status.next_time(report.next, until);
+                status.ended = report.ended;
             }
         }
         self.now = until;
@@ -413,18 +413,20 @@ impl Machines {
         sent.sort_by_key(|(at, number, _)| (*at, *number));
         for (at, number, frame) in sent {
             let sent = self.lan.send(number, at, &frame, |arrival| {
-                self.under_way.push(arrival);
+                self.in_flight.push(arrival);
             });
             sent.expect("each machine has a port");
         }
         Ok(())
     }
 
-    fn frames_for(&mut self, is_its: impl Fn(usize) -> bool) -> Vec<Arrival> {
-        let frames = self.under_way.extract_if(.., |frame| is_its(frame.port));
-        let known = &self.known;
+    fn frames_for(&mut self, matches_port: impl Fn(usize) -> bool) -> Vec<Arrival> {
+        let frames = self
+            .in_flight
+            .extract_if(.., |frame| matches_port(frame.port));
+        let status = &self.status;
         let own = |frame: Arrival| Arrival {
-            at: known[frame.port].own_time(frame.at),
+            at: status[frame.port].local_time(frame.at),
             ..frame
         };
         frames.map(own).collect()
@@ -432,37 +434,37 @@ impl Machines {
 
     fn for_each(
         &self,
-        what: impl Fn(&mut Node) -> Result<(), MachineStateError> + Clone + Send + 'static,
+        action: impl Fn(&mut Node) -> Result<(), MachineStateError> + Clone + Send + 'static,
     ) -> Result<(), CommonMomentError> {
         let count = self.threads.len();
         let all = |thread| {
-            let what = what.clone();
-            self.tell(thread, move |nodes: &mut [Node]| {
-                let mut done = nodes.iter_mut().map(what).enumerate();
-                done.find_map(|(place, done)| Some((place, done.err()?)))
+            let action = action.clone();
+            self.submit(thread, move |nodes: &mut [Node]| {
+                let mut done = nodes.iter_mut().map(action).enumerate();
+                done.find_map(|(index, done)| Some((index, done.err()?)))
             })
         };
-        let answers: Vec<_> = (0..count).map(all).collect();
-        for (thread, answer) in answers.into_iter().enumerate() {
-            let failed = answer.recv().map_err(|_| RunningError::Gone)?;
-            if let Some((place, source)) = failed {
-                let machine = place * count + thread;
+        let replies: Vec<_> = (0..count).map(all).collect();
+        for (thread, reply) in replies.into_iter().enumerate() {
+            let failed = reply.recv().map_err(|_| RunningError::Gone)?;
+            if let Some((index, source)) = failed {
+                let machine = index * count + thread;
                 return Err(CommonMomentError::State { machine, source });
             }
         }
         Ok(())
     }
 
-    fn tell<T: Send + 'static>(
+    fn submit<T: Send + 'static>(
         &self,
         thread: usize,
-        what: impl FnOnce(&mut [Node]) -> T + Send + 'static,
+        action: impl FnOnce(&mut [Node]) -> T + Send + 'static,
     ) -> Receiver<T> {
-        let (answer, answered) = mpsc::channel();
+        let (reply, reply_receiver) = mpsc::channel();
         // The receiver sees that the channel is closed.
-        let order: Order = Box::new(move |nodes| drop(answer.send(what(nodes))));
-        let _ = self.threads[thread].send(order);
-        answered
+        let command: Command = Box::new(move |nodes| drop(reply.send(action(nodes))));
+        let _ = self.threads[thread].send(command);
+        reply_receiver
     }
 }
 
@@ -470,14 +472,14 @@ impl fmt::Debug for Machines {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Machines")
             .field("now", &self.now)
-            .field("known", &self.known)
-            .field("under_way", &self.under_way.len())
+            .field("status", &self.status)
+            .field("in_flight", &self.in_flight.len())
             .finish_non_exhaustive()
     }
 }
 
 /// Nanoseconds for which machines run on without telling what they have printed.
-const LONGEST: u64 = 1_000_000;
+const MAX_STEP_NS: u64 = 1_000_000;
 
 #[cfg(test)]
 mod tests;

@@ -21,13 +21,13 @@ pub(crate) fn regions(ram: &Ram) -> Vec<(u64, u64)> {
 /// on.
 pub(crate) fn for_each_chunk<E: From<EngineError>>(
     ram: &Ram,
-    mut look: impl FnMut(u64, &[u8]) -> Result<(), E>,
+    mut visit: impl FnMut(u64, &[u8]) -> Result<(), E>,
 ) -> Result<(), E> {
     let mut bytes = Vec::new();
     for region in ram.iter() {
         for offset in (0..region.len()).step_by(CHUNK) {
             copy(region, offset, &mut bytes)?;
-            look(region.start_addr().0 + offset, &bytes)?;
+            visit(region.start_addr().0 + offset, &bytes)?;
         }
     }
     Ok(())
@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_of_memory_is_looked_at_in_order() {
+    fn chunks_cover_memory_in_order() {
         let ram = allocate_ram(5 << 19).unwrap();
         let mut length = 0;
         let counted: Result<(), EngineError> = for_each_chunk(&ram, |at, bytes| {

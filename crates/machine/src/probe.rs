@@ -112,7 +112,7 @@ fn measure() -> Result<f64, String> {
 }
 
 /// Processor time of this thread, its guest's included: what else runs on the host does not count.
-pub(crate) fn processor_time() -> Duration {
+pub(crate) fn thread_cpu_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }
 
@@ -126,9 +126,9 @@ fn time_loop() -> Result<Duration, Box<dyn std::error::Error>> {
         chipset: Chipset::Legacy,
         ..BoardConfig::new(SIZE, Box::new(io::sink()))
     });
-    let began = processor_time();
+    let began = thread_cpu_time();
     match engine.run(&mut board, Duration::from_secs(1))? {
-        Stop::Halted => Ok(processor_time().saturating_sub(began)),
+        Stop::Halted => Ok(thread_cpu_time().saturating_sub(began)),
         stop => Err(format!("the probe's guest ended with {stop:?}").into()),
     }
 }
@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_processor_without_virtualization_is_known_by_its_flags() {
+    fn cpuinfo_flags_show_missing_virtualization() {
         let list =
             |flags| format!("processor\t: 0\nvmx flags\t: ept\nflags\t\t: {flags}\nbugs\t: svm\n");
         assert!(lacks_virtualization(&list("fpu svm_lock lm")));
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn kvm_probe_answers_or_says_why_not() {
+    fn kvm_probe_reports_rate_or_error() {
         let probe = Probe::run();
         eprintln!("{probe}");
         match probe {

@@ -2,8 +2,8 @@
 
 #[expect(unsafe_code, reason = "lends the board and processors to threads")]
 mod parallel;
+mod round_robin;
 mod schedule;
-mod turns;
 
 use apic::LocalApic;
 use pc_board::Board;
@@ -13,20 +13,20 @@ use x86_dbt::{
 };
 
 pub(crate) use parallel::Workers;
+pub(crate) use round_robin::Round;
 pub use schedule::{Switch, Turns, TurnsError};
-pub(crate) use turns::Round;
 
 /// Processors over one RAM, the bootstrap processor first.
 #[derive(Debug)]
-pub(crate) struct Processors {
-    all: Vec<Processor>,
+pub(crate) struct VcpuSet {
+    all: Vec<Vcpu>,
     /// Which processor has ended the latest run, and why, if it was for a debugger.
     stop: Option<(usize, StopReason)>,
     stopped: usize,
     /// The round that a debugger has interrupted.
     round: Option<Round>,
     /// A processor that is to stop once it has run so many instructions.
-    goal: Option<(usize, u64)>,
+    step_target: Option<(usize, u64)>,
     pub(crate) turns: Turns,
     /// Instructions of an even turn.
     even: u64,
@@ -35,7 +35,7 @@ pub(crate) struct Processors {
 }
 
 #[derive(Debug)]
-struct Processor {
+struct Vcpu {
     cpu: Cpu,
     activity: Activity,
 }
@@ -54,11 +54,11 @@ pub(crate) enum Activity {
 }
 
 /// A processor between two rounds, and what it does.
-pub(crate) type SavedProcessor = (SavedCpu, Activity);
+pub(crate) type SavedVcpu = (SavedCpu, Activity);
 
-impl Processors {
-    pub(crate) fn save(&self) -> Vec<SavedProcessor> {
-        let saved = |processor: &Processor| (processor.cpu.save(), processor.activity);
+impl VcpuSet {
+    pub(crate) fn save(&self) -> Vec<SavedVcpu> {
+        let saved = |processor: &Vcpu| (processor.cpu.save(), processor.activity);
         self.all.iter().map(saved).collect()
     }
 
@@ -67,13 +67,13 @@ impl Processors {
     pub(crate) fn restore(
         &mut self,
         cpus: Vec<Cpu>,
-        saved: &[SavedProcessor],
+        saved: &[SavedVcpu],
     ) -> Result<(), (usize, InvalidState)> {
         let mut all = Vec::with_capacity(cpus.len());
         for (number, (mut cpu, (state, activity))) in cpus.into_iter().zip(saved).enumerate() {
             cpu.restore(state).map_err(|error| (number, error))?;
             let activity = *activity;
-            all.push(Processor { cpu, activity });
+            all.push(Vcpu { cpu, activity });
         }
         self.all = all;
         self.round = None;
@@ -82,25 +82,25 @@ impl Processors {
 
     /// The first of `cpus` runs, the others wait to be started.
     pub(crate) fn new(cpus: Vec<Cpu>) -> Self {
-        let mut all: Vec<_> = cpus.into_iter().map(Processor::waiting).collect();
+        let mut all: Vec<_> = cpus.into_iter().map(Vcpu::waiting).collect();
         all[0].activity = Activity::Runs;
         Self {
             all,
             stop: None,
             stopped: 0,
             round: None,
-            goal: None,
+            step_target: None,
             turns: Turns::Even,
-            even: schedule::EVEN,
+            even: schedule::DEFAULT_SLICE,
             switches: None,
         }
     }
 
     /// Makes even turns longer from now on, or as long as in each run that repeats.
-    pub(crate) fn set_long_turns(&mut self, are_long: bool) {
+    pub(crate) fn set_long_slices(&mut self, are_long: bool) {
         self.even = match are_long && self.switches.is_none() {
-            true => schedule::EVEN_LONG,
-            false => schedule::EVEN,
+            true => schedule::LONG_SLICE,
+            false => schedule::DEFAULT_SLICE,
         };
     }
 
@@ -110,7 +110,7 @@ impl Processors {
     pub(crate) fn run(&mut self, board: &mut Board, budget: u64) -> Exit {
         match &mut self.all[..] {
             [only] => only.cpu.run(board, budget),
-            _ => self.take_turns(board, budget, false),
+            _ => self.run_round_robin(board, budget, false),
         }
     }
 
@@ -119,11 +119,14 @@ impl Processors {
     pub(crate) fn run_exactly(&mut self, board: &mut Board, budget: u64) -> Exit {
         match &mut self.all[..] {
             [only] => {
-                let left = |(_, goal): (_, u64)| goal.saturating_sub(only.cpu.ticks());
-                let budget = self.goal.map_or(budget, |goal| left(goal).min(budget));
+                let left =
+                    |(_, step_target): (_, u64)| step_target.saturating_sub(only.cpu.ticks());
+                let budget = self
+                    .step_target
+                    .map_or(budget, |step_target| left(step_target).min(budget));
                 only.cpu.run(board, budget)
             }
-            _ => self.take_turns(board, budget, true),
+            _ => self.run_round_robin(board, budget, true),
         }
     }
 
@@ -132,7 +135,7 @@ impl Processors {
     fn wake(&mut self, board: &mut Board) -> u64 {
         let mut awake = 0;
         for (number, processor) in self.all.iter_mut().enumerate() {
-            processor.take_signals(board.lapic_mut(number));
+            processor.handle_init_and_sipi(board.lapic_mut(number));
             if processor.is_woken(board.lapic(number)) {
                 processor.activity = Activity::Runs;
                 awake += 1;
@@ -233,7 +236,7 @@ impl Processors {
     /// Makes the processors what they were, over memory that has gone back with them.
     pub(crate) fn go_back(
         &mut self,
-        saved: &[SavedProcessor],
+        saved: &[SavedVcpu],
         round: Option<Round>,
     ) -> Result<(), (usize, InvalidState)> {
         self.round = round;
@@ -246,7 +249,7 @@ impl Processors {
     }
 
     /// Whether none has come to any instruction yet.
-    pub(crate) fn know_no_code(&self) -> bool {
+    pub(crate) fn have_decoded_nothing(&self) -> bool {
         self.cpus().all(|cpu| cpu.stats().blocks_decoded == 0)
     }
 
@@ -265,7 +268,7 @@ impl Processors {
     }
 }
 
-impl Processor {
+impl Vcpu {
     fn waiting(cpu: Cpu) -> Self {
         Self {
             cpu,
@@ -274,7 +277,7 @@ impl Processor {
     }
 
     /// A start-up message for a processor that does not wait for one is lost.
-    fn take_signals(&mut self, lapic: &mut LocalApic) {
+    fn handle_init_and_sipi(&mut self, lapic: &mut LocalApic) {
         if lapic.take_init() {
             self.cpu.init();
             self.activity = Activity::AwaitsStartUp;

@@ -1,13 +1,13 @@
 //! Recorded runs that can be replayed: all that comes to a machine from outside is written down,
 //! and comes again from there.
 
+mod bound;
 mod copies;
-mod on;
-mod outlet;
-mod parts;
-mod play;
+mod output_queue;
+mod replay;
 mod replicated;
-mod travel;
+mod reverse;
+mod state_hashes;
 mod wire;
 
 use std::cell::RefCell;
@@ -21,27 +21,27 @@ use crate::dbt::DbtEngine;
 use crate::snapshot::{MachineStateError, SavedMachine};
 use crate::stop::Stop;
 
+pub use bound::On;
 #[expect(deprecated, reason = "released programs have them")]
 pub use copies::{MachineCopy, Placed, StateCopy};
-pub use on::On;
-pub use outlet::Output;
-pub use play::{Replay, ReplayOutcome};
+pub use output_queue::Output;
+pub use replay::{Replay, ReplayOutcome};
 pub use replicated::{Divergence, LogSegment, Replicated, RunOutcome, SyncPoint};
-pub use travel::{Back, Travel};
-use wire::{RecordedWire, Source};
+pub use reverse::{Back, Travel};
+use wire::{EventLog, RecordedWire};
 
 /// Writes down what comes to a machine. Everything must come through it: keys, buttons, and the
 /// frames of networks that have a life of their own, by [`wire`](Self::wire). Time needs nothing.
 #[derive(Debug)]
 pub struct Recording {
-    source: Rc<RefCell<Source>>,
+    source: Rc<RefCell<EventLog>>,
 }
 
 impl Recording {
     /// Begins a log, with the machine as it is now.
     #[must_use]
     pub fn new(header: &Header) -> Self {
-        let source = Source::Recorder(Recorder::new(header));
+        let source = EventLog::Recorder(Recorder::new(header));
         Self {
             source: Rc::new(RefCell::new(source)),
         }
@@ -56,12 +56,12 @@ impl Recording {
     /// Runs until the guest stops the machine, or for `limit` of host time; a halted guest's time
     /// passes with the host's.
     pub fn run(&mut self, engine: &mut DbtEngine, board: &mut Board, limit: Duration) -> Stop {
-        engine.run_whole(board, limit)
+        engine.run_recorded(board, limit)
     }
 
     /// Types on the guest's console.
     pub fn type_in(&mut self, engine: &mut DbtEngine, board: &mut Board, bytes: &[u8]) {
-        self.come_to_now(engine, board);
+        self.record_idle_time(engine, board);
         let event = Event::Input { port: 0, bytes };
         self.record(engine, board, &event);
         type_on_console(board, bytes);
@@ -69,7 +69,7 @@ impl Recording {
 
     /// Types into the fourth serial port, if there is [one](crate::SerialPort::com4).
     pub fn type_on_com4(&mut self, engine: &mut DbtEngine, board: &mut Board, bytes: &[u8]) {
-        self.come_to_now(engine, board);
+        self.record_idle_time(engine, board);
         let event = Event::Input { port: COM4, bytes };
         self.record(engine, board, &event);
         board.push_input_on("COM4", bytes);
@@ -78,7 +78,7 @@ impl Recording {
     /// Asks the guest to do without so many bytes of its memory, if it has a
     /// [balloon](Board::add_balloon).
     pub fn set_balloon(&mut self, engine: &mut DbtEngine, board: &mut Board, bytes: u64) {
-        self.come_to_now(engine, board);
+        self.record_idle_time(engine, board);
         let event = Event::Input {
             port: BALLOON,
             bytes: &bytes.to_le_bytes(),
@@ -89,7 +89,7 @@ impl Recording {
 
     /// Presses the power button.
     pub fn press_power_button(&mut self, engine: &mut DbtEngine, board: &mut Board) {
-        self.come_to_now(engine, board);
+        self.record_idle_time(engine, board);
         self.record(engine, board, &Event::Button);
         board.press_power_button();
     }
@@ -121,28 +121,28 @@ impl Recording {
     #[must_use]
     pub fn take(&mut self) -> Vec<u8> {
         match &mut *self.source.borrow_mut() {
-            Source::Recorder(recorder) => recorder.take(),
-            Source::Replayer(_) => Vec::new(),
+            EventLog::Recorder(recorder) => recorder.take(),
+            EventLog::Replayer(_) => Vec::new(),
         }
     }
 
     /// A guest that sleeps is woken at the time that has passed for it.
-    fn come_to_now(&mut self, engine: &mut DbtEngine, board: &mut Board) {
-        if let Some(until) = engine.wake_at(board) {
+    fn record_idle_time(&mut self, engine: &mut DbtEngine, board: &mut Board) {
+        if let Some(until) = engine.take_wakeup_time(board) {
             self.record(engine, board, &Event::Idle { until });
             board.skip_idle_to(until);
         }
     }
 
     fn record(&mut self, engine: &DbtEngine, board: &Board, event: &Event<'_>) {
-        if let Source::Recorder(recorder) = &mut *self.source.borrow_mut() {
+        if let EventLog::Recorder(recorder) = &mut *self.source.borrow_mut() {
             recorder.record(position(engine, board), event);
         }
     }
 }
 
 /// Gives a machine again what came for a port.
-fn put_in(board: &mut Board, port: u32, bytes: &[u8]) {
+fn replay_input(board: &mut Board, port: u32, bytes: &[u8]) {
     match (port, bytes.try_into()) {
         (BALLOON, Ok(target)) => {
             let target = u64::from_le_bytes(target);

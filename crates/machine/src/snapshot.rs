@@ -8,6 +8,7 @@
 //! | [`ForkPoint`] | shared with the machines that began there |
 //! | [`Moment`] | in the machine itself, which knows how to go back |
 
+mod checkpoint;
 mod error;
 mod file;
 mod mapped;
@@ -16,7 +17,6 @@ mod origin;
 mod pages;
 mod shared;
 mod state;
-mod undo;
 
 use std::fmt;
 use std::hash::Hasher;
@@ -33,15 +33,15 @@ use crate::engine::{DBT, KVM, MachineEngine};
 use crate::memory::{for_each_chunk, is_zero};
 use crate::stop::{EngineError, Stop};
 
+pub use checkpoint::{Moment, Undo};
 pub use error::{FileError, MachineStateError};
 pub use file::{FileMemory, StoredMachine};
-pub(crate) use mapped::WithHoles;
+pub(crate) use mapped::SparseWriter;
 pub use memory::{CopiedMemory, KeptMemory};
 use origin::Origin;
 pub(crate) use shared::SharedRegion;
 pub use shared::{ForkPoint, SharedMemory};
 pub use state::SavedState;
-pub use undo::{Moment, Undo};
 
 /// A whole machine at one instruction: processors with all that is hidden in them, devices, what
 /// was printed, and memory as `M` has it.
@@ -130,10 +130,10 @@ impl<M: KeptMemory> Snapshot<M> {
     ///
     /// Names what differs, or what is not valid. Neither is of use then.
     pub fn put(&self, engine: &mut DbtEngine, board: &mut Board) -> Result<(), MachineStateError> {
-        self.put_on(engine, board)
+        self.restore_into(engine, board)
     }
 
-    pub(crate) fn put_on(
+    pub(crate) fn restore_into(
         &self,
         engine: &mut impl MachineEngine,
         board: &mut Board,
@@ -183,7 +183,7 @@ impl SavedMachine {
         board: &mut Board,
     ) -> Result<Self, MachineStateError> {
         let state = engine.save_state(board)?;
-        let memory = CopiedMemory::none_of(engine.guest_ram()?);
+        let memory = CopiedMemory::zeroed_like(engine.guest_ram()?);
         Ok(Self {
             made_by: MadeBy(Some(engine.name().to_owned())),
             origin: Origin::of(board),

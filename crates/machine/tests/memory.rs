@@ -11,20 +11,20 @@ use vm_memory::{Bytes, GuestAddress};
 
 struct Counting;
 
-static HELD: AtomicUsize = AtomicUsize::new(0);
-static MOST: AtomicUsize = AtomicUsize::new(0);
+static ALLOCATED: AtomicUsize = AtomicUsize::new(0);
+static PEAK: AtomicUsize = AtomicUsize::new(0);
 
 // SAFETY: the system's allocator does all of it.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        let held = HELD.fetch_add(layout.size(), Relaxed) + layout.size();
-        MOST.fetch_max(held, Relaxed);
+        let held = ALLOCATED.fetch_add(layout.size(), Relaxed) + layout.size();
+        PEAK.fetch_max(held, Relaxed);
         // SAFETY: as the caller promises.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
-        HELD.fetch_sub(layout.size(), Relaxed);
+        ALLOCATED.fetch_sub(layout.size(), Relaxed);
         // SAFETY: as the caller promises.
         unsafe { System.dealloc(at, layout) }
     }
@@ -36,17 +36,17 @@ static ALLOCATOR: Counting = Counting;
 /// What `work` answers, and the bytes that it had allocated at once beside those that were there
 /// before.
 fn measured<T>(work: impl FnOnce() -> T) -> (T, usize) {
-    let before = HELD.load(Relaxed);
-    MOST.store(before, Relaxed);
+    let before = ALLOCATED.load(Relaxed);
+    PEAK.store(before, Relaxed);
     let answer = work();
-    (answer, MOST.load(Relaxed) - before)
+    (answer, PEAK.load(Relaxed) - before)
 }
 
 const GUEST: u64 = 4 << 30;
 const ALLOWED: usize = 100 << 20;
 
 #[test]
-fn four_gibibytes_pass_through_a_few() {
+fn snapshot_streaming_bounds_heap_use() {
     let build = || {
         let builder = Machine::builder(greeting("one two")).memory(GUEST);
         builder.build().unwrap()

@@ -6,7 +6,7 @@ use pc_board::Board;
 use x86_dbt::{Exit, StopReason};
 
 use super::DbtEngine;
-use super::run::NAP_COST;
+use super::run::IDLE_SKIP_COST;
 use crate::stop::Stop;
 
 impl DbtEngine {
@@ -45,7 +45,7 @@ impl DbtEngine {
                 return Some(stop);
             }
             if exit == Exit::Halt {
-                left = left.saturating_sub(NAP_COST);
+                left = left.saturating_sub(IDLE_SKIP_COST);
             }
         }
         None

@@ -49,7 +49,7 @@ impl DbtEngine {
     }
 
     /// Runs all processors at the same time, if they have threads.
-    pub(super) fn run_at_once(&mut self, board: &mut Board, limit: Duration) -> Option<Stop> {
+    pub(super) fn run_parallel(&mut self, board: &mut Board, limit: Duration) -> Option<Stop> {
         let end = Instant::now() + limit;
         if self.workers.is_some() && self.late(board) > PAUSE {
             self.resume(board);
@@ -58,7 +58,7 @@ impl DbtEngine {
         let port_time = board.port_time();
         // It passes by itself.
         board.set_port_time(0);
-        let (stop, busy) = (self.processors).run_at_once(workers, board, (self.started, end));
+        let (stop, busy) = (self.processors).run_parallel(workers, board, (self.started, end));
         board.set_port_time(port_time);
         self.busy += busy;
         Some(stop)

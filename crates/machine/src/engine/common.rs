@@ -48,13 +48,17 @@ pub trait MachineEngine: private::Sealed + fmt::Debug {
         self.hot_code()
     }
 
-    /// Takes `most` blocks off `code` and translates them for a guest that is still to come; how
+    /// Takes `max_blocks` blocks off `code` and translates them for a guest that is still to come; how
     /// many were not yet.
     ///
     /// # Errors
     ///
     /// When the host refuses executable memory.
-    fn translate_ahead(&mut self, code: &mut HotCode, most: usize) -> Result<usize, EngineError>;
+    fn translate_ahead(
+        &mut self,
+        code: &mut HotCode,
+        max_blocks: usize,
+    ) -> Result<usize, EngineError>;
 
     /// Gets what a guest wants at once that is still to come.
     ///
@@ -110,7 +114,7 @@ impl MachineEngine for DbtEngine {
 
     fn run_slice(&mut self, board: &mut Board) -> Result<Option<Stop>, EngineError> {
         if self.idle_time() == IdleTime::AtOnce {
-            return Ok(self.run_for(board, INSTRUCTIONS));
+            return Ok(self.run_for(board, SLICE_INSTRUCTIONS));
         }
         let stop = self.run(board, self.slice());
         Ok((stop != Stop::TimeLimit).then_some(stop))
@@ -133,8 +137,12 @@ impl MachineEngine for DbtEngine {
         Self::recent_code(self)
     }
 
-    fn translate_ahead(&mut self, code: &mut HotCode, most: usize) -> Result<usize, EngineError> {
-        Self::translate_ahead(self, code, most)
+    fn translate_ahead(
+        &mut self,
+        code: &mut HotCode,
+        max_blocks: usize,
+    ) -> Result<usize, EngineError> {
+        Self::translate_ahead(self, code, max_blocks)
     }
 
     fn expect_guest(&mut self) -> Result<(), EngineError> {
@@ -159,7 +167,7 @@ impl MachineEngine for DbtEngine {
 }
 
 /// Instructions between two looks at the output: some 2 ms.
-const INSTRUCTIONS: u64 = 500_000;
+const SLICE_INSTRUCTIONS: u64 = 500_000;
 const SLICE: Duration = Duration::from_millis(2);
 /// The engines' names in saved machines.
 pub(crate) const DBT: &str = "dbt";

@@ -10,7 +10,7 @@ use pc_board::{Board, Chipset};
 use x86_dbt::{ClusterPolicy, InterruptSource};
 
 use super::error::KvmStateError;
-use super::{Controllers, KvmEngine, Left, RFLAGS_IF, board_has_nmi, failed};
+use super::{Controllers, ExitOutcome, KvmEngine, RFLAGS_IF, board_has_nmi, failed};
 use crate::stop::EngineError;
 pub(super) use interpreter::Clusters;
 use kvm_state::processor::is_delivering;
@@ -50,7 +50,7 @@ impl KvmEngine {
         if !kvm.check_extension(Cap::SyncRegs) {
             return Err(KvmStateError::NoSyncRegs);
         }
-        engine.withhold_keys()?;
+        engine.hide_protection_keys()?;
         for registers in [
             SyncReg::Register,
             SyncReg::SystemRegister,
@@ -74,7 +74,7 @@ impl KvmEngine {
     }
 
     /// Protection keys have rights that no exit tells.
-    fn withhold_keys(&self) -> Result<(), EngineError> {
+    fn hide_protection_keys(&self) -> Result<(), EngineError> {
         let cpuid = self.vcpu.get_cpuid2(kvm_bindings::KVM_MAX_CPUID_ENTRIES);
         let mut cpuid = cpuid.map_err(failed("read CPUID"))?;
         for entry in cpuid.as_mut_slice() {
@@ -86,38 +86,38 @@ impl KvmEngine {
     }
 
     /// After an access to a device: interprets what follows, if that is another one soon.
-    pub(super) fn go_on(
+    pub(super) fn interpret_after_exit(
         &mut self,
         clusters: &mut Clusters,
-        to_memory: bool,
+        is_mmio: bool,
         board: &mut Board,
-    ) -> Result<Left, EngineError> {
+    ) -> Result<ExitOutcome, EngineError> {
         let before = self.vcpu.sync_regs();
         let has_interrupts = before.regs.rflags & RFLAGS_IF != 0;
         let waits = has_interrupts && board.interrupt_pending() || board_has_nmi(board);
         if waits
             || board.outcome().is_some()
-            || !clusters.is_worth_a_look(&before.sregs, before.regs.rip)
+            || !clusters.should_scan(&before.sregs, before.regs.rip)
         {
-            return Ok(Left::Answered);
+            return Ok(ExitOutcome::Handled);
         }
-        self.finish_accesses(board)?;
+        self.complete_pending_io(board)?;
         let now = self.vcpu.sync_regs();
         let debug = self.vcpu.get_debug_regs();
         let has_breakpoints = debug.map_err(failed("read debug registers"))?.dr7 & 0xff != 0;
         if has_breakpoints || is_delivering(&now.events) || now.events.smi.smm != 0 {
-            return Ok(Left::Answered);
+            return Ok(ExitOutcome::Handled);
         }
-        let left = interpreter::Left {
+        let left = interpreter::ExitState {
             from: before.regs.rip,
             regs: &now.regs,
             sregs: &now.sregs,
         };
-        if let Some(regs) = clusters.go_on(left, to_memory, board, self.started) {
+        if let Some(regs) = clusters.interpret_after_exit(left, is_mmio, board, self.started) {
             self.vcpu.sync_regs_mut().regs = regs;
             self.vcpu.set_sync_dirty_reg(SyncReg::Register);
         }
-        Ok(Left::Answered)
+        Ok(ExitOutcome::Handled)
     }
 }
 

@@ -5,22 +5,22 @@ use kvm_ioctls::VcpuExit;
 use pc_board::Board;
 use x86_dbt::{Mmio, PortIo};
 
-use super::calls::run;
-use super::{KvmEngine, Left, failed};
+use super::ioctls::run;
+use super::{ExitOutcome, KvmEngine, failed};
 use crate::stop::{EngineError, Stop};
 
 impl KvmEngine {
     /// Enters the guest once and answers what it left for.
-    pub(super) fn enter(&mut self, board: &mut Board) -> Result<Left, EngineError> {
+    pub(super) fn enter(&mut self, board: &mut Board) -> Result<ExitOutcome, EngineError> {
         let (exit, size) = match run(&mut self.vcpu) {
             Ok(left) => left,
             Err(error) if matches!(error.errno(), libc::EINTR | libc::EAGAIN) => {
-                return Ok(Left::Interrupted);
+                return Ok(ExitOutcome::Interrupted);
             }
             Err(error) => return Err(failed("run the processor")(error)),
         };
-        let to_memory = matches!(exit, VcpuExit::MmioRead(..) | VcpuExit::MmioWrite(..));
-        let to_port = matches!(exit, VcpuExit::IoIn(..) | VcpuExit::IoOut(..));
+        let is_mmio = matches!(exit, VcpuExit::MmioRead(..) | VcpuExit::MmioWrite(..));
+        let is_pio = matches!(exit, VcpuExit::IoIn(..) | VcpuExit::IoOut(..));
         match exit {
             VcpuExit::IoIn(port, data) => {
                 let accesses = data.chunks_exact_mut(size);
@@ -33,9 +33,9 @@ impl KvmEngine {
             VcpuExit::MmioRead(gpa, data) => board.mmio_read(gpa, data),
             VcpuExit::MmioWrite(gpa, data) => board.mmio_write(gpa, data),
             VcpuExit::Hlt => self.halted = true,
-            VcpuExit::Shutdown => return Ok(Left::Stops(Stop::Shutdown)),
+            VcpuExit::Shutdown => return Ok(ExitOutcome::Stopped(Stop::Shutdown)),
             VcpuExit::SystemEvent(KVM_SYSTEM_EVENT_SHUTDOWN | KVM_SYSTEM_EVENT_RESET, _) => {
-                return Ok(Left::Stops(Stop::Shutdown));
+                return Ok(ExitOutcome::Stopped(Stop::Shutdown));
             }
             VcpuExit::IrqWindowOpen | VcpuExit::SetTpr | VcpuExit::Intr => {}
             other => {
@@ -44,23 +44,23 @@ impl KvmEngine {
                 return Err(EngineError::Exit { exit, rip });
             }
         }
-        if to_memory || to_port {
+        if is_mmio || is_pio {
             self.accesses += 1;
             if let Some(mut clusters) = self.clusters.take() {
-                let left = self.go_on(&mut clusters, to_memory, board);
+                let left = self.interpret_after_exit(&mut clusters, is_mmio, board);
                 self.clusters = Some(clusters);
                 return left;
             }
         }
-        Ok(Left::Answered)
+        Ok(ExitOutcome::Handled)
     }
 
     /// Has KVM finish the instruction whose access to a device was answered last.
-    pub(super) fn finish_accesses(&mut self, board: &mut Board) -> Result<(), EngineError> {
+    pub(super) fn complete_pending_io(&mut self, board: &mut Board) -> Result<(), EngineError> {
         self.vcpu.set_kvm_immediate_exit(1);
         let finished = loop {
             match self.enter(board) {
-                Ok(Left::Interrupted) => break Ok(()),
+                Ok(ExitOutcome::Interrupted) => break Ok(()),
                 // The next part of the same access.
                 Ok(_) => {}
                 Err(error) => break Err(error),

@@ -69,7 +69,7 @@ pub(super) fn cpuid(
 
 /// What processor `number` of `count` is told, of what all have in common: who it is, and that each
 /// is a core of one package.
-pub(super) fn of_several(common: &CpuId, number: u8, count: u8) -> CpuId {
+pub(super) fn with_topology(common: &CpuId, number: u8, count: u8) -> CpuId {
     let (id, cores) = (u32::from(number), u32::from(count));
     let mut entries: Vec<_> = common.as_slice().to_vec();
     let is_levels = |entry: &kvm_cpuid_entry2| matches!(entry.function, 0xb | 0x1f);
@@ -116,13 +116,13 @@ pub(super) fn of_several(common: &CpuId, number: u8, count: u8) -> CpuId {
 /// The features of `wanted` that `supported` is without, by name. `has_tsc_deadline`: KVM tells
 /// that elsewhere.
 pub(super) fn missing(wanted: &CpuId, supported: &CpuId, has_tsc_deadline: bool) -> Vec<String> {
-    let word = |table: &CpuId, word: &Word| {
+    let word = |table: &CpuId, word: &FeatureWord| {
         let mut entries = table.as_slice().iter();
         let entry = entries.find(|entry| entry.function == word.leaf && entry.index == 0);
         entry.map_or(0, word.register)
     };
     let mut missing = Vec::new();
-    for known in WORDS {
+    for known in FEATURE_WORDS {
         let mut has = word(supported, known) | known.always;
         if known.leaf == 1 && has_tsc_deadline {
             has |= known.tsc_deadline;
@@ -141,7 +141,7 @@ pub(super) fn missing(wanted: &CpuId, supported: &CpuId, has_tsc_deadline: bool)
 }
 
 /// A register of feature bits. Intel SDM volume 2, CPUID; AMD APM volume 3, appendix E.
-struct Word {
+struct FeatureWord {
     leaf: u32,
     register: fn(&kvm_cpuid_entry2) -> u32,
     /// Bits that KVM can always do: the hypervisor's, x2APIC mode, siblings, and what is repeated
@@ -158,8 +158,8 @@ const CPUID_APIC: u32 = 1 << 9;
 /// There may be several processors in the package.
 const EDX_HTT: u32 = 1 << 28;
 
-const WORDS: &[Word] = &[
-    Word {
+const FEATURE_WORDS: &[FeatureWord] = &[
+    FeatureWord {
         leaf: 1,
         register: |entry| entry.edx,
         always: 1 << 28,
@@ -189,7 +189,7 @@ const WORDS: &[Word] = &[
             (26, "SSE2"),
         ],
     },
-    Word {
+    FeatureWord {
         leaf: 1,
         register: |entry| entry.ecx,
         always: 1 << 31 | ECX_X2APIC,
@@ -212,7 +212,7 @@ const WORDS: &[Word] = &[
             (29, "F16C"),
         ],
     },
-    Word {
+    FeatureWord {
         leaf: 7,
         register: |entry| entry.ebx,
         always: 0,
@@ -232,7 +232,7 @@ const WORDS: &[Word] = &[
             (29, "SHA"),
         ],
     },
-    Word {
+    FeatureWord {
         leaf: 7,
         register: |entry| entry.ecx,
         always: 0,
@@ -245,7 +245,7 @@ const WORDS: &[Word] = &[
             (31, "PKS"),
         ],
     },
-    Word {
+    FeatureWord {
         leaf: 0x8000_0001,
         register: |entry| entry.edx,
         always: 0x0183_f3ff,
@@ -258,7 +258,7 @@ const WORDS: &[Word] = &[
             (29, "LM"),
         ],
     },
-    Word {
+    FeatureWord {
         leaf: 0x8000_0001,
         register: |entry| entry.ecx,
         always: 0,

@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex};
 use pc_board::{BoardConfig, Outcome};
 use vm_memory::{Bytes, GuestAddress};
 
-mod carried;
-mod converted;
+mod engine_switch;
+mod state_conversion;
 
 use super::*;
 use guest_boot::kernel::{allocate_ram, write_boot_tables};
@@ -111,7 +111,7 @@ fn kvm_halt_without_interrupts_ends_the_run() {
 }
 
 #[test]
-fn kvm_a_masked_interrupt_does_not_end_a_halt() {
+fn kvm_masked_interrupt_does_not_wake_hlt() {
     // The 8259A's vectors begin at 0x20, and it lets IRQ 0 alone pass.
     let mut code = vec![0xb0, 0x11, 0xe6, 0x20, 0xb0, 0x20, 0xe6, 0x21];
     code.extend([
@@ -142,7 +142,7 @@ fn kvm_triple_fault_is_a_shutdown() {
 }
 
 #[test]
-fn kvm_the_boards_timer_interrupts_a_real_mode_guest() {
+fn kvm_userspace_pit_interrupts_real_mode_guest() {
     let mut code = Vec::new();
     let out = |code: &mut Vec<u8>, port: u8, value: u8| code.extend([0xb0, value, 0xe6, port]);
     // Interrupt vector 0x20 leads to the handler at 0x1000:0x100.
@@ -174,7 +174,7 @@ fn kvm_the_boards_timer_interrupts_a_real_mode_guest() {
 }
 
 #[test]
-fn string_accesses_have_the_size_of_their_instruction() {
+fn string_pio_uses_operand_size() {
     // KVM tells two accesses of one byte with as many bytes as one of two.
     let mut code = vec![
         0xbe, 0x80, 0x00, // mov si, 0x80

@@ -18,8 +18,8 @@ pub(super) struct Ticker {
 impl Ticker {
     /// Interrupts system calls of the calling thread every `period`.
     pub(super) fn start(period: Duration) -> io::Result<Self> {
-        accept_signals()?;
-        let target = Caller::here();
+        install_kick_handler()?;
+        let target = SignalTarget::current();
         let (stop, stopped) = channel();
         let thread = thread::Builder::new()
             .name("ticker".into())
@@ -46,17 +46,17 @@ impl Drop for Ticker {
     }
 }
 
-/// Has the signal end system calls, and nothing else.
-pub(super) fn accept_signals() -> io::Result<()> {
+/// Has the signal end system ioctls, and nothing else.
+pub(super) fn install_kick_handler() -> io::Result<()> {
     register_signal_handler(SIGRTMIN(), ignore).map_err(io::Error::from)
 }
 
 /// A thread that runs a guest.
-pub(super) struct Caller(pthread_t);
+pub(super) struct SignalTarget(pthread_t);
 
-impl Caller {
+impl SignalTarget {
     /// The calling one.
-    pub(super) fn here() -> Self {
+    pub(super) fn current() -> Self {
         // SAFETY: `pthread_self` has no preconditions.
         Self(unsafe { libc::pthread_self() })
     }
@@ -66,7 +66,7 @@ impl Caller {
 // long as there is one. A `Ticker` does not leave that method's stack frame, and its drop ends the
 // signalling thread. With several processors the thread forgets its handle before it ends, under
 // the lock under which others use it.
-unsafe impl Killable for Caller {
+unsafe impl Killable for SignalTarget {
     fn pthread_handle(&self) -> pthread_t {
         self.0
     }

@@ -8,7 +8,7 @@ use kvm_ioctls::{Cap, VcpuFd, VmFd};
 use x86_dbt::VectorState;
 
 use super::error::KvmStateError;
-use super::{calls, failed};
+use super::{failed, ioctls};
 use crate::stop::EngineError;
 use kvm_state::controllers::LapicRegisters;
 use kvm_state::processor::{MSRS, VcpuState, reset_value};
@@ -74,7 +74,7 @@ pub(super) fn write(
     for (word, bytes) in area.region.iter_mut().zip(bytes.as_chunks().0) {
         *word = u32::from_le_bytes(*bytes);
     }
-    calls::set_xsave(vm, vcpu, &area)?;
+    ioctls::set_xsave(vm, vcpu, &area)?;
     vcpu.set_debug_regs(&state.debug)
         .map_err(failed("set debug registers"))?;
     for (index, value) in MSRS.into_iter().zip(state.msrs) {

@@ -13,7 +13,7 @@ use pc_board::{AdapterKind, Board, BoardConfig, BoardError, Console, PlugError, 
 use virtio_balloon::BalloonFeatures;
 use vtd::Capabilities;
 
-use super::output::Output;
+use super::output::ConsoleLog;
 use super::{Machine, MachineStateError};
 use crate::choice::EngineChoice;
 use crate::dbt::{CpuModel, DbtEngine, IdleTime, V3Error};
@@ -23,7 +23,7 @@ use crate::kvm::KvmStateError;
 use crate::memory;
 use crate::processors::Turns;
 use crate::stop::EngineError;
-use parts::{BoardParts, Processors};
+use parts::{BoardParts, EngineConfig};
 
 /// A machine before it is built. All but the guest has a default.
 pub struct MachineBuilder<E = DbtEngine> {
@@ -32,14 +32,14 @@ pub struct MachineBuilder<E = DbtEngine> {
     command_line: String,
     seed: [u8; 32],
     board: BoardParts,
-    processors: Processors,
-    make: Make<E>,
+    processors: EngineConfig,
+    make: EngineFactory<E>,
     console: Option<Console>,
-    output: Option<Output>,
+    output: Option<ConsoleLog>,
     limit: Duration,
 }
 
-type Make<E> = Box<dyn FnOnce(&Processors, &Ram, &StartState) -> Result<E, BuildError>>;
+type EngineFactory<E> = Box<dyn FnOnce(&EngineConfig, &Ram, &StartState) -> Result<E, BuildError>>;
 
 /// What is to run.
 pub(super) enum Guest {
@@ -110,7 +110,7 @@ impl MachineBuilder {
                 changes: Vec::new(),
                 devices: Vec::new(),
             },
-            processors: Processors {
+            processors: EngineConfig {
                 count: 1,
                 cpu: CpuModel::Default,
                 has_svm: false,
@@ -121,7 +121,7 @@ impl MachineBuilder {
                 choice: EngineChoice::Dbt,
                 has_iommu: false,
             },
-            make: Box::new(Processors::dbt),
+            make: Box::new(EngineConfig::dbt),
             console: None,
             output: None,
             limit: Duration::from_secs(300),
@@ -142,7 +142,7 @@ impl MachineBuilder {
     #[must_use]
     pub fn engine(mut self, choice: EngineChoice) -> MachineBuilder<Engine> {
         self.processors.choice = choice;
-        self.made_by(Box::new(Processors::chosen))
+        self.with_engine_factory(Box::new(EngineConfig::build_selected))
     }
 
     /// Takes the engine that `make` makes over the guest's memory, for what has no method here. The
@@ -167,12 +167,12 @@ impl MachineBuilder {
         self,
         make: impl FnOnce(&Ram, &StartState) -> Result<E, Box<dyn Error + Send + Sync>> + 'static,
     ) -> MachineBuilder<E> {
-        self.made_by(Box::new(|_, ram, start| {
+        self.with_engine_factory(Box::new(|_, ram, start| {
             make(ram, start).map_err(BuildError::OwnEngine)
         }))
     }
 
-    fn made_by<E>(self, make: Make<E>) -> MachineBuilder<E> {
+    fn with_engine_factory<E>(self, make: EngineFactory<E>) -> MachineBuilder<E> {
         MachineBuilder {
             guest: self.guest,
             initrd: self.initrd,
@@ -286,7 +286,7 @@ impl<E: MachineEngine> MachineBuilder<E> {
 
     /// Goes on where another machine's output ends.
     #[cfg(feature = "network")]
-    pub(crate) fn print_after(self, output: Output) -> Self {
+    pub(crate) fn append_to_output(self, output: ConsoleLog) -> Self {
         let output = Some(output);
         Self { output, ..self }
     }
@@ -443,14 +443,14 @@ impl<E: MachineEngine> MachineBuilder<E> {
 
     pub(super) fn check(&self) -> Result<(), BuildError> {
         let count = self.processors.count;
-        let can_be = (1..=Board::MAX_PROCESSORS).contains(&count);
-        can_be.then_some(()).ok_or(BuildError::Processors(count))
+        let is_valid = (1..=Board::MAX_PROCESSORS).contains(&count);
+        is_valid.then_some(()).ok_or(BuildError::Processors(count))
     }
 
     /// The machine over memory that has something in it.
     pub(super) fn assemble(self, ram: Ram, start: &StartState) -> Result<Machine<E>, BuildError> {
         let output = self.output;
-        let output = output.unwrap_or_else(|| Output::new(self.console));
+        let output = output.unwrap_or_else(|| ConsoleLog::new(self.console));
         let board = self.board.build(&self.processors, &ram, output.clone())?;
         Ok(Machine {
             engine: (self.make)(&self.processors, &ram, start)?,

@@ -56,7 +56,7 @@ impl Machine {
         }
         let state = SavedState::of(&mut self.engine, &mut self.board)?;
         let mut point = Snapshot::new(state, SharedMemory(memory));
-        self.complete(&mut point);
+        self.add_run_state(&mut point);
         Ok(point)
     }
 }

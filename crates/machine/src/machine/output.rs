@@ -11,28 +11,28 @@ use pc_board::Console;
 use super::unfinished::{Reason, Unfinished};
 
 /// What the guest has printed. Clones share it. Places are counted from its first byte on, though
-/// of a guest that prints for days only the latest [`KEPT`] bytes are there.
+/// of a guest that prints for days only the latest [`RETAINED_BYTES`] bytes are there.
 #[derive(Clone, Default)]
-pub(crate) struct Output {
-    shared: Arc<(Mutex<Printed>, Condvar)>,
+pub(crate) struct ConsoleLog {
+    shared: Arc<(Mutex<ConsoleBuffer>, Condvar)>,
 }
 
 #[derive(Default)]
-struct Printed {
+struct ConsoleBuffer {
     kept: Vec<u8>,
     /// Bytes before those.
     dropped: usize,
     /// Who else gets it.
-    shown: Option<Console>,
+    mirror: Option<Console>,
     /// Why nothing more will come.
     end: Option<Reason>,
 }
 
-impl Output {
-    /// One that also goes to `shown`.
-    pub(super) fn new(shown: Option<Console>) -> Self {
+impl ConsoleLog {
+    /// One that also goes to `mirror`.
+    pub(super) fn new(mirror: Option<Console>) -> Self {
         let output = Self::default();
-        output.lock().shown = shown;
+        output.lock().mirror = mirror;
         output
     }
 
@@ -41,8 +41,8 @@ impl Output {
     }
 
     /// Where the text that is wanted ends, if it was printed.
-    pub(crate) fn find(&self, wanted: &mut Wanted<'_>) -> Option<usize> {
-        wanted.is_in(&self.lock())
+    pub(crate) fn find(&self, wanted: &mut TextSearch<'_>) -> Option<usize> {
+        wanted.find_in(&self.lock())
     }
 
     /// Whole lines from a place on, which moves on behind them.
@@ -65,17 +65,17 @@ impl Output {
         Unfinished {
             wanted: wanted.to_owned(),
             reason,
-            output: lines[lines.len().saturating_sub(LINES)..].join("\n"),
+            output: lines[lines.len().saturating_sub(ERROR_LINES)..].join("\n"),
         }
     }
 
     /// Waits until `text` is printed, for `limit` at most; why it will not be, if so.
     pub(super) fn wait_for(&self, text: &str, limit: Duration) -> Result<(), Reason> {
         let until = Instant::now() + limit;
-        let mut wanted = Wanted::new(text, 0);
+        let mut wanted = TextSearch::new(text, 0);
         let mut printed = self.lock();
         loop {
-            if wanted.is_in(&printed).is_some() {
+            if wanted.find_in(&printed).is_some() {
                 return Ok(());
             }
             if let Some(end) = printed.end {
@@ -127,24 +127,24 @@ impl Output {
         printed.kept.truncate(kept);
     }
 
-    fn lock(&self) -> MutexGuard<'_, Printed> {
+    fn lock(&self) -> MutexGuard<'_, ConsoleBuffer> {
         self.shared.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Printed {
+impl ConsoleBuffer {
     fn len(&self) -> usize {
         self.dropped + self.kept.len()
     }
 }
 
 /// A text to wait for.
-pub(crate) struct Wanted<'a> {
+pub(crate) struct TextSearch<'a> {
     text: &'a str,
     from: usize,
 }
 
-impl<'a> Wanted<'a> {
+impl<'a> TextSearch<'a> {
     /// `text`, if it is printed at or after `from`.
     pub(crate) fn new(text: &'a str, from: usize) -> Self {
         Self { text, from }
@@ -152,7 +152,7 @@ impl<'a> Wanted<'a> {
 
     /// Where it ends. Of what was looked through, only what the text may have begun in is looked
     /// through again.
-    fn is_in(&mut self, printed: &Printed) -> Option<usize> {
+    fn find_in(&mut self, printed: &ConsoleBuffer) -> Option<usize> {
         let from = self.from.max(printed.dropped);
         let text = self.text.as_bytes();
         self.from = from.max((printed.len() + 1).saturating_sub(text.len()));
@@ -165,32 +165,32 @@ impl<'a> Wanted<'a> {
     }
 }
 
-impl Write for Output {
+impl Write for ConsoleLog {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let mut printed = self.lock();
         printed.kept.extend_from_slice(bytes);
-        if printed.kept.len() > 2 * KEPT {
-            let old = printed.kept.len() - KEPT;
+        if printed.kept.len() > 2 * RETAINED_BYTES {
+            let old = printed.kept.len() - RETAINED_BYTES;
             printed.kept.drain(..old);
             printed.dropped += old;
         }
-        if let Some(shown) = &mut printed.shown {
+        if let Some(mirror) = &mut printed.mirror {
             // A reader who has gone is no reason to stop the guest.
-            let _ = shown.write_all(bytes);
+            let _ = mirror.write_all(bytes);
         }
         self.shared.1.notify_all();
         Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        if let Some(shown) = &mut self.lock().shown {
-            let _ = shown.flush();
+        if let Some(mirror) = &mut self.lock().mirror {
+            let _ = mirror.flush();
         }
         Ok(())
     }
 }
 
-impl fmt::Debug for Output {
+impl fmt::Debug for ConsoleLog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Output")
             .field("length", &self.len())
@@ -199,26 +199,26 @@ impl fmt::Debug for Output {
 }
 
 /// Lines of output in an error.
-const LINES: usize = 20;
+const ERROR_LINES: usize = 20;
 /// Bytes. Tests look through few.
-const KEPT: usize = if cfg!(test) { 1 << 14 } else { 64 << 20 };
+const RETAINED_BYTES: usize = if cfg!(test) { 1 << 14 } else { 64 << 20 };
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn of_endless_output_the_end_is_kept() {
-        let mut output = Output::default();
+    fn console_log_drops_oldest_output() {
+        let mut output = ConsoleLog::default();
         output.write_all(b"first").unwrap();
-        let block = vec![b'.'; KEPT];
+        let block = vec![b'.'; RETAINED_BYTES];
         for _ in 0..2 {
             output.write_all(&block).unwrap();
         }
         output.write_all(b"last").unwrap();
-        let length = 2 * KEPT + 9;
+        let length = 2 * RETAINED_BYTES + 9;
         assert_eq!(output.len(), length);
-        let find = |text, from| output.find(&mut Wanted::new(text, from));
+        let find = |text, from| output.find(&mut TextSearch::new(text, from));
         assert_eq!(find("first", 0), None);
         assert_eq!(find("last", 3), Some(length));
         assert_eq!(output.part(length - 4..length), "last");
@@ -231,8 +231,8 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_hears_of_the_text_or_of_the_end() {
-        let mut output = Output::default();
+    fn wait_for_reports_match_exit_or_timeout() {
+        let mut output = ConsoleLog::default();
         let waits = output.clone();
         let text = std::thread::spawn(move || waits.wait_for("ready", Duration::from_secs(60)));
         output.write_all(b"rea").unwrap();

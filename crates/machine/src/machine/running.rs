@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use guest_boot::kernel::Ram;
 
-use super::output::Output;
+use super::output::ConsoleLog;
 use super::{Machine, Reason, Unfinished};
 use crate::dbt::DbtEngine;
 use crate::engine::MachineEngine;
@@ -38,9 +38,9 @@ use crate::stop::Stop;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub struct Running<E = DbtEngine> {
-    orders: Sender<Order<E>>,
+    commands: Sender<Command<E>>,
     ram: Ram,
-    output: Output,
+    output: ConsoleLog,
 }
 
 /// Why a machine that runs by itself does not do what it is asked.
@@ -56,12 +56,12 @@ pub enum RunningError {
 }
 
 /// Done on the machine's thread.
-type Order<E> = Box<dyn FnOnce(&mut Driven<E>) + Send>;
+type Command<E> = Box<dyn FnOnce(&mut Runner<E>) + Send>;
 
 /// The machine as its thread has it.
-struct Driven<E> {
+struct Runner<E> {
     machine: Machine<E>,
-    runs: bool,
+    is_running: bool,
     end: Option<Result<Stop, RunningError>>,
     /// Who waits for the end.
     waiting: Vec<Sender<Result<Stop, RunningError>>>,
@@ -76,12 +76,12 @@ impl<E: MachineEngine + 'static> Running<E> {
     pub fn new<X: From<io::Error> + Send + 'static>(
         build: impl FnOnce() -> Result<Machine<E>, X> + Send + 'static,
     ) -> Result<Self, X> {
-        let (orders, taken) = mpsc::channel();
+        let (commands, receiver) = mpsc::channel();
         let (built, is_built) = mpsc::channel();
         let work = move || match build() {
             Ok(machine) => {
                 let _ = built.send(Ok((machine.ram.clone(), machine.output.clone())));
-                Driven::new(machine).follow(&taken);
+                Runner::new(machine).serve(&receiver);
             }
             Err(error) => drop(built.send(Err(error))),
         };
@@ -89,7 +89,7 @@ impl<E: MachineEngine + 'static> Running<E> {
         let built = is_built.recv();
         let (ram, output) = built.map_err(|_| io::Error::other(RunningError::Gone))??;
         Ok(Self {
-            orders,
+            commands,
             ram,
             output,
         })
@@ -97,7 +97,7 @@ impl<E: MachineEngine + 'static> Running<E> {
 
     /// Lets the guest run, until it ends or is to [pause](Self::pause).
     pub fn run(&self) {
-        self.order(|driven| driven.runs = true);
+        self.command(|runner| runner.is_running = true);
     }
 
     /// Stops the guest between two instructions. It has stopped when this returns.
@@ -106,7 +106,7 @@ impl<E: MachineEngine + 'static> Running<E> {
     ///
     /// When the machine is gone.
     pub fn pause(&self) -> Result<(), RunningError> {
-        self.ask(|driven| driven.runs = false)
+        self.call(|runner| runner.is_running = false)
     }
 
     /// Does something with the machine while it rests, and answers what that answers.
@@ -116,16 +116,16 @@ impl<E: MachineEngine + 'static> Running<E> {
     /// When the machine is gone.
     pub fn with<T: Send + 'static>(
         &self,
-        what: impl FnOnce(&mut Machine<E>) -> T + Send + 'static,
+        action: impl FnOnce(&mut Machine<E>) -> T + Send + 'static,
     ) -> Result<T, RunningError> {
-        self.ask(|driven| {
-            let answer = what(&mut driven.machine);
+        self.call(|runner| {
+            let reply = action(&mut runner.machine);
             // It may have been restored.
-            if driven.machine.ended.is_none() && driven.machine.failure.is_none() {
-                driven.end = None;
-                driven.machine.output.set_end(None);
+            if runner.machine.ended.is_none() && runner.machine.failure.is_none() {
+                runner.end = None;
+                runner.machine.output.set_end(None);
             }
-            answer
+            reply
         })
     }
 
@@ -136,9 +136,9 @@ impl<E: MachineEngine + 'static> Running<E> {
     /// When the engine cannot run it any further, or the machine is gone.
     pub fn wait(&self) -> Result<Stop, RunningError> {
         let (end, ended) = mpsc::channel();
-        self.order(|driven| match &driven.end {
+        self.command(|runner| match &runner.end {
             Some(known) => drop(end.send(known.clone())),
-            None => driven.waiting.push(end),
+            None => runner.waiting.push(end),
         });
         ended.recv().unwrap_or(Err(RunningError::Gone))
     }
@@ -165,48 +165,48 @@ impl<E: MachineEngine + 'static> Running<E> {
         &self.ram
     }
 
-    fn order(&self, order: impl FnOnce(&mut Driven<E>) + Send + 'static) {
+    fn command(&self, command: impl FnOnce(&mut Runner<E>) + Send + 'static) {
         // The receiver sees that the channel is closed.
-        let _ = self.orders.send(Box::new(order));
+        let _ = self.commands.send(Box::new(command));
     }
 
-    fn ask<T: Send + 'static>(
+    fn call<T: Send + 'static>(
         &self,
-        question: impl FnOnce(&mut Driven<E>) -> T + Send + 'static,
+        request: impl FnOnce(&mut Runner<E>) -> T + Send + 'static,
     ) -> Result<T, RunningError> {
-        let (answer, answered) = mpsc::channel();
-        self.order(move |driven| drop(answer.send(question(driven))));
-        answered.recv().map_err(|_| RunningError::Gone)
+        let (reply, reply_receiver) = mpsc::channel();
+        self.command(move |runner| drop(reply.send(request(runner))));
+        reply_receiver.recv().map_err(|_| RunningError::Gone)
     }
 }
 
-impl<E: MachineEngine> Driven<E> {
+impl<E: MachineEngine> Runner<E> {
     fn new(machine: Machine<E>) -> Self {
         Self {
             machine,
-            runs: false,
+            is_running: false,
             end: None,
             waiting: Vec::new(),
         }
     }
 
     /// Executes commands, and runs the guest in between, until the channel is closed.
-    fn follow(mut self, orders: &Receiver<Order<E>>) {
+    fn serve(mut self, commands: &Receiver<Command<E>>) {
         loop {
-            let order = if self.runs && self.end.is_none() {
-                match orders.try_recv() {
-                    Ok(order) => Some(order),
+            let command = if self.is_running && self.end.is_none() {
+                match commands.try_recv() {
+                    Ok(command) => Some(command),
                     Err(TryRecvError::Empty) => None,
                     Err(TryRecvError::Disconnected) => return,
                 }
             } else {
-                match orders.recv() {
-                    Ok(order) => Some(order),
+                match commands.recv() {
+                    Ok(command) => Some(command),
                     Err(_) => return,
                 }
             };
-            match order {
-                Some(order) => order(&mut self),
+            match command {
+                Some(command) => command(&mut self),
                 None => self.advance(),
             }
         }

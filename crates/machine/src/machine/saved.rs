@@ -11,7 +11,7 @@ use super::Machine;
 use crate::dbt::HotCode;
 use crate::engine::MachineEngine;
 use crate::snapshot::{
-    KeptMemory, MachineStateError, SavedMachine, SavedState, Snapshot, WithHoles,
+    KeptMemory, MachineStateError, SavedMachine, SavedState, Snapshot, SparseWriter,
 };
 use crate::stop::EngineError;
 
@@ -35,7 +35,7 @@ impl<E: MachineEngine> Machine<E> {
     /// Names a device that cannot be saved, such as one that another process has.
     pub fn save(&mut self) -> Result<SavedMachine, MachineStateError> {
         let mut saved = SavedMachine::take(&mut self.engine, &mut self.board)?;
-        self.complete(&mut saved);
+        self.add_run_state(&mut saved);
         Ok(saved)
     }
 
@@ -48,8 +48,8 @@ impl<E: MachineEngine> Machine<E> {
     /// As [`save`](Self::save), and what the host says.
     pub fn save_to<W: Write>(&mut self, out: W, program: &Section) -> Result<W, MachineStateError> {
         let mut saved = SavedMachine::without_memory(&mut self.engine, &mut self.board)?;
-        self.complete(&mut saved);
-        saved.write_over(self.engine.guest_ram()?, out, program)
+        self.add_run_state(&mut saved);
+        saved.write_with_ram(self.engine.guest_ram()?, out, program)
     }
 
     /// The same to an empty file, with memory in one piece, so that
@@ -80,8 +80,8 @@ impl<E: MachineEngine> Machine<E> {
         program: &Section,
     ) -> Result<File, MachineStateError> {
         let mut saved = SavedMachine::without_memory(&mut self.engine, &mut self.board)?;
-        self.complete(&mut saved);
-        let out = saved.write_to_map(self.engine.guest_ram()?, WithHoles(file), program)?;
+        self.add_run_state(&mut saved);
+        let out = saved.write_to_map(self.engine.guest_ram()?, SparseWriter(file), program)?;
         Ok(out.0)
     }
 
@@ -123,7 +123,7 @@ impl<E: MachineEngine> Machine<E> {
         self.engine.recent_code()
     }
 
-    /// Takes `most` blocks off `code` and translates them for a guest that is still on its way
+    /// Takes `max_blocks` blocks off `code` and translates them for a guest that is still on its way
     /// here; how many were not yet. It goes on with them when its state is
     /// [restored](Self::restore_state), and then runs as fast as where it was. Until then its
     /// memory may change: what did is translated as usual, or by another call.
@@ -134,9 +134,9 @@ impl<E: MachineEngine> Machine<E> {
     pub fn translate_ahead(
         &mut self,
         code: &mut HotCode,
-        most: usize,
+        max_blocks: usize,
     ) -> Result<usize, EngineError> {
-        self.engine.translate_ahead(code, most)
+        self.engine.translate_ahead(code, max_blocks)
     }
 
     /// Gets some 30 MiB from the host for each processor, which a guest wants within its first
@@ -151,7 +151,7 @@ impl<E: MachineEngine> Machine<E> {
     }
 
     /// Adds what is the machine's beside its engine and its board.
-    pub(super) fn complete<M>(&self, saved: &mut Snapshot<M>) {
+    pub(super) fn add_run_state<M>(&self, saved: &mut Snapshot<M>) {
         let (output, read) = self.output.since(self.read);
         (saved.output, saved.read) = (ByteBuf::from(output), read);
         saved.ended = self.ended;
@@ -164,7 +164,7 @@ impl<E: MachineEngine> Machine<E> {
     ///
     /// Names what differs, or what is not valid. The machine is of no use then.
     pub fn restore<M: KeptMemory>(&mut self, saved: &Snapshot<M>) -> Result<(), MachineStateError> {
-        saved.put_on(&mut self.engine, &mut self.board)?;
+        saved.restore_into(&mut self.engine, &mut self.board)?;
         self.output.replace(&saved.output);
         self.read = saved.read.min(saved.output.len());
         self.ended = saved.ended;

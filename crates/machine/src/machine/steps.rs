@@ -5,7 +5,7 @@ use std::time::Instant;
 use x86_dbt::{Cpu, StopReason, SvmCounters};
 
 use super::Machine;
-use crate::dbt::{Awake, DbtCost};
+use crate::dbt::{DbtCost, SliceOutcome};
 use crate::stop::Stop;
 
 /// Why a machine does not run any more, or not yet.
@@ -71,15 +71,15 @@ impl Machine {
         self.board.set_alarm(ns);
         while self.ended.is_none() && self.board.now() < ns {
             let awake = self.engine.run_awake(&mut self.board, budget);
-            sleeps = awake == Awake::Sleeps && !self.engine.processors.is_woken(&self.board);
+            sleeps = awake == SliceOutcome::Idle && !self.engine.processors.is_woken(&self.board);
             match awake {
-                Awake::Ended(stop) => self.ended = Some(stop),
-                Awake::Sleeps if sleeps => {
+                SliceOutcome::Ended(stop) => self.ended = Some(stop),
+                SliceOutcome::Idle if sleeps => {
                     let deadline = self.board.next_deadline().unwrap_or(ns);
                     self.board.skip_idle_to(deadline.min(ns));
                     sleeps = !self.engine.processors.is_woken(&self.board);
                 }
-                Awake::Sleeps | Awake::GoesOn => {}
+                SliceOutcome::Idle | SliceOutcome::Runnable => {}
             }
         }
         self.board.set_alarm(u64::MAX);
@@ -101,7 +101,7 @@ impl Machine {
                 return Progress::Paused;
             }
             let awake = self.engine.run_awake(&mut self.board, left);
-            if let Awake::Ended(stop) = awake {
+            if let SliceOutcome::Ended(stop) = awake {
                 self.ended = Some(stop);
                 return Progress::Ended(stop);
             }
@@ -110,7 +110,7 @@ impl Machine {
             {
                 return Progress::Stopped(reason);
             }
-            if awake == Awake::Sleeps {
+            if awake == SliceOutcome::Idle {
                 return Progress::Asleep;
             }
         }
@@ -120,7 +120,7 @@ impl Machine {
     /// ended if it did.
     pub fn run_awake(&mut self, instructions: u64) -> Option<Stop> {
         if self.ended.is_none()
-            && let Awake::Ended(stop) = self.engine.run_awake(&mut self.board, instructions)
+            && let SliceOutcome::Ended(stop) = self.engine.run_awake(&mut self.board, instructions)
         {
             self.ended = Some(stop);
         }

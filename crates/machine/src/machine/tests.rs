@@ -11,7 +11,7 @@ use crate::snapshot::KeptMemory;
 use crate::{FileError, HotCode, SavedMachine, Section, StateError, Wire};
 
 #[test]
-fn a_guest_is_waited_for_and_leaves_a_code() {
+fn run_until_finds_text_and_reports_exit() {
     let mut machine = Machine::builder(greeting("one two one")).build().unwrap();
     machine.run_until("one").unwrap();
     machine.run_until("one").unwrap();
@@ -29,7 +29,7 @@ fn a_guest_is_waited_for_and_leaves_a_code() {
 }
 
 #[test]
-fn a_guest_that_never_ends_is_stopped() {
+fn time_limit_stops_endless_guest() {
     let mut kernel = greeting("x");
     // `jmp` to itself, where it begins.
     kernel.bytes[120..122].copy_from_slice(&[0xeb, 0xfe]);
@@ -39,7 +39,7 @@ fn a_guest_that_never_ends_is_stopped() {
 }
 
 #[test]
-fn what_cannot_be_built_is_said() {
+fn build_rejects_bad_kernel_and_vcpu_count() {
     let text = KernelImage {
         name: "notes.txt".into(),
         bytes: b"no kernel".to_vec(),
@@ -54,7 +54,7 @@ fn what_cannot_be_built_is_said() {
 }
 
 #[test]
-fn a_saved_machine_goes_on_in_another() {
+fn snapshot_resumes_in_another_machine() {
     let build = || Machine::builder(greeting("one two three")).build().unwrap();
     let mut machine = build();
     machine.run_until("two").unwrap();
@@ -71,7 +71,7 @@ fn a_saved_machine_goes_on_in_another() {
 }
 
 #[test]
-fn code_that_is_translated_ahead_changes_nothing() {
+fn pretranslation_preserves_digest() {
     let build = || {
         let mut machine = Machine::builder(greeting("one two three")).build().unwrap();
         machine.engine.set_translation(Some(0));
@@ -112,9 +112,9 @@ fn code_that_is_translated_ahead_changes_nothing() {
 }
 
 /// The end of a cable that knows what time it was told last.
-struct Told(Arc<AtomicU64>);
+struct ResumeProbe(Arc<AtomicU64>);
 
-impl Wire for Told {
+impl Wire for ResumeProbe {
     fn send(&mut self, _: &[u8], _: u64) {}
 
     fn advance(&mut self, _: u64, _: &mut VecDeque<Vec<u8>>) {}
@@ -137,10 +137,10 @@ impl Wire for Told {
 }
 
 #[test]
-fn a_network_is_told_when_a_restored_machine_goes_on() {
+fn restore_passes_time_to_network_backend() {
     let time = Arc::new(AtomicU64::new(0));
     let build = || {
-        let wire = Told(Arc::clone(&time));
+        let wire = ResumeProbe(Arc::clone(&time));
         let machine = Machine::builder(greeting("one")).network_to(wire);
         machine.build().unwrap()
     };
@@ -153,7 +153,7 @@ fn a_network_is_told_when_a_restored_machine_goes_on() {
 }
 
 #[test]
-fn machines_that_differ_do_not_take_each_others_state() {
+fn restore_rejects_different_configuration() {
     let saved = Machine::builder(greeting(""))
         .build()
         .unwrap()
@@ -172,7 +172,7 @@ fn machines_that_differ_do_not_take_each_others_state() {
 }
 
 #[test]
-fn a_saved_machine_is_a_file() {
+fn snapshot_file_round_trips_and_detects_corruption() {
     let build = || {
         Machine::builder(greeting("one two"))
             .memory(5 << 20)
@@ -208,7 +208,7 @@ fn a_saved_machine_is_a_file() {
 }
 
 #[test]
-fn a_machine_goes_back_to_a_moment_again_and_again() {
+fn checkpoint_allows_repeated_rollback() {
     let mut machine = Machine::builder(greeting("one two three")).build().unwrap();
     assert_eq!(machine.run_for(20), None, "in the middle of its text");
     let before = machine.save().unwrap();
@@ -254,7 +254,7 @@ fn forked_machines_share_memory_until_they_write() {
 }
 
 #[test]
-fn a_file_need_not_tell_its_engine() {
+fn snapshot_engine_section_is_optional() {
     let mut machine = Machine::builder(greeting("one two")).build().unwrap();
     let mut silent = machine.save().unwrap();
     let telling = silent.clone();
@@ -269,7 +269,7 @@ fn a_file_need_not_tell_its_engine() {
 }
 
 #[test]
-fn a_file_can_hold_what_has_changed() {
+fn incremental_snapshot_chain_restores() {
     use vm_memory::{Bytes, GuestAddress};
 
     let build = || {
@@ -311,7 +311,7 @@ fn a_file_can_hold_what_has_changed() {
 }
 
 #[test]
-fn runs_tell_why_they_end() {
+fn advance_reports_stop_reason() {
     let mut machine = Machine::builder(greeting("one two")).build().unwrap();
     // `next: lodsb`, where the loop begins.
     let next = 0x10_0078 + 11;
@@ -327,7 +327,7 @@ fn runs_tell_why_they_end() {
 }
 
 #[test]
-fn what_was_printed_is_read_part_by_part() {
+fn read_until_consumes_output() {
     let mut machine = Machine::builder(greeting("ab12; cd34;")).build().unwrap();
     assert_eq!(machine.read_until("12").unwrap(), "ab");
     assert_eq!(machine.read_until("4;").unwrap(), "; cd3");
@@ -335,7 +335,7 @@ fn what_was_printed_is_read_part_by_part() {
 }
 
 #[test]
-fn a_machine_is_restored_over_the_same_disk_alone() {
+fn restore_rejects_different_disk_contents() {
     use crate::{VirtioDisk, VirtioSlot, disk_image::DiskImage};
 
     let build = |byte: u8| {
@@ -359,7 +359,7 @@ fn a_machine_is_restored_over_the_same_disk_alone() {
 }
 
 #[test]
-fn an_error_says_nothing_twice() {
+fn error_chain_does_not_repeat_causes() {
     let saved = Machine::builder(greeting(""))
         .build()
         .unwrap()
@@ -386,7 +386,7 @@ fn an_error_says_nothing_twice() {
 }
 
 #[test]
-fn a_machine_whose_engine_is_chosen_does_the_same() {
+fn builder_honours_engine_and_time_options() {
     use crate::{Engine, EngineChoice, IdleTime};
 
     let builder = || Machine::builder(greeting("one two three"));
@@ -418,7 +418,7 @@ fn a_machine_whose_engine_is_chosen_does_the_same() {
 }
 
 #[test]
-fn a_machine_runs_by_itself_and_is_spoken_with() {
+fn running_machine_accepts_commands() {
     use crate::{BuildError, RunningError};
 
     let build = || -> Result<_, BuildError> { Machine::builder(greeting("one two")).build() };
@@ -453,7 +453,7 @@ fn a_machine_runs_by_itself_and_is_spoken_with() {
 }
 
 #[test]
-fn a_loaded_guest_brings_its_memory() {
+fn loaded_machine_uses_supplied_ram() {
     let saved = Machine::builder(greeting("one two")).memory(16 << 20);
     let mut machine = saved.build().unwrap();
     machine.run_until("one").unwrap();
@@ -465,10 +465,10 @@ fn a_loaded_guest_brings_its_memory() {
 }
 
 #[test]
-fn a_saved_machine_is_one_map_to_serde() {
+fn snapshot_serializes_as_flat_map() {
     #[derive(serde::Serialize, serde::Deserialize)]
     struct Before {
-        processors: Vec<crate::processors::SavedProcessor>,
+        processors: Vec<crate::processors::SavedVcpu>,
         board: crate::SavedBoard,
         memory: crate::snapshot::CopiedMemory,
         output: serde_bytes::ByteBuf,

@@ -3,7 +3,7 @@
 
 use std::io;
 
-use super::{Known, Machines};
+use super::{Machines, NodeStatus};
 use crate::machine::{BuildError, RunningError};
 
 impl Machines {
@@ -14,8 +14,8 @@ impl Machines {
     ///
     /// When there is no such machine.
     pub fn pause(&mut self, number: usize, ns: u64) {
-        let known = &mut self.known[number];
-        known.still_until = known.still_until.max(ns);
+        let status = &mut self.status[number];
+        status.paused_until = status.paused_until.max(ns);
     }
 
     /// Suspends a machine and its clock until `ns`, as a monitor that pauses a virtual machine:
@@ -26,8 +26,8 @@ impl Machines {
     ///
     /// When there is no such machine.
     pub fn suspend(&mut self, number: usize, ns: u64) {
-        let known = &mut self.known[number];
-        known.suspended_until = known.suspended_until.max(ns);
+        let status = &mut self.status[number];
+        status.suspended_until = status.suspended_until.max(ns);
     }
 
     /// Switches a machine off and on again. It is described anew: what was in its memory is gone,
@@ -42,41 +42,41 @@ impl Machines {
     ///
     /// When there is no such machine.
     pub fn restart(&mut self, number: usize) -> Result<(), BuildError> {
-        let known = &mut self.known[number];
-        known.restarts += 1;
-        *known = Known {
-            read: known.read,
-            restarts: known.restarts,
-            ..Known::default()
+        let status = &mut self.status[number];
+        status.restarts += 1;
+        *status = NodeStatus {
+            read: status.read,
+            restarts: status.restarts,
+            ..NodeStatus::default()
         };
-        let (restarts, now) = (known.restarts, self.now);
-        self.under_way.retain(|frame| frame.port != number);
+        let (restarts, now) = (status.restarts, self.now);
+        self.in_flight.retain(|frame| frame.port != number);
         let describe = self.describe.clone();
-        let place = number / self.threads.len();
-        let answer = self.tell(number % self.threads.len(), move |nodes| {
-            nodes[place].restart(number, describe(number), restarts, now)
+        let index = number / self.threads.len();
+        let answer = self.submit(number % self.threads.len(), move |nodes| {
+            nodes[index].restart(number, describe(number), restarts, now)
         });
         let gone = |_| io::Error::other(RunningError::Gone);
         answer.recv().map_err(gone)?
     }
 }
 
-impl Known {
+impl NodeStatus {
     /// The machine's own time at `time` of all machines.
-    pub(super) fn own_time(&self, time: u64) -> u64 {
-        time.saturating_sub(self.behind)
+    pub(super) fn local_time(&self, time: u64) -> u64 {
+        time.saturating_sub(self.clock_lag)
     }
 
     /// All machines go from `now` to `until`: holds the clock of one that is suspended.
     pub(super) fn suspend_to(&mut self, now: u64, until: u64) {
-        self.behind += self.suspended_until.min(until).saturating_sub(now);
+        self.clock_lag += self.suspended_until.min(until).saturating_sub(now);
     }
 
     /// When it next does something by itself, which it says in its own time.
     pub(super) fn next_time(&self, own: u64, now: u64) -> u64 {
         match self.ended {
             None if self.suspended_until > now => self.suspended_until,
-            _ => own.saturating_add(self.behind),
+            _ => own.saturating_add(self.clock_lag),
         }
     }
 }

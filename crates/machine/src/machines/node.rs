@@ -4,26 +4,26 @@ use std::collections::BTreeMap;
 
 use virtual_lan::Arrival;
 
-use super::cable::{Cable, Frames};
-use super::past::Past;
-use crate::machine::{BuildError, Machine, MachineBuilder, Printed};
+use super::history::NodeHistory;
+use super::link::{Frames, NodeLink};
+use crate::machine::{BuildError, ConsoleLog, Machine, MachineBuilder};
 use crate::snapshot::{MachineStateError, Moment};
 use crate::stop::Stop;
 
 pub(super) struct Node {
     pub(super) machine: Machine,
-    pub(super) cable: Cable,
-    moments: BTreeMap<u64, Moment>,
+    pub(super) link: NodeLink,
+    checkpoints: BTreeMap<u64, Moment>,
     /// Its own past, for [`look_back`](crate::Machines::look_back).
-    pub(super) is_followed: bool,
+    pub(super) records_history: bool,
     /// How it came to where it is, if nothing but frames has come to it since.
-    pub(super) past: Option<Past>,
+    pub(super) history: Option<NodeHistory>,
     /// What it was before it was switched off, as long as it can be restored.
-    former: Vec<(Machine, BTreeMap<u64, Moment>)>,
+    incarnations: Vec<(Machine, BTreeMap<u64, Moment>)>,
 }
 
 /// What a machine did in a step.
-pub(super) struct Report {
+pub(super) struct StepReport {
     /// Frames, and when they were sent.
     pub(super) sent: Vec<(u64, Vec<u8>)>,
     /// When it next does something by itself.
@@ -33,14 +33,14 @@ pub(super) struct Report {
 
 impl Node {
     pub(super) fn new(number: usize, builder: MachineBuilder) -> Result<Self, BuildError> {
-        let cable = Cable::default();
+        let link = NodeLink::default();
         Ok(Self {
-            machine: build(number, builder, &cable, 0)?,
-            cable,
-            moments: BTreeMap::new(),
-            is_followed: false,
-            past: None,
-            former: Vec::new(),
+            machine: build(number, builder, &link, 0)?,
+            link,
+            checkpoints: BTreeMap::new(),
+            records_history: false,
+            history: None,
+            incarnations: Vec::new(),
         })
     }
 
@@ -52,61 +52,61 @@ impl Node {
         restarts: u64,
         now: u64,
     ) -> Result<(), BuildError> {
-        let builder = builder.print_after(self.machine.output());
-        let mut machine = build(number, builder, &self.cable, restarts)?;
-        *self.cable.frames() = Frames::default();
+        let builder = builder.append_to_output(self.machine.output());
+        let mut machine = build(number, builder, &self.link, restarts)?;
+        *self.link.frames() = Frames::default();
         machine.board_mut().skip_idle_to(now);
-        self.forget_past();
+        self.clear_history();
         let off = std::mem::replace(&mut self.machine, machine);
-        let moments = std::mem::take(&mut self.moments);
-        if !moments.is_empty() {
-            self.former.push((off, moments));
+        let checkpoints = std::mem::take(&mut self.checkpoints);
+        if !checkpoints.is_empty() {
+            self.incarnations.push((off, checkpoints));
         }
         Ok(())
     }
 
-    pub(super) fn output(&self) -> Printed {
+    pub(super) fn output(&self) -> ConsoleLog {
         self.machine.output()
     }
 
     /// Has frames arrive at their times.
-    pub(super) fn give(&mut self, frames: Vec<Arrival>) {
-        self.note(&frames);
-        self.arrive(frames);
+    pub(super) fn receive(&mut self, frames: Vec<Arrival>) {
+        self.record_frames(&frames);
+        self.enqueue(frames);
     }
 
-    pub(super) fn arrive(&mut self, frames: Vec<Arrival>) {
+    pub(super) fn enqueue(&mut self, frames: Vec<Arrival>) {
         if frames.is_empty() {
             return;
         }
         for arrival in frames {
-            self.cable.frames().add(arrival.at, arrival.frame);
+            self.link.frames().add(arrival.at, arrival.frame);
         }
         self.machine.board_mut().look_at_network();
     }
 
-    /// Runs to the time `ns`, and stands still before `still_until`.
-    pub(super) fn run_to(&mut self, ns: u64, still_until: u64) -> Report {
-        if still_until > self.machine.board().now() && self.machine.ended().is_none() {
-            self.forget_past();
-            self.machine.board_mut().skip_idle_to(still_until.min(ns));
+    /// Runs to the time `ns`, and stands still before `paused_until`.
+    pub(super) fn run_to(&mut self, ns: u64, paused_until: u64) -> StepReport {
+        if paused_until > self.machine.board().now() && self.machine.ended().is_none() {
+            self.clear_history();
+            self.machine.board_mut().skip_idle_to(paused_until.min(ns));
         }
-        if still_until <= ns {
+        if paused_until <= ns {
             // A machine that cannot be saved has no past; asking for it is an error.
-            let _ = self.begin_past();
+            let _ = self.start_history();
         }
         let sleeps = self.machine.go_to(ns);
         let board = self.machine.board();
         let ended = self.machine.ended();
-        let sent = std::mem::take(&mut self.cable.frames().sent);
-        Report {
+        let sent = std::mem::take(&mut self.link.frames().sent);
+        StepReport {
             sent: sent
                 .into_iter()
                 .map(|(at, frame)| (at, frame.into_vec()))
                 .collect(),
             next: match (ended, sleeps) {
                 (Some(_), _) => u64::MAX,
-                (None, _) if still_until > ns => still_until,
+                (None, _) if paused_until > ns => paused_until,
                 (None, true) => board.next_deadline().unwrap_or(u64::MAX),
                 (None, false) => board.now(),
             },
@@ -115,25 +115,25 @@ impl Node {
     }
 
     /// Remembers the machine as it is; how many frames are on their way to it.
-    pub(super) fn keep(&mut self, id: u64) -> Result<usize, MachineStateError> {
+    pub(super) fn checkpoint(&mut self, id: u64) -> Result<usize, MachineStateError> {
         let moment = self.machine.moment()?;
-        self.moments.insert(id, moment);
-        Ok(self.cable.frames().arriving.len())
+        self.checkpoints.insert(id, moment);
+        Ok(self.link.frames().arriving.len())
     }
 
     pub(super) fn go_back(&mut self, id: u64) -> Result<(), MachineStateError> {
-        self.forget_past();
-        if !self.moments.contains_key(&id) {
-            let mut former = self.former.iter();
-            let was_then = former.position(|(_, moments)| moments.contains_key(&id));
+        self.clear_history();
+        if !self.checkpoints.contains_key(&id) {
+            let mut incarnations = self.incarnations.iter();
+            let was_then = incarnations.position(|(_, checkpoints)| checkpoints.contains_key(&id));
             let was_then = was_then.ok_or(MachineStateError::Moment)?;
-            self.former.truncate(was_then + 1);
-            let former = self.former.pop().ok_or(MachineStateError::Moment)?;
-            (self.machine, self.moments) = former;
+            self.incarnations.truncate(was_then + 1);
+            let incarnations = self.incarnations.pop().ok_or(MachineStateError::Moment)?;
+            (self.machine, self.checkpoints) = incarnations;
         }
-        let moment = self.moments.get(&id).ok_or(MachineStateError::Moment)?;
+        let moment = self.checkpoints.get(&id).ok_or(MachineStateError::Moment)?;
         self.machine.go_back(moment)?;
-        self.moments.retain(|&other, _| other <= id);
+        self.checkpoints.retain(|&other, _| other <= id);
         Ok(())
     }
 }
@@ -141,11 +141,11 @@ impl Node {
 fn build(
     number: usize,
     builder: MachineBuilder,
-    cable: &Cable,
+    link: &NodeLink,
     restarts: u64,
 ) -> Result<Machine, BuildError> {
     let [.., high, low] = number.to_be_bytes();
     let address = [0x52, 0x54, 0x00, 0x00, high, low];
-    let builder = builder.network_to(cable.clone()).network_address(address);
+    let builder = builder.network_to(link.clone()).network_address(address);
     builder.seed_for(number, restarts).build()
 }

@@ -18,7 +18,7 @@ fn digests(machines: &mut Machines) -> Vec<u64> {
 }
 
 #[test]
-fn a_run_does_not_depend_on_threads_or_steps() {
+fn result_is_independent_of_threads_and_steps() {
     let run = |threads, times: &[u64]| {
         let mut machines = machines(5, threads);
         for &time in times {
@@ -38,7 +38,7 @@ fn a_run_does_not_depend_on_threads_or_steps() {
 }
 
 #[test]
-fn all_go_back_together() {
+fn rollback_restores_all_machines() {
     let mut machines = machines(3, 2);
     let limit = Duration::from_millis(1);
     machines.run_until(1, "one", limit).unwrap();
@@ -62,7 +62,7 @@ fn all_go_back_together() {
 }
 
 #[test]
-fn a_machine_without_power_begins_anew_and_its_past_can_come_back() {
+fn rollback_undoes_restart() {
     let mut machines = machines(3, 2);
     let limit = Duration::from_millis(1);
     machines.run_until(1, "one", limit).unwrap();
@@ -85,7 +85,7 @@ fn a_machine_without_power_begins_anew_and_its_past_can_come_back() {
 }
 
 #[test]
-fn output_of_a_machine_that_is_put_in_a_used_place_is_found() {
+fn run_until_finds_output_after_put() {
     let mut machines = machines(2, 1);
     let limit = Duration::from_millis(1);
     machines.run_until(0, "one", limit).unwrap();
@@ -97,7 +97,7 @@ fn output_of_a_machine_that_is_put_in_a_used_place_is_found() {
 }
 
 #[test]
-fn a_machine_that_is_paused_goes_on_afterwards() {
+fn paused_machine_resumes() {
     let mut machines = machines(2, 1);
     machines.pause(1, 500_000);
     machines.run_to(500_000).unwrap();
@@ -110,7 +110,7 @@ fn a_machine_that_is_paused_goes_on_afterwards() {
 }
 
 #[test]
-fn a_machine_that_is_suspended_does_not_know_that_time_has_passed() {
+fn suspend_freezes_guest_clock() {
     let ended_at = |suspended: bool, threads, steps: &[u64]| {
         let mut machines = machines(3, threads);
         let limit = Duration::from_millis(1);
@@ -143,7 +143,7 @@ fn a_machine_that_is_suspended_does_not_know_that_time_has_passed() {
 }
 
 #[test]
-fn looking_back_in_one_changes_nothing() {
+fn look_back_preserves_state() {
     let mut machines = machines(2, 2);
     let limit = Duration::from_millis(1);
     machines.run_until(1, "one", limit).unwrap();
@@ -174,7 +174,7 @@ fn looking_back_in_one_changes_nothing() {
 }
 
 #[test]
-fn who_waits_in_vain_is_told_why() {
+fn run_until_reports_early_exit() {
     let mut machines = machines(2, 1);
     let limit = Duration::from_millis(1);
     let error = machines.run_until(0, "three", limit).unwrap_err();
@@ -184,7 +184,7 @@ fn who_waits_in_vain_is_told_why() {
 }
 
 #[test]
-fn a_machine_that_cannot_be_built_is_no_reason_to_wait() {
+fn new_propagates_build_error() {
     let lan = Lan::new(3, Link::default(), 0);
     let describe = |number| {
         let processors = if number == 2 { 9 } else { 1 };

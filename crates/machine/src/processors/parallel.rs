@@ -3,7 +3,7 @@
 //! The board has one lock. A thread that changes anything there tells the processors for which an
 //! interrupt has come.
 
-mod reach;
+mod platform;
 mod workers;
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
@@ -15,34 +15,34 @@ use native_programs::NativePrograms;
 use pc_board::Board;
 use x86_dbt::{Exit, Kicker, RealTimeBudget};
 
-use self::reach::Reach;
+use self::platform::VcpuPlatform;
 pub(crate) use self::workers::Workers;
-use super::{Activity, Processor, Processors};
+use super::{Activity, Vcpu, VcpuSet};
 use crate::stop::Stop;
 
 /// What waits for a processor, a bit each: a maskable interrupt, an NMI, INIT or a start-up
 /// message.
 const MASKABLE: u8 = 1 << 0;
 const NMI: u8 = 1 << 1;
-const SIGNAL: u8 = 1 << 2;
+const INIT_OR_SIPI: u8 = 1 << 2;
 
 /// What the thread of a processor is doing.
-const AWAY: u8 = 0;
-const RUNS: u8 = 1;
-const SLEEPS: u8 = 2;
+const OUTSIDE_GUEST: u8 = 0;
+const IN_GUEST: u8 = 1;
+const PARKING: u8 = 2;
 
 /// PAUSEs in a row after which a thread lets others run: one that it waits for may have no core.
-const PATIENCE: u32 = 20;
+const PAUSES_BEFORE_YIELD: u32 = 20;
 /// The longest sleep without a look at the clock.
-const NAP: Duration = Duration::from_millis(5);
+const MAX_PARK: Duration = Duration::from_millis(5);
 /// After a sleep shorter than this, the next one begins with polling for as long, as in KVM: a
 /// processor often waits for another that takes a device's interrupt, and waking a core is slow.
-const POLL: Duration = Duration::from_micros(200);
+const HALT_POLL: Duration = Duration::from_micros(200);
 
 /// All that the threads share during a run.
-struct Shared {
-    board: Mutex<Lent>,
-    seats: Vec<Seat>,
+struct RunState {
+    board: Mutex<BoardPtr>,
+    handles: Vec<VcpuHandle>,
     /// When the guest's time began.
     started: Instant,
     end: Instant,
@@ -51,58 +51,58 @@ struct Shared {
     is_over: AtomicBool,
     stop: Mutex<Option<Stop>>,
     /// Processors that no interrupt can wake.
-    dead: AtomicUsize,
+    unwakeable: AtomicUsize,
     /// Time spent executing, of all threads together.
     busy: Mutex<Duration>,
 }
 
 /// The board, lent for a run.
-struct Lent(*mut Board);
+struct BoardPtr(*mut Board);
 
 // SAFETY: one thread at a time reaches the board, through a lock, and the thread that owns it waits
 // for the others before it uses the board again.
-unsafe impl Send for Lent {}
+unsafe impl Send for BoardPtr {}
 
 /// A processor as other threads reach it. Each has cache lines of its own.
 #[repr(align(128))]
-struct Seat {
+struct VcpuHandle {
     kicker: Kicker,
     thread: Thread,
     phase: AtomicU8,
-    waits: AtomicU8,
+    pending: AtomicU8,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Processors {
+impl VcpuSet {
     /// Runs all processors at the same time, until the guest ends or `end` has come. Answers why,
     /// and for how long they have executed together.
-    pub(crate) fn run_at_once(
+    pub(crate) fn run_parallel(
         &mut self,
         workers: &mut Workers,
         board: &mut Board,
         (started, end): (Instant, Instant),
     ) -> (Stop, Duration) {
         let threads = [thread::current()].into_iter().chain(workers.threads());
-        let seats = self.all.iter().zip(threads);
-        let shared = Shared {
-            seats: seats
-                .map(|(processor, thread)| Seat {
+        let handles = self.all.iter().zip(threads);
+        let shared = RunState {
+            handles: handles
+                .map(|(processor, thread)| VcpuHandle {
                     kicker: processor.cpu.kicker(),
                     thread,
-                    phase: AtomicU8::new(AWAY),
-                    waits: AtomicU8::new(0),
+                    phase: AtomicU8::new(OUTSIDE_GUEST),
+                    pending: AtomicU8::new(0),
                 })
                 .collect(),
-            board: Mutex::new(Lent(board)),
+            board: Mutex::new(BoardPtr(board)),
             started,
             end,
             deadline: AtomicU64::new(0),
             is_over: AtomicBool::new(false),
             stop: Mutex::default(),
-            dead: AtomicUsize::new(0),
+            unwakeable: AtomicUsize::new(0),
             busy: Mutex::default(),
         };
         workers.run(&shared, &mut self.all);
@@ -114,7 +114,7 @@ impl Processors {
     }
 }
 
-impl Shared {
+impl RunState {
     /// The guest's time.
     fn now(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX)
@@ -127,13 +127,13 @@ impl Shared {
     fn finish(&self, stop: Stop) {
         lock(&self.stop).get_or_insert(stop);
         self.is_over.store(true, Ordering::SeqCst);
-        self.seats.iter().for_each(Seat::stir);
+        self.handles.iter().for_each(VcpuHandle::kick);
     }
 
     /// Does something with the board, as processor `number`.
     fn with_board<T>(&self, number: usize, act: impl FnOnce(&mut Board) -> T) -> T {
         let mut board = lock(&self.board);
-        // SAFETY: `run_at_once` has lent it for as long as `self` lives, and the lock is held.
+        // SAFETY: `run_parallel` has lent it for as long as `self` lives, and the lock is held.
         let board = unsafe { &mut *board.0 };
         board.serve(number, self.now());
         let result = act(board);
@@ -145,23 +145,23 @@ impl Shared {
     fn publish(&self, board: &Board, own: usize) {
         // Code is compared with memory instead.
         board.forget_written();
-        for (number, seat) in self.seats.iter().enumerate() {
+        for (number, handle) in self.handles.iter().enumerate() {
             let (waiting, lapic) = (board.waiting(number), board.lapic(number));
             let has_signal = lapic.has_init() || lapic.has_start_up();
             let all = [
                 (waiting.maskable, MASKABLE),
                 (waiting.nmi, NMI),
-                (has_signal, SIGNAL),
+                (has_signal, INIT_OR_SIPI),
             ];
-            let all = all.iter().filter(|(waits, _)| *waits);
-            let waits = all.fold(0, |waits, (_, bit)| waits | bit);
+            let all = all.iter().filter(|(pending, _)| *pending);
+            let pending = all.fold(0, |pending, (_, bit)| pending | bit);
             // Stores of the same value would take the cache line from a processor that polls it.
-            let before = seat.waits.load(Ordering::SeqCst);
-            if waits != before {
-                seat.waits.store(waits, Ordering::SeqCst);
+            let before = handle.pending.load(Ordering::SeqCst);
+            if pending != before {
+                handle.pending.store(pending, Ordering::SeqCst);
             }
-            if waits & !before != 0 && number != own {
-                seat.stir();
+            if pending & !before != 0 && number != own {
+                handle.kick();
             }
         }
         let deadline = board.next_deadline().unwrap_or(u64::MAX);
@@ -176,52 +176,47 @@ impl Shared {
     }
 
     /// The instructions to run after `ticks`, until a device's deadline.
-    fn budget(&self, pace: &mut RealTimeBudget, ticks: u64) -> u64 {
-        pace.until(self.deadline.load(Ordering::SeqCst), self.now(), ticks)
+    fn budget(&self, budgeter: &mut RealTimeBudget, ticks: u64) -> u64 {
+        budgeter.until(self.deadline.load(Ordering::SeqCst), self.now(), ticks)
     }
 
     /// Runs a processor until the run is over.
-    fn run(
-        &self,
-        number: usize,
-        processor: &mut Processor,
-        mut direct: Option<&mut NativePrograms>,
-    ) {
-        let seat = &self.seats[number];
+    fn run(&self, number: usize, processor: &mut Vcpu, mut direct: Option<&mut NativePrograms>) {
+        let handle = &self.handles[number];
         let (mut pauses, mut polls, mut busy) = (0, false, Duration::ZERO);
-        let mut pace = RealTimeBudget::default();
-        processor.cpu.set_pause_exit(self.seats.len() > 1);
+        let mut budgeter = RealTimeBudget::default();
+        processor.cpu.set_pause_exit(self.handles.len() > 1);
         while !self.is_over() {
             if number == 0 && Instant::now() >= self.end {
                 self.finish(Stop::TimeLimit);
                 break;
             }
-            seat.enter(SLEEPS);
+            handle.set_phase(PARKING);
             let is_awake = self.with_board(number, |board| {
-                processor.take_signals(board.lapic_mut(number));
+                processor.handle_init_and_sipi(board.lapic_mut(number));
                 processor.is_woken(board.lapic(number))
             });
             if !is_awake {
                 let begun = Instant::now();
                 // An event that the processor does not take is no reason to poll.
-                if !(polls && !seat.has_event() && seat.poll(begun + POLL)) {
+                if !(polls && !handle.has_event() && handle.poll(begun + HALT_POLL)) {
                     self.sleep(processor);
                 }
-                polls = self.seats.len() > 1 && begun.elapsed() < POLL && seat.has_event();
+                polls = self.handles.len() > 1 && begun.elapsed() < HALT_POLL && handle.has_event();
                 continue;
             }
-            seat.enter(RUNS);
+            handle.set_phase(IN_GUEST);
             let begun = Instant::now();
             let ticks = processor.cpu.ticks();
-            let budget = self.budget(&mut pace, ticks);
-            let mut reach = Reach::new((self, number), &mut pace, ticks, budget);
+            let budget = self.budget(&mut budgeter, ticks);
+            let mut platform = VcpuPlatform::new((self, number), &mut budgeter, ticks, budget);
             processor.activity = Activity::Runs;
             processor.cpu.expect_outside_writes();
             let exit = match &mut direct {
-                Some(direct) => direct.run(&mut processor.cpu, &mut reach, budget),
-                None => processor.cpu.run(&mut reach, budget),
+                Some(direct) => direct.run(&mut processor.cpu, &mut platform, budget),
+                None => processor.cpu.run(&mut platform, budget),
             };
-            seat.enter(AWAY);
+            handle.set_phase(OUTSIDE_GUEST);
             busy += begun.elapsed();
             match exit {
                 Exit::Shutdown => self.finish(Stop::Shutdown),
@@ -237,7 +232,7 @@ impl Shared {
                 Exit::Deadline if processor.cpu.has_stop() => self.finish(Stop::TimeLimit),
                 Exit::Deadline if processor.cpu.has_paused() => {
                     pauses += 1;
-                    if pauses > PATIENCE {
+                    if pauses > PAUSES_BEFORE_YIELD {
                         thread::yield_now();
                     }
                     continue;
@@ -246,41 +241,42 @@ impl Shared {
             }
             pauses = 0;
         }
-        seat.enter(AWAY);
+        handle.set_phase(OUTSIDE_GUEST);
         *lock(&self.busy) += busy;
     }
 
     /// Sleeps until something comes for the processor, a device's deadline, or the end.
-    fn sleep(&self, processor: &Processor) {
-        let is_dead = !matches!(processor.activity, Activity::Halted { maskable: true, .. });
-        if is_dead {
-            let dead = self.dead.fetch_add(1, Ordering::SeqCst) + 1;
-            let nothing_waits = || {
-                let mut seats = self.seats.iter();
-                seats.all(|seat| seat.waits.load(Ordering::SeqCst) & (NMI | SIGNAL) == 0)
+    fn sleep(&self, processor: &Vcpu) {
+        let is_unwakeable = !matches!(processor.activity, Activity::Halted { maskable: true, .. });
+        if is_unwakeable {
+            let unwakeable = self.unwakeable.fetch_add(1, Ordering::SeqCst) + 1;
+            let nothing_pending = || {
+                let mut handles = self.handles.iter();
+                handles
+                    .all(|handle| handle.pending.load(Ordering::SeqCst) & (NMI | INIT_OR_SIPI) == 0)
             };
-            if dead == self.seats.len() && nothing_waits() {
+            if unwakeable == self.handles.len() && nothing_pending() {
                 self.finish(Stop::Halted);
             }
         }
         let deadline = self.deadline.load(Ordering::SeqCst);
-        let left = Duration::from_nanos(deadline.saturating_sub(self.now())).min(NAP);
+        let left = Duration::from_nanos(deadline.saturating_sub(self.now())).min(MAX_PARK);
         if !left.is_zero() && !self.is_over() {
             thread::park_timeout(left);
         }
-        if is_dead {
-            self.dead.fetch_sub(1, Ordering::SeqCst);
+        if is_unwakeable {
+            self.unwakeable.fetch_sub(1, Ordering::SeqCst);
         }
     }
 }
 
-impl Seat {
-    fn enter(&self, phase: u8) {
+impl VcpuHandle {
+    fn set_phase(&self, phase: u8) {
         self.phase.store(phase, Ordering::SeqCst);
     }
 
     fn has_event(&self) -> bool {
-        self.waits.load(Ordering::SeqCst) != 0
+        self.pending.load(Ordering::SeqCst) != 0
     }
 
     /// Waits for an event without sleeping; returns whether one has come before `end`.
@@ -292,10 +288,10 @@ impl Seat {
     }
 
     /// Has the processor look at what waits for it.
-    fn stir(&self) {
+    fn kick(&self) {
         match self.phase.load(Ordering::SeqCst) {
-            RUNS => self.kicker.kick(),
-            SLEEPS => self.thread.unpark(),
+            IN_GUEST => self.kicker.kick(),
+            PARKING => self.thread.unpark(),
             _ => {}
         }
     }

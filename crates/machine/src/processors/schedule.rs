@@ -44,11 +44,11 @@ impl Turns {
             + match self {
                 Self::Even => even,
                 Self::Seeded(seed) => seeded(*seed, number, ticks),
-                Self::Until(places) => {
+                Self::Until(points) => {
                     let is_next =
-                        |place: &&(u8, u64)| usize::from(place.0) == number && place.1 > ticks;
-                    let next = places.iter().find(is_next);
-                    next.map_or(LONGEST, |place| LONGEST.min(place.1 - ticks))
+                        |point: &&(u8, u64)| usize::from(point.0) == number && point.1 > ticks;
+                    let next = points.iter().find(is_next);
+                    next.map_or(MAX_SLICE, |point| MAX_SLICE.min(point.1 - ticks))
                 }
             }
     }
@@ -56,17 +56,17 @@ impl Turns {
 
 /// It depends on the place alone, so that a machine which goes back has the same again.
 fn seeded(seed: u64, number: usize, ticks: u64) -> u64 {
-    let place = mix(ticks ^ (number as u64) << 56);
-    let random = mix(seed ^ place);
+    let point = mix(ticks ^ (number as u64) << 56);
+    let random = mix(seed ^ point);
     match mix(seed) % 8 {
-        0..=2 => 1 + random % ANY,
-        3..=5 => 1 << (random % (POWERS + 1)),
+        0..=2 => 1 + random % MAX_UNIFORM_SLICE,
+        3..=5 => 1 << (random % (MAX_SLICE_LOG2 + 1)),
         _ => {
-            let is_slow = mix(seed ^ (ticks / WHILE) ^ (number as u64) << 56) & 1 == 0;
+            let is_slow = mix(seed ^ (ticks / PHASE_TICKS) ^ (number as u64) << 56) & 1 == 0;
             if is_slow {
-                1 + random % SLOW
+                1 + random % MAX_SLOW_SLICE
             } else {
-                1 << POWERS
+                1 << MAX_SLICE_LOG2
             }
         }
     }
@@ -88,10 +88,10 @@ impl fmt::Display for Turns {
             Self::Even => Ok(()),
             Self::Seeded(seed) => seed.fmt(f),
             // Without any place it is told from even turns by its colon.
-            Self::Until(places) if places.is_empty() => f.write_str(":"),
-            Self::Until(places) => {
+            Self::Until(points) if points.is_empty() => f.write_str(":"),
+            Self::Until(points) => {
                 let mut between = "";
-                for (processor, ticks) in places {
+                for (processor, ticks) in points {
                     write!(f, "{between}{processor}:{ticks}")?;
                     between = ",";
                 }
@@ -119,42 +119,42 @@ impl FromStr for Turns {
         if text == ":" {
             return Ok(Self::Until(Vec::new()));
         }
-        let place = |text: &str| {
+        let point = |text: &str| {
             let (processor, ticks) = text.split_once(':')?;
             Some((processor.parse().ok()?, ticks.parse().ok()?))
         };
-        let places: Option<Vec<_>> = text.split(',').map(place).collect();
-        places.map(Self::Until).ok_or(TurnsError)
+        let points: Option<Vec<_>> = text.split(',').map(point).collect();
+        points.map(Self::Until).ok_or(TurnsError)
     }
 }
 
 /// Instructions of an even turn. Runs that were recorded depend on it.
-pub(super) const EVEN: u64 = 5_000;
+pub(super) const DEFAULT_SLICE: u64 = 5_000;
 /// Those where no run repeats: with each turn, another processor's code and data come into the
 /// host's caches.
-pub(super) const EVEN_LONG: u64 = 50_000;
+pub(super) const LONG_SLICE: u64 = 50_000;
 /// The longest of any length.
-const ANY: u64 = 10_000;
+const MAX_UNIFORM_SLICE: u64 = 10_000;
 /// The longest power of two.
-const POWERS: u64 = 16;
+const MAX_SLICE_LOG2: u64 = 16;
 /// The longest of a slow processor, which stays so for some instructions.
-const SLOW: u64 = 500;
-const WHILE: u64 = 200_000;
+const MAX_SLOW_SLICE: u64 = 500;
+const PHASE_TICKS: u64 = 200_000;
 /// The longest turn that nothing ends.
-const LONGEST: u64 = 1 << 17;
+const MAX_SLICE: u64 = 1 << 17;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn turns_are_had_again_from_their_text() {
-        let places = vec![(0, 15), (1, 20), (0, 700)];
+    fn schedule_round_trips_through_text() {
+        let points = vec![(0, 15), (1, 20), (0, 700)];
         for turns in [
             Turns::Even,
             Turns::Seeded(u64::MAX),
             Turns::Until(vec![]),
-            Turns::Until(places),
+            Turns::Until(points),
         ] {
             assert_eq!(turns.to_string().parse(), Ok(turns));
         }
@@ -164,17 +164,18 @@ mod tests {
     }
 
     #[test]
-    fn places_end_the_turns_of_their_processor() {
+    fn switch_points_apply_per_vcpu() {
         let turns = Turns::Until(vec![(0, 15), (1, 20), (0, 700)]);
-        let ends =
-            [(0, 0), (0, 15), (1, 0), (0, 700)].map(|(number, at)| turns.end(number, at, EVEN));
-        assert_eq!(ends, [15, 700, 20, 700 + LONGEST]);
+        let ends = [(0, 0), (0, 15), (1, 0), (0, 700)]
+            .map(|(number, at)| turns.end(number, at, DEFAULT_SLICE));
+        assert_eq!(ends, [15, 700, 20, 700 + MAX_SLICE]);
     }
 
     #[test]
-    fn seeds_give_all_kinds_of_lengths() {
+    fn seeds_vary_slice_lengths() {
         let lengths = |seed| {
-            (0..500).map(move |at| Turns::Seeded(seed).end(1, at * 10_000, EVEN) - at * 10_000)
+            (0..500)
+                .map(move |at| Turns::Seeded(seed).end(1, at * 10_000, DEFAULT_SLICE) - at * 10_000)
         };
         let is_power = |seed| lengths(seed).all(u64::is_power_of_two);
         let powers = (0..200).filter(|&seed| is_power(seed)).count();
@@ -184,8 +185,11 @@ mod tests {
             assert!(shortest < Some(200) && longest > Some(9_000), "{seed}");
         }
         // One that falls behind.
-        let both = |seed| [0, 1].map(|number| Turns::Seeded(seed).end(number, 0, EVEN));
-        assert!((0..200).any(|seed| both(seed)[0] < SLOW && both(seed)[1] == 1 << POWERS));
+        let both = |seed| [0, 1].map(|number| Turns::Seeded(seed).end(number, 0, DEFAULT_SLICE));
+        assert!(
+            (0..200)
+                .any(|seed| both(seed)[0] < MAX_SLOW_SLICE && both(seed)[1] == 1 << MAX_SLICE_LOG2)
+        );
         assert!(!lengths(3).eq(lengths(4)));
     }
 }

@@ -14,9 +14,9 @@ use guest_boot::kernel::{Ram, allocate_ram, write_boot_tables};
 use pc_board::layout::{BOOT_GDT, BOOT_PAGE_TABLES};
 
 /// Where the bootstrap processor starts, in 64-bit mode.
-const FIRST: u64 = 0x1_0000;
+const BSP_ENTRY: u64 = 0x1_0000;
 /// Where the others are brought to, in 64-bit mode.
-const OTHERS: u64 = 0x1_1000;
+const AP_ENTRY: u64 = 0x1_1000;
 /// The page of the start-up message.
 const START_UP: u64 = 0x8000;
 /// `add rbx, n; ret`, and where `n` is.
@@ -42,14 +42,14 @@ impl Machine {
         let ram = allocate_ram(2 << 20).unwrap();
         write_boot_tables(&ram).unwrap();
         for (at, code) in [
-            (FIRST, first),
-            (OTHERS, others),
+            (BSP_ENTRY, first),
+            (AP_ENTRY, others),
             (START_UP, &to_64_bit()),
             (FUNCTION, &[0x48, 0x83, 0xc3, 1, 0xc3]),
         ] {
             ram.write_slice(code, GuestAddress(at)).unwrap();
         }
-        let start = StartState::linux_64(FIRST);
+        let start = StartState::linux_64(BSP_ENTRY);
         let board = Board::new(BoardConfig {
             chipset: Chipset::Acpi,
             processors,
@@ -104,10 +104,10 @@ macro_rules! asm {
     };
 }
 
-mod other_turns;
+mod schedules;
 mod stops;
 
-/// From real mode to [`OTHERS`] in 64-bit mode, with the tables of the boot protocol.
+/// From real mode to [`AP_ENTRY`] in 64-bit mode, with the tables of the boot protocol.
 fn to_64_bit() -> Vec<u8> {
     const TABLE: u64 = START_UP + 0xf0;
     let mut code = assembled(16, START_UP, |a| {
@@ -119,7 +119,7 @@ fn to_64_bit() -> Vec<u8> {
             db(&[0x0f, 0x01, 0x16]); dw(&[u16::try_from(TABLE).unwrap()]);
             mov(eax, cr0); or(eax, 0x8000_0001_u32.cast_signed()); mov(cr0, eax);
             // JMP FAR with a 32-bit offset.
-            db(&[0x66, 0xea]); dd(&[low(OTHERS)]); dw(&[0x10]));
+            db(&[0x66, 0xea]); dd(&[low(AP_ENTRY)]); dw(&[0x10]));
     });
     code.resize(0xf0, 0xcc);
     code.extend(31u16.to_le_bytes());
@@ -131,7 +131,7 @@ fn low(address: u64) -> u32 {
     u32::try_from(address).unwrap()
 }
 
-fn start_others(a: &mut CodeAssembler) {
+fn start_aps(a: &mut CodeAssembler) {
     asm!(a;
         mov(rdi, LAPIC);
         mov(dword_ptr(rdi + 0x300), INIT_OTHERS.cast_signed());
@@ -200,9 +200,9 @@ fn install_handlers(ram: &Ram, vectors: &[u8]) {
 }
 
 #[test]
-fn others_wait_for_init_and_start_up_and_take_the_first_of_two() {
-    let first = assembled(64, FIRST, |a| {
-        start_others(a);
+fn aps_start_on_first_sipi_only() {
+    let first = assembled(64, BSP_ENTRY, |a| {
+        start_aps(a);
         await_word(a, 0, 2);
         // A second one, at a page without code.
         asm!(a; mov(dword_ptr(rdi + 0x300), 0xc_460f));
@@ -233,9 +233,9 @@ fn others_wait_for_init_and_start_up_and_take_the_first_of_two() {
 }
 
 #[test]
-fn start_up_without_init_is_lost_and_init_puts_a_processor_back_to_wait() {
-    let first = assembled(64, FIRST, |a| {
-        start_others(a);
+fn running_ap_ignores_sipi_but_obeys_init() {
+    let first = assembled(64, BSP_ENTRY, |a| {
+        start_aps(a);
         await_word(a, 0, 1);
         // It runs for ever: INIT alone ends that.
         asm!(a; mov(dword_ptr(rdi + 0x300), START_OTHERS.cast_signed()));
@@ -248,7 +248,7 @@ fn start_up_without_init_is_lost_and_init_puts_a_processor_back_to_wait() {
         }
         end(a);
     });
-    let others = assembled(64, OTHERS, |a| {
+    let others = assembled(64, AP_ENTRY, |a| {
         let mut forever = a.create_label();
         a.lock().inc(qword_ptr(WORDS)).unwrap();
         asm!(a; set_label(&mut forever); jmp(forever));
@@ -265,11 +265,11 @@ fn start_up_without_init_is_lost_and_init_puts_a_processor_back_to_wait() {
 }
 
 #[test]
-fn interrupts_go_both_ways_and_wake_from_hlt() {
+fn ipis_wake_halted_vcpus() {
     const ROUNDS: i32 = 100;
-    let first = assembled(64, FIRST, |a| {
+    let first = assembled(64, BSP_ENTRY, |a| {
         set_up(a);
-        start_others(a);
+        start_aps(a);
         await_word(a, 0, 1);
         let mut round = a.create_label();
         asm!(a; mov(r14d, ROUNDS); set_label(&mut round));
@@ -283,7 +283,7 @@ fn interrupts_go_both_ways_and_wake_from_hlt() {
         await_word(a, 10, 1);
         end(a);
     });
-    let others = assembled(64, OTHERS, |a| {
+    let others = assembled(64, AP_ENTRY, |a| {
         set_up(a);
         let mut round = a.create_label();
         asm!(a; mov(qword_ptr(WORDS), 1); set_label(&mut round); sti(); hlt(); cli());
@@ -307,9 +307,9 @@ fn interrupts_go_both_ways_and_wake_from_hlt() {
 }
 
 #[test]
-fn who_waits_without_pause_does_not_keep_others_from_running() {
-    let first = assembled(64, FIRST, |a| {
-        start_others(a);
+fn spinning_vcpu_does_not_starve_others() {
+    let first = assembled(64, BSP_ENTRY, |a| {
+        start_aps(a);
         let mut again = a.create_label();
         asm!(a;
             set_label(&mut again);
@@ -317,7 +317,7 @@ fn who_waits_without_pause_does_not_keep_others_from_running() {
             jne(again));
         end(a);
     });
-    let others = assembled(64, OTHERS, |a| {
+    let others = assembled(64, AP_ENTRY, |a| {
         let mut again = a.create_label();
         asm!(a; mov(ecx, 100_000); set_label(&mut again));
         a.lock().inc(qword_ptr(WORDS)).unwrap();
@@ -333,11 +333,11 @@ fn who_waits_without_pause_does_not_keep_others_from_running() {
 /// One processor patches a function that another runs, by the manual's protocol (SDM volume 3,
 /// 9.1.3): a flag, and CPUID.
 #[test]
-fn one_processor_modifies_the_code_of_another() {
+fn cross_modifying_code_takes_effect() {
     const ROUNDS: i32 = 40;
     for after in [None, Some(1), Some(16)] {
-        let first = assembled(64, FIRST, |a| {
-            start_others(a);
+        let first = assembled(64, BSP_ENTRY, |a| {
+            start_aps(a);
             let (mut round, mut call) = (a.create_label(), a.create_label());
             asm!(a; xor(r12d, r12d); mov(r14d, 1); set_label(&mut round); nop());
             let (mut wait, mut go) = (a.create_label(), a.create_label());
@@ -353,7 +353,7 @@ fn one_processor_modifies_the_code_of_another() {
             asm!(a; mov(qword_ptr(WORDS + 16), r12));
             end(a);
         });
-        let others = assembled(64, OTHERS, |a| {
+        let others = assembled(64, AP_ENTRY, |a| {
             let mut round = a.create_label();
             let (mut wait, mut go) = (a.create_label(), a.create_label());
             asm!(a;
@@ -377,11 +377,11 @@ fn one_processor_modifies_the_code_of_another() {
 /// Three processors with timers of their own count under a lock, with interrupts and PAUSE in
 /// between.
 fn contenders(after: Option<u32>) -> Machine {
-    let first = assembled(64, FIRST, |a| {
-        start_others(a);
-        asm!(a; jmp(OTHERS));
+    let first = assembled(64, BSP_ENTRY, |a| {
+        start_aps(a);
+        asm!(a; jmp(AP_ENTRY));
     });
-    let others = assembled(64, OTHERS, |a| {
+    let others = assembled(64, AP_ENTRY, |a| {
         set_up(a);
         // Divide by one; periodic, vector 0x41; some thousand nanoseconds, different for each.
         asm!(a;
@@ -408,7 +408,7 @@ fn contenders(after: Option<u32>) -> Machine {
 }
 
 #[test]
-fn a_lock_holds_between_threads_and_turns_can_follow() {
+fn spinlock_holds_across_scheduling_modes() {
     for after in [Some(16), Some(1), None] {
         let [_, mut machine] = Machine::both(|| contenders(after));
         let limit = Duration::from_micros(300);
@@ -422,7 +422,7 @@ fn a_lock_holds_between_threads_and_turns_can_follow() {
 }
 
 #[test]
-fn the_same_start_leads_to_the_same_end() {
+fn round_robin_is_deterministic() {
     let ends = [Some(16), Some(16), Some(1), None].map(|after| {
         let mut machine = contenders(after);
         assert_eq!(machine.run(), Stop::Halted);
@@ -439,7 +439,7 @@ fn the_same_start_leads_to_the_same_end() {
 }
 
 #[test]
-fn the_8259a_pair_interrupts_the_bootstrap_processor_alone() {
+fn pic_interrupts_only_bsp() {
     let mut machine = Machine::new(2, &[], &[]);
     let board = &mut machine.board;
     use x86_dbt::{InterruptSource, PortIo};

@@ -10,12 +10,12 @@ use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 use vm_replay::{Ending, Event, Header, Mark, Pos, Progress, Replayer};
 
-use super::outlet::{Outlet, Output};
-use super::parts::Parts;
-use super::play::{Hash, play_next};
-use super::wire::{RecordedWire, Source};
+use super::output_queue::{Output, OutputQueue};
+use super::replay::{Hash, play_next};
+use super::state_hashes::StateHashes;
+use super::wire::{EventLog, RecordedWire};
 use super::{Recording, position};
-use crate::dbt::{Awake, DbtEngine};
+use crate::dbt::{DbtEngine, SliceOutcome};
 use crate::snapshot::MachineStateError;
 use crate::stop::Stop;
 
@@ -28,10 +28,10 @@ use crate::stop::Stop;
 #[derive(Debug)]
 pub struct Replicated {
     recording: Recording,
-    outlet: Outlet,
+    output_queue: OutputQueue,
     point: SyncPoint,
     /// The latest comparisons, by number, to name what differs.
-    compared: VecDeque<(u64, Parts)>,
+    compared: VecDeque<(u64, StateHashes)>,
 }
 
 /// Where in its log a machine is, for others that go on from there: kept with its state, such as in
@@ -113,7 +113,7 @@ impl Replicated {
     pub fn new(header: &Header) -> Self {
         Self {
             recording: Recording::new(header),
-            outlet: Outlet::default(),
+            output_queue: OutputQueue::default(),
             point: SyncPoint {
                 header: header.clone(),
                 ..SyncPoint::default()
@@ -127,28 +127,32 @@ impl Replicated {
     #[must_use]
     pub fn wire(&self, network: Box<dyn Wire>) -> Box<dyn Wire> {
         let source = Rc::clone(&self.recording.source);
-        Box::new(RecordedWire::held(source, network, self.outlet.clone()))
+        Box::new(RecordedWire::held(
+            source,
+            network,
+            self.output_queue.clone(),
+        ))
     }
 
     /// Its serial line, for the board. What the guest writes there is in [`LogSegment::outputs`].
     #[must_use]
     pub fn console(&self) -> Console {
-        Box::new(self.outlet.clone())
+        Box::new(self.output_queue.clone())
     }
 
     /// Runs for `ticks` instructions at most, and no longer than until the guest has given out
-    /// something and sleeps. A guest that sleeps without lets up to `nap` of the host's time pass.
+    /// something and sleeps. A guest that sleeps without lets up to `max_sleep` of the host's time pass.
     pub fn run(
         &mut self,
         engine: &mut DbtEngine,
         board: &mut Board,
         ticks: u64,
-        nap: Duration,
+        max_sleep: Duration,
     ) -> RunOutcome {
         match engine.run_awake(board, ticks) {
-            Awake::Ended(stop) => RunOutcome::Ended(stop),
-            Awake::Sleeps if self.outlet.is_empty() => {
-                engine.sleep_whole(board, Instant::now() + nap);
+            SliceOutcome::Ended(stop) => RunOutcome::Ended(stop),
+            SliceOutcome::Idle if self.output_queue.is_empty() => {
+                engine.sleep_to_deadline(board, Instant::now() + max_sleep);
                 RunOutcome::Slept
             }
             _ => RunOutcome::GoesOn,
@@ -163,7 +167,7 @@ impl Replicated {
     /// Whether the guest has given out something since the last part.
     #[must_use]
     pub fn has_output(&self) -> bool {
-        !self.outlet.is_empty()
+        !self.output_queue.is_empty()
     }
 
     /// What happened since the last part, for a machine that follows.
@@ -176,7 +180,7 @@ impl Replicated {
         engine: &mut DbtEngine,
         board: &mut Board,
     ) -> Result<LogSegment, MachineStateError> {
-        let outputs = self.outlet.take();
+        let outputs = self.output_queue.take();
         if !outputs.is_empty() {
             self.point.hash = hash(self.point.hash, &outputs);
             let hash = self.point.hash;
@@ -184,11 +188,11 @@ impl Replicated {
             self.recording.record(engine, board, &event);
         }
         if board.now() >= self.point.check_at {
-            let parts = Parts::of(engine, board, self.point.checks)?;
+            let parts = StateHashes::of(engine, board, self.point.checks)?;
             let event = Event::Check(parts.hash());
             self.recording.record(engine, board, &event);
             self.compared.push_back((self.point.checks, parts));
-            if self.compared.len() > COMPARED {
+            if self.compared.len() > RETAINED_CHECKS {
                 self.compared.pop_front();
             }
             self.point.count_check(board.now());
@@ -220,8 +224,8 @@ impl Replicated {
     pub fn join_at(&mut self, point: &SyncPoint) -> Progress {
         // What the board did while it was built is in no log.
         let replayer = Replayer::joining(&point.header, &point.mark);
-        *self.recording.source.borrow_mut() = Source::Replayer(Box::new(replayer));
-        self.outlet.take();
+        *self.recording.source.borrow_mut() = EventLog::Replayer(Box::new(replayer));
+        self.output_queue.take();
         self.point = point.clone();
         Progress {
             events: point.mark.events,
@@ -244,7 +248,7 @@ impl Replicated {
         log: Progress,
     ) -> Result<Vec<(u64, Output)>, Divergence> {
         let to = log.pos;
-        if let Source::Replayer(replayer) = &mut *self.recording.source.borrow_mut() {
+        if let EventLog::Replayer(replayer) = &mut *self.recording.source.borrow_mut() {
             replayer.push(bytes);
             replayer.forget();
             match replayer.ending().1 {
@@ -267,7 +271,7 @@ impl Replicated {
             }
             match play_next(&self.recording.source, board) {
                 Some(Hash::Output(expected)) => {
-                    let outputs = self.outlet.take();
+                    let outputs = self.output_queue.take();
                     self.point.hash = hash(self.point.hash, &outputs);
                     if self.point.hash != expected {
                         return Err(Divergence::Output(goal));
@@ -286,11 +290,11 @@ impl Replicated {
             return Err(Divergence::Output(to));
         }
         match &*self.recording.source.borrow() {
-            Source::Replayer(replayer) => match replayer.diverged() {
+            EventLog::Replayer(replayer) => match replayer.diverged() {
                 Some(pos) => Err(Divergence::Network(pos)),
                 None => Ok(given),
             },
-            Source::Recorder(_) => Ok(given),
+            EventLog::Recorder(_) => Ok(given),
         }
     }
 
@@ -299,15 +303,15 @@ impl Replicated {
     pub fn stand_by(&mut self) {
         let mark = self.mark();
         let replayer = Replayer::joining(&self.point.header, &mark);
-        *self.recording.source.borrow_mut() = Source::Replayer(Box::new(replayer));
+        *self.recording.source.borrow_mut() = EventLog::Replayer(Box::new(replayer));
     }
 
     /// Leads from now on, from where it has come by the log. Answers where that is.
     pub fn take_over(&mut self, engine: &mut DbtEngine, board: &Board) -> Progress {
         let mut source = self.recording.source.borrow_mut();
-        if let Source::Replayer(replayer) = &*source {
+        if let EventLog::Replayer(replayer) = &*source {
             let recorder = replayer.take_over();
-            *source = Source::Recorder(recorder);
+            *source = EventLog::Recorder(recorder);
             // Its clock stood still while no machine led, and need not catch up.
             engine.set_clock(board.now());
         }
@@ -334,7 +338,7 @@ impl Replicated {
         expected: u64,
     ) -> Result<(), Divergence> {
         let check = self.point.checks;
-        let parts = Parts::of(engine, board, check);
+        let parts = StateHashes::of(engine, board, check);
         let parts = parts.map_err(|error| Divergence::Unknown(error.to_string()))?;
         self.point.count_check(board.now());
         if parts.hash() != expected {
@@ -373,7 +377,7 @@ fn hash(before: u64, outputs: &[Output]) -> u64 {
 /// The guest's time between two comparisons, in nanoseconds.
 const CHECK_NS: u64 = 500_000_000;
 /// Comparisons that are remembered.
-const COMPARED: usize = 32;
+const RETAINED_CHECKS: usize = 32;
 
 #[cfg(test)]
 mod tests;

@@ -40,7 +40,7 @@ fn machine_with(code: &[u8]) -> (DbtEngine, Board) {
 }
 
 #[test]
-fn what_was_typed_comes_again_at_the_same_instruction() {
+fn replay_reproduces_console_input() {
     let (mut engine, mut board) = machine();
     let mut recording = Recording::new(&Header::default());
     for text in ["a", "bcd", "", "e"] {
@@ -70,7 +70,7 @@ fn what_was_typed_comes_again_at_the_same_instruction() {
 
 /// It has no handlers, so that UD2 is its end.
 #[test]
-fn a_run_that_ends_in_a_triple_fault_comes_to_the_same_state() {
+fn replay_reproduces_triple_fault() {
     for code in [&[0x0f, 0x0b][..], &[0x90, 0x90, 0x0f, 0x0b]] {
         let (mut engine, mut board) = machine_with(code);
         let mut recording = Recording::new(&Header::default());
@@ -85,7 +85,7 @@ fn a_run_that_ends_in_a_triple_fault_comes_to_the_same_state() {
 }
 
 #[test]
-fn what_is_told_by_the_fourth_port_comes_again() {
+fn replay_reproduces_com4_input() {
     use pc_board::SerialPort;
 
     let with_port = || {
@@ -107,7 +107,7 @@ fn what_is_told_by_the_fourth_port_comes_again() {
 }
 
 #[test]
-fn a_machine_goes_back_and_forth_to_the_same_states() {
+fn reverse_execution_reproduces_states() {
     use x86_dbt::StopReason;
 
     let (mut engine, mut board) = machine();
@@ -143,7 +143,7 @@ fn a_machine_goes_back_and_forth_to_the_same_states() {
 }
 
 #[test]
-fn a_whole_machine_goes_back_with_what_it_has_printed() {
+fn reverse_execution_rewinds_console() {
     let mut machine = Machine::builder(greeting("one two three")).build().unwrap();
     let mut travel = Replay::of_nothing().travel(&mut machine).unwrap();
     travel.on(&mut machine).run_to(20).unwrap();

@@ -8,16 +8,16 @@ use std::rc::Rc;
 use pc_board::{Section, StateError, Wire};
 use vm_replay::{Mark, Pos, Recorder, Replayer};
 
-use super::outlet::{Outlet, Output};
+use super::output_queue::{Output, OutputQueue};
 
 /// The log that a machine writes, or goes by.
 #[derive(Debug)]
-pub(super) enum Source {
+pub(super) enum EventLog {
     Recorder(Recorder),
     Replayer(Box<Replayer<Vec<u8>>>),
 }
 
-impl Source {
+impl EventLog {
     /// Where the next event of the log is.
     pub(super) fn peek(&mut self) -> Option<Pos> {
         match self {
@@ -36,31 +36,35 @@ impl Source {
 }
 
 pub(super) struct RecordedWire {
-    source: Rc<RefCell<Source>>,
+    source: Rc<RefCell<EventLog>>,
     /// The network, while it is recorded.
     inner: Option<Box<dyn Wire>>,
     /// Who has the guest's frames instead of the network.
-    outlet: Option<Outlet>,
+    output_queue: Option<OutputQueue>,
     deadline: Option<u64>,
 }
 
 impl RecordedWire {
-    pub(super) fn new(source: Rc<RefCell<Source>>, inner: Option<Box<dyn Wire>>) -> Self {
+    pub(super) fn new(source: Rc<RefCell<EventLog>>, inner: Option<Box<dyn Wire>>) -> Self {
         let deadline = Some(0);
-        let outlet = None;
+        let output_queue = None;
         Self {
             source,
             inner,
-            outlet,
+            output_queue,
             deadline,
         }
     }
 
     /// A network that receives the guest's frames only when they may leave.
-    pub(super) fn held(source: Rc<RefCell<Source>>, inner: Box<dyn Wire>, outlet: Outlet) -> Self {
-        let outlet = Some(outlet);
+    pub(super) fn held(
+        source: Rc<RefCell<EventLog>>,
+        inner: Box<dyn Wire>,
+        output_queue: OutputQueue,
+    ) -> Self {
+        let output_queue = Some(output_queue);
         Self {
-            outlet,
+            output_queue,
             ..Self::new(source, Some(inner))
         }
     }
@@ -78,8 +82,8 @@ impl Wire for RecordedWire {
     fn send(&mut self, frame: &[u8], now: u64) {
         // What a network answers comes when it is asked next; the guest's own frames need no place
         // in the log.
-        if let Some(outlet) = &self.outlet {
-            outlet.put(Output::Frame(frame.to_vec()));
+        if let Some(output_queue) = &self.output_queue {
+            output_queue.put(Output::Frame(frame.to_vec()));
         } else if let Some(inner) = &mut self.inner {
             inner.send(frame, now);
         }
@@ -87,7 +91,7 @@ impl Wire for RecordedWire {
 
     fn advance(&mut self, now: u64, frames: &mut VecDeque<Vec<u8>>) {
         match &mut *self.source.borrow_mut() {
-            Source::Recorder(recorder) => {
+            EventLog::Recorder(recorder) => {
                 let mut new = VecDeque::new();
                 let deadline = self.inner.as_mut().and_then(|inner| {
                     inner.advance(now, &mut new);
@@ -97,7 +101,7 @@ impl Wire for RecordedWire {
                 self.deadline = recorder.look(WIRE, now, deadline, came);
                 frames.append(&mut new);
             }
-            Source::Replayer(replayer) => {
+            EventLog::Replayer(replayer) => {
                 let look = replayer.look(WIRE, now);
                 self.deadline = look.deadline;
                 frames.extend(look.frames.map(<[u8]>::to_vec));

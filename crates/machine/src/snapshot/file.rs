@@ -84,7 +84,7 @@ impl SavedMachine {
     }
 
     /// Writes a machine that has [no memory](Self::without_memory) of its own, but that in `ram`.
-    pub(crate) fn write_over<W: Write>(
+    pub(crate) fn write_with_ram<W: Write>(
         &self,
         ram: &Ram,
         out: W,
@@ -195,7 +195,7 @@ impl SavedMachine {
             let pages = pages_of(start, length);
             file.covers(pages.start, pages.end)
         };
-        if !are_apart(&regions) || !regions.iter().all(is_there) {
+        if !are_sorted_and_disjoint(&regions) || !regions.iter().all(is_there) {
             return Err(FileError::Memory);
         }
         let made_by = match file.find(ENGINE, 0) {
@@ -323,7 +323,7 @@ impl<S> std::fmt::Debug for FileMemory<S> {
 
 /// Whether no region begins before the one before has ended: else a short file could ask for any
 /// amount of memory.
-fn are_apart(regions: &[(u64, u64)]) -> bool {
+fn are_sorted_and_disjoint(regions: &[(u64, u64)]) -> bool {
     let mut free = 0;
     regions.iter().all(|&(start, length)| {
         let begins = start >= free && length > 0;

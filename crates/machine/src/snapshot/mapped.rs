@@ -27,7 +27,8 @@ impl ForkPoint {
         let pages = stored.memory.pages.into_inner();
         let snapshot = pages.snapshot();
         let memory = stored.memory.regions.iter().map(|&(start, length)| {
-            let offset = place_of(snapshot.runs(), start, length).ok_or(FileError::Scattered)?;
+            let offset =
+                contiguous_offset(snapshot.runs(), start, length).ok_or(FileError::Scattered)?;
             let file = snapshot.source().try_clone();
             Ok(SharedRegion {
                 start: GuestAddress(start),
@@ -51,7 +52,7 @@ impl ForkPoint {
 }
 
 /// Where in the file the bytes from `start` on are, if all of them follow each other.
-fn place_of(runs: &[Run], start: u64, length: u64) -> Option<u64> {
+fn contiguous_offset(runs: &[Run], start: u64, length: u64) -> Option<u64> {
     let pages = pages_of(start, length);
     let from = runs.partition_point(|run| run.range().end <= pages.start);
     let mut runs = runs[from..].iter().take_while(|run| run.first < pages.end);
@@ -67,9 +68,9 @@ fn place_of(runs: &[Run], start: u64, length: u64) -> Option<u64> {
 
 /// An empty file in which pages of zeros are holes.
 #[derive(Debug)]
-pub(crate) struct WithHoles(pub(crate) File);
+pub(crate) struct SparseWriter(pub(crate) File);
 
-impl Write for WithHoles {
+impl Write for SparseWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let is_hole = |page: &[u8]| page.len() == PAGE && is_zero(page);
         let mut pages = bytes.chunks(PAGE);
@@ -105,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_goes_on_over_its_file() {
+    fn fork_resumes_from_mapped_file() {
         let mut machine = describe().build().unwrap();
         machine.run_until("one").unwrap();
         let file = tempfile::tempfile().unwrap();
@@ -131,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_in_pieces_is_refused() {
+    fn mapping_rejects_scattered_memory() {
         let mut machine = describe().build().unwrap();
         let file = machine
             .save_to(tempfile::tempfile().unwrap(), &Section::new(1, &()))

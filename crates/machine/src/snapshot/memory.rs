@@ -50,7 +50,7 @@ impl KeptMemory for CopiedMemory {
 
 impl CopiedMemory {
     /// As large as `ram`, and nothing in it.
-    pub(super) fn none_of(ram: &Ram) -> Self {
+    pub(super) fn zeroed_like(ram: &Ram) -> Self {
         Self {
             regions: memory::regions(ram),
             chunks: Vec::new(),

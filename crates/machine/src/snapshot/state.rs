@@ -8,12 +8,12 @@ use twox_hash::XxHash3_64;
 
 use super::MachineStateError;
 use crate::dbt::DbtEngine;
-use crate::processors::SavedProcessor;
+use crate::processors::SavedVcpu;
 
 /// A machine without its memory, which is copied separately.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SavedState {
-    pub(crate) processors: Vec<SavedProcessor>,
+    pub(crate) processors: Vec<SavedVcpu>,
     pub(crate) board: SavedBoard,
 }
 

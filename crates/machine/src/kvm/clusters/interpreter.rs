@@ -31,9 +31,9 @@ pub(in crate::kvm) struct Clusters {
     /// By physical address.
     pages: HashMap<u64, Page>,
     /// Where instructions end, in linear addresses, that have reached a device's memory.
-    reached: HashSet<u64>,
+    mmio_sites: HashSet<u64>,
     /// Where exits end that had none near them, and how many are to pass before another look.
-    alone: HashMap<u64, u8>,
+    isolated_exits: HashMap<u64, u8>,
     pub(super) counters: ClusterCounters,
 }
 
@@ -47,7 +47,7 @@ struct Page {
 
 /// Where the processor left the guest, and how it is since the access is done.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Left<'a> {
+pub(super) struct ExitState<'a> {
     /// RIP at the exit: that of the instruction, or already that of the next one.
     pub(super) from: u64,
     pub(super) regs: &'a kvm_regs,
@@ -68,15 +68,18 @@ impl Clusters {
             policy,
             system: None,
             pages: HashMap::new(),
-            reached: HashSet::new(),
-            alone: HashMap::new(),
+            mmio_sites: HashSet::new(),
+            isolated_exits: HashMap::new(),
             counters: ClusterCounters::default(),
         })
     }
 
     /// Whether an exit at `rip` is worth a look at what follows.
-    pub(super) fn is_worth_a_look(&mut self, sregs: &kvm_sregs, rip: u64) -> bool {
-        let Some(left) = self.alone.get_mut(&sregs.cs.base.wrapping_add(rip)) else {
+    pub(super) fn should_scan(&mut self, sregs: &kvm_sregs, rip: u64) -> bool {
+        let Some(left) = self
+            .isolated_exits
+            .get_mut(&sregs.cs.base.wrapping_add(rip))
+        else {
             return true;
         };
         *left = left.saturating_sub(1);
@@ -84,11 +87,11 @@ impl Clusters {
     }
 
     /// Interprets what follows an exit, if another one is near; the registers after it.
-    /// `to_memory`: it was to a device's memory.
-    pub(super) fn go_on(
+    /// `is_mmio`: it was to a device's memory.
+    pub(super) fn interpret_after_exit(
         &mut self,
-        left: Left<'_>,
-        to_memory: bool,
+        left: ExitState<'_>,
+        is_mmio: bool,
         board: &mut Board,
         clock: (u64, Instant),
     ) -> Option<kvm_regs> {
@@ -97,10 +100,12 @@ impl Clusters {
             return None;
         }
         let base = left.sregs.cs.base;
-        if to_memory && self.reached.len() < PLACES && self.reached.insert(base.wrapping_add(next))
+        if is_mmio
+            && self.mmio_sites.len() < MAX_SITES
+            && self.mmio_sites.insert(base.wrapping_add(next))
         {
             // Clusters are longer than they were.
-            self.alone.clear();
+            self.isolated_exits.clear();
             self.pages
                 .values_mut()
                 .for_each(|page| page.clusters.clear());
@@ -112,13 +117,14 @@ impl Clusters {
         let worth = |(_, cluster): &(u64, Cluster)| {
             let length = cluster.rip.end.wrapping_sub(cluster.rip.start);
             let is_more = cluster.exits > usize::from(is_behind) || cluster.is_loop;
-            is_more && length <= MOST_CODE as u64
+            is_more && length <= MAX_CLUSTER_BYTES as u64
         };
         let Some((gpa, cluster)) = found.filter(worth) else {
-            if self.alone.len() == PLACES {
-                self.alone.clear();
+            if self.isolated_exits.len() == MAX_SITES {
+                self.isolated_exits.clear();
             }
-            self.alone.insert(base.wrapping_add(left.from), LOOK_AGAIN);
+            self.isolated_exits
+                .insert(base.wrapping_add(left.from), RESCAN_AFTER_EXITS);
             return None;
         };
         let done = self.run(&cluster, gpa, board, clock);
@@ -131,7 +137,7 @@ impl Clusters {
     }
 
     /// Gives the interpreter the guest's registers; whether it can have them.
-    fn load(&mut self, left: Left<'_>) -> bool {
+    fn load(&mut self, left: ExitState<'_>) -> bool {
         let sregs = left.sregs;
         if sregs.cr4 & CR4_KEYS != 0 {
             return false;
@@ -179,7 +185,7 @@ impl Clusters {
         let cluster = Cluster::by_role(&code, rip, bits, policy, |instruction| {
             let end = sregs.cs.base.wrapping_add(instruction.next_ip());
             match ClusterRole::of(instruction) {
-                ClusterRole::Stays if self.reached.contains(&end) => ClusterRole::Exits,
+                ClusterRole::Stays if self.mmio_sites.contains(&end) => ClusterRole::Exits,
                 role => role,
             }
         });
@@ -195,7 +201,7 @@ impl Clusters {
         self.ram.read_slice(&mut bytes, GuestAddress(gpa)).ok()?;
         let is_known = |page: &Page| page.bytes == bytes;
         if !self.pages.get(&gpa).is_some_and(is_known) {
-            if self.pages.len() == PAGES {
+            if self.pages.len() == MAX_PAGES {
                 self.pages
                     .keys()
                     .for_each(|&gpa| self.cpu.memory_written(gpa, PAGE));
@@ -218,13 +224,13 @@ impl Clusters {
     ) -> u64 {
         let has_interrupts = self.cpu.registers().rflags & RFLAGS_IF != 0;
         let writes = self.cpu.stats().traced_writes;
-        let mut devices = Devices {
+        let mut devices = ClusterPlatform {
             board,
             clock,
             accesses: 0,
         };
         let (mut done, mut seen) = (0, 0);
-        while done < LIMIT {
+        while done < MAX_CLUSTER_INSTRUCTIONS {
             let ran = self.cpu.run_cluster(&mut devices, cluster, 1);
             done += ran;
             let reached = std::mem::replace(&mut seen, devices.accesses) != devices.accesses;
@@ -256,8 +262,9 @@ impl Clusters {
     /// Whether the code of a cluster at `gpa` is what was decoded.
     fn is_unchanged(&self, cluster: &Cluster, gpa: u64) -> bool {
         let length = cluster.rip.end.wrapping_sub(cluster.rip.start);
-        let mut bytes = [0; MOST_CODE];
-        let Some(now) = bytes.get_mut(..usize::try_from(length).unwrap_or(MOST_CODE + 1)) else {
+        let mut bytes = [0; MAX_CLUSTER_BYTES];
+        let Some(now) = bytes.get_mut(..usize::try_from(length).unwrap_or(MAX_CLUSTER_BYTES + 1))
+        else {
             return false;
         };
         let read = self.ram.read_slice(now, GuestAddress(gpa));
@@ -269,41 +276,41 @@ impl Clusters {
 
 /// The board for the interpreter: its time is the host's, as between two exits, and interrupts are
 /// for the guest's own processor.
-struct Devices<'a> {
+struct ClusterPlatform<'a> {
     board: &'a mut Board,
     clock: (u64, Instant),
     accesses: u64,
 }
 
-impl Devices<'_> {
-    fn reach(&mut self) -> &mut Board {
+impl ClusterPlatform<'_> {
+    fn begin_access(&mut self) -> &mut Board {
         self.accesses += 1;
         self.board.skip_idle_to(time_since(self.clock));
         self.board
     }
 }
 
-impl PortIo for Devices<'_> {
+impl PortIo for ClusterPlatform<'_> {
     fn port_read(&mut self, port: u16, data: &mut [u8]) {
-        self.reach().port_read(port, data);
+        self.begin_access().port_read(port, data);
     }
 
     fn port_write(&mut self, port: u16, data: &[u8]) {
-        self.reach().port_write(port, data);
+        self.begin_access().port_write(port, data);
     }
 }
 
-impl Mmio for Devices<'_> {
+impl Mmio for ClusterPlatform<'_> {
     fn mmio_read(&mut self, gpa: u64, data: &mut [u8]) {
-        self.reach().mmio_read(gpa, data);
+        self.begin_access().mmio_read(gpa, data);
     }
 
     fn mmio_write(&mut self, gpa: u64, data: &[u8]) {
-        self.reach().mmio_write(gpa, data);
+        self.begin_access().mmio_write(gpa, data);
     }
 }
 
-impl InterruptSource for Devices<'_> {
+impl InterruptSource for ClusterPlatform<'_> {
     fn interrupt_pending(&mut self) -> bool {
         false
     }
@@ -313,7 +320,7 @@ impl InterruptSource for Devices<'_> {
     }
 }
 
-impl Clock for Devices<'_> {
+impl Clock for ClusterPlatform<'_> {
     fn set_retired(&mut self, _: u64) {}
 
     fn tsc(&mut self) -> u64 {
@@ -326,15 +333,15 @@ impl Clock for Devices<'_> {
 }
 
 /// Instructions of one cluster, as a polling loop may have no end.
-const LIMIT: u64 = 4096;
+const MAX_CLUSTER_INSTRUCTIONS: u64 = 4096;
 /// Exits that have had none near them, before the next look.
-const LOOK_AGAIN: u8 = 200;
+const RESCAN_AFTER_EXITS: u8 = 200;
 /// Places in code that are remembered, and pages.
-const PLACES: usize = 4096;
-const PAGES: usize = 64;
+const MAX_SITES: usize = 4096;
+const MAX_PAGES: usize = 64;
 const PAGE: u64 = 4096;
 /// Bytes of a cluster that are compared each time; longer ones are not run.
-const MOST_CODE: usize = 256;
+const MAX_CLUSTER_BYTES: usize = 256;
 const LONGEST_INSTRUCTION: u64 = 15;
 const RFLAGS_TF: u64 = 1 << 8;
 /// PE, WP, AM and PG.

@@ -9,7 +9,7 @@ use crate::dbt::{CpuModel, DbtEngine};
 const CODE: u64 = 0x1_0000;
 
 #[test]
-fn kvm_is_told_what_our_own_processor_tells() {
+fn kvm_cpuid_table_matches_emulator() {
     for model in [CpuModel::Default, CpuModel::MaxXapic, CpuModel::MaxIntel] {
         let ram = allocate_ram(1 << 20).unwrap();
         write_boot_tables(&ram).unwrap();
@@ -25,24 +25,29 @@ fn kvm_is_told_what_our_own_processor_tells() {
             registers.gpr[1] = entry.index.into();
             engine.processor().set_registers(&registers);
             engine.run_for(&mut board, 1);
-            let told = engine.processor().registers().gpr;
-            let said = [entry.eax, entry.ecx, entry.edx, entry.ebx].map(u64::from);
-            assert_eq!(told[..4], said, "{model:?}, leaf {:#x}", entry.function);
+            let reported = engine.processor().registers().gpr;
+            let expected = [entry.eax, entry.ecx, entry.edx, entry.ebx].map(u64::from);
+            assert_eq!(
+                reported[..4],
+                expected,
+                "{model:?}, leaf {:#x}",
+                entry.function
+            );
         }
     }
 }
 
-fn told(model: CpuModel) -> CpuId {
+fn reported(model: CpuModel) -> CpuId {
     let ram = allocate_ram(1 << 20).unwrap();
     let engine = DbtEngine::new(&ram, &StartState::reset(), Chipset::Acpi, model);
     table(engine.unwrap().cpuid())
 }
 
 #[test]
-fn what_the_host_lacks_is_named() {
-    let wanted = told(CpuModel::Default);
+fn missing_host_features_are_named() {
+    let wanted = reported(CpuModel::Default);
     assert!(missing(&wanted, &wanted, false).is_empty());
-    let mut host = told(CpuModel::Default);
+    let mut host = reported(CpuModel::Default);
     for entry in host.as_mut_slice() {
         match entry.function {
             // KVM has these three, and tells of none.
@@ -52,7 +57,7 @@ fn what_the_host_lacks_is_named() {
         }
     }
     assert_eq!(missing(&wanted, &host, true), ["PCID", "CLWB"]);
-    let all = told(CpuModel::Max);
+    let all = reported(CpuModel::Max);
     assert_eq!(
         missing(&all, &wanted, true),
         ["MTRR", "SMAP", "SHA", "PKU", "LA57", "PKS"]
@@ -60,14 +65,14 @@ fn what_the_host_lacks_is_named() {
 }
 
 #[test]
-fn each_processor_is_told_who_it_is() {
+fn cpuid_reports_apic_id_and_topology() {
     let entry = |function, ebx| kvm_cpuid_entry2 {
         function,
         ebx,
         ..kvm_cpuid_entry2::default()
     };
     let common = CpuId::from_entries(&[entry(1, 0x0800), entry(0xb, 0), entry(7, 5)]).unwrap();
-    let own = of_several(&common, 2, 3);
+    let own = with_topology(&common, 2, 3);
     let find = |function, index| {
         let mut entries = own.as_slice().iter();
         let entry = entries.find(|entry| (entry.function, entry.index) == (function, index));

@@ -13,11 +13,11 @@ use crate::choice::EngineChoice;
 use crate::dbt::{CpuModel, DbtEngine, IdleTime};
 use crate::engine::Engine;
 use crate::kvm::{KvmEngine, KvmStateError};
-use crate::machine::output::Output;
+use crate::machine::output::ConsoleLog;
 use crate::processors::Turns;
 
-type Add = Box<dyn FnOnce(&mut Board, &Ram) -> Result<(), PlugError>>;
-type Change = Box<dyn FnOnce(&mut BoardConfig)>;
+type DeviceHook = Box<dyn FnOnce(&mut Board, &Ram) -> Result<(), PlugError>>;
+type ConfigHook = Box<dyn FnOnce(&mut BoardConfig)>;
 
 /// What the board has beside what each PC has.
 pub(super) struct BoardParts {
@@ -31,12 +31,12 @@ pub(super) struct BoardParts {
     pub(super) generation: Option<[u8; 16]>,
     /// Of the network adapter, if it is to be shared.
     pub(super) virtual_functions: Option<u8>,
-    pub(super) changes: Vec<Change>,
-    pub(super) devices: Vec<Add>,
+    pub(super) changes: Vec<ConfigHook>,
+    pub(super) devices: Vec<DeviceHook>,
 }
 
 /// What an engine is made of.
-pub(super) struct Processors {
+pub(super) struct EngineConfig {
     pub(super) count: u8,
     pub(super) cpu: CpuModel,
     pub(super) has_svm: bool,
@@ -51,9 +51,9 @@ pub(super) struct Processors {
 impl BoardParts {
     pub(super) fn build(
         self,
-        processors: &Processors,
+        processors: &EngineConfig,
         ram: &Ram,
-        output: Output,
+        output: ConsoleLog,
     ) -> Result<Board, BuildError> {
         let mut network = self.network.map(|wire| {
             let usual = NetworkConfig::new(ram, wire);
@@ -102,7 +102,7 @@ impl BoardParts {
     }
 }
 
-impl Processors {
+impl EngineConfig {
     pub(super) fn dbt(&self, ram: &Ram, start: &StartState) -> Result<DbtEngine, BuildError> {
         let mut engine =
             DbtEngine::with_processors(self.count, ram, start, Chipset::Acpi, self.cpu)?;
@@ -120,11 +120,15 @@ impl Processors {
         Ok(engine)
     }
 
-    pub(super) fn chosen(&self, ram: &Ram, start: &StartState) -> Result<Engine, BuildError> {
+    pub(super) fn build_selected(
+        &self,
+        ram: &Ram,
+        start: &StartState,
+    ) -> Result<Engine, BuildError> {
         // Only who asks for KVM by name has a machine with several that cannot be saved.
-        let is_anybodys = self.choice == EngineChoice::Auto;
+        let is_auto = self.choice == EngineChoice::Auto;
         let lacking = [
-            (is_anybodys && self.count > 1, "second processor"),
+            (is_auto && self.count > 1, "second processor"),
             (self.has_svm, "SVM"),
             (self.has_vmx, "VMX"),
             (self.has_iommu, "remapping unit"),

@@ -9,14 +9,14 @@ use std::{fmt, io};
 
 use native_programs::{Counters, NativePrograms};
 
-use super::{Processor, Shared};
-use crate::dbt::DirectPlan;
+use super::{RunState, Vcpu};
+use crate::dbt::NativeConfig;
 use crate::stop::Stop;
 
 /// Threads that wait between two runs. Native programs belong to the thread that started them.
 pub(crate) struct Workers {
     all: Vec<Worker>,
-    plan: Option<Arc<DirectPlan>>,
+    config: Option<Arc<NativeConfig>>,
     /// Native programs of the first processor.
     direct: Option<NativePrograms>,
     /// Native programs of all processors, at the end of the latest run.
@@ -25,23 +25,23 @@ pub(crate) struct Workers {
 
 struct Worker {
     /// `None` when the thread is to end.
-    orders: Option<Sender<Order>>,
-    answers: Receiver<Result<Counters, Box<dyn Any + Send>>>,
+    commands: Option<Sender<Command>>,
+    replies: Receiver<Result<Counters, Box<dyn Any + Send>>>,
     thread: Option<JoinHandle<()>>,
 }
 
 /// A processor to run, by its number.
-struct Order {
-    shared: *const Shared,
+struct Command {
+    shared: *const RunState,
     number: usize,
-    processor: *mut Processor,
+    processor: *mut Vcpu,
     /// How its programs run natively.
-    plan: Option<Arc<DirectPlan>>,
+    config: Option<Arc<NativeConfig>>,
 }
 
 // SAFETY: `Workers::run` waits for the answer before it uses the processor or ends what is shared.
 // No thread uses a processor at the same time as another.
-unsafe impl Send for Order {}
+unsafe impl Send for Command {}
 
 impl Workers {
     /// For so many processors.
@@ -53,21 +53,24 @@ impl Workers {
         let all: io::Result<Vec<_>> = (1..processors).map(Worker::new).collect();
         Ok(Self {
             all: all?,
-            plan: None,
+            config: None,
             direct: None,
             counters: Counters::default(),
         })
     }
 
-    /// Has programs run natively by `plan`; `first` is for the first processor.
-    pub(crate) fn run_natively(&mut self, plan: DirectPlan, first: NativePrograms) {
-        (self.plan, self.direct) = (Some(Arc::new(plan)), Some(first));
+    /// Has programs run natively by `config`; `first` is for the first processor.
+    pub(crate) fn run_natively(&mut self, config: NativeConfig, first: NativePrograms) {
+        (self.config, self.direct) = (Some(Arc::new(config)), Some(first));
     }
 
     /// Ends all native programs: the guest was replaced, or restored to an earlier state.
-    pub(crate) fn forget_programs(&mut self) {
+    pub(crate) fn reset_native_execution(&mut self) {
         // Each worker notices that it is another plan.
-        self.plan = self.plan.as_deref().map(|plan| Arc::new(plan.clone()));
+        self.config = self
+            .config
+            .as_deref()
+            .map(|config| Arc::new(config.clone()));
         if let Some(direct) = &mut self.direct {
             direct.forget_all();
         }
@@ -84,17 +87,17 @@ impl Workers {
     }
 
     /// Runs all processors until the run is over.
-    pub(super) fn run(&mut self, shared: &Shared, processors: &mut [Processor]) {
+    pub(super) fn run(&mut self, shared: &RunState, processors: &mut [Vcpu]) {
         let (first, others) = processors.split_first_mut().expect("a machine has one");
         for (number, (worker, processor)) in (1..).zip(self.all.iter().zip(others)) {
-            let order = Order {
+            let command = Command {
                 shared,
                 number,
                 processor,
-                plan: self.plan.clone(),
+                config: self.config.clone(),
             };
-            if let Some(orders) = &worker.orders {
-                orders.send(order).expect("a worker waits for orders");
+            if let Some(commands) = &worker.commands {
+                commands.send(command).expect("a worker waits for orders");
             }
         }
         let direct = self.direct.as_mut();
@@ -104,8 +107,8 @@ impl Workers {
         }
         self.counters = counters(self.direct.as_ref());
         for worker in &self.all {
-            let answer = worker.answers.recv().expect("a worker answers each order");
-            let counted = answer.map(|counters| self.counters += &counters);
+            let reply = worker.replies.recv().expect("a worker answers each order");
+            let counted = reply.map(|counters| self.counters += &counters);
             ended = ended.and(counted);
         }
         if let Err(panic) = ended {
@@ -116,32 +119,34 @@ impl Workers {
 
 impl Worker {
     fn new(number: usize) -> io::Result<Self> {
-        let (orders, taken) = mpsc::channel::<Order>();
-        let (answer, answers) = mpsc::channel();
+        let (commands, receiver) = mpsc::channel::<Command>();
+        let (reply, replies) = mpsc::channel();
         let work = move || {
             x86_dbt::grow_thread_heap();
             let mut direct = None;
-            let mut made_by: Option<Arc<DirectPlan>> = None;
-            for order in taken {
-                let is_known = match (&order.plan, &made_by) {
-                    (Some(plan), Some(known)) => Arc::ptr_eq(plan, known),
-                    (plan, known) => plan.is_none() && known.is_none(),
+            let mut current_config: Option<Arc<NativeConfig>> = None;
+            for command in receiver {
+                let is_known = match (&command.config, &current_config) {
+                    (Some(config), Some(known)) => Arc::ptr_eq(config, known),
+                    (config, known) => config.is_none() && known.is_none(),
                 };
                 if !is_known {
-                    made_by.clone_from(&order.plan);
-                    direct = made_by.as_ref().and_then(|plan| plan.make(false).ok());
+                    current_config.clone_from(&command.config);
+                    direct = current_config
+                        .as_ref()
+                        .and_then(|config| config.make(false).ok());
                 }
-                let result = catch_unwind(AssertUnwindSafe(|| order.follow(direct.as_mut())));
+                let result = catch_unwind(AssertUnwindSafe(|| command.execute(direct.as_mut())));
                 let result = result.map(|()| counters(direct.as_ref()));
-                if answer.send(result).is_err() {
+                if reply.send(result).is_err() {
                     break;
                 }
             }
         };
         let name = format!("processor {number}");
         Ok(Self {
-            orders: Some(orders),
-            answers,
+            commands: Some(commands),
+            replies,
             thread: Some(thread::Builder::new().name(name).spawn(work)?),
         })
     }
@@ -152,8 +157,8 @@ fn counters(direct: Option<&NativePrograms>) -> Counters {
     counters.cloned().unwrap_or_default()
 }
 
-impl Order {
-    fn follow(self, direct: Option<&mut NativePrograms>) {
+impl Command {
+    fn execute(self, direct: Option<&mut NativePrograms>) {
         // SAFETY: it lives until this order is answered.
         let shared = unsafe { &*self.shared };
         // SAFETY: as above, and it is this thread's until then.
@@ -170,7 +175,7 @@ impl Order {
 impl Drop for Workers {
     fn drop(&mut self) {
         for worker in &mut self.all {
-            worker.orders = None;
+            worker.commands = None;
             if let Some(thread) = worker.thread.take() {
                 // It has answered all orders, a panic among them.
                 let _ = thread.join();

@@ -4,9 +4,9 @@ use super::*;
 
 /// Turns with everything that ends one: PAUSE, HLT, a timer, interrupts between processors.
 pub(super) fn busy_machine() -> Machine {
-    let first = assembled(64, FIRST, |a| {
+    let first = assembled(64, BSP_ENTRY, |a| {
         set_up(a);
-        start_others(a);
+        start_aps(a);
         // Periodic, each 5,000 ticks of the bus.
         asm!(a;
             mov(dword_ptr(rdi + 0x3e0), 0xb);
@@ -19,7 +19,7 @@ pub(super) fn busy_machine() -> Machine {
         asm!(a; mov(dword_ptr(rdi + 0x380), 0));
         end(a);
     });
-    let others = assembled(64, OTHERS, |a| {
+    let others = assembled(64, AP_ENTRY, |a| {
         set_up(a);
         let (mut round, mut count) = (a.create_label(), a.create_label());
         asm!(a; set_label(&mut round); sti(); hlt(); mov(ecx, 777); set_label(&mut count));
@@ -32,7 +32,7 @@ pub(super) fn busy_machine() -> Machine {
 }
 
 #[test]
-fn stops_in_the_middle_of_turns_change_nothing() {
+fn mid_slice_stops_preserve_execution() {
     let mut whole = busy_machine();
     assert!(whole.engine.run_for(&mut whole.board, 400_000).is_none());
     let end = (whole.engine.ticks(), whole.board.now());
@@ -45,9 +45,15 @@ fn stops_in_the_middle_of_turns_change_nothing() {
             random = random
                 .wrapping_mul(6_364_136_223_846_793_005)
                 .wrapping_add(1);
-            let goal = (sliced.engine.ticks() + 1 + (random >> 33) % 3_000).min(end.0);
-            let stop = sliced.engine.run_to(&mut sliced.board, (goal, 0), true);
-            assert_eq!((stop, sliced.engine.ticks()), (None, goal), "seed {seed}");
+            let step_target = (sliced.engine.ticks() + 1 + (random >> 33) % 3_000).min(end.0);
+            let stop = sliced
+                .engine
+                .run_to(&mut sliced.board, (step_target, 0), true);
+            assert_eq!(
+                (stop, sliced.engine.ticks()),
+                (None, step_target),
+                "seed {seed}"
+            );
         }
         // The round that both are in.
         let stop = sliced.engine.run_to(&mut sliced.board, end, false);

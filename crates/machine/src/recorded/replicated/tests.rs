@@ -11,10 +11,10 @@ use crate::dbt::CpuModel;
 use crate::snapshot::SavedMachine;
 
 /// One of the two.
-struct Twin {
+struct Replica {
     engine: DbtEngine,
     board: Board,
-    twin: Replicated,
+    replicated: Replicated,
     /// Bytes that the guest has written.
     written: usize,
 }
@@ -22,19 +22,19 @@ struct Twin {
 /// Some bytes of the guest's, and how many it had written before: what a sequence number is to TCP.
 type Segment = (usize, Vec<u8>);
 
-impl Twin {
+impl Replica {
     fn new(ram: &Ram, start: &StartState) -> Self {
         let header = Header {
             ns_per_tick: 2,
             ..Header::default()
         };
-        let twin = Replicated::new(&header);
-        let board = Board::new(BoardConfig::new(4 << 20, twin.console()));
+        let replicated = Replicated::new(&header);
+        let board = Board::new(BoardConfig::new(4 << 20, replicated.console()));
         let engine = DbtEngine::new(ram, start, Chipset::Acpi, CpuModel::Default).unwrap();
         Self {
             engine,
             board,
-            twin,
+            replicated,
             written: 0,
         }
     }
@@ -67,7 +67,7 @@ impl Twin {
 
     /// A copy as it goes over a line.
     fn copy(&mut self) -> Vec<u8> {
-        let point = self.twin.sync_point(&self.engine, &self.board);
+        let point = self.replicated.sync_point(&self.engine, &self.board);
         let saved = SavedMachine::of(&mut self.engine, &mut self.board).unwrap();
         saved.write(Vec::new(), &Section::new(1, &point)).unwrap()
     }
@@ -77,19 +77,21 @@ impl Twin {
         let ram = stored.allocate_ram().unwrap();
         let mut other = Self::new(&ram, &StartState::reset());
         stored.put(&mut other.engine, &mut other.board).unwrap();
-        let at = other.twin.join_at(&point.get(1).unwrap());
+        let at = other.replicated.join_at(&point.get(1).unwrap());
         (other, at)
     }
 
     fn run(&mut self, ticks: u64) -> LogSegment {
-        let ran = (self.twin).run(&mut self.engine, &mut self.board, ticks, Duration::ZERO);
+        let ran = (self.replicated).run(&mut self.engine, &mut self.board, ticks, Duration::ZERO);
         assert_eq!(ran, RunOutcome::GoesOn);
-        self.twin.part(&mut self.engine, &mut self.board).unwrap()
+        self.replicated
+            .part(&mut self.engine, &mut self.board)
+            .unwrap()
     }
 
     fn type_in(&mut self, bytes: &[u8]) {
         let (engine, board) = (&mut self.engine, &mut self.board);
-        self.twin.type_in(engine, board, bytes);
+        self.replicated.type_in(engine, board, bytes);
     }
 
     fn segment(&mut self, output: &Output) -> Segment {
@@ -100,36 +102,36 @@ impl Twin {
 
     fn follow(&mut self, part: &LogSegment) -> Result<Vec<(u64, Output)>, Divergence> {
         let (engine, board) = (&mut self.engine, &mut self.board);
-        self.twin.follow(engine, board, &part.bytes, part.log)
+        self.replicated.follow(engine, board, &part.bytes, part.log)
     }
 }
 
 /// Who talks to the guest, one question at a time.
 #[derive(Default)]
 struct Client {
-    heard: Vec<u8>,
+    received: Vec<u8>,
     asked: usize,
 }
 
 impl Client {
     /// What comes a second time must be what came the first time, and nothing may be left out.
-    fn hear(&mut self, (at, bytes): Segment) {
-        assert!(at <= self.heard.len(), "output is lost");
+    fn receive(&mut self, (at, bytes): Segment) {
+        assert!(at <= self.received.len(), "output is lost");
         for (at, byte) in (at..).zip(bytes) {
-            match self.heard.get(at) {
-                Some(heard) => assert_eq!(*heard, byte, "it is another machine"),
-                None => self.heard.push(byte),
+            match self.received.get(at) {
+                Some(received) => assert_eq!(*received, byte, "it is another machine"),
+                None => self.received.push(byte),
             }
         }
     }
 
     /// The answers' numbers; what comes with each is compared when it comes again.
     fn answers(&self) -> Vec<u8> {
-        self.heard.chunks(2).map(|answer| answer[0]).collect()
+        self.received.chunks(2).map(|answer| answer[0]).collect()
     }
 
     fn wants_to_ask(&mut self) -> bool {
-        let is_answered = self.heard.len() >= 2 * self.asked;
+        let is_answered = self.received.len() >= 2 * self.asked;
         self.asked += usize::from(is_answered);
         is_answered
     }
@@ -153,9 +155,9 @@ enum Survivor {
 /// the log, of which the last `unheard` never arrive.
 fn session(parts: usize, unheard: usize, survivor: Survivor) -> Vec<u8> {
     let mut client = Client::default();
-    let mut first = Twin::counting();
+    let mut first = Replica::counting();
     first.run(PART);
-    let (mut second, at) = Twin::joining(&first.copy());
+    let (mut second, at) = Replica::joining(&first.copy());
     let (mut primary, mut sent) = (Primary::new(u64::MAX), Outbox::default());
     let (mut backup, mut kept) = (Backup::joining(at), Outbox::default());
     backup.paired();
@@ -178,7 +180,7 @@ fn session(parts: usize, unheard: usize, survivor: Survivor) -> Vec<u8> {
             let _ = backup.ran(part.log);
         }
         while let Some(output) = sent.take(&primary) {
-            client.hear(output);
+            client.receive(output);
         }
     }
     assert!(backup.silence() && primary.silence());
@@ -192,22 +194,24 @@ fn session(parts: usize, unheard: usize, survivor: Survivor) -> Vec<u8> {
                 None,
                 "the first gives out nothing more"
             );
-            second.twin.take_over(&mut second.engine, &second.board);
+            second
+                .replicated
+                .take_over(&mut second.engine, &second.board);
             (second, kept)
         }
         Survivor::First => (first, sent),
     };
     while let Some(output) = waiting.take(&Primary::alone()) {
-        client.hear(output);
+        client.receive(output);
     }
     // Whether its last question has come, the client does not know: it asks once more.
-    client.asked = client.heard.len().div_ceil(2);
-    while client.heard.len() < 2 * ANSWERS {
+    client.asked = client.received.len().div_ceil(2);
+    while client.received.len() < 2 * ANSWERS {
         if client.wants_to_ask() {
             survivor.type_in(b"?");
         }
         for output in survivor.run(PART).outputs {
-            client.hear(survivor.segment(&output));
+            client.receive(survivor.segment(&output));
         }
     }
     client.answers()
@@ -216,7 +220,7 @@ fn session(parts: usize, unheard: usize, survivor: Survivor) -> Vec<u8> {
 /// Answers in each session.
 const ANSWERS: usize = 30;
 
-fn hears_one_machine(survivor: Survivor) {
+fn assert_consistent_output(survivor: Survivor) {
     let expected: Vec<_> = (1..=30).collect();
     for parts in 0..=PARTS {
         for unheard in 0..=parts.min(2) {
@@ -227,20 +231,20 @@ fn hears_one_machine(survivor: Survivor) {
 }
 
 #[test]
-fn the_client_hears_one_machine_wherever_the_first_is_lost() {
-    hears_one_machine(Survivor::Second);
+fn output_is_consistent_after_failover() {
+    assert_consistent_output(Survivor::Second);
 }
 
 #[test]
-fn the_client_hears_one_machine_wherever_the_line_is_cut() {
-    hears_one_machine(Survivor::First);
+fn output_is_consistent_after_partition() {
+    assert_consistent_output(Survivor::First);
 }
 
 #[test]
-fn a_register_that_changes_is_found_and_named() {
-    let mut first = Twin::counting();
+fn divergence_names_changed_register() {
+    let mut first = Replica::counting();
     first.run(PART);
-    let (mut second, _) = Twin::joining(&first.copy());
+    let (mut second, _) = Replica::joining(&first.copy());
     // RBP, which the guest never reads.
     let processor = second.engine.processor();
     let mut state = processor.state();
@@ -257,15 +261,15 @@ fn a_register_that_changes_is_found_and_named() {
         panic!("{found}");
     };
     assert!(at.ns < 1_000_000_000, "{at}");
-    let names = first.twin.differences(*check, parts);
+    let names = first.replicated.differences(*check, parts);
     assert_eq!(names, ["RBP of processor 0"]);
 }
 
 #[test]
-fn a_log_with_a_wrong_byte_is_found_at_once() {
-    let mut first = Twin::counting();
+fn backup_rejects_corrupt_or_missing_segment() {
+    let mut first = Replica::counting();
     first.run(PART);
-    let (mut second, _) = Twin::joining(&first.copy());
+    let (mut second, _) = Replica::joining(&first.copy());
     first.type_in(b"?");
     let mut part = first.run(PART);
     let Some(last) = part.bytes.last_mut() else {
@@ -277,7 +281,7 @@ fn a_log_with_a_wrong_byte_is_found_at_once() {
         panic!("{found:?}");
     };
     // One that is missing as a whole, too.
-    let (mut third, _) = Twin::joining(&first.copy());
+    let (mut third, _) = Replica::joining(&first.copy());
     first.type_in(b"?");
     first.run(PART);
     first.type_in(b"?");
@@ -286,10 +290,10 @@ fn a_log_with_a_wrong_byte_is_found_at_once() {
 }
 
 #[test]
-fn output_that_differs_is_found_at_once() {
-    let mut first = Twin::counting();
+fn backup_detects_output_divergence() {
+    let mut first = Replica::counting();
     first.run(PART);
-    let (mut second, _) = Twin::joining(&first.copy());
+    let (mut second, _) = Replica::joining(&first.copy());
     let processor = second.engine.processor();
     let mut state = processor.state();
     state.registers.gpr[3] += 1;
@@ -303,20 +307,22 @@ fn output_that_differs_is_found_at_once() {
 
 #[test]
 #[expect(deprecated, reason = "released programs call these")]
-fn copies_of_released_programs_follow_too() {
+fn deprecated_copy_api_joins_backup() {
     use crate::{MachineCopy, StateCopy};
 
-    let mut first = Twin::counting();
+    let mut first = Replica::counting();
     first.run(PART);
-    let copy = first.twin.copy(&mut first.engine, &mut first.board);
+    let copy = first.replicated.copy(&mut first.engine, &mut first.board);
     let bytes = copy.unwrap().write(Vec::new()).unwrap();
     let copy = MachineCopy::read(&bytes[..]).unwrap();
-    let mut second = Twin::new(&copy.allocate_ram().unwrap(), &StartState::reset());
-    let joined = (second.twin).join(&mut second.engine, &mut second.board, &copy);
+    let mut second = Replica::new(&copy.allocate_ram().unwrap(), &StartState::reset());
+    let joined = (second.replicated).join(&mut second.engine, &mut second.board, &copy);
     let at = joined.unwrap();
-    let state = first.twin.copy_state(&mut first.engine, &mut first.board);
+    let state = first
+        .replicated
+        .copy_state(&mut first.engine, &mut first.board);
     let state = StateCopy::from_bytes(&state.unwrap().bytes()).unwrap();
-    let joined = (second.twin).join_state(&mut second.engine, &mut second.board, &state);
+    let joined = (second.replicated).join_state(&mut second.engine, &mut second.board, &state);
     assert_eq!(joined.unwrap(), at);
     assert_eq!(second.follow(&first.run(PART)), Ok(Vec::new()));
 }

@@ -22,7 +22,7 @@ const STACK: u64 = 0x3_0000;
 const DEVICE: u64 = 0xd000_0000;
 const PORTS: (u16, u16) = (0xe0, 8);
 /// Where nothing is mapped.
-const NOWHERE: u64 = 1 << 33;
+const UNMAPPED: u64 = 1 << 33;
 const RAM: usize = 1 << 20;
 
 /// Remembers what it is asked, and answers each time something else.
@@ -84,7 +84,7 @@ fn program(seed: u64) -> Result<Vec<u8>, IcedError> {
     a.mov(rsp, STACK)?;
     a.mov(rsi, DATA)?;
     a.mov(rdi, DEVICE)?;
-    a.mov(r15, NOWHERE)?;
+    a.mov(r15, UNMAPPED)?;
     for _ in 0..8 {
         let [a0, a1, a2, a3, ..] = random.bytes();
         a.mov(random.register(), u32::from_be_bytes([a0, a1, a2, a3]))?;
@@ -146,7 +146,7 @@ fn step(a: &mut CodeAssembler, random: &mut Random) -> Result<(), IcedError> {
         17 => a.bt(one, 3),
         // A fault, after which the handler has R15 lead to memory.
         18 => a.mov(one, dword_ptr(r15 + at)),
-        19 => a.mov(r15, NOWHERE),
+        19 => a.mov(r15, UNMAPPED),
         // Changes the number that the next instruction has in it.
         20 => {
             let mut number = a.create_label();
@@ -236,7 +236,7 @@ fn run(code: &[u8], with_clusters: bool) -> (Traces, ClusterCounters) {
     let mut counters = ClusterCounters::default();
     while board.outcome().is_none() {
         let from = cpu.registers().rip;
-        let mut devices = Devices {
+        let mut devices = ClusterPlatform {
             board: &mut board,
             clock,
             accesses: 0,
@@ -250,17 +250,17 @@ fn run(code: &[u8], with_clusters: bool) -> (Traces, ClusterCounters) {
             continue;
         }
         let log = |device: &mut Recorder| matches!(device.log.last(), Some((Place::Memory(_), _)));
-        let to_memory = board.with_device(log).unwrap();
+        let is_mmio = board.with_device(log).unwrap();
         let state = processor::to_kvm(&cpu.save(), 0).unwrap();
-        if !clusters.is_worth_a_look(&state.sregs, from) {
+        if !clusters.should_scan(&state.sregs, from) {
             continue;
         }
-        let left = Left {
+        let left = ExitState {
             from,
             regs: &state.regs,
             sregs: &state.sregs,
         };
-        if let Some(regs) = clusters.go_on(left, to_memory, &mut board, clock) {
+        if let Some(regs) = clusters.interpret_after_exit(left, is_mmio, &mut board, clock) {
             cpu.memory_written(0, RAM as u64);
             cpu.flush_tlb();
             cpu.set_registers(&processor::registers(&regs));
@@ -277,7 +277,7 @@ fn run(code: &[u8], with_clusters: bool) -> (Traces, ClusterCounters) {
 }
 
 #[test]
-fn random_programs_leave_the_same_with_clusters() {
+fn clustering_preserves_random_program_results() {
     let mut all = ClusterCounters::default();
     for seed in 0..80 {
         let code = program(seed).unwrap();
@@ -300,7 +300,7 @@ fn random_programs_leave_the_same_with_clusters() {
 }
 
 #[test]
-fn an_interrupt_is_left_to_the_guests_own_processor() {
+fn cluster_stops_for_interrupt_or_single_step() {
     // out 0xe0, al; out 0xe1, al; out 0xe2, al
     let code = [0xe6, 0xe0, 0xe6, 0xe1, 0xe6, 0xe2, 0xf4];
     let run = |flags: u64| {
@@ -314,12 +314,12 @@ fn an_interrupt_is_left_to_the_guests_own_processor() {
         let mut state = processor::to_kvm(&engine.processor().save(), 0).unwrap();
         // The first OUT is done, and the second raises an interrupt.
         (state.regs.rip, state.regs.rax, state.regs.rflags) = (CODE + 2, 0x99, flags);
-        let left = Left {
+        let left = ExitState {
             from: CODE,
             regs: &state.regs,
             sregs: &state.sregs,
         };
-        let regs = clusters.go_on(left, false, &mut board, (0, Instant::now()));
+        let regs = clusters.interpret_after_exit(left, false, &mut board, (0, Instant::now()));
         assert!(board.interrupt_pending());
         regs.map(|regs| regs.rip - CODE)
     };
@@ -332,18 +332,18 @@ fn an_interrupt_is_left_to_the_guests_own_processor() {
     let mut engine = DbtEngine::new(&ram, &start, Chipset::Legacy, CpuModel::Default).unwrap();
     let mut state = processor::to_kvm(&engine.processor().save(), 0).unwrap();
     (state.regs.rip, state.regs.rflags) = (CODE + 2, 2 | RFLAGS_TF);
-    let left = Left {
+    let left = ExitState {
         from: CODE,
         regs: &state.regs,
         sregs: &state.sregs,
     };
     let mut board = board(Chipset::Legacy);
-    let gone_on = clusters.go_on(left, false, &mut board, (0, Instant::now()));
+    let gone_on = clusters.interpret_after_exit(left, false, &mut board, (0, Instant::now()));
     assert!(gone_on.is_none());
 }
 
 #[test]
-fn kvm_random_programs_leave_the_same_with_clusters() {
+fn kvm_clustering_preserves_random_program_results() {
     let mut all = ClusterCounters::default();
     for seed in 0..100 {
         let code = program(seed).unwrap();

@@ -58,7 +58,7 @@ impl DbtEngine {
         HotCode(self.processors.cpus().map(Cpu::recent_code).collect())
     }
 
-    /// Takes `most` blocks off `code` and translates them for a guest that is still on its way
+    /// Takes `max_blocks` blocks off `code` and translates them for a guest that is still on its way
     /// here, and that [`restore_state`](crate::Machine::restore_state) is to go on with; how many
     /// were not yet. Its memory may change until then.
     ///
@@ -68,17 +68,17 @@ impl DbtEngine {
     pub fn translate_ahead(
         &mut self,
         code: &mut HotCode,
-        most: usize,
+        max_blocks: usize,
     ) -> Result<usize, EngineError> {
-        let mut ahead = self.take_ahead()?;
+        let mut ahead = self.take_standby_cpus()?;
         // Of a machine with more processors there is nothing to do for the others.
         code.0.truncate(ahead.len());
-        let mut made = 0;
+        let mut translated = 0;
         for (cpu, code) in ahead.iter_mut().zip(&mut code.0) {
-            made += cpu.translate_ahead(code, most);
+            translated += cpu.translate_ahead(code, max_blocks);
         }
         self.ahead = Some(ahead);
-        Ok(made)
+        Ok(translated)
     }
 
     /// Gets what a guest wants within its first milliseconds that is still on its way here.
@@ -87,28 +87,28 @@ impl DbtEngine {
     ///
     /// When the host refuses executable memory.
     pub fn expect_guest(&mut self) -> Result<(), EngineError> {
-        let mut ahead = self.take_ahead()?;
+        let mut ahead = self.take_standby_cpus()?;
         ahead.iter_mut().for_each(Cpu::expect_guest);
         self.ahead = Some(ahead);
         Ok(())
     }
 
     /// The processors that will run the guest.
-    fn take_ahead(&mut self) -> Result<Vec<Cpu>, EngineError> {
+    fn take_standby_cpus(&mut self) -> Result<Vec<Cpu>, EngineError> {
         let ahead = self.ahead.take();
-        ahead.map_or_else(|| self.cpus_ahead(), Ok)
+        ahead.map_or_else(|| self.new_standby_cpus(), Ok)
     }
 
     /// New ones.
-    fn cpus_ahead(&self) -> Result<Vec<Cpu>, EngineError> {
+    fn new_standby_cpus(&self) -> Result<Vec<Cpu>, EngineError> {
         let mut cpus = self.new_cpus()?;
-        let take_turns = cpus.len() > 1;
+        let is_time_sliced = cpus.len() > 1;
         for cpu in &mut cpus {
             if let Some(after) = self.translate_after {
                 cpu.set_translation(after);
             }
             // It is translated otherwise where processors take turns.
-            cpu.set_pause_exit(take_turns);
+            cpu.set_pause_exit(is_time_sliced);
         }
         Ok(cpus)
     }

@@ -167,18 +167,18 @@ impl On<'_, Travel> {
     /// See [`Travel::back_to_stop_unless`].
     pub fn back_to_stop_unless(
         &mut self,
-        is_enough: &mut dyn FnMut() -> bool,
+        should_cancel: &mut dyn FnMut() -> bool,
     ) -> Result<Back, MachineStateError> {
         let (engine, board) = self.machine.parts_mut();
-        self.run.back_to_stop_unless(engine, board, is_enough)
+        self.run.back_to_stop_unless(engine, board, should_cancel)
     }
 }
 
 impl On<'_, Replicated> {
     /// See [`Replicated::run`].
-    pub fn run(&mut self, ticks: u64, nap: Duration) -> RunOutcome {
+    pub fn run(&mut self, ticks: u64, max_sleep: Duration) -> RunOutcome {
         let (engine, board) = self.machine.parts_mut();
-        self.run.run(engine, board, ticks, nap)
+        self.run.run(engine, board, ticks, max_sleep)
     }
 
     /// See [`Replicated::type_in`].

@@ -7,8 +7,8 @@ use pc_board::{Board, Wire};
 use vm_replay::{Ending, Event, Header, Mark, OpenError, Pos, Recorder, Replayer};
 use x86_dbt::StopReason;
 
-use super::wire::{RecordedWire, Source};
-use super::{position, put_in};
+use super::wire::{EventLog, RecordedWire};
+use super::{position, replay_input};
 use crate::dbt::DbtEngine;
 use crate::snapshot::{MachineStateError, SavedMachine};
 use crate::stop::Stop;
@@ -16,9 +16,9 @@ use crate::stop::Stop;
 /// Gives a machine what came to another one, at the same instructions.
 #[derive(Debug)]
 pub struct Replay {
-    source: Rc<RefCell<Source>>,
+    source: Rc<RefCell<EventLog>>,
     /// The machine runs on without input after the end of the log.
-    goes_on: bool,
+    runs_past_end: bool,
 }
 
 /// How far a machine has come by its log.
@@ -50,20 +50,23 @@ impl Replay {
     ///
     /// When it is none.
     pub fn new(log: Vec<u8>) -> Result<Self, OpenError> {
-        let source = Source::Replayer(Box::new(Replayer::new(log)?));
+        let source = EventLog::Replayer(Box::new(Replayer::new(log)?));
         let source = Rc::new(RefCell::new(source));
-        let goes_on = false;
-        Ok(Self { source, goes_on })
+        let runs_past_end = false;
+        Ok(Self {
+            source,
+            runs_past_end,
+        })
     }
 
     /// A log in which nothing ever comes: the machine runs on by itself.
     #[must_use]
     pub fn of_nothing() -> Self {
         let replayer = Replayer::new(Recorder::new(&Header::default()).take());
-        let source = Source::Replayer(Box::new(replayer.expect("a log that was just begun")));
+        let source = EventLog::Replayer(Box::new(replayer.expect("a log that was just begun")));
         Self {
             source: Rc::new(RefCell::new(source)),
-            goes_on: true,
+            runs_past_end: true,
         }
     }
 
@@ -99,7 +102,7 @@ impl Replay {
         while engine.ticks() < ticks {
             let next = self.peek();
             let goal = match next {
-                None if self.goes_on => Pos::at(ticks, 0),
+                None if self.runs_past_end => Pos::at(ticks, 0),
                 None => return Ok(ReplayOutcome::End { same }),
                 Some(next) if next.ticks > ticks => Pos::at(ticks, 0),
                 Some(next) => next,
@@ -115,7 +118,7 @@ impl Replay {
             if let Some(reason) = engine.processors.take_stop() {
                 return Ok(ReplayOutcome::Break(reason));
             }
-            if Some(goal) != next || engine.processors.has_reached_goal() {
+            if Some(goal) != next || engine.processors.has_reached_step_target() {
                 return Ok(ReplayOutcome::Paused);
             }
             if position(engine, board) != goal {
@@ -141,7 +144,7 @@ impl Replay {
 
     /// Goes to where a snapshot was taken.
     pub fn go_to(&mut self, mark: &Mark) {
-        if let Source::Replayer(replayer) = &mut *self.source.borrow_mut() {
+        if let EventLog::Replayer(replayer) = &mut *self.source.borrow_mut() {
             // It has been there, so the log has it.
             let _ = replayer.go_to(mark);
         }
@@ -151,8 +154,8 @@ impl Replay {
     #[must_use]
     pub fn last_tick(&self) -> u64 {
         match &*self.source.borrow() {
-            Source::Recorder(_) => 0,
-            Source::Replayer(replayer) => replayer.ending().0.ticks,
+            EventLog::Recorder(_) => 0,
+            EventLog::Replayer(replayer) => replayer.ending().0.ticks,
         }
     }
 
@@ -161,8 +164,8 @@ impl Replay {
     #[must_use]
     pub fn ending(&self) -> Ending {
         match &*self.source.borrow() {
-            Source::Recorder(_) => Ending::Cut,
-            Source::Replayer(replayer) => match (replayer.ending().1, replayer.unreadable()) {
+            EventLog::Recorder(_) => Ending::Cut,
+            EventLog::Replayer(replayer) => match (replayer.ending().1, replayer.unreadable()) {
                 (Ending::Cut, Some(at)) => Ending::Damaged(at),
                 (ending, _) => ending,
             },
@@ -182,7 +185,7 @@ impl Replay {
         match play_next(&self.source, board) {
             Some(Hash::Digest(digest)) => {
                 let mut is_same = SavedMachine::digest_of(engine, board)? == digest;
-                if !is_same && shuts_down(engine, board) {
+                if !is_same && triple_faults_next(engine, board) {
                     is_same = SavedMachine::digest_of(engine, board)? == digest;
                 }
                 Ok(Some(is_same))
@@ -194,7 +197,7 @@ impl Replay {
 
 /// Whether the next instruction ends the machine by a triple fault. Such an instruction is not
 /// counted, so that a log has the machine before and after it at one position.
-fn shuts_down(engine: &mut DbtEngine, board: &mut Board) -> bool {
+fn triple_faults_next(engine: &mut DbtEngine, board: &mut Board) -> bool {
     let here = engine.ticks();
     let stop = engine.run_to(board, (here + 1, 0), true);
     stop == Some(Stop::Shutdown) && engine.ticks() == here
@@ -210,9 +213,9 @@ pub(super) enum Hash {
 
 /// Takes the next event of a log. What came to the machine comes to it again; a hash is for the
 /// caller.
-pub(super) fn play_next(source: &RefCell<Source>, board: &mut Board) -> Option<Hash> {
+pub(super) fn play_next(source: &RefCell<EventLog>, board: &mut Board) -> Option<Hash> {
     let mut source = source.borrow_mut();
-    let Source::Replayer(replayer) = &mut *source else {
+    let EventLog::Replayer(replayer) = &mut *source else {
         return None;
     };
     // A device that gets something may ask its network: the log must be free by then.
@@ -220,7 +223,7 @@ pub(super) fn play_next(source: &RefCell<Source>, board: &mut Board) -> Option<H
         Event::Input { port, bytes } => {
             let bytes = bytes.to_vec();
             drop(source);
-            put_in(board, port, &bytes);
+            replay_input(board, port, &bytes);
         }
         Event::Idle { until } => {
             drop(source);

@@ -153,7 +153,7 @@ impl Machine {
 }
 
 #[test]
-fn kvm_a_computation_goes_from_engine_to_engine() {
+fn kvm_engine_switches_preserve_result() {
     for chipset in [Chipset::Acpi, Chipset::Legacy] {
         let Some(mut here) = Machine::kvm(chipset) else {
             return;
@@ -178,7 +178,7 @@ fn kvm_a_computation_goes_from_engine_to_engine() {
 }
 
 #[test]
-fn kvm_what_is_saved_is_what_goes_on() {
+fn kvm_snapshot_restores_on_both_engines() {
     let Some(mut machine) = Machine::kvm(Chipset::Acpi) else {
         return;
     };
@@ -201,7 +201,7 @@ fn kvm_what_is_saved_is_what_goes_on() {
 }
 
 #[test]
-fn kvm_a_guest_that_sees_the_hosts_processor_stays_there() {
+fn kvm_save_rejects_host_cpu_model() {
     let (ram, start) = (allocate_ram(MEMORY).unwrap(), StartState::linux_64(CODE));
     let engine = KvmEngine::new(&ram, &start, Chipset::Acpi, Controllers::Kernel);
     let engine = test_support::require!("kvm", engine);
@@ -212,7 +212,7 @@ fn kvm_a_guest_that_sees_the_hosts_processor_stays_there() {
 }
 
 #[test]
-fn kvm_a_machine_of_ours_finishes_there() {
+fn kvm_resumes_dbt_snapshot() {
     let mut ours = crate::Machine::builder(guest_boot::greeting("one two three"))
         .memory(16 << 20)
         .build()

@@ -13,48 +13,48 @@ use kvm_ioctls::{VcpuExit, VcpuFd};
 use pc_board::Board;
 use vmm_sys_util::signal::{Killable, SIGRTMIN};
 
-use super::calls::run;
-use super::ticker::{Caller, accept_signals};
-use super::{KvmEngine, TICK, drive_lines, failed, signal_messages, time_since};
+use super::ioctls::run;
+use super::ticker::{SignalTarget, install_kick_handler};
+use super::{KvmEngine, TICK, failed, signal_msis, time_since, update_irq_lines};
 use crate::stop::{EngineError, Stop};
 use x86_dbt::{Mmio, PortIo};
 
 /// The processors beside the first one, and what all of them ask.
-pub(super) struct Others {
-    gate: Arc<Gate>,
-    asked: Receiver<(usize, Asked)>,
-    answers: Vec<Sender<Vec<u8>>>,
-    first: Line,
+pub(super) struct VcpuThreads {
+    barrier: Arc<PauseBarrier>,
+    pending: Receiver<(usize, ExitRequest)>,
+    responses: Vec<Sender<Vec<u8>>>,
+    bsp: VcpuChannel,
     threads: Vec<JoinHandle<()>>,
 }
 
 /// Where processors wait while the machine does not run.
 #[derive(Default)]
-struct Gate {
-    state: Mutex<State>,
+struct PauseBarrier {
+    state: Mutex<BarrierState>,
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct State {
+struct BarrierState {
     is_open: bool,
     has_ended: bool,
     /// How many processors are in the guest.
-    inside: usize,
+    in_guest: usize,
     /// The first one's thread, which lives as long as a run.
-    first: Option<Caller>,
+    bsp: Option<SignalTarget>,
 }
 
 /// What a processor leaves the guest for.
-enum Asked {
+enum ExitRequest {
     PortRead(u16, usize),
     PortWrite(u16, Vec<u8>),
-    MemoryRead(u64, usize),
-    MemoryWrite(u64, Vec<u8>),
-    Ends(Result<Stop, EngineError>),
+    MmioRead(u64, usize),
+    MmioWrite(u64, Vec<u8>),
+    Terminate(Result<Stop, EngineError>),
 }
 
-impl Others {
+impl VcpuThreads {
     /// [`KvmEngine::run`] with several processors, of which `engine` has the first.
     pub(super) fn run(
         &mut self,
@@ -62,44 +62,44 @@ impl Others {
         board: &mut Board,
         end: Instant,
     ) -> Result<Stop, EngineError> {
-        accept_signals().map_err(EngineError::Signal)?;
+        install_kick_handler().map_err(EngineError::Signal)?;
         let started = engine.started;
         let now = || time_since(started);
         let (vm, vcpu, lines) = (&engine.vm, &mut engine.vcpu, &mut engine.lines);
         let Self {
-            gate,
-            asked,
-            answers,
-            first,
+            barrier,
+            pending,
+            responses,
+            bsp,
             threads,
         } = self;
-        let gate: &Gate = gate;
-        gate.open();
+        let barrier: &PauseBarrier = barrier;
+        barrier.open();
         thread::scope(|scope| {
-            let first = scope.spawn(move || {
-                gate.state().first = Some(Caller::here());
-                first.drive(vcpu);
-                gate.state().first = None;
+            let bsp = scope.spawn(move || {
+                barrier.state().bsp = Some(SignalTarget::current());
+                bsp.run_vcpu(vcpu);
+                barrier.state().bsp = None;
             });
             let mut serve = |board: &mut Board, wait: Duration| {
-                let Ok((number, asked)) = asked.recv_timeout(wait) else {
+                let Ok((index, pending)) = pending.recv_timeout(wait) else {
                     return Ok(None);
                 };
                 board.skip_idle_to(now());
-                let end = match asked.answer(board)? {
-                    Ok(answer) => {
-                        let _ = answers[number].send(answer);
+                let end = match pending.handle(board)? {
+                    Ok(response) => {
+                        let _ = responses[index].send(response);
                         None
                     }
                     Err(stop) => Some(stop),
                 };
-                signal_messages(vm, board)?;
-                drive_lines(vm, lines, board.lines())?;
+                signal_msis(vm, board)?;
+                update_irq_lines(vm, lines, board.lines())?;
                 Ok(end)
             };
             let stop = loop {
                 board.skip_idle_to(now());
-                let offered = signal_messages(vm, board);
+                let offered = signal_msis(vm, board);
                 if let Some(outcome) = board.outcome() {
                     break Ok(Stop::Outcome(outcome));
                 }
@@ -115,10 +115,10 @@ impl Others {
                     Err(error) => break Err(error),
                 }
             };
-            gate.close(threads);
+            barrier.close(threads);
             // It may wait for an answer; the others may wait until the next run.
-            while !first.is_finished() {
-                let _ = serve(board, SOON);
+            while !bsp.is_finished() {
+                let _ = serve(board, MIN_KICK_INTERVAL);
             }
             stop
         })
@@ -127,73 +127,73 @@ impl Others {
     /// Gives each its thread. They enter the guest when the machine runs, and the guest starts
     /// them.
     pub(super) fn start(processors: Vec<VcpuFd>) -> Result<Self, EngineError> {
-        let gate = Arc::<Gate>::default();
-        let (asks, asked) = mpsc::channel();
-        let line = |number, stays| {
-            let (answer, answers) = mpsc::channel();
-            let line = Line {
-                number,
-                stays,
-                gate: Arc::clone(&gate),
-                asks: asks.clone(),
-                answers,
+        let barrier = Arc::<PauseBarrier>::default();
+        let (requests, pending) = mpsc::channel();
+        let channel = |index, outlives_run| {
+            let (response, responses) = mpsc::channel();
+            let channel = VcpuChannel {
+                index,
+                outlives_run,
+                barrier: Arc::clone(&barrier),
+                requests: requests.clone(),
+                responses,
             };
-            (answer, line)
+            (response, channel)
         };
-        let (answer, first) = line(0, false);
-        let (mut answers, mut threads) = (vec![answer], Vec::new());
-        for (number, mut vcpu) in processors.into_iter().enumerate() {
-            let (answer, line) = line(number + 1, true);
-            let named = thread::Builder::new().name(format!("processor {}", number + 1));
-            let thread = named.spawn(move || line.drive(&mut vcpu));
+        let (response, bsp) = channel(0, false);
+        let (mut responses, mut threads) = (vec![response], Vec::new());
+        for (index, mut vcpu) in processors.into_iter().enumerate() {
+            let (response, channel) = channel(index + 1, true);
+            let named = thread::Builder::new().name(format!("processor {}", index + 1));
+            let thread = named.spawn(move || channel.run_vcpu(&mut vcpu));
             threads.push(thread.map_err(EngineError::Signal)?);
-            answers.push(answer);
+            responses.push(response);
         }
         Ok(Self {
-            gate,
-            asked,
-            answers,
-            first,
+            barrier,
+            pending,
+            responses,
+            bsp,
             threads,
         })
     }
 }
 
-impl Asked {
+impl ExitRequest {
     /// The board's answer, or how the machine ends.
-    fn answer(self, board: &mut Board) -> Result<Result<Vec<u8>, Stop>, EngineError> {
-        let mut answer = Vec::new();
+    fn handle(self, board: &mut Board) -> Result<Result<Vec<u8>, Stop>, EngineError> {
+        let mut response = Vec::new();
         match self {
             Self::PortRead(port, length) => {
-                answer.resize(length, 0);
-                board.port_read(port, &mut answer);
+                response.resize(length, 0);
+                board.port_read(port, &mut response);
             }
             Self::PortWrite(port, data) => board.port_write(port, &data),
-            Self::MemoryRead(address, length) => {
-                answer.resize(length, 0);
-                board.mmio_read(address, &mut answer);
+            Self::MmioRead(address, length) => {
+                response.resize(length, 0);
+                board.mmio_read(address, &mut response);
             }
-            Self::MemoryWrite(address, data) => board.mmio_write(address, &data),
-            Self::Ends(end) => return end.map(Err),
+            Self::MmioWrite(address, data) => board.mmio_write(address, &data),
+            Self::Terminate(end) => return end.map(Err),
         }
-        Ok(Ok(answer))
+        Ok(Ok(response))
     }
 }
 
-impl Drop for Others {
+impl Drop for VcpuThreads {
     fn drop(&mut self) {
-        self.gate.state().has_ended = true;
-        self.gate.changed.notify_all();
+        self.barrier.state().has_ended = true;
+        self.barrier.changed.notify_all();
         // Who waits for an answer hears that there will be none.
-        self.answers.clear();
+        self.responses.clear();
         for thread in self.threads.drain(..) {
             let _ = thread.join();
         }
     }
 }
 
-impl Gate {
-    fn state(&self) -> MutexGuard<'_, State> {
+impl PauseBarrier {
+    fn state(&self) -> MutexGuard<'_, BarrierState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -206,69 +206,74 @@ impl Gate {
     fn close(&self, threads: &[JoinHandle<()>]) {
         let mut state = self.state();
         state.is_open = false;
-        let mut patience = SOON;
-        while state.inside > 0 {
+        let mut backoff = MIN_KICK_INTERVAL;
+        while state.in_guest > 0 {
             // One that was about to enter has missed the last signal.
             for thread in threads {
                 let _ = thread.kill(SIGRTMIN());
             }
-            if let Some(first) = &state.first {
-                let _ = first.kill(SIGRTMIN());
+            if let Some(bsp) = &state.bsp {
+                let _ = bsp.kill(SIGRTMIN());
             }
-            let waited = self.changed.wait_timeout(state, patience);
+            let waited = self.changed.wait_timeout(state, backoff);
             state = waited.unwrap_or_else(PoisonError::into_inner).0;
-            patience = (2 * patience).min(LATE);
+            backoff = (2 * backoff).min(MAX_KICK_INTERVAL);
         }
     }
 
-    /// Waits until the machine runs, if the processor `stays` until then. `false`: it is not to
+    /// Waits until the machine runs, if the processor `outlives_run` until then. `false`: it is not to
     /// enter the guest.
-    fn enter(&self, stays: bool) -> bool {
+    fn enter(&self, outlives_run: bool) -> bool {
         let mut state = self.state();
-        while stays && !state.is_open && !state.has_ended {
+        while outlives_run && !state.is_open && !state.has_ended {
             let waited = self.changed.wait(state);
             state = waited.unwrap_or_else(PoisonError::into_inner);
         }
         let enters = state.is_open && !state.has_ended;
-        state.inside += usize::from(enters);
+        state.in_guest += usize::from(enters);
         enters
     }
 
     fn leave(&self) {
-        self.state().inside -= 1;
+        self.state().in_guest -= 1;
         self.changed.notify_all();
     }
 }
 
 /// A processor's way to the board.
-struct Line {
-    number: usize,
+struct VcpuChannel {
+    index: usize,
     /// Its thread goes on after a run.
-    stays: bool,
-    gate: Arc<Gate>,
-    asks: Sender<(usize, Asked)>,
-    answers: Receiver<Vec<u8>>,
+    outlives_run: bool,
+    barrier: Arc<PauseBarrier>,
+    requests: Sender<(usize, ExitRequest)>,
+    responses: Receiver<Vec<u8>>,
 }
 
-impl Line {
-    fn drive(&self, vcpu: &mut VcpuFd) {
-        while self.gate.enter(self.stays) {
+impl VcpuChannel {
+    fn run_vcpu(&self, vcpu: &mut VcpuFd) {
+        while self.barrier.enter(self.outlives_run) {
             let exit = run(vcpu);
-            self.gate.leave();
-            let is_answered = match exit {
+            self.barrier.leave();
+            let is_handled = match exit {
                 Ok((VcpuExit::IoIn(port, data), size)) => {
                     let mut accesses = data.chunks_exact_mut(size);
-                    accesses.all(|data| self.ask_for(data, |length| Asked::PortRead(port, length)))
+                    accesses.all(|data| {
+                        self.request_read(data, |length| ExitRequest::PortRead(port, length))
+                    })
                 }
                 Ok((VcpuExit::MmioRead(address, data), _)) => {
-                    self.ask_for(data, |length| Asked::MemoryRead(address, length))
+                    self.request_read(data, |length| ExitRequest::MmioRead(address, length))
                 }
                 Ok((VcpuExit::IoOut(port, data), size)) => {
                     let mut accesses = data.chunks_exact(size);
-                    accesses.all(|data| self.ask(Asked::PortWrite(port, data.to_vec())).is_some())
+                    accesses.all(|data| {
+                        self.request(ExitRequest::PortWrite(port, data.to_vec()))
+                            .is_some()
+                    })
                 }
                 Ok((VcpuExit::MmioWrite(address, data), _)) => self
-                    .ask(Asked::MemoryWrite(address, data.to_vec()))
+                    .request(ExitRequest::MmioWrite(address, data.to_vec()))
                     .is_some(),
                 Ok((VcpuExit::Intr | VcpuExit::IrqWindowOpen | VcpuExit::SetTpr, _)) => true,
                 // Also when the guest has just started this processor.
@@ -285,34 +290,36 @@ impl Line {
                 }
                 Err(error) => self.end(Err(failed("run a processor")(error))),
             };
-            if !is_answered {
+            if !is_handled {
                 return;
             }
         }
     }
 
-    fn ask_for(&self, data: &mut [u8], asked: impl Fn(usize) -> Asked) -> bool {
-        let answer = self.ask(asked(data.len()));
-        answer.is_some_and(|answer| {
-            data.copy_from_slice(&answer);
+    fn request_read(&self, data: &mut [u8], pending: impl Fn(usize) -> ExitRequest) -> bool {
+        let response = self.request(pending(data.len()));
+        response.is_some_and(|response| {
+            data.copy_from_slice(&response);
             true
         })
     }
 
     /// `None`: the machine is gone.
-    fn ask(&self, asked: Asked) -> Option<Vec<u8>> {
-        self.asks.send((self.number, asked)).ok()?;
-        self.answers.recv().ok()
+    fn request(&self, pending: ExitRequest) -> Option<Vec<u8>> {
+        self.requests.send((self.index, pending)).ok()?;
+        self.responses.recv().ok()
     }
 
     /// Ends the machine, and this processor.
     fn end(&self, end: Result<Stop, EngineError>) -> bool {
-        let _ = self.asks.send((self.number, Asked::Ends(end)));
+        let _ = self
+            .requests
+            .send((self.index, ExitRequest::Terminate(end)));
         false
     }
 }
 
 /// How long a signal has for its effect before the next one: longer each time, since on a busy host
 /// whoever it is for has to get a turn.
-const SOON: Duration = Duration::from_micros(200);
-const LATE: Duration = Duration::from_millis(10);
+const MIN_KICK_INTERVAL: Duration = Duration::from_micros(200);
+const MAX_KICK_INTERVAL: Duration = Duration::from_millis(10);

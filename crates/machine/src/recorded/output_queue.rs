@@ -26,9 +26,9 @@ impl Output {
 
 /// All that the devices of one machine give out, in order.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Outlet(Arc<Mutex<Vec<Output>>>);
+pub(super) struct OutputQueue(Arc<Mutex<Vec<Output>>>);
 
-impl Outlet {
+impl OutputQueue {
     pub(super) fn put(&self, output: Output) {
         self.with(|given| given.push(output));
     }
@@ -41,13 +41,13 @@ impl Outlet {
         self.with(mem::take)
     }
 
-    fn with<T>(&self, what: impl FnOnce(&mut Vec<Output>) -> T) -> T {
-        what(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    fn with<T>(&self, action: impl FnOnce(&mut Vec<Output>) -> T) -> T {
+        action(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
 /// The serial line's other end.
-impl Write for Outlet {
+impl Write for OutputQueue {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.with(|given| match given.last_mut() {
             // It comes byte by byte.

@@ -5,7 +5,7 @@ use pc_devices::I8254State;
 use super::*;
 
 #[test]
-fn pdptes_are_those_that_cr3_leads_to() {
+fn pdptes_are_read_from_cr3() {
     let ram = allocate_ram(1 << 20).unwrap();
     let start = StartState::real_mode(0x1000, 0);
     let mut engine = DbtEngine::new(&ram, &start, Chipset::Acpi, CpuModel::Default).unwrap();
@@ -22,7 +22,7 @@ fn pdptes_are_those_that_cr3_leads_to() {
 }
 
 #[test]
-fn a_saved_board_takes_what_kvm_had() {
+fn edited_board_state_round_trips() {
     let config = BoardConfig::new(1 << 20, Box::new(std::io::sink()));
     let mut board = Board::new(config);
     let saved = board.save().unwrap();

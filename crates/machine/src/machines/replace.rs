@@ -19,12 +19,12 @@ impl Machines {
     ///
     /// When there is no such machine.
     pub fn put(&mut self, number: usize, saved: SavedMachine) -> Result<(), CommonMomentError> {
-        let now = self.known[number].own_time(self.now);
+        let now = self.status[number].local_time(self.now);
         let put = self.with_node(number, move |node| node.put(&saved, now))?;
-        let known = &mut self.known[number];
-        (known.ended, known.still_until, known.suspended_until) = (None, 0, 0);
+        let status = &mut self.status[number];
+        (status.ended, status.paused_until, status.suspended_until) = (None, 0, 0);
         // The saved machine brings its own console, which may be shorter.
-        known.read = known.read.min(self.outputs[number].len());
+        status.read = status.read.min(self.outputs[number].len());
         put.map_err(|source| CommonMomentError::State {
             machine: number,
             source,
@@ -42,9 +42,9 @@ impl Machines {
     ///
     /// When there is no such machine.
     pub fn waiting(&mut self, number: usize) -> Result<Vec<Vec<u8>>, RunningError> {
-        let now = self.known[number].own_time(self.now);
+        let now = self.status[number].local_time(self.now);
         self.with_node(number, move |node| {
-            let frames = node.cable.frames();
+            let frames = node.link.frames();
             let come = frames.arriving.iter().take_while(|(at, _)| *at <= now);
             come.map(|(_, frame)| frame.to_vec()).collect()
         })
@@ -53,11 +53,11 @@ impl Machines {
 
 impl Node {
     fn put(&mut self, saved: &SavedMachine, now: u64) -> Result<(), MachineStateError> {
-        self.forget_past();
-        let waiting = std::mem::take(&mut self.cable.frames().arriving);
+        self.clear_history();
+        let waiting = std::mem::take(&mut self.link.frames().arriving);
         self.machine.restore(saved)?;
         self.machine.board_mut().skip_idle_to(now);
-        let mut frames = self.cable.frames();
+        let mut frames = self.link.frames();
         for (at, frame) in waiting {
             frames.add(at, frame.into_vec());
         }

@@ -11,9 +11,9 @@ use crate::snapshot::MachineStateError;
 
 /// The parts that one comparison looks at, in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Parts(Vec<(String, u32)>);
+pub(super) struct StateHashes(Vec<(String, u32)>);
 
-impl Parts {
+impl StateHashes {
     /// Registers, devices, and a window of memory: the `number`th comparison has another than the
     /// one before, so that all of memory has its turn.
     pub(super) fn of(

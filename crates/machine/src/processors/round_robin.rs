@@ -12,7 +12,7 @@
 use pc_board::Board;
 use x86_dbt::{Clock, Exit};
 
-use super::{Activity, Processor, Processors, Switch, Turns};
+use super::{Activity, Switch, Turns, Vcpu, VcpuSet};
 
 /// A round that is not over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,27 +20,32 @@ pub(crate) struct Round {
     /// Whose turn it is.
     number: usize,
     /// How many processors ran when the round began.
-    sharers: u64,
+    runnable: u64,
     /// Where the turn ends, in ticks of the processor, if it has begun.
-    turn_end: Option<u64>,
+    slice_limit: Option<u64>,
     /// The latest turn was over though the processor could have gone on.
     was_forced: bool,
 }
 
-impl Processors {
+impl VcpuSet {
     /// Takes turns for `budget` instructions, up to the end of a round unless it is to stop
     /// `exactly` there.
-    pub(super) fn take_turns(&mut self, board: &mut Board, budget: u64, exactly: bool) -> Exit {
+    pub(super) fn run_round_robin(
+        &mut self,
+        board: &mut Board,
+        budget: u64,
+        exactly: bool,
+    ) -> Exit {
         let mut used = 0;
         while (used < budget || !exactly && self.round.is_some()) && board.outcome().is_none() {
             let mut round = match self.round.take() {
                 Some(round) => round,
                 None => match self.wake(board) {
                     0 => return Exit::Halt,
-                    sharers => Round {
+                    runnable => Round {
                         number: 0,
-                        sharers,
-                        turn_end: None,
+                        runnable,
+                        slice_limit: None,
                         was_forced: false,
                     },
                 },
@@ -54,30 +59,30 @@ impl Processors {
                         return Exit::Deadline;
                     }
                     let before = processor.cpu.ticks();
-                    let left = match self.goal {
-                        Some((number, goal)) if number == round.number => {
-                            left.min(goal.saturating_sub(before))
+                    let left = match self.step_target {
+                        Some((number, step_target)) if number == round.number => {
+                            left.min(step_target.saturating_sub(before))
                         }
                         _ => left,
                     };
-                    if processor.turn(board, &mut round, left, (&self.turns, self.even))
+                    if processor.run_slice(board, &mut round, left, (&self.turns, self.even))
                         == Exit::Shutdown
                     {
                         return Exit::Shutdown;
                     }
-                    if let (Some(switches), None) = (&mut self.switches, round.turn_end) {
+                    if let (Some(switches), None) = (&mut self.switches, round.slice_limit) {
                         switches.push(processor.switch(round));
                     }
                     // A turn that gets nowhere counts too, so that none lasts for ever.
                     used += (processor.cpu.ticks() - before).max(1);
-                    if self.has_stopped() || exactly && self.has_reached_goal() {
-                        if round.turn_end.is_none() {
+                    if self.has_stopped() || exactly && self.has_reached_step_target() {
+                        if round.slice_limit.is_none() {
                             round.number += 1;
                         }
                         self.round = Some(round);
                         return Exit::Deadline;
                     }
-                    if round.turn_end.is_some() {
+                    if round.slice_limit.is_some() {
                         continue;
                     }
                 }
@@ -88,13 +93,13 @@ impl Processors {
     }
 
     /// Has runs that are exact stop where processor `number` has run `ticks` instructions.
-    pub(crate) fn set_goal(&mut self, goal: Option<(usize, u64)>) {
-        self.goal = goal;
+    pub(crate) fn set_step_target(&mut self, step_target: Option<(usize, u64)>) {
+        self.step_target = step_target;
     }
 
-    pub(crate) fn has_reached_goal(&self) -> bool {
+    pub(crate) fn has_reached_step_target(&self) -> bool {
         let reached = |(number, ticks): (usize, u64)| self.all[number].cpu.ticks() >= ticks;
-        self.goal.is_some_and(reached)
+        self.step_target.is_some_and(reached)
     }
 
     /// The round that is under way, to be kept with the processors.
@@ -103,27 +108,27 @@ impl Processors {
     }
 }
 
-impl Processor {
+impl Vcpu {
     /// A turn, or as much of it as `left` instructions are; [`Round::turn_end`] says whether there
     /// is more of it.
-    fn turn(
+    fn run_slice(
         &mut self,
         board: &mut Board,
         round: &mut Round,
         left: u64,
         (turns, even): (&Turns, u64),
     ) -> Exit {
-        let end = match round.turn_end {
+        let end = match round.slice_limit {
             Some(end) => end,
             None => {
                 // Who had its turn before may have sent it an INIT.
-                self.take_signals(board.lapic_mut(round.number));
+                self.handle_init_and_sipi(board.lapic_mut(round.number));
                 if self.activity != Activity::Runs {
                     return Exit::Halt;
                 }
-                board.switch_to(round.number, self.cpu.ticks(), round.sharers);
+                board.switch_to(round.number, self.cpu.ticks(), round.runnable);
                 // Alone, it waits for a device, whose time comes no sooner.
-                self.cpu.set_pause_exit(round.sharers > 1);
+                self.cpu.set_pause_exit(round.runnable > 1);
                 turns.end(round.number, self.cpu.ticks(), even)
             }
         };
@@ -135,7 +140,7 @@ impl Processor {
             || board.was_due()
             || self.cpu.ticks() < slice_end && !self.cpu.has_stop();
         let is_over = waits || self.cpu.ticks() >= end;
-        round.turn_end = (!is_over).then_some(end);
+        round.slice_limit = (!is_over).then_some(end);
         round.was_forced = is_over && !waits;
         board.set_retired(self.cpu.ticks());
         if exit == Exit::Halt {

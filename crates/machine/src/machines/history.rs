@@ -9,7 +9,7 @@ use crate::machine::RunningError;
 use crate::snapshot::{MachineStateError, Moment};
 
 /// The way of a machine to where it is.
-pub(super) struct Past {
+pub(super) struct NodeHistory {
     from: Moment,
     /// What the network has given it since.
     frames: Vec<Arrival>,
@@ -27,41 +27,41 @@ impl Machines {
     ///
     /// When there is no such machine.
     pub fn follow(&mut self, number: usize) -> Result<(), RunningError> {
-        self.with_node(number, |node| node.is_followed = true)
+        self.with_node(number, |node| node.records_history = true)
     }
 }
 
 impl Node {
     /// Notes frames that come to a machine.
-    pub(super) fn note(&mut self, frames: &[Arrival]) {
-        if let Some(past) = &mut self.past {
-            past.frames.extend_from_slice(frames);
+    pub(super) fn record_frames(&mut self, frames: &[Arrival]) {
+        if let Some(history) = &mut self.history {
+            history.frames.extend_from_slice(frames);
         }
     }
 
     /// Begins the past of a machine that is followed, if it has none.
-    pub(super) fn begin_past(&mut self) -> Result<(), MachineStateError> {
-        if self.is_followed && self.past.is_none() {
+    pub(super) fn start_history(&mut self) -> Result<(), MachineStateError> {
+        if self.records_history && self.history.is_none() {
             let from = self.machine.moment()?;
             let frames = Vec::new();
-            self.past = Some(Past { from, frames });
+            self.history = Some(NodeHistory { from, frames });
         }
         Ok(())
     }
 
     /// Something else than frames comes to the machine: it would not go the same way again.
-    pub(super) fn forget_past(&mut self) {
-        if let Some(past) = self.past.take() {
-            self.machine.forget(&past.from);
+    pub(super) fn clear_history(&mut self) {
+        if let Some(history) = self.history.take() {
+            self.machine.forget(&history.from);
         }
     }
 
     /// Goes back, and has all frames that came since come again.
-    pub(super) fn go_to_past(&mut self) -> Result<(), MachineStateError> {
-        let past = self.past.as_ref().ok_or(MachineStateError::Moment)?;
-        self.machine.go_back(&past.from)?;
-        let frames = past.frames.clone();
-        self.arrive(frames);
+    pub(super) fn rewind_history(&mut self) -> Result<(), MachineStateError> {
+        let history = self.history.as_ref().ok_or(MachineStateError::Moment)?;
+        self.machine.go_back(&history.from)?;
+        let frames = history.frames.clone();
+        self.enqueue(frames);
         Ok(())
     }
 }

@@ -6,7 +6,7 @@ use x86_dbt::{Cpu, StopReason};
 
 use super::{Replay, ReplayOutcome, position};
 use crate::dbt::DbtEngine;
-use crate::machine::Printed;
+use crate::machine::ConsoleLog;
 use crate::snapshot::{MachineStateError, Moment};
 
 /// A run in which a machine can be taken to any instruction.
@@ -18,9 +18,9 @@ pub struct Travel {
     replay: Replay,
     timeline: Timeline<usize>,
     /// By number, each with its place in the log; `None` once the timeline has dropped it.
-    moments: Vec<Option<(Moment, Mark)>>,
+    checkpoints: Vec<Option<(Moment, Mark)>>,
     /// What the guest has printed, if it is kept.
-    output: Printed,
+    output: ConsoleLog,
 }
 
 /// Where a search backwards has ended.
@@ -45,22 +45,22 @@ impl Travel {
         engine: &mut DbtEngine,
         board: &mut Board,
     ) -> Result<Self, MachineStateError> {
-        Self::with_output(replay, engine, board, Printed::default())
+        Self::with_output(replay, engine, board, ConsoleLog::default())
     }
 
     pub(super) fn with_output(
         replay: Replay,
         engine: &mut DbtEngine,
         board: &mut Board,
-        output: Printed,
+        output: ConsoleLog,
     ) -> Result<Self, MachineStateError> {
         let mut travel = Self {
             output,
             replay,
             timeline: Timeline::new(Spacing::every(SPACING)),
-            moments: Vec::new(),
+            checkpoints: Vec::new(),
         };
-        travel.keep(engine, board)?;
+        travel.add_checkpoint(engine, board)?;
         Ok(travel)
     }
 
@@ -85,11 +85,11 @@ impl Travel {
             {
                 continue;
             }
-            let is_there = engine.ticks() >= ticks || engine.processors.has_reached_goal();
+            let is_there = engine.ticks() >= ticks || engine.processors.has_reached_step_target();
             if played != ReplayOutcome::Paused || is_there {
                 return Ok(played);
             }
-            self.keep(engine, board)?;
+            self.add_checkpoint(engine, board)?;
         }
     }
 
@@ -110,10 +110,10 @@ impl Travel {
         let plan = plan.expect("the beginning is never dropped");
         self.restore(engine, board, plan.restore, plan.from)?;
         for keep in plan.keep_at {
-            self.pass(engine, board, keep.min(ticks))?;
-            self.keep(engine, board)?;
+            self.run_ignoring_stops(engine, board, keep.min(ticks))?;
+            self.add_checkpoint(engine, board)?;
         }
-        self.pass(engine, board, ticks)
+        self.run_ignoring_stops(engine, board, ticks)
     }
 
     /// Runs one instruction of `processor`, and what the others run before it is its turn; on to
@@ -130,10 +130,10 @@ impl Travel {
         ticks: u64,
     ) -> Result<Option<ReplayOutcome>, MachineStateError> {
         let goal = ticks_of(engine, processor) + 1;
-        engine.processors.set_goal(Some((processor, goal)));
+        engine.processors.set_step_target(Some((processor, goal)));
         let played = self.run_to(engine, board, ticks);
-        let has_stepped = engine.processors.has_reached_goal();
-        engine.processors.set_goal(None);
+        let has_stepped = engine.processors.has_reached_step_target();
+        engine.processors.set_step_target(None);
         Ok(Some(played?).filter(|played| has_stepped || *played != ReplayOutcome::Paused))
     }
 
@@ -151,7 +151,7 @@ impl Travel {
     ) -> Result<bool, MachineStateError> {
         let last = ticks_of(engine, processor);
         let before = |number: &usize| {
-            let moment = self.moments[*number].as_ref();
+            let moment = self.checkpoints[*number].as_ref();
             moment.is_some_and(|(moment, _)| moment.ticks(processor) < last)
         };
         let kept = self.timeline.kept();
@@ -162,9 +162,9 @@ impl Travel {
         if engine.processors.cpus().count() > 1 {
             let now = engine.ticks();
             self.restore(engine, board, number, from)?;
-            engine.processors.set_goal(Some((processor, last)));
-            let passed = self.pass(engine, board, now);
-            engine.processors.set_goal(None);
+            engine.processors.set_step_target(Some((processor, last)));
+            let passed = self.run_ignoring_stops(engine, board, now);
+            engine.processors.set_step_target(None);
             passed?;
         }
         self.go_to(engine, board, engine.ticks() - 1)?;
@@ -174,7 +174,7 @@ impl Travel {
     /// Ends the travel where the machine is, and gives back the log that it goes by.
     #[must_use]
     pub fn end(mut self, engine: &DbtEngine) -> Replay {
-        for number in 0..self.moments.len() {
+        for number in 0..self.checkpoints.len() {
             self.forget(engine, number);
         }
         self.replay
@@ -191,12 +191,12 @@ impl Travel {
         engine: &mut DbtEngine,
         board: &mut Board,
     ) -> Result<(), MachineStateError> {
-        for number in 0..self.moments.len() {
+        for number in 0..self.checkpoints.len() {
             self.forget(engine, number);
         }
-        self.moments.clear();
+        self.checkpoints.clear();
         self.timeline = Timeline::new(Spacing::every(SPACING));
-        self.keep(engine, board)
+        self.add_checkpoint(engine, board)
     }
 
     /// Goes back to the latest breakpoint or watched access before the present, with the debugger's
@@ -218,7 +218,7 @@ impl Travel {
         })
     }
 
-    /// The same, as long as it is not `is_enough`, which is asked every few milliseconds.
+    /// The same, as long as it is not `should_cancel`, which is asked every few milliseconds.
     ///
     /// # Errors
     ///
@@ -227,7 +227,7 @@ impl Travel {
         &mut self,
         engine: &mut DbtEngine,
         board: &mut Board,
-        is_enough: &mut dyn FnMut() -> bool,
+        should_cancel: &mut dyn FnMut() -> bool,
     ) -> Result<Back, MachineStateError> {
         let mut end = engine.ticks();
         loop {
@@ -240,11 +240,11 @@ impl Travel {
             self.restore(engine, board, number, from)?;
             let mut found = None;
             loop {
-                let part = engine.ticks().saturating_add(PART).min(end);
+                let part = engine.ticks().saturating_add(CANCEL_POLL_TICKS).min(end);
                 let reason = match self.replay.play_to(engine, board, part, true)? {
                     ReplayOutcome::Break(reason) => reason,
                     ReplayOutcome::Paused if engine.ticks() < end => {
-                        if is_enough() {
+                        if should_cancel() {
                             self.go_to(engine, board, end)?;
                             return Ok(Back::Enough);
                         }
@@ -283,7 +283,7 @@ impl Travel {
     }
 
     /// Runs to `ticks`, past all breakpoints.
-    fn pass(
+    fn run_ignoring_stops(
         &mut self,
         engine: &mut DbtEngine,
         board: &mut Board,
@@ -293,11 +293,15 @@ impl Travel {
         Ok(())
     }
 
-    fn keep(&mut self, engine: &mut DbtEngine, board: &mut Board) -> Result<(), MachineStateError> {
+    fn add_checkpoint(
+        &mut self,
+        engine: &mut DbtEngine,
+        board: &mut Board,
+    ) -> Result<(), MachineStateError> {
         let mut moment = Moment::take(engine, board)?;
         moment.memory.printed = self.output.len();
-        self.moments.push(Some((moment, self.replay.mark())));
-        let number = self.moments.len() - 1;
+        self.checkpoints.push(Some((moment, self.replay.mark())));
+        let number = self.checkpoints.len() - 1;
         if let Some(dropped) = self.timeline.add(position(engine, board), number) {
             self.forget(engine, dropped);
         }
@@ -315,7 +319,7 @@ impl Travel {
         for later in self.timeline.forget_after(from) {
             self.forget(engine, later);
         }
-        let moment = self.moments[number].as_ref();
+        let moment = self.checkpoints[number].as_ref();
         let (moment, mark) = moment.expect("the timeline has it");
         moment.go_back(engine, board)?;
         // What was printed since is printed again on the way.
@@ -325,7 +329,7 @@ impl Travel {
     }
 
     fn forget(&mut self, engine: &DbtEngine, number: usize) {
-        if let Some((moment, _)) = self.moments[number].take() {
+        if let Some((moment, _)) = self.checkpoints[number].take() {
             moment.forget(engine);
         }
     }
@@ -340,6 +344,6 @@ fn ticks_of(engine: &DbtEngine, processor: usize) -> u64 {
 }
 
 /// Instructions between two checks whether to continue the search.
-const PART: u64 = 4_000_000;
+const CANCEL_POLL_TICKS: u64 = 4_000_000;
 /// Instructions between two checkpoints: some 50 ms.
 const SPACING: u64 = 24_000_000;

@@ -53,7 +53,7 @@ fn busy(cpu: &mut Cpu) -> SavedCpu {
 }
 
 #[test]
-fn a_processor_comes_back_as_it_went() {
+fn vcpu_state_round_trips() {
     let mut engine = engine(&[]);
     let cpu = engine.processor();
     let saved = busy(cpu);
@@ -71,7 +71,7 @@ fn a_processor_comes_back_as_it_went() {
 }
 
 #[test]
-fn each_register_is_where_kvm_has_it() {
+fn registers_map_to_kvm_fields() {
     let mut saved = busy(engine(&[]).processor());
     saved.state.segments[4].base = 0x7f00_0000_1000;
     let kvm = to_kvm(&saved, 0).unwrap();
@@ -104,7 +104,7 @@ fn each_register_is_where_kvm_has_it() {
 }
 
 #[test]
-fn a_guest_that_has_run_goes_on_from_what_kvm_gives() {
+fn guest_resumes_from_converted_state() {
     // mov eax, 5; sti; inc eax; hlt
     let mut engine = engine(&[0xb8, 5, 0, 0, 0, 0xfb, 0xff, 0xc0, 0xf4]);
     let mut board = Board::new(BoardConfig::new(1 << 20, Box::new(std::io::sink())));
@@ -127,7 +127,7 @@ fn a_guest_that_has_run_goes_on_from_what_kvm_gives() {
 }
 
 #[test]
-fn shadows_are_told_apart_where_kvm_does() {
+fn sti_and_mov_ss_shadows_are_distinguished() {
     let mut saved = busy(engine(&[]).processor());
     saved.debug_shadow = true;
     let mut kvm = to_kvm(&saved, 0).unwrap();
@@ -142,7 +142,7 @@ fn shadows_are_told_apart_where_kvm_does() {
 }
 
 #[test]
-fn the_privilege_level_is_that_of_the_stack() {
+fn cpl_maps_to_ss_dpl() {
     let mut saved = busy(engine(&[]).processor());
     // 64-bit code may have no stack segment at all.
     (saved.state.cpl, saved.state.segments[2]) = (3, Segment::default());
@@ -153,7 +153,7 @@ fn the_privilege_level_is_that_of_the_stack() {
 }
 
 #[test]
-fn what_kvm_cannot_hold_is_named() {
+fn to_kvm_names_unsupported_state() {
     let plain = busy(engine(&[]).processor());
     type Change = fn(&mut SavedCpu);
     let changes: [(&str, Change); 5] = [
@@ -172,7 +172,7 @@ fn what_kvm_cannot_hold_is_named() {
 }
 
 #[test]
-fn what_we_cannot_hold_is_named() {
+fn from_kvm_names_unsupported_state() {
     let saved = busy(engine(&[]).processor());
     type Change = fn(&mut VcpuState);
     let changes: [(&str, Change); 4] = [
@@ -190,7 +190,7 @@ fn what_we_cannot_hold_is_named() {
 }
 
 #[test]
-fn upper_halves_of_vectors_are_carried_over() {
+fn ymm_upper_halves_round_trip() {
     let mut saved = busy(engine(&[]).processor());
     let mut vectors = VectorState::default();
     (vectors.xcr0, vectors.ymm_upper[3]) = (7, [11, 12]);

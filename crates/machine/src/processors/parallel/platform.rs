@@ -5,28 +5,28 @@ use std::time::Duration;
 
 use x86_dbt::{Clock, InterruptSource, Mmio, NativeTime, PortIo, RealTimeBudget};
 
-use super::{MASKABLE, NMI, Shared};
+use super::{MASKABLE, NMI, RunState};
 
-pub(super) struct Reach<'a> {
-    shared: &'a Shared,
+pub(super) struct VcpuPlatform<'a> {
+    shared: &'a RunState,
     number: usize,
-    pace: &'a mut RealTimeBudget,
+    budgeter: &'a mut RealTimeBudget,
     /// Instructions that the processor had executed at the last look, and where its run is to end.
     now: u64,
     until: u64,
 }
 
-impl<'a> Reach<'a> {
+impl<'a> VcpuPlatform<'a> {
     pub(super) fn new(
-        (shared, number): (&'a Shared, usize),
-        pace: &'a mut RealTimeBudget,
+        (shared, number): (&'a RunState, usize),
+        budgeter: &'a mut RealTimeBudget,
         now: u64,
         budget: u64,
     ) -> Self {
         Self {
             shared,
             number,
-            pace,
+            budgeter,
             now,
             until: now.saturating_add(budget),
         }
@@ -35,17 +35,19 @@ impl<'a> Reach<'a> {
     fn board<T>(&mut self, act: impl FnOnce(&mut pc_board::Board) -> T) -> T {
         let result = self.shared.with_board(self.number, act);
         // A timer may be due before the run was to end.
-        let budget = self.shared.budget(self.pace, self.now);
+        let budget = self.shared.budget(self.budgeter, self.now);
         self.until = self.until.min(self.now.saturating_add(budget));
         result
     }
 
-    fn waits(&self) -> u8 {
-        self.shared.seats[self.number].waits.load(Ordering::SeqCst)
+    fn pending(&self) -> u8 {
+        self.shared.handles[self.number]
+            .pending
+            .load(Ordering::SeqCst)
     }
 }
 
-impl PortIo for Reach<'_> {
+impl PortIo for VcpuPlatform<'_> {
     fn port_read(&mut self, port: u16, data: &mut [u8]) {
         self.board(|board| board.port_read(port, data));
     }
@@ -55,7 +57,7 @@ impl PortIo for Reach<'_> {
     }
 }
 
-impl Mmio for Reach<'_> {
+impl Mmio for VcpuPlatform<'_> {
     fn mmio_read(&mut self, gpa: u64, data: &mut [u8]) {
         self.board(|board| board.mmio_read(gpa, data));
     }
@@ -65,9 +67,9 @@ impl Mmio for Reach<'_> {
     }
 }
 
-impl InterruptSource for Reach<'_> {
+impl InterruptSource for VcpuPlatform<'_> {
     fn interrupt_pending(&mut self) -> bool {
-        self.waits() & MASKABLE != 0
+        self.pending() & MASKABLE != 0
     }
 
     fn acknowledge(&mut self) -> Option<u8> {
@@ -75,7 +77,7 @@ impl InterruptSource for Reach<'_> {
     }
 
     fn take_nmi(&mut self) -> bool {
-        self.waits() & NMI != 0 && self.board(InterruptSource::take_nmi)
+        self.pending() & NMI != 0 && self.board(InterruptSource::take_nmi)
     }
 
     fn task_priority(&mut self) -> u8 {
@@ -99,7 +101,7 @@ impl InterruptSource for Reach<'_> {
     }
 }
 
-impl Clock for Reach<'_> {
+impl Clock for VcpuPlatform<'_> {
     fn set_retired(&mut self, retired: u64) {
         self.now = retired;
     }
@@ -117,7 +119,7 @@ impl Clock for Reach<'_> {
     }
 }
 
-impl NativeTime for Reach<'_> {
+impl NativeTime for VcpuPlatform<'_> {
     fn time_left(&mut self) -> Option<Duration> {
         let deadline = self.shared.deadline.load(Ordering::SeqCst);
         let left = deadline.saturating_sub(self.shared.now());
@@ -132,7 +134,7 @@ impl NativeTime for Reach<'_> {
     }
 
     fn is_interrupted(&mut self) -> bool {
-        self.waits() != 0
+        self.pending() != 0
     }
 
     fn is_over(&mut self) -> bool {

@@ -20,7 +20,7 @@ fn run(turns: Turns) -> (Vec<Switch>, Vec<State>, u64) {
 }
 
 #[test]
-fn a_seed_is_a_run_and_so_are_its_forced_switches() {
+fn seed_or_preemption_points_reproduce_run() {
     let even = run(Turns::Even);
     for seed in 1..=10 {
         let seeded = run(Turns::Seeded(seed));

@@ -91,7 +91,7 @@ fn set_controller(
 
 /// Wires the ISA lines to both kinds of controllers as the board does and the MADT says: IRQ 0 is
 /// pin 2 of the I/O APIC.
-pub(super) fn route_lines(vm: &VmFd) -> Result<(), EngineError> {
+pub(super) fn set_gsi_routing(vm: &VmFd) -> Result<(), EngineError> {
     let route = |gsi, irqchip, pin| kvm_irq_routing_entry {
         gsi,
         type_: KVM_IRQ_ROUTING_IRQCHIP,

@@ -17,7 +17,7 @@ use apic::{IoApic, IoApicVersion};
 
 use super::error::KvmStateError;
 use super::ticker::Ticker;
-use super::{Controllers, KvmEngine, Left, TICK, calls, failed, model, vcpu};
+use super::{Controllers, ExitOutcome, KvmEngine, TICK, failed, ioctls, model, vcpu};
 use crate::dbt::{CpuModel, DbtEngine};
 use crate::snapshot::{MachineStateError, SavedState};
 use crate::stop::Stop;
@@ -30,7 +30,7 @@ use kvm_state::processor::{VcpuState, from_kvm, has_pdptes, is_delivering, to_kv
 /// The same machine on our own processor, which never runs: saved machines are its, and go through
 /// its checks.
 #[derive(Debug)]
-pub(super) struct Twin {
+pub(super) struct PortableState {
     pub(super) engine: DbtEngine,
     /// What the guest has been told of the I/O APIC.
     ioapic: IoApicVersion,
@@ -57,14 +57,14 @@ impl KvmEngine {
         if chipset == Chipset::Acpi && engine.controllers != Controllers::Kernel {
             return Err(KvmStateError::Controllers);
         }
-        let twin = DbtEngine::new(ram, start, chipset, model)?;
-        engine.tell(twin.cpuid())?;
-        engine.count_at_the_boards_rate()?;
+        let portable = DbtEngine::new(ram, start, chipset, model)?;
+        engine.set_cpuid(portable.cpuid())?;
+        engine.set_tsc_frequency()?;
         if engine.controllers == Controllers::Kernel {
-            engine.prepare_controllers(chipset)?;
+            engine.init_irqchip(chipset)?;
         }
-        engine.twin = Some(Box::new(Twin {
-            engine: twin,
+        engine.portable = Some(Box::new(PortableState {
+            engine: portable,
             ioapic: IoApicVersion::V11,
             port_ns: Board::PORT_NS,
         }));
@@ -92,17 +92,20 @@ impl KvmEngine {
     ///
     /// [`KvmStateError`] where the host, or its KVM, has not.
     pub fn with_x86_64_v3(mut self) -> Result<Self, KvmStateError> {
-        let Some(twin) = self.twin.take() else {
+        let Some(portable) = self.portable.take() else {
             return Ok(self);
         };
-        let engine = twin.engine.with_x86_64_v3()?;
-        self.tell(engine.cpuid())?;
-        self.twin = Some(Box::new(Twin { engine, ..*twin }));
+        let engine = portable.engine.with_x86_64_v3()?;
+        self.set_cpuid(engine.cpuid())?;
+        self.portable = Some(Box::new(PortableState {
+            engine,
+            ..*portable
+        }));
         Ok(self)
     }
 
     /// Gives the guest that processor, if the host has all of it.
-    fn tell(&self, processor: &Cpuid) -> Result<(), KvmStateError> {
+    fn set_cpuid(&self, processor: &Cpuid) -> Result<(), KvmStateError> {
         let kvm = Kvm::new().map_err(failed("open /dev/kvm"))?;
         let supported = kvm
             .get_supported_cpuid(KVM_MAX_CPUID_ENTRIES)
@@ -117,7 +120,7 @@ impl KvmEngine {
         Ok(told.map_err(failed("set CPUID"))?)
     }
 
-    fn count_at_the_boards_rate(&self) -> Result<(), KvmStateError> {
+    fn set_tsc_frequency(&self) -> Result<(), KvmStateError> {
         let wanted_khz = u32::try_from(TSC_HZ / 1000).expect("some GHz");
         let Err(source) = self.vcpu.set_tsc_khz(wanted_khz) else {
             return Ok(());
@@ -134,14 +137,14 @@ impl KvmEngine {
     }
 
     /// The interrupt controllers as firmware leaves them, and as the board's are at first.
-    fn prepare_controllers(&self, chipset: Chipset) -> Result<(), KvmStateError> {
+    fn init_irqchip(&self, chipset: Chipset) -> Result<(), KvmStateError> {
         let first = SavedInterrupts::at_start(chipset);
         if let Some(lapic) = first.apics.iter().flat_map(|apics| &apics.lapics).next() {
             vcpu::set_lapic(&self.vcpu, &lapic_to_kvm(lapic, 0)?)?;
         }
-        calls::set_pics(&self.vm, pic_to_kvm(&first.pic)?)?;
+        ioctls::set_pics(&self.vm, pic_to_kvm(&first.pic)?)?;
         let ioapic = IoApic::new(IOAPIC_ID, IoApicVersion::V11);
-        Ok(calls::set_ioapic(
+        Ok(ioctls::set_ioapic(
             &self.vm,
             &ioapic_to_kvm(&ioapic.state()),
         )?)
@@ -149,40 +152,40 @@ impl KvmEngine {
 
     /// The processor and the devices as [`DbtEngine`] has them. The guest goes on here.
     pub(crate) fn save(&mut self, board: &mut Board) -> Result<SavedState, MachineStateError> {
-        if self.twin.is_none() {
+        if self.portable.is_none() {
             return Err(KvmStateError::Unlike.into());
         }
-        self.come_to_rest(board)?;
+        self.quiesce(board)?;
         board.skip_idle_to(self.now());
         if self.controllers == Controllers::Kernel {
-            self.offer_interrupts(board)?;
+            self.deliver_interrupts(board)?;
         }
         let mut state = vcpu::read(&self.vm, &self.vcpu)?;
         state.halted |= self.halted;
-        let twin = self.twin.as_mut().ok_or(KvmStateError::Unlike)?;
-        let blank = twin.engine.processor().save();
+        let portable = self.portable.as_mut().ok_or(KvmStateError::Unlike)?;
+        let blank = portable.engine.processor().save();
         // A tick of the machine's counter is a nanosecond.
         let mut cpu = from_kvm(&state, board.now(), blank)?;
         cpu.pdptes = pdptes(&self.ram, &cpu)?;
-        let taken = twin.engine.processor().restore(&cpu);
+        let taken = portable.engine.processor().restore(&cpu);
         taken.map_err(|source| MachineStateError::Processor { number: 0, source })?;
 
         let mut saved = board.save()?;
-        saved.set_port_time(twin.port_ns);
+        saved.set_port_time(portable.port_ns);
         if self.controllers == Controllers::Kernel {
             let tsc_offset = cpu.state.msrs[10];
-            self.save_controllers(&mut saved, board, &state, tsc_offset)?;
+            self.save_irqchip(&mut saved, board, &state, tsc_offset)?;
         } else if state.events.nmi.pending != 0 {
             return Err(KvmStateError::from_kvm("NMI, which is pending").into());
         }
-        let twin = self.twin.as_ref().ok_or(KvmStateError::Unlike)?;
+        let portable = self.portable.as_ref().ok_or(KvmStateError::Unlike)?;
         Ok(SavedState {
-            processors: twin.engine.processors.save(),
+            processors: portable.engine.processors.save(),
             board: saved,
         })
     }
 
-    fn save_controllers(
+    fn save_irqchip(
         &self,
         saved: &mut SavedBoard,
         board: &Board,
@@ -193,7 +196,7 @@ impl KvmEngine {
         let pit = self.vm.get_pit2().map_err(failed("read the timer"))?;
         let timer = pit_from_kvm(&pit, host_clock(), now);
         let lines = board.lines() & !1 | u32::from(timer.channels[0].out);
-        let pic = pic_from_kvm(&calls::pics(&self.vm)?, lines)?;
+        let pic = pic_from_kvm(&ioctls::pics(&self.vm)?, lines)?;
         let pair = I8259Pair::try_from(pic.clone());
         let around = LapicSurroundings {
             base: state.sregs.apic_base,
@@ -203,14 +206,14 @@ impl KvmEngine {
             intr: pair.is_ok_and(|pair| pair.intr()),
         };
         let version = self
-            .twin
+            .portable
             .as_ref()
-            .map_or(IoApicVersion::V11, |twin| twin.ioapic);
+            .map_or(IoApicVersion::V11, |portable| portable.ioapic);
         let controllers = saved.interrupts_mut();
         (controllers.pic, controllers.lines) = (pic, lines);
         if let Some(apics) = &mut controllers.apics {
             apics.lapics = vec![lapic_from_kvm(&vcpu::lapic(&self.vcpu)?, &around)];
-            apics.ioapic = ioapic_from_kvm(&calls::ioapic(&self.vm)?, version, lines);
+            apics.ioapic = ioapic_from_kvm(&ioctls::ioapic(&self.vm)?, version, lines);
         }
         let state = saved.device_mut(TIMER).ok_or_else(no_timer)?;
         *state = Section::new(1, &timer);
@@ -224,18 +227,18 @@ impl KvmEngine {
         saved: &SavedState,
     ) -> Result<(), MachineStateError> {
         // What the guest waited for until now must not be answered in the new one's registers.
-        self.finish_accesses(board)?;
-        let twin = self.twin.as_mut().ok_or(KvmStateError::Unlike)?;
-        twin.engine.restore(&saved.processors)?;
-        let cpu = twin.engine.processor().save();
+        self.complete_pending_io(board)?;
+        let portable = self.portable.as_mut().ok_or(KvmStateError::Unlike)?;
+        portable.engine.restore(&saved.processors)?;
+        let cpu = portable.engine.processor().save();
         if cpu.pdptes.is_some() && cpu.pdptes != pdptes(&self.ram, &cpu)? {
             return Err(KvmStateError::to_kvm("PDPTEs, which differ from memory").into());
         }
-        twin.port_ns = saved.board.port_time();
+        portable.port_ns = saved.board.port_time();
         board.restore(&saved.board)?;
         let mut state = to_kvm(&cpu, board.now())?;
         if self.controllers == Controllers::Kernel {
-            self.restore_controllers(&saved.board, board.now(), &mut state)?;
+            self.restore_irqchip(&saved.board, board.now(), &mut state)?;
             self.halted = false;
         } else {
             let own = self.vcpu.get_sregs();
@@ -248,7 +251,7 @@ impl KvmEngine {
         Ok(())
     }
 
-    fn restore_controllers(
+    fn restore_irqchip(
         &mut self,
         saved: &SavedBoard,
         now: u64,
@@ -264,27 +267,27 @@ impl KvmEngine {
         state.sregs.cr8 = u64::from(lapic.tpr >> 4);
         state.events.nmi.pending = lapic.nmi.into();
         vcpu::write(&self.vm, &self.vcpu, state, Some(&registers))?;
-        calls::set_pics(&self.vm, pics)?;
-        calls::set_ioapic(&self.vm, &ioapic_to_kvm(&apics.ioapic))?;
+        ioctls::set_pics(&self.vm, pics)?;
+        ioctls::set_ioapic(&self.vm, &ioapic_to_kvm(&apics.ioapic))?;
         self.vm.set_pit2(&timer).map_err(failed("set the timer"))?;
-        if let Some(twin) = &mut self.twin {
-            twin.ioapic = apics.ioapic.version;
+        if let Some(portable) = &mut self.portable {
+            portable.ioapic = apics.ioapic.version;
         }
         Ok(())
     }
 
     /// Lets the guest go on until it is between two instructions and has nothing half delivered.
-    fn come_to_rest(&mut self, board: &mut Board) -> Result<(), MachineStateError> {
+    fn quiesce(&mut self, board: &mut Board) -> Result<(), MachineStateError> {
         for _ in 0..ATTEMPTS {
-            self.finish_accesses(board)?;
+            self.complete_pending_io(board)?;
             let events = self.vcpu.get_vcpu_events();
             if !is_delivering(&events.map_err(failed("read pending events"))?) {
                 return Ok(());
             }
             let _ticker = Ticker::start(TICK).map_err(crate::EngineError::Signal)?;
             board.skip_idle_to(self.now());
-            self.offer_interrupts(board)?;
-            if let Left::Stops(Stop::Shutdown) = self.enter(board)? {
+            self.deliver_interrupts(board)?;
+            if let ExitOutcome::Stopped(Stop::Shutdown) = self.enter(board)? {
                 return Err(KvmStateError::from_kvm("processor, which has shut down").into());
             }
         }

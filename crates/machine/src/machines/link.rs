@@ -11,7 +11,7 @@ use serde_bytes::ByteBuf;
 
 /// Clones are ends of the same cable: one is in the adapter.
 #[derive(Clone, Default)]
-pub(super) struct Cable(Rc<RefCell<Frames>>);
+pub(super) struct NodeLink(Rc<RefCell<Frames>>);
 
 /// Frames with their times.
 #[derive(Default, Serialize, Deserialize)]
@@ -21,7 +21,7 @@ pub(super) struct Frames {
     pub(super) arriving: VecDeque<(u64, ByteBuf)>,
 }
 
-impl Cable {
+impl NodeLink {
     pub(super) fn frames(&self) -> RefMut<'_, Frames> {
         self.0.borrow_mut()
     }
@@ -30,12 +30,12 @@ impl Cable {
 impl Frames {
     /// Has a frame arrive at a time. Of two at one time the one that was added first is first.
     pub(super) fn add(&mut self, at: u64, frame: Vec<u8>) {
-        let place = self.arriving.partition_point(|(other, _)| *other <= at);
-        self.arriving.insert(place, (at, ByteBuf::from(frame)));
+        let index = self.arriving.partition_point(|(other, _)| *other <= at);
+        self.arriving.insert(index, (at, ByteBuf::from(frame)));
     }
 }
 
-impl Wire for Cable {
+impl Wire for NodeLink {
     fn send(&mut self, frame: &[u8], now: u64) {
         self.frames().sent.push((now, ByteBuf::from(frame)));
     }
