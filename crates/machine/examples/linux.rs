@@ -1,4 +1,4 @@
-//! Boots a Linux kernel with an initial RAM disk and waits for a text:
+//! Boots a Linux kernel with an initramfs and waits for a text:
 //! `cargo run --release -p machine --example linux -- vmlinuz initrd.img TEXT`.
 
 use std::error::Error;

@@ -1,8 +1,8 @@
-//! What it costs a guest that computes to be replicated, on this host: `cargo run --release -p
-//! machine --example replication`.
+//! Measures the overhead of replicating a CPU-bound guest:
+//! `cargo run --release -p machine --example replication`.
 //!
-//! The same guest runs by itself, as one that gives its log to a backup, and as the backup, in
-//! turns. Processor time of this thread counts, and of several turns the best.
+//! The same guest runs unreplicated, as the primary and as the backup, interleaved. Each result is
+//! this thread's CPU time in the best round.
 
 use std::error::Error;
 use std::time::Duration;
@@ -13,10 +13,10 @@ use machine::vm_replay::Header;
 use machine::{LogSegment, Machine, Replicated, RunOutcome, StartState, greeting};
 
 const ROUNDS: usize = 9;
-/// Instructions in a turn, and in a part of the log: 10 ms or so.
+/// Instructions per round, and per log segment (about 10 ms).
 const ROUND_TICKS: u64 = 300_000_000;
 const SEGMENT_TICKS: u64 = 5_000_000;
-/// Instructions between two looks at what the guest gave out.
+/// Instructions between checks for guest output.
 const SLICE: u64 = 200_000;
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -93,7 +93,7 @@ fn follow(
     Ok(())
 }
 
-/// Seconds of processor time.
+/// Returns the CPU time that `action` takes, in seconds.
 fn time(action: impl FnOnce() -> Result<(), Box<dyn Error>>) -> Result<f64, Box<dyn Error>> {
     let now = || -> Result<f64, Box<dyn Error>> {
         let schedstat = std::fs::read_to_string("/proc/thread-self/schedstat")?;
@@ -114,7 +114,7 @@ fn machine(ram: Ram, start: StartState) -> Result<(Machine, Replicated), Box<dyn
     Ok((machine.build()?, replicated))
 }
 
-/// A guest that computes, and changes memory all over.
+/// Loads a guest that computes and writes to scattered addresses.
 fn load() -> Result<(Ram, StartState), Box<dyn Error>> {
     let mut code = CodeAssembler::new(64)?;
     let mut again = code.create_label();

@@ -1,4 +1,4 @@
-//! Which engine to take on this host.
+//! Engine selection.
 
 use std::fmt;
 
@@ -7,27 +7,27 @@ use crate::probe::{Probe, known_emulation};
 /// The engine that a user asks for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum EngineChoice {
-    /// KVM where it is real hardware virtualization, else our own.
+    /// KVM if it is backed by hardware virtualization, otherwise the emulator.
     #[default]
     Auto,
-    /// Our own engine.
+    /// The emulator, `x86-dbt`.
     Dbt,
     /// KVM, even if it is slow.
     Kvm,
 }
 
-/// The engine to take, and why.
+/// The selected engine and the reason for selecting it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Decision {
-    /// Whether it is KVM; else our own.
+    /// `true` for KVM, `false` for the emulator.
     pub kvm: bool,
-    /// One line for the user.
+    /// A one-line explanation for the user.
     pub reason: String,
 }
 
 impl EngineChoice {
-    /// Decides. For [`Auto`](Self::Auto) on a processor with virtualization, this tries KVM for
-    /// some milliseconds.
+    /// Selects an engine. On a host with VMX or SVM, [`Auto`](Self::Auto) probes KVM for a few
+    /// milliseconds.
     #[must_use]
     pub fn decide(self) -> Decision {
         let known = match self {

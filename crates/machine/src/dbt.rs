@@ -1,4 +1,4 @@
-//! The `dbt` engine: our own processor over the board's devices, in the board's virtual time.
+//! The `dbt` engine: emulated vCPUs that run against the board's devices in virtual time.
 
 mod native;
 mod pretranslate;
@@ -28,70 +28,70 @@ pub use native_programs::{
 pub use pretranslate::HotCode;
 pub use threads::ThreadsError;
 
-/// A virtual machine with processors of ours.
+/// An engine that emulates its vCPUs with `x86-dbt`.
 #[derive(Debug)]
 pub struct DbtEngine {
     pub(crate) processors: VcpuSet,
-    /// What processors are made of.
+    /// CPUID template for new vCPUs.
     cpuid: Cpuid,
     pub(crate) pinned: x86_dbt::Ram,
     translate_after: Option<Option<u32>>,
-    /// Processors that have translated code of a guest that is still to come.
+    /// Standby vCPUs with pre-translated code, used by the next restore.
     ahead: Option<Vec<Cpu>>,
     ram: GuestMemoryMmap,
     idling: IdleTime,
     started: Instant,
-    /// Host time spent executing, sleep left out.
+    /// Host time spent executing, excluding idle time.
     pub(crate) busy: Duration,
-    /// How long the guest has slept of the sleep that it is in, when a run is recorded.
+    /// Host time already slept in the current idle period of a recorded run.
     slept: Duration,
-    /// What has user code run on the host's processor, if that is wanted.
+    /// Native execution of guest user-mode code, if enabled.
     direct: Option<NativePrograms>,
-    /// The threads of the processors, if each has its own.
+    /// vCPU threads, if the vCPUs run in parallel.
     workers: Option<Workers>,
 }
 
-/// How much of the processor guests are told of.
+/// The CPU features advertised to the guest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CpuModel {
-    /// What costs a guest nothing to ignore.
+    /// Features that cost a guest nothing if it ignores them.
     #[default]
     Default,
-    /// All that is implemented.
+    /// All implemented features.
     Max,
-    /// All that is implemented, of a processor that follows Intel's rules where AMD's differ.
+    /// All implemented features, with Intel's behaviour where it differs from AMD's.
     MaxIntel,
-    /// All that is implemented but x2APIC mode; the board is built without it, too.
+    /// All implemented features except x2APIC, which the board also omits.
     MaxXapic,
 }
 
-/// Why a machine cannot have x86-64-v3.
+/// An error enabling x86-64-v3.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum V3Error {
-    /// The host's processor does not have it.
+    /// The host CPU lacks x86-64-v3.
     #[error(transparent)]
     Host(#[from] x86_dbt::LacksV3),
-    /// The host does not let the processor run.
+    /// The vCPUs cannot be created.
     #[error(transparent)]
     Engine(#[from] EngineError),
 }
 
-/// How a halted guest's time passes.
+/// How the guest clock advances while the guest is halted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum IdleTime {
-    /// At once, so that a run depends on nothing but what it starts from.
+    /// Skip idle time, which makes the run deterministic.
     #[default]
     AtOnce,
-    /// Until the host's clock says the same: at once for a guest that has been slow, a little
-    /// slower for a fast one.
+    /// Track the host clock: skip idle time if the guest is behind, and stretch it slightly if the
+    /// guest is ahead.
     CatchUp,
-    /// As the host's, however late the guest is: for guests that others talk to, and devices that
-    /// live in the host's time.
+    /// Sleep in real time even if the guest is behind. Suits guests with external clients or
+    /// real-time devices.
     WithHost,
 }
 
-/// How far a guest ran without sleeping.
+/// The guest's state after running one slice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SliceOutcome {
     Runnable,
@@ -99,7 +99,7 @@ pub(crate) enum SliceOutcome {
     Ended(Stop),
 }
 
-/// What a run cost, of all processors together.
+/// Execution statistics, summed over all vCPUs.
 #[derive(Clone, Copy, Debug)]
 pub struct DbtCost {
     /// Instructions retired.
@@ -115,11 +115,11 @@ pub struct DbtCost {
 }
 
 impl DbtEngine {
-    /// Creates one processor over `ram`, in `start`.
+    /// Creates an engine with one vCPU in state `start`.
     ///
     /// # Errors
     ///
-    /// When the guest's memory cannot be pinned, or the host refuses executable memory.
+    /// If guest memory cannot be pinned, or executable memory cannot be allocated.
     pub fn new(
         ram: &GuestMemoryMmap,
         start: &StartState,
@@ -129,8 +129,8 @@ impl DbtEngine {
         Self::with_processors(1, ram, start, chipset, model)
     }
 
-    /// Creates so many processors, of which the first is in `start` and the others wait for INIT
-    /// and start-up messages. The board must have as many.
+    /// Creates an engine with `count` vCPUs. The BSP begins in `start`; the APs wait for INIT and
+    /// SIPI. The board must have the same vCPU count.
     ///
     /// # Errors
     ///
@@ -138,7 +138,7 @@ impl DbtEngine {
     ///
     /// # Panics
     ///
-    /// Without any processor.
+    /// If `count` is zero.
     pub fn with_processors(
         count: u8,
         ram: &GuestMemoryMmap,
@@ -175,57 +175,57 @@ impl DbtEngine {
         })
     }
 
-    /// The same machine, before it runs, with SVM in its processors: the guest can run guests of
-    /// its own. Not where they follow Intel's rules.
+    /// Enables SVM for nested guests; not available with Intel CPU models. Call before the first
+    /// run.
     ///
     /// # Errors
     ///
-    /// When the host refuses executable memory.
+    /// If executable memory cannot be allocated.
     pub fn with_svm(self) -> Result<Self, EngineError> {
         let cpuid = self.cpuid.clone().with_svm();
         self.with_cpuid(cpuid)
     }
 
-    /// The same machine, before it runs, with VMX in its processors, which follow Intel's rules
-    /// then: the guest can run guests of its own.
+    /// Enables VMX for nested guests and switches the vCPUs to Intel's behaviour. Call before the
+    /// first run.
     ///
     /// # Errors
     ///
-    /// When the host refuses executable memory.
+    /// If executable memory cannot be allocated.
     pub fn with_vmx(self) -> Result<Self, EngineError> {
         let count = u8::try_from(self.processors.cpus().count()).expect("eight at most");
         let cpuid = Cpuid::new(Vendor::Intel, self.cpuid.features(), TSC_HZ);
         self.with_cpuid(cpuid.with_processors(count).with_vmx())
     }
 
-    /// The same machine, before it runs, with all of x86-64-v3 in its processors: AVX2, BMI, FMA
-    /// and what else that names. It can only be restored on a host that has them, too.
+    /// Enables x86-64-v3 (AVX2, BMI, FMA and others). Snapshots then restore only on hosts with
+    /// these features. Call before the first run.
     ///
     /// # Errors
     ///
-    /// [`V3Error`] where the host has not.
+    /// [`V3Error`] if the host lacks them.
     pub fn with_x86_64_v3(self) -> Result<Self, V3Error> {
         let cpuid = self.cpuid.clone().with_x86_64_v3()?;
         Ok(self.with_cpuid(cpuid)?)
     }
 
-    /// The same machine, before it runs, with programs that compute for long directly on the host's
-    /// processor: each `after` so many instructions, 0 for all at once. Their code then runs in
-    /// sandboxed processes of the host; see [`user_stubs`](crate::user_stubs). Time is no longer
-    /// counted in instructions, and no run repeats.
+    /// Enables native execution: after `after` instructions (0: immediately), a CPU-bound guest
+    /// program moves to a sandboxed host process; see [`user_stubs`](crate::user_stubs). Time is
+    /// then no longer counted in instructions, so runs are not deterministic. Call before the first
+    /// run.
     ///
-    /// The guest's memory must be in [files](guest_boot::kernel::allocate_shared_ram).
+    /// Guest memory must be [file-backed](guest_boot::kernel::allocate_shared_ram).
     ///
     /// # Errors
     ///
-    /// [`DirectError`] says what the machine or the host has not.
+    /// [`DirectError`] names the requirement that the machine or host does not meet.
     pub fn with_direct(mut self, after: u64) -> Result<Self, DirectError> {
         let plan = NativeConfig {
             memory: self.ram.clone(),
             has_v3: self.processors.bootstrap().vector_state().is_some(),
             after,
         };
-        // What the host refuses, it refuses now.
+        // Set up eagerly, so that an unsuitable host is reported here.
         let direct = plan.make(true)?;
         match &mut self.workers {
             Some(workers) => workers.run_natively(plan, direct),
@@ -235,30 +235,29 @@ impl DbtEngine {
         Ok(self)
     }
 
-    /// What all processors have run natively, if that is [wanted](Self::with_direct).
+    /// Native execution counters of all vCPUs, if it is [enabled](Self::with_direct).
     #[must_use]
     pub fn direct_counters(&self) -> Option<&DirectCounters> {
         let own = self.direct.as_ref().map(NativePrograms::counters);
         own.or_else(|| self.workers.as_ref()?.counters())
     }
 
-    /// Has the next `stretches` of user code that run [directly](Self::with_direct) run again by
-    /// our own processor, each from a checkpoint, and compares how both end: for tests, as it takes
-    /// many times as long.
+    /// Verifies the next `stretches` intervals of [native execution](Self::with_direct) by
+    /// emulating each from a checkpoint and comparing the results. Many times slower; for tests.
     pub fn check_direct(&mut self, stretches: u64) {
         if let Some(direct) = &mut self.direct {
             direct.check(stretches);
         }
     }
 
-    /// What has come of [that](Self::check_direct).
+    /// The results of [`check_direct`](Self::check_direct).
     #[must_use]
     pub fn direct_checks(&self) -> Option<&DirectChecks> {
         self.direct.as_ref().and_then(|direct| direct.checks())
     }
 
-    /// Has code be compared with memory when the guest maps it, for devices that write there
-    /// without telling the board: those of other processes, or of the host.
+    /// Revalidates translated code against memory whenever the guest maps it. Required for host or
+    /// out-of-process devices, whose DMA bypasses the board.
     pub fn expect_outside_writes(&mut self) {
         self.pinned = self.pinned.clone().with_outside_writes();
         for cpu in self.processors.cpus_mut() {
@@ -266,7 +265,7 @@ impl DbtEngine {
         }
     }
 
-    /// What its guests are told of their processors.
+    /// The CPUID that the guest sees.
     pub(crate) fn cpuid(&self) -> &Cpuid {
         &self.cpuid
     }
@@ -282,7 +281,7 @@ impl DbtEngine {
         Ok(self)
     }
 
-    /// As many processors as there are, before their first instruction.
+    /// Creates a full set of vCPUs in their reset state.
     fn new_cpus(&self) -> Result<Vec<Cpu>, EngineError> {
         let count = u8::try_from(self.processors.cpus().count()).expect("eight at most");
         cpus(count, &self.cpuid, &self.pinned)
@@ -294,7 +293,7 @@ impl DbtEngine {
         self.processors.cpus().map(Cpu::system_calls).sum()
     }
 
-    /// What guests of the guest have cost it so far.
+    /// Statistics of nested SVM guests.
     #[must_use]
     pub fn svm_cost(&self) -> SvmCounters {
         let mut all = SvmCounters::default();
@@ -310,7 +309,7 @@ impl DbtEngine {
         self.processors.set_translation(after);
     }
 
-    /// Goes on with saved processors. Memory must be what it was then.
+    /// Restores the vCPUs. Guest memory must already be restored.
     pub(crate) fn restore(&mut self, saved: &[SavedVcpu]) -> Result<(), MachineStateError> {
         let own = self.processors.cpus().count();
         if own != saved.len() {
@@ -320,7 +319,7 @@ impl DbtEngine {
         let restored = match self.ahead.take() {
             Some(ahead) => self.processors.restore(ahead, saved),
             None if self.processors.have_decoded_nothing() => self.processors.go_back(saved, None),
-            // New ones: the old have translated code that is no longer in memory.
+            // Replace the vCPUs, because their code caches are stale.
             None => self.processors.restore(self.new_cpus()?, saved),
         };
         restored.map_err(|(number, source)| MachineStateError::Processor { number, source })?;
@@ -336,7 +335,7 @@ impl DbtEngine {
         Ok(())
     }
 
-    /// How a halted guest's time passes; [`IdleTime::CatchUp`] unless set.
+    /// Sets the idle time policy. Default: [`IdleTime::CatchUp`].
     pub fn set_idle_time(&mut self, time: IdleTime) {
         self.idling = time;
     }
@@ -345,46 +344,45 @@ impl DbtEngine {
         self.idling
     }
 
-    /// Lets a halted guest's time pass at once instead of the host's, so that a run depends on
-    /// nothing but what it starts from.
+    /// Makes runs deterministic by selecting [`IdleTime::AtOnce`].
     pub fn make_repeatable(&mut self) {
         self.set_idle_time(IdleTime::AtOnce);
     }
 
-    /// Sets how long the processors' turns are, where there are several. A run is repeated by the
-    /// same turns.
+    /// Sets the time slice schedule for multiple vCPUs. Reproducing a run requires the same
+    /// schedule.
     pub fn set_turns(&mut self, turns: Turns) {
         self.processors.turns = turns;
     }
 
-    /// How long turns are.
+    /// The time slice schedule.
     #[must_use]
     pub fn turns(&self) -> &Turns {
         &self.processors.turns
     }
 
-    /// Notes where turns end from now on, or no more.
+    /// Starts or stops recording vCPU switches.
     pub fn note_switches(&mut self, notes: bool) {
         self.processors.switches = notes.then(Vec::new);
     }
 
-    /// Where turns have ended since the last call, if that is [noted](Self::note_switches).
+    /// Returns the vCPU switches [recorded](Self::note_switches) since the last call.
     pub fn take_switches(&mut self) -> Vec<Switch> {
         let switches = self.processors.switches.as_mut();
         switches.map(std::mem::take).unwrap_or_default()
     }
 
-    /// The first processor, for debuggers.
+    /// The BSP, for debuggers.
     pub fn processor(&mut self) -> &mut Cpu {
         self.processors.bootstrap()
     }
 
-    /// All processors, for debuggers.
+    /// All vCPUs, for debuggers.
     pub fn all_processors(&mut self) -> impl ExactSizeIterator<Item = &mut Cpu> {
         self.processors.cpus_mut()
     }
 
-    /// Which processor came to the latest breakpoint or watchpoint.
+    /// The index of the vCPU that hit the latest breakpoint or watchpoint.
     #[must_use]
     pub fn stopped_processor(&self) -> usize {
         self.processors.stopped()
@@ -395,36 +393,35 @@ impl DbtEngine {
         &self.ram
     }
 
-    /// Lets `time` pass for the guest beside what the host's clock has: that for which it was no
-    /// machine, but a file. While it sleeps, hours of it pass in a moment; while it runs, it
-    /// catches up slowly. A repeatable engine takes no notice.
+    /// Adds `time`, such as a snapshot's age, to the clock that the guest catches up with. An idle
+    /// guest covers hours almost immediately; a busy one catches up slowly. Has no effect on a
+    /// deterministic engine.
     pub fn let_pass(&mut self, time: Duration) {
         self.started = self.started.checked_sub(time).unwrap_or(self.started);
     }
 
-    /// Time stood still for the guest until now, as under a debugger: it has not fallen behind.
+    /// Resumes after a pause, such as a debugger stop, without making the guest catch up.
     pub fn resume(&mut self, board: &Board) {
         self.set_clock(board.now());
     }
 
-    /// The guest's clock says so many nanoseconds now, and the host's is compared with it from here
-    /// on.
+    /// Maps the current host time to guest time `ns`.
     pub(crate) fn set_clock(&mut self, ns: u64) {
         let now = Instant::now();
         self.started = now.checked_sub(Duration::from_nanos(ns)).unwrap_or(now);
     }
 
-    /// Lets a halted guest's time pass as the host's does, however late the guest is: for devices
-    /// that live in the host's time, and would seem slow to a guest that catches up.
+    /// Selects [`IdleTime::WithHost`], for real-time devices that would seem slow to a guest whose
+    /// clock is catching up.
     pub fn idle_with_host(&mut self) {
         self.set_idle_time(IdleTime::WithHost);
     }
 
-    /// A number that two machines in different states hardly share: registers, and all of memory.
+    /// Returns a hash of the vCPU registers and all guest memory.
     ///
     /// # Errors
     ///
-    /// When memory has no host address.
+    /// If memory has no host address.
     #[cfg(feature = "replay")]
     pub fn digest(&self) -> Result<u64, EngineError> {
         let mut digest = vm_replay::Digest::new();
@@ -447,12 +444,12 @@ impl DbtEngine {
         Ok(digest.finish())
     }
 
-    /// Sets the observer of the first processor's page tables.
+    /// Sets the observer of the BSP's page tables.
     pub fn observe_paging(&mut self, observer: Box<dyn PagingObserver>) {
         self.processors.bootstrap().observe_paging(observer);
     }
 
-    /// What the guest has cost so far.
+    /// Execution statistics so far.
     #[must_use]
     pub fn cost(&self) -> DbtCost {
         let mut cost = DbtCost {
@@ -476,7 +473,7 @@ fn cpus(count: u8, cpuid: &Cpuid, ram: &x86_dbt::Ram) -> Result<Vec<Cpu>, Engine
     cpus.map_err(EngineError::Stubs)
 }
 
-/// What the machine can support.
+/// The features of `model` that `chipset` supports.
 fn features(chipset: Chipset, model: CpuModel) -> Features {
     let all = match model {
         CpuModel::Default => Features::DEFAULT,
@@ -496,7 +493,7 @@ fn features(chipset: Chipset, model: CpuModel) -> Features {
     }
 }
 
-/// `reset`, with what the entry protocol asks for.
+/// Applies the boot protocol's entry state to the `reset` state.
 fn state(start: &StartState, reset: &State) -> State {
     let mut state = reset.clone();
     let data = segment(start.data);

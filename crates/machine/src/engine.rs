@@ -1,4 +1,4 @@
-//! Engines: what runs the guest's instructions over a board.
+//! Engines: the backends that execute vCPUs.
 
 mod common;
 
@@ -21,11 +21,11 @@ pub(crate) use common::{DBT, KVM};
 /// An engine with its guest loaded.
 #[derive(Debug)]
 pub enum Engine {
-    /// Our own processor: needs no virtualization hardware.
+    /// The emulator, which needs no hardware virtualization.
     Dbt(Box<DbtEngine>),
     /// The host's KVM.
     Kvm(Box<KvmEngine>),
-    /// Our own processor twice, translating and interpreting, compared as they go.
+    /// The emulator's translator, checked against its interpreter.
     Lockstep(Box<Lockstep>),
 }
 
@@ -34,7 +34,7 @@ impl Engine {
     ///
     /// # Errors
     ///
-    /// When the engine cannot run the guest any further.
+    /// If the engine fails.
     pub fn run(&mut self, board: &mut Board, limit: Duration) -> Result<Stop, EngineError> {
         match self {
             Self::Dbt(engine) => Ok(engine.run(board, limit)),
@@ -43,23 +43,21 @@ impl Engine {
         }
     }
 
-    /// A copy of the whole machine, which can be restored on either engine. The guest does not
-    /// notice, and continues here.
+    /// Takes a snapshot that either engine can restore. The guest is unaffected.
     ///
     /// # Errors
     ///
-    /// Names a device that cannot be saved, or what another engine could not have. KVM's machines
-    /// must have been made [portable](KvmEngine::portable).
+    /// If a device cannot be saved, or the state is not portable between engines. A KVM engine must
+    /// have been created with [`KvmEngine::portable`].
     pub fn save(&mut self, board: &mut Board) -> Result<SavedMachine, MachineStateError> {
         SavedMachine::take(self, board)
     }
 
-    /// Writes the machine to a file, as [`SavedMachine::write`] does, without a copy of its memory:
-    /// it takes a few MiB, however large the guest is.
+    /// Like [`SavedMachine::write`], but streams guest memory through a buffer of a few MiB.
     ///
     /// # Errors
     ///
-    /// As [`save`](Self::save), and what the host says.
+    /// As [`save`](Self::save), or if writing fails.
     pub fn save_to<W: Write>(
         &mut self,
         board: &mut Board,
@@ -70,13 +68,13 @@ impl Engine {
         saved.write_with_ram(self.guest_ram()?, out, program)
     }
 
-    /// Goes on from a saved machine, whichever engine it was saved on. The two must have been built
-    /// alike. One that was [opened](SavedMachine::open) is read from its file.
+    /// Restores a snapshot from either engine. The machine configurations must match. An
+    /// [opened](SavedMachine::open) snapshot is streamed from its file.
     ///
     /// # Errors
     ///
-    /// Names what differs, what is not valid, or what this engine cannot have. Neither is of use
-    /// then.
+    /// If the snapshot is invalid, does not match or is unsupported by this engine. The engine and
+    /// board are then unusable.
     pub fn restore<M: KeptMemory>(
         &mut self,
         board: &mut Board,
@@ -85,16 +83,15 @@ impl Engine {
         saved.restore_into(self, board)
     }
 
-    /// Lets time pass for the guest that it was not there for, such as that since it was
-    /// [saved](SavedMachine::saved_at): see [`DbtEngine::let_pass`]. On KVM a guest's clock goes on
-    /// from where it was.
+    /// Makes the guest catch up on `time`, such as the time since it was
+    /// [saved](SavedMachine::saved_at); see [`DbtEngine::let_pass`]. Has no effect on KVM.
     pub fn let_pass(&mut self, time: Duration) {
         if let Self::Dbt(engine) = self {
             engine.let_pass(time);
         }
     }
 
-    /// The same without memory, which is copied separately.
+    /// Saves vCPU and device state, without guest memory.
     ///
     /// # Errors
     ///
@@ -103,7 +100,7 @@ impl Engine {
         MachineEngine::save_state(self, board)
     }
 
-    /// Goes on from a state, over memory that is what it was then.
+    /// Restores vCPU and device state. Guest memory must already be restored.
     ///
     /// # Errors
     ///
@@ -174,7 +171,7 @@ impl MachineEngine for Engine {
         if let Self::Dbt(engine) = self {
             return engine.translate_ahead(code, max_blocks);
         }
-        // Nothing is translated.
+        // The other engines do not pre-translate.
         *code = HotCode::default();
         Ok(0)
     }
@@ -215,5 +212,5 @@ impl MachineEngine for Engine {
     }
 }
 
-/// On KVM a run takes longer to begin than on our own processor.
+/// Longer than the emulator's slice, because starting a KVM run costs more.
 const KVM_SLICE: Duration = Duration::from_millis(20);

@@ -1,7 +1,7 @@
-//! The `kvm` engine: virtual processors of the host's KVM over the board's devices.
+//! The `kvm` engine: KVM vCPUs with the board's devices.
 //!
-//! Time is the host's monotonic clock. With an in-kernel interrupt controller the 8259A, 8254 and
-//! APICs are KVM's and the board supplies the rest; without one, everything is the board's.
+//! Guest time follows the host's monotonic clock. With the in-kernel irqchip, KVM emulates the PIC,
+//! PIT and APICs; otherwise the board emulates every device.
 
 mod clusters;
 mod error;
@@ -36,45 +36,45 @@ use portable::PortableState;
 use ticker::Ticker;
 use vcpu_threads::VcpuThreads;
 
-/// Whose interrupt controllers and timer the guest sees.
+/// Where the irqchip and PIT are emulated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Controllers {
-    /// KVM's: fast, and not the board's.
+    /// In the kernel, by KVM, which is faster.
     Kernel,
-    /// The board's.
+    /// In user space, by the board.
     Board,
 }
 
-/// A virtual machine of the host's KVM.
+/// An engine that runs its vCPUs on the host's KVM.
 pub struct KvmEngine {
-    /// They leave the virtual machine before it goes.
+    /// Threads of the secondary vCPUs; dropped before `vm`.
     others: Option<VcpuThreads>,
     vcpu: VcpuFd,
     vm: VmFd,
     controllers: Controllers,
-    /// A time of the guest's in nanoseconds, and when that was.
+    /// A guest time in nanoseconds, and the corresponding host instant.
     started: (u64, Instant),
     lines: u32,
-    /// HLT was executed, and the board's controllers have had nothing since.
+    /// The vCPU executed HLT and waits for the user-space irqchip.
     halted: bool,
-    /// Of a machine that can be saved.
+    /// Present if the VM supports snapshots.
     portable: Option<Box<PortableState>>,
-    /// Of a machine whose exits are handled together.
+    /// Present if exit clustering is enabled.
     clusters: Option<Box<Clusters>>,
-    /// Exits to devices.
+    /// Number of PIO and MMIO exits.
     accesses: u64,
     // Keeps the guest's memory mapped as long as the virtual machine uses it.
     ram: Ram,
 }
 
-/// Why the processor has left the guest.
+/// The result of one `KVM_RUN`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ExitOutcome {
-    /// A signal came, or KVM was told not to enter.
+    /// A signal arrived, or `immediate_exit` was set.
     Interrupted,
-    /// For something that is answered now.
+    /// The exit was handled, and the vCPU can re-enter the guest.
     Handled,
-    /// For good.
+    /// The guest terminated.
     Stopped(Stop),
 }
 
@@ -87,14 +87,14 @@ impl fmt::Debug for KvmEngine {
 }
 
 impl KvmEngine {
-    /// Creates the virtual machine over `ram` with its processor in `start`.
+    /// Creates a VM with one vCPU in state `start`.
     ///
-    /// `controllers` is what is wanted: [`Chipset::Legacy`] and a KVM without interrupt controllers
-    /// always get the board's.
+    /// `controllers` is a preference: [`Chipset::Legacy`], and a KVM without an in-kernel irqchip,
+    /// always use the board's.
     ///
     /// # Errors
     ///
-    /// When `/dev/kvm` cannot be opened or refuses a step.
+    /// If `/dev/kvm` cannot be opened or an ioctl fails.
     pub fn new(
         ram: &Ram,
         start: &StartState,
@@ -135,12 +135,12 @@ impl KvmEngine {
         })
     }
 
-    /// The same with `count` processors, each on a thread of its own, for a board with as many. The
-    /// guest starts them as on any PC.
+    /// Like [`new`](Self::new), but with `count` vCPUs, one thread each. The board must have the
+    /// same vCPU count. The guest starts the APs with INIT and SIPI.
     ///
     /// # Errors
     ///
-    /// As [`new`](Self::new), and where KVM has no interrupt controllers of its own.
+    /// As [`new`](Self::new), or if KVM has no in-kernel irqchip.
     pub fn with_processors(
         count: u8,
         ram: &Ram,
@@ -177,7 +177,7 @@ impl KvmEngine {
         &self.ram
     }
 
-    /// Whose controllers the guest sees.
+    /// Where the irqchip is emulated.
     #[must_use]
     pub fn controllers(&self) -> Controllers {
         self.controllers
@@ -187,7 +187,7 @@ impl KvmEngine {
     ///
     /// # Errors
     ///
-    /// When KVM cannot run the guest.
+    /// If KVM cannot run the guest.
     pub fn run(&mut self, board: &mut Board, limit: Duration) -> Result<Stop, EngineError> {
         let end = Instant::now() + limit;
         board.set_port_time(0);
@@ -200,7 +200,7 @@ impl KvmEngine {
             self.others = Some(others);
             return stop;
         }
-        // Brings the processor out of the guest often enough for timers and input.
+        // Kick the vCPU periodically to service timers and input.
         let _ticker = Ticker::start(TICK).map_err(EngineError::Signal)?;
         loop {
             board.skip_idle_to(self.now());
@@ -232,7 +232,7 @@ impl KvmEngine {
         time_since(self.started)
     }
 
-    /// The guest's time is `ns` now, and passes as the host's does.
+    /// Maps the current host time to guest time `ns`.
     fn set_clock(&mut self, ns: u64) {
         self.started = (ns, Instant::now());
     }
@@ -247,7 +247,7 @@ impl KvmEngine {
         }
     }
 
-    /// Injects what the board's controllers ask for, or asks to be told when that is possible.
+    /// Injects the user-space irqchip's pending interrupt, or requests an interrupt window.
     fn inject(&mut self, board: &mut Board) -> Result<(), EngineError> {
         let run = self.vcpu.get_kvm_run();
         board.set_task_priority(u8::try_from(run.cr8 & 0xf).expect("four bits"));
@@ -280,7 +280,7 @@ impl KvmEngine {
         Ok(registers.rflags & RFLAGS_IF != 0)
     }
 
-    /// HLT with the board's controllers: waits for the next deadline, a tick at most.
+    /// Emulates HLT: sleeps until the next device deadline, for one tick at most.
     fn sleep(&self, board: &Board) {
         let left = board.next_deadline().map_or(TICK, |at| {
             Duration::from_nanos(at.saturating_sub(self.now()))
@@ -289,7 +289,7 @@ impl KvmEngine {
     }
 }
 
-/// Passes interrupt messages to KVM's local APICs.
+/// Forwards pending MSIs to the in-kernel local APICs.
 fn signal_msis(vm: &VmFd, board: &mut Board) -> Result<(), EngineError> {
     for message in board.take_messages() {
         let [a, b, c, d, e, f, g, h] = message.address.to_le_bytes();
@@ -305,10 +305,10 @@ fn signal_msis(vm: &VmFd, board: &mut Board) -> Result<(), EngineError> {
     Ok(())
 }
 
-/// Passes interrupt lines that have changed since they were `known` to KVM's controllers. KVM
-/// routes each to the 8259A and to the I/O APIC.
+/// Forwards the IRQ levels that differ from `known` to KVM, which routes them to the PIC and I/O
+/// APIC.
 fn update_irq_lines(vm: &VmFd, known: &mut u32, lines: u32) -> Result<(), EngineError> {
-    // The timer is KVM's own.
+    // The in-kernel PIT drives IRQ 0.
     let lines = lines & !1;
     let changed = *known ^ lines;
     for irq in (0..24u32).filter(|irq| changed & 1 << irq != 0) {
@@ -320,7 +320,7 @@ fn update_irq_lines(vm: &VmFd, known: &mut u32, lines: u32) -> Result<(), Engine
     Ok(())
 }
 
-/// Whether something waits that ends HLT whatever the guest has masked.
+/// Whether an NMI is pending, which ends HLT regardless of RFLAGS.IF.
 fn board_has_nmi(board: &Board) -> bool {
     board.chipset() == Chipset::Acpi && board.lapic(0).has_nmi()
 }
@@ -343,7 +343,7 @@ fn failed(step: &'static str) -> impl Fn(kvm_ioctls::Error) -> EngineError {
     move |source| EngineError::Kvm { step, source }
 }
 
-/// The time in nanoseconds, of a clock that had `ns` at a moment.
+/// The current value of a clock that read `ns` at instant `at`.
 fn time_since((ns, at): (u64, Instant)) -> u64 {
     ns.saturating_add(nanoseconds(at.elapsed()))
 }
@@ -353,8 +353,8 @@ fn nanoseconds(duration: Duration) -> u64 {
 }
 
 const TICK: Duration = Duration::from_millis(4);
-/// A page and three more that Intel processors without "unrestricted guest" need, where no memory
-/// is: below the largest ROM (KVM API, 4.36 and 4.40).
+/// The identity map (one page) and TSS (three) for Intel CPUs without "unrestricted guest". They
+/// lie in unused space below the largest ROM (KVM API, 4.36 and 4.40).
 const IDENTITY_MAP: u64 = 0xfeff_c000;
 const TSS_ADDRESS: usize = 0xfeff_d000;
 const RFLAGS_IF: u64 = 1 << 9;

@@ -1,5 +1,4 @@
-//! Two machines of our own processor side by side, one translating and one interpreting, compared
-//! as they go.
+//! Differential execution of the translator against the interpreter.
 
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
@@ -12,8 +11,8 @@ use crate::dbt::DbtEngine;
 use crate::memory::{CHUNK, chunk};
 use crate::stop::{EngineError, Stop};
 
-/// The machine that translates; beside it the same machine, interpreting. No time passes while the
-/// guest is idle.
+/// Runs a translating and an interpreting copy of a machine and compares their state. Idle time is
+/// skipped.
 #[derive(Debug)]
 pub struct Lockstep {
     subject: Instance,
@@ -32,8 +31,7 @@ struct Instance {
     ram: GuestMemoryMmap,
 }
 
-/// The lengths of runs between comparisons: irregular, so that every place in a block becomes an
-/// end.
+/// Random instruction counts between comparisons, so that runs end at every offset in a block.
 #[derive(Debug)]
 struct BudgetRng(u64);
 
@@ -48,8 +46,8 @@ impl BudgetRng {
 }
 
 impl Lockstep {
-    /// Two machines in the same state: `subject` over its board, which `run` takes, and `reference`
-    /// over `board`.
+    /// Pairs two machines in identical states. `reference` uses `board`; `subject` uses the board
+    /// passed to `run`.
     #[must_use]
     pub fn new(
         subject: (DbtEngine, GuestMemoryMmap),
@@ -110,7 +108,7 @@ impl Lockstep {
         }
     }
 
-    /// Lets a halted guest's time pass at once; `false` if nothing will ever wake it.
+    /// Skips idle time on both machines. Returns `false` if nothing can wake the guest.
     fn skip_idle(&mut self, board: &mut Board) -> bool {
         let (subject, reference) = (&self.subject.engine, &self.reference.engine);
         subject.processors.skip_idle(board) && reference.processors.skip_idle(&mut self.board)

@@ -1,4 +1,4 @@
-//! A whole machine as one value: for tests and programs that boot a kernel and talk to it.
+//! A complete VM as one value, for programs that boot a kernel and interact with it.
 
 mod builder;
 mod checkpoint;
@@ -29,22 +29,21 @@ pub use running::{Running, RunningError};
 pub use steps::Progress;
 pub use unfinished::{Reason, Unfinished};
 
-/// A PC with its guest: processors, memory, devices, and what it has printed.
+/// A virtual PC: vCPUs, memory, devices and console output.
 ///
-/// Unless it is [built](MachineBuilder::time) otherwise, a run repeats to the instruction: idle
-/// time passes at once, the clock starts at the year 2000 and random numbers at a seed. So what is
-/// done between two calls of [`run_until`](Self::run_until) comes to the guest at the same point of
-/// each run.
+/// By [default](MachineBuilder::time), runs are deterministic: idle time is skipped, the clock
+/// starts in the year 2000 and the RNG has a fixed seed. Input sent between calls of
+/// [`run_until`](Self::run_until) therefore reaches the guest at the same instruction in every run.
 ///
-/// A `Machine` runs on our own processor. `Machine<Engine>` is one whose
-/// [engine](MachineBuilder::engine) is chosen when it is built.
+/// `Machine` uses the emulator. `Machine<Engine>` uses the [engine](MachineBuilder::engine)
+/// selected when it is built.
 #[derive(Debug)]
 pub struct Machine<E = DbtEngine> {
     engine: E,
     board: Board,
     ram: Ram,
     output: ConsoleLog,
-    /// How much of the output was waited for already.
+    /// Console offset at which the next search starts.
     read: usize,
     ended: Option<Stop>,
     /// Why the engine cannot continue.
@@ -55,21 +54,20 @@ pub struct Machine<E = DbtEngine> {
 }
 
 impl Machine {
-    /// Describes a machine that starts `kernel`.
+    /// Returns a builder for a machine that boots `kernel`.
     #[must_use]
     pub fn builder(kernel: KernelImage) -> MachineBuilder {
         MachineBuilder::new(Guest::Kernel(kernel))
     }
 
-    /// Describes a machine whose guest is in `ram` already, by a [`Loader`](crate::kernel::Loader)
-    /// or from a [saved machine](crate::SavedMachine::allocate_ram), and begins in `start`.
+    /// Returns a builder for a machine that starts in state `start` with existing `ram`, from a
+    /// [`Loader`](crate::kernel::Loader) or a [snapshot](crate::SavedMachine::allocate_ram).
     #[must_use]
     pub fn loaded(ram: Ram, start: StartState) -> MachineBuilder {
         MachineBuilder::new(Guest::Loaded(ram, start))
     }
 
-    /// A machine of an engine and its board, for programs that have put those together by hand. Its
-    /// console is where the board has it.
+    /// Wraps an existing engine and board. Output goes to the board's console and is not captured.
     #[must_use]
     pub fn of_parts(engine: DbtEngine, board: Board) -> Self {
         let ram = engine.ram().clone();
@@ -88,11 +86,12 @@ impl Machine {
 }
 
 impl<E: MachineEngine> Machine<E> {
-    /// Runs until the guest prints `text`, after what was waited for before.
+    /// Runs until the guest prints `text`. The search starts after the previous match.
     ///
     /// # Errors
     ///
-    /// When the guest ends without, or the time is up: with its last lines.
+    /// If the guest terminates or the time limit expires first. The error includes the last console
+    /// lines.
     pub fn run_until(&mut self, text: &str) -> Result<(), Unfinished> {
         let mut wanted = TextSearch::new(text, self.read);
         let mut ended = None;
@@ -104,16 +103,16 @@ impl<E: MachineEngine> Machine<E> {
             if let Some(reason) = ended {
                 return Err(self.unfinished(text, reason));
             }
-            // What it prints last may be it.
+            // Search once more after a stop: the final output may contain the text.
             ended = self.run_slice();
         }
     }
 
-    /// Runs until the guest ends, and answers how.
+    /// Runs until the guest terminates, and returns the reason.
     ///
     /// # Errors
     ///
-    /// When the time is up: with its last lines.
+    /// If the time limit expires or the engine fails. The error includes the last console lines.
     pub fn run_to_end(&mut self) -> Result<Stop, Unfinished> {
         loop {
             match self.run_slice() {
@@ -124,11 +123,11 @@ impl<E: MachineEngine> Machine<E> {
         }
     }
 
-    /// Runs until the guest ends, or for `time` of the host's, which is [`Stop::TimeLimit`].
+    /// Runs until the guest terminates, or returns [`Stop::TimeLimit`] after `time` of host time.
     ///
     /// # Errors
     ///
-    /// When the engine cannot run the guest any further.
+    /// If the engine fails.
     pub fn run(&mut self, time: Duration) -> Result<Stop, EngineError> {
         if let Some(stop) = self.ended {
             return Ok(stop);
@@ -144,24 +143,24 @@ impl<E: MachineEngine> Machine<E> {
         stop
     }
 
-    /// Types on the serial line.
+    /// Sends `text` to the serial console.
     pub fn type_text(&mut self, text: &str) {
         self.board.push_input(text.as_bytes());
     }
 
-    /// All that the guest has printed on the serial line; of more than 64 MiB, the end.
+    /// The serial console's output. Output before the last 64 MiB may have been dropped.
     #[must_use]
     pub fn console(&self) -> String {
         self.output.text()
     }
 
-    /// How the guest has ended, if it has.
+    /// The stop reason, if the guest has terminated.
     #[must_use]
     pub fn ended(&self) -> Option<Stop> {
         self.ended
     }
 
-    /// What the guest wrote to the debug-exit port (0xf4), if it has.
+    /// The value that the guest wrote to the debug-exit port (0xf4), if any.
     #[must_use]
     pub fn exit_code(&self) -> Option<u32> {
         match self.board.outcome() {
@@ -170,8 +169,7 @@ impl<E: MachineEngine> Machine<E> {
         }
     }
 
-    /// Why the engine could not run the guest any further, if [`run_until`](Self::run_until) or its
-    /// kind came to that.
+    /// The engine error that ended [`run_until`](Self::run_until) or a similar method, if any.
     #[must_use]
     pub fn failure(&self) -> Option<&EngineError> {
         self.failure.as_ref()
@@ -183,7 +181,7 @@ impl<E: MachineEngine> Machine<E> {
         &self.board
     }
 
-    /// The devices, to press a button or to do something with one of your own.
+    /// Mutable access to the devices, for example to press the power button.
     pub fn board_mut(&mut self) -> &mut Board {
         &mut self.board
     }
@@ -194,11 +192,11 @@ impl<E: MachineEngine> Machine<E> {
         &self.ram
     }
 
-    /// How much of the host's memory the guest's takes.
+    /// How much guest memory is resident on the host.
     ///
     /// # Errors
     ///
-    /// When the host does not say.
+    /// If the host does not report it.
     pub fn resident_memory(&self) -> io::Result<ResidentMemory> {
         ResidentMemory::of(&self.ram)
     }
@@ -209,20 +207,20 @@ impl<E: MachineEngine> Machine<E> {
         &self.engine
     }
 
-    /// The engine and the devices, for what takes both. Whether the guest has ended, the next run
-    /// finds out anew.
+    /// Borrows the engine and board together. Clears the cached stop reason and failure; the next
+    /// run determines them again.
     pub fn parts_mut(&mut self) -> (&mut E, &mut Board) {
         (self.ended, self.failure) = (None, None);
         (&mut self.engine, &mut self.board)
     }
 
-    /// The engine and the devices, for what a whole machine does not offer.
+    /// Splits the machine into its engine and board.
     #[must_use]
     pub fn into_parts(self) -> (E, Board) {
         (self.engine, self.board)
     }
 
-    /// What the guest prints, to revert it with the machine.
+    /// A handle to the console log, so that it can be rolled back with the machine.
     pub(crate) fn output(&self) -> ConsoleLog {
         self.output.clone()
     }

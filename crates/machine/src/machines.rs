@@ -1,4 +1,4 @@
-//! Several machines on one network, which run in step.
+//! Deterministic simulation of several machines on one network.
 
 mod faults;
 mod history;
@@ -23,12 +23,11 @@ use crate::snapshot::MachineStateError;
 use crate::stop::Stop;
 use node::{Node, StepReport};
 
-/// Machines on one network, with one time for all of them.
+/// A cluster of machines that share a network and a virtual clock.
 ///
-/// Each has an adapter on a port of the [`Lan`], by its number. All run on to the same time, no
-/// further than a frame takes at least from one to another, and then exchange what they have sent.
-/// So a run depends on the guests, the network and its seed alone: not on the host, nor on how many
-/// threads there are.
+/// Machine `n` is attached to port `n` of the [`Lan`]. All machines advance by at most the
+/// network's minimum latency and then exchange frames. A run therefore depends only on the guests,
+/// the network and its seed, not on the host or the thread count.
 ///
 /// ```
 /// use machine::{Machine, Machines, greeting};
@@ -45,36 +44,36 @@ use node::{Node, StepReport};
 pub struct Machines {
     lan: Lan,
     describe: Arc<BuilderFactory>,
-    /// Machine `n` is on thread `n` modulo how many there are.
+    /// Machine `n` runs on thread `n % threads.len()`.
     threads: Vec<Sender<Command>>,
     status: Vec<NodeStatus>,
     outputs: Vec<ConsoleLog>,
-    /// Frames that have not been given to their machines yet.
+    /// Frames not yet handed to their destination.
     in_flight: Vec<Arrival>,
     now: u64,
-    /// Moments that were taken so far.
+    /// Number of checkpoints taken; also the latest checkpoint's ID.
     checkpoints: u64,
 }
 
-/// What is known of a machine between two steps.
+/// A machine's scheduling state between steps, in cluster time.
 #[derive(Clone, Copy, Debug, Default)]
 struct NodeStatus {
-    /// When it next does something by itself.
+    /// Time of the machine's next event.
     next: u64,
     ended: Option<Stop>,
-    /// How much of its output was waited for already.
+    /// Console offset at which the next search starts.
     read: usize,
-    /// Until when it stands still.
+    /// The vCPUs are paused until this time.
     paused_until: u64,
-    /// Until when its clock stands still, too.
+    /// The vCPUs and the guest clock are frozen until this time.
     suspended_until: u64,
-    /// By how much its clock is behind the time of all machines.
+    /// How far the guest clock lags behind cluster time.
     clock_lag: u64,
-    /// How often it was switched on again.
+    /// Number of power cycles.
     restarts: u64,
 }
 
-/// All machines at one time, with the frames between them, to [come back](Machines::go_back) to.
+/// A checkpoint of all machines and in-flight frames, for [`Machines::go_back`].
 #[derive(Clone, Debug)]
 pub struct CommonMoment {
     id: u64,
@@ -85,49 +84,48 @@ pub struct CommonMoment {
 }
 
 impl CommonMoment {
-    /// The time of all machines then, in nanoseconds.
+    /// The checkpoint's cluster time, in nanoseconds.
     #[must_use]
     pub fn now(&self) -> u64 {
         self.now
     }
 
-    /// How many frames were on their way then: each machine has those that will come to it.
+    /// The number of frames in flight. Each is saved with its destination machine.
     #[must_use]
     pub fn frames(&self) -> usize {
         self.frames
     }
 }
 
-/// Why machines cannot be kept, or brought back.
+/// An error saving or restoring machines of a cluster.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CommonMomentError {
-    /// A machine is gone.
+    /// A machine's thread panicked.
     #[error(transparent)]
     Gone(#[from] RunningError),
-    /// A machine cannot.
+    /// A machine cannot be saved or restored.
     #[error("machine {machine}: {source}")]
     State {
-        /// Which.
+        /// The machine's index.
         machine: usize,
-        /// Why.
+        /// The cause.
         source: MachineStateError,
     },
 }
 
-/// Done on the thread of some machines.
+/// A closure that a worker thread applies to its machines.
 type Command = Box<dyn FnOnce(&mut [Node]) + Send>;
-/// What a machine of a number is.
+/// Returns the configuration for a machine index.
 type BuilderFactory = dyn Fn(usize) -> MachineBuilder + Send + Sync;
 
 impl Machines {
-    /// Builds as many machines as the network has ports, on so many `threads`. `describe` gets the
-    /// number of each; its network adapter, and a seed and an address that no other has, come on
-    /// top.
+    /// Builds one machine per network port, spread over `threads` threads. `describe` configures
+    /// each by index; a NIC, a unique MAC address and a unique seed are added.
     ///
     /// # Errors
     ///
-    /// When one cannot be built.
+    /// If a machine cannot be built.
     pub fn new(
         lan: Lan,
         threads: usize,
@@ -176,7 +174,7 @@ impl Machines {
         })
     }
 
-    /// The time of all machines, in nanoseconds.
+    /// The cluster time, in nanoseconds.
     #[must_use]
     pub fn now(&self) -> u64 {
         self.now
@@ -188,7 +186,7 @@ impl Machines {
         &self.lan
     }
 
-    /// The same, to have something go wrong from here on.
+    /// Mutable access to the network, for fault injection.
     pub fn lan_mut(&mut self) -> &mut Lan {
         &mut self.lan
     }
@@ -197,7 +195,7 @@ impl Machines {
     ///
     /// # Errors
     ///
-    /// When a machine's thread has panicked.
+    /// If a machine's thread has panicked.
     pub fn run_to(&mut self, ns: u64) -> Result<(), RunningError> {
         while self.now < ns {
             self.advance(ns)?;
@@ -205,16 +203,17 @@ impl Machines {
         Ok(())
     }
 
-    /// Runs all machines until one of them prints `text`, after what was waited for before, for
-    /// `limit` of their time at most.
+    /// Runs all machines until machine `number` prints `text`, for at most `limit` of virtual time.
+    /// The search starts after the previous match.
     ///
     /// # Errors
     ///
-    /// When that guest ends without, or the time is up: with its last lines.
+    /// If the guest terminates or the time limit expires first. The error includes the last console
+    /// lines.
     ///
     /// # Panics
     ///
-    /// When there is no such machine.
+    /// If `number` is out of range.
     pub fn run_until(
         &mut self,
         number: usize,
@@ -240,17 +239,18 @@ impl Machines {
         }
     }
 
-    /// All that a machine has printed on its serial line.
+    /// A machine's serial console output.
     ///
     /// # Panics
     ///
-    /// When there is no such machine.
+    /// If `number` is out of range.
     #[must_use]
     pub fn console(&self, number: usize) -> String {
         self.outputs[number].text()
     }
 
-    /// The whole lines of that from byte `from` on, which moves on behind them.
+    /// Returns a machine's complete console lines from offset `from`, and advances `from` past
+    /// them.
     ///
     /// ```
     /// # use machine::{Machine, Machines, greeting};
@@ -267,31 +267,31 @@ impl Machines {
     ///
     /// # Panics
     ///
-    /// When there is no such machine.
+    /// If `number` is out of range.
     #[must_use]
     pub fn lines_from(&self, number: usize, from: &mut usize) -> String {
         self.outputs[number].lines_from(from)
     }
 
-    /// How a guest has ended, if it has.
+    /// A machine's stop reason, if its guest has terminated.
     ///
     /// # Panics
     ///
-    /// When there is no such machine.
+    /// If `number` is out of range.
     #[must_use]
     pub fn ended(&self, number: usize) -> Option<Stop> {
         self.status[number].ended
     }
 
-    /// Does something with a machine between two steps, and answers what that answers.
+    /// Calls `action` on a machine between steps, and returns its result.
     ///
     /// # Errors
     ///
-    /// When its thread has panicked.
+    /// If the machine's thread panicked.
     ///
     /// # Panics
     ///
-    /// When there is no such machine.
+    /// If `number` is out of range.
     pub fn with<T: Send + 'static>(
         &mut self,
         number: usize,
@@ -316,16 +316,16 @@ impl Machines {
             action(&mut nodes[index])
         });
         let reply = reply.recv().map_err(|_| RunningError::Gone);
-        // It may do something at once now.
+        // `action` may have woken the machine.
         self.status[number].next = 0;
         reply
     }
 
-    /// Remembers all machines and the network as they are now.
+    /// Takes a checkpoint of all machines and the network.
     ///
     /// # Errors
     ///
-    /// Names a machine that cannot be saved.
+    /// If a machine cannot be saved.
     pub fn moment(&mut self) -> Result<CommonMoment, CommonMomentError> {
         self.checkpoints += 1;
         let id = self.checkpoints;
@@ -343,11 +343,11 @@ impl Machines {
         })
     }
 
-    /// Goes back to a moment of these machines, any number of times. Moments after it are gone.
+    /// Rolls back to a checkpoint, which stays valid. Later checkpoints are discarded.
     ///
     /// # Errors
     ///
-    /// When the moment is gone, or of other machines.
+    /// If the checkpoint was discarded or belongs to another cluster.
     pub fn go_back(&mut self, to: &CommonMoment) -> Result<(), CommonMomentError> {
         let id = to.id;
         self.for_each(move |node| node.go_back(id))?;
@@ -358,13 +358,13 @@ impl Machines {
         Ok(())
     }
 
-    /// Runs all machines on as far as none can hear of what another does meanwhile, though no
-    /// longer than a millisecond in which anything happens, or to `end`. What they print meanwhile
-    /// is printed at one time, as far as any of them could tell.
+    /// Runs one step: to the earliest event plus the network's lookahead (at most 1 ms), but not
+    /// past `end`. Machines cannot affect each other within a step, so their output in it is
+    /// concurrent.
     ///
     /// # Errors
     ///
-    /// When a machine's thread has panicked.
+    /// If a machine's thread has panicked.
     pub fn advance(&mut self, end: u64) -> Result<(), RunningError> {
         let arrivals = self.in_flight.iter().map(|frame| frame.at);
         let next = self.status.iter().map(|status| status.next);
@@ -409,7 +409,7 @@ impl Machines {
             }
         }
         self.now = until;
-        // Those of one machine stay in their order.
+        // The stable sort preserves each sender's order.
         sent.sort_by_key(|(at, number, _)| (*at, *number));
         for (at, number, frame) in sent {
             let sent = self.lan.send(number, at, &frame, |arrival| {
@@ -461,7 +461,7 @@ impl Machines {
         action: impl FnOnce(&mut [Node]) -> T + Send + 'static,
     ) -> Receiver<T> {
         let (reply, reply_receiver) = mpsc::channel();
-        // The receiver sees that the channel is closed.
+        // If the thread has exited, the caller sees its reply channel close.
         let command: Command = Box::new(move |nodes| drop(reply.send(action(nodes))));
         let _ = self.threads[thread].send(command);
         reply_receiver
@@ -478,7 +478,7 @@ impl fmt::Debug for Machines {
     }
 }
 
-/// Nanoseconds for which machines run on without telling what they have printed.
+/// Caps the lookahead, so that console output is checked regularly.
 const MAX_STEP_NS: u64 = 1_000_000;
 
 #[cfg(test)]

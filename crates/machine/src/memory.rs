@@ -1,4 +1,4 @@
-//! Guest memory, looked at piece by piece.
+//! Chunked access to guest memory.
 
 use std::ops::Range;
 
@@ -17,8 +17,7 @@ pub(crate) fn regions(ram: &Ram) -> Vec<(u64, u64)> {
         .collect()
 }
 
-/// Hands over all of memory in order, [`CHUNK`] bytes at once: an address, and the bytes from there
-/// on.
+/// Calls `visit` with the GPA and contents of each [`CHUNK`] of memory, in address order.
 pub(crate) fn for_each_chunk<E: From<EngineError>>(
     ram: &Ram,
     mut visit: impl FnMut(u64, &[u8]) -> Result<(), E>,
@@ -58,7 +57,7 @@ fn copy(
     Ok(())
 }
 
-/// Makes memory zero.
+/// Zeroes a range of guest memory.
 pub(crate) fn clear(ram: &Ram, range: Range<u64>) -> Result<(), EngineError> {
     pc_board::memory::clear(ram, range).map_err(EngineError::Memory)
 }
@@ -68,7 +67,7 @@ pub(crate) fn write(ram: &Ram, at: u64, bytes: &[u8]) -> Result<(), EngineError>
     written.map_err(EngineError::Memory)
 }
 
-/// Bytes of memory looked at at once.
+/// The chunk size in bytes.
 pub(crate) const CHUNK: usize = 1 << 20;
 
 #[cfg(test)]

@@ -1,7 +1,6 @@
-//! Is the host's KVM hardware virtualization, or a kernel that emulates ring 0?
+//! Detects whether the host's KVM uses hardware virtualization or emulates ring 0.
 //!
-//! Hardware runs a loop in ring 0 at the processor's speed, thousands of million instructions a
-//! second. A KVM without VT-x or SVM behind it emulates each instruction: one or two million.
+//! Hardware runs a ring-0 loop at thousands of MIPS; a KVM without VT-x or SVM reaches one or two.
 
 use std::fmt;
 use std::fs;
@@ -17,12 +16,12 @@ use crate::stop::Stop;
 use guest_boot::StartState;
 use guest_boot::kernel::{allocate_ram, write_boot_tables};
 
-/// What a short run under KVM showed.
+/// The result of a short KVM benchmark.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Probe {
-    /// It could not be tried.
+    /// KVM is unusable.
     Absent {
-        /// Why.
+        /// The error message.
         reason: String,
     },
     /// A loop in ring 0 ran at this rate.
@@ -33,12 +32,12 @@ pub enum Probe {
 }
 
 impl Probe {
-    /// Below this rate KVM is taken for a software one, in million instructions a second. The two
-    /// kinds lie three orders of magnitude apart.
+    /// Below this rate, KVM is assumed to emulate. The two cases differ by three orders of
+    /// magnitude.
     pub const HARDWARE_MIPS: f64 = 50.0;
 
-    /// Runs 20,000 instructions of ring-0 code; takes some 15 ms where KVM emulates them, and as
-    /// long again to make a machine.
+    /// Times 20,000 ring-0 instructions. This takes about 15 ms if KVM emulates them, plus as much
+    /// to create the VM.
     #[must_use]
     pub fn run() -> Self {
         match measure() {
@@ -47,7 +46,7 @@ impl Probe {
         }
     }
 
-    /// Whether KVM is worth taking for kernel code.
+    /// Whether KVM runs kernel code at hardware speed.
     #[must_use]
     pub fn is_hardware(&self) -> bool {
         matches!(self, Self::Measured { mips } if *mips >= Self::HARDWARE_MIPS)
@@ -69,8 +68,9 @@ impl fmt::Display for Probe {
     }
 }
 
-/// Why KVM would emulate kernel code on this host, if its processor tells: that takes less than a
-/// millisecond, and [`Probe::run`] up to 100. `None` if KVM must be tried, or cannot be opened.
+/// Returns an explanation if the host's CPU flags show that KVM must emulate kernel code. Takes
+/// under 1 ms, against up to 100 ms for [`Probe::run`]. Returns `None` if a probe is needed or KVM
+/// cannot be opened.
 pub(crate) fn known_emulation() -> Option<&'static str> {
     if cfg!(not(feature = "kvm")) {
         return None;
@@ -84,8 +84,7 @@ pub(crate) fn known_emulation() -> Option<&'static str> {
         .then_some("KVM emulates kernel code here: the processor offers neither VMX nor SVM")
 }
 
-/// Whether the host's kernel lists the features of its processor, and virtualization is not among
-/// them.
+/// Whether `/proc/cpuinfo` has a flags line with neither `vmx` nor `svm`.
 fn lacks_virtualization(processors: &str) -> bool {
     let mut lines = processors.lines().filter_map(|line| line.split_once(':'));
     let flags = lines.find(|(name, _)| name.trim_end() == "flags");
@@ -95,8 +94,8 @@ fn lacks_virtualization(processors: &str) -> bool {
     })
 }
 
-/// The best of three, unless one tells enough: the first run of a new machine is slow, but not by
-/// that much.
+/// Returns the best rate of up to three runs. Only a result close enough to the threshold to be a
+/// warm-up effect is retried.
 fn measure() -> Result<f64, String> {
     let mut best = 0.0f64;
     for _ in 0..3 {
@@ -111,7 +110,7 @@ fn measure() -> Result<f64, String> {
     Ok(best)
 }
 
-/// Processor time of this thread, its guest's included: what else runs on the host does not count.
+/// This thread's CPU time, including guest mode, which excludes other load on the host.
 pub(crate) fn thread_cpu_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }

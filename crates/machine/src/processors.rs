@@ -1,4 +1,4 @@
-//! The processors of a machine: one, or several that take turns or run at the same time.
+//! A machine's emulated vCPUs, time-sliced on one thread or running in parallel.
 
 #[expect(unsafe_code, reason = "lends the board and processors to threads")]
 mod parallel;
@@ -16,21 +16,21 @@ pub(crate) use parallel::Workers;
 pub(crate) use round_robin::Round;
 pub use schedule::{Switch, Turns, TurnsError};
 
-/// Processors over one RAM, the bootstrap processor first.
+/// The vCPUs of one machine; index 0 is the BSP.
 #[derive(Debug)]
 pub(crate) struct VcpuSet {
     all: Vec<Vcpu>,
-    /// Which processor has ended the latest run, and why, if it was for a debugger.
+    /// The pending debug stop and the index of its vCPU.
     stop: Option<(usize, StopReason)>,
     stopped: usize,
     /// The round that a debugger has interrupted.
     round: Option<Round>,
-    /// A processor that is to stop once it has run so many instructions.
+    /// A vCPU index, and the tick count at which that vCPU must stop.
     step_target: Option<(usize, u64)>,
     pub(crate) turns: Turns,
-    /// Instructions of an even turn.
+    /// The slice length for [`Turns::Even`], in instructions.
     even: u64,
-    /// Where turns have ended, for who wants to know.
+    /// The log of vCPU switches, if enabled.
     pub(crate) switches: Option<Vec<Switch>>,
 }
 
@@ -40,20 +40,20 @@ struct Vcpu {
     activity: Activity,
 }
 
-/// What a processor does while others run.
+/// A vCPU's run state, comparable to KVM's `mp_state`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Activity {
     Runs,
-    /// HLT, and which interrupts end it.
+    /// Halted; the fields say which interrupts wake the vCPU.
     Halted {
         maskable: bool,
         nmi: bool,
     },
-    /// INIT has come, or power, and no start-up message since. Intel SDM volume 3, 9.4.
+    /// Waiting for a SIPI after INIT or power-on. Intel SDM volume 3, 9.4.
     AwaitsStartUp,
 }
 
-/// A processor between two rounds, and what it does.
+/// A vCPU's registers and run state between rounds.
 pub(crate) type SavedVcpu = (SavedCpu, Activity);
 
 impl VcpuSet {
@@ -62,8 +62,8 @@ impl VcpuSet {
         self.all.iter().map(saved).collect()
     }
 
-    /// Puts `cpus` in place of what there is, as they were saved; else the number of one that
-    /// cannot be.
+    /// Replaces the vCPUs with `cpus`, loaded from `saved`. An error includes the failing vCPU's
+    /// index.
     pub(crate) fn restore(
         &mut self,
         cpus: Vec<Cpu>,
@@ -80,7 +80,7 @@ impl VcpuSet {
         Ok(())
     }
 
-    /// The first of `cpus` runs, the others wait to be started.
+    /// The BSP starts runnable; the APs wait for a SIPI.
     pub(crate) fn new(cpus: Vec<Cpu>) -> Self {
         let mut all: Vec<_> = cpus.into_iter().map(Vcpu::waiting).collect();
         all[0].activity = Activity::Runs;
@@ -96,7 +96,7 @@ impl VcpuSet {
         }
     }
 
-    /// Makes even turns longer from now on, or as long as in each run that repeats.
+    /// Selects long time slices, or the default ones that deterministic runs require.
     pub(crate) fn set_long_slices(&mut self, are_long: bool) {
         self.even = match are_long && self.switches.is_none() {
             true => schedule::LONG_SLICE,
@@ -104,7 +104,7 @@ impl VcpuSet {
         };
     }
 
-    /// Runs `budget` instructions, a round more at most when there are several processors.
+    /// Runs `budget` instructions. Multiple vCPUs may overshoot by up to one round.
     ///
     /// [`Exit::Halt`] means that none can continue, [`Exit::Shutdown`] that one of them shut down.
     pub(crate) fn run(&mut self, board: &mut Board, budget: u64) -> Exit {
@@ -114,8 +114,8 @@ impl VcpuSet {
         }
     }
 
-    /// Runs `budget` instructions at most, and stops in the middle of a round if that is where they
-    /// end, or where a debugger's stop is.
+    /// Runs at most `budget` instructions, stopping mid-round when they are used up or at a debug
+    /// stop.
     pub(crate) fn run_exactly(&mut self, board: &mut Board, budget: u64) -> Exit {
         match &mut self.all[..] {
             [only] => {
@@ -130,8 +130,8 @@ impl VcpuSet {
         }
     }
 
-    /// Carries INIT and start-up messages to their processors, and ends the halts that something
-    /// ends; how many processors run now.
+    /// Delivers INIT and SIPI, wakes halted vCPUs with pending events, and returns the number of
+    /// runnable vCPUs.
     fn wake(&mut self, board: &mut Board) -> u64 {
         let mut awake = 0;
         for (number, processor) in self.all.iter_mut().enumerate() {
@@ -144,7 +144,7 @@ impl VcpuSet {
         awake
     }
 
-    /// Whether an event has come that wakes a halted machine.
+    /// Whether a wakeup event is pending for a halted machine.
     pub(crate) fn is_woken(&self, board: &Board) -> bool {
         match &self.all[..] {
             [_] => board.requests_interrupt(),
@@ -167,38 +167,38 @@ impl VcpuSet {
         }
     }
 
-    /// Lets a halted machine's time pass at once; `false` if nothing will ever wake it.
+    /// Skips idle time until a vCPU wakes. Returns `false` if nothing can wake the guest.
     pub(crate) fn skip_idle(&self, board: &mut Board) -> bool {
         board.skip_idle_until(|board| self.is_woken(board))
     }
 
-    /// The same as a clock counts them: an exception takes none, and a repeated instruction may
-    /// take several.
+    /// The total instruction count that drives the clock. An exception takes no tick; a REP
+    /// instruction may take several.
     pub(crate) fn ticks(&self) -> u64 {
         self.cpus().map(Cpu::ticks).sum()
     }
 
-    /// Instructions that all of them have retired.
+    /// Instructions retired by all vCPUs.
     pub(crate) fn retired(&self) -> u64 {
         self.cpus().map(Cpu::retired).sum()
     }
 
-    /// What each can be told apart by.
+    /// Each vCPU's architectural state.
     pub(crate) fn states(&self) -> impl Iterator<Item = State> {
         self.cpus().map(Cpu::state)
     }
 
-    /// What SVM adds to those, where there is SVM.
+    /// Each vCPU's SVM state, if enabled.
     pub(crate) fn svm_states(&self) -> impl Iterator<Item = Option<SvmState>> {
         self.cpus().map(Cpu::svm_state)
     }
 
-    /// What VMX adds to those, where there is VMX.
+    /// Each vCPU's VMX state, if enabled.
     pub(crate) fn vmx_states(&self) -> impl Iterator<Item = Option<VmxState>> {
         self.cpus().map(Cpu::vmx_state)
     }
 
-    /// What x86-64-v3 adds, where there is that.
+    /// Each vCPU's AVX state, if x86-64-v3 is enabled.
     pub(crate) fn vector_states(&self) -> impl Iterator<Item = Option<VectorState>> {
         self.cpus().map(Cpu::vector_state)
     }
@@ -207,8 +207,7 @@ impl VcpuSet {
         self.all.iter().map(|processor| &processor.cpu)
     }
 
-    /// Which processor has ended the latest run, and why, if it was for a breakpoint or a
-    /// watchpoint.
+    /// Takes the pending debug stop and records which vCPU hit it.
     pub(crate) fn take_stop(&mut self) -> Option<StopReason> {
         let (number, reason) = self.stop.take()?;
         self.stopped = number;
@@ -219,12 +218,12 @@ impl VcpuSet {
         self.stopped = number;
     }
 
-    /// The processor that had the stop which was taken last.
+    /// The index of the vCPU whose debug stop was taken last.
     pub(crate) fn stopped(&self) -> usize {
         self.stopped
     }
 
-    /// Whether a run has ended for a debugger that has not asked yet.
+    /// Whether a debug stop is pending.
     pub(crate) fn has_stopped(&mut self) -> bool {
         if self.stop.is_none() {
             let mut all = self.all.iter_mut().enumerate();
@@ -233,7 +232,7 @@ impl VcpuSet {
         self.stop.is_some()
     }
 
-    /// Makes the processors what they were, over memory that has gone back with them.
+    /// Restores the vCPUs in place. Memory must have been rolled back to the same point.
     pub(crate) fn go_back(
         &mut self,
         saved: &[SavedVcpu],
@@ -248,7 +247,7 @@ impl VcpuSet {
         Ok(())
     }
 
-    /// Whether none has come to any instruction yet.
+    /// Whether no vCPU has decoded a block yet, so that no cached code can be stale.
     pub(crate) fn have_decoded_nothing(&self) -> bool {
         self.cpus().all(|cpu| cpu.stats().blocks_decoded == 0)
     }
@@ -276,7 +275,7 @@ impl Vcpu {
         }
     }
 
-    /// A start-up message for a processor that does not wait for one is lost.
+    /// Handles a pending INIT or SIPI. A vCPU that is not waiting for a SIPI ignores it.
     fn handle_init_and_sipi(&mut self, lapic: &mut LocalApic) {
         if lapic.take_init() {
             self.cpu.init();
@@ -290,14 +289,14 @@ impl Vcpu {
         }
     }
 
-    /// Whether it runs, or has something to run for.
+    /// Whether the vCPU is runnable or has a wakeup event pending.
     fn is_woken(&self, lapic: &LocalApic) -> bool {
         match self.activity {
             Activity::Runs => true,
             Activity::Halted { maskable, nmi } => {
                 maskable && lapic.pending().is_some() || nmi && lapic.has_nmi() || lapic.has_init()
             }
-            // NMI and maskable interrupts wait as well.
+            // NMIs and maskable interrupts stay pending in this state.
             Activity::AwaitsStartUp => lapic.has_start_up(),
         }
     }

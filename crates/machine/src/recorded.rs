@@ -1,5 +1,4 @@
-//! Recorded runs that can be replayed: all that comes to a machine from outside is written down,
-//! and comes again from there.
+//! Record and replay: logging a machine's external inputs, and reproducing the run from the log.
 
 mod bound;
 mod copies;
@@ -30,15 +29,15 @@ pub use replicated::{Divergence, LogSegment, Replicated, RunOutcome, SyncPoint};
 pub use reverse::{Back, Travel};
 use wire::{EventLog, RecordedWire};
 
-/// Writes down what comes to a machine. Everything must come through it: keys, buttons, and the
-/// frames of networks that have a life of their own, by [`wire`](Self::wire). Time needs nothing.
+/// Logs a machine's external inputs. All of them must pass through it: keys, buttons, and frames
+/// from nondeterministic networks (see [`wire`](Self::wire)). Time is handled automatically.
 #[derive(Debug)]
 pub struct Recording {
     source: Rc<RefCell<EventLog>>,
 }
 
 impl Recording {
-    /// Begins a log, with the machine as it is now.
+    /// Starts a log at the machine's current state.
     #[must_use]
     pub fn new(header: &Header) -> Self {
         let source = EventLog::Recorder(Recorder::new(header));
@@ -47,14 +46,14 @@ impl Recording {
         }
     }
 
-    /// A network whose frames are written down.
+    /// Wraps a network backend so that incoming frames are logged.
     #[must_use]
     pub fn wire(&self, inner: Box<dyn Wire>) -> Box<dyn Wire> {
         Box::new(RecordedWire::new(Rc::clone(&self.source), Some(inner)))
     }
 
-    /// Runs until the guest stops the machine, or for `limit` of host time; a halted guest's time
-    /// passes with the host's.
+    /// Runs until the guest stops the machine, or for `limit` of host time. Idle time follows the
+    /// host clock.
     pub fn run(&mut self, engine: &mut DbtEngine, board: &mut Board, limit: Duration) -> Stop {
         engine.run_recorded(board, limit)
     }
@@ -67,7 +66,7 @@ impl Recording {
         type_on_console(board, bytes);
     }
 
-    /// Types into the fourth serial port, if there is [one](crate::SerialPort::com4).
+    /// Sends input to [COM4](crate::SerialPort::com4), if present.
     pub fn type_on_com4(&mut self, engine: &mut DbtEngine, board: &mut Board, bytes: &[u8]) {
         self.record_idle_time(engine, board);
         let event = Event::Input { port: COM4, bytes };
@@ -75,8 +74,7 @@ impl Recording {
         board.push_input_on("COM4", bytes);
     }
 
-    /// Asks the guest to do without so many bytes of its memory, if it has a
-    /// [balloon](Board::add_balloon).
+    /// Sets the target size of the [balloon](Board::add_balloon), if present, in bytes.
     pub fn set_balloon(&mut self, engine: &mut DbtEngine, board: &mut Board, bytes: u64) {
         self.record_idle_time(engine, board);
         let event = Event::Input {
@@ -94,8 +92,8 @@ impl Recording {
         board.press_power_button();
     }
 
-    /// Writes down how far the machine has come, so that a log which ends here, with its program,
-    /// can be played up to here. Costs 30 bytes.
+    /// Logs the current position, so that replay reaches it even if the recording process dies.
+    /// Costs 30 bytes.
     pub fn note_position(&mut self, engine: &DbtEngine, board: &Board) {
         self.record(engine, board, &Event::Reached);
     }
@@ -104,7 +102,7 @@ impl Recording {
     ///
     /// # Errors
     ///
-    /// When the machine has something that cannot be saved.
+    /// If a device cannot be saved.
     pub fn end(
         &mut self,
         engine: &mut DbtEngine,
@@ -116,8 +114,8 @@ impl Recording {
         Ok(digest)
     }
 
-    /// The bytes of the log since the last call. What was written to a file is safe: a log can be
-    /// played as far as it goes.
+    /// Returns the log bytes produced since the last call. A log can be replayed as far as it was
+    /// stored.
     #[must_use]
     pub fn take(&mut self) -> Vec<u8> {
         match &mut *self.source.borrow_mut() {
@@ -126,7 +124,7 @@ impl Recording {
         }
     }
 
-    /// A guest that sleeps is woken at the time that has passed for it.
+    /// Logs and applies the time that an idle guest has slept so far.
     fn record_idle_time(&mut self, engine: &mut DbtEngine, board: &mut Board) {
         if let Some(until) = engine.take_wakeup_time(board) {
             self.record(engine, board, &Event::Idle { until });
@@ -141,7 +139,7 @@ impl Recording {
     }
 }
 
-/// Gives a machine again what came for a port.
+/// Delivers a logged input event to the device that `port` identifies.
 fn replay_input(board: &mut Board, port: u32, bytes: &[u8]) {
     match (port, bytes.try_into()) {
         (BALLOON, Ok(target)) => {
@@ -155,12 +153,12 @@ fn replay_input(board: &mut Board, port: u32, bytes: &[u8]) {
     }
 }
 
-/// Where a machine is in its run.
+/// The machine's instruction count and guest time.
 fn position(engine: &DbtEngine, board: &Board) -> Pos {
     Pos::at(engine.ticks(), board.now())
 }
 
-/// Types where the guest's console is: on the virtio console, if there is one.
+/// Sends input to the virtio console if there is one, otherwise to the serial console.
 pub fn type_on_console(board: &mut Board, bytes: &[u8]) {
     let typed = board.with_device(|terminal: &mut VirtioSlot<VirtioTerminal>| {
         terminal.device_mut().push_input(bytes);
@@ -170,9 +168,9 @@ pub fn type_on_console(board: &mut Board, bytes: &[u8]) {
     }
 }
 
-/// The port of logs that has a balloon's target. The console's is 0.
+/// The log's input port for balloon targets. Port 0 is the console.
 const BALLOON: u32 = 1;
-/// The port of logs that is the fourth serial one.
+/// The log's input port for COM4.
 const COM4: u32 = 2;
 
 #[cfg(test)]

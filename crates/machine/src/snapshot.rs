@@ -1,12 +1,12 @@
-//! Machines that were saved: processors and devices in one form, and memory in the one that suits.
+//! Snapshots. All kinds store vCPU and device state alike, and differ in how they hold memory.
 //!
-//! | | where its memory is |
+//! | type | guest memory |
 //! |---|---|
-//! | [`SavedState`] | wherever its user has it |
+//! | [`SavedState`] | managed by the caller |
 //! | [`SavedMachine`] | copied |
 //! | [`StoredMachine`] | in a file |
-//! | [`ForkPoint`] | shared with the machines that began there |
-//! | [`Moment`] | in the machine itself, which knows how to go back |
+//! | [`ForkPoint`] | shared copy-on-write with forks |
+//! | [`Moment`] | an undo log in the running machine |
 
 mod checkpoint;
 mod error;
@@ -43,10 +43,10 @@ pub(crate) use shared::SharedRegion;
 pub use shared::{ForkPoint, SharedMemory};
 pub use state::SavedState;
 
-/// A whole machine at one instruction: processors with all that is hidden in them, devices, what
-/// was printed, and memory as `M` has it.
+/// A machine's complete state at an instruction boundary: vCPUs (including hidden state), devices,
+/// console output, and memory stored as `M`.
 ///
-/// Two machines are equal if nothing could tell them apart from here on.
+/// Equality ignores metadata, such as the engine and the time of saving.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub struct Snapshot<M> {
     #[serde(flatten)]
@@ -61,11 +61,10 @@ pub struct Snapshot<M> {
     pub(crate) origin: Origin,
 }
 
-/// A machine with a copy of its memory.
+/// A snapshot that owns a copy of guest memory.
 pub type SavedMachine = Snapshot<CopiedMemory>;
 
-/// The engine that a machine was saved on: for people, as it goes on on either. So machines that
-/// differ in it alone are equal.
+/// The name of the engine that took a snapshot. Informational only, so equality ignores it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct MadeBy(Option<String>);
 
@@ -76,7 +75,7 @@ impl PartialEq for MadeBy {
 }
 
 impl MadeBy {
-    /// What a file says, if it is one that there is.
+    /// Parses a stored engine name, ignoring unknown ones.
     fn named(name: &[u8]) -> Self {
         let known = [DBT, KVM]
             .into_iter()
@@ -90,7 +89,7 @@ impl MadeBy {
 }
 
 impl<M> Snapshot<M> {
-    /// One that has printed nothing, and does not say where it comes from.
+    /// Creates a snapshot without console output or metadata.
     pub(crate) fn new(state: SavedState, memory: M) -> Self {
         Self {
             state,
@@ -103,8 +102,7 @@ impl<M> Snapshot<M> {
         }
     }
 
-    /// The engine that it was saved on, `dbt` or `kvm`, if that is known. It can be restored on
-    /// either.
+    /// The engine that took the snapshot, `dbt` or `kvm`, if known. Either can restore it.
     #[must_use]
     pub fn engine(&self) -> Option<&str> {
         self.made_by.0.as_deref()
@@ -115,7 +113,7 @@ impl<M> Snapshot<M> {
         self.state.board.devices()
     }
 
-    /// When it was saved, by the clock of the host that it was on, if that is known.
+    /// The host's wall-clock time when the snapshot was taken, if known.
     #[must_use]
     pub fn saved_at(&self) -> Option<SystemTime> {
         self.origin.saved_at()
@@ -123,12 +121,12 @@ impl<M> Snapshot<M> {
 }
 
 impl<M: KeptMemory> Snapshot<M> {
-    /// Makes an engine and its board what was saved. They must have been built alike, over disk
-    /// images with the same contents.
+    /// Restores the snapshot into an engine and board. Their configuration and disk contents must
+    /// match.
     ///
     /// # Errors
     ///
-    /// Names what differs, or what is not valid. Neither is of use then.
+    /// If the snapshot is invalid or does not match. The engine and board are then unusable.
     pub fn put(&self, engine: &mut DbtEngine, board: &mut Board) -> Result<(), MachineStateError> {
         self.restore_into(engine, board)
     }
@@ -143,11 +141,11 @@ impl<M: KeptMemory> Snapshot<M> {
         Ok(board.compare_contents(&self.origin.contents)?)
     }
 
-    /// Memory as the saved machine has it, all zero, to build another one on.
+    /// Allocates zeroed memory with the snapshot's layout.
     ///
     /// # Errors
     ///
-    /// When the host has no such memory.
+    /// If the allocation fails.
     pub fn allocate_ram(&self) -> Result<Ram, MachineStateError> {
         let regions = self.memory.regions().iter();
         let ranges: Result<Vec<_>, _> = regions
@@ -159,11 +157,11 @@ impl<M: KeptMemory> Snapshot<M> {
 }
 
 impl SavedMachine {
-    /// A copy of what an engine and its board are now.
+    /// Takes a snapshot of an engine and its board.
     ///
     /// # Errors
     ///
-    /// Names a device that cannot be saved.
+    /// If a device cannot be saved.
     pub fn of(engine: &mut DbtEngine, board: &mut Board) -> Result<Self, MachineStateError> {
         Self::take(engine, board)
     }
@@ -177,7 +175,8 @@ impl SavedMachine {
         Ok(machine)
     }
 
-    /// All but the bytes in memory, which are read in place.
+    /// Takes a snapshot with the memory's layout but not its contents, which the caller reads in
+    /// place.
     pub(crate) fn without_memory(
         engine: &mut impl MachineEngine,
         board: &mut Board,
@@ -191,7 +190,7 @@ impl SavedMachine {
         })
     }
 
-    /// A hash that two machines which differ hardly share.
+    /// Returns a hash of the vCPUs, devices and memory.
     #[must_use]
     pub fn digest(&self) -> u64 {
         let mut digest = self.state.digest();
@@ -216,8 +215,8 @@ impl SavedMachine {
         Ok(digest.finish())
     }
 
-    /// The first part in which two machines differ, in words; `None` if nothing could tell them
-    /// apart.
+    /// Describes the first component in which two snapshots differ, or returns `None` if they are
+    /// equal.
     #[must_use]
     pub fn difference(&self, other: &Self) -> Option<String> {
         if let Some(part) = self.state.difference(&other.state) {

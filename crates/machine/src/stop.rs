@@ -1,4 +1,4 @@
-//! Why engines stop, and why they cannot run.
+//! Stop reasons and engine errors.
 
 use std::io;
 
@@ -9,36 +9,36 @@ use pc_board::Outcome;
 pub enum Stop {
     /// The guest asked the board to stop.
     Outcome(Outcome),
-    /// A triple fault, which a PC takes for a reset.
+    /// A triple fault, which resets a real PC.
     Shutdown,
-    /// HLT with nothing that could ever wake the processor.
+    /// HLT with nothing that could ever wake the vCPU.
     Halted,
-    /// The time was up.
+    /// The time limit expired.
     TimeLimit,
 }
 
 /// Why an engine cannot run.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
-    /// KVM refused a step.
+    /// A KVM ioctl failed.
     #[cfg(feature = "kvm")]
     #[error("KVM cannot {step}")]
     Kvm {
-        /// What was tried.
+        /// The operation that failed.
         step: &'static str,
-        /// What KVM said.
+        /// The ioctl's error.
         source: kvm_ioctls::Error,
     },
-    /// Guest memory cannot be pinned for our own processor.
+    /// Guest memory cannot be pinned for the emulator.
     #[error("guest memory cannot be pinned")]
     Ram(#[source] x86_dbt::RamError),
-    /// The host refuses memory for native code.
+    /// Executable memory cannot be allocated.
     #[error("the host refuses executable memory")]
     Stubs(#[source] io::Error),
     /// Guest memory has no host address.
     #[error("guest memory cannot be mapped")]
     Memory(#[source] vm_memory::GuestMemoryError),
-    /// The processor left the guest for a reason that this engine does not know.
+    /// The vCPU exited for a reason that the engine does not handle.
     #[error("KVM stopped with {exit} at rip {rip:#x}")]
     Exit {
         /// KVM's exit.
@@ -55,10 +55,10 @@ pub enum EngineError {
         from: u64,
         /// Instructions retired when they did not.
         to: u64,
-        /// What differs.
+        /// A description of the mismatch.
         difference: String,
     },
-    /// The signal that brings the processor out of the guest cannot be set up.
+    /// The vCPU kick signal cannot be set up.
     #[error("cannot set up the processor's wake-up signal")]
     Signal(#[source] io::Error),
 }

@@ -1,6 +1,5 @@
-//! A saved machine goes to its file and comes back piece by piece: the heap stays small, however
-//! much memory the guest has. This program counts its allocations for that, and has one test, so
-//! that nobody else's are among them.
+//! Saving and restoring must use little heap, regardless of the guest's size. This binary counts
+//! all allocations, so it must contain only one test.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -14,7 +13,7 @@ struct Counting;
 static ALLOCATED: AtomicUsize = AtomicUsize::new(0);
 static PEAK: AtomicUsize = AtomicUsize::new(0);
 
-// SAFETY: the system's allocator does all of it.
+// SAFETY: every call is forwarded to the system allocator.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let held = ALLOCATED.fetch_add(layout.size(), Relaxed) + layout.size();
@@ -33,8 +32,7 @@ unsafe impl GlobalAlloc for Counting {
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
-/// What `work` answers, and the bytes that it had allocated at once beside those that were there
-/// before.
+/// Returns the result of `work` and its peak additional heap use in bytes.
 fn measured<T>(work: impl FnOnce() -> T) -> (T, usize) {
     let before = ALLOCATED.load(Relaxed);
     PEAK.store(before, Relaxed);
@@ -53,7 +51,7 @@ fn snapshot_streaming_bounds_heap_use() {
     };
     let mut machine = build();
     machine.run_until("one").unwrap();
-    // Something in 284 MiB, and above the hole below 4 GiB.
+    // Touch 284 separate chunks, and one above the hole below 4 GiB.
     let places = (16..300).map(|number| GuestAddress(number * 0xa0_1000));
     let places: Vec<_> = places.chain([GuestAddress(GUEST + 0x1008)]).collect();
     for place in &places {
@@ -66,7 +64,7 @@ fn snapshot_streaming_bounds_heap_use() {
     saved.unwrap();
     assert!(most < ALLOWED, "{most} bytes to save it");
 
-    // Memory that something else was in.
+    // Dirty a page, which the restore must clear.
     let mut other = build();
     other
         .ram()
@@ -91,7 +89,7 @@ fn snapshot_streaming_bounds_heap_use() {
     );
     other.run_until("two").unwrap();
 
-    // What is zero takes no room in the file.
+    // Zero pages take no space in the file.
     let memory = Memory::open(Snapshot::open(&file).unwrap(), |_| {
         unreachable!("no parent")
     });

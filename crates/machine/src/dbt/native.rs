@@ -1,11 +1,11 @@
-//! Programs that run natively on the host's processor.
+//! Native execution of guest user-mode code.
 
 use native_programs::NativePrograms;
 use vm_memory::GuestMemoryMmap;
 
 use super::DirectError;
 
-/// What native programs need.
+/// Settings for native execution.
 #[derive(Clone, Debug)]
 pub(crate) struct NativeConfig {
     pub(crate) memory: GuestMemoryMmap,
@@ -15,7 +15,7 @@ pub(crate) struct NativeConfig {
 }
 
 impl NativeConfig {
-    /// For one processor, which uses the result on this thread alone.
+    /// Sets up native execution for one vCPU. The result must stay on the calling thread.
     pub(crate) fn make(&self, is_first: bool) -> Result<NativePrograms, DirectError> {
         NativePrograms::over(&self.memory, self.has_v3, self.after, is_first)
     }

@@ -1,4 +1,4 @@
-//! How a machine of our own processors runs: until when, and how its guest sleeps.
+//! The `dbt` engine's run loops, idle handling and clock catch-up.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use crate::stop::Stop;
 
 impl DbtEngine {
     /// Runs until the guest stops the machine, or for `limit` of host time. Unless the engine is
-    /// [repeatable](Self::make_repeatable), the guest's clock keeps up with the host's.
+    /// [deterministic](Self::make_repeatable), the guest clock tracks the host clock.
     pub fn run(&mut self, board: &mut Board, limit: Duration) -> Stop {
         if let Some(stop) = self.run_parallel(board, limit) {
             return stop;
@@ -50,14 +50,14 @@ impl DbtEngine {
         }
     }
 
-    /// Instructions that all processors have run, as positions in a run are counted.
+    /// The instruction count of all vCPUs, which identifies a position in a run.
     #[must_use]
     pub fn ticks(&self) -> u64 {
         self.processors.ticks()
     }
 
-    /// Runs as [`run`](Self::run) does, but a halted guest sleeps to its next deadline or not at
-    /// all, so that the run depends on nothing but where input comes.
+    /// Like [`run`](Self::run), but an idle guest's clock jumps to the next deadline or not at all,
+    /// so that the run depends only on the positions of its inputs.
     pub(crate) fn run_recorded(&mut self, board: &mut Board, limit: Duration) -> Stop {
         let end = Instant::now() + limit;
         loop {
@@ -72,7 +72,7 @@ impl DbtEngine {
         }
     }
 
-    /// Runs `ticks` instructions at most, until the guest sleeps.
+    /// Runs up to `ticks` instructions, returning early if the guest becomes idle.
     pub(crate) fn run_awake(&mut self, board: &mut Board, ticks: u64) -> SliceOutcome {
         let entered = Instant::now();
         for cpu in self.processors.cpus_mut() {
@@ -96,7 +96,8 @@ impl DbtEngine {
         }
     }
 
-    /// Lets a sleeping guest's time pass until a deadline of its devices, or `end`.
+    /// Sleeps until the next device deadline or `end`. The guest clock advances only if the
+    /// deadline is reached.
     pub(crate) fn sleep_to_deadline(&mut self, board: &mut Board, end: Instant) {
         if self.processors.is_woken(board) {
             return;
@@ -124,7 +125,7 @@ impl DbtEngine {
         due.min((requested + requested / 8).saturating_sub(self.slept))
     }
 
-    /// The time that a sleeping guest has come to, if it sleeps; it is woken then.
+    /// Ends a partial sleep and returns the guest time that it reached, if any time passed.
     pub(crate) fn take_wakeup_time(&mut self, board: &Board) -> Option<u64> {
         let slept = std::mem::take(&mut self.slept);
         let deadline = board.next_deadline()?;
@@ -134,9 +135,8 @@ impl DbtEngine {
         (passed > 0).then(|| board.now() + passed)
     }
 
-    /// Runs to a position: `ticks` instructions, and then to the time `ns`, if the guest is idle
-    /// there. Idle time passes at once. Why it stopped before, if the guest did. Several processors
-    /// finish their round, unless they are to stop `exactly` there.
+    /// Runs to instruction count `ticks`, then skips idle time up to `ns`. Returns the reason if
+    /// the guest stopped earlier. Multiple vCPUs finish their round unless `exactly` is set.
     pub(crate) fn run_to(
         &mut self,
         board: &mut Board,
@@ -165,7 +165,7 @@ impl DbtEngine {
             let exit = match left {
                 0 if !exactly && self.processors.round().is_some() => self.processors.run(board, 0),
                 0 if board.now() >= ns => return None,
-                // A guest that could continue is not late, whatever the clock says.
+                // Only an idle guest's clock may skip ahead.
                 0 if self.processors.is_woken(board) => return None,
                 0 => Exit::Halt,
                 left if exactly => self.processors.run_exactly(board, left),
@@ -193,8 +193,8 @@ impl DbtEngine {
         }
     }
 
-    /// Runs some `instructions` and lets idle time pass at once: it stops at the same instruction
-    /// in every run. `None` when the guest can continue.
+    /// Runs about `instructions` instructions, skipping idle time, and stops at a deterministic
+    /// point. Returns `None` if the guest can continue.
     pub fn run_for(&mut self, board: &mut Board, instructions: u64) -> Option<Stop> {
         let entered = Instant::now();
         let stop = self.run_budget(board, instructions);
@@ -204,7 +204,7 @@ impl DbtEngine {
 
     fn run_budget(&mut self, board: &mut Board, instructions: u64) -> Option<Stop> {
         let end = self.processors.retired() + instructions;
-        // A guest that sleeps without ever being woken costs something as well.
+        // Charge for idle skips, so that the loop ends even if the guest never wakes.
         let mut idle_skips = instructions / IDLE_SKIP_COST + 1;
         while idle_skips > 0 {
             let left = end.saturating_sub(self.processors.retired());
@@ -220,8 +220,8 @@ impl DbtEngine {
         None
     }
 
-    /// Why the guest cannot continue after `exit`. If it is only halted, its idle time passes at
-    /// once.
+    /// Returns the stop reason if the guest cannot continue after `exit`; skips idle time if it is
+    /// merely halted.
     pub(super) fn stop_or_skip_idle(&mut self, board: &mut Board, exit: Exit) -> Option<Stop> {
         if let Some(outcome) = board.outcome() {
             return Some(Stop::Outcome(outcome));
@@ -236,20 +236,19 @@ impl DbtEngine {
         }
     }
 
-    /// The guest's time, if it had always been the host's.
+    /// The host clock, in nanoseconds since guest time zero.
     fn host_time(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// How far the guest's clock is behind the host's, which it keeps up with when it can.
+    /// How far the guest clock lags behind the host clock.
     #[must_use]
     pub fn late(&self, board: &Board) -> Duration {
         Duration::from_nanos(self.host_time().saturating_sub(board.now()))
     }
 
-    /// Gives a guest that runs without a rest the time that it took, or its clock would fall behind
-    /// further and further. Kernels that start measure one clock by another, and would be wrong for
-    /// good: they have to wait.
+    /// Advances a busy guest's clock, which would otherwise fall ever further behind. Disabled
+    /// during early boot, where a jump would corrupt the kernel's clock calibration.
     fn catch_up_clock(&self, board: &mut Board) {
         let late = self.late(board);
         if !late.is_zero() && board.now() > CALIBRATION_END_NS {
@@ -258,10 +257,10 @@ impl DbtEngine {
         }
     }
 
-    /// Lets a halted guest's time pass.
+    /// Advances a halted guest's clock according to the idle time policy.
     fn idle(&self, board: &mut Board, end: Instant) {
         if self.processors.is_woken(board) {
-            // A guest that waits for devices alone never runs for a whole step.
+            // An I/O-bound guest never completes a slice, so catch up here too.
             if self.idling == IdleTime::CatchUp {
                 self.catch_up_clock(board);
             }
@@ -281,12 +280,12 @@ impl DbtEngine {
         if self.idling == IdleTime::CatchUp && deadline <= self.host_time() {
             let requested = Duration::from_nanos(deadline.saturating_sub(board.now()));
             let late = self.late(board);
-            // Kernels take what time it is for their random numbers: no two machines that go on
-            // from one saved state have the same steps.
+            // Kernels mix the time into their RNG. Jitter makes machines restored from the same
+            // snapshot diverge.
             let jitter = nanoseconds(late) % JITTER_NS;
             let passed = match board.now() > CALIBRATION_END_NS {
                 true => nanoseconds(idle_clock_step(late, requested)).saturating_sub(jitter),
-                // Each tick of its timer is counted.
+                // A booting kernel counts every timer tick.
                 false => 0,
             };
             let to = board.now().saturating_add(passed);
@@ -302,32 +301,32 @@ impl DbtEngine {
         };
         let sleep_time = wait.min(end.saturating_duration_since(Instant::now()));
         thread::sleep(sleep_time);
-        // What is left of a long sleep is slept in the next run.
+        // The next run sleeps for the remainder.
         board.skip_idle_to(deadline - prorate_ns(requested, wait - sleep_time, wait));
     }
 }
 
-/// How long a guest is made to wait that asked for `requested`, when the host's clock comes to its
-/// deadline in `due`. Translated code can run faster than the guest's clock has it; who computed
-/// for a minute's worth in ten seconds does not sleep for the rest.
+/// The host time to sleep for a `requested` idle period whose deadline is `due` from now on the
+/// host clock. Translated code can outrun the host clock; the cap keeps the guest from paying back
+/// its whole lead in one sleep.
 fn capped_sleep(requested: Duration, due: Duration) -> Duration {
     due.min(requested + requested / 8)
 }
 
-/// How much of the time that a busy guest is `late` passes after each [`CATCH_UP_SLICE`], or each quarter of
-/// one. Linux compares its clocks by the ticks of a timer until it has found the best: more than a
-/// tick at once is one tick to it. A guest that is late by much, since the host has no time for it
-/// or had it saved, comes nearer with each step, and its watchdogs see it run meanwhile.
+/// How far to advance a lagging busy guest's clock after each slice. Linux checks its clock sources
+/// against timer ticks and counts a jump of several ticks as one, so steps are normally below a
+/// tick. They grow with a large lag (overloaded host, old snapshot), but stay small enough for the
+/// guest's watchdogs.
 fn busy_clock_step(late: Duration) -> Duration {
     late.min(BUSY_STEP.max(late / 4096).min(BUSY_STEP_MAX))
 }
 
-/// How much of the time that a sleeping guest is late passes at once. One that was saved days ago
-/// has its timers fire late, as a computer that was suspended, but none of its watchdogs: those of
-/// Linux wait for 20 s and more. They wait for no sleeping processor, so that the steps of a long
-/// way may be longer, up to what a clock source can count.
+/// How far to advance a lagging idle guest's clock in one step. Timers fire late, as after a
+/// suspend, but Linux's watchdogs (20 s or more) must not trigger. They ignore idle CPUs, so a
+/// large lag allows longer steps, up to the range of the clock source.
 ///
-/// Who `requested` for a tick only may wait for work in the background, which takes some ticks.
+/// A guest that `requested` a single tick may be waiting for background work that needs several, so
+/// it gets short steps.
 fn idle_clock_step(late: Duration, requested: Duration) -> Duration {
     match late < MINUTE || requested <= TICK {
         true => late.min(IDLE_STEP_SHORT),
@@ -339,34 +338,33 @@ fn nanoseconds(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// The nanoseconds of `requested` that `left` is of `whole`.
+/// Returns `requested * left / whole` in nanoseconds.
 fn prorate_ns(requested: Duration, left: Duration, whole: Duration) -> u64 {
     let share = requested.as_nanos() * left.as_nanos() / whole.as_nanos().max(1);
     u64::try_from(share).unwrap_or(u64::MAX)
 }
 
-/// Instructions between two looks at the host's clock: some 50 ms.
+/// Instructions between checks of the host clock: about 50 ms.
 const SLICE: u64 = 3_000_000;
-/// The same for a guest whose clock keeps up with the host's.
+/// Like [`SLICE`], for a guest clock that tracks the host clock.
 const CATCH_UP_SLICE: u64 = 100_000;
-/// The guest's time, in nanoseconds, by which it has chosen its clock: Debian's kernels have after
-/// 0.5 s.
+/// Guest time by which a kernel has selected its clock source. Debian's kernels need 0.5 s.
 const CALIBRATION_END_NS: u64 = 800_000_000;
-/// Less than any usual tick of a timer.
+/// No longer than any common timer tick.
 const BUSY_STEP: Duration = Duration::from_millis(1);
 const BUSY_STEP_MAX: Duration = Duration::from_millis(16);
-/// Instructions that passing over idle time counts for.
+/// Instructions charged for each skip of idle time.
 pub(super) const IDLE_SKIP_COST: u64 = 1_000;
 /// How long to sleep when only input can wake the guest.
 const INPUT_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// What a late guest that waits for input alone gets on top with each nap.
+/// Extra time per poll for a lagging guest that only input can wake.
 const CATCH_UP: Duration = Duration::from_millis(100);
-/// Nanoseconds.
+/// Upper bound of the jitter in an idle clock step.
 const JITTER_NS: u64 = 1 << 20;
-/// The longest that timers of kernels have between two ticks.
+/// The longest common kernel tick period.
 const TICK: Duration = Duration::from_millis(10);
 const MINUTE: Duration = Duration::from_secs(60);
-/// Linux's slowest clock, the ACPI timer, begins anew after 4.7 s.
+/// Linux's slowest clock source, the ACPI PM timer, wraps after 4.7 s.
 const IDLE_STEP_SHORT: Duration = Duration::from_secs(2);
 const IDLE_STEP: Duration = Duration::from_secs(10);
 const IDLE_STEP_MAX: Duration = Duration::from_secs(300);

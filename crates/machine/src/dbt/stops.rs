@@ -1,4 +1,4 @@
-//! Runs in which the caller handles the processors' stops and lets the guest continue.
+//! Running with a callback for debug stops.
 
 use std::time::Instant;
 
@@ -10,9 +10,8 @@ use super::run::IDLE_SKIP_COST;
 use crate::stop::Stop;
 
 impl DbtEngine {
-    /// Runs as [`run_for`](Self::run_for) does, and calls `handle` at each
-    /// [stop](x86_dbt::StopReason) of a processor, with the processor's number. All processors
-    /// stand still during the call.
+    /// Like [`run_for`](Self::run_for), but calls `handle` with the vCPU's index at each
+    /// [debug stop](x86_dbt::StopReason). All vCPUs are paused during the call.
     pub fn run_with_stops(
         &mut self,
         board: &mut Board,

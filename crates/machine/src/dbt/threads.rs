@@ -1,4 +1,4 @@
-//! A thread for each processor.
+//! A thread for each vCPU.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -9,31 +9,31 @@ use super::DbtEngine;
 use crate::processors::Workers;
 use crate::stop::{EngineError, Stop};
 
-/// Why processors cannot have threads of their own.
+/// An error enabling vCPU threads.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ThreadsError {
-    /// The host has no thread for one of them.
+    /// A thread cannot be spawned.
     #[error("cannot start a thread for each of the guest's processors")]
     Host(#[from] io::Error),
-    /// The host does not let them run.
+    /// The vCPUs cannot be created.
     #[error(transparent)]
     Engine(#[from] EngineError),
 }
 
-/// How far a guest's clock may be behind the host's when a run begins: more is a pause.
+/// A larger clock lag at the start of a run counts as a pause, and is not caught up.
 const PAUSE: Duration = Duration::from_millis(100);
 
 impl DbtEngine {
-    /// The same machine, before it runs, with a thread of the host's for each processor, so that
-    /// they run at the same time. The guest's time is the host's, and no run repeats.
+    /// Runs the vCPUs in parallel, one host thread each. Guest time then follows the host clock,
+    /// and runs are not deterministic. Call before the first run.
     ///
-    /// This is what [`run`](Self::run) does then. Runs that are counted in instructions, as
-    /// recordings and debuggers need them, still take turns on one thread.
+    /// This affects only [`run`](Self::run). Instruction-counted runs, which recordings and
+    /// debuggers use, stay time-sliced on one thread.
     ///
     /// # Errors
     ///
-    /// [`ThreadsError`] says what the host refuses.
+    /// If the threads or vCPUs cannot be created.
     pub fn with_threads(mut self) -> Result<Self, ThreadsError> {
         self.pinned = self.pinned.clone().in_parallel().with_outside_writes();
         let cpuid = self.cpuid.clone();
@@ -42,13 +42,13 @@ impl DbtEngine {
         Ok(engine)
     }
 
-    /// Whether each processor has a thread of its own.
+    /// Whether each vCPU has a thread of its own.
     #[must_use]
     pub fn has_threads(&self) -> bool {
         self.workers.is_some()
     }
 
-    /// Runs all processors at the same time, if they have threads.
+    /// Runs the vCPUs in parallel. Returns `None` if they have no threads.
     pub(super) fn run_parallel(&mut self, board: &mut Board, limit: Duration) -> Option<Stop> {
         let end = Instant::now() + limit;
         if self.workers.is_some() && self.late(board) > PAUSE {
@@ -56,7 +56,7 @@ impl DbtEngine {
         }
         let workers = self.workers.as_mut()?;
         let port_time = board.port_time();
-        // It passes by itself.
+        // Port accesses take real time here, so charge no virtual time.
         board.set_port_time(0);
         let (stop, busy) = (self.processors).run_parallel(workers, board, (self.started, end));
         board.set_port_time(port_time);

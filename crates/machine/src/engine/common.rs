@@ -1,4 +1,4 @@
-//! What a machine asks of its engine, whichever that is.
+//! The interface between a machine and its engine.
 
 use std::fmt;
 use std::time::Duration;
@@ -10,61 +10,61 @@ use crate::dbt::{DbtEngine, HotCode, IdleTime};
 use crate::snapshot::{MachineStateError, SavedState};
 use crate::stop::{EngineError, Stop};
 
-/// What runs the guest of a machine: our own processor, or an [`Engine`](crate::Engine), which may
-/// be KVM's.
+/// A backend that executes a machine's vCPUs: [`DbtEngine`], or an [`Engine`](crate::Engine)
+/// selected at run time.
 pub trait MachineEngine: private::Sealed + fmt::Debug {
-    /// What it is called in saved machines.
+    /// The engine's name in snapshots.
     fn name(&self) -> &'static str;
 
-    /// Runs the guest until it stops the machine, or for `time` of the host's.
+    /// Runs until the guest stops the machine, or for `time` of host time.
     ///
     /// # Errors
     ///
-    /// When the engine cannot run the guest any further.
+    /// If the engine fails.
     fn run_for_time(&mut self, board: &mut Board, time: Duration) -> Result<Stop, EngineError>;
 
-    /// Runs the guest for a few milliseconds, and the same part of it in every run if it
-    /// [can](IdleTime::AtOnce) repeat; how it ended, if it did.
+    /// Runs for a few milliseconds; with [`IdleTime::AtOnce`], to a deterministic point. Returns
+    /// the stop reason if the guest terminated.
     ///
     /// # Errors
     ///
-    /// When the engine cannot run the guest any further.
+    /// If the engine fails.
     fn run_slice(&mut self, board: &mut Board) -> Result<Option<Stop>, EngineError> {
         let stop = self.run_for_time(board, self.slice())?;
         Ok((stop != Stop::TimeLimit).then_some(stop))
     }
 
-    /// How long a run takes whose beginning and end cost little beside it.
+    /// A run duration that amortizes the cost of starting and stopping.
     fn slice(&self) -> Duration;
 
-    /// Which code is translated here.
+    /// Lists the translated blocks.
     fn hot_code(&self) -> HotCode;
 
-    /// [`recent_code`](Self::recent_code) tells of what runs from now on.
+    /// Starts tracking executed blocks for [`recent_code`](Self::recent_code).
     fn watch_code(&mut self) {}
 
-    /// Of the code that is translated here, what has run since [`watch_code`](Self::watch_code).
+    /// Lists the translated blocks executed since [`watch_code`](Self::watch_code).
     fn recent_code(&self) -> HotCode {
         self.hot_code()
     }
 
-    /// Takes `max_blocks` blocks off `code` and translates them for a guest that is still to come; how
-    /// many were not yet.
+    /// Removes up to `max_blocks` blocks per vCPU from `code` and translates them for the next
+    /// restore. Returns the number of newly translated blocks.
     ///
     /// # Errors
     ///
-    /// When the host refuses executable memory.
+    /// If executable memory cannot be allocated.
     fn translate_ahead(
         &mut self,
         code: &mut HotCode,
         max_blocks: usize,
     ) -> Result<usize, EngineError>;
 
-    /// Gets what a guest wants at once that is still to come.
+    /// Preallocates the host memory that a restored guest needs first.
     ///
     /// # Errors
     ///
-    /// When the host refuses executable memory.
+    /// If executable memory cannot be allocated.
     fn expect_guest(&mut self) -> Result<(), EngineError> {
         Ok(())
     }
@@ -73,22 +73,22 @@ pub trait MachineEngine: private::Sealed + fmt::Debug {
     ///
     /// # Errors
     ///
-    /// In lockstep there are two.
+    /// In lockstep, which has two copies of memory.
     fn guest_ram(&self) -> Result<&Ram, MachineStateError>;
 
-    /// A copy of processors and devices.
+    /// Saves vCPU and device state.
     ///
     /// # Errors
     ///
-    /// Names a device that cannot be saved, or what another engine could not have.
+    /// If a device cannot be saved, or the state is not portable between engines.
     fn save_state(&mut self, board: &mut Board) -> Result<SavedState, MachineStateError>;
 
-    /// Goes on from a state, over memory that is what it was then.
+    /// Restores vCPU and device state. Guest memory must already be restored.
     ///
     /// # Errors
     ///
-    /// Names what differs, what is not valid, or what this engine cannot have. Neither is of use
-    /// then.
+    /// If the snapshot is invalid, does not match or is unsupported by this engine. The engine and
+    /// board are then unusable.
     fn restore_state(
         &mut self,
         board: &mut Board,
@@ -121,7 +121,7 @@ impl MachineEngine for DbtEngine {
     }
 
     fn slice(&self) -> Duration {
-        // All threads stop between two of them.
+        // All vCPU threads pause between slices, so use longer ones.
         if self.has_threads() { SLICE * 5 } else { SLICE }
     }
 
@@ -166,9 +166,9 @@ impl MachineEngine for DbtEngine {
     }
 }
 
-/// Instructions between two looks at the output: some 2 ms.
+/// Instructions between checks of the console output: about 2 ms.
 const SLICE_INSTRUCTIONS: u64 = 500_000;
 const SLICE: Duration = Duration::from_millis(2);
-/// The engines' names in saved machines.
+/// The engines' names in snapshots.
 pub(crate) const DBT: &str = "dbt";
 pub(crate) const KVM: &str = "kvm";

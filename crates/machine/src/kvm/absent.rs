@@ -1,4 +1,4 @@
-//! In place of the `kvm` engine in builds without the feature of that name: there is never one.
+//! Placeholder types for builds without the `kvm` feature.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -11,16 +11,16 @@ use crate::dbt::CpuModel;
 use crate::snapshot::{MachineStateError, SavedState};
 use crate::stop::{EngineError, Stop};
 
-/// Whose interrupt controllers and timer the guest sees.
+/// Where the irqchip and PIT are emulated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Controllers {
-    /// KVM's: fast, and not the board's.
+    /// In the kernel, by KVM, which is faster.
     Kernel,
-    /// The board's.
+    /// In user space, by the board.
     Board,
 }
 
-/// An engine that this build does not have.
+/// The KVM engine, which cannot be constructed in this build.
 #[derive(Debug)]
 pub struct KvmEngine(Infallible);
 
@@ -28,7 +28,7 @@ pub struct KvmEngine(Infallible);
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum KvmStateError {
-    /// The crate was built so.
+    /// The crate was built without the `kvm` feature.
     #[error("this program was built without KVM, the feature `kvm` of the crate machine")]
     Missing,
 }

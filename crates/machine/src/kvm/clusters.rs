@@ -1,5 +1,5 @@
-//! Exits handled together: after one, the host looks at the instructions that follow, and if
-//! another will exit soon, it interprets all up to there before it enters the guest again.
+//! Exit clustering: if more exiting instructions closely follow an exit, the VMM interprets up to
+//! the last of them before re-entering the guest.
 
 mod interpreter;
 
@@ -15,26 +15,24 @@ use crate::stop::EngineError;
 pub(super) use interpreter::Clusters;
 use kvm_state::processor::is_delivering;
 
-/// How the exits to devices were handled, of a machine that [handles them
-/// together](super::KvmEngine::with_clusters).
+/// Statistics of [exit clustering](super::KvmEngine::with_clusters).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ClusterCounters {
-    /// Times that the guest left its processor for a port or a device's memory.
+    /// PIO and MMIO exits taken.
     pub exits: u64,
-    /// Accesses that were interpreted after one of those: each would have been an exit.
+    /// Exits avoided by interpreting the access.
     pub saved: u64,
-    /// Times that instructions after an exit were interpreted.
+    /// Clusters interpreted.
     pub clusters: u64,
-    /// Instructions in them.
+    /// Instructions interpreted.
     pub instructions: u64,
 }
 
 impl KvmEngine {
-    /// A virtual machine as [`new`](Self::new) makes it, with the board's controllers, whose exits
-    /// to devices are handled together where `policy` finds them near each other: drivers and
-    /// firmware come to devices in runs, and an exit costs as much as many interpreted
-    /// instructions. The guest cannot tell.
+    /// Like [`new`](Self::new), but with the user-space irqchip and exit clustering under `policy`.
+    /// Drivers and firmware access devices in bursts, and one exit costs as much as many
+    /// interpreted instructions. Clustering is transparent to the guest.
     ///
     /// # Errors
     ///
@@ -62,8 +60,7 @@ impl KvmEngine {
         Ok(engine)
     }
 
-    /// How many exits to devices there were, and how many more there would have been; `None` for a
-    /// machine that handles each by itself.
+    /// Exit clustering statistics, or `None` if clustering is disabled.
     #[must_use]
     pub fn cluster_counters(&self) -> Option<ClusterCounters> {
         let clusters = self.clusters.as_ref()?;
@@ -73,7 +70,7 @@ impl KvmEngine {
         })
     }
 
-    /// Protection keys have rights that no exit tells.
+    /// Hides PKU and PKS, because the registers synced at an exit lack the keys' access rights.
     fn hide_protection_keys(&self) -> Result<(), EngineError> {
         let cpuid = self.vcpu.get_cpuid2(kvm_bindings::KVM_MAX_CPUID_ENTRIES);
         let mut cpuid = cpuid.map_err(failed("read CPUID"))?;
@@ -85,7 +82,7 @@ impl KvmEngine {
         self.vcpu.set_cpuid2(&cpuid).map_err(failed("set CPUID"))
     }
 
-    /// After an access to a device: interprets what follows, if that is another one soon.
+    /// Interprets the instructions after a device access if another access follows closely.
     pub(super) fn interpret_after_exit(
         &mut self,
         clusters: &mut Clusters,

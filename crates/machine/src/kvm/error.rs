@@ -1,4 +1,4 @@
-//! Why a machine cannot change between KVM and our own processor.
+//! Errors in moving state between KVM and the emulator.
 
 use pc_board::StateError;
 
@@ -6,62 +6,62 @@ use crate::dbt::V3Error;
 use crate::snapshot::MachineStateError;
 use crate::stop::EngineError;
 
-/// Why a machine of KVM's cannot be like ours, be saved, or go on from what was saved.
+/// An error creating, saving or restoring a KVM VM.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum KvmStateError {
-    /// KVM refused a step.
+    /// A KVM operation failed.
     #[error(transparent)]
     Engine(#[from] EngineError),
-    /// The host has not all that the guest's processor has.
+    /// The host lacks features of the guest's CPU model.
     #[error(
         "KVM offers no {} here, which the guest's processor has: take the dbt engine, or another host",
         .features.join(", ")
     )]
     Features {
-        /// What is missing.
+        /// The names of the missing features.
         features: Vec<String>,
     },
-    /// The guest's time-stamp counter cannot be had.
+    /// KVM cannot provide the guest's TSC frequency.
     #[error(
         "KVM cannot run the guest's time-stamp counter at {wanted_khz} kHz: the host's runs at {host_khz} kHz, and its processor cannot scale it; take the dbt engine"
     )]
     Tsc {
-        /// What the guest counts on.
+        /// The guest's TSC frequency.
         wanted_khz: u32,
-        /// What the host has.
+        /// The host's TSC frequency.
         host_khz: u32,
-        /// What KVM said.
+        /// The ioctl's error.
         source: kvm_ioctls::Error,
     },
-    /// A part of a saved machine has no place in KVM.
+    /// KVM cannot represent part of the snapshot.
     #[error(
         "KVM cannot hold the saved {field}: go on with the dbt engine, and save the machine at another moment"
     )]
     ToKvm {
-        /// Which part.
+        /// The unsupported state.
         field: &'static str,
     },
-    /// A part of KVM's machine has no place in a saved one.
+    /// A snapshot cannot represent part of KVM's state.
     #[error("a saved machine cannot hold KVM's {field}: let the guest go on, and save it later")]
     FromKvm {
-        /// Which part.
+        /// The unsupported state.
         field: &'static str,
     },
-    /// KVM does not take the guest's value of a model-specific register.
+    /// KVM rejected an MSR write.
     #[error("KVM refuses MSR {index:#x}, which the guest has set to {value:#x}")]
     Msr {
-        /// Its number.
+        /// The MSR index.
         index: u32,
         /// The guest's value.
         value: u64,
     },
-    /// The guest sees the host's processor, which no other engine has.
+    /// The VM exposes the host's CPUID, so its state is not portable.
     #[error(
         "this machine's guest sees the host's own processor: only a machine that was made with `KvmEngine::portable` can be saved and restored"
     )]
     Unlike,
-    /// A machine with APICs needs KVM's.
+    /// The in-kernel irqchip is required but unavailable.
     #[error("this KVM has no interrupt controllers, which a machine with APICs needs")]
     Controllers,
     /// The kernel is older than Linux 4.17.
@@ -69,13 +69,13 @@ pub enum KvmStateError {
         "this KVM does not hand over registers at an exit, so exits cannot be handled together: leave that out, or take a newer kernel"
     )]
     NoSyncRegs,
-    /// An interrupt or an exception was on its way each time.
+    /// An event was being injected at every attempt to save.
     #[error("the guest's processor is always in the middle of something: save it later")]
     Busy,
-    /// The host's processor has no x86-64-v3 to offer.
+    /// The host CPU lacks x86-64-v3.
     #[error(transparent)]
     V3(#[from] V3Error),
-    /// The saved devices are none.
+    /// The saved device state is invalid.
     #[error("the saved board: {0}")]
     Board(StateError),
 }

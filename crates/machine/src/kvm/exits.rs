@@ -1,4 +1,4 @@
-//! What the processor leaves the guest for, and the answers.
+//! Exit handling for a single vCPU.
 
 use kvm_bindings::{KVM_SYSTEM_EVENT_RESET, KVM_SYSTEM_EVENT_SHUTDOWN};
 use kvm_ioctls::VcpuExit;
@@ -10,7 +10,7 @@ use super::{ExitOutcome, KvmEngine, failed};
 use crate::stop::{EngineError, Stop};
 
 impl KvmEngine {
-    /// Enters the guest once and answers what it left for.
+    /// Enters the guest once and handles the exit.
     pub(super) fn enter(&mut self, board: &mut Board) -> Result<ExitOutcome, EngineError> {
         let (exit, size) = match run(&mut self.vcpu) {
             Ok(left) => left,
@@ -55,7 +55,8 @@ impl KvmEngine {
         Ok(ExitOutcome::Handled)
     }
 
-    /// Has KVM finish the instruction whose access to a device was answered last.
+    /// Completes the instruction of the last PIO or MMIO exit. KVM does so only on the next
+    /// `KVM_RUN`; `immediate_exit` keeps the guest from running further.
     pub(super) fn complete_pending_io(&mut self, board: &mut Board) -> Result<(), EngineError> {
         self.vcpu.set_kvm_immediate_exit(1);
         let finished = loop {

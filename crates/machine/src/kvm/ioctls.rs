@@ -1,4 +1,4 @@
-//! The parts of KVM's interface that are unions, or open at their end.
+//! Safe wrappers for KVM ioctls that use unions or flexible array members.
 #![expect(
     unsafe_code,
     reason = "unions have no safe reads, and KVM_SET_XSAVE reads as much as it wants"
@@ -89,8 +89,7 @@ fn set_controller(
         .map_err(failed("set an interrupt controller"))
 }
 
-/// Wires the ISA lines to both kinds of controllers as the board does and the MADT says: IRQ 0 is
-/// pin 2 of the I/O APIC.
+/// Routes IRQs to the PIC and I/O APIC as the board and MADT do: IRQ 0 is I/O APIC pin 2.
 pub(super) fn set_gsi_routing(vm: &VmFd) -> Result<(), EngineError> {
     let route = |gsi, irqchip, pin| kvm_irq_routing_entry {
         gsi,
@@ -119,32 +118,32 @@ pub(super) fn set_gsi_routing(vm: &VmFd) -> Result<(), EngineError> {
         .map_err(failed("wire the interrupt lines"))
 }
 
-/// The area of XSAVE in its standard format.
+/// Loads an XSAVE area in the standard (non-compacted) format.
 pub(super) fn set_xsave(vm: &VmFd, vcpu: &VcpuFd, area: &kvm_xsave) -> Result<(), EngineError> {
     let wanted = vm.check_extension_int(Cap::Xsave2);
     if usize::try_from(wanted).is_ok_and(|wanted| wanted > size_of::<kvm_xsave>()) {
-        // Somebody in this process has asked for components that no guest of ours is told of.
+        // This process enabled dynamic XSAVE features, so KVM would read past `area`.
         return Err(failed("take a short XSAVE area")(kvm_ioctls::Error::new(
             libc::E2BIG,
         )));
     }
-    // SAFETY: KVM reads the size that it has just told, or that of the structure where it does not
-    // tell one.
+    // SAFETY: KVM reads the size checked above, or `size_of::<kvm_xsave>()` if it lacks
+    // `KVM_CAP_XSAVE2`.
     unsafe { vcpu.set_xsave(area) }.map_err(failed("set the x87, SSE and AVX state"))
 }
 
-/// Enters the guest once: what it left for, and, if that is a port, how many bytes each access has.
-/// KVM gathers the accesses of a string instruction.
+/// Calls `KVM_RUN` once. Returns the exit and, for PIO, the size of each access, because KVM
+/// batches the accesses of a string instruction.
 pub(super) fn run(vcpu: &mut VcpuFd) -> Result<(VcpuExit<'_>, usize), kvm_ioctls::Error> {
     let run: *const kvm_run = vcpu.get_kvm_run();
     let exit = vcpu.run()?;
     if !matches!(exit, VcpuExit::IoIn(..) | VcpuExit::IoOut(..)) {
         return Ok((exit, 1));
     }
-    // SAFETY: the page is mapped as long as `vcpu` is there. The bytes that `exit` borrows lie
-    // behind the structure.
+    // SAFETY: `kvm_run` stays mapped while `vcpu` lives. The PIO data that `exit` borrows lies
+    // after the structure, so this read does not alias it.
     let details = unsafe { (*run).__bindgen_anon_1 };
-    // SAFETY: KVM has set this form of the union for such an exit.
+    // SAFETY: `io` is the active union member for a PIO exit.
     let size = unsafe { details.io.size };
     Ok((exit, usize::from(size.max(1))))
 }

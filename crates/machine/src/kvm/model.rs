@@ -1,4 +1,4 @@
-//! The processor of the `dbt` engine in KVM's words, and whether the host has all of it.
+//! CPUID tables for KVM, and checks of the host's features.
 
 use kvm_bindings::{
     CpuId, KVM_CPUID_FLAG_SIGNIFCANT_INDEX, KVM_MAX_CPUID_ENTRIES, kvm_cpuid_entry2,
@@ -10,7 +10,8 @@ use x86_dbt::{Cpuid, ECX_TSC_DEADLINE, ECX_X2APIC};
 use super::{Controllers, failed};
 use crate::stop::EngineError;
 
-/// The leaves that are not zero. KVM adds what follows CR4 and XCR0 by itself.
+/// Converts the emulator's CPUID to a KVM table. KVM maintains the bits that depend on CR4 and
+/// XCR0.
 pub(super) fn table(processor: &Cpuid) -> CpuId {
     let basic = (0..=LAST_BASIC).flat_map(|leaf| match leaf {
         4 | 0xb => (0..3).map(|index| (leaf, Some(index))).collect(),
@@ -19,7 +20,7 @@ pub(super) fn table(processor: &Cpuid) -> CpuId {
         _ => vec![(leaf, None)],
     });
     let extended = (0x8000_0000..=0x8000_0008).map(|leaf| (leaf, None));
-    // Without it the highest basic leaf would answer for it, where Intel's rules apply.
+    // On Intel, a missing leaf would return the data of the highest basic leaf.
     let hypervisor = [(0x4000_0000, None)];
     let entry = |(function, index): (u32, Option<u32>)| {
         let [eax, ebx, ecx, edx] = processor.leaf(function, index.unwrap_or(0), 0);
@@ -38,7 +39,7 @@ pub(super) fn table(processor: &Cpuid) -> CpuId {
     CpuId::from_entries(&entries).expect("some fifty leaves fit")
 }
 
-/// What KVM supports, less what the controllers in use do not.
+/// KVM's supported CPUID, minus the features that the selected irqchip lacks.
 pub(super) fn cpuid(
     kvm: &Kvm,
     chipset: Chipset,
@@ -50,7 +51,7 @@ pub(super) fn cpuid(
     for entry in cpuid.as_mut_slice() {
         match entry.function {
             1 => {
-                // The initial APIC id is the host's.
+                // Clear the initial APIC ID, which is that of a host CPU.
                 entry.ebx &= 0x00ff_ffff;
                 if controllers == Controllers::Board {
                     entry.ecx &= !(CPUID_X2APIC | CPUID_TSC_DEADLINE | CPUID_HYPERVISOR);
@@ -59,7 +60,7 @@ pub(super) fn cpuid(
                     entry.edx &= !CPUID_APIC;
                 }
             }
-            // Paravirtual features rest on KVM's own controllers.
+            // Paravirtual features require the in-kernel irqchip.
             0x4000_0001 if controllers == Controllers::Board => entry.eax = 0,
             _ => {}
         }
@@ -67,8 +68,7 @@ pub(super) fn cpuid(
     Ok(cpuid)
 }
 
-/// What processor `number` of `count` is told, of what all have in common: who it is, and that each
-/// is a core of one package.
+/// Adds the APIC ID of vCPU `number`, and a topology of `count` cores in one package.
 pub(super) fn with_topology(common: &CpuId, number: u8, count: u8) -> CpuId {
     let (id, cores) = (u32::from(number), u32::from(count));
     let mut entries: Vec<_> = common.as_slice().to_vec();
@@ -82,7 +82,7 @@ pub(super) fn with_topology(common: &CpuId, number: u8, count: u8) -> CpuId {
                 entry.edx |= EDX_HTT;
             }
             4 if entry.eax & 0x1f != 0 => {
-                // Each has its caches for itself.
+                // Caches are private to each core.
                 entry.eax = entry.eax & 0x3fff | (cores.next_power_of_two() - 1) << 26;
             }
             0x8000_0008 => entry.ecx = cores - 1,
@@ -92,7 +92,7 @@ pub(super) fn with_topology(common: &CpuId, number: u8, count: u8) -> CpuId {
     }
     if has_levels {
         let shift = cores.next_power_of_two().trailing_zeros();
-        // Threads of a core, cores of the package, and the end. Intel SDM volume 2, CPUID leaf 0xb.
+        // SMT level, core level and terminator. Intel SDM volume 2, CPUID leaf 0xb.
         for (index, (shift, count, kind)) in [(0, 1, 1), (shift, cores, 2), (0, 0, 0)]
             .into_iter()
             .enumerate()
@@ -113,8 +113,8 @@ pub(super) fn with_topology(common: &CpuId, number: u8, count: u8) -> CpuId {
     CpuId::from_entries(&entries).expect("no more than there were, and two")
 }
 
-/// The features of `wanted` that `supported` is without, by name. `has_tsc_deadline`: KVM tells
-/// that elsewhere.
+/// Names the features of `wanted` that `supported` lacks. KVM reports `has_tsc_deadline` as a
+/// separate capability.
 pub(super) fn missing(wanted: &CpuId, supported: &CpuId, has_tsc_deadline: bool) -> Vec<String> {
     let word = |table: &CpuId, word: &FeatureWord| {
         let mut entries = table.as_slice().iter();
@@ -144,8 +144,7 @@ pub(super) fn missing(wanted: &CpuId, supported: &CpuId, has_tsc_deadline: bool)
 struct FeatureWord {
     leaf: u32,
     register: fn(&kvm_cpuid_entry2) -> u32,
-    /// Bits that KVM can always do: the hypervisor's, x2APIC mode, siblings, and what is repeated
-    /// from another leaf.
+    /// Bits that KVM always supports: hypervisor, x2APIC, HTT and aliases of another leaf's bits.
     always: u32,
     tsc_deadline: u32,
     names: &'static [(u32, &'static str)],
@@ -155,7 +154,7 @@ const CPUID_X2APIC: u32 = 1 << 21;
 const CPUID_TSC_DEADLINE: u32 = 1 << 24;
 const CPUID_HYPERVISOR: u32 = 1 << 31;
 const CPUID_APIC: u32 = 1 << 9;
-/// There may be several processors in the package.
+/// The package may have multiple logical CPUs.
 const EDX_HTT: u32 = 1 << 28;
 
 const FEATURE_WORDS: &[FeatureWord] = &[

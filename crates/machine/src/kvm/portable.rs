@@ -1,4 +1,4 @@
-//! Machines that go from our own processor to KVM's, and back.
+//! Saving and restoring KVM state in the emulator's snapshot format.
 
 use guest_boot::StartState;
 use guest_boot::kernel::Ram;
@@ -27,26 +27,24 @@ use kvm_state::controllers::{
 };
 use kvm_state::processor::{VcpuState, from_kvm, has_pdptes, is_delivering, to_kvm};
 
-/// The same machine on our own processor, which never runs: saved machines are its, and go through
-/// its checks.
+/// Snapshot support for a KVM VM. Its emulator instance never runs; it only validates and
+/// serializes vCPU state.
 #[derive(Debug)]
 pub(super) struct PortableState {
     pub(super) engine: DbtEngine,
-    /// What the guest has been told of the I/O APIC.
+    /// The I/O APIC version that the guest has seen.
     ioapic: IoApicVersion,
-    /// How long ports take where time is not the host's.
+    /// Virtual time per port access, preserved for a later restore on the emulator.
     port_ns: u64,
 }
 
 impl KvmEngine {
-    /// Creates a virtual machine as [`new`](Self::new) does, whose processor tells the guest what
-    /// [`DbtEngine`]'s of the same model does. So it can be saved, and what is saved goes on on
-    /// either engine.
+    /// Like [`new`](Self::new), but with the CPUID of a [`DbtEngine`] of the same `model`. The VM
+    /// can be saved, and its snapshots restore on either engine.
     ///
     /// # Errors
     ///
-    /// [`KvmStateError`] names what the host lacks: features of the processor, a time-stamp counter
-    /// of 1 GHz, interrupt controllers in KVM.
+    /// If the host lacks a CPU feature, a 1 GHz guest TSC or the in-kernel irqchip.
     pub fn portable(
         ram: &Ram,
         start: &StartState,
@@ -71,7 +69,7 @@ impl KvmEngine {
         Ok(engine)
     }
 
-    /// [`portable`](Self::portable) by the name that it had.
+    /// An alias of [`portable`](Self::portable).
     ///
     /// # Errors
     ///
@@ -85,12 +83,12 @@ impl KvmEngine {
         Self::portable(ram, start, chipset, model)
     }
 
-    /// The same machine, before it runs, with all of x86-64-v3 in its processor, as
-    /// [`DbtEngine::with_x86_64_v3`] has it. One that has the host's own processor stays as it is.
+    /// Enables x86-64-v3, like [`DbtEngine::with_x86_64_v3`]. Has no effect on a VM that exposes
+    /// the host's CPUID. Call before the first run.
     ///
     /// # Errors
     ///
-    /// [`KvmStateError`] where the host, or its KVM, has not.
+    /// If the host CPU or KVM lacks a required feature.
     pub fn with_x86_64_v3(mut self) -> Result<Self, KvmStateError> {
         let Some(portable) = self.portable.take() else {
             return Ok(self);
@@ -104,7 +102,7 @@ impl KvmEngine {
         Ok(self)
     }
 
-    /// Gives the guest that processor, if the host has all of it.
+    /// Sets the guest's CPUID after checking that the host supports every feature.
     fn set_cpuid(&self, processor: &Cpuid) -> Result<(), KvmStateError> {
         let kvm = Kvm::new().map_err(failed("open /dev/kvm"))?;
         let supported = kvm
@@ -136,7 +134,7 @@ impl KvmEngine {
         })
     }
 
-    /// The interrupt controllers as firmware leaves them, and as the board's are at first.
+    /// Puts the in-kernel irqchip into the board's initial state, as firmware would leave it.
     fn init_irqchip(&self, chipset: Chipset) -> Result<(), KvmStateError> {
         let first = SavedInterrupts::at_start(chipset);
         if let Some(lapic) = first.apics.iter().flat_map(|apics| &apics.lapics).next() {
@@ -150,7 +148,7 @@ impl KvmEngine {
         )?)
     }
 
-    /// The processor and the devices as [`DbtEngine`] has them. The guest goes on here.
+    /// Saves vCPU and device state in [`DbtEngine`]'s format. The guest can continue.
     pub(crate) fn save(&mut self, board: &mut Board) -> Result<SavedState, MachineStateError> {
         if self.portable.is_none() {
             return Err(KvmStateError::Unlike.into());
@@ -164,7 +162,7 @@ impl KvmEngine {
         state.halted |= self.halted;
         let portable = self.portable.as_mut().ok_or(KvmStateError::Unlike)?;
         let blank = portable.engine.processor().save();
-        // A tick of the machine's counter is a nanosecond.
+        // One TSC tick is one nanosecond.
         let mut cpu = from_kvm(&state, board.now(), blank)?;
         cpu.pdptes = pdptes(&self.ram, &cpu)?;
         let taken = portable.engine.processor().restore(&cpu);
@@ -220,13 +218,13 @@ impl KvmEngine {
         Ok(())
     }
 
-    /// Goes on with a saved processor and saved devices. Memory must be what it was then.
+    /// Restores vCPU and device state. Guest memory must already be restored.
     pub(crate) fn restore(
         &mut self,
         board: &mut Board,
         saved: &SavedState,
     ) -> Result<(), MachineStateError> {
-        // What the guest waited for until now must not be answered in the new one's registers.
+        // Otherwise KVM would complete the pending I/O into the restored registers.
         self.complete_pending_io(board)?;
         let portable = self.portable.as_mut().ok_or(KvmStateError::Unlike)?;
         portable.engine.restore(&saved.processors)?;
@@ -276,7 +274,7 @@ impl KvmEngine {
         Ok(())
     }
 
-    /// Lets the guest go on until it is between two instructions and has nothing half delivered.
+    /// Runs the vCPU to an instruction boundary with no event injection in progress.
     fn quiesce(&mut self, board: &mut Board) -> Result<(), MachineStateError> {
         for _ in 0..ATTEMPTS {
             self.complete_pending_io(board)?;
@@ -295,7 +293,7 @@ impl KvmEngine {
     }
 }
 
-/// The PDPTEs in memory, of a processor that has read them. KVM reads them again whenever its
+/// Reads the PDPTEs from memory if the vCPU uses PAE paging. KVM reloads them whenever its system
 /// registers are set.
 fn pdptes(ram: &Ram, cpu: &SavedCpu) -> Result<Option<[u64; 4]>, MachineStateError> {
     if !has_pdptes(cpu) {
@@ -310,17 +308,17 @@ fn no_timer() -> StateError {
     StateError::Invalid(format!("it has no {TIMER}"))
 }
 
-/// What KVM dates its timers by, in nanoseconds.
+/// The clock of KVM's PIT timestamps, in nanoseconds.
 fn host_clock() -> i64 {
     let now = clock_gettime(ClockId::Monotonic);
     now.tv_sec * 1_000_000_000 + now.tv_nsec
 }
 
-/// Times that the guest may go on to be saved.
+/// Maximum number of guest entries while quiescing.
 const ATTEMPTS: usize = 1000;
-/// The part of its rate that a counter may be off, as KVM has it.
+/// The TSC rate may differ by one part in this many (250 ppm), as in KVM.
 const TOLERANCE: u32 = 4000;
-/// The timer's name on the board.
+/// The PIT's device name on the board.
 const TIMER: &str = DeviceKind::I8254.name();
 const _: () = assert!(TSC_HZ == 1_000_000_000, "a tick is a nanosecond");
 

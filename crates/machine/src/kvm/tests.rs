@@ -33,7 +33,7 @@ struct Run {
     board: Board,
 }
 
-/// Runs `code` from `start` in 1 MiB of RAM, `None` (said aloud) without KVM.
+/// Runs `code` from `start` in 1 MiB of RAM. Without KVM, reports a skip and returns `None`.
 fn run(code: &[u8], start: &StartState, chipset: Chipset, controllers: Controllers) -> Option<Run> {
     let ram = allocate_ram(1 << 20).unwrap();
     write_boot_tables(&ram).unwrap();
@@ -112,16 +112,16 @@ fn kvm_halt_without_interrupts_ends_the_run() {
 
 #[test]
 fn kvm_masked_interrupt_does_not_wake_hlt() {
-    // The 8259A's vectors begin at 0x20, and it lets IRQ 0 alone pass.
+    // Set the PIC's vector base to 0x20 and unmask only IRQ 0.
     let mut code = vec![0xb0, 0x11, 0xe6, 0x20, 0xb0, 0x20, 0xe6, 0x21];
     code.extend([
         0xb0, 4, 0xe6, 0x21, 0xb0, 1, 0xe6, 0x21, 0xb0, 0xfe, 0xe6, 0x21,
     ]);
-    // One shot of a single pulse, which is over before the halt.
+    // A one-shot PIT count of 1, which expires before the HLT.
     code.extend([
         0xb0, 0x30, 0xe6, 0x43, 0xb0, 1, 0xe6, 0x40, 0xb0, 0, 0xe6, 0x40,
     ]);
-    // Time passes; cli; hlt; what must not be reached: mov al, 5; out 0xf4, al
+    // Delay; cli; hlt; unreachable: mov al, 5; out 0xf4, al
     code.extend([0xe4, 0x61, 0xe4, 0x61, 0xfa, 0xf4, 0xb0, 5, 0xe6, 0xf4]);
     let start = StartState::real_mode(0x1000, 0);
     let Some(run) = run(&code, &start, Chipset::Legacy, Controllers::Board) else {
@@ -158,7 +158,7 @@ fn kvm_userspace_pit_interrupts_real_mode_guest() {
     ] {
         out(&mut code, port, value);
     }
-    // One shot of 100 pulses.
+    // A one-shot PIT count of 100.
     for (port, value) in [(0x43, 0x30), (0x40, 100), (0x40, 0)] {
         out(&mut code, port, value);
     }
@@ -175,7 +175,7 @@ fn kvm_userspace_pit_interrupts_real_mode_guest() {
 
 #[test]
 fn string_pio_uses_operand_size() {
-    // KVM tells two accesses of one byte with as many bytes as one of two.
+    // Two byte accesses and one word access have the same data length in a KVM exit.
     let mut code = vec![
         0xbe, 0x80, 0x00, // mov si, 0x80
         0xb9, 0x02, 0x00, // mov cx, 2

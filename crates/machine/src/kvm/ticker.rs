@@ -1,4 +1,4 @@
-//! A signal to the thread that runs the guest, again and again, so that `KVM_RUN` returns.
+//! Periodically signals the vCPU thread to make `KVM_RUN` return.
 #![expect(unsafe_code, reason = "signals to one thread have no safe interface")]
 
 use std::io;
@@ -25,7 +25,7 @@ impl Ticker {
             .name("ticker".into())
             .spawn(move || {
                 while stopped.recv_timeout(period) == Err(RecvTimeoutError::Timeout) {
-                    // A thread that cannot be signalled is only late.
+                    // A failed kick only delays the exit.
                     let _ = target.kill(SIGRTMIN());
                 }
             })?;
@@ -46,31 +46,30 @@ impl Drop for Ticker {
     }
 }
 
-/// Has the signal end system ioctls, and nothing else.
+/// Installs a no-op handler, so that the signal only interrupts system calls.
 pub(super) fn install_kick_handler() -> io::Result<()> {
     register_signal_handler(SIGRTMIN(), ignore).map_err(io::Error::from)
 }
 
-/// A thread that runs a guest.
+/// A vCPU thread that can be kicked.
 pub(super) struct SignalTarget(pthread_t);
 
 impl SignalTarget {
-    /// The calling one.
+    /// The calling thread.
     pub(super) fn current() -> Self {
         // SAFETY: `pthread_self` has no preconditions.
         Self(unsafe { libc::pthread_self() })
     }
 }
 
-// SAFETY: the handle is that of the thread that made it, which is in a method of `KvmEngine` as
-// long as there is one. A `Ticker` does not leave that method's stack frame, and its drop ends the
-// signalling thread. With several processors the thread forgets its handle before it ends, under
-// the lock under which others use it.
+// SAFETY: the handle is used only while its thread is alive. A `Ticker` stays in the stack frame of
+// the `KvmEngine` method that started it, and joins its signalling thread on drop. With multiple
+// vCPUs, the BSP thread clears its handle before exiting, under the lock that guards every use.
 unsafe impl Killable for SignalTarget {
     fn pthread_handle(&self) -> pthread_t {
         self.0
     }
 }
 
-/// The interruption is the effect.
+/// Does nothing: the signal only has to cause `EINTR`.
 extern "C" fn ignore(_: c_int, _: *mut siginfo_t, _: *mut c_void) {}

@@ -1,4 +1,4 @@
-//! A virtual processor's registers through KVM's calls.
+//! Reading and writing vCPU state with KVM ioctls.
 
 use kvm_bindings::{
     KVM_MP_STATE_HALTED, KVM_MP_STATE_RUNNABLE, Msrs, kvm_lapic_state, kvm_mp_state, kvm_msr_entry,
@@ -14,7 +14,7 @@ use kvm_state::controllers::LapicRegisters;
 use kvm_state::processor::{MSRS, VcpuState, reset_value};
 use kvm_state::vectors;
 
-/// Reads the registers. The processor must be between two instructions.
+/// Reads the registers. The vCPU must be at an instruction boundary.
 pub(super) fn read(vm: &VmFd, vcpu: &VcpuFd) -> Result<VcpuState, EngineError> {
     let area = vcpu
         .get_xsave()
@@ -46,15 +46,14 @@ pub(super) fn read(vm: &VmFd, vcpu: &VcpuFd) -> Result<VcpuState, EngineError> {
             .get_vcpu_events()
             .map_err(failed("read pending events"))?,
         halted: halted.mp_state == KVM_MP_STATE_HALTED,
-        // The last: nothing that is read goes on, but this.
+        // Read the TSC last, because it keeps advancing.
         tsc: msr(TSC)?,
     };
     vectors::take_area(&mut state, &area);
     Ok(state)
 }
 
-/// Sets the registers, and the local APIC's where KVM has one, in the order in which they depend on
-/// each other.
+/// Writes the registers and the in-kernel local APIC, if any, in dependency order.
 pub(super) fn write(
     vm: &VmFd,
     vcpu: &VcpuFd,
@@ -100,9 +99,8 @@ pub(super) fn write(
     Ok(())
 }
 
-/// The guest goes on from there. KVM takes a value that is less than a second from what it expects
-/// for an attempt to synchronize processors, and sets its own: so it is first told one that nobody
-/// expects.
+/// Sets the TSC exactly. KVM treats a write within one second of the expected value as vCPU
+/// synchronization and substitutes its own, so a distant value is written first.
 fn set_tsc(vcpu: &VcpuFd, tsc: u64) -> Result<(), KvmStateError> {
     for value in [tsc ^ 1 << 62, tsc] {
         if !write_msr(vcpu, TSC, value)? {
@@ -133,7 +131,7 @@ pub(super) fn set_lapic(vcpu: &VcpuFd, lapic: &LapicRegisters) -> Result<(), Kvm
     }
     vcpu.set_lapic(&state)
         .map_err(failed("set the local APIC"))?;
-    // It counts only in the mode that the registers have set.
+    // The deadline MSR takes effect only once the LVT selects TSC-deadline mode.
     let value = lapic.tsc_deadline;
     if value != 0 && !write_msr(vcpu, TSC_DEADLINE, value)? {
         let index = TSC_DEADLINE;
@@ -142,14 +140,14 @@ pub(super) fn set_lapic(vcpu: &VcpuFd, lapic: &LapicRegisters) -> Result<(), Kvm
     Ok(())
 }
 
-/// `None` where KVM has no such register.
+/// Returns `None` if KVM does not support the MSR.
 fn read_msr(vcpu: &VcpuFd, index: u32) -> Result<Option<u64>, EngineError> {
     let mut msrs = one(index, 0);
     let read = vcpu.get_msrs(&mut msrs).map_err(failed("read an MSR"))?;
     Ok((read == 1).then(|| msrs.as_slice()[0].data))
 }
 
-/// Whether KVM takes the value.
+/// Returns whether KVM accepted the value.
 fn write_msr(vcpu: &VcpuFd, index: u32, value: u64) -> Result<bool, EngineError> {
     let written = vcpu.set_msrs(&one(index, value));
     Ok(written.map_err(failed("set an MSR"))? == 1)

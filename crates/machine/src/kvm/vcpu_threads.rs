@@ -1,7 +1,7 @@
-//! Several processors, each on a thread of its own. The thread that runs the machine has the board,
-//! and answers what they leave the guest for.
+//! SMP on KVM: one thread per vCPU. The thread that calls `run` owns the board and handles all
+//! exits, which it receives over a channel.
 //!
-//! Between two runs none of them is in the guest.
+//! No vCPU is in guest mode between runs.
 
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -19,7 +19,7 @@ use super::{KvmEngine, TICK, failed, signal_msis, time_since, update_irq_lines};
 use crate::stop::{EngineError, Stop};
 use x86_dbt::{Mmio, PortIo};
 
-/// The processors beside the first one, and what all of them ask.
+/// The AP threads, and the exit channels of all vCPUs.
 pub(super) struct VcpuThreads {
     barrier: Arc<PauseBarrier>,
     pending: Receiver<(usize, ExitRequest)>,
@@ -28,7 +28,7 @@ pub(super) struct VcpuThreads {
     threads: Vec<JoinHandle<()>>,
 }
 
-/// Where processors wait while the machine does not run.
+/// Keeps vCPUs out of guest mode while the VM is paused.
 #[derive(Default)]
 struct PauseBarrier {
     state: Mutex<BarrierState>,
@@ -39,13 +39,13 @@ struct PauseBarrier {
 struct BarrierState {
     is_open: bool,
     has_ended: bool,
-    /// How many processors are in the guest.
+    /// Number of vCPUs in, or about to enter, `KVM_RUN`.
     in_guest: usize,
-    /// The first one's thread, which lives as long as a run.
+    /// The BSP's thread, which exists only during a run.
     bsp: Option<SignalTarget>,
 }
 
-/// What a processor leaves the guest for.
+/// An exit for the board's thread to handle.
 enum ExitRequest {
     PortRead(u16, usize),
     PortWrite(u16, Vec<u8>),
@@ -55,7 +55,7 @@ enum ExitRequest {
 }
 
 impl VcpuThreads {
-    /// [`KvmEngine::run`] with several processors, of which `engine` has the first.
+    /// [`KvmEngine::run`] for multiple vCPUs. `engine` owns the BSP.
     pub(super) fn run(
         &mut self,
         engine: &mut KvmEngine,
@@ -116,7 +116,8 @@ impl VcpuThreads {
                 }
             };
             barrier.close(threads);
-            // It may wait for an answer; the others may wait until the next run.
+            // The BSP may be blocked on a response and must be joined. APs can wait for the next
+            // run.
             while !bsp.is_finished() {
                 let _ = serve(board, MIN_KICK_INTERVAL);
             }
@@ -124,8 +125,7 @@ impl VcpuThreads {
         })
     }
 
-    /// Gives each its thread. They enter the guest when the machine runs, and the guest starts
-    /// them.
+    /// Spawns a thread per AP. Each waits at the barrier until the VM runs.
     pub(super) fn start(processors: Vec<VcpuFd>) -> Result<Self, EngineError> {
         let barrier = Arc::<PauseBarrier>::default();
         let (requests, pending) = mpsc::channel();
@@ -160,7 +160,7 @@ impl VcpuThreads {
 }
 
 impl ExitRequest {
-    /// The board's answer, or how the machine ends.
+    /// Performs the access and returns the data read, or the reason that the VM stops.
     fn handle(self, board: &mut Board) -> Result<Result<Vec<u8>, Stop>, EngineError> {
         let mut response = Vec::new();
         match self {
@@ -184,7 +184,7 @@ impl Drop for VcpuThreads {
     fn drop(&mut self) {
         self.barrier.state().has_ended = true;
         self.barrier.changed.notify_all();
-        // Who waits for an answer hears that there will be none.
+        // Closing the channels unblocks vCPUs that wait for a response.
         self.responses.clear();
         for thread in self.threads.drain(..) {
             let _ = thread.join();
@@ -202,13 +202,13 @@ impl PauseBarrier {
         self.changed.notify_all();
     }
 
-    /// Brings all out of the guest.
+    /// Kicks all vCPUs and waits until they have left guest mode.
     fn close(&self, threads: &[JoinHandle<()>]) {
         let mut state = self.state();
         state.is_open = false;
         let mut backoff = MIN_KICK_INTERVAL;
         while state.in_guest > 0 {
-            // One that was about to enter has missed the last signal.
+            // Repeat the kick: a vCPU that was about to enter `KVM_RUN` misses the signal.
             for thread in threads {
                 let _ = thread.kill(SIGRTMIN());
             }
@@ -221,8 +221,8 @@ impl PauseBarrier {
         }
     }
 
-    /// Waits until the machine runs, if the processor `outlives_run` until then. `false`: it is not to
-    /// enter the guest.
+    /// Returns whether the vCPU may enter the guest. With `outlives_run`, blocks while the VM is
+    /// paused.
     fn enter(&self, outlives_run: bool) -> bool {
         let mut state = self.state();
         while outlives_run && !state.is_open && !state.has_ended {
@@ -240,10 +240,10 @@ impl PauseBarrier {
     }
 }
 
-/// A processor's way to the board.
+/// A vCPU thread's connection to the board's thread.
 struct VcpuChannel {
     index: usize,
-    /// Its thread goes on after a run.
+    /// Whether the thread persists between runs, as those of APs do.
     outlives_run: bool,
     barrier: Arc<PauseBarrier>,
     requests: Sender<(usize, ExitRequest)>,
@@ -276,7 +276,7 @@ impl VcpuChannel {
                     .request(ExitRequest::MmioWrite(address, data.to_vec()))
                     .is_some(),
                 Ok((VcpuExit::Intr | VcpuExit::IrqWindowOpen | VcpuExit::SetTpr, _)) => true,
-                // Also when the guest has just started this processor.
+                // KVM also returns this when the guest has just started the AP.
                 Err(error) if matches!(error.errno(), libc::EINTR | libc::EAGAIN) => true,
                 Ok((
                     VcpuExit::Shutdown
@@ -304,13 +304,13 @@ impl VcpuChannel {
         })
     }
 
-    /// `None`: the machine is gone.
+    /// Sends an exit and waits for the response. Returns `None` if the VM was dropped.
     fn request(&self, pending: ExitRequest) -> Option<Vec<u8>> {
         self.requests.send((self.index, pending)).ok()?;
         self.responses.recv().ok()
     }
 
-    /// Ends the machine, and this processor.
+    /// Stops the VM. Returns `false`, which ends this vCPU's loop.
     fn end(&self, end: Result<Stop, EngineError>) -> bool {
         let _ = self
             .requests
@@ -319,7 +319,6 @@ impl VcpuChannel {
     }
 }
 
-/// How long a signal has for its effect before the next one: longer each time, since on a busy host
-/// whoever it is for has to get a turn.
+/// The interval between kicks backs off, so that a busy host can schedule the target thread.
 const MIN_KICK_INTERVAL: Duration = Duration::from_micros(200);
 const MAX_KICK_INTERVAL: Duration = Duration::from_millis(10);

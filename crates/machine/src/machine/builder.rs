@@ -1,4 +1,4 @@
-//! How a machine is described.
+//! Machine configuration.
 
 mod parts;
 
@@ -25,7 +25,7 @@ use crate::processors::Turns;
 use crate::stop::EngineError;
 use parts::{BoardParts, EngineConfig};
 
-/// A machine before it is built. All but the guest has a default.
+/// A builder for [`Machine`]. Every setting except the guest has a default.
 pub struct MachineBuilder<E = DbtEngine> {
     guest: Guest,
     initrd: Option<Vec<u8>>,
@@ -41,48 +41,48 @@ pub struct MachineBuilder<E = DbtEngine> {
 
 type EngineFactory<E> = Box<dyn FnOnce(&EngineConfig, &Ram, &StartState) -> Result<E, BuildError>>;
 
-/// What is to run.
+/// The guest to boot.
 pub(super) enum Guest {
     Kernel(KernelImage),
-    /// It is in memory.
+    /// A guest that is already in memory.
     Loaded(Ram, StartState),
 }
 
-/// Why there is no machine.
+/// An error building a machine.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BuildError {
     /// The kernel cannot be loaded.
     #[error(transparent)]
     Guest(#[from] GuestError),
-    /// The host does not let the processor run.
+    /// The engine cannot be created.
     #[error(transparent)]
     Engine(#[from] EngineError),
-    /// The host's processor has no x86-64-v3 to offer.
+    /// The host CPU lacks x86-64-v3.
     #[error(transparent)]
     V3(#[from] V3Error),
-    /// A device has no place.
+    /// A device cannot be attached.
     #[error(transparent)]
     Device(#[from] PlugError),
-    /// The machine to begin as is another one.
+    /// The snapshot cannot be restored into this configuration.
     #[error(transparent)]
     State(#[from] MachineStateError),
-    /// A number of processors that there cannot be.
+    /// The vCPU count is out of range.
     #[error("{0} processors: a machine has 1 to {max}", max = Board::MAX_PROCESSORS)]
     Processors(u8),
-    /// There is no such board.
+    /// The board configuration is invalid.
     #[error(transparent)]
     Board(#[from] BoardError),
-    /// The host's KVM cannot have such a guest.
+    /// The host's KVM does not support this configuration.
     #[error(transparent)]
     Kvm(#[from] KvmStateError),
-    /// The engine that was chosen has it not.
+    /// The selected engine lacks this feature.
     #[error("the KVM engine does not support {0}; use `EngineChoice::Dbt`")]
     OnlyDbt(&'static str),
     /// The engine of [`engine_by`](MachineBuilder::engine_by) cannot be created.
     #[error(transparent)]
     OwnEngine(Box<dyn Error + Send + Sync>),
-    /// There is no thread for it.
+    /// The machine's thread cannot be spawned.
     #[error("the machine's thread: {0}")]
     Thread(#[from] io::Error),
 }
@@ -128,13 +128,13 @@ impl MachineBuilder {
         }
     }
 
-    /// Chooses the engine, whose guests see the same processor, so that what is saved on one goes
-    /// on on the other. On KVM time is the host's.
+    /// Selects the engine. Both expose the same CPU model, so snapshots are portable between them.
+    /// On KVM, guest time follows the host clock.
     ///
     /// ```
     /// use machine::{EngineChoice, Machine, greeting};
     ///
-    /// // KVM, where the host has it in hardware.
+    /// // Uses KVM if the host has hardware virtualization.
     /// let mut machine = Machine::builder(greeting("hello")).engine(EngineChoice::Auto).build()?;
     /// machine.run_until("hello")?;
     /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -145,9 +145,8 @@ impl MachineBuilder {
         self.with_engine_factory(Box::new(EngineConfig::build_selected))
     }
 
-    /// Takes the engine that `make` makes over the guest's memory, for what has no method here. The
-    /// board goes by what is said here of its [processors](Self::processors) and their
-    /// [model](Self::cpu).
+    /// Creates the engine with `make`, for settings that the builder lacks. The board still uses
+    /// the builder's [vCPU count](Self::processors) and [CPU model](Self::cpu).
     ///
     /// ```
     /// use machine::{Chipset, CpuModel, DbtEngine, Machine, greeting};
@@ -189,7 +188,7 @@ impl MachineBuilder {
 }
 
 impl<E: MachineEngine> MachineBuilder<E> {
-    /// An initial RAM disk.
+    /// Sets the initramfs.
     #[must_use]
     pub fn initrd(self, bytes: Vec<u8>) -> Self {
         let initrd = Some(bytes);
@@ -215,67 +214,62 @@ impl<E: MachineEngine> MachineBuilder<E> {
         self
     }
 
-    /// Processors, which take turns; 1 unless set.
+    /// Sets the number of vCPUs. Default: 1.
     #[must_use]
     pub fn processors(mut self, count: u8) -> Self {
         self.processors.count = count;
         self
     }
 
-    /// Which features the processors offer.
+    /// Sets the CPU model.
     #[must_use]
     pub fn cpu(mut self, model: CpuModel) -> Self {
         self.processors.cpu = model;
         self
     }
 
-    /// Gives the processors SVM, AMD's hardware virtualization, so that the guest can run guests of
-    /// its own.
+    /// Enables AMD SVM for nested guests.
     #[must_use]
     pub fn svm(mut self) -> Self {
         self.processors.has_svm = true;
         self
     }
 
-    /// Gives the processors VMX, Intel's hardware virtualization, so that the guest can run guests
-    /// of its own. They follow Intel's rules then.
+    /// Enables Intel VMX for nested guests, and switches the vCPUs to Intel's behaviour.
     #[must_use]
     pub fn vmx(mut self) -> Self {
         self.processors.has_vmx = true;
         self
     }
 
-    /// Gives the processors all of x86-64-v3: AVX2, BMI, FMA and what else that names. The host
-    /// must have them.
+    /// Enables x86-64-v3 (AVX2, BMI, FMA and others), which the host must support.
     #[must_use]
     pub fn x86_64_v3(mut self) -> Self {
         self.processors.has_v3 = true;
         self
     }
 
-    /// How the time of a guest that sleeps passes; at once unless set, which is what makes runs
-    /// repeat.
+    /// Sets the idle time policy. The default skips idle time, which makes runs deterministic.
     #[must_use]
     pub fn time(mut self, time: IdleTime) -> Self {
         self.processors.time = time;
         self
     }
 
-    /// How long the processors' turns are, where there are several; 5,000 instructions unless set.
+    /// Sets the time slice schedule for multiple vCPUs. Default: 5,000 instructions per slice.
     #[must_use]
     pub fn turns(mut self, turns: Turns) -> Self {
         self.processors.turns = turns;
         self
     }
 
-    /// What Linux's random numbers start from: two machines with the same seed have the same.
+    /// Sets the RNG seed passed to Linux.
     #[must_use]
     pub fn seed(self, seed: [u8; 32]) -> Self {
         Self { seed, ..self }
     }
 
-    /// Gives one of several machines that are described alike random numbers of its own, and others
-    /// each time that it is switched on.
+    /// Derives a distinct seed for each machine of a cluster and for each restart.
     #[cfg(feature = "network")]
     pub(crate) fn seed_for(mut self, number: usize, starts: u64) -> Self {
         let own = number.to_le_bytes().into_iter().chain(starts.to_le_bytes());
@@ -284,44 +278,43 @@ impl<E: MachineEngine> MachineBuilder<E> {
         self
     }
 
-    /// Goes on where another machine's output ends.
+    /// Appends console output to an existing log.
     #[cfg(feature = "network")]
     pub(crate) fn append_to_output(self, output: ConsoleLog) -> Self {
         let output = Some(output);
         Self { output, ..self }
     }
 
-    /// A virtio network adapter on a network of its own, [`UserNetwork`](crate::UserNetwork): DHCP,
-    /// a router at 10.0.2.2 with echo services.
+    /// Adds a virtio NIC with [user networking](crate::UserNetwork): DHCP, and a router at 10.0.2.2
+    /// with echo services.
     #[cfg(feature = "network")]
     #[must_use]
     pub fn network(self) -> Self {
         self.network_to(crate::UserNetwork::new())
     }
 
-    /// A virtio network adapter whose cable leads to `wire`.
+    /// Adds a virtio NIC with `wire` as its backend.
     #[must_use]
     pub fn network_to(mut self, wire: impl Wire + 'static) -> Self {
         self.board.network = Some(Box::new(wire));
         self
     }
 
-    /// The adapter's address; 52:54:00:12:34:56 unless set. No two on one network may have the
-    /// same.
+    /// Sets the MAC address, which must be unique on its network. Default: 52:54:00:12:34:56.
     #[must_use]
     pub fn network_address(mut self, mac: [u8; 6]) -> Self {
         self.board.address = Some(mac);
         self
     }
 
-    /// Which adapter the network is reached by; virtio unless set.
+    /// Sets the NIC model. Default: virtio.
     #[must_use]
     pub fn adapter(mut self, adapter: AdapterKind) -> Self {
         self.board.adapter = adapter;
         self
     }
 
-    /// A remapping unit, VT-d, before all devices that reach memory by themselves.
+    /// Puts all DMA-capable devices behind a VT-d IOMMU.
     #[must_use]
     pub fn iommu(mut self, capabilities: Capabilities) -> Self {
         self.board.iommu = Some(capabilities);
@@ -329,28 +322,26 @@ impl<E: MachineEngine> MachineBuilder<E> {
         self
     }
 
-    /// Configuration space as memory, too (ECAM), where guests see extended capabilities. One that
-    /// is [loaded](Machine::loaded) must have been told by its tables
-    /// ([`AcpiTables::with_ecam`](crate::AcpiTables::with_ecam)).
+    /// Enables ECAM, which exposes PCI extended capabilities. A [loaded](Machine::loaded) guest
+    /// needs tables with [`AcpiTables::with_ecam`](crate::AcpiTables::with_ecam).
     #[must_use]
     pub fn ecam(mut self) -> Self {
         self.board.has_ecam = true;
         self
     }
 
-    /// A generation id, by which a guest hears that it has become several, and takes random numbers
-    /// of its own: see [`Machine::renew_generation`]. One that is [loaded](Machine::loaded) must
-    /// have been told by its tables
-    /// ([`AcpiTables::with_generation_id`](crate::AcpiTables::with_generation_id)).
+    /// Adds a VM generation ID device, which makes a cloned guest reseed its RNG; see
+    /// [`Machine::renew_generation`]. A [loaded](Machine::loaded) guest needs tables with
+    /// [`AcpiTables::with_generation_id`](crate::AcpiTables::with_generation_id).
     #[must_use]
     pub fn generation_id(mut self, id: [u8; 16]) -> Self {
         self.board.generation = Some(id);
         self
     }
 
-    /// Gives the network adapter so many virtual functions, 1 to 7, for guests of the guest
-    /// ([`Board::add_shared_network`]). It is on a [network](Self::network) of its own, unless
-    /// another is set.
+    /// Gives the NIC 1 to 7 SR-IOV virtual functions for nested guests
+    /// ([`Board::add_shared_network`]). Uses [user networking](Self::network) unless another
+    /// backend is set.
     #[cfg(feature = "network")]
     #[must_use]
     pub fn virtual_functions(mut self, count: u8) -> Self {
@@ -371,15 +362,13 @@ impl<E: MachineEngine> MachineBuilder<E> {
         self
     }
 
-    /// A [balloon](Board::add_balloon) in the guest's memory, of which a guest takes back what it
-    /// runs out of.
+    /// Adds a memory [balloon](Board::add_balloon), which the guest may deflate when out of memory.
     #[must_use]
     pub fn balloon(self) -> Self {
         self.device(|board, ram| board.add_balloon(ram, BalloonFeatures::ALL))
     }
 
-    /// A graphics card with a monitor of `width` by `height` points: [`Board::graphics`] has the
-    /// picture.
+    /// Adds a graphics card with a display of `width` by `height` pixels; see [`Board::graphics`].
     ///
     /// # Panics
     ///
@@ -389,45 +378,45 @@ impl<E: MachineEngine> MachineBuilder<E> {
         self.device(move |board, ram| board.add_graphics(ram, width, height))
     }
 
-    /// A sound card: [`Board::take_played`] has what it plays, once somebody
-    /// [listens](Board::with_sound).
+    /// Adds a sound card. [`Board::take_played`] returns its samples once capture is
+    /// [enabled](Board::with_sound).
     #[must_use]
     pub fn sound(self) -> Self {
         self.device(|board, ram| board.add_sound(ram))
     }
 
-    /// Changes what the board is built with where there is no method for it here: how long an
-    /// instruction takes, the time of day, files for firmware.
+    /// Edits board settings that the builder lacks, such as the time per instruction, the time of
+    /// day and firmware files.
     #[must_use]
     pub fn board(mut self, change: impl FnOnce(&mut BoardConfig) + 'static) -> Self {
         self.board.changes.push(Box::new(change));
         self
     }
 
-    /// Writes what the guest prints to `out`, too.
+    /// Mirrors console output to `out`.
     #[must_use]
     pub fn console(self, out: impl Write + Send + 'static) -> Self {
         let console: Option<Console> = Some(Box::new(out));
         Self { console, ..self }
     }
 
-    /// Shows what the guest prints on standard error, too.
+    /// Mirrors console output to standard error.
     #[must_use]
     pub fn show_console(self) -> Self {
         self.console(io::stderr())
     }
 
-    /// How much host time the guest may take in all; five minutes unless set.
+    /// Limits the total host time that the guest may run. Default: five minutes.
     #[must_use]
     pub fn time_limit(self, limit: Duration) -> Self {
         Self { limit, ..self }
     }
 
-    /// Builds the machine, with its kernel loaded and nothing run.
+    /// Builds the machine and loads its kernel, without running it.
     ///
     /// # Errors
     ///
-    /// When the kernel is none, does not fit, or a device has no place.
+    /// If the kernel is invalid or too large, or a device cannot be attached.
     pub fn build(self) -> Result<Machine<E>, BuildError> {
         self.check()?;
         let (ram, start) = match &self.guest {
@@ -447,7 +436,7 @@ impl<E: MachineEngine> MachineBuilder<E> {
         is_valid.then_some(()).ok_or(BuildError::Processors(count))
     }
 
-    /// The machine over memory that has something in it.
+    /// Builds the machine around already initialized memory.
     pub(super) fn assemble(self, ram: Ram, start: &StartState) -> Result<Machine<E>, BuildError> {
         let output = self.output;
         let output = output.unwrap_or_else(|| ConsoleLog::new(self.console));
@@ -466,7 +455,7 @@ impl<E: MachineEngine> MachineBuilder<E> {
     }
 
     fn load(&self, image: &KernelImage, ram: &Ram) -> Result<StartState, GuestError> {
-        // Without a device on it, looking for a bus costs the guest time.
+        // Hide an empty PCI bus, because probing it slows the boot.
         let pci = match (&self.board.network, &self.board.devices[..]) {
             (None, []) => PciRoot::Hidden,
             _ => PciRoot::Shown,

@@ -1,14 +1,14 @@
-//! Moments of a run, to come back to: what a fuzzer does thousands of times a second.
+//! In-memory checkpoints, cheap enough for a fuzzer to roll back thousands of times a second.
 
 use super::{Machine, MachineStateError};
 use crate::snapshot::Moment;
 
 impl Machine {
-    /// Remembers the machine as it is now.
+    /// Takes a checkpoint.
     ///
     /// # Errors
     ///
-    /// Names a device that cannot be saved.
+    /// If a device cannot be saved.
     pub fn moment(&mut self) -> Result<Moment, MachineStateError> {
         let mut moment = Moment::take(&self.engine, &mut self.board)?;
         moment.memory.printed = self.output.len();
@@ -16,11 +16,11 @@ impl Machine {
         Ok(moment)
     }
 
-    /// Goes back to a moment of this machine, any number of times. Moments after it are gone.
+    /// Rolls back to a checkpoint, which stays valid. Later checkpoints are discarded.
     ///
     /// # Errors
     ///
-    /// When the moment is gone, or of another machine.
+    /// If the checkpoint was discarded or belongs to another machine.
     pub fn go_back(&mut self, to: &Moment) -> Result<(), MachineStateError> {
         to.go_back(&mut self.engine, &mut self.board)?;
         self.output.truncate(to.memory.printed);
@@ -28,7 +28,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Forgets a moment, whose copies of memory are free then.
+    /// Discards a checkpoint and frees its page copies.
     pub fn forget(&mut self, moment: &Moment) {
         moment.forget(&self.engine);
     }

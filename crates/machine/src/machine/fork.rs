@@ -1,4 +1,4 @@
-//! Machines that begin where another one was, and share its memory until they write to it.
+//! Forking machines with copy-on-write memory.
 
 use std::fs::File;
 use std::io;
@@ -14,20 +14,19 @@ use crate::memory::{CHUNK, chunk, is_zero};
 use crate::snapshot::{ForkPoint, SavedState, SharedMemory, SharedRegion, Snapshot};
 
 impl Machine {
-    /// Tells the guest that it is not the machine any more that it was, by another [generation
-    /// id](MachineBuilder::generation_id): it takes new random numbers then. A program that forks,
-    /// restores or takes back a machine calls this, with an id that no other has. `false` if the
-    /// machine has no such device.
+    /// Changes the [VM generation ID](MachineBuilder::generation_id), which makes the guest reseed
+    /// its RNG. Call it with a unique ID after a fork, restore or rollback. Returns `false` if the
+    /// machine lacks the device.
     pub fn renew_generation(&mut self, id: [u8; 16]) -> bool {
         let renew = |generation: &mut GenerationId| generation.renew(id);
         self.board.with_device(renew).is_some()
     }
 
-    /// Copies memory once, for any number of machines to [begin](MachineBuilder::fork) with.
+    /// Takes a snapshot whose memory any number of [forks](MachineBuilder::fork) can share.
     ///
     /// # Errors
     ///
-    /// Names a device that cannot be saved, or says that the host has no memory for it.
+    /// If a device cannot be saved, or the shared memory cannot be allocated.
     pub fn fork_point(&mut self) -> Result<ForkPoint, MachineStateError> {
         let mut memory = Vec::new();
         for region in self.ram.iter() {
@@ -38,7 +37,7 @@ impl Machine {
             sized.map_err(MachineStateError::Share)?;
             for offset in (0..region.len()).step_by(CHUNK) {
                 let bytes = chunk(region, offset)?;
-                // What is zero takes no room.
+                // Leave zero pages as holes.
                 for (page, bytes) in (0..).zip(bytes.chunks(PAGE)) {
                     if !is_zero(bytes) {
                         let at = offset + page * PAGE as u64;
@@ -62,12 +61,12 @@ impl Machine {
 }
 
 impl MachineBuilder {
-    /// Builds a machine that continues from the state of another. It must have been described
-    /// alike: processors, memory and devices; the kernel is in memory already.
+    /// Builds a machine that resumes from `point`, without loading the kernel. The vCPUs, memory
+    /// and devices must match those of the original.
     ///
     /// # Errors
     ///
-    /// Names what differs, or what the host refuses.
+    /// If the configurations differ, or a host resource is unavailable.
     pub fn fork(self, point: &ForkPoint) -> Result<Machine, BuildError> {
         self.check()?;
         let ram = point.memory.map().map_err(MachineStateError::Share)?;

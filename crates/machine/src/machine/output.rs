@@ -1,4 +1,4 @@
-//! What the guest prints, kept for [`Machine::run_until`](crate::Machine::run_until).
+//! Captured console output, which [`Machine::run_until`](crate::Machine::run_until) searches.
 
 use std::fmt;
 use std::io::{self, Write};
@@ -10,8 +10,8 @@ use pc_board::Console;
 
 use super::unfinished::{Reason, Unfinished};
 
-/// What the guest has printed. Clones share it. Places are counted from its first byte on, though
-/// of a guest that prints for days only the latest [`RETAINED_BYTES`] bytes are there.
+/// A shared handle to the console output. Offsets count from the first byte ever written, although
+/// only the last [`RETAINED_BYTES`] are sure to be retained.
 #[derive(Clone, Default)]
 pub(crate) struct ConsoleLog {
     shared: Arc<(Mutex<ConsoleBuffer>, Condvar)>,
@@ -20,16 +20,16 @@ pub(crate) struct ConsoleLog {
 #[derive(Default)]
 struct ConsoleBuffer {
     kept: Vec<u8>,
-    /// Bytes before those.
+    /// Number of bytes discarded before `kept`.
     dropped: usize,
-    /// Who else gets it.
+    /// Receives a copy of the output.
     mirror: Option<Console>,
-    /// Why nothing more will come.
+    /// Set once the guest can produce no more output.
     end: Option<Reason>,
 }
 
 impl ConsoleLog {
-    /// One that also goes to `mirror`.
+    /// Creates a log that also writes to `mirror`.
     pub(super) fn new(mirror: Option<Console>) -> Self {
         let output = Self::default();
         output.lock().mirror = mirror;
@@ -40,12 +40,12 @@ impl ConsoleLog {
         String::from_utf8_lossy(&self.lock().kept).into_owned()
     }
 
-    /// Where the text that is wanted ends, if it was printed.
+    /// Returns the end offset of the first match, if any.
     pub(crate) fn find(&self, wanted: &mut TextSearch<'_>) -> Option<usize> {
         wanted.find_in(&self.lock())
     }
 
-    /// Whole lines from a place on, which moves on behind them.
+    /// Returns the complete lines from offset `from`, and advances `from` past them.
     #[cfg(feature = "network")]
     pub(crate) fn lines_from(&self, from: &mut usize) -> String {
         let printed = self.lock();
@@ -58,7 +58,7 @@ impl ConsoleLog {
         String::from_utf8_lossy(whole).into_owned()
     }
 
-    /// The error for a text that did not come, with the last lines.
+    /// Builds the error for expected text that never appeared.
     pub(crate) fn unfinished(&self, wanted: &str, reason: Reason) -> Unfinished {
         let text = self.text();
         let lines: Vec<_> = text.lines().collect();
@@ -69,7 +69,7 @@ impl ConsoleLog {
         }
     }
 
-    /// Waits until `text` is printed, for `limit` at most; why it will not be, if so.
+    /// Blocks until `text` appears, the guest terminates or `limit` expires.
     pub(super) fn wait_for(&self, text: &str, limit: Duration) -> Result<(), Reason> {
         let until = Instant::now() + limit;
         let mut wanted = TextSearch::new(text, 0);
@@ -90,20 +90,20 @@ impl ConsoleLog {
         }
     }
 
-    /// Tells those who wait that nothing more will come, or that it may again.
+    /// Sets or clears the end of output, and wakes all waiters.
     pub(super) fn set_end(&self, end: Option<Reason>) {
         self.lock().end = end;
         self.shared.1.notify_all();
     }
 
-    /// What was printed between two places, as far as it is there.
+    /// Returns the retained part of `range`.
     pub(super) fn part(&self, range: Range<usize>) -> String {
         let printed = self.lock();
         let [start, end] = [range.start, range.end].map(|at| at.saturating_sub(printed.dropped));
         String::from_utf8_lossy(printed.kept.get(start..end).unwrap_or_default()).into_owned()
     }
 
-    /// What is kept, and where in that the place `at` is.
+    /// Returns the retained bytes, and offset `at` relative to them.
     pub(super) fn since(&self, at: usize) -> (Vec<u8>, usize) {
         let printed = self.lock();
         (printed.kept.clone(), at.saturating_sub(printed.dropped))
@@ -138,20 +138,20 @@ impl ConsoleBuffer {
     }
 }
 
-/// A text to wait for.
+/// An incremental search in the console output.
 pub(crate) struct TextSearch<'a> {
     text: &'a str,
     from: usize,
 }
 
 impl<'a> TextSearch<'a> {
-    /// `text`, if it is printed at or after `from`.
+    /// Searches for `text` from offset `from`.
     pub(crate) fn new(text: &'a str, from: usize) -> Self {
         Self { text, from }
     }
 
-    /// Where it ends. Of what was looked through, only what the text may have begun in is looked
-    /// through again.
+    /// Returns the end offset of the match. Each call rescans only the tail in which a match could
+    /// have begun.
     fn find_in(&mut self, printed: &ConsoleBuffer) -> Option<usize> {
         let from = self.from.max(printed.dropped);
         let text = self.text.as_bytes();
@@ -175,7 +175,7 @@ impl Write for ConsoleLog {
             printed.dropped += old;
         }
         if let Some(mirror) = &mut printed.mirror {
-            // A reader who has gone is no reason to stop the guest.
+            // A closed mirror must not stop the guest.
             let _ = mirror.write_all(bytes);
         }
         self.shared.1.notify_all();
@@ -200,7 +200,7 @@ impl fmt::Debug for ConsoleLog {
 
 /// Lines of output in an error.
 const ERROR_LINES: usize = 20;
-/// Bytes. Tests look through few.
+/// Small in tests, to keep them fast.
 const RETAINED_BYTES: usize = if cfg!(test) { 1 << 14 } else { 64 << 20 };
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! A machine that runs by itself, on a thread of its own, while others talk to its guest and to it.
+//! Running a machine on a background thread.
 
 use std::fmt;
 use std::io;
@@ -14,12 +14,12 @@ use crate::dbt::DbtEngine;
 use crate::engine::MachineEngine;
 use crate::stop::Stop;
 
-/// A machine on a thread of its own.
+/// A handle to a machine on a background thread.
 ///
-/// Processors stay on the thread that made them, so the machine is built there. It rests until it
-/// is told to [run](Self::run), and whatever else is done [with](Self::with) it is done between two
-/// instructions. It stays when its guest has ended, and goes with this value: a few milliseconds
-/// later, or when memory comes that it waits for.
+/// vCPUs must stay on the thread that created them, so the machine is built there. It is paused
+/// until [`run`](Self::run), and [`with`](Self::with) accesses it at an instruction boundary. The
+/// machine outlives its guest. Dropping the handle destroys it within a few milliseconds, or once a
+/// page that it is blocked on arrives.
 ///
 /// ```
 /// use std::time::Duration;
@@ -43,36 +43,36 @@ pub struct Running<E = DbtEngine> {
     output: ConsoleLog,
 }
 
-/// Why a machine that runs by itself does not do what it is asked.
+/// An error from a machine on a background thread.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RunningError {
-    /// Its thread has panicked.
+    /// The machine's thread panicked.
     #[error("the machine's thread has panicked")]
     Gone,
-    /// The engine cannot run the guest any further, and says why.
+    /// The engine failed with this message.
     #[error("{0}")]
     Engine(String),
 }
 
-/// Done on the machine's thread.
+/// A closure to execute on the machine's thread.
 type Command<E> = Box<dyn FnOnce(&mut Runner<E>) + Send>;
 
-/// The machine as its thread has it.
+/// The state owned by the machine's thread.
 struct Runner<E> {
     machine: Machine<E>,
     is_running: bool,
     end: Option<Result<Stop, RunningError>>,
-    /// Who waits for the end.
+    /// Callers blocked in [`Running::wait`].
     waiting: Vec<Sender<Result<Stop, RunningError>>>,
 }
 
 impl<E: MachineEngine + 'static> Running<E> {
-    /// Has `build` make a machine on a new thread, which waits there.
+    /// Spawns a thread and calls `build` on it. The machine starts paused.
     ///
     /// # Errors
     ///
-    /// Those of `build`, and the host's if it has no thread.
+    /// If `build` fails or the thread cannot be spawned.
     pub fn new<X: From<io::Error> + Send + 'static>(
         build: impl FnOnce() -> Result<Machine<E>, X> + Send + 'static,
     ) -> Result<Self, X> {
@@ -95,7 +95,7 @@ impl<E: MachineEngine + 'static> Running<E> {
         })
     }
 
-    /// Lets the guest run, until it ends or is to [pause](Self::pause).
+    /// Lets the guest run until it terminates or is [paused](Self::pause).
     pub fn run(&self) {
         self.command(|runner| runner.is_running = true);
     }
@@ -104,23 +104,23 @@ impl<E: MachineEngine + 'static> Running<E> {
     ///
     /// # Errors
     ///
-    /// When the machine is gone.
+    /// If the machine's thread panicked.
     pub fn pause(&self) -> Result<(), RunningError> {
         self.call(|runner| runner.is_running = false)
     }
 
-    /// Does something with the machine while it rests, and answers what that answers.
+    /// Calls `action` on the machine's thread while the guest is paused, and returns its result.
     ///
     /// # Errors
     ///
-    /// When the machine is gone.
+    /// If the machine's thread panicked.
     pub fn with<T: Send + 'static>(
         &self,
         action: impl FnOnce(&mut Machine<E>) -> T + Send + 'static,
     ) -> Result<T, RunningError> {
         self.call(|runner| {
             let reply = action(&mut runner.machine);
-            // It may have been restored.
+            // `action` may have restored a terminated guest.
             if runner.machine.ended.is_none() && runner.machine.failure.is_none() {
                 runner.end = None;
                 runner.machine.output.set_end(None);
@@ -129,11 +129,11 @@ impl<E: MachineEngine + 'static> Running<E> {
         })
     }
 
-    /// Waits until the guest has ended, and answers how.
+    /// Blocks until the guest terminates, and returns the reason.
     ///
     /// # Errors
     ///
-    /// When the engine cannot run it any further, or the machine is gone.
+    /// If the engine fails or the machine's thread panicked.
     pub fn wait(&self) -> Result<Stop, RunningError> {
         let (end, ended) = mpsc::channel();
         self.command(|runner| match &runner.end {
@@ -147,13 +147,14 @@ impl<E: MachineEngine + 'static> Running<E> {
     ///
     /// # Errors
     ///
-    /// When the guest ends without, or the time is up: with its last lines.
+    /// If the guest terminates or the time limit expires first. The error includes the last console
+    /// lines.
     pub fn wait_for(&self, text: &str, limit: Duration) -> Result<(), Unfinished> {
         let waited = self.output.wait_for(text, limit);
         waited.map_err(|reason| self.output.unfinished(text, reason))
     }
 
-    /// All that the guest has printed on the serial line; of more than 64 MiB, the end.
+    /// The serial console's output. Output before the last 64 MiB may have been dropped.
     #[must_use]
     pub fn console(&self) -> String {
         self.output.text()
@@ -166,7 +167,7 @@ impl<E: MachineEngine + 'static> Running<E> {
     }
 
     fn command(&self, command: impl FnOnce(&mut Runner<E>) + Send + 'static) {
-        // The receiver sees that the channel is closed.
+        // If the thread has exited, the caller sees its reply channel close.
         let _ = self.commands.send(Box::new(command));
     }
 

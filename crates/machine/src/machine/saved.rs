@@ -16,8 +16,8 @@ use crate::snapshot::{
 use crate::stop::EngineError;
 
 impl Machine {
-    /// A number that two machines share if nothing could tell their guests apart, and hardly
-    /// otherwise: of processors, devices and memory.
+    /// Returns a hash of the vCPUs, devices and memory. Machines in the same state have equal
+    /// digests.
     ///
     /// # Errors
     ///
@@ -28,33 +28,32 @@ impl Machine {
 }
 
 impl<E: MachineEngine> Machine<E> {
-    /// A copy of the whole machine. The guest does not notice, and continues.
+    /// Takes a snapshot, including a copy of memory. The guest is unaffected.
     ///
     /// # Errors
     ///
-    /// Names a device that cannot be saved, such as one that another process has.
+    /// If a device cannot be saved, such as one in another process.
     pub fn save(&mut self) -> Result<SavedMachine, MachineStateError> {
         let mut saved = SavedMachine::take(&mut self.engine, &mut self.board)?;
         self.add_run_state(&mut saved);
         Ok(saved)
     }
 
-    /// Writes the machine to a file, as [`SavedMachine::write`] does, without a copy of its memory:
-    /// it takes a few MiB, however large the guest is. [`SavedMachine::open`] reads it again, and
-    /// `program`, which is the caller's.
+    /// Like [`SavedMachine::write`], but streams guest memory through a buffer of a few MiB.
+    /// `program` is the caller's metadata, which [`SavedMachine::open`] returns.
     ///
     /// # Errors
     ///
-    /// As [`save`](Self::save), and what the host says.
+    /// As [`save`](Self::save), or if writing fails.
     pub fn save_to<W: Write>(&mut self, out: W, program: &Section) -> Result<W, MachineStateError> {
         let mut saved = SavedMachine::without_memory(&mut self.engine, &mut self.board)?;
         self.add_run_state(&mut saved);
         saved.write_with_ram(self.engine.guest_ram()?, out, program)
     }
 
-    /// The same to an empty file, with memory in one piece, so that
-    /// [`ForkPoint::open`](crate::ForkPoint::open) maps it: a machine resumes from there at once,
-    /// however large it is. What is zero is a hole in the file.
+    /// Like [`save_to`](Self::save_to), but stores memory contiguously, so that
+    /// [`ForkPoint::open`](crate::ForkPoint::open) can map it without reading it. `file` must be
+    /// empty; zero pages become holes.
     ///
     /// ```
     /// use machine::{ForkPoint, Machine, Section, greeting};
@@ -85,7 +84,7 @@ impl<E: MachineEngine> Machine<E> {
         Ok(out.0)
     }
 
-    /// A copy of processors and devices; memory is copied separately.
+    /// Saves vCPU and device state, without guest memory.
     ///
     /// # Errors
     ///
@@ -94,7 +93,7 @@ impl<E: MachineEngine> Machine<E> {
         self.engine.save_state(&mut self.board)
     }
 
-    /// Goes on from a state, over memory that is what it was then.
+    /// Restores vCPU and device state. Guest memory must already be restored.
     ///
     /// # Errors
     ///
@@ -104,33 +103,33 @@ impl<E: MachineEngine> Machine<E> {
         self.engine.restore_state(&mut self.board, saved)
     }
 
-    /// Which code the guest runs often, for another machine that will resume it.
+    /// Lists the frequently executed blocks, for another machine to pre-translate.
     #[must_use]
     pub fn hot_code(&self) -> HotCode {
         self.engine.hot_code()
     }
 
-    /// [`recent_code`](Self::recent_code) tells of what the guest runs from now on. It does the
-    /// same, and is a few milliseconds later once.
+    /// Starts tracking executed blocks for [`recent_code`](Self::recent_code). This costs a few
+    /// milliseconds once and does not affect guest behaviour.
     pub fn watch_code(&mut self) {
         self.engine.watch_code();
     }
 
-    /// Of the code that the guest runs [often](Self::hot_code), what it has run since
-    /// [`watch_code`](Self::watch_code): what another machine needs first.
+    /// Lists the [hot blocks](Self::hot_code) executed since [`watch_code`](Self::watch_code),
+    /// which a resuming machine needs first.
     #[must_use]
     pub fn recent_code(&self) -> HotCode {
         self.engine.recent_code()
     }
 
-    /// Takes `max_blocks` blocks off `code` and translates them for a guest that is still on its way
-    /// here; how many were not yet. It goes on with them when its state is
-    /// [restored](Self::restore_state), and then runs as fast as where it was. Until then its
-    /// memory may change: what did is translated as usual, or by another call.
+    /// Removes up to `max_blocks` blocks per vCPU from `code` and translates them, so that the
+    /// guest runs at full speed once [restored](Self::restore_state). Returns the number of newly
+    /// translated blocks. Memory may change until the restore; modified code is translated on
+    /// demand or by another call.
     ///
     /// # Errors
     ///
-    /// When the host refuses executable memory.
+    /// If executable memory cannot be allocated.
     pub fn translate_ahead(
         &mut self,
         code: &mut HotCode,
@@ -139,30 +138,29 @@ impl<E: MachineEngine> Machine<E> {
         self.engine.translate_ahead(code, max_blocks)
     }
 
-    /// Gets some 30 MiB from the host for each processor, which a guest wants within its first
-    /// milliseconds: for a machine that waits for one whose state is to be
-    /// [restored](Self::restore_state).
+    /// Preallocates about 30 MiB per vCPU, which a [restored](Self::restore_state) guest needs in
+    /// its first milliseconds.
     ///
     /// # Errors
     ///
-    /// When the host refuses executable memory.
+    /// If executable memory cannot be allocated.
     pub fn expect_guest(&mut self) -> Result<(), EngineError> {
         self.engine.expect_guest()
     }
 
-    /// Adds what is the machine's beside its engine and its board.
+    /// Adds the console output, search offset and stop reason to a snapshot.
     pub(super) fn add_run_state<M>(&self, saved: &mut Snapshot<M>) {
         let (output, read) = self.output.since(self.read);
         (saved.output, saved.read) = (ByteBuf::from(output), read);
         saved.ended = self.ended;
     }
 
-    /// Goes on from a saved machine, in place of what this one was doing. It must have been built
-    /// alike: memory, processors, devices. Its time limit begins anew.
+    /// Restores a snapshot and resets the time limit. The memory size, vCPUs and devices must
+    /// match.
     ///
     /// # Errors
     ///
-    /// Names what differs, or what is not valid. The machine is of no use then.
+    /// If the snapshot is invalid or does not match. The machine is then unusable.
     pub fn restore<M: KeptMemory>(&mut self, saved: &Snapshot<M>) -> Result<(), MachineStateError> {
         saved.restore_into(&mut self.engine, &mut self.board)?;
         self.output.replace(&saved.output);

@@ -1,11 +1,11 @@
-//! Talking with a guest on its serial line.
+//! Interaction with a guest over its serial console.
 
 use super::{Machine, Unfinished};
 use crate::engine::MachineEngine;
 
 impl<E: MachineEngine> Machine<E> {
-    /// Runs until the guest prints `text`, and answers what it printed up to there, since what was
-    /// waited for before.
+    /// Runs until the guest prints `text`, and returns the output between the previous match and
+    /// this one.
     ///
     /// # Errors
     ///
@@ -17,8 +17,8 @@ impl<E: MachineEngine> Machine<E> {
         Ok(self.output.part(from..end))
     }
 
-    /// Has the shell that waits on the serial line run `command`, of 900 bytes at most: what that
-    /// printed, and its exit status.
+    /// Runs `command` (at most 900 bytes) in the shell on the serial console, and returns its
+    /// output and exit status.
     ///
     /// ```no_run
     /// # let mut machine = machine::Machine::builder(machine::greeting("")).build()?;
@@ -32,8 +32,8 @@ impl<E: MachineEngine> Machine<E> {
     ///
     /// As [`run_until`](Self::run_until).
     pub fn command(&mut self, command: &str) -> Result<(String, i32), Unfinished> {
-        // The line shows what is typed as well: only what is printed has the marks without their
-        // quotes.
+        // The terminal echoes input. The empty quotes distinguish the echoed markers from the
+        // printed ones.
         let quoted = command.replace('\'', r"'\''");
         let number = self.read;
         self.type_text(&format!(

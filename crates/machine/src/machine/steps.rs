@@ -1,4 +1,4 @@
-//! Running a machine of our own processor part by part, and looking into it.
+//! Stepping and inspecting an emulated machine.
 
 use std::time::Instant;
 
@@ -8,26 +8,25 @@ use super::Machine;
 use crate::dbt::{DbtCost, SliceOutcome};
 use crate::stop::Stop;
 
-/// Why a machine does not run any more, or not yet.
+/// The reason that [`Machine::advance`] returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Progress {
-    /// It has come to a stop of its [processor's](Machine::processor): a breakpoint, a watched
-    /// access, a system call.
+    /// A [vCPU](Machine::processor) hit a debug stop: a breakpoint, watchpoint or system call.
     Stopped(StopReason),
-    /// The guest sleeps. [`Machine::skip_idle`] wakes it at the next deadline of a device.
+    /// The guest is idle. [`Machine::skip_idle`] advances to the device deadline that wakes it.
     Asleep,
-    /// The instructions are used up.
+    /// The instruction budget is exhausted.
     Paused,
     /// The guest has ended.
     Ended(Stop),
 }
 
 impl Machine {
-    /// Runs some `instructions`, and answers how the guest ended if it did. It stops at the same
-    /// instruction in every run. Like [`run_until`](Self::run_until) and
-    /// [`run_to_end`](Self::run_to_end) it lets idle time pass, and passes over the stops of
-    /// [`processor`](Self::processor): [`advance`](Self::advance) does neither.
+    /// Runs about `instructions` instructions, to a deterministic point, and returns the stop
+    /// reason if the guest terminated. Like [`run_until`](Self::run_until) and
+    /// [`run_to_end`](Self::run_to_end), it skips idle time and ignores the
+    /// [vCPU's](Self::processor) debug stops; [`advance`](Self::advance) does neither.
     pub fn run_for(&mut self, instructions: u64) -> Option<Stop> {
         if self.ended.is_none() {
             let began = Instant::now();
@@ -37,31 +36,30 @@ impl Machine {
         self.ended
     }
 
-    /// Runs up to `instructions`, and says why it ends: the one way to run that ends at the
-    /// processor's stops and tells of them.
+    /// Runs up to `instructions` instructions. This is the only run method that reports debug
+    /// stops.
     pub fn advance(&mut self, instructions: u64) -> Progress {
         if let Some(stop) = self.ended {
             return Progress::Ended(stop);
         }
-        // Detectors come back here a million times a second: the engine has looked at the clock.
+        // Detectors call this a million times a second, so reuse the engine's timing.
         let before = self.engine.busy;
         let progress = self.run_to_event(instructions);
         self.spent += self.engine.busy - before;
         progress
     }
 
-    /// Runs until the guest's clock is at `ns`, whether the guest sleeps meanwhile or not; how it
-    /// ended if it did. Several processors finish their round, so that the clock may be some
-    /// microseconds further then.
+    /// Runs until the guest clock reaches `ns`, and returns the stop reason if the guest
+    /// terminated. Multiple vCPUs finish their round, which may overshoot by some microseconds.
     pub fn run_to(&mut self, ns: u64) -> Option<Stop> {
         self.go_to(ns);
         self.ended
     }
 
-    /// The same; whether the guest sleeps there.
+    /// Like [`run_to`](Self::run_to), but returns whether the guest is idle afterwards.
     pub(crate) fn go_to(&mut self, ns: u64) -> bool {
         let began = Instant::now();
-        // A single processor stops at the alarm.
+        // A single vCPU stops at the alarm.
         let budget = if self.board.processors() > 1 {
             1
         } else {
@@ -87,8 +85,7 @@ impl Machine {
         sleeps
     }
 
-    /// Lets the time of a guest that sleeps pass, up to what wakes one of its processors; `false`
-    /// if nothing ever will.
+    /// Skips idle time until a vCPU wakes. Returns `false` if nothing can wake the guest.
     pub fn skip_idle(&mut self) -> bool {
         self.engine.processors.skip_idle(&mut self.board)
     }
@@ -116,8 +113,8 @@ impl Machine {
         }
     }
 
-    /// Runs until the guest sleeps or comes to a stop, for `instructions` at most; how the guest
-    /// ended if it did.
+    /// Runs up to `instructions` instructions, until the guest idles or hits a debug stop. Returns
+    /// the stop reason if it terminated.
     pub fn run_awake(&mut self, instructions: u64) -> Option<Stop> {
         if self.ended.is_none()
             && let SliceOutcome::Ended(stop) = self.engine.run_awake(&mut self.board, instructions)
@@ -127,20 +124,19 @@ impl Machine {
         self.ended
     }
 
-    /// What the guest has cost so far.
+    /// Execution statistics so far.
     #[must_use]
     pub fn cost(&self) -> DbtCost {
         self.engine.cost()
     }
 
-    /// What guests of the guest have cost it so far, where it has
-    /// [SVM](super::MachineBuilder::svm).
+    /// Statistics of nested [SVM](super::MachineBuilder::svm) guests.
     #[must_use]
     pub fn svm_cost(&self) -> SvmCounters {
         self.engine.svm_cost()
     }
 
-    /// The first processor: registers, coverage, and where runs stop for a debugger or a fuzzer.
+    /// The BSP, for access to registers, coverage and debug stops.
     pub fn processor(&mut self) -> &mut Cpu {
         self.engine.processor()
     }

@@ -31,7 +31,7 @@ fn run_until_finds_text_and_reports_exit() {
 #[test]
 fn time_limit_stops_endless_guest() {
     let mut kernel = greeting("x");
-    // `jmp` to itself, where it begins.
+    // Put an endless `jmp` at the entry point.
     kernel.bytes[120..122].copy_from_slice(&[0xeb, 0xfe]);
     let machine = Machine::builder(kernel).time_limit(Duration::from_millis(1));
     let error = machine.build().unwrap().run_to_end().unwrap_err();
@@ -88,11 +88,11 @@ fn pretranslation_preserves_digest() {
     assert!(machine.recent_code().is_empty());
     let [mut prepared, mut other] = [build(), build()];
     prepared.expect_guest().unwrap();
-    // Memory is there before the processors.
+    // As in a migration, memory arrives before the vCPU state.
     saved.memory.put(&prepared.ram).unwrap();
     let made = prepared.translate_ahead(&mut code.clone(), usize::MAX);
     assert!(made.unwrap() > 0);
-    // Once more, there is nothing to do.
+    // A second call translates nothing.
     assert_eq!(
         prepared
             .translate_ahead(&mut code.clone(), usize::MAX)
@@ -111,7 +111,7 @@ fn pretranslation_preserves_digest() {
     assert!(units(&prepared) - before < units(&other));
 }
 
-/// The end of a cable that knows what time it was told last.
+/// A network backend that records the time passed to `resume`.
 struct ResumeProbe(Arc<AtomicU64>);
 
 impl Wire for ResumeProbe {
@@ -192,7 +192,7 @@ fn snapshot_file_round_trips_and_detects_corruption() {
     let mut twin = build();
     twin.restore(&read).unwrap();
     twin.run_until("two").unwrap();
-    // It is damaged somewhere in each part, or cut off.
+    // Corrupt and truncate the file at offsets throughout.
     for at in (0..file.len()).step_by(file.len() / 50) {
         let mut damaged = file.clone();
         damaged[at] ^= 0x10;
@@ -258,7 +258,7 @@ fn snapshot_engine_section_is_optional() {
     let mut machine = Machine::builder(greeting("one two")).build().unwrap();
     let mut silent = machine.save().unwrap();
     let telling = silent.clone();
-    // As earlier releases wrote it.
+    // Earlier releases did not record the engine.
     silent.made_by = Default::default();
     let file = silent.write(Vec::new(), &Section::new(1, &())).unwrap();
     let (read, _) = SavedMachine::read(&file[..]).unwrap();
@@ -352,7 +352,7 @@ fn restore_rejects_different_disk_contents() {
         error.starts_with("virtio disk: its image has other contents"),
         "{error}"
     );
-    // Nothing that earlier releases wrote says what the disk was.
+    // Snapshots of earlier releases have no disk hashes.
     let mut silent = saved.clone();
     silent.origin = Default::default();
     build(8).restore(&silent).unwrap();
@@ -407,7 +407,7 @@ fn builder_honours_engine_and_time_options() {
     let error = chosen(EngineChoice::Kvm).build().unwrap_err().to_string();
     assert!(error.contains("does not support SVM"), "{error}");
 
-    // In the host's time, and with what the board's description has.
+    // The real-time idle policies also honour the board's settings.
     for time in [IdleTime::CatchUp, IdleTime::WithHost] {
         let builder = builder().time(time);
         let builder = builder.board(|config| config.ns_per_instruction = 5);
@@ -483,7 +483,7 @@ fn snapshot_serializes_as_flat_map() {
         .unwrap();
     machine.run_until("one").unwrap();
     let saved = machine.save().unwrap();
-    // As programs stored it by themselves before its parts had names of their own.
+    // Programs that serialize snapshots directly depend on this flat layout.
     let before: Before = Section::new(1, &saved).get(1).unwrap();
     let again: SavedMachine = Section::new(1, &before).get(1).unwrap();
     assert_eq!(again.difference(&saved), None);

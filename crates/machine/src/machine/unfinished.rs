@@ -1,4 +1,4 @@
-//! Why a guest did not get as far as its program waits for.
+//! The error for expected guest output that never appeared.
 
 use std::fmt;
 use std::time::Duration;
@@ -7,27 +7,27 @@ use pc_board::Outcome;
 
 use crate::stop::Stop;
 
-/// Why a guest did not get as far as it should.
+/// The guest stopped or timed out before printing the expected text.
 #[derive(Debug, thiserror::Error)]
 #[error("{reason} before it printed {wanted:?}; its last lines:\n{output}")]
 pub struct Unfinished {
-    /// What was waited for.
+    /// The expected text.
     pub wanted: String,
-    /// What came instead.
+    /// Why the wait ended.
     pub reason: Reason,
     /// The last lines that the guest printed, and why the engine failed, if it did.
     pub output: String,
 }
 
-/// What came instead.
+/// Why a wait for guest output failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Reason {
     /// The guest has ended.
     Ended(Stop),
-    /// The time was up.
+    /// The time limit expired.
     TimeLimit(Duration),
-    /// The engine cannot run the guest any further: [`Machine::failure`](crate::Machine::failure).
+    /// The engine failed; see [`Machine::failure`](crate::Machine::failure).
     Failed,
 }
 

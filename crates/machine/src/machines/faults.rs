@@ -1,5 +1,4 @@
-//! What goes wrong with machines themselves: they stand still, with or without their clocks, and
-//! lose their power.
+//! Fault injection for machines: pause, suspend and power cycle.
 
 use std::io;
 
@@ -7,40 +6,38 @@ use super::{Machines, NodeStatus};
 use crate::machine::{BuildError, RunningError};
 
 impl Machines {
-    /// Has a machine stand still until `ns`, as one whose host is busy: its processors do nothing,
-    /// while its clock continues, and frames and interrupts wait for it.
+    /// Pauses a machine's vCPUs until `ns`, as an overloaded host would. Its clock keeps running;
+    /// frames and interrupts stay pending.
     ///
     /// # Panics
     ///
-    /// When there is no such machine.
+    /// If `number` is out of range.
     pub fn pause(&mut self, number: usize, ns: u64) {
         let status = &mut self.status[number];
         status.paused_until = status.paused_until.max(ns);
     }
 
-    /// Suspends a machine and its clock until `ns`, as a monitor that pauses a virtual machine:
-    /// afterwards, its guest does not know that time has passed, and its clock stays behind those
-    /// of the others until the machine is [restarted](Self::restart). Frames wait for it.
+    /// Freezes a machine and its clock until `ns`, as a VMM's pause would. The guest does not
+    /// notice, and its clock lags until it is [restarted](Self::restart). Frames are queued.
     ///
     /// # Panics
     ///
-    /// When there is no such machine.
+    /// If `number` is out of range.
     pub fn suspend(&mut self, number: usize, ns: u64) {
         let status = &mut self.status[number];
         status.suspended_until = status.suspended_until.max(ns);
     }
 
-    /// Switches a machine off and on again. It is described anew: what was in its memory is gone,
-    /// as are frames on their way to it. A disk that outlives it is one that whoever describes it
-    /// shares with it.
+    /// Power-cycles a machine by rebuilding it, which loses its memory and inbound frames. A disk
+    /// persists only if the `describe` callback shares it between incarnations.
     ///
     /// # Errors
     ///
-    /// When it cannot be built, or its thread has panicked.
+    /// If it cannot be built, or its thread has panicked.
     ///
     /// # Panics
     ///
-    /// When there is no such machine.
+    /// If `number` is out of range.
     pub fn restart(&mut self, number: usize) -> Result<(), BuildError> {
         let status = &mut self.status[number];
         status.restarts += 1;
@@ -62,17 +59,17 @@ impl Machines {
 }
 
 impl NodeStatus {
-    /// The machine's own time at `time` of all machines.
+    /// Converts cluster time to the machine's local time.
     pub(super) fn local_time(&self, time: u64) -> u64 {
         time.saturating_sub(self.clock_lag)
     }
 
-    /// All machines go from `now` to `until`: holds the clock of one that is suspended.
+    /// Adds the suspended part of the step from `now` to `until` to the clock lag.
     pub(super) fn suspend_to(&mut self, now: u64, until: u64) {
         self.clock_lag += self.suspended_until.min(until).saturating_sub(now);
     }
 
-    /// When it next does something by itself, which it says in its own time.
+    /// The cluster time of the machine's next event, given its local time `own`.
     pub(super) fn next_time(&self, own: u64, now: u64) -> u64 {
         match self.ended {
             None if self.suspended_until > now => self.suspended_until,

@@ -1,5 +1,4 @@
-//! How one of the machines came to where it is: a moment, and the frames that came since. It goes
-//! the same way again with them.
+//! Recording a cluster node's history for deterministic replay.
 
 use virtual_lan::Arrival;
 
@@ -8,38 +7,37 @@ use super::node::Node;
 use crate::machine::RunningError;
 use crate::snapshot::{MachineStateError, Moment};
 
-/// The way of a machine to where it is.
+/// A checkpoint and the input needed to replay from it to the present.
 pub(super) struct NodeHistory {
     from: Moment,
-    /// What the network has given it since.
+    /// Frames received since the checkpoint.
     frames: Vec<Arrival>,
 }
 
 impl Machines {
-    /// Remembers from here on what comes to a machine, so that [`look_back`](Self::look_back) can
-    /// go back as far.
+    /// Starts recording a machine's history for [`look_back`](Self::look_back).
     ///
     /// # Errors
     ///
-    /// When its thread has panicked.
+    /// If the machine's thread panicked.
     ///
     /// # Panics
     ///
-    /// When there is no such machine.
+    /// If `number` is out of range.
     pub fn follow(&mut self, number: usize) -> Result<(), RunningError> {
         self.with_node(number, |node| node.records_history = true)
     }
 }
 
 impl Node {
-    /// Notes frames that come to a machine.
+    /// Appends received frames to the history, if there is one.
     pub(super) fn record_frames(&mut self, frames: &[Arrival]) {
         if let Some(history) = &mut self.history {
             history.frames.extend_from_slice(frames);
         }
     }
 
-    /// Begins the past of a machine that is followed, if it has none.
+    /// Takes the initial checkpoint if recording is enabled and no history exists.
     pub(super) fn start_history(&mut self) -> Result<(), MachineStateError> {
         if self.records_history && self.history.is_none() {
             let from = self.machine.moment()?;
@@ -49,14 +47,14 @@ impl Node {
         Ok(())
     }
 
-    /// Something else than frames comes to the machine: it would not go the same way again.
+    /// Discards the history, because unrecorded input would make its replay diverge.
     pub(super) fn clear_history(&mut self) {
         if let Some(history) = self.history.take() {
             self.machine.forget(&history.from);
         }
     }
 
-    /// Goes back, and has all frames that came since come again.
+    /// Rolls back to the start of the history and requeues the recorded frames.
     pub(super) fn rewind_history(&mut self) -> Result<(), MachineStateError> {
         let history = self.history.as_ref().ok_or(MachineStateError::Moment)?;
         self.machine.go_back(&history.from)?;

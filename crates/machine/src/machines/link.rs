@@ -1,5 +1,5 @@
-//! The cable of a machine that runs in step with others: it has what the machine sends until the
-//! others have come as far, and what will arrive.
+//! The network backend of a cluster node. It buffers outgoing frames until the step ends, and
+//! incoming frames until their arrival time.
 
 use std::cell::{RefCell, RefMut};
 use std::collections::VecDeque;
@@ -9,15 +9,15 @@ use pc_board::{Section, StateError, Wire};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 
-/// Clones are ends of the same cable: one is in the adapter.
+/// Frame queues shared between a node and its NIC.
 #[derive(Clone, Default)]
 pub(super) struct NodeLink(Rc<RefCell<Frames>>);
 
-/// Frames with their times.
+/// Timestamped frames.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Frames {
     pub(super) sent: Vec<(u64, ByteBuf)>,
-    /// In the order of their times.
+    /// Sorted by arrival time.
     pub(super) arriving: VecDeque<(u64, ByteBuf)>,
 }
 
@@ -28,7 +28,7 @@ impl NodeLink {
 }
 
 impl Frames {
-    /// Has a frame arrive at a time. Of two at one time the one that was added first is first.
+    /// Queues a frame for time `at`. Frames with equal times stay in insertion order.
     pub(super) fn add(&mut self, at: u64, frame: Vec<u8>) {
         let index = self.arriving.partition_point(|(other, _)| *other <= at);
         self.arriving.insert(index, (at, ByteBuf::from(frame)));

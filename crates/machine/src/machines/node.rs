@@ -1,4 +1,4 @@
-//! One of the machines, on its thread.
+//! A cluster node, owned by a worker thread.
 
 use std::collections::BTreeMap;
 
@@ -14,19 +14,19 @@ pub(super) struct Node {
     pub(super) machine: Machine,
     pub(super) link: NodeLink,
     checkpoints: BTreeMap<u64, Moment>,
-    /// Its own past, for [`look_back`](crate::Machines::look_back).
+    /// Whether to record history for [`look_back`](crate::Machines::look_back).
     pub(super) records_history: bool,
-    /// How it came to where it is, if nothing but frames has come to it since.
+    /// Replay data since the last non-network input.
     pub(super) history: Option<NodeHistory>,
-    /// What it was before it was switched off, as long as it can be restored.
+    /// Machines from before restarts, retained for their checkpoints.
     incarnations: Vec<(Machine, BTreeMap<u64, Moment>)>,
 }
 
-/// What a machine did in a step.
+/// The result of running a machine for one step.
 pub(super) struct StepReport {
     /// Frames, and when they were sent.
     pub(super) sent: Vec<(u64, Vec<u8>)>,
-    /// When it next does something by itself.
+    /// Local time of the machine's next event.
     pub(super) next: u64,
     pub(super) ended: Option<Stop>,
 }
@@ -44,7 +44,7 @@ impl Node {
         })
     }
 
-    /// Another machine takes the place of this one, at the time `now`.
+    /// Replaces the machine with a new one whose clock starts at `now`.
     pub(super) fn restart(
         &mut self,
         number: usize,
@@ -69,7 +69,7 @@ impl Node {
         self.machine.output()
     }
 
-    /// Has frames arrive at their times.
+    /// Records incoming frames and queues them for delivery.
     pub(super) fn receive(&mut self, frames: Vec<Arrival>) {
         self.record_frames(&frames);
         self.enqueue(frames);
@@ -85,14 +85,14 @@ impl Node {
         self.machine.board_mut().look_at_network();
     }
 
-    /// Runs to the time `ns`, and stands still before `paused_until`.
+    /// Runs to time `ns`, with the vCPUs paused before `paused_until`.
     pub(super) fn run_to(&mut self, ns: u64, paused_until: u64) -> StepReport {
         if paused_until > self.machine.board().now() && self.machine.ended().is_none() {
             self.clear_history();
             self.machine.board_mut().skip_idle_to(paused_until.min(ns));
         }
         if paused_until <= ns {
-            // A machine that cannot be saved has no past; asking for it is an error.
+            // A machine that cannot be saved has no history; `look_back` reports the error.
             let _ = self.start_history();
         }
         let sleeps = self.machine.go_to(ns);
@@ -114,7 +114,7 @@ impl Node {
         }
     }
 
-    /// Remembers the machine as it is; how many frames are on their way to it.
+    /// Takes checkpoint `id` and returns the number of inbound frames.
     pub(super) fn checkpoint(&mut self, id: u64) -> Result<usize, MachineStateError> {
         let moment = self.machine.moment()?;
         self.checkpoints.insert(id, moment);

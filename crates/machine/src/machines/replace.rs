@@ -1,5 +1,4 @@
-//! Machines that come to a place on the network from elsewhere: copies of others, and those that
-//! move.
+//! Replacing a cluster node with a snapshot, to model cloning and migration.
 
 use super::node::Node;
 use super::{CommonMomentError, Machines};
@@ -7,23 +6,22 @@ use crate::machine::RunningError;
 use crate::snapshot::{MachineStateError, SavedMachine};
 
 impl Machines {
-    /// Replaces one of these machines by a saved one, at the present time. Both must have
-    /// the same memory and devices. Frames that have come to this place, or are on their way there,
-    /// come to it.
+    /// Restores a snapshot into machine `number` at the current time. Memory size and devices must
+    /// match. Frames queued or in flight for this port are still delivered.
     ///
     /// # Errors
     ///
-    /// When the machine of this place cannot take that state, or its thread has panicked.
+    /// If the snapshot cannot be restored, or the machine's thread panicked.
     ///
     /// # Panics
     ///
-    /// When there is no such machine.
+    /// If `number` is out of range.
     pub fn put(&mut self, number: usize, saved: SavedMachine) -> Result<(), CommonMomentError> {
         let now = self.status[number].local_time(self.now);
         let put = self.with_node(number, move |node| node.put(&saved, now))?;
         let status = &mut self.status[number];
         (status.ended, status.paused_until, status.suspended_until) = (None, 0, 0);
-        // The saved machine brings its own console, which may be shorter.
+        // The snapshot brings its own console, which may be shorter.
         status.read = status.read.min(self.outputs[number].len());
         put.map_err(|source| CommonMomentError::State {
             machine: number,
@@ -31,16 +29,16 @@ impl Machines {
         })
     }
 
-    /// The frames that have come to a machine which does not take them: it stands still, or its
-    /// guest has ended.
+    /// Returns the frames that have arrived at a paused or terminated machine but were not
+    /// consumed.
     ///
     /// # Errors
     ///
-    /// When its thread has panicked.
+    /// If the machine's thread panicked.
     ///
     /// # Panics
     ///
-    /// When there is no such machine.
+    /// If `number` is out of range.
     pub fn waiting(&mut self, number: usize) -> Result<Vec<Vec<u8>>, RunningError> {
         let now = self.status[number].local_time(self.now);
         self.with_node(number, move |node| {

@@ -1,4 +1,4 @@
-//! A debugger for one of the machines.
+//! Reverse debugging of one machine in a cluster.
 
 use super::node::Node;
 use super::{CommonMomentError, Machines};
@@ -7,18 +7,18 @@ use crate::recorded::{Replay, Travel};
 use crate::snapshot::MachineStateError;
 
 impl Machines {
-    /// Has `action` look into a machine, now and before, while all others stand still. The way back
-    /// is as long as the machine was [followed](Self::follow) and nothing but frames came to it: it
-    /// begins after what was typed last, and after the last pause. After `action`, the machine is
-    /// back where it was; moments that were taken on the way are gone.
+    /// Lets `action` debug a machine's history while the others are paused. The history starts at
+    /// [`follow`](Self::follow), the last non-network input or the last pause, whichever is latest.
+    /// Afterwards the machine returns to the present, and checkpoints taken since the start of the
+    /// history are discarded.
     ///
     /// # Errors
     ///
-    /// When the machine cannot be saved, or its thread has panicked.
+    /// If the machine cannot be saved, or its thread has panicked.
     ///
     /// # Panics
     ///
-    /// When there is no such machine.
+    /// If `number` is out of range.
     pub fn look_back<T: Send + 'static>(
         &mut self,
         number: usize,
@@ -40,7 +40,7 @@ impl Node {
         self.records_history = true;
         self.start_history()?;
         let ticks = self.machine.engine().ticks();
-        // A guest that had ended does so again.
+        // Replay a terminated guest all the way to its exit.
         let now = match self.machine.ended() {
             Some(_) => u64::MAX,
             None => self.machine.board().now(),
@@ -52,7 +52,7 @@ impl Node {
         let answer = action(&mut self.machine, travel);
         self.rewind_history()?;
         self.machine.go_to(now);
-        // The others have what it has sent again.
+        // Drop the duplicate frames sent during replay.
         self.link.frames().sent = sent;
         Ok(answer)
     }

@@ -5,7 +5,7 @@ use virtual_lan::Link;
 use super::*;
 
 fn machines(count: usize, threads: usize) -> Machines {
-    // So short that machines meet after each letter.
+    // A latency this low synchronizes the machines after every character.
     let lan = Lan::new(count, Link::new(Duration::from_micros(1)), 0);
     let describe = |number| Machine::builder(greeting(&format!("one two {number}")));
     Machines::new(lan, threads, describe).unwrap()
@@ -137,7 +137,7 @@ fn suspend_freezes_guest_clock() {
         ends.remove(0)
     };
     let straight = ended_at(false, 1, &[1_000_000]);
-    // Its guest does the same at the same times of its own clock.
+    // Measured by its own clock, the guest behaves identically.
     assert_eq!(ended_at(true, 1, &[1_000_000]), straight);
     assert_eq!(ended_at(true, 3, &[499_999, 500_001, 1_000_000]), straight);
 }
@@ -167,7 +167,7 @@ fn look_back_preserves_state() {
     let mut straight = self::machines(2, 1);
     straight.run_to(1_000_000).unwrap();
     assert_eq!(digests(&mut straight), end);
-    // One that has ended was somewhere before, too.
+    // A terminated machine has a history too.
     let again = machines.look_back(1, |machine, _| machine.digest().unwrap());
     assert_eq!(digests(&mut machines), end);
     again.unwrap();

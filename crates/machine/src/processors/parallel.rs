@@ -1,7 +1,11 @@
-//! Processors that run at the same time, each on a thread of its own. Their time is the host's.
+//! Parallel execution: one host thread per vCPU, with guest time following the host clock.
 //!
-//! The board has one lock. A thread that changes anything there tells the processors for which an
-//! interrupt has come.
+//! One lock protects the board. Before releasing it, a thread publishes every vCPU's pending events
+//! to atomics and kicks the vCPUs with new ones, so polling needs no lock. Lock order: `board`,
+//! then `stop`.
+//!
+//! A vCPU enters `PARKING` before it checks for events under the board lock. A later publisher
+//! therefore sees that phase and unparks it, and an unpark that precedes the park is not lost.
 
 mod platform;
 mod workers;
@@ -20,50 +24,49 @@ pub(crate) use self::workers::Workers;
 use super::{Activity, Vcpu, VcpuSet};
 use crate::stop::Stop;
 
-/// What waits for a processor, a bit each: a maskable interrupt, an NMI, INIT or a start-up
-/// message.
+/// Bits of `VcpuHandle::pending`: a maskable interrupt, an NMI, and INIT or SIPI.
 const MASKABLE: u8 = 1 << 0;
 const NMI: u8 = 1 << 1;
 const INIT_OR_SIPI: u8 = 1 << 2;
 
-/// What the thread of a processor is doing.
+/// Values of `VcpuHandle::phase`, which determine how the thread is kicked.
 const OUTSIDE_GUEST: u8 = 0;
 const IN_GUEST: u8 = 1;
 const PARKING: u8 = 2;
 
-/// PAUSEs in a row after which a thread lets others run: one that it waits for may have no core.
+/// Consecutive PAUSEs before a thread yields, because the lock holder may be descheduled.
 const PAUSES_BEFORE_YIELD: u32 = 20;
-/// The longest sleep without a look at the clock.
+/// The longest sleep between checks of the clock.
 const MAX_PARK: Duration = Duration::from_millis(5);
-/// After a sleep shorter than this, the next one begins with polling for as long, as in KVM: a
-/// processor often waits for another that takes a device's interrupt, and waking a core is slow.
+/// Halt polling, as in KVM: after a halt shorter than this, the next halt first polls for this
+/// long. vCPUs often wait for one that handles a device interrupt, and waking a core is slow.
 const HALT_POLL: Duration = Duration::from_micros(200);
 
-/// All that the threads share during a run.
+/// State shared by the vCPU threads during a run.
 struct RunState {
     board: Mutex<BoardPtr>,
     handles: Vec<VcpuHandle>,
-    /// When the guest's time began.
+    /// The host instant of guest time zero.
     started: Instant,
     end: Instant,
-    /// When a device next does something by itself, in the guest's time.
+    /// The next device deadline, in guest time.
     deadline: AtomicU64,
     is_over: AtomicBool,
     stop: Mutex<Option<Stop>>,
-    /// Processors that no interrupt can wake.
+    /// Number of parked vCPUs that no maskable interrupt can wake.
     unwakeable: AtomicUsize,
-    /// Time spent executing, of all threads together.
+    /// Execution time, summed over all threads.
     busy: Mutex<Duration>,
 }
 
-/// The board, lent for a run.
+/// The board, mutably borrowed for the duration of a run.
 struct BoardPtr(*mut Board);
 
-// SAFETY: one thread at a time reaches the board, through a lock, and the thread that owns it waits
-// for the others before it uses the board again.
+// SAFETY: a mutex serializes access to the board, and its owner waits for all vCPU threads before
+// using it again.
 unsafe impl Send for BoardPtr {}
 
-/// A processor as other threads reach it. Each has cache lines of its own.
+/// The part of a vCPU that other threads access. Aligned to avoid false sharing.
 #[repr(align(128))]
 struct VcpuHandle {
     kicker: Kicker,
@@ -77,8 +80,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl VcpuSet {
-    /// Runs all processors at the same time, until the guest ends or `end` has come. Answers why,
-    /// and for how long they have executed together.
+    /// Runs all vCPUs in parallel until the guest terminates or `end` passes. Returns the stop
+    /// reason and the total execution time.
     pub(crate) fn run_parallel(
         &mut self,
         workers: &mut Workers,
@@ -106,7 +109,7 @@ impl VcpuSet {
             busy: Mutex::default(),
         };
         workers.run(&shared, &mut self.all);
-        // Runs that are counted in instructions can follow.
+        // Resynchronize the board's tick count, in case an instruction-counted run follows.
         board.switch_to(0, self.all[0].cpu.ticks(), 1);
         let stop = lock(&shared.stop).take();
         let busy = *lock(&shared.busy);
@@ -130,10 +133,11 @@ impl RunState {
         self.handles.iter().for_each(VcpuHandle::kick);
     }
 
-    /// Does something with the board, as processor `number`.
+    /// Locks the board, calls `act` on behalf of vCPU `number`, and publishes the resulting events.
     fn with_board<T>(&self, number: usize, act: impl FnOnce(&mut Board) -> T) -> T {
         let mut board = lock(&self.board);
-        // SAFETY: `run_parallel` has lent it for as long as `self` lives, and the lock is held.
+        // SAFETY: `run_parallel` borrows the board for as long as `self` lives, and the lock is
+        // held.
         let board = unsafe { &mut *board.0 };
         board.serve(number, self.now());
         let result = act(board);
@@ -141,9 +145,10 @@ impl RunState {
         result
     }
 
-    /// Tells the processors what has come for them.
+    /// Publishes pending events and the next deadline. The caller holds the board lock, so there is
+    /// only one writer.
     fn publish(&self, board: &Board, own: usize) {
-        // Code is compared with memory instead.
+        // The DMA write log is unused here: translated code is revalidated against memory.
         board.forget_written();
         for (number, handle) in self.handles.iter().enumerate() {
             let (waiting, lapic) = (board.waiting(number), board.lapic(number));
@@ -155,7 +160,7 @@ impl RunState {
             ];
             let all = all.iter().filter(|(pending, _)| *pending);
             let pending = all.fold(0, |pending, (_, bit)| pending | bit);
-            // Stores of the same value would take the cache line from a processor that polls it.
+            // Stores of the same value would take the cache line from a vCPU that polls it.
             let before = handle.pending.load(Ordering::SeqCst);
             if pending != before {
                 handle.pending.store(pending, Ordering::SeqCst);
@@ -175,12 +180,12 @@ impl RunState {
         }
     }
 
-    /// The instructions to run after `ticks`, until a device's deadline.
+    /// Estimates how many instructions fit before the next device deadline.
     fn budget(&self, budgeter: &mut RealTimeBudget, ticks: u64) -> u64 {
         budgeter.until(self.deadline.load(Ordering::SeqCst), self.now(), ticks)
     }
 
-    /// Runs a processor until the run is over.
+    /// The main loop of a vCPU thread.
     fn run(&self, number: usize, processor: &mut Vcpu, mut direct: Option<&mut NativePrograms>) {
         let handle = &self.handles[number];
         let (mut pauses, mut polls, mut busy) = (0, false, Duration::ZERO);
@@ -198,7 +203,7 @@ impl RunState {
             });
             if !is_awake {
                 let begun = Instant::now();
-                // An event that the processor does not take is no reason to poll.
+                // A pending but masked event would end the poll immediately, so park instead.
                 if !(polls && !handle.has_event() && handle.poll(begun + HALT_POLL)) {
                     self.sleep(processor);
                 }
@@ -224,11 +229,11 @@ impl RunState {
                     let has_nmi = self.with_board(number, |board| board.lapic(number).has_nmi());
                     processor.activity = Activity::Halted {
                         maskable: processor.is_interruptible(),
-                        // One that it has not taken is blocked.
+                        // An NMI that is still pending at HLT must be blocked.
                         nmi: !has_nmi,
                     };
                 }
-                // A debugger looks at it.
+                // Return to the debugger.
                 Exit::Deadline if processor.cpu.has_stop() => self.finish(Stop::TimeLimit),
                 Exit::Deadline if processor.cpu.has_paused() => {
                     pauses += 1;
@@ -245,7 +250,7 @@ impl RunState {
         *lock(&self.busy) += busy;
     }
 
-    /// Sleeps until something comes for the processor, a device's deadline, or the end.
+    /// Parks the thread until a kick or the next device deadline. Ends the run if no vCPU can wake.
     fn sleep(&self, processor: &Vcpu) {
         let is_unwakeable = !matches!(processor.activity, Activity::Halted { maskable: true, .. });
         if is_unwakeable {
@@ -287,7 +292,7 @@ impl VcpuHandle {
         self.has_event()
     }
 
-    /// Has the processor look at what waits for it.
+    /// Makes the vCPU check its pending events.
     fn kick(&self) {
         match self.phase.load(Ordering::SeqCst) {
             IN_GUEST => self.kicker.kick(),

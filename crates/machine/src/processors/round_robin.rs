@@ -1,35 +1,32 @@
-//! Turns: how several processors share a thread.
+//! Round-robin scheduling of vCPUs on one thread.
 //!
-//! In a round each processor that is neither halted nor waiting to be started has one turn of as
-//! many instructions as [`Turns`] gives it, in the order of their numbers. HLT, PAUSE and the
-//! deadline of a device end a turn early: who waits for another lets it run. An instruction is
-//! done, with all its effects, before the next turn begins, so that locked instructions are atomic,
-//! and the same start leads to the same end.
+//! In each round, every runnable vCPU gets one time slice, in index order, of the length that
+//! [`Turns`] gives. HLT, PAUSE and device deadlines end a slice early. Switches happen only between
+//! instructions, so locked instructions are atomic and execution is deterministic.
 //!
-//! A debugger may stop in the middle of a turn. The turn continues there, so that the run is the
-//! same as without.
+//! A slice interrupted by a debug stop resumes where it stopped, so debugging does not change the
+//! schedule.
 
 use pc_board::Board;
 use x86_dbt::{Clock, Exit};
 
 use super::{Activity, Switch, Turns, Vcpu, VcpuSet};
 
-/// A round that is not over.
+/// A scheduling round in progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Round {
-    /// Whose turn it is.
+    /// The index of the current vCPU.
     number: usize,
-    /// How many processors ran when the round began.
+    /// Number of runnable vCPUs at the start of the round.
     runnable: u64,
-    /// Where the turn ends, in ticks of the processor, if it has begun.
+    /// The vCPU tick at which the current slice ends, if one is in progress.
     slice_limit: Option<u64>,
-    /// The latest turn was over though the processor could have gone on.
+    /// Whether the last slice ended by preemption.
     was_forced: bool,
 }
 
 impl VcpuSet {
-    /// Takes turns for `budget` instructions, up to the end of a round unless it is to stop
-    /// `exactly` there.
+    /// Runs `budget` instructions, then finishes the round unless `exactly` is set.
     pub(super) fn run_round_robin(
         &mut self,
         board: &mut Board,
@@ -73,7 +70,7 @@ impl VcpuSet {
                     if let (Some(switches), None) = (&mut self.switches, round.slice_limit) {
                         switches.push(processor.switch(round));
                     }
-                    // A turn that gets nowhere counts too, so that none lasts for ever.
+                    // Charge at least one tick, so that the loop ends even without progress.
                     used += (processor.cpu.ticks() - before).max(1);
                     if self.has_stopped() || exactly && self.has_reached_step_target() {
                         if round.slice_limit.is_none() {
@@ -92,7 +89,7 @@ impl VcpuSet {
         Exit::Deadline
     }
 
-    /// Has runs that are exact stop where processor `number` has run `ticks` instructions.
+    /// Sets the vCPU index and tick count at which exact runs stop.
     pub(crate) fn set_step_target(&mut self, step_target: Option<(usize, u64)>) {
         self.step_target = step_target;
     }
@@ -102,15 +99,15 @@ impl VcpuSet {
         self.step_target.is_some_and(reached)
     }
 
-    /// The round that is under way, to be kept with the processors.
+    /// The round in progress, which a checkpoint must include.
     pub(crate) fn round(&self) -> Option<Round> {
         self.round
     }
 }
 
 impl Vcpu {
-    /// A turn, or as much of it as `left` instructions are; [`Round::turn_end`] says whether there
-    /// is more of it.
+    /// Runs up to `left` instructions of a slice. [`Round::slice_limit`] stays set if the slice is
+    /// unfinished.
     fn run_slice(
         &mut self,
         board: &mut Board,
@@ -121,13 +118,13 @@ impl Vcpu {
         let end = match round.slice_limit {
             Some(end) => end,
             None => {
-                // Who had its turn before may have sent it an INIT.
+                // A vCPU earlier in the round may have sent an INIT.
                 self.handle_init_and_sipi(board.lapic_mut(round.number));
                 if self.activity != Activity::Runs {
                     return Exit::Halt;
                 }
                 board.switch_to(round.number, self.cpu.ticks(), round.runnable);
-                // Alone, it waits for a device, whose time comes no sooner.
+                // Exiting on PAUSE helps only if another vCPU can run.
                 self.cpu.set_pause_exit(round.runnable > 1);
                 turns.end(round.number, self.cpu.ticks(), even)
             }
@@ -146,14 +143,14 @@ impl Vcpu {
         if exit == Exit::Halt {
             self.activity = Activity::Halted {
                 maskable: self.is_interruptible(),
-                // One that it has not taken is blocked.
+                // An NMI that is still pending at HLT must be blocked.
                 nmi: !board.lapic(round.number).has_nmi(),
             };
         }
         exit
     }
 
-    /// Where its turn has ended.
+    /// Describes the end of this vCPU's slice.
     fn switch(&self, round: Round) -> Switch {
         Switch {
             processor: u8::try_from(round.number).expect("eight at most"),

@@ -1,44 +1,42 @@
-//! How long turns are: the same in each run, or others to find what goes wrong with them.
+//! Time slice lengths: fixed, or varied to expose races.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// How long a processor has its turn, where there are several. HLT, PAUSE and the deadline of a
-/// device end a turn early.
+/// The time slice schedule for vCPUs that share a thread. HLT, PAUSE and device deadlines end a
+/// slice early.
 ///
-/// To find races, run the same machine with other turns, from a [`Moment`](crate::Moment)
-/// that it goes back to.
+/// To find races, rerun a machine from a [`Moment`](crate::Moment) with different schedules.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Turns {
-    /// 5,000 instructions; 50,000 where no run repeats, as the guest's clock follows the host's.
+    /// 5,000 instructions per slice; 50,000 in nondeterministic runs that track the host clock.
     #[default]
     Even,
-    /// As a seed says. Of eight seeds three give any length up to 10,000 instructions, and three a
-    /// power of two up to 65,536: races with narrow windows show with the one, those that take a
-    /// long wait with the other. With two, each processor is slow for a while and then quick, so
-    /// that one of them falls far behind.
+    /// Pseudorandom lengths. Three in eight seeds give uniform lengths up to 10,000 instructions,
+    /// for races with narrow windows. Three give powers of two up to 65,536, for races that need a
+    /// long delay. Two give each vCPU slow and fast phases, so that one falls far behind.
     Seeded(u64),
-    /// Up to these places, which are in order: a processor and how many instructions it has run.
-    /// Elsewhere for up to 131,072 instructions.
+    /// Preempts at these ordered points, each a vCPU index and its instruction count. Slices
+    /// otherwise last up to 131,072 instructions.
     Until(Vec<(u8, u64)>),
 }
 
-/// Where a processor's turn ended.
+/// The end of a vCPU's time slice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Switch {
-    /// Whose turn it was.
+    /// The vCPU's index.
     pub processor: u8,
-    /// The instructions that it had run.
+    /// The vCPU's instruction count.
     pub ticks: u64,
-    /// Its next instruction, as a linear address in its present address space.
+    /// The linear address of the vCPU's next instruction.
     pub rip: u64,
-    /// Whether it would have gone on, and did not wait for anything.
+    /// Whether the vCPU was preempted, as opposed to waiting.
     pub is_forced: bool,
 }
 
 impl Turns {
-    /// Where a turn of processor `number` ends that begins after so many instructions. Even turns
-    /// have `even` instructions.
+    /// Returns the tick at which a slice of vCPU `number` that starts at `ticks` ends. `even` is
+    /// the length for [`Turns::Even`].
     pub(super) fn end(&self, number: usize, ticks: u64, even: u64) -> u64 {
         ticks
             + match self {
@@ -54,7 +52,7 @@ impl Turns {
     }
 }
 
-/// It depends on the place alone, so that a machine which goes back has the same again.
+/// A pseudorandom slice length. It is stateless, so a rollback reproduces the schedule.
 fn seeded(seed: u64, number: usize, ticks: u64) -> u64 {
     let point = mix(ticks ^ (number as u64) << 56);
     let random = mix(seed ^ point);
@@ -72,7 +70,7 @@ fn seeded(seed: u64, number: usize, ticks: u64) -> u64 {
     }
 }
 
-/// The output function of `SplitMix64`, which changes half of all bits for each that is changed.
+/// The output function of `SplitMix64`.
 fn mix(number: u64) -> u64 {
     let mut number = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
     number = (number ^ number >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -80,14 +78,14 @@ fn mix(number: u64) -> u64 {
     number ^ number >> 31
 }
 
-/// A seed as a number, places as `PROCESSOR:INSTRUCTIONS` with commas between them; empty for even
-/// turns.
+/// Formats a seed as a number, preemption points as comma-separated `VCPU:INSTRUCTIONS`, and the
+/// even schedule as an empty string.
 impl fmt::Display for Turns {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Even => Ok(()),
             Self::Seeded(seed) => seed.fmt(f),
-            // Without any place it is told from even turns by its colon.
+            // A lone colon distinguishes an empty list from `Even`.
             Self::Until(points) if points.is_empty() => f.write_str(":"),
             Self::Until(points) => {
                 let mut between = "";
@@ -101,7 +99,7 @@ impl fmt::Display for Turns {
     }
 }
 
-/// A text that is neither a seed nor a list of places.
+/// The string is neither a seed nor a list of preemption points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("neither a number nor places such as 0:1500,1:2000")]
 pub struct TurnsError;
@@ -128,19 +126,18 @@ impl FromStr for Turns {
     }
 }
 
-/// Instructions of an even turn. Runs that were recorded depend on it.
+/// The default slice length, in instructions. Existing recordings depend on this value.
 pub(super) const DEFAULT_SLICE: u64 = 5_000;
-/// Those where no run repeats: with each turn, another processor's code and data come into the
-/// host's caches.
+/// The slice length in nondeterministic runs. Fewer switches mean fewer host cache misses.
 pub(super) const LONG_SLICE: u64 = 50_000;
-/// The longest of any length.
+/// Upper bound of uniformly distributed slice lengths.
 const MAX_UNIFORM_SLICE: u64 = 10_000;
-/// The longest power of two.
+/// The largest exponent of power-of-two slice lengths.
 const MAX_SLICE_LOG2: u64 = 16;
-/// The longest of a slow processor, which stays so for some instructions.
+/// The longest slice in a vCPU's slow phase, which lasts `PHASE_TICKS`.
 const MAX_SLOW_SLICE: u64 = 500;
 const PHASE_TICKS: u64 = 200_000;
-/// The longest turn that nothing ends.
+/// The slice length when no preemption point is near.
 const MAX_SLICE: u64 = 1 << 17;
 
 #[cfg(test)]
@@ -184,7 +181,7 @@ mod tests {
             let (shortest, longest) = (lengths(seed).min(), lengths(seed).max());
             assert!(shortest < Some(200) && longest > Some(9_000), "{seed}");
         }
-        // One that falls behind.
+        // Some seed makes one vCPU slow and the other fast.
         let both = |seed| [0, 1].map(|number| Turns::Seeded(seed).end(number, 0, DEFAULT_SLICE));
         assert!(
             (0..200)

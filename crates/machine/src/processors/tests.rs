@@ -1,4 +1,4 @@
-//! Small guests with several processors.
+//! Small guests with several vCPUs.
 
 use std::time::Duration;
 
@@ -13,16 +13,16 @@ use guest_boot::StartState;
 use guest_boot::kernel::{Ram, allocate_ram, write_boot_tables};
 use pc_board::layout::{BOOT_GDT, BOOT_PAGE_TABLES};
 
-/// Where the bootstrap processor starts, in 64-bit mode.
+/// The BSP's 64-bit entry point.
 const BSP_ENTRY: u64 = 0x1_0000;
-/// Where the others are brought to, in 64-bit mode.
+/// The APs' 64-bit entry point.
 const AP_ENTRY: u64 = 0x1_1000;
-/// The page of the start-up message.
+/// The page that the SIPI vector selects.
 const START_UP: u64 = 0x8000;
 /// `add rbx, n; ret`, and where `n` is.
 const FUNCTION: u64 = 0x1_2000;
 const OPERAND: u64 = FUNCTION + 3;
-/// Words that they share.
+/// Variables shared by the vCPUs.
 const WORDS: u64 = 0x1_3000;
 const IDT: u64 = 0x1_4000;
 const HANDLERS: u64 = 0x1_5000;
@@ -71,7 +71,7 @@ impl Machine {
         Self { engine, board, ram }
     }
 
-    /// The same machine with processors that take turns, and with a thread for each.
+    /// Builds a time-sliced and a multithreaded version of a machine.
     fn both(make: impl Fn() -> Self) -> [Self; 2] {
         let Self { engine, board, ram } = make();
         let engine = engine.with_threads().unwrap();
@@ -97,7 +97,7 @@ fn assembled(bits: u32, at: u64, assemble: impl FnOnce(&mut CodeAssembler)) -> V
     a.assemble(at).unwrap()
 }
 
-/// Unwraps what every instruction answers.
+/// Emits instructions, unwrapping each result.
 macro_rules! asm {
     ($a:ident; $($call:ident($($argument:expr),*));+ $(;)?) => {
         $($a.$call($($argument),*).unwrap();)+
@@ -154,7 +154,7 @@ fn end(a: &mut CodeAssembler) {
     asm!(a; cli(); hlt());
 }
 
-/// Loads the IDT, enables the local APIC, and gives each processor a stack by its APIC id.
+/// Loads the IDT, enables the local APIC, and gives each vCPU a stack by its APIC id.
 fn set_up(a: &mut CodeAssembler) {
     let (mut table, mut behind) = (a.create_label(), a.create_label());
     asm!(a;
@@ -169,7 +169,7 @@ fn set_up(a: &mut CodeAssembler) {
         mov(dword_ptr(rdi + 0xf0), 0x1ff));
 }
 
-/// Sends what the low word of ICR says to a physical id.
+/// Sends an IPI to physical APIC ID `id`, with `low` as the ICR's low word.
 fn send(a: &mut CodeAssembler, id: i32, low: i32) {
     asm!(a;
         mov(rdi, LAPIC);
@@ -177,8 +177,8 @@ fn send(a: &mut CodeAssembler, id: i32, low: i32) {
         mov(dword_ptr(rdi + 0x300), low));
 }
 
-/// Handlers for some vectors: each adds one to the shared word of its place, from 8 on, and ends
-/// the interrupt.
+/// Installs handlers: the one for `vectors[n]` increments shared word `8 + n` and sends an EOI if
+/// needed.
 fn install_handlers(ram: &Ram, vectors: &[u8]) {
     for (place, &vector) in (0u64..).zip(vectors) {
         let at = HANDLERS + 64 * place;
@@ -204,14 +204,14 @@ fn aps_start_on_first_sipi_only() {
     let first = assembled(64, BSP_ENTRY, |a| {
         start_aps(a);
         await_word(a, 0, 2);
-        // A second one, at a page without code.
+        // A second SIPI, to a page without code.
         asm!(a; mov(dword_ptr(rdi + 0x300), 0xc_460f));
         for _ in 0..10 {
             a.pause().unwrap();
         }
         end(a);
     });
-    // In real mode: counts, tells its code segment, halts.
+    // Real-mode AP code: stores CS, increments a counter and halts.
     let real = assembled(16, 0, |a| {
         a.mov(bx, 0x1300).unwrap();
         a.mov(ds, bx).unwrap();
@@ -237,7 +237,7 @@ fn running_ap_ignores_sipi_but_obeys_init() {
     let first = assembled(64, BSP_ENTRY, |a| {
         start_aps(a);
         await_word(a, 0, 1);
-        // It runs for ever: INIT alone ends that.
+        // The AP spins forever; only INIT stops it.
         asm!(a; mov(dword_ptr(rdi + 0x300), START_OTHERS.cast_signed()));
         for _ in 0..10 {
             a.pause().unwrap();
@@ -273,10 +273,10 @@ fn ipis_wake_halted_vcpus() {
         await_word(a, 0, 1);
         let mut round = a.create_label();
         asm!(a; mov(r14d, ROUNDS); set_label(&mut round));
-        // A vector for the other, whose answer ends this HLT.
+        // Send an IPI to the AP, whose reply ends the HLT.
         send(a, 1, 0x4041);
         asm!(a; sti(); hlt(); cli(); dec(r14d); jnz(round));
-        // NMI and, by lowest priority and logically, itself.
+        // Send an NMI to the AP, then a lowest-priority logical IPI to self.
         send(a, 1, 0x4400);
         asm!(a; mov(dword_ptr(rdi + 0xd0), 1 << 24); mov(dword_ptr(rdi + 0x310), 1 << 24));
         asm!(a; mov(dword_ptr(rdi + 0x300), 0x4943); sti(); nop(); cli());
@@ -292,15 +292,15 @@ fn ipis_wake_halted_vcpus() {
     });
     for mut machine in Machine::both(|| Machine::new(2, &first, &others)) {
         install_handlers(&machine.ram, &[0x41, 0x42, 2, 0x43]);
-        // At the end the other waits for an interrupt, which may come as long as time passes.
+        // The AP ends up halted with interrupts enabled, so the run never stops by itself.
         let limit = Duration::from_millis(5);
         while machine.word(10) == 0 {
             machine.engine.run(&mut machine.board, limit);
         }
         let [taken, answers, nmis, own] = [8, 9, 10, 11].map(|number| machine.word(number));
         assert_eq!((taken, nmis, own), (100, 1, 1));
-        // After the NMI it answers once more. The first is at its end then, unless both run at the
-        // same time.
+        // The AP replies once more after the NMI. The BSP can receive that only if both run in
+        // parallel.
         let late = u64::from(machine.engine.has_threads());
         assert!((100..=100 + late).contains(&answers), "{answers}");
     }
@@ -330,8 +330,8 @@ fn spinning_vcpu_does_not_starve_others() {
     }
 }
 
-/// One processor patches a function that another runs, by the manual's protocol (SDM volume 3,
-/// 9.1.3): a flag, and CPUID.
+/// One vCPU patches a function that another runs, by the manual's protocol (SDM volume 3, 9.1.3): a
+/// flag, and CPUID.
 #[test]
 fn cross_modifying_code_takes_effect() {
     const ROUNDS: i32 = 40;
@@ -374,8 +374,7 @@ fn cross_modifying_code_takes_effect() {
     }
 }
 
-/// Three processors with timers of their own count under a lock, with interrupts and PAUSE in
-/// between.
+/// Three vCPUs increment a counter under a spinlock while their APIC timers interrupt them.
 fn contenders(after: Option<u32>) -> Machine {
     let first = assembled(64, BSP_ENTRY, |a| {
         start_aps(a);
@@ -413,7 +412,7 @@ fn spinlock_holds_across_scheduling_modes() {
         let [_, mut machine] = Machine::both(|| contenders(after));
         let limit = Duration::from_micros(300);
         while machine.engine.run(&mut machine.board, limit) == Stop::TimeLimit {
-            // On one thread, in between.
+            // Interleave time-sliced runs with the parallel ones.
             machine.engine.run_for(&mut machine.board, 1_000);
         }
         assert_eq!(machine.word(1), 3 * 3000);

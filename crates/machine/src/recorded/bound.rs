@@ -1,5 +1,4 @@
-//! Recordings, replays and their kind with a whole [`Machine`], in place of its engine and its
-//! board.
+//! Record and replay methods that take a [`Machine`] instead of an engine and a board.
 
 use std::time::Duration;
 
@@ -14,8 +13,8 @@ use crate::machine::Machine;
 use crate::snapshot::MachineStateError;
 use crate::stop::Stop;
 
-/// A [`Recording`], [`Replay`], [`Travel`] or [`Replicated`] with the machine whose it is. Its
-/// methods are theirs.
+/// A [`Recording`], [`Replay`], [`Travel`] or [`Replicated`] bound to its machine. Methods forward
+/// to the wrapped value.
 #[derive(Debug)]
 pub struct On<'a, T> {
     run: &'a mut T,
@@ -23,23 +22,23 @@ pub struct On<'a, T> {
 }
 
 impl Recording {
-    /// The recording with its machine.
+    /// Binds the recording to its machine.
     pub fn on<'a>(&'a mut self, machine: &'a mut Machine) -> On<'a, Self> {
         On { run: self, machine }
     }
 }
 
 impl Replay {
-    /// The replay with its machine.
+    /// Binds the replay to its machine.
     pub fn on<'a>(&'a mut self, machine: &'a mut Machine) -> On<'a, Self> {
         On { run: self, machine }
     }
 
-    /// Makes a way of it that can be gone back, from where `machine` is now.
+    /// Enables reverse execution, back to the current state of `machine`.
     ///
     /// # Errors
     ///
-    /// When it has a device that cannot be saved.
+    /// If a device cannot be saved.
     pub fn travel(self, machine: &mut Machine) -> Result<Travel, MachineStateError> {
         let output = machine.output();
         let (engine, board) = machine.parts_mut();
@@ -48,14 +47,14 @@ impl Replay {
 }
 
 impl Travel {
-    /// The way with its machine.
+    /// Binds reverse execution to its machine.
     pub fn on<'a>(&'a mut self, machine: &'a mut Machine) -> On<'a, Self> {
         On { run: self, machine }
     }
 }
 
 impl Replicated {
-    /// This half of the pair with its machine.
+    /// Binds this replica to its machine.
     pub fn on<'a>(&'a mut self, machine: &'a mut Machine) -> On<'a, Self> {
         On { run: self, machine }
     }
@@ -102,7 +101,7 @@ impl On<'_, Recording> {
     ///
     /// # Errors
     ///
-    /// When the machine has something that cannot be saved.
+    /// If a device cannot be saved.
     pub fn end(&mut self) -> Result<u64, MachineStateError> {
         let (engine, board) = self.machine.parts_mut();
         self.run.end(engine, board)
@@ -114,7 +113,7 @@ impl On<'_, Replay> {
     ///
     /// # Errors
     ///
-    /// When the machine cannot be compared with the log.
+    /// If the machine cannot be compared with the log.
     pub fn run_to(&mut self, ticks: u64) -> Result<ReplayOutcome, MachineStateError> {
         let (engine, board) = self.machine.parts_mut();
         self.run.run_to(engine, board, ticks)
@@ -191,7 +190,7 @@ impl On<'_, Replicated> {
     ///
     /// # Errors
     ///
-    /// When the machine has something that cannot be compared.
+    /// If the machine's state cannot be hashed.
     pub fn part(&mut self) -> Result<LogSegment, MachineStateError> {
         let (engine, board) = self.machine.parts_mut();
         self.run.part(engine, board)
@@ -208,7 +207,7 @@ impl On<'_, Replicated> {
     ///
     /// # Errors
     ///
-    /// When the two machines are no longer the same. This one is of no use then.
+    /// If the replicas have diverged. The backup is then unusable.
     pub fn follow(
         &mut self,
         bytes: &[u8],

@@ -1,5 +1,4 @@
-//! Copies of machines with their places in a log, as one value each: what [`SyncPoint`] has taken
-//! the place of.
+//! Deprecated types that bundle a snapshot with its log position. Use [`SyncPoint`] instead.
 #![expect(deprecated, reason = "they are here for programs that have them")]
 
 use std::io::Write;
@@ -14,7 +13,7 @@ use super::{Replicated, SyncPoint};
 use crate::dbt::DbtEngine;
 use crate::snapshot::{FileError, MachineStateError, SavedMachine, SavedState};
 
-/// A saved machine and its place in a log.
+/// A snapshot and its log position.
 #[deprecated = "keep a `SyncPoint` beside the `SavedMachine` or `SavedState`"]
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Placed<T> {
@@ -22,20 +21,20 @@ pub struct Placed<T> {
     point: SyncPoint,
 }
 
-/// A machine to begin with, for one that follows from there on.
+/// A snapshot from which a backup can start.
 #[deprecated = "keep a `SyncPoint` beside the `SavedMachine`"]
 pub type MachineCopy = Placed<SavedMachine>;
 
-/// The same without memory, which is copied separately.
+/// Like [`MachineCopy`], but without guest memory.
 #[deprecated = "keep a `SyncPoint` beside the `SavedState`"]
 pub type StateCopy = Placed<SavedState>;
 
 impl Replicated {
-    /// A copy of the machine, for another that follows from here.
+    /// Takes a snapshot from which a backup can start.
     ///
     /// # Errors
     ///
-    /// Names a device that cannot be saved.
+    /// If a device cannot be saved.
     #[deprecated = "take the machine's state by `SavedMachine::of`, and `sync_point`"]
     pub fn copy(
         &mut self,
@@ -48,11 +47,11 @@ impl Replicated {
         })
     }
 
-    /// The same without memory, which must be copied before the guest runs on.
+    /// Like [`copy`](Self::copy), but the caller must copy memory before the guest continues.
     ///
     /// # Errors
     ///
-    /// Names a device that cannot be saved.
+    /// If a device cannot be saved.
     #[deprecated = "take the machine's state by `SavedState::of`, and `sync_point`"]
     pub fn copy_state(
         &mut self,
@@ -65,11 +64,11 @@ impl Replicated {
         })
     }
 
-    /// Becomes what `copy` was, to follow from there.
+    /// Restores `copy` and becomes a backup at its log position.
     ///
     /// # Errors
     ///
-    /// Names what differs, if the machine was not built alike.
+    /// If the machine configurations differ.
     #[deprecated = "restore the machine, and call `join_at`"]
     pub fn join(
         &mut self,
@@ -81,7 +80,7 @@ impl Replicated {
         Ok(self.join_at(&copy.point))
     }
 
-    /// The same for a machine whose memory is there already.
+    /// Like [`join`](Self::join), for a machine whose memory is already restored.
     ///
     /// # Errors
     ///
@@ -99,46 +98,46 @@ impl Replicated {
 }
 
 impl StateCopy {
-    /// The copy as bytes.
+    /// Serializes the state.
     #[must_use]
     pub fn bytes(&self) -> Vec<u8> {
         Section::new(VERSION, self).bytes().to_vec()
     }
 
-    /// The copy from bytes.
+    /// Deserializes a state.
     ///
     /// # Errors
     ///
-    /// When they are none.
+    /// If `bytes` is not a valid encoding.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, StateError> {
         Section::stored(VERSION, bytes.to_vec()).get(VERSION)
     }
 }
 
 impl MachineCopy {
-    /// The memory that a machine needs to become this one.
+    /// Allocates zeroed memory with the snapshot's layout.
     ///
     /// # Errors
     ///
-    /// When the host has no such memory.
+    /// If the allocation fails.
     pub fn allocate_ram(&self) -> Result<Ram, MachineStateError> {
         self.state.allocate_ram()
     }
 
-    /// Writes it as a saved machine, which [`SavedMachine::read`] reads, too.
+    /// Writes a snapshot file, which [`SavedMachine::read`] also accepts.
     ///
     /// # Errors
     ///
-    /// What the host says.
+    /// If writing fails.
     pub fn write<W: Write>(&self, out: W) -> Result<W, WriteError> {
         self.state.write(out, &Section::new(VERSION, &self.point))
     }
 
-    /// Reads what [`write`](Self::write) wrote.
+    /// Reads a file produced by [`write`](Self::write).
     ///
     /// # Errors
     ///
-    /// Names what is wrong with it.
+    /// If the file is unreadable or invalid.
     pub fn read(file: impl ReadAt) -> Result<Self, FileError> {
         let (state, section) = SavedMachine::read(file)?;
         let point = section.get(VERSION);

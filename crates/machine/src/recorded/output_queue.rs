@@ -1,16 +1,16 @@
-//! A guest's output, until it is taken.
+//! Buffered output of a replicated guest.
 
 use std::io::{self, Write};
 use std::mem;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Something that a guest gave out.
+/// Externally visible guest output.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Output {
     /// A frame for the network.
     Frame(Vec<u8>),
-    /// Bytes that it wrote to the serial line.
+    /// Bytes written to the serial console.
     Text(Vec<u8>),
 }
 
@@ -24,7 +24,7 @@ impl Output {
     }
 }
 
-/// All that the devices of one machine give out, in order.
+/// An ordered queue of one machine's output.
 #[derive(Clone, Debug, Default)]
 pub(super) struct OutputQueue(Arc<Mutex<Vec<Output>>>);
 
@@ -46,11 +46,11 @@ impl OutputQueue {
     }
 }
 
-/// The serial line's other end.
+/// The serial console's backend.
 impl Write for OutputQueue {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.with(|given| match given.last_mut() {
-            // It comes byte by byte.
+            // Coalesce the UART's single-byte writes.
             Some(Output::Text(text)) => text.extend(bytes),
             _ => given.push(Output::Text(bytes.to_vec())),
         });

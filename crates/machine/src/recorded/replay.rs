@@ -1,4 +1,4 @@
-//! A machine that goes by a log.
+//! Replaying a log.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -13,7 +13,7 @@ use crate::dbt::DbtEngine;
 use crate::snapshot::{MachineStateError, SavedMachine};
 use crate::stop::Stop;
 
-/// Gives a machine what came to another one, at the same instructions.
+/// Delivers logged inputs to a machine at their recorded instruction counts.
 #[derive(Debug)]
 pub struct Replay {
     source: Rc<RefCell<EventLog>>,
@@ -21,7 +21,7 @@ pub struct Replay {
     runs_past_end: bool,
 }
 
-/// How far a machine has come by its log.
+/// The reason that a replay returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ReplayOutcome {
@@ -29,14 +29,14 @@ pub enum ReplayOutcome {
     Paused,
     /// A breakpoint or a watchpoint was hit.
     Break(StopReason),
-    /// The guest has stopped the machine, as it had then.
+    /// The guest stopped the machine.
     Stopped(Stop),
     /// The log ends here.
     End {
-        /// Whether the machine is what it was then, if the log can tell.
+        /// Whether the state matches the recorded digest, if the log has one.
         same: Option<bool>,
     },
-    /// The machine goes another way than it went then, from about this tick on.
+    /// Execution diverged from the recording at about this tick.
     Diverged {
         /// Instructions since the start.
         ticks: u64,
@@ -48,7 +48,7 @@ impl Replay {
     ///
     /// # Errors
     ///
-    /// When it is none.
+    /// If `log` is not a valid recording.
     pub fn new(log: Vec<u8>) -> Result<Self, OpenError> {
         let source = EventLog::Replayer(Box::new(Replayer::new(log)?));
         let source = Rc::new(RefCell::new(source));
@@ -59,7 +59,7 @@ impl Replay {
         })
     }
 
-    /// A log in which nothing ever comes: the machine runs on by itself.
+    /// An empty replay, in which the machine runs indefinitely without input.
     #[must_use]
     pub fn of_nothing() -> Self {
         let replayer = Replayer::new(Recorder::new(&Header::default()).take());
@@ -70,17 +70,17 @@ impl Replay {
         }
     }
 
-    /// The network that was recorded.
+    /// A network backend that delivers the recorded frames.
     #[must_use]
     pub fn wire(&self) -> Box<dyn Wire> {
         Box::new(RecordedWire::new(Rc::clone(&self.source), None))
     }
 
-    /// Runs up to `ticks` instructions since the start, or as far as it comes before.
+    /// Replays until instruction count `ticks`, a stop or the end of the log.
     ///
     /// # Errors
     ///
-    /// When the machine cannot be compared with the log.
+    /// If the machine cannot be compared with the log.
     pub fn run_to(
         &mut self,
         engine: &mut DbtEngine,
@@ -90,7 +90,7 @@ impl Replay {
         self.play_to(engine, board, ticks, false)
     }
 
-    /// The same; `exactly` there, several processors may be in the middle of a round.
+    /// Like [`run_to`](Self::run_to), but with `exactly`, multiple vCPUs may stop mid-round.
     pub(super) fn play_to(
         &mut self,
         engine: &mut DbtEngine,
@@ -107,10 +107,10 @@ impl Replay {
                 Some(next) if next.ticks > ticks => Pos::at(ticks, 0),
                 Some(next) => next,
             };
-            // What came to the machine came at the end of a round.
+            // Events were recorded at round boundaries.
             let exactly = exactly && Some(goal) != next;
             if let Some(stop) = engine.run_to(board, (goal.ticks, goal.ns), exactly) {
-                // The log may have a last word on it.
+                // Events at this position, such as the final digest, must still be replayed.
                 if next.is_none_or(|next| next != position(engine, board)) {
                     return Ok(ReplayOutcome::Stopped(stop));
                 }
@@ -136,16 +136,16 @@ impl Replay {
         Ok(ReplayOutcome::Paused)
     }
 
-    /// How much has been played, to be kept with a snapshot of the machine.
+    /// The current log position, to store with a snapshot.
     #[must_use]
     pub fn mark(&self) -> Mark {
         self.source.borrow().mark()
     }
 
-    /// Goes to where a snapshot was taken.
+    /// Seeks to a position returned by [`mark`](Self::mark).
     pub fn go_to(&mut self, mark: &Mark) {
         if let EventLog::Replayer(replayer) = &mut *self.source.borrow_mut() {
-            // It has been there, so the log has it.
+            // Cannot fail for a mark from this log.
             let _ = replayer.go_to(mark);
         }
     }
@@ -159,8 +159,8 @@ impl Replay {
         }
     }
 
-    /// Why the log ends where it does. One that breaks off inside of an event is damaged: recorders
-    /// write whole ones.
+    /// How the log ends. Truncation inside an event counts as damage, because recorders write
+    /// complete events.
     #[must_use]
     pub fn ending(&self) -> Ending {
         match &*self.source.borrow() {
@@ -176,7 +176,7 @@ impl Replay {
         self.source.borrow_mut().peek()
     }
 
-    /// Gives the machine its next event; whether it is what it was, if that is the event.
+    /// Replays the next event. For a digest, returns whether the machine's state matches.
     fn play(
         &mut self,
         engine: &mut DbtEngine,
@@ -195,15 +195,15 @@ impl Replay {
     }
 }
 
-/// Whether the next instruction ends the machine by a triple fault. Such an instruction is not
-/// counted, so that a log has the machine before and after it at one position.
+/// Executes the next instruction and returns whether it triple-faulted. Such an instruction takes
+/// no tick, so the states before and after it share one log position.
 fn triple_faults_next(engine: &mut DbtEngine, board: &mut Board) -> bool {
     let here = engine.ticks();
     let stop = engine.run_to(board, (here + 1, 0), true);
     stop == Some(Stop::Shutdown) && engine.ticks() == here
 }
 
-/// What a log says to compare a machine by.
+/// A logged hash to verify during replay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Hash {
     Digest(u64),
@@ -211,14 +211,14 @@ pub(super) enum Hash {
     Check(u64),
 }
 
-/// Takes the next event of a log. What came to the machine comes to it again; a hash is for the
-/// caller.
+/// Consumes the next event: delivers an input to the board, or returns a hash for the caller to
+/// verify.
 pub(super) fn play_next(source: &RefCell<EventLog>, board: &mut Board) -> Option<Hash> {
     let mut source = source.borrow_mut();
     let EventLog::Replayer(replayer) = &mut *source else {
         return None;
     };
-    // A device that gets something may ask its network: the log must be free by then.
+    // Release the borrow before calling the board, which may poll the recorded network.
     match replayer.play()?.1 {
         Event::Input { port, bytes } => {
             let bytes = bytes.to_vec();

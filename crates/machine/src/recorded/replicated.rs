@@ -1,5 +1,5 @@
-//! Two machines that look like one to their clients: one runs, and the other follows its log, ready
-//! to take over.
+//! Primary-backup replication: the backup replays the primary's log and can take over
+//! transparently.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -19,48 +19,48 @@ use crate::dbt::{DbtEngine, SliceOutcome};
 use crate::snapshot::MachineStateError;
 use crate::stop::Stop;
 
-/// One machine of a pair, in either role.
+/// One replica of a primary-backup pair.
 ///
-/// The one that leads runs by [`run`](Self::run), and gives a [`LogSegment`] of its log now and
-/// then. The other is restored from what that one was at a [point](Self::sync_point) of its log,
-/// [follows](Self::follow) these parts, and [leads](Self::take_over) when the first is no more.
-/// `vm_replay`'s `Primary` and `Backup` decide when output may leave, and which machine takes over.
+/// The primary calls [`run`](Self::run) and periodically emits a [`LogSegment`]. The backup starts
+/// from a snapshot taken at a [sync point](Self::sync_point), [replays](Self::follow) the segments,
+/// and [takes over](Self::take_over) if the primary fails. `vm_replay`'s `Primary` and `Backup`
+/// decide when to release output and which replica survives.
 #[derive(Debug)]
 pub struct Replicated {
     recording: Recording,
     output_queue: OutputQueue,
     point: SyncPoint,
-    /// The latest comparisons, by number, to name what differs.
+    /// The hashes of recent state checks by sequence number, for diagnosing divergence.
     compared: VecDeque<(u64, StateHashes)>,
 }
 
-/// Where in its log a machine is, for others that go on from there: kept with its state, such as in
-/// the [file](crate::SavedMachine::write) that has that.
+/// The log position at which a backup joins. Store it with the snapshot, for example in its
+/// [file](crate::SavedMachine::write).
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct SyncPoint {
     header: Header,
     mark: Mark,
     pos: Pos,
-    /// Of all output.
+    /// Running hash of all output.
     hash: u64,
-    /// Comparisons so far, and the guest's time of the next.
+    /// Number of state checks so far; the next is due at guest time `check_at`.
     checks: u64,
     check_at: u64,
 }
 
-/// What happened since the part before.
+/// The events and output since the previous segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LogSegment {
-    /// How far the log has come, and the machine.
+    /// The event count and machine position at the end of the segment.
     pub log: Progress,
     /// The log's new bytes.
     pub bytes: Vec<u8>,
-    /// What the guest gave out. It may leave when all of the log up to here is acknowledged.
+    /// Guest output, to be released only after the backup acknowledges the log up to here.
     pub outputs: Vec<Output>,
 }
 
-/// How a guest ran for a moment.
+/// The result of [`Replicated::run`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RunOutcome {
     /// The machine can continue.
@@ -71,44 +71,44 @@ pub enum RunOutcome {
     Ended(Stop),
 }
 
-/// Two machines that should be the same are not.
+/// A mismatch between the backup and the primary.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Divergence {
-    /// It came to another place.
+    /// Replay reached a different position.
     #[error("the machine came to {found} where the other was at {expected}")]
     Position {
-        /// Where the other was.
+        /// The primary's position.
         expected: Pos,
-        /// Where this one is.
+        /// The backup's position.
         found: Pos,
     },
-    /// It gave out something else.
+    /// The guest's output differs.
     #[error("the output differs from the other machine's before {0}")]
     Output(Pos),
-    /// Its network was asked more or less often.
+    /// The network backend was polled a different number of times.
     #[error("the machine polled its network more or less often than the other before {0}")]
     Network(Pos),
-    /// The log lacks something, or has a wrong byte.
+    /// The log is incomplete or corrupt.
     #[error("the other machine's log cannot be played: {0}")]
     Log(Ending),
-    /// Its state is another; [`Replicated::differences`] of the other machine names what.
+    /// A state check failed. [`Replicated::differences`] on the primary names the components.
     #[error("the machine's state differs from the other's at {at}")]
     State {
-        /// Where.
+        /// The position of the check.
         at: Pos,
-        /// The number of the comparison.
+        /// The check's sequence number.
         check: u64,
-        /// What this machine has, part by part.
+        /// The backup's per-component hashes.
         parts: Vec<u32>,
     },
-    /// It cannot be compared.
+    /// The state cannot be hashed.
     #[error("the machine cannot be compared: {0}")]
     Unknown(String),
 }
 
 impl Replicated {
-    /// A machine that leads, from its first instruction on. `header` is as for a [`Recording`].
+    /// Creates a primary that logs from the first instruction. `header` is as for a [`Recording`].
     #[must_use]
     pub fn new(header: &Header) -> Self {
         Self {
@@ -122,8 +122,8 @@ impl Replicated {
         }
     }
 
-    /// Its network cable. What comes from `network` is written down; what the guest sends there is
-    /// in [`LogSegment::outputs`] instead.
+    /// Wraps a network backend: incoming frames are logged, and outgoing frames are diverted to
+    /// [`LogSegment::outputs`].
     #[must_use]
     pub fn wire(&self, network: Box<dyn Wire>) -> Box<dyn Wire> {
         let source = Rc::clone(&self.recording.source);
@@ -134,14 +134,14 @@ impl Replicated {
         ))
     }
 
-    /// Its serial line, for the board. What the guest writes there is in [`LogSegment::outputs`].
+    /// A serial console backend that writes to [`LogSegment::outputs`].
     #[must_use]
     pub fn console(&self) -> Console {
         Box::new(self.output_queue.clone())
     }
 
-    /// Runs for `ticks` instructions at most, and no longer than until the guest has given out
-    /// something and sleeps. A guest that sleeps without lets up to `max_sleep` of the host's time pass.
+    /// Runs up to `ticks` instructions, or until the guest is idle. An idle guest with no pending
+    /// output then sleeps for up to `max_sleep` of host time.
     pub fn run(
         &mut self,
         engine: &mut DbtEngine,
@@ -164,17 +164,17 @@ impl Replicated {
         self.recording.type_in(engine, board, bytes);
     }
 
-    /// Whether the guest has given out something since the last part.
+    /// Whether the guest has produced output since the last segment.
     #[must_use]
     pub fn has_output(&self) -> bool {
         !self.output_queue.is_empty()
     }
 
-    /// What happened since the last part, for a machine that follows.
+    /// Ends the current log segment and returns it, to be sent to the backup.
     ///
     /// # Errors
     ///
-    /// When the machine has something that cannot be compared.
+    /// If the machine's state cannot be hashed.
     pub fn part(
         &mut self,
         engine: &mut DbtEngine,
@@ -207,9 +207,9 @@ impl Replicated {
         })
     }
 
-    /// Where the machine is, for another that becomes what this one is now, and
-    /// [follows](Self::join_at) from here. Take a [part](Self::part) right before: what comes after
-    /// is in the next.
+    /// Returns the position at which a backup restored from the current state can
+    /// [join](Self::join_at). Call [`part`](Self::part) immediately before, so that the next
+    /// segment starts here.
     #[must_use]
     pub fn sync_point(&self, engine: &DbtEngine, board: &Board) -> SyncPoint {
         SyncPoint {
@@ -219,10 +219,10 @@ impl Replicated {
         }
     }
 
-    /// Follows another machine's log from `point` on, where the own machine is: it was restored
-    /// from the other's state of then.
+    /// Becomes a backup at `point`. The machine must have been restored from the primary's snapshot
+    /// at that point.
     pub fn join_at(&mut self, point: &SyncPoint) -> Progress {
-        // What the board did while it was built is in no log.
+        // Discard the events and output from building the board.
         let replayer = Replayer::joining(&point.header, &point.mark);
         *self.recording.source.borrow_mut() = EventLog::Replayer(Box::new(replayer));
         self.output_queue.take();
@@ -233,13 +233,12 @@ impl Replicated {
         }
     }
 
-    /// Takes a part of the other machine's log, and runs to where that one was, which is
-    /// [`LogSegment::log`]. Answers what the guest gave out on the way, each with the number of
-    /// events that the log had then.
+    /// Replays a segment up to the primary's position, [`LogSegment::log`]. Returns the guest's
+    /// outputs, each with the log's event count at that time.
     ///
     /// # Errors
     ///
-    /// When the two are no longer the same. This one is of no use then.
+    /// If the replicas have diverged. The backup is then unusable.
     pub fn follow(
         &mut self,
         engine: &mut DbtEngine,
@@ -298,21 +297,22 @@ impl Replicated {
         }
     }
 
-    /// Follows from here on a machine that was built alike, and has come to the same place by
-    /// itself. Take a [part](Self::part) before: the other's next one is the first to follow.
+    /// Becomes the backup of an identically configured machine that reached the same position
+    /// independently. Call [`part`](Self::part) first; replay starts with the primary's next
+    /// segment.
     pub fn stand_by(&mut self) {
         let mark = self.mark();
         let replayer = Replayer::joining(&self.point.header, &mark);
         *self.recording.source.borrow_mut() = EventLog::Replayer(Box::new(replayer));
     }
 
-    /// Leads from now on, from where it has come by the log. Answers where that is.
+    /// Promotes the backup to primary at its current position, which is returned.
     pub fn take_over(&mut self, engine: &mut DbtEngine, board: &Board) -> Progress {
         let mut source = self.recording.source.borrow_mut();
         if let EventLog::Replayer(replayer) = &*source {
             let recorder = replayer.take_over();
             *source = EventLog::Recorder(recorder);
-            // Its clock stood still while no machine led, and need not catch up.
+            // The guest clock does not catch up on the failover time.
             engine.set_clock(board.now());
         }
         drop(source);
@@ -322,8 +322,8 @@ impl Replicated {
         }
     }
 
-    /// The names of what another machine had differently in a comparison, by what
-    /// [`Divergence::State`] says of it; empty if that was long ago.
+    /// Names the components that differ, given the backup's [`Divergence::State`]. Empty if that
+    /// check is no longer retained.
     #[must_use]
     pub fn differences(&self, check: u64, parts: &[u32]) -> Vec<String> {
         let mut compared = self.compared.iter();
@@ -362,13 +362,13 @@ impl Replicated {
 
 impl SyncPoint {
     fn count_check(&mut self, now: u64) {
-        // A copy may come from anybody.
+        // The values may come from an untrusted snapshot, so avoid overflow panics.
         self.checks = self.checks.wrapping_add(1);
         self.check_at = now.saturating_add(CHECK_NS);
     }
 }
 
-/// Goes on with the hash of all output before.
+/// Extends the running output hash.
 fn hash(before: u64, outputs: &[Output]) -> u64 {
     let next = |hash, output: &Output| XxHash3_64::oneshot_with_seed(hash, output.bytes());
     outputs.iter().fold(before, next)
@@ -376,7 +376,7 @@ fn hash(before: u64, outputs: &[Output]) -> u64 {
 
 /// The guest's time between two comparisons, in nanoseconds.
 const CHECK_NS: u64 = 500_000_000;
-/// Comparisons that are remembered.
+/// Number of state checks retained for diagnosis.
 const RETAINED_CHECKS: usize = 32;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Going back in a run: checkpoints on the way, and the same way again from there.
+//! Reverse execution, by restoring a checkpoint and replaying forwards.
 
 use pc_board::Board;
 use vm_replay::{Mark, Pos, Spacing, Timeline};
@@ -9,37 +9,37 @@ use crate::dbt::DbtEngine;
 use crate::machine::ConsoleLog;
 use crate::snapshot::{MachineStateError, Moment};
 
-/// A run in which a machine can be taken to any instruction.
+/// A replay that can seek to any instruction, forwards or backwards.
 ///
-/// Those of several processors are counted together, in the order in which they run: at any of them
-/// the others stand where they were then.
+/// Instructions of all vCPUs are counted in execution order, so a count identifies the state of
+/// every vCPU.
 #[derive(Debug)]
 pub struct Travel {
     replay: Replay,
     timeline: Timeline<usize>,
-    /// By number, each with its place in the log; `None` once the timeline has dropped it.
+    /// Checkpoints and their log positions by ID; `None` once the timeline has evicted one.
     checkpoints: Vec<Option<(Moment, Mark)>>,
-    /// What the guest has printed, if it is kept.
+    /// The console log, which is truncated on rollback.
     output: ConsoleLog,
 }
 
-/// Where a search backwards has ended.
+/// The result of a backward search for a debug stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Back {
-    /// Before an instruction that a debugger stops at.
+    /// The machine is before the instruction that triggers this stop.
     Stop(StopReason),
-    /// At the beginning: there is none.
+    /// No stop was found; the machine is at the start of the history.
     Begin,
-    /// The search was stopped. There is none from the machine's present instruction on.
+    /// The search was cancelled. No stop lies between the current position and the search's origin.
     Enough,
 }
 
 impl Travel {
-    /// Begins where the machine is now; it goes no further back.
+    /// Starts the history at the machine's current state.
     ///
     /// # Errors
     ///
-    /// When it has a device that cannot be saved.
+    /// If a device cannot be saved.
     pub fn new(
         replay: Replay,
         engine: &mut DbtEngine,
@@ -64,7 +64,7 @@ impl Travel {
         Ok(travel)
     }
 
-    /// Goes on to `ticks` instructions since the start, or to a breakpoint before.
+    /// Runs forwards to instruction count `ticks`, or to an earlier breakpoint.
     ///
     /// # Errors
     ///
@@ -79,7 +79,7 @@ impl Travel {
         loop {
             let next = self.timeline.next_at(position(engine, board));
             let played = self.replay.play_to(engine, board, next.min(ticks), true)?;
-            // A machine that was taken to a breakpoint is there already.
+            // Do not report a breakpoint at the starting position again.
             if matches!(played, ReplayOutcome::Break(StopReason::Address(_)))
                 && engine.ticks() == start
             {
@@ -93,8 +93,8 @@ impl Travel {
         }
     }
 
-    /// Takes the machine to an instruction, forwards or backwards, past all breakpoints. Before the
-    /// beginning there is nothing: it stays there.
+    /// Seeks to instruction count `ticks`, ignoring breakpoints. Clamps to the start of the
+    /// history.
     ///
     /// # Errors
     ///
@@ -116,8 +116,8 @@ impl Travel {
         self.run_ignoring_stops(engine, board, ticks)
     }
 
-    /// Runs one instruction of `processor`, and what the others run before it is its turn; on to
-    /// `ticks` at most. `None` if it has not had its turn by then.
+    /// Single-steps vCPU `processor`, running the others until it is scheduled. Returns `None` if
+    /// instruction count `ticks` is reached first.
     ///
     /// # Errors
     ///
@@ -137,8 +137,8 @@ impl Travel {
         Ok(Some(played?).filter(|played| has_stepped || *played != ReplayOutcome::Paused))
     }
 
-    /// Takes the machine to before the latest instruction of `processor`; `false` if it has had
-    /// none, and nothing has changed.
+    /// Seeks to just before the last instruction of vCPU `processor`. Returns `false`, with no
+    /// change, if the history has none.
     ///
     /// # Errors
     ///
@@ -158,7 +158,7 @@ impl Travel {
         let Some((from, &number)) = kept.filter(|(_, number)| before(number)).last() else {
             return Ok(false);
         };
-        // Of several, others may have run since.
+        // Other vCPUs may have run since, so replay to locate that instruction.
         if engine.processors.cpus().count() > 1 {
             let now = engine.ticks();
             self.restore(engine, board, number, from)?;
@@ -171,7 +171,7 @@ impl Travel {
         Ok(true)
     }
 
-    /// Ends the travel where the machine is, and gives back the log that it goes by.
+    /// Frees the checkpoints and returns the replay at its current position.
     #[must_use]
     pub fn end(mut self, engine: &DbtEngine) -> Replay {
         for number in 0..self.checkpoints.len() {
@@ -180,8 +180,8 @@ impl Travel {
         self.replay
     }
 
-    /// Makes the present the beginning: for a debugger that has changed the machine, as the way
-    /// that led here does not any more.
+    /// Restarts the history at the current state. Call it after a debugger modifies the machine,
+    /// because replay cannot reproduce that.
     ///
     /// # Errors
     ///
@@ -199,9 +199,8 @@ impl Travel {
         self.add_checkpoint(engine, board)
     }
 
-    /// Goes back to the latest breakpoint or watched access before the present, with the debugger's
-    /// stops as they are; the machine is then before the instruction. `None` if there is none: the
-    /// machine is at the beginning.
+    /// Runs backwards to just before the latest instruction that hits a current breakpoint or
+    /// watchpoint. If there is none, stops at the start of the history and returns `None`.
     ///
     /// # Errors
     ///
@@ -218,7 +217,7 @@ impl Travel {
         })
     }
 
-    /// The same, as long as it is not `should_cancel`, which is asked every few milliseconds.
+    /// Like [`back_to_stop`](Self::back_to_stop), but polls `should_cancel` every few milliseconds.
     ///
     /// # Errors
     ///
@@ -258,7 +257,7 @@ impl Travel {
                     StopReason::Address(_) => {
                         found = Some((ticks, reason, engine.processors.stopped()));
                     }
-                    // It has stopped after the access.
+                    // Watchpoints trigger after the access.
                     _ if ticks > end => break,
                     _ => {
                         let before = ticks.saturating_sub(1).max(from.ticks);
@@ -275,7 +274,7 @@ impl Travel {
         }
     }
 
-    /// The instruction where the run begins.
+    /// The instruction count at the start of the history.
     #[must_use]
     pub fn begin(&self) -> u64 {
         let mut kept = self.timeline.kept();
@@ -315,14 +314,14 @@ impl Travel {
         number: usize,
         from: Pos,
     ) -> Result<(), MachineStateError> {
-        // Memory that goes back forgets what came after.
+        // Rolling memory back invalidates later checkpoints.
         for later in self.timeline.forget_after(from) {
             self.forget(engine, later);
         }
         let moment = self.checkpoints[number].as_ref();
         let (moment, mark) = moment.expect("the timeline has it");
         moment.go_back(engine, board)?;
-        // What was printed since is printed again on the way.
+        // Replay prints the later output again.
         self.output.truncate(moment.memory.printed);
         self.replay.go_to(mark);
         Ok(())

@@ -1,4 +1,4 @@
-//! A machine's state part by part, as hashes: what differs between two machines has a name.
+//! Per-component state hashes, which identify where two replicas differ.
 
 use pc_board::Board;
 use twox_hash::XxHash3_64;
@@ -9,13 +9,13 @@ use crate::dbt::DbtEngine;
 use crate::memory::{CHUNK, chunk};
 use crate::snapshot::MachineStateError;
 
-/// The parts that one comparison looks at, in order.
+/// The name and hash of each component covered by one check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct StateHashes(Vec<(String, u32)>);
 
 impl StateHashes {
-    /// Registers, devices, and a window of memory: the `number`th comparison has another than the
-    /// one before, so that all of memory has its turn.
+    /// Hashes registers, devices and one window of memory. The window rotates with `number`, so
+    /// successive checks cover all memory.
     pub(super) fn of(
         engine: &DbtEngine,
         board: &mut Board,
@@ -46,7 +46,7 @@ impl StateHashes {
         Ok(Self(parts))
     }
 
-    /// One number for all of them.
+    /// A combined hash of all components.
     pub(super) fn hash(&self) -> u64 {
         let hashes = self.hashes();
         let bytes: Vec<u8> = hashes.iter().flat_map(|hash| hash.to_le_bytes()).collect();
@@ -57,7 +57,7 @@ impl StateHashes {
         self.0.iter().map(|(_, hash)| *hash).collect()
     }
 
-    /// The names of those that `other` has differently.
+    /// Names the components whose hashes differ from `other`.
     pub(super) fn differences(&self, other: &[u32]) -> Vec<String> {
         let other = other.iter().copied().map(Some);
         let pairs = self.0.iter().zip(other.chain(std::iter::repeat(None)));

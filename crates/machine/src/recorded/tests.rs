@@ -60,7 +60,7 @@ fn replay_reproduces_console_input() {
     let end = replay.run_to(&mut engine, &mut board, u64::MAX).unwrap();
     assert_eq!(end, ReplayOutcome::End { same: Some(true) });
 
-    // Another machine is noticed.
+    // A different initial state is detected.
     let (mut engine, mut board) = machine();
     board.push_input(b"z");
     let mut replay = Replay::new(log).unwrap();
@@ -68,7 +68,7 @@ fn replay_reproduces_console_input() {
     assert_ne!(end, ReplayOutcome::End { same: Some(true) });
 }
 
-/// It has no handlers, so that UD2 is its end.
+/// The guest has no exception handlers, so UD2 causes a triple fault.
 #[test]
 fn replay_reproduces_triple_fault() {
     for code in [&[0x0f, 0x0b][..], &[0x90, 0x90, 0x0f, 0x0b]] {

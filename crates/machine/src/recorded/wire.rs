@@ -1,4 +1,4 @@
-//! A network cable whose other end is written down, or comes from a log.
+//! A network backend that records or replays incoming frames.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -10,7 +10,7 @@ use vm_replay::{Mark, Pos, Recorder, Replayer};
 
 use super::output_queue::{Output, OutputQueue};
 
-/// The log that a machine writes, or goes by.
+/// The log being recorded or replayed.
 #[derive(Debug)]
 pub(super) enum EventLog {
     Recorder(Recorder),
@@ -18,7 +18,7 @@ pub(super) enum EventLog {
 }
 
 impl EventLog {
-    /// Where the next event of the log is.
+    /// The position of the next event to replay.
     pub(super) fn peek(&mut self) -> Option<Pos> {
         match self {
             Self::Recorder(_) => None,
@@ -26,7 +26,7 @@ impl EventLog {
         }
     }
 
-    /// How much has been written or played.
+    /// The current log position.
     pub(super) fn mark(&self) -> Mark {
         match self {
             Self::Recorder(recorder) => recorder.mark().clone(),
@@ -37,9 +37,9 @@ impl EventLog {
 
 pub(super) struct RecordedWire {
     source: Rc<RefCell<EventLog>>,
-    /// The network, while it is recorded.
+    /// The real backend, used while recording.
     inner: Option<Box<dyn Wire>>,
-    /// Who has the guest's frames instead of the network.
+    /// If set, receives outgoing frames instead of the backend.
     output_queue: Option<OutputQueue>,
     deadline: Option<u64>,
 }
@@ -56,7 +56,7 @@ impl RecordedWire {
         }
     }
 
-    /// A network that receives the guest's frames only when they may leave.
+    /// Creates a backend that holds outgoing frames in `output_queue`.
     pub(super) fn held(
         source: Rc<RefCell<EventLog>>,
         inner: Box<dyn Wire>,
@@ -80,8 +80,8 @@ impl fmt::Debug for RecordedWire {
 
 impl Wire for RecordedWire {
     fn send(&mut self, frame: &[u8], now: u64) {
-        // What a network answers comes when it is asked next; the guest's own frames need no place
-        // in the log.
+        // Outgoing frames are deterministic and are not logged. Replies are logged at the next
+        // poll.
         if let Some(output_queue) = &self.output_queue {
             output_queue.put(Output::Frame(frame.to_vec()));
         } else if let Some(inner) = &mut self.inner {
@@ -113,7 +113,7 @@ impl Wire for RecordedWire {
         self.deadline
     }
 
-    /// The network itself is not the machine's; what comes of it is in the log.
+    /// Saves only the deadline: the backend is external, and its input is in the log.
     fn save(&self) -> Result<Section, StateError> {
         Ok(Section::new(1, &self.deadline))
     }

@@ -1,4 +1,4 @@
-//! A machine to which this one can go back. What memory was, the machine itself knows.
+//! Checkpoints, whose memory is an undo log inside the running machine.
 
 use pc_board::Board;
 use x86_dbt::Checkpoint;
@@ -7,16 +7,16 @@ use super::{MachineStateError, SavedState, Snapshot};
 use crate::dbt::DbtEngine;
 use crate::processors::Round;
 
-/// A machine at one instruction. Memory is copied page by page as it is written afterwards, so that
-/// taking a moment costs no more than the state of processors and devices.
+/// An in-memory state to which a machine can roll back. Pages are copied when first written, so
+/// taking a checkpoint saves only vCPU and device state.
 pub type Moment = Snapshot<Undo>;
 
-/// How a machine goes back.
+/// A checkpoint's positions in the memory undo log, the vCPU schedule and the console log.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Undo {
     memory: Checkpoint,
     round: Option<Round>,
-    /// Bytes that were printed.
+    /// Length of the console output.
     pub(crate) printed: usize,
 }
 
@@ -36,7 +36,7 @@ impl Moment {
         Ok(Self::new(state, undo))
     }
 
-    /// Moments that were taken after it are gone then.
+    /// Rolls back to this checkpoint, which invalidates later ones.
     pub(crate) fn go_back(
         &self,
         engine: &mut DbtEngine,
@@ -50,7 +50,7 @@ impl Moment {
         Ok(board.restore(&self.state.board)?)
     }
 
-    /// Instructions that a processor had run.
+    /// A vCPU's instruction count at the checkpoint.
     pub(crate) fn ticks(&self, processor: usize) -> u64 {
         self.state.processors[processor].0.ticks
     }

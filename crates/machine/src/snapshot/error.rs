@@ -1,4 +1,4 @@
-//! Why a machine cannot be saved, stored, read or restored.
+//! Snapshot errors.
 
 use pc_board::{SaveError, StateError};
 use vm_snapshot::{OpenError, ParentError, ReadError, RefusedSection, WriteError};
@@ -10,79 +10,79 @@ use crate::stop::EngineError;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum MachineStateError {
-    /// The devices say why.
+    /// A device cannot be saved or restored.
     #[error(transparent)]
     Board(#[from] SaveError),
-    /// A processor's state is not valid.
+    /// A vCPU's state is not valid.
     #[error("processor {number}: {source}")]
     Processor {
-        /// Which.
+        /// The vCPU's index.
         number: usize,
-        /// What is wrong. The text has all of it, so that it is no source as well.
+        /// The cause. It is part of the message, so `Error::source` does not repeat it.
         r#source: x86_dbt::InvalidState,
     },
-    /// The two have not the same number of processors.
+    /// The vCPU counts differ.
     #[error("the saved machine has {saved} processors, this one has {own}")]
     Processors {
-        /// The saved machine's.
+        /// The snapshot's vCPU count.
         saved: usize,
-        /// This one's.
+        /// This machine's vCPU count.
         own: usize,
     },
-    /// The two have not the same memory.
+    /// The memory layouts differ.
     #[error("the saved machine and this one have different amounts of memory")]
     Memory,
-    /// What to go back to is gone, or was another machine.
+    /// The checkpoint was discarded or belongs to another machine.
     #[error("this machine has no such moment: it went back to an earlier one, or never had it")]
     Moment,
     /// Memory cannot be shared.
     #[error("cannot create shared guest memory: {0}")]
     Share(std::io::Error),
-    /// KVM and our own processor have not the same.
+    /// The state cannot be moved to or from KVM.
     #[error(transparent)]
     Kvm(#[from] KvmStateError),
-    /// Two processors run in step.
+    /// The lockstep engine does not support snapshots.
     #[error("a machine in lockstep cannot be saved: run it on one engine")]
     Lockstep,
-    /// The host refuses something.
+    /// The engine failed.
     #[error(transparent)]
     Engine(#[from] EngineError),
-    /// It cannot be written to its file.
+    /// The snapshot file cannot be written.
     #[error(transparent)]
     Write(#[from] WriteError),
-    /// Its file cannot be read.
+    /// The snapshot file cannot be read.
     #[error(transparent)]
     File(#[from] FileError),
 }
 
-/// Why a file is no saved machine.
+/// An error reading a snapshot file.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FileError {
-    /// It cannot be opened as a snapshot.
+    /// The file cannot be opened as a snapshot.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// It holds what this release does not know.
+    /// The file has a section that this release does not support.
     #[error(transparent)]
     Section(#[from] RefusedSection),
-    /// A part of it cannot be read.
+    /// Part of the file cannot be read.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// It holds changes since another snapshot.
+    /// The parent of an incremental snapshot is unavailable.
     #[error("the snapshot holds only what changed since another one")]
     Parent(#[from] ParentError),
-    /// A part of it is no state of a machine.
+    /// A section holds invalid state.
     #[error("the saved {part}: {source}")]
     State {
-        /// Which part.
+        /// The section's name.
         part: &'static str,
-        /// What is wrong with it. The text has all of it, so that it is no source as well.
+        /// The cause. It is part of the message, so `Error::source` does not repeat it.
         r#source: StateError,
     },
-    /// Its memory has no end, or more than there can be.
+    /// The memory layout is invalid, or not covered by the file.
     #[error("the saved machine's memory is not valid")]
     Memory,
-    /// Its memory is in several places, so that it has to be read.
+    /// Memory is not contiguous in the file, so it cannot be mapped.
     #[error(
         "the saved machine's memory is not in one piece, and cannot be mapped: restore it, or save it for mapping"
     )]

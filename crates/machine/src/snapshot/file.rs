@@ -1,5 +1,4 @@
-//! A saved machine as a file of `vm-snapshot`. Memory goes there and comes back a piece at a time,
-//! however much there is.
+//! Snapshot files in the `vm-snapshot` format. Memory is streamed in chunks.
 
 use std::cell::RefCell;
 use std::io::{self, Write};
@@ -16,8 +15,7 @@ use super::pages::{fill, pages_of, read_all, whole_pages, write_changes, write_c
 use super::{FileError, MachineStateError, MadeBy, Origin, SavedMachine, SavedState, Snapshot};
 use crate::memory::{self, for_each_chunk};
 
-/// A machine whose memory is still in its file. It is restored from there, so that no copy of it is
-/// ever held.
+/// A snapshot whose memory stays in its file, and is streamed from there on restore.
 pub type StoredMachine<S> = Snapshot<FileMemory<S>>;
 
 /// Memory in a file.
@@ -27,19 +25,18 @@ pub struct FileMemory<S> {
 }
 
 impl SavedMachine {
-    /// Writes the machine, with a section of the caller's own, which [`read`](Self::read) gives
-    /// back.
+    /// Writes the snapshot. `program` is the caller's metadata, which [`read`](Self::read) returns.
     ///
     /// # Errors
     ///
-    /// What the host says.
+    /// If writing fails.
     pub fn write<W: Write>(&self, out: W, program: &Section) -> Result<W, WriteError> {
         Ok(self.write_since(out, program, None)?.1)
     }
 
-    /// The same, and answers the snapshot's id. With a machine that was saved `before`, and the id
-    /// that it got, only memory that has changed since is written: [`read_chain`](Self::read_chain)
-    /// needs both files then.
+    /// Like [`write`](Self::write), but also returns the snapshot's ID. Given a parent snapshot and
+    /// its ID in `before`, writes only the changed pages; [`read_chain`](Self::read_chain) then
+    /// needs both files.
     ///
     /// ```
     /// use machine::{Machine, SavedMachine, Section, greeting};
@@ -61,14 +58,14 @@ impl SavedMachine {
     ///
     /// # Errors
     ///
-    /// What the host says.
+    /// If writing fails.
     pub fn write_since<W: Write>(
         &self,
         out: W,
         program: &Section,
         before: Option<(&Self, SnapshotId)>,
     ) -> Result<(SnapshotId, W), WriteError> {
-        // A machine with other memory has nothing to build on.
+        // A snapshot with a different memory layout cannot be the parent.
         let before = before.filter(|(before, _)| before.memory.regions == self.memory.regions);
         let parent = before.map(|(_, id)| id);
         let mut writer = self.begin_file(out, program, parent)?;
@@ -83,7 +80,7 @@ impl SavedMachine {
         writer.finish()
     }
 
-    /// Writes a machine that has [no memory](Self::without_memory) of its own, but that in `ram`.
+    /// Writes a snapshot taken [without memory](Self::without_memory), streaming memory from `ram`.
     pub(crate) fn write_with_ram<W: Write>(
         &self,
         ram: &Ram,
@@ -98,7 +95,8 @@ impl SavedMachine {
         Ok(writer.finish()?.1)
     }
 
-    /// The same with all of memory in one piece, for [`ForkPoint::open`](super::ForkPoint::open).
+    /// Like [`write_with_ram`](Self::write_with_ram), but stores memory contiguously for
+    /// [`ForkPoint::open`](super::ForkPoint::open).
     pub(crate) fn write_to_map<W: Write>(
         &self,
         ram: &Ram,
@@ -127,7 +125,7 @@ impl SavedMachine {
         section(&mut writer, BOARD, &Section::new(1, board))?;
         let run = (&self.memory.regions, &self.output, self.read, self.ended);
         section(&mut writer, RUN, &Section::new(1, &run))?;
-        // Earlier releases pass over the others.
+        // The remaining sections are optional, so that earlier releases skip them.
         if let Some(engine) = self.engine() {
             let named = vm_snapshot::Section::new(ENGINE, 1).optional();
             writer.section(named, engine.as_bytes())?;
@@ -140,8 +138,7 @@ impl SavedMachine {
         Ok(writer)
     }
 
-    /// Opens a file, whose memory is read when a machine is restored from it, and the caller's
-    /// section.
+    /// Opens a snapshot file and returns it with the caller's metadata. Memory is read on restore.
     ///
     /// ```
     /// use machine::{Machine, SavedMachine, Section, greeting};
@@ -161,23 +158,22 @@ impl SavedMachine {
     ///
     /// # Errors
     ///
-    /// Names what is wrong with the file.
+    /// If the file is unreadable or invalid.
     pub fn open<S: ReadAt>(file: S) -> Result<(StoredMachine<S>, Section), FileError> {
         Self::open_chain(file, |_| Err(io::ErrorKind::NotFound.into()))
     }
 
-    /// The same for a file that may hold changes to another's: `find` opens that by its id, and so
-    /// on.
+    /// Like [`open`](Self::open), but supports incremental snapshots: `find` opens each ancestor by
+    /// ID.
     ///
     /// # Errors
     ///
-    /// Names what is wrong with a file.
+    /// If a file is missing, unreadable or invalid.
     pub fn open_chain<S: ReadAt>(
         file: S,
         find: impl FnMut(SnapshotId) -> io::Result<S>,
     ) -> Result<(StoredMachine<S>, Section), FileError> {
-        // What a guest has written to its disks is in a section, however much it is. The file must
-        // be as long.
+        // Sections include the guest's disk writes, so only the file's length bounds their size.
         let limits = Limits {
             section: usize::MAX,
             ..Limits::default()
@@ -219,23 +215,22 @@ impl SavedMachine {
         Ok((machine, program))
     }
 
-    /// Reads a machine with all of its memory, and the caller's section. [`open`](Self::open)
-    /// leaves memory where it is.
+    /// Like [`open`](Self::open), but reads all memory immediately.
     ///
     /// # Errors
     ///
-    /// Names what is wrong with the file.
+    /// If the file is unreadable or invalid.
     pub fn read(file: impl ReadAt) -> Result<(Self, Section), FileError> {
         let (stored, program) = Self::open(file)?;
         Ok((stored.load()?, program))
     }
 
-    /// Reads a machine whose file may hold changes to another's: `find` opens that by its id, and
-    /// so on.
+    /// Like [`read`](Self::read), but supports incremental snapshots: `find` opens each ancestor by
+    /// ID.
     ///
     /// # Errors
     ///
-    /// Names what is wrong with a file.
+    /// If a file is missing, unreadable or invalid.
     pub fn read_chain<S: ReadAt>(
         file: S,
         find: impl FnMut(SnapshotId) -> io::Result<S>,
@@ -244,7 +239,7 @@ impl SavedMachine {
         Ok((stored.load()?, program))
     }
 
-    /// What two machines must have in common for the one to take the other's state.
+    /// Hashes the configuration that must match on restore: memory layout, vCPU count and devices.
     fn configuration(&self) -> [u8; 16] {
         let mut sum = Sha256::new();
         for (start, length) in &self.memory.regions {
@@ -262,11 +257,11 @@ impl SavedMachine {
 }
 
 impl<S: ReadAt> StoredMachine<S> {
-    /// Reads its memory, so that the file is needed no more.
+    /// Reads all memory, so that the file is no longer needed.
     ///
     /// # Errors
     ///
-    /// Names what is wrong with the file.
+    /// If the file is unreadable or invalid.
     pub fn load(self) -> Result<SavedMachine, FileError> {
         let FileMemory { regions, pages } = self.memory;
         let chunks = read_all(&mut pages.into_inner(), &regions)?;
@@ -293,7 +288,7 @@ impl<S: ReadAt> KeptMemory for FileMemory<S> {
         let mut bytes = Vec::new();
         for &(start, length) in &self.regions {
             let all = pages_of(start, length);
-            // The last page may not be whole.
+            // The last page may be partial.
             let address = |page: u64| start + ((page - all.start) * PAGE as u64).min(length);
             let mut at = all.start;
             while at < all.end {
@@ -321,8 +316,7 @@ impl<S> std::fmt::Debug for FileMemory<S> {
     }
 }
 
-/// Whether no region begins before the one before has ended: else a short file could ask for any
-/// amount of memory.
+/// Rejects overlapping regions, with which a small file could demand unbounded memory.
 fn are_sorted_and_disjoint(regions: &[(u64, u64)]) -> bool {
     let mut free = 0;
     regions.iter().all(|&(start, length)| {
@@ -356,12 +350,12 @@ fn part<S: ReadAt, T: DeserializeOwned>(
     read.map_err(|source| FileError::State { part: name, source })
 }
 
-/// What the program that saved the machine wants to know again.
+/// The section with the caller's metadata.
 const PROGRAM: &str = "program";
 const PROCESSORS: &str = "processors";
 const BOARD: &str = "board";
 const RUN: &str = "run";
-/// When, and over which disk images.
+/// The section with the timestamp and disk image hashes.
 const ORIGIN: &str = "origin";
-/// What the machine was saved on, as text.
+/// The section with the engine's name.
 const ENGINE: &str = "engine";

@@ -1,5 +1,4 @@
-//! A saved machine whose memory is mapped from its file: nothing is read before the guest asks for
-//! it.
+//! Snapshots whose memory is mapped from a file and paged in on demand.
 
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom, Write};
@@ -13,15 +12,15 @@ use super::{FileError, ForkPoint, SavedMachine, SharedMemory, SharedRegion, Snap
 use crate::memory::is_zero;
 
 impl ForkPoint {
-    /// Opens a file that [`save_to_map`](crate::Machine::save_to_map) has written, and the caller's
-    /// section. Any number of machines resume from there, and the file is not changed.
+    /// Opens a file from [`save_to_map`](crate::Machine::save_to_map), and returns it with the
+    /// caller's metadata. Any number of machines can fork from it without modifying the file.
     ///
-    /// Its memory is not compared with its checksums, which would take reading it. Nobody may
-    /// change or shorten the file while there are such machines: put another in its place instead.
+    /// Memory checksums are not verified, since that would read every page. Do not modify or
+    /// truncate the file while forks exist; replace it by renaming instead.
     ///
     /// # Errors
     ///
-    /// Names what is wrong with the file.
+    /// If the file is unreadable or invalid.
     pub fn open(file: File) -> Result<(Self, Section), FileError> {
         let (stored, program) = SavedMachine::open(file)?;
         let pages = stored.memory.pages.into_inner();
@@ -51,13 +50,13 @@ impl ForkPoint {
     }
 }
 
-/// Where in the file the bytes from `start` on are, if all of them follow each other.
+/// The file offset of a guest memory range, if it is stored raw and contiguously.
 fn contiguous_offset(runs: &[Run], start: u64, length: u64) -> Option<u64> {
     let pages = pages_of(start, length);
     let from = runs.partition_point(|run| run.range().end <= pages.start);
     let mut runs = runs[from..].iter().take_while(|run| run.first < pages.end);
     let place = |run: &Run| match run.pages {
-        // As if the file began with address 0.
+        // The file offset that GPA 0 would have; contiguous runs agree on it.
         Pages::Raw { offset, .. } => Some(offset.wrapping_sub(run.first * PAGE as u64)),
         _ => None,
     };
@@ -66,7 +65,7 @@ fn contiguous_offset(runs: &[Run], start: u64, length: u64) -> Option<u64> {
     is_whole.then(|| first.wrapping_add(start))
 }
 
-/// An empty file in which pages of zeros are holes.
+/// Writes to an initially empty file, leaving holes for zero pages.
 #[derive(Debug)]
 pub(crate) struct SparseWriter(pub(crate) File);
 
@@ -80,7 +79,7 @@ impl Write for SparseWriter {
             .len()
             .min(PAGE + alike.map(<[u8]>::len).sum::<usize>());
         if begins_with_hole {
-            // What ends a saved machine is no hole, so that the file gets its length.
+            // A snapshot never ends with a hole, so a later write extends the file.
             let length = i64::try_from(length).map_err(io::Error::other)?;
             self.0.seek(SeekFrom::Current(length))?;
         } else {
@@ -116,7 +115,7 @@ mod tests {
         assert!(metadata.len() > 64 << 20);
         assert!(metadata.blocks() * 512 < 8 << 20, "{metadata:?}");
 
-        // It is a saved machine like any other, with checksums that hold.
+        // The file is also an ordinary snapshot with valid checksums.
         let (read, _) = SavedMachine::read(file.try_clone().unwrap()).unwrap();
         assert!(read == machine.save().unwrap());
 

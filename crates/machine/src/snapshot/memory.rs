@@ -1,4 +1,4 @@
-//! Memory as a saved machine has it: copied, without what is zero.
+//! Sparse copies of guest memory.
 
 use std::hash::Hasher;
 
@@ -11,20 +11,20 @@ use super::MachineStateError;
 use crate::memory::{self, for_each_chunk, is_zero};
 use crate::stop::EngineError;
 
-/// Memory that was kept in one way or another, and that any machine as large can be given.
+/// Saved guest memory that can be restored into RAM with the same layout.
 pub trait KeptMemory {
     /// First address and length of each region.
     fn regions(&self) -> &[(u64, u64)];
 
-    /// Makes `ram` what was kept.
+    /// Restores the saved contents into `ram`.
     ///
     /// # Errors
     ///
-    /// When `ram` has other regions, or what was kept cannot be read.
+    /// If the layouts differ, or the saved memory cannot be read.
     fn put(&self, ram: &Ram) -> Result<(), MachineStateError>;
 }
 
-/// Addresses and bytes, in order: a MiB at once, unless it is all zero.
+/// A copy of guest memory as 1 MiB chunks in address order, omitting all-zero chunks.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct CopiedMemory {
     pub(super) regions: Vec<(u64, u64)>,
@@ -49,7 +49,7 @@ impl KeptMemory for CopiedMemory {
 }
 
 impl CopiedMemory {
-    /// As large as `ram`, and nothing in it.
+    /// All-zero memory with the layout of `ram`.
     pub(super) fn zeroed_like(ram: &Ram) -> Self {
         Self {
             regions: memory::regions(ram),
@@ -98,7 +98,7 @@ pub(super) fn compare_regions(ram: &Ram, saved: &[(u64, u64)]) -> Result<(), Mac
     is_same.then_some(()).ok_or(MachineStateError::Memory)
 }
 
-/// Adds memory to a machine's hash, which is the same wherever that memory is.
+/// Adds a chunk to a digest. Shared by live and copied memory, so that their digests agree.
 pub(super) fn add_to(digest: &mut XxHash3_64, start: u64, bytes: &[u8]) {
     digest.write_u64(start);
     digest.write(bytes);

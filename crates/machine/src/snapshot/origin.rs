@@ -1,17 +1,16 @@
-//! Where a saved machine comes from: what others need to go on with it rightly, and nothing in the
-//! machine can tell.
+//! Host-side metadata of a snapshot: its timestamp and disk image hashes.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use pc_board::Board;
 use serde::{Deserialize, Serialize};
 
-/// Machines that differ in it alone are equal.
+/// Snapshot metadata, which equality ignores.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Origin {
     /// Nanoseconds since 1970.
     saved_at: Option<u64>,
-    /// What devices had of the host, by slot.
+    /// Hashes of the devices' backing images, by slot.
     pub(super) contents: Vec<(usize, u64)>,
 }
 

@@ -1,4 +1,4 @@
-//! Copied memory as pages of a file, and back.
+//! Conversion between memory chunks and the pages of a snapshot file.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -12,13 +12,13 @@ use super::FileError;
 use super::memory::CopiedMemory;
 use crate::memory::{CHUNK, is_zero};
 
-/// The pages of some bytes, the last of them perhaps not whole.
+/// The page numbers that a byte range touches.
 pub(super) fn pages_of(start: u64, length: u64) -> Range<u64> {
     let page = PAGE as u64;
     start / page..(start + length).div_ceil(page)
 }
 
-/// Writes a piece of memory; what is zero is for [`fill`].
+/// Writes a chunk unless it is all zero, in which case [`fill`] covers it.
 pub(super) fn write_chunk<W: Write>(
     writer: &mut Writer<W>,
     start: u64,
@@ -30,7 +30,7 @@ pub(super) fn write_chunk<W: Write>(
     writer.pages(start / PAGE as u64, &whole_pages(bytes))
 }
 
-/// Says that all other memory is zero.
+/// Marks all unwritten pages as zero.
 pub(super) fn fill<W: Write>(
     writer: &mut Writer<W>,
     regions: &[(u64, u64)],
@@ -39,7 +39,7 @@ pub(super) fn fill<W: Write>(
     regions.try_for_each(|&(start, length)| writer.fill(pages_of(start, length), Fill::Zero))
 }
 
-/// Writes the pages that are not as they were `before`.
+/// Writes the pages that differ from `before`.
 pub(super) fn write_changes<W: Write>(
     memory: &CopiedMemory,
     writer: &mut Writer<W>,
@@ -64,7 +64,7 @@ pub(super) fn write_changes<W: Write>(
     Ok(())
 }
 
-/// Writes each run of pages that differ; what is missing of `old` was zero.
+/// Writes each run of changed pages. Pages beyond the end of `old` count as zero.
 fn write_different<W: Write>(
     writer: &mut Writer<W>,
     first: u64,
@@ -90,7 +90,7 @@ fn write_different<W: Write>(
     Ok(())
 }
 
-/// The last chunk of a memory may end inside of a page.
+/// Pads a chunk with zeros to a page boundary.
 pub(super) fn whole_pages(bytes: &[u8]) -> Cow<'_, [u8]> {
     let mut bytes = Cow::Borrowed(bytes);
     if !bytes.len().is_multiple_of(PAGE) {
@@ -100,7 +100,7 @@ pub(super) fn whole_pages(bytes: &[u8]) -> Cow<'_, [u8]> {
     bytes
 }
 
-/// Copies all of a file's memory but what is zero.
+/// Reads all nonzero chunks of a file's memory.
 pub(super) fn read_all<S: ReadAt>(
     memory: &mut Memory<S>,
     regions: &[(u64, u64)],
@@ -115,7 +115,7 @@ pub(super) fn read_all<S: ReadAt>(
             match memory.next_data(pages.start) {
                 None => break,
                 Some(data) if data.start >= pages.end => {
-                    // To the chunk that has the next bytes.
+                    // Skip to the next chunk with data.
                     let skipped = (data.start * PAGE as u64 - start) / CHUNK as u64;
                     at = start + skipped * CHUNK as u64;
                 }
@@ -124,7 +124,7 @@ pub(super) fn read_all<S: ReadAt>(
                     let mut bytes = vec![0; count * PAGE];
                     memory.read(pages.start, &mut bytes)?;
                     bytes.truncate(usize::try_from(length).unwrap_or(0));
-                    // A file that is to be mapped has zeros like all other bytes.
+                    // Mappable files store zero pages as data.
                     if !is_zero(&bytes) {
                         chunks.push((at, ByteBuf::from(bytes)));
                     }

@@ -1,4 +1,4 @@
-//! Memory that machines share until they write to it.
+//! Copy-on-write memory for forks.
 
 use std::fs::File;
 use std::io;
@@ -10,26 +10,25 @@ use vm_memory::{FileOffset, GuestAddress, GuestRegionMmap};
 
 use super::Snapshot;
 
-/// A machine that others begin as. It does not change, whatever they or the one that it was taken
-/// of do.
+/// An immutable snapshot from which machines are forked.
 pub type ForkPoint = Snapshot<SharedMemory>;
 
-/// Memory that machines share until they write to it.
+/// Guest memory that forks share copy-on-write.
 #[derive(Debug)]
 pub struct SharedMemory(pub(crate) Vec<SharedRegion>);
 
-/// A region of it, in a file or in the host's memory.
+/// A memory region backed by a snapshot file or a memfd.
 #[derive(Debug)]
 pub(crate) struct SharedRegion {
     pub(crate) start: GuestAddress,
     pub(crate) length: usize,
     pub(crate) file: File,
-    /// Where in the file.
+    /// The region's offset in `file`.
     pub(crate) offset: u64,
 }
 
 impl SharedMemory {
-    /// Memory that is the machine's until it is written.
+    /// Creates a private copy-on-write mapping.
     pub(crate) fn map(&self) -> io::Result<Ram> {
         let regions = self.0.iter().map(|shared| {
             let file = shared.file.try_clone()?;

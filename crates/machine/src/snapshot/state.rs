@@ -1,4 +1,4 @@
-//! Processors and devices, which all forms of a saved machine have in common.
+//! vCPU and device state, common to all kinds of snapshot.
 
 use std::hash::Hasher;
 
@@ -10,7 +10,7 @@ use super::MachineStateError;
 use crate::dbt::DbtEngine;
 use crate::processors::SavedVcpu;
 
-/// A machine without its memory, which is copied separately.
+/// vCPU and device state, without guest memory.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SavedState {
     pub(crate) processors: Vec<SavedVcpu>,
@@ -18,22 +18,22 @@ pub struct SavedState {
 }
 
 impl SavedState {
-    /// A copy of processors and devices.
+    /// Saves vCPU and device state.
     ///
     /// # Errors
     ///
-    /// Names a device that cannot be saved.
+    /// If a device cannot be saved.
     pub fn of(engine: &mut DbtEngine, board: &mut Board) -> Result<Self, MachineStateError> {
         let board = board.save()?;
         let processors = engine.processors.save();
         Ok(Self { processors, board })
     }
 
-    /// Makes an engine and its board what was saved. They must have been built alike.
+    /// Restores the state into an engine and board with the same configuration.
     ///
     /// # Errors
     ///
-    /// Names what differs, or what is not valid. Neither is of use then.
+    /// If the snapshot is invalid or does not match. The engine and board are then unusable.
     pub fn put(&self, engine: &mut DbtEngine, board: &mut Board) -> Result<(), MachineStateError> {
         engine.restore(&self.processors)?;
         board.restore(&self.board)?;
@@ -42,22 +42,22 @@ impl SavedState {
         Ok(())
     }
 
-    /// The state as bytes.
+    /// Serializes the state.
     #[must_use]
     pub fn bytes(&self) -> Vec<u8> {
         Section::new(1, self).bytes().to_vec()
     }
 
-    /// The state from bytes.
+    /// Deserializes a state.
     ///
     /// # Errors
     ///
-    /// When they are none.
+    /// If `bytes` is not a valid encoding.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, StateError> {
         Section::stored(1, bytes.to_vec()).get(1)
     }
 
-    /// A hash to which memory is still to be added.
+    /// Starts a digest, to which the caller adds memory.
     pub(super) fn digest(&self) -> XxHash3_64 {
         let mut digest = XxHash3_64::new();
         let processors: Vec<_> = (self.processors.iter())
@@ -67,7 +67,7 @@ impl SavedState {
         digest
     }
 
-    /// The first processor or device that differs, if one does.
+    /// The first vCPU or device that differs, if one does.
     pub(super) fn difference(&self, other: &Self) -> Option<String> {
         let mut pairs = self.processors.iter().zip(&other.processors);
         if let Some(number) = pairs.position(|(own, other)| own != other) {

@@ -1,8 +1,7 @@
-//! What follows an exit, interpreted as far as the last instruction near it that would exit, too.
+//! Interprets the instructions from an exit to the last exiting instruction of its cluster.
 //!
-//! It needs no more than general registers, flags and memory, so that is all that comes here and
-//! goes back. Where an instruction faults, an interrupt is to be taken or code changes, the guest
-//! goes on from there by itself.
+//! A cluster changes only general registers, flags and memory, so nothing else is written back. On
+//! a fault, a pending interrupt or modified code, the KVM vCPU takes over again.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Instant;
@@ -21,34 +20,33 @@ use super::super::{RFLAGS_IF, board_has_nmi, time_since};
 use super::ClusterCounters;
 use crate::stop::EngineError;
 
-/// The interpreter, and what is known of the guest's code.
+/// The cluster interpreter and its caches of decoded guest code.
 pub(in crate::kvm) struct Clusters {
     cpu: Cpu,
     ram: Ram,
     policy: ClusterPolicy,
-    /// What the interpreter has of the guest's system registers.
+    /// The system registers currently loaded into the interpreter.
     system: Option<kvm_sregs>,
-    /// By physical address.
+    /// Decoded code pages by GPA.
     pages: HashMap<u64, Page>,
-    /// Where instructions end, in linear addresses, that have reached a device's memory.
+    /// End addresses (GVA) of instructions that have caused MMIO exits.
     mmio_sites: HashSet<u64>,
-    /// Where exits end that had none near them, and how many are to pass before another look.
+    /// GVAs of exits without a cluster, and the exits remaining until each is rescanned.
     isolated_exits: HashMap<u64, u8>,
     pub(super) counters: ClusterCounters,
 }
 
-/// A page with code as the interpreter has decoded it, and the clusters in it by offset, RIP and
-/// width. Only a cluster's own bytes must be the same when it runs: the interpreter executes no
-/// instruction beside them.
+/// A copy of a code page, and its clusters by offset, RIP and bitness. Only a cluster's own bytes
+/// need revalidation, because the interpreter executes nothing outside them.
 struct Page {
     bytes: Vec<u8>,
     clusters: HashMap<(usize, u64, u32), Cluster>,
 }
 
-/// Where the processor left the guest, and how it is since the access is done.
+/// The location of an exit, and the registers after its access completed.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ExitState<'a> {
-    /// RIP at the exit: that of the instruction, or already that of the next one.
+    /// RIP at the exit, which points at either the exiting instruction or the next one.
     pub(super) from: u64,
     pub(super) regs: &'a kvm_regs,
     pub(super) sregs: &'a kvm_sregs,
@@ -60,7 +58,7 @@ impl Clusters {
         let pinned = x86_dbt::Ram::new(ram.clone()).map_err(EngineError::Ram)?;
         let mut cpu = Cpu::new(cpuid, pinned).map_err(EngineError::Stubs)?;
         cpu.set_translation(None);
-        // The guest's own processor delivers them.
+        // Leave exception delivery to the KVM vCPU.
         cpu.set_exception_stops(u32::MAX);
         Ok(Self {
             cpu,
@@ -74,7 +72,7 @@ impl Clusters {
         })
     }
 
-    /// Whether an exit at `rip` is worth a look at what follows.
+    /// Whether to scan for a cluster after an exit at `rip`.
     pub(super) fn should_scan(&mut self, sregs: &kvm_sregs, rip: u64) -> bool {
         let Some(left) = self
             .isolated_exits
@@ -86,8 +84,7 @@ impl Clusters {
         *left == 0
     }
 
-    /// Interprets what follows an exit, if another one is near; the registers after it.
-    /// `is_mmio`: it was to a device's memory.
+    /// Interprets the cluster that follows an exit, if any, and returns the resulting registers.
     pub(super) fn interpret_after_exit(
         &mut self,
         left: ExitState<'_>,
@@ -104,7 +101,7 @@ impl Clusters {
             && self.mmio_sites.len() < MAX_SITES
             && self.mmio_sites.insert(base.wrapping_add(next))
         {
-            // Clusters are longer than they were.
+            // A new MMIO site can extend clusters, so discard the cached scans.
             self.isolated_exits.clear();
             self.pages
                 .values_mut()
@@ -113,7 +110,7 @@ impl Clusters {
         let is_behind = (1..=LONGEST_INSTRUCTION).contains(&next.wrapping_sub(left.from));
         let start = if is_behind { left.from } else { next };
         let found = self.cluster(left.sregs, start);
-        // The one that has exited may be part of it.
+        // Do not count the instruction that has already exited.
         let worth = |(_, cluster): &(u64, Cluster)| {
             let length = cluster.rip.end.wrapping_sub(cluster.rip.start);
             let is_more = cluster.exits > usize::from(is_behind) || cluster.is_loop;
@@ -136,14 +133,14 @@ impl Clusters {
         Some(processor::general(&self.cpu.registers()))
     }
 
-    /// Gives the interpreter the guest's registers; whether it can have them.
+    /// Loads the guest's registers. Returns `false` if the interpreter does not support their mode.
     fn load(&mut self, left: ExitState<'_>) -> bool {
         let sregs = left.sregs;
         if sregs.cr4 & CR4_KEYS != 0 {
             return false;
         }
         let registers = processor::registers(left.regs);
-        // PAE's four top entries are read whenever CR3 is loaded, also with the same value.
+        // Every CR3 load rereads the PDPTEs, even if the value is unchanged.
         let has_pdptes = sregs.cr4 & CR4_PAE != 0 && sregs.efer & EFER_LMA == 0;
         if self.system.as_ref() == Some(sregs) && !has_pdptes {
             self.cpu.set_registers(&registers);
@@ -158,12 +155,12 @@ impl Clusters {
                 && has.efer & EFER_PAGING == sregs.efer & EFER_PAGING;
             self.system = is_alike.then_some(*sregs);
         }
-        // The guest may have changed its tables.
+        // The guest may have changed its page tables.
         self.cpu.flush_tlb();
         self.system.is_some()
     }
 
-    /// The cluster from `rip` to the end of its page at most, and the physical address of its code.
+    /// Finds the cluster at `rip`, limited to one page, and returns it with its GPA.
     fn cluster(&mut self, sregs: &kvm_sregs, rip: u64) -> Option<(u64, Cluster)> {
         let bits = match (sregs.cs.l, sregs.cs.db) {
             (1, _) if sregs.efer & EFER_LMA != 0 => 64,
@@ -194,8 +191,7 @@ impl Clusters {
         Some((gpa, cluster))
     }
 
-    /// The page at `gpa` as it is now. If the guest has written there, what was decoded of it is
-    /// forgotten.
+    /// Returns the cached page at `gpa`, invalidating its decoded code if the guest modified it.
     fn page(&mut self, gpa: u64) -> Option<&Page> {
         let mut bytes = vec![0; 4096];
         self.ram.read_slice(&mut bytes, GuestAddress(gpa)).ok()?;
@@ -214,7 +210,7 @@ impl Clusters {
         self.pages.get(&gpa)
     }
 
-    /// Interprets a cluster whose code is at `gpa`; how many instructions.
+    /// Interprets the cluster at `gpa` and returns the number of instructions executed.
     fn run(
         &mut self,
         cluster: &Cluster,
@@ -241,7 +237,7 @@ impl Clusters {
                 let is_wanted = has_interrupts && devices.board.interrupt_pending()
                     || board_has_nmi(devices.board)
                     || devices.board.outcome().is_some();
-                // A device may write to memory, too.
+                // DMA may have overwritten the code.
                 if is_wanted || !self.is_unchanged(cluster, gpa) {
                     break;
                 }
@@ -249,17 +245,17 @@ impl Clusters {
         }
         self.counters.saved += devices.accesses;
         if self.cpu.has_stop() {
-            // CR2 has the address of a fault that the guest will have by itself.
+            // A fault may have changed the interpreter's CR2, so force a reload.
             self.system = None;
         }
         if self.cpu.stats().traced_writes != writes {
-            // Its copy is of before.
+            // The cached copy of the page may be stale.
             self.pages.remove(&(gpa - gpa % PAGE));
         }
         done
     }
 
-    /// Whether the code of a cluster at `gpa` is what was decoded.
+    /// Whether the cluster's bytes at `gpa` still match the decoded copy.
     fn is_unchanged(&self, cluster: &Cluster, gpa: u64) -> bool {
         let length = cluster.rip.end.wrapping_sub(cluster.rip.start);
         let mut bytes = [0; MAX_CLUSTER_BYTES];
@@ -274,8 +270,8 @@ impl Clusters {
     }
 }
 
-/// The board for the interpreter: its time is the host's, as between two exits, and interrupts are
-/// for the guest's own processor.
+/// The interpreter's view of the board: time follows the host clock, and interrupts stay pending
+/// for the KVM vCPU.
 struct ClusterPlatform<'a> {
     board: &'a mut Board,
     clock: (u64, Instant),
@@ -332,15 +328,15 @@ impl Clock for ClusterPlatform<'_> {
     }
 }
 
-/// Instructions of one cluster, as a polling loop may have no end.
+/// Bounds a cluster, because a polling loop may never end.
 const MAX_CLUSTER_INSTRUCTIONS: u64 = 4096;
-/// Exits that have had none near them, before the next look.
+/// Exits at an isolated site before it is scanned again.
 const RESCAN_AFTER_EXITS: u8 = 200;
-/// Places in code that are remembered, and pages.
+/// Cache capacities, in exit sites and code pages.
 const MAX_SITES: usize = 4096;
 const MAX_PAGES: usize = 64;
 const PAGE: u64 = 4096;
-/// Bytes of a cluster that are compared each time; longer ones are not run.
+/// Longer clusters are not interpreted, because their bytes are compared on every use.
 const MAX_CLUSTER_BYTES: usize = 256;
 const LONGEST_INSTRUCTION: u64 = 15;
 const RFLAGS_TF: u64 = 1 << 8;
@@ -348,7 +344,7 @@ const RFLAGS_TF: u64 = 1 << 8;
 const CR0_PAGING: u64 = 1 | 1 << 16 | 1 << 18 | 1 << 31;
 /// PSE, PAE, LA57, SMEP, SMAP and CET.
 const CR4_PAGING: u64 = 1 << 4 | 1 << 5 | 1 << 12 | 1 << 20 | 1 << 21 | 1 << 23;
-/// PKE and PKS: the rights of keys are not among the registers that come here.
+/// PKE and PKS, unsupported because PKRU and PKRS are not synced at an exit.
 const CR4_KEYS: u64 = 1 << 22 | 1 << 24;
 const CR4_PAE: u64 = 1 << 5;
 const EFER_LMA: u64 = 1 << 10;

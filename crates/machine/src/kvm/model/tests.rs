@@ -50,7 +50,7 @@ fn missing_host_features_are_named() {
     let mut host = reported(CpuModel::Default);
     for entry in host.as_mut_slice() {
         match entry.function {
-            // KVM has these three, and tells of none.
+            // KVM supports bits 31, 24 and 21 even if it does not list them.
             1 => entry.ecx &= !(1 << 31 | 1 << 24 | 1 << 21 | 1 << 17),
             7 => entry.ebx &= !(1 << 24),
             _ => {}

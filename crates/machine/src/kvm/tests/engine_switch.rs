@@ -1,5 +1,4 @@
-//! A guest that is in the middle of computing goes from engine to engine, and comes to the same
-//! result.
+//! Switching engines in the middle of a computation must not change its result.
 
 use std::time::Duration;
 
@@ -20,11 +19,11 @@ const MEMORY: u64 = 1 << 20;
 /// Rounds of the computation, each some 20 instructions.
 const ROUNDS: u32 = 2_000_000;
 
-/// What the guest ends with when its time-stamp counter is lower than before.
+/// The guest's exit code if its TSC goes backwards.
 const TIME_WENT_BACK: u32 = 0xbad_0003;
 
-/// Sums up random numbers in a general register, in memory and in XMM1, and what COM1's scratch
-/// register answers; ends with a part of the sum.
+/// Accumulates random numbers in a general register, memory and XMM1, and through COM1's scratch
+/// register. Exits with the low bits of the sum.
 fn program() -> Vec<u8> {
     let mut a = CodeAssembler::new(64).unwrap();
     let (mut again, mut quiet) = (a.create_label(), a.create_label());
@@ -109,7 +108,7 @@ impl Machine {
         })
     }
 
-    /// `None`, said aloud, where the host has no KVM that is like our processor.
+    /// Reports a skip and returns `None` if KVM cannot provide the emulator's CPU model.
     fn kvm(chipset: Chipset) -> Option<Self> {
         let (ram, start) = (allocate_ram(MEMORY).unwrap(), StartState::linux_64(CODE));
         let probe = KvmEngine::portable(&ram, &start, chipset, CpuModel::Default);
@@ -120,7 +119,7 @@ impl Machine {
         }))
     }
 
-    /// Runs for a while, or to the end; what the guest ended with.
+    /// Runs one slice. Returns the exit code if the guest terminated.
     fn run(&mut self) -> Option<u32> {
         let stop = match &mut self.engine {
             Engine::Dbt(engine) => engine.run_for(&mut self.board, 3_456_789),

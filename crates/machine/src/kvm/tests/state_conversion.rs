@@ -1,4 +1,4 @@
-//! Processors of ours that go to KVM's structures and back.
+//! Conversion of vCPU state between the emulator and KVM's structures.
 
 use guest_boot::StartState;
 use guest_boot::kernel::{allocate_ram, write_boot_tables};
@@ -12,10 +12,10 @@ use crate::dbt::{CpuModel, DbtEngine};
 
 const EFER_LMA: u64 = 1 << 10;
 const CODE: u64 = 0x1_0000;
-/// The machine's counter when a processor is carried over.
+/// The board's clock at the time of conversion.
 const THEN: u64 = 5_000_000_000;
 
-/// A processor of ours in 64-bit mode, before `code`.
+/// An emulated vCPU in 64-bit mode, about to execute `code`.
 fn engine(code: &[u8]) -> DbtEngine {
     let ram = allocate_ram(1 << 20).unwrap();
     write_boot_tables(&ram).unwrap();
@@ -24,7 +24,7 @@ fn engine(code: &[u8]) -> DbtEngine {
     DbtEngine::new(&ram, &start, Chipset::Acpi, CpuModel::Default).unwrap()
 }
 
-/// A processor with something in each register.
+/// A vCPU state with distinct values in its registers.
 fn busy(cpu: &mut Cpu) -> SavedCpu {
     let mut saved = cpu.save();
     let state = &mut saved.state;

@@ -1,4 +1,4 @@
-//! What a machine is put together from: its board and its engine.
+//! Construction of a machine's board and engine.
 
 use guest_boot::StartState;
 use guest_boot::kernel::Ram;
@@ -19,7 +19,7 @@ use crate::processors::Turns;
 type DeviceHook = Box<dyn FnOnce(&mut Board, &Ram) -> Result<(), PlugError>>;
 type ConfigHook = Box<dyn FnOnce(&mut BoardConfig)>;
 
-/// What the board has beside what each PC has.
+/// The board's memory size and optional devices.
 pub(super) struct BoardParts {
     pub(super) memory: u64,
     pub(super) adapter: AdapterKind,
@@ -27,15 +27,15 @@ pub(super) struct BoardParts {
     pub(super) address: Option<[u8; 6]>,
     pub(super) iommu: Option<Capabilities>,
     pub(super) has_ecam: bool,
-    /// Its generation id, if it has one.
+    /// The VM generation ID, if any.
     pub(super) generation: Option<[u8; 16]>,
-    /// Of the network adapter, if it is to be shared.
+    /// The NIC's number of VFs, if it uses SR-IOV.
     pub(super) virtual_functions: Option<u8>,
     pub(super) changes: Vec<ConfigHook>,
     pub(super) devices: Vec<DeviceHook>,
 }
 
-/// What an engine is made of.
+/// Settings for creating an engine.
 pub(super) struct EngineConfig {
     pub(super) count: u8,
     pub(super) cpu: CpuModel,
@@ -91,8 +91,7 @@ impl BoardParts {
         if let Some((network, count)) = shared {
             board.add_shared_network(network, count)?;
         }
-        // The switch between its functions comes with the feature, and so does the method that asks
-        // for them.
+        // VFs cannot be requested without the `network` feature, which provides their switch.
         #[cfg(not(feature = "network"))]
         drop(shared);
         for add in self.devices {
@@ -125,7 +124,7 @@ impl EngineConfig {
         ram: &Ram,
         start: &StartState,
     ) -> Result<Engine, BuildError> {
-        // Only who asks for KVM by name has a machine with several that cannot be saved.
+        // An SMP machine on KVM cannot be saved, so `Auto` never selects one.
         let is_auto = self.choice == EngineChoice::Auto;
         let lacking = [
             (is_auto && self.count > 1, "second processor"),

@@ -1,4 +1,4 @@
-//! All that one processor reaches during a run: the board, under its lock.
+//! A vCPU thread's access to the board, through the board lock.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -11,7 +11,7 @@ pub(super) struct VcpuPlatform<'a> {
     shared: &'a RunState,
     number: usize,
     budgeter: &'a mut RealTimeBudget,
-    /// Instructions that the processor had executed at the last look, and where its run is to end.
+    /// The vCPU's last reported tick count; its slice ends at `until`.
     now: u64,
     until: u64,
 }
@@ -34,7 +34,7 @@ impl<'a> VcpuPlatform<'a> {
 
     fn board<T>(&mut self, act: impl FnOnce(&mut pc_board::Board) -> T) -> T {
         let result = self.shared.with_board(self.number, act);
-        // A timer may be due before the run was to end.
+        // The access may have armed a timer that expires within this slice.
         let budget = self.shared.budget(self.budgeter, self.now);
         self.until = self.until.min(self.now.saturating_add(budget));
         result
@@ -127,7 +127,7 @@ impl NativeTime for VcpuPlatform<'_> {
     }
 
     fn pass(&mut self, _: Duration) {
-        // Native programs stop every few microseconds, and should not meet at the board's lock.
+        // Native code exits every few microseconds, so take the board lock only at a deadline.
         if self.time_left() == Some(Duration::ZERO) {
             self.board(|_| ());
         }

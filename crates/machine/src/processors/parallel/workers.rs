@@ -1,4 +1,4 @@
-//! The threads of all processors but the first, which has the thread that runs the machine.
+//! The AP threads. The BSP runs on the caller's thread.
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -13,42 +13,43 @@ use super::{RunState, Vcpu};
 use crate::dbt::NativeConfig;
 use crate::stop::Stop;
 
-/// Threads that wait between two runs. Native programs belong to the thread that started them.
+/// AP threads. They persist between runs, because native execution is bound to the thread that
+/// started it.
 pub(crate) struct Workers {
     all: Vec<Worker>,
     config: Option<Arc<NativeConfig>>,
-    /// Native programs of the first processor.
+    /// The BSP's native execution state.
     direct: Option<NativePrograms>,
-    /// Native programs of all processors, at the end of the latest run.
+    /// Native execution counters of all vCPUs, as of the end of the last run.
     counters: Counters,
 }
 
 struct Worker {
-    /// `None` when the thread is to end.
+    /// Set to `None` to make the thread exit.
     commands: Option<Sender<Command>>,
     replies: Receiver<Result<Counters, Box<dyn Any + Send>>>,
     thread: Option<JoinHandle<()>>,
 }
 
-/// A processor to run, by its number.
+/// A request to run one vCPU.
 struct Command {
     shared: *const RunState,
     number: usize,
     processor: *mut Vcpu,
-    /// How its programs run natively.
+    /// Native execution settings, if enabled.
     config: Option<Arc<NativeConfig>>,
 }
 
-// SAFETY: `Workers::run` waits for the answer before it uses the processor or ends what is shared.
-// No thread uses a processor at the same time as another.
+// SAFETY: `Workers::run` waits for every reply before its borrows of the vCPUs and the run state
+// end. Each vCPU goes to exactly one thread.
 unsafe impl Send for Command {}
 
 impl Workers {
-    /// For so many processors.
+    /// Spawns the AP threads for a machine with `processors` vCPUs.
     ///
     /// # Errors
     ///
-    /// When the host has no thread for one of them.
+    /// If a thread cannot be spawned.
     pub(crate) fn new(processors: usize) -> io::Result<Self> {
         let all: io::Result<Vec<_>> = (1..processors).map(Worker::new).collect();
         Ok(Self {
@@ -59,14 +60,14 @@ impl Workers {
         })
     }
 
-    /// Has programs run natively by `config`; `first` is for the first processor.
+    /// Enables native execution with `config`. `first` is the BSP's instance.
     pub(crate) fn run_natively(&mut self, config: NativeConfig, first: NativePrograms) {
         (self.config, self.direct) = (Some(Arc::new(config)), Some(first));
     }
 
     /// Ends all native programs: the guest was replaced, or restored to an earlier state.
     pub(crate) fn reset_native_execution(&mut self) {
-        // Each worker notices that it is another plan.
+        // Workers compare the `Arc` by address, so a new one makes them reset their state.
         self.config = self
             .config
             .as_deref()
@@ -76,7 +77,7 @@ impl Workers {
         }
     }
 
-    /// What has run natively on all processors, if programs may.
+    /// Native execution counters of all vCPUs, if it is enabled.
     pub(crate) fn counters(&self) -> Option<&Counters> {
         self.direct.as_ref().map(|_| &self.counters)
     }
@@ -86,7 +87,7 @@ impl Workers {
         threads.map(|thread| thread.thread().clone())
     }
 
-    /// Runs all processors until the run is over.
+    /// Runs all vCPUs until the run is over.
     pub(super) fn run(&mut self, shared: &RunState, processors: &mut [Vcpu]) {
         let (first, others) = processors.split_first_mut().expect("a machine has one");
         for (number, (worker, processor)) in (1..).zip(self.all.iter().zip(others)) {
@@ -159,13 +160,13 @@ fn counters(direct: Option<&NativePrograms>) -> Counters {
 
 impl Command {
     fn execute(self, direct: Option<&mut NativePrograms>) {
-        // SAFETY: it lives until this order is answered.
+        // SAFETY: the run state lives until this command has been replied to.
         let shared = unsafe { &*self.shared };
-        // SAFETY: as above, and it is this thread's until then.
+        // SAFETY: so does the vCPU, and only this thread accesses it until then.
         let processor = unsafe { &mut *self.processor };
         let run = AssertUnwindSafe(|| shared.run(self.number, processor, direct));
         if let Err(panic) = catch_unwind(run) {
-            // The others must not wait for this processor.
+            // The others must not wait for this vCPU.
             shared.finish(Stop::TimeLimit);
             resume_unwind(panic);
         }
@@ -177,7 +178,7 @@ impl Drop for Workers {
         for worker in &mut self.all {
             worker.commands = None;
             if let Some(thread) = worker.thread.take() {
-                // It has answered all orders, a panic among them.
+                // Any panic was already forwarded in a reply.
                 let _ = thread.join();
             }
         }

@@ -1,10 +1,10 @@
-//! The same machine with turns of other lengths.
+//! Reproducibility of time slice schedules.
 
 use super::stops::busy_machine;
 use super::*;
 use crate::processors::{Switch, Turns};
 
-/// Where turns ended, and what the machine was in the end.
+/// Returns the vCPU switches, final vCPU states and shared counter.
 fn run(turns: Turns) -> (Vec<Switch>, Vec<State>, u64) {
     let mut machine = busy_machine();
     machine.engine.set_turns(turns);

@@ -1,8 +1,8 @@
-//! A debugger stops processors in the middle of their turns.
+//! Debug stops in the middle of a time slice.
 
 use super::*;
 
-/// Turns with everything that ends one: PAUSE, HLT, a timer, interrupts between processors.
+/// A guest that ends slices in every way: PAUSE, HLT, a timer and IPIs.
 pub(super) fn busy_machine() -> Machine {
     let first = assembled(64, BSP_ENTRY, |a| {
         set_up(a);
@@ -55,7 +55,7 @@ fn mid_slice_stops_preserve_execution() {
                 "seed {seed}"
             );
         }
-        // The round that both are in.
+        // Finish the current round, as the reference run did.
         let stop = sliced.engine.run_to(&mut sliced.board, end, false);
         assert_eq!(stop, None);
         assert_eq!(sliced.board.now(), end.1, "seed {seed}");

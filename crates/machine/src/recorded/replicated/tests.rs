@@ -1,5 +1,5 @@
-//! A guest that counts what it is sent, on two machines: whoever talks to it hears one, whenever
-//! the first is lost.
+//! A client of a replicated counter must see consistent output, regardless of when a failure
+//! occurs.
 
 use guest_boot::kernel::{ElfEntry, Guest, Loader, Ram, allocate_ram};
 use guest_boot::{StartState, greeting};
@@ -10,7 +10,7 @@ use super::*;
 use crate::dbt::CpuModel;
 use crate::snapshot::SavedMachine;
 
-/// One of the two.
+/// A primary or backup.
 struct Replica {
     engine: DbtEngine,
     board: Board,
@@ -19,7 +19,7 @@ struct Replica {
     written: usize,
 }
 
-/// Some bytes of the guest's, and how many it had written before: what a sequence number is to TCP.
+/// Guest output with its stream offset, like a TCP segment.
 type Segment = (usize, Vec<u8>);
 
 impl Replica {
@@ -39,8 +39,8 @@ impl Replica {
         }
     }
 
-    /// The guest answers each byte with how many there were, and with what it found when it looked:
-    /// how often it had looked before.
+    /// A guest that replies to each byte with its request count and its timing-dependent poll
+    /// count.
     fn counting() -> Self {
         let mut kernel = greeting("room for the code");
         let code = [
@@ -65,7 +65,7 @@ impl Replica {
         Self::new(&ram, &start)
     }
 
-    /// A copy as it goes over a line.
+    /// A serialized snapshot with its sync point.
     fn copy(&mut self) -> Vec<u8> {
         let point = self.replicated.sync_point(&self.engine, &self.board);
         let saved = SavedMachine::of(&mut self.engine, &mut self.board).unwrap();
@@ -106,7 +106,7 @@ impl Replica {
     }
 }
 
-/// Who talks to the guest, one question at a time.
+/// A client with one outstanding request at a time.
 #[derive(Default)]
 struct Client {
     received: Vec<u8>,
@@ -114,7 +114,7 @@ struct Client {
 }
 
 impl Client {
-    /// What comes a second time must be what came the first time, and nothing may be left out.
+    /// Asserts that the stream has no gaps and that retransmitted bytes are identical.
     fn receive(&mut self, (at, bytes): Segment) {
         assert!(at <= self.received.len(), "output is lost");
         for (at, byte) in (at..).zip(bytes) {
@@ -125,7 +125,7 @@ impl Client {
         }
     }
 
-    /// The answers' numbers; what comes with each is compared when it comes again.
+    /// The request count in each reply. Poll counts are checked only on retransmission.
     fn answers(&self) -> Vec<u8> {
         self.received.chunks(2).map(|answer| answer[0]).collect()
     }
@@ -137,22 +137,21 @@ impl Client {
     }
 }
 
-/// Instructions in a part of the log, and how many parts there are before the machine is lost at
-/// the latest.
+/// Instructions per log segment, and the maximum number of segments before the failure.
 const PART: u64 = 3_000;
 const PARTS: usize = 14;
 
-/// Which of the two goes on.
+/// The replica that continues after the failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Survivor {
-    /// The first is lost.
+    /// The primary fails.
     Second,
-    /// The line between them is cut, and the arbiter lets the first go on.
+    /// The link fails, and the arbiter selects the primary.
     First,
 }
 
-/// What a client was answered in a session in which the two lose each other after so many parts of
-/// the log, of which the last `unheard` never arrive.
+/// Returns the client's replies when the replicas lose contact after `parts` segments, of which the
+/// last `unheard` are lost.
 fn session(parts: usize, unheard: usize, survivor: Survivor) -> Vec<u8> {
     let mut client = Client::default();
     let mut first = Replica::counting();
@@ -204,7 +203,7 @@ fn session(parts: usize, unheard: usize, survivor: Survivor) -> Vec<u8> {
     while let Some(output) = waiting.take(&Primary::alone()) {
         client.receive(output);
     }
-    // Whether its last question has come, the client does not know: it asks once more.
+    // The client retries, because its last request may have been lost.
     client.asked = client.received.len().div_ceil(2);
     while client.received.len() < 2 * ANSWERS {
         if client.wants_to_ask() {
@@ -280,7 +279,7 @@ fn backup_rejects_corrupt_or_missing_segment() {
     let Err(Divergence::Log(Ending::Damaged(_))) = found else {
         panic!("{found:?}");
     };
-    // One that is missing as a whole, too.
+    // A missing segment is detected too.
     let (mut third, _) = Replica::joining(&first.copy());
     first.type_in(b"?");
     first.run(PART);

@@ -1,6 +1,5 @@
-//! Random programs that come to devices in runs: with clusters and without, the same must be in
-//! memory at the end, and the device must have seen the same. Our own processor stands for the
-//! hardware, so that no KVM is needed; `kvm_*` is the same on KVM.
+//! Differential tests: random programs with bursts of device accesses must produce the same memory
+//! and access log with and without clustering. The emulator stands in for KVM, except in `kvm_*`.
 
 use std::time::Duration;
 
@@ -21,11 +20,11 @@ const DATA: u64 = 0x2_0000;
 const STACK: u64 = 0x3_0000;
 const DEVICE: u64 = 0xd000_0000;
 const PORTS: (u16, u16) = (0xe0, 8);
-/// Where nothing is mapped.
+/// An address that causes a page fault.
 const UNMAPPED: u64 = 1 << 33;
 const RAM: usize = 1 << 20;
 
-/// Remembers what it is asked, and answers each time something else.
+/// A device that logs accesses and returns varying data.
 #[derive(Default)]
 struct Recorder {
     log: Vec<(Place, Option<Vec<u8>>)>,
@@ -129,8 +128,7 @@ fn step(a: &mut CodeAssembler, random: &mut Random) -> Result<(), IcedError> {
             a.jnz(over)?;
             a.out(port, al)?;
             a.set_label(&mut over)?;
-            // By more than one place OF is undefined: the host's processor may leave another than
-            // ours.
+            // Rotate by one: OF is undefined for larger counts, and may differ on the host.
             a.rol(other, 1)
         }
         14 => {
@@ -144,10 +142,10 @@ fn step(a: &mut CodeAssembler, random: &mut Random) -> Result<(), IcedError> {
         15 => a.cmovc(one, other),
         16 => a.xchg(dword_ptr(rsi + at), one),
         17 => a.bt(one, 3),
-        // A fault, after which the handler has R15 lead to memory.
+        // May fault; the handler then points R15 at RAM.
         18 => a.mov(one, dword_ptr(r15 + at)),
         19 => a.mov(r15, UNMAPPED),
-        // Changes the number that the next instruction has in it.
+        // Self-modifying code: patches the immediate of a following MOV.
         20 => {
             let mut number = a.create_label();
             a.mov(byte_ptr(number), al)?;
@@ -163,7 +161,7 @@ fn step(a: &mut CodeAssembler, random: &mut Random) -> Result<(), IcedError> {
     }
 }
 
-/// A page fault has R15 lead to memory.
+/// A page fault handler that points R15 at RAM.
 fn handler() -> Result<Vec<u8>, IcedError> {
     let mut a = CodeAssembler::new(64)?;
     a.mov(r15, rsi)?;
@@ -211,21 +209,20 @@ fn board(chipset: Chipset) -> Board {
     board
 }
 
-/// What a program has left: its memory, and what the device has seen.
+/// A program's final memory and device access log.
 type Traces = (Vec<u8>, Vec<(Place, Option<Vec<u8>>)>);
 
 fn traces(ram: &Ram, board: &mut Board) -> Traces {
     let mut bytes = vec![0; RAM];
     ram.read_slice(&mut bytes, GuestAddress(0)).unwrap();
-    // Page tables have accessed bits, which a processor may set early.
+    // Page tables have accessed bits, which a vCPU may set early.
     let tables = usize::try_from(StartState::linux_64(0).cr3).unwrap();
     bytes[tables..tables + 6 * 4096].fill(0);
     let log = board.with_device(|device: &mut Recorder| std::mem::take(&mut device.log));
     (bytes, log.unwrap())
 }
 
-/// Runs the program on our own processor, and what follows each exit by `clusters`, if there are
-/// some.
+/// Runs the program on the emulator, optionally with exit clustering.
 fn run(code: &[u8], with_clusters: bool) -> (Traces, ClusterCounters) {
     let (ram, start) = memory(code);
     let mut board = board(Chipset::Legacy);
@@ -295,7 +292,7 @@ fn clustering_preserves_random_program_results() {
         all.exits += with.exits;
         all.saved += with.saved;
     }
-    // Else nothing was tested.
+    // Check that clustering was exercised.
     assert!(all.saved > 2 * all.exits, "{all:?}");
 }
 
@@ -324,7 +321,7 @@ fn cluster_stops_for_interrupt_or_single_step() {
         regs.map(|regs| regs.rip - CODE)
     };
     assert_eq!(run(2 | RFLAGS_IF), Some(4));
-    // With interrupts off it waits in either case.
+    // With IF clear, the pending interrupt does not end the cluster.
     assert_eq!(run(2), Some(6));
     // A program that is single-stepped traps after each instruction.
     let (ram, start) = memory(&code);
