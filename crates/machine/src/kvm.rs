@@ -116,7 +116,7 @@ impl KvmEngine {
         } else {
             Controllers::Board
         };
-        let vcpu = vm.create_vcpu(0).map_err(failed("create a processor"))?;
+        let vcpu = vm.create_vcpu(0).map_err(failed("create a vCPU"))?;
         let cpuid = model::cpuid(&kvm, chipset, controllers)?;
         vcpu.set_cpuid2(&cpuid).map_err(failed("set CPUID"))?;
         registers::set(&vcpu, start)?;
@@ -164,7 +164,7 @@ impl KvmEngine {
         let mut others = Vec::new();
         for number in 1..count {
             let vcpu = engine.vm.create_vcpu(number.into());
-            let vcpu = vcpu.map_err(failed("create a processor"))?;
+            let vcpu = vcpu.map_err(failed("create a vCPU"))?;
             set_cpuid(&vcpu, number)?;
             others.push(vcpu);
         }
@@ -300,7 +300,7 @@ fn signal_msis(vm: &VmFd, board: &mut Board) -> Result<(), EngineError> {
             ..kvm_msi::default()
         };
         let sent = vm.signal_msi(message);
-        sent.map_err(failed("signal an interrupt message"))?;
+        sent.map_err(failed("signal an MSI"))?;
     }
     Ok(())
 }
@@ -314,7 +314,7 @@ fn update_irq_lines(vm: &VmFd, known: &mut u32, lines: u32) -> Result<(), Engine
     for irq in (0..24u32).filter(|irq| changed & 1 << irq != 0) {
         let level = lines & 1 << irq != 0;
         let driven = vm.set_irq_line(irq, level);
-        driven.map_err(failed("drive an interrupt line"))?;
+        driven.map_err(failed("set an IRQ line"))?;
     }
     *known = lines;
     Ok(())
@@ -334,7 +334,7 @@ fn create_irqchip(vm: &VmFd) -> Result<bool, EngineError> {
         flags: KVM_PIT_SPEAKER_DUMMY,
         ..kvm_pit_config::default()
     };
-    vm.create_pit2(pit).map_err(failed("create the timer"))?;
+    vm.create_pit2(pit).map_err(failed("create the PIT"))?;
     ioctls::set_gsi_routing(vm)?;
     Ok(true)
 }

@@ -33,7 +33,7 @@ pub enum EngineError {
     #[error("guest memory cannot be pinned")]
     Ram(#[source] x86_dbt::RamError),
     /// Executable memory cannot be allocated.
-    #[error("the host refuses executable memory")]
+    #[error("cannot allocate executable memory")]
     Stubs(#[source] io::Error),
     /// Guest memory has no host address.
     #[error("guest memory cannot be mapped")]
@@ -59,6 +59,6 @@ pub enum EngineError {
         difference: String,
     },
     /// The vCPU kick signal cannot be set up.
-    #[error("cannot set up the processor's wake-up signal")]
+    #[error("cannot set up the vCPU kick signal")]
     Signal(#[source] io::Error),
 }

@@ -15,7 +15,7 @@ pub enum KvmStateError {
     Engine(#[from] EngineError),
     /// The host lacks features of the guest's CPU model.
     #[error(
-        "KVM offers no {} here, which the guest's processor has: take the dbt engine, or another host",
+        "this host's KVM lacks {}, which the guest's CPU model requires; use the dbt engine or another host",
         .features.join(", ")
     )]
     Features {
@@ -24,7 +24,7 @@ pub enum KvmStateError {
     },
     /// KVM cannot provide the guest's TSC frequency.
     #[error(
-        "KVM cannot run the guest's time-stamp counter at {wanted_khz} kHz: the host's runs at {host_khz} kHz, and its processor cannot scale it; take the dbt engine"
+        "KVM cannot run the guest's time-stamp counter at {wanted_khz} kHz: the host's runs at {host_khz} kHz, and its CPU lacks TSC scaling; use the dbt engine"
     )]
     Tsc {
         /// The guest's TSC frequency.
@@ -36,14 +36,14 @@ pub enum KvmStateError {
     },
     /// KVM cannot represent part of the snapshot.
     #[error(
-        "KVM cannot hold the saved {field}: go on with the dbt engine, and save the machine at another moment"
+        "KVM cannot hold the saved {field}; resume on the dbt engine and take another snapshot"
     )]
     ToKvm {
         /// The unsupported state.
         field: &'static str,
     },
     /// A snapshot cannot represent part of KVM's state.
-    #[error("a saved machine cannot hold KVM's {field}: let the guest go on, and save it later")]
+    #[error("a snapshot cannot hold KVM's {field}; resume the guest and save it later")]
     FromKvm {
         /// The unsupported state.
         field: &'static str,
@@ -58,19 +58,21 @@ pub enum KvmStateError {
     },
     /// The VM exposes the host's CPUID, so its state is not portable.
     #[error(
-        "this machine's guest sees the host's own processor: only a machine that was made with `KvmEngine::portable` can be saved and restored"
+        "cannot save or restore a VM that exposes the host's CPUID; create it with `KvmEngine::portable`"
     )]
     Unlike,
     /// The in-kernel irqchip is required but unavailable.
-    #[error("this KVM has no interrupt controllers, which a machine with APICs needs")]
+    #[error(
+        "this KVM has no in-kernel irqchip, which a machine with APICs needs; use the dbt engine"
+    )]
     Controllers,
     /// The kernel is older than Linux 4.17.
     #[error(
-        "this KVM does not hand over registers at an exit, so exits cannot be handled together: leave that out, or take a newer kernel"
+        "this KVM lacks KVM_CAP_SYNC_REGS, which exit clustering needs; disable clustering or use a newer kernel"
     )]
     NoSyncRegs,
     /// An event was being injected at every attempt to save.
-    #[error("the guest's processor is always in the middle of something: save it later")]
+    #[error("cannot save the vCPU: an event was being injected at every attempt; try again later")]
     Busy,
     /// The host CPU lacks x86-64-v3.
     #[error(transparent)]

@@ -17,7 +17,7 @@ impl KvmEngine {
             Err(error) if matches!(error.errno(), libc::EINTR | libc::EAGAIN) => {
                 return Ok(ExitOutcome::Interrupted);
             }
-            Err(error) => return Err(failed("run the processor")(error)),
+            Err(error) => return Err(failed("run the vCPU")(error)),
         };
         let is_mmio = matches!(exit, VcpuExit::MmioRead(..) | VcpuExit::MmioWrite(..));
         let is_pio = matches!(exit, VcpuExit::IoIn(..) | VcpuExit::IoOut(..));

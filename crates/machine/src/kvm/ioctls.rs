@@ -115,7 +115,7 @@ pub(super) fn set_gsi_routing(vm: &VmFd) -> Result<(), EngineError> {
     let entries: Vec<_> = entries.collect();
     let routing = KvmIrqRouting::from_entries(&entries).expect("some forty entries fit");
     vm.set_gsi_routing(&routing)
-        .map_err(failed("wire the interrupt lines"))
+        .map_err(failed("set the GSI routing"))
 }
 
 /// Loads an XSAVE area in the standard (non-compacted) format.
@@ -123,7 +123,7 @@ pub(super) fn set_xsave(vm: &VmFd, vcpu: &VcpuFd, area: &kvm_xsave) -> Result<()
     let wanted = vm.check_extension_int(Cap::Xsave2);
     if usize::try_from(wanted).is_ok_and(|wanted| wanted > size_of::<kvm_xsave>()) {
         // This process enabled dynamic XSAVE features, so KVM would read past `area`.
-        return Err(failed("take a short XSAVE area")(kvm_ioctls::Error::new(
+        return Err(failed("accept a 4 KiB XSAVE area")(kvm_ioctls::Error::new(
             libc::E2BIG,
         )));
     }

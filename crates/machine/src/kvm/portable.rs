@@ -191,7 +191,7 @@ impl KvmEngine {
         tsc_offset: u64,
     ) -> Result<(), KvmStateError> {
         let now = board.now();
-        let pit = self.vm.get_pit2().map_err(failed("read the timer"))?;
+        let pit = self.vm.get_pit2().map_err(failed("read the PIT"))?;
         let timer = pit_from_kvm(&pit, host_clock(), now);
         let lines = board.lines() & !1 | u32::from(timer.channels[0].out);
         let pic = pic_from_kvm(&ioctls::pics(&self.vm)?, lines)?;
@@ -267,7 +267,7 @@ impl KvmEngine {
         vcpu::write(&self.vm, &self.vcpu, state, Some(&registers))?;
         ioctls::set_pics(&self.vm, pics)?;
         ioctls::set_ioapic(&self.vm, &ioapic_to_kvm(&apics.ioapic))?;
-        self.vm.set_pit2(&timer).map_err(failed("set the timer"))?;
+        self.vm.set_pit2(&timer).map_err(failed("set the PIT"))?;
         if let Some(portable) = &mut self.portable {
             portable.ioapic = apics.ioapic.version;
         }

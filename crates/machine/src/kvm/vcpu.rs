@@ -32,7 +32,7 @@ pub(super) fn read(vm: &VmFd, vcpu: &VcpuFd) -> Result<VcpuState, EngineError> {
     for (value, index) in msrs.iter_mut().zip(MSRS) {
         *value = msr(index)?;
     }
-    let halted = vcpu.get_mp_state().map_err(failed("read what it does"))?;
+    let halted = vcpu.get_mp_state().map_err(failed("read the MP state"))?;
     let mut state = VcpuState {
         regs: vcpu.get_regs().map_err(failed("read registers"))?,
         sregs: vcpu.get_sregs().map_err(failed("read system registers"))?,
@@ -94,7 +94,7 @@ pub(super) fn write(
             KVM_MP_STATE_RUNNABLE
         };
         vcpu.set_mp_state(kvm_mp_state { mp_state })
-            .map_err(failed("set what it does"))?;
+            .map_err(failed("set the MP state"))?;
     }
     Ok(())
 }

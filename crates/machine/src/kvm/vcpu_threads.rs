@@ -288,7 +288,7 @@ impl VcpuChannel {
                     let rip = vcpu.get_regs().map_or(0, |registers| registers.rip);
                     self.end(Err(EngineError::Exit { exit, rip }))
                 }
-                Err(error) => self.end(Err(failed("run a processor")(error))),
+                Err(error) => self.end(Err(failed("run a vCPU")(error))),
             };
             if !is_handled {
                 return;

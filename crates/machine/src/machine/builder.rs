@@ -83,7 +83,7 @@ pub enum BuildError {
     #[error(transparent)]
     OwnEngine(Box<dyn Error + Send + Sync>),
     /// The machine's thread cannot be spawned.
-    #[error("the machine's thread: {0}")]
+    #[error("cannot start the machine's thread:{0}")]
     Thread(#[from] io::Error),
 }
 

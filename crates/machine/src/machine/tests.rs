@@ -222,7 +222,7 @@ fn checkpoint_allows_repeated_rollback() {
     let later = machine.moment().unwrap();
     machine.go_back(&moment).unwrap();
     let error = machine.go_back(&later).unwrap_err();
-    assert!(error.to_string().contains("no such moment"), "{error}");
+    assert!(error.to_string().contains("no such checkpoint"), "{error}");
 }
 
 #[test]

@@ -54,7 +54,7 @@ fn rollback_restores_all_machines() {
     assert_eq!(digests(&mut machines), then);
     let error = machines.go_back(&later).unwrap_err().to_string();
     assert!(
-        error.starts_with("machine 0: this machine has no such moment"),
+        error.starts_with("machine 0: this machine has no such checkpoint"),
         "{error}"
     );
     machines.run_to(1_000_000).unwrap();

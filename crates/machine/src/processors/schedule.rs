@@ -101,7 +101,7 @@ impl fmt::Display for Turns {
 
 /// The string is neither a seed nor a list of preemption points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("neither a number nor places such as 0:1500,1:2000")]
+#[error("neither a number nor preemption points such as 0:1500,1:2000")]
 pub struct TurnsError;
 
 impl FromStr for Turns {

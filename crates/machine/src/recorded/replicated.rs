@@ -76,7 +76,7 @@ pub enum RunOutcome {
 #[non_exhaustive]
 pub enum Divergence {
     /// Replay reached a different position.
-    #[error("the machine came to {found} where the other was at {expected}")]
+    #[error("the backup reached {found} but the primary was at {expected}")]
     Position {
         /// The primary's position.
         expected: Pos,

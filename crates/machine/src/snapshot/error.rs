@@ -33,7 +33,7 @@ pub enum MachineStateError {
     #[error("the saved machine and this one have different amounts of memory")]
     Memory,
     /// The checkpoint was discarded or belongs to another machine.
-    #[error("this machine has no such moment: it went back to an earlier one, or never had it")]
+    #[error("this machine has no such checkpoint: it was discarded or belongs to another machine")]
     Moment,
     /// Memory cannot be shared.
     #[error("cannot create shared guest memory: {0}")]
@@ -84,7 +84,7 @@ pub enum FileError {
     Memory,
     /// Memory is not contiguous in the file, so it cannot be mapped.
     #[error(
-        "the saved machine's memory is not in one piece, and cannot be mapped: restore it, or save it for mapping"
+        "the snapshot's memory is not contiguous and cannot be mapped; restore it, or save it for mapping"
     )]
     Scattered,
 }

@@ -130,7 +130,7 @@ impl EngineConfig {
             (is_auto && self.count > 1, "second processor"),
             (self.has_svm, "SVM"),
             (self.has_vmx, "VMX"),
-            (self.has_iommu, "remapping unit"),
+            (self.has_iommu, "an IOMMU"),
         ];
         let lacking = lacking.iter().find(|(wanted, _)| *wanted);
         let takes_kvm = match (self.choice, lacking) {

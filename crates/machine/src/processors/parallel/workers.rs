@@ -98,7 +98,7 @@ impl Workers {
                 config: self.config.clone(),
             };
             if let Some(commands) = &worker.commands {
-                commands.send(command).expect("a worker waits for orders");
+                commands.send(command).expect("a worker waits for commands");
             }
         }
         let direct = self.direct.as_mut();
@@ -108,7 +108,10 @@ impl Workers {
         }
         self.counters = counters(self.direct.as_ref());
         for worker in &self.all {
-            let reply = worker.replies.recv().expect("a worker answers each order");
+            let reply = worker
+                .replies
+                .recv()
+                .expect("a worker replies to each command");
             let counted = reply.map(|counters| self.counters += &counters);
             ended = ended.and(counted);
         }
