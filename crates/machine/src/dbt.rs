@@ -396,8 +396,14 @@ impl DbtEngine {
     /// Adds `time`, such as a snapshot's age, to the clock that the guest catches up with. An idle
     /// guest covers hours almost immediately; a busy one catches up slowly. Has no effect on a
     /// deterministic engine.
-    pub fn let_pass(&mut self, time: Duration) {
+    pub fn advance_clock(&mut self, time: Duration) {
         self.started = self.started.checked_sub(time).unwrap_or(self.started);
+    }
+
+    /// The former name of [`advance_clock`](Self::advance_clock).
+    #[deprecated(note = "use `advance_clock`")]
+    pub fn let_pass(&mut self, time: Duration) {
+        self.advance_clock(time);
     }
 
     /// Resumes after a pause, such as a debugger stop, without making the guest catch up.

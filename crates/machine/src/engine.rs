@@ -84,11 +84,17 @@ impl Engine {
     }
 
     /// Makes the guest catch up on `time`, such as the time since it was
-    /// [saved](SavedMachine::saved_at); see [`DbtEngine::let_pass`]. Has no effect on KVM.
-    pub fn let_pass(&mut self, time: Duration) {
+    /// [saved](SavedMachine::saved_at); see [`DbtEngine::advance_clock`]. Has no effect on KVM.
+    pub fn advance_clock(&mut self, time: Duration) {
         if let Self::Dbt(engine) = self {
-            engine.let_pass(time);
+            engine.advance_clock(time);
         }
+    }
+
+    /// The former name of [`advance_clock`](Self::advance_clock).
+    #[deprecated(note = "use `advance_clock`")]
+    pub fn let_pass(&mut self, time: Duration) {
+        self.advance_clock(time);
     }
 
     /// Saves vCPU and device state, without guest memory.

@@ -38,7 +38,7 @@ pub use machine::{
     BuildError, Machine, MachineBuilder, Progress, Reason, Running, RunningError, Unfinished,
 };
 #[cfg(feature = "network")]
-pub use machines::{CommonMoment, CommonMomentError, Machines};
+pub use machines::{ClusterCheckpoint, ClusterCheckpointError, Machines};
 pub use native_programs::prepare_memory;
 pub use probe::Probe;
 pub use processors::{Switch, Turns, TurnsError};
@@ -55,7 +55,7 @@ pub use native_programs::user_stubs;
 #[cfg(feature = "replay")]
 pub use recorded::{LogSegment as Part, ReplayOutcome as Played, RunOutcome as Ran};
 pub use snapshot::{
-    FileError, ForkPoint, MachineStateError, Moment, SavedMachine, SavedState, StoredMachine,
+    Checkpoint, FileError, ForkPoint, MachineStateError, SavedMachine, SavedState, StoredMachine,
 };
 pub use stop::{EngineError, Stop};
 #[cfg(feature = "replay")]
@@ -92,3 +92,12 @@ pub use pc_board::{
 };
 
 pub use guest_boot::{AcpiTables, DescriptorTable, PciRoot, Segment, StartState, greeting, kernel};
+
+// Former names. The enum is re-exported, because variants cannot be imported through an alias.
+#[cfg(feature = "network")]
+pub use machines::ClusterCheckpointError as CommonMomentError;
+#[cfg(feature = "network")]
+#[expect(deprecated, reason = "keeps the released name")]
+pub use machines::CommonMoment;
+#[expect(deprecated, reason = "keeps the released name")]
+pub use snapshot::Moment;

@@ -75,7 +75,7 @@ struct NodeStatus {
 
 /// A checkpoint of all machines and in-flight frames, for [`Machines::go_back`].
 #[derive(Clone, Debug)]
-pub struct CommonMoment {
+pub struct ClusterCheckpoint {
     id: u64,
     now: u64,
     lan: Lan,
@@ -83,7 +83,11 @@ pub struct CommonMoment {
     frames: usize,
 }
 
-impl CommonMoment {
+/// The former name of [`ClusterCheckpoint`].
+#[deprecated(note = "use `ClusterCheckpoint`")]
+pub type CommonMoment = ClusterCheckpoint;
+
+impl ClusterCheckpoint {
     /// The checkpoint's cluster time, in nanoseconds.
     #[must_use]
     pub fn now(&self) -> u64 {
@@ -100,7 +104,7 @@ impl CommonMoment {
 /// An error saving or restoring machines of a cluster.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum CommonMomentError {
+pub enum ClusterCheckpointError {
     /// A machine's thread panicked.
     #[error(transparent)]
     Gone(#[from] RunningError),
@@ -326,15 +330,15 @@ impl Machines {
     /// # Errors
     ///
     /// If a machine cannot be saved.
-    pub fn moment(&mut self) -> Result<CommonMoment, CommonMomentError> {
+    pub fn checkpoint(&mut self) -> Result<ClusterCheckpoint, ClusterCheckpointError> {
         self.checkpoints += 1;
         let id = self.checkpoints;
         let mut frames = 0;
         for machine in 0..self.status.len() {
             let kept = self.with_node(machine, move |node| node.checkpoint(id))?;
-            frames += kept.map_err(|source| CommonMomentError::State { machine, source })?;
+            frames += kept.map_err(|source| ClusterCheckpointError::State { machine, source })?;
         }
-        Ok(CommonMoment {
+        Ok(ClusterCheckpoint {
             id,
             now: self.now,
             lan: self.lan.clone(),
@@ -343,12 +347,22 @@ impl Machines {
         })
     }
 
+    /// The former name of [`checkpoint`](Self::checkpoint).
+    ///
+    /// # Errors
+    ///
+    /// As `checkpoint`.
+    #[deprecated(note = "use `checkpoint`")]
+    pub fn moment(&mut self) -> Result<ClusterCheckpoint, ClusterCheckpointError> {
+        self.checkpoint()
+    }
+
     /// Rolls back to a checkpoint, which stays valid. Later checkpoints are discarded.
     ///
     /// # Errors
     ///
     /// If the checkpoint was discarded or belongs to another cluster.
-    pub fn go_back(&mut self, to: &CommonMoment) -> Result<(), CommonMomentError> {
+    pub fn go_back(&mut self, to: &ClusterCheckpoint) -> Result<(), ClusterCheckpointError> {
         let id = to.id;
         self.for_each(move |node| node.go_back(id))?;
         self.lan.clone_from(&to.lan);
@@ -435,7 +449,7 @@ impl Machines {
     fn for_each(
         &self,
         action: impl Fn(&mut Node) -> Result<(), MachineStateError> + Clone + Send + 'static,
-    ) -> Result<(), CommonMomentError> {
+    ) -> Result<(), ClusterCheckpointError> {
         let count = self.threads.len();
         let all = |thread| {
             let action = action.clone();
@@ -449,7 +463,7 @@ impl Machines {
             let failed = reply.recv().map_err(|_| RunningError::Gone)?;
             if let Some((index, source)) = failed {
                 let machine = index * count + thread;
-                return Err(CommonMomentError::State { machine, source });
+                return Err(ClusterCheckpointError::State { machine, source });
             }
         }
         Ok(())

@@ -6,7 +6,7 @@
 //! | [`SavedMachine`] | copied |
 //! | [`StoredMachine`] | in a file |
 //! | [`ForkPoint`] | shared copy-on-write with forks |
-//! | [`Moment`] | an undo log in the running machine |
+//! | [`Checkpoint`] | an undo log in the running machine |
 
 mod checkpoint;
 mod error;
@@ -33,7 +33,9 @@ use crate::engine::{DBT, KVM, MachineEngine};
 use crate::memory::{for_each_chunk, is_zero};
 use crate::stop::{EngineError, Stop};
 
-pub use checkpoint::{Moment, Undo};
+#[expect(deprecated, reason = "keeps the released name")]
+pub use checkpoint::Moment;
+pub use checkpoint::{Checkpoint, Undo};
 pub use error::{FileError, MachineStateError};
 pub use file::{FileMemory, StoredMachine};
 pub(crate) use mapped::SparseWriter;

@@ -1,7 +1,7 @@
 //! In-memory checkpoints, cheap enough for a fuzzer to roll back thousands of times a second.
 
 use super::{Machine, MachineStateError};
-use crate::snapshot::Moment;
+use crate::snapshot::Checkpoint;
 
 impl Machine {
     /// Takes a checkpoint.
@@ -9,11 +9,21 @@ impl Machine {
     /// # Errors
     ///
     /// If a device cannot be saved.
-    pub fn moment(&mut self) -> Result<Moment, MachineStateError> {
-        let mut moment = Moment::take(&self.engine, &mut self.board)?;
-        moment.memory.printed = self.output.len();
-        (moment.read, moment.ended) = (self.read, self.ended);
-        Ok(moment)
+    pub fn checkpoint(&mut self) -> Result<Checkpoint, MachineStateError> {
+        let mut checkpoint = Checkpoint::take(&self.engine, &mut self.board)?;
+        checkpoint.memory.printed = self.output.len();
+        (checkpoint.read, checkpoint.ended) = (self.read, self.ended);
+        Ok(checkpoint)
+    }
+
+    /// The former name of [`checkpoint`](Self::checkpoint).
+    ///
+    /// # Errors
+    ///
+    /// As `checkpoint`.
+    #[deprecated(note = "use `checkpoint`")]
+    pub fn moment(&mut self) -> Result<Checkpoint, MachineStateError> {
+        self.checkpoint()
     }
 
     /// Rolls back to a checkpoint, which stays valid. Later checkpoints are discarded.
@@ -21,7 +31,7 @@ impl Machine {
     /// # Errors
     ///
     /// If the checkpoint was discarded or belongs to another machine.
-    pub fn go_back(&mut self, to: &Moment) -> Result<(), MachineStateError> {
+    pub fn go_back(&mut self, to: &Checkpoint) -> Result<(), MachineStateError> {
         to.go_back(&mut self.engine, &mut self.board)?;
         self.output.truncate(to.memory.printed);
         (self.read, self.ended) = (to.read, to.ended);
@@ -29,7 +39,7 @@ impl Machine {
     }
 
     /// Discards a checkpoint and frees its page copies.
-    pub fn forget(&mut self, moment: &Moment) {
-        moment.forget(&self.engine);
+    pub fn forget(&mut self, checkpoint: &Checkpoint) {
+        checkpoint.forget(&self.engine);
     }
 }

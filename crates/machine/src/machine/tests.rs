@@ -212,15 +212,15 @@ fn checkpoint_allows_repeated_rollback() {
     let mut machine = Machine::builder(greeting("one two three")).build().unwrap();
     assert_eq!(machine.run_for(20), None, "in the middle of its text");
     let before = machine.save().unwrap();
-    let moment = machine.moment().unwrap();
+    let checkpoint = machine.checkpoint().unwrap();
     for _ in 0..3 {
         machine.run_until("three").unwrap();
         machine.run_to_end().unwrap();
-        machine.go_back(&moment).unwrap();
+        machine.go_back(&checkpoint).unwrap();
         assert_eq!(machine.save().unwrap().difference(&before), None);
     }
-    let later = machine.moment().unwrap();
-    machine.go_back(&moment).unwrap();
+    let later = machine.checkpoint().unwrap();
+    machine.go_back(&checkpoint).unwrap();
     let error = machine.go_back(&later).unwrap_err();
     assert!(error.to_string().contains("no such checkpoint"), "{error}");
 }

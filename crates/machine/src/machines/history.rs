@@ -5,11 +5,11 @@ use virtual_lan::Arrival;
 use super::Machines;
 use super::node::Node;
 use crate::machine::RunningError;
-use crate::snapshot::{MachineStateError, Moment};
+use crate::snapshot::{Checkpoint, MachineStateError};
 
 /// A checkpoint and the input needed to replay from it to the present.
 pub(super) struct NodeHistory {
-    from: Moment,
+    from: Checkpoint,
     /// Frames received since the checkpoint.
     frames: Vec<Arrival>,
 }
@@ -40,7 +40,7 @@ impl Node {
     /// Takes the initial checkpoint if recording is enabled and no history exists.
     pub(super) fn start_history(&mut self) -> Result<(), MachineStateError> {
         if self.records_history && self.history.is_none() {
-            let from = self.machine.moment()?;
+            let from = self.machine.checkpoint()?;
             let frames = Vec::new();
             self.history = Some(NodeHistory { from, frames });
         }

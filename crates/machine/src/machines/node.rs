@@ -7,19 +7,19 @@ use virtual_lan::Arrival;
 use super::history::NodeHistory;
 use super::link::{Frames, NodeLink};
 use crate::machine::{BuildError, ConsoleLog, Machine, MachineBuilder};
-use crate::snapshot::{MachineStateError, Moment};
+use crate::snapshot::{Checkpoint, MachineStateError};
 use crate::stop::Stop;
 
 pub(super) struct Node {
     pub(super) machine: Machine,
     pub(super) link: NodeLink,
-    checkpoints: BTreeMap<u64, Moment>,
+    checkpoints: BTreeMap<u64, Checkpoint>,
     /// Whether to record history for [`look_back`](crate::Machines::look_back).
     pub(super) records_history: bool,
     /// Replay data since the last non-network input.
     pub(super) history: Option<NodeHistory>,
     /// Machines from before restarts, retained for their checkpoints.
-    incarnations: Vec<(Machine, BTreeMap<u64, Moment>)>,
+    incarnations: Vec<(Machine, BTreeMap<u64, Checkpoint>)>,
 }
 
 /// The result of running a machine for one step.
@@ -116,8 +116,8 @@ impl Node {
 
     /// Takes checkpoint `id` and returns the number of inbound frames.
     pub(super) fn checkpoint(&mut self, id: u64) -> Result<usize, MachineStateError> {
-        let moment = self.machine.moment()?;
-        self.checkpoints.insert(id, moment);
+        let checkpoint = self.machine.checkpoint()?;
+        self.checkpoints.insert(id, checkpoint);
         Ok(self.link.frames().arriving.len())
     }
 
@@ -131,8 +131,8 @@ impl Node {
             let incarnations = self.incarnations.pop().ok_or(MachineStateError::Moment)?;
             (self.machine, self.checkpoints) = incarnations;
         }
-        let moment = self.checkpoints.get(&id).ok_or(MachineStateError::Moment)?;
-        self.machine.go_back(moment)?;
+        let checkpoint = self.checkpoints.get(&id).ok_or(MachineStateError::Moment)?;
+        self.machine.go_back(checkpoint)?;
         self.checkpoints.retain(|&other, _| other <= id);
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! Replacing a cluster node with a snapshot, to model cloning and migration.
 
 use super::node::Node;
-use super::{CommonMomentError, Machines};
+use super::{ClusterCheckpointError, Machines};
 use crate::machine::RunningError;
 use crate::snapshot::{MachineStateError, SavedMachine};
 
@@ -16,14 +16,18 @@ impl Machines {
     /// # Panics
     ///
     /// If `number` is out of range.
-    pub fn put(&mut self, number: usize, saved: SavedMachine) -> Result<(), CommonMomentError> {
+    pub fn put(
+        &mut self,
+        number: usize,
+        saved: SavedMachine,
+    ) -> Result<(), ClusterCheckpointError> {
         let now = self.status[number].local_time(self.now);
         let put = self.with_node(number, move |node| node.put(&saved, now))?;
         let status = &mut self.status[number];
         (status.ended, status.paused_until, status.suspended_until) = (None, 0, 0);
         // The snapshot brings its own console, which may be shorter.
         status.read = status.read.min(self.outputs[number].len());
-        put.map_err(|source| CommonMomentError::State {
+        put.map_err(|source| ClusterCheckpointError::State {
             machine: number,
             source,
         })

@@ -1,7 +1,7 @@
 //! Reverse debugging of one machine in a cluster.
 
 use super::node::Node;
-use super::{CommonMomentError, Machines};
+use super::{ClusterCheckpointError, Machines};
 use crate::machine::Machine;
 use crate::recorded::{Replay, Travel};
 use crate::snapshot::MachineStateError;
@@ -23,9 +23,9 @@ impl Machines {
         &mut self,
         number: usize,
         action: impl FnOnce(&mut Machine, Travel) -> T + Send + 'static,
-    ) -> Result<T, CommonMomentError> {
+    ) -> Result<T, ClusterCheckpointError> {
         let looked = self.with_node(number, |node| node.look_back(action))?;
-        looked.map_err(|source| CommonMomentError::State {
+        looked.map_err(|source| ClusterCheckpointError::State {
             machine: number,
             source,
         })

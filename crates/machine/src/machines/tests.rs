@@ -42,10 +42,10 @@ fn rollback_restores_all_machines() {
     let mut machines = machines(3, 2);
     let limit = Duration::from_millis(1);
     machines.run_until(1, "one", limit).unwrap();
-    let before = machines.moment().unwrap();
+    let before = machines.checkpoint().unwrap();
     let then = digests(&mut machines);
     machines.run_until(1, "two", limit).unwrap();
-    let later = machines.moment().unwrap();
+    let later = machines.checkpoint().unwrap();
     machines.run_to(1_000_000).unwrap();
     let end = digests(&mut machines);
     assert_ne!(end, then);
@@ -66,7 +66,7 @@ fn rollback_undoes_restart() {
     let mut machines = machines(3, 2);
     let limit = Duration::from_millis(1);
     machines.run_until(1, "one", limit).unwrap();
-    let before = machines.moment().unwrap();
+    let before = machines.checkpoint().unwrap();
     machines.run_to(1_000_000).unwrap();
     let end = digests(&mut machines);
     for _ in 0..2 {
@@ -116,10 +116,10 @@ fn suspend_freezes_guest_clock() {
         let limit = Duration::from_millis(1);
         machines.run_until(1, "one", limit).unwrap();
         let began = machines.now();
-        let moment = machines.moment().unwrap();
+        let checkpoint = machines.checkpoint().unwrap();
         let mut ends = Vec::new();
         for _ in 0..2 {
-            machines.go_back(&moment).unwrap();
+            machines.go_back(&checkpoint).unwrap();
             if suspended {
                 machines.suspend(1, began + 500_000);
                 machines.run_to(began + 400_000).unwrap();

@@ -6,7 +6,7 @@ use std::str::FromStr;
 /// The time slice schedule for vCPUs that share a thread. HLT, PAUSE and device deadlines end a
 /// slice early.
 ///
-/// To find races, rerun a machine from a [`Moment`](crate::Moment) with different schedules.
+/// To find races, rerun a machine from a [`Checkpoint`](crate::Checkpoint) with other schedules.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Turns {
     /// 5,000 instructions per slice; 50,000 in nondeterministic runs that track the host clock.

@@ -7,7 +7,7 @@ use x86_dbt::{Cpu, StopReason};
 use super::{Replay, ReplayOutcome, position};
 use crate::dbt::DbtEngine;
 use crate::machine::ConsoleLog;
-use crate::snapshot::{MachineStateError, Moment};
+use crate::snapshot::{Checkpoint, MachineStateError};
 
 /// A replay that can seek to any instruction, forwards or backwards.
 ///
@@ -18,7 +18,7 @@ pub struct Travel {
     replay: Replay,
     timeline: Timeline<usize>,
     /// Checkpoints and their log positions by ID; `None` once the timeline has evicted one.
-    checkpoints: Vec<Option<(Moment, Mark)>>,
+    checkpoints: Vec<Option<(Checkpoint, Mark)>>,
     /// The console log, which is truncated on rollback.
     output: ConsoleLog,
 }
@@ -151,8 +151,8 @@ impl Travel {
     ) -> Result<bool, MachineStateError> {
         let last = ticks_of(engine, processor);
         let before = |number: &usize| {
-            let moment = self.checkpoints[*number].as_ref();
-            moment.is_some_and(|(moment, _)| moment.ticks(processor) < last)
+            let checkpoint = self.checkpoints[*number].as_ref();
+            checkpoint.is_some_and(|(checkpoint, _)| checkpoint.ticks(processor) < last)
         };
         let kept = self.timeline.kept();
         let Some((from, &number)) = kept.filter(|(_, number)| before(number)).last() else {
@@ -297,9 +297,10 @@ impl Travel {
         engine: &mut DbtEngine,
         board: &mut Board,
     ) -> Result<(), MachineStateError> {
-        let mut moment = Moment::take(engine, board)?;
-        moment.memory.printed = self.output.len();
-        self.checkpoints.push(Some((moment, self.replay.mark())));
+        let mut checkpoint = Checkpoint::take(engine, board)?;
+        checkpoint.memory.printed = self.output.len();
+        self.checkpoints
+            .push(Some((checkpoint, self.replay.mark())));
         let number = self.checkpoints.len() - 1;
         if let Some(dropped) = self.timeline.add(position(engine, board), number) {
             self.forget(engine, dropped);
@@ -318,18 +319,18 @@ impl Travel {
         for later in self.timeline.forget_after(from) {
             self.forget(engine, later);
         }
-        let moment = self.checkpoints[number].as_ref();
-        let (moment, mark) = moment.expect("the timeline has it");
-        moment.go_back(engine, board)?;
+        let checkpoint = self.checkpoints[number].as_ref();
+        let (checkpoint, mark) = checkpoint.expect("the timeline has it");
+        checkpoint.go_back(engine, board)?;
         // Replay prints the later output again.
-        self.output.truncate(moment.memory.printed);
+        self.output.truncate(checkpoint.memory.printed);
         self.replay.go_to(mark);
         Ok(())
     }
 
     fn forget(&mut self, engine: &DbtEngine, number: usize) {
-        if let Some((moment, _)) = self.checkpoints[number].take() {
-            moment.forget(engine);
+        if let Some((checkpoint, _)) = self.checkpoints[number].take() {
+            checkpoint.forget(engine);
         }
     }
 }

@@ -1,7 +1,6 @@
 //! Checkpoints, whose memory is an undo log inside the running machine.
 
 use pc_board::Board;
-use x86_dbt::Checkpoint;
 
 use super::{MachineStateError, SavedState, Snapshot};
 use crate::dbt::DbtEngine;
@@ -9,18 +8,22 @@ use crate::processors::Round;
 
 /// An in-memory state to which a machine can roll back. Pages are copied when first written, so
 /// taking a checkpoint saves only vCPU and device state.
-pub type Moment = Snapshot<Undo>;
+pub type Checkpoint = Snapshot<Undo>;
+
+/// The former name of [`Checkpoint`].
+#[deprecated(note = "use `Checkpoint`")]
+pub type Moment = Checkpoint;
 
 /// A checkpoint's positions in the memory undo log, the vCPU schedule and the console log.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Undo {
-    memory: Checkpoint,
+    memory: x86_dbt::Checkpoint,
     round: Option<Round>,
     /// Length of the console output.
     pub(crate) printed: usize,
 }
 
-impl Moment {
+impl Checkpoint {
     pub(crate) fn take(engine: &DbtEngine, board: &mut Board) -> Result<Self, MachineStateError> {
         let notice = engine.pinned.write_notice();
         board.tell_before_writes(move |start, length| notice.before_write(start, length));
