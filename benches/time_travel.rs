@@ -61,7 +61,7 @@ fn moments(machine: &mut Machine, count: usize) {
     let times = (0..count).map(|_| {
         machine.run_for(1_000_000);
         let began = Instant::now();
-        let moment = machine.moment().expect("a moment");
+        let moment = machine.checkpoint().expect("a moment");
         let took = began.elapsed();
         machine.forget(&moment);
         took
@@ -70,7 +70,7 @@ fn moments(machine: &mut Machine, count: usize) {
 }
 
 fn resets(machine: &mut Machine, count: usize) {
-    let moment = machine.moment().expect("a moment");
+    let moment = machine.checkpoint().expect("a moment");
     let times = (0..count).map(|_| {
         machine.run_for(200_000);
         let began = Instant::now();
@@ -126,7 +126,7 @@ fn schedules(machine: MachineBuilder, count: u64) {
     let mut machine = machine.build().expect("a machine");
     machine.run_until("it computes").expect("Debian boots");
     machine.run_for(50 * LENGTH);
-    let moment = machine.moment().expect("a moment");
+    let moment = machine.checkpoint().expect("a moment");
     let mut run = |seeds: std::ops::Range<u64>| {
         for seed in seeds {
             machine.go_back(&moment).expect("the moment");

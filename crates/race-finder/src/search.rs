@@ -13,7 +13,7 @@ mod trials;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use machine::{Machine, MachineStateError, Moment, Turns};
+use machine::{Checkpoint, Machine, MachineStateError, Turns};
 
 use crate::detectors::{Detectors, Known, Looks, Ran, Sleep};
 use crate::finding::{Certainty, Fault, Finding};
@@ -31,8 +31,8 @@ pub struct Search {
     kernel: Arc<Kernel>,
     detectors: Detectors,
     /// The start of the search, and the current moment.
-    first: Moment,
-    moment: Moment,
+    first: Checkpoint,
+    moment: Checkpoint,
     /// The detectors' state at the current moment.
     known: Known,
     /// Number of instructions before it.
@@ -50,7 +50,7 @@ pub struct Search {
     /// The tasks that sleep at the current moment because the search has made them.
     holds: Vec<Delay>,
     /// The moment before these holds, from which the search continues.
-    unheld: Option<(Moment, Known)>,
+    unheld: Option<(Checkpoint, Known)>,
     focus: Vec<Focus>,
     /// Number of moments until accesses are recorded again, and the previous such number: it grows
     /// as long as nothing new is found.
@@ -93,7 +93,7 @@ impl Search {
         step: u64,
     ) -> Result<Self, MachineStateError> {
         let detectors = Detectors::new(Arc::clone(&kernel), machine);
-        let moment = machine.moment()?;
+        let moment = machine.checkpoint()?;
         Ok(Self {
             kernel,
             detectors,
@@ -187,7 +187,7 @@ impl Search {
 
     /// Makes the machine's state the current moment, and plans its schedules.
     fn take_moment(&mut self, machine: &mut Machine) -> Result<(), MachineStateError> {
-        let before = std::mem::replace(&mut self.moment, machine.moment()?);
+        let before = std::mem::replace(&mut self.moment, machine.checkpoint()?);
         if before != self.first {
             machine.forget(&before);
         }

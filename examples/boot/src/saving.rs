@@ -146,7 +146,7 @@ fn begin_anew(
         .and_then(|then| SystemTime::now().duration_since(then).ok());
     // A run that is written down has its time from its log.
     if let (Some(since), None) = (since, &state.record) {
-        engine.let_pass(since);
+        engine.advance_clock(since);
         if state.gdb.is_none() {
             settle(engine, board);
         }

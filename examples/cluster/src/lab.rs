@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use machine::virtual_lan::{Fault, Lan, Luck};
-use machine::{CommonMoment, Machine, Machines};
+use machine::{ClusterCheckpoint, Machine, Machines};
 
 use crate::clients::Clients;
 use crate::disks::LossyDisk;
@@ -20,7 +20,7 @@ pub(crate) struct Lab {
     disks: Vec<LossyDisk>,
     /// When troubles begin to count.
     begins: u64,
-    moment: Option<CommonMoment>,
+    moment: Option<ClusterCheckpoint>,
     /// Where a debugger comes into the next run.
     pub(crate) debugged: Option<Place>,
 }
@@ -54,7 +54,7 @@ impl Lab {
 
     /// Has each run begin at this moment.
     pub(crate) fn keep(&mut self) -> Result<()> {
-        self.moment = Some(self.machines.moment()?);
+        self.moment = Some(self.machines.checkpoint()?);
         Ok(())
     }
 

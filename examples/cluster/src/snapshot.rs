@@ -90,7 +90,7 @@ fn in_step(nodes: usize, seed: u64) -> Result<Outcome> {
         machines.run_until(number, PAYS, limit)?;
     }
     machines.run_to(machines.now() + MEANWHILE)?;
-    let moment = machines.moment()?;
+    let moment = machines.checkpoint()?;
     machines.run_to(machines.now() + 1_000_000_000)?;
     machines.go_back(&moment)?;
     for number in 0..nodes {

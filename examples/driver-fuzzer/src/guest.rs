@@ -13,7 +13,7 @@ use base64::prelude::BASE64_STANDARD as BASE64;
 use flate2::read::GzDecoder;
 use linux_guests::initramfs::{Addressing, RamDisk};
 use linux_guests::{Flavour, Net, debian};
-use machine::{Machine, Moment, Section, StateError, Wire};
+use machine::{Checkpoint, Machine, Section, StateError, Wire};
 use race_finder::{Detectors, Finding, Kernel, Ran, Symbols};
 
 use crate::fault;
@@ -21,7 +21,7 @@ use crate::fault;
 /// A guest that returns to the same state for each frame.
 pub struct Target {
     pub(crate) machine: Machine,
-    ready: Moment,
+    ready: Checkpoint,
     wire: Injector,
     kernel: Arc<Kernel>,
     detectors: Detectors,
@@ -103,7 +103,7 @@ impl Target {
         }
         machine.processor().set_coverage(true);
         let detectors = Detectors::new(Arc::clone(&kernel), &mut machine);
-        let ready = machine.moment()?;
+        let ready = machine.checkpoint()?;
         Ok(Self {
             machine,
             ready,
@@ -118,7 +118,7 @@ impl Target {
         self.machine.forget(&self.ready);
         // There may be new calls of the allocator.
         self.detectors = Detectors::new(Arc::clone(&self.kernel), &mut self.machine);
-        self.ready = self.machine.moment()?;
+        self.ready = self.machine.checkpoint()?;
         Ok(())
     }
 

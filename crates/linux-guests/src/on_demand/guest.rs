@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use machine::Moment;
+use machine::Checkpoint;
 use mio::net::TcpStream;
 use mio::{Registry, Token};
 
@@ -16,14 +16,14 @@ pub(super) struct Guest {
     /// Since when it has had no clients.
     alone_since: Option<Instant>,
     /// Where it began, as long as it can go back there.
-    start: Option<Moment>,
+    start: Option<Checkpoint>,
     began: Instant,
 }
 
 impl Guest {
     pub(super) fn fork(warm: &Warm) -> Result<Self> {
         let mut live = warm.fork()?;
-        let start = Some(live.machine.moment()?);
+        let start = Some(live.machine.checkpoint()?);
         live.due = None;
         Ok(Self {
             live,

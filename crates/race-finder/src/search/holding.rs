@@ -220,7 +220,7 @@ impl Search {
                 break Ok(trial.holds.is_empty().then_some(now - since + 1));
             }
             if !trial.holds.is_empty() {
-                let moment = match machine.moment() {
+                let moment = match machine.checkpoint() {
                     Ok(moment) => std::mem::replace(&mut self.moment, moment),
                     Err(error) => break Err(error),
                 };

@@ -57,7 +57,7 @@ pub(super) fn search(
         searcher.look(machine, None, &is_over)?;
         return Ok(());
     };
-    let waits = machine.moment()?;
+    let waits = machine.checkpoint()?;
     while !is_over()
         && let Some(pair) = pairs.take()
     {

@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use anyhow::{Context, Result, ensure};
 use chandy_lamport::{Edge, Input, Options, Output, Place, Process, Protocol, SnapshotId, Wire};
-use machine::snapshot::Moment;
+use machine::snapshot::Checkpoint;
 use machine::virtual_lan::Luck;
 use machine::{Machine, MachineBuilder, Section, StateError};
 
@@ -30,7 +30,7 @@ struct Node {
 
 /// What a machine has of a snapshot.
 pub(super) struct Part {
-    moment: Moment,
+    moment: Checkpoint,
     /// The machine's own time, in nanoseconds.
     pub(super) at: u64,
     /// What was on its way to it.
@@ -196,7 +196,7 @@ impl Apart {
                 }
                 Output::TakeState(_) => {
                     *part = Some(Part {
-                        moment: machine.moment()?,
+                        moment: machine.checkpoint()?,
                         at: machine.board().now(),
                         frames: Vec::new(),
                         is_complete: false,
