@@ -4,46 +4,17 @@
     reason = "KVM's structures have lengths and numbers in words of many sizes"
 )]
 
-mod allocator;
-mod argument;
-mod chips;
-mod clock;
-mod cpuid;
-mod delay;
-mod eventfd;
-mod fork;
-mod guest;
-mod host;
-mod host_memory;
-mod hypercalls;
-mod interpose;
-mod ioeventfd;
-mod irqfd;
-mod machine;
-mod mce;
-mod msr_exits;
-mod msrs;
-mod native;
-mod nmis;
-mod objects;
-mod paravirt;
-mod pending;
-mod platform;
-mod processor;
-mod request;
-mod routes;
-mod run_page;
-mod seat;
-mod signals;
-mod sleep;
-mod slots;
-mod system;
-mod zones;
+// The layers, from the top: `transport`, `requests`, `vm`, `devices`, `sys`. Each imports only from
+// those below, except that the irqchip holds a `VcpuHandle` for each vCPU in order to wake it.
+mod devices;
+mod requests;
+mod sys;
+mod transport;
+mod vm;
 
 use std::ffi::c_int;
 
-use argument::Argument;
-use objects::Object;
+const PROCESSORS_MAX: u32 = 32;
 
 /// What a request answers: a number, or the number of an error.
 type Answer = Result<c_int, c_int>;
@@ -57,14 +28,4 @@ fn errno() -> c_int {
     std::io::Error::last_os_error()
         .raw_os_error()
         .unwrap_or(libc::EIO)
-}
-
-fn ioctl(object: &Object, request: u32, argument: Argument) -> Answer {
-    let _internal = host_memory::Internal::enter();
-    match object {
-        Object::System => system::ioctl(request, argument),
-        Object::Machine(machine) => machine.ioctl(request, argument),
-        Object::Processor(processor) => processor.ioctl(request, argument),
-        Object::Foreign => Err(libc::EIO),
-    }
 }

@@ -23,10 +23,10 @@ fn the_table_matches_the_source() {
     };
     assert_eq!(
         column(1),
-        names(include_str!("../src/request.rs"), "const ").collect()
+        names(include_str!("../src/requests/codes.rs"), "const ").collect()
     );
     assert_eq!(
         column(2),
-        names(include_str!("../src/system.rs"), "KVM_CAP_").collect()
+        names(include_str!("../src/requests/system.rs"), "KVM_CAP_").collect()
     );
 }

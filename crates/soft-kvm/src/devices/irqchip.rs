@@ -1,0 +1,349 @@
+//! The interrupt controllers and the timer that KVM has beside its processors, and the ways to
+//! them.
+
+mod gsi;
+mod pit;
+mod state;
+
+use std::sync::Arc;
+
+use apic::{
+    DeliveryMode, IoApic, IoApicVersion, LocalApic, LocalApicConfig, Output, Pending, deliver,
+};
+pub(crate) use gsi::Source;
+use pc_devices::I8259Pair;
+
+use crate::devices::gsi_routes::Routes;
+use crate::devices::nmi_queue::Nmis;
+use crate::sys::clock::{HZ, now};
+use crate::sys::eventfd::EventFd;
+use crate::vm::vcpu_handle::Seat;
+use crate::{Answer, PROCESSORS_MAX};
+
+/// The `IA32_APIC_BASE` MSR.
+pub(crate) const APIC_BASE: u32 = 0x1b;
+/// The local APIC's EOI register in memory, and two of its MSRs in x2APIC mode.
+const EOI: u64 = 0xb0;
+const X2APIC_EOI: u32 = 0x80b;
+const X2APIC_ICR: u32 = 0x830;
+
+#[derive(Debug)]
+pub(crate) struct Chips {
+    pic: I8259Pair,
+    given: [Option<state::GivenPic>; 2],
+    ioapic: IoApic,
+    ioapic_base: u64,
+    /// By the processors' numbers.
+    pub(crate) lapics: Vec<LocalApic>,
+    pub(crate) nmis: Nmis,
+    pit: Option<pit::Pit>,
+    pub(crate) routes: Routes,
+    levels: gsi::Levels,
+    /// The GSIs of resampling irqfds, each with the eventfd for acknowledgements.
+    resamplers: Vec<(u32, Arc<EventFd>)>,
+    /// The flags of `KVM_CAP_X2APIC_API`.
+    pub(crate) x2apic_api: u32,
+    /// With a split irqchip, the vector that the VMM's 8259A has for each vCPU.
+    external: [Option<u8>; PROCESSORS_MAX as usize],
+    /// A bit for each processor whose HLT another one has ended, or will end.
+    kicked: u32,
+    /// Only the local APICs are here; the VMM has the others.
+    pub(crate) is_split: bool,
+    /// The processors by their numbers, to tell them of events.
+    seats: Vec<Option<Arc<Seat>>>,
+    /// A vector that has just ended, of which a VMM's own I/O APIC is to hear.
+    ended: Option<u8>,
+}
+
+/// A read or a write of a device's register.
+#[derive(Debug)]
+pub(crate) enum Access<'a> {
+    Read(&'a mut [u8]),
+    Write(&'a [u8]),
+}
+
+fn lapic_config(id: u32) -> LocalApicConfig {
+    LocalApicConfig {
+        id,
+        bootstrap: id == 0,
+        x2apic: true,
+        virtual_wire: false,
+        timer_hz: HZ.into(),
+        tsc_hz: HZ.into(),
+        // The vCPU checks the base against its own CPUID.
+        physical_address_bits: 52,
+    }
+}
+
+impl Chips {
+    pub(crate) fn new(is_split: bool) -> Self {
+        Self {
+            pic: I8259Pair::new(),
+            given: [None; 2],
+            ioapic: IoApic::new(0, IoApicVersion::V11),
+            lapics: Vec::new(),
+            nmis: Nmis::default(),
+            pit: None,
+            routes: if is_split {
+                Routes::default()
+            } else {
+                Routes::of_a_pc()
+            },
+            ioapic_base: 0xfec0_0000,
+            levels: gsi::Levels::default(),
+            resamplers: Vec::new(),
+            x2apic_api: 0,
+            external: [None; PROCESSORS_MAX as usize],
+            kicked: 0,
+            is_split,
+            seats: Vec::new(),
+            ended: None,
+        }
+    }
+
+    /// Makes local APICs up to that of processor `id`.
+    pub(crate) fn add_processor(&mut self, id: u32, seat: Arc<Seat>) {
+        self.add_lapics(id);
+        self.seats.resize(self.lapics.len(), None);
+        self.seats[id as usize] = Some(seat);
+    }
+
+    /// The same without the processor.
+    pub(crate) fn add_lapics(&mut self, id: u32) {
+        for id in u32::try_from(self.lapics.len()).unwrap_or(id)..=id {
+            let mut lapic = LocalApic::new(lapic_config(id));
+            lapic.advance(now());
+            self.lapics.push(lapic);
+            self.after_reset(id as usize);
+        }
+    }
+
+    /// `KVM_X86_QUIRK_LINT0_REENABLED`: the bootstrap vCPU takes the 8259A's interrupts.
+    pub(crate) fn after_reset(&mut self, id: usize) {
+        const LINT0: usize = 3;
+        const EXTINT: u32 = 0x700;
+        if id == 0 {
+            self.change_lapic(id, |state| state.lvt[LINT0] = EXTINT);
+        }
+    }
+
+    /// `KVM_INTERRUPT`.
+    pub(crate) fn raise_external(&mut self, id: usize, vector: u8) -> Answer {
+        if !self.is_split {
+            return Err(libc::ENXIO);
+        }
+        if self.external[id].is_some() {
+            return Err(libc::EEXIST);
+        }
+        self.external[id] = Some(vector);
+        self.change_lapic(id, |state| state.lint[0] = true);
+        Ok(0)
+    }
+
+    /// Whether a vector of `KVM_INTERRUPT` would reach the vCPU.
+    pub(crate) fn accepts_external(&self, id: usize) -> bool {
+        self.is_split && self.external[id].is_none() && self.lapics[id].accepts_external()
+    }
+
+    /// WRMSR to a local APIC; `false` for #GP.
+    pub(crate) fn write_lapic_msr(&mut self, id: usize, index: u32, mut value: u64) -> bool {
+        self.lapics[id].advance(now());
+        match index {
+            // KVM ignores the delivery status, where hardware raises #GP.
+            X2APIC_ICR => value &= !(1 << 12),
+            X2APIC_EOI => self.before_eoi(id),
+            _ => {}
+        }
+        let output = self.lapics[id].write_msr(index, value);
+        output.map(|output| self.route(output, id)).is_ok()
+    }
+
+    /// Lets timers come to the present, those of processor `id` among them.
+    pub(crate) fn advance(&mut self, id: usize) {
+        self.lapics[id].advance(now());
+        self.advance_pit();
+    }
+
+    /// Lets a halted processor's timer come to the present; whether there is an event for it.
+    pub(crate) fn has_event(&mut self, id: usize, takes_interrupts: bool) -> bool {
+        self.advance_pit();
+        let lapic = &mut self.lapics[id];
+        if lapic.next_deadline().is_some_and(|due| due <= now()) {
+            lapic.advance(now());
+        }
+        let is_kicked = self.kicked >> id & 1 != 0;
+        let is_called = is_called(lapic) || self.nmis.has_accepted(id);
+        takes_interrupts && lapic.pending().is_some() || is_called || is_kicked
+    }
+
+    /// Takes the next NMI for a processor that does not block them.
+    pub(crate) fn take_nmi(&mut self, id: usize) -> bool {
+        self.nmis.take(id, &mut self.lapics[id])
+    }
+
+    /// Has a processor's HLT end, the current one or the next; nothing if there is none of this
+    /// number.
+    pub(crate) fn kick(&mut self, id: u64) {
+        if id < self.lapics.len() as u64 {
+            self.kicked |= 1 << id;
+            self.seat(id as usize).into_iter().for_each(Seat::call);
+        }
+    }
+
+    /// Whether a HLT of the processor ends at once.
+    pub(crate) fn take_kick(&mut self, id: usize) -> bool {
+        let is_kicked = self.kicked >> id & 1 != 0;
+        self.kicked &= !(1 << id);
+        is_kicked
+    }
+
+    /// A thread may sleep until a timer is due, which may be sooner now.
+    fn deadline_changed(&self) {
+        (self.seats.iter().flatten()).for_each(|seat| seat.look_again());
+    }
+
+    /// When the next timer is due: that of processor `id`, or the machine's.
+    pub(crate) fn deadline(&self, id: usize) -> Option<u64> {
+        let pit = self.pit.as_ref().and_then(pit::Pit::deadline);
+        let own = self.lapics[id].next_deadline();
+        [own, pit].into_iter().flatten().min()
+    }
+
+    /// Carries what waits in the I/O APIC and the 8259A pair to the processors.
+    pub(crate) fn settle(&mut self) {
+        let lapics = &mut self.lapics;
+        self.ioapic
+            .send_pending(|message| deliver(message, lapics, None) > 0);
+        if let Some(first) = self.lapics.first_mut().filter(|_| !self.is_split) {
+            first.set_lint(0, self.pic.intr());
+        }
+        self.wake();
+    }
+
+    fn seat(&self, id: usize) -> Option<&Seat> {
+        self.seats.get(id)?.as_deref()
+    }
+
+    /// Tells the processors that have an event.
+    fn wake(&self) {
+        for (id, lapic) in self.lapics.iter().enumerate() {
+            if (lapic.pending().is_some() || is_called(lapic))
+                && let Some(seat) = self.seat(id)
+            {
+                seat.call();
+            }
+        }
+    }
+
+    /// Does what a processor's local APIC has to say.
+    fn route(&mut self, output: Option<Output>, sender: usize) {
+        match output {
+            Some(Output::EndOfInterrupt(vector)) if self.is_split => self.ended = Some(vector),
+            Some(Output::EndOfInterrupt(vector)) => self.ioapic.end_of_interrupt(vector),
+            Some(Output::Message(message)) => {
+                if message.delivery == DeliveryMode::Nmi {
+                    self.nmis.free_latches(&mut self.lapics);
+                }
+                deliver(&message, &mut self.lapics, Some(sender));
+            }
+            None => {}
+        }
+        self.settle();
+    }
+
+    pub(crate) fn take_ended(&mut self) -> Option<u8> {
+        self.ended.take()
+    }
+
+    /// The vector that a processor takes now.
+    pub(crate) fn acknowledge(&mut self, id: usize) -> Option<u8> {
+        let vector = match self.lapics[id].acknowledge()? {
+            Pending::Vector(vector) => vector,
+            Pending::External if self.is_split => {
+                self.lapics[id].set_lint(0, false);
+                self.external[id].take()?
+            }
+            Pending::External => self.with_pic(I8259Pair::acknowledge),
+        };
+        self.settle();
+        Some(vector)
+    }
+
+    /// Whether a chip here has the port.
+    pub(crate) fn has_port(&self, port: u16) -> bool {
+        !self.is_split && (is_in(I8259Pair::PORTS, port) || self.has_timer_at(port))
+    }
+
+    fn has_timer_at(&self, port: u16) -> bool {
+        self.pit.as_ref().is_some_and(|pit| pit.has_port(port))
+    }
+
+    /// Makes an access to a port; `false` if no chip here has it.
+    pub(crate) fn port(&mut self, port: u16, access: Access<'_>) -> bool {
+        if !self.has_port(port) {
+            return false;
+        }
+        if self.has_timer_at(port) {
+            self.access_pit(port, access);
+            return true;
+        }
+        self.with_pic(|pic| match access {
+            Access::Read(data) => pic.read(port, data),
+            Access::Write(data) => pic.write(port, data),
+        });
+        self.settle();
+        true
+    }
+
+    /// The same for memory, as processor `id` sees it.
+    pub(crate) fn memory(&mut self, gpa: u64, id: usize, access: Access<'_>) -> bool {
+        let within = |base: u64, length: u64| {
+            let offset = gpa.checked_sub(base);
+            offset.filter(|&offset| offset < length)
+        };
+        let own = self.lapics[id].mmio_base();
+        if let Some(offset) = own.and_then(|base| within(base, LocalApic::LENGTH)) {
+            self.lapics[id].advance(now());
+            match access {
+                Access::Read(data) => self.lapics[id].read(offset, data),
+                Access::Write(data) => {
+                    if offset == EOI {
+                        self.before_eoi(id);
+                    }
+                    let output = self.lapics[id].write(offset, data);
+                    self.route(output, id);
+                }
+            }
+            return true;
+        }
+        // KVM keeps the page of an APIC that is off or in x2APIC mode, too. QEMU would take a
+        // write there for an interrupt message.
+        let base = self.lapics[id].read_msr(APIC_BASE);
+        if base.is_ok_and(|base| within(base & !0xfff, LocalApic::LENGTH).is_some()) {
+            if let Access::Read(data) = access {
+                data.fill(0xff);
+            }
+            return true;
+        }
+        let Some(offset) = within(self.ioapic_base, IoApic::LENGTH).filter(|_| !self.is_split)
+        else {
+            return false;
+        };
+        match access {
+            Access::Read(data) => self.ioapic.read(offset, data),
+            Access::Write(data) => self.ioapic.write(offset, data),
+        }
+        self.settle();
+        true
+    }
+}
+
+/// Whether there is an event that no flag of the processor's holds back.
+fn is_called(lapic: &LocalApic) -> bool {
+    lapic.has_nmi() || lapic.has_init() || lapic.has_start_up()
+}
+
+fn is_in(ports: &[(u16, u16)], port: u16) -> bool {
+    let has = |&(first, count): &(u16, u16)| (first..first + count).contains(&port);
+    ports.iter().any(has)
+}

@@ -1,0 +1,62 @@
+//! Keeps this library's state consistent when the VMM forks.
+//!
+//! As with KVM, a child gets a copy of private guest memory and cannot use its parent's VMs.
+
+use std::cell::RefCell;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Once, RwLockWriteGuard};
+use std::{mem, process};
+
+use crate::requests::objects::{self, Table};
+use crate::sys::seccomp::is_confined;
+use crate::vm::host_memory::ForkGuard;
+
+/// The process that the descriptor table describes; 0 before the first use.
+static OWNER: AtomicU32 = AtomicU32::new(0);
+
+thread_local! {
+    /// Held across `fork`, so that the child inherits no lock from a thread that it lacks.
+    static LOCKS: RefCell<Option<(ForkGuard, RwLockWriteGuard<'static, Table>)>> =
+        const { RefCell::new(None) };
+}
+
+/// Runs when the library is loaded: the C library's functions take our locks from then on.
+#[used]
+#[unsafe(link_section = ".init_array")]
+static CONSTRUCTOR: extern "C" fn() = install_handlers;
+
+extern "C" fn install_handlers() {
+    static INSTALLED: Once = Once::new();
+    INSTALLED.call_once(|| {
+        OWNER.store(process::id(), Ordering::Relaxed);
+        // Allocators register their handlers on first use. Ours allocate, so they must come later.
+        drop(std::hint::black_box(Box::new(0)));
+        // SAFETY: the handlers live as long as the process.
+        unsafe { libc::pthread_atfork(Some(prepare), Some(in_parent), Some(in_child)) };
+    });
+}
+
+/// `false` in a child of `vfork`, which shares its parent's memory but not its descriptors.
+pub(crate) fn owns_state() -> bool {
+    install_handlers();
+    // A seccomp filter may forbid `getpid`.
+    is_confined() || OWNER.load(Ordering::Relaxed) == process::id()
+}
+
+extern "C" fn prepare() {
+    // The variable is gone if the thread is exiting.
+    let _ = LOCKS.try_with(|locks| locks.replace(Some((ForkGuard::new(), objects::table_mut()))));
+}
+
+extern "C" fn in_parent() {
+    let _ = LOCKS.try_with(RefCell::take);
+}
+
+extern "C" fn in_child() {
+    OWNER.store(process::id(), Ordering::Relaxed);
+    if let Ok(Some((memory, mut table))) = LOCKS.try_with(RefCell::take) {
+        // Dropping a VM would signal the parent's threads and helper processes.
+        mem::forget(mem::take(&mut *table));
+        memory.forget_parent();
+    }
+}

@@ -1,0 +1,152 @@
+//! The descriptors of `/dev/kvm`, of VMs and of vCPUs.
+//!
+//! Each is a memfd, so the kernel serves `mmap` of `kvm_run`. A table maps descriptor numbers to
+//! objects, and an object lives until its last number is closed. The file's length tells its kind
+//! in a process that inherited or received the descriptor.
+
+use std::ffi::c_int;
+use std::ops::RangeInclusive;
+use std::os::fd::{AsRawFd, FromRawFd, IntoRawFd, OwnedFd};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+
+use crate::requests::fork;
+use crate::requests::vcpu::Processor;
+use crate::vm::Machine;
+use crate::{Answer, errno};
+
+/// The object behind a descriptor.
+#[derive(Clone, Debug)]
+pub(crate) enum Object {
+    System,
+    Machine(Arc<Machine>),
+    Processor(Arc<Processor>),
+    /// A VM or vCPU of another address space, which KVM refuses to serve.
+    Foreign,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Entry {
+    object: Object,
+    inode: libc::ino_t,
+}
+
+/// Indexed by descriptor number.
+pub(crate) type Table = Vec<Option<Entry>>;
+
+/// The standard library's lock, as a child may unlock it after `fork`.
+static TABLE: RwLock<Table> = RwLock::new(Vec::new());
+
+/// Arbitrary lengths that mark our files: `/dev/kvm`, and all others, with room for `kvm_run`.
+const SYSTEM_LENGTH: libc::off_t = 0x1ae;
+const OBJECT_LENGTH: libc::off_t = 0x31ae;
+
+fn table() -> RwLockReadGuard<'static, Table> {
+    TABLE.read().unwrap_or_else(PoisonError::into_inner)
+}
+
+pub(crate) fn table_mut() -> RwLockWriteGuard<'static, Table> {
+    TABLE.write().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn entry(fd: c_int) -> Option<Entry> {
+    table().get(usize::try_from(fd).ok()?)?.clone()
+}
+
+fn memfd(length: libc::off_t, flags: u32) -> Result<OwnedFd, c_int> {
+    // SAFETY: the name is a C string.
+    let fd = unsafe { libc::memfd_create(c"soft-kvm".as_ptr(), flags) };
+    if fd < 0 {
+        return Err(errno());
+    }
+    // SAFETY: the descriptor is new.
+    let file = unsafe { OwnedFd::from_raw_fd(fd) };
+    // SAFETY: the file is ours.
+    if unsafe { libc::ftruncate(fd, length) } < 0 {
+        return Err(errno());
+    }
+    Ok(file)
+}
+
+/// Opens `/dev/kvm`.
+pub(crate) fn open_system(closes_on_exec: bool) -> Answer {
+    let flags = if closes_on_exec { libc::MFD_CLOEXEC } else { 0 };
+    register(memfd(SYSTEM_LENGTH, flags)?, Object::System)
+}
+
+/// A file for a VM or a vCPU.
+pub(crate) fn create_file() -> Result<OwnedFd, c_int> {
+    memfd(OBJECT_LENGTH, libc::MFD_CLOEXEC)
+}
+
+/// Hands `file` to the VMM as the descriptor of `object`.
+pub(crate) fn register(file: OwnedFd, object: Object) -> Answer {
+    let inode = status(file.as_raw_fd()).ok_or_else(errno)?.st_ino;
+    set(file.as_raw_fd(), Some(Entry { object, inode }));
+    Ok(file.into_raw_fd())
+}
+
+fn set(fd: c_int, entry: Option<Entry>) {
+    let Some(index) = usize::try_from(fd).ok().filter(|_| fork::owns_state()) else {
+        return;
+    };
+    let mut table = table_mut();
+    if table.len() <= index {
+        table.resize(index + 1, None);
+    }
+    let old = std::mem::replace(&mut table[index], entry);
+    // Dropping a VM closes descriptors, which takes the lock again.
+    drop(table);
+    drop(old);
+}
+
+/// The object behind `fd`; `None` for other files.
+pub(crate) fn get(fd: c_int) -> Option<Object> {
+    Some(entry(fd).or_else(|| recognize(fd))?.object)
+}
+
+/// For a descriptor that was inherited, received over a socket, or duplicated by a raw system call.
+#[cold]
+fn recognize(fd: c_int) -> Option<Entry> {
+    let status = status(fd).filter(|status| status.st_nlink == 0)?;
+    let inode = status.st_ino;
+    let object = match status.st_size {
+        SYSTEM_LENGTH => Object::System,
+        OBJECT_LENGTH => {
+            let table = table();
+            let original = table.iter().flatten().find(|entry| entry.inode == inode);
+            original.map_or(Object::Foreign, |entry| entry.object.clone())
+        }
+        _ => return None,
+    };
+    let entry = Some(Entry { object, inode });
+    set(fd, entry.clone());
+    entry
+}
+
+/// Must follow each successful duplication of `from`.
+pub(crate) fn duplicated(from: c_int, to: c_int) {
+    let original = entry(from);
+    if original.is_some() || entry(to).is_some() {
+        set(to, original);
+    }
+}
+
+/// Must accompany the closing of descriptors.
+pub(crate) fn remove(fds: RangeInclusive<u32>) {
+    let end = table().len();
+    for fd in fds
+        .take_while(|&fd| (fd as usize) < end)
+        .map(u32::cast_signed)
+    {
+        if entry(fd).is_some() {
+            set(fd, None);
+        }
+    }
+}
+
+fn status(fd: c_int) -> Option<libc::stat> {
+    // SAFETY: plain data.
+    let mut status: libc::stat = unsafe { std::mem::zeroed() };
+    // SAFETY: the call writes to `status`.
+    (unsafe { libc::fstat(fd, &raw mut status) } == 0).then_some(status)
+}

@@ -1,0 +1,80 @@
+//! This library's own reference to an eventfd, so that the VMM may close its descriptor.
+
+use std::ffi::c_int;
+use std::fs::{self, File};
+use std::io::{Read, Write};
+use std::os::fd::{AsRawFd, FromRawFd};
+
+use parking_lot::Mutex;
+
+use crate::sys::seccomp::is_confined;
+use crate::{errno, require};
+
+#[derive(Debug)]
+pub(crate) struct EventFd(File);
+
+impl EventFd {
+    pub(crate) fn new() -> Result<Self, c_int> {
+        // SAFETY: the call has no conditions.
+        Self::own(unsafe { libc::eventfd(0, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK) })
+    }
+
+    /// Takes a reference to an eventfd of the VMM.
+    pub(crate) fn duplicate(fd: c_int) -> Result<Self, c_int> {
+        // SAFETY: the call fails for a number that is not open.
+        let own = Self::own(unsafe { libc::fcntl(fd, libc::F_DUPFD_CLOEXEC, 3) })?;
+        if !is_confined()
+            && let Ok(name) = fs::read_link(format!("/proc/self/fd/{fd}"))
+        {
+            require(name.as_os_str() == "anon_inode:[eventfd]")?;
+        }
+        Ok(own)
+    }
+
+    fn own(new: c_int) -> Result<Self, c_int> {
+        if new < 0 {
+            return Err(errno());
+        }
+        // SAFETY: both callers have just created the descriptor.
+        Ok(Self(unsafe { File::from_raw_fd(new) }))
+    }
+
+    pub(crate) fn signal(&self) {
+        // It fails only if the counter is full, and so still signalled.
+        let _ = (&self.0).write(&1_u64.to_ne_bytes());
+    }
+
+    /// Resets the counter; returns whether it was signalled.
+    pub(crate) fn take(&self) -> bool {
+        (&self.0).read(&mut [0; 8]).is_ok()
+    }
+
+    pub(crate) fn pollfd(&self) -> libc::pollfd {
+        libc::pollfd {
+            fd: self.0.as_raw_fd(),
+            events: libc::POLLIN,
+            revents: 0,
+        }
+    }
+
+    /// Whether both refer to one eventfd.
+    ///
+    /// All eventfds share an inode, and sandboxes forbid `kcmp`. But duplicates share their status
+    /// flags, of which `O_APPEND` has no effect on an eventfd.
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        static PROBING: Mutex<()> = Mutex::new(());
+        let control = |event: &Self, command, flags: c_int| {
+            // SAFETY: the descriptor is open, and both commands take an integer.
+            unsafe { libc::fcntl(event.0.as_raw_fd(), command, flags) }
+        };
+        let _probing = PROBING.lock();
+        let flags = control(self, libc::F_GETFL, 0);
+        if control(other, libc::F_GETFL, 0) != flags {
+            return false;
+        }
+        control(self, libc::F_SETFL, flags ^ libc::O_APPEND);
+        let has_followed = control(other, libc::F_GETFL, 0) != flags;
+        control(self, libc::F_SETFL, flags);
+        has_followed
+    }
+}

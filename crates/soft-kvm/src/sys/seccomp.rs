@@ -1,0 +1,17 @@
+//! Tracks whether the VMM uses seccomp, whose filter may forbid our system calls.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// A thread of the VMM is about to limit its system calls.
+static IS_CONFINED: AtomicBool = AtomicBool::new(false);
+
+/// Notes that a thread limits its system calls from now on. Native programs need many that a VMM's
+/// filter would answer with the end of the VMM.
+pub(crate) fn note_filter() {
+    IS_CONFINED.store(true, Ordering::Relaxed);
+}
+
+/// Whether some thread of the VMM has limited its system calls.
+pub(crate) fn is_confined() -> bool {
+    IS_CONFINED.load(Ordering::Relaxed)
+}

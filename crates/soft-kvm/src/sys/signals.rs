@@ -1,0 +1,204 @@
+//! Signals that reach a thread in `KVM_RUN`: the kernel's call would end, so ours must as well.
+//!
+//! Handlers are installed through [`sigaction`], which puts [`note`] before them. Faults are left
+//! out: they are the processor's own, or the end of the program.
+
+use std::cell::Cell;
+use std::ffi::{c_int, c_void};
+use std::mem::{MaybeUninit, transmute};
+use std::ptr;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use x86_dbt::Kicker;
+
+use crate::sys::futex::Bed;
+
+unsafe extern "C" {
+    /// The C library's own `sigaction`, under its other name.
+    fn __sigaction(signal: c_int, new: *const libc::sigaction, old: *mut libc::sigaction) -> c_int;
+}
+
+const FAULTS: [c_int; 5] = [
+    libc::SIGSEGV,
+    libc::SIGBUS,
+    libc::SIGFPE,
+    libc::SIGILL,
+    libc::SIGTRAP,
+];
+const SIGNALS: usize = 65;
+/// The program's handlers, by the signals' numbers.
+static HANDLERS: [AtomicUsize; SIGNALS] = [const { AtomicUsize::new(0) }; SIGNALS];
+
+thread_local! {
+    /// How many signals this thread has handled.
+    static COUNT: Cell<u32> = const { Cell::new(0) };
+    /// Where it may be about to sleep, and what ends its processor's runs.
+    static BED: Cell<Option<Bed>> = const { Cell::new(None) };
+    static KICKER: Cell<*const Kicker> = const { Cell::new(ptr::null()) };
+}
+
+/// How many signals this thread has handled until now.
+pub(crate) fn count() -> u32 {
+    COUNT.get()
+}
+
+/// Has signals wake this thread where it sleeps, and end its processor's runs, during `act`.
+pub(crate) fn disturbing<T>(bed: Bed, kicker: &Kicker, act: impl FnOnce() -> T) -> T {
+    BED.set(Some(bed));
+    KICKER.set(kicker);
+    let result = act();
+    KICKER.set(ptr::null());
+    BED.set(None);
+    result
+}
+
+type Plain = extern "C" fn(c_int);
+type Detailed = extern "C" fn(c_int, *mut libc::siginfo_t, *mut c_void);
+
+fn handler(signal: c_int) -> usize {
+    let at = usize::try_from(signal).unwrap_or(0);
+    HANDLERS
+        .get(at)
+        .map_or(0, |handler| handler.load(Ordering::Relaxed))
+}
+
+fn note() {
+    COUNT.set(COUNT.get().wrapping_add(1));
+    if let Some(bed) = BED.get() {
+        bed.disturb();
+    }
+    // SAFETY: `disturbing` sets it to null before its caller can drop the value.
+    if let Some(kicker) = unsafe { KICKER.get().as_ref() } {
+        kicker.kick();
+    }
+}
+
+extern "C" fn plain(signal: c_int) {
+    note();
+    // SAFETY: `sigaction` was given a handler of this type with this signal.
+    let handler: Plain = unsafe { transmute(handler(signal)) };
+    handler(signal);
+}
+
+extern "C" fn detailed(signal: c_int, details: *mut libc::siginfo_t, context: *mut c_void) {
+    note();
+    // SAFETY: as above.
+    let handler: Detailed = unsafe { transmute(handler(signal)) };
+    handler(signal, details, context);
+}
+
+/// # Safety
+///
+/// As for the C library's.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn sigaction(
+    signal: c_int,
+    new: *const libc::sigaction,
+    old: *mut libc::sigaction,
+) -> c_int {
+    let place = usize::try_from(signal).ok().and_then(|at| HANDLERS.get(at));
+    let Some(place) = place.filter(|_| !FAULTS.contains(&signal)) else {
+        // SAFETY: the caller's promise.
+        return unsafe { __sigaction(signal, new, old) };
+    };
+    let before = place.load(Ordering::Relaxed);
+    let mut ours = MaybeUninit::<libc::sigaction>::uninit();
+    let mut installed: *const libc::sigaction = ptr::null();
+    if !new.is_null() {
+        // SAFETY: the caller's promise.
+        let mut action = unsafe { new.read() };
+        if !matches!(action.sa_sigaction, libc::SIG_DFL | libc::SIG_IGN) {
+            place.store(action.sa_sigaction, Ordering::Relaxed);
+            action.sa_sigaction = match action.sa_flags & libc::SA_SIGINFO {
+                0 => plain as *const () as usize,
+                _ => detailed as *const () as usize,
+            };
+        }
+        installed = ours.write(action);
+    }
+    // SAFETY: the caller's promise; `installed` is null or the action above.
+    let result = unsafe { __sigaction(signal, installed, old) };
+    if result == 0 && !old.is_null() {
+        // SAFETY: the call has written it.
+        let old = unsafe { &mut *old };
+        let is_ours = [plain as *const () as usize, detailed as *const () as usize];
+        if is_ours.contains(&old.sa_sigaction) {
+            old.sa_sigaction = before;
+        }
+    }
+    result
+}
+
+/// Installs a handler as the older functions do, which do not call [`sigaction`] by that name.
+///
+/// # Safety
+///
+/// As for `signal`.
+unsafe fn install(signal: c_int, handler: libc::sighandler_t, flags: c_int) -> libc::sighandler_t {
+    // SAFETY: plain data.
+    let [mut new, mut old]: [libc::sigaction; 2] = unsafe { std::mem::zeroed() };
+    (new.sa_sigaction, new.sa_flags) = (handler, flags);
+    // SAFETY: the caller's promise.
+    match unsafe { sigaction(signal, &raw const new, &raw mut old) } {
+        0 => old.sa_sigaction,
+        _ => libc::SIG_ERR,
+    }
+}
+
+macro_rules! installers {
+    ($flags:expr => $($name:ident),+) => {$(
+        /// # Safety
+        ///
+        /// As for the C library's.
+        #[unsafe(no_mangle)]
+        unsafe extern "C" fn $name(number: c_int, new: libc::sighandler_t) -> libc::sighandler_t {
+            // SAFETY: the caller's promise.
+            unsafe { install(number, new, $flags) }
+        }
+    )+};
+}
+
+installers!(libc::SA_RESTART => signal, bsd_signal, ssignal);
+installers!(libc::SA_RESETHAND | libc::SA_NODEFER => sysv_signal, __sysv_signal);
+
+/// Blocks further signals in this thread until it is dropped. Signal `n` is bit `n - 1` of a mask.
+#[derive(Debug)]
+pub(crate) struct Blocked {
+    mask: u64,
+    previous: u64,
+}
+
+impl Blocked {
+    pub(crate) fn new(mask: u64) -> Self {
+        /// The C library needs signals 32 to 34 in all threads, for `setuid` and cancellation.
+        const RESERVED: u64 = 7 << 31;
+        let faults: u64 = FAULTS.iter().map(|signal| 1 << (signal - 1)).sum();
+        let reserved = RESERVED & ((1 << (libc::SIGRTMIN() - 1)) - 1);
+        let previous = change_mask(libc::SIG_BLOCK, mask & !(faults | reserved));
+        Self { mask, previous }
+    }
+
+    /// Whether a signal is pending that the thread had blocked and the mask does not. Under
+    /// `KVM_SET_SIGNAL_MASK` such a signal ends `KVM_RUN` and stays pending, so it is polled:
+    /// unblocking would deliver it.
+    pub(crate) fn has_unmasked_signal(&self) -> bool {
+        let mut pending = 0_u64;
+        // SAFETY: the kernel writes eight bytes.
+        unsafe { libc::syscall(libc::SYS_rt_sigpending, &raw mut pending, size_of::<u64>()) };
+        pending & !self.mask != 0
+    }
+}
+
+impl Drop for Blocked {
+    fn drop(&mut self) {
+        change_mask(libc::SIG_SETMASK, self.previous);
+    }
+}
+
+fn change_mask(how: c_int, mask: u64) -> u64 {
+    let mut previous = 0_u64;
+    let (new, old) = (&raw const mask, &raw mut previous);
+    // SAFETY: the kernel reads and writes eight bytes.
+    unsafe { libc::syscall(libc::SYS_rt_sigprocmask, how, new, old, size_of::<u64>()) };
+    previous
+}

@@ -1,0 +1,128 @@
+//! The C library's functions that reach KVM. A program that has this library finds ours first,
+//! preloaded or linked.
+//!
+//! All but what is for `/dev/kvm` goes to the kernel as it came.
+
+mod descriptors;
+mod host_kvm;
+mod memory;
+mod presence;
+
+use std::ffi::{CStr, c_char, c_int, c_long, c_ulong, c_void};
+
+use kvm_bindings::KVMIO;
+
+use crate::requests::argument::Argument;
+use crate::requests::objects;
+use crate::sys::seccomp;
+use crate::vm::host_memory;
+
+/// Defines functions of the C library as one call each.
+macro_rules! replace {
+    ($([$($name:ident),+] $parameters:tt => $call:expr;)*) => {$($(
+        /// # Safety
+        ///
+        /// As for the C library's.
+        #[unsafe(no_mangle)]
+        unsafe extern "C-unwind" fn $name $parameters -> c_int {
+            // SAFETY: the caller's promise.
+            unsafe { $call }
+        }
+    )+)*};
+}
+use replace;
+
+fn set_errno(errno: c_int) -> c_int {
+    // SAFETY: it has no condition.
+    let place = unsafe { libc::__errno_location() };
+    // SAFETY: it is the thread's own.
+    unsafe { place.write(errno) };
+    -1
+}
+
+fn answer(answer: c_long) -> c_int {
+    answer as c_int
+}
+
+/// Whether `path` names KVM's device, and this library answers for it.
+///
+/// # Safety
+///
+/// `path` is a C string, or null.
+unsafe fn is_our_kvm(path: *const c_char) -> bool {
+    // SAFETY: the caller's promise.
+    !path.is_null() && unsafe { CStr::from_ptr(path) } == c"/dev/kvm" && !host_kvm::has_kvm()
+}
+
+/// # Safety
+///
+/// As for `openat`.
+unsafe fn open_at(folder: c_int, path: *const c_char, flags: c_int, mode: c_int) -> c_int {
+    // SAFETY: the caller's promise: a C string, unless the call fails for it.
+    if unsafe { is_our_kvm(path) } {
+        return objects::open_system(flags & libc::O_CLOEXEC != 0).unwrap_or_else(set_errno);
+    }
+    // SAFETY: the caller's promise.
+    answer(unsafe { libc::syscall(libc::SYS_openat, folder, path, flags, mode) })
+}
+
+// With `_FORTIFY_SOURCE`, calls without a mode become the names that end in `_2`.
+replace! {
+    [open, open64, __open_2, __open64_2](path: *const c_char, flags: c_int, mode: c_int)
+        => open_at(libc::AT_FDCWD, path, flags, mode);
+    [openat, openat64, __openat_2, __openat64_2]
+        (folder: c_int, path: *const c_char, flags: c_int, mode: c_int)
+        => open_at(folder, path, flags, mode);
+}
+
+/// # Safety
+///
+/// As for the C library's.
+#[unsafe(no_mangle)]
+unsafe extern "C-unwind" fn ioctl(file: c_int, request: c_ulong, argument: *mut c_void) -> c_int {
+    const UFFDIO_REGISTER: u32 = 0xc020_aa00;
+    // The kernel ignores the upper half, into which callers often extend the sign.
+    let code = request as u32;
+    // SAFETY: the caller's promise: it is what this request asks for.
+    let typed = unsafe { Argument::new(argument) };
+    if code >> 8 & 0xff == KVMIO
+        && let Some(object) = objects::get(file)
+    {
+        return crate::requests::ioctl(&object, code, typed).unwrap_or_else(set_errno);
+    }
+    if code == UFFDIO_REGISTER
+        && let Ok([start, length]) = typed.read::<[u64; 2]>()
+        && (start | length).is_multiple_of(4096)
+        && let Err(errno) = host_memory::make_private(&(start..start.saturating_add(length)))
+    {
+        return set_errno(errno);
+    }
+    // SAFETY: the caller's promise.
+    answer(unsafe { libc::syscall(libc::SYS_ioctl, file, request, argument) })
+}
+
+/// Notes that the program filters system calls: it must first give up new privileges.
+///
+/// # Safety
+///
+/// As for the C library's, which takes up to four more words.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn prctl(
+    option: c_int,
+    second: c_ulong,
+    third: c_ulong,
+    fourth: c_ulong,
+    fifth: c_ulong,
+) -> c_int {
+    if matches!(option, libc::PR_SET_NO_NEW_PRIVS | libc::PR_SET_SECCOMP)
+        && crate::requests::fork::owns_state()
+    {
+        seccomp::note_filter();
+        // Keeping memory in a file takes system calls that the filter may forbid.
+        if let Err(errno) = host_memory::make_private(&(0..u64::MAX)) {
+            return set_errno(errno);
+        }
+    }
+    // SAFETY: the caller's promise.
+    answer(unsafe { libc::syscall(libc::SYS_prctl, option, second, third, fourth, fifth) })
+}

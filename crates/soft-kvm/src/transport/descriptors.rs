@@ -1,0 +1,58 @@
+//! The C library's functions that duplicate and close descriptors.
+
+use std::ffi::{c_int, c_long, c_uint, c_ulong};
+
+use super::{answer, replace};
+use crate::requests::objects;
+
+/// Notes the `result` of a system call that duplicates `fd`.
+fn duplicated(fd: c_int, result: c_long) -> c_int {
+    if result >= 0 {
+        objects::duplicated(fd, answer(result));
+    }
+    answer(result)
+}
+
+/// # Safety
+///
+/// As for `fcntl`.
+unsafe fn control(fd: c_int, command: c_int, argument: c_ulong) -> c_int {
+    // SAFETY: the caller's promise.
+    let result = unsafe { libc::syscall(libc::SYS_fcntl, fd, command, argument) };
+    match command {
+        libc::F_DUPFD | libc::F_DUPFD_CLOEXEC => duplicated(fd, result),
+        _ => answer(result),
+    }
+}
+
+/// # Safety
+///
+/// As for `close`.
+unsafe fn close_one(fd: c_int) -> c_int {
+    // First, as another thread may get the number as soon as it is free.
+    objects::remove(fd.cast_unsigned()..=fd.cast_unsigned());
+    // SAFETY: the caller's promise.
+    answer(unsafe { libc::syscall(libc::SYS_close, fd) })
+}
+
+/// # Safety
+///
+/// As for `close_range`.
+unsafe fn close_many(first: c_uint, last: c_uint, flags: c_uint) -> c_int {
+    if flags & !libc::CLOSE_RANGE_UNSHARE == 0 {
+        objects::remove(first..=last);
+    }
+    // SAFETY: the caller's promise.
+    answer(unsafe { libc::syscall(libc::SYS_close_range, first, last, flags) })
+}
+
+replace! {
+    [dup](fd: c_int) => duplicated(fd, libc::syscall(libc::SYS_dup, fd));
+    [dup2](fd: c_int, to: c_int) => duplicated(fd, libc::syscall(libc::SYS_dup2, fd, to));
+    [dup3](fd: c_int, to: c_int, flags: c_int)
+        => duplicated(fd, libc::syscall(libc::SYS_dup3, fd, to, flags));
+    [fcntl, fcntl64](fd: c_int, command: c_int, argument: c_ulong)
+        => control(fd, command, argument);
+    [close](fd: c_int) => close_one(fd);
+    [close_range](first: c_uint, last: c_uint, flags: c_uint) => close_many(first, last, flags);
+}

@@ -1,0 +1,239 @@
+//! The C library's functions that change mappings. Calls for guest memory go through
+//! [`host_memory`], all others straight to the kernel.
+
+use std::ffi::{c_int, c_long, c_void};
+use std::ops::Range;
+use std::ptr;
+
+use super::{replace, set_errno};
+use crate::errno;
+use crate::vm::host_memory::{self, change, forget_anonymous, is_moved, is_watched};
+
+const PAGE: u64 = 4096;
+const MADV_GUARD_INSTALL: c_int = 102;
+
+/// The pages that a call affects; none if the kernel refuses the address.
+fn pages(start: u64, length: usize) -> Range<u64> {
+    let end = start
+        .checked_add(length as u64)
+        .and_then(|end| end.checked_next_multiple_of(PAGE));
+    start..end.filter(|_| start.is_multiple_of(PAGE)).unwrap_or(start)
+}
+
+fn checked(result: c_long) -> Result<u64, c_int> {
+    if result == -1 {
+        Err(errno())
+    } else {
+        Ok(result.cast_unsigned())
+    }
+}
+
+fn to_status(result: Result<u64, c_int>) -> c_int {
+    result.map_or_else(set_errno, |_| 0)
+}
+
+fn to_pointer(result: Result<u64, c_int>) -> *mut c_void {
+    let address = result.map_err(set_errno);
+    address.map_or(libc::MAP_FAILED, |address| {
+        ptr::with_exposed_provenance_mut(address as usize)
+    })
+}
+
+/// Makes a system call that replaces the mapping in `range` by one with `protection`.
+fn replacing(
+    range: &Range<u64>,
+    protection: c_int,
+    call: impl FnOnce() -> c_long,
+) -> Result<u64, c_int> {
+    forget_anonymous(range);
+    if !is_watched(range) {
+        return checked(call());
+    }
+    change(&[range], |memory| {
+        checked(call()).inspect(|_| memory.replaced(range, protection))
+    })
+}
+
+/// # Safety
+///
+/// As for the C library's.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn mmap(
+    start: *mut c_void,
+    length: usize,
+    protection: c_int,
+    flags: c_int,
+    fd: c_int,
+    offset: libc::off_t,
+) -> *mut c_void {
+    let [wide_protection, wide_flags, fd] = [protection, flags, fd].map(c_long::from);
+    // SAFETY: the caller's promise.
+    let call = || unsafe {
+        libc::syscall(
+            libc::SYS_mmap,
+            start,
+            length,
+            wide_protection,
+            wide_flags,
+            fd,
+            offset,
+        )
+    };
+    let result = if flags & libc::MAP_FIXED != 0 {
+        replacing(&pages(start as u64, length), protection, call)
+    } else {
+        // The kernel may fill a hole in a slot.
+        checked(call())
+            .and_then(|at| replacing(&pages(at, length), protection, || at.cast_signed()))
+    };
+    if let Ok(start) = result
+        && flags & (libc::MAP_TYPE | libc::MAP_ANONYMOUS) == libc::MAP_PRIVATE | libc::MAP_ANONYMOUS
+    {
+        host_memory::note_anonymous(&pages(start, length));
+    }
+    to_pointer(result)
+}
+
+/// # Safety
+///
+/// As for the C library's.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn mmap64(
+    start: *mut c_void,
+    length: usize,
+    protection: c_int,
+    flags: c_int,
+    fd: c_int,
+    offset: libc::off_t,
+) -> *mut c_void {
+    // SAFETY: the caller's promise.
+    unsafe { mmap(start, length, protection, flags, fd, offset) }
+}
+
+/// # Safety
+///
+/// As for the C library's, whose last argument is optional.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn mremap(
+    start: *mut c_void,
+    length: usize,
+    new_length: usize,
+    flags: c_int,
+    to: *mut c_void,
+) -> *mut c_void {
+    let is_fixed = flags & libc::MREMAP_FIXED != 0;
+    let keeps_old = flags & libc::MREMAP_DONTUNMAP != 0;
+    let to = if is_fixed || keeps_old { to as u64 } else { 0 };
+    // SAFETY: the caller's promise.
+    let call = || unsafe {
+        libc::syscall(
+            libc::SYS_mremap,
+            start,
+            length,
+            new_length,
+            c_long::from(flags),
+            to,
+        )
+    };
+    let old = pages(start as u64, length);
+    let target = pages(if is_fixed { to } else { old.start }, new_length);
+    forget_anonymous(&old);
+    if !is_watched(&old) && !is_watched(&target) {
+        return to_pointer(checked(call()));
+    }
+    to_pointer(change(&[&old, &target], |memory| {
+        memory.make_private(&old)?;
+        let new = pages(checked(call())?, new_length);
+        if !keeps_old {
+            memory.replaced(&old, libc::PROT_NONE);
+        }
+        memory.replaced(&new, libc::PROT_WRITE);
+        memory.inspect(&new);
+        Ok(new.start)
+    }))
+}
+
+/// # Safety
+///
+/// As for `munmap`.
+unsafe fn unmap(start: *mut c_void, length: usize) -> Result<u64, c_int> {
+    // SAFETY: the caller's promise.
+    let call = || unsafe { libc::syscall(libc::SYS_munmap, start, length) };
+    replacing(&pages(start as u64, length), libc::PROT_NONE, call)
+}
+
+/// # Safety
+///
+/// As for `pkey_mprotect`, which is `mprotect` for key -1.
+unsafe fn protect(
+    start: *mut c_void,
+    length: usize,
+    protection: c_int,
+    key: c_int,
+) -> Result<u64, c_int> {
+    let number = if key == -1 {
+        libc::SYS_mprotect
+    } else {
+        libc::SYS_pkey_mprotect
+    };
+    // SAFETY: the caller's promise.
+    let call = || unsafe { libc::syscall(number, start, length, c_long::from(protection), key) };
+    let range = pages(start as u64, length);
+    if !is_watched(&range) {
+        return checked(call());
+    }
+    change(&[&range], |memory| {
+        if (protection, key) != (libc::PROT_READ | libc::PROT_WRITE, -1) {
+            memory.make_private(&range)?;
+        }
+        let result = checked(call());
+        match result {
+            Ok(_) => memory.set_protection(&range, protection),
+            // The call may have changed a part of the range.
+            Err(_) => memory.inspect(&range),
+        }
+        result
+    })
+}
+
+/// # Safety
+///
+/// As for `madvise`.
+unsafe fn advise(start: *mut c_void, length: usize, advice: c_int) -> Result<u64, c_int> {
+    // SAFETY: the caller's promise.
+    let call =
+        |advice: c_int| checked(unsafe { libc::syscall(libc::SYS_madvise, start, length, advice) });
+    let range = pages(start as u64, length);
+    match advice {
+        libc::MADV_DONTNEED | libc::MADV_DONTNEED_LOCKED | libc::MADV_FREE if is_moved(&range) => {
+            // Files lack `MADV_FREE`, which may discard at once.
+            let result = call(if advice == libc::MADV_FREE {
+                libc::MADV_DONTNEED
+            } else {
+                advice
+            });
+            // ENOMEM means that only the mapped parts were discarded.
+            if matches!(result, Ok(_) | Err(libc::ENOMEM)) {
+                host_memory::discard(&range)?;
+            }
+            result
+        }
+        // As for private memory.
+        libc::MADV_REMOVE if is_moved(&range) => Err(libc::EINVAL),
+        libc::MADV_WIPEONFORK | MADV_GUARD_INSTALL => {
+            host_memory::make_private(&range)?;
+            call(advice)
+        }
+        _ => call(advice),
+    }
+}
+
+replace! {
+    [munmap](start: *mut c_void, length: usize) => to_status(unmap(start, length));
+    [mprotect](start: *mut c_void, length: usize, protection: c_int)
+        => to_status(protect(start, length, protection, -1));
+    [pkey_mprotect](start: *mut c_void, length: usize, protection: c_int, key: c_int)
+        => to_status(protect(start, length, protection, key));
+    [madvise](start: *mut c_void, length: usize, advice: c_int)
+        => to_status(advise(start, length, advice));
+}

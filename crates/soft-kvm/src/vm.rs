@@ -1,0 +1,164 @@
+//! A virtual machine: its memory, its chips, and its processors, each of which the VMM runs on a
+//! thread of its own.
+//!
+//! Locks are taken in this order: host memory's, the vCPUs' by rising id, the machine's, that of
+//! the irqfds, and that of the chips.
+
+pub(crate) mod coalesced_mmio;
+pub(crate) mod context;
+pub(crate) mod cpuid;
+pub(crate) mod debug;
+pub(crate) mod delay_loop;
+pub(crate) mod host_memory;
+pub(crate) mod hypercalls;
+pub(crate) mod mce;
+pub(crate) mod msr_exits;
+pub(crate) mod msrs;
+pub(crate) mod native;
+pub(crate) mod paravirt;
+pub(crate) mod platform;
+pub(crate) mod run_page;
+pub(crate) mod slots;
+pub(crate) mod tsc;
+pub(crate) mod vcpu;
+pub(crate) mod vcpu_handle;
+
+use std::collections::BTreeMap;
+use std::ffi::c_int;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use kvm_bindings::*;
+use parking_lot::{Mutex, MutexGuard};
+
+use crate::devices::ioeventfd::IoEvents;
+use crate::devices::irqchip::Chips;
+use crate::devices::irqfd::Irqfds;
+use crate::sys::allocator;
+use crate::sys::clock::{now, wall};
+use crate::vm::coalesced_mmio::Zones;
+use crate::vm::msr_exits::MsrRules;
+use crate::vm::slots::Slots;
+use crate::vm::tsc::CommonCounter;
+use crate::vm::vcpu::Guest;
+use crate::vm::vcpu_handle::Seat;
+use crate::{Answer, PROCESSORS_MAX};
+
+/// What is known of the machine's clock.
+pub(crate) const CLOCK_FLAGS: u32 = KVM_CLOCK_TSC_STABLE | KVM_CLOCK_REALTIME | KVM_CLOCK_HOST_TSC;
+
+pub(crate) const X2APIC_API_FLAGS: u32 =
+    KVM_X2APIC_API_USE_32BIT_IDS | KVM_X2APIC_API_DISABLE_BROADCAST_QUIRK;
+
+#[derive(Debug, Default)]
+pub(crate) struct Machine {
+    state: Mutex<State>,
+    pub(crate) chips: OnceLock<Arc<Mutex<Chips>>>,
+    pub(crate) irqfds: OnceLock<Irqfds>,
+    /// Changes with the machine's memory and rules: processors look before each run.
+    version: Arc<AtomicU64>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct State {
+    pub(crate) slots: Slots,
+    /// All processors that there ever were. They end with the machine, as KVM's do: freeing one
+    /// takes long, while the VMM waits for the threads of all.
+    pub(crate) seats: BTreeMap<u32, Arc<Seat>>,
+    version: Arc<AtomicU64>,
+    /// Numbers of processors stay below, if the VMM has said so.
+    pub(crate) ids_limit: Option<u32>,
+    pub(crate) events: IoEvents,
+    pub(crate) zones: Zones,
+    /// What the guest's counters are ahead of the machine's time.
+    pub(crate) counter: Option<CommonCounter>,
+    /// What kvmclock is ahead of it.
+    pub(crate) clock: u64,
+    /// The flags of `KVM_CAP_X2APIC_API`, which may be enabled before the chips exist.
+    pub(crate) x2apic_api: u32,
+    pub(crate) msr_rules: Arc<MsrRules>,
+}
+
+impl State {
+    pub(crate) fn version(&self) -> u64 {
+        self.version.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn seats(&self) -> Vec<Arc<Seat>> {
+        self.seats.values().cloned().collect()
+    }
+
+    /// Refuses processors from this number on. That can be said once, before there are any.
+    pub(crate) fn limit_ids(&mut self, limit: u64) -> Answer {
+        let limit = u32::try_from(limit)
+            .ok()
+            .filter(|limit| *limit <= PROCESSORS_MAX);
+        if self.ids_limit.is_some() || !self.seats.is_empty() || limit.is_none() {
+            return Err(libc::EINVAL);
+        }
+        self.ids_limit = limit;
+        Ok(0)
+    }
+
+    pub(crate) fn clock_data(&self) -> kvm_clock_data {
+        let now = now();
+        kvm_clock_data {
+            clock: now.wrapping_add(self.clock),
+            flags: CLOCK_FLAGS,
+            realtime: wall(),
+            host_tsc: now,
+            ..kvm_clock_data::default()
+        }
+    }
+}
+
+impl Machine {
+    pub(crate) fn new() -> Arc<Self> {
+        allocator::prepare();
+        let machine = Self::default();
+        machine.lock().version = Arc::clone(&machine.version);
+        Arc::new(machine)
+    }
+
+    pub(crate) fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock()
+    }
+
+    pub(crate) fn version(&self) -> u64 {
+        self.version.load(Ordering::SeqCst)
+    }
+
+    /// The interrupt controllers, if they are here.
+    pub(crate) fn chips(&self) -> Result<MutexGuard<'_, Chips>, c_int> {
+        Ok(self.chips.get().ok_or(libc::ENXIO)?.lock())
+    }
+
+    /// The same for code that takes the lock by itself.
+    pub(crate) fn shared_chips(&self) -> Option<&Mutex<Chips>> {
+        self.chips.get().map(Arc::as_ref)
+    }
+
+    /// The chips, after all signalled irqfds have reached them.
+    pub(crate) fn flushed_chips(&self) -> Result<MutexGuard<'_, Chips>, c_int> {
+        self.irqfds.get().inspect(|irqfds| irqfds.flush());
+        self.chips()
+    }
+
+    /// Changes the machine while no vCPU is in a run. Each is [arranged](Guest::arrange) anew
+    /// before it touches memory again, so none uses an old mapping or marks an old dirty bitmap.
+    pub(crate) fn change<T>(
+        &self,
+        change: impl FnOnce(&mut State, &mut [MutexGuard<'_, Guest>]) -> T,
+    ) -> T {
+        loop {
+            let seats = self.lock().seats();
+            let mut guests: Vec<_> = seats.iter().map(|seat| seat.guest()).collect();
+            let mut state = self.lock();
+            // Another thread may have created a vCPU meanwhile.
+            if state.seats.len() == seats.len() {
+                self.version.fetch_add(1, Ordering::SeqCst);
+                return change(&mut state, &mut guests);
+            }
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! The processor that guests see: what there is, and what of it a VMM describes.
+
+use std::ffi::c_int;
+
+use kvm_bindings::{KVM_CPUID_FLAG_SIGNIFCANT_INDEX, kvm_cpuid_entry2};
+use x86_dbt::{Cpuid, CpuidEntry, Features, Vendor};
+
+use crate::require;
+use crate::sys::clock::HZ;
+
+/// Leaves of a hypervisor: its name, and what it offers.
+const HYPERVISOR: u32 = 0x4000_0000;
+/// kvmclock by both sets of MSRs, no delays after ports, asynchronous page faults, steal time,
+/// paravirtual EOI, and a clock that is the same on all vCPUs.
+const OFFERED: u32 = 0b111_1011 | 1 << 24;
+/// As KVM has them.
+const ENTRIES_MAX: usize = 256;
+
+/// In leaf 1's EDX.
+const MTRR: u32 = 1 << 12;
+/// In leaf 1's ECX.
+const XSAVE: u32 = 1 << 26;
+/// In leaf 7's EBX.
+const TSC_ADJUST: u32 = 1 << 1;
+const BMI: u32 = 1 << 3 | 1 << 8;
+
+/// Processor `id` before a VMM has described it: with all that there is.
+pub(crate) fn processor(id: u32) -> Cpuid {
+    let [a, b, c] = [*b"KVMK", *b"VMKV", *b"M\0\0\0"].map(u32::from_le_bytes);
+    let mut features = Features::DEFAULT;
+    features.leaf1_edx |= MTRR;
+    let cpuid = Cpuid::new(Vendor::Amd, features, HZ.into())
+        .with_apic_id(id as u8)
+        .with_tsc_adjust()
+        .with_hypervisor([[HYPERVISOR + 1, a, b, c], [OFFERED, 0, 0, 0]]);
+    with_avx2(cpuid)
+}
+
+/// The processor that a VMM describes. As with KVM, CPUID answers with the VMM's values, even
+/// where they offer a feature that is not [`supported`].
+pub(crate) fn described(entries: &[kvm_cpuid_entry2]) -> Result<Cpuid, c_int> {
+    if entries.len() > ENTRIES_MAX {
+        return Err(libc::E2BIG);
+    }
+    let subleaf = |entry: &kvm_cpuid_entry2| {
+        (entry.flags & KVM_CPUID_FLAG_SIGNIFCANT_INDEX != 0).then_some(entry.index)
+    };
+    let leaf = |function| {
+        let found = entries
+            .iter()
+            .find(|entry| entry.function == function && subleaf(entry).unwrap_or(0) == 0);
+        found.copied().unwrap_or_default()
+    };
+    if leaf(HYPERVISOR + 1).eax.to_le_bytes() == *b"Hv#1" {
+        // VMMs report only the error's number, and QEMU would abort at the first of its MSRs.
+        eprintln!("soft-kvm: Hyper-V's interface is not supported: remove the CPU's hv-* options");
+        return Err(libc::EINVAL);
+    }
+    let is_amd = matches!(&leaf(0).ebx.to_le_bytes(), b"Auth" | b"Hygo");
+    let features = Features {
+        leaf1_edx: leaf(1).edx,
+        leaf1_ecx: leaf(1).ecx,
+        leaf7_ebx: leaf(7).ebx,
+        leaf7_ecx: leaf(7).ecx,
+        ext_edx: leaf(0x8000_0001).edx,
+        ext_ecx: leaf(0x8000_0001).ecx,
+    };
+    let [physical_bits, linear_bits, ..] = leaf(0x8000_0008).eax.to_le_bytes();
+    require(matches!(linear_bits, 0 | 48 | 57))?;
+    let answers = entries.iter().map(|entry| CpuidEntry {
+        leaf: entry.function,
+        subleaf: subleaf(entry),
+        registers: [entry.eax, entry.ebx, entry.ecx, entry.edx],
+    });
+    let vendor = if is_amd { Vendor::Amd } else { Vendor::Intel };
+    let mut cpuid = Cpuid::new(vendor, features, HZ.into())
+        .with_entries(answers)
+        .with_physical_bits(if physical_bits == 0 {
+            36
+        } else {
+            physical_bits
+        })
+        .map_err(|_| libc::EINVAL)?;
+    if leaf(7).ebx & TSC_ADJUST != 0 {
+        cpuid = cpuid.with_tsc_adjust();
+    }
+    // The features of x86-64-v3 are implemented together.
+    let needs_v3 = leaf(1).ecx & XSAVE != 0 || leaf(7).ebx & BMI != 0;
+    Ok(if needs_v3 { with_avx2(cpuid) } else { cpuid })
+}
+
+/// The bits of `IA32_APIC_BASE` that must be 0.
+pub(crate) fn reserved_in_apic_base(cpuid: &Cpuid) -> u64 {
+    const X2APIC: u32 = 1 << 21;
+    let lacks_x2apic = cpuid.features().leaf1_ecx & X2APIC == 0;
+    u64::MAX << cpuid.processor().maxphyaddr | 0x2ff | u64::from(lacks_x2apic) << 10
+}
+
+/// The same processor with AVX2, and all that x86-64-v3 has beside it, if the host has that.
+fn with_avx2(cpuid: Cpuid) -> Cpuid {
+    cpuid.clone().with_x86_64_v3().unwrap_or(cpuid)
+}
+
+/// All that can be described: `KVM_GET_SUPPORTED_CPUID`.
+pub(crate) fn supported() -> Vec<kvm_cpuid_entry2> {
+    let processor = processor(0);
+    let indexes = |leaf: u32| match leaf {
+        4 | 0xb | 0xd => vec![Some(0), Some(1), Some(2)],
+        7 => vec![Some(0)],
+        _ => vec![None],
+    };
+    let leaves = (0..=0x15)
+        .chain(HYPERVISOR..=HYPERVISOR + 1)
+        .chain(0x8000_0000..=0x8000_0008);
+    let leaves = leaves.flat_map(|leaf| indexes(leaf).into_iter().map(move |index| (leaf, index)));
+    leaves
+        .map(|(function, index)| {
+            let subleaf = index.unwrap_or(0);
+            let [eax, ebx, ecx, edx] = processor.leaf(function, subleaf, 0);
+            kvm_cpuid_entry2 {
+                function,
+                index: subleaf,
+                flags: index.map_or(0, |_| KVM_CPUID_FLAG_SIGNIFCANT_INDEX),
+                eax,
+                ebx,
+                ecx,
+                edx,
+                ..kvm_cpuid_entry2::default()
+            }
+        })
+        .collect()
+}

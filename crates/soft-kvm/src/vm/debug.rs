@@ -1,0 +1,198 @@
+//! `KVM_SET_GUEST_DEBUG`: breakpoints and single steps of a VMM's debugger.
+
+use kvm_bindings::*;
+use x86_dbt::{Cpu, State, StopReason, Vector, WatchKind, WatchedAddress, Watchpoint};
+
+use crate::vm::context::Injected;
+use crate::vm::vcpu::Guest;
+use crate::{Answer, require};
+
+/// What the VMM's debugger wants to hear of.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Debug {
+    /// Each instruction.
+    pub(crate) steps: bool,
+    /// INT3.
+    has_software_breakpoints: bool,
+    /// DR0 to DR3 and DR7, as the VMM has set them.
+    registers: [u64; 4],
+    control: u64,
+    /// The guest's own DR7, while general detection is the debugger's.
+    own_control: Option<u64>,
+}
+
+/// Why the guest was left for the debugger: an exception, and what DR6 would have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct DebugExit {
+    pub(crate) exception: u32,
+    pub(crate) dr6: u64,
+    pub(crate) dr7: u64,
+    /// The linear address of the next instruction.
+    pub(crate) pc: u64,
+}
+
+/// `KVM_CAP_SET_GUEST_DEBUG2`.
+pub(crate) const DEBUG_FLAGS: u32 = KVM_GUESTDBG_ENABLE
+    | KVM_GUESTDBG_SINGLESTEP
+    | KVM_GUESTDBG_USE_SW_BP
+    | KVM_GUESTDBG_USE_HW_BP
+    | KVM_GUESTDBG_INJECT_DB
+    | KVM_GUESTDBG_INJECT_BP
+    | KVM_GUESTDBG_BLOCKIRQ;
+/// In `State::segments`.
+const CS: usize = 1;
+const DR6_FIXED: u64 = 0xffff_0ff0;
+const DR6_STEP: u64 = 1 << 14;
+const DR6_DETECTED: u64 = 1 << 13;
+const DR7_DETECT: u64 = 1 << 13;
+/// Where `State::debug` has DR7.
+const DR7: usize = 7;
+
+/// What a debug register watches, by its two bits in DR7.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Watched {
+    Instruction,
+    Write,
+    Access,
+}
+
+impl Debug {
+    /// The registers that are enabled: number, address, length and accesses. Intel SDM volume 3,
+    /// 18.2.4.
+    fn enabled(&self) -> impl Iterator<Item = (usize, u64, u64, Watched)> {
+        let all = self.registers.into_iter().enumerate();
+        let enabled = all.filter(|(n, _)| self.control >> (2 * n) & 3 != 0);
+        enabled.filter_map(|(n, address)| {
+            let field = self.control >> (16 + 4 * n);
+            let length = [1, 2, 8, 4][(field >> 2 & 3) as usize];
+            let watched = match field & 3 {
+                0 => Watched::Instruction,
+                1 => Watched::Write,
+                3 => Watched::Access,
+                // Ports, which no processor watches for KVM.
+                _ => return None,
+            };
+            Some((n, address & !(length - 1), length, watched))
+        })
+    }
+
+    fn exit(&self, cpu: &Cpu, exception: Vector, dr6: u64) -> DebugExit {
+        DebugExit {
+            exception: exception as u32,
+            dr6: DR6_FIXED | dr6,
+            dr7: self.control | 1 << 10,
+            pc: next_address(&cpu.state()),
+        }
+    }
+
+    /// Whether the next instruction has a breakpoint. As on hardware it is told each time that the
+    /// guest is entered there.
+    pub(crate) fn at_breakpoint(&self, cpu: &Cpu) -> Option<DebugExit> {
+        if self.control == 0 {
+            return None;
+        }
+        let mut enabled = self.enabled();
+        let here = |&(_, address, _, watched): &(_, u64, _, _)| {
+            watched == Watched::Instruction && address == next_address(&cpu.state())
+        };
+        let (number, ..) = enabled.find(here)?;
+        Some(self.exit(cpu, Vector::Debug, 1 << number))
+    }
+
+    /// Why the latest run has ended, if it was for the debugger.
+    pub(crate) fn take_exit(&self, cpu: &mut Cpu) -> Option<DebugExit> {
+        let reason = cpu.take_stop()?;
+        let (vector, dr6) = match reason {
+            StopReason::Exception {
+                vector: Vector::Debug,
+                ..
+            } => (Vector::Debug, DR6_DETECTED),
+            StopReason::Exception { vector, .. } => (vector, 0),
+            StopReason::Watch { linear, length, .. } => {
+                let touches = |&(_, address, size, watched): &(_, u64, u64, _)| {
+                    let overlaps = address < linear + length && linear < address + size;
+                    watched != Watched::Instruction && overlaps
+                };
+                let numbers = self.enabled().filter(touches).map(|(n, ..)| 1 << n);
+                (Vector::Debug, numbers.sum())
+            }
+            _ => return self.at_breakpoint(cpu),
+        };
+        Some(self.exit(cpu, vector, dr6))
+    }
+
+    /// Makes `cpu` stop where the debugger wants.
+    pub(crate) fn arm(&self, cpu: &mut Cpu) {
+        let breakpoints = u32::from(self.has_software_breakpoints) << Vector::Breakpoint as u32;
+        let detection = u32::from(self.control & DR7_DETECT != 0) << Vector::Debug as u32;
+        cpu.set_exception_stops(breakpoints | detection);
+        let (code, data): (Vec<_>, Vec<_>) = self
+            .enabled()
+            .partition(|(.., watched)| *watched == Watched::Instruction);
+        let code: Vec<_> = code.into_iter().map(|(_, address, ..)| address).collect();
+        cpu.set_stops(&code);
+        let data = data
+            .into_iter()
+            .map(|(_, address, length, watched)| Watchpoint {
+                start: WatchedAddress::Linear(address),
+                length,
+                kind: match watched {
+                    Watched::Write => WatchKind::Write,
+                    _ => WatchKind::ReadWrite,
+                },
+            });
+        cpu.set_watches(&data.collect::<Vec<_>>());
+    }
+
+    /// After a single step.
+    pub(crate) fn stepped(&self, cpu: &Cpu) -> DebugExit {
+        self.exit(cpu, Vector::Debug, DR6_STEP)
+    }
+}
+
+/// The linear address of the next instruction.
+pub(crate) fn next_address(state: &State) -> u64 {
+    state.segments[CS].base.wrapping_add(state.registers.rip)
+}
+
+/// Does what the VMM asks for, in place of what it has asked for before.
+pub(crate) fn set(guest: &mut Guest, wanted: &kvm_guest_debug) -> Answer {
+    let has = |flag: u32| wanted.control & KVM_GUESTDBG_ENABLE != 0 && wanted.control & flag != 0;
+    require(wanted.control & !DEBUG_FLAGS == 0)?;
+    let injects_debug = wanted.control & KVM_GUESTDBG_INJECT_DB != 0;
+    if injects_debug || wanted.control & KVM_GUESTDBG_INJECT_BP != 0 {
+        if guest.pending.exception.is_some() {
+            return Err(libc::EBUSY);
+        }
+        let vector = if injects_debug {
+            Vector::Debug
+        } else {
+            Vector::Breakpoint
+        };
+        guest.pending.exception = Some(Injected {
+            vector: vector as u8,
+            error: None,
+        });
+    }
+    let arch = &wanted.arch.debugreg;
+    let has_registers = has(KVM_GUESTDBG_USE_HW_BP);
+    let own_control = guest.debug.own_control.take();
+    guest.debug = Debug {
+        steps: has(KVM_GUESTDBG_SINGLESTEP),
+        has_software_breakpoints: has(KVM_GUESTDBG_USE_SW_BP),
+        registers: [arch[0], arch[1], arch[2], arch[3]],
+        control: if has_registers { arch[7] } else { 0 },
+        own_control: None,
+    };
+    guest.pending.blocks_interrupts = has(KVM_GUESTDBG_BLOCKIRQ);
+    let detects = guest.debug.control & DR7_DETECT != 0;
+    if detects || own_control.is_some() {
+        let own = own_control.unwrap_or_else(|| guest.cpu.state().debug[DR7]);
+        guest.change_state(|state| state.debug[DR7] = own | if detects { DR7_DETECT } else { 0 });
+        guest.debug.own_control = detects.then_some(own);
+    }
+    guest.debug.arm(&mut guest.cpu);
+    // The debugger may have written or removed an INT3.
+    guest.cpu.compare_all_code();
+    Ok(0)
+}

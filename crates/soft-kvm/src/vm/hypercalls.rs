@@ -1,0 +1,106 @@
+//! Hypercalls of the guest, as in Linux's `Documentation/virt/kvm/x86/hypercalls.rst`.
+
+use apic::{DeliveryMode, Destination, Message, Shorthand, Trigger};
+
+use crate::vm::platform::Around;
+
+const VAPIC_POLL_IRQ: u64 = 1;
+const KICK_CPU: u64 = 5;
+const CLOCK_PAIRING: u64 = 9;
+const SEND_IPI: u64 = 10;
+const SCHED_YIELD: u64 = 11;
+
+const NO_SUCH_CALL: i64 = -1000;
+const NOT_PERMITTED: i64 = -1;
+const NOT_SUPPORTED: i64 = -95;
+
+impl Around<'_> {
+    /// Does a hypercall: its number, and its arguments.
+    pub(crate) fn call(&mut self, call: [u64; 5], cpl: u8, is_long: bool) -> i64 {
+        let [number, first, second, third, fourth] = call;
+        match number {
+            _ if cpl != 0 => NOT_PERMITTED,
+            // The guest is left for each hypercall: that is all they are for.
+            VAPIC_POLL_IRQ | SCHED_YIELD => 0,
+            KICK_CPU => {
+                if let Some(mut chips) = self.chips() {
+                    chips.kick(second);
+                }
+                0
+            }
+            CLOCK_PAIRING if second != 0 => NOT_SUPPORTED,
+            CLOCK_PAIRING => {
+                self.own.emulated.paravirt.pairing = Some(first);
+                // The guest reads it at once.
+                self.own.leaves = true;
+                0
+            }
+            SEND_IPI => {
+                let width = if is_long { 64 } else { 32 };
+                let wanted = u128::from(first) | u128::from(second) << width;
+                self.send_to_many(wanted, third, fourth as u32)
+            }
+            _ => NO_SUCH_CALL,
+        }
+    }
+
+    /// Sends an interrupt to the processors from APIC id `first` on that have a bit in `wanted`;
+    /// how many take it.
+    fn send_to_many(&mut self, wanted: u128, first: u64, command: u32) -> i64 {
+        let Some(mut chips) = self.chips() else {
+            return NOT_SUPPORTED;
+        };
+        let [vector, mode, ..] = command.to_le_bytes();
+        let Some(delivery) = DeliveryMode::from_bits(mode & 7) else {
+            return 0;
+        };
+        let lapics = chips.lapics.iter_mut().zip(0_u64..);
+        let meant = lapics.filter(|(_, id)| {
+            let bit = id.checked_sub(first).filter(|bit| *bit < 128);
+            bit.is_some_and(|bit| wanted >> bit & 1 != 0)
+        });
+        let message = |id| Message {
+            vector,
+            delivery,
+            destination: Destination::Physical(id),
+            shorthand: Shorthand::None,
+            trigger: Trigger::Edge,
+        };
+        let taken = meant.filter_map(|(lapic, id)| lapic.accept(&message(id as u32)).then_some(1));
+        let taken = taken.sum();
+        chips.settle();
+        taken
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use parking_lot::Mutex;
+
+    use super::*;
+    use crate::devices::irqchip::{Access, Chips};
+    use crate::vm::context::Pending;
+
+    #[test]
+    fn one_call_interrupts_many_processors() {
+        const SPURIOUS: u64 = 0xfee0_00f0;
+        let mut chips = Chips::new(false);
+        chips.add_lapics(2);
+        for id in 0..3 {
+            // Enables its APIC.
+            chips.memory(SPURIOUS, id, Access::Write(&[0xff, 1, 0, 0]));
+        }
+        let (mut own, chips) = (Pending::default(), Mutex::new(chips));
+        let mut around = Around {
+            own: &mut own,
+            chips: Some(&chips),
+            id: 0,
+        };
+        // Processors 1 and 2, and one that is not there.
+        let call = [SEND_IPI, 0b111, 0, 1, 0x41];
+        assert_eq!(around.call(call, 3, true), NOT_PERMITTED);
+        assert_eq!(around.call(call, 0, true), 2);
+        let called = [0, 1, 2].map(|id| chips.lock().has_event(id, true));
+        assert_eq!(called, [false, true, true]);
+    }
+}

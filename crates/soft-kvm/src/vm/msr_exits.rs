@@ -1,0 +1,208 @@
+//! Model-specific registers that the VMM answers for: `KVM_CAP_X86_USER_SPACE_MSR` and
+//! `KVM_X86_SET_MSR_FILTER`.
+
+use std::ffi::c_int;
+use std::slice;
+use std::sync::Arc;
+
+use kvm_bindings::*;
+use x86_dbt::MsrAnswer;
+
+use crate::Answer;
+use crate::vm::msrs::is_known;
+
+/// What all processors of a machine follow.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct MsrRules {
+    /// The reasons to ask the VMM, of `KVM_MSR_EXIT_REASON_*`. Without them the guest gets #GP.
+    reasons: u32,
+    /// The guest does not reach registers outside the ranges.
+    denies: bool,
+    ranges: Vec<Range>,
+}
+
+/// Some registers, with a bit for each that the guest reaches.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Range {
+    /// Whether it is for reads, for writes or both: `KVM_MSR_FILTER_*`.
+    flags: u32,
+    first: u32,
+    count: u32,
+    allowed: Vec<u8>,
+}
+
+impl Range {
+    /// `None` for one that has no registers.
+    fn new(range: &kvm_msr_filter_range) -> Result<Option<Self>, c_int> {
+        const REGISTERS_MAX: u32 = KVM_MSR_FILTER_MAX_BITMAP_SIZE * 8;
+        if range.nmsrs == 0 {
+            return Ok(None);
+        }
+        let is_known = range.flags & !KVM_MSR_FILTER_RANGE_VALID_MASK == 0;
+        let is_valid = is_known && range.flags != 0 && range.nmsrs <= REGISTERS_MAX;
+        if !is_valid {
+            return Err(libc::EINVAL);
+        }
+        if range.bitmap.is_null() {
+            return Err(libc::EFAULT);
+        }
+        let bytes = range.nmsrs.div_ceil(8) as usize;
+        // SAFETY: the VMM gives a bit for each register.
+        let allowed = unsafe { slice::from_raw_parts(range.bitmap, bytes) };
+        Ok(Some(Self {
+            flags: range.flags,
+            first: range.base,
+            count: range.nmsrs,
+            allowed: allowed.to_vec(),
+        }))
+    }
+
+    fn allows(&self, index: u32, access: u32) -> Option<bool> {
+        let at = index.checked_sub(self.first)?;
+        let is_here = at < self.count && self.flags & access != 0;
+        is_here.then(|| self.allowed[at as usize / 8] >> (at % 8) & 1 != 0)
+    }
+}
+
+impl MsrRules {
+    /// `KVM_CAP_X86_USER_SPACE_MSR`.
+    pub(crate) fn set_reasons(&mut self, reasons: u64) -> Answer {
+        let reasons = u32::try_from(reasons).unwrap_or(u32::MAX);
+        if reasons & !KVM_MSR_EXIT_REASON_VALID_MASK != 0 {
+            return Err(libc::EINVAL);
+        }
+        self.reasons = reasons;
+        Ok(0)
+    }
+
+    /// `KVM_X86_SET_MSR_FILTER`.
+    pub(crate) fn set_filter(&mut self, filter: &kvm_msr_filter) -> Answer {
+        let ranges = filter.ranges.iter().map(Range::new);
+        let ranges = ranges.filter_map(Result::transpose);
+        let ranges = ranges.collect::<Result<Vec<_>, _>>()?;
+        let denies = filter.flags & KVM_MSR_FILTER_DEFAULT_DENY != 0;
+        let is_known = filter.flags & !KVM_MSR_FILTER_VALID_MASK == 0;
+        if !is_known || denies && ranges.is_empty() {
+            return Err(libc::EINVAL);
+        }
+        (self.denies, self.ranges) = (denies, ranges);
+        Ok(0)
+    }
+
+    fn allows(&self, index: u32, is_write: bool) -> bool {
+        // Those of the local APIC in x2APIC mode, which KVM exempts.
+        const X2APIC: std::ops::Range<u32> = 0x800..0x900;
+        let access = match is_write {
+            false => KVM_MSR_FILTER_READ,
+            true => KVM_MSR_FILTER_WRITE,
+        };
+        let mut found = self.ranges.iter().map(|range| range.allows(index, access));
+        let found = found.find_map(|allows| allows);
+        X2APIC.contains(&index) || found.unwrap_or(!self.denies)
+    }
+}
+
+/// RDMSR or WRMSR of a register that the VMM is asked about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct MsrQuestion {
+    /// `KVM_MSR_EXIT_REASON_*`.
+    pub(crate) reason: u32,
+    pub(crate) index: u32,
+    pub(crate) written: Option<u64>,
+}
+
+/// One processor's accesses.
+#[derive(Debug, Default)]
+pub(crate) struct MsrExits {
+    pub(crate) rules: Arc<MsrRules>,
+    /// What the VMM has yet to hear.
+    pub(crate) question: Option<MsrQuestion>,
+    /// What it has answered.
+    pub(crate) answer: Option<MsrAnswer>,
+}
+
+impl MsrExits {
+    /// Whether the VMM answers for an access, which the processor `refuses` or has not tried.
+    pub(crate) fn access(
+        &mut self,
+        index: u32,
+        written: Option<u64>,
+        refuses: bool,
+    ) -> Option<MsrAnswer> {
+        if let Some(answer) = self.answer.take() {
+            return Some(answer);
+        }
+        let reason = match refuses {
+            false if self.rules.allows(index, written.is_some()) => return None,
+            false => KVM_MSR_EXIT_REASON_FILTER,
+            true if is_known(index) => KVM_MSR_EXIT_REASON_INVAL,
+            true => KVM_MSR_EXIT_REASON_UNKNOWN,
+        };
+        if self.rules.reasons & reason == 0 {
+            return Some(MsrAnswer::Refused);
+        }
+        self.question = Some(MsrQuestion {
+            reason,
+            index,
+            written,
+        });
+        Some(MsrAnswer::Later)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rules(flags: u32, ranges: &[(u32, u32, u32, &mut [u8])]) -> Result<MsrRules, c_int> {
+        let none = kvm_msr_filter_range {
+            flags: 0,
+            nmsrs: 0,
+            base: 0,
+            bitmap: std::ptr::null_mut(),
+        };
+        let mut filter = kvm_msr_filter {
+            flags,
+            ranges: [none; 16],
+        };
+        for (to, (flags, base, nmsrs, bits)) in filter.ranges.iter_mut().zip(ranges) {
+            *to = kvm_msr_filter_range {
+                flags: *flags,
+                nmsrs: *nmsrs,
+                base: *base,
+                bitmap: bits.as_ptr().cast_mut(),
+            };
+        }
+        let mut rules = MsrRules::default();
+        rules.set_filter(&filter).map(|_| rules)
+    }
+
+    #[test]
+    fn a_filter_has_bits_for_reads_and_for_writes() {
+        let range = (KVM_MSR_FILTER_READ, 0x100, 9, &mut [0b10, 0][..]);
+        let rules = rules(KVM_MSR_FILTER_DEFAULT_ALLOW, &[range]).unwrap();
+        let readable = [0xff, 0x100, 0x101, 0x108, 0x109].map(|at| rules.allows(at, false));
+        assert_eq!(readable, [true, false, true, false, true]);
+        assert!(rules.allows(0x100, true));
+    }
+
+    #[test]
+    fn what_no_range_has_can_be_denied() {
+        let mut none = [0; 1];
+        let range = (KVM_MSR_FILTER_WRITE, 0x800, 8, &mut none[..]);
+        let rules = rules(KVM_MSR_FILTER_DEFAULT_DENY, &[range]).unwrap();
+        assert!(!rules.allows(0x10, false) && !rules.allows(0x10, true));
+        assert!(rules.allows(0x800, true), "a register of the APIC");
+    }
+
+    #[test]
+    fn filters_without_a_meaning_are_refused() {
+        let mut bits = [0; 1];
+        assert_eq!(rules(KVM_MSR_FILTER_DEFAULT_DENY, &[]), Err(libc::EINVAL));
+        assert_eq!(rules(2, &[]), Err(libc::EINVAL));
+        for (flags, count) in [(0, 1), (4, 1), (1, 0x3001)] {
+            let range = (flags, 0, count, &mut bits[..]);
+            assert_eq!(rules(0, &[range]), Err(libc::EINVAL), "{flags} {count}");
+        }
+    }
+}

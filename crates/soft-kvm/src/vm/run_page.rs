@@ -1,0 +1,305 @@
+//! A processor's `kvm_run`, which the VMM has mapped as well: what it asks for, and why its guest
+//! was left.
+
+use std::ffi::c_int;
+use std::ptr;
+
+use kvm_bindings::*;
+use x86_dbt::MsrAnswer;
+
+use crate::sys::futex::Bed;
+use crate::vm::debug::DebugExit;
+use crate::vm::msr_exits::MsrQuestion;
+
+const PAGE: usize = 4096;
+/// `kvm_run`, the data of ports, and the ring of postponed writes.
+pub(crate) const RUN_BYTES: usize = 3 * PAGE;
+/// Entries that the ring has room for.
+const RING_ENTRIES: u32 = ((PAGE - size_of::<kvm_coalesced_mmio_ring>()) / ENTRY) as u32;
+const ENTRY: usize = size_of::<kvm_coalesced_mmio>();
+
+/// How a guest reaches a device.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Port,
+    Memory,
+}
+
+/// An access to a device of the VMM's.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct DeviceAccess {
+    pub(crate) kind: Kind,
+    pub(crate) is_write: bool,
+    pub(crate) address: u64,
+    /// Bytes of an element.
+    pub(crate) length: u8,
+    pub(crate) data: [u8; 8],
+    /// The elements, in place of `data`, where a string instruction has several for a port.
+    pub(crate) string: Option<Box<[u8]>>,
+}
+
+/// What each exit tells beside its reason.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Common {
+    /// Interrupts are not masked.
+    pub(crate) takes_interrupts: bool,
+    /// An interrupt can be injected.
+    pub(crate) is_ready: bool,
+    pub(crate) priority: u8,
+    pub(crate) apic_base: u64,
+}
+
+/// The mapping of one processor's pages.
+#[derive(Debug)]
+pub(crate) struct RunPage(*mut kvm_run);
+
+// SAFETY: the pages are shared with the VMM, whose handlers of signals write to them at any time;
+// so all accesses are by pointers.
+unsafe impl Send for RunPage {}
+// SAFETY: as above.
+unsafe impl Sync for RunPage {}
+
+impl RunPage {
+    pub(crate) fn map(file: c_int) -> Result<Self, c_int> {
+        let rights = libc::PROT_READ | libc::PROT_WRITE;
+        // SAFETY: a new mapping of a file that has so many bytes.
+        let pages = unsafe {
+            libc::mmap(
+                ptr::null_mut(),
+                RUN_BYTES,
+                rights,
+                libc::MAP_SHARED,
+                file,
+                0,
+            )
+        };
+        if pages == libc::MAP_FAILED {
+            return Err(libc::ENOMEM);
+        }
+        Ok(Self(pages.cast()))
+    }
+
+    /// The place of a field, by its offset.
+    fn field<T>(&self, offset: usize) -> *mut T {
+        self.0.cast::<u8>().wrapping_add(offset).cast()
+    }
+
+    fn read<T: Copy>(&self, offset: usize) -> T {
+        // SAFETY: all offsets are of fields in the mapping, each aligned for its type.
+        unsafe { self.field::<T>(offset).read_volatile() }
+    }
+
+    fn write<T>(&self, offset: usize, value: T) {
+        // SAFETY: as above.
+        unsafe { self.field::<T>(offset).write_volatile(value) };
+    }
+
+    pub(crate) fn bed(&self) -> Bed {
+        // SAFETY: the pages are mapped as long as the processor is there.
+        unsafe { Bed::new(self.field(0)) }
+    }
+
+    /// `immediate_exit`.
+    pub(crate) fn wants_exit(&self) -> bool {
+        self.read::<u8>(std::mem::offset_of!(kvm_run, immediate_exit)) != 0
+    }
+
+    /// `request_interrupt_window`.
+    pub(crate) fn wants_window(&self) -> bool {
+        self.read::<u8>(std::mem::offset_of!(kvm_run, request_interrupt_window)) != 0
+    }
+
+    pub(crate) fn cr8(&self) -> u64 {
+        self.read(std::mem::offset_of!(kvm_run, cr8))
+    }
+
+    /// `kvm_valid_regs`: the parts of the state that the VMM wants with each exit.
+    pub(crate) fn valid_registers(&self) -> u64 {
+        self.read(std::mem::offset_of!(kvm_run, kvm_valid_regs))
+    }
+
+    /// `kvm_dirty_regs`: the parts that the VMM has changed.
+    pub(crate) fn dirty_registers(&self) -> u64 {
+        self.read(std::mem::offset_of!(kvm_run, kvm_dirty_regs))
+    }
+
+    pub(crate) fn clear_dirty_registers(&self) {
+        self.write(std::mem::offset_of!(kvm_run, kvm_dirty_regs), 0_u64);
+    }
+
+    pub(crate) fn registers(&self) -> kvm_sync_regs {
+        self.read(std::mem::offset_of!(kvm_run, s))
+    }
+
+    pub(crate) fn set_registers(&self, registers: &kvm_sync_regs) {
+        self.write(std::mem::offset_of!(kvm_run, s), *registers);
+    }
+
+    pub(crate) fn reason(&self) -> u32 {
+        self.read(std::mem::offset_of!(kvm_run, exit_reason))
+    }
+
+    pub(crate) fn leave(&self, reason: u32, common: Common) {
+        use std::mem::offset_of;
+        self.write(offset_of!(kvm_run, exit_reason), reason);
+        let (takes, is_ready) = (common.takes_interrupts, common.is_ready);
+        self.write(offset_of!(kvm_run, if_flag), u8::from(takes));
+        let ready = offset_of!(kvm_run, ready_for_interrupt_injection);
+        self.write(ready, u8::from(is_ready));
+        self.write(offset_of!(kvm_run, cr8), u64::from(common.priority));
+        self.write(offset_of!(kvm_run, apic_base), common.apic_base);
+    }
+
+    /// Writes one form of the union, which has 256 bytes.
+    fn set_details<T>(&self, details: T) {
+        self.write(DETAILS, details);
+    }
+
+    /// The details of `KVM_EXIT_IO` or `KVM_EXIT_MMIO`.
+    pub(crate) fn tell_access(&self, access: &DeviceAccess) {
+        match access.kind {
+            Kind::Port => {
+                let bytes = access.string.as_deref().unwrap_or(&access.data);
+                // SAFETY: the page for ports' data, which a string fills at most.
+                unsafe {
+                    self.field::<u8>(PAGE)
+                        .copy_from(bytes.as_ptr(), bytes.len().min(PAGE));
+                };
+                let length = usize::from(access.length);
+                let count = access
+                    .string
+                    .as_ref()
+                    .map_or(1, |string| string.len() / length);
+                self.set_details(kvm_run__bindgen_ty_1__bindgen_ty_4 {
+                    direction: access.is_write.into(),
+                    size: access.length,
+                    port: access.address as u16,
+                    count: count as u32,
+                    data_offset: PAGE as u64,
+                });
+            }
+            Kind::Memory => self.set_details(kvm_run__bindgen_ty_1__bindgen_ty_6 {
+                phys_addr: access.address,
+                data: access.data,
+                len: access.length.into(),
+                is_write: access.is_write.into(),
+            }),
+        }
+    }
+
+    /// What the VMM has answered to a read.
+    pub(crate) fn answer(&self, kind: Kind) -> [u8; 8] {
+        match kind {
+            Kind::Port => self.read(PAGE),
+            // The address comes first.
+            Kind::Memory => self.read(DETAILS + size_of::<u64>()),
+        }
+    }
+
+    /// What it has answered to a string instruction.
+    pub(crate) fn string_answer(&self, length: usize) -> Vec<u8> {
+        let mut bytes = vec![0; length.min(PAGE)];
+        // SAFETY: as in `tell_access`.
+        unsafe {
+            self.field::<u8>(PAGE)
+                .copy_to(bytes.as_mut_ptr(), bytes.len());
+        };
+        bytes
+    }
+
+    /// The details of `KVM_EXIT_X86_RDMSR` or `KVM_EXIT_X86_WRMSR`.
+    pub(crate) fn tell_msr(&self, question: &MsrQuestion) {
+        self.set_details(kvm_run__bindgen_ty_1__bindgen_ty_23 {
+            reason: question.reason,
+            index: question.index,
+            data: question.written.unwrap_or(0),
+            ..kvm_run__bindgen_ty_1__bindgen_ty_23::default()
+        });
+    }
+
+    /// What the VMM has answered to that.
+    pub(crate) fn msr_answer(&self) -> MsrAnswer {
+        let msr: kvm_run__bindgen_ty_1__bindgen_ty_23 = self.read(DETAILS);
+        match msr.error {
+            0 => MsrAnswer::Done(msr.data),
+            _ => MsrAnswer::Refused,
+        }
+    }
+
+    /// The details of `KVM_EXIT_IOAPIC_EOI`.
+    pub(crate) fn tell_end_of_interrupt(&self, vector: u8) {
+        self.set_details(kvm_run__bindgen_ty_1__bindgen_ty_21 { vector });
+    }
+
+    /// The details of `KVM_EXIT_DEBUG`.
+    pub(crate) fn tell_debug(&self, exit: &DebugExit) {
+        let arch = kvm_debug_exit_arch {
+            exception: exit.exception,
+            pad: 0,
+            pc: exit.pc,
+            dr6: exit.dr6,
+            dr7: exit.dr7,
+        };
+        self.set_details(kvm_run__bindgen_ty_1__bindgen_ty_5 { arch });
+    }
+
+    /// The details of `KVM_EXIT_INTERNAL_ERROR`: an instruction that KVM could not emulate.
+    pub(crate) fn tell_no_code(&self) {
+        const EMULATION: u32 = 1;
+        self.set_details(kvm_run__bindgen_ty_1__bindgen_ty_13 {
+            suberror: EMULATION,
+            ..kvm_run__bindgen_ty_1__bindgen_ty_13::default()
+        });
+    }
+
+    pub(crate) fn ring(&self) -> Ring {
+        Ring(self.field(2 * PAGE))
+    }
+}
+
+/// Where the union of `kvm_run` begins.
+const DETAILS: usize = std::mem::offset_of!(kvm_run, __bindgen_anon_1);
+
+impl Drop for RunPage {
+    fn drop(&mut self) {
+        // SAFETY: it was mapped by `map`, and nobody else has this mapping.
+        unsafe { libc::munmap(self.0.cast(), RUN_BYTES) };
+    }
+}
+
+/// Writes that a VMM looks at when it has time.
+#[derive(Debug)]
+pub(crate) struct Ring(*mut u32);
+
+// SAFETY: as for `RunPage`; all processors write to it under one lock.
+unsafe impl Send for Ring {}
+
+impl Ring {
+    /// Postpones a write; `false` if there is no room.
+    pub(crate) fn put(&self, access: &DeviceAccess) -> bool {
+        // SAFETY: the first two words of the page: where the VMM reads next, and where this side
+        // writes.
+        let first = unsafe { self.0.read_volatile() };
+        let place = self.0.wrapping_add(1);
+        // SAFETY: as above.
+        let last = unsafe { place.read_volatile() } % RING_ENTRIES;
+        let next = (last + 1) % RING_ENTRIES;
+        if next == first {
+            return false;
+        }
+        let mut entry = kvm_coalesced_mmio {
+            phys_addr: access.address,
+            len: access.length.into(),
+            data: access.data,
+            ..kvm_coalesced_mmio::default()
+        };
+        entry.__bindgen_anon_1.pio = (access.kind == Kind::Port).into();
+        let at = size_of::<kvm_coalesced_mmio_ring>() + last as usize * ENTRY;
+        let to = self.0.cast::<u8>().wrapping_add(at).cast();
+        // SAFETY: an entry of the page, which is aligned for it.
+        unsafe { ptr::write_volatile(to, entry) };
+        // SAFETY: as above.
+        unsafe { place.write_volatile(next) };
+        true
+    }
+}

@@ -1,0 +1,367 @@
+//! The parts of the VMM's memory that the guest has, and which of their pages were written.
+
+use std::collections::BTreeMap;
+use std::ffi::c_int;
+use std::num::NonZeroUsize;
+use std::ops::Range;
+use std::ptr;
+
+use kvm_bindings::{
+    KVM_MEM_LOG_DIRTY_PAGES, KVM_MEM_READONLY, kvm_dirty_log, kvm_userspace_memory_region,
+};
+use rangemap::RangeSet;
+use vm_memory::bitmap::{AtomicBitmap, Bitmap, NewBitmap};
+use vm_memory::mmap::MmapRegionBuilder;
+use vm_memory::{
+    GuestAddress, GuestMemoryBackend, GuestMemoryMmap, GuestMemoryRegion, GuestRegionMmap,
+};
+use x86_dbt::Ram;
+
+use crate::vm::host_memory::{Backing, Layout, MemoryFile, intersection};
+use crate::{Answer, require};
+
+const PAGE: u64 = 4096;
+/// As KVM has them.
+pub(crate) const SLOTS_MAX: u32 = 509;
+const SLOT_PAGES_MAX: u64 = (1 << 31) - 1;
+
+#[derive(Debug)]
+struct Slot {
+    gpa: u64,
+    length: u64,
+    /// Where the VMM has it.
+    host: u64,
+    is_logged: bool,
+    is_read_only: bool,
+    /// A bit for each page that was written before the processors were last given new memory.
+    written: Vec<u64>,
+    /// The parts, by guest-physical address, that are in a file or protected.
+    special: Vec<(Range<u64>, Backing)>,
+}
+
+impl Slot {
+    fn range(&self) -> Range<u64> {
+        self.gpa..self.gpa + self.length
+    }
+
+    fn host_range(&self) -> Range<u64> {
+        self.host..self.host + self.length
+    }
+
+    fn pointer(&self, gpa: u64) -> *mut u8 {
+        ptr::with_exposed_provenance_mut((self.host + (gpa - self.gpa)) as usize)
+    }
+
+    fn parts(&self, wanted: &Backing) -> impl Iterator<Item = Range<u64>> {
+        let parts = self
+            .special
+            .iter()
+            .filter(move |(_, backing)| backing == wanted);
+        parts.map(|(range, _)| range.clone())
+    }
+
+    fn readable_parts(&self) -> Vec<Range<u64>> {
+        let holes: RangeSet<_> = self.parts(&Backing::Inaccessible).collect();
+        holes.gaps(&self.range()).collect()
+    }
+
+    fn region<B: Bitmap>(
+        &self,
+        part: &Range<u64>,
+        builder: impl FnOnce(usize) -> MmapRegionBuilder<B>,
+    ) -> Option<GuestRegionMmap<B>> {
+        let builder = builder((part.end - part.start) as usize)
+            .with_mmap_prot(libc::PROT_READ | libc::PROT_WRITE);
+        // SAFETY: `host_memory` stops the vCPUs and has the regions rebuilt when the mapping goes.
+        let builder = unsafe { builder.with_raw_mmap_pointer(self.pointer(part.start)) };
+        GuestRegionMmap::new(builder.build().ok()?, GuestAddress(part.start))
+    }
+
+    fn mark(&mut self, gpa: u64) {
+        if self.is_logged && self.range().contains(&gpa) {
+            let page = (gpa - self.gpa) / PAGE;
+            self.written[page as usize / 64] |= 1 << (page % 64);
+        }
+    }
+}
+
+/// All slots of a machine, and what its processors run on.
+#[derive(Debug, Default)]
+pub(crate) struct Slots {
+    slots: BTreeMap<u32, Slot>,
+    /// What the processors have, if writes are logged.
+    logged: Option<GuestMemoryMmap<AtomicBitmap>>,
+    ram: Option<Ram>,
+    /// How many there were.
+    edition: u64,
+    is_changed: bool,
+    is_shared: bool,
+    file: Option<MemoryFile>,
+}
+
+impl Slots {
+    /// The processors' memory, and its number: it is another one after the slots have changed.
+    pub(crate) fn ram(&mut self) -> Result<(Ram, u64), c_int> {
+        if let Some(ram) = self.ram.as_ref().filter(|_| !self.is_changed) {
+            return Ok((ram.clone(), self.edition));
+        }
+        self.gather();
+        let ram = if self.slots.values().any(|slot| slot.is_logged) {
+            let page = NonZeroUsize::new(PAGE as usize).expect("a page has bytes");
+            let memory = self.memory(|length| AtomicBitmap::new(length, page))?;
+            self.logged = Some(memory.clone());
+            // QEMU always logs its frame buffer, which must not slow down all other memory.
+            let logged = self.slots.values().filter(|slot| slot.is_logged);
+            Ram::new(memory).map(|ram| ram.with_tracked(logged.map(Slot::range)))
+        } else {
+            self.logged = None;
+            Ram::new(self.memory(|_| ())?)
+        };
+        let read_only = self.slots.values().filter(|slot| slot.is_read_only);
+        let protected = self
+            .slots
+            .values()
+            .flat_map(|slot| slot.parts(&Backing::ReadOnly));
+        // The VMM's devices write to it.
+        let mut ram = ram
+            .map_err(|_| libc::EINVAL)?
+            .with_read_only(read_only.map(Slot::range).chain(protected))
+            .with_outside_writes();
+        if self.is_shared {
+            ram = ram.in_parallel();
+        }
+        if let Some(old) = &self.ram {
+            ram = ram.replacing(old);
+        }
+        (self.ram, self.is_changed) = (Some(ram.clone()), false);
+        self.edition += 1;
+        Ok((ram, self.edition))
+    }
+
+    /// Several processors use it at the same time from now on.
+    pub(crate) fn share(&mut self) {
+        (self.is_shared, self.is_changed) = (true, true);
+    }
+
+    fn memory<B: Bitmap + NewBitmap>(
+        &self,
+        bitmap: impl Fn(usize) -> B,
+    ) -> Result<GuestMemoryMmap<B>, c_int> {
+        let mut slots: Vec<_> = self.slots.values().collect();
+        slots.sort_by_key(|slot| slot.gpa);
+        let mut regions = Vec::new();
+        for slot in slots {
+            for part in slot.readable_parts() {
+                let builder = |length| MmapRegionBuilder::new_with_bitmap(length, bitmap(length));
+                regions.push(slot.region(&part, builder).ok_or(libc::EINVAL)?);
+            }
+        }
+        if regions.is_empty() {
+            return Ok(GuestMemoryMmap::new());
+        }
+        GuestMemoryMmap::from_regions(regions).map_err(|_| libc::EEXIST)
+    }
+
+    /// The guest's ordinary memory, as far as it is in files. `None` if the VMM logs writes to
+    /// such memory, as native code leaves no log.
+    pub(crate) fn in_files(&self) -> Option<GuestMemoryMmap> {
+        let file = self.file.as_ref()?;
+        let mut regions = Vec::new();
+        for slot in self.slots.values().filter(|slot| !slot.is_read_only) {
+            for part in slot.parts(&Backing::File(file.clone())) {
+                if slot.is_logged {
+                    return None;
+                }
+                let offset = file.at(slot.pointer(part.start) as u64);
+                let builder = |length| MmapRegionBuilder::new(length).with_file_offset(offset);
+                regions.push(slot.region(&part, builder)?);
+            }
+        }
+        regions.sort_by_key(GuestMemoryRegion::start_addr);
+        GuestMemoryMmap::from_regions(regions).ok()
+    }
+
+    /// The file to which this VM's memory moves.
+    pub(crate) fn file(&mut self) -> Option<&MemoryFile> {
+        self.file = self.file.take().or_else(MemoryFile::new);
+        self.file.as_ref()
+    }
+
+    pub(crate) fn host_ranges(&self) -> impl Iterator<Item = Range<u64>> {
+        self.slots.values().map(Slot::host_range)
+    }
+
+    /// Follows the VMM's mappings, while no vCPU runs; returns whether a slot is affected.
+    pub(crate) fn set_layout(&mut self, layout: &Layout) -> bool {
+        let mut is_affected = false;
+        for slot in self.slots.values_mut() {
+            let (host, gpa) = (slot.host_range(), |address| {
+                slot.gpa + (address - slot.host)
+            });
+            let parts = layout.overlapping(&host).map(|(range, backing)| {
+                let part = intersection(range, &host);
+                (gpa(part.start)..gpa(part.end), backing.clone())
+            });
+            let special: Vec<_> = parts.collect();
+            is_affected |= special != slot.special;
+            slot.special = special;
+        }
+        self.is_changed |= is_affected;
+        is_affected
+    }
+
+    pub(crate) fn has_protected_memory(&self) -> bool {
+        let mut parts = self.slots.values().flat_map(|slot| &slot.special);
+        parts.any(|(_, backing)| !matches!(backing, Backing::File(_)))
+    }
+
+    /// `KVM_SET_USER_MEMORY_REGION`, while no vCPU runs. Returns the slot's host addresses if the
+    /// caller must [set the layout](Self::set_layout).
+    pub(crate) fn set(
+        &mut self,
+        region: &kvm_userspace_memory_region,
+    ) -> Result<Option<Range<u64>>, c_int> {
+        let (gpa, length, host) = (
+            region.guest_phys_addr,
+            region.memory_size,
+            region.userspace_addr,
+        );
+        require(region.flags & !(KVM_MEM_LOG_DIRTY_PAGES | KVM_MEM_READONLY) == 0)?;
+        require(region.slot < SLOTS_MAX && (gpa | length | host).is_multiple_of(PAGE))?;
+        require(length / PAGE <= SLOT_PAGES_MAX && host.saturating_add(length) <= 1 << 56)?;
+        self.gather();
+        if length == 0 {
+            self.slots.remove(&region.slot).ok_or(libc::EINVAL)?;
+            self.is_changed = true;
+            return Ok(None);
+        }
+        require(gpa.saturating_add(length) <= 1 << 52)?;
+        let is_logged = region.flags & KVM_MEM_LOG_DIRTY_PAGES != 0;
+        let is_read_only = region.flags & KVM_MEM_READONLY != 0;
+        if let Some(old) = self.slots.get(&region.slot) {
+            // A slot can move, and its writes can be logged; for other changes VMMs delete it.
+            require((old.length, old.host, old.is_read_only) == (length, host, is_read_only))?;
+            if (old.gpa, old.is_logged) == (gpa, is_logged) {
+                return Ok(None);
+            }
+        }
+        let overlaps = |(number, other): (&u32, &Slot)| {
+            *number != region.slot && gpa < other.range().end && other.gpa < gpa + length
+        };
+        if self.slots.iter().any(overlaps) {
+            return Err(libc::EEXIST);
+        }
+        let mut written = self
+            .slots
+            .remove(&region.slot)
+            .map_or_else(Vec::new, |old| old.written);
+        written.resize(
+            if is_logged {
+                (length / PAGE).div_ceil(64) as usize
+            } else {
+                0
+            },
+            0,
+        );
+        let slot = Slot {
+            gpa,
+            length,
+            host,
+            is_logged,
+            is_read_only,
+            written,
+            special: Vec::new(),
+        };
+        self.slots.insert(region.slot, slot);
+        self.is_changed = true;
+        Ok(Some(host..host + length))
+    }
+
+    /// Takes up what the processors have written since the last time.
+    fn gather(&mut self) {
+        for region in self.logged.iter().flat_map(GuestMemoryMmap::iter) {
+            let start = region.start_addr().0;
+            let mut logged = self.slots.values_mut().filter(|slot| slot.is_logged);
+            let Some(slot) = logged.find(|slot| slot.range().contains(&start)) else {
+                continue;
+            };
+            for (index, mut word) in (0..).zip(region.get_mmap().bitmap().get_and_reset()) {
+                while word != 0 {
+                    slot.mark(start + (index * 64 + u64::from(word.trailing_zeros())) * PAGE);
+                    word &= word - 1;
+                }
+            }
+        }
+    }
+
+    /// `KVM_GET_DIRTY_LOG`.
+    pub(crate) fn take_log(&mut self, log: &kvm_dirty_log) -> Answer {
+        require(log.slot < SLOTS_MAX)?;
+        self.gather();
+        let slot = self.slots.get_mut(&log.slot).filter(|slot| slot.is_logged);
+        let slot = slot.ok_or(libc::ENOENT)?;
+        // SAFETY: it is the only form that KVM reads.
+        let bitmap = unsafe { log.__bindgen_anon_1.dirty_bitmap }.cast::<u8>();
+        if bitmap.is_null() {
+            return Err(libc::EFAULT);
+        }
+        // SAFETY: the VMM gives a bit for each page of the slot.
+        unsafe {
+            ptr::copy_nonoverlapping(slot.written.as_ptr().cast(), bitmap, 8 * slot.written.len());
+        };
+        slot.written.fill(0);
+        Ok(0)
+    }
+
+    pub(crate) fn are_logged(&self) -> bool {
+        self.slots.values().any(|slot| slot.is_logged)
+    }
+
+    /// Notes that a page was written. KVM does so too for the page that a guest begins to execute
+    /// on, as it maps that for writing.
+    pub(crate) fn mark(&mut self, gpa: u64) {
+        self.slots.values_mut().for_each(|slot| slot.mark(gpa));
+    }
+
+    fn slot_for(&self, gpa: u64, is_write: bool) -> Option<&Slot> {
+        let slot = self.slots.values().find(|slot| slot.range().contains(&gpa));
+        slot.filter(|slot| !(is_write && slot.is_read_only))
+    }
+
+    /// Whether an access is to a slot, and so never an MMIO exit.
+    pub(crate) fn is_ram(&self, gpa: u64, is_write: bool) -> bool {
+        self.slot_for(gpa, is_write).is_some()
+    }
+
+    /// The host memory of `length` bytes, if they are in one slot and the mapping permits access.
+    fn accessible(&self, gpa: u64, length: usize, is_write: bool) -> Option<*mut u8> {
+        let slot = self.slot_for(gpa, is_write)?;
+        let range = gpa..gpa + length as u64;
+        let touches = |backing| {
+            slot.parts(backing)
+                .any(|part| !intersection(&part, &range).is_empty())
+        };
+        let is_forbidden =
+            touches(&Backing::Inaccessible) || is_write && touches(&Backing::ReadOnly);
+        (range.end <= slot.range().end && !is_forbidden).then(|| slot.pointer(gpa))
+    }
+
+    /// Reads guest memory; zeros where there is none.
+    pub(crate) fn read<const N: usize>(&self, gpa: u64) -> [u8; N] {
+        // SAFETY: the memory is mapped and readable.
+        let read = |from: *mut u8| unsafe { from.cast::<[u8; N]>().read_volatile() };
+        self.accessible(gpa, N, false).map_or([0; N], read)
+    }
+
+    /// Writes at most a page to guest memory; `false` if there is none that is writable.
+    pub(crate) fn write(&mut self, gpa: u64, bytes: &[u8]) -> bool {
+        let Some(to) = self.accessible(gpa, bytes.len(), true) else {
+            return false;
+        };
+        // SAFETY: the memory is mapped and writable.
+        unsafe { ptr::copy_nonoverlapping(bytes.as_ptr(), to, bytes.len()) };
+        self.mark(gpa);
+        self.mark(gpa + bytes.len() as u64 - 1);
+        true
+    }
+}
