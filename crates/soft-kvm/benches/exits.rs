@@ -29,7 +29,7 @@ fn main() {
     for (name, code) in LOOPS {
         let [paged, real] = [with_paging(Guest::new(code)), Guest::new(code)].map(|mut guest| {
             rate(calls, || {
-                guest.processor.run().expect("an exit");
+                guest.vcpu.run().expect("an exit");
             })
         });
         println!("{name:24}{paged:12.1}{real:16.1}");
@@ -48,9 +48,9 @@ fn with_paging(mut guest: Guest) -> Guest {
     const DIRECTORY: usize = 0x1000;
     const LARGE_PAGE: u8 = 0x83;
     guest.memory.0[DIRECTORY] = LARGE_PAGE;
-    let mut system = guest.processor.get_sregs().expect("registers");
-    (system.cr0, system.cr3, system.cr4) = (0x8000_0011, CODE + DIRECTORY as u64, 0x10);
-    guest.processor.set_sregs(&system).expect("valid registers");
+    let mut sregs = guest.vcpu.get_sregs().expect("registers");
+    (sregs.cr0, sregs.cr3, sregs.cr4) = (0x8000_0011, CODE + DIRECTORY as u64, 0x10);
+    guest.vcpu.set_sregs(&sregs).expect("valid registers");
     guest
 }
 

@@ -14,13 +14,13 @@ mod vm;
 
 use std::ffi::c_int;
 
-const PROCESSORS_MAX: u32 = 32;
+const VCPUS_MAX: u32 = 32;
 
 /// What a request answers: a number, or the number of an error.
-type Answer = Result<c_int, c_int>;
+type IoctlResult = Result<c_int, c_int>;
 
 /// `EINVAL` unless `is_valid`.
-fn require(is_valid: bool) -> Answer {
+fn require(is_valid: bool) -> IoctlResult {
     if is_valid { Ok(0) } else { Err(libc::EINVAL) }
 }
 

@@ -11,15 +11,15 @@ pub(crate) mod vm;
 use argument::Argument;
 use objects::Object;
 
-use crate::Answer;
+use crate::IoctlResult;
 use crate::vm::host_memory;
 
-pub(crate) fn ioctl(object: &Object, request: u32, argument: Argument) -> Answer {
-    let _internal = host_memory::Internal::enter();
+pub(crate) fn ioctl(object: &Object, request: u32, argument: Argument) -> IoctlResult {
+    let _internal = host_memory::InternalCallGuard::enter();
     match object {
         Object::System => system::ioctl(request, argument),
-        Object::Machine(machine) => machine.ioctl(request, argument),
-        Object::Processor(processor) => processor.ioctl(request, argument),
+        Object::Vm(vm) => vm.ioctl(request, argument),
+        Object::Vcpu(vcpu) => vcpu.ioctl(request, argument),
         Object::Foreign => Err(libc::EIO),
     }
 }

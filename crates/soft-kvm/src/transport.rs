@@ -34,14 +34,14 @@ use replace;
 
 fn set_errno(errno: c_int) -> c_int {
     // SAFETY: it has no condition.
-    let place = unsafe { libc::__errno_location() };
+    let location = unsafe { libc::__errno_location() };
     // SAFETY: it is the thread's own.
-    unsafe { place.write(errno) };
+    unsafe { location.write(errno) };
     -1
 }
 
-fn answer(answer: c_long) -> c_int {
-    answer as c_int
+fn to_int(result: c_long) -> c_int {
+    result as c_int
 }
 
 /// Whether `path` names KVM's device, and this library answers for it.
@@ -57,13 +57,13 @@ unsafe fn is_our_kvm(path: *const c_char) -> bool {
 /// # Safety
 ///
 /// As for `openat`.
-unsafe fn open_at(folder: c_int, path: *const c_char, flags: c_int, mode: c_int) -> c_int {
+unsafe fn open_at(dirfd: c_int, path: *const c_char, flags: c_int, mode: c_int) -> c_int {
     // SAFETY: the caller's promise: a C string, unless the call fails for it.
     if unsafe { is_our_kvm(path) } {
         return objects::open_system(flags & libc::O_CLOEXEC != 0).unwrap_or_else(set_errno);
     }
     // SAFETY: the caller's promise.
-    answer(unsafe { libc::syscall(libc::SYS_openat, folder, path, flags, mode) })
+    to_int(unsafe { libc::syscall(libc::SYS_openat, dirfd, path, flags, mode) })
 }
 
 // With `_FORTIFY_SOURCE`, calls without a mode become the names that end in `_2`.
@@ -71,8 +71,8 @@ replace! {
     [open, open64, __open_2, __open64_2](path: *const c_char, flags: c_int, mode: c_int)
         => open_at(libc::AT_FDCWD, path, flags, mode);
     [openat, openat64, __openat_2, __openat64_2]
-        (folder: c_int, path: *const c_char, flags: c_int, mode: c_int)
-        => open_at(folder, path, flags, mode);
+        (dirfd: c_int, path: *const c_char, flags: c_int, mode: c_int)
+        => open_at(dirfd, path, flags, mode);
 }
 
 /// # Safety
@@ -98,7 +98,7 @@ unsafe extern "C-unwind" fn ioctl(file: c_int, request: c_ulong, argument: *mut 
         return set_errno(errno);
     }
     // SAFETY: the caller's promise.
-    answer(unsafe { libc::syscall(libc::SYS_ioctl, file, request, argument) })
+    to_int(unsafe { libc::syscall(libc::SYS_ioctl, file, request, argument) })
 }
 
 /// Notes that the program filters system calls: it must first give up new privileges.
@@ -117,12 +117,12 @@ unsafe extern "C" fn prctl(
     if matches!(option, libc::PR_SET_NO_NEW_PRIVS | libc::PR_SET_SECCOMP)
         && crate::requests::fork::owns_state()
     {
-        seccomp::note_filter();
+        seccomp::set_enabled();
         // Keeping memory in a file takes system calls that the filter may forbid.
         if let Err(errno) = host_memory::make_private(&(0..u64::MAX)) {
             return set_errno(errno);
         }
     }
     // SAFETY: the caller's promise.
-    answer(unsafe { libc::syscall(libc::SYS_prctl, option, second, third, fourth, fifth) })
+    to_int(unsafe { libc::syscall(libc::SYS_prctl, option, second, third, fourth, fifth) })
 }

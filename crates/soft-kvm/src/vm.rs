@@ -32,17 +32,17 @@ use kvm_bindings::*;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::devices::ioeventfd::IoEvents;
-use crate::devices::irqchip::Chips;
+use crate::devices::irqchip::Irqchip;
 use crate::devices::irqfd::Irqfds;
 use crate::sys::allocator;
 use crate::sys::clock::{now, wall};
-use crate::vm::coalesced_mmio::Zones;
+use crate::vm::coalesced_mmio::CoalescedZones;
 use crate::vm::msr_exits::MsrRules;
 use crate::vm::slots::Slots;
-use crate::vm::tsc::CommonCounter;
-use crate::vm::vcpu::Guest;
-use crate::vm::vcpu_handle::Seat;
-use crate::{Answer, PROCESSORS_MAX};
+use crate::vm::tsc::SharedTsc;
+use crate::vm::vcpu::Vcpu;
+use crate::vm::vcpu_handle::VcpuHandle;
+use crate::{IoctlResult, VCPUS_MAX};
 
 /// What is known of the machine's clock.
 pub(crate) const CLOCK_FLAGS: u32 = KVM_CLOCK_TSC_STABLE | KVM_CLOCK_REALTIME | KVM_CLOCK_HOST_TSC;
@@ -51,27 +51,27 @@ pub(crate) const X2APIC_API_FLAGS: u32 =
     KVM_X2APIC_API_USE_32BIT_IDS | KVM_X2APIC_API_DISABLE_BROADCAST_QUIRK;
 
 #[derive(Debug, Default)]
-pub(crate) struct Machine {
-    state: Mutex<State>,
-    pub(crate) chips: OnceLock<Arc<Mutex<Chips>>>,
+pub(crate) struct Vm {
+    state: Mutex<VmState>,
+    pub(crate) irqchip: OnceLock<Arc<Mutex<Irqchip>>>,
     pub(crate) irqfds: OnceLock<Irqfds>,
     /// Changes with the machine's memory and rules: processors look before each run.
     version: Arc<AtomicU64>,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct State {
+pub(crate) struct VmState {
     pub(crate) slots: Slots,
     /// All processors that there ever were. They end with the machine, as KVM's do: freeing one
     /// takes long, while the VMM waits for the threads of all.
-    pub(crate) seats: BTreeMap<u32, Arc<Seat>>,
+    pub(crate) handles: BTreeMap<u32, Arc<VcpuHandle>>,
     version: Arc<AtomicU64>,
     /// Numbers of processors stay below, if the VMM has said so.
     pub(crate) ids_limit: Option<u32>,
     pub(crate) events: IoEvents,
-    pub(crate) zones: Zones,
+    pub(crate) zones: CoalescedZones,
     /// What the guest's counters are ahead of the machine's time.
-    pub(crate) counter: Option<CommonCounter>,
+    pub(crate) tsc: Option<SharedTsc>,
     /// What kvmclock is ahead of it.
     pub(crate) clock: u64,
     /// The flags of `KVM_CAP_X2APIC_API`, which may be enabled before the chips exist.
@@ -79,21 +79,21 @@ pub(crate) struct State {
     pub(crate) msr_rules: Arc<MsrRules>,
 }
 
-impl State {
+impl VmState {
     pub(crate) fn version(&self) -> u64 {
         self.version.load(Ordering::SeqCst)
     }
 
-    pub(crate) fn seats(&self) -> Vec<Arc<Seat>> {
-        self.seats.values().cloned().collect()
+    pub(crate) fn handles(&self) -> Vec<Arc<VcpuHandle>> {
+        self.handles.values().cloned().collect()
     }
 
     /// Refuses processors from this number on. That can be said once, before there are any.
-    pub(crate) fn limit_ids(&mut self, limit: u64) -> Answer {
+    pub(crate) fn limit_ids(&mut self, limit: u64) -> IoctlResult {
         let limit = u32::try_from(limit)
             .ok()
-            .filter(|limit| *limit <= PROCESSORS_MAX);
-        if self.ids_limit.is_some() || !self.seats.is_empty() || limit.is_none() {
+            .filter(|limit| *limit <= VCPUS_MAX);
+        if self.ids_limit.is_some() || !self.handles.is_empty() || limit.is_none() {
             return Err(libc::EINVAL);
         }
         self.ids_limit = limit;
@@ -112,15 +112,15 @@ impl State {
     }
 }
 
-impl Machine {
+impl Vm {
     pub(crate) fn new() -> Arc<Self> {
         allocator::prepare();
-        let machine = Self::default();
-        machine.lock().version = Arc::clone(&machine.version);
-        Arc::new(machine)
+        let vm = Self::default();
+        vm.lock().version = Arc::clone(&vm.version);
+        Arc::new(vm)
     }
 
-    pub(crate) fn lock(&self) -> MutexGuard<'_, State> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, VmState> {
         self.state.lock()
     }
 
@@ -129,35 +129,35 @@ impl Machine {
     }
 
     /// The interrupt controllers, if they are here.
-    pub(crate) fn chips(&self) -> Result<MutexGuard<'_, Chips>, c_int> {
-        Ok(self.chips.get().ok_or(libc::ENXIO)?.lock())
+    pub(crate) fn irqchip(&self) -> Result<MutexGuard<'_, Irqchip>, c_int> {
+        Ok(self.irqchip.get().ok_or(libc::ENXIO)?.lock())
     }
 
     /// The same for code that takes the lock by itself.
-    pub(crate) fn shared_chips(&self) -> Option<&Mutex<Chips>> {
-        self.chips.get().map(Arc::as_ref)
+    pub(crate) fn shared_irqchip(&self) -> Option<&Mutex<Irqchip>> {
+        self.irqchip.get().map(Arc::as_ref)
     }
 
     /// The chips, after all signalled irqfds have reached them.
-    pub(crate) fn flushed_chips(&self) -> Result<MutexGuard<'_, Chips>, c_int> {
+    pub(crate) fn flushed_irqchip(&self) -> Result<MutexGuard<'_, Irqchip>, c_int> {
         self.irqfds.get().inspect(|irqfds| irqfds.flush());
-        self.chips()
+        self.irqchip()
     }
 
     /// Changes the machine while no vCPU is in a run. Each is [arranged](Guest::arrange) anew
     /// before it touches memory again, so none uses an old mapping or marks an old dirty bitmap.
     pub(crate) fn change<T>(
         &self,
-        change: impl FnOnce(&mut State, &mut [MutexGuard<'_, Guest>]) -> T,
+        change: impl FnOnce(&mut VmState, &mut [MutexGuard<'_, Vcpu>]) -> T,
     ) -> T {
         loop {
-            let seats = self.lock().seats();
-            let mut guests: Vec<_> = seats.iter().map(|seat| seat.guest()).collect();
+            let handles = self.lock().handles();
+            let mut vcpus: Vec<_> = handles.iter().map(|handle| handle.lock()).collect();
             let mut state = self.lock();
             // Another thread may have created a vCPU meanwhile.
-            if state.seats.len() == seats.len() {
+            if state.handles.len() == handles.len() {
                 self.version.fetch_add(1, Ordering::SeqCst);
-                return change(&mut state, &mut guests);
+                return change(&mut state, &mut vcpus);
             }
         }
     }

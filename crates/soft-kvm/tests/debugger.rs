@@ -11,7 +11,7 @@ use crate::guest::{CODE, Guest};
 /// Runs to an exit for the debugger: the exception, DR6 and the address.
 #[track_caller]
 fn stop(guest: &mut Guest) -> (u32, u64, u64) {
-    match guest.processor.run().unwrap() {
+    match guest.vcpu.run().unwrap() {
         VcpuExit::Debug(debug) => (debug.exception, debug.dr6, debug.pc),
         other => panic!("not for the debugger: {other:?}"),
     }
@@ -25,7 +25,7 @@ fn watch(guest: &Guest, number: usize, address: u64, fields: u64) {
     };
     debug.arch.debugreg[number] = address;
     debug.arch.debugreg[7] = 2 << (2 * number) | fields << (16 + 4 * number);
-    guest.processor.set_guest_debug(&debug).unwrap();
+    guest.vcpu.set_guest_debug(&debug).unwrap();
 }
 
 #[test]
@@ -36,7 +36,7 @@ fn single_steps_are_exits() {
         control: KVM_GUESTDBG_ENABLE | KVM_GUESTDBG_SINGLESTEP,
         ..Default::default()
     };
-    guest.processor.set_guest_debug(&steps).unwrap();
+    guest.vcpu.set_guest_debug(&steps).unwrap();
     for at in [1, 2] {
         assert_eq!(stop(&mut guest), (1, 0xffff_4ff0, CODE + at));
         assert_eq!((guest.rip(), guest.rax()), (CODE + at, 1 + at));
@@ -44,19 +44,19 @@ fn single_steps_are_exits() {
 }
 
 #[test]
-fn breakpoint_instructions_are_exits_and_not_exceptions() {
+fn int3_causes_debug_exit() {
     // inc ax; int3; hlt
     let mut guest = Guest::new(&[0x40, 0xcc, 0xf4]);
     let breakpoints = kvm_guest_debug {
         control: KVM_GUESTDBG_ENABLE | KVM_GUESTDBG_USE_SW_BP,
         ..Default::default()
     };
-    guest.processor.set_guest_debug(&breakpoints).unwrap();
+    guest.vcpu.set_guest_debug(&breakpoints).unwrap();
     assert_eq!(stop(&mut guest), (3, 0xffff_0ff0, CODE + 1));
-    let mut registers = guest.processor.get_regs().unwrap();
+    let mut registers = guest.vcpu.get_regs().unwrap();
     registers.rip += 1;
-    guest.processor.set_regs(&registers).unwrap();
-    guest.halts();
+    guest.vcpu.set_regs(&registers).unwrap();
+    guest.expect_halt();
 }
 
 #[test]
@@ -73,6 +73,6 @@ fn debug_registers_stop_before_code_and_after_writes() {
         assert_eq!(stop(&mut guest), (1, 0xffff_0ff0 | 1 << number, CODE + at));
     }
     let none = kvm_guest_debug::default();
-    guest.processor.set_guest_debug(&none).unwrap();
-    guest.halts();
+    guest.vcpu.set_guest_debug(&none).unwrap();
+    guest.expect_halt();
 }

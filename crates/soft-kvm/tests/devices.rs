@@ -7,47 +7,47 @@ use std::time::Duration;
 use crate::guest::{CODE, Guest};
 
 #[test]
-fn registers_are_those_before_a_read_until_it_is_completed() {
+fn registers_are_unchanged_until_read_completes() {
     // in al, dx; hlt
     let mut guest = Guest::new(&[0xec, 0xf4]);
-    assert_eq!(guest.answer(&[0x55]), 0x3f8);
+    assert_eq!(guest.complete_read(&[0x55]), 0x3f8);
     assert_eq!((guest.rip(), guest.rax()), (CODE, 1));
-    guest.processor.set_kvm_immediate_exit(1);
-    assert_eq!(guest.processor.run().unwrap_err().errno(), 4, "EINTR");
+    guest.vcpu.set_kvm_immediate_exit(1);
+    assert_eq!(guest.vcpu.run().unwrap_err().errno(), 4, "EINTR");
     assert_eq!((guest.rip(), guest.rax()), (CODE + 1, 0x55));
-    guest.processor.set_kvm_immediate_exit(0);
-    guest.halts();
+    guest.vcpu.set_kvm_immediate_exit(0);
+    guest.expect_halt();
 }
 
 #[test]
-fn a_reset_in_the_middle_of_a_read_forgets_it() {
+fn setting_rip_cancels_pending_read() {
     // in al, dx; hlt; mov al, 0x77; hlt
     let mut guest = Guest::new(&[0xec, 0xf4, 0xb0, 0x77, 0xf4]);
-    guest.answer(&[0x55]);
-    let mut registers = guest.processor.get_regs().unwrap();
+    guest.complete_read(&[0x55]);
+    let mut registers = guest.vcpu.get_regs().unwrap();
     registers.rip = CODE + 2;
-    guest.processor.set_regs(&registers).unwrap();
-    guest.halts();
+    guest.vcpu.set_regs(&registers).unwrap();
+    guest.expect_halt();
     assert_eq!((guest.rip(), guest.rax()), (CODE + 5, 0x77));
 }
 
 #[test]
-fn processors_may_go_in_the_middle_of_a_read() {
+fn vcpu_can_close_during_pending_read() {
     for _ in 0..50 {
         let mut guest = Guest::new(&[0xec, 0xf4]);
-        guest.answer(&[0]);
-        drop(guest.processor);
-        drop((guest.machine, guest.memory));
+        guest.complete_read(&[0]);
+        drop(guest.vcpu);
+        drop((guest.vm, guest.memory));
     }
 }
 
 #[test]
-fn each_access_of_an_instruction_is_made_once() {
+fn each_access_of_instruction_is_made_once() {
     // xchg [0x8000], al; hlt
     let mut guest = Guest::new(&[0x86, 0x06, 0x00, 0x80, 0xf4]);
-    assert_eq!(guest.answer(&[0x42]), 0x8000);
-    assert_eq!(guest.written(), (0x8000, vec![1]));
-    guest.halts();
+    assert_eq!(guest.complete_read(&[0x42]), 0x8000);
+    assert_eq!(guest.expect_write(), (0x8000, vec![1]));
+    guest.expect_halt();
     assert_eq!(guest.rax(), 0x42);
 
     // mov si, 0x8000; mov di, 0x9000; mov cx, 3; rep movsb; hlt
@@ -56,43 +56,43 @@ fn each_access_of_an_instruction_is_made_once() {
     ];
     let mut guest = Guest::new(&code);
     for byte in 0..3 {
-        assert_eq!(guest.answer(&[10 + byte]), 0x8000 + u64::from(byte));
+        assert_eq!(guest.complete_read(&[10 + byte]), 0x8000 + u64::from(byte));
         let written = (0x9000 + u64::from(byte), vec![10 + byte]);
-        assert_eq!(guest.written(), written);
+        assert_eq!(guest.expect_write(), written);
     }
-    guest.halts();
+    guest.expect_halt();
 }
 
 #[test]
-fn a_read_across_two_pages_has_two_exits() {
+fn read_across_two_pages_has_two_exits() {
     // mov eax, [0x8ffe]; hlt
     let mut guest = Guest::new(&[0x66, 0xa1, 0xfe, 0x8f, 0xf4]);
-    assert_eq!(guest.answer(&[0x11, 0x22]), 0x8ffe);
-    assert_eq!(guest.answer(&[0x33, 0x44]), 0x9000);
-    guest.halts();
+    assert_eq!(guest.complete_read(&[0x11, 0x22]), 0x8ffe);
+    assert_eq!(guest.complete_read(&[0x33, 0x44]), 0x9000);
+    guest.expect_halt();
     assert_eq!(guest.rax(), 0x4433_2211);
 }
 
 #[test]
-fn an_interrupt_waits_for_an_instruction_that_a_device_has_answered() {
+fn pending_read_completes_before_interrupt() {
     // sti; nop; in al, dx; hlt
     let mut guest = Guest::new(&[0xfb, 0x90, 0xec, 0xf4]);
-    let mut system = guest.processor.get_sregs().unwrap();
-    system.idt.base = 0x2000;
-    guest.processor.set_sregs(&system).unwrap();
+    let mut sregs = guest.vcpu.get_sregs().unwrap();
+    sregs.idt.base = 0x2000;
+    guest.vcpu.set_sregs(&sregs).unwrap();
     // Vector 0x20 leads to 0:0x1800, where there is a HLT.
     guest.memory.0[0x1000 + 0x20 * 4..][..4].copy_from_slice(&[0x00, 0x18, 0, 0]);
     guest.memory.0[0x800] = 0xf4;
-    guest.answer(&[0x66]);
-    let mut system = guest.processor.get_sregs().unwrap();
-    system.interrupt_bitmap[0] = 1 << 0x20;
-    guest.processor.set_sregs(&system).unwrap();
-    guest.halts();
+    guest.complete_read(&[0x66]);
+    let mut sregs = guest.vcpu.get_sregs().unwrap();
+    sregs.interrupt_bitmap[0] = 1 << 0x20;
+    guest.vcpu.set_sregs(&sregs).unwrap();
+    guest.expect_halt();
     assert_eq!((guest.rip(), guest.rax() & 0xff), (0x1801, 0x66));
 }
 
 #[test]
-fn a_signal_ends_a_run() {
+fn signal_interrupts_kvm_run() {
     extern "C" fn ignore(_: i32) {}
     // jmp $
     let mut guest = Guest::new(&[0xeb, 0xfe]);
@@ -116,23 +116,23 @@ fn a_signal_ends_a_run() {
             unsafe { libc::pthread_kill(thread, libc::SIGUSR1) };
         }
     });
-    assert_eq!(guest.processor.run().unwrap_err().errno(), libc::EINTR);
+    assert_eq!(guest.vcpu.run().unwrap_err().errno(), libc::EINTR);
     ended.send(()).unwrap();
     sender.join().unwrap();
 }
 
 #[test]
-fn a_string_is_read_by_one_exit_and_written_element_by_element() {
+fn ins_exits_once_and_outs_per_element() {
     // mov di, 0x1800; mov cx, 5; cld; rep insb; mov si, 0x1800; mov cx, 3; rep outsw; hlt
     let code = [
         0xbf, 0x00, 0x18, 0xb9, 0x05, 0x00, 0xfc, 0xf3, 0x6c, 0xbe, 0x00, 0x18, 0xb9, 0x03, 0x00,
         0xf3, 0x6f, 0xf4,
     ];
     let mut guest = Guest::new(&code);
-    assert_eq!(guest.answer(b"strin"), 0x3f8);
+    assert_eq!(guest.complete_read(b"strin"), 0x3f8);
     for word in [b"st", b"ri", b"n\0"] {
-        assert_eq!(guest.written(), (0x3f8, word.to_vec()));
+        assert_eq!(guest.expect_write(), (0x3f8, word.to_vec()));
     }
-    guest.halts();
+    guest.expect_halt();
     assert_eq!(guest.memory.0[0x800..0x806], *b"strin\0");
 }

@@ -8,7 +8,7 @@ use kvm_ioctls::{Kvm, VcpuExit};
 use soft_kvm as _;
 use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryMmap};
 
-const CHOICE: &str = "SOFT_KVM_NATIVE";
+const THRESHOLD_VARIABLE: &str = "SOFT_KVM_NATIVE";
 const SIZE: usize = 2 << 20;
 const TABLES: u64 = 0x1000;
 const KERNEL: u64 = 0x1_0000;
@@ -57,13 +57,13 @@ fn has_child() -> bool {
 }
 
 #[test]
-fn a_program_and_its_kernel_take_turns() {
+fn user_code_resumes_after_syscall() {
     expect(PROGRAM_CODE, &[7, 14, 21]);
 }
 
 /// The guest has enabled only the x87 state; a host has at least SSE's and AVX's as well.
 #[test]
-fn a_program_saves_only_the_state_that_the_guest_has() {
+fn user_code_xsavec_respects_guest_xcr0() {
     // Guests have XSAVE only on a host with AVX2.
     test_support::require!("avx2", is_x86_feature_detected!("avx2"));
     // xsavec [rsp + 64]; xsavec [rbp + 64]
@@ -88,7 +88,7 @@ fn expect(program: &[u8], results: &[u8]) {
     write(KERNEL, KERNEL_CODE);
     write(PROGRAM, program);
     let kvm = Kvm::new().unwrap();
-    let machine = kvm.create_vm().unwrap();
+    let vm = kvm.create_vm().unwrap();
     let host = memory.get_host_address(GuestAddress(0)).unwrap();
     let region = kvm_userspace_memory_region {
         slot: 0,
@@ -98,26 +98,21 @@ fn expect(program: &[u8], results: &[u8]) {
         userspace_addr: host as u64,
     };
     // SAFETY: the memory lives as long as the machine.
-    unsafe { machine.set_user_memory_region(region) }.unwrap();
-    let mut processor = machine.create_vcpu(0).unwrap();
-    let mut system = processor.get_sregs().unwrap();
-    (system.cr0, system.cr3, system.cr4, system.efer) = (0x8000_0033, TABLES, 0x4_0620, 0x501);
-    (system.cs, system.ss) = (segment(0x33, 11, true), segment(0x2b, 3, false));
-    for data in [
-        &mut system.ds,
-        &mut system.es,
-        &mut system.fs,
-        &mut system.gs,
-    ] {
+    unsafe { vm.set_user_memory_region(region) }.unwrap();
+    let mut vcpu = vm.create_vcpu(0).unwrap();
+    let mut sregs = vcpu.get_sregs().unwrap();
+    (sregs.cr0, sregs.cr3, sregs.cr4, sregs.efer) = (0x8000_0033, TABLES, 0x4_0620, 0x501);
+    (sregs.cs, sregs.ss) = (segment(0x33, 11, true), segment(0x2b, 3, false));
+    for data in [&mut sregs.ds, &mut sregs.es, &mut sregs.fs, &mut sregs.gs] {
         *data = kvm_segment {
             unusable: 1,
             ..kvm_segment::default()
         };
     }
-    processor.set_sregs(&system).unwrap();
-    let mut registers = processor.get_regs().unwrap();
+    vcpu.set_sregs(&sregs).unwrap();
+    let mut registers = vcpu.get_regs().unwrap();
     (registers.rip, registers.rflags, registers.rbx) = (PROGRAM, 2, 0);
-    processor.set_regs(&registers).unwrap();
+    vcpu.set_regs(&registers).unwrap();
     let msr = |index, data| kvm_bindings::kvm_msr_entry {
         index,
         data,
@@ -129,14 +124,14 @@ fn expect(program: &[u8], results: &[u8]) {
         msr(0xc000_0081, 0x0023_0010 << 32),
     ];
     let msrs = kvm_bindings::Msrs::from_entries(&msrs).unwrap();
-    assert_eq!(processor.set_msrs(&msrs).unwrap(), 2);
+    assert_eq!(vcpu.set_msrs(&msrs).unwrap(), 2);
     for &result in results {
-        match processor.run().unwrap() {
+        match vcpu.run().unwrap() {
             VcpuExit::IoOut(0x3f8, &[byte]) => assert_eq!(byte, result),
             other => panic!("not a result: {other:?}"),
         }
     }
-    if env::var(CHOICE).as_deref() == Ok("0") {
+    if env::var(THRESHOLD_VARIABLE).as_deref() == Ok("0") {
         assert!(has_child(), "the program was translated");
     }
 }
@@ -147,8 +142,8 @@ fn programs_run_natively() {
     test_support::require!("native-execution", probe);
     let mut command = Command::new(env::current_exe().unwrap());
     let command = command
-        .args(["native::a_program_", "--test-threads=1"])
-        .env(CHOICE, "0");
+        .args(["native::user_code_", "--test-threads=1"])
+        .env(THRESHOLD_VARIABLE, "0");
     let output = command.env("SOFT_KVM", "soft").output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(

@@ -59,7 +59,7 @@ fn command(program: &str, arguments: &[&str]) -> Command {
 }
 
 #[test]
-fn programs_that_cannot_use_it_are_named() {
+fn launcher_reports_exec_failures() {
     for (program, code, words) in [
         ("no-such-program", 127, "not found"),
         ("/etc/passwd", 126, "cannot run"),
@@ -74,7 +74,7 @@ fn programs_that_cannot_use_it_are_named() {
 }
 
 #[test]
-fn tools_that_look_for_the_device_find_one_that_they_may_open() {
+fn dev_kvm_appears_as_accessible_device() {
     let script = "test -c /dev/kvm -a -r /dev/kvm -a -w /dev/kvm && test /dev/kvm -ef /dev/null &&
         ! test -e /dev/kvm/other && ! test -x /etc/passwd && stat -c '%a %F' /dev/kvm /dev/null";
     let mut shell = command("sh", &["-c", script]);

@@ -13,7 +13,7 @@ fn names<'a>(text: &'a str, prefix: &'a str) -> impl Iterator<Item = &'a str> {
 }
 
 #[test]
-fn the_table_matches_the_source() {
+fn api_table_matches_source() {
     let column = |index| -> BTreeSet<_> {
         let rows = include_str!("../doc/api.md")
             .lines()

@@ -21,22 +21,22 @@ pub(crate) enum Route {
     /// An input of the I/O APIC.
     IoApic(u8),
     /// A message to the processors, by its address and data.
-    Message(u64, u32),
+    Msi(u64, u32),
 }
 
 /// All lines, by their numbers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Routes(BTreeMap<u32, Vec<Route>>);
+pub(crate) struct GsiRoutes(BTreeMap<u32, Vec<Route>>);
 
-impl Routes {
+impl GsiRoutes {
     /// As KVM has them at first: the lower sixteen lead to both chips.
-    pub(crate) fn of_a_pc() -> Self {
+    pub(crate) fn pc_default() -> Self {
         let both = |pin: u8| (pin.into(), vec![Route::Pic(pin), Route::IoApic(pin)]);
         let one = |pin: u8| (pin.into(), vec![Route::IoApic(pin)]);
         Self((0..16).map(both).chain((16..24).map(one)).collect())
     }
 
-    pub(crate) fn of_entries(
+    pub(crate) fn from_entries(
         entries: &[kvm_irq_routing_entry],
         is_split: bool,
     ) -> Result<Self, c_int> {
@@ -44,7 +44,7 @@ impl Routes {
         for entry in entries {
             require(entry.gsi < GSIS_MAX && entry.flags == 0)?;
             let (new, others) = (route(entry)?, routes.entry(entry.gsi).or_default());
-            require(!is_split || matches!(new, Route::Message(..)))?;
+            require(!is_split || matches!(new, Route::Msi(..)))?;
             // A GSI has one message, or one pin on each chip.
             require(others.iter().all(|other| match (*other, new) {
                 (Route::Pic(a), Route::Pic(b)) => a / 8 != b / 8,
@@ -56,8 +56,8 @@ impl Routes {
         Ok(Self(routes))
     }
 
-    pub(crate) fn of(&self, line: u32) -> Vec<Route> {
-        self.0.get(&line).cloned().unwrap_or_default()
+    pub(crate) fn lookup(&self, gsi: u32) -> Vec<Route> {
+        self.0.get(&gsi).cloned().unwrap_or_default()
     }
 }
 
@@ -78,7 +78,7 @@ fn route(entry: &kvm_irq_routing_entry) -> Result<Route, c_int> {
             // SAFETY: as above.
             let message = unsafe { entry.u.msi };
             let address = u64::from(message.address_hi) << 32 | u64::from(message.address_lo);
-            Ok(Route::Message(address, message.data))
+            Ok(Route::Msi(address, message.data))
         }
         _ => Err(libc::EINVAL),
     }

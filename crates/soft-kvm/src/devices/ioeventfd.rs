@@ -9,7 +9,7 @@ use kvm_bindings::{
 use parking_lot::RwLock;
 
 use crate::sys::eventfd::EventFd;
-use crate::{Answer, require};
+use crate::{IoctlResult, require};
 
 const DATAMATCH: u32 = 1 << kvm_ioeventfd_flag_nr_datamatch;
 const PIO: u32 = 1 << kvm_ioeventfd_flag_nr_pio;
@@ -40,7 +40,7 @@ impl Pattern {
 pub(crate) struct IoEvents(Arc<RwLock<Vec<(Pattern, EventFd)>>>);
 
 impl IoEvents {
-    pub(crate) fn change(&self, request: &kvm_ioeventfd) -> Answer {
+    pub(crate) fn change(&self, request: &kvm_ioeventfd) -> IoctlResult {
         let pattern = Pattern {
             is_port: request.flags & PIO != 0,
             address: request.addr,

@@ -10,15 +10,15 @@ use std::sync::Arc;
 use apic::{
     DeliveryMode, IoApic, IoApicVersion, LocalApic, LocalApicConfig, Output, Pending, deliver,
 };
-pub(crate) use gsi::Source;
+pub(crate) use gsi::IrqSource;
 use pc_devices::I8259Pair;
 
-use crate::devices::gsi_routes::Routes;
-use crate::devices::nmi_queue::Nmis;
+use crate::devices::gsi_routes::GsiRoutes;
+use crate::devices::nmi_queue::NmiQueue;
 use crate::sys::clock::{HZ, now};
 use crate::sys::eventfd::EventFd;
-use crate::vm::vcpu_handle::Seat;
-use crate::{Answer, PROCESSORS_MAX};
+use crate::vm::vcpu_handle::VcpuHandle;
+use crate::{IoctlResult, VCPUS_MAX};
 
 /// The `IA32_APIC_BASE` MSR.
 pub(crate) const APIC_BASE: u32 = 0x1b;
@@ -28,31 +28,31 @@ const X2APIC_EOI: u32 = 0x80b;
 const X2APIC_ICR: u32 = 0x830;
 
 #[derive(Debug)]
-pub(crate) struct Chips {
+pub(crate) struct Irqchip {
     pic: I8259Pair,
-    given: [Option<state::GivenPic>; 2],
+    written_pic: [Option<state::WrittenPic>; 2],
     ioapic: IoApic,
     ioapic_base: u64,
     /// By the processors' numbers.
     pub(crate) lapics: Vec<LocalApic>,
-    pub(crate) nmis: Nmis,
+    pub(crate) nmis: NmiQueue,
     pit: Option<pit::Pit>,
-    pub(crate) routes: Routes,
+    pub(crate) routes: GsiRoutes,
     levels: gsi::Levels,
     /// The GSIs of resampling irqfds, each with the eventfd for acknowledgements.
     resamplers: Vec<(u32, Arc<EventFd>)>,
     /// The flags of `KVM_CAP_X2APIC_API`.
     pub(crate) x2apic_api: u32,
     /// With a split irqchip, the vector that the VMM's 8259A has for each vCPU.
-    external: [Option<u8>; PROCESSORS_MAX as usize],
+    external: [Option<u8>; VCPUS_MAX as usize],
     /// A bit for each processor whose HLT another one has ended, or will end.
     kicked: u32,
     /// Only the local APICs are here; the VMM has the others.
     pub(crate) is_split: bool,
     /// The processors by their numbers, to tell them of events.
-    seats: Vec<Option<Arc<Seat>>>,
+    handles: Vec<Option<Arc<VcpuHandle>>>,
     /// A vector that has just ended, of which a VMM's own I/O APIC is to hear.
-    ended: Option<u8>,
+    eoi_vector: Option<u8>,
 }
 
 /// A read or a write of a device's register.
@@ -75,37 +75,37 @@ fn lapic_config(id: u32) -> LocalApicConfig {
     }
 }
 
-impl Chips {
+impl Irqchip {
     pub(crate) fn new(is_split: bool) -> Self {
         Self {
             pic: I8259Pair::new(),
-            given: [None; 2],
+            written_pic: [None; 2],
             ioapic: IoApic::new(0, IoApicVersion::V11),
             lapics: Vec::new(),
-            nmis: Nmis::default(),
+            nmis: NmiQueue::default(),
             pit: None,
             routes: if is_split {
-                Routes::default()
+                GsiRoutes::default()
             } else {
-                Routes::of_a_pc()
+                GsiRoutes::pc_default()
             },
             ioapic_base: 0xfec0_0000,
             levels: gsi::Levels::default(),
             resamplers: Vec::new(),
             x2apic_api: 0,
-            external: [None; PROCESSORS_MAX as usize],
+            external: [None; VCPUS_MAX as usize],
             kicked: 0,
             is_split,
-            seats: Vec::new(),
-            ended: None,
+            handles: Vec::new(),
+            eoi_vector: None,
         }
     }
 
     /// Makes local APICs up to that of processor `id`.
-    pub(crate) fn add_processor(&mut self, id: u32, seat: Arc<Seat>) {
+    pub(crate) fn add_vcpu(&mut self, id: u32, handle: Arc<VcpuHandle>) {
         self.add_lapics(id);
-        self.seats.resize(self.lapics.len(), None);
-        self.seats[id as usize] = Some(seat);
+        self.handles.resize(self.lapics.len(), None);
+        self.handles[id as usize] = Some(handle);
     }
 
     /// The same without the processor.
@@ -128,7 +128,7 @@ impl Chips {
     }
 
     /// `KVM_INTERRUPT`.
-    pub(crate) fn raise_external(&mut self, id: usize, vector: u8) -> Answer {
+    pub(crate) fn raise_external(&mut self, id: usize, vector: u8) -> IoctlResult {
         if !self.is_split {
             return Err(libc::ENXIO);
         }
@@ -172,8 +172,8 @@ impl Chips {
             lapic.advance(now());
         }
         let is_kicked = self.kicked >> id & 1 != 0;
-        let is_called = is_called(lapic) || self.nmis.has_accepted(id);
-        takes_interrupts && lapic.pending().is_some() || is_called || is_kicked
+        let has_unmaskable_event = has_unmaskable_event(lapic) || self.nmis.has_accepted(id);
+        takes_interrupts && lapic.pending().is_some() || has_unmaskable_event || is_kicked
     }
 
     /// Takes the next NMI for a processor that does not block them.
@@ -186,7 +186,9 @@ impl Chips {
     pub(crate) fn kick(&mut self, id: u64) {
         if id < self.lapics.len() as u64 {
             self.kicked |= 1 << id;
-            self.seat(id as usize).into_iter().for_each(Seat::call);
+            self.handle(id as usize)
+                .into_iter()
+                .for_each(VcpuHandle::notify);
         }
     }
 
@@ -199,7 +201,7 @@ impl Chips {
 
     /// A thread may sleep until a timer is due, which may be sooner now.
     fn deadline_changed(&self) {
-        (self.seats.iter().flatten()).for_each(|seat| seat.look_again());
+        (self.handles.iter().flatten()).for_each(|handle| handle.kick());
     }
 
     /// When the next timer is due: that of processor `id`, or the machine's.
@@ -210,7 +212,7 @@ impl Chips {
     }
 
     /// Carries what waits in the I/O APIC and the 8259A pair to the processors.
-    pub(crate) fn settle(&mut self) {
+    pub(crate) fn deliver_pending(&mut self) {
         let lapics = &mut self.lapics;
         self.ioapic
             .send_pending(|message| deliver(message, lapics, None) > 0);
@@ -220,17 +222,17 @@ impl Chips {
         self.wake();
     }
 
-    fn seat(&self, id: usize) -> Option<&Seat> {
-        self.seats.get(id)?.as_deref()
+    fn handle(&self, id: usize) -> Option<&VcpuHandle> {
+        self.handles.get(id)?.as_deref()
     }
 
     /// Tells the processors that have an event.
     fn wake(&self) {
         for (id, lapic) in self.lapics.iter().enumerate() {
-            if (lapic.pending().is_some() || is_called(lapic))
-                && let Some(seat) = self.seat(id)
+            if (lapic.pending().is_some() || has_unmaskable_event(lapic))
+                && let Some(handle) = self.handle(id)
             {
-                seat.call();
+                handle.notify();
             }
         }
     }
@@ -238,7 +240,7 @@ impl Chips {
     /// Does what a processor's local APIC has to say.
     fn route(&mut self, output: Option<Output>, sender: usize) {
         match output {
-            Some(Output::EndOfInterrupt(vector)) if self.is_split => self.ended = Some(vector),
+            Some(Output::EndOfInterrupt(vector)) if self.is_split => self.eoi_vector = Some(vector),
             Some(Output::EndOfInterrupt(vector)) => self.ioapic.end_of_interrupt(vector),
             Some(Output::Message(message)) => {
                 if message.delivery == DeliveryMode::Nmi {
@@ -248,11 +250,11 @@ impl Chips {
             }
             None => {}
         }
-        self.settle();
+        self.deliver_pending();
     }
 
-    pub(crate) fn take_ended(&mut self) -> Option<u8> {
-        self.ended.take()
+    pub(crate) fn take_eoi_vector(&mut self) -> Option<u8> {
+        self.eoi_vector.take()
     }
 
     /// The vector that a processor takes now.
@@ -265,7 +267,7 @@ impl Chips {
             }
             Pending::External => self.with_pic(I8259Pair::acknowledge),
         };
-        self.settle();
+        self.deliver_pending();
         Some(vector)
     }
 
@@ -279,7 +281,7 @@ impl Chips {
     }
 
     /// Makes an access to a port; `false` if no chip here has it.
-    pub(crate) fn port(&mut self, port: u16, access: Access<'_>) -> bool {
+    pub(crate) fn access_port(&mut self, port: u16, access: Access<'_>) -> bool {
         if !self.has_port(port) {
             return false;
         }
@@ -291,12 +293,12 @@ impl Chips {
             Access::Read(data) => pic.read(port, data),
             Access::Write(data) => pic.write(port, data),
         });
-        self.settle();
+        self.deliver_pending();
         true
     }
 
     /// The same for memory, as processor `id` sees it.
-    pub(crate) fn memory(&mut self, gpa: u64, id: usize, access: Access<'_>) -> bool {
+    pub(crate) fn access_mmio(&mut self, gpa: u64, id: usize, access: Access<'_>) -> bool {
         let within = |base: u64, length: u64| {
             let offset = gpa.checked_sub(base);
             offset.filter(|&offset| offset < length)
@@ -333,13 +335,13 @@ impl Chips {
             Access::Read(data) => self.ioapic.read(offset, data),
             Access::Write(data) => self.ioapic.write(offset, data),
         }
-        self.settle();
+        self.deliver_pending();
         true
     }
 }
 
 /// Whether there is an event that no flag of the processor's holds back.
-fn is_called(lapic: &LocalApic) -> bool {
+fn has_unmaskable_event(lapic: &LocalApic) -> bool {
     lapic.has_nmi() || lapic.has_init() || lapic.has_start_up()
 }
 

@@ -7,10 +7,10 @@ use std::thread::{self, JoinHandle};
 use kvm_bindings::{KVM_IRQFD_FLAG_DEASSIGN, KVM_IRQFD_FLAG_RESAMPLE, kvm_irqfd};
 use parking_lot::{Condvar, Mutex};
 
-use crate::devices::irqchip::{Chips, Source};
+use crate::devices::irqchip::{IrqSource, Irqchip};
 use crate::sys::eventfd::EventFd;
-use crate::sys::signals::Blocked;
-use crate::{Answer, require};
+use crate::sys::signals::BlockedSignals;
+use crate::{IoctlResult, require};
 
 #[derive(Debug)]
 struct Irqfd {
@@ -33,7 +33,7 @@ struct State {
 struct Shared {
     /// Locked before `chips`.
     state: Mutex<State>,
-    chips: Arc<Mutex<Chips>>,
+    irqchip: Arc<Mutex<Irqchip>>,
     wakeup: EventFd,
     flushed: Condvar,
 }
@@ -46,16 +46,16 @@ pub(crate) struct Irqfds {
 }
 
 impl Irqfds {
-    pub(crate) fn new(chips: Arc<Mutex<Chips>>) -> Result<Self, c_int> {
+    pub(crate) fn new(irqchip: Arc<Mutex<Irqchip>>) -> Result<Self, c_int> {
         let shared = Arc::new(Shared {
             state: Mutex::default(),
-            chips,
+            irqchip,
             wakeup: EventFd::new()?,
             flushed: Condvar::new(),
         });
         let polled = Arc::clone(&shared);
         // The thread inherits the mask, and so takes no signal that is meant for the VMM.
-        let _blocked = Blocked::new(u64::MAX);
+        let _blocked = BlockedSignals::new(u64::MAX);
         let builder = thread::Builder::new().name("soft-kvm irqfd".to_owned());
         let thread = builder
             .spawn(move || polled.poll())
@@ -66,7 +66,7 @@ impl Irqfds {
         })
     }
 
-    pub(crate) fn change(&self, request: &kvm_irqfd) -> Answer {
+    pub(crate) fn change(&self, request: &kvm_irqfd) -> IoctlResult {
         require(request.flags & !(KVM_IRQFD_FLAG_DEASSIGN | KVM_IRQFD_FLAG_RESAMPLE) == 0)?;
         let event = EventFd::duplicate(request.fd.cast_signed())?;
         if request.flags & KVM_IRQFD_FLAG_DEASSIGN != 0 {
@@ -78,7 +78,7 @@ impl Irqfds {
         Ok(0)
     }
 
-    fn assign(&self, event: EventFd, request: &kvm_irqfd) -> Answer {
+    fn assign(&self, event: EventFd, request: &kvm_irqfd) -> IoctlResult {
         let mut state = self.shared.state.lock();
         if state.irqfds.iter().any(|old| old.event.is_same(&event)) {
             return Err(libc::EBUSY);
@@ -87,7 +87,7 @@ impl Irqfds {
         if request.flags & KVM_IRQFD_FLAG_RESAMPLE != 0 {
             let event = Arc::new(EventFd::duplicate(request.resamplefd.cast_signed())?);
             self.shared
-                .chips
+                .irqchip
                 .lock()
                 .add_resampler(gsi, Arc::clone(&event))?;
             resample = Some(event);
@@ -106,7 +106,7 @@ impl Irqfds {
         let matches = |old: &mut Arc<Irqfd>| old.gsi == gsi && old.event.is_same(event);
         for old in state.irqfds.extract_if(.., matches) {
             if let Some(resample) = &old.resample {
-                self.shared.chips.lock().remove_resampler(gsi, resample);
+                self.shared.irqchip.lock().remove_resampler(gsi, resample);
             }
         }
     }
@@ -155,10 +155,10 @@ impl Shared {
                 // The counter of a deassigned eventfd belongs to the VMM again.
                 let is_assigned = || state.irqfds.iter().any(|other| Arc::ptr_eq(other, irqfd));
                 if polled.revents & libc::POLLIN != 0 && is_assigned() && irqfd.event.take() {
-                    let mut chips = self.chips.lock();
+                    let mut irqchip = self.irqchip.lock();
                     match irqfd.resample {
-                        Some(_) => chips.set_gsi(irqfd.gsi, Source::Resampler, true),
-                        None => chips.pulse(irqfd.gsi, Source::Vmm),
+                        Some(_) => irqchip.set_gsi(irqfd.gsi, IrqSource::Resampler, true),
+                        None => irqchip.pulse(irqfd.gsi, IrqSource::Vmm),
                     };
                 }
             }

@@ -3,7 +3,7 @@
 use std::ffi::{c_int, c_void};
 use std::ptr;
 
-use crate::Answer;
+use crate::IoctlResult;
 
 /// A number, or the address of a structure of the VMM's. KVM's plain structures are valid with any
 /// bytes.
@@ -29,11 +29,11 @@ impl Argument {
 
     fn at<T>(self, offset: usize) -> Result<*mut T, c_int> {
         let is_missing = self.0.is_null();
-        let place = self.0.cast::<u8>().wrapping_add(offset).cast();
+        let pointer = self.0.cast::<u8>().wrapping_add(offset).cast();
         if is_missing {
             Err(libc::EFAULT)
         } else {
-            Ok(place)
+            Ok(pointer)
         }
     }
 
@@ -43,7 +43,7 @@ impl Argument {
         Ok(unsafe { from.read_unaligned() })
     }
 
-    pub(crate) fn write<T: Copy>(self, value: T) -> Answer {
+    pub(crate) fn write<T: Copy>(self, value: T) -> IoctlResult {
         let to = self.at::<T>(0)?;
         // SAFETY: as above.
         unsafe { to.write_unaligned(value) };
@@ -63,11 +63,11 @@ impl Argument {
     }
 
     /// Writes entries over those of a list that has as many or more.
-    pub(crate) fn write_entries<T: Copy>(self, entries: &[T]) -> Answer {
+    pub(crate) fn write_entries<T: Copy>(self, entries: &[T]) -> IoctlResult {
         self.copy_to(HEADER, entries)
     }
 
-    fn copy_to<T: Copy>(self, offset: usize, entries: &[T]) -> Answer {
+    fn copy_to<T: Copy>(self, offset: usize, entries: &[T]) -> IoctlResult {
         let to = self.at::<u8>(offset)?;
         // SAFETY: as above.
         unsafe { ptr::copy_nonoverlapping(entries.as_ptr().cast(), to, size_of_val(entries)) };
@@ -76,10 +76,10 @@ impl Argument {
 
     /// Fills a list that has room for as many entries as it says, and begins them after `header`
     /// bytes.
-    pub(crate) fn fill<T: Copy>(self, header: usize, entries: &[T]) -> Answer {
-        let room = self.read::<u32>()? as usize;
+    pub(crate) fn fill<T: Copy>(self, header: usize, entries: &[T]) -> IoctlResult {
+        let capacity = self.read::<u32>()? as usize;
         self.write(entries.len() as u32)?;
-        if room < entries.len() {
+        if capacity < entries.len() {
             return Err(libc::E2BIG);
         }
         self.copy_to(header, entries)

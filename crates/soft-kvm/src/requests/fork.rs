@@ -8,7 +8,7 @@ use std::sync::{Once, RwLockWriteGuard};
 use std::{mem, process};
 
 use crate::requests::objects::{self, Table};
-use crate::sys::seccomp::is_confined;
+use crate::sys::seccomp::has_seccomp;
 use crate::vm::host_memory::ForkGuard;
 
 /// The process that the descriptor table describes; 0 before the first use.
@@ -40,7 +40,7 @@ extern "C" fn install_handlers() {
 pub(crate) fn owns_state() -> bool {
     install_handlers();
     // A seccomp filter may forbid `getpid`.
-    is_confined() || OWNER.load(Ordering::Relaxed) == process::id()
+    has_seccomp() || OWNER.load(Ordering::Relaxed) == process::id()
 }
 
 extern "C" fn prepare() {

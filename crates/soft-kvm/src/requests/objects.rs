@@ -10,16 +10,16 @@ use std::os::fd::{AsRawFd, FromRawFd, IntoRawFd, OwnedFd};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use crate::requests::fork;
-use crate::requests::vcpu::Processor;
-use crate::vm::Machine;
-use crate::{Answer, errno};
+use crate::requests::vcpu::VcpuFile;
+use crate::vm::Vm;
+use crate::{IoctlResult, errno};
 
 /// The object behind a descriptor.
 #[derive(Clone, Debug)]
 pub(crate) enum Object {
     System,
-    Machine(Arc<Machine>),
-    Processor(Arc<Processor>),
+    Vm(Arc<Vm>),
+    Vcpu(Arc<VcpuFile>),
     /// A VM or vCPU of another address space, which KVM refuses to serve.
     Foreign,
 }
@@ -68,7 +68,7 @@ fn memfd(length: libc::off_t, flags: u32) -> Result<OwnedFd, c_int> {
 }
 
 /// Opens `/dev/kvm`.
-pub(crate) fn open_system(closes_on_exec: bool) -> Answer {
+pub(crate) fn open_system(closes_on_exec: bool) -> IoctlResult {
     let flags = if closes_on_exec { libc::MFD_CLOEXEC } else { 0 };
     register(memfd(SYSTEM_LENGTH, flags)?, Object::System)
 }
@@ -79,7 +79,7 @@ pub(crate) fn create_file() -> Result<OwnedFd, c_int> {
 }
 
 /// Hands `file` to the VMM as the descriptor of `object`.
-pub(crate) fn register(file: OwnedFd, object: Object) -> Answer {
+pub(crate) fn register(file: OwnedFd, object: Object) -> IoctlResult {
     let inode = status(file.as_raw_fd()).ok_or_else(errno)?.st_ino;
     set(file.as_raw_fd(), Some(Entry { object, inode }));
     Ok(file.into_raw_fd())

@@ -15,17 +15,15 @@ use crate::vm::mce;
 use crate::vm::msrs;
 use crate::vm::run_page::RUN_BYTES;
 use crate::vm::slots::SLOTS_MAX;
-use crate::vm::{CLOCK_FLAGS, Machine, X2APIC_API_FLAGS};
-use crate::{Answer, PROCESSORS_MAX};
+use crate::vm::{CLOCK_FLAGS, Vm, X2APIC_API_FLAGS};
+use crate::{IoctlResult, VCPUS_MAX};
 
-pub(crate) fn ioctl(number: u32, argument: Argument) -> Answer {
+pub(crate) fn ioctl(number: u32, argument: Argument) -> IoctlResult {
     match number {
         codes::GET_API_VERSION => Ok(KVM_API_VERSION.cast_signed()),
         // Machines of other kinds have a type.
         codes::CREATE_VM if argument.number() != 0 => Err(libc::EINVAL),
-        codes::CREATE_VM => {
-            objects::register(objects::create_file()?, Object::Machine(Machine::new()))
-        }
+        codes::CREATE_VM => objects::register(objects::create_file()?, Object::Vm(Vm::new())),
         codes::GET_MSR_INDEX_LIST => argument.fill(4, &msrs::saved()),
         codes::GET_MSR_FEATURE_INDEX_LIST => argument.fill(4, &msrs::FEATURES),
         codes::GET_MSRS => {
@@ -58,7 +56,7 @@ pub(crate) fn ioctl(number: u32, argument: Argument) -> Answer {
 /// `KVM_CHECK_EXTENSION`.
 pub(crate) fn extension(number: u32) -> c_int {
     match number {
-        KVM_CAP_NR_VCPUS | KVM_CAP_MAX_VCPUS | KVM_CAP_MAX_VCPU_ID => PROCESSORS_MAX.cast_signed(),
+        KVM_CAP_NR_VCPUS | KVM_CAP_MAX_VCPUS | KVM_CAP_MAX_VCPU_ID => VCPUS_MAX.cast_signed(),
         KVM_CAP_NR_MEMSLOTS => SLOTS_MAX.cast_signed(),
         KVM_CAP_IRQ_ROUTING => GSIS_MAX.cast_signed(),
         KVM_CAP_MCE => mce::BANKS_MAX.into(),

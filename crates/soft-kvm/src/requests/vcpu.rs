@@ -21,21 +21,21 @@ use crate::requests::argument::Argument;
 use crate::requests::codes;
 use crate::requests::system;
 use crate::sys::clock::HZ;
-use crate::vm::Machine;
-use crate::vm::context::Pending;
+use crate::vm::Vm;
+use crate::vm::context::VcpuContext;
 use crate::vm::cpuid;
 use crate::vm::debug;
-use crate::vm::platform::Around;
+use crate::vm::platform::VcpuPlatform;
 use crate::vm::run_page::RunPage;
-use crate::vm::vcpu::Guest;
-use crate::vm::vcpu_handle::Seat;
-use crate::{Answer, require};
+use crate::vm::vcpu::Vcpu;
+use crate::vm::vcpu_handle::VcpuHandle;
+use crate::{IoctlResult, require};
 
 #[derive(Debug)]
-pub(crate) struct Processor {
-    machine: Arc<Machine>,
+pub(crate) struct VcpuFile {
+    vm: Arc<Vm>,
     id: u32,
-    seat: Arc<Seat>,
+    handle: Arc<VcpuHandle>,
     page: Arc<RunPage>,
     /// Ends its runs, once it has run and can no longer be made anew.
     kicker: OnceLock<Kicker>,
@@ -43,12 +43,12 @@ pub(crate) struct Processor {
     cpuid: Mutex<Vec<kvm_cpuid_entry2>>,
 }
 
-impl Processor {
-    pub(crate) fn new(machine: Arc<Machine>, id: u32, seat: Arc<Seat>, page: Arc<RunPage>) -> Self {
+impl VcpuFile {
+    pub(crate) fn new(vm: Arc<Vm>, id: u32, handle: Arc<VcpuHandle>, page: Arc<RunPage>) -> Self {
         Self {
-            machine,
+            vm,
             id,
-            seat,
+            handle,
             page,
             kicker: OnceLock::new(),
             cpuid: Mutex::default(),
@@ -59,74 +59,70 @@ impl Processor {
         self.id as usize
     }
 
-    fn around<'a>(&'a self, own: &'a mut Pending) -> Around<'a> {
-        Around {
-            own,
-            chips: self.machine.shared_chips(),
+    fn platform<'a>(&'a self, context: &'a mut VcpuContext) -> VcpuPlatform<'a> {
+        VcpuPlatform {
+            context,
+            irqchip: self.vm.shared_irqchip(),
             id: self.index(),
         }
     }
 
     /// Must come before the vCPU touches memory.
-    fn refresh(&self, guest: &mut Guest) -> Result<(), c_int> {
-        if guest.is_outdated(self.machine.version()) {
-            guest.arrange(&mut self.machine.lock())?;
+    fn refresh(&self, vcpu: &mut Vcpu) -> Result<(), c_int> {
+        if vcpu.is_outdated(self.vm.version()) {
+            vcpu.sync_with_vm(&mut self.vm.lock())?;
         }
         Ok(())
     }
 
-    pub(crate) fn ioctl(&self, number: u32, argument: Argument) -> Answer {
-        let mut guest = self.seat.guest();
-        self.refresh(&mut guest)?;
+    pub(crate) fn ioctl(&self, number: u32, argument: Argument) -> IoctlResult {
+        let mut vcpu = self.handle.lock();
+        self.refresh(&mut vcpu)?;
         if number == codes::RUN {
-            return self.run(&mut guest);
+            return self.run(&mut vcpu);
         }
-        let answer = self.access(&mut guest, number, argument);
+        let result = self.access(&mut vcpu, number, argument);
         // Another thread may sleep in `KVM_RUN`.
-        self.seat.call();
-        answer
+        self.handle.notify();
+        result
     }
 
-    fn access(&self, guest: &mut Guest, number: u32, argument: Argument) -> Answer {
-        let chips = || self.machine.flushed_chips().map_err(|_| libc::EINVAL);
+    fn access(&self, vcpu: &mut Vcpu, number: u32, argument: Argument) -> IoctlResult {
+        let irqchip = || self.vm.flushed_irqchip().map_err(|_| libc::EINVAL);
         match number {
-            codes::GET_REGS => argument.write(general(&guest.cpu.registers())),
-            codes::SET_REGS => registers::set_general(guest, &argument.read()?),
-            codes::GET_SREGS => argument.write(self.system(guest)),
-            codes::SET_SREGS => self.set_system(guest, &argument.read()?),
-            codes::GET_DEBUGREGS => argument.write(registers::debug(guest)),
-            codes::SET_DEBUGREGS => registers::set_debug(guest, &argument.read()?),
-            codes::GET_MSRS => self.read_msrs(guest, argument),
-            codes::SET_MSRS => self.write_msrs(guest, argument),
-            codes::GET_FPU => argument.write(fpu::fpu(&guest.cpu.state().fx)),
-            codes::SET_FPU => fpu::set_fpu(&mut guest.cpu, &argument.read()?),
-            codes::GET_XSAVE => argument.write(fpu::xsave(&guest.cpu)),
-            codes::SET_XSAVE => fpu::set_xsave(&mut guest.cpu, &argument.read()?),
-            codes::GET_XCRS => argument.write(fpu::xcrs(&guest.cpu)),
-            codes::SET_XCRS => fpu::set_xcrs(&mut guest.cpu, &argument.read()?),
-            codes::GET_LAPIC => argument.write(chips()?.lapic_state(self.index())?),
-            codes::SET_LAPIC => chips()?.set_lapic_state(self.index(), &argument.read()?),
+            codes::GET_REGS => argument.write(general(&vcpu.cpu.registers())),
+            codes::SET_REGS => registers::set_general(vcpu, &argument.read()?),
+            codes::GET_SREGS => argument.write(self.system(vcpu)),
+            codes::SET_SREGS => self.set_system(vcpu, &argument.read()?),
+            codes::GET_DEBUGREGS => argument.write(registers::debug(vcpu)),
+            codes::SET_DEBUGREGS => registers::set_debug(vcpu, &argument.read()?),
+            codes::GET_MSRS => self.read_msrs(vcpu, argument),
+            codes::SET_MSRS => self.write_msrs(vcpu, argument),
+            codes::GET_FPU => argument.write(fpu::fpu(&vcpu.cpu.state().fx)),
+            codes::SET_FPU => fpu::set_fpu(&mut vcpu.cpu, &argument.read()?),
+            codes::GET_XSAVE => argument.write(fpu::xsave(&vcpu.cpu)),
+            codes::SET_XSAVE => fpu::set_xsave(&mut vcpu.cpu, &argument.read()?),
+            codes::GET_XCRS => argument.write(fpu::xcrs(&vcpu.cpu)),
+            codes::SET_XCRS => fpu::set_xcrs(&mut vcpu.cpu, &argument.read()?),
+            codes::GET_LAPIC => argument.write(irqchip()?.lapic_state(self.index())?),
+            codes::SET_LAPIC => irqchip()?.set_lapic_state(self.index(), &argument.read()?),
             codes::GET_CPUID2 => argument.fill(8, &self.cpuid.lock()),
-            codes::SET_CPUID2 => self.describe(guest, argument.list()?),
-            codes::GET_MP_STATE => argument.write(self.mp_state(guest)),
-            codes::SET_MP_STATE => self.set_mp_state(guest, argument.read()?),
-            codes::GET_VCPU_EVENTS => argument.write(self.events(guest)),
-            codes::SET_VCPU_EVENTS => self.set_events(guest, &argument.read()?),
-            codes::INTERRUPT => self.interrupt(guest, argument.read()?),
+            codes::SET_CPUID2 => self.set_cpuid(vcpu, argument.list()?),
+            codes::GET_MP_STATE => argument.write(self.mp_state(vcpu)),
+            codes::SET_MP_STATE => self.set_mp_state(vcpu, argument.read()?),
+            codes::GET_VCPU_EVENTS => argument.write(self.events(vcpu)),
+            codes::SET_VCPU_EVENTS => self.set_events(vcpu, &argument.read()?),
+            codes::INTERRUPT => self.interrupt(vcpu, argument.read()?),
             codes::NMI => {
-                events::queue_nmis(guest, 1);
+                events::queue_nmis(vcpu, 1);
                 Ok(0)
             }
-            codes::X86_SETUP_MCE => guest
-                .pending
-                .emulated
-                .machine_check
-                .set_up(argument.read()?),
-            codes::X86_SET_MCE => events::machine_check(guest, &argument.read()?),
-            codes::TRANSLATE => argument.write(translate(guest, argument.read()?)),
-            codes::SET_GUEST_DEBUG => debug::set(guest, &argument.read()?),
-            codes::SET_SIGNAL_MASK => set_signal_mask(guest, argument),
-            codes::KVMCLOCK_CTRL => guest.pending.emulated.paravirt.note_stop(),
+            codes::X86_SETUP_MCE => vcpu.context.emulated.machine_check.set_up(argument.read()?),
+            codes::X86_SET_MCE => events::machine_check(vcpu, &argument.read()?),
+            codes::TRANSLATE => argument.write(translate(vcpu, argument.read()?)),
+            codes::SET_GUEST_DEBUG => debug::set(vcpu, &argument.read()?),
+            codes::SET_SIGNAL_MASK => set_signal_mask(vcpu, argument),
+            codes::KVMCLOCK_CTRL => vcpu.context.emulated.paravirt.set_guest_stopped(),
             codes::GET_SUPPORTED_HV_CPUID => system::ioctl(number, argument),
             codes::GET_TSC_KHZ => Ok((HZ / 1000).cast_signed()),
             // The counter has one rate, for which 0 stands as well.
@@ -147,23 +143,23 @@ impl Processor {
     }
 
     /// Makes the processor the one that a VMM describes. It can no longer change once it has run.
-    fn describe(&self, guest: &mut Guest, entries: Vec<kvm_cpuid_entry2>) -> Answer {
+    fn set_cpuid(&self, vcpu: &mut Vcpu, entries: Vec<kvm_cpuid_entry2>) -> IoctlResult {
         let mut known = self.cpuid.lock();
-        if guest.has_run {
+        if vcpu.has_run {
             return require(entries == *known);
         }
-        let cpuid = cpuid::described(&entries)?;
-        if cpuid != guest.cpuid {
-            guest.renew(cpuid)?;
-            self.seat.is_renewed(guest);
+        let cpuid = cpuid::from_entries(&entries)?;
+        if cpuid != vcpu.cpuid {
+            vcpu.replace_model(cpuid)?;
+            self.handle.update_kicker(vcpu);
         }
         *known = entries;
         Ok(0)
     }
 }
 
-fn set_signal_mask(guest: &mut Guest, argument: Argument) -> Answer {
-    guest.signal_mask = if argument.number() == 0 {
+fn set_signal_mask(vcpu: &mut Vcpu, argument: Argument) -> IoctlResult {
+    vcpu.signal_mask = if argument.number() == 0 {
         None
     } else {
         require(argument.read::<u32>()? == 8)?;
@@ -173,10 +169,10 @@ fn set_signal_mask(guest: &mut Guest, argument: Argument) -> Answer {
     Ok(0)
 }
 
-fn translate(guest: &Guest, linear_address: u64) -> kvm_translation {
-    let found = match guest.cpu.state().cr0 & registers::CR0_PG {
+fn translate(vcpu: &Vcpu, linear_address: u64) -> kvm_translation {
+    let found = match vcpu.cpu.state().cr0 & registers::CR0_PG {
         0 => (linear_address != u64::MAX).then_some(linear_address),
-        _ => guest.cpu.physical_address(linear_address),
+        _ => vcpu.cpu.physical_address(linear_address),
     };
     kvm_translation {
         linear_address,

@@ -14,10 +14,10 @@ pub(crate) fn now() -> u64 {
 
 /// Nanoseconds since 1970.
 pub(crate) fn wall() -> u64 {
-    nanoseconds(since_1970())
+    nanoseconds(unix_time())
 }
 
-pub(crate) fn since_1970() -> Duration {
+pub(crate) fn unix_time() -> Duration {
     SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default()

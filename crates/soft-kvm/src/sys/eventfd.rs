@@ -7,7 +7,7 @@ use std::os::fd::{AsRawFd, FromRawFd};
 
 use parking_lot::Mutex;
 
-use crate::sys::seccomp::is_confined;
+use crate::sys::seccomp::has_seccomp;
 use crate::{errno, require};
 
 #[derive(Debug)]
@@ -23,7 +23,7 @@ impl EventFd {
     pub(crate) fn duplicate(fd: c_int) -> Result<Self, c_int> {
         // SAFETY: the call fails for a number that is not open.
         let own = Self::own(unsafe { libc::fcntl(fd, libc::F_DUPFD_CLOEXEC, 3) })?;
-        if !is_confined()
+        if !has_seccomp()
             && let Ok(name) = fs::read_link(format!("/proc/self/fd/{fd}"))
         {
             require(name.as_os_str() == "anon_inode:[eventfd]")?;

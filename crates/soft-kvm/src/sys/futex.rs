@@ -8,16 +8,16 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 /// The word that one processor sleeps on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Bed(*const AtomicU32);
+pub(crate) struct HaltFutex(*const AtomicU32);
 
 // SAFETY: an atomic word that is mapped as long as the machine is there.
-unsafe impl Send for Bed {}
+unsafe impl Send for HaltFutex {}
 
 /// `immediate_exit` is the second byte.
 const IMMEDIATE_EXIT: u32 = 0xff << 8;
 const PADDING: u32 = 1 << 16;
 
-impl Bed {
+impl HaltFutex {
     /// # Safety
     ///
     /// `word` must be the first word of a `kvm_run` that is mapped as long as this value is used.
@@ -31,19 +31,19 @@ impl Bed {
     }
 
     /// What the word is now, unless the VMM wants its processor to leave the guest.
-    pub(crate) fn look(self) -> Option<u32> {
+    pub(crate) fn prepare_wait(self) -> Option<u32> {
         let seen = self.word().load(Ordering::SeqCst);
         (seen & IMMEDIATE_EXIT == 0).then_some(seen)
     }
 
     /// Keeps the processor's thread from falling asleep, if it is about to.
-    pub(crate) fn disturb(self) {
+    pub(crate) fn cancel_wait(self) {
         self.word().fetch_add(PADDING, Ordering::SeqCst);
     }
 
     /// Wakes the processor's thread, or keeps it from falling asleep.
     pub(crate) fn wake(self) {
-        self.disturb();
+        self.cancel_wait();
         // SAFETY: a futex that is mapped, as above.
         unsafe { libc::syscall(libc::SYS_futex, self.0, libc::FUTEX_WAKE, i32::MAX) };
     }

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use x86_dbt::Kicker;
 
-use crate::sys::futex::Bed;
+use crate::sys::futex::HaltFutex;
 
 unsafe extern "C" {
     /// The C library's own `sigaction`, under its other name.
@@ -33,7 +33,7 @@ thread_local! {
     /// How many signals this thread has handled.
     static COUNT: Cell<u32> = const { Cell::new(0) };
     /// Where it may be about to sleep, and what ends its processor's runs.
-    static BED: Cell<Option<Bed>> = const { Cell::new(None) };
+    static FUTEX: Cell<Option<HaltFutex>> = const { Cell::new(None) };
     static KICKER: Cell<*const Kicker> = const { Cell::new(ptr::null()) };
 }
 
@@ -43,12 +43,12 @@ pub(crate) fn count() -> u32 {
 }
 
 /// Has signals wake this thread where it sleeps, and end its processor's runs, during `act`.
-pub(crate) fn disturbing<T>(bed: Bed, kicker: &Kicker, act: impl FnOnce() -> T) -> T {
-    BED.set(Some(bed));
+pub(crate) fn with_signal_kick<T>(futex: HaltFutex, kicker: &Kicker, act: impl FnOnce() -> T) -> T {
+    FUTEX.set(Some(futex));
     KICKER.set(kicker);
     let result = act();
     KICKER.set(ptr::null());
-    BED.set(None);
+    FUTEX.set(None);
     result
 }
 
@@ -62,10 +62,10 @@ fn handler(signal: c_int) -> usize {
         .map_or(0, |handler| handler.load(Ordering::Relaxed))
 }
 
-fn note() {
+fn on_signal() {
     COUNT.set(COUNT.get().wrapping_add(1));
-    if let Some(bed) = BED.get() {
-        bed.disturb();
+    if let Some(futex) = FUTEX.get() {
+        futex.cancel_wait();
     }
     // SAFETY: `disturbing` sets it to null before its caller can drop the value.
     if let Some(kicker) = unsafe { KICKER.get().as_ref() } {
@@ -74,14 +74,14 @@ fn note() {
 }
 
 extern "C" fn plain(signal: c_int) {
-    note();
+    on_signal();
     // SAFETY: `sigaction` was given a handler of this type with this signal.
     let handler: Plain = unsafe { transmute(handler(signal)) };
     handler(signal);
 }
 
 extern "C" fn detailed(signal: c_int, details: *mut libc::siginfo_t, context: *mut c_void) {
-    note();
+    on_signal();
     // SAFETY: as above.
     let handler: Detailed = unsafe { transmute(handler(signal)) };
     handler(signal, details, context);
@@ -96,19 +96,19 @@ unsafe extern "C" fn sigaction(
     new: *const libc::sigaction,
     old: *mut libc::sigaction,
 ) -> c_int {
-    let place = usize::try_from(signal).ok().and_then(|at| HANDLERS.get(at));
-    let Some(place) = place.filter(|_| !FAULTS.contains(&signal)) else {
+    let slot = usize::try_from(signal).ok().and_then(|at| HANDLERS.get(at));
+    let Some(slot) = slot.filter(|_| !FAULTS.contains(&signal)) else {
         // SAFETY: the caller's promise.
         return unsafe { __sigaction(signal, new, old) };
     };
-    let before = place.load(Ordering::Relaxed);
+    let before = slot.load(Ordering::Relaxed);
     let mut ours = MaybeUninit::<libc::sigaction>::uninit();
     let mut installed: *const libc::sigaction = ptr::null();
     if !new.is_null() {
         // SAFETY: the caller's promise.
         let mut action = unsafe { new.read() };
         if !matches!(action.sa_sigaction, libc::SIG_DFL | libc::SIG_IGN) {
-            place.store(action.sa_sigaction, Ordering::Relaxed);
+            slot.store(action.sa_sigaction, Ordering::Relaxed);
             action.sa_sigaction = match action.sa_flags & libc::SA_SIGINFO {
                 0 => plain as *const () as usize,
                 _ => detailed as *const () as usize,
@@ -163,12 +163,12 @@ installers!(libc::SA_RESETHAND | libc::SA_NODEFER => sysv_signal, __sysv_signal)
 
 /// Blocks further signals in this thread until it is dropped. Signal `n` is bit `n - 1` of a mask.
 #[derive(Debug)]
-pub(crate) struct Blocked {
+pub(crate) struct BlockedSignals {
     mask: u64,
     previous: u64,
 }
 
-impl Blocked {
+impl BlockedSignals {
     pub(crate) fn new(mask: u64) -> Self {
         /// The C library needs signals 32 to 34 in all threads, for `setuid` and cancellation.
         const RESERVED: u64 = 7 << 31;
@@ -189,7 +189,7 @@ impl Blocked {
     }
 }
 
-impl Drop for Blocked {
+impl Drop for BlockedSignals {
     fn drop(&mut self) {
         change_mask(libc::SIG_SETMASK, self.previous);
     }

@@ -2,15 +2,15 @@
 
 use std::ffi::{c_int, c_long, c_uint, c_ulong};
 
-use super::{answer, replace};
+use super::{replace, to_int};
 use crate::requests::objects;
 
 /// Notes the `result` of a system call that duplicates `fd`.
 fn duplicated(fd: c_int, result: c_long) -> c_int {
     if result >= 0 {
-        objects::duplicated(fd, answer(result));
+        objects::duplicated(fd, to_int(result));
     }
-    answer(result)
+    to_int(result)
 }
 
 /// # Safety
@@ -21,7 +21,7 @@ unsafe fn control(fd: c_int, command: c_int, argument: c_ulong) -> c_int {
     let result = unsafe { libc::syscall(libc::SYS_fcntl, fd, command, argument) };
     match command {
         libc::F_DUPFD | libc::F_DUPFD_CLOEXEC => duplicated(fd, result),
-        _ => answer(result),
+        _ => to_int(result),
     }
 }
 
@@ -32,7 +32,7 @@ unsafe fn close_one(fd: c_int) -> c_int {
     // First, as another thread may get the number as soon as it is free.
     objects::remove(fd.cast_unsigned()..=fd.cast_unsigned());
     // SAFETY: the caller's promise.
-    answer(unsafe { libc::syscall(libc::SYS_close, fd) })
+    to_int(unsafe { libc::syscall(libc::SYS_close, fd) })
 }
 
 /// # Safety
@@ -43,7 +43,7 @@ unsafe fn close_many(first: c_uint, last: c_uint, flags: c_uint) -> c_int {
         objects::remove(first..=last);
     }
     // SAFETY: the caller's promise.
-    answer(unsafe { libc::syscall(libc::SYS_close_range, first, last, flags) })
+    to_int(unsafe { libc::syscall(libc::SYS_close_range, first, last, flags) })
 }
 
 replace! {

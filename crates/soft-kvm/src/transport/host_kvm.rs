@@ -5,14 +5,15 @@ use std::sync::LazyLock;
 
 /// Which KVM a program gets: `host`, `soft`, or by default the host's where its processor has
 /// virtualization and this user may open it.
-const CHOICE: &str = "SOFT_KVM";
+const BACKEND_VARIABLE: &str = "SOFT_KVM";
 
 pub(crate) fn has_kvm() -> bool {
-    static HAS_KVM: LazyLock<bool> = LazyLock::new(|| match std::env::var(CHOICE).as_deref() {
-        Ok("host") => true,
-        Ok("soft") => false,
-        _ => has_virtualization() && can_open(),
-    });
+    static HAS_KVM: LazyLock<bool> =
+        LazyLock::new(|| match std::env::var(BACKEND_VARIABLE).as_deref() {
+            Ok("host") => true,
+            Ok("soft") => false,
+            _ => has_virtualization() && can_open(),
+        });
     *HAS_KVM
 }
 

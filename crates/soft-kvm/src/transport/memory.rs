@@ -7,7 +7,7 @@ use std::ptr;
 
 use super::{replace, set_errno};
 use crate::errno;
-use crate::vm::host_memory::{self, change, forget_anonymous, is_moved, is_watched};
+use crate::vm::host_memory::{self, change, is_moved, is_watched, untrack_anonymous};
 
 const PAGE: u64 = 4096;
 const MADV_GUARD_INSTALL: c_int = 102;
@@ -45,7 +45,7 @@ fn replacing(
     protection: c_int,
     call: impl FnOnce() -> c_long,
 ) -> Result<u64, c_int> {
-    forget_anonymous(range);
+    untrack_anonymous(range);
     if !is_watched(range) {
         return checked(call());
     }
@@ -89,7 +89,7 @@ unsafe extern "C" fn mmap(
     if let Ok(start) = result
         && flags & (libc::MAP_TYPE | libc::MAP_ANONYMOUS) == libc::MAP_PRIVATE | libc::MAP_ANONYMOUS
     {
-        host_memory::note_anonymous(&pages(start, length));
+        host_memory::track_anonymous(&pages(start, length));
     }
     to_pointer(result)
 }
@@ -137,7 +137,7 @@ unsafe extern "C" fn mremap(
     };
     let old = pages(start as u64, length);
     let target = pages(if is_fixed { to } else { old.start }, new_length);
-    forget_anonymous(&old);
+    untrack_anonymous(&old);
     if !is_watched(&old) && !is_watched(&target) {
         return to_pointer(checked(call()));
     }

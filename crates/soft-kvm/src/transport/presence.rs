@@ -5,7 +5,7 @@ use std::ffi::{c_char, c_int, c_uint, c_void};
 
 use libc::{AT_EACCESS, AT_FDCWD, AT_SYMLINK_NOFOLLOW};
 
-use super::{answer, is_our_kvm, replace};
+use super::{is_our_kvm, replace, to_int};
 
 /// # Safety
 ///
@@ -21,43 +21,43 @@ unsafe fn redirected(path: *const c_char) -> *const c_char {
 /// # Safety
 ///
 /// As for `fstatat`.
-unsafe fn status_at(folder: c_int, path: *const c_char, to: *mut c_void, flags: c_int) -> c_int {
+unsafe fn status_at(dirfd: c_int, path: *const c_char, to: *mut c_void, flags: c_int) -> c_int {
     // SAFETY: the caller's promise.
     let path = unsafe { redirected(path) };
     // SAFETY: as above; on x86-64 the C library's structure is the kernel's.
-    answer(unsafe { libc::syscall(libc::SYS_newfstatat, folder, path, to, flags) })
+    to_int(unsafe { libc::syscall(libc::SYS_newfstatat, dirfd, path, to, flags) })
 }
 
 /// # Safety
 ///
 /// As for `faccessat`.
-unsafe fn access_at(folder: c_int, path: *const c_char, mode: c_int, flags: c_int) -> c_int {
+unsafe fn access_at(dirfd: c_int, path: *const c_char, mode: c_int, flags: c_int) -> c_int {
     // SAFETY: the caller's promise.
     let path = unsafe { redirected(path) };
     if flags != 0 {
         // SAFETY: as above.
         let result =
-            answer(unsafe { libc::syscall(libc::SYS_faccessat2, folder, path, mode, flags) });
+            to_int(unsafe { libc::syscall(libc::SYS_faccessat2, dirfd, path, mode, flags) });
         // Linux has this call since 5.8.
         if result == 0 || std::io::Error::last_os_error().raw_os_error() != Some(libc::ENOSYS) {
             return result;
         }
     }
     // SAFETY: as above.
-    answer(unsafe { libc::syscall(libc::SYS_faccessat, folder, path, mode) })
+    to_int(unsafe { libc::syscall(libc::SYS_faccessat, dirfd, path, mode) })
 }
 
 replace! {
     [access](path: *const c_char, mode: c_int) => access_at(AT_FDCWD, path, mode, 0);
     [eaccess, euidaccess](path: *const c_char, mode: c_int)
         => access_at(AT_FDCWD, path, mode, AT_EACCESS);
-    [faccessat](folder: c_int, path: *const c_char, mode: c_int, flags: c_int)
-        => access_at(folder, path, mode, flags);
+    [faccessat](dirfd: c_int, path: *const c_char, mode: c_int, flags: c_int)
+        => access_at(dirfd, path, mode, flags);
     [stat, stat64](path: *const c_char, to: *mut c_void) => status_at(AT_FDCWD, path, to, 0);
     [lstat, lstat64](path: *const c_char, to: *mut c_void)
         => status_at(AT_FDCWD, path, to, AT_SYMLINK_NOFOLLOW);
-    [fstatat, fstatat64](folder: c_int, path: *const c_char, to: *mut c_void, flags: c_int)
-        => status_at(folder, path, to, flags);
+    [fstatat, fstatat64](dirfd: c_int, path: *const c_char, to: *mut c_void, flags: c_int)
+        => status_at(dirfd, path, to, flags);
     // Programs built for glibc before 2.33, such as portable builds of Python, pass a version.
     [__xstat, __xstat64](_: c_int, path: *const c_char, to: *mut c_void)
         => status_at(AT_FDCWD, path, to, 0);
@@ -68,7 +68,7 @@ replace! {
 /// As for the C library's.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn statx(
-    folder: c_int,
+    dirfd: c_int,
     path: *const c_char,
     flags: c_int,
     mask: c_uint,
@@ -77,5 +77,5 @@ unsafe extern "C" fn statx(
     // SAFETY: the caller's promise.
     let path = unsafe { redirected(path) };
     // SAFETY: as above.
-    answer(unsafe { libc::syscall(libc::SYS_statx, folder, path, flags, mask, to) })
+    to_int(unsafe { libc::syscall(libc::SYS_statx, dirfd, path, flags, mask, to) })
 }

@@ -5,41 +5,45 @@ use std::sync::Arc;
 use kvm_bindings::kvm_coalesced_mmio_zone;
 use parking_lot::Mutex;
 
-use crate::vm::run_page::{DeviceAccess, Kind, Ring};
-use crate::{Answer, require};
+use crate::vm::run_page::{AddressSpace, CoalescedRing, DeviceAccess};
+use crate::{IoctlResult, require};
 
 /// A stretch of addresses whose writes are postponed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Zone {
-    kind: Kind,
+    kind: AddressSpace,
     first: u64,
     length: u64,
 }
 
 #[derive(Debug, Default)]
-struct Postponed {
+struct ZoneTable {
     zones: Vec<Zone>,
     /// That of the first processor.
-    ring: Option<Ring>,
+    ring: Option<CoalescedRing>,
 }
 
 /// All of a machine's.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Zones(Arc<Mutex<Postponed>>);
+pub(crate) struct CoalescedZones(Arc<Mutex<ZoneTable>>);
 
-impl Zones {
+impl CoalescedZones {
     /// `KVM_REGISTER_COALESCED_MMIO`, and its opposite.
-    pub(crate) fn change(&self, zone: &kvm_coalesced_mmio_zone, is_there: bool) -> Answer {
+    pub(crate) fn change(&self, zone: &kvm_coalesced_mmio_zone, register: bool) -> IoctlResult {
         // SAFETY: both forms of the union are the same word.
         let pio = unsafe { zone.__bindgen_anon_1.pio };
         require(pio <= 1)?;
         let zone = Zone {
-            kind: if pio == 1 { Kind::Port } else { Kind::Memory },
+            kind: if pio == 1 {
+                AddressSpace::Port
+            } else {
+                AddressSpace::Memory
+            },
             first: zone.addr,
             length: zone.size.into(),
         };
         let zones = &mut self.0.lock().zones;
-        if is_there {
+        if register {
             zones.push(zone);
         } else {
             zones.retain(|other| !other.contains(&zone));
@@ -48,20 +52,20 @@ impl Zones {
     }
 
     /// Has writes go to this ring, unless they have one.
-    pub(crate) fn offer(&self, ring: Ring) {
+    pub(crate) fn init_ring(&self, ring: CoalescedRing) {
         self.0.lock().ring.get_or_insert(ring);
     }
 
     /// Postpones a write; `false` if it is told at once.
     pub(crate) fn put(&self, access: &DeviceAccess) -> bool {
-        let postponed = self.0.lock();
-        let ring = postponed.ring.as_ref();
+        let table = self.0.lock();
+        let ring = table.ring.as_ref();
         let written = Zone {
             kind: access.kind,
             first: access.address,
             length: access.length.into(),
         };
-        postponed.zones.iter().any(|zone| zone.contains(&written))
+        table.zones.iter().any(|zone| zone.contains(&written))
             && ring.is_some_and(|ring| ring.put(access))
     }
 }

@@ -11,54 +11,54 @@ use x86_dbt::{MsrAnswer, RealTimeBudget};
 
 use crate::devices::ioeventfd::IoEvents;
 use crate::sys::clock;
-use crate::vm::coalesced_mmio::Zones;
-use crate::vm::delay_loop::Delay;
+use crate::vm::coalesced_mmio::CoalescedZones;
+use crate::vm::delay_loop::DelayLoopDetector;
 use crate::vm::msr_exits::MsrExits;
 use crate::vm::msrs::EmulatedMsrs;
-use crate::vm::run_page::{DeviceAccess, Kind};
+use crate::vm::run_page::{AddressSpace, DeviceAccess};
 
 /// What the next run finds an answer to in `kvm_run`.
 #[derive(Debug)]
-pub(crate) enum Asked {
+pub(crate) enum AwaitedExit {
     Device(DeviceAccess),
     Msr,
 }
 
 /// An exception that the VMM injects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Injected {
+pub(crate) struct InjectedException {
     pub(crate) vector: u8,
     pub(crate) error: Option<u32>,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Pending {
+pub(crate) struct VcpuContext {
     /// Instructions that the processor had executed at the last look, and where its run is to end.
     pub(crate) now: u64,
     until: u64,
     /// The run is to end after this instruction.
-    pub(crate) leaves: bool,
+    pub(crate) exit_requested: bool,
     /// What the VMM has yet to hear, in order.
     pub(crate) exits: VecDeque<DeviceAccess>,
     pub(crate) msrs: MsrExits,
     /// The latest exit, if the VMM answers it.
-    pub(crate) asked: Option<Asked>,
+    pub(crate) awaited_exit: Option<AwaitedExit>,
     /// The first of `exits` is a write to protected host memory, which the next run repeats.
     pub(crate) has_faulted: bool,
     /// The reason of an exit that has no details.
     pub(crate) plain_exit: Option<u32>,
     /// The VMM's answers to the reads of the instruction at `answered_at`, and how many of them it
     /// has taken.
-    answers: Vec<[u8; 8]>,
-    answered_at: u64,
+    responses: Vec<[u8; 8]>,
+    response_tick: u64,
     taken: usize,
     /// The answer to all elements of a string instruction.
     string: Option<Vec<u8>>,
     /// The latest read has no answer.
-    waits: bool,
+    read_blocked: bool,
     /// A vector that the VMM injects.
     pub(crate) interrupt: Option<u8>,
-    pub(crate) exception: Option<Injected>,
+    pub(crate) exception: Option<InjectedException>,
     /// NMIs that wait until the guest does not block them, and one that does not wait.
     pub(crate) nmis: u8,
     pub(crate) is_nmi_injected: bool,
@@ -73,21 +73,21 @@ pub(crate) struct Pending {
     pub(crate) apic_base_reserved: u64,
     pub(crate) emulated: EmulatedMsrs,
     pub(crate) events: IoEvents,
-    pub(crate) zones: Zones,
+    pub(crate) zones: CoalescedZones,
     budget: RealTimeBudget,
-    pub(crate) delay: Delay,
+    pub(crate) delay_loop: DelayLoopDetector,
     /// A vector that has ended, of which the VMM's own I/O APIC is to hear.
-    pub(crate) ended: Option<u8>,
+    pub(crate) eoi_vector: Option<u8>,
 }
 
-impl Pending {
+impl VcpuContext {
     /// Must come before each run, of `budget` instructions at most.
     pub(crate) fn begin(&mut self, now: u64, budget: u64) {
         (self.now, self.until) = (now, now.saturating_add(budget));
-        (self.leaves, self.waits, self.has_window) = (false, false, false);
+        (self.exit_requested, self.read_blocked, self.has_window) = (false, false, false);
         self.taken = 0;
-        if self.answered_at != now {
-            self.drop_answers();
+        if self.response_tick != now {
+            self.clear_responses();
         }
     }
 
@@ -102,66 +102,70 @@ impl Pending {
         value & self.apic_base_reserved == 0 && !is_x2apic_while_disabled
     }
 
-    fn drop_answers(&mut self) {
-        self.answers.clear();
+    fn clear_responses(&mut self) {
+        self.responses.clear();
         (self.string, self.msrs.answer) = (None, None);
     }
 
     /// Whether there is something that the VMM has yet to hear.
     pub(crate) fn has_exit(&self) -> bool {
-        !self.exits.is_empty() || self.msrs.question.is_some()
+        !self.exits.is_empty() || self.msrs.exit.is_some()
     }
 
     /// The VMM's answer to the read that was the latest exit, for the instruction that waits at
     /// `now`.
-    pub(crate) fn answer(&mut self, now: u64, data: [u8; 8]) {
-        self.answered_at = now;
-        self.answers.push(data);
+    pub(crate) fn complete_read(&mut self, now: u64, data: [u8; 8]) {
+        self.response_tick = now;
+        self.responses.push(data);
     }
 
     /// The same for all elements of a string instruction.
-    pub(crate) fn answer_string(&mut self, now: u64, data: Vec<u8>) {
-        self.answered_at = now;
+    pub(crate) fn complete_string_read(&mut self, now: u64, data: Vec<u8>) {
+        self.response_tick = now;
         self.string = Some(data);
     }
 
     /// The same for an access to a model-specific register.
-    pub(crate) fn answer_msr(&mut self, now: u64, answer: MsrAnswer) {
-        self.answered_at = now;
+    pub(crate) fn complete_msr(&mut self, now: u64, answer: MsrAnswer) {
+        self.response_tick = now;
         self.msrs.answer = Some(answer);
     }
 
     /// Whether an instruction waits whose reads are answered.
-    pub(crate) fn is_answered(&self) -> bool {
-        !self.answers.is_empty() || self.string.is_some() || self.msrs.answer.is_some()
+    pub(crate) fn has_response(&self) -> bool {
+        !self.responses.is_empty() || self.string.is_some() || self.msrs.answer.is_some()
     }
 
     /// Whether a device has answered an instruction that is still to be executed: it comes before
     /// any interrupt.
     pub(crate) fn is_finishing(&self) -> bool {
-        let is_left = self.taken < self.answers.len() || self.string.is_some();
-        (is_left || self.msrs.answer.is_some()) && self.now == self.answered_at
+        let is_left = self.taken < self.responses.len() || self.string.is_some();
+        (is_left || self.msrs.answer.is_some()) && self.now == self.response_tick
     }
 
     /// Drops the answers: the processor continues elsewhere.
-    pub(crate) fn forget(&mut self) {
-        self.drop_answers();
+    pub(crate) fn cancel_exits(&mut self) {
+        self.clear_responses();
         self.exits.clear();
         self.has_faulted = false;
-        (self.msrs.question, self.asked) = (None, None);
+        (self.msrs.exit, self.awaited_exit) = (None, None);
     }
 
     pub(crate) fn set_now(&mut self, now: u64) {
         self.now = now;
-        if now != self.answered_at && self.is_answered() {
-            self.drop_answers();
+        if now != self.response_tick && self.has_response() {
+            self.clear_responses();
             self.taken = 0;
         }
     }
 
     /// Where the run ends.
     pub(crate) fn deadline(&self) -> u64 {
-        if self.leaves { self.now } else { self.until }
+        if self.exit_requested {
+            self.now
+        } else {
+            self.until
+        }
     }
 
     /// The instructions to run after `ticks`, until a timer is `due`.
@@ -171,13 +175,13 @@ impl Pending {
     }
 
     /// Has the run end when a timer is `due`, at the latest.
-    pub(crate) fn hurry(&mut self, due: Option<u64>) {
+    pub(crate) fn limit_run(&mut self, due: Option<u64>) {
         let budget = self.budget(due, self.now);
         self.until = self.until.min(self.now.saturating_add(budget));
     }
 
-    pub(crate) fn read(&mut self, kind: Kind, address: u64, data: &mut [u8]) {
-        if let Some(answer) = self.answers.get(self.taken) {
+    pub(crate) fn read(&mut self, kind: AddressSpace, address: u64, data: &mut [u8]) {
+        if let Some(answer) = self.responses.get(self.taken) {
             data.copy_from_slice(&answer[..data.len()]);
             self.taken += 1;
             return;
@@ -186,8 +190,8 @@ impl Pending {
         if self.take_string(data) {
             return;
         }
-        self.waits = true;
-        self.tell(access(kind, false, address, data));
+        self.read_blocked = true;
+        self.queue_exit(access(kind, false, address, data));
     }
 
     /// Takes the answer to a string instruction, if there is one.
@@ -205,35 +209,38 @@ impl Pending {
         if self.take_string(data) {
             return;
         }
-        self.waits = true;
-        self.tell(DeviceAccess {
+        self.read_blocked = true;
+        self.queue_exit(DeviceAccess {
             string: Some((&*data).into()),
-            ..access(Kind::Port, false, port.into(), &data[..size])
+            ..access(AddressSpace::Port, false, port.into(), &data[..size])
         });
     }
 
-    pub(crate) fn write(&mut self, kind: Kind, address: u64, data: &[u8]) {
-        if self.events.trigger(kind == Kind::Port, address, data) {
+    pub(crate) fn write(&mut self, kind: AddressSpace, address: u64, data: &[u8]) {
+        if self
+            .events
+            .trigger(kind == AddressSpace::Port, address, data)
+        {
             return;
         }
         let access = access(kind, true, address, data);
         if !self.zones.put(&access) {
-            self.tell(access);
+            self.queue_exit(access);
         }
     }
 
-    fn tell(&mut self, access: DeviceAccess) {
-        self.leaves = true;
+    fn queue_exit(&mut self, access: DeviceAccess) {
+        self.exit_requested = true;
         self.exits.push_back(access);
     }
 
     /// Whether the latest read has to wait for its answer.
     pub(crate) fn take_wait(&mut self) -> bool {
-        std::mem::take(&mut self.waits)
+        std::mem::take(&mut self.read_blocked)
     }
 }
 
-fn access(kind: Kind, is_write: bool, address: u64, bytes: &[u8]) -> DeviceAccess {
+fn access(kind: AddressSpace, is_write: bool, address: u64, bytes: &[u8]) -> DeviceAccess {
     let mut data = [0; 8];
     data[..bytes.len()].copy_from_slice(bytes);
     DeviceAccess {
@@ -251,28 +258,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_read_is_told_once_and_answered_when_it_comes_again() {
-        let mut pending = Pending::default();
+    fn read_exits_once_then_completes() {
+        let mut context = VcpuContext::default();
         let mut data = [0xee; 2];
-        pending.begin(10, 100);
-        pending.read(Kind::Port, 0x3f8, &mut data);
-        assert!(pending.take_wait() && pending.exits.pop_front().is_some());
-        assert_eq!(pending.deadline(), 10);
-        pending.answer(10, [1, 2, 3, 4, 5, 6, 7, 8]);
-        pending.begin(10, 100);
-        assert!(pending.is_finishing(), "interrupts come later");
-        pending.read(Kind::Port, 0x3f8, &mut data);
-        assert_eq!((data, pending.take_wait()), ([1, 2], false));
-        pending.set_now(11);
-        assert!(!pending.is_answered() && pending.exits.is_empty());
+        context.begin(10, 100);
+        context.read(AddressSpace::Port, 0x3f8, &mut data);
+        assert!(context.take_wait() && context.exits.pop_front().is_some());
+        assert_eq!(context.deadline(), 10);
+        context.complete_read(10, [1, 2, 3, 4, 5, 6, 7, 8]);
+        context.begin(10, 100);
+        assert!(context.is_finishing(), "interrupts come later");
+        context.read(AddressSpace::Port, 0x3f8, &mut data);
+        assert_eq!((data, context.take_wait()), ([1, 2], false));
+        context.set_now(11);
+        assert!(!context.has_response() && context.exits.is_empty());
     }
 
     #[test]
-    fn answers_are_for_their_instruction_only() {
-        let mut pending = Pending::default();
-        pending.answer(10, [1; 8]);
-        pending.begin(11, 100);
-        pending.read(Kind::Memory, 0x1000, &mut [0; 4]);
-        assert!(pending.take_wait());
+    fn stale_read_response_is_dropped() {
+        let mut context = VcpuContext::default();
+        context.complete_read(10, [1; 8]);
+        context.begin(11, 100);
+        context.read(AddressSpace::Memory, 0x1000, &mut [0; 4]);
+        assert!(context.take_wait());
     }
 }

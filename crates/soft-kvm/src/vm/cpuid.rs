@@ -12,7 +12,7 @@ use crate::sys::clock::HZ;
 const HYPERVISOR: u32 = 0x4000_0000;
 /// kvmclock by both sets of MSRs, no delays after ports, asynchronous page faults, steal time,
 /// paravirtual EOI, and a clock that is the same on all vCPUs.
-const OFFERED: u32 = 0b111_1011 | 1 << 24;
+const KVM_FEATURES: u32 = 0b111_1011 | 1 << 24;
 /// As KVM has them.
 const ENTRIES_MAX: usize = 256;
 
@@ -25,20 +25,20 @@ const TSC_ADJUST: u32 = 1 << 1;
 const BMI: u32 = 1 << 3 | 1 << 8;
 
 /// Processor `id` before a VMM has described it: with all that there is.
-pub(crate) fn processor(id: u32) -> Cpuid {
+pub(crate) fn default_model(id: u32) -> Cpuid {
     let [a, b, c] = [*b"KVMK", *b"VMKV", *b"M\0\0\0"].map(u32::from_le_bytes);
     let mut features = Features::DEFAULT;
     features.leaf1_edx |= MTRR;
     let cpuid = Cpuid::new(Vendor::Amd, features, HZ.into())
         .with_apic_id(id as u8)
         .with_tsc_adjust()
-        .with_hypervisor([[HYPERVISOR + 1, a, b, c], [OFFERED, 0, 0, 0]]);
+        .with_hypervisor([[HYPERVISOR + 1, a, b, c], [KVM_FEATURES, 0, 0, 0]]);
     with_avx2(cpuid)
 }
 
 /// The processor that a VMM describes. As with KVM, CPUID answers with the VMM's values, even
 /// where they offer a feature that is not [`supported`].
-pub(crate) fn described(entries: &[kvm_cpuid_entry2]) -> Result<Cpuid, c_int> {
+pub(crate) fn from_entries(entries: &[kvm_cpuid_entry2]) -> Result<Cpuid, c_int> {
     if entries.len() > ENTRIES_MAX {
         return Err(libc::E2BIG);
     }
@@ -67,14 +67,14 @@ pub(crate) fn described(entries: &[kvm_cpuid_entry2]) -> Result<Cpuid, c_int> {
     };
     let [physical_bits, linear_bits, ..] = leaf(0x8000_0008).eax.to_le_bytes();
     require(matches!(linear_bits, 0 | 48 | 57))?;
-    let answers = entries.iter().map(|entry| CpuidEntry {
+    let responses = entries.iter().map(|entry| CpuidEntry {
         leaf: entry.function,
         subleaf: subleaf(entry),
         registers: [entry.eax, entry.ebx, entry.ecx, entry.edx],
     });
     let vendor = if is_amd { Vendor::Amd } else { Vendor::Intel };
     let mut cpuid = Cpuid::new(vendor, features, HZ.into())
-        .with_entries(answers)
+        .with_entries(responses)
         .with_physical_bits(if physical_bits == 0 {
             36
         } else {
@@ -103,7 +103,7 @@ fn with_avx2(cpuid: Cpuid) -> Cpuid {
 
 /// All that can be described: `KVM_GET_SUPPORTED_CPUID`.
 pub(crate) fn supported() -> Vec<kvm_cpuid_entry2> {
-    let processor = processor(0);
+    let processor = default_model(0);
     let indexes = |leaf: u32| match leaf {
         4 | 0xb | 0xd => vec![Some(0), Some(1), Some(2)],
         7 => vec![Some(0)],

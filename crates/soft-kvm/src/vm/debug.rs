@@ -3,13 +3,13 @@
 use kvm_bindings::*;
 use x86_dbt::{Cpu, State, StopReason, Vector, WatchKind, WatchedAddress, Watchpoint};
 
-use crate::vm::context::Injected;
-use crate::vm::vcpu::Guest;
-use crate::{Answer, require};
+use crate::vm::context::InjectedException;
+use crate::vm::vcpu::Vcpu;
+use crate::{IoctlResult, require};
 
 /// What the VMM's debugger wants to hear of.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Debug {
+pub(crate) struct GuestDebug {
     /// Each instruction.
     pub(crate) steps: bool,
     /// INT3.
@@ -56,7 +56,7 @@ enum Watched {
     Access,
 }
 
-impl Debug {
+impl GuestDebug {
     /// The registers that are enabled: number, address, length and accesses. Intel SDM volume 3,
     /// 18.2.4.
     fn enabled(&self) -> impl Iterator<Item = (usize, u64, u64, Watched)> {
@@ -156,12 +156,12 @@ pub(crate) fn next_address(state: &State) -> u64 {
 }
 
 /// Does what the VMM asks for, in place of what it has asked for before.
-pub(crate) fn set(guest: &mut Guest, wanted: &kvm_guest_debug) -> Answer {
+pub(crate) fn set(vcpu: &mut Vcpu, wanted: &kvm_guest_debug) -> IoctlResult {
     let has = |flag: u32| wanted.control & KVM_GUESTDBG_ENABLE != 0 && wanted.control & flag != 0;
     require(wanted.control & !DEBUG_FLAGS == 0)?;
     let injects_debug = wanted.control & KVM_GUESTDBG_INJECT_DB != 0;
     if injects_debug || wanted.control & KVM_GUESTDBG_INJECT_BP != 0 {
-        if guest.pending.exception.is_some() {
+        if vcpu.context.exception.is_some() {
             return Err(libc::EBUSY);
         }
         let vector = if injects_debug {
@@ -169,30 +169,30 @@ pub(crate) fn set(guest: &mut Guest, wanted: &kvm_guest_debug) -> Answer {
         } else {
             Vector::Breakpoint
         };
-        guest.pending.exception = Some(Injected {
+        vcpu.context.exception = Some(InjectedException {
             vector: vector as u8,
             error: None,
         });
     }
     let arch = &wanted.arch.debugreg;
     let has_registers = has(KVM_GUESTDBG_USE_HW_BP);
-    let own_control = guest.debug.own_control.take();
-    guest.debug = Debug {
+    let own_control = vcpu.debug.own_control.take();
+    vcpu.debug = GuestDebug {
         steps: has(KVM_GUESTDBG_SINGLESTEP),
         has_software_breakpoints: has(KVM_GUESTDBG_USE_SW_BP),
         registers: [arch[0], arch[1], arch[2], arch[3]],
         control: if has_registers { arch[7] } else { 0 },
         own_control: None,
     };
-    guest.pending.blocks_interrupts = has(KVM_GUESTDBG_BLOCKIRQ);
-    let detects = guest.debug.control & DR7_DETECT != 0;
+    vcpu.context.blocks_interrupts = has(KVM_GUESTDBG_BLOCKIRQ);
+    let detects = vcpu.debug.control & DR7_DETECT != 0;
     if detects || own_control.is_some() {
-        let own = own_control.unwrap_or_else(|| guest.cpu.state().debug[DR7]);
-        guest.change_state(|state| state.debug[DR7] = own | if detects { DR7_DETECT } else { 0 });
-        guest.debug.own_control = detects.then_some(own);
+        let own = own_control.unwrap_or_else(|| vcpu.cpu.state().debug[DR7]);
+        vcpu.change_state(|state| state.debug[DR7] = own | if detects { DR7_DETECT } else { 0 });
+        vcpu.debug.own_control = detects.then_some(own);
     }
-    guest.debug.arm(&mut guest.cpu);
+    vcpu.debug.arm(&mut vcpu.cpu);
     // The debugger may have written or removed an INT3.
-    guest.cpu.compare_all_code();
+    vcpu.cpu.compare_all_code();
     Ok(0)
 }

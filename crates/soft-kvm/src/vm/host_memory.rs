@@ -20,9 +20,9 @@ use kvm_bindings::kvm_userspace_memory_region;
 use rangemap::RangeMap;
 pub(crate) use transfer::MemoryFile;
 
-use crate::Answer;
-use crate::sys::seccomp::is_confined;
-use crate::vm::Machine;
+use crate::IoctlResult;
+use crate::sys::seccomp::has_seccomp;
+use crate::vm::Vm;
 use crate::vm::native;
 
 /// Smaller slots are firmware and devices' memory.
@@ -42,7 +42,7 @@ pub(crate) type Layout = RangeMap<u64, Backing>;
 #[derive(Debug)]
 pub(crate) struct HostMemory {
     layout: Layout,
-    machines: Vec<Weak<Machine>>,
+    vms: Vec<Weak<Vm>>,
 }
 
 /// The standard library's lock, as a child may unlock it after `fork`.
@@ -55,15 +55,15 @@ thread_local! {
 /// Marks this thread's calls as the library's own until it is dropped. They never change guest
 /// memory, and must not wait for locks that the thread may hold.
 #[derive(Debug)]
-pub(crate) struct Internal(bool);
+pub(crate) struct InternalCallGuard(bool);
 
-impl Internal {
+impl InternalCallGuard {
     pub(crate) fn enter() -> Self {
         Self(IS_INTERNAL.replace(true))
     }
 }
 
-impl Drop for Internal {
+impl Drop for InternalCallGuard {
     fn drop(&mut self) {
         IS_INTERNAL.set(self.0);
     }
@@ -76,7 +76,7 @@ fn lock() -> MutexGuard<'static, HostMemory> {
 /// Consults the filter for a call of the VMM; the default for the library's own calls.
 fn check<T: Default>(test: impl FnOnce(&mut Filter) -> T) -> T {
     // This also protects the lock from a signal handler that maps memory.
-    let internal = Internal::enter();
+    let internal = InternalCallGuard::enter();
     if internal.0 {
         T::default()
     } else {
@@ -89,12 +89,12 @@ pub(crate) fn intersection(a: &Range<u64>, b: &Range<u64>) -> Range<u64> {
 }
 
 /// Notes that the VMM has created a private anonymous mapping.
-pub(crate) fn note_anonymous(range: &Range<u64>) {
+pub(crate) fn track_anonymous(range: &Range<u64>) {
     check(|filter| filter.add_movable(range.clone()));
 }
 
 /// Notes that the mapping in `range` is about to go.
-pub(crate) fn forget_anonymous(range: &Range<u64>) {
+pub(crate) fn untrack_anonymous(range: &Range<u64>) {
     check(|filter| filter.take_movable(range, drop));
 }
 
@@ -109,7 +109,7 @@ pub(crate) fn is_moved(range: &Range<u64>) -> bool {
 
 /// Changes mappings in `ranges` while no vCPU that has them is in a run.
 pub(crate) fn change<T>(ranges: &[&Range<u64>], act: impl FnOnce(&mut HostMemory) -> T) -> T {
-    let _internal = Internal::enter();
+    let _internal = InternalCallGuard::enter();
     lock().change(ranges, act)
 }
 
@@ -123,21 +123,21 @@ pub(crate) fn make_private(range: &Range<u64>) -> Result<(), c_int> {
 
 /// Frees moved memory in `range`, which then reads as zeros.
 pub(crate) fn discard(range: &Range<u64>) -> Result<(), c_int> {
-    let _internal = Internal::enter();
+    let _internal = InternalCallGuard::enter();
     lock().discard(range)
 }
 
 /// `KVM_SET_USER_MEMORY_REGION`.
-pub(crate) fn set_slot(machine: &Arc<Machine>, region: &kvm_userspace_memory_region) -> Answer {
+pub(crate) fn set_slot(vm: &Arc<Vm>, region: &kvm_userspace_memory_region) -> IoctlResult {
     let mut memory = lock();
     if !memory
-        .machines
+        .vms
         .iter()
-        .any(|known| known.as_ptr() == Arc::as_ptr(machine))
+        .any(|known| known.as_ptr() == Arc::as_ptr(vm))
     {
-        memory.machines.push(Arc::downgrade(machine));
+        memory.vms.push(Arc::downgrade(vm));
     }
-    let answer = machine.change(|state, _| {
+    let answer = vm.change(|state, _| {
         if let Some(range) = state.slots.set(region)? {
             // Memory that was in a slot before stays: a device may be writing to it.
             let mut fresh = Vec::with_capacity(filter::CAPACITY);
@@ -161,7 +161,7 @@ pub(crate) fn set_slot(machine: &Arc<Machine>, region: &kvm_userspace_memory_reg
 impl HostMemory {
     const EMPTY: Self = Self {
         layout: Layout::new(),
-        machines: Vec::new(),
+        vms: Vec::new(),
     };
 
     fn change<T>(&mut self, ranges: &[&Range<u64>], act: impl FnOnce(&mut Self) -> T) -> T {
@@ -170,40 +170,36 @@ impl HostMemory {
                 .iter()
                 .any(|range| !intersection(range, &slot).is_empty())
         };
-        let mut machines: Vec<_> = self.machines.iter().filter_map(Weak::upgrade).collect();
-        machines.retain(|machine| machine.lock().slots.host_ranges().any(is_changed));
-        let result = self.while_stopped(&machines, act);
+        let mut vms: Vec<_> = self.vms.iter().filter_map(Weak::upgrade).collect();
+        vms.retain(|vm| vm.lock().slots.host_ranges().any(is_changed));
+        let result = self.while_stopped(&vms, act);
         self.publish();
         result
     }
 
-    fn while_stopped<T>(
-        &mut self,
-        machines: &[Arc<Machine>],
-        act: impl FnOnce(&mut Self) -> T,
-    ) -> T {
-        let Some((first, others)) = machines.split_first() else {
+    fn while_stopped<T>(&mut self, vms: &[Arc<Vm>], act: impl FnOnce(&mut Self) -> T) -> T {
+        let Some((first, others)) = vms.split_first() else {
             return act(self);
         };
-        first.change(|state, guests| {
+        first.change(|state, vcpus| {
             let result = self.while_stopped(others, act);
             if state.slots.set_layout(&self.layout) {
                 // At once, as a seccomp filter may follow.
-                guests.iter_mut().for_each(|guest| guest.native.forget());
+                vcpus.iter_mut().for_each(|vcpu| vcpu.native.reset());
             }
-            guests
+            vcpus
                 .iter_mut()
-                .for_each(|guest| guest.cpu.compare_all_code());
+                .for_each(|vcpu| vcpu.cpu.compare_all_code());
             result
         })
     }
 
     /// Updates the filter, and forgets the protection of memory that is in no slot.
     fn publish(&mut self) {
-        self.machines.retain(|machine| machine.strong_count() > 0);
+        self.vms.retain(|vm| vm.strong_count() > 0);
         let mut slots = rangemap::RangeSet::new();
-        for machine in self.machines.iter().filter_map(Weak::upgrade) {
-            slots.extend(machine.lock().slots.host_ranges());
+        for vm in self.vms.iter().filter_map(Weak::upgrade) {
+            slots.extend(vm.lock().slots.host_ranges());
         }
         for unused in slots.gaps(&(0..u64::MAX)) {
             self.set_protection(&unused, libc::PROT_WRITE);
@@ -244,7 +240,7 @@ impl HostMemory {
             .first()
             .is_some_and(|(part, _)| part == range);
         if !is_known
-            && !is_confined()
+            && !has_seccomp()
             && let Some(mappings) = maps::read(range, false)
         {
             self.set_protection(range, libc::PROT_NONE);
@@ -326,12 +322,12 @@ impl HostMemory {
 pub(crate) struct ForkGuard {
     /// `None` if the library itself forks, to execute a stub.
     memory: Option<MutexGuard<'static, HostMemory>>,
-    _internal: Internal,
+    _internal: InternalCallGuard,
 }
 
 impl ForkGuard {
     pub(crate) fn new() -> Self {
-        let internal = Internal::enter();
+        let internal = InternalCallGuard::enter();
         let mut memory = (!internal.0).then(lock);
         if let Some(memory) = &mut memory {
             memory.prepare_fork();

@@ -2,7 +2,7 @@
 
 use apic::{DeliveryMode, Destination, Message, Shorthand, Trigger};
 
-use crate::vm::platform::Around;
+use crate::vm::platform::VcpuPlatform;
 
 const VAPIC_POLL_IRQ: u64 = 1;
 const KICK_CPU: u64 = 5;
@@ -14,31 +14,31 @@ const NO_SUCH_CALL: i64 = -1000;
 const NOT_PERMITTED: i64 = -1;
 const NOT_SUPPORTED: i64 = -95;
 
-impl Around<'_> {
+impl VcpuPlatform<'_> {
     /// Does a hypercall: its number, and its arguments.
-    pub(crate) fn call(&mut self, call: [u64; 5], cpl: u8, is_long: bool) -> i64 {
+    pub(crate) fn handle_hypercall(&mut self, call: [u64; 5], cpl: u8, is_long: bool) -> i64 {
         let [number, first, second, third, fourth] = call;
         match number {
             _ if cpl != 0 => NOT_PERMITTED,
             // The guest is left for each hypercall: that is all they are for.
             VAPIC_POLL_IRQ | SCHED_YIELD => 0,
             KICK_CPU => {
-                if let Some(mut chips) = self.chips() {
-                    chips.kick(second);
+                if let Some(mut irqchip) = self.irqchip() {
+                    irqchip.kick(second);
                 }
                 0
             }
             CLOCK_PAIRING if second != 0 => NOT_SUPPORTED,
             CLOCK_PAIRING => {
-                self.own.emulated.paravirt.pairing = Some(first);
+                self.context.emulated.paravirt.pairing = Some(first);
                 // The guest reads it at once.
-                self.own.leaves = true;
+                self.context.exit_requested = true;
                 0
             }
             SEND_IPI => {
                 let width = if is_long { 64 } else { 32 };
                 let wanted = u128::from(first) | u128::from(second) << width;
-                self.send_to_many(wanted, third, fourth as u32)
+                self.send_ipi_mask(wanted, third, fourth as u32)
             }
             _ => NO_SUCH_CALL,
         }
@@ -46,16 +46,16 @@ impl Around<'_> {
 
     /// Sends an interrupt to the processors from APIC id `first` on that have a bit in `wanted`;
     /// how many take it.
-    fn send_to_many(&mut self, wanted: u128, first: u64, command: u32) -> i64 {
-        let Some(mut chips) = self.chips() else {
+    fn send_ipi_mask(&mut self, wanted: u128, first: u64, command: u32) -> i64 {
+        let Some(mut irqchip) = self.irqchip() else {
             return NOT_SUPPORTED;
         };
         let [vector, mode, ..] = command.to_le_bytes();
         let Some(delivery) = DeliveryMode::from_bits(mode & 7) else {
             return 0;
         };
-        let lapics = chips.lapics.iter_mut().zip(0_u64..);
-        let meant = lapics.filter(|(_, id)| {
+        let lapics = irqchip.lapics.iter_mut().zip(0_u64..);
+        let targets = lapics.filter(|(_, id)| {
             let bit = id.checked_sub(first).filter(|bit| *bit < 128);
             bit.is_some_and(|bit| wanted >> bit & 1 != 0)
         });
@@ -66,9 +66,10 @@ impl Around<'_> {
             shorthand: Shorthand::None,
             trigger: Trigger::Edge,
         };
-        let taken = meant.filter_map(|(lapic, id)| lapic.accept(&message(id as u32)).then_some(1));
+        let taken =
+            targets.filter_map(|(lapic, id)| lapic.accept(&message(id as u32)).then_some(1));
         let taken = taken.sum();
-        chips.settle();
+        irqchip.deliver_pending();
         taken
     }
 }
@@ -78,29 +79,29 @@ mod tests {
     use parking_lot::Mutex;
 
     use super::*;
-    use crate::devices::irqchip::{Access, Chips};
-    use crate::vm::context::Pending;
+    use crate::devices::irqchip::{Access, Irqchip};
+    use crate::vm::context::VcpuContext;
 
     #[test]
-    fn one_call_interrupts_many_processors() {
+    fn send_ipi_reaches_multiple_vcpus() {
         const SPURIOUS: u64 = 0xfee0_00f0;
-        let mut chips = Chips::new(false);
-        chips.add_lapics(2);
+        let mut irqchip = Irqchip::new(false);
+        irqchip.add_lapics(2);
         for id in 0..3 {
             // Enables its APIC.
-            chips.memory(SPURIOUS, id, Access::Write(&[0xff, 1, 0, 0]));
+            irqchip.access_mmio(SPURIOUS, id, Access::Write(&[0xff, 1, 0, 0]));
         }
-        let (mut own, chips) = (Pending::default(), Mutex::new(chips));
-        let mut around = Around {
-            own: &mut own,
-            chips: Some(&chips),
+        let (mut context, irqchip) = (VcpuContext::default(), Mutex::new(irqchip));
+        let mut platform = VcpuPlatform {
+            context: &mut context,
+            irqchip: Some(&irqchip),
             id: 0,
         };
         // Processors 1 and 2, and one that is not there.
         let call = [SEND_IPI, 0b111, 0, 1, 0x41];
-        assert_eq!(around.call(call, 3, true), NOT_PERMITTED);
-        assert_eq!(around.call(call, 0, true), 2);
-        let called = [0, 1, 2].map(|id| chips.lock().has_event(id, true));
+        assert_eq!(platform.handle_hypercall(call, 3, true), NOT_PERMITTED);
+        assert_eq!(platform.handle_hypercall(call, 0, true), 2);
+        let called = [0, 1, 2].map(|id| irqchip.lock().has_event(id, true));
         assert_eq!(called, [false, true, true]);
     }
 }

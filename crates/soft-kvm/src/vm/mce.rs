@@ -4,7 +4,7 @@ use std::ffi::c_int;
 
 use kvm_bindings::kvm_x86_mce;
 
-use crate::{Answer, require};
+use crate::{IoctlResult, require};
 
 pub(crate) const BANKS_MAX: u8 = 32;
 /// `MCG_CTL_P` and `MCG_SER_P`.
@@ -59,7 +59,7 @@ impl MachineCheck {
     }
 
     /// `KVM_X86_SETUP_MCE`, which enables all reports.
-    pub(crate) fn set_up(&mut self, capabilities: u64) -> Answer {
+    pub(crate) fn set_up(&mut self, capabilities: u64) -> IoctlResult {
         const COUNTS: u64 = 0x00ff_00ff;
         let banks = capabilities as u8;
         require((1..=BANKS_MAX).contains(&banks) && capabilities & !(CAPABILITIES | COUNTS) == 0)?;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use kvm_bindings::*;
 use x86_dbt::MsrAnswer;
 
-use crate::Answer;
+use crate::IoctlResult;
 use crate::vm::msrs::is_known;
 
 /// What all processors of a machine follow.
@@ -66,7 +66,7 @@ impl Range {
 
 impl MsrRules {
     /// `KVM_CAP_X86_USER_SPACE_MSR`.
-    pub(crate) fn set_reasons(&mut self, reasons: u64) -> Answer {
+    pub(crate) fn set_reasons(&mut self, reasons: u64) -> IoctlResult {
         let reasons = u32::try_from(reasons).unwrap_or(u32::MAX);
         if reasons & !KVM_MSR_EXIT_REASON_VALID_MASK != 0 {
             return Err(libc::EINVAL);
@@ -76,7 +76,7 @@ impl MsrRules {
     }
 
     /// `KVM_X86_SET_MSR_FILTER`.
-    pub(crate) fn set_filter(&mut self, filter: &kvm_msr_filter) -> Answer {
+    pub(crate) fn set_filter(&mut self, filter: &kvm_msr_filter) -> IoctlResult {
         let ranges = filter.ranges.iter().map(Range::new);
         let ranges = ranges.filter_map(Result::transpose);
         let ranges = ranges.collect::<Result<Vec<_>, _>>()?;
@@ -104,7 +104,7 @@ impl MsrRules {
 
 /// RDMSR or WRMSR of a register that the VMM is asked about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct MsrQuestion {
+pub(crate) struct MsrExit {
     /// `KVM_MSR_EXIT_REASON_*`.
     pub(crate) reason: u32,
     pub(crate) index: u32,
@@ -116,7 +116,7 @@ pub(crate) struct MsrQuestion {
 pub(crate) struct MsrExits {
     pub(crate) rules: Arc<MsrRules>,
     /// What the VMM has yet to hear.
-    pub(crate) question: Option<MsrQuestion>,
+    pub(crate) exit: Option<MsrExit>,
     /// What it has answered.
     pub(crate) answer: Option<MsrAnswer>,
 }
@@ -141,7 +141,7 @@ impl MsrExits {
         if self.rules.reasons & reason == 0 {
             return Some(MsrAnswer::Refused);
         }
-        self.question = Some(MsrQuestion {
+        self.exit = Some(MsrExit {
             reason,
             index,
             written,
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_has_bits_for_reads_and_for_writes() {
+    fn filter_separates_reads_and_writes() {
         let range = (KVM_MSR_FILTER_READ, 0x100, 9, &mut [0b10, 0][..]);
         let rules = rules(KVM_MSR_FILTER_DEFAULT_ALLOW, &[range]).unwrap();
         let readable = [0xff, 0x100, 0x101, 0x108, 0x109].map(|at| rules.allows(at, false));
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_range_has_can_be_denied() {
+    fn default_deny_exempts_x2apic_msrs() {
         let mut none = [0; 1];
         let range = (KVM_MSR_FILTER_WRITE, 0x800, 8, &mut none[..]);
         let rules = rules(KVM_MSR_FILTER_DEFAULT_DENY, &[range]).unwrap();
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_without_a_meaning_are_refused() {
+    fn invalid_filters_are_rejected() {
         let mut bits = [0; 1];
         assert_eq!(rules(KVM_MSR_FILTER_DEFAULT_DENY, &[]), Err(libc::EINVAL));
         assert_eq!(rules(2, &[]), Err(libc::EINVAL));

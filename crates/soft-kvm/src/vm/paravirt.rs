@@ -5,10 +5,10 @@ use std::mem::take;
 use std::sync::atomic::{Ordering, fence};
 use std::time::Duration;
 
-use crate::sys::clock::{now, since_1970};
-use crate::sys::seccomp::is_confined;
+use crate::sys::clock::{now, unix_time};
+use crate::sys::seccomp::has_seccomp;
 use crate::vm::slots::Slots;
-use crate::{Answer, require};
+use crate::{IoctlResult, require};
 
 // Each of kvmclock's two registers has an old and a new number.
 const WALL_CLOCK: u32 = 0x11;
@@ -81,7 +81,7 @@ impl Paravirt {
     }
 
     /// `KVM_KVMCLOCK_CTRL`.
-    pub(crate) fn note_stop(&mut self) -> Answer {
+    pub(crate) fn set_guest_stopped(&mut self) -> IoctlResult {
         require(self.system_time & ENABLED != 0)?;
         (self.was_stopped, self.is_system_time_due) = (true, true);
         Ok(0)
@@ -106,7 +106,7 @@ impl Paravirt {
         tsc_offset: u64,
         ticks: u64,
     ) {
-        let (time, date) = (now(), since_1970());
+        let (time, date) = (now(), unix_time());
         let (clock, tsc) = (
             time.wrapping_add(clock_offset),
             time.wrapping_add(tsc_offset),
@@ -190,7 +190,7 @@ fn write_versioned(memory: &mut Slots, version_gpa: u64, gpa: u64, bytes: &[u8])
 
 /// The nanoseconds that this thread has waited for a core.
 fn run_delay() -> Option<u64> {
-    if is_confined() {
+    if has_seccomp() {
         return None;
     }
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").ok()?;
@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_guest_reads_nanoseconds_from_its_counter() {
+    fn pvclock_scales_tsc_to_nanoseconds() {
         let bytes = time_info(5_000, 700, 0);
         let word = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap());
         // As Linux computes it, 123 ticks later: `pvclock_scale_delta`.

@@ -7,9 +7,9 @@ use std::ptr;
 use kvm_bindings::*;
 use x86_dbt::MsrAnswer;
 
-use crate::sys::futex::Bed;
+use crate::sys::futex::HaltFutex;
 use crate::vm::debug::DebugExit;
-use crate::vm::msr_exits::MsrQuestion;
+use crate::vm::msr_exits::MsrExit;
 
 const PAGE: usize = 4096;
 /// `kvm_run`, the data of ports, and the ring of postponed writes.
@@ -20,7 +20,7 @@ const ENTRY: usize = size_of::<kvm_coalesced_mmio>();
 
 /// How a guest reaches a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum AddressSpace {
     Port,
     Memory,
 }
@@ -28,7 +28,7 @@ pub(crate) enum Kind {
 /// An access to a device of the VMM's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DeviceAccess {
-    pub(crate) kind: Kind,
+    pub(crate) kind: AddressSpace,
     pub(crate) is_write: bool,
     pub(crate) address: u64,
     /// Bytes of an element.
@@ -40,7 +40,7 @@ pub(crate) struct DeviceAccess {
 
 /// What each exit tells beside its reason.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Common {
+pub(crate) struct ExitState {
     /// Interrupts are not masked.
     pub(crate) takes_interrupts: bool,
     /// An interrupt can be injected.
@@ -94,9 +94,9 @@ impl RunPage {
         unsafe { self.field::<T>(offset).write_volatile(value) };
     }
 
-    pub(crate) fn bed(&self) -> Bed {
+    pub(crate) fn futex(&self) -> HaltFutex {
         // SAFETY: the pages are mapped as long as the processor is there.
-        unsafe { Bed::new(self.field(0)) }
+        unsafe { HaltFutex::new(self.field(0)) }
     }
 
     /// `immediate_exit`.
@@ -139,7 +139,7 @@ impl RunPage {
         self.read(std::mem::offset_of!(kvm_run, exit_reason))
     }
 
-    pub(crate) fn leave(&self, reason: u32, common: Common) {
+    pub(crate) fn set_exit(&self, reason: u32, common: ExitState) {
         use std::mem::offset_of;
         self.write(offset_of!(kvm_run, exit_reason), reason);
         let (takes, is_ready) = (common.takes_interrupts, common.is_ready);
@@ -156,9 +156,9 @@ impl RunPage {
     }
 
     /// The details of `KVM_EXIT_IO` or `KVM_EXIT_MMIO`.
-    pub(crate) fn tell_access(&self, access: &DeviceAccess) {
+    pub(crate) fn set_io_exit(&self, access: &DeviceAccess) {
         match access.kind {
-            Kind::Port => {
+            AddressSpace::Port => {
                 let bytes = access.string.as_deref().unwrap_or(&access.data);
                 // SAFETY: the page for ports' data, which a string fills at most.
                 unsafe {
@@ -178,7 +178,7 @@ impl RunPage {
                     data_offset: PAGE as u64,
                 });
             }
-            Kind::Memory => self.set_details(kvm_run__bindgen_ty_1__bindgen_ty_6 {
+            AddressSpace::Memory => self.set_details(kvm_run__bindgen_ty_1__bindgen_ty_6 {
                 phys_addr: access.address,
                 data: access.data,
                 len: access.length.into(),
@@ -188,16 +188,16 @@ impl RunPage {
     }
 
     /// What the VMM has answered to a read.
-    pub(crate) fn answer(&self, kind: Kind) -> [u8; 8] {
+    pub(crate) fn read_data(&self, kind: AddressSpace) -> [u8; 8] {
         match kind {
-            Kind::Port => self.read(PAGE),
+            AddressSpace::Port => self.read(PAGE),
             // The address comes first.
-            Kind::Memory => self.read(DETAILS + size_of::<u64>()),
+            AddressSpace::Memory => self.read(DETAILS + size_of::<u64>()),
         }
     }
 
     /// What it has answered to a string instruction.
-    pub(crate) fn string_answer(&self, length: usize) -> Vec<u8> {
+    pub(crate) fn string_data(&self, length: usize) -> Vec<u8> {
         let mut bytes = vec![0; length.min(PAGE)];
         // SAFETY: as in `tell_access`.
         unsafe {
@@ -208,17 +208,17 @@ impl RunPage {
     }
 
     /// The details of `KVM_EXIT_X86_RDMSR` or `KVM_EXIT_X86_WRMSR`.
-    pub(crate) fn tell_msr(&self, question: &MsrQuestion) {
+    pub(crate) fn set_msr_exit(&self, exit: &MsrExit) {
         self.set_details(kvm_run__bindgen_ty_1__bindgen_ty_23 {
-            reason: question.reason,
-            index: question.index,
-            data: question.written.unwrap_or(0),
+            reason: exit.reason,
+            index: exit.index,
+            data: exit.written.unwrap_or(0),
             ..kvm_run__bindgen_ty_1__bindgen_ty_23::default()
         });
     }
 
     /// What the VMM has answered to that.
-    pub(crate) fn msr_answer(&self) -> MsrAnswer {
+    pub(crate) fn msr_result(&self) -> MsrAnswer {
         let msr: kvm_run__bindgen_ty_1__bindgen_ty_23 = self.read(DETAILS);
         match msr.error {
             0 => MsrAnswer::Done(msr.data),
@@ -227,12 +227,12 @@ impl RunPage {
     }
 
     /// The details of `KVM_EXIT_IOAPIC_EOI`.
-    pub(crate) fn tell_end_of_interrupt(&self, vector: u8) {
+    pub(crate) fn set_eoi_exit(&self, vector: u8) {
         self.set_details(kvm_run__bindgen_ty_1__bindgen_ty_21 { vector });
     }
 
     /// The details of `KVM_EXIT_DEBUG`.
-    pub(crate) fn tell_debug(&self, exit: &DebugExit) {
+    pub(crate) fn set_debug_exit(&self, exit: &DebugExit) {
         let arch = kvm_debug_exit_arch {
             exception: exit.exception,
             pad: 0,
@@ -244,7 +244,7 @@ impl RunPage {
     }
 
     /// The details of `KVM_EXIT_INTERNAL_ERROR`: an instruction that KVM could not emulate.
-    pub(crate) fn tell_no_code(&self) {
+    pub(crate) fn set_emulation_failure(&self) {
         const EMULATION: u32 = 1;
         self.set_details(kvm_run__bindgen_ty_1__bindgen_ty_13 {
             suberror: EMULATION,
@@ -252,8 +252,8 @@ impl RunPage {
         });
     }
 
-    pub(crate) fn ring(&self) -> Ring {
-        Ring(self.field(2 * PAGE))
+    pub(crate) fn ring(&self) -> CoalescedRing {
+        CoalescedRing(self.field(2 * PAGE))
     }
 }
 
@@ -269,20 +269,20 @@ impl Drop for RunPage {
 
 /// Writes that a VMM looks at when it has time.
 #[derive(Debug)]
-pub(crate) struct Ring(*mut u32);
+pub(crate) struct CoalescedRing(*mut u32);
 
 // SAFETY: as for `RunPage`; all processors write to it under one lock.
-unsafe impl Send for Ring {}
+unsafe impl Send for CoalescedRing {}
 
-impl Ring {
+impl CoalescedRing {
     /// Postpones a write; `false` if there is no room.
     pub(crate) fn put(&self, access: &DeviceAccess) -> bool {
         // SAFETY: the first two words of the page: where the VMM reads next, and where this side
         // writes.
         let first = unsafe { self.0.read_volatile() };
-        let place = self.0.wrapping_add(1);
+        let last_ptr = self.0.wrapping_add(1);
         // SAFETY: as above.
-        let last = unsafe { place.read_volatile() } % RING_ENTRIES;
+        let last = unsafe { last_ptr.read_volatile() } % RING_ENTRIES;
         let next = (last + 1) % RING_ENTRIES;
         if next == first {
             return false;
@@ -293,13 +293,13 @@ impl Ring {
             data: access.data,
             ..kvm_coalesced_mmio::default()
         };
-        entry.__bindgen_anon_1.pio = (access.kind == Kind::Port).into();
+        entry.__bindgen_anon_1.pio = (access.kind == AddressSpace::Port).into();
         let at = size_of::<kvm_coalesced_mmio_ring>() + last as usize * ENTRY;
         let to = self.0.cast::<u8>().wrapping_add(at).cast();
         // SAFETY: an entry of the page, which is aligned for it.
         unsafe { ptr::write_volatile(to, entry) };
         // SAFETY: as above.
-        unsafe { place.write_volatile(next) };
+        unsafe { last_ptr.write_volatile(next) };
         true
     }
 }

@@ -18,7 +18,7 @@ use vm_memory::{
 use x86_dbt::Ram;
 
 use crate::vm::host_memory::{Backing, Layout, MemoryFile, intersection};
-use crate::{Answer, require};
+use crate::{IoctlResult, require};
 
 const PAGE: u64 = 4096;
 /// As KVM has them.
@@ -34,7 +34,7 @@ struct Slot {
     is_logged: bool,
     is_read_only: bool,
     /// A bit for each page that was written before the processors were last given new memory.
-    written: Vec<u64>,
+    dirty_bitmap: Vec<u64>,
     /// The parts, by guest-physical address, that are in a file or protected.
     special: Vec<(Range<u64>, Backing)>,
 }
@@ -80,7 +80,7 @@ impl Slot {
     fn mark(&mut self, gpa: u64) {
         if self.is_logged && self.range().contains(&gpa) {
             let page = (gpa - self.gpa) / PAGE;
-            self.written[page as usize / 64] |= 1 << (page % 64);
+            self.dirty_bitmap[page as usize / 64] |= 1 << (page % 64);
         }
     }
 }
@@ -93,7 +93,7 @@ pub(crate) struct Slots {
     logged: Option<GuestMemoryMmap<AtomicBitmap>>,
     ram: Option<Ram>,
     /// How many there were.
-    edition: u64,
+    ram_generation: u64,
     is_changed: bool,
     is_shared: bool,
     file: Option<MemoryFile>,
@@ -103,9 +103,9 @@ impl Slots {
     /// The processors' memory, and its number: it is another one after the slots have changed.
     pub(crate) fn ram(&mut self) -> Result<(Ram, u64), c_int> {
         if let Some(ram) = self.ram.as_ref().filter(|_| !self.is_changed) {
-            return Ok((ram.clone(), self.edition));
+            return Ok((ram.clone(), self.ram_generation));
         }
-        self.gather();
+        self.sync_dirty_bitmaps();
         let ram = if self.slots.values().any(|slot| slot.is_logged) {
             let page = NonZeroUsize::new(PAGE as usize).expect("a page has bytes");
             let memory = self.memory(|length| AtomicBitmap::new(length, page))?;
@@ -134,8 +134,8 @@ impl Slots {
             ram = ram.replacing(old);
         }
         (self.ram, self.is_changed) = (Some(ram.clone()), false);
-        self.edition += 1;
-        Ok((ram, self.edition))
+        self.ram_generation += 1;
+        Ok((ram, self.ram_generation))
     }
 
     /// Several processors use it at the same time from now on.
@@ -164,7 +164,7 @@ impl Slots {
 
     /// The guest's ordinary memory, as far as it is in files. `None` if the VMM logs writes to
     /// such memory, as native code leaves no log.
-    pub(crate) fn in_files(&self) -> Option<GuestMemoryMmap> {
+    pub(crate) fn file_backed_memory(&self) -> Option<GuestMemoryMmap> {
         let file = self.file.as_ref()?;
         let mut regions = Vec::new();
         for slot in self.slots.values().filter(|slot| !slot.is_read_only) {
@@ -229,7 +229,7 @@ impl Slots {
         require(region.flags & !(KVM_MEM_LOG_DIRTY_PAGES | KVM_MEM_READONLY) == 0)?;
         require(region.slot < SLOTS_MAX && (gpa | length | host).is_multiple_of(PAGE))?;
         require(length / PAGE <= SLOT_PAGES_MAX && host.saturating_add(length) <= 1 << 56)?;
-        self.gather();
+        self.sync_dirty_bitmaps();
         if length == 0 {
             self.slots.remove(&region.slot).ok_or(libc::EINVAL)?;
             self.is_changed = true;
@@ -251,11 +251,11 @@ impl Slots {
         if self.slots.iter().any(overlaps) {
             return Err(libc::EEXIST);
         }
-        let mut written = self
+        let mut dirty_bitmap = self
             .slots
             .remove(&region.slot)
-            .map_or_else(Vec::new, |old| old.written);
-        written.resize(
+            .map_or_else(Vec::new, |old| old.dirty_bitmap);
+        dirty_bitmap.resize(
             if is_logged {
                 (length / PAGE).div_ceil(64) as usize
             } else {
@@ -269,7 +269,7 @@ impl Slots {
             host,
             is_logged,
             is_read_only,
-            written,
+            dirty_bitmap,
             special: Vec::new(),
         };
         self.slots.insert(region.slot, slot);
@@ -278,7 +278,7 @@ impl Slots {
     }
 
     /// Takes up what the processors have written since the last time.
-    fn gather(&mut self) {
+    fn sync_dirty_bitmaps(&mut self) {
         for region in self.logged.iter().flat_map(GuestMemoryMmap::iter) {
             let start = region.start_addr().0;
             let mut logged = self.slots.values_mut().filter(|slot| slot.is_logged);
@@ -295,9 +295,9 @@ impl Slots {
     }
 
     /// `KVM_GET_DIRTY_LOG`.
-    pub(crate) fn take_log(&mut self, log: &kvm_dirty_log) -> Answer {
+    pub(crate) fn take_dirty_log(&mut self, log: &kvm_dirty_log) -> IoctlResult {
         require(log.slot < SLOTS_MAX)?;
-        self.gather();
+        self.sync_dirty_bitmaps();
         let slot = self.slots.get_mut(&log.slot).filter(|slot| slot.is_logged);
         let slot = slot.ok_or(libc::ENOENT)?;
         // SAFETY: it is the only form that KVM reads.
@@ -307,13 +307,17 @@ impl Slots {
         }
         // SAFETY: the VMM gives a bit for each page of the slot.
         unsafe {
-            ptr::copy_nonoverlapping(slot.written.as_ptr().cast(), bitmap, 8 * slot.written.len());
+            ptr::copy_nonoverlapping(
+                slot.dirty_bitmap.as_ptr().cast(),
+                bitmap,
+                8 * slot.dirty_bitmap.len(),
+            );
         };
-        slot.written.fill(0);
+        slot.dirty_bitmap.fill(0);
         Ok(0)
     }
 
-    pub(crate) fn are_logged(&self) -> bool {
+    pub(crate) fn has_dirty_logging(&self) -> bool {
         self.slots.values().any(|slot| slot.is_logged)
     }
 

@@ -6,17 +6,17 @@ use std::sync::Arc;
 use kvm_bindings::KVM_MP_STATE_RUNNABLE;
 use x86_dbt::{Cpu, Cpuid, Ram, VectorState};
 
-use crate::vm::State;
-use crate::vm::context::Pending;
+use crate::vm::VmState;
+use crate::vm::context::VcpuContext;
 use crate::vm::cpuid;
-use crate::vm::debug::Debug;
-use crate::vm::native::Native;
+use crate::vm::debug::GuestDebug;
+use crate::vm::native::NativeExecution;
 
 #[derive(Debug)]
-pub(crate) struct Guest {
+pub(crate) struct Vcpu {
     pub(crate) cpu: Cpu,
     pub(crate) cpuid: Cpuid,
-    pub(crate) pending: Pending,
+    pub(crate) context: VcpuContext,
     /// `KVM_MP_STATE_*`, but never `HALTED`: `cpu` alone knows that.
     pub(crate) mp_state: u32,
     /// The vector for `KVM_MP_STATE_SIPI_RECEIVED`.
@@ -25,61 +25,61 @@ pub(crate) struct Guest {
     pub(crate) signal_mask: Option<u64>,
     /// The host memory of some slot was unmapped or protected when the vCPU was last arranged.
     pub(crate) has_protected_memory: bool,
-    pub(crate) debug: Debug,
-    pub(crate) native: Native,
+    pub(crate) debug: GuestDebug,
+    pub(crate) native: NativeExecution,
     /// Its model cannot be changed any more.
     pub(crate) has_run: bool,
     /// Some slot logged dirty pages when it was last arranged.
     pub(crate) is_logged: bool,
-    /// The [version](State::version) of the machine that it was last arranged for.
+    /// The [version](VmState::version) of the machine that it was last arranged for.
     version: u64,
     /// Which of the [memories](crate::vm::slots::Slots::ram) the processor has.
-    edition: u64,
+    ram_generation: u64,
 }
 
 // SAFETY: the counts of a processor's decoded code are not atomic. All of them are in here, behind
 // one lock, and there is no observer.
-unsafe impl Send for Guest {}
+unsafe impl Send for Vcpu {}
 
-impl Guest {
+impl Vcpu {
     pub(crate) fn new(id: u32, ram: Ram) -> Result<Self, c_int> {
         const APIC_ON: u64 = 0xfee0_0800;
         const BOOTSTRAP: u64 = 0x100;
-        let cpuid = cpuid::processor(id);
+        let cpuid = cpuid::default_model(id);
         let cpu = Cpu::new(cpuid.clone(), ram).map_err(|_| libc::ENOMEM)?;
         let is_first = id == 0;
-        let mut pending = Pending::default();
-        pending.apic_base = APIC_ON | if is_first { BOOTSTRAP } else { 0 };
-        pending.apic_base_reserved = cpuid::reserved_in_apic_base(&cpuid);
-        let mut guest = Self {
+        let mut context = VcpuContext::default();
+        context.apic_base = APIC_ON | if is_first { BOOTSTRAP } else { 0 };
+        context.apic_base_reserved = cpuid::reserved_in_apic_base(&cpuid);
+        let mut vcpu = Self {
             cpu,
             cpuid,
-            pending,
+            context,
             mp_state: KVM_MP_STATE_RUNNABLE,
             sipi_vector: 0,
             signal_mask: None,
             has_protected_memory: false,
-            debug: Debug::default(),
-            native: Native::default(),
+            debug: GuestDebug::default(),
+            native: NativeExecution::default(),
             has_run: false,
             is_logged: false,
             version: 0,
-            edition: 0,
+            ram_generation: 0,
         };
-        guest.init();
+        vcpu.init();
         // KVM starts the FPU as after FNINIT.
         let mut fx = [0; 512];
         kvm_state::vectors::decode(&[0; 4096], &mut fx, &mut VectorState::default());
-        guest.cpu.set_fx(&fx);
-        Ok(guest)
+        vcpu.cpu.set_fx(&fx);
+        Ok(vcpu)
     }
 
     /// INIT, which also drops events that wait for injection.
     pub(crate) fn init(&mut self) {
         self.cpu.init();
-        let pending = &mut self.pending;
-        (pending.interrupt, pending.exception) = (None, None);
-        (pending.nmis, pending.is_nmi_injected) = (0, false);
+        let context = &mut self.context;
+        (context.interrupt, context.exception) = (None, None);
+        (context.nmis, context.is_nmi_injected) = (0, false);
     }
 
     /// Changes system or debug registers, and nothing else: a VMM sets the parts of the state in
@@ -94,7 +94,7 @@ impl Guest {
     }
 
     /// Makes the processor anew, as another model.
-    pub(crate) fn renew(&mut self, cpuid: Cpuid) -> Result<(), c_int> {
+    pub(crate) fn replace_model(&mut self, cpuid: Cpuid) -> Result<(), c_int> {
         self.cpu.flush_tlb();
         let mut saved = self.cpu.save();
         let ram = self.cpu.ram().clone();
@@ -107,7 +107,7 @@ impl Guest {
         cpu.set_registers(&self.cpu.registers());
         cpu.set_interruptibility(self.cpu.interruptibility());
         self.debug.arm(&mut cpu);
-        self.pending.apic_base_reserved = cpuid::reserved_in_apic_base(&cpuid);
+        self.context.apic_base_reserved = cpuid::reserved_in_apic_base(&cpuid);
         (self.cpu, self.cpuid) = (cpu, cpuid);
         Ok(())
     }
@@ -118,17 +118,17 @@ impl Guest {
     }
 
     /// Gives the processor the machine's present memory and rules.
-    pub(crate) fn arrange(&mut self, machine: &mut State) -> Result<(), c_int> {
-        let (ram, edition) = machine.slots.ram()?;
-        if self.edition != edition {
-            self.native.forget();
+    pub(crate) fn sync_with_vm(&mut self, vm: &mut VmState) -> Result<(), c_int> {
+        let (ram, ram_generation) = vm.slots.ram()?;
+        if self.ram_generation != ram_generation {
+            self.native.reset();
             self.cpu.set_ram(ram);
-            self.edition = edition;
+            self.ram_generation = ram_generation;
         }
-        self.pending.msrs.rules = Arc::clone(&machine.msr_rules);
-        self.is_logged = machine.slots.are_logged();
-        self.has_protected_memory = machine.slots.has_protected_memory();
-        self.version = machine.version();
+        self.context.msrs.rules = Arc::clone(&vm.msr_rules);
+        self.is_logged = vm.slots.has_dirty_logging();
+        self.has_protected_memory = vm.slots.has_protected_memory();
+        self.version = vm.version();
         Ok(())
     }
 }

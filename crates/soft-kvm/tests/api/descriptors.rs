@@ -5,7 +5,7 @@ use std::io::Write;
 use super::*;
 
 #[test]
-fn an_ioeventfd_outlives_the_registered_descriptor() {
+fn ioeventfd_outlives_registered_descriptor() {
     let vm = Vm::new(code!("2: out 2, al; out 1, al; jmp 2b"));
     let (mut vcpu, event) = (vm.vcpu(0), eventfd());
     let (assign, deassign) = (2, 6);
@@ -39,7 +39,7 @@ fn an_ioeventfd_outlives_the_registered_descriptor() {
 }
 
 #[test]
-fn an_irqfd_is_identified_by_its_file() {
+fn irqfd_is_identified_by_its_file() {
     let (vm, mut event) = (Vm::with_irqchip(&[]), eventfd());
     let copies = [(); 3].map(|()| event.try_clone().unwrap());
     let steps = [
@@ -62,7 +62,7 @@ fn an_irqfd_is_identified_by_its_file() {
 }
 
 #[test]
-fn a_vm_lives_as_long_as_any_duplicate() {
+fn vm_lives_as_long_as_any_duplicate() {
     let is_vm = |file: &File| request(file, 0x48, &0xfffb_c000_u64).is_ok();
     // SAFETY: both descriptors are the test's.
     let replace = |old: &File, new: &File| unsafe { libc::dup2(new.as_raw_fd(), old.as_raw_fd()) };

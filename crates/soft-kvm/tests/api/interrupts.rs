@@ -24,7 +24,7 @@ fn set_entry(vm: &Vm, pin: usize, entry: u64) {
 }
 
 #[test]
-fn an_asserted_level_survives_a_snapshot() {
+fn asserted_level_survives_snapshot() {
     let source = Vm::with_irqchip(&[]);
     set_entry(&source, 17, LEVEL | 1 << 16);
     source.fd.set_irq_line(17, true).unwrap();
@@ -68,7 +68,7 @@ fn expect_resampling(vm: &Vm, gsi: u32) {
 }
 
 #[test]
-fn an_irqfd_is_resampled_at_the_ioapics_eoi() {
+fn irqfd_is_resampled_at_ioapics_eoi() {
     let vm = Vm::with_irqchip(code!(
         "mov ebx, 0xfee00000; mov dword ptr [rbx + 0xf0], 0x1ff; out 1, al; sti; 2: hlt; jmp 2b"
     ));
@@ -80,7 +80,7 @@ fn an_irqfd_is_resampled_at_the_ioapics_eoi() {
 }
 
 #[test]
-fn an_irqfd_is_resampled_at_the_pics_eoi() {
+fn irqfd_is_resampled_at_pics_eoi() {
     // Vectors from 0x40, and pin 5 level-triggered.
     let vm = Vm::with_irqchip(code!(
         "mov al, 0x11; out 0x20, al; mov al, 0x40; out 0x21, al; mov al, 4; out 0x21, al",
@@ -111,7 +111,7 @@ fn missed_pit_ticks_are_reinjected() {
 }
 
 #[test]
-fn the_speakers_port_is_the_vmms_unless_it_asks_for_a_dummy() {
+fn speaker_port_exits_without_dummy_flag() {
     for (flags, expected) in [(0, 0), (KVM_PIT_SPEAKER_DUMMY, 7)] {
         let vm = Vm::with_irqchip(code!("in al, 0x61; mov eax, 7; out 1, al"));
         vm.fd
@@ -125,7 +125,7 @@ fn the_speakers_port_is_the_vmms_unless_it_asks_for_a_dummy() {
 }
 
 #[test]
-fn an_injected_interrupt_ignores_the_interrupt_flag() {
+fn injected_interrupt_ignores_interrupt_flag() {
     let vm = Vm::new(code!("out 1, al"));
     vm.set_handler(0x40, code!("mov eax, 7; out 1, al"));
     let mut vcpu = vm.vcpu(0);
@@ -138,7 +138,7 @@ fn an_injected_interrupt_ignores_the_interrupt_flag() {
 }
 
 #[test]
-fn a_machine_check_reaches_its_handler_and_a_second_one_shuts_down() {
+fn nested_machine_check_shuts_down() {
     let vm = Vm::new(code!("out 1, al"));
     vm.set_handler(18, code!("mov ecx, 0x406; rdmsr; out 1, al"));
     let mut vcpu = vm.vcpu(0);

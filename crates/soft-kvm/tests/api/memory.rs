@@ -18,7 +18,7 @@ fn discard(memory: Memory, offset: usize) {
 }
 
 #[test]
-fn a_discarded_page_reads_as_zeros() {
+fn discarded_page_reads_as_zeros() {
     let (vm, mut vcpu) = reader();
     vm.ram.set(DATA + 4096, 5);
     discard(vm.ram, DATA);
@@ -26,7 +26,7 @@ fn a_discarded_page_reads_as_zeros() {
 }
 
 #[test]
-fn a_child_gets_a_copy_of_memory_and_no_vm() {
+fn fork_copies_memory_but_not_vm() {
     let (vm, mut vcpu) = reader();
     // SAFETY: the child takes no lock of another thread.
     let child = unsafe { libc::fork() };
@@ -43,7 +43,7 @@ fn a_child_gets_a_copy_of_memory_and_no_vm() {
 }
 
 #[test]
-fn a_long_running_program_sees_a_new_mapping() {
+fn long_running_program_sees_new_mapping() {
     let vm = Vm::new(code!(
         "3: mov ecx, 70000000; 2: dec ecx; jnz 2b",
         "mov rax, [0x200000]; mov [0x200008], rax; out 1, al; jmp 3b"
@@ -116,7 +116,7 @@ fn protected_memory_is_efault_until_it_is_accessible() {
 }
 
 #[test]
-fn userfaultfd_fills_a_discarded_page() {
+fn userfaultfd_fills_discarded_page() {
     const USER_MODE_ONLY: c_int = 1;
     let (vm, mut vcpu) = reader();
     // SAFETY: the call has no conditions.
@@ -143,7 +143,7 @@ fn userfaultfd_fills_a_discarded_page() {
 }
 
 #[test]
-fn the_dirty_log_is_complete_while_slots_change() {
+fn dirty_log_is_complete_while_slots_change() {
     const PAGES: usize = 2048;
     let vm = Vm::new(code!(
         "2: mov byte ptr [rdi], 1; mov ecx, 20000; 3: dec ecx; jnz 3b",
@@ -179,7 +179,7 @@ fn the_dirty_log_is_complete_while_slots_change() {
 }
 
 #[test]
-fn code_that_the_vmm_loads_replaces_old_code() {
+fn code_that_vmm_loads_replaces_old_code() {
     // The number of pages decides how soft-kvm notices the change.
     for (pages, sets_registers) in [(1, false), (9, false), (9, true)] {
         let vm = Vm::new(code!(

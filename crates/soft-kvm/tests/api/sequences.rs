@@ -180,7 +180,7 @@ pub(crate) fn trace(seeds: u64) -> String {
 
 /// Without the trace of another implementation, this checks that a trace repeats.
 #[test]
-fn seeded_requests_give_the_expected_trace() {
+fn seeded_requests_give_expected_trace() {
     let expected = std::env::var(EXPECTED)
         .map_or_else(|_| trace(2), |file| std::fs::read_to_string(file).unwrap());
     let actual = trace((expected.lines().count() / STEPS) as u64);

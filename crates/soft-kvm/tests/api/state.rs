@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn the_capabilities_that_current_qemu_requires_exist() {
+fn capabilities_that_current_qemu_requires_exist() {
     for capability in [
         KVM_CAP_INTERNAL_ERROR_DATA,
         KVM_CAP_X86_ROBUST_SINGLESTEP,
@@ -18,7 +18,7 @@ fn the_capabilities_that_current_qemu_requires_exist() {
 }
 
 #[test]
-fn the_mp_state_reports_ends_and_starts_a_halt() {
+fn mp_state_gets_and_sets_halt() {
     let mut vcpu = Vm::with_irqchip(code!("hlt; out 1, al; out 1, al")).vcpu(0);
     while vcpu.regs().rip == CODE as u64 {
         assert_eq!(vcpu.run_with_signals(), Err(libc::EINTR));
@@ -32,7 +32,7 @@ fn the_mp_state_reports_ends_and_starts_a_halt() {
 }
 
 #[test]
-fn a_vcpu_is_reset_after_a_triple_fault_in_x2apic_mode() {
+fn vcpu_is_reset_after_triple_fault_in_x2apic_mode() {
     let vm = Vm::with_irqchip(code!(
         "mov ecx, 0x1b; rdmsr; out 1, al; or ah, 4; wrmsr; ud2"
     ));
@@ -60,7 +60,7 @@ fn debug_registers_need_no_fixed_bits() {
 }
 
 #[test]
-fn kvmclock_reports_a_pause_and_stops_by_either_msr() {
+fn kvmclock_reports_pause_and_stops_by_either_msr() {
     let vm = Vm::new(code!(
         "mov ecx, 0x4b564d01; mov eax, 0x200001; wrmsr; 2: out 1, al; jmp 2b"
     ));
@@ -79,7 +79,7 @@ fn kvmclock_reports_a_pause_and_stops_by_either_msr() {
 }
 
 #[test]
-fn a_signal_outside_the_vcpus_mask_ends_the_run_and_stays_pending() {
+fn unmasked_signal_interrupts_run_and_stays_pending() {
     let mut vcpu = Vm::with_irqchip(code!("hlt")).vcpu(0);
     let empty_mask = [8_u32, 0, 0];
     // SAFETY: `KVM_SET_SIGNAL_MASK` reads a length and so many bytes.
@@ -105,7 +105,7 @@ fn a_signal_outside_the_vcpus_mask_ends_the_run_and_stays_pending() {
 }
 
 #[test]
-fn registers_show_the_progress_of_a_string_output() {
+fn registers_show_progress_of_string_output() {
     let mut vcpu = Vm::new(code!("mov ecx, 100; mov dx, 1; rep outsb")).vcpu(0);
     assert_eq!(vcpu.run(), IO);
     vcpu.0.set_kvm_immediate_exit(1);
@@ -125,7 +125,7 @@ fn set_fpu_leaves_mxcsr_alone() {
 }
 
 #[test]
-fn cpuid_answers_with_the_vmms_values() {
+fn cpuid_returns_vmm_entries() {
     let leaves = [
         (1, 0x83_0f10),
         (0x4000_0010, 1_000_000),

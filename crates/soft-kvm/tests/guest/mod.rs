@@ -9,8 +9,8 @@ pub(crate) const BYTES: usize = 0x4000;
 
 /// A guest in real mode, whose memory ends before its devices.
 pub(crate) struct Guest {
-    pub(crate) processor: VcpuFd,
-    pub(crate) machine: VmFd,
+    pub(crate) vcpu: VcpuFd,
+    pub(crate) vm: VmFd,
     pub(crate) memory: Box<Memory>,
 }
 
@@ -23,43 +23,39 @@ impl Guest {
     }
 
     /// With interrupt controllers that are not the VMM's.
-    pub(crate) fn with_chips(code: &[u8]) -> Self {
-        let machine = Kvm::new().unwrap().create_vm().unwrap();
-        machine.create_irq_chip().unwrap();
-        Self::on(machine, code)
+    pub(crate) fn with_irqchip(code: &[u8]) -> Self {
+        let vm = Kvm::new().unwrap().create_vm().unwrap();
+        vm.create_irq_chip().unwrap();
+        Self::on(vm, code)
     }
 
-    fn on(machine: VmFd, code: &[u8]) -> Self {
+    fn on(vm: VmFd, code: &[u8]) -> Self {
         let mut memory = Box::new(Memory([0; BYTES]));
         memory.0[..code.len()].copy_from_slice(code);
-        set_slot(&machine, 0, CODE, &memory, 0);
-        let processor = machine.create_vcpu(0).unwrap();
-        let mut system = processor.get_sregs().unwrap();
-        (system.cs.base, system.cs.selector) = (0, 0);
-        processor.set_sregs(&system).unwrap();
-        let mut registers = processor.get_regs().unwrap();
+        set_slot(&vm, 0, CODE, &memory, 0);
+        let vcpu = vm.create_vcpu(0).unwrap();
+        let mut sregs = vcpu.get_sregs().unwrap();
+        (sregs.cs.base, sregs.cs.selector) = (0, 0);
+        vcpu.set_sregs(&sregs).unwrap();
+        let mut registers = vcpu.get_regs().unwrap();
         (registers.rip, registers.rsp, registers.rflags) = (CODE, 0x3000, 2);
         (registers.rdx, registers.rax) = (0x3f8, 1);
-        processor.set_regs(&registers).unwrap();
-        Self {
-            processor,
-            machine,
-            memory,
-        }
+        vcpu.set_regs(&registers).unwrap();
+        Self { vcpu, vm, memory }
     }
 
     pub(crate) fn rip(&self) -> u64 {
-        self.processor.get_regs().unwrap().rip
+        self.vcpu.get_regs().unwrap().rip
     }
 
     pub(crate) fn rax(&self) -> u64 {
-        self.processor.get_regs().unwrap().rax
+        self.vcpu.get_regs().unwrap().rax
     }
 
     /// Runs to a read of a device, and answers it.
     #[track_caller]
-    pub(crate) fn answer(&mut self, bytes: &[u8]) -> u64 {
-        match self.processor.run().unwrap() {
+    pub(crate) fn complete_read(&mut self, bytes: &[u8]) -> u64 {
+        match self.vcpu.run().unwrap() {
             VcpuExit::IoIn(port, data) => {
                 data.copy_from_slice(bytes);
                 port.into()
@@ -73,8 +69,8 @@ impl Guest {
     }
 
     #[track_caller]
-    pub(crate) fn written(&mut self) -> (u64, Vec<u8>) {
-        match self.processor.run().unwrap() {
+    pub(crate) fn expect_write(&mut self) -> (u64, Vec<u8>) {
+        match self.vcpu.run().unwrap() {
             VcpuExit::IoOut(port, data) => (port.into(), data.to_vec()),
             VcpuExit::MmioWrite(address, data) => (address, data.to_vec()),
             other => panic!("not a write: {other:?}"),
@@ -82,14 +78,14 @@ impl Guest {
     }
 
     #[track_caller]
-    pub(crate) fn halts(&mut self) {
-        let exit = self.processor.run().unwrap();
+    pub(crate) fn expect_halt(&mut self) {
+        let exit = self.vcpu.run().unwrap();
         assert!(matches!(exit, VcpuExit::Hlt), "{exit:?}");
     }
 }
 
 /// Gives a machine all of `memory` at `at`, which must live as long as the machine.
-pub(crate) fn set_slot(machine: &VmFd, slot: u32, at: u64, memory: &Memory, flags: u32) {
+pub(crate) fn set_slot(vm: &VmFd, slot: u32, at: u64, memory: &Memory, flags: u32) {
     let region = kvm_userspace_memory_region {
         slot,
         flags,
@@ -98,5 +94,5 @@ pub(crate) fn set_slot(machine: &VmFd, slot: u32, at: u64, memory: &Memory, flag
         userspace_addr: memory.0.as_ptr() as u64,
     };
     // SAFETY: the caller's promise.
-    unsafe { machine.set_user_memory_region(region) }.unwrap();
+    unsafe { vm.set_user_memory_region(region) }.unwrap();
 }

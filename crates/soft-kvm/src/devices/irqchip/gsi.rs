@@ -6,10 +6,10 @@ use std::sync::Arc;
 use apic::{Destination, LapicMode, deliver, msi_message};
 use kvm_bindings::{KVM_X2APIC_API_DISABLE_BROADCAST_QUIRK, KVM_X2APIC_API_USE_32BIT_IDS};
 
-use super::{Chips, pit};
+use super::{Irqchip, pit};
 use crate::devices::gsi_routes::Route;
 use crate::sys::eventfd::EventFd;
-use crate::{Answer, require};
+use crate::{IoctlResult, require};
 
 /// The addresses of interrupt messages begin here.
 const MSI_WINDOW: u64 = 0xfee0_0000;
@@ -24,7 +24,7 @@ pub(super) const COALESCED: c_int = 0;
 
 /// A driver of GSIs. A pin is asserted while any source asserts it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Source {
+pub(crate) enum IrqSource {
     Vmm,
     Resampler,
     Pit,
@@ -37,15 +37,15 @@ pub(super) struct Levels {
     ioapic: [u8; 24],
 }
 
-impl Chips {
+impl Irqchip {
     /// Drives a GSI; returns the status of a rising edge.
-    pub(crate) fn set_gsi(&mut self, gsi: u32, source: Source, level: bool) -> c_int {
+    pub(crate) fn set_gsi(&mut self, gsi: u32, source: IrqSource, level: bool) -> c_int {
         let combine = |sources: &mut u8| {
             *sources = *sources & !(1 << source as u8) | u8::from(level) << source as u8;
             *sources != 0
         };
         let mut total = IGNORED;
-        for route in self.routes.of(gsi) {
+        for route in self.routes.lookup(gsi) {
             let status = match route {
                 Route::Pic(pin) => {
                     let status = self.pic_status(pin);
@@ -59,18 +59,18 @@ impl Chips {
                         .set_line(pin, combine(&mut self.levels.ioapic[usize::from(pin)]));
                     status
                 }
-                Route::Message(address, data) if level => self.send_message(address, data),
-                Route::Message(..) => IGNORED,
+                Route::Msi(address, data) if level => self.send_msi(address, data),
+                Route::Msi(..) => IGNORED,
             };
             if status != IGNORED {
                 total = total.max(0) + if level { status } else { 1 };
             }
         }
-        self.settle();
+        self.deliver_pending();
         total
     }
 
-    pub(crate) fn pulse(&mut self, gsi: u32, source: Source) -> c_int {
+    pub(crate) fn pulse(&mut self, gsi: u32, source: IrqSource) -> c_int {
         let status = self.set_gsi(gsi, source, true);
         self.set_gsi(gsi, source, false);
         status
@@ -99,7 +99,7 @@ impl Chips {
     }
 
     /// Sends an MSI; returns how many vCPUs accept it.
-    pub(crate) fn send_message(&mut self, address: u64, data: u32) -> c_int {
+    pub(crate) fn send_msi(&mut self, address: u64, data: u32) -> c_int {
         // KVM ignores these bits, and QEMU leaves them out: its devices pass only the offset in the
         // window, and its I/O APIC does not say that a level is asserted.
         let Some(mut message) = msi_message(MSI_WINDOW | address & 0xf_ffff, data | MSI_ASSERT)
@@ -123,7 +123,7 @@ impl Chips {
         (accepted as u32).cast_signed()
     }
 
-    pub(crate) fn add_resampler(&mut self, gsi: u32, event: Arc<EventFd>) -> Answer {
+    pub(crate) fn add_resampler(&mut self, gsi: u32, event: Arc<EventFd>) -> IoctlResult {
         // With a split irqchip, acknowledgements go to the VMM's own controllers.
         require(!self.is_split)?;
         self.resamplers.push((gsi, event));
@@ -134,7 +134,7 @@ impl Chips {
         self.resamplers
             .retain(|(_, other)| !Arc::ptr_eq(other, event));
         if self.resamplers.iter().all(|(other, _)| *other != gsi) {
-            self.set_gsi(gsi, Source::Resampler, false);
+            self.set_gsi(gsi, IrqSource::Resampler, false);
         }
     }
 
@@ -180,12 +180,12 @@ impl Chips {
 
     fn acknowledged(&mut self, pin: Route) {
         for (gsi, event) in self.resamplers.clone() {
-            if self.routes.of(gsi).contains(&pin) {
-                self.set_gsi(gsi, Source::Resampler, false);
+            if self.routes.lookup(gsi).contains(&pin) {
+                self.set_gsi(gsi, IrqSource::Resampler, false);
                 event.signal();
             }
         }
-        if self.routes.of(pit::GSI).contains(&pin) {
+        if self.routes.lookup(pit::GSI).contains(&pin) {
             self.reinject_tick();
         }
     }

@@ -9,8 +9,8 @@ use kvm_state::controllers::{pit_from_kvm, pit_to_kvm};
 use pc_devices::I8254;
 
 use super::gsi::{COALESCED, IGNORED};
-use super::{Access, Chips, Source};
-use crate::Answer;
+use super::{Access, IrqSource, Irqchip};
+use crate::IoctlResult;
 use crate::sys::clock::{monotonic, now};
 
 pub(super) const GSI: u32 = 0;
@@ -59,9 +59,9 @@ impl Pit {
     }
 }
 
-impl Chips {
+impl Irqchip {
     /// `KVM_CREATE_PIT2`.
-    pub(crate) fn create_pit(&mut self, config: &kvm_pit_config) -> Answer {
+    pub(crate) fn create_pit(&mut self, config: &kvm_pit_config) -> IoctlResult {
         if self.pit.is_some() {
             return Err(libc::EEXIST);
         }
@@ -82,7 +82,7 @@ impl Chips {
     }
 
     /// `KVM_REINJECT_CONTROL`.
-    pub(crate) fn set_reinjection(&mut self, reinjects: bool) -> Answer {
+    pub(crate) fn set_reinjection(&mut self, reinjects: bool) -> IoctlResult {
         let pit = self.pit.as_mut().ok_or(libc::ENXIO)?;
         (pit.reinjects, pit.backlog) = (reinjects, 0);
         Ok(0)
@@ -108,7 +108,7 @@ impl Chips {
     }
 
     /// `KVM_SET_PIT2`, which restarts all counts.
-    pub(crate) fn set_pit_state(&mut self, mut state: kvm_pit_state2) -> Answer {
+    pub(crate) fn set_pit_state(&mut self, mut state: kvm_pit_state2) -> IoctlResult {
         let pit = self.pit.as_mut().ok_or(libc::ENXIO)?;
         for channel in &mut state.channels {
             channel.count_load_time = 0;
@@ -156,7 +156,7 @@ impl Chips {
     }
 
     fn tick(&mut self) {
-        match (self.pulse(GSI, Source::Pit), &mut self.pit) {
+        match (self.pulse(GSI, IrqSource::Pit), &mut self.pit) {
             (COALESCED, Some(pit)) if pit.reinjects => pit.backlog = pit.backlog.saturating_add(1),
             (IGNORED, Some(pit)) => pit.backlog = 0,
             _ => {}

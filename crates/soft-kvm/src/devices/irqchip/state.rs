@@ -10,9 +10,9 @@ use kvm_state::controllers::{
 };
 use pc_devices::I8259Pair;
 
-use super::Chips;
+use super::Irqchip;
 use crate::sys::clock::now;
-use crate::{Answer, require};
+use crate::{IoctlResult, require};
 
 // Offsets / 16 in the local APIC's page. Intel SDM volume 3, table 11-1.
 const ID: usize = 0x02;
@@ -28,21 +28,22 @@ const LEVEL_TRIGGERED: u64 = 1 << 15;
 /// An 8259A as a VMM has set it, and what that is on hardware, where a vector base has no lower
 /// bits. KVM keeps them: until the chip changes, the VMM reads what it has written.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct GivenPic {
+pub(super) struct WrittenPic {
     state: kvm_pic_state,
-    became: kvm_pic_state,
+    normalized: kvm_pic_state,
 }
 
-impl Chips {
+impl Irqchip {
     /// `KVM_GET_IRQCHIP`, by the number that `chip` has.
-    pub(crate) fn irqchip(&self, mut chip: kvm_irqchip) -> Result<kvm_irqchip, c_int> {
+    pub(crate) fn chip_state(&self, mut chip: kvm_irqchip) -> Result<kvm_irqchip, c_int> {
         match chip.chip_id {
             _ if self.is_split => return Err(libc::ENXIO),
             KVM_IRQCHIP_IOAPIC => chip.chip.ioapic = self.ioapic_state(),
             KVM_IRQCHIP_PIC_MASTER | KVM_IRQCHIP_PIC_SLAVE => {
-                let is = self.pic_states()?[chip.chip_id as usize];
-                let given = self.given[chip.chip_id as usize].filter(|given| given.became == is);
-                chip.chip.pic = given.map_or(is, |given| given.state);
+                let current = self.pic_states()?[chip.chip_id as usize];
+                let written_pic = self.written_pic[chip.chip_id as usize]
+                    .filter(|written_pic| written_pic.normalized == current);
+                chip.chip.pic = written_pic.map_or(current, |written_pic| written_pic.state);
             }
             _ => return Err(libc::EINVAL),
         }
@@ -50,7 +51,7 @@ impl Chips {
     }
 
     /// `KVM_SET_IRQCHIP`.
-    pub(crate) fn set_irqchip(&mut self, chip: &kvm_irqchip) -> Answer {
+    pub(crate) fn set_irqchip(&mut self, chip: &kvm_irqchip) -> IoctlResult {
         match chip.chip_id {
             _ if self.is_split => return Err(libc::ENXIO),
             // SAFETY: the number says which form the union has.
@@ -61,7 +62,7 @@ impl Chips {
             }
             _ => return Err(libc::EINVAL),
         };
-        self.settle();
+        self.deliver_pending();
         Ok(0)
     }
 
@@ -74,15 +75,15 @@ impl Chips {
         pic_to_kvm(&pair).map_err(|_| libc::EINVAL)
     }
 
-    fn set_pic(&mut self, number: usize, state: kvm_pic_state) -> Answer {
+    fn set_pic(&mut self, number: usize, state: kvm_pic_state) -> IoctlResult {
         let mut pair = self.pic_states()?;
         pair[number] = state;
         let lines = pair.map(|chip| chip.last_irr & !chip.elcr | chip.irr & chip.elcr);
         let new =
             pic_from_kvm(&pair, u16::from_le_bytes(lines).into()).map_err(|_| libc::EINVAL)?;
         self.pic = I8259Pair::try_from(new).map_err(|_| libc::EINVAL)?;
-        let became = self.pic_states()?[number];
-        self.given[number] = Some(GivenPic { state, became });
+        let normalized = self.pic_states()?[number];
+        self.written_pic[number] = Some(WrittenPic { state, normalized });
         Ok(0)
     }
 
@@ -101,7 +102,7 @@ impl Chips {
         state
     }
 
-    fn set_ioapic(&mut self, state: &kvm_ioapic_state) -> Answer {
+    fn set_ioapic(&mut self, state: &kvm_ioapic_state) -> IoctlResult {
         let registers = IoApicRegisters {
             select: state.ioregsel,
             id: state.id,
@@ -162,7 +163,7 @@ impl Chips {
     }
 
     /// `KVM_SET_LAPIC`.
-    pub(crate) fn set_lapic_state(&mut self, id: usize, new: &kvm_lapic_state) -> Answer {
+    pub(crate) fn set_lapic_state(&mut self, id: usize, new: &kvm_lapic_state) -> IoctlResult {
         let byte = |at: usize| new.regs[at].cast_unsigned();
         let word = |at: usize| u32::from_le_bytes(std::array::from_fn(|n| byte(at * 16 + n)));
         let mut page: [u32; 64] = std::array::from_fn(word);
@@ -173,7 +174,7 @@ impl Chips {
         page[CURRENT_COUNT] = page[CURRENT_COUNT].min(page[INITIAL_COUNT]);
         self.change_lapic(id, |state| {
             const LVT_TSC_DEADLINE: u32 = 1 << 18;
-            let around = LapicSurroundings {
+            let context = LapicSurroundings {
                 base: state.apic_base,
                 now: now(),
                 tsc_offset: state.tsc_offset,
@@ -187,7 +188,7 @@ impl Chips {
             *state = LapicState {
                 init: state.init,
                 start_up: state.start_up,
-                ..lapic_from_kvm(&registers, &around)
+                ..lapic_from_kvm(&registers, &context)
             };
             if state.lvt[0] & LVT_TSC_DEADLINE == 0 {
                 state.timer.tsc_deadline = 0;

@@ -3,120 +3,121 @@
 use kvm_bindings::*;
 use x86_dbt::Cpu;
 
-use super::Processor;
+use super::VcpuFile;
 use super::registers::CR0_PG;
-use crate::Answer;
-use crate::vm::context::Asked;
+use crate::IoctlResult;
+use crate::vm::context::AwaitedExit;
 use crate::vm::debug::next_address;
-use crate::vm::run_page::{Common, DeviceAccess, Kind};
-use crate::vm::vcpu::Guest;
+use crate::vm::run_page::{AddressSpace, DeviceAccess, ExitState};
+use crate::vm::vcpu::Vcpu;
 
 pub(super) const RFLAGS_IF: u64 = 1 << 9;
 
-impl Processor {
+impl VcpuFile {
     /// Reports the next exit that is queued, if there is one.
-    pub(super) fn report_exit(&self, guest: &mut Guest) -> Option<Answer> {
-        if (guest.has_protected_memory || guest.pending.has_faulted) && self.faults(guest) {
-            self.tell(guest, KVM_EXIT_UNKNOWN);
+    pub(super) fn report_exit(&self, vcpu: &mut Vcpu) -> Option<IoctlResult> {
+        if (vcpu.has_protected_memory || vcpu.context.has_faulted) && self.faults(vcpu) {
+            self.write_exit(vcpu, KVM_EXIT_UNKNOWN);
             return Some(Err(libc::EFAULT));
         }
-        if let Some(access) = guest.pending.exits.pop_front() {
-            if is_fetch(&guest.cpu, &access) {
-                guest.pending.forget();
-                self.tell(guest, KVM_EXIT_INTERNAL_ERROR);
-                self.page.tell_no_code();
+        if let Some(access) = vcpu.context.exits.pop_front() {
+            if is_fetch(&vcpu.cpu, &access) {
+                vcpu.context.cancel_exits();
+                self.write_exit(vcpu, KVM_EXIT_INTERNAL_ERROR);
+                self.page.set_emulation_failure();
                 return Some(Ok(0));
             }
             let reason = match access.kind {
-                Kind::Port => KVM_EXIT_IO,
-                Kind::Memory => KVM_EXIT_MMIO,
+                AddressSpace::Port => KVM_EXIT_IO,
+                AddressSpace::Memory => KVM_EXIT_MMIO,
             };
-            self.tell(guest, reason);
-            self.page.tell_access(&access);
-            guest.pending.asked = (!access.is_write).then_some(Asked::Device(access));
+            self.write_exit(vcpu, reason);
+            self.page.set_io_exit(&access);
+            vcpu.context.awaited_exit = (!access.is_write).then_some(AwaitedExit::Device(access));
             return Some(Ok(0));
         }
-        if let Some(question) = guest.pending.msrs.question.take() {
-            let reason = match question.written {
+        if let Some(exit) = vcpu.context.msrs.exit.take() {
+            let reason = match exit.written {
                 None => KVM_EXIT_X86_RDMSR,
                 Some(_) => KVM_EXIT_X86_WRMSR,
             };
-            self.tell(guest, reason);
-            self.page.tell_msr(&question);
-            guest.pending.asked = Some(Asked::Msr);
+            self.write_exit(vcpu, reason);
+            self.page.set_msr_exit(&exit);
+            vcpu.context.awaited_exit = Some(AwaitedExit::Msr);
             return Some(Ok(0));
         }
-        let reason = guest.pending.plain_exit.take()?;
-        self.tell(guest, reason);
+        let reason = vcpu.context.plain_exit.take()?;
+        self.write_exit(vcpu, reason);
         Some(Ok(0))
     }
 
     /// Whether the next access is to a slot whose host memory forbids it. The processor takes such
     /// memory for a device. Its read is executed again; its write is done here once it is allowed.
-    fn faults(&self, guest: &mut Guest) -> bool {
-        let (pending, slots) = (&mut guest.pending, &mut self.machine.lock().slots);
-        pending.has_faulted = false;
-        while let Some(access) = pending.exits.front()
-            && access.kind == Kind::Memory
+    fn faults(&self, vcpu: &mut Vcpu) -> bool {
+        let (context, slots) = (&mut vcpu.context, &mut self.vm.lock().slots);
+        context.has_faulted = false;
+        while let Some(access) = context.exits.front()
+            && access.kind == AddressSpace::Memory
             && slots.is_ram(access.address, access.is_write)
         {
             if !access.is_write {
-                pending.exits.clear();
+                context.exits.clear();
                 return true;
             }
             if !slots.write(access.address, &access.data[..access.length.into()]) {
-                pending.has_faulted = true;
+                context.has_faulted = true;
                 return true;
             }
-            guest
-                .cpu
+            vcpu.cpu
                 .memory_written(access.address, access.length.into());
-            pending.exits.pop_front();
+            context.exits.pop_front();
         }
         false
     }
 
     /// Gives the instruction that waits what the VMM has answered.
-    pub(super) fn take_answer(&self, guest: &mut Guest) {
-        let now = guest.cpu.ticks();
-        match guest.pending.asked.take() {
+    pub(super) fn complete_exit(&self, vcpu: &mut Vcpu) {
+        let now = vcpu.cpu.ticks();
+        match vcpu.context.awaited_exit.take() {
             None => {}
-            Some(Asked::Msr) => guest.pending.answer_msr(now, self.page.msr_answer()),
-            Some(Asked::Device(access)) => match access.string {
-                None => guest.pending.answer(now, self.page.answer(access.kind)),
+            Some(AwaitedExit::Msr) => vcpu.context.complete_msr(now, self.page.msr_result()),
+            Some(AwaitedExit::Device(access)) => match access.string {
+                None => vcpu
+                    .context
+                    .complete_read(now, self.page.read_data(access.kind)),
                 Some(string) => {
-                    let data = self.page.string_answer(string.len());
-                    guest.pending.answer_string(now, data);
+                    let data = self.page.string_data(string.len());
+                    vcpu.context.complete_string_read(now, data);
                 }
             },
         }
     }
 
     /// Writes to `kvm_run` what each exit has.
-    pub(super) fn tell(&self, guest: &mut Guest, reason: u32) {
-        let takes_interrupts = guest.cpu.registers().rflags & RFLAGS_IF != 0;
+    pub(super) fn write_exit(&self, vcpu: &mut Vcpu, reason: u32) {
+        let takes_interrupts = vcpu.cpu.registers().rflags & RFLAGS_IF != 0;
         let mut is_ready = takes_interrupts
-            && !guest.cpu.interruptibility().interrupt_shadow
-            && !guest.pending.has_injection();
-        if let Ok(chips) = self.machine.chips() {
-            guest.pending.priority = chips.lapics[self.index()].task_priority();
-            is_ready = !chips.is_split || is_ready && chips.accepts_external(self.index());
+            && !vcpu.cpu.interruptibility().interrupt_shadow
+            && !vcpu.context.has_injection();
+        if let Ok(irqchip) = self.vm.irqchip() {
+            vcpu.context.priority = irqchip.lapics[self.index()].task_priority();
+            is_ready = !irqchip.is_split || is_ready && irqchip.accepts_external(self.index());
         }
-        let common = Common {
+        let common = ExitState {
             takes_interrupts,
             is_ready,
-            priority: guest.pending.priority,
-            apic_base: guest.pending.apic_base,
+            priority: vcpu.context.priority,
+            apic_base: vcpu.context.apic_base,
         };
-        self.page.leave(reason, common);
-        self.store_in_run_page(guest);
+        self.page.set_exit(reason, common);
+        self.store_in_run_page(vcpu);
     }
 }
 
 /// Whether a device was read for the next instruction itself, which KVM does not execute from
 /// there. Code is read by eight bytes.
 fn is_fetch(cpu: &Cpu, access: &DeviceAccess) -> bool {
-    if access.is_write || access.kind != Kind::Memory || access.length != 8 {
+    if access.is_write || access.kind != AddressSpace::Memory || access.length != 8 {
         return false;
     }
     let state = cpu.state();

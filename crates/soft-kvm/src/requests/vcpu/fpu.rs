@@ -4,7 +4,7 @@ use kvm_bindings::{KVM_MAX_XCRS, kvm_fpu, kvm_xcrs};
 use kvm_state::vectors::{self, Area};
 use x86_dbt::{Cpu, VectorState};
 
-use crate::{Answer, require};
+use crate::{IoctlResult, require};
 
 /// As FXSAVE64 stores it.
 type Image = [u8; 512];
@@ -26,7 +26,7 @@ pub(super) fn fpu(image: &Image) -> kvm_fpu {
     }
 }
 
-pub(super) fn set_fpu(cpu: &mut Cpu, fpu: &kvm_fpu) -> Answer {
+pub(super) fn set_fpu(cpu: &mut Cpu, fpu: &kvm_fpu) -> IoctlResult {
     let mut image = cpu.state().fx;
     merge(fpu, &mut image);
     cpu.set_fx(&image);
@@ -52,7 +52,7 @@ pub(super) fn xsave(cpu: &Cpu) -> Area {
     vectors::encode(&cpu.state().fx, &state, has_avx)
 }
 
-pub(super) fn set_xsave(cpu: &mut Cpu, area: &Area) -> Answer {
+pub(super) fn set_xsave(cpu: &mut Cpu, area: &Area) -> IoctlResult {
     /// x87, SSE and AVX in `XSTATE_BV`; the rest of the header is reserved.
     const COMPONENTS: u8 = 7;
     let header = &area[512..576];
@@ -70,7 +70,7 @@ pub(super) fn xcrs(cpu: &Cpu) -> kvm_xcrs {
     vectors::xcrs(cpu.vector_state().unwrap_or_default().xcr0)
 }
 
-pub(super) fn set_xcrs(cpu: &mut Cpu, xcrs: &kvm_xcrs) -> Answer {
+pub(super) fn set_xcrs(cpu: &mut Cpu, xcrs: &kvm_xcrs) -> IoctlResult {
     require(xcrs.flags == 0 && xcrs.nr_xcrs <= KVM_MAX_XCRS)?;
     let mut state = cpu.vector_state().unwrap_or_default();
     state.xcr0 = vectors::xcr0(xcrs).unwrap_or(state.xcr0);
@@ -78,7 +78,7 @@ pub(super) fn set_xcrs(cpu: &mut Cpu, xcrs: &kvm_xcrs) -> Answer {
 }
 
 /// A processor without XSAVE has only the initial state.
-fn set_vectors(cpu: &mut Cpu, state: &VectorState) -> Answer {
+fn set_vectors(cpu: &mut Cpu, state: &VectorState) -> IoctlResult {
     require(cpu.set_vector_state(state).is_ok() || *state == VectorState::default())
 }
 
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn registers_keep_their_places() {
+    fn fpu_round_trips_through_fxsave() {
         let image: Image = std::array::from_fn(|at| (at % 251) as u8);
         let mut back = [0; 512];
         merge(&fpu(&image), &mut back);

@@ -2,49 +2,49 @@
 
 use kvm_bindings::*;
 
-use super::Processor;
-use crate::vm::vcpu::Guest;
-use crate::{Answer, require};
+use super::VcpuFile;
+use crate::vm::vcpu::Vcpu;
+use crate::{IoctlResult, require};
 
-pub(super) fn is_bootstrap(guest: &Guest) -> bool {
-    guest.pending.apic_base & 1 << 8 != 0
+pub(super) fn is_bootstrap(vcpu: &Vcpu) -> bool {
+    vcpu.context.apic_base & 1 << 8 != 0
 }
 
-impl Processor {
+impl VcpuFile {
     /// `KVM_GET_MP_STATE`.
-    pub(super) fn mp_state(&self, guest: &mut Guest) -> u32 {
-        let is_started = self.is_started(guest);
+    pub(super) fn mp_state(&self, vcpu: &mut Vcpu) -> u32 {
+        let is_started = self.is_started(vcpu);
         // A pending `KVM_HC_KICK_CPU` has no other place in a snapshot.
-        if guest.cpu.is_halted()
+        if vcpu.cpu.is_halted()
             && self
-                .machine
-                .chips()
-                .is_ok_and(|mut chips| chips.take_kick(self.index()))
+                .vm
+                .irqchip()
+                .is_ok_and(|mut irqchip| irqchip.take_kick(self.index()))
         {
-            guest.cpu.wake();
+            vcpu.cpu.wake();
         }
-        match is_started && guest.cpu.is_halted() {
+        match is_started && vcpu.cpu.is_halted() {
             true => KVM_MP_STATE_HALTED,
-            false => guest.mp_state,
+            false => vcpu.mp_state,
         }
     }
 
     /// `KVM_SET_MP_STATE`. Without an irqchip, the VMM itself keeps a vCPU waiting.
-    pub(super) fn set_mp_state(&self, guest: &mut Guest, state: u32) -> Answer {
-        let has_lapic = self.machine.shared_chips().is_some();
+    pub(super) fn set_mp_state(&self, vcpu: &mut Vcpu, state: u32) -> IoctlResult {
+        let has_lapic = self.vm.shared_irqchip().is_some();
         require(
             state == KVM_MP_STATE_RUNNABLE || has_lapic && state <= KVM_MP_STATE_SIPI_RECEIVED,
         )?;
-        guest.cpu.wake();
-        guest.mp_state = match state {
+        vcpu.cpu.wake();
+        vcpu.mp_state = match state {
             KVM_MP_STATE_HALTED => {
-                guest.cpu.halt();
+                vcpu.cpu.halt();
                 KVM_MP_STATE_RUNNABLE
             }
             KVM_MP_STATE_SIPI_RECEIVED => {
-                let vector = Some(guest.sipi_vector);
-                self.machine
-                    .chips()?
+                let vector = Some(vcpu.sipi_vector);
+                self.vm
+                    .irqchip()?
                     .change_lapic(self.index(), |lapic| lapic.start_up = vector);
                 KVM_MP_STATE_INIT_RECEIVED
             }
@@ -54,30 +54,30 @@ impl Processor {
     }
 
     /// Accepts INIT and start-up IPIs; returns whether the vCPU waits for neither.
-    pub(super) fn is_started(&self, guest: &mut Guest) -> bool {
-        let Ok(mut chips) = self.machine.chips() else {
+    pub(super) fn is_started(&self, vcpu: &mut Vcpu) -> bool {
+        let Ok(mut irqchip) = self.vm.irqchip() else {
             return true;
         };
         let id = self.index();
-        chips.advance(id);
-        if chips.lapics[id].take_init() {
-            chips.nmis.forget(id);
-            chips.lapics[id].init_reset();
-            chips.after_reset(id);
-            guest.pending.forget();
-            guest.init();
-            guest.mp_state = match is_bootstrap(guest) {
+        irqchip.advance(id);
+        if irqchip.lapics[id].take_init() {
+            irqchip.nmis.clear(id);
+            irqchip.lapics[id].init_reset();
+            irqchip.after_reset(id);
+            vcpu.context.cancel_exits();
+            vcpu.init();
+            vcpu.mp_state = match is_bootstrap(vcpu) {
                 true => KVM_MP_STATE_RUNNABLE,
                 false => KVM_MP_STATE_INIT_RECEIVED,
             };
         }
         // A vCPU in another state ignores the IPI: systems send two.
-        if let Some(vector) = chips.lapics[id].take_start_up()
-            && guest.mp_state == KVM_MP_STATE_INIT_RECEIVED
+        if let Some(vector) = irqchip.lapics[id].take_start_up()
+            && vcpu.mp_state == KVM_MP_STATE_INIT_RECEIVED
         {
-            guest.cpu.start_up(vector);
-            guest.mp_state = KVM_MP_STATE_RUNNABLE;
+            vcpu.cpu.start_up(vector);
+            vcpu.mp_state = KVM_MP_STATE_RUNNABLE;
         }
-        guest.mp_state == KVM_MP_STATE_RUNNABLE
+        vcpu.mp_state == KVM_MP_STATE_RUNNABLE
     }
 }

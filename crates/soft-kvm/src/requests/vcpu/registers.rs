@@ -4,9 +4,9 @@
 use kvm_bindings::*;
 use kvm_state::processor::{general, registers, system, take_system};
 
-use super::Processor;
-use crate::vm::vcpu::Guest;
-use crate::{Answer, require};
+use super::VcpuFile;
+use crate::vm::vcpu::Vcpu;
+use crate::{IoctlResult, require};
 
 /// The parts of the state that `KVM_CAP_SYNC_REGS` passes in `kvm_run`.
 pub(crate) const SYNCED_REGISTERS: u32 =
@@ -22,21 +22,21 @@ pub(super) const EFER_LMA: u64 = 1 << 10;
 /// With SCE and NXE.
 pub(super) const EFER_KNOWN: u64 = EFER_LME | EFER_LMA | 1 | 1 << 11;
 
-pub(super) fn set_general(guest: &mut Guest, new: &kvm_regs) -> Answer {
-    if new.rip != guest.cpu.registers().rip {
+pub(super) fn set_general(vcpu: &mut Vcpu, new: &kvm_regs) -> IoctlResult {
+    if new.rip != vcpu.cpu.registers().rip {
         // An instruction that waits for a device is never completed.
-        guest.pending.forget();
+        vcpu.context.cancel_exits();
     }
-    let interruptibility = guest.cpu.interruptibility();
-    guest.cpu.set_registers(&registers(new));
-    guest.cpu.set_interruptibility(interruptibility);
+    let interruptibility = vcpu.cpu.interruptibility();
+    vcpu.cpu.set_registers(&registers(new));
+    vcpu.cpu.set_interruptibility(interruptibility);
     // The VMM may have loaded another program.
-    guest.cpu.compare_all_code();
+    vcpu.cpu.compare_all_code();
     Ok(0)
 }
 
-pub(super) fn debug(guest: &Guest) -> kvm_debugregs {
-    let [db @ .., _, _, dr6, dr7] = guest.cpu.state().debug;
+pub(super) fn debug(vcpu: &Vcpu) -> kvm_debugregs {
+    let [db @ .., _, _, dr6, dr7] = vcpu.cpu.state().debug;
     kvm_debugregs {
         db,
         dr6,
@@ -45,10 +45,10 @@ pub(super) fn debug(guest: &Guest) -> kvm_debugregs {
     }
 }
 
-pub(super) fn set_debug(guest: &mut Guest, new: &kvm_debugregs) -> Answer {
+pub(super) fn set_debug(vcpu: &mut Vcpu, new: &kvm_debugregs) -> IoctlResult {
     require(new.flags == 0 && (new.dr6 | new.dr7) >> 32 == 0)?;
     let [dr0, dr1, dr2, dr3] = new.db;
-    guest.change_state(|state| state.debug = [dr0, dr1, dr2, dr3, 0, 0, new.dr6, new.dr7]);
+    vcpu.change_state(|state| state.debug = [dr0, dr1, dr2, dr3, 0, 0, new.dr6, new.dr7]);
     Ok(0)
 }
 
@@ -65,54 +65,54 @@ fn is_consistent(sregs: &kvm_sregs, physical_bits: u8) -> bool {
     is_cr0 && fits_mode && sregs.efer & !EFER_KNOWN == 0 && (sregs.efer & EFER_LMA != 0) == is_long
 }
 
-impl Processor {
-    pub(super) fn system(&self, guest: &Guest) -> kvm_sregs {
-        let (mut sregs, pending) = (system(&guest.cpu.state()), &guest.pending);
-        if let Some(vector) = pending.interrupt {
+impl VcpuFile {
+    pub(super) fn system(&self, vcpu: &Vcpu) -> kvm_sregs {
+        let (mut sregs, context) = (system(&vcpu.cpu.state()), &vcpu.context);
+        if let Some(vector) = context.interrupt {
             sregs.interrupt_bitmap[usize::from(vector / 64)] = 1 << (vector % 64);
         }
-        let chips = self.machine.chips();
-        let priority = chips.map_or(pending.priority, |chips| {
-            chips.lapics[self.index()].task_priority()
+        let irqchip = self.vm.irqchip();
+        let priority = irqchip.map_or(context.priority, |irqchip| {
+            irqchip.lapics[self.index()].task_priority()
         });
-        (sregs.apic_base, sregs.cr8) = (pending.apic_base, priority.into());
+        (sregs.apic_base, sregs.cr8) = (context.apic_base, priority.into());
         sregs
     }
 
-    pub(super) fn set_system(&self, guest: &mut Guest, sregs: &kvm_sregs) -> Answer {
-        require(is_consistent(sregs, guest.cpuid.processor().maxphyaddr))?;
-        require(guest.pending.is_apic_base(sregs.apic_base) && sregs.cr8 < 16)?;
-        let old = guest.cpu.state();
-        guest.change_state(|state| take_system(state, sregs));
+    pub(super) fn set_system(&self, vcpu: &mut Vcpu, sregs: &kvm_sregs) -> IoctlResult {
+        require(is_consistent(sregs, vcpu.cpuid.processor().maxphyaddr))?;
+        require(vcpu.context.is_apic_base(sregs.apic_base) && sregs.cr8 < 16)?;
+        let old = vcpu.cpu.state();
+        vcpu.change_state(|state| take_system(state, sregs));
         // The processor drops bits that it does not have.
-        if guest.cpu.state().cr4 != sregs.cr4 {
-            guest.change_state(|state| *state = old);
+        if vcpu.cpu.state().cr4 != sregs.cr4 {
+            vcpu.change_state(|state| *state = old);
             return Err(libc::EINVAL);
         }
-        self.set_apic_base(guest, sregs.apic_base);
-        guest.pending.priority = sregs.cr8 as u8;
-        if let Ok(mut chips) = self.machine.chips() {
-            chips.lapics[self.index()].set_task_priority(sregs.cr8 as u8);
+        self.set_apic_base(vcpu, sregs.apic_base);
+        vcpu.context.priority = sregs.cr8 as u8;
+        if let Ok(mut irqchip) = self.vm.irqchip() {
+            irqchip.lapics[self.index()].set_task_priority(sregs.cr8 as u8);
         }
         let mut words = (0..).zip(sregs.interrupt_bitmap);
         if let Some((at, word)) = words.find(|(_, word)| *word != 0) {
-            guest.pending.interrupt = u8::try_from(at * 64 + word.trailing_zeros()).ok();
+            vcpu.context.interrupt = u8::try_from(at * 64 + word.trailing_zeros()).ok();
         }
         // For VMMs that reset the bootstrap vCPU without `KVM_SET_MP_STATE`.
         let is_reset =
             (sregs.cs.selector, sregs.cs.base, old.registers.rip) == (0xf000, 0xffff_0000, 0xfff0);
-        if is_reset && sregs.cr0 & CR0_PE == 0 && super::mp_state::is_bootstrap(guest) {
-            guest.mp_state = KVM_MP_STATE_RUNNABLE;
-            guest.cpu.wake();
+        if is_reset && sregs.cr0 & CR0_PE == 0 && super::mp_state::is_bootstrap(vcpu) {
+            vcpu.mp_state = KVM_MP_STATE_RUNNABLE;
+            vcpu.cpu.wake();
         }
         Ok(0)
     }
 
-    pub(super) fn set_apic_base(&self, guest: &mut Guest, base: u64) {
-        let changes_mode = (guest.pending.apic_base ^ base) >> 10 & 3 != 0;
-        guest.pending.apic_base = base;
-        if let Ok(mut chips) = self.machine.chips() {
-            chips.change_lapic(self.index(), |state| {
+    pub(super) fn set_apic_base(&self, vcpu: &mut Vcpu, base: u64) {
+        let changes_mode = (vcpu.context.apic_base ^ base) >> 10 & 3 != 0;
+        vcpu.context.apic_base = base;
+        if let Ok(mut irqchip) = self.vm.irqchip() {
+            irqchip.change_lapic(self.index(), |state| {
                 state.apic_base = base;
                 if changes_mode {
                     state.xapic_id = self.id as u8;
@@ -122,45 +122,45 @@ impl Processor {
     }
 
     /// Takes the registers that the VMM passes in `kvm_run`.
-    pub(super) fn load_from_run_page(&self, guest: &mut Guest) -> Answer {
+    pub(super) fn load_from_run_page(&self, vcpu: &mut Vcpu) -> IoctlResult {
         let dirty = self.page.dirty_registers();
         require((dirty | self.page.valid_registers()) & !u64::from(SYNCED_REGISTERS) == 0)?;
         if dirty != 0 {
             let (dirty, new) = (dirty as u32, self.page.registers());
             if dirty & KVM_SYNC_X86_REGS != 0 {
-                set_general(guest, &new.regs)?;
+                set_general(vcpu, &new.regs)?;
             }
             if dirty & KVM_SYNC_X86_SREGS != 0 {
-                self.set_system(guest, &new.sregs)?;
+                self.set_system(vcpu, &new.sregs)?;
             }
             if dirty & KVM_SYNC_X86_EVENTS != 0 {
-                self.set_events(guest, &new.events)?;
+                self.set_events(vcpu, &new.events)?;
             }
             self.page.clear_dirty_registers();
         }
-        if self.machine.shared_chips().is_none() {
+        if self.vm.shared_irqchip().is_none() {
             let cr8 = self.page.cr8();
             require(cr8 < 16)?;
-            guest.pending.priority = cr8 as u8;
+            vcpu.context.priority = cr8 as u8;
         }
         Ok(0)
     }
 
     /// Writes the registers that the VMM wants in `kvm_run`.
-    pub(super) fn store_in_run_page(&self, guest: &mut Guest) {
+    pub(super) fn store_in_run_page(&self, vcpu: &mut Vcpu) {
         let wanted = self.page.valid_registers() as u32;
         if wanted == 0 {
             return;
         }
         let mut synced = self.page.registers();
         if wanted & KVM_SYNC_X86_REGS != 0 {
-            synced.regs = general(&guest.cpu.registers());
+            synced.regs = general(&vcpu.cpu.registers());
         }
         if wanted & KVM_SYNC_X86_SREGS != 0 {
-            synced.sregs = self.system(guest);
+            synced.sregs = self.system(vcpu);
         }
         if wanted & KVM_SYNC_X86_EVENTS != 0 {
-            synced.events = self.events(guest);
+            synced.events = self.events(vcpu);
         }
         self.page.set_registers(&synced);
     }

@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn each_part_of_a_mapping_is_movable_once() {
+    fn each_part_of_mapping_is_movable_once() {
         let mut filter = Filter::EMPTY;
         filter.add_movable(MIB..9 * MIB);
         assert_eq!(take(&mut filter, 3..4), [(3, 4)]);
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn small_mappings_do_not_displace_a_large_one() {
+    fn small_mappings_do_not_displace_large_one() {
         let mut filter = Filter::EMPTY;
         filter.add_movable(0..8 * MIB);
         (10..200).for_each(|start| filter.add_movable(start * MIB..(start + 1) * MIB));

@@ -17,69 +17,69 @@ fn supported() -> CpuId {
 }
 
 #[test]
-fn a_processor_that_has_run_stays_what_it_is() {
+fn cpuid_change_fails_after_first_run() {
     // hlt; hlt
     let mut guest = Guest::new(&[0xf4, 0xf4]);
     let mut cpuid = supported();
-    guest.processor.set_cpuid2(&cpuid).unwrap();
-    guest.halts();
-    guest.processor.set_cpuid2(&cpuid).unwrap();
+    guest.vcpu.set_cpuid2(&cpuid).unwrap();
+    guest.expect_halt();
+    guest.vcpu.set_cpuid2(&cpuid).unwrap();
     cpuid.as_mut_slice()[1].ecx ^= 1;
-    assert!(guest.processor.set_cpuid2(&cpuid).is_err());
+    assert!(guest.vcpu.set_cpuid2(&cpuid).is_err());
 }
 
 #[test]
-fn the_upper_halves_of_vectors_are_kept() {
+fn xsave_preserves_ymm_upper_halves() {
     const AVX2: u32 = 1 << 5;
     let cpuid = supported();
     let mut leaves = cpuid.as_slice().iter();
     let has_avx2 = leaves.any(|leaf| leaf.function == 7 && leaf.ebx & AVX2 != 0);
     test_support::require!("avx2", has_avx2);
     let guest = Guest::new(&[]);
-    guest.processor.set_cpuid2(&cpuid).unwrap();
+    guest.vcpu.set_cpuid2(&cpuid).unwrap();
     let mut xcrs = kvm_xcrs {
         nr_xcrs: 1,
         ..Default::default()
     };
     xcrs.xcrs[0].value = 7;
-    guest.processor.set_xcrs(&xcrs).unwrap();
-    assert_eq!(guest.processor.get_xcrs().unwrap().xcrs[0].value, 7);
+    guest.vcpu.set_xcrs(&xcrs).unwrap();
+    assert_eq!(guest.vcpu.get_xcrs().unwrap().xcrs[0].value, 7);
     let mut area = kvm_xsave::default();
     // The components that are there, and YMM1's upper half.
     (area.region[128], area.region[144 + 4]) = (7, 0x1234);
     // SAFETY: the area has the size that KVM reads.
-    unsafe { guest.processor.set_xsave(&area) }.unwrap();
-    let back = guest.processor.get_xsave().unwrap();
+    unsafe { guest.vcpu.set_xsave(&area) }.unwrap();
+    let back = guest.vcpu.get_xsave().unwrap();
     assert_eq!((back.region[128], back.region[148]), (7, 0x1234));
 }
 
 #[test]
-fn a_descriptor_that_was_closed_elsewhere_serves_the_next_machine() {
+fn descriptor_is_reusable_after_raw_close() {
     for _ in 0..20 {
         let guest = Guest::new(&[0xf4]);
-        for file in [guest.processor.as_raw_fd(), guest.machine.as_raw_fd()] {
+        for file in [guest.vcpu.as_raw_fd(), guest.vm.as_raw_fd()] {
             // As `close_range` does it, without the C library's `close`.
             // SAFETY: nobody uses the descriptor any more.
             assert_eq!(unsafe { libc::syscall(libc::SYS_close, file) }, 0);
         }
-        std::mem::forget((guest.processor, guest.machine));
+        std::mem::forget((guest.vcpu, guest.vm));
         // The first machine ends when its descriptors are those of the second.
-        Guest::new(&[0xf4]).halts();
+        Guest::new(&[0xf4]).expect_halt();
     }
 }
 
 /// Has a processor count in the word at `counter`.
-fn start_to_count(processor: &VcpuFd, counter: u64) {
-    let mut system = processor.get_sregs().unwrap();
-    (system.cs.base, system.cs.selector) = (0, 0);
-    processor.set_sregs(&system).unwrap();
-    let mut registers = processor.get_regs().unwrap();
+fn start_to_count(vcpu: &VcpuFd, counter: u64) {
+    let mut sregs = vcpu.get_sregs().unwrap();
+    (sregs.cs.base, sregs.cs.selector) = (0, 0);
+    vcpu.set_sregs(&sregs).unwrap();
+    let mut registers = vcpu.get_regs().unwrap();
     (registers.rip, registers.rbx, registers.rflags) = (CODE, counter, 2);
-    processor.set_regs(&registers).unwrap();
+    vcpu.set_regs(&registers).unwrap();
 }
 
 #[test]
-fn a_processor_may_go_while_the_thread_of_another_runs_both() {
+fn vcpu_can_close_while_another_runs() {
     extern "C" fn ignore(_: i32) {}
     // SAFETY: a plain structure.
     let mut action: libc::sigaction = unsafe { std::mem::zeroed() };
@@ -90,15 +90,15 @@ fn a_processor_may_go_while_the_thread_of_another_runs_both() {
     for _ in 0..50 {
         // again: inc word [bx]; jmp again
         let guest = Guest::new(&[0xff, 0x07, 0xeb, 0xfc]);
-        let second = guest.machine.create_vcpu(1).unwrap();
+        let second = guest.vm.create_vcpu(1).unwrap();
         let mut threads = Vec::new();
-        for (offset, mut processor) in [(0x1000, guest.processor), (0x1100, second)] {
-            start_to_count(&processor, CODE + offset as u64);
+        for (offset, mut vcpu) in [(0x1000, guest.vcpu), (0x1100, second)] {
+            start_to_count(&vcpu, CODE + offset as u64);
             // SAFETY: the copy is this program's own.
-            let copy = unsafe { libc::dup(processor.as_raw_fd()) };
+            let copy = unsafe { libc::dup(vcpu.as_raw_fd()) };
             // SAFETY: it is a processor.
-            let copy = unsafe { guest.machine.create_vcpu_from_rawfd(copy) }.unwrap();
-            let thread = thread::spawn(move || processor.run().unwrap_err().errno());
+            let copy = unsafe { guest.vm.create_vcpu_from_rawfd(copy) }.unwrap();
+            let thread = thread::spawn(move || vcpu.run().unwrap_err().errno());
             let word = &raw const guest.memory.0[offset];
             // SAFETY: the guest writes there, whole words.
             let word = unsafe { &*word.cast::<AtomicU16>() };
