@@ -29,7 +29,7 @@ pub struct Checks {
 
 /// What is still to be checked.
 #[derive(Debug)]
-pub(crate) struct Check {
+pub(crate) struct Checker {
     /// So many stretches.
     left: u64,
     pub(crate) found: Checks,
@@ -37,12 +37,12 @@ pub(crate) struct Check {
 
 /// Where a stretch began.
 #[derive(Debug)]
-pub(crate) struct Start {
+pub(crate) struct RunStart {
     checkpoint: Checkpoint,
     user: UserContext,
 }
 
-impl Check {
+impl Checker {
     pub(crate) fn new(left: u64) -> Self {
         Self {
             left,
@@ -52,49 +52,49 @@ impl Check {
 
     /// Must come before a stretch; whoever has pages mapped writable must have given them up.
     /// `None` once all have been checked.
-    pub(crate) fn begin(&mut self, cpu: &Cpu, user: &UserContext) -> Option<Start> {
+    pub(crate) fn begin(&mut self, cpu: &Cpu, user: &UserContext) -> Option<RunStart> {
         self.left = self.left.checked_sub(1)?;
-        Some(Start {
+        Some(RunStart {
             checkpoint: cpu.ram().checkpoint(),
             user: user.clone(),
         })
     }
 
     /// The stretch has no end that could be found again.
-    pub(crate) fn give_up(&mut self, cpu: &Cpu, start: &Start) {
+    pub(crate) fn skip(&mut self, cpu: &Cpu, start: &RunStart) {
         self.found.unfinished += 1;
         cpu.ram().forget(start.checkpoint);
     }
 
     /// The processor has the registers with which a stretch ended. It goes on with those that it
     /// comes to by itself.
-    pub(crate) fn compare(&mut self, cpu: &mut Cpu, start: &Start, exit: StubExit) {
-        let mut direct = Side::of(cpu);
-        let rip = direct.state.registers.rip;
+    pub(crate) fn compare(&mut self, cpu: &mut Cpu, start: &RunStart, exit: StubExit) {
+        let mut native = UserState::of(cpu);
+        let rip = native.state.registers.rip;
         if rip == start.user.registers.rip && reads_host(cpu, rip) {
             // It was at its end when it began.
-            return self.give_up(cpu, start);
+            return self.skip(cpu, start);
         }
-        let native = pages(cpu, start.checkpoint);
+        let native_pages = pages(cpu, start.checkpoint);
         start.go_back(cpu);
         let began = cpu.ticks();
         let mut differences = run_to(cpu, exit, rip);
-        let own = Side::of(cpu);
-        let [a, b] = [&direct, &own].map(|side| side.state.registers.rflags & STATUS);
+        let emulated = UserState::of(cpu);
+        let [a, b] = [&native, &emulated].map(|side| side.state.registers.rflags & STATUS);
         if a != b {
             let undefined = start.undefined_flags(cpu, cpu.ticks() - began, a ^ b);
-            direct.state.registers.rflags ^= (a ^ b) & undefined;
+            native.state.registers.rflags ^= (a ^ b) & undefined;
         }
-        differences.extend(registers(&direct, &own, exit));
-        let own = pages(cpu, start.checkpoint);
-        differences.extend(memory(native, own));
+        differences.extend(registers(&native, &emulated, exit));
+        let emulated = pages(cpu, start.checkpoint);
+        differences.extend(memory(native_pages, emulated));
         cpu.ram().forget(start.checkpoint);
         if differences.is_empty() {
             self.found.same += 1;
             return;
         }
         self.found.different += 1;
-        if self.found.differences.len() < TOLD_MAX {
+        if self.found.differences.len() < REPORTED_MAX {
             let what = differences.join("; ");
             let text = format!("from {:#x} to {exit:x?}: {what}", start.user.registers.rip);
             self.found.differences.push(text);
@@ -114,7 +114,7 @@ fn pages(cpu: &Cpu, since: Checkpoint) -> Vec<(u64, Vec<u8>)> {
     changed.into_iter().map(page).collect()
 }
 
-impl Start {
+impl RunStart {
     fn go_back(&self, cpu: &mut Cpu) {
         cpu.ram().go_back(self.checkpoint);
         // The tables must be walked again for their accessed bits.
@@ -126,7 +126,7 @@ impl Start {
     /// last; it looks as far back as it takes to find who wrote `wanted`. The processor must be
     /// behind them, and is so afterwards.
     fn undefined_flags(&self, cpu: &mut Cpu, length: u64, wanted: u64) -> u64 {
-        let mut latest = LATEST;
+        let mut latest = LOOKBACK;
         loop {
             latest = latest.min(length);
             self.go_back(cpu);
@@ -148,12 +148,12 @@ impl Start {
 }
 
 /// All that programs see of a processor.
-struct Side {
+struct UserState {
     state: State,
     ymm_upper: Option<[[u64; 2]; 16]>,
 }
 
-impl Side {
+impl UserState {
     fn of(cpu: &Cpu) -> Self {
         Self {
             state: cpu.state(),
@@ -165,8 +165,8 @@ impl Side {
 /// Runs user code to where it stopped elsewhere, at `rip`; whether it stopped for something else.
 fn run_to(cpu: &mut Cpu, exit: StubExit, rip: u64) -> Vec<String> {
     // Those are ours to execute: no exception ends them.
-    let is_ours = reads_host(cpu, rip);
-    if is_ours {
+    let is_emulated = reads_host(cpu, rip);
+    if is_emulated {
         cpu.add_stop(rip);
     }
     cpu.set_exception_stops(u32::MAX);
@@ -177,7 +177,7 @@ fn run_to(cpu: &mut Cpu, exit: StubExit, rip: u64) -> Vec<String> {
     cpu.set_system_call_stops(false);
     cpu.remove_stop(rip);
     let is_same = match (exit, stop) {
-        (StubExit::Exception { vector: 6 | 13 }, Some(StopReason::Address(_))) => is_ours,
+        (StubExit::Exception { vector: 6 | 13 }, Some(StopReason::Address(_))) => is_emulated,
         (StubExit::SystemCall, Some(StopReason::SystemCall { .. })) => true,
         (
             StubExit::PageFault { address, .. },
@@ -205,44 +205,44 @@ fn reads_host(cpu: &Cpu, rip: u64) -> bool {
 }
 
 /// How the registers differ.
-fn registers(direct: &Side, own: &Side, exit: StubExit) -> Vec<String> {
+fn registers(native: &UserState, emulated: &UserState, exit: StubExit) -> Vec<String> {
     const NAMES: [&str; 16] = [
         "rax", "rcx", "rdx", "rbx", "rsp", "rbp", "rsi", "rdi", "r8", "r9", "r10", "r11", "r12",
         "r13", "r14", "r15",
     ];
     const RF: u64 = 1 << 16;
-    let (a, b) = (&direct.state.registers, &own.state.registers);
+    let (a, b) = (&native.state.registers, &emulated.state.registers);
     let is_call = exit == StubExit::SystemCall;
     let general = (0..16).map(|at| (NAMES[at], a.gpr[at], b.gpr[at]));
     let general = general.filter(|&(name, ..)| !(is_call && matches!(name, "rcx" | "r11")));
-    let base = |side: &Side, at: usize| side.state.segments[at].base;
+    let base = |side: &UserState, at: usize| side.state.segments[at].base;
     let words = general.chain([
         ("rip", a.rip, b.rip),
         ("rflags", a.rflags & !RF, b.rflags & !RF),
-        ("fs", base(direct, 4), base(own, 4)),
-        ("gs", base(direct, 5), base(own, 5)),
+        ("fs", base(native, 4), base(emulated, 4)),
+        ("gs", base(native, 5), base(emulated, 5)),
     ]);
     let words = words.filter(|(_, a, b)| a != b);
     let mut found: Vec<_> = words
         .map(|(name, a, b)| format!("{name} {a:#x}, not {b:#x}"))
         .collect();
-    let fx = direct.state.fx.iter().zip(&own.state.fx).enumerate();
+    let fx = native.state.fx.iter().zip(&emulated.state.fx).enumerate();
     let known = fx.filter(|(at, _)| !X87_LATEST.contains(at) && *at < XMM_END);
     if let Some((at, (a, b))) = known.into_iter().find(|(_, (a, b))| a != b) {
         found.push(format!("x87 or SSE state, byte {at}: {a:#x}, not {b:#x}"));
     }
-    if direct.ymm_upper != own.ymm_upper {
+    if native.ymm_upper != emulated.ymm_upper {
         found.push("upper halves of the YMM registers".to_owned());
     }
     found
 }
 
 /// How the pages differ that have changed.
-fn memory(direct: Vec<(u64, Vec<u8>)>, own: Vec<(u64, Vec<u8>)>) -> Vec<String> {
-    let (direct, own): (BTreeMap<_, _>, BTreeMap<_, _>) =
-        (direct.into_iter().collect(), own.into_iter().collect());
-    let gpas: BTreeSet<_> = direct.keys().chain(own.keys()).collect();
-    let difference = |gpa: &u64| match (direct.get(gpa), own.get(gpa)) {
+fn memory(native: Vec<(u64, Vec<u8>)>, emulated: Vec<(u64, Vec<u8>)>) -> Vec<String> {
+    let (native, emulated): (BTreeMap<_, _>, BTreeMap<_, _>) =
+        (native.into_iter().collect(), emulated.into_iter().collect());
+    let gpas: BTreeSet<_> = native.keys().chain(emulated.keys()).collect();
+    let difference = |gpa: &u64| match (native.get(gpa), emulated.get(gpa)) {
         (Some(a), Some(b)) if a == b => None,
         (Some(a), Some(b)) => {
             let mut differs = (0..a.len()).filter(|&at| a[at] != b[at]);
@@ -265,11 +265,11 @@ fn memory(direct: Vec<(u64, Vec<u8>)>, own: Vec<(u64, Vec<u8>)>) -> Vec<String> 
 /// runs in [`CHECKED_STAY`](crate::programs::CHECKED_STAY).
 const LENGTH_MAX: u64 = 1 << 33;
 /// Instructions among which those that wrote the flags last are looked for first.
-const LATEST: u64 = 8;
+const LOOKBACK: u64 = 8;
 /// CF, PF, AF, ZF, SF, OF.
 const STATUS: u64 = 0x8d5;
 /// Differences that are kept as text.
-const TOLD_MAX: usize = 16;
+const REPORTED_MAX: usize = 16;
 /// In FXSAVE's image: the latest x87 instruction and its operand, of which processors keep more or
 /// less.
 const X87_LATEST: Range<usize> = 6..24;

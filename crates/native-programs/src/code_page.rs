@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn instructions_are_found_if_they_have_a_byte_in_the_page() {
+    fn scan_finds_instructions_across_page_boundaries() {
         let all: [(&str, &[u8]); 10] = [
             ("cpuid", b"\x0f\xa2"),
             ("xgetbv", b"\x0f\x01\xd0"),
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn operands_and_small_integers_are_no_instructions() {
+    fn scan_ignores_operands_and_small_integers() {
         let all: [(&str, &[u8]); 4] = [
             ("mov eax, 0xa20f", b"\xb8\x0f\xa2\0\0"),
             ("and eax, 15; add eax, edx", b"\x83\xe0\x0f\x01\xd0"),
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn instructions_inside_others_are_found_by_their_entries() {
+    fn scan_finds_overlapping_instructions() {
         let all: [(&str, &[u8]); 3] = [
             ("a jump", b"\xeb\x01\xb8\x0f\xa2"),
             ("an address", b"\x48\x8d\x05\x01\0\0\0\xb8\x0f\xa2"),

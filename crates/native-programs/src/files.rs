@@ -31,14 +31,14 @@ impl MemoryFile {
 }
 
 #[derive(Debug)]
-pub(crate) struct Files {
+pub(crate) struct MemoryFiles {
     /// Each with the number of its file.
     ranges: Vec<(usize, MemoryFile)>,
     /// Each file once.
     files: Vec<FileOffset>,
 }
 
-impl Files {
+impl MemoryFiles {
     /// `None` if there are more files than a stub can have.
     pub(crate) fn new(ranges: Vec<MemoryFile>) -> Option<Self> {
         let mut files: Vec<FileOffset> = Vec::new();

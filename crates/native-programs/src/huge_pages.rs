@@ -69,13 +69,13 @@ impl Region {
         for page in pages {
             // None is made where all is unused.
             let is_used = self.advise(page, 4096, libc::MADV_POPULATE_WRITE);
-            if is_used.and_then(|()| self.put_together(page)).is_ok() {
+            if is_used.and_then(|()| self.collapse(page)).is_ok() {
                 self.small.remove(&page);
             }
         }
     }
 
-    fn put_together(&self, page: usize) -> Result<(), i32> {
+    fn collapse(&self, page: usize) -> Result<(), i32> {
         self.advise(page, HUGE, libc::MADV_COLLAPSE)
     }
 
@@ -89,20 +89,20 @@ impl Region {
 }
 
 /// Makes huge pages of memory that has a file, where a guest is about to be loaded to `places`.
-pub fn prepare_memory(memory: &GuestMemoryMmap, places: &[Range<u64>]) {
+pub fn prepare_memory(memory: &GuestMemoryMmap, ranges: &[Range<u64>]) {
     let mut pages = HugePages::new(memory, Instant::now());
-    places.iter().for_each(|place| pages.prepare(place));
+    ranges.iter().for_each(|range| pages.prepare(range));
 }
 
 impl HugePages {
     /// Makes huge pages for a range of guest-physical addresses that is about to be written.
-    pub fn prepare(&mut self, place: &Range<u64>) {
+    pub fn prepare(&mut self, range: &Range<u64>) {
         for region in &mut self.regions {
             let offset = |gpa: u64| {
                 let inside = gpa.clamp(region.start, region.start + region.length) - region.start;
                 usize::try_from(region.file.start() + inside).unwrap_or(usize::MAX)
             };
-            let offsets = offset(place.start)..offset(place.end);
+            let offsets = offset(range.start)..offset(range.end);
             if !offsets.is_empty() {
                 region.prepare(offsets);
             }
@@ -129,7 +129,7 @@ impl HugePages {
         if now < self.due {
             return;
         }
-        for _ in 0..LOOKS {
+        for _ in 0..PROBES_MAX {
             let (at, from) = self.next;
             let Some(region) = self.regions.get_mut(at) else {
                 (self.next, self.due) = ((0, 0), now + self.pause);
@@ -147,7 +147,7 @@ impl HugePages {
                 None => self.next = (at + 1, 0),
                 Some((page, used)) if used > page => self.next = (at, used),
                 Some((page, _)) => {
-                    match region.put_together(page) {
+                    match region.collapse(page) {
                         Ok(()) => {
                             region.small.remove(&page);
                             self.pause = PAUSE;
@@ -172,7 +172,7 @@ const HUGE: usize = 2 << 20;
 /// Between two that are made: one takes 0.1 ms if little of it is used yet, and 0.3 ms otherwise.
 const PAUSE: Duration = Duration::from_micros(500);
 const LONG_PAUSE: Duration = Duration::from_millis(100);
-const LOOKS: usize = 64;
+const PROBES_MAX: usize = 64;
 
 #[cfg(test)]
 mod tests {
@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_used_is_put_together_and_holds_the_same() {
+    fn collapsing_used_pages_preserves_contents() {
         let ram = allocate_shared_ram(16 << 20).unwrap();
         let mut now = Instant::now();
         let mut pages = HugePages::new(&ram, now);

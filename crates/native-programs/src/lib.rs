@@ -1,18 +1,18 @@
 #![doc = include_str!("../README.md")]
 
+mod backoff;
 mod check;
 mod code_page;
 mod context;
+mod cost;
 mod counters;
 mod files;
 mod huge_pages;
-mod pace;
+mod profiler;
 mod programs;
-mod rests;
+mod round_trip;
 mod sensitive;
 mod space;
-mod trial;
-mod ways;
 
 pub use check::Checks;
 pub use counters::{Counters, Error};

@@ -5,7 +5,7 @@
 //! A program is taken over when it has computed for a while, and comes back when it needs its
 //! kernel too often for that to pay.
 
-mod stay;
+mod execute;
 
 use std::time::{Duration, Instant};
 
@@ -14,33 +14,33 @@ use user_stubs::{OneProcessor, Stub};
 use vm_memory::GuestMemoryMmap;
 use x86_dbt::{Cpu, Exit, UserContext, UserStops, UserUnfit};
 
-use crate::check::{Check, Checks};
+use crate::backoff::{Backoffs, StackPage};
+use crate::check::{Checker, Checks};
+use crate::cost::CostTracker;
 use crate::counters::{Counters, Error};
-use crate::files::{Files, MemoryFile};
+use crate::files::{MemoryFile, MemoryFiles};
 use crate::huge_pages::HugePages;
-use crate::pace::Pace;
-use crate::rests::{Rests, StackPage};
-use crate::space::Space;
-use crate::trial::Trial;
-use crate::ways;
+use crate::profiler::Profiler;
+use crate::round_trip;
+use crate::space::AddressSpace;
 
 /// Runs user code on the host's processor where that pays.
 #[derive(Debug)]
 pub struct NativePrograms {
-    files: Files,
+    files: MemoryFiles,
     /// Instructions that a program runs before it is taken over.
     after: u64,
     /// The one entered latest is the last.
-    spaces: Vec<Space>,
-    trial: Trial,
-    rests: Rests,
+    spaces: Vec<AddressSpace>,
+    profiler: Profiler,
+    backoff: Backoffs,
     counters: Counters,
     /// The cost of entering and leaving a stub.
-    way: Duration,
+    round_trip: Duration,
     has_v3: bool,
-    processor: Option<OneProcessor>,
+    affinity: Option<OneProcessor>,
     /// What runs are compared with, if that is wanted.
-    check: Option<Check>,
+    check: Option<Checker>,
     huge_pages: Option<HugePages>,
 }
 
@@ -72,19 +72,19 @@ impl NativePrograms {
     ///
     /// [`Error`] says what the host or the machine lacks.
     pub fn new(memory: Vec<MemoryFile>, has_v3: bool, after: u64) -> Result<Self, Error> {
-        let files = Files::new(memory).ok_or(Error::Memory)?;
+        let files = MemoryFiles::new(memory).ok_or(Error::Memory)?;
         // What the host refuses, it refuses now.
-        let way = ways::measure(&mut Stub::new(&files.all())?)?;
+        let round_trip = round_trip::measure(&mut Stub::new(&files.all())?)?;
         Ok(Self {
             files,
             after,
             spaces: Vec::new(),
-            trial: Trial::default(),
-            rests: Rests::default(),
+            profiler: Profiler::default(),
+            backoff: Backoffs::default(),
             counters: Counters::default(),
-            way,
+            round_trip,
             has_v3,
-            processor: None,
+            affinity: None,
             check: None,
             huge_pages: None,
         })
@@ -99,7 +99,7 @@ impl NativePrograms {
     /// Repeats the next `stretches` of native code on the processor in software, each from a
     /// checkpoint, and compares the results: for tests, as it takes many times as long.
     pub fn check(&mut self, stretches: u64) {
-        self.check = Some(Check::new(stretches));
+        self.check = Some(Checker::new(stretches));
     }
 
     /// The results of [`check`](Self::check).
@@ -118,7 +118,7 @@ impl NativePrograms {
         if let Some(huge_pages) = &mut self.huge_pages {
             huge_pages.gather(started);
         }
-        self.forget_ended(started);
+        self.evict_idle(started);
         self.set_stops(cpu);
         loop {
             if let Some(mut context) = self.user_code(cpu, platform) {
@@ -136,19 +136,24 @@ impl NativePrograms {
             }
             let root = cpu.page_table_root();
             let exit = cpu.run(platform, left);
-            let tried = self.trial.root();
+            let profiled = self.profiler.root();
             let (begun, ticks) = (cpu.began_with_user(), cpu.ticks());
-            let patience = tried.filter(|&tried| tried == root);
-            let patience = patience.and_then(|root| self.patience(root)).unwrap_or(1);
-            if self.trial.count(root, begun, ticks, self.after * patience) {
-                self.trial.end(ticks);
-                self.take_over(root);
+            let threshold_factor = profiled.filter(|&profiled| profiled == root);
+            let threshold_factor = threshold_factor
+                .and_then(|root| self.threshold_factor(root))
+                .unwrap_or(1);
+            if self
+                .profiler
+                .count(root, begun, ticks, self.after * threshold_factor)
+            {
+                self.profiler.end(ticks);
+                self.start_native(root);
             }
-            if self.trial.root() != tried {
+            if self.profiler.root() != profiled {
                 self.set_stops(cpu);
             }
             if exit != Exit::Deadline || !cpu.has_come_to_user() || platform.is_over() {
-                self.look_at(cpu);
+                self.sample_program(cpu);
                 return exit;
             }
         }
@@ -165,12 +170,12 @@ impl NativePrograms {
             Ok(context) => context,
             Err(UserUnfit::Busy) => return None,
             Err(reason) => {
-                self.note(&reason.to_string());
+                self.count_fallback(&reason.to_string());
                 return None;
             }
         };
-        let is_there = is_known || self.has_rested(cpu) && self.take_over(root);
-        if !is_there {
+        let has_stub = is_known || self.is_eligible(cpu) && self.start_native(root);
+        if !has_stub {
             return None;
         }
         let at = self.spaces.iter().position(|space| space.root == root)?;
@@ -180,40 +185,40 @@ impl NativePrograms {
     }
 
     /// Looks at the end of a run who computes.
-    fn look_at(&mut self, cpu: &mut Cpu) {
+    fn sample_program(&mut self, cpu: &mut Cpu) {
         let root = cpu.page_table_root();
         let is_known = self.spaces.iter().any(|space| space.root == root);
-        if !is_known && cpu.user_context().is_ok() && self.has_rested(cpu) {
-            self.trial.meet(root, cpu.ticks());
+        if !is_known && cpu.user_context().is_ok() && self.is_eligible(cpu) {
+            self.profiler.observe(root, cpu.ticks());
             self.set_stops(cpu);
         }
     }
 
     /// Whether the present program may be taken over.
-    fn has_rested(&mut self, cpu: &Cpu) -> bool {
+    fn is_eligible(&mut self, cpu: &Cpu) -> bool {
         let root = cpu.page_table_root();
-        self.rests
+        self.backoff
             .check(root, |linear| cpu.physical_address(linear));
-        self.patience(root).is_some()
+        self.threshold_factor(root).is_some()
     }
 
-    fn patience(&self, root: u64) -> Option<u64> {
-        self.rests.patience(root, Instant::now())
+    fn threshold_factor(&self, root: u64) -> Option<u64> {
+        self.backoff.threshold_factor(root, Instant::now())
     }
 
-    fn take_over(&mut self, root: u64) -> bool {
-        if self.processor.is_none() {
-            self.processor = OneProcessor::here().ok();
+    fn start_native(&mut self, root: u64) -> bool {
+        if self.affinity.is_none() {
+            self.affinity = OneProcessor::here().ok();
         }
         if self.spaces.len() == SPACES_MAX {
             self.spaces.remove(0);
         }
-        let pace = Pace::new(self.patience(root) != Some(1));
-        match Space::new(root, &self.files, pace) {
+        let cost = CostTracker::new(self.threshold_factor(root) != Some(1));
+        match AddressSpace::new(root, &self.files, cost) {
             Ok(space) => self.spaces.push(space),
             Err(error) => {
-                self.note(&error.to_string());
-                self.rests.add(root, None, Instant::now());
+                self.count_fallback(&error.to_string());
+                self.backoff.add(root, None, Instant::now());
                 return false;
             }
         }
@@ -222,23 +227,23 @@ impl NativePrograms {
     }
 
     /// The last space's program continues in the translator.
-    fn give_back(&mut self, cpu: &mut Cpu, reason: &str) {
-        self.note(reason);
+    fn fall_back(&mut self, cpu: &mut Cpu, reason: &str) {
+        self.count_fallback(reason);
         if let Some(space) = self.spaces.pop() {
             let linear = cpu.registers().gpr[RSP];
             let stack = cpu.physical_address(linear);
             let stack = stack.map(|gpa| StackPage { linear, gpa });
-            self.rests.add(space.root, stack, Instant::now());
+            self.backoff.add(space.root, stack, Instant::now());
         }
         self.set_stops(cpu);
     }
 
-    fn note(&mut self, reason: &str) {
+    fn count_fallback(&mut self, reason: &str) {
         *self.counters.returns.entry(reason.to_owned()).or_default() += 1;
     }
 
     /// Ends stubs whose programs have not run for long: they may have ended themselves.
-    fn forget_ended(&mut self, now: Instant) {
+    fn evict_idle(&mut self, now: Instant) {
         self.spaces
             .retain(|space| now.duration_since(space.entered) < IDLE);
     }
@@ -246,16 +251,16 @@ impl NativePrograms {
     /// Ends all native programs: the guest was replaced, or restored to an earlier state.
     pub fn forget_all(&mut self) {
         self.spaces.clear();
-        self.rests = Rests::default();
-        self.trial = Trial::default();
+        self.backoff = Backoffs::default();
+        self.profiler = Profiler::default();
     }
 
     fn set_stops(&mut self, cpu: &mut Cpu) {
         if self.spaces.is_empty() {
-            self.processor = None;
+            self.affinity = None;
         }
         let roots = self.spaces.iter().map(|space| space.root);
-        let roots: Vec<_> = roots.chain(self.trial.root()).collect();
+        let roots: Vec<_> = roots.chain(self.profiler.root()).collect();
         cpu.set_user_stops(match self.after {
             0 => UserStops::Always,
             _ if roots.is_empty() => UserStops::Never,

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_filter_misses_no_sensitive_instruction() {
+    fn filter_misses_no_sensitive_instruction() {
         for prefix in [0x48, 0xf3] {
             for [opcode, modrm] in (0..=u16::MAX).map(u16::to_le_bytes) {
                 let code = [prefix, 0x0f, opcode, modrm, 9, 9, 9, 9, 9];

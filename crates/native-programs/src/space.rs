@@ -13,12 +13,12 @@ use user_stubs::{Stub, StubError};
 use x86_dbt::guest_paging::x86::spec::{ACCESSED, ADDRESS, DIRTY, NO_EXECUTE, PRESENT, WRITE};
 use x86_dbt::{Cpu, UserChanges};
 
-use crate::files::Files;
-use crate::pace::Pace;
-pub(crate) use fault::Fault;
+use crate::cost::CostTracker;
+use crate::files::MemoryFiles;
+pub(crate) use fault::FaultOutcome;
 use mappings::{Mappings, SEARCHED};
 
-pub(crate) struct Space {
+pub(crate) struct AddressSpace {
     /// Where its page tables begin.
     pub(crate) root: u64,
     pub(crate) stub: Stub,
@@ -38,11 +38,15 @@ pub(crate) struct Space {
     pub(crate) entered: Instant,
     /// When the program was taken over.
     pub(crate) began: Instant,
-    pub(crate) pace: Pace,
+    pub(crate) cost: CostTracker,
 }
 
-impl Space {
-    pub(crate) fn new(root: u64, files: &Files, pace: Pace) -> Result<Self, StubError> {
+impl AddressSpace {
+    pub(crate) fn new(
+        root: u64,
+        files: &MemoryFiles,
+        cost: CostTracker,
+    ) -> Result<Self, StubError> {
         let stub = Stub::new(&files.all())?;
         Ok(Self {
             root,
@@ -56,7 +60,7 @@ impl Space {
             awaited: None,
             entered: Instant::now(),
             began: Instant::now(),
-            pace,
+            cost,
         })
     }
 
@@ -96,7 +100,7 @@ impl Space {
             for ((at, &mapped), &entry) in (0..).zip(region).zip(&entries) {
                 // Pages with new code are not listed if there were too many changes.
                 let writes_code = || mapped & WRITE != 0 && cpu.has_code(mapped & ADDRESS);
-                if mapped != 0 && (!holds(mapped, entry) || writes_code()) {
+                if mapped != 0 && (!is_still_valid(mapped, entry) || writes_code()) {
                     outdated.push(number * REGION + at * PAGE);
                 }
             }
@@ -120,7 +124,7 @@ impl Space {
     }
 }
 
-impl fmt::Debug for Space {
+impl fmt::Debug for AddressSpace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Space")
             .field("root", &self.root)
@@ -129,7 +133,7 @@ impl fmt::Debug for Space {
 }
 
 /// Whether all that a mapping allows is still so.
-fn holds(mapped: u64, entry: u64) -> bool {
+fn is_still_valid(mapped: u64, entry: u64) -> bool {
     let is_same = (mapped ^ entry) & (ADDRESS | PRESENT) == 0;
     let writes = mapped & WRITE == 0 || entry & WRITE != 0 && entry & DIRTY != 0;
     let executes = mapped & NO_EXECUTE != 0 || entry & NO_EXECUTE == 0;
@@ -144,20 +148,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mapping_holds_while_the_guest_allows_as_much() {
+    fn mapping_is_valid_while_guest_pte_permits() {
         let page = 0x5000 | PRESENT | ACCESSED;
         let written = page | WRITE | DIRTY;
         assert!(
-            holds(page, page) && holds(page, written),
+            is_still_valid(page, page) && is_still_valid(page, written),
             "more is no matter"
         );
-        assert!(!holds(written, page | WRITE), "it was cleaned");
-        assert!(!holds(written, page | DIRTY), "it is read-only now");
-        assert!(!holds(page, page + 0x1000) && !holds(page, 0));
+        assert!(!is_still_valid(written, page | WRITE), "it was cleaned");
         assert!(
-            !holds(page, page & !ACCESSED),
+            !is_still_valid(written, page | DIRTY),
+            "it is read-only now"
+        );
+        assert!(!is_still_valid(page, page + 0x1000) && !is_still_valid(page, 0));
+        assert!(
+            !is_still_valid(page, page & !ACCESSED),
             "the guest looks who uses it"
         );
-        assert!(!holds(page, page | NO_EXECUTE) && holds(page | NO_EXECUTE, page));
+        assert!(
+            !is_still_valid(page, page | NO_EXECUTE) && is_still_valid(page | NO_EXECUTE, page)
+        );
     }
 }

@@ -61,13 +61,13 @@ fn found(program: fn(&mut CodeAssembler) -> Result<(), IcedError>, flags: u64) -
     a.ud2().unwrap();
     let cpu = &mut processor(&a.assemble(CODE).unwrap());
 
-    let mut check = Check::new(1);
+    let mut check = Checker::new(1);
     let user = cpu.user_context().unwrap();
     let start = check.begin(cpu, &user).unwrap();
     cpu.run(&mut Isolated, length);
-    let mut direct = cpu.user_context().unwrap();
-    direct.registers.rflags ^= flags;
-    cpu.set_user_context(&direct);
+    let mut native = cpu.user_context().unwrap();
+    native.registers.rflags ^= flags;
+    cpu.set_user_context(&native);
     check.compare(cpu, &start, StubExit::Exception { vector: 6 });
     check.found
 }

@@ -9,13 +9,13 @@ use x86_dbt::Cpu;
 use x86_dbt::guest_paging::x86::spec::{ACCESSED, ADDRESS, DIRTY, NO_EXECUTE, WRITE};
 
 use super::mappings::{SEARCHED, index};
-use super::{PAGE, REGION, Space};
+use super::{AddressSpace, PAGE, REGION};
 use crate::code_page::CodePage;
-use crate::files::Files;
+use crate::files::MemoryFiles;
 
 /// What became of a page fault in the stub.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fault {
+pub(crate) enum FaultOutcome {
     /// It was the stub's alone, and the page is there now.
     Mapped,
     /// Likewise, for a write to a page with code.
@@ -23,38 +23,38 @@ pub(crate) enum Fault {
     /// It is for the guest's kernel, or a device.
     Guest,
     /// Its code must run on our own processor: the host's would tell of itself.
-    Ours,
+    Translate,
     /// The stub cannot have this page.
     Unmappable,
 }
 
 /// Neighbours that are mapped with a page, as far as the guest uses them: pages of 64 KiB.
-const AROUND: usize = 16;
+const FAULT_AROUND_PAGES: usize = 16;
 const REPEATS_MAX: u32 = 3;
 /// Pages of code that count in a program's favour: as many as a large compiler runs.
 const EXECUTED_MAX: usize = 4096;
 const INSTRUCTION_MAX: u64 = 15;
 
-impl Space {
+impl AddressSpace {
     /// Maps the page of a fault at `rip` if the guest's page tables, which must be the present
     /// ones, allow the access.
     pub(crate) fn fault(
         &mut self,
         cpu: &mut Cpu,
-        files: &Files,
+        files: &MemoryFiles,
         rip: u64,
         (address, error): (u64, u32),
-    ) -> Result<Fault, StubError> {
+    ) -> Result<FaultOutcome, StubError> {
         let (write, execute) = (error & 1 << 1 != 0, error & 1 << 4 != 0);
         if !cpu.touch_user_page(address, write, execute) {
-            return Ok(Fault::Guest);
+            return Ok(FaultOutcome::Guest);
         }
         let page = address & !(PAGE - 1);
         if !Stub::has_room(page, PAGE) {
-            return Ok(Fault::Unmappable);
+            return Ok(FaultOutcome::Unmappable);
         }
         if execute && self.is_translated(page) {
-            return Ok(Fault::Ours);
+            return Ok(FaultOutcome::Translate);
         }
         let mut entries = [0; 512];
         cpu.user_entries(address, &mut entries);
@@ -62,11 +62,11 @@ impl Space {
         let gpa = entry & ADDRESS;
         // Another processor may have removed the entry since the walk.
         if entry == 0 || files.find(gpa).is_none() {
-            return Ok(Fault::Guest);
+            return Ok(FaultOutcome::Guest);
         }
         let writes_code = write && cpu.has_code(gpa);
         if writes_code && !release_code(cpu, gpa, rip) {
-            return Ok(Fault::Ours);
+            return Ok(FaultOutcome::Translate);
         }
         let before = self.mappings.get(page);
         let pages = self.pages_to_map(files, page, &entries, execute);
@@ -78,13 +78,13 @@ impl Space {
         let is_repeated = self.mappings.get(page) == before && self.repeated.0 == address;
         self.repeated = (address, if is_repeated { self.repeated.1 + 1 } else { 0 });
         Ok(if execute && self.is_translated(page) {
-            Fault::Ours
+            FaultOutcome::Translate
         } else if self.repeated.1 > REPEATS_MAX {
-            Fault::Unmappable
+            FaultOutcome::Unmappable
         } else if writes_code {
-            Fault::CodeWritten
+            FaultOutcome::CodeWritten
         } else {
-            Fault::Mapped
+            FaultOutcome::Mapped
         })
     }
 
@@ -97,13 +97,13 @@ impl Space {
     /// to `execute`.
     fn pages_to_map(
         &self,
-        files: &Files,
+        files: &MemoryFiles,
         page: u64,
         entries: &[u64; 512],
         execute: bool,
     ) -> Vec<(u64, u64)> {
         let mut pages = Vec::new();
-        for near in around(index(page), entries) {
+        for near in fault_around(index(page), entries) {
             let (linear, entry) = (page - page % REGION + near as u64 * PAGE, entries[near]);
             // Only its first use tells whether such a page has code or data.
             let is_ambiguous = execute && entry & (WRITE | NO_EXECUTE) == WRITE;
@@ -122,11 +122,11 @@ impl Space {
     fn map(
         &mut self,
         cpu: &Cpu,
-        files: &Files,
+        files: &MemoryFiles,
         linear: u64,
         mapping: u64,
     ) -> Result<(), StubError> {
-        let place = files
+        let location = files
             .find(mapping & ADDRESS)
             .expect("only pages in files are chosen");
         let rights = Rights {
@@ -134,13 +134,13 @@ impl Space {
             execute: mapping & NO_EXECUTE == 0,
         };
         if rights.execute && self.executed.len() < EXECUTED_MAX && self.executed.insert(linear) {
-            self.pace.add_code_page();
+            self.cost.add_code_page();
         }
         if rights.write {
             cpu.ram().before_write(mapping & ADDRESS, PAGE);
         }
         self.mappings.set(linear, mapping);
-        self.stub.map(linear, PAGE, place, rights)
+        self.stub.map(linear, PAGE, location, rights)
     }
 }
 
@@ -160,17 +160,17 @@ fn release_code(cpu: &mut Cpu, gpa: u64, rip: u64) -> bool {
 
 /// The pages to map for a fault on page `at`: its neighbours, and all pages that are physically
 /// contiguous with it, as in a large page.
-fn around(at: usize, entries: &[u64; 512]) -> Range<usize> {
-    let goes_on = |from: usize, to: usize| {
+fn fault_around(at: usize, entries: &[u64; 512]) -> Range<usize> {
+    let is_contiguous = |from: usize, to: usize| {
         let flags = ACCESSED | DIRTY | WRITE | NO_EXECUTE;
         entries[to] & ACCESSED != 0
             && entries[from] & ADDRESS == (entries[to] & ADDRESS).wrapping_add(PAGE)
             && (entries[from] ^ entries[to]) & flags == 0
     };
-    let first = (1..=at).rev().find(|&here| !goes_on(here, here - 1));
-    let last = (at..511).find(|&here| !goes_on(here + 1, here));
-    let near = at - at % AROUND;
-    near.min(first.unwrap_or(0))..(near + AROUND).max(last.map_or(512, |last| last + 1))
+    let first = (1..=at).rev().find(|&here| !is_contiguous(here, here - 1));
+    let last = (at..511).find(|&here| !is_contiguous(here + 1, here));
+    let near = at - at % FAULT_AROUND_PAGES;
+    near.min(first.unwrap_or(0))..(near + FAULT_AROUND_PAGES).max(last.map_or(512, |last| last + 1))
 }
 
 /// The stub's mapping for the `entry` of page `linear`: writable only if the page is dirty and has
@@ -198,15 +198,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_large_page_is_mapped_whole() {
+    fn large_page_is_mapped_whole() {
         let mut entries = [0; 512];
-        assert_eq!(around(17, &entries), 16..32);
+        assert_eq!(fault_around(17, &entries), 16..32);
         for (at, entry) in (0..).zip(&mut entries) {
             *entry = (0x20_0000 + at * PAGE) | PRESENT | ACCESSED;
         }
-        assert_eq!(around(300, &entries), 0..512);
+        assert_eq!(fault_around(300, &entries), 0..512);
         entries[100] = 0;
-        assert_eq!(around(300, &entries), 101..512);
-        assert_eq!(around(0, &entries), 0..100);
+        assert_eq!(fault_around(300, &entries), 101..512);
+        assert_eq!(fault_around(0, &entries), 0..100);
     }
 }

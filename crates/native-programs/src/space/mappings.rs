@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_address_of_a_1_gib_page_finds_all_its_regions() {
+    fn any_address_of_1_gib_page_finds_all_its_regions() {
         let mut mappings = Mappings::default();
         for offset in [PAGE, 300 * REGION] {
             mappings.set(GIB + offset, (4 * GIB + offset) | WRITE);

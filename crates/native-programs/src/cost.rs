@@ -9,12 +9,12 @@ use user_stubs::{Stub, StubError};
 /// What a program costs that runs directly. Looking at clocks costs something as well, so not all
 /// of its stops are judged while it pays.
 #[derive(Debug, Default)]
-pub(crate) struct Pace {
+pub(crate) struct CostTracker {
     /// Stops for the guest's kernel since judging began, and how many of them were no page faults.
     stops: u32,
     calls: u32,
-    is_judged: bool,
-    spent: Spent,
+    is_measuring: bool,
+    spent: CpuTime,
     /// The stub's clock then.
     began: Duration,
     /// What the translator would have saved of late.
@@ -26,22 +26,22 @@ pub(crate) struct Pace {
 
 /// Processor time while stops are judged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Spent {
+struct CpuTime {
     /// This thread's, for pages and for the ways to the stub.
-    here: Duration,
+    vcpu_thread: Duration,
     /// The stub's.
-    there: Duration,
+    stub_process: Duration,
     /// Of the stub's, what the [sampled](SAMPLED) mappings have taken, with their ways.
     mapping: Duration,
     /// Ways to the stub and back for the program, and those for mappings alone, which are there to
     /// tell the two apart.
-    ways: u32,
-    extra: u32,
+    round_trips: u32,
+    mapping_trips: u32,
 }
 
 /// What a program has stopped for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Need {
+pub(crate) enum StopCause {
     /// Nothing of the guest's.
     None,
     /// A page from its kernel.
@@ -53,12 +53,12 @@ pub(crate) enum Need {
 /// What has come of judging.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    Pays,
+    Profitable,
     /// The program is to go back to the translator.
-    Costs,
+    Unprofitable,
 }
 
-impl Pace {
+impl CostTracker {
     /// For a program that `has_returned` to the translator before, or not.
     pub(crate) fn new(has_returned: bool) -> Self {
         let page_cost = if has_returned {
@@ -79,11 +79,11 @@ impl Pace {
 
     /// Must come before the stub is looked after and entered: this thread's clock, if it counts.
     pub(crate) fn start(&mut self, stub: &Stub) -> Option<Duration> {
-        self.is_judged = self.stops < JUDGED;
-        if !self.is_judged {
+        self.is_measuring = self.stops < WINDOW_STOPS;
+        if !self.is_measuring {
             return None;
         }
-        if self.spent.ways == 0 {
+        if self.spent.round_trips == 0 {
             self.began = stub.processor_time().ok()?;
         }
         Some(processor_time())
@@ -91,17 +91,17 @@ impl Pace {
 
     /// Must come whenever the stub is entered.
     pub(crate) fn enter(&mut self, stub: &mut Stub) -> Result<(), StubError> {
-        if !self.is_judged {
+        if !self.is_measuring {
             return Ok(());
         }
-        self.spent.ways += 1;
-        if !self.spent.ways.is_multiple_of(SAMPLED) {
+        self.spent.round_trips += 1;
+        if !self.spent.round_trips.is_multiple_of(SAMPLE_PERIOD) {
             return Ok(());
         }
         let began = stub.processor_time()?;
         if stub.settle()? {
             self.spent.mapping += stub.processor_time()?.saturating_sub(began);
-            self.spent.extra += 1;
+            self.spent.mapping_trips += 1;
         }
         Ok(())
     }
@@ -112,57 +112,65 @@ impl Pace {
         &mut self,
         stub: &Stub,
         started: Option<Duration>,
-        need: Need,
-        way: Duration,
+        cause: StopCause,
+        round_trip: Duration,
     ) -> Option<Verdict> {
         if let Some(started) = started {
-            self.spent.here += processor_time().saturating_sub(started);
+            self.spent.vcpu_thread += processor_time().saturating_sub(started);
         }
-        self.stops += u32::from(need != Need::None);
-        self.calls += u32::from(need == Need::Call);
-        if need == Need::None || self.stops != JUDGED {
-            if self.stops == EVERY {
+        self.stops += u32::from(cause != StopCause::None);
+        self.calls += u32::from(cause == StopCause::Call);
+        if cause == StopCause::None || self.stops != WINDOW_STOPS {
+            if self.stops == WINDOW_PERIOD {
                 (self.stops, self.calls) = (0, 0);
             }
             return None;
         }
         let spent = std::mem::take(&mut self.spent);
-        let there = stub.processor_time().ok()?.saturating_sub(self.began);
-        self.judge(Spent { there, ..spent }, way)
+        let stub_process = stub.processor_time().ok()?.saturating_sub(self.began);
+        self.evaluate(
+            CpuTime {
+                stub_process,
+                ..spent
+            },
+            round_trip,
+        )
     }
 
     /// Programs need many pages when they begin, and now and then later: they go back when they
     /// have lost as much as coming again would cost them.
-    fn judge(&mut self, spent: Spent, way: Duration) -> Option<Verdict> {
-        let serves = self.calls * 4 >= JUDGED * 3;
-        let (direct, own) = spent.compare(way);
-        let (slower, most) = if serves {
-            (SERVERS_SLOWER, SERVERS_DEBT_MAX)
+    fn evaluate(&mut self, spent: CpuTime, round_trip: Duration) -> Option<Verdict> {
+        let is_server = self.calls * 4 >= WINDOW_STOPS * 3;
+        let (native, guest_code) = spent.compare(round_trip);
+        let (slower, debt_max) = if is_server {
+            (SERVER_SLOWDOWN_HALVES, SERVERS_DEBT_MAX)
         } else {
-            (SLOWER, DEBT_MAX)
+            (SLOWDOWN_HALVES, DEBT_MAX)
         };
-        self.debt = (self.debt + direct).saturating_sub(own * slower / 2);
-        let pays = self.debt.is_zero();
-        if serves || !pays {
+        self.debt = (self.debt + native).saturating_sub(guest_code * slower / 2);
+        let is_profitable = self.debt.is_zero();
+        if is_server || !is_profitable {
             // The next stops are judged, too.
             (self.stops, self.calls) = (0, 0);
         }
-        if pays {
-            return Some(Verdict::Pays);
+        if is_profitable {
+            return Some(Verdict::Profitable);
         }
-        (self.debt > most + self.return_cost).then_some(Verdict::Costs)
+        (self.debt > debt_max + self.return_cost).then_some(Verdict::Unprofitable)
     }
 }
 
-impl Spent {
+impl CpuTime {
     /// What the program has cost, and how much of that its own code has.
-    fn compare(&self, way: Duration) -> (Duration, Duration) {
-        let unsampled = self.mapping.saturating_sub(way * self.extra) * (SAMPLED - 1);
-        let guest = self.there.saturating_sub(self.mapping + unsampled);
-        let own = guest.saturating_sub(way * self.ways);
+    fn compare(&self, round_trip: Duration) -> (Duration, Duration) {
+        let unsampled =
+            self.mapping.saturating_sub(round_trip * self.mapping_trips) * (SAMPLE_PERIOD - 1);
+        let guest = self.stub_process.saturating_sub(self.mapping + unsampled);
+        let guest_code = guest.saturating_sub(round_trip * self.round_trips);
         // The way here is about as long.
-        let all = (self.here + self.there).saturating_sub(way * self.extra * 2);
-        (all, own)
+        let all = (self.vcpu_thread + self.stub_process)
+            .saturating_sub(round_trip * self.mapping_trips * 2);
+        (all, guest_code)
     }
 }
 
@@ -172,17 +180,17 @@ fn processor_time() -> Duration {
 }
 
 /// Stops that are judged together, and of how many while it pays.
-const JUDGED: u32 = 64;
-const EVERY: u32 = 512;
+const WINDOW_STOPS: u32 = 64;
+const WINDOW_PERIOD: u32 = 512;
 /// Of so many judged entries one has its mappings timed, which doubles its cost. A prime, so that
 /// a program's own rhythm cannot hide them.
-const SAMPLED: u32 = 5;
+const SAMPLE_PERIOD: u32 = 5;
 /// How many times as long as running directly the translator takes, in halves: 2.5 times for small
 /// loops, 9 for compilers, which are far from the border.
-const SLOWER: u32 = 6;
+const SLOWDOWN_HALVES: u32 = 6;
 /// Likewise for programs that mostly stop for system calls, as servers do: they wait for memory
 /// more than for instructions.
-const SERVERS_SLOWER: u32 = 3;
+const SERVER_SLOWDOWN_HALVES: u32 = 3;
 /// A stub, and the pages that a program needs first.
 const DEBT_MAX: Duration = Duration::from_millis(16);
 /// The time to decode and translate what a compiler uses of a page of its code.
@@ -196,55 +204,55 @@ const SERVERS_DEBT_MAX: Duration = Duration::from_millis(1);
 mod tests {
     use super::*;
 
-    const WAY: Duration = Duration::from_micros(8);
+    const ROUND_TRIP: Duration = Duration::from_micros(8);
 
     /// What is found after up to 100 times [`JUDGED`] stops, so many of which are calls, with so
     /// many microseconds here, there, and there for mappings at each.
-    fn verdict(calls: u32, [here, there, mapping]: [u32; 3]) -> Option<Verdict> {
-        let time = |micros: u32| Duration::from_micros((micros * JUDGED).into());
-        let spent = Spent {
-            here: time(here),
-            there: time(there),
-            mapping: time(mapping) / SAMPLED,
-            ways: JUDGED,
-            extra: 0,
+    fn verdict(calls: u32, [vcpu_thread, stub_process, mapping]: [u32; 3]) -> Option<Verdict> {
+        let time = |micros: u32| Duration::from_micros((micros * WINDOW_STOPS).into());
+        let spent = CpuTime {
+            vcpu_thread: time(vcpu_thread),
+            stub_process: time(stub_process),
+            mapping: time(mapping) / SAMPLE_PERIOD,
+            round_trips: WINDOW_STOPS,
+            mapping_trips: 0,
         };
-        let mut pace = Pace::default();
+        let mut cost = CostTracker::default();
         (0..100).find_map(|_| {
-            pace.calls = calls;
-            pace.judge(spent, WAY)
+            cost.calls = calls;
+            cost.evaluate(spent, ROUND_TRIP)
         })
     }
 
     #[test]
-    fn who_computes_between_two_stops_pays() {
-        let pays = Some(Verdict::Pays);
-        let costs = Some(Verdict::Costs);
-        assert_eq!(verdict(32, [10, 8 + 10, 0]), pays);
+    fn compute_bound_programs_are_profitable() {
+        let is_profitable = Some(Verdict::Profitable);
+        let costs = Some(Verdict::Unprofitable);
+        assert_eq!(verdict(32, [10, 8 + 10, 0]), is_profitable);
         assert_eq!(verdict(32, [10, 8 + 6, 0]), costs);
         assert_eq!(verdict(60, [10, 8 + 20, 0]), costs, "a server");
-        assert_eq!(verdict(60, [10, 8 + 200, 0]), pays, "sha256sum");
+        assert_eq!(verdict(60, [10, 8 + 200, 0]), is_profitable, "sha256sum");
         assert_eq!(verdict(2, [24, 8 + 16 + 4, 16]), costs, "swaps");
-        assert_eq!(verdict(2, [27, 8 + 14 + 37, 14]), pays, "gcc");
+        assert_eq!(verdict(2, [27, 8 + 14 + 37, 14]), is_profitable, "gcc");
     }
 
     #[test]
-    fn a_large_program_stays_through_a_burst_of_calls_once() {
+    fn large_program_tolerates_first_syscall_burst() {
         // As `cc1`, which looks for its headers by 1,300 calls in a row.
-        let burst = Spent {
-            here: Duration::from_millis(2),
-            there: Duration::from_millis(1),
-            ways: 2 * JUDGED,
-            ..Spent::default()
+        let burst = CpuTime {
+            vcpu_thread: Duration::from_millis(2),
+            stub_process: Duration::from_millis(1),
+            round_trips: 2 * WINDOW_STOPS,
+            ..CpuTime::default()
         };
         let calls_endured = |has_returned, pages| {
-            let mut pace = Pace::new(has_returned);
-            (0..pages).for_each(|_| pace.add_code_page());
+            let mut cost = CostTracker::new(has_returned);
+            (0..pages).for_each(|_| cost.add_code_page());
             let endures = |_: &u32| {
-                pace.calls = JUDGED;
-                pace.judge(burst, WAY).is_none()
+                cost.calls = WINDOW_STOPS;
+                cost.evaluate(burst, ROUND_TRIP).is_none()
             };
-            (1..).take_while(endures).last().unwrap_or(0) * JUDGED
+            (1..).take_while(endures).last().unwrap_or(0) * WINDOW_STOPS
         };
         assert_eq!(calls_endured(false, 1500), 3200);
         assert_eq!(calls_endured(true, 1500), 320, "a server");
@@ -252,20 +260,20 @@ mod tests {
     }
 
     #[test]
-    fn the_first_pages_are_no_reason_to_go_back() {
-        let first = Spent {
-            here: Duration::from_millis(10),
-            there: Duration::from_millis(1),
-            ..Spent::default()
+    fn startup_faults_cause_no_fallback() {
+        let first = CpuTime {
+            vcpu_thread: Duration::from_millis(10),
+            stub_process: Duration::from_millis(1),
+            ..CpuTime::default()
         };
-        let later = Spent {
-            there: Duration::from_millis(4),
-            ..Spent::default()
+        let later = CpuTime {
+            stub_process: Duration::from_millis(4),
+            ..CpuTime::default()
         };
-        let mut pace = Pace::default();
-        assert_eq!(pace.judge(first, WAY), None);
-        assert_eq!(pace.judge(later, WAY), Some(Verdict::Pays));
-        assert_eq!(pace.judge(first, WAY), None);
-        assert_eq!(pace.judge(first, WAY), None);
+        let mut cost = CostTracker::default();
+        assert_eq!(cost.evaluate(first, ROUND_TRIP), None);
+        assert_eq!(cost.evaluate(later, ROUND_TRIP), Some(Verdict::Profitable));
+        assert_eq!(cost.evaluate(first, ROUND_TRIP), None);
+        assert_eq!(cost.evaluate(first, ROUND_TRIP), None);
     }
 }

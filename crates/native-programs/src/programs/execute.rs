@@ -11,8 +11,8 @@ use x86_dbt::{Cpu, Exit, UserContext, UserUnfit};
 
 use super::NativePrograms;
 use crate::context::{from_stub, in_order, to_stub};
-use crate::pace::{Need, Verdict};
-use crate::space::Fault;
+use crate::cost::{StopCause, Verdict};
+use crate::space::FaultOutcome;
 
 impl NativePrograms {
     /// Runs user code of the last space until our own processor is needed, and what it is needed
@@ -31,15 +31,15 @@ impl NativePrograms {
         let mut context = to_stub(user);
         let check = self.check.as_mut();
         let checked = check.and_then(|check| check.begin(cpu, user));
-        let due = platform.time_left().unwrap_or(STAY);
+        let due = platform.time_left().unwrap_or(RUN_MAX);
         let entered = Instant::now();
         let due = match checked {
             // It should come to its own end.
-            Some(_) => CHECKED_STAY,
-            None => due.clamp(STAY_MIN, STAY),
+            Some(_) => CHECKED_RUN_MAX,
+            None => due.clamp(RUN_MIN, RUN_MAX),
         };
         cpu.enter_user();
-        let stay = self.stay(cpu, due, checked.is_some(), &mut context);
+        let stop = self.run_measured(cpu, due, checked.is_some(), &mut context);
         cpu.leave_user();
         let passed = entered.elapsed();
         self.counters.time += passed;
@@ -50,89 +50,91 @@ impl NativePrograms {
             .last()
             .is_some_and(|space| space.stub.has_lost_registers())
         {
-            user.registers.rip = NOWHERE;
+            user.registers.rip = NON_CANONICAL_RIP;
             // The guest can only report a segmentation fault, which hides the cause.
             let _ = writeln!(io::stderr(), "{KILLED}");
         }
-        if let Ok(Stay::Segments(_, selectors)) = stay {
+        if let Ok(NativeStop::Segments(_, selectors)) = stop {
             user.selectors = in_order(selectors);
         }
         cpu.set_user_context(user);
         if let (Some(check), Some(start)) = (&mut self.check, checked) {
-            match &stay {
-                Ok(Stay::Instruction(exit)) => check.compare(cpu, &start, *exit),
-                _ => check.give_up(cpu, &start),
+            match &stop {
+                Ok(NativeStop::Instruction(exit)) => check.compare(cpu, &start, *exit),
+                _ => check.skip(cpu, &start),
             }
         }
         // Only now, as devices write to memory.
         platform.pass(passed);
-        match stay {
-            Ok(Stay::Interrupted | Stay::CodeWritten) => {}
-            Ok(Stay::Trapped) => cpu.trap_after_step(),
-            Ok(Stay::Instruction(_)) => {
+        match stop {
+            Ok(NativeStop::Interrupted | NativeStop::CodeWritten) => {}
+            Ok(NativeStop::Trapped) => cpu.trap_after_step(),
+            Ok(NativeStop::Instruction(_)) => {
                 let exit = cpu.step(platform);
                 return exit.filter(|exit| *exit != Exit::Deadline);
             }
-            Ok(Stay::Ours) => return run_page(cpu, platform),
-            Ok(Stay::Segments(exit, _)) => {
+            Ok(NativeStop::Translate) => return run_page(cpu, platform),
+            Ok(NativeStop::Segments(exit, _)) => {
                 if exit == DEBUG {
                     cpu.trap_after_step();
                 }
-                self.give_back(cpu, &UserUnfit::Segments.to_string());
+                self.fall_back(cpu, &UserUnfit::Segments.to_string());
             }
-            Ok(Stay::Returns(reason)) => self.give_back(cpu, reason),
-            Err(error) => self.give_back(cpu, &error.to_string()),
+            Ok(NativeStop::FallBack(reason)) => self.fall_back(cpu, reason),
+            Err(error) => self.fall_back(cpu, &error.to_string()),
         }
         None
     }
 
     /// Runs user code until it needs more than pages, or for as long as until something is `due`,
     /// and judges now and then whether that pays.
-    fn stay(
+    fn run_measured(
         &mut self,
         cpu: &mut Cpu,
         due: Duration,
         is_checked: bool,
         context: &mut Context,
-    ) -> Result<Stay, StubError> {
+    ) -> Result<NativeStop, StubError> {
         if self.after == 0 {
-            return self.serve(cpu, due, is_checked, context);
+            return self.run_until_stop(cpu, due, is_checked, context);
         }
         let root = cpu.page_table_root();
         let space = self.spaces.last_mut();
-        let started = space.and_then(|space| space.pace.start(&space.stub));
-        let stay = self.serve(cpu, due, is_checked, context)?;
-        let need = match stay {
-            Stay::Instruction(StubExit::PageFault { .. }) | Stay::CodeWritten => Need::Page,
-            Stay::Instruction(_) | Stay::Ours => Need::Call,
-            _ => Need::None,
+        let started = space.and_then(|space| space.cost.start(&space.stub));
+        let stop = self.run_until_stop(cpu, due, is_checked, context)?;
+        let cause = match stop {
+            NativeStop::Instruction(StubExit::PageFault { .. }) | NativeStop::CodeWritten => {
+                StopCause::Page
+            }
+            NativeStop::Instruction(_) | NativeStop::Translate => StopCause::Call,
+            _ => StopCause::None,
         };
         let space = self.spaces.last_mut().filter(|space| space.root == root);
         let verdict = space.and_then(|space| {
-            let pace = &mut space.pace;
-            let verdict = pace.stop(&space.stub, started, need, self.way)?;
+            let cost = &mut space.cost;
+            let verdict = cost.stop(&space.stub, started, cause, self.round_trip)?;
             Some((verdict, space.began.elapsed()))
         });
         match verdict {
-            Some((Verdict::Costs, _)) => {
-                return Ok(Stay::Returns("a kernel that is needed too often"));
+            Some((Verdict::Unprofitable, _)) => {
+                return Ok(NativeStop::FallBack("a kernel that is needed too often"));
             }
-            Some((Verdict::Pays, direct)) => self.rests.pays(root, direct),
+            Some((Verdict::Profitable, native)) => self.backoff.record_profit(root, native),
             None => {}
         }
-        Ok(stay)
+        Ok(stop)
     }
 
     /// Has the last space's code run, and maps pages for it.
-    fn serve(
+    fn run_until_stop(
         &mut self,
         cpu: &mut Cpu,
         due: Duration,
         is_checked: bool,
         context: &mut Context,
-    ) -> Result<Stay, StubError> {
+    ) -> Result<NativeStop, StubError> {
         if !self.synchronize(cpu)? {
-            return Ok(Stay::Interrupted);
+            return Ok(NativeStop::Interrupted);
         }
         let space = self.spaces.last_mut().expect(CURRENT);
         if is_checked {
@@ -141,28 +143,31 @@ impl NativePrograms {
         space.entered = Instant::now();
         let end = space.entered + due;
         if space.is_translated(context.rip) {
-            return Ok(Stay::Ours);
+            return Ok(NativeStop::Translate);
         }
         // The kernel has served a page fault, and the program comes for the page.
         if let Some((rip, address, error)) = space.awaited.take()
             && rip == context.rip
-            && space.fault(cpu, &self.files, rip, (address, error))? == Fault::Mapped
+            && space.fault(cpu, &self.files, rip, (address, error))? == FaultOutcome::Mapped
         {
             self.counters.faults += 1;
         }
         cpu.kicker().relay(Arc::clone(&space.interrupter));
         // Each fault may change which pages have code.
         while self.synchronize(cpu)? {
-            if let Some(stay) = self.run_stub(cpu, end, context)? {
-                self.counters.exits += u64::from(matches!(stay, Stay::Instruction(_) | Stay::Ours));
-                return Ok(stay);
+            if let Some(stop) = self.run_stub(cpu, end, context)? {
+                self.counters.exits += u64::from(matches!(
+                    stop,
+                    NativeStop::Instruction(_) | NativeStop::Translate
+                ));
+                return Ok(stop);
             }
             self.counters.faults += 1;
             if Instant::now() >= end {
                 break;
             }
         }
-        Ok(Stay::Interrupted)
+        Ok(NativeStop::Interrupted)
     }
 
     /// Enters the last space's stub once; `None` if it only needed a page mapped.
@@ -171,15 +176,15 @@ impl NativePrograms {
         cpu: &mut Cpu,
         end: Instant,
         context: &mut Context,
-    ) -> Result<Option<Stay>, StubError> {
+    ) -> Result<Option<NativeStop>, StubError> {
         let space = self.spaces.last_mut().expect(CURRENT);
-        let left = end.saturating_duration_since(Instant::now()).max(STAY_MIN);
-        space.pace.enter(&mut space.stub)?;
+        let left = end.saturating_duration_since(Instant::now()).max(RUN_MIN);
+        space.cost.enter(&mut space.stub)?;
         let kicker = cpu.kicker();
-        let Some(bell) = kicker.listen()? else {
-            return Ok(Some(Stay::Interrupted));
+        let Some(wakeup) = kicker.listen()? else {
+            return Ok(Some(NativeStop::Interrupted));
         };
-        let exit = space.stub.enter_unless(context, left, Some(bell));
+        let exit = space.stub.enter_unless(context, left, Some(wakeup));
         kicker.ignore();
         let exit = exit?;
         let selectors = space.stub.selectors();
@@ -187,21 +192,25 @@ impl NativePrograms {
         let has_absent_registers =
             space.stub.has_used_avx512() || !self.has_v3 && context.ymm_upper != [[0; 2]; 16];
         Ok(Some(match exit {
-            _ if selectors != Selectors::default() => Stay::Segments(exit, selectors),
-            DEBUG => Stay::Trapped,
-            _ if has_absent_registers => Stay::Returns("vector registers that the guest lacks"),
-            StubExit::Time => Stay::Interrupted,
-            StubExit::SystemCall | StubExit::Exception { .. } => Stay::Instruction(exit),
+            _ if selectors != Selectors::default() => NativeStop::Segments(exit, selectors),
+            DEBUG => NativeStop::Trapped,
+            _ if has_absent_registers => {
+                NativeStop::FallBack("vector registers that the guest lacks")
+            }
+            StubExit::Time => NativeStop::Interrupted,
+            StubExit::SystemCall | StubExit::Exception { .. } => NativeStop::Instruction(exit),
             StubExit::PageFault { address, error } => {
                 match space.fault(cpu, &self.files, context.rip, (address, error))? {
-                    Fault::Mapped => return Ok(None),
-                    Fault::CodeWritten => Stay::CodeWritten,
-                    Fault::Guest => {
+                    FaultOutcome::Mapped => return Ok(None),
+                    FaultOutcome::CodeWritten => NativeStop::CodeWritten,
+                    FaultOutcome::Guest => {
                         space.awaited = Some((context.rip, address, error));
-                        Stay::Instruction(exit)
+                        NativeStop::Instruction(exit)
                     }
-                    Fault::Ours => Stay::Ours,
-                    Fault::Unmappable => Stay::Returns("pages that a stub cannot have"),
+                    FaultOutcome::Translate => NativeStop::Translate,
+                    FaultOutcome::Unmappable => {
+                        NativeStop::FallBack("pages that a stub cannot have")
+                    }
                 }
             }
         }))
@@ -240,7 +249,7 @@ fn run_page<P: Platform + NativeTime>(cpu: &mut Cpu, platform: &mut P) -> Option
 }
 
 /// Why user code has stopped.
-enum Stay {
+enum NativeStop {
     /// Nothing is to be done for it.
     Interrupted,
     /// It writes to a page with code, which costs as much as a page fault of the guest.
@@ -250,20 +259,20 @@ enum Stay {
     /// Its next instruction is one for our own processor.
     Instruction(StubExit),
     /// What it has in this page is for our own processor.
-    Ours,
+    Translate,
     /// It has loaded segments, those of 32-bit code for instance, which stubs do not keep.
     Segments(StubExit, Selectors),
     /// It is to run here from now on, and why.
-    Returns(&'static str),
+    FallBack(&'static str),
 }
 
 const DEBUG: StubExit = StubExit::Exception { vector: 1 };
 /// No program can have code here: who comes here is killed by its kernel.
-const NOWHERE: u64 = 1 << 47;
+const NON_CANONICAL_RIP: u64 = 1 << 47;
 /// How long user code runs at most before others are looked after, and at least.
-const STAY: Duration = Duration::from_millis(4);
-const STAY_MIN: Duration = Duration::from_micros(50);
-const CHECKED_STAY: Duration = Duration::from_secs(1);
+const RUN_MAX: Duration = Duration::from_millis(4);
+const RUN_MIN: Duration = Duration::from_micros(50);
+const CHECKED_RUN_MAX: Duration = Duration::from_secs(1);
 /// Instructions that run here at once of a page that a stub may not run: reading a clock takes some
 /// 60.
 const PAGE_STEPS: u32 = 200;

@@ -1,0 +1,135 @@
+//! Programs that have come back to the translator, and how long they stay there.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// Each time a program comes back it stays longer, and must compute for longer before it is taken
+/// over again: servers compute as well, now and then, for a moment, and each time it costs them all
+/// their pages. Programs are told apart by their page tables, and, as the next program may have
+/// their place, by a page of their stack.
+#[derive(Debug, Default)]
+pub(crate) struct Backoffs(BTreeMap<u64, Backoff>);
+
+#[derive(Clone, Copy, Debug)]
+struct Backoff {
+    until: Instant,
+    fallbacks: u32,
+    stack: Option<StackPage>,
+}
+
+/// A page that another program hardly has at the same address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct StackPage {
+    pub(crate) linear: u64,
+    pub(crate) gpa: u64,
+}
+
+impl Backoff {
+    fn length(self) -> Duration {
+        BASE_DELAY * 2_u32.pow(self.fallbacks)
+    }
+
+    fn is_expired(self, now: Instant) -> bool {
+        now.saturating_duration_since(self.until) >= RETENTION
+    }
+}
+
+impl Backoffs {
+    /// The program with page tables at `root` comes back.
+    pub(crate) fn add(&mut self, root: u64, stack: Option<StackPage>, now: Instant) {
+        self.0.retain(|_, backoff| !backoff.is_expired(now));
+        let before = self.0.get(&root).map_or(0, |backoff| backoff.fallbacks);
+        let mut backoff = Backoff {
+            until: now,
+            fallbacks: (before + 1).min(DOUBLINGS),
+            stack,
+        };
+        backoff.until += backoff.length();
+        self.0.insert(root, backoff);
+    }
+
+    /// Forgets the program at `root` if another has its page tables now, which `translate` walks.
+    pub(crate) fn check(&mut self, root: u64, translate: impl FnOnce(u64) -> Option<u64>) {
+        let stack = self.0.get(&root).and_then(|backoff| backoff.stack);
+        if stack.is_some_and(|stack| translate(stack.linear) != Some(stack.gpa)) {
+            self.0.remove(&root);
+        }
+    }
+
+    /// How many times as long as others it must compute to be taken over; `None` while it may not
+    /// be at all.
+    pub(crate) fn threshold_factor(&self, root: u64, now: Instant) -> Option<u64> {
+        let backoff = self.0.get(&root).filter(|backoff| !backoff.is_expired(now));
+        match backoff {
+            Some(backoff) if now < backoff.until => None,
+            Some(backoff) => Some(1 << backoff.fallbacks.min(THRESHOLD_DOUBLINGS)),
+            None => Some(1),
+        }
+    }
+
+    /// It has paid for so long that a program runs directly. Once that is longer than it has
+    /// rested, it is like any other.
+    pub(crate) fn record_profit(&mut self, root: u64, native: Duration) {
+        let backoff = self.0.get(&root);
+        if backoff.is_some_and(|backoff| native >= backoff.length() * 4) {
+            self.0.remove(&root);
+        }
+    }
+}
+
+/// Half of how long a program rests the first time.
+const BASE_DELAY: Duration = Duration::from_millis(5);
+const DOUBLINGS: u32 = 7;
+const THRESHOLD_DOUBLINGS: u32 = 5;
+/// How long it is known that a program has rested.
+const RETENTION: Duration = Duration::from_secs(30);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ROOT: u64 = 0x1000;
+
+    #[test]
+    fn repeated_fallbacks_raise_threshold() {
+        let (mut backoff, mut now) = (Backoffs::default(), Instant::now());
+        assert_eq!(backoff.threshold_factor(ROOT, now), Some(1));
+        for threshold_factor in [2, 4, 8, 16, 32, 32] {
+            backoff.add(ROOT, None, now);
+            assert_eq!(backoff.threshold_factor(ROOT, now), None, "it rests");
+            assert_eq!(
+                backoff.threshold_factor(0x2000, now),
+                Some(1),
+                "another program"
+            );
+            now = backoff.0[&ROOT].until;
+            assert_eq!(backoff.threshold_factor(ROOT, now), Some(threshold_factor));
+            backoff.record_profit(ROOT, BASE_DELAY);
+            assert_eq!(
+                backoff.threshold_factor(ROOT, now),
+                Some(threshold_factor),
+                "for a moment"
+            );
+        }
+        backoff.record_profit(ROOT, Duration::from_secs(3));
+        assert_eq!(
+            backoff.threshold_factor(ROOT, now),
+            Some(1),
+            "a compiler after all"
+        );
+        backoff.add(ROOT, None, now);
+        let later = now + RETENTION * 2;
+        assert_eq!(backoff.threshold_factor(ROOT, later), Some(1), "forgotten");
+    }
+
+    #[test]
+    fn reused_page_table_root_clears_backoff() {
+        let (mut backoff, now) = (Backoffs::default(), Instant::now());
+        let (linear, gpa) = (0x7ffd_0000_0000, 0x5000);
+        backoff.add(ROOT, Some(StackPage { linear, gpa }), now);
+        backoff.check(ROOT, |at| (at == linear).then_some(gpa));
+        assert_eq!(backoff.threshold_factor(ROOT, now), None);
+        backoff.check(ROOT, |_| None);
+        assert_eq!(backoff.threshold_factor(ROOT, now), Some(1));
+    }
+}
