@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn registers_come_back_from_the_area() {
+    fn xsave_area_round_trips() {
         let mut state = state();
         state.fx[..416].fill(0x55);
         for xcr0 in [3, 7] {
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_header_leaves_out_is_initial() {
+    fn absent_xsave_components_are_reset() {
         let mut state = state();
         state.vectors.ymm_upper[1] = [9; 2];
         take_area(&mut state, &[0; 4096]);
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn xcr0_is_found_among_those_that_are_there() {
+    fn xcr0_lookup_respects_nr_xcrs() {
         assert_eq!(xcr0(&xcrs(7)), Some(7));
         assert_eq!(xcr0(&kvm_xcrs::default()), None);
     }

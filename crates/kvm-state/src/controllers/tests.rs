@@ -42,7 +42,7 @@ fn around(lapic: &LapicState) -> LapicSurroundings {
 }
 
 #[test]
-fn a_local_apic_comes_back_as_it_went() {
+fn lapic_round_trips() {
     let mut lapic = lapic(0x2_00ec, 1_000);
     lapic.set_lint(0, true);
     let mut state = lapic.state();
@@ -58,7 +58,7 @@ fn a_local_apic_comes_back_as_it_went() {
 }
 
 #[test]
-fn a_timer_goes_on_with_the_rest_of_its_count() {
+fn lapic_timer_keeps_remaining_count() {
     // 1,000 counts of 8 ns each, of which 250 have passed.
     let mut lapic = lapic(0xec, 1_000);
     lapic.advance(THEN + 2_000);
@@ -75,7 +75,7 @@ fn a_timer_goes_on_with_the_rest_of_its_count() {
 }
 
 #[test]
-fn a_count_that_has_ended_interrupts_once_more_only_where_nobody_knows() {
+fn expired_timer_refires_only_from_kvm() {
     let mut lapic = lapic(0xec, 1_000);
     lapic.advance(THEN + 8_000);
     let kvm = lapic_to_kvm(&lapic.state(), THEN + 8_000).unwrap();
@@ -88,7 +88,7 @@ fn a_count_that_has_ended_interrupts_once_more_only_where_nobody_knows() {
 }
 
 #[test]
-fn a_tsc_deadline_stays_what_the_guest_wrote() {
+fn tsc_deadline_is_preserved() {
     let mut lapic = lapic(0x4_00ec, 0);
     lapic.write_msr(0x6e0, THEN + 70_000).unwrap();
     let kvm = lapic_to_kvm(&lapic.state(), THEN).unwrap();
@@ -103,7 +103,7 @@ fn a_tsc_deadline_stays_what_the_guest_wrote() {
 }
 
 #[test]
-fn what_kvms_local_apic_cannot_hold_is_named() {
+fn error_names_unsupported_lapic_state() {
     let mut state = lapic(0xec, 0).state();
     state.svr |= 1 << 12;
     let error = lapic_to_kvm(&state, THEN).unwrap_err().to_string();
@@ -111,7 +111,7 @@ fn what_kvms_local_apic_cannot_hold_is_named() {
 }
 
 #[test]
-fn an_io_apic_comes_back_as_it_went() {
+fn ioapic_round_trips() {
     let mut ioapic = IoApic::new(1, IoApicVersion::V20);
     let mut set = |register: u8, value: u32| {
         ioapic.write(0, &[register]);
@@ -135,7 +135,7 @@ fn an_io_apic_comes_back_as_it_went() {
 }
 
 #[test]
-fn a_pair_of_8259a_comes_back_as_it_went() {
+fn pic_round_trips() {
     let mut pair = I8259Pair::new();
     for (port, value) in [
         (0x20, 0x11),
@@ -179,7 +179,7 @@ fn pit(writes: &[(u16, u8)], ns: u64) -> I8254 {
 }
 
 #[test]
-fn a_period_of_the_8254_is_found_by_the_clock() {
+fn periodic_pit_phase_follows_load_time() {
     let writes = [(0x43, 0x34), (0x40, 0x34), (0x40, 0x12), (0x61, 3)];
     let timer = pit(&writes, 0);
     let kvm = pit_to_kvm(&timer.state()).unwrap();
@@ -196,7 +196,7 @@ fn a_period_of_the_8254_is_found_by_the_clock() {
 }
 
 #[test]
-fn a_one_shot_of_the_8254_goes_on_with_the_rest() {
+fn one_shot_pit_keeps_remaining_count() {
     // 1,000 pulses of 88/105 us each, of which 105 have passed.
     let timer = pit(&[(0x43, 0x30), (0x40, 0xe8), (0x40, 3)], 88_000);
     let kvm = pit_to_kvm(&timer.state()).unwrap();
@@ -205,7 +205,7 @@ fn a_one_shot_of_the_8254_goes_on_with_the_rest() {
 }
 
 #[test]
-fn an_8254_that_nobody_has_programmed_stays_so() {
+fn unprogrammed_pit_round_trips() {
     let state = I8254::new().state();
     let kvm = pit_to_kvm(&state).unwrap();
     assert!(kvm.channels.iter().all(|channel| channel.mode == 0xff));
