@@ -16,7 +16,7 @@ use std::ffi::c_int;
 
 const VCPUS_MAX: u32 = 32;
 
-/// What a request answers: a number, or the number of an error.
+/// The return value of an ioctl, or an errno.
 type IoctlResult = Result<c_int, c_int>;
 
 /// `EINVAL` unless `is_valid`.

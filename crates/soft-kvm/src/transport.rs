@@ -1,7 +1,7 @@
-//! The C library's functions that reach KVM. A program that has this library finds ours first,
-//! preloaded or linked.
+//! Interposes the libc functions through which a VMM reaches KVM. These definitions take precedence
+//! over libc's, whether the library is preloaded or linked.
 //!
-//! All but what is for `/dev/kvm` goes to the kernel as it came.
+//! Calls that do not concern KVM go to the kernel unchanged.
 
 mod descriptors;
 mod host_kvm;
@@ -17,15 +17,15 @@ use crate::requests::objects;
 use crate::sys::seccomp;
 use crate::vm::host_memory;
 
-/// Defines functions of the C library as one call each.
+/// Defines replacements for libc functions, each with a single expression as its body.
 macro_rules! replace {
     ($([$($name:ident),+] $parameters:tt => $call:expr;)*) => {$($(
         /// # Safety
         ///
-        /// As for the C library's.
+        /// Same contract as the libc function.
         #[unsafe(no_mangle)]
         unsafe extern "C-unwind" fn $name $parameters -> c_int {
-            // SAFETY: the caller's promise.
+            // SAFETY: the caller upholds this function's contract.
             unsafe { $call }
         }
     )+)*};
@@ -33,9 +33,9 @@ macro_rules! replace {
 use replace;
 
 fn set_errno(errno: c_int) -> c_int {
-    // SAFETY: it has no condition.
+    // SAFETY: the call has no preconditions.
     let location = unsafe { libc::__errno_location() };
-    // SAFETY: it is the thread's own.
+    // SAFETY: the pointer is to this thread's `errno`.
     unsafe { location.write(errno) };
     -1
 }
@@ -44,13 +44,13 @@ fn to_int(result: c_long) -> c_int {
     result as c_int
 }
 
-/// Whether `path` names KVM's device, and this library answers for it.
+/// Whether `path` is `/dev/kvm` and this library emulates it.
 ///
 /// # Safety
 ///
 /// `path` is a C string, or null.
 unsafe fn is_our_kvm(path: *const c_char) -> bool {
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller upholds this function's contract.
     !path.is_null() && unsafe { CStr::from_ptr(path) } == c"/dev/kvm" && !host_kvm::has_kvm()
 }
 
@@ -58,11 +58,11 @@ unsafe fn is_our_kvm(path: *const c_char) -> bool {
 ///
 /// As for `openat`.
 unsafe fn open_at(dirfd: c_int, path: *const c_char, flags: c_int, mode: c_int) -> c_int {
-    // SAFETY: the caller's promise: a C string, unless the call fails for it.
+    // SAFETY: the caller passes a C string or null.
     if unsafe { is_our_kvm(path) } {
         return objects::open_system(flags & libc::O_CLOEXEC != 0).unwrap_or_else(set_errno);
     }
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller upholds this function's contract.
     to_int(unsafe { libc::syscall(libc::SYS_openat, dirfd, path, flags, mode) })
 }
 
@@ -77,13 +77,13 @@ replace! {
 
 /// # Safety
 ///
-/// As for the C library's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 unsafe extern "C-unwind" fn ioctl(file: c_int, request: c_ulong, argument: *mut c_void) -> c_int {
     const UFFDIO_REGISTER: u32 = 0xc020_aa00;
     // The kernel ignores the upper half, into which callers often extend the sign.
     let code = request as u32;
-    // SAFETY: the caller's promise: it is what this request asks for.
+    // SAFETY: the caller passes an argument that is valid for this request.
     let typed = unsafe { Argument::new(argument) };
     if code >> 8 & 0xff == KVMIO
         && let Some(object) = objects::get(file)
@@ -97,15 +97,15 @@ unsafe extern "C-unwind" fn ioctl(file: c_int, request: c_ulong, argument: *mut 
     {
         return set_errno(errno);
     }
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller upholds this function's contract.
     to_int(unsafe { libc::syscall(libc::SYS_ioctl, file, request, argument) })
 }
 
-/// Notes that the program filters system calls: it must first give up new privileges.
+/// Detects that the VMM is about to install a seccomp filter, which `PR_SET_NO_NEW_PRIVS` precedes.
 ///
 /// # Safety
 ///
-/// As for the C library's, which takes up to four more words.
+/// Same contract as libc's variadic `prctl`.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn prctl(
     option: c_int,
@@ -123,6 +123,6 @@ unsafe extern "C" fn prctl(
             return set_errno(errno);
         }
     }
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller upholds this function's contract.
     to_int(unsafe { libc::syscall(libc::SYS_prctl, option, second, third, fourth, fifth) })
 }

@@ -1,8 +1,6 @@
-//! A virtual machine: its memory, its chips, and its processors, each of which the VMM runs on a
-//! thread of its own.
+//! A VM: its memory, irqchip and vCPUs. The VMM runs each vCPU on its own thread.
 //!
-//! Locks are taken in this order: host memory's, the vCPUs' by rising id, the machine's, that of
-//! the irqfds, and that of the chips.
+//! Lock order: host memory, vCPUs by ascending ID, VM state, irqfds, irqchip.
 
 pub(crate) mod coalesced_mmio;
 pub(crate) mod context;
@@ -44,7 +42,7 @@ use crate::vm::vcpu::Vcpu;
 use crate::vm::vcpu_handle::VcpuHandle;
 use crate::{IoctlResult, VCPUS_MAX};
 
-/// What is known of the machine's clock.
+/// The flags that `KVM_GET_CLOCK` reports and `KVM_SET_CLOCK` accepts.
 pub(crate) const CLOCK_FLAGS: u32 = KVM_CLOCK_TSC_STABLE | KVM_CLOCK_REALTIME | KVM_CLOCK_HOST_TSC;
 
 pub(crate) const X2APIC_API_FLAGS: u32 =
@@ -55,26 +53,27 @@ pub(crate) struct Vm {
     state: Mutex<VmState>,
     pub(crate) irqchip: OnceLock<Arc<Mutex<Irqchip>>>,
     pub(crate) irqfds: OnceLock<Irqfds>,
-    /// Changes with the machine's memory and rules: processors look before each run.
+    /// Incremented by each [`change`](Self::change). vCPUs check it before each run, without the
+    /// lock.
     version: Arc<AtomicU64>,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct VmState {
     pub(crate) slots: Slots,
-    /// All processors that there ever were. They end with the machine, as KVM's do: freeing one
-    /// takes long, while the VMM waits for the threads of all.
+    /// All vCPUs by ID. As in KVM, they live as long as the VM: freeing one is slow, and would
+    /// delay a VMM that joins its vCPU threads.
     pub(crate) handles: BTreeMap<u32, Arc<VcpuHandle>>,
     version: Arc<AtomicU64>,
-    /// Numbers of processors stay below, if the VMM has said so.
+    /// The exclusive upper bound of vCPU IDs, if the VMM has set one.
     pub(crate) ids_limit: Option<u32>,
     pub(crate) events: IoEvents,
     pub(crate) zones: CoalescedZones,
-    /// What the guest's counters are ahead of the machine's time.
+    /// The vCPUs' common TSC offset from VM time.
     pub(crate) tsc: Option<SharedTsc>,
-    /// What kvmclock is ahead of it.
+    /// kvmclock's offset from VM time.
     pub(crate) clock: u64,
-    /// The flags of `KVM_CAP_X2APIC_API`, which may be enabled before the chips exist.
+    /// The flags of `KVM_CAP_X2APIC_API`, which may be enabled before the irqchip exists.
     pub(crate) x2apic_api: u32,
     pub(crate) msr_rules: Arc<MsrRules>,
 }
@@ -88,7 +87,7 @@ impl VmState {
         self.handles.values().cloned().collect()
     }
 
-    /// Refuses processors from this number on. That can be said once, before there are any.
+    /// `KVM_CAP_MAX_VCPU_ID`, which can be set once, before the first vCPU is created.
     pub(crate) fn limit_ids(&mut self, limit: u64) -> IoctlResult {
         let limit = u32::try_from(limit)
             .ok()
@@ -128,24 +127,24 @@ impl Vm {
         self.version.load(Ordering::SeqCst)
     }
 
-    /// The interrupt controllers, if they are here.
+    /// Locks the irqchip; `ENXIO` if the VM has none.
     pub(crate) fn irqchip(&self) -> Result<MutexGuard<'_, Irqchip>, c_int> {
         Ok(self.irqchip.get().ok_or(libc::ENXIO)?.lock())
     }
 
-    /// The same for code that takes the lock by itself.
+    /// The irqchip's mutex, for callers that lock it later.
     pub(crate) fn shared_irqchip(&self) -> Option<&Mutex<Irqchip>> {
         self.irqchip.get().map(Arc::as_ref)
     }
 
-    /// The chips, after all signalled irqfds have reached them.
+    /// Locks the irqchip after all signalled irqfds have been delivered to it.
     pub(crate) fn flushed_irqchip(&self) -> Result<MutexGuard<'_, Irqchip>, c_int> {
         self.irqfds.get().inspect(|irqfds| irqfds.flush());
         self.irqchip()
     }
 
-    /// Changes the machine while no vCPU is in a run. Each is [arranged](Guest::arrange) anew
-    /// before it touches memory again, so none uses an old mapping or marks an old dirty bitmap.
+    /// Changes the VM while all vCPUs are stopped. Each calls [`Vcpu::sync_with_vm`] before it
+    /// touches memory again, so none uses a stale mapping or dirty bitmap.
     pub(crate) fn change<T>(
         &self,
         change: impl FnOnce(&mut VmState, &mut [MutexGuard<'_, Vcpu>]) -> T,

@@ -60,7 +60,7 @@ fn owned(fd: c_int) -> File {
 }
 
 fn eventfd() -> File {
-    // SAFETY: the call has no conditions.
+    // SAFETY: the call has no preconditions.
     owned(unsafe { libc::eventfd(0, libc::EFD_NONBLOCK | libc::EFD_CLOEXEC) })
 }
 
@@ -260,12 +260,13 @@ impl Vcpu {
         self.regs().rax
     }
 
-    /// Runs while signals arrive, whose handler `signal` has installed.
+    /// Runs the vCPU while another thread keeps signalling it. The handler is installed with
+    /// `signal`.
     fn run_with_signals(&mut self) -> Result<u32, c_int> {
         extern "C" fn ignore(_: c_int) {}
         // SAFETY: the handler does nothing.
         unsafe { libc::signal(libc::SIGURG, ignore as *const () as usize) };
-        // SAFETY: the call has no conditions.
+        // SAFETY: the call has no preconditions.
         let own = unsafe { libc::pthread_self() };
         thread::scope(|scope| {
             let (_running, ended) = mpsc::channel::<()>();

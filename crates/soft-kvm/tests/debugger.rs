@@ -1,4 +1,4 @@
-//! What a VMM's debugger asks for.
+//! Tests of `KVM_SET_GUEST_DEBUG`.
 
 use kvm_bindings::{
     KVM_GUESTDBG_ENABLE, KVM_GUESTDBG_SINGLESTEP, KVM_GUESTDBG_USE_HW_BP, KVM_GUESTDBG_USE_SW_BP,
@@ -8,7 +8,7 @@ use kvm_ioctls::VcpuExit;
 
 use crate::guest::{CODE, Guest};
 
-/// Runs to an exit for the debugger: the exception, DR6 and the address.
+/// Runs to a debug exit, and returns its exception, DR6 and address.
 #[track_caller]
 fn stop(guest: &mut Guest) -> (u32, u64, u64) {
     match guest.vcpu.run().unwrap() {
@@ -17,7 +17,7 @@ fn stop(guest: &mut Guest) -> (u32, u64, u64) {
     }
 }
 
-/// Sets debug register `number`, with the two fields that DR7 has for it.
+/// Sets hardware breakpoint `number`; `fields` holds its LEN and R/W bits for DR7.
 fn watch(guest: &Guest, number: usize, address: u64, fields: u64) {
     let mut debug = kvm_guest_debug {
         control: KVM_GUESTDBG_ENABLE | KVM_GUESTDBG_USE_HW_BP,
@@ -67,7 +67,7 @@ fn debug_registers_stop_before_code_and_after_writes() {
     for _ in 0..2 {
         assert_eq!(stop(&mut guest), (1, 0xffff_0ff4, CODE + 1), "each time");
     }
-    // Two bytes: written, then read or written.
+    // Two-byte watchpoints: first on writes, then on any access.
     for (number, kind, at) in [(1, 0b0101, 5), (3, 0b0111, 9)] {
         watch(&guest, number, 0x2000, kind);
         assert_eq!(stop(&mut guest), (1, 0xffff_0ff0 | 1 << number, CODE + at));

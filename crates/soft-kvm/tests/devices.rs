@@ -1,5 +1,5 @@
-//! What a VMM may do in the middle of an exit, by KVM's interface alone. `kvm-ioctls` is as it
-//! comes; where the host has a KVM, that has to do the same.
+//! PIO and MMIO exits, and ioctls issued during them. The tests use unmodified `kvm-ioctls`, and
+//! must also pass on the host's KVM.
 
 use std::sync::mpsc;
 use std::time::Duration;
@@ -80,7 +80,7 @@ fn pending_read_completes_before_interrupt() {
     let mut sregs = guest.vcpu.get_sregs().unwrap();
     sregs.idt.base = 0x2000;
     guest.vcpu.set_sregs(&sregs).unwrap();
-    // Vector 0x20 leads to 0:0x1800, where there is a HLT.
+    // The handler of vector 0x20 is a HLT at 0:0x1800.
     guest.memory.0[0x1000 + 0x20 * 4..][..4].copy_from_slice(&[0x00, 0x18, 0, 0]);
     guest.memory.0[0x800] = 0xf4;
     guest.complete_read(&[0x66]);
@@ -96,7 +96,7 @@ fn signal_interrupts_kvm_run() {
     extern "C" fn ignore(_: i32) {}
     // jmp $
     let mut guest = Guest::new(&[0xeb, 0xfe]);
-    // SAFETY: a plain structure.
+    // SAFETY: all zeros is a valid value of this C structure.
     let mut action: libc::sigaction = unsafe { std::mem::zeroed() };
     action.sa_sigaction = ignore as *const () as usize;
     let change = |new: *const libc::sigaction, old: *mut libc::sigaction| {
@@ -106,13 +106,13 @@ fn signal_interrupts_kvm_run() {
     assert_eq!(change(&raw const action, std::ptr::null_mut()), 0);
     assert_eq!(change(std::ptr::null(), &raw mut action), 0);
     assert_eq!(action.sa_sigaction, ignore as *const () as usize);
-    // SAFETY: it has no condition.
+    // SAFETY: the call has no preconditions.
     let thread = unsafe { libc::pthread_self() };
     let (ended, end) = mpsc::channel::<()>();
     let sender = std::thread::spawn(move || {
-        // One that comes before the run is lost, as with KVM: so there are several.
+        // As with KVM, a signal before `KVM_RUN` has no effect, so keep sending.
         while end.recv_timeout(Duration::from_millis(1)).is_err() {
-            // SAFETY: the thread waits for this one.
+            // SAFETY: the target thread joins this one, so it is still alive.
             unsafe { libc::pthread_kill(thread, libc::SIGUSR1) };
         }
     });

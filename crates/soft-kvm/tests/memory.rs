@@ -1,4 +1,4 @@
-//! Memory slots, and what a VMM finds in them.
+//! Memory slots, dirty logging and code that the VMM modifies.
 
 use kvm_bindings::{
     KVM_MEM_LOG_DIRTY_PAGES, KVM_MEM_READONLY, Msrs, kvm_clock_data, kvm_msr_entry,

@@ -1,4 +1,4 @@
-//! Interrupt messages in the forms that VMMs pass.
+//! MSIs in the encodings that VMMs use.
 
 use kvm_bindings::kvm_msi;
 
@@ -12,7 +12,7 @@ const IRR: usize = 0x200;
 const VECTOR: u32 = 0x41;
 const LEVEL: u32 = 1 << 15;
 
-/// Whether the processor has an interrupt after a message, and whether it is level-triggered.
+/// Sends an MSI, and returns whether its vector is set in IRR and in TMR.
 fn received(address_lo: u32, data: u32) -> [bool; 2] {
     let guest = Guest::with_irqchip(&[0xf4]);
     let mut lapic = guest.vcpu.get_lapic().unwrap();
@@ -39,7 +39,7 @@ fn msi_ignores_address_base() {
 
 #[test]
 fn level_msi_needs_no_assert_bit() {
-    // As QEMU's I/O APIC sends it, beside local APICs in KVM.
+    // QEMU's I/O APIC sends this encoding with a split irqchip.
     assert_eq!(received(0xfee0_0000, VECTOR | LEVEL), [true, true]);
 }
 

@@ -1,4 +1,4 @@
-//! Guest programs that run natively on the host's processor, between two exits to the VMM.
+//! Native execution of user-mode code between exits to the VMM.
 
 use std::process::Command;
 use std::{env, fs, process};
@@ -39,7 +39,7 @@ fn segment(selector: u16, type_: u8, is_code: bool) -> kvm_segment {
     }
 }
 
-/// Whether this process has another one: programs run in them.
+/// Whether this process has a child, such as a stub process.
 fn has_child() -> bool {
     let own = process::id().to_string();
     let stats = fs::read_dir("/proc").unwrap().filter_map(|entry| {
@@ -81,7 +81,7 @@ fn user_code_xsavec_respects_guest_xcr0() {
 fn expect(program: &[u8], results: &[u8]) {
     let memory = GuestMemoryMmap::<()>::from_ranges(&[(GuestAddress(0), SIZE)]).unwrap();
     let write = |at, bytes: &[u8]| memory.write_slice(bytes, GuestAddress(at)).unwrap();
-    // All of it, for programs as well.
+    // Identity-map all memory, with user access.
     for (table, entry) in (0..).zip([TABLES + 0x1000, TABLES + 0x2000, 1 << 7]) {
         write(TABLES + table * 0x1000, &(entry | 7_u64).to_le_bytes());
     }
@@ -97,7 +97,7 @@ fn expect(program: &[u8], results: &[u8]) {
         memory_size: SIZE as u64,
         userspace_addr: host as u64,
     };
-    // SAFETY: the memory lives as long as the machine.
+    // SAFETY: the memory outlives the VM.
     unsafe { vm.set_user_memory_region(region) }.unwrap();
     let mut vcpu = vm.create_vcpu(0).unwrap();
     let mut sregs = vcpu.get_sregs().unwrap();
@@ -118,7 +118,7 @@ fn expect(program: &[u8], results: &[u8]) {
         data,
         ..Default::default()
     };
-    // Where SYSCALL leads, and its selectors and SYSRET's.
+    // LSTAR and STAR: the SYSCALL entry point, and the selectors for SYSCALL and SYSRET.
     let msrs = [
         msr(0xc000_0082, KERNEL),
         msr(0xc000_0081, 0x0023_0010 << 32),

@@ -1,5 +1,4 @@
-//! Model-specific registers, exceptions and hypercalls: what the VMM answers, injects or leaves to
-//! KVM.
+//! MSR exits, exception injection, hypercalls and irqchip state.
 
 use kvm_bindings::{
     KVM_CAP_X86_USER_SPACE_MSR, KVM_IRQCHIP_PIC_SLAVE, KVM_MP_STATE_RUNNABLE,
@@ -14,7 +13,7 @@ use crate::guest::{BYTES, CODE, Guest, Memory, set_slot};
 
 const TSC_ADJUST: u32 = 0x3b;
 
-/// Has all exceptions lead to a HLT at 0x1800.
+/// Points all exception vectors at a HLT at 0x1800.
 fn catch_exceptions(guest: &mut Guest) {
     let mut sregs = guest.vcpu.get_sregs().unwrap();
     sregs.idt.base = 0x2000;
@@ -201,7 +200,7 @@ fn set_lapic_preserves_irr() {
     vm.create_irq_chip().unwrap();
     let vcpu = vm.create_vcpu(0).unwrap();
     let mut state = vcpu.get_lapic().unwrap();
-    // Those below 16 are never delivered.
+    // Vectors below 16 are never delivered.
     (state.regs[IRR], state.regs[IRR + 2]) = (0x21, 0x42);
     vcpu.set_lapic(&state).unwrap();
     assert_eq!(vcpu.get_lapic().unwrap().regs, state.regs);
@@ -223,7 +222,7 @@ fn set_irqchip_preserves_pic_state() {
         ..Default::default()
     };
     vm.get_irqchip(&mut back).unwrap();
-    // SAFETY: both are of this kind.
+    // SAFETY: both structures hold the state of a PIC.
     assert_eq!(unsafe { back.chip.pic }, unsafe { chip.chip.pic });
 }
 

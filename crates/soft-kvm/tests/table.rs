@@ -1,4 +1,4 @@
-//! `doc/api.md` lists as implemented exactly the requests and capabilities that are.
+//! Checks that `doc/api.md` lists exactly the implemented ioctls and capabilities.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Processors as a VMM describes them.
+//! The configuration and lifetime of vCPUs.
 
 use std::os::fd::AsRawFd;
 use std::os::unix::thread::JoinHandleExt;
@@ -45,7 +45,7 @@ fn xsave_preserves_ymm_upper_halves() {
     guest.vcpu.set_xcrs(&xcrs).unwrap();
     assert_eq!(guest.vcpu.get_xcrs().unwrap().xcrs[0].value, 7);
     let mut area = kvm_xsave::default();
-    // The components that are there, and YMM1's upper half.
+    // XSTATE_BV, and the upper half of YMM1.
     (area.region[128], area.region[144 + 4]) = (7, 0x1234);
     // SAFETY: the area has the size that KVM reads.
     unsafe { guest.vcpu.set_xsave(&area) }.unwrap();
@@ -63,12 +63,12 @@ fn descriptor_is_reusable_after_raw_close() {
             assert_eq!(unsafe { libc::syscall(libc::SYS_close, file) }, 0);
         }
         std::mem::forget((guest.vcpu, guest.vm));
-        // The first machine ends when its descriptors are those of the second.
+        // The first VM is dropped when the second reuses its descriptor numbers.
         Guest::new(&[0xf4]).expect_halt();
     }
 }
 
-/// Has a processor count in the word at `counter`.
+/// Sets up a vCPU to increment the word at `counter`.
 fn start_to_count(vcpu: &VcpuFd, counter: u64) {
     let mut sregs = vcpu.get_sregs().unwrap();
     (sregs.cs.base, sregs.cs.selector) = (0, 0);
@@ -81,7 +81,7 @@ fn start_to_count(vcpu: &VcpuFd, counter: u64) {
 #[test]
 fn vcpu_can_close_while_another_runs() {
     extern "C" fn ignore(_: i32) {}
-    // SAFETY: a plain structure.
+    // SAFETY: all zeros is a valid value of this C structure.
     let mut action: libc::sigaction = unsafe { std::mem::zeroed() };
     action.sa_sigaction = ignore as *const () as usize;
     // SAFETY: an action whose handler does nothing.
@@ -94,13 +94,13 @@ fn vcpu_can_close_while_another_runs() {
         let mut threads = Vec::new();
         for (offset, mut vcpu) in [(0x1000, guest.vcpu), (0x1100, second)] {
             start_to_count(&vcpu, CODE + offset as u64);
-            // SAFETY: the copy is this program's own.
+            // SAFETY: the descriptor is open.
             let copy = unsafe { libc::dup(vcpu.as_raw_fd()) };
-            // SAFETY: it is a processor.
+            // SAFETY: `copy` is a vCPU descriptor without another owner.
             let copy = unsafe { guest.vm.create_vcpu_from_rawfd(copy) }.unwrap();
             let thread = thread::spawn(move || vcpu.run().unwrap_err().errno());
             let word = &raw const guest.memory.0[offset];
-            // SAFETY: the guest writes there, whole words.
+            // SAFETY: the word is aligned, and the guest writes it as a whole.
             let word = unsafe { &*word.cast::<AtomicU16>() };
             threads.push((thread, copy, word));
         }

@@ -1,4 +1,4 @@
-//! Where interrupt lines lead.
+//! The GSI routing table.
 
 use std::collections::BTreeMap;
 use std::ffi::c_int;
@@ -10,26 +10,26 @@ use kvm_bindings::{
 
 use crate::require;
 
-/// As KVM has them.
+/// The same limit as in KVM.
 pub(crate) const GSIS_MAX: u32 = 4096;
 
-/// One end of a line.
+/// A destination of a GSI.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Route {
     /// An input of the 8259A pair.
     Pic(u8),
     /// An input of the I/O APIC.
     IoApic(u8),
-    /// A message to the processors, by its address and data.
+    /// An MSI's address and data.
     Msi(u64, u32),
 }
 
-/// All lines, by their numbers.
+/// The routes of each GSI.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct GsiRoutes(BTreeMap<u32, Vec<Route>>);
 
 impl GsiRoutes {
-    /// As KVM has them at first: the lower sixteen lead to both chips.
+    /// KVM's default routing: GSIs 0 to 23 go to the I/O APIC, and 0 to 15 also to the PIC.
     pub(crate) fn pc_default() -> Self {
         let both = |pin: u8| (pin.into(), vec![Route::Pic(pin), Route::IoApic(pin)]);
         let one = |pin: u8| (pin.into(), vec![Route::IoApic(pin)]);
@@ -45,7 +45,7 @@ impl GsiRoutes {
             require(entry.gsi < GSIS_MAX && entry.flags == 0)?;
             let (new, others) = (route(entry)?, routes.entry(entry.gsi).or_default());
             require(!is_split || matches!(new, Route::Msi(..)))?;
-            // A GSI has one message, or one pin on each chip.
+            // A GSI routes to a single MSI, or to at most one pin per controller.
             require(others.iter().all(|other| match (*other, new) {
                 (Route::Pic(a), Route::Pic(b)) => a / 8 != b / 8,
                 (Route::Pic(_), Route::IoApic(_)) | (Route::IoApic(_), Route::Pic(_)) => true,
@@ -64,7 +64,7 @@ impl GsiRoutes {
 fn route(entry: &kvm_irq_routing_entry) -> Result<Route, c_int> {
     match entry.type_ {
         KVM_IRQ_ROUTING_IRQCHIP => {
-            // SAFETY: the type says that the union has this form.
+            // SAFETY: `type_` selects this field of the union.
             let chip = unsafe { entry.u.irqchip };
             let pin = u8::try_from(chip.pin).map_err(|_| libc::EINVAL)?;
             match (chip.irqchip, pin) {
@@ -75,7 +75,7 @@ fn route(entry: &kvm_irq_routing_entry) -> Result<Route, c_int> {
             }
         }
         KVM_IRQ_ROUTING_MSI => {
-            // SAFETY: as above.
+            // SAFETY: `type_` selects this field of the union.
             let message = unsafe { entry.u.msi };
             let address = u64::from(message.address_hi) << 32 | u64::from(message.address_lo);
             Ok(Route::Msi(address, message.data))

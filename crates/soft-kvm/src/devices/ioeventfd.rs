@@ -15,14 +15,14 @@ const DATAMATCH: u32 = 1 << kvm_ioeventfd_flag_nr_datamatch;
 const PIO: u32 = 1 << kvm_ioeventfd_flag_nr_pio;
 const DEASSIGN: u32 = 1 << kvm_ioeventfd_flag_nr_deassign;
 
-/// A set of writes.
+/// The guest writes that an ioeventfd matches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Pattern {
     is_port: bool,
     address: u64,
-    /// Any length if it is 0.
+    /// 0 matches any length.
     length: usize,
-    /// Only this value, if there is one.
+    /// `None` matches any value.
     value: Option<u64>,
 }
 

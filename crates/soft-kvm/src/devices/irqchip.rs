@@ -1,5 +1,4 @@
-//! The interrupt controllers and the timer that KVM has beside its processors, and the ways to
-//! them.
+//! The irqchip (PIC, I/O APIC and local APICs) and the PIT, with their PIO and MMIO dispatch.
 
 mod gsi;
 mod pit;
@@ -33,7 +32,7 @@ pub(crate) struct Irqchip {
     written_pic: [Option<state::WrittenPic>; 2],
     ioapic: IoApic,
     ioapic_base: u64,
-    /// By the processors' numbers.
+    /// Indexed by vCPU ID.
     pub(crate) lapics: Vec<LocalApic>,
     pub(crate) nmis: NmiQueue,
     pit: Option<pit::Pit>,
@@ -43,15 +42,15 @@ pub(crate) struct Irqchip {
     resamplers: Vec<(u32, Arc<EventFd>)>,
     /// The flags of `KVM_CAP_X2APIC_API`.
     pub(crate) x2apic_api: u32,
-    /// With a split irqchip, the vector that the VMM's 8259A has for each vCPU.
+    /// With a split irqchip, each vCPU's pending vector from the VMM's PIC.
     external: [Option<u8>; VCPUS_MAX as usize],
-    /// A bit for each processor whose HLT another one has ended, or will end.
+    /// A bitmap of the vCPUs with a pending `KVM_HC_KICK_CPU`.
     kicked: u32,
-    /// Only the local APICs are here; the VMM has the others.
+    /// Split irqchip: the VMM emulates everything except the local APICs.
     pub(crate) is_split: bool,
-    /// The processors by their numbers, to tell them of events.
+    /// For notifying vCPUs of events; indexed by vCPU ID.
     handles: Vec<Option<Arc<VcpuHandle>>>,
-    /// A vector that has just ended, of which a VMM's own I/O APIC is to hear.
+    /// With a split irqchip, an EOI that must be forwarded to the VMM's I/O APIC.
     eoi_vector: Option<u8>,
 }
 
@@ -101,14 +100,14 @@ impl Irqchip {
         }
     }
 
-    /// Makes local APICs up to that of processor `id`.
+    /// Registers vCPU `id` and creates its local APIC.
     pub(crate) fn add_vcpu(&mut self, id: u32, handle: Arc<VcpuHandle>) {
         self.add_lapics(id);
         self.handles.resize(self.lapics.len(), None);
         self.handles[id as usize] = Some(handle);
     }
 
-    /// The same without the processor.
+    /// Creates the missing local APICs with IDs up to and including `id`.
     pub(crate) fn add_lapics(&mut self, id: u32) {
         for id in u32::try_from(self.lapics.len()).unwrap_or(id)..=id {
             let mut lapic = LocalApic::new(lapic_config(id));
@@ -158,13 +157,13 @@ impl Irqchip {
         output.map(|output| self.route(output, id)).is_ok()
     }
 
-    /// Lets timers come to the present, those of processor `id` among them.
+    /// Advances the PIT and the APIC timer of vCPU `id` to the current time.
     pub(crate) fn advance(&mut self, id: usize) {
         self.lapics[id].advance(now());
         self.advance_pit();
     }
 
-    /// Lets a halted processor's timer come to the present; whether there is an event for it.
+    /// Fires expired timers, and returns whether halted vCPU `id` has a reason to wake.
     pub(crate) fn has_event(&mut self, id: usize, takes_interrupts: bool) -> bool {
         self.advance_pit();
         let lapic = &mut self.lapics[id];
@@ -176,13 +175,12 @@ impl Irqchip {
         takes_interrupts && lapic.pending().is_some() || has_unmaskable_event || is_kicked
     }
 
-    /// Takes the next NMI for a processor that does not block them.
+    /// Dequeues an NMI for vCPU `id`, which must not be blocking NMIs.
     pub(crate) fn take_nmi(&mut self, id: usize) -> bool {
         self.nmis.take(id, &mut self.lapics[id])
     }
 
-    /// Has a processor's HLT end, the current one or the next; nothing if there is none of this
-    /// number.
+    /// `KVM_HC_KICK_CPU`: ends the current or next HLT of vCPU `id`. Ignores unknown IDs.
     pub(crate) fn kick(&mut self, id: u64) {
         if id < self.lapics.len() as u64 {
             self.kicked |= 1 << id;
@@ -192,26 +190,26 @@ impl Irqchip {
         }
     }
 
-    /// Whether a HLT of the processor ends at once.
+    /// Clears a pending `KVM_HC_KICK_CPU`, and returns whether there was one.
     pub(crate) fn take_kick(&mut self, id: usize) -> bool {
         let is_kicked = self.kicked >> id & 1 != 0;
         self.kicked &= !(1 << id);
         is_kicked
     }
 
-    /// A thread may sleep until a timer is due, which may be sooner now.
+    /// Kicks all vCPUs, since a timer may now expire before their current deadline.
     fn deadline_changed(&self) {
         (self.handles.iter().flatten()).for_each(|handle| handle.kick());
     }
 
-    /// When the next timer is due: that of processor `id`, or the machine's.
+    /// The next expiry of the PIT or of the APIC timer of vCPU `id`.
     pub(crate) fn deadline(&self, id: usize) -> Option<u64> {
         let pit = self.pit.as_ref().and_then(pit::Pit::deadline);
         let own = self.lapics[id].next_deadline();
         [own, pit].into_iter().flatten().min()
     }
 
-    /// Carries what waits in the I/O APIC and the 8259A pair to the processors.
+    /// Delivers pending interrupts from the I/O APIC and the PIC to the local APICs.
     pub(crate) fn deliver_pending(&mut self) {
         let lapics = &mut self.lapics;
         self.ioapic
@@ -226,7 +224,7 @@ impl Irqchip {
         self.handles.get(id)?.as_deref()
     }
 
-    /// Tells the processors that have an event.
+    /// Notifies each vCPU that has a pending event.
     fn wake(&self) {
         for (id, lapic) in self.lapics.iter().enumerate() {
             if (lapic.pending().is_some() || has_unmaskable_event(lapic))
@@ -237,7 +235,7 @@ impl Irqchip {
         }
     }
 
-    /// Does what a processor's local APIC has to say.
+    /// Routes an EOI broadcast or an IPI from the local APIC of `sender`.
     fn route(&mut self, output: Option<Output>, sender: usize) {
         match output {
             Some(Output::EndOfInterrupt(vector)) if self.is_split => self.eoi_vector = Some(vector),
@@ -257,7 +255,7 @@ impl Irqchip {
         self.eoi_vector.take()
     }
 
-    /// The vector that a processor takes now.
+    /// Acknowledges the pending interrupt of vCPU `id`, and returns its vector.
     pub(crate) fn acknowledge(&mut self, id: usize) -> Option<u8> {
         let vector = match self.lapics[id].acknowledge()? {
             Pending::Vector(vector) => vector,
@@ -271,7 +269,7 @@ impl Irqchip {
         Some(vector)
     }
 
-    /// Whether a chip here has the port.
+    /// Whether `port` belongs to our PIC or PIT.
     pub(crate) fn has_port(&self, port: u16) -> bool {
         !self.is_split && (is_in(I8259Pair::PORTS, port) || self.has_timer_at(port))
     }
@@ -280,7 +278,7 @@ impl Irqchip {
         self.pit.as_ref().is_some_and(|pit| pit.has_port(port))
     }
 
-    /// Makes an access to a port; `false` if no chip here has it.
+    /// Emulates a port access; `false` if the port belongs to the VMM.
     pub(crate) fn access_port(&mut self, port: u16, access: Access<'_>) -> bool {
         if !self.has_port(port) {
             return false;
@@ -297,7 +295,7 @@ impl Irqchip {
         true
     }
 
-    /// The same for memory, as processor `id` sees it.
+    /// Emulates an MMIO access by vCPU `id`; `false` if the address belongs to the VMM.
     pub(crate) fn access_mmio(&mut self, gpa: u64, id: usize, access: Access<'_>) -> bool {
         let within = |base: u64, length: u64| {
             let offset = gpa.checked_sub(base);
@@ -318,8 +316,8 @@ impl Irqchip {
             }
             return true;
         }
-        // KVM keeps the page of an APIC that is off or in x2APIC mode, too. QEMU would take a
-        // write there for an interrupt message.
+        // Like KVM, claim the page even if the APIC is disabled or in x2APIC mode. QEMU would treat
+        // a write to it as an MSI.
         let base = self.lapics[id].read_msr(APIC_BASE);
         if base.is_ok_and(|base| within(base & !0xfff, LocalApic::LENGTH).is_some()) {
             if let Access::Read(data) = access {
@@ -340,7 +338,7 @@ impl Irqchip {
     }
 }
 
-/// Whether there is an event that no flag of the processor's holds back.
+/// Whether an NMI, INIT or SIPI is pending; RFLAGS.IF masks none of them.
 fn has_unmaskable_event(lapic: &LocalApic) -> bool {
     lapic.has_nmi() || lapic.has_init() || lapic.has_start_up()
 }

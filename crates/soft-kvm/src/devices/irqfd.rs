@@ -23,7 +23,7 @@ struct Irqfd {
 #[derive(Debug, Default)]
 struct State {
     irqfds: Vec<Arc<Irqfd>>,
-    /// Flushes that were requested, and that the thread has completed.
+    /// The numbers of flushes requested, and completed by the polling thread.
     requested: u64,
     completed: u64,
     is_closed: bool,
@@ -31,7 +31,7 @@ struct State {
 
 #[derive(Debug)]
 struct Shared {
-    /// Locked before `chips`.
+    /// Locked before `irqchip`.
     state: Mutex<State>,
     irqchip: Arc<Mutex<Irqchip>>,
     wakeup: EventFd,

@@ -1,22 +1,22 @@
-//! NMIs that arrive close together.
+//! Keeps back-to-back NMIs from being merged.
 //!
-//! A local APIC latches one NMI. Hardware delivers it at the next instruction, which frees the
-//! latch, while a processor's thread notices it microseconds later. So an NMI for a processor that
-//! does not block them is moved here before the next one is sent. KVM queues two likewise.
+//! A local APIC latches one NMI. Hardware delivers it at the next instruction, freeing the latch,
+//! but a vCPU thread notices it microseconds later. So unless the vCPU blocks NMIs, a latched NMI
+//! moves to this queue before the next is sent. KVM also queues two.
 
 use apic::LocalApic;
 
-/// A bit for each processor.
+/// Bitmaps indexed by vCPU ID.
 #[derive(Debug, Default)]
 pub(crate) struct NmiQueue {
-    /// It has an NMI that has left the latch.
+    /// vCPUs with an NMI that was moved out of the latch.
     accepted: u32,
-    /// It is in the handler of one, until it asks for the next.
+    /// vCPUs in an NMI handler. The bit stays set until the vCPU polls for the next NMI.
     blocked: u32,
 }
 
 impl NmiQueue {
-    /// Must come before an NMI is sent.
+    /// Moves latched NMIs to the queue. Call before sending an NMI.
     pub(crate) fn free_latches(&mut self, lapics: &mut [LocalApic]) {
         for (id, lapic) in lapics.iter_mut().enumerate() {
             if (self.accepted | self.blocked) >> id & 1 == 0 && lapic.take_nmi() {
@@ -29,14 +29,14 @@ impl NmiQueue {
         self.accepted >> id & 1 != 0
     }
 
-    /// Takes the next NMI for a processor that does not block them.
+    /// Dequeues an NMI for vCPU `id`, which must not be blocking NMIs.
     pub(crate) fn take(&mut self, id: usize, lapic: &mut LocalApic) -> bool {
         let has_nmi = self.clear(id) || lapic.take_nmi();
         self.blocked |= u32::from(has_nmi) << id;
         has_nmi
     }
 
-    /// Forgets a processor's state here; returns whether it had accepted an NMI.
+    /// Clears the state of vCPU `id`; returns whether an NMI was queued.
     pub(crate) fn clear(&mut self, id: usize) -> bool {
         let had_one = self.has_accepted(id);
         self.accepted &= !(1 << id);
@@ -49,7 +49,7 @@ impl NmiQueue {
 mod tests {
     use crate::devices::irqchip::{Access, Irqchip};
 
-    /// Processor 1 sends so many NMIs to processor 0.
+    /// Sends `count` NMIs from vCPU 1 to vCPU 0.
     fn send(irqchip: &mut Irqchip, count: usize) {
         const COMMAND: u64 = 0xfee0_0300;
         for _ in 0..count {

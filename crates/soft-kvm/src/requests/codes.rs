@@ -20,7 +20,7 @@ const fn iowr<T>(number: u32) -> u32 {
     iow::<T>(number) | ior::<T>(number)
 }
 
-// To /dev/kvm.
+// System ioctls, on /dev/kvm.
 pub(crate) const GET_API_VERSION: u32 = io(0x00);
 pub(crate) const CREATE_VM: u32 = io(0x01);
 pub(crate) const GET_MSR_INDEX_LIST: u32 = iowr::<kvm_msr_list>(0x02);
@@ -32,7 +32,7 @@ pub(crate) const GET_MSR_FEATURE_INDEX_LIST: u32 = iowr::<kvm_msr_list>(0x0a);
 pub(crate) const X86_GET_MCE_CAP_SUPPORTED: u32 = ior::<u64>(0x9d);
 pub(crate) const GET_SUPPORTED_HV_CPUID: u32 = iowr::<kvm_cpuid2>(0xc1);
 
-// To a VM.
+// VM ioctls.
 pub(crate) const CREATE_VCPU: u32 = io(0x41);
 pub(crate) const GET_DIRTY_LOG: u32 = iow::<kvm_dirty_log>(0x42);
 pub(crate) const SET_NR_MMU_PAGES: u32 = io(0x44);
@@ -60,7 +60,7 @@ pub(crate) const SIGNAL_MSI: u32 = iow::<kvm_msi>(0xa5);
 pub(crate) const X86_SET_MSR_FILTER: u32 = iow::<kvm_msr_filter>(0xc6);
 pub(crate) const CREATE_DEVICE: u32 = iowr::<kvm_create_device>(0xe0);
 
-// To a vCPU.
+// vCPU ioctls.
 pub(crate) const RUN: u32 = io(0x80);
 pub(crate) const GET_REGS: u32 = ior::<kvm_regs>(0x81);
 pub(crate) const SET_REGS: u32 = iow::<kvm_regs>(0x82);

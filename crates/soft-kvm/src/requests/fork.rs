@@ -15,7 +15,7 @@ use crate::vm::host_memory::ForkGuard;
 static OWNER: AtomicU32 = AtomicU32::new(0);
 
 thread_local! {
-    /// Held across `fork`, so that the child inherits no lock from a thread that it lacks.
+    /// Held across `fork`, so that no other thread holds these locks when they are copied.
     static LOCKS: RefCell<Option<(ForkGuard, RwLockWriteGuard<'static, Table>)>> =
         const { RefCell::new(None) };
 }

@@ -104,7 +104,8 @@ pub(crate) fn get(fd: c_int) -> Option<Object> {
     Some(entry(fd).or_else(|| recognize(fd))?.object)
 }
 
-/// For a descriptor that was inherited, received over a socket, or duplicated by a raw system call.
+/// Identifies a descriptor that was inherited, received over a socket, or duplicated by a raw
+/// system call.
 #[cold]
 fn recognize(fd: c_int) -> Option<Entry> {
     let status = status(fd).filter(|status| status.st_nlink == 0)?;
@@ -123,7 +124,7 @@ fn recognize(fd: c_int) -> Option<Entry> {
     entry
 }
 
-/// Must follow each successful duplication of `from`.
+/// Updates the table after `from` was duplicated to `to`.
 pub(crate) fn duplicated(from: c_int, to: c_int) {
     let original = entry(from);
     if original.is_some() || entry(to).is_some() {
@@ -131,7 +132,7 @@ pub(crate) fn duplicated(from: c_int, to: c_int) {
     }
 }
 
-/// Must accompany the closing of descriptors.
+/// Removes descriptors that are being closed.
 pub(crate) fn remove(fds: RangeInclusive<u32>) {
     let end = table().len();
     for fd in fds
@@ -145,7 +146,7 @@ pub(crate) fn remove(fds: RangeInclusive<u32>) {
 }
 
 fn status(fd: c_int) -> Option<libc::stat> {
-    // SAFETY: plain data.
+    // SAFETY: all zeros is a valid value of this C structure.
     let mut status: libc::stat = unsafe { std::mem::zeroed() };
     // SAFETY: the call writes to `status`.
     (unsafe { libc::fstat(fd, &raw mut status) } == 0).then_some(status)

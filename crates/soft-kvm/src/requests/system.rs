@@ -1,4 +1,4 @@
-//! What `/dev/kvm` itself answers.
+//! The system ioctls, on `/dev/kvm` itself.
 
 use std::ffi::c_int;
 
@@ -21,7 +21,7 @@ use crate::{IoctlResult, VCPUS_MAX};
 pub(crate) fn ioctl(number: u32, argument: Argument) -> IoctlResult {
     match number {
         codes::GET_API_VERSION => Ok(KVM_API_VERSION.cast_signed()),
-        // Machines of other kinds have a type.
+        // Only the default VM type, 0, is supported.
         codes::CREATE_VM if argument.number() != 0 => Err(libc::EINVAL),
         codes::CREATE_VM => objects::register(objects::create_file()?, Object::Vm(Vm::new())),
         codes::GET_MSR_INDEX_LIST => argument.fill(4, &msrs::saved()),
@@ -64,7 +64,7 @@ pub(crate) fn extension(number: u32) -> c_int {
         KVM_CAP_SET_GUEST_DEBUG2 => DEBUG_FLAGS.cast_signed(),
         KVM_CAP_X2APIC_API => X2APIC_API_FLAGS.cast_signed(),
         KVM_CAP_ADJUST_CLOCK => CLOCK_FLAGS.cast_signed(),
-        // The page of `kvm_run` that has postponed writes.
+        // The page offset of the coalesced MMIO ring in the vCPU mapping.
         KVM_CAP_COALESCED_MMIO => 2,
         KVM_CAP_IRQCHIP
         | KVM_CAP_HLT

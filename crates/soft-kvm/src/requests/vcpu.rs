@@ -1,4 +1,4 @@
-//! A processor as the VMM has it: what can be read and set between two runs.
+//! The ioctls of a vCPU descriptor.
 
 mod events;
 mod exits;
@@ -37,9 +37,9 @@ pub(crate) struct VcpuFile {
     id: u32,
     handle: Arc<VcpuHandle>,
     page: Arc<RunPage>,
-    /// Ends its runs, once it has run and can no longer be made anew.
+    /// The CPU's kicker, cached after the first run, when the CPU can no longer be replaced.
     kicker: OnceLock<Kicker>,
-    /// As the VMM has described it.
+    /// The entries from `KVM_SET_CPUID2`.
     cpuid: Mutex<Vec<kvm_cpuid_entry2>>,
 }
 
@@ -67,7 +67,7 @@ impl VcpuFile {
         }
     }
 
-    /// Must come before the vCPU touches memory.
+    /// Applies changes of the VM. Call before the vCPU touches guest memory.
     fn refresh(&self, vcpu: &mut Vcpu) -> Result<(), c_int> {
         if vcpu.is_outdated(self.vm.version()) {
             vcpu.sync_with_vm(&mut self.vm.lock())?;
@@ -125,7 +125,7 @@ impl VcpuFile {
             codes::KVMCLOCK_CTRL => vcpu.context.emulated.paravirt.set_guest_stopped(),
             codes::GET_SUPPORTED_HV_CPUID => system::ioctl(number, argument),
             codes::GET_TSC_KHZ => Ok((HZ / 1000).cast_signed()),
-            // The counter has one rate, for which 0 stands as well.
+            // The TSC frequency is fixed; 0 selects the default.
             codes::SET_TSC_KHZ => require([0, HZ / 1000].contains(&(argument.number() as u32))),
             // The following features can only be switched off.
             codes::TPR_ACCESS_REPORTING | codes::SET_VAPIC_ADDR => {
@@ -142,7 +142,7 @@ impl VcpuFile {
         }
     }
 
-    /// Makes the processor the one that a VMM describes. It can no longer change once it has run.
+    /// `KVM_SET_CPUID2`. The entries cannot change after the first run.
     fn set_cpuid(&self, vcpu: &mut Vcpu, entries: Vec<kvm_cpuid_entry2>) -> IoctlResult {
         let mut known = self.cpuid.lock();
         if vcpu.has_run {
@@ -183,7 +183,7 @@ fn translate(vcpu: &Vcpu, linear_address: u64) -> kvm_translation {
     }
 }
 
-/// A header alone: no guest has guests.
+/// A `kvm_nested_state` with only a header, since nested guests are unsupported.
 fn no_nested_state() -> [u8; 128] {
     const FORMAT_SVM: u8 = 1;
     let mut header = [0; 128];

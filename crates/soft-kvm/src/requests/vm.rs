@@ -80,7 +80,7 @@ impl Vm {
     }
 
     fn dirty_log(&self, log: &kvm_dirty_log) -> IoctlResult {
-        // A vCPU marks the pages that it has written when its run ends.
+        // Force each vCPU out of the guest: it updates the dirty bitmap when its run ends.
         let handles = self.lock().handles();
         handles.iter().for_each(|handle| drop(handle.lock()));
         self.lock().slots.take_dirty_log(log)
@@ -149,7 +149,7 @@ impl Vm {
             codes::GET_CLOCK => argument.write(self.lock().clock_data()),
             codes::CREATE_DEVICE => {
                 let device = argument.read::<kvm_create_device>()?;
-                // VMMs ask whether devices of the host's could be assigned.
+                // VMMs probe for device assignment this way.
                 let is_probe = device.flags & KVM_CREATE_DEVICE_TEST != 0;
                 let is_vfio = device.type_ == kvm_device_type_KVM_DEV_TYPE_VFIO;
                 if is_vfio && is_probe {
@@ -170,7 +170,7 @@ impl Vm {
             return Err(libc::EEXIST);
         }
         if state.handles.len() == 1 {
-            // From now on the first one runs at the same time as others.
+            // With a second vCPU, memory is accessed concurrently.
             state.slots.share();
         }
         let mut vcpu = Vcpu::new(id, state.slots.ram()?.0)?;
@@ -180,7 +180,7 @@ impl Vm {
         if id != 0 && self.irqchip.get().is_some() {
             vcpu.mp_state = KVM_MP_STATE_UNINITIALIZED;
         }
-        // A vCPU that is plugged in later has the time of the others.
+        // A hot-plugged vCPU starts with the TSC of the others.
         vcpu.cpu
             .set_tsc_offset(state.tsc.map_or(0, |tsc| tsc.offset));
         vcpu.context.emulated.paravirt.clock_changed();

@@ -1,25 +1,25 @@
-//! Prepares glibc's allocator for the threads that run processors.
+//! Prepares glibc's allocator for vCPU threads that run under seccomp.
 
 use std::hint::black_box;
 use std::sync::Once;
 use std::thread;
 
-/// Less than glibc maps on its own.
+/// Below glibc's mmap threshold, so that blocks come from the thread's heap.
 const SIZE: usize = 100 << 10;
 
-/// Has glibc read `/proc/sys/vm/overcommit_memory` now.
+/// Makes glibc read `/proc/sys/vm/overcommit_memory` now.
 ///
-/// It does so when a thread's heap shrinks for the first time, and then remembers the answer. Under
-/// a VMM's filter that thread could not open the file.
+/// glibc reads and caches the file when a thread's heap first shrinks. Under the VMM's seccomp
+/// filter, that thread could not open it.
 pub(crate) fn prepare() {
-    /// Together more than a heap keeps.
+    /// Freeing this many blocks makes the heap shrink.
     const BLOCKS: usize = 8;
     static DONE: Once = Once::new();
     DONE.call_once(|| {
         let freed = thread::spawn(|| {
             drop([(); BLOCKS].map(|()| black_box(Vec::<u8>::with_capacity(SIZE))));
         });
-        // If it panics, heaps shrink as before.
+        // Best effort: otherwise glibc reads the file later.
         let _ = freed.join();
     });
 }

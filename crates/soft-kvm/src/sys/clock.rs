@@ -1,9 +1,9 @@
-//! The machine's time, which is its time-stamp counter as well: a tick is a nanosecond.
+//! VM time, which is also the base of the TSC: one tick per nanosecond.
 
 use std::sync::LazyLock;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// Ticks a second of the time-stamp counter and of the APICs' timers.
+/// The frequency of the TSC and the APIC timers.
 pub(crate) const HZ: u32 = 1_000_000_000;
 
 /// Nanoseconds since this library was first used.

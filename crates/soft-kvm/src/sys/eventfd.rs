@@ -15,7 +15,7 @@ pub(crate) struct EventFd(File);
 
 impl EventFd {
     pub(crate) fn new() -> Result<Self, c_int> {
-        // SAFETY: the call has no conditions.
+        // SAFETY: the call has no preconditions.
         Self::own(unsafe { libc::eventfd(0, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK) })
     }
 

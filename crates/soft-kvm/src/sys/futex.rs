@@ -1,16 +1,16 @@
-//! How a halted processor's thread sleeps: on the first word of its `kvm_run`.
+//! The futex on which a halted vCPU's thread sleeps: the first word of its `kvm_run`.
 //!
-//! The word has `immediate_exit`, which handlers of signals set, and two bytes of padding, which
-//! are counted up here. So one wait sees both, and no wake-up is lost between the last look and the
-//! wait.
+//! The word contains `immediate_exit`, which the VMM's signal handlers set, and two padding bytes,
+//! which serve as a wakeup counter. A change of either after `prepare_wait` makes `FUTEX_WAIT`
+//! return immediately, so no wakeup is lost.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// The word that one processor sleeps on.
+/// The futex word of one vCPU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct HaltFutex(*const AtomicU32);
 
-// SAFETY: an atomic word that is mapped as long as the machine is there.
+// SAFETY: the word is atomic, and stays mapped for the lifetime of the VM.
 unsafe impl Send for HaltFutex {}
 
 /// `immediate_exit` is the second byte.
@@ -26,25 +26,25 @@ impl HaltFutex {
     }
 
     fn word(&self) -> &AtomicU32 {
-        // SAFETY: `new`'s promise.
+        // SAFETY: the caller of `new` guarantees that the word is mapped.
         unsafe { &*self.0 }
     }
 
-    /// What the word is now, unless the VMM wants its processor to leave the guest.
+    /// The value to pass to [`Self::sleep`]; `None` if `immediate_exit` is set.
     pub(crate) fn prepare_wait(self) -> Option<u32> {
         let seen = self.word().load(Ordering::SeqCst);
         (seen & IMMEDIATE_EXIT == 0).then_some(seen)
     }
 
-    /// Keeps the processor's thread from falling asleep, if it is about to.
+    /// Makes a wait that is prepared, but has not started, return immediately.
     pub(crate) fn cancel_wait(self) {
         self.word().fetch_add(PADDING, Ordering::SeqCst);
     }
 
-    /// Wakes the processor's thread, or keeps it from falling asleep.
+    /// Wakes the vCPU thread, or cancels its prepared wait.
     pub(crate) fn wake(self) {
         self.cancel_wait();
-        // SAFETY: a futex that is mapped, as above.
+        // SAFETY: the caller of `new` guarantees that the word is mapped.
         unsafe { libc::syscall(libc::SYS_futex, self.0, libc::FUTEX_WAKE, i32::MAX) };
     }
 

@@ -2,16 +2,16 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// A thread of the VMM is about to limit its system calls.
+/// Set just before any thread of the VMM installs a seccomp filter.
 static HAS_SECCOMP: AtomicBool = AtomicBool::new(false);
 
-/// Notes that a thread limits its system calls from now on. Native programs need many that a VMM's
-/// filter would answer with the end of the VMM.
+/// Records that a seccomp filter is about to be installed. Native execution needs many system calls
+/// for which the filter would kill the VMM.
 pub(crate) fn set_enabled() {
     HAS_SECCOMP.store(true, Ordering::Relaxed);
 }
 
-/// Whether some thread of the VMM has limited its system calls.
+/// Whether any thread of the VMM may be under a seccomp filter.
 pub(crate) fn has_seccomp() -> bool {
     HAS_SECCOMP.load(Ordering::Relaxed)
 }

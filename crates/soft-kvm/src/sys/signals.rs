@@ -1,7 +1,7 @@
-//! Signals that reach a thread in `KVM_RUN`: the kernel's call would end, so ours must as well.
+//! Makes signals interrupt `KVM_RUN`, as they do in the kernel.
 //!
-//! Handlers are installed through [`sigaction`], which puts [`note`] before them. Faults are left
-//! out: they are the processor's own, or the end of the program.
+//! The interposed [`sigaction`] wraps each handler so that [`on_signal`] runs first. Fault signals
+//! are not wrapped: they either belong to the emulator or are fatal.
 
 use std::cell::Cell;
 use std::ffi::{c_int, c_void};
@@ -26,13 +26,13 @@ const FAULTS: [c_int; 5] = [
     libc::SIGTRAP,
 ];
 const SIGNALS: usize = 65;
-/// The program's handlers, by the signals' numbers.
+/// The VMM's handlers, indexed by signal number.
 static HANDLERS: [AtomicUsize; SIGNALS] = [const { AtomicUsize::new(0) }; SIGNALS];
 
 thread_local! {
     /// How many signals this thread has handled.
     static COUNT: Cell<u32> = const { Cell::new(0) };
-    /// Where it may be about to sleep, and what ends its processor's runs.
+    /// The futex and the kicker of the vCPU that this thread runs, set during `KVM_RUN`.
     static FUTEX: Cell<Option<HaltFutex>> = const { Cell::new(None) };
     static KICKER: Cell<*const Kicker> = const { Cell::new(ptr::null()) };
 }
@@ -42,7 +42,7 @@ pub(crate) fn count() -> u32 {
     COUNT.get()
 }
 
-/// Has signals wake this thread where it sleeps, and end its processor's runs, during `act`.
+/// Calls `act`. Meanwhile, a signal on this thread kicks the vCPU and cancels its futex wait.
 pub(crate) fn with_signal_kick<T>(futex: HaltFutex, kicker: &Kicker, act: impl FnOnce() -> T) -> T {
     FUTEX.set(Some(futex));
     KICKER.set(kicker);
@@ -67,7 +67,7 @@ fn on_signal() {
     if let Some(futex) = FUTEX.get() {
         futex.cancel_wait();
     }
-    // SAFETY: `disturbing` sets it to null before its caller can drop the value.
+    // SAFETY: `with_signal_kick` clears the pointer before its borrow of the kicker ends.
     if let Some(kicker) = unsafe { KICKER.get().as_ref() } {
         kicker.kick();
     }
@@ -89,7 +89,7 @@ extern "C" fn detailed(signal: c_int, details: *mut libc::siginfo_t, context: *m
 
 /// # Safety
 ///
-/// As for the C library's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn sigaction(
     signal: c_int,
@@ -98,14 +98,14 @@ unsafe extern "C" fn sigaction(
 ) -> c_int {
     let slot = usize::try_from(signal).ok().and_then(|at| HANDLERS.get(at));
     let Some(slot) = slot.filter(|_| !FAULTS.contains(&signal)) else {
-        // SAFETY: the caller's promise.
+        // SAFETY: the caller upholds this function's contract.
         return unsafe { __sigaction(signal, new, old) };
     };
     let before = slot.load(Ordering::Relaxed);
     let mut ours = MaybeUninit::<libc::sigaction>::uninit();
     let mut installed: *const libc::sigaction = ptr::null();
     if !new.is_null() {
-        // SAFETY: the caller's promise.
+        // SAFETY: the caller upholds this function's contract.
         let mut action = unsafe { new.read() };
         if !matches!(action.sa_sigaction, libc::SIG_DFL | libc::SIG_IGN) {
             slot.store(action.sa_sigaction, Ordering::Relaxed);
@@ -119,7 +119,7 @@ unsafe extern "C" fn sigaction(
     // SAFETY: the caller's promise; `installed` is null or the action above.
     let result = unsafe { __sigaction(signal, installed, old) };
     if result == 0 && !old.is_null() {
-        // SAFETY: the call has written it.
+        // SAFETY: `old` is not null, and `__sigaction` has initialized it.
         let old = unsafe { &mut *old };
         let is_ours = [plain as *const () as usize, detailed as *const () as usize];
         if is_ours.contains(&old.sa_sigaction) {
@@ -129,16 +129,16 @@ unsafe extern "C" fn sigaction(
     result
 }
 
-/// Installs a handler as the older functions do, which do not call [`sigaction`] by that name.
+/// Implements `signal` and its variants, whose libc versions bypass the interposed [`sigaction`].
 ///
 /// # Safety
 ///
-/// As for `signal`.
+/// Same contract as `signal`.
 unsafe fn install(signal: c_int, handler: libc::sighandler_t, flags: c_int) -> libc::sighandler_t {
-    // SAFETY: plain data.
+    // SAFETY: all zeros is a valid value of this C structure.
     let [mut new, mut old]: [libc::sigaction; 2] = unsafe { std::mem::zeroed() };
     (new.sa_sigaction, new.sa_flags) = (handler, flags);
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller upholds this function's contract.
     match unsafe { sigaction(signal, &raw const new, &raw mut old) } {
         0 => old.sa_sigaction,
         _ => libc::SIG_ERR,
@@ -149,10 +149,10 @@ macro_rules! installers {
     ($flags:expr => $($name:ident),+) => {$(
         /// # Safety
         ///
-        /// As for the C library's.
+        /// Same contract as the libc function.
         #[unsafe(no_mangle)]
         unsafe extern "C" fn $name(number: c_int, new: libc::sighandler_t) -> libc::sighandler_t {
-            // SAFETY: the caller's promise.
+            // SAFETY: the caller upholds this function's contract.
             unsafe { install(number, new, $flags) }
         }
     )+};

@@ -5,7 +5,7 @@ use std::ffi::{c_int, c_long, c_uint, c_ulong};
 use super::{replace, to_int};
 use crate::requests::objects;
 
-/// Notes the `result` of a system call that duplicates `fd`.
+/// Records the `result` of a system call that duplicates `fd`.
 fn duplicated(fd: c_int, result: c_long) -> c_int {
     if result >= 0 {
         objects::duplicated(fd, to_int(result));
@@ -17,7 +17,7 @@ fn duplicated(fd: c_int, result: c_long) -> c_int {
 ///
 /// As for `fcntl`.
 unsafe fn control(fd: c_int, command: c_int, argument: c_ulong) -> c_int {
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller upholds this function's contract.
     let result = unsafe { libc::syscall(libc::SYS_fcntl, fd, command, argument) };
     match command {
         libc::F_DUPFD | libc::F_DUPFD_CLOEXEC => duplicated(fd, result),
@@ -29,9 +29,9 @@ unsafe fn control(fd: c_int, command: c_int, argument: c_ulong) -> c_int {
 ///
 /// As for `close`.
 unsafe fn close_one(fd: c_int) -> c_int {
-    // First, as another thread may get the number as soon as it is free.
+    // Remove the entry first: once closed, another thread may reuse the descriptor.
     objects::remove(fd.cast_unsigned()..=fd.cast_unsigned());
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller upholds this function's contract.
     to_int(unsafe { libc::syscall(libc::SYS_close, fd) })
 }
 
@@ -42,7 +42,7 @@ unsafe fn close_many(first: c_uint, last: c_uint, flags: c_uint) -> c_int {
     if flags & !libc::CLOSE_RANGE_UNSHARE == 0 {
         objects::remove(first..=last);
     }
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller upholds this function's contract.
     to_int(unsafe { libc::syscall(libc::SYS_close_range, first, last, flags) })
 }
 

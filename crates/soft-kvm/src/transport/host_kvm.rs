@@ -1,10 +1,10 @@
-//! Whether the host has a KVM that is worth using.
+//! Chooses between the host's KVM and this library.
 
 use std::ffi::c_int;
 use std::sync::LazyLock;
 
-/// Which KVM a program gets: `host`, `soft`, or by default the host's where its processor has
-/// virtualization and this user may open it.
+/// Selects the backend: `host` or `soft`. By default the host's KVM is used if the CPU has VMX or
+/// SVM and this user can open `/dev/kvm`.
 const BACKEND_VARIABLE: &str = "SOFT_KVM";
 
 pub(crate) fn has_kvm() -> bool {

@@ -56,7 +56,7 @@ fn replacing(
 
 /// # Safety
 ///
-/// As for the C library's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn mmap(
     start: *mut c_void,
@@ -67,7 +67,7 @@ unsafe extern "C" fn mmap(
     offset: libc::off_t,
 ) -> *mut c_void {
     let [wide_protection, wide_flags, fd] = [protection, flags, fd].map(c_long::from);
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller upholds this function's contract.
     let call = || unsafe {
         libc::syscall(
             libc::SYS_mmap,
@@ -96,7 +96,7 @@ unsafe extern "C" fn mmap(
 
 /// # Safety
 ///
-/// As for the C library's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn mmap64(
     start: *mut c_void,
@@ -106,7 +106,7 @@ unsafe extern "C" fn mmap64(
     fd: c_int,
     offset: libc::off_t,
 ) -> *mut c_void {
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller upholds this function's contract.
     unsafe { mmap(start, length, protection, flags, fd, offset) }
 }
 
@@ -124,7 +124,7 @@ unsafe extern "C" fn mremap(
     let is_fixed = flags & libc::MREMAP_FIXED != 0;
     let keeps_old = flags & libc::MREMAP_DONTUNMAP != 0;
     let to = if is_fixed || keeps_old { to as u64 } else { 0 };
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller upholds this function's contract.
     let call = || unsafe {
         libc::syscall(
             libc::SYS_mremap,
@@ -157,7 +157,7 @@ unsafe extern "C" fn mremap(
 ///
 /// As for `munmap`.
 unsafe fn unmap(start: *mut c_void, length: usize) -> Result<u64, c_int> {
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller upholds this function's contract.
     let call = || unsafe { libc::syscall(libc::SYS_munmap, start, length) };
     replacing(&pages(start as u64, length), libc::PROT_NONE, call)
 }
@@ -176,7 +176,7 @@ unsafe fn protect(
     } else {
         libc::SYS_pkey_mprotect
     };
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller upholds this function's contract.
     let call = || unsafe { libc::syscall(number, start, length, c_long::from(protection), key) };
     let range = pages(start as u64, length);
     if !is_watched(&range) {
@@ -200,13 +200,13 @@ unsafe fn protect(
 ///
 /// As for `madvise`.
 unsafe fn advise(start: *mut c_void, length: usize, advice: c_int) -> Result<u64, c_int> {
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller upholds this function's contract.
     let call =
         |advice: c_int| checked(unsafe { libc::syscall(libc::SYS_madvise, start, length, advice) });
     let range = pages(start as u64, length);
     match advice {
         libc::MADV_DONTNEED | libc::MADV_DONTNEED_LOCKED | libc::MADV_FREE if is_moved(&range) => {
-            // Files lack `MADV_FREE`, which may discard at once.
+            // Files do not support `MADV_FREE`; discarding immediately is a valid substitute.
             let result = call(if advice == libc::MADV_FREE {
                 libc::MADV_DONTNEED
             } else {
@@ -218,7 +218,7 @@ unsafe fn advise(start: *mut c_void, length: usize, advice: c_int) -> Result<u64
             }
             result
         }
-        // As for private memory.
+        // Fail as the call would on private memory.
         libc::MADV_REMOVE if is_moved(&range) => Err(libc::EINVAL),
         libc::MADV_WIPEONFORK | MADV_GUARD_INSTALL => {
             host_memory::make_private(&range)?;

@@ -11,7 +11,7 @@ use super::{is_our_kvm, replace, to_int};
 ///
 /// `path` is a C string, or null.
 unsafe fn redirected(path: *const c_char) -> *const c_char {
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller upholds this function's contract.
     match unsafe { is_our_kvm(path) } {
         true => c"/dev/null".as_ptr(),
         false => path,
@@ -22,7 +22,7 @@ unsafe fn redirected(path: *const c_char) -> *const c_char {
 ///
 /// As for `fstatat`.
 unsafe fn status_at(dirfd: c_int, path: *const c_char, to: *mut c_void, flags: c_int) -> c_int {
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller upholds this function's contract.
     let path = unsafe { redirected(path) };
     // SAFETY: as above; on x86-64 the C library's structure is the kernel's.
     to_int(unsafe { libc::syscall(libc::SYS_newfstatat, dirfd, path, to, flags) })
@@ -32,7 +32,7 @@ unsafe fn status_at(dirfd: c_int, path: *const c_char, to: *mut c_void, flags: c
 ///
 /// As for `faccessat`.
 unsafe fn access_at(dirfd: c_int, path: *const c_char, mode: c_int, flags: c_int) -> c_int {
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller upholds this function's contract.
     let path = unsafe { redirected(path) };
     if flags != 0 {
         // SAFETY: as above.
@@ -65,7 +65,7 @@ replace! {
 
 /// # Safety
 ///
-/// As for the C library's.
+/// Same contract as the libc function.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn statx(
     dirfd: c_int,
@@ -74,7 +74,7 @@ unsafe extern "C" fn statx(
     mask: c_uint,
     to: *mut c_void,
 ) -> c_int {
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller upholds this function's contract.
     let path = unsafe { redirected(path) };
     // SAFETY: as above.
     to_int(unsafe { libc::syscall(libc::SYS_statx, dirfd, path, flags, mask, to) })

@@ -1,4 +1,4 @@
-//! Writes that the VMM looks at when it has time: `KVM_CAP_COALESCED_MMIO`.
+//! `KVM_CAP_COALESCED_MMIO`: writes that are queued in a ring instead of causing an exit.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use crate::vm::run_page::{AddressSpace, CoalescedRing, DeviceAccess};
 use crate::{IoctlResult, require};
 
-/// A stretch of addresses whose writes are postponed.
+/// An address range whose writes are coalesced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Zone {
     kind: AddressSpace,
@@ -19,18 +19,18 @@ struct Zone {
 #[derive(Debug, Default)]
 struct ZoneTable {
     zones: Vec<Zone>,
-    /// That of the first processor.
+    /// The ring in the first vCPU's mapping.
     ring: Option<CoalescedRing>,
 }
 
-/// All of a machine's.
+/// The coalesced MMIO zones of a VM.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CoalescedZones(Arc<Mutex<ZoneTable>>);
 
 impl CoalescedZones {
-    /// `KVM_REGISTER_COALESCED_MMIO`, and its opposite.
+    /// `KVM_REGISTER_COALESCED_MMIO` or `KVM_UNREGISTER_COALESCED_MMIO`.
     pub(crate) fn change(&self, zone: &kvm_coalesced_mmio_zone, register: bool) -> IoctlResult {
-        // SAFETY: both forms of the union are the same word.
+        // SAFETY: both fields of the union are `u32`.
         let pio = unsafe { zone.__bindgen_anon_1.pio };
         require(pio <= 1)?;
         let zone = Zone {
@@ -51,12 +51,12 @@ impl CoalescedZones {
         Ok(0)
     }
 
-    /// Has writes go to this ring, unless they have one.
+    /// Sets the ring, unless one is already set.
     pub(crate) fn init_ring(&self, ring: CoalescedRing) {
         self.0.lock().ring.get_or_insert(ring);
     }
 
-    /// Postpones a write; `false` if it is told at once.
+    /// Queues a write; `false` if it must exit because no zone contains it or the ring is full.
     pub(crate) fn put(&self, access: &DeviceAccess) -> bool {
         let table = self.0.lock();
         let ring = table.ring.as_ref();

@@ -1,9 +1,9 @@
-//! What lies between a processor and its VMM: accesses to devices that wait for an answer, and
-//! interrupts that the VMM injects.
+//! The vCPU state outside the emulated CPU: pending exits, the VMM's responses, injected events and
+//! emulated MSRs.
 //!
-//! A write is told once its instruction is done. A read has the run end before its instruction; the
-//! next run executes that again, and finds the answers here. So nothing of an exit is on a stack,
-//! and a VMM may save, change or drop a processor in the middle of one.
+//! A device write is reported after its instruction retires. A read ends the run before its
+//! instruction; the next run re-executes the instruction and finds the data here. No exit state
+//! lives on a stack, so the VMM may save, modify or drop a vCPU during an exit.
 
 use std::collections::VecDeque;
 
@@ -17,7 +17,7 @@ use crate::vm::msr_exits::MsrExits;
 use crate::vm::msrs::EmulatedMsrs;
 use crate::vm::run_page::{AddressSpace, DeviceAccess};
 
-/// What the next run finds an answer to in `kvm_run`.
+/// An exit whose result the next `KVM_RUN` reads from `kvm_run`.
 #[derive(Debug)]
 pub(crate) enum AwaitedExit {
     Device(DeviceAccess),
@@ -33,41 +33,41 @@ pub(crate) struct InjectedException {
 
 #[derive(Debug, Default)]
 pub(crate) struct VcpuContext {
-    /// Instructions that the processor had executed at the last look, and where its run is to end.
+    /// The last known count of retired instructions. The run ends when it reaches `until`.
     pub(crate) now: u64,
     until: u64,
-    /// The run is to end after this instruction.
+    /// The run must end after the current instruction.
     pub(crate) exit_requested: bool,
-    /// What the VMM has yet to hear, in order.
+    /// Device accesses not yet reported to the VMM, oldest first.
     pub(crate) exits: VecDeque<DeviceAccess>,
     pub(crate) msrs: MsrExits,
-    /// The latest exit, if the VMM answers it.
+    /// The last reported exit, if it needs a response.
     pub(crate) awaited_exit: Option<AwaitedExit>,
     /// The first of `exits` is a write to protected host memory, which the next run repeats.
     pub(crate) has_faulted: bool,
-    /// The reason of an exit that has no details.
+    /// The `KVM_EXIT_*` reason of a pending exit without payload.
     pub(crate) plain_exit: Option<u32>,
-    /// The VMM's answers to the reads of the instruction at `answered_at`, and how many of them it
-    /// has taken.
+    /// The VMM's data for the reads of the instruction at `response_tick`. The first `taken` are
+    /// consumed.
     responses: Vec<[u8; 8]>,
     response_tick: u64,
     taken: usize,
-    /// The answer to all elements of a string instruction.
+    /// The VMM's data for all elements of an INS.
     string: Option<Vec<u8>>,
-    /// The latest read has no answer.
+    /// The last read has no data yet, so its instruction must restart.
     read_blocked: bool,
     /// A vector that the VMM injects.
     pub(crate) interrupt: Option<u8>,
     pub(crate) exception: Option<InjectedException>,
-    /// NMIs that wait until the guest does not block them, and one that does not wait.
+    /// The number of NMIs pending until the guest unblocks them. An injected NMI ignores blocking.
     pub(crate) nmis: u8,
     pub(crate) is_nmi_injected: bool,
-    /// A debugger does not want interrupts while it steps.
+    /// `KVM_GUESTDBG_BLOCKIRQ`: the debugger suppresses interrupts.
     pub(crate) blocks_interrupts: bool,
-    /// The VMM wants to hear when an interrupt could be injected, and whether that is so.
+    /// The VMM has requested an interrupt-window exit; `has_window` is set once the window opens.
     pub(crate) wants_window: bool,
     pub(crate) has_window: bool,
-    /// CR8 and the APIC's base where there is no APIC here.
+    /// CR8. With an irqchip, the local APIC holds the current value.
     pub(crate) priority: u8,
     pub(crate) apic_base: u64,
     pub(crate) apic_base_reserved: u64,
@@ -76,12 +76,12 @@ pub(crate) struct VcpuContext {
     pub(crate) zones: CoalescedZones,
     budget: RealTimeBudget,
     pub(crate) delay_loop: DelayLoopDetector,
-    /// A vector that has ended, of which the VMM's own I/O APIC is to hear.
+    /// The vector of a pending `KVM_EXIT_IOAPIC_EOI`.
     pub(crate) eoi_vector: Option<u8>,
 }
 
 impl VcpuContext {
-    /// Must come before each run, of `budget` instructions at most.
+    /// Prepares a run of at most `budget` instructions.
     pub(crate) fn begin(&mut self, now: u64, budget: u64) {
         (self.now, self.until) = (now, now.saturating_add(budget));
         (self.exit_requested, self.read_blocked, self.has_window) = (false, false, false);
@@ -107,43 +107,42 @@ impl VcpuContext {
         (self.string, self.msrs.answer) = (None, None);
     }
 
-    /// Whether there is something that the VMM has yet to hear.
+    /// Whether a device or MSR exit is waiting to be reported.
     pub(crate) fn has_exit(&self) -> bool {
         !self.exits.is_empty() || self.msrs.exit.is_some()
     }
 
-    /// The VMM's answer to the read that was the latest exit, for the instruction that waits at
-    /// `now`.
+    /// Stores the VMM's data for a read by the instruction at tick `now`.
     pub(crate) fn complete_read(&mut self, now: u64, data: [u8; 8]) {
         self.response_tick = now;
         self.responses.push(data);
     }
 
-    /// The same for all elements of a string instruction.
+    /// Stores the VMM's data for all elements of an INS.
     pub(crate) fn complete_string_read(&mut self, now: u64, data: Vec<u8>) {
         self.response_tick = now;
         self.string = Some(data);
     }
 
-    /// The same for an access to a model-specific register.
+    /// Stores the VMM's result for an RDMSR or WRMSR.
     pub(crate) fn complete_msr(&mut self, now: u64, answer: MsrAnswer) {
         self.response_tick = now;
         self.msrs.answer = Some(answer);
     }
 
-    /// Whether an instruction waits whose reads are answered.
+    /// Whether a response from the VMM is stored for the current instruction.
     pub(crate) fn has_response(&self) -> bool {
         !self.responses.is_empty() || self.string.is_some() || self.msrs.answer.is_some()
     }
 
-    /// Whether a device has answered an instruction that is still to be executed: it comes before
-    /// any interrupt.
+    /// Whether the current instruction has yet to consume a response. It must complete before any
+    /// interrupt is delivered.
     pub(crate) fn is_finishing(&self) -> bool {
         let is_left = self.taken < self.responses.len() || self.string.is_some();
         (is_left || self.msrs.answer.is_some()) && self.now == self.response_tick
     }
 
-    /// Drops the answers: the processor continues elsewhere.
+    /// Drops pending exits and responses, because execution continues at another address.
     pub(crate) fn cancel_exits(&mut self) {
         self.clear_responses();
         self.exits.clear();
@@ -159,7 +158,7 @@ impl VcpuContext {
         }
     }
 
-    /// Where the run ends.
+    /// The instruction count at which the run ends.
     pub(crate) fn deadline(&self) -> u64 {
         if self.exit_requested {
             self.now
@@ -168,13 +167,13 @@ impl VcpuContext {
         }
     }
 
-    /// The instructions to run after `ticks`, until a timer is `due`.
+    /// Estimates how many instructions can run from `ticks` until the timer deadline `due`.
     pub(crate) fn budget(&mut self, due: Option<u64>, ticks: u64) -> u64 {
         let until = |due| self.budget.until(due, clock::now(), ticks);
         due.map_or(RealTimeBudget::WITHOUT_TIMER, until)
     }
 
-    /// Has the run end when a timer is `due`, at the latest.
+    /// Shortens the run so that it ends by the timer deadline `due`.
     pub(crate) fn limit_run(&mut self, due: Option<u64>) {
         let budget = self.budget(due, self.now);
         self.until = self.until.min(self.now.saturating_add(budget));
@@ -186,7 +185,7 @@ impl VcpuContext {
             self.taken += 1;
             return;
         }
-        // Only if the VMM has changed the counter of a string instruction.
+        // Succeeds only if the VMM has changed the repeat count of a string instruction.
         if self.take_string(data) {
             return;
         }
@@ -194,7 +193,7 @@ impl VcpuContext {
         self.queue_exit(access(kind, false, address, data));
     }
 
-    /// Takes the answer to a string instruction, if there is one.
+    /// Consumes the data for an INS; `false` if there is none.
     fn take_string(&mut self, data: &mut [u8]) -> bool {
         let string = self.string.take();
         let bytes = string.iter().flatten();
@@ -234,7 +233,7 @@ impl VcpuContext {
         self.exits.push_back(access);
     }
 
-    /// Whether the latest read has to wait for its answer.
+    /// Returns and clears whether the last read must wait for the VMM.
     pub(crate) fn take_wait(&mut self) -> bool {
         std::mem::take(&mut self.read_blocked)
     }

@@ -1,4 +1,4 @@
-//! The processor that guests see: what there is, and what of it a VMM describes.
+//! The CPU model: the supported CPUID leaves, and the model that the VMM configures.
 
 use std::ffi::c_int;
 
@@ -8,12 +8,12 @@ use x86_dbt::{Cpuid, CpuidEntry, Features, Vendor};
 use crate::require;
 use crate::sys::clock::HZ;
 
-/// Leaves of a hypervisor: its name, and what it offers.
+/// The first hypervisor leaf, with the signature. The next leaf has the features.
 const HYPERVISOR: u32 = 0x4000_0000;
-/// kvmclock by both sets of MSRs, no delays after ports, asynchronous page faults, steal time,
-/// paravirtual EOI, and a clock that is the same on all vCPUs.
+/// kvmclock (old and new MSRs), no I/O delay, asynchronous page faults, steal time, paravirtual
+/// EOI, and the stable-clock bit.
 const KVM_FEATURES: u32 = 0b111_1011 | 1 << 24;
-/// As KVM has them.
+/// The same limit as in KVM.
 const ENTRIES_MAX: usize = 256;
 
 /// In leaf 1's EDX.
@@ -24,7 +24,7 @@ const XSAVE: u32 = 1 << 26;
 const TSC_ADJUST: u32 = 1 << 1;
 const BMI: u32 = 1 << 3 | 1 << 8;
 
-/// Processor `id` before a VMM has described it: with all that there is.
+/// The model of vCPU `id` before `KVM_SET_CPUID2`, with all supported features.
 pub(crate) fn default_model(id: u32) -> Cpuid {
     let [a, b, c] = [*b"KVMK", *b"VMKV", *b"M\0\0\0"].map(u32::from_le_bytes);
     let mut features = Features::DEFAULT;
@@ -36,8 +36,8 @@ pub(crate) fn default_model(id: u32) -> Cpuid {
     with_avx2(cpuid)
 }
 
-/// The processor that a VMM describes. As with KVM, CPUID answers with the VMM's values, even
-/// where they offer a feature that is not [`supported`].
+/// The model for `KVM_SET_CPUID2`. As in KVM, CPUID returns the VMM's values even if they advertise
+/// a feature that is not [`supported`].
 pub(crate) fn from_entries(entries: &[kvm_cpuid_entry2]) -> Result<Cpuid, c_int> {
     if entries.len() > ENTRIES_MAX {
         return Err(libc::E2BIG);
@@ -52,7 +52,7 @@ pub(crate) fn from_entries(entries: &[kvm_cpuid_entry2]) -> Result<Cpuid, c_int>
         found.copied().unwrap_or_default()
     };
     if leaf(HYPERVISOR + 1).eax.to_le_bytes() == *b"Hv#1" {
-        // VMMs report only the error's number, and QEMU would abort at the first of its MSRs.
+        // Print the cause, as VMMs show only errno. QEMU would abort at the first Hyper-V MSR.
         eprintln!("soft-kvm: Hyper-V's interface is not supported: remove the CPU's hv-* options");
         return Err(libc::EINVAL);
     }
@@ -96,12 +96,12 @@ pub(crate) fn reserved_in_apic_base(cpuid: &Cpuid) -> u64 {
     u64::MAX << cpuid.processor().maxphyaddr | 0x2ff | u64::from(lacks_x2apic) << 10
 }
 
-/// The same processor with AVX2, and all that x86-64-v3 has beside it, if the host has that.
+/// Adds AVX2 and the rest of x86-64-v3, if the host supports them.
 fn with_avx2(cpuid: Cpuid) -> Cpuid {
     cpuid.clone().with_x86_64_v3().unwrap_or(cpuid)
 }
 
-/// All that can be described: `KVM_GET_SUPPORTED_CPUID`.
+/// The entries for `KVM_GET_SUPPORTED_CPUID`.
 pub(crate) fn supported() -> Vec<kvm_cpuid_entry2> {
     let processor = default_model(0);
     let indexes = |leaf: u32| match leaf {

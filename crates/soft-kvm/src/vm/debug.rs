@@ -7,21 +7,21 @@ use crate::vm::context::InjectedException;
 use crate::vm::vcpu::Vcpu;
 use crate::{IoctlResult, require};
 
-/// What the VMM's debugger wants to hear of.
+/// The settings from `KVM_SET_GUEST_DEBUG`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct GuestDebug {
-    /// Each instruction.
+    /// Exit after each instruction.
     pub(crate) steps: bool,
-    /// INT3.
+    /// Exit on INT3.
     has_software_breakpoints: bool,
     /// DR0 to DR3 and DR7, as the VMM has set them.
     registers: [u64; 4],
     control: u64,
-    /// The guest's own DR7, while general detection is the debugger's.
+    /// The guest's DR7, saved while the debugger overrides DR7.GD.
     own_control: Option<u64>,
 }
 
-/// Why the guest was left for the debugger: an exception, and what DR6 would have.
+/// The payload of `KVM_EXIT_DEBUG`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DebugExit {
     pub(crate) exception: u32,
@@ -39,16 +39,16 @@ pub(crate) const DEBUG_FLAGS: u32 = KVM_GUESTDBG_ENABLE
     | KVM_GUESTDBG_INJECT_DB
     | KVM_GUESTDBG_INJECT_BP
     | KVM_GUESTDBG_BLOCKIRQ;
-/// In `State::segments`.
+/// The index of CS in `State::segments`.
 const CS: usize = 1;
 const DR6_FIXED: u64 = 0xffff_0ff0;
 const DR6_STEP: u64 = 1 << 14;
 const DR6_DETECTED: u64 = 1 << 13;
 const DR7_DETECT: u64 = 1 << 13;
-/// Where `State::debug` has DR7.
+/// The index of DR7 in `State::debug`.
 const DR7: usize = 7;
 
-/// What a debug register watches, by its two bits in DR7.
+/// The condition of a hardware breakpoint: its R/W field in DR7.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Watched {
     Instruction,
@@ -69,7 +69,7 @@ impl GuestDebug {
                 0 => Watched::Instruction,
                 1 => Watched::Write,
                 3 => Watched::Access,
-                // Ports, which no processor watches for KVM.
+                // I/O breakpoints never trigger.
                 _ => return None,
             };
             Some((n, address & !(length - 1), length, watched))
@@ -85,8 +85,8 @@ impl GuestDebug {
         }
     }
 
-    /// Whether the next instruction has a breakpoint. As on hardware it is told each time that the
-    /// guest is entered there.
+    /// The exit for a hardware breakpoint on the next instruction. As on hardware, it triggers on
+    /// every entry at that address.
     pub(crate) fn at_breakpoint(&self, cpu: &Cpu) -> Option<DebugExit> {
         if self.control == 0 {
             return None;
@@ -99,7 +99,7 @@ impl GuestDebug {
         Some(self.exit(cpu, Vector::Debug, 1 << number))
     }
 
-    /// Why the latest run has ended, if it was for the debugger.
+    /// The debug exit that ended the last run, if any.
     pub(crate) fn take_exit(&self, cpu: &mut Cpu) -> Option<DebugExit> {
         let reason = cpu.take_stop()?;
         let (vector, dr6) = match reason {
@@ -121,7 +121,7 @@ impl GuestDebug {
         Some(self.exit(cpu, vector, dr6))
     }
 
-    /// Makes `cpu` stop where the debugger wants.
+    /// Installs the debugger's breakpoints, watchpoints and exception stops in `cpu`.
     pub(crate) fn arm(&self, cpu: &mut Cpu) {
         let breakpoints = u32::from(self.has_software_breakpoints) << Vector::Breakpoint as u32;
         let detection = u32::from(self.control & DR7_DETECT != 0) << Vector::Debug as u32;
@@ -144,7 +144,7 @@ impl GuestDebug {
         cpu.set_watches(&data.collect::<Vec<_>>());
     }
 
-    /// After a single step.
+    /// The exit for a completed single step.
     pub(crate) fn stepped(&self, cpu: &Cpu) -> DebugExit {
         self.exit(cpu, Vector::Debug, DR6_STEP)
     }
@@ -155,7 +155,7 @@ pub(crate) fn next_address(state: &State) -> u64 {
     state.segments[CS].base.wrapping_add(state.registers.rip)
 }
 
-/// Does what the VMM asks for, in place of what it has asked for before.
+/// `KVM_SET_GUEST_DEBUG`, which replaces all earlier settings.
 pub(crate) fn set(vcpu: &mut Vcpu, wanted: &kvm_guest_debug) -> IoctlResult {
     let has = |flag: u32| wanted.control & KVM_GUESTDBG_ENABLE != 0 && wanted.control & flag != 0;
     require(wanted.control & !DEBUG_FLAGS == 0)?;

@@ -1,36 +1,36 @@
-//! Recognises a guest that waits for time to pass in a loop of RDTSC and PAUSE, so that its thread
-//! can sleep meanwhile. Linux does so in `udelay`, and for 100 ms to calibrate its APIC's timer.
+//! Detects busy-wait loops of RDTSC and PAUSE, so that the vCPU thread can sleep instead. Linux
+//! spins this way in `udelay`, and for 100 ms to calibrate the APIC timer.
 
-/// Instructions in one round of such a loop, at most.
+/// The maximum number of instructions in one iteration of a delay loop.
 const ITERATION_MAX: u64 = 200;
 /// Nanoseconds for which a loop must run before the thread sleeps: short delays stay exact.
 const SPIN_BEFORE_SLEEP_NS: u64 = 300_000;
-/// Nanoseconds of each sleep, by which a delay may end too late.
+/// The length of each sleep in nanoseconds; a delay can overshoot by this much.
 pub(crate) const STEP: u64 = 100_000;
-/// Runs after a read of the clock that end at a PAUSE. A loop may read devices between its rounds,
-/// and would then spin for a whole run.
+/// The number of runs after a TSC read in which PAUSE exits. One is not enough: a loop may access
+/// devices between iterations, and would then spin for a whole run.
 const WATCHED_RUNS: u32 = 16;
 
-/// Watches the runs of one processor.
+/// Detects delay loops on one vCPU.
 #[derive(Debug, Default)]
 pub(crate) struct DelayLoopDetector {
-    /// The time that the guest has read last in the present run.
+    /// The guest's last TSC read in the current run.
     read: Option<u64>,
-    /// How many more runs end at a PAUSE, unless one of them reads the clock.
+    /// The remaining runs in which PAUSE exits; a TSC read resets the count.
     watched: u32,
     /// Instructions executed at the end of the previous run.
     ticks: u64,
-    /// The time that the loop's first round has read.
+    /// The TSC read in the loop's first iteration.
     loop_start: Option<u64>,
 }
 
 impl DelayLoopDetector {
-    /// Notes that the guest reads the clock.
+    /// Records a TSC read by the guest.
     pub(crate) fn read(&mut self, time: u64) {
         self.read = Some(time);
     }
 
-    /// Whether the next run should end at a PAUSE, as it may be a round of such a loop.
+    /// Whether the guest may be in a delay loop, so that the next run should exit on PAUSE.
     pub(crate) fn is_possible(&self) -> bool {
         self.watched > 0
     }
@@ -55,7 +55,7 @@ impl DelayLoopDetector {
 mod tests {
     use super::*;
 
-    /// The first of 1,000 rounds of a microsecond each after which the thread sleeps.
+    /// Simulates 1,000 iterations of 1 µs, and returns the first after which the thread sleeps.
     fn first_sleep(round: impl Fn(u64) -> (u64, bool, bool)) -> Option<u64> {
         let (mut delay, mut ticks) = (DelayLoopDetector::default(), 0);
         (0..1000).find(|&number| {

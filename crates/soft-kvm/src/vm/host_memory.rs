@@ -25,7 +25,7 @@ use crate::sys::seccomp::has_seccomp;
 use crate::vm::Vm;
 use crate::vm::native;
 
-/// Smaller slots are firmware and devices' memory.
+/// The minimum size of a slot that moves to a memfd. Smaller slots hold firmware or device memory.
 const MOVED_MIN: u64 = 512 << 10;
 
 /// Memory that is not simply the VMM's own readable and writable mapping.
@@ -36,7 +36,7 @@ pub(crate) enum Backing {
     Inaccessible,
 }
 
-/// By host address.
+/// The backing of each range, keyed by host address.
 pub(crate) type Layout = RangeMap<u64, Backing>;
 
 #[derive(Debug)]
@@ -88,12 +88,12 @@ pub(crate) fn intersection(a: &Range<u64>, b: &Range<u64>) -> Range<u64> {
     a.start.max(b.start)..a.end.min(b.end)
 }
 
-/// Notes that the VMM has created a private anonymous mapping.
+/// Records that the VMM has created a private anonymous mapping.
 pub(crate) fn track_anonymous(range: &Range<u64>) {
     check(|filter| filter.add_movable(range.clone()));
 }
 
-/// Notes that the mapping in `range` is about to go.
+/// Records that the mapping in `range` is about to be removed.
 pub(crate) fn untrack_anonymous(range: &Range<u64>) {
     check(|filter| filter.take_movable(range, drop));
 }
@@ -107,7 +107,7 @@ pub(crate) fn is_moved(range: &Range<u64>) -> bool {
     check(|filter| filter.is_moved(range))
 }
 
-/// Changes mappings in `ranges` while no vCPU that has them is in a run.
+/// Changes mappings in `ranges` while the vCPUs of all affected VMs are stopped.
 pub(crate) fn change<T>(ranges: &[&Range<u64>], act: impl FnOnce(&mut HostMemory) -> T) -> T {
     let _internal = InternalCallGuard::enter();
     lock().change(ranges, act)
@@ -139,7 +139,7 @@ pub(crate) fn set_slot(vm: &Arc<Vm>, region: &kvm_userspace_memory_region) -> Io
     }
     let answer = vm.change(|state, _| {
         if let Some(range) = state.slots.set(region)? {
-            // Memory that was in a slot before stays: a device may be writing to it.
+            // Do not move memory that was in a slot before: a device may be writing to it.
             let mut fresh = Vec::with_capacity(filter::CAPACITY);
             filter::lock().take_movable(&range, |part| fresh.push(part));
             if region.flags == 0
@@ -184,7 +184,7 @@ impl HostMemory {
         first.change(|state, vcpus| {
             let result = self.while_stopped(others, act);
             if state.slots.set_layout(&self.layout) {
-                // At once, as a seccomp filter may follow.
+                // Terminate the stubs now, before the VMM can install a seccomp filter.
                 vcpus.iter_mut().for_each(|vcpu| vcpu.native.reset());
             }
             vcpus
@@ -223,7 +223,7 @@ impl HostMemory {
         parts.collect()
     }
 
-    /// Moves the parts of `range` that can move.
+    /// Moves the eligible parts of `range` to `file`.
     fn move_to(&mut self, file: &MemoryFile, range: &Range<u64>) {
         for mapping in maps::read(range, true).unwrap_or_default() {
             if mapping.can_move() && file.move_in(&mapping).is_ok() {
@@ -250,7 +250,7 @@ impl HostMemory {
         }
     }
 
-    /// Notes the protection of `range`. Moved memory is always readable and writable.
+    /// Records the protection of `range`. Moved memory is always readable and writable.
     pub(crate) fn set_protection(&mut self, range: &Range<u64>, protection: c_int) {
         if range.is_empty() {
             return;
@@ -268,7 +268,7 @@ impl HostMemory {
         );
     }
 
-    /// Notes that `range` was unmapped, or mapped anew with `protection`.
+    /// Records that `range` was unmapped, or remapped with `protection`.
     pub(crate) fn replaced(&mut self, range: &Range<u64>, protection: c_int) {
         for (part, file) in self.moved(range) {
             // Nothing maps the pages any more: a failure only delays their release.
@@ -338,11 +338,11 @@ impl ForkGuard {
         }
     }
 
-    /// For the child, which has neither VMs nor moved memory.
+    /// Resets the state in the child, which inherits neither VMs nor moved memory.
     pub(crate) fn forget_parent(mut self) {
         if let Some(memory) = &mut self.memory {
             std::mem::forget(std::mem::replace(&mut **memory, HostMemory::EMPTY));
-            // SAFETY: the child has one thread, which is here.
+            // SAFETY: this is the child's only thread.
             unsafe { filter::reset() };
         }
     }

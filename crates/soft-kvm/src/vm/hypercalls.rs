@@ -15,12 +15,12 @@ const NOT_PERMITTED: i64 = -1;
 const NOT_SUPPORTED: i64 = -95;
 
 impl VcpuPlatform<'_> {
-    /// Does a hypercall: its number, and its arguments.
+    /// Handles a hypercall. `call` holds its number and four arguments.
     pub(crate) fn handle_hypercall(&mut self, call: [u64; 5], cpl: u8, is_long: bool) -> i64 {
         let [number, first, second, third, fourth] = call;
         match number {
             _ if cpl != 0 => NOT_PERMITTED,
-            // The guest is left for each hypercall: that is all they are for.
+            // These only need to cause an exit, which every hypercall does.
             VAPIC_POLL_IRQ | SCHED_YIELD => 0,
             KICK_CPU => {
                 if let Some(mut irqchip) = self.irqchip() {
@@ -31,7 +31,7 @@ impl VcpuPlatform<'_> {
             CLOCK_PAIRING if second != 0 => NOT_SUPPORTED,
             CLOCK_PAIRING => {
                 self.context.emulated.paravirt.pairing = Some(first);
-                // The guest reads it at once.
+                // End the run, so that the result is written before the guest reads it.
                 self.context.exit_requested = true;
                 0
             }
@@ -44,8 +44,8 @@ impl VcpuPlatform<'_> {
         }
     }
 
-    /// Sends an interrupt to the processors from APIC id `first` on that have a bit in `wanted`;
-    /// how many take it.
+    /// Sends an IPI to each vCPU in the bitmap `wanted`, whose bit 0 is APIC ID `first`. Returns
+    /// the number of vCPUs that accepted it.
     fn send_ipi_mask(&mut self, wanted: u128, first: u64, command: u32) -> i64 {
         let Some(mut irqchip) = self.irqchip() else {
             return NOT_SUPPORTED;
@@ -97,7 +97,7 @@ mod tests {
             irqchip: Some(&irqchip),
             id: 0,
         };
-        // Processors 1 and 2, and one that is not there.
+        // vCPUs 1 and 2, and the nonexistent vCPU 3.
         let call = [SEND_IPI, 0b111, 0, 1, 0x41];
         assert_eq!(platform.handle_hypercall(call, 3, true), NOT_PERMITTED);
         assert_eq!(platform.handle_hypercall(call, 0, true), 2);

@@ -1,5 +1,4 @@
-//! Model-specific registers that the VMM answers for: `KVM_CAP_X86_USER_SPACE_MSR` and
-//! `KVM_X86_SET_MSR_FILTER`.
+//! MSR accesses that exit to the VMM: `KVM_CAP_X86_USER_SPACE_MSR` and `KVM_X86_SET_MSR_FILTER`.
 
 use std::ffi::c_int;
 use std::slice;
@@ -11,20 +10,20 @@ use x86_dbt::MsrAnswer;
 use crate::IoctlResult;
 use crate::vm::msrs::is_known;
 
-/// What all processors of a machine follow.
+/// The VM-wide MSR filter and exit settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct MsrRules {
-    /// The reasons to ask the VMM, of `KVM_MSR_EXIT_REASON_*`. Without them the guest gets #GP.
+    /// The enabled `KVM_MSR_EXIT_REASON_*` bits. For any other reason the guest gets #GP.
     reasons: u32,
-    /// The guest does not reach registers outside the ranges.
+    /// MSRs outside `ranges` are denied.
     denies: bool,
     ranges: Vec<Range>,
 }
 
-/// Some registers, with a bit for each that the guest reaches.
+/// A range of MSRs, with a bitmap of those that the guest may access.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Range {
-    /// Whether it is for reads, for writes or both: `KVM_MSR_FILTER_*`.
+    /// `KVM_MSR_FILTER_READ`, `KVM_MSR_FILTER_WRITE` or both.
     flags: u32,
     first: u32,
     count: u32,
@@ -32,7 +31,7 @@ struct Range {
 }
 
 impl Range {
-    /// `None` for one that has no registers.
+    /// Copies a range from the VMM; `None` if it is empty.
     fn new(range: &kvm_msr_filter_range) -> Result<Option<Self>, c_int> {
         const REGISTERS_MAX: u32 = KVM_MSR_FILTER_MAX_BITMAP_SIZE * 8;
         if range.nmsrs == 0 {
@@ -47,7 +46,7 @@ impl Range {
             return Err(libc::EFAULT);
         }
         let bytes = range.nmsrs.div_ceil(8) as usize;
-        // SAFETY: the VMM gives a bit for each register.
+        // SAFETY: the API requires a bitmap with one bit per MSR.
         let allowed = unsafe { slice::from_raw_parts(range.bitmap, bytes) };
         Ok(Some(Self {
             flags: range.flags,
@@ -90,7 +89,7 @@ impl MsrRules {
     }
 
     fn allows(&self, index: u32, is_write: bool) -> bool {
-        // Those of the local APIC in x2APIC mode, which KVM exempts.
+        // KVM never filters the x2APIC MSRs.
         const X2APIC: std::ops::Range<u32> = 0x800..0x900;
         let access = match is_write {
             false => KVM_MSR_FILTER_READ,
@@ -102,7 +101,7 @@ impl MsrRules {
     }
 }
 
-/// RDMSR or WRMSR of a register that the VMM is asked about.
+/// An RDMSR or WRMSR that the VMM must emulate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MsrExit {
     /// `KVM_MSR_EXIT_REASON_*`.
@@ -111,18 +110,19 @@ pub(crate) struct MsrExit {
     pub(crate) written: Option<u64>,
 }
 
-/// One processor's accesses.
+/// The MSR exit state of one vCPU.
 #[derive(Debug, Default)]
 pub(crate) struct MsrExits {
     pub(crate) rules: Arc<MsrRules>,
-    /// What the VMM has yet to hear.
+    /// An exit that has not been reported to the VMM yet.
     pub(crate) exit: Option<MsrExit>,
-    /// What it has answered.
+    /// The VMM's result for the last exit.
     pub(crate) answer: Option<MsrAnswer>,
 }
 
 impl MsrExits {
-    /// Whether the VMM answers for an access, which the processor `refuses` or has not tried.
+    /// Applies the rules to an access; `None` lets it proceed. `refuses` is false before the access
+    /// is emulated, and true after emulation has rejected it.
     pub(crate) fn access(
         &mut self,
         index: u32,

@@ -1,5 +1,5 @@
-//! The MSRs that KVM emulates beside those of the processor and its local APIC. Any other MSR
-//! raises #GP in the guest, and ends the list of `KVM_GET_MSRS` and `KVM_SET_MSRS`.
+//! The MSRs that KVM emulates in addition to those of `x86-dbt` and the local APIC. Any other MSR
+//! raises #GP in the guest, and stops `KVM_GET_MSRS` and `KVM_SET_MSRS`.
 
 use std::collections::BTreeMap;
 
@@ -62,11 +62,11 @@ enum Rule {
     Stored(u64),
     /// Only the VMM changes the value.
     SetByVmm,
-    /// Belongs to a feature that is not offered: the VMM may read and write 0, the guest nothing.
+    /// Belongs to an unsupported feature: the VMM may read and write 0, but guest accesses fail.
     Absent,
 }
 
-/// Systems access many of these by the processor's model, without a feature bit.
+/// The rule for an MSR. Guests access many of these based on the CPU model, without a feature bit.
 fn rule(index: u32) -> Option<Rule> {
     Some(match index {
         // P5_MC_ADDR, P5_MC_TYPE, PLATFORM_ID, EBL_CR_POWERON; last branches; RAPL.
@@ -94,7 +94,7 @@ fn rule(index: u32) -> Option<Rule> {
         // MISC_FEATURES_ENABLES, MMIO_CONF_BASE.
         0x140 | 0xc001_0058 => Rule::Stored(0),
         HWCR => Rule::Stored(MC_STATUS_WRITABLE | 1 << 24),
-        // These permit shortcuts, which the host need not take.
+        // These enable optimizations that the host is free not to use.
         ASYNC_PF_EN => Rule::Stored(!0x30),
         PV_EOI_EN => Rule::Stored(!2),
         // SPEC_CTRL, PRED_CMD, FLUSH_CMD, TSX_CTRL, MCi_CTL2, PERF_CAPABILITIES, XSS.

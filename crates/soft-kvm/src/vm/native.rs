@@ -1,4 +1,4 @@
-//! Programs of the guest that run natively on the host's processor.
+//! Native execution of the guest's user-mode code.
 
 use std::ops::Range;
 use std::sync::LazyLock;
@@ -13,18 +13,18 @@ use crate::sys::clock::now;
 use crate::sys::seccomp::has_seccomp;
 use crate::vm::platform::VcpuPlatform;
 
-/// After how many milliseconds of work a program runs natively; `off` for never.
+/// Sets the milliseconds of computation after which a program runs natively, or `off`.
 const THRESHOLD_VARIABLE: &str = "SOFT_KVM_NATIVE";
 const DEFAULT_THRESHOLD_MS: u64 = 2;
-/// Instructions in a millisecond.
+/// The assumed speed of translated code.
 const INSTRUCTIONS_PER_MS: u64 = 1_000_000;
-/// Instructions that a guest executes before its programs are looked at, unless all are to run
-/// natively: its firmware's and its kernel's.
+/// Programs are not profiled during the first instructions, which belong to the firmware and
+/// kernel. Does not apply with a threshold of 0.
 const BOOT_INSTRUCTIONS: u64 = 100 * INSTRUCTIONS_PER_MS;
-/// How long native code runs before other threads of the VMM can reach the machine.
+/// The longest native run, which bounds the wait of other VMM threads for the vCPU.
 const TIME_SLICE: Duration = Duration::from_millis(1);
 
-/// After how many instructions programs run natively; `None` if none may.
+/// The instruction count after which a program runs natively; `None` if that is disabled.
 fn threshold() -> Option<u64> {
     static THRESHOLD: LazyLock<Option<u64>> = LazyLock::new(|| {
         let choice = std::env::var(THRESHOLD_VARIABLE);
@@ -33,7 +33,7 @@ fn threshold() -> Option<u64> {
             Ok(number) => number.parse().unwrap_or(DEFAULT_THRESHOLD_MS),
             Err(_) => DEFAULT_THRESHOLD_MS,
         };
-        // It would hold for the guest's memory as well.
+        // A file size limit would also apply to the memfd with guest memory.
         let mut limit = libc::rlimit {
             rlim_cur: 0,
             rlim_max: 0,
@@ -51,20 +51,20 @@ pub(crate) fn needs_files() -> bool {
     threshold().is_some() && !has_seccomp()
 }
 
-/// What runs natively of one processor's programs.
+/// The native execution state of one vCPU.
 #[derive(Debug, Default)]
 pub(crate) struct NativeExecution {
     running: Option<Running>,
-    /// The processor allocates huge pages before it writes.
+    /// The hook that allocates huge pages on first write has been set up.
     has_huge_pages: bool,
-    /// The host or the guest's memory does not allow it.
+    /// The host or the guest's memory does not support native execution.
     is_disabled: bool,
 }
 
 #[derive(Debug)]
 struct Running {
     programs: NativePrograms,
-    /// Processes of programs end with the thread that started them.
+    /// The thread that spawned the stub processes; they die when it exits.
     thread: ThreadId,
 }
 
@@ -78,13 +78,13 @@ impl Running {
 }
 
 impl NativeExecution {
-    /// Ends native programs: the guest has other memory, or another processor, from now on.
+    /// Terminates the stub processes. Required when the guest's memory map changes.
     pub(crate) fn reset(&mut self) {
         *self = Self::default();
     }
 
-    /// Like [`Cpu::run`], with programs running natively where that pays. `memory` returns the part
-    /// of the guest's memory that is in files.
+    /// Like [`Cpu::run`], but runs programs natively where profitable. `memory` returns the
+    /// file-backed part of guest memory.
     pub(crate) fn run(
         &mut self,
         cpu: &mut Cpu,
@@ -104,7 +104,7 @@ impl NativeExecution {
             return cpu.run(platform, length);
         }
         if has_seccomp() {
-            // To end the processes takes system calls, too.
+            // Leak the stubs: terminating them needs system calls that the filter may forbid.
             std::mem::forget(self.running.take());
             self.is_disabled = true;
             cpu.set_user_stops(UserStops::Never);
@@ -128,10 +128,10 @@ impl NativeExecution {
     }
 }
 
-/// Has `cpu` allocate a huge page before it writes to new memory: each small page of a file costs a
-/// fault, and a copy later.
+/// Makes `cpu` allocate a huge page before its first write to a page. Otherwise each small page of
+/// the memfd costs a fault now and a copy later.
 fn use_huge_pages(cpu: &mut Cpu, memory: &GuestMemoryMmap) {
-    /// Firmware has the VMM copy a kernel there, which the processor does not see.
+    /// The VMM copies the kernel here at the firmware's request, bypassing the first-write hook.
     const LOADED: Range<u64> = 0..16 << 20;
     const CR0_PE: u64 = 1;
     let mut pages = HugePages::new(memory, Instant::now());

@@ -75,7 +75,7 @@ impl Paravirt {
         true
     }
 
-    /// Must follow each change of the VM's clock or of the vCPU's time-stamp counter.
+    /// Schedules a kvmclock update. Call after changing the VM's clock or the vCPU's TSC.
     pub(crate) fn clock_changed(&mut self) {
         self.is_system_time_due = true;
     }
@@ -98,7 +98,7 @@ impl Paravirt {
         self.steal_time & ENABLED != 0 && ticks >= self.steal_due
     }
 
-    /// Writes the structures that are due. Both offsets are relative to the machine's time.
+    /// Writes the structures that are due. Both offsets are relative to VM time.
     pub(crate) fn update(
         &mut self,
         memory: &mut Slots,
@@ -165,9 +165,9 @@ impl Paravirt {
     }
 }
 
-/// `pvclock_vcpu_time_info` behind its version.
+/// The fields of `pvclock_vcpu_time_info` after the version and its padding.
 fn time_info(tsc: u64, clock: u64, flags: u8) -> Vec<u8> {
-    // A tick is twice half a nanosecond.
+    // One nanosecond per tick: shift left by 1, then multiply by 0.5 in 32-bit fixed point.
     let (half, shift) = (1_u32 << 31, 1);
     [
         &tsc.to_le_bytes()[..],

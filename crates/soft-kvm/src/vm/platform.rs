@@ -1,4 +1,4 @@
-//! All that one processor reaches during a run: chips that are here, and the VMM's devices.
+//! The platform traits of `x86-dbt` for one vCPU: accesses go to the irqchip or exit to the VMM.
 
 use apic::LocalApic;
 use kvm_bindings::KVM_EXIT_SET_TPR;
@@ -22,7 +22,7 @@ impl<'a> VcpuPlatform<'a> {
         self.irqchip.map(Mutex::lock)
     }
 
-    /// Whether a chip here has the port.
+    /// Whether the irqchip or the PIT handles `port`.
     fn has_port(&self, port: u16) -> bool {
         self.irqchip().is_some_and(|irqchip| irqchip.has_port(port))
     }
@@ -43,7 +43,7 @@ impl<'a> VcpuPlatform<'a> {
                 .is_none_or(|irqchip| irqchip.accepts_external(self.id))
     }
 
-    /// An access of the guest to an MSR that is not the processor's own.
+    /// Emulates a guest access to an MSR that `x86-dbt` does not implement.
     fn emulate_msr(&mut self, index: u32, written: Option<u64>) -> Option<MsrAnswer> {
         let emulated = &mut self.context.emulated;
         if written.is_some() && matches!(index, TSC | TSC_ADJUST) {
@@ -57,14 +57,14 @@ impl<'a> VcpuPlatform<'a> {
             Some(value) => emulated.write(index, value, false).then_some(0),
             None => emulated.read(index, false),
         };
-        // The guest reads the structure at once.
+        // End the run, so that paravirtual structures are updated before the guest reads them.
         self.context.exit_requested |= emulated.paravirt.is_due(self.context.now);
         result
             .map(MsrAnswer::Done)
             .or_else(|| self.context.msrs.access(index, written, true))
     }
 
-    /// Leaves the guest if an interrupt has ended of which the VMM's own I/O APIC is to hear.
+    /// Ends the run if an EOI must be forwarded to the VMM's I/O APIC.
     fn queue_eoi_exit(&mut self, eoi_vector: Option<u8>) {
         self.context.eoi_vector = self.context.eoi_vector.or(eoi_vector);
         self.context.exit_requested |= eoi_vector.is_some();
@@ -227,7 +227,7 @@ impl InterruptSource for VcpuPlatform<'_> {
             if !irqchip.write_lapic_msr(self.id, index, value) {
                 return false;
             }
-            // Its timer may be due before the run was to end.
+            // The write may have set the APIC timer to expire before the end of the run.
             self.context.limit_run(irqchip.deadline(self.id));
             self.queue_eoi_exit(irqchip.take_eoi_vector());
         } else if !matches!(index, APIC_BASE | TSC_DEADLINE) {

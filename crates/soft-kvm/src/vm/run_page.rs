@@ -1,5 +1,4 @@
-//! A processor's `kvm_run`, which the VMM has mapped as well: what it asks for, and why its guest
-//! was left.
+//! A vCPU's `kvm_run` mapping, which is shared with the VMM.
 
 use std::ffi::c_int;
 use std::ptr;
@@ -12,36 +11,36 @@ use crate::vm::debug::DebugExit;
 use crate::vm::msr_exits::MsrExit;
 
 const PAGE: usize = 4096;
-/// `kvm_run`, the data of ports, and the ring of postponed writes.
+/// One page each for `kvm_run`, PIO data and the coalesced MMIO ring.
 pub(crate) const RUN_BYTES: usize = 3 * PAGE;
-/// Entries that the ring has room for.
+/// The number of entries in the coalesced MMIO ring.
 const RING_ENTRIES: u32 = ((PAGE - size_of::<kvm_coalesced_mmio_ring>()) / ENTRY) as u32;
 const ENTRY: usize = size_of::<kvm_coalesced_mmio>();
 
-/// How a guest reaches a device.
+/// PIO or MMIO.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AddressSpace {
     Port,
     Memory,
 }
 
-/// An access to a device of the VMM's.
+/// An access to a device that the VMM emulates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DeviceAccess {
     pub(crate) kind: AddressSpace,
     pub(crate) is_write: bool,
     pub(crate) address: u64,
-    /// Bytes of an element.
+    /// The size of one element in bytes.
     pub(crate) length: u8,
     pub(crate) data: [u8; 8],
-    /// The elements, in place of `data`, where a string instruction has several for a port.
+    /// The buffer of a string instruction with several elements; replaces `data`.
     pub(crate) string: Option<Box<[u8]>>,
 }
 
-/// What each exit tells beside its reason.
+/// The vCPU state that every exit reports.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ExitState {
-    /// Interrupts are not masked.
+    /// RFLAGS.IF.
     pub(crate) takes_interrupts: bool,
     /// An interrupt can be injected.
     pub(crate) is_ready: bool,
@@ -49,12 +48,12 @@ pub(crate) struct ExitState {
     pub(crate) apic_base: u64,
 }
 
-/// The mapping of one processor's pages.
+/// This library's mapping of a vCPU descriptor.
 #[derive(Debug)]
 pub(crate) struct RunPage(*mut kvm_run);
 
-// SAFETY: the pages are shared with the VMM, whose handlers of signals write to them at any time;
-// so all accesses are by pointers.
+// SAFETY: all accesses use raw pointers, never references, since the VMM's signal handlers may
+// write to the pages at any time.
 unsafe impl Send for RunPage {}
 // SAFETY: as above.
 unsafe impl Sync for RunPage {}
@@ -62,7 +61,7 @@ unsafe impl Sync for RunPage {}
 impl RunPage {
     pub(crate) fn map(file: c_int) -> Result<Self, c_int> {
         let rights = libc::PROT_READ | libc::PROT_WRITE;
-        // SAFETY: a new mapping of a file that has so many bytes.
+        // SAFETY: this creates a new mapping, and the file has at least `RUN_BYTES` bytes.
         let pages = unsafe {
             libc::mmap(
                 ptr::null_mut(),
@@ -79,7 +78,7 @@ impl RunPage {
         Ok(Self(pages.cast()))
     }
 
-    /// The place of a field, by its offset.
+    /// A pointer to the field at `offset`.
     fn field<T>(&self, offset: usize) -> *mut T {
         self.0.cast::<u8>().wrapping_add(offset).cast()
     }
@@ -95,7 +94,7 @@ impl RunPage {
     }
 
     pub(crate) fn futex(&self) -> HaltFutex {
-        // SAFETY: the pages are mapped as long as the processor is there.
+        // SAFETY: the pages stay mapped for the lifetime of the vCPU.
         unsafe { HaltFutex::new(self.field(0)) }
     }
 
@@ -150,17 +149,17 @@ impl RunPage {
         self.write(offset_of!(kvm_run, apic_base), common.apic_base);
     }
 
-    /// Writes one form of the union, which has 256 bytes.
+    /// Writes one member of the 256-byte exit union.
     fn set_details<T>(&self, details: T) {
         self.write(DETAILS, details);
     }
 
-    /// The details of `KVM_EXIT_IO` or `KVM_EXIT_MMIO`.
+    /// Writes the payload of `KVM_EXIT_IO` or `KVM_EXIT_MMIO`.
     pub(crate) fn set_io_exit(&self, access: &DeviceAccess) {
         match access.kind {
             AddressSpace::Port => {
                 let bytes = access.string.as_deref().unwrap_or(&access.data);
-                // SAFETY: the page for ports' data, which a string fills at most.
+                // SAFETY: the copy is limited to the PIO data page.
                 unsafe {
                     self.field::<u8>(PAGE)
                         .copy_from(bytes.as_ptr(), bytes.len().min(PAGE));
@@ -187,19 +186,19 @@ impl RunPage {
         }
     }
 
-    /// What the VMM has answered to a read.
+    /// The data that the VMM supplied for a read.
     pub(crate) fn read_data(&self, kind: AddressSpace) -> [u8; 8] {
         match kind {
             AddressSpace::Port => self.read(PAGE),
-            // The address comes first.
+            // `data` follows `phys_addr`.
             AddressSpace::Memory => self.read(DETAILS + size_of::<u64>()),
         }
     }
 
-    /// What it has answered to a string instruction.
+    /// The data that the VMM supplied for an INS.
     pub(crate) fn string_data(&self, length: usize) -> Vec<u8> {
         let mut bytes = vec![0; length.min(PAGE)];
-        // SAFETY: as in `tell_access`.
+        // SAFETY: the copy is limited to the PIO data page.
         unsafe {
             self.field::<u8>(PAGE)
                 .copy_to(bytes.as_mut_ptr(), bytes.len());
@@ -207,7 +206,7 @@ impl RunPage {
         bytes
     }
 
-    /// The details of `KVM_EXIT_X86_RDMSR` or `KVM_EXIT_X86_WRMSR`.
+    /// Writes the payload of `KVM_EXIT_X86_RDMSR` or `KVM_EXIT_X86_WRMSR`.
     pub(crate) fn set_msr_exit(&self, exit: &MsrExit) {
         self.set_details(kvm_run__bindgen_ty_1__bindgen_ty_23 {
             reason: exit.reason,
@@ -217,7 +216,7 @@ impl RunPage {
         });
     }
 
-    /// What the VMM has answered to that.
+    /// The VMM's result for an MSR exit.
     pub(crate) fn msr_result(&self) -> MsrAnswer {
         let msr: kvm_run__bindgen_ty_1__bindgen_ty_23 = self.read(DETAILS);
         match msr.error {
@@ -226,12 +225,12 @@ impl RunPage {
         }
     }
 
-    /// The details of `KVM_EXIT_IOAPIC_EOI`.
+    /// Writes the payload of `KVM_EXIT_IOAPIC_EOI`.
     pub(crate) fn set_eoi_exit(&self, vector: u8) {
         self.set_details(kvm_run__bindgen_ty_1__bindgen_ty_21 { vector });
     }
 
-    /// The details of `KVM_EXIT_DEBUG`.
+    /// Writes the payload of `KVM_EXIT_DEBUG`.
     pub(crate) fn set_debug_exit(&self, exit: &DebugExit) {
         let arch = kvm_debug_exit_arch {
             exception: exit.exception,
@@ -243,7 +242,7 @@ impl RunPage {
         self.set_details(kvm_run__bindgen_ty_1__bindgen_ty_5 { arch });
     }
 
-    /// The details of `KVM_EXIT_INTERNAL_ERROR`: an instruction that KVM could not emulate.
+    /// Writes the payload of `KVM_EXIT_INTERNAL_ERROR` for an emulation failure.
     pub(crate) fn set_emulation_failure(&self) {
         const EMULATION: u32 = 1;
         self.set_details(kvm_run__bindgen_ty_1__bindgen_ty_13 {
@@ -257,28 +256,27 @@ impl RunPage {
     }
 }
 
-/// Where the union of `kvm_run` begins.
+/// The offset of the exit union in `kvm_run`.
 const DETAILS: usize = std::mem::offset_of!(kvm_run, __bindgen_anon_1);
 
 impl Drop for RunPage {
     fn drop(&mut self) {
-        // SAFETY: it was mapped by `map`, and nobody else has this mapping.
+        // SAFETY: `map` created this mapping, and the VMM uses a separate one.
         unsafe { libc::munmap(self.0.cast(), RUN_BYTES) };
     }
 }
 
-/// Writes that a VMM looks at when it has time.
+/// The ring of coalesced writes, which the VMM drains later.
 #[derive(Debug)]
 pub(crate) struct CoalescedRing(*mut u32);
 
-// SAFETY: as for `RunPage`; all processors write to it under one lock.
+// SAFETY: as for `RunPage`; all vCPUs write to the ring under one lock.
 unsafe impl Send for CoalescedRing {}
 
 impl CoalescedRing {
-    /// Postpones a write; `false` if there is no room.
+    /// Appends a write; `false` if the ring is full.
     pub(crate) fn put(&self, access: &DeviceAccess) -> bool {
-        // SAFETY: the first two words of the page: where the VMM reads next, and where this side
-        // writes.
+        // SAFETY: the page starts with two words: the VMM's read index and our write index.
         let first = unsafe { self.0.read_volatile() };
         let last_ptr = self.0.wrapping_add(1);
         // SAFETY: as above.

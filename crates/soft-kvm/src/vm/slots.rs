@@ -1,4 +1,4 @@
-//! The parts of the VMM's memory that the guest has, and which of their pages were written.
+//! Memory slots and their dirty bitmaps.
 
 use std::collections::BTreeMap;
 use std::ffi::c_int;
@@ -21,7 +21,7 @@ use crate::vm::host_memory::{Backing, Layout, MemoryFile, intersection};
 use crate::{IoctlResult, require};
 
 const PAGE: u64 = 4096;
-/// As KVM has them.
+/// The number of slots that `KVM_CAP_NR_MEMSLOTS` reports.
 pub(crate) const SLOTS_MAX: u32 = 509;
 const SLOT_PAGES_MAX: u64 = (1 << 31) - 1;
 
@@ -29,11 +29,11 @@ const SLOT_PAGES_MAX: u64 = (1 << 31) - 1;
 struct Slot {
     gpa: u64,
     length: u64,
-    /// Where the VMM has it.
+    /// The host virtual address.
     host: u64,
     is_logged: bool,
     is_read_only: bool,
-    /// A bit for each page that was written before the processors were last given new memory.
+    /// One bit per page written since the last `KVM_GET_DIRTY_LOG`, as of `sync_dirty_bitmaps`.
     dirty_bitmap: Vec<u64>,
     /// The parts, by guest-physical address, that are in a file or protected.
     special: Vec<(Range<u64>, Backing)>,
@@ -72,7 +72,8 @@ impl Slot {
     ) -> Option<GuestRegionMmap<B>> {
         let builder = builder((part.end - part.start) as usize)
             .with_mmap_prot(libc::PROT_READ | libc::PROT_WRITE);
-        // SAFETY: `host_memory` stops the vCPUs and has the regions rebuilt when the mapping goes.
+        // SAFETY: when the VMM removes the mapping, `host_memory` stops the vCPUs and invalidates
+        // the regions.
         let builder = unsafe { builder.with_raw_mmap_pointer(self.pointer(part.start)) };
         GuestRegionMmap::new(builder.build().ok()?, GuestAddress(part.start))
     }
@@ -85,14 +86,14 @@ impl Slot {
     }
 }
 
-/// All slots of a machine, and what its processors run on.
+/// The slots of a VM, and the memory map that is built from them for its vCPUs.
 #[derive(Debug, Default)]
 pub(crate) struct Slots {
     slots: BTreeMap<u32, Slot>,
-    /// What the processors have, if writes are logged.
+    /// The vCPUs' memory with its live dirty bitmaps, if any slot has dirty logging.
     logged: Option<GuestMemoryMmap<AtomicBitmap>>,
     ram: Option<Ram>,
-    /// How many there were.
+    /// Incremented each time `ram` is rebuilt.
     ram_generation: u64,
     is_changed: bool,
     is_shared: bool,
@@ -100,7 +101,7 @@ pub(crate) struct Slots {
 }
 
 impl Slots {
-    /// The processors' memory, and its number: it is another one after the slots have changed.
+    /// The vCPUs' memory map and its generation. Rebuilds the map if the slots have changed.
     pub(crate) fn ram(&mut self) -> Result<(Ram, u64), c_int> {
         if let Some(ram) = self.ram.as_ref().filter(|_| !self.is_changed) {
             return Ok((ram.clone(), self.ram_generation));
@@ -122,7 +123,7 @@ impl Slots {
             .slots
             .values()
             .flat_map(|slot| slot.parts(&Backing::ReadOnly));
-        // The VMM's devices write to it.
+        // The VMM's devices write to guest memory without going through the emulator.
         let mut ram = ram
             .map_err(|_| libc::EINVAL)?
             .with_read_only(read_only.map(Slot::range).chain(protected))
@@ -138,7 +139,7 @@ impl Slots {
         Ok((ram, self.ram_generation))
     }
 
-    /// Several processors use it at the same time from now on.
+    /// Enables concurrent access by several vCPUs.
     pub(crate) fn share(&mut self) {
         (self.is_shared, self.is_changed) = (true, true);
     }
@@ -162,8 +163,8 @@ impl Slots {
         GuestMemoryMmap::from_regions(regions).map_err(|_| libc::EEXIST)
     }
 
-    /// The guest's ordinary memory, as far as it is in files. `None` if the VMM logs writes to
-    /// such memory, as native code leaves no log.
+    /// The writable, file-backed part of guest memory. `None` if any of it has dirty logging, which
+    /// would miss writes by native code.
     pub(crate) fn file_backed_memory(&self) -> Option<GuestMemoryMmap> {
         let file = self.file.as_ref()?;
         let mut regions = Vec::new();
@@ -277,7 +278,7 @@ impl Slots {
         Ok(Some(host..host + length))
     }
 
-    /// Takes up what the processors have written since the last time.
+    /// Moves the vCPUs' dirty bits into the slots' bitmaps.
     fn sync_dirty_bitmaps(&mut self) {
         for region in self.logged.iter().flat_map(GuestMemoryMmap::iter) {
             let start = region.start_addr().0;
@@ -300,12 +301,13 @@ impl Slots {
         self.sync_dirty_bitmaps();
         let slot = self.slots.get_mut(&log.slot).filter(|slot| slot.is_logged);
         let slot = slot.ok_or(libc::ENOENT)?;
-        // SAFETY: it is the only form that KVM reads.
+        // SAFETY: the union's other field is only padding.
         let bitmap = unsafe { log.__bindgen_anon_1.dirty_bitmap }.cast::<u8>();
         if bitmap.is_null() {
             return Err(libc::EFAULT);
         }
-        // SAFETY: the VMM gives a bit for each page of the slot.
+        // SAFETY: the API requires a buffer with one bit per page of the slot, in whole 64-bit
+        // words.
         unsafe {
             ptr::copy_nonoverlapping(
                 slot.dirty_bitmap.as_ptr().cast(),
@@ -321,8 +323,8 @@ impl Slots {
         self.slots.values().any(|slot| slot.is_logged)
     }
 
-    /// Notes that a page was written. KVM does so too for the page that a guest begins to execute
-    /// on, as it maps that for writing.
+    /// Marks the page at `gpa` dirty. KVM also does so for the page where the guest starts
+    /// executing, because it maps that page writable.
     pub(crate) fn mark(&mut self, gpa: u64) {
         self.slots.values_mut().for_each(|slot| slot.mark(gpa));
     }

@@ -1,19 +1,18 @@
 //! Keeps the TSCs of all vCPUs synchronized when the VMM writes them one by one.
 
-/// How far all processors' counters are ahead of the machine's time, and a bit for each processor
-/// that its VMM has set since.
+/// The vCPUs' common TSC offset from VM time, and a bitmap of the vCPUs that have adopted it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SharedTsc {
     pub(crate) offset: u64,
     set: u32,
 }
 
-/// What the counter of processor `id` is ahead of the machine's time once its VMM has set it to be
-/// `own` ahead.
+/// Returns the TSC offset for vCPU `id` when the VMM's write amounts to offset `requested`.
 ///
-/// VMMs set one counter after another and mean the same time. KVM takes it so within a second, and
-/// always for 0. A busy host takes longer than that between two processors, so here it is a minute
-/// for each that was not set yet. One that was is set to another time, as by a snapshot.
+/// VMMs write the same TSC value to one vCPU after another. KVM synchronizes writes that agree
+/// within a second, and all writes of 0. A busy host can take longer between two vCPUs, so the
+/// tolerance is a minute for a vCPU that has not adopted the common offset yet. For one that has, a
+/// difference of a second starts a new offset, as when a snapshot is restored.
 pub(crate) fn synchronize_tsc(
     common: &mut Option<SharedTsc>,
     id: u32,
@@ -51,9 +50,9 @@ mod tests {
             synchronize_tsc(&mut common, id, seconds * SECOND, is_zero) / SECOND
         };
         assert_eq!([set(0, 100, true), set(1, 90, true)], [100, 100], "a reset");
-        // A snapshot, on a busy host.
+        // Restore a snapshot on a busy host.
         assert_eq!([set(0, 120, false), set(1, 115, false)], [120, 120]);
-        // Another one, from before.
+        // Restore an earlier snapshot.
         assert_eq!([set(0, 110, false), set(1, 107, false)], [110, 110]);
         assert_eq!(set(1, 300, false), 300);
     }

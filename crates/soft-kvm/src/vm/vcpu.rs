@@ -1,4 +1,4 @@
-//! A processor, with all that belongs to it alone.
+//! The state of one vCPU, protected by the lock in its `VcpuHandle`.
 
 use std::ffi::c_int;
 use std::sync::Arc;
@@ -17,19 +17,19 @@ pub(crate) struct Vcpu {
     pub(crate) cpu: Cpu,
     pub(crate) cpuid: Cpuid,
     pub(crate) context: VcpuContext,
-    /// `KVM_MP_STATE_*`, but never `HALTED`: `cpu` alone knows that.
+    /// `KVM_MP_STATE_*`, except `HALTED`, which `cpu` tracks.
     pub(crate) mp_state: u32,
     /// The vector for `KVM_MP_STATE_SIPI_RECEIVED`.
     pub(crate) sipi_vector: u8,
     /// `KVM_SET_SIGNAL_MASK`.
     pub(crate) signal_mask: Option<u64>,
-    /// The host memory of some slot was unmapped or protected when the vCPU was last arranged.
+    /// At the last `sync_with_vm`, part of a slot was unmapped or protected on the host.
     pub(crate) has_protected_memory: bool,
     pub(crate) debug: GuestDebug,
     pub(crate) native: NativeExecution,
-    /// Its model cannot be changed any more.
+    /// The vCPU has entered the guest, so its CPU model is fixed.
     pub(crate) has_run: bool,
-    /// Some slot logged dirty pages when it was last arranged.
+    /// At the last `sync_with_vm`, some slot had dirty logging enabled.
     pub(crate) is_logged: bool,
     /// The [version](VmState::version) of the machine that it was last arranged for.
     version: u64,
@@ -37,8 +37,8 @@ pub(crate) struct Vcpu {
     ram_generation: u64,
 }
 
-// SAFETY: the counts of a processor's decoded code are not atomic. All of them are in here, behind
-// one lock, and there is no observer.
+// SAFETY: `Cpu` uses non-atomic reference counts for decoded code. All references are inside this
+// struct, behind one lock, and no observer is installed.
 unsafe impl Send for Vcpu {}
 
 impl Vcpu {
@@ -88,12 +88,12 @@ impl Vcpu {
         let (mut state, interruptibility) = (self.cpu.state(), self.cpu.interruptibility());
         change(&mut state);
         self.cpu.set_state(&state);
-        // RIP may be one of a mode that the VMM sets later.
+        // Keep RIP unchanged: it may be valid only in a mode that the VMM sets later.
         self.cpu.set_registers(&state.registers);
         self.cpu.set_interruptibility(interruptibility);
     }
 
-    /// Makes the processor anew, as another model.
+    /// Recreates the emulated CPU with another model, and carries over its state.
     pub(crate) fn replace_model(&mut self, cpuid: Cpuid) -> Result<(), c_int> {
         self.cpu.flush_tlb();
         let mut saved = self.cpu.save();
@@ -112,12 +112,12 @@ impl Vcpu {
         Ok(())
     }
 
-    /// Whether the machine has changed since it was last arranged.
+    /// Whether the VM has changed since the last `sync_with_vm`.
     pub(crate) fn is_outdated(&self, version: u64) -> bool {
         self.version != version
     }
 
-    /// Gives the processor the machine's present memory and rules.
+    /// Loads the VM's current memory map and MSR rules into the vCPU.
     pub(crate) fn sync_with_vm(&mut self, vm: &mut VmState) -> Result<(), c_int> {
         let (ram, ram_generation) = vm.slots.ram()?;
         if self.ram_generation != ram_generation {

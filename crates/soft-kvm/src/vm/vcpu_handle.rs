@@ -1,5 +1,10 @@
-//! A processor as the threads of its VMM share it. The thread in `KVM_RUN` has its lock during each
-//! run; others ask for it with a kick, or wake the thread while the processor is halted.
+//! Shares a vCPU between threads. The thread in `KVM_RUN` holds the vCPU's lock during each run;
+//! other threads kick it to get the lock, or to make it check for events.
+//!
+//! No wakeup is lost: the vCPU thread stores its phase, clears `is_notified`, executes a `SeqCst`
+//! fence and then checks for events. A notifier publishes its event, sets `is_notified` and then
+//! loads the phase, both `SeqCst`. So either the vCPU thread sees the event, or a notifier sees the
+//! phase and kicks it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering, fence};
@@ -11,11 +16,11 @@ use x86_dbt::Kicker;
 use crate::vm::run_page::RunPage;
 use crate::vm::vcpu::Vcpu;
 
-/// What the thread of a processor is doing.
+/// The state of a vCPU thread, which determines how to kick it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum ThreadPhase {
-    /// With its VMM, or between two runs.
+    /// In the VMM's code, or between two runs.
     OutsideGuest,
     Running,
     Sleeping,
@@ -24,11 +29,11 @@ pub(crate) enum ThreadPhase {
 #[derive(Debug)]
 pub(crate) struct VcpuHandle {
     vcpu: Mutex<Vcpu>,
-    /// Ends runs of the processor.
+    /// Forces the CPU out of guest code.
     kicker: Mutex<Kicker>,
     page: Arc<RunPage>,
     phase: AtomicU8,
-    /// It was told that there is an event, and has not looked since.
+    /// The vCPU was notified since its last check for events, so further kicks are redundant.
     is_notified: AtomicBool,
 }
 
@@ -43,43 +48,43 @@ impl VcpuHandle {
         }
     }
 
-    /// The processor, once it is not in the middle of a run.
+    /// Locks the vCPU, kicking it out of the guest if necessary.
     pub(crate) fn lock(&self) -> MutexGuard<'_, Vcpu> {
         let mut vcpu = self.vcpu.try_lock();
         loop {
             if let Some(vcpu) = vcpu {
                 return vcpu;
             }
-            // A kick can be lost.
+            // A kick can be lost, so repeat it after a timeout.
             self.kicker.lock().kick();
             vcpu = self.vcpu.try_lock_for(Duration::from_millis(2));
         }
     }
 
-    /// Must follow each change of the processor for another one.
+    /// Call after replacing the emulated CPU, since each has its own kicker.
     pub(crate) fn update_kicker(&self, vcpu: &Vcpu) {
         *self.kicker.lock() = vcpu.cpu.kicker();
     }
 
-    /// Other threads see a new phase after [`looks`](Self::looks) at the latest.
+    /// Sets the phase. The fence in [`Self::begin_event_check`] makes it visible to notifiers.
     pub(crate) fn set_phase(&self, phase: ThreadPhase) {
         self.phase.store(phase as u8, Ordering::Relaxed);
     }
 
-    /// Must come before the thread looks for events.
+    /// Re-enables notifications. Call before checking for events.
     pub(crate) fn begin_event_check(&self) {
         self.is_notified.store(false, Ordering::Relaxed);
         fence(Ordering::SeqCst);
     }
 
-    /// Tells the thread that there is an event, unless it knows.
+    /// Kicks the vCPU for a new event, unless a notification is already pending.
     pub(crate) fn notify(&self) {
         if !self.is_notified.swap(true, Ordering::SeqCst) {
             self.kick();
         }
     }
 
-    /// Has the thread look for events and timers.
+    /// Makes a running or sleeping vCPU thread recheck its events and timers.
     pub(crate) fn kick(&self) {
         let futex = self.page.futex();
         let phase = self.phase.load(Ordering::SeqCst);

@@ -33,7 +33,7 @@ fn fork_copies_memory_but_not_vm() {
     if child == 0 {
         let is_right = vm.ram.get(DATA) == 77 && vcpu.run() == Err(libc::EIO);
         vm.ram.set(DATA, 2);
-        // SAFETY: the call has no conditions.
+        // SAFETY: the call has no preconditions.
         unsafe { libc::_exit((!is_right).into()) };
     }
     let mut status = -1;
@@ -119,7 +119,7 @@ fn protected_memory_is_efault_until_it_is_accessible() {
 fn userfaultfd_fills_discarded_page() {
     const USER_MODE_ONLY: c_int = 1;
     let (vm, mut vcpu) = reader();
-    // SAFETY: the call has no conditions.
+    // SAFETY: the call has no preconditions.
     let fd = unsafe { libc::syscall(libc::SYS_userfaultfd, libc::O_CLOEXEC | USER_MODE_ONLY) };
     test_support::require!("userfaultfd", fd >= 0);
     let file = owned(fd.try_into().unwrap());

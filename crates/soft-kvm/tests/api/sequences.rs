@@ -178,7 +178,7 @@ pub(crate) fn trace(seeds: u64) -> String {
     trace
 }
 
-/// Without the trace of another implementation, this checks that a trace repeats.
+/// Without a trace from another implementation, checks that the trace is deterministic.
 #[test]
 fn seeded_requests_give_expected_trace() {
     let expected = std::env::var(EXPECTED)

@@ -1,4 +1,4 @@
-//! A guest in real mode with KVM's interface around it.
+//! A real-mode test guest, driven through `kvm-ioctls`.
 
 use kvm_bindings::kvm_userspace_memory_region;
 use kvm_ioctls::{Kvm, VcpuExit, VcpuFd, VmFd};
@@ -7,7 +7,7 @@ use soft_kvm as _;
 pub(crate) const CODE: u64 = 0x1000;
 pub(crate) const BYTES: usize = 0x4000;
 
-/// A guest in real mode, whose memory ends before its devices.
+/// A real-mode guest with a little RAM; all other addresses are MMIO.
 pub(crate) struct Guest {
     pub(crate) vcpu: VcpuFd,
     pub(crate) vm: VmFd,
@@ -22,7 +22,7 @@ impl Guest {
         Self::on(Kvm::new().unwrap().create_vm().unwrap(), code)
     }
 
-    /// With interrupt controllers that are not the VMM's.
+    /// Like [`Self::new`], with `KVM_CREATE_IRQCHIP`.
     pub(crate) fn with_irqchip(code: &[u8]) -> Self {
         let vm = Kvm::new().unwrap().create_vm().unwrap();
         vm.create_irq_chip().unwrap();
@@ -52,7 +52,7 @@ impl Guest {
         self.vcpu.get_regs().unwrap().rax
     }
 
-    /// Runs to a read of a device, and answers it.
+    /// Runs to a PIO or MMIO read, supplies `bytes`, and returns the address.
     #[track_caller]
     pub(crate) fn complete_read(&mut self, bytes: &[u8]) -> u64 {
         match self.vcpu.run().unwrap() {
@@ -84,7 +84,7 @@ impl Guest {
     }
 }
 
-/// Gives a machine all of `memory` at `at`, which must live as long as the machine.
+/// Maps `memory` at guest address `at`. The memory must outlive the VM.
 pub(crate) fn set_slot(vm: &VmFd, slot: u32, at: u64, memory: &Memory, flags: u32) {
     let region = kvm_userspace_memory_region {
         slot,
@@ -93,6 +93,6 @@ pub(crate) fn set_slot(vm: &VmFd, slot: u32, at: u64, memory: &Memory, flags: u3
         memory_size: BYTES as u64,
         userspace_addr: memory.0.as_ptr() as u64,
     };
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller upholds this function's contract.
     unsafe { vm.set_user_memory_region(region) }.unwrap();
 }

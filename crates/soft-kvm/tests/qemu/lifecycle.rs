@@ -91,7 +91,7 @@ fn suspend(vm: &mut Vm) {
     );
 }
 
-/// Returns the QEMU that has the guest afterwards.
+/// Migrates the guest, and returns the QEMU that runs it afterwards.
 fn migrate(mut source: Vm, mut target: Vm, is_postcopy: bool) -> Vm {
     let capabilities = json!({"capabilities": [
         {"capability": "events", "state": true},

@@ -86,7 +86,7 @@ impl Vm {
         serde_json::from_str(&read_line(&mut self.monitor)?).ok()
     }
 
-    /// The answer to a QMP command; `None` if QEMU has ended.
+    /// The response to a QMP command; `None` if QEMU has exited.
     pub(super) fn request(&mut self, command: &str, arguments: &Value) -> Option<Value> {
         let request = json!({"execute": command, "arguments": arguments}).to_string();
         self.monitor.get_mut().write_all(request.as_bytes()).ok()?;

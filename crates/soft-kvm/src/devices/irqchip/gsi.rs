@@ -1,4 +1,4 @@
-//! GSIs: their levels, their way to the vCPUs, and the guest's acknowledgements.
+//! GSI levels, interrupt delivery and EOI notification.
 
 use std::ffi::c_int;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::devices::gsi_routes::Route;
 use crate::sys::eventfd::EventFd;
 use crate::{IoctlResult, require};
 
-/// The addresses of interrupt messages begin here.
+/// The base of the MSI address range.
 const MSI_WINDOW: u64 = 0xfee0_0000;
 const MSI_ASSERT: u32 = 1 << 14;
 // An entry of the I/O APIC. 82093AA data sheet, 3.2.4.
@@ -100,8 +100,8 @@ impl Irqchip {
 
     /// Sends an MSI; returns how many vCPUs accept it.
     pub(crate) fn send_msi(&mut self, address: u64, data: u32) -> c_int {
-        // KVM ignores these bits, and QEMU leaves them out: its devices pass only the offset in the
-        // window, and its I/O APIC does not say that a level is asserted.
+        // KVM ignores the address base and the assert bit, and QEMU omits them: its devices pass
+        // only the offset, and its I/O APIC does not set the bit.
         let Some(mut message) = msi_message(MSI_WINDOW | address & 0xf_ffff, data | MSI_ASSERT)
         else {
             return 0;
@@ -156,8 +156,8 @@ impl Irqchip {
         }
     }
 
-    /// Acts on the 8259A pair, and reports the pins whose service ends: by an EOI, or at once in
-    /// automatic EOI mode.
+    /// Calls `act` on the PIC, then runs the EOI notification for each pin that left service
+    /// through an explicit or automatic EOI.
     pub(super) fn with_pic<T>(&mut self, act: impl FnOnce(&mut pc_devices::I8259Pair) -> T) -> T {
         if !self.awaits_acknowledgement() {
             return act(&mut self.pic);

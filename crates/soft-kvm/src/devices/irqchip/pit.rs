@@ -21,7 +21,7 @@ const SPEAKER: u16 = 0x61;
 #[derive(Debug)]
 pub(super) struct Pit {
     timer: I8254,
-    /// Otherwise the VMM emulates the speaker's port.
+    /// If false, the VMM emulates the speaker port.
     has_speaker: bool,
     /// The VMM's HPET drives the GSI.
     is_replaced: bool,

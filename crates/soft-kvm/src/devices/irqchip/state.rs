@@ -25,8 +25,8 @@ const CURRENT_COUNT: usize = 0x39;
 /// In an entry of the I/O APIC.
 const LEVEL_TRIGGERED: u64 = 1 << 15;
 
-/// An 8259A as a VMM has set it, and what that is on hardware, where a vector base has no lower
-/// bits. KVM keeps them: until the chip changes, the VMM reads what it has written.
+/// The PIC state that the VMM wrote, and its normalized form without the low bits of the vector
+/// base. KVM preserves those bits, so the VMM reads back `state` until the PIC changes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WrittenPic {
     state: kvm_pic_state,
@@ -34,7 +34,7 @@ pub(super) struct WrittenPic {
 }
 
 impl Irqchip {
-    /// `KVM_GET_IRQCHIP`, by the number that `chip` has.
+    /// `KVM_GET_IRQCHIP` for the controller that `chip.chip_id` selects.
     pub(crate) fn chip_state(&self, mut chip: kvm_irqchip) -> Result<kvm_irqchip, c_int> {
         match chip.chip_id {
             _ if self.is_split => return Err(libc::ENXIO),
@@ -54,10 +54,10 @@ impl Irqchip {
     pub(crate) fn set_irqchip(&mut self, chip: &kvm_irqchip) -> IoctlResult {
         match chip.chip_id {
             _ if self.is_split => return Err(libc::ENXIO),
-            // SAFETY: the number says which form the union has.
+            // SAFETY: `chip_id` selects this field of the union.
             KVM_IRQCHIP_IOAPIC => self.set_ioapic(unsafe { &chip.chip.ioapic })?,
             KVM_IRQCHIP_PIC_MASTER | KVM_IRQCHIP_PIC_SLAVE => {
-                // SAFETY: as above.
+                // SAFETY: `chip_id` selects this field of the union.
                 self.set_pic(chip.chip_id as usize, unsafe { chip.chip.pic })?
             }
             _ => return Err(libc::EINVAL),
@@ -107,7 +107,7 @@ impl Irqchip {
             select: state.ioregsel,
             id: state.id,
             irr: state.irr,
-            // SAFETY: both forms of an entry are 64 bits.
+            // SAFETY: both fields of the union are 64 bits of plain data.
             redirection: state.redirtbl.map(|entry| unsafe { entry.bits }),
         };
         let own = ioapic_from_kvm(&registers, IoApicVersion::V11, 0);
@@ -123,7 +123,7 @@ impl Irqchip {
         Ok(0)
     }
 
-    /// Changes a local APIC without the rules that hold for the guest.
+    /// Modifies a local APIC's state, bypassing the checks for guest writes.
     pub(crate) fn change_lapic(&mut self, id: usize, change: impl FnOnce(&mut LapicState)) {
         let mut state = self.lapics[id].state();
         change(&mut state);
@@ -145,7 +145,7 @@ impl Irqchip {
         self.lapics[id].advance(now());
         let lapic = &self.lapics[id];
         let mut own = lapic.state();
-        // KVM keeps pending messages with the vCPU's events, and has no place for unread errors.
+        // KVM stores pending messages in the vCPU's events, and cannot represent unlatched errors.
         (own.esr_pending, own.smi, own.external) = (0, false, false);
         (own.init, own.start_up) = (false, None);
         let svr = std::mem::take(&mut own.svr);

@@ -1,5 +1,4 @@
-//! Interrupts and exceptions that a processor is about to take, in `kvm_vcpu_events`: VMMs save
-//! them, and inject new ones that way.
+//! Pending interrupts and exceptions, which VMMs save and inject through `kvm_vcpu_events`.
 
 use kvm_bindings::*;
 use x86_dbt::Vector;

@@ -1,4 +1,4 @@
-//! Exits that the VMM handles, and its answers to them.
+//! Reports exits in `kvm_run`, and reads back the VMM's results.
 
 use kvm_bindings::*;
 use x86_dbt::Cpu;
@@ -51,8 +51,9 @@ impl VcpuFile {
         Some(Ok(0))
     }
 
-    /// Whether the next access is to a slot whose host memory forbids it. The processor takes such
-    /// memory for a device. Its read is executed again; its write is done here once it is allowed.
+    /// Whether the next queued access hits a slot whose host mapping forbids it. The emulator
+    /// treats such memory as MMIO. A read is re-executed; a write is completed here once the
+    /// mapping allows it.
     fn faults(&self, vcpu: &mut Vcpu) -> bool {
         let (context, slots) = (&mut vcpu.context, &mut self.vm.lock().slots);
         context.has_faulted = false;
@@ -75,7 +76,7 @@ impl VcpuFile {
         false
     }
 
-    /// Gives the instruction that waits what the VMM has answered.
+    /// Copies the result of the last exit from `kvm_run`, for the restarted instruction.
     pub(super) fn complete_exit(&self, vcpu: &mut Vcpu) {
         let now = vcpu.cpu.ticks();
         match vcpu.context.awaited_exit.take() {
@@ -93,7 +94,7 @@ impl VcpuFile {
         }
     }
 
-    /// Writes to `kvm_run` what each exit has.
+    /// Writes the fields of `kvm_run` that are common to all exits.
     pub(super) fn write_exit(&self, vcpu: &mut Vcpu, reason: u32) {
         let takes_interrupts = vcpu.cpu.registers().rflags & RFLAGS_IF != 0;
         let mut is_ready = takes_interrupts
@@ -114,8 +115,8 @@ impl VcpuFile {
     }
 }
 
-/// Whether a device was read for the next instruction itself, which KVM does not execute from
-/// there. Code is read by eight bytes.
+/// Whether `access` is an instruction fetch from MMIO, which KVM does not support. The emulator
+/// fetches eight bytes at a time.
 fn is_fetch(cpu: &Cpu, access: &DeviceAccess) -> bool {
     if access.is_write || access.kind != AddressSpace::Memory || access.length != 8 {
         return false;

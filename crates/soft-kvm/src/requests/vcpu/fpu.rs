@@ -6,7 +6,7 @@ use x86_dbt::{Cpu, VectorState};
 
 use crate::{IoctlResult, require};
 
-/// As FXSAVE64 stores it.
+/// The 512-byte FXSAVE64 area.
 type Image = [u8; 512];
 
 pub(super) fn fpu(image: &Image) -> kvm_fpu {
@@ -77,7 +77,7 @@ pub(super) fn set_xcrs(cpu: &mut Cpu, xcrs: &kvm_xcrs) -> IoctlResult {
     set_vectors(cpu, &state)
 }
 
-/// A processor without XSAVE has only the initial state.
+/// Without XSAVE, only the initial state is accepted.
 fn set_vectors(cpu: &mut Cpu, state: &VectorState) -> IoctlResult {
     require(cpu.set_vector_state(state).is_ok() || *state == VectorState::default())
 }

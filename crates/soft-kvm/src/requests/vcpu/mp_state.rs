@@ -14,7 +14,7 @@ impl VcpuFile {
     /// `KVM_GET_MP_STATE`.
     pub(super) fn mp_state(&self, vcpu: &mut Vcpu) -> u32 {
         let is_started = self.is_started(vcpu);
-        // A pending `KVM_HC_KICK_CPU` has no other place in a snapshot.
+        // Apply a pending `KVM_HC_KICK_CPU` now, as a snapshot could not store it.
         if vcpu.cpu.is_halted()
             && self
                 .vm
@@ -71,7 +71,7 @@ impl VcpuFile {
                 false => KVM_MP_STATE_INIT_RECEIVED,
             };
         }
-        // A vCPU in another state ignores the IPI: systems send two.
+        // Guests send two SIPIs; a vCPU that is not waiting for one ignores it.
         if let Some(vector) = irqchip.lapics[id].take_start_up()
             && vcpu.mp_state == KVM_MP_STATE_INIT_RECEIVED
         {

@@ -65,7 +65,7 @@ impl VcpuFile {
         true
     }
 
-    /// Gives the processor the counter of the others if its VMM means the same time.
+    /// Sets the TSC, synchronized with the other vCPUs if the value is close to theirs.
     fn set_tsc(&self, vcpu: &mut Vcpu, value: u64) {
         let own = value.wrapping_sub(now());
         let offset = synchronize_tsc(&mut self.vm.lock().tsc, self.id, own, value == 0);
@@ -74,7 +74,7 @@ impl VcpuFile {
         self.update_deadline_timer(vcpu);
     }
 
-    /// Must follow each change of the time-stamp counter, by which the APIC's timer can count.
+    /// Passes the TSC offset to the APIC's TSC-deadline timer. Call after each change of the TSC.
     pub(super) fn update_deadline_timer(&self, vcpu: &Vcpu) {
         if let Ok(mut irqchip) = self.vm.irqchip() {
             irqchip.lapics[self.index()].set_tsc_offset(vcpu.cpu.tsc_offset());

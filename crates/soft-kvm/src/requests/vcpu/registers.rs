@@ -19,12 +19,12 @@ pub(super) const CR0_PG: u64 = 1 << 31;
 const CR4_PAE: u64 = 1 << 5;
 pub(super) const EFER_LME: u64 = 1 << 8;
 pub(super) const EFER_LMA: u64 = 1 << 10;
-/// With SCE and NXE.
+/// The supported EFER bits: LME, LMA, SCE and NXE.
 pub(super) const EFER_KNOWN: u64 = EFER_LME | EFER_LMA | 1 | 1 << 11;
 
 pub(super) fn set_general(vcpu: &mut Vcpu, new: &kvm_regs) -> IoctlResult {
     if new.rip != vcpu.cpu.registers().rip {
-        // An instruction that waits for a device is never completed.
+        // Abandon the instruction that was waiting for a device.
         vcpu.context.cancel_exits();
     }
     let interruptibility = vcpu.cpu.interruptibility();
@@ -84,7 +84,7 @@ impl VcpuFile {
         require(vcpu.context.is_apic_base(sregs.apic_base) && sregs.cr8 < 16)?;
         let old = vcpu.cpu.state();
         vcpu.change_state(|state| take_system(state, sregs));
-        // The processor drops bits that it does not have.
+        // The emulator clears unsupported CR4 bits, so a difference means an invalid value.
         if vcpu.cpu.state().cr4 != sregs.cr4 {
             vcpu.change_state(|state| *state = old);
             return Err(libc::EINVAL);

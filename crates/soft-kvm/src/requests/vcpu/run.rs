@@ -1,4 +1,4 @@
-//! `KVM_RUN`: the VMM's thread runs the processor itself, until the guest needs the VMM.
+//! `KVM_RUN`: the calling thread executes the vCPU until an exit needs the VMM.
 
 use std::ffi::c_int;
 use std::thread;
@@ -20,24 +20,24 @@ use crate::vm::delay_loop;
 use crate::vm::vcpu::Vcpu;
 use crate::vm::vcpu_handle::ThreadPhase;
 
-/// PAUSEs in a row after which a processor lets other threads run: one that it waits for may have
-/// no core.
+/// Consecutive PAUSE exits after which the thread yields, since the guest may be spinning on a
+/// preempted vCPU.
 const PAUSES_BEFORE_YIELD: u32 = 20;
-/// The longest sleep without a look at the clock, in nanoseconds.
+/// The longest sleep of a halted vCPU.
 const SLEEP_MAX_NS: u64 = 1_000_000_000;
-/// The same under `KVM_SET_SIGNAL_MASK`, whose signals are polled.
+/// The longest sleep in nanoseconds with `KVM_SET_SIGNAL_MASK`, whose signals are polled.
 const SIGNAL_POLL: u64 = 2_000_000;
 
 /// A call of `KVM_RUN`.
 #[derive(Debug, Default)]
 struct RunCall {
-    /// The processor has executed something since the call began.
+    /// The vCPU has executed guest code during this call.
     has_run: bool,
     /// A signal has reached the thread.
     is_interrupted: bool,
-    /// The signals that the thread had handled before the call.
+    /// The thread's count of handled signals at the start of the call.
     signals: u32,
-    /// PAUSEs in a row.
+    /// Consecutive PAUSE exits.
     pauses: u32,
 }
 
@@ -69,7 +69,7 @@ impl VcpuFile {
                 if let Some(result) = self.run_iteration(vcpu, &mut call)? {
                     return result;
                 }
-                // Other threads of the VMM may read or change the processor now.
+                // Hand the lock to any VMM thread that is waiting to access the vCPU.
                 MutexGuard::bump(vcpu);
             }
         })
@@ -80,8 +80,8 @@ impl VcpuFile {
         self.page.wants_exit() || call.is_interrupted
     }
 
-    /// Runs the processor for a while, or sleeps while it is halted. Answers if its VMM has to know
-    /// something.
+    /// Runs the vCPU for one time slice, or sleeps if it is halted. Returns `Some` if `KVM_RUN`
+    /// must return.
     fn run_iteration(
         &self,
         vcpu: &mut MutexGuard<'_, Vcpu>,
@@ -136,12 +136,12 @@ impl VcpuFile {
         Ok(None)
     }
 
-    /// Ends the call if the VMM has something to do: a device's access, or a signal.
+    /// The result of `KVM_RUN`, if a queued exit, a signal or `immediate_exit` makes it return.
     fn try_return(&self, vcpu: &mut Vcpu, call: &RunCall) -> Option<IoctlResult> {
         if let Some(result) = self.report_exit(vcpu) {
             return Some(result);
         }
-        // An instruction that a device has answered is completed first.
+        // First complete an instruction for which the VMM has supplied data.
         if vcpu.context.has_response() || !self.wants_exit(call) {
             return None;
         }
@@ -157,16 +157,17 @@ impl VcpuFile {
         Some(Err(libc::EINTR))
     }
 
-    /// Runs the guest for a while.
+    /// Executes guest code for one time slice.
     fn enter(&self, vcpu: &mut Vcpu, wants_exit: bool) -> Exit {
         self.update_clocks(vcpu);
         let irqchip = self.vm.shared_irqchip();
         let deadline = irqchip.and_then(|irqchip| irqchip.lock().deadline(self.index()));
         let has_others = vcpu.cpu.ram().is_parallel();
-        // The first request drops all translations, so the first run makes it.
+        // Enabling PAUSE exits for the first time flushes the code cache, so do it in the first
+        // run.
         let sees_pauses = has_others || !vcpu.has_run || vcpu.context.delay_loop.is_possible();
         vcpu.cpu.set_pause_exit(sees_pauses);
-        // An instruction that waits for its answer comes before an injected event.
+        // A restarted instruction must complete before an injected event is delivered.
         let has_response = vcpu.context.has_response();
         let length = match wants_exit || has_response && vcpu.context.has_injection() {
             true => 1,
@@ -190,7 +191,7 @@ impl VcpuFile {
         }
     }
 
-    /// Ends a run, with the exit that the VMM must handle, if there is one.
+    /// Handles the end of a run, and fills in `kvm_run` if the VMM is needed.
     fn handle_exit(&self, vcpu: &mut Vcpu, exit: Exit) -> NextAction {
         self.update_clocks(vcpu);
         if let Some(vector) = vcpu.context.eoi_vector.take() {
@@ -235,7 +236,7 @@ impl VcpuFile {
     fn sleep(&self, vcpu: &mut MutexGuard<'_, Vcpu>, call: &RunCall, longest: u64) {
         let futex = self.page.futex();
         self.handle.set_phase(ThreadPhase::Sleeping);
-        // A signal that comes after this check changes the word.
+        // A signal after this check changes the futex word, so the wait returns immediately.
         let Some(seen) = futex
             .prepare_wait()
             .filter(|_| signals::count() == call.signals)
@@ -248,7 +249,7 @@ impl VcpuFile {
         let takes_interrupts = takes_events && vcpu.cpu.registers().rflags & RFLAGS_IF != 0;
         let takes_nmis = takes_events && !vcpu.cpu.interruptibility().nmi_blocked;
         if !takes_nmis {
-            // In the local APIC they would keep the thread awake.
+            // Blocked NMIs left in the local APIC would keep the thread awake.
             self.collect_nmis(vcpu);
         }
         let sleep_time = |mut irqchip: MutexGuard<'_, Irqchip>| {
@@ -265,7 +266,7 @@ impl VcpuFile {
         self.handle.set_phase(ThreadPhase::OutsideGuest);
     }
 
-    /// Notes the page that a guest without paging begins on as written, as KVM does.
+    /// Without paging, marks the page of the next instruction dirty, as KVM does.
     fn mark_code(&self, vcpu: &Vcpu) {
         if vcpu.is_logged {
             let cpu = vcpu.cpu.state();
@@ -286,12 +287,12 @@ impl VcpuFile {
     }
 }
 
-/// What the thread does after a run.
+/// The vCPU thread's next step after a run.
 enum NextAction {
-    /// It returns to its VMM.
+    /// Return from `KVM_RUN`.
     Return,
     Run,
-    /// The processor is halted.
+    /// The vCPU is halted.
     Sleep,
 }
 

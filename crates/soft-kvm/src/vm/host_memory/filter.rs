@@ -1,4 +1,4 @@
-//! The first check of each `mmap`, `munmap`, `mprotect` and `madvise` in the process.
+//! A fast check of whether an `mmap`, `munmap`, `mprotect` or `madvise` affects guest memory.
 //!
 //! Allocators make these calls while they hold their own locks, so nothing here allocates or frees
 //! memory under the filter's lock.
@@ -42,7 +42,7 @@ pub(super) fn lock() -> MutexGuard<'static, Filter> {
 ///
 /// The process must have one thread, which does not hold the lock.
 pub(super) unsafe fn reset() {
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller upholds this function's contract.
     unsafe { FILTER.0.get().write(Mutex::new(Filter::EMPTY)) };
 }
 
@@ -89,7 +89,7 @@ impl Filter {
         }
     }
 
-    /// Forgets `range`, and passes its movable parts to `taken`: [`CAPACITY`] at most.
+    /// Stops tracking `range`, and passes its movable parts (at most [`CAPACITY`]) to `taken`.
     pub(super) fn take_movable(&mut self, range: &Range<u64>, mut taken: impl FnMut(Range<u64>)) {
         for index in 0..self.movable.len() {
             let common = intersection(&self.movable[index], range);

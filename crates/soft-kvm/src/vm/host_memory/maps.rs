@@ -12,15 +12,15 @@ pub(super) struct Mapping {
     pub(super) range: Range<u64>,
     pub(super) protection: c_int,
     is_private_anonymous: bool,
-    /// The remaining fields are known only with details.
+    /// This and the following fields are set only from `smaps`.
     pub(super) is_resident: bool,
     pub(super) is_swapped: bool,
     has_protection_key: bool,
     flags: String,
 }
 
-/// The parts of mappings in `range`; `None` without `/proc`. For details the kernel walks all page
-/// tables.
+/// The mappings clipped to `range`; `None` without `/proc`. `has_details` selects `smaps`, which is
+/// slow because the kernel walks all page tables.
 pub(super) fn read(range: &Range<u64>, has_details: bool) -> Option<Vec<Mapping>> {
     let path = if has_details {
         "/proc/self/smaps"
@@ -35,7 +35,7 @@ pub(super) fn read(range: &Range<u64>, has_details: bool) -> Option<Vec<Mapping>
     Some(mappings)
 }
 
-/// The mappings of moved memory, also after the VMM has lost `/proc` by a `chroot`.
+/// Reads the mappings of moved memory, or assumes a single one if `chroot` has hidden `/proc`.
 pub(super) fn read_or_assume(range: &Range<u64>) -> Vec<Mapping> {
     read(range, true).unwrap_or_else(|| {
         vec![Mapping {
@@ -110,7 +110,7 @@ impl Mapping {
         self.has_flag("lo")
     }
 
-    /// The advice that the mapping has been given.
+    /// The `madvise` settings of the mapping.
     pub(super) fn advice(&self) -> impl Iterator<Item = c_int> {
         let known = [
             ("dc", libc::MADV_DONTFORK),

@@ -15,7 +15,7 @@ use super::maps::{Mapping, READ_WRITE};
 use crate::errno;
 
 const PAGE: usize = 4096;
-/// Memory moves back in parts of this size, so that little of it exists twice.
+/// Memory moves back in chunks of this size, to limit the peak memory use.
 const CHUNK: u64 = 2 << 20;
 
 /// The sparse file of one VM. A page's offset is its host address, which also aligns huge pages.
@@ -46,7 +46,7 @@ fn mapped(result: *mut c_void) -> Result<*mut c_void, c_int> {
     }
 }
 
-/// Gives the new mapping in the range of `old` its properties.
+/// Applies the `madvise` and `mlock` settings of `old` to the mapping that replaced it.
 fn restore_properties(old: &Mapping) {
     let (start, length) = (pointer(old.range.start), length(&old.range));
     for advice in old.advice() {
@@ -181,7 +181,7 @@ impl MemoryFile {
         self.discard(chunk)
     }
 
-    /// The pages in `range` that are no holes, with their addresses.
+    /// The allocated pages in `range`, with their addresses.
     fn pages(&self, range: &Range<u64>) -> Result<Vec<(u64, [u8; PAGE])>, c_int> {
         let (mut pages, mut next) = (Vec::new(), range.start);
         loop {
