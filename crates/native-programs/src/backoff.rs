@@ -1,12 +1,12 @@
-//! Programs that have come back to the translator, and how long they stay there.
+//! Exponential backoff for programs that have fallen back to the translator.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// Each time a program comes back it stays longer, and must compute for longer before it is taken
-/// over again: servers compute as well, now and then, for a moment, and each time it costs them all
-/// their pages. Programs are told apart by their page tables, and, as the next program may have
-/// their place, by a page of their stack.
+/// Each fallback doubles both a program's delay and the computation required to go native again.
+/// Servers compute in short bursts, and each attempt has to remap all their pages.
+///
+/// Programs are identified by their page-table root and, since roots are reused, by a stack page.
 #[derive(Debug, Default)]
 pub(crate) struct Backoffs(BTreeMap<u64, Backoff>);
 
@@ -17,7 +17,7 @@ struct Backoff {
     stack: Option<StackPage>,
 }
 
-/// A page that another program hardly has at the same address.
+/// A stack mapping, which another program is unlikely to share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct StackPage {
     pub(crate) linear: u64,
@@ -35,7 +35,7 @@ impl Backoff {
 }
 
 impl Backoffs {
-    /// The program with page tables at `root` comes back.
+    /// Records a fallback of the program with page-table root `root`.
     pub(crate) fn add(&mut self, root: u64, stack: Option<StackPage>, now: Instant) {
         self.0.retain(|_, backoff| !backoff.is_expired(now));
         let before = self.0.get(&root).map_or(0, |backoff| backoff.fallbacks);
@@ -48,7 +48,7 @@ impl Backoffs {
         self.0.insert(root, backoff);
     }
 
-    /// Forgets the program at `root` if another has its page tables now, which `translate` walks.
+    /// Clears the backoff if another program has reused `root`. `translate` walks its page tables.
     pub(crate) fn check(&mut self, root: u64, translate: impl FnOnce(u64) -> Option<u64>) {
         let stack = self.0.get(&root).and_then(|backoff| backoff.stack);
         if stack.is_some_and(|stack| translate(stack.linear) != Some(stack.gpa)) {
@@ -56,8 +56,7 @@ impl Backoffs {
         }
     }
 
-    /// How many times as long as others it must compute to be taken over; `None` while it may not
-    /// be at all.
+    /// The multiplier of the program's instruction threshold; `None` during its delay.
     pub(crate) fn threshold_factor(&self, root: u64, now: Instant) -> Option<u64> {
         let backoff = self.0.get(&root).filter(|backoff| !backoff.is_expired(now));
         match backoff {
@@ -67,8 +66,7 @@ impl Backoffs {
         }
     }
 
-    /// It has paid for so long that a program runs directly. Once that is longer than it has
-    /// rested, it is like any other.
+    /// Clears the backoff once the program's profitable `native` time is four times its last delay.
     pub(crate) fn record_profit(&mut self, root: u64, native: Duration) {
         let backoff = self.0.get(&root);
         if backoff.is_some_and(|backoff| native >= backoff.length() * 4) {
@@ -77,11 +75,11 @@ impl Backoffs {
     }
 }
 
-/// Half of how long a program rests the first time.
+/// Half of the first delay.
 const BASE_DELAY: Duration = Duration::from_millis(5);
 const DOUBLINGS: u32 = 7;
 const THRESHOLD_DOUBLINGS: u32 = 5;
-/// How long it is known that a program has rested.
+/// How long a backoff is remembered after its delay ends.
 const RETENTION: Duration = Duration::from_secs(30);
 
 #[cfg(test)]

@@ -1,11 +1,12 @@
-//! Stretches of user code that ran directly, run again by our own processor from where they began:
-//! both must come to the same.
+//! Differential checking: repeats a native run in the emulator from the same state, and compares
+//! the results.
 //!
-//! Left out of the comparison is what programs are told otherwise on purpose, or by the manual need
-//! not be the same: RCX and R11 at a system call, which SYSCALL overwrites, the error code of a
-//! page fault, as the stub has fewer pages than the guest, the x87 unit's latest instruction, flags
-//! that the latest instruction to write them leaves undefined, and whether MXCSR can have the bit
-//! of AMD's misaligned mode.
+//! These may legitimately differ, and are ignored:
+//! - RCX and R11 at a system call, which SYSCALL overwrites;
+//! - a page fault's error code, as the stub maps fewer pages than the guest;
+//! - the last x87 instruction and operand pointers;
+//! - flags that the last instruction to write them leaves undefined;
+//! - the bit for AMD's misaligned mode in MXCSR_MASK.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -13,29 +14,29 @@ use std::ops::Range;
 use user_stubs::Exit as StubExit;
 use x86_dbt::{Checkpoint, Cpu, Isolated, State, StopReason, UserContext, Vector};
 
-/// What has come of it.
+/// The results of comparing native runs with the emulator.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Checks {
-    /// Stretches that ended in the same way, with the same registers and changed pages.
+    /// Runs with the same exit, registers and modified pages.
     pub same: u64,
-    /// Those that a deadline or a signal ended: there is no such moment in the other run.
+    /// Runs ended by a deadline or signal, at a point that the emulator cannot reproduce.
     pub unfinished: u64,
-    /// Those that did not end as they should have.
+    /// Runs whose results differed.
     pub different: u64,
-    /// The first of them: where they began, and what was found.
+    /// Descriptions of the first mismatches, each with the run's start address.
     pub differences: Vec<String>,
 }
 
-/// What is still to be checked.
+/// Checks a limited number of native runs.
 #[derive(Debug)]
 pub(crate) struct Checker {
-    /// So many stretches.
+    /// The number of runs still to check.
     left: u64,
     pub(crate) found: Checks,
 }
 
-/// Where a stretch began.
+/// The state at the start of a native run.
 #[derive(Debug)]
 pub(crate) struct RunStart {
     checkpoint: Checkpoint,
@@ -50,8 +51,8 @@ impl Checker {
         }
     }
 
-    /// Must come before a stretch; whoever has pages mapped writable must have given them up.
-    /// `None` once all have been checked.
+    /// Takes a checkpoint before a native run; `None` once enough runs were checked. The stub's
+    /// writable pages must be unmapped before it runs.
     pub(crate) fn begin(&mut self, cpu: &Cpu, user: &UserContext) -> Option<RunStart> {
         self.left = self.left.checked_sub(1)?;
         Some(RunStart {
@@ -60,19 +61,19 @@ impl Checker {
         })
     }
 
-    /// The stretch has no end that could be found again.
+    /// Skips a run whose end point cannot be reproduced.
     pub(crate) fn skip(&mut self, cpu: &Cpu, start: &RunStart) {
         self.found.unfinished += 1;
         cpu.ram().forget(start.checkpoint);
     }
 
-    /// The processor has the registers with which a stretch ended. It goes on with those that it
-    /// comes to by itself.
+    /// Repeats a run in the emulator and compares the results. `cpu` holds the native result on
+    /// entry, and the emulated result on return.
     pub(crate) fn compare(&mut self, cpu: &mut Cpu, start: &RunStart, exit: StubExit) {
         let mut native = UserState::of(cpu);
         let rip = native.state.registers.rip;
         if rip == start.user.registers.rip && reads_host(cpu, rip) {
-            // It was at its end when it began.
+            // The run stopped at its first instruction.
             return self.skip(cpu, start);
         }
         let native_pages = pages(cpu, start.checkpoint);
@@ -122,9 +123,9 @@ impl RunStart {
         cpu.set_user_context(&self.user);
     }
 
-    /// The status flags that are undefined after `length` instructions, by those that wrote them
-    /// last; it looks as far back as it takes to find who wrote `wanted`. The processor must be
-    /// behind them, and is so afterwards.
+    /// The status flags that are undefined after `length` instructions. Single-steps a growing tail
+    /// of the run until it finds the last writer of each flag in `wanted`. `cpu` is at the end of
+    /// the run before and after the call.
     fn undefined_flags(&self, cpu: &mut Cpu, length: u64, wanted: u64) -> u64 {
         let mut latest = LOOKBACK;
         loop {
@@ -147,7 +148,7 @@ impl RunStart {
     }
 }
 
-/// All that programs see of a processor.
+/// The CPU state that user code can observe.
 struct UserState {
     state: State,
     ymm_upper: Option<[[u64; 2]; 16]>,
@@ -162,9 +163,10 @@ impl UserState {
     }
 }
 
-/// Runs user code to where it stopped elsewhere, at `rip`; whether it stopped for something else.
+/// Emulates up to the native run's exit at `rip`. Reports a difference if the stop reason is
+/// another one.
 fn run_to(cpu: &mut Cpu, exit: StubExit, rip: u64) -> Vec<String> {
-    // Those are ours to execute: no exception ends them.
+    // These instructions trap only in the stub, so the emulator needs a breakpoint.
     let is_emulated = reads_host(cpu, rip);
     if is_emulated {
         cpu.add_stop(rip);
@@ -196,15 +198,14 @@ fn run_to(cpu: &mut Cpu, exit: StubExit, rip: u64) -> Vec<String> {
     (!is_same).then(what).into_iter().collect()
 }
 
-/// Whether the instruction at `rip` is RDTSC, CPUID or RDTSCP, which the host can refuse to
-/// programs.
+/// Whether the instruction at `rip` is RDTSC, CPUID or RDTSCP, which can trap in the stub.
 fn reads_host(cpu: &Cpu, rip: u64) -> bool {
     let mut code = [0; 3];
     cpu.read_linear(rip, &mut code);
     matches!(code, [0x0f, 0x31 | 0xa2, _] | [0x0f, 0x01, 0xf9])
 }
 
-/// How the registers differ.
+/// Describes the differences between the registers.
 fn registers(native: &UserState, emulated: &UserState, exit: StubExit) -> Vec<String> {
     const NAMES: [&str; 16] = [
         "rax", "rcx", "rdx", "rbx", "rsp", "rbp", "rsi", "rdi", "r8", "r9", "r10", "r11", "r12",
@@ -237,7 +238,7 @@ fn registers(native: &UserState, emulated: &UserState, exit: StubExit) -> Vec<St
     found
 }
 
-/// How the pages differ that have changed.
+/// Describes the differences between the modified pages.
 fn memory(native: Vec<(u64, Vec<u8>)>, emulated: Vec<(u64, Vec<u8>)>) -> Vec<String> {
     let (native, emulated): (BTreeMap<_, _>, BTreeMap<_, _>) =
         (native.into_iter().collect(), emulated.into_iter().collect());
@@ -261,20 +262,18 @@ fn memory(native: Vec<(u64, Vec<u8>)>, emulated: Vec<(u64, Vec<u8>)>) -> Vec<Str
     gpas.into_iter().filter_map(difference).collect()
 }
 
-/// Instructions after which our own processor does not come to where it should: more than a host
-/// runs in [`CHECKED_STAY`](crate::programs::CHECKED_STAY).
+/// The instruction limit of the emulated run: more than a host executes in `CHECKED_RUN_MAX`.
 const LENGTH_MAX: u64 = 1 << 33;
-/// Instructions among which those that wrote the flags last are looked for first.
+/// The initial number of instructions searched for the last write of a flag.
 const LOOKBACK: u64 = 8;
 /// CF, PF, AF, ZF, SF, OF.
 const STATUS: u64 = 0x8d5;
-/// Differences that are kept as text.
+/// The maximum number of mismatches that are described.
 const REPORTED_MAX: usize = 16;
-/// In FXSAVE's image: the latest x87 instruction and its operand, of which processors keep more or
-/// less.
+/// The last x87 opcode and pointers in the FXSAVE area, which vary between CPU models.
 const X87_LATEST: Range<usize> = 6..24;
 const XMM_END: usize = 416;
-/// Where XSAVE stores, of the bits that MXCSR can have, that of AMD's misaligned mode.
+/// The byte of the XSAVE area with the MXCSR_MASK bit for AMD's misaligned mode.
 const MXCSR_MASK: usize = 30;
 
 #[cfg(test)]

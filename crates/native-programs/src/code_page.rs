@@ -1,7 +1,7 @@
-//! The search of a page for [sensitive](crate::sensitive) instructions.
+//! Scans a page for [sensitive](crate::sensitive) instructions.
 //!
-//! Nothing tells where instructions begin, so the page is decoded from every likely start. Data
-//! that is mistaken for such an instruction only costs time: the page is translated, never changed.
+//! Instruction boundaries are unknown, so the page is decoded from every likely start. A false
+//! positive only costs time: the page is translated, never patched.
 
 use iced_x86::{Code, Decoder, DecoderOptions, FlowControl, Instruction, Mnemonic};
 use x86_dbt::Cpu;
@@ -9,7 +9,7 @@ use x86_dbt::Cpu;
 use crate::sensitive::{Encoding, classify, has_opcode};
 
 const PAGE: usize = 4096;
-/// Bytes that are read of each neighbour. Decoders that start at different offsets agree by then.
+/// Bytes read from each adjacent page: enough for decoders at different offsets to converge.
 const MARGIN: usize = 64;
 const LENGTH: usize = PAGE + 2 * MARGIN;
 const INSTRUCTION_MAX: usize = 15;
@@ -72,7 +72,7 @@ impl CodePage {
         Decoder::with_ip(64, &self.0[at..], at as u64, DecoderOptions::NONE)
     }
 
-    /// Whether the next few instructions from `at` could be a program's.
+    /// Whether the bytes at `at` look like code rather than data.
     fn is_plausible(&self, at: usize) -> bool {
         for instruction in self.decoder(at).into_iter().take(4) {
             if is_data(&instruction) {
@@ -91,7 +91,7 @@ fn is_data(instruction: &Instruction) -> bool {
     matches!(instruction.code(), Code::INVALID | Code::Add_rm8_r8)
 }
 
-/// An offset besides its end at which `instruction` suggests that another begins.
+/// Another likely instruction start: a branch or LEA target, or the next byte after data.
 fn other_start(instruction: &Instruction) -> Option<u64> {
     if is_data(instruction) {
         Some(instruction.ip() + 1)

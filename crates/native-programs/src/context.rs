@@ -1,4 +1,4 @@
-//! A program's registers on their way between our own processor and a stub.
+//! Converts user-mode registers between the emulator and a stub.
 
 use user_stubs::{Context, Selectors};
 use x86_dbt::UserContext;
@@ -23,7 +23,7 @@ pub(crate) fn from_stub(user: &mut UserContext, context: &Context) {
     (user.fx, user.ymm_upper) = (context.fx, context.ymm_upper);
 }
 
-/// As [`UserContext::selectors`] has them.
+/// The selectors in the order of [`UserContext::selectors`].
 pub(crate) fn in_order(selectors: Selectors) -> [u16; 6] {
     let Selectors {
         cs,

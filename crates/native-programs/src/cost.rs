@@ -1,65 +1,65 @@
-//! Whether running directly pays: processor time is compared, of this thread and of the stub's
-//! process. Waiting for disks, or for others who want the host's processors, is not in it.
+//! Decides whether native execution is profitable, from the CPU time of the vCPU thread and the
+//! stub process. I/O waits and preemption on the host do not count.
 
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 use user_stubs::{Stub, StubError};
 
-/// What a program costs that runs directly. Looking at clocks costs something as well, so not all
-/// of its stops are judged while it pays.
+/// Measures the cost of a native program over windows of stops. Reading clocks has a cost too, so a
+/// profitable program is measured only periodically.
 #[derive(Debug, Default)]
 pub(crate) struct CostTracker {
-    /// Stops for the guest's kernel since judging began, and how many of them were no page faults.
+    /// Entries to the guest kernel since the window started; `calls` excludes page faults.
     stops: u32,
     calls: u32,
     is_measuring: bool,
     spent: CpuTime,
-    /// The stub's clock then.
+    /// The stub's CPU time at the start of the window.
     began: Duration,
-    /// What the translator would have saved of late.
+    /// The accumulated time lost compared with the translator.
     debt: Duration,
-    /// The cost of a return to the translator: for each page of code, and for those mapped so far.
+    /// The cost of a fallback per code page; `return_cost` is the sum for the pages mapped so far.
     page_cost: Duration,
     return_cost: Duration,
 }
 
-/// Processor time while stops are judged.
+/// The CPU time used during one measurement window.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct CpuTime {
-    /// This thread's, for pages and for the ways to the stub.
+    /// The vCPU thread's time for mapping pages and switching to the stub.
     vcpu_thread: Duration,
-    /// The stub's.
+    /// The stub's total time.
     stub_process: Duration,
-    /// Of the stub's, what the [sampled](SAMPLED) mappings have taken, with their ways.
+    /// The stub's time for the [sampled](SAMPLE_PERIOD) mappings, including their round trips.
     mapping: Duration,
-    /// Ways to the stub and back for the program, and those for mappings alone, which are there to
-    /// tell the two apart.
+    /// Round trips that ran guest code. `mapping_trips` counts the extra ones made to time mappings
+    /// separately.
     round_trips: u32,
     mapping_trips: u32,
 }
 
-/// What a program has stopped for.
+/// The reason why a native program stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StopCause {
-    /// Nothing of the guest's.
+    /// The guest kernel is not needed.
     None,
-    /// A page from its kernel.
+    /// A guest page fault, or a write to a code page.
     Page,
-    /// A system call, most often.
+    /// A system call, or another instruction that needs the emulator.
     Call,
 }
 
-/// What has come of judging.
+/// The outcome of a measurement window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Profitable,
-    /// The program is to go back to the translator.
+    /// The program should fall back to the translator.
     Unprofitable,
 }
 
 impl CostTracker {
-    /// For a program that `has_returned` to the translator before, or not.
+    /// `has_returned` is true if the program has fallen back to the translator before.
     pub(crate) fn new(has_returned: bool) -> Self {
         let page_cost = if has_returned {
             PAGE_MAPPED
@@ -72,12 +72,12 @@ impl CostTracker {
         }
     }
 
-    /// Notes that a page of code was mapped for the first time.
+    /// Records that a code page was mapped for the first time.
     pub(crate) fn add_code_page(&mut self) {
         self.return_cost += self.page_cost;
     }
 
-    /// Must come before the stub is looked after and entered: this thread's clock, if it counts.
+    /// Call before preparing the stub. Returns this thread's CPU time if the run is measured.
     pub(crate) fn start(&mut self, stub: &Stub) -> Option<Duration> {
         self.is_measuring = self.stops < WINDOW_STOPS;
         if !self.is_measuring {
@@ -89,7 +89,8 @@ impl CostTracker {
         Some(processor_time())
     }
 
-    /// Must come whenever the stub is entered.
+    /// Counts a round trip, and periodically times the pending mappings. Call before each stub
+    /// entry.
     pub(crate) fn enter(&mut self, stub: &mut Stub) -> Result<(), StubError> {
         if !self.is_measuring {
             return Ok(());
@@ -106,8 +107,8 @@ impl CostTracker {
         Ok(())
     }
 
-    /// The stub has stopped for `need`; `started` is what [`start`](Self::start) has answered, and
-    /// `way` the cost of one entry.
+    /// Records a stop, and evaluates the window if it is complete. `started` is the result of
+    /// [`start`](Self::start), and `round_trip` the cost of one entry and exit.
     pub(crate) fn stop(
         &mut self,
         stub: &Stub,
@@ -137,8 +138,8 @@ impl CostTracker {
         )
     }
 
-    /// Programs need many pages when they begin, and now and then later: they go back when they
-    /// have lost as much as coming again would cost them.
+    /// Evaluates a window. Page faults come in bursts, especially at startup, so a program falls
+    /// back only after losing as much time as going native again would cost.
     fn evaluate(&mut self, spent: CpuTime, round_trip: Duration) -> Option<Verdict> {
         let is_server = self.calls * 4 >= WINDOW_STOPS * 3;
         let (native, guest_code) = spent.compare(round_trip);
@@ -150,7 +151,7 @@ impl CostTracker {
         self.debt = (self.debt + native).saturating_sub(guest_code * slower / 2);
         let is_profitable = self.debt.is_zero();
         if is_server || !is_profitable {
-            // The next stops are judged, too.
+            // Start the next window immediately.
             (self.stops, self.calls) = (0, 0);
         }
         if is_profitable {
@@ -161,43 +162,43 @@ impl CostTracker {
 }
 
 impl CpuTime {
-    /// What the program has cost, and how much of that its own code has.
+    /// The total cost of native execution, and the part of it spent in guest code.
     fn compare(&self, round_trip: Duration) -> (Duration, Duration) {
         let unsampled =
             self.mapping.saturating_sub(round_trip * self.mapping_trips) * (SAMPLE_PERIOD - 1);
         let guest = self.stub_process.saturating_sub(self.mapping + unsampled);
         let guest_code = guest.saturating_sub(round_trip * self.round_trips);
-        // The way here is about as long.
+        // A round trip costs the vCPU thread about as much as the stub.
         let all = (self.vcpu_thread + self.stub_process)
             .saturating_sub(round_trip * self.mapping_trips * 2);
         (all, guest_code)
     }
 }
 
-/// Processor time of this thread.
+/// The CPU time of this thread.
 fn processor_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }
 
-/// Stops that are judged together, and of how many while it pays.
+/// Stops per window. A profitable program gets one window every `WINDOW_PERIOD` stops.
 const WINDOW_STOPS: u32 = 64;
 const WINDOW_PERIOD: u32 = 512;
-/// Of so many judged entries one has its mappings timed, which doubles its cost. A prime, so that
-/// a program's own rhythm cannot hide them.
+/// One in this many measured entries has its mappings timed, which doubles its cost. Prime, to
+/// avoid aliasing with periodic programs.
 const SAMPLE_PERIOD: u32 = 5;
-/// How many times as long as running directly the translator takes, in halves: 2.5 times for small
-/// loops, 9 for compilers, which are far from the border.
+/// The translator's assumed slowdown, in units of 0.5. It is 2.5x for small loops and 9x for
+/// compilers, which are far from break-even.
 const SLOWDOWN_HALVES: u32 = 6;
-/// Likewise for programs that mostly stop for system calls, as servers do: they wait for memory
-/// more than for instructions.
+/// The slowdown for programs that mostly stop for system calls. Such servers are limited by memory
+/// latency more than by instruction count.
 const SERVER_SLOWDOWN_HALVES: u32 = 3;
-/// A stub, and the pages that a program needs first.
+/// The cost of starting a stub and mapping a program's first pages.
 const DEBT_MAX: Duration = Duration::from_millis(16);
-/// The time to decode and translate what a compiler uses of a page of its code.
+/// The time to decode and translate the used part of a code page, for a typical compiler.
 const PAGE_TRANSLATED: Duration = Duration::from_micros(100);
-/// The time to map it again, for a program whose code the translator has already.
+/// The time to remap a code page, for a program that is already translated.
 const PAGE_MAPPED: Duration = Duration::from_micros(10);
-/// Servers make the same calls all the time, so less is enough to judge them.
+/// Servers have a steady system call pattern, so a smaller loss is conclusive.
 const SERVERS_DEBT_MAX: Duration = Duration::from_millis(1);
 
 #[cfg(test)]
@@ -206,8 +207,8 @@ mod tests {
 
     const ROUND_TRIP: Duration = Duration::from_micros(8);
 
-    /// What is found after up to 100 times [`JUDGED`] stops, so many of which are calls, with so
-    /// many microseconds here, there, and there for mappings at each.
+    /// The first verdict in 100 windows with `calls` system calls each. The array holds the
+    /// microseconds per stop.
     fn verdict(calls: u32, [vcpu_thread, stub_process, mapping]: [u32; 3]) -> Option<Verdict> {
         let time = |micros: u32| Duration::from_micros((micros * WINDOW_STOPS).into());
         let spent = CpuTime {
@@ -238,7 +239,7 @@ mod tests {
 
     #[test]
     fn large_program_tolerates_first_syscall_burst() {
-        // As `cc1`, which looks for its headers by 1,300 calls in a row.
+        // Like `cc1`, which makes 1,300 consecutive system calls to find its headers.
         let burst = CpuTime {
             vcpu_thread: Duration::from_millis(2),
             stub_process: Duration::from_millis(1),

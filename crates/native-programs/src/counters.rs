@@ -1,4 +1,4 @@
-//! What users are told of native programs: how much ran natively, and why the rest did not.
+//! Errors and statistics of native execution.
 
 use std::collections::BTreeMap;
 use std::ops::AddAssign;
@@ -10,39 +10,39 @@ use user_stubs::StubError;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// There are several processors.
+    /// The VM has more than one vCPU.
     #[error("only a machine with one processor runs programs directly on the host's")]
     Processors,
-    /// No other process can have it.
+    /// Guest memory is not in files that a stub process can map.
     #[error("the guest's memory is not in files that a stub process could map")]
     Memory,
     /// The host has features that it cannot hide.
     #[deprecated(note = "never returned: guests with x86-64-v3 run natively on all hosts")]
     #[error("programs of a guest with x86-64-v3 cannot run directly on a host with {0}")]
     Features(&'static str),
-    /// The host has no stubs.
+    /// The host cannot run a stub process.
     #[error(transparent)]
     Stub(#[from] StubError),
 }
 
-/// What ran directly, and why the rest did not.
+/// Statistics on native execution and on fallbacks to the translator.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Counters {
-    /// Host time in user code, with the ways there and back.
+    /// Host time in native user code, including stub entry and exit.
     pub time: Duration,
-    /// Programs that were taken over.
+    /// Programs that were switched to native execution.
     pub programs: u64,
-    /// System calls and exceptions that brought one back to its kernel.
+    /// System calls and exceptions that entered the guest kernel.
     pub exits: u64,
     /// Pages that were mapped when they were first used.
     pub faults: u64,
-    /// How often a program came back to the translator for good or a while, by reason.
+    /// Fallbacks to the translator, temporary or permanent, by reason.
     pub returns: BTreeMap<String, u64>,
 }
 
 impl AddAssign<&Self> for Counters {
-    /// Adds the counters of another processor.
+    /// Adds the counters of another vCPU.
     fn add_assign(&mut self, other: &Self) {
         self.time += other.time;
         self.programs += other.programs;

@@ -32,9 +32,9 @@ impl MemoryFile {
 
 #[derive(Debug)]
 pub(crate) struct MemoryFiles {
-    /// Each with the number of its file.
+    /// Each range with its index in `files`.
     ranges: Vec<(usize, MemoryFile)>,
-    /// Each file once.
+    /// The distinct files.
     files: Vec<FileOffset>,
 }
 
@@ -59,7 +59,7 @@ impl MemoryFiles {
         self.files.iter().map(|file| file.file().as_fd()).collect()
     }
 
-    /// The number of the file that has the page of `gpa`, and where; `None` where no RAM is.
+    /// The file index and offset that back `gpa`; `None` outside file-backed RAM.
     pub(crate) fn find(&self, gpa: u64) -> Option<(usize, u64)> {
         self.ranges.iter().find_map(|(number, range)| {
             let offset = gpa.checked_sub(range.gpa);

@@ -1,6 +1,6 @@
-//! Huge pages for a guest's memory in files. Anonymous memory has them from its first use on, and
-//! files none unless the host's administrator says so; without them translated code waits for the
-//! host's page tables.
+//! Huge pages for file-backed guest memory. Unlike anonymous memory, files get transparent huge
+//! pages only if the administrator enables them. Without them, host TLB misses slow translated
+//! code.
 #![expect(
     unsafe_code,
     reason = "asking for pages and giving advice about them have no safe interface"
@@ -17,35 +17,34 @@ use vm_memory::{
     FileOffset, GuestMemoryBackend, GuestMemoryMmap, GuestMemoryRegion, GuestRegionMmap,
 };
 
-/// Makes huge pages of those that the guest has begun to use, one at a time whenever there is time,
-/// so that it is never felt.
+/// Collapses the memory that the guest uses into huge pages, one at a time to keep pauses short.
 #[derive(Debug)]
 pub struct HugePages {
     /// Keeps the memory mapped.
     _memory: Box<dyn Any + Send>,
     regions: Vec<Region>,
-    /// Which region is looked at, and from where in its file on.
+    /// The scan position: a region index and a file offset.
     next: (usize, usize),
-    /// The wait after a round. It doubles while the guest uses no new memory.
+    /// The delay after a full scan. It doubles while the guest uses no new memory.
     pause: Duration,
     due: Instant,
 }
 
-/// Memory that has one file.
+/// A range of guest memory backed by one file.
 #[derive(Debug)]
 struct Region {
-    /// Where the guest has it.
+    /// The guest-physical address.
     start: u64,
     length: u64,
     file: FileOffset,
-    /// Where the host has the file's first byte, or would.
+    /// The host address that corresponds to file offset 0, which need not be mapped.
     base: usize,
-    /// Offsets in the file of what could be a huge page and is none.
+    /// The file offsets of aligned 2 MiB ranges that are not huge pages yet.
     small: BTreeSet<usize>,
 }
 
 impl Region {
-    /// `None` where the host cannot have huge pages.
+    /// `None` if the region has no file, or is misaligned for huge pages.
     fn new(region: &GuestRegionMmap<impl Bitmap>) -> Option<Self> {
         let file = region.file_offset()?.clone();
         let (start, length) = (region.as_ptr().addr(), region.len());
@@ -62,12 +61,12 @@ impl Region {
         })
     }
 
-    /// Makes huge pages of those with bytes in `offsets`.
+    /// Allocates the huge pages that overlap `offsets`.
     fn prepare(&mut self, offsets: Range<usize>) {
         let first = offsets.start - offsets.start % HUGE;
         let pages: Vec<_> = self.small.range(first..offsets.end).copied().collect();
         for page in pages {
-            // None is made where all is unused.
+            // `MADV_COLLAPSE` needs at least one populated page.
             let is_used = self.advise(page, 4096, libc::MADV_POPULATE_WRITE);
             if is_used.and_then(|()| self.collapse(page)).is_ok() {
                 self.small.remove(&page);
@@ -81,14 +80,14 @@ impl Region {
 
     fn advise(&self, page: usize, length: usize, advice: i32) -> Result<(), i32> {
         let at = std::ptr::without_provenance_mut(self.base + page);
-        // SAFETY: guest memory is mapped there as long as `HugePages` is, and keeps what it holds.
+        // SAFETY: `HugePages` keeps the memory mapped, and this advice preserves its contents.
         let failed = unsafe { libc::madvise(at, length, advice) };
         let error = || std::io::Error::last_os_error().raw_os_error().unwrap_or(0);
         if failed == 0 { Ok(()) } else { Err(error()) }
     }
 }
 
-/// Makes huge pages of memory that has a file, where a guest is about to be loaded to `places`.
+/// Allocates huge pages for the `ranges` of file-backed memory into which a guest will be loaded.
 pub fn prepare_memory(memory: &GuestMemoryMmap, ranges: &[Range<u64>]) {
     let mut pages = HugePages::new(memory, Instant::now());
     ranges.iter().for_each(|range| pages.prepare(range));
@@ -109,7 +108,7 @@ impl HugePages {
         }
     }
 
-    /// For the regions of `memory` that are in files.
+    /// Tracks the file-backed regions of `memory`.
     #[must_use]
     pub fn new<B>(memory: &GuestMemoryMmap<B>, now: Instant) -> Self
     where
@@ -124,7 +123,7 @@ impl HugePages {
         }
     }
 
-    /// Makes the next one, if it is time to.
+    /// Collapses the next used range into a huge page, unless the last attempt was too recent.
     pub fn gather(&mut self, now: Instant) {
         if now < self.due {
             return;
@@ -137,7 +136,7 @@ impl HugePages {
                 return;
             };
             let page = region.small.range(from..).next().copied();
-            // Where nothing is used any more there is an error.
+            // `SEEK_DATA` fails if the rest of the file is a hole.
             let used = page.and_then(|page| {
                 let used = seek(region.file.file(), SeekFrom::Data(page as u64)).ok()?;
                 let used = usize::try_from(used).ok()?;
@@ -151,8 +150,8 @@ impl HugePages {
                         Ok(()) => {
                             region.small.remove(&page);
                             self.pause = PAUSE;
-                            // Linux takes memory in rising order: before it is used there is
-                            // nothing to copy.
+                            // Linux allocates in ascending order. Prepare the next huge page now,
+                            // while there is nothing to copy.
                             region.prepare(page + HUGE..page + 2 * HUGE);
                         }
                         // Linux before 6.1, or one without huge pages.
@@ -169,7 +168,7 @@ impl HugePages {
 }
 
 const HUGE: usize = 2 << 20;
-/// Between two that are made: one takes 0.1 ms if little of it is used yet, and 0.3 ms otherwise.
+/// The delay between collapses. One takes 0.1 ms for a mostly empty range, otherwise 0.3 ms.
 const PAUSE: Duration = Duration::from_micros(500);
 const LONG_PAUSE: Duration = Duration::from_millis(100);
 const PROBES_MAX: usize = 64;
@@ -189,8 +188,7 @@ mod tests {
         let small = |pages: &HugePages| pages.regions.first().map_or(0, |all| all.small.len());
         let all = small(&pages);
         assert!(all >= 7, "memory is where huge pages can be");
-        // The host decides where memory is: three huge pages of its own are used from their first
-        // byte to their last.
+        // The alignment depends on the host. Fill exactly three host huge pages.
         let region = &pages.regions[0];
         let first = *region.small.first().unwrap() as u64 - region.file.start();
         let first = GuestAddress(first);

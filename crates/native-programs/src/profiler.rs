@@ -1,30 +1,29 @@
-//! Which program is worth it: one that computes, and needs its kernel rarely.
+//! Finds candidates for native execution: compute-bound programs that rarely enter the kernel.
 
-/// A program whose ways into its kernel are counted. It is told from others by its page tables,
-/// whose pages the next program may have: but programs that start need their kernel all the time,
-/// and so are tried from the start.
+/// Counts the kernel entries of one program at a time, identified by its page-table root. Reuse of
+/// a root is harmless: a starting program enters the kernel so often that profiling restarts.
 #[derive(Debug, Default)]
 pub(crate) struct Profiler {
-    /// Where its page tables begin.
+    /// The page-table root of the profiled program.
     root: Option<u64>,
-    /// Instructions of its own.
+    /// User-mode instructions executed.
     instructions: u64,
     calls: u64,
-    /// Runs that ended in other programs since it was met.
+    /// Consecutive runs that ended in other programs.
     missed: u32,
-    /// Until this tick no other program is tried.
+    /// The tick before which no other program is profiled.
     resume_at: u64,
 }
 
 impl Profiler {
-    /// Whose runs must end when they come back from the kernel.
+    /// The profiled address space, in which each return to user mode must end the run.
     pub(crate) fn root(&self) -> Option<u64> {
         self.root
     }
 
-    /// Takes up a run that began with page tables at `root`, which has ended at `ticks`: how many
-    /// instructions of user code were its first, and whether they came to the kernel. Whether the
-    /// program has computed for `after` instructions with few calls among them.
+    /// Records a run that started in address space `root` and ended at `ticks`. The tuple holds its
+    /// leading user-mode instructions, and whether they ended in a kernel entry. Returns whether
+    /// the program has reached `threshold` with few kernel entries.
     pub(crate) fn count(
         &mut self,
         root: u64,
@@ -43,7 +42,7 @@ impl Profiler {
         self.root.is_some() && self.instructions >= threshold
     }
 
-    /// Takes up that a run has ended in a program's own code.
+    /// Records that a run ended in user mode in address space `root`.
     pub(crate) fn observe(&mut self, root: u64, ticks: u64) {
         match self.root {
             None if ticks >= self.resume_at => {
@@ -70,13 +69,13 @@ impl Profiler {
     }
 }
 
-/// Instructions between two ways into the kernel that make them rare. Compilers and interpreters
+/// The minimum average number of instructions between kernel entries. Compilers and interpreters
 /// have more than 250,000; etcd, which gains nothing, has 40,000.
 const CALL_DISTANCE_MIN: u64 = 100_000;
-/// Calls that may come at once.
+/// The kernel entries tolerated above that average rate.
 const CALL_BURST: u64 = 8;
 const MISSED_MAX: u32 = 8;
-/// Instructions between two trials: each costs a look at some calls.
+/// Instructions between profiling attempts, each of which intercepts several system calls.
 const PROFILE_INTERVAL: u64 = 500_000;
 
 #[cfg(test)]
@@ -85,8 +84,8 @@ mod tests {
 
     const THRESHOLD: u64 = 1_000_000;
 
-    /// Whether a program is taken over that makes a call after each so many instructions, and after
-    /// how many.
+    /// The instruction count at which a program goes native, if ever, when it makes a system call
+    /// every `between` instructions.
     fn taken(between: u64) -> Option<u64> {
         let mut profiler = Profiler::default();
         profiler.observe(0x1000, PROFILE_INTERVAL);

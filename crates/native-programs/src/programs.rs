@@ -1,9 +1,8 @@
-//! Programs of the guest that compute for long, directly on the host's processor: their user code
-//! runs in stub processes, and all else, their system calls and page faults first of all, on our
-//! own processor.
+//! Runs the user code of compute-bound guest programs natively in stub processes. Everything else,
+//! notably their system calls and page faults, runs in the emulator.
 //!
-//! A program is taken over when it has computed for a while, and comes back when it needs its
-//! kernel too often for that to pay.
+//! A program goes native after computing for a while, and falls back to the translator if it enters
+//! its kernel too often.
 
 mod execute;
 
@@ -24,13 +23,13 @@ use crate::profiler::Profiler;
 use crate::round_trip;
 use crate::space::AddressSpace;
 
-/// Runs user code on the host's processor where that pays.
+/// Runs guest user code on the host CPU where that is faster than translating it.
 #[derive(Debug)]
 pub struct NativePrograms {
     files: MemoryFiles,
-    /// Instructions that a program runs before it is taken over.
+    /// The number of instructions after which a program goes native.
     after: u64,
-    /// The one entered latest is the last.
+    /// The address spaces with a stub, most recently entered last.
     spaces: Vec<AddressSpace>,
     profiler: Profiler,
     backoff: Backoffs,
@@ -39,19 +38,18 @@ pub struct NativePrograms {
     round_trip: Duration,
     has_v3: bool,
     affinity: Option<OneProcessor>,
-    /// What runs are compared with, if that is wanted.
+    /// The differential checker, if enabled.
     check: Option<Checker>,
     huge_pages: Option<HugePages>,
 }
 
 impl NativePrograms {
-    /// As [`new`](Self::new), for guest memory that is all in files. It gets huge pages while the
-    /// guest runs, which files do not have by themselves; with several processors let one
-    /// `gathers_pages`.
+    /// Like [`new`](Self::new), for entirely file-backed guest memory. With `gathers_pages`, the
+    /// memory is collapsed into huge pages while the guest runs; set it for only one vCPU.
     ///
     /// # Errors
     ///
-    /// [`Error`] says what the host or the machine lacks.
+    /// Fails if the memory is not file-backed, or the host cannot run a stub process.
     pub fn over(
         memory: &GuestMemoryMmap,
         has_v3: bool,
@@ -64,16 +62,16 @@ impl NativePrograms {
         Ok(programs)
     }
 
-    /// For guest memory that is in these files; other memory is used by the translator alone. A
-    /// program runs natively once it has executed `after` instructions, 0 for all programs at once.
-    /// `has_v3` says whether the processor has x86-64-v3.
+    /// Enables native execution in `memory`; only the translator accesses other memory. A program
+    /// goes native after `after` instructions, or immediately for 0. `has_v3` is true if the vCPU
+    /// has x86-64-v3.
     ///
     /// # Errors
     ///
-    /// [`Error`] says what the host or the machine lacks.
+    /// Fails if there are too many files, or the host cannot run a stub process.
     pub fn new(memory: Vec<MemoryFile>, has_v3: bool, after: u64) -> Result<Self, Error> {
         let files = MemoryFiles::new(memory).ok_or(Error::Memory)?;
-        // What the host refuses, it refuses now.
+        // Starting a stub here also detects an unsupported host early.
         let round_trip = round_trip::measure(&mut Stub::new(&files.all())?)?;
         Ok(Self {
             files,
@@ -90,14 +88,14 @@ impl NativePrograms {
         })
     }
 
-    /// What has run natively.
+    /// Statistics on native execution.
     #[must_use]
     pub fn counters(&self) -> &Counters {
         &self.counters
     }
 
-    /// Repeats the next `stretches` of native code on the processor in software, each from a
-    /// checkpoint, and compares the results: for tests, as it takes many times as long.
+    /// Repeats the next `stretches` native runs in the emulator, each from a checkpoint, and
+    /// compares the results. This is many times slower, and meant for tests.
     pub fn check(&mut self, stretches: u64) {
         self.check = Some(Checker::new(stretches));
     }
@@ -108,7 +106,7 @@ impl NativePrograms {
         self.check.as_ref().map(|check| &check.found)
     }
 
-    /// Like [`Cpu::run`], with programs running natively where that pays.
+    /// Like [`Cpu::run`], but runs programs natively where profitable.
     pub fn run<P>(&mut self, cpu: &mut Cpu, platform: &mut P, budget: u64) -> Exit
     where
         P: Platform + NativeTime,
@@ -159,7 +157,7 @@ impl NativePrograms {
         }
     }
 
-    /// The registers of a program that runs directly, if it continues now.
+    /// The user-mode registers, if the current program should run natively now.
     fn user_code(&mut self, cpu: &mut Cpu, platform: &mut impl NativeTime) -> Option<UserContext> {
         let root = cpu.page_table_root();
         let is_known = self.spaces.iter().any(|space| space.root == root);
@@ -184,7 +182,7 @@ impl NativePrograms {
         Some(context)
     }
 
-    /// Looks at the end of a run who computes.
+    /// Reports the program in which a run ended to the profiler.
     fn sample_program(&mut self, cpu: &mut Cpu) {
         let root = cpu.page_table_root();
         let is_known = self.spaces.iter().any(|space| space.root == root);
@@ -194,7 +192,7 @@ impl NativePrograms {
         }
     }
 
-    /// Whether the present program may be taken over.
+    /// Whether the current program is outside its backoff period.
     fn is_eligible(&mut self, cpu: &Cpu) -> bool {
         let root = cpu.page_table_root();
         self.backoff
@@ -226,7 +224,7 @@ impl NativePrograms {
         true
     }
 
-    /// The last space's program continues in the translator.
+    /// Moves the current program back to the translator, and starts its backoff.
     fn fall_back(&mut self, cpu: &mut Cpu, reason: &str) {
         self.count_fallback(reason);
         if let Some(space) = self.spaces.pop() {
@@ -242,13 +240,13 @@ impl NativePrograms {
         *self.counters.returns.entry(reason.to_owned()).or_default() += 1;
     }
 
-    /// Ends stubs whose programs have not run for long: they may have ended themselves.
+    /// Terminates idle stubs, whose programs may have exited.
     fn evict_idle(&mut self, now: Instant) {
         self.spaces
             .retain(|space| now.duration_since(space.entered) < IDLE);
     }
 
-    /// Ends all native programs: the guest was replaced, or restored to an earlier state.
+    /// Terminates all stubs. Call when the guest is replaced or restored to an earlier state.
     pub fn forget_all(&mut self) {
         self.spaces.clear();
         self.backoff = Backoffs::default();
@@ -270,8 +268,8 @@ impl NativePrograms {
 }
 
 const RSP: usize = 4;
-/// How long a run may take beyond its instructions.
+/// The time limit of `run` for native code, which does not consume the instruction budget.
 const SLICE: Duration = Duration::from_millis(2);
-/// Address spaces that have a stub at once.
+/// The maximum number of concurrent stubs.
 const SPACES_MAX: usize = 8;
 const IDLE: Duration = Duration::from_secs(1);

@@ -6,7 +6,7 @@ use iced_x86::{Instruction, Mnemonic as M};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Encoding {
     Rare,
-    /// As in small integers: 15 decodes as SLDT.
+    /// Occurs in small integers: 15 decodes as SLDT.
     Common,
 }
 
@@ -49,7 +49,7 @@ pub(crate) fn classify(instruction: &Instruction, traps_cpuid: bool) -> Option<E
     }
 }
 
-/// Whether such an instruction's opcode is at any offset of `code`: a filter before decoding.
+/// A fast filter before decoding: whether any offset of `code` may hold a sensitive opcode.
 pub(crate) fn has_opcode(code: &[u8], traps_cpuid: bool) -> bool {
     let all = code.iter().zip(&code[1..]).zip(&code[2..]).zip(&code[3..]);
     // Without branches, so that the compiler compares many bytes at once.

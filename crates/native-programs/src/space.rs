@@ -1,5 +1,5 @@
-//! An address space of the guest's whose user code runs in a stub: what is mapped there, which is a
-//! TLB of its own.
+//! A guest address space whose user code runs in a stub. The stub's mappings act as a TLB for the
+//! guest's page tables.
 
 mod fault;
 mod mappings;
@@ -19,7 +19,7 @@ pub(crate) use fault::FaultOutcome;
 use mappings::{Mappings, SEARCHED};
 
 pub(crate) struct AddressSpace {
-    /// Where its page tables begin.
+    /// The page-table root.
     pub(crate) root: u64,
     pub(crate) stub: Stub,
     /// Stops the stub from other threads.
@@ -30,13 +30,12 @@ pub(crate) struct AddressSpace {
     /// Regions to be compared with the page tables before the stub runs.
     stale: BTreeSet<u64>,
     all_stale: bool,
-    /// The latest fault, and how often it came again though its page was mapped.
+    /// The last fault address, and how often it recurred without a change of its mapping.
     repeated: (u64, u32),
-    /// The latest fault that was for the guest's kernel: the instruction, the address and the error
-    /// code.
+    /// The RIP, address and error code of the last fault passed to the guest kernel.
     pub(crate) awaited: Option<(u64, u64, u32)>,
     pub(crate) entered: Instant,
-    /// When the program was taken over.
+    /// When the program went native.
     pub(crate) began: Instant,
     pub(crate) cost: CostTracker,
 }
@@ -64,7 +63,7 @@ impl AddressSpace {
         })
     }
 
-    /// Applies the processor's invalidations. `written` are searched pages that have changed.
+    /// Applies the vCPU's invalidations. `written` lists scanned code pages that were modified.
     pub(crate) fn apply(
         &mut self,
         changes: &UserChanges,
@@ -83,8 +82,8 @@ impl AddressSpace {
         Ok(())
     }
 
-    /// Unmaps pages that the page tables, which must be the current ones, no longer have. `false`
-    /// if none is left: the program has ended, and another uses its page tables' address.
+    /// Unmaps pages whose guest PTEs have changed; this address space must be current. Returns
+    /// `false` if none is left, which means that another program has reused the root.
     pub(crate) fn refresh(&mut self, cpu: &Cpu) -> Result<bool, StubError> {
         let was_empty = self.mappings.is_empty();
         if std::mem::take(&mut self.all_stale) {
@@ -132,7 +131,7 @@ impl fmt::Debug for AddressSpace {
     }
 }
 
-/// Whether all that a mapping allows is still so.
+/// Whether the guest PTE `entry` still permits every access that `mapped` allows.
 fn is_still_valid(mapped: u64, entry: u64) -> bool {
     let is_same = (mapped ^ entry) & (ADDRESS | PRESENT) == 0;
     let writes = mapped & WRITE == 0 || entry & WRITE != 0 && entry & DIRTY != 0;

@@ -10,8 +10,7 @@ const CF: u64 = 1 << 0;
 const AF: u64 = 1 << 4;
 const OF: u64 = 1 << 11;
 
-/// A processor in user mode that is about to execute the code at [`CODE`], with 2 MiB of memory
-/// where it is.
+/// A user-mode CPU about to execute `code` at [`CODE`], with 2 MiB of identity-mapped memory.
 fn processor(code: &[u8]) -> Cpu {
     const TABLES: u64 = 0x1000;
     const PRESENT_WRITE_USER: u64 = 7;
@@ -53,7 +52,7 @@ fn processor(code: &[u8]) -> Cpu {
     cpu
 }
 
-/// What is found of a program up to its UD2 if the host has had these flags otherwise there.
+/// Checks `program` against a simulated native run that ends with `flags` inverted.
 fn found(program: fn(&mut CodeAssembler) -> Result<(), IcedError>, flags: u64) -> Checks {
     let mut a = CodeAssembler::new(64).unwrap();
     program(&mut a).unwrap();

@@ -1,5 +1,4 @@
-//! One stay of a program in its stub: entering, serving its page faults, and returning to the
-//! translator.
+//! One native run: enters the stub, handles its page faults, and returns to the emulator.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -15,8 +14,8 @@ use crate::cost::{StopCause, Verdict};
 use crate::space::FaultOutcome;
 
 impl NativePrograms {
-    /// Runs user code of the last space until our own processor is needed, and what it is needed
-    /// for; why the run ends, if it does.
+    /// Runs the current program natively until it needs the emulator, then handles that stop.
+    /// Returns an exit if the caller's run must end.
     pub(super) fn enter<P>(
         &mut self,
         cpu: &mut Cpu,
@@ -34,7 +33,7 @@ impl NativePrograms {
         let due = platform.time_left().unwrap_or(RUN_MAX);
         let entered = Instant::now();
         let due = match checked {
-            // It should come to its own end.
+            // A checked run should reach a reproducible stop rather than time out.
             Some(_) => CHECKED_RUN_MAX,
             None => due.clamp(RUN_MIN, RUN_MAX),
         };
@@ -64,7 +63,7 @@ impl NativePrograms {
                 _ => check.skip(cpu, &start),
             }
         }
-        // Only now, as devices write to memory.
+        // Advance device time only after the comparison, since devices write to memory.
         platform.pass(passed);
         match stop {
             Ok(NativeStop::Interrupted | NativeStop::CodeWritten) => {}
@@ -86,8 +85,7 @@ impl NativePrograms {
         None
     }
 
-    /// Runs user code until it needs more than pages, or for as long as until something is `due`,
-    /// and judges now and then whether that pays.
+    /// Like [`Self::run_until_stop`], but also measures whether native execution is profitable.
     fn run_measured(
         &mut self,
         cpu: &mut Cpu,
@@ -125,7 +123,7 @@ impl NativePrograms {
         Ok(stop)
     }
 
-    /// Has the last space's code run, and maps pages for it.
+    /// Runs the current stub for at most `due`, mapping pages on demand.
     fn run_until_stop(
         &mut self,
         cpu: &mut Cpu,
@@ -145,7 +143,7 @@ impl NativePrograms {
         if space.is_translated(context.rip) {
             return Ok(NativeStop::Translate);
         }
-        // The kernel has served a page fault, and the program comes for the page.
+        // The guest kernel has handled a page fault. Map the page now to avoid a second fault.
         if let Some((rip, address, error)) = space.awaited.take()
             && rip == context.rip
             && space.fault(cpu, &self.files, rip, (address, error))? == FaultOutcome::Mapped
@@ -170,7 +168,7 @@ impl NativePrograms {
         Ok(NativeStop::Interrupted)
     }
 
-    /// Enters the last space's stub once; `None` if it only needed a page mapped.
+    /// Enters the current stub once; `None` if it only needed a page mapped.
     fn run_stub(
         &mut self,
         cpu: &mut Cpu,
@@ -188,7 +186,8 @@ impl NativePrograms {
         kicker.ignore();
         let exit = exit?;
         let selectors = space.stub.selectors();
-        // They would silently lose their values. The translator raises #UD at their next use.
+        // Registers that the guest lacks would silently lose their values. The translator raises
+        // #UD at their next use.
         let has_absent_registers =
             space.stub.has_used_avx512() || !self.has_v3 && context.ymm_upper != [[0; 2]; 16];
         Ok(Some(match exit {
@@ -216,11 +215,11 @@ impl NativePrograms {
         }))
     }
 
-    /// Applies changes of page tables and code to all spaces; returns whether the last one remains.
+    /// Applies page-table and code changes to all stubs; `false` if the current program has exited.
     fn synchronize(&mut self, cpu: &mut Cpu) -> Result<bool, StubError> {
         let (changes, written) = (cpu.take_user_changes(), cpu.take_written_code());
         let root = cpu.page_table_root();
-        // A waiting program loses nothing with its stub.
+        // An inactive stub holds no guest state, so it can be dropped on error.
         self.spaces
             .retain_mut(|space| space.root == root || space.apply(&changes, &written).is_ok());
         let space = self.spaces.last_mut().expect(CURRENT);
@@ -234,7 +233,7 @@ impl NativePrograms {
     }
 }
 
-/// Runs the program's code in the present page on our own processor.
+/// Emulates the program until it leaves the current code page, within an instruction limit.
 fn run_page<P: Platform + NativeTime>(cpu: &mut Cpu, platform: &mut P) -> Option<Exit> {
     let page = |cpu: &Cpu| cpu.registers().rip / 4096;
     let here = page(cpu);
@@ -250,33 +249,33 @@ fn run_page<P: Platform + NativeTime>(cpu: &mut Cpu, platform: &mut P) -> Option
 
 /// Why user code has stopped.
 enum NativeStop {
-    /// Nothing is to be done for it.
+    /// A timeout or kick, which needs no handling.
     Interrupted,
-    /// It writes to a page with code, which costs as much as a page fault of the guest.
+    /// The program writes to a code page, which costs as much as a guest page fault.
     CodeWritten,
-    /// It was single-stepped.
+    /// A single-step trap.
     Trapped,
-    /// Its next instruction is one for our own processor.
+    /// The next instruction must be emulated.
     Instruction(StubExit),
-    /// What it has in this page is for our own processor.
+    /// The code in the current page must be emulated.
     Translate,
-    /// It has loaded segments, those of 32-bit code for instance, which stubs do not keep.
+    /// The program loaded segments that stubs do not preserve, such as those of 32-bit code.
     Segments(StubExit, Selectors),
-    /// It is to run here from now on, and why.
+    /// The program must fall back to the translator, for the given reason.
     FallBack(&'static str),
 }
 
 const DEBUG: StubExit = StubExit::Exception { vector: 1 };
-/// No program can have code here: who comes here is killed by its kernel.
+/// Resuming at this address faults, so the guest kernel kills the program.
 const NON_CANONICAL_RIP: u64 = 1 << 47;
-/// How long user code runs at most before others are looked after, and at least.
+/// The upper and lower bounds of a native run's time limit.
 const RUN_MAX: Duration = Duration::from_millis(4);
 const RUN_MIN: Duration = Duration::from_micros(50);
 const CHECKED_RUN_MAX: Duration = Duration::from_secs(1);
-/// Instructions that run here at once of a page that a stub may not run: reading a clock takes some
-/// 60.
+/// The maximum number of single steps in a page that cannot run natively. Reading a clock takes
+/// about 60.
 const PAGE_STEPS: u32 = 200;
-/// Instructions that are translated at once if a program stays in such a page for longer.
+/// The instruction budget of the translator if the program is still in the page after those steps.
 const LOOP_BUDGET: u64 = 200_000;
 const CURRENT: &str = "the current program has the last space";
 const KILLED: &str = "softmetal: the host process `user-stub` ended while it ran a guest program, \

@@ -13,25 +13,26 @@ use super::{AddressSpace, PAGE, REGION};
 use crate::code_page::CodePage;
 use crate::files::MemoryFiles;
 
-/// What became of a page fault in the stub.
+/// The outcome of a page fault in the stub.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FaultOutcome {
-    /// It was the stub's alone, and the page is there now.
+    /// Only the stub lacked the page, which is now mapped.
     Mapped,
-    /// Likewise, for a write to a page with code.
+    /// Like `Mapped`, for a write to a code page.
     CodeWritten,
-    /// It is for the guest's kernel, or a device.
+    /// A guest page fault, or an MMIO access.
     Guest,
-    /// Its code must run on our own processor: the host's would tell of itself.
+    /// The code must be emulated: it has a sensitive instruction, or writes to a page still used as
+    /// code.
     Translate,
-    /// The stub cannot have this page.
+    /// The page cannot be mapped in the stub.
     Unmappable,
 }
 
-/// Neighbours that are mapped with a page, as far as the guest uses them: pages of 64 KiB.
+/// A fault also maps the accessed pages in the surrounding 64 KiB.
 const FAULT_AROUND_PAGES: usize = 16;
 const REPEATS_MAX: u32 = 3;
-/// Pages of code that count in a program's favour: as many as a large compiler runs.
+/// The maximum number of code pages counted in the fallback cost; enough for a large compiler.
 const EXECUTED_MAX: usize = 4096;
 const INSTRUCTION_MAX: u64 = 15;
 
@@ -60,7 +61,7 @@ impl AddressSpace {
         cpu.user_entries(address, &mut entries);
         let entry = entries[index(page)];
         let gpa = entry & ADDRESS;
-        // Another processor may have removed the entry since the walk.
+        // Another vCPU may have removed the entry since the walk.
         if entry == 0 || files.find(gpa).is_none() {
             return Ok(FaultOutcome::Guest);
         }
@@ -154,7 +155,7 @@ fn release_code(cpu: &mut Cpu, gpa: u64, rip: u64) -> bool {
         return false;
     }
     cpu.memory_written(gpa, PAGE);
-    // Other processors drop theirs later.
+    // Other vCPUs invalidate their translations later.
     !cpu.has_code(gpa)
 }
 

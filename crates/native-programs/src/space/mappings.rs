@@ -6,15 +6,15 @@ use x86_dbt::guest_paging::x86::spec::{ADDRESS, WRITE};
 
 use super::{PAGE, REGION};
 
-/// A software bit of a mapping: the page's code was searched. It is not executable if it must be
-/// translated.
+/// A software PTE bit: the page was scanned for sensitive instructions. Together with `NO_EXECUTE`,
+/// it marks a page that must be translated.
 pub(super) const SEARCHED: u64 = 1 << 9;
 const GIB: u64 = 1 << 30;
 
 /// Each mapping is a page-table entry with the stub's rights, or 0.
 #[derive(Default)]
 pub(super) struct Mappings {
-    /// By linear address over 2 MiB.
+    /// Keyed by linear address / 2 MiB.
     regions: BTreeMap<u64, Box<[u64; 512]>>,
     /// Guest-physical and linear addresses of the pages that are writable or searched.
     by_gpa: BTreeSet<(u64, u64)>,
@@ -71,7 +71,7 @@ impl Mappings {
             .chain(own)
     }
 
-    /// The linear pages with `bit`, `WRITE` or [`SEARCHED`], that map `first` to `last`.
+    /// The linear pages that map GPAs `first..=last` and have `bit` (`WRITE` or [`SEARCHED`]) set.
     pub(super) fn aliases(&self, first: u64, last: u64, bit: u64) -> Vec<u64> {
         let all = self.by_gpa.range((first, 0)..=(last, u64::MAX));
         all.map(|&(_, linear)| linear)
@@ -80,7 +80,7 @@ impl Mappings {
     }
 }
 
-/// The place of a page in its region.
+/// The index of a page in its region.
 pub(super) fn index(linear: u64) -> usize {
     (linear % REGION / PAGE) as usize
 }
