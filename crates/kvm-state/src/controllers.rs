@@ -1,5 +1,4 @@
-//! Interrupt controllers and timers between their two forms: the states of the board's devices, and
-//! what KVM has in the kernel.
+//! Converts interrupt controller and timer state between the device models and KVM's irqchip.
 
 mod pit;
 
@@ -12,49 +11,49 @@ use crate::Foreign;
 
 pub use pit::{pit_from_kvm, pit_to_kvm};
 
-/// The registers of KVM's local APIC, by their offset / 16, and the MSR that is none of them.
+/// The state of KVM's local APIC: its register page and the TSC-deadline MSR.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LapicRegisters {
-    /// The registers of its page, by their offset / 16.
+    /// The APIC registers, indexed by offset / 16.
     pub page: [u32; 64],
     /// `IA32_TSC_DEADLINE`.
     pub tsc_deadline: u64,
 }
 
-/// What KVM's I/O APIC has.
+/// The state of KVM's I/O APIC.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct IoApicRegisters {
-    /// The register that the data window shows.
+    /// IOREGSEL: the index of the selected register.
     pub select: u32,
-    /// Its id.
+    /// The I/O APIC ID.
     pub id: u32,
-    /// Pins whose interrupt is still to be taken, and the levels of those that are level triggered.
+    /// A bitmap of undelivered edges and asserted level-triggered pins.
     pub irr: u32,
     /// The redirection table.
     pub redirection: [u64; 24],
 }
 
-/// What a local APIC does not keep in its registers.
+/// Local APIC state that is not in the register page.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LapicSurroundings {
     /// `IA32_APIC_BASE`.
     pub base: u64,
-    /// The machine's time in nanoseconds, which its timer counts.
+    /// VM time in nanoseconds, which drives the APIC timer.
     pub now: u64,
-    /// What the guest's time-stamp counter is ahead of the machine's.
+    /// The guest's TSC offset from the VM's counter.
     pub tsc_offset: u64,
-    /// A non-maskable interrupt waits.
+    /// An NMI is pending.
     pub nmi: bool,
     /// The 8259A pair's output, which is wired to LINT0.
     pub intr: bool,
 }
 
-/// The registers for KVM, whose timer goes on with what is left of its count at the machine's time
+/// Converts a local APIC to KVM's format. The timer resumes with the count that remains at VM time
 /// `now`.
 ///
 /// # Errors
 ///
-/// When the other side has no place for a part of it.
+/// Fails if KVM cannot represent part of the state.
 pub fn lapic_to_kvm(lapic: &LapicState, now: u64) -> Result<LapicRegisters, Foreign> {
     let foreign = [
         ("external interrupt message", lapic.external),
@@ -88,14 +87,14 @@ pub fn lapic_to_kvm(lapic: &LapicState, now: u64) -> Result<LapicRegisters, Fore
         page[CURRENT_COUNT] = u32::try_from(count).unwrap_or(u32::MAX);
         page[INITIAL_COUNT] = timer.initial_count;
     }
-    // A count that has ended is left out: KVM would have it interrupt again.
+    // An expired count stays 0, or KVM would fire the timer again.
     Ok(LapicRegisters {
         page,
         tsc_deadline: timer.tsc_deadline,
     })
 }
 
-/// The state for the board.
+/// Converts a local APIC from KVM's format.
 pub fn lapic_from_kvm(kvm: &LapicRegisters, around: &LapicSurroundings) -> LapicState {
     let page = &kvm.page;
     let set = |at: usize| <[u32; 8]>::try_from(&page[at..at + 8]).expect("eight words");
@@ -130,8 +129,8 @@ pub fn lapic_from_kvm(kvm: &LapicRegisters, around: &LapicSurroundings) -> Lapic
 
 fn timer(kvm: &LapicRegisters, now: u64) -> TimerState {
     let (initial_count, divide) = (kvm.page[INITIAL_COUNT], kvm.page[DIVIDE]);
-    // KVM does not tell whether the interrupt of a count that has ended was delivered. One too many
-    // does less harm than a lost one.
+    // KVM does not report whether an expired timer's interrupt was delivered. Fire it again: a
+    // duplicate does less harm than a lost interrupt.
     let left = u64::from(kvm.page[CURRENT_COUNT]) * divisor(divide);
     let counts = initial_count != 0 && kvm.page[LVT] & LVT_TSC_DEADLINE == 0;
     TimerState {
@@ -149,8 +148,8 @@ fn divisor(divide: u32) -> u64 {
     1 << ((code + 1) & 7)
 }
 
-/// The registers for KVM. Its I/O APIC is of version 0x11, whatever the guest has been told: it has
-/// no EOI register.
+/// Converts an I/O APIC to KVM's format. KVM emulates version 0x11, without an EOI register,
+/// regardless of the version that the guest has seen.
 pub fn ioapic_to_kvm(ioapic: &IoApicState) -> IoApicRegisters {
     let level = (0..24).filter(|pin| ioapic.redirection[*pin] & RTE_LEVEL != 0);
     let level = level.fold(0, |pins, pin| pins | 1 << pin);
@@ -162,8 +161,8 @@ pub fn ioapic_to_kvm(ioapic: &IoApicState) -> IoApicRegisters {
     }
 }
 
-/// The state for the board, whose `lines` are as its devices drive them. Where KVM has taken an
-/// interrupt, nothing is pending.
+/// Converts an I/O APIC from KVM's format. `lines` holds the current IRQ levels. Interrupts that
+/// KVM has accepted are not made pending again.
 pub fn ioapic_from_kvm(kvm: &IoApicRegisters, version: IoApicVersion, lines: u32) -> IoApicState {
     let [select, ..] = kvm.select.to_le_bytes();
     let [id, ..] = kvm.id.to_le_bytes();
@@ -181,14 +180,14 @@ pub fn ioapic_from_kvm(kvm: &IoApicRegisters, version: IoApicVersion, lines: u32
     }
 }
 
-/// The 8259A pair for KVM, the master first.
+/// Converts the PIC pair to KVM's format, master first.
 ///
 /// # Errors
 ///
-/// When the other side has no place for a part of it.
+/// Fails in single mode and in global level-triggered mode, which KVM lacks.
 pub fn pic_to_kvm(pair: &I8259PairState) -> Result<[kvm_pic_state; 2], Foreign> {
     let mut master = chip_to_kvm(&pair.master, ELCR_MASKS[0])?;
-    // The slave's output, which KVM carries over by itself, and the timer's, which it pulses.
+    // Clear the cascade line, which KVM derives itself, and the timer line, which it pulses.
     master.last_irr &= !(1 << 2 | 1);
     Ok([master, chip_to_kvm(&pair.slave, ELCR_MASKS[1])?])
 }
@@ -225,11 +224,11 @@ fn chip_to_kvm(chip: &ChipState, elcr_mask: u8) -> Result<kvm_pic_state, Foreign
     })
 }
 
-/// The pair for the board, whose `lines` are as its devices drive them.
+/// Converts the PIC pair from KVM's format. `lines` holds the current IRQ levels.
 ///
 /// # Errors
 ///
-/// When the other side has no place for a part of it.
+/// Fails if the device model rejects the state.
 pub fn pic_from_kvm(
     [master, slave]: &[kvm_pic_state; 2],
     lines: u32,
@@ -239,7 +238,7 @@ pub fn pic_from_kvm(
         master: chip_from_kvm(master, low & !(1 << 2)),
         slave: chip_from_kvm(slave, high),
     };
-    // The pair carries the slave's output to the master.
+    // Building the device propagates the slave's output to the master.
     let pair = I8259Pair::try_from(state);
     let pair = pair.map_err(|_| Foreign::from_kvm("8259A pair"))?;
     Ok(pair.state())
@@ -263,7 +262,8 @@ fn chip_from_kvm(kvm: &kvm_pic_state, lines: u8) -> ChipState {
         },
         single: false,
         wants_icw4: kvm.init4 != 0,
-        // KVM does not keep it. No PC has vectors where the processor's exceptions are.
+        // KVM does not store this flag. Infer it: no PC uses vector base 0, which belongs to
+        // exceptions.
         initialized: kvm.init_state == 0 && kvm.irq_base != 0,
         auto_eoi: kvm.auto_eoi != 0,
         rotate_on_auto_eoi: kvm.rotate_on_auto_eoi != 0,

@@ -6,13 +6,13 @@ pub mod processor;
 pub mod segments;
 pub mod vectors;
 
-/// A part of a machine that the other side has no place for.
+/// A conversion error that names state which the destination cannot represent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Foreign {
-    /// KVM's structures cannot hold it.
+    /// KVM's structures cannot represent the named state.
     #[error("KVM cannot hold the {0}")]
     ToKvm(&'static str),
-    /// Only KVM has it.
+    /// The emulator cannot represent the named KVM state.
     #[error("KVM's {0} has no place here")]
     FromKvm(&'static str),
 }

@@ -1,8 +1,6 @@
-//! A processor between its two forms: [`SavedCpu`], which our own has, and the registers that KVM
-//! takes and gives.
+//! Converts vCPU state between the [`SavedCpu`] of `x86-dbt` and KVM's structures.
 //!
-//! Translations are left behind on the way to KVM, and there are none on the way back: the guest
-//! sees the same as after a flush.
+//! The TLB is dropped in both directions, which the guest sees as a flush.
 
 use kvm_bindings::{
     KVM_VCPUEVENT_VALID_NMI_PENDING, KVM_VCPUEVENT_VALID_SHADOW, KVM_X86_SHADOW_INT_MOV_SS,
@@ -14,8 +12,8 @@ use x86_dbt::{Registers, SavedCpu, SavedTlb, Segment, State, TableRegister, Vect
 use crate::Foreign;
 use crate::segments::{segment, table};
 
-/// The model-specific registers that both have, beside those among the system registers: first
-/// those of `State::msrs` in its order, then the default memory type and the MTRRs.
+/// The converted MSRs, apart from those in `kvm_sregs`: first `State::msrs` in order, then the
+/// default memory type and the MTRRs.
 pub const MSRS: [u32; 38] = [
     0xc000_0081, // STAR, LSTAR, CSTAR, FMASK
     0xc000_0082,
@@ -56,12 +54,12 @@ pub const MSRS: [u32; 38] = [
     0x26e,
     0x26f,
 ];
-/// Those of `State::msrs`, whose last is the offset of the time-stamp counter.
+/// The number of MSRs taken from `State::msrs`, whose next and last element is the TSC offset.
 const IN_STATE: usize = 10;
 const MTRR_DEFAULT: usize = IN_STATE;
 const MTRRS: usize = MTRR_DEFAULT + 1;
 
-/// What a register of the table holds after a reset.
+/// The reset value of an MSR in [`MSRS`].
 pub fn reset_value(index: u32) -> u64 {
     match index {
         0x277 => 0x0007_0406_0007_0406,
@@ -69,8 +67,7 @@ pub fn reset_value(index: u32) -> u64 {
     }
 }
 
-/// A virtual processor of KVM's between two instructions; what its local APIC has is not part of
-/// it.
+/// The state of a KVM vCPU at an instruction boundary, without its local APIC.
 #[derive(Clone, Debug, PartialEq)]
 pub struct VcpuState {
     /// General registers, RIP and RFLAGS.
@@ -87,18 +84,18 @@ pub struct VcpuState {
     pub msrs: [u64; MSRS.len()],
     /// The time-stamp counter as the guest reads it.
     pub tsc: u64,
-    /// What holds interrupts back.
+    /// The interrupt shadow, NMI blocking and pending events.
     pub events: kvm_vcpu_events,
-    /// The processor waits in HLT.
+    /// The vCPU is halted.
     pub halted: bool,
 }
 
-/// A saved processor as KVM takes it, at a moment when the machine's counter, which the guest's is
-/// an offset from, is at `tsc`.
+/// Converts a saved vCPU to KVM's format. `tsc` is the VM's current counter, to which the guest's
+/// TSC offset is added.
 ///
 /// # Errors
 ///
-/// When KVM's structures have no place for a part of it.
+/// Fails if KVM's structures cannot represent part of the state.
 pub fn to_kvm(saved: &SavedCpu, tsc: u64) -> Result<VcpuState, Foreign> {
     let state = &saved.state;
     let foreign = [
@@ -138,13 +135,13 @@ pub fn to_kvm(saved: &SavedCpu, tsc: u64) -> Result<VcpuState, Foreign> {
     })
 }
 
-/// What KVM gave as a saved processor, when the machine's counter is at `tsc`. `blank` has the
-/// rest: what the processor is made of, and how much it has run. PDPTEs are in memory, and the
-/// caller's to add.
+/// Converts a vCPU from KVM's format. `tsc` is the VM's current counter. `blank` supplies the
+/// remaining fields, such as the CPU model and instruction count. The caller must load the PDPTEs
+/// from guest memory.
 ///
 /// # Errors
 ///
-/// When it is in the middle of a delivery, or has what ours does not.
+/// Fails if an event is being delivered, or the vCPU uses a feature that the emulator lacks.
 pub fn from_kvm(kvm: &VcpuState, tsc: u64, mut blank: SavedCpu) -> Result<SavedCpu, Foreign> {
     let (sregs, events) = (&kvm.sregs, &kvm.events);
     let foreign = [
@@ -163,14 +160,14 @@ pub fn from_kvm(kvm: &VcpuState, tsc: u64, mut blank: SavedCpu) -> Result<SavedC
     (state.debug[6], state.debug[7]) = (kvm.debug.dr6, kvm.debug.dr7);
     state.msrs[..IN_STATE].copy_from_slice(&kvm.msrs[..IN_STATE]);
     state.msrs[IN_STATE] = kvm.tsc.wrapping_sub(tsc);
-    // Which bits of MXCSR there are is the processor's, not the guest's.
+    // MXCSR_MASK is a property of the CPU, not guest state.
     let mask = <[u8; 4]>::try_from(&state.fx[MXCSR_MASK]).expect("four bytes");
     state.fx = kvm.fx;
     state.fx[MXCSR_MASK].copy_from_slice(&mask);
     state.halted = kvm.halted;
     let shadow = u32::from(events.interrupt.shadow);
     blank.interrupt_shadow = shadow != 0;
-    // AMD's processors do not tell which of the two it is.
+    // AMD CPUs do not distinguish the STI shadow from the MOV SS shadow.
     blank.debug_shadow = shadow == KVM_X86_SHADOW_INT_MOV_SS;
     blank.nmi_blocked = events.nmi.masked != 0;
     (blank.trap_pending, blank.shutdown) = (false, false);
@@ -184,7 +181,7 @@ pub fn from_kvm(kvm: &VcpuState, tsc: u64, mut blank: SavedCpu) -> Result<SavedC
     Ok(blank)
 }
 
-/// Gives `state` the system registers, and with them the privilege level.
+/// Loads `sregs` into `state`, and derives the CPL from SS.
 pub fn take_system(state: &mut State, sregs: &kvm_sregs) {
     let segments = [sregs.es, sregs.cs, sregs.ss, sregs.ds, sregs.fs, sregs.gs];
     state.segments = segments.map(segment_of);
@@ -196,7 +193,7 @@ pub fn take_system(state: &mut State, sregs: &kvm_sregs) {
     state.cpl = sregs.ss.dpl;
 }
 
-/// Whether KVM has begun to deliver something: it can only be saved after that.
+/// Whether KVM is delivering an event. The vCPU can be converted only once that is complete.
 pub fn is_delivering(events: &kvm_vcpu_events) -> bool {
     let (exception, interrupt) = (&events.exception, &events.interrupt);
     let all = [
@@ -209,14 +206,14 @@ pub fn is_delivering(events: &kvm_vcpu_events) -> bool {
     all.iter().any(|is_there| *is_there != 0)
 }
 
-/// Whether the processor has PAE's four PDPTEs in registers.
+/// Whether the vCPU uses PAE paging, which caches four PDPTEs in registers.
 pub fn has_pdptes(saved: &SavedCpu) -> bool {
     let state = &saved.state;
     let paging = state.cr0 & CR0_PG != 0 && state.cr4 & CR4_PAE != 0;
     paging && state.efer & EFER_LMA == 0
 }
 
-/// General registers for KVM.
+/// Converts the general registers to KVM's format.
 pub fn general(from: &Registers) -> kvm_regs {
     let [
         rax,
@@ -258,7 +255,7 @@ pub fn general(from: &Registers) -> kvm_regs {
     }
 }
 
-/// General registers for ours.
+/// Converts the general registers from KVM's format.
 pub fn registers(from: &kvm_regs) -> Registers {
     Registers {
         gpr: [
@@ -270,7 +267,7 @@ pub fn registers(from: &kvm_regs) -> Registers {
     }
 }
 
-/// System registers for KVM, without those of the local APIC.
+/// Converts the system registers to KVM's format, except CR8 and the APIC base.
 pub fn system(state: &State) -> kvm_sregs {
     let [es, cs, ss, ds, fs, gs] = state.segments.map(usable);
     kvm_sregs {
@@ -279,7 +276,7 @@ pub fn system(state: &State) -> kvm_sregs {
         es,
         fs,
         gs,
-        // KVM has the privilege level nowhere else.
+        // KVM takes the CPL from SS.DPL.
         ss: kvm_segment {
             dpl: state.cpl,
             ..ss
@@ -312,7 +309,7 @@ fn events(saved: &SavedCpu) -> kvm_vcpu_events {
     events
 }
 
-/// What is not present cannot be used, and KVM is told so.
+/// Converts a segment, and marks it unusable if it is not present.
 fn usable(from: Segment) -> kvm_segment {
     let segment = segment(from);
     kvm_segment {
@@ -353,5 +350,5 @@ const CR4_PAE: u64 = 1 << 5;
 const EFER_LMA: u64 = 1 << 10;
 /// x87, SSE and AVX.
 const XCR0_KNOWN: u64 = 7;
-/// Where FXSAVE's image has it.
+/// The bytes of MXCSR_MASK in the FXSAVE area.
 const MXCSR_MASK: std::ops::Range<usize> = 28..32;

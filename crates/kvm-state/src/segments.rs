@@ -3,7 +3,7 @@
 use kvm_bindings::{kvm_dtable, kvm_segment};
 use x86_dbt::{Segment, TableRegister};
 
-/// A segment with the bits of its descriptor apart.
+/// Converts a segment to KVM's format, unpacking its attribute bits.
 #[must_use]
 pub fn segment(from: Segment) -> kvm_segment {
     let bit = |at: u32| u8::from(from.attributes >> at & 1 != 0);
@@ -24,7 +24,7 @@ pub fn segment(from: Segment) -> kvm_segment {
     }
 }
 
-/// GDTR or IDTR.
+/// Converts GDTR or IDTR to KVM's format.
 #[must_use]
 pub fn table(from: TableRegister) -> kvm_dtable {
     kvm_dtable {

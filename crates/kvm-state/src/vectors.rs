@@ -5,13 +5,13 @@ use x86_dbt::VectorState;
 
 use crate::processor::VcpuState;
 
-/// XSAVE's area as `KVM_GET_XSAVE` gives it.
+/// The XSAVE area that `KVM_GET_XSAVE` returns.
 pub type Area = [u8; 4096];
 
 const X87: u64 = 1;
 const SSE: u64 = 2;
 const AVX: u64 = 4;
-/// Where the components are: the first two as in FXSAVE's image, then the header.
+/// The layout of the area: x87 and SSE as in FXSAVE, then the header and AVX.
 const X87_REGISTERS: std::ops::Range<usize> = 32..160;
 const XMM_REGISTERS: std::ops::Range<usize> = 160..416;
 const HEADER: usize = 512;
@@ -21,7 +21,7 @@ const MXCSR: std::ops::Range<usize> = 24..28;
 const CONTROL: [u8; 2] = 0x37f_u16.to_le_bytes();
 const SSE_CONTROL: [u8; 4] = 0x1f80_u32.to_le_bytes();
 
-/// The area of a processor. It has the upper halves of the YMM registers if XCR0 enables them.
+/// Builds a vCPU's XSAVE area, with the upper halves of the YMM registers if XCR0 enables AVX.
 pub fn area(state: &VcpuState) -> Area {
     encode(&state.fx, &state.vectors, state.vectors.xcr0 & AVX != 0)
 }
@@ -41,7 +41,7 @@ pub fn encode(fx: &[u8; 512], vectors: &VectorState, has_avx: bool) -> Area {
     area
 }
 
-/// Takes the registers from an area. Components that its header leaves out are as after a reset.
+/// Loads registers from an XSAVE area. Components absent from XSTATE_BV get their initial values.
 pub fn take_area(state: &mut VcpuState, area: &Area) {
     decode(area, &mut state.fx, &mut state.vectors);
 }
@@ -84,7 +84,7 @@ pub fn xcrs(xcr0: u64) -> kvm_xcrs {
     xcrs
 }
 
-/// XCR0 as `KVM_GET_XCRS` gives it, if it does.
+/// Extracts XCR0 from the result of `KVM_GET_XCRS`, if present.
 pub fn xcr0(xcrs: &kvm_xcrs) -> Option<u64> {
     let all = xcrs.xcrs.iter().take(xcrs.nr_xcrs as usize);
     all.clone().find(|xcr| xcr.xcr == 0).map(|xcr| xcr.value)

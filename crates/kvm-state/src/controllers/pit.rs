@@ -1,4 +1,4 @@
-//! The 8254. KVM keeps when each count was loaded, and has the rest follow from the clock.
+//! Converts PIT state. KVM stores each count's load time and derives the rest from the clock.
 
 use kvm_bindings::{KVM_PIT_FLAGS_SPEAKER_DATA_ON, kvm_pit_channel_state, kvm_pit_state2};
 use pc_devices::state::{ChannelState, Latch};
@@ -6,13 +6,13 @@ use pc_devices::{I8254, I8254State};
 
 use crate::Foreign;
 
-/// The timer for KVM. A one-shot goes on with what is left of its count, and a period begins anew.
-/// A one-shot that has ended runs once more: KVM starts what it is given, and would otherwise not
-/// know the mode that the guest has set.
+/// Converts the PIT to KVM's format. A one-shot resumes with its remaining count, and a period
+/// restarts. An expired one-shot fires again: KVM starts every count that it loads, and omitting
+/// the channel would lose its mode.
 ///
 /// # Errors
 ///
-/// When the other side has no place for a part of it.
+/// Fails if the guest uses BCD mode or the check enable bits of port 0x61.
 pub fn pit_to_kvm(timer: &I8254State) -> Result<kvm_pit_state2, Foreign> {
     if timer.port_61 & !(GATE_2 | SPEAKER_DATA) != 0 {
         return Err(Foreign::to_kvm("check enables of port 0x61"));
@@ -83,7 +83,8 @@ fn to_kvm(channel: &ChannelState) -> kvm_pit_channel_state {
     }
 }
 
-/// The timer for the board, at its time `now`, when KVM's clock is at `clock`; both in nanoseconds.
+/// Converts the PIT from KVM's format. `clock` is KVM's current time and `now` the device model's,
+/// both in nanoseconds.
 pub fn pit_from_kvm(kvm: &kvm_pit_state2, clock: i64, now: u64) -> I8254State {
     let mut at_present = I8254::new();
     at_present.advance(now);
@@ -98,7 +99,7 @@ pub fn pit_from_kvm(kvm: &kvm_pit_state2, clock: i64, now: u64) -> I8254State {
     state
 }
 
-/// Programs a timer as the guest did, and lets the time since then pass.
+/// Replays the guest's programming of a channel, then advances by the time since the load.
 fn from_kvm(index: u8, kvm: &kvm_pit_channel_state, clock: i64) -> ChannelState {
     let mut timer = I8254::new();
     if index == 2 {
@@ -147,7 +148,7 @@ fn mode_of(channel: &ChannelState) -> u8 {
 const NEVER_PROGRAMMED: u8 = 0xff;
 const GATE_2: u8 = 1 << 0;
 const SPEAKER_DATA: u8 = 1 << 1;
-// Which bytes of a count are read and written, as control words and KVM have it.
+// Access modes, with the same encoding in the control word and in KVM.
 const LOW: u8 = 1;
 const HIGH: u8 = 2;
 const BOTH: u8 = 3;

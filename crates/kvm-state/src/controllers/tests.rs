@@ -4,7 +4,7 @@ use pc_devices::I8254;
 
 use super::*;
 
-/// Nanoseconds since the machine started.
+/// VM time in nanoseconds.
 const THEN: u64 = 7_000_000_000;
 
 fn config() -> LocalApicConfig {
@@ -19,8 +19,8 @@ fn config() -> LocalApicConfig {
     }
 }
 
-/// An APIC as Linux has it, with `timer` in its vector table and `count` running from [`THEN`] at
-/// an eighth of the clock.
+/// An enabled APIC with `timer` as its LVT entry, counting down from `count` since [`THEN`] with
+/// divisor 8.
 fn lapic(timer: u32, count: u32) -> LocalApic {
     let mut lapic = LocalApic::new(config());
     lapic.advance(THEN);
@@ -93,7 +93,7 @@ fn tsc_deadline_is_preserved() {
     lapic.write_msr(0x6e0, THEN + 70_000).unwrap();
     let kvm = lapic_to_kvm(&lapic.state(), THEN).unwrap();
     assert_eq!(kvm.tsc_deadline, THEN + 70_000);
-    // The guest's counter is 1,000 ahead of the machine's.
+    // The guest's TSC offset is 1,000.
     let around = LapicSurroundings {
         tsc_offset: 1_000,
         ..around(&lapic.state())
@@ -117,7 +117,7 @@ fn ioapic_round_trips() {
         ioapic.write(0, &[register]);
         ioapic.write(0x10, &value.to_le_bytes());
     };
-    // Pin 2 by edges; pin 11 by levels, and another one that is masked.
+    // Pin 2 is edge-triggered, 11 level-triggered, and 10 level-triggered but masked.
     for (pin, entry) in [(2, 0x30), (11, 0x8031), (10, 0x1_8032)] {
         set(0x10 + 2 * pin, entry);
     }
@@ -162,13 +162,13 @@ fn pic_round_trips() {
     assert_eq!((kvm[1].irr, kvm[1].last_irr), (0x18, 0x18));
     assert_eq!((kvm[1].elcr, kvm[1].priority_add), (0x0a, 0));
     let lines = 1 << 4 | 1 << 11 | 1 << 12;
-    // A line that is level triggered has its edge forgotten, which nothing follows from.
+    // The edge latch of a level-triggered line is lost, which has no effect.
     let mut expected = state;
     expected.slave.edges = 1 << 4;
     assert_eq!(pic_from_kvm(&kvm, lines).unwrap(), expected);
 }
 
-/// A timer that the guest has programmed so, `ns` later.
+/// A PIT that was programmed with `writes` and has then run for `ns` nanoseconds.
 fn pit(writes: &[(u16, u8)], ns: u64) -> I8254 {
     let mut timer = I8254::new();
     for &(port, value) in writes {
