@@ -13,7 +13,7 @@ use crate::guest::{CODE, Guest};
 fn stop(guest: &mut Guest) -> (u32, u64, u64) {
     match guest.vcpu.run().unwrap() {
         VcpuExit::Debug(debug) => (debug.exception, debug.dr6, debug.pc),
-        other => panic!("not for the debugger: {other:?}"),
+        other => panic!("not a debug exit: {other:?}"),
     }
 }
 

@@ -34,7 +34,7 @@ fn received(address_lo: u32, data: u32) -> [bool; 2] {
 fn msi_ignores_address_base() {
     assert_eq!(received(0xfee0_0000, VECTOR), [true, false]);
     assert_eq!(received(0, VECTOR), [true, false], "as QEMU's devices");
-    assert_eq!(received(0x1000, VECTOR), [false, false], "for processor 1");
+    assert_eq!(received(0x1000, VECTOR), [false, false], "for vCPU 1");
 }
 
 #[test]

@@ -17,7 +17,7 @@ fn second_sipi_leaves_no_pending_event() {
     vm.ioctl(codes::CREATE_VCPU, number(0)).unwrap();
     let file = vm.ioctl(codes::CREATE_VCPU, number(1)).unwrap();
     let Some(Object::Vcpu(second)) = objects::get(file) else {
-        panic!("no processor");
+        panic!("not a vCPU");
     };
     let send = |command: u32| {
         let mut irqchip = vm.irqchip().unwrap();
@@ -31,7 +31,7 @@ fn second_sipi_leaves_no_pending_event() {
         send(command);
         assert!(has_event());
         assert_eq!(is_started(), command != 0x4500);
-        assert!(!has_event(), "{command:#x} is done with");
+        assert!(!has_event(), "{command:#x} was consumed");
     }
 }
 
@@ -40,7 +40,7 @@ fn cpu_model_is_fixed_after_first_run() {
     let vm = Vm::new();
     let file = vm.ioctl(codes::CREATE_VCPU, number(0)).unwrap();
     let Some(Object::Vcpu(vcpu)) = objects::get(file) else {
-        panic!("no processor");
+        panic!("not a vCPU");
     };
     let model = || vcpu.handle.lock().cpuid.clone();
     let first = model();
