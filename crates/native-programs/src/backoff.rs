@@ -94,7 +94,11 @@ mod tests {
         assert_eq!(backoff.threshold_factor(ROOT, now), Some(1));
         for threshold_factor in [2, 4, 8, 16, 32, 32] {
             backoff.add(ROOT, None, now);
-            assert_eq!(backoff.threshold_factor(ROOT, now), None, "it rests");
+            assert_eq!(
+                backoff.threshold_factor(ROOT, now),
+                None,
+                "during the delay"
+            );
             assert_eq!(
                 backoff.threshold_factor(0x2000, now),
                 Some(1),
@@ -106,7 +110,7 @@ mod tests {
             assert_eq!(
                 backoff.threshold_factor(ROOT, now),
                 Some(threshold_factor),
-                "for a moment"
+                "only briefly profitable"
             );
         }
         backoff.record_profit(ROOT, Duration::from_secs(3));
@@ -117,7 +121,7 @@ mod tests {
         );
         backoff.add(ROOT, None, now);
         let later = now + RETENTION * 2;
-        assert_eq!(backoff.threshold_factor(ROOT, later), Some(1), "forgotten");
+        assert_eq!(backoff.threshold_factor(ROOT, later), Some(1), "expired");
     }
 
     #[test]

@@ -194,7 +194,7 @@ fn run_to(cpu: &mut Cpu, exit: StubExit, rip: u64) -> Vec<String> {
         }
         _ => false,
     };
-    let what = || format!("our own processor stopped for {stop:x?}");
+    let what = || format!("the emulator stopped for {stop:x?}");
     (!is_same).then(what).into_iter().collect()
 }
 
@@ -256,8 +256,8 @@ fn memory(native: Vec<(u64, Vec<u8>)>, emulated: Vec<(u64, Vec<u8>)>) -> Vec<Str
                 &b[at..end]
             ))
         }
-        (Some(_), None) => Some(format!("page {gpa:#x} changed directly alone")),
-        _ => Some(format!("page {gpa:#x} did not change directly")),
+        (Some(_), None) => Some(format!("page {gpa:#x} changed only in the native run")),
+        _ => Some(format!("page {gpa:#x} changed only in the emulator")),
     };
     gpas.into_iter().filter_map(difference).collect()
 }

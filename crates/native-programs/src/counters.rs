@@ -11,7 +11,7 @@ use user_stubs::StubError;
 #[non_exhaustive]
 pub enum Error {
     /// The VM has more than one vCPU.
-    #[error("only a machine with one processor runs programs directly on the host's")]
+    #[error("native execution requires a VM with one vCPU")]
     Processors,
     /// Guest memory is not in files that a stub process can map.
     #[error("the guest's memory is not in files that a stub process could map")]

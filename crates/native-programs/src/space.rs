@@ -125,7 +125,7 @@ impl AddressSpace {
 
 impl fmt::Debug for AddressSpace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Space")
+        f.debug_struct("AddressSpace")
             .field("root", &self.root)
             .finish_non_exhaustive()
     }
@@ -152,9 +152,12 @@ mod tests {
         let written = page | WRITE | DIRTY;
         assert!(
             is_still_valid(page, page) && is_still_valid(page, written),
-            "more is no matter"
+            "extra guest permissions are harmless"
         );
-        assert!(!is_still_valid(written, page | WRITE), "it was cleaned");
+        assert!(
+            !is_still_valid(written, page | WRITE),
+            "the dirty bit was cleared"
+        );
         assert!(
             !is_still_valid(written, page | DIRTY),
             "it is read-only now"
@@ -162,7 +165,7 @@ mod tests {
         assert!(!is_still_valid(page, page + 0x1000) && !is_still_valid(page, 0));
         assert!(
             !is_still_valid(page, page & !ACCESSED),
-            "the guest looks who uses it"
+            "the accessed bit was cleared"
         );
         assert!(
             !is_still_valid(page, page | NO_EXECUTE) && is_still_valid(page | NO_EXECUTE, page)
