@@ -13,7 +13,7 @@ pub enum Foreign {
     #[error("KVM cannot hold the {0}")]
     ToKvm(&'static str),
     /// The emulator cannot represent the named KVM state.
-    #[error("KVM's {0} has no place here")]
+    #[error("the emulator cannot represent KVM's {0}")]
     FromKvm(&'static str),
 }
 

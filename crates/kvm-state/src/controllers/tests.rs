@@ -129,7 +129,7 @@ fn ioapic_round_trips() {
     let state = ioapic.state();
     let kvm = ioapic_to_kvm(&state);
     assert_eq!(kvm.irr, 1 << 10 | 1 << 11);
-    assert_eq!(kvm.redirection[11], 0xc031, "it waits for its end");
+    assert_eq!(kvm.redirection[11], 0xc031, "remote IRR is set");
     let lines = 1 | 1 << 10 | 1 << 11;
     assert_eq!(ioapic_from_kvm(&kvm, IoApicVersion::V20, lines), state);
 }
