@@ -6,7 +6,7 @@
 //! - a page fault's error code, as the stub maps fewer pages than the guest;
 //! - the last x87 instruction and operand pointers;
 //! - flags that the last instruction to write them leaves undefined;
-//! - the bit for AMD's misaligned mode in MXCSR_MASK.
+//! - the bit for AMD's misaligned mode in `MXCSR_MASK`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -273,7 +273,7 @@ const REPORTED_MAX: usize = 16;
 /// The last x87 opcode and pointers in the FXSAVE area, which vary between CPU models.
 const X87_LATEST: Range<usize> = 6..24;
 const XMM_END: usize = 416;
-/// The byte of the XSAVE area with the MXCSR_MASK bit for AMD's misaligned mode.
+/// The byte of the XSAVE area with the `MXCSR_MASK` bit for AMD's misaligned mode.
 const MXCSR_MASK: usize = 30;
 
 #[cfg(test)]
