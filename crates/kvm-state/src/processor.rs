@@ -350,5 +350,5 @@ const CR4_PAE: u64 = 1 << 5;
 const EFER_LMA: u64 = 1 << 10;
 /// x87, SSE and AVX.
 const XCR0_KNOWN: u64 = 7;
-/// The bytes of MXCSR_MASK in the FXSAVE area.
+/// The bytes of `MXCSR_MASK` in the FXSAVE area.
 const MXCSR_MASK: std::ops::Range<usize> = 28..32;

@@ -41,7 +41,7 @@ pub fn encode(fx: &[u8; 512], vectors: &VectorState, has_avx: bool) -> Area {
     area
 }
 
-/// Loads registers from an XSAVE area. Components absent from XSTATE_BV get their initial values.
+/// Loads registers from an XSAVE area. Components absent from `XSTATE_BV` are reset.
 pub fn take_area(state: &mut VcpuState, area: &Area) {
     decode(area, &mut state.fx, &mut state.vectors);
 }
