@@ -31,9 +31,9 @@ pub(crate) struct Vcpu {
     pub(crate) has_run: bool,
     /// At the last `sync_with_vm`, some slot had dirty logging enabled.
     pub(crate) is_logged: bool,
-    /// The [version](VmState::version) of the machine that it was last arranged for.
+    /// The [version](VmState::version) of the VM at the last `sync_with_vm`.
     version: u64,
-    /// Which of the [memories](crate::vm::slots::Slots::ram) the processor has.
+    /// The generation of the [memory map](crate::vm::slots::Slots::ram) that `cpu` uses.
     ram_generation: u64,
 }
 
