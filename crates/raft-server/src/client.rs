@@ -7,19 +7,19 @@ use std::net::TcpStream;
 use std::thread;
 use std::time::{Duration, Instant};
 
-mod wire;
+mod transport;
 
 use crate::frame::{self, FrameError};
-use crate::names::resolve_within;
+use crate::names::resolve_with_timeout;
 use crate::program::Program;
 use crate::protocol::{Currency, Effect, Hello, Numbered, Reply, Request, Status};
-use crate::tls::{Tls, explain, is_tls};
-use wire::Wire;
+use crate::tls::{Tls, describe_error, is_tls};
+use transport::Transport;
 
 /// Time before the next attempt.
-const PAUSE: Duration = Duration::from_millis(20);
+const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 /// Maximum time for one server.
-const ATTEMPT: Duration = Duration::from_secs(1);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why a request has no answer.
 #[derive(Debug, thiserror::Error)]
@@ -47,9 +47,9 @@ pub struct Client<P> {
     target: usize,
     timeout: Duration,
     tls: Option<Tls>,
-    stream: Option<Wire>,
+    stream: Option<Transport>,
     input: Vec<u8>,
-    number: u64,
+    request_id: u64,
     session: Option<u64>,
     sequence: u64,
     program: PhantomData<fn() -> P>,
@@ -66,7 +66,7 @@ impl<P: Program> Client<P> {
             tls: None,
             stream: None,
             input: Vec::new(),
-            number: 0,
+            request_id: 0,
             session: None,
             sequence: 0,
             program: PhantomData,
@@ -108,7 +108,7 @@ impl<P: Program> Client<P> {
             sequence,
             operation,
         };
-        match self.ask(&request)? {
+        match self.call(&request)? {
             Reply::Effect(Effect::Expired) => {
                 self.session = None;
                 self.sequence = 0;
@@ -126,7 +126,7 @@ impl<P: Program> Client<P> {
         if let Some(session) = self.session {
             return Ok(session);
         }
-        match self.ask(&Request::Open)? {
+        match self.call(&Request::Open)? {
             Reply::Effect(Effect::Opened(session)) => {
                 self.session = Some(session);
                 Ok(session)
@@ -141,7 +141,7 @@ impl<P: Program> Client<P> {
     ///
     /// [`ClientError`].
     pub fn get(&mut self, key: &[u8], currency: Currency) -> Result<Option<Vec<u8>>, ClientError> {
-        match self.ask(&Request::Get { key, currency })? {
+        match self.call(&Request::Get { key, currency })? {
             Reply::Value(value) => Ok(value),
             other => Err(ClientError::Unexpected(Box::new(other))),
         }
@@ -153,7 +153,7 @@ impl<P: Program> Client<P> {
     ///
     /// [`ClientError`].
     pub fn status(&mut self) -> Result<Status, ClientError> {
-        match self.ask(&Request::Status)? {
+        match self.call(&Request::Status)? {
             Reply::Status(status) => Ok(*status),
             other => Err(ClientError::Unexpected(Box::new(other))),
         }
@@ -165,34 +165,34 @@ impl<P: Program> Client<P> {
     ///
     /// [`ClientError`].
     pub fn order(&mut self, request: &Request<'_, P::Operation<'_>>) -> Result<(), ClientError> {
-        match self.ask(request)? {
+        match self.call(request)? {
             Reply::Accepted | Reply::Effect(Effect::Done) => Ok(()),
             other => Err(ClientError::Unexpected(Box::new(other))),
         }
     }
 
-    fn ask(&mut self, request: &Request<'_, P::Operation<'_>>) -> Result<Reply, ClientError> {
+    fn call(&mut self, request: &Request<'_, P::Operation<'_>>) -> Result<Reply, ClientError> {
         let deadline = Instant::now() + self.timeout;
         loop {
             let problem = match self.attempt(request, deadline) {
                 Ok(Reply::NotLeader { leader }) => {
                     self.redirect(leader.map(|(_, address)| address))
                 }
-                Ok(Reply::Busy(why)) => why,
-                Ok(Reply::Refused(why)) => return Err(ClientError::Refused(why)),
+                Ok(Reply::Busy(reason)) => reason,
+                Ok(Reply::Refused(reason)) => return Err(ClientError::Refused(reason)),
                 Ok(reply) => return Ok(reply),
                 Err(problem) => {
                     let problem = format!("{}: {problem}", self.addresses[self.target]);
                     self.stream = None;
-                    self.go_to((self.target + 1) % self.addresses.len());
+                    self.switch_server((self.target + 1) % self.addresses.len());
                     problem
                 }
             };
-            if Instant::now() + PAUSE >= deadline {
+            if Instant::now() + RETRY_BACKOFF >= deadline {
                 return Err(ClientError::Timeout(problem));
             }
             if !problem.is_empty() {
-                thread::sleep(PAUSE);
+                thread::sleep(RETRY_BACKOFF);
             }
         }
     }
@@ -200,27 +200,27 @@ impl<P: Program> Client<P> {
     /// Selects the next server. Returns why a pause is needed, or nothing.
     fn redirect(&mut self, leader: Option<String>) -> String {
         let Some(address) = leader else {
-            self.go_to((self.target + 1) % self.addresses.len());
+            self.switch_server((self.target + 1) % self.addresses.len());
             return format!(
                 "nobody leads, which takes a majority of the servers. If that is lost for good, see `{} recover`",
                 P::NAME
             );
         };
         let known = self.addresses.iter().position(|known| *known == address);
-        let place = known.unwrap_or_else(|| {
+        let index = known.unwrap_or_else(|| {
             self.addresses.push(address.clone());
             self.addresses.len() - 1
         });
-        if place == self.target {
+        if index == self.target {
             return format!("{address} does not know that it leads");
         }
-        self.go_to(place);
+        self.switch_server(index);
         String::new()
     }
 
-    fn go_to(&mut self, place: usize) {
-        if place != self.target {
-            self.target = place;
+    fn switch_server(&mut self, index: usize) {
+        if index != self.target {
+            self.target = index;
             self.stream = None;
         }
     }
@@ -230,32 +230,32 @@ impl<P: Program> Client<P> {
         request: &Request<'_, P::Operation<'_>>,
         deadline: Instant,
     ) -> anyhow::Result<Reply> {
-        let left = deadline.saturating_duration_since(Instant::now());
-        let until = Instant::now() + left.min(ATTEMPT).max(Duration::from_millis(1));
-        self.number += 1;
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let until = Instant::now() + remaining.min(ATTEMPT_TIMEOUT).max(Duration::from_millis(1));
+        self.request_id += 1;
         let mut frames = Vec::new();
         if self.stream.is_none() {
             let name = &self.addresses[self.target];
             let stream = connect(name, until)?;
             stream.set_nodelay(true)?;
-            stream.set_read_timeout(Some(ATTEMPT))?;
-            let stream = Wire::new(stream, name, self.tls.as_ref())?;
+            stream.set_read_timeout(Some(ATTEMPT_TIMEOUT))?;
+            let stream = Transport::new(stream, name, self.tls.as_ref())?;
             let cluster = self.cluster.clone();
             frame::push(&Hello::Client { cluster }, &mut frames)?;
             self.input.clear();
             self.stream = Some(stream);
         }
-        let (number, body) = (self.number, request);
+        let (number, body) = (self.request_id, request);
         frame::push(&Numbered { number, body }, &mut frames)?;
         if let Some(stream) = &mut self.stream
             && let Err(error) = stream.write_all(&frames)
         {
-            return refused_by_tls(error);
+            return tls_error_to_reply(error);
         }
-        self.wait(until)
+        self.read_reply(until)
     }
 
-    fn wait(&mut self, until: Instant) -> anyhow::Result<Reply> {
+    fn read_reply(&mut self, until: Instant) -> anyhow::Result<Reply> {
         loop {
             while let Some((payload, bytes)) = frame::first(&self.input)? {
                 let reply: Numbered<Reply> = frame::decode(payload)?;
@@ -264,28 +264,28 @@ impl<P: Program> Client<P> {
                     // 0: the server does not want this client at all, or not now.
                     Numbered {
                         number: 0,
-                        body: Reply::Busy(why),
-                    } => anyhow::bail!(why),
-                    Numbered { number, body } if number == self.number || number == 0 => {
+                        body: Reply::Busy(reason),
+                    } => anyhow::bail!(reason),
+                    Numbered { number, body } if number == self.request_id || number == 0 => {
                         return Ok(body);
                     }
                     _ => {}
                 }
             }
-            let left = until.saturating_duration_since(Instant::now());
-            anyhow::ensure!(!left.is_zero(), "no answer");
+            let remaining = until.saturating_duration_since(Instant::now());
+            anyhow::ensure!(!remaining.is_zero(), "no answer");
             let stream = self.stream.as_mut().ok_or(FrameError::Payload)?;
-            stream.set_read_timeout(Some(left))?;
-            let mut part = [0; 16 << 10];
-            match stream.read(&mut part) {
+            stream.set_read_timeout(Some(remaining))?;
+            let mut buffer = [0; 16 << 10];
+            match stream.read(&mut buffer) {
                 Ok(0) if is_tls(&self.input) => {
-                    let why = "this server speaks TLS: give --tls-ca, --tls-cert and --tls-key";
-                    return Ok(Reply::Refused(why.to_owned()));
+                    let reason = "this server speaks TLS: give --tls-ca, --tls-cert and --tls-key";
+                    return Ok(Reply::Refused(reason.to_owned()));
                 }
                 Ok(0) => anyhow::bail!("the stream was closed"),
-                Ok(bytes) => self.input.extend_from_slice(&part[..bytes]),
+                Ok(bytes) => self.input.extend_from_slice(&buffer[..bytes]),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-                Err(error) => return refused_by_tls(error),
+                Err(error) => return tls_error_to_reply(error),
             }
         }
     }
@@ -293,28 +293,28 @@ impl<P: Program> Client<P> {
 
 /// Connects to the first address of a name that accepts connections.
 fn connect(name: &str, until: Instant) -> io::Result<TcpStream> {
-    let left = || until.saturating_duration_since(Instant::now());
-    let mut failed = io::Error::from(ErrorKind::TimedOut);
-    for address in resolve_within(name, left())? {
-        let left = left().max(Duration::from_millis(1));
-        match TcpStream::connect_timeout(&address, left) {
+    let remaining = || until.saturating_duration_since(Instant::now());
+    let mut last_error = io::Error::from(ErrorKind::TimedOut);
+    for address in resolve_with_timeout(name, remaining())? {
+        let remaining = remaining().max(Duration::from_millis(1));
+        match TcpStream::connect_timeout(&address, remaining) {
             Ok(stream) => return Ok(stream),
-            Err(error) => failed = error,
+            Err(error) => last_error = error,
         }
     }
-    Err(failed)
+    Err(last_error)
 }
 
 /// Both ends will not agree later either, so the request is rejected.
-fn refused_by_tls(error: io::Error) -> anyhow::Result<Reply> {
+fn tls_error_to_reply(error: io::Error) -> anyhow::Result<Reply> {
     if error.kind() != ErrorKind::InvalidData {
         return Err(error.into());
     }
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
-    let why = match inner {
+    let reason = match inner {
         Some(rustls::Error::InvalidMessage(_)) => "this server speaks plain text, not TLS".into(),
-        Some(inner) => explain(inner),
+        Some(inner) => describe_error(inner),
         None => error.to_string(),
     };
-    Ok(Reply::Refused(why))
+    Ok(Reply::Refused(reason))
 }

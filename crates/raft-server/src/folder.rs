@@ -35,38 +35,38 @@ pub struct Opened<P> {
 ///
 /// If the folder belongs to another server, is in use, or has lost its log.
 pub fn open<P: Program>(
-    folder: &Path,
+    dir: &Path,
     cluster: &str,
     id: NodeId,
     members: &Membership,
 ) -> Result<Opened<P>, Error> {
-    Ok(open_or_create(folder, cluster, id, members)?)
+    Ok(open_or_create(dir, cluster, id, members)?)
 }
 
 pub(crate) fn open_or_create<P: Program>(
-    folder: &Path,
+    dir: &Path,
     cluster: &str,
     id: NodeId,
     members: &Membership,
 ) -> Result<Opened<P>> {
-    make_durably(&folder.join("log")).with_context(|| folder.display().to_string())?;
-    let known = identity::read(folder, cluster, id)?;
-    let mut store = open_state(&folder.join("state.redb"))?;
-    let (mut wal, recovery) = open_log(&folder.join("log"), known.is_some(), members)?;
+    create_dir_durably(&dir.join("log")).with_context(|| dir.display().to_string())?;
+    let identity = identity::read(dir, cluster, id)?;
+    let mut store = open_state(&dir.join("state.redb"))?;
+    let (mut wal, recovery) = open_log(&dir.join("log"), identity.is_some(), members)?;
     // Only now: a server whose log is gone must not come back under its name, for it may have
     // voted.
-    if known.is_none_or(|known| known.folder.is_none()) {
-        identity::write(folder, cluster, id)?;
+    if identity.is_none_or(|identity| identity.dir_id.is_none()) {
+        identity::write(dir, cluster, id)?;
     }
     let mut boot = recovery.boot.clone();
     if is_new(&boot) {
-        begin(&mut wal, &mut boot, Boot::first(members.clone()))?;
+        reset_log(&mut wal, &mut boot, Boot::first(members.clone()))?;
     }
     let lost = recovery.missing().map(|missing| Lost {
         first: *missing.start(),
         last: *missing.end(),
     });
-    boot.applied = catch_up(&mut store, &boot)?;
+    boot.applied = reconcile_store(&mut store, &boot)?;
     Ok(Opened {
         wal,
         store,
@@ -84,41 +84,41 @@ pub(crate) fn is_new(boot: &Boot) -> bool {
         beyond,
         ..
     } = boot;
-    let nothing = entries.is_empty() && beyond.is_empty() && snapshot.last().index == 0;
-    nothing && *hard_state == HardState::default()
+    let log_is_empty = entries.is_empty() && beyond.is_empty() && snapshot.last().index == 0;
+    log_is_empty && *hard_state == HardState::default()
 }
 
 /// Makes the log of a new server begin with `wanted`, also if an earlier start chose otherwise.
-pub(crate) fn begin(wal: &mut Wal<Files>, boot: &mut Boot, wanted: Boot) -> Result<()> {
-    if *boot != wanted {
+pub(crate) fn reset_log(wal: &mut Wal<Files>, boot: &mut Boot, initial: Boot) -> Result<()> {
+    if *boot != initial {
         wal.append(Write {
-            hard_state: Some(wanted.hard_state),
-            snapshot: Some(wanted.snapshot.clone()),
+            hard_state: Some(initial.hard_state),
+            snapshot: Some(initial.snapshot.clone()),
             discard_log: true,
             ..Write::default()
         })?;
         wal.sync()?;
-        *boot = wanted;
+        *boot = initial;
     }
     Ok(())
 }
 
 /// Creates a folder and its parents, and syncs each name.
-pub(crate) fn make_durably(folder: &Path) -> io::Result<()> {
-    if folder.is_dir() {
+pub(crate) fn create_dir_durably(dir: &Path) -> io::Result<()> {
+    if dir.is_dir() {
         return Ok(());
     }
-    let above = match folder.parent() {
-        Some(above) if above.as_os_str().is_empty() => Path::new("."),
-        Some(above) => above,
-        None => return fs::create_dir(folder),
+    let parent = match dir.parent() {
+        Some(parent) if parent.as_os_str().is_empty() => Path::new("."),
+        Some(parent) => parent,
+        None => return fs::create_dir(dir),
     };
-    make_durably(above)?;
-    match fs::create_dir(folder) {
+    create_dir_durably(parent)?;
+    match fs::create_dir(dir) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
         _ => {}
     }
-    File::open(above)?.sync_all()
+    File::open(parent)?.sync_all()
 }
 
 /// A folder that another server uses.
@@ -143,43 +143,47 @@ fn open_state<P: Program>(path: &Path) -> Result<Store<P>> {
     }
 }
 
-fn open_log(folder: &Path, known: bool, members: &Membership) -> Result<(Wal<Files>, Recovery)> {
+fn open_log(
+    dir: &Path,
+    has_identity: bool,
+    members: &Membership,
+) -> Result<(Wal<Files>, Recovery)> {
     let bytes = Wal::<Files>::SEGMENT_BYTES;
-    match Wal::open(Files::new(folder), bytes) {
-        Err(WalError::Empty) if !known => {
+    match Wal::open(Files::new(dir), bytes) {
+        Err(WalError::Empty) if !has_identity => {
             let boot = Boot::first(members.clone());
-            Wal::create(Files::new(folder), bytes, &boot)?;
-            Ok(Wal::open(Files::new(folder), bytes)?)
+            Wal::create(Files::new(dir), bytes, &boot)?;
+            Ok(Wal::open(Files::new(dir), bytes)?)
         }
         Err(WalError::Empty | WalError::Unreadable) => bail!(
             "the log in {} is lost, and with it whom this server voted for: remove it from the cluster, and add one with \
              another name and an empty folder",
-            folder.display()
+            dir.display()
         ),
-        opened => opened.with_context(|| folder.display().to_string()),
+        opened => opened.with_context(|| dir.display().to_string()),
     }
 }
 
 /// Returns the last entry that the state machine has run. If the log does not contain that entry,
 /// restores the snapshot.
-fn catch_up<P: Program>(store: &mut Store<P>, boot: &Boot) -> Result<u64> {
+fn reconcile_store<P: Program>(store: &mut Store<P>, boot: &Boot) -> Result<u64> {
     let applied = store.applied();
-    let covered = boot.snapshot.last();
+    let snapshot_last = boot.snapshot.last();
     let in_log = boot.entries.iter().any(|entry| entry.at == applied);
-    if applied == covered || in_log && applied.index > covered.index {
+    if applied == snapshot_last || in_log && applied.index > snapshot_last.index {
         return Ok(applied.index);
     }
-    store.restore(covered, boot.snapshot.data())?;
-    Ok(covered.index)
+    store.restore(snapshot_last, boot.snapshot.data())?;
+    Ok(snapshot_last.index)
 }
 
-pub(crate) fn write_durably(folder: &Path, name: &str, bytes: &[u8]) -> Result<()> {
-    let (new, old): (PathBuf, PathBuf) = (folder.join("new"), folder.join(name));
-    let mut file = File::create(&new)?;
+pub(crate) fn write_durably(dir: &Path, name: &str, bytes: &[u8]) -> Result<()> {
+    let (temporary, target): (PathBuf, PathBuf) = (dir.join("new"), dir.join(name));
+    let mut file = File::create(&temporary)?;
     file.write_all(bytes)?;
     file.sync_all()?;
-    fs::rename(new, old)?;
-    Ok(File::open(folder)?.sync_all()?)
+    fs::rename(temporary, target)?;
+    Ok(File::open(dir)?.sync_all()?)
 }
 
 /// Length of a record's header.
@@ -190,34 +194,34 @@ const HEADER_BYTES: u64 = 160;
 /// # Errors
 ///
 /// If the log cannot be read, is damaged already, or has no entry.
-pub fn flip_a_bit(folder: &Path) -> Result<u64, Error> {
-    Ok(flip(folder)?)
+pub fn flip_a_bit(dir: &Path) -> Result<u64, Error> {
+    Ok(corrupt_middle_entry(dir)?)
 }
 
-fn flip(folder: &Path) -> Result<u64> {
-    let folder = folder.join("log");
-    let found = Recovery::read(&Files::new(&folder))?;
-    ensure!(found.is_whole(), "the log is damaged already");
-    let covered = found.boot.snapshot.last().index;
-    let segments = found.segments.iter().flat_map(|segment| {
+fn corrupt_middle_entry(dir: &Path) -> Result<u64> {
+    let dir = dir.join("log");
+    let recovery = Recovery::read(&Files::new(&dir))?;
+    ensure!(recovery.is_whole(), "the log is damaged already");
+    let snapshot_last = recovery.boot.snapshot.last().index;
+    let segments = recovery.segments.iter().flat_map(|segment| {
         let records = segment.records.iter();
         records.map(|record| (segment.number, record))
     });
     let entries = segments.filter(|(_, record)| {
         record.kind == Some(Kind::Command)
             && record.state == State::Intact
-            && record.at.index > covered
+            && record.at.index > snapshot_last
     });
     let entries: Vec<_> = entries.collect();
     let (segment, record) = entries.get(entries.len() / 2).context("the log is empty")?;
-    let place = record.offset + HEADER_BYTES + record.length / 2;
-    let name = folder.join(format!("{segment:016x}.log"));
+    let offset = record.offset + HEADER_BYTES + record.length / 2;
+    let name = dir.join(format!("{segment:016x}.log"));
     let file = File::options().read(true).write(true).open(name)?;
     let mut byte = [0];
-    file.read_exact_at(&mut byte, place)?;
-    file.write_all_at(&[byte[0] ^ 0x10], place)?;
+    file.read_exact_at(&mut byte, offset)?;
+    file.write_all_at(&[byte[0] ^ 0x10], offset)?;
     file.sync_all()?;
-    let found = Recovery::read(&Files::new(&folder))?;
-    ensure!(!found.is_whole(), "the flipped bit was not noticed");
+    let recovery = Recovery::read(&Files::new(&dir))?;
+    ensure!(!recovery.is_whole(), "the flipped bit was not noticed");
     Ok(record.at.index)
 }

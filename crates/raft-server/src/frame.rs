@@ -87,7 +87,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn frames_come_out_as_they_went_in_however_they_are_cut(
+        fn truncated_stream_decodes_to_prefix(
             values in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..99), 0..9),
             cut in any::<prop::sample::Index>(),
         ) {
@@ -106,27 +106,31 @@ mod tests {
         }
 
         #[test]
-        fn a_flipped_bit_is_noticed(value in prop::collection::vec(any::<u8>(), 0..99), place in any::<prop::sample::Index>(), bit in 0..8u32) {
+        fn bit_flip_is_detected(
+            value in prop::collection::vec(any::<u8>(), 0..99),
+            offset in any::<prop::sample::Index>(),
+            bit in 0..8u32,
+        ) {
             let mut stream = Vec::new();
             push(&value, &mut stream).unwrap();
-            let place = place.index(stream.len());
-            stream[place] ^= 1u8 << bit;
+            let offset = offset.index(stream.len());
+            stream[offset] ^= 1u8 << bit;
             let found = first(&stream);
             // A longer length waits for bytes that never come.
             prop_assert!(found.is_err() || found == Ok(None));
         }
 
         #[test]
-        fn any_bytes_are_taken_without_a_panic(bytes in prop::collection::vec(any::<u8>(), 0..99)) {
-            if let Ok(Some((payload, taken))) = first(&bytes) {
-                prop_assert!(taken <= bytes.len());
+        fn arbitrary_input_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..99)) {
+            if let Ok(Some((payload, consumed))) = first(&bytes) {
+                prop_assert!(consumed <= bytes.len());
                 let _ = decode::<Vec<u8>>(payload).is_ok();
             }
         }
     }
 
     #[test]
-    fn a_frame_too_long_is_refused_by_both_sides() {
+    fn oversized_frame_is_rejected() {
         let mut out = vec![7];
         let long = serde_bytes::ByteBuf::from(vec![0; PAYLOAD_MAX + 1]);
         assert!(matches!(push(&long, &mut out), Err(FrameError::TooLong(_))));

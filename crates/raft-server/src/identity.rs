@@ -60,37 +60,37 @@ pub struct Answer {
 ///
 /// If the folder belongs to another server or cluster, or the file cannot be read. Returns `None`
 /// if there is no such file.
-pub(crate) fn read(folder: &Path, cluster: &str, id: NodeId) -> Result<Option<Identity>> {
-    let path = folder.join(FILE);
+pub(crate) fn read(dir: &Path, cluster: &str, id: NodeId) -> Result<Option<Identity>> {
+    let path = dir.join(FILE);
     if !path.exists() {
         return Ok(None);
     }
-    let found = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
-    let mine = owner(cluster, id);
-    let Some(rest) = found.strip_prefix(&mine) else {
-        let theirs = found.split("\nfolder-id ").next().unwrap_or_default();
+    let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
+    let expected = owner_lines(cluster, id);
+    let Some(rest) = text.strip_prefix(&expected) else {
+        let actual = text.split("\nfolder-id ").next().unwrap_or_default();
         bail!(
             "{} belongs to {}, not to {}",
-            folder.display(),
-            theirs.trim_end().replace('\n', ", "),
-            mine.trim_end().replace('\n', ", ")
+            dir.display(),
+            actual.trim_end().replace('\n', ", "),
+            expected.trim_end().replace('\n', ", ")
         );
     };
     // Folders that were made before folders had numbers end here.
-    let number = match rest.trim_end() {
+    let dir_id = match rest.trim_end() {
         "" => None,
         line => {
-            let number = line.strip_prefix("folder-id ");
-            let number = number.and_then(|number| u64::from_str_radix(number, 16).ok());
+            let dir_id = line.strip_prefix("folder-id ");
+            let dir_id = dir_id.and_then(|dir_id| u64::from_str_radix(dir_id, 16).ok());
             ensure!(
-                number.is_some(),
+                dir_id.is_some(),
                 "{} says what this release does not know: {line}",
                 path.display()
             );
-            number
+            dir_id
         }
     };
-    Ok(Some(Identity { folder: number }))
+    Ok(Some(Identity { dir_id }))
 }
 
 /// Returns the names of the cluster and of the server that own this folder.
@@ -98,8 +98,8 @@ pub(crate) fn read(folder: &Path, cluster: &str, id: NodeId) -> Result<Option<Id
 /// # Errors
 ///
 /// If the folder has no valid file `identity`.
-pub fn owner_of(folder: &Path) -> Result<(String, NodeId), Error> {
-    let path = folder.join(FILE);
+pub fn owner_of(dir: &Path) -> Result<(String, NodeId), Error> {
+    let path = dir.join(FILE);
     let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
     let (cluster, rest) = text.split_once("\nserver ").unwrap_or_default();
     let id = rest.lines().next().and_then(|id| id.parse().ok());
@@ -116,15 +116,15 @@ pub fn owner_of(folder: &Path) -> Result<(String, NodeId), Error> {
 /// The contents of the file besides the owner.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Identity {
-    pub(crate) folder: Option<FolderId>,
+    pub(crate) dir_id: Option<FolderId>,
 }
 
 /// Records the owner of a folder, and gives the folder a number.
-pub(crate) fn write(folder: &Path, cluster: &str, id: NodeId) -> Result<()> {
-    let text = format!("{}folder-id {:016x}\n", owner(cluster, id), random()?);
-    write_durably(folder, FILE, text.as_bytes())
+pub(crate) fn write(dir: &Path, cluster: &str, id: NodeId) -> Result<()> {
+    let text = format!("{}folder-id {:016x}\n", owner_lines(cluster, id), random()?);
+    write_durably(dir, FILE, text.as_bytes())
 }
 
-fn owner(cluster: &str, id: NodeId) -> String {
+fn owner_lines(cluster: &str, id: NodeId) -> String {
     format!("cluster {cluster}\nserver {id}\n")
 }

@@ -1,9 +1,11 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
+mod applied_index;
 pub mod client;
 mod error;
 pub mod folder;
+mod foreign_protocol;
 pub mod frame;
 pub mod identity;
 pub mod lives;
@@ -11,11 +13,9 @@ pub mod message;
 pub mod names;
 mod program;
 pub mod protocol;
-mod ran;
 pub mod recover;
 pub mod server;
 pub mod store;
-mod strangers;
 pub mod stream;
 pub mod tls;
 

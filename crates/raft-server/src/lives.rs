@@ -21,7 +21,7 @@ pub type LifeId = u64;
 const FILE: &str = "lives";
 /// Maximum number of remembered starts after the one that the log has recorded. After more, a copy
 /// cannot be detected.
-const LIVES_MAX: usize = 64;
+const INCARNATIONS_MAX: usize = 64;
 
 /// Whether a folder contains all votes and entries that its server has acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,27 +70,29 @@ impl Past {
 
     /// Whether the folder lacks the start `recorded`, so that it is an old copy.
     pub fn lacks(&self, recorded: Recorded) -> bool {
-        recorded.is_some_and(|(life, at)| {
-            at > self.since && !self.lives.contains(&life) && self.lives.len() < LIVES_MAX
+        recorded.is_some_and(|(incarnation, at)| {
+            at > self.since
+                && !self.lives.contains(&incarnation)
+                && self.lives.len() < INCARNATIONS_MAX
         })
     }
 }
 
 /// The file and its contents.
 #[derive(Debug)]
-pub(crate) struct Lives {
-    folder: PathBuf,
-    pub(crate) past: Past,
+pub(crate) struct IncarnationFile {
+    dir: PathBuf,
+    pub(crate) history: Past,
 }
 
-impl Lives {
+impl IncarnationFile {
     /// Adds a start to the file; `recorded` is the last one in the log.
     ///
     /// If the file is missing, the folder counts as complete. An operator who knows that nothing is
     /// lost may delete it.
-    pub(crate) fn begin(folder: &Path, recorded: Recorded) -> Result<Self> {
-        let path = folder.join(FILE);
-        let mut past = Past {
+    pub(crate) fn start(dir: &Path, recorded: Recorded) -> Result<Self> {
+        let path = dir.join(FILE);
+        let mut history = Past {
             lives: Vec::new(),
             since: if recorded.is_some() { Index::MAX } else { 0 },
             standing: Standing::Whole,
@@ -98,57 +100,57 @@ impl Lives {
         };
         if path.exists() {
             let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
-            past = parse(&text).with_context(|| {
+            history = parse(&text).with_context(|| {
                 format!("{} says what this release does not know", path.display())
             })?;
         }
-        if let Some((life, at)) = recorded {
-            match past.lives.iter().position(|known| *known == life) {
-                Some(place) => {
-                    past.lives.drain(..place);
-                    past.since = at;
+        if let Some((incarnation, at)) = recorded {
+            match history.lives.iter().position(|known| *known == incarnation) {
+                Some(index) => {
+                    history.lives.drain(..index);
+                    history.since = at;
                 }
                 // Let in again, and not there yet.
-                None => past.since = past.since.max(at),
+                None => history.since = history.since.max(at),
             }
         }
-        past.lives.push(random()?);
-        let more = past.lives.len().saturating_sub(LIVES_MAX);
-        past.lives.drain(..more);
-        let folder = folder.to_path_buf();
-        let begun = Self { folder, past };
-        begun.write()?;
-        Ok(begun)
+        history.lives.push(random()?);
+        let excess = history.lives.len().saturating_sub(INCARNATIONS_MAX);
+        history.lives.drain(..excess);
+        let dir = dir.to_path_buf();
+        let file = Self { dir, history };
+        file.write()?;
+        Ok(file)
     }
 
     /// Records that the folder is not complete.
-    pub(crate) fn mark(&mut self, standing: Standing) -> Result<()> {
-        self.past.standing = standing;
+    pub(crate) fn mark(&mut self, dir_state: Standing) -> Result<()> {
+        self.history.standing = dir_state;
         self.write()
     }
 
     /// Forgets the earlier starts, as the other servers have admitted this one by the entry at
     /// `at`.
-    pub(crate) fn let_in(&mut self, at: Index) -> Result<()> {
-        self.past.lives = vec![self.past.life()];
-        self.past.since = at;
+    pub(crate) fn readmit(&mut self, at: Index) -> Result<()> {
+        self.history.lives = vec![self.history.life()];
+        self.history.since = at;
         self.mark(Standing::Whole)
     }
 
     fn write(&self) -> Result<()> {
-        let (_, standing) = STANDINGS
+        let (_, dir_state) = STATE_NAMES
             .into_iter()
-            .find(|(standing, _)| *standing == self.past.standing)
-            .unwrap_or(STANDINGS[0]);
-        let mut text = format!("{standing} since {}\n", self.past.since);
-        for life in &self.past.lives {
-            text += &format!("{life:016x}\n");
+            .find(|(dir_state, _)| *dir_state == self.history.standing)
+            .unwrap_or(STATE_NAMES[0]);
+        let mut text = format!("{dir_state} since {}\n", self.history.since);
+        for incarnation in &self.history.lives {
+            text += &format!("{incarnation:016x}\n");
         }
-        write_durably(&self.folder, FILE, text.as_bytes())
+        write_durably(&self.dir, FILE, text.as_bytes())
     }
 }
 
-const STANDINGS: [(Standing, &str); 3] = [
+const STATE_NAMES: [(Standing, &str); 3] = [
     (Standing::Whole, "whole"),
     (Standing::Old, "old"),
     (Standing::Copy, "copy"),
@@ -157,12 +159,12 @@ const STANDINGS: [(Standing, &str); 3] = [
 fn parse(text: &str) -> Option<Past> {
     let mut lines = text.lines();
     let (word, since) = lines.next()?.split_once(" since ")?;
-    let (standing, _) = STANDINGS.into_iter().find(|(_, known)| *known == word)?;
-    let lives = lines.map(|line| u64::from_str_radix(line, 16).ok());
+    let (dir_state, _) = STATE_NAMES.into_iter().find(|(_, known)| *known == word)?;
+    let ids = lines.map(|line| u64::from_str_radix(line, 16).ok());
     Some(Past {
-        lives: lives.collect::<Option<_>>()?,
+        lives: ids.collect::<Option<_>>()?,
         since: since.parse().ok()?,
-        standing,
+        standing: dir_state,
         asks: false,
     })
 }
@@ -171,49 +173,49 @@ fn parse(text: &str) -> Option<Past> {
 mod tests {
     use super::*;
 
-    fn begin(folder: &Path, recorded: Recorded) -> Past {
-        Lives::begin(folder, recorded).unwrap().past
+    fn start(dir: &Path, recorded: Recorded) -> Past {
+        IncarnationFile::start(dir, recorded).unwrap().history
     }
 
     #[test]
-    fn a_folder_is_told_from_a_copy_that_was_made_before_it_went_on() {
-        let (folder, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let first = begin(folder.path(), None).life();
-        fs::copy(folder.path().join(FILE), copy.path().join(FILE)).unwrap();
-        let second = begin(folder.path(), Some((first, 3)));
+    fn stale_copy_lacks_recorded_incarnation() {
+        let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let first = start(dir.path(), None).life();
+        fs::copy(dir.path().join(FILE), copy.path().join(FILE)).unwrap();
+        let second = start(dir.path(), Some((first, 3)));
         let recorded = Some((second.life(), 9));
         assert!(!second.lacks(recorded));
         // Once more, though its log has not heard of the start before.
-        let third = begin(folder.path(), Some((first, 3)));
+        let third = start(dir.path(), Some((first, 3)));
         assert_eq!(third.lives, [first, second.life(), third.life()]);
         assert!(!third.lacks(recorded));
-        let old = begin(copy.path(), Some((first, 3)));
+        let old = start(copy.path(), Some((first, 3)));
         assert!(old.lacks(recorded));
         // Who is behind says what was so once.
-        assert!(!begin(folder.path(), recorded).lacks(Some((7, 2))));
+        assert!(!start(dir.path(), recorded).lacks(Some((7, 2))));
         fs::remove_file(copy.path().join(FILE)).unwrap();
-        assert!(!begin(copy.path(), Some((first, 3))).lacks(recorded));
+        assert!(!start(copy.path(), Some((first, 3))).lacks(recorded));
     }
 
     #[test]
-    fn what_a_folder_is_said_to_be_is_kept_until_it_is_let_in() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut lives = Lives::begin(folder.path(), None).unwrap();
-        for standing in [Standing::Old, Standing::Copy] {
-            lives.mark(standing).unwrap();
-            lives = Lives::begin(folder.path(), None).unwrap();
-            assert_eq!(lives.past.standing, standing);
+    fn fenced_state_persists_until_readmission() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut file = IncarnationFile::start(dir.path(), None).unwrap();
+        for dir_state in [Standing::Old, Standing::Copy] {
+            file.mark(dir_state).unwrap();
+            file = IncarnationFile::start(dir.path(), None).unwrap();
+            assert_eq!(file.history.standing, dir_state);
         }
-        lives.let_in(7).unwrap();
-        let life = lives.past.life();
-        let next = begin(folder.path(), None);
+        file.readmit(7).unwrap();
+        let incarnation = file.history.life();
+        let next = start(dir.path(), None);
         assert_eq!(
             (next.standing, next.since, next.lives[0]),
-            (Standing::Whole, 7, life)
+            (Standing::Whole, 7, incarnation)
         );
         // Its log is on the way there, and has an earlier start still.
-        assert_eq!(begin(folder.path(), Some((5, 3))).since, 7);
-        fs::write(folder.path().join(FILE), "another release\n").unwrap();
-        assert!(Lives::begin(folder.path(), None).is_err());
+        assert_eq!(start(dir.path(), Some((5, 3))).since, 7);
+        fs::write(dir.path().join(FILE), "another release\n").unwrap();
+        assert!(IncarnationFile::start(dir.path(), None).is_err());
     }
 }

@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_of_message_comes_back_as_it_was() {
+    fn all_messages_round_trip() {
         for body in bodies() {
             let message = Message { term: 5, body };
             let mut out = Vec::new();
@@ -96,8 +96,8 @@ mod tests {
 
     /// The bytes at commit df08319.
     #[test]
-    fn the_bytes_are_what_they_have_always_been() {
-        let known = [
+    fn wire_format_is_stable() {
+        let expected = [
             "050001010200",
             "05010001",
             "05020100030402010002020103707574020302030102ac02000000020403",
@@ -118,6 +118,6 @@ mod tests {
                 .map(|byte| format!("{byte:02x}"))
                 .collect::<String>()
         };
-        assert_eq!(bodies().into_iter().map(hex).collect::<Vec<_>>(), known);
+        assert_eq!(bodies().into_iter().map(hex).collect::<Vec<_>>(), expected);
     }
 }

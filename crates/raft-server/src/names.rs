@@ -13,27 +13,29 @@ use std::time::Duration;
 ///
 /// A message that says what is wrong.
 pub fn check(address: &str) -> Result<(), String> {
-    let wrong = |what: &str| Err(format!("{address:?} is no HOST:PORT: {what}"));
+    let invalid = |problem: &str| Err(format!("{address:?} is no HOST:PORT: {problem}"));
     if address
         .parse()
-        .is_ok_and(|number: SocketAddr| number.port() > 0)
+        .is_ok_and(|literal: SocketAddr| literal.port() > 0)
     {
         return Ok(());
     }
     let Some((host, port)) = address.rsplit_once(':') else {
-        return wrong("it has no port");
+        return invalid("it has no port");
     };
-    let fits = |letter: char| letter.is_alphanumeric() || "-._".contains(letter);
+    let is_host_char = |letter: char| letter.is_alphanumeric() || "-._".contains(letter);
     let parts: Vec<_> = host.split('.').collect();
-    let is_number = parts.len() == 4 && parts.iter().all(|part| part.parse::<u64>().is_ok());
-    let is_host = !host.is_empty() && host.chars().all(fits);
+    let is_dotted_quad = parts.len() == 4 && parts.iter().all(|part| part.parse::<u64>().is_ok());
+    let is_host = !host.is_empty() && host.chars().all(is_host_char);
     match port.parse::<u16>() {
-        _ if host.contains(':') && !host.contains('[') => wrong("put an IPv6 address in brackets"),
-        _ if !is_host || is_number && host.parse::<Ipv4Addr>().is_err() => {
-            wrong("there can be no such host")
+        _ if host.contains(':') && !host.contains('[') => {
+            invalid("put an IPv6 address in brackets")
+        }
+        _ if !is_host || is_dotted_quad && host.parse::<Ipv4Addr>().is_err() => {
+            invalid("there can be no such host")
         }
         Ok(1..) => Ok(()),
-        _ => wrong("a port is a number from 1 to 65535"),
+        _ => invalid("a port is a number from 1 to 65535"),
     }
 }
 
@@ -43,37 +45,41 @@ pub fn check(address: &str) -> Result<(), String> {
 ///
 /// If there is no address.
 pub fn resolve_all(address: &str) -> io::Result<Vec<SocketAddr>> {
-    let found = address.to_socket_addrs();
-    let found: Vec<_> = found
+    let resolved = address.to_socket_addrs();
+    let resolved: Vec<_> = resolved
         .map_err(|error| io::Error::new(error.kind(), format!("no address: {address}: {error}")))?
         .collect();
-    if found.is_empty() {
+    if resolved.is_empty() {
         return Err(io::Error::other(format!("no address: {address}")));
     }
-    Ok(found)
+    Ok(resolved)
 }
 
 /// Calls `tell` with the addresses, on another thread.
-pub(crate) fn look_up(
+pub(crate) fn resolve_in_background(
     address: String,
-    tell: impl FnOnce(io::Result<Vec<SocketAddr>>) + Send + 'static,
+    on_resolved: impl FnOnce(io::Result<Vec<SocketAddr>>) + Send + 'static,
 ) {
-    thread::spawn(move || tell(resolve_all(&address)));
+    thread::spawn(move || on_resolved(resolve_all(&address)));
 }
 
 /// Returns the addresses, or an error after `patience`.
-pub(crate) fn resolve_within(address: &str, patience: Duration) -> io::Result<Vec<SocketAddr>> {
-    if let Ok(number) = address.parse() {
-        return Ok(vec![number]);
+pub(crate) fn resolve_with_timeout(
+    address: &str,
+    timeout: Duration,
+) -> io::Result<Vec<SocketAddr>> {
+    if let Ok(literal) = address.parse() {
+        return Ok(vec![literal]);
     }
-    let (tell, told) = mpsc::channel();
-    look_up(address.to_owned(), move |found| {
+    let (sender, receiver) = mpsc::channel();
+    resolve_in_background(address.to_owned(), move |resolved| {
         // Nobody may wait any more.
-        let _late = tell.send(found).is_err();
+        let _late = sender.send(resolved).is_err();
     });
-    let silent = || format!("no name server answers for {address}");
-    told.recv_timeout(patience)
-        .unwrap_or_else(|_| Err(io::Error::new(ErrorKind::TimedOut, silent())))
+    let timeout_message = || format!("no name server answers for {address}");
+    receiver
+        .recv_timeout(timeout)
+        .unwrap_or_else(|_| Err(io::Error::new(ErrorKind::TimedOut, timeout_message())))
 }
 
 #[cfg(test)]
@@ -81,17 +87,17 @@ mod tests {
     use super::check;
 
     #[test]
-    fn addresses_that_cannot_be_are_told_from_those_where_nobody_is() {
-        for right in [
+    fn check_validates_address_syntax() {
+        for valid in [
             "127.0.0.1:7001",
             "node-1.example.internal:7001",
             "kv_1:1",
             "[::1]:65535",
             "127.1:7001",
         ] {
-            assert_eq!(check(right), Ok(()));
+            assert_eq!(check(valid), Ok(()));
         }
-        for (wrong, why) in [
+        for (invalid, reason) in [
             ("127.0.0.1", "no port"),
             ("127.0.0.1:0", "from 1 to"),
             ("127.0.0.1:70000", "from 1 to"),
@@ -101,8 +107,8 @@ mod tests {
             ("http://here:7001", "in brackets"),
             ("one two:7001", "no such host"),
         ] {
-            let said = check(wrong).unwrap_err();
-            assert!(said.contains(why) && said.contains(wrong), "{said}");
+            let error = check(invalid).unwrap_err();
+            assert!(error.contains(reason) && error.contains(invalid), "{error}");
         }
     }
 }

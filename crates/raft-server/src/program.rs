@@ -95,7 +95,7 @@ impl Outcome {
         }
     }
 
-    pub(crate) fn of_code(code: u8) -> Self {
+    pub(crate) fn from_code(code: u8) -> Self {
         match code {
             1 => Self::Swapped(true),
             2 => Self::Swapped(false),

@@ -33,23 +33,23 @@ impl<P: Program> Remains<P> {
     /// # Errors
     ///
     /// If a server uses the folder, or its log cannot be read.
-    pub fn read(folder: &Path) -> Result<Self, Error> {
-        Ok(Self::read_log(folder)?)
+    pub fn read(dir: &Path) -> Result<Self, Error> {
+        Ok(Self::read_log(dir)?)
     }
 
-    fn read_log(folder: &Path) -> Result<Self> {
-        let lock = lock(folder)?;
-        let path = folder.join("log");
+    fn read_log(dir: &Path) -> Result<Self> {
+        let lock = lock(dir)?;
+        let path = dir.join("log");
         let log = Recovery::read(&Files::new(&path)).map_err(|error| match error {
             WalError::Empty | WalError::Storage(raft_log::wal::StorageError::NotFound) => {
-                anyhow::anyhow!("{} has no log: is it a server's folder?", folder.display())
+                anyhow::anyhow!("{} has no log: is it a server's folder?", dir.display())
             }
             error => anyhow::Error::from(error).context(path.display().to_string()),
         })?;
         ensure!(
             log.boot.snapshot.last().index > 0 || starts_at_one(&log.boot),
             "the log in {} has lost its beginning: take another server's folder, or an older copy",
-            folder.display()
+            dir.display()
         );
         Ok(Self {
             log,
@@ -88,15 +88,15 @@ impl<P: Program> Remains<P> {
     }
 
     /// Runs all entries, with a state file at `path`.
-    fn run(&self, path: &Path) -> Result<Store<P>> {
+    fn replay(&self, path: &Path) -> Result<Store<P>> {
         let boot = &self.log.boot;
-        let covered = boot.snapshot.last();
+        let snapshot_last = boot.snapshot.last();
         let mut store = Store::open(path)?;
-        store.restore(covered, boot.snapshot.data())?;
-        let new = boot
+        store.restore(snapshot_last, boot.snapshot.data())?;
+        let first_unapplied = boot
             .entries
-            .partition_point(|entry| entry.at.index <= covered.index);
-        store.run(&boot.entries[new..], |_, _| {})?;
+            .partition_point(|entry| entry.at.index <= snapshot_last.index);
+        store.run(&boot.entries[first_unapplied..], |_, _| {})?;
         Ok(store)
     }
 
@@ -107,11 +107,11 @@ impl<P: Program> Remains<P> {
     /// Those of `told`, or if the folder for temporary files has no space.
     pub fn values(
         &self,
-        mut told: impl FnMut(&[u8], &[u8]) -> io::Result<()>,
+        mut visit: impl FnMut(&[u8], &[u8]) -> io::Result<()>,
     ) -> Result<(), Error> {
-        let folder = tempfile::tempdir()?;
-        let mut store = self.run(&folder.path().join("state"))?;
-        Ok(store.each_value(&mut told)?)
+        let dir = tempfile::tempdir()?;
+        let mut store = self.replay(&dir.path().join("state"))?;
+        Ok(store.for_each_value(&mut visit)?)
     }
 
     /// Creates the folder of server `id` of a new cluster, with the whole state and no other
@@ -121,20 +121,20 @@ impl<P: Program> Remains<P> {
     ///
     /// If `folder` is not empty, or the disk fails. Then `folder` has no log, and no server starts
     /// with it.
-    pub fn begin_cluster(&self, folder: &Path, cluster: &str, id: NodeId) -> Result<(), Error> {
-        Ok(self.make_folder(folder, cluster, id)?)
+    pub fn begin_cluster(&self, dir: &Path, cluster: &str, id: NodeId) -> Result<(), Error> {
+        Ok(self.create_data_dir(dir, cluster, id)?)
     }
 
-    fn make_folder(&self, folder: &Path, cluster: &str, id: NodeId) -> Result<()> {
-        if fs::read_dir(folder).is_ok_and(|mut files| files.next().is_some()) {
-            bail!("{} is not empty: name a new folder", folder.display());
+    fn create_data_dir(&self, dir: &Path, cluster: &str, id: NodeId) -> Result<()> {
+        if fs::read_dir(dir).is_ok_and(|mut files| files.next().is_some()) {
+            bail!("{} is not empty: name a new folder", dir.display());
         }
-        folder::make_durably(&folder.join("log"))
-            .with_context(|| format!("cannot make {}", folder.display()))?;
+        folder::create_dir_durably(&dir.join("log"))
+            .with_context(|| format!("cannot make {}", dir.display()))?;
         let last = self.last();
         let data = {
-            let mut store = self.run(&folder.join("state.redb"))?;
-            store.begin_anew()?;
+            let mut store = self.replay(&dir.join("state.redb"))?;
+            store.reset_cluster_metadata()?;
             store.snapshot()?()?
         };
         let members = Arc::new(Membership::of([id]));
@@ -149,10 +149,10 @@ impl<P: Program> Remains<P> {
             applied: last.index,
             ..Boot::joining()
         };
-        identity::write(folder, cluster, id)?;
+        identity::write(dir, cluster, id)?;
         // The log comes last: a folder without one is not taken for a server's.
         Wal::create(
-            Files::new(&folder.join("log")),
+            Files::new(&dir.join("log")),
             Wal::<Files>::SEGMENT_BYTES,
             &boot,
         )?;
@@ -166,13 +166,13 @@ fn starts_at_one(boot: &Boot) -> bool {
 
 fn last(boot: &Boot) -> Position {
     let entry = boot.entries.last().map(|entry| entry.at);
-    let covered = boot.snapshot.last();
-    entry.map_or(covered, |at| at.max(covered))
+    let snapshot_last = boot.snapshot.last();
+    entry.map_or(snapshot_last, |at| at.max(snapshot_last))
 }
 
 /// Takes the lock that a running server has on its state.
-fn lock(folder: &Path) -> Result<Option<File>> {
-    let path = folder.join("state.redb");
+fn lock(dir: &Path) -> Result<Option<File>> {
+    let path = dir.join("state.redb");
     let file = match File::open(&path) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -181,7 +181,7 @@ fn lock(folder: &Path) -> Result<Option<File>> {
     match flock(&file, FlockOperation::NonBlockingLockShared) {
         Err(Errno::WOULDBLOCK) => bail!(
             "a server uses {}: stop it first, or copy the folder while it is stopped",
-            folder.display()
+            dir.display()
         ),
         // Some network file systems have no locks.
         _ => Ok(Some(file)),

@@ -7,20 +7,20 @@ mod admission;
 mod clients;
 mod clock;
 mod connection;
-mod greetings;
-mod journal;
+mod driver;
+mod handshake;
 mod links;
 mod log;
-mod members;
+mod membership;
 mod metrics;
 mod peers;
 mod requests;
-mod room;
+mod resources;
 mod sockets;
 mod state;
 mod status;
 mod stopper;
-mod turn;
+mod wal_writer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -38,21 +38,21 @@ use raft_log::{Membership, NodeId};
 use crate::error::Error;
 use crate::folder;
 use crate::identity;
-use crate::lives::{self, Lives};
+use crate::lives::{self, IncarnationFile};
 use crate::names::resolve_all;
 use crate::program::Program;
 use crate::tls::Tls;
 use admission::Admission;
 use clients::Clients;
 use clock::Uptime;
-pub use greetings::Misplaced;
+pub use handshake::Misplaced;
 use links::Links;
 use log::Log;
 use metrics::Metrics;
 use peers::Peers;
-pub use room::raise_file_limit;
+pub use resources::raise_file_limit;
 use sockets::Sockets;
-use state::{COMMIT_EVERY, State};
+use state::{COMMIT_INTERVAL, StateMachine};
 pub use stopper::Stopper;
 
 /// The settings of a server.
@@ -90,16 +90,21 @@ impl Settings {
     /// # Errors
     ///
     /// If `peers` does not contain `id`, or its address is invalid.
-    pub fn new(id: NodeId, peers: BTreeMap<NodeId, String>, folder: &Path) -> Result<Self, Error> {
-        let own = peers.get(&id);
-        let own = own.with_context(|| format!("the peers do not contain server {id}"))?;
+    pub fn new(
+        id: NodeId,
+        peers: BTreeMap<NodeId, String>,
+        data_dir: &Path,
+    ) -> Result<Self, Error> {
+        let own_address = peers.get(&id);
+        let own_address =
+            own_address.with_context(|| format!("the peers do not contain server {id}"))?;
         Ok(Self {
             id,
             cluster: String::new(),
-            listen: resolve(own)?,
+            listen: resolve(own_address)?,
             peers,
             join: false,
-            folder: folder.to_path_buf(),
+            folder: data_dir.to_path_buf(),
             election_timeout: Duration::from_millis(300),
             metrics: None,
             snapshot_bytes: 64 << 20,
@@ -112,11 +117,11 @@ impl Settings {
 const LISTENER: Token = Token(0);
 const WAKER: Token = Token(1);
 /// How often a server that has no part yet asks the others.
-const ASK_EVERY: Duration = Duration::from_millis(20);
+const ADMISSION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Time between two attempts while the host has no disk space or files left.
-const TRY_AGAIN: Duration = Duration::from_secs(1);
+const REOPEN_BACKOFF: Duration = Duration::from_secs(1);
 /// Time for which a snapshot of the previous run may still use the folder.
-const SNAPSHOT_MAX: Duration = Duration::from_secs(60);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time without work after which the log writes its second headers.
 const SETTLE_AFTER: Duration = Duration::from_millis(20);
 
@@ -130,9 +135,9 @@ pub struct Server<P> {
     log: Log,
     clients: Clients,
     peers: Peers,
-    state: State<P>,
+    state: StateMachine<P>,
     /// Messages that are reported once, though their cause repeats.
-    said: BTreeSet<String>,
+    reported: BTreeSet<String>,
     metrics: Arc<Metrics>,
     stopper: Stopper,
 }
@@ -167,8 +172,8 @@ impl<P: Program> Server<P> {
         };
         let opened =
             folder::open_or_create(&settings.folder, &settings.cluster, settings.id, &members)?;
-        let folder = identity::read(&settings.folder, &settings.cluster, settings.id)?
-            .and_then(|identity| identity.folder)
+        let dir_id = identity::read(&settings.folder, &settings.cluster, settings.id)?
+            .and_then(|identity| identity.dir_id)
             .context("the folder has no number")?;
         let mut others: BTreeSet<_> = settings.peers.keys().copied().collect();
         others.remove(&settings.id);
@@ -188,23 +193,24 @@ impl<P: Program> Server<P> {
             started,
             waker.clone(),
         )?;
-        let register = opened.store.register_after(settings.id, &opened.boot)?;
-        let mut lives = Lives::begin(&settings.folder, register.life(settings.id))?;
-        let (is_new, standing) = (folder::is_new(&opened.boot), lives.past.standing);
-        let admission = Admission::new(others, settings.join, is_new, standing);
-        lives.past.asks = admission.only_asks();
-        let (known, past) = (opened.store.addresses(), lives.past.clone());
-        let links = Links::new(&settings, known, waker.clone(), past);
-        let at_start = (log.raft.log().last().index, register);
+        let registry = opened.store.registry_after(settings.id, &opened.boot)?;
+        let mut incarnations =
+            IncarnationFile::start(&settings.folder, registry.incarnation(settings.id))?;
+        let (is_new, dir_state) = (folder::is_new(&opened.boot), incarnations.history.standing);
+        let admission = Admission::new(others, settings.join, is_new, dir_state);
+        incarnations.history.asks = admission.is_probing();
+        let (known, history) = (opened.store.addresses(), incarnations.history.clone());
+        let links = Links::new(&settings, known, waker.clone(), history);
+        let at_start = (log.raft.log().last().index, registry);
         Ok(Self {
             started,
             sockets: Sockets::new(listener, poll.registry().try_clone()?, settings.tls.clone()),
             poll,
             log,
             clients: Clients::default(),
-            peers: Peers::new(links, folder, lives, admission),
-            state: State::new(opened.store, at_start, waker),
-            said: BTreeSet::new(),
+            peers: Peers::new(links, dir_id, incarnations, admission),
+            state: StateMachine::new(opened.store, at_start, waker),
+            reported: BTreeSet::new(),
             metrics,
             stopper,
             settings,
@@ -221,16 +227,16 @@ impl<P: Program> Server<P> {
         loop {
             let (settings, metrics) = (self.settings.clone(), self.metrics.clone());
             let stopper = self.stopper();
-            let Err(error) = self.run_on() else {
+            let Err(error) = self.event_loop() else {
                 return Ok(());
             };
-            let what_next = match room::has_run_out(&error) {
+            let suffix = match resources::caused_by_exhaustion(&error) {
                 true => ". It closes its port until there is enough again",
-                false if error.is::<StartAgain>() => "",
+                false if error.is::<RestartRequired>() => "",
                 false => return Err(error.into()),
             };
-            P::report(settings.id, &format!("{error:#}{what_next}"));
-            match Self::open_again(&settings, &metrics, &stopper)? {
+            P::report(settings.id, &format!("{error:#}{suffix}"));
+            match Self::reopen(&settings, &metrics, &stopper)? {
                 Some(server) => self = server,
                 None => return Ok(()),
             }
@@ -239,44 +245,48 @@ impl<P: Program> Server<P> {
 
     /// Opens the folder again, which contains the whole state. Returns `None` if the server is
     /// stopped meanwhile.
-    fn open_again(
+    fn reopen(
         settings: &Settings,
         metrics: &Arc<Metrics>,
         stopper: &Stopper,
     ) -> Result<Option<Self>> {
-        let mut snapshot_may_take = SNAPSHOT_MAX;
+        let mut lock_wait_left = LOCK_TIMEOUT;
         while !stopper.is_stopped() {
             match Self::open(settings.clone(), metrics.clone(), stopper.clone()) {
-                Err(error) if room::has_run_out(&error) => {}
+                Err(error) if resources::caused_by_exhaustion(&error) => {}
                 // A snapshot that is being made still reads the state.
-                Err(error) if folder::is_locked(&error) && !snapshot_may_take.is_zero() => {
-                    snapshot_may_take = snapshot_may_take.saturating_sub(TRY_AGAIN);
+                Err(error) if folder::is_locked(&error) && !lock_wait_left.is_zero() => {
+                    lock_wait_left = lock_wait_left.saturating_sub(REOPEN_BACKOFF);
                 }
                 opened => return opened.map(Some),
             }
-            thread::sleep(TRY_AGAIN);
+            thread::sleep(REOPEN_BACKOFF);
         }
         Ok(None)
     }
 
-    fn run_on(mut self) -> Result<()> {
-        self.say_standing();
+    fn event_loop(mut self) -> Result<()> {
+        self.report_if_fenced();
         if let Some(lost) = self.log.lost {
-            self.say(&format!("the log lost {lost}: the others have it"));
+            self.report(&format!("the log lost {lost}: the others have it"));
         }
         let mut events = Events::with_capacity(1024);
         loop {
             let wait = if self.sockets.has_unread() {
                 Duration::ZERO
-            } else if self.peers.admission.takes_part() {
-                self.log.idle()
+            } else if self.peers.admission.is_active() {
+                self.log.time_to_deadline()
             } else {
-                ASK_EVERY
+                ADMISSION_POLL_INTERVAL
             };
             // A disk that is slow has less time for that.
-            let quiet = SETTLE_AFTER.max(Duration::from_micros(self.log.raft.write_time()));
-            let settles = !self.log.journal.is_settled() && wait >= quiet;
-            let idle = if settles { quiet } else { COMMIT_EVERY };
+            let settle_delay = SETTLE_AFTER.max(Duration::from_micros(self.log.raft.write_time()));
+            let should_settle = !self.log.wal_writer.is_settled() && wait >= settle_delay;
+            let idle = if should_settle {
+                settle_delay
+            } else {
+                COMMIT_INTERVAL
+            };
             match self.poll.poll(&mut events, Some(wait.min(idle))) {
                 Err(error) if error.kind() != io::ErrorKind::Interrupted => {
                     return Err(error.into());
@@ -286,54 +296,54 @@ impl<P: Program> Server<P> {
             if self.stopper.is_stopped() {
                 return Ok(());
             }
-            if settles && events.is_empty() {
-                self.log.journal.settle(self.disk_patience())?;
+            if should_settle && events.is_empty() {
+                self.log.wal_writer.settle(self.sync_timeout())?;
             }
-            let mut calls = self.sockets.is_short();
+            let mut should_accept = self.sockets.accept_pending();
             for event in &events {
                 match event.token() {
-                    LISTENER => calls = true,
+                    LISTENER => should_accept = true,
                     WAKER => {
-                        self.end_commit()?;
-                        for wrong in self.peers.links.take_names(self.started.elapsed()) {
-                            self.say_once(&wrong);
+                        self.poll_commit()?;
+                        for error in self.peers.links.poll_dns(self.started.elapsed()) {
+                            self.report_once(&error);
                         }
                     }
-                    token => self.sockets.happened(token, event.is_readable()),
+                    token => self.sockets.handle_event(token, event.is_readable()),
                 }
             }
-            self.hear()?;
-            if calls {
+            self.read_connections()?;
+            if should_accept {
                 // Only now: who was there before may have made room.
                 self.sockets.accept(self.started.elapsed());
             }
-            self.turn()?;
+            self.drive_raft()?;
         }
     }
 
     /// Reports at each start why the server takes no part.
-    fn say_standing(&self) {
-        let what = match self.peers.lives.past.standing {
-            _ if !self.peers.admission.has_copy() => return,
+    fn report_if_fenced(&self) {
+        let message = match self.peers.incarnations.history.standing {
+            _ if !self.peers.admission.is_fenced() => return,
             lives::Standing::Copy => {
                 "its folder is a copy of another server's, which runs or ran too"
             }
             _ => "its folder is an old copy, and lacks what it has promised since",
         };
-        self.say(&format!(
-            "{what}. It takes no part until the others let it in"
+        self.report(&format!(
+            "{message}. It takes no part until the others let it in"
         ));
     }
 
-    fn say(&self, what: &str) {
-        P::report(self.settings.id, what);
+    fn report(&self, message: &str) {
+        P::report(self.settings.id, message);
     }
 }
 
 /// Why the server must open its folder again.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct StartAgain(String);
+struct RestartRequired(String);
 
 /// Returns the first address of a host and port.
 ///

@@ -4,9 +4,9 @@
 //! seconds, together with the number of the last entry. After a crash, the log runs the later
 //! entries again.
 
-mod image;
-mod roll;
+mod registry;
 mod sessions;
+mod snapshot;
 #[cfg(test)]
 mod tests;
 
@@ -21,15 +21,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::program::{Program, Values};
 use crate::protocol::{Command, Effect};
-pub(crate) use roll::Register;
-pub use roll::Roll;
-use sessions::Open;
+pub(crate) use registry::MemberRegistry;
+pub use registry::Roll;
+use sessions::ApplyContext;
 
 const VALUES: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("values");
 /// The last write of each session: its number, when it ran, and its result.
 const SESSIONS: TableDefinition<'_, u64, (u64, u64, u8)> = TableDefinition::new("sessions");
 const ADDRESSES: TableDefinition<'_, u64, &str> = TableDefinition::new("addresses");
-const HEAD: TableDefinition<'_, (), (u64, u64, u64, u64)> = TableDefinition::new("head");
+const APPLY_STATE: TableDefinition<'_, (), (u64, u64, u64, u64)> = TableDefinition::new("head");
 
 /// Time without a write after which a session ends, in milliseconds of the log's clock.
 pub const SESSION_MS: u64 = 3_600_000;
@@ -37,7 +37,7 @@ pub const SESSION_MS: u64 = 3_600_000;
 const SWEEP_MS: u64 = 60_000;
 
 /// More sessions than a cluster opens between a backup and its loss.
-const SESSIONS_LOST_MAX: u64 = 1 << 40;
+const RECOVERY_SESSION_ID_GAP: u64 = 1 << 40;
 
 /// Why the state cannot be read or written.
 #[derive(Debug, thiserror::Error)]
@@ -64,7 +64,7 @@ impl<E: Into<redb::Error>> From<E> for StoreError {
 
 /// The last entry, and counters that are the same on all servers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Head {
+struct ApplyState {
     term: u64,
     index: u64,
     /// The latest time of an entry.
@@ -78,17 +78,17 @@ pub struct Store<P> {
     /// Dropped before the database, which waits for it.
     transaction: Option<Box<WriteTransaction>>,
     database: Database,
-    head: Head,
+    apply_state: ApplyState,
     addresses: Vec<(NodeId, String)>,
-    register: Register,
-    rolls: u64,
+    registry: MemberRegistry,
+    registry_version: u64,
     program: PhantomData<fn() -> P>,
 }
 
 impl<P> fmt::Debug for Store<P> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Store")
-            .field("head", &self.head)
+            .field("apply_state", &self.apply_state)
             .finish_non_exhaustive()
     }
 }
@@ -107,10 +107,10 @@ impl<P: Program> Store<P> {
         let mut store = Self {
             transaction: None,
             database,
-            head: Head::default(),
+            apply_state: ApplyState::default(),
             addresses: Vec::new(),
-            register: Register::default(),
-            rolls: 0,
+            registry: MemberRegistry::default(),
+            registry_version: 0,
             program: PhantomData,
         };
         store.load()?;
@@ -118,18 +118,20 @@ impl<P: Program> Store<P> {
     }
 
     fn load(&mut self) -> Result<(), StoreError> {
-        let transaction = self.write()?;
+        let transaction = self.take_transaction()?;
         transaction.open_table(VALUES)?;
         transaction.open_table(SESSIONS)?;
         let addresses = read_addresses(&transaction.open_table(ADDRESSES)?)?;
-        let head = {
-            let table = transaction.open_table(HEAD)?;
-            table.get(())?.map_or((0, 0, 0, 0), |head| head.value())
+        let apply_state = {
+            let table = transaction.open_table(APPLY_STATE)?;
+            table
+                .get(())?
+                .map_or((0, 0, 0, 0), |apply_state| apply_state.value())
         };
-        self.register = Register::read(&transaction)?;
+        self.registry = MemberRegistry::read(&transaction)?;
         (self.addresses, self.transaction) = (addresses, Some(transaction));
-        let (term, index, clock, sessions) = head;
-        self.head = Head {
+        let (term, index, clock, sessions) = apply_state;
+        self.apply_state = ApplyState {
             term,
             index,
             clock,
@@ -138,7 +140,7 @@ impl<P: Program> Store<P> {
         Ok(())
     }
 
-    fn write(&mut self) -> Result<Box<WriteTransaction>, StoreError> {
+    fn take_transaction(&mut self) -> Result<Box<WriteTransaction>, StoreError> {
         match self.transaction.take() {
             Some(transaction) => Ok(transaction),
             None => Ok(Box::new(self.database.begin_write()?)),
@@ -148,8 +150,8 @@ impl<P: Program> Store<P> {
     /// The last entry that has run.
     pub fn applied(&self) -> Position {
         Position {
-            term: self.head.term,
-            index: self.head.index,
+            term: self.apply_state.term,
+            index: self.apply_state.index,
         }
     }
 
@@ -160,17 +162,17 @@ impl<P: Program> Store<P> {
 
     /// The time of the log's clock.
     pub(crate) fn clock(&self) -> u64 {
-        self.head.clock
+        self.apply_state.clock
     }
 
     /// The folders of the members.
     pub fn roll(&self) -> &Roll {
-        &self.register.roll
+        &self.registry.identity
     }
 
     /// The folders and the last starts of the members.
-    pub(crate) fn register(&self) -> &Register {
-        &self.register
+    pub(crate) fn registry(&self) -> &MemberRegistry {
+        &self.registry
     }
 
     /// The register after the entries of a log that have not run yet.
@@ -178,23 +180,27 @@ impl<P: Program> Store<P> {
     /// # Errors
     ///
     /// [`StoreError::Format`].
-    pub(crate) fn register_after(&self, id: NodeId, boot: &Boot) -> Result<Register, StoreError> {
-        let mut register = self.register.clone();
+    pub(crate) fn registry_after(
+        &self,
+        id: NodeId,
+        boot: &Boot,
+    ) -> Result<MemberRegistry, StoreError> {
+        let mut registry = self.registry.clone();
         let mut latest = boot.snapshot.membership();
-        let new = |entry: &&Entry| entry.at.index > self.head.index;
-        for entry in boot.entries.iter().filter(new) {
+        let is_unapplied = |entry: &&Entry| entry.at.index > self.apply_state.index;
+        for entry in boot.entries.iter().filter(is_unapplied) {
             match &entry.payload {
                 Payload::Membership(members) => {
-                    register.keep(members);
+                    registry.retain_members(members);
                     latest = members;
                 }
                 Payload::Command(bytes) => {
                     let mut rest = &**bytes;
-                    let _clock: u64 = take(&mut rest, ENTRY)?;
+                    let _clock: u64 = decode_next(&mut rest, ENTRY)?;
                     while !rest.is_empty() {
-                        let command: Command<'_, P::Operation<'_>> = take(&mut rest, ENTRY)?;
+                        let command: Command<'_, P::Operation<'_>> = decode_next(&mut rest, ENTRY)?;
                         if let Command::Folder { node, folder } = command {
-                            register.record(node, folder, entry.at.index);
+                            registry.record(node, folder, entry.at.index);
                         }
                     }
                 }
@@ -204,14 +210,14 @@ impl<P: Program> Store<P> {
         // Others may not have the first of these entries, and another one in its place. Alone, a
         // server has decided all of them.
         if latest.members().into_iter().ne([id]) {
-            register.roll.cluster = self.register.roll.cluster;
+            registry.identity.cluster = self.registry.identity.cluster;
         }
-        Ok(register)
+        Ok(registry)
     }
 
     /// Number of changes of the register.
-    pub(crate) fn rolls(&self) -> u64 {
-        self.rolls
+    pub(crate) fn registry_version(&self) -> u64 {
+        self.registry_version
     }
 
     /// Runs entries in order. Calls `told` with the entry and the result of each command.
@@ -222,39 +228,39 @@ impl<P: Program> Store<P> {
     pub fn run(
         &mut self,
         entries: &[Entry],
-        mut told: impl FnMut(Position, Effect),
+        mut on_result: impl FnMut(Position, Effect),
     ) -> Result<(), StoreError> {
-        let transaction = self.write()?;
-        let mut roll_changed = false;
-        let moved = {
-            let mut open = Open {
+        let transaction = self.take_transaction()?;
+        let mut registry_changed = false;
+        let new_addresses = {
+            let mut context = ApplyContext {
                 values: Values(transaction.open_table(VALUES)?),
                 sessions: transaction.open_table(SESSIONS)?,
-                head: self.head,
+                apply_state: self.apply_state,
             };
             let mut addresses = None;
             for entry in entries {
                 let Position { term, index } = entry.at;
-                (open.head.term, open.head.index) = (term, index);
+                (context.apply_state.term, context.apply_state.index) = (term, index);
                 let bytes = match &entry.payload {
                     Payload::Command(bytes) => bytes,
                     Payload::Membership(members) => {
-                        roll_changed |= self.register.keep(members);
+                        registry_changed |= self.registry.retain_members(members);
                         continue;
                     }
                     Payload::Empty | Payload::Withheld => continue,
                 };
                 let mut rest = &**bytes;
-                let clock = take(&mut rest, ENTRY)?;
-                open.advance(clock)?;
+                let clock = decode_next(&mut rest, ENTRY)?;
+                context.advance_clock(clock)?;
                 while !rest.is_empty() {
-                    let effect = match take(&mut rest, ENTRY)? {
-                        Command::Open => open.open()?,
+                    let effect = match decode_next(&mut rest, ENTRY)? {
+                        Command::Open => context.open_session()?,
                         Command::Run {
                             session,
                             sequence,
                             operation,
-                        } => open.run_once::<P>(session, sequence, &operation)?,
+                        } => context.apply_once::<P>(session, sequence, &operation)?,
                         Command::Address { node, address } => {
                             let mut table = transaction.open_table(ADDRESSES)?;
                             table.insert(node, address)?;
@@ -262,22 +268,22 @@ impl<P: Program> Store<P> {
                             Effect::Done
                         }
                         Command::Folder { node, folder } => {
-                            roll_changed |= self.register.record(node, folder, index);
+                            registry_changed |= self.registry.record(node, folder, index);
                             Effect::Done
                         }
                     };
-                    told(entry.at, effect);
+                    on_result(entry.at, effect);
                 }
             }
-            self.head = open.head;
+            self.apply_state = context.apply_state;
             addresses
         };
-        if let Some(addresses) = moved {
+        if let Some(addresses) = new_addresses {
             self.addresses = addresses;
         }
-        if roll_changed {
-            self.rolls += 1;
-            self.register.write(&transaction)?;
+        if registry_changed {
+            self.registry_version += 1;
+            self.registry.write(&transaction)?;
         }
         self.transaction = Some(transaction);
         Ok(())
@@ -289,7 +295,7 @@ impl<P: Program> Store<P> {
     ///
     /// [`StoreError`].
     pub fn value(&mut self, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
-        let transaction = self.write()?;
+        let transaction = self.take_transaction()?;
         let value = {
             let values = transaction.open_table(VALUES)?;
             let value = values.get(key)?;
@@ -300,30 +306,30 @@ impl<P: Program> Store<P> {
     }
 
     /// Passes all keys, in order, and their values to `told`.
-    pub(crate) fn each_value(
+    pub(crate) fn for_each_value(
         &mut self,
-        told: &mut impl FnMut(&[u8], &[u8]) -> io::Result<()>,
+        visit: &mut impl FnMut(&[u8], &[u8]) -> io::Result<()>,
     ) -> anyhow::Result<()> {
-        let transaction = self.write()?;
+        let transaction = self.take_transaction()?;
         for row in transaction.open_table(VALUES)?.iter()? {
             let (key, value) = row?;
-            told(key.value(), value.value())?;
+            visit(key.value(), value.value())?;
         }
         self.transaction = Some(transaction);
         Ok(())
     }
 
     /// Forgets the cluster and the addresses of its servers, and keeps the values.
-    pub(crate) fn begin_anew(&mut self) -> Result<(), StoreError> {
-        let transaction = self.write()?;
-        self.register = Register::default();
-        self.register.write(&transaction)?;
+    pub(crate) fn reset_cluster_metadata(&mut self) -> Result<(), StoreError> {
+        let transaction = self.take_transaction()?;
+        self.registry = MemberRegistry::default();
+        self.registry.write(&transaction)?;
         transaction.delete_table(ADDRESSES)?;
         transaction.open_table(ADDRESSES)?;
         self.addresses.clear();
         // Sessions may have been opened that are not here: no new one may have their numbers, or it
         // had their last effects.
-        self.head.sessions += SESSIONS_LOST_MAX;
+        self.apply_state.sessions += RECOVERY_SESSION_ID_GAP;
         self.transaction = Some(transaction);
         Ok(())
     }
@@ -346,15 +352,15 @@ impl<P: Program> Store<P> {
     pub(crate) fn begin_commit(
         &mut self,
     ) -> Result<impl FnOnce() -> Result<(), StoreError> + Send + 'static, StoreError> {
-        let mut transaction = self.write()?;
-        let Head {
+        let mut transaction = self.take_transaction()?;
+        let ApplyState {
             term,
             index,
             clock,
             sessions,
-        } = self.head;
+        } = self.apply_state;
         transaction
-            .open_table(HEAD)?
+            .open_table(APPLY_STATE)?
             .insert((), (term, index, clock, sessions))?;
         transaction.set_durability(Durability::Immediate);
         // Without quick repair: a kill costs a walk through the file, but every commit would take
@@ -366,18 +372,23 @@ impl<P: Program> Store<P> {
 const ENTRY: &str = "a committed entry";
 
 /// Decodes a value, and removes it from the front of `bytes`.
-fn take<'a, T: Deserialize<'a>>(bytes: &mut &'a [u8], what: &'static str) -> Result<T, StoreError> {
-    let taken = postcard::take_from_bytes(bytes);
-    let (value, rest) = taken.map_err(|_| StoreError::Format(what))?;
+fn decode_next<'a, T: Deserialize<'a>>(
+    bytes: &mut &'a [u8],
+    subject: &'static str,
+) -> Result<T, StoreError> {
+    let decoded = postcard::take_from_bytes(bytes);
+    let (value, rest) = decoded.map_err(|_| StoreError::Format(subject))?;
     *bytes = rest;
     Ok(value)
 }
 
 /// Decodes a part that snapshots of earlier releases lack.
-fn take_if_there<'a, T: Default + Deserialize<'a>>(bytes: &mut &'a [u8]) -> Result<T, StoreError> {
+fn decode_or_default<'a, T: Default + Deserialize<'a>>(
+    bytes: &mut &'a [u8],
+) -> Result<T, StoreError> {
     match bytes {
         [] => Ok(T::default()),
-        _ => take(bytes, "a snapshot"),
+        _ => decode_next(bytes, "a snapshot"),
     }
 }
 

@@ -15,9 +15,9 @@ use crate::tls::Tls;
 /// Maximum number of bytes that wait for a slow reader.
 const OUTPUT_MAX: usize = 64 << 20;
 /// Memory that a buffer keeps after large messages.
-const KEPT: usize = 64 << 10;
+const RETAINED_CAPACITY: usize = 64 << 10;
 /// Maximum number of bytes read from one stream before the others.
-const TURN_BYTES: usize = 4 << 20;
+const READ_BUDGET_BYTES: usize = 4 << 20;
 
 /// One stream.
 #[derive(Debug)]
@@ -113,14 +113,14 @@ impl Stream {
     ///
     /// [`ErrorKind::InvalidData`] if TLS rejects the bytes; otherwise the connection is broken.
     pub fn fill(&mut self, scratch: &mut [u8]) -> io::Result<bool> {
-        let mut taken = 0;
+        let mut total = 0;
         self.unread = true;
-        while taken < TURN_BYTES {
+        while total < READ_BUDGET_BYTES {
             match self.socket.read(scratch) {
                 Ok(0) => return Ok(false),
                 Ok(bytes) => {
-                    self.take(&scratch[..bytes])?;
-                    taken += bytes;
+                    self.append_input(&scratch[..bytes])?;
+                    total += bytes;
                 }
                 // Only this tells that the next arrival is a new event: the end may have come with
                 // the last bytes.
@@ -135,7 +135,7 @@ impl Stream {
         Ok(true)
     }
 
-    fn take(&mut self, mut bytes: &[u8]) -> io::Result<()> {
+    fn append_input(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         let Some(tls) = &mut self.tls else {
             self.input.extend_from_slice(bytes);
             return Ok(());
@@ -196,8 +196,8 @@ impl Stream {
 
     /// Frees memory that large messages needed.
     pub fn shrink(&mut self) {
-        self.output.shrink_to(KEPT);
-        self.input.shrink_to(KEPT);
+        self.output.shrink_to(RETAINED_CAPACITY);
+        self.input.shrink_to(RETAINED_CAPACITY);
     }
 
     /// Memory for received and waiting bytes.
@@ -207,9 +207,9 @@ impl Stream {
 
     /// Sends some bytes. Returns whether any were sent.
     fn send(&mut self) -> io::Result<bool> {
-        let waiting = &self.output[self.sent..];
+        let unsent = &self.output[self.sent..];
         let bytes = match &mut self.tls {
-            None => match self.socket.write(waiting)? {
+            None => match self.socket.write(unsent)? {
                 0 => return Err(ErrorKind::WriteZero.into()),
                 bytes => bytes,
             },
@@ -218,7 +218,7 @@ impl Stream {
                 return Ok(true);
             }
             // Takes no more than it has room for.
-            Some(tls) => tls.writer().write(waiting)?,
+            Some(tls) => tls.writer().write(unsent)?,
         };
         self.sent += bytes;
         Ok(bytes > 0)

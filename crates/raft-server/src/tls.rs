@@ -18,8 +18,8 @@ use crate::error::Error;
 /// The certificate of one server or client, and the authority that it trusts.
 #[derive(Clone, Debug)]
 pub struct Tls {
-    dials: Arc<ClientConfig>,
-    accepts: Arc<ServerConfig>,
+    client_config: Arc<ClientConfig>,
+    server_config: Arc<ServerConfig>,
 }
 
 impl Tls {
@@ -44,35 +44,35 @@ impl Tls {
     }
 
     fn read(authority: &Path, certificate: &Path, key: &Path) -> Result<Self> {
-        let mut trusted = RootCertStore::empty();
+        let mut roots = RootCertStore::empty();
         for certificate in certificates(authority)? {
-            let added = trusted.add(certificate);
+            let added = roots.add(certificate);
             added.with_context(|| authority.display().to_string())?;
         }
         let chain = certificates(certificate)?;
         let read = PrivateKeyDer::from_pem_file(key);
-        let own = read.with_context(|| format!("no key in {}", key.display()))?;
-        let (trusted, provider) = (Arc::new(trusted), Arc::new(provider()));
-        let known = WebPkiClientVerifier::builder_with_provider(trusted.clone(), provider.clone());
-        let accepts = ServerConfig::builder_with_provider(provider.clone())
+        let private_key = read.with_context(|| format!("no key in {}", key.display()))?;
+        let (roots, provider) = (Arc::new(roots), Arc::new(provider()));
+        let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
+        let server_config = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&TLS13])?
-            .with_client_cert_verifier(known.build()?)
-            .with_single_cert(chain.clone(), own.clone_key())
-            .map_err(|error| anyhow!(explain(&error)))
+            .with_client_cert_verifier(verifier.build()?)
+            .with_single_cert(chain.clone(), private_key.clone_key())
+            .map_err(|error| anyhow!(describe_error(&error)))
             .with_context(|| format!("{} and {}", certificate.display(), key.display()))?;
-        let dials = ClientConfig::builder_with_provider(provider)
+        let client_config = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])?
-            .with_root_certificates(trusted)
-            .with_client_auth_cert(chain, own)?;
+            .with_root_certificates(roots)
+            .with_client_auth_cert(chain, private_key)?;
         Ok(Self {
-            dials: Arc::new(dials),
-            accepts: Arc::new(accepts),
+            client_config: Arc::new(client_config),
+            server_config: Arc::new(server_config),
         })
     }
 
     /// Begins TLS as the listening side.
     pub(crate) fn accept(&self) -> io::Result<ServerConnection> {
-        ServerConnection::new(self.accepts.clone()).map_err(io::Error::other)
+        ServerConnection::new(self.server_config.clone()).map_err(io::Error::other)
     }
 
     /// Begins TLS as the connecting side. The certificate of the other side must contain the host
@@ -81,7 +81,7 @@ impl Tls {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let host = host.trim_start_matches('[').trim_end_matches(']');
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-        ClientConnection::new(self.dials.clone(), name).map_err(io::Error::other)
+        ClientConnection::new(self.client_config.clone(), name).map_err(io::Error::other)
     }
 }
 
@@ -96,13 +96,13 @@ fn provider() -> crypto::CryptoProvider {
 /// Returns a random number.
 pub(crate) fn random() -> Result<u64> {
     let mut bytes = [0; 8];
-    let drawn = provider().secure_random.fill(&mut bytes);
-    drawn.map_err(|_| anyhow!("the system has no random numbers"))?;
+    let filled = provider().secure_random.fill(&mut bytes);
+    filled.map_err(|_| anyhow!("the system has no random numbers"))?;
     Ok(u64::from_le_bytes(bytes))
 }
 
 /// Why a certificate is rejected, and how to make a valid one.
-pub(crate) fn explain(error: &rustls::Error) -> String {
+pub(crate) fn describe_error(error: &rustls::Error) -> String {
     // The library that says so is not this crate's to name.
     let cause = format!("{error:?}");
     if cause.contains("UnsupportedCertVersion") {

@@ -14,9 +14,9 @@ use raft_server::{Error, Outcome, Program, Values};
 
 /// Registers that only grow.
 #[derive(Debug)]
-struct Greatest;
+struct MaxRegisters;
 
-impl Program for Greatest {
+impl Program for MaxRegisters {
     type Operation<'a> = (&'a str, u8);
 
     const NAME: &'static str = "greatest";
@@ -34,32 +34,32 @@ impl Program for Greatest {
     }
 }
 
-fn client(address: &str) -> Client<Greatest> {
+fn client(address: &str) -> Client<MaxRegisters> {
     Client::new("", &[address.to_owned()], Duration::from_secs(30))
 }
 
 /// A cluster of one server, which is stopped in the end.
-struct Running {
+struct TestServer {
     address: String,
     stopper: Stopper,
     thread: Option<JoinHandle<Result<(), Error>>>,
 }
 
-impl Drop for Running {
+impl Drop for TestServer {
     fn drop(&mut self) {
         self.stopper.stop();
-        let ended = self.thread.take().unwrap().join();
-        assert!(matches!(ended, Ok(Ok(()))), "{ended:?}");
+        let result = self.thread.take().unwrap().join();
+        assert!(matches!(result, Ok(Ok(()))), "{result:?}");
     }
 }
 
-fn start(folder: &Path) -> Running {
+fn start(dir: &Path) -> TestServer {
     let free = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = free.local_addr().unwrap().to_string();
     drop(free);
     let peers = BTreeMap::from([(1, address.clone())]);
-    let server = Server::<Greatest>::start(Settings::new(1, peers, folder).unwrap()).unwrap();
-    Running {
+    let server = Server::<MaxRegisters>::start(Settings::new(1, peers, dir).unwrap()).unwrap();
+    TestServer {
         address,
         stopper: server.stopper(),
         thread: Some(thread::spawn(|| server.run())),
@@ -67,11 +67,11 @@ fn start(folder: &Path) -> Running {
 }
 
 #[test]
-fn writes_do_what_the_program_says() {
-    let folder = tempfile::tempdir().unwrap();
-    let server = start(folder.path());
+fn writes_are_applied_deduplicated_and_size_checked() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = start(dir.path());
     let mut client = client(&server.address);
-    let grows = |client: &mut Client<Greatest>, new| client.write(("a", new)).unwrap();
+    let grows = |client: &mut Client<MaxRegisters>, new| client.write(("a", new)).unwrap();
     assert_eq!(grows(&mut client, 3), Effect::Swapped(true));
     assert_eq!(grows(&mut client, 2), Effect::Swapped(false));
     // A write that is repeated gets its first result, which its session remembers.
@@ -89,12 +89,12 @@ fn writes_do_what_the_program_says() {
 }
 
 #[test]
-fn a_folder_belongs_to_one_server() {
-    let folder = tempfile::tempdir().unwrap();
-    drop(start(folder.path()));
+fn start_rejects_data_dir_of_other_server() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(start(dir.path()));
     let peers = BTreeMap::from([(2, "127.0.0.1:0".to_owned())]);
-    let other = Settings::new(2, peers, folder.path()).unwrap();
-    let error = Server::<Greatest>::start(other).unwrap_err();
+    let other = Settings::new(2, peers, dir.path()).unwrap();
+    let error = Server::<MaxRegisters>::start(other).unwrap_err();
     let text = error.to_string();
     assert!(
         text.ends_with("server 1, not to cluster , server 2"),
@@ -103,10 +103,10 @@ fn a_folder_belongs_to_one_server() {
 }
 
 #[test]
-fn a_stopped_server_continues_with_its_folder() {
-    let folder = tempfile::tempdir().unwrap();
+fn state_survives_restart() {
+    let dir = tempfile::tempdir().unwrap();
     for new in 1..=3 {
-        let server = start(folder.path());
+        let server = start(dir.path());
         let mut client = client(&server.address);
         let before = client.get(b"a", Currency::Linearizable).unwrap();
         assert_eq!(before, (new > 1).then(|| vec![new - 1]));

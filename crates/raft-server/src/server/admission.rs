@@ -15,143 +15,146 @@ use crate::lives::{Past, Standing, View};
 
 /// Time for which another server may still count an ended start as running, as its last messages
 /// arrive late.
-const SURE_AFTER: Duration = Duration::from_millis(1500);
+const DUPLICATE_GRACE_PERIOD: Duration = Duration::from_millis(1500);
 
 /// What this server knows of itself.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Own {
+pub(super) struct LocalIdentity {
     pub(super) id: NodeId,
-    pub(super) folder: FolderId,
+    pub(super) dir_id: FolderId,
     pub(super) cluster: Option<ClusterId>,
     /// The entry with the latest membership in its log.
-    pub(super) members_since: Index,
+    pub(super) membership_index: Index,
 }
 
 /// The consequence of a reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum Decision {
     /// None.
-    GoOn,
+    Continue,
     /// A leader has admitted this server.
     Join,
     /// This server has no part yet. Contains the reason, and what to do.
-    Stay(String),
+    Warn(String),
     /// This server must stop, as clients might take it for the cluster. Contains the reason.
     Stop(String),
     /// A leader has admitted this server, whose folder is a copy. Contains the entry that says so,
     /// and the latest term in which the server may have voted.
-    JoinAgain(Index, Term),
+    Rejoin(Index, Term),
     /// The folder of this server is a copy. Contains the reason.
-    StandBack(Standing, String),
+    Fence(Standing, String),
 }
 
 /// The part of a server in its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Part {
+enum Phase {
     /// It waits to be admitted.
-    Waits,
+    Uninitialized,
     /// It has a log, and asks whether the others know a later state of it.
-    Asks,
+    Probing,
     /// Its folder is a copy, and it waits to be admitted again.
-    Copy,
-    Full,
+    Fenced,
+    Active,
     /// It was removed, or another folder has replaced its own.
     Removed,
 }
 
 #[derive(Debug)]
 pub(super) struct Admission {
-    part: Part,
+    phase: Phase,
     /// The other servers in `--peers`.
     others: BTreeSet<NodeId>,
     /// Whether it joins an existing cluster.
-    joins: bool,
+    is_joining: bool,
     /// Servers with an empty log.
     empty: BTreeSet<NodeId>,
     /// Servers with entries in their log.
-    begun: BTreeSet<NodeId>,
+    initialized: BTreeSet<NodeId>,
     /// Servers of another cluster.
     foreign: BTreeSet<NodeId>,
     /// Servers that have replied.
-    answered: BTreeSet<NodeId>,
+    replied: BTreeSet<NodeId>,
     /// The server that reports another start of this folder, and the time of its first report. That
     /// may be the previous start, whose end is not known there yet.
-    suspected: Option<(NodeId, Duration)>,
+    suspected_duplicate: Option<(NodeId, Duration)>,
 }
 
 impl Admission {
     pub(super) fn new(
         others: BTreeSet<NodeId>,
-        joins: bool,
+        is_joining: bool,
         is_new: bool,
-        standing: Standing,
+        dir_state: Standing,
     ) -> Self {
-        let part = match standing {
-            _ if is_new => Part::Waits,
-            _ if others.is_empty() => Part::Full,
-            Standing::Whole => Part::Asks,
-            Standing::Old | Standing::Copy => Part::Copy,
+        let phase = match dir_state {
+            _ if is_new => Phase::Uninitialized,
+            _ if others.is_empty() => Phase::Active,
+            Standing::Whole => Phase::Probing,
+            Standing::Old | Standing::Copy => Phase::Fenced,
         };
         Self {
-            part,
+            phase,
             others,
-            joins,
+            is_joining,
             empty: BTreeSet::new(),
-            begun: BTreeSet::new(),
+            initialized: BTreeSet::new(),
             foreign: BTreeSet::new(),
-            answered: BTreeSet::new(),
-            suspected: None,
+            replied: BTreeSet::new(),
+            suspected_duplicate: None,
         }
     }
 
     /// Whether this server sends and receives messages of Raft.
-    pub(super) fn takes_part(&self) -> bool {
-        self.part == Part::Full
+    pub(super) fn is_active(&self) -> bool {
+        self.phase == Phase::Active
     }
 
     /// Whether this server has never taken part.
-    pub(super) fn waits(&self) -> bool {
-        self.part == Part::Waits
+    pub(super) fn is_uninitialized(&self) -> bool {
+        self.phase == Phase::Uninitialized
     }
 
     /// Whether this server needs the replies of the others.
-    pub(super) fn asks(&self) -> bool {
-        matches!(self.part, Part::Waits | Part::Asks | Part::Copy) || !self.foreign.is_empty()
+    pub(super) fn needs_replies(&self) -> bool {
+        matches!(
+            self.phase,
+            Phase::Uninitialized | Phase::Probing | Phase::Fenced
+        ) || !self.foreign.is_empty()
     }
 
     /// Whether its folder is a copy.
-    pub(super) fn has_copy(&self) -> bool {
-        self.part == Part::Copy
+    pub(super) fn is_fenced(&self) -> bool {
+        self.phase == Phase::Fenced
     }
 
     /// Whether this server takes part after it has asked the others.
-    pub(super) fn only_asks(&self) -> bool {
-        self.part == Part::Asks
+    pub(super) fn is_probing(&self) -> bool {
+        self.phase == Phase::Probing
     }
 
     /// Whether this server has asked, and may take part. Servers that have not replied are waited
     /// for until `time_is_over`.
-    pub(super) fn has_asked(&self, time_is_over: bool, now: Duration) -> bool {
+    pub(super) fn probe_complete(&self, timed_out: bool, now: Duration) -> bool {
         let is_clear = self
-            .suspected
-            .is_none_or(|(_, since)| now > since + 3 * SURE_AFTER);
-        let enough = time_is_over || self.others.is_subset(&self.answered);
-        self.part == Part::Asks && is_clear && enough
+            .suspected_duplicate
+            .is_none_or(|(_, since)| now > since + 3 * DUPLICATE_GRACE_PERIOD);
+        let enough = timed_out || self.others.is_subset(&self.replied);
+        self.phase == Phase::Probing && is_clear && enough
     }
 
     pub(super) fn was_removed(&self) -> bool {
-        self.part == Part::Removed
+        self.phase == Phase::Removed
     }
 
-    pub(super) fn let_in(&mut self) {
-        self.part = Part::Full;
+    pub(super) fn activate(&mut self) {
+        self.phase = Phase::Active;
     }
 
     /// Records whether the log of another server is empty.
-    pub(super) fn met(&mut self, node: NodeId, is_empty: bool) {
+    pub(super) fn record_peer_log(&mut self, node: NodeId, is_empty: bool) {
         let (to, from) = match is_empty {
-            true => (&mut self.empty, &mut self.begun),
-            false => (&mut self.begun, &mut self.empty),
+            true => (&mut self.empty, &mut self.initialized),
+            false => (&mut self.initialized, &mut self.empty),
         };
         from.remove(&node);
         to.insert(node);
@@ -159,106 +162,117 @@ impl Admission {
 
     /// Whether the cluster begins now: most first members have an empty log, and none has entries.
     /// Servers that have not replied are waited for until `time_is_over`.
-    pub(super) fn may_begin(&self, time_is_over: bool) -> bool {
+    pub(super) fn may_bootstrap(&self, timed_out: bool) -> bool {
         let empty = self.others.intersection(&self.empty).count();
         let majority = 2 * (empty + 1) > self.others.len() + 1;
-        let nobody = self.others.is_disjoint(&self.begun);
-        self.waits()
-            && !self.joins
+        let none_initialized = self.others.is_disjoint(&self.initialized);
+        self.is_uninitialized()
+            && !self.is_joining
             && majority
-            && nobody
-            && (time_is_over || empty == self.others.len())
+            && none_initialized
+            && (timed_out || empty == self.others.len())
     }
 
-    pub(super) fn hear(&mut self, from: NodeId, answer: &Answer, own: Own) -> Verdict {
-        self.met(from, answer.is_empty);
-        self.answered.insert(from);
-        if self.has_copy() {
-            return Verdict::GoOn;
+    pub(super) fn handle_reply(
+        &mut self,
+        from: NodeId,
+        answer: &Answer,
+        local: LocalIdentity,
+    ) -> Decision {
+        self.record_peer_log(from, answer.is_empty);
+        self.replied.insert(from);
+        if self.is_fenced() {
+            return Decision::Continue;
         }
-        let id = own.id;
-        if let (Some(theirs), Some(ours)) = (answer.cluster_id, own.cluster)
+        let id = local.id;
+        if let (Some(theirs), Some(ours)) = (answer.cluster_id, local.cluster)
             && theirs != ours
         {
-            return self.hear_stranger(from, theirs, ours);
+            return self.handle_cluster_mismatch(from, theirs, ours);
         }
         self.foreign.remove(&from);
         match answer.folder {
-            Some(folder) if folder == own.folder && self.waits() => return Verdict::Join,
-            Some(folder) if folder != own.folder && self.waits() => {
-                return Verdict::Stay(format!(
+            Some(dir_id) if dir_id == local.dir_id && self.is_uninitialized() => {
+                return Decision::Join;
+            }
+            Some(dir_id) if dir_id != local.dir_id && self.is_uninitialized() => {
+                return Decision::Warn(format!(
                     "server {from} knows server {id} by another folder. What that one had acknowledged is lost here, and whom \
                      it voted for, so this server does not vote. Replace it: `admin remove {id}`, then `admin add` it again"
                 ));
             }
-            Some(folder) if folder != own.folder && answer.commit >= own.members_since => {
-                self.part = Part::Removed;
-                return Verdict::Stay(format!(
+            Some(dir_id) if dir_id != local.dir_id && answer.commit >= local.membership_index => {
+                self.phase = Phase::Removed;
+                return Decision::Warn(format!(
                     "server {from} knows server {id} by another folder, which has replaced this one. Stop this server"
                 ));
             }
             _ => {}
         }
         if answer.is_member || answer.is_empty || answer.commit == 0 {
-            return Verdict::GoOn;
+            return Decision::Continue;
         }
-        if self.waits() && !self.joins {
-            return Verdict::Stay(format!(
+        if self.is_uninitialized() && !self.is_joining {
+            return Decision::Warn(format!(
                 "server {from} belongs to a cluster without server {id}. To join it, start this server with --join and `admin \
                  add` it; to begin another cluster, give every first member an empty folder"
             ));
         }
-        if !self.waits() && answer.commit >= own.members_since {
-            self.part = Part::Removed;
-            return Verdict::Stay(String::from(
+        if !self.is_uninitialized() && answer.commit >= local.membership_index {
+            self.phase = Phase::Removed;
+            return Decision::Warn(String::from(
                 "was removed from the cluster. Stop it, and do not start its folder again",
             ));
         }
-        Verdict::GoOn
+        Decision::Continue
     }
 
     /// Compares this server's starts with those that another server knows.
-    pub(super) fn hear_view(
+    pub(super) fn check_incarnation(
         &mut self,
         from: NodeId,
         view: &View,
-        past: &Past,
+        history: &Past,
         now: Duration,
-    ) -> Verdict {
-        let let_in = view.recorded.filter(|(life, _)| *life == past.life());
-        if let (Part::Copy, Some((_, at))) = (self.part, let_in) {
-            return Verdict::JoinAgain(at, view.term);
+    ) -> Decision {
+        let readmission = view
+            .recorded
+            .filter(|(incarnation, _)| *incarnation == history.life());
+        if let (Phase::Fenced, Some((_, at))) = (self.phase, readmission) {
+            return Decision::Rejoin(at, view.term);
         }
-        let may_be_clone =
-            matches!(self.part, Part::Asks | Part::Copy) && past.standing != Standing::Copy;
-        if may_be_clone && self.is_double(from, view.elsewhere.is_some(), now) {
+        let may_be_clone = matches!(self.phase, Phase::Probing | Phase::Fenced)
+            && history.standing != Standing::Copy;
+        if may_be_clone && self.confirm_duplicate(from, view.elsewhere.is_some(), now) {
             let address = view.elsewhere.as_deref().unwrap_or_default();
-            let why = format!(
+            let reason = format!(
                 "server {from} hears another server with this very folder, at {address}: this one is a copy, and takes no part. Stop \
                  it, or give it an empty folder and a name of its own. If it is to replace the other, stop that one, `admin remove` \
                  its name, and `admin add` it again"
             );
-            return Verdict::StandBack(Standing::Copy, why);
+            return Decision::Fence(Standing::Copy, reason);
         }
-        if matches!(self.part, Part::Asks | Part::Full) && past.lacks(view.recorded) {
+        if matches!(self.phase, Phase::Probing | Phase::Active) && history.lacks(view.recorded) {
             let at = view.elsewhere.as_ref();
             let at = at.map_or_else(String::new, |address| format!(", at {address},"));
-            let why = format!(
+            let reason = format!(
                 "server {from} knows a later start of this server{at} than its folder does: the folder is an old copy, as from a backup, \
                  and lacks what the server has promised since. It takes no part until a majority of the others has let it in, and \
                  then receives everything anew"
             );
-            return Verdict::StandBack(Standing::Old, why);
+            return Decision::Fence(Standing::Old, reason);
         }
-        Verdict::GoOn
+        Decision::Continue
     }
 
     /// Whether another server with this folder still runs some time after this one was started.
-    fn is_double(&mut self, from: NodeId, is_heard: bool, now: Duration) -> bool {
-        match self.suspected {
-            None if is_heard => self.suspected = Some((from, now)),
-            Some((who, _)) if who == from && !is_heard => self.suspected = None,
-            Some((_, since)) => return is_heard && now >= since + SURE_AFTER,
+    fn confirm_duplicate(&mut self, from: NodeId, is_reported: bool, now: Duration) -> bool {
+        match self.suspected_duplicate {
+            None if is_reported => self.suspected_duplicate = Some((from, now)),
+            Some((reporter, _)) if reporter == from && !is_reported => {
+                self.suspected_duplicate = None;
+            }
+            Some((_, since)) => return is_reported && now >= since + DUPLICATE_GRACE_PERIOD,
             None => {}
         }
         false
@@ -266,24 +280,24 @@ impl Admission {
 
     /// Handles a server of another cluster. If most servers in `--peers` belong to other clusters,
     /// this server is in the wrong place.
-    pub(super) fn hear_stranger(
+    pub(super) fn handle_cluster_mismatch(
         &mut self,
         from: NodeId,
         theirs: ClusterId,
         ours: ClusterId,
-    ) -> Verdict {
+    ) -> Decision {
         if self.others.contains(&from) {
             self.foreign.insert(from);
         }
-        let what = format!(
+        let mismatch = format!(
             "server {from} belongs to another cluster, {theirs:016x}, than this folder, {ours:016x}"
         );
         if 2 * self.foreign.len() > self.others.len() {
-            return Verdict::Stop(format!(
-                "{what}, as do most servers in --peers. Keep this folder, for nobody else has what is in it, and give the server an \
+            return Decision::Stop(format!(
+                "{mismatch}, as do most servers in --peers. Keep this folder, for nobody else has what is in it, and give the server an \
                  empty one; or leave the others out of --peers"
             ));
         }
-        Verdict::Stay(what)
+        Decision::Warn(mismatch)
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use raft_log::{Index, Position, ReadMode, Term};
 use serde::Serialize;
 
-use super::members::Change;
+use super::membership::PendingChange;
 use crate::protocol::Effect;
 
 /// Bytes of commands in one entry; the last of them may exceed it.
@@ -15,25 +15,25 @@ const BATCH_BYTES: usize = 1 << 20;
 
 /// A request that waits for its reply.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Asker {
-    pub(super) place: usize,
+pub(super) struct ReplyHandle {
+    pub(super) slot: usize,
     pub(super) generation: u64,
-    pub(super) number: u64,
+    pub(super) request_id: u64,
 }
 
-impl Asker {
+impl ReplyHandle {
     /// For commands of the server itself.
-    pub(super) const NOBODY: Self = Self {
-        place: usize::MAX,
+    pub(super) const NONE: Self = Self {
+        slot: usize::MAX,
         generation: u64::MAX,
-        number: 0,
+        request_id: 0,
     };
 }
 
 /// A read under way.
 #[derive(Clone, Debug)]
-pub(super) struct Get {
-    pub(super) asker: Asker,
+pub(super) struct PendingRead {
+    pub(super) reply_to: ReplyHandle,
     pub(super) key: Vec<u8>,
 }
 
@@ -41,18 +41,18 @@ pub(super) struct Get {
 pub(super) struct Clients {
     /// The commands of the next entry, and their requests.
     batch: Vec<u8>,
-    askers: Vec<Asker>,
+    waiters: Vec<ReplyHandle>,
     /// Requests whose entry is not committed yet, with the term of that entry.
-    waiting: BTreeMap<Index, (Term, Vec<Asker>)>,
+    proposals: BTreeMap<Index, (Term, Vec<ReplyHandle>)>,
     /// Reads for the next round, by quorum and by lease.
-    gets: [Vec<Get>; 2],
+    reads: [Vec<PendingRead>; 2],
     /// Rounds that Raft has not confirmed yet.
-    rounds: BTreeMap<u64, Vec<Get>>,
-    round: u64,
+    unconfirmed_reads: BTreeMap<u64, Vec<PendingRead>>,
+    last_round: u64,
     /// Confirmed reads that wait until the state contains an entry.
-    ready: VecDeque<(Index, Vec<Get>)>,
+    confirmed_reads: VecDeque<(Index, Vec<PendingRead>)>,
     /// The change of members that was asked for last.
-    pub(super) change: Option<Change>,
+    pub(super) change: Option<PendingChange>,
 }
 
 impl Clients {
@@ -60,7 +60,7 @@ impl Clients {
     /// full.
     pub(super) fn add(
         &mut self,
-        asker: Asker,
+        reply_to: ReplyHandle,
         command: &impl Serialize,
         millis: impl FnOnce() -> u64,
     ) -> bool {
@@ -68,7 +68,7 @@ impl Clients {
             self.extend(&millis());
         }
         self.extend(command);
-        self.askers.push(asker);
+        self.waiters.push(reply_to);
         self.batch.len() >= BATCH_BYTES
     }
 
@@ -78,91 +78,91 @@ impl Clients {
     }
 
     /// Takes the next entry and its requests.
-    pub(super) fn take_batch(&mut self) -> Option<(Arc<[u8]>, Vec<Asker>)> {
-        if self.askers.is_empty() {
+    pub(super) fn take_batch(&mut self) -> Option<(Arc<[u8]>, Vec<ReplyHandle>)> {
+        if self.waiters.is_empty() {
             return None;
         }
         let command = self.batch.as_slice().into();
         self.batch.clear();
-        Some((command, mem::take(&mut self.askers)))
+        Some((command, mem::take(&mut self.waiters)))
     }
 
     /// These requests are answered once the entry has run.
-    pub(super) fn wait_for(&mut self, at: Position, askers: Vec<Asker>) {
-        self.waiting.insert(at.index, (at.term, askers));
+    pub(super) fn track_proposal(&mut self, at: Position, waiters: Vec<ReplyHandle>) {
+        self.proposals.insert(at.index, (at.term, waiters));
     }
 
     /// Takes the requests that the effects of commands answer. A request without an effect was in
     /// an entry that another one has replaced, and may be sent again.
-    pub(super) fn take_answered(
+    pub(super) fn take_completed(
         &mut self,
         effects: &[(Position, Effect)],
-    ) -> Vec<(Asker, Option<Effect>)> {
-        let mut answered = Vec::new();
-        for same in effects.chunk_by(|a, b| a.0 == b.0) {
-            let at = same[0].0;
-            while let Some(first) = self.waiting.first_entry() {
+    ) -> Vec<(ReplyHandle, Option<Effect>)> {
+        let mut completed = Vec::new();
+        for entry_effects in effects.chunk_by(|a, b| a.0 == b.0) {
+            let at = entry_effects[0].0;
+            while let Some(first) = self.proposals.first_entry() {
                 if *first.key() > at.index {
                     break;
                 }
-                let (index, (term, askers)) = first.remove_entry();
-                if index != at.index || term != at.term || askers.len() != same.len() {
-                    answered.extend(askers.into_iter().map(|asker| (asker, None)));
+                let (index, (term, waiters)) = first.remove_entry();
+                if index != at.index || term != at.term || waiters.len() != entry_effects.len() {
+                    completed.extend(waiters.into_iter().map(|reply_to| (reply_to, None)));
                     continue;
                 }
-                let effects = same.iter().map(|(_, effect)| Some(*effect));
-                answered.extend(askers.into_iter().zip(effects));
+                let effects = entry_effects.iter().map(|(_, effect)| Some(*effect));
+                completed.extend(waiters.into_iter().zip(effects));
             }
         }
-        answered
+        completed
     }
 
     /// Takes all requests that wait for an entry.
-    pub(super) fn take_waiting(&mut self) -> impl Iterator<Item = Asker> + use<> {
-        let waiting = mem::take(&mut self.waiting);
-        waiting.into_values().flat_map(|(_, askers)| askers)
+    pub(super) fn drain_proposals(&mut self) -> impl Iterator<Item = ReplyHandle> + use<> {
+        let proposals = mem::take(&mut self.proposals);
+        proposals.into_values().flat_map(|(_, waiters)| waiters)
     }
 
     /// Adds a read to the next round.
-    pub(super) fn read(&mut self, get: Get, mode: ReadMode) {
-        self.gets[usize::from(mode == ReadMode::Lease)].push(get);
+    pub(super) fn read(&mut self, get: PendingRead, mode: ReadMode) {
+        self.reads[usize::from(mode == ReadMode::Lease)].push(get);
     }
 
     /// Begins a round of the reads that have gathered. Returns its number, or `None` if there are
     /// none.
     pub(super) fn begin_round(&mut self, mode: ReadMode) -> Option<u64> {
-        let gets = mem::take(&mut self.gets[usize::from(mode == ReadMode::Lease)]);
-        if gets.is_empty() {
+        let reads = mem::take(&mut self.reads[usize::from(mode == ReadMode::Lease)]);
+        if reads.is_empty() {
             return None;
         }
-        self.round += 1;
-        self.rounds.insert(self.round, gets);
-        Some(self.round)
+        self.last_round += 1;
+        self.unconfirmed_reads.insert(self.last_round, reads);
+        Some(self.last_round)
     }
 
     /// Ends a round. Returns its reads.
-    pub(super) fn end_round(&mut self, round: u64) -> Vec<Get> {
-        self.rounds.remove(&round).unwrap_or_default()
+    pub(super) fn end_round(&mut self, round: u64) -> Vec<PendingRead> {
+        self.unconfirmed_reads.remove(&round).unwrap_or_default()
     }
 
     /// The reads of a round wait until the state contains the entry at `index`.
     pub(super) fn confirm_round(&mut self, round: u64, index: Index) {
-        if let Some(gets) = self.rounds.remove(&round) {
-            self.ready.push_back((index, gets));
+        if let Some(reads) = self.unconfirmed_reads.remove(&round) {
+            self.confirmed_reads.push_back((index, reads));
         }
     }
 
     /// A stale read waits only until the state can be used.
-    pub(super) fn read_next(&mut self, get: Get) {
-        self.ready.push_front((0, vec![get]));
+    pub(super) fn defer_stale_read(&mut self, get: PendingRead) {
+        self.confirmed_reads.push_front((0, vec![get]));
     }
 
     /// Takes the next reads that a state with the entry at `applied` can answer.
-    pub(super) fn take_ready(&mut self, applied: Index) -> Option<Vec<Get>> {
-        let first = self.ready.front()?;
+    pub(super) fn take_ready(&mut self, applied: Index) -> Option<Vec<PendingRead>> {
+        let first = self.confirmed_reads.front()?;
         if first.0 > applied {
             return None;
         }
-        self.ready.pop_front().map(|(_, gets)| gets)
+        self.confirmed_reads.pop_front().map(|(_, reads)| reads)
     }
 }

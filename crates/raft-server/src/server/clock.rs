@@ -30,25 +30,27 @@ fn since_boot() -> Duration {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Clock {
+pub(super) struct LogClock {
     /// The log's time when this server started.
     at_start: u64,
 }
 
-impl Clock {
+impl LogClock {
     /// Continues from the log's last time, if it has one.
-    pub(super) fn new(log: u64) -> Self {
-        let day = SystemTime::now().duration_since(UNIX_EPOCH);
-        let at_start = match log {
-            0 => day.map_or(0, millis),
-            _ => log,
+    pub(super) fn new(log_time: u64) -> Self {
+        let wall_clock = SystemTime::now().duration_since(UNIX_EPOCH);
+        let at_start = match log_time {
+            0 => wall_clock.map_or(0, millis),
+            _ => log_time,
         };
         Self { at_start }
     }
 
     /// Records the time of an entry that has run: the log's time cannot be earlier.
-    pub(super) fn hear(&mut self, log: u64, since_start: Duration) {
-        self.at_start = self.at_start.max(log.saturating_sub(millis(since_start)));
+    pub(super) fn observe(&mut self, log_time: u64, since_start: Duration) {
+        self.at_start = self
+            .at_start
+            .max(log_time.saturating_sub(millis(since_start)));
     }
 
     pub(super) fn at(&self, since_start: Duration) -> u64 {
@@ -66,7 +68,7 @@ mod tests {
 
     /// `/proc/uptime` includes suspended time, and `Instant` does not.
     #[test]
-    fn time_goes_on_while_the_machine_is_suspended() {
+    fn boot_clock_matches_proc_uptime() {
         let uptime = || {
             let text = std::fs::read_to_string("/proc/uptime").unwrap();
             let seconds = text.split(' ').next().unwrap().parse().unwrap();
@@ -78,16 +80,16 @@ mod tests {
     }
 
     #[test]
-    fn time_passes_as_it_does_here_from_where_the_log_is() {
+    fn log_clock_only_moves_forward() {
         let second = Duration::from_secs;
-        let mut clock = Clock::new(5_000);
+        let mut clock = LogClock::new(5_000);
         assert_eq!(clock.at(second(1)), 6_000);
         // The server's own entries arrive a little later, and do not delay the clock.
-        clock.hear(6_000, second(2));
+        clock.observe(6_000, second(2));
         assert_eq!(clock.at(second(2)), 7_000);
         // Another leader's clock is ahead: this server continues from there.
-        clock.hear(90_000, second(3));
+        clock.observe(90_000, second(3));
         assert_eq!(clock.at(second(4)), 91_000);
-        assert!(Clock::new(0).at(second(0)) > 1_700_000_000_000);
+        assert!(LogClock::new(0).at(second(0)) > 1_700_000_000_000);
     }
 }

@@ -8,46 +8,46 @@ use crate::stream::Stream;
 
 /// The other end of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Party {
+pub(super) enum Remote {
     /// It has not sent its first frame.
     Unknown,
     Client,
     /// A client above the maximum number. Its requests are rejected, except for the status.
-    Surplus,
+    ExcessClient,
     /// A server that has connected to this one.
-    Peer(NodeId),
+    InboundPeer(NodeId),
     /// A server that this one has connected to.
-    Link(NodeId),
+    OutboundPeer(NodeId),
     /// A server that does not belong to this cluster. Its messages are ignored; if the stream were
     /// closed, it would connect again at once.
     Refused,
 }
 
-impl Party {
+impl Remote {
     /// Whether the other end may still use another protocol.
-    pub(super) fn is_new(self) -> bool {
-        matches!(self, Self::Unknown | Self::Link(_))
+    pub(super) fn may_be_other_protocol(self) -> bool {
+        matches!(self, Self::Unknown | Self::OutboundPeer(_))
     }
 
     /// Whether the stream may be closed for a new one.
-    pub(super) fn may_go(self) -> bool {
-        matches!(self, Self::Unknown | Self::Surplus | Self::Refused)
+    pub(super) fn is_evictable(self) -> bool {
+        matches!(self, Self::Unknown | Self::ExcessClient | Self::Refused)
     }
 
     pub(super) fn is_client(self) -> bool {
-        matches!(self, Self::Client | Self::Surplus)
+        matches!(self, Self::Client | Self::ExcessClient)
     }
 }
 
 #[derive(Debug)]
 pub(super) struct Connection {
     pub(super) stream: Stream,
-    pub(super) party: Party,
+    pub(super) remote: Remote,
     /// Distinguishes streams that have the same place one after the other.
     pub(super) generation: u64,
     /// When something last arrived.
-    pub(super) heard: Duration,
+    pub(super) last_received: Duration,
     /// Memory for received and waiting bytes.
-    pub(super) held: usize,
+    pub(super) buffer_bytes: usize,
     pub(super) closing: bool,
 }

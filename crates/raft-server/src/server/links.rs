@@ -15,40 +15,40 @@ use super::Settings;
 use super::sockets::Sockets;
 use crate::identity::{ClusterId, FolderId, Greeting};
 use crate::lives::Past;
-use crate::names::look_up;
+use crate::names::resolve_in_background;
 use crate::protocol::Hello;
 
 /// Time between two attempts to connect.
-const RETRY: Duration = Duration::from_millis(20);
+const RECONNECT_BACKOFF: Duration = Duration::from_millis(20);
 /// Time between two questions to a name server.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+const DNS_BACKOFF: Duration = Duration::from_secs(1);
 /// Time without a message after which a connection is replaced, as sent messages may be stuck.
-const SILENCE: Duration = Duration::from_secs(1);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 struct Link {
     address: String,
     /// The addresses that a name server has returned. They are tried in turn.
-    found: Vec<SocketAddr>,
+    resolved: Vec<SocketAddr>,
     next: usize,
-    asking: bool,
-    ask_not_before: Duration,
-    place: Option<(usize, Duration)>,
-    not_before: Duration,
-    heard: Duration,
+    is_resolving: bool,
+    resolve_after: Duration,
+    connection: Option<(usize, Duration)>,
+    reconnect_after: Duration,
+    last_received: Duration,
     /// Whether the server has replied to the greeting.
-    is_answered: bool,
+    handshake_done: bool,
     /// Whether the server could not decode the last greeting, as the previous release cannot.
-    is_earlier: bool,
+    use_legacy_handshake: bool,
 }
 
 /// The reply of a name server.
-type Found = (NodeId, String, io::Result<Vec<SocketAddr>>);
+type DnsResult = (NodeId, String, io::Result<Vec<SocketAddr>>);
 
 /// The parts of a greeting that may change.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Introduction {
-    pub(super) folder: FolderId,
+pub(super) struct HandshakeInfo {
+    pub(super) dir_id: FolderId,
     pub(super) cluster: Option<ClusterId>,
     pub(super) is_empty: bool,
 }
@@ -58,12 +58,12 @@ pub(super) struct Links {
     id: NodeId,
     cluster: String,
     address: String,
-    all: BTreeMap<NodeId, Link>,
-    tell: Sender<Found>,
-    told: Receiver<Found>,
+    by_node: BTreeMap<NodeId, Link>,
+    dns_sender: Sender<DnsResult>,
+    dns_results: Receiver<DnsResult>,
     waker: Arc<Waker>,
     /// The state of this server's folder, for greetings.
-    past: Past,
+    history: Past,
 }
 
 impl Links {
@@ -71,105 +71,113 @@ impl Links {
         settings: &Settings,
         known: &[(NodeId, String)],
         waker: Arc<Waker>,
-        past: Past,
+        history: Past,
     ) -> Self {
-        let own = settings.peers.get(&settings.id);
-        let (tell, told) = mpsc::channel();
+        let own_address = settings.peers.get(&settings.id);
+        let (dns_sender, dns_results) = mpsc::channel();
         let mut links = Self {
             id: settings.id,
             cluster: settings.cluster.clone(),
-            address: own.map_or_else(|| settings.listen.to_string(), Clone::clone),
-            all: BTreeMap::new(),
-            tell,
-            told,
+            address: own_address.map_or_else(|| settings.listen.to_string(), Clone::clone),
+            by_node: BTreeMap::new(),
+            dns_sender,
+            dns_results,
             waker,
-            past,
+            history,
         };
         for (node, address) in &settings.peers {
-            links.set(*node, address);
+            links.set_address(*node, address);
         }
-        links.learn(known);
+        links.update_addresses(known);
         links
     }
 
-    pub(super) fn set(&mut self, node: NodeId, address: &str) {
-        let link = self.all.entry(node).or_default();
+    pub(super) fn set_address(&mut self, node: NodeId, address: &str) {
+        let link = self.by_node.entry(node).or_default();
         if link.address != address {
             address.clone_into(&mut link.address);
-            link.not_before = Duration::ZERO;
-            link.ask_not_before = Duration::ZERO;
-            link.asking = false;
-            link.found.clear();
+            link.reconnect_after = Duration::ZERO;
+            link.resolve_after = Duration::ZERO;
+            link.is_resolving = false;
+            link.resolved.clear();
             link.next = 0;
         }
     }
 
     /// Uses the addresses that the log contains.
-    pub(super) fn learn(&mut self, known: &[(NodeId, String)]) {
+    pub(super) fn update_addresses(&mut self, known: &[(NodeId, String)]) {
         for (node, address) in known {
-            self.set(*node, address);
+            self.set_address(*node, address);
         }
     }
 
     pub(super) fn address(&self, node: NodeId) -> Option<&str> {
-        self.all.get(&node).map(|link| link.address.as_str())
+        self.by_node.get(&node).map(|link| link.address.as_str())
     }
 
     pub(super) fn addresses(&self) -> Vec<(NodeId, String)> {
-        let all = self.all.iter();
-        all.map(|(node, link)| (*node, link.address.clone()))
+        let by_node = self.by_node.iter();
+        by_node
+            .map(|(node, link)| (*node, link.address.clone()))
             .collect()
     }
 
     /// The other servers.
     pub(super) fn others(&self) -> Vec<NodeId> {
-        let all = self.all.keys().copied();
-        all.filter(|node| *node != self.id).collect()
+        let by_node = self.by_node.keys().copied();
+        by_node.filter(|node| *node != self.id).collect()
     }
 
-    pub(super) fn heard(&mut self, node: NodeId, now: Duration) {
-        if let Some(link) = self.all.get_mut(&node) {
-            link.heard = now;
+    pub(super) fn record_message(&mut self, node: NodeId, now: Duration) {
+        if let Some(link) = self.by_node.get_mut(&node) {
+            link.last_received = now;
         }
     }
 
     /// Records a reply to the greeting.
-    pub(super) fn answered(&mut self, node: NodeId, now: Duration) {
-        if let Some(link) = self.all.get_mut(&node) {
-            (link.heard, link.is_answered) = (now, true);
+    pub(super) fn record_handshake_reply(&mut self, node: NodeId, now: Duration) {
+        if let Some(link) = self.by_node.get_mut(&node) {
+            (link.last_received, link.handshake_done) = (now, true);
         }
     }
 
     /// Whether a server has sent a message since then.
-    pub(super) fn has_heard(&self, node: NodeId, since: Duration) -> bool {
-        self.all.get(&node).is_some_and(|link| link.heard > since)
+    pub(super) fn received_since(&self, node: NodeId, since: Duration) -> bool {
+        self.by_node
+            .get(&node)
+            .is_some_and(|link| link.last_received > since)
     }
 
     /// Records the end of a connection; `hung_up` says that the server has closed it.
-    pub(super) fn lost(&mut self, node: NodeId, now: Duration, hung_up: bool) {
-        if let Some(link) = self.all.get_mut(&node) {
-            link.place = None;
-            link.is_earlier = hung_up && !link.is_answered && !link.is_earlier;
-            link.not_before = now + RETRY;
+    pub(super) fn record_disconnect(&mut self, node: NodeId, now: Duration, hung_up: bool) {
+        if let Some(link) = self.by_node.get_mut(&node) {
+            link.connection = None;
+            link.use_legacy_handshake =
+                hung_up && !link.handshake_done && !link.use_legacy_handshake;
+            link.reconnect_after = now + RECONNECT_BACKOFF;
         }
     }
 
     /// Takes the replies of name servers. Returns the errors.
-    pub(super) fn take_names(&mut self, now: Duration) -> Vec<String> {
-        let mut wrong = Vec::new();
-        while let Ok((node, address, found)) = self.told.try_recv() {
-            let Some(link) = self.all.get_mut(&node).filter(|it| it.address == address) else {
+    pub(super) fn poll_dns(&mut self, now: Duration) -> Vec<String> {
+        let mut errors = Vec::new();
+        while let Ok((node, address, resolved)) = self.dns_results.try_recv() {
+            let Some(link) = self
+                .by_node
+                .get_mut(&node)
+                .filter(|it| it.address == address)
+            else {
                 continue;
             };
-            link.asking = false;
-            link.ask_not_before = now + ASK_AGAIN;
+            link.is_resolving = false;
+            link.resolve_after = now + DNS_BACKOFF;
             link.next = 0;
-            match found {
-                Ok(found) => link.found = found,
-                Err(error) => wrong.push(error.to_string()),
+            match resolved {
+                Ok(resolved) => link.resolved = resolved,
+                Err(error) => errors.push(error.to_string()),
             }
         }
-        wrong
+        errors
     }
 
     /// Returns the stream to `node`. Connects if there is none and the pause between attempts is
@@ -178,79 +186,80 @@ impl Links {
         &mut self,
         node: NodeId,
         now: Duration,
-        own: Introduction,
+        local: HandshakeInfo,
         sockets: &mut Sockets,
     ) -> Option<usize> {
-        let link = self.all.get_mut(&node)?;
-        if let Some((place, since)) = link.place {
-            if now.saturating_sub(link.heard.max(since)) < SILENCE {
-                return Some(place);
+        let link = self.by_node.get_mut(&node)?;
+        if let Some((slot, since)) = link.connection {
+            if now.saturating_sub(link.last_received.max(since)) < IDLE_TIMEOUT {
+                return Some(slot);
             }
-            sockets.close(place);
-            link.place = None;
+            sockets.close(slot);
+            link.connection = None;
         }
-        if now < link.not_before {
+        if now < link.reconnect_after {
             return None;
         }
-        link.not_before = now + RETRY;
+        link.reconnect_after = now + RECONNECT_BACKOFF;
         let address = self.next_address(node, now)?;
-        let link = self.all.get_mut(&node)?;
-        let place = sockets.dial(&link.address, address, node)?;
-        link.place = Some((place, now));
-        link.is_answered = false;
+        let link = self.by_node.get_mut(&node)?;
+        let slot = sockets.dial(&link.address, address, node)?;
+        link.connection = Some((slot, now));
+        link.handshake_done = false;
         let greeting = Greeting {
             cluster: self.cluster.clone(),
             from: self.id,
             to: node,
             address: self.address.clone(),
-            folder: own.folder,
-            cluster_id: own.cluster,
-            is_empty: own.is_empty,
+            folder: local.dir_id,
+            cluster_id: local.cluster,
+            is_empty: local.is_empty,
         };
-        let hello = match link.is_earlier {
+        let hello = match link.use_legacy_handshake {
             true => Hello::Server(greeting),
-            false => Hello::Introduced(greeting, self.past.clone()),
+            false => Hello::Introduced(greeting, self.history.clone()),
         };
-        sockets.push(place, &hello);
-        Some(place)
+        sockets.push(slot, &hello);
+        Some(slot)
     }
 
     /// Returns the next address to try. For a name, another thread asks a name server when all
     /// known addresses have been tried.
     fn next_address(&mut self, node: NodeId, now: Duration) -> Option<SocketAddr> {
-        let link = self.all.get_mut(&node)?;
-        if let Ok(number) = link.address.parse() {
-            return Some(number);
+        let link = self.by_node.get_mut(&node)?;
+        if let Ok(literal) = link.address.parse() {
+            return Some(literal);
         }
-        if link.next >= link.found.len() {
+        if link.next >= link.resolved.len() {
             link.next = 0;
-            if !link.asking && now >= link.ask_not_before {
-                link.asking = true;
-                let (tell, waker) = (self.tell.clone(), self.waker.clone());
+            if !link.is_resolving && now >= link.resolve_after {
+                link.is_resolving = true;
+                let (dns_sender, waker) = (self.dns_sender.clone(), self.waker.clone());
                 let address = link.address.clone();
-                look_up(address.clone(), move |found| {
+                resolve_in_background(address.clone(), move |resolved| {
                     // The server may have ended.
-                    let _gone = tell.send((node, address, found)).is_err() || waker.wake().is_err();
+                    let _gone = dns_sender.send((node, address, resolved)).is_err()
+                        || waker.wake().is_err();
                 });
             }
         }
-        let next = link.found.get(link.next).copied();
+        let next = link.resolved.get(link.next).copied();
         link.next += 1;
         next
     }
 
     /// Changes the state of this server's folder in greetings, and sends new ones.
-    pub(super) fn introduce(&mut self, past: Past, sockets: &mut Sockets) {
-        self.past = past;
-        self.renew(sockets);
+    pub(super) fn announce_history(&mut self, history: Past, sockets: &mut Sockets) {
+        self.history = history;
+        self.reconnect_all(sockets);
     }
 
     /// Closes all connections after their waiting messages, so that new greetings are sent.
-    pub(super) fn renew(&mut self, sockets: &mut Sockets) {
-        for link in self.all.values_mut() {
-            if let Some((place, _)) = link.place.take() {
-                sockets.close(place);
-                link.not_before = Duration::ZERO;
+    pub(super) fn reconnect_all(&mut self, sockets: &mut Sockets) {
+        for link in self.by_node.values_mut() {
+            if let Some((slot, _)) = link.connection.take() {
+                sockets.close(slot);
+                link.reconnect_after = Duration::ZERO;
             }
         }
     }

@@ -12,32 +12,32 @@ use raft_log::{
 
 use super::Settings;
 use super::clock::Uptime;
-use super::journal::Journal;
-use super::room::Disk;
+use super::resources::Disk;
+use super::wal_writer::WalWriter;
+use crate::applied_index::AppliedIndexFile;
 use crate::folder;
 use crate::protocol::Lost;
-use crate::ran::Ran;
 
 /// Entries that stay after a snapshot for slow followers, if they take no more than half of the
 /// bytes between two snapshots.
-const KEPT: usize = 1_000;
+const CATCH_UP_ENTRIES: usize = 1_000;
 /// A server votes once it lacks no more entries than this.
-const BEHIND_MAX: u64 = 100;
+const PROMOTION_LAG_MAX: u64 = 100;
 /// How often a leader whose disk is nearly full asks another server to lead.
-const HAND_OVER_EVERY: Duration = Duration::from_secs(5);
+const TRANSFER_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct Log {
     started: Uptime,
     pub(super) raft: Raft,
-    pub(super) journal: Journal,
-    pub(super) ran: Ran,
+    pub(super) wal_writer: WalWriter,
+    pub(super) applied_index: AppliedIndexFile,
     pub(super) disk: Disk,
     /// Entries that the disk had lost when the server started.
     pub(super) lost: Option<Lost>,
     /// The term and the role in the last turn.
-    seen: (Term, Standing),
-    hand_over_at: Duration,
+    last_role: (Term, Standing),
+    transfer_after: Duration,
 }
 
 impl Log {
@@ -54,13 +54,13 @@ impl Log {
         raft.set_archive(wal.first_index());
         Ok(Self {
             started,
-            seen: (raft.term(), raft.standing()),
+            last_role: (raft.term(), raft.standing()),
             raft,
-            journal: Journal::new(wal, waker)?,
-            ran: Ran::open(&settings.folder),
+            wal_writer: WalWriter::new(wal, waker)?,
+            applied_index: AppliedIndexFile::open(&settings.folder),
             disk: Disk::new(&settings.folder),
             lost,
-            hand_over_at: Duration::ZERO,
+            transfer_after: Duration::ZERO,
         })
     }
 
@@ -69,7 +69,7 @@ impl Log {
         u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    pub(super) fn leads(&self) -> bool {
+    pub(super) fn is_leader(&self) -> bool {
         self.raft.standing() == Standing::Leader
     }
 
@@ -79,12 +79,12 @@ impl Log {
     }
 
     /// Whether nothing may be added to the log, as the disk is nearly full.
-    pub(super) fn is_full(&mut self) -> bool {
+    pub(super) fn is_disk_low(&mut self) -> bool {
         self.disk.is_low(self.started.elapsed())
     }
 
     /// Time until Raft has something to do.
-    pub(super) fn idle(&self) -> Duration {
+    pub(super) fn time_to_deadline(&self) -> Duration {
         let deadline = Duration::from_micros(self.raft.next_deadline());
         deadline.saturating_sub(self.started.elapsed())
     }
@@ -97,17 +97,17 @@ impl Log {
     }
 
     /// The role before and now, if that or the term has changed since the last call.
-    pub(super) fn new_role(&mut self) -> Option<(Standing, Standing)> {
+    pub(super) fn take_role_change(&mut self) -> Option<(Standing, Standing)> {
         let now = (self.raft.term(), self.raft.standing());
-        let before = std::mem::replace(&mut self.seen, now);
+        let before = std::mem::replace(&mut self.last_role, now);
         (before != now).then_some((before.1, now.1))
     }
 
     /// Gives Raft the entries that it wants from the disk. Returns their number, or `None` if it
     /// wants none, or a sync is under way: then Raft asks again.
-    pub(super) fn read_again(&mut self) -> Option<u64> {
+    pub(super) fn fetch_entries(&mut self) -> Option<u64> {
         let wanted = self.raft.wanted()?;
-        let entries = self.journal.log()?.entries(wanted.first, wanted.bytes);
+        let entries = self.wal_writer.wal()?.entries(wanted.first, wanted.bytes);
         let count = u64::try_from(entries.len()).unwrap_or(0);
         let now = self.now();
         self.raft.supply(now, wanted.to, entries);
@@ -115,19 +115,23 @@ impl Log {
     }
 
     /// Entries that had run here and that the cluster has replaced, first and last.
-    pub(super) fn replaced(&mut self) -> Option<(Index, Index)> {
+    pub(super) fn take_overwritten(&mut self) -> Option<(Index, Index)> {
         let (log, floor) = (self.raft.log(), self.raft.hard_state().floor);
-        self.ran.replaced(log, self.raft.commit(), floor)
+        self.applied_index
+            .take_overwritten(log, self.raft.commit(), floor)
     }
 
     /// A leader whose disk is nearly full asks another server to lead, which may have space.
-    pub(super) fn hand_over(&mut self) {
+    pub(super) fn transfer_if_disk_low(&mut self) {
         let time = self.started.elapsed();
-        if !self.leads() || time < self.hand_over_at || !self.is_full() {
+        if !self.is_leader() || time < self.transfer_after || !self.is_disk_low() {
             return;
         }
-        self.hand_over_at = time + HAND_OVER_EVERY;
-        let furthest = self.raft.progress().max_by_key(|(_, of)| of.matched);
+        self.transfer_after = time + TRANSFER_INTERVAL;
+        let furthest = self
+            .raft
+            .progress()
+            .max_by_key(|(_, progress)| progress.matched);
         if let Some((node, _)) = furthest {
             let now = self.now();
             // If that server cannot lead now, it is asked again later.
@@ -139,7 +143,9 @@ impl Log {
     pub(super) fn has_caught_up(&self, id: NodeId) -> bool {
         let mut all = self.raft.progress();
         let found = all.find(|(node, _)| *node == id);
-        found.is_some_and(|(_, of)| of.matched > 0 && of.matched + BEHIND_MAX >= self.raft.commit())
+        found.is_some_and(|(_, progress)| {
+            progress.matched > 0 && progress.matched + PROMOTION_LAG_MAX >= self.raft.commit()
+        })
     }
 
     /// Replaces entries by a snapshot. Returns `false` if they are gone from the log.
@@ -152,40 +158,43 @@ impl Log {
         if !self.raft.log().has(last) {
             return Ok(false);
         }
-        let wal = self.journal.wait_for_log()?;
+        let wal = self.wal_writer.wait_for_wal()?;
         keep_history(wal, data.len())?;
         let first = wal.first_index();
-        let (now, keep) = (self.now(), self.kept(last.index, snapshot_bytes / 2));
+        let (now, keep) = (
+            self.now(),
+            self.entries_to_retain(last.index, snapshot_bytes / 2),
+        );
         self.raft.compact(now, last, data, keep);
         self.raft.set_archive(first);
         Ok(true)
     }
 
     /// Number of entries before `last` that stay, with no more than `left` bytes.
-    fn kept(&self, last: Index, mut left: u64) -> u64 {
+    fn entries_to_retain(&self, last: Index, mut budget: u64) -> u64 {
         let fits = |index: &Index| {
             let size = self.raft.log().entry(*index).map(Entry::size);
-            let rest = size.and_then(|size| left.checked_sub(size));
-            left = rest.unwrap_or(0);
+            let rest = size.and_then(|size| budget.checked_sub(size));
+            budget = rest.unwrap_or(0);
             rest.is_some()
         };
         let before = (1..=last).rev().take_while(fits);
-        u64::try_from(before.take(KEPT).count()).unwrap_or(0)
+        u64::try_from(before.take(CATCH_UP_ENTRIES).count()).unwrap_or(0)
     }
 
     /// Begins an empty log for a server that a leader has admitted: that log says who the members
     /// are. The server may have voted in `term` and forgotten it, so it does not vote in that term.
-    pub(super) fn begin_anew(&mut self, settings: &Settings, term: Option<Term>) -> Result<()> {
+    pub(super) fn reset_for_join(&mut self, settings: &Settings, term: Option<Term>) -> Result<()> {
         let mut boot = Boot::first(Membership::clone(self.raft.log().membership()));
-        let mut wanted = Boot::forgotten();
+        let mut initial = Boot::forgotten();
         if let Some(term) = term {
-            wanted.hard_state = HardState {
+            initial.hard_state = HardState {
                 term,
                 voted_for: Some(settings.id),
-                ..wanted.hard_state
+                ..initial.hard_state
             };
         }
-        folder::begin(self.journal.wait_for_log()?, &mut boot, wanted)?;
+        folder::reset_log(self.wal_writer.wait_for_wal()?, &mut boot, initial)?;
         self.raft = Raft::new(options(settings), &boot, self.now())?;
         Ok(())
     }

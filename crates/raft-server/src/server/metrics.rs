@@ -18,8 +18,8 @@ const REQUEST_MAX: usize = 8 << 10;
 pub(super) struct Counter(AtomicU64);
 
 impl Counter {
-    pub(super) fn add(&self, many: u64) {
-        self.0.fetch_add(many, Ordering::Relaxed);
+    pub(super) fn add(&self, count: u64) {
+        self.0.fetch_add(count, Ordering::Relaxed);
     }
 }
 
@@ -41,19 +41,19 @@ pub(super) struct Metrics {
     commit: Counter,
     applied: Counter,
     last: Counter,
-    leads: Counter,
+    is_leader: Counter,
 }
 
 impl Metrics {
     pub(super) fn observe(&self, raft: &Raft, applied: u64) {
-        let leads = u64::from(raft.standing() == Standing::Leader);
+        let is_leader = u64::from(raft.standing() == Standing::Leader);
         let last = raft.log().last().index;
         for (gauge, value) in [
             (&self.term, raft.term()),
             (&self.commit, raft.commit()),
             (&self.applied, applied),
             (&self.last, last),
-            (&self.leads, leads),
+            (&self.is_leader, is_leader),
         ] {
             gauge.0.store(value, Ordering::Relaxed);
         }
@@ -117,14 +117,14 @@ impl Metrics {
             ),
             ("applied_index", "The last entry run.", &self.applied),
             ("last_index", "The last entry of the log.", &self.last),
-            ("leader", "1 if this server leads.", &self.leads),
+            ("leader", "1 if this server leads.", &self.is_leader),
         ];
         let mut text = String::new();
         let counters =
-            counters.map(|(name, help, of)| (format!("{name}_total"), help, of, "counter"));
-        let gauges = gauges.map(|(name, help, of)| (name.to_owned(), help, of, "gauge"));
-        for (name, help, of, kind) in counters.into_iter().chain(gauges) {
-            let value = of.0.load(Ordering::Relaxed);
+            counters.map(|(name, help, metric)| (format!("{name}_total"), help, metric, "counter"));
+        let gauges = gauges.map(|(name, help, metric)| (name.to_owned(), help, metric, "gauge"));
+        for (name, help, metric, kind) in counters.into_iter().chain(gauges) {
+            let value = metric.0.load(Ordering::Relaxed);
             // Writing to a string cannot fail.
             let _ = writeln!(
                 text,
@@ -146,7 +146,7 @@ pub(super) fn serve(
         for stream in listener.incoming() {
             match stream {
                 // A client that does not read its response loses it.
-                Ok(stream) => _ = answer(stream, &metrics, program).is_err(),
+                Ok(stream) => _ = handle_request(stream, &metrics, program).is_err(),
                 // The host may have no files left for a while.
                 Err(_) => thread::sleep(Duration::from_millis(100)),
             }
@@ -155,11 +155,11 @@ pub(super) fn serve(
     Ok(())
 }
 
-fn answer(mut stream: TcpStream, metrics: &Metrics, program: &str) -> io::Result<()> {
+fn handle_request(mut stream: TcpStream, metrics: &Metrics, program: &str) -> io::Result<()> {
     stream.set_read_timeout(Some(Duration::from_secs(1)))?;
     stream.set_write_timeout(Some(Duration::from_secs(1)))?;
     let mut request = Vec::new();
-    let mut part = [0; 1024];
+    let mut buffer = [0; 1024];
     let (status, text) = loop {
         let mut headers = [httparse::EMPTY_HEADER; 64];
         let mut parsed = httparse::Request::new(&mut headers);
@@ -172,11 +172,11 @@ fn answer(mut stream: TcpStream, metrics: &Metrics, program: &str) -> io::Result
             Ok(_) if request.len() < REQUEST_MAX => {}
             _ => break ("400 Bad Request", String::new()),
         }
-        let bytes = stream.read(&mut part)?;
+        let bytes = stream.read(&mut buffer)?;
         if bytes == 0 {
             return Ok(());
         }
-        request.extend_from_slice(&part[..bytes]);
+        request.extend_from_slice(&buffer[..bytes]);
     };
     write!(
         stream,

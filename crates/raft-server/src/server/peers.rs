@@ -7,66 +7,72 @@ use std::time::Duration;
 use raft_log::NodeId;
 
 use super::admission::Admission;
-use super::greetings::Guest;
+use super::handshake::InboundPeer;
 use super::links::Links;
 use super::sockets::Sockets;
 use crate::identity::FolderId;
-use crate::lives::{LifeId, Lives};
+use crate::lives::{IncarnationFile, LifeId};
 
 #[derive(Debug)]
 pub(super) struct Peers {
     pub(super) links: Links,
     /// Servers from which a test has isolated this one.
-    pub(super) cut: BTreeSet<NodeId>,
+    pub(super) partitioned: BTreeSet<NodeId>,
     /// The number of this server's folder.
-    pub(super) folder: FolderId,
-    pub(super) lives: Lives,
+    pub(super) dir_id: FolderId,
+    pub(super) incarnations: IncarnationFile,
     pub(super) admission: Admission,
     /// Servers that have introduced themselves, by their names and starts.
-    pub(super) guests: BTreeMap<(NodeId, LifeId), Guest>,
+    pub(super) inbound: BTreeMap<(NodeId, LifeId), InboundPeer>,
     /// Time before which the log is not asked again to record folders.
-    pub(super) record_again: Duration,
+    pub(super) register_after: Duration,
 }
 
 impl Peers {
-    pub(super) fn new(links: Links, folder: FolderId, lives: Lives, admission: Admission) -> Self {
+    pub(super) fn new(
+        links: Links,
+        dir_id: FolderId,
+        incarnations: IncarnationFile,
+        admission: Admission,
+    ) -> Self {
         Self {
             links,
-            cut: BTreeSet::new(),
-            folder,
-            lives,
+            partitioned: BTreeSet::new(),
+            dir_id,
+            incarnations,
             admission,
-            guests: BTreeMap::new(),
-            record_again: Duration::ZERO,
+            inbound: BTreeMap::new(),
+            register_after: Duration::ZERO,
         }
     }
 
     /// Ends the time in which this server only asks whether it may take part.
-    pub(super) fn end_asking(&mut self, time_is_over: bool, now: Duration, sockets: &mut Sockets) {
+    pub(super) fn try_activate(&mut self, timed_out: bool, now: Duration, sockets: &mut Sockets) {
         let admission = &mut self.admission;
-        if admission.may_begin(time_is_over) || admission.has_asked(time_is_over, now) {
-            admission.let_in();
+        if admission.may_bootstrap(timed_out) || admission.probe_complete(timed_out, now) {
+            admission.activate();
         }
-        if self.lives.past.asks && !self.admission.only_asks() {
-            self.lives.past.asks = false;
-            self.introduce(sockets);
+        if self.incarnations.history.asks && !self.admission.is_probing() {
+            self.incarnations.history.asks = false;
+            self.announce_history(sockets);
         }
     }
 
     /// Introduces this server anew, as its folder is in another state now.
-    pub(super) fn introduce(&mut self, sockets: &mut Sockets) {
-        self.links.introduce(self.lives.past.clone(), sockets);
+    pub(super) fn announce_history(&mut self, sockets: &mut Sockets) {
+        self.links
+            .announce_history(self.incarnations.history.clone(), sockets);
     }
 
     /// The starts of a server that have introduced themselves, except one.
-    pub(super) fn other_starts(
+    pub(super) fn other_incarnations(
         &self,
         node: NodeId,
-        life: LifeId,
-    ) -> impl Iterator<Item = (LifeId, &Guest)> {
+        incarnation: LifeId,
+    ) -> impl Iterator<Item = (LifeId, &InboundPeer)> {
         let all: RangeInclusive<_> = (node, 0)..=(node, LifeId::MAX);
-        let all = self.guests.range(all);
-        all.filter(move |((_, other), _)| *other != life)
-            .map(|((_, other), guest)| (*other, guest))
+        let all = self.inbound.range(all);
+        all.filter(move |((_, other), _)| *other != incarnation)
+            .map(|((_, other), peer)| (*other, peer))
     }
 }

@@ -4,193 +4,211 @@ use anyhow::Result;
 use raft_log::{Membership, NodeId, Position, ProposeError, ReadError, ReadMode};
 
 use super::Server;
-use super::clients::{Asker, Get};
-use super::connection::Party;
+use super::clients::{PendingRead, ReplyHandle};
+use super::connection::Remote;
+use crate::foreign_protocol::ForeignProtocol;
 use crate::frame::{self, FrameError};
 use crate::program::Program;
 use crate::protocol::{Command, Currency, Hello, KEY_MAX, Numbered, Reply, Request};
-use crate::strangers::Stranger;
-use crate::tls::{explain, is_tls};
+use crate::tls::{describe_error, is_tls};
 
 /// Why a stream is not read any further.
 #[derive(Debug)]
-pub(super) enum Ended {
+pub(super) enum ReceiveError {
     /// The other end has sent something wrong. Only the stream is closed.
-    Stream,
+    Connection,
     /// The server cannot continue.
-    Server(anyhow::Error),
+    Fatal(anyhow::Error),
 }
 
-impl From<FrameError> for Ended {
+impl From<FrameError> for ReceiveError {
     fn from(_: FrameError) -> Self {
-        Self::Stream
+        Self::Connection
     }
 }
 
-impl From<anyhow::Error> for Ended {
+impl From<anyhow::Error> for ReceiveError {
     fn from(error: anyhow::Error) -> Self {
-        Self::Server(error)
+        Self::Fatal(error)
     }
 }
 
 impl<P: Program> Server<P> {
     /// Reads all streams on which bytes have arrived.
-    pub(super) fn hear(&mut self) -> Result<()> {
-        for place in self.sockets.readable() {
-            let (mut party, mut input) = match self.sockets.read(place) {
+    pub(super) fn read_connections(&mut self) -> Result<()> {
+        for slot in self.sockets.take_readable() {
+            let (mut remote, mut input) = match self.sockets.read(slot) {
                 Ok(Some(arrived)) => arrived,
                 Ok(None) => continue,
                 Err(error) => {
                     let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
-                    let why = inner.map_or_else(|| error.to_string(), explain);
+                    let reason = inner.map_or_else(|| error.to_string(), describe_error);
                     self.refuse(
-                        place,
-                        &format!("a connection whose TLS handshake failed: {why}"),
+                        slot,
+                        &format!("a connection whose TLS handshake failed: {reason}"),
                     );
                     continue;
                 }
             };
-            if self.settings.tls.is_none() && party.is_new() && is_tls(&input) {
-                self.refuse_tls(place);
+            if self.settings.tls.is_none() && remote.may_be_other_protocol() && is_tls(&input) {
+                self.refuse_tls(slot);
                 continue;
             }
-            if party == Party::Unknown
-                && let Some(stranger) = Stranger::of(&input)
+            if remote == Remote::Unknown
+                && let Some(protocol) = ForeignProtocol::detect(&input)
             {
-                self.sockets.push_text(place, &stranger.answer(P::NAME));
+                self.sockets
+                    .push_text(slot, &protocol.error_response(P::NAME));
                 self.flush();
-                self.refuse(place, &stranger.name(P::CLIENTS));
+                self.refuse(slot, &protocol.describe(P::CLIENTS));
                 continue;
             }
             let mut rest = input.as_slice();
-            let is_wrong = match self.hear_frames(place, &mut party, &mut rest) {
+            let is_invalid = match self.handle_frames(slot, &mut remote, &mut rest) {
                 Ok(()) => false,
-                Err(Ended::Stream) => true,
-                Err(Ended::Server(error)) => return Err(error),
+                Err(ReceiveError::Connection) => true,
+                Err(ReceiveError::Fatal(error)) => return Err(error),
             };
-            let taken = input.len() - rest.len();
-            input.drain(..taken);
-            self.sockets.set_party(place, party);
+            let consumed = input.len() - rest.len();
+            input.drain(..consumed);
+            self.sockets.set_remote(slot, remote);
             let now = self.started.elapsed();
-            if let Some(connection) = self.sockets.at(place) {
-                connection.heard = now;
-                connection.closing |= is_wrong;
+            if let Some(connection) = self.sockets.get_mut(slot) {
+                connection.last_received = now;
+                connection.closing |= is_invalid;
             }
-            if is_wrong {
+            if is_invalid {
                 self.metrics.bad_frames.add(1);
             }
-            let closed = self.sockets.unread(place, input);
-            self.closed(closed);
+            let closed = self.sockets.return_input(slot, input);
+            self.handle_close(closed);
         }
         Ok(())
     }
 
-    fn refuse_tls(&mut self, place: usize) {
+    fn refuse_tls(&mut self, slot: usize) {
         let plain = Reply::Refused("this server speaks plain text, not TLS".to_owned());
-        self.reply(self.asker(place, 0), plain);
+        self.reply(self.reply_handle(slot, 0), plain);
         self.flush();
-        self.refuse(place, "TLS, for it was started without --tls-ca");
+        self.refuse(slot, "TLS, for it was started without --tls-ca");
     }
 
     /// Closes a stream, and reports the reason.
-    fn refuse(&mut self, place: usize, why: &str) {
-        self.say_once(&format!("refuses {why}"));
+    fn refuse(&mut self, slot: usize, reason: &str) {
+        self.report_once(&format!("refuses {reason}"));
         self.metrics.bad_frames.add(1);
-        let closed = self.sockets.close(place);
-        self.closed(closed);
+        let closed = self.sockets.close(slot);
+        self.handle_close(closed);
     }
 
     /// Handles the end of a stream, which may have led to a server.
-    fn closed(&mut self, peer: Option<NodeId>) {
+    fn handle_close(&mut self, peer: Option<NodeId>) {
         if let Some(peer) = peer {
-            self.lost(peer);
+            self.handle_disconnect(peer);
         }
     }
 
-    pub(super) fn lost(&mut self, peer: NodeId) {
+    pub(super) fn handle_disconnect(&mut self, peer: NodeId) {
         let hung_up = self.sockets.has_hung_up(peer);
-        self.peers.links.lost(peer, self.started.elapsed(), hung_up);
+        self.peers
+            .links
+            .record_disconnect(peer, self.started.elapsed(), hung_up);
         self.log.raft.unreachable(peer);
     }
 
     /// Handles all frames that are complete, and takes them off `input`.
-    fn hear_frames(
+    fn handle_frames(
         &mut self,
-        place: usize,
-        party: &mut Party,
+        slot: usize,
+        remote: &mut Remote,
         input: &mut &[u8],
-    ) -> Result<(), Ended> {
+    ) -> Result<(), ReceiveError> {
         while let Some((payload, bytes)) = frame::first(input)? {
             *input = &input[bytes..];
-            self.hear_frame(place, party, payload)?;
+            self.handle_frame(slot, remote, payload)?;
         }
         Ok(())
     }
 
-    fn hear_frame(&mut self, place: usize, party: &mut Party, payload: &[u8]) -> Result<(), Ended> {
-        match *party {
-            Party::Unknown => self.hear_hello(place, party, payload),
-            Party::Peer(from) => self.hear_peer(from, payload),
-            Party::Client | Party::Surplus => self.hear_client(place, *party, payload),
-            Party::Link(to) => self.hear_answer(to, payload),
-            Party::Refused => Ok(()),
+    fn handle_frame(
+        &mut self,
+        slot: usize,
+        remote: &mut Remote,
+        payload: &[u8],
+    ) -> Result<(), ReceiveError> {
+        match *remote {
+            Remote::Unknown => self.handle_hello(slot, remote, payload),
+            Remote::InboundPeer(from) => self.handle_raft_message(from, payload),
+            Remote::Client | Remote::ExcessClient => self.handle_request(slot, *remote, payload),
+            Remote::OutboundPeer(to) => self.handle_handshake_reply(to, payload),
+            Remote::Refused => Ok(()),
         }
     }
 
-    fn hear_hello(&mut self, place: usize, party: &mut Party, payload: &[u8]) -> Result<(), Ended> {
+    fn handle_hello(
+        &mut self,
+        slot: usize,
+        remote: &mut Remote,
+        payload: &[u8],
+    ) -> Result<(), ReceiveError> {
         let ours = self.settings.cluster.clone();
         match frame::decode(payload)? {
-            Hello::Server(greeting) => return self.hear_greeting(place, party, greeting, None),
-            Hello::Introduced(greeting, past) => {
-                return self.hear_greeting(place, party, greeting, Some(past));
+            Hello::Server(greeting) => return self.handle_handshake(slot, remote, greeting, None),
+            Hello::Introduced(greeting, history) => {
+                return self.handle_handshake(slot, remote, greeting, Some(history));
             }
             Hello::Peer { from, .. } => {
-                self.say_once(&format!(
+                self.report_once(&format!(
                     "refuses server {from}, which runs an earlier release: stop it, and start it with this one"
                 ));
-                return Err(Ended::Stream);
+                return Err(ReceiveError::Connection);
             }
             Hello::Client { cluster } if cluster.is_empty() || cluster == ours => {
-                *party = self.sockets.admit();
+                *remote = self.sockets.classify_client();
             }
             Hello::Client { cluster } => {
-                let wrong = format!("this is cluster {ours}, not {cluster}");
-                let asker = self.asker(place, 0);
-                self.reply(asker, Reply::Refused(wrong));
+                let mismatch = format!("this is cluster {ours}, not {cluster}");
+                let reply_to = self.reply_handle(slot, 0);
+                self.reply(reply_to, Reply::Refused(mismatch));
                 self.flush();
-                return Err(Ended::Stream);
+                return Err(ReceiveError::Connection);
             }
         }
         Ok(())
     }
 
-    pub(super) fn asker(&self, place: usize, number: u64) -> Asker {
-        let generation = self.sockets.generation(place);
-        Asker {
-            place,
+    pub(super) fn reply_handle(&self, slot: usize, request_id: u64) -> ReplyHandle {
+        let generation = self.sockets.generation(slot);
+        ReplyHandle {
+            slot,
             generation,
-            number,
+            request_id,
         }
     }
 
-    fn hear_client(&mut self, place: usize, party: Party, payload: &[u8]) -> Result<(), Ended> {
+    fn handle_request(
+        &mut self,
+        slot: usize,
+        remote: Remote,
+        payload: &[u8],
+    ) -> Result<(), ReceiveError> {
         let request: Numbered<Request<'_, P::Operation<'_>>> = frame::decode(payload)?;
         let Numbered { number, body } = request;
         self.metrics.requests.add(1);
-        if party == Party::Surplus && !matches!(body, Request::Status) {
-            return self.turn_away(place);
+        if remote == Remote::ExcessClient && !matches!(body, Request::Status) {
+            return self.reject_excess_client(slot);
         }
-        let asker = self.asker(place, number);
-        let writes = matches!(body, Request::Open | Request::Write { .. });
-        if writes && self.log.leads() && self.log.is_full() {
+        let reply_to = self.reply_handle(slot, number);
+        let is_write = matches!(body, Request::Open | Request::Write { .. });
+        if is_write && self.log.is_leader() && self.log.is_disk_low() {
             let id = self.settings.id;
-            let why = format!("the disk of server {id} is nearly full, and it takes no writes");
-            self.say_once(&why);
-            self.reply(asker, Reply::Busy(why));
+            let reason = format!("the disk of server {id} is nearly full, and it takes no writes");
+            self.report_once(&reason);
+            self.reply(reply_to, Reply::Busy(reason));
             return Ok(());
         }
         match body {
-            Request::Open => self.take(asker, &Command::Open),
+            Request::Open => self.enqueue_command(reply_to, &Command::Open),
             Request::Write {
                 session,
                 sequence,
@@ -201,46 +219,49 @@ impl<P: Program> Server<P> {
                     sequence,
                     operation,
                 };
-                self.take(asker, &command);
+                self.enqueue_command(reply_to, &command);
             }
             Request::Write { .. } => {
-                self.reply(asker, Reply::Refused("key or value is too long".to_owned()));
+                self.reply(
+                    reply_to,
+                    Reply::Refused("key or value is too long".to_owned()),
+                );
             }
             Request::Get { key, .. } if key.len() > KEY_MAX => {
-                self.reply(asker, Reply::Refused("the key is too long".to_owned()));
+                self.reply(reply_to, Reply::Refused("the key is too long".to_owned()));
             }
-            Request::Get { key, currency } => self.get(asker, key, currency)?,
+            Request::Get { key, currency } => self.handle_get(reply_to, key, currency)?,
             Request::Status => {
                 let status = Reply::Status(Box::new(self.status()));
-                self.reply(asker, status);
+                self.reply(reply_to, status);
             }
-            Request::Address { node, address } => self.take_address(asker, node, &address),
+            Request::Address { node, address } => self.propose_address(reply_to, node, &address),
             Request::Members { voters, learners } => {
                 let target = Membership {
                     learners,
                     ..Membership::of(voters)
                 };
-                self.change_members(asker, &target);
+                self.change_members(reply_to, &target);
             }
-            Request::Transfer { to } if to == self.settings.id && self.log.leads() => {
-                self.reply(asker, Reply::Accepted);
+            Request::Transfer { to } if to == self.settings.id && self.log.is_leader() => {
+                self.reply(reply_to, Reply::Accepted);
             }
             Request::Transfer { to } => {
                 let now = self.log.now();
-                let begun = self.log.raft.transfer(now, to);
-                self.begun(asker, begun);
+                let result = self.log.raft.transfer(now, to);
+                self.reply_to_proposal(reply_to, result);
             }
             Request::Snapshot => {
-                self.state.want_snapshot();
-                self.reply(asker, Reply::Accepted);
+                self.state.request_snapshot();
+                self.reply(reply_to, Reply::Accepted);
             }
             Request::Cut { from } if self.settings.faults => {
-                self.peers.cut = from;
-                self.reply(asker, Reply::Accepted);
+                self.peers.partitioned = from;
+                self.reply(reply_to, Reply::Accepted);
             }
             Request::Cut { .. } => {
                 self.reply(
-                    asker,
+                    reply_to,
                     Reply::Refused("not started with --faults".to_owned()),
                 );
             }
@@ -249,44 +270,48 @@ impl<P: Program> Server<P> {
     }
 
     /// Rejects a client above the maximum number.
-    fn turn_away(&mut self, place: usize) -> Result<(), Ended> {
-        let most = self.sockets.clients_max();
-        self.say_once(&format!(
-            "turns clients away: it has the {most} that it may have with as many files open as the system allows"
+    fn reject_excess_client(&mut self, slot: usize) -> Result<(), ReceiveError> {
+        let limit = self.sockets.clients_max();
+        self.report_once(&format!(
+            "turns clients away: it has the {limit} that it may have with as many files open as the system allows"
         ));
-        let why = format!("it has {most} clients already, and takes no more");
-        self.reply(self.asker(place, 0), Reply::Busy(why));
+        let reason = format!("it has {limit} clients already, and takes no more");
+        self.reply(self.reply_handle(slot, 0), Reply::Busy(reason));
         self.flush();
-        Err(Ended::Stream)
+        Err(ReceiveError::Connection)
     }
 
     /// Sets the address of a server that is to be added, unless a member has the same.
-    fn take_address(&mut self, asker: Asker, node: NodeId, address: &str) {
+    fn propose_address(&mut self, reply_to: ReplyHandle, node: NodeId, address: &str) {
         let members = self.log.raft.log().membership().members();
         let mut others = members.into_iter().filter(|other| *other != node);
-        let there = others.find(|other| self.peers.links.address(*other) == Some(address));
-        if let Some(there) = there {
-            let why = format!("server {there} is at {address}, not server {node}");
-            return self.reply(asker, Reply::Refused(why));
+        let owner = others.find(|other| self.peers.links.address(*other) == Some(address));
+        if let Some(owner) = owner {
+            let reason = format!("server {owner} is at {address}, not server {node}");
+            return self.reply(reply_to, Reply::Refused(reason));
         }
-        self.peers.links.set(node, address);
-        self.take(asker, &Command::Address { node, address });
+        self.peers.links.set_address(node, address);
+        self.enqueue_command(reply_to, &Command::Address { node, address });
     }
 
     /// Adds a command to the next entry.
-    pub(super) fn take(&mut self, asker: Asker, command: &Command<'_, P::Operation<'_>>) {
-        if !self.log.leads() {
-            return self.not_leader(asker);
+    pub(super) fn enqueue_command(
+        &mut self,
+        reply_to: ReplyHandle,
+        command: &Command<'_, P::Operation<'_>>,
+    ) {
+        if !self.log.is_leader() {
+            return self.reply_not_leader(reply_to);
         }
         let millis = || self.state.clock.at(self.started.elapsed());
-        if self.clients.add(asker, command, millis) {
+        if self.clients.add(reply_to, command, millis) {
             self.propose();
         }
     }
 
     /// Proposes the next entry.
     pub(super) fn propose(&mut self) {
-        let Some((command, askers)) = self.clients.take_batch() else {
+        let Some((command, waiters)) = self.clients.take_batch() else {
             return;
         };
         let now = self.log.now();
@@ -294,20 +319,25 @@ impl<P: Program> Server<P> {
             Ok(range) => {
                 self.metrics.entries.add(1);
                 let (term, index) = (self.log.raft.term(), range.start);
-                self.clients.wait_for(Position { term, index }, askers);
+                self.clients
+                    .track_proposal(Position { term, index }, waiters);
             }
             Err(error) => {
-                for asker in askers {
-                    self.begun(asker, Err(error));
+                for reply_to in waiters {
+                    self.reply_to_proposal(reply_to, Err(error));
                 }
             }
         }
     }
 
-    pub(super) fn begun(&mut self, asker: Asker, begun: Result<(), ProposeError>) {
-        let reply = match begun {
+    pub(super) fn reply_to_proposal(
+        &mut self,
+        reply_to: ReplyHandle,
+        result: Result<(), ProposeError>,
+    ) {
+        let reply = match result {
             Ok(()) => Reply::Accepted,
-            Err(ProposeError::NotLeader { .. }) => return self.not_leader(asker),
+            Err(ProposeError::NotLeader { .. }) => return self.reply_not_leader(reply_to),
             Err(
                 error @ (ProposeError::Transferring
                 | ProposeError::Overloaded
@@ -315,16 +345,16 @@ impl<P: Program> Server<P> {
             ) => Reply::Busy(error.to_string()),
             Err(error) => Reply::Refused(error.to_string()),
         };
-        self.reply(asker, reply);
+        self.reply(reply_to, reply);
     }
 
-    fn get(&mut self, asker: Asker, key: &[u8], currency: Currency) -> Result<()> {
+    fn handle_get(&mut self, reply_to: ReplyHandle, key: &[u8], currency: Currency) -> Result<()> {
         let key = key.to_vec();
-        let get = Get { asker, key };
+        let get = PendingRead { reply_to, key };
         match currency {
-            Currency::Stale if self.state.is_committing() => self.clients.read_next(get),
-            Currency::Stale => self.serve(&get)?,
-            _ if !self.log.leads() => self.not_leader(asker),
+            Currency::Stale if self.state.is_committing() => self.clients.defer_stale_read(get),
+            Currency::Stale => self.serve_read(&get)?,
+            _ if !self.log.is_leader() => self.reply_not_leader(reply_to),
             Currency::Linearizable => self.clients.read(get, ReadMode::Quorum),
             Currency::Lease => self.clients.read(get, ReadMode::Lease),
         }
@@ -343,8 +373,10 @@ impl<P: Program> Server<P> {
             };
             for get in self.clients.end_round(round) {
                 match error {
-                    ReadError::NotLeader { .. } => self.not_leader(get.asker),
-                    ReadError::Overloaded => self.reply(get.asker, Reply::Busy(error.to_string())),
+                    ReadError::NotLeader { .. } => self.reply_not_leader(get.reply_to),
+                    ReadError::Overloaded => {
+                        self.reply(get.reply_to, Reply::Busy(error.to_string()));
+                    }
                 }
             }
         }
@@ -356,37 +388,37 @@ impl<P: Program> Server<P> {
             return Ok(());
         }
         let applied = self.state.store.applied().index;
-        while let Some(gets) = self.clients.take_ready(applied) {
-            for get in &gets {
-                self.serve(get)?;
+        while let Some(reads) = self.clients.take_ready(applied) {
+            for get in &reads {
+                self.serve_read(get)?;
             }
         }
         Ok(())
     }
 
-    fn serve(&mut self, get: &Get) -> Result<()> {
+    fn serve_read(&mut self, get: &PendingRead) -> Result<()> {
         let value = self.state.store.value(&get.key)?;
         self.metrics.reads.add(1);
-        self.reply(get.asker, Reply::Value(value));
+        self.reply(get.reply_to, Reply::Value(value));
         Ok(())
     }
 
-    pub(super) fn not_leader(&mut self, asker: Asker) {
+    pub(super) fn reply_not_leader(&mut self, reply_to: ReplyHandle) {
         let others = self.log.raft.leader().filter(|id| *id != self.settings.id);
         let leader = others.and_then(|id| Some((id, self.peers.links.address(id)?.to_owned())));
-        self.reply(asker, Reply::NotLeader { leader });
+        self.reply(reply_to, Reply::NotLeader { leader });
     }
 
     /// Whether the stream of a request is still open.
-    pub(super) fn is_there(&self, asker: Asker) -> bool {
-        self.sockets.generation(asker.place) == asker.generation
+    pub(super) fn is_connected(&self, reply_to: ReplyHandle) -> bool {
+        self.sockets.generation(reply_to.slot) == reply_to.generation
     }
 
     /// Sends a reply, if the stream of the request is still open.
-    pub(super) fn reply(&mut self, asker: Asker, reply: Reply) {
-        if self.is_there(asker) {
-            let (number, body) = (asker.number, reply);
-            self.sockets.push(asker.place, &Numbered { number, body });
+    pub(super) fn reply(&mut self, reply_to: ReplyHandle, reply: Reply) {
+        if self.is_connected(reply_to) {
+            let (number, body) = (reply_to.request_id, reply);
+            self.sockets.push(reply_to.slot, &Numbered { number, body });
         }
     }
 }

@@ -9,9 +9,9 @@ use crate::protocol::Status;
 impl<P: Program> Server<P> {
     fn role(&self) -> &'static str {
         match self.log.raft.standing() {
-            _ if self.peers.admission.waits() => "waits",
+            _ if self.peers.admission.is_uninitialized() => "waits",
             _ if self.peers.admission.was_removed() => "removed",
-            _ if self.peers.admission.has_copy() => "copy",
+            _ if self.peers.admission.is_fenced() => "copy",
             Standing::Follower => "follower",
             Standing::PreCandidate => "asks",
             Standing::Candidate => "candidate",
@@ -39,7 +39,7 @@ impl<P: Program> Server<P> {
                 .log
                 .raft
                 .progress()
-                .map(|(id, of)| (id, of.matched))
+                .map(|(id, progress)| (id, progress.matched))
                 .collect(),
             lost: self.log.lost,
             whole: log.last() >= floor,

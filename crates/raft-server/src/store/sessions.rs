@@ -2,38 +2,40 @@
 
 use redb::{ReadableTable, Table};
 
-use super::{Head, SESSION_MS, SWEEP_MS, StoreError};
+use super::{ApplyState, SESSION_MS, SWEEP_MS, StoreError};
 use crate::program::{Outcome, Program, Values};
 use crate::protocol::Effect;
 
 /// The tables that commands change.
-pub(super) struct Open<'t> {
+pub(super) struct ApplyContext<'t> {
     pub(super) values: Values<'t>,
     pub(super) sessions: Table<'t, u64, (u64, u64, u8)>,
-    pub(super) head: Head,
+    pub(super) apply_state: ApplyState,
 }
 
-impl Open<'_> {
+impl ApplyContext<'_> {
     /// Advances the log's clock, which never goes back. Sessions end by it, at the same entry on
     /// all servers.
-    pub(super) fn advance(&mut self, clock: u64) -> Result<(), StoreError> {
-        let before = self.head.clock;
-        self.head.clock = before.max(clock);
-        if before / SWEEP_MS != self.head.clock / SWEEP_MS {
-            let oldest = self.head.clock.saturating_sub(SESSION_MS);
-            self.sessions.retain(|_, (_, used, _)| used >= oldest)?;
+    pub(super) fn advance_clock(&mut self, clock: u64) -> Result<(), StoreError> {
+        let before = self.apply_state.clock;
+        self.apply_state.clock = before.max(clock);
+        if before / SWEEP_MS != self.apply_state.clock / SWEEP_MS {
+            let oldest = self.apply_state.clock.saturating_sub(SESSION_MS);
+            self.sessions
+                .retain(|_, (_, last_used, _)| last_used >= oldest)?;
         }
         Ok(())
     }
 
-    pub(super) fn open(&mut self) -> Result<Effect, StoreError> {
-        self.head.sessions += 1;
-        let session = self.head.sessions;
-        self.sessions.insert(session, (0, self.head.clock, 0))?;
+    pub(super) fn open_session(&mut self) -> Result<Effect, StoreError> {
+        self.apply_state.sessions += 1;
+        let session = self.apply_state.sessions;
+        self.sessions
+            .insert(session, (0, self.apply_state.clock, 0))?;
         Ok(Effect::Opened(session))
     }
 
-    pub(super) fn run_once<P: Program>(
+    pub(super) fn apply_once<P: Program>(
         &mut self,
         session: u64,
         sequence: u64,
@@ -46,10 +48,10 @@ impl Open<'_> {
             return Ok(Effect::Superseded);
         }
         if sequence == last {
-            return Ok(Outcome::of_code(effect).into());
+            return Ok(Outcome::from_code(effect).into());
         }
         let outcome = P::run(operation, &mut self.values)?;
-        let row = (sequence, self.head.clock, outcome.code());
+        let row = (sequence, self.apply_state.clock, outcome.code());
         self.sessions.insert(session, row)?;
         Ok(outcome.into())
     }

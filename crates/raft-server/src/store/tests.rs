@@ -16,9 +16,9 @@ impl Program for Appends {
         true
     }
 
-    fn run(more: &&str, values: &mut Values<'_>) -> Result<Outcome, StoreError> {
+    fn run(suffix: &&str, values: &mut Values<'_>) -> Result<Outcome, StoreError> {
         let before = values.get(b"k")?.unwrap_or_default();
-        values.insert(b"k", &[&before, more.as_bytes()].concat())?;
+        values.insert(b"k", &[&before, suffix.as_bytes()].concat())?;
         Ok(Outcome::Done)
     }
 }
@@ -40,8 +40,8 @@ fn entry(index: u64, clock: u64, commands: &[Command]) -> Entry {
 
 fn run(store: &mut Store, entry: Entry) -> Vec<Effect> {
     let mut effects = Vec::new();
-    let told = |_, effect| effects.push(effect);
-    store.run(&[entry], told).unwrap();
+    let on_result = |_, effect| effects.push(effect);
+    store.run(&[entry], on_result).unwrap();
     effects
 }
 
@@ -54,9 +54,9 @@ fn append(session: u64, sequence: u64) -> Command {
 }
 
 #[test]
-fn sessions_end_by_the_clock_of_the_log_and_not_before() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut store = Store::open(&folder.path().join("state")).unwrap();
+fn sessions_expire_by_log_time() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = Store::open(&dir.path().join("state")).unwrap();
     let opened = run(&mut store, entry(1, 1_000, &[Command::Open, Command::Open]));
     assert_eq!(opened, [Effect::Opened(1), Effect::Opened(2)]);
     let twice = [append(1, 1), append(1, 1), append(2, 1)];
@@ -78,34 +78,34 @@ fn sessions_end_by_the_clock_of_the_log_and_not_before() {
 }
 
 #[test]
-fn the_log_has_one_folder_of_a_member_and_the_last_of_its_starts() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut store = Store::open(&folder.path().join("state")).unwrap();
-    let number = |folder| Command::Folder { node: 3, folder };
+fn registry_keeps_directory_id_and_latest_incarnation() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = Store::open(&dir.path().join("state")).unwrap();
+    let record = |folder| Command::Folder { node: 3, folder };
     for (index, folder) in [(1, 70), (2, 70), (3, 71), (4, 72)] {
-        run(&mut store, entry(index, 1, &[number(folder)]));
+        run(&mut store, entry(index, 1, &[record(folder)]));
     }
-    let image = store.snapshot().unwrap()().unwrap();
-    let mut other = Store::open(&folder.path().join("other")).unwrap();
+    let snapshot = store.snapshot().unwrap()().unwrap();
+    let mut other = Store::open(&dir.path().join("other")).unwrap();
     other
-        .restore(Position { term: 1, index: 4 }, &image)
+        .restore(Position { term: 1, index: 4 }, &snapshot)
         .unwrap();
     drop(other);
-    let other = Store::open(&folder.path().join("other")).unwrap();
+    let other = Store::open(&dir.path().join("other")).unwrap();
     for store in [&store, &other] {
         assert_eq!(store.roll().folders[&3], 70);
-        assert_eq!(store.register().life(3), Some((72, 4)));
+        assert_eq!(store.registry().incarnation(3), Some((72, 4)));
     }
     let payload = Payload::Membership(std::sync::Arc::new(raft_log::Membership::of([1])));
     let at = Position { term: 1, index: 5 };
     run(&mut store, Entry { at, payload });
-    assert_eq!(store.register().life(3), None);
+    assert_eq!(store.registry().incarnation(3), None);
 }
 
 #[test]
-fn a_snapshot_restores_values_sessions_and_how_far_they_are() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut store = Store::open(&folder.path().join("state")).unwrap();
+fn snapshot_restores_values_sessions_and_applied_index() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut store = Store::open(&dir.path().join("state")).unwrap();
     let address = Command::Address {
         node: 7,
         address: "host:1",
@@ -114,13 +114,13 @@ fn a_snapshot_restores_values_sessions_and_how_far_they_are() {
         &mut store,
         entry(1, 1, &[Command::Open, append(1, 1), address]),
     );
-    let image = store.snapshot().unwrap();
+    let snapshot = store.snapshot().unwrap();
     // The snapshot does not contain later entries.
     run(&mut store, entry(2, 2, &[append(1, 2)]));
-    let image = image().unwrap();
-    let mut other = Store::open(&folder.path().join("other")).unwrap();
+    let snapshot = snapshot().unwrap();
+    let mut other = Store::open(&dir.path().join("other")).unwrap();
     other
-        .restore(Position { term: 1, index: 1 }, &image)
+        .restore(Position { term: 1, index: 1 }, &snapshot)
         .unwrap();
     assert_eq!(other.addresses(), [(7, "host:1".to_owned())]);
     assert_eq!(other.value(b"k").unwrap().unwrap(), b"x");
@@ -128,7 +128,7 @@ fn a_snapshot_restores_values_sessions_and_how_far_they_are() {
     assert_eq!(other.value(b"k").unwrap(), store.value(b"k").unwrap());
     // Without a commit it is back where it was restored.
     drop(other);
-    let other = Store::open(&folder.path().join("other")).unwrap();
+    let other = Store::open(&dir.path().join("other")).unwrap();
     assert_eq!(other.applied(), Position { term: 1, index: 1 });
     store.restore(Position::default(), &[]).unwrap();
     assert_eq!(store.value(b"k").unwrap(), None);

@@ -13,33 +13,33 @@ use std::path::Path;
 use raft_log::{Index, Log, Position};
 use twox_hash::XxHash3_64;
 
-const BYTES: usize = 24;
+const RECORD_BYTES: usize = 24;
 
 /// The file, and its contents at the start.
 #[derive(Debug)]
-pub(crate) struct Ran {
+pub(crate) struct AppliedIndexFile {
     file: Option<File>,
     /// The last entry that had run before this start, until it is known to be committed.
-    before: Option<Position>,
+    previous: Option<Position>,
     /// The first entry up to that one which was written again since.
-    rewritten: Option<Index>,
+    first_overwritten: Option<Index>,
 }
 
-impl Ran {
-    pub(crate) fn open(folder: &Path) -> Self {
+impl AppliedIndexFile {
+    pub(crate) fn open(dir: &Path) -> Self {
         let mut options = File::options();
         let options = options.read(true).write(true).create(true).truncate(false);
-        let file = options.open(folder.join("ran")).ok();
-        let before = file.as_ref().and_then(|file| read(file).ok()).flatten();
+        let file = options.open(dir.join("ran")).ok();
+        let previous = file.as_ref().and_then(|file| read(file).ok()).flatten();
         Self {
             file,
-            before,
-            rewritten: None,
+            previous,
+            first_overwritten: None,
         }
     }
 
     /// Records the last entry that has run.
-    pub(crate) fn note(&mut self, at: Position) {
+    pub(crate) fn record_applied(&mut self, at: Position) {
         if let Some(file) = &self.file
             && file.write_all_at(&encode(at), 0).is_err()
         {
@@ -48,42 +48,50 @@ impl Ran {
     }
 
     /// Records that entries from `first` on are written.
-    pub(crate) fn written(&mut self, first: Index) {
-        if self.before.is_some_and(|before| first <= before.index) {
-            let earlier = self.rewritten.unwrap_or(first);
-            self.rewritten = Some(earlier.min(first));
+    pub(crate) fn record_append(&mut self, first: Index) {
+        if self
+            .previous
+            .is_some_and(|previous| first <= previous.index)
+        {
+            let earlier = self.first_overwritten.unwrap_or(first);
+            self.first_overwritten = Some(earlier.min(first));
         }
     }
 
     /// Forgets the earlier entries, as the state is received anew.
-    pub(crate) fn forget(&mut self) {
-        self.before = None;
+    pub(crate) fn reset(&mut self) {
+        self.previous = None;
     }
 
     /// Returns the entries that the log no longer contains, first and last, once.
-    pub(crate) fn replaced(
+    pub(crate) fn take_overwritten(
         &mut self,
         log: &Log,
         commit: Index,
         floor: Position,
     ) -> Option<(Index, Index)> {
-        let before = self.before?;
-        if log.has(before) {
-            self.before = self.before.filter(|_| commit < before.index);
+        let previous = self.previous?;
+        if log.has(previous) {
+            self.previous = self.previous.filter(|_| commit < previous.index);
             return None;
         }
         // The disk may have lost the entry, and the others still have it.
         if log.last() < floor {
             return None;
         }
-        self.before = None;
-        let is_known = log.base().index < before.index;
-        is_known.then(|| (self.rewritten.unwrap_or(before.index), before.index))
+        self.previous = None;
+        let is_uncompacted = log.base().index < previous.index;
+        is_uncompacted.then(|| {
+            (
+                self.first_overwritten.unwrap_or(previous.index),
+                previous.index,
+            )
+        })
     }
 }
 
-fn encode(at: Position) -> [u8; BYTES] {
-    let mut bytes = [0; BYTES];
+fn encode(at: Position) -> [u8; RECORD_BYTES] {
+    let mut bytes = [0; RECORD_BYTES];
     bytes[..8].copy_from_slice(&at.term.to_le_bytes());
     bytes[8..16].copy_from_slice(&at.index.to_le_bytes());
     let checksum = XxHash3_64::oneshot(&bytes[..16]);
@@ -92,14 +100,14 @@ fn encode(at: Position) -> [u8; BYTES] {
 }
 
 fn read(file: &File) -> io::Result<Option<Position>> {
-    let mut bytes = [0; BYTES];
+    let mut bytes = [0; RECORD_BYTES];
     file.read_exact_at(&mut bytes, 0)?;
-    let number = |at: usize| {
-        let mut eight = [0; 8];
-        eight.copy_from_slice(&bytes[at..at + 8]);
-        u64::from_le_bytes(eight)
+    let read_u64 = |at: usize| {
+        let mut word = [0; 8];
+        word.copy_from_slice(&bytes[at..at + 8]);
+        u64::from_le_bytes(word)
     };
-    let (term, index) = (number(0), number(8));
+    let (term, index) = (read_u64(0), read_u64(8));
     let at = Position { term, index };
     Ok((encode(at) == bytes && index > 0).then_some(at))
 }
@@ -119,19 +127,28 @@ mod tests {
     }
 
     #[test]
-    fn what_had_run_and_is_replaced_is_told_once() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut ran = Ran::open(folder.path());
-        ran.note(Position { term: 1, index: 9 });
-        ran.note(Position { term: 1, index: 4 });
+    fn overwritten_applied_entries_are_reported_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut applied_index = AppliedIndexFile::open(dir.path());
+        applied_index.record_applied(Position { term: 1, index: 9 });
+        applied_index.record_applied(Position { term: 1, index: 4 });
         let mut boot = Boot::first(Membership::of([1, 2, 3]));
         boot.hard_state.term = 1;
         boot.entries = entries(1, 1..=5);
         let mut raft = Raft::new(Options::new(1, 1), &boot, 0).unwrap();
-        let (mut kept, mut lost) = (Ran::open(folder.path()), Ran::open(folder.path()));
-        assert_eq!(kept.replaced(raft.log(), 5, Position::default()), None);
-        assert_eq!(kept.before, None);
-        assert_eq!(lost.replaced(raft.log(), 2, Position::default()), None);
+        let (mut kept, mut lost) = (
+            AppliedIndexFile::open(dir.path()),
+            AppliedIndexFile::open(dir.path()),
+        );
+        assert_eq!(
+            kept.take_overwritten(raft.log(), 5, Position::default()),
+            None
+        );
+        assert_eq!(kept.previous, None);
+        assert_eq!(
+            lost.take_overwritten(raft.log(), 2, Position::default()),
+            None
+        );
         // Another leader has no entry after the second.
         let prev = Position { term: 1, index: 2 };
         let body = Body::Append {
@@ -140,13 +157,16 @@ mod tests {
             entries: entries(2, 3..=3).into(),
         };
         raft.receive(1, 2, Message { term: 2, body }).unwrap();
-        lost.written(3);
+        lost.record_append(3);
         assert_eq!(
-            lost.replaced(raft.log(), 2, Position::default()),
+            lost.take_overwritten(raft.log(), 2, Position::default()),
             Some((3, 4))
         );
-        assert_eq!(lost.replaced(raft.log(), 2, Position::default()), None);
-        std::fs::write(folder.path().join("ran"), "half").unwrap();
-        assert_eq!(Ran::open(folder.path()).before, None);
+        assert_eq!(
+            lost.take_overwritten(raft.log(), 2, Position::default()),
+            None
+        );
+        std::fs::write(dir.path().join("ran"), "half").unwrap();
+        assert_eq!(AppliedIndexFile::open(dir.path()).previous, None);
     }
 }

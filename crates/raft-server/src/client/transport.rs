@@ -9,12 +9,12 @@ use rustls::{ClientConnection, StreamOwned};
 use crate::tls::Tls;
 
 #[derive(Debug)]
-pub(super) enum Wire {
+pub(super) enum Transport {
     Plain(TcpStream),
     Tls(Box<StreamOwned<ClientConnection, TcpStream>>),
 }
 
-impl Wire {
+impl Transport {
     /// `name` is the address as it was told, whose host a certificate must name.
     pub(super) fn new(stream: TcpStream, name: &str, tls: Option<&Tls>) -> anyhow::Result<Self> {
         Ok(match tls {
@@ -31,7 +31,7 @@ impl Wire {
     }
 }
 
-impl Read for Wire {
+impl Read for Transport {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         match self {
             Self::Plain(stream) => stream.read(bytes),
@@ -40,7 +40,7 @@ impl Read for Wire {
     }
 }
 
-impl Write for Wire {
+impl Write for Transport {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             Self::Plain(stream) => stream.write(bytes),

@@ -7,56 +7,56 @@ use anyhow::Result;
 use raft_log::{Action, Body, Entry, Message, NodeId, Standing, StepError};
 
 use super::Server;
-use super::requests::Ended;
+use super::requests::ReceiveError;
 use crate::frame;
 use crate::lives;
 use crate::message::Envelope;
 use crate::program::Program;
 use crate::protocol::Reply;
 
-const SLOW: &str = "its disk is slow";
+const SLOW_DISK: &str = "its disk is slow";
 
 impl<P: Program> Server<P> {
     /// Makes one entry of all commands that have arrived, and one round of all reads.
-    pub(super) fn turn(&mut self) -> Result<()> {
-        self.look_for_others();
-        if self.peers.admission.takes_part() {
+    pub(super) fn drive_raft(&mut self) -> Result<()> {
+        self.probe_peers();
+        if self.peers.admission.is_active() {
             self.log.tick();
         }
-        self.record_folders();
+        self.propose_registrations();
         self.propose();
         self.begin_reads();
-        self.act()?;
-        self.take_snapshot()?;
-        self.write_log()?;
+        self.process_actions()?;
+        self.compact_log()?;
+        self.sync_wal()?;
         self.flush();
-        self.follow_role();
-        self.report_replaced();
-        self.log.hand_over();
-        let covered = self.log.raft.log().snapshot().last().index;
+        self.handle_role_change();
+        self.report_overwritten();
+        self.log.transfer_if_disk_low();
+        let snapshot_index = self.log.raft.log().snapshot().last().index;
         self.state
-            .begin_due(self.settings.snapshot_bytes, covered)?;
+            .maybe_start_commit(self.settings.snapshot_bytes, snapshot_index)?;
         let applied = self.state.store.applied().index;
         self.metrics.observe(&self.log.raft, applied);
         Ok(())
     }
 
     /// Has the disk write new entries, and does what follows from that.
-    fn write_log(&mut self) -> Result<()> {
+    fn sync_wal(&mut self) -> Result<()> {
         loop {
-            if self.log.journal.has_news() {
+            if self.log.wal_writer.needs_sync() {
                 // The other servers write the same entries meanwhile.
                 self.flush();
                 self.metrics.syncs.add(1);
             }
-            match self.log.journal.sync(self.disk_patience())? {
+            match self.log.wal_writer.sync(self.sync_timeout())? {
                 Some(ticket) => {
                     let now = self.log.now();
                     self.log.raft.stored(now, ticket);
-                    self.act()?;
+                    self.process_actions()?;
                 }
                 // The thread was busy with second headers.
-                None if self.log.journal.has_news() => {}
+                None if self.log.wal_writer.needs_sync() => {}
                 None => return Ok(()),
             }
             self.report_slow_disk();
@@ -65,60 +65,64 @@ impl<P: Program> Server<P> {
 
     /// Time for which the server waits for its disk, and does nothing else: a leader must send
     /// heartbeats meanwhile.
-    pub(super) fn disk_patience(&self) -> Duration {
+    pub(super) fn sync_timeout(&self) -> Duration {
         self.settings.election_timeout / 10
     }
 
     /// Reports once that the disk is slow, which explains slow elections and writes.
     fn report_slow_disk(&mut self) {
-        let takes = Duration::from_micros(self.log.raft.write_time());
-        if takes > self.settings.election_timeout / 4 && self.said.insert(SLOW.to_owned()) {
-            self.say(&format!(
-                "{SLOW}: a write took {} ms to become durable. Each write of a client takes at least as long, and an election several \
+        let latency = Duration::from_micros(self.log.raft.write_time());
+        if latency > self.settings.election_timeout / 4
+            && self.reported.insert(SLOW_DISK.to_owned())
+        {
+            self.report(&format!(
+                "{SLOW_DISK}: a write took {} ms to become durable. Each write of a client takes at least as long, and an election several \
                  times as long",
-                takes.as_millis()
+                latency.as_millis()
             ));
         }
     }
 
     pub(super) fn flush(&mut self) {
         for peer in self.sockets.flush() {
-            self.lost(peer);
+            self.handle_disconnect(peer);
         }
     }
 
     /// Does what Raft wants until it wants nothing more.
-    fn act(&mut self) -> Result<()> {
+    fn process_actions(&mut self) -> Result<()> {
         let mut has_read = false;
         loop {
             let actions: Vec<_> = self.log.raft.actions().collect();
             if actions.is_empty() {
                 // Once in each turn: the follower's reply asks for the next entries.
-                if has_read || !self.read_again() {
+                if has_read || !self.fetch_entries() {
                     return Ok(());
                 }
                 has_read = true;
             }
             for action in actions {
-                self.act_on(action)?;
+                self.process_action(action)?;
             }
         }
     }
 
-    fn act_on(&mut self, action: Action) -> Result<()> {
+    fn process_action(&mut self, action: Action) -> Result<()> {
         match action {
             Action::Send { to, message } => self.send(to, message),
             Action::Write(write) => {
                 if let Some(first) = write.entries.first() {
-                    self.log.ran.written(first.at.index);
+                    self.log.applied_index.record_append(first.at.index);
                 }
-                self.log.journal.append(write)?;
+                self.log.wal_writer.append(write)?;
             }
-            Action::Apply(entries) if self.state.is_committing() => self.state.hold(entries),
+            Action::Apply(entries) if self.state.is_committing() => self.state.defer(entries),
             Action::Apply(entries) => self.apply(&entries)?,
             Action::Restore(snapshot) => {
                 self.state.restore(snapshot.last(), snapshot.data())?;
-                self.peers.links.learn(self.state.store.addresses());
+                self.peers
+                    .links
+                    .update_addresses(self.state.store.addresses());
                 let now = self.log.now();
                 self.log.raft.applied(now, snapshot.last().index);
                 self.metrics.snapshots_installed.add(1);
@@ -129,7 +133,7 @@ impl<P: Program> Server<P> {
             }
             Action::ReadFailed { id } => {
                 for get in self.clients.end_round(id) {
-                    self.not_leader(get.asker);
+                    self.reply_not_leader(get.reply_to);
                 }
             }
         }
@@ -137,60 +141,66 @@ impl<P: Program> Server<P> {
     }
 
     /// Reads entries from the disk for a follower that lacks them. Returns whether there were any.
-    fn read_again(&mut self) -> bool {
-        let read = self.log.read_again();
+    fn fetch_entries(&mut self) -> bool {
+        let read = self.log.fetch_entries();
         self.metrics.entries_reread.add(read.unwrap_or(0));
         read.is_some()
     }
 
     fn send(&mut self, to: NodeId, message: Message) {
-        if self.peers.cut.contains(&to) {
+        if self.peers.partitioned.contains(&to) {
             return;
         }
-        let (now, own) = (self.started.elapsed(), self.introduction());
-        let place = self.peers.links.connect(to, now, own, &mut self.sockets);
-        if let Some(place) = place {
-            self.sockets.push(place, &Envelope(message));
+        let (now, local) = (self.started.elapsed(), self.handshake_info());
+        let slot = self.peers.links.connect(to, now, local, &mut self.sockets);
+        if let Some(slot) = slot {
+            self.sockets.push(slot, &Envelope(message));
             self.metrics.messages_sent.add(1);
         }
     }
 
     /// Gives Raft a message of another server.
-    pub(super) fn hear_peer(&mut self, from: NodeId, payload: &[u8]) -> Result<(), Ended> {
+    pub(super) fn handle_raft_message(
+        &mut self,
+        from: NodeId,
+        payload: &[u8],
+    ) -> Result<(), ReceiveError> {
         let Envelope(message) = frame::decode(payload)?;
-        if self.peers.cut.contains(&from) {
+        if self.peers.partitioned.contains(&from) {
             return Ok(());
         }
-        self.peers.links.heard(from, self.started.elapsed());
-        if self.peers.admission.may_begin(true) || self.peers.admission.was_removed() {
+        self.peers
+            .links
+            .record_message(from, self.started.elapsed());
+        if self.peers.admission.may_bootstrap(true) || self.peers.admission.was_removed() {
             // The leader has waited long enough, or has added this server again.
-            self.peers.admission.let_in();
+            self.peers.admission.activate();
         }
-        if !self.peers.admission.takes_part() {
+        if !self.peers.admission.is_active() {
             return Ok(());
         }
-        let grows = match &message.body {
+        let grows_log = match &message.body {
             Body::Append { entries, .. } => !entries.is_empty(),
             Body::Chunk { .. } => true,
             _ => false,
         };
-        if grows && self.log.is_full() {
+        if grows_log && self.log.is_disk_low() {
             // As if it had been lost: the leader sends it again.
-            self.say_once("its disk is nearly full, and it takes nothing more into its log");
+            self.report_once("its disk is nearly full, and it takes nothing more into its log");
             return Ok(());
         }
         let now = self.log.now();
         match self.log.raft.receive(now, from, message) {
             Err(StepError::ContradictsCommitted(index)) => {
-                let why = format!(
+                let reason = format!(
                     "entry {index}, which this server had run, is another one in the log of server {from}, which leads. So a majority \
                      of the servers has lost it, as when their folders were put back from a backup, and what clients wrote from \
                      there on is gone"
                 );
-                self.stand_back(lives::Standing::Old, why)?;
+                self.fence(lives::Standing::Old, reason)?;
             }
             Err(error) => {
-                self.say(&format!("server {from} sent what it should not: {error}"));
+                self.report(&format!("server {from} sent what it should not: {error}"));
                 self.metrics.bad_messages.add(1);
             }
             Ok(()) => {}
@@ -200,23 +210,25 @@ impl<P: Program> Server<P> {
 
     fn apply(&mut self, entries: &[Entry]) -> Result<()> {
         let had_cluster = self.state.store.roll().cluster.is_some();
-        let changes = self.state.run(entries, self.started.elapsed())?;
-        if changes.register {
-            self.register_changed(had_cluster);
+        let changes = self.state.apply(entries, self.started.elapsed())?;
+        if changes.registry {
+            self.handle_registry_change(had_cluster);
         }
         if changes.addresses {
-            self.peers.links.learn(self.state.store.addresses());
+            self.peers
+                .links
+                .update_addresses(self.state.store.addresses());
         }
         let commands = u64::try_from(changes.effects.len()).unwrap_or(0);
         self.metrics.commands.add(commands);
-        for (asker, effect) in self.clients.take_answered(&changes.effects) {
+        for (reply_to, effect) in self.clients.take_completed(&changes.effects) {
             match effect {
-                Some(effect) => self.reply(asker, Reply::Effect(effect)),
-                None => self.not_leader(asker),
+                Some(effect) => self.reply(reply_to, Reply::Effect(effect)),
+                None => self.reply_not_leader(reply_to),
             }
         }
         if let Some(last) = entries.last() {
-            self.log.ran.note(last.at);
+            self.log.applied_index.record_applied(last.at);
             let now = self.log.now();
             self.log.raft.applied(now, last.at.index);
         }
@@ -224,25 +236,25 @@ impl<P: Program> Server<P> {
     }
 
     /// Uses the state again after a commit.
-    pub(super) fn end_commit(&mut self) -> Result<()> {
-        match self.state.end_commit()? {
+    pub(super) fn poll_commit(&mut self) -> Result<()> {
+        match self.state.poll_commit()? {
             None => Ok(()),
-            Some(held) if held.is_empty() => self.serve_reads(),
-            Some(held) => self.apply(&held),
+            Some(deferred) if deferred.is_empty() => self.serve_reads(),
+            Some(deferred) => self.apply(&deferred),
         }
     }
 
     /// Gives Raft a snapshot that has been made, unless a sync is under way.
-    fn take_snapshot(&mut self) -> Result<()> {
-        if self.log.journal.log().is_none() {
+    fn compact_log(&mut self) -> Result<()> {
+        if self.log.wal_writer.wal().is_none() {
             return Ok(());
         }
-        let Some((last, data)) = self.state.take_snapshot()? else {
+        let Some((last, data)) = self.state.poll_snapshot()? else {
             return Ok(());
         };
         let bytes = u64::try_from(data.len()).unwrap_or(u64::MAX);
-        if !self.log.disk.has_room_for(bytes) {
-            self.say_once("there is no room for a snapshot, which would make the log shorter");
+        if !self.log.disk.has_space_for(bytes) {
+            self.report_once("there is no room for a snapshot, which would make the log shorter");
         } else if self.log.compact(last, data, self.settings.snapshot_bytes)? {
             self.metrics.snapshots_taken.add(1);
         }
@@ -250,17 +262,17 @@ impl<P: Program> Server<P> {
     }
 
     /// Reports a new leader. Clients of a former leader must ask another server.
-    fn follow_role(&mut self) {
+    fn handle_role_change(&mut self) {
         let term = self.log.raft.term();
-        match self.log.new_role() {
+        match self.log.take_role_change() {
             Some((_, Standing::Leader)) => {
-                self.say(&format!("leads term {term}"));
+                self.report(&format!("leads term {term}"));
                 self.metrics.elections_won.add(1);
             }
             Some((Standing::Leader, _)) => {
-                self.say(&format!("leads no more, in term {term}"));
-                for asker in self.clients.take_waiting() {
-                    self.not_leader(asker);
+                self.report(&format!("leads no more, in term {term}"));
+                for reply_to in self.clients.drain_proposals() {
+                    self.reply_not_leader(reply_to);
                 }
                 self.flush();
             }
@@ -269,9 +281,9 @@ impl<P: Program> Server<P> {
     }
 
     /// Reports entries that had run here and that the cluster has lost.
-    fn report_replaced(&mut self) {
-        if let Some((first, last)) = self.log.replaced() {
-            self.say(&format!(
+    fn report_overwritten(&mut self) {
+        if let Some((first, last)) = self.log.take_overwritten() {
+            self.report(&format!(
                 "entries {first} to {last}, which this server had run, are others by now: a majority of the servers has lost them, as when \
                  their folders were put back from a backup. What clients wrote there is gone"
             ));

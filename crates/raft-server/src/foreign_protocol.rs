@@ -3,15 +3,15 @@
 
 /// The protocol of a client that does not send frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Stranger {
+pub(crate) enum ForeignProtocol {
     Http,
     Redis,
 }
 
-impl Stranger {
+impl ForeignProtocol {
     /// By the first bytes. A frame begins with its length, which is never text: it would be longer
     /// than any may be.
-    pub(crate) fn of(input: &[u8]) -> Option<Self> {
+    pub(crate) fn detect(input: &[u8]) -> Option<Self> {
         let first = input.first_chunk::<4>()?;
         let is_text = |byte: &u8| byte.is_ascii_graphic() || b" \r\n".contains(byte);
         let methods = [b"GET ", b"HEAD", b"POST", b"PUT ", b"OPTI"];
@@ -26,7 +26,7 @@ impl Stranger {
     }
 
     /// For the server's log.
-    pub(crate) fn name(self, clients: &str) -> String {
+    pub(crate) fn describe(self, clients: &str) -> String {
         match self {
             Self::Http => {
                 "a client that speaks HTTP: this port has a protocol of its own. /metrics is where --metrics says".to_owned()
@@ -40,7 +40,7 @@ impl Stranger {
     }
 
     /// For the client.
-    pub(crate) fn answer(self, program: &str) -> String {
+    pub(crate) fn error_response(self, program: &str) -> String {
         match self {
             Self::Http => {
                 format!(
@@ -61,22 +61,22 @@ mod tests {
     use crate::protocol::Hello;
 
     #[test]
-    fn strangers_are_known_by_their_first_bytes() {
-        for (input, stranger) in [
-            (&b"*1\r\n$4\r\nPING\r\n"[..], Some(Stranger::Redis)),
-            (b"PING\r\n", Some(Stranger::Redis)),
-            (b"GET k\r\n", Some(Stranger::Redis)),
-            (b"GET / HTTP/1.1\r\n", Some(Stranger::Http)),
+    fn detects_http_and_redis_clients() {
+        for (input, expected) in [
+            (&b"*1\r\n$4\r\nPING\r\n"[..], Some(ForeignProtocol::Redis)),
+            (b"PING\r\n", Some(ForeignProtocol::Redis)),
+            (b"GET k\r\n", Some(ForeignProtocol::Redis)),
+            (b"GET / HTTP/1.1\r\n", Some(ForeignProtocol::Http)),
             (b"*1\r", None),
         ] {
-            assert_eq!(Stranger::of(input), stranger, "{input:?}");
+            assert_eq!(ForeignProtocol::detect(input), expected, "{input:?}");
         }
         let mut hello = Vec::new();
         let cluster = "example".to_owned();
         frame::push(&Hello::Client { cluster }, &mut hello).unwrap();
-        assert_eq!(Stranger::of(&hello), None);
+        assert_eq!(ForeignProtocol::detect(&hello), None);
         // The longest frame that there may be.
         let length = u32::try_from(frame::PAYLOAD_MAX).unwrap().to_le_bytes();
-        assert_eq!(Stranger::of(&length), None);
+        assert_eq!(ForeignProtocol::detect(&length), None);
     }
 }

@@ -14,11 +14,11 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 use crate::store::StoreError;
 
 /// Files reserved for the log, the state, name servers and metrics.
-const FILES_KEPT: u64 = 32;
+const RESERVED_FDS: u64 = 32;
 /// Bytes reserved on the disk: the log's next segment, and unwritten parts of the state.
-const BYTES_KEPT: u64 = 32 << 20;
+const RESERVED_DISK_BYTES: u64 = 32 << 20;
 /// Time between two checks of the disk.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Raises the limit of open files of this process as far as the system allows.
 pub fn raise_file_limit() {
@@ -29,52 +29,52 @@ pub fn raise_file_limit() {
 }
 
 /// Maximum number of streams with the present limit of files.
-pub(super) fn streams_max() -> usize {
+pub(super) fn connections_max() -> usize {
     let Some(files) = getrlimit(Resource::Nofile).current else {
         return usize::MAX;
     };
     let open = fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
-    let kept = FILES_KEPT.min(files / 4) + u64::try_from(open).unwrap_or(0);
-    usize::try_from(files.saturating_sub(kept)).unwrap_or(usize::MAX)
+    let reserved = RESERVED_FDS.min(files / 4) + u64::try_from(open).unwrap_or(0);
+    usize::try_from(files.saturating_sub(reserved)).unwrap_or(usize::MAX)
 }
 
 /// The disk that contains a server's folder.
 #[derive(Debug)]
 pub(super) struct Disk {
-    folder: PathBuf,
-    look_at: Duration,
+    dir: PathBuf,
+    next_check: Duration,
     is_low: bool,
 }
 
 impl Disk {
-    pub(super) fn new(folder: &Path) -> Self {
+    pub(super) fn new(dir: &Path) -> Self {
         Self {
-            folder: folder.to_path_buf(),
-            look_at: Duration::ZERO,
+            dir: dir.to_path_buf(),
+            next_check: Duration::ZERO,
             is_low: false,
         }
     }
 
     /// Whether nothing may be added to the log.
     pub(super) fn is_low(&mut self, now: Duration) -> bool {
-        if now >= self.look_at {
-            self.look_at = now + LOOK_EVERY;
-            self.is_low = !self.has_room_for(0);
+        if now >= self.next_check {
+            self.next_check = now + DISK_CHECK_INTERVAL;
+            self.is_low = !self.has_space_for(0);
         }
         self.is_low
     }
 
     /// Whether `bytes` more bytes leave enough free space.
-    pub(super) fn has_room_for(&self, bytes: u64) -> bool {
+    pub(super) fn has_space_for(&self, bytes: u64) -> bool {
         // If the system does not report the space, a full disk is noticed at a write.
-        statvfs(&self.folder).map_or(true, |disk| {
-            disk.f_bavail.saturating_mul(disk.f_frsize) >= bytes.saturating_add(BYTES_KEPT)
+        statvfs(&self.dir).map_or(true, |disk| {
+            disk.f_bavail.saturating_mul(disk.f_frsize) >= bytes.saturating_add(RESERVED_DISK_BYTES)
         })
     }
 }
 
 /// Whether an error is a lack of files, space or memory, which may end.
-pub(super) fn is_lack(error: &io::Error) -> bool {
+pub(super) fn is_exhaustion(error: &io::Error) -> bool {
     matches!(
         Errno::from_io_error(error),
         Some(Errno::NOSPC | Errno::DQUOT | Errno::MFILE | Errno::NFILE | Errno::NOMEM)
@@ -82,18 +82,18 @@ pub(super) fn is_lack(error: &io::Error) -> bool {
 }
 
 /// Whether such a lack has ended a server.
-pub(super) fn has_run_out(error: &anyhow::Error) -> bool {
+pub(super) fn caused_by_exhaustion(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| {
         if let Some(error) = cause.downcast_ref() {
-            return is_lack(error);
+            return is_exhaustion(error);
         }
         if let Some(StoreError::Redb(error)) = cause.downcast_ref() {
-            return matches!(&**error, redb::Error::Io(error) if is_lack(error));
+            return matches!(&**error, redb::Error::Io(error) if is_exhaustion(error));
         }
         match cause.downcast_ref() {
             Some(WalError::Storage(StorageError::NoSpace)) => true,
             Some(WalError::Storage(StorageError::Failed { code })) => {
-                is_lack(&io::Error::from_raw_os_error(*code))
+                is_exhaustion(&io::Error::from_raw_os_error(*code))
             }
             _ => false,
         }
@@ -107,19 +107,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lack_is_told_from_a_broken_disk() {
+    fn exhaustion_is_distinguished_from_io_failure() {
         let full = || io::Error::from_raw_os_error(28);
-        let of = |code| {
+        let wal_error = |code| {
             let error = StorageError::Failed { code };
             anyhow::Error::from(WalError::from(error)).context("the log")
         };
-        assert!(has_run_out(&of(24)));
-        assert!(!has_run_out(&of(5)));
-        assert!(has_run_out(&WalError::from(StorageError::NoSpace).into()));
-        assert!(has_run_out(
+        assert!(caused_by_exhaustion(&wal_error(24)));
+        assert!(!caused_by_exhaustion(&wal_error(5)));
+        assert!(caused_by_exhaustion(
+            &WalError::from(StorageError::NoSpace).into()
+        ));
+        assert!(caused_by_exhaustion(
             &StoreError::from(redb::Error::Io(full())).into()
         ));
         let created: anyhow::Result<()> = Err(full()).context("a file");
-        assert!(has_run_out(&created.unwrap_err()));
+        assert!(caused_by_exhaustion(&created.unwrap_err()));
     }
 }

@@ -4,15 +4,17 @@ use raft_log::{NodeId, Position};
 use redb::ReadableTable;
 use serde::{Deserialize, Serialize};
 
-use super::roll::Register;
-use super::{ADDRESSES, Head, SESSIONS, Store, StoreError, VALUES, take, take_if_there};
+use super::registry::MemberRegistry;
+use super::{
+    ADDRESSES, ApplyState, SESSIONS, Store, StoreError, VALUES, decode_next, decode_or_default,
+};
 use crate::program::Program;
 
 /// The first part of a snapshot. A [`Roll`](super::Roll) follows, and the last start of each
 /// member, which snapshots of earlier releases lack.
 #[derive(Debug, Serialize, Deserialize)]
-struct Image<'a> {
-    head: Head,
+struct SnapshotData<'a> {
+    apply_state: ApplyState,
     addresses: Vec<(NodeId, String)>,
     sessions: Vec<(u64, (u64, u64, u8))>,
     #[serde(borrow)]
@@ -30,16 +32,19 @@ impl<P: Program> Store<P> {
         &mut self,
     ) -> Result<impl FnOnce() -> Result<Vec<u8>, StoreError> + Send + 'static, StoreError> {
         self.commit()?;
-        self.image()
+        self.snapshot_committed()
     }
 
     /// Like [`snapshot`](Self::snapshot), for a state that was just committed.
-    pub(crate) fn image(
+    pub(crate) fn snapshot_committed(
         &self,
     ) -> Result<impl FnOnce() -> Result<Vec<u8>, StoreError> + Send + 'static, StoreError> {
         let transaction = self.database.begin_read()?;
-        let (head, addresses) = (self.head, self.addresses.clone());
-        let Register { roll, lives } = self.register.clone();
+        let (apply_state, addresses) = (self.apply_state, self.addresses.clone());
+        let MemberRegistry {
+            identity,
+            incarnations,
+        } = self.registry.clone();
         Ok(move || {
             let sessions = transaction.open_table(SESSIONS)?;
             let sessions = sessions.iter()?.map(|row| {
@@ -53,15 +58,15 @@ impl<P: Program> Store<P> {
                 let (key, value) = (key.value(), value.value());
                 (serde_bytes::Bytes::new(key), serde_bytes::Bytes::new(value))
             });
-            let image = Image {
-                head,
+            let snapshot = SnapshotData {
+                apply_state,
                 addresses,
                 sessions,
                 values: values.collect(),
             };
-            let bytes = postcard::to_allocvec(&image);
-            let bytes = bytes.and_then(|bytes| postcard::to_extend(&roll, bytes));
-            let bytes = bytes.and_then(|bytes| postcard::to_extend(&lives, bytes));
+            let bytes = postcard::to_allocvec(&snapshot);
+            let bytes = bytes.and_then(|bytes| postcard::to_extend(&identity, bytes));
+            let bytes = bytes.and_then(|bytes| postcard::to_extend(&incarnations, bytes));
             bytes.map_err(|_| StoreError::Format("the state"))
         })
     }
@@ -72,46 +77,46 @@ impl<P: Program> Store<P> {
     ///
     /// [`StoreError`].
     pub fn restore(&mut self, last: Position, bytes: &[u8]) -> Result<(), StoreError> {
-        let empty = Image {
-            head: Head::default(),
+        let empty = SnapshotData {
+            apply_state: ApplyState::default(),
             addresses: Vec::new(),
             sessions: Vec::new(),
             values: Vec::new(),
         };
         let mut rest = bytes;
-        let image = match bytes {
+        let snapshot = match bytes {
             [] => empty,
-            _ => take(&mut rest, "a snapshot")?,
+            _ => decode_next(&mut rest, "a snapshot")?,
         };
-        let register = Register {
-            roll: take_if_there(&mut rest)?,
-            lives: take_if_there(&mut rest)?,
+        let registry = MemberRegistry {
+            identity: decode_or_default(&mut rest)?,
+            incarnations: decode_or_default(&mut rest)?,
         };
-        let transaction = self.write()?;
+        let transaction = self.take_transaction()?;
         transaction.delete_table(VALUES)?;
         transaction.delete_table(SESSIONS)?;
         transaction.delete_table(ADDRESSES)?;
         {
             let mut values = transaction.open_table(VALUES)?;
-            for (key, value) in &image.values {
+            for (key, value) in &snapshot.values {
                 values.insert(&***key, &***value)?;
             }
             let mut sessions = transaction.open_table(SESSIONS)?;
-            for (id, session) in &image.sessions {
+            for (id, session) in &snapshot.sessions {
                 sessions.insert(id, session)?;
             }
             let mut addresses = transaction.open_table(ADDRESSES)?;
-            for (node, address) in &image.addresses {
+            for (node, address) in &snapshot.addresses {
                 addresses.insert(node, address.as_str())?;
             }
         }
-        register.write(&transaction)?;
+        registry.write(&transaction)?;
         self.transaction = Some(transaction);
-        (self.addresses, self.register) = (image.addresses, register);
-        self.head = Head {
+        (self.addresses, self.registry) = (snapshot.addresses, registry);
+        self.apply_state = ApplyState {
             term: last.term,
             index: last.index,
-            ..image.head
+            ..snapshot.apply_state
         };
         self.commit()
     }

@@ -10,9 +10,9 @@ use super::StoreError;
 use crate::identity::{ClusterId, FolderId};
 use crate::lives::{LifeId, Recorded};
 
-const FOLDERS: TableDefinition<'_, u64, u64> = TableDefinition::new("folders");
+const DATA_DIRS: TableDefinition<'_, u64, u64> = TableDefinition::new("folders");
 const CLUSTER: TableDefinition<'_, (), u64> = TableDefinition::new("cluster");
-const LIVES: TableDefinition<'_, u64, (u64, u64)> = TableDefinition::new("lives");
+const INCARNATIONS: TableDefinition<'_, u64, (u64, u64)> = TableDefinition::new("lives");
 
 /// The number of the cluster and the folders of its members, the same on all servers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,62 +26,62 @@ pub struct Roll {
 /// The roll, and the last start of each member with the entry that recorded it. Earlier releases
 /// have only the roll, and ignore records of starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Register {
-    pub(crate) roll: Roll,
-    pub(super) lives: BTreeMap<NodeId, (LifeId, Index)>,
+pub(crate) struct MemberRegistry {
+    pub(crate) identity: Roll,
+    pub(super) incarnations: BTreeMap<NodeId, (LifeId, Index)>,
 }
 
-impl Register {
-    pub(crate) fn life(&self, node: NodeId) -> Recorded {
-        self.lives.get(&node).copied()
+impl MemberRegistry {
+    pub(crate) fn incarnation(&self, node: NodeId) -> Recorded {
+        self.incarnations.get(&node).copied()
     }
 
     pub(super) fn read(transaction: &WriteTransaction) -> Result<Self, StoreError> {
-        let rows = transaction.open_table(LIVES)?;
+        let rows = transaction.open_table(INCARNATIONS)?;
         let rows = rows
             .iter()?
-            .map(|row| row.map(|(node, life)| (node.value(), life.value())));
+            .map(|row| row.map(|(node, incarnation)| (node.value(), incarnation.value())));
         Ok(Self {
-            lives: rows.collect::<Result<_, _>>()?,
-            roll: Roll::read(transaction)?,
+            incarnations: rows.collect::<Result<_, _>>()?,
+            identity: Roll::read(transaction)?,
         })
     }
 
     pub(super) fn write(&self, transaction: &WriteTransaction) -> Result<(), StoreError> {
-        transaction.delete_table(LIVES)?;
-        let mut lives = transaction.open_table(LIVES)?;
-        for (node, life) in &self.lives {
-            lives.insert(node, life)?;
+        transaction.delete_table(INCARNATIONS)?;
+        let mut incarnations = transaction.open_table(INCARNATIONS)?;
+        for (node, incarnation) in &self.incarnations {
+            incarnations.insert(node, incarnation)?;
         }
-        self.roll.write(transaction)
+        self.identity.write(transaction)
     }
 
     /// Records a number of a member: first its folder, then each start. Returns whether anything
     /// changed.
-    pub(super) fn record(&mut self, node: NodeId, number: u64, at: Index) -> bool {
-        let folder = self.roll.folders.get(&node);
-        if folder.is_none_or(|folder| *folder == number) {
-            return self.roll.record(node, number);
+    pub(super) fn record(&mut self, node: NodeId, id: u64, at: Index) -> bool {
+        let dir_id = self.identity.folders.get(&node);
+        if dir_id.is_none_or(|dir_id| *dir_id == id) {
+            return self.identity.record(node, id);
         }
-        let before = self.lives.insert(node, (number, at));
-        before.is_none_or(|(life, _)| life != number)
+        let before = self.incarnations.insert(node, (id, at));
+        before.is_none_or(|(incarnation, _)| incarnation != id)
     }
 
     /// Like [`Roll::keep`].
-    pub(super) fn keep(&mut self, members: &Membership) -> bool {
-        let is_news = self.roll.keep(members);
-        self.lives
-            .retain(|node, _| self.roll.folders.contains_key(node));
-        is_news
+    pub(super) fn retain_members(&mut self, members: &Membership) -> bool {
+        let changed = self.identity.retain_members(members);
+        self.incarnations
+            .retain(|node, _| self.identity.folders.contains_key(node));
+        changed
     }
 }
 
 impl Roll {
     pub(super) fn read(transaction: &WriteTransaction) -> Result<Self, StoreError> {
-        let rows = transaction.open_table(FOLDERS)?;
+        let rows = transaction.open_table(DATA_DIRS)?;
         let rows = rows
             .iter()?
-            .map(|row| row.map(|(node, folder)| (node.value(), folder.value())));
+            .map(|row| row.map(|(node, dir_id)| (node.value(), dir_id.value())));
         let folders = rows.collect::<Result<_, _>>()?;
         let cluster = transaction.open_table(CLUSTER)?;
         let cluster = cluster.get(())?.map(|cluster| cluster.value());
@@ -89,10 +89,10 @@ impl Roll {
     }
 
     pub(super) fn write(&self, transaction: &WriteTransaction) -> Result<(), StoreError> {
-        transaction.delete_table(FOLDERS)?;
-        let mut folders = transaction.open_table(FOLDERS)?;
-        for (node, folder) in &self.folders {
-            folders.insert(node, folder)?;
+        transaction.delete_table(DATA_DIRS)?;
+        let mut folders = transaction.open_table(DATA_DIRS)?;
+        for (node, dir_id) in &self.folders {
+            folders.insert(node, dir_id)?;
         }
         let mut cluster = transaction.open_table(CLUSTER)?;
         match self.cluster {
@@ -104,19 +104,19 @@ impl Roll {
 
     /// Records a folder. The first one stays until the member is removed. Returns whether it is
     /// new.
-    pub(super) fn record(&mut self, node: NodeId, folder: FolderId) -> bool {
-        self.cluster.get_or_insert(folder);
+    pub(super) fn record(&mut self, node: NodeId, dir_id: FolderId) -> bool {
+        self.cluster.get_or_insert(dir_id);
         let is_new = !self.folders.contains_key(&node);
-        self.folders.entry(node).or_insert(folder);
+        self.folders.entry(node).or_insert(dir_id);
         is_new
     }
 
     /// Forgets servers that are no longer members. A server with the same number may be added
     /// again. Returns whether anything changed.
-    pub(super) fn keep(&mut self, members: &Membership) -> bool {
+    pub(super) fn retain_members(&mut self, members: &Membership) -> bool {
         let before = self.folders.len();
-        let stays = |node: NodeId| members.is_voter(node) || members.learners.contains(&node);
-        self.folders.retain(|node, _| stays(*node));
+        let is_member = |node: NodeId| members.is_voter(node) || members.learners.contains(&node);
+        self.folders.retain(|node, _| is_member(*node));
         before != self.folders.len()
     }
 }

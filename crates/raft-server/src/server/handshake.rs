@@ -1,0 +1,416 @@
+//! The greetings of servers, and their replies: whether servers belong to the same cluster, and
+//! whether their folders are complete.
+
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use raft_log::{Membership, NodeId, Position, Term};
+
+use super::admission::{Decision, LocalIdentity};
+use super::clients::ReplyHandle;
+use super::connection::Remote;
+use super::links::HandshakeInfo;
+use super::requests::ReceiveError;
+use super::{RestartRequired, Server};
+use crate::frame;
+use crate::identity::{Answer, Greeting};
+use crate::lives::{self, LifeId, Past, View};
+use crate::program::Program;
+use crate::protocol::Command;
+
+/// The folder or the peers of this server belong to another cluster.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Misplaced(String);
+
+/// Maximum number of servers that have introduced themselves: more than a cluster has members.
+const INBOUND_PEERS_MAX: usize = 2 * Membership::MEMBERS_MAX;
+/// Time after its last message for which a server counts as running.
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of messages that are reported once.
+const REPORTED_MAX: usize = 64;
+
+/// A server that has introduced itself.
+#[derive(Debug)]
+pub(super) struct InboundPeer {
+    reply_to: ReplyHandle,
+    greeting: Greeting,
+    /// The state of its folder; servers of the previous release do not send it.
+    history: Option<Past>,
+}
+
+impl InboundPeer {
+    fn incarnation(&self) -> LifeId {
+        self.history.as_ref().map_or(0, Past::life)
+    }
+}
+
+impl<P: Program> Server<P> {
+    /// Handles the greeting of another server.
+    pub(super) fn handle_handshake(
+        &mut self,
+        slot: usize,
+        remote: &mut Remote,
+        greeting: Greeting,
+        history: Option<Past>,
+    ) -> Result<(), ReceiveError> {
+        let (from, id) = (greeting.from, self.settings.id);
+        let sockets = &self.sockets;
+        let is_connected =
+            |handle: ReplyHandle| sockets.generation(handle.slot) == handle.generation;
+        self.peers
+            .inbound
+            .retain(|_, peer| is_connected(peer.reply_to));
+        if self.peers.inbound.len() >= INBOUND_PEERS_MAX {
+            return Err(ReceiveError::Connection);
+        }
+        if greeting.cluster != self.settings.cluster || greeting.to != id || from == id {
+            self.report_once(&format!(
+                "refuses server {from} of cluster {}, which looks for server {}",
+                greeting.cluster, greeting.to
+            ));
+            return Err(ReceiveError::Connection);
+        }
+        self.peers
+            .admission
+            .record_peer_log(from, greeting.is_empty);
+        let reply_to = self.reply_handle(slot, 0);
+        let peer = InboundPeer {
+            reply_to,
+            greeting,
+            history,
+        };
+        self.send_handshake_reply(slot, self.handshake_reply(&peer));
+        if let (Some(theirs), Some(ours)) = (
+            peer.greeting.cluster_id,
+            self.state.registry().identity.cluster,
+        ) && theirs != ours
+        {
+            let decision = self
+                .peers
+                .admission
+                .handle_cluster_mismatch(from, theirs, ours);
+            self.apply_decision(decision)?;
+        }
+        let rejection_reason = self.rejection_reason(&peer);
+        let is_probe = peer.history.as_ref().is_some_and(|history| history.asks);
+        *remote = match rejection_reason.is_none() && !is_probe {
+            true => Remote::InboundPeer(from),
+            false => Remote::Refused,
+        };
+        match rejection_reason {
+            None if is_probe => {}
+            None => {
+                self.peers.links.set_address(from, &peer.greeting.address);
+                self.reject_other_incarnations(&peer);
+            }
+            Some(reason) => {
+                let address = &peer.greeting.address;
+                self.report_once(&format!("refuses server {from} at {address}: {reason}"));
+            }
+        }
+        if !is_probe {
+            self.peers.inbound.insert((from, peer.incarnation()), peer);
+        }
+        Ok(())
+    }
+
+    /// Ignores the earlier starts of a server that has been started again.
+    fn reject_other_incarnations(&mut self, peer: &InboundPeer) {
+        let node = peer.greeting.from;
+        let others = self.peers.other_incarnations(node, peer.incarnation());
+        let others = others.filter(|(_, other)| self.is_connected(other.reply_to));
+        for slot in others
+            .map(|(_, other)| other.reply_to.slot)
+            .collect::<Vec<_>>()
+        {
+            self.sockets.set_remote(slot, Remote::Refused);
+        }
+    }
+
+    /// Returns the reply to a greeting.
+    fn handshake_reply(&self, peer: &InboundPeer) -> (Answer, Option<View>) {
+        let node = peer.greeting.from;
+        let view = peer.history.as_ref().map(|_| View {
+            recorded: self.state.registry().incarnation(node),
+            elsewhere: self.duplicate_address(peer).map(str::to_owned),
+            term: self.log.raft.term(),
+        });
+        (self.answer_to(node), view)
+    }
+
+    fn send_handshake_reply(&mut self, slot: usize, answer: (Answer, Option<View>)) {
+        match answer {
+            (answer, Some(view)) => self.sockets.push(slot, &(answer, view)),
+            (answer, None) => self.sockets.push(slot, &answer),
+        }
+    }
+
+    /// The address of another running server with the same folder.
+    fn duplicate_address(&self, peer: &InboundPeer) -> Option<&str> {
+        let now = self.started.elapsed();
+        let timeout = LIVENESS_TIMEOUT.max(2 * self.settings.election_timeout);
+        let node = peer.greeting.from;
+        let mut others = self.peers.other_incarnations(node, peer.incarnation());
+        let other = others.find(|(incarnation, other)| {
+            let connection = self.sockets.get(other.reply_to.slot);
+            let is_alive = connection.is_some_and(|it| {
+                it.remote == Remote::InboundPeer(node)
+                    && now.saturating_sub(it.last_received) < timeout
+            });
+            *incarnation != 0 && self.is_connected(other.reply_to) && is_alive
+        });
+        other.map(|(_, other)| other.greeting.address.as_str())
+    }
+
+    /// Why the messages of a server must be ignored, if so.
+    fn rejection_reason(&self, peer: &InboundPeer) -> Option<String> {
+        let (greeting, registry) = (&peer.greeting, self.state.registry());
+        let identity = &registry.identity;
+        if let (Some(theirs), Some(ours)) = (greeting.cluster_id, identity.cluster)
+            && theirs != ours
+        {
+            return Some(format!(
+                "it belongs to another cluster, {theirs:016x}, and this one is {ours:016x}"
+            ));
+        }
+        // A cluster of one server decides alone. Its log must say so before another server can
+        // change it.
+        let members = self.log.raft.log().membership();
+        let alone = members.is_voter(self.settings.id) && members.members().len() == 1;
+        if alone && identity.cluster.is_none() && !self.peers.admission.is_uninitialized() {
+            return Some("this server is a cluster by itself".to_owned());
+        }
+        let known = identity.folders.get(&greeting.from);
+        if known.is_some_and(|known| *known != greeting.folder) {
+            let reason = "it was here with another folder. Replace it: remove it, and add it again";
+            return Some(reason.to_owned());
+        }
+        let (history, recorded) = (peer.history.as_ref()?, registry.incarnation(greeting.from));
+        if recorded.is_some_and(|(incarnation, _)| incarnation == history.life()) {
+            return None;
+        }
+        if let Some(address) = self.duplicate_address(peer) {
+            return Some(format!(
+                "its folder is a copy of that of server {} at {address}, which runs too",
+                greeting.from
+            ));
+        }
+        (history.standing != lives::Standing::Whole || history.lacks(recorded))
+            .then(|| "its folder is an old copy, which lacks what it has promised since".to_owned())
+    }
+
+    /// Returns the knowledge of this server about another one.
+    fn answer_to(&self, node: NodeId) -> Answer {
+        let (log, identity, commit) = (
+            self.log.raft.log(),
+            &self.state.registry().identity,
+            self.log.raft.commit(),
+        );
+        let members = log.membership_at(commit);
+        Answer {
+            cluster_id: identity.cluster,
+            is_empty: log.last().index == 0,
+            commit,
+            is_member: members.is_voter(node) || members.learners.contains(&node),
+            folder: identity.folders.get(&node).copied(),
+        }
+    }
+
+    /// Handles the reply to this server's greeting.
+    pub(super) fn handle_handshake_reply(
+        &mut self,
+        from: NodeId,
+        payload: &[u8],
+    ) -> Result<(), ReceiveError> {
+        let (answer, view) = match frame::decode::<(Answer, View)>(payload) {
+            Ok((answer, view)) => (answer, Some(view)),
+            // Servers of the previous release send only an `Answer`.
+            Err(_) => (frame::decode(payload)?, None),
+        };
+        self.peers
+            .links
+            .record_handshake_reply(from, self.started.elapsed());
+        let local = LocalIdentity {
+            id: self.settings.id,
+            dir_id: self.peers.dir_id,
+            cluster: self.state.registry().identity.cluster,
+            membership_index: self.log.raft.log().membership_index(),
+        };
+        if let Some(view) =
+            view.filter(|_| answer.folder.is_none_or(|known| known == self.peers.dir_id))
+        {
+            let now = self.started.elapsed();
+            let decision = (self.peers.admission).check_incarnation(
+                from,
+                &view,
+                &self.peers.incarnations.history,
+                now,
+            );
+            self.apply_decision(decision)?;
+        }
+        let decision = self.peers.admission.handle_reply(from, &answer, local);
+        self.apply_decision(decision)?;
+        Ok(())
+    }
+
+    fn apply_decision(&mut self, decision: Decision) -> Result<()> {
+        match decision {
+            Decision::Continue => {}
+            Decision::Warn(reason) => self.report_once(&reason),
+            Decision::Stop(reason) => bail!(Misplaced(reason)),
+            Decision::Join => self.join(None)?,
+            Decision::Rejoin(at, term) => {
+                self.report("the others have let it in again, and it receives everything anew");
+                // The cluster may have replaced the old state.
+                self.state.restore(Position::default(), &[])?;
+                self.log.applied_index.reset();
+                self.join(Some(term))?;
+                self.peers.incarnations.readmit(at)?;
+                self.peers.announce_history(&mut self.sockets);
+            }
+            Decision::Fence(dir_state, reason) => self.fence(dir_state, reason)?,
+        }
+        Ok(())
+    }
+
+    /// Takes no part until the other servers admit this one again, as its folder lacks votes or
+    /// entries that it has acknowledged.
+    pub(super) fn fence(&mut self, dir_state: lives::Standing, reason: String) -> Result<()> {
+        self.peers.incarnations.mark(dir_state)?;
+        bail!(RestartRequired(reason))
+    }
+
+    /// A leader has admitted this server, which begins with an empty log.
+    fn join(&mut self, term: Option<Term>) -> Result<()> {
+        self.state.clear_deferred();
+        self.log.reset_for_join(&self.settings, term)?;
+        self.peers.admission.activate();
+        Ok(())
+    }
+
+    /// Sends greetings to all servers, if this one waits to be admitted, may be in the wrong place,
+    /// or is no member by its own log.
+    pub(super) fn probe_peers(&mut self) {
+        let now = self.started.elapsed();
+        let timed_out = now >= self.settings.election_timeout;
+        self.peers.try_activate(timed_out, now, &mut self.sockets);
+        let is_member = self.log.is_member(self.settings.id);
+        if !self.peers.admission.needs_replies()
+            && (is_member || self.peers.admission.was_removed())
+        {
+            return;
+        }
+        let local = self.handshake_info();
+        for node in self.peers.links.others() {
+            self.peers
+                .links
+                .connect(node, now, local, &mut self.sockets);
+        }
+    }
+
+    pub(super) fn handshake_info(&self) -> HandshakeInfo {
+        HandshakeInfo {
+            dir_id: self.peers.dir_id,
+            cluster: self.state.registry().identity.cluster,
+            is_empty: self.log.raft.log().last().index == 0,
+        }
+    }
+
+    /// Proposes to record the folders and the last starts of members that the log does not contain
+    /// yet. The first folder is the number of the cluster.
+    pub(super) fn propose_registrations(&mut self) {
+        let now = self.started.elapsed();
+        if !self.log.is_leader() || now < self.peers.register_after {
+            return;
+        }
+        let local = self.unrecorded_id(
+            self.settings.id,
+            self.peers.dir_id,
+            self.peers.incarnations.history.life(),
+        );
+        let local = local.map(|id| (self.settings.id, id));
+        let others = self.peers.inbound.values().filter_map(|peer| {
+            let (node, dir_id) = (peer.greeting.from, peer.greeting.folder);
+            let id = self.unrecorded_id(node, dir_id, peer.incarnation())?;
+            let is_eligible = self.rejection_reason(peer).is_none() || self.may_readmit(peer);
+            (self.is_connected(peer.reply_to) && is_eligible).then_some((node, id))
+        });
+        let unrecorded: Vec<_> = local.into_iter().chain(others).collect();
+        for (node, id) in unrecorded {
+            // The entry may be lost with its leader.
+            self.peers.register_after = now + self.settings.election_timeout;
+            self.enqueue_command(ReplyHandle::NONE, &Command::Folder { node, folder: id });
+        }
+    }
+
+    /// The number of a member that the log does not contain yet: that of its folder, or else of its
+    /// last start.
+    fn unrecorded_id(&self, node: NodeId, dir_id: u64, incarnation: LifeId) -> Option<u64> {
+        let registry = self.state.registry();
+        if !self.log.is_member(node) {
+            return None;
+        }
+        if !registry.identity.folders.contains_key(&node) {
+            return Some(dir_id);
+        }
+        let is_known = registry
+            .incarnation(node)
+            .is_some_and(|(known, _)| known == incarnation);
+        (incarnation != 0 && !is_known).then_some(incarnation)
+    }
+
+    /// Whether a server with an old copy of its folder may be admitted again. The entry that says
+    /// so is committed without its vote, so the others have all entries that it may have
+    /// acknowledged.
+    fn may_readmit(&self, peer: &InboundPeer) -> bool {
+        let node = peer.greeting.from;
+        let registry = self.state.registry();
+        let dir_id = registry.identity.folders.get(&node);
+        let was_added_again = registry.incarnation(node).is_none();
+        let needs_readmission =
+            peer.history
+                .as_ref()
+                .is_some_and(|history| match history.standing {
+                    lives::Standing::Whole => false,
+                    lives::Standing::Old => true,
+                    lives::Standing::Copy => was_added_again,
+                });
+        needs_readmission
+            && dir_id.is_none_or(|dir_id| *dir_id == peer.greeting.folder)
+            && self.duplicate_address(peer).is_none()
+    }
+
+    /// Sends new replies to all servers that have introduced themselves, after the log has recorded
+    /// or forgotten a folder or a start.
+    pub(super) fn handle_registry_change(&mut self, had_cluster: bool) {
+        self.peers.register_after = Duration::ZERO;
+        let connected = self
+            .peers
+            .inbound
+            .values()
+            .filter(|peer| self.is_connected(peer.reply_to));
+        let updates = connected.map(|peer| {
+            let remote = match self.rejection_reason(peer) {
+                Some(_) => Remote::Refused,
+                None => Remote::InboundPeer(peer.greeting.from),
+            };
+            (peer.reply_to.slot, remote, self.handshake_reply(peer))
+        });
+        for (slot, remote, answer) in updates.collect::<Vec<_>>() {
+            self.sockets.set_remote(slot, remote);
+            self.send_handshake_reply(slot, answer);
+        }
+        if !had_cluster {
+            self.flush();
+            self.peers.links.reconnect_all(&mut self.sockets);
+        }
+    }
+
+    /// Reports a message whose cause may repeat.
+    pub(super) fn report_once(&mut self, message: &str) {
+        if self.reported.len() < REPORTED_MAX && self.reported.insert(message.to_owned()) {
+            self.report(message);
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! Changes of the members. They are rejected if the new members would lack a majority that answers.
+
+use std::time::Duration;
+
+use raft_log::{Membership, NodeId};
+
+use super::Server;
+use super::clients::ReplyHandle;
+use crate::program::Program;
+use crate::protocol::Reply;
+
+/// Time after which a change that is not requested again is forgotten.
+const CHANGE_EXPIRY: Duration = Duration::from_secs(1);
+
+/// A requested change.
+#[derive(Debug)]
+pub(super) struct PendingChange {
+    target: Membership,
+    first_requested: Duration,
+    last_requested: Duration,
+}
+
+impl<P: Program> Server<P> {
+    pub(super) fn change_members(&mut self, reply_to: ReplyHandle, target: &Membership) {
+        if self.log.is_leader() {
+            let since = self.track_change(target);
+            if let Some(rejection) = self.rejection(target, since) {
+                return self.reply(reply_to, rejection);
+            }
+            self.clients.change = None;
+        }
+        let now = self.log.now();
+        let result = self.log.raft.change_membership(now, target).map(|_| ());
+        self.reply_to_proposal(reply_to, result);
+    }
+
+    /// Returns when this change was first requested. The client repeats the request until the other
+    /// servers have answered since.
+    fn track_change(&mut self, target: &Membership) -> Duration {
+        let now = self.started.elapsed();
+        let same = self.clients.change.take().filter(|change| {
+            change.target == *target && now.saturating_sub(change.last_requested) < CHANGE_EXPIRY
+        });
+        let first_requested = same.map_or(now, |change| change.first_requested);
+        self.clients.change = Some(PendingChange {
+            target: target.clone(),
+            first_requested,
+            last_requested: now,
+        });
+        first_requested
+    }
+
+    /// Why a change is rejected, if so. Without a majority, a change in the log could not be
+    /// reversed.
+    fn rejection(&self, target: &Membership, since: Duration) -> Option<Reply> {
+        if target.voters.is_empty() {
+            let reason = "the last server cannot be removed: stop it instead";
+            return Some(Reply::Refused(reason.to_owned()));
+        }
+        let current = self.log.raft.log().membership();
+        let is_lagging = |id: &NodeId| !current.is_voter(*id) && !self.log.has_caught_up(*id);
+        if let Some(id) = target.voters.iter().copied().find(is_lagging) {
+            return Some(Reply::Busy(format!(
+                "server {id} does not have the log yet, so it cannot vote"
+            )));
+        }
+        let is_reachable =
+            |id| id == self.settings.id || self.peers.links.received_since(id, since);
+        let changes_voters = target.voters != current.voters;
+        (changes_voters && !target.agreed(is_reachable)).then(|| {
+            let unreachable = target.voters.iter().filter(|id| !is_reachable(**id));
+            let unreachable: Vec<_> = unreachable.map(ToString::to_string).collect();
+            Reply::Busy(format!(
+                "of those who would decide then, server {} does not answer, and without a majority nothing could be changed back",
+                unreachable.join(", ")
+            ))
+        })
+    }
+}

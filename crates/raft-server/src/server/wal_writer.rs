@@ -1,0 +1,175 @@
+//! The log on its disk. Another thread syncs it, so that a slow disk delays neither heartbeats nor
+//! votes.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use mio::Waker;
+use raft_log::wal::{Files, Wal, WalError};
+use raft_log::{Ticket, Write};
+
+type FileWal = Wal<Files>;
+type SyncResult = Result<Option<Ticket>, WalError>;
+
+#[derive(Clone, Copy, Debug)]
+enum Task {
+    Sync,
+    /// Writes the second headers, while there is nothing else to do.
+    Settle,
+}
+
+/// The log, which is either here or at the thread that syncs it.
+#[derive(Debug)]
+pub(super) struct WalWriter {
+    wal: Option<FileWal>,
+    /// Writes that arrived during a sync.
+    queued: Vec<Write>,
+    /// Whether writes wait for the next sync.
+    is_dirty: bool,
+    /// Whether the server no longer waits for the thread, which then wakes it.
+    needs_wakeup: Arc<AtomicBool>,
+    tasks: Option<Sender<(FileWal, Task)>>,
+    done: Receiver<(FileWal, SyncResult)>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl WalWriter {
+    pub(super) fn new(wal: FileWal, waker: Arc<Waker>) -> Result<Self> {
+        let (tasks, task_receiver) = mpsc::channel::<(FileWal, Task)>();
+        let (done_sender, done) = mpsc::channel();
+        let needs_wakeup = Arc::new(AtomicBool::new(false));
+        let wakeup_flag = needs_wakeup.clone();
+        let work = move || {
+            for (mut wal, task) in task_receiver {
+                let synced = match task {
+                    Task::Sync => wal.sync(),
+                    Task::Settle => wal.settle().map(|()| None),
+                };
+                // If the server has ended, it needs no wake-up.
+                let is_disconnected = done_sender.send((wal, synced)).is_err();
+                if is_disconnected
+                    || wakeup_flag.swap(false, Ordering::AcqRel) && waker.wake().is_err()
+                {
+                    return;
+                }
+            }
+        };
+        let thread = thread::Builder::new().name("log".to_owned()).spawn(work)?;
+        Ok(Self {
+            wal: Some(wal),
+            queued: Vec::new(),
+            is_dirty: false,
+            needs_wakeup,
+            tasks: Some(tasks),
+            done,
+            thread: Some(thread),
+        })
+    }
+
+    /// Adds a write to the next sync.
+    pub(super) fn append(&mut self, write: Write) -> Result<()> {
+        self.is_dirty = true;
+        match &mut self.wal {
+            Some(wal) => wal.append(write).context("the log"),
+            None => {
+                self.queued.push(write);
+                Ok(())
+            }
+        }
+    }
+
+    /// Syncs new writes, and waits for at most `patience`; if the disk takes longer, the thread
+    /// wakes the server, which then calls this again. Returns the ticket of the last durable write.
+    pub(super) fn sync(&mut self, timeout: Duration) -> Result<Option<Ticket>> {
+        if self.wal.is_some() && self.is_dirty {
+            self.submit(Task::Sync)?;
+        }
+        // The server waits once for each sync. After that the thread wakes it.
+        let needs_wakeup = self.needs_wakeup.load(Ordering::Acquire);
+        self.wait(if needs_wakeup {
+            Duration::ZERO
+        } else {
+            timeout
+        })
+    }
+
+    /// Writes the second headers, if there are new ones.
+    pub(super) fn settle(&mut self, timeout: Duration) -> Result<()> {
+        if self.wal.as_ref().is_some_and(|wal| !wal.is_settled()) {
+            self.submit(Task::Settle)?;
+            self.wait(timeout)?;
+        }
+        Ok(())
+    }
+
+    /// Whether there are no new second headers.
+    pub(super) fn is_settled(&self) -> bool {
+        self.wal.as_ref().is_none_or(FileWal::is_settled)
+    }
+
+    /// Whether a sync can begin.
+    pub(super) fn needs_sync(&self) -> bool {
+        self.is_dirty && self.wal.is_some()
+    }
+
+    /// The log, unless it is being synced.
+    pub(super) fn wal(&mut self) -> Option<&mut FileWal> {
+        self.wal.as_mut()
+    }
+
+    /// The log, after the present sync.
+    pub(super) fn wait_for_wal(&mut self) -> Result<&mut FileWal> {
+        while self.wal.is_none() {
+            self.wait(Duration::MAX)?;
+        }
+        self.wal.as_mut().context("the log is away")
+    }
+
+    fn submit(&mut self, task: Task) -> Result<()> {
+        let (wal, tasks) = (self.wal.take(), self.tasks.as_ref());
+        let (wal, tasks) = wal.zip(tasks).context("the log is away")?;
+        if matches!(task, Task::Sync) {
+            self.is_dirty = false;
+        }
+        tasks
+            .send((wal, task))
+            .map_err(|_| anyhow::anyhow!("the log's thread has ended"))
+    }
+
+    fn wait(&mut self, timeout: Duration) -> Result<Option<Ticket>> {
+        if self.wal.is_some() {
+            return Ok(None);
+        }
+        let mut done = match self.done.recv_timeout(timeout) {
+            Err(RecvTimeoutError::Timeout) => {
+                self.needs_wakeup.store(true, Ordering::Release);
+                // The thread may have ended just before, and would not wake the server.
+                match self.done.try_recv() {
+                    Ok(done) => Some(done),
+                    Err(_) => return Ok(None),
+                }
+            }
+            done => done.ok(),
+        };
+        self.needs_wakeup.store(false, Ordering::Release);
+        let (mut wal, synced) = done.take().context("the log's thread has ended")?;
+        for write in self.queued.drain(..) {
+            wal.append(write).context("the log")?;
+        }
+        self.wal = Some(wal);
+        synced.context("the log")
+    }
+}
+
+impl Drop for WalWriter {
+    /// Waits for the thread: the folder may be opened again next, and must have one writer.
+    fn drop(&mut self) {
+        self.tasks = None;
+        let joined = self.thread.take().map(JoinHandle::join);
+        debug_assert!(!matches!(joined, Some(Err(_))), "the log's thread panicked");
+    }
+}
