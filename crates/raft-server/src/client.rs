@@ -12,7 +12,7 @@ mod transport;
 use crate::frame::{self, FrameError};
 use crate::names::resolve_with_timeout;
 use crate::program::Program;
-use crate::protocol::{Currency, Effect, Hello, Numbered, Reply, Request, Status};
+use crate::protocol::{Effect, Hello, Numbered, ReadConsistency, Reply, Request, Status};
 use crate::tls::{Tls, describe_error, is_tls};
 use transport::Transport;
 
@@ -75,9 +75,16 @@ impl<P: Program> Client<P> {
 
     /// Uses TLS, if `tls` is given.
     #[must_use]
-    pub fn over(mut self, tls: Option<&Tls>) -> Self {
+    pub fn with_tls(mut self, tls: Option<&Tls>) -> Self {
         self.tls = tls.cloned();
         self
+    }
+
+    /// The former name of [`with_tls`](Self::with_tls).
+    #[deprecated = "renamed to `with_tls`"]
+    #[must_use]
+    pub fn over(self, tls: Option<&Tls>) -> Self {
+        self.with_tls(tls)
     }
 
     /// Writes once, however often the request must be repeated.
@@ -140,8 +147,16 @@ impl<P: Program> Client<P> {
     /// # Errors
     ///
     /// [`ClientError`].
-    pub fn get(&mut self, key: &[u8], currency: Currency) -> Result<Option<Vec<u8>>, ClientError> {
-        match self.call(&Request::Get { key, currency })? {
+    pub fn get(
+        &mut self,
+        key: &[u8],
+        consistency: ReadConsistency,
+    ) -> Result<Option<Vec<u8>>, ClientError> {
+        let request = Request::Get {
+            key,
+            currency: consistency,
+        };
+        match self.call(&request)? {
             Reply::Value(value) => Ok(value),
             other => Err(ClientError::Unexpected(Box::new(other))),
         }
@@ -164,11 +179,17 @@ impl<P: Program> Client<P> {
     /// # Errors
     ///
     /// [`ClientError`].
-    pub fn order(&mut self, request: &Request<'_, P::Operation<'_>>) -> Result<(), ClientError> {
+    pub fn admin(&mut self, request: &Request<'_, P::Operation<'_>>) -> Result<(), ClientError> {
         match self.call(request)? {
             Reply::Accepted | Reply::Effect(Effect::Done) => Ok(()),
             other => Err(ClientError::Unexpected(Box::new(other))),
         }
+    }
+
+    /// The former name of [`admin`](Self::admin).
+    #[deprecated = "renamed to `admin`"]
+    pub fn order(&mut self, request: &Request<'_, P::Operation<'_>>) -> Result<(), ClientError> {
+        self.admin(request)
     }
 
     fn call(&mut self, request: &Request<'_, P::Operation<'_>>) -> Result<Reply, ClientError> {

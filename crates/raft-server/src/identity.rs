@@ -7,15 +7,19 @@ use anyhow::{Context, Result, bail, ensure};
 use raft_log::NodeId;
 use serde::{Deserialize, Serialize};
 
+use crate::data_dir::write_durably;
 use crate::error::Error;
-use crate::folder::write_durably;
 use crate::tls::random;
 
 /// Number of one folder of one server. A folder that is emptied gets another number.
-pub type FolderId = u64;
+pub type DataDirId = u64;
 /// Number of a cluster: the [`FolderId`] that its log recorded first. Clusters with the same name
 /// have different numbers.
 pub type ClusterId = u64;
+
+/// The former name of [`DataDirId`].
+#[deprecated = "renamed to `DataDirId`"]
+pub type FolderId = DataDirId;
 
 const FILE: &str = "identity";
 
@@ -31,7 +35,7 @@ pub struct Greeting {
     /// Its address.
     pub address: String,
     /// Its folder.
-    pub folder: FolderId,
+    pub folder: DataDirId,
     /// Its cluster, if its log contains the number.
     pub cluster_id: Option<ClusterId>,
     /// Whether its log is empty.
@@ -51,7 +55,7 @@ pub struct Answer {
     /// Whether the greeting server is a member.
     pub is_member: bool,
     /// The folder that the log has recorded for the greeting server.
-    pub folder: Option<FolderId>,
+    pub folder: Option<DataDirId>,
 }
 
 /// Reads the number of a folder.
@@ -116,7 +120,7 @@ pub fn owner_of(dir: &Path) -> Result<(String, NodeId), Error> {
 /// The contents of the file besides the owner.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Identity {
-    pub(crate) dir_id: Option<FolderId>,
+    pub(crate) dir_id: Option<DataDirId>,
 }
 
 /// Records the owner of a folder, and gives the folder a number.

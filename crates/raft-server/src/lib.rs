@@ -3,12 +3,12 @@
 
 mod applied_index;
 pub mod client;
+pub mod data_dir;
 mod error;
-pub mod folder;
 mod foreign_protocol;
 pub mod frame;
 pub mod identity;
-pub mod lives;
+pub mod incarnations;
 pub mod message;
 pub mod names;
 mod program;
@@ -21,3 +21,31 @@ pub mod tls;
 
 pub use error::Error;
 pub use program::{Outcome, Program, Values};
+
+/// The former name of [`data_dir`].
+#[deprecated = "renamed to `data_dir`"]
+pub mod folder {
+    pub use crate::data_dir::{Opened, flip_a_bit, open};
+}
+
+/// The former name of [`incarnations`].
+#[deprecated = "renamed to `incarnations`"]
+pub mod lives {
+    use crate::incarnations::{IncarnationHistory, IncarnationId, PeerView, RecordedIncarnation};
+
+    // A re-export, because `use Standing::*` does not compile with a type alias.
+    pub use crate::incarnations::DataDirState as Standing;
+
+    /// The former name of [`IncarnationId`].
+    #[deprecated = "renamed to `incarnations::IncarnationId`"]
+    pub type LifeId = IncarnationId;
+    /// The former name of [`IncarnationHistory`].
+    #[deprecated = "renamed to `incarnations::IncarnationHistory`"]
+    pub type Past = IncarnationHistory;
+    /// The former name of [`RecordedIncarnation`].
+    #[deprecated = "renamed to `incarnations::RecordedIncarnation`"]
+    pub type Recorded = RecordedIncarnation;
+    /// The former name of [`PeerView`].
+    #[deprecated = "renamed to `incarnations::PeerView`"]
+    pub type View = PeerView;
+}

@@ -6,8 +6,8 @@ use std::fmt;
 use raft_log::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::identity::{FolderId, Greeting};
-use crate::lives::Past;
+use crate::identity::{DataDirId, Greeting};
+use crate::incarnations::IncarnationHistory;
 
 /// The first frame on a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,9 +32,9 @@ pub enum Hello {
     /// [`Answer`](crate::identity::Answer).
     Server(Greeting),
     /// Another server. Its messages follow. The reply is an `Answer` and a
-    /// [`View`](crate::lives::View). A server that cannot decode this closes the connection, and
+    /// [`PeerView`](crate::incarnations::PeerView). A server that cannot decode this closes the connection, and
     /// gets the greeting `Server` next.
-    Introduced(Greeting, Past),
+    Introduced(Greeting, IncarnationHistory),
 }
 
 /// A request or reply with its number.
@@ -66,7 +66,7 @@ pub enum Request<'a, O> {
         #[serde(with = "serde_bytes")]
         key: &'a [u8],
         /// How recent the value must be.
-        currency: Currency,
+        currency: ReadConsistency,
     },
     /// Asks for the server's status.
     Status,
@@ -101,7 +101,8 @@ pub enum Request<'a, O> {
 /// How recent a value must be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
-pub enum Currency {
+#[serde(rename = "Currency")]
+pub enum ReadConsistency {
     /// The latest value: a majority confirms the leader.
     Linearizable,
     /// The latest value by the leader's lease, if the clocks of servers differ in speed by less
@@ -110,6 +111,11 @@ pub enum Currency {
     /// The value that the server has, which may be old.
     Stale,
 }
+
+// A re-export, because `use Currency::*` does not compile with a type alias.
+/// The former name of [`ReadConsistency`].
+#[deprecated = "renamed to `ReadConsistency`"]
+pub use ReadConsistency as Currency;
 
 /// The result of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -218,7 +224,7 @@ pub enum Command<'a, O> {
         /// The member.
         node: NodeId,
         /// The number of the folder or start.
-        folder: FolderId,
+        folder: DataDirId,
     },
 }
 

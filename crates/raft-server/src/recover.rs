@@ -16,18 +16,22 @@ use crate::error::Error;
 use crate::program::Program;
 use crate::protocol::Lost;
 use crate::store::Store;
-use crate::{folder, identity};
+use crate::{data_dir, identity};
 
 /// The contents of a folder, which is not changed.
 #[derive(Debug)]
-pub struct Remains<P> {
+pub struct RecoverySource<P> {
     log: Recovery,
     program: PhantomData<fn() -> P>,
     /// Held until this is dropped, so that no server starts with the folder.
     _lock: Option<File>,
 }
 
-impl<P: Program> Remains<P> {
+/// The former name of [`RecoverySource`].
+#[deprecated = "renamed to `RecoverySource`"]
+pub type Remains<P> = RecoverySource<P>;
+
+impl<P: Program> RecoverySource<P> {
     /// Reads the folder of a stopped server, or a copy of one.
     ///
     /// # Errors
@@ -129,7 +133,7 @@ impl<P: Program> Remains<P> {
         if fs::read_dir(dir).is_ok_and(|mut files| files.next().is_some()) {
             bail!("{} is not empty: name a new folder", dir.display());
         }
-        folder::create_dir_durably(&dir.join("log"))
+        data_dir::create_dir_durably(&dir.join("log"))
             .with_context(|| format!("cannot make {}", dir.display()))?;
         let last = self.last();
         let data = {

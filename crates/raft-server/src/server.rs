@@ -35,10 +35,10 @@ use mio::net::TcpListener;
 use mio::{Events, Interest, Poll, Token, Waker};
 use raft_log::{Membership, NodeId};
 
+use crate::data_dir;
 use crate::error::Error;
-use crate::folder;
 use crate::identity;
-use crate::lives::{self, IncarnationFile};
+use crate::incarnations::{DataDirState, IncarnationFile};
 use crate::names::resolve_all;
 use crate::program::Program;
 use crate::tls::Tls;
@@ -171,7 +171,7 @@ impl<P: Program> Server<P> {
             Membership::of(settings.peers.keys().copied())
         };
         let opened =
-            folder::open_or_create(&settings.folder, &settings.cluster, settings.id, &members)?;
+            data_dir::open_or_create(&settings.folder, &settings.cluster, settings.id, &members)?;
         let dir_id = identity::read(&settings.folder, &settings.cluster, settings.id)?
             .and_then(|identity| identity.dir_id)
             .context("the folder has no number")?;
@@ -196,7 +196,10 @@ impl<P: Program> Server<P> {
         let registry = opened.store.registry_after(settings.id, &opened.boot)?;
         let mut incarnations =
             IncarnationFile::start(&settings.folder, registry.incarnation(settings.id))?;
-        let (is_new, dir_state) = (folder::is_new(&opened.boot), incarnations.history.standing);
+        let (is_new, dir_state) = (
+            data_dir::is_new(&opened.boot),
+            incarnations.history.standing,
+        );
         let admission = Admission::new(others, settings.join, is_new, dir_state);
         incarnations.history.asks = admission.is_probing();
         let (known, history) = (opened.store.addresses(), incarnations.history.clone());
@@ -255,7 +258,7 @@ impl<P: Program> Server<P> {
             match Self::open(settings.clone(), metrics.clone(), stopper.clone()) {
                 Err(error) if resources::caused_by_exhaustion(&error) => {}
                 // A snapshot that is being made still reads the state.
-                Err(error) if folder::is_locked(&error) && !lock_wait_left.is_zero() => {
+                Err(error) if data_dir::is_locked(&error) && !lock_wait_left.is_zero() => {
                     lock_wait_left = lock_wait_left.saturating_sub(REOPEN_BACKOFF);
                 }
                 opened => return opened.map(Some),
@@ -325,9 +328,7 @@ impl<P: Program> Server<P> {
     fn report_if_fenced(&self) {
         let message = match self.peers.incarnations.history.standing {
             _ if !self.peers.admission.is_fenced() => return,
-            lives::Standing::Copy => {
-                "its folder is a copy of another server's, which runs or ran too"
-            }
+            DataDirState::Copy => "its folder is a copy of another server's, which runs or ran too",
             _ => "its folder is an old copy, and lacks what it has promised since",
         };
         self.report(&format!(

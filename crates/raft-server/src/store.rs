@@ -21,9 +21,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::program::{Program, Values};
 use crate::protocol::{Command, Effect};
+pub use registry::ClusterIdentity;
 pub(crate) use registry::MemberRegistry;
-pub use registry::Roll;
 use sessions::ApplyContext;
+
+/// The former name of [`ClusterIdentity`].
+#[deprecated = "renamed to `ClusterIdentity`"]
+pub type Roll = ClusterIdentity;
 
 const VALUES: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("values");
 /// The last write of each session: its number, when it ran, and its result.
@@ -166,8 +170,14 @@ impl<P: Program> Store<P> {
     }
 
     /// The folders of the members.
-    pub fn roll(&self) -> &Roll {
+    pub fn cluster_identity(&self) -> &ClusterIdentity {
         &self.registry.identity
+    }
+
+    /// The former name of [`cluster_identity`](Self::cluster_identity).
+    #[deprecated = "renamed to `cluster_identity`"]
+    pub fn roll(&self) -> &ClusterIdentity {
+        self.cluster_identity()
     }
 
     /// The folders and the last starts of the members.

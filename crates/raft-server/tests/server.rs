@@ -7,7 +7,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use raft_server::client::{Client, ClientError};
-use raft_server::protocol::{Currency, Effect};
+use raft_server::protocol::{Effect, ReadConsistency};
 use raft_server::server::{Server, Settings, Stopper};
 use raft_server::store::StoreError;
 use raft_server::{Error, Outcome, Program, Values};
@@ -78,7 +78,7 @@ fn writes_are_applied_deduplicated_and_size_checked() {
     let again = client.write_as(2, ("a", 9)).unwrap();
     assert_eq!(again, Effect::Swapped(false));
     assert_eq!(
-        client.get(b"a", Currency::Linearizable).unwrap(),
+        client.get(b"a", ReadConsistency::Linearizable).unwrap(),
         Some(vec![3])
     );
     let refused = client.write(("too long a name", 1));
@@ -108,7 +108,7 @@ fn state_survives_restart() {
     for new in 1..=3 {
         let server = start(dir.path());
         let mut client = client(&server.address);
-        let before = client.get(b"a", Currency::Linearizable).unwrap();
+        let before = client.get(b"a", ReadConsistency::Linearizable).unwrap();
         assert_eq!(before, (new > 1).then(|| vec![new - 1]));
         client.write(("a", new)).unwrap();
     }

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use raft_log::{Index, NodeId, Term};
 
-use crate::identity::{Answer, ClusterId, FolderId};
-use crate::lives::{Past, Standing, View};
+use crate::identity::{Answer, ClusterId, DataDirId};
+use crate::incarnations::{DataDirState, IncarnationHistory, PeerView};
 
 /// Time for which another server may still count an ended start as running, as its last messages
 /// arrive late.
@@ -21,7 +21,7 @@ const DUPLICATE_GRACE_PERIOD: Duration = Duration::from_millis(1500);
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LocalIdentity {
     pub(super) id: NodeId,
-    pub(super) dir_id: FolderId,
+    pub(super) dir_id: DataDirId,
     pub(super) cluster: Option<ClusterId>,
     /// The entry with the latest membership in its log.
     pub(super) membership_index: Index,
@@ -42,7 +42,7 @@ pub(super) enum Decision {
     /// and the latest term in which the server may have voted.
     Rejoin(Index, Term),
     /// The folder of this server is a copy. Contains the reason.
-    Fence(Standing, String),
+    Fence(DataDirState, String),
 }
 
 /// The part of a server in its cluster.
@@ -84,13 +84,13 @@ impl Admission {
         others: BTreeSet<NodeId>,
         is_joining: bool,
         is_new: bool,
-        dir_state: Standing,
+        dir_state: DataDirState,
     ) -> Self {
         let phase = match dir_state {
             _ if is_new => Phase::Uninitialized,
             _ if others.is_empty() => Phase::Active,
-            Standing::Whole => Phase::Probing,
-            Standing::Old | Standing::Copy => Phase::Fenced,
+            DataDirState::Whole => Phase::Probing,
+            DataDirState::Old | DataDirState::Copy => Phase::Fenced,
         };
         Self {
             phase,
@@ -231,18 +231,18 @@ impl Admission {
     pub(super) fn check_incarnation(
         &mut self,
         from: NodeId,
-        view: &View,
-        history: &Past,
+        view: &PeerView,
+        history: &IncarnationHistory,
         now: Duration,
     ) -> Decision {
         let readmission = view
             .recorded
-            .filter(|(incarnation, _)| *incarnation == history.life());
+            .filter(|(incarnation, _)| *incarnation == history.current());
         if let (Phase::Fenced, Some((_, at))) = (self.phase, readmission) {
             return Decision::Rejoin(at, view.term);
         }
         let may_be_clone = matches!(self.phase, Phase::Probing | Phase::Fenced)
-            && history.standing != Standing::Copy;
+            && history.standing != DataDirState::Copy;
         if may_be_clone && self.confirm_duplicate(from, view.elsewhere.is_some(), now) {
             let address = view.elsewhere.as_deref().unwrap_or_default();
             let reason = format!(
@@ -250,7 +250,7 @@ impl Admission {
                  it, or give it an empty folder and a name of its own. If it is to replace the other, stop that one, `admin remove` \
                  its name, and `admin add` it again"
             );
-            return Decision::Fence(Standing::Copy, reason);
+            return Decision::Fence(DataDirState::Copy, reason);
         }
         if matches!(self.phase, Phase::Probing | Phase::Active) && history.lacks(view.recorded) {
             let at = view.elsewhere.as_ref();
@@ -260,7 +260,7 @@ impl Admission {
                  and lacks what the server has promised since. It takes no part until a majority of the others has let it in, and \
                  then receives everything anew"
             );
-            return Decision::Fence(Standing::Old, reason);
+            return Decision::Fence(DataDirState::Old, reason);
         }
         Decision::Continue
     }

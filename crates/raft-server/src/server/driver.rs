@@ -9,7 +9,7 @@ use raft_log::{Action, Body, Entry, Message, NodeId, Standing, StepError};
 use super::Server;
 use super::requests::ReceiveError;
 use crate::frame;
-use crate::lives;
+use crate::incarnations::DataDirState;
 use crate::message::Envelope;
 use crate::program::Program;
 use crate::protocol::Reply;
@@ -197,7 +197,7 @@ impl<P: Program> Server<P> {
                      of the servers has lost it, as when their folders were put back from a backup, and what clients wrote from \
                      there on is gone"
                 );
-                self.fence(lives::Standing::Old, reason)?;
+                self.fence(DataDirState::Old, reason)?;
             }
             Err(error) => {
                 self.report(&format!("server {from} sent what it should not: {error}"));
@@ -209,7 +209,7 @@ impl<P: Program> Server<P> {
     }
 
     fn apply(&mut self, entries: &[Entry]) -> Result<()> {
-        let had_cluster = self.state.store.roll().cluster.is_some();
+        let had_cluster = self.state.store.cluster_identity().cluster.is_some();
         let changes = self.state.apply(entries, self.started.elapsed())?;
         if changes.registry {
             self.handle_registry_change(had_cluster);

@@ -14,7 +14,7 @@ use super::requests::ReceiveError;
 use super::{RestartRequired, Server};
 use crate::frame;
 use crate::identity::{Answer, Greeting};
-use crate::lives::{self, LifeId, Past, View};
+use crate::incarnations::{DataDirState, IncarnationHistory, IncarnationId, PeerView};
 use crate::program::Program;
 use crate::protocol::Command;
 
@@ -36,12 +36,12 @@ pub(super) struct InboundPeer {
     reply_to: ReplyHandle,
     greeting: Greeting,
     /// The state of its folder; servers of the previous release do not send it.
-    history: Option<Past>,
+    history: Option<IncarnationHistory>,
 }
 
 impl InboundPeer {
-    fn incarnation(&self) -> LifeId {
-        self.history.as_ref().map_or(0, Past::life)
+    fn incarnation(&self) -> IncarnationId {
+        self.history.as_ref().map_or(0, IncarnationHistory::current)
     }
 }
 
@@ -52,7 +52,7 @@ impl<P: Program> Server<P> {
         slot: usize,
         remote: &mut Remote,
         greeting: Greeting,
-        history: Option<Past>,
+        history: Option<IncarnationHistory>,
     ) -> Result<(), ReceiveError> {
         let (from, id) = (greeting.from, self.settings.id);
         let sockets = &self.sockets;
@@ -129,9 +129,9 @@ impl<P: Program> Server<P> {
     }
 
     /// Returns the reply to a greeting.
-    fn handshake_reply(&self, peer: &InboundPeer) -> (Answer, Option<View>) {
+    fn handshake_reply(&self, peer: &InboundPeer) -> (Answer, Option<PeerView>) {
         let node = peer.greeting.from;
-        let view = peer.history.as_ref().map(|_| View {
+        let view = peer.history.as_ref().map(|_| PeerView {
             recorded: self.state.registry().incarnation(node),
             elsewhere: self.duplicate_address(peer).map(str::to_owned),
             term: self.log.raft.term(),
@@ -139,7 +139,7 @@ impl<P: Program> Server<P> {
         (self.answer_to(node), view)
     }
 
-    fn send_handshake_reply(&mut self, slot: usize, answer: (Answer, Option<View>)) {
+    fn send_handshake_reply(&mut self, slot: usize, answer: (Answer, Option<PeerView>)) {
         match answer {
             (answer, Some(view)) => self.sockets.push(slot, &(answer, view)),
             (answer, None) => self.sockets.push(slot, &answer),
@@ -187,7 +187,7 @@ impl<P: Program> Server<P> {
             return Some(reason.to_owned());
         }
         let (history, recorded) = (peer.history.as_ref()?, registry.incarnation(greeting.from));
-        if recorded.is_some_and(|(incarnation, _)| incarnation == history.life()) {
+        if recorded.is_some_and(|(incarnation, _)| incarnation == history.current()) {
             return None;
         }
         if let Some(address) = self.duplicate_address(peer) {
@@ -196,7 +196,7 @@ impl<P: Program> Server<P> {
                 greeting.from
             ));
         }
-        (history.standing != lives::Standing::Whole || history.lacks(recorded))
+        (history.standing != DataDirState::Whole || history.lacks(recorded))
             .then(|| "its folder is an old copy, which lacks what it has promised since".to_owned())
     }
 
@@ -223,7 +223,7 @@ impl<P: Program> Server<P> {
         from: NodeId,
         payload: &[u8],
     ) -> Result<(), ReceiveError> {
-        let (answer, view) = match frame::decode::<(Answer, View)>(payload) {
+        let (answer, view) = match frame::decode::<(Answer, PeerView)>(payload) {
             Ok((answer, view)) => (answer, Some(view)),
             // Servers of the previous release send only an `Answer`.
             Err(_) => (frame::decode(payload)?, None),
@@ -276,7 +276,7 @@ impl<P: Program> Server<P> {
 
     /// Takes no part until the other servers admit this one again, as its folder lacks votes or
     /// entries that it has acknowledged.
-    pub(super) fn fence(&mut self, dir_state: lives::Standing, reason: String) -> Result<()> {
+    pub(super) fn fence(&mut self, dir_state: DataDirState, reason: String) -> Result<()> {
         self.peers.incarnations.mark(dir_state)?;
         bail!(RestartRequired(reason))
     }
@@ -327,7 +327,7 @@ impl<P: Program> Server<P> {
         let local = self.unrecorded_id(
             self.settings.id,
             self.peers.dir_id,
-            self.peers.incarnations.history.life(),
+            self.peers.incarnations.history.current(),
         );
         let local = local.map(|id| (self.settings.id, id));
         let others = self.peers.inbound.values().filter_map(|peer| {
@@ -346,7 +346,7 @@ impl<P: Program> Server<P> {
 
     /// The number of a member that the log does not contain yet: that of its folder, or else of its
     /// last start.
-    fn unrecorded_id(&self, node: NodeId, dir_id: u64, incarnation: LifeId) -> Option<u64> {
+    fn unrecorded_id(&self, node: NodeId, dir_id: u64, incarnation: IncarnationId) -> Option<u64> {
         let registry = self.state.registry();
         if !self.log.is_member(node) {
             return None;
@@ -372,9 +372,9 @@ impl<P: Program> Server<P> {
             peer.history
                 .as_ref()
                 .is_some_and(|history| match history.standing {
-                    lives::Standing::Whole => false,
-                    lives::Standing::Old => true,
-                    lives::Standing::Copy => was_added_again,
+                    DataDirState::Whole => false,
+                    DataDirState::Old => true,
+                    DataDirState::Copy => was_added_again,
                 });
         needs_readmission
             && dir_id.is_none_or(|dir_id| *dir_id == peer.greeting.folder)

@@ -13,8 +13,8 @@ use raft_log::NodeId;
 
 use super::Settings;
 use super::sockets::Sockets;
-use crate::identity::{ClusterId, FolderId, Greeting};
-use crate::lives::Past;
+use crate::identity::{ClusterId, DataDirId, Greeting};
+use crate::incarnations::IncarnationHistory;
 use crate::names::resolve_in_background;
 use crate::protocol::Hello;
 
@@ -48,7 +48,7 @@ type DnsResult = (NodeId, String, io::Result<Vec<SocketAddr>>);
 /// The parts of a greeting that may change.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct HandshakeInfo {
-    pub(super) dir_id: FolderId,
+    pub(super) dir_id: DataDirId,
     pub(super) cluster: Option<ClusterId>,
     pub(super) is_empty: bool,
 }
@@ -63,7 +63,7 @@ pub(super) struct Links {
     dns_results: Receiver<DnsResult>,
     waker: Arc<Waker>,
     /// The state of this server's folder, for greetings.
-    history: Past,
+    history: IncarnationHistory,
 }
 
 impl Links {
@@ -71,7 +71,7 @@ impl Links {
         settings: &Settings,
         known: &[(NodeId, String)],
         waker: Arc<Waker>,
-        history: Past,
+        history: IncarnationHistory,
     ) -> Self {
         let own_address = settings.peers.get(&settings.id);
         let (dns_sender, dns_results) = mpsc::channel();
@@ -249,7 +249,7 @@ impl Links {
     }
 
     /// Changes the state of this server's folder in greetings, and sends new ones.
-    pub(super) fn announce_history(&mut self, history: Past, sockets: &mut Sockets) {
+    pub(super) fn announce_history(&mut self, history: IncarnationHistory, sockets: &mut Sockets) {
         self.history = history;
         self.reconnect_all(sockets);
     }

@@ -15,7 +15,7 @@ use super::clock::Uptime;
 use super::resources::Disk;
 use super::wal_writer::WalWriter;
 use crate::applied_index::AppliedIndexFile;
-use crate::folder;
+use crate::data_dir;
 use crate::protocol::Lost;
 
 /// Entries that stay after a snapshot for slow followers, if they take no more than half of the
@@ -194,7 +194,7 @@ impl Log {
                 ..initial.hard_state
             };
         }
-        folder::reset_log(self.wal_writer.wait_for_wal()?, &mut boot, initial)?;
+        data_dir::reset_log(self.wal_writer.wait_for_wal()?, &mut boot, initial)?;
         self.raft = Raft::new(options(settings), &boot, self.now())?;
         Ok(())
     }

@@ -10,8 +10,8 @@ use super::admission::Admission;
 use super::handshake::InboundPeer;
 use super::links::Links;
 use super::sockets::Sockets;
-use crate::identity::FolderId;
-use crate::lives::{IncarnationFile, LifeId};
+use crate::identity::DataDirId;
+use crate::incarnations::{IncarnationFile, IncarnationId};
 
 #[derive(Debug)]
 pub(super) struct Peers {
@@ -19,11 +19,11 @@ pub(super) struct Peers {
     /// Servers from which a test has isolated this one.
     pub(super) partitioned: BTreeSet<NodeId>,
     /// The number of this server's folder.
-    pub(super) dir_id: FolderId,
+    pub(super) dir_id: DataDirId,
     pub(super) incarnations: IncarnationFile,
     pub(super) admission: Admission,
     /// Servers that have introduced themselves, by their names and starts.
-    pub(super) inbound: BTreeMap<(NodeId, LifeId), InboundPeer>,
+    pub(super) inbound: BTreeMap<(NodeId, IncarnationId), InboundPeer>,
     /// Time before which the log is not asked again to record folders.
     pub(super) register_after: Duration,
 }
@@ -31,7 +31,7 @@ pub(super) struct Peers {
 impl Peers {
     pub(super) fn new(
         links: Links,
-        dir_id: FolderId,
+        dir_id: DataDirId,
         incarnations: IncarnationFile,
         admission: Admission,
     ) -> Self {
@@ -68,9 +68,9 @@ impl Peers {
     pub(super) fn other_incarnations(
         &self,
         node: NodeId,
-        incarnation: LifeId,
-    ) -> impl Iterator<Item = (LifeId, &InboundPeer)> {
-        let all: RangeInclusive<_> = (node, 0)..=(node, LifeId::MAX);
+        incarnation: IncarnationId,
+    ) -> impl Iterator<Item = (IncarnationId, &InboundPeer)> {
+        let all: RangeInclusive<_> = (node, 0)..=(node, IncarnationId::MAX);
         let all = self.inbound.range(all);
         all.filter(move |((_, other), _)| *other != incarnation)
             .map(|((_, other), peer)| (*other, peer))

@@ -9,7 +9,7 @@ use super::connection::Remote;
 use crate::foreign_protocol::ForeignProtocol;
 use crate::frame::{self, FrameError};
 use crate::program::Program;
-use crate::protocol::{Command, Currency, Hello, KEY_MAX, Numbered, Reply, Request};
+use crate::protocol::{Command, Hello, KEY_MAX, Numbered, ReadConsistency, Reply, Request};
 use crate::tls::{describe_error, is_tls};
 
 /// Why a stream is not read any further.
@@ -348,15 +348,22 @@ impl<P: Program> Server<P> {
         self.reply(reply_to, reply);
     }
 
-    fn handle_get(&mut self, reply_to: ReplyHandle, key: &[u8], currency: Currency) -> Result<()> {
+    fn handle_get(
+        &mut self,
+        reply_to: ReplyHandle,
+        key: &[u8],
+        consistency: ReadConsistency,
+    ) -> Result<()> {
         let key = key.to_vec();
         let get = PendingRead { reply_to, key };
-        match currency {
-            Currency::Stale if self.state.is_committing() => self.clients.defer_stale_read(get),
-            Currency::Stale => self.serve_read(&get)?,
+        match consistency {
+            ReadConsistency::Stale if self.state.is_committing() => {
+                self.clients.defer_stale_read(get);
+            }
+            ReadConsistency::Stale => self.serve_read(&get)?,
             _ if !self.log.is_leader() => self.reply_not_leader(reply_to),
-            Currency::Linearizable => self.clients.read(get, ReadMode::Quorum),
-            Currency::Lease => self.clients.read(get, ReadMode::Lease),
+            ReadConsistency::Linearizable => self.clients.read(get, ReadMode::Quorum),
+            ReadConsistency::Lease => self.clients.read(get, ReadMode::Lease),
         }
         Ok(())
     }

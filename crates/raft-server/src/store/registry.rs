@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 use super::StoreError;
-use crate::identity::{ClusterId, FolderId};
-use crate::lives::{LifeId, Recorded};
+use crate::identity::{ClusterId, DataDirId};
+use crate::incarnations::{IncarnationId, RecordedIncarnation};
 
 const DATA_DIRS: TableDefinition<'_, u64, u64> = TableDefinition::new("folders");
 const CLUSTER: TableDefinition<'_, (), u64> = TableDefinition::new("cluster");
@@ -16,23 +16,24 @@ const INCARNATIONS: TableDefinition<'_, u64, (u64, u64)> = TableDefinition::new(
 
 /// The number of the cluster and the folders of its members, the same on all servers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Roll {
+#[serde(rename = "Roll")]
+pub struct ClusterIdentity {
     /// The cluster; `None` until a folder is recorded.
     pub cluster: Option<ClusterId>,
     /// The folder of each recorded member.
-    pub folders: BTreeMap<NodeId, FolderId>,
+    pub folders: BTreeMap<NodeId, DataDirId>,
 }
 
 /// The roll, and the last start of each member with the entry that recorded it. Earlier releases
 /// have only the roll, and ignore records of starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct MemberRegistry {
-    pub(crate) identity: Roll,
-    pub(super) incarnations: BTreeMap<NodeId, (LifeId, Index)>,
+    pub(crate) identity: ClusterIdentity,
+    pub(super) incarnations: BTreeMap<NodeId, (IncarnationId, Index)>,
 }
 
 impl MemberRegistry {
-    pub(crate) fn incarnation(&self, node: NodeId) -> Recorded {
+    pub(crate) fn incarnation(&self, node: NodeId) -> RecordedIncarnation {
         self.incarnations.get(&node).copied()
     }
 
@@ -43,7 +44,7 @@ impl MemberRegistry {
             .map(|row| row.map(|(node, incarnation)| (node.value(), incarnation.value())));
         Ok(Self {
             incarnations: rows.collect::<Result<_, _>>()?,
-            identity: Roll::read(transaction)?,
+            identity: ClusterIdentity::read(transaction)?,
         })
     }
 
@@ -76,7 +77,7 @@ impl MemberRegistry {
     }
 }
 
-impl Roll {
+impl ClusterIdentity {
     pub(super) fn read(transaction: &WriteTransaction) -> Result<Self, StoreError> {
         let rows = transaction.open_table(DATA_DIRS)?;
         let rows = rows
@@ -104,7 +105,7 @@ impl Roll {
 
     /// Records a folder. The first one stays until the member is removed. Returns whether it is
     /// new.
-    pub(super) fn record(&mut self, node: NodeId, dir_id: FolderId) -> bool {
+    pub(super) fn record(&mut self, node: NodeId, dir_id: DataDirId) -> bool {
         self.cluster.get_or_insert(dir_id);
         let is_new = !self.folders.contains_key(&node);
         self.folders.entry(node).or_insert(dir_id);

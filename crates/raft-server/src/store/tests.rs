@@ -93,7 +93,7 @@ fn registry_keeps_directory_id_and_latest_incarnation() {
     drop(other);
     let other = Store::open(&dir.path().join("other")).unwrap();
     for store in [&store, &other] {
-        assert_eq!(store.roll().folders[&3], 70);
+        assert_eq!(store.cluster_identity().folders[&3], 70);
         assert_eq!(store.registry().incarnation(3), Some((72, 4)));
     }
     let payload = Payload::Membership(std::sync::Arc::new(raft_log::Membership::of([1])));

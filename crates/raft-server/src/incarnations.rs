@@ -12,11 +12,11 @@ use anyhow::{Context, Result};
 use raft_log::{Index, Term};
 use serde::{Deserialize, Serialize};
 
-use crate::folder::write_durably;
+use crate::data_dir::write_durably;
 use crate::tls::random;
 
 /// Number of one start of a server.
-pub type LifeId = u64;
+pub type IncarnationId = u64;
 
 const FILE: &str = "lives";
 /// Maximum number of remembered starts after the one that the log has recorded. After more, a copy
@@ -25,7 +25,8 @@ const INCARNATIONS_MAX: usize = 64;
 
 /// Whether a folder contains all votes and entries that its server has acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Standing {
+#[serde(rename = "Standing")]
+pub enum DataDirState {
     /// It does, as far as the server knows.
     Whole,
     /// It is an old copy. The server takes no part until the others admit it.
@@ -37,39 +38,47 @@ pub enum Standing {
 
 /// The state of a server's folder, in its greeting.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Past {
+#[serde(rename = "Past")]
+pub struct IncarnationHistory {
     /// Its starts from the one that its log had recorded last to the present one.
-    pub lives: Vec<LifeId>,
+    pub lives: Vec<IncarnationId>,
     /// The entry of that record.
     pub since: Index,
     /// Whether the folder is complete.
-    pub standing: Standing,
+    pub standing: DataDirState,
     /// Whether the server only asks for the reply.
     pub asks: bool,
 }
 
 /// The last start of a server that the log has recorded, and the entry of that record.
-pub type Recorded = Option<(LifeId, Index)>;
+pub type RecordedIncarnation = Option<(IncarnationId, Index)>;
 
 /// The knowledge of the replying server about the greeting server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct View {
+#[serde(rename = "View")]
+pub struct PeerView {
     /// The last recorded start.
-    pub recorded: Recorded,
+    pub recorded: RecordedIncarnation,
     /// The address of another server that runs with this folder.
     pub elsewhere: Option<String>,
     /// The term of the replying server.
     pub term: Term,
 }
 
-impl Past {
+impl IncarnationHistory {
     /// The present start.
-    pub fn life(&self) -> LifeId {
+    pub fn current(&self) -> IncarnationId {
         self.lives.last().copied().unwrap_or_default()
     }
 
+    /// The former name of [`current`](Self::current).
+    #[deprecated = "renamed to `current`"]
+    pub fn life(&self) -> IncarnationId {
+        self.current()
+    }
+
     /// Whether the folder lacks the start `recorded`, so that it is an old copy.
-    pub fn lacks(&self, recorded: Recorded) -> bool {
+    pub fn lacks(&self, recorded: RecordedIncarnation) -> bool {
         recorded.is_some_and(|(incarnation, at)| {
             at > self.since
                 && !self.lives.contains(&incarnation)
@@ -82,7 +91,7 @@ impl Past {
 #[derive(Debug)]
 pub(crate) struct IncarnationFile {
     dir: PathBuf,
-    pub(crate) history: Past,
+    pub(crate) history: IncarnationHistory,
 }
 
 impl IncarnationFile {
@@ -90,12 +99,12 @@ impl IncarnationFile {
     ///
     /// If the file is missing, the folder counts as complete. An operator who knows that nothing is
     /// lost may delete it.
-    pub(crate) fn start(dir: &Path, recorded: Recorded) -> Result<Self> {
+    pub(crate) fn start(dir: &Path, recorded: RecordedIncarnation) -> Result<Self> {
         let path = dir.join(FILE);
-        let mut history = Past {
+        let mut history = IncarnationHistory {
             lives: Vec::new(),
             since: if recorded.is_some() { Index::MAX } else { 0 },
-            standing: Standing::Whole,
+            standing: DataDirState::Whole,
             asks: false,
         };
         if path.exists() {
@@ -124,7 +133,7 @@ impl IncarnationFile {
     }
 
     /// Records that the folder is not complete.
-    pub(crate) fn mark(&mut self, dir_state: Standing) -> Result<()> {
+    pub(crate) fn mark(&mut self, dir_state: DataDirState) -> Result<()> {
         self.history.standing = dir_state;
         self.write()
     }
@@ -132,9 +141,9 @@ impl IncarnationFile {
     /// Forgets the earlier starts, as the other servers have admitted this one by the entry at
     /// `at`.
     pub(crate) fn readmit(&mut self, at: Index) -> Result<()> {
-        self.history.lives = vec![self.history.life()];
+        self.history.lives = vec![self.history.current()];
         self.history.since = at;
-        self.mark(Standing::Whole)
+        self.mark(DataDirState::Whole)
     }
 
     fn write(&self) -> Result<()> {
@@ -150,18 +159,18 @@ impl IncarnationFile {
     }
 }
 
-const STATE_NAMES: [(Standing, &str); 3] = [
-    (Standing::Whole, "whole"),
-    (Standing::Old, "old"),
-    (Standing::Copy, "copy"),
+const STATE_NAMES: [(DataDirState, &str); 3] = [
+    (DataDirState::Whole, "whole"),
+    (DataDirState::Old, "old"),
+    (DataDirState::Copy, "copy"),
 ];
 
-fn parse(text: &str) -> Option<Past> {
+fn parse(text: &str) -> Option<IncarnationHistory> {
     let mut lines = text.lines();
     let (word, since) = lines.next()?.split_once(" since ")?;
     let (dir_state, _) = STATE_NAMES.into_iter().find(|(_, known)| *known == word)?;
     let ids = lines.map(|line| u64::from_str_radix(line, 16).ok());
-    Some(Past {
+    Some(IncarnationHistory {
         lives: ids.collect::<Option<_>>()?,
         since: since.parse().ok()?,
         standing: dir_state,
@@ -173,21 +182,21 @@ fn parse(text: &str) -> Option<Past> {
 mod tests {
     use super::*;
 
-    fn start(dir: &Path, recorded: Recorded) -> Past {
+    fn start(dir: &Path, recorded: RecordedIncarnation) -> IncarnationHistory {
         IncarnationFile::start(dir, recorded).unwrap().history
     }
 
     #[test]
     fn stale_copy_lacks_recorded_incarnation() {
         let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let first = start(dir.path(), None).life();
+        let first = start(dir.path(), None).current();
         fs::copy(dir.path().join(FILE), copy.path().join(FILE)).unwrap();
         let second = start(dir.path(), Some((first, 3)));
-        let recorded = Some((second.life(), 9));
+        let recorded = Some((second.current(), 9));
         assert!(!second.lacks(recorded));
         // Once more, though its log has not heard of the start before.
         let third = start(dir.path(), Some((first, 3)));
-        assert_eq!(third.lives, [first, second.life(), third.life()]);
+        assert_eq!(third.lives, [first, second.current(), third.current()]);
         assert!(!third.lacks(recorded));
         let old = start(copy.path(), Some((first, 3)));
         assert!(old.lacks(recorded));
@@ -201,17 +210,17 @@ mod tests {
     fn fenced_state_persists_until_readmission() {
         let dir = tempfile::tempdir().unwrap();
         let mut file = IncarnationFile::start(dir.path(), None).unwrap();
-        for dir_state in [Standing::Old, Standing::Copy] {
+        for dir_state in [DataDirState::Old, DataDirState::Copy] {
             file.mark(dir_state).unwrap();
             file = IncarnationFile::start(dir.path(), None).unwrap();
             assert_eq!(file.history.standing, dir_state);
         }
         file.readmit(7).unwrap();
-        let incarnation = file.history.life();
+        let incarnation = file.history.current();
         let next = start(dir.path(), None);
         assert_eq!(
             (next.standing, next.since, next.lives[0]),
-            (Standing::Whole, 7, incarnation)
+            (DataDirState::Whole, 7, incarnation)
         );
         // Its log is on the way there, and has an earlier start still.
         assert_eq!(start(dir.path(), Some((5, 3))).since, 7);

@@ -1,0 +1,28 @@
+//! Programs that use the deprecated names must keep compiling.
+
+#[expect(deprecated, reason = "the alias is under test")]
+use raft_server::lives;
+use raft_server::protocol::Currency::{self, *};
+
+#[test]
+fn variants_imported_through_alias_keep_their_encoding() {
+    let levels: [Currency; 3] = [Linearizable, Lease, Stale];
+    let bytes = postcard::to_allocvec(&levels).unwrap();
+    assert_eq!(bytes, [0, 1, 2]);
+}
+
+#[test]
+#[expect(deprecated, reason = "the aliases are under test")]
+fn incarnation_history_works_through_aliases() {
+    use lives::Standing::*;
+
+    let history = lives::Past {
+        lives: vec![4, 5],
+        since: 1,
+        standing: Whole,
+        asks: false,
+    };
+    let recorded: lives::Recorded = Some((6, 2));
+    assert_eq!(history.life(), 5);
+    assert!(history.lacks(recorded));
+}
