@@ -1,9 +1,11 @@
-//! The last entry that a server has run, in the file `ran` of its folder. Such entries are
-//! committed, and never replaced unless a majority of the servers loses them. The server reports
-//! this.
+//! Persists the last applied entry (in the file `ran`) to detect lost writes after a restart.
 //!
-//! The file is not synced. After a power failure it may contain an earlier entry, and a server that
-//! cannot write it continues without.
+//! Raft never overwrites an applied entry (State Machine Safety, Raft paper, figure 3) unless a
+//! majority loses its storage, for example by restoring backups. The server cannot repair that, but
+//! reports the affected range.
+//!
+//! The file is only a diagnostic: it is never synced, and write errors are ignored. After a power
+//! failure it may hold an older position.
 
 use std::fs::File;
 use std::io;
@@ -13,15 +15,16 @@ use std::path::Path;
 use raft_log::{Index, Log, Position};
 use twox_hash::XxHash3_64;
 
+/// Term, index and checksum, each a little-endian `u64`.
 const RECORD_BYTES: usize = 24;
 
-/// The file, and its contents at the start.
+/// Tracks whether the entries applied before this restart are still in the log.
 #[derive(Debug)]
 pub(crate) struct AppliedIndexFile {
     file: Option<File>,
-    /// The last entry that had run before this start, until it is known to be committed.
+    /// The last entry applied before this restart; cleared once the commit index reaches it.
     previous: Option<Position>,
-    /// The first entry up to that one which was written again since.
+    /// The lowest index at or below `previous` that has been overwritten since the restart.
     first_overwritten: Option<Index>,
 }
 
@@ -38,7 +41,7 @@ impl AppliedIndexFile {
         }
     }
 
-    /// Records the last entry that has run.
+    /// Records the last applied entry.
     pub(crate) fn record_applied(&mut self, at: Position) {
         if let Some(file) = &self.file
             && file.write_all_at(&encode(at), 0).is_err()
@@ -47,7 +50,7 @@ impl AppliedIndexFile {
         }
     }
 
-    /// Records that entries from `first` on are written.
+    /// Records an append that starts at index `first` and may overwrite entries.
     pub(crate) fn record_append(&mut self, first: Index) {
         if self
             .previous
@@ -58,12 +61,12 @@ impl AppliedIndexFile {
         }
     }
 
-    /// Forgets the earlier entries, as the state is received anew.
+    /// Stops tracking, because the server discards its state to resynchronize.
     pub(crate) fn reset(&mut self) {
         self.previous = None;
     }
 
-    /// Returns the entries that the log no longer contains, first and last, once.
+    /// Returns the inclusive range of applied entries that were overwritten, at most once.
     pub(crate) fn take_overwritten(
         &mut self,
         log: &Log,
@@ -75,7 +78,8 @@ impl AppliedIndexFile {
             self.previous = self.previous.filter(|_| commit < previous.index);
             return None;
         }
-        // The disk may have lost the entry, and the others still have it.
+        // `floor` is the last acknowledged position. A log that ends before it was damaged locally,
+        // and the leader may still restore the entry.
         if log.last() < floor {
             return None;
         }
@@ -149,7 +153,7 @@ mod tests {
             lost.take_overwritten(raft.log(), 2, Position::default()),
             None
         );
-        // Another leader has no entry after the second.
+        // A new leader's log diverges after index 2.
         let prev = Position { term: 1, index: 2 };
         let body = Body::Append {
             prev,

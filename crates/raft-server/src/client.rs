@@ -1,5 +1,5 @@
-//! A client that finds the leader, and repeats a request until it is answered. Each write runs
-//! once.
+//! A blocking client that discovers the leader and retries requests. Its session keeps a retried
+//! write from being applied twice (Raft paper, section 8).
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::marker::PhantomData;
@@ -16,24 +16,24 @@ use crate::protocol::{Effect, Hello, Numbered, ReadConsistency, Reply, Request, 
 use crate::tls::{Tls, describe_error, is_tls};
 use transport::Transport;
 
-/// Time before the next attempt.
+/// Delay before a retry.
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
-/// Maximum time for one server.
+/// Timeout of one attempt on one server.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Why a request has no answer.
+/// Why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// No answer came in time. A write may have run, or may still run.
+    /// The request timed out. A write may have been applied, or may be applied later.
     #[error("no answer in time; {0}")]
     Timeout(String),
     /// A server rejected the request.
     #[error("refused: {0}")]
     Refused(String),
-    /// The session has ended. Its last write may have run.
+    /// The session expired. Its last write may have been applied.
     #[error("the session has ended")]
     Expired,
-    /// The reply does not fit the request.
+    /// The reply has the wrong type for the request.
     #[error("an answer to another question: {0:?}")]
     Unexpected(Box<Reply>),
 }
@@ -44,6 +44,7 @@ pub struct Client<P> {
     cluster: String,
     /// Addresses of servers.
     addresses: Vec<String>,
+    /// Index in `addresses` of the server to try next.
     target: usize,
     timeout: Duration,
     tls: Option<Tls>,
@@ -56,7 +57,8 @@ pub struct Client<P> {
 }
 
 impl<P: Program> Client<P> {
-    /// Creates a client that knows these servers, and gives up after `timeout`.
+    /// Creates a client with an initial list of servers. `timeout` limits each request, including
+    /// its retries. An empty `cluster` name matches any cluster.
     pub fn new(cluster: &str, addresses: &[String], timeout: Duration) -> Self {
         Self {
             cluster: cluster.to_owned(),
@@ -87,18 +89,18 @@ impl<P: Program> Client<P> {
         self.with_tls(tls)
     }
 
-    /// Writes once, however often the request must be repeated.
+    /// Submits a write, which is applied at most once regardless of retries.
     ///
     /// # Errors
     ///
-    /// [`ClientError`]. After a timeout the write may still run, or never.
+    /// [`ClientError`]. After a timeout, the outcome of the write is unknown.
     pub fn write(&mut self, operation: P::Operation<'_>) -> Result<Effect, ClientError> {
         let sequence = self.sequence + 1;
         self.write_as(sequence, operation)
     }
 
-    /// Writes with a number of the caller. With the number of the last write, returns the result of
-    /// that one.
+    /// Submits a write with an explicit sequence number. Repeating the latest sequence number
+    /// returns the cached result.
     ///
     /// # Errors
     ///
@@ -174,7 +176,7 @@ impl<P: Program> Client<P> {
         }
     }
 
-    /// Sends a request of an administrator.
+    /// Sends an administrative request, such as a membership change or a leadership transfer.
     ///
     /// # Errors
     ///
@@ -218,7 +220,8 @@ impl<P: Program> Client<P> {
         }
     }
 
-    /// Selects the next server. Returns why a pause is needed, or nothing.
+    /// Switches to the hinted leader, or else to the next server. Returns the reason to back off,
+    /// or an empty string to retry immediately.
     fn redirect(&mut self, leader: Option<String>) -> String {
         let Some(address) = leader else {
             self.switch_server((self.target + 1) % self.addresses.len());
@@ -282,7 +285,8 @@ impl<P: Program> Client<P> {
                 let reply: Numbered<Reply> = frame::decode(payload)?;
                 self.input.drain(..bytes);
                 match reply {
-                    // 0: the server does not want this client at all, or not now.
+                    // Request ID 0 rejects the connection itself. If the server is only busy, try
+                    // the next one.
                     Numbered {
                         number: 0,
                         body: Reply::Busy(reason),
@@ -312,7 +316,7 @@ impl<P: Program> Client<P> {
     }
 }
 
-/// Connects to the first address of a name that accepts connections.
+/// Resolves `name` and connects to the first address that accepts.
 fn connect(name: &str, until: Instant) -> io::Result<TcpStream> {
     let remaining = || until.saturating_duration_since(Instant::now());
     let mut last_error = io::Error::from(ErrorKind::TimedOut);
@@ -326,7 +330,8 @@ fn connect(name: &str, until: Instant) -> io::Result<TcpStream> {
     Err(last_error)
 }
 
-/// Both ends will not agree later either, so the request is rejected.
+/// Converts a TLS error to a final rejection, because retrying cannot fix a misconfiguration. Other
+/// I/O errors stay retryable.
 fn tls_error_to_reply(error: io::Error) -> anyhow::Result<Reply> {
     if error.kind() != ErrorKind::InvalidData {
         return Err(error.into());

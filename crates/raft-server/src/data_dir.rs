@@ -1,4 +1,10 @@
-//! The folder of a server.
+//! Opens and creates a server's data directory.
+//!
+//! - `log/`: the write-ahead log (WAL) with snapshots, which is the source of truth.
+//! - `state.redb`: the state machine, which can be rebuilt from the WAL.
+//! - `identity`: cluster name, node ID and directory ID; see [`identity`].
+//! - `lives`: the server's recent [incarnations](crate::incarnations).
+//! - `ran`: the last applied entry, for diagnostics.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -15,25 +21,25 @@ use crate::program::Program;
 use crate::protocol::Lost;
 use crate::store::{Store, StoreError};
 
-/// The contents of a folder at the start.
+/// The state recovered from a data directory at startup.
 #[derive(Debug)]
 pub struct Opened<P> {
-    /// The log.
+    /// The write-ahead log.
     pub wal: Wal<Files>,
-    /// The state machine, which contains the entries that `boot` says.
+    /// The state machine, applied up to `boot.applied`.
     pub store: Store<P>,
     /// The argument of [`raft_log::Raft::new`].
     pub boot: Boot,
-    /// Entries that were acknowledged and that the disk has lost.
+    /// Acknowledged entries that are corrupt or missing on disk.
     pub lost: Option<Lost>,
 }
 
-/// Opens the folder of server `id`, or creates it: with these first members, or none if the server
-/// joins a cluster.
+/// Opens or creates the data directory of server `id`. `members` is the initial membership of a new
+/// cluster, or empty if the server joins an existing one.
 ///
 /// # Errors
 ///
-/// If the folder belongs to another server, is in use, or has lost its log.
+/// If the data directory belongs to another server, is in use, or has lost its log.
 pub fn open<P: Program>(
     dir: &Path,
     cluster: &str,
@@ -53,8 +59,8 @@ pub(crate) fn open_or_create<P: Program>(
     let identity = identity::read(dir, cluster, id)?;
     let mut store = open_state(&dir.join("state.redb"))?;
     let (mut wal, recovery) = open_log(&dir.join("log"), identity.is_some(), members)?;
-    // Only now: a server whose log is gone must not come back under its name, for it may have
-    // voted.
+    // Write the identity after the WAL exists. An identity without a WAL then proves that the WAL
+    // was lost, and such a server must not start: it could vote twice in one term.
     if identity.is_none_or(|identity| identity.dir_id.is_none()) {
         identity::write(dir, cluster, id)?;
     }
@@ -75,7 +81,7 @@ pub(crate) fn open_or_create<P: Program>(
     })
 }
 
-/// Whether a server has neither voted nor received an entry, so that it cannot have forgotten any.
+/// Whether the WAL has no vote, entry or snapshot.
 pub(crate) fn is_new(boot: &Boot) -> bool {
     let Boot {
         hard_state,
@@ -88,7 +94,7 @@ pub(crate) fn is_new(boot: &Boot) -> bool {
     log_is_empty && *hard_state == HardState::default()
 }
 
-/// Makes the log of a new server begin with `wanted`, also if an earlier start chose otherwise.
+/// Durably resets the WAL to `initial`, unless `boot` already equals it.
 pub(crate) fn reset_log(wal: &mut Wal<Files>, boot: &mut Boot, initial: Boot) -> Result<()> {
     if *boot != initial {
         wal.append(Write {
@@ -103,7 +109,7 @@ pub(crate) fn reset_log(wal: &mut Wal<Files>, boot: &mut Boot, initial: Boot) ->
     Ok(())
 }
 
-/// Creates a folder and its parents, and syncs each name.
+/// Like [`fs::create_dir_all`], but syncs the parent of each new directory.
 pub(crate) fn create_dir_durably(dir: &Path) -> io::Result<()> {
     if dir.is_dir() {
         return Ok(());
@@ -121,17 +127,17 @@ pub(crate) fn create_dir_durably(dir: &Path) -> io::Result<()> {
     File::open(parent)?.sync_all()
 }
 
-/// A folder that another server uses.
+/// Another server holds the lock on the data directory.
 #[derive(Debug, thiserror::Error)]
 #[error("another server uses {0}")]
 struct Locked(String);
 
-/// Whether a folder cannot be opened because it is in use.
+/// Whether a data directory cannot be opened because it is in use.
 pub(crate) fn is_locked(error: &anyhow::Error) -> bool {
     error.is::<Locked>()
 }
 
-/// Opens the state file. A file that cannot be read is replaced: the log contains the same.
+/// Opens the state database. An unreadable one is deleted, and later rebuilt from the WAL.
 fn open_state<P: Program>(path: &Path) -> Result<Store<P>> {
     match Store::open(path) {
         Err(StoreError::Locked) => bail!(Locked(path.display().to_string())),
@@ -164,8 +170,8 @@ fn open_log(
     }
 }
 
-/// Returns the last entry that the state machine has run. If the log does not contain that entry,
-/// restores the snapshot.
+/// Returns the applied index. If the last applied entry is not in the recovered log, first resets
+/// the state machine to the snapshot.
 fn reconcile_store<P: Program>(store: &mut Store<P>, boot: &Boot) -> Result<u64> {
     let applied = store.applied();
     let snapshot_last = boot.snapshot.last();
@@ -177,6 +183,7 @@ fn reconcile_store<P: Program>(store: &mut Store<P>, boot: &Boot) -> Result<u64>
     Ok(snapshot_last.index)
 }
 
+/// Replaces a file atomically, and syncs both the file and its directory.
 pub(crate) fn write_durably(dir: &Path, name: &str, bytes: &[u8]) -> Result<()> {
     let (temporary, target): (PathBuf, PathBuf) = (dir.join("new"), dir.join(name));
     let mut file = File::create(&temporary)?;
@@ -186,10 +193,11 @@ pub(crate) fn write_durably(dir: &Path, name: &str, bytes: &[u8]) -> Result<()> 
     Ok(File::open(dir)?.sync_all()?)
 }
 
-/// Length of a record's header.
+/// Length of a WAL record's header.
 const HEADER_BYTES: u64 = 160;
 
-/// Flips a bit in the middle of a stopped server's log, as a disk may. Returns the damaged entry.
+/// Injects disk corruption: flips a bit in the middle of a stopped server's WAL. Returns the index
+/// of the corrupted entry.
 ///
 /// # Errors
 ///

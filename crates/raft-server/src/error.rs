@@ -5,15 +5,14 @@ use std::io;
 
 use crate::server::Misplaced;
 
-/// Why a server cannot start or continue, or a folder cannot be used.
+/// Why a server cannot start or continue, or a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The server's folder or peers belong to another cluster. A restart does not help.
+    /// The server's data directory or peers belong to another cluster. A restart does not help.
     #[error(transparent)]
     Misplaced(#[from] Misplaced),
-    /// Anything else, such as a failed disk, a damaged file or an address in use. The message names
-    /// it, and the sources say why.
+    /// Any other failure, such as a disk error, a corrupt file or an address in use.
     #[error(transparent)]
     Failed(Box<dyn StdError + Send + Sync>),
 }

@@ -1,7 +1,7 @@
-//! Clients of other protocols: how they are recognized, and the error that they get in their own
+//! Detects HTTP and Redis clients that connect by mistake, to send them an error in their own
 //! protocol.
 
-/// The protocol of a client that does not send frames.
+/// A protocol that this server recognizes but does not serve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ForeignProtocol {
     Http,
@@ -9,15 +9,15 @@ pub(crate) enum ForeignProtocol {
 }
 
 impl ForeignProtocol {
-    /// By the first bytes. A frame begins with its length, which is never text: it would be longer
-    /// than any may be.
+    /// Guesses the protocol from the first bytes. A valid frame never matches: four bytes of text,
+    /// read as its length, exceed the maximum.
     pub(crate) fn detect(input: &[u8]) -> Option<Self> {
         let first = input.first_chunk::<4>()?;
         let is_text = |byte: &u8| byte.is_ascii_graphic() || b" \r\n".contains(byte);
         let methods = [b"GET ", b"HEAD", b"POST", b"PUT ", b"OPTI"];
         match first {
             _ if !first.iter().all(is_text) => None,
-            // Redis takes lines that begin so, too.
+            // A Redis inline command can also start with `GET `.
             _ if methods.contains(&first) && input.windows(5).any(|it| it == b"HTTP/") => {
                 Some(Self::Http)
             }
@@ -25,7 +25,7 @@ impl ForeignProtocol {
         }
     }
 
-    /// For the server's log.
+    /// Describes the rejected client for the server's log.
     pub(crate) fn describe(self, clients: &str) -> String {
         match self {
             Self::Http => {
@@ -39,7 +39,7 @@ impl ForeignProtocol {
         }
     }
 
-    /// For the client.
+    /// The error to send to the client.
     pub(crate) fn error_response(self, program: &str) -> String {
         match self {
             Self::Http => {
@@ -75,7 +75,7 @@ mod tests {
         let cluster = "example".to_owned();
         frame::push(&Hello::Client { cluster }, &mut hello).unwrap();
         assert_eq!(ForeignProtocol::detect(&hello), None);
-        // The longest frame that there may be.
+        // The maximum frame length is not mistaken for text.
         let length = u32::try_from(frame::PAYLOAD_MAX).unwrap().to_le_bytes();
         assert_eq!(ForeignProtocol::detect(&length), None);
     }

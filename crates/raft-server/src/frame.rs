@@ -5,10 +5,10 @@ use twox_hash::XxHash3_64;
 
 /// Length of a header: the payload's length and its XXH3, little-endian.
 pub const HEADER_BYTES: usize = 4 + 8;
-/// Maximum length of a payload: a part of a snapshot, or a message with the largest entry.
+/// Maximum payload length. It must fit a snapshot chunk, or a message with the largest entry.
 pub const PAYLOAD_MAX: usize = 8 << 20;
 
-/// Why bytes are not a frame. The rest of the stream cannot be read.
+/// A framing error. The rest of the stream cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The payload is longer than [`PAYLOAD_MAX`].
@@ -116,7 +116,7 @@ mod tests {
             let offset = offset.index(stream.len());
             stream[offset] ^= 1u8 << bit;
             let found = first(&stream);
-            // A longer length waits for bytes that never come.
+            // A flip that increases the length field makes the frame look incomplete.
             prop_assert!(found.is_err() || found == Ok(None));
         }
 

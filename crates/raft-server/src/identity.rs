@@ -1,4 +1,5 @@
-//! The owner of a folder, from the file `identity`, and the greetings of servers.
+//! A server's persistent identity (the file `identity`), and the handshake that presents it to
+//! peers.
 
 use std::fs;
 use std::path::Path;
@@ -11,10 +12,11 @@ use crate::data_dir::write_durably;
 use crate::error::Error;
 use crate::tls::random;
 
-/// Number of one folder of one server. A folder that is emptied gets another number.
+/// The random ID of a data directory. A wiped directory gets a new one, which lets peers detect
+/// that the server lost its state.
 pub type DataDirId = u64;
-/// Number of a cluster: the [`FolderId`] that its log recorded first. Clusters with the same name
-/// have different numbers.
+/// The ID of a cluster: the first [`DataDirId`] registered in its log. It distinguishes clusters
+/// that have the same name.
 pub type ClusterId = u64;
 
 /// The former name of [`DataDirId`].
@@ -23,47 +25,45 @@ pub type FolderId = DataDirId;
 
 const FILE: &str = "identity";
 
-/// The greeting of a server, its first frame on a connection to another server.
+/// The handshake request: a server's first frame on a connection to a peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Greeting {
-    /// The name of its cluster.
+    /// The sender's cluster name.
     pub cluster: String,
-    /// Its number.
+    /// The sender's node ID.
     pub from: NodeId,
-    /// The number of the server that it expects.
+    /// The node ID of the intended receiver.
     pub to: NodeId,
-    /// Its address.
+    /// The sender's advertised address.
     pub address: String,
-    /// Its folder.
+    /// The ID of the sender's data directory.
     pub folder: DataDirId,
-    /// Its cluster, if its log contains the number.
+    /// The sender's cluster ID, if known.
     pub cluster_id: Option<ClusterId>,
-    /// Whether its log is empty.
+    /// Whether the sender's log is empty.
     pub is_empty: bool,
 }
 
-/// The reply to a greeting, which is sent again after changes.
+/// The handshake reply. It is sent again whenever the registered IDs of the members change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Answer {
-    /// The cluster of the replying server, if its log contains the number.
+    /// The responder's cluster ID, if known.
     pub cluster_id: Option<ClusterId>,
-    /// Whether the log of the replying server is empty.
+    /// Whether the responder's log is empty.
     pub is_empty: bool,
-    /// The last entry that the replying server knows to be committed. The next fields are as of
-    /// that entry.
+    /// The responder's commit index.
     pub commit: u64,
-    /// Whether the greeting server is a member.
+    /// Whether the initiator is a member as of `commit`.
     pub is_member: bool,
-    /// The folder that the log has recorded for the greeting server.
+    /// The data directory ID registered for the initiator.
     pub folder: Option<DataDirId>,
 }
 
-/// Reads the number of a folder.
+/// Reads and verifies the identity file. Returns `None` if it does not exist.
 ///
 /// # Errors
 ///
-/// If the folder belongs to another server or cluster, or the file cannot be read. Returns `None`
-/// if there is no such file.
+/// If the directory belongs to another server or cluster, or the file cannot be read.
 pub(crate) fn read(dir: &Path, cluster: &str, id: NodeId) -> Result<Option<Identity>> {
     let path = dir.join(FILE);
     if !path.exists() {
@@ -80,7 +80,7 @@ pub(crate) fn read(dir: &Path, cluster: &str, id: NodeId) -> Result<Option<Ident
             expected.trim_end().replace('\n', ", ")
         );
     };
-    // Folders that were made before folders had numbers end here.
+    // Files written by the first release have no directory ID.
     let dir_id = match rest.trim_end() {
         "" => None,
         line => {
@@ -97,11 +97,11 @@ pub(crate) fn read(dir: &Path, cluster: &str, id: NodeId) -> Result<Option<Ident
     Ok(Some(Identity { dir_id }))
 }
 
-/// Returns the names of the cluster and of the server that own this folder.
+/// Returns the cluster name and node ID that own a data directory.
 ///
 /// # Errors
 ///
-/// If the folder has no valid file `identity`.
+/// If the data directory has no valid file `identity`.
 pub fn owner_of(dir: &Path) -> Result<(String, NodeId), Error> {
     let path = dir.join(FILE);
     let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
@@ -117,13 +117,13 @@ pub fn owner_of(dir: &Path) -> Result<(String, NodeId), Error> {
     Ok((cluster.to_owned(), id))
 }
 
-/// The contents of the file besides the owner.
+/// The rest of an identity file whose cluster name and node ID have been verified.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Identity {
     pub(crate) dir_id: Option<DataDirId>,
 }
 
-/// Records the owner of a folder, and gives the folder a number.
+/// Writes the identity file with a new random directory ID.
 pub(crate) fn write(dir: &Path, cluster: &str, id: NodeId) -> Result<()> {
     let text = format!("{}folder-id {:016x}\n", owner_lines(cluster, id), random()?);
     write_durably(dir, FILE, text.as_bytes())

@@ -1,9 +1,12 @@
-//! The starts of a server, from the file `lives` in its folder. They tell the folder from its
-//! copies.
+//! Detects data directories that were cloned or restored from a backup.
 //!
-//! A copy has the number of its folder, but not the starts after the copy was made. A server whose
-//! folder was restored from a backup, or cloned, therefore lacks the start that the log has
-//! recorded last.
+//! Raft requires that a server never forgets a vote or an acknowledged entry (Raft paper, figure 2,
+//! persistent state). A stale copy of a data directory breaks that rule, yet has the same directory
+//! ID as the original.
+//!
+//! So at each start the server draws a random incarnation ID and appends it to the file `lives`,
+//! and the leader registers it in the replicated log. A copy made before that start lacks the
+//! registered ID. Its server is then fenced: it stays out of Raft until the cluster readmits it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -15,58 +18,59 @@ use serde::{Deserialize, Serialize};
 use crate::data_dir::write_durably;
 use crate::tls::random;
 
-/// Number of one start of a server.
+/// The random ID of an incarnation: one run of a server, from start to exit.
 pub type IncarnationId = u64;
 
 const FILE: &str = "lives";
-/// Maximum number of remembered starts after the one that the log has recorded. After more, a copy
-/// cannot be detected.
+/// Maximum length of the history. A full history may have dropped the registered incarnation, so it
+/// is never considered stale.
 const INCARNATIONS_MAX: usize = 64;
 
-/// Whether a folder contains all votes and entries that its server has acknowledged.
+/// Whether a data directory contains all votes and entries that its server has acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Standing")]
 pub enum DataDirState {
-    /// It does, as far as the server knows.
+    /// The directory is up to date, as far as the server knows.
     Whole,
-    /// It is an old copy. The server takes no part until the others admit it.
+    /// The directory is a stale copy. The server is fenced until the cluster readmits it.
     Old,
-    /// The server runs elsewhere with the same folder. This one takes part only if it is added as a
+    /// The directory is a clone of a running server's. This server is fenced until it is added as a
     /// new member.
     Copy,
 }
 
-/// The state of a server's folder, in its greeting.
+/// A data directory's recent incarnations, as sent in the handshake.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Past")]
 pub struct IncarnationHistory {
-    /// Its starts from the one that its log had recorded last to the present one.
+    /// Incarnation IDs, from the last one registered in the local log to the current one.
     pub lives: Vec<IncarnationId>,
-    /// The entry of that record.
+    /// The log index of that registration. Registrations up to this index prove nothing about
+    /// staleness.
     pub since: Index,
-    /// Whether the folder is complete.
+    /// Whether the directory is known to be stale or cloned.
     pub standing: DataDirState,
-    /// Whether the server only asks for the reply.
+    /// Whether this handshake is only a probe, which no Raft messages follow.
     pub asks: bool,
 }
 
-/// The last start of a server that the log has recorded, and the entry of that record.
+/// A server's latest registered incarnation, and the index of the entry that registered it.
 pub type RecordedIncarnation = Option<(IncarnationId, Index)>;
 
-/// The knowledge of the replying server about the greeting server.
+/// The part of a handshake reply that lets the initiator detect that it is stale or cloned.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "View")]
 pub struct PeerView {
-    /// The last recorded start.
+    /// The initiator's latest registered incarnation.
     pub recorded: RecordedIncarnation,
-    /// The address of another server that runs with this folder.
+    /// The address of another live incarnation of the initiator.
     pub elsewhere: Option<String>,
-    /// The term of the replying server.
+    /// The responder's current term.
     pub term: Term,
 }
 
 impl IncarnationHistory {
-    /// The present start.
+    /// The current incarnation.
     pub fn current(&self) -> IncarnationId {
         self.lives.last().copied().unwrap_or_default()
     }
@@ -77,7 +81,7 @@ impl IncarnationHistory {
         self.current()
     }
 
-    /// Whether the folder lacks the start `recorded`, so that it is an old copy.
+    /// Whether the history lacks the incarnation `recorded`, which proves the directory stale.
     pub fn lacks(&self, recorded: RecordedIncarnation) -> bool {
         recorded.is_some_and(|(incarnation, at)| {
             at > self.since
@@ -87,7 +91,7 @@ impl IncarnationHistory {
     }
 }
 
-/// The file and its contents.
+/// The persistent incarnation history of this server.
 #[derive(Debug)]
 pub(crate) struct IncarnationFile {
     dir: PathBuf,
@@ -95,10 +99,10 @@ pub(crate) struct IncarnationFile {
 }
 
 impl IncarnationFile {
-    /// Adds a start to the file; `recorded` is the last one in the log.
+    /// Appends a new incarnation. `recorded` is the latest one registered in the local log.
     ///
-    /// If the file is missing, the folder counts as complete. An operator who knows that nothing is
-    /// lost may delete it.
+    /// Without the file, the directory counts as up to date. An operator can therefore delete it to
+    /// lift the fence.
     pub(crate) fn start(dir: &Path, recorded: RecordedIncarnation) -> Result<Self> {
         let path = dir.join(FILE);
         let mut history = IncarnationHistory {
@@ -119,7 +123,7 @@ impl IncarnationFile {
                     history.lives.drain(..index);
                     history.since = at;
                 }
-                // Let in again, and not there yet.
+                // After a readmission the log may still be catching up; never move `since` back.
                 None => history.since = history.since.max(at),
             }
         }
@@ -132,14 +136,13 @@ impl IncarnationFile {
         Ok(file)
     }
 
-    /// Records that the folder is not complete.
+    /// Persists whether the directory is up to date, stale or cloned.
     pub(crate) fn mark(&mut self, dir_state: DataDirState) -> Result<()> {
         self.history.standing = dir_state;
         self.write()
     }
 
-    /// Forgets the earlier starts, as the other servers have admitted this one by the entry at
-    /// `at`.
+    /// Lifts the fence and drops earlier incarnations. `at` is the index of the readmitting entry.
     pub(crate) fn readmit(&mut self, at: Index) -> Result<()> {
         self.history.lives = vec![self.history.current()];
         self.history.since = at;
@@ -194,13 +197,13 @@ mod tests {
         let second = start(dir.path(), Some((first, 3)));
         let recorded = Some((second.current(), 9));
         assert!(!second.lacks(recorded));
-        // Once more, though its log has not heard of the start before.
+        // Restart before the local log has the second incarnation's registration.
         let third = start(dir.path(), Some((first, 3)));
         assert_eq!(third.lives, [first, second.current(), third.current()]);
         assert!(!third.lacks(recorded));
         let old = start(copy.path(), Some((first, 3)));
         assert!(old.lacks(recorded));
-        // Who is behind says what was so once.
+        // A lagging peer's outdated registration does not make the directory stale.
         assert!(!start(dir.path(), recorded).lacks(Some((7, 2))));
         fs::remove_file(copy.path().join(FILE)).unwrap();
         assert!(!start(copy.path(), Some((first, 3))).lacks(recorded));
@@ -222,7 +225,7 @@ mod tests {
             (next.standing, next.since, next.lives[0]),
             (DataDirState::Whole, 7, incarnation)
         );
-        // Its log is on the way there, and has an earlier start still.
+        // The log is still catching up, and its registration predates the readmission.
         assert_eq!(start(dir.path(), Some((5, 3))).since, 7);
         fs::write(dir.path().join(FILE), "another release\n").unwrap();
         assert!(IncarnationFile::start(dir.path(), None).is_err());

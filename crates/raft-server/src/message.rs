@@ -1,4 +1,4 @@
-//! The messages of Raft as bytes.
+//! The wire encoding of Raft messages.
 
 use raft_log::Message;
 use serde::{Deserialize, Serialize};
@@ -94,7 +94,7 @@ mod tests {
         }
     }
 
-    /// The bytes at commit df08319.
+    /// The expected bytes are those of the first release.
     #[test]
     fn wire_format_is_stable() {
         let expected = [

@@ -1,5 +1,5 @@
-//! Addresses of hosts. A look-up may take as long as a name server is silent, so it runs on a
-//! thread of its own.
+//! Address validation and DNS resolution. The system resolver has no timeout parameter, so the
+//! event loop and the client call it on a background thread.
 
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs};
@@ -7,7 +7,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-/// Checks the form of an address: a host and a port, which need not exist.
+/// Checks that `address` has the syntax `HOST:PORT`, without resolving it.
 ///
 /// # Errors
 ///
@@ -39,11 +39,11 @@ pub fn check(address: &str) -> Result<(), String> {
     }
 }
 
-/// Returns all addresses of a host and port. Waits for a name server if the host has a name.
+/// Resolves `HOST:PORT` to all of its socket addresses. May block on DNS.
 ///
 /// # Errors
 ///
-/// If there is no address.
+/// If the address does not resolve.
 pub fn resolve_all(address: &str) -> io::Result<Vec<SocketAddr>> {
     let resolved = address.to_socket_addrs();
     let resolved: Vec<_> = resolved
@@ -55,7 +55,7 @@ pub fn resolve_all(address: &str) -> io::Result<Vec<SocketAddr>> {
     Ok(resolved)
 }
 
-/// Calls `tell` with the addresses, on another thread.
+/// Resolves `address` on a new thread, which then calls `on_resolved`.
 pub(crate) fn resolve_in_background(
     address: String,
     on_resolved: impl FnOnce(io::Result<Vec<SocketAddr>>) + Send + 'static,
@@ -63,7 +63,7 @@ pub(crate) fn resolve_in_background(
     thread::spawn(move || on_resolved(resolve_all(&address)));
 }
 
-/// Returns the addresses, or an error after `patience`.
+/// Resolves `address`, or fails after `timeout`.
 pub(crate) fn resolve_with_timeout(
     address: &str,
     timeout: Duration,
@@ -73,7 +73,7 @@ pub(crate) fn resolve_with_timeout(
     }
     let (sender, receiver) = mpsc::channel();
     resolve_in_background(address.to_owned(), move |resolved| {
-        // Nobody may wait any more.
+        // The caller may have timed out and dropped the receiver.
         let _late = sender.send(resolved).is_err();
     });
     let timeout_message = || format!("no name server answers for {address}");

@@ -1,4 +1,4 @@
-//! What a program adds to its servers: the writes of its clients.
+//! The interface between the server and the application's state machine.
 
 use std::fmt::Debug;
 
@@ -9,35 +9,37 @@ use serde::{Deserialize, Serialize};
 use crate::protocol::Effect;
 use crate::store::StoreError;
 
-/// A replicated program. Its state is a map of byte strings, which each server keeps on its disk.
+/// An application's replicated state machine. Its state is a map of byte strings, which each server
+/// stores on disk.
 pub trait Program: Debug + 'static {
-    /// A write, as clients send it and the log contains it. Stored logs must stay readable, so
-    /// later releases may only add variants.
+    /// A write operation, as sent by clients and stored in the log. Stored logs must stay readable,
+    /// so later releases may only add variants.
     type Operation<'a>: Clone + Debug + Serialize + Deserialize<'a>;
 
-    /// The program's name, in messages and in front of the names of metrics.
+    /// The program's name, used in messages and as the prefix of metric names.
     const NAME: &'static str;
 
-    /// The programs that speak the protocol of the servers' port, for a message about others.
+    /// Names the supported clients in the message that is logged when a Redis client connects.
     const CLIENTS: &'static str = "its own clients";
 
-    /// Whether the sizes of a write are within the program's limits. Others are refused.
+    /// Whether a write is within the program's size limits. If not, it is rejected before it is
+    /// proposed.
     fn fits(operation: &Self::Operation<'_>) -> bool;
 
-    /// Runs a write. It must do the same on each server, so it may depend only on `values` and
-    /// `operation`, and not on time or chance.
+    /// Applies a committed write. This must be deterministic: it may depend only on `values` and
+    /// `operation`, not on clocks or random numbers.
     ///
     /// # Errors
     ///
-    /// Only those of `values`, after which the server stops.
+    /// Only storage errors from `values`. An error stops the server.
     fn run(operation: &Self::Operation<'_>, values: &mut Values<'_>)
     -> Result<Outcome, StoreError>;
 
-    /// Takes a message for the operator of a server, for example for the error output.
+    /// Receives a log message for the operator. The default implementation discards it.
     fn report(_server: NodeId, _message: &str) {}
 }
 
-/// The state, while a write runs.
+/// The key-value state to which a write is applied.
 #[derive(Debug)]
 pub struct Values<'t>(pub(crate) Table<'t, &'static [u8], &'static [u8]>);
 
@@ -73,19 +75,19 @@ impl Values<'_> {
     }
 }
 
-/// The result of a write. The client's session keeps it, for a client that repeats the write.
+/// The result of a write. The client's session caches it to answer retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The write was done.
+    /// The write was applied.
     Done,
-    /// The write had a condition, and was done only if that was true.
+    /// The result of a conditional write: whether the condition held and the value was written.
     Swapped(bool),
-    /// The write was not done, as the value would become too long.
+    /// The write was rejected because the value would become too long.
     TooLong,
 }
 
 impl Outcome {
-    /// The byte by which a session's row in the state file has it.
+    /// The encoding in the session table. It is stored on disk, so it must not change.
     pub(crate) fn code(self) -> u8 {
         match self {
             Self::Done => 0,

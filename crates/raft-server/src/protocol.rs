@@ -1,4 +1,4 @@
-//! The messages of clients, and the contents of the log.
+//! The client protocol, and the commands stored in log entries.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -12,15 +12,15 @@ use crate::incarnations::IncarnationHistory;
 /// The first frame on a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Hello {
-    /// A server of an early release, which does not send the number of its cluster. It is rejected.
+    /// The obsolete peer handshake without a cluster ID. It is always rejected.
     Peer {
-        /// The name of its cluster.
+        /// The sender's cluster name.
         cluster: String,
-        /// Its number.
+        /// The server's node ID.
         from: NodeId,
-        /// The number of the server that it expects here.
+        /// The node ID of the intended receiver.
         to: NodeId,
-        /// Its address.
+        /// The sender's advertised address.
         address: String,
     },
     /// A client. Its requests follow.
@@ -28,44 +28,45 @@ pub enum Hello {
         /// The name of the cluster that it expects; empty for any.
         cluster: String,
     },
-    /// A server of the previous release. Its messages follow. The reply is an
+    /// The legacy peer handshake, without incarnations. Raft messages follow. The reply is an
     /// [`Answer`](crate::identity::Answer).
     Server(Greeting),
-    /// Another server. Its messages follow. The reply is an `Answer` and a
-    /// [`PeerView`](crate::incarnations::PeerView). A server that cannot decode this closes the connection, and
-    /// gets the greeting `Server` next.
+    /// The peer handshake. Raft messages follow. The reply is an `Answer` and a
+    /// [`PeerView`](crate::incarnations::PeerView). An older server closes the connection instead,
+    /// and the sender falls back to `Server`.
     Introduced(Greeting, IncarnationHistory),
 }
 
-/// A request or reply with its number.
+/// A request or reply with its request ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Numbered<T> {
-    /// Chosen by the client; the reply has the same.
+    /// The request ID, chosen by the client and echoed in the reply. A reply with ID 0 rejects the
+    /// connection.
     pub number: u64,
     /// The request or reply.
     pub body: T,
 }
 
-/// A request of a client.
+/// A client request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request<'a, O> {
-    /// Opens a session, in which each write runs once.
+    /// Opens a session, which deduplicates retried writes.
     Open,
-    /// Writes.
+    /// Submits a write.
     Write {
         /// The session.
         session: u64,
-        /// Greater than that of the previous write. A write that is sent again keeps its number.
+        /// The sequence number. It increases with each new write, and stays the same for a retry.
         sequence: u64,
         /// The write.
         operation: O,
     },
     /// Reads a value.
     Get {
-        /// Its key.
+        /// The key.
         #[serde(with = "serde_bytes")]
         key: &'a [u8],
-        /// How recent the value must be.
+        /// The consistency level of the read.
         currency: ReadConsistency,
     },
     /// Asks for the server's status.
@@ -91,24 +92,24 @@ pub enum Request<'a, O> {
     },
     /// Takes a snapshot.
     Snapshot,
-    /// Isolates the server from these others, for tests.
+    /// Simulates a network partition, for tests.
     Cut {
-        /// Replaces the previous set.
+        /// The peers whose Raft messages are dropped in both directions. Replaces the previous set.
         from: BTreeSet<NodeId>,
     },
 }
 
-/// How recent a value must be.
+/// The consistency level of a read (Raft dissertation, section 6.4).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 #[serde(rename = "Currency")]
 pub enum ReadConsistency {
-    /// The latest value: a majority confirms the leader.
+    /// The latest value: the leader confirms its leadership with a quorum (read index).
     Linearizable,
-    /// The latest value by the leader's lease, if the clocks of servers differ in speed by less
+    /// The latest value, served under the leader's lease. Assumes that clock rates differ by less
     /// than one percent.
     Lease,
-    /// The value that the server has, which may be old.
+    /// The contacted server's local value, which may be out of date.
     Stale,
 }
 
@@ -120,17 +121,17 @@ pub use ReadConsistency as Currency;
 /// The result of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Effect {
-    /// It was done.
+    /// The write was applied.
     Done,
-    /// It had a condition, and was done only if that was true.
+    /// The result of a conditional write: whether the condition held and the value was written.
     Swapped(bool),
-    /// A session with this number was opened.
+    /// A session with this ID was opened.
     Opened(u64),
-    /// The session does not exist or has ended. The write may have run earlier.
+    /// The session is unknown or has expired. An earlier attempt may have been applied.
     Expired,
-    /// The session has run a later write.
+    /// The session has already applied a write with a higher sequence number.
     Superseded,
-    /// It was not done, as the value would be longer than [`VALUE_MAX`].
+    /// The write was rejected because the value would exceed [`VALUE_MAX`].
     TooLong,
 }
 
@@ -141,14 +142,14 @@ pub enum Reply {
     Effect(Effect),
     /// The value, or `None` if there is none.
     Value(#[serde(with = "serde_bytes")] Option<Vec<u8>>),
-    /// The server does not lead. The write may still run.
+    /// The server is not the leader. A write that it had already proposed may still commit.
     NotLeader {
         /// The leader and its address, if known.
         leader: Option<(NodeId, String)>,
     },
     /// The server is busy; the request can be sent again.
     Busy(String),
-    /// The change of members or leader has begun.
+    /// The administrative request was accepted, but may not have completed yet.
     Accepted,
     /// The request was rejected, and why.
     Refused(String),
@@ -159,31 +160,32 @@ pub enum Reply {
 /// The status of a server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
-    /// Its number.
+    /// The server's node ID.
     pub node: NodeId,
-    /// Its term.
+    /// The current term.
     pub term: u64,
-    /// Its role, one word.
+    /// `leader`, `follower`, `candidate`, `asks` (pre-candidate), `waits` (not yet admitted),
+    /// `copy` (fenced) or `removed`.
     pub role: String,
     /// The leader, if known.
     pub leader: Option<NodeId>,
-    /// The last entry that it knows to be committed.
+    /// The commit index.
     pub commit: u64,
-    /// The last entry that it has run.
+    /// The applied index.
     pub applied: u64,
-    /// The last entry of its log.
+    /// The last log index.
     pub last: u64,
-    /// The last entry that its snapshot contains.
+    /// The last index included in the snapshot.
     pub snapshot: u64,
     /// Members that vote.
     pub voters: BTreeSet<NodeId>,
-    /// Members that voted before, during a change.
+    /// The voters of the old configuration, during joint consensus.
     pub outgoing: BTreeSet<NodeId>,
     /// Members that only receive the log.
     pub learners: BTreeSet<NodeId>,
-    /// The last entry that each member has stored, if this server leads.
+    /// The match index of each member, if this server is the leader.
     pub matched: Vec<(NodeId, u64)>,
-    /// Entries that the disk had lost when the server started.
+    /// Acknowledged entries that were corrupt or missing at startup.
     pub lost: Option<Lost>,
     /// Whether the log contains all entries that the server has ever acknowledged.
     pub whole: bool,
@@ -196,16 +198,16 @@ pub const KEY_MAX: usize = 4 << 10;
 /// Maximum length of a value in bytes.
 pub const VALUE_MAX: usize = 1 << 20;
 
-/// A command in the log. An entry contains the leader's clock, and then any number of commands.
+/// A command in the log. An entry holds the leader's timestamp, followed by a batch of commands.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command<'a, O> {
     /// Opens a session.
     Open,
-    /// Runs a write once.
+    /// Applies a write, unless its session has already applied it.
     Run {
         /// The session.
         session: u64,
-        /// The number of the write in its session.
+        /// The write's sequence number in its session.
         sequence: u64,
         /// The write.
         operation: O,
@@ -217,18 +219,19 @@ pub enum Command<'a, O> {
         /// Host and port.
         address: &'a str,
     },
-    /// Records the folder of a member, unless one is recorded. The first folder of all is the
-    /// number of the cluster. Each later number of a member is that of its last start; the previous
-    /// release ignores it.
+    /// Registers an ID for a member. The member's first ID is that of its data directory; any
+    /// different ID after that is its latest incarnation. Both share one command so that older
+    /// servers, which ignore the later IDs, can decode the log. The very first ID in the log also
+    /// becomes the cluster ID.
     Folder {
         /// The member.
         node: NodeId,
-        /// The number of the folder or start.
+        /// The data directory ID or incarnation ID.
         folder: DataDirId,
     },
 }
 
-/// A range of entries.
+/// An inclusive range of acknowledged entries that are corrupt or missing on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lost {
     /// The first entry.

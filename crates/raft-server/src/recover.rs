@@ -1,4 +1,8 @@
-//! A new cluster from one folder, if the majority of the old one is lost for good.
+//! Disaster recovery: creates a new cluster from one data directory after quorum is permanently
+//! lost.
+//!
+//! All entries of that log are applied, committed or not. Committed entries that never reached it
+//! are lost.
 
 use std::fs::{self, File};
 use std::io;
@@ -18,12 +22,12 @@ use crate::protocol::Lost;
 use crate::store::Store;
 use crate::{data_dir, identity};
 
-/// The contents of a folder, which is not changed.
+/// A read-only view of a surviving data directory.
 #[derive(Debug)]
 pub struct RecoverySource<P> {
     log: Recovery,
     program: PhantomData<fn() -> P>,
-    /// Held until this is dropped, so that no server starts with the folder.
+    /// Keeps a server from starting on the directory while it is being read.
     _lock: Option<File>,
 }
 
@@ -32,11 +36,11 @@ pub struct RecoverySource<P> {
 pub type Remains<P> = RecoverySource<P>;
 
 impl<P: Program> RecoverySource<P> {
-    /// Reads the folder of a stopped server, or a copy of one.
+    /// Reads the data directory of a stopped server, or a copy of one.
     ///
     /// # Errors
     ///
-    /// If a server uses the folder, or its log cannot be read.
+    /// If a server uses the data directory, or its log cannot be read.
     pub fn read(dir: &Path) -> Result<Self, Error> {
         Ok(Self::read_log(dir)?)
     }
@@ -72,7 +76,7 @@ impl<P: Program> RecoverySource<P> {
         self.log.boot.hard_state.term
     }
 
-    /// The members of the cluster.
+    /// The latest membership in the log, committed or not.
     pub fn members(&self) -> Membership {
         let Boot {
             snapshot, entries, ..
@@ -84,14 +88,14 @@ impl<P: Program> RecoverySource<P> {
         Membership::clone(latest.unwrap_or_else(|| snapshot.membership()))
     }
 
-    /// Entries that this server had acknowledged and that its disk has lost.
+    /// Acknowledged entries that are corrupt or missing on disk.
     pub fn lost(&self) -> Option<Lost> {
         let floor = self.log.boot.hard_state.floor.index;
         let first = self.last().index + 1;
         (first <= floor).then_some(Lost { first, last: floor })
     }
 
-    /// Runs all entries, with a state file at `path`.
+    /// Restores the snapshot and applies all later entries to a new database at `path`.
     fn replay(&self, path: &Path) -> Result<Store<P>> {
         let boot = &self.log.boot;
         let snapshot_last = boot.snapshot.last();
@@ -104,11 +108,11 @@ impl<P: Program> RecoverySource<P> {
         Ok(store)
     }
 
-    /// Passes all keys, in order, and their values to `told`.
+    /// Calls `visit` with each key and value, in key order.
     ///
     /// # Errors
     ///
-    /// Those of `told`, or if the folder for temporary files has no space.
+    /// If `visit` fails, or the temporary directory is full.
     pub fn values(
         &self,
         mut visit: impl FnMut(&[u8], &[u8]) -> io::Result<()>,
@@ -118,13 +122,11 @@ impl<P: Program> RecoverySource<P> {
         Ok(store.for_each_value(&mut visit)?)
     }
 
-    /// Creates the folder of server `id` of a new cluster, with the whole state and no other
-    /// member.
+    /// Creates the data directory of a new single-member cluster that has the recovered state.
     ///
     /// # Errors
     ///
-    /// If `folder` is not empty, or the disk fails. Then `folder` has no log, and no server starts
-    /// with it.
+    /// If `dir` is not empty, or the disk fails. The WAL is then not created.
     pub fn begin_cluster(&self, dir: &Path, cluster: &str, id: NodeId) -> Result<(), Error> {
         Ok(self.create_data_dir(dir, cluster, id)?)
     }
@@ -144,7 +146,7 @@ impl<P: Program> RecoverySource<P> {
         let members = Arc::new(Membership::of([id]));
         let boot = Boot {
             hard_state: HardState {
-                // The old cluster may have used this one and the next.
+                // Start in a term that no recovered entry has.
                 term: self.term() + 1,
                 ..HardState::default()
             },
@@ -154,7 +156,7 @@ impl<P: Program> RecoverySource<P> {
             ..Boot::joining()
         };
         identity::write(dir, cluster, id)?;
-        // The log comes last: a folder without one is not taken for a server's.
+        // Create the WAL last: a server refuses to start with an identity but no WAL.
         Wal::create(
             Files::new(&dir.join("log")),
             Wal::<Files>::SEGMENT_BYTES,
@@ -174,7 +176,7 @@ fn last(boot: &Boot) -> Position {
     entry.map_or(snapshot_last, |at| at.max(snapshot_last))
 }
 
-/// Takes the lock that a running server has on its state.
+/// Locks the state database, which fails while a server has it open.
 fn lock(dir: &Path) -> Result<Option<File>> {
     let path = dir.join("state.redb");
     let file = match File::open(&path) {

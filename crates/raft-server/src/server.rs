@@ -1,7 +1,8 @@
-//! One server, in one thread: connections, the log, and the state machine.
+//! A Raft server: one event loop that owns the connections, the log and the state machine.
 //!
-//! In each turn, all commands that have arrived become one entry. Other servers receive it and
-//! write it to their disks while this one does.
+//! Each iteration batches the received commands into one entry. The leader replicates it in
+//! parallel with its own disk write (Raft dissertation, section 10.2.1). WAL syncs, database
+//! commits, snapshot serialization and DNS lookups run on background threads.
 
 mod admission;
 mod clients;
@@ -58,34 +59,34 @@ pub use stopper::Stopper;
 /// The settings of a server.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Its number.
+    /// The node ID.
     pub id: NodeId,
-    /// The name of its cluster. Other clusters are rejected.
+    /// The cluster name. Peers and clients that name another cluster are rejected.
     pub cluster: String,
-    /// The address that it listens on.
+    /// The listen address, for both peers and clients.
     pub listen: SocketAddr,
-    /// The addresses of all servers, with its own.
+    /// The addresses of all servers, including this one.
     pub peers: BTreeMap<NodeId, String>,
-    /// Whether it is added to an existing cluster, instead of beginning one.
+    /// Whether to join an existing cluster instead of bootstrapping a new one.
     pub join: bool,
-    /// Its folder.
+    /// The data directory.
     pub folder: PathBuf,
-    /// Time without a message of the leader after which another server may lead.
+    /// Minimum time without contact from the leader before a follower starts an election.
     pub election_timeout: Duration,
     /// The address at which `/metrics` is served.
     pub metrics: Option<SocketAddr>,
     /// Bytes of entries between two snapshots.
     pub snapshot_bytes: u64,
-    /// Its certificate, and the authority that it trusts; without them, connections are not
-    /// encrypted.
+    /// The mutual TLS configuration. Without it, connections are neither encrypted nor
+    /// authenticated.
     pub tls: Option<Tls>,
-    /// Whether clients may isolate it from other servers, for tests.
+    /// Whether clients may inject network partitions, for tests.
     pub faults: bool,
 }
 
 impl Settings {
-    /// Settings for a first member of a cluster, without TLS or metrics. It listens at its address
-    /// in `peers`.
+    /// Returns settings for an initial member of a cluster, without TLS or metrics. The server
+    /// listens on its address in `peers`.
     ///
     /// # Errors
     ///
@@ -116,13 +117,13 @@ impl Settings {
 
 const LISTENER: Token = Token(0);
 const WAKER: Token = Token(1);
-/// How often a server that has no part yet asks the others.
+/// Poll timeout while the server is not participating in Raft.
 const ADMISSION_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Time between two attempts while the host has no disk space or files left.
+/// Delay between attempts to reopen the data directory.
 const REOPEN_BACKOFF: Duration = Duration::from_secs(1);
-/// Time for which a snapshot of the previous run may still use the folder.
+/// How long a restart waits for a background snapshot to release the database lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time without work after which the log writes its second headers.
+/// Idle time before the WAL syncs its redundant record headers (`Wal::settle`).
 const SETTLE_AFTER: Duration = Duration::from_millis(20);
 
 /// A server that is ready to run.
@@ -136,18 +137,18 @@ pub struct Server<P> {
     clients: Clients,
     peers: Peers,
     state: StateMachine<P>,
-    /// Messages that are reported once, though their cause repeats.
+    /// Messages already logged by `report_once`.
     reported: BTreeSet<String>,
     metrics: Arc<Metrics>,
     stopper: Stopper,
 }
 
 impl<P: Program> Server<P> {
-    /// Opens the folder and the sockets.
+    /// Opens the data directory and the sockets.
     ///
     /// # Errors
     ///
-    /// If the folder or an address cannot be used. The message names it.
+    /// If the data directory or an address cannot be used. The message names it.
     pub fn start(settings: Settings) -> Result<Self, Error> {
         raise_file_limit();
         let metrics = Arc::new(Metrics::default());
@@ -220,12 +221,12 @@ impl<P: Program> Server<P> {
         })
     }
 
-    /// Runs until it is stopped, or the disk fails. If the host has no disk space or files left,
-    /// waits until it has.
+    /// Runs until the server is stopped or the disk fails. If disk space or file descriptors run
+    /// out, closes its port and restarts once they are available.
     ///
     /// # Errors
     ///
-    /// The failure. The log contains all entries that were acknowledged.
+    /// The fatal error. All acknowledged entries are in the WAL.
     pub fn run(mut self) -> Result<(), Error> {
         loop {
             let (settings, metrics) = (self.settings.clone(), self.metrics.clone());
@@ -246,8 +247,8 @@ impl<P: Program> Server<P> {
         }
     }
 
-    /// Opens the folder again, which contains the whole state. Returns `None` if the server is
-    /// stopped meanwhile.
+    /// Restarts from the data directory, retrying transient failures. Returns `None` if the server
+    /// is stopped meanwhile.
     fn reopen(
         settings: &Settings,
         metrics: &Arc<Metrics>,
@@ -257,7 +258,7 @@ impl<P: Program> Server<P> {
         while !stopper.is_stopped() {
             match Self::open(settings.clone(), metrics.clone(), stopper.clone()) {
                 Err(error) if resources::caused_by_exhaustion(&error) => {}
-                // A snapshot that is being made still reads the state.
+                // A snapshot thread from before the restart may still have the database open.
                 Err(error) if data_dir::is_locked(&error) && !lock_wait_left.is_zero() => {
                     lock_wait_left = lock_wait_left.saturating_sub(REOPEN_BACKOFF);
                 }
@@ -282,7 +283,7 @@ impl<P: Program> Server<P> {
             } else {
                 ADMISSION_POLL_INTERVAL
             };
-            // A disk that is slow has less time for that.
+            // Settling delays the next sync, so require a longer idle period on a slow disk.
             let settle_delay = SETTLE_AFTER.max(Duration::from_micros(self.log.raft.write_time()));
             let should_settle = !self.log.wal_writer.is_settled() && wait >= settle_delay;
             let idle = if should_settle {
@@ -317,14 +318,14 @@ impl<P: Program> Server<P> {
             }
             self.read_connections()?;
             if should_accept {
-                // Only now: who was there before may have made room.
+                // Accept after reading, which frees the slots of closed connections.
                 self.sockets.accept(self.started.elapsed());
             }
             self.drive_raft()?;
         }
     }
 
-    /// Reports at each start why the server takes no part.
+    /// Logs why the server is fenced, if it is.
     fn report_if_fenced(&self) {
         let message = match self.peers.incarnations.history.standing {
             _ if !self.peers.admission.is_fenced() => return,
@@ -341,16 +342,16 @@ impl<P: Program> Server<P> {
     }
 }
 
-/// Why the server must open its folder again.
+/// An error that makes `run` restart the server from its data directory.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct RestartRequired(String);
 
-/// Returns the first address of a host and port.
+/// Resolves `HOST:PORT` to its first socket address.
 ///
 /// # Errors
 ///
-/// If there is none.
+/// If the address does not resolve.
 pub fn resolve(address: &str) -> io::Result<SocketAddr> {
     let found = resolve_all(address)?;
     let first = found.first().copied();

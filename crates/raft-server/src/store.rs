@@ -1,8 +1,8 @@
-//! The state machine: values, and the sessions of clients.
+//! The state machine's storage: key-value data, client sessions and cluster metadata.
 //!
-//! One `redb` file contains all of it. Commands run in a transaction that is committed every few
-//! seconds, together with the number of the last entry. After a crash, the log runs the later
-//! entries again.
+//! Everything is in one `redb` database. Entries are applied in a long-lived write transaction,
+//! which is committed every few seconds, atomically with the applied index. The WAL provides
+//! durability in between: after a crash, the later entries are applied again.
 
 mod registry;
 mod sessions;
@@ -30,17 +30,18 @@ use sessions::ApplyContext;
 pub type Roll = ClusterIdentity;
 
 const VALUES: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("values");
-/// The last write of each session: its number, when it ran, and its result.
+/// Maps a session ID to the sequence number, timestamp and outcome of its last write.
 const SESSIONS: TableDefinition<'_, u64, (u64, u64, u8)> = TableDefinition::new("sessions");
 const ADDRESSES: TableDefinition<'_, u64, &str> = TableDefinition::new("addresses");
 const APPLY_STATE: TableDefinition<'_, (), (u64, u64, u64, u64)> = TableDefinition::new("head");
 
-/// Time without a write after which a session ends, in milliseconds of the log's clock.
+/// Idle time after which a session expires, in milliseconds of log time.
 pub const SESSION_MS: u64 = 3_600_000;
-/// Time between two searches for ended sessions.
+/// Interval between sweeps for expired sessions.
 const SWEEP_MS: u64 = 60_000;
 
-/// More sessions than a cluster opens between a backup and its loss.
+/// Session IDs skipped by disaster recovery: more than the old cluster can have issued since the
+/// recovered state.
 const RECOVERY_SESSION_ID_GAP: u64 = 1 << 40;
 
 /// Why the state cannot be read or written.
@@ -66,12 +67,12 @@ impl<E: Into<redb::Error>> From<E> for StoreError {
     }
 }
 
-/// The last entry, and counters that are the same on all servers.
+/// The last applied position, and the replicated counters as of that entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct ApplyState {
     term: u64,
     index: u64,
-    /// The latest time of an entry.
+    /// Log time: the highest timestamp of any applied entry.
     clock: u64,
     /// Number of sessions opened so far.
     sessions: u64,
@@ -79,7 +80,7 @@ struct ApplyState {
 
 /// The state of a program `P`.
 pub struct Store<P> {
-    /// Dropped before the database, which waits for it.
+    /// Must be dropped before `database`, whose destructor waits for open transactions.
     transaction: Option<Box<WriteTransaction>>,
     database: Database,
     apply_state: ApplyState,
@@ -151,7 +152,7 @@ impl<P: Program> Store<P> {
         }
     }
 
-    /// The last entry that has run.
+    /// The last applied entry.
     pub fn applied(&self) -> Position {
         Position {
             term: self.apply_state.term,
@@ -164,12 +165,12 @@ impl<P: Program> Store<P> {
         &self.addresses
     }
 
-    /// The time of the log's clock.
+    /// The current log time, in milliseconds.
     pub(crate) fn clock(&self) -> u64 {
         self.apply_state.clock
     }
 
-    /// The folders of the members.
+    /// The cluster ID and each member's data directory ID.
     pub fn cluster_identity(&self) -> &ClusterIdentity {
         &self.registry.identity
     }
@@ -180,12 +181,12 @@ impl<P: Program> Store<P> {
         self.cluster_identity()
     }
 
-    /// The folders and the last starts of the members.
+    /// Each member's data directory ID and latest incarnation.
     pub(crate) fn registry(&self) -> &MemberRegistry {
         &self.registry
     }
 
-    /// The register after the entries of a log that have not run yet.
+    /// Computes the registry as it will be once all entries in `boot` are applied.
     ///
     /// # Errors
     ///
@@ -217,20 +218,21 @@ impl<P: Program> Store<P> {
                 Payload::Empty | Payload::Withheld => {}
             }
         }
-        // Others may not have the first of these entries, and another one in its place. Alone, a
-        // server has decided all of them.
+        // The entry that sets the cluster ID may be uncommitted and get overwritten. Trust it only
+        // if this server is the sole member, and so a quorum by itself.
         if latest.members().into_iter().ne([id]) {
             registry.identity.cluster = self.registry.identity.cluster;
         }
         Ok(registry)
     }
 
-    /// Number of changes of the register.
+    /// A counter that increases when applied entries change the registry.
     pub(crate) fn registry_version(&self) -> u64 {
         self.registry_version
     }
 
-    /// Runs entries in order. Calls `told` with the entry and the result of each command.
+    /// Applies entries in order. Calls `on_result` for each command, with its entry's position and
+    /// its result.
     ///
     /// # Errors
     ///
@@ -299,7 +301,7 @@ impl<P: Program> Store<P> {
         Ok(())
     }
 
-    /// Returns a value, as of the last entry that has run.
+    /// Returns a key's value as of the last applied entry.
     ///
     /// # Errors
     ///
@@ -315,7 +317,7 @@ impl<P: Program> Store<P> {
         Ok(value)
     }
 
-    /// Passes all keys, in order, and their values to `told`.
+    /// Calls `visit` with each key and value, in key order.
     pub(crate) fn for_each_value(
         &mut self,
         visit: &mut impl FnMut(&[u8], &[u8]) -> io::Result<()>,
@@ -329,7 +331,7 @@ impl<P: Program> Store<P> {
         Ok(())
     }
 
-    /// Forgets the cluster and the addresses of its servers, and keeps the values.
+    /// Clears the registry and the peer addresses for disaster recovery. Keeps values and sessions.
     pub(crate) fn reset_cluster_metadata(&mut self) -> Result<(), StoreError> {
         let transaction = self.take_transaction()?;
         self.registry = MemberRegistry::default();
@@ -337,8 +339,8 @@ impl<P: Program> Store<P> {
         transaction.delete_table(ADDRESSES)?;
         transaction.open_table(ADDRESSES)?;
         self.addresses.clear();
-        // Sessions may have been opened that are not here: no new one may have their numbers, or it
-        // had their last effects.
+        // Clients may hold session IDs from lost entries. If a new session reused one, the two
+        // clients' writes would be mistaken for each other's retries.
         self.apply_state.sessions += RECOVERY_SESSION_ID_GAP;
         self.transaction = Some(transaction);
         Ok(())
@@ -373,8 +375,8 @@ impl<P: Program> Store<P> {
             .open_table(APPLY_STATE)?
             .insert((), (term, index, clock, sessions))?;
         transaction.set_durability(Durability::Immediate);
-        // Without quick repair: a kill costs a walk through the file, but every commit would take
-        // twice as long.
+        // redb's quick repair stays off. Opening after a crash then scans the file, but commits
+        // take half as long.
         Ok(move || Ok(transaction.commit()?))
     }
 }

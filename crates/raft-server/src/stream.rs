@@ -12,14 +12,14 @@ use serde::Serialize;
 use crate::frame;
 use crate::tls::Tls;
 
-/// Maximum number of bytes that wait for a slow reader.
+/// Maximum number of unsent bytes buffered for a slow reader.
 const OUTPUT_MAX: usize = 64 << 20;
-/// Memory that a buffer keeps after large messages.
+/// The capacity to which buffers shrink.
 const RETAINED_CAPACITY: usize = 64 << 10;
-/// Maximum number of bytes read from one stream before the others.
+/// Maximum number of bytes per `fill`, so that one connection cannot starve the others.
 const READ_BUDGET_BYTES: usize = 4 << 20;
 
-/// One stream.
+/// A non-blocking connection with input and output buffers.
 #[derive(Debug)]
 pub struct Stream {
     socket: TcpStream,
@@ -28,34 +28,34 @@ pub struct Stream {
     pub input: Vec<u8>,
     output: Vec<u8>,
     sent: usize,
-    /// Whether more bytes may have arrived than were read.
+    /// Whether the socket may still have data because `fill` used up its read budget.
     pub unread: bool,
 }
 
 impl Stream {
-    /// Begins to connect to `address`. With TLS, the certificate there must contain the host of
-    /// `name`.
+    /// Starts a non-blocking connect. With TLS, the server's certificate must be valid for the host
+    /// in `name`.
     ///
     /// # Errors
     ///
-    /// If the connection cannot begin.
+    /// If the socket or the TLS session cannot be created.
     pub fn connect(name: &str, address: SocketAddr, tls: Option<&Tls>) -> io::Result<Self> {
         let tls = tls.map(|tls| tls.dial(name)).transpose()?;
         let socket = TcpStream::connect(address)?;
         Ok(Self::new(socket, tls.map(Into::into)))
     }
 
-    /// Uses a connection that the other end has begun.
+    /// Wraps an accepted socket.
     ///
     /// # Errors
     ///
-    /// If TLS cannot begin.
+    /// If the TLS session cannot be created.
     pub fn accept(socket: TcpStream, tls: Option<&Tls>) -> io::Result<Self> {
         let tls = tls.map(Tls::accept).transpose()?;
         Ok(Self::new(socket, tls.map(Into::into)))
     }
 
-    /// As [`connect`](Self::connect), with an error of any type.
+    /// Like [`connect`](Self::connect), but returns an `anyhow` error.
     ///
     /// # Errors
     ///
@@ -65,7 +65,7 @@ impl Stream {
         Ok(Self::connect(name, address, tls)?)
     }
 
-    /// As [`accept`](Self::accept), with an error of any type.
+    /// Like [`accept`](Self::accept), but returns an `anyhow` error.
     ///
     /// # Errors
     ///
@@ -76,7 +76,7 @@ impl Stream {
     }
 
     fn new(socket: TcpStream, tls: Option<Connection>) -> Self {
-        // Without it small frames wait for acknowledgements.
+        // Nagle's algorithm would delay small frames.
         let _slow = socket.set_nodelay(true).is_err();
         Self {
             socket,
@@ -88,11 +88,11 @@ impl Stream {
         }
     }
 
-    /// Registers both directions with `registry`.
+    /// Registers the socket for read and write readiness.
     ///
     /// # Errors
     ///
-    /// Those of the system.
+    /// If the system call fails.
     pub fn register(&mut self, registry: &Registry, token: Token) -> io::Result<()> {
         let interest = Interest::READABLE | Interest::WRITABLE;
         self.socket.register(registry, token, interest)
@@ -102,7 +102,7 @@ impl Stream {
     ///
     /// # Errors
     ///
-    /// Those of the system.
+    /// If the system call fails.
     pub fn deregister(&mut self, registry: &Registry) -> io::Result<()> {
         self.socket.deregister(registry)
     }
@@ -122,8 +122,8 @@ impl Stream {
                     self.append_input(&scratch[..bytes])?;
                     total += bytes;
                 }
-                // Only this tells that the next arrival is a new event: the end may have come with
-                // the last bytes.
+                // Readiness is edge-triggered, so read until `WouldBlock`. Stopping at a short read
+                // could miss an EOF that arrived with the data.
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
                     self.unread = false;
                     return Ok(true);
@@ -153,17 +153,18 @@ impl Stream {
         Ok(())
     }
 
-    /// Adds a frame with `value`. Returns `false` if too many bytes wait already.
+    /// Queues `value` as a frame. Returns `false` if the output buffer is full or the frame is too
+    /// long.
     pub fn push<T: Serialize>(&mut self, value: &T) -> bool {
         self.output.len() - self.sent < OUTPUT_MAX && frame::push(value, &mut self.output).is_ok()
     }
 
-    /// Adds text that is not a frame.
+    /// Queues unframed text.
     pub(crate) fn push_text(&mut self, text: &str) {
         self.output.extend_from_slice(text.as_bytes());
     }
 
-    /// Sends as many bytes as the connection takes.
+    /// Writes queued bytes until the socket would block.
     ///
     /// # Errors
     ///
@@ -174,10 +175,10 @@ impl Stream {
         {
             match self.send() {
                 Ok(true) => {}
-                // Before TLS has shaken hands, there is nothing to do but wait.
+                // No progress is possible until the TLS handshake completes.
                 Ok(false) => return Ok(()),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                // A stream that is not connected yet.
+                // The send buffer is full, or the connect is still in progress.
                 Err(error)
                     if matches!(
                         error.kind(),
@@ -200,7 +201,7 @@ impl Stream {
         self.input.shrink_to(RETAINED_CAPACITY);
     }
 
-    /// Memory for received and waiting bytes.
+    /// The combined capacity of the input and output buffers, in bytes.
     pub fn held(&self) -> usize {
         self.input.capacity() + self.output.capacity()
     }
@@ -217,7 +218,7 @@ impl Stream {
                 tls.write_tls(&mut self.socket)?;
                 return Ok(true);
             }
-            // Takes no more than it has room for.
+            // rustls accepts only as much as fits its buffer.
             Some(tls) => tls.writer().write(unsent)?,
         };
         self.sent += bytes;

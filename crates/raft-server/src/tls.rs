@@ -1,4 +1,5 @@
-//! TLS between servers and clients: each has a certificate of one authority, which all trust.
+//! Mutual TLS for peers and clients, with certificates signed by a shared certificate authority
+//! (CA).
 
 use std::io;
 use std::path::Path;
@@ -15,7 +16,7 @@ use rustls::{
 
 use crate::error::Error;
 
-/// The certificate of one server or client, and the authority that it trusts.
+/// The certificate and key of one server or client, and the CA that it trusts.
 #[derive(Clone, Debug)]
 pub struct Tls {
     client_config: Arc<ClientConfig>,
@@ -23,8 +24,7 @@ pub struct Tls {
 }
 
 impl Tls {
-    /// Reads the authority's certificate, a certificate that it has signed, and the key of that
-    /// one, all in PEM.
+    /// Loads the CA certificate, this endpoint's certificate and its private key from PEM files.
     ///
     /// # Errors
     ///
@@ -33,7 +33,7 @@ impl Tls {
         Ok(Self::read(authority, certificate, key)?)
     }
 
-    /// As [`from_pem`](Self::from_pem), with an error of any type.
+    /// Like [`from_pem`](Self::from_pem), but returns an `anyhow` error.
     ///
     /// # Errors
     ///
@@ -70,13 +70,12 @@ impl Tls {
         })
     }
 
-    /// Begins TLS as the listening side.
+    /// Creates a server-side TLS session.
     pub(crate) fn accept(&self) -> io::Result<ServerConnection> {
         ServerConnection::new(self.server_config.clone()).map_err(io::Error::other)
     }
 
-    /// Begins TLS as the connecting side. The certificate of the other side must contain the host
-    /// of `address`.
+    /// Creates a client-side TLS session that verifies the host in `address`.
     pub(crate) fn dial(&self, address: &str) -> io::Result<ClientConnection> {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let host = host.trim_start_matches('[').trim_end_matches(']');
@@ -101,9 +100,9 @@ pub(crate) fn random() -> Result<u64> {
     Ok(u64::from_le_bytes(bytes))
 }
 
-/// Why a certificate is rejected, and how to make a valid one.
+/// Describes a TLS error, with advice for common certificate mistakes.
 pub(crate) fn describe_error(error: &rustls::Error) -> String {
-    // The library that says so is not this crate's to name.
+    // These errors come from webpki, which is not a direct dependency, so match their names.
     let cause = format!("{error:?}");
     if cause.contains("UnsupportedCertVersion") {
         return "the certificate has version 1, and TLS needs version 3. `openssl x509 -req` makes that if it is given extensions: \
@@ -124,8 +123,7 @@ fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>> {
     Ok(all)
 }
 
-/// Whether the first bytes of a connection are TLS: a record of a handshake or an alert. As the
-/// length of a frame they would be too long.
+/// Whether a connection starts with the header of a TLS handshake or alert record.
 pub(crate) fn is_tls(bytes: &[u8]) -> bool {
     matches!(bytes, [0x15 | 0x16, 3, 1..=4, ..])
 }

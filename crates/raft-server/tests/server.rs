@@ -1,4 +1,4 @@
-//! A server and its clients in one process, with a program of their own.
+//! Tests of a single-node cluster and its clients, in one process.
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;
@@ -38,7 +38,7 @@ fn client(address: &str) -> Client<MaxRegisters> {
     Client::new("", &[address.to_owned()], Duration::from_secs(30))
 }
 
-/// A cluster of one server, which is stopped in the end.
+/// A single-node cluster that stops on drop.
 struct TestServer {
     address: String,
     stopper: Stopper,
@@ -74,7 +74,7 @@ fn writes_are_applied_deduplicated_and_size_checked() {
     let grows = |client: &mut Client<MaxRegisters>, new| client.write(("a", new)).unwrap();
     assert_eq!(grows(&mut client, 3), Effect::Swapped(true));
     assert_eq!(grows(&mut client, 2), Effect::Swapped(false));
-    // A write that is repeated gets its first result, which its session remembers.
+    // Reusing a sequence number returns the cached result.
     let again = client.write_as(2, ("a", 9)).unwrap();
     assert_eq!(again, Effect::Swapped(false));
     assert_eq!(

@@ -1,4 +1,4 @@
-//! A client's stream, which waits.
+//! The client's blocking TCP or TLS connection.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -15,7 +15,7 @@ pub(super) enum Transport {
 }
 
 impl Transport {
-    /// `name` is the address as it was told, whose host a certificate must name.
+    /// `name` is the configured `HOST:PORT`; the server's certificate must be valid for that host.
     pub(super) fn new(stream: TcpStream, name: &str, tls: Option<&Tls>) -> anyhow::Result<Self> {
         Ok(match tls {
             None => Self::Plain(stream),

@@ -1,9 +1,16 @@
-//! Whether this server takes part in its cluster. This follows from the replies to its greeting.
+//! Decides from handshake replies whether this server may participate in Raft.
 //!
-//! A server with an empty log may have lost its entries and its votes. It sends no message of Raft
-//! until it knows that there were none: either most first members have an empty log too, and begin
-//! the cluster together, or a leader has recorded its folder, for which a majority without it had
-//! to agree.
+//! An empty data directory may be new or wiped. A wiped server could vote twice in a term, or help
+//! elect a leader that lacks a committed entry (Raft paper, sections 5.2 and 5.4). So a server with
+//! an empty log sends no Raft messages until one of these holds:
+//!
+//! - Bootstrap: a majority of the initial members has an empty log, and no reachable one has
+//!   entries.
+//! - Join: its directory ID is registered by an entry that was committed without its help.
+//!
+//! A server that has a log first probes its peers to learn whether its directory is stale or
+//! cloned; see [`crate::incarnations`]. The probe is best effort: it waits one election timeout for
+//! unreachable peers.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,49 +20,50 @@ use raft_log::{Index, NodeId, Term};
 use crate::identity::{Answer, ClusterId, DataDirId};
 use crate::incarnations::{DataDirState, IncarnationHistory, PeerView};
 
-/// Time for which another server may still count an ended start as running, as its last messages
-/// arrive late.
+/// How long a peer must keep reporting a second incarnation before it counts as a clone. After a
+/// quick restart, the previous incarnation can still appear alive.
 const DUPLICATE_GRACE_PERIOD: Duration = Duration::from_millis(1500);
 
-/// What this server knows of itself.
+/// The local state against which a handshake reply is checked.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LocalIdentity {
     pub(super) id: NodeId,
     pub(super) dir_id: DataDirId,
     pub(super) cluster: Option<ClusterId>,
-    /// The entry with the latest membership in its log.
+    /// The index of the latest membership entry in the local log.
     pub(super) membership_index: Index,
 }
 
-/// The consequence of a reply.
+/// The action to take after a handshake reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Decision {
-    /// None.
+    /// Do nothing.
     Continue,
-    /// A leader has admitted this server.
+    /// Start participating: the cluster has registered this server's directory ID.
     Join,
-    /// This server has no part yet. Contains the reason, and what to do.
+    /// Keep running, and log this message for the operator.
     Warn(String),
-    /// This server must stop, as clients might take it for the cluster. Contains the reason.
+    /// Exit with this message, so that clients are not served another cluster's data.
     Stop(String),
-    /// A leader has admitted this server, whose folder is a copy. Contains the entry that says so,
-    /// and the latest term in which the server may have voted.
+    /// Discard the local state and participate again. Holds the index of the readmitting entry, and
+    /// the peer's term, in which this server may already have voted.
     Rejoin(Index, Term),
-    /// The folder of this server is a copy. Contains the reason.
+    /// Stop participating because the data directory is stale or cloned, and log this message.
     Fence(DataDirState, String),
 }
 
-/// The part of a server in its cluster.
+/// The admission state of this server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// It waits to be admitted.
+    /// The log is empty; waiting to bootstrap or join a cluster.
     Uninitialized,
-    /// It has a log, and asks whether the others know a later state of it.
+    /// Asking peers whether they know a newer incarnation of this server.
     Probing,
-    /// Its folder is a copy, and it waits to be admitted again.
+    /// The data directory is stale or cloned; waiting for readmission.
     Fenced,
+    /// Participating in Raft.
     Active,
-    /// It was removed, or another folder has replaced its own.
+    /// Removed from the cluster, or replaced by a server with the same node ID.
     Removed,
 }
 
@@ -64,7 +72,7 @@ pub(super) struct Admission {
     phase: Phase,
     /// The other servers in `--peers`.
     others: BTreeSet<NodeId>,
-    /// Whether it joins an existing cluster.
+    /// Whether this server joins an existing cluster, and so must never bootstrap.
     is_joining: bool,
     /// Servers with an empty log.
     empty: BTreeSet<NodeId>,
@@ -74,8 +82,8 @@ pub(super) struct Admission {
     foreign: BTreeSet<NodeId>,
     /// Servers that have replied.
     replied: BTreeSet<NodeId>,
-    /// The server that reports another start of this folder, and the time of its first report. That
-    /// may be the previous start, whose end is not known there yet.
+    /// The peer that reports another live incarnation of this server, and the time of its first
+    /// report.
     suspected_duplicate: Option<(NodeId, Duration)>,
 }
 
@@ -104,17 +112,17 @@ impl Admission {
         }
     }
 
-    /// Whether this server sends and receives messages of Raft.
+    /// Whether this server sends and receives Raft messages.
     pub(super) fn is_active(&self) -> bool {
         self.phase == Phase::Active
     }
 
-    /// Whether this server has never taken part.
+    /// Whether this server is waiting to bootstrap or join a cluster.
     pub(super) fn is_uninitialized(&self) -> bool {
         self.phase == Phase::Uninitialized
     }
 
-    /// Whether this server needs the replies of the others.
+    /// Whether an admission decision still depends on handshake replies.
     pub(super) fn needs_replies(&self) -> bool {
         matches!(
             self.phase,
@@ -122,18 +130,18 @@ impl Admission {
         ) || !self.foreign.is_empty()
     }
 
-    /// Whether its folder is a copy.
+    /// Whether the data directory is known to be stale or cloned.
     pub(super) fn is_fenced(&self) -> bool {
         self.phase == Phase::Fenced
     }
 
-    /// Whether this server takes part after it has asked the others.
+    /// Whether the startup probe is still in progress.
     pub(super) fn is_probing(&self) -> bool {
         self.phase == Phase::Probing
     }
 
-    /// Whether this server has asked, and may take part. Servers that have not replied are waited
-    /// for until `time_is_over`.
+    /// Whether the startup probe has passed: no clone is suspected, and all peers have replied or
+    /// the wait has `timed_out`.
     pub(super) fn probe_complete(&self, timed_out: bool, now: Duration) -> bool {
         let is_clear = self
             .suspected_duplicate
@@ -160,8 +168,8 @@ impl Admission {
         to.insert(node);
     }
 
-    /// Whether the cluster begins now: most first members have an empty log, and none has entries.
-    /// Servers that have not replied are waited for until `time_is_over`.
+    /// Whether to bootstrap a new cluster: a majority of the initial members has an empty log, and
+    /// none is known to have entries. Until `timed_out`, all of them must have replied.
     pub(super) fn may_bootstrap(&self, timed_out: bool) -> bool {
         let empty = self.others.intersection(&self.empty).count();
         let majority = 2 * (empty + 1) > self.others.len() + 1;
@@ -173,6 +181,9 @@ impl Admission {
             && (timed_out || empty == self.others.len())
     }
 
+    /// Checks a peer's view of this server's cluster, directory ID and membership. A removal counts
+    /// only if the peer's commit index has reached the latest local membership entry; otherwise the
+    /// peer may just be lagging.
     pub(super) fn handle_reply(
         &mut self,
         from: NodeId,
@@ -227,7 +238,7 @@ impl Admission {
         Decision::Continue
     }
 
-    /// Compares this server's starts with those that another server knows.
+    /// Checks the local incarnation history against the incarnation that a peer has registered.
     pub(super) fn check_incarnation(
         &mut self,
         from: NodeId,
@@ -265,7 +276,8 @@ impl Admission {
         Decision::Continue
     }
 
-    /// Whether another server with this folder still runs some time after this one was started.
+    /// Tracks reports of a second live incarnation. Returns whether they have outlasted the grace
+    /// period.
     fn confirm_duplicate(&mut self, from: NodeId, is_reported: bool, now: Duration) -> bool {
         match self.suspected_duplicate {
             None if is_reported => self.suspected_duplicate = Some((from, now)),
@@ -278,8 +290,8 @@ impl Admission {
         false
     }
 
-    /// Handles a server of another cluster. If most servers in `--peers` belong to other clusters,
-    /// this server is in the wrong place.
+    /// Handles a peer with a different cluster ID. If most peers differ, this server is the
+    /// misconfigured one and must stop.
     pub(super) fn handle_cluster_mismatch(
         &mut self,
         from: NodeId,

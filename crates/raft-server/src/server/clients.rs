@@ -1,4 +1,8 @@
-//! The requests of clients that are under way.
+//! Tracks in-flight proposals and reads.
+//!
+//! Reads are batched into rounds that share one read index. A round is served once Raft has
+//! confirmed leadership and the applied index has reached that read index (Raft dissertation,
+//! section 6.4).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
@@ -10,10 +14,10 @@ use serde::Serialize;
 use super::membership::PendingChange;
 use crate::protocol::Effect;
 
-/// Bytes of commands in one entry; the last of them may exceed it.
+/// Size at which a batch is proposed. Its last command may exceed the limit.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// A request that waits for its reply.
+/// Identifies the connection and request to which a reply belongs.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReplyHandle {
     pub(super) slot: usize,
@@ -22,7 +26,7 @@ pub(super) struct ReplyHandle {
 }
 
 impl ReplyHandle {
-    /// For commands of the server itself.
+    /// Matches no connection; used for commands that the server proposes itself.
     pub(super) const NONE: Self = Self {
         slot: usize::MAX,
         generation: u64::MAX,
@@ -30,7 +34,7 @@ impl ReplyHandle {
     };
 }
 
-/// A read under way.
+/// A read that has not been served yet.
 #[derive(Clone, Debug)]
 pub(super) struct PendingRead {
     pub(super) reply_to: ReplyHandle,
@@ -39,24 +43,24 @@ pub(super) struct PendingRead {
 
 #[derive(Debug, Default)]
 pub(super) struct Clients {
-    /// The commands of the next entry, and their requests.
+    /// The encoded commands of the next entry. `waiters` has one handle for each, in order.
     batch: Vec<u8>,
     waiters: Vec<ReplyHandle>,
-    /// Requests whose entry is not committed yet, with the term of that entry.
+    /// Proposed entries that are not applied yet, with their term and waiting requests.
     proposals: BTreeMap<Index, (Term, Vec<ReplyHandle>)>,
-    /// Reads for the next round, by quorum and by lease.
+    /// Reads for the next round: quorum reads at index 0, lease reads at index 1.
     reads: [Vec<PendingRead>; 2],
     /// Rounds that Raft has not confirmed yet.
     unconfirmed_reads: BTreeMap<u64, Vec<PendingRead>>,
     last_round: u64,
-    /// Confirmed reads that wait until the state contains an entry.
+    /// Confirmed reads, waiting for the applied index to reach their read index.
     confirmed_reads: VecDeque<(Index, Vec<PendingRead>)>,
-    /// The change of members that was asked for last.
+    /// The most recently requested membership change.
     pub(super) change: Option<PendingChange>,
 }
 
 impl Clients {
-    /// Adds a command to the next entry, which begins with the time. Returns whether the entry is
+    /// Adds a command to the batch, which starts with a timestamp. Returns whether the batch is
     /// full.
     pub(super) fn add(
         &mut self,
@@ -87,13 +91,14 @@ impl Clients {
         Some((command, mem::take(&mut self.waiters)))
     }
 
-    /// These requests are answered once the entry has run.
+    /// Registers requests to be answered when the entry `at` is applied.
     pub(super) fn track_proposal(&mut self, at: Position, waiters: Vec<ReplyHandle>) {
         self.proposals.insert(at.index, (at.term, waiters));
     }
 
-    /// Takes the requests that the effects of commands answer. A request without an effect was in
-    /// an entry that another one has replaced, and may be sent again.
+    /// Matches the results of applied commands to waiting requests. A request gets `None` if its
+    /// entry was not applied as proposed, for example because a new leader overwrote it. The client
+    /// must then retry.
     pub(super) fn take_completed(
         &mut self,
         effects: &[(Position, Effect)],
@@ -117,7 +122,7 @@ impl Clients {
         completed
     }
 
-    /// Takes all requests that wait for an entry.
+    /// Removes and returns the requests of all pending proposals.
     pub(super) fn drain_proposals(&mut self) -> impl Iterator<Item = ReplyHandle> + use<> {
         let proposals = mem::take(&mut self.proposals);
         proposals.into_values().flat_map(|(_, waiters)| waiters)
@@ -128,8 +133,7 @@ impl Clients {
         self.reads[usize::from(mode == ReadMode::Lease)].push(get);
     }
 
-    /// Begins a round of the reads that have gathered. Returns its number, or `None` if there are
-    /// none.
+    /// Starts a round with the queued reads. Returns its ID, or `None` if no read is queued.
     pub(super) fn begin_round(&mut self, mode: ReadMode) -> Option<u64> {
         let reads = mem::take(&mut self.reads[usize::from(mode == ReadMode::Lease)]);
         if reads.is_empty() {
@@ -145,19 +149,19 @@ impl Clients {
         self.unconfirmed_reads.remove(&round).unwrap_or_default()
     }
 
-    /// The reads of a round wait until the state contains the entry at `index`.
+    /// Marks a round as confirmed, with the read index `index`.
     pub(super) fn confirm_round(&mut self, round: u64, index: Index) {
         if let Some(reads) = self.unconfirmed_reads.remove(&round) {
             self.confirmed_reads.push_back((index, reads));
         }
     }
 
-    /// A stale read waits only until the state can be used.
+    /// Queues a stale read until the database commit in progress finishes.
     pub(super) fn defer_stale_read(&mut self, get: PendingRead) {
         self.confirmed_reads.push_front((0, vec![get]));
     }
 
-    /// Takes the next reads that a state with the entry at `applied` can answer.
+    /// Takes the next round, if its read index is at most `applied`.
     pub(super) fn take_ready(&mut self, applied: Index) -> Option<Vec<PendingRead>> {
         let first = self.confirmed_reads.front()?;
         if first.0 > applied {

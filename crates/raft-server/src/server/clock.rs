@@ -1,14 +1,14 @@
-//! The time of the server, and that of the log.
+//! The server's monotonic clock, and log time: the timestamps that leaders put into entries.
 //!
-//! Sessions end by the log's time. It advances with this server's monotonic clock. The time of day
-//! is used only once, when a new cluster begins, so that later corrections do not end sessions.
+//! Sessions expire by log time, which advances with the leader's monotonic clock. The wall clock
+//! only sets its initial value in a new cluster, so later clock steps cannot expire sessions.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// A moment from which time is counted, also while the machine is suspended: a leader's lease must
-/// end then.
+/// Like `Instant`, but keeps counting while the host is suspended, so that a suspended leader's
+/// lease expires.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Uptime(Duration);
 
@@ -29,14 +29,15 @@ fn since_boot() -> Duration {
     Duration::try_from(time).unwrap_or_default()
 }
 
+/// Generates timestamps for new entries, in milliseconds.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LogClock {
-    /// The log's time when this server started.
+    /// The log time at which this server started.
     at_start: u64,
 }
 
 impl LogClock {
-    /// Continues from the log's last time, if it has one.
+    /// Continues from `log_time`, or from the wall clock if `log_time` is 0.
     pub(super) fn new(log_time: u64) -> Self {
         let wall_clock = SystemTime::now().duration_since(UNIX_EPOCH);
         let at_start = match log_time {
@@ -46,7 +47,7 @@ impl LogClock {
         Self { at_start }
     }
 
-    /// Records the time of an entry that has run: the log's time cannot be earlier.
+    /// Advances the clock to at least the timestamp of an applied entry.
     pub(super) fn observe(&mut self, log_time: u64, since_start: Duration) {
         self.at_start = self
             .at_start
@@ -74,7 +75,7 @@ mod tests {
             let seconds = text.split(' ').next().unwrap().parse().unwrap();
             Duration::from_secs_f64(seconds)
         };
-        // Its unit is a hundredth of a second.
+        // `/proc/uptime` has a resolution of 10 ms.
         let (before, now, after) = (uptime(), since_boot(), uptime());
         assert!(before <= now && now < after + Duration::from_millis(10));
     }
@@ -84,7 +85,7 @@ mod tests {
         let second = Duration::from_secs;
         let mut clock = LogClock::new(5_000);
         assert_eq!(clock.at(second(1)), 6_000);
-        // The server's own entries arrive a little later, and do not delay the clock.
+        // Applying an entry with an older timestamp does not set the clock back.
         clock.observe(6_000, second(2));
         assert_eq!(clock.at(second(2)), 7_000);
         // Another leader's clock is ahead: this server continues from there.

@@ -1,4 +1,4 @@
-//! A stream, and the server or client at its other end.
+//! Per-connection state.
 
 use std::time::Duration;
 
@@ -6,30 +6,30 @@ use raft_log::NodeId;
 
 use crate::stream::Stream;
 
-/// The other end of a stream.
+/// The kind of endpoint at the other end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Remote {
-    /// It has not sent its first frame.
+    /// No handshake has been received yet.
     Unknown,
     Client,
-    /// A client above the maximum number. Its requests are rejected, except for the status.
+    /// A client over the connection limit. Only its status requests are served.
     ExcessClient,
-    /// A server that has connected to this one.
+    /// A peer that connected to this server, and sends Raft messages.
     InboundPeer(NodeId),
-    /// A server that this one has connected to.
+    /// A peer that this server connected to. It sends only handshake replies on this connection.
     OutboundPeer(NodeId),
-    /// A server that does not belong to this cluster. Its messages are ignored; if the stream were
-    /// closed, it would connect again at once.
+    /// A peer that was rejected or is only probing. Its messages are ignored. The connection stays
+    /// open, because the peer would reconnect immediately.
     Refused,
 }
 
 impl Remote {
-    /// Whether the other end may still use another protocol.
+    /// Whether the input must be checked for unexpected TLS records.
     pub(super) fn may_be_other_protocol(self) -> bool {
         matches!(self, Self::Unknown | Self::OutboundPeer(_))
     }
 
-    /// Whether the stream may be closed for a new one.
+    /// Whether the connection may be closed to free its slot.
     pub(super) fn is_evictable(self) -> bool {
         matches!(self, Self::Unknown | Self::ExcessClient | Self::Refused)
     }
@@ -43,11 +43,12 @@ impl Remote {
 pub(super) struct Connection {
     pub(super) stream: Stream,
     pub(super) remote: Remote,
-    /// Distinguishes streams that have the same place one after the other.
+    /// Distinguishes successive connections in one slot, so that a late reply cannot reach the
+    /// wrong client.
     pub(super) generation: u64,
-    /// When something last arrived.
+    /// When data was last received.
     pub(super) last_received: Duration,
-    /// Memory for received and waiting bytes.
+    /// Buffer capacity charged to the clients' memory limit.
     pub(super) buffer_bytes: usize,
     pub(super) closing: bool,
 }

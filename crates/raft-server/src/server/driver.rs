@@ -1,5 +1,8 @@
-//! One turn of a server: Raft takes the requests that have arrived, and the server does what Raft
-//! then wants.
+//! Drives the Raft node: feeds it messages, proposals and ticks, and executes the actions that it
+//! returns. This corresponds to the `Ready` loop of etcd and raft-rs.
+//!
+//! `raft-log` holds back votes and acknowledgements until `Raft::stored` confirms the writes that
+//! they depend on, so every `Action::Send` can be sent immediately.
 
 use std::time::Duration;
 
@@ -17,7 +20,7 @@ use crate::protocol::Reply;
 const SLOW_DISK: &str = "its disk is slow";
 
 impl<P: Program> Server<P> {
-    /// Makes one entry of all commands that have arrived, and one round of all reads.
+    /// Runs once per event loop iteration, after the input has been read.
     pub(super) fn drive_raft(&mut self) -> Result<()> {
         self.probe_peers();
         if self.peers.admission.is_active() {
@@ -41,11 +44,11 @@ impl<P: Program> Server<P> {
         Ok(())
     }
 
-    /// Has the disk write new entries, and does what follows from that.
+    /// Syncs the WAL, reports durable writes to Raft, and executes the resulting actions.
     fn sync_wal(&mut self) -> Result<()> {
         loop {
             if self.log.wal_writer.needs_sync() {
-                // The other servers write the same entries meanwhile.
+                // Send before syncing, so that followers write in parallel with the leader.
                 self.flush();
                 self.metrics.syncs.add(1);
             }
@@ -55,7 +58,7 @@ impl<P: Program> Server<P> {
                     self.log.raft.stored(now, ticket);
                     self.process_actions()?;
                 }
-                // The thread was busy with second headers.
+                // The thread has just finished settling; sync the writes queued meanwhile.
                 None if self.log.wal_writer.needs_sync() => {}
                 None => return Ok(()),
             }
@@ -63,8 +66,7 @@ impl<P: Program> Server<P> {
         }
     }
 
-    /// Time for which the server waits for its disk, and does nothing else: a leader must send
-    /// heartbeats meanwhile.
+    /// How long the event loop may block on a sync: half a heartbeat interval.
     pub(super) fn sync_timeout(&self) -> Duration {
         self.settings.election_timeout / 10
     }
@@ -89,13 +91,13 @@ impl<P: Program> Server<P> {
         }
     }
 
-    /// Does what Raft wants until it wants nothing more.
+    /// Executes Raft's actions until none are left.
     fn process_actions(&mut self) -> Result<()> {
         let mut has_read = false;
         loop {
             let actions: Vec<_> = self.log.raft.actions().collect();
             if actions.is_empty() {
-                // Once in each turn: the follower's reply asks for the next entries.
+                // Fetch at most one batch per call; the follower's reply triggers the next.
                 if has_read || !self.fetch_entries() {
                     return Ok(());
                 }
@@ -140,7 +142,7 @@ impl<P: Program> Server<P> {
         Ok(())
     }
 
-    /// Reads entries from the disk for a follower that lacks them. Returns whether there were any.
+    /// Reads entries from the WAL for a lagging follower. Returns whether a read took place.
     fn fetch_entries(&mut self) -> bool {
         let read = self.log.fetch_entries();
         self.metrics.entries_reread.add(read.unwrap_or(0));
@@ -159,7 +161,7 @@ impl<P: Program> Server<P> {
         }
     }
 
-    /// Gives Raft a message of another server.
+    /// Passes a peer's message to Raft.
     pub(super) fn handle_raft_message(
         &mut self,
         from: NodeId,
@@ -173,7 +175,8 @@ impl<P: Program> Server<P> {
             .links
             .record_message(from, self.started.elapsed());
         if self.peers.admission.may_bootstrap(true) || self.peers.admission.was_removed() {
-            // The leader has waited long enough, or has added this server again.
+            // A Raft message means that the peer has already bootstrapped, or that this server was
+            // added again.
             self.peers.admission.activate();
         }
         if !self.peers.admission.is_active() {
@@ -185,7 +188,7 @@ impl<P: Program> Server<P> {
             _ => false,
         };
         if grows_log && self.log.is_disk_low() {
-            // As if it had been lost: the leader sends it again.
+            // Drop the message; the leader will retransmit it.
             self.report_once("its disk is nearly full, and it takes nothing more into its log");
             return Ok(());
         }
@@ -235,7 +238,7 @@ impl<P: Program> Server<P> {
         self.serve_reads()
     }
 
-    /// Uses the state again after a commit.
+    /// Resumes applying entries and serving reads if a database commit has finished.
     pub(super) fn poll_commit(&mut self) -> Result<()> {
         match self.state.poll_commit()? {
             None => Ok(()),
@@ -244,7 +247,7 @@ impl<P: Program> Server<P> {
         }
     }
 
-    /// Gives Raft a snapshot that has been made, unless a sync is under way.
+    /// Compacts the log with a finished snapshot, unless a sync is in progress.
     fn compact_log(&mut self) -> Result<()> {
         if self.log.wal_writer.wal().is_none() {
             return Ok(());
@@ -261,7 +264,7 @@ impl<P: Program> Server<P> {
         Ok(())
     }
 
-    /// Reports a new leader. Clients of a former leader must ask another server.
+    /// Logs leadership changes. On stepping down, redirects the clients of pending proposals.
     fn handle_role_change(&mut self) {
         let term = self.log.raft.term();
         match self.log.take_role_change() {
@@ -280,7 +283,7 @@ impl<P: Program> Server<P> {
         }
     }
 
-    /// Reports entries that had run here and that the cluster has lost.
+    /// Logs applied entries that the cluster has lost.
     fn report_overwritten(&mut self) {
         if let Some((first, last)) = self.log.take_overwritten() {
             self.report(&format!(

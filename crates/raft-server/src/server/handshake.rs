@@ -1,5 +1,8 @@
-//! The greetings of servers, and their replies: whether servers belong to the same cluster, and
-//! whether their folders are complete.
+//! The peer handshake, which verifies cluster ID, data directory ID and incarnation.
+//!
+//! Both sides check. The responder ignores Raft messages from a peer that contradicts the member
+//! registry. The initiator passes the reply to [`super::admission`], and may fence itself. The
+//! leader registers the IDs that it learns from handshakes through the log.
 
 use std::time::Duration;
 
@@ -18,35 +21,36 @@ use crate::incarnations::{DataDirState, IncarnationHistory, IncarnationId, PeerV
 use crate::program::Program;
 use crate::protocol::Command;
 
-/// The folder or the peers of this server belong to another cluster.
+/// The data directory or the peers of this server belong to another cluster.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct Misplaced(String);
 
-/// Maximum number of servers that have introduced themselves: more than a cluster has members.
+/// Maximum number of inbound peers, with headroom for restarted and rejected servers.
 const INBOUND_PEERS_MAX: usize = 2 * Membership::MEMBERS_MAX;
-/// Time after its last message for which a server counts as running.
+/// A peer counts as alive for at least this long after its last message.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of messages that are reported once.
+/// Maximum number of distinct messages that `report_once` logs.
 const REPORTED_MAX: usize = 64;
 
-/// A server that has introduced itself.
+/// A peer that has connected and sent its handshake.
 #[derive(Debug)]
 pub(super) struct InboundPeer {
     reply_to: ReplyHandle,
     greeting: Greeting,
-    /// The state of its folder; servers of the previous release do not send it.
+    /// `None` if the peer used the legacy handshake.
     history: Option<IncarnationHistory>,
 }
 
 impl InboundPeer {
+    /// The peer's incarnation, or 0 if it used the legacy handshake.
     fn incarnation(&self) -> IncarnationId {
         self.history.as_ref().map_or(0, IncarnationHistory::current)
     }
 }
 
 impl<P: Program> Server<P> {
-    /// Handles the greeting of another server.
+    /// Replies to a peer's handshake, and decides whether to accept its Raft messages.
     pub(super) fn handle_handshake(
         &mut self,
         slot: usize,
@@ -115,7 +119,8 @@ impl<P: Program> Server<P> {
         Ok(())
     }
 
-    /// Ignores the earlier starts of a server that has been started again.
+    /// Ignores connections from a restarted peer's other incarnations, whose delayed messages must
+    /// not reach Raft.
     fn reject_other_incarnations(&mut self, peer: &InboundPeer) {
         let node = peer.greeting.from;
         let others = self.peers.other_incarnations(node, peer.incarnation());
@@ -128,7 +133,7 @@ impl<P: Program> Server<P> {
         }
     }
 
-    /// Returns the reply to a greeting.
+    /// Builds the reply to a peer's handshake.
     fn handshake_reply(&self, peer: &InboundPeer) -> (Answer, Option<PeerView>) {
         let node = peer.greeting.from;
         let view = peer.history.as_ref().map(|_| PeerView {
@@ -146,7 +151,7 @@ impl<P: Program> Server<P> {
         }
     }
 
-    /// The address of another running server with the same folder.
+    /// Returns the address of another live incarnation of `peer`, if there is one.
     fn duplicate_address(&self, peer: &InboundPeer) -> Option<&str> {
         let now = self.started.elapsed();
         let timeout = LIVENESS_TIMEOUT.max(2 * self.settings.election_timeout);
@@ -163,7 +168,7 @@ impl<P: Program> Server<P> {
         other.map(|(_, other)| other.greeting.address.as_str())
     }
 
-    /// Why the messages of a server must be ignored, if so.
+    /// Returns the reason to ignore a peer's Raft messages, or `None` to accept them.
     fn rejection_reason(&self, peer: &InboundPeer) -> Option<String> {
         let (greeting, registry) = (&peer.greeting, self.state.registry());
         let identity = &registry.identity;
@@ -174,8 +179,8 @@ impl<P: Program> Server<P> {
                 "it belongs to another cluster, {theirs:016x}, and this one is {ours:016x}"
             ));
         }
-        // A cluster of one server decides alone. Its log must say so before another server can
-        // change it.
+        // A single-node cluster accepts no peers until it has a cluster ID. Otherwise another
+        // cluster's leader could overwrite its log.
         let members = self.log.raft.log().membership();
         let alone = members.is_voter(self.settings.id) && members.members().len() == 1;
         if alone && identity.cluster.is_none() && !self.peers.admission.is_uninitialized() {
@@ -200,7 +205,7 @@ impl<P: Program> Server<P> {
             .then(|| "its folder is an old copy, which lacks what it has promised since".to_owned())
     }
 
-    /// Returns the knowledge of this server about another one.
+    /// Returns this server's view of the membership and registration of `node`.
     fn answer_to(&self, node: NodeId) -> Answer {
         let (log, identity, commit) = (
             self.log.raft.log(),
@@ -217,7 +222,7 @@ impl<P: Program> Server<P> {
         }
     }
 
-    /// Handles the reply to this server's greeting.
+    /// Handles a peer's reply to this server's handshake.
     pub(super) fn handle_handshake_reply(
         &mut self,
         from: NodeId,
@@ -225,7 +230,7 @@ impl<P: Program> Server<P> {
     ) -> Result<(), ReceiveError> {
         let (answer, view) = match frame::decode::<(Answer, PeerView)>(payload) {
             Ok((answer, view)) => (answer, Some(view)),
-            // Servers of the previous release send only an `Answer`.
+            // The reply to a legacy handshake has no `PeerView`.
             Err(_) => (frame::decode(payload)?, None),
         };
         self.peers
@@ -262,7 +267,7 @@ impl<P: Program> Server<P> {
             Decision::Join => self.join(None)?,
             Decision::Rejoin(at, term) => {
                 self.report("the others have let it in again, and it receives everything anew");
-                // The cluster may have replaced the old state.
+                // The local state may include entries that the cluster has since overwritten.
                 self.state.restore(Position::default(), &[])?;
                 self.log.applied_index.reset();
                 self.join(Some(term))?;
@@ -274,14 +279,14 @@ impl<P: Program> Server<P> {
         Ok(())
     }
 
-    /// Takes no part until the other servers admit this one again, as its folder lacks votes or
-    /// entries that it has acknowledged.
+    /// Durably marks the data directory as stale or cloned. Always returns an error, which restarts
+    /// the server in the fenced state.
     pub(super) fn fence(&mut self, dir_state: DataDirState, reason: String) -> Result<()> {
         self.peers.incarnations.mark(dir_state)?;
         bail!(RestartRequired(reason))
     }
 
-    /// A leader has admitted this server, which begins with an empty log.
+    /// Starts participating with an empty log, after the cluster has admitted this server.
     fn join(&mut self, term: Option<Term>) -> Result<()> {
         self.state.clear_deferred();
         self.log.reset_for_join(&self.settings, term)?;
@@ -289,8 +294,8 @@ impl<P: Program> Server<P> {
         Ok(())
     }
 
-    /// Sends greetings to all servers, if this one waits to be admitted, may be in the wrong place,
-    /// or is no member by its own log.
+    /// Handshakes with all peers while admission is undecided, or while the local log does not list
+    /// this server as a member. Raft itself may open no connections in those states.
     pub(super) fn probe_peers(&mut self) {
         let now = self.started.elapsed();
         let timed_out = now >= self.settings.election_timeout;
@@ -317,8 +322,7 @@ impl<P: Program> Server<P> {
         }
     }
 
-    /// Proposes to record the folders and the last starts of members that the log does not contain
-    /// yet. The first folder is the number of the cluster.
+    /// On the leader, proposes to register the members' new directory and incarnation IDs.
     pub(super) fn propose_registrations(&mut self) {
         let now = self.started.elapsed();
         if !self.log.is_leader() || now < self.peers.register_after {
@@ -338,14 +342,13 @@ impl<P: Program> Server<P> {
         });
         let unrecorded: Vec<_> = local.into_iter().chain(others).collect();
         for (node, id) in unrecorded {
-            // The entry may be lost with its leader.
+            // The proposal may be lost, so retry after an election timeout.
             self.peers.register_after = now + self.settings.election_timeout;
             self.enqueue_command(ReplyHandle::NONE, &Command::Folder { node, folder: id });
         }
     }
 
-    /// The number of a member that the log does not contain yet: that of its folder, or else of its
-    /// last start.
+    /// Returns the next ID to register for a member: first its directory ID, then its incarnation.
     fn unrecorded_id(&self, node: NodeId, dir_id: u64, incarnation: IncarnationId) -> Option<u64> {
         let registry = self.state.registry();
         if !self.log.is_member(node) {
@@ -360,9 +363,8 @@ impl<P: Program> Server<P> {
         (incarnation != 0 && !is_known).then_some(incarnation)
     }
 
-    /// Whether a server with an old copy of its folder may be admitted again. The entry that says
-    /// so is committed without its vote, so the others have all entries that it may have
-    /// acknowledged.
+    /// Whether a fenced peer may be readmitted. The readmitting entry commits without that peer, so
+    /// a quorum of the other servers then has every committed entry that it may have forgotten.
     fn may_readmit(&self, peer: &InboundPeer) -> bool {
         let node = peer.greeting.from;
         let registry = self.state.registry();
@@ -381,8 +383,8 @@ impl<P: Program> Server<P> {
             && self.duplicate_address(peer).is_none()
     }
 
-    /// Sends new replies to all servers that have introduced themselves, after the log has recorded
-    /// or forgotten a folder or a start.
+    /// Rechecks all inbound peers against the changed registry, and sends them new handshake
+    /// replies.
     pub(super) fn handle_registry_change(&mut self, had_cluster: bool) {
         self.peers.register_after = Duration::ZERO;
         let connected = self
@@ -401,13 +403,14 @@ impl<P: Program> Server<P> {
             self.sockets.set_remote(slot, remote);
             self.send_handshake_reply(slot, answer);
         }
+        // Repeat the outbound handshakes, which were sent without a cluster ID.
         if !had_cluster {
             self.flush();
             self.peers.links.reconnect_all(&mut self.sockets);
         }
     }
 
-    /// Reports a message whose cause may repeat.
+    /// Logs a message unless it has been logged before.
     pub(super) fn report_once(&mut self, message: &str) {
         if self.reported.len() < REPORTED_MAX && self.reported.insert(message.to_owned()) {
             self.report(message);

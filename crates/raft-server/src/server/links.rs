@@ -1,5 +1,5 @@
-//! Connections to the other servers. They are opened for the first message, and again when they
-//! break or are silent.
+//! Outbound connections to peers. They are opened on demand, and reopened after an error or an idle
+//! timeout.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,34 +18,35 @@ use crate::incarnations::IncarnationHistory;
 use crate::names::resolve_in_background;
 use crate::protocol::Hello;
 
-/// Time between two attempts to connect.
+/// Minimum delay between connection attempts.
 const RECONNECT_BACKOFF: Duration = Duration::from_millis(20);
-/// Time between two questions to a name server.
+/// Minimum delay between DNS lookups for a peer.
 const DNS_BACKOFF: Duration = Duration::from_secs(1);
-/// Time without a message after which a connection is replaced, as sent messages may be stuck.
+/// A connection is replaced if the peer is silent for this long, because it may be half-open.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 struct Link {
     address: String,
-    /// The addresses that a name server has returned. They are tried in turn.
+    /// The resolved addresses, tried round-robin.
     resolved: Vec<SocketAddr>,
     next: usize,
     is_resolving: bool,
     resolve_after: Duration,
+    /// The connection's slot, and the time at which it was opened.
     connection: Option<(usize, Duration)>,
     reconnect_after: Duration,
     last_received: Duration,
-    /// Whether the server has replied to the greeting.
+    /// Whether the peer has replied to the handshake.
     handshake_done: bool,
-    /// Whether the server could not decode the last greeting, as the previous release cannot.
+    /// Whether the next attempt uses the handshake of older releases.
     use_legacy_handshake: bool,
 }
 
-/// The reply of a name server.
+/// A peer, its configured address, and the result of resolving that address.
 type DnsResult = (NodeId, String, io::Result<Vec<SocketAddr>>);
 
-/// The parts of a greeting that may change.
+/// The handshake fields that depend on this server's stored state.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct HandshakeInfo {
     pub(super) dir_id: DataDirId,
@@ -62,7 +63,7 @@ pub(super) struct Links {
     dns_sender: Sender<DnsResult>,
     dns_results: Receiver<DnsResult>,
     waker: Arc<Waker>,
-    /// The state of this server's folder, for greetings.
+    /// This server's incarnation history, sent in each handshake.
     history: IncarnationHistory,
 }
 
@@ -104,7 +105,7 @@ impl Links {
         }
     }
 
-    /// Uses the addresses that the log contains.
+    /// Adopts the peer addresses that were replicated through the log.
     pub(super) fn update_addresses(&mut self, known: &[(NodeId, String)]) {
         for (node, address) in known {
             self.set_address(*node, address);
@@ -134,31 +135,33 @@ impl Links {
         }
     }
 
-    /// Records a reply to the greeting.
+    /// Records that a peer has replied to the handshake.
     pub(super) fn record_handshake_reply(&mut self, node: NodeId, now: Duration) {
         if let Some(link) = self.by_node.get_mut(&node) {
             (link.last_received, link.handshake_done) = (now, true);
         }
     }
 
-    /// Whether a server has sent a message since then.
+    /// Whether a message from `node` was received after `since`.
     pub(super) fn received_since(&self, node: NodeId, since: Duration) -> bool {
         self.by_node
             .get(&node)
             .is_some_and(|link| link.last_received > since)
     }
 
-    /// Records the end of a connection; `hung_up` says that the server has closed it.
+    /// Records a lost connection. `hung_up` is true if the peer closed it.
     pub(super) fn record_disconnect(&mut self, node: NodeId, now: Duration, hung_up: bool) {
         if let Some(link) = self.by_node.get_mut(&node) {
             link.connection = None;
+            // An older peer hangs up on a handshake that it cannot decode. A hangup can have other
+            // causes, so alternate between both versions.
             link.use_legacy_handshake =
                 hung_up && !link.handshake_done && !link.use_legacy_handshake;
             link.reconnect_after = now + RECONNECT_BACKOFF;
         }
     }
 
-    /// Takes the replies of name servers. Returns the errors.
+    /// Collects finished DNS lookups. Returns their error messages.
     pub(super) fn poll_dns(&mut self, now: Duration) -> Vec<String> {
         let mut errors = Vec::new();
         while let Ok((node, address, resolved)) = self.dns_results.try_recv() {
@@ -180,8 +183,8 @@ impl Links {
         errors
     }
 
-    /// Returns the stream to `node`. Connects if there is none and the pause between attempts is
-    /// over.
+    /// Returns the slot of the connection to `node`. Connects first if necessary, unless the
+    /// backoff is still running.
     pub(super) fn connect(
         &mut self,
         node: NodeId,
@@ -223,8 +226,8 @@ impl Links {
         Some(slot)
     }
 
-    /// Returns the next address to try. For a name, another thread asks a name server when all
-    /// known addresses have been tried.
+    /// Returns the next address to try. Starts a background DNS lookup once all resolved addresses
+    /// have been tried.
     fn next_address(&mut self, node: NodeId, now: Duration) -> Option<SocketAddr> {
         let link = self.by_node.get_mut(&node)?;
         if let Ok(literal) = link.address.parse() {
@@ -237,7 +240,7 @@ impl Links {
                 let (dns_sender, waker) = (self.dns_sender.clone(), self.waker.clone());
                 let address = link.address.clone();
                 resolve_in_background(address.clone(), move |resolved| {
-                    // The server may have ended.
+                    // The server may have stopped.
                     let _gone = dns_sender.send((node, address, resolved)).is_err()
                         || waker.wake().is_err();
                 });
@@ -248,13 +251,13 @@ impl Links {
         next
     }
 
-    /// Changes the state of this server's folder in greetings, and sends new ones.
+    /// Replaces the incarnation history, and reconnects to send it to all peers.
     pub(super) fn announce_history(&mut self, history: IncarnationHistory, sockets: &mut Sockets) {
         self.history = history;
         self.reconnect_all(sockets);
     }
 
-    /// Closes all connections after their waiting messages, so that new greetings are sent.
+    /// Closes all outbound connections to force new handshakes. Unflushed messages are dropped.
     pub(super) fn reconnect_all(&mut self, sockets: &mut Sockets) {
         for link in self.by_node.values_mut() {
             if let Some((slot, _)) = link.connection.take() {

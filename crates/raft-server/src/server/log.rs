@@ -1,4 +1,4 @@
-//! The log: Raft, the disk that keeps it, and the space that is left there.
+//! The Raft node together with its WAL, log compaction and disk space checks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,12 +18,12 @@ use crate::applied_index::AppliedIndexFile;
 use crate::data_dir;
 use crate::protocol::Lost;
 
-/// Entries that stay after a snapshot for slow followers, if they take no more than half of the
-/// bytes between two snapshots.
+/// Maximum number of entries kept in memory after compaction, for slow followers. They are also
+/// limited to half of `Settings::snapshot_bytes`.
 const CATCH_UP_ENTRIES: usize = 1_000;
-/// A server votes once it lacks no more entries than this.
+/// A learner may be promoted once it is at most this many entries behind the commit index.
 const PROMOTION_LAG_MAX: u64 = 100;
-/// How often a leader whose disk is nearly full asks another server to lead.
+/// Interval between leadership transfer attempts while disk space is low.
 const TRANSFER_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
@@ -33,9 +33,9 @@ pub(super) struct Log {
     pub(super) wal_writer: WalWriter,
     pub(super) applied_index: AppliedIndexFile,
     pub(super) disk: Disk,
-    /// Entries that the disk had lost when the server started.
+    /// Acknowledged entries that were corrupt or missing at startup.
     pub(super) lost: Option<Lost>,
-    /// The term and the role in the last turn.
+    /// The term and role at the last call of `take_role_change`.
     last_role: (Term, Standing),
     transfer_after: Duration,
 }
@@ -64,7 +64,7 @@ impl Log {
         })
     }
 
-    /// Microseconds since the start, as Raft wants them.
+    /// The time passed to Raft: microseconds since startup.
     pub(super) fn now(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
@@ -78,12 +78,12 @@ impl Log {
         members.is_voter(node) || members.learners.contains(&node)
     }
 
-    /// Whether nothing may be added to the log, as the disk is nearly full.
+    /// Whether free disk space is too low to accept new entries.
     pub(super) fn is_disk_low(&mut self) -> bool {
         self.disk.is_low(self.started.elapsed())
     }
 
-    /// Time until Raft has something to do.
+    /// Time until Raft's next timer expires.
     pub(super) fn time_to_deadline(&self) -> Duration {
         let deadline = Duration::from_micros(self.raft.next_deadline());
         deadline.saturating_sub(self.started.elapsed())
@@ -96,15 +96,15 @@ impl Log {
         }
     }
 
-    /// The role before and now, if that or the term has changed since the last call.
+    /// Returns the old and new role, if the role or term has changed since the last call.
     pub(super) fn take_role_change(&mut self) -> Option<(Standing, Standing)> {
         let now = (self.raft.term(), self.raft.standing());
         let before = std::mem::replace(&mut self.last_role, now);
         (before != now).then_some((before.1, now.1))
     }
 
-    /// Gives Raft the entries that it wants from the disk. Returns their number, or `None` if it
-    /// wants none, or a sync is under way: then Raft asks again.
+    /// Reads compacted entries from the WAL for a lagging follower. Returns their count, or `None`
+    /// if Raft needs none or a sync is in progress, in which case the request stays pending.
     pub(super) fn fetch_entries(&mut self) -> Option<u64> {
         let wanted = self.raft.wanted()?;
         let entries = self.wal_writer.wal()?.entries(wanted.first, wanted.bytes);
@@ -114,14 +114,15 @@ impl Log {
         Some(count)
     }
 
-    /// Entries that had run here and that the cluster has replaced, first and last.
+    /// Returns the inclusive range of applied entries that were overwritten, at most once.
     pub(super) fn take_overwritten(&mut self) -> Option<(Index, Index)> {
         let (log, floor) = (self.raft.log(), self.raft.hard_state().floor);
         self.applied_index
             .take_overwritten(log, self.raft.commit(), floor)
     }
 
-    /// A leader whose disk is nearly full asks another server to lead, which may have space.
+    /// If the leader is low on disk space, transfers leadership to the peer with the highest match
+    /// index.
     pub(super) fn transfer_if_disk_low(&mut self) {
         let time = self.started.elapsed();
         if !self.is_leader() || time < self.transfer_after || !self.is_disk_low() {
@@ -134,12 +135,12 @@ impl Log {
             .max_by_key(|(_, progress)| progress.matched);
         if let Some((node, _)) = furthest {
             let now = self.now();
-            // If that server cannot lead now, it is asked again later.
+            // A rejected transfer is retried after `TRANSFER_INTERVAL`.
             let _refused = self.raft.transfer(now, node).is_err();
         }
     }
 
-    /// Whether a server has nearly all of the log.
+    /// Whether a learner is close enough to the commit index to be promoted.
     pub(super) fn has_caught_up(&self, id: NodeId) -> bool {
         let mut all = self.raft.progress();
         let found = all.find(|(node, _)| *node == id);
@@ -148,7 +149,8 @@ impl Log {
         })
     }
 
-    /// Replaces entries by a snapshot. Returns `false` if they are gone from the log.
+    /// Compacts the log up to `last` with the snapshot `data`. Returns `false` if `last` is no
+    /// longer in the log.
     pub(super) fn compact(
         &mut self,
         last: Position,
@@ -170,7 +172,7 @@ impl Log {
         Ok(true)
     }
 
-    /// Number of entries before `last` that stay, with no more than `left` bytes.
+    /// Counts the entries, from `last` backwards, that fit in `budget` bytes.
     fn entries_to_retain(&self, last: Index, mut budget: u64) -> u64 {
         let fits = |index: &Index| {
             let size = self.raft.log().entry(*index).map(Entry::size);
@@ -182,8 +184,9 @@ impl Log {
         u64::try_from(before.take(CATCH_UP_ENTRIES).count()).unwrap_or(0)
     }
 
-    /// Begins an empty log for a server that a leader has admitted: that log says who the members
-    /// are. The server may have voted in `term` and forgotten it, so it does not vote in that term.
+    /// Resets the log of a newly admitted server, which learns the membership from the leader. The
+    /// server may have forgotten a vote in `term`, so it records a vote for itself to avoid
+    /// granting a second one.
     pub(super) fn reset_for_join(&mut self, settings: &Settings, term: Option<Term>) -> Result<()> {
         let mut boot = Boot::first(Membership::clone(self.raft.log().membership()));
         let mut initial = Boot::forgotten();
@@ -200,8 +203,8 @@ impl Log {
     }
 }
 
-/// Keeps entries that a snapshot covers, for servers that were away for a while, but no more bytes
-/// than the snapshot has: for a follower that lacks more, the snapshot is less to send.
+/// Retains compacted entries in the WAL for lagging followers, up to the size of the snapshot.
+/// Beyond that, sending the snapshot is cheaper.
 fn keep_history(wal: &mut Wal<Files>, snapshot_bytes: usize) -> Result<()> {
     let bytes = u64::try_from(snapshot_bytes).unwrap_or(u64::MAX);
     wal.keep_history(bytes).context("the log")
@@ -215,7 +218,8 @@ fn options(settings: &Settings) -> Options {
         election_timeout: timeout,
         heartbeat_interval: (timeout / 5).max(1),
         lease_drift_percent: Some(1),
-        // Different in each life, so that two servers do not stay in step.
+        // Vary the seed by node and start, so that election timeouts differ and split votes do not
+        // repeat (Raft paper, section 5.2).
         ..Options::new(settings.id, settings.id << 32 | nanos)
     }
 }

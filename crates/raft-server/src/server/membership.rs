@@ -1,4 +1,4 @@
-//! Changes of the members. They are rejected if the new members would lack a majority that answers.
+//! Validates membership changes before they are proposed.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use super::clients::ReplyHandle;
 use crate::program::Program;
 use crate::protocol::Reply;
 
-/// Time after which a change that is not requested again is forgotten.
+/// A pending change expires if the client does not retry it within this time.
 const CHANGE_EXPIRY: Duration = Duration::from_secs(1);
 
-/// A requested change.
+/// A membership change that is waiting for its preconditions.
 #[derive(Debug)]
 pub(super) struct PendingChange {
     target: Membership,
@@ -34,8 +34,8 @@ impl<P: Program> Server<P> {
         self.reply_to_proposal(reply_to, result);
     }
 
-    /// Returns when this change was first requested. The client repeats the request until the other
-    /// servers have answered since.
+    /// Returns when this change was first requested. Only peers heard from after that time count as
+    /// reachable, so the client retries until enough of them have responded.
     fn track_change(&mut self, target: &Membership) -> Duration {
         let now = self.started.elapsed();
         let same = self.clients.change.take().filter(|change| {
@@ -50,8 +50,9 @@ impl<P: Program> Server<P> {
         first_requested
     }
 
-    /// Why a change is rejected, if so. Without a majority, a change in the log could not be
-    /// reversed.
+    /// Returns a rejection if the change would endanger availability. A configuration takes effect
+    /// as soon as it is appended (Raft paper, section 6), so one without a reachable quorum could
+    /// be neither committed nor reverted.
     fn rejection(&self, target: &Membership, since: Duration) -> Option<Reply> {
         if target.voters.is_empty() {
             let reason = "the last server cannot be removed: stop it instead";

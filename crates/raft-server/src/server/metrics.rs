@@ -59,7 +59,7 @@ impl Metrics {
         }
     }
 
-    /// Returns all counters. Their names begin with that of the program.
+    /// Renders all metrics, with the program's name as prefix.
     fn text(&self, program: &str) -> String {
         let program = program.replace('-', "_");
         let counters = [
@@ -135,7 +135,7 @@ impl Metrics {
     }
 }
 
-/// Answers requests in turn, on another thread.
+/// Serves `/metrics` on a background thread, one request at a time.
 pub(super) fn serve(
     address: SocketAddr,
     metrics: Arc<Metrics>,
@@ -145,9 +145,9 @@ pub(super) fn serve(
     thread::spawn(move || {
         for stream in listener.incoming() {
             match stream {
-                // A client that does not read its response loses it.
+                // An I/O error affects only this scrape.
                 Ok(stream) => _ = handle_request(stream, &metrics, program).is_err(),
-                // The host may have no files left for a while.
+                // Back off: the process may be out of file descriptors.
                 Err(_) => thread::sleep(Duration::from_millis(100)),
             }
         }

@@ -1,4 +1,4 @@
-//! The other servers: streams to them, and whether this server belongs to them.
+//! Peer connections, and this server's admission state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -18,13 +18,13 @@ pub(super) struct Peers {
     pub(super) links: Links,
     /// Servers from which a test has isolated this one.
     pub(super) partitioned: BTreeSet<NodeId>,
-    /// The number of this server's folder.
+    /// The ID of this server's data directory.
     pub(super) dir_id: DataDirId,
     pub(super) incarnations: IncarnationFile,
     pub(super) admission: Admission,
-    /// Servers that have introduced themselves, by their names and starts.
+    /// Peers that have sent a handshake, by node ID and incarnation.
     pub(super) inbound: BTreeMap<(NodeId, IncarnationId), InboundPeer>,
-    /// Time before which the log is not asked again to record folders.
+    /// The earliest time to propose registrations again.
     pub(super) register_after: Duration,
 }
 
@@ -46,7 +46,7 @@ impl Peers {
         }
     }
 
-    /// Ends the time in which this server only asks whether it may take part.
+    /// Starts participating in Raft if the server may bootstrap or its startup probe has passed.
     pub(super) fn try_activate(&mut self, timed_out: bool, now: Duration, sockets: &mut Sockets) {
         let admission = &mut self.admission;
         if admission.may_bootstrap(timed_out) || admission.probe_complete(timed_out, now) {
@@ -58,13 +58,13 @@ impl Peers {
         }
     }
 
-    /// Introduces this server anew, as its folder is in another state now.
+    /// Repeats the handshakes after the incarnation history has changed.
     pub(super) fn announce_history(&mut self, sockets: &mut Sockets) {
         self.links
             .announce_history(self.incarnations.history.clone(), sockets);
     }
 
-    /// The starts of a server that have introduced themselves, except one.
+    /// Returns the inbound peers that have this node ID but a different incarnation.
     pub(super) fn other_incarnations(
         &self,
         node: NodeId,

@@ -1,4 +1,4 @@
-//! Requests of clients, and the frames of all streams.
+//! Dispatches incoming frames and handles client requests.
 
 use anyhow::Result;
 use raft_log::{Membership, NodeId, Position, ProposeError, ReadError, ReadMode};
@@ -12,10 +12,10 @@ use crate::program::Program;
 use crate::protocol::{Command, Hello, KEY_MAX, Numbered, ReadConsistency, Reply, Request};
 use crate::tls::{describe_error, is_tls};
 
-/// Why a stream is not read any further.
+/// An error while handling a connection's input.
 #[derive(Debug)]
 pub(super) enum ReceiveError {
-    /// The other end has sent something wrong. Only the stream is closed.
+    /// The input was invalid or rejected. Only this connection is closed.
     Connection,
     /// The server cannot continue.
     Fatal(anyhow::Error),
@@ -34,7 +34,7 @@ impl From<anyhow::Error> for ReceiveError {
 }
 
 impl<P: Program> Server<P> {
-    /// Reads all streams on which bytes have arrived.
+    /// Reads and handles the input of all readable connections.
     pub(super) fn read_connections(&mut self) -> Result<()> {
         for slot in self.sockets.take_readable() {
             let (mut remote, mut input) = match self.sockets.read(slot) {
@@ -93,7 +93,7 @@ impl<P: Program> Server<P> {
         self.refuse(slot, "TLS, for it was started without --tls-ca");
     }
 
-    /// Closes a stream, and reports the reason.
+    /// Closes a connection and logs the reason.
     fn refuse(&mut self, slot: usize, reason: &str) {
         self.report_once(&format!("refuses {reason}"));
         self.metrics.bad_frames.add(1);
@@ -101,7 +101,7 @@ impl<P: Program> Server<P> {
         self.handle_close(closed);
     }
 
-    /// Handles the end of a stream, which may have led to a server.
+    /// Reports the peer as unreachable if the closed connection was an outbound one.
     fn handle_close(&mut self, peer: Option<NodeId>) {
         if let Some(peer) = peer {
             self.handle_disconnect(peer);
@@ -116,7 +116,7 @@ impl<P: Program> Server<P> {
         self.log.raft.unreachable(peer);
     }
 
-    /// Handles all frames that are complete, and takes them off `input`.
+    /// Handles all complete frames, and advances `input` past them.
     fn handle_frames(
         &mut self,
         slot: usize,
@@ -269,7 +269,7 @@ impl<P: Program> Server<P> {
         Ok(())
     }
 
-    /// Rejects a client above the maximum number.
+    /// Rejects a client that is over the connection limit.
     fn reject_excess_client(&mut self, slot: usize) -> Result<(), ReceiveError> {
         let limit = self.sockets.clients_max();
         self.report_once(&format!(
@@ -281,7 +281,7 @@ impl<P: Program> Server<P> {
         Err(ReceiveError::Connection)
     }
 
-    /// Sets the address of a server that is to be added, unless a member has the same.
+    /// Proposes a server's address, unless another member already uses it.
     fn propose_address(&mut self, reply_to: ReplyHandle, node: NodeId, address: &str) {
         let members = self.log.raft.log().membership().members();
         let mut others = members.into_iter().filter(|other| *other != node);
@@ -309,7 +309,7 @@ impl<P: Program> Server<P> {
         }
     }
 
-    /// Proposes the next entry.
+    /// Proposes the batched commands as one entry.
     pub(super) fn propose(&mut self) {
         let Some((command, waiters)) = self.clients.take_batch() else {
             return;
@@ -368,7 +368,7 @@ impl<P: Program> Server<P> {
         Ok(())
     }
 
-    /// Asks Raft which entry the state must contain for the reads that have gathered.
+    /// Requests a read index for the queued reads of each mode.
     pub(super) fn begin_reads(&mut self) {
         for mode in [ReadMode::Quorum, ReadMode::Lease] {
             let Some(round) = self.clients.begin_round(mode) else {
@@ -389,7 +389,7 @@ impl<P: Program> Server<P> {
         }
     }
 
-    /// Answers reads, unless the state is being committed.
+    /// Serves the reads whose read index is applied, unless a database commit is in progress.
     pub(super) fn serve_reads(&mut self) -> Result<()> {
         if self.state.is_committing() {
             return Ok(());
@@ -416,12 +416,12 @@ impl<P: Program> Server<P> {
         self.reply(reply_to, Reply::NotLeader { leader });
     }
 
-    /// Whether the stream of a request is still open.
+    /// Whether the request's connection is still open.
     pub(super) fn is_connected(&self, reply_to: ReplyHandle) -> bool {
         self.sockets.generation(reply_to.slot) == reply_to.generation
     }
 
-    /// Sends a reply, if the stream of the request is still open.
+    /// Queues a reply, if the request's connection is still open.
     pub(super) fn reply(&mut self, reply_to: ReplyHandle, reply: Reply) {
         if self.is_connected(reply_to) {
             let (number, body) = (reply_to.request_id, reply);

@@ -1,5 +1,4 @@
-//! Limits of the host: open files, and space on the disk. Requests are rejected before either runs
-//! out.
+//! File descriptor and disk space limits. Requests are rejected before either runs out.
 
 use std::fs;
 use std::io;
@@ -13,14 +12,14 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 
 use crate::store::StoreError;
 
-/// Files reserved for the log, the state, name servers and metrics.
+/// File descriptors reserved for the WAL, the database, DNS and metrics.
 const RESERVED_FDS: u64 = 32;
-/// Bytes reserved on the disk: the log's next segment, and unwritten parts of the state.
+/// Disk space reserved for the next WAL segment and the next database commit.
 const RESERVED_DISK_BYTES: u64 = 32 << 20;
-/// Time between two checks of the disk.
+/// Interval between checks of free disk space.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Raises the limit of open files of this process as far as the system allows.
+/// Raises the process's soft limit of open files (`RLIMIT_NOFILE`) to the hard limit.
 pub fn raise_file_limit() {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
@@ -28,7 +27,7 @@ pub fn raise_file_limit() {
     let _kept = setrlimit(Resource::Nofile, limit).is_err();
 }
 
-/// Maximum number of streams with the present limit of files.
+/// The number of connections that the file descriptor limit allows.
 pub(super) fn connections_max() -> usize {
     let Some(files) = getrlimit(Resource::Nofile).current else {
         return usize::MAX;
@@ -38,7 +37,7 @@ pub(super) fn connections_max() -> usize {
     usize::try_from(files.saturating_sub(reserved)).unwrap_or(usize::MAX)
 }
 
-/// The disk that contains a server's folder.
+/// Monitors free space on the data directory's file system.
 #[derive(Debug)]
 pub(super) struct Disk {
     dir: PathBuf,
@@ -55,7 +54,7 @@ impl Disk {
         }
     }
 
-    /// Whether nothing may be added to the log.
+    /// Whether free space is below the reserve. The result is cached briefly.
     pub(super) fn is_low(&mut self, now: Duration) -> bool {
         if now >= self.next_check {
             self.next_check = now + DISK_CHECK_INTERVAL;
@@ -66,14 +65,15 @@ impl Disk {
 
     /// Whether `bytes` more bytes leave enough free space.
     pub(super) fn has_space_for(&self, bytes: u64) -> bool {
-        // If the system does not report the space, a full disk is noticed at a write.
+        // If `statvfs` fails, assume there is space; a full disk then fails the write.
         statvfs(&self.dir).map_or(true, |disk| {
             disk.f_bavail.saturating_mul(disk.f_frsize) >= bytes.saturating_add(RESERVED_DISK_BYTES)
         })
     }
 }
 
-/// Whether an error is a lack of files, space or memory, which may end.
+/// Whether the error means that file descriptors, disk space or memory ran out, which may be
+/// temporary.
 pub(super) fn is_exhaustion(error: &io::Error) -> bool {
     matches!(
         Errno::from_io_error(error),
@@ -81,7 +81,7 @@ pub(super) fn is_exhaustion(error: &io::Error) -> bool {
     )
 }
 
-/// Whether such a lack has ended a server.
+/// Whether any cause in the error's chain is resource exhaustion.
 pub(super) fn caused_by_exhaustion(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| {
         if let Some(error) = cause.downcast_ref() {

@@ -1,4 +1,4 @@
-//! All streams of a server.
+//! The connection table, with limits on the number of connections and their buffer memory.
 
 use mio::net::TcpListener;
 use mio::{Registry, Token};
@@ -14,16 +14,15 @@ use super::resources;
 use crate::stream::Stream;
 use crate::tls::Tls;
 
-/// Maximum number of streams.
+/// Maximum number of connections.
 const CONNECTIONS_MAX: usize = 16_384;
-/// A quarter of the streams, but no more than this, is for servers and for ends that have not sent
-/// their first frame.
+/// A quarter of the slots, up to this many, is reserved for peers and pending handshakes.
 const RESERVED_SLOTS_MAX: usize = 512;
-/// Time without a message after which a stream may be closed for a new one.
+/// Idle time after which an evictable connection may be closed.
 const EVICT_AFTER: Duration = Duration::from_secs(1);
 /// Maximum memory for incomplete requests and unread replies of all clients.
 const CLIENT_BUFFER_BYTES_MAX: usize = 512 << 20;
-/// The first token of a stream; smaller ones are the listener's and the waker's.
+/// The token of slot 0. Lower tokens belong to the listener and the waker.
 const FIRST_TOKEN: usize = 2;
 
 #[derive(Debug)]
@@ -34,18 +33,18 @@ pub(super) struct Sockets {
     slots: Vec<Option<Connection>>,
     free: Vec<usize>,
     generation: u64,
-    /// Maximum number of streams.
+    /// Maximum number of connections.
     capacity: usize,
     clients: usize,
-    /// Memory for the bytes of all clients.
+    /// The total buffer capacity of all clients.
     buffer_bytes: usize,
-    /// Whether a connection waits that could not be accepted, as there was no file.
+    /// Whether `accept` ran out of slots or file descriptors and must be retried.
     accept_pending: bool,
-    /// Servers that have closed the stream to them.
+    /// Peers that closed this server's outbound connection.
     hung_up: BTreeSet<NodeId>,
-    /// Streams on which bytes have arrived.
+    /// Slots with data to read.
     readable: BTreeSet<usize>,
-    /// Streams with bytes to send.
+    /// Slots to flush.
     dirty: Vec<usize>,
     scratch: Vec<u8>,
 }
@@ -70,8 +69,8 @@ impl Sockets {
         }
     }
 
-    /// Accepts new connections. If there are too many, closes streams that have not sent anything
-    /// useful.
+    /// Accepts new connections. If the table is full, evicts idle connections that are unidentified
+    /// or rejected.
     pub(super) fn accept(&mut self, now: Duration) {
         self.accept_pending = false;
         loop {
@@ -91,7 +90,7 @@ impl Sockets {
                     }
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
-                // The system does not report these connections again when there are files.
+                // Readiness is edge-triggered: no new event will arrive for the backlog.
                 Err(error) if resources::is_exhaustion(&error) => {
                     self.accept_pending = true;
                     return;
@@ -102,7 +101,7 @@ impl Sockets {
         }
     }
 
-    /// Whether a connection still waits to be accepted.
+    /// Whether `accept` must be retried without waiting for an event.
     pub(super) fn accept_pending(&self) -> bool {
         self.accept_pending
     }
@@ -111,7 +110,8 @@ impl Sockets {
         self.slots.len() - self.free.len()
     }
 
-    /// The oldest stream that may be closed. A new one has time to send its first frame.
+    /// Returns the oldest idle, evictable connection. The idle time lets a new connection send its
+    /// handshake.
     fn eviction_candidate(&self, now: Duration) -> Option<usize> {
         let all = self.slots.iter().enumerate();
         let occupied = all.filter_map(|(slot, connection)| Some((slot, connection.as_ref()?)));
@@ -128,7 +128,7 @@ impl Sockets {
         self.capacity - (self.capacity / 4).min(RESERVED_SLOTS_MAX)
     }
 
-    /// The kind of a client that has just sent its first frame.
+    /// Classifies a new client as within or over the connection limit.
     pub(super) fn classify_client(&self) -> Remote {
         match self.clients < self.clients_max() {
             true => Remote::Client,
@@ -136,7 +136,7 @@ impl Sockets {
         }
     }
 
-    /// Changes the other end of a stream, once it is known.
+    /// Sets a connection's endpoint kind, and updates the client count.
     pub(super) fn set_remote(&mut self, slot: usize, remote: Remote) {
         if let Some(connection) = self.slots.get_mut(slot).and_then(Option::as_mut) {
             self.clients += usize::from(remote == Remote::Client);
@@ -145,7 +145,7 @@ impl Sockets {
         }
     }
 
-    /// Begins to connect to a server.
+    /// Starts connecting to a peer. Returns the connection's slot.
     pub(super) fn dial(&mut self, name: &str, address: SocketAddr, peer: NodeId) -> Option<usize> {
         let stream = Stream::connect(name, address, self.tls.as_ref()).ok()?;
         self.add(stream, Remote::OutboundPeer(peer))
@@ -188,8 +188,8 @@ impl Sockets {
         !self.readable.is_empty()
     }
 
-    /// Takes the streams on which bytes have arrived. Ends that have not sent their first frame
-    /// come last, as an earlier stream may just have closed and left its place.
+    /// Takes the readable slots. New connections come last, so that clients that have just
+    /// disconnected no longer count against the limit.
     pub(super) fn take_readable(&mut self) -> Vec<usize> {
         let mut all: Vec<_> = std::mem::take(&mut self.readable).into_iter().collect();
         all.sort_by_key(|slot| {
@@ -199,16 +199,17 @@ impl Sockets {
         all
     }
 
-    /// Whether a server has closed the last stream to it, instead of the network.
+    /// Whether the peer closed the last outbound connection cleanly. Clears the flag.
     pub(super) fn has_hung_up(&mut self, peer: NodeId) -> bool {
         self.hung_up.remove(&peer)
     }
 
-    /// Reads the bytes that have arrived; `None` if the stream is closed.
+    /// Reads from the socket and takes the connection's input buffer. Returns `None` if the slot is
+    /// empty.
     ///
     /// # Errors
     ///
-    /// If TLS rejects them.
+    /// If the input violates TLS.
     pub(super) fn read(&mut self, slot: usize) -> io::Result<Option<(Remote, Vec<u8>)>> {
         let Some(connection) = self.slots.get_mut(slot).and_then(Option::as_mut) else {
             return Ok(None);
@@ -220,7 +221,7 @@ impl Sockets {
             }
             Ok(true) => {}
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                // Sends the reason to the other end, if possible.
+                // Try to deliver the TLS alert.
                 let _gone = stream.flush().is_err();
                 return Err(error);
             }
@@ -234,7 +235,8 @@ impl Sockets {
         Ok(Some((connection.remote, std::mem::take(&mut stream.input))))
     }
 
-    /// Returns incomplete frames to a stream, which is closed if it has ended.
+    /// Puts unconsumed input back, and closes the connection if it is marked as closing. Returns
+    /// the peer if that closed an outbound connection.
     pub(super) fn return_input(&mut self, slot: usize, rest: Vec<u8>) -> Option<NodeId> {
         let connection = self.slots.get_mut(slot)?.as_mut()?;
         connection.stream.input = rest;
@@ -245,7 +247,8 @@ impl Sockets {
         None
     }
 
-    /// Closes a client that uses more than its share, once all clients together use too much.
+    /// Updates a client's memory accounting. If the total is over the limit and the client uses
+    /// more than its share, marks it for closing.
     fn enforce_memory_limit(&mut self, slot: usize) {
         let Some(connection) = self.slots.get_mut(slot).and_then(Option::as_mut) else {
             return;
@@ -275,7 +278,8 @@ impl Sockets {
         connection.map_or(0, |connection| connection.generation)
     }
 
-    /// Adds a frame with `value`.
+    /// Queues a frame. If the buffer is full, a client is disconnected; a message to a peer is
+    /// dropped, which Raft tolerates.
     pub(super) fn push<T: Serialize>(&mut self, slot: usize, value: &T) {
         if let Some(connection) = self.slots.get_mut(slot).and_then(Option::as_mut) {
             if !connection.stream.push(value) {
@@ -285,7 +289,7 @@ impl Sockets {
         }
     }
 
-    /// Adds text for a client of another protocol.
+    /// Queues unframed text for an HTTP or Redis client.
     pub(super) fn push_text(&mut self, slot: usize, text: &str) {
         if let Some(connection) = self.get_mut(slot) {
             connection.stream.push_text(text);
@@ -293,7 +297,7 @@ impl Sockets {
         }
     }
 
-    /// Sends waiting bytes. Returns the servers whose streams have broken.
+    /// Flushes queued output. Returns the peers whose outbound connections failed.
     pub(super) fn flush(&mut self) -> Vec<NodeId> {
         let mut disconnected = Vec::new();
         for slot in std::mem::take(&mut self.dirty) {
@@ -309,7 +313,7 @@ impl Sockets {
         disconnected
     }
 
-    /// Closes a stream. Returns the server that it led to.
+    /// Closes a connection. Returns the peer if it was an outbound one.
     pub(super) fn close(&mut self, slot: usize) -> Option<NodeId> {
         let mut connection = self.slots.get_mut(slot)?.take()?;
         self.readable.remove(&slot);

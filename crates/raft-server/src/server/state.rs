@@ -1,7 +1,8 @@
-//! The state machine: when it is made durable, and its snapshots.
+//! Applies entries, and schedules database commits and snapshots.
 //!
-//! Other threads write commits and snapshots. During a commit the state cannot be used: entries and
-//! reads wait for its end, and nothing else does.
+//! In this module, "commit" means a database commit, not Raft's. Commits and snapshots run on
+//! background threads. A commit takes the only write transaction, so applying entries and serving
+//! reads wait for it, while replication and heartbeats continue.
 
 use std::mem;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use crate::program::Program;
 use crate::protocol::Effect;
 use crate::store::{MemberRegistry, Store};
 
-/// Time between two commits. After a crash the log runs later entries again.
+/// Interval between database commits. After a crash, later entries are replayed from the WAL.
 pub(super) const COMMIT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A snapshot's last entry, and its bytes.
@@ -27,7 +28,7 @@ type BuiltSnapshot = (Position, Arc<[u8]>);
 #[derive(Debug)]
 pub(super) struct StateMachine<P> {
     pub(super) store: Store<P>,
-    /// The last entry of the log at the start, and the register as of that entry.
+    /// The last log index at startup, and the registry as of that index.
     at_start: (Index, MemberRegistry),
     pub(super) clock: LogClock,
     waker: Arc<Waker>,
@@ -38,24 +39,24 @@ pub(super) struct StateMachine<P> {
 #[derive(Debug)]
 struct CommitState {
     started_at: Instant,
-    /// The last entry of the last commit.
+    /// The last applied entry included in the latest commit.
     last: Position,
     in_progress: Option<Receiver<Result<()>>>,
-    /// Entries that run after it.
+    /// Entries to apply once the commit finishes.
     deferred: Vec<Entry>,
 }
 
 #[derive(Debug, Default)]
 struct SnapshotState {
     in_progress: Option<Receiver<Result<BuiltSnapshot>>>,
-    /// The next one is made of the state that is being committed.
+    /// Whether to build a snapshot when the commit in progress finishes.
     follows_commit: bool,
     is_requested: bool,
-    /// Bytes of entries since the last one.
+    /// Bytes of entries applied since the last snapshot.
     bytes: u64,
 }
 
-/// What entries have changed besides values.
+/// The results of applied commands, and whether the peer addresses or the registry changed.
 #[derive(Debug)]
 pub(super) struct ApplyResult {
     pub(super) effects: Vec<(Position, Effect)>,
@@ -85,23 +86,23 @@ impl<P: Program> StateMachine<P> {
         }
     }
 
-    /// Whether the state cannot be used now.
+    /// Whether a database commit is in progress, which makes the store unavailable.
     pub(super) fn is_committing(&self) -> bool {
         self.commit.in_progress.is_some()
     }
 
-    /// Runs these entries after the commit.
+    /// Queues entries to be applied after the commit.
     pub(super) fn defer(&mut self, entries: Entries) {
         self.commit.deferred.extend(entries);
     }
 
-    /// Drops held entries, as the log begins anew.
+    /// Drops the deferred entries when the log is reset.
     pub(super) fn clear_deferred(&mut self) {
         self.commit.deferred.clear();
     }
 
-    /// The folders of the members: as the log said at the start, until the state contains that
-    /// part of the log.
+    /// Returns the member registry. After a restart the store lags behind the log, so the registry
+    /// computed from the log at startup is used until the store catches up.
     pub(super) fn registry(&self) -> &MemberRegistry {
         let (last, registry) = &self.at_start;
         match self.store.applied().index < *last {
@@ -137,8 +138,8 @@ impl<P: Program> StateMachine<P> {
         self.snapshot.is_requested = true;
     }
 
-    /// Begins a commit or a snapshot if one is due: a snapshot after so many bytes of entries,
-    /// unless there is one `covered`.
+    /// Starts a commit if the interval has elapsed or a snapshot is due. A snapshot is due on
+    /// request or after `snapshot_bytes` of entries, if the applied index is past `snapshot_index`.
     pub(super) fn maybe_start_commit(
         &mut self,
         snapshot_bytes: u64,
@@ -165,7 +166,7 @@ impl<P: Program> StateMachine<P> {
         Ok(())
     }
 
-    /// Returns the held entries if a commit has ended since the last call.
+    /// Returns the deferred entries if a commit has finished since the last call.
     pub(super) fn poll_commit(&mut self) -> Result<Option<Vec<Entry>>> {
         let Some(result) = self.commit.in_progress.as_ref().map(Receiver::try_recv) else {
             return Ok(None);
@@ -183,7 +184,7 @@ impl<P: Program> StateMachine<P> {
         Ok(Some(mem::take(&mut self.commit.deferred)))
     }
 
-    /// Takes a snapshot that another thread has made.
+    /// Returns the snapshot if the background thread has finished building it.
     pub(super) fn poll_snapshot(&mut self) -> Result<Option<BuiltSnapshot>> {
         let built = self.snapshot.in_progress.as_ref();
         let Some(built) = built.and_then(|built| built.try_recv().ok()) else {
@@ -193,7 +194,7 @@ impl<P: Program> StateMachine<P> {
         built.context("a snapshot").map(Some)
     }
 
-    /// Works on another thread, which then wakes the server.
+    /// Runs `work` on a new thread, and wakes the event loop when it is done.
     fn spawn_task<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T> + Send + 'static,
@@ -202,7 +203,7 @@ impl<P: Program> StateMachine<P> {
         let waker = self.waker.clone();
         thread::spawn(move || {
             let sent = sender.send(work());
-            // The server may have ended.
+            // The server may have stopped.
             let _gone = sent.is_err() || waker.wake().is_err();
         });
         receiver

@@ -1,4 +1,4 @@
-//! The answer to `admin status`.
+//! Builds the reply to a status request.
 
 use raft_log::Standing;
 

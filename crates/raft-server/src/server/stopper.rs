@@ -12,17 +12,17 @@ pub struct Stopper(Arc<Shared>);
 #[derive(Debug, Default)]
 struct Shared {
     is_stopped: AtomicBool,
-    /// Wakes the server, which gets another waker each time that it opens its folder.
+    /// Wakes the event loop. Replaced at each internal restart.
     waker: Mutex<Option<Arc<Waker>>>,
 }
 
 impl Stopper {
-    /// Makes the server's `run` return soon. All acknowledged writes are on the disk, and another
-    /// server can use the folder then. The port for metrics stays open until the process ends.
+    /// Asks the server's `run` to return. Once it has, all acknowledged writes are on disk and the
+    /// data directory can be reused. The metrics port stays open until the process exits.
     pub fn stop(&self) {
         self.0.is_stopped.store(true, Ordering::SeqCst);
         if let Some(waker) = &*self.waker() {
-            // A server that has ended needs no wake-up.
+            // The server may have stopped already.
             let _gone = waker.wake().is_err();
         }
     }

@@ -1,5 +1,7 @@
-//! The log on its disk. Another thread syncs it, so that a slow disk delays neither heartbeats nor
-//! votes.
+//! Syncs the WAL on a background thread, so that a slow disk does not block the event loop.
+//!
+//! There is no lock: the WAL is moved to the thread for each sync, and moved back with the result.
+//! Writes that arrive meanwhile are queued and share the next sync (group commit).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,19 +20,20 @@ type SyncResult = Result<Option<Ticket>, WalError>;
 #[derive(Clone, Copy, Debug)]
 enum Task {
     Sync,
-    /// Writes the second headers, while there is nothing else to do.
+    /// Syncs the redundant record headers, which let recovery tell corruption from a torn write.
     Settle,
 }
 
-/// The log, which is either here or at the thread that syncs it.
+/// The event loop's handle to the WAL and its sync thread.
 #[derive(Debug)]
 pub(super) struct WalWriter {
+    /// `None` while the sync thread owns the WAL.
     wal: Option<FileWal>,
     /// Writes that arrived during a sync.
     queued: Vec<Write>,
-    /// Whether writes wait for the next sync.
+    /// Whether writes were appended since the last sync started.
     is_dirty: bool,
-    /// Whether the server no longer waits for the thread, which then wakes it.
+    /// Set when the event loop stops blocking on a sync; the thread must then wake it.
     needs_wakeup: Arc<AtomicBool>,
     tasks: Option<Sender<(FileWal, Task)>>,
     done: Receiver<(FileWal, SyncResult)>,
@@ -49,7 +52,7 @@ impl WalWriter {
                     Task::Sync => wal.sync(),
                     Task::Settle => wal.settle().map(|()| None),
                 };
-                // If the server has ended, it needs no wake-up.
+                // Send the result before checking the flag; `wait` does the reverse.
                 let is_disconnected = done_sender.send((wal, synced)).is_err();
                 if is_disconnected
                     || wakeup_flag.swap(false, Ordering::AcqRel) && waker.wake().is_err()
@@ -82,13 +85,14 @@ impl WalWriter {
         }
     }
 
-    /// Syncs new writes, and waits for at most `patience`; if the disk takes longer, the thread
-    /// wakes the server, which then calls this again. Returns the ticket of the last durable write.
+    /// Starts a sync if needed and blocks for at most `timeout`. Returns the ticket of the last
+    /// durable write if a sync has finished. After a timeout, the thread wakes the event loop,
+    /// which calls this again.
     pub(super) fn sync(&mut self, timeout: Duration) -> Result<Option<Ticket>> {
         if self.wal.is_some() && self.is_dirty {
             self.submit(Task::Sync)?;
         }
-        // The server waits once for each sync. After that the thread wakes it.
+        // Block at most once per sync; after that, only poll.
         let needs_wakeup = self.needs_wakeup.load(Ordering::Acquire);
         self.wait(if needs_wakeup {
             Duration::ZERO
@@ -97,7 +101,7 @@ impl WalWriter {
         })
     }
 
-    /// Writes the second headers, if there are new ones.
+    /// Syncs the redundant record headers, if any are unsynced.
     pub(super) fn settle(&mut self, timeout: Duration) -> Result<()> {
         if self.wal.as_ref().is_some_and(|wal| !wal.is_settled()) {
             self.submit(Task::Settle)?;
@@ -106,22 +110,22 @@ impl WalWriter {
         Ok(())
     }
 
-    /// Whether there are no new second headers.
+    /// Whether `settle` has nothing to do at present.
     pub(super) fn is_settled(&self) -> bool {
         self.wal.as_ref().is_none_or(FileWal::is_settled)
     }
 
-    /// Whether a sync can begin.
+    /// Whether there are unsynced writes and the sync thread is idle.
     pub(super) fn needs_sync(&self) -> bool {
         self.is_dirty && self.wal.is_some()
     }
 
-    /// The log, unless it is being synced.
+    /// Returns the WAL, unless a sync is in progress.
     pub(super) fn wal(&mut self) -> Option<&mut FileWal> {
         self.wal.as_mut()
     }
 
-    /// The log, after the present sync.
+    /// Blocks until the sync thread is idle, and returns the WAL.
     pub(super) fn wait_for_wal(&mut self) -> Result<&mut FileWal> {
         while self.wal.is_none() {
             self.wait(Duration::MAX)?;
@@ -147,7 +151,8 @@ impl WalWriter {
         let mut done = match self.done.recv_timeout(timeout) {
             Err(RecvTimeoutError::Timeout) => {
                 self.needs_wakeup.store(true, Ordering::Release);
-                // The thread may have ended just before, and would not wake the server.
+                // Check again to avoid a lost wakeup: the thread may have finished after the
+                // timeout, but before the flag was set.
                 match self.done.try_recv() {
                     Ok(done) => Some(done),
                     Err(_) => return Ok(None),
@@ -166,7 +171,7 @@ impl WalWriter {
 }
 
 impl Drop for WalWriter {
-    /// Waits for the thread: the folder may be opened again next, and must have one writer.
+    /// Joins the thread, so that a restarted server is the WAL's only writer.
     fn drop(&mut self) {
         self.tasks = None;
         let joined = self.thread.take().map(JoinHandle::join);

@@ -1,5 +1,5 @@
-//! The folder and the last start of each member, as the log has recorded them. They show whether a
-//! server has lost its log, or has a copy of its folder.
+//! The replicated registry of each member's data directory ID and latest incarnation. Handshakes
+//! are checked against it to detect wiped, stale and cloned directories.
 
 use raft_log::{Index, Membership, NodeId};
 use redb::{ReadableTable, TableDefinition, WriteTransaction};
@@ -14,18 +14,18 @@ const DATA_DIRS: TableDefinition<'_, u64, u64> = TableDefinition::new("folders")
 const CLUSTER: TableDefinition<'_, (), u64> = TableDefinition::new("cluster");
 const INCARNATIONS: TableDefinition<'_, u64, (u64, u64)> = TableDefinition::new("lives");
 
-/// The number of the cluster and the folders of its members, the same on all servers.
+/// The cluster ID and the members' data directory IDs, as replicated on all servers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "Roll")]
 pub struct ClusterIdentity {
-    /// The cluster; `None` until a folder is recorded.
+    /// The cluster ID; `None` until the first member is registered.
     pub cluster: Option<ClusterId>,
-    /// The folder of each recorded member.
+    /// The data directory ID of each registered member.
     pub folders: BTreeMap<NodeId, DataDirId>,
 }
 
-/// The roll, and the last start of each member with the entry that recorded it. Earlier releases
-/// have only the roll, and ignore records of starts.
+/// The cluster's identity, plus each member's latest incarnation and the index that registered it.
+/// The two are stored separately because earlier releases know only the identity.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct MemberRegistry {
     pub(crate) identity: ClusterIdentity,
@@ -57,8 +57,8 @@ impl MemberRegistry {
         self.identity.write(transaction)
     }
 
-    /// Records a number of a member: first its folder, then each start. Returns whether anything
-    /// changed.
+    /// Registers `id` as the member's directory ID if it has none, or else as its latest
+    /// incarnation. Returns whether an ID changed.
     pub(super) fn record(&mut self, node: NodeId, id: u64, at: Index) -> bool {
         let dir_id = self.identity.folders.get(&node);
         if dir_id.is_none_or(|dir_id| *dir_id == id) {
@@ -68,7 +68,7 @@ impl MemberRegistry {
         before.is_none_or(|(incarnation, _)| incarnation != id)
     }
 
-    /// Like [`Roll::keep`].
+    /// Like [`ClusterIdentity::retain_members`].
     pub(super) fn retain_members(&mut self, members: &Membership) -> bool {
         let changed = self.identity.retain_members(members);
         self.incarnations
@@ -103,8 +103,8 @@ impl ClusterIdentity {
         Ok(())
     }
 
-    /// Records a folder. The first one stays until the member is removed. Returns whether it is
-    /// new.
+    /// Registers a member's directory ID, which is then fixed until the member is removed. Returns
+    /// whether the member was unregistered.
     pub(super) fn record(&mut self, node: NodeId, dir_id: DataDirId) -> bool {
         self.cluster.get_or_insert(dir_id);
         let is_new = !self.folders.contains_key(&node);
@@ -112,8 +112,8 @@ impl ClusterIdentity {
         is_new
     }
 
-    /// Forgets servers that are no longer members. A server with the same number may be added
-    /// again. Returns whether anything changed.
+    /// Unregisters removed members, so that their node IDs can be reused. Returns whether anything
+    /// changed.
     pub(super) fn retain_members(&mut self, members: &Membership) -> bool {
         let before = self.folders.len();
         let is_member = |node: NodeId| members.is_voter(node) || members.learners.contains(&node);

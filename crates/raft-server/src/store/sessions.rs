@@ -1,4 +1,6 @@
-//! Sessions, in which each write of a client runs once.
+//! Client sessions, which deduplicate retried writes (Raft dissertation, section 6.3).
+//!
+//! A session caches only its latest result, so a client should have one write in flight at a time.
 
 use redb::{ReadableTable, Table};
 
@@ -14,8 +16,8 @@ pub(super) struct ApplyContext<'t> {
 }
 
 impl ApplyContext<'_> {
-    /// Advances the log's clock, which never goes back. Sessions end by it, at the same entry on
-    /// all servers.
+    /// Advances log time monotonically and expires idle sessions. Expiry depends only on timestamps
+    /// in the log, so all servers drop a session at the same entry.
     pub(super) fn advance_clock(&mut self, clock: u64) -> Result<(), StoreError> {
         let before = self.apply_state.clock;
         self.apply_state.clock = before.max(clock);

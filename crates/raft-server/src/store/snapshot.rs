@@ -1,4 +1,4 @@
-//! Snapshots of the state.
+//! Serializes and restores snapshots of the state machine (Raft paper, section 7).
 
 use raft_log::{NodeId, Position};
 use redb::ReadableTable;
@@ -10,8 +10,8 @@ use super::{
 };
 use crate::program::Program;
 
-/// The first part of a snapshot. A [`Roll`](super::Roll) follows, and the last start of each
-/// member, which snapshots of earlier releases lack.
+/// The first part of a snapshot. It is followed by the [`ClusterIdentity`](super::ClusterIdentity)
+/// and the members' incarnations, which snapshots of earlier releases lack.
 #[derive(Debug, Serialize, Deserialize)]
 struct SnapshotData<'a> {
     apply_state: ApplyState,

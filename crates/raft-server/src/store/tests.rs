@@ -1,4 +1,4 @@
-//! Sessions, snapshots and what the log records of members.
+//! Tests of sessions, snapshots and the member registry.
 
 use super::*;
 use crate::program::Outcome;
@@ -26,7 +26,7 @@ impl Program for Appends {
 type Store = super::Store<Appends>;
 type Command = crate::protocol::Command<'static, &'static str>;
 
-/// An entry as a leader makes it.
+/// Encodes an entry as the leader does: a timestamp, then the commands.
 fn entry(index: u64, clock: u64, commands: &[Command]) -> Entry {
     let mut bytes = postcard::to_allocvec(&clock).unwrap();
     for command in commands {
@@ -66,7 +66,7 @@ fn sessions_expire_by_log_time() {
         run(&mut store, entry(3, later, &[append(1, 2)])),
         [Effect::Done]
     );
-    // A leader whose clock is behind does not turn it back.
+    // An older timestamp does not move log time backwards.
     assert_eq!(
         run(&mut store, entry(4, 5, &[append(1, 1)])),
         [Effect::Superseded]
@@ -126,7 +126,7 @@ fn snapshot_restores_values_sessions_and_applied_index() {
     assert_eq!(other.value(b"k").unwrap().unwrap(), b"x");
     run(&mut other, entry(2, 2, &[append(1, 1), append(1, 2)]));
     assert_eq!(other.value(b"k").unwrap(), store.value(b"k").unwrap());
-    // Without a commit it is back where it was restored.
+    // Entries applied since the last database commit are gone after reopening.
     drop(other);
     let other = Store::open(&dir.path().join("other")).unwrap();
     assert_eq!(other.applied(), Position { term: 1, index: 1 });
