@@ -25,16 +25,16 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// The request timed out. A write may have been applied, or may be applied later.
-    #[error("no answer in time; {0}")]
+    #[error("request timed out: {0}")]
     Timeout(String),
     /// A server rejected the request.
     #[error("refused: {0}")]
     Refused(String),
     /// The session expired. Its last write may have been applied.
-    #[error("the session has ended")]
+    #[error("the session has expired")]
     Expired,
     /// The reply has the wrong type for the request.
-    #[error("an answer to another question: {0:?}")]
+    #[error("unexpected reply: {0:?}")]
     Unexpected(Box<Reply>),
 }
 
@@ -123,9 +123,9 @@ impl<P: Program> Client<P> {
                 self.sequence = 0;
                 Err(ClientError::Expired)
             }
-            Reply::Effect(Effect::TooLong) => {
-                Err(ClientError::Refused("the value grows too long".to_owned()))
-            }
+            Reply::Effect(Effect::TooLong) => Err(ClientError::Refused(
+                "the value would become too long".to_owned(),
+            )),
             Reply::Effect(effect) => Ok(effect),
             other => Err(ClientError::Unexpected(Box::new(other))),
         }
@@ -226,7 +226,8 @@ impl<P: Program> Client<P> {
         let Some(address) = leader else {
             self.switch_server((self.target + 1) % self.addresses.len());
             return format!(
-                "nobody leads, which takes a majority of the servers. If that is lost for good, see `{} recover`",
+                "no leader: an election needs a majority of the servers. If quorum is permanently \
+                 lost, see `{} recover`",
                 P::NAME
             );
         };
@@ -236,7 +237,7 @@ impl<P: Program> Client<P> {
             self.addresses.len() - 1
         });
         if index == self.target {
-            return format!("{address} does not know that it leads");
+            return format!("{address} redirects to itself");
         }
         self.switch_server(index);
         String::new()
@@ -298,7 +299,7 @@ impl<P: Program> Client<P> {
                 }
             }
             let remaining = until.saturating_duration_since(Instant::now());
-            anyhow::ensure!(!remaining.is_zero(), "no answer");
+            anyhow::ensure!(!remaining.is_zero(), "no reply");
             let stream = self.stream.as_mut().ok_or(FrameError::Payload)?;
             stream.set_read_timeout(Some(remaining))?;
             let mut buffer = [0; 16 << 10];
@@ -307,7 +308,7 @@ impl<P: Program> Client<P> {
                     let reason = "this server speaks TLS: give --tls-ca, --tls-cert and --tls-key";
                     return Ok(Reply::Refused(reason.to_owned()));
                 }
-                Ok(0) => anyhow::bail!("the stream was closed"),
+                Ok(0) => anyhow::bail!("the server closed the connection"),
                 Ok(bytes) => self.input.extend_from_slice(&buffer[..bytes]),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                 Err(error) => return tls_error_to_reply(error),

@@ -162,8 +162,8 @@ fn open_log(
             Ok(Wal::open(Files::new(dir), bytes)?)
         }
         Err(WalError::Empty | WalError::Unreadable) => bail!(
-            "the log in {} is lost, and with it whom this server voted for: remove it from the cluster, and add one with \
-             another name and an empty folder",
+            "the log in {} is missing or unreadable, so this server has lost its votes: remove it \
+             from the cluster, and add a server with a new ID and an empty data directory",
             dir.display()
         ),
         opened => opened.with_context(|| dir.display().to_string()),
@@ -209,7 +209,7 @@ pub fn flip_a_bit(dir: &Path) -> Result<u64, Error> {
 fn corrupt_middle_entry(dir: &Path) -> Result<u64> {
     let dir = dir.join("log");
     let recovery = Recovery::read(&Files::new(&dir))?;
-    ensure!(recovery.is_whole(), "the log is damaged already");
+    ensure!(recovery.is_whole(), "the log is already corrupt");
     let snapshot_last = recovery.boot.snapshot.last().index;
     let segments = recovery.segments.iter().flat_map(|segment| {
         let records = segment.records.iter();
@@ -230,6 +230,6 @@ fn corrupt_middle_entry(dir: &Path) -> Result<u64> {
     file.write_all_at(&[byte[0] ^ 0x10], offset)?;
     file.sync_all()?;
     let recovery = Recovery::read(&Files::new(&dir))?;
-    ensure!(!recovery.is_whole(), "the flipped bit was not noticed");
+    ensure!(!recovery.is_whole(), "the flipped bit was not detected");
     Ok(record.at.index)
 }

@@ -28,13 +28,9 @@ impl ForeignProtocol {
     /// Describes the rejected client for the server's log.
     pub(crate) fn describe(self, clients: &str) -> String {
         match self {
-            Self::Http => {
-                "a client that speaks HTTP: this port has a protocol of its own. /metrics is where --metrics says".to_owned()
-            }
+            Self::Http => "an HTTP client: /metrics is served at the --metrics address".to_owned(),
             Self::Redis => {
-                format!(
-                    "a client that speaks Redis' protocol: this port has another one, for {clients}"
-                )
+                format!("a Redis client: this port only serves {clients}")
             }
         }
     }

@@ -15,10 +15,10 @@ pub enum FrameError {
     #[error("a frame of {0} bytes is too long")]
     TooLong(usize),
     /// The checksum is wrong.
-    #[error("a frame is damaged")]
+    #[error("frame checksum mismatch")]
     Checksum,
     /// The payload does not have the expected type.
-    #[error("a frame says something else than expected")]
+    #[error("invalid frame payload")]
     Payload,
 }
 

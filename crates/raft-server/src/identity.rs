@@ -88,7 +88,7 @@ pub(crate) fn read(dir: &Path, cluster: &str, id: NodeId) -> Result<Option<Ident
             let dir_id = dir_id.and_then(|dir_id| u64::from_str_radix(dir_id, 16).ok());
             ensure!(
                 dir_id.is_some(),
-                "{} says what this release does not know: {line}",
+                "{} has an unrecognized line: {line}",
                 path.display()
             );
             dir_id
@@ -110,7 +110,7 @@ pub fn owner_of(dir: &Path) -> Result<(String, NodeId), Error> {
     let cluster = cluster.strip_prefix("cluster ");
     let (cluster, id) = cluster.zip(id).with_context(|| {
         format!(
-            "{} does not name the server that owns this folder",
+            "{} does not name the server that owns this data directory",
             path.display()
         )
     })?;

@@ -113,9 +113,8 @@ impl IncarnationFile {
         };
         if path.exists() {
             let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
-            history = parse(&text).with_context(|| {
-                format!("{} says what this release does not know", path.display())
-            })?;
+            history = parse(&text)
+                .with_context(|| format!("{} has an unrecognized format", path.display()))?;
         }
         if let Some((incarnation, at)) = recorded {
             match history.lives.iter().position(|known| *known == incarnation) {

@@ -13,7 +13,7 @@ use std::time::Duration;
 ///
 /// A message that says what is wrong.
 pub fn check(address: &str) -> Result<(), String> {
-    let invalid = |problem: &str| Err(format!("{address:?} is no HOST:PORT: {problem}"));
+    let invalid = |problem: &str| Err(format!("{address:?} is not HOST:PORT: {problem}"));
     if address
         .parse()
         .is_ok_and(|literal: SocketAddr| literal.port() > 0)
@@ -32,7 +32,7 @@ pub fn check(address: &str) -> Result<(), String> {
             invalid("put an IPv6 address in brackets")
         }
         _ if !is_host || is_dotted_quad && host.parse::<Ipv4Addr>().is_err() => {
-            invalid("there can be no such host")
+            invalid("invalid host")
         }
         Ok(1..) => Ok(()),
         _ => invalid("a port is a number from 1 to 65535"),
@@ -47,10 +47,12 @@ pub fn check(address: &str) -> Result<(), String> {
 pub fn resolve_all(address: &str) -> io::Result<Vec<SocketAddr>> {
     let resolved = address.to_socket_addrs();
     let resolved: Vec<_> = resolved
-        .map_err(|error| io::Error::new(error.kind(), format!("no address: {address}: {error}")))?
+        .map_err(|error| {
+            io::Error::new(error.kind(), format!("cannot resolve {address}: {error}"))
+        })?
         .collect();
     if resolved.is_empty() {
-        return Err(io::Error::other(format!("no address: {address}")));
+        return Err(io::Error::other(format!("cannot resolve {address}")));
     }
     Ok(resolved)
 }
@@ -76,7 +78,7 @@ pub(crate) fn resolve_with_timeout(
         // The caller may have timed out and dropped the receiver.
         let _late = sender.send(resolved).is_err();
     });
-    let timeout_message = || format!("no name server answers for {address}");
+    let timeout_message = || format!("DNS lookup of {address} timed out");
     receiver
         .recv_timeout(timeout)
         .unwrap_or_else(|_| Err(io::Error::new(ErrorKind::TimedOut, timeout_message())))
@@ -101,11 +103,11 @@ mod tests {
             ("127.0.0.1", "no port"),
             ("127.0.0.1:0", "from 1 to"),
             ("127.0.0.1:70000", "from 1 to"),
-            ("127.0.0.300:7001", "no such host"),
+            ("127.0.0.300:7001", "invalid host"),
             ("::1:7001", "in brackets"),
-            (":7001", "no such host"),
+            (":7001", "invalid host"),
             ("http://here:7001", "in brackets"),
-            ("one two:7001", "no such host"),
+            ("one two:7001", "invalid host"),
         ] {
             let error = check(invalid).unwrap_err();
             assert!(error.contains(reason) && error.contains(invalid), "{error}");

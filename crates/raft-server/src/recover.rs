@@ -50,13 +50,14 @@ impl<P: Program> RecoverySource<P> {
         let path = dir.join("log");
         let log = Recovery::read(&Files::new(&path)).map_err(|error| match error {
             WalError::Empty | WalError::Storage(raft_log::wal::StorageError::NotFound) => {
-                anyhow::anyhow!("{} has no log: is it a server's folder?", dir.display())
+                anyhow::anyhow!("{} has no log: is it a data directory?", dir.display())
             }
             error => anyhow::Error::from(error).context(path.display().to_string()),
         })?;
         ensure!(
             log.boot.snapshot.last().index > 0 || starts_at_one(&log.boot),
-            "the log in {} has lost its beginning: take another server's folder, or an older copy",
+            "the log in {} lacks its first entries: use another server's data directory, or an \
+             older backup",
             dir.display()
         );
         Ok(Self {
@@ -133,10 +134,10 @@ impl<P: Program> RecoverySource<P> {
 
     fn create_data_dir(&self, dir: &Path, cluster: &str, id: NodeId) -> Result<()> {
         if fs::read_dir(dir).is_ok_and(|mut files| files.next().is_some()) {
-            bail!("{} is not empty: name a new folder", dir.display());
+            bail!("{} is not empty: choose a new directory", dir.display());
         }
         data_dir::create_dir_durably(&dir.join("log"))
-            .with_context(|| format!("cannot make {}", dir.display()))?;
+            .with_context(|| format!("cannot create {}", dir.display()))?;
         let last = self.last();
         let data = {
             let mut store = self.replay(&dir.join("state.redb"))?;
@@ -186,7 +187,7 @@ fn lock(dir: &Path) -> Result<Option<File>> {
     };
     match flock(&file, FlockOperation::NonBlockingLockShared) {
         Err(Errno::WOULDBLOCK) => bail!(
-            "a server uses {}: stop it first, or copy the folder while it is stopped",
+            "a server uses {}: stop it first, or use a copy made while it was stopped",
             dir.display()
         ),
         // Some network file systems have no locks.

@@ -175,7 +175,7 @@ impl<P: Program> Server<P> {
             data_dir::open_or_create(&settings.folder, &settings.cluster, settings.id, &members)?;
         let dir_id = identity::read(&settings.folder, &settings.cluster, settings.id)?
             .and_then(|identity| identity.dir_id)
-            .context("the folder has no number")?;
+            .context("the data directory has no ID")?;
         let mut others: BTreeSet<_> = settings.peers.keys().copied().collect();
         others.remove(&settings.id);
         let poll = Poll::new()?;
@@ -235,7 +235,7 @@ impl<P: Program> Server<P> {
                 return Ok(());
             };
             let suffix = match resources::caused_by_exhaustion(&error) {
-                true => ". It closes its port until there is enough again",
+                true => ". Closing the port until resources are available again",
                 false if error.is::<RestartRequired>() => "",
                 false => return Err(error.into()),
             };
@@ -272,7 +272,7 @@ impl<P: Program> Server<P> {
     fn event_loop(mut self) -> Result<()> {
         self.report_if_fenced();
         if let Some(lost) = self.log.lost {
-            self.report(&format!("the log lost {lost}: the others have it"));
+            self.report(&format!("the log lost {lost}; recovering from peers"));
         }
         let mut events = Events::with_capacity(1024);
         loop {
@@ -329,11 +329,11 @@ impl<P: Program> Server<P> {
     fn report_if_fenced(&self) {
         let message = match self.peers.incarnations.history.standing {
             _ if !self.peers.admission.is_fenced() => return,
-            DataDirState::Copy => "its folder is a copy of another server's, which runs or ran too",
-            _ => "its folder is an old copy, and lacks what it has promised since",
+            DataDirState::Copy => "the data directory is a clone of another server's",
+            _ => "the data directory is a stale copy and may lack votes or entries",
         };
         self.report(&format!(
-            "{message}. It takes no part until the others let it in"
+            "{message}. Not participating until the cluster readmits this server"
         ));
     }
 
@@ -355,5 +355,5 @@ struct RestartRequired(String);
 pub fn resolve(address: &str) -> io::Result<SocketAddr> {
     let found = resolve_all(address)?;
     let first = found.first().copied();
-    first.ok_or_else(|| io::Error::other(format!("no address: {address}")))
+    first.ok_or_else(|| io::Error::other(format!("cannot resolve {address}")))
 }

@@ -48,7 +48,7 @@ const RECOVERY_SESSION_ID_GAP: u64 = 1 << 40;
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// Another process uses the file.
-    #[error("another server uses this folder")]
+    #[error("another server uses this data directory")]
     Locked,
     /// The database failed.
     #[error(transparent)]

@@ -86,7 +86,7 @@ impl Tls {
 
 #[expect(
     deprecated,
-    reason = "the one with post-quantum key exchange needs far more to build"
+    reason = "the post-quantum provider takes much longer to build"
 )]
 fn provider() -> crypto::CryptoProvider {
     crypto::ring::default_provider()
@@ -96,7 +96,7 @@ fn provider() -> crypto::CryptoProvider {
 pub(crate) fn random() -> Result<u64> {
     let mut bytes = [0; 8];
     let filled = provider().secure_random.fill(&mut bytes);
-    filled.map_err(|_| anyhow!("the system has no random numbers"))?;
+    filled.map_err(|_| anyhow!("the system's random number generator failed"))?;
     Ok(u64::from_le_bytes(bytes))
 }
 
@@ -105,12 +105,13 @@ pub(crate) fn describe_error(error: &rustls::Error) -> String {
     // These errors come from webpki, which is not a direct dependency, so match their names.
     let cause = format!("{error:?}");
     if cause.contains("UnsupportedCertVersion") {
-        return "the certificate has version 1, and TLS needs version 3. `openssl x509 -req` makes that if it is given extensions: \
-                -extfile FILE, where FILE has a line such as subjectAltName=IP:127.0.0.1"
+        return "the certificate has version 1, but TLS needs version 3. Run `openssl x509 -req` \
+                with -extfile FILE, where FILE has a line such as subjectAltName=IP:127.0.0.1"
             .to_owned();
     }
     if cause.contains("CaUsedAsEndEntity") {
-        return "the certificate is that of an authority, which must not be shown itself: have it sign one for each server and client"
+        return "a CA certificate cannot identify a server or client: use the CA to sign a \
+                separate certificate for each"
             .to_owned();
     }
     error.to_string()

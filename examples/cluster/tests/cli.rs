@@ -141,7 +141,7 @@ fn long_a_suspended_leader_serves_stale_lease_reads() {
         ("linearizable", 0, "one copy"),
     ] {
         let (ended, printed) = run(PROGRAM, &["raft-kv", "--read", how, "--faults", &faults]);
-        assert!(printed.contains("leads no more"), "{printed}");
+        assert!(printed.contains("stepped down"), "{printed}");
         assert!(
             ended == Some(code) && printed.contains(verdict),
             "{printed}"

@@ -78,7 +78,7 @@ fn a_server_whose_folder_was_emptied_does_not_vote() {
     fs::remove_dir_all(cluster.data(2)).unwrap();
     cluster.spawn(2, &[]);
     cluster.spawn(3, &[]);
-    cluster.until_said(2, "server 3 knows server 2 by another folder");
+    cluster.until_said(2, "server 3 has registered server 2 with a different");
     let standing = cluster.status(2).unwrap();
     assert_eq!((standing.role.as_str(), standing.last), ("waits", 0));
     // Only server 1 has it now, and without it nobody leads.

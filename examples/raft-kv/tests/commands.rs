@@ -210,7 +210,7 @@ fn a_client_of_redis_is_told_that_this_is_another_server() {
         stream.read_to_string(&mut told).unwrap();
         assert!(told.starts_with(answer), "{told}");
     }
-    cluster.until_said(1, "refuses a client that speaks Redis' protocol");
+    cluster.until_said(1, "rejected a Redis client");
     assert_eq!(cluster.must(&["get", "a"]), "1\n");
 }
 

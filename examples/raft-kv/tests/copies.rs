@@ -106,7 +106,7 @@ fn a_folder_put_back_from_a_backup_catches_up() {
     cluster.kill(copied);
     put_back(folder.path(), &cluster.data(copied));
     cluster.spawn(copied, &[]);
-    cluster.until_said(copied, "the folder is an old copy");
+    cluster.until_said(copied, "knows a newer incarnation");
     settle(&cluster);
     // Now it is needed, and it is whole.
     cluster.kill(other);
@@ -117,7 +117,7 @@ fn a_folder_put_back_from_a_backup_catches_up() {
     cluster.kill(copied);
     cluster.spawn(copied, &[]);
     settle(&cluster);
-    assert_eq!(cluster.said(copied).matches("is an old copy,").count(), 2);
+    assert_eq!(cluster.said(copied).matches("is a stale copy").count(), 2);
 }
 
 /// Of two servers with a write one is off, and the other comes back with an old folder.
@@ -139,11 +139,11 @@ fn an_old_folder_does_not_outvote_an_acknowledged_write() {
         if accepts_loss {
             cluster.client().write(put("b", b"2")).unwrap();
             cluster.spawn(leader, &[]);
-            cluster.until_said(leader, "which this server had run");
+            cluster.until_said(leader, "which this server had applied");
             settle(&cluster);
             assert_eq!(value(&cluster, "paid"), None);
         } else {
-            cluster.until_said(copied, "the folder is an old copy");
+            cluster.until_said(copied, "knows a newer incarnation");
             cluster.spawn(leader, &[]);
             assert_eq!(value(&cluster, "paid").unwrap(), b"yes");
             settle(&cluster);

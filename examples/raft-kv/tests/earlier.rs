@@ -53,6 +53,6 @@ fn folders_of_df08319_open_whole_and_take_up_an_identity() {
     cluster.kill(2);
     fs::remove_dir_all(cluster.data(2)).unwrap();
     cluster.spawn(2, &[]);
-    cluster.until_said(2, "by another folder");
+    cluster.until_said(2, "with a different data directory");
     client.write(put("colour", b"red")).unwrap();
 }

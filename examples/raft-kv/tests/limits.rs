@@ -35,7 +35,7 @@ fn more_clients_than_files_are_turned_away_and_the_others_served() {
     let (served, turned_away): (Vec<_>, Vec<_>) = answers.into_iter().partition(Result::is_ok);
     assert!(served.len() > 10 && turned_away.len() > 10);
     let why = turned_away[0].as_ref().unwrap_err().to_string();
-    assert!(why.contains("takes no more"), "{why}");
+    assert!(why.contains("too many clients"), "{why}");
     // Who looks is still told how it is, and the log goes on in new files.
     assert_eq!(client().status().unwrap().role, "leader");
     let value = vec![7; 1 << 20];

@@ -37,7 +37,7 @@ fn the_third_cannot_be_found() {
     // They are told that there is no such name later than all this took.
     for id in [1, 2] {
         let said = cluster.said(id);
-        assert!(!said.contains("no address"), "{said}");
+        assert!(!said.contains("cannot resolve"), "{said}");
     }
 }
 

@@ -208,14 +208,16 @@ impl Admission {
             }
             Some(dir_id) if dir_id != local.dir_id && self.is_uninitialized() => {
                 return Decision::Warn(format!(
-                    "server {from} knows server {id} by another folder. What that one had acknowledged is lost here, and whom \
-                     it voted for, so this server does not vote. Replace it: `admin remove {id}`, then `admin add` it again"
+                    "server {from} has registered server {id} with a different data directory. \
+                     This server lacks that directory's entries and votes, so it will not vote. \
+                     Replace it: `admin remove {id}`, then `admin add` it again"
                 ));
             }
             Some(dir_id) if dir_id != local.dir_id && answer.commit >= local.membership_index => {
                 self.phase = Phase::Removed;
                 return Decision::Warn(format!(
-                    "server {from} knows server {id} by another folder, which has replaced this one. Stop this server"
+                    "server {from} has registered server {id} with a different data directory, \
+                     which has replaced this one. Stop this server"
                 ));
             }
             _ => {}
@@ -225,14 +227,16 @@ impl Admission {
         }
         if self.is_uninitialized() && !self.is_joining {
             return Decision::Warn(format!(
-                "server {from} belongs to a cluster without server {id}. To join it, start this server with --join and `admin \
-                 add` it; to begin another cluster, give every first member an empty folder"
+                "server {from} belongs to a cluster without server {id}. To join it, start this \
+                 server with --join and `admin add` it; to bootstrap a new cluster, give every \
+                 initial member an empty data directory"
             ));
         }
         if !self.is_uninitialized() && answer.commit >= local.membership_index {
             self.phase = Phase::Removed;
             return Decision::Warn(String::from(
-                "was removed from the cluster. Stop it, and do not start its folder again",
+                "this server was removed from the cluster. Stop it, and do not reuse its data \
+                 directory",
             ));
         }
         Decision::Continue
@@ -257,19 +261,20 @@ impl Admission {
         if may_be_clone && self.confirm_duplicate(from, view.elsewhere.is_some(), now) {
             let address = view.elsewhere.as_deref().unwrap_or_default();
             let reason = format!(
-                "server {from} hears another server with this very folder, at {address}: this one is a copy, and takes no part. Stop \
-                 it, or give it an empty folder and a name of its own. If it is to replace the other, stop that one, `admin remove` \
-                 its name, and `admin add` it again"
+                "server {from} sees another server with the same data directory ID at {address}: \
+                 this one is a copy and will not participate. Stop it, or give it an empty data \
+                 directory and its own ID. To replace the other server, stop that one, `admin \
+                 remove` its ID, and `admin add` it again"
             );
             return Decision::Fence(DataDirState::Copy, reason);
         }
         if matches!(self.phase, Phase::Probing | Phase::Active) && history.lacks(view.recorded) {
             let at = view.elsewhere.as_ref();
-            let at = at.map_or_else(String::new, |address| format!(", at {address},"));
+            let at = at.map_or_else(String::new, |address| format!(" at {address}"));
             let reason = format!(
-                "server {from} knows a later start of this server{at} than its folder does: the folder is an old copy, as from a backup, \
-                 and lacks what the server has promised since. It takes no part until a majority of the others has let it in, and \
-                 then receives everything anew"
+                "server {from} knows a newer incarnation of this server{at}: the data directory \
+                 is a stale copy, such as a restored backup, and may lack votes or entries. This \
+                 server will resynchronize once a quorum has readmitted it"
             );
             return Decision::Fence(DataDirState::Old, reason);
         }
@@ -302,12 +307,14 @@ impl Admission {
             self.foreign.insert(from);
         }
         let mismatch = format!(
-            "server {from} belongs to another cluster, {theirs:016x}, than this folder, {ours:016x}"
+            "server {from} belongs to another cluster ({theirs:016x}; the local cluster ID is \
+             {ours:016x})"
         );
         if 2 * self.foreign.len() > self.others.len() {
             return Decision::Stop(format!(
-                "{mismatch}, as do most servers in --peers. Keep this folder, for nobody else has what is in it, and give the server an \
-                 empty one; or leave the others out of --peers"
+                "{mismatch}, as do most servers in --peers. Restart with an empty data directory \
+                 and keep this one, whose data those servers do not have; or remove them from \
+                 --peers"
             ));
         }
         Decision::Warn(mismatch)

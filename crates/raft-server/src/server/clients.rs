@@ -78,7 +78,7 @@ impl Clients {
 
     fn extend(&mut self, value: &impl Serialize) {
         let batch = mem::take(&mut self.batch);
-        self.batch = postcard::to_extend(value, batch).expect("memory takes everything");
+        self.batch = postcard::to_extend(value, batch).expect("serializing to a Vec cannot fail");
     }
 
     /// Takes the next entry and its requests.

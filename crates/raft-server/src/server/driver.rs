@@ -17,7 +17,7 @@ use crate::message::Envelope;
 use crate::program::Program;
 use crate::protocol::Reply;
 
-const SLOW_DISK: &str = "its disk is slow";
+const SLOW_DISK: &str = "slow disk";
 
 impl<P: Program> Server<P> {
     /// Runs once per event loop iteration, after the input has been read.
@@ -78,8 +78,8 @@ impl<P: Program> Server<P> {
             && self.reported.insert(SLOW_DISK.to_owned())
         {
             self.report(&format!(
-                "{SLOW_DISK}: a write took {} ms to become durable. Each write of a client takes at least as long, and an election several \
-                 times as long",
+                "{SLOW_DISK}: a WAL sync took {} ms. Client writes take at least as long, and \
+                 elections several times as long",
                 latency.as_millis()
             ));
         }
@@ -189,21 +189,21 @@ impl<P: Program> Server<P> {
         };
         if grows_log && self.log.is_disk_low() {
             // Drop the message; the leader will retransmit it.
-            self.report_once("its disk is nearly full, and it takes nothing more into its log");
+            self.report_once("the disk is nearly full; dropping new entries and snapshots");
             return Ok(());
         }
         let now = self.log.now();
         match self.log.raft.receive(now, from, message) {
             Err(StepError::ContradictsCommitted(index)) => {
                 let reason = format!(
-                    "entry {index}, which this server had run, is another one in the log of server {from}, which leads. So a majority \
-                     of the servers has lost it, as when their folders were put back from a backup, and what clients wrote from \
-                     there on is gone"
+                    "entry {index}, which this server had applied, conflicts with the log of \
+                     leader {from}. A majority of the servers has lost it, for example by \
+                     restoring backups. Client writes from that entry on are lost"
                 );
                 self.fence(DataDirState::Old, reason)?;
             }
             Err(error) => {
-                self.report(&format!("server {from} sent what it should not: {error}"));
+                self.report(&format!("invalid message from server {from}: {error}"));
                 self.metrics.bad_messages.add(1);
             }
             Ok(()) => {}
@@ -257,7 +257,7 @@ impl<P: Program> Server<P> {
         };
         let bytes = u64::try_from(data.len()).unwrap_or(u64::MAX);
         if !self.log.disk.has_space_for(bytes) {
-            self.report_once("there is no room for a snapshot, which would make the log shorter");
+            self.report_once("the disk is too full for a snapshot; skipping log compaction");
         } else if self.log.compact(last, data, self.settings.snapshot_bytes)? {
             self.metrics.snapshots_taken.add(1);
         }
@@ -269,11 +269,11 @@ impl<P: Program> Server<P> {
         let term = self.log.raft.term();
         match self.log.take_role_change() {
             Some((_, Standing::Leader)) => {
-                self.report(&format!("leads term {term}"));
+                self.report(&format!("became leader in term {term}"));
                 self.metrics.elections_won.add(1);
             }
             Some((Standing::Leader, _)) => {
-                self.report(&format!("leads no more, in term {term}"));
+                self.report(&format!("stepped down in term {term}"));
                 for reply_to in self.clients.drain_proposals() {
                     self.reply_not_leader(reply_to);
                 }
@@ -287,8 +287,9 @@ impl<P: Program> Server<P> {
     fn report_overwritten(&mut self) {
         if let Some((first, last)) = self.log.take_overwritten() {
             self.report(&format!(
-                "entries {first} to {last}, which this server had run, are others by now: a majority of the servers has lost them, as when \
-                 their folders were put back from a backup. What clients wrote there is gone"
+                "entries {first} to {last}, which this server had applied, were overwritten. A \
+                 majority of the servers has lost them, for example by restoring backups. The \
+                 client writes in them are lost"
             ));
         }
     }

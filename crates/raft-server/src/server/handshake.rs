@@ -70,7 +70,7 @@ impl<P: Program> Server<P> {
         }
         if greeting.cluster != self.settings.cluster || greeting.to != id || from == id {
             self.report_once(&format!(
-                "refuses server {from} of cluster {}, which looks for server {}",
+                "rejected server {from} of cluster {}, which expected server {} here",
                 greeting.cluster, greeting.to
             ));
             return Err(ReceiveError::Connection);
@@ -110,7 +110,7 @@ impl<P: Program> Server<P> {
             }
             Some(reason) => {
                 let address = &peer.greeting.address;
-                self.report_once(&format!("refuses server {from} at {address}: {reason}"));
+                self.report_once(&format!("rejected server {from} at {address}: {reason}"));
             }
         }
         if !is_probe {
@@ -176,7 +176,8 @@ impl<P: Program> Server<P> {
             && theirs != ours
         {
             return Some(format!(
-                "it belongs to another cluster, {theirs:016x}, and this one is {ours:016x}"
+                "it belongs to another cluster ({theirs:016x}; the local cluster ID is \
+                 {ours:016x})"
             ));
         }
         // A single-node cluster accepts no peers until it has a cluster ID. Otherwise another
@@ -184,11 +185,12 @@ impl<P: Program> Server<P> {
         let members = self.log.raft.log().membership();
         let alone = members.is_voter(self.settings.id) && members.members().len() == 1;
         if alone && identity.cluster.is_none() && !self.peers.admission.is_uninitialized() {
-            return Some("this server is a cluster by itself".to_owned());
+            return Some("this server is a single-node cluster".to_owned());
         }
         let known = identity.folders.get(&greeting.from);
         if known.is_some_and(|known| *known != greeting.folder) {
-            let reason = "it was here with another folder. Replace it: remove it, and add it again";
+            let reason = "its data directory is not the registered one: remove it, then add it \
+                          again";
             return Some(reason.to_owned());
         }
         let (history, recorded) = (peer.history.as_ref()?, registry.incarnation(greeting.from));
@@ -197,12 +199,12 @@ impl<P: Program> Server<P> {
         }
         if let Some(address) = self.duplicate_address(peer) {
             return Some(format!(
-                "its folder is a copy of that of server {} at {address}, which runs too",
+                "its data directory is a copy of that of server {}, running at {address}",
                 greeting.from
             ));
         }
         (history.standing != DataDirState::Whole || history.lacks(recorded))
-            .then(|| "its folder is an old copy, which lacks what it has promised since".to_owned())
+            .then(|| "its data directory is a stale copy".to_owned())
     }
 
     /// Returns this server's view of the membership and registration of `node`.
@@ -266,7 +268,7 @@ impl<P: Program> Server<P> {
             Decision::Stop(reason) => bail!(Misplaced(reason)),
             Decision::Join => self.join(None)?,
             Decision::Rejoin(at, term) => {
-                self.report("the others have let it in again, and it receives everything anew");
+                self.report("readmitted to the cluster; resynchronizing from the leader");
                 // The local state may include entries that the cluster has since overwritten.
                 self.state.restore(Position::default(), &[])?;
                 self.log.applied_index.reset();

@@ -207,7 +207,7 @@ impl Log {
 /// Beyond that, sending the snapshot is cheaper.
 fn keep_history(wal: &mut Wal<Files>, snapshot_bytes: usize) -> Result<()> {
     let bytes = u64::try_from(snapshot_bytes).unwrap_or(u64::MAX);
-    wal.keep_history(bytes).context("the log")
+    wal.keep_history(bytes).context("cannot trim the WAL")
 }
 
 fn options(settings: &Settings) -> Options {

@@ -62,7 +62,7 @@ impl<P: Program> Server<P> {
         let is_lagging = |id: &NodeId| !current.is_voter(*id) && !self.log.has_caught_up(*id);
         if let Some(id) = target.voters.iter().copied().find(is_lagging) {
             return Some(Reply::Busy(format!(
-                "server {id} does not have the log yet, so it cannot vote"
+                "server {id} has not caught up, so it cannot become a voter yet"
             )));
         }
         let is_reachable =
@@ -72,7 +72,7 @@ impl<P: Program> Server<P> {
             let unreachable = target.voters.iter().filter(|id| !is_reachable(**id));
             let unreachable: Vec<_> = unreachable.map(ToString::to_string).collect();
             Reply::Busy(format!(
-                "of those who would decide then, server {} does not answer, and without a majority nothing could be changed back",
+                "the new configuration would have no quorum: no response from server {}",
                 unreachable.join(", ")
             ))
         })

@@ -63,35 +63,27 @@ impl Metrics {
     fn text(&self, program: &str) -> String {
         let program = program.replace('-', "_");
         let counters = [
-            ("requests", "Requests of clients.", &self.requests),
+            ("requests", "Client requests received.", &self.requests),
             (
                 "commands",
-                "Commands run by the state machine.",
+                "Commands applied to the state machine.",
                 &self.commands,
             ),
             ("entries", "Entries proposed.", &self.entries),
             ("reads", "Reads served.", &self.reads),
-            ("syncs", "Commits of the log.", &self.syncs),
-            (
-                "messages_sent",
-                "Messages to other servers.",
-                &self.messages_sent,
-            ),
+            ("syncs", "WAL syncs.", &self.syncs),
+            ("messages_sent", "Raft messages sent.", &self.messages_sent),
             (
                 "bad_messages",
-                "Messages that no correct server sends.",
+                "Invalid Raft messages received.",
                 &self.bad_messages,
             ),
             (
                 "bad_frames",
-                "Streams closed for what was on them.",
+                "Connections closed for invalid or rejected input.",
                 &self.bad_frames,
             ),
-            (
-                "elections_won",
-                "Times this server began to lead.",
-                &self.elections_won,
-            ),
+            ("elections_won", "Elections won.", &self.elections_won),
             (
                 "snapshots_taken",
                 "Snapshots of the state machine.",
@@ -115,9 +107,9 @@ impl Metrics {
                 "The last entry known to be committed.",
                 &self.commit,
             ),
-            ("applied_index", "The last entry run.", &self.applied),
+            ("applied_index", "The last applied entry.", &self.applied),
             ("last_index", "The last entry of the log.", &self.last),
-            ("leader", "1 if this server leads.", &self.is_leader),
+            ("leader", "1 if this server is the leader.", &self.is_leader),
         ];
         let mut text = String::new();
         let counters =

@@ -90,12 +90,12 @@ impl<P: Program> Server<P> {
         let plain = Reply::Refused("this server speaks plain text, not TLS".to_owned());
         self.reply(self.reply_handle(slot, 0), plain);
         self.flush();
-        self.refuse(slot, "TLS, for it was started without --tls-ca");
+        self.refuse(slot, "a TLS connection: started without --tls-ca");
     }
 
     /// Closes a connection and logs the reason.
     fn refuse(&mut self, slot: usize, reason: &str) {
-        self.report_once(&format!("refuses {reason}"));
+        self.report_once(&format!("rejected {reason}"));
         self.metrics.bad_frames.add(1);
         let closed = self.sockets.close(slot);
         self.handle_close(closed);
@@ -159,7 +159,7 @@ impl<P: Program> Server<P> {
             }
             Hello::Peer { from, .. } => {
                 self.report_once(&format!(
-                    "refuses server {from}, which runs an earlier release: stop it, and start it with this one"
+                    "rejected server {from}, which runs an incompatible older release: upgrade it"
                 ));
                 return Err(ReceiveError::Connection);
             }
@@ -202,7 +202,7 @@ impl<P: Program> Server<P> {
         let is_write = matches!(body, Request::Open | Request::Write { .. });
         if is_write && self.log.is_leader() && self.log.is_disk_low() {
             let id = self.settings.id;
-            let reason = format!("the disk of server {id} is nearly full, and it takes no writes");
+            let reason = format!("the disk of server {id} is nearly full; rejecting writes");
             self.report_once(&reason);
             self.reply(reply_to, Reply::Busy(reason));
             return Ok(());
@@ -273,9 +273,10 @@ impl<P: Program> Server<P> {
     fn reject_excess_client(&mut self, slot: usize) -> Result<(), ReceiveError> {
         let limit = self.sockets.clients_max();
         self.report_once(&format!(
-            "turns clients away: it has the {limit} that it may have with as many files open as the system allows"
+            "rejecting new clients: the connection limit of {limit} is reached; check the open \
+             file limit"
         ));
-        let reason = format!("it has {limit} clients already, and takes no more");
+        let reason = format!("too many clients (the limit is {limit})");
         self.reply(self.reply_handle(slot, 0), Reply::Busy(reason));
         self.flush();
         Err(ReceiveError::Connection)

@@ -173,7 +173,7 @@ impl<P: Program> StateMachine<P> {
         };
         match result {
             Err(TryRecvError::Empty) => return Ok(None),
-            result => result.context("the thread that commits the state has ended")??,
+            result => result.context("the database commit thread has exited")??,
         }
         self.commit.in_progress = None;
         if mem::take(&mut self.snapshot.follows_commit) {
@@ -191,7 +191,7 @@ impl<P: Program> StateMachine<P> {
             return Ok(None);
         };
         self.snapshot.in_progress = None;
-        built.context("a snapshot").map(Some)
+        built.context("cannot build a snapshot").map(Some)
     }
 
     /// Runs `work` on a new thread, and wakes the event loop when it is done.

@@ -77,7 +77,7 @@ impl WalWriter {
     pub(super) fn append(&mut self, write: Write) -> Result<()> {
         self.is_dirty = true;
         match &mut self.wal {
-            Some(wal) => wal.append(write).context("the log"),
+            Some(wal) => wal.append(write).context("cannot write the WAL"),
             None => {
                 self.queued.push(write);
                 Ok(())
@@ -130,18 +130,18 @@ impl WalWriter {
         while self.wal.is_none() {
             self.wait(Duration::MAX)?;
         }
-        self.wal.as_mut().context("the log is away")
+        self.wal.as_mut().context("a WAL sync is in progress")
     }
 
     fn submit(&mut self, task: Task) -> Result<()> {
         let (wal, tasks) = (self.wal.take(), self.tasks.as_ref());
-        let (wal, tasks) = wal.zip(tasks).context("the log is away")?;
+        let (wal, tasks) = wal.zip(tasks).context("a WAL sync is in progress")?;
         if matches!(task, Task::Sync) {
             self.is_dirty = false;
         }
         tasks
             .send((wal, task))
-            .map_err(|_| anyhow::anyhow!("the log's thread has ended"))
+            .map_err(|_| anyhow::anyhow!("the WAL thread has exited"))
     }
 
     fn wait(&mut self, timeout: Duration) -> Result<Option<Ticket>> {
@@ -161,12 +161,12 @@ impl WalWriter {
             done => done.ok(),
         };
         self.needs_wakeup.store(false, Ordering::Release);
-        let (mut wal, synced) = done.take().context("the log's thread has ended")?;
+        let (mut wal, synced) = done.take().context("the WAL thread has exited")?;
         for write in self.queued.drain(..) {
-            wal.append(write).context("the log")?;
+            wal.append(write).context("cannot write the WAL")?;
         }
         self.wal = Some(wal);
-        synced.context("the log")
+        synced.context("cannot write the WAL")
     }
 }
 
@@ -175,6 +175,6 @@ impl Drop for WalWriter {
     fn drop(&mut self) {
         self.tasks = None;
         let joined = self.thread.take().map(JoinHandle::join);
-        debug_assert!(!matches!(joined, Some(Err(_))), "the log's thread panicked");
+        debug_assert!(!matches!(joined, Some(Err(_))), "the WAL thread panicked");
     }
 }
