@@ -10,7 +10,7 @@ use anyhow::Result;
 use raft_log::{Action, Body, Entry, Message, NodeId, Standing, StepError};
 
 use super::Server;
-use super::requests::ReceiveError;
+use super::dispatch::ReceiveError;
 use crate::frame;
 use crate::incarnations::DataDirState;
 use crate::message::Envelope;

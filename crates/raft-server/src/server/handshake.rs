@@ -1,8 +1,7 @@
 //! The peer handshake, which verifies cluster ID, data directory ID and incarnation.
 //!
 //! Both sides check. The responder ignores Raft messages from a peer that contradicts the member
-//! registry. The initiator passes the reply to [`super::admission`], and may fence itself. The
-//! leader registers the IDs that it learns from handshakes through the log.
+//! registry. The initiator passes the reply to [`super::admission`], and may fence itself.
 
 use std::time::Duration;
 
@@ -12,14 +11,13 @@ use raft_log::{Membership, NodeId, Position, Term};
 use super::admission::{Decision, LocalIdentity};
 use super::clients::ReplyHandle;
 use super::connection::Remote;
+use super::dispatch::ReceiveError;
 use super::links::HandshakeInfo;
-use super::requests::ReceiveError;
 use super::{RestartRequired, Server};
 use crate::frame;
 use crate::identity::{Answer, Greeting};
 use crate::incarnations::{DataDirState, IncarnationHistory, IncarnationId, PeerView};
 use crate::program::Program;
-use crate::protocol::Command;
 
 /// The data directory or the peers of this server belong to another cluster.
 #[derive(Debug, thiserror::Error)]
@@ -36,15 +34,15 @@ const REPORTED_MAX: usize = 64;
 /// A peer that has connected and sent its handshake.
 #[derive(Debug)]
 pub(super) struct InboundPeer {
-    reply_to: ReplyHandle,
-    greeting: Greeting,
+    pub(super) reply_to: ReplyHandle,
+    pub(super) greeting: Greeting,
     /// `None` if the peer used the legacy handshake.
-    history: Option<IncarnationHistory>,
+    pub(super) history: Option<IncarnationHistory>,
 }
 
 impl InboundPeer {
     /// The peer's incarnation, or 0 if it used the legacy handshake.
-    fn incarnation(&self) -> IncarnationId {
+    pub(super) fn incarnation(&self) -> IncarnationId {
         self.history.as_ref().map_or(0, IncarnationHistory::current)
     }
 }
@@ -152,7 +150,7 @@ impl<P: Program> Server<P> {
     }
 
     /// Returns the address of another live incarnation of `peer`, if there is one.
-    fn duplicate_address(&self, peer: &InboundPeer) -> Option<&str> {
+    pub(super) fn duplicate_address(&self, peer: &InboundPeer) -> Option<&str> {
         let now = self.started.elapsed();
         let timeout = LIVENESS_TIMEOUT.max(2 * self.settings.election_timeout);
         let node = peer.greeting.from;
@@ -169,7 +167,7 @@ impl<P: Program> Server<P> {
     }
 
     /// Returns the reason to ignore a peer's Raft messages, or `None` to accept them.
-    fn rejection_reason(&self, peer: &InboundPeer) -> Option<String> {
+    pub(super) fn rejection_reason(&self, peer: &InboundPeer) -> Option<String> {
         let (greeting, registry) = (&peer.greeting, self.state.registry());
         let identity = &registry.identity;
         if let (Some(theirs), Some(ours)) = (greeting.cluster_id, identity.cluster)
@@ -322,67 +320,6 @@ impl<P: Program> Server<P> {
             cluster: self.state.registry().identity.cluster,
             is_empty: self.log.raft.log().last().index == 0,
         }
-    }
-
-    /// On the leader, proposes to register the members' new directory and incarnation IDs.
-    pub(super) fn propose_registrations(&mut self) {
-        let now = self.started.elapsed();
-        if !self.log.is_leader() || now < self.peers.register_after {
-            return;
-        }
-        let local = self.unrecorded_id(
-            self.settings.id,
-            self.peers.dir_id,
-            self.peers.incarnations.history.current(),
-        );
-        let local = local.map(|id| (self.settings.id, id));
-        let others = self.peers.inbound.values().filter_map(|peer| {
-            let (node, dir_id) = (peer.greeting.from, peer.greeting.folder);
-            let id = self.unrecorded_id(node, dir_id, peer.incarnation())?;
-            let is_eligible = self.rejection_reason(peer).is_none() || self.may_readmit(peer);
-            (self.is_connected(peer.reply_to) && is_eligible).then_some((node, id))
-        });
-        let unrecorded: Vec<_> = local.into_iter().chain(others).collect();
-        for (node, id) in unrecorded {
-            // The proposal may be lost, so retry after an election timeout.
-            self.peers.register_after = now + self.settings.election_timeout;
-            self.enqueue_command(ReplyHandle::NONE, &Command::Folder { node, folder: id });
-        }
-    }
-
-    /// Returns the next ID to register for a member: first its directory ID, then its incarnation.
-    fn unrecorded_id(&self, node: NodeId, dir_id: u64, incarnation: IncarnationId) -> Option<u64> {
-        let registry = self.state.registry();
-        if !self.log.is_member(node) {
-            return None;
-        }
-        if !registry.identity.folders.contains_key(&node) {
-            return Some(dir_id);
-        }
-        let is_known = registry
-            .incarnation(node)
-            .is_some_and(|(known, _)| known == incarnation);
-        (incarnation != 0 && !is_known).then_some(incarnation)
-    }
-
-    /// Whether a fenced peer may be readmitted. The readmitting entry commits without that peer, so
-    /// a quorum of the other servers then has every committed entry that it may have forgotten.
-    fn may_readmit(&self, peer: &InboundPeer) -> bool {
-        let node = peer.greeting.from;
-        let registry = self.state.registry();
-        let dir_id = registry.identity.folders.get(&node);
-        let was_added_again = registry.incarnation(node).is_none();
-        let needs_readmission =
-            peer.history
-                .as_ref()
-                .is_some_and(|history| match history.standing {
-                    DataDirState::Whole => false,
-                    DataDirState::Old => true,
-                    DataDirState::Copy => was_added_again,
-                });
-        needs_readmission
-            && dir_id.is_none_or(|dir_id| *dir_id == peer.greeting.folder)
-            && self.duplicate_address(peer).is_none()
     }
 
     /// Rechecks all inbound peers against the changed registry, and sends them new handshake

@@ -1,4 +1,4 @@
-//! Dispatches incoming frames and handles client requests.
+//! Handles client requests.
 
 use anyhow::Result;
 use raft_log::{Membership, NodeId, Position, ProposeError, ReadError, ReadMode};
@@ -6,177 +6,12 @@ use raft_log::{Membership, NodeId, Position, ProposeError, ReadError, ReadMode};
 use super::Server;
 use super::clients::{PendingRead, ReplyHandle};
 use super::connection::Remote;
-use crate::foreign_protocol::ForeignProtocol;
-use crate::frame::{self, FrameError};
+use super::dispatch::ReceiveError;
+use crate::frame;
 use crate::program::Program;
-use crate::protocol::{Command, Hello, KEY_MAX, Numbered, ReadConsistency, Reply, Request};
-use crate::tls::{describe_error, is_tls};
-
-/// An error while handling a connection's input.
-#[derive(Debug)]
-pub(super) enum ReceiveError {
-    /// The input was invalid or rejected. Only this connection is closed.
-    Connection,
-    /// The server cannot continue.
-    Fatal(anyhow::Error),
-}
-
-impl From<FrameError> for ReceiveError {
-    fn from(_: FrameError) -> Self {
-        Self::Connection
-    }
-}
-
-impl From<anyhow::Error> for ReceiveError {
-    fn from(error: anyhow::Error) -> Self {
-        Self::Fatal(error)
-    }
-}
+use crate::protocol::{Command, KEY_MAX, Numbered, ReadConsistency, Reply, Request};
 
 impl<P: Program> Server<P> {
-    /// Reads and handles the input of all readable connections.
-    pub(super) fn read_connections(&mut self) -> Result<()> {
-        for slot in self.sockets.take_readable() {
-            let (mut remote, mut input) = match self.sockets.read(slot) {
-                Ok(Some(arrived)) => arrived,
-                Ok(None) => continue,
-                Err(error) => {
-                    let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
-                    let reason = inner.map_or_else(|| error.to_string(), describe_error);
-                    self.refuse(
-                        slot,
-                        &format!("a connection whose TLS handshake failed: {reason}"),
-                    );
-                    continue;
-                }
-            };
-            if self.settings.tls.is_none() && remote.may_be_other_protocol() && is_tls(&input) {
-                self.refuse_tls(slot);
-                continue;
-            }
-            if remote == Remote::Unknown
-                && let Some(protocol) = ForeignProtocol::detect(&input)
-            {
-                self.sockets
-                    .push_text(slot, &protocol.error_response(P::NAME));
-                self.flush();
-                self.refuse(slot, &protocol.describe(P::CLIENTS));
-                continue;
-            }
-            let mut rest = input.as_slice();
-            let is_invalid = match self.handle_frames(slot, &mut remote, &mut rest) {
-                Ok(()) => false,
-                Err(ReceiveError::Connection) => true,
-                Err(ReceiveError::Fatal(error)) => return Err(error),
-            };
-            let consumed = input.len() - rest.len();
-            input.drain(..consumed);
-            self.sockets.set_remote(slot, remote);
-            let now = self.started.elapsed();
-            if let Some(connection) = self.sockets.get_mut(slot) {
-                connection.last_received = now;
-                connection.closing |= is_invalid;
-            }
-            if is_invalid {
-                self.metrics.bad_frames.add(1);
-            }
-            let closed = self.sockets.return_input(slot, input);
-            self.handle_close(closed);
-        }
-        Ok(())
-    }
-
-    fn refuse_tls(&mut self, slot: usize) {
-        let plain = Reply::Refused("this server speaks plain text, not TLS".to_owned());
-        self.reply(self.reply_handle(slot, 0), plain);
-        self.flush();
-        self.refuse(slot, "a TLS connection: started without --tls-ca");
-    }
-
-    /// Closes a connection and logs the reason.
-    fn refuse(&mut self, slot: usize, reason: &str) {
-        self.report_once(&format!("rejected {reason}"));
-        self.metrics.bad_frames.add(1);
-        let closed = self.sockets.close(slot);
-        self.handle_close(closed);
-    }
-
-    /// Reports the peer as unreachable if the closed connection was an outbound one.
-    fn handle_close(&mut self, peer: Option<NodeId>) {
-        if let Some(peer) = peer {
-            self.handle_disconnect(peer);
-        }
-    }
-
-    pub(super) fn handle_disconnect(&mut self, peer: NodeId) {
-        let hung_up = self.sockets.has_hung_up(peer);
-        self.peers
-            .links
-            .record_disconnect(peer, self.started.elapsed(), hung_up);
-        self.log.raft.unreachable(peer);
-    }
-
-    /// Handles all complete frames, and advances `input` past them.
-    fn handle_frames(
-        &mut self,
-        slot: usize,
-        remote: &mut Remote,
-        input: &mut &[u8],
-    ) -> Result<(), ReceiveError> {
-        while let Some((payload, bytes)) = frame::first(input)? {
-            *input = &input[bytes..];
-            self.handle_frame(slot, remote, payload)?;
-        }
-        Ok(())
-    }
-
-    fn handle_frame(
-        &mut self,
-        slot: usize,
-        remote: &mut Remote,
-        payload: &[u8],
-    ) -> Result<(), ReceiveError> {
-        match *remote {
-            Remote::Unknown => self.handle_hello(slot, remote, payload),
-            Remote::InboundPeer(from) => self.handle_raft_message(from, payload),
-            Remote::Client | Remote::ExcessClient => self.handle_request(slot, *remote, payload),
-            Remote::OutboundPeer(to) => self.handle_handshake_reply(to, payload),
-            Remote::Refused => Ok(()),
-        }
-    }
-
-    fn handle_hello(
-        &mut self,
-        slot: usize,
-        remote: &mut Remote,
-        payload: &[u8],
-    ) -> Result<(), ReceiveError> {
-        let ours = self.settings.cluster.clone();
-        match frame::decode(payload)? {
-            Hello::Server(greeting) => return self.handle_handshake(slot, remote, greeting, None),
-            Hello::Introduced(greeting, history) => {
-                return self.handle_handshake(slot, remote, greeting, Some(history));
-            }
-            Hello::Peer { from, .. } => {
-                self.report_once(&format!(
-                    "rejected server {from}, which runs an incompatible older release: upgrade it"
-                ));
-                return Err(ReceiveError::Connection);
-            }
-            Hello::Client { cluster } if cluster.is_empty() || cluster == ours => {
-                *remote = self.sockets.classify_client();
-            }
-            Hello::Client { cluster } => {
-                let mismatch = format!("this is cluster {ours}, not {cluster}");
-                let reply_to = self.reply_handle(slot, 0);
-                self.reply(reply_to, Reply::Refused(mismatch));
-                self.flush();
-                return Err(ReceiveError::Connection);
-            }
-        }
-        Ok(())
-    }
-
     pub(super) fn reply_handle(&self, slot: usize, request_id: u64) -> ReplyHandle {
         let generation = self.sockets.generation(slot);
         ReplyHandle {
@@ -186,7 +21,7 @@ impl<P: Program> Server<P> {
         }
     }
 
-    fn handle_request(
+    pub(super) fn handle_request(
         &mut self,
         slot: usize,
         remote: Remote,
