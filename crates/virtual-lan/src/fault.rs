@@ -1,11 +1,11 @@
-//! Network faults, with the time at which they occur, as data and as text.
+//! Scheduled network faults and their text format.
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Range;
 use std::str::FromStr;
 
-use crate::text::{Seconds, parse_duration, parse_share, parse_time};
+use crate::text::{Seconds, parse_duration, parse_percent, parse_time};
 
 /// A temporary network fault.
 ///
@@ -61,15 +61,15 @@ impl Fault {
     ///
     /// # Errors
     ///
-    /// Contains the first invalid fault.
+    /// Returns the error of the first invalid fault.
     pub fn parse_all(text: &str) -> Result<Vec<Self>, InvalidFault> {
         let faults = text.split([';', '\n']).map(str::trim);
         let faults = faults.filter(|fault| !fault.is_empty());
         faults.map(str::parse).collect()
     }
 
-    pub(crate) fn is_met_by(&self, now: u64, way: (usize, usize)) -> bool {
-        self.during.contains(&now) && self.links.contains(way)
+    pub(crate) fn applies_to(&self, now: u64, link: (usize, usize)) -> bool {
+        self.during.contains(&now) && self.links.contains(link)
     }
 }
 
@@ -78,16 +78,18 @@ impl Links {
     #[must_use]
     pub fn contains(&self, (from, to): (usize, usize)) -> bool {
         match self {
-            Self::Around(part) => part.contains(&from) != part.contains(&to),
-            Self::From(first, second) => first.contains(&from) && second.contains(&to),
+            Self::Around(group) => group.contains(&from) != group.contains(&to),
+            Self::From(sources, destinations) => {
+                sources.contains(&from) && destinations.contains(&to)
+            }
         }
     }
 
     /// The ports that the set mentions.
     pub fn ports(&self) -> impl Iterator<Item = usize> {
         let (first, second) = match self {
-            Self::Around(part) => (part, None),
-            Self::From(first, second) => (first, Some(second)),
+            Self::Around(group) => (group, None),
+            Self::From(sources, destinations) => (sources, Some(destinations)),
         };
         first.iter().chain(second.into_iter().flatten()).copied()
     }
@@ -97,47 +99,50 @@ impl FromStr for Fault {
     type Err = InvalidFault;
 
     fn from_str(text: &str) -> Result<Self, InvalidFault> {
-        let wrong = |expected| InvalidFault {
+        let invalid = |expected| InvalidFault {
             text: text.trim().to_owned(),
             expected,
         };
-        let (what, when) = text
+        let (action, interval) = text
             .split_once('@')
-            .ok_or_else(|| wrong("say when, as in `cut 0 @12+8`"))?;
-        let (start, length) = when
+            .ok_or_else(|| invalid("expected a start time, as in `cut 0 @12+8`"))?;
+        let (start, duration) = interval
             .split_once('+')
-            .ok_or_else(|| wrong("say for how long, as in `@12+8`"))?;
+            .ok_or_else(|| invalid("expected a duration, as in `@12+8`"))?;
         let time = |text: &str| {
             let time = parse_time(text.trim());
-            time.ok_or_else(|| wrong("times are seconds, as in `@12.5+0.25`"))
+            time.ok_or_else(|| invalid("times are seconds, as in `@12.5+0.25`"))
         };
-        let (start, length) = (time(start)?, time(length)?);
-        let what = what.trim();
-        let (effect, rest) = what.split_once(char::is_whitespace).unwrap_or((what, ""));
+        let (start, duration) = (time(start)?, time(duration)?);
+        let action = action.trim();
+        let (effect, rest) = action
+            .split_once(char::is_whitespace)
+            .unwrap_or((action, ""));
         let (effect, links) = match effect.to_ascii_lowercase().as_str() {
             "cut" => (Effect::Cut, rest),
             "hold" => (Effect::Hold, rest),
             "lose" => {
-                let (share, links) = first_word(rest);
-                let share = parse_share(share);
-                let share = share.ok_or_else(|| wrong("say how many, as in `lose 20% 0 @12+8`"))?;
-                (Effect::Lose(share), links)
+                let (per_million, links) = first_word(rest);
+                let per_million = parse_percent(per_million);
+                let per_million = per_million
+                    .ok_or_else(|| invalid("expected a percentage, as in `lose 20% 0 @12+8`"))?;
+                (Effect::Lose(per_million), links)
             }
             "delay" => {
-                let (more, links) = first_word(rest);
-                let more = parse_duration(more);
-                let more =
-                    more.ok_or_else(|| wrong("say by how much, as in `delay 50ms 0 @12+8`"))?;
-                (Effect::Delay(more), links)
+                let (delay, links) = first_word(rest);
+                let delay = parse_duration(delay);
+                let delay =
+                    delay.ok_or_else(|| invalid("expected a delay, as in `delay 50ms 0 @12+8`"))?;
+                (Effect::Delay(delay), links)
             }
-            _ => return Err(wrong("it begins with cut, hold, lose or delay")),
+            _ => return Err(invalid("expected cut, hold, lose or delay")),
         };
         let links = parse_links(links);
-        let links = links.ok_or_else(|| wrong("ports are numbers, as in `0,3` or `n0,n1>n2`"))?;
+        let links = links.ok_or_else(|| invalid("ports are numbers, as in `0,3` or `n0,n1>n2`"))?;
         Ok(Self {
             effect,
             links,
-            during: start..start.saturating_add(length),
+            during: start..start.saturating_add(duration),
         })
     }
 }
@@ -156,7 +161,7 @@ fn parse_links(text: &str) -> Option<Links> {
         ports.collect::<Result<BTreeSet<usize>, _>>().ok()
     };
     Some(match text.split_once('>') {
-        Some((first, second)) => Links::From(ports(first)?, ports(second)?),
+        Some((sources, destinations)) => Links::From(ports(sources)?, ports(destinations)?),
         None => Links::Around(ports(text)?),
     })
 }
@@ -166,15 +171,15 @@ impl fmt::Display for Fault {
         match self.effect {
             Effect::Cut => f.write_str("cut")?,
             Effect::Hold => f.write_str("hold")?,
-            Effect::Lose(share) => {
-                let (whole, rest) = (share / 10_000, share % 10_000);
+            Effect::Lose(per_million) => {
+                let (whole, rest) = (per_million / 10_000, per_million % 10_000);
                 write!(f, "lose {whole}.{rest:04}%")?;
             }
-            Effect::Delay(more) => write!(f, "delay {more}ns")?,
+            Effect::Delay(delay) => write!(f, "delay {delay}ns")?,
         }
-        let length = self.during.end.saturating_sub(self.during.start);
-        let (start, length) = (Seconds(self.during.start), Seconds(length));
-        write!(f, " {} @{start}+{length}", self.links)
+        let duration = self.during.end.saturating_sub(self.during.start);
+        let (start, duration) = (Seconds(self.during.start), Seconds(duration));
+        write!(f, " {} @{start}+{duration}", self.links)
     }
 }
 
@@ -185,8 +190,10 @@ impl fmt::Display for Links {
             ports.join(",")
         };
         match self {
-            Self::Around(part) => f.write_str(&list(part)),
-            Self::From(first, second) => write!(f, "{}>{}", list(first), list(second)),
+            Self::Around(group) => f.write_str(&list(group)),
+            Self::From(sources, destinations) => {
+                write!(f, "{}>{}", list(sources), list(destinations))
+            }
         }
     }
 }

@@ -1,10 +1,10 @@
-//! A switch and its links, as a value without I/O.
+//! A learning Ethernet switch and its links, without I/O.
 
 use std::collections::BTreeMap;
 
 use crate::fault::{Effect, Fault};
 use crate::link::Link;
-use crate::luck::Luck;
+use crate::rng::SplitMix64;
 
 /// A switch with a link between each pair of ports, in each direction. Times are nanoseconds since
 /// a starting point that all ports share.
@@ -13,9 +13,10 @@ use crate::luck::Luck;
 pub struct Lan {
     seed: u64,
     ports: usize,
-    /// Links from the first port to all ports, then from the second, and so on.
-    links: Vec<(Link, Line)>,
-    /// MAC addresses as numbers: formats such as JSON support only simple keys.
+    /// Indexed by `from * ports + to`.
+    links: Vec<(Link, LinkState)>,
+    /// The MAC table, from address to port. Keys are integers because formats such as JSON do not
+    /// allow arrays as keys.
     addresses: BTreeMap<u64, usize>,
     faults: Vec<Fault>,
     counters: Counters,
@@ -24,7 +25,8 @@ pub struct Lan {
 /// State that a link keeps between frames.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-struct Line {
+#[cfg_attr(feature = "serde", serde(rename = "Line"))]
+struct LinkState {
     frames: u64,
     /// Time at which the last frame was completely sent.
     free_at: u64,
@@ -59,7 +61,7 @@ pub struct Counters {
     pub copied: u64,
     /// Frames delivered with a flipped bit.
     pub damaged: u64,
-    /// Frames too short for their addresses.
+    /// Frames too short to hold both MAC addresses.
     pub malformed: u64,
 }
 
@@ -72,15 +74,15 @@ pub struct NoSuchPort {
 }
 
 impl Lan {
-    /// Creates a switch whose links are all the same. Random events depend only on `seed`, the
-    /// link, and the number of the frame on this link. If a fault is removed, the random events of
-    /// all other frames therefore stay the same.
+    /// Creates a switch with identical links. Random events depend only on `seed`, the link, and
+    /// the frame's sequence number on that link, so removing a fault does not change the random
+    /// events of other frames.
     #[must_use]
     pub fn new(ports: usize, link: Link, seed: u64) -> Self {
         Self {
             seed,
             ports,
-            links: vec![(link, Line::default()); ports * ports],
+            links: vec![(link, LinkState::default()); ports * ports],
             addresses: BTreeMap::new(),
             faults: Vec::new(),
             counters: Counters::default(),
@@ -93,8 +95,8 @@ impl Lan {
     ///
     /// If there is no such port.
     pub fn set_link(&mut self, from: usize, to: usize, link: Link) -> Result<(), NoSuchPort> {
-        self.check(from)?;
-        self.check(to)?;
+        self.check_port(from)?;
+        self.check_port(to)?;
         self.links[from * self.ports + to].0 = link;
         Ok(())
     }
@@ -111,7 +113,10 @@ impl Lan {
     ///
     /// If the fault mentions a port that does not exist.
     pub fn add_fault(&mut self, fault: Fault) -> Result<(), NoSuchPort> {
-        fault.links.ports().try_for_each(|port| self.check(port))?;
+        fault
+            .links
+            .ports()
+            .try_for_each(|port| self.check_port(port))?;
         self.faults.push(fault);
         Ok(())
     }
@@ -128,8 +133,7 @@ impl Lan {
         self.ports
     }
 
-    /// Returns whether a switch that was loaded from storage is consistent. A manipulated one may
-    /// still panic when it is used.
+    /// Returns whether a deserialized switch is consistent. Using an inconsistent one may panic.
     #[must_use]
     pub fn is_sound(&self) -> bool {
         let is_port = |&port: &usize| port < self.ports;
@@ -141,21 +145,20 @@ impl Lan {
     /// can each run for this long without exchanging frames.
     #[must_use]
     pub fn lookahead(&self) -> u64 {
-        let ways = self.links.iter().enumerate();
-        let ways = ways.filter(|(index, _)| index / self.ports != index % self.ports);
-        let delays = ways.map(|(_, (link, _))| link.delay);
+        let links = self.links.iter().enumerate();
+        let links = links.filter(|(index, _)| index / self.ports != index % self.ports);
+        let delays = links.map(|(_, (link, _))| link.delay);
         delays.min().unwrap_or(u64::MAX)
     }
 
-    /// What has happened to frames so far.
+    /// Returns the frame counters.
     #[must_use]
     pub fn counters(&self) -> Counters {
         self.counters
     }
 
-    /// Sends a frame from a port. Returns where and when it arrives. The frames of each port must
-    /// be sent in order of time; the order between ports affects only how the switch learns
-    /// addresses.
+    /// Sends a frame from a port, and calls `deliver` for each resulting arrival. Each port must
+    /// send in chronological order; the order between ports affects only MAC learning.
     ///
     /// # Errors
     ///
@@ -167,43 +170,43 @@ impl Lan {
         frame: &[u8],
         mut deliver: impl FnMut(Arrival),
     ) -> Result<(), NoSuchPort> {
-        self.check(from)?;
+        self.check_port(from)?;
         let Some((&[to, source], _)) = frame.as_chunks().0.split_first_chunk() else {
             self.counters.malformed += 1;
             return Ok(());
         };
-        if !is_group(source) {
+        if !is_multicast(source) {
             self.learn(source, from);
         }
-        match self.addresses.get(&number(to)) {
+        match self.addresses.get(&mac_to_u64(to)) {
             Some(&port) if port == from => {}
-            Some(&port) => self.carry((from, port), now, frame, &mut deliver),
+            Some(&port) => self.transmit((from, port), now, frame, &mut deliver),
             None => {
                 for port in (0..self.ports).filter(|&port| port != from) {
-                    self.carry((from, port), now, frame, &mut deliver);
+                    self.transmit((from, port), now, frame, &mut deliver);
                 }
             }
         }
         Ok(())
     }
 
-    fn check(&self, port: usize) -> Result<(), NoSuchPort> {
+    fn check_port(&self, port: usize) -> Result<(), NoSuchPort> {
         let ports = self.ports;
-        let is_there = port < ports;
-        is_there.then_some(()).ok_or(NoSuchPort { port, ports })
+        let exists = port < ports;
+        exists.then_some(()).ok_or(NoSuchPort { port, ports })
     }
 
     fn learn(&mut self, address: [u8; 6], port: usize) {
-        // A guest can invent any number of addresses. When the table is full, the switch floods
-        // frames to unknown addresses.
-        let address = number(address);
-        if self.addresses.len() == ADDRESSES && !self.addresses.contains_key(&address) {
+        // A guest can spoof any number of addresses, so a full table is cleared. Frames are then
+        // flooded until their destinations are learned again.
+        let address = mac_to_u64(address);
+        if self.addresses.len() == MAC_TABLE_CAPACITY && !self.addresses.contains_key(&address) {
             self.addresses.clear();
         }
         self.addresses.insert(address, port);
     }
 
-    fn carry(
+    fn transmit(
         &mut self,
         (from, to): (usize, usize),
         now: u64,
@@ -211,49 +214,52 @@ impl Lan {
         deliver: &mut impl FnMut(Arrival),
     ) {
         let index = from * self.ports + to;
-        let (link, line) = &mut self.links[index];
+        let (link, state) = &mut self.links[index];
         let counters = &mut self.counters;
-        let mut luck = Luck::of([self.seed, index as u64, line.frames]);
-        line.frames += 1;
+        // Each frame has its own generator, and dropped frames count too. A fault therefore never
+        // shifts the random numbers of later frames.
+        let mut rng = SplitMix64::of([self.seed, index as u64, state.frames]);
+        state.frames += 1;
         counters.frames += 1;
 
-        let (mut delay, mut loss, mut free_from) = (link.delay, link.loss, now);
+        let (mut delay, mut loss, mut release_at) = (link.delay, link.loss, now);
         let faults = self.faults.iter();
-        for fault in faults.filter(|fault| fault.is_met_by(now, (from, to))) {
+        for fault in faults.filter(|fault| fault.applies_to(now, (from, to))) {
             match fault.effect {
                 Effect::Cut => {
                     counters.cut += 1;
                     return;
                 }
-                Effect::Hold => free_from = free_from.max(fault.during.end),
-                Effect::Lose(more) => loss = loss.saturating_add(more),
-                Effect::Delay(more) => delay = delay.saturating_add(more),
+                Effect::Hold => release_at = release_at.max(fault.during.end),
+                Effect::Lose(extra) => loss = loss.saturating_add(extra),
+                Effect::Delay(extra) => delay = delay.saturating_add(extra),
             }
         }
-        counters.held += u64::from(free_from > now);
+        counters.held += u64::from(release_at > now);
 
-        let begins = line.free_at.max(free_from);
-        line.free_at = begins.saturating_add(link.time_of(frame.len()));
-        let is_lost = luck.hits(loss);
-        let is_copied = luck.hits(link.copies);
-        let damage = luck.hits(link.damage).then(|| luck.draw());
+        let starts_at = state.free_at.max(release_at);
+        state.free_at = starts_at.saturating_add(link.transmission_time(frame.len()));
+        // Changing the order of these draws would change the outcome of every existing seed.
+        let is_lost = rng.hits(loss);
+        let is_duplicated = rng.hits(link.copies);
+        let damage = rng.hits(link.damage).then(|| rng.draw());
         if is_lost {
             counters.lost += 1;
             return;
         }
         let mut frame = frame.to_vec();
-        if let Some(place) = damage {
-            let bit = place % (frame.len() as u64 * 8);
+        if let Some(random) = damage {
+            let bit = random % (frame.len() as u64 * 8);
             frame[usize::try_from(bit / 8).expect("in the frame")] ^= 1 << (bit % 8);
             counters.damaged += 1;
         }
-        counters.copied += u64::from(is_copied);
-        for _ in 0..=u8::from(is_copied) {
-            let jitter = luck.draw() % link.jitter.saturating_add(1).max(1);
-            let mut at = line.free_at.saturating_add(delay).saturating_add(jitter);
+        counters.copied += u64::from(is_duplicated);
+        for _ in 0..=u8::from(is_duplicated) {
+            let jitter = rng.draw() % link.jitter.saturating_add(1).max(1);
+            let mut at = state.free_at.saturating_add(delay).saturating_add(jitter);
             if !link.reorders {
-                at = at.max(line.latest_arrival);
-                line.latest_arrival = at;
+                at = at.max(state.latest_arrival);
+                state.latest_arrival = at;
             }
             deliver(Arrival {
                 port: to,
@@ -266,24 +272,24 @@ impl Lan {
 
 impl Link {
     /// How long a frame occupies the link.
-    fn time_of(&self, bytes: usize) -> u64 {
-        let whole = |rate| u128::from(bytes as u64) * 1_000_000_000 / u128::from(rate);
+    fn transmission_time(&self, bytes: usize) -> u64 {
+        let nanoseconds = |rate| u128::from(bytes as u64) * 1_000_000_000 / u128::from(rate);
         let rate = self.bytes_per_second;
         rate.map_or(0, |rate| {
-            u64::try_from(whole(rate.get())).unwrap_or(u64::MAX)
+            u64::try_from(nanoseconds(rate.get())).unwrap_or(u64::MAX)
         })
     }
 }
 
-fn number(address: [u8; 6]) -> u64 {
+fn mac_to_u64(address: [u8; 6]) -> u64 {
     address
         .iter()
-        .fold(0, |number, byte| number << 8 | u64::from(*byte))
+        .fold(0, |value, byte| value << 8 | u64::from(*byte))
 }
 
-fn is_group(address: [u8; 6]) -> bool {
+fn is_multicast(address: [u8; 6]) -> bool {
     address[0] & 1 != 0
 }
 
 /// Maximum number of addresses that a switch learns.
-const ADDRESSES: usize = 4096;
+const MAC_TABLE_CAPACITY: usize = 4096;

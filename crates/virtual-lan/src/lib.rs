@@ -4,10 +4,14 @@
 mod fault;
 mod lan;
 mod link;
-mod luck;
+mod rng;
 mod text;
 
 pub use fault::{Effect, Fault, InvalidFault, Links};
 pub use lan::{Arrival, Counters, Lan, NoSuchPort};
 pub use link::Link;
-pub use luck::Luck;
+pub use rng::SplitMix64;
+
+/// The former name of [`SplitMix64`].
+#[deprecated = "renamed to `SplitMix64`"]
+pub type Luck = SplitMix64;

@@ -31,11 +31,11 @@ impl Link {
         }
     }
 
-    /// Adds a random delay of up to `most`, uniformly distributed, to each frame. Frames stay in
-    /// order nevertheless.
+    /// Adds a uniformly distributed delay of up to `max` to each frame. Frames stay in order unless
+    /// [`reordering`](Self::reordering) is set.
     #[must_use]
-    pub fn jitter(mut self, most: Duration) -> Self {
-        self.jitter = nanoseconds(most);
+    pub fn jitter(mut self, max: Duration) -> Self {
+        self.jitter = nanoseconds(max);
         self
     }
 
@@ -55,23 +55,23 @@ impl Link {
 
     /// Sets how many frames in a million are lost.
     #[must_use]
-    pub fn loss(mut self, of_a_million: u32) -> Self {
-        self.loss = of_a_million;
+    pub fn loss(mut self, per_million: u32) -> Self {
+        self.loss = per_million;
         self
     }
 
     /// Sets how many frames in a million are delivered twice.
     #[must_use]
-    pub fn copies(mut self, of_a_million: u32) -> Self {
-        self.copies = of_a_million;
+    pub fn copies(mut self, per_million: u32) -> Self {
+        self.copies = per_million;
         self
     }
 
-    /// Sets in how many frames in a million a bit is flipped. A real network adapter would detect
-    /// most of these errors and drop the frame.
+    /// Sets how many frames in a million have one bit flipped. A real NIC would drop these frames
+    /// for their bad checksum.
     #[must_use]
-    pub fn damage(mut self, of_a_million: u32) -> Self {
-        self.damage = of_a_million;
+    pub fn damage(mut self, per_million: u32) -> Self {
+        self.damage = per_million;
         self
     }
 }

@@ -3,7 +3,7 @@ use std::time::Duration;
 use proptest::prelude::{any, prop_assert, prop_assert_eq, proptest};
 use virtual_lan::{Arrival, Lan, Link};
 
-const EVERYBODY: [u8; 6] = [0xff; 6];
+const BROADCAST: [u8; 6] = [0xff; 6];
 
 pub(crate) fn frame(to: [u8; 6], from: u8, text: &[u8]) -> Vec<u8> {
     [&to, &address(from), text].concat()
@@ -13,7 +13,7 @@ pub(crate) fn address(port: u8) -> [u8; 6] {
     [2, 0, 0, 0, 0, port]
 }
 
-pub(crate) fn sent(lan: &mut Lan, from: usize, now: u64, frame: &[u8]) -> Vec<Arrival> {
+pub(crate) fn send_frame(lan: &mut Lan, from: usize, now: u64, frame: &[u8]) -> Vec<Arrival> {
     let mut arrivals = Vec::new();
     lan.send(from, now, frame, |arrival| arrivals.push(arrival))
         .unwrap();
@@ -25,32 +25,32 @@ fn ports(arrivals: &[Arrival]) -> Vec<usize> {
 }
 
 #[test]
-fn a_switch_learns_who_is_where() {
+fn switch_learns_mac_addresses() {
     let mut lan = Lan::new(4, Link::default(), 0);
     assert_eq!(
-        ports(&sent(&mut lan, 2, 0, &frame(address(1), 2, b""))),
+        ports(&send_frame(&mut lan, 2, 0, &frame(address(1), 2, b""))),
         [0, 1, 3]
     );
     assert_eq!(
-        ports(&sent(&mut lan, 1, 0, &frame(address(2), 1, b""))),
+        ports(&send_frame(&mut lan, 1, 0, &frame(address(2), 1, b""))),
         [2]
     );
     assert_eq!(
-        ports(&sent(&mut lan, 2, 0, &frame(address(1), 2, b""))),
+        ports(&send_frame(&mut lan, 2, 0, &frame(address(1), 2, b""))),
         [1]
     );
     // The frame is not sent back to its own port.
-    assert!(sent(&mut lan, 2, 0, &frame(address(2), 9, b"")).is_empty());
+    assert!(send_frame(&mut lan, 2, 0, &frame(address(2), 9, b"")).is_empty());
     // The address moves to another port.
-    sent(&mut lan, 3, 0, &frame(EVERYBODY, 1, b""));
+    send_frame(&mut lan, 3, 0, &frame(BROADCAST, 1, b""));
     assert_eq!(
-        ports(&sent(&mut lan, 2, 0, &frame(address(1), 2, b""))),
+        ports(&send_frame(&mut lan, 2, 0, &frame(address(1), 2, b""))),
         [3]
     );
-    assert!(sent(&mut lan, 0, 0, &[1; 11]).is_empty());
+    assert!(send_frame(&mut lan, 0, 0, &[1; 11]).is_empty());
     assert_eq!(lan.counters().malformed, 1);
     let error = lan
-        .send(4, 0, &frame(EVERYBODY, 1, b""), |_| ())
+        .send(4, 0, &frame(BROADCAST, 1, b""), |_| ())
         .unwrap_err();
     assert_eq!(
         error.to_string(),
@@ -58,84 +58,87 @@ fn a_switch_learns_who_is_where() {
     );
 }
 
-/// A guest that invents addresses does not use up memory.
+/// A guest that spoofs addresses cannot grow the MAC table without bound.
 #[test]
-fn a_full_switch_asks_everybody() {
+fn mac_table_overflow_causes_flooding() {
     let mut lan = Lan::new(3, Link::default(), 0);
-    sent(&mut lan, 0, 0, &frame(EVERYBODY, 7, b""));
-    for made_up in 0..5_000u16 {
-        let [high, low] = made_up.to_be_bytes();
+    send_frame(&mut lan, 0, 0, &frame(BROADCAST, 7, b""));
+    for suffix in 0..5_000u16 {
+        let [high, low] = suffix.to_be_bytes();
         let source = [2, 9, 9, 9, high, low];
-        sent(&mut lan, 1, 0, &[EVERYBODY, source].concat());
+        send_frame(&mut lan, 1, 0, &[BROADCAST, source].concat());
     }
-    assert_eq!(sent(&mut lan, 2, 0, &frame(address(7), 3, b"")).len(), 2);
+    assert_eq!(
+        send_frame(&mut lan, 2, 0, &frame(address(7), 3, b"")).len(),
+        2
+    );
 }
 
 #[test]
-fn bytes_take_their_time_one_after_the_other() {
+fn rate_limit_queues_frames() {
     let link = Link::new(Duration::from_millis(1)).rate(1_000_000);
     let mut lan = Lan::new(2, link, 0);
     let long = frame(address(1), 0, &[0; 988]);
     let at = |arrivals: Vec<Arrival>| arrivals[0].at;
-    assert_eq!(at(sent(&mut lan, 0, 0, &long)), 2_000_000);
-    assert_eq!(at(sent(&mut lan, 0, 500_000, &long)), 3_000_000);
-    assert_eq!(at(sent(&mut lan, 0, 9_000_000, &long)), 11_000_000);
+    assert_eq!(at(send_frame(&mut lan, 0, 0, &long)), 2_000_000);
+    assert_eq!(at(send_frame(&mut lan, 0, 500_000, &long)), 3_000_000);
+    assert_eq!(at(send_frame(&mut lan, 0, 9_000_000, &long)), 11_000_000);
     // The other direction is idle.
     assert_eq!(
-        at(sent(&mut lan, 1, 0, &frame(address(0), 1, b""))),
+        at(send_frame(&mut lan, 1, 0, &frame(address(0), 1, b""))),
         1_012_000
     );
 }
 
-/// Four standard deviations of the binomial distribution on either side.
+/// The tolerance is four standard deviations of the binomial distribution.
 #[test]
-fn chance_is_as_it_was_asked_for() {
+fn error_rates_match_configuration() {
     const FRAMES: u64 = 100_000;
     let link = Link::default().loss(100_000).copies(20_000).damage(5_000);
     let mut lan = Lan::new(2, link, 42);
     let plain = frame(address(1), 0, b"text");
     let mut arrived = 0;
     for now in 0..FRAMES {
-        arrived += sent(&mut lan, 0, now, &plain).len() as u64;
+        arrived += send_frame(&mut lan, 0, now, &plain).len() as u64;
     }
     let counters = lan.counters();
     assert_eq!((counters.frames, counters.cut), (FRAMES, 0));
     assert_eq!(arrived, FRAMES - counters.lost + counters.copied);
     let kept = FRAMES - counters.lost;
-    for (found, tries, share) in [
+    for (observed, trials, probability) in [
         (counters.lost, FRAMES, 0.1),
         (counters.copied, kept, 0.02),
         (counters.damaged, kept, 0.005),
     ] {
-        let tries = u32::try_from(tries).unwrap();
-        let (mean, found) = (
-            f64::from(tries) * share,
-            f64::from(u32::try_from(found).unwrap()),
+        let trials = u32::try_from(trials).unwrap();
+        let (mean, observed) = (
+            f64::from(trials) * probability,
+            f64::from(u32::try_from(observed).unwrap()),
         );
-        let deviation = (mean * (1.0 - share)).sqrt();
+        let deviation = (mean * (1.0 - probability)).sqrt();
         assert!(
-            (found - mean).abs() < 4.0 * deviation,
-            "{found} of {tries}: {share}"
+            (observed - mean).abs() < 4.0 * deviation,
+            "{observed} of {trials}: {probability}"
         );
     }
 }
 
 #[test]
-fn a_bit_is_turned_over_and_no_more() {
+fn corruption_flips_exactly_one_bit() {
     let mut lan = Lan::new(2, Link::default().damage(1_000_000), 1);
-    let whole = frame(address(1), 0, b"text");
+    let original = frame(address(1), 0, b"text");
     for now in 0..200 {
-        let arrived = sent(&mut lan, 0, now, &whole).remove(0).frame;
-        let differ = whole.iter().zip(&arrived);
+        let arrived = send_frame(&mut lan, 0, now, &original).remove(0).frame;
+        let differ = original.iter().zip(&arrived);
         let bits: u32 = differ.map(|(a, b)| (a ^ b).count_ones()).sum();
-        assert_eq!((bits, arrived.len()), (1, whole.len()));
+        assert_eq!((bits, arrived.len()), (1, original.len()));
     }
 }
 
 proptest! {
-    /// Machines that run in lockstep depend on this.
+    /// Running VMs in parallel for one lookahead interval relies on this.
     #[test]
-    fn no_frame_is_early_and_none_overtakes(
+    fn arrivals_respect_lookahead_and_order(
         seed: u64,
         delay in 1..1_000u64,
         jitter in 0..10_000u64,
@@ -149,9 +152,9 @@ proptest! {
         let mut lan = Lan::new(2, link.copies(100_000), seed);
         prop_assert_eq!(lan.lookahead(), delay);
         let (mut now, mut latest) = (0, 0);
-        for passed in times {
-            now += passed;
-            for arrival in sent(&mut lan, 0, now, &frame(address(1), 0, b"")) {
+        for elapsed in times {
+            now += elapsed;
+            for arrival in send_frame(&mut lan, 0, now, &frame(address(1), 0, b"")) {
                 prop_assert!(arrival.at >= now + delay && arrival.at <= latest.max(now + delay + jitter));
                 prop_assert!(reorders || arrival.at >= latest);
                 latest = latest.max(arrival.at);
@@ -159,15 +162,15 @@ proptest! {
         }
     }
 
-    /// A switch is a value: a copy of it, even one converted to text and back, behaves the same.
+    /// The serialized form must hold all state that affects later frames.
     #[test]
-    fn a_copy_goes_on_alike(seed: u64, before in any::<[u8; 8]>(), after in any::<[u8; 8]>()) {
+    fn deserialized_switch_behaves_identically(seed: u64, before in any::<[u8; 8]>(), after in any::<[u8; 8]>()) {
         let link = Link::default().loss(300_000).jitter(Duration::from_millis(1));
         let mut lan = Lan::new(3, link, seed);
         let send = |lan: &mut Lan, ports: [u8; 8]| -> Vec<_> {
             let ports = ports.into_iter().enumerate();
             ports.flat_map(|(now, port)| {
-                sent(lan, usize::from(port % 3), now as u64, &frame(address(port / 3 % 3), port % 3, &[port]))
+                send_frame(lan, usize::from(port % 3), now as u64, &frame(address(port / 3 % 3), port % 3, &[port]))
             }).collect()
         };
         send(&mut lan, before);

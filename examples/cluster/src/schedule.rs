@@ -205,7 +205,7 @@ mod tests {
         }
         for (text, reason) in [
             ("stop 0 @1+1", "begins with cut"),
-            ("pause 0 @1", "for how long"),
+            ("pause 0 @1", "expected a duration"),
             ("kill 0>1 @1", "which machines"),
             ("kill @1", "ports are numbers"),
             ("clock n1 @1", "by how many seconds"),

@@ -100,7 +100,7 @@ fn mistakes_have_exit_codes_and_reasons() {
     let wrong = output(PROGRAM, &["--faults", "cut 0", "true"]);
     let words = String::from_utf8_lossy(&wrong.stderr).into_owned();
     assert!(
-        wrong.status.code() == Some(2) && words.contains("say when"),
+        wrong.status.code() == Some(2) && words.contains("expected a start time"),
         "{words}"
     );
     let wrong = output(PROGRAM, &["--faults", "cut 5 @1+1", "true"]);

@@ -1,24 +1,24 @@
-//! Reproducible pseudo-random numbers.
+//! A deterministic random number generator.
 
 /// A `SplitMix64` generator for one event. The event is identified by a few numbers, such as a
 /// seed, a link and a frame, so that its random numbers do not depend on other events.
 ///
 /// ```
-/// use virtual_lan::Luck;
+/// use virtual_lan::SplitMix64;
 ///
-/// let mut luck = Luck::of([7, 0]);
-/// assert_eq!(luck.draw(), Luck::of([7, 0]).draw());
-/// assert!(luck.below(6) < 6);
+/// let mut rng = SplitMix64::of([7, 0]);
+/// assert_eq!(rng.draw(), SplitMix64::of([7, 0]).draw());
+/// assert!(rng.below(6) < 6);
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Luck(u64);
+pub struct SplitMix64(u64);
 
-impl Luck {
-    /// Creates the generator for an event.
+impl SplitMix64 {
+    /// Creates the generator for the event that `key` identifies.
     #[must_use]
-    pub fn of<const N: usize>(matter: [u64; N]) -> Self {
-        matter.into_iter().fold(Self(0), |luck, part| {
-            let mut next = Self(luck.0 ^ part);
+    pub fn of<const N: usize>(key: [u64; N]) -> Self {
+        key.into_iter().fold(Self(0), |rng, part| {
+            let mut next = Self(rng.0 ^ part);
             Self(next.draw())
         })
     }
@@ -36,8 +36,8 @@ impl Luck {
         self.draw() % end.max(1)
     }
 
-    /// Returns whether an event occurs that happens this many times in a million.
-    pub fn hits(&mut self, of_a_million: u32) -> bool {
-        self.below(1_000_000) < of_a_million.into()
+    /// Returns `true` with a probability of `per_million` / 1,000,000.
+    pub fn hits(&mut self, per_million: u32) -> bool {
+        self.below(1_000_000) < per_million.into()
     }
 }
