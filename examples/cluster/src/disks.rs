@@ -7,7 +7,7 @@ use crash_disk::CrashDisk;
 use machine::disk_image::{BLOCK, Disk, DiskImage};
 use machine::kernel::Ram;
 use machine::virtio::{Backed, Backend};
-use machine::virtual_lan::Luck;
+use machine::virtual_lan::SplitMix64;
 use machine::{Board, PlugError, Section, StateError, VirtioSlot};
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
@@ -42,9 +42,9 @@ impl LossyDisk {
     }
 
     /// The power goes: what is left of the cache, chance decides.
-    pub(crate) fn lose_power(&self, mut luck: Luck) -> io::Result<()> {
+    pub(crate) fn lose_power(&self, mut rng: SplitMix64) -> io::Result<()> {
         let mut disk = self.lock();
-        let left = disk.draw(|| luck.draw());
+        let left = disk.draw(|| rng.draw());
         disk.lose_power(&left)
     }
 

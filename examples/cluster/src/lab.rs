@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use machine::virtual_lan::{Fault, Lan, Luck};
+use machine::virtual_lan::{Fault, Lan, SplitMix64};
 use machine::{ClusterCheckpoint, Machine, Machines};
 
 use crate::clients::Clients;
@@ -219,7 +219,7 @@ impl Lab {
     fn restart(&mut self, number: usize, seed: u64, progress: &mut Progress) -> Result<()> {
         if let Some(disk) = self.disks.get(number) {
             let which = [seed, number as u64, progress.restarts.into()];
-            disk.lose_power(Luck::of(which))?;
+            disk.lose_power(SplitMix64::of(which))?;
         }
         self.machines.restart(number)?;
         progress.restarts += 1;

@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use anyhow::{Context, Error, Result, bail, ensure};
-use machine::virtual_lan::{Effect, Fault, Links, Luck};
+use machine::virtual_lan::{Effect, Fault, Links, SplitMix64};
 
 /// All that goes wrong in a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -144,19 +144,19 @@ impl Schedule {
     /// the other, so that most of the machines are there at any time, and nothing in the last
     /// third. Machines that may be killed have disks.
     pub(crate) fn draw(seed: u64, nodes: usize, length: u64, may_kill: bool) -> Self {
-        let mut luck = Luck::of([seed, DRAWS]);
-        let count = 1 + luck.below(3);
+        let mut rng = SplitMix64::of([seed, DRAWS]);
+        let count = 1 + rng.below(3);
         let room = length * 2 / 3 / TENTH / count;
         let one = |index| {
-            let node = usize::try_from(luck.below(nodes as u64)).expect("a machine's number");
-            let start = index * room + luck.below(room / 4);
-            let end = start + room / 4 + luck.below(room / 2);
+            let node = usize::try_from(rng.below(nodes as u64)).expect("a machine's number");
+            let start = index * room + rng.below(room / 4);
+            let end = start + room / 4 + rng.below(room / 2);
             let like = Fault {
                 effect: Effect::Cut,
                 links: Links::Around([node].into()),
                 during: start * TENTH..end * TENTH,
             };
-            let what = match luck.below(8) {
+            let what = match rng.below(8) {
                 0 | 1 => What::Pause,
                 2..=5 if may_kill => What::Kill,
                 _ => return Trouble::Network(like),

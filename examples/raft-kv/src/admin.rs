@@ -60,14 +60,14 @@ pub(crate) fn run(what: &Admin) -> Result<()> {
                 println!("server {id} leads already");
                 return Ok(());
             }
-            leader.client.order(&Request::Transfer { to: *id })?;
+            leader.client.admin(&Request::Transfer { to: *id })?;
             wait(to, |status| status.leader == Some(*id))?;
         }
         Admin::Snapshot { to } => {
             let timeout = Duration::from_millis(to.timeout);
             for address in &to.servers()? {
                 let mut only = to.client_of(std::slice::from_ref(address), timeout)?;
-                only.order(&Request::Snapshot)?;
+                only.admin(&Request::Snapshot)?;
             }
         }
     }
@@ -171,7 +171,7 @@ fn add(to: &ClientArgs, id: u64, address: &str) -> Result<()> {
         return Ok(());
     }
     look_at(to, id, address)?;
-    client.order(&Request::Address {
+    client.admin(&Request::Address {
         node: id,
         address: address.to_owned(),
     })?;
@@ -240,7 +240,7 @@ fn change(
     let Leader { mut client, status } = leader(to)?;
     let (mut voters, mut learners) = (status.voters, status.learners);
     change(&mut voters, &mut learners)?;
-    client.order(&Request::Members {
+    client.admin(&Request::Members {
         voters: voters.clone(),
         learners: learners.clone(),
     })?;

@@ -8,7 +8,7 @@ use clap::{Args, ValueEnum};
 use mio::{Events, Poll, Token};
 
 use raft_kv::frame;
-use raft_kv::protocol::{Currency, Effect, Hello, Numbered, Operation, Reply, Request};
+use raft_kv::protocol::{Effect, Hello, Numbered, Operation, ReadConsistency, Reply, Request};
 use raft_kv::server::resolve;
 use raft_kv::stream::Stream;
 
@@ -223,9 +223,9 @@ impl<'a> Fleet<'a> {
                     },
                 }
             }
-            (Load::Get, _) => get(Currency::Linearizable),
-            (Load::GetLease, _) => get(Currency::Lease),
-            (Load::GetStale, _) => get(Currency::Stale),
+            (Load::Get, _) => get(ReadConsistency::Linearizable),
+            (Load::GetLease, _) => get(ReadConsistency::Lease),
+            (Load::GetStale, _) => get(ReadConsistency::Stale),
         };
         client.asked = Instant::now();
         let numbered = Numbered {

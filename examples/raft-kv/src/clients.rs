@@ -8,7 +8,7 @@ use anyhow::Result;
 use clap::Args;
 
 use raft_kv::client::{Client, ClientError};
-use raft_kv::protocol::{Currency, Effect, Operation};
+use raft_kv::protocol::{Effect, Operation, ReadConsistency};
 
 use crate::ClientArgs;
 
@@ -34,7 +34,7 @@ pub(crate) struct ClientsArgs {
     /// How recent the values of reads are; half of the reads are linearizable and half use the
     /// leader's lease unless set.
     #[arg(long, value_enum)]
-    read: Option<Currency>,
+    read: Option<ReadConsistency>,
     /// What they ask is drawn with this number.
     #[arg(long, default_value_t = 0)]
     seed: u64,
@@ -106,8 +106,8 @@ impl One<'_> {
         tell(format_args!("{} :invoke read {key}", self.number));
         // Both promise the same, as long as clocks run equally fast.
         let currency = self.args.read.unwrap_or(match kind {
-            4 | 5 => Currency::Lease,
-            _ => Currency::Linearizable,
+            4 | 5 => ReadConsistency::Lease,
+            _ => ReadConsistency::Linearizable,
         });
         match self.client.get(key.to_string().as_bytes(), currency) {
             Ok(Some(value)) => {

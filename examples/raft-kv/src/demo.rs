@@ -17,7 +17,7 @@ use clap::{Args, ValueEnum};
 use linearizability::{Budget, History, Outcome, check, timeline, verify};
 
 use raft_kv::client::Client;
-use raft_kv::protocol::{Currency, Operation, Request, Status};
+use raft_kv::protocol::{Operation, ReadConsistency, Request, Status};
 
 use crate::{ClientArgs, admin};
 use cells::Cells;
@@ -228,7 +228,7 @@ impl Demo {
         for status in &all {
             let mut client = self.client_of(status.node, PATIENCE)?;
             let keys = ["key-0", "key-1", "key-2", "key-3", "probe"];
-            let values = keys.map(|key| client.get(key.as_bytes(), Currency::Stale).ok());
+            let values = keys.map(|key| client.get(key.as_bytes(), ReadConsistency::Stale).ok());
             states.insert(values.map(Option::unwrap_or_default).to_vec());
         }
         ensure!(
@@ -362,7 +362,7 @@ impl Demo {
             BTreeSet::new()
         };
         let mut client = self.client_of(victim, PATIENCE)?;
-        Ok(client.order(&Request::Cut { from })?)
+        Ok(client.admin(&Request::Cut { from })?)
     }
 
     /// What a client on that server's side of the network is told.

@@ -9,7 +9,9 @@ pub mod recover;
 pub mod server;
 
 pub use key_value::KeyValue;
-pub use raft_server::{frame, lives, message, names, stream, tls};
+#[expect(deprecated, reason = "re-exported for existing users")]
+pub use raft_server::lives;
+pub use raft_server::{frame, incarnations, message, names, stream, tls};
 
 /// A client.
 pub mod client {
@@ -24,7 +26,9 @@ pub mod identity {
     use std::path::Path;
 
     use raft_log::NodeId;
-    pub use raft_server::identity::{Answer, ClusterId, FolderId, Greeting};
+    #[expect(deprecated, reason = "re-exported for existing users")]
+    pub use raft_server::identity::FolderId;
+    pub use raft_server::identity::{Answer, ClusterId, DataDirId, Greeting};
 
     /// The names of the cluster and of the server that own this folder.
     ///
@@ -39,7 +43,7 @@ pub mod identity {
 /// The messages of clients, and the contents of the log.
 pub mod protocol {
     pub use raft_server::protocol::{
-        Currency, Effect, Hello, KEY_MAX, Lost, Numbered, Reply, Status, VALUE_MAX,
+        Currency, Effect, Hello, KEY_MAX, Lost, Numbered, ReadConsistency, Reply, Status, VALUE_MAX,
     };
 
     pub use crate::key_value::Operation;
@@ -52,7 +56,9 @@ pub mod protocol {
 
 /// The state machine.
 pub mod store {
-    pub use raft_server::store::{Roll, SESSION_MS, StoreError};
+    #[expect(deprecated, reason = "re-exported for existing users")]
+    pub use raft_server::store::Roll;
+    pub use raft_server::store::{ClusterIdentity, SESSION_MS, StoreError};
 
     /// The state machine of the key-value store.
     pub type Store = raft_server::store::Store<crate::KeyValue>;

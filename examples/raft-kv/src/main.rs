@@ -27,7 +27,7 @@ use clap::{Args, Parser, Subcommand};
 
 use raft_kv::client::Client;
 use raft_kv::names::check;
-use raft_kv::protocol::{Currency, Effect, Operation, VALUE_MAX};
+use raft_kv::protocol::{Effect, Operation, ReadConsistency, VALUE_MAX};
 use raft_kv::server::{Misplaced, Server, Settings, raise_file_limit, resolve};
 use raft_kv::tls::Tls;
 use stdout::Stdout;
@@ -51,8 +51,8 @@ enum What {
         #[arg(long)]
         exact: bool,
         /// How current it must be; a stale one comes from the first server named.
-        #[arg(long, value_enum, default_value_t = Currency::Linearizable)]
-        read: Currency,
+        #[arg(long, value_enum, default_value_t = ReadConsistency::Linearizable)]
+        read: ReadConsistency,
         #[command(flatten)]
         to: ClientArgs,
     },
@@ -161,7 +161,7 @@ impl ClientArgs {
     /// The same for some servers only.
     fn client_of(&self, addresses: &[String], timeout: Duration) -> Result<Client> {
         let client = Client::new(&self.cluster, addresses, timeout);
-        Ok(client.over(self.tls.load()?.as_ref()))
+        Ok(client.with_tls(self.tls.load()?.as_ref()))
     }
 }
 

@@ -12,7 +12,7 @@ use crate::KeyValue;
 
 /// The contents of a folder, which is not changed.
 #[derive(Debug)]
-pub struct Remains(recover::Remains<KeyValue>);
+pub struct Remains(recover::RecoverySource<KeyValue>);
 
 impl Remains {
     /// Reads the folder of a stopped server, or a copy of one.
@@ -21,7 +21,7 @@ impl Remains {
     ///
     /// If a server uses the folder, or its log cannot be read.
     pub fn read(folder: &Path) -> Result<Self> {
-        Ok(Self(recover::Remains::read(folder)?))
+        Ok(Self(recover::RecoverySource::read(folder)?))
     }
 
     /// Passes all keys, in order, and their values to `told`.
@@ -48,7 +48,7 @@ impl Remains {
 }
 
 impl Deref for Remains {
-    type Target = recover::Remains<KeyValue>;
+    type Target = recover::RecoverySource<KeyValue>;
 
     fn deref(&self) -> &Self::Target {
         &self.0

@@ -3,13 +3,15 @@
 
 use std::fs;
 
-use raft_kv::protocol::{Currency, Request};
+use raft_kv::protocol::{ReadConsistency, Request};
 
 use crate::{Cluster, put};
 
 fn value(cluster: &Cluster, ids: &[u64], key: &str) -> Option<Vec<u8>> {
     let mut client = cluster.client_of(ids.iter().copied());
-    client.get(key.as_bytes(), Currency::Linearizable).unwrap()
+    client
+        .get(key.as_bytes(), ReadConsistency::Linearizable)
+        .unwrap()
 }
 
 /// Its list of first members was wrong at its first start, and is put right.
@@ -133,7 +135,7 @@ fn a_server_that_never_answers_does_not_get_a_vote() {
     let address = [cluster.addresses[&1].clone()];
     let mut careless =
         raft_kv::client::Client::new("raft-kv", &address, std::time::Duration::from_millis(300));
-    let refused = careless.order(&Request::Members { voters, learners });
+    let refused = careless.admin(&Request::Members { voters, learners });
     assert!(refused.unwrap_err().to_string().contains("server 2"));
     // Taken back, and added where it is.
     cluster.must(&["admin", "remove", "2"]);

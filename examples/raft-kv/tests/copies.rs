@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use raft_kv::client::Client;
-use raft_kv::protocol::Currency;
+use raft_kv::protocol::ReadConsistency;
 
 use crate::{Cluster, free_addresses, program, put};
 
@@ -60,7 +60,9 @@ fn with_a_copy(copy_to: &Path) -> (Cluster, [u64; 3]) {
 
 fn value(cluster: &Cluster, key: &str) -> Option<Vec<u8>> {
     let mut client = cluster.client();
-    client.get(key.as_bytes(), Currency::Linearizable).unwrap()
+    client
+        .get(key.as_bytes(), ReadConsistency::Linearizable)
+        .unwrap()
 }
 
 #[test]

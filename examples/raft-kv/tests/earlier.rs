@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use raft_kv::protocol::Currency;
+use raft_kv::protocol::ReadConsistency;
 use test_support::require;
 
 use crate::{Cluster, put};
@@ -29,7 +29,11 @@ fn folders_of_df08319_open_whole_and_take_up_an_identity() {
         cluster.spawn(id, &[]);
     }
     let mut client = cluster.client();
-    let mut get = |key: String| client.get(key.as_bytes(), Currency::Linearizable).unwrap();
+    let mut get = |key: String| {
+        client
+            .get(key.as_bytes(), ReadConsistency::Linearizable)
+            .unwrap()
+    };
     assert_eq!(get("colour".to_owned()).unwrap(), b"blue");
     for count in 1..=40 {
         let value = format!("value-{count}");

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use raft_kv::client::{Client, ClientError};
 use raft_kv::folder::flip_a_bit;
-use raft_kv::protocol::{Currency, Effect, Operation, Request};
+use raft_kv::protocol::{Effect, Operation, ReadConsistency, Request};
 
 use crate::{Cluster, PATIENCE, free_addresses, put};
 
@@ -59,7 +59,9 @@ fn no_acknowledged_write_is_lost_when_the_leader_is_killed() {
     cluster.kill(leader);
     let mut client = cluster.client();
     for key in &acknowledged {
-        let value = client.get(key.as_bytes(), Currency::Linearizable).unwrap();
+        let value = client
+            .get(key.as_bytes(), ReadConsistency::Linearizable)
+            .unwrap();
         assert_eq!(value.as_deref(), Some(key.as_bytes()), "{key} is lost");
     }
     // Also not by the one that was killed, once it is back.
@@ -70,7 +72,7 @@ fn no_acknowledged_write_is_lost_when_the_leader_is_killed() {
         same.then(|| acknowledged.last().unwrap())
     });
     let mut client = Client::new("raft-kv", &[cluster.addresses[&leader].clone()], PATIENCE);
-    let value = client.get(last.as_bytes(), Currency::Stale).unwrap();
+    let value = client.get(last.as_bytes(), ReadConsistency::Stale).unwrap();
     assert_eq!(value.as_deref(), Some(last.as_bytes()));
 }
 
@@ -105,10 +107,16 @@ fn a_write_sent_again_takes_effect_once() {
     );
     assert_eq!(client.write_as(4, swap).unwrap(), Effect::Swapped(false));
     assert_eq!(
-        client.get(key, Currency::Linearizable).unwrap().unwrap(),
+        client
+            .get(key, ReadConsistency::Linearizable)
+            .unwrap()
+            .unwrap(),
         b"c"
     );
-    assert_eq!(client.get(key, Currency::Lease).unwrap().unwrap(), b"c");
+    assert_eq!(
+        client.get(key, ReadConsistency::Lease).unwrap().unwrap(),
+        b"c"
+    );
 }
 
 #[test]
@@ -137,7 +145,7 @@ fn a_damaged_log_is_repaired_from_the_others() {
     let mut client = Client::new("raft-kv", &[cluster.addresses[&victim].clone()], PATIENCE);
     for count in 0..40 {
         let value = client
-            .get(format!("k{count}").as_bytes(), Currency::Stale)
+            .get(format!("k{count}").as_bytes(), ReadConsistency::Stale)
             .unwrap();
         assert_eq!(value.as_deref(), Some(b"value".as_slice()));
     }
@@ -200,7 +208,10 @@ fn who_comes_late_gets_a_snapshot_and_members_change() {
     let status = cluster.status(4).unwrap();
     assert!(status.voters.contains(&4) && status.voters.len() == 3);
     assert_eq!(
-        client.get(b"k3", Currency::Linearizable).unwrap().unwrap(),
+        client
+            .get(b"k3", ReadConsistency::Linearizable)
+            .unwrap()
+            .unwrap(),
         value
     );
     let mut stream = TcpStream::connect(&metrics[1]).unwrap();
@@ -271,7 +282,7 @@ fn a_client_says_why_it_gives_up() {
     );
     let mut client = cluster.client();
     let refused = client
-        .order(&Request::Cut { from: [1].into() })
+        .admin(&Request::Cut { from: [1].into() })
         .unwrap_err();
     assert!(matches!(refused, ClientError::Refused(_)));
     let long = vec![0; raft_kv::protocol::VALUE_MAX + 1];

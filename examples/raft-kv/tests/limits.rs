@@ -7,7 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use raft_kv::client::Client;
-use raft_kv::protocol::Currency;
+use raft_kv::protocol::ReadConsistency;
 
 use crate::{Cluster, namespaces, put};
 
@@ -28,7 +28,7 @@ fn more_clients_than_files_are_turned_away_and_the_others_served() {
     let answers: Vec<_> = thread::scope(|scope| {
         let asking = clients
             .iter_mut()
-            .map(|one| scope.spawn(move || one.get(b"a", Currency::Stale)));
+            .map(|one| scope.spawn(move || one.get(b"a", ReadConsistency::Stale)));
         let asking: Vec<_> = asking.collect();
         asking.into_iter().map(|one| one.join().unwrap()).collect()
     });
@@ -44,7 +44,10 @@ fn more_clients_than_files_are_turned_away_and_the_others_served() {
     }
     drop(clients);
     let mut next = cluster.client_of([1]);
-    assert_eq!(next.get(b"a", Currency::Lease).unwrap().unwrap(), b"1");
+    assert_eq!(
+        next.get(b"a", ReadConsistency::Lease).unwrap().unwrap(),
+        b"1"
+    );
 }
 
 /// Gives temporary files a small file system of their own.
@@ -72,7 +75,7 @@ fn write_to_a_full_disk() {
         hasty.write(put("a", b"2")).err()
     });
     assert!(why.to_string().contains("nearly full"), "{why}");
-    assert!(client.get(b"a", Currency::Lease).unwrap().is_some());
+    assert!(client.get(b"a", ReadConsistency::Lease).unwrap().is_some());
     // Nothing at all is left, also for what the state has still to write.
     while others.write_all(&[1; 1 << 12]).is_ok() {}
     cluster.until_said(1, "space");

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use raft_kv::protocol::Currency;
+use raft_kv::protocol::ReadConsistency;
 
 use crate::{Cluster, program, put};
 
@@ -78,7 +78,10 @@ fn a_cluster_goes_on_from_the_one_folder_that_is_left() {
     cluster.run(3, command);
     let mut client = cluster.client_of([3]);
     for count in 0..20 {
-        let value = client.get(format!("k{count}").as_bytes(), Currency::Linearizable);
+        let value = client.get(
+            format!("k{count}").as_bytes(),
+            ReadConsistency::Linearizable,
+        );
         assert_eq!(value.unwrap().unwrap(), b"value");
     }
     client.write(put("k0", b"new")).unwrap();
@@ -112,7 +115,7 @@ fn a_cluster_goes_on_from_the_one_folder_that_is_left() {
     );
     cluster.until("a copy of everything", |cluster| {
         let mut client = cluster.client_of([1]);
-        let value = client.get(b"k0", Currency::Stale).ok().flatten();
+        let value = client.get(b"k0", ReadConsistency::Stale).ok().flatten();
         (value.as_deref() == Some(b"new")).then_some(())
     });
 }

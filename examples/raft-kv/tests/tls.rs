@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raft_kv::authority::{Authority, Papers};
 use raft_kv::client::{Client, ClientError};
-use raft_kv::protocol::{Currency, Operation};
+use raft_kv::protocol::{Operation, ReadConsistency};
 use raft_kv::tls::Tls;
 use tempfile::TempDir;
 use test_support::require;
@@ -50,14 +50,14 @@ impl Pair {
 
     fn client(&self, papers: Option<&Papers>) -> Client {
         let tls = papers.map(|of| Tls::from_pem(&of.authority, &of.certificate, &of.key).unwrap());
-        Client::new("raft-kv", &self.addresses, PATIENCE).over(tls.as_ref())
+        Client::new("raft-kv", &self.addresses, PATIENCE).with_tls(tls.as_ref())
     }
 
     fn put(&self, papers: Option<&Papers>) -> Result<(), ClientError> {
         let (key, value) = (b"colour".as_slice(), b"blue".as_slice());
         let mut client = self.client(papers);
         client.write(Operation::Put { key, value })?;
-        let read = client.get(key, Currency::Linearizable)?;
+        let read = client.get(key, ReadConsistency::Linearizable)?;
         assert_eq!(read.as_deref(), Some(value));
         Ok(())
     }

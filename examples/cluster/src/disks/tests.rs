@@ -33,7 +33,7 @@ fn a_saved_disk_loses_the_same_when_the_power_goes() {
     let mut losses = Vec::new();
     for seed in [0, 1, 2, 3, 0] {
         assert_eq!(disk.lock().at_risk().len(), 6);
-        disk.lose_power(Luck::of([seed])).unwrap();
+        disk.lose_power(SplitMix64::of([seed])).unwrap();
         losses.push(contents(&mut disk));
         disk.restore(&mut device, &saved).unwrap();
         assert!(contents(&mut disk) == whole);
@@ -117,11 +117,11 @@ pub(super) fn states(usual: usize) -> usize {
 }
 
 /// A disk after a loss of power, as a file that has no more than was written.
-pub(super) fn write(image: &Path, disk: &CrashDisk<DiskImage>, luck: &mut Luck) -> u64 {
+pub(super) fn write(image: &Path, disk: &CrashDisk<DiskImage>, rng: &mut SplitMix64) -> u64 {
     let file = File::create(image).unwrap();
     file.set_len(disk.sectors() * SECTOR as u64).unwrap();
     let mut hash = DefaultHasher::new();
-    let left = disk.draw(|| luck.draw());
+    let left = disk.draw(|| rng.draw());
     let durable = disk.below().written().map(|(at, block)| (at, &block[..]));
     for (sector, bytes) in durable.chain(disk.written(&left)) {
         (sector, bytes).hash(&mut hash);
@@ -156,7 +156,7 @@ fn ext4_is_whole_after_any_loss_of_power() {
             step.apply(&mut disk).unwrap();
         }
         applied = until;
-        differ.insert(write(&image, &disk, &mut Luck::of([state as u64])));
+        differ.insert(write(&image, &disk, &mut SplitMix64::of([state as u64])));
         if let Err(broken) = linux_guests::ext4::check(&image) {
             panic!("state {state}, after write {until}: {broken:#}");
         }

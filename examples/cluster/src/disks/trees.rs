@@ -38,7 +38,7 @@ fn trees_and_snapshots_have_all_that_they_acknowledged() {
             acknowledged = told_by(step).unwrap_or(acknowledged);
         }
         applied = until;
-        differ.insert(write(&image, &disk, &mut Luck::of([state as u64])));
+        differ.insert(write(&image, &disk, &mut SplitMix64::of([state as u64])));
         ext4::check(&image).unwrap();
         let left = folder.path().join("left");
         fs::create_dir(&left).unwrap();

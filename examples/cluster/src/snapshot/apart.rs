@@ -8,7 +8,7 @@ use std::rc::Rc;
 use anyhow::{Context, Result, ensure};
 use chandy_lamport::{Edge, Input, Options, Output, Place, Process, Protocol, SnapshotId, Wire};
 use machine::snapshot::Checkpoint;
-use machine::virtual_lan::Luck;
+use machine::virtual_lan::SplitMix64;
 use machine::{Machine, MachineBuilder, Section, StateError};
 
 type Frame = Vec<u8>;
@@ -18,7 +18,7 @@ pub(super) struct Apart {
     nodes: Vec<Node>,
     /// From each to each, by both numbers.
     links: Vec<VecDeque<Wire<Frame>>>,
-    luck: Luck,
+    rng: SplitMix64,
 }
 
 struct Node {
@@ -60,7 +60,7 @@ impl Apart {
         Ok(Self {
             nodes: (0..count).map(node).collect::<Result<_>>()?,
             links: vec![VecDeque::new(); count * count],
-            luck: Luck::of([seed]),
+            rng: SplitMix64::of([seed]),
         })
     }
 
@@ -124,7 +124,7 @@ impl Apart {
         let count = self.nodes.len();
         let number = self.below(count);
         let node = &mut self.nodes[number];
-        let until = node.machine.board().now() + 1 + self.luck.below(SLICE);
+        let until = node.machine.board().now() + 1 + self.rng.below(SLICE);
         node.machine.run_to(until);
         let sent = std::mem::take(&mut node.cable.0.borrow_mut().sent);
         for message in sent {
@@ -214,7 +214,7 @@ impl Apart {
     }
 
     fn below(&mut self, count: usize) -> usize {
-        usize::try_from(self.luck.below(count as u64)).expect("below a usize")
+        usize::try_from(self.rng.below(count as u64)).expect("below a usize")
     }
 }
 

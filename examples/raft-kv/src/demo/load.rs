@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use linearizability::{Operation as Noted, Response};
 use raft_kv::client::{Client, ClientError};
-use raft_kv::protocol::{Currency, Effect, Operation};
+use raft_kv::protocol::{Effect, Operation, ReadConsistency};
 
 use crate::ClientArgs;
 
@@ -131,14 +131,14 @@ impl One {
                 // A lease promises the same, as long as clocks run equally fast: they are one here.
                 let lease = self.below(2) == 0;
                 let currency = if lease {
-                    Currency::Lease
+                    ReadConsistency::Lease
                 } else {
-                    Currency::Linearizable
+                    ReadConsistency::Linearizable
                 };
                 let any = self.below(u64::try_from(self.readers.len()).unwrap_or(0).max(1));
                 let any = usize::try_from(any).unwrap_or(0);
                 let value = match self.readers.get_mut(any) {
-                    Some(reader) => reader.get(key, Currency::Stale)?,
+                    Some(reader) => reader.get(key, ReadConsistency::Stale)?,
                     None => self.client.get(key, currency)?,
                 };
                 let value = value.map(|value| String::from_utf8_lossy(&value).into_owned());
