@@ -14,6 +14,7 @@ pub(crate) const EFER: u32 = 0xc000_0080;
 const UCODE_REV: u32 = 0x8b;
 const ARCH_CAPABILITIES: u32 = 0x10a;
 const MISC_ENABLE: u32 = 0x1a0;
+const PERF_CAPABILITIES: u32 = 0x345;
 const HWCR: u32 = 0xc001_0015;
 const DE_CFG: u32 = 0xc001_1029;
 const ASYNC_PF_EN: u32 = 0x4b56_4d02;
@@ -22,7 +23,7 @@ const PV_EOI_EN: u32 = 0x4b56_4d04;
 const MC_STATUS_WRITABLE: u64 = 1 << 18;
 
 /// `KVM_GET_MSR_FEATURE_INDEX_LIST`. None of their features is offered.
-pub(crate) const FEATURES: [u32; 3] = [ARCH_CAPABILITIES, UCODE_REV, DE_CFG];
+pub(crate) const FEATURES: [u32; 4] = [ARCH_CAPABILITIES, PERF_CAPABILITIES, UCODE_REV, DE_CFG];
 
 /// `KVM_GET_MSR_INDEX_LIST`.
 pub(crate) fn saved() -> Vec<u32> {
@@ -97,8 +98,8 @@ fn rule(index: u32) -> Option<Rule> {
         // These enable optimizations that the host is free not to use.
         ASYNC_PF_EN => Rule::Stored(!0x30),
         PV_EOI_EN => Rule::Stored(!2),
-        // SPEC_CTRL, PRED_CMD, FLUSH_CMD, TSX_CTRL, MCi_CTL2, PERF_CAPABILITIES, XSS.
-        0x48 | 0x49 | 0x10b | 0x122 | 0x280..0x2a0 | 0x345 | 0xda0 => Rule::Absent,
+        // SPEC_CTRL, PRED_CMD, FLUSH_CMD, TSX_CTRL, MCi_CTL2, XSS.
+        0x48 | 0x49 | 0x10b | 0x122 | 0x280..0x2a0 | 0xda0 | PERF_CAPABILITIES => Rule::Absent,
         // ASYNC_PF_INT, ASYNC_PF_ACK, VIRT_SPEC_CTRL.
         0x4b56_4d06 | 0x4b56_4d07 | 0xc001_011f => Rule::Absent,
         _ => return None,
