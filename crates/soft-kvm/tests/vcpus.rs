@@ -118,3 +118,19 @@ fn vcpu_can_close_while_another_runs() {
         }
     }
 }
+
+#[test]
+fn supported_cpuid_has_the_hosts_vendor() {
+    let leaf = supported().as_slice()[0];
+    let vendor = [leaf.ebx, leaf.edx, leaf.ecx]
+        .map(u32::to_le_bytes)
+        .concat();
+    let vendor = String::from_utf8(vendor).unwrap();
+    let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").unwrap();
+    assert!(
+        cpuinfo
+            .replace("HygonGenuine", "AuthenticAMD")
+            .contains(&vendor),
+        "{vendor}"
+    );
+}

@@ -29,11 +29,30 @@ pub(crate) fn default_model(id: u32) -> Cpuid {
     let [a, b, c] = [*b"KVMK", *b"VMKV", *b"M\0\0\0"].map(u32::from_le_bytes);
     let mut features = Features::DEFAULT;
     features.leaf1_edx |= MTRR;
-    let cpuid = Cpuid::new(Vendor::Amd, features, HZ.into())
+    let cpuid = Cpuid::new(host_vendor(), features, HZ.into())
         .with_apic_id(id as u8)
         .with_tsc_adjust()
         .with_hypervisor([[HYPERVISOR + 1, a, b, c], [KVM_FEATURES, 0, 0, 0]]);
     with_avx2(cpuid)
+}
+
+/// KVM reports the host's vendor. Firecracker relies on that when it copies the host's leaves.
+fn host_vendor() -> Vendor {
+    #[allow(
+        unused_unsafe,
+        clippy::allow_attributes,
+        reason = "it is safe in newer Rust"
+    )]
+    // SAFETY: every x86-64 CPU has CPUID.
+    vendor(unsafe { std::arch::x86_64::__cpuid(0) }.ebx)
+}
+
+/// The vendor that EBX of leaf 0 names.
+fn vendor(ebx: u32) -> Vendor {
+    match &ebx.to_le_bytes() {
+        b"Auth" | b"Hygo" => Vendor::Amd,
+        _ => Vendor::Intel,
+    }
 }
 
 /// The model for `KVM_SET_CPUID2`. As in KVM, CPUID returns the VMM's values even if they advertise
@@ -56,7 +75,6 @@ pub(crate) fn from_entries(entries: &[kvm_cpuid_entry2]) -> Result<Cpuid, c_int>
         eprintln!("soft-kvm: Hyper-V's interface is not supported: remove the CPU's hv-* options");
         return Err(libc::EINVAL);
     }
-    let is_amd = matches!(&leaf(0).ebx.to_le_bytes(), b"Auth" | b"Hygo");
     let features = Features {
         leaf1_edx: leaf(1).edx,
         leaf1_ecx: leaf(1).ecx,
@@ -72,8 +90,7 @@ pub(crate) fn from_entries(entries: &[kvm_cpuid_entry2]) -> Result<Cpuid, c_int>
         subleaf: subleaf(entry),
         registers: [entry.eax, entry.ebx, entry.ecx, entry.edx],
     });
-    let vendor = if is_amd { Vendor::Amd } else { Vendor::Intel };
-    let mut cpuid = Cpuid::new(vendor, features, HZ.into())
+    let mut cpuid = Cpuid::new(vendor(leaf(0).ebx), features, HZ.into())
         .with_entries(responses)
         .with_physical_bits(if physical_bits == 0 {
             36
