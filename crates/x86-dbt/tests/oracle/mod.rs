@@ -27,7 +27,6 @@ mod values;
 use std::collections::{BTreeMap, BTreeSet};
 
 use case::{Event, Outcome, State, Subject};
-use forms::Catalogue;
 use host::Unavailable;
 use interpreter::{Interpreter, Translator};
 use native_unit::NativeSubject;
@@ -35,7 +34,7 @@ use run::{Effort, Report};
 
 #[test]
 fn forms_are_many_and_what_is_left_out_has_a_reason() {
-    let catalogue = Catalogue::new(run::modes());
+    let catalogue = run::catalogue();
     let distinct: BTreeSet<_> = catalogue
         .forms
         .keys()
@@ -70,9 +69,9 @@ fn every_form_yields_a_case() {
     })
     .map(|(form, _)| form)
     .collect();
-    let missing: Vec<_> = Catalogue::new(run::modes())
+    let missing: Vec<_> = run::catalogue()
         .forms
-        .into_keys()
+        .keys()
         .filter(|form| !made.contains(form))
         .collect();
     assert!(missing.is_empty(), "no case found for {missing:?}");

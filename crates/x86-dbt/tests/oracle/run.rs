@@ -1,6 +1,7 @@
 //! Runs every form with the tested implementation and on the host.
 
 use std::collections::BTreeSet;
+use std::sync::OnceLock;
 
 use super::case::{Mode, Outcome, State, Subject};
 use super::compare::{describe, differences};
@@ -134,20 +135,26 @@ fn finish(batch: &mut Vec<Pending>, report: &mut Report) -> Result<(), Unavailab
 
 /// The cases of every form, form by form.
 pub(crate) fn cases(effort: Effort) -> impl Iterator<Item = (Form, Box<State>)> {
-    let catalogue = Catalogue::new(modes());
     let seed = Rng::new(effort.seed);
     let mut generator = Generator::new(host::offers_ldt());
-    catalogue
+    catalogue()
         .forms
-        .into_iter()
+        .iter()
         .enumerate()
-        .flat_map(move |(n, (form, templates))| {
+        .flat_map(move |(n, (&form, templates))| {
             let rng = seed.fork(n as u64);
             let made: Vec<_> = (0..effort.cases_per_form)
-                .filter_map(|case| generator.case(form, &templates, &mut rng.fork(case)))
+                .filter_map(|case| generator.case(form, templates, &mut rng.fork(case)))
                 .collect();
             made.into_iter().map(move |state| (form, state))
         })
+}
+
+/// The forms of all modes. Finding them takes seconds, so the tests of a process share the result.
+pub(crate) fn catalogue() -> &'static Catalogue {
+    static CATALOGUE: OnceLock<Catalogue> = OnceLock::new();
+    let modes = modes();
+    CATALOGUE.get_or_init(|| Catalogue::new(modes))
 }
 
 /// The modes that the host supports.
