@@ -5,21 +5,40 @@ mod preparation;
 #[cfg(feature = "secret")]
 mod sealed;
 
+use std::fs::File;
 use std::io;
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use guest::{Guest, PAGES};
 use live_migration::linux::vm_memory::GuestMemoryMmap;
 use live_migration::linux::{Channel, End, GuestRam, Receiver, Sender, WriteLog};
 use live_migration::{Accepts, Config, DestinationPhase, Failure, Features, PageRange, Prepaging};
+use rustix::mm::{UserfaultfdFlags, userfaultfd};
 
-/// Fails unless the kernel permits this user to log writes and to wait for pages.
+/// Fails unless the kernel permits this user to log writes.
 fn probe_write_log() -> io::Result<()> {
     let memory = guest::memory();
     WriteLog::start(&GuestRam::new(&memory).unwrap()).map(drop)
+}
+
+/// Reports a skip unless this user may log writes, and handle the kernel's page faults.
+fn can_post_copy() -> bool {
+    test_support::require!("userfaultfd-wp-async", probe_write_log());
+    let device = File::options()
+        .read(true)
+        .write(true)
+        .open("/dev/userfaultfd");
+    // SAFETY: the descriptor has no effect, because no memory is registered with it.
+    let by_system_call = unsafe { userfaultfd(UserfaultfdFlags::CLOEXEC) };
+    test_support::require!(
+        "privileged-userfaultfd",
+        device.is_ok() || by_system_call.is_ok()
+    );
+    true
 }
 
 /// Migrates a guest over connections made by `connect` and `accept`, until the end, and returns the
@@ -39,9 +58,10 @@ fn migrate(
     let guest = Guest::start(&here);
     let source = guest::Source::new(&ram, guest);
     let mut sender = Sender::new(config, ram, source, 7, 1).unwrap();
+    let has_failed = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let receives = scope.spawn(|| {
-            loop {
+            while !has_failed.load(Ordering::SeqCst) {
                 let end = receiver.run(&mut accept);
                 if end.is_ok_and(|end| end != End::LinkLost) {
                     return;
@@ -51,7 +71,13 @@ fn migrate(
         loop {
             match sender.run(connect()) {
                 End::LinkLost => {}
-                end => break assert_eq!(end, End::Finished(Ok(()))),
+                End::Finished(Ok(())) => break,
+                end => {
+                    // The scope joins the receiver, which may be blocked in `accept`.
+                    has_failed.store(true, Ordering::SeqCst);
+                    drop(connect());
+                    panic!("{end:?}");
+                }
             }
         }
         receives.join().unwrap();
@@ -73,7 +99,9 @@ fn unix_pair(name: &str) -> (tempfile::TempDir, PathBuf, UnixListener) {
 
 #[test]
 fn a_writing_guest_moves_by_every_strategy() {
-    test_support::require!("userfaultfd-wp-async", probe_write_log());
+    if !can_post_copy() {
+        return;
+    }
     let recorded = vec![PageRange {
         first: 9,
         count: 99,
@@ -108,7 +136,9 @@ fn a_writing_guest_moves_by_every_strategy() {
 
 #[test]
 fn a_guest_moves_over_several_tcp_connections() {
-    test_support::require!("userfaultfd-wp-async", probe_write_log());
+    if !can_post_copy() {
+        return;
+    }
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let connect = || {
@@ -123,7 +153,9 @@ fn a_guest_moves_over_several_tcp_connections() {
 
 #[test]
 fn a_guest_moves_between_files_in_memory() {
-    test_support::require!("userfaultfd-wp-async", probe_write_log());
+    if !can_post_copy() {
+        return;
+    }
     for config in [Config::PRE_COPY, Config::HYBRID] {
         let (_folder, path, listener) = unix_pair("migration");
         let connect = || vec![Channel::unix(UnixStream::connect(&path).unwrap()).unwrap()];
@@ -136,7 +168,9 @@ fn a_guest_moves_between_files_in_memory() {
 
 #[test]
 fn a_guest_with_huge_pages_finds_what_it_wrote_last() {
-    test_support::require!("userfaultfd-wp-async", probe_write_log());
+    if !can_post_copy() {
+        return;
+    }
     for config in [Config::HYBRID, Config::POST_COPY, Config::PRE_COPY] {
         let (_folder, path, listener) = unix_pair("migration");
         let connect = || vec![Channel::unix(UnixStream::connect(&path).unwrap()).unwrap()];
@@ -177,7 +211,9 @@ fn short(path: &Path, left: usize) -> Channel {
 
 #[test]
 fn a_guest_moves_over_a_link_that_is_cut_again_and_again() {
-    test_support::require!("userfaultfd-wp-async", probe_write_log());
+    if !can_post_copy() {
+        return;
+    }
     for config in [Config::HYBRID, Config::POST_COPY] {
         let (_folder, path, listener) = unix_pair("migration");
         let mut left = 30_000;

@@ -10,7 +10,7 @@ use live_migration::wire::{Refusal, SEALED_VERSION};
 use live_migration::{Accepts, Config, Failure};
 
 use super::guest::{self, Guest};
-use super::{migrate, probe_write_log, short, unix_pair};
+use super::{can_post_copy, migrate, short, unix_pair};
 
 fn secret(text: &str) -> Secret {
     Secret::new(text.as_bytes()).unwrap()
@@ -58,7 +58,9 @@ fn records_open_once_in_order_and_unchanged() {
 
 #[test]
 fn a_guest_moves_over_an_encrypted_link_that_is_cut_again_and_again() {
-    test_support::require!("userfaultfd-wp-async", probe_write_log());
+    if !can_post_copy() {
+        return;
+    }
     let known = secret("correct horse battery staple");
     let (_folder, path, listener) = unix_pair("migration");
     let mut left = 30_000;
