@@ -156,7 +156,7 @@ impl Point {
 fn step_until(machine: &mut Machine, text: &str) -> Result<Point> {
     while !machine.console().contains(text) {
         ensure!(
-            machine.run_for(STEP).is_none(),
+            machine.run_for(STEP).is_none() || machine.console().contains(text),
             "the guest ended: {}",
             machine.console()
         );
