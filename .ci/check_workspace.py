@@ -18,13 +18,15 @@ from typing import Any
 TESTED_PACKAGES = ["--workspace", "--exclude=benches", "--exclude=fuzz"]
 # No rule names their users: any test, images outside the workspace, and nothing.
 WITHOUT_EDGE_RULE = {"test-support", "unikernel", "workspace-hack"}
-# These need features that the shards `kafka` and `parquet` enable.
+# These files and tests need features that the shards `kafka` and `parquet` enable.
 TESTED_BY_SHARDS = {
     "crates/dataflow/tests/broker.rs",
     "crates/dataflow/tests/kafka.rs",
     "crates/rdd/src/objects.rs",
     "crates/rdd/tests/sources.rs",
     "examples/fraud/tests/kafka.rs",
+    "compressed_pages_are_shorter_and_the_same",
+    "object_stores_keep_the_same_promises",
 }
 
 
@@ -113,7 +115,7 @@ def tests() -> Iterator[str]:
         # Several packages include the files that lie directly in examples/.
         known = built[package] if package else set().union(*built.values())
         for name in re.findall(r"#\[test\]\s*(?:#\[[^\]]*\]\s*)*fn (\w+)", path.read_text()):
-            if name not in known:
+            if name not in known | TESTED_BY_SHARDS:
                 yield f"{path}: no command runs {name}: check its module, target and features"
 
 

@@ -55,11 +55,15 @@ step_threads() {
 
 step_kafka() {
   install_programs c++:g++ make
-  cargo test -p dataflow -p example-fraud --features example-fraud/kafka --test all -- kafka broker
+  cargo test -p dataflow -p example-fraud --test all \
+    --features dataflow/micro-batch,dataflow/threads,example-fraud/kafka -- kafka broker
 }
 
+# Also the other optional storage formats and backends.
 step_parquet() {
   cargo test -p rdd --features csv,object-store,parquet --lib --test all -- sources objects
+  cargo test -p chandy-lamport --features object-store --test all -- object_stores
+  cargo test -p vm-snapshot --features lz4 --test all
 }
 
 step_sources() {

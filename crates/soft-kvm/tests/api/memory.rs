@@ -43,7 +43,7 @@ fn fork_copies_memory_but_not_vm() {
 }
 
 #[test]
-fn long_running_program_sees_new_mapping() {
+fn compute_bound_program_sees_new_mapping() {
     let vm = Vm::new(code!(
         "3: mov ecx, 70000000; 2: dec ecx; jnz 2b",
         "mov rax, [0x200000]; mov [0x200008], rax; out 1, al; jmp 3b"
