@@ -14,7 +14,9 @@ pub enum Error {
         name: String,
     },
     /// The executor's binary builds a different lineage for this name.
-    #[error("this binary builds a different lineage for {name} than the driver: run the same build everywhere")]
+    #[error(
+        "this binary builds a different lineage for {name} than the driver: run the same build everywhere"
+    )]
     OtherLineage {
         /// The job.
         name: String,
