@@ -6,7 +6,7 @@ use twox_hash::XxHash3_64;
 
 /// Major and minor version of written logs. Logs with a known major version and any minor version
 /// can be read.
-pub const VERSION: (u16, u16) = (1, 1);
+pub const VERSION: (u16, u16) = (1, 2);
 
 const MAGIC: [u8; 8] = *b"\x89VMPLAY\n";
 pub(crate) const LENGTH: usize = 80;
@@ -120,7 +120,8 @@ impl Header {
         bytes
     }
 
-    pub(crate) fn read(log: &[u8]) -> Result<Self, OpenError> {
+    /// Returns the header and the minor version of a log.
+    pub(crate) fn read(log: &[u8]) -> Result<(Self, u16), OpenError> {
         let bytes: &[u8; LENGTH] = log.first_chunk().ok_or(OpenError::NotALog)?;
         if bytes[..8] != MAGIC {
             return Err(OpenError::NotALog);
@@ -133,14 +134,15 @@ impl Header {
         if XxHash3_64::oneshot(&bytes[..72]) != u64::from_le_bytes(array(bytes, 72)) {
             return Err(OpenError::Damaged);
         }
-        Ok(Self {
+        let header = Self {
             configuration: array(bytes, 16),
             seed: u64::from_le_bytes(array(bytes, 32)),
             time_of_day: u64::from_le_bytes(array(bytes, 40)),
             ns_per_tick: u64::from_le_bytes(array(bytes, 48)),
             vendor: array(bytes, 56),
             family: u32::from_le_bytes(array(bytes, 12)),
-        })
+        };
+        Ok((header, u16::from_le_bytes(array(bytes, 10))))
     }
 }
 

@@ -13,7 +13,7 @@ const BLOCK: usize = 4096;
 ///
 /// # The log
 ///
-/// Version 1.1, little endian; *n* is a number of 1 to 10 bytes with seven bits in each, the
+/// Version 1.2, little endian; *n* is a number of 1 to 10 bytes with seven bits in each, the
 /// lowest first.
 ///
 /// | header at | bytes | contents |

@@ -16,6 +16,7 @@ use crate::wires::Mark;
 pub struct Replayer<L> {
     log: L,
     header: Header,
+    minor_version: u16,
     /// The start of the log, or of the part that is kept.
     start: Head,
     /// Position of the next event at which the machine stops; skips answers of networks.
@@ -42,16 +43,22 @@ impl<L: AsRef<[u8]>> Replayer<L> {
     ///
     /// If it is not a log, or has a later version.
     pub fn new(log: L) -> Result<Self, OpenError> {
-        let header = Header::read(log.as_ref())?;
+        let (header, minor_version) = Header::read(log.as_ref())?;
         Ok(Self {
             log,
             header,
+            minor_version,
             start: Head::start(),
             stops: Head::start(),
             looks: Head::start(),
             mark: Mark::default(),
             diverged: None,
         })
+    }
+
+    /// The major and minor version of the log.
+    pub fn version(&self) -> (u16, u16) {
+        (crate::VERSION.0, self.minor_version)
     }
 
     /// The requirements for the machine.
@@ -219,6 +226,7 @@ impl Replayer<Vec<u8>> {
         Self {
             log: header.to_bytes(),
             header: header.clone(),
+            minor_version: crate::VERSION.1,
             start: head,
             stops: head,
             looks: head,

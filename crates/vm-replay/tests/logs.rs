@@ -27,7 +27,7 @@ fn each_kind_of_event_comes_back() {
 #[test]
 fn logs_of_version_1_0_are_played() {
     let mut log = record(&each_kind());
-    assert_eq!(log[8..12], [1, 0, 1, 0]);
+    assert_eq!(log[8..12], [1, 0, 2, 0]);
     log[10] = 0;
     let checksum = twox_hash::XxHash3_64::oneshot(&log[..72]);
     log[72..80].copy_from_slice(&checksum.to_le_bytes());

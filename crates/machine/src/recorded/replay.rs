@@ -19,6 +19,9 @@ pub struct Replay {
     source: Rc<RefCell<EventLog>>,
     /// The machine runs on without input after the end of the log.
     runs_past_end: bool,
+    /// The recorded vCPUs invalidated only 4 KiB of a large page. Their TLBs are part of the
+    /// recorded digests, and the guest may have used the stale entries.
+    has_legacy_invlpg: bool,
 }
 
 /// The reason that a replay returned.
@@ -50,12 +53,15 @@ impl Replay {
     ///
     /// If `log` is not a valid recording.
     pub fn new(log: Vec<u8>) -> Result<Self, OpenError> {
-        let source = EventLog::Replayer(Box::new(Replayer::new(log)?));
+        let replayer = Replayer::new(log)?;
+        let has_legacy_invlpg = replayer.version() < (1, 2);
+        let source = EventLog::Replayer(Box::new(replayer));
         let source = Rc::new(RefCell::new(source));
         let runs_past_end = false;
         Ok(Self {
             source,
             runs_past_end,
+            has_legacy_invlpg,
         })
     }
 
@@ -67,6 +73,7 @@ impl Replay {
         Self {
             source: Rc::new(RefCell::new(source)),
             runs_past_end: true,
+            has_legacy_invlpg: false,
         }
     }
 
@@ -109,7 +116,10 @@ impl Replay {
             };
             // Events were recorded at round boundaries.
             let exactly = exactly && Some(goal) != next;
-            if let Some(stop) = engine.run_to(board, (goal.ticks, goal.ns), exactly) {
+            set_legacy_invlpg(engine, self.has_legacy_invlpg);
+            let stop = engine.run_to(board, (goal.ticks, goal.ns), exactly);
+            set_legacy_invlpg(engine, false);
+            if let Some(stop) = stop {
                 // Events at this position, such as the final digest, must still be replayed.
                 if next.is_none_or(|next| next != position(engine, board)) {
                     return Ok(ReplayOutcome::Stopped(stop));
@@ -192,6 +202,12 @@ impl Replay {
             }
             _ => Ok(None),
         }
+    }
+}
+
+fn set_legacy_invlpg(engine: &mut DbtEngine, is_enabled: bool) {
+    for cpu in engine.all_processors() {
+        cpu.set_legacy_invlpg(is_enabled);
     }
 }
 

@@ -68,6 +68,40 @@ fn replay_reproduces_console_input() {
     assert_ne!(end, ReplayOutcome::End { same: Some(true) });
 }
 
+#[test]
+fn log_version_selects_invlpg_behaviour() {
+    let code = [
+        0x8a, 0x04, 0x25, 0x00, 0x10, 0x30, 0x00, // mov al, [0x30_1000]
+        0x0f, 0x01, 0x3c, 0x25, 0x00, 0x20, 0x30, 0x00, // invlpg [0x30_2000]: same large page
+        0xfa, 0xf4, // cli; hlt
+    ];
+    for (is_legacy, minor, is_same) in [(true, 1, true), (false, 2, true), (true, 2, false)] {
+        let (mut engine, mut board) = machine_with(&code);
+        engine
+            .all_processors()
+            .for_each(|cpu| cpu.set_legacy_invlpg(is_legacy));
+        let mut recording = Recording::new(&Header::default());
+        recording.run(&mut engine, &mut board, Duration::from_secs(60));
+        recording.end(&mut engine, &mut board).unwrap();
+        let mut log = recording.take();
+        log[10] = minor;
+        let checksum = twox_hash::XxHash3_64::oneshot(&log[..72]);
+        log[72..80].copy_from_slice(&checksum.to_le_bytes());
+
+        let (mut engine, mut board) = machine_with(&code);
+        let end = Replay::new(log)
+            .unwrap()
+            .run_to(&mut engine, &mut board, u64::MAX);
+        assert_eq!(
+            end.unwrap(),
+            ReplayOutcome::End {
+                same: Some(is_same)
+            },
+            "1.{minor}"
+        );
+    }
+}
+
 /// The guest has no exception handlers, so UD2 causes a triple fault.
 #[test]
 fn replay_reproduces_triple_fault() {

@@ -76,6 +76,8 @@ pub struct Cpu {
     pub(crate) ticks: u64,
     pub(crate) halted: bool,
     pub(crate) nmi_blocked: bool,
+    /// See [`set_legacy_invlpg`](Self::set_legacy_invlpg).
+    pub(crate) has_legacy_invlpg: bool,
     /// The tick of the last fault, and the number of faults at that tick.
     pub(crate) faulted: (u64, u32),
     pub(crate) fx: FxState,
@@ -159,6 +161,7 @@ impl Cpu {
             ticks: 0,
             halted: false,
             nmi_blocked: false,
+            has_legacy_invlpg: false,
             faulted: (0, 0),
             fx: FxState::power_on(),
             system: SystemRegisters::reset(),

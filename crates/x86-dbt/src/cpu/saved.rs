@@ -154,6 +154,8 @@ impl Cpu {
             recent_spaces: _,
             // Only speeds up the next restore.
             origin: _,
+            // A setting of the replay, not guest state.
+            has_legacy_invlpg: _,
         } = self;
         let SystemRegisters {
             // Part of `state()`.

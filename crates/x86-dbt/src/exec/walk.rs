@@ -80,6 +80,13 @@ impl TableMemory for Ram {
 }
 
 impl Cpu {
+    /// Makes new TLB entries omit their page's size, so that INVLPG invalidates only 4 KiB of a
+    /// large page. Real CPUs invalidate all of it: this is only for replaying runs that releases up
+    /// to 7fb4af55 recorded. The setting is not part of the saved state.
+    pub fn set_legacy_invlpg(&mut self, is_enabled: bool) {
+        self.has_legacy_invlpg = is_enabled;
+    }
+
     /// Updates the walk's context from the control registers; must follow every change of CR0, CR3,
     /// CR4, EFER, PKRU or PKRS that does not use [`Cpu::root_changed`].
     pub(crate) fn paging_changed(&mut self) {
@@ -227,7 +234,11 @@ impl Cpu {
         ];
         let properties = properties.into_iter().filter(|(has, _)| *has);
         let properties = properties.fold(0, |all, (_, property)| all | property);
-        let translation = Translation::new(gpa, found.size, properties);
+        let size = match self.has_legacy_invlpg {
+            true => x86::PageSize::Size4K,
+            false => found.size,
+        };
+        let translation = Translation::new(gpa, size, properties);
         if self.tlb.learn((bank, linear), known, translation) {
             // The code that is executing may now be at another address.
             self.events |= EVENT_BREAK;
