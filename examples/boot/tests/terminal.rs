@@ -2,7 +2,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
-use std::os::unix::process::ExitStatusExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, Stdio};
 
 use crate::common::{Given, boot, kernel};
@@ -37,7 +37,16 @@ fn a_signal_leaves_no_raw_terminal() {
     for signal in [Signal::TERM, Signal::HUP, Signal::INT] {
         let (_user, terminal) = terminal();
         assert!(echoes(&terminal));
-        let mut child = boot(&["--kernel", guest.path()])
+        let mut command = boot(&["--kernel", guest.path()]);
+        // Background jobs inherit an ignored SIGINT, and `nohup` ignores SIGHUP.
+        let restore_default = move || {
+            // SAFETY: no handler is installed.
+            unsafe { libc::signal(signal.as_raw(), libc::SIG_DFL) };
+            Ok(())
+        };
+        // SAFETY: `signal` is async-signal-safe.
+        unsafe { command.pre_exec(restore_default) };
+        let mut child = command
             .stdin(terminal.try_clone().unwrap())
             .spawn()
             .unwrap();
