@@ -376,7 +376,7 @@ mod tests {
     #[test]
     fn sleep_is_capped_when_guest_is_ahead() {
         let [none, second, minute] = [0, 1, 60].map(Duration::from_secs);
-        assert_eq!(capped_sleep(second, none), none, "late: goes on at once");
+        assert_eq!(capped_sleep(second, none), none, "a late guest resumes");
         assert_eq!(capped_sleep(second, second), second, "on time");
         assert_eq!(capped_sleep(second, minute), second * 9 / 8, "ahead");
     }

@@ -110,7 +110,7 @@ impl WalWriter {
         Ok(())
     }
 
-    /// Whether `settle` has nothing to do at present.
+    /// Whether the redundant record headers are synced, or the sync thread owns the WAL.
     pub(super) fn is_settled(&self) -> bool {
         self.wal.as_ref().is_none_or(FileWal::is_settled)
     }
