@@ -10,6 +10,7 @@ mod coverage;
 mod delivery_traps;
 mod hot_code;
 mod hypervisor;
+mod indirect_targets;
 mod interpreter;
 mod interrupts;
 mod large_pages;

@@ -96,12 +96,6 @@ impl Code {
         self.put(&value.to_le_bytes());
     }
 
-    /// `btc reg, bit`, of 64 bits.
-    pub(super) fn flip_bit(&mut self, reg: Reg, bit: u8) {
-        self.rr(0x48, &[0x0f, 0xba], 7, reg);
-        self.put(&[bit]);
-    }
-
     pub(super) fn call(&mut self) -> Fixup {
         self.put(&[0xe8]);
         self.fixup()

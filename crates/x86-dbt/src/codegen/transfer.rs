@@ -20,8 +20,8 @@ use super::lowered::{Link, LinkKind};
 use super::stack::stack_word;
 use super::unit::{Mode, Shape};
 use crate::memory::layout::{
-    CALLED_BIT, Header, JUMP_CACHE_BYTES, JUMP_CACHES, Jump, LAST_JUMP, RETURN_CACHE_BYTES,
-    RETURN_CACHES, RETURNS, Returns,
+    Header, JUMP_CACHE_BYTES, JUMP_CACHES, Jump, LAST_JUMP, RETURN_CACHE_BYTES, RETURN_CACHES,
+    RETURNS, Returns, call_cache,
 };
 
 impl Lowering<'_> {
@@ -240,11 +240,13 @@ impl Lowering<'_> {
         self.spill_flags();
         self.settle_x87(self.x87);
         self.indirect_target(op, i);
-        if self.is_wide() {
-            self.code.flip_bit(S0, CALLED_BIT);
-        }
-        self.look_up();
-        let code = self.jump_cache() + offset_of!(Jump, code);
+        let cache = if self.is_wide() {
+            JUMP_CACHES + call_cache(self.mode.index()) * JUMP_CACHE_BYTES
+        } else {
+            self.jump_cache()
+        };
+        self.look_up_in(cache);
+        let code = cache + offset_of!(Jump, code);
         self.code.load_indexed(S1, S1, code);
         self.code.store(S1, offset_of!(Header, temporary));
         let (word, back) = (stack_word(i), self.after(i));

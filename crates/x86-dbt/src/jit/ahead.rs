@@ -5,7 +5,7 @@ use super::unit::Unit;
 use crate::codegen::unit::{Mode, UnitId};
 use crate::cpu::Cpu;
 use crate::exec::block::{Block, HotBlock};
-use crate::memory::layout::{Bank, called};
+use crate::memory::layout::{Bank, call_cache};
 use crate::memory::pages::PAGE;
 
 /// Maximum number of blocks in a list.
@@ -124,7 +124,7 @@ impl Cpu {
         if frame.jump(mode.index(), entry).is_none() {
             frame.remember_jump(mode.index(), entry, self.translator.checked_entry(unit));
             if let Some(code) = self.translator.call_entry(unit) {
-                frame.remember_jump(mode.index(), called(entry), code);
+                frame.remember_jump(call_cache(mode.index()), entry, code);
             }
         }
         Some(unit)

@@ -39,7 +39,7 @@ use crate::cpu::segment::CS;
 use crate::cpu::{Call, Cpu};
 use crate::exec::block::{Block, MappedPage, OPS_MAX, entry};
 use crate::memory::fetch_pages::FetchPage;
-use crate::memory::layout::{Bank, NO_LINK, UnitPages, called};
+use crate::memory::layout::{Bank, NO_LINK, UnitPages, call_cache};
 use crate::platform::Platform;
 pub use ahead::HotCode;
 pub(crate) use cache::Translator;
@@ -200,7 +200,7 @@ impl Cpu {
                 .call_entry(unit)
                 .filter(|_| call == Call::Indirect)
             {
-                frame.remember_jump(mode.index(), called(block.entry()), entry);
+                frame.remember_jump(call_cache(mode.index()), block.entry(), entry);
             }
         }
         Some(self.translator.address(unit))
@@ -226,7 +226,7 @@ impl Cpu {
         let entry = entry(self.derived.base[usize::from(CS)], self.rip);
         let (mode, frame) = (mode.index(), &mut self.tlb.frame);
         // Lets the next such call find it without leaving translated code.
-        if self.run.call == Call::Indirect && frame.jump(mode, called(entry)).is_none() {
+        if self.run.call == Call::Indirect && frame.jump(call_cache(mode), entry).is_none() {
             return None;
         }
         frame.jump(mode, entry)

@@ -11,14 +11,14 @@ use std::sync::Arc;
 
 use super::kick::Kicker;
 use super::layout::{
-    BYTES, EDGE_COUNTS, EDGES, ENTRIES, Entry, FETCH_PAGES, FETCH_PAGES_MAX, Header,
+    BYTES, CACHES, EDGE_COUNTS, EDGES, ENTRIES, Entry, FETCH_PAGES, FETCH_PAGES_MAX, Header,
     JUMP_CACHE_BYTES, JUMP_CACHES, JUMPS, Jump, MODES, RETURN_CACHES, Returns, SIGNAL_STACK, TLB,
-    TLB_PAGE, WAYS, called,
+    TLB_PAGE, WAYS, call_cache,
 };
 use super::pages::PAGE;
 use crate::arena::{HUGE_PAGE, Mapping, memfd};
 
-/// Number of jumps recorded for two modes after which their caches, and the TLB, get huge pages:
+/// Number of jumps recorded in a pair of caches after which they, and the TLB, get huge pages:
 /// small guests only run for a moment.
 const HUGE_AFTER: u16 = 2048;
 
@@ -34,11 +34,11 @@ pub(crate) struct Frame {
     /// Modes with translated code. The caches of the others are untouched, as most of them always
     /// are.
     begun: [bool; MODES],
-    /// The pages of each mode's jump cache that hold entries, a bit each: reading the others would
+    /// The pages of each jump cache that hold entries, a bit each: reading the others would
     /// make the host allocate them.
-    known_jumps: [[u64; JUMP_CACHE_BYTES / PAGE as usize / 64]; MODES],
-    /// Number of recorded jumps for each pair of modes.
-    remembered: [u16; MODES / 2],
+    known_jumps: [[u64; JUMP_CACHE_BYTES / PAGE as usize / 64]; CACHES],
+    /// Number of recorded jumps for each pair of caches.
+    remembered: [u16; CACHES / 2],
     /// TLB entries are in huge pages.
     is_large: bool,
 }
@@ -59,8 +59,8 @@ impl Frame {
             view: 0,
             base: std::ptr::null_mut(),
             begun: [false; MODES],
-            known_jumps: [[0; _]; MODES],
-            remembered: [0; MODES / 2],
+            known_jumps: [[0; _]; CACHES],
+            remembered: [0; CACHES / 2],
             is_large: false,
         };
         frame.show(0);
@@ -72,6 +72,7 @@ impl Frame {
         if !std::mem::replace(&mut self.begun[mode], true) {
             // Zeroes match only the address zero, which belongs to this slot.
             self.know_jump(mode, 0);
+            self.know_jump(call_cache(mode), 0);
             self.forget_jump(mode, 0);
             self.forget_returns(1 << mode);
         }
@@ -167,19 +168,19 @@ impl Frame {
         unsafe { &mut *at }
     }
 
-    fn jumps(&mut self, mode: usize) -> &mut [Jump; JUMPS] {
-        assert!(mode < MODES);
-        let offset = JUMP_CACHES + mode * JUMP_CACHE_BYTES;
+    fn jumps(&mut self, cache: usize) -> &mut [Jump; JUMPS] {
+        assert!(cache < CACHES);
+        let offset = JUMP_CACHES + cache * JUMP_CACHE_BYTES;
         let at = self.base().wrapping_add(offset).cast::<[Jump; JUMPS]>();
-        // SAFETY: as in `entries_mut`; `mode` was checked.
+        // SAFETY: as in `entries_mut`; `cache` was checked.
         unsafe { &mut *at }
     }
 
     /// The target in host code of jumps to `linear`, if it is known.
-    pub(crate) fn jump(&mut self, mode: usize, linear: u64) -> Option<*const u8> {
+    pub(crate) fn jump(&mut self, cache: usize, linear: u64) -> Option<*const u8> {
         for slot in jump_slots(linear) {
-            let is_known = is_known(&self.known_jumps[mode], slot);
-            let jump = is_known.then(|| self.jumps(mode)[slot])?;
+            let is_known = is_known(&self.known_jumps[cache], slot);
+            let jump = is_known.then(|| self.jumps(cache)[slot])?;
             if jump.linear == linear {
                 return Some(jump.code);
             }
@@ -192,35 +193,35 @@ impl Frame {
     }
 
     /// Records that the page of the cache that contains `slot` holds an entry.
-    fn know_jump(&mut self, mode: usize, slot: usize) {
+    fn know_jump(&mut self, cache: usize, slot: usize) {
         let page = slot / JUMPS_IN_PAGE;
-        self.known_jumps[mode][page / 64] |= 1 << (page % 64);
+        self.known_jumps[cache][page / 64] |= 1 << (page % 64);
     }
 
     /// Records that jumps to `linear` continue at `code`. The former entry of its first slot moves
     /// to that entry's own second slot.
-    pub(crate) fn remember_jump(&mut self, mode: usize, linear: u64, code: *const u8) {
+    pub(crate) fn remember_jump(&mut self, cache: usize, linear: u64, code: *const u8) {
         let [slot, _] = jump_slots(linear);
-        self.know_jump(mode, slot);
-        let old = self.jumps(mode)[slot];
+        self.know_jump(cache, slot);
+        let old = self.jumps(cache)[slot];
         if old.linear != linear && !old.code.is_null() {
             let second = jump_slots(old.linear)[1];
-            self.know_jump(mode, second);
-            self.jumps(mode)[second] = old;
+            self.know_jump(cache, second);
+            self.jumps(cache)[second] = old;
         }
-        self.jumps(mode)[slot] = Jump { linear, code };
-        let remembered = &mut self.remembered[mode / 2];
+        self.jumps(cache)[slot] = Jump { linear, code };
+        let remembered = &mut self.remembered[cache / 2];
         *remembered = remembered.saturating_add(1);
         if *remembered == HUGE_AFTER {
-            self.enlarge(mode);
+            self.enlarge(cache);
         }
     }
 
-    /// Makes the host use huge pages for the TLB, and for the caches of `mode` and its neighbour.
-    pub(crate) fn enlarge(&mut self, mode: usize) {
-        self.begin_mode(mode);
-        self.remembered[mode / 2] = u16::MAX;
-        let caches = SIGNAL_STACK + JUMP_CACHES + mode / 2 * HUGE_PAGE;
+    /// Makes the host use huge pages for the TLB, and for `cache` and its neighbour.
+    pub(crate) fn enlarge(&mut self, cache: usize) {
+        self.begin_mode(cache % MODES);
+        self.remembered[cache / 2] = u16::MAX;
+        let caches = SIGNAL_STACK + JUMP_CACHES + cache / 2 * HUGE_PAGE;
         self.views[self.view].collapse(caches);
         if !std::mem::replace(&mut self.is_large, true) {
             for view in &self.views {
@@ -232,14 +233,14 @@ impl Frame {
     /// Removes the targets of jumps to `linear` and of calls; returns whether there was one for
     /// jumps.
     pub(crate) fn forget_jump(&mut self, mode: usize, linear: u64) -> bool {
-        self.forget_one(mode, called(linear));
+        self.forget_one(call_cache(mode), linear);
         self.forget_one(mode, linear)
     }
 
-    fn forget_one(&mut self, mode: usize, linear: u64) -> bool {
+    fn forget_one(&mut self, cache: usize, linear: u64) -> bool {
         let mut was_known = false;
-        let known = self.known_jumps[mode];
-        let jumps = self.jumps(mode);
+        let known = self.known_jumps[cache];
+        let jumps = self.jumps(cache);
         for slot in jump_slots(linear) {
             if is_known(&known, slot) && jumps[slot].linear == linear {
                 jumps[slot] = Jump {

@@ -25,8 +25,10 @@ pub(crate) const WAYS: usize = 2;
 /// functions start at multiples of 16, and neighbours should share the host's cache lines and
 /// pages.
 pub(crate) const JUMPS: usize = 1 << 16;
-/// Jump caches, one for each [`crate::codegen::unit::Mode`].
+/// Number of values of [`crate::codegen::unit::Mode`].
 pub(crate) const MODES: usize = 32;
+/// Number of jump caches: one at each mode's index, then each mode's [`call_cache`].
+pub(crate) const CACHES: usize = 2 * MODES;
 
 /// Maximum number of pages with translated code, a byte each: see [`super::fetch_pages`].
 pub(crate) const FETCH_PAGES_MAX: usize = 1 << 18;
@@ -90,7 +92,7 @@ pub(crate) const JUMP_CACHES: usize = PINS + HUGE_PAGE;
 pub(crate) const JUMP_CACHE_BYTES: usize = JUMPS * size_of::<Jump>();
 
 /// Bytes of a view.
-pub(crate) const BYTES: usize = SIGNAL_STACK + JUMP_CACHES + MODES * JUMP_CACHE_BYTES;
+pub(crate) const BYTES: usize = SIGNAL_STACK + JUMP_CACHES + CACHES * JUMP_CACHE_BYTES;
 const _: () = assert!(EDGE_COUNTS + EDGES <= PINS && VIEW_END <= JUMP_CACHES);
 
 /// Offset of the last slot in a jump cache.
@@ -288,14 +290,11 @@ impl StackPin {
     pub(crate) const WIDE_LIMIT: u32 = 4097 - REACH as u32;
 }
 
-/// The jump cache's key for indirect calls of 64-bit code, where jumps use `entry`: it is not a
-/// valid address.
-pub(crate) const fn called(entry: u64) -> u64 {
-    entry ^ 1 << CALLED_BIT
+/// Index of the jump cache for indirect calls in `mode`. Its entries pop a host return address, so
+/// no jump may find one. A tag in the key cannot ensure that: the guest chooses all 64 bits.
+pub(crate) const fn call_cache(mode: usize) -> usize {
+    MODES + mode
 }
-
-/// The bit by which the two differ.
-pub(crate) const CALLED_BIT: u8 = 62;
 
 /// The target in translated code of indirect jumps to `linear`.
 #[derive(Clone, Copy)]

@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use super::{Block, INSTRUCTION_MAX, Key, OPS_MAX};
-use crate::codegen::unit::Mode;
+use crate::codegen::unit::{Mode, Shape};
 use crate::cpu::Cpu;
 use crate::exec::decode;
 use crate::memory::pages::{PAGE, PAGE_MASK};
@@ -109,6 +109,15 @@ impl Cpu {
         mode: Mode,
         page: &[u8],
     ) -> Option<Rc<Block>> {
+        // The list is untrusted. An impossible address could have a real one's jump cache key.
+        let is_possible = match mode.shape() {
+            Shape::Long => hot.base == 0 && self.is_canonical_base(hot.linear),
+            Shape::Flat => hot.base == 0 && hot.linear >> 32 == 0,
+            Shape::Based | Shape::Word => (hot.base | hot.linear) >> 32 == 0,
+        };
+        if !is_possible {
+            return None;
+        }
         let key = hot.key(mode);
         let known = self.blocks.find(key).map(Rc::clone);
         let block = known
