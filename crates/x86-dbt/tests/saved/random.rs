@@ -299,9 +299,10 @@ pub(crate) fn for_a_while<S: Strategy>(strategy: &S, check: impl Fn(S::Value) ->
         if Instant::now() > end && runs.get() >= 20 && !failed.get() {
             return Err(TestCaseError::fail(DONE));
         }
-        failed.set(true);
+        // Stays set while shrinking: otherwise `DONE` could replace a real failure.
+        let failed_before = failed.replace(true);
         check(value)?;
-        failed.set(false);
+        failed.set(failed_before);
         runs.set(runs.get() + 1);
         Ok(())
     });
