@@ -3,6 +3,7 @@
 //!
 //! The names of the litmus tests are those of the literature on x86-TSO.
 
+use std::sync::{Mutex, PoisonError};
 use std::thread;
 
 use crate::common::{Bare, Guest, assembled, long_mode_state};
@@ -112,6 +113,13 @@ fn race(how: How, bodies: &[Body<'_>]) -> (GuestMemoryMmap, Vec<Vec<u32>>) {
         cpu.set_state(&state);
         processors.push(cpu.into_send().expect("it can run on any thread"));
     }
+    // The vCPUs spin at each barrier, and only race if they have cores at the same time.
+    static CORES: Mutex<()> = Mutex::new(());
+    let _cores = CORES.lock().unwrap_or_else(PoisonError::into_inner);
+    let time_slice = match how {
+        How::Translated => 20_000,
+        How::Interpreted | How::Checked => 2_500,
+    };
     thread::scope(|scope| {
         for cpu in processors {
             scope.spawn(move || {
@@ -121,7 +129,7 @@ fn race(how: How, bodies: &[Body<'_>]) -> (GuestMemoryMmap, Vec<Vec<u32>>) {
                     ..Bare::default()
                 };
                 // Another thread may need the core.
-                while cpu.run(&mut bare, 20_000) != Exit::Halt {
+                while cpu.run(&mut bare, time_slice) != Exit::Halt {
                     thread::yield_now();
                 }
             });
