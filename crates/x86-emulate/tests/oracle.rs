@@ -9,39 +9,14 @@
     clippy::cast_sign_loss,
     reason = "registers and their parts are reinterpreted throughout"
 )]
-#![expect(
-    dead_code,
-    reason = "the cases and the host's side are those of x86-dbt's tests"
-)]
-
-#[path = "../../x86-dbt/tests/oracle/case.rs"]
-mod case;
-#[path = "../../x86-dbt/tests/oracle/compare.rs"]
-mod compare;
-#[path = "../../x86-dbt/tests/oracle/encode.rs"]
-mod encode;
-#[path = "../../x86-dbt/tests/oracle/forms.rs"]
-mod forms;
-#[path = "../../x86-dbt/tests/oracle/generate.rs"]
-mod generate;
-#[path = "../../x86-dbt/tests/oracle/host.rs"]
-mod host;
-#[path = "../../x86-dbt/tests/oracle/operands.rs"]
-mod operands;
-#[path = "../../x86-dbt/tests/oracle/rng.rs"]
-mod rng;
-#[path = "../../x86-dbt/tests/oracle/run.rs"]
-mod run;
-#[path = "../../x86-dbt/tests/oracle/segments.rs"]
-mod segments;
-#[path = "../../x86-dbt/tests/oracle/values.rs"]
-mod values;
 
 use iced_x86::Mnemonic;
 use x86_emulate::{Emulator, Error, Memory, MemoryError, Registers, Segment};
-
-use case::{CODE, DATA, Event, FLAGS_FIXED, Mode, Outcome, PAGE, STACK, State, Subject};
-use run::Effort;
+use x86_oracle::case::{
+    CODE, DATA, Event, FLAGS_FIXED, Mode, Outcome, PAGE, STACK, State, Subject,
+};
+use x86_oracle::run::{self, Effort};
+use x86_oracle::{compare, segments};
 
 /// The three pages of a case, as a program sees them.
 struct Pages {

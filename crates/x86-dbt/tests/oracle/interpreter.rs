@@ -5,9 +5,11 @@ use iced_x86::{Decoder, DecoderOptions, FlowControl, Mnemonic};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use x86_dbt::{Cpu, Cpuid, Exit, Features, Isolated, Ram, Segment, TableRegister, Vendor};
 
-use super::case::{CODE, DATA, Event, FLAGS_FIXED, Mode, Outcome, PAGE, STACK, State, Subject};
 use super::native_unit::address;
-use super::segments;
+use x86_oracle::case::{
+    CODE, DATA, Event, FLAGS_FIXED, Mode, Outcome, PAGE, STACK, State, Subject,
+};
+use x86_oracle::segments;
 
 pub(crate) struct Interpreter {
     cpu: Cpu,

@@ -10,27 +10,17 @@
     reason = "registers and their parts are reinterpreted throughout"
 )]
 
-mod case;
-mod compare;
-mod encode;
-mod forms;
-mod generate;
-mod host;
 mod interpreter;
 mod native_unit;
-mod operands;
-mod rng;
-mod run;
-mod segments;
-mod values;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use case::{Event, Outcome, State, Subject};
-use host::Unavailable;
 use interpreter::{Interpreter, Translator};
 use native_unit::NativeSubject;
-use run::{Effort, Report};
+use x86_oracle::case::{Event, Outcome, State, Subject};
+use x86_oracle::host::{self, Unavailable};
+use x86_oracle::run::{self, Effort, Report};
+use x86_oracle::{compare, segments};
 
 #[test]
 fn forms_are_many_and_what_is_left_out_has_a_reason() {

@@ -6,9 +6,9 @@ use x86_dbt::native::{
     FxState, NativeIo, NativeMemory, NativeOp, NativeOutcome, NativeUnit, x87_opcode,
 };
 
-use super::case::{CODE, DATA, Event, Mode, Outcome, PAGE, STACK, State, Subject};
-use super::compare::decode;
-use super::segments;
+use x86_oracle::case::{CODE, DATA, Event, Mode, Outcome, PAGE, STACK, State, Subject};
+use x86_oracle::compare::decode;
+use x86_oracle::segments;
 
 pub(crate) struct NativeSubject {
     unit: NativeUnit,

@@ -2,9 +2,9 @@
 
 use iced_x86::{ConstantOffsets, Decoder, DecoderOptions, Instruction, Mnemonic};
 
-use super::case::Mode;
-use super::forms::{Form, Template};
-use super::rng::Rng;
+use crate::case::Mode;
+use crate::forms::{Form, Template};
+use crate::rng::Rng;
 
 /// A decoded encoding.
 pub(crate) struct Encoded {

@@ -1,18 +1,19 @@
 //! The segments that cases use: Linux's own in the GDT, and an LDT that the child installs.
 
-use super::case::{CODE, DATA, STACK};
+use crate::case::{CODE, DATA, STACK};
 
 /// A descriptor with privilege level 3 (except for the kernel's).
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Segment {
+pub struct Segment {
     /// With RPL 3 for user segments.
-    pub(crate) selector: u16,
-    pub(crate) base: u32,
+    pub selector: u16,
+    /// The base address.
+    pub base: u32,
     /// The last valid offset in bytes (for expand-down segments, the last invalid one).
-    pub(crate) limit: u32,
+    pub limit: u32,
     kind: Kind,
     /// The D/B bit.
-    pub(crate) big: bool,
+    pub big: bool,
     present: bool,
 }
 
@@ -41,7 +42,7 @@ impl Segment {
     }
 
     /// The 8 bytes of the descriptor, with the accessed bit set, as in the host's tables.
-    pub(crate) fn descriptor(&self) -> u64 {
+    pub fn descriptor(&self) -> u64 {
         let type_and_s: u64 = match self.kind {
             Kind::Data | Kind::KernelData => 0x13,
             Kind::ReadOnly => 0x11,
@@ -72,7 +73,7 @@ impl Segment {
     }
 
     /// The flags word of Linux's `struct user_desc`.
-    pub(crate) fn user_desc_flags(&self) -> u32 {
+    pub fn user_desc_flags(&self) -> u32 {
         let contents = match self.kind {
             Kind::ExpandDown => 1,
             Kind::Code | Kind::ExecuteOnly => 2,
@@ -86,16 +87,18 @@ impl Segment {
             | 1 << 6
     }
 
-    pub(crate) fn is_readable(&self) -> bool {
+    /// Whether data can be read through the segment.
+    pub fn is_readable(&self) -> bool {
         self.kind != Kind::ExecuteOnly
     }
 
-    pub(crate) fn is_writable(&self) -> bool {
+    /// Whether data can be written through the segment.
+    pub fn is_writable(&self) -> bool {
         matches!(self.kind, Kind::Data | Kind::ExpandDown)
     }
 
     /// Returns whether the offsets from `first` to `last` are within the limit.
-    pub(crate) fn holds(&self, first: u32, last: u32) -> bool {
+    pub fn holds(&self, first: u32, last: u32) -> bool {
         match self.kind {
             Kind::ExpandDown => {
                 let top = if self.big { u32::MAX } else { 0xffff };
@@ -107,7 +110,7 @@ impl Segment {
 }
 
 /// The segment of a selector; `None` for null selectors and those that no case uses.
-pub(crate) fn segment(selector: u16) -> Option<&'static Segment> {
+pub fn segment(selector: u16) -> Option<&'static Segment> {
     let named = |segment: &&Segment| segment.selector | 3 == selector | 3;
     GDT.iter().chain(&LDT).find(named)
 }
@@ -124,7 +127,7 @@ pub(crate) const SHORT_CS: u16 = 0x2f;
 
 /// Linux's segments. The limit of the GDT is 127; all other entries are null or not accessible to
 /// programs.
-pub(crate) const GDT: [Segment; 5] = [
+pub const GDT: [Segment; 5] = [
     Segment::new(0x10, Kind::KernelCode, 0, u32::MAX, false),
     Segment::new(0x18, Kind::KernelData, 0, u32::MAX, true),
     Segment::new(FLAT_CS, Kind::Code, 0, u32::MAX, true),
@@ -134,7 +137,7 @@ pub(crate) const GDT: [Segment; 5] = [
 
 /// The segments that the child installs with `modify_ldt`. The limit of the LDT is that of its last
 /// entry.
-pub(crate) const LDT: [Segment; 10] = [
+pub const LDT: [Segment; 10] = [
     Segment::new(WORD_CS, Kind::Code, CODE, 0xffff, false),
     Segment::new(0x0f, Kind::Data, DATA, 0xfff, false),
     Segment::new(0x17, Kind::ExpandDown, DATA - 0x8000, 0x7fff, false),

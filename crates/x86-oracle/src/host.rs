@@ -12,14 +12,15 @@ use std::sync::atomic::{AtomicPtr, Ordering};
 
 use core::arch::asm;
 
-use super::case::{CODE, DATA, Event, FLAGS_FIXED, Mode, Outcome, PAGE, STACK, State};
-use super::segments::{LDT, Segment};
+use crate::case::{CODE, DATA, Event, FLAGS_FIXED, Mode, Outcome, PAGE, STACK, State};
+use crate::segments::{LDT, Segment};
 
 /// Why the host cannot be used as an oracle.
 #[derive(Debug)]
-pub(crate) enum Unavailable {
+pub enum Unavailable {
     /// The kernel does not allow programs to use WRGSBASE.
     NoFsGsBase,
+    /// A system call failed.
     Io(io::Error),
 }
 
@@ -42,7 +43,7 @@ impl From<io::Error> for Unavailable {
 /// processors differ: in undefined flags, in the order of faults, in the effects of prefixes. AMD's
 /// processors before family 25 (Zen 3) do not have CLWB, and keep a segment's base when a null
 /// selector is loaded.
-pub(crate) fn is_the_one_followed() -> bool {
+pub fn is_the_one_followed() -> bool {
     let text = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let value = |name: &str| {
         let line = text.lines().find(|line| line.starts_with(name));
@@ -57,7 +58,7 @@ pub(crate) fn is_the_one_followed() -> bool {
 /// # Panics
 ///
 /// If the child dies. The message describes the case that it was running.
-pub(crate) fn run(states: &[&State]) -> Result<Vec<Outcome>, Unavailable> {
+pub fn run(states: &[&State]) -> Result<Vec<Outcome>, Unavailable> {
     // SAFETY: getauxval only reads the auxiliary vector.
     if unsafe { libc::getauxval(libc::AT_HWCAP2) } & HWCAP2_FSGSBASE == 0 {
         return Err(Unavailable::NoFsGsBase);
@@ -138,7 +139,7 @@ impl Shared {
         }
         let case = states
             .get(header.current)
-            .map(|state| super::compare::describe(state));
+            .map(|state| crate::compare::describe(state));
         panic!(
             "the child ended with status {status:#x} in case {}: {case:?}",
             header.current
@@ -482,7 +483,7 @@ struct UserDesc {
 
 /// Returns whether the kernel allows programs to have an LDT with 16-bit segments, which
 /// [`Mode::Word`] needs.
-pub(crate) fn offers_ldt() -> bool {
+pub fn offers_ldt() -> bool {
     // This also gives the test's own process an LDT, which it does not use.
     install_ldt().is_ok()
 }

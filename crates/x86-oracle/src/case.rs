@@ -2,11 +2,11 @@
 
 use iced_x86::Register;
 
-use super::segments;
+use crate::segments;
 
 /// The operand size of the code; always at privilege level 3 in long mode with paging.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) enum Mode {
+pub enum Mode {
     /// 64-bit code.
     Long,
     /// 32-bit code in compatibility mode.
@@ -16,7 +16,8 @@ pub(crate) enum Mode {
 }
 
 impl Mode {
-    pub(crate) fn bitness(self) -> u32 {
+    /// The default address size in bits.
+    pub fn bitness(self) -> u32 {
         match self {
             Self::Long => 64,
             Self::Compat => 32,
@@ -32,71 +33,87 @@ impl Mode {
 /// The descriptor tables are those of [`segments`]. CR0 has PE, NE, WP, AM and PG; CR4 has PAE,
 /// OSFXSR, OSXMMEXCPT, UMIP, FSGSBASE and OSXSAVE; IOPL is 0; there is no I/O permission; the IDT's
 /// gates have DPL 0 except for vectors 3, 4 and 0x80.
-#[derive(Clone)]
-pub(crate) struct State {
-    pub(crate) mode: Mode,
-    pub(crate) code: [u8; 16],
-    pub(crate) len: usize,
+#[derive(Clone, Debug)]
+pub struct State {
+    /// The operating mode.
+    pub mode: Mode,
+    /// The instruction, followed by padding.
+    pub code: [u8; 16],
+    /// The length of the instruction.
+    pub len: usize,
     /// Whether this is a string instruction with a repeat prefix, or another instruction that can
     /// stop before it is complete.
-    pub(crate) repeats: bool,
+    pub repeats: bool,
     /// In the order RAX, RCX, RDX, RBX, RSP, RBP, RSI, RDI, R8 to R15.
-    pub(crate) gpr: [u64; 16],
+    pub gpr: [u64; 16],
     /// The offset in CS.
-    pub(crate) rip: u64,
+    pub rip: u64,
     /// Bits outside [`FLAGS`] are clear; the reserved bit 1 and IF are set.
-    pub(crate) rflags: u64,
+    pub rflags: u64,
     /// CS, SS, DS, ES, FS, GS.
-    pub(crate) selectors: [u16; 6],
+    pub selectors: [u16; 6],
     /// In 64-bit code; otherwise the base of the segment.
-    pub(crate) gs_base: u64,
+    pub gs_base: u64,
     /// An FXSAVE64 image; the pointers FIP, FDP and FOP are ignored.
-    pub(crate) fx: [u8; 512],
+    pub fx: [u8; 512],
     /// Bits 128 to 255 of the YMM registers.
-    pub(crate) ymm_upper: [u8; 256],
-    pub(crate) data: [u8; PAGE],
-    pub(crate) stack: [u8; PAGE],
+    pub ymm_upper: [u8; 256],
+    /// The page at [`DATA`].
+    pub data: [u8; PAGE],
+    /// The page at [`STACK`].
+    pub stack: [u8; PAGE],
 }
 
 /// The state after it.
-#[derive(Clone, PartialEq, Eq)]
-pub(crate) struct Outcome {
-    pub(crate) event: Event,
-    pub(crate) gpr: [u64; 16],
-    pub(crate) rip: u64,
-    pub(crate) rflags: u64,
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Outcome {
+    /// How the instruction ended.
+    pub event: Event,
+    /// General registers, in encoding order.
+    pub gpr: [u64; 16],
+    /// The instruction pointer.
+    pub rip: u64,
+    /// The flags register.
+    pub rflags: u64,
     /// CS, SS, DS, ES, FS, GS.
-    pub(crate) selectors: [u16; 6],
-    pub(crate) gs_base: u64,
-    pub(crate) fx: [u8; 512],
+    pub selectors: [u16; 6],
+    /// The base address of GS.
+    pub gs_base: u64,
+    /// x87 and SSE state as an FXSAVE image.
+    pub fx: [u8; 512],
     /// Bits 128 to 255 of the YMM registers.
-    pub(crate) ymm_upper: [u8; 256],
-    pub(crate) data: [u8; PAGE],
-    pub(crate) stack: [u8; PAGE],
+    pub ymm_upper: [u8; 256],
+    /// The page at [`DATA`].
+    pub data: [u8; PAGE],
+    /// The page at [`STACK`].
+    pub stack: [u8; PAGE],
 }
 
 /// How the instruction ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Event {
+pub enum Event {
     /// It completed.
     Retired,
     /// It raised an exception. `error_code` is zero for vectors without one, `cr2` for all but #PF.
     Exception {
+        /// The exception vector.
         vector: u8,
+        /// The error code, or 0 if the exception has none.
         error_code: u32,
+        /// The address of a page fault, otherwise 0.
         cr2: u64,
     },
 }
 
 /// A tested implementation that executes single instructions.
-pub(crate) trait Subject {
+pub trait Subject {
     /// Returns the outcome, or `None` if the implementation does not support this instruction.
     fn step(&mut self, state: &State) -> Option<Outcome>;
 }
 
 impl State {
     /// The outcome of an instruction without any effect.
-    pub(crate) fn unchanged(&self) -> Outcome {
+    pub fn unchanged(&self) -> Outcome {
         Outcome {
             event: Event::Retired,
             gpr: self.gpr,
@@ -111,12 +128,13 @@ impl State {
         }
     }
 
-    pub(crate) fn bytes(&self) -> &[u8] {
+    /// The bytes of the instruction.
+    pub fn bytes(&self) -> &[u8] {
         &self.code[..self.len]
     }
 
     /// The value of a general register or a part of it.
-    pub(crate) fn register(&self, register: Register) -> u64 {
+    pub fn register(&self, register: Register) -> u64 {
         let full = self.gpr[register.full_register().number()];
         match register.size() {
             8 => full,
@@ -128,7 +146,7 @@ impl State {
     }
 
     /// The value of a register in an address; for segment registers, their base.
-    pub(crate) fn value(&self, register: Register) -> u64 {
+    pub fn value(&self, register: Register) -> u64 {
         match register {
             Register::RIP | Register::EIP => self.rip,
             _ if register.is_segment_register() => self.segment_base(register),
@@ -137,7 +155,8 @@ impl State {
         }
     }
 
-    pub(crate) fn selector(&self, register: Register) -> u16 {
+    /// The selector in a segment register.
+    pub fn selector(&self, register: Register) -> u16 {
         let [cs, ss, ds, es, fs, gs] = self.selectors;
         match register {
             Register::CS => cs,
@@ -149,7 +168,8 @@ impl State {
         }
     }
 
-    pub(crate) fn segment_base(&self, register: Register) -> u64 {
+    /// The base address of a segment register.
+    pub fn segment_base(&self, register: Register) -> u64 {
         match (self.mode, register) {
             (Mode::Long, Register::GS) => self.gs_base,
             (Mode::Long, _) => 0,
@@ -158,12 +178,12 @@ impl State {
     }
 
     /// The linear address of the instruction.
-    pub(crate) fn code_address(&self) -> u64 {
+    pub fn code_address(&self) -> u64 {
         self.segment_base(Register::CS) + self.rip
     }
 
     /// The linear address of the top of the stack, from SS and the stack pointer.
-    pub(crate) fn stack_top(&self) -> u64 {
+    pub fn stack_top(&self) -> u64 {
         let mask = match self.mode {
             Mode::Long => u64::MAX,
             _ if self.is_stack_short() => 0xffff,
@@ -173,7 +193,7 @@ impl State {
     }
 
     /// The two bytes at a linear address in one of the writable pages, otherwise zero.
-    pub(crate) fn peek(&self, at: u64) -> u16 {
+    pub fn peek(&self, at: u64) -> u16 {
         let pages = [(DATA, &self.data), (STACK, &self.stack)];
         let found = pages.into_iter().find_map(|(page_at, page)| {
             let offset = usize::try_from(at.wrapping_sub(page_at)).ok()?;
@@ -183,13 +203,13 @@ impl State {
     }
 
     /// Whether the stack pointer has 16 bits.
-    pub(crate) fn is_stack_short(&self) -> bool {
+    pub fn is_stack_short(&self) -> bool {
         segments::segment(self.selectors[1]).is_some_and(|segment| !segment.big)
             && self.mode != Mode::Long
     }
 
     /// Writes `bytes` to a linear address if they are inside one of the writable pages.
-    pub(crate) fn poke(&mut self, at: u64, bytes: &[u8]) {
+    pub fn poke(&mut self, at: u64, bytes: &[u8]) {
         for (page_at, page) in [(DATA, &mut self.data), (STACK, &mut self.stack)] {
             let offset = at.wrapping_sub(page_at);
             if offset <= (PAGE - bytes.len()) as u64 {
@@ -199,15 +219,19 @@ impl State {
     }
 }
 
-pub(crate) const PAGE: usize = 4096;
-pub(crate) const CODE: u64 = 0x1000_0000;
-pub(crate) const DATA: u64 = 0x2000_0000;
-pub(crate) const STACK: u64 = 0x3000_0000;
+/// The page size in bytes.
+pub const PAGE: usize = 4096;
+/// Linear address of the code page.
+pub const CODE: u64 = 0x1000_0000;
+/// Linear address of the data page.
+pub const DATA: u64 = 0x2000_0000;
+/// Linear address of the stack page.
+pub const STACK: u64 = 0x3000_0000;
 
 /// CF PF AF ZF SF DF OF AC: the flags that a case can set freely.
-pub(crate) const FLAGS: u64 = 0x4_0cd5;
+pub const FLAGS: u64 = 0x4_0cd5;
 /// Set in every case: the reserved bit 1, and IF.
-pub(crate) const FLAGS_FIXED: u64 = 0x202;
+pub const FLAGS_FIXED: u64 = 0x202;
 
 /// Index of RSP in [`State::gpr`].
-pub(crate) const RSP: usize = 4;
+pub const RSP: usize = 4;

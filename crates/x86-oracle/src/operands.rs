@@ -3,10 +3,10 @@
 
 use iced_x86::{Code, Instruction, MemorySize, Mnemonic, OpKind, Register};
 
-use super::case::{CODE, PAGE, RSP, STACK, State};
-use super::rng::Rng;
-use super::segments;
-use super::values;
+use crate::case::{CODE, PAGE, RSP, STACK, State};
+use crate::rng::Rng;
+use crate::segments;
+use crate::values;
 
 /// Sets the operands of `instruction` to such values.
 pub(crate) fn special_operands(instruction: &Instruction, state: &mut State, rng: &mut Rng) {

@@ -5,13 +5,13 @@ use iced_x86::{
     Code, CpuidFeature, Instruction, InstructionInfoFactory, Mnemonic, OpKind, Register,
 };
 
-use super::case::{CODE, DATA, Mode, PAGE, RSP, STACK, State};
-use super::encode::{Encoded, encode};
-use super::forms::{Form, Template};
-use super::operands::{self, register_mask, special_operands};
-use super::rng::Rng;
-use super::segments::{FLAT_CS, FLAT_DS, LONG_CS, SHORT_CS, WORD_CS};
-use super::values;
+use crate::case::{CODE, DATA, Mode, PAGE, RSP, STACK, State};
+use crate::encode::{Encoded, encode};
+use crate::forms::{Form, Template};
+use crate::operands::{self, register_mask, special_operands};
+use crate::rng::Rng;
+use crate::segments::{FLAT_CS, FLAT_DS, LONG_CS, SHORT_CS, WORD_CS};
+use crate::values;
 
 /// Generates cases.
 pub(crate) struct Generator {

@@ -3,24 +3,26 @@
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
 
-use super::case::{Mode, Outcome, State, Subject};
-use super::compare::{describe, differences};
-use super::forms::{Catalogue, Form};
-use super::generate::Generator;
-use super::host::{self, Unavailable};
-use super::rng::Rng;
+use crate::case::{Mode, Outcome, State, Subject};
+use crate::compare::{describe, differences};
+use crate::forms::{Catalogue, Form};
+use crate::generate::Generator;
+use crate::host::{self, Unavailable};
+use crate::rng::Rng;
 
 /// Number of cases, and seed.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Effort {
-    pub(crate) cases_per_form: u64,
-    pub(crate) seed: u64,
+pub struct Effort {
+    /// Number of random cases of each form.
+    pub cases_per_form: u64,
+    /// The seed of all cases.
+    pub seed: u64,
 }
 
 impl Effort {
     /// `cases_per_form`, unless the environment variables `SOFTMETAL_ORACLE_CASES` and
     /// `SOFTMETAL_ORACLE_SEED` select another run.
-    pub(crate) fn from_environment(cases_per_form: u64) -> Self {
+    pub fn from_environment(cases_per_form: u64) -> Self {
         let number = |name| std::env::var(name).ok().and_then(|text| text.parse().ok());
         Self {
             cases_per_form: number("SOFTMETAL_ORACLE_CASES").unwrap_or(cases_per_form),
@@ -31,26 +33,30 @@ impl Effort {
 
 /// The results of a run.
 #[derive(Debug, Default)]
-pub(crate) struct Report {
-    pub(crate) cases: usize,
-    pub(crate) forms: BTreeSet<Form>,
+pub struct Report {
+    /// Number of compared cases.
+    pub cases: usize,
+    /// Forms with at least one compared case.
+    pub forms: BTreeSet<Form>,
     /// Forms that the tested implementation does not support.
-    pub(crate) unclaimed: BTreeSet<Form>,
+    pub unclaimed: BTreeSet<Form>,
     /// One entry for each form with differences: their number, and a description of one case.
-    pub(crate) failures: Vec<Failure>,
+    pub failures: Vec<Failure>,
 }
 
+/// A form in which the implementation differs from the host.
 #[derive(Debug)]
-pub(crate) struct Failure {
+pub struct Failure {
     pub(crate) form: Form,
     pub(crate) count: usize,
-    pub(crate) text: String,
+    /// The first differing case, and its differences.
+    pub text: String,
 }
 
 impl Report {
     /// Panics with the first failures, if there are more than a different kind of host processor
     /// explains.
-    pub(crate) fn assert_agreement(&self) {
+    pub fn assert_agreement(&self) {
         let texts: Vec<_> = self
             .failures
             .iter()
@@ -101,7 +107,7 @@ impl Report {
 }
 
 /// Compares `subject` with the host in all cases that it supports.
-pub(crate) fn compare_cases(
+pub fn compare_cases(
     subject: &mut dyn Subject,
     cases: impl Iterator<Item = (Form, Box<State>)>,
 ) -> Result<Report, Unavailable> {
@@ -134,7 +140,7 @@ fn finish(batch: &mut Vec<Pending>, report: &mut Report) -> Result<(), Unavailab
 }
 
 /// The cases of every form, form by form.
-pub(crate) fn cases(effort: Effort) -> impl Iterator<Item = (Form, Box<State>)> {
+pub fn cases(effort: Effort) -> impl Iterator<Item = (Form, Box<State>)> {
     let seed = Rng::new(effort.seed);
     let mut generator = Generator::new(host::offers_ldt());
     catalogue()
@@ -151,14 +157,14 @@ pub(crate) fn cases(effort: Effort) -> impl Iterator<Item = (Form, Box<State>)> 
 }
 
 /// The forms of all modes. Finding them takes seconds, so the tests of a process share the result.
-pub(crate) fn catalogue() -> &'static Catalogue {
+pub fn catalogue() -> &'static Catalogue {
     static CATALOGUE: OnceLock<Catalogue> = OnceLock::new();
     let modes = modes();
     CATALOGUE.get_or_init(|| Catalogue::new(modes))
 }
 
 /// The modes that the host supports.
-pub(crate) fn modes() -> &'static [Mode] {
+pub fn modes() -> &'static [Mode] {
     const ALL: [Mode; 3] = [Mode::Long, Mode::Compat, Mode::Word];
     if host::offers_ldt() {
         return &ALL;

@@ -1,7 +1,7 @@
 //! Operand values: edge cases first, then random values.
 
-use super::case::FLAGS;
-use super::rng::Rng;
+use crate::case::FLAGS;
+use crate::rng::Rng;
 
 pub(crate) fn integer(rng: &mut Rng) -> u64 {
     match rng.below(8) {

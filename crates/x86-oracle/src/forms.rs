@@ -6,26 +6,28 @@ use iced_x86::{
     Code, CpuidFeature, Decoder, DecoderOptions, EncodingKind, Instruction, Mnemonic, OpKind,
 };
 
-use super::case::Mode;
+use crate::case::Mode;
 
 /// A form: an instruction with one operand size and kind, in one mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct Form {
-    pub(crate) mode: Mode,
-    pub(crate) code: Code,
+pub struct Form {
+    /// The operating mode.
+    pub mode: Mode,
+    /// The opcode and its operand types.
+    pub code: Code,
     /// Whether there is an explicit memory operand.
-    pub(crate) memory: bool,
+    pub memory: bool,
 }
 
 /// One encoding of a form: prefixes, opcode, and the byte after it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Template {
+pub struct Template {
     bytes: [u8; 8],
     len: usize,
     /// Position of the REX prefix, if there is one.
-    pub(crate) rex_at: Option<usize>,
+    pub rex_at: Option<usize>,
     /// Whether it starts with a three-byte VEX prefix.
-    pub(crate) is_vex: bool,
+    pub is_vex: bool,
 }
 
 impl Template {
@@ -51,9 +53,12 @@ impl Template {
 }
 
 /// Every form, and the reasons for excluding others.
-pub(crate) struct Catalogue {
-    pub(crate) forms: BTreeMap<Form, Vec<Template>>,
-    pub(crate) left_out: BTreeMap<&'static str, BTreeSet<Code>>,
+#[derive(Debug)]
+pub struct Catalogue {
+    /// The encodings of each form.
+    pub forms: BTreeMap<Form, Vec<Template>>,
+    /// Instructions that are not compared, by reason.
+    pub left_out: BTreeMap<&'static str, BTreeSet<Code>>,
 }
 
 impl Catalogue {
@@ -148,7 +153,7 @@ fn left_out(forms: &BTreeMap<Form, Vec<Template>>) -> BTreeMap<&'static str, BTr
 }
 
 /// Why an instruction cannot be compared with the host.
-pub(crate) fn reason_left_out(code: Code) -> Option<&'static str> {
+pub fn reason_left_out(code: Code) -> Option<&'static str> {
     use Mnemonic as M;
     let op_code = code.op_code();
     if !matches!(op_code.encoding(), EncodingKind::Legacy | EncodingKind::VEX) {

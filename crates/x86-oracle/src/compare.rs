@@ -13,17 +13,17 @@ use iced_x86::{
     Decoder, DecoderOptions, Formatter, Instruction, IntelFormatter, Mnemonic, OpKind, RflagsBits,
 };
 
-use super::case::{DATA, Event, FLAGS, Mode, Outcome, PAGE, STACK, State};
+use crate::case::{DATA, Event, FLAGS, Mode, Outcome, PAGE, STACK, State};
 
 /// Decodes the instruction of a case.
-pub(crate) fn decode(state: &State) -> Instruction {
+pub fn decode(state: &State) -> Instruction {
     let bytes = &state.code[..state.len];
     Decoder::with_ip(state.mode.bitness(), bytes, state.rip, DecoderOptions::NONE).decode()
 }
 
 /// Describes the defined differences between the host's outcome and the tested one; empty if they
 /// agree.
-pub(crate) fn differences(state: &State, host: &Outcome, subject: &Outcome) -> Vec<String> {
+pub fn differences(state: &State, host: &Outcome, subject: &Outcome) -> Vec<String> {
     let instruction = decode(state);
     let host = normalised(state, &instruction, host);
     let subject = normalised(state, &instruction, subject);
@@ -54,7 +54,7 @@ pub(crate) fn differences(state: &State, host: &Outcome, subject: &Outcome) -> V
 }
 
 /// Describes a case, for failure reports.
-pub(crate) fn describe(state: &State) -> String {
+pub fn describe(state: &State) -> String {
     let mut text = String::new();
     IntelFormatter::new().format(&decode(state), &mut text);
     let mut out = format!(
@@ -155,7 +155,7 @@ fn flags(instruction: &Instruction, host: &Outcome, subject: &Outcome, found: &m
 }
 
 /// The flags that the manual leaves undefined after the instruction.
-pub(crate) fn undefined_flags(instruction: &Instruction) -> u64 {
+pub fn undefined_flags(instruction: &Instruction) -> u64 {
     let undefined = instruction.rflags_undefined();
     let bits = [
         (RflagsBits::CF, 1 << 0),
