@@ -13,12 +13,7 @@ use shfs::{Device, Key, Store};
 /// Pseudo-random numbers.
 fn random(seed: u64) -> impl FnMut() -> u64 {
     let mut state = seed | 1;
-    move || {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        state
-    }
+    move || seeded_rng::xorshift64(&mut state)
 }
 
 /// Few sectors and few values, so that all cases soon occur.

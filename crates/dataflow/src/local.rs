@@ -341,10 +341,7 @@ impl<'a> Attempt<'a> {
     }
 
     fn below(&mut self, end: u64) -> u64 {
-        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let number = (self.random ^ (self.random >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let number = (number ^ (number >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (number ^ (number >> 31)) % end.max(1)
+        seeded_rng::splitmix64(&mut self.random) % end.max(1)
     }
 }
 

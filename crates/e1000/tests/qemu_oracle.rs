@@ -201,10 +201,7 @@ impl Pair {
 
     /// Marsaglia's xorshift64.
     fn below(&mut self, bound: u64) -> u64 {
-        self.random ^= self.random << 13;
-        self.random ^= self.random >> 7;
-        self.random ^= self.random << 17;
-        self.random % bound
+        seeded_rng::xorshift64(&mut self.random) % bound
     }
 
     fn set(&mut self, register: u32, value: u32) {

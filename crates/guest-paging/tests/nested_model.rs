@@ -202,12 +202,7 @@ fn fill(random: &mut impl FnMut() -> u64, of_64: u64) -> Vec<u8> {
 /// Returns the model's results, for counting.
 fn compare(seed: u64, stages: usize) -> Vec<Outcome> {
     let mut state = seed;
-    let mut random = move || {
-        state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let z = (state ^ state >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let z = (z ^ z >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ z >> 31
-    };
+    let mut random = move || seeded_rng::splitmix64(&mut state);
     let mut ram = fill(&mut random, seed % 3);
     let memory = GuestMemoryMmap::from_ranges(&[(GuestAddress(0), RAM)]).unwrap();
     let roots: Vec<(u64, bool)> = (0..stages)

@@ -33,12 +33,7 @@ struct Memory {
 impl Memory {
     fn new() -> Self {
         let mut random = 1_u64;
-        let numbers = (0..LEN).map(|_| {
-            random ^= random << 13;
-            random ^= random >> 7;
-            random ^= random << 17;
-            random
-        });
+        let numbers = (0..LEN).map(|_| seeded_rng::xorshift64(&mut random));
         Self {
             numbers: numbers.collect(),
             trace: RefCell::default(),

@@ -26,10 +26,7 @@ fn batch(number: u32, pages: &[PageRange]) -> Batch {
 fn noise(page: u64, version: u64, bytes: &mut [u8]) {
     let mut state = (page + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ version << 17;
     for word in bytes.chunks_mut(8) {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        word.copy_from_slice(&state.to_le_bytes()[..word.len()]);
+        word.copy_from_slice(&seeded_rng::xorshift64(&mut state).to_le_bytes()[..word.len()]);
     }
 }
 

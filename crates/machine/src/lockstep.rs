@@ -37,11 +37,7 @@ struct BudgetRng(u64);
 
 impl BudgetRng {
     fn next(&mut self) -> u64 {
-        // Marsaglia's xorshift64 (2003), with his first triple.
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        1 + self.0 % BUDGET_MAX
+        1 + seeded_rng::xorshift64(&mut self.0) % BUDGET_MAX
     }
 }
 

@@ -265,12 +265,7 @@ fn registers_survive_a_driver_that_writes_anything() {
         .write_obj(0_u64, GuestAddress(0x3000))
         .unwrap();
     let mut random = 0x9e37_79b9_7f4a_7c15_u64;
-    let mut next = |bound: u64| {
-        random ^= random << 13;
-        random ^= random >> 7;
-        random ^= random << 17;
-        random % bound
-    };
+    let mut next = |bound: u64| seeded_rng::xorshift64(&mut random) % bound;
     for round in 0..100_000 {
         if round % 1_000 == 0 {
             machine.start(VERSION_1);

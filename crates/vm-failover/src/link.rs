@@ -172,12 +172,8 @@ mod tests {
     fn changed_messages_do_no_harm() {
         let sent: Vec<_> = messages().iter().map(|it| frame(it).unwrap()).collect();
         let mut random = 1_u64;
-        let mut below = |end: usize| {
-            random ^= random << 13;
-            random ^= random >> 7;
-            random ^= random << 17;
-            usize::try_from(random % end as u64).unwrap()
-        };
+        let mut below =
+            |end: usize| usize::try_from(seeded_rng::xorshift64(&mut random) % end as u64).unwrap();
         let mut read_again = 0;
         for _ in 0..20_000 {
             let mut bytes = sent[below(sent.len())].clone();

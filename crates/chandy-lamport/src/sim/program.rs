@@ -6,7 +6,7 @@ use std::vec;
 use std::vec::Vec;
 
 use super::graph::Graph;
-use super::random::mix;
+use seeded_rng::mix;
 
 /// A message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

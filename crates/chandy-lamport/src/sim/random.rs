@@ -16,8 +16,7 @@ impl Random {
 
     /// The next number.
     pub fn draw(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        mix(self.0)
+        seeded_rng::splitmix64(&mut self.0)
     }
 
     /// A number below `end`, or 0.
@@ -25,13 +24,6 @@ impl Random {
         let end = u64::try_from(end).unwrap_or(u64::MAX).max(1);
         usize::try_from(self.draw() % end).unwrap_or(0)
     }
-}
-
-/// Mixes the bits of a number.
-pub(super) fn mix(number: u64) -> u64 {
-    let number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let number = (number ^ (number >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    number ^ (number >> 31)
 }
 
 /// The probability of each kind of step, which varies so that queues are long in some runs.

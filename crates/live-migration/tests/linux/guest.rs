@@ -79,9 +79,7 @@ struct Processor {
 impl Processor {
     /// Checks a page, and writes to three places in it.
     fn step(&mut self, memory: &GuestMemoryMmap) {
-        self.random ^= self.random << 13;
-        self.random ^= self.random >> 7;
-        self.random ^= self.random << 17;
+        seeded_rng::xorshift64(&mut self.random);
         // Few pages are written often.
         let limit = if self.random.is_multiple_of(16) {
             PAGES * 2 / 3

@@ -32,10 +32,7 @@ struct Random(u64);
 
 impl Random {
     fn below(&mut self, end: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        (self.0 >> 20) % end
+        (seeded_rng::xorshift64(&mut self.0) >> 20) % end
     }
 
     fn one_in(&mut self, count: u64) -> bool {

@@ -70,12 +70,9 @@ fn seeded(seed: u64, number: usize, ticks: u64) -> u64 {
     }
 }
 
-/// The output function of `SplitMix64`.
-fn mix(number: u64) -> u64 {
-    let mut number = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    number = (number ^ number >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    number = (number ^ number >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-    number ^ number >> 31
+/// The first random number of `seed`.
+fn mix(mut seed: u64) -> u64 {
+    seeded_rng::splitmix64(&mut seed)
 }
 
 /// Formats a seed as a number, preemption points as comma-separated `VCPU:INSTRUCTIONS`, and the

@@ -358,9 +358,6 @@ pub(crate) struct Random(pub(crate) u64);
 
 impl Random {
     pub(crate) fn below(&mut self, limit: usize) -> usize {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        usize::try_from(self.0 >> 20).unwrap() % limit
+        usize::try_from(seeded_rng::xorshift64(&mut self.0) >> 20).unwrap() % limit
     }
 }

@@ -252,12 +252,7 @@ fn rings_outside_memory_ask_for_a_reset() {
 fn registers_survive_a_driver_that_writes_anything() {
     let mut device = device();
     let mut random = 0x9e37_79b9_7f4a_7c15_u64;
-    let mut next = |bound: u64| {
-        random ^= random << 13;
-        random ^= random >> 7;
-        random ^= random << 17;
-        random % bound
-    };
+    let mut next = |bound: u64| seeded_rng::xorshift64(&mut random) % bound;
     for round in 0..200_000 {
         if round % 1_000 == 0 {
             device.write(COMMON + 0x14, &[0]);

@@ -61,10 +61,7 @@ struct Random(u64);
 
 impl Random {
     fn bytes(&mut self) -> [u8; 8] {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0.to_be_bytes()
+        seeded_rng::xorshift64(&mut self.0).to_be_bytes()
     }
 
     fn below(&mut self, end: u8) -> u8 {
