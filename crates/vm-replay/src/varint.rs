@@ -1,29 +1,12 @@
 //! Variable-length numbers: seven bits per byte, lowest first (LEB128).
 
-pub(crate) fn put(out: &mut Vec<u8>, mut value: u64) {
-    while value >= 0x80 {
-        out.push(value.to_le_bytes()[0] | 0x80);
-        value >>= 7;
-    }
-    out.push(value.to_le_bytes()[0]);
+pub(crate) fn put(out: &mut Vec<u8>, value: u64) {
+    leb128::write::unsigned(out, value).expect("writing to a vector cannot fail");
 }
 
 /// Decodes a number from the front; `None` if it is truncated or has more than 64 bits.
 pub(crate) fn take(bytes: &mut &[u8]) -> Option<u64> {
-    let mut value = 0;
-    for shift in (0..64).step_by(7) {
-        let (&byte, rest) = bytes.split_first()?;
-        *bytes = rest;
-        let bits = u64::from(byte & 0x7f);
-        if shift == 63 && bits > 1 {
-            return None;
-        }
-        value |= bits << shift;
-        if byte < 0x80 {
-            return Some(value);
-        }
-    }
-    None
+    leb128::read::unsigned(bytes).ok()
 }
 
 /// Decodes a length and that many bytes.

@@ -1,35 +1,14 @@
 //! Integers with seven bits in each byte, the low ones first (LEB128).
 
 /// Appends `value`.
-pub(crate) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
-    while value >= 0x80 {
-        out.push(low_byte(value) | 0x80);
-        value >>= 7;
-    }
-    out.push(low_byte(value));
-}
-
-fn low_byte(value: u64) -> u8 {
-    value.to_le_bytes()[0]
+pub(crate) fn put_varint(out: &mut Vec<u8>, value: u64) {
+    leb128::write::unsigned(out, value).expect("writing to a vector cannot fail");
 }
 
 /// Reads a value from the front of `bytes`. `None` if they end too early, or if it does not fit
 /// into 64 bits.
 pub(crate) fn get_varint(bytes: &mut &[u8]) -> Option<u64> {
-    let mut value = 0_u64;
-    for shift in (0..64).step_by(7) {
-        let (&byte, rest) = bytes.split_first()?;
-        *bytes = rest;
-        let part = u64::from(byte & 0x7f);
-        if part << shift >> shift != part {
-            return None;
-        }
-        value |= part << shift;
-        if byte & 0x80 == 0 {
-            return Some(value);
-        }
-    }
-    None
+    leb128::read::unsigned(bytes).ok()
 }
 
 #[cfg(test)]
