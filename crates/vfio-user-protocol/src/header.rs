@@ -1,5 +1,8 @@
 //! The sixteen-byte header of a message.
 
+use zerocopy::little_endian::{U16, U32};
+use zerocopy::{FromBytes, Immutable, IntoBytes, transmute};
+
 use crate::DATA_MAX;
 
 /// Maximum payload of a message in bytes: the maximum amount of data, and its destination.
@@ -57,6 +60,17 @@ pub enum HeaderError {
     },
 }
 
+/// The wire format of a [`Header`].
+#[derive(FromBytes, Immutable, IntoBytes)]
+#[repr(C)]
+struct RawHeader {
+    id: U16,
+    command: U16,
+    total_size: U32,
+    flags: U32,
+    error: U32,
+}
+
 impl Header {
     /// Length of a header in bytes.
     pub const LENGTH: usize = 16;
@@ -67,10 +81,8 @@ impl Header {
     ///
     /// Returns what is wrong.
     pub fn decode(bytes: [u8; Self::LENGTH]) -> Result<Self, HeaderError> {
-        let [a, b, c, d, e, f, g, h, i, j, k, l, m, n, o, p] = bytes;
-        let total = u32::from_le_bytes([e, f, g, h]);
-        let flags = u32::from_le_bytes([i, j, k, l]);
-        let error = u32::from_le_bytes([m, n, o, p]);
+        let raw: RawHeader = transmute!(bytes);
+        let (total, flags, error) = (raw.total_size.get(), raw.flags.get(), raw.error.get());
         let kind = match (flags & TYPE, flags & !TYPE) {
             (COMMAND, 0) => Kind::Command { wants_reply: true },
             (COMMAND, NO_REPLY) => Kind::Command { wants_reply: false },
@@ -86,8 +98,8 @@ impl Header {
             return Err(HeaderError::TooLong { size: total });
         }
         Ok(Self {
-            id: u16::from_le_bytes([a, b]),
-            command: u16::from_le_bytes([c, d]),
+            id: raw.id.get(),
+            command: raw.command.get(),
             kind,
             size,
         })
@@ -126,14 +138,14 @@ impl Header {
             Kind::Reply { error: None } => (REPLY, 0),
             Kind::Reply { error: Some(error) } => (REPLY | ERROR, error),
         };
-        let mut message = Vec::with_capacity(Self::LENGTH + payload.len());
-        message.extend_from_slice(&self.id.to_le_bytes());
-        message.extend_from_slice(&self.command.to_le_bytes());
-        for word in [size, flags, error] {
-            message.extend_from_slice(&word.to_le_bytes());
-        }
-        message.extend_from_slice(payload);
-        message
+        let raw = RawHeader {
+            id: self.id.into(),
+            command: self.command.into(),
+            total_size: size.into(),
+            flags: flags.into(),
+            error: error.into(),
+        };
+        [raw.as_bytes(), payload].concat()
     }
 }
 

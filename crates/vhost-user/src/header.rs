@@ -1,5 +1,7 @@
 //! The twelve-byte header of a message.
 
+use zerocopy::little_endian::U32;
+
 /// Maximum payload of a message in bytes: that of a full memory table.
 pub const PAYLOAD_MAX: usize = 8 + 32 * crate::REGIONS_MAX;
 
@@ -50,10 +52,8 @@ impl Header {
     ///
     /// Returns what is wrong; the start of the next message is then unknown.
     pub fn decode(bytes: [u8; Self::LENGTH]) -> Result<Self, HeaderError> {
-        let [a, b, c, d, e, f, g, h, i, j, k, l] = bytes;
-        let code = u32::from_le_bytes([a, b, c, d]);
-        let flags = u32::from_le_bytes([e, f, g, h]);
-        let size = u32::from_le_bytes([i, j, k, l]);
+        let words: [U32; 3] = zerocopy::transmute!(bytes);
+        let [code, flags, size] = words.map(U32::get);
         if flags & VERSION_MASK != VERSION {
             let version = flags & VERSION_MASK;
             return Err(HeaderError::Version { version });

@@ -1,5 +1,8 @@
 //! Requests of a front end, and the replies.
 
+use zerocopy::FromBytes;
+use zerocopy::little_endian::{U32, U64};
+
 use crate::header::Header;
 use crate::region::{REGIONS_MAX, Region};
 
@@ -479,22 +482,26 @@ impl Fields<'_> {
     }
 
     fn addresses(&self) -> Result<VringAddresses, MessageError> {
-        let (head, words) = self
-            .payload
-            .split_first_chunk::<8>()
-            .ok_or_else(|| self.wrong_size())?;
-        let [a, b, c, d, e, f, g, h] = *head;
-        let (words, rest) = words.as_chunks::<8>();
-        let (&[descriptors, device, driver, log], []) = (words, rest) else {
-            return Err(self.wrong_size());
-        };
+        /// `struct vhost_vring_addr`.
+        #[derive(FromBytes)]
+        #[repr(C)]
+        struct RawAddresses {
+            ring: U32,
+            flags: U32,
+            descriptors: U64,
+            device: U64,
+            driver: U64,
+            log: U64,
+        }
+
+        let raw = RawAddresses::read_from_bytes(self.payload).map_err(|_| self.wrong_size())?;
         Ok(VringAddresses {
-            ring: u32::from_le_bytes([a, b, c, d]),
-            flags: u32::from_le_bytes([e, f, g, h]),
-            descriptors: u64::from_le_bytes(descriptors),
-            device: u64::from_le_bytes(device),
-            driver: u64::from_le_bytes(driver),
-            log: u64::from_le_bytes(log),
+            ring: raw.ring.get(),
+            flags: raw.flags.get(),
+            descriptors: raw.descriptors.get(),
+            device: raw.device.get(),
+            driver: raw.driver.get(),
+            log: raw.log.get(),
         })
     }
 

@@ -2,6 +2,9 @@
 
 use std::io;
 
+use zerocopy::little_endian::{U32, U64};
+use zerocopy::{FromBytes, transmute};
+
 /// The header at the start of each request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
@@ -28,23 +31,41 @@ pub(crate) enum Failure {
     Disk(io::Error),
 }
 
+/// A [`Header`] in guest memory.
+#[derive(FromBytes)]
+#[repr(C)]
+struct RawHeader {
+    kind: U32,
+    _reserved: U32,
+    sector: U64,
+}
+
 impl Header {
     pub(crate) fn decode(bytes: [u8; HEADER]) -> Self {
-        let [a, b, c, d, _, _, _, _, sector @ ..] = bytes;
+        let raw: RawHeader = transmute!(bytes);
         Self {
-            kind: u32::from_le_bytes([a, b, c, d]),
-            sector: u64::from_le_bytes(sector),
+            kind: raw.kind.get(),
+            sector: raw.sector.get(),
         }
     }
 }
 
+/// A [`Range`] in guest memory.
+#[derive(FromBytes)]
+#[repr(C)]
+struct RawRange {
+    sector: U64,
+    count: U32,
+    flags: U32,
+}
+
 impl Range {
     pub(crate) fn decode(bytes: [u8; RANGE]) -> Self {
-        let [a, b, c, d, e, f, g, h, i, j, k, l, flags @ ..] = bytes;
+        let raw: RawRange = transmute!(bytes);
         Self {
-            sector: u64::from_le_bytes([a, b, c, d, e, f, g, h]),
-            count: u32::from_le_bytes([i, j, k, l]),
-            flags: u32::from_le_bytes(flags),
+            sector: raw.sector.get(),
+            count: raw.count.get(),
+            flags: raw.flags.get(),
         }
     }
 }

@@ -1,5 +1,8 @@
 //! The header before each packet, and the offloads it requests: virtio 1.3, 5.1.6.
 
+use zerocopy::little_endian::U16;
+use zerocopy::{FromBytes, IntoBytes, transmute};
+
 use crate::checksum::{IPV4, IPV6, payload};
 use crate::device::PACKET_MAX;
 use crate::features::NetFeatures;
@@ -19,27 +22,44 @@ pub(crate) struct Header {
     pub(crate) checksum_offset: u16,
 }
 
+/// `struct virtio_net_hdr` in guest memory.
+#[derive(FromBytes, IntoBytes)]
+#[repr(C)]
+struct RawHeader {
+    flags: u8,
+    segmentation: u8,
+    headers: U16,
+    segment: U16,
+    checksum_start: U16,
+    checksum_offset: U16,
+    buffers: U16,
+}
+
 impl Header {
     pub(crate) fn decode(bytes: [u8; LENGTH]) -> Self {
-        let [flags, segmentation, a, b, c, d, e, f, g, h, ..] = bytes;
+        let raw: RawHeader = transmute!(bytes);
         Self {
-            flags,
-            segmentation,
-            headers: u16::from_le_bytes([a, b]),
-            segment: u16::from_le_bytes([c, d]),
-            checksum_start: u16::from_le_bytes([e, f]),
-            checksum_offset: u16::from_le_bytes([g, h]),
+            flags: raw.flags,
+            segmentation: raw.segmentation,
+            headers: raw.headers.get(),
+            segment: raw.segment.get(),
+            checksum_start: raw.checksum_start.get(),
+            checksum_offset: raw.checksum_offset.get(),
         }
     }
 
     /// Encodes the header for the driver, with the number of buffers of the packet.
     pub(crate) fn for_driver(self, buffers: u16) -> [u8; LENGTH] {
-        let [a, b] = self.headers.to_le_bytes();
-        let [c, d] = self.segment.to_le_bytes();
-        let [e, f] = self.checksum_start.to_le_bytes();
-        let [g, h] = self.checksum_offset.to_le_bytes();
-        let [i, j] = buffers.to_le_bytes();
-        [self.flags, self.segmentation, a, b, c, d, e, f, g, h, i, j]
+        let raw = RawHeader {
+            flags: self.flags,
+            segmentation: self.segmentation,
+            headers: self.headers.into(),
+            segment: self.segment.into(),
+            checksum_start: self.checksum_start.into(),
+            checksum_offset: self.checksum_offset.into(),
+            buffers: buffers.into(),
+        };
+        transmute!(raw)
     }
 
     pub(crate) fn needs_checksum(self) -> bool {
