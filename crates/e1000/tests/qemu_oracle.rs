@@ -8,10 +8,7 @@
 //! frames (TPR, TORL), the bytes of inserted tags (TOTL), or segmented packets with one segment
 //! (TSCTC), and counts broadcasts accepted because of RCTL.MPE as multicasts (BPRC, MPRC).
 
-use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixDatagram;
-use std::path::Path;
-use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
 use crate::common::{
@@ -21,12 +18,11 @@ use crate::common::{
 use e1000::registers::*;
 use e1000::vm_memory::{Bytes, GuestAddress};
 use e1000::{Compat, RxOutcome};
+use test_support::Qtest;
 
 /// QEMU with a halted processor and one e1000 at 00:04.0.
 struct Qemu {
-    process: Child,
-    input: ChildStdin,
-    output: BufReader<ChildStdout>,
+    qtest: Qtest,
     wire: UnixDatagram,
     _directory: tempfile::TempDir,
 }
@@ -39,95 +35,59 @@ impl Qemu {
     fn start() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let path = |name: &str| directory.path().join(name);
-        // At the reset vector: cli and hlt in a loop.
-        let mut rom = vec![0xf4; 0x1_0000];
-        rom[0xfff0..0xfff4].copy_from_slice(&[0xfa, 0xf4, 0xeb, 0xfd]);
-        std::fs::write(path("halt.bin"), rom).unwrap();
         let wire = UnixDatagram::bind(path("peer")).unwrap();
-        let mut process = Command::new("qemu-system-x86_64")
-            .args(["-accel", "tcg", "-machine", "pc", "-m", "64", "-nodefaults"])
-            .args(["-display", "none", "-monitor", "none", "-serial", "none"])
-            .arg("-bios")
-            .arg(path("halt.bin"))
-            .arg("-netdev")
-            .arg(format!(
-                "dgram,id=n0,local.type=unix,local.path={},remote.type=unix,remote.path={}",
-                path("qemu").display(),
-                path("peer").display()
-            ))
-            .args(["-device", "e1000,netdev=n0,mac=52:54:00:12:34:56,addr=4"])
-            .args(["-qtest", "stdio", "-qtest-log", "none"])
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap();
-        let input = process.stdin.take().unwrap();
-        let output = BufReader::new(process.stdout.take().unwrap());
-        let mut qemu = Self {
-            process,
-            input,
-            output,
+        let netdev = format!(
+            "dgram,id=n0,local.type=unix,local.path={},remote.type=unix,remote.path={}",
+            path("qemu").display(),
+            path("peer").display()
+        );
+        let options = [
+            ["-machine", "pc"],
+            ["-m", "64"],
+            ["-netdev", &netdev],
+            ["-device", "e1000,netdev=n0,mac=52:54:00:12:34:56,addr=4"],
+        ];
+        let mut qtest = Qtest::start(directory.path(), &options);
+        for (register, value) in [(0x10, BAR), (0x14, 0xc000), (0x04, 7)] {
+            qtest.write_pci_config(4, register, value);
+        }
+        wire.connect(path("qemu"))
+            .expect("QEMU bound its socket before it answered");
+        wire.set_nonblocking(true).unwrap();
+        Self {
+            qtest,
             wire,
             _directory: directory,
-        };
-        qemu.configure();
-        let there = qemu.wire.connect(qemu.socket());
-        there.expect("QEMU bound its socket before it answered");
-        qemu.wire.set_nonblocking(true).unwrap();
-        qemu
-    }
-
-    fn socket(&self) -> impl AsRef<Path> + use<> {
-        self._directory.path().join("qemu")
-    }
-
-    fn command(&mut self, line: &str) -> String {
-        writeln!(self.input, "{line}").unwrap();
-        loop {
-            let mut answer = String::new();
-            self.output.read_line(&mut answer).unwrap();
-            if let Some(rest) = answer.strip_prefix("OK") {
-                return rest.trim().to_owned();
-            }
-            assert!(answer.starts_with("IRQ"), "{line}: {answer}");
-        }
-    }
-
-    fn configure(&mut self) {
-        for (register, value) in [(0x10, BAR), (0x14, 0xc000), (0x04, 7)] {
-            let address = 0x8000_2000_u64 | register;
-            self.command(&format!("outl 0xcf8 {address:#x}"));
-            self.command(&format!("outl 0xcfc {value:#x}"));
         }
     }
 
     fn set(&mut self, register: u32, value: u32) {
         let address = BAR + u64::from(register);
-        self.command(&format!("writel {address:#x} {value:#x}"));
+        self.qtest
+            .command(&format!("writel {address:#x} {value:#x}"));
     }
 
     fn get(&mut self, register: u32) -> u32 {
         let address = BAR + u64::from(register);
-        let answer = self.command(&format!("readl {address:#x}"));
-        u32::from_str_radix(answer.trim_start_matches("0x"), 16).unwrap()
+        u32::try_from(self.qtest.number(&format!("readl {address:#x}"))).unwrap()
     }
 
     /// Returns the level of INTA# from the status register in configuration space.
     fn interrupt(&mut self) -> bool {
-        self.command("outl 0xcf8 0x80002004");
-        let answer = self.command("inl 0xcfc");
-        let value = u32::from_str_radix(answer.trim_start_matches("0x"), 16).unwrap();
-        value & 1 << 19 != 0
+        self.qtest.command("outl 0xcf8 0x80002004");
+        self.qtest.number("inl 0xcfc") & 1 << 19 != 0
     }
 
     fn write(&mut self, address: u64, bytes: &[u8]) {
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        self.command(&format!("write {address:#x} {:#x} 0x{hex}", bytes.len()));
+        self.qtest
+            .command(&format!("write {address:#x} {:#x} 0x{hex}", bytes.len()));
     }
 
     fn read(&mut self, address: u64, length: usize) -> Vec<u8> {
-        let answer = self.command(&format!("read {address:#x} {length:#x}"));
+        let answer = self
+            .qtest
+            .command(&format!("read {address:#x} {length:#x}"));
         let hex = answer.trim_start_matches("0x");
         (0..length)
             .map(|at| u8::from_str_radix(&hex[2 * at..2 * at + 2], 16).unwrap())
@@ -141,13 +101,6 @@ impl Qemu {
             frames.push(buffer[..length].to_vec());
         }
         frames
-    }
-}
-
-impl Drop for Qemu {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }
 

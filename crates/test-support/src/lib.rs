@@ -3,6 +3,8 @@
 //! Rust's test harness cannot skip a test at run time, and hides the output of passing tests. Skips
 //! are therefore written directly to standard error, and counted when the process exits.
 
+mod qtest;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::fs::File;
@@ -10,6 +12,8 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::sync::{Mutex, Once, PoisonError};
 use std::{env, thread};
+
+pub use qtest::Qtest;
 
 /// Unwraps a [`Probe`] of the host, or reports a skip and returns `Default::default()`: `()` from a
 /// test, `None` or `false` from a helper function.

@@ -11,10 +11,8 @@
 //! neither set, FPD if the context sets reserved bits (it records the fault), IQERCD (not
 //! implemented), and register invalidation while the queue is enabled (it rejects it).
 
-use std::io::{BufRead, BufReader, Write};
-use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
-
 use crate::common::{CONTEXTS, Guest, QUEUE, ROOT, STATUS};
+use test_support::Qtest;
 use vtd::registers::*;
 use vtd::{AccessKind, Capabilities, Features, SourceId};
 
@@ -24,66 +22,32 @@ const EDU: SourceId = SourceId::new(0, 4, 0);
 
 /// QEMU with a halted processor, an IOMMU and an `edu` at 00:04.0.
 struct Qemu {
-    process: Child,
-    input: ChildStdin,
-    output: BufReader<ChildStdout>,
+    qtest: Qtest,
     _directory: tempfile::TempDir,
 }
 
 impl Qemu {
     fn start() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        // At the reset vector: cli and hlt in a loop.
-        let mut rom = vec![0xf4; 0x1_0000];
-        rom[0xfff0..0xfff4].copy_from_slice(&[0xfa, 0xf4, 0xeb, 0xfd]);
-        std::fs::write(directory.path().join("halt.bin"), rom).unwrap();
-        let mut process = Command::new("qemu-system-x86_64")
-            .args(["-accel", "tcg", "-icount", "shift=0,sleep=off"])
-            .args(["-machine", "q35", "-m", "16", "-nodefaults"])
-            .arg("-bios")
-            .arg(directory.path().join("halt.bin"))
-            .args(["-display", "none", "-monitor", "none", "-serial", "none"])
-            .args(["-device", "intel-iommu,intremap=off,aw-bits=48"])
-            .args(["-device", "edu,addr=4,dma_mask=0xffffffffffffffff"])
-            .args(["-qtest", "stdio", "-qtest-log", "none"])
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap();
-        let input = process.stdin.take().unwrap();
-        let output = BufReader::new(process.stdout.take().unwrap());
-        let mut qemu = Self {
-            process,
-            input,
-            output,
-            _directory: directory,
-        };
+        let options = [
+            ["-icount", "shift=0,sleep=off"],
+            ["-machine", "q35"],
+            ["-m", "16"],
+            ["-device", "intel-iommu,intremap=off,aw-bits=48"],
+            ["-device", "edu,addr=4,dma_mask=0xffffffffffffffff"],
+        ];
+        let mut qtest = Qtest::start(directory.path(), &options);
         for (register, value) in [(0x10, BAR), (0x04, 6)] {
-            let address = 0x8000_2000_u64 | register;
-            qemu.command(&format!("outl 0xcf8 {address:#x}"));
-            qemu.command(&format!("outl 0xcfc {value:#x}"));
+            qtest.write_pci_config(4, register, value);
         }
-        qemu
-    }
-
-    fn command(&mut self, line: &str) -> String {
-        writeln!(self.input, "{line}").unwrap();
-        let mut answer = String::new();
-        self.output.read_line(&mut answer).unwrap();
-        let rest = answer.strip_prefix("OK");
-        rest.unwrap_or_else(|| panic!("{line}: {answer}"))
-            .trim()
-            .to_owned()
-    }
-
-    fn number(&mut self, line: &str) -> u64 {
-        let answer = self.command(line);
-        u64::from_str_radix(answer.trim_start_matches("0x"), 16).unwrap()
+        Self {
+            qtest,
+            _directory: directory,
+        }
     }
 
     fn poke(&mut self, at: u64, value: u64) {
-        self.command(&format!("writeq {at:#x} {value:#x}"));
+        self.qtest.command(&format!("writeq {at:#x} {value:#x}"));
     }
 
     /// Transfers eight bytes from or to `iova`; the device's own buffer is at 0x40000.
@@ -97,14 +61,7 @@ impl Qemu {
             self.poke(BAR + register, value);
         }
         let running = format!("readq {:#x}", BAR + 0x98);
-        while self.number(&running) & 1 != 0 {}
-    }
-}
-
-impl Drop for Qemu {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
+        while self.qtest.number(&running) & 1 != 0 {}
     }
 }
 
@@ -162,7 +119,9 @@ impl Pair {
     fn set(&mut self, register: u64, value: u32) {
         self.ours.set(register, value);
         let at = UNIT + register;
-        self.qemu.command(&format!("writel {at:#x} {value:#x}"));
+        self.qemu
+            .qtest
+            .command(&format!("writel {at:#x} {value:#x}"));
     }
 
     fn set_quad(&mut self, register: u64, value: u64) {
@@ -171,7 +130,10 @@ impl Pair {
     }
 
     fn compare(&mut self, register: u64, mask: u32) -> u32 {
-        let theirs = self.qemu.number(&format!("readl {:#x}", UNIT + register));
+        let theirs = self
+            .qemu
+            .qtest
+            .number(&format!("readl {:#x}", UNIT + register));
         let theirs = u32::try_from(theirs).unwrap();
         let ours = self.ours.get(register);
         let (step, last) = (self.step, &self.last);
@@ -184,7 +146,10 @@ impl Pair {
     }
 
     fn compare_quad(&mut self, register: u64) -> u64 {
-        let theirs = self.qemu.number(&format!("readq {:#x}", UNIT + register));
+        let theirs = self
+            .qemu
+            .qtest
+            .number(&format!("readq {:#x}", UNIT + register));
         let ours = self.ours.get_quad(register);
         let step = self.step;
         assert_eq!(
@@ -195,7 +160,7 @@ impl Pair {
     }
 
     fn compare_memory(&mut self, at: u64) -> u64 {
-        let theirs = self.qemu.number(&format!("readq {at:#x}"));
+        let theirs = self.qemu.qtest.number(&format!("readq {at:#x}"));
         let ours = self.ours.peek(at);
         assert_eq!(ours, theirs, "step {}, memory at {at:#x}", self.step);
         ours
@@ -212,7 +177,10 @@ impl Pair {
         }
         // PV is meaningless if PP is clear: QEMU stores its own "no PASID" value there.
         self.compare(FRCD + 8, u32::MAX);
-        let theirs = self.qemu.number(&format!("readl {:#x}", UNIT + FRCD + 12));
+        let theirs = self
+            .qemu
+            .qtest
+            .number(&format!("readl {:#x}", UNIT + FRCD + 12));
         let ours = self.ours.get(FRCD + 12);
         let denied_above = ours & 0xff == 0xc && matches!(theirs & 0xff, 5 | 6);
         let mask = if denied_above {
@@ -226,7 +194,10 @@ impl Pair {
             u32::try_from(theirs).unwrap() & mask,
             "step {step}, {last}"
         );
-        let theirs = self.qemu.number(&format!("readq {:#x}", UNIT + IOTLB));
+        let theirs = self
+            .qemu
+            .qtest
+            .number(&format!("readq {:#x}", UNIT + IOTLB));
         assert_eq!(
             self.ours.get_quad(IOTLB) >> 57,
             theirs >> 57,
