@@ -227,6 +227,7 @@ impl E1000 {
         let (aligned, skip) = (offset & !3, offset & 3);
         let skip = usize::try_from(skip).unwrap_or(0);
         if skip != 0 || !data.len().is_multiple_of(4) {
+            log::debug!("unaligned register read at {offset:#x}");
             self.errors.bad_accesses += 1;
         }
         let mut words = aligned;
@@ -248,6 +249,7 @@ impl E1000 {
     pub fn write(&mut self, offset: u64, data: &[u8]) {
         let (words, rest) = data.as_chunks::<4>();
         if !rest.is_empty() || !offset.is_multiple_of(4) {
+            log::debug!("ignored an unaligned register write at {offset:#x}");
             self.errors.bad_accesses += 1;
             return;
         }
@@ -282,6 +284,7 @@ impl E1000 {
     pub fn io_write(&mut self, offset: u64, data: &[u8]) {
         self.counts.io_exits += 1;
         let Ok(value) = <[u8; 4]>::try_from(data).map(u32::from_le_bytes) else {
+            log::debug!("ignored an I/O write at {offset:#x} that is not 32 bits wide");
             self.errors.bad_accesses += 1;
             return;
         };

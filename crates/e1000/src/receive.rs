@@ -148,6 +148,7 @@ impl E1000 {
         let fields = [a, b, 0, 0, status, checks.errors, c, d];
         let written = memory.write_obj(fields, GuestAddress(at.wrapping_add(8)));
         if filled.is_err() || written.is_err() {
+            log::debug!("DMA failed for the receive descriptor at {at:#x}");
             self.errors.faults += 1;
         }
         self.counts.rx_descriptors += 1;

@@ -56,6 +56,7 @@ impl E1000 {
                 break;
             }
             if head >= length {
+                log::debug!("TDH is {head}, but the ring has {length} descriptors");
                 self.errors.bad_rings += 1;
                 break;
             }
@@ -78,6 +79,7 @@ impl E1000 {
         send: &mut dyn FnMut(&[u8]),
     ) {
         let Ok(bytes) = memory.read_obj::<[u8; 16]>(GuestAddress(at)) else {
+            log::debug!("cannot read the transmit descriptor at {at:#x}");
             self.errors.faults += 1;
             return;
         };
@@ -100,6 +102,7 @@ impl E1000 {
             .write_obj(status, GuestAddress(at.wrapping_add(12)))
             .is_err()
         {
+            log::debug!("cannot write back the transmit descriptor at {at:#x}");
             self.errors.faults += 1;
         }
         if descriptor.has(CMD_IDE) {
@@ -157,6 +160,7 @@ impl E1000 {
         }
         if length > PACKET_MAX - before {
             transmitter.bad = true;
+            log::debug!("dropped a packet of more than {PACKET_MAX} bytes");
             self.errors.long_packets += 1;
             return;
         }
@@ -164,6 +168,7 @@ impl E1000 {
         let into = &mut transmitter.packet[before..];
         if memory.read_slice(into, GuestAddress(address)).is_err() {
             transmitter.bad = true;
+            log::debug!("dropped a packet: cannot read its buffer at {address:#x}");
             self.errors.faults += 1;
         }
     }
@@ -198,6 +203,7 @@ impl E1000 {
         let segment = usize::from(context.segment);
         let qemu = self.compat == Compat::Qemu;
         if segment == 0 || header > packet.len() || header == 0 && !qemu {
+            log::debug!("dropped a TSO packet with MSS {segment} and header length {header}");
             self.errors.bad_segmentation += 1;
             return;
         }
@@ -232,6 +238,7 @@ impl E1000 {
         let short = frame.len() < FRAME_MIN;
         let pads = self.register(TCTL) & TCTL_PSP != 0;
         if frame.is_empty() || short && !pads && self.compat == Compat::Datasheet {
+            log::debug!("dropped a frame of less than {FRAME_MIN} bytes");
             self.errors.short_frames += 1;
             return;
         }

@@ -3,6 +3,7 @@
 //! Rust's test harness cannot skip a test at run time, and hides the output of passing tests. Skips
 //! are therefore written directly to standard error, and counted when the process exits.
 
+mod logs;
 mod qtest;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,6 +14,7 @@ use std::path::PathBuf;
 use std::sync::{Mutex, Once, PoisonError};
 use std::{env, thread};
 
+pub use logs::capture_logs;
 pub use qtest::Qtest;
 
 /// Unwraps a [`Probe`] of the host, or reports a skip and returns `Default::default()`: `()` from a

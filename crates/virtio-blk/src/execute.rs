@@ -42,6 +42,7 @@ impl VirtioBlk {
 
     /// Counts a failure; returns its status code.
     fn count(&mut self, failure: Failure) -> u8 {
+        log::debug!("a request failed: {failure:?}");
         let status = failure.status();
         match failure {
             Failure::Unsupported => self.counts.unsupported += 1,

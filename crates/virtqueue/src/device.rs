@@ -392,6 +392,7 @@ impl<R: Ring> DeviceQueue<R> {
 
     #[cold]
     fn fail(&mut self, error: QueueError) -> QueueError {
+        log::debug!("the queue is stopped until a reset: {error:?}");
         self.counts_mut().errors += 1;
         self.broken = Some(error);
         error

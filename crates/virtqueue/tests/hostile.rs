@@ -30,7 +30,12 @@ fn packed(features: RingFeatures) -> ActiveConfig {
 /// stays broken.
 fn error_of(config: &ActiveConfig, memory: &GuestMemoryMmap) -> QueueError {
     let (mut queue, mut chain) = device(config, memory);
-    let error = queue.pop(&mut chain).expect_err("the chain is malformed");
+    let (popped, logged) = test_support::capture_logs(|| queue.pop(&mut chain));
+    let error = popped.expect_err("the chain is malformed");
+    assert_eq!(
+        logged,
+        [format!("the queue is stopped until a reset: {error:?}")]
+    );
     assert_eq!(queue.pop(&mut chain), Err(error));
     assert_eq!(queue.error(), Some(error));
     assert_eq!(queue.counts().errors, 1);

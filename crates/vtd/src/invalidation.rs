@@ -64,6 +64,7 @@ impl Unit {
 
     /// IQE: IQH keeps pointing to the invalid descriptor (VT-d 6.5.2.10).
     fn stop_queue(&mut self, error: QueueError) {
+        log::debug!("the invalidation queue is stopped: {error:?}");
         let before = self.fault_conditions();
         self.file.set(IQERCD, u32::from(error as u8));
         self.file.raise(FSTS, FSTS_IQE);

@@ -267,6 +267,7 @@ impl Unit {
     /// Records a fault, and sends the fault event's message if there was no condition before (VT-d
     /// 7.2).
     pub(crate) fn record_fault(&mut self, fault: &Fault) {
+        log::debug!("blocked a request of {fault}");
         if fault.unrecorded || self.file.get(FSTS) & FSTS_PFO != 0 {
             self.counters.faults_unrecorded += 1;
             return;
