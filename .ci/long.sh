@@ -1,7 +1,7 @@
 # shellcheck shell=bash disable=SC2034,SC2154 # It shares variables with .ci/run.
 # The slow suites. Each shard installs its own peers, so shards can run on separate machines.
 
-shards=(slow toolchains tools dpdk pyspark selftests threads kafka parquet ballista semver
+shards=(slow seeds toolchains tools dpdk pyspark selftests threads kafka parquet ballista semver
   benches iommu features alone outside publish packages libafl)
 
 # Long tests that need large peers have shards of their own.
@@ -16,6 +16,12 @@ step_slow() {
   step_peers
   install_programs make runsc
   run_long_tests "not ($toolchain_tests or $tool_tests or $dpdk_tests or $pyspark_tests)"
+}
+
+step_seeds() {
+  local seeds=("PROPTEST_RNG_SEED=$SRANDOM" "SOFTMETAL_FUZZ_SEED=$SRANDOM")
+  echo "to repeat this run: ${seeds[*]} cargo test"
+  env "${seeds[@]}" cargo test --no-fail-fast --tests
 }
 
 step_toolchains() {

@@ -36,7 +36,7 @@ jobs:
       fail-fast: false
       matrix:
         shards:
-          - slow
+          - slow seeds
           - toolchains tools
           - dpdk pyspark
           - selftests

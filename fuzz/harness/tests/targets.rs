@@ -2,9 +2,28 @@
 //! and fixed: those are in `fuzz/regressions/<target>/`.
 
 use std::fs;
+use std::iter::successors;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 type Target = fn(&[u8]);
+
+/// Runs inputs of growing length for a moment. `SOFTMETAL_FUZZ_SEED` selects other inputs.
+fn run_random_inputs(target: Target) {
+    let seed = std::env::var("SOFTMETAL_FUZZ_SEED");
+    let seed = seed.map_or(1, |seed| seed.parse().expect("the seed must be a number"));
+    let mut rng = fastrand::Rng::with_seed(seed);
+    let start = Instant::now();
+    let lengths = successors(Some(32_usize), |length| Some((length * 5 / 4).min(1 << 16)));
+    for length in lengths.flat_map(|length| [length; 3]) {
+        let mut input = vec![0; length];
+        rng.fill(&mut input);
+        target(&input);
+        if start.elapsed() > Duration::from_millis(300) {
+            break;
+        }
+    }
+}
 
 macro_rules! targets {
     ($($name:ident,)*) => {
@@ -12,11 +31,7 @@ macro_rules! targets {
 
         $(#[test]
         fn $name() {
-            arbtest::arbtest(|u| {
-                fuzz_harness::$name(u.bytes(u.len())?);
-                Ok(())
-            })
-            .budget_ms(300);
+            run_random_inputs(fuzz_harness::$name);
         })*
     };
 }
