@@ -44,11 +44,11 @@ pub(super) struct Access {
 pub(super) struct Miss {
     from: Fixup,
     back: usize,
-    what: Sought,
+    what: LookupTarget,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Sought {
+enum LookupTarget {
     /// A page, in the TLB.
     Page(Access),
     /// The RIP in S0, in the jump cache at this offset.
@@ -237,7 +237,7 @@ impl Lowering<'_> {
         Miss {
             from,
             back,
-            what: Sought::Page(access),
+            what: LookupTarget::Page(access),
         }
     }
 
@@ -248,17 +248,17 @@ impl Lowering<'_> {
         Miss {
             from,
             back: self.code.here(),
-            what: Sought::Jump(cache),
+            what: LookupTarget::Jump(cache),
         }
     }
 
     /// Handles `miss` out of line: checks the second way, and fills the first way if that needs
     /// no interpreter. Jumps back if the entry was found.
-    pub(super) fn look_again(&mut self, miss: Miss) {
+    pub(super) fn handle_miss(&mut self, miss: Miss) {
         let here = self.code.here();
         self.code.bind(miss.from, here);
         let found = match miss.what {
-            Sought::Page(access) => {
+            LookupTarget::Page(access) => {
                 let kind = usize::from(self.mode.bank()) * 2 + usize::from(access.write);
                 let keeps_page = access.keeps_page || u64::from(access.span) > REACH;
                 let kind = kind + 8 * usize::from(keeps_page);
@@ -267,7 +267,7 @@ impl Lowering<'_> {
                 self.code.alu_imm(Alu::Cmp, true, S0, access.last_offset());
                 self.code.jcc(BELOW_EQUAL)
             }
-            Sought::Jump(cache) => {
+            LookupTarget::Jump(cache) => {
                 self.code.mov32(S1, S0);
                 self.code.shl32(S1, 4);
                 self.code.alu_imm(Alu::And, false, S1, LAST_JUMP);

@@ -130,7 +130,7 @@ const STATUS: u32 = RflagsBits::OF
 pub(super) fn classify(i: &Instruction, detail: &Detail<'_>, mode: Mode) -> Class {
     use Mnemonic as M;
     match i.encoding() {
-        EncodingKind::Legacy if !is_far_out(i, mode) => {}
+        EncodingKind::Legacy if !has_invalid_target(i, mode) => {}
         EncodingKind::VEX => return vex_class(i, detail.native, mode),
         _ => return Class::Simulate,
     }
@@ -466,7 +466,7 @@ fn has_usual_word(i: &Instruction, mode: Mode) -> bool {
 }
 
 /// A branch to an address outside the segment or not canonical: the branch itself raises #GP.
-fn is_far_out(i: &Instruction, mode: Mode) -> bool {
+fn has_invalid_target(i: &Instruction, mode: Mode) -> bool {
     match i.op_kind(0) {
         OpKind::NearBranch64 => {
             let target = i.near_branch64().cast_signed();

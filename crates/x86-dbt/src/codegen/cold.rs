@@ -14,7 +14,7 @@ use crate::memory::layout::Header;
 
 /// The later iterations of a unit's loop: its instructions once more, beginning with flags that are
 /// recomputed on demand.
-pub(super) struct Turn {
+pub(super) struct LoopIteration {
     /// The state of the flags at the start of an iteration.
     pub(super) flags: Flags,
     /// Its start, once the code is placed.
@@ -110,11 +110,11 @@ impl Lowering<'_> {
                 misses.append(&mut self.misses);
                 let last = misses.pop();
                 for miss in misses {
-                    self.look_again(miss);
+                    self.handle_miss(miss);
                     from.push(self.code.jmp());
                 }
                 if let Some(miss) = last {
-                    self.look_again(miss);
+                    self.handle_miss(miss);
                 }
                 let here = self.code.here();
                 for fixup in from {
@@ -145,7 +145,7 @@ impl Lowering<'_> {
                 self.unshare(op);
             }
             Cold::Unshare { miss, op } => {
-                self.look_again(miss);
+                self.handle_miss(miss);
                 self.unshare(op + 1);
             }
             Cold::Return { from, op } => {
@@ -219,7 +219,7 @@ impl Lowering<'_> {
         // The budget of the next iteration has already been charged.
         self.change_budget(Alu::Sub, executed);
         let from = self.code.jcc(GREATER_EQUAL);
-        let turn = self.turn.get_or_insert_with(|| Turn {
+        let turn = self.turn.get_or_insert_with(|| LoopIteration {
             flags,
             start: None,
             from: Vec::new(),
@@ -229,7 +229,7 @@ impl Lowering<'_> {
             None => turn.from.push(from),
         }
         self.flags.host = false;
-        self.end_turns();
+        self.exit_loop();
     }
 
     /// Likewise with the flags in the header.
@@ -238,11 +238,11 @@ impl Lowering<'_> {
         // The unit is valid as long as it runs.
         let from = self.code.jcc(GREATER_EQUAL);
         self.code.bind(from, self.top);
-        self.end_turns();
+        self.exit_loop();
     }
 
     /// Exits, as the budget is too small for another iteration.
-    fn end_turns(&mut self) {
+    fn exit_loop(&mut self) {
         self.change_budget(Alu::Add, self.guest.instructions.len());
         self.spill_flags();
         self.exchange();

@@ -76,7 +76,7 @@ pub(super) fn spill_slot(number: Reg) -> usize {
 impl Code {
     /// Empty, with room for about so many bytes: a boot makes some 20,000 units, and would
     /// otherwise grow these vectors a dozen times for each.
-    pub(super) fn with_room(bytes: usize) -> Self {
+    pub(super) fn with_capacity(bytes: usize) -> Self {
         Self {
             bytes: Vec::with_capacity(bytes),
             bound: Vec::with_capacity(bytes / 16),
@@ -290,7 +290,7 @@ impl Code {
     }
 
     /// `lea to, [to + from]`: an addition that leaves the flags.
-    pub(super) fn add_quietly(&mut self, to: Reg, from: Reg) {
+    pub(super) fn add_preserving_flags(&mut self, to: Reg, from: Reg) {
         debug_assert!(to & 7 != 5);
         self.put(&[
             0x48 | (to >> 3) << 2 | (from >> 3) << 1 | to >> 3,

@@ -30,7 +30,7 @@ pub(crate) fn with_entry_check(
     at: UnitPages,
     rip: u64,
 ) -> (Split, Entries) {
-    let mut code = Code::with_room(body.here() + 128);
+    let mut code = Code::with_capacity(body.here() + 128);
     if let Some(mode) = called {
         code.take_return(mode);
     }

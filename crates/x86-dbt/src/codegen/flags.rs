@@ -244,7 +244,7 @@ impl Lowering<'_> {
         };
         match *changed {
             [register] if is_wanted && self.can_move(source, register) => {
-                self.put_by(register);
+                self.save_register(register);
                 let moved = Some(register);
                 self.flags.source = Some(Source { moved, ..source });
             }

@@ -12,7 +12,7 @@ use iced_x86::{Encoder, Instruction, InstructionInfoFactory, Mnemonic, Register}
 
 use super::access::{Miss, Repin};
 use super::classify::{Class, FENCE, Registers, classify, is_near};
-use super::cold::{Cold, Turn};
+use super::cold::{Cold, LoopIteration};
 use super::emit::*;
 use super::exchange::named;
 use super::flags::Flags;
@@ -48,7 +48,7 @@ pub(crate) struct Lowering<'a> {
     pub(super) factory: InstructionInfoFactory,
     /// Where an iteration starts whose budget is charged and whose flags are in the header.
     pub(super) top: usize,
-    pub(super) turn: Option<Turn>,
+    pub(super) turn: Option<LoopIteration>,
     pub(super) cold: Vec<Cold>,
     /// Ranges of the code out of line.
     pub(super) cold_ranges: Few<Range<usize>>,
@@ -145,7 +145,7 @@ impl<'a> Lowering<'a> {
             untranslated,
             ends,
             x87: None,
-            code: Code::with_room(1000),
+            code: Code::with_capacity(1000),
             encoder: Encoder::new(64),
             flags: Flags::ENTRY,
             factory,

@@ -101,7 +101,7 @@ impl Lowering<'_> {
             self.code.load_at(size, S1, S0);
             self.code.store(S1, offset_of!(Header, operand));
         } else if Remake::of(i) == Some(Remake::Shift) {
-            self.put_by(i.op_register(0));
+            self.save_register(i.op_register(0));
         } else if !self.flags.header {
             self.code.save_carry();
         }
@@ -119,7 +119,7 @@ impl Lowering<'_> {
     }
 
     /// Saves guest `register` to the header. Clobbers S1.
-    pub(super) fn put_by(&mut self, register: Register) {
+    pub(super) fn save_register(&mut self, register: Register) {
         let from = match gpr_number(register) {
             4 => STACK,
             number if is_spilled(number) => {

@@ -56,7 +56,7 @@ impl Lowering<'_> {
             _ => return,
         };
         self.code.load(S1, base);
-        self.code.add_quietly(S0, S1);
+        self.code.add_preserving_flags(S0, S1);
     }
 
     /// MOV from a segment register.

@@ -258,7 +258,7 @@ impl Lowering<'_> {
             Way::Tlb(miss) => miss,
             Way::Stack(repin) => self.repin_stack(repin),
         };
-        self.look_again(miss);
+        self.handle_miss(miss);
         // An offset in the page, or all ones.
         self.code.test(S0, 8);
         self.code.jcc(GREATER_EQUAL)

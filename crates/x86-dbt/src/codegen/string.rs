@@ -61,7 +61,7 @@ impl Lowering<'_> {
 
     /// Adds the bytes in S0 to a pointer.
     fn advance(&mut self, pointer: Reg) {
-        self.code.add_quietly(pointer, S0);
+        self.code.add_preserving_flags(pointer, S0);
         if !self.is_wide() {
             self.code.mov32(pointer, pointer);
         }

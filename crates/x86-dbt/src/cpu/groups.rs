@@ -111,7 +111,7 @@ pub(crate) struct InstructionState {
 
 /// Observers from outside. They do not affect the guest.
 #[derive(Default)]
-pub(crate) struct Onlookers {
+pub(crate) struct Observers {
     pub(crate) watch: Watch,
     pub(crate) stops: Stops,
     pub(crate) coverage: Coverage,

@@ -21,7 +21,7 @@ use self::control::{CR0_AM, CR0_PE, CR4_SMAP, EFER_LMA};
 use self::cpuid::Cpuid;
 use self::events::EVENT_POLL;
 pub(crate) use self::groups::Call;
-use self::groups::{Derived, InstructionState, Onlookers, RunState, SystemRegisters};
+use self::groups::{Derived, InstructionState, Observers, RunState, SystemRegisters};
 use self::saved::SavedTlb;
 use self::segment::{BIG, CS, LONG, PRESENT, SS};
 use crate::exec::block::BlockCache;
@@ -85,7 +85,7 @@ pub struct Cpu {
     pub(crate) derived: Derived,
     pub(crate) run: RunState,
     pub(crate) instruction: InstructionState,
-    pub(crate) onlookers: Onlookers,
+    pub(crate) observers: Observers,
 
     pub(crate) cpuid: Cpuid,
     pub(crate) ram: Ram,
@@ -168,7 +168,7 @@ impl Cpu {
             derived: Derived::new(&cpuid),
             run: RunState::default(),
             instruction: InstructionState::default(),
-            onlookers: Onlookers::default(),
+            observers: Observers::default(),
             blocks: BlockCache::new(ram.holder(tlb.frame.kicker())),
             translator: Translator::new(&ram)?,
             cpuid,
@@ -243,7 +243,7 @@ impl Cpu {
             self.derived.unchecked |= u8::from(long || flat) << index;
         }
         self.derived.shape = self.find_shape();
-        self.lend_segments();
+        self.sync_header_segments();
     }
 
     /// Recomputes which translations and checks data accesses use.
@@ -365,7 +365,7 @@ impl Cpu {
             self.blocks = BlockCache::new(ram.holder(self.tlb.frame.kicker()));
         }
         self.ram = ram;
-        self.onlookers.first_writes = None;
+        self.observers.first_writes = None;
         self.flush_tlb();
         self.tlb.forget_worlds();
         self.user.change(|changes| changes.everything = true);

@@ -181,16 +181,16 @@ impl Cpu {
             EFER => self.write_efer(value)?,
             STAR => {
                 self.system.msr.star = value;
-                self.lend_calls();
+                self.sync_header_syscall_msrs();
             }
             LSTAR => {
                 self.system.msr.lstar = self.canonical(value)?;
-                self.lend_calls();
+                self.sync_header_syscall_msrs();
             }
             CSTAR => self.system.msr.cstar = self.canonical(value)?,
             FMASK => {
                 self.system.msr.fmask = value & 0xffff_ffff;
-                self.lend_calls();
+                self.sync_header_syscall_msrs();
             }
             FS_BASE => self.set_base(FS, value)?,
             GS_BASE => self.set_base(GS, value)?,

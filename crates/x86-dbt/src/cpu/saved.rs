@@ -148,7 +148,7 @@ impl Cpu {
             cpuid: _,
             ram: _,
             stats: _,
-            onlookers: _,
+            observers: _,
             user: _,
             // Only for runs that do not repeat.
             recent_spaces: _,

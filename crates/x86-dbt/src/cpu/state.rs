@@ -84,7 +84,7 @@ impl Cpu {
         self.rip = registers.rip;
         self.flags = registers.rflags & flags::DEFINED | flags::FIXED;
         self.events = self.events & !(EVENT_SHADOW | EVENT_SHADOW_DEBUG) | EVENT_POLL;
-        self.onlookers.stops.forget_told();
+        self.observers.stops.clear_reported();
         self.mode_changed();
     }
 

@@ -89,7 +89,7 @@ impl Cpu {
     /// them, but not through call gates, task switches or nested guests.
     pub fn set_counting(&mut self, is_on: bool) {
         let (code, since) = (self.code_of_ring(), self.retired());
-        let counting = &mut self.onlookers.counting;
+        let counting = &mut self.observers.counting;
         (counting.is_on, counting.counts) = (is_on, InstructionCounts::default());
         (counting.code, counting.since) = (code, since);
     }
@@ -98,33 +98,33 @@ impl Cpu {
     /// An instruction that changes the privilege belongs to the ring in which it began.
     #[must_use]
     pub fn instruction_counts(&self) -> Option<InstructionCounts> {
-        let counting = &self.onlookers.counting;
+        let counting = &self.observers.counting;
         counting.is_on.then(|| counting.counts_at(self.retired()))
     }
 
     /// Makes runs stop after each CPUID of this leaf, with [`StopReason::Marker`]. The caller may
     /// then replace the instruction's results in the registers.
     pub fn set_marker_stops(&mut self, leaf: Option<u32>) {
-        self.onlookers.counting.marker = leaf;
+        self.observers.counting.marker = leaf;
     }
 
     /// Makes runs stop after each RDTSC and RDTSCP in ring 3, with [`StopReason::Clock`].
     pub fn set_clock_stops(&mut self, stops: bool) {
-        self.onlookers.counting.stops_at_clock = stops;
+        self.observers.counting.stops_at_clock = stops;
     }
 
     /// Must come before CPUID changes a register.
     #[inline]
-    pub(crate) fn tell_cpuid(&mut self) {
-        if self.onlookers.counting.marker == Some(self.reg(0)) {
+    pub(crate) fn report_cpuid(&mut self) {
+        if self.observers.counting.marker == Some(self.reg(0)) {
             let subleaf = self.reg(1);
             self.stop_for(StopReason::Marker { subleaf });
         }
     }
 
     #[inline]
-    pub(crate) fn tell_clock(&mut self) {
-        if self.onlookers.counting.stops_at_clock && self.cpl == 3 {
+    pub(crate) fn report_clock_read(&mut self) {
+        if self.observers.counting.stops_at_clock && self.cpl == 3 {
             self.stop_for(StopReason::Clock);
         }
     }
@@ -132,31 +132,31 @@ impl Cpu {
     /// Must follow the delivery of an event to code whose stack pointer was `stack`.
     #[inline]
     pub(crate) fn count_delivery(&mut self, origin: Origin, stack: u64) {
-        if !self.onlookers.counting.is_on {
+        if !self.observers.counting.is_on {
             return;
         }
-        let code = match (self.onlookers.counting.code, self.code_of_ring()) {
+        let code = match (self.observers.counting.code, self.code_of_ring()) {
             (outer @ Code::Interrupt(_), Code::Kernel) => outer,
             (_, Code::Kernel) if origin == Origin::External => Code::Interrupt(stack),
             (_, code) => code,
         };
         // INT n retires after its delivery.
         let retired = self.retired() + u64::from(origin == Origin::Software);
-        self.onlookers.counting.begin(code, retired);
+        self.observers.counting.begin(code, retired);
     }
 
     /// Must follow the effects of a system call, a return from one, or IRET.
     #[inline]
     pub(crate) fn count_transfer(&mut self) {
-        if !self.onlookers.counting.is_on {
+        if !self.observers.counting.is_on {
             return;
         }
-        let code = match (self.onlookers.counting.code, self.code_of_ring()) {
+        let code = match (self.observers.counting.code, self.code_of_ring()) {
             (outer @ Code::Interrupt(stack), Code::Kernel) if stack != self.regs[RSP] => outer,
             (_, code) => code,
         };
         let retired = self.retired() + 1;
-        self.onlookers.counting.begin(code, retired);
+        self.observers.counting.begin(code, retired);
     }
 
     fn code_of_ring(&self) -> Code {

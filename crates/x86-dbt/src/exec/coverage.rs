@@ -74,8 +74,8 @@ impl Cpu {
     /// Sets whether [`edges`](Self::edges) are counted, and [new code](Self::take_new_code) noted.
     /// This drops all decoded and translated code.
     pub fn set_coverage(&mut self, is_on: bool) {
-        if self.onlookers.coverage.is_on != is_on {
-            self.onlookers.coverage.is_on = is_on;
+        if self.observers.coverage.is_on != is_on {
+            self.observers.coverage.is_on = is_on;
             self.translator.counts_edges = is_on;
             self.forget_code();
         }
@@ -85,9 +85,9 @@ impl Cpu {
     /// nothing once code has run. It is less exact: a block may extend past branches that were not
     /// taken. This drops all decoded and translated code.
     pub fn note_new_code(&mut self, notes: bool) {
-        if self.onlookers.coverage.notes != notes {
-            self.onlookers.coverage.notes = notes;
-            self.onlookers.coverage.known.clear();
+        if self.observers.coverage.notes != notes {
+            self.observers.coverage.notes = notes;
+            self.observers.coverage.known.clear();
             self.forget_code();
         }
     }
@@ -103,32 +103,32 @@ impl Cpu {
     pub fn clear_edges(&mut self) {
         self.tlb.frame.edges_mut().fill(0);
         self.tlb.frame.header().edge = 0;
-        self.onlookers.coverage.inside = (NOWHERE, 0);
+        self.observers.coverage.inside = (NOWHERE, 0);
     }
 
     /// The linear addresses of basic blocks that have run for the first time since
     /// [coverage](Self::set_coverage) was enabled, or [new code](Self::note_new_code) was recorded.
     /// Each is returned once.
     pub fn take_new_code(&mut self) -> Vec<u64> {
-        std::mem::take(&mut self.onlookers.coverage.new)
+        std::mem::take(&mut self.observers.coverage.new)
     }
 
     /// Whether the guest continues inside a block that is already counted: the interpreter has to
     /// complete it.
     #[inline(always)]
     pub(crate) fn is_inside_block(&self) -> bool {
-        self.onlookers.coverage.inside.0 == self.moment()
+        self.observers.coverage.inside.0 == self.moment()
     }
 
     /// Counts that the guest enters `block`, unless it is the rest of one that is already counted;
     /// returns how many of its instructions may run.
     #[inline(always)]
     pub(crate) fn arrive(&mut self, block: &Block) -> usize {
-        if !self.onlookers.coverage.is_on {
+        if !self.observers.coverage.is_on {
             return usize::MAX;
         }
         if self.is_inside_block() {
-            return self.onlookers.coverage.inside.1.min(block.ops.len());
+            return self.observers.coverage.inside.1.min(block.ops.len());
         }
         self.tlb.frame.count_edge(block.linear());
         block.ops.len()
@@ -138,7 +138,7 @@ impl Cpu {
     /// instructions and has run `done`.
     #[inline(always)]
     pub(crate) fn depart(&mut self, block: &Block, most: usize, done: usize) {
-        if self.onlookers.coverage.is_on {
+        if self.observers.coverage.is_on {
             self.note_rest(block, most, done);
         }
     }
@@ -149,7 +149,7 @@ impl Cpu {
         let is_next =
             |op| self.rip == block.rip().wrapping_add(block.start(op)) & self.derived.ip_mask;
         if next < most && is_next(next) {
-            self.onlookers.coverage.inside = (self.moment(), most - next);
+            self.observers.coverage.inside = (self.moment(), most - next);
         }
     }
 }

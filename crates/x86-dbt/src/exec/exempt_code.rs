@@ -43,7 +43,7 @@ impl Cpu {
     /// called for a while, they end runs, too. Writes to the stack by an interrupt that arrives in
     /// this code count as well.
     pub fn set_exempt_code(&mut self, code: &[Range<u64>]) {
-        let exempt = &mut self.onlookers.stops.exempt;
+        let exempt = &mut self.observers.stops.exempt;
         exempt.accesses.clear();
         if exempt.ranges == code {
             return;
@@ -63,6 +63,6 @@ impl Cpu {
     /// in order: the address of each, and its length in bytes. An access that is repeated
     /// immediately is returned once.
     pub fn take_exempt_accesses(&mut self) -> impl Iterator<Item = (u64, u64)> {
-        self.onlookers.stops.exempt.accesses.drain(..)
+        self.observers.stops.exempt.accesses.drain(..)
     }
 }

@@ -17,7 +17,7 @@ impl Cpu {
     /// that are writable in the TLB are not reported. [`set_ram`](Self::set_ram) drops the
     /// function.
     pub fn on_first_writes(&mut self, notify: impl FnMut(u64) + Send + 'static) {
-        self.onlookers.first_writes = Some(FirstWrites {
+        self.observers.first_writes = Some(FirstWrites {
             notify: Box::new(notify),
             told: PageSet::default(),
         });
@@ -27,7 +27,7 @@ impl Cpu {
     #[inline]
     pub(super) fn note_write(&mut self, gpa: u64) {
         let page = gpa / HUGE_PAGE as u64;
-        if let Some(writes) = &mut self.onlookers.first_writes
+        if let Some(writes) = &mut self.observers.first_writes
             && !writes.told.contains(page)
         {
             writes.told.insert(page);

@@ -65,7 +65,7 @@ impl Cpu {
     /// Sets the observer of page tables. It is first notified of the current registers. From now on
     /// a load of CR3 drops all translations, even those that the guest asks to keep.
     pub fn observe_paging(&mut self, observer: Box<dyn PagingObserver>) {
-        self.onlookers.watch = Watch {
+        self.observers.watch = Watch {
             observer: Some(observer),
             pages: PageSet::default(),
         };
@@ -74,18 +74,18 @@ impl Cpu {
     }
 
     pub(crate) fn is_observed(&self) -> bool {
-        self.onlookers.watch.observer.is_some()
+        self.observers.watch.observer.is_some()
     }
 
     #[inline(always)]
     pub(crate) fn tell(&mut self, what: impl FnOnce(&mut dyn PagingObserver, &Context)) {
-        if let Some(observer) = &mut self.onlookers.watch.observer {
+        if let Some(observer) = &mut self.observers.watch.observer {
             what(observer.as_mut(), &self.derived.paging);
         }
     }
 
     #[inline(always)]
-    pub(crate) fn tell_missed(&mut self, gva: Gva, access: Access) {
+    pub(crate) fn report_tlb_miss(&mut self, gva: Gva, access: Access) {
         if self.is_observed() {
             self.tell(|observer, context| observer.missed(context, gva, access));
             self.watch_more();
@@ -94,12 +94,12 @@ impl Cpu {
 
     #[inline(never)]
     fn watch_more(&mut self) {
-        let Some(observer) = &mut self.onlookers.watch.observer else {
+        let Some(observer) = &mut self.observers.watch.observer else {
             return;
         };
         for gpa in observer.take_watched() {
-            if !self.onlookers.watch.has(gpa) {
-                self.onlookers.watch.add(gpa);
+            if !self.observers.watch.has(gpa) {
+                self.observers.watch.add(gpa);
                 self.tlb.protect(gpa);
             }
         }

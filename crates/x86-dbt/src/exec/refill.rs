@@ -70,20 +70,20 @@ impl Cpu {
         let bank = self.derived.bank;
         let (page, offset) = (linear & !(PAGE - 1), linear & (PAGE - 1));
         let (gpa, length) = (known.gpa() | offset, REACH.min(PAGE - offset));
-        let watches = &self.onlookers.stops.watches;
+        let watches = &self.observers.stops.watches;
         let is_written = kind == Kind::Write;
         let is_hit = watches.hit(linear, gpa, length, Kind::Read)
             || is_written && watches.hit(linear, gpa, length, Kind::Write);
         let is_noted = is_written
             && (self.blocks.has_code(gpa)
-                || self.onlookers.watch.has(gpa)
+                || self.observers.watch.has(gpa)
                 || self.ram.is_read_only(gpa));
         let host = self.ram.page(gpa).filter(|_| !is_noted);
         if let Some(host) = host
             && known.allows(Kind::Read)
             && !self.tlb.frame.has_part(bank, page, is_written)
         {
-            let open = self.onlookers.stops.watches.open(linear, gpa, REACH);
+            let open = self.observers.stops.watches.open(linear, gpa, REACH);
             let frame = &mut self.tlb.frame;
             frame.open_part(bank, page, is_written, (host, open));
         }

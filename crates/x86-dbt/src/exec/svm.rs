@@ -32,7 +32,7 @@ pub(crate) use maps::PortAccess;
 use paging::Nesting;
 pub(crate) use saved::SavedWorld;
 pub use saved::{SavedSvm, SvmState};
-use stats::Tally;
+use stats::RunningCounters;
 pub use stats::{ExitCost, Sensitive, SvmCounters};
 
 use crate::cpu::Cpu;
@@ -56,7 +56,7 @@ pub(crate) struct Svm {
     undelivered: u64,
     /// The nested tables of the latest guest with nested paging.
     nesting: Option<Nesting>,
-    tally: Tally,
+    tally: RunningCounters,
     /// Measurement of nested walks, if enabled.
     measured: Option<Box<Measured>>,
 }
@@ -90,7 +90,7 @@ impl Default for Svm {
             exit: Exit::default(),
             undelivered: 0,
             nesting: None,
-            tally: Tally::default(),
+            tally: RunningCounters::default(),
             measured: None,
         }
     }

@@ -142,7 +142,7 @@ impl Cpu {
         {
             return Err(UserUnfit::Segments);
         }
-        let has_stops = self.onlookers.stops.has_addresses() || self.is_observed();
+        let has_stops = self.observers.stops.has_addresses() || self.is_observed();
         if self.flags & TF != 0 || self.system.dr[7] & 0xff != 0 || has_stops {
             return Err(UserUnfit::Debugging);
         }

@@ -41,7 +41,7 @@ pub(crate) struct Vmx {
     /// The exit in progress.
     exit: Exit,
     /// The event whose delivery has failed.
-    undelivered: event::Told,
+    undelivered: event::ExitEventInfo,
     /// The reasons of a #DB in the guest, in the format of DR6, which gets them when it is
     /// delivered.
     debug: u64,
@@ -76,7 +76,7 @@ impl Vmx {
 
     /// The instruction will be executed again from its beginning.
     pub(crate) fn forget_undelivered(&mut self) {
-        self.undelivered = event::Told::default();
+        self.undelivered = event::ExitEventInfo::default();
     }
 
     /// Whether the guest's RDTSC and RDTSCP exit.

@@ -173,7 +173,7 @@ impl Cpu {
     /// Whether accesses of this kind to a page must take the slow path, as some of it is watched.
     /// Instructions that change memory in place only check the write tag.
     pub(super) fn sees_page(&self, linear: u64, gpa: u64, kind: Kind) -> bool {
-        let watches = &self.onlookers.stops.watches;
+        let watches = &self.observers.stops.watches;
         watches.has_page(linear, gpa, Kind::Read)
             || kind == Kind::Write && watches.has_page(linear, gpa, Kind::Write)
     }
@@ -188,7 +188,7 @@ impl Cpu {
         known: Option<Translation>,
     ) -> Result<Translation> {
         let access = access(kind, bank);
-        self.tell_missed(Gva(linear), access);
+        self.report_tlb_miss(Gva(linear), access);
         let found = if self.has_nested_paging() {
             self.walk_nested(linear, access, bank)?
         } else {
@@ -334,7 +334,7 @@ impl Cpu {
                 && !is_read_only
                 && !self.ram.is_clean(gpa)
                 && !self.blocks.has_code(gpa)
-                && !self.onlookers.watch.has(gpa)
+                && !self.observers.watch.has(gpa)
                 && !writes_seen,
             fetch: translation.has(Translation::FETCH),
             global: translation.has(Translation::GLOBAL),

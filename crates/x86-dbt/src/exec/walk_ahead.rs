@@ -62,7 +62,7 @@ impl Cpu {
         if self.tlb.translations.get(bank, page).is_some() {
             return false;
         }
-        let Some(found) = self.walk_unseen(bank, page) else {
+        let Some(found) = self.walk_without_marking(bank, page) else {
             return false;
         };
         let translation = self.learn(page, bank, None, &found);
@@ -81,13 +81,13 @@ impl Cpu {
             && self.derived.code_bits == 64
             && self.is_canonical(linear)
             && self.tlb.translations.has_room();
-        let mut found = may_walk.then(|| self.walk_unseen(bank, linear))??;
+        let mut found = may_walk.then(|| self.walk_without_marking(bank, linear))??;
         found.fetches = false;
         Some(self.learn(linear, bank, None, &found))
     }
 
     /// The readable page of RAM at `linear`, if a walk there would change no page table.
-    fn walk_unseen(&self, bank: Bank, linear: u64) -> Option<Found> {
+    fn walk_without_marking(&self, bank: Bank, linear: u64) -> Option<Found> {
         let (access, mut accessed) = (access(Kind::Read, bank), AreAccessed(true));
         let paging = &self.derived.paging;
         let walked = x86::probe(&self.ram, paging, Gva(linear), access, &mut accessed).ok()?;

@@ -255,7 +255,7 @@ impl Cpu {
     /// slower. Reads of descriptor tables and task-state segments count as accesses, and so do the
     /// stack writes of interrupts and exceptions; fetches of instructions and page walks do not.
     pub fn watch(&mut self, watchpoint: Watchpoint) {
-        self.onlookers.stops.watches.add(watchpoint);
+        self.observers.stops.watches.add(watchpoint);
         self.see_accesses_to(&watchpoint);
     }
 
@@ -266,16 +266,16 @@ impl Cpu {
             Some(pages) => pages.for_each(|page| self.tlb.frame.close_part(page)),
             None => self.tlb.frame.close_parts(),
         }
-        self.onlookers.stops.watches.remove(*watchpoint)
+        self.observers.stops.watches.remove(*watchpoint)
     }
 
     /// Replaces all watchpoints.
     pub fn set_watches(&mut self, watchpoints: &[Watchpoint]) {
-        if self.onlookers.stops.watches.all == watchpoints {
+        if self.observers.stops.watches.all == watchpoints {
             return;
         }
-        let before = std::mem::replace(&mut self.onlookers.stops.watches.all, watchpoints.to_vec());
-        self.onlookers.stops.watches.sort();
+        let before = std::mem::replace(&mut self.observers.stops.watches.all, watchpoints.to_vec());
+        self.observers.stops.watches.sort();
         self.tlb.frame.close_parts();
         for new in watchpoints.iter().filter(|watch| !before.contains(watch)) {
             self.see_accesses_to(new);
@@ -301,7 +301,7 @@ impl Cpu {
         length: usize,
         kind: Kind,
     ) {
-        if !self.onlookers.stops.watches.is_empty() {
+        if !self.observers.stops.watches.is_empty() {
             self.match_watches(targets, linear, length as u64, kind);
         }
     }
@@ -320,7 +320,7 @@ impl Cpu {
                 continue;
             };
             let code = self.code_address();
-            let stops = &mut self.onlookers.stops;
+            let stops = &mut self.observers.stops;
             if stops.watches.hit(linear, gpa, length, kind)
                 && !stops.exempt.takes(code, linear, length)
             {
@@ -337,7 +337,7 @@ impl Cpu {
     /// Stops the run if a device has written to watched memory.
     pub(crate) fn see_device_write(&mut self, gpa: u64, length: u64) {
         if self
-            .onlookers
+            .observers
             .stops
             .watches
             .physical

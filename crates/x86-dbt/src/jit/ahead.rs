@@ -82,8 +82,8 @@ impl Cpu {
         let blocks = std::mem::replace(&mut code.blocks, rest);
         // Observers may require blocks to end early.
         if !self.translator.is_on()
-            || self.onlookers.stops.has_addresses()
-            || self.onlookers.coverage.is_on
+            || self.observers.stops.has_addresses()
+            || self.observers.coverage.is_on
         {
             return 0;
         }

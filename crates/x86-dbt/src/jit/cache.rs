@@ -203,7 +203,7 @@ impl Translator {
 
     /// Host code for `block`, whose code is `bytes`; `taken` has a bit for each branch that may be
     /// taken.
-    pub(super) fn lower_anew(
+    pub(super) fn lower_uncached(
         &self,
         block: &Block,
         (mode, is_alone): (Mode, bool),
@@ -215,7 +215,7 @@ impl Translator {
         Lowering::new(&guest, mode, id, self.policy(is_alone)).run()
     }
 
-    /// As [`lower_anew`](Self::lower_anew) for the branches that were taken so far, which are also
+    /// As [`Self::lower_uncached`] for the branches that were taken so far, which are also
     /// returned. If these bytes were translated at another address, that translation is copied.
     fn lower(
         &self,
@@ -230,7 +230,7 @@ impl Translator {
             policy,
             trapping: block.trapping(),
         };
-        let new = |taken| self.lower_anew(block, (mode, is_alone), id, bytes, taken);
+        let new = |taken| self.lower_uncached(block, (mode, is_alone), id, bytes, taken);
         if let Some(pattern) = block.pattern()
             && let Some(moved) = pattern.at(block.linear(), id, conditions)
         {

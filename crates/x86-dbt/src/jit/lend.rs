@@ -43,7 +43,7 @@ impl Cpu {
     }
 
     /// Updates the segments in the header; must follow every change of them.
-    pub(crate) fn lend_segments(&mut self) {
+    pub(crate) fn sync_header_segments(&mut self) {
         let (is_narrow, is_protected) = (self.derived.code_bits != 64, self.is_protected());
         let header = self.tlb.frame.header();
         for (reach, segment) in header.segments.iter_mut().zip(&self.system.seg) {
@@ -54,12 +54,12 @@ impl Cpu {
             }
         }
         header.code_base = self.derived.base[usize::from(CS)] << 32;
-        self.lend_calls();
+        self.sync_header_syscall_msrs();
     }
 
     /// Updates the behaviour of SYSCALL and SYSRET in the header; must follow every change of their
     /// model-specific registers.
-    pub(crate) fn lend_calls(&mut self) {
+    pub(crate) fn sync_header_syscall_msrs(&mut self) {
         let selectors = [false, true].map(|is_user| {
             let (cs, ss) = self.ring_selectors(is_user);
             [cs, ss].map(|selector| u64::from(selector) << 32)
@@ -74,7 +74,7 @@ impl Cpu {
     /// Copies the state that translated code reads into the header.
     pub(super) fn lend(&mut self, budget: u64) {
         let (fs, gs) = (self.derived.base[4], self.derived.base[5]);
-        self.lend_clock(self.translator.end);
+        self.sync_header_tsc(self.translator.end);
         let x87 = (u64::from(self.fx.fop()), self.fx.fip(), self.fx.fdp());
         let flags = self.flags;
         let reads_bases = self.system.cr4 & CR4_FSGSBASE != 0;
@@ -101,12 +101,12 @@ impl Cpu {
             // Only user code is checked for alignment, and only the kernel by SMAP. The templates
             // do not set this flag.
             && self.flags & AC == 0
-            // See `lend_clock`.
+            // See `sync_header_tsc`.
             && self.system.cr4 & CR4_TSD == 0
             && !self.is_in_guest()
             && !self.user.is_elsewhere()
-            && !self.onlookers.stops.tells_system_calls()
-            && !self.onlookers.counting.is_on
+            && !self.observers.stops.reports_system_calls()
+            && !self.observers.counting.is_on
     }
 
     /// Applies the changes of ring that translated code has only recorded. Must come before any use
@@ -169,10 +169,10 @@ impl Cpu {
     }
 
     /// Updates the time-stamp counter in the header; the budget ends at `end` ticks.
-    fn lend_clock(&mut self, end: u64) {
+    fn sync_header_tsc(&mut self, end: u64) {
         let is_allowed = (self.cpl == 0 || self.system.cr4 & CR4_TSD == 0)
             && !self.is_clock_intercepted()
-            && !self.onlookers.counting.stops_at_clock;
+            && !self.observers.counting.stops_at_clock;
         let clock = self
             .run
             .steady_tsc

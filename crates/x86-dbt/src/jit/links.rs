@@ -62,7 +62,7 @@ impl Translator {
     }
 
     /// Whether translated code exited through a link of this kind to `block`.
-    pub(super) fn seeks(&self, block: &Block, kind: LinkKind) -> bool {
+    pub(super) fn has_pending_link(&self, block: &Block, kind: LinkKind) -> bool {
         let link = self.pending.and_then(|link| self.links.get(link as usize));
         link.is_some_and(|link| {
             let from = &self.units[link.from.0 as usize];

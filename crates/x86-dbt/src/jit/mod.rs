@@ -170,8 +170,8 @@ impl Cpu {
             return None;
         }
         self.settle();
-        let is_alone = self.translator.seeks(block, LinkKind::Alone);
-        let call = match self.translator.seeks(block, LinkKind::Call) {
+        let is_alone = self.translator.has_pending_link(block, LinkKind::Alone);
+        let call = match self.translator.has_pending_link(block, LinkKind::Call) {
             true => Call::Direct,
             false => std::mem::take(&mut self.run.call),
         };
@@ -263,7 +263,7 @@ impl Cpu {
     /// The bytes of `block`, if it can be translated.
     fn code_to_translate(&self, block: &Block, mode: Mode) -> Option<Vec<u8>> {
         // Every path to a stop must go through the run loop.
-        let has_stop = self.onlookers.stops.has(block.linear());
+        let has_stop = self.observers.stops.has(block.linear());
         if !block.is_valid() || !ahead::fits(block, mode) || has_stop {
             return None;
         }

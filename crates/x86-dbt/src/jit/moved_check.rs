@@ -42,7 +42,7 @@ impl Translator {
             return;
         }
         let mut lowered =
-            self.lower_anew(&unit.block, (unit.mode, unit.is_alone), id, bytes, taken);
+            self.lower_uncached(&unit.block, (unit.mode, unit.is_alone), id, bytes, taken);
         let called = unit.call_entry.map(|_| unit.mode);
         let (mut split, entries) = with_numbers(
             &mut lowered,

@@ -78,9 +78,9 @@ impl Cpu {
     /// Handles the events of an instruction; returns whether nothing more needs to be handled.
     fn has_settled(&mut self, p: &mut dyn Platform) -> bool {
         self.events & !(EVENT_BREAK | EVENT_POLL) == 0
-            && self.attend(p).is_none()
+            && self.handle_events(p).is_none()
             && self.events == 0
-            && !self.is_careful()
+            && !self.must_single_step()
     }
 
     /// Makes translated code resume at RIP, which is not after the instruction just run; returns

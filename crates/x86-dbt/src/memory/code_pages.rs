@@ -133,7 +133,7 @@ impl CodePages {
     }
 
     /// Notifies the holders of a page that it was written while none of them ran.
-    pub(crate) fn tell_written(&self, gpa: u64, len: u64) {
+    pub(crate) fn notify_written(&self, gpa: u64, len: u64) {
         let mut shared = self.shared();
         let holders = shared.holders(gpa);
         self.send(&mut shared, holders, |invalidations| {
@@ -311,7 +311,7 @@ impl PageHolder {
     }
 
     /// Makes all other holders drop all their code.
-    pub(crate) fn tell_everything(&self) {
+    pub(crate) fn notify_flush_all(&self) {
         let mut shared = self.pages.shared();
         (self.pages).send(&mut shared, !self.own(), |invalidations| {
             invalidations.everything = true;
@@ -354,7 +354,7 @@ impl PageHolder {
     }
 
     /// Notifies the other holders of a page that it was written.
-    pub(crate) fn tell_written(&self, gpa: u64, len: u64) {
+    pub(crate) fn notify_written(&self, gpa: u64, len: u64) {
         let mut shared = self.pages.shared();
         let others = shared.holders(gpa) & !self.own();
         if others == 0 {

@@ -244,7 +244,7 @@ impl Frame {
         for slot in jump_slots(linear) {
             if is_known(&known, slot) && jumps[slot].linear == linear {
                 jumps[slot] = Jump {
-                    linear: stranger(slot),
+                    linear: empty_slot_key(slot),
                     code: std::ptr::null(),
                 };
                 was_known = true;
@@ -290,7 +290,7 @@ fn jump_slots(linear: u64) -> [usize; 2] {
 }
 
 /// An address that is never looked up in this slot.
-fn stranger(slot: usize) -> u64 {
+fn empty_slot_key(slot: usize) -> u64 {
     let [first, other] = [2, 4].map(|bit| (slot as u64 ^ bit) << 4);
     if jump_slots(first).contains(&slot) {
         other
@@ -309,7 +309,7 @@ mod tests {
     #[test]
     fn no_slot_is_looked_into_for_what_stands_for_nothing_there() {
         for slot in 0..JUMPS {
-            assert!(!jump_slots(stranger(slot)).contains(&slot), "{slot}");
+            assert!(!jump_slots(empty_slot_key(slot)).contains(&slot), "{slot}");
         }
     }
 

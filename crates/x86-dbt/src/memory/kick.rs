@@ -24,12 +24,12 @@ const KICK: i64 = 1 << 62;
 pub struct Kicker {
     /// The first view of the processor's frame; all views share the header.
     view: Arc<Mapping>,
-    bell: Arc<Bell>,
+    bell: Arc<KickEvent>,
 }
 
 /// Becomes readable when the processor is kicked, while a thread listens.
 #[derive(Default)]
-struct Bell {
+struct KickEvent {
     event: OnceLock<OwnedFd>,
     is_heard: AtomicBool,
     /// The descriptor may be readable.
@@ -40,7 +40,7 @@ struct Bell {
 
 type Relay = Arc<dyn Fn() + Send + Sync>;
 
-impl Bell {
+impl KickEvent {
     /// May be called by handlers of signals, so it does not wait for the lock.
     fn ring(&self, event: &OwnedFd) {
         if let Ok(Some(relay)) = self.relay.try_lock().as_deref() {

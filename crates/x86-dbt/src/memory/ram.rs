@@ -128,7 +128,7 @@ impl Ram {
         self.code = Arc::clone(&old.code);
         for gpa in self.code.all_held() {
             if self.page(gpa) != old.page(gpa) {
-                self.code.tell_written(gpa, PAGE);
+                self.code.notify_written(gpa, PAGE);
             }
         }
         self

@@ -122,19 +122,19 @@ impl RemoteCode {
     /// dropped.
     pub fn confirm(&mut self, gpa: u64) {
         self.hold(gpa);
-        self.holder.tell_written(gpa & !(PAGE - 1), PAGE);
+        self.holder.notify_written(gpa & !(PAGE - 1), PAGE);
     }
 
     /// Another process has written to a page with code: all code decoded there is dropped before
     /// the next run.
     pub fn drop_page(&mut self, gpa: u64) {
-        self.holder.tell_written(gpa & !(PAGE - 1), PAGE);
+        self.holder.notify_written(gpa & !(PAGE - 1), PAGE);
         self.holder.release(gpa / PAGE);
     }
 
     /// Another process cannot name the pages that it has written: all code is dropped.
     pub fn drop_all(&mut self) {
-        self.holder.tell_everything();
+        self.holder.notify_flush_all();
         self.holder.release_all();
     }
 }

@@ -11,13 +11,13 @@ use crate::memory::pages::{PAGE, by_page};
 impl Cpu {
     /// Must follow every write to RAM for which the TLB had no write tag.
     pub(crate) fn code_written(&mut self, gpa: u64, len: u64) {
-        if self.onlookers.watch.has(gpa) {
+        if self.observers.watch.has(gpa) {
             self.tell(|observer, context| observer.written(context, gpa, len));
         }
         for (at, part) in by_page(gpa, len) {
             if self.blocks.has_code(at) {
                 self.stats.traced_writes += 1;
-                self.blocks.holder.tell_written(at, part);
+                self.blocks.holder.notify_written(at, part);
                 self.drop_code(at, part);
             }
         }
@@ -54,7 +54,7 @@ impl Cpu {
     #[inline]
     fn catch_up(&mut self) {
         if let Some(invalidations) = self.blocks.holder.take_invalidations() {
-            self.hear(&invalidations);
+            self.apply_invalidations(&invalidations);
         }
     }
 
@@ -99,7 +99,7 @@ impl Cpu {
     }
 
     #[inline(never)]
-    fn hear(&mut self, invalidations: &Invalidations) {
+    fn apply_invalidations(&mut self, invalidations: &Invalidations) {
         if invalidations.everything {
             self.forget_code();
         }

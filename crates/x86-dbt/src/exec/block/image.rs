@@ -194,7 +194,7 @@ impl Image {
     }
 
     /// Whether no address space maps it any more, as far as `is_there` can tell.
-    pub(super) fn is_deserted(&self, is_there: impl Fn(User) -> bool) -> bool {
+    pub(super) fn is_unmapped(&self, is_there: impl Fn(User) -> bool) -> bool {
         !self.is_fixed.get() && !self.users.borrow().iter().any(|&user| is_there(user))
     }
 

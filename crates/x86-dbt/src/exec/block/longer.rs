@@ -25,8 +25,8 @@ impl Cpu {
 
     /// Whether an observer is notified of blocks, or requires them to end elsewhere.
     pub(super) fn is_code_noted(&self) -> bool {
-        let coverage = &self.onlookers.coverage;
-        coverage.is_on || coverage.notes || self.onlookers.stops.has_addresses()
+        let coverage = &self.observers.coverage;
+        coverage.is_on || coverage.notes || self.observers.stops.has_addresses()
     }
 
     /// Replaces the beginning of a block by the whole block once it has run often enough.

@@ -79,7 +79,7 @@ impl Cpu {
     /// A block made from the same bytes, decoded at another linear address.
     pub(super) fn move_block(&mut self, key: Key) -> Option<Rc<Block>> {
         // Stops and coverage end blocks early, depending on their address.
-        if !key.can_move() || self.onlookers.stops.has_addresses() || self.onlookers.coverage.is_on
+        if !key.can_move() || self.observers.stops.has_addresses() || self.observers.coverage.is_on
         {
             return None;
         }
@@ -144,7 +144,7 @@ impl Cpu {
         let mut ops = std::mem::take(&mut self.blocks.scratch);
         let decoded = self.decode(p, key, &mut ops);
         let whole = decoded.map(|found| {
-            self.onlookers.stops.cut(key.linear, &mut ops);
+            self.observers.stops.cut(key.linear, &mut ops);
             (found, ops.drain(..).collect())
         });
         ops.clear();
@@ -164,7 +164,7 @@ impl Cpu {
         block.valid.set(cacheable);
         block.is_short.set(may_go_on && self.begins_short());
         self.stats.blocks_decoded += 1;
-        self.onlookers.coverage.see(&block);
+        self.observers.coverage.see(&block);
         if cacheable {
             self.keep(&block);
         }
@@ -188,7 +188,7 @@ impl Cpu {
         let (linear, bits, how) = (
             key.linear,
             key.code_bits,
-            (most, self.onlookers.coverage.is_on || self.begins_short()),
+            (most, self.observers.coverage.is_on || self.begins_short()),
         );
         let mut cacheable = self.fetch_bytes(p, linear, &mut bytes[..len])?;
         while !decode::block(&bytes[..len], linear, bits, how, &mut self.native, ops) && len < all {

@@ -35,7 +35,7 @@ impl Cpu {
     /// Moves `image` if no program uses it at its old address, and the new one is free; returns
     /// whether it was moved.
     fn move_image(&mut self, image: &Image, by: u64) -> bool {
-        if !image.is_deserted(|user| self.is_there(user)) {
+        if !image.is_unmapped(|user| self.is_there(user)) {
             return false;
         }
         let mut pages = image.pages();

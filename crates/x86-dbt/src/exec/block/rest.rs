@@ -16,7 +16,7 @@ impl Cpu {
         let is_next =
             done < block.ops.len() && self.rip == block.rip().wrapping_add(block.start(done));
         // Coverage counts whole blocks.
-        if is_next && self.derived.code_bits == 64 && !self.onlookers.coverage.is_on {
+        if is_next && self.derived.code_bits == 64 && !self.observers.coverage.is_on {
             self.blocks.rest = Some(Rest {
                 block,
                 at: done,
@@ -35,7 +35,7 @@ impl Cpu {
             && rest.epoch == self.tlb.epoch
             && rest.user == (self.cpl == 3)
             && self.derived.code_bits == 64
-            && !self.onlookers.coverage.is_on
+            && !self.observers.coverage.is_on
             && rest.block.is_valid();
         holds.then_some(rest)
     }

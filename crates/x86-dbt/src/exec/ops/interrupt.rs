@@ -55,7 +55,7 @@ impl Cpu {
             self.forget_undelivered();
             return;
         }
-        if self.gets_nowhere() {
+        if self.detect_fault_loop() {
             return self.shut_down(p);
         }
         loop {
@@ -108,7 +108,7 @@ impl Cpu {
     /// Whether handlers have been interrupted, or have faulted, at their first instruction for too
     /// long. No instruction retires then, so that time stands still, and no interrupt could ever
     /// end this.
-    fn gets_nowhere(&mut self) -> bool {
+    fn detect_fault_loop(&mut self) -> bool {
         if self.faulted.0 != self.ticks {
             self.faulted = (self.ticks, 0);
         }
@@ -118,7 +118,7 @@ impl Cpu {
 
     /// Delivers an interrupt from outside; its own faults are exceptions at RIP.
     pub(crate) fn interrupt(&mut self, p: &mut dyn Platform, vector: u8) {
-        if self.gets_nowhere() {
+        if self.detect_fault_loop() {
             return self.shut_down(p);
         }
         self.cannot_repeat();
@@ -426,7 +426,7 @@ impl Cpu {
 pub(crate) fn int(cpu: &mut Cpu, p: &mut dyn Platform, op: &Op) -> Result {
     let vector = op.immediate as u8;
     cpu.intercept_with(codes::INT_N, [vector.into(), 0])?;
-    cpu.tell_system_call(Some(vector))?;
+    cpu.report_system_call(Some(vector))?;
     if cpu.derived.mode == Mode::V86 {
         cpu.v86_interrupt(p, vector)
     } else {
@@ -437,7 +437,7 @@ pub(crate) fn int(cpu: &mut Cpu, p: &mut dyn Platform, op: &Op) -> Result {
 /// INT3: a trap that virtual-8086 mode does not redirect.
 pub(crate) fn int3(cpu: &mut Cpu, p: &mut dyn Platform, _: &Op) -> Result {
     cpu.intercept(codes::EXCEPTION + Vector::Breakpoint as u32)?;
-    cpu.tell_trap(Vector::Breakpoint)?;
+    cpu.report_trap(Vector::Breakpoint)?;
     cpu.software_interrupt(p, Vector::Breakpoint as u8, Origin::Software)
 }
 
@@ -446,7 +446,7 @@ pub(crate) fn into(cpu: &mut Cpu, p: &mut dyn Platform, _: &Op) -> Result {
         return Ok(());
     }
     cpu.intercept(codes::EXCEPTION + Vector::Overflow as u32)?;
-    cpu.tell_trap(Vector::Overflow)?;
+    cpu.report_trap(Vector::Overflow)?;
     cpu.software_interrupt(p, Vector::Overflow as u8, Origin::Software)
 }
 

@@ -81,7 +81,7 @@ pub(crate) fn syscall(cpu: &mut Cpu, _: &mut dyn Platform, _: &Op) -> Result {
     {
         return Err(UD);
     }
-    cpu.tell_system_call(None)?;
+    cpu.report_system_call(None)?;
     let selector = (cpu.system.msr.star >> 32) as u16;
     if !cpu.is_long() {
         cpu.regs[RCX] = cpu.instruction.next_rip & 0xffff_ffff;
@@ -154,7 +154,7 @@ pub(crate) fn sysenter(cpu: &mut Cpu, _: &mut dyn Platform, _: &Op) -> Result {
     {
         return Err(GP0);
     }
-    cpu.tell_system_call(None)?;
+    cpu.report_system_call(None)?;
     let selector = cpu.system.msr.sysenter_cs as u16;
     let long = cpu.is_long();
     let mask = if long { u64::MAX } else { 0xffff_ffff };

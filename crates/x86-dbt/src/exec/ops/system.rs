@@ -85,7 +85,7 @@ pub(crate) fn mov_to_control(cpu: &mut Cpu, p: &mut dyn Platform, op: &Op) -> Re
         }
         2 => cpu.system.cr2 = value,
         3 => {
-            cpu.meet_vmx_cr3(value, register)?;
+            cpu.check_vmx_cr3_exit(value, register)?;
             cpu.load_cr3(value)?;
         }
         4 => {
@@ -394,7 +394,7 @@ pub(crate) fn store_table<const INTERRUPT: bool>(
 
 /// MOV r, `DRn`. Intel SDM volume 3, 18.2.
 pub(crate) fn mov_from_debug(cpu: &mut Cpu, _: &mut dyn Platform, op: &Op) -> Result {
-    cpu.meet_vmx_debug((op.r1, op.r0), true)?;
+    cpu.check_vmx_debug_exit((op.r1, op.r0), true)?;
     let number = debug_register(cpu, op.r1)?;
     let register = u32::from(op.r1 & 15);
     cpu.intercept_with(codes::READ_DR0 + register, [u64::from(op.r0 & 15), 0])?;
@@ -404,7 +404,7 @@ pub(crate) fn mov_from_debug(cpu: &mut Cpu, _: &mut dyn Platform, op: &Op) -> Re
 
 /// MOV `DRn`, r.
 pub(crate) fn mov_to_debug(cpu: &mut Cpu, _: &mut dyn Platform, op: &Op) -> Result {
-    cpu.meet_vmx_debug((op.r0, op.r1), false)?;
+    cpu.check_vmx_debug_exit((op.r0, op.r1), false)?;
     let number = debug_register(cpu, op.r0)?;
     let register = u32::from(op.r0 & 15);
     cpu.intercept_with(codes::WRITE_DR0 + register, [u64::from(op.r1 & 15), 0])?;
@@ -500,7 +500,7 @@ pub(crate) fn invpcid(cpu: &mut Cpu, p: &mut dyn Platform, op: &Op) -> Result {
     let kind = control_width(cpu, op.r0);
     let offset = cpu.offset(op);
     let told = if cpu.is_in_vmx_guest() {
-        let (displacement, operands) = cpu.told_of_operands(op, [0, op.r0]);
+        let (displacement, operands) = cpu.operand_exit_info(op, [0, op.r0]);
         [displacement, operands.into()]
     } else {
         [linear(cpu, op), kind]
@@ -587,7 +587,7 @@ impl Cpu {
             return Err(GP0);
         }
         self.intercept(code)?;
-        self.tell_clock();
+        self.report_clock_read();
         let tsc = self.tsc(p);
         self.set_reg(0, tsc as u32);
         self.set_reg(2, (tsc >> 32) as u32);
@@ -620,7 +620,7 @@ pub(crate) fn cpuid(cpu: &mut Cpu, p: &mut dyn Platform, _: &Op) -> Result {
     cpu.serialize();
     cpu.intercept(codes::CPUID)?;
     cpu.compare_postponed_code();
-    cpu.tell_cpuid();
+    cpu.report_cpuid();
     let number = cpu.reg(0);
     let (cr4, xcr0) = (cpu.system.cr4, cpu.system.msr.xcr0);
     let mut leaf = cpu.cpuid.answer(number, cpu.reg(1), cr4, xcr0);

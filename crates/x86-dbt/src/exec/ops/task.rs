@@ -47,7 +47,7 @@ impl Cpu {
         switch: Switch,
     ) -> Result {
         self.intercept_task_switch(selector, switch)?;
-        self.meet_vmx_task(selector, switch)?;
+        self.exit_for_task_switch(selector, switch)?;
         let fault: fn(u16) -> Exception = if switch == Switch::Return { ts } else { gp };
         let descriptor = self.available_tss(p, selector, switch, fault)?;
         let new = Segment {

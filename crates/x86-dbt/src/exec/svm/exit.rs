@@ -103,7 +103,7 @@ impl Cpu {
         self.halted = false;
         let guests = EVENT_SHADOW | EVENT_SHADOW_DEBUG | EVENT_TRAP | EVENT_HALT | EVENT_INJECTION;
         self.events &= !guests;
-        self.come_back(host.flags);
+        self.return_to_host(host.flags);
         self.system.pdptes = None;
         if self.is_pae(self.system.cr0, self.system.cr4) {
             match self.load_pdptes(self.system.cr3) {
@@ -114,7 +114,7 @@ impl Cpu {
     }
 
     /// The effects of every #VMEXIT on the host, including that of a VMRUN which was refused.
-    fn come_back(&mut self, flags: u64) {
+    fn return_to_host(&mut self, flags: u64) {
         self.svm.gif = false;
         self.flags = flags & !VM;
         self.events |= EVENT_BREAK | EVENT_POLL;
@@ -134,7 +134,7 @@ impl Cpu {
         put_exit(vmcb, &exit, 0);
         self.close_vmcb(vmcb);
         self.system.dr[7] = DR7_FIXED;
-        self.come_back(host_flags);
+        self.return_to_host(host_flags);
         self.access_changed();
     }
 

@@ -21,16 +21,16 @@ impl Cpu {
     #[inline(always)]
     pub(crate) fn intercept_with(&mut self, code: u32, info: [u64; 2]) -> Result {
         if self.system.efer & EFER_SVME != 0 {
-            return self.meet(code, info);
+            return self.check_intercept(code, info);
         }
         if self.vmx.on.is_some() {
-            return self.meet_vmx(code, info);
+            return self.check_vmx_exit(code, info);
         }
         Ok(())
     }
 
     #[inline(never)]
-    fn meet(&mut self, code: u32, info: [u64; 2]) -> Result {
+    fn check_intercept(&mut self, code: u32, info: [u64; 2]) -> Result {
         if !self.is_in_guest() {
             self.count_sensitive(code, 0);
         }

@@ -32,16 +32,16 @@ impl Cpu {
     #[inline(always)]
     pub(crate) fn intercept_msr(&mut self, index: u32, is_write: bool) -> Result {
         if self.system.efer & EFER_SVME != 0 {
-            return self.meet_msr(index, is_write);
+            return self.check_msr_intercept(index, is_write);
         }
         if self.vmx.on.is_some() {
-            return self.meet_vmx_msr(index, is_write);
+            return self.check_vmx_msr_exit(index, is_write);
         }
         Ok(())
     }
 
     #[inline(never)]
-    fn meet_msr(&mut self, index: u32, is_write: bool) -> Result {
+    fn check_msr_intercept(&mut self, index: u32, is_write: bool) -> Result {
         let Some(guest) = &self.svm.guest else {
             self.count_sensitive(codes::MSR, index);
             return Ok(());
@@ -67,16 +67,16 @@ impl Cpu {
     #[inline(always)]
     pub(crate) fn intercept_port(&mut self, access: PortAccess, op: &Op) -> Result {
         if self.system.efer & EFER_SVME != 0 {
-            return self.meet_port(access, op);
+            return self.check_port_intercept(access, op);
         }
         if self.vmx.on.is_some() {
-            return self.meet_vmx_port(access, op);
+            return self.check_vmx_port_exit(access, op);
         }
         Ok(())
     }
 
     #[inline(never)]
-    fn meet_port(&mut self, access: PortAccess, op: &Op) -> Result {
+    fn check_port_intercept(&mut self, access: PortAccess, op: &Op) -> Result {
         let Some(guest) = &self.svm.guest else {
             self.count_sensitive(codes::IOIO, access.port.into());
             return Ok(());

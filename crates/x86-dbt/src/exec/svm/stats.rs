@@ -41,7 +41,7 @@ pub struct Sensitive {
 
 /// Counters that are updated while guests run.
 #[derive(Debug, Default)]
-pub(super) struct Tally {
+pub(super) struct RunningCounters {
     pending: Pending,
     /// By exit code: a host sees few different ones.
     exits: Vec<(u64, Sum)>,
@@ -147,7 +147,7 @@ impl Cpu {
     /// VMRUN completes the handling of an exit.
     pub(in crate::exec) fn end_exit(&mut self) {
         let end = self.mark();
-        let Tally { pending, exits } = &mut self.svm.tally;
+        let RunningCounters { pending, exits } = &mut self.svm.tally;
         let Some(code) = pending.code.take() else {
             return;
         };

@@ -4,7 +4,7 @@
 
 use super::capabilities as bits;
 use super::controls::Controls;
-use super::event::Told;
+use super::event::ExitEventInfo;
 use super::exit::Exit;
 use super::reasons;
 use crate::cpu::Cpu;
@@ -312,7 +312,7 @@ impl Cpu {
     /// taken.
     pub(super) fn deliver_virtual(&mut self, p: &mut dyn Platform, vector: u8) {
         self.halted = false;
-        self.vmx.undelivered = Told::default();
+        self.vmx.undelivered = ExitEventInfo::default();
         self.interrupt(p, vector);
     }
 }

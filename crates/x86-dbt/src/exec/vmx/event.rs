@@ -27,14 +27,14 @@ pub(super) const VALID: u32 = 1 << 31;
 
 /// An event that an exit reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Told {
+pub(super) struct ExitEventInfo {
     pub(super) event: u32,
     pub(super) error: u32,
     /// The length of the instruction that caused it, if there is one.
     pub(super) length: u32,
 }
 
-impl Told {
+impl ExitEventInfo {
     pub(super) fn new(kind: u32, vector: u8, error: Option<u16>) -> Self {
         let has_error = if error.is_some() { HAS_ERROR } else { 0 };
         Self {
@@ -106,7 +106,7 @@ impl Cpu {
     /// Records an event of a guest that could not be delivered, for the exit that may follow.
     pub(crate) fn note_undelivered_vmx(&mut self, event: Event, has_failed: bool) {
         if !has_failed {
-            self.vmx.undelivered = Told::default();
+            self.vmx.undelivered = ExitEventInfo::default();
             return;
         }
         let kind = match event.origin {
@@ -120,7 +120,7 @@ impl Cpu {
             Origin::Software => event.rip.wrapping_sub(self.rip) as u32 & 15,
             _ => 0,
         };
-        let told = Told::new(kind, event.vector, event.error);
-        self.vmx.undelivered = Told { length, ..told };
+        let told = ExitEventInfo::new(kind, event.vector, event.error);
+        self.vmx.undelivered = ExitEventInfo { length, ..told };
     }
 }

@@ -3,7 +3,7 @@
 use super::capabilities as bits;
 use super::controls::{Controls, List};
 use super::enter::Host;
-use super::event::{self, Told};
+use super::event::{self, ExitEventInfo};
 use super::vmcs::Vmcs;
 use super::{Guest, fields, reasons};
 use crate::cpu::control::{CR0_CD, CR0_ET, CR0_NW, DR7_FIXED, EFER_LMA, EFER_LME};
@@ -25,7 +25,7 @@ use crate::platform::Platform;
 pub(super) struct Exit {
     pub(super) reason: u32,
     pub(super) qualification: u64,
-    pub(super) event: Told,
+    pub(super) event: ExitEventInfo,
     /// The length of the instruction that exits.
     pub(super) length: u32,
     /// Information on the instruction's operands.
@@ -323,7 +323,7 @@ fn host_segment(selector: u16, is_code: bool, is_64_bit: bool) -> Segment {
     }
 }
 
-fn put_exit(vmcs: Vmcs, exit: &Exit, undelivered: Told) {
+fn put_exit(vmcs: Vmcs, exit: &Exit, undelivered: ExitEventInfo) {
     let length = exit.length.max(undelivered.length);
     for (field, value) in [
         (fields::EXIT_REASON, exit.reason.into()),

@@ -80,7 +80,7 @@ impl Cpu {
             return Err(UD);
         }
         if self.is_in_vmx_guest() {
-            let (qualification, instruction) = self.told_of_operands(op, registers);
+            let (qualification, instruction) = self.operand_exit_info(op, registers);
             return Err(self.exit_vmx(Exit {
                 qualification,
                 instruction,
@@ -96,7 +96,7 @@ impl Cpu {
 
     /// The exit qualification and the instruction information; the host computes the address from
     /// them.
-    pub(crate) fn told_of_operands(&self, op: &Op, registers: [u8; 2]) -> (u64, u32) {
+    pub(crate) fn operand_exit_info(&self, op: &Op, registers: [u8; 2]) -> (u64, u32) {
         let rip = if op.base == NEXT {
             self.instruction.next_rip
         } else {

@@ -3,7 +3,7 @@
 //! The interpreter passes SVM's [codes], which exist for everything that a host can intercept.
 
 use super::capabilities as bits;
-use super::event::{self, Told};
+use super::event::{self, ExitEventInfo};
 use super::exit::Exit;
 use super::reasons;
 use crate::cpu::Cpu;
@@ -38,7 +38,7 @@ impl Cpu {
     /// Fails with [`EXIT`] if the guest's host intercepts `code`; `info` holds the values that SVM
     /// would report in addition.
     #[inline(never)]
-    pub(crate) fn meet_vmx(&mut self, code: u32, info: [u64; 2]) -> Result {
+    pub(crate) fn check_vmx_exit(&mut self, code: u32, info: [u64; 2]) -> Result {
         let Some(guest) = &self.vmx.guest else {
             if let Some((_, reason)) = ALWAYS.iter().find(|(always, _)| *always == code) {
                 self.count_sensitive(*reason, 0);
@@ -75,7 +75,7 @@ impl Cpu {
                 let exits = controls.has_secondary(bits::WBINVD_EXITS);
                 (exits, reasons::WBINVD, 0)
             }
-            _ => return self.meet_software_exception(code),
+            _ => return self.check_software_exception_exit(code),
         };
         if !exits {
             return Ok(());
@@ -93,7 +93,7 @@ impl Cpu {
     }
 
     /// INT3, INTO and INT1, which the exception bitmap intercepts.
-    fn meet_software_exception(&mut self, code: u32) -> Result {
+    fn check_software_exception_exit(&mut self, code: u32) -> Result {
         const BREAKPOINT: u32 = codes::EXCEPTION + Vector::Breakpoint as u32;
         const OVERFLOW: u32 = codes::EXCEPTION + Vector::Overflow as u32;
         let (kind, vector) = match code {
@@ -106,7 +106,7 @@ impl Cpu {
             return Ok(());
         }
         Err(self.exit_vmx(Exit {
-            event: Told::new(kind, vector as u8, None),
+            event: ExitEventInfo::new(kind, vector as u8, None),
             ..Exit::new(reasons::EVENT)
         }))
     }
@@ -149,7 +149,7 @@ impl Cpu {
         };
         self.vmx.exit = Exit {
             qualification,
-            event: Told::new(event::EXCEPTION, vector, exception.error),
+            event: ExitEventInfo::new(event::EXCEPTION, vector, exception.error),
             ..Exit::new(reasons::EVENT)
         };
         true
@@ -196,7 +196,7 @@ impl Cpu {
     }
 
     /// MOV to CR3, for which the host may permit some values.
-    pub(crate) fn meet_vmx_cr3(&mut self, value: u64, register: u64) -> Result {
+    pub(crate) fn check_vmx_cr3_exit(&mut self, value: u64, register: u64) -> Result {
         let Some(guest) = &self.vmx.guest else {
             return Ok(());
         };
@@ -269,7 +269,11 @@ impl Cpu {
     }
 
     /// MOV with a debug register, before all checks except that of the operand.
-    pub(crate) fn meet_vmx_debug(&mut self, (number, register): (u8, u8), reads: bool) -> Result {
+    pub(crate) fn check_vmx_debug_exit(
+        &mut self,
+        (number, register): (u8, u8),
+        reads: bool,
+    ) -> Result {
         let guest = self.vmx.guest.as_ref();
         if !guest.is_some_and(|guest| guest.controls.has(bits::DEBUG_MOVE_EXITS)) {
             return Ok(());
@@ -295,7 +299,7 @@ impl Cpu {
     }
 
     /// RDMSR and WRMSR of `index`. Intel SDM volume 3, 24.6.9.
-    pub(crate) fn meet_vmx_msr(&mut self, index: u32, is_write: bool) -> Result {
+    pub(crate) fn check_vmx_msr_exit(&mut self, index: u32, is_write: bool) -> Result {
         const HIGH: u32 = 0xc000_0000;
         let reason = if is_write {
             reasons::WRMSR
@@ -325,7 +329,7 @@ impl Cpu {
     }
 
     /// Intel SDM volume 3, 24.6.4 and table 27-5.
-    pub(crate) fn meet_vmx_port(&mut self, access: PortAccess, op: &Op) -> Result {
+    pub(crate) fn check_vmx_port_exit(&mut self, access: PortAccess, op: &Op) -> Result {
         let Some(guest) = &self.vmx.guest else {
             self.count_sensitive(reasons::PORT, access.port.into());
             return Ok(());
@@ -372,7 +376,7 @@ impl Cpu {
     }
 
     /// A task switch always exits. Intel SDM volume 3, table 27-2.
-    pub(crate) fn meet_vmx_task(&mut self, selector: u16, switch: Switch) -> Result {
+    pub(crate) fn exit_for_task_switch(&mut self, selector: u16, switch: Switch) -> Result {
         if self.vmx.guest.is_none() {
             return Ok(());
         }
@@ -397,6 +401,6 @@ impl Cpu {
     /// A triple fault.
     pub(crate) fn exit_vmx_for_shutdown(&mut self) {
         self.vmx.exit = Exit::new(reasons::TRIPLE_FAULT);
-        self.vmx.undelivered = Told::default();
+        self.vmx.undelivered = ExitEventInfo::default();
     }
 }

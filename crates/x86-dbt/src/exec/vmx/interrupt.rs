@@ -1,7 +1,7 @@
 //! Interrupts while a guest runs. Intel SDM volume 3, 25.2 and 26.7.
 
 use super::capabilities::{self as bits, TIMER_SHIFT};
-use super::event::{self, Told};
+use super::event::{self, ExitEventInfo};
 use super::exit::Exit;
 use super::reasons;
 use crate::cpu::Cpu;
@@ -38,7 +38,7 @@ impl Cpu {
             if controls.pin & bits::NMI_EXITS == 0 {
                 return self.take_nmi(p);
             }
-            let event = Told::new(event::NMI, 2, None);
+            let event = ExitEventInfo::new(event::NMI, 2, None);
             return self.leave_vmx_for(
                 p,
                 Exit {
@@ -73,7 +73,7 @@ impl Cpu {
                 self.events |= EVENT_POLL;
                 return;
             }
-            let event = Told::new(event::EXTERNAL, vector, None);
+            let event = ExitEventInfo::new(event::EXTERNAL, vector, None);
             self.leave_vmx_for(p, Exit { event, ..exit });
         }
     }
@@ -111,7 +111,7 @@ impl Cpu {
     /// An exit between two instructions.
     fn leave_vmx_for(&mut self, p: &mut dyn Platform, exit: Exit) {
         self.vmx.exit = exit;
-        self.vmx.undelivered = Told::default();
+        self.vmx.undelivered = ExitEventInfo::default();
         self.leave_vmx(p);
     }
 

@@ -27,7 +27,7 @@ fn writes_are_told_to_those_who_hold_the_page() {
     b.take_invalidations();
     c.take_invalidations();
     for at in 0x5000..0x5004 {
-        a.tell_written(at, 1);
+        a.notify_written(at, 1);
     }
     assert_eq!(b.take_invalidations().unwrap().written, [(0x5000, 4)]);
     assert_eq!(
@@ -58,7 +58,7 @@ fn what_a_halted_processor_misses_is_bounded() {
     b.hold(5);
     a.take_invalidations();
     for n in 0..10_000 {
-        a.tell_written(0x5000 + n * 2 % 4096, 1);
+        a.notify_written(0x5000 + n * 2 % 4096, 1);
         a.hold(100 + n);
     }
     let invalidations = b.take_invalidations().unwrap();
@@ -67,7 +67,7 @@ fn what_a_halted_processor_misses_is_bounded() {
             && invalidations.written.is_empty()
             && invalidations.protected.is_empty()
     );
-    a.tell_written(0x5000, 1);
+    a.notify_written(0x5000, 1);
     assert_eq!(b.take_invalidations().unwrap().written, [(0x5000, 1)]);
 }
 

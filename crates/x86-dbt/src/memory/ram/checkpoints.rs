@@ -39,7 +39,7 @@ impl Ram {
             self.code.protect_all();
         }
         for (gpa, len) in restored.code {
-            self.code.tell_written(gpa, len);
+            self.code.notify_written(gpa, len);
         }
         for &gpa in &restored.pages {
             self.mark_dirty(gpa);
