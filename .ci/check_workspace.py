@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 TESTED_PACKAGES = ["--workspace", "--exclude=benches", "--exclude=fuzz"]
-# No rule names their users: any test, images outside the workspace, and nothing.
-WITHOUT_EDGE_RULE = {"test-support", "unikernel", "workspace-hack"}
+# No rule names their users: any program, any test, images outside the workspace, and nothing.
+WITHOUT_EDGE_RULE = {"cli-output", "test-support", "unikernel", "workspace-hack"}
 # These files and tests need features that the shards `kafka` and `parquet` enable.
 TESTED_BY_SHARDS = {
     "crates/dataflow/tests/broker.rs",
