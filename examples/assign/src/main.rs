@@ -2,8 +2,7 @@
 //! through VFIO.
 
 #[macro_use]
-#[path = "../../stdout.rs"]
-mod stdout;
+extern crate cli_output;
 
 mod sriov;
 
@@ -113,7 +112,7 @@ enum EngineArg {
 }
 
 fn main() -> ExitCode {
-    let done = match stdout::arguments::<Cli>().command {
+    let done = match cli_output::arguments::<Cli>().command {
         Subcommands::Serve { socket, tap, once } => {
             serve(&socket, once, || wire(tap.as_deref())).map(|()| true)
         }

@@ -1,7 +1,5 @@
 //! All tests in one program, so that shared code is compiled once.
 
-#[path = "../../cli.rs"]
-mod as_user;
 mod cli;
 mod peers;
 mod released;

@@ -1,8 +1,7 @@
 //! A device in another process, as a user would try it.
 
+use example_support::cli::{ends_with, succeed};
 use test_support::require;
-
-use crate::as_user::{ends_with, succeed};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_assign");
 

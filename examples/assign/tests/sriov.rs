@@ -1,11 +1,10 @@
 //! Tests a network adapter with virtual functions with Linux's drivers.
 
+use example_support::cli::succeed;
 use linux_guests::initramfs::{Addressing, RamDisk};
 use linux_guests::{Flavour, Net, debian};
 use machine::Machine;
 use test_support::require;
-
-use crate::as_user::succeed;
 
 #[test]
 fn linux_turns_virtual_functions_on() {

@@ -16,8 +16,6 @@ mod schedule;
 mod search;
 mod services;
 mod snapshot;
-#[path = "../../stdout.rs"]
-mod stdout;
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -34,7 +32,7 @@ use run::{Line, Run};
 use search::Found;
 
 fn main() -> ExitCode {
-    match run(&stdout::arguments()) {
+    match run(&cli_output::arguments()) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {

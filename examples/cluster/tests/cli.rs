@@ -1,13 +1,10 @@
 //! Linux says what the network does to it.
 
-#[path = "../../cli.rs"]
-mod cli;
-
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use cli::{ends_with, output, run, succeed};
+use example_support::cli::{self, ends_with, output, run, succeed};
 use test_support::{find_program, require, skip};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_cluster");

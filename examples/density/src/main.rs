@@ -1,8 +1,5 @@
 //! Runs hundreds of Linux guests that together have more memory than the host.
 
-#[path = "../../stdout.rs"]
-mod stdout;
-
 mod budget;
 mod crew;
 mod guest;
@@ -52,7 +49,7 @@ struct Args {
 }
 
 fn main() -> ExitCode {
-    match run(&stdout::arguments::<Args>(), &mut stdout::Stdout) {
+    match run(&cli_output::arguments::<Args>(), &mut cli_output::Stdout) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("density: {error:#}");

@@ -1,11 +1,8 @@
 //! The balloon with Linux's driver, and the program as a user runs it.
 
-#[path = "../../cli.rs"]
-mod cli;
-
 use std::time::Duration;
 
-use cli::{ends_with, succeed};
+use example_support::cli::{ends_with, succeed};
 use linux_guests::initramfs::{Addressing, RamDisk};
 use linux_guests::{Flavour, debian};
 use machine::kernel::allocate_ram;

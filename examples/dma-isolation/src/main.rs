@@ -1,8 +1,7 @@
 //! A malicious bus master, and the memory that it can access with each way to attach it.
 
 #[macro_use]
-#[path = "../../stdout.rs"]
-mod stdout;
+extern crate cli_output;
 
 mod design;
 mod faults;
@@ -52,7 +51,7 @@ impl Reached {
 }
 
 fn main() -> ExitCode {
-    match run(&stdout::arguments()) {
+    match run(&cli_output::arguments()) {
         Ok(true) => {
             println!("every access that should be blocked was blocked");
             ExitCode::SUCCESS

@@ -3,8 +3,8 @@
 #![forbid(unsafe_code)]
 
 #[macro_use]
-#[path = "../../stdout.rs"]
-mod stdout;
+extern crate cli_output;
+
 mod coverage;
 mod frames;
 
@@ -87,7 +87,7 @@ struct Found {
 }
 
 fn main() -> ExitCode {
-    let args: Args = stdout::arguments();
+    let args: Args = cli_output::arguments();
     match run(&args) {
         Ok(is_as_wanted) if is_as_wanted => ExitCode::SUCCESS,
         Ok(_) => ExitCode::FAILURE,

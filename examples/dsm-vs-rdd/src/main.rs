@@ -2,11 +2,8 @@
 //! running one job with both.
 
 #[macro_use]
-#[path = "../../stdout.rs"]
-mod stdout;
+extern crate cli_output;
 
-#[path = "../../chart.rs"]
-mod chart;
 mod job;
 mod pages;
 mod plot;
@@ -39,7 +36,7 @@ struct Args {
 }
 
 fn main() -> ExitCode {
-    match run(&stdout::arguments()) {
+    match run(&cli_output::arguments()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("dsm-vs-rdd: {error:#}");

@@ -1,8 +1,7 @@
 //! Plots the number of repeated tasks against the time at which a worker is lost.
 
 use anyhow::Result;
-
-use crate::chart::{Axis, Chart, Series, draw};
+use example_support::chart::{Axis, Chart, Series, draw};
 
 /// Names of the recovery methods, with the points (tasks completed before a worker is lost, tasks
 /// repeated).

@@ -1,9 +1,6 @@
 //! The work that is repeated after a worker is lost at any time.
 
-#[path = "../../cli.rs"]
-mod cli;
-
-use cli::{ends_with, run};
+use example_support::cli::{ends_with, run};
 use test_support::skip;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_dsm-vs-rdd");

@@ -3,12 +3,9 @@
 #![forbid(unsafe_code)]
 
 #[macro_use]
-#[path = "../../stdout.rs"]
-mod stdout;
+extern crate cli_output;
 
 mod chance;
-#[path = "../../chart.rs"]
-mod chart;
 mod ideas;
 mod plot;
 mod sweep;
@@ -110,7 +107,7 @@ const AS_GOOD: f64 = 2.0;
 const BAD: f64 = 100.0;
 
 fn main() -> ExitCode {
-    match run(&stdout::arguments()) {
+    match run(&cli_output::arguments()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("election-sweep: {error:#}");

@@ -1,8 +1,8 @@
 //! Plots unavailability and elections against the timeout.
 
 use anyhow::Result;
+use example_support::chart::{Axis, Chart, Series, draw};
 
-use crate::chart::{Axis, Chart, Series, draw};
 use crate::sweep::Point;
 
 pub(crate) fn svg(points: &[Point]) -> Result<String> {

@@ -2,8 +2,7 @@
 //! isolates them from each other.
 
 #[macro_use]
-#[path = "../../stdout.rs"]
-mod stdout;
+extern crate cli_output;
 
 mod apps;
 mod filter;
@@ -32,7 +31,7 @@ struct Args {
 }
 
 fn main() -> ExitCode {
-    let args: Args = stdout::arguments();
+    let args: Args = cli_output::arguments();
     let result = match &args.check {
         Some(path) => check(path),
         None => run(),

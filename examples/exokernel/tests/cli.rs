@@ -1,9 +1,6 @@
 //! The five applications, and packet filters from a user.
 
-#[path = "../../cli.rs"]
-mod as_user;
-
-use as_user::{ends_with, succeed, succeeds_unread};
+use example_support::cli::{self, ends_with, succeed, succeeds_unread};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_exokernel");
 
@@ -53,5 +50,5 @@ fn a_program_is_checked_and_a_file_without_one_is_an_error() {
 
 #[test]
 fn the_quick_commands_of_the_course_run() {
-    as_user::follows_the_course(PROGRAM);
+    cli::follows_the_course(PROGRAM);
 }

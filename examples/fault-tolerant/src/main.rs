@@ -6,8 +6,6 @@ mod disk;
 mod guest;
 mod host;
 mod report;
-#[path = "../../stdout.rs"]
-mod stdout;
 mod work;
 
 use std::process::ExitCode;
@@ -42,7 +40,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let args: Args = stdout::arguments();
+    let args: Args = cli_output::arguments();
     let done = match &args.command {
         None => demo::run(&args.demo),
         Some(Command::Host(host)) => host::run(host).map(|()| true),

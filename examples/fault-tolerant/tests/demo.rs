@@ -1,8 +1,6 @@
 //! The program as its users run it.
 
-#[path = "../../cli.rs"]
-mod cli;
-
+use example_support::cli;
 use test_support::{find_program, require};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_fault-tolerant");

@@ -3,8 +3,7 @@
 //! for byte.
 
 #[macro_use]
-#[path = "../../stdout.rs"]
-mod stdout;
+extern crate cli_output;
 
 mod cards;
 mod rule;
@@ -57,7 +56,7 @@ struct Args {
 }
 
 fn main() -> ExitCode {
-    let args: Args = stdout::arguments();
+    let args: Args = cli_output::arguments();
     let done = match &args.run_in {
         Some(folder) => run(&args, folder),
         None => watch(&args),

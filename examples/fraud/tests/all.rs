@@ -1,7 +1,5 @@
 //! The programs as their users run them.
 
-#[path = "../../cli.rs"]
-mod as_user;
 mod follow;
 #[cfg(feature = "kafka")]
 mod kafka;

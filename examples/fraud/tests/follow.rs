@@ -7,9 +7,8 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use example_support::cli;
 use tempfile::TempDir;
-
-use crate::as_user;
 
 /// A program that follows a log. It is killed at the end.
 struct Follow {
@@ -114,7 +113,7 @@ fn runs_continue_where_the_last_one_ended() {
         };
         minutes.map(hit).collect::<Vec<_>>()
     };
-    let live = |arguments: &[&str]| as_user::succeed(env!("CARGO_BIN_EXE_live"), arguments);
+    let live = |arguments: &[&str]| cli::succeed(env!("CARGO_BIN_EXE_live"), arguments);
     write(&mut File::create(&log).unwrap(), &hits(0..6));
     live(&["visitors", "--keep", &keep, &log]);
     // The log has been rotated.
@@ -139,7 +138,7 @@ fn a_folder_of_an_earlier_release_ends_as_it_would_have() {
     let mut run = |more| {
         write(&mut file, &posts(more));
         let arguments = ["trending", "--minutes", "1", "--keep", &keep, &log];
-        as_user::succeed(env!("CARGO_BIN_EXE_live"), &arguments);
+        cli::succeed(env!("CARGO_BIN_EXE_live"), &arguments);
         let answers = fs::read_to_string(Path::new(&keep).join("answers"));
         answers.unwrap_or_default().lines().count()
     };

@@ -10,8 +10,7 @@ use std::time::Duration;
 use dataflow::rdkafka::ClientConfig;
 use dataflow::rdkafka::mocking::MockCluster;
 use dataflow::rdkafka::producer::{BaseProducer, BaseRecord, Producer};
-
-use crate::as_user;
+use example_support::cli;
 
 const PARTITIONS: i32 = 3;
 const TOPICS: usize = 7;
@@ -126,6 +125,6 @@ fn a_topic_ends_where_it_ends_now() {
     let live = env!("CARGO_BIN_EXE_live");
     let topic = |name: &str| format!("{}/{name}", cluster.bootstrap_servers());
     let arguments = ["trending", "--minutes", "1", "--kafka"];
-    let answers = as_user::succeed(live, &[&arguments[..], &[&topic("posts")]].concat());
+    let answers = cli::succeed(live, &[&arguments[..], &[&topic("posts")]].concat());
     assert_eq!(answers, "2026-12-21 10:01:00  #snow 2\n");
 }

@@ -2,10 +2,10 @@
 
 use std::fs;
 
-use crate::as_user;
+use example_support::cli;
 
 fn live(arguments: &[&str]) -> String {
-    as_user::succeed(env!("CARGO_BIN_EXE_live"), arguments)
+    cli::succeed(env!("CARGO_BIN_EXE_live"), arguments)
 }
 
 /// A file with these lines, as Windows saves them.
@@ -194,7 +194,7 @@ fn pipes_and_packed_files_are_read_as_files_are() {
     let shell = |command: &str| {
         let command = command.replace("LIVE", env!("CARGO_BIN_EXE_live"));
         let command = command.replace("LOG", &log);
-        as_user::succeed("bash", &["-c", &format!("set -o pipefail; {command}")])
+        cli::succeed("bash", &["-c", &format!("set -o pipefail; {command}")])
     };
     for command in [
         "cat LOG | LIVE trending --minutes 2 -",
@@ -247,13 +247,13 @@ fn a_folder_belongs_to_one_question() {
     let keep = keep.to_str().expect("text");
     live(&["trending", "--keep", keep, &log]);
     let arguments = ["monitor", "--keep", keep, &log];
-    let (code, printed) = as_user::run(env!("CARGO_BIN_EXE_live"), &arguments);
+    let (code, printed) = cli::run(env!("CARGO_BIN_EXE_live"), &arguments);
     assert_eq!(code, Some(1), "{printed}");
     assert!(printed.contains("use a different folder"), "{printed}");
     // The log that was read has been replaced by another one.
     fs::write(&log, "2020-12-21T11:00:01Z #snow\n").expect("a file");
     let mut arguments = vec!["trending", "--keep", keep, &log];
-    let (code, printed) = as_user::run(env!("CARGO_BIN_EXE_live"), &arguments);
+    let (code, printed) = cli::run(env!("CARGO_BIN_EXE_live"), &arguments);
     assert_eq!(code, Some(1), "{printed}");
     assert!(printed.contains("--restart-when-cut"), "{printed}");
     arguments.push("--restart-when-cut");
@@ -265,8 +265,8 @@ fn lines_of_something_else_are_an_error() {
     let folder = tempfile::tempdir().expect("a folder");
     let log = file(&folder, &["hello".to_owned(), "world".to_owned()]);
     for question in ["visitors", "cars", "trending", "monitor"] {
-        as_user::ends_with(1, env!("CARGO_BIN_EXE_live"), &[question, &log]);
-        as_user::ends_with(2, env!("CARGO_BIN_EXE_live"), &[question]);
+        cli::ends_with(1, env!("CARGO_BIN_EXE_live"), &[question, &log]);
+        cli::ends_with(2, env!("CARGO_BIN_EXE_live"), &[question]);
     }
 }
 
@@ -274,7 +274,7 @@ fn lines_of_something_else_are_an_error() {
 #[test]
 fn who_has_no_kafka_is_told_how_to_get_it() {
     let arguments = ["trending", "--kafka", "127.0.0.1:9092/posts"];
-    let (code, printed) = as_user::run(env!("CARGO_BIN_EXE_live"), &arguments);
+    let (code, printed) = cli::run(env!("CARGO_BIN_EXE_live"), &arguments);
     assert_eq!(code, Some(1), "{printed}");
     assert!(printed.contains("--features kafka"), "{printed}");
 }

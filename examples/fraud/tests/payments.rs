@@ -2,10 +2,10 @@
 
 use std::process::Output;
 
-use crate::as_user;
+use example_support::cli;
 
 fn fraud(arguments: &[&str]) -> Output {
-    as_user::output(env!("CARGO_BIN_EXE_fraud"), arguments)
+    cli::output(env!("CARGO_BIN_EXE_fraud"), arguments)
 }
 
 /// The integers in its output, in order.

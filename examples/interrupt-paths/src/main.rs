@@ -2,8 +2,7 @@
 //! record of a real guest.
 
 #[macro_use]
-#[path = "../../stdout.rs"]
-mod stdout;
+extern crate cli_output;
 
 mod measure;
 mod picture;
@@ -39,7 +38,7 @@ struct Args {
 const LOADS: [(&str, Net); 2] = [("e1000, INTA#", Net::E1000), ("virtio, MSI-X", Net::Virtio)];
 
 fn main() -> ExitCode {
-    match run(&stdout::arguments()) {
+    match run(&cli_output::arguments()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("interrupt-paths: {error:#}");

@@ -1,9 +1,6 @@
 //! The designs agree with the behaviour of Linux; otherwise the program fails.
 
-#[path = "../../cli.rs"]
-mod cli;
-
-use cli::{ends_with, succeed};
+use example_support::cli::{ends_with, succeed};
 use test_support::require;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_interrupt-paths");

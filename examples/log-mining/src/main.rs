@@ -2,8 +2,7 @@
 //! data is lost.
 
 #[macro_use]
-#[path = "../../stdout.rs"]
-mod stdout;
+extern crate cli_output;
 
 mod line;
 mod log;
@@ -47,7 +46,7 @@ struct Args {
 }
 
 fn main() -> ExitCode {
-    let args: Args = stdout::arguments();
+    let args: Args = cli_output::arguments();
     let own = match args.log.as_deref().map(own::Log::open).transpose() {
         Ok(own) => own,
         Err(error) => {

@@ -1,9 +1,6 @@
 //! Queries on logs while a worker is lost, and logs as people save them.
 
-#[path = "../../cli.rs"]
-mod cli;
-
-use cli::{ends_with, succeed, succeeds_unread};
+use example_support::cli::{ends_with, succeed, succeeds_unread};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_log-mining");
 

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
 use comfy_table::{CellAlignment, Table, presets};
+use example_support::chart::{self, Axis, Chart, Series};
 use linux_guests::output::{can_write, say};
 use live_migration::linux::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use live_migration::linux::{Channel, End, GuestRam, Receiver, Sender};
@@ -22,7 +23,6 @@ use live_migration::{Accepts, Config, Prepaging};
 
 use crate::Strategy;
 use crate::line::{Faults, Line};
-use crate::picture::chart::{self, Axis, Chart, Series};
 use crate::walker::{Habits, Here, There, Walker};
 
 /// Options of `curves`.

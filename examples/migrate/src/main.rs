@@ -19,8 +19,6 @@ mod picture;
 mod process;
 mod shape;
 mod sides;
-#[path = "../../stdout.rs"]
-mod stdout;
 mod storage;
 mod walker;
 mod work;
@@ -141,7 +139,7 @@ impl Strategy {
 }
 
 fn main() -> ExitCode {
-    let done = match stdout::arguments::<Args>().command {
+    let done = match cli_output::arguments::<Args>().command {
         Command::Demo(demo) => demo::run(&demo),
         Command::Curves(curves) => curves::run(&curves),
         Command::Send {

@@ -1,11 +1,8 @@
 //! A chart of what happened when, for each strategy.
 
 use anyhow::{Result, anyhow};
+use example_support::chart::{self, Area, Axis, Chart, Failed, Series};
 use plotters::prelude::*;
-
-#[path = "../../chart.rs"]
-pub(crate) mod chart;
-use chart::{Area, Axis, Chart, Failed, Series};
 
 use crate::demo::{Move, milliseconds};
 

@@ -1,6 +1,8 @@
 //! The program as its users run it.
 
-use crate::common::{MIGRATE, can_move, cli};
+use example_support::cli;
+
+use crate::common::{MIGRATE, can_move};
 
 #[test]
 fn a_client_goes_on_talking_while_its_guest_moves_and_the_link_is_cut() {

@@ -2,7 +2,9 @@
 
 use std::path::Path;
 
-use crate::common::{End, MIGRATE, can_move, cli};
+use example_support::cli;
+
+use crate::common::{End, MIGRATE, can_move};
 
 /// Creates a sparse file of this size.
 fn disk(folder: &Path, name: &str, length: u64) -> String {

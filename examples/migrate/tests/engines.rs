@@ -8,10 +8,11 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::Command;
 
+use example_support::cli;
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 use test_support::{require, skip};
 
-use crate::common::{End, MIGRATE, can_move, cli};
+use crate::common::{End, MIGRATE, can_move};
 
 const HERE: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 1);
 const THERE: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 2);

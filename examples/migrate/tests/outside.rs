@@ -1,8 +1,9 @@
 //! Guests on a shared network, and encrypted connections.
 
+use example_support::cli;
 use test_support::skip;
 
-use crate::common::{MIGRATE, can_move, cli};
+use crate::common::{MIGRATE, can_move};
 
 /// One boot, and one move for each kind of failure. In the last one the guest stays.
 #[test]

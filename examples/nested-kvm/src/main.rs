@@ -2,11 +2,8 @@
 //! guests on an emulated processor, and every instruction between two VM entries is counted.
 
 #[macro_use]
-#[path = "../../stdout.rs"]
-mod stdout;
+extern crate cli_output;
 
-#[path = "../../bars.rs"]
-mod bars;
 mod guest;
 mod kinds;
 mod levels;
@@ -79,7 +76,7 @@ impl From<Walks> for NestedWalks {
 }
 
 fn main() -> ExitCode {
-    match measure(&stdout::arguments()) {
+    match measure(&cli_output::arguments()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("nested-kvm: {error:#}");

@@ -2,10 +2,10 @@
 
 use anyhow::Result;
 use comfy_table::{CellAlignment, Table, presets};
+use example_support::bars;
 use machine::x86_dbt::{ExitCost, NestedWalkCounters, Sensitive};
 use serde::Serialize;
 
-use crate::bars;
 use crate::kinds::Kind;
 use crate::levels::Maker;
 

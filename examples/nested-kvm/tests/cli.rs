@@ -1,9 +1,6 @@
 //! Debian's kvm-amd and kvm-intel on our emulated processor.
 
-#[path = "../../cli.rs"]
-mod cli;
-
-use cli::{ends_with, succeed};
+use example_support::cli::{ends_with, succeed};
 use test_support::require;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_nested-kvm");

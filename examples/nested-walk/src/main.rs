@@ -1,8 +1,7 @@
 //! Prints a nested page walk, reference by reference.
 
 #[macro_use]
-#[path = "../../stdout.rs"]
-mod stdout;
+extern crate cli_output;
 
 mod blocks;
 mod merge;
@@ -43,7 +42,7 @@ struct Args {
 }
 
 fn main() -> ExitCode {
-    match run(&stdout::arguments()) {
+    match run(&cli_output::arguments()) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {

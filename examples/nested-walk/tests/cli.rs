@@ -1,9 +1,6 @@
 //! The walk of `two-stages.walk`, and invalid descriptions.
 
-#[path = "../../cli.rs"]
-mod cli;
-
-use cli::{ends_with, fails_on_a_full_disk, succeed, succeeds_unread};
+use example_support::cli::{self, ends_with, fails_on_a_full_disk, succeed, succeeds_unread};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_nested-walk");
 

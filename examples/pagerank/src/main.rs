@@ -2,8 +2,7 @@
 //! graph, optionally with failures.
 
 #[macro_use]
-#[path = "../../stdout.rs"]
-mod stdout;
+extern crate cli_output;
 
 mod graph;
 
@@ -56,7 +55,7 @@ enum Cluster {
 }
 
 fn main() -> ExitCode {
-    let args: Args = stdout::arguments();
+    let args: Args = cli_output::arguments();
     if args.cluster == Cluster::Ballista {
         return on_ballista(&args);
     }

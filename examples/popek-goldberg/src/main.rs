@@ -2,12 +2,9 @@
 //! trap-and-emulate hypervisor.
 
 #[macro_use]
-#[path = "../../stdout.rs"]
-mod stdout;
+extern crate cli_output;
 
 mod ahead;
-#[path = "../../code_file.rs"]
-mod code_file;
 mod monitor;
 
 use std::collections::BTreeMap;
@@ -17,6 +14,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result};
 use clap::{Parser, Subcommand};
 use comfy_table::{CellAlignment, Table, presets};
+use example_support::code_file;
 use popek_goldberg::{Entry, Environment, Finding, Group, Mode, Outcome, TABLE, scan, scan_elf};
 
 /// Show which x86 instructions are sensitive but do not trap.
@@ -53,7 +51,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let result = match stdout::arguments::<Args>()
+    let result = match cli_output::arguments::<Args>()
         .command
         .unwrap_or(Command::Table)
     {

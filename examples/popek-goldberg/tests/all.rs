@@ -1,6 +1,4 @@
 //! All tests in one program, so that shared code is compiled once.
 
-#[path = "../../cli.rs"]
-mod as_user;
 mod cli;
 mod processor;

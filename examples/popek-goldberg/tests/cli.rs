@@ -1,6 +1,6 @@
 //! The table, and the scanner with a program and with another file.
 
-use crate::as_user::{cells, ends_with, run, succeed, succeeds_unread};
+use example_support::cli::{cells, ends_with, run, succeed, succeeds_unread};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_popek-goldberg");
 
@@ -61,7 +61,7 @@ fn a_monitor_in_ring_1_needs_more_than_traps() {
 
 #[test]
 fn the_quick_commands_of_the_course_run() {
-    crate::as_user::follows_the_course(PROGRAM);
+    example_support::cli::follows_the_course(PROGRAM);
 }
 
 #[test]

@@ -3,8 +3,7 @@
 #![forbid(unsafe_code)]
 
 #[macro_use]
-#[path = "../../stdout.rs"]
-mod stdout;
+extern crate cli_output;
 
 mod admin;
 mod bench;
@@ -24,13 +23,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Parser, Subcommand};
+use cli_output::Stdout;
 
 use raft_kv::client::Client;
 use raft_kv::names::check;
 use raft_kv::protocol::{Effect, Operation, ReadConsistency, VALUE_MAX};
 use raft_kv::server::{Misplaced, Server, Settings, raise_file_limit, resolve};
 use raft_kv::tls::Tls;
-use stdout::Stdout;
 
 /// A replicated key-value store.
 #[derive(Debug, Parser)]
@@ -232,7 +231,7 @@ struct ServerArgs {
 }
 
 fn main() -> ExitCode {
-    match run(stdout::arguments::<Command>().what) {
+    match run(cli_output::arguments::<Command>().what) {
         Ok(code) => code,
         Err(error) => {
             eprintln!("raft-kv: {error:#}");

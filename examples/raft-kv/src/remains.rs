@@ -9,10 +9,9 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Args;
+use cli_output::Stdout;
 use raft_kv::identity::owner_of;
 use raft_kv::recover::Remains;
-
-use crate::stdout::Stdout;
 
 #[derive(Debug, Args)]
 pub(crate) struct KeysArgs {

@@ -1,8 +1,6 @@
 //! Servers as processes, and the commands that talk to them.
 
 mod belonging;
-#[path = "../../cli.rs"]
-mod cli;
 mod commands;
 mod copies;
 mod earlier;

@@ -240,5 +240,5 @@ fn keys_are_bytes() {
 
 #[test]
 fn the_quick_commands_of_the_course_run() {
-    crate::cli::follows_the_course(env!("CARGO_BIN_EXE_raft-kv"));
+    example_support::cli::follows_the_course(env!("CARGO_BIN_EXE_raft-kv"));
 }

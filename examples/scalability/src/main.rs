@@ -2,11 +2,8 @@
 //! efficiency constant.
 
 #[macro_use]
-#[path = "../../stdout.rs"]
-mod stdout;
+extern crate cli_output;
 
-#[path = "../../chart.rs"]
-mod chart;
 mod distances;
 mod jobs;
 mod plot;
@@ -64,7 +61,7 @@ fn power_of_two(text: &str) -> Result<u32, String> {
 }
 
 fn main() -> ExitCode {
-    match run(&stdout::arguments()) {
+    match run(&cli_output::arguments()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("scalability: {error:#}");

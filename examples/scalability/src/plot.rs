@@ -1,8 +1,8 @@
 //! Plots speedup, and the count of numbers needed for an efficiency, against the number of workers.
 
 use anyhow::Result;
+use example_support::chart::{Axis, Chart, Series, draw};
 
-use crate::chart::{Axis, Chart, Series, draw};
 use crate::threads::Measured;
 use crate::{Args, Row};
 

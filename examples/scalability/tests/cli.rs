@@ -1,9 +1,6 @@
 //! Speedup, and the work that keeps an efficiency constant.
 
-#[path = "../../cli.rs"]
-mod cli;
-
-use cli::{ends_with, succeed, succeeds_unread};
+use example_support::cli::{ends_with, succeed, succeeds_unread};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_scalability");
 

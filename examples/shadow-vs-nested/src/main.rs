@@ -2,11 +2,8 @@
 //! best.
 
 #[macro_use]
-#[path = "../../stdout.rs"]
-mod stdout;
+extern crate cli_output;
 
-#[path = "../../chart.rs"]
-mod chart;
 mod clusters;
 mod direct;
 mod kernel;
@@ -16,8 +13,6 @@ mod plot;
 mod real;
 mod round_trips;
 mod shadowed;
-#[path = "../../under_kvm.rs"]
-mod under_kvm;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -78,7 +73,7 @@ struct Args {
 }
 
 fn main() -> ExitCode {
-    match run(&stdout::arguments()) {
+    match run(&cli_output::arguments()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("shadow-vs-nested: {error:#}");

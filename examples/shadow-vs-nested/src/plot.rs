@@ -1,8 +1,8 @@
 //! Plots the total cost against the cost of an exit, with one panel for each workload.
 
 use anyhow::Result;
+use example_support::chart::{Axis, Chart, Series, draw};
 
-use crate::chart::{Axis, Chart, Series, draw};
 use crate::machine::Cost;
 
 /// The highest cost of an exit in the plot, in cycles.

@@ -6,10 +6,9 @@ use ::machine::{Chipset, Device, Engine, KvmEngine, Machine};
 use anyhow::{Context, Result};
 use clap::ValueEnum;
 use comfy_table::{Table, presets};
+use example_support::under_kvm::{self, Outer};
 use linux_guests::initramfs::{Addressing, RamDisk};
 use linux_guests::{Flavour, Net, debian};
-
-use crate::under_kvm::{self, Outer};
 
 /// The guest's network adapter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

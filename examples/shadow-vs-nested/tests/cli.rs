@@ -1,9 +1,6 @@
 //! Compares the designs.
 
-#[path = "../../cli.rs"]
-mod cli;
-
-use cli::{ends_with, fails_on_a_full_disk, succeed, succeeds_unread};
+use example_support::cli::{self, ends_with, fails_on_a_full_disk, succeed, succeeds_unread};
 use test_support::require;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_shadow-vs-nested");

@@ -2,8 +2,7 @@
 #![deny(unsafe_code)]
 
 #[macro_use]
-#[path = "../../stdout.rs"]
-mod stdout;
+extern crate cli_output;
 
 mod away;
 mod code;
@@ -118,7 +117,7 @@ impl How {
 }
 
 fn main() -> ExitCode {
-    match run(stdout::arguments::<Command>().what) {
+    match run(cli_output::arguments::<Command>().what) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("shared-guest: {error:#}");

@@ -1,11 +1,9 @@
 //! The program as a user runs it, including wrong usage.
 
-#[path = "../../cli.rs"]
-mod cli;
-
 use std::fs;
 use std::process::{Command, Stdio};
 
+use example_support::cli;
 use test_support::{require, skip};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_shared-guest");

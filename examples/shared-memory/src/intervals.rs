@@ -3,8 +3,8 @@
 
 use anyhow::{Result, bail, ensure};
 use comfy_table::Table;
+use example_support::chart::{Axis, Chart, Series, draw};
 
-use crate::chart::{Axis, Chart, Series, draw};
 use crate::job::{self, Cost, Ended, Job, Remedy, Serving};
 use crate::programs::Program;
 

@@ -2,11 +2,7 @@
 #![forbid(unsafe_code)]
 
 #[macro_use]
-#[path = "../../stdout.rs"]
-mod stdout;
-
-#[path = "../../chart.rs"]
-mod chart;
+extern crate cli_output;
 
 mod bookkeeping;
 mod intervals;
@@ -178,7 +174,7 @@ struct How {
 }
 
 fn main() -> ExitCode {
-    match run(stdout::arguments::<Command>().what) {
+    match run(cli_output::arguments::<Command>().what) {
         Ok(code) => code,
         Err(error) => {
             eprintln!("shared-memory: {error:#}");

@@ -1,8 +1,6 @@
 //! The program as a user runs it, including wrong usage.
 
-#[path = "../../cli.rs"]
-mod cli;
-
+use example_support::cli;
 use test_support::skip;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_shared-memory");

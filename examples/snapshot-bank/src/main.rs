@@ -1,8 +1,7 @@
 //! Counts the money of a bank whose branches transfer money continuously.
 
 #[macro_use]
-#[path = "../../stdout.rs"]
-mod stdout;
+extern crate cli_output;
 
 mod bank;
 mod diagram;
@@ -54,7 +53,7 @@ enum Algorithm {
 }
 
 fn main() -> ExitCode {
-    match run(&stdout::arguments()) {
+    match run(&cli_output::arguments()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("snapshot-bank: {error:#}");

@@ -1,10 +1,9 @@
 //! The program as a user runs it, including wrong usage.
 
-#[path = "../../cli.rs"]
-mod cli;
-
 use std::fs;
 use std::process::Output;
+
+use example_support::cli;
 
 fn bank(arguments: &[&str]) -> Output {
     cli::output(env!("CARGO_BIN_EXE_snapshot-bank"), arguments)

@@ -4,7 +4,7 @@ use anyhow::{Result, anyhow};
 use plotters::prelude::*;
 
 /// Draws for each of `kinds` one bar for each of `series`, from left to right.
-pub(crate) fn draw(
+pub fn draw(
     title: &str,
     unit: &str,
     series: &[&str],

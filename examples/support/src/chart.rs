@@ -5,30 +5,37 @@ use plotters::prelude::*;
 
 /// An axis: its name, its unit, and its scale.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Axis {
-    pub(crate) title: &'static str,
+pub struct Axis {
+    /// The label, with its unit.
+    pub title: &'static str,
     /// Logarithmic; values of 0 are left out.
-    pub(crate) is_logarithmic: bool,
+    pub is_logarithmic: bool,
 }
 
 /// A line with its name.
 #[derive(Clone, Debug)]
-pub(crate) struct Series {
-    pub(crate) name: String,
-    pub(crate) points: Vec<(f64, f64)>,
+pub struct Series {
+    /// The entry in the legend.
+    pub name: String,
+    /// The (x, y) values, in drawing order.
+    pub points: Vec<(f64, f64)>,
 }
 
 /// Lines in one coordinate system.
 #[derive(Clone, Debug)]
-pub(crate) struct Chart {
-    pub(crate) title: String,
-    pub(crate) x: Axis,
-    pub(crate) y: Axis,
-    pub(crate) series: Vec<Series>,
+pub struct Chart {
+    /// The caption.
+    pub title: String,
+    /// The horizontal axis.
+    pub x: Axis,
+    /// The vertical axis.
+    pub y: Axis,
+    /// The lines.
+    pub series: Vec<Series>,
 }
 
 /// Draws an SVG with the charts, two per row.
-pub(crate) fn draw(charts: &[Chart]) -> Result<String> {
+pub fn draw(charts: &[Chart]) -> Result<String> {
     let (across, down) = (charts.len().min(2), charts.len().div_ceil(2));
     let size = (
         WIDTH * u32::try_from(across)?,
@@ -47,12 +54,12 @@ pub(crate) fn draw(charts: &[Chart]) -> Result<String> {
 }
 
 /// A part of the drawing.
-pub(crate) type Area<'a> = DrawingArea<SVGBackend<'a>, plotters::coord::Shift>;
+pub type Area<'a> = DrawingArea<SVGBackend<'a>, plotters::coord::Shift>;
 /// Why a chart cannot be drawn.
-pub(crate) type Failed<'a> = DrawingAreaErrorKind<<SVGBackend<'a> as DrawingBackend>::ErrorType>;
+pub type Failed<'a> = DrawingAreaErrorKind<<SVGBackend<'a> as DrawingBackend>::ErrorType>;
 
 /// Draws a chart into its part of the drawing.
-pub(crate) fn panel<'a>(chart: &Chart, area: &Area<'a>) -> Result<(), Failed<'a>> {
+pub fn panel<'a>(chart: &Chart, area: &Area<'a>) -> Result<(), Failed<'a>> {
     let (x, y) = (chart.x, chart.y);
     let is_drawn =
         |&(a, b): &(f64, f64)| (!x.is_logarithmic || a > 0.0) && (!y.is_logarithmic || b > 0.0);
@@ -109,7 +116,7 @@ fn color(series: &Series, number: usize) -> ShapeStyle {
 
 /// Where each name of the legend is, below the plot, where it covers nothing: from the left, and in
 /// which row.
-pub(crate) fn legend(names: &[&str], width: i32) -> Vec<(i32, i32)> {
+pub fn legend(names: &[&str], width: i32) -> Vec<(i32, i32)> {
     let (mut x, mut row) = (LEFT, 0);
     let mut places = Vec::new();
     for name in names {

@@ -1,14 +1,9 @@
 //! Runs the examples in their tests, as a user would, and captures their output.
-#![allow(
-    dead_code,
-    clippy::allow_attributes,
-    reason = "each example uses its part"
-)]
 
 use std::process::{Command, Output, Stdio};
 
 /// The exit code of a program, and its output.
-pub(crate) fn output(program: &str, arguments: &[&str]) -> Output {
+pub fn output(program: &str, arguments: &[&str]) -> Output {
     Command::new(program)
         .args(arguments)
         .stdin(Stdio::null())
@@ -17,7 +12,7 @@ pub(crate) fn output(program: &str, arguments: &[&str]) -> Output {
 }
 
 /// Runs a program. Returns its exit code, and its output to both streams.
-pub(crate) fn run(program: &str, arguments: &[&str]) -> (Option<i32>, String) {
+pub fn run(program: &str, arguments: &[&str]) -> (Option<i32>, String) {
     let ended = output(program, arguments);
     let printed = [ended.stdout, ended.stderr].concat();
     (
@@ -27,7 +22,7 @@ pub(crate) fn run(program: &str, arguments: &[&str]) -> (Option<i32>, String) {
 }
 
 /// Runs a program that must succeed. Returns its output.
-pub(crate) fn succeed(program: &str, arguments: &[&str]) -> String {
+pub fn succeed(program: &str, arguments: &[&str]) -> String {
     let (code, printed) = run(program, arguments);
     assert_eq!(code, Some(0), "{arguments:?}: {printed}");
     printed
@@ -35,7 +30,7 @@ pub(crate) fn succeed(program: &str, arguments: &[&str]) -> String {
 
 /// Runs a program that must end with this exit code.
 #[track_caller]
-pub(crate) fn ends_with(wanted: i32, program: &str, arguments: &[&str]) {
+pub fn ends_with(wanted: i32, program: &str, arguments: &[&str]) {
     let (code, printed) = run(program, arguments);
     assert_eq!(code, Some(wanted), "{arguments:?}: {printed}");
 }
@@ -43,7 +38,7 @@ pub(crate) fn ends_with(wanted: i32, program: &str, arguments: &[&str]) {
 /// Runs a program whose output is a closed pipe, as after `| head -1`. It must succeed without an
 /// error message.
 #[track_caller]
-pub(crate) fn succeeds_unread(program: &str, arguments: &[&str]) {
+pub fn succeeds_unread(program: &str, arguments: &[&str]) {
     let (reader, writer) = std::io::pipe().expect("a pipe");
     drop(reader);
     let mut command = Command::new(program);
@@ -63,7 +58,7 @@ pub(crate) fn succeeds_unread(program: &str, arguments: &[&str]) {
 
 /// Runs a program onto a full disk: it must say so, and must not succeed.
 #[track_caller]
-pub(crate) fn fails_on_a_full_disk(program: &str, arguments: &[&str]) {
+pub fn fails_on_a_full_disk(program: &str, arguments: &[&str]) {
     let full = std::fs::File::options().write(true).open("/dev/full");
     let mut command = Command::new(program);
     let command = command.args(arguments).stdin(Stdio::null());
@@ -80,7 +75,7 @@ pub(crate) fn fails_on_a_full_disk(program: &str, arguments: &[&str]) {
 
 /// The cells of the first row of a printed table whose first cell starts with `name`.
 #[track_caller]
-pub(crate) fn cells<'a>(printed: &'a str, name: &str) -> Vec<&'a str> {
+pub fn cells<'a>(printed: &'a str, name: &str) -> Vec<&'a str> {
     let cells = |line: &'a str| -> Vec<_> {
         let inner = line.trim_matches(['│', '|']);
         inner.split(['┆', '|']).map(str::trim).collect()
@@ -93,7 +88,7 @@ pub(crate) fn cells<'a>(printed: &'a str, name: &str) -> Vec<&'a str> {
 /// Runs each command of `program` that `course.md` lists with at most a second, in a folder that
 /// has the examples as a clone has. It must end with 0, or with 1 if its row says so.
 #[track_caller]
-pub(crate) fn follows_the_course(program: &str) {
+pub fn follows_the_course(program: &str) {
     let name = program.rsplit('/').next();
     let folder = tempfile::tempdir().expect("a folder");
     let examples = concat!(env!("CARGO_MANIFEST_DIR"), "/..");

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail, ensure};
 use plain_lines::TextError;
 
 /// Returns the content of such a file. `elf` says what to do with an ELF file.
-pub(crate) fn read(path: &Path, elf: &str) -> Result<Vec<u8>> {
+pub fn read(path: &Path, elf: &str) -> Result<Vec<u8>> {
     let name = path.display();
     let code = std::fs::read(path).with_context(|| format!("cannot read {name}"))?;
     ensure!(!code.is_empty(), "{name} is empty");

@@ -5,16 +5,18 @@ use std::fs;
 use std::io::stdin;
 use std::time::Duration;
 
-use ::machine::kernel::KernelImage;
-use ::machine::{Machine, MachineBuilder, MachineEngine};
 use anyhow::{Context, Result, ensure};
 use linux_guests::initramfs::{Addressing, RamDisk};
 use linux_guests::{Flavour, debian};
+use machine::kernel::KernelImage;
+use machine::{Machine, MachineBuilder, MachineEngine};
 
-/// What the inner guest prints before and after its measured commands.
-pub(crate) const BEGIN: &str = "measured: begin";
-pub(crate) const END: &str = "measured: end";
-pub(crate) const COMMAND_LINE: &str = "console=ttyS0 quiet panic=-1 cryptomgr.notests";
+/// Printed by the nested guest before its measured commands.
+pub const BEGIN: &str = "measured: begin";
+/// Printed by the nested guest after its measured commands.
+pub const END: &str = "measured: end";
+/// The kernel command line of both guests.
+pub const COMMAND_LINE: &str = "console=ttyS0 quiet panic=-1 cryptomgr.notests";
 
 const PROMPT: &str = "/# ";
 /// What the inner monitor prints where it waits for a line of input.
@@ -24,17 +26,18 @@ const LIMIT: Duration = Duration::from_secs(900);
 
 /// A script that runs `commands` between [`BEGIN`] and [`END`]. After each mark it waits for a line
 /// of input, as KVM runs a guest for a while before the monitor looks at its console.
-pub(crate) fn marked(commands: &str) -> String {
+pub fn marked(commands: &str) -> String {
     // In two parts, so that the echo of the command is not mistaken for its output.
     format!("echo measured: 'begin'\nread -r _\n{commands}\necho measured: 'end'\nread -r _\n")
 }
 
-/// The Debian with KVM.
-pub(crate) struct Outer(pub(crate) Machine);
+/// The L1 guest: a Debian that runs KVM.
+#[derive(Debug)]
+pub struct Outer(pub Machine);
 
 impl Outer {
     /// Boots it with this program, and with the kernel and the RAM disk of an inner guest.
-    pub(crate) fn boot(kernel: &KernelImage, initrd: &[u8]) -> Result<Self> {
+    pub fn boot(kernel: &KernelImage, initrd: &[u8]) -> Result<Self> {
         let files = debian::obtain(Flavour::Cloud, None)?;
         let busybox = fs::read(&files.busybox).context("busybox")?;
         let mut programs = this_program().context("cannot copy this program for the guest")?;
@@ -58,7 +61,7 @@ impl Outer {
     /// Runs this program with `arguments`, which must make it call [`measure`]. Returns what
     /// `count` finds in the outer machine before and after the measured commands, and the program's
     /// further output.
-    pub(crate) fn run<T>(
+    pub fn run<T>(
         &mut self,
         arguments: &str,
         count: impl Fn(&Machine) -> T,
@@ -106,7 +109,7 @@ fn this_program() -> Result<Vec<(String, Vec<u8>)>> {
 }
 
 /// In the outer guest: the inner one, still without an engine.
-pub(crate) fn inner() -> Result<MachineBuilder> {
+pub fn inner() -> Result<MachineBuilder> {
     let read = |path: &str| fs::read(path).with_context(|| path.to_owned());
     let kernel = KernelImage {
         name: "the inner kernel".to_owned(),
@@ -118,13 +121,13 @@ pub(crate) fn inner() -> Result<MachineBuilder> {
 
 /// In the outer guest: runs the inner one to the end of its measured commands. Returns what `count`
 /// finds before and after them.
-pub(crate) fn measure<E: MachineEngine, T>(
+pub fn measure<E: MachineEngine, T>(
     machine: &mut Machine<E>,
     count: impl Fn(&Machine<E>) -> T,
 ) -> Result<[T; 2]> {
     let mut at = |mark| -> Result<T> {
         machine.run_until(mark)?;
-        crate::stdout::write(format_args!("{WAITS}\n"));
+        cli_output::write(format_args!("{WAITS}\n"));
         stdin().read_line(&mut String::new())?;
         let counted = count(machine);
         machine.type_text("\n");

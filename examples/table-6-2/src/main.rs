@@ -2,11 +2,8 @@
 //! adapter.
 
 #[macro_use]
-#[path = "../../stdout.rs"]
-mod stdout;
+extern crate cli_output;
 
-#[path = "../../chart.rs"]
-mod chart;
 mod compared;
 mod plot;
 mod readable;
@@ -71,7 +68,7 @@ struct Point {
 }
 
 fn main() -> ExitCode {
-    match measure(&stdout::arguments()) {
+    match measure(&cli_output::arguments()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("table-6-2: {error:#}");

@@ -1,9 +1,9 @@
 //! Plots exits and interrupts per segment against the adapter's delay.
 
 use anyhow::Result;
+use example_support::chart::{Axis, Chart, Series, draw};
 
 use crate::Point;
-use crate::chart::{Axis, Chart, Series, draw};
 
 /// Which of the two values a panel shows, and the published values for e1000 and virtio.
 struct Panel {

@@ -1,9 +1,6 @@
 //! Debian's drivers at work, and the printed results.
 
-#[path = "../../cli.rs"]
-mod cli;
-
-use cli::{ends_with, succeed};
+use example_support::cli::{ends_with, succeed};
 use test_support::require;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_table-6-2");

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use anyhow::{Context, Result, bail, ensure};
+use example_support::under_kvm::{BEGIN, COMMAND_LINE, END, marked};
 use iced_x86::{Decoder, DecoderOptions, Mnemonic};
 use linux_guests::initramfs::{Addressing, RamDisk};
 use linux_guests::{Flavour, debian};
@@ -11,7 +12,6 @@ use machine::kernel::KernelImage;
 use machine::x86_dbt::Translation;
 
 use crate::text::{Block, Shown};
-use crate::under_kvm::{BEGIN, COMMAND_LINE, END, marked};
 
 /// Number of instructions between two samples: a prime, so that no loop is in step with it.
 const STEP: u64 = 19_997;

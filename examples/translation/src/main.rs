@@ -1,25 +1,18 @@
 //! Shows guest code next to its translation to host code.
 
 mod alone;
-#[path = "../../bars.rs"]
-mod bars;
-#[path = "../../code_file.rs"]
-mod code_file;
 mod guest;
 mod overheads;
 mod page;
 mod prices;
-#[path = "../../stdout.rs"]
-mod stdout;
 mod text;
-#[path = "../../under_kvm.rs"]
-mod under_kvm;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use clap::Parser;
+use example_support::code_file;
 
 use alone::Width;
 
@@ -65,7 +58,7 @@ struct Args {
 }
 
 fn main() -> ExitCode {
-    match show(&stdout::arguments()) {
+    match show(&cli_output::arguments()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("translation: {error:#}");
@@ -104,7 +97,7 @@ fn show(args: &Args) -> Result<()> {
     for block in &shown.blocks {
         all += &format!("\n{}\n{}\n", block.title, text::table(block, args.rare));
     }
-    stdout::write(format_args!("{all}"));
+    cli_output::write(format_args!("{all}"));
     if let Some(path) = &args.html {
         std::fs::write(path, page::page(&shown, args.rare))
             .with_context(|| format!("cannot write {}", path.display()))?;

@@ -5,11 +5,12 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use comfy_table::{CellAlignment, Table, presets};
+use example_support::bars;
+use example_support::under_kvm::{self, Outer};
 use machine::{Chipset, Engine, KvmEngine, Machine};
 
+use crate::guest;
 use crate::prices::Prices;
-use crate::under_kvm::{self, Outer};
-use crate::{bars, guest, stdout};
 
 /// Commands that start programs, make system calls and compute.
 pub(crate) const PROGRAMS: &str = include_str!("../programs.sh");
@@ -78,7 +79,7 @@ pub(crate) fn show(commands: &str, svg: Option<&Path>) -> Result<()> {
     for column in table.column_iter_mut().skip(1) {
         column.set_cell_alignment(CellAlignment::Right);
     }
-    stdout::write(format_args!(
+    cli_output::write(format_args!(
         "Events that cost more than without virtualization, and their time (figure 5 of Adams and \
          Agesen, 2006):\n{table}\nAn exit counts {EXIT} ns, without its handler. The translator's \
          events are timed in loops on this host; returns are sampled.\n"

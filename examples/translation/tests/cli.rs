@@ -1,9 +1,6 @@
 //! The program as a user runs it.
 
-#[path = "../../cli.rs"]
-mod cli;
-
-use cli::{ends_with, run, succeed};
+use example_support::cli::{self, ends_with, run, succeed};
 use test_support::require;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_translation");

@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::{Args, ValueEnum};
 use comfy_table::{Table, presets};
+use example_support::under_kvm::{self, Outer};
 use example_unikernels::debian_server::Forms;
 use example_unikernels::load::{Exchange, KeyValue, Load};
 use example_unikernels::rates::rates;
@@ -16,8 +17,6 @@ use example_unikernels::{kv, web};
 use linux_guests::initramfs::quoted;
 use linux_guests::outside::Outside;
 use machine::{Chipset, Engine, KvmEngine, Stop};
-
-use crate::under_kvm::{self, Outer};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Server {

@@ -2,15 +2,11 @@
 #![forbid(unsafe_code)]
 
 #[macro_use]
-#[path = "../../stdout.rs"]
-mod stdout;
+extern crate cli_output;
 
 mod kvm;
 mod on_demand_args;
 mod program_args;
-#[expect(dead_code, reason = "this example needs no marks in its inner guests")]
-#[path = "../../under_kvm.rs"]
-mod under_kvm;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -216,7 +212,7 @@ impl Server {
 }
 
 fn main() -> ExitCode {
-    let done = match stdout::arguments::<Args>().command {
+    let done = match cli_output::arguments::<Args>().command {
         Command::Run {
             image,
             command_line,

@@ -1,7 +1,5 @@
 //! All tests in one program, so that what they share is compiled and linked once.
 
-#[path = "../../cli.rs"]
-mod as_user;
 mod calls;
 mod images;
 mod on_demand;

@@ -4,9 +4,8 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use example_support::cli;
 use test_support::require;
-
-use crate::as_user;
 
 const UNIKERNELS: &str = env!("CARGO_BIN_EXE_unikernels");
 
@@ -24,7 +23,7 @@ fn compare(name: &str, memory: &str) {
     let program = program.to_str().unwrap();
     let linux = Command::new(program).stdin(Stdio::null()).output().unwrap();
     let arguments = ["program", "--memory", memory, program];
-    let own = as_user::output(UNIKERNELS, &arguments);
+    let own = cli::output(UNIKERNELS, &arguments);
     let said = String::from_utf8_lossy(&own.stderr);
     let [linux, own] = [linux.stdout, own.stdout].map(|text| String::from_utf8(text).unwrap());
     let differ = linux

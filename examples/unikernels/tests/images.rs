@@ -1,10 +1,10 @@
 //! Small images on the `dbt` engine: what a unikernel does when all goes well, and when it does
 //! not.
 
-use crate::as_user;
 use std::fs;
 use std::time::Duration;
 
+use example_support::cli;
 use example_unikernels::image::Image;
 use example_unikernels::{allocators, calls, graph, linux_modules, lookup, modules, systems};
 use machine::disk_image::{Access, DiskImage};
@@ -312,7 +312,7 @@ fn a_network_driver_of_linux_needs_other_modules_and_the_core() {
     require!(program "apt-get");
     let report = linux_modules::report().unwrap();
     // NFS is in `fs`, and needs the remote procedure calls of `net`.
-    assert!(as_user::cells(&report, "fs")[3].contains("net"), "{report}");
+    assert!(cli::cells(&report, "fs")[3].contains("net"), "{report}");
     let (_, driver) = report.split_once("One network driver takes ").unwrap();
     let (modules, rest) = driver.split_once(", which use ").unwrap();
     assert!(
@@ -327,7 +327,7 @@ fn a_network_driver_of_linux_needs_other_modules_and_the_core() {
 fn a_unikernel_greets_in_each_monitor_and_is_smaller_than_linux() {
     require!(program "apt-get");
     let table = systems::table(1).unwrap().to_string();
-    let bytes = |guest| as_user::cells(&table, guest)[2].parse::<usize>().unwrap();
+    let bytes = |guest| cli::cells(&table, guest)[2].parse::<usize>().unwrap();
     let hello = Image::build("hello").unwrap().kernel().unwrap().bytes.len();
     assert_eq!(bytes("hello"), hello);
     assert!(bytes("Debian") > 100 * hello, "{table}");

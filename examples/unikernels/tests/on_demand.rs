@@ -4,14 +4,13 @@ use std::io::{BufRead, BufReader, ErrorKind, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
+use example_support::cli;
 use example_unikernels::image::Image;
 use example_unikernels::on_demand::ports::parse;
 use example_unikernels::on_demand::{Front, Policy};
 use example_unikernels::program::Program;
 use example_unikernels::{kv, process};
 use test_support::require;
-
-use crate::as_user;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_unikernels");
 
@@ -121,7 +120,7 @@ fn what_clients_wait_for_is_measured() {
         "PING",
         "kv",
     ];
-    let printed = as_user::succeed(PROGRAM, &arguments);
+    let printed = cli::succeed(PROGRAM, &arguments);
     assert!(
         printed.contains("4 clients at once") && printed.contains("one more: refused"),
         "{printed}"
@@ -143,7 +142,7 @@ fn a_wrong_port_is_said() {
         ),
         (&["--port", "0", "--guests", "0", "kv"], "0 is not in"),
     ] {
-        let (code, printed) = as_user::run(PROGRAM, &[&["on-demand"], arguments].concat());
+        let (code, printed) = cli::run(PROGRAM, &[&["on-demand"], arguments].concat());
         assert_eq!(code, Some(2), "{printed}");
         assert!(printed.contains(words), "{printed}");
     }

@@ -6,19 +6,18 @@ use std::net::TcpStream;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use example_support::cli;
 use shfs::{HostFile, Store};
 use test_support::require;
-
-use crate::as_user;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_unikernels");
 
 #[test]
 fn an_image_runs_with_its_output_and_exit_code() {
     // The first time people are told before that the image is being built.
-    let printed = as_user::succeed(PROGRAM, &["run", "hello"]);
+    let printed = cli::succeed(PROGRAM, &["run", "hello"]);
     assert!(printed.ends_with("hello from a unikernel\r\n"), "{printed}");
-    let (code, printed) = as_user::run(PROGRAM, &["run", "faults", "null"]);
+    let (code, printed) = cli::run(PROGRAM, &["run", "faults", "null"]);
     assert_eq!(code, Some(139), "{printed}");
     assert!(
         printed.contains("a null pointer") && printed.contains("faults/src/main.rs:21"),
@@ -28,7 +27,7 @@ fn an_image_runs_with_its_output_and_exit_code() {
 
 #[test]
 fn wrong_arguments_are_refused_with_a_reason() {
-    let (code, printed) = as_user::run(PROGRAM, &["run", "nothing"]);
+    let (code, printed) = cli::run(PROGRAM, &["run", "nothing"]);
     assert_eq!(code, Some(2));
     assert!(
         printed.contains("the image nothing cannot be built"),
@@ -40,7 +39,7 @@ fn wrong_arguments_are_refused_with_a_reason() {
         &["kv", "--measure", "0"],
         &["kvm", "nginx", "--requests", "0"],
     ] {
-        as_user::ends_with(2, PROGRAM, arguments);
+        cli::ends_with(2, PROGRAM, arguments);
     }
 }
 
@@ -89,8 +88,8 @@ fn a_port_answers_again_after_too_many_clients() {
 #[ignore = "long test"]
 fn long_nginx_is_measured_under_kvm() {
     require!(program "apt-get");
-    let table = as_user::succeed(PROGRAM, &["kvm", "nginx", "--requests", "60"]);
-    let rate = |row| as_user::cells(&table, row)[1].parse::<u32>().unwrap();
+    let table = cli::succeed(PROGRAM, &["kvm", "nginx", "--requests", "60"]);
+    let rate = |row| cli::cells(&table, row)[1].parse::<u32>().unwrap();
     for guest in ["unikernel", "Debian"] {
         assert!((1..rate("bare")).contains(&rate(guest)), "{table}");
     }

@@ -4,13 +4,12 @@ use std::io::Write;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
+use example_support::cli;
 use example_unikernels::guest::Guest;
 use example_unikernels::load::{self, KeyValue, Load};
 use example_unikernels::process;
 use example_unikernels::program::Program;
 use test_support::require;
-
-use crate::as_user;
 
 const UNIKERNELS: &str = env!("CARGO_BIN_EXE_unikernels");
 
@@ -117,7 +116,7 @@ fn what_a_program_lacks_is_said() {
         (&["--env", "ip=1", "true"], "has the name of an option"),
         (&["--file", "/nonexistent", "true"], "/nonexistent"),
     ] {
-        let (code, printed) = as_user::run(UNIKERNELS, &[&["program"], arguments].concat());
+        let (code, printed) = cli::run(UNIKERNELS, &[&["program"], arguments].concat());
         assert_eq!(code, Some(2), "{printed}");
         assert!(printed.contains(words), "{printed}");
     }
@@ -129,7 +128,7 @@ fn an_interpreter_has_its_modules() {
     require!(program "apt-get");
     let script = "import json, sqlite3; print(json.dumps([sum(range(10))]))";
     let arguments = ["program", "--package", "python3", "python3", "-c", script];
-    let printed = as_user::output(UNIKERNELS, &arguments);
+    let printed = cli::output(UNIKERNELS, &arguments);
     assert_eq!(String::from_utf8_lossy(&printed.stdout).trim(), "[45]");
 }
 
@@ -152,7 +151,7 @@ fn webassembly_runs_in_its_interpreter() {
         "/a.wasm",
         "--run-all-exports",
     ];
-    let printed = as_user::output(UNIKERNELS, &arguments);
+    let printed = cli::output(UNIKERNELS, &arguments);
     assert_eq!(
         String::from_utf8_lossy(&printed.stdout).trim(),
         "f() => i32:42"
@@ -198,7 +197,7 @@ fn a_program_in_go_runs() {
         "gron",
         "/here.json",
     ];
-    let (code, printed) = as_user::run(UNIKERNELS, &arguments);
+    let (code, printed) = cli::run(UNIKERNELS, &arguments);
     assert_eq!(code, Some(0), "{printed}");
     assert!(printed.contains(r#"json.names[1] = "two";"#), "{printed}");
 }

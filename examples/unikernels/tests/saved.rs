@@ -7,10 +7,9 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, SystemTime};
 
+use example_support::cli;
 use machine::{Machine, Section, greeting};
 use test_support::require;
-
-use crate::as_user;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_unikernels");
 
@@ -73,7 +72,7 @@ fn redis_goes_on_from_a_file_any_number_of_times() {
         file.display()
     );
     let arguments: Vec<_> = arguments.split(' ').chain([""]).collect();
-    as_user::succeed(PROGRAM, &arguments);
+    cli::succeed(PROGRAM, &arguments);
 
     let [mut one, mut other] = [(); 2].map(|()| Restored::new(&file));
     assert_eq!(one.ask("SET k one"), "+OK");
@@ -95,14 +94,14 @@ fn redis_goes_on_from_a_file_any_number_of_times() {
     while one.ask("EXISTS k") != ":0" {}
 
     let name = file.to_str().unwrap();
-    let (code, printed) = as_user::run(PROGRAM, &["program", "--restore", name, "nginx"]);
+    let (code, printed) = cli::run(PROGRAM, &["program", "--restore", name, "nginx"]);
     assert_eq!(code, Some(2), "{printed}");
     assert!(
         printed.contains("has /usr/bin/redis-server, not nginx"),
         "{printed}"
     );
     let wrong_port = ["program", "--port", "0:80", "--restore", name];
-    let (code, printed) = as_user::run(PROGRAM, &wrong_port);
+    let (code, printed) = cli::run(PROGRAM, &wrong_port);
     assert_eq!(code, Some(2), "{printed}");
     assert!(printed.contains("serves port 6379, not 80"), "{printed}");
 }
@@ -126,7 +125,7 @@ fn what_is_no_saved_program_is_refused() {
         (Path::new("/nonexistent"), "No such file"),
     ] {
         let name = file.to_str().unwrap();
-        let (code, printed) = as_user::run(PROGRAM, &["program", "--restore", name]);
+        let (code, printed) = cli::run(PROGRAM, &["program", "--restore", name]);
         assert_eq!(code, Some(2), "{printed}");
         assert!(
             printed.contains(name) && printed.contains(words),

@@ -7,9 +7,8 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use example_support::cli;
 use test_support::require;
-
-use crate::as_user;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_unikernels");
 
@@ -17,7 +16,7 @@ const PROGRAM: &str = env!("CARGO_BIN_EXE_unikernels");
 fn shell(folder: &Path, how: &str, commands: &str) -> (Option<i32>, String) {
     let share = format!("{}{how}", folder.display());
     let arguments = ["program", "--share", &share, "/bin/sh", "-c", commands];
-    as_user::run(PROGRAM, &arguments)
+    cli::run(PROGRAM, &arguments)
 }
 
 #[test]

@@ -2,8 +2,7 @@
 #![forbid(unsafe_code)]
 
 #[macro_use]
-#[path = "../../stdout.rs"]
-mod stdout;
+extern crate cli_output;
 
 mod compare;
 
@@ -31,7 +30,7 @@ use virtio_blk::{BlkConfig, VirtioBlk};
 use virtio_rng::{RngFeatures, VirtioRng};
 
 fn main() -> Result<()> {
-    match stdout::arguments::<Options>().command {
+    match cli_output::arguments::<Options>().command {
         Command::Device(options) => device(&options),
         Command::Driver(options) => driver(&options),
         Command::Blk(options) => blk(&options),

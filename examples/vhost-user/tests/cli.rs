@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use crate::as_user::{ends_with, succeed};
+use example_support::cli::{ends_with, succeed};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_vhost-user");
 

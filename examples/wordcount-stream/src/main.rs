@@ -2,11 +2,8 @@
 //! word was counted once.
 
 #[macro_use]
-#[path = "../../stdout.rs"]
-mod stdout;
+extern crate cli_output;
 
-#[path = "../../chart.rs"]
-mod chart;
 mod designs;
 mod fork;
 mod job;
@@ -71,7 +68,7 @@ struct Args {
 }
 
 fn main() -> ExitCode {
-    match run(&stdout::arguments()) {
+    match run(&cli_output::arguments()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("wordcount-stream: {error:#}");

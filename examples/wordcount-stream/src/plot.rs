@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
+use example_support::chart::{Axis, Chart, Series, draw};
 
-use crate::chart::{Axis, Chart, Series, draw};
 use crate::designs::Run;
 use crate::percentile;
 

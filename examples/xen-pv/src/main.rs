@@ -2,8 +2,7 @@
 //! emulated processor, and each entry from that kernel to Xen is counted.
 
 #[macro_use]
-#[path = "../../stdout.rs"]
-mod stdout;
+extern crate cli_output;
 
 mod dom0;
 mod hypercall;
@@ -33,7 +32,7 @@ struct Args {
 }
 
 fn main() -> ExitCode {
-    match measure(&stdout::arguments()) {
+    match measure(&cli_output::arguments()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("xen-pv: {error:#}");

@@ -1,9 +1,6 @@
 //! Debian's Xen with a Dom0 that forks.
 
-#[path = "../../cli.rs"]
-mod cli;
-
-use cli::{ends_with, run};
+use example_support::cli::{ends_with, run};
 use test_support::{require, skip};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_xen-pv");

@@ -8,8 +8,6 @@ mod counts;
 mod input;
 mod keep;
 mod monitor;
-#[path = "../../../stdout.rs"]
-mod stdout;
 mod time;
 mod topic;
 mod trending;
@@ -29,7 +27,7 @@ use input::Input;
 use keep::Pauses;
 
 fn main() -> ExitCode {
-    match run(stdout::arguments::<Arguments>().question) {
+    match run(cli_output::arguments::<Arguments>().question) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("live: {error:#}");

@@ -1,8 +1,5 @@
 //! Code that the tests of this example share.
 
-#[path = "../../../cli.rs"]
-pub(crate) mod cli;
-
 use std::io::{BufRead, BufReader, Lines, PipeReader};
 use std::process::{Child, Command, Stdio};
 

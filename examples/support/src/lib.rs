@@ -1,0 +1,13 @@
+#![doc = include_str!("../README.md")]
+#![forbid(unsafe_code)]
+
+#[cfg(feature = "charts")]
+pub mod bars;
+#[cfg(feature = "charts")]
+pub mod chart;
+#[cfg(feature = "cli")]
+pub mod cli;
+#[cfg(feature = "code-file")]
+pub mod code_file;
+#[cfg(feature = "under-kvm")]
+pub mod under_kvm;
