@@ -1,0 +1,163 @@
+//! A small VMM that boots Linux on one emulated vCPU, with two PCI devices behind an IOMMU.
+//!
+//! This file builds the VM and runs it. `nic` attaches an existing device model, and `rng`
+//! implements a new virtio device. Everything runs on one thread.
+#![forbid(unsafe_code)]
+
+mod nic;
+mod rng;
+
+use std::io::{self, Write};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use guest_boot::kernel::{ElfEntry, Guest, Loader, allocate_ram};
+use guest_boot::{PciRoot, StartState};
+use linux_guests::initramfs::{Addressing, RamDisk, quoted};
+use linux_guests::{Flavour, Net, debian};
+use pc_board::virtio::Backed;
+use pc_board::{Board, BoardConfig, IommuConfig, Outcome, TSC_HZ, VirtioSlot};
+use vm_memory::GuestMemoryMmap;
+use x86_dbt::{Cpu, Cpuid, Exit, Features, Ram, Segment, Vendor};
+
+/// `panic=-1` turns a kernel panic into a reset, which the run loop can see.
+const KERNEL_OPTIONS: &str = "console=ttyS0 quiet panic=-1 intel_iommu=on cryptomgr.notests";
+const RAM_BYTES: u64 = 256 << 20;
+/// The run loop regains control after at most this many instructions.
+const TIME_SLICE: u64 = 1_000_000;
+
+/// Boot Debian's Linux, run shell commands in it, and exit with their status.
+#[derive(clap::Parser)]
+#[command(name = "vmm", version)]
+struct Args {
+    /// Commands for the guest's shell.
+    #[arg(default_value = "ping -c 1 10.0.0.2 && head -c 16 /dev/hwrng | xxd -p")]
+    commands: String,
+    /// Further options for the kernel's command line.
+    #[arg(long, value_name = "OPTIONS", default_value = "")]
+    append: String,
+    /// Fail after this many seconds of the guest's time.
+    #[arg(long, value_name = "SECONDS", default_value_t = 60)]
+    timeout: u64,
+}
+
+fn main() -> ExitCode {
+    run(&cli_output::arguments()).unwrap_or_else(|error| fail(&error))
+}
+
+fn run(args: &Args) -> Result<ExitCode> {
+    let ram = allocate_ram(RAM_BYTES)?;
+    let iommu = vtd::Capabilities::legacy();
+    let mut board = create_board(&ram, iommu)?;
+    // The guest finds its vCPU, the PCI bus and the IOMMU in the ACPI tables.
+    let acpi = pc_board::describe(1, PciRoot::Shown, Some(&iommu));
+    let entry = load_linux(args, &ram, &acpi.bytes())?;
+    let mut vcpu = create_vcpu(ram, &entry)?;
+
+    // Time is virtual: it advances with the instruction count, not with the host's clock.
+    while Duration::from_nanos(board.now()).as_secs() < args.timeout {
+        // Unlike KVM_RUN, this does not return for PIO or MMIO: it calls the board directly.
+        match (vcpu.run(&mut board, TIME_SLICE), board.outcome()) {
+            (_, Some(Outcome::DebugExit(status))) => return Ok(u8::try_from(status)?.into()),
+            (_, Some(Outcome::Reset)) => bail!("the guest panicked or rebooted: see its output"),
+            (_, Some(_)) => bail!("the guest powered off before its commands had ended"),
+            (Exit::Shutdown, None) => bail!("the guest caused a triple fault"),
+            // With no input from the host, only a timer can end HLT, so the clock jumps to it.
+            (Exit::Halt, None) => ensure!(board.skip_idle(), "the guest halted forever"),
+            (Exit::Deadline, None) => {}
+        }
+    }
+    bail!("the guest timed out: raise --timeout")
+}
+
+/// Adds the IOMMU and the devices to a PC's chipset: irqchip, timers, serial port and PCI bus.
+fn create_board(ram: &GuestMemoryMmap, iommu: vtd::Capabilities) -> Result<Board> {
+    let mut config = BoardConfig::new(RAM_BYTES, Box::new(Console));
+    config.iommu = Some(IommuConfig {
+        capabilities: iommu,
+        ram: ram.clone(),
+    });
+    let mut board = Board::try_new(config)?;
+    // Each PCI slot has its own view of memory, in which addresses are IOVAs: the IOMMU translates
+    // them with the page tables that the guest has set up for that device, or blocks the access.
+    // The view implements `GuestMemory`, so neither device knows about the IOMMU.
+    board.put_with(|slot| nic::Nic::new(slot.memory(ram)))?;
+    // `VirtioSlot` adds the virtio-pci transport. This device needs no backend, such as a disk.
+    let rng = Backed::over("virtio-rng", rng::Rng::default(), ());
+    board.plug(|slot| VirtioSlot::new(rng, ram, slot))?;
+    Ok(board)
+}
+
+/// Loads the kernel, an initramfs and the ACPI tables, so the VM needs no firmware.
+fn load_linux(args: &Args, ram: &GuestMemoryMmap, acpi: &[u8]) -> Result<StartState> {
+    let files = debian::obtain(Flavour::Full, Some(Net::E1000))?;
+    let busybox = std::fs::read(&files.busybox).context("cannot read busybox")?;
+    // `stty` drains the console. The status then goes to the board's debug-exit port, 0xf4.
+    let script = format!(
+        "ip address add 10.0.0.1/24 dev eth0
+         until grep -q up /sys/class/net/eth0/operstate; do sleep 0.1; done
+         sh -c {} < /dev/null
+         status=$?
+         stty cs8
+         printf %02x $status | xxd -r -p | dd of=/dev/port bs=1 seek=$((0xf4))",
+        quoted(&args.commands)
+    );
+    let initramfs = RamDisk::new(&busybox, Addressing::Manual)
+        .with_network(&files.modules(&["e1000", "virtio_pci", "virtio-rng"])?)
+        .with_commands(Some(&script))
+        .build()?;
+    let guest = Guest {
+        kernel: &linux_guests::kernel::read(&files.kernel)?,
+        initrd: Some(&initramfs),
+        command_line: &format!("{KERNEL_OPTIONS} {}", args.append),
+        entry: ElfEntry::Linux64,
+        acpi: Some(acpi),
+    };
+    Ok(Loader::new(guest).load(ram)?)
+}
+
+/// Creates the vCPU in the state that Linux's 64-bit boot protocol requires.
+fn create_vcpu(ram: GuestMemoryMmap, entry: &StartState) -> Result<Cpu> {
+    let cpuid = Cpuid::new(Vendor::Amd, Features::DEFAULT, TSC_HZ);
+    let mut vcpu = Cpu::new(cpuid, Ram::new(ram)?)?;
+    let [code, data] = [entry.cs, entry.data].map(|segment| Segment {
+        selector: segment.selector,
+        attributes: segment.access,
+        limit: segment.limit,
+        base: segment.base,
+    });
+    let mut state = vcpu.state();
+    state.segments = [data, code, data, data, data, data]; // ES, CS, SS, DS, FS, GS
+    (state.gdtr.base, state.gdtr.limit) = (entry.gdt.base, entry.gdt.limit);
+    (state.cr0, state.cr3, state.cr4, state.efer) = (entry.cr0, entry.cr3, entry.cr4, entry.efer);
+    state.registers.rip = entry.rip;
+    state.registers.gpr[4] = entry.rsp;
+    state.registers.gpr[6] = entry.rsi; // The address of `boot_params`.
+    vcpu.set_state(&state);
+    Ok(vcpu)
+}
+
+/// The serial port's output. A UART cannot report a host error, so a failed write ends the VMM.
+struct Console;
+
+impl Write for Console {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let mut stdout = cli_output::Stdout;
+        let written = stdout.write_all(bytes).and_then(|()| stdout.flush());
+        match written.context("cannot write to standard output") {
+            Ok(()) => Ok(bytes.len()),
+            Err(error) => fail(&error),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Exits with a status that the guest's commands are unlikely to have, as `docker run` does.
+fn fail(error: &anyhow::Error) -> ! {
+    eprintln!("vmm: {error:#}");
+    std::process::exit(125)
+}

@@ -1,0 +1,99 @@
+//! Attaches an existing device model. `e1000` has no bus, clock or network: the VMM passes in
+//! register accesses, time and frames, and reads back frames and the interrupt level.
+
+use std::sync::Arc;
+
+use e1000::{Compat, E1000, E1000Config};
+use pc_board::{BusMemory, Claims, Context, Device, PciFunction, Place};
+use pci_config::{InterruptPin, MsiMessage};
+
+const GUEST_MAC: [u8; 6] = [0x52, 0x54, 0, 0, 0, 1];
+const PEER_MAC: [u8; 6] = [0x52, 0x54, 0, 0, 0, 2];
+
+pub(crate) struct Nic {
+    model: E1000,
+    memory: Arc<BusMemory>,
+}
+
+impl Nic {
+    /// Returns the NIC and its PCI function, which has the registers in BAR 0 and ports in BAR 1.
+    pub(crate) fn new(memory: Arc<BusMemory>) -> (Self, Claims) {
+        let mut config_space = pc_board::e1000_function();
+        config_space.set_interrupt_pin(InterruptPin::A);
+        let model = E1000::new(E1000Config {
+            mac: GUEST_MAC,
+            compat: Compat::Datasheet,
+        });
+        (Self { model, memory }, Claims::function(config_space))
+    }
+}
+
+impl Device for Nic {
+    fn name(&self) -> &str {
+        "e1000"
+    }
+
+    fn read(&mut self, address: Place, data: &mut [u8], _: &mut Context<'_>) {
+        match address {
+            Place::Window { bar: 0, offset } => self.model.read(offset, data),
+            Place::Window { bar: 1, offset } => self.model.io_read(offset, data),
+            _ => data.fill(0xff),
+        }
+    }
+
+    fn write(&mut self, address: Place, data: &[u8], board: &mut Context<'_>) {
+        match address {
+            Place::Window { bar: 0, offset } => self.model.write(offset, data),
+            Place::Window { bar: 1, offset } => self.model.io_write(offset, data),
+            _ => {}
+        }
+        // A write only queues work. The DMA happens here, if the driver has enabled bus mastering.
+        if self.model.has_work() && board.is_bus_master() {
+            let mut replies = Vec::new();
+            let mut transmit = |frame: &[u8]| replies.extend(reflect(frame));
+            self.model.process(&*self.memory, &mut transmit);
+            for frame in replies {
+                // If the receive ring is full, the frame is dropped, as on a real network.
+                self.model.receive(&*self.memory, &frame);
+            }
+        }
+    }
+
+    /// The NIC delays interrupts to batch them. The board calls `advance` when a delay ends.
+    fn next_deadline(&self) -> Option<u64> {
+        self.model.next_deadline()
+    }
+
+    fn advance(&mut self, board: &mut Context<'_>) {
+        self.model.advance(board.now());
+    }
+
+    fn pci(&mut self) -> Option<&mut dyn PciFunction> {
+        Some(self)
+    }
+}
+
+impl PciFunction for Nic {
+    /// The level of INTA#, which the board polls after each access and routes to the I/O APIC.
+    fn interrupt(&mut self, _: &mut Context<'_>, _send_msi: &mut dyn FnMut(MsiMessage)) -> bool {
+        self.model.interrupt()
+    }
+}
+
+/// The network backend, in place of a TAP interface. It swaps a frame's IP addresses, so the guest
+/// reaches itself under any neighbour's address. Checksums are sums, which a swap leaves valid.
+fn reflect(frame: &[u8]) -> Option<Vec<u8>> {
+    let mut reply = [&GUEST_MAC, &PEER_MAC, frame.get(12..)?].concat();
+    let (source, destination) = match frame.get(12..14)? {
+        [0x08, 0x00] => (26..30, 30..34), // IPv4
+        [0x08, 0x06] => {
+            // ARP repeats the sender's MAC address (RFC 826).
+            reply.get_mut(22..28)?.copy_from_slice(&PEER_MAC);
+            (28..32, 38..42)
+        }
+        _ => return None,
+    };
+    let [source, destination] = reply.get_disjoint_mut([source, destination]).ok()?;
+    source.swap_with_slice(destination);
+    Some(reply)
+}
