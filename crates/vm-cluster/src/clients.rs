@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
 use linearizability::{
     Budget, History, Operation, Outcome, Register, RegisterInput, RegisterOutput, Response, check,
     cycle_in_words,
 };
+
+use crate::error::{ParseError, Result};
 
 /// Their operations so far.
 ///
@@ -36,7 +37,7 @@ type Output = RegisterOutput<String>;
 
 /// What is to be said of a history.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub enum Verdict {
     /// One copy of the data could have told them so.
     Yes { operations: usize },
     /// It could not: these answers contradict each other.
@@ -51,17 +52,17 @@ pub(crate) enum Verdict {
 
 /// An operation with its answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Answer {
-    pub(crate) node: usize,
+pub struct Answer {
+    pub node: usize,
     /// Nanoseconds: when it was asked, and answered.
-    pub(crate) from: u64,
-    pub(crate) to: u64,
-    pub(crate) text: String,
+    pub from: u64,
+    pub to: u64,
+    pub text: String,
 }
 
 impl Clients {
     /// Takes a line that machine `node` has printed at a time; whether it was a client's.
-    pub(crate) fn read(&mut self, node: usize, at: u64, line: &str) -> Result<bool> {
+    pub(crate) fn read(&mut self, node: usize, at: u64, line: &str) -> Result<bool, ParseError> {
         let mut words = line.split_whitespace().peekable();
         let number = words.next_if(|word| word.parse::<u64>().is_ok());
         let number = number.and_then(|word| word.parse().ok()).unwrap_or(0);
@@ -71,13 +72,13 @@ impl Clients {
         let words: Vec<_> = words.map(str::to_owned).collect();
         let client = (node, number);
         if event == "invoke" {
-            ensure!(
-                !self.open.contains_key(&client),
-                "the client has no answer yet to what it asked before"
-            );
-            let (key, input) = asked(&words).context(
-                "say what: `write KEY VALUE`, `read KEY` or `cas KEY OLD NEW`, each a word",
-            )?;
+            if self.open.contains_key(&client) {
+                return Err(ParseError::new(
+                    "the client has no answer yet to what it asked before",
+                ));
+            }
+            let usage = "say what: `write KEY VALUE`, `read KEY` or `cas KEY OLD NEW`, each a word";
+            let (key, input) = asked(&words).ok_or_else(|| ParseError::new(usage))?;
             self.open.insert(client, self.operations.len());
             self.operations.push(Asked {
                 key,
@@ -95,7 +96,8 @@ impl Clients {
             return Ok(false);
         }
         let index = self.open.remove(&client);
-        let asked = &mut self.operations[index.context("the client has asked for nothing")?];
+        let index = index.ok_or_else(|| ParseError::new("the client has asked for nothing"))?;
+        let asked = &mut self.operations[index];
         match event {
             "ok" => {
                 let output = answered(&asked.operation.input, &words)?;
@@ -182,12 +184,16 @@ fn asked(words: &[String]) -> Option<(String, Input)> {
     Some((words[1].clone(), input))
 }
 
-fn answered(input: &Input, words: &[String]) -> Result<Output> {
+fn answered(input: &Input, words: &[String]) -> Result<Output, ParseError> {
     Ok(match (input, words) {
         (RegisterInput::Read, [value]) => {
             RegisterOutput::Value((value != "nil").then(|| value.clone()))
         }
-        (RegisterInput::Read, _) => bail!("say what was read, as in `:ok 5`, or `:ok nil`"),
+        (RegisterInput::Read, _) => {
+            return Err(ParseError::new(
+                "say what was read, as in `:ok 5`, or `:ok nil`",
+            ));
+        }
         (RegisterInput::Write(_), _) => RegisterOutput::Written,
         (RegisterInput::CompareAndSet { .. }, words) => {
             RegisterOutput::Swapped(!words.iter().any(|word| word == "false"))

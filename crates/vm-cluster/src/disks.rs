@@ -48,7 +48,7 @@ impl LossyDisk {
         disk.lose_power(&left)
     }
 
-    pub(crate) fn lock(&self) -> MutexGuard<'_, CrashDisk<DiskImage>> {
+    fn lock(&self) -> MutexGuard<'_, CrashDisk<DiskImage>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -108,9 +108,39 @@ impl Backend<VirtioBlk> for LossyDisk {
 }
 
 /// Disks write 4 KiB at once today, and ext4 counts on its superblock's not tearing.
-const BLOCK_SECTORS: u32 = 8;
+pub const BLOCK_SECTORS: u32 = 8;
 
 #[cfg(test)]
-mod tests;
-#[cfg(test)]
-mod trees;
+mod tests {
+    use machine::disk_image::SECTOR;
+
+    use super::*;
+
+    #[test]
+    fn a_saved_disk_loses_the_same_when_the_power_goes() {
+        let mut disk = LossyDisk::new(1 << 20).unwrap();
+        disk.write(3, &[1; 4 * SECTOR]).unwrap();
+        disk.flush().unwrap();
+        disk.write(5, &[2; 40 * SECTOR]).unwrap();
+        let mut device = VirtioBlk::new(BlkConfig::new(disk.sectors()));
+        let saved = disk.save(&device).unwrap();
+        let contents = |disk: &mut LossyDisk| {
+            let mut sectors = vec![0; 64 * SECTOR];
+            disk.read(0, &mut sectors).unwrap();
+            sectors
+        };
+        let whole = contents(&mut disk);
+        let mut losses = Vec::new();
+        for seed in [0, 1, 2, 3, 0] {
+            assert_eq!(disk.lock().at_risk().len(), 6);
+            disk.lose_power(SplitMix64::of([seed])).unwrap();
+            losses.push(contents(&mut disk));
+            disk.restore(&mut device, &saved).unwrap();
+            assert!(contents(&mut disk) == whole);
+        }
+        assert!(losses[0] == losses[4]);
+        assert!(losses.iter().any(|left| *left != whole));
+        let durable = |left: &Vec<u8>| left[3 * SECTOR..5 * SECTOR] == [1; 2 * SECTOR];
+        assert!(losses.iter().all(durable));
+    }
+}

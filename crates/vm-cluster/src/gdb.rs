@@ -2,24 +2,25 @@
 
 use std::str::FromStr;
 
-use anyhow::{Context, Error, Result, bail};
 use linux_guests::gdb::{Left, Screen, Server, Way, debug};
 use linux_guests::output;
 use machine::Machines;
 use machine::virtual_lan::Fault;
 
+use crate::error::{Error, ParseError, Result};
+
 /// Where a debugger comes in: `n2@12.345`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Place {
-    pub(crate) node: usize,
+pub struct Place {
+    pub node: usize,
     /// Nanoseconds, counted as those of faults are.
-    pub(crate) at: u64,
+    pub at: u64,
 }
 
 impl FromStr for Place {
-    type Err = Error;
+    type Err = ParseError;
 
-    fn from_str(text: &str) -> Result<Self> {
+    fn from_str(text: &str) -> Result<Self, ParseError> {
         // Machines and times are written as in faults.
         let fault = format!("cut {text}+0").parse::<Fault>();
         let fault = fault.ok().filter(|_| !text.contains('>'));
@@ -29,7 +30,9 @@ impl FromStr for Place {
                 node,
                 at: fault.during.start,
             }),
-            _ => bail!("say which machine and when, in seconds, as in n2@12.345"),
+            _ => Err(ParseError::new(
+                "say which machine and when, in seconds, as in n2@12.345",
+            )),
         }
     }
 }
@@ -51,7 +54,7 @@ pub(crate) fn attend(machines: &mut Machines, node: usize) -> Result<bool> {
         let debugged = debug(server.wait()?, machine.parts_mut(), way, &mut Kept);
         debugged.map(|(left, _)| left)
     });
-    let left = left?.with_context(|| format!("n{node} under gdb"))?;
+    let left = left?.map_err(|source| Error::Gdb { node, source })?;
     if left != Left::Killed {
         output::complain("gdb has left: the run goes on from where it was");
     }

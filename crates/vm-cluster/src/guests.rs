@@ -1,35 +1,37 @@
 //! Debian's kernel with busybox, an address and its neighbours' names, servers and their clients.
 
-use anyhow::{Context, Result};
+use std::fmt;
+
 use linux_guests::initramfs::{self, Addressing, RamDisk};
 use linux_guests::{Flavour, Net, debian, kernel};
 use machine::kernel::KernelImage;
 use machine::{Machine, MachineBuilder};
 
 use crate::disks::LossyDisk;
+use crate::error::Result;
 use crate::pypi;
 
 /// What machines run.
 #[derive(Debug, Default)]
-pub(crate) struct Software {
+pub struct Software {
     /// Debian's packages.
-    pub(crate) packages: Vec<String>,
+    pub packages: Vec<String>,
     /// Programs by name.
-    pub(crate) programs: Vec<(String, Vec<u8>)>,
+    pub programs: Vec<(String, Vec<u8>)>,
     /// What starts the servers, and ends when they serve.
-    pub(crate) start: Option<String>,
+    pub start: Option<String>,
     /// A program for all machines, in place of commands.
-    pub(crate) workload: Option<Vec<u8>>,
-    /// The workload's `$READ`: how recent the values of reads are.
-    pub(crate) read: Option<String>,
+    pub workload: Option<Vec<u8>>,
+    /// Environment variables for servers and clients, as shell assignments such as `READ=lease`.
+    pub environment: Vec<String>,
     /// Those of the first machine, the second, and so on.
-    pub(crate) commands: Vec<String>,
+    pub commands: Vec<String>,
     /// Bytes of each machine's disk, if it has one.
-    pub(crate) disk: Option<u64>,
+    pub disk: Option<u64>,
 }
 
 /// What all machines start with.
-pub(crate) struct Guests {
+pub struct Guests {
     kernel: KernelImage,
     initrds: Vec<Vec<u8>>,
     memory: u64,
@@ -38,9 +40,13 @@ pub(crate) struct Guests {
 }
 
 impl Guests {
-    pub(crate) fn new(software: &Software, count: usize, memory: u64) -> Result<Self> {
+    pub fn new(software: &Software, count: usize, memory: u64) -> Result<Self> {
         let files = debian::obtain(Flavour::Cloud, Some(Net::Virtio))?;
-        let busybox = std::fs::read(&files.busybox).context("busybox")?;
+        let busybox =
+            std::fs::read(&files.busybox).map_err(|source| linux_guests::Error::File {
+                path: files.busybox.clone(),
+                source,
+            })?;
         let packages = software.packages.iter();
         let (pypi, debian): (Vec<_>, Vec<_>) = packages.partition(|name| name.starts_with(PYPI));
         let mut names: Vec<_> = debian.into_iter().map(String::as_str).collect();
@@ -86,7 +92,16 @@ impl Guests {
         })
     }
 
-    pub(crate) fn describe(&self, number: usize) -> MachineBuilder {
+    /// Removes the disks, for callers that add a disk of their own to each VM's builder.
+    pub fn remove_disks(&mut self) {
+        self.disks.clear();
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.initrds.len()
+    }
+
+    pub fn describe(&self, number: usize) -> MachineBuilder {
         let machine = Machine::builder(self.kernel.clone())
             .initrd(self.initrds[number].clone())
             .command_line("console=ttyS0 quiet panic=-1 cryptomgr.notests")
@@ -96,6 +111,15 @@ impl Guests {
             Some(disk) => machine.device(move |board, ram| disk.plug(board, ram)),
             None => machine,
         }
+    }
+}
+
+impl fmt::Debug for Guests {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Guests")
+            .field("count", &self.count())
+            .field("memory", &self.memory)
+            .finish_non_exhaustive()
     }
 }
 
@@ -120,13 +144,13 @@ impl Software {
                 format!("sh -c {}", initramfs::quoted(commands))
             }
         };
-        let read = self.read.iter();
-        let read: String = read.map(|how| format!("export READ={how}\n")).collect();
+        let exports = self.environment.iter();
+        let exports: String = exports.map(|pair| format!("export {pair}\n")).collect();
         format!(
             "stty -echo\nread -r RESTARTS\n\
              hostname n{number}\nifconfig lo 127.0.0.1 up\nifconfig eth0 {} netmask 255.255.255.0 up\n\
              printf '{names}' >> /etc/hosts\nexport NODE={number} NODES={count} RESTARTS\n\
-             {read}{disk}{}echo {READY}\nread -r SEED\nexport SEED\n{CLOCK}echo {BEGINS}\n{commands} < /dev/null\necho \"{ENDS}$?\"\n",
+             {exports}{disk}{}echo {READY}\nread -r SEED\nexport SEED\n{CLOCK}echo {BEGINS}\n{commands} < /dev/null\necho \"{ENDS}$?\"\n",
             address(number),
             start.unwrap_or_default(),
         )
@@ -152,7 +176,7 @@ exec 3<&-
 /// What a guest prints when its servers serve, before its commands, and after them, with their exit
 /// code.
 pub(crate) const READY: &str = "cluster: the servers serve";
-pub(crate) const BEGINS: &str = "cluster: the commands begin";
+pub const BEGINS: &str = "cluster: the commands begin";
 pub(crate) const ENDS: &str = "cluster: the commands ended with ";
 /// What packages that are not Debian's begin with.
 const PYPI: &str = "pypi:";

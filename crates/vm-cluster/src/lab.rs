@@ -1,34 +1,36 @@
 //! The machines, and runs of them from one moment on.
 
+use std::fmt;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
 use machine::virtual_lan::{Fault, Lan, SplitMix64};
 use machine::{ClusterCheckpoint, Machine, Machines};
 
 use crate::clients::Clients;
 use crate::disks::LossyDisk;
+use crate::error::{Error, Result};
 use crate::gdb::{self, Place};
 use crate::guests::{Guests, READY};
 use crate::run::{Line, Progress, Run, silent};
 use crate::schedule::{Schedule, Trouble, What};
 
 /// Machines that are ready for clients and troubles.
-pub(crate) struct Lab {
+pub struct Lab {
     machines: Machines,
     /// One for each machine, if they have any.
     disks: Vec<LossyDisk>,
     /// When troubles begin to count.
     begins: u64,
-    moment: Option<ClusterCheckpoint>,
+    pub(crate) moment: Option<ClusterCheckpoint>,
     /// Where a debugger comes into the next run.
-    pub(crate) debugged: Option<Place>,
+    pub debugged: Option<Place>,
 }
 
 impl Lab {
     /// Switches machines on. With servers it waits until all of them serve.
-    pub(crate) fn new(guests: Guests, lan: Lan, threads: usize, has_servers: bool) -> Result<Self> {
+    pub fn new(guests: Guests, lan: Lan, threads: usize, has_servers: bool) -> Result<Self> {
         let count = lan.ports();
+        assert_eq!(count, guests.count(), "each guest needs one network port");
         let disks = guests.disks.clone();
         let mut machines = Machines::new(lan, threads, move |number| guests.describe(number))?;
         for number in 0..count {
@@ -36,7 +38,10 @@ impl Lab {
         }
         for number in (0..count).filter(|_| has_servers) {
             let ready = machines.run_until(number, READY, TO_START);
-            ready.with_context(|| format!("the servers of n{number} do not start"))?;
+            ready.map_err(|source| Error::NotReady {
+                node: number,
+                source,
+            })?;
         }
         Ok(Self {
             begins: machines.now(),
@@ -48,25 +53,26 @@ impl Lab {
     }
 
     /// How long the machines took to start.
-    pub(crate) fn started_after(&self) -> Duration {
+    pub fn started_after(&self) -> Duration {
         Duration::from_nanos(self.begins)
     }
 
     /// Has each run begin at this moment.
-    pub(crate) fn keep(&mut self) -> Result<()> {
+    pub fn keep(&mut self) -> Result<()> {
         self.moment = Some(self.machines.checkpoint()?);
         Ok(())
     }
 
     /// Runs the clients for `length` nanoseconds, or until all of them have ended, and tells what
     /// happens.
-    pub(crate) fn run(
+    pub fn run(
         &mut self,
         seed: u64,
         schedule: &Schedule,
         length: u64,
         mut tell: impl FnMut(&Line),
     ) -> Result<Run> {
+        schedule.check(self.machines.lan())?;
         if let Some(moment) = &self.moment {
             self.machines.go_back(moment)?;
         }
@@ -80,7 +86,8 @@ impl Lab {
         lan.set_seed(seed);
         for trouble in &schedule.0 {
             if let Trouble::Network(fault) = trouble {
-                lan.add_fault(later(fault, self.begins))?;
+                let added = lan.add_fault(later(fault, self.begins));
+                added.expect("the schedule was checked against this network");
             }
         }
         let mut troubles: Vec<_> = schedule.0.iter().collect();
@@ -125,7 +132,11 @@ impl Lab {
             for (node, progress) in progress.iter_mut().enumerate() {
                 for text in progress.read(&self.machines, node) {
                     let told = clients.read(node, at, &text);
-                    let is_clients = told.with_context(|| format!("n{node} says {text:?}"))?;
+                    let is_clients = told.map_err(|source| Error::Client {
+                        node,
+                        line: text.clone(),
+                        source,
+                    })?;
                     let node = Some(node);
                     let line = Line {
                         at,
@@ -207,7 +218,7 @@ impl Lab {
     }
 
     /// A number that differs as soon as anything in any machine does.
-    pub(crate) fn digest(&mut self) -> Result<u64> {
+    pub fn digest(&mut self) -> Result<u64> {
         let mut digest = 0u64;
         for number in 0..self.machines.lan().ports() {
             let own = self.machines.with(number, Machine::digest)??;
@@ -235,6 +246,14 @@ impl Lab {
 
     fn have_all_ended(&self) -> bool {
         (0..self.machines.lan().ports()).all(|number| self.machines.ended(number).is_some())
+    }
+}
+
+impl fmt::Debug for Lab {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Cluster")
+            .field("now", &self.machines.now())
+            .finish_non_exhaustive()
     }
 }
 

@@ -11,7 +11,7 @@ use crate::run::{Line, Run};
 use crate::schedule::Schedule;
 
 /// The page. It needs nothing else: no script, no style from elsewhere.
-pub(crate) fn page(run: &Run, schedule: &Schedule, nodes: usize, command: &str) -> String {
+pub fn page(run: &Run, schedule: &Schedule, nodes: usize, command: &str) -> String {
     let mut page = format!("{HEAD}<h1>{}</h1>\n", escaped(&run.summary()));
     let _ = writeln!(page, "<p>Again: <code>{}</code></p>", escaped(command));
     let contradicting = match &run.verdict {

@@ -10,31 +10,33 @@ use crate::guests::{BEGINS, ENDS};
 use crate::schedule::Schedule;
 
 /// How machines were in a run.
-pub(crate) struct Run {
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Run {
     /// What was printed, and what went wrong.
-    pub(crate) lines: Vec<Line>,
+    pub lines: Vec<Line>,
     /// What clients were told.
-    pub(crate) answers: Vec<Answer>,
-    pub(crate) verdict: Option<Verdict>,
+    pub answers: Vec<Answer>,
+    pub verdict: Option<Verdict>,
     /// What is to be said of machines whose commands have not succeeded.
-    pub(crate) failures: Vec<String>,
-    pub(crate) counters: Counters,
+    pub failures: Vec<String>,
+    pub counters: Counters,
     /// Nanoseconds.
-    pub(crate) length: u64,
+    pub length: u64,
     /// A debugger has ended it: nothing is to be said of how the machines were.
-    pub(crate) is_cut_short: bool,
+    pub is_cut_short: bool,
 }
 
 /// Something that happened.
 #[derive(Clone, Debug)]
-pub(crate) struct Line {
+pub struct Line {
     /// Nanoseconds since troubles began to count.
-    pub(crate) at: u64,
+    pub at: u64,
     /// Whose it is; nobody's if it is a trouble.
-    pub(crate) node: Option<usize>,
-    pub(crate) text: String,
+    pub node: Option<usize>,
+    pub text: String,
     /// Whether a client says what it asks or is answered.
-    pub(crate) is_clients: bool,
+    pub is_clients: bool,
 }
 
 /// How far a machine is.
@@ -49,12 +51,12 @@ pub(crate) struct Progress {
 
 impl Run {
     /// Whether all commands have succeeded, and nobody was told what cannot be.
-    pub(crate) fn is_well(&self) -> bool {
+    pub fn is_well(&self) -> bool {
         self.failures.is_empty() && !matches!(self.verdict, Some(Verdict::No { .. }))
     }
 
     /// What came of it, in a line.
-    pub(crate) fn summary(&self) -> String {
+    pub fn summary(&self) -> String {
         let is_no = matches!(self.verdict, Some(Verdict::No { .. }));
         let verdict = self.verdict.iter();
         let verdict = verdict.filter(|_| is_no || self.failures.is_empty());

@@ -3,16 +3,17 @@
 use std::fmt;
 use std::str::FromStr;
 
-use anyhow::{Context, Error, Result, bail, ensure};
-use machine::virtual_lan::{Effect, Fault, Links, SplitMix64};
+use machine::virtual_lan::{Effect, Fault, Lan, Links, SplitMix64};
+
+use crate::error::{Error, ParseError, Result};
 
 /// All that goes wrong in a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Schedule(pub(crate) Vec<Trouble>);
+pub struct Schedule(pub Vec<Trouble>);
 
 /// One thing that goes wrong.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Trouble {
+pub enum Trouble {
     Network(Fault),
     Machines {
         what: What,
@@ -23,7 +24,8 @@ pub(crate) enum Trouble {
 
 /// What happens to machines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum What {
+#[non_exhaustive]
+pub enum What {
     /// They stand still.
     Pause,
     /// They stand still, and so do their clocks.
@@ -35,9 +37,10 @@ pub(crate) enum What {
 }
 
 impl FromStr for Trouble {
-    type Err = Error;
+    type Err = ParseError;
 
-    fn from_str(text: &str) -> Result<Self> {
+    fn from_str(text: &str) -> Result<Self, ParseError> {
+        let invalid = |reason: &str| ParseError::new(format!("{text:?}: {reason}"));
         let (first, rest) = first_word(text);
         let first = first.to_ascii_lowercase();
         let (what, rest) = match &*first {
@@ -47,28 +50,35 @@ impl FromStr for Trouble {
             "clock" => {
                 let (machines, rest) = first_word(rest);
                 let (seconds, rest) = first_word(rest);
-                let seconds = seconds.parse().with_context(|| {
-                    format!("{text:?}: say by how many seconds, as in `clock n1 -5 @3`")
+                let seconds = seconds.parse().map_err(|error| {
+                    invalid(&format!(
+                        "say by how many seconds, as in `clock n1 -5 @3`: {error}"
+                    ))
                 })?;
                 (What::Clock(seconds), format!("{machines} {rest}"))
             }
-            "cut" | "hold" | "lose" | "delay" => return Ok(Self::Network(text.parse()?)),
-            _ => bail!(
-                "{text:?}: it begins with cut, hold, lose, delay, pause, suspend, kill or clock"
-            ),
+            "cut" | "hold" | "lose" | "delay" => {
+                let fault = text.parse().map(Self::Network);
+                return fault.map_err(|error| ParseError::new(error.to_string()));
+            }
+            _ => {
+                return Err(invalid(
+                    "it begins with cut, hold, lose, delay, pause, suspend, kill or clock",
+                ));
+            }
         };
         // Who is switched on again at once is off for no time, and a clock is set in none.
         let no_time = match what {
             What::Kill | What::Clock(_) if !rest.contains('+') => "+0",
             _ => "",
         };
-        let like: Fault = format!("cut {rest}{no_time}")
-            .parse()
-            .with_context(|| format!("{text:?}"))?;
-        ensure!(
-            matches!(like.links, Links::Around(_)),
-            "{text:?}: say which machines, as in `{first} n0,n2 @12+8`"
-        );
+        let like = format!("cut {rest}{no_time}").parse::<Fault>();
+        let like = like.map_err(|error| invalid(&error.to_string()))?;
+        if !matches!(like.links, Links::Around(_)) {
+            return Err(invalid(&format!(
+                "say which machines, as in `{first} n0,n2 @12+8`"
+            )));
+        }
         Ok(Self::Machines { what, like })
     }
 }
@@ -106,7 +116,7 @@ fn first_word(text: &str) -> (&str, &str) {
 
 impl Trouble {
     /// Where and when it is.
-    pub(crate) fn fault(&self) -> &Fault {
+    pub fn fault(&self) -> &Fault {
         match self {
             Self::Network(fault) => fault,
             Self::Machines { like, .. } => like,
@@ -132,18 +142,32 @@ impl Trouble {
 
 impl Schedule {
     /// Reads several, with `;` or the end of a line after each.
-    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, ParseError> {
         let parts = text.split([';', '\n']).map(str::trim);
         let parts = parts.filter(|part| !part.is_empty());
-        let troubles = parts.map(str::parse).collect::<Result<_, Error>>();
-        // One line, as an option's mistakes are told.
-        troubles.map(Self).map_err(|error| format!("{error:#}"))
+        parts.map(str::parse).collect::<Result<_, _>>().map(Self)
+    }
+
+    /// Checks the schedule against a network, without the cost of booting a cluster.
+    ///
+    /// # Errors
+    ///
+    /// If a fault names a node for which `lan` has no port.
+    pub fn check(&self, lan: &Lan) -> Result<()> {
+        let mut lan = lan.clone();
+        self.0.iter().try_for_each(|trouble| {
+            let added = lan.add_fault(trouble.fault().clone());
+            added.map_err(|source| Error::NoSuchNode {
+                fault: trouble.to_string(),
+                source,
+            })
+        })
     }
 
     /// What a seed has go wrong among `nodes` machines within `length` nanoseconds: one thing after
     /// the other, so that most of the machines are there at any time, and nothing in the last
     /// third. Machines that may be killed have disks.
-    pub(crate) fn draw(seed: u64, nodes: usize, length: u64, may_kill: bool) -> Self {
+    pub fn draw(seed: u64, nodes: usize, length: u64, may_kill: bool) -> Self {
         let mut rng = SplitMix64::of([seed, DRAWS]);
         let count = 1 + rng.below(3);
         let room = length * 2 / 3 / TENTH / count;
@@ -210,7 +234,7 @@ mod tests {
             ("kill @1", "ports are numbers"),
             ("clock n1 @1", "by how many seconds"),
         ] {
-            let error = Schedule::parse(text).unwrap_err();
+            let error = Schedule::parse(text).unwrap_err().to_string();
             assert!(error.contains(reason), "{error}");
         }
     }

@@ -1,30 +1,38 @@
 //! Seeds one after the other until one of them fails, and what of its schedule that takes.
 
-use anyhow::Result;
-use linux_guests::initramfs::quoted;
-use linux_guests::output;
+use std::ops::Range;
 
-use crate::args::Plan;
+use crate::error::Result;
 use crate::lab::Lab;
 use crate::schedule::Schedule;
 
 /// A seed that fails with what goes wrong in it.
-pub(crate) struct Found {
-    pub(crate) seed: u64,
-    pub(crate) schedule: Schedule,
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Found {
+    pub seed: u64,
+    pub schedule: Schedule,
 }
 
 /// The first of `count` seeds that fails, if any does, with no more going wrong than that takes.
-pub(crate) fn search(lab: &mut Lab, plan: &Plan, first: u64, count: u64) -> Result<Option<Found>> {
-    for seed in first..first.saturating_add(count) {
-        let schedule = plan.schedule(seed);
-        let run = lab.run(seed, &schedule, plan.length, |_| {})?;
-        output::complain(format_args!("seed {seed}: {}; {schedule}", run.summary()));
+pub fn search(
+    lab: &mut Lab,
+    seeds: Range<u64>,
+    length: u64,
+    schedule_for: impl Fn(u64) -> Schedule,
+    mut log: impl FnMut(String),
+) -> Result<Option<Found>> {
+    if lab.moment.is_none() {
+        lab.keep()?;
+    }
+    for seed in seeds {
+        let schedule = schedule_for(seed);
+        let run = lab.run(seed, &schedule, length, |_| {})?;
+        log(format!("seed {seed}: {}; {schedule}", run.summary()));
         if !run.is_well() {
             let fails = |schedule: &Schedule| {
-                let run = lab.run(seed, schedule, plan.length, |_| {})?;
+                let run = lab.run(seed, schedule, length, |_| {})?;
                 let how = if run.is_well() { "passes" } else { "fails" };
-                output::complain(format_args!("  {how} with no more than: {schedule}"));
+                log(format!("  {how} with no more than: {schedule}"));
                 Ok(!run.is_well())
             };
             let schedule = shrink(schedule, fails)?;
@@ -62,31 +70,6 @@ fn shrink(
     Ok(schedule)
 }
 
-/// The command that repeats it: that of this process, with one seed and one schedule.
-pub(crate) fn again(
-    arguments: impl IntoIterator<Item = String>,
-    Found { seed, schedule }: &Found,
-) -> String {
-    let mut command = "cluster".to_owned();
-    let mut arguments = arguments.into_iter();
-    while let Some(argument) = arguments.next() {
-        let name = argument.split('=').next().unwrap_or_default();
-        if ["--seed", "--seeds", "--faults"].contains(&name) {
-            if name == argument {
-                arguments.next();
-            }
-            continue;
-        }
-        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./=:".contains(&byte);
-        command.push(' ');
-        match !argument.is_empty() && argument.bytes().all(is_plain) {
-            true => command += &argument,
-            false => command += &quoted(&argument),
-        }
-    }
-    command + &format!(" --seed {seed} --faults {}", quoted(&schedule.to_string()))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -108,14 +91,5 @@ mod tests {
         let shrunk = shrink(schedule, fails).unwrap();
         assert_eq!(shrunk.to_string(), "cut n1 @2+1; kill n2 @3+0");
         assert!(tries < 12, "{tries}");
-        let arguments = ["--seeds", "20", "--seed=4", "redis", "--start", "a 'b'"];
-        let found = Found {
-            seed: 7,
-            schedule: shrunk,
-        };
-        assert_eq!(
-            again(arguments.map(str::to_owned), &found),
-            r"cluster redis --start 'a '\''b'\''' --seed 7 --faults 'cut n1 @2+1; kill n2 @3+0'"
-        );
     }
 }

@@ -5,11 +5,9 @@ use std::{env, fs};
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
+use vm_cluster::{Place, Schedule, Software};
 
-use crate::gdb::Place;
-use crate::guests::Software;
 use crate::recipes::Recipe;
-use crate::schedule::Schedule;
 
 /// Run Linux machines on one network, with faults from a schedule or a seed.
 ///
@@ -172,7 +170,7 @@ impl Args {
                 programs: programs.iter().map(named).collect::<Result<_>>()?,
                 start: self.start.clone().or(start),
                 workload,
-                read: self.read.clone(),
+                environment: self.read.iter().map(|how| format!("READ={how}")).collect(),
                 commands: self.commands.clone(),
                 disk: disk.map(|size| u64::from(size) << 20),
             },

@@ -3,17 +3,8 @@
 #![forbid(unsafe_code)]
 
 mod args;
-mod clients;
-mod disks;
-mod gdb;
-mod guests;
-mod lab;
-mod pypi;
 mod recipes;
-mod report;
-mod run;
-mod schedule;
-mod search;
+mod reproduce;
 mod services;
 mod snapshot;
 
@@ -23,13 +14,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use linux_guests::output;
 use machine::virtual_lan::{Lan, Link};
+use vm_cluster::{Found, Guests, Lab, Line, Run, Verdict};
 
 use args::{Args, Plan};
-use clients::Verdict;
-use guests::Guests;
-use lab::Lab;
-use run::{Line, Run};
-use search::Found;
 
 fn main() -> ExitCode {
     match run(&cli_output::arguments()) {
@@ -79,8 +66,9 @@ fn run(args: &Args) -> Result<bool> {
         schedule: plan.schedule(args.seed),
     };
     if args.seeds > 1 {
-        lab.keep()?;
-        match search::search(&mut lab, &plan, args.seed, args.seeds)? {
+        let seeds = args.seed..args.seed.saturating_add(args.seeds);
+        let schedule_for = |seed| plan.schedule(seed);
+        match vm_cluster::search(&mut lab, seeds, plan.length, schedule_for, output::complain)? {
             Some(first) => found = first,
             None => return Ok(true),
         }
@@ -93,9 +81,9 @@ fn run(args: &Args) -> Result<bool> {
         return Ok(true);
     }
     finish(&run, lab.digest()?, began.elapsed());
-    let command = search::again(std::env::args().skip(1), &found);
+    let command = reproduce::again(std::env::args().skip(1), &found);
     if let Some(file) = &args.report {
-        let page = report::page(&run, &found.schedule, plan.nodes, &command);
+        let page = vm_cluster::page(&run, &found.schedule, plan.nodes, &command);
         std::fs::write(file, page).with_context(|| format!("--report {}", file.display()))?;
     }
     if args.seeds > 1 {
@@ -110,11 +98,7 @@ fn network(args: &Args, plan: &Plan) -> Result<Lan> {
         .jitter(Duration::from_micros(args.jitter.into()))
         .loss(args.loss);
     let lan = Lan::new(plan.nodes, link, args.seed);
-    let mut tried = lan.clone();
-    for trouble in plan.schedule(args.seed).0 {
-        let added = tried.add_fault(trouble.fault().clone());
-        added.with_context(|| format!("--faults: {trouble}"))?;
-    }
+    plan.schedule(args.seed).check(&lan).context("--faults")?;
     Ok(lan)
 }
 

@@ -11,11 +11,10 @@ mod site;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use machine::{Machine, SavedMachine};
-
 use linux_guests::output;
+use machine::{Machine, SavedMachine};
+use vm_cluster::Software;
 
-use crate::guests::Software;
 use site::Site;
 
 /// Where each service is; a machine's address is one more.

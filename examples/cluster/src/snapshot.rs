@@ -10,12 +10,11 @@ mod apart;
 use std::time::Duration;
 
 use anyhow::Result;
+use linux_guests::output;
 use machine::Machines;
 use machine::virtual_lan::{Lan, Link};
+use vm_cluster::{Guests, Software};
 
-use linux_guests::output;
-
-use crate::guests::{Guests, Software};
 use apart::Apart;
 
 /// What came of one way.
@@ -59,7 +58,7 @@ fn guests(nodes: usize) -> Result<Guests> {
         workload: Some(include_bytes!("snapshot/bank.sh").to_vec()),
         ..Default::default()
     };
-    Guests::new(&software, nodes, 128 << 20)
+    Ok(Guests::new(&software, nodes, 128 << 20)?)
 }
 
 fn by_markers(nodes: usize, seed: u64) -> Result<Outcome> {

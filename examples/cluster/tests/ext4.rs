@@ -3,46 +3,20 @@
 use std::collections::HashSet;
 use std::fs::File;
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crash_disk::{Recorded, Step};
-use machine::disk_image::SECTOR;
-use machine::virtual_lan::{Lan, Link};
-use machine::{MachineBuilder, Machines};
+use crash_disk::{CrashDisk, Recorded, Step};
+use machine::disk_image::{Disk, DiskImage, SECTOR};
+use machine::virtio::{Backed, Backend};
+use machine::virtual_lan::{Lan, Link, SplitMix64};
+use machine::{MachineBuilder, Machines, Section, StateError, VirtioSlot};
 use test_support::require;
-
-use super::*;
-use crate::guests::{BEGINS, Guests, Software};
-
-#[test]
-fn a_saved_disk_loses_the_same_when_the_power_goes() {
-    let mut disk = LossyDisk::new(1 << 20).unwrap();
-    disk.write(3, &[1; 4 * SECTOR]).unwrap();
-    disk.flush().unwrap();
-    disk.write(5, &[2; 40 * SECTOR]).unwrap();
-    let mut device = VirtioBlk::new(BlkConfig::new(disk.sectors()));
-    let saved = disk.save(&device).unwrap();
-    let contents = |disk: &mut LossyDisk| {
-        let mut sectors = vec![0; 64 * SECTOR];
-        disk.read(0, &mut sectors).unwrap();
-        sectors
-    };
-    let whole = contents(&mut disk);
-    let mut losses = Vec::new();
-    for seed in [0, 1, 2, 3, 0] {
-        assert_eq!(disk.lock().at_risk().len(), 6);
-        disk.lose_power(SplitMix64::of([seed])).unwrap();
-        losses.push(contents(&mut disk));
-        disk.restore(&mut device, &saved).unwrap();
-        assert!(contents(&mut disk) == whole);
-    }
-    assert!(losses[0] == losses[4]);
-    assert!(losses.iter().any(|left| *left != whole));
-    let durable = |left: &Vec<u8>| left[3 * SECTOR..5 * SECTOR] == [1; 2 * SECTOR];
-    assert!(losses.iter().all(durable));
-}
+use virtio_blk::{BlkConfig, VirtioBlk};
+use vm_cluster::{BEGINS, BLOCK_SECTORS, Guests, Software};
 
 /// A disk that remembers what a guest writes.
 #[derive(Clone)]
@@ -81,7 +55,7 @@ impl Backend<VirtioBlk> for Witness {
 pub(super) fn written_by_a_guest(software: &Software, seconds: u64) -> (Vec<Step>, Vec<Step>) {
     let bytes = usize::try_from(software.disk.unwrap()).unwrap();
     let mut guests = Guests::new(software, 1, 512 << 20).unwrap();
-    guests.disks.clear();
+    guests.remove_disks();
     let witness = Witness(Arc::new(Mutex::new(Recorded::new(vec![0; bytes]))));
     let own = witness.clone();
     let describe = move |number| -> MachineBuilder {

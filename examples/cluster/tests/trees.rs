@@ -10,11 +10,11 @@ use chandy_lamport::{Directory, KeyGroups, Keyed, KeyedTree, Storage, Trees};
 use crash_disk::Step;
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode};
 use linux_guests::{Packed, ext4};
+use machine::virtual_lan::SplitMix64;
 use test_support::require;
+use vm_cluster::Software;
 
-use super::tests::{disk_after, states, write, written_by_a_guest};
-use super::*;
-use crate::guests::Software;
+use crate::ext4::{disk_after, states, write, written_by_a_guest};
 
 /// The guest runs this very test, told by a variable that it is the one which writes.
 #[test]

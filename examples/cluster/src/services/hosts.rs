@@ -5,10 +5,10 @@
 
 use anyhow::{Context, Result};
 use linux_guests::output::complain;
+use vm_cluster::Software;
 
 use super::milliseconds;
 use super::site::Site;
-use crate::guests::Software;
 
 const HOSTS: usize = 3;
 const NAMES: [&str; 3] = ["a", "b", "c"];

@@ -4,11 +4,7 @@
 use anyhow::{Context, Result, ensure};
 use linux_guests::output::complain;
 use machine::virtual_lan::{Lan, Link};
-
-use crate::guests::{Guests, Software};
-use crate::lab::Lab;
-use crate::run::Run;
-use crate::schedule::Schedule;
+use vm_cluster::{Guests, Lab, Run, Schedule, Software};
 
 /// In the order of the machines in `needs.sh`.
 const SERVICES: [&str; 4] = [
@@ -44,7 +40,7 @@ pub(crate) fn show(threads: usize) -> Result<bool> {
         true,
     )?;
     complain("each service answers 20 requests; then all lose power, and start again");
-    let faults = Schedule::parse("kill n0,n1,n2,n3 @5+0.1").map_err(anyhow::Error::msg)?;
+    let faults = Schedule::parse("kill n0,n1,n2,n3 @5+0.1")?;
     let run = lab.run(0, &faults, 60_000_000_000, |_| {})?;
     ensure!(run.is_well(), "{}", run.failures.join("\n"));
     let all = (0..SERVICES.len()).map(|node| measured(&run, node).context(SERVICES[node]));

@@ -5,9 +5,8 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use machine::virtual_lan::{Lan, Link};
 use machine::{Machine, Machines, SavedMachine, greeting};
+use vm_cluster::{Guests, Software};
 use vm_memory::{Bytes, GuestAddress};
-
-use crate::guests::{Guests, Software};
 
 /// The site's machines, and places for more.
 pub(super) struct Site {
