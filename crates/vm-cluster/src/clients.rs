@@ -1,5 +1,4 @@
-//! What clients say that they ask and are answered, and whether one copy of the data could have
-//! told them so.
+//! Parses the operations that clients print, and checks the history for linearizability.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,15 +11,15 @@ use linearizability::{
 
 use crate::error::{ParseError, Result};
 
-/// Their operations so far.
+/// The history of all clients' operations.
 ///
-/// A client says `:invoke write KEY VALUE`, `:invoke read KEY` or `:invoke cas KEY OLD NEW` before
-/// it asks, and afterwards `:ok`, with the value if it has read (`nil` if there is none), `:fail`
-/// if that surely did not happen, or `:info` if nobody knows. Where a machine has several clients,
-/// a number stands before it.
+/// Before a request, a client prints `:invoke write KEY VALUE`, `:invoke read KEY` or `:invoke cas
+/// KEY OLD NEW`. Afterwards it prints `:ok` (with the value of a read, or `nil`), `:fail` if the
+/// operation had no effect, or `:info` if its outcome is unknown. Several clients on one node
+/// prefix their lines with a client ID.
 #[derive(Debug, Default)]
 pub(crate) struct Clients {
-    /// The operation that each waits for, by machine and number.
+    /// The index of each client's pending operation, by node and client ID.
     open: BTreeMap<(usize, u64), usize>,
     operations: Vec<Asked>,
 }
@@ -35,33 +34,40 @@ struct Asked {
 type Input = RegisterInput<String>;
 type Output = RegisterOutput<String>;
 
-/// What is to be said of a history.
+/// The result of the linearizability check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// One copy of the data could have told them so.
-    Yes { operations: usize },
-    /// It could not: these answers contradict each other.
+    /// The history is linearizable.
+    Yes {
+        /// The number of operations checked.
+        operations: usize,
+    },
+    /// The history is not linearizable.
     No {
+        /// The operations whose responses contradict each other.
         answers: Vec<Answer>,
-        /// The cycle behind that, in words.
+        /// The cycle of ordering constraints that proves the violation, in words.
         why: Option<String>,
     },
-    /// Nobody knows.
+    /// The checker gave up, for this reason.
     Unknown(String),
 }
 
-/// An operation with its answer.
+/// A client's operation with its response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer {
+    /// The client's node.
     pub node: usize,
-    /// Nanoseconds: when it was asked, and answered.
+    /// The time of the invocation, in nanoseconds since the start of the run.
     pub from: u64,
+    /// The time of the response; equal to `from` if there was none.
     pub to: u64,
+    /// The request and the response, in words.
     pub text: String,
 }
 
 impl Clients {
-    /// Takes a line that machine `node` has printed at a time; whether it was a client's.
+    /// Parses a line that `node` printed at time `at`. Returns whether it is a client's event.
     pub(crate) fn read(&mut self, node: usize, at: u64, line: &str) -> Result<bool, ParseError> {
         let mut words = line.split_whitespace().peekable();
         let number = words.next_if(|word| word.parse::<u64>().is_ok());
@@ -110,7 +116,7 @@ impl Clients {
         Ok(true)
     }
 
-    /// When each machine's clients were answered last, of those that have asked.
+    /// The time of the latest response on each node that has invoked an operation.
     pub(crate) fn last_answers(&self) -> BTreeMap<usize, Option<u64>> {
         let mut last = BTreeMap::new();
         for Asked { operation, .. } in &self.operations {
@@ -121,12 +127,12 @@ impl Clients {
         last
     }
 
-    /// The clients of a machine are gone.
+    /// Abandons the pending operations of a killed node: their outcome stays unknown.
     pub(crate) fn lose(&mut self, node: usize) {
         self.open.retain(|(other, _), _| *other != node);
     }
 
-    /// All that they were told.
+    /// All operations, except those that had no effect.
     pub(crate) fn answers(&self) -> Vec<Answer> {
         let asked = self.operations.iter().filter(|asked| !asked.never_happened);
         asked
@@ -134,7 +140,7 @@ impl Clients {
             .collect()
     }
 
-    /// What is to be said of that; nothing if they asked nothing.
+    /// Checks each key as a separate register. Returns `None` for an empty history.
     pub(crate) fn judge(self) -> Result<Option<Verdict>> {
         let mut by_key: BTreeMap<String, Vec<_>> = BTreeMap::new();
         for asked in self.operations {

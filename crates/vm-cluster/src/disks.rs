@@ -1,4 +1,4 @@
-//! The machines' disks, which lose what was not flushed with the power.
+//! Virtio disks that lose unflushed writes on a power failure.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,35 +13,35 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use virtio_blk::{BlkConfig, BlkState, VirtioBlk};
 
-/// A disk that a machine and whoever cuts its power have in common.
+/// A disk that is shared between a VM and the fault injector.
 #[derive(Clone, Debug)]
 pub(crate) struct LossyDisk(Arc<Mutex<CrashDisk<DiskImage>>>);
 
 #[derive(Serialize, Deserialize)]
 struct Saved {
     device: BlkState,
-    /// What is below the cache: blocks with their first sectors.
+    /// The flushed blocks, each with its first sector.
     durable: Vec<(u64, ByteBuf)>,
-    /// What was written since the last flush, in the order in which it came.
+    /// The writes since the last flush, in order.
     cached: Vec<(u64, ByteBuf)>,
 }
 
 impl LossyDisk {
-    /// A disk without anything on it.
+    /// Creates a zeroed disk.
     pub(crate) fn new(bytes: u64) -> io::Result<Self> {
         let bytes = usize::try_from(bytes).map_err(io::Error::other)?;
         let disk = CrashDisk::new(DiskImage::from(vec![0; bytes])).block(BLOCK_SECTORS);
         Ok(Self(Arc::new(Mutex::new(disk))))
     }
 
-    /// Puts it into a machine.
+    /// Attaches the disk to a board as a virtio-blk device.
     pub(crate) fn plug(&self, board: &mut Board, ram: &Ram) -> Result<(), PlugError> {
         let device = VirtioBlk::new(BlkConfig::new(self.sectors()));
         let disk = Backed::over("disk that loses power", device, self.clone());
         board.plug(|socket| VirtioSlot::new(disk, ram, socket))
     }
 
-    /// The power goes: what is left of the cache, chance decides.
+    /// Simulates a power failure; `rng` decides which unflushed writes survive.
     pub(crate) fn lose_power(&self, mut rng: SplitMix64) -> io::Result<()> {
         let mut disk = self.lock();
         let left = disk.draw(|| rng.draw());
@@ -107,7 +107,8 @@ impl Backend<VirtioBlk> for LossyDisk {
     }
 }
 
-/// Disks write 4 KiB at once today, and ext4 counts on its superblock's not tearing.
+/// The number of sectors that a node's disk writes atomically. Current disks have 4 KiB blocks, and
+/// ext4 relies on its superblock never being torn.
 pub const BLOCK_SECTORS: u32 = 8;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! gdb on one of the machines, at a time of a run, while the others stand still. It can go back.
+//! Attaches gdb to one node, with reverse execution, while the other nodes are paused.
 
 use std::str::FromStr;
 
@@ -9,11 +9,12 @@ use machine::virtual_lan::Fault;
 
 use crate::error::{Error, ParseError, Result};
 
-/// Where a debugger comes in: `n2@12.345`.
+/// The node and time at which a run waits for gdb. Parsed from text such as `n2@12.345`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place {
+    /// The node's index.
     pub node: usize,
-    /// Nanoseconds, counted as those of faults are.
+    /// Nanoseconds since the start of the run.
     pub at: u64,
 }
 
@@ -21,7 +22,7 @@ impl FromStr for Place {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        // Machines and times are written as in faults.
+        // Nodes and times have the same syntax as in faults.
         let fault = format!("cut {text}+0").parse::<Fault>();
         let fault = fault.ok().filter(|_| !text.contains('>'));
         let ports = fault.iter().flat_map(|fault| fault.links.ports());
@@ -37,12 +38,12 @@ impl FromStr for Place {
     }
 }
 
-/// Waits for a debugger and lets it look into a machine; whether it has ended the run.
+/// Serves one gdb session on `node`. Returns whether gdb killed the run.
 pub(crate) fn attend(machines: &mut Machines, node: usize) -> Result<bool> {
     let server = Server::new(0)?;
     let address = server.address()?;
     let left = machines.look_back(node, move |machine, travel| {
-        // Not before the way back is there: gdb waits for no more than two seconds.
+        // Printed only once reverse execution is set up, as gdb times out after two seconds.
         output::complain(format_args!(
             "n{node} waits for gdb: gdb -ex 'set architecture i386:x86-64' -ex 'target remote {address}'"
         ));
@@ -61,7 +62,7 @@ pub(crate) fn attend(machines: &mut Machines, node: usize) -> Result<bool> {
     Ok(left == Left::Killed)
 }
 
-/// What the guest prints is kept with the machine, and goes back with it.
+/// Ignores console events: the VM stores its own output, and rolls it back with its state.
 struct Kept;
 
 impl Screen for Kept {

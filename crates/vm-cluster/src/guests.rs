@@ -1,4 +1,4 @@
-//! Debian's kernel with busybox, an address and its neighbours' names, servers and their clients.
+//! Builds each node's guest: Debian's kernel, and an initramfs with servers and clients.
 
 use std::fmt;
 
@@ -11,35 +11,42 @@ use crate::disks::LossyDisk;
 use crate::error::Result;
 use crate::pypi;
 
-/// What machines run.
+/// The software that the nodes run. Commands see `$NODE`, `$NODES` and `$RESTARTS`; all but `start`
+/// also see `$SEED`.
 #[derive(Debug, Default)]
 pub struct Software {
-    /// Debian's packages.
+    /// Debian packages, installed with their dependencies, or Python packages as `pypi:NAME`.
     pub packages: Vec<String>,
-    /// Programs by name.
+    /// Executables for `/usr/bin`: name and contents.
     pub programs: Vec<(String, Vec<u8>)>,
-    /// What starts the servers, and ends when they serve.
+    /// Shell commands that start the servers, and exit when the servers are ready.
     pub start: Option<String>,
-    /// A program for all machines, in place of commands.
+    /// An executable that every node runs instead of `commands`.
     pub workload: Option<Vec<u8>>,
     /// Environment variables for servers and clients, as shell assignments such as `READ=lease`.
     pub environment: Vec<String>,
-    /// Those of the first machine, the second, and so on.
+    /// Shell commands for each node. Nodes beyond the list run the last entry.
     pub commands: Vec<String>,
-    /// Bytes of each machine's disk, if it has one.
+    /// The size in bytes of each node's disk, which is mounted at `/data`.
     pub disk: Option<u64>,
 }
 
-/// What all machines start with.
+/// The kernel, initramfs images and disks of all nodes.
 pub struct Guests {
     kernel: KernelImage,
     initrds: Vec<Vec<u8>>,
     memory: u64,
-    /// One for each machine, or none.
+    /// One per node, or empty.
     pub(crate) disks: Vec<LossyDisk>,
 }
 
 impl Guests {
+    /// Builds the guests of `count` nodes with `memory` bytes of RAM each. Packages are downloaded
+    /// once and cached.
+    ///
+    /// # Errors
+    ///
+    /// If the kernel or a package cannot be downloaded or read.
     pub fn new(software: &Software, count: usize, memory: u64) -> Result<Self> {
         let files = debian::obtain(Flavour::Cloud, Some(Net::Virtio))?;
         let busybox =
@@ -101,6 +108,12 @@ impl Guests {
         self.initrds.len()
     }
 
+    /// Returns the configuration of one node's VM, without a network. The guest reads two lines
+    /// from its console before it runs its commands: the restart count, then the seed.
+    ///
+    /// # Panics
+    ///
+    /// If there is no such node.
     pub fn describe(&self, number: usize) -> MachineBuilder {
         let machine = Machine::builder(self.kernel.clone())
             .initrd(self.initrds[number].clone())
@@ -124,8 +137,10 @@ impl fmt::Debug for Guests {
 }
 
 impl Software {
-    /// What a machine does. The host types how often it was switched on again, and then the seed:
-    /// what is before that is the same for all seeds.
+    /// The node's init script. It reads the restart count from the console, and the seed only once
+    /// the servers are ready, so one checkpoint serves all seeds.
+    ///
+    /// Any change to the script's bytes changes the run that a seed produces.
     fn script(&self, number: usize, count: usize) -> String {
         let names: String = (0..count)
             .map(|other| format!("{} n{other}\\n", address(other)))
@@ -135,7 +150,7 @@ impl Software {
             format!("sh -c {start} || {{ echo \"{ENDS}$?\"; exit; }}\n")
         });
         let disk = self.disk.map_or("", |_| DISK);
-        // In a shell of their own, so that none of them keeps the end from being told.
+        // A separate shell keeps an `exit` in the commands from skipping the end marker.
         let commands = match &self.workload {
             Some(_) => WORKLOAD.to_owned(),
             None => {
@@ -161,24 +176,25 @@ fn address(number: usize) -> String {
     format!("10.0.0.{}", number + 1)
 }
 
-/// Only a new disk is empty: after a loss of power ext4 has its journal.
+/// Formats the disk on the first boot only; after a power failure, ext4 replays its journal.
 const DISK: &str = "mkdir /data
 [ $RESTARTS != 0 ] || mkfs.ext4 -q /dev/vda
 mount -t ext4 /dev/vda /data || { echo 'the disk cannot be mounted'; exit; }
 ";
-/// What is typed later is by how much to set the clock.
+/// Steps the clock by the number of seconds in each further line of console input.
 const CLOCK: &str = "exec 3<&0
 while read -r STEP; do
     date -s \"@$(($(date +%s) + STEP))\"
 done <&3 > /dev/null &
 exec 3<&-
 ";
-/// What a guest prints when its servers serve, before its commands, and after them, with their exit
-/// code.
+/// Printed by a guest when its servers are ready.
 pub(crate) const READY: &str = "cluster: the servers serve";
+/// Printed by a guest before it runs its commands.
 pub const BEGINS: &str = "cluster: the commands begin";
+/// Printed by a guest after its commands, followed by their exit status.
 pub(crate) const ENDS: &str = "cluster: the commands ended with ";
-/// What packages that are not Debian's begin with.
+/// The prefix that marks a Python package.
 const PYPI: &str = "pypi:";
-/// What the guest's workload is called.
+/// The file name of the workload in the guest.
 const WORKLOAD: &str = "cluster-workload";

@@ -1,4 +1,4 @@
-//! The machines, and runs of them from one moment on.
+//! Boots the nodes, and runs their clients under a schedule of faults.
 
 use std::fmt;
 use std::time::Duration;
@@ -14,20 +14,29 @@ use crate::guests::{Guests, READY};
 use crate::run::{Line, Progress, Run, silent};
 use crate::schedule::{Schedule, Trouble, What};
 
-/// Machines that are ready for clients and troubles.
+/// VMs on a simulated network, ready to run clients under faults.
 pub struct Lab {
     machines: Machines,
-    /// One for each machine, if they have any.
+    /// One per node, or empty.
     disks: Vec<LossyDisk>,
-    /// When troubles begin to count.
+    /// The virtual time at which runs start. The times of faults are relative to it.
     begins: u64,
     pub(crate) moment: Option<ClusterCheckpoint>,
-    /// Where a debugger comes into the next run.
+    /// Makes the next run wait for gdb. The command that connects is printed to standard error.
     pub debugged: Option<Place>,
 }
 
 impl Lab {
-    /// Switches machines on. With servers it waits until all of them serve.
+    /// Creates one VM per port of `lan`, spread over `threads` threads. With `wait_until_ready`,
+    /// boots them and starts their servers; otherwise a run starts at power-on.
+    ///
+    /// # Errors
+    ///
+    /// If a VM cannot be built, or its servers are not ready within 120 virtual seconds.
+    ///
+    /// # Panics
+    ///
+    /// If the numbers of guests and ports differ.
     pub fn new(guests: Guests, lan: Lan, threads: usize, has_servers: bool) -> Result<Self> {
         let count = lan.ports();
         assert_eq!(count, guests.count(), "each guest needs one network port");
@@ -52,19 +61,33 @@ impl Lab {
         })
     }
 
-    /// How long the machines took to start.
+    /// The virtual time that the nodes took to become ready.
     pub fn started_after(&self) -> Duration {
         Duration::from_nanos(self.begins)
     }
 
-    /// Has each run begin at this moment.
+    /// Saves the cluster, so that each later run first rolls back to this state. To run more than
+    /// once, call this before the first run.
+    ///
+    /// # Errors
+    ///
+    /// If a VM cannot be saved.
     pub fn keep(&mut self) -> Result<()> {
         self.moment = Some(self.machines.checkpoint()?);
         Ok(())
     }
 
-    /// Runs the clients for `length` nanoseconds, or until all of them have ended, and tells what
-    /// happens.
+    /// Runs the clients for `length` virtual nanoseconds, or until all nodes have stopped.
+    /// `on_line` receives each injected fault, and each output line that is not a client's event.
+    ///
+    /// # Errors
+    ///
+    /// If a fault names an unknown node, a client prints a malformed event, or the host fails.
+    /// Failures of the system under test are in the returned [`Run`].
+    ///
+    /// # Panics
+    ///
+    /// If [`gdb_stop`](Self::gdb_stop) names an unknown node.
     pub fn run(
         &mut self,
         seed: u64,
@@ -158,7 +181,7 @@ impl Lab {
         })
     }
 
-    /// What goes wrong with machines themselves.
+    /// Injects a fault into the nodes of `scope`.
     fn trouble(
         &mut self,
         what: What,
@@ -217,7 +240,11 @@ impl Lab {
         })
     }
 
-    /// A number that differs as soon as anything in any machine does.
+    /// A hash of the state of all VMs; identical runs have the same digest.
+    ///
+    /// # Errors
+    ///
+    /// If a VM's state cannot be read.
     pub fn digest(&mut self) -> Result<u64> {
         let mut digest = 0u64;
         for number in 0..self.machines.lan().ports() {
@@ -264,7 +291,7 @@ fn later(fault: &Fault, by: u64) -> Fault {
     fault
 }
 
-/// How long servers may take to start, of the machines' time.
+/// The virtual time that a node's servers may take to start.
 const TO_START: Duration = Duration::from_secs(120);
 
 #[cfg(test)]
@@ -277,7 +304,7 @@ mod tests {
     use super::*;
     use crate::guests::Software;
 
-    /// `RUNS=100` has so many, on one thread and on three, translated and not.
+    /// `RUNS=100` makes 100 runs each on one thread, on three, and on three without translation.
     #[test]
     #[ignore = "long test"]
     fn long_runs_with_the_same_seed_are_identical() {

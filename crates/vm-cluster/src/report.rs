@@ -1,5 +1,4 @@
-//! A run as one page: a lane for each machine, what went wrong, what clients were told, and every
-//! line.
+//! Renders a run as HTML: a timeline of faults and operations per node, and the log.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -10,7 +9,7 @@ use crate::clients::{Answer, Verdict};
 use crate::run::{Line, Run};
 use crate::schedule::Schedule;
 
-/// The page. It needs nothing else: no script, no style from elsewhere.
+/// Returns a self-contained HTML page for a run. It shows `command` as the way to reproduce it.
 pub fn page(run: &Run, schedule: &Schedule, nodes: usize, command: &str) -> String {
     let mut page = format!("{HEAD}<h1>{}</h1>\n", escaped(&run.summary()));
     let _ = writeln!(page, "<p>Again: <code>{}</code></p>", escaped(command));

@@ -1,4 +1,4 @@
-//! What came of a run: lines, answers, and how each machine was.
+//! The result of a run, and the tracking of each node's progress.
 
 use std::time::Duration;
 
@@ -9,40 +9,43 @@ use crate::clients::{Answer, Clients, Verdict};
 use crate::guests::{BEGINS, ENDS};
 use crate::schedule::Schedule;
 
-/// How machines were in a run.
+/// The result of one run.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Run {
-    /// What was printed, and what went wrong.
+    /// The nodes' output and the injected faults, in order of time.
     pub lines: Vec<Line>,
-    /// What clients were told.
+    /// The clients' operations, except those that had no effect.
     pub answers: Vec<Answer>,
+    /// The result of the linearizability check; `None` for an empty history.
     pub verdict: Option<Verdict>,
-    /// What is to be said of machines whose commands have not succeeded.
+    /// Messages about nodes whose commands failed, or whose clients stopped getting responses.
     pub failures: Vec<String>,
+    /// The network's frame counters.
     pub counters: Counters,
-    /// Nanoseconds.
+    /// The duration in virtual nanoseconds.
     pub length: u64,
-    /// A debugger has ended it: nothing is to be said of how the machines were.
+    /// Whether gdb killed the run, in which case `verdict` and `failures` are meaningless.
     pub is_cut_short: bool,
 }
 
-/// Something that happened.
+/// An entry in the log of a run.
 #[derive(Clone, Debug)]
 pub struct Line {
-    /// Nanoseconds since troubles began to count.
+    /// Nanoseconds since the start of the run.
     pub at: u64,
-    /// Whose it is; nobody's if it is a trouble.
+    /// The node that printed the line; `None` for an injected fault.
     pub node: Option<usize>,
+    /// The output line, or the fault as text.
     pub text: String,
-    /// Whether a client says what it asks or is answered.
+    /// Whether the line is a client's invocation or response.
     pub is_clients: bool,
 }
 
-/// How far a machine is.
+/// The progress of one node's commands, as seen on its console.
 #[derive(Clone, Default)]
 pub(crate) struct Progress {
-    /// Bytes of its output that were read.
+    /// The number of console bytes consumed.
     pub(crate) read: usize,
     pub(crate) restarts: u32,
     pub(crate) has_begun: bool,
@@ -50,12 +53,12 @@ pub(crate) struct Progress {
 }
 
 impl Run {
-    /// Whether all commands have succeeded, and nobody was told what cannot be.
+    /// Whether no node failed and no violation was found. An undecided check passes.
     pub fn is_well(&self) -> bool {
         self.failures.is_empty() && !matches!(self.verdict, Some(Verdict::No { .. }))
     }
 
-    /// What came of it, in a line.
+    /// Describes the result in one line.
     pub fn summary(&self) -> String {
         let is_no = matches!(self.verdict, Some(Verdict::No { .. }));
         let verdict = self.verdict.iter();
@@ -70,7 +73,7 @@ impl Run {
 }
 
 impl Progress {
-    /// Whole lines of a machine's commands that are new.
+    /// Returns the complete lines that the node's commands have printed since the last call.
     pub(crate) fn read(&mut self, machines: &Machines, number: usize) -> Vec<String> {
         let mut lines = Vec::new();
         for line in machines.lines_from(number, &mut self.read).lines() {
@@ -84,7 +87,7 @@ impl Progress {
         lines
     }
 
-    /// Clients who told what they saw may go on until the time is up.
+    /// Describes the node's failure, if any. Clients whose history is checked need not exit.
     pub(crate) fn failure(&self, ended: Option<Stop>, is_judged: bool) -> Option<String> {
         Some(match (self.code, ended) {
             (Some(0), _) => return None,
@@ -97,8 +100,8 @@ impl Progress {
     }
 }
 
-/// Machines whose clients nobody has answered in the last fifth of a run, though nothing was wrong
-/// in its last third, and what is to be said of them: their servers have not come back.
+/// The liveness check: returns the nodes whose clients got no response in the last fifth of the
+/// run, each with a message. It applies only if the last third was free of faults.
 pub(crate) fn silent(clients: &Clients, schedule: &Schedule, length: u64) -> Vec<(usize, String)> {
     let mut ends = schedule.0.iter().map(|trouble| trouble.fault().during.end);
     if ends.any(|end| end > length / 3 * 2) {
@@ -133,7 +136,7 @@ mod tests {
                 "n1: its clients have no answers after 0.000 s".to_owned()
             )]
         );
-        // Who is cut off to the end has nobody to answer.
+        // A node that stays partitioned is not expected to respond.
         assert!(silent("cut n1 @0+9").is_empty());
     }
 }

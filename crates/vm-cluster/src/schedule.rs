@@ -1,4 +1,4 @@
-//! What goes wrong, and when: as data, as a line of text, and drawn from a seed.
+//! Fault schedules: parsed from text, printed, or generated from a seed.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,32 +7,35 @@ use machine::virtual_lan::{Effect, Fault, Lan, Links, SplitMix64};
 
 use crate::error::{Error, ParseError, Result};
 
-/// All that goes wrong in a run.
+/// The faults of one run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Schedule(pub Vec<Trouble>);
 
-/// One thing that goes wrong.
+/// One fault, with its target and its time span.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Trouble {
+    /// A fault of network links.
     Network(Fault),
+    /// A fault of nodes.
     Machines {
+        /// The effect on each node.
         what: What,
-        /// Which machines, and when, as a network's fault tells it.
+        /// The nodes and the time span, in the form of a network fault whose effect is unused.
         like: Fault,
     },
 }
 
-/// What happens to machines.
+/// A fault of a node itself, not of its network link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum What {
-    /// They stand still.
+    /// The node stops executing, while its clock advances.
     Pause,
-    /// They stand still, and so do their clocks.
+    /// The node and its clock both stop.
     Suspend,
-    /// They lose their power, and start again when the time is over.
+    /// The node loses power, and boots again when the fault ends.
     Kill,
-    /// Their clocks are set so many seconds on, or back.
+    /// The node's clock jumps by this many seconds.
     Clock(i64),
 }
 
@@ -67,7 +70,7 @@ impl FromStr for Trouble {
                 ));
             }
         };
-        // Who is switched on again at once is off for no time, and a clock is set in none.
+        // Kills and clock jumps need no duration.
         let no_time = match what {
             What::Kill | What::Clock(_) if !rest.contains('+') => "+0",
             _ => "",
@@ -115,7 +118,7 @@ fn first_word(text: &str) -> (&str, &str) {
 }
 
 impl Trouble {
-    /// Where and when it is.
+    /// The fault's target and time span.
     pub fn fault(&self) -> &Fault {
         match self {
             Self::Network(fault) => fault,
@@ -130,7 +133,7 @@ impl Trouble {
         }
     }
 
-    /// The same with half of its time.
+    /// Returns the fault with half its duration, unless that is below 0.1 s.
     pub(crate) fn halved(&self) -> Option<Self> {
         let mut half = self.clone();
         let during = &mut half.fault_mut().during;
@@ -141,7 +144,11 @@ impl Trouble {
 }
 
 impl Schedule {
-    /// Reads several, with `;` or the end of a line after each.
+    /// Parses faults separated by `;` or newlines, such as `cut n0,n1 @12+8; kill n2 @15.3`.
+    ///
+    /// # Errors
+    ///
+    /// Describes the first malformed fault.
     pub fn parse(text: &str) -> Result<Self, ParseError> {
         let parts = text.split([';', '\n']).map(str::trim);
         let parts = parts.filter(|part| !part.is_empty());
@@ -164,9 +171,9 @@ impl Schedule {
         })
     }
 
-    /// What a seed has go wrong among `nodes` machines within `length` nanoseconds: one thing after
-    /// the other, so that most of the machines are there at any time, and nothing in the last
-    /// third. Machines that may be killed have disks.
+    /// Generates one to three faults for a run of `length` nanoseconds. They do not overlap, so
+    /// only one node is affected at a time, and the last third is left for recovery. Set `may_kill`
+    /// only if the nodes have disks.
     pub fn draw(seed: u64, nodes: usize, length: u64, may_kill: bool) -> Self {
         let mut rng = SplitMix64::of([seed, DRAWS]);
         let count = 1 + rng.below(3);
@@ -198,10 +205,9 @@ impl fmt::Display for Schedule {
     }
 }
 
-/// What schedules are drawn with beside the seed. With it, seed 7 cuts the first machine off, which
-/// is where a server that has a master begins with it.
+/// Mixed into the seed. With this value, seed 7 partitions n0, the initial master of Redis.
 const DRAWS: u64 = 12;
-/// Nanoseconds of a tenth of a second: schedules are for people to read.
+/// Generated times are multiples of 0.1 s, which keeps schedules readable.
 const TENTH: u64 = 100_000_000;
 
 #[cfg(test)]

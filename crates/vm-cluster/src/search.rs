@@ -1,4 +1,4 @@
-//! Seeds one after the other until one of them fails, and what of its schedule that takes.
+//! Searches for a failing seed, and shrinks its schedule.
 
 use std::ops::Range;
 
@@ -6,14 +6,21 @@ use crate::error::Result;
 use crate::lab::Lab;
 use crate::schedule::Schedule;
 
-/// A seed that fails with what goes wrong in it.
+/// A seed and a schedule, which together determine a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
+    /// The seed of the network, the disks and the clients.
     pub seed: u64,
+    /// The faults.
     pub schedule: Schedule,
 }
 
-/// The first of `count` seeds that fails, if any does, with no more going wrong than that takes.
+/// Runs each seed for `length` nanoseconds, and returns the first that fails, with a shrunk
+/// schedule. `log` receives one line per run. Takes a checkpoint if the cluster has none.
+///
+/// # Errors
+///
+/// As [`Cluster::run`].
 pub fn search(
     lab: &mut Lab,
     seeds: Range<u64>,
@@ -42,7 +49,7 @@ pub fn search(
     Ok(None)
 }
 
-/// Leaves out what a failure does not take, and shortens the rest.
+/// Removes the faults that the failure does not need, then shortens the others.
 fn shrink(
     mut schedule: Schedule,
     mut fails: impl FnMut(&Schedule) -> Result<bool>,
@@ -79,7 +86,7 @@ mod tests {
         let schedule = "pause n0 @1+4; cut n1 @2+8; kill n2 @3+0; cut n2 @4+4";
         let schedule = Schedule::parse(schedule).unwrap();
         let mut tries = 0;
-        // It takes a second of n1's cut, and n2's death.
+        // The failure needs n1 partitioned for a second, and n2 killed.
         let fails = |schedule: &Schedule| {
             tries += 1;
             let text = schedule.to_string();

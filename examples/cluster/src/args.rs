@@ -1,4 +1,4 @@
-//! What the program is told.
+//! Command-line options.
 
 use std::path::PathBuf;
 use std::{env, fs};
@@ -87,13 +87,13 @@ pub(crate) struct Args {
     pub(crate) threads: Option<usize>,
 }
 
-/// What is to be run, with all that was left open.
+/// The configuration of a run, with the recipe and the defaults applied.
 pub(crate) struct Plan {
     pub(crate) software: Software,
     pub(crate) nodes: usize,
-    /// Nanoseconds.
+    /// The duration in virtual nanoseconds.
     pub(crate) length: u64,
-    /// Bytes of each machine.
+    /// RAM per node in bytes.
     pub(crate) memory: u64,
     faults: Option<Schedule>,
 }
@@ -107,7 +107,7 @@ impl Args {
         }
     }
 
-    /// Number of machines; by default one for each argument.
+    /// Returns the number of nodes if the snapshot demonstration was requested.
     pub(crate) fn snapshot(&self) -> Result<Option<usize>> {
         if self.commands != ["snapshot"] {
             return Ok(None);
@@ -136,7 +136,7 @@ impl Args {
             self.read.is_none() || recipe.is_some_and(|recipe| recipe.program == Some("raft-kv")),
             "--read is an option of the recipe raft-kv: write `cluster raft-kv --read lease`"
         );
-        // Of files that two packages have, those of the later one count.
+        // Later packages overwrite files of earlier ones, so `--install` overrides the recipe.
         let of_recipe = recipe.into_iter().flat_map(|recipe| recipe.install);
         let mut packages: Vec<_> = of_recipe.map(|name| (*name).to_owned()).collect();
         packages.extend_from_slice(&self.install);
@@ -182,7 +182,7 @@ impl Args {
     }
 }
 
-/// A program of this project, where cargo has put it beside this one.
+/// Finds another program of this workspace in this executable's directory.
 fn built_beside(name: &str) -> Result<PathBuf> {
     let file = env::current_exe()?.with_file_name(name);
     let release = if cfg!(debug_assertions) {
@@ -198,7 +198,7 @@ fn built_beside(name: &str) -> Result<PathBuf> {
     Ok(file)
 }
 
-/// What a program is called, and what it is.
+/// Returns a program's file name and contents.
 fn named(file: &PathBuf) -> Result<(String, Vec<u8>)> {
     let program = || format!("--program {}", file.display());
     let name = file.file_name().with_context(program)?;
@@ -207,9 +207,7 @@ fn named(file: &PathBuf) -> Result<(String, Vec<u8>)> {
 }
 
 impl Plan {
-    /// The faults, such as `cut n0,n1 @12+8; pause n2 @5+3; kill n1 @9`. Seconds count from
-    /// power-on (a boot takes one), or from when the servers are ready. With servers, the default
-    /// is drawn from the seed.
+    /// The faults of `--faults`. The default is a random schedule if there are servers, else none.
     pub(crate) fn schedule(&self, seed: u64) -> Schedule {
         match &self.faults {
             Some(schedule) => schedule.clone(),

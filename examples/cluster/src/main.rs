@@ -1,5 +1,4 @@
-//! Linux machines on one network, where what goes wrong comes from a line of text or a seed: each
-//! run is the same.
+//! A command line for `vm-cluster`: deterministic runs of Linux VMs under injected faults.
 #![forbid(unsafe_code)]
 
 mod args;
@@ -29,7 +28,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Whether all went as it should.
+/// Returns whether the run passed.
 fn run(args: &Args) -> Result<bool> {
     if let Some(nodes) = args.snapshot()? {
         return snapshot::show(nodes, args.seed);
@@ -48,7 +47,7 @@ fn run(args: &Args) -> Result<bool> {
         "engine: dbt (our own: no virtualization hardware used, and each run is the same)",
     );
     let began = Instant::now();
-    // Which packages there are matters to those who cannot have one.
+    // The list of packages is shown only if building the guests fails.
     output::hold_back();
     let guests = Guests::new(&plan.software, plan.nodes, plan.memory);
     let guests = guests.inspect_err(|_| output::let_out())?;
@@ -92,7 +91,7 @@ fn run(args: &Args) -> Result<bool> {
     Ok(run.is_well() && !matches!(run.verdict, Some(Verdict::Unknown(_))))
 }
 
-/// The network, if it has all ports that the schedule names.
+/// Builds the network, and checks the schedule against it before anything boots.
 fn network(args: &Args, plan: &Plan) -> Result<Lan> {
     let link = Link::new(Duration::from_micros(args.delay.into()))
         .jitter(Duration::from_micros(args.jitter.into()))
@@ -110,7 +109,7 @@ fn show(line: &Line) {
     output::complain(format_args!("{seconds:3}.{rest:03} {who}  {}", line.text));
 }
 
-/// Says what came of a run, and by what number it is told from others.
+/// Prints the result of a run, and its digest.
 fn finish(run: &Run, digest: u64, took: Duration) {
     run.failures.iter().for_each(output::complain);
     if let Some(verdict) = &run.verdict {

@@ -1,11 +1,11 @@
-//! Servers with clients that tell what they saw, ready to run.
+//! Predefined servers, with clients that print their operations.
 
-/// What `cluster NAME` stands for: values of the options of the same names.
+/// Defaults for the options of the same names, selected by `cluster NAME`.
 pub(crate) struct Recipe {
     pub(crate) name: &'static str,
     pub(crate) nodes: u8,
     pub(crate) install: &'static [&'static str],
-    /// One of this project's.
+    /// A program of this workspace to copy into the guests.
     pub(crate) program: Option<&'static str>,
     pub(crate) start: &'static str,
     pub(crate) workload: &'static str,
@@ -53,7 +53,7 @@ const RECIPES: [Recipe; 3] = [
 ];
 
 impl Recipe {
-    /// The one that is meant, if any is.
+    /// Returns the recipe if `commands` is exactly its name.
     pub(crate) fn named(commands: &[String]) -> Option<&'static Self> {
         let [name] = commands else { return None };
         RECIPES.iter().find(|recipe| recipe.name == name)

@@ -3,7 +3,7 @@
 use linux_guests::initramfs::quoted;
 use vm_cluster::Found;
 
-/// The command that repeats it: that of this process, with one seed and one schedule.
+/// Rewrites `arguments` into a command with one fixed seed and schedule.
 pub(crate) fn again(
     arguments: impl IntoIterator<Item = String>,
     Found { seed, schedule }: &Found,

@@ -1,8 +1,8 @@
-//! `cluster services`: a small site of ordinary programs, a machine each. One is multiplied under
-//! load, one moves while it serves, and one starts when a request comes.
+//! `cluster services`: a small web site with one VM per service. One service is scaled out under
+//! load, one is live-migrated, and one starts on demand.
 //!
-//! Clients ask nginx, which asks a Python program for pages, which has Redis count the visitors.
-//! Reports are another service.
+//! nginx proxies requests to a Python program, which counts visitors in Redis. Reports are a
+//! separate service.
 
 pub(crate) mod hosts;
 pub(crate) mod needs;
@@ -17,7 +17,7 @@ use vm_cluster::Software;
 
 use site::Site;
 
-/// Where each service is; a machine's address is one more.
+/// The network port of each service. Port `n` has the address 10.0.0.(n + 1).
 const CLIENTS: usize = 0;
 const FRONT: usize = 1;
 const PAGES: usize = 2;
@@ -27,14 +27,14 @@ const MORE_PAGES: [usize; 2] = [5, 6];
 const OTHER_HOST: usize = 7;
 const MONOLITHS: [usize; 3] = [8, 9, 10];
 
-/// What clients say of their requests.
+/// The results of the load generator.
 struct Load {
     per_second: f64,
-    /// Milliseconds.
+    /// The highest latency in milliseconds.
     longest: u64,
 }
 
-/// Shows all three; whether each request was answered, and each visitor counted.
+/// Runs the demonstration. Returns whether every visitor was counted.
 pub(crate) fn show(threads: usize) -> Result<bool> {
     let packages = ["nginx", "python3", "redis-server", "apache2-utils"];
     let program = |name: &str, text: &str| (name.to_owned(), text.as_bytes().to_vec());
@@ -62,12 +62,12 @@ pub(crate) fn show(threads: usize) -> Result<bool> {
     Ok(visitors.trim() == (3 * REQUESTS).to_string())
 }
 
-/// Starts the site. What a machine with pages and one with reports are like when they serve.
+/// Starts the site. Returns snapshots of the running page and report services.
 fn start(site: &mut Site) -> Result<(SavedMachine, SavedMachine)> {
     for place in [FRONT, PAGES, COUNTS] {
         site.copy(None, place, place)?;
     }
-    // Reports get ready elsewhere: there is nothing in their place until somebody wants one.
+    // The report service is prepared on another port; its own stays empty until a request.
     site.copy(None, OTHER_HOST, REPORTS)?;
     site.ask(COUNTS, SERVE_COUNTS)?;
     site.ask(PAGES, SERVE_PAGES)?;
@@ -79,7 +79,7 @@ fn start(site: &mut Site) -> Result<(SavedMachine, SavedMachine)> {
     Ok((pages, reports))
 }
 
-/// Two copies of the machine with pages help it. What clients say with all three.
+/// Adds two clones of the page service. Returns the results with all three.
 fn multiply(site: &mut Site, pages: &SavedMachine) -> Result<Load> {
     let alone = load(site)?;
     let at = site.machines.now();
@@ -98,7 +98,7 @@ fn multiply(site: &mut Site, pages: &SavedMachine) -> Result<Load> {
     Ok(three)
 }
 
-/// The counts move to another host while clients ask for pages.
+/// Live-migrates Redis while the site is under load.
 fn move_counts(site: &mut Site, before: &Load) -> Result<()> {
     let asked = site.begin(CLIENTS, LOAD)?;
     let (still, copied) = site.move_to(COUNTS, OTHER_HOST, COUNTS)?;
@@ -114,7 +114,7 @@ fn move_counts(site: &mut Site, before: &Load) -> Result<()> {
     Ok(())
 }
 
-/// A request for a report comes, and another one.
+/// Compares the latency of the report service's cold start with that of a second request.
 fn start_reports(site: &mut Site, reports: SavedMachine) -> Result<()> {
     let (first, took) = first_report(site, reports)?;
     let at = site.machines.now();
@@ -130,12 +130,12 @@ fn start_reports(site: &mut Site, reports: SavedMachine) -> Result<()> {
     Ok(())
 }
 
-/// Has clients ask for a report while there is no machine for that. After how many nanoseconds they
-/// have it, and how many seconds of the host's the start took.
+/// Requests a report, and restores the service on demand. Returns the latency in virtual
+/// nanoseconds, and the host's seconds for the restore.
 fn first_report(site: &mut Site, reports: SavedMachine) -> Result<(u64, f64)> {
     let at = site.machines.now();
     let asked = site.begin(CLIENTS, REPORT)?;
-    // Somebody asks who has its address (ARP).
+    // An ARP request for the service's address triggers its start.
     let is_asked_for = |frame: &Vec<u8>| {
         frame.get(12..14) == Some(&[8, 6]) && frame.get(38..42) == Some(&[10, 0, 0, 5])
     };
@@ -157,8 +157,7 @@ fn first_report(site: &mut Site, reports: SavedMachine) -> Result<(u64, f64)> {
     Ok((site.machines.now() - at, took))
 }
 
-/// The same site with pages, counts and reports in one machine, which can only be multiplied as a
-/// whole: each copy has a Redis of its own.
+/// Runs all services in one VM, which can only be cloned as a whole, including its Redis.
 fn monolith(site: &mut Site) -> Result<()> {
     let all = format!("{SERVE_COUNTS}; {SERVE_REPORTS}; COUNTS=127.0.0.1 {SERVE_PAGES}");
     let [first, others @ ..] = MONOLITHS;
@@ -199,7 +198,7 @@ fn load(site: &mut Site) -> Result<Load> {
 }
 
 impl Load {
-    /// What `ab` has printed.
+    /// Parses the output of `ab`.
     fn read(printed: &str) -> Result<Self> {
         let after = |name: &str| {
             let mut lines = printed.lines();
@@ -207,7 +206,7 @@ impl Load {
             let word = line.and_then(|rest| rest.split_whitespace().next());
             word.with_context(|| format!("ab does not say {name:?}: {printed}"))
         };
-        // Answers that are errors have a line of their own.
+        // `ab` counts HTTP errors separately from failed requests.
         ensure!(
             after("Failed requests:")? == "0" && after("Non-2xx responses:").is_err(),
             "requests failed: {printed}"
@@ -219,7 +218,7 @@ impl Load {
     }
 }
 
-/// Tells nginx which machines make pages.
+/// Returns a shell command that writes nginx's list of upstream servers.
 fn upstream(places: &[usize]) -> String {
     let servers = places
         .iter()

@@ -1,9 +1,8 @@
-//! `cluster snapshot`: two ways to have all machines as they are, with what is on its way between
-//! them, while they pay each other.
+//! `cluster snapshot`: two ways to take a consistent snapshot of VMs that transfer money, including
+//! the frames in flight.
 //!
-//! Machines that run in step stand still together at one time. Machines that know nothing of each
-//! other's clocks are told by Chandy and Lamport's markers. Whoever goes on from either has as much
-//! money as before.
+//! VMs with a common clock are all stopped at one instant. VMs with independent clocks use
+//! Chandy-Lamport markers. Restoring either snapshot preserves the total balance.
 
 mod apart;
 
@@ -17,18 +16,18 @@ use vm_cluster::{Guests, Software};
 
 use apart::Apart;
 
-/// What came of one way.
+/// The result of one snapshot method.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Outcome {
-    /// Nanoseconds on each machine's own clock.
+    /// The time of the snapshot on each VM's own clock, in nanoseconds.
     at: Vec<u64>,
-    /// Frames that were on their way.
+    /// The number of frames in flight.
     frames: usize,
-    /// The money of all machines, of those that went on from it.
+    /// The total balance after restoring the snapshot.
     money: Option<u64>,
 }
 
-/// Shows both, and tells whether no money was lost or made.
+/// Runs both methods. Returns whether both preserved the total balance.
 pub(crate) fn show(nodes: usize, seed: u64) -> Result<bool> {
     let by_markers = by_markers(nodes, seed)?;
     let in_step = in_step(nodes, seed)?;
@@ -103,7 +102,7 @@ fn in_step(nodes: usize, seed: u64) -> Result<Outcome> {
     })
 }
 
-/// What all of them say that they have.
+/// Sums the balances that the VMs have printed.
 fn money(consoles: impl Iterator<Item = String>) -> Option<u64> {
     let own = consoles.map(|printed| {
         let mut lines = printed.lines();
@@ -118,9 +117,9 @@ fn seconds(nanoseconds: u64) -> f64 {
 }
 
 const EACH_HAS: u64 = 1000;
-/// Nanoseconds for which they pay before anybody looks.
+/// The VMs transfer money for this many nanoseconds before the snapshot.
 const MEANWHILE: u64 = 100_000_000;
-/// What a machine prints before it pays, and when nobody does any more.
+/// A VM prints the first marker before its transfers, and the second with its final balance.
 const PAYS: &str = "begins to pay";
 const HAS: &str = "has ";
 

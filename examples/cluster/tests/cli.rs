@@ -1,4 +1,4 @@
-//! Linux says what the network does to it.
+//! Runs the program, and observes its faults from inside the guests.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -9,12 +9,12 @@ use test_support::{find_program, require, skip};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_cluster");
 
-/// The last word on standard error: what the machines had come to.
+/// The digest of the run, which is the last word of the output.
 fn state(printed: &str) -> &str {
     printed.trim_end().rsplit(' ').next().unwrap()
 }
 
-/// What the program prints, with gdb where it waits for it; and what gdb says, if there is one.
+/// Runs the program with a gdb script. Returns its output, and gdb's if gdb is installed.
 fn under_gdb(arguments: &[&str], script: &str) -> (String, Option<String>) {
     if find_program("gdb").is_none() {
         skip("gdb", "not installed");
@@ -52,7 +52,7 @@ fn under_gdb(arguments: &[&str], script: &str) -> (String, Option<String>) {
 #[test]
 fn machines_reach_each_other_as_the_network_lets_them() {
     require!(program "apt-get");
-    // n1 is away from second 3 to 6; a frame takes 2 ms each way.
+    // n1 is partitioned from second 3 to 6; a frame takes 2 ms each way.
     let pings = "ping -c 8 n1 | sed 's/.*seq=/seq /; s/ttl=.. //'";
     let arguments = |threads| {
         let network = ["--delay", "2000", "--faults", "cut 1 @3+3"];
@@ -71,7 +71,7 @@ fn machines_reach_each_other_as_the_network_lets_them() {
             .nth(1)
             .and_then(|rest| rest.split(' ').next());
         let time: f64 = time.unwrap().parse().unwrap();
-        // The first one asks for the address, too.
+        // The first ping includes an ARP round trip.
         assert!(
             (4.0..4.3).contains(&time) || answer.contains("seq 0") && time < 9.0,
             "{printed}"
@@ -119,8 +119,7 @@ fn mistakes_have_exit_codes_and_reasons() {
     ends_with(1, PROGRAM, &["exit 3"]);
 }
 
-/// A leader whose clock stood still trusts a lease that the others know to have ended; a majority
-/// would have told it so.
+/// A leader whose clock was stopped trusts an expired lease. A quorum read detects the new term.
 #[test]
 #[ignore = "long test"]
 fn long_a_suspended_leader_serves_stale_lease_reads() {
@@ -129,7 +128,7 @@ fn long_a_suspended_leader_serves_stale_lease_reads() {
     if !server.exists() {
         return skip("raft-kv", "run `cargo build -p example-raft-kv`");
     }
-    // One of them leads when its turn comes.
+    // Each node is suspended once, so one of the faults hits the leader.
     let faults = [(0, 1), (1, 4), (2, 7)]
         .map(|(node, at)| format!("cut n{node} @{at}+3; suspend n{node} @{at}+2"))
         .join("; ");
@@ -174,7 +173,7 @@ fn guests_are_spread_moved_off_a_host_and_packed() {
         let rate = rest.unwrap_or_else(|| panic!("{start}: {printed}"));
         rate.trim_end_matches(" jobs/s").parse::<f64>().unwrap()
     });
-    // The work follows the number of processors in use.
+    // Throughput is proportional to the number of CPUs in use.
     for (rate, processors) in [(balanced, 2.0), (emptied, 2.0), (packed, 1.0)] {
         assert!((rate / first / processors - 1.0).abs() < 0.1, "{printed}");
     }

@@ -1,4 +1,4 @@
-//! The oracle is `e2fsck`: after its journal each state of a disk is a whole file system.
+//! Checks with `e2fsck` that ext4 is consistent after a power failure and journal replay.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -18,7 +18,7 @@ use test_support::require;
 use virtio_blk::{BlkConfig, VirtioBlk};
 use vm_cluster::{BEGINS, BLOCK_SECTORS, Guests, Software};
 
-/// A disk that remembers what a guest writes.
+/// A disk that records the guest's writes and flushes.
 #[derive(Clone)]
 struct Witness(Arc<Mutex<Recorded<Vec<u8>>>>);
 
@@ -50,8 +50,7 @@ impl Backend<VirtioBlk> for Witness {
     }
 }
 
-/// What ext4 writes for a guest with a disk that runs this for some seconds: from `mkfs` on, and
-/// from when it begins with that.
+/// Runs `software` for `seconds`. Returns the disk operations before and after its commands start.
 pub(super) fn written_by_a_guest(software: &Software, seconds: u64) -> (Vec<Step>, Vec<Step>) {
     let bytes = usize::try_from(software.disk.unwrap()).unwrap();
     let mut guests = Guests::new(software, 1, 512 << 20).unwrap();
@@ -77,20 +76,20 @@ pub(super) fn written_by_a_guest(software: &Software, seconds: u64) -> (Vec<Step
     (before, after)
 }
 
-/// A disk to which this has happened.
+/// Replays `steps` on an empty disk.
 pub(super) fn disk_after(bytes: usize, steps: &[Step]) -> CrashDisk<DiskImage> {
     let mut disk = CrashDisk::new(DiskImage::from(vec![0; bytes])).block(BLOCK_SECTORS);
     steps.iter().for_each(|step| step.apply(&mut disk).unwrap());
     disk
 }
 
-/// How many losses of power to try: `CRASH_STATES=10000` for more of them.
+/// The number of crash states to check; the variable `CRASH_STATES` overrides it.
 pub(super) fn states(usual: usize) -> usize {
     let states = std::env::var("CRASH_STATES").ok();
     states.map_or(usual, |states| states.parse().unwrap())
 }
 
-/// A disk after a loss of power, as a file that has no more than was written.
+/// Writes a random crash state of `disk` as a sparse file, and returns its hash.
 pub(super) fn write(image: &Path, disk: &CrashDisk<DiskImage>, rng: &mut SplitMix64) -> u64 {
     let file = File::create(image).unwrap();
     file.set_len(disk.sectors() * SECTOR as u64).unwrap();
@@ -124,7 +123,7 @@ fn ext4_is_whole_after_any_loss_of_power() {
     let image = folder.path().join("disk");
     let (mut applied, mut differ) = (0, HashSet::new());
     for state in 0..states {
-        // The states are spread over all moments.
+        // The crash points are spread evenly over the recording.
         let until = steps.len() * (state + 1) / states;
         for step in &steps[applied..until] {
             step.apply(&mut disk).unwrap();

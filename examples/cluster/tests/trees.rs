@@ -1,4 +1,4 @@
-//! What is kept on ext4 on such a disk: trees of `fjall`, and the snapshots of streams in a folder.
+//! Checks that `fjall`'s LSM trees and stream snapshots on ext4 survive a power failure.
 
 use std::collections::HashSet;
 use std::env;
@@ -16,7 +16,7 @@ use vm_cluster::Software;
 
 use crate::ext4::{disk_after, states, write, written_by_a_guest};
 
-/// The guest runs this very test, told by a variable that it is the one which writes.
+/// The guest runs this same test, in which an environment variable selects the writer's role.
 #[test]
 fn trees_and_snapshots_have_all_that_they_acknowledged() {
     if let Some(folder) = env::var_os(FOLDER) {
@@ -53,8 +53,7 @@ fn trees_and_snapshots_have_all_that_they_acknowledged() {
     assert!(differ.len() > states / 4, "{} differ", differ.len());
 }
 
-/// Each number goes into a tree and into a snapshot, and into one more file once both have said
-/// that they keep it.
+/// Stores each number in a tree and a snapshot, and acknowledges it once both are durable.
 fn keep(folder: &Path) -> ! {
     let (database, tree) = tree(&folder.join("tree"));
     let mut snapshots = Directory::open(&folder.join("snapshots")).unwrap();
@@ -80,7 +79,7 @@ fn keep(folder: &Path) -> ! {
     unreachable!("the power goes first")
 }
 
-/// All up to the last that was acknowledged is there, and at most one more.
+/// Checks that all acknowledged numbers survived, and at most one more.
 fn assert_kept(left: &Path, acknowledged: u64, state: usize) {
     let (_database, tree) = tree(&left.join("tree"));
     let mut count = 0;
@@ -109,13 +108,13 @@ fn assert_kept(left: &Path, acknowledged: u64, state: usize) {
 
 fn tree(folder: &Path) -> (Database, Keyspace) {
     let database = Database::builder(folder).open().unwrap();
-    // So small that it writes and merges tables all the time.
+    // A tiny memtable forces constant flushes and compactions.
     let options = || KeyspaceCreateOptions::default().max_memtable_size(32 << 10);
     let tree = database.keyspace("numbers", options).unwrap();
     (database, tree)
 }
 
-/// Which number a step of the disk says is kept.
+/// The number that a disk write acknowledges, if any.
 fn told_by(step: &Step) -> Option<u64> {
     let Step::Write(_, bytes) = step else {
         return None;
@@ -125,7 +124,7 @@ fn told_by(step: &Step) -> Option<u64> {
     Some(u64::from_be_bytes(*number.first_chunk()?))
 }
 
-/// This test for a guest, with the libraries of this host.
+/// Packs this test executable and its shared libraries for a guest.
 fn this_program() -> Software {
     let program = env::current_exe().unwrap();
     let program = program.to_str().unwrap();

@@ -114,8 +114,7 @@ fn color(series: &Series, number: usize) -> ShapeStyle {
     color.stroke_width(2)
 }
 
-/// Where each name of the legend is, below the plot, where it covers nothing: from the left, and in
-/// which row.
+/// Lays out the legend below the plot. Returns each name's x position and row.
 pub fn legend(names: &[&str], width: i32) -> Vec<(i32, i32)> {
     let (mut x, mut row) = (LEFT, 0);
     let mut places = Vec::new();

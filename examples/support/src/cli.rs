@@ -56,7 +56,7 @@ pub fn succeeds_unread(program: &str, arguments: &[&str]) {
     );
 }
 
-/// Runs a program onto a full disk: it must say so, and must not succeed.
+/// Runs a program whose output is a full disk: it must report that, and exit with 1.
 #[track_caller]
 pub fn fails_on_a_full_disk(program: &str, arguments: &[&str]) {
     let full = std::fs::File::options().write(true).open("/dev/full");
@@ -85,8 +85,8 @@ pub fn cells<'a>(printed: &'a str, name: &str) -> Vec<&'a str> {
     row.unwrap_or_else(|| panic!("no row {name}: {printed}"))
 }
 
-/// Runs each command of `program` that `course.md` lists with at most a second, in a folder that
-/// has the examples as a clone has. It must end with 0, or with 1 if its row says so.
+/// Runs each command of `program` for which `course.md` lists at most one second, in a temporary
+/// directory with a link to `examples`. It must exit with 0, or with 1 if its row says so.
 #[track_caller]
 pub fn follows_the_course(program: &str) {
     let name = program.rsplit('/').next();

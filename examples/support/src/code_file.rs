@@ -1,12 +1,12 @@
-//! Files with nothing but machine code: any bytes decode as instructions, so that a compressed file
-//! or a listing would have a result, and a wrong one.
+//! Reads raw machine code. Any bytes decode as instructions, so other formats must be rejected
+//! here: an archive or a listing would give a plausible but wrong result.
 
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use plain_lines::TextError;
 
-/// Returns the content of such a file. `elf` says what to do with an ELF file.
+/// Reads a file of raw machine code. `elf` is the advice in the error for an ELF file.
 pub fn read(path: &Path, elf: &str) -> Result<Vec<u8>> {
     let name = path.display();
     let code = std::fs::read(path).with_context(|| format!("cannot read {name}"))?;
@@ -24,7 +24,7 @@ pub fn read(path: &Path, elf: &str) -> Result<Vec<u8>> {
     {
         bail!("{name}: {error}");
     }
-    // A function ends with RET, which is no such character; neither is most of other code.
+    // Real code is never all printable ASCII: RET, for one, is 0xc3.
     let text = code.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&code);
     let is_text = text
         .iter()

@@ -1,5 +1,5 @@
-//! Measures a guest of KVM on a host without virtualization hardware. The software processor runs a
-//! Debian with `kvm-amd`, in which this program runs once more, as the monitor of the inner guest.
+//! Measures a KVM guest on a host without virtualization hardware. The emulator runs a Debian with
+//! `kvm-amd` (L1), in which this program runs again as the VMM of a nested guest (L2).
 
 use std::fs;
 use std::io::stdin;
@@ -19,13 +19,13 @@ pub const END: &str = "measured: end";
 pub const COMMAND_LINE: &str = "console=ttyS0 quiet panic=-1 cryptomgr.notests";
 
 const PROMPT: &str = "/# ";
-/// What the inner monitor prints where it waits for a line of input.
+/// Printed by the VMM in L1 before it waits for a line of input.
 const WAITS: &str = "the monitor waits";
 const ENDED: &str = "\nended with ";
 const LIMIT: Duration = Duration::from_secs(900);
 
-/// A script that runs `commands` between [`BEGIN`] and [`END`]. After each mark it waits for a line
-/// of input, as KVM runs a guest for a while before the monitor looks at its console.
+/// A script that runs `commands` between [`BEGIN`] and [`END`]. It waits for input after each
+/// marker, because KVM keeps running the guest until the VMM polls the console.
 pub fn marked(commands: &str) -> String {
     // In two parts, so that the echo of the command is not mistaken for its output.
     format!("echo measured: 'begin'\nread -r _\n{commands}\necho measured: 'end'\nread -r _\n")
@@ -36,7 +36,7 @@ pub fn marked(commands: &str) -> String {
 pub struct Outer(pub Machine);
 
 impl Outer {
-    /// Boots it with this program, and with the kernel and the RAM disk of an inner guest.
+    /// Boots L1 with a copy of this program, and with the kernel and initramfs of L2.
     pub fn boot(kernel: &KernelImage, initrd: &[u8]) -> Result<Self> {
         let files = debian::obtain(Flavour::Cloud, None)?;
         let busybox = fs::read(&files.busybox).context("busybox")?;
@@ -58,9 +58,8 @@ impl Outer {
         Ok(Self(machine))
     }
 
-    /// Runs this program with `arguments`, which must make it call [`measure`]. Returns what
-    /// `count` finds in the outer machine before and after the measured commands, and the program's
-    /// further output.
+    /// Runs this program in L1 with `arguments`, which must make it call [`measure`]. Returns the
+    /// values of `count` before and after the measured commands, and the remaining output.
     pub fn run<T>(
         &mut self,
         arguments: &str,
@@ -108,7 +107,7 @@ fn this_program() -> Result<Vec<(String, Vec<u8>)>> {
     Ok(files)
 }
 
-/// In the outer guest: the inner one, still without an engine.
+/// Called in L1: returns the builder of L2, with no engine selected.
 pub fn inner() -> Result<MachineBuilder> {
     let read = |path: &str| fs::read(path).with_context(|| path.to_owned());
     let kernel = KernelImage {
@@ -119,8 +118,8 @@ pub fn inner() -> Result<MachineBuilder> {
     Ok(builder.command_line(COMMAND_LINE).time_limit(LIMIT))
 }
 
-/// In the outer guest: runs the inner one to the end of its measured commands. Returns what `count`
-/// finds before and after them.
+/// Called in L1: runs L2 to the end of its measured commands. Returns the values of `count` before
+/// and after them.
 pub fn measure<E: MachineEngine, T>(
     machine: &mut Machine<E>,
     count: impl Fn(&Machine<E>) -> T,

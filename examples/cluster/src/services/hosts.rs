@@ -1,7 +1,7 @@
-//! `cluster hosts`: the three reasons for live migration. Guests move to balance the load, to empty
-//! a host for maintenance, and to switch hosts off at night.
+//! `cluster hosts`: three uses of live migration: load balancing, evacuating a host for
+//! maintenance, and consolidation.
 //!
-//! A host has one processor, on which its busy guests take turns.
+//! Each simulated host has one CPU, which its busy guests share round-robin.
 
 use anyhow::{Context, Result};
 use linux_guests::output::complain;
@@ -12,18 +12,18 @@ use super::site::Site;
 
 const HOSTS: usize = 3;
 const NAMES: [&str; 3] = ["a", "b", "c"];
-/// Each move leads to an unused place on the network, and each guest moves at most twice.
+/// Each migration needs an unused network port, and each guest migrates at most twice.
 const PLACES: usize = 3 * NAMES.len();
-/// Nanoseconds of a turn on a processor, and of a measurement.
+/// The lengths of a time slice and of a measurement, in nanoseconds.
 const TURN: u64 = 5_000_000;
 const PERIOD: u64 = 200_000_000;
-/// Numbered jobs, one after the other.
+/// An endless loop that prints the sequence number of each finished job.
 const WORK: &str = "(while :; do n=$((n+1)); i=0; while [ $i -lt 100 ]; do i=$((i+1)); done; \
     echo job $n; done) & worker=$!";
 
 struct Guest {
     host: usize,
-    /// Its place on the network.
+    /// The guest's network port.
     place: usize,
     is_busy: bool,
     last_job: u64,
@@ -32,13 +32,13 @@ struct Guest {
 struct Hosts {
     site: Site,
     guests: Vec<Guest>,
-    /// The place that the next move leads to.
+    /// The destination port of the next migration.
     free: usize,
     /// Whether the numbers of each guest's jobs have only risen.
     is_in_order: bool,
 }
 
-/// Shows all three. Returns whether each guest continued its work where it was.
+/// Runs the demonstration. Returns whether no guest repeated a job after a migration.
 pub(crate) fn show(threads: usize) -> Result<bool> {
     let mut hosts = Hosts::start(threads)?;
     hosts.measure("at first")?;
@@ -106,7 +106,7 @@ impl Hosts {
         others.min_by_key(load).context("there is no other host")
     }
 
-    /// Moves busy guests that share a processor to hosts with less work.
+    /// Migrates busy guests that share a CPU to less loaded hosts.
     fn balance(&mut self) -> Result<()> {
         for host in 0..HOSTS {
             let (busy, to) = (self.busy_on(host), self.least_loaded(host)?);
@@ -124,7 +124,7 @@ impl Hosts {
         Ok(())
     }
 
-    /// Moves guests to the host that has the most, as long as they need not share its processor.
+    /// Migrates guests to the fullest host, unless two busy ones would share its CPU.
     fn pack(&mut self) -> Result<()> {
         let fullest = (0..HOSTS).max_by_key(|&host| self.guests_on(host).count());
         let to = fullest.context("there is no host")?;
@@ -154,7 +154,7 @@ impl Hosts {
 
     /// Runs for a period, and prints the guests of each host and the jobs that all have done.
     fn measure(&mut self, title: &str) -> Result<()> {
-        // Jobs during moves do not count.
+        // Discards the jobs that finished during migrations.
         for guest in &self.guests {
             self.site.printed(guest.place);
         }
@@ -186,7 +186,7 @@ impl Hosts {
         let mut jobs = 0;
         for guest in &mut self.guests {
             let printed = self.site.printed(guest.place);
-            // The first line may have begun before a move.
+            // A migration may have truncated the first line.
             let numbers = printed
                 .lines()
                 .skip(1)

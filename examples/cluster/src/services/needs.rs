@@ -1,5 +1,5 @@
-//! `cluster needs`: measures what four kinds of services use and what they keep through a loss of
-//! power, and chooses a host for each by that.
+//! `cluster needs`: measures the resource use of four services and the data that survives a power
+//! failure, and chooses a kind of host for each.
 
 use anyhow::{Context, Result, ensure};
 use linux_guests::output::complain;
@@ -13,7 +13,7 @@ const SERVICES: [&str; 4] = [
     "cache (Redis)",
     "database (SQLite)",
 ];
-/// Each goes to the service that uses the most of its resource.
+/// Each kind of host is assigned to the service that uses the most of its resource.
 const HOSTS: [&str; 3] = ["fast processors", "much memory", "a fast disk"];
 
 struct Measured {

@@ -1,4 +1,4 @@
-//! Machines that can each be any of a site's services, and what is done with them.
+//! A pool of VMs that are cloned from one snapshot, and controlled through their consoles.
 
 use std::time::Duration;
 
@@ -8,23 +8,22 @@ use machine::{Machine, Machines, SavedMachine, greeting};
 use vm_cluster::{Guests, Software};
 use vm_memory::{Bytes, GuestAddress};
 
-/// The site's machines, and places for more.
+/// The site's VMs. Unused network ports hold placeholder VMs.
 pub(super) struct Site {
     pub(super) machines: Machines,
-    /// Bytes that were read of what each has printed.
+    /// The number of console bytes consumed, per VM.
     read: Vec<usize>,
     asked: usize,
-    /// Bytes of each machine.
+    /// RAM per VM in bytes.
     memory: u64,
-    /// A machine before it is anything.
+    /// A snapshot of a booted VM that runs no service yet.
     blank: SavedMachine,
-    /// Nanoseconds that it took to boot.
+    /// The boot time in virtual nanoseconds.
     pub(super) boot: u64,
 }
 
 impl Site {
-    /// Boots one machine with `memory` bytes, of which all others are copies. It runs the commands
-    /// in `software.start` first.
+    /// Boots the template VM with `memory` bytes, and runs `software.start` in it.
     pub(super) fn new(
         mut software: Software,
         memory: u64,
@@ -55,8 +54,8 @@ impl Site {
         })
     }
 
-    /// A copy of a machine in another place, with the address that belongs to `address`: that
-    /// place, or one where it is to be later.
+    /// Restores a snapshot, by default the template, on port `to`. The clone gets the MAC and IP
+    /// addresses of port `address`.
     pub(super) fn copy(
         &mut self,
         of: Option<&SavedMachine>,
@@ -73,13 +72,13 @@ impl Site {
         Ok(())
     }
 
-    /// Has a machine's shell do something, and waits for what that prints.
+    /// Runs a shell command in a VM, and returns its output.
     pub(super) fn ask(&mut self, number: usize, command: &str) -> Result<String> {
         let asked = self.begin(number, command)?;
         self.finish(number, asked)
     }
 
-    /// The same without waiting for it.
+    /// Starts a shell command, and returns its ID for [`finish`](Self::finish).
     pub(super) fn begin(&mut self, number: usize, command: &str) -> Result<usize> {
         self.asked += 1;
         let text = format!("{} {command}\n", self.asked);
@@ -97,14 +96,13 @@ impl Site {
         Ok(printed.replace(&end, "").replace('\r', ""))
     }
 
-    /// The lines that a machine has printed since it was asked last.
+    /// The VM's unread console lines.
     pub(super) fn printed(&mut self, number: usize) -> String {
         self.machines.lines_from(number, &mut self.read[number])
     }
 
-    /// Moves a machine to another place while it runs: all its memory, then what it has written
-    /// meanwhile, and so on; the rest while it stands still. For how many nanoseconds it did, and
-    /// how many pages were copied. `address` is the one that it got as a [copy](Self::copy).
+    /// Simulates a pre-copy migration to port `to`. Returns the downtime in nanoseconds, and the
+    /// number of pages sent. `address` is the one passed to [`clone_vm`](Self::clone_vm).
     pub(super) fn move_to(
         &mut self,
         from: usize,
@@ -112,7 +110,7 @@ impl Site {
         address: usize,
     ) -> Result<(u64, usize)> {
         let memory = self.memory;
-        // The other place has empty pages.
+        // The destination starts with zeroed pages.
         let mut there = vec![hash(&[0; PAGE]); usize::try_from(memory)? / PAGE];
         let mut copied = 0;
         loop {
@@ -133,7 +131,7 @@ impl Site {
             let now = self.machines.now();
             self.machines.pause(to, now + takes);
             self.machines.pause(from, u64::MAX);
-            // Switches learn from its first frame where it is. A broadcast (RARP) is sent for it.
+            // A RARP broadcast teaches the switch the VM's new port.
             let address = [0x52, 0x54, 0, 0, 0, u8::try_from(address)?];
             let announcement = [&[0xff; 6], &address[..], &[0x80, 0x35], &[0; 46]].concat();
             let lan = self.machines.lan_mut();
@@ -143,7 +141,7 @@ impl Site {
     }
 }
 
-/// A number for each page of a machine's memory.
+/// Hashes each page of a VM's memory, to find dirty pages.
 fn pages(machine: &Machine, memory: u64) -> Result<Vec<u64>> {
     let mut page = [0; PAGE];
     let starts = (0..memory).step_by(PAGE);
@@ -160,8 +158,8 @@ fn hash(page: &[u8; PAGE]) -> u64 {
 }
 
 const PAGE: usize = 4096;
-/// Bytes a second between hosts: 10 Gbit/s.
+/// The migration bandwidth in bytes per second: 10 Gbit/s.
 const LINK: u64 = 1_250_000_000;
-/// For so many nanoseconds a machine may stand still.
+/// The downtime limit in nanoseconds.
 const SHORT: u64 = 1_000_000;
 const LONGEST: Duration = Duration::from_secs(60);

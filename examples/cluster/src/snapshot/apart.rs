@@ -1,5 +1,5 @@
-//! Machines each with a clock of its own: between them there are links, and nothing else. Chandy
-//! and Lamport's markers go by the same links as the guests' frames.
+//! VMs with independent clocks, connected by FIFO links. Chandy-Lamport markers travel on the same
+//! links as the guests' frames.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -13,10 +13,10 @@ use machine::{Machine, MachineBuilder, Section, StateError};
 
 type Frame = Vec<u8>;
 
-/// The machines, and what is on its way between them.
+/// The VMs, and the messages in flight between them.
 pub(super) struct Apart {
     nodes: Vec<Node>,
-    /// From each to each, by both numbers.
+    /// One queue per ordered pair of nodes, at index `from * count + to`.
     links: Vec<VecDeque<Wire<Frame>>>,
     rng: SplitMix64,
 }
@@ -28,12 +28,12 @@ struct Node {
     part: Option<Part>,
 }
 
-/// What a machine has of a snapshot.
+/// One node's part of a distributed snapshot.
 pub(super) struct Part {
     moment: Checkpoint,
     /// The machine's own time, in nanoseconds.
     pub(super) at: u64,
-    /// What was on its way to it.
+    /// The frames that were in flight to this node.
     pub(super) frames: Vec<(Place, Frame)>,
     is_complete: bool,
 }
@@ -64,7 +64,7 @@ impl Apart {
         })
     }
 
-    /// Goes on until each machine has printed `text`.
+    /// Runs until each VM has printed `text`.
     pub(super) fn run_until(&mut self, text: &str) -> Result<()> {
         while !self
             .nodes
@@ -81,7 +81,7 @@ impl Apart {
         Ok(())
     }
 
-    /// Goes on for so many nanoseconds on the first machine's clock.
+    /// Runs for `ns` nanoseconds of the first VM's clock.
     pub(super) fn run_for(&mut self, ns: u64) -> Result<()> {
         let end = self.nodes[0].machine.board().now() + ns;
         while self.nodes[0].machine.board().now() < end {
@@ -94,7 +94,7 @@ impl Apart {
         self.nodes[number].machine.console()
     }
 
-    /// The first machine begins a snapshot, and the others hear of it by markers.
+    /// Initiates a snapshot on the first node, and runs until all nodes have completed it.
     pub(super) fn snapshot(&mut self) -> Result<Vec<Part>> {
         let begin = Input::Initiate(SnapshotId(1));
         self.nodes[0].process.step(0, begin)?;
@@ -107,7 +107,7 @@ impl Apart {
         parts.collect::<Option<_>>().context("each has its part")
     }
 
-    /// Goes back to a snapshot, with what was on its way.
+    /// Restores a snapshot, including its frames in flight.
     pub(super) fn go_back(&mut self, to: &[Part]) -> Result<()> {
         let count = self.nodes.len();
         for (node, part) in self.nodes.iter_mut().zip(to) {
@@ -118,8 +118,8 @@ impl Apart {
         Ok(())
     }
 
-    /// A machine that chance names runs for as long as chance will have it, and gets some of what
-    /// is on its way to it. Where its clock is, nobody looks.
+    /// Runs a random VM for a random time slice, regardless of its clock, and delivers some of its
+    /// incoming messages.
     fn turn(&mut self) -> Result<()> {
         let count = self.nodes.len();
         let number = self.below(count);
@@ -141,7 +141,7 @@ impl Apart {
         self.see_to(number)?;
         for from in 0..count - 1 {
             let link = other(number, from) * count + number;
-            // Some links are slow for a while.
+            // Delivering only occasionally keeps frames in flight.
             let coming = match self.below(SLOW) {
                 0 => self.links[link].len(),
                 _ => 0,
@@ -151,7 +151,7 @@ impl Apart {
                 self.nodes[number].process.step(0, arrived)?;
                 self.see_to(number)?;
             }
-            // Where a snapshot was gone back to, there is more than has just arrived.
+            // One extra step drains the recorded frames of a restored snapshot.
             for _ in 0..=coming {
                 self.nodes[number].process.step(0, Input::Next(from))?;
                 self.see_to(number)?;
@@ -160,7 +160,7 @@ impl Apart {
         Ok(())
     }
 
-    /// Does what a machine's process wants done, and puts on the links what it has for them.
+    /// Handles the outputs of a node's protocol, and transmits its queued messages.
     fn see_to(&mut self, number: usize) -> Result<()> {
         self.follow(number)?;
         for to in 0..self.nodes.len() - 1 {
@@ -174,7 +174,7 @@ impl Apart {
         Ok(())
     }
 
-    /// Does what a process has asked for; whether a link has got anything.
+    /// Handles the outputs of a node's protocol. Returns whether a message was transmitted.
     fn follow(&mut self, number: usize) -> Result<bool> {
         let count = self.nodes.len();
         let Node {
@@ -225,13 +225,12 @@ fn process(count: usize, recorded: Vec<(Place, Frame)>) -> Result<Process<Frame>
     Ok(Process::restore(options, inputs, count - 1, recorded)?)
 }
 
-/// Which machine is at the other end of a machine's channel.
+/// The node at the other end of a channel.
 fn other(number: usize, channel: usize) -> usize {
     channel + usize::from(channel >= number)
 }
 
-/// A machine's end of its links. What it has sent and what will come to it is nobody's but the
-/// links'.
+/// A VM's network backend: queues of frames to and from its links.
 #[derive(Clone, Default)]
 struct Cable(Rc<RefCell<Ends>>);
 
@@ -268,11 +267,11 @@ impl machine::Wire for Cable {
 }
 
 const STATE_FIRST: &str = "a process takes its state first";
-/// What the machines' addresses begin with.
+/// The first byte of each VM's MAC address.
 const PREFIX: u8 = 0x52;
-/// Nanoseconds that a machine runs at most before another has its turn.
+/// The longest time slice in nanoseconds.
 const SLICE: u64 = 1_000_000;
-/// Of so many times that a machine looks, a link has something for it once.
+/// On average, a link delivers once in this many polls.
 const SLOW: usize = 24;
-/// Nanoseconds of a machine within which all must be over.
+/// The limit on each VM's virtual time, in nanoseconds.
 const LONGEST: u64 = 120_000_000_000;
