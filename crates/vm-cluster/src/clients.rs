@@ -18,17 +18,17 @@ use crate::error::{ParseError, Result};
 /// operation had no effect, or `:info` if its outcome is unknown. Several clients on one node
 /// prefix their lines with a client ID.
 #[derive(Debug, Default)]
-pub(crate) struct Clients {
+pub(crate) struct ClientHistory {
     /// The index of each client's pending operation, by node and client ID.
-    open: BTreeMap<(usize, u64), usize>,
-    operations: Vec<Asked>,
+    pending: BTreeMap<(usize, u64), usize>,
+    operations: Vec<RecordedOperation>,
 }
 
 #[derive(Debug)]
-struct Asked {
+struct RecordedOperation {
     key: String,
     operation: Operation<Input, Output>,
-    never_happened: bool,
+    had_no_effect: bool,
 }
 
 type Input = RegisterInput<String>;
@@ -38,14 +38,14 @@ type Output = RegisterOutput<String>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// The history is linearizable.
-    Yes {
+    Linearizable {
         /// The number of operations checked.
         operations: usize,
     },
     /// The history is not linearizable.
-    No {
+    NotLinearizable {
         /// The operations whose responses contradict each other.
-        answers: Vec<Answer>,
+        operations: Vec<ClientOperation>,
         /// The cycle of ordering constraints that proves the violation, in words.
         why: Option<String>,
     },
@@ -55,7 +55,7 @@ pub enum Verdict {
 
 /// A client's operation with its response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct ClientOperation {
     /// The client's node.
     pub node: usize,
     /// The time of the invocation, in nanoseconds since the start of the run.
@@ -66,9 +66,14 @@ pub struct Answer {
     pub text: String,
 }
 
-impl Clients {
+impl ClientHistory {
     /// Parses a line that `node` printed at time `at`. Returns whether it is a client's event.
-    pub(crate) fn read(&mut self, node: usize, at: u64, line: &str) -> Result<bool, ParseError> {
+    pub(crate) fn parse_line(
+        &mut self,
+        node: usize,
+        at: u64,
+        line: &str,
+    ) -> Result<bool, ParseError> {
         let mut words = line.split_whitespace().peekable();
         let number = words.next_if(|word| word.parse::<u64>().is_ok());
         let number = number.and_then(|word| word.parse().ok()).unwrap_or(0);
@@ -78,15 +83,15 @@ impl Clients {
         let words: Vec<_> = words.map(str::to_owned).collect();
         let client = (node, number);
         if event == "invoke" {
-            if self.open.contains_key(&client) {
+            if self.pending.contains_key(&client) {
                 return Err(ParseError::new(
                     "the client has no answer yet to what it asked before",
                 ));
             }
             let usage = "say what: `write KEY VALUE`, `read KEY` or `cas KEY OLD NEW`, each a word";
-            let (key, input) = asked(&words).ok_or_else(|| ParseError::new(usage))?;
-            self.open.insert(client, self.operations.len());
-            self.operations.push(Asked {
+            let (key, input) = parse_request(&words).ok_or_else(|| ParseError::new(usage))?;
+            self.pending.insert(client, self.operations.len());
+            self.operations.push(RecordedOperation {
                 key,
                 operation: Operation {
                     process: number << 8 | node as u64,
@@ -94,32 +99,32 @@ impl Clients {
                     invoked: at,
                     response: None,
                 },
-                never_happened: false,
+                had_no_effect: false,
             });
             return Ok(true);
         }
         if !["ok", "fail", "info"].contains(&event) {
             return Ok(false);
         }
-        let index = self.open.remove(&client);
+        let index = self.pending.remove(&client);
         let index = index.ok_or_else(|| ParseError::new("the client has asked for nothing"))?;
-        let asked = &mut self.operations[index];
+        let request = &mut self.operations[index];
         match event {
             "ok" => {
-                let output = answered(&asked.operation.input, &words)?;
+                let output = parse_response(&request.operation.input, &words)?;
                 let returned = at;
-                asked.operation.response = Some(Response { output, returned });
+                request.operation.response = Some(Response { output, returned });
             }
-            "fail" => asked.never_happened = true,
+            "fail" => request.had_no_effect = true,
             _ => {}
         }
         Ok(true)
     }
 
     /// The time of the latest response on each node that has invoked an operation.
-    pub(crate) fn last_answers(&self) -> BTreeMap<usize, Option<u64>> {
+    pub(crate) fn last_responses(&self) -> BTreeMap<usize, Option<u64>> {
         let mut last = BTreeMap::new();
-        for Asked { operation, .. } in &self.operations {
+        for RecordedOperation { operation, .. } in &self.operations {
             let node = node_of(operation.process);
             let last = last.entry(node).or_default();
             *last = operation.returned().max(*last);
@@ -128,43 +133,49 @@ impl Clients {
     }
 
     /// Abandons the pending operations of a killed node: their outcome stays unknown.
-    pub(crate) fn lose(&mut self, node: usize) {
-        self.open.retain(|(other, _), _| *other != node);
+    pub(crate) fn abandon_pending(&mut self, node: usize) {
+        self.pending.retain(|(other, _), _| *other != node);
     }
 
     /// All operations, except those that had no effect.
-    pub(crate) fn answers(&self) -> Vec<Answer> {
-        let asked = self.operations.iter().filter(|asked| !asked.never_happened);
-        asked
-            .map(|asked| Answer::of(&asked.key, &asked.operation))
+    pub(crate) fn operations(&self) -> Vec<ClientOperation> {
+        let requests = self
+            .operations
+            .iter()
+            .filter(|request| !request.had_no_effect);
+        requests
+            .map(|request| ClientOperation::of(&request.key, &request.operation))
             .collect()
     }
 
     /// Checks each key as a separate register. Returns `None` for an empty history.
-    pub(crate) fn judge(self) -> Result<Option<Verdict>> {
+    pub(crate) fn evaluate(self) -> Result<Option<Verdict>> {
         let mut by_key: BTreeMap<String, Vec<_>> = BTreeMap::new();
-        for asked in self.operations {
-            if !asked.never_happened {
-                by_key.entry(asked.key).or_default().push(asked.operation);
+        for request in self.operations {
+            if !request.had_no_effect {
+                by_key
+                    .entry(request.key)
+                    .or_default()
+                    .push(request.operation);
             }
         }
         let operations = by_key.values().map(Vec::len).sum();
-        let mut verdict = (operations > 0).then_some(Verdict::Yes { operations });
+        let mut verdict = (operations > 0).then_some(Verdict::Linearizable { operations });
         for (key, operations) in by_key {
             let history = History::new(operations)?;
             match check(&Register::default(), &history, Budget::default()) {
                 Outcome::Linearizable(_) => {}
                 Outcome::NotLinearizable(found) => {
-                    let operations = history.operations();
-                    let of = |index: usize| Answer::of(&key, &operations[index]);
-                    let answers = found.answered.iter().copied();
-                    let mut answers: Vec<_> = answers.map(of).collect();
-                    answers.sort_by_key(|answer| (answer.to, answer.from));
+                    let all = history.operations();
+                    let of = |index: usize| ClientOperation::of(&key, &all[index]);
+                    let indices = found.answered.iter().copied();
+                    let mut operations: Vec<_> = indices.map(of).collect();
+                    operations.sort_by_key(|answer| (answer.to, answer.from));
                     let cycle = found.cycle(&Register::default(), &history);
                     let why = cycle.map(|cycle| {
                         cycle_in_words(&cycle, |index| format!("\"{}\"", of(index).text))
                     });
-                    return Ok(Some(Verdict::No { answers, why }));
+                    return Ok(Some(Verdict::NotLinearizable { operations, why }));
                 }
                 Outcome::Unknown(reason) => verdict = Some(Verdict::Unknown(reason.to_string())),
             }
@@ -177,11 +188,11 @@ fn node_of(process: u64) -> usize {
     usize::try_from(process & 0xff).expect("a machine's number")
 }
 
-fn asked(words: &[String]) -> Option<(String, Input)> {
+fn parse_request(words: &[String]) -> Option<(String, Input)> {
     let input = match words {
-        [what, _] if what == "read" => RegisterInput::Read,
-        [what, _, value] if what == "write" => RegisterInput::Write(value.clone()),
-        [what, _, expected, new] if what == "cas" => RegisterInput::CompareAndSet {
+        [verb, _] if verb == "read" => RegisterInput::Read,
+        [verb, _, value] if verb == "write" => RegisterInput::Write(value.clone()),
+        [verb, _, expected, new] if verb == "cas" => RegisterInput::CompareAndSet {
             expected: expected.clone(),
             new: new.clone(),
         },
@@ -190,7 +201,7 @@ fn asked(words: &[String]) -> Option<(String, Input)> {
     Some((words[1].clone(), input))
 }
 
-fn answered(input: &Input, words: &[String]) -> Result<Output, ParseError> {
+fn parse_response(input: &Input, words: &[String]) -> Result<Output, ParseError> {
     Ok(match (input, words) {
         (RegisterInput::Read, [value]) => {
             RegisterOutput::Value((value != "nil").then(|| value.clone()))
@@ -207,9 +218,9 @@ fn answered(input: &Input, words: &[String]) -> Result<Output, ParseError> {
     })
 }
 
-impl Answer {
+impl ClientOperation {
     fn of(key: &str, operation: &Operation<Input, Output>) -> Self {
-        let asked = match &operation.input {
+        let request = match &operation.input {
             RegisterInput::Read => format!("read {key}"),
             RegisterInput::Write(value) => format!("wrote {value} to {key}"),
             RegisterInput::CompareAndSet { expected, new } => {
@@ -227,7 +238,7 @@ impl Answer {
             node: node_of(operation.process),
             from: operation.invoked,
             to: operation.returned().unwrap_or(operation.invoked),
-            text: format!("{asked}: {answer}"),
+            text: format!("{request}: {answer}"),
         }
     }
 }
@@ -235,17 +246,17 @@ impl Answer {
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Yes { operations } => write!(
+            Self::Linearizable { operations } => write!(
                 f,
                 "linearizable: one copy of the data could have given all answers to {operations} operations"
             ),
-            Self::No { answers, .. } if answers.len() == 1 => f.write_str(
+            Self::NotLinearizable { operations, .. } if operations.len() == 1 => f.write_str(
                 "not linearizable: an answer that one copy of the data cannot have given",
             ),
-            Self::No { answers, .. } => write!(
+            Self::NotLinearizable { operations, .. } => write!(
                 f,
                 "not linearizable: {} answers contradict each other",
-                answers.len()
+                operations.len()
             ),
             Self::Unknown(reason) => {
                 write!(f, "nobody knows whether it is linearizable: {reason}")
@@ -254,7 +265,7 @@ impl fmt::Display for Verdict {
     }
 }
 
-impl fmt::Display for Answer {
+impl fmt::Display for ClientOperation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let seconds = |time| Duration::from_nanos(time).as_secs_f64();
         let (from, to) = (seconds(self.from), seconds(self.to));
@@ -266,16 +277,16 @@ impl fmt::Display for Answer {
 mod tests {
     use super::*;
 
-    fn judged(lines: &[(usize, u64, &str)]) -> Option<Verdict> {
-        let mut clients = Clients::default();
+    fn verdict_of(lines: &[(usize, u64, &str)]) -> Option<Verdict> {
+        let mut clients = ClientHistory::default();
         for &(node, at, line) in lines {
-            assert!(clients.read(node, at, line).unwrap(), "{line}");
+            assert!(clients.parse_line(node, at, line).unwrap(), "{line}");
         }
-        clients.judge().unwrap()
+        clients.evaluate().unwrap()
     }
 
     #[test]
-    fn a_value_that_went_away_is_told_with_who_saw_it() {
+    fn stale_read_is_reported_with_its_node() {
         let mut lines = vec![
             (0, 1, ":invoke write x 1"),
             (0, 2, ":ok"),
@@ -284,38 +295,47 @@ mod tests {
             (0, 5, "3 :invoke write y 1"),
             (0, 5, "3 :info"),
         ];
-        assert_eq!(judged(&lines), Some(Verdict::Yes { operations: 3 }));
+        assert_eq!(
+            verdict_of(&lines),
+            Some(Verdict::Linearizable { operations: 3 })
+        );
         lines.extend([(1, 5, ":invoke read x"), (1, 6, ":ok nil")]);
-        let Some(Verdict::No { answers, why }) = judged(&lines) else {
+        let Some(Verdict::NotLinearizable { operations, why }) = verdict_of(&lines) else {
             panic!("a stale read");
         };
-        let answers: Vec<_> = answers.iter().map(Answer::to_string).collect();
-        assert_eq!(answers.len(), 2, "{answers:?}");
-        assert!(answers[1].ends_with("n1  read x: nothing"), "{answers:?}");
+        let operations: Vec<_> = operations.iter().map(ClientOperation::to_string).collect();
+        assert_eq!(operations.len(), 2, "{operations:?}");
+        assert!(
+            operations[1].ends_with("n1  read x: nothing"),
+            "{operations:?}"
+        );
         assert!(why.is_some_and(|why| why.contains("read what was replaced by")));
-        assert_eq!(judged(&[]), None);
+        assert_eq!(verdict_of(&[]), None);
     }
 
     #[test]
-    fn what_surely_did_not_happen_is_no_matter_and_other_lines_are_passed_over() {
+    fn failed_operations_and_other_output_are_ignored() {
         let lines = [
             (0, 1, ":invoke write x 1"),
             (0, 2, ":fail"),
             (0, 3, ":invoke cas x 1 2"),
             (0, 4, ":ok false"),
         ];
-        assert_eq!(judged(&lines), Some(Verdict::Yes { operations: 1 }));
-        let mut clients = Clients::default();
+        assert_eq!(
+            verdict_of(&lines),
+            Some(Verdict::Linearizable { operations: 1 })
+        );
+        let mut clients = ClientHistory::default();
         for line in ["", "hello", ": ", ":wq", "3 apples"] {
-            assert!(!clients.read(0, 1, line).unwrap(), "{line}");
+            assert!(!clients.parse_line(0, 1, line).unwrap(), "{line}");
         }
         for line in [":ok", ":invoke", ":invoke write x"] {
-            assert!(clients.read(0, 1, line).is_err(), "{line}");
+            assert!(clients.parse_line(0, 1, line).is_err(), "{line}");
         }
-        clients.read(0, 1, ":invoke read x").unwrap();
-        assert!(clients.read(0, 2, ":ok").is_err());
-        clients.read(0, 3, ":invoke read x").unwrap();
-        clients.lose(0);
-        clients.read(0, 4, ":invoke read x").unwrap();
+        clients.parse_line(0, 1, ":invoke read x").unwrap();
+        assert!(clients.parse_line(0, 2, ":ok").is_err());
+        clients.parse_line(0, 3, ":invoke read x").unwrap();
+        clients.abandon_pending(0);
+        clients.parse_line(0, 4, ":invoke read x").unwrap();
     }
 }

@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_saved_disk_loses_the_same_when_the_power_goes() {
+    fn restored_disk_loses_same_writes_for_same_seed() {
         let mut disk = LossyDisk::new(1 << 20).unwrap();
         disk.write(3, &[1; 4 * SECTOR]).unwrap();
         disk.flush().unwrap();

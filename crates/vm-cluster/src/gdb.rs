@@ -11,14 +11,14 @@ use crate::error::{Error, ParseError, Result};
 
 /// The node and time at which a run waits for gdb. Parsed from text such as `n2@12.345`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct GdbStop {
     /// The node's index.
     pub node: usize,
     /// Nanoseconds since the start of the run.
     pub at: u64,
 }
 
-impl FromStr for Place {
+impl FromStr for GdbStop {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
@@ -39,7 +39,7 @@ impl FromStr for Place {
 }
 
 /// Serves one gdb session on `node`. Returns whether gdb killed the run.
-pub(crate) fn attend(machines: &mut Machines, node: usize) -> Result<bool> {
+pub(crate) fn serve_session(machines: &mut Machines, node: usize) -> Result<bool> {
     let server = Server::new(0)?;
     let address = server.address()?;
     let left = machines.look_back(node, move |machine, travel| {
@@ -52,7 +52,7 @@ pub(crate) fn attend(machines: &mut Machines, node: usize) -> Result<bool> {
             is_recorded: true,
             from_end: false,
         };
-        let debugged = debug(server.wait()?, machine.parts_mut(), way, &mut Kept);
+        let debugged = debug(server.wait()?, machine.parts_mut(), way, &mut NullScreen);
         debugged.map(|(left, _)| left)
     });
     let left = left?.map_err(|source| Error::Gdb { node, source })?;
@@ -63,9 +63,9 @@ pub(crate) fn attend(machines: &mut Machines, node: usize) -> Result<bool> {
 }
 
 /// Ignores console events: the VM stores its own output, and rolls it back with its state.
-struct Kept;
+struct NullScreen;
 
-impl Screen for Kept {
+impl Screen for NullScreen {
     fn mute(&mut self, _: bool) {}
 
     fn print(&mut self, _: &[u8]) {}
@@ -76,18 +76,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_place_is_a_machine_and_a_time() {
-        let place = |text: &str| {
-            text.parse::<Place>()
+    fn gdb_stop_parses_node_and_time() {
+        let stop = |text: &str| {
+            text.parse::<GdbStop>()
                 .ok()
-                .map(|place| (place.node, place.at))
+                .map(|stop| (stop.node, stop.at))
         };
-        assert_eq!(place("n2@12.345"), Some((2, 12_345_000_000)));
-        assert_eq!(place("0 @3ms"), Some((0, 3_000_000)));
+        assert_eq!(stop("n2@12.345"), Some((2, 12_345_000_000)));
+        assert_eq!(stop("0 @3ms"), Some((0, 3_000_000)));
         for wrong in [
             "", "n2", "@3", "n1,n2@3", "n1>n2@3", "n1>n1@3", "n1@3+1", "n1@x",
         ] {
-            assert_eq!(place(wrong), None, "{wrong}");
+            assert_eq!(stop(wrong), None, "{wrong}");
         }
     }
 }

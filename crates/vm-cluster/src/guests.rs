@@ -62,13 +62,13 @@ impl Guests {
             names.push("e2fsprogs");
             disk_modules = files.modules(&["virtio_pci", "virtio_blk"])?;
         }
-        let mut folders = debian::packages(&names)?;
+        let mut directories = debian::packages(&names)?;
         for name in pypi {
-            folders.push(pypi::package(&name[PYPI.len()..])?);
+            directories.push(pypi::package(&name[PYPI.len()..])?);
         }
-        let installed = match &folders[..] {
+        let installed = match &directories[..] {
             [] => Vec::new(),
-            folders => initramfs::of_folders(folders)?,
+            directories => initramfs::of_folders(directories)?,
         };
         let workload = software.workload.iter();
         let workload = workload.map(|program| (WORKLOAD, program));
@@ -114,7 +114,7 @@ impl Guests {
     /// # Panics
     ///
     /// If there is no such node.
-    pub fn describe(&self, number: usize) -> MachineBuilder {
+    pub fn builder(&self, number: usize) -> MachineBuilder {
         let machine = Machine::builder(self.kernel.clone())
             .initrd(self.initrds[number].clone())
             .command_line("console=ttyS0 quiet panic=-1 cryptomgr.notests")
@@ -147,7 +147,7 @@ impl Software {
             .collect();
         let start = self.start.as_ref().map(|start| {
             let start = initramfs::quoted(start);
-            format!("sh -c {start} || {{ echo \"{ENDS}$?\"; exit; }}\n")
+            format!("sh -c {start} || {{ echo \"{END_MARKER}$?\"; exit; }}\n")
         });
         let disk = self.disk.map_or("", |_| DISK);
         // A separate shell keeps an `exit` in the commands from skipping the end marker.
@@ -165,7 +165,7 @@ impl Software {
             "stty -echo\nread -r RESTARTS\n\
              hostname n{number}\nifconfig lo 127.0.0.1 up\nifconfig eth0 {} netmask 255.255.255.0 up\n\
              printf '{names}' >> /etc/hosts\nexport NODE={number} NODES={count} RESTARTS\n\
-             {exports}{disk}{}echo {READY}\nread -r SEED\nexport SEED\n{CLOCK}echo {BEGINS}\n{commands} < /dev/null\necho \"{ENDS}$?\"\n",
+             {exports}{disk}{}echo {READY_MARKER}\nread -r SEED\nexport SEED\n{CLOCK}echo {BEGIN_MARKER}\n{commands} < /dev/null\necho \"{END_MARKER}$?\"\n",
             address(number),
             start.unwrap_or_default(),
         )
@@ -189,11 +189,11 @@ done <&3 > /dev/null &
 exec 3<&-
 ";
 /// Printed by a guest when its servers are ready.
-pub(crate) const READY: &str = "cluster: the servers serve";
+pub(crate) const READY_MARKER: &str = "cluster: the servers serve";
 /// Printed by a guest before it runs its commands.
-pub const BEGINS: &str = "cluster: the commands begin";
+pub const BEGIN_MARKER: &str = "cluster: the commands begin";
 /// Printed by a guest after its commands, followed by their exit status.
-pub(crate) const ENDS: &str = "cluster: the commands ended with ";
+pub(crate) const END_MARKER: &str = "cluster: the commands ended with ";
 /// The prefix that marks a Python package.
 const PYPI: &str = "pypi:";
 /// The file name of the workload in the guest.

@@ -2,25 +2,25 @@
 #![forbid(unsafe_code)]
 
 mod clients;
+mod cluster;
 mod disks;
 mod error;
 mod gdb;
 mod guests;
-mod lab;
 mod pypi;
 mod report;
 mod run;
 mod schedule;
 mod search;
 
-pub use clients::{Answer, Verdict};
+pub use clients::{ClientOperation, Verdict};
+pub use cluster::Cluster;
 pub use disks::BLOCK_SECTORS;
 pub use error::{Error, ParseError, Result};
-pub use gdb::Place;
-pub use guests::{BEGINS, Guests, Software};
-pub use lab::Lab;
+pub use gdb::GdbStop;
+pub use guests::{BEGIN_MARKER, Guests, Software};
 pub use machine::virtual_lan;
-pub use report::page;
-pub use run::{Line, Run};
-pub use schedule::{Schedule, Trouble, What};
-pub use search::{Found, search};
+pub use report::html_report;
+pub use run::{LogLine, Run};
+pub use schedule::{NodeFault, Schedule, ScheduledFault};
+pub use search::{Scenario, search};

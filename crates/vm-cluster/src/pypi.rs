@@ -21,13 +21,13 @@ pub(crate) fn package(name: &str) -> Result<PathBuf> {
             reason: usage.to_owned(),
         }));
     }
-    let place = cache::directory()?.join("pypi");
-    let folder = place.join(name);
-    if folder.exists() {
-        return Ok(folder);
+    let cache_dir = cache::directory()?.join("pypi");
+    let directory = cache_dir.join(name);
+    if directory.exists() {
+        return Ok(directory);
     }
     output::complain(format_args!("package: {name}, downloading"));
-    let new = place.join(format!("{name}.{}", std::process::id()));
+    let new = cache_dir.join(format!("{name}.{}", std::process::id()));
     let _ = fs::remove_dir_all(&new);
     let (download, unpacked) = (new.join("download"), new.join("unpacked"));
     fs::create_dir_all(&unpacked)?;
@@ -44,16 +44,16 @@ pub(crate) fn package(name: &str) -> Result<PathBuf> {
     }
     new_file::sync_below(&unpacked)?;
     // Another process may have been faster.
-    if let Err(source) = fs::rename(&unpacked, &folder)
-        && !folder.exists()
+    if let Err(source) = fs::rename(&unpacked, &directory)
+        && !directory.exists()
     {
         return Err(Error::Host(linux_guests::Error::File {
-            path: folder,
+            path: directory,
             source,
         }));
     }
     let _ = fs::remove_dir_all(new);
-    Ok(folder)
+    Ok(directory)
 }
 
 fn python(module: &[&str], arguments: &[&Path]) -> Result<()> {
@@ -63,8 +63,8 @@ fn python(module: &[&str], arguments: &[&Path]) -> Result<()> {
     if ran.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&ran.stderr);
-    let last = said.lines().rfind(|line| !line.trim().is_empty());
+    let stderr = String::from_utf8_lossy(&ran.stderr);
+    let last = stderr.lines().rfind(|line| !line.trim().is_empty());
     Err(Error::Host(linux_guests::Error::Program {
         name: format!("python3 -m {}", module[0]),
         reason: last.unwrap_or("no message").to_owned(),

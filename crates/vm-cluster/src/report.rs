@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use linux_guests::output::escaped;
 
-use crate::clients::{Answer, Verdict};
-use crate::run::{Line, Run};
+use crate::clients::{ClientOperation, Verdict};
+use crate::run::{LogLine, Run};
 use crate::schedule::Schedule;
 
 /// Returns a self-contained HTML page for a run. It shows `command` as the way to reproduce it.
-pub fn page(run: &Run, schedule: &Schedule, nodes: usize, command: &str) -> String {
+pub fn html_report(run: &Run, schedule: &Schedule, nodes: usize, command: &str) -> String {
     let mut page = format!("{HEAD}<h1>{}</h1>\n", escaped(&run.summary()));
     let _ = writeln!(page, "<p>Again: <code>{}</code></p>", escaped(command));
     let contradicting = match &run.verdict {
-        Some(Verdict::No { answers, .. }) => &answers[..],
+        Some(Verdict::NotLinearizable { operations, .. }) => &operations[..],
         _ => &[],
     };
     if !contradicting.is_empty() {
@@ -24,7 +24,7 @@ pub fn page(run: &Run, schedule: &Schedule, nodes: usize, command: &str) -> Stri
         }
         page += "</ol>\n";
     }
-    let place = |from: u64, to: u64| {
+    let position = |from: u64, to: u64| {
         let share = |time: u64| 100.0 * seconds(time.min(run.length)) / seconds(run.length.max(1));
         let (left, right) = (share(from), share(to));
         format!("left:{left:.3}%;width:{:.3}%", right - left)
@@ -35,23 +35,23 @@ pub fn page(run: &Run, schedule: &Schedule, nodes: usize, command: &str) -> Stri
         let hits = schedule
             .0
             .iter()
-            .filter(|trouble| trouble.fault().links.ports().any(|port| port == node));
-        for trouble in hits {
-            let during = &trouble.fault().during;
+            .filter(|scheduled| scheduled.scope().links.ports().any(|port| port == node));
+        for scheduled in hits {
+            let during = &scheduled.scope().during;
             let _ = write!(
                 page,
                 "<i class=trouble style=\"{}\" title=\"{}\"></i>",
-                place(during.start, during.end),
-                escaped(&trouble.to_string())
+                position(during.start, during.end),
+                escaped(&scheduled.to_string())
             );
         }
-        for answer in run.answers.iter().filter(|answer| answer.node == node) {
+        for answer in run.operations.iter().filter(|answer| answer.node == node) {
             let class = if contradicting.contains(answer) {
                 "bad"
             } else {
                 "asked"
             };
-            bar(&mut page, class, &place(answer.from, answer.to), answer);
+            bar(&mut page, class, &position(answer.from, answer.to), answer);
         }
         page += "</div>\n";
     }
@@ -60,20 +60,23 @@ pub fn page(run: &Run, schedule: &Schedule, nodes: usize, command: &str) -> Stri
         let _ = write!(
             page,
             "<span style=\"{}\">{second}</span>",
-            place(second * SECOND, second * SECOND)
+            position(second * SECOND, second * SECOND)
         );
     }
     page += "</div>\n</div>\n";
-    table(&mut page, run.lines.iter().filter(|line| !line.is_clients));
+    table(
+        &mut page,
+        run.lines.iter().filter(|line| !line.is_client_event),
+    );
     page += "<details><summary>All lines, with what clients asked and were answered</summary>\n";
     table(&mut page, run.lines.iter());
     page + "</details>\n</html>\n"
 }
 
-fn table<'a>(page: &mut String, lines: impl Iterator<Item = &'a Line>) {
+fn table<'a>(page: &mut String, lines: impl Iterator<Item = &'a LogLine>) {
     *page += "<table>\n";
     for line in lines {
-        let who = line
+        let source = line
             .node
             .map_or_else(String::new, |node| format!("n{node}"));
         let class = if line.node.is_none() {
@@ -83,7 +86,7 @@ fn table<'a>(page: &mut String, lines: impl Iterator<Item = &'a Line>) {
         };
         let _ = writeln!(
             page,
-            "<tr{class}><td>{:.3}<td>{who}<td>{}",
+            "<tr{class}><td>{:.3}<td>{source}<td>{}",
             seconds(line.at),
             escaped(&line.text)
         );
@@ -91,11 +94,11 @@ fn table<'a>(page: &mut String, lines: impl Iterator<Item = &'a Line>) {
     *page += "</table>\n";
 }
 
-fn bar(page: &mut String, class: &str, place: &str, answer: &Answer) {
+fn bar(page: &mut String, class: &str, position: &str, answer: &ClientOperation) {
     let title = escaped(&answer.to_string());
     let _ = write!(
         page,
-        "<i class={class} style=\"{place}\" title=\"{title}\"></i>"
+        "<i class={class} style=\"{position}\" title=\"{title}\"></i>"
     );
 }
 
@@ -131,24 +134,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_guests_print_is_no_markup() {
-        let answer = |node, to| Answer {
+    fn guest_output_is_html_escaped() {
+        let answer = |node, to| ClientOperation {
             node,
             from: SECOND,
             to,
             text: "read <x>: \"1\"".to_owned(),
         };
         let run = Run {
-            is_cut_short: false,
-            lines: vec![Line {
+            was_aborted: false,
+            lines: vec![LogLine {
                 at: 5,
                 node: Some(0),
                 text: "<script>alert(1)</script> & more".to_owned(),
-                is_clients: false,
+                is_client_event: false,
             }],
-            answers: vec![answer(0, 2 * SECOND), answer(1, SECOND)],
-            verdict: Some(Verdict::No {
-                answers: vec![answer(1, SECOND)],
+            operations: vec![answer(0, 2 * SECOND), answer(1, SECOND)],
+            verdict: Some(Verdict::NotLinearizable {
+                operations: vec![answer(1, SECOND)],
                 why: None,
             }),
             failures: Vec::new(),
@@ -156,7 +159,7 @@ mod tests {
             length: 4 * SECOND,
         };
         let schedule = Schedule::parse("cut n1 @1+2").unwrap();
-        let page = page(&run, &schedule, 2, "cluster 'a<b'");
+        let page = html_report(&run, &schedule, 2, "cluster 'a<b'");
         assert!(!page.contains("<script") && page.contains("&lt;script"));
         assert!(page.contains("'a&lt;b'") && page.contains("read &lt;x>: &quot;1&quot;"));
         assert_eq!(page.matches("class=bad").count(), 1);

@@ -9,26 +9,26 @@ use crate::error::{Error, ParseError, Result};
 
 /// The faults of one run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Schedule(pub Vec<Trouble>);
+pub struct Schedule(pub Vec<ScheduledFault>);
 
 /// One fault, with its target and its time span.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Trouble {
+pub enum ScheduledFault {
     /// A fault of network links.
     Network(Fault),
     /// A fault of nodes.
-    Machines {
+    Node {
         /// The effect on each node.
-        what: What,
+        kind: NodeFault,
         /// The nodes and the time span, in the form of a network fault whose effect is unused.
-        like: Fault,
+        scope: Fault,
     },
 }
 
 /// A fault of a node itself, not of its network link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum What {
+pub enum NodeFault {
     /// The node stops executing, while its clock advances.
     Pause,
     /// The node and its clock both stop.
@@ -39,17 +39,17 @@ pub enum What {
     Clock(i64),
 }
 
-impl FromStr for Trouble {
+impl FromStr for ScheduledFault {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
         let invalid = |reason: &str| ParseError::new(format!("{text:?}: {reason}"));
         let (first, rest) = first_word(text);
         let first = first.to_ascii_lowercase();
-        let (what, rest) = match &*first {
-            "pause" => (What::Pause, rest.to_owned()),
-            "suspend" => (What::Suspend, rest.to_owned()),
-            "kill" => (What::Kill, rest.to_owned()),
+        let (kind, rest) = match &*first {
+            "pause" => (NodeFault::Pause, rest.to_owned()),
+            "suspend" => (NodeFault::Suspend, rest.to_owned()),
+            "kill" => (NodeFault::Kill, rest.to_owned()),
             "clock" => {
                 let (machines, rest) = first_word(rest);
                 let (seconds, rest) = first_word(rest);
@@ -58,7 +58,7 @@ impl FromStr for Trouble {
                         "say by how many seconds, as in `clock n1 -5 @3`: {error}"
                     ))
                 })?;
-                (What::Clock(seconds), format!("{machines} {rest}"))
+                (NodeFault::Clock(seconds), format!("{machines} {rest}"))
             }
             "cut" | "hold" | "lose" | "delay" => {
                 let fault = text.parse().map(Self::Network);
@@ -71,24 +71,24 @@ impl FromStr for Trouble {
             }
         };
         // Kills and clock jumps need no duration.
-        let no_time = match what {
-            What::Kill | What::Clock(_) if !rest.contains('+') => "+0",
+        let no_time = match kind {
+            NodeFault::Kill | NodeFault::Clock(_) if !rest.contains('+') => "+0",
             _ => "",
         };
-        let like = format!("cut {rest}{no_time}").parse::<Fault>();
-        let like = like.map_err(|error| invalid(&error.to_string()))?;
-        if !matches!(like.links, Links::Around(_)) {
+        let scope = format!("cut {rest}{no_time}").parse::<Fault>();
+        let scope = scope.map_err(|error| invalid(&error.to_string()))?;
+        if !matches!(scope.links, Links::Around(_)) {
             return Err(invalid(&format!(
                 "say which machines, as in `{first} n0,n2 @12+8`"
             )));
         }
-        Ok(Self::Machines { what, like })
+        Ok(Self::Node { kind, scope })
     }
 }
 
-impl fmt::Display for Trouble {
+impl fmt::Display for ScheduledFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let text = self.fault().to_string();
+        let text = self.scope().to_string();
         let mut words = text.split(' ').map(str::to_owned).collect::<Vec<_>>();
         // Links come before the time.
         let links = words.len() - 2;
@@ -96,12 +96,12 @@ impl fmt::Display for Trouble {
             .split_inclusive([',', '>'])
             .map(|port| format!("n{port}"))
             .collect();
-        if let Self::Machines { what, .. } = self {
-            let name = match what {
-                What::Pause => "pause",
-                What::Suspend => "suspend",
-                What::Kill => "kill",
-                What::Clock(seconds) => {
+        if let Self::Node { kind, .. } = self {
+            let name = match kind {
+                NodeFault::Pause => "pause",
+                NodeFault::Suspend => "suspend",
+                NodeFault::Kill => "kill",
+                NodeFault::Clock(seconds) => {
                     words[links] += &format!(" {seconds:+}");
                     "clock"
                 }
@@ -117,27 +117,27 @@ fn first_word(text: &str) -> (&str, &str) {
     text.split_once(char::is_whitespace).unwrap_or((text, ""))
 }
 
-impl Trouble {
+impl ScheduledFault {
     /// The fault's target and time span.
-    pub fn fault(&self) -> &Fault {
+    pub fn scope(&self) -> &Fault {
         match self {
             Self::Network(fault) => fault,
-            Self::Machines { like, .. } => like,
+            Self::Node { scope, .. } => scope,
         }
     }
 
-    fn fault_mut(&mut self) -> &mut Fault {
+    fn scope_mut(&mut self) -> &mut Fault {
         match self {
             Self::Network(fault) => fault,
-            Self::Machines { like, .. } => like,
+            Self::Node { scope, .. } => scope,
         }
     }
 
     /// Returns the fault with half its duration, unless that is below 0.1 s.
     pub(crate) fn halved(&self) -> Option<Self> {
         let mut half = self.clone();
-        let during = &mut half.fault_mut().during;
-        let length = (during.end - during.start) / 2 / TENTH * TENTH;
+        let during = &mut half.scope_mut().during;
+        let length = (during.end - during.start) / 2 / TENTH_SECOND * TENTH_SECOND;
         during.end = during.start + length;
         (length > 0).then_some(half)
     }
@@ -162,10 +162,10 @@ impl Schedule {
     /// If a fault names a node for which `lan` has no port.
     pub fn check(&self, lan: &Lan) -> Result<()> {
         let mut lan = lan.clone();
-        self.0.iter().try_for_each(|trouble| {
-            let added = lan.add_fault(trouble.fault().clone());
+        self.0.iter().try_for_each(|scheduled| {
+            let added = lan.add_fault(scheduled.scope().clone());
             added.map_err(|source| Error::NoSuchNode {
-                fault: trouble.to_string(),
+                fault: scheduled.to_string(),
                 source,
             })
         })
@@ -174,25 +174,25 @@ impl Schedule {
     /// Generates one to three faults for a run of `length` nanoseconds. They do not overlap, so
     /// only one node is affected at a time, and the last third is left for recovery. Set `may_kill`
     /// only if the nodes have disks.
-    pub fn draw(seed: u64, nodes: usize, length: u64, may_kill: bool) -> Self {
-        let mut rng = SplitMix64::of([seed, DRAWS]);
+    pub fn random(seed: u64, nodes: usize, length: u64, may_kill: bool) -> Self {
+        let mut rng = SplitMix64::of([seed, SEED_SALT]);
         let count = 1 + rng.below(3);
-        let room = length * 2 / 3 / TENTH / count;
+        let span = length * 2 / 3 / TENTH_SECOND / count;
         let one = |index| {
             let node = usize::try_from(rng.below(nodes as u64)).expect("a machine's number");
-            let start = index * room + rng.below(room / 4);
-            let end = start + room / 4 + rng.below(room / 2);
-            let like = Fault {
+            let start = index * span + rng.below(span / 4);
+            let end = start + span / 4 + rng.below(span / 2);
+            let scope = Fault {
                 effect: Effect::Cut,
                 links: Links::Around([node].into()),
-                during: start * TENTH..end * TENTH,
+                during: start * TENTH_SECOND..end * TENTH_SECOND,
             };
-            let what = match rng.below(8) {
-                0 | 1 => What::Pause,
-                2..=5 if may_kill => What::Kill,
-                _ => return Trouble::Network(like),
+            let kind = match rng.below(8) {
+                0 | 1 => NodeFault::Pause,
+                2..=5 if may_kill => NodeFault::Kill,
+                _ => return ScheduledFault::Network(scope),
             };
-            Trouble::Machines { what, like }
+            ScheduledFault::Node { kind, scope }
         };
         Self((0..count).map(one).collect())
     }
@@ -200,22 +200,22 @@ impl Schedule {
 
 impl fmt::Display for Schedule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let troubles: Vec<_> = self.0.iter().map(Trouble::to_string).collect();
-        f.write_str(&troubles.join("; "))
+        let faults: Vec<_> = self.0.iter().map(ScheduledFault::to_string).collect();
+        f.write_str(&faults.join("; "))
     }
 }
 
 /// Mixed into the seed. With this value, seed 7 partitions n0, the initial master of Redis.
-const DRAWS: u64 = 12;
+const SEED_SALT: u64 = 12;
 /// Generated times are multiples of 0.1 s, which keeps schedules readable.
-const TENTH: u64 = 100_000_000;
+const TENTH_SECOND: u64 = 100_000_000;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn schedules_are_written_as_they_are_read() {
+    fn schedule_round_trips_through_text() {
         let text = "cut n0,n3 @12+8; pause n1 @5+3; kill n2 @15.3+0; cut n0>n1 @1+1; clock n1,n2 -5 @3+0; suspend n0 @2+1";
         let schedule = Schedule::parse(text).unwrap();
         assert_eq!(schedule.to_string(), text);
@@ -223,13 +223,13 @@ mod tests {
         let clock = Schedule::parse("clock 1,2 -5 @3").unwrap();
         assert_eq!(clock.0, schedule.0[4..5]);
         for seed in 0..200 {
-            let drawn = Schedule::draw(seed, 3, 20_000_000_000, seed % 2 == 0);
+            let drawn = Schedule::random(seed, 3, 20_000_000_000, seed % 2 == 0);
             assert_eq!(Schedule::parse(&drawn.to_string()).unwrap(), drawn);
-            for trouble in drawn.0 {
-                let during = &trouble.fault().during;
+            for scheduled in drawn.0 {
+                let during = &scheduled.scope().during;
                 assert!(
                     during.start < during.end && during.end <= 13_400_000_000,
-                    "{trouble}"
+                    "{scheduled}"
                 );
             }
         }

@@ -2,13 +2,13 @@
 
 use std::ops::Range;
 
+use crate::cluster::Cluster;
 use crate::error::Result;
-use crate::lab::Lab;
 use crate::schedule::Schedule;
 
 /// A seed and a schedule, which together determine a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct Scenario {
     /// The seed of the network, the disks and the clients.
     pub seed: u64,
     /// The faults.
@@ -22,28 +22,28 @@ pub struct Found {
 ///
 /// As [`Cluster::run`].
 pub fn search(
-    lab: &mut Lab,
+    cluster: &mut Cluster,
     seeds: Range<u64>,
     length: u64,
     schedule_for: impl Fn(u64) -> Schedule,
     mut log: impl FnMut(String),
-) -> Result<Option<Found>> {
-    if lab.moment.is_none() {
-        lab.keep()?;
+) -> Result<Option<Scenario>> {
+    if cluster.checkpoint.is_none() {
+        cluster.checkpoint()?;
     }
     for seed in seeds {
         let schedule = schedule_for(seed);
-        let run = lab.run(seed, &schedule, length, |_| {})?;
+        let run = cluster.run(seed, &schedule, length, |_| {})?;
         log(format!("seed {seed}: {}; {schedule}", run.summary()));
-        if !run.is_well() {
+        if !run.passed() {
             let fails = |schedule: &Schedule| {
-                let run = lab.run(seed, schedule, length, |_| {})?;
-                let how = if run.is_well() { "passes" } else { "fails" };
+                let run = cluster.run(seed, schedule, length, |_| {})?;
+                let how = if run.passed() { "passes" } else { "fails" };
                 log(format!("  {how} with no more than: {schedule}"));
-                Ok(!run.is_well())
+                Ok(!run.passed())
             };
             let schedule = shrink(schedule, fails)?;
-            return Ok(Some(Found { seed, schedule }));
+            return Ok(Some(Scenario { seed, schedule }));
         }
     }
     Ok(None)
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_schedule_shrinks_to_what_matters() {
+    fn shrinking_keeps_only_necessary_faults() {
         let schedule = "pause n0 @1+4; cut n1 @2+8; kill n2 @3+0; cut n2 @4+4";
         let schedule = Schedule::parse(schedule).unwrap();
         let mut tries = 0;
@@ -90,7 +90,7 @@ mod tests {
         let fails = |schedule: &Schedule| {
             tries += 1;
             let text = schedule.to_string();
-            let cut = schedule.0.iter().map(|trouble| trouble.fault());
+            let cut = schedule.0.iter().map(|scheduled| scheduled.scope());
             let cut = cut.filter(|fault| fault.during.start == 2_000_000_000);
             let length: u64 = cut.map(|fault| fault.during.end - fault.during.start).sum();
             Ok(text.contains("kill") && length >= 1_000_000_000)

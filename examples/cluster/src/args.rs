@@ -5,7 +5,7 @@ use std::{env, fs};
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
-use vm_cluster::{Place, Schedule, Software};
+use vm_cluster::{GdbStop, Schedule, Software};
 
 use crate::recipes::Recipe;
 
@@ -62,7 +62,7 @@ pub(crate) struct Args {
     /// Stop at this time and wait for gdb on this machine, as in n2@12.345; with --seeds, in the
     /// run that fails. gdb can also step backwards.
     #[arg(long, value_name = "NODE@TIME")]
-    pub(crate) gdb: Option<Place>,
+    pub(crate) gdb: Option<GdbStop>,
     /// Write a timeline of the run to this HTML file.
     #[arg(long, value_name = "FILE")]
     pub(crate) report: Option<PathBuf>,
@@ -142,7 +142,7 @@ impl Args {
         packages.extend_from_slice(&self.install);
         let mut programs = self.program.clone();
         if let Some(name) = recipe.and_then(|recipe| recipe.program) {
-            programs.insert(0, built_beside(name)?);
+            programs.insert(0, sibling_executable(name)?);
         }
         let disk = self.disk.or_else(|| recipe?.disk);
         let memory = self.memory.or_else(|| Some(recipe?.memory));
@@ -152,7 +152,7 @@ impl Args {
         let nodes = self.nodes.map_or(nodes, usize::from);
         let time = recipe.map_or(60, |recipe| recipe.time);
         let length = u64::from(self.time.unwrap_or(time)) * SECOND;
-        if let Some(Place { node, at }) = self.gdb {
+        if let Some(GdbStop { node, at }) = self.gdb {
             ensure!(
                 node < nodes,
                 "--gdb: there is no n{node}: the machines are n0 to n{}",
@@ -183,7 +183,7 @@ impl Args {
 }
 
 /// Finds another program of this workspace in this executable's directory.
-fn built_beside(name: &str) -> Result<PathBuf> {
+fn sibling_executable(name: &str) -> Result<PathBuf> {
     let file = env::current_exe()?.with_file_name(name);
     let release = if cfg!(debug_assertions) {
         ""
@@ -213,7 +213,7 @@ impl Plan {
             Some(schedule) => schedule.clone(),
             None if self.software.start.is_some() => {
                 let may_kill = self.software.disk.is_some();
-                Schedule::draw(seed, self.nodes, self.length, may_kill)
+                Schedule::random(seed, self.nodes, self.length, may_kill)
             }
             None => Schedule::default(),
         }

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use linux_guests::output;
 use machine::virtual_lan::{Lan, Link};
-use vm_cluster::{Found, Guests, Lab, Line, Run, Verdict};
+use vm_cluster::{Cluster, Guests, LogLine, Run, Scenario, Verdict};
 
 use args::{Args, Plan};
 
@@ -52,43 +52,49 @@ fn run(args: &Args) -> Result<bool> {
     let guests = Guests::new(&plan.software, plan.nodes, plan.memory);
     let guests = guests.inspect_err(|_| output::let_out())?;
     let has_servers = plan.software.start.is_some();
-    let mut lab = Lab::new(guests, lan, threads, has_servers)?;
+    let mut cluster = Cluster::new(guests, lan, threads, has_servers)?;
     if has_servers {
         output::complain(format_args!(
             "all servers serve after {:.1} s of the machines' time, in {:.1} s",
-            lab.started_after().as_secs_f64(),
+            cluster.startup_time().as_secs_f64(),
             began.elapsed().as_secs_f64()
         ));
     }
-    let mut found = Found {
+    let mut scenario = Scenario {
         seed: args.seed,
         schedule: plan.schedule(args.seed),
     };
     if args.seeds > 1 {
         let seeds = args.seed..args.seed.saturating_add(args.seeds);
         let schedule_for = |seed| plan.schedule(seed);
-        match vm_cluster::search(&mut lab, seeds, plan.length, schedule_for, output::complain)? {
-            Some(first) => found = first,
+        match vm_cluster::search(
+            &mut cluster,
+            seeds,
+            plan.length,
+            schedule_for,
+            output::complain,
+        )? {
+            Some(first) => scenario = first,
             None => return Ok(true),
         }
     }
     let began = Instant::now();
-    lab.debugged = args.gdb;
-    let run = lab.run(found.seed, &found.schedule, plan.length, show)?;
-    if run.is_cut_short {
+    cluster.gdb_stop = args.gdb;
+    let run = cluster.run(scenario.seed, &scenario.schedule, plan.length, show)?;
+    if run.was_aborted {
         output::complain("gdb has ended the run");
         return Ok(true);
     }
-    finish(&run, lab.digest()?, began.elapsed());
-    let command = reproduce::again(std::env::args().skip(1), &found);
+    print_result(&run, cluster.digest()?, began.elapsed());
+    let command = reproduce::command_line(std::env::args().skip(1), &scenario);
     if let Some(file) = &args.report {
-        let page = vm_cluster::page(&run, &found.schedule, plan.nodes, &command);
+        let page = vm_cluster::html_report(&run, &scenario.schedule, plan.nodes, &command);
         std::fs::write(file, page).with_context(|| format!("--report {}", file.display()))?;
     }
     if args.seeds > 1 {
         output::complain(format_args!("again: {command}"));
     }
-    Ok(run.is_well() && !matches!(run.verdict, Some(Verdict::Unknown(_))))
+    Ok(run.passed() && !matches!(run.verdict, Some(Verdict::Unknown(_))))
 }
 
 /// Builds the network, and checks the schedule against it before anything boots.
@@ -101,21 +107,24 @@ fn network(args: &Args, plan: &Plan) -> Result<Lan> {
     Ok(lan)
 }
 
-fn show(line: &Line) {
+fn show(line: &LogLine) {
     let milliseconds = line.at / 1_000_000;
     let (seconds, rest) = (milliseconds / 1_000, milliseconds % 1_000);
-    let who = line.node.map(|node| format!("n{node}"));
-    let who = who.as_deref().unwrap_or("--");
-    output::complain(format_args!("{seconds:3}.{rest:03} {who}  {}", line.text));
+    let source = line.node.map(|node| format!("n{node}"));
+    let source = source.as_deref().unwrap_or("--");
+    output::complain(format_args!(
+        "{seconds:3}.{rest:03} {source}  {}",
+        line.text
+    ));
 }
 
 /// Prints the result of a run, and its digest.
-fn finish(run: &Run, digest: u64, took: Duration) {
+fn print_result(run: &Run, digest: u64, took: Duration) {
     run.failures.iter().for_each(output::complain);
     if let Some(verdict) = &run.verdict {
         output::complain(verdict);
-        if let Verdict::No { answers, why } = verdict {
-            answers.iter().for_each(output::complain);
+        if let Verdict::NotLinearizable { operations, why } = verdict {
+            operations.iter().for_each(output::complain);
             why.iter().for_each(output::complain);
         }
     }

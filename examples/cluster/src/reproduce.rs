@@ -1,12 +1,12 @@
 //! The command line that reproduces a run.
 
 use linux_guests::initramfs::quoted;
-use vm_cluster::Found;
+use vm_cluster::Scenario;
 
 /// Rewrites `arguments` into a command with one fixed seed and schedule.
-pub(crate) fn again(
+pub(crate) fn command_line(
     arguments: impl IntoIterator<Item = String>,
-    Found { seed, schedule }: &Found,
+    Scenario { seed, schedule }: &Scenario,
 ) -> String {
     let mut command = "cluster".to_owned();
     let mut arguments = arguments.into_iter();
@@ -37,12 +37,12 @@ mod tests {
     #[test]
     fn command_pins_seed_and_schedule() {
         let arguments = ["--seeds", "20", "--seed=4", "redis", "--start", "a 'b'"];
-        let found = Found {
+        let scenario = Scenario {
             seed: 7,
             schedule: Schedule::parse("cut n1 @2+1; kill n2 @3+0").unwrap(),
         };
         assert_eq!(
-            again(arguments.map(str::to_owned), &found),
+            command_line(arguments.map(str::to_owned), &scenario),
             r"cluster redis --start 'a '\''b'\''' --seed 7 --faults 'cut n1 @2+1; kill n2 @3+0'"
         );
     }

@@ -49,9 +49,9 @@ pub(crate) fn show(threads: usize) -> Result<bool> {
     };
     let mut site = Site::new(software, 384 << 20, 11, threads)?;
     let (pages, reports) = start(&mut site)?;
-    let under_load = multiply(&mut site, &pages)?;
-    move_counts(&mut site, &under_load)?;
-    let visitors = site.ask(OTHER_HOST, VISITORS)?;
+    let under_load = scale_out(&mut site, &pages)?;
+    migrate_redis(&mut site, &under_load)?;
+    let visitors = site.run_command(OTHER_HOST, VISITORS)?;
     start_reports(&mut site, reports)?;
     output::complain(format_args!(
         "no request failed; of {} visitors {} were counted",
@@ -64,27 +64,27 @@ pub(crate) fn show(threads: usize) -> Result<bool> {
 
 /// Starts the site. Returns snapshots of the running page and report services.
 fn start(site: &mut Site) -> Result<(SavedMachine, SavedMachine)> {
-    for place in [FRONT, PAGES, COUNTS] {
-        site.copy(None, place, place)?;
+    for port in [FRONT, PAGES, COUNTS] {
+        site.clone_vm(None, port, port)?;
     }
     // The report service is prepared on another port; its own stays empty until a request.
-    site.copy(None, OTHER_HOST, REPORTS)?;
-    site.ask(COUNTS, SERVE_COUNTS)?;
-    site.ask(PAGES, SERVE_PAGES)?;
-    site.ask(OTHER_HOST, SERVE_REPORTS)?;
+    site.clone_vm(None, OTHER_HOST, REPORTS)?;
+    site.run_command(COUNTS, SERVE_COUNTS)?;
+    site.run_command(PAGES, SERVE_PAGES)?;
+    site.run_command(OTHER_HOST, SERVE_REPORTS)?;
     let front = format!("{}; nginx -c /usr/bin/front.conf", upstream(&[PAGES]));
-    site.ask(FRONT, &front)?;
+    site.run_command(FRONT, &front)?;
     let pages = site.machines.with(PAGES, Machine::save)??;
     let reports = site.machines.with(OTHER_HOST, Machine::save)??;
     Ok((pages, reports))
 }
 
 /// Adds two clones of the page service. Returns the results with all three.
-fn multiply(site: &mut Site, pages: &SavedMachine) -> Result<Load> {
+fn scale_out(site: &mut Site, pages: &SavedMachine) -> Result<Load> {
     let alone = load(site)?;
     let at = site.machines.now();
-    for place in MORE_PAGES {
-        site.copy(Some(pages), place, place)?;
+    for port in MORE_PAGES {
+        site.clone_vm(Some(pages), port, port)?;
     }
     send_requests_to(site, &[PAGES, MORE_PAGES[0], MORE_PAGES[1]])?;
     let waited = site.machines.now() - at;
@@ -99,15 +99,15 @@ fn multiply(site: &mut Site, pages: &SavedMachine) -> Result<Load> {
 }
 
 /// Live-migrates Redis while the site is under load.
-fn move_counts(site: &mut Site, before: &Load) -> Result<()> {
-    let asked = site.begin(CLIENTS, LOAD)?;
-    let (still, copied) = site.move_to(COUNTS, OTHER_HOST, COUNTS)?;
-    let moving = Load::read(&site.finish(CLIENTS, asked)?)?;
+fn migrate_redis(site: &mut Site, before: &Load) -> Result<()> {
+    let command_id = site.begin(CLIENTS, LOAD)?;
+    let (downtime, copied) = site.migrate(COUNTS, OTHER_HOST, COUNTS)?;
+    let moving = Load::read(&site.finish(CLIENTS, command_id)?)?;
     output::complain(format_args!(
         "counts: moved to another host while it served, with {} MiB: it stood still for {:.2} ms, and no request took longer than {} ms \
          ({} ms before)",
         copied / 256,
-        milliseconds(still),
+        milliseconds(downtime),
         moving.longest,
         before.longest
     ));
@@ -118,7 +118,7 @@ fn move_counts(site: &mut Site, before: &Load) -> Result<()> {
 fn start_reports(site: &mut Site, reports: SavedMachine) -> Result<()> {
     let (first, took) = first_report(site, reports)?;
     let at = site.machines.now();
-    let again = site.ask(CLIENTS, REPORT)?;
+    let again = site.run_command(CLIENTS, REPORT)?;
     ensure!(again.trim() == "the report", "the second report: {again:?}");
     output::complain(format_args!(
         "reports: started when a request came, which had its answer after {:.1} ms; the next one after {:.1} ms. A boot takes {:.0} ms; \
@@ -134,12 +134,17 @@ fn start_reports(site: &mut Site, reports: SavedMachine) -> Result<()> {
 /// nanoseconds, and the host's seconds for the restore.
 fn first_report(site: &mut Site, reports: SavedMachine) -> Result<(u64, f64)> {
     let at = site.machines.now();
-    let asked = site.begin(CLIENTS, REPORT)?;
+    let command_id = site.begin(CLIENTS, REPORT)?;
     // An ARP request for the service's address triggers its start.
-    let is_asked_for = |frame: &Vec<u8>| {
+    let is_arp_for_service = |frame: &Vec<u8>| {
         frame.get(12..14) == Some(&[8, 6]) && frame.get(38..42) == Some(&[10, 0, 0, 5])
     };
-    while !site.machines.waiting(REPORTS)?.iter().any(is_asked_for) {
+    while !site
+        .machines
+        .waiting(REPORTS)?
+        .iter()
+        .any(is_arp_for_service)
+    {
         site.machines.advance(at + 5_000_000_000)?;
         ensure!(
             site.machines.now() < at + 5_000_000_000,
@@ -149,7 +154,7 @@ fn first_report(site: &mut Site, reports: SavedMachine) -> Result<(u64, f64)> {
     let began = Instant::now();
     site.machines.put(REPORTS, reports)?;
     let took = began.elapsed().as_secs_f64();
-    let report = site.finish(CLIENTS, asked)?;
+    let report = site.finish(CLIENTS, command_id)?;
     ensure!(
         report.trim() == "the report",
         "the first report: {report:?}"
@@ -161,19 +166,19 @@ fn first_report(site: &mut Site, reports: SavedMachine) -> Result<(u64, f64)> {
 fn monolith(site: &mut Site) -> Result<()> {
     let all = format!("{SERVE_COUNTS}; {SERVE_REPORTS}; COUNTS=127.0.0.1 {SERVE_PAGES}");
     let [first, others @ ..] = MONOLITHS;
-    site.copy(None, first, first)?;
-    site.ask(first, &all)?;
+    site.clone_vm(None, first, first)?;
+    site.run_command(first, &all)?;
     let whole = site.machines.with(first, Machine::save)??;
-    for place in others {
-        site.copy(Some(&whole), place, place)?;
+    for port in others {
+        site.clone_vm(Some(&whole), port, port)?;
     }
     send_requests_to(site, &MONOLITHS)?;
     // nginx takes a moment to use its new configuration.
-    site.ask(FRONT, "sleep 1")?;
+    site.run_command(FRONT, "sleep 1")?;
     let three = load(site)?;
     let mut counts = Vec::new();
-    for place in MONOLITHS {
-        counts.push(site.ask(place, VISITORS)?.trim().to_owned());
+    for port in MONOLITHS {
+        counts.push(site.run_command(port, VISITORS)?.trim().to_owned());
     }
     output::complain(format_args!(
         "as a monolith, three machines answer {:.0} requests/s too, but each has all services: \
@@ -184,17 +189,17 @@ fn monolith(site: &mut Site) -> Result<()> {
     Ok(())
 }
 
-fn send_requests_to(site: &mut Site, places: &[usize]) -> Result<()> {
+fn send_requests_to(site: &mut Site, ports: &[usize]) -> Result<()> {
     let reload = format!(
         "{}; nginx -c /usr/bin/front.conf -s reload",
-        upstream(places)
+        upstream(ports)
     );
-    site.ask(FRONT, &reload)?;
+    site.run_command(FRONT, &reload)?;
     Ok(())
 }
 
 fn load(site: &mut Site) -> Result<Load> {
-    Load::read(&site.ask(CLIENTS, LOAD)?)
+    Load::read(&site.run_command(CLIENTS, LOAD)?)
 }
 
 impl Load {
@@ -219,10 +224,10 @@ impl Load {
 }
 
 /// Returns a shell command that writes nginx's list of upstream servers.
-fn upstream(places: &[usize]) -> String {
-    let servers = places
+fn upstream(ports: &[usize]) -> String {
+    let servers = ports
         .iter()
-        .map(|place| format!("server 10.0.0.{}:8000;", place + 1));
+        .map(|port| format!("server 10.0.0.{}:8000;", port + 1));
     format!("echo '{}' > /tmp/pages.conf", servers.collect::<String>())
 }
 

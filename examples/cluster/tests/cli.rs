@@ -26,7 +26,7 @@ fn under_gdb(arguments: &[&str], script: &str) -> (String, Option<String>) {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    let (mut printed, mut said) = (String::new(), None);
+    let (mut printed, mut gdb_output) = (String::new(), None);
     for line in BufReader::new(program.stderr.take().unwrap()).lines() {
         let line = line.unwrap() + "\n";
         if let Some((_, address)) = line.split_once("'target remote ") {
@@ -34,23 +34,23 @@ fn under_gdb(arguments: &[&str], script: &str) -> (String, Option<String>) {
             let connect = format!(
                 "set remotetimeout 100\nset architecture i386:x86-64\ntarget remote {address}\n"
             );
-            let folder = tempfile::tempdir().unwrap();
-            let file = folder.path().join("script");
+            let directory = tempfile::tempdir().unwrap();
+            let file = directory.path().join("script");
             std::fs::write(&file, connect + script).unwrap();
             let mut gdb = Command::new("gdb");
             let gdb = gdb.args(["-nx", "-batch", "-x"]).arg(&file);
             let gdb = gdb.output().unwrap();
             let all = [gdb.stdout, gdb.stderr].concat();
-            said = Some(String::from_utf8_lossy(&all).into_owned());
+            gdb_output = Some(String::from_utf8_lossy(&all).into_owned());
         }
         printed += &line;
     }
     assert!(program.wait().unwrap().success(), "{printed}");
-    (printed, said)
+    (printed, gdb_output)
 }
 
 #[test]
-fn machines_reach_each_other_as_the_network_lets_them() {
+fn pings_observe_delay_and_partition_deterministically() {
     require!(program "apt-get");
     // n1 is partitioned from second 3 to 6; a frame takes 2 ms each way.
     let pings = "ping -c 8 n1 | sed 's/.*seq=/seq /; s/ttl=.. //'";
@@ -60,12 +60,12 @@ fn machines_reach_each_other_as_the_network_lets_them() {
         [network, machines].concat()
     };
     let printed = succeed(PROGRAM, &arguments("1"));
-    let answers: Vec<_> = printed
+    let operations: Vec<_> = printed
         .lines()
         .filter(|line| line.contains(" n0  seq "))
         .collect();
-    assert!((4..=6).contains(&answers.len()), "{printed}");
-    for answer in answers {
+    assert!((4..=6).contains(&operations.len()), "{printed}");
+    for answer in operations {
         let time = answer
             .split("time=")
             .nth(1)
@@ -79,19 +79,19 @@ fn machines_reach_each_other_as_the_network_lets_them() {
     }
     assert!(printed.contains("8 packets transmitted"), "{printed}");
     let script = "monitor where\nreverse-stepi\nmonitor where\nstepi 1000\nbreak *$pc\nreverse-continue\ndetach\n";
-    let (again, said) = under_gdb(&arguments("2"), script);
+    let (again, gdb_output) = under_gdb(&arguments("2"), script);
     assert_eq!(state(&printed), state(&again));
-    if let Some(said) = said {
-        let at = said
+    if let Some(gdb_output) = gdb_output {
+        let at = gdb_output
             .lines()
             .filter_map(|line| line.strip_prefix("at instruction "));
         let at: Vec<u64> = at.map(|number| number.parse().unwrap()).collect();
-        assert!(at.len() == 2 && at[1] == at[0] - 1, "{said}");
+        assert!(at.len() == 2 && at[1] == at[0] - 1, "{gdb_output}");
     }
 }
 
 #[test]
-fn mistakes_have_exit_codes_and_reasons() {
+fn errors_have_exit_codes_and_messages() {
     ends_with(2, PROGRAM, &[]);
     ends_with(2, PROGRAM, &["--nodes", "0", "true"]);
     let wrong = output(PROGRAM, &["--faults", "cut 0", "true"]);
@@ -159,7 +159,7 @@ fn long_services_are_scaled_migrated_and_started_on_demand() {
 }
 
 #[test]
-fn guests_are_spread_moved_off_a_host_and_packed() {
+fn hosts_are_balanced_evacuated_and_consolidated() {
     require!(program "apt-get");
     let printed = succeed(PROGRAM, &["hosts"]);
     let [first, balanced, emptied, packed] = [
@@ -181,7 +181,7 @@ fn guests_are_spread_moved_off_a_host_and_packed() {
 
 #[test]
 #[ignore = "long test"]
-fn long_services_are_placed_by_their_needs_and_only_the_database_keeps_its_data() {
+fn long_services_are_placed_by_resource_use() {
     require!(program "apt-get");
     let printed = succeed(PROGRAM, &["needs"]);
     for (service, wanted) in [

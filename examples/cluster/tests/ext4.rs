@@ -16,13 +16,13 @@ use machine::virtual_lan::{Lan, Link, SplitMix64};
 use machine::{MachineBuilder, Machines, Section, StateError, VirtioSlot};
 use test_support::require;
 use virtio_blk::{BlkConfig, VirtioBlk};
-use vm_cluster::{BEGINS, BLOCK_SECTORS, Guests, Software};
+use vm_cluster::{BEGIN_MARKER, BLOCK_SECTORS, Guests, Software};
 
 /// A disk that records the guest's writes and flushes.
 #[derive(Clone)]
-struct Witness(Arc<Mutex<Recorded<Vec<u8>>>>);
+struct RecordingDisk(Arc<Mutex<Recorded<Vec<u8>>>>);
 
-impl Disk for Witness {
+impl Disk for RecordingDisk {
     fn sectors(&self) -> u64 {
         self.0.lock().unwrap().sectors()
     }
@@ -40,7 +40,7 @@ impl Disk for Witness {
     }
 }
 
-impl Backend<VirtioBlk> for Witness {
+impl Backend<VirtioBlk> for RecordingDisk {
     fn save(&mut self, _: &VirtioBlk) -> Result<Section, StateError> {
         Err(StateError::Unsupported)
     }
@@ -51,28 +51,28 @@ impl Backend<VirtioBlk> for Witness {
 }
 
 /// Runs `software` for `seconds`. Returns the disk operations before and after its commands start.
-pub(super) fn written_by_a_guest(software: &Software, seconds: u64) -> (Vec<Step>, Vec<Step>) {
+pub(super) fn record_disk_operations(software: &Software, seconds: u64) -> (Vec<Step>, Vec<Step>) {
     let bytes = usize::try_from(software.disk.unwrap()).unwrap();
     let mut guests = Guests::new(software, 1, 512 << 20).unwrap();
     guests.remove_disks();
-    let witness = Witness(Arc::new(Mutex::new(Recorded::new(vec![0; bytes]))));
-    let own = witness.clone();
+    let recorder = RecordingDisk(Arc::new(Mutex::new(Recorded::new(vec![0; bytes]))));
+    let own = recorder.clone();
     let describe = move |number| -> MachineBuilder {
         let disk = own.clone();
         let device = VirtioBlk::new(BlkConfig::new(disk.sectors()));
         let disk = Backed::over("disk that remembers", device, disk);
-        let machine = guests.describe(number);
+        let machine = guests.builder(number);
         machine.device(move |board, ram| board.plug(|socket| VirtioSlot::new(disk, ram, socket)))
     };
     let mut machines = Machines::new(Lan::new(1, Link::default(), 0), 1, describe).unwrap();
     let typed = machines.with(0, |machine| machine.type_text("0\n0\n"));
     typed.unwrap();
     let limit = Duration::from_secs(60);
-    machines.run_until(0, BEGINS, limit).unwrap();
-    let before = witness.0.lock().unwrap().take_steps();
+    machines.run_until(0, BEGIN_MARKER, limit).unwrap();
+    let before = recorder.0.lock().unwrap().take_steps();
     let end = machines.now() + seconds * 1_000_000_000;
     machines.run_to(end).unwrap();
-    let after = witness.0.lock().unwrap().take_steps();
+    let after = recorder.0.lock().unwrap().take_steps();
     (before, after)
 }
 
@@ -117,10 +117,10 @@ fn ext4_is_whole_after_any_loss_of_power() {
     };
     let states = states(60);
     let seconds = if states > 1000 { 5 } else { 1 };
-    let (before, steps) = written_by_a_guest(&software, seconds);
+    let (before, steps) = record_disk_operations(&software, seconds);
     let mut disk = disk_after(BYTES, &before);
-    let folder = tempfile::tempdir().unwrap();
-    let image = folder.path().join("disk");
+    let directory = tempfile::tempdir().unwrap();
+    let image = directory.path().join("disk");
     let (mut applied, mut differ) = (0, HashSet::new());
     for state in 0..states {
         // The crash points are spread evenly over the recording.

@@ -14,37 +14,37 @@ use machine::virtual_lan::SplitMix64;
 use test_support::require;
 use vm_cluster::Software;
 
-use crate::ext4::{disk_after, states, write, written_by_a_guest};
+use crate::ext4::{disk_after, record_disk_operations, states, write};
 
 /// The guest runs this same test, in which an environment variable selects the writer's role.
 #[test]
-fn trees_and_snapshots_have_all_that_they_acknowledged() {
-    if let Some(folder) = env::var_os(FOLDER) {
-        keep(folder.as_ref());
+fn trees_and_snapshots_keep_acknowledged_writes() {
+    if let Some(directory) = env::var_os(DIRECTORY_VARIABLE) {
+        write_forever(directory.as_ref());
     }
     require!("apt-get", linux_guests::debian::has_apt());
     require!(program "debugfs");
     let states = states(16);
     let seconds = if states > 1000 { 5 } else { 2 };
-    let (before, steps) = written_by_a_guest(&this_program(), seconds);
+    let (before, steps) = record_disk_operations(&this_program(), seconds);
     let mut disk = disk_after(BYTES, &before);
-    let folder = tempfile::tempdir().unwrap();
-    let image = folder.path().join("disk");
+    let directory = tempfile::tempdir().unwrap();
+    let image = directory.path().join("disk");
     let (mut applied, mut acknowledged, mut differ) = (0, 0, HashSet::new());
     for state in 0..states {
         let until = steps.len() * (state + 1) / states;
         for step in &steps[applied..until] {
             step.apply(&mut disk).unwrap();
-            acknowledged = told_by(step).unwrap_or(acknowledged);
+            acknowledged = acknowledged_by(step).unwrap_or(acknowledged);
         }
         applied = until;
         differ.insert(write(&image, &disk, &mut SplitMix64::of([state as u64])));
         ext4::check(&image).unwrap();
-        let left = folder.path().join("left");
+        let left = directory.path().join("left");
         fs::create_dir(&left).unwrap();
         ext4::copy(&image, &left).unwrap();
         if acknowledged > 0 {
-            assert_kept(&left, acknowledged, state);
+            assert_durable(&left, acknowledged, state);
         }
         fs::remove_dir_all(left).unwrap();
     }
@@ -54,12 +54,12 @@ fn trees_and_snapshots_have_all_that_they_acknowledged() {
 }
 
 /// Stores each number in a tree and a snapshot, and acknowledges it once both are durable.
-fn keep(folder: &Path) -> ! {
-    let (database, tree) = tree(&folder.join("tree"));
-    let mut snapshots = Directory::open(&folder.join("snapshots")).unwrap();
-    let trees = Trees::open(folder.join("state"), 1 << 20).unwrap();
+fn write_forever(directory: &Path) -> ! {
+    let (database, tree) = tree(&directory.join("tree"));
+    let mut snapshots = Directory::open(&directory.join("snapshots")).unwrap();
+    let trees = Trees::open(directory.join("state"), 1 << 20).unwrap();
     let mut state = KeyedTree::new(&trees, groups(), 0..GROUPS).unwrap();
-    let told = File::create(folder.join("acknowledged")).unwrap();
+    let acknowledgements = File::create(directory.join("acknowledged")).unwrap();
     for number in 1u64.. {
         tree.insert(number.to_be_bytes(), value(number)).unwrap();
         database.persist(PersistMode::SyncAll).unwrap();
@@ -72,15 +72,16 @@ fn keep(folder: &Path) -> ! {
         if number > 3 {
             snapshots.delete(&(number - 3).to_string()).unwrap();
         }
-        told.write_all_at(&[TOLD, &number.to_be_bytes()].concat(), 0)
+        acknowledgements
+            .write_all_at(&[ACK_PREFIX, &number.to_be_bytes()].concat(), 0)
             .unwrap();
-        told.sync_data().unwrap();
+        acknowledgements.sync_data().unwrap();
     }
     unreachable!("the power goes first")
 }
 
 /// Checks that all acknowledged numbers survived, and at most one more.
-fn assert_kept(left: &Path, acknowledged: u64, state: usize) {
+fn assert_durable(left: &Path, acknowledged: u64, state: usize) {
     let (_database, tree) = tree(&left.join("tree"));
     let mut count = 0;
     for (entry, number) in tree.iter().zip(1u64..) {
@@ -106,8 +107,8 @@ fn assert_kept(left: &Path, acknowledged: u64, state: usize) {
     assert_eq!(found, expected, "state {state}");
 }
 
-fn tree(folder: &Path) -> (Database, Keyspace) {
-    let database = Database::builder(folder).open().unwrap();
+fn tree(directory: &Path) -> (Database, Keyspace) {
+    let database = Database::builder(directory).open().unwrap();
     // A tiny memtable forces constant flushes and compactions.
     let options = || KeyspaceCreateOptions::default().max_memtable_size(32 << 10);
     let tree = database.keyspace("numbers", options).unwrap();
@@ -115,12 +116,12 @@ fn tree(folder: &Path) -> (Database, Keyspace) {
 }
 
 /// The number that a disk write acknowledges, if any.
-fn told_by(step: &Step) -> Option<u64> {
+fn acknowledged_by(step: &Step) -> Option<u64> {
     let Step::Write(_, bytes) = step else {
         return None;
     };
     let mut blocks = bytes.chunks(4096);
-    let number = blocks.find_map(|block| block.strip_prefix(TOLD))?;
+    let number = blocks.find_map(|block| block.strip_prefix(ACK_PREFIX))?;
     Some(u64::from_be_bytes(*number.first_chunk()?))
 }
 
@@ -139,7 +140,7 @@ fn this_program() -> Software {
     });
     let test = module_path!().split_once("::").unwrap().1;
     let command = format!(
-        "{FOLDER}=/data {loader}/usr/bin/{} --exact {test}::trees_and_snapshots_have_all_that_they_acknowledged",
+        "{DIRECTORY_VARIABLE}=/data {loader}/usr/bin/{} --exact {test}::trees_and_snapshots_keep_acknowledged_writes",
         name(program)
     );
     Software {
@@ -163,5 +164,5 @@ fn value(number: u64) -> Vec<u8> {
 const BYTES: usize = 64 << 20;
 const GROUPS: u32 = 16;
 const KEYS: u64 = 50;
-const FOLDER: &str = "CLUSTER_KEEPS_TREES_IN";
-const TOLD: &[u8] = b"acknowledged up to ";
+const DIRECTORY_VARIABLE: &str = "CLUSTER_KEEPS_TREES_IN";
+const ACK_PREFIX: &[u8] = b"acknowledged up to ";

@@ -13,9 +13,9 @@ use super::site::Site;
 const HOSTS: usize = 3;
 const NAMES: [&str; 3] = ["a", "b", "c"];
 /// Each migration needs an unused network port, and each guest migrates at most twice.
-const PLACES: usize = 3 * NAMES.len();
+const PORTS: usize = 3 * NAMES.len();
 /// The lengths of a time slice and of a measurement, in nanoseconds.
-const TURN: u64 = 5_000_000;
+const TIME_SLICE: u64 = 5_000_000;
 const PERIOD: u64 = 200_000_000;
 /// An endless loop that prints the sequence number of each finished job.
 const WORK: &str = "(while :; do n=$((n+1)); i=0; while [ $i -lt 100 ]; do i=$((i+1)); done; \
@@ -24,7 +24,7 @@ const WORK: &str = "(while :; do n=$((n+1)); i=0; while [ $i -lt 100 ]; do i=$((
 struct Guest {
     host: usize,
     /// The guest's network port.
-    place: usize,
+    port: usize,
     is_busy: bool,
     last_job: u64,
 }
@@ -44,7 +44,7 @@ pub(crate) fn show(threads: usize) -> Result<bool> {
     hosts.measure("at first")?;
     hosts.balance()?;
     hosts.measure("load balancing")?;
-    hosts.empty(0)?;
+    hosts.evacuate(0)?;
     hosts.measure("maintenance of host 0")?;
     for guest in hosts
         .guests
@@ -52,10 +52,10 @@ pub(crate) fn show(threads: usize) -> Result<bool> {
         .filter(|guest| guest.is_busy)
         .skip(1)
     {
-        hosts.site.ask(guest.place, "kill $worker")?;
+        hosts.site.run_command(guest.port, "kill $worker")?;
         guest.is_busy = false;
     }
-    hosts.pack()?;
+    hosts.consolidate()?;
     hosts.measure("consolidation, with less work")?;
     complain(match hosts.is_in_order {
         true => "each guest continued its jobs where it was",
@@ -67,19 +67,19 @@ pub(crate) fn show(threads: usize) -> Result<bool> {
 impl Hosts {
     /// Two busy guests share the first host, and an idle one has the second.
     fn start(threads: usize) -> Result<Self> {
-        let mut site = Site::new(Software::default(), 128 << 20, PLACES, threads)?;
+        let mut site = Site::new(Software::default(), 128 << 20, PORTS, threads)?;
         let mut guests = Vec::new();
-        for (place, (host, is_busy)) in [(0, true), (0, true), (1, false)].into_iter().enumerate() {
-            site.copy(None, place, place)?;
+        for (port, (host, is_busy)) in [(0, true), (0, true), (1, false)].into_iter().enumerate() {
+            site.clone_vm(None, port, port)?;
             guests.push(Guest {
                 host,
-                place,
+                port,
                 is_busy,
                 last_job: 0,
             });
         }
         for guest in guests.iter().filter(|guest| guest.is_busy) {
-            site.ask(guest.place, WORK)?;
+            site.run_command(guest.port, WORK)?;
         }
         Ok(Self {
             site,
@@ -117,7 +117,7 @@ impl Hosts {
         Ok(())
     }
 
-    fn empty(&mut self, host: usize) -> Result<()> {
+    fn evacuate(&mut self, host: usize) -> Result<()> {
         for guest in self.guests_on(host).collect::<Vec<_>>() {
             self.migrate(guest, self.least_loaded(host)?)?;
         }
@@ -125,7 +125,7 @@ impl Hosts {
     }
 
     /// Migrates guests to the fullest host, unless two busy ones would share its CPU.
-    fn pack(&mut self) -> Result<()> {
+    fn consolidate(&mut self) -> Result<()> {
         let fullest = (0..HOSTS).max_by_key(|&host| self.guests_on(host).count());
         let to = fullest.context("there is no host")?;
         for guest in 0..self.guests.len() {
@@ -139,15 +139,15 @@ impl Hosts {
 
     fn migrate(&mut self, number: usize, to: usize) -> Result<()> {
         let guest = &mut self.guests[number];
-        let (still, pages) = self.site.move_to(guest.place, self.free, number)?;
+        let (downtime, pages) = self.site.migrate(guest.port, self.free, number)?;
         complain(format_args!(
             "  {} moves from host {} to host {to}: {} MiB, and a pause of {:.2} ms",
             NAMES[number],
             guest.host,
             pages / 256,
-            milliseconds(still)
+            milliseconds(downtime)
         ));
-        (guest.host, guest.place) = (to, self.free);
+        (guest.host, guest.port) = (to, self.free);
         self.free += 1;
         Ok(())
     }
@@ -156,17 +156,17 @@ impl Hosts {
     fn measure(&mut self, title: &str) -> Result<()> {
         // Discards the jobs that finished during migrations.
         for guest in &self.guests {
-            self.site.printed(guest.place);
+            self.site.printed(guest.port);
         }
-        for turn in 0..usize::try_from(PERIOD / TURN)? {
-            let end = self.site.machines.now() + TURN;
+        for turn in 0..usize::try_from(PERIOD / TIME_SLICE)? {
+            let end = self.site.machines.now() + TIME_SLICE;
             for host in 0..HOSTS {
                 let busy = self.busy_on(host);
                 for &guest in busy
                     .iter()
                     .filter(|&&guest| guest != busy[turn % busy.len()])
                 {
-                    self.site.machines.pause(self.guests[guest].place, end);
+                    self.site.machines.pause(self.guests[guest].port, end);
                 }
             }
             self.site.machines.run_to(end)?;
@@ -185,7 +185,7 @@ impl Hosts {
     fn count_jobs(&mut self) -> u64 {
         let mut jobs = 0;
         for guest in &mut self.guests {
-            let printed = self.site.printed(guest.place);
+            let printed = self.site.printed(guest.port);
             // A migration may have truncated the first line.
             let numbers = printed
                 .lines()

@@ -4,7 +4,7 @@
 use anyhow::{Context, Result, ensure};
 use linux_guests::output::complain;
 use machine::virtual_lan::{Lan, Link};
-use vm_cluster::{Guests, Lab, Run, Schedule, Software};
+use vm_cluster::{Cluster, Guests, Run, Schedule, Software};
 
 /// In the order of the machines in `needs.sh`.
 const SERVICES: [&str; 4] = [
@@ -33,7 +33,7 @@ pub(crate) fn show(threads: usize) -> Result<bool> {
         ..Default::default()
     };
     let guests = Guests::new(&software, SERVICES.len(), 256 << 20)?;
-    let mut lab = Lab::new(
+    let mut cluster = Cluster::new(
         guests,
         Lan::new(SERVICES.len(), Link::default(), 0),
         threads,
@@ -41,8 +41,8 @@ pub(crate) fn show(threads: usize) -> Result<bool> {
     )?;
     complain("each service answers 20 requests; then all lose power, and start again");
     let faults = Schedule::parse("kill n0,n1,n2,n3 @5+0.1")?;
-    let run = lab.run(0, &faults, 60_000_000_000, |_| {})?;
-    ensure!(run.is_well(), "{}", run.failures.join("\n"));
+    let run = cluster.run(0, &faults, 60_000_000_000, |_| {})?;
+    ensure!(run.passed(), "{}", run.failures.join("\n"));
     let all = (0..SERVICES.len()).map(|node| measured(&run, node).context(SERVICES[node]));
     let all = all.collect::<Result<Vec<_>>>()?;
     let row = |[name, time, memory, flushes, kept, host]: [&str; 6]| {

@@ -13,11 +13,11 @@ pub(super) struct Site {
     pub(super) machines: Machines,
     /// The number of console bytes consumed, per VM.
     read: Vec<usize>,
-    asked: usize,
+    command_id: usize,
     /// RAM per VM in bytes.
     memory: u64,
     /// A snapshot of a booted VM that runs no service yet.
-    blank: SavedMachine,
+    template: SavedMachine,
     /// The boot time in virtual nanoseconds.
     pub(super) boot: u64,
 }
@@ -27,70 +27,70 @@ impl Site {
     pub(super) fn new(
         mut software: Software,
         memory: u64,
-        places: usize,
+        ports: usize,
         threads: usize,
     ) -> Result<Self> {
         let prepare = software.start.unwrap_or_default();
         software.start = Some(include_str!("agent.sh").replace("@PREPARE@", &prepare));
         let guests = Guests::new(&software, 1, memory)?;
         let describe = move |number| match number {
-            0 => guests.describe(0),
+            0 => guests.builder(0),
             _ => Machine::builder(greeting("")).memory(memory),
         };
-        let lan = Lan::new(places, Link::default(), 0);
+        let lan = Lan::new(ports, Link::default(), 0);
         let mut machines = Machines::new(lan, threads, describe)?;
         machines.with(0, |machine| machine.type_text("0\n"))?;
-        machines.run_until(0, "this machine is up", LONGEST)?;
+        machines.run_until(0, "this machine is up", COMMAND_TIMEOUT)?;
         let boot = machines.now();
-        machines.run_until(0, "it can be anything", LONGEST)?;
-        let blank = machines.with(0, Machine::save)??;
+        machines.run_until(0, "it can be anything", COMMAND_TIMEOUT)?;
+        let template = machines.with(0, Machine::save)??;
         Ok(Self {
             boot,
             machines,
-            read: vec![0; places],
-            asked: 0,
+            read: vec![0; ports],
+            command_id: 0,
             memory,
-            blank,
+            template,
         })
     }
 
     /// Restores a snapshot, by default the template, on port `to`. The clone gets the MAC and IP
     /// addresses of port `address`.
-    pub(super) fn copy(
+    pub(super) fn clone_vm(
         &mut self,
         of: Option<&SavedMachine>,
         to: usize,
         address: usize,
     ) -> Result<()> {
-        let saved = of.unwrap_or(&self.blank).clone();
+        let saved = of.unwrap_or(&self.template).clone();
         self.machines.put(to, saved)?;
         let own = address + 1;
         let command = format!(
             "ifconfig eth0 down; ifconfig eth0 hw ether 52:54:00:00:00:{address:02x}; ifconfig eth0 10.0.0.{own} netmask 255.255.255.0 up"
         );
-        self.ask(to, &command)?;
+        self.run_command(to, &command)?;
         Ok(())
     }
 
     /// Runs a shell command in a VM, and returns its output.
-    pub(super) fn ask(&mut self, number: usize, command: &str) -> Result<String> {
-        let asked = self.begin(number, command)?;
-        self.finish(number, asked)
+    pub(super) fn run_command(&mut self, number: usize, command: &str) -> Result<String> {
+        let command_id = self.begin(number, command)?;
+        self.finish(number, command_id)
     }
 
     /// Starts a shell command, and returns its ID for [`finish`](Self::finish).
     pub(super) fn begin(&mut self, number: usize, command: &str) -> Result<usize> {
-        self.asked += 1;
-        let text = format!("{} {command}\n", self.asked);
+        self.command_id += 1;
+        let text = format!("{} {command}\n", self.command_id);
         let _ = self.machines.lines_from(number, &mut self.read[number]);
         self.machines
             .with(number, move |machine| machine.type_text(&text))?;
-        Ok(self.asked)
+        Ok(self.command_id)
     }
 
-    pub(super) fn finish(&mut self, number: usize, asked: usize) -> Result<String> {
-        let end = format!("answer {asked} ends\r\n");
-        let ended = self.machines.run_until(number, &end, LONGEST);
+    pub(super) fn finish(&mut self, number: usize, command_id: usize) -> Result<String> {
+        let end = format!("answer {command_id} ends\r\n");
+        let ended = self.machines.run_until(number, &end, COMMAND_TIMEOUT);
         ended.with_context(|| format!("machine {number}"))?;
         let printed = self.machines.lines_from(number, &mut self.read[number]);
         Ok(printed.replace(&end, "").replace('\r', ""))
@@ -103,7 +103,7 @@ impl Site {
 
     /// Simulates a pre-copy migration to port `to`. Returns the downtime in nanoseconds, and the
     /// number of pages sent. `address` is the one passed to [`clone_vm`](Self::clone_vm).
-    pub(super) fn move_to(
+    pub(super) fn migrate(
         &mut self,
         from: usize,
         to: usize,
@@ -121,8 +121,8 @@ impl Site {
             let written = written.count();
             copied += written;
             there = here;
-            let takes = (written * PAGE) as u64 * 1_000_000_000 / LINK;
-            if takes > SHORT {
+            let takes = (written * PAGE) as u64 * 1_000_000_000 / BANDWIDTH;
+            if takes > MAX_DOWNTIME_NS {
                 self.machines.run_to(self.machines.now() + takes)?;
                 continue;
             }
@@ -159,7 +159,7 @@ fn hash(page: &[u8; PAGE]) -> u64 {
 
 const PAGE: usize = 4096;
 /// The migration bandwidth in bytes per second: 10 Gbit/s.
-const LINK: u64 = 1_250_000_000;
+const BANDWIDTH: u64 = 1_250_000_000;
 /// The downtime limit in nanoseconds.
-const SHORT: u64 = 1_000_000;
-const LONGEST: Duration = Duration::from_secs(60);
+const MAX_DOWNTIME_NS: u64 = 1_000_000;
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);

@@ -14,7 +14,7 @@ use machine::{Machine, MachineBuilder, Section, StateError};
 type Frame = Vec<u8>;
 
 /// The VMs, and the messages in flight between them.
-pub(super) struct Apart {
+pub(super) struct IndependentVms {
     nodes: Vec<Node>,
     /// One queue per ordered pair of nodes, at index `from * count + to`.
     links: Vec<VecDeque<Wire<Frame>>>,
@@ -23,14 +23,14 @@ pub(super) struct Apart {
 
 struct Node {
     machine: Machine,
-    cable: Cable,
+    backend: LinkBackend,
     process: Process<Frame>,
-    part: Option<Part>,
+    part: Option<LocalSnapshot>,
 }
 
 /// One node's part of a distributed snapshot.
-pub(super) struct Part {
-    moment: Checkpoint,
+pub(super) struct LocalSnapshot {
+    checkpoint: Checkpoint,
     /// The machine's own time, in nanoseconds.
     pub(super) at: u64,
     /// The frames that were in flight to this node.
@@ -38,21 +38,21 @@ pub(super) struct Part {
     is_complete: bool,
 }
 
-impl Apart {
+impl IndependentVms {
     pub(super) fn new(
         count: usize,
         seed: u64,
         describe: impl Fn(usize) -> MachineBuilder,
     ) -> Result<Self> {
         let node = |number: usize| {
-            let cable = Cable::default();
+            let backend = LinkBackend::default();
             let low = u8::try_from(number)?;
-            let builder = describe(number).network_to(cable.clone());
+            let builder = describe(number).network_to(backend.clone());
             let mut machine = builder.network_address([PREFIX, 0, 0, 0, 0, low]).build()?;
             machine.type_text("0\n0\n");
             Ok(Node {
                 machine,
-                cable,
+                backend,
                 process: process(count, Vec::new())?,
                 part: None,
             })
@@ -71,8 +71,8 @@ impl Apart {
             .iter()
             .all(|node| node.machine.console().contains(text))
         {
-            self.turn()?;
-            let too_late = |node: &Node| node.machine.board().now() > LONGEST;
+            self.run_slice()?;
+            let too_late = |node: &Node| node.machine.board().now() > TIMEOUT_NS;
             ensure!(
                 !self.nodes.iter().any(too_late),
                 "a machine does not print {text:?}"
@@ -85,7 +85,7 @@ impl Apart {
     pub(super) fn run_for(&mut self, ns: u64) -> Result<()> {
         let end = self.nodes[0].machine.board().now() + ns;
         while self.nodes[0].machine.board().now() < end {
-            self.turn()?;
+            self.run_slice()?;
         }
         Ok(())
     }
@@ -95,23 +95,23 @@ impl Apart {
     }
 
     /// Initiates a snapshot on the first node, and runs until all nodes have completed it.
-    pub(super) fn snapshot(&mut self) -> Result<Vec<Part>> {
+    pub(super) fn snapshot(&mut self) -> Result<Vec<LocalSnapshot>> {
         let begin = Input::Initiate(SnapshotId(1));
         self.nodes[0].process.step(0, begin)?;
-        self.see_to(0)?;
+        self.drive_protocol(0)?;
         let has_all = |node: &Node| node.part.as_ref().is_some_and(|part| part.is_complete);
         while !self.nodes.iter().all(has_all) {
-            self.turn()?;
+            self.run_slice()?;
         }
         let parts = self.nodes.iter_mut().map(|node| node.part.take());
         parts.collect::<Option<_>>().context("each has its part")
     }
 
     /// Restores a snapshot, including its frames in flight.
-    pub(super) fn go_back(&mut self, to: &[Part]) -> Result<()> {
+    pub(super) fn go_back(&mut self, to: &[LocalSnapshot]) -> Result<()> {
         let count = self.nodes.len();
         for (node, part) in self.nodes.iter_mut().zip(to) {
-            node.machine.go_back(&part.moment)?;
+            node.machine.go_back(&part.checkpoint)?;
             node.process = process(count, part.frames.clone())?;
         }
         self.links.iter_mut().for_each(VecDeque::clear);
@@ -120,17 +120,17 @@ impl Apart {
 
     /// Runs a random VM for a random time slice, regardless of its clock, and delivers some of its
     /// incoming messages.
-    fn turn(&mut self) -> Result<()> {
+    fn run_slice(&mut self) -> Result<()> {
         let count = self.nodes.len();
         let number = self.below(count);
         let node = &mut self.nodes[number];
         let until = node.machine.board().now() + 1 + self.rng.below(SLICE);
         node.machine.run_to(until);
-        let sent = std::mem::take(&mut node.cable.0.borrow_mut().sent);
+        let sent = std::mem::take(&mut node.backend.0.borrow_mut().sent);
         for message in sent {
             let to = message.first_chunk().copied().unwrap_or([0; 6]);
             let others = (0..count - 1).filter(|&channel| match to {
-                [PREFIX, .., low] => usize::from(low) == other(number, channel),
+                [PREFIX, .., low] => usize::from(low) == peer(number, channel),
                 _ => true,
             });
             for to in others {
@@ -138,35 +138,35 @@ impl Apart {
                 node.process.step(0, Input::Send { to, message })?;
             }
         }
-        self.see_to(number)?;
+        self.drive_protocol(number)?;
         for from in 0..count - 1 {
-            let link = other(number, from) * count + number;
+            let link = peer(number, from) * count + number;
             // Delivering only occasionally keeps frames in flight.
-            let coming = match self.below(SLOW) {
+            let incoming = match self.below(POLLS_PER_DELIVERY) {
                 0 => self.links[link].len(),
                 _ => 0,
             };
-            for wire in self.links[link].drain(..coming).collect::<Vec<_>>() {
+            for wire in self.links[link].drain(..incoming).collect::<Vec<_>>() {
                 let arrived = Input::Arrive { from, wire };
                 self.nodes[number].process.step(0, arrived)?;
-                self.see_to(number)?;
+                self.drive_protocol(number)?;
             }
             // One extra step drains the recorded frames of a restored snapshot.
-            for _ in 0..=coming {
+            for _ in 0..=incoming {
                 self.nodes[number].process.step(0, Input::Next(from))?;
-                self.see_to(number)?;
+                self.drive_protocol(number)?;
             }
         }
         Ok(())
     }
 
     /// Handles the outputs of a node's protocol, and transmits its queued messages.
-    fn see_to(&mut self, number: usize) -> Result<()> {
-        self.follow(number)?;
+    fn drive_protocol(&mut self, number: usize) -> Result<()> {
+        self.handle_outputs(number)?;
         for to in 0..self.nodes.len() - 1 {
             loop {
                 self.nodes[number].process.step(0, Input::Transmit(to))?;
-                if !self.follow(number)? {
+                if !self.handle_outputs(number)? {
                     break;
                 }
             }
@@ -175,11 +175,11 @@ impl Apart {
     }
 
     /// Handles the outputs of a node's protocol. Returns whether a message was transmitted.
-    fn follow(&mut self, number: usize) -> Result<bool> {
+    fn handle_outputs(&mut self, number: usize) -> Result<bool> {
         let count = self.nodes.len();
         let Node {
             machine,
-            cable,
+            backend,
             process,
             part,
         } = &mut self.nodes[number];
@@ -187,16 +187,16 @@ impl Apart {
         for output in process.outputs() {
             match output {
                 Output::Transmit { to, wire } => {
-                    self.links[number * count + other(number, to)].push_back(wire);
+                    self.links[number * count + peer(number, to)].push_back(wire);
                     has_sent = true;
                 }
                 Output::Deliver { message, .. } => {
-                    cable.0.borrow_mut().coming.push_back(message);
+                    backend.0.borrow_mut().incoming.push_back(message);
                     machine.board_mut().look_at_network();
                 }
                 Output::TakeState(_) => {
-                    *part = Some(Part {
-                        moment: machine.checkpoint()?,
+                    *part = Some(LocalSnapshot {
+                        checkpoint: machine.checkpoint()?,
                         at: machine.board().now(),
                         frames: Vec::new(),
                         is_complete: false,
@@ -226,27 +226,27 @@ fn process(count: usize, recorded: Vec<(Place, Frame)>) -> Result<Process<Frame>
 }
 
 /// The node at the other end of a channel.
-fn other(number: usize, channel: usize) -> usize {
+fn peer(number: usize, channel: usize) -> usize {
     channel + usize::from(channel >= number)
 }
 
 /// A VM's network backend: queues of frames to and from its links.
 #[derive(Clone, Default)]
-struct Cable(Rc<RefCell<Ends>>);
+struct LinkBackend(Rc<RefCell<FrameQueues>>);
 
 #[derive(Default)]
-struct Ends {
+struct FrameQueues {
     sent: Vec<Frame>,
-    coming: VecDeque<Frame>,
+    incoming: VecDeque<Frame>,
 }
 
-impl machine::Wire for Cable {
+impl machine::Wire for LinkBackend {
     fn send(&mut self, frame: &[u8], _: u64) {
         self.0.borrow_mut().sent.push(frame.to_vec());
     }
 
     fn advance(&mut self, _: u64, frames: &mut VecDeque<Frame>) {
-        frames.append(&mut self.0.borrow_mut().coming);
+        frames.append(&mut self.0.borrow_mut().incoming);
     }
 
     fn next_deadline(&self) -> Option<u64> {
@@ -254,13 +254,13 @@ impl machine::Wire for Cable {
     }
 
     fn save(&self) -> Result<Section, StateError> {
-        Ok(Section::new(1, &self.0.borrow().coming))
+        Ok(Section::new(1, &self.0.borrow().incoming))
     }
 
     fn restore(&mut self, saved: &Section) -> Result<(), StateError> {
-        *self.0.borrow_mut() = Ends {
+        *self.0.borrow_mut() = FrameQueues {
             sent: Vec::new(),
-            coming: saved.get(1)?,
+            incoming: saved.get(1)?,
         };
         Ok(())
     }
@@ -272,6 +272,6 @@ const PREFIX: u8 = 0x52;
 /// The longest time slice in nanoseconds.
 const SLICE: u64 = 1_000_000;
 /// On average, a link delivers once in this many polls.
-const SLOW: usize = 24;
+const POLLS_PER_DELIVERY: usize = 24;
 /// The limit on each VM's virtual time, in nanoseconds.
-const LONGEST: u64 = 120_000_000_000;
+const TIMEOUT_NS: u64 = 120_000_000_000;

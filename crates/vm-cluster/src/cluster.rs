@@ -6,27 +6,27 @@ use std::time::Duration;
 use machine::virtual_lan::{Fault, Lan, SplitMix64};
 use machine::{ClusterCheckpoint, Machine, Machines};
 
-use crate::clients::Clients;
+use crate::clients::ClientHistory;
 use crate::disks::LossyDisk;
 use crate::error::{Error, Result};
-use crate::gdb::{self, Place};
-use crate::guests::{Guests, READY};
-use crate::run::{Line, Progress, Run, silent};
-use crate::schedule::{Schedule, Trouble, What};
+use crate::gdb::{self, GdbStop};
+use crate::guests::{Guests, READY_MARKER};
+use crate::run::{LogLine, NodeProgress, Run, unresponsive};
+use crate::schedule::{NodeFault, Schedule, ScheduledFault};
 
 /// VMs on a simulated network, ready to run clients under faults.
-pub struct Lab {
+pub struct Cluster {
     machines: Machines,
     /// One per node, or empty.
     disks: Vec<LossyDisk>,
     /// The virtual time at which runs start. The times of faults are relative to it.
-    begins: u64,
-    pub(crate) moment: Option<ClusterCheckpoint>,
+    start_ns: u64,
+    pub(crate) checkpoint: Option<ClusterCheckpoint>,
     /// Makes the next run wait for gdb. The command that connects is printed to standard error.
-    pub debugged: Option<Place>,
+    pub gdb_stop: Option<GdbStop>,
 }
 
-impl Lab {
+impl Cluster {
     /// Creates one VM per port of `lan`, spread over `threads` threads. With `wait_until_ready`,
     /// boots them and starts their servers; otherwise a run starts at power-on.
     ///
@@ -37,33 +37,33 @@ impl Lab {
     /// # Panics
     ///
     /// If the numbers of guests and ports differ.
-    pub fn new(guests: Guests, lan: Lan, threads: usize, has_servers: bool) -> Result<Self> {
+    pub fn new(guests: Guests, lan: Lan, threads: usize, wait_until_ready: bool) -> Result<Self> {
         let count = lan.ports();
         assert_eq!(count, guests.count(), "each guest needs one network port");
         let disks = guests.disks.clone();
-        let mut machines = Machines::new(lan, threads, move |number| guests.describe(number))?;
+        let mut machines = Machines::new(lan, threads, move |number| guests.builder(number))?;
         for number in 0..count {
             machines.with(number, |machine| machine.type_text("0\n"))?;
         }
-        for number in (0..count).filter(|_| has_servers) {
-            let ready = machines.run_until(number, READY, TO_START);
+        for number in (0..count).filter(|_| wait_until_ready) {
+            let ready = machines.run_until(number, READY_MARKER, STARTUP_TIMEOUT);
             ready.map_err(|source| Error::NotReady {
                 node: number,
                 source,
             })?;
         }
         Ok(Self {
-            begins: machines.now(),
+            start_ns: machines.now(),
             disks,
             machines,
-            moment: None,
-            debugged: None,
+            checkpoint: None,
+            gdb_stop: None,
         })
     }
 
     /// The virtual time that the nodes took to become ready.
-    pub fn started_after(&self) -> Duration {
-        Duration::from_nanos(self.begins)
+    pub fn startup_time(&self) -> Duration {
+        Duration::from_nanos(self.start_ns)
     }
 
     /// Saves the cluster, so that each later run first rolls back to this state. To run more than
@@ -72,8 +72,8 @@ impl Lab {
     /// # Errors
     ///
     /// If a VM cannot be saved.
-    pub fn keep(&mut self) -> Result<()> {
-        self.moment = Some(self.machines.checkpoint()?);
+    pub fn checkpoint(&mut self) -> Result<()> {
+        self.checkpoint = Some(self.machines.checkpoint()?);
         Ok(())
     }
 
@@ -93,150 +93,147 @@ impl Lab {
         seed: u64,
         schedule: &Schedule,
         length: u64,
-        mut tell: impl FnMut(&Line),
+        mut on_line: impl FnMut(&LogLine),
     ) -> Result<Run> {
         schedule.check(self.machines.lan())?;
-        if let Some(moment) = &self.moment {
-            self.machines.go_back(moment)?;
+        if let Some(checkpoint) = &self.checkpoint {
+            self.machines.go_back(checkpoint)?;
         }
         let count = self.machines.lan().ports();
-        let mut progress = vec![Progress::default(); count];
+        let mut progress = vec![NodeProgress::default(); count];
         for (number, progress) in progress.iter_mut().enumerate() {
             let _ = self.machines.lines_from(number, &mut progress.read);
-            self.type_to(number, format!("{seed}\n"))?;
+            self.send_input(number, format!("{seed}\n"))?;
         }
         let lan = self.machines.lan_mut();
         lan.set_seed(seed);
-        for trouble in &schedule.0 {
-            if let Trouble::Network(fault) = trouble {
-                let added = lan.add_fault(later(fault, self.begins));
+        for scheduled in &schedule.0 {
+            if let ScheduledFault::Network(fault) = scheduled {
+                let added = lan.add_fault(shifted(fault, self.start_ns));
                 added.expect("the schedule was checked against this network");
             }
         }
-        let mut troubles: Vec<_> = schedule.0.iter().collect();
-        troubles.sort_by_key(|trouble| trouble.fault().during.start);
-        let mut troubles = troubles.into_iter().peekable();
-        let mut debugged = self.debugged.take();
-        if let Some(place) = debugged {
-            self.machines.follow(place.node)?;
+        let mut faults: Vec<_> = schedule.0.iter().collect();
+        faults.sort_by_key(|scheduled| scheduled.scope().during.start);
+        let mut faults = faults.into_iter().peekable();
+        let mut gdb_stop = self.gdb_stop.take();
+        if let Some(stop) = gdb_stop {
+            self.machines.follow(stop.node)?;
         }
 
         let mut lines = Vec::new();
-        let mut clients = Clients::default();
-        let end = self.begins + length;
-        let mut is_cut_short = false;
+        let mut clients = ClientHistory::default();
+        let end = self.start_ns + length;
+        let mut was_aborted = false;
         loop {
-            let now = self.machines.now() - self.begins;
+            let now = self.machines.now() - self.start_ns;
             let is_over = now >= length || self.have_all_ended();
-            if let Some(place) = debugged.take_if(|place| is_over || place.at <= now) {
-                is_cut_short = gdb::attend(&mut self.machines, place.node)?;
+            if let Some(stop) = gdb_stop.take_if(|stop| is_over || stop.at <= now) {
+                was_aborted = gdb::serve_session(&mut self.machines, stop.node)?;
             }
-            if is_over || is_cut_short {
+            if is_over || was_aborted {
                 break;
             }
-            while let Some(trouble) = troubles.next_if(|next| next.fault().during.start <= now) {
-                let line = Line {
+            while let Some(scheduled) = faults.next_if(|next| next.scope().during.start <= now) {
+                let line = LogLine {
                     at: now,
                     node: None,
-                    text: trouble.to_string(),
-                    is_clients: false,
+                    text: scheduled.to_string(),
+                    is_client_event: false,
                 };
-                tell(&line);
+                on_line(&line);
                 lines.push(line);
-                if let Trouble::Machines { what, like } = trouble {
-                    self.trouble(*what, like, seed, &mut clients, &mut progress)?;
+                if let ScheduledFault::Node { kind, scope } = scheduled {
+                    self.inject(*kind, scope, seed, &mut clients, &mut progress)?;
                 }
             }
-            let next = troubles.peek().map(|next| next.fault().during.start);
-            let next = next.into_iter().chain(debugged.map(|place| place.at));
-            let next = next.map(|at| at.saturating_add(self.begins)).min();
+            let next = faults.peek().map(|next| next.scope().during.start);
+            let next = next.into_iter().chain(gdb_stop.map(|stop| stop.at));
+            let next = next.map(|at| at.saturating_add(self.start_ns)).min();
             self.machines.advance(next.unwrap_or(end).min(end))?;
-            let at = self.machines.now() - self.begins;
+            let at = self.machines.now() - self.start_ns;
             for (node, progress) in progress.iter_mut().enumerate() {
                 for text in progress.read(&self.machines, node) {
-                    let told = clients.read(node, at, &text);
-                    let is_clients = told.map_err(|source| Error::Client {
+                    let parsed = clients.parse_line(node, at, &text);
+                    let is_client_event = parsed.map_err(|source| Error::Client {
                         node,
                         line: text.clone(),
                         source,
                     })?;
                     let node = Some(node);
-                    let line = Line {
+                    let line = LogLine {
                         at,
                         node,
                         text,
-                        is_clients,
+                        is_client_event,
                     };
-                    if !is_clients {
-                        tell(&line);
+                    if !is_client_event {
+                        on_line(&line);
                     }
                     lines.push(line);
                 }
             }
         }
-        let run = self.judge(clients, &progress, schedule, lines)?;
-        Ok(Run {
-            is_cut_short,
-            ..run
-        })
+        let run = self.evaluate(clients, &progress, schedule, lines)?;
+        Ok(Run { was_aborted, ..run })
     }
 
     /// Injects a fault into the nodes of `scope`.
-    fn trouble(
+    fn inject(
         &mut self,
-        what: What,
-        like: &Fault,
+        kind: NodeFault,
+        scope: &Fault,
         seed: u64,
-        clients: &mut Clients,
-        progress: &mut [Progress],
+        clients: &mut ClientHistory,
+        progress: &mut [NodeProgress],
     ) -> Result<()> {
-        let end = like.during.end + self.begins;
-        for number in like.links.ports() {
-            match what {
-                What::Pause => {}
-                What::Suspend => {
+        let end = scope.during.end + self.start_ns;
+        for number in scope.links.ports() {
+            match kind {
+                NodeFault::Pause => {}
+                NodeFault::Suspend => {
                     self.machines.suspend(number, end);
                     continue;
                 }
-                What::Kill => {
-                    clients.lose(number);
+                NodeFault::Kill => {
+                    clients.abandon_pending(number);
                     self.restart(number, seed, &mut progress[number])?;
                 }
-                What::Clock(seconds) => self.type_to(number, format!("{seconds}\n"))?,
+                NodeFault::Clock(seconds) => self.send_input(number, format!("{seconds}\n"))?,
             }
             self.machines.pause(number, end);
         }
         Ok(())
     }
 
-    fn judge(
+    fn evaluate(
         &self,
-        clients: Clients,
-        progress: &[Progress],
+        clients: ClientHistory,
+        progress: &[NodeProgress],
         schedule: &Schedule,
-        lines: Vec<Line>,
+        lines: Vec<LogLine>,
     ) -> Result<Run> {
-        let answers = clients.answers();
-        let length = self.machines.now() - self.begins;
-        let mut silent = silent(&clients, schedule, length);
-        silent.retain(|(node, _)| progress[*node].code.is_none());
-        let silent = silent.into_iter().map(|(_, text)| text);
-        let verdict = clients.judge()?;
+        let operations = clients.operations();
+        let length = self.machines.now() - self.start_ns;
+        let mut unresponsive = unresponsive(&clients, schedule, length);
+        unresponsive.retain(|(node, _)| progress[*node].code.is_none());
+        let unresponsive = unresponsive.into_iter().map(|(_, text)| text);
+        let verdict = clients.evaluate()?;
         let failures = progress
             .iter()
             .enumerate()
             .filter_map(|(number, progress)| {
-                let what = progress.failure(self.machines.ended(number), verdict.is_some())?;
-                Some(format!("n{number}: {what}"))
+                let kind = progress.failure(self.machines.ended(number), verdict.is_some())?;
+                Some(format!("n{number}: {kind}"))
             });
         Ok(Run {
-            failures: failures.chain(silent).collect(),
+            failures: failures.chain(unresponsive).collect(),
             lines,
-            answers,
+            operations,
             verdict,
             counters: self.machines.lan().counters(),
             length,
-            is_cut_short: false,
+            was_aborted: false,
         })
     }
 
@@ -254,7 +251,7 @@ impl Lab {
         Ok(digest)
     }
 
-    fn restart(&mut self, number: usize, seed: u64, progress: &mut Progress) -> Result<()> {
+    fn restart(&mut self, number: usize, seed: u64, progress: &mut NodeProgress) -> Result<()> {
         if let Some(disk) = self.disks.get(number) {
             let which = [seed, number as u64, progress.restarts.into()];
             disk.lose_power(SplitMix64::of(which))?;
@@ -262,10 +259,10 @@ impl Lab {
         self.machines.restart(number)?;
         progress.restarts += 1;
         (progress.has_begun, progress.code) = (false, None);
-        self.type_to(number, format!("{}\n{seed}\n", progress.restarts))
+        self.send_input(number, format!("{}\n{seed}\n", progress.restarts))
     }
 
-    fn type_to(&mut self, number: usize, text: String) -> Result<()> {
+    fn send_input(&mut self, number: usize, text: String) -> Result<()> {
         Ok(self
             .machines
             .with(number, move |machine| machine.type_text(&text))?)
@@ -276,7 +273,7 @@ impl Lab {
     }
 }
 
-impl fmt::Debug for Lab {
+impl fmt::Debug for Cluster {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Cluster")
             .field("now", &self.machines.now())
@@ -284,7 +281,7 @@ impl fmt::Debug for Lab {
     }
 }
 
-fn later(fault: &Fault, by: u64) -> Fault {
+fn shifted(fault: &Fault, by: u64) -> Fault {
     let mut fault = fault.clone();
     let during = &fault.during;
     fault.during = during.start.saturating_add(by)..during.end.saturating_add(by);
@@ -292,7 +289,7 @@ fn later(fault: &Fault, by: u64) -> Fault {
 }
 
 /// The virtual time that a node's servers may take to start.
-const TO_START: Duration = Duration::from_secs(120);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[cfg(test)]
 mod tests {
@@ -326,27 +323,33 @@ mod tests {
         for &(threads, translates) in kinds {
             let guests = Guests::new(&software, 2, 128 << 20).unwrap();
             let link = Link::default().jitter(Duration::from_millis(1));
-            let mut lab = Lab::new(guests, Lan::new(2, link, 0), threads, false).unwrap();
+            let mut cluster = Cluster::new(guests, Lan::new(2, link, 0), threads, false).unwrap();
             for number in 0..2 {
-                let set = lab.machines.with(number, move |machine| {
+                let set = cluster.machines.with(number, move |machine| {
                     if !translates {
                         machine.parts_mut().0.set_translation(None);
                     }
                 });
                 set.unwrap();
             }
-            lab.machines.run_until(0, READY, TO_START).unwrap();
-            lab.machines.run_until(1, READY, TO_START).unwrap();
-            lab.begins = lab.machines.now();
-            lab.keep().unwrap();
+            cluster
+                .machines
+                .run_until(0, READY_MARKER, STARTUP_TIMEOUT)
+                .unwrap();
+            cluster
+                .machines
+                .run_until(1, READY_MARKER, STARTUP_TIMEOUT)
+                .unwrap();
+            cluster.start_ns = cluster.machines.now();
+            cluster.checkpoint().unwrap();
             for _ in 0..runs.unwrap_or(2) {
-                let run = lab.run(5, &faults, 5_000_000_000, |_| {}).unwrap();
+                let run = cluster.run(5, &faults, 5_000_000_000, |_| {}).unwrap();
                 let own = run.lines.iter().filter(|line| line.node == Some(0));
                 let own: Vec<_> = own.map(|line| line.text.clone()).collect();
                 let seconds = |at: usize| own[at].parse::<u64>().unwrap();
                 let passed = seconds(own.len() - 1) - seconds(0);
                 assert!((1002..=1005).contains(&passed), "{own:?}");
-                states.insert((lab.digest().unwrap(), own));
+                states.insert((cluster.digest().unwrap(), own));
             }
         }
         assert_eq!(states.len(), 1, "{states:?}");
