@@ -1,4 +1,4 @@
-//! What an admin does.
+//! The `admin` subcommands: status, membership changes, leadership transfer and snapshots.
 
 use std::collections::BTreeSet;
 use std::panic::resume_unwind;
@@ -17,12 +17,12 @@ use crate::ClientArgs;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Admin {
-    /// A table of all servers that answer.
+    /// Print the status of all reachable servers.
     Status {
         #[command(flatten)]
         to: ClientArgs,
     },
-    /// Add a server that was started with --join: first it learns the log, then it votes.
+    /// Add a server that was started with --join: as a learner, then as a voter.
     Add {
         id: u64,
         #[arg(value_parser = place)]
@@ -30,19 +30,19 @@ pub(crate) enum Admin {
         #[command(flatten)]
         to: ClientArgs,
     },
-    /// Remove a server; stop it afterwards, and never start its folder again.
+    /// Remove a server. Stop it afterwards, and do not reuse its data directory.
     Remove {
         id: u64,
         #[command(flatten)]
         to: ClientArgs,
     },
-    /// Hand leadership over.
+    /// Transfer leadership to a server.
     Transfer {
         id: u64,
         #[command(flatten)]
         to: ClientArgs,
     },
-    /// Have every server named take a snapshot now.
+    /// Make each server in --to take a snapshot now.
     Snapshot {
         #[command(flatten)]
         to: ClientArgs,
@@ -74,14 +74,14 @@ pub(crate) fn run(what: &Admin) -> Result<()> {
     Ok(())
 }
 
-/// A client of the leader, and what the leader says of itself.
+/// A client of the leader, and the leader's status.
 struct Leader {
     client: Client,
     status: Status,
 }
 
-/// How every server is that is known and answers. All are asked at once, and then those that they
-/// name: one that is gone for good costs its time-out once.
+/// Queries the given servers concurrently, then the further members that they report. An
+/// unreachable server therefore costs one timeout.
 fn statuses(to: &ClientArgs) -> Result<Vec<Status>> {
     let mut known = to.servers()?;
     let mut found: Vec<Status> = Vec::new();
@@ -104,7 +104,7 @@ fn statuses(to: &ClientArgs) -> Result<Vec<Status>> {
     Ok(found)
 }
 
-/// The answers of those that answer.
+/// Queries servers concurrently, and skips the unreachable ones.
 fn ask_all(to: &ClientArgs, addresses: &[String]) -> Result<Vec<Status>> {
     let timeout = Duration::from_millis(to.timeout.min(500));
     let clients = addresses
@@ -125,7 +125,7 @@ fn ask_all(to: &ClientArgs, addresses: &[String]) -> Result<Vec<Status>> {
     for answer in answers {
         match answer {
             Ok(status) => found.push(status),
-            // One that speaks another language, or is of another cluster, is not merely away.
+            // A wrong protocol or cluster is a configuration error, not an outage.
             Err(error @ ClientError::Refused(_)) => return Err(error.into()),
             Err(_) => {}
         }
@@ -141,7 +141,7 @@ fn leader(to: &ClientArgs) -> Result<Leader> {
     Ok(Leader { client, status })
 }
 
-/// Until a server is as wanted; of several, that of the latest term.
+/// Polls until a server's status satisfies `wanted`. Returns the match with the highest term.
 fn wait(to: &ClientArgs, wanted: impl Fn(&Status) -> bool) -> Result<Status> {
     let deadline = Instant::now() + Duration::from_millis(to.timeout);
     loop {
@@ -181,7 +181,7 @@ fn add(to: &ClientArgs, id: u64, address: &str) -> Result<()> {
     })?;
     let caught_up = |status: &Status| {
         let has = status.matched.iter().find(|(node, _)| *node == id);
-        // One that has never answered has nothing, however short the log.
+        // In a short log, a learner that has never responded would otherwise seem caught up.
         has.is_some_and(|(_, matched)| *matched > 0 && *matched + 100 >= status.commit)
     };
     let found = wait(to, |status| status.role == "leader" && caught_up(status));
@@ -198,18 +198,18 @@ fn add(to: &ClientArgs, id: u64, address: &str) -> Result<()> {
     })
 }
 
-/// Where a server may be.
+/// Validates a HOST:PORT argument.
 fn place(given: &str) -> Result<String, String> {
     check(given).map(|()| given.to_owned())
 }
 
-/// Whether two addresses lead to the same place.
+/// Whether two addresses resolve to a common socket address.
 fn is_same(one: &str, other: &str) -> bool {
     let found = |address| resolve_all(address).unwrap_or_default();
     one == other || found(one).iter().any(|place| found(other).contains(place))
 }
 
-/// Refuses an address at which another server is. If nobody answers there, that one may come later.
+/// Fails if a different server answers at `address`. No answer is fine: it may start later.
 fn look_at(to: &ClientArgs, id: u64, address: &str) -> Result<()> {
     let mut there = to.client_of(&[address.to_owned()], Duration::from_millis(500))?;
     match there.status() {
@@ -232,7 +232,7 @@ fn remove(to: &ClientArgs, id: u64) -> Result<()> {
     })
 }
 
-/// Changes who decides and who only receives, and waits until that is so.
+/// Changes the sets of voters and learners, and waits until joint consensus has ended.
 fn change(
     to: &ClientArgs,
     change: impl Fn(&mut BTreeSet<u64>, &mut BTreeSet<u64>) -> Result<()>,

@@ -1,4 +1,4 @@
-//! An authority for one cluster, made on the spot: for the demonstration and for tests.
+//! A throwaway certificate authority (CA) for the demonstration and the tests.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,26 +6,26 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 
-/// Signs certificates, and writes them into a folder.
+/// Signs certificates, and writes them to a directory.
 #[derive(Debug)]
 pub struct Authority {
     folder: PathBuf,
     issuer: Issuer<'static, KeyPair>,
 }
 
-/// The files that one party needs, in PEM.
+/// The TLS credentials of one server or client, as PEM files.
 #[derive(Clone, Debug)]
 pub struct Papers {
-    /// The authority's certificate.
+    /// The CA's certificate.
     pub authority: PathBuf,
-    /// The party's own.
+    /// The holder's certificate.
     pub certificate: PathBuf,
-    /// Its key.
+    /// The holder's private key.
     pub key: PathBuf,
 }
 
 impl Authority {
-    /// A new one, whose certificate is in `folder`, which is made.
+    /// Creates the directory `folder`, and a CA whose certificate is written there.
     ///
     /// # Errors
     ///
@@ -44,11 +44,11 @@ impl Authority {
         })
     }
 
-    /// A certificate for a party, which names the hosts at which it listens.
+    /// Issues a certificate that is valid for `hosts`, in files named after `party`.
     ///
     /// # Errors
     ///
-    /// As [`new`](Self::new), and if a host is no name.
+    /// As [`new`](Self::new), or if a host name is invalid.
     pub fn certify(&self, party: &str, hosts: &[String]) -> Result<Papers> {
         let key = KeyPair::generate()?;
         let signed = CertificateParams::new(hosts)?.signed_by(&key, &self.issuer)?;

@@ -1,5 +1,4 @@
-//! Closed-loop load: each client asks, waits for the answer, and asks again. One thread for all of
-//! them.
+//! A closed-loop benchmark: each client has one request in flight. All clients share a thread.
 
 use std::time::{Duration, Instant};
 
@@ -18,22 +17,22 @@ use crate::ClientArgs;
 pub(crate) struct BenchArgs {
     #[command(flatten)]
     to: ClientArgs,
-    /// Clients that ask at the same time.
+    /// Number of concurrent clients.
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u64).range(1..=4096))]
     clients: u64,
-    /// Streams that they share.
+    /// Maximum number of connections, which the clients share.
     #[arg(long, default_value_t = 4096, value_parser = clap::value_parser!(u64).range(1..=4096))]
     connections: u64,
-    /// How long.
+    /// Duration of the measurement.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=3600))]
     seconds: u64,
-    /// Bytes of a value.
+    /// Size of each value in bytes.
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u64).range(0..=1_048_576))]
     bytes: u64,
-    /// Different keys, each of 8 bytes.
+    /// Number of distinct keys, each of 8 bytes.
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     keys: u64,
-    /// What they ask.
+    /// The kind of request.
     #[arg(long, value_enum, default_value_t = Load::Put)]
     load: Load,
 }
@@ -70,7 +69,7 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
     Ok(())
 }
 
-/// A cluster whose leader changes meanwhile is measured again.
+/// A failed measurement, for example after a leader change, is repeated.
 const ATTEMPTS: u32 = 3;
 
 fn measure(args: &BenchArgs) -> Result<(Fleet<'_>, f64)> {
@@ -94,7 +93,7 @@ fn find_leader(to: &ClientArgs) -> Result<String> {
     Ok(address.context("nobody leads")?.1.clone())
 }
 
-/// A client, by its number on its stream.
+/// One logical client. Its index is the request number on its connection.
 struct One {
     stream: usize,
     session: Option<u64>,
@@ -179,7 +178,7 @@ impl<'a> Fleet<'a> {
         let taken = input.len() - rest.len();
         input.drain(..taken);
         self.streams[place].input = input;
-        // What it said last tells more.
+        // Checked last, because the server's final reply may give a better error.
         ensure!(is_open, "the server closed a stream");
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Clients that tell what they ask and are answered, as lines for whoever judges it.
+//! Clients that print their invocations and responses for a linearizability checker.
 
 use std::io::{self, ErrorKind, Write};
 use std::time::Duration;
@@ -16,26 +16,25 @@ use crate::ClientArgs;
 pub(crate) struct ClientsArgs {
     #[command(flatten)]
     to: ClientArgs,
-    /// Clients that ask at the same time.
+    /// Number of concurrent clients.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=256))]
     clients: u64,
-    /// Different keys: with few of them clients meet.
+    /// Number of distinct keys; fewer keys cause more contention.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..))]
     keys: u64,
-    /// Milliseconds between an answer and the next question.
+    /// Milliseconds between a response and the next request.
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u64).range(..=3_600_000))]
     pause: u64,
-    /// Questions of each client; it goes on until it is stopped unless set.
+    /// Requests per client; unlimited by default.
     #[arg(long)]
     count: Option<u64>,
-    /// What all values begin with, so that each is written once.
+    /// Prefix of all values, to keep them unique across processes.
     #[arg(long, default_value = "")]
     prefix: String,
-    /// How recent the values of reads are; half of the reads are linearizable and half use the
-    /// leader's lease unless set.
+    /// Read consistency; by default, half of the reads are linearizable and half use leases.
     #[arg(long, value_enum)]
     read: Option<ReadConsistency>,
-    /// What they ask is drawn with this number.
+    /// Seed of the random requests.
     #[arg(long, default_value_t = 0)]
     seed: u64,
 }
@@ -104,7 +103,7 @@ impl One<'_> {
 
     fn read(&mut self, key: u64, kind: u64) -> String {
         tell(format_args!("{} :invoke read {key}", self.number));
-        // Both promise the same, as long as clocks run equally fast.
+        // Both are linearizable as long as the servers' clocks do not drift.
         let currency = self.args.read.unwrap_or(match kind {
             4 | 5 => ReadConsistency::Lease,
             _ => ReadConsistency::Linearizable,
@@ -128,7 +127,7 @@ impl One<'_> {
     }
 }
 
-/// A write without an answer may have taken effect, or may yet.
+/// The event that completes a write. After an error, the outcome is unknown.
 fn answer(effect: &Result<Effect, ClientError>) -> String {
     let answer = match effect {
         Ok(Effect::Swapped(false)) => ":ok false",
@@ -138,7 +137,7 @@ fn answer(effect: &Result<Effect, ClientError>) -> String {
     answer.to_owned()
 }
 
-/// A line at once. Who does not read any more wants no more questions.
+/// Prints one event. Exits if the reader is gone, as the history would be incomplete.
 fn tell(line: fmt::Arguments<'_>) {
     if let Err(error) = writeln!(io::stdout(), "{line}") {
         if error.kind() != ErrorKind::BrokenPipe {

@@ -1,5 +1,4 @@
-//! A cluster of processes to which everything happens while clients use it; at the end, the
-//! checker's verdict.
+//! Injects faults into a cluster of processes under load, then checks for linearizability.
 
 mod cells;
 mod load;
@@ -27,43 +26,43 @@ use screen::Screen;
 
 #[derive(Debug, Args)]
 pub(crate) struct DemoArgs {
-    /// First members.
+    /// Number of initial members.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(3..=7))]
     nodes: u64,
-    /// About how long.
+    /// Approximate duration.
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(5..=3600))]
     seconds: u64,
-    /// No live table, only what happens.
+    /// Print only events, without the live status table.
     #[arg(long)]
     quiet: bool,
-    /// How to cut a server off.
+    /// How to partition a server from the others.
     #[arg(long, value_enum, default_value_t = Cut::Auto)]
     cut: Cut,
-    /// Clients read whatever any server has and take it for the truth: the checker must object.
+    /// Use stale reads from random servers, which the checker should report.
     #[arg(long)]
     stale: bool,
-    /// Where to draw what the clients saw.
+    /// Write a timeline of the clients' operations to this HTML file.
     #[arg(long, default_value = "raft-kv-timeline.html", value_name = "FILE")]
     timeline: PathBuf,
-    /// Servers and clients speak TLS, with certificates made for the occasion.
+    /// Use TLS, with temporary certificates.
     #[arg(long)]
     tls: bool,
-    /// Keep the servers' folders there.
+    /// Keep the servers' data directories in this directory.
     #[arg(long, value_name = "FOLDER")]
     keep: Option<PathBuf>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Cut {
-    /// By namespaces if they may be made.
+    /// By network namespaces if permitted, otherwise as `switch`.
     Auto,
     /// By network namespaces: needs root and iproute2.
     Namespaces,
-    /// The server itself drops what it would say or hear.
+    /// The server itself drops messages to and from its peers.
     Switch,
 }
 
-/// For everything that must happen sooner or later.
+/// The limit for each wait on the cluster.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 pub(crate) fn run(args: &DemoArgs) -> Result<()> {
@@ -90,7 +89,7 @@ pub(crate) fn run(args: &DemoArgs) -> Result<()> {
 struct Demo {
     servers: Processes,
     first: u64,
-    /// Who should belong to the cluster.
+    /// The expected membership.
     members: BTreeSet<u64>,
     screen: Screen,
     phase: Duration,
@@ -124,7 +123,7 @@ impl Demo {
         self.judge(history, page)
     }
 
-    /// The leader dies, its disk lets a bit flip, and it comes back.
+    /// Kills the leader, flips a bit in its log, restarts it and waits for the repair.
     fn kill_and_rot(&mut self, load: &Load) -> Result<()> {
         let victim = self.leader()?;
         self.servers.kill(victim)?;
@@ -154,7 +153,7 @@ impl Demo {
         self.go_on(load)
     }
 
-    /// The leader is alone for a while, and then not.
+    /// Partitions the leader from the others, then heals the partition.
     fn cut_off(&mut self, load: &Load) -> Result<()> {
         let victim = self.leader()?;
         self.put("first")?;
@@ -210,7 +209,7 @@ impl Demo {
         self.go_on(load)
     }
 
-    /// All servers come to the same place, and have the same there.
+    /// Checks that all servers reach the same applied index and the same values.
     fn agree(&mut self) -> Result<()> {
         let all = self.until("the same log everywhere", |all| {
             let same = all.windows(2).all(|two| two[0].applied == two[1].applied);
@@ -287,7 +286,7 @@ impl Demo {
         self.to().client_of(&[self.servers.address(id)], timeout)
     }
 
-    /// Of the members.
+    /// The addresses of the current members.
     fn addresses(&self) -> Vec<String> {
         let members = self.members.iter();
         members.map(|id| self.servers.address(*id)).collect()
@@ -324,7 +323,7 @@ impl Demo {
         }
     }
 
-    /// The clients have their time, and are answered.
+    /// Lets the clients run for half a phase, and for at least 50 responses.
     fn go_on(&mut self, load: &Load) -> Result<()> {
         let end = Instant::now() + self.phase / 2;
         let answered = || load.answered.load(std::sync::atomic::Ordering::Relaxed);
@@ -365,7 +364,7 @@ impl Demo {
         Ok(client.admin(&Request::Cut { from })?)
     }
 
-    /// What a client on that server's side of the network is told.
+    /// Reads the probe key from server `id`, from its side of the partition.
     fn ask_in(&self, id: u64, read: &str) -> Result<Option<String>> {
         let mut command = self.servers.command(id)?;
         command.args(["get", "probe", "--read", read, "--timeout", "700"]);
@@ -377,7 +376,7 @@ impl Demo {
     }
 }
 
-/// Who leads the latest term.
+/// The leader of the highest term, if there is one.
 fn leader(all: &[Status]) -> Option<&Status> {
     let latest = all.iter().max_by_key(|status| status.term)?;
     let leads = |status: &&Status| status.role == "leader" && status.term == latest.term;

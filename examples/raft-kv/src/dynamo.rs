@@ -1,6 +1,6 @@
-//! A store like Amazon's Dynamo in place of this one: each server takes reads and writes by itself,
-//! also while it is cut off, and the latest write wins later. Its clients' answers go through the
-//! same checker. All of it is in virtual time.
+//! Simulates a Dynamo-style store for comparison: any server coordinates reads and writes, even
+//! while partitioned, and the last write wins. The same checker judges its history. Time is
+//! virtual.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -17,28 +17,28 @@ use twox_hash::XxHash3_64;
 
 #[derive(Debug, Args)]
 pub(crate) struct DynamoArgs {
-    /// How many runs there are of each kind.
+    /// Number of runs for each quorum configuration.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     runs: u64,
-    /// Where to draw what the clients saw in the run that is explained.
+    /// Write a timeline of the explained run to this HTML file.
     #[arg(long, value_name = "FILE")]
     timeline: Option<PathBuf>,
 }
 
-/// What a server waits for before it answers.
+/// The quorums that a coordinator waits for before it responds.
 #[derive(Clone, Copy, Debug)]
 struct Rules {
-    /// Servers that have the write, with itself.
+    /// The write quorum W, including the coordinator.
     write: usize,
-    /// Servers that have said what they have.
+    /// The read quorum R, including the coordinator.
     read: usize,
-    /// What is read is first written back, to as many as a write.
+    /// Whether a read first writes its result back to a write quorum.
     writes_back: bool,
 }
 
 type Seen = History<RegisterInput<u64>, RegisterOutput<u64>>;
 
-/// Prints how each rule does, and why the loosest one is not enough.
+/// Prints availability and violations per configuration, and explains the first violation.
 pub(crate) fn run(args: &DynamoArgs) -> Result<()> {
     let mut table = Table::new();
     table.load_style(presets::ASCII_MARKDOWN);
@@ -105,7 +105,7 @@ fn explain(seed: u64, seen: &Seen, args: &DynamoArgs) -> Result<()> {
     Ok(())
 }
 
-/// How many questions were answered.
+/// The numbers of requests and responses during the partition.
 #[derive(Clone, Copy, Debug, Default)]
 struct Share {
     asked: u64,
@@ -125,47 +125,46 @@ impl std::fmt::Display for Share {
     }
 }
 
-/// A value with when and where it was written, by which the later one of two is known.
+/// Timestamp, server and value; the tuple's order implements last-write-wins.
 type Version = (u64, usize, Option<u64>);
 
 #[derive(Clone, Copy, Debug)]
 enum Event {
-    /// A client asks its server.
+    /// A client sends a request to its server.
     Ask(usize),
-    /// A server is told a version, or asked for its own with `None`, for a question.
+    /// A replica receives a version to store, or with `None` a query for its own.
     Hear {
         at: usize,
         from: usize,
         version: Option<Version>,
         question: usize,
     },
-    /// The other server's answer is there, and it has kept what it was told.
+    /// A replica's reply reaches the coordinator; `is_store` if it acknowledges a store.
     Answered {
         version: Version,
         keeps: bool,
         question: usize,
     },
-    /// The client waits no longer.
+    /// A client's request times out.
     GiveUp(usize),
-    /// Each server tells the others what it has.
+    /// Each server sends its version to the others.
     Tell,
 }
 
 struct Question {
     client: usize,
     input: RegisterInput<u64>,
-    /// The latest version that was heard of.
+    /// The newest version among the replies.
     latest: Version,
-    /// Whether servers are to keep it by now, or only to say what they have; and how many have done
-    /// so.
+    /// Whether the request is in its store phase, not its query phase. `done` counts the replies.
     keeps: bool,
     done: usize,
     is_open: bool,
-    /// It was asked while a server was cut off.
+    /// Whether the request was made during the partition.
     counts: bool,
 }
 
-/// Three servers with one value, and clients that ask them.
+/// Three replicas of one register, and their clients.
 struct Store {
     rules: Rules,
     seed: u64,
@@ -179,7 +178,7 @@ struct Store {
     others: Share,
 }
 
-/// What came of a run.
+/// The result of a run.
 struct Run {
     seen: Seen,
     cut_off: Share,
@@ -221,7 +220,7 @@ impl Store {
         }
     }
 
-    /// Something happens in `least` ms, or up to `more` later.
+    /// Schedules `event` after `least` ms plus a random delay below `more`.
     fn after(&mut self, least: u64, more: u64, event: Event) {
         let at = self.now + least + self.draw() % more;
         self.events.insert((at, self.drawn), event);
@@ -300,7 +299,7 @@ impl Store {
         self.answered(own, writes, number);
     }
 
-    /// A server has done what a question needs: another one, or the client's own.
+    /// Counts a replica's reply, or the coordinator's own, towards a request's quorum.
     fn answered(&mut self, version: Version, keeps: bool, number: usize) {
         let question = self.questions.get_mut(number);
         let Some(question) = question.filter(|one| one.is_open && one.keeps == keeps) else {
@@ -347,16 +346,16 @@ impl Store {
         }
     }
 
-    /// A message arrives, unless one of the two is cut off.
+    /// Delivers a message after a delay, unless the partition drops it.
     fn send(&mut self, from: usize, to: usize, event: Event) {
         if !(CUT.contains(&self.now) && [from, to].contains(&LONELY)) {
-            // Some take much longer than others.
+            // Occasional long delays reorder messages.
             let slow = self.draw().is_multiple_of(SLOW);
             self.after(1, if slow { PATIENCE / 2 } else { PACE / 2 }, event);
         }
     }
 
-    /// Of which side of the cut a server is.
+    /// The counters of the server's side of the partition.
     fn share(&mut self, server: usize) -> &mut Share {
         match server {
             LONELY => &mut self.cut_off,
@@ -382,19 +381,19 @@ const fn rules(write: usize, read: usize, writes_back: bool) -> Rules {
 }
 
 const SERVERS: usize = 3;
-/// Each server has one that writes and one that reads.
+/// Each server has one writer and one reader.
 const CLIENTS: usize = 2 * SERVERS;
 const WRITERS: usize = SERVERS;
-/// The server that is cut off, and when. All times are in milliseconds.
+/// The partitioned server, and the partition's time span. All times are in milliseconds.
 const LONELY: usize = 2;
 const CUT: Range<u64> = 300..700;
 const END: u64 = 1_000;
-/// What a client waits before its next question, and at most for an answer.
+/// A client's minimum pause between requests, and its timeout.
 const PACE: u64 = 10;
 const PATIENCE: u64 = 100;
-/// Of so many messages one is slow.
+/// One in this many messages is slow.
 const SLOW: u64 = 4;
-/// How often servers tell each other what they have, which answers no question.
+/// The gossip interval, and the request ID that marks gossip.
 const TELL: u64 = 50;
 const TOLD: usize = usize::MAX;
 
@@ -402,7 +401,7 @@ const TOLD: usize = usize::MAX;
 mod tests {
     use super::*;
 
-    /// Of how many runs one copy of the data could have given all answers.
+    /// Returns how many of 50 runs are linearizable, and the first run.
     fn right(rules: Rules) -> (usize, Run) {
         let run = |seed| Store::new(rules, seed).run();
         let is_right = |run: &Run| {

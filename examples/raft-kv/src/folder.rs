@@ -1,4 +1,4 @@
-//! A server's folder.
+//! A server's data directory.
 
 use std::path::Path;
 
@@ -8,19 +8,20 @@ use raft_server::data_dir;
 
 use crate::KeyValue;
 
-/// What a server finds when it starts.
+/// The state that a server loads at startup.
 pub type Opened = data_dir::Opened<KeyValue>;
 
-/// Opens the folder of server `id`, or creates it with these first members, or none if it joins.
+/// Opens the data directory of server `id`, or creates it with the initial `members`, which are
+/// empty for a joining server.
 ///
 /// # Errors
 ///
-/// If the folder belongs to another server, is in use, or has lost its log.
+/// If the directory belongs to another server, is in use, or has lost its log.
 pub fn open(folder: &Path, cluster: &str, id: NodeId, members: &Membership) -> Result<Opened> {
     Ok(data_dir::open(folder, cluster, id, members)?)
 }
 
-/// Flips a bit in the log of a stopped server, as a disk may. Returns the entry that it was in.
+/// Flips a bit in a stopped server's log. Returns the index of the corrupted entry.
 ///
 /// # Errors
 ///

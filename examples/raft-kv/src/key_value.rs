@@ -1,4 +1,4 @@
-//! The key-value store: what its clients can write, and the names of its servers' types.
+//! The key-value state machine and its write operations.
 
 use raft_server::{Outcome, Program, Values};
 use serde::{Deserialize, Serialize};
@@ -29,7 +29,7 @@ pub enum Operation<'a> {
         /// The key.
         #[serde(with = "serde_bytes")]
         key: &'a [u8],
-        /// What to add.
+        /// The bytes to append.
         #[serde(with = "serde_bytes")]
         value: &'a [u8],
     },
@@ -38,7 +38,7 @@ pub enum Operation<'a> {
         /// The key.
         #[serde(with = "serde_bytes")]
         key: &'a [u8],
-        /// `None` if there must be none.
+        /// The expected value; `None` if the key must be absent.
         #[serde(borrow, with = "serde_bytes")]
         expected: Option<&'a [u8]>,
         /// The value.
@@ -63,7 +63,7 @@ impl Operation<'_> {
     }
 }
 
-/// The program of the servers: one value for each key.
+/// The replicated state machine: one value per key.
 #[derive(Clone, Copy, Debug)]
 pub struct KeyValue;
 

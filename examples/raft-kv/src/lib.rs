@@ -1,5 +1,5 @@
-//! A replicated key-value store on `raft-server`. Its modules have the names of that crate's, with
-//! the types for this store, and functions that return any error.
+//! A replicated key-value store on `raft-server`. The modules mirror that crate's, specialized for
+//! this store and with `anyhow` errors.
 #![forbid(unsafe_code)]
 
 pub mod authority;
@@ -21,7 +21,7 @@ pub mod client {
     pub type Client = raft_server::client::Client<crate::KeyValue>;
 }
 
-/// Whose a folder is.
+/// The identity of a data directory.
 pub mod identity {
     use std::path::Path;
 
@@ -30,11 +30,11 @@ pub mod identity {
     pub use raft_server::identity::FolderId;
     pub use raft_server::identity::{Answer, ClusterId, DataDirId, Greeting};
 
-    /// The names of the cluster and of the server that own this folder.
+    /// The cluster name and server ID that own a data directory.
     ///
     /// # Errors
     ///
-    /// If the folder does not say.
+    /// If the directory's identity cannot be read.
     pub fn owner_of(folder: &Path) -> anyhow::Result<(String, NodeId)> {
         Ok(raft_server::identity::owner_of(folder)?)
     }

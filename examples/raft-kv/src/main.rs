@@ -1,5 +1,4 @@
-//! A replicated key-value store: its servers, a client, what an admin does, and a demonstration
-//! that it holds.
+//! A replicated key-value store: server, client, administration and a fault-injection demo.
 #![forbid(unsafe_code)]
 
 #[macro_use]
@@ -42,14 +41,13 @@ struct Command {
 enum What {
     /// Run one server.
     Server(ServerArgs),
-    /// Tell a key's value; exits with 1 if there is none, and with 3 if nobody says whether there
-    /// is one.
+    /// Print a key's value; exits with 1 if the key is absent, and with 3 if the request fails.
     Get {
         key: OsString,
-        /// Write the value alone, without an end of line after it.
+        /// Print the value without a trailing newline.
         #[arg(long)]
         exact: bool,
-        /// How current it must be; a stale one comes from the first server named.
+        /// Read consistency; a stale read goes to the first server in --to.
         #[arg(long, value_enum, default_value_t = ReadConsistency::Linearizable)]
         read: ReadConsistency,
         #[command(flatten)]
@@ -58,7 +56,7 @@ enum What {
     /// Set a key's value.
     Put {
         key: OsString,
-        /// The value; `-` takes all of the standard input, as it is.
+        /// The value; `-` reads it verbatim from standard input.
         value: OsString,
         #[command(flatten)]
         to: ClientArgs,
@@ -72,51 +70,50 @@ enum What {
     /// Add to the end of a key's value.
     Append {
         key: OsString,
-        /// What to add; `-` takes all of the standard input, as it is.
+        /// The bytes to append; `-` reads them verbatim from standard input.
         value: OsString,
         #[command(flatten)]
         to: ClientArgs,
     },
-    /// Set a key's value if it is as expected; exits with 1 if it is not, and with 3 if nobody says
-    /// whether it is.
+    /// Compare and set a key's value; exits with 1 on a mismatch, and with 3 if the request fails.
     Cas {
         key: OsString,
-        /// The new value; `-` takes all of the standard input, as it is.
+        /// The new value; `-` reads it verbatim from standard input.
         value: OsString,
-        /// The value wanted before; without it there must be none.
+        /// The expected value; without this option, the key must be absent.
         #[arg(long)]
         expect: Option<OsString>,
         #[command(flatten)]
         to: ClientArgs,
     },
-    /// Look at the cluster and change it.
+    /// Inspect or reconfigure the cluster.
     Admin {
         #[command(subcommand)]
         what: admin::Admin,
     },
-    /// Begin a new cluster with the folder of one server, when the others are lost for good.
+    /// Create a new cluster from one server's data directory, after a permanent loss of quorum.
     Recover(remains::RecoverArgs),
-    /// List the keys in a stopped server's folder, or print one value; needs no other server.
+    /// List the keys in a stopped server's data directory, or print one value.
     Keys(remains::KeysArgs),
-    /// Flip a bit in a stopped server's log, as a disk may.
+    /// Flip a bit in a stopped server's log, to simulate disk corruption.
     Rot {
-        /// Its folder.
+        /// The server's data directory.
         data: PathBuf,
     },
-    /// Measure a cluster that runs, at its leader.
+    /// Benchmark the leader of a running cluster.
     Bench(bench::BenchArgs),
-    /// Write and read until stopped, and print what was asked and answered, for a checker.
+    /// Read and write until stopped, and print the history for a linearizability checker.
     Clients(clients::ClientsArgs),
-    /// Kill, corrupt, cut off and replace servers under load, and check what the clients saw.
+    /// Kill, corrupt, partition and replace servers under load, and check the clients' history.
     Demo(demo::DemoArgs),
-    /// Show what clients would see of servers that answer by themselves, as Dynamo's do.
+    /// Simulate a Dynamo-style store, and show its availability and its anomalies.
     Dynamo(dynamo::DynamoArgs),
 }
 
-/// Where the cluster is.
+/// Options for connecting to the cluster.
 #[derive(Clone, Debug, Args)]
 struct ClientArgs {
-    /// Where servers listen; one that knows the leader is enough.
+    /// Server addresses; one that knows the leader is enough.
     #[arg(
         long = "to",
         value_delimiter = ',',
@@ -125,7 +122,7 @@ struct ClientArgs {
         value_parser = address
     )]
     addresses: Vec<String>,
-    /// Refuse to talk to another cluster than this.
+    /// Refuse to connect to a cluster with another name.
     #[arg(long, default_value = "")]
     cluster: String,
     /// Milliseconds after which to give up.
@@ -135,7 +132,7 @@ struct ClientArgs {
     tls: TlsArgs,
 }
 
-/// An address that can be, or what is after a last comma.
+/// Validates one address of a list. It is empty after a trailing comma.
 fn address(given: &str) -> Result<String, String> {
     let given = given.trim();
     if given.is_empty() {
@@ -149,7 +146,7 @@ impl ClientArgs {
         self.client_of(&self.servers()?, Duration::from_millis(self.timeout))
     }
 
-    /// Where it was told that servers are.
+    /// The addresses in `--to`.
     fn servers(&self) -> Result<Vec<String>> {
         let given = self.addresses.iter().filter(|address| !address.is_empty());
         let given: Vec<_> = given.cloned().collect();
@@ -157,20 +154,20 @@ impl ClientArgs {
         Ok(given)
     }
 
-    /// The same for some servers only.
+    /// Like [`client`](Self::client), but for the given servers and timeout.
     fn client_of(&self, addresses: &[String], timeout: Duration) -> Result<Client> {
         let client = Client::new(&self.cluster, addresses, timeout);
         Ok(client.with_tls(self.tls.load()?.as_ref()))
     }
 }
 
-/// By what it knows the others, and they it. All files are PEM.
+/// Options for mutual TLS. All files are PEM.
 #[derive(Clone, Debug, Default, Args)]
 struct TlsArgs {
-    /// Speak TLS with those who show a certificate of this authority, and with nobody else.
+    /// Use TLS, and accept only peers with a certificate from this CA.
     #[arg(long, value_name = "FILE", requires_all = ["tls_cert", "tls_key"])]
     tls_ca: Option<PathBuf>,
-    /// The certificate to show; a server's names the host at which others reach it.
+    /// The certificate to present; a server's must name the host at which peers reach it.
     #[arg(long, value_name = "FILE", requires = "tls_ca")]
     tls_cert: Option<PathBuf>,
     /// The certificate's key.
@@ -191,10 +188,10 @@ impl TlsArgs {
 
 #[derive(Debug, Args)]
 struct ServerArgs {
-    /// Its name, a number.
+    /// This server's ID.
     #[arg(long)]
     id: u64,
-    /// All first members and where they listen, this one too.
+    /// All initial members with their addresses, including this server.
     #[arg(
         long,
         value_delimiter = ',',
@@ -202,28 +199,28 @@ struct ServerArgs {
         value_name = "ID=HOST:PORT,..."
     )]
     peers: Vec<String>,
-    /// Its folder, made if it is not there.
+    /// The data directory; created if missing.
     #[arg(long)]
     data: PathBuf,
-    /// Where to listen, if not where the peers are told.
+    /// The address to bind, if it differs from this server's entry in --peers.
     #[arg(long, value_name = "HOST:PORT")]
     listen: Option<String>,
     /// The cluster's name; servers of another are refused.
     #[arg(long, default_value = "raft-kv")]
     cluster: String,
-    /// It is no first member: it waits until `admin add` tells the leader of it.
+    /// Join an existing cluster: wait until `admin add` has added this server.
     #[arg(long)]
     join: bool,
-    /// Milliseconds of silence after which another server may lead.
+    /// Milliseconds without a heartbeat before an election starts.
     #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u64).range(10..=3_600_000))]
     election_timeout: u64,
-    /// Serve `/metrics` there, over HTTP.
+    /// Serve `/metrics` over HTTP at this address.
     #[arg(long, value_name = "HOST:PORT")]
     metrics: Option<String>,
     /// MiB of log between two snapshots.
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=1024))]
     snapshot_mib: u64,
-    /// Allow tests to cut it off from others.
+    /// Allow clients to inject partitions, for tests.
     #[arg(long)]
     faults: bool,
     #[command(flatten)]
@@ -311,7 +308,7 @@ fn run(what: What) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// What a question to which 1 is an answer exits with if there is none.
+/// Reports a failed `get` or `cas`. They exit with 3, because 1 is a negative result.
 fn unanswered(error: &anyhow::Error) -> ExitCode {
     eprintln!("raft-kv: {error:#}");
     ExitCode::from(3)
@@ -335,7 +332,7 @@ fn value_of(argument: OsString) -> Result<Vec<u8>> {
     Ok(value)
 }
 
-/// What keeps it from starting is told apart from what stops it later.
+/// Runs a server. Startup errors and a wrong cluster exit with 2, other failures with 1.
 fn serve(args: &ServerArgs) -> Result<ExitCode> {
     let started = settings(args).and_then(Server::start);
     match started {
@@ -355,7 +352,7 @@ fn refused(error: &anyhow::Error) -> ExitCode {
 
 fn settings(args: &ServerArgs) -> Result<Settings> {
     let mut peers = BTreeMap::new();
-    // Lists are written with blanks, and copied with the last comma.
+    // Accepts spaces and a trailing comma.
     let listed = args.peers.iter().map(|peer| peer.trim());
     for peer in listed.filter(|peer| !peer.is_empty()) {
         let (id, address) = peer

@@ -1,4 +1,4 @@
-//! A new cluster from one folder, if the majority of the old one is lost for good.
+//! Creates a new cluster from one data directory, after a permanent loss of quorum.
 
 use std::io;
 use std::ops::Deref;
@@ -10,25 +10,25 @@ use raft_server::recover;
 
 use crate::KeyValue;
 
-/// The contents of a folder, which is not changed.
+/// A read-only view of a stopped server's data directory.
 #[derive(Debug)]
 pub struct Remains(recover::RecoverySource<KeyValue>);
 
 impl Remains {
-    /// Reads the folder of a stopped server, or a copy of one.
+    /// Reads the data directory of a stopped server, or a copy of one.
     ///
     /// # Errors
     ///
-    /// If a server uses the folder, or its log cannot be read.
+    /// If a server uses the directory, or its log cannot be read.
     pub fn read(folder: &Path) -> Result<Self> {
         Ok(Self(recover::RecoverySource::read(folder)?))
     }
 
-    /// Passes all keys, in order, and their values to `told`.
+    /// Calls `visit` with each key and its value, in key order.
     ///
     /// # Errors
     ///
-    /// Those of `told`, or if the folder for temporary files has no space.
+    /// If `visit` fails, or the temporary directory has no space.
     pub fn values(&self, mut told: impl FnMut(&[u8], &[u8]) -> Result<()>) -> Result<()> {
         let told = |key: &[u8], value: &[u8]| {
             let told = told(key, value);
@@ -37,7 +37,7 @@ impl Remains {
         Ok(self.0.values(told)?)
     }
 
-    /// Creates the folder of server `id` of a new cluster, with all contents and no other member.
+    /// Creates the data directory of a new cluster's only member, `id`, with all the data.
     ///
     /// # Errors
     ///

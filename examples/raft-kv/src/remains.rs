@@ -1,5 +1,4 @@
-//! What an operator does with a folder when there is no leader: list its keys, or begin a new
-//! cluster with it.
+//! The subcommands that work on a data directory without a running cluster: `keys` and `recover`.
 
 use std::ffi::OsString;
 use std::io::{BufWriter, Write};
@@ -15,10 +14,10 @@ use raft_kv::recover::Remains;
 
 #[derive(Debug, Args)]
 pub(crate) struct KeysArgs {
-    /// The folder of a stopped server, or a copy of one. Nothing is changed there.
+    /// The data directory of a stopped server, or a copy of one. It is not modified.
     #[arg(long, value_name = "FOLDER")]
     from: PathBuf,
-    /// Print the value of this key alone, as it is.
+    /// Print only the value of this key, verbatim.
     #[arg(long, value_name = "KEY")]
     value: Option<OsString>,
     /// End each key with a zero byte instead of a line end.
@@ -26,7 +25,7 @@ pub(crate) struct KeysArgs {
     null: bool,
 }
 
-/// Prints all keys, or one value; whether there was any.
+/// Prints all keys, or one value. Exits with 1 if the requested key is absent.
 pub(crate) fn keys(args: &KeysArgs) -> Result<ExitCode> {
     let wanted = args.value.as_ref().map(|key| key.as_bytes());
     let mut out = BufWriter::new(Stdout);
@@ -55,24 +54,24 @@ pub(crate) fn keys(args: &KeysArgs) -> Result<ExitCode> {
 
 #[derive(Debug, Args)]
 pub(crate) struct RecoverArgs {
-    /// The folder of a server that is left, stopped, or a copy of one. Nothing is changed there.
+    /// The data directory of a stopped surviving server, or a copy of one. It is not modified.
     #[arg(long, value_name = "FOLDER")]
     from: PathBuf,
-    /// The folder of the new cluster's first server; made by this command.
+    /// The data directory to create for the new cluster's first server.
     #[arg(long, value_name = "FOLDER")]
     data: PathBuf,
-    /// The name of that server, a number; unless given, the one that the folder had.
+    /// That server's ID; by default the old one.
     #[arg(long)]
     id: Option<u64>,
-    /// The new cluster's name; unless given, that of the old one.
+    /// The new cluster's name; by default the old one.
     #[arg(long)]
     cluster: Option<String>,
-    /// Accept that writes may be lost which this folder does not have.
+    /// Accept the loss of any writes that the surviving server lacks.
     #[arg(long)]
     accept_loss: bool,
 }
 
-/// Says what a folder has and may lack, and begins a new cluster with it if that is accepted.
+/// Reports the possible data loss, and creates the new cluster if `--accept-loss` is given.
 pub(crate) fn recover(args: &RecoverArgs) -> Result<ExitCode> {
     let remains = Remains::read(&args.from)?;
     let (cluster, id) = owner_of(&args.from)?;

@@ -13,12 +13,12 @@ pub use server::{Misplaced, Settings, raise_file_limit};
 pub struct Server(server::Server<KeyValue>);
 
 impl Server {
-    /// Opens its folder and its sockets.
+    /// Opens the data directory and the sockets.
     ///
     /// # Errors
     ///
-    /// If the folder or a port cannot be used. The error is [`Misplaced`] if they belong to another
-    /// cluster.
+    /// If the directory or a port cannot be used. The error is [`Misplaced`] if they belong to
+    /// another cluster.
     pub fn start(settings: Settings) -> Result<Self> {
         server::Server::start(settings).map(Self).map_err(unwrap)
     }
@@ -33,7 +33,7 @@ impl Server {
     }
 }
 
-/// Callers look for `Misplaced` itself.
+/// Unwraps `Misplaced`, so that callers can downcast to it.
 fn unwrap(error: Error) -> anyhow::Error {
     match error {
         Error::Misplaced(misplaced) => misplaced.into(),

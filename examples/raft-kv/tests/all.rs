@@ -26,7 +26,7 @@ use tempfile::TempDir;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Servers with a folder and an address each; those that still run are killed in the end.
+/// Server processes, each with a data directory and an address. They are killed on drop.
 struct Cluster {
     folder: TempDir,
     addresses: BTreeMap<u64, String>,
@@ -41,7 +41,7 @@ fn free_addresses(count: usize) -> Vec<String> {
 }
 
 impl Cluster {
-    /// Three addresses, and nobody there yet.
+    /// Chooses three addresses, without starting servers.
     fn new() -> Self {
         Self {
             folder: TempDir::new().unwrap(),
@@ -62,7 +62,7 @@ impl Cluster {
         self.folder.path().join(id.to_string())
     }
 
-    /// These servers as `--peers` names them.
+    /// The `--peers` argument for these servers.
     fn peers(&self, ids: impl IntoIterator<Item = u64>) -> String {
         let peers = ids
             .into_iter()
@@ -87,13 +87,13 @@ impl Cluster {
         self.run(id, command);
     }
 
-    /// Starts a server that is told of these ones only.
+    /// Starts a server with only `ids` as its peers.
     fn spawn_among(&mut self, id: u64, ids: impl IntoIterator<Item = u64>) {
         let command = self.command_among(id, &self.peers(ids));
         self.run(id, command);
     }
 
-    /// The same, with an empty folder, to be added later.
+    /// Like `spawn_among`, but with `--join`.
     fn spawn_among_joining(&mut self, id: u64, ids: impl IntoIterator<Item = u64>) {
         let mut command = self.command_among(id, &self.peers(ids));
         command.arg("--join");
@@ -111,7 +111,7 @@ impl Cluster {
         self.folder.path().join(format!("{id}.said"))
     }
 
-    /// What a server has said since its first start.
+    /// A server's standard error, across all its restarts.
     fn said(&self, id: u64) -> String {
         fs::read_to_string(self.log_of(id)).unwrap_or_default()
     }
@@ -122,14 +122,14 @@ impl Cluster {
         });
     }
 
-    /// SIGKILL.
+    /// Kills a server with SIGKILL.
     fn kill(&mut self, id: u64) {
         let mut child = self.running.remove(&id).unwrap();
         child.kill().unwrap();
         child.wait().unwrap();
     }
 
-    /// The exit code of a server that ends by itself.
+    /// Waits for a server to exit, and returns its exit code.
     fn end(&mut self, id: u64) -> Option<i32> {
         let mut child = self.running.remove(&id).unwrap();
         let deadline = Instant::now() + PATIENCE;
@@ -190,7 +190,7 @@ impl Cluster {
         self.ask_with(arguments, b"")
     }
 
-    /// The same with something on its standard input.
+    /// Like `cli`, with `input` on standard input.
     fn ask_with(&self, arguments: &[&str], input: &[u8]) -> Output {
         let to: Vec<_> = self.addresses.values().cloned().collect();
         let mut command = program(arguments);
@@ -198,7 +198,7 @@ impl Cluster {
         let command = command.stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().unwrap();
         let mut stdin = child.stdin.take().unwrap();
-        // It may have ended without reading, or refuse to read on.
+        // The command may exit without reading all its input.
         let _unread = stdin.write_all(input).is_err();
         drop(stdin);
         child.wait_with_output().unwrap()

@@ -1,5 +1,4 @@
-//! Who belongs to a cluster: servers that come with another cluster's folder, without their log, or
-//! after they were removed.
+//! Membership: servers with another cluster's data, with a lost log, or that were removed.
 
 use std::fs;
 
@@ -14,7 +13,7 @@ fn value(cluster: &Cluster, ids: &[u64], key: &str) -> Option<Vec<u8>> {
         .unwrap()
 }
 
-/// Its list of first members was wrong at its first start, and is put right.
+/// Server 3 first starts with a wrong list of initial members, which is then corrected.
 #[test]
 fn a_server_that_was_a_cluster_by_itself_is_not_mixed_with_another() {
     let mut cluster = Cluster::new();
@@ -27,13 +26,13 @@ fn a_server_that_was_a_cluster_by_itself_is_not_mixed_with_another() {
     for id in [1, 2] {
         cluster.until_said(id, "server 3 belongs to a cluster without server");
     }
-    // Whoever is asked, there is one cluster, and it has what was acknowledged.
+    // All three addresses lead to one cluster, which has every acknowledged write.
     cluster.client().write(put("x", b"1")).unwrap();
     for key in ["paid", "x"] {
         assert!(value(&cluster, &[1, 2, 3], key).is_some(), "{key} is lost");
     }
     assert_eq!(cluster.leader(), 3);
-    // They can still be added to it.
+    // Servers 1 and 2 can still join that cluster.
     for id in ["1", "2"] {
         let address = cluster.addresses[&id.parse().unwrap()].clone();
         cluster.must(&["admin", "add", id, &address]);
@@ -42,7 +41,7 @@ fn a_server_that_was_a_cluster_by_itself_is_not_mixed_with_another() {
     assert_eq!(value(&cluster, &[1, 2], "paid").unwrap(), b"yes");
 }
 
-/// The same, but the others have begun without it.
+/// Server 3 bootstraps alone, while the other two form their own cluster.
 #[test]
 fn a_server_that_finds_most_others_in_another_cluster_does_not_serve() {
     let mut cluster = Cluster::new();
@@ -57,7 +56,7 @@ fn a_server_that_finds_most_others_in_another_cluster_does_not_serve() {
     let said = cluster.said(3);
     assert!(said.contains("belongs to another cluster"), "{said}");
     assert_eq!(value(&cluster, &[1, 2], "x").unwrap(), b"1");
-    // Nothing is lost: by itself it serves what it has.
+    // Started alone, server 3 still serves its data.
     cluster.spawn_among(3, [3]);
     assert_eq!(value(&cluster, &[3], "paid").unwrap(), b"yes");
 }
@@ -67,7 +66,7 @@ fn a_server_whose_folder_was_emptied_does_not_vote() {
     let mut cluster = Cluster::start();
     let mut client = cluster.client();
     client.write(put("a", b"1")).unwrap();
-    // All three have it, and know of each other.
+    // All three have applied the write and registered each other.
     cluster.until("the same everywhere", |cluster| {
         let all: Vec<_> = (1..=3).map_while(|id| cluster.status(id)).collect();
         let same = all.len() == 3 && all.iter().all(|one| one.applied == all[0].last);
@@ -83,11 +82,11 @@ fn a_server_whose_folder_was_emptied_does_not_vote() {
     cluster.until_said(2, "server 3 has registered server 2 with a different");
     let standing = cluster.status(2).unwrap();
     assert_eq!((standing.role.as_str(), standing.last), ("waits", 0));
-    // Only server 1 has it now, and without it nobody leads.
+    // Only server 1 has the second write, and no leader is elected without it.
     cluster.spawn(1, &[]);
     assert_eq!(value(&cluster, &[1, 2, 3], "b").unwrap(), b"2");
     assert_eq!(cluster.status(2).unwrap().role, "waits");
-    // Replaced, it has everything again and votes.
+    // After being removed and added, server 2 catches up and votes.
     cluster.must(&["admin", "remove", "2"]);
     let address = cluster.addresses[&2].clone();
     cluster.must(&["admin", "add", "2", &address]);
@@ -95,7 +94,7 @@ fn a_server_whose_folder_was_emptied_does_not_vote() {
     assert_eq!(value(&cluster, &[2, 3], "b").unwrap(), b"2");
 }
 
-/// The others have never heard of it, and still it may have lost something.
+/// A server without a log may have lost it, even if the reachable peer has never seen it.
 #[test]
 fn a_server_without_a_log_is_let_in_by_a_majority_of_the_others() {
     let mut cluster = Cluster::new();
@@ -127,7 +126,7 @@ fn a_server_that_never_answers_does_not_get_a_vote() {
     assert_eq!(added.status.code(), Some(1));
     let said = String::from_utf8(added.stderr).unwrap();
     assert!(said.contains("server 2 at"), "{said}");
-    // Nor if the one who asks does not look.
+    // The leader also refuses a client that skips the catch-up check.
     let mut client = cluster.client_of([1]);
     client.write(put("a", b"2")).unwrap();
     let voters = [1, 2].into();
@@ -137,7 +136,7 @@ fn a_server_that_never_answers_does_not_get_a_vote() {
         raft_kv::client::Client::new("raft-kv", &address, std::time::Duration::from_millis(300));
     let refused = careless.admin(&Request::Members { voters, learners });
     assert!(refused.unwrap_err().to_string().contains("server 2"));
-    // Taken back, and added where it is.
+    // Removes the learner, and adds it at its real address.
     cluster.must(&["admin", "remove", "2"]);
     assert_eq!(cluster.status(1).unwrap().learners, [].into());
     let peers = cluster.peers([1, 2]);
@@ -175,7 +174,7 @@ fn nobody_is_removed_whom_the_rest_cannot_do_without() {
     assert_eq!(value(&cluster, &[leader], "a").unwrap(), b"1");
 }
 
-/// Its own log says so, and it would never ask for a vote.
+/// The removal is in its own log, so it never campaigns and cannot learn of it from a peer.
 #[test]
 fn a_removed_leader_says_so_when_it_is_started_again() {
     let mut cluster = Cluster::start();
@@ -207,7 +206,7 @@ fn a_removed_server_says_so_and_lets_the_others_be() {
     let term = cluster.status(leader).unwrap().term;
     cluster.client_of(rest).write(put("a", b"2")).unwrap();
     assert_eq!(cluster.status(leader).unwrap().term, term);
-    // Added again, it goes on with what it has.
+    // Added again, the server resumes with its old log.
     let address = cluster.addresses[&removed].clone();
     cluster.must(&["admin", "add", &removed.to_string(), &address]);
     assert!(cluster.status(leader).unwrap().voters.contains(&removed));

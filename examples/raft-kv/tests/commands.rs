@@ -1,4 +1,4 @@
-//! What the commands take, print and exit with.
+//! The commands' arguments, output and exit codes.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -58,7 +58,7 @@ fn values_come_from_the_standard_input_as_they_are() {
     assert_eq!(cluster.ask(&["get", "k"]).stdout, b"\xff\n");
 }
 
-/// Each client has an answer before it asks again, and no value is written twice.
+/// Each client has one operation in flight, and no value is written twice.
 #[test]
 fn clients_tell_what_they_ask_and_are_answered() {
     let mut cluster = Cluster::new();
@@ -106,13 +106,13 @@ fn clients_read_as_they_are_told() {
         let answers: BTreeSet<_> = reads.map(|pair| pair[1].clone()).collect();
         answers.into_iter().collect::<Vec<_>>()
     };
-    // Any lease ends while the first ones wait.
+    // Any lease expires while the linearizable reads time out.
     assert_eq!(reads("linearizable"), ["0 :fail"]);
     assert_eq!(reads("lease"), ["0 :fail"]);
     assert_eq!(reads("stale"), ["0 :ok nil"]);
 }
 
-/// What was not done is not called done.
+/// A command that changed nothing must not appear to have made the change.
 #[test]
 fn an_admin_is_told_what_cannot_be_or_is_so_already() {
     let mut cluster = Cluster::new();
@@ -159,7 +159,7 @@ fn an_admin_is_told_what_cannot_be_or_is_so_already() {
     assert_eq!(output.stdout, b"1\n");
 }
 
-/// Exit codes are part of what scripts rely on.
+/// Scripts rely on the exit codes.
 #[test]
 fn what_cannot_be_done_is_refused_before_anything_is_touched() {
     let folder = tempfile::tempdir().unwrap();
@@ -214,7 +214,7 @@ fn a_client_of_redis_is_told_that_this_is_another_server() {
     assert_eq!(cluster.must(&["get", "a"]), "1\n");
 }
 
-/// A shell hands over any bytes but zeros.
+/// An argument can contain any byte except NUL.
 #[test]
 fn keys_are_bytes() {
     let mut cluster = Cluster::new();

@@ -1,4 +1,4 @@
-//! Folders that were copied: cloned machines, and folders put back from a backup.
+//! Copied data directories: cloned servers, and restores from a backup.
 
 use std::fs;
 use std::path::Path;
@@ -9,7 +9,7 @@ use raft_kv::protocol::ReadConsistency;
 
 use crate::{Cluster, free_addresses, program, put};
 
-/// All that a stopped server has.
+/// Copies a directory recursively.
 fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {
@@ -28,7 +28,7 @@ fn put_back(from: &Path, to: &Path) {
     copy(from, to);
 }
 
-/// All three have run the same entries.
+/// Waits until there is a leader, and all three servers have applied the same entries.
 fn settle(cluster: &Cluster) {
     cluster.until("the same everywhere", |cluster| {
         let all: Vec<_> = (1..=3).map_while(|id| cluster.status(id)).collect();
@@ -37,8 +37,8 @@ fn settle(cluster: &Cluster) {
     });
 }
 
-/// A leader and its two followers; the log has recorded that the first follower was started twice,
-/// and `copy` is of between.
+/// Returns a cluster, and the IDs of its leader and two followers. The first follower was
+/// restarted, and `copy_to` has its data directory from before the restart.
 fn with_a_copy(copy_to: &Path) -> (Cluster, [u64; 3]) {
     let mut cluster = Cluster::start();
     cluster.client().write(put("a", b"1")).unwrap();
@@ -48,7 +48,7 @@ fn with_a_copy(copy_to: &Path) -> (Cluster, [u64; 3]) {
     cluster.kill(copied);
     copy(&cluster.data(copied), copy_to);
     cluster.spawn(copied, &[]);
-    // Without the other one its word is needed, and so it has introduced itself.
+    // With the other follower down, each commit needs the restarted one, so it has registered.
     cluster.kill(other);
     for value in [b"2", b"3"] {
         cluster.client().write(put("a", value)).unwrap();
@@ -70,7 +70,7 @@ fn a_clone_is_refused_while_its_original_runs() {
     let folder = tempfile::tempdir().unwrap();
     let (mut cluster, [leader, copied, other]) = with_a_copy(folder.path());
     let address = free_addresses(1).remove(0);
-    // Also one that was made while the original ran, which has all its starts.
+    // Also tries a copy of the running server, which has its latest incarnation.
     let running = tempfile::tempdir().unwrap();
     copy(&cluster.data(copied), running.path());
     for clone in [folder.path(), running.path()] {
@@ -90,7 +90,7 @@ fn a_clone_is_refused_while_its_original_runs() {
         assert_ne!(status.leader, Some(copied));
         let original = &cluster.addresses[&copied];
         cluster.until_said(9, &format!("at {original}: this one is a copy"));
-        // What the others acknowledge has the original's word, not the clone's.
+        // The quorum must include the original, not the clone.
         cluster.kill(other);
         cluster.client().write(put("paid", b"yes")).unwrap();
         assert!(cluster.status(copied).unwrap().last >= cluster.status(leader).unwrap().commit);
@@ -110,19 +110,19 @@ fn a_folder_put_back_from_a_backup_catches_up() {
     cluster.spawn(copied, &[]);
     cluster.until_said(copied, "knows a newer incarnation");
     settle(&cluster);
-    // Now it is needed, and it is whole.
+    // The restored server has caught up, and can be part of a quorum.
     cluster.kill(other);
     cluster.client().write(put("b", b"2")).unwrap();
     assert_eq!(value(&cluster, "a").unwrap(), b"3");
     cluster.spawn(other, &[]);
-    // It stays so when it is started again.
+    // A further restart does not make it stale again.
     cluster.kill(copied);
     cluster.spawn(copied, &[]);
     settle(&cluster);
     assert_eq!(cluster.said(copied).matches("is a stale copy").count(), 2);
 }
 
-/// Of two servers with a write one is off, and the other comes back with an old folder.
+/// Of the two servers that have a write, one is down and the other is restored from a backup.
 #[test]
 fn an_old_folder_does_not_outvote_an_acknowledged_write() {
     let folder = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Folders that earlier releases wrote.
+//! Data directories written by earlier releases.
 
 use std::fs;
 use std::path::Path;
@@ -9,8 +9,7 @@ use test_support::require;
 
 use crate::{Cluster, put};
 
-/// Three servers' folders as commit df08319 left them: without numbers, and of a cluster that has
-/// none.
+/// Three data directories from commit df08319, which had neither directory nor cluster IDs.
 #[test]
 fn folders_of_df08319_open_whole_and_take_up_an_identity() {
     require!(program "tar");
@@ -45,7 +44,7 @@ fn folders_of_df08319_open_whole_and_take_up_an_identity() {
         all.iter().all(|one| one.whole && one.lost.is_none()),
         "{all:?}"
     );
-    // From now on a server that comes back without its log is known for it.
+    // Once the IDs are in the log, a wiped data directory is detected.
     cluster.until("all folders in the log", |cluster| {
         let all = (1..=3).map(|id| cluster.status(id));
         let all: Option<Vec<_>> = all.collect();

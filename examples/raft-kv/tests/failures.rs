@@ -64,7 +64,7 @@ fn no_acknowledged_write_is_lost_when_the_leader_is_killed() {
             .unwrap();
         assert_eq!(value.as_deref(), Some(key.as_bytes()), "{key} is lost");
     }
-    // Also not by the one that was killed, once it is back.
+    // The killed server has the writes too, after its restart.
     cluster.spawn(leader, &[]);
     let last = cluster.until("its catching up", |cluster| {
         let all: Vec<_> = (1..=3).map_while(|id| cluster.status(id)).collect();
@@ -126,11 +126,11 @@ fn a_damaged_log_is_repaired_from_the_others() {
     for count in 0..40 {
         client.write(put(&format!("k{count}"), b"value")).unwrap();
     }
-    // Of the leader, for which it is hardest.
+    // Corrupts the leader, which is the hardest case.
     let victim = cluster.leader();
     cluster.kill(victim);
     let entry = flip_a_bit(&cluster.data(victim)).unwrap();
-    // The state goes too: it is made again from the log.
+    // Also destroys the state machine's database, which is then rebuilt from the log.
     fs::write(cluster.data(victim).join("state.redb"), b"no database").unwrap();
     cluster.spawn(victim, &[]);
     let status = cluster.until("the repair", |cluster| {
@@ -149,7 +149,7 @@ fn a_damaged_log_is_repaired_from_the_others() {
             .unwrap();
         assert_eq!(value.as_deref(), Some(b"value".as_slice()));
     }
-    // The repair is on its disk: it finds nothing amiss any more.
+    // The repair is durable: a restart finds no damage.
     cluster.kill(victim);
     cluster.spawn(victim, &[]);
     let status = cluster.until("its return", |cluster| cluster.status(victim));
@@ -228,7 +228,7 @@ fn who_comes_late_gets_a_snapshot_and_members_change() {
     assert!(answer.contains("\nraft_kv_leader 1\n"), "{answer}");
 }
 
-/// Until it stops by itself.
+/// Runs a server that must refuse to start, and returns its error message.
 fn refusal(mut command: Command) -> String {
     let Output { status, stderr, .. } = command.stderr(Stdio::piped()).output().unwrap();
     assert_eq!(status.code(), Some(2));

@@ -1,4 +1,4 @@
-//! Servers that run short of something: files that may be open, and space on the disk.
+//! Servers that run out of file descriptors or disk space.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -19,7 +19,7 @@ fn more_clients_than_files_are_turned_away_and_the_others_served() {
     few.args(["-c", "ulimit -n 64 && exec \"$@\"", "sh"]);
     few.arg(server.get_program()).args(server.get_args());
     cluster.run(1, few);
-    // Who is served already stays so.
+    // A client that is already connected keeps its service.
     let mut writer = cluster.client_of([1]);
     writer.write(put("a", b"1")).unwrap();
     let address = [cluster.addresses[&1].clone()];
@@ -36,7 +36,7 @@ fn more_clients_than_files_are_turned_away_and_the_others_served() {
     assert!(served.len() > 10 && turned_away.len() > 10);
     let why = turned_away[0].as_ref().unwrap_err().to_string();
     assert!(why.contains("too many clients"), "{why}");
-    // Who looks is still told how it is, and the log goes on in new files.
+    // Status requests still work, and the log can still open new files.
     assert_eq!(client().status().unwrap().role, "leader");
     let value = vec![7; 1 << 20];
     for _ in 0..40 {
@@ -69,14 +69,14 @@ fn write_to_a_full_disk() {
     let bytes = others.metadata().unwrap().len();
     others.set_len(bytes - (8 << 20)).unwrap();
     let address = [cluster.addresses[&1].clone()];
-    // It looks now and then.
+    // The server checks the free space only periodically.
     let why = cluster.until("a refusal", |_| {
         let mut hasty = Client::new("", &address, Duration::from_millis(500));
         hasty.write(put("a", b"2")).err()
     });
     assert!(why.to_string().contains("nearly full"), "{why}");
     assert!(client.get(b"a", ReadConsistency::Lease).unwrap().is_some());
-    // Nothing at all is left, also for what the state has still to write.
+    // Fills the disk completely, so the state machine's pending writes fail too.
     while others.write_all(&[1; 1 << 12]).is_ok() {}
     cluster.until_said(1, "space");
     fs::remove_file(path).unwrap();

@@ -1,4 +1,4 @@
-//! Servers and clients that are given host names, in a network and with a name server of their own.
+//! Host names, tested in a network namespace with its own DNS configuration.
 
 use std::fs;
 use std::net::UdpSocket;
@@ -7,8 +7,7 @@ use test_support::require;
 
 use crate::{Cluster, namespaces, put};
 
-/// The name server is there and says nothing; `here` has two addresses, of which the first leads
-/// nowhere.
+/// The DNS server never answers. `here` has two addresses, and nothing listens at the first.
 const NETWORK: &str = r#"
     ip link set lo up && cd "$1" && echo "nameserver 127.0.0.1" > resolv &&
     printf '::1 here\n127.0.0.1 here\n' > hosts &&
@@ -34,7 +33,7 @@ fn the_third_cannot_be_found() {
     }
     // A client that knows the third too does not wait for it either.
     cluster.client_of([3, 1, 2]).write(put("k", b"v")).unwrap();
-    // They are told that there is no such name later than all this took.
+    // The writes completed before the DNS lookup timed out.
     for id in [1, 2] {
         let said = cluster.said(id);
         assert!(!said.contains("cannot resolve"), "{said}");

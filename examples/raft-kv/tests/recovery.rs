@@ -1,4 +1,4 @@
-//! What is left when a majority of the servers is gone for good.
+//! Recovery after the permanent loss of a majority.
 
 use std::path::Path;
 use std::process::Command;
@@ -7,7 +7,7 @@ use raft_kv::protocol::ReadConsistency;
 
 use crate::{Cluster, program, put};
 
-/// The files of a folder, and what is in them.
+/// The paths and contents of all files below a directory.
 fn contents(folder: &Path) -> Vec<(std::path::PathBuf, Vec<u8>)> {
     let mut files = Vec::new();
     for entry in std::fs::read_dir(folder).unwrap() {
@@ -72,7 +72,7 @@ fn a_cluster_goes_on_from_the_one_folder_that_is_left() {
     let (code, said) = recover(&left, &new, &["--accept-loss"]);
     assert!(code == Some(1) && said.contains("is not empty"), "{said}");
 
-    // It begins alone, and one of the lost servers comes back with its old folder.
+    // The new cluster starts, and a server of the old one returns with its old data.
     let mut command: Command = program(&["server", "--id", "3", "--peers", &cluster.peers([3])]);
     command.arg("--data").arg(&new);
     cluster.run(3, command);
@@ -86,7 +86,7 @@ fn a_cluster_goes_on_from_the_one_folder_that_is_left() {
     }
     client.write(put("k0", b"new")).unwrap();
     cluster.spawn(1, &[]);
-    // Unless its state had the old cluster's ID yet, it only sees that it is no member.
+    // If the old server had not yet stored its cluster ID, it only sees that it is not a member.
     cluster.until("its refusal", |cluster| {
         let said = cluster.said(1);
         let refusals = ["belongs to another cluster", "was removed from the cluster"];
@@ -94,7 +94,7 @@ fn a_cluster_goes_on_from_the_one_folder_that_is_left() {
     });
     cluster.kill(1);
 
-    // Others join it with empty folders.
+    // Servers can join with empty data directories.
     std::fs::remove_dir_all(cluster.data(1)).unwrap();
     cluster.spawn_among_joining(1, [1, 3]);
     let address = cluster.addresses[&1].clone();

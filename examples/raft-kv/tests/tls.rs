@@ -1,4 +1,4 @@
-//! Servers and clients that know each other by their certificates, and those that do not.
+//! Mutual TLS between servers and clients.
 
 use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
@@ -62,7 +62,7 @@ impl Pair {
         Ok(())
     }
 
-    /// Why it is not served, which is known at once and not after all patience.
+    /// The reason why a client is refused. It must be a refusal, not a timeout.
     fn refusal(&self, papers: Option<&Papers>) -> String {
         match self.put(papers) {
             Err(ClientError::Refused(why)) => why,
@@ -95,7 +95,7 @@ fn who_shows_a_certificate_of_the_authority_is_served_and_nobody_else() {
     assert!(plain.contains("speaks TLS: give --tls-ca"), "{plain}");
     let unknown = pair.refusal(Some(&stranger));
     assert!(unknown.contains("invalid peer certificate"), "{unknown}");
-    // It believes the servers, and they do not believe it.
+    // This client trusts the servers' CA, but its own certificate is from another.
     let intruder = Papers {
         authority: client.authority.clone(),
         ..stranger
@@ -118,8 +118,7 @@ fn a_server_without_tls_says_so_and_a_certificate_must_name_its_host() {
     assert!(wrong.contains("not valid for name"), "{wrong}");
 }
 
-/// As `openssl x509 -req` signs a certificate that is given no extensions, and as who has only an
-/// authority shows that.
+/// Without extensions, `openssl x509 -req` issues a version 1 certificate, which is rejected.
 #[test]
 fn a_certificate_that_tls_does_not_take_is_refused_with_what_it_lacks() {
     require!(program "openssl");

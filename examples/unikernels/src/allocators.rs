@@ -8,14 +8,14 @@ use machine::Machine;
 
 use crate::image::Image;
 
-/// What an allocator did.
+/// The results of one allocator.
 #[derive(Clone, Copy, Debug)]
 pub struct Outcome {
     /// Allocations and releases until memory ran out, 200,000 at most.
     pub changes: u64,
-    /// Nanoseconds of the host for each.
+    /// Host nanoseconds per operation.
     pub ns: f64,
-    /// Bytes that were in use when there was no room for more.
+    /// Bytes in use when the first allocation failed.
     pub used: u64,
 }
 

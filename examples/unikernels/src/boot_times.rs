@@ -1,4 +1,4 @@
-//! How large images are, and how long they take to their first word.
+//! Measures image sizes, and the time to the first console output.
 
 use std::time::{Duration, Instant};
 
@@ -11,11 +11,11 @@ use crate::image::Image;
 /// From the first instruction to the first character, as the median of some runs.
 #[derive(Clone, Copy, Debug)]
 pub struct FirstWord {
-    /// The host's time.
+    /// Wall-clock time on the host.
     pub host: Duration,
     /// Instructions of the guest.
     pub instructions: u64,
-    /// From before the machine was built to the end of the guest.
+    /// The time from building the VM to the guest's exit.
     pub whole: Duration,
 }
 
@@ -91,5 +91,5 @@ fn plain_size(name: &str) -> Result<String> {
     Ok(image.kernel()?.bytes.len().to_string())
 }
 
-/// Instructions between two looks at the console.
+/// Instructions between two polls of the console.
 const STEP: u64 = 200;

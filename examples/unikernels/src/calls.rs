@@ -1,5 +1,4 @@
-//! What it costs to ask the system for something: a system call of Linux, and a function call of a
-//! unikernel.
+//! Compares the cost of a Linux system call with that of a unikernel's function call.
 
 use std::fs;
 use std::hint::black_box;
@@ -16,7 +15,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::image::Image;
 
-/// A table of both, on this processor and on the `dbt` engine.
+/// A table of both costs, on the host CPU and on the `dbt` engine.
 ///
 /// # Errors
 ///
@@ -49,8 +48,8 @@ pub fn table() -> Result<Table> {
     Ok(table)
 }
 
-/// Why system calls take longer here than the published one: what this host's kernel does in each
-/// because of faults of the processor. `None` if no file of `folder` names anything.
+/// Describes the host kernel's CPU vulnerability mitigations that slow down each system call.
+/// Returns `None` if the files in `directory` list none.
 #[must_use]
 pub fn mitigations(folder: &Path) -> Option<String> {
     let files = fs::read_dir(folder).ok()?;
@@ -68,12 +67,12 @@ pub fn mitigations(folder: &Path) -> Option<String> {
     })
 }
 
-/// The folder in which Linux names its mitigations.
+/// The sysfs directory in which Linux lists its mitigations.
 pub const MITIGATIONS: &str = "/sys/devices/system/cpu/vulnerabilities";
 
-/// The mitigation, if the way into the kernel or out of it has it.
+/// Returns the mitigation in `text`, if it runs on kernel entry or exit.
 fn at_each_call(text: &str) -> Option<&str> {
-    // Without new microcode the kernel still takes these returns, and calls itself vulnerable.
+    // Without updated microcode, the kernel reports "Vulnerable" but still uses Safe RET.
     if text.starts_with("Vulnerable: Safe RET") {
         return Some("Safe RET");
     }
@@ -102,7 +101,7 @@ fn per_call(count: u32, mut call: impl FnMut()) -> f64 {
     (processor_time() - began).as_secs_f64() * 1e9 / f64::from(count)
 }
 
-/// One of Debian's: `dd` makes two for each byte, and little else.
+/// Nanoseconds per system call in a Debian guest: `dd` makes two per byte, and little else.
 fn system_call() -> Result<f64> {
     const BYTES: u32 = 200_000;
     let files = debian::obtain(Flavour::Cloud, None)?;
@@ -119,25 +118,25 @@ fn system_call() -> Result<f64> {
     between(&mut machine, 2 * BYTES)
 }
 
-/// One of the image `calls`, which asks for the time.
+/// Nanoseconds per call in the image `calls`, which reads the clock.
 fn function_call() -> Result<f64> {
     let image = Image::build("calls")?;
     let mut machine = Machine::builder(image.kernel()?).memory(8 << 20).build()?;
     between(&mut machine, 2_000_000)
 }
 
-/// Changes of threads in the image `switches`, which keep as little as they can, and more.
+/// Nanoseconds per thread switch, without and with the floating-point state.
 fn switches() -> Result<[f64; 2]> {
     let image = Image::build("switches")?;
     let mut machine = Machine::builder(image.kernel()?).memory(8 << 20).build()?;
-    // Both threads take their turns in between.
+    // The count includes the switches of both threads.
     Ok([
         between(&mut machine, 200_000)?,
         between(&mut machine, 200_000)?,
     ])
 }
 
-/// The host's processor time from "begin" to "end", for each of `count` calls in between.
+/// The host's CPU time between the guest's "begin" and "end", in nanoseconds per call.
 fn between(machine: &mut Machine, count: u32) -> Result<f64> {
     machine.run_until("begin\r\n")?;
     let began = processor_time();

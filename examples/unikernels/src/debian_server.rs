@@ -1,4 +1,4 @@
-//! Debian's own servers, for comparison: in a Debian guest on the same machine, and on this host.
+//! Runs Debian's servers as baselines: in a Debian guest, in a container, and on the host.
 
 use std::fs;
 use std::io::Write;
@@ -15,32 +15,32 @@ use linux_guests::{Flavour, Net, debian};
 
 use crate::guest::Description;
 
-/// A program of Debian's with the libraries that it needs, from packages by name.
+/// A program from a Debian package, with its shared libraries.
 #[derive(Debug)]
 pub struct Program {
     file: PathBuf,
-    /// What it is called.
+    /// The name under which the program is started.
     name: &'static str,
-    /// Folders with nothing else.
+    /// The library directories of the downloaded packages.
     libraries: Vec<PathBuf>,
     /// Libraries of packages that this host has, in a version that can no longer be downloaded.
     installed: Vec<PathBuf>,
 }
 
-/// What a guest does with a program.
+/// How a guest runs a server.
 #[derive(Clone, Copy, Debug)]
 pub struct Service<'a> {
-    /// The shell's commands that start it. The network is up, with the address 10.0.2.15.
+    /// Shell commands that start the server. The network is up, with the address 10.0.2.15.
     pub script: &'a str,
-    /// Files for it, with their names.
+    /// Further files for the guest: path and contents.
     pub files: &'a [(&'a str, &'a [u8])],
-    /// What it prints when it serves.
+    /// The text that the guest prints when the server is ready.
     pub ready: &'a str,
-    /// Where.
+    /// The server's TCP port.
     pub port: u16,
 }
 
-/// One of Debian's servers in each form that is compared.
+/// One Debian server in each of the compared deployments.
 #[derive(Debug)]
 pub struct Forms {
     /// As a unikernel.
@@ -49,25 +49,25 @@ pub struct Forms {
     pub guest: Description,
     /// In a container of that guest.
     pub container: Description,
-    /// Its files as a cpio archive, in which `etc/service` starts it.
+    /// The server's files as a cpio archive, in which `etc/service` starts it.
     pub archive: Vec<u8>,
-    /// For this host.
+    /// The program, to run on the host.
     pub program: Program,
 }
 
 impl Program {
-    /// Downloads the packages of redis-server unless they are there.
+    /// Downloads the packages of redis-server, unless they are cached.
     ///
     /// # Errors
     ///
     /// Without apt or network.
     pub fn redis() -> Result<Self> {
-        // One program that does what it is called.
+        // A multi-call binary: `argv[0]` selects the server.
         let file = "usr/bin/redis-check-rdb";
         Self::obtain("redis-server", "redis-tools", file, &REDIS_LIBRARIES)
     }
 
-    /// The same of nginx.
+    /// Downloads the packages of nginx, unless they are cached.
     ///
     /// # Errors
     ///
@@ -107,7 +107,7 @@ impl Program {
         })
     }
 
-    /// The program as `unikernel`, and in guests with so many bytes of memory.
+    /// Combines `unikernel` with Debian guests that have `memory` bytes of RAM.
     ///
     /// # Errors
     ///
@@ -124,11 +124,11 @@ impl Program {
         })
     }
 
-    /// A Debian guest that starts the program and nothing else.
+    /// A Debian guest that runs only this program.
     ///
     /// # Errors
     ///
-    /// When the kernel cannot be had, or a file not be read.
+    /// When the kernel is unavailable, or a file cannot be read.
     pub fn guest(&self, service: Service<'_>, memory: u64) -> Result<Description> {
         let script = format!("ip address add 10.0.2.15/24 dev eth0\n{}", service.script);
         self.guest_with(&script, &[], service, memory)
@@ -157,7 +157,7 @@ impl Program {
             .with_commands(Some(script))
             .with_network(&modules)
             .build()?;
-        // The kernel unpacks one archive after the other.
+        // An initramfs may be several concatenated archives, each aligned to four bytes.
         initrd.resize(initrd.len().next_multiple_of(4), 0);
         initrd.extend(self.archive(service.files)?);
         Ok(Description {
@@ -203,12 +203,11 @@ impl Program {
         Ok(newc::trailer(bytes)?)
     }
 
-    /// Starts the program on this host, with the arguments for a free port of the loopback
-    /// interface.
+    /// Starts the program on the host. `arguments` receives a free loopback port.
     ///
     /// # Errors
     ///
-    /// When it does not serve.
+    /// When the program does not accept connections.
     pub fn native(&self, arguments: impl FnOnce(u16) -> Vec<String>) -> Result<Native> {
         let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let address = free.local_addr()?;
@@ -241,17 +240,17 @@ impl Program {
     }
 }
 
-/// A server of this host, which ends with this value.
+/// A server process on the host, which is killed on drop.
 #[derive(Debug)]
 pub struct Native {
-    /// Where it listens.
+    /// The listening address.
     pub address: SocketAddr,
     server: Child,
 }
 
 impl Drop for Native {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The server may have exited already.
         let _ = self.server.kill();
         let _ = self.server.wait();
     }
@@ -268,7 +267,7 @@ fn installed_libraries(package: &str) -> Vec<PathBuf> {
     files.map(PathBuf::from).collect()
 }
 
-/// Shared libraries of a folder, not of those below it.
+/// The files in a directory, without its subdirectories.
 fn files(folder: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let paths = entries
@@ -302,7 +301,7 @@ ip route add default via 172.17.0.1
 exec unshare --mount --uts --ipc --pid --fork sh /etc/service";
 const TRIPLET: &str = "x86_64-linux-gnu";
 const LOADER: &str = "ld-linux-x86-64.so.2";
-/// What redis-tools depends on, and what that depends on.
+/// The transitive dependencies of redis-tools.
 const REDIS_LIBRARIES: [&str; 14] = [
     "libc6",
     "libatomic1",

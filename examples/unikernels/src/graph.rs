@@ -1,5 +1,5 @@
-//! A graph that does not fit into memory, and how often its pages have to be fetched: by the policy
-//! that operating systems have, and by one that the application chose.
+//! Counts the page-ins for a graph larger than memory, with LRU eviction and with a policy that the
+//! application chooses.
 
 use std::fs;
 use std::io::Write;
@@ -13,16 +13,16 @@ use machine::{Machine, MachineBuilder};
 use crate::image::Image;
 use linux_guests::server::with_disk;
 
-/// A way through the graph.
+/// The results of one graph traversal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Walk {
-    /// What it does.
+    /// A description of the traversal.
     pub name: &'static str,
-    /// Pages fetched when one that was not used lately goes first.
+    /// Page-ins with LRU eviction.
     pub usual: u64,
-    /// Pages fetched when the application chooses.
+    /// Page-ins with the application's policy.
     pub own: u64,
-    /// Its result, which no policy changes.
+    /// The computed result, which is independent of the policy.
     pub result: u64,
 }
 
@@ -51,12 +51,12 @@ pub fn walks(pages: usize, frames: usize) -> Result<Vec<Walk>> {
     walks.collect()
 }
 
-/// The same walks by a program on Linux, in a Debian guest, whose kernel keeps the pages: how many
-/// were fetched, the result, and how many were in memory at the end.
+/// Runs the same traversals in a Debian guest, with Linux's paging. Returns for each the page-ins,
+/// the result, and the resident pages at the end.
 ///
 /// # Errors
 ///
-/// Without Debian's packages or a static libc to link with, and when the guest fails.
+/// Without Debian's packages or a static libc, and when the guest fails.
 pub fn on_linux(pages: usize, frames: usize) -> Result<Vec<[u64; 3]>> {
     let files = debian::obtain(Flavour::Cloud, None)?;
     let modules = files.modules(&["virtio_pci", "virtio_blk"])?;
@@ -76,7 +76,7 @@ pub fn on_linux(pages: usize, frames: usize) -> Result<Vec<[u64; 3]>> {
     printed(builder, pages, 2)
 }
 
-/// Runs a machine with the graph on its disk: the numbers of each line that tells of a walk.
+/// Runs a VM with the graph on its disk, and parses its `count` result lines.
 fn printed(builder: MachineBuilder, pages: usize, count: usize) -> Result<Vec<[u64; 3]>> {
     let mut disk = tempfile::NamedTempFile::new()?;
     disk.write_all(&edges(pages))?;
@@ -131,7 +131,7 @@ pub fn table() -> Result<Table> {
     Ok(table)
 }
 
-/// 64 vertices with 16 neighbours for each page; the first vertices have the most edges to them.
+/// Each page has 64 vertices of 16 edges. Low vertex numbers have the highest in-degree.
 fn edges(pages: usize) -> Vec<u8> {
     let vertices = pages * 64;
     let mut random = 7_u64;
@@ -139,7 +139,7 @@ fn edges(pages: usize) -> Vec<u8> {
         random = random
             .wrapping_mul(6_364_136_223_846_793_005)
             .wrapping_add(1_442_695_040_888_963_407);
-        // A fraction of 21 bits. Cubed, most of what is between 0 and 1 is near 0.
+        // Cubing a uniform 21-bit fraction skews it towards 0.
         let place = random >> 43;
         let place = (((place * place) >> 21) * place) >> 21;
         u32::try_from((place * vertices as u64) >> 21).expect("a vertex")

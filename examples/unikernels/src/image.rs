@@ -1,5 +1,4 @@
-//! Builds the images in `images/`, which are a cargo workspace of their own, and reads what came
-//! out.
+//! Builds the images in `images/`, a separate cargo workspace, and reads their ELF files.
 
 use std::env;
 use std::io::{BufRead, BufReader};
@@ -23,29 +22,29 @@ pub struct Image {
     elf: Vec<u8>,
 }
 
-/// What an image has by name.
+/// A function or variable in an image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Symbol {
-    /// As the source has it.
+    /// The demangled name.
     pub name: String,
-    /// Where it is in the guest's memory.
+    /// The address in the guest.
     pub address: u64,
-    /// Bytes of it.
+    /// The size in bytes.
     pub size: u64,
 }
 
 impl Image {
-    /// Builds the image `name`, unless it is there already. It has link-time optimization (LTO)
-    /// unless [`NO_LTO`] is set.
+    /// Builds the image `name` if it is out of date, with link-time optimization (LTO) unless
+    /// [`NO_LTO`] is set.
     ///
     /// # Errors
     ///
-    /// With what cargo says.
+    /// With cargo's output if the build fails.
     pub fn build(name: &str) -> Result<Self> {
         Self::build_for(None, name, lto_is_enabled())
     }
 
-    /// The same with LTO in any case, to measure the size and contents of an image.
+    /// Always builds with LTO, to measure the size and contents of an image.
     ///
     /// # Errors
     ///
@@ -54,25 +53,25 @@ impl Image {
         Self::build_for(None, name, true)
     }
 
-    /// The same without optimization at link time, which finds what is never called.
+    /// Builds without LTO, which would remove unused code.
     ///
     /// # Errors
     ///
-    /// With what cargo says.
+    /// With cargo's output if the build fails.
     pub fn build_without_lto(name: &str) -> Result<Self> {
         Self::build_for(None, name, false)
     }
 
-    /// Builds a program for Linux that needs no libraries, to compare an image with: its file.
+    /// Builds a static Linux executable as a baseline, and returns its bytes.
     ///
     /// # Errors
     ///
-    /// With what cargo says.
+    /// With cargo's output if the build fails.
     pub fn build_for_linux(name: &str) -> Result<Vec<u8>> {
         Ok(Self::build_for(Some("x86_64-unknown-linux-gnu"), name, lto_is_enabled())?.elf)
     }
 
-    /// With a target that is named, what is built to run on this host has flags of its own.
+    /// An explicit target `triple` keeps the static-linking flags away from build scripts.
     fn build_for(named: Option<&str>, name: &str, has_lto: bool) -> Result<Self> {
         let folder = if has_lto {
             "images"
@@ -89,7 +88,7 @@ impl Image {
             .arg(workspace.join("Cargo.toml"))
             .arg("--target-dir")
             .arg(&target)
-            // What the host's programs are built with is not for a guest.
+            // The host's build settings must not apply to a guest.
             .env_remove("RUSTC_WORKSPACE_WRAPPER")
             .env_remove("RUSTFLAGS")
             .env_remove("CARGO_ENCODED_RUSTFLAGS")
@@ -115,11 +114,11 @@ impl Image {
         Ok(Self { name, path, elf })
     }
 
-    /// What goes into the machine: without symbols and other things that no loader reads.
+    /// The loadable image, stripped of symbols and section headers.
     ///
     /// # Errors
     ///
-    /// When the image is no 64-bit ELF file.
+    /// When the image is not a 64-bit ELF file.
     pub fn kernel(&self) -> Result<KernelImage> {
         Ok(KernelImage {
             name: self.name.clone(),
@@ -127,11 +126,11 @@ impl Image {
         })
     }
 
-    /// Its functions and data, by address.
+    /// The image's functions and variables, sorted by address.
     ///
     /// # Errors
     ///
-    /// When the image is no ELF file.
+    /// When the image is not an ELF file.
     pub fn symbols(&self) -> Result<Vec<Symbol>> {
         let file = object::File::parse(&*self.elf)?;
         let named = file.symbols().filter(|symbol| {
@@ -151,8 +150,8 @@ impl Image {
         Ok(symbols)
     }
 
-    /// The place in the source of the address after the last " at 0x" of a guest's words: that is
-    /// how a fault ends. `None` without a fault, and without `addr2line`.
+    /// The source location of the last fault on the guest's console, whose address follows " at
+    /// 0x". `None` if there is no fault, or `addr2line` is missing.
     #[must_use]
     pub fn place_in(&self, console: &str) -> Option<String> {
         let (_, rest) = console.rsplit_once(" at 0x")?;
@@ -169,7 +168,7 @@ impl Image {
             .output()
             .ok()?;
         let found = String::from_utf8(found.stdout).ok()?;
-        // What is inlined comes first; the standard library's own lines say little.
+        // The innermost frame comes first; frames of the standard library are skipped.
         let places = found
             .lines()
             .map(|line| line.trim_start_matches(" (inlined by) "));
@@ -182,7 +181,7 @@ fn lto_is_enabled() -> bool {
     env::var_os(NO_LTO).is_none()
 }
 
-/// What cargo says. Once it compiles something, people are told what they wait for.
+/// Collects cargo's output. If cargo starts to compile, prints a note to explain the wait.
 fn announced(name: &str, stderr: Option<ChildStderr>) -> Result<String> {
     let (mut said, mut is_told) = (String::new(), false);
     for line in BufReader::new(stderr.context("cargo says nothing")?).lines() {
@@ -197,7 +196,7 @@ fn announced(name: &str, stderr: Option<ChildStderr>) -> Result<String> {
     Ok(said)
 }
 
-/// The file up to where its last segment ends, without its table of sections.
+/// Truncates an ELF file after its last segment, and drops its section table.
 fn stripped(elf: &[u8]) -> Result<Vec<u8>> {
     let u16_at = |at: usize| Some(u16::from_le_bytes(elf.get(at..at + 2)?.try_into().ok()?));
     let u64_at = |at: usize| Some(u64::from_le_bytes(elf.get(at..at + 8)?.try_into().ok()?));
@@ -214,13 +213,13 @@ fn stripped(elf: &[u8]) -> Result<Vec<u8>> {
     ensure!(elf.starts_with(b"\x7fELF\x02"), "no 64-bit ELF file");
     let end = end().filter(|&end| (ELF_HEADER..=elf.len()).contains(&end));
     let mut bytes = elf[..end.context("its segments are not in the file")?].to_vec();
-    // Where the sections are, and how many.
+    // Clears `e_shoff`, then `e_shentsize`, `e_shnum` and `e_shstrndx`.
     bytes[40..48].fill(0);
     bytes[58..64].fill(0);
     Ok(bytes)
 }
 
-/// `target` of the workspace, wherever the build put this program.
+/// The cargo target directory that contains this program, or else a temporary one.
 fn target_directory() -> Result<PathBuf> {
     let program = env::current_exe()?;
     let target = program

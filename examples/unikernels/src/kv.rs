@@ -30,18 +30,17 @@ pub fn description(image: &Image, memory: u64) -> Result<Description> {
     })
 }
 
-/// Bytes for keys and values of a guest with so much memory. The rest is for clients, and for
-/// tables while they grow.
+/// The `maxmemory` of a guest with `memory` bytes. The rest is for clients and growing tables.
 fn limit(memory: u64) -> u64 {
     (2 << 20) + memory.saturating_sub(8 << 20) / 4 * 3
 }
 
-/// The table of one load: the unikernel, and Debian's Redis as a unikernel, in a guest, in a
-/// container of that guest, and on this host.
+/// Benchmarks the image `kv`, and Debian's Redis as a unikernel, in a guest, in a container of that
+/// guest, and on the host.
 ///
 /// # Errors
 ///
-/// When a server fails, or Debian's packages cannot be had.
+/// When a server fails, or Debian's packages are unavailable.
 pub fn table(memory: u64, load: Load, runs: usize) -> Result<Table> {
     let exchanges: [(&str, &dyn Exchange); 2] = [("SET", &KeyValue::Set), ("GET", &KeyValue::Get)];
     let mut table = new_table(&exchanges);

@@ -1,6 +1,6 @@
-//! Debian's servers under KVM, as in Unikraft's figures 12 and 13. The host with KVM is a Debian on
-//! the software processor, in which this program runs again as monitor and client. That host's
-//! clock counts instructions, so the rates do not depend on the real host.
+//! Debian's servers under KVM, as in Unikraft's figures 12 and 13. The KVM host is an emulated
+//! Debian, in which this program runs again as VMM and client. That host's clock counts
+//! instructions, so the rates do not depend on the real host.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::thread;
@@ -24,7 +24,7 @@ pub(crate) enum Server {
     Nginx,
 }
 
-/// What this program does in the host with KVM.
+/// Options of the hidden subcommand that runs inside the KVM host.
 #[derive(Debug, Args)]
 pub(crate) struct Inner {
     server: Server,
@@ -32,7 +32,7 @@ pub(crate) struct Inner {
     clients: usize,
     pipeline: usize,
     requests: usize,
-    /// Boot the server's guest with so many bytes of memory. Otherwise the server runs on the host.
+    /// Boot the server's guest with this many bytes of RAM. Otherwise the server runs on the host.
     #[arg(requires_all = ["command_line", "ready"])]
     memory: Option<u64>,
     command_line: Option<String>,

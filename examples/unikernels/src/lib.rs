@@ -1,4 +1,4 @@
-//! Guests that are only their application: how their images are built, and what runs them.
+//! Builds, runs and measures unikernels: applications that boot as guests.
 #![forbid(unsafe_code)]
 
 pub mod allocators;

@@ -11,14 +11,14 @@ use machine::kernel::KernelImage;
 use object::{Object, ObjectSection, ObjectSymbol};
 
 struct Module {
-    /// Its folder in the kernel's source, such as `net`.
+    /// The module's top-level directory in the kernel's source, such as `net`.
     part: String,
     needs: Vec<String>,
     imports: Vec<String>,
     exports: Vec<String>,
 }
 
-/// A table by part of the kernel, and what the driver of one network adapter needs.
+/// A table of dependencies by subsystem, and the dependencies of one NIC driver.
 ///
 /// # Errors
 ///

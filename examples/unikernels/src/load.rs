@@ -1,5 +1,5 @@
-//! Clients that keep a server busy: each has some requests on their way, checks every answer, and
-//! only then sends the next.
+//! A load generator. Each client pipelines a batch of requests, and checks every response before it
+//! sends the next batch.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
@@ -7,38 +7,38 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
-/// How much load.
+/// The parameters of a benchmark.
 #[derive(Clone, Copy, Debug)]
 pub struct Load {
     /// Connections.
     pub clients: usize,
-    /// Requests of each that are on their way at once.
+    /// Requests in flight per connection.
     pub pipeline: usize,
     /// Requests in all, rounded up to whole rounds.
     pub requests: usize,
 }
 
-/// What to ask, and what must come back.
+/// A kind of request, with its expected response.
 pub trait Exchange {
-    /// The `number`th request.
+    /// Appends request `number` to `to`.
     fn request(&self, number: usize, to: &mut Vec<u8>);
-    /// Reads its answer.
+    /// Reads and checks the response to request `number`.
     ///
     /// # Errors
     ///
-    /// When it is another.
+    /// When the response is missing or wrong.
     fn answer(&self, number: usize, from: &mut dyn BufRead) -> Result<()>;
 }
 
-/// Asks a server of this host; how long all of it took.
+/// Sends the load to a local server, and returns the elapsed time.
 ///
 /// # Errors
 ///
-/// When the server is gone, or answers something else.
+/// When the connection fails, or a response is wrong.
 ///
 /// # Panics
 ///
-/// When the address is not this host's: load is for nobody else.
+/// When the address is not 127.0.0.1, so that no other host is put under load.
 pub fn run(server: SocketAddr, load: Load, exchange: &dyn Exchange) -> Result<Duration> {
     assert_eq!(
         server.ip(),
@@ -76,12 +76,12 @@ pub fn run(server: SocketAddr, load: Load, exchange: &dyn Exchange) -> Result<Du
     Ok(began.elapsed())
 }
 
-/// SET, or GET of what SET left, of some thousand keys, as Redis' clients send them.
+/// Redis requests on 10,000 keys. GET expects the values that SET wrote.
 #[derive(Clone, Copy, Debug)]
 pub enum KeyValue {
     /// Writes each key.
     Set,
-    /// Reads it.
+    /// Reads each key.
     Get,
 }
 
@@ -89,7 +89,7 @@ impl KeyValue {
     const KEYS: usize = 10_000;
 
     fn value(number: usize) -> String {
-        // As long as redis-benchmark's.
+        // Three bytes, like redis-benchmark's values.
         format!("{:03}", number % 1000)
     }
 }

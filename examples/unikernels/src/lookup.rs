@@ -1,5 +1,4 @@
-//! What it takes to find a file that nobody has asked for before: on shfs by a unikernel, and on
-//! ext4 by Debian, on the same machine.
+//! Measures a file lookup with cold caches: shfs in a unikernel, and ext4 in a Debian guest.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -15,7 +14,7 @@ use shfs::{HostFile, Store};
 
 use crate::image::Image;
 
-/// Of one lookup, on average.
+/// The mean cost of one lookup.
 #[derive(Clone, Copy, Debug)]
 pub struct Cost {
     /// Reads of the disk.
@@ -71,7 +70,7 @@ pub fn on_shfs() -> Result<Cost> {
     Ok(ended.since(began))
 }
 
-/// The same on ext4, with Debian's caches emptied before each lookup.
+/// Lookups on ext4, with Debian's caches dropped before each.
 ///
 /// # Errors
 ///
@@ -98,7 +97,7 @@ pub fn on_ext4() -> Result<Cost> {
 
     let files = debian::obtain(Flavour::Cloud, None)?;
     let modules = files.modules(&["virtio_pci", "virtio_blk", "ext4"])?;
-    // The kernel says each time that caches were dropped, unless it was told once not to.
+    // Writing 4 turns off the kernel's log message for each drop.
     let silent = "echo 4 > /proc/sys/vm/drop_caches";
     let drop = "echo 3 > /proc/sys/vm/drop_caches";
     let names = names(" ");
@@ -127,7 +126,7 @@ pub fn on_ext4() -> Result<Cost> {
     })
 }
 
-/// Where a run is.
+/// The VM's clock and disk read counter at one instant.
 #[derive(Clone, Copy, Debug)]
 struct Point {
     ns: u64,
@@ -152,7 +151,7 @@ impl Point {
     }
 }
 
-/// Runs until `text` was printed, and hardly further.
+/// Runs in small steps until the guest has printed `text`.
 fn step_until(machine: &mut Machine, text: &str) -> Result<Point> {
     while !machine.console().contains(text) {
         ensure!(
@@ -168,7 +167,7 @@ fn name(number: usize) -> String {
     format!("{:02}/{number:04}", number % 20)
 }
 
-/// Names from all over, one after the other.
+/// Joins the names of `LOOKUPS` files that are spread over the volume.
 fn names(between: &str) -> String {
     (0..LOOKUPS).fold(String::new(), |mut names, number| {
         let _ = write!(names, "{}{between}", name(number * 97 % FILES));
@@ -178,5 +177,5 @@ fn names(between: &str) -> String {
 
 const FILES: usize = 2000;
 const LOOKUPS: usize = 20;
-/// Instructions between two looks at the console.
+/// Instructions between two polls of the console.
 const STEP: u64 = 500;

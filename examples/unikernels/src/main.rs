@@ -38,18 +38,18 @@ struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run an image until it ends, with its exit code.
+    /// Run an image, and exit with its exit code.
     Run {
-        /// Which: hello, faults, threads...
+        /// The image: hello, faults, threads...
         image: String,
-        /// Its command line.
+        /// The guest's command line.
         command_line: Vec<String>,
         /// MiB of memory.
         #[arg(long, default_value_t = 8)]
         memory: u64,
     },
-    /// Run a program for Linux as it is, without Linux: one of this host, or of Debian's packages.
-    /// Its exit code is this program's.
+    /// Run an unmodified Linux program as a unikernel, and exit with its exit code. The program
+    /// comes from this host or from a Debian package.
     #[command(
         after_help = "Example: unikernels program --package redis-server --port 6379 redis-server --protected-mode no"
     )]
@@ -62,15 +62,14 @@ enum Command {
         /// Forward a port of 127.0.0.1 to one of the program's.
         #[arg(long, value_name = "PORT[:PORT]", value_parser = ports)]
         port: Option<(u16, u16)>,
-        /// Share a folder of this host, at /mnt or PLACE; with :ro it is read-only. Repeat it for
-        /// more folders.
+        /// Share a host directory, at /mnt or PLACE; with :ro it is read-only. May be repeated.
         #[arg(long, value_name = "FOLDER[:PLACE][:ro]", conflicts_with_all = ["save", "restore"])]
         share: Vec<Share>,
-        /// Write the RAM disk to a file instead of running it, and print the command line for the
+        /// Write the initramfs to a file instead of running it, and print the command line for the
         /// image `linux`.
         #[arg(long, value_name = "FILE", conflicts_with = "port")]
         write_initrd: Option<PathBuf>,
-        /// Boot the program until it takes connections at its port, save it to a file, and end.
+        /// Boot the program until it accepts connections, write a snapshot to a file, and exit.
         #[arg(
             long,
             value_name = "FILE",
@@ -89,19 +88,19 @@ enum Command {
     },
     /// Write an image to a file, for `boot --kernel`, QEMU's `-kernel` and others.
     Image {
-        /// Which: hello, kv, web...
+        /// The image: hello, kv, web...
         image: String,
-        /// Where.
+        /// The output file.
         file: PathBuf,
     },
-    /// Serve keys and values to Redis' clients on a port of this host's loopback interface.
+    /// Run a key-value server with Redis's protocol on a loopback port.
     Kv {
         #[command(flatten)]
         server: Server,
     },
-    /// Serve the files of a shfs volume to web browsers, likewise. `shfs make` makes volumes.
+    /// Serve a shfs volume over HTTP on a loopback port. `shfs make` creates volumes.
     Web {
-        /// The volume; with --measure there is one.
+        /// The volume; --measure creates its own.
         #[arg(required_unless_present = "measure")]
         volume: Option<PathBuf>,
         #[command(flatten)]
@@ -115,26 +114,25 @@ enum Command {
     OnDemand(OnDemand),
     /// The cost of finding a file on shfs, and on ext4 in a Debian guest.
     Lookup,
-    /// How often a graph larger than memory has to fetch pages, by the usual policy and by the
-    /// application's own.
+    /// Page-ins for a graph larger than memory, with LRU and with the application's policy.
     Graph,
-    /// A picture of the modules that images choose from, as SVG.
+    /// The dependency graph of the unikernel's modules, as SVG.
     Modules {
         /// Instead, a table of how the modules of Debian's kernel depend on each other.
         #[arg(long)]
         linux: bool,
     },
-    /// Sizes and boot times of a unikernel in several monitors, and of Linux, beside published ones.
+    /// Sizes and boot times of a unikernel in several VMMs, and of Linux, beside published ones.
     #[command(
         after_help = "QEMU and Firecracker are taken from PATH. Without /dev/kvm, start this program with softmetal-kvm for Firecracker."
     )]
     Systems {
-        /// How often the unikernel is started in each; the median counts.
+        /// Number of runs in each VMM; the median is shown.
         #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
         runs: u16,
     },
-    /// Rates of Debian's Redis or nginx under KVM: on the host, as a unikernel and in a Linux
-    /// guest. The host is a guest of the software processor, so that no hardware is needed.
+    /// Throughput of Debian's Redis or nginx under KVM: on the host, as a unikernel and in a Linux
+    /// guest. The KVM host is emulated, so no virtualization hardware is needed.
     Kvm {
         /// The server.
         server: kvm::Server,
@@ -154,9 +152,9 @@ enum Command {
     Allocators,
     /// The cost of a system call, and of a function call.
     Calls,
-    /// Sizes of the images, and how long they take to their first word.
+    /// Sizes of the images, and their time to the first output.
     Boot {
-        /// How often each is started; the median counts.
+        /// Number of runs of each image; the median is shown.
         #[arg(long, default_value_t = 21, value_parser = clap::value_parser!(u16).range(1..))]
         runs: u16,
     },
@@ -170,20 +168,20 @@ struct Server {
     /// The port of 127.0.0.1 to serve at; any free one otherwise.
     #[arg(long, default_value_t = 0)]
     port: u16,
-    /// Measure it with so many requests, beside Debian's server in a guest, in a container and on
-    /// this host, and end.
+    /// Benchmark with this many requests, beside Debian's server in a guest, in a container and on
+    /// this host, and exit.
     #[arg(long, value_name = "REQUESTS", value_parser = at_least_one)]
     measure: Option<usize>,
-    /// Connections while it is measured.
+    /// Number of connections for --measure.
     #[arg(long, default_value_t = 30, value_parser = at_least_one)]
     clients: usize,
-    /// Requests of each that are on their way.
+    /// Requests in flight on each connection.
     #[arg(long, default_value_t = 16, value_parser = at_least_one)]
     pipeline: usize,
 }
 
-/// This host's port, and the guest's, which is the same unless there are two. A restored program
-/// knows its own: 0 alone is any of this host's then.
+/// Parses `HOST_PORT[:GUEST_PORT]`; a single number is used for both. A lone 0 is for restored
+/// programs: any free host port, and the saved guest port.
 fn ports(text: &str) -> Result<(u16, u16), String> {
     let (own, other) = text.split_once(':').unwrap_or((text, text));
     match (own.parse(), other.parse()) {
@@ -358,9 +356,9 @@ fn serve_web(volume: &Path, server: Server) -> Result<ExitCode> {
     serve(description, server.port, "http://127.0.0.1:")
 }
 
-/// Serves until somebody ends this program, and says how to use it.
+/// Prints `usage` with the port, and serves until the process is killed.
 fn serve(description: Description, port: u16, use_it: &str) -> Result<ExitCode> {
-    // Each client has a file open. With fewer than it wants the program lets clients wait.
+    // Each client needs a file descriptor; clients beyond the limit would have to wait.
     linux_guests::share::raise_file_limit();
     let shown = true;
     let description = Description {
@@ -389,5 +387,5 @@ fn run(image: &str, command_line: &str, memory: u64) -> Result<ExitCode> {
     Ok(ExitCode::from(u8::try_from(code).unwrap_or(1)))
 }
 
-/// Each figure is the median of so many.
+/// Each figure is the median of this many runs.
 const RUNS: usize = 3;

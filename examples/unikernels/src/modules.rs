@@ -1,4 +1,4 @@
-//! A picture of the modules that `unikernel` has, and which needs which: its cargo features.
+//! Draws the dependency graph of `unikernel`'s modules, which are its cargo features.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -9,14 +9,14 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-/// By module: what it needs of the others.
+/// The dependencies of each module.
 type Modules = BTreeMap<String, Vec<String>>;
 
-/// The picture as SVG. Each module stands above all that it needs.
+/// The graph as SVG, with each module above its dependencies.
 ///
 /// # Errors
 ///
-/// When cargo does not tell of the features.
+/// When `cargo metadata` does not list the features.
 pub fn picture() -> Result<String> {
     let modules = modules()?;
     let mut rows: Vec<Vec<&str>> = Vec::new();
@@ -32,7 +32,7 @@ pub fn picture() -> Result<String> {
     let mut places = BTreeMap::new();
     for (row, names) in rows.iter().enumerate() {
         for (column, name) in names.iter().enumerate() {
-            // In the middle of its part of the row; one alone makes way for lines to what is below.
+            // Centres each box in its share of the row. A lone box goes right, clear of the edges.
             let x = match names.len() {
                 1 => width - COLUMN / 2,
                 count => (2 * column + 1) * width / (2 * count),
@@ -68,7 +68,7 @@ pub fn picture() -> Result<String> {
     Ok(svg + "</svg>\n")
 }
 
-/// How many modules are below one another under this one.
+/// The length of the longest dependency chain below a module.
 fn height(modules: &Modules, name: &str) -> usize {
     let below = modules.get(name).into_iter().flatten();
     let below = below.map(|other| height(modules, other) + 1);
@@ -100,7 +100,7 @@ fn modules() -> Result<Modules> {
             .into_iter()
             .flatten()
             .filter_map(Value::as_str);
-        // Crates from elsewhere are no modules.
+        // Skips optional dependencies on other crates.
         let needed = needed.filter(|other| features.contains_key(*other));
         (name.clone(), needed.map(str::to_owned).collect())
     });

@@ -1,4 +1,4 @@
-//! Servers that are started by their clients, as a user asks for them.
+//! The `on-demand` subcommand.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -38,13 +38,13 @@ pub(crate) struct OnDemand {
 
 #[derive(Debug, Subcommand)]
 enum What {
-    /// Keys and values for Redis' clients.
+    /// A key-value server with Redis's protocol.
     Kv {
         /// MiB of memory.
         #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(4..=1000))]
         memory: u64,
     },
-    /// The files of a shfs volume for web browsers.
+    /// A web server for a shfs volume.
     Web {
         /// The volume.
         volume: PathBuf,

@@ -1,4 +1,4 @@
-//! Programs for Linux on the image `linux`.
+//! Runs Linux programs on the image `linux`.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -11,18 +11,18 @@ use crate::image::Image;
 
 pub use linux_guests::unikernel::Lines;
 
-/// Runs a program until it ends, with its output on standard output. `port` is one of 127.0.0.1,
-/// and the program's that it leads to.
+/// Runs a program until it exits, with its output on standard output. `port` forwards a loopback
+/// port of the host to a port of the guest.
 ///
 /// # Errors
 ///
-/// When the machine cannot be built, or ends without an exit code.
+/// When the VM cannot be built, or stops without an exit code.
 pub fn run(program: &Program, memory: u64, port: Option<(u16, u16)>) -> Result<ExitCode> {
     let kernel = Image::build("linux")?.kernel()?;
     Ok(unikernel::run(kernel, program, memory, port)?)
 }
 
-/// A program that serves a port, as a guest. `ready` is the line that it prints then.
+/// Describes a guest whose program listens on `port`, and prints `ready` once it does.
 ///
 /// # Errors
 ///

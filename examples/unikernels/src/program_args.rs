@@ -1,4 +1,4 @@
-//! How a program for Linux is named, with what it needs.
+//! The options that select a Linux program, its files and its environment.
 
 use std::io::Read;
 use std::path::Path;
@@ -12,10 +12,10 @@ pub(crate) struct ProgramArgs {
     /// installed.
     #[arg(long, value_name = "NAME")]
     package: Vec<String>,
-    /// Copy this file or folder into the guest, to the same path or the second one.
+    /// Copy this file or directory into the guest, to the same path or the second one.
     #[arg(long, value_name = "PATH[:PATH]")]
     file: Vec<String>,
-    /// A variable of its environment.
+    /// Set an environment variable.
     #[arg(long, value_name = "NAME=VALUE")]
     env: Vec<String>,
     /// Pass all of standard input to the program.

@@ -1,4 +1,4 @@
-//! What a server does in a second, and in a table.
+//! Measures the throughput of servers, and formats it as a table.
 
 use std::net::SocketAddr;
 
@@ -8,17 +8,16 @@ use comfy_table::{Table, presets};
 use crate::guest::Guest;
 use crate::load::{self, Exchange, Load};
 
-/// What a server did in an exchange.
+/// A server's performance for one kind of request.
 #[derive(Clone, Copy, Debug)]
 pub struct Rate {
-    /// Requests of a second, by the clock: the clients and whatever else runs on the host take
-    /// their part of it.
+    /// Requests per wall-clock second, so the clients and other load on the host affect it.
     pub per_second: f64,
-    /// Microseconds of processor time that the guest's machine took for each, devices included.
+    /// Microseconds of the VM's CPU time per request, including its devices.
     pub processor: Option<f64>,
 }
 
-/// Asks `server` in each way: the median of `runs`.
+/// Measures `server` with each kind of request, as the median of `runs`.
 ///
 /// # Errors
 ///
@@ -30,7 +29,7 @@ pub fn rates(
     load: Load,
     runs: usize,
 ) -> Result<Vec<Rate>> {
-    // The first requests cost memory and translation.
+    // Warm-up: the first requests allocate memory and translate code.
     for (_, exchange) in exchanges {
         load::run(server, load, *exchange)?;
     }
@@ -53,7 +52,7 @@ pub fn rates(
     exchanges.iter().map(rate).collect()
 }
 
-/// A table for servers that are asked in these ways.
+/// An empty table with columns for these kinds of request.
 #[must_use]
 pub fn new_table(exchanges: &[(&str, &dyn Exchange)]) -> Table {
     let mut table = Table::new();
@@ -71,7 +70,7 @@ pub fn new_table(exchanges: &[(&str, &dyn Exchange)]) -> Table {
     table
 }
 
-/// Adds a server, which may be a guest with some bytes of memory.
+/// Adds a server's row. `guest` is its VM, if it has one, with the RAM size in bytes.
 pub fn row(table: &mut Table, name: &str, guest: Option<(&Guest, u64)>, measured: &[Rate]) {
     let memory = guest.map(|(_, bytes)| format!("{} MiB", bytes >> 20));
     let ready = guest.map(|(guest, _)| format!("{:.0} ms", guest.ready_after.as_secs_f64() * 1e3));

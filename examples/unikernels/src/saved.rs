@@ -1,5 +1,4 @@
-//! Servers that are booted once and saved, and continue from their file: the first answer comes in
-//! milliseconds.
+//! Servers that boot once and then resume from a snapshot, in milliseconds.
 
 pub mod measure;
 

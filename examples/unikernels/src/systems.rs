@@ -1,4 +1,4 @@
-//! A unikernel beside Linux and in other monitors: sizes, and times to the first line.
+//! Compares a unikernel with Linux, and across VMMs: sizes, and times to the first line.
 
 use std::io::{BufRead, BufReader, ErrorKind, Write};
 use std::path::Path;
@@ -34,7 +34,7 @@ const PARTS: [(&str, &str); 6] = [
     ("shfs::", "file system"),
 ];
 
-/// A line for each of some images, with the parts of which it has no code.
+/// Lists the subsystems that are not linked into each of three images.
 ///
 /// # Errors
 ///
@@ -55,8 +55,8 @@ pub fn left_out() -> Result<String> {
 pub const REMARK: &str = "Times include the start of the monitor, and of Xen itself. The published \
     ones are with KVM on hardware; here the processor is emulated.";
 
-/// The size of a guest that prints a line, and the median time of `runs` from the start of its
-/// monitor to that line. QEMU emulates the processor, like our own machine.
+/// The size of a guest that prints a line, and the median time of `runs` from the start of the VMM
+/// to that line. QEMU runs with TCG, so it emulates the CPU as `machine` does.
 ///
 /// # Errors
 ///
@@ -135,7 +135,7 @@ pub fn published() -> Table {
     table
 }
 
-/// The time to the first line, or what this host lacks to measure it.
+/// The time to the first line, or the name of a missing prerequisite.
 type Time = Result<Duration, String>;
 
 fn firecracker(kernel: &Path, runs: u16) -> Result<Time> {
@@ -147,7 +147,7 @@ fn firecracker(kernel: &Path, runs: u16) -> Result<Time> {
     });
     serde_json::to_writer(&mut file, &settings)?;
     let mut command = Command::new("firecracker");
-    // Its filters would forbid the system calls of soft-kvm, and its log would cut into the line.
+    // Seccomp would block soft-kvm's system calls, and the log would interleave with the console.
     command.args([
         "--no-api",
         "--no-seccomp",
@@ -162,13 +162,13 @@ fn firecracker(kernel: &Path, runs: u16) -> Result<Time> {
     }
 }
 
-/// Boots `guest` once as Xen's first domain, which gets the serial line if Xen has no console.
+/// Boots `guest` as Xen's dom0, which gets the serial port if Xen has no console.
 fn xen(guest: &KernelImage) -> Result<Time> {
     let Ok(package) = debian::package(XEN) else {
         return Ok(Err(XEN.into()));
     };
     let xen = KernelImage::read(&package.join("boot/xen-4.17-amd64.gz"))?.decompressed()?;
-    // Xen refuses a first domain of type PVH without an IOMMU.
+    // Xen refuses a PVH dom0 without an IOMMU.
     let iommu = Capabilities::legacy();
     let ram = kernel::allocate_ram(128 << 20)?;
     let start = Loader::new(Guest {
@@ -209,7 +209,7 @@ fn other(monitor: &mut Command) -> Result<Time> {
     thread::spawn(move || {
         let mut lines = BufReader::new(output).lines().map_while(Result::ok);
         if lines.any(|line| line.contains(GREETING)) {
-            // Nobody listens after the timeout.
+            // The receiver is gone after a timeout.
             let _ = sender.send(began.elapsed());
         }
     });

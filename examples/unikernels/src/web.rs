@@ -34,11 +34,11 @@ pub fn description(image: &Image, disk: &Path, memory: u64) -> Result<Descriptio
     })
 }
 
-/// The table of one load for [`page`].
+/// Benchmarks each server with requests for [`page`].
 ///
 /// # Errors
 ///
-/// When a server fails, or Debian's packages cannot be had.
+/// When a server fails, or Debian's packages are unavailable.
 pub fn table(memory: u64, load: Load, runs: usize) -> Result<Table> {
     let page = page();
     let exchanges: [(&str, &dyn Exchange); 1] = [("GET", &page)];
@@ -75,7 +75,7 @@ pub fn table(memory: u64, load: Load, runs: usize) -> Result<Table> {
         file.write_all(configuration(&format!("127.0.0.1:{port}"), root).as_bytes())
     };
     let native = forms.program.native(|port| {
-        // Without the file nginx says what is missing, and does not start.
+        // If the write fails, nginx reports the missing file and does not start.
         let _ = written(port);
         ["-p", root, "-e", "stderr", "-c", "nginx.conf"]
             .map(str::to_owned)
@@ -86,7 +86,7 @@ pub fn table(memory: u64, load: Load, runs: usize) -> Result<Table> {
     Ok(table)
 }
 
-/// The page that is measured: 612 bytes, as long as nginx' own first page.
+/// The benchmark's page: 612 bytes, like nginx's default page.
 #[must_use]
 pub fn page() -> Page {
     Page(vec![b'x'; 612])
@@ -100,7 +100,7 @@ pub fn page() -> Page {
 pub fn forms() -> Result<Forms> {
     let Page(page) = page();
     let settings = configuration("80", "/etc");
-    // At this level it logs a line when it serves.
+    // At level `notice`, nginx logs a line at startup that serves as the ready marker.
     let telling = settings.replace("stderr;", "stderr notice;");
     let nginx = program::Program::of_packages(&["nginx"], "nginx")?;
     let nginx = nginx
@@ -120,7 +120,7 @@ pub fn forms() -> Result<Forms> {
     Program::nginx()?.forms(unikernel, service, DEBIAN_MEMORY)
 }
 
-/// One process that serves a folder, and keeps connections as long as clients do.
+/// Configures a single nginx process that serves `root`, and keeps connections alive.
 fn configuration(listen: &str, root: &str) -> String {
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
     let temporary = temporary.map(|kind| format!("{kind}_temp_path /tmp/nginx-{kind};"));

@@ -1,5 +1,5 @@
-//! System calls, judged by Linux: each program of `calls/` must print the same here and as a
-//! unikernel.
+//! Differential tests of system calls: each program in `calls/` must print the same on the host's
+//! Linux and as a unikernel.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -78,7 +78,7 @@ fn maps_are_what_they_are_on_linux() {
     compare("memory", "32");
 }
 
-/// Without a network adapter a program can still talk to itself.
+/// Local sockets work without a NIC.
 #[test]
 fn sockets_are_what_they_are_on_linux() {
     compare("sockets", "32");

@@ -1,5 +1,4 @@
-//! Small images on the `dbt` engine: what a unikernel does when all goes well, and when it does
-//! not.
+//! Runs small images on the `dbt` engine, including ones that fault.
 
 use std::fs;
 use std::time::Duration;
@@ -93,7 +92,7 @@ fn allocators_use_most_of_memory() {
     assert!(bump.changes < 200_000, "{bump:?}");
 }
 
-/// The picture in the README is that of today's features.
+/// The README's diagram must match the current cargo features.
 #[test]
 fn the_picture_shows_the_modules() {
     let kept = concat!(
@@ -108,7 +107,7 @@ fn the_picture_shows_the_modules() {
     );
 }
 
-/// It would otherwise write over what others have allocated.
+/// Without the fault, the thread would overwrite other allocations.
 #[test]
 fn a_thread_that_needs_too_much_stack_faults() {
     let image = Image::build("threads").unwrap();
@@ -185,7 +184,7 @@ fn files_are_read_from_a_virtio_disk() {
     );
 }
 
-/// Nothing is linked but the modules that an image names, and what it uses of them.
+/// An image links only the modules that it enables and uses.
 #[test]
 #[ignore = "long test"]
 fn long_images_link_only_the_modules_that_they_enable() {
@@ -210,7 +209,7 @@ fn long_images_link_only_the_modules_that_they_enable() {
                 "shfs::",
             ],
         ),
-        // No disk, since nobody asked for one.
+        // `kv` does not enable the disk driver.
         ("kv", &MODULES[..5]),
         ("web", &MODULES[..]),
     ] {
@@ -226,17 +225,16 @@ fn long_images_link_only_the_modules_that_they_enable() {
     );
 }
 
-/// The pager's faults are exact: with an own policy each pass fetches what is not there, and
-/// nothing twice.
+/// With the application's policy, each pass pages in exactly the non-resident pages.
 #[test]
 fn an_application_chooses_its_pages() {
     let walks = graph::walks(64, 16).unwrap();
-    // Least recently used first is the worst that there is for passes over everything.
+    // LRU is the worst policy for sequential scans.
     assert_eq!((walks[0].usual, walks[0].own), (8 * 64, 64 + 7 * (64 - 15)));
     assert!(walks[1].own < walks[1].usual, "{walks:?}");
 }
 
-/// Linux walks the same way, with pages that it chooses itself.
+/// The traversals are the same, but Linux chooses the pages to evict.
 #[test]
 #[ignore = "long test"]
 fn long_graph_walks_give_the_same_results_with_linux_paging() {
@@ -285,8 +283,7 @@ fn a_file_is_found_by_one_read() {
     assert!((cost.reads - 1.0).abs() < f64::EPSILON, "{cost:?}");
 }
 
-/// What images are built of has been downloaded for the host's programs, and there is one version
-/// of each.
+/// Equal versions mean that building the images needs no further downloads.
 #[test]
 fn images_use_the_versions_of_the_workspace() {
     let read =

@@ -1,4 +1,4 @@
-//! Servers that their clients start.
+//! Servers that start when a client connects.
 
 use std::io::{BufRead, BufReader, ErrorKind, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -22,7 +22,7 @@ fn connect(to: SocketAddr) -> BufReader<TcpStream> {
     BufReader::new(client)
 }
 
-/// The answer's last line: a value has one before it with its length.
+/// Sends a Redis request, and returns the response without a value's length line.
 fn ask(client: &mut BufReader<TcpStream>, request: &str) -> String {
     client
         .get_mut()
@@ -64,8 +64,7 @@ fn a_port_has_a_guest_while_it_has_clients() {
     );
     assert_eq!(front.counts(), [2, 2, 0]);
     drop(first);
-    // The guest ends as soon as it hears that nobody is there, and the next client finds none of
-    // its keys.
+    // The guest stops once it sees its last client leave, so a later client gets a fresh one.
     while ask(&mut connect(one), "GET k") != "$-1" {}
     assert_eq!(ask(&mut second, "SET k two"), "+OK");
     assert!(front.counts()[1] >= 3, "{front:?}");

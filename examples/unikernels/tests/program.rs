@@ -14,7 +14,7 @@ const PROGRAM: &str = env!("CARGO_BIN_EXE_unikernels");
 
 #[test]
 fn an_image_runs_with_its_output_and_exit_code() {
-    // The first time people are told before that the image is being built.
+    // The first run also prints a note that the image is being built.
     let printed = cli::succeed(PROGRAM, &["run", "hello"]);
     assert!(printed.ends_with("hello from a unikernel\r\n"), "{printed}");
     let (code, printed) = cli::run(PROGRAM, &["run", "faults", "null"]);
@@ -43,7 +43,7 @@ fn wrong_arguments_are_refused_with_a_reason() {
     }
 }
 
-/// More clients come than the program may have files open. Once they have gone, all is as before.
+/// The server must recover after clients have exhausted its file descriptors.
 #[test]
 fn a_port_answers_again_after_too_many_clients() {
     let folder = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Programs for Linux as they are, beside the same programs on this host.
+//! Runs unmodified Linux programs as unikernels, and compares them with the host.
 
 use std::io::Write;
 use std::process::{Command, Output, Stdio};
@@ -13,7 +13,7 @@ use test_support::require;
 
 const UNIKERNELS: &str = env!("CARGO_BIN_EXE_unikernels");
 
-/// How a program ends that reads `input`.
+/// Runs a program with `input` on its standard input.
 fn output(program: &str, arguments: &[&str], input: &str) -> Output {
     let mut command = Command::new(program);
     let piped = command
@@ -46,13 +46,13 @@ fn compare(command: &[&str], input: &str) {
 #[test]
 fn programs_print_what_they_print_on_linux() {
     let lines = "pear 3\napple 1\n\"quince\" 2\r\n";
-    // The linker, the C library and its numbers; quotes on the command line; an exit code.
+    // Covers dynamic linking, floating point, quoted arguments and the exit code.
     let script = "{ n += $2; print \"<\" $1 \">\", sqrt(n) } END { exit n }";
     compare(&["awk", script], lines);
-    // Bytes that are no text, and threads.
+    // Covers binary output and threads.
     let long: String = (0..40_000).map(|number| format!("{number}\n")).collect();
     compare(&["xz", "-T3", "--block-size=100000", "-c"], &long);
-    // Files that are made, written, read at places, cut and removed.
+    // Covers creating, writing, seeking in, truncating and deleting files.
     let queries = "create table t(a integer primary key, b);
         with recursive n(i) as (select 1 union all select i + 1 from n where i < 2000) insert into t select i, hex(i * i) from n;
         create index i on t(b);
@@ -63,7 +63,7 @@ fn programs_print_what_they_print_on_linux() {
     let _ = std::fs::remove_file("/tmp/softmetal-test.db");
 }
 
-/// A shell makes processes for all of this, and starts itself again.
+/// The script makes the shell fork, and execute itself.
 #[test]
 fn processes_are_what_they_are_on_linux() {
     let script = "exec 2>/dev/null; x=here; (x=there; echo $x; exit 4); echo $x $?
@@ -78,7 +78,7 @@ fn processes_are_what_they_are_on_linux() {
             String::from_utf8(output.stdout).unwrap(),
         )
     };
-    // Other programs are not on the RAM disk, nor to be found here.
+    // The initramfs has no other programs, so the host's run must not find any either.
     let linux = output(
         "env",
         &[
@@ -122,7 +122,7 @@ fn what_a_program_lacks_is_said() {
     }
 }
 
-/// Most of an interpreter is in files that no program names.
+/// Python needs its standard library's files, which are not ELF dependencies.
 #[test]
 fn an_interpreter_has_its_modules() {
     require!(program "apt-get");
@@ -158,7 +158,7 @@ fn webassembly_runs_in_its_interpreter() {
     );
 }
 
-/// Redis from Debian's package, asked by clients that check each answer.
+/// Debian's unmodified Redis, under a load that checks each response.
 #[test]
 fn redis_serves_as_it_is() {
     require!(program "apt-get");
@@ -179,8 +179,7 @@ fn redis_serves_as_it_is() {
     }
 }
 
-/// Go's runtime does not go through the C library: it asks the system for threads, signals and the
-/// time by itself.
+/// Go's runtime bypasses libc, and makes its own system calls for threads, signals and time.
 #[test]
 fn a_program_in_go_runs() {
     require!(program "apt-get");

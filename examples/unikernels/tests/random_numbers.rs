@@ -1,4 +1,4 @@
-//! Machines that begin as one have random numbers of their own.
+//! Forks of one VM must produce different random numbers.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -14,7 +14,7 @@ use test_support::require;
 
 const MEMORY: u64 = 64 << 20;
 
-/// `od` prints what it reads from /dev/urandom, which it takes in pieces of 4 KiB: 256 lines.
+/// `od` reads /dev/urandom in chunks of 4 KiB, which are 256 lines of output.
 #[test]
 fn forks_draw_their_own_numbers_and_the_same_for_the_same_id() {
     let program = Program::of_host("od").unwrap();
@@ -50,12 +50,12 @@ fn forks_draw_their_own_numbers_and_the_same_for_the_same_id() {
     assert_eq!(one[..200], other[..200], "drawn before the fork");
     let same = one[512..].iter().filter(|line| other.contains(line));
     assert_eq!(same.count(), 0);
-    // Without another id it would have gone on like this.
+    // A fork that keeps the generation ID differs from one that gets a new ID.
     assert_eq!(lines([1; 16])[..200], one[..200]);
     assert_ne!(lines([1; 16])[512..], one[512..]);
 }
 
-/// nginx takes them from OpenSSL, which begins with the system's when the first client asks.
+/// nginx's request IDs come from OpenSSL, which seeds itself at the first request.
 #[test]
 fn servers_on_demand_draw_their_own_numbers() {
     require!(program "apt-get");

@@ -1,4 +1,4 @@
-//! Servers that go on from a file.
+//! Servers that resume from a snapshot file.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
@@ -13,7 +13,7 @@ use test_support::require;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_unikernels");
 
-/// A program that went on from a file, and a client of it.
+/// A restored program, and a client connected to it.
 struct Restored {
     program: Child,
     client: BufReader<TcpStream>,
@@ -78,7 +78,7 @@ fn redis_goes_on_from_a_file_any_number_of_times() {
     assert_eq!(one.ask("SET k one"), "+OK");
     assert_eq!(other.ask("GET k"), "$-1", "each has memory of its own");
     assert_eq!((one.ask("GET k"), one.line()), ("$3".into(), "one".into()));
-    // The clock is not that of when it was saved, nor does what expires wait for that time to pass.
+    // The restored clock shows the current time, and keys expire on time.
     assert_eq!(one.ask("TIME"), "*2");
     one.line();
     let told = Duration::from_secs(one.line().parse().unwrap());

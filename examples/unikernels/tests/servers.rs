@@ -1,4 +1,4 @@
-//! The servers' images, asked over the host's loopback interface as any client would.
+//! Tests the server images through the host's loopback interface.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -29,7 +29,7 @@ fn keys_and_values_are_served() {
     let image = Image::build("kv").unwrap();
     let guest = Guest::start(kv::description(&image, 7 << 20).unwrap(), PATIENCE).unwrap();
 
-    // Many connections at once, and requests in pieces.
+    // Concurrent connections, then a fragmented request.
     let load = Load {
         clients: 40,
         pipeline: 8,
@@ -44,7 +44,7 @@ fn keys_and_values_are_served() {
     assert_eq!(ask(&guest, &mut client, "NG\r\n", 7), "+PONG\r\n");
 
     let before = guest.console();
-    // Larger than all buffers on its way; then more than there is room for.
+    // A value larger than any buffer on its path; then enough of them to exhaust memory.
     let value = "v".repeat(300_000);
     let set = |key: &str| format!("*3\r\n$3\r\nSET\r\n$1\r\n{key}\r\n$300000\r\n{value}\r\n");
     assert_eq!(ask(&guest, &mut client, &set("a"), 5), "+OK\r\n");
@@ -58,14 +58,14 @@ fn keys_and_values_are_served() {
         client.read_line(&mut answer).unwrap();
         answers.push(answer);
     }
-    // The limit is 2 MiB, and clients that are just leaving may have some of the rest.
+    // The limit is 2 MiB, and closing connections may still hold some memory.
     assert_eq!(answers[0], "+OK\r\n");
     assert!(answers[5].starts_with("-OOM "), "{answers:?}");
     assert_eq!(ask(&guest, client.get_mut(), "PING\r\n", 7), "+PONG\r\n");
     assert_eq!(guest.console(), before);
 }
 
-/// The head of an answer, and as much of what follows as it says.
+/// Sends an HTTP request, and returns the response's header and body.
 fn get(client: &mut BufReader<TcpStream>, request: &str) -> (String, Vec<u8>) {
     client.get_mut().write_all(request.as_bytes()).unwrap();
     let mut head = String::new();
@@ -125,7 +125,7 @@ fn files_of_a_volume_are_served() {
     assert!(head.contains("Content-Length: 700\r\n"), "{head}");
     let (head, _) = get(client, "GET /none HTTP/1.1\r\nHost: x\r\n\r\n");
     assert!(head.starts_with("HTTP/1.1 404 "), "{head}");
-    // More than stays in memory.
+    // These files exceed the cache.
     for number in 0..10 {
         let (_, body) = get(
             client,
@@ -164,7 +164,7 @@ fn connect(guest: &Guest) -> BufReader<TcpStream> {
     BufReader::new(client)
 }
 
-/// More than there is memory for. Those who ask for nothing make room, and nobody ends the server.
+/// There are more connections than memory allows, so the server must evict idle ones.
 #[test]
 fn browsers_that_stay_are_all_answered() {
     let (_volume, guest) = web(&[("index.html", b"hello")]);
@@ -195,7 +195,7 @@ fn large_files_go_to_many_at_once() {
     });
 }
 
-/// Clients of a key-value server stay on purpose: who finds no room is told.
+/// Idle key-value clients are not evicted; a new client gets an error instead.
 #[test]
 fn too_many_clients_are_turned_away() {
     let image = Image::build("kv").unwrap();
@@ -241,8 +241,8 @@ fn memory_that_is_given_is_for_values() {
     }
 }
 
-/// More clients read a large value than there is memory for so many answers, and some of them do
-/// not read on. All others are answered, and the server still has everything afterwards.
+/// The responses exceed the server's memory, and one client never reads its own. All others get a
+/// response, and the value survives.
 #[test]
 fn many_clients_read_large_values_and_the_server_stays() {
     const LENGTH: usize = 700_000;
@@ -314,7 +314,7 @@ fn a_value_that_is_too_long_is_refused_and_the_client_stays() {
     let mut answer = String::new();
     client.read_line(&mut answer).unwrap();
     assert!(answer.starts_with("-ERR a key or a value"), "{answer:?}");
-    // What is no request ends the connection, also while the client still sends.
+    // A protocol error closes the connection, even while the client is still sending.
     let mut wrong = b"*1\r\n$999999999\r\n".to_vec();
     wrong.resize(3_000_000, b'v');
     let _gone = client.get_mut().write_all(&wrong);

@@ -1,4 +1,4 @@
-//! Programs for Linux that read and write a folder of this host.
+//! Linux programs that read and write a shared host directory.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -12,7 +12,7 @@ use test_support::require;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_unikernels");
 
-/// Runs a shell's commands with the folder at /mnt, and with other programs beside it.
+/// Runs shell commands with `directory` shared; `how` is the rest of the `--share` argument.
 fn shell(folder: &Path, how: &str, commands: &str) -> (Option<i32>, String) {
     let share = format!("{}{how}", folder.display());
     let arguments = ["program", "--share", &share, "/bin/sh", "-c", commands];
@@ -70,7 +70,7 @@ fn a_folder_can_be_for_reading_alone() {
     assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
 }
 
-/// What a program writes there another reads, in the guest and on this host.
+/// The host can read a database that the guest has written.
 #[test]
 fn a_database_is_the_same_on_both_sides() {
     require!(program "sqlite3");
@@ -115,7 +115,7 @@ fn nginx_serves_a_folder_as_it_is_now() {
     let folder = tempfile::tempdir().unwrap();
     let site = folder.path().join("site");
     fs::create_dir(&site).unwrap();
-    // Packages' workers are not root.
+    // The packaged nginx does not run its workers as root.
     for path in [folder.path(), &site] {
         fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
     }
@@ -133,19 +133,19 @@ fn nginx_serves_a_folder_as_it_is_now() {
         .unwrap();
     let said = BufReader::new(program.stderr.take().unwrap());
     let mut said = said.lines().map(Result::unwrap);
-    // Packages are named first.
+    // Skips the list of packages.
     let line = said.find(|line| line.starts_with("port 80 ")).unwrap();
     let address: SocketAddr = line.rsplit(' ').next().unwrap().parse().unwrap();
     assert!(address.ip().is_loopback());
     let ask = |page: &str| {
         let mut client = TcpStream::connect(address).unwrap();
         let mut answer = Vec::new();
-        // Who comes too early hears nothing.
+        // A request before nginx is ready gets an empty response.
         let asked = write!(client, "GET /{page} HTTP/1.0\r\n\r\n");
         let _ = asked.and_then(|()| client.read_to_end(&mut answer));
         answer
     };
-    // Until it has come to its port connections are closed.
+    // Connections are closed until nginx listens.
     while !ask("nothing").starts_with(b"HTTP/1.1 404") {}
     let long: Vec<u8> = (0..300_000_u32).map(|at| (at % 251) as u8).collect();
     fs::write(site.join("long"), &long).unwrap();

@@ -1,5 +1,5 @@
-//! Images on machines whose devices the command line names, as with Firecracker: QEMU's `microvm`,
-//! which takes after it.
+//! Tests virtio-mmio devices that the kernel command line declares, as Firecracker does. The VMM is
+//! QEMU's `microvm`.
 
 use std::process::{Command, Stdio};
 
@@ -7,7 +7,7 @@ use example_unikernels::image::Image;
 use shfs::{HostFile, Store};
 use test_support::require;
 
-/// Runs an image there until it ends: what it printed. `None` without QEMU.
+/// Runs an image in QEMU, and returns its output; `None` without QEMU.
 fn run(kernel: &str, command_line: &str, more: &[&str]) -> Option<String> {
     require!(program "qemu-system-x86_64");
     let folder = tempfile::tempdir().unwrap();
@@ -32,7 +32,7 @@ fn run(kernel: &str, command_line: &str, more: &[&str]) -> Option<String> {
         .unwrap();
     let printed = String::from_utf8_lossy(&ran.stdout).into_owned();
     let errors = String::from_utf8_lossy(&ran.stderr);
-    // The device ends QEMU with twice the code and 1.
+    // `isa-debug-exit` makes QEMU exit with `2 * code + 1`.
     assert_eq!(ran.status.code(), Some(1), "{printed}{errors}");
     Some(printed)
 }

@@ -1,8 +1,8 @@
-//! What the store promises, for the checker: cells of text under keys, each by itself.
+//! The store's sequential specification for the checker: an independent string per key.
 
 use linearizability::Model;
 
-/// What a client asks of one key.
+/// An operation on one key.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Ask {
     pub(crate) key: String,
@@ -18,7 +18,7 @@ pub(crate) enum What {
     Cas(Option<String>, String),
 }
 
-/// What it is told.
+/// The result of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Answer {
     Value(Option<String>),
@@ -26,7 +26,7 @@ pub(crate) enum Answer {
     Swapped(bool),
 }
 
-/// Cells that hold nothing at first.
+/// The model, in which all keys are initially absent.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Cells;
 

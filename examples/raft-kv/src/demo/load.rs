@@ -1,4 +1,4 @@
-//! Clients that read and write all the while, and note what they saw and when.
+//! Background clients that read and write, and record a history with timestamps.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,16 +14,16 @@ use crate::ClientArgs;
 
 use super::cells::{Answer, Ask, What};
 
-/// Clients.
+/// The number of client threads.
 const CLIENTS: u64 = 6;
-/// Keys: few, so that clients meet.
+/// Few keys, so that clients contend.
 const KEYS: u64 = 4;
-/// Between an answer and the next question, so that the history can be looked at.
+/// The pause between requests, which keeps the history small enough to inspect.
 const PAUSE: Duration = Duration::from_millis(10);
 
 pub(crate) type History = Vec<Noted<Ask, Answer>>;
 
-/// The clients under way.
+/// The running clients.
 pub(crate) struct Load {
     stop: Arc<AtomicBool>,
     pub(crate) answered: Arc<AtomicU64>,
@@ -67,7 +67,7 @@ impl Load {
         })
     }
 
-    /// What all of them saw.
+    /// Stops the clients, and returns their combined history.
     pub(crate) fn finish(self) -> History {
         self.stop.store(true, Ordering::Relaxed);
         let all = self.clients.into_iter();
@@ -79,7 +79,7 @@ impl Load {
 struct One {
     process: u64,
     client: Client,
-    /// Of one server each, for stale reads.
+    /// One client per server, for stale reads.
     readers: Vec<Client>,
     random: u64,
     count: u64,
@@ -128,7 +128,7 @@ impl One {
         let key = key.as_bytes();
         let operation = match what {
             What::Get => {
-                // A lease promises the same, as long as clocks run equally fast: they are one here.
+                // Lease reads are linearizable here, because all servers share the host's clock.
                 let lease = self.below(2) == 0;
                 let currency = if lease {
                     ReadConsistency::Lease

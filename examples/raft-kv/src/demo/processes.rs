@@ -20,12 +20,12 @@ pub(crate) struct Processes {
     addresses: BTreeMap<u64, String>,
     running: BTreeMap<u64, Child>,
     net: Option<Net>,
-    /// Which everybody shows, if they speak TLS.
+    /// The credentials that all servers and clients use, if TLS is on.
     pub(crate) papers: Option<Papers>,
 }
 
 impl Processes {
-    /// Room for `count` servers, of which none runs yet.
+    /// Chooses addresses for `count` servers, without starting them.
     pub(crate) fn new(folder: &Path, count: u64, namespaces: bool, tls: bool) -> Result<Self> {
         let net = namespaces.then(|| Net::new(count)).transpose()?;
         let mut held = Vec::new();
@@ -63,7 +63,7 @@ impl Processes {
         }
     }
 
-    /// The same for another process.
+    /// The TLS options as arguments for a child process.
     pub(crate) fn tls_arguments(&self) -> Vec<OsString> {
         let TlsArgs {
             tls_ca,
@@ -89,7 +89,7 @@ impl Processes {
         self.folder.join(format!("server-{id}"))
     }
 
-    /// Whether a cut is one of the network, which cuts clients off too.
+    /// Whether partitions happen in the network, and so affect clients too.
     pub(crate) fn has_namespaces(&self) -> bool {
         self.net.is_some()
     }
@@ -98,7 +98,7 @@ impl Processes {
         self.running.keys().copied().collect()
     }
 
-    /// Starts a server; one of `first` is a first member, any other joins.
+    /// Starts a server. IDs up to `first` are initial members; others start with `--join`.
     pub(crate) fn start(&mut self, id: u64, first: u64) -> Result<()> {
         let known = if id <= first { first } else { id };
         let peers = (1..=known).map(|peer| format!("{peer}={}", self.addresses[&peer]));
@@ -125,7 +125,7 @@ impl Processes {
         Ok(())
     }
 
-    /// This program, where that server is.
+    /// A command that runs this program in the server's network namespace.
     pub(crate) fn command(&self, id: u64) -> Result<Command> {
         let program = env::current_exe()?;
         Ok(match &self.net {
@@ -138,7 +138,7 @@ impl Processes {
         })
     }
 
-    /// SIGKILL.
+    /// Kills a server with SIGKILL.
     pub(crate) fn kill(&mut self, id: u64) -> Result<()> {
         let mut child = self.running.remove(&id).context("it does not run")?;
         child.kill()?;
@@ -146,7 +146,7 @@ impl Processes {
         Ok(())
     }
 
-    /// Which servers have stopped by themselves.
+    /// The servers that have exited unexpectedly.
     pub(crate) fn stopped(&mut self) -> Vec<u64> {
         let running = self.running.iter_mut();
         let stopped = running.filter_map(|(id, child)| match child.try_wait() {
@@ -156,7 +156,7 @@ impl Processes {
         stopped.collect()
     }
 
-    /// Takes a server off the network, or puts it back. Whether there is a network to do that with.
+    /// Sets a server's link up or down. Returns `false` if namespaces are not in use.
     pub(crate) fn plug(&self, id: u64, plugged: bool) -> Result<bool> {
         let Some(net) = &self.net else {
             return Ok(false);
@@ -166,13 +166,12 @@ impl Processes {
         Ok(true)
     }
 
-    /// Flips a bit in the middle of what a stopped server's log says, as a disk may. Which entry
-    /// that hits.
+    /// Flips a bit in a stopped server's log. Returns the index of the corrupted entry.
     pub(crate) fn rot(&self, id: u64) -> Result<u64> {
         flip_a_bit(&self.data(id))
     }
 
-    /// What the servers have said.
+    /// The standard error of all servers.
     pub(crate) fn sayings(&self) -> String {
         let logs = self.addresses.keys().map(|id| {
             let path = self.folder.join(format!("server-{id}.log"));
@@ -182,7 +181,7 @@ impl Processes {
     }
 }
 
-/// One certificate for all: each server and client may be at any of the hosts.
+/// Issues one certificate that is valid for all the servers' hosts.
 fn certify<'a>(folder: &Path, addresses: impl Iterator<Item = &'a String>) -> Result<Papers> {
     let hosts = addresses.filter_map(|address| address.rsplit_once(':'));
     let hosts: BTreeSet<_> = hosts.map(|(host, _)| host.to_owned()).collect();
@@ -193,13 +192,13 @@ fn certify<'a>(folder: &Path, addresses: impl Iterator<Item = &'a String>) -> Re
 impl Drop for Processes {
     fn drop(&mut self) {
         for id in self.running() {
-            // It may have stopped by itself.
+            // The server may have exited already.
             let _stopped = self.kill(id).is_err();
         }
     }
 }
 
-/// A bridge, and a namespace for each server with a cable to it.
+/// A bridge, and for each server a namespace that a veth pair connects to it.
 struct Net {
     name: String,
     subnet: u32,
@@ -254,7 +253,7 @@ impl Net {
 impl Drop for Net {
     fn drop(&mut self) {
         for id in 1..=self.servers {
-            // What was not made cannot be removed. A cable goes with its namespace.
+            // Setup may have failed halfway. Deleting a namespace also deletes its veth pair.
             let _none = ip(&["netns", "del", &self.space(id)]).is_err();
         }
         let _none = ip(&["link", "del", &self.bridge()]).is_err();

@@ -1,4 +1,4 @@
-//! What happens, line by line, with a table below it that follows the servers.
+//! Prints events line by line, above a live table of the servers' status.
 
 use std::io::{IsTerminal, Write, stdout};
 use std::time::Instant;

@@ -1,4 +1,4 @@
-//! How long clients wait whose guest starts for them, one after the other and all at once.
+//! Measures the cold-start latency of on-demand guests, sequentially and concurrently.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -10,12 +10,12 @@ use comfy_table::{Table, presets};
 
 use super::Front;
 
-/// Asks `ask` of a front whose guests each have one client: of a new guest each time, and then of
-/// as many as there may be.
+/// Sends `request` to a front end that starts one guest per client: first from one client at a
+/// time, then from `guests` clients concurrently.
 ///
 /// # Errors
 ///
-/// When a client is not answered, or one too many is not refused.
+/// When a client gets no response, or a client beyond the limit is not refused.
 pub fn table(front: &Front, ask: &str, guests: usize) -> Result<Table> {
     let server = front.addresses[0];
     let mut times = Vec::new();
@@ -24,7 +24,7 @@ pub fn table(front: &Front, ask: &str, guests: usize) -> Result<Table> {
         let client = answered(connected(server, ask)?)?;
         times.push(began.elapsed());
         drop(client);
-        // The next client is to find this guest gone, and not to wait for its end.
+        // Keeps this guest's shutdown out of the next measurement.
         while front.counts()[0] > 0 {
             std::thread::yield_now();
         }
@@ -67,7 +67,7 @@ pub fn table(front: &Front, ask: &str, guests: usize) -> Result<Table> {
 fn connected(server: SocketAddr, ask: &str) -> Result<TcpStream> {
     let mut client = TcpStream::connect(server)?;
     client.set_read_timeout(Some(PATIENCE))?;
-    // An empty line ends what HTTP asks, and is nothing to Redis.
+    // The empty line ends an HTTP request, and Redis ignores it.
     client.write_all(format!("{ask}\r\n\r\n").as_bytes())?;
     Ok(client)
 }
@@ -78,7 +78,7 @@ fn answered(mut client: TcpStream) -> Result<TcpStream> {
     Ok(client)
 }
 
-/// Bytes that this process has, with what its parts share counted once.
+/// This process's proportional set size (PSS) in bytes, which counts shared pages once.
 fn memory() -> Result<u64> {
     let text = fs::read_to_string("/proc/self/smaps_rollup")?;
     let line = text.lines().find_map(|line| line.strip_prefix("Pss:"));

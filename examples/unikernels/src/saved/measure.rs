@@ -1,4 +1,4 @@
-//! How long the first client of a saved program waits, from the start of the process that runs it.
+//! Measures the time from process start to the first response of a restored program.
 
 use std::env;
 use std::fs;
@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use comfy_table::{Table, presets};
 
-/// Starts this program again and again to go on from `file`, and asks each time.
+/// Restores `file` in a new process several times, and sends `request` to each.
 ///
 /// # Errors
 ///
-/// When there is no answer.
+/// When there is no response.
 pub fn table(file: &Path, ask: &str) -> Result<Table> {
     let waits = (0..RUNS).map(|_| first_answer(file, ask));
     let (mut waits, mut times): (Vec<_>, Vec<_>) =
@@ -35,8 +35,7 @@ pub fn table(file: &Path, ask: &str) -> Result<Table> {
     Ok(table)
 }
 
-/// How long it took, and the processor time that the guest's thread had by then. What is done
-/// meanwhile on another processor is not in it.
+/// Returns the latency, and the CPU time of the guest's thread, which excludes other threads.
 fn first_answer(file: &Path, ask: &str) -> Result<(Duration, Duration)> {
     let began = Instant::now();
     let mut program = Command::new(env::current_exe()?)
