@@ -25,7 +25,7 @@ pub(crate) enum Admin {
     /// Add a server that was started with --join: as a learner, then as a voter.
     Add {
         id: u64,
-        #[arg(value_parser = place)]
+        #[arg(value_parser = parse_address)]
         address: String,
         #[command(flatten)]
         to: ClientArgs,
@@ -49,8 +49,8 @@ pub(crate) enum Admin {
     },
 }
 
-pub(crate) fn run(what: &Admin) -> Result<()> {
-    match what {
+pub(crate) fn run(command: &Admin) -> Result<()> {
+    match command {
         Admin::Status { to } => println!("{}", table(&statuses(to)?)),
         Admin::Add { id, address, to } => add(to, *id, address)?,
         Admin::Remove { id, to } => remove(to, *id)?,
@@ -89,7 +89,7 @@ fn statuses(to: &ClientArgs) -> Result<Vec<Status>> {
     while asked < known.len() {
         let new = known[asked..].to_vec();
         asked = known.len();
-        for status in ask_all(to, &new)? {
+        for status in query_statuses(to, &new)? {
             for (_, address) in &status.addresses {
                 if !known.contains(address) {
                     known.push(address.clone());
@@ -105,7 +105,7 @@ fn statuses(to: &ClientArgs) -> Result<Vec<Status>> {
 }
 
 /// Queries servers concurrently, and skips the unreachable ones.
-fn ask_all(to: &ClientArgs, addresses: &[String]) -> Result<Vec<Status>> {
+fn query_statuses(to: &ClientArgs, addresses: &[String]) -> Result<Vec<Status>> {
     let timeout = Duration::from_millis(to.timeout.min(500));
     let clients = addresses
         .iter()
@@ -163,14 +163,14 @@ fn add(to: &ClientArgs, id: u64, address: &str) -> Result<()> {
     if status.voters.contains(&id) {
         let present = present.map_or("an address that is not known", |(_, address)| address);
         ensure!(
-            is_same(present, address),
+            is_same_address(present, address),
             "server {id} is a member already, at {present}. To move it, stop it, and start it with its folder at {address}: the others \
              then learn where it is"
         );
         println!("server {id} is a member already");
         return Ok(());
     }
-    look_at(to, id, address)?;
+    check_server_id(to, id, address)?;
     client.admin(&Request::Address {
         node: id,
         address: address.to_owned(),
@@ -199,18 +199,21 @@ fn add(to: &ClientArgs, id: u64, address: &str) -> Result<()> {
 }
 
 /// Validates a HOST:PORT argument.
-fn place(given: &str) -> Result<String, String> {
+fn parse_address(given: &str) -> Result<String, String> {
     check(given).map(|()| given.to_owned())
 }
 
 /// Whether two addresses resolve to a common socket address.
-fn is_same(one: &str, other: &str) -> bool {
+fn is_same_address(one: &str, other: &str) -> bool {
     let found = |address| resolve_all(address).unwrap_or_default();
-    one == other || found(one).iter().any(|place| found(other).contains(place))
+    one == other
+        || found(one)
+            .iter()
+            .any(|socket| found(other).contains(socket))
 }
 
 /// Fails if a different server answers at `address`. No answer is fine: it may start later.
-fn look_at(to: &ClientArgs, id: u64, address: &str) -> Result<()> {
+fn check_server_id(to: &ClientArgs, id: u64, address: &str) -> Result<()> {
     let mut there = to.client_of(&[address.to_owned()], Duration::from_millis(500))?;
     match there.status() {
         Ok(status) if status.node != id => {
@@ -245,9 +248,9 @@ fn change(
         learners: learners.clone(),
     })?;
     wait(to, |status| {
-        let so = status.voters == voters && status.learners == learners;
+        let has_members = status.voters == voters && status.learners == learners;
         let done = status.role == "leader" || status.commit == status.last;
-        so && status.outgoing.is_empty() && done
+        has_members && status.outgoing.is_empty() && done
     })?;
     Ok(())
 }

@@ -52,13 +52,13 @@ impl Authority {
     pub fn certify(&self, party: &str, hosts: &[String]) -> Result<Papers> {
         let key = KeyPair::generate()?;
         let signed = CertificateParams::new(hosts)?.signed_by(&key, &self.issuer)?;
-        let papers = Papers {
+        let credentials = Papers {
             authority: self.folder.join("authority.pem"),
             certificate: self.folder.join(format!("{party}.pem")),
             key: self.folder.join(format!("{party}.key")),
         };
-        fs::write(&papers.certificate, signed.pem())?;
-        fs::write(&papers.key, key.serialize_pem())?;
-        Ok(papers)
+        fs::write(&credentials.certificate, signed.pem())?;
+        fs::write(&credentials.key, key.serialize_pem())?;
+        Ok(credentials)
     }
 }

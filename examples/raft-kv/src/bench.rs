@@ -47,22 +47,22 @@ enum Load {
 
 pub(crate) fn run(args: &BenchArgs) -> Result<()> {
     let mut left = ATTEMPTS;
-    let (mut fleet, seconds) = loop {
+    let (mut generator, seconds) = loop {
         left -= 1;
         match measure(args) {
             Err(error) if left > 0 => eprintln!("raft-kv: once more: {error:#}"),
             measured => break measured?,
         }
     };
-    let times = &mut fleet.times;
-    ensure!(!times.is_empty(), "nothing was answered");
-    times.sort_unstable();
-    let at = |part: usize| times[(times.len() * part / 100).min(times.len() - 1)];
+    let latencies = &mut generator.latencies;
+    ensure!(!latencies.is_empty(), "nothing was answered");
+    latencies.sort_unstable();
+    let at = |part: usize| latencies[(latencies.len() * part / 100).min(latencies.len() - 1)];
     println!(
         "raft-kv: {} clients, {} connections: {:.0} a second, p50 {:.3} ms, p99 {:.3} ms",
         args.clients,
-        fleet.streams.len(),
-        f64::from(u32::try_from(times.len())?) / seconds,
+        generator.streams.len(),
+        f64::from(u32::try_from(latencies.len())?) / seconds,
         at(50).as_secs_f64() * 1e3,
         at(99).as_secs_f64() * 1e3,
     );
@@ -72,14 +72,14 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
 /// A failed measurement, for example after a leader change, is repeated.
 const ATTEMPTS: u32 = 3;
 
-fn measure(args: &BenchArgs) -> Result<(Fleet<'_>, f64)> {
+fn measure(args: &BenchArgs) -> Result<(LoadGenerator<'_>, f64)> {
     let leader = find_leader(&args.to)?;
-    let mut fleet = Fleet::connect(args, &leader)?;
-    fleet.run(Instant::now() + Duration::from_secs(1))?; // sessions, caches
-    fleet.times.clear();
+    let mut generator = LoadGenerator::connect(args, &leader)?;
+    generator.run(Instant::now() + Duration::from_secs(1))?; // sessions, caches
+    generator.latencies.clear();
     let began = Instant::now();
-    fleet.run(began + Duration::from_secs(args.seconds))?;
-    Ok((fleet, began.elapsed().as_secs_f64()))
+    generator.run(began + Duration::from_secs(args.seconds))?;
+    Ok((generator, began.elapsed().as_secs_f64()))
 }
 
 fn find_leader(to: &ClientArgs) -> Result<String> {
@@ -94,96 +94,96 @@ fn find_leader(to: &ClientArgs) -> Result<String> {
 }
 
 /// One logical client. Its index is the request number on its connection.
-struct One {
+struct BenchClient {
     stream: usize,
     session: Option<u64>,
     sequence: u64,
-    asked: Instant,
+    sent_at: Instant,
 }
 
-struct Fleet<'a> {
+struct LoadGenerator<'a> {
     args: &'a BenchArgs,
     poll: Poll,
     streams: Vec<Stream>,
-    clients: Vec<One>,
+    clients: Vec<BenchClient>,
     random: u64,
     value: Vec<u8>,
-    times: Vec<Duration>,
+    latencies: Vec<Duration>,
 }
 
-impl<'a> Fleet<'a> {
+impl<'a> LoadGenerator<'a> {
     fn connect(args: &'a BenchArgs, leader: &str) -> Result<Self> {
         let poll = Poll::new()?;
         let count = usize::try_from(args.connections.min(args.clients))?;
         let (tls, address) = (args.to.tls.load()?, resolve(leader)?);
         let mut streams = Vec::new();
-        for place in 0..count {
+        for index in 0..count {
             let mut stream = Stream::connect(leader, address, tls.as_ref())?;
-            stream.register(poll.registry(), Token(place))?;
+            stream.register(poll.registry(), Token(index))?;
             let cluster = args.to.cluster.clone();
             stream.push(&Hello::Client { cluster });
             streams.push(stream);
         }
-        let clients = (0..usize::try_from(args.clients)?).map(|number| One {
+        let clients = (0..usize::try_from(args.clients)?).map(|number| BenchClient {
             stream: number % count,
             session: None,
             sequence: 0,
-            asked: Instant::now(),
+            sent_at: Instant::now(),
         });
-        let mut fleet = Self {
+        let mut generator = Self {
             args,
             poll,
             streams,
             clients: clients.collect(),
             random: 1,
             value: vec![b'v'; usize::try_from(args.bytes)?],
-            times: Vec::new(),
+            latencies: Vec::new(),
         };
-        for number in 0..fleet.clients.len() {
-            fleet.ask(number)?;
+        for number in 0..generator.clients.len() {
+            generator.send_request(number)?;
         }
-        Ok(fleet)
+        Ok(generator)
     }
 
     fn run(&mut self, until: Instant) -> Result<()> {
         let mut events = Events::with_capacity(1024);
         let mut scratch = vec![0; 64 << 10];
-        for place in 0..self.streams.len() {
-            self.streams[place].flush()?;
+        for index in 0..self.streams.len() {
+            self.streams[index].flush()?;
         }
         while Instant::now() < until {
             self.poll
                 .poll(&mut events, Some(Duration::from_millis(100)))?;
             for event in &events {
-                let place = event.token().0;
+                let index = event.token().0;
                 if event.is_readable() {
-                    self.hear(place, &mut scratch)?;
+                    self.receive(index, &mut scratch)?;
                 }
-                self.streams[place].flush()?;
+                self.streams[index].flush()?;
             }
         }
         Ok(())
     }
 
-    fn hear(&mut self, place: usize, scratch: &mut [u8]) -> Result<()> {
-        let stream = &mut self.streams[place];
+    fn receive(&mut self, index: usize, scratch: &mut [u8]) -> Result<()> {
+        let stream = &mut self.streams[index];
         let is_open = stream.fill(scratch)?;
         let mut input = std::mem::take(&mut stream.input);
         let mut rest = input.as_slice();
         while let Some((payload, bytes)) = frame::first(rest)? {
             rest = &rest[bytes..];
             let reply: Numbered<Reply> = frame::decode(payload)?;
-            self.answered(usize::try_from(reply.number)?, reply.body)?;
+            self.handle_reply(usize::try_from(reply.number)?, reply.body)?;
         }
         let taken = input.len() - rest.len();
         input.drain(..taken);
-        self.streams[place].input = input;
+        self.streams[index].input = input;
         // Checked last, because the server's final reply may give a better error.
         ensure!(is_open, "the server closed a stream");
         Ok(())
     }
 
-    fn answered(&mut self, number: usize, reply: Reply) -> Result<()> {
+    fn handle_reply(&mut self, number: usize, reply: Reply) -> Result<()> {
         let client = self
             .clients
             .get_mut(number)
@@ -191,16 +191,16 @@ impl<'a> Fleet<'a> {
         match reply {
             Reply::Effect(Effect::Opened(session)) => client.session = Some(session),
             Reply::Effect(Effect::Done) | Reply::Value(_) => {
-                self.times.push(client.asked.elapsed());
+                self.latencies.push(client.sent_at.elapsed());
             }
             Reply::Busy(why) => bail!("a client was turned away: {why}"),
             Reply::NotLeader { .. } => bail!("another server leads now"),
             other => bail!("unexpected: {other:?}"),
         }
-        self.ask(number)
+        self.send_request(number)
     }
 
-    fn ask(&mut self, number: usize) -> Result<()> {
+    fn send_request(&mut self, number: usize) -> Result<()> {
         self.random = self.random.wrapping_mul(6_364_136_223_846_793_005);
         self.random = self.random.wrapping_add(1_442_695_040_888_963_407);
         let key = format!("{:08}", (self.random >> 33) % self.args.keys);
@@ -226,7 +226,7 @@ impl<'a> Fleet<'a> {
             (Load::GetLease, _) => get(ReadConsistency::Lease),
             (Load::GetStale, _) => get(ReadConsistency::Stale),
         };
-        client.asked = Instant::now();
+        client.sent_at = Instant::now();
         let numbered = Numbered {
             number: u64::try_from(number)?,
             body,

@@ -41,7 +41,7 @@ pub(crate) struct ClientsArgs {
 
 pub(crate) fn run(args: &ClientsArgs) -> Result<()> {
     let clients = (0..args.clients).map(|number| {
-        Ok(One {
+        Ok(HistoryClient {
             args,
             number,
             client: args.to.client()?,
@@ -53,14 +53,14 @@ pub(crate) fn run(args: &ClientsArgs) -> Result<()> {
     thread::scope(|threads| {
         for mut client in clients {
             threads.spawn(move || {
-                (0..args.count.unwrap_or(u64::MAX)).for_each(|turn| client.turn(turn));
+                (0..args.count.unwrap_or(u64::MAX)).for_each(|step| client.step(step));
             });
         }
     });
     Ok(())
 }
 
-struct One<'a> {
+struct HistoryClient<'a> {
     args: &'a ClientsArgs,
     number: u64,
     client: Client,
@@ -69,28 +69,28 @@ struct One<'a> {
     read: Option<(u64, String)>,
 }
 
-impl One<'_> {
-    fn turn(&mut self, turn: u64) {
-        let new = format!("{}{}.{turn}", self.args.prefix, self.number);
+impl HistoryClient<'_> {
+    fn step(&mut self, step: u64) {
+        let new = format!("{}{}.{step}", self.args.prefix, self.number);
         let key = self.below(self.args.keys);
         let answer = match (self.below(8), self.read.take()) {
             (0, Some((key, old))) => self.swap(key, &old, &new),
             (0..=3, _) => self.write(key, &new),
             (kind, _) => self.read(key, kind),
         };
-        tell(format_args!("{} {answer}", self.number));
+        print_event(format_args!("{} {answer}", self.number));
         thread::sleep(Duration::from_millis(self.args.pause));
     }
 
     fn write(&mut self, key: u64, new: &str) -> String {
-        tell(format_args!("{} :invoke write {key} {new}", self.number));
+        print_event(format_args!("{} :invoke write {key} {new}", self.number));
         let (key, value) = (key.to_string(), new.as_bytes());
         let key = key.as_bytes();
         answer(&self.client.write(Operation::Put { key, value }))
     }
 
     fn swap(&mut self, key: u64, old: &str, new: &str) -> String {
-        tell(format_args!(
+        print_event(format_args!(
             "{} :invoke cas {key} {old} {new}",
             self.number
         ));
@@ -102,13 +102,13 @@ impl One<'_> {
     }
 
     fn read(&mut self, key: u64, kind: u64) -> String {
-        tell(format_args!("{} :invoke read {key}", self.number));
+        print_event(format_args!("{} :invoke read {key}", self.number));
         // Both are linearizable as long as the servers' clocks do not drift.
-        let currency = self.args.read.unwrap_or(match kind {
+        let consistency = self.args.read.unwrap_or(match kind {
             4 | 5 => ReadConsistency::Lease,
             _ => ReadConsistency::Linearizable,
         });
-        match self.client.get(key.to_string().as_bytes(), currency) {
+        match self.client.get(key.to_string().as_bytes(), consistency) {
             Ok(Some(value)) => {
                 let value = String::from_utf8_lossy(&value).into_owned();
                 let answer = format!(":ok {value}");
@@ -138,7 +138,7 @@ fn answer(effect: &Result<Effect, ClientError>) -> String {
 }
 
 /// Prints one event. Exits if the reader is gone, as the history would be incomplete.
-fn tell(line: fmt::Arguments<'_>) {
+fn print_event(line: fmt::Arguments<'_>) {
     if let Err(error) = writeln!(io::stdout(), "{line}") {
         if error.kind() != ErrorKind::BrokenPipe {
             eprintln!("raft-kv: cannot write to standard output: {error}");

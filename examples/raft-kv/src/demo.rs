@@ -1,7 +1,7 @@
 //! Injects faults into a cluster of processes under load, then checks for linearizability.
 
-mod cells;
 mod load;
+mod model;
 mod processes;
 mod screen;
 
@@ -19,8 +19,8 @@ use raft_kv::client::Client;
 use raft_kv::protocol::{Operation, ReadConsistency, Request, Status};
 
 use crate::{ClientArgs, admin};
-use cells::Cells;
 use load::Load;
+use model::KeyValueModel;
 use processes::{Processes, may_make_namespaces};
 use screen::Screen;
 
@@ -63,19 +63,19 @@ enum Cut {
 }
 
 /// The limit for each wait on the cluster.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) fn run(args: &DemoArgs) -> Result<()> {
     let temporary = tempfile::tempdir()?;
-    let folder = args.keep.as_deref().unwrap_or_else(|| temporary.path());
-    fs::create_dir_all(folder).with_context(|| folder.display().to_string())?;
+    let directory = args.keep.as_deref().unwrap_or_else(|| temporary.path());
+    fs::create_dir_all(directory).with_context(|| directory.display().to_string())?;
     let namespaces = match args.cut {
         Cut::Auto => may_make_namespaces(),
         Cut::Namespaces => true,
         Cut::Switch => false,
     };
     let mut demo = Demo {
-        servers: Processes::new(folder, args.nodes + 1, namespaces, args.tls)?,
+        servers: Processes::new(directory, args.nodes + 1, namespaces, args.tls)?,
         first: args.nodes,
         members: (1..=args.nodes).collect(),
         screen: Screen::new(args.quiet),
@@ -83,7 +83,7 @@ pub(crate) fn run(args: &DemoArgs) -> Result<()> {
         stale: args.stale,
     };
     demo.run(&args.timeline)
-        .inspect_err(|_| eprint!("the servers said:\n{}", demo.servers.sayings()))
+        .inspect_err(|_| eprint!("the servers said:\n{}", demo.servers.logs()))
 }
 
 struct Demo {
@@ -103,37 +103,37 @@ impl Demo {
         } else {
             "on loopback"
         };
-        let speak = if self.servers.papers.is_some() {
+        let speak = if self.servers.credentials.is_some() {
             ", under TLS"
         } else {
             ""
         };
-        self.say(&format!("{} servers, {how}{speak}", self.first));
+        self.log_event(&format!("{} servers, {how}{speak}", self.first));
         for id in 1..=self.first {
             self.servers.start(id, self.first)?;
         }
         self.until("a leader", |all| leader(all).is_some())?;
         let load = Load::start(&self.to(), self.stale)?;
-        self.go_on(&load)?;
-        self.kill_and_rot(&load)?;
-        self.cut_off(&load)?;
+        self.run_load(&load)?;
+        self.kill_and_corrupt(&load)?;
+        self.partition_leader(&load)?;
         self.change_members(&load)?;
         let history = load.finish();
-        self.agree()?;
-        self.judge(history, page)
+        self.check_convergence()?;
+        self.check_history(history, page)
     }
 
     /// Kills the leader, flips a bit in its log, restarts it and waits for the repair.
-    fn kill_and_rot(&mut self, load: &Load) -> Result<()> {
+    fn kill_and_corrupt(&mut self, load: &Load) -> Result<()> {
         let victim = self.leader()?;
         self.servers.kill(victim)?;
-        self.say(&format!("server {victim}, the leader, was killed"));
+        self.log_event(&format!("server {victim}, the leader, was killed"));
         let term = self.until("another leader", |all| leader(all).is_some())?;
         let next = leader(&term).map_or(0, |status| status.node);
-        self.say(&format!("server {next} leads"));
-        self.go_on(load)?;
-        let entry = self.servers.rot(victim)?;
-        self.say(&format!(
+        self.log_event(&format!("server {next} leads"));
+        self.run_load(load)?;
+        let entry = self.servers.corrupt_log(victim)?;
+        self.log_event(&format!(
             "a bit was flipped in entry {entry} of server {victim}'s log, and it was started again"
         ));
         self.servers.start(victim, self.first)?;
@@ -147,24 +147,24 @@ impl Demo {
         let lost = found
             .and_then(|status| status.lost)
             .context("nothing was lost")?;
-        self.say(&format!(
+        self.log_event(&format!(
             "server {victim} noticed, has had {lost} from the others, and serves"
         ));
-        self.go_on(load)
+        self.run_load(load)
     }
 
     /// Partitions the leader from the others, then heals the partition.
-    fn cut_off(&mut self, load: &Load) -> Result<()> {
+    fn partition_leader(&mut self, load: &Load) -> Result<()> {
         let victim = self.leader()?;
         self.put("first")?;
         self.cut(victim, true)?;
-        self.say(&format!("server {victim}, the leader, was cut off"));
+        self.log_event(&format!("server {victim}, the leader, was cut off"));
         self.until("another leader", |all| {
             leader(all).is_some_and(|status| status.node != victim)
         })?;
         self.put("second")?;
-        let stale = self.ask_in(victim, "stale")?;
-        let current = self.ask_in(victim, "linearizable")?;
+        let stale = self.read_probe(victim, "stale")?;
+        let current = self.read_probe(victim, "linearizable")?;
         ensure!(
             stale.as_deref() == Some("first"),
             "a stale read tells {stale:?}"
@@ -173,10 +173,10 @@ impl Demo {
             current.is_none(),
             "a server without a majority tells {current:?}"
         );
-        self.say("cut off, it still tells the old value to who asks for a stale one, and nothing to others");
-        self.go_on(load)?;
+        self.log_event("cut off, it still tells the old value to who asks for a stale one, and nothing to others");
+        self.run_load(load)?;
         self.cut(victim, false)?;
-        self.say(&format!("server {victim} is back"));
+        self.log_event(&format!("server {victim} is back"));
         self.until("its catching up", |all| {
             let Some(leader) = leader(all) else {
                 return false;
@@ -186,7 +186,7 @@ impl Demo {
                 found.term == leader.term && found.applied + 50 >= leader.commit
             })
         })?;
-        self.go_on(load)
+        self.run_load(load)
     }
 
     /// A server joins; the leader leaves.
@@ -197,20 +197,20 @@ impl Demo {
         let to = self.to();
         admin::run(&admin::Admin::Add { id, address, to })?;
         self.members.insert(new);
-        self.say(&format!("server {new} has joined"));
-        self.go_on(load)?;
+        self.log_event(&format!("server {new} has joined"));
+        self.run_load(load)?;
         let old = self.leader()?;
         let to = self.to();
         admin::run(&admin::Admin::Remove { id: old, to })?;
         self.members.remove(&old);
         self.servers.kill(old)?;
-        self.say(&format!("server {old}, the leader, was removed"));
+        self.log_event(&format!("server {old}, the leader, was removed"));
         self.until("another leader", |all| leader(all).is_some())?;
-        self.go_on(load)
+        self.run_load(load)
     }
 
     /// Checks that all servers reach the same applied index and the same values.
-    fn agree(&mut self) -> Result<()> {
+    fn check_convergence(&mut self) -> Result<()> {
         let all = self.until("the same log everywhere", |all| {
             let same = all.windows(2).all(|two| two[0].applied == two[1].applied);
             same && all
@@ -225,7 +225,7 @@ impl Demo {
         );
         let mut states = BTreeSet::new();
         for status in &all {
-            let mut client = self.client_of(status.node, PATIENCE)?;
+            let mut client = self.client_of(status.node, TIMEOUT)?;
             let keys = ["key-0", "key-1", "key-2", "key-3", "probe"];
             let values = keys.map(|key| client.get(key.as_bytes(), ReadConsistency::Stale).ok());
             states.insert(values.map(Option::unwrap_or_default).to_vec());
@@ -234,7 +234,7 @@ impl Demo {
             states.len() == 1,
             "the servers hold different values: {states:?}"
         );
-        self.say(&format!(
+        self.log_event(&format!(
             "{} servers have run the same {} entries and hold the same",
             all.len(),
             all[0].applied
@@ -242,9 +242,9 @@ impl Demo {
         Ok(())
     }
 
-    fn judge(&mut self, history: load::History, page: &Path) -> Result<()> {
+    fn check_history(&mut self, history: load::History, page: &Path) -> Result<()> {
         let history = History::new(history)?;
-        let outcome = check(&Cells, &history, Budget::default());
+        let outcome = check(&KeyValueModel, &history, Budget::default());
         fs::write(page, timeline(&history, &outcome))
             .with_context(|| page.display().to_string())?;
         let operations = history.operations();
@@ -253,7 +253,7 @@ impl Demo {
             .filter(|one| one.response.is_none())
             .count();
         match &outcome {
-            Outcome::Linearizable(witness) => verify(&Cells, &history, witness)?,
+            Outcome::Linearizable(witness) => verify(&KeyValueModel, &history, witness)?,
             Outcome::NotLinearizable(found) => bail!(
                 "NOT linearizable: {} answers contradict each other, see {}",
                 found.answered.len(),
@@ -261,7 +261,7 @@ impl Demo {
             ),
             Outcome::Unknown(why) => bail!("not known whether it is linearizable: {why}"),
         }
-        self.say(&format!(
+        self.log_event(&format!(
             "linearizable: {} operations, {unanswered} of them never answered; drawn in {}",
             operations.len(),
             page.display()
@@ -269,8 +269,8 @@ impl Demo {
         Ok(())
     }
 
-    fn say(&mut self, what: &str) {
-        self.screen.say(what);
+    fn log_event(&mut self, what: &str) {
+        self.screen.log_event(what);
     }
 
     fn to(&self) -> ClientArgs {
@@ -308,7 +308,7 @@ impl Demo {
     }
 
     fn until(&mut self, what: &str, wanted: impl Fn(&[Status]) -> bool) -> Result<Vec<Status>> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let all = self.statuses()?;
             if wanted(&all) {
@@ -316,7 +316,7 @@ impl Demo {
             }
             ensure!(
                 Instant::now() < deadline,
-                "{what} did not come about in {PATIENCE:?}:\n{}",
+                "{what} did not come about in {TIMEOUT:?}:\n{}",
                 admin::table(&all)
             );
             thread::sleep(Duration::from_millis(50));
@@ -324,7 +324,7 @@ impl Demo {
     }
 
     /// Lets the clients run for half a phase, and for at least 50 responses.
-    fn go_on(&mut self, load: &Load) -> Result<()> {
+    fn run_load(&mut self, load: &Load) -> Result<()> {
         let end = Instant::now() + self.phase / 2;
         let answered = || load.answered.load(std::sync::atomic::Ordering::Relaxed);
         let before = answered();
@@ -351,7 +351,7 @@ impl Demo {
     }
 
     fn cut(&self, victim: u64, cut: bool) -> Result<()> {
-        if self.servers.plug(victim, !cut)? {
+        if self.servers.set_link(victim, !cut)? {
             return Ok(());
         }
         let others = self.members.iter().copied().filter(|id| *id != victim);
@@ -360,19 +360,19 @@ impl Demo {
         } else {
             BTreeSet::new()
         };
-        let mut client = self.client_of(victim, PATIENCE)?;
+        let mut client = self.client_of(victim, TIMEOUT)?;
         Ok(client.admin(&Request::Cut { from })?)
     }
 
     /// Reads the probe key from server `id`, from its side of the partition.
-    fn ask_in(&self, id: u64, read: &str) -> Result<Option<String>> {
+    fn read_probe(&self, id: u64, read: &str) -> Result<Option<String>> {
         let mut command = self.servers.command(id)?;
         command.args(["get", "probe", "--read", read, "--timeout", "700"]);
         command.args(["--to", &self.servers.address(id)]);
         command.args(self.servers.tls_arguments());
         let output = command.output()?;
-        let said = String::from_utf8(output.stdout)?.trim_end().to_owned();
-        Ok(output.status.success().then_some(said))
+        let printed = String::from_utf8(output.stdout)?.trim_end().to_owned();
+        Ok(output.status.success().then_some(printed))
     }
 }
 

@@ -27,7 +27,7 @@ pub(crate) struct DynamoArgs {
 
 /// The quorums that a coordinator waits for before it responds.
 #[derive(Clone, Copy, Debug)]
-struct Rules {
+struct Quorums {
     /// The write quorum W, including the coordinator.
     write: usize,
     /// The read quorum R, including the coordinator.
@@ -36,7 +36,7 @@ struct Rules {
     writes_back: bool,
 }
 
-type Seen = History<RegisterInput<u64>, RegisterOutput<u64>>;
+type RegisterHistory = History<RegisterInput<u64>, RegisterOutput<u64>>;
 
 /// Prints availability and violations per configuration, and explains the first violation.
 pub(crate) fn run(args: &DynamoArgs) -> Result<()> {
@@ -50,53 +50,54 @@ pub(crate) fn run(args: &DynamoArgs) -> Result<()> {
         "runs that one copy cannot have answered",
     ]);
     let mut example = None;
-    for rules in RULES {
-        let (mut cut_off, mut others, mut wrong) = (Share::default(), Share::default(), 0);
+    for quorums in QUORUMS {
+        let (mut cut_off, mut others, mut wrong) =
+            (Availability::default(), Availability::default(), 0);
         for seed in 0..args.runs {
-            let run = Store::new(rules, seed).run();
+            let run = Store::new(quorums, seed).run();
             cut_off.add(run.cut_off);
             others.add(run.others);
-            let decided = decide(&REGISTER, &run.seen, Budget::default(), Engines::Race);
+            let decided = decide(&REGISTER, &run.history, Budget::default(), Engines::Race);
             if !decided.context("nobody knows what to say of a run")? {
                 wrong += 1;
-                example.get_or_insert((seed, run.seen));
+                example.get_or_insert((seed, run.history));
             }
         }
-        let back = if rules.writes_back {
+        let back = if quorums.writes_back {
             ", and writes back"
         } else {
             ""
         };
         table.add_row([
-            rules.write.to_string(),
-            format!("{}{back}", rules.read),
+            quorums.write.to_string(),
+            format!("{}{back}", quorums.read),
             cut_off.to_string(),
             others.to_string(),
             format!("{wrong} of {}", args.runs),
         ]);
     }
     println!("{table}");
-    example.map_or(Ok(()), |(seed, seen)| explain(seed, &seen, args))
+    example.map_or(Ok(()), |(seed, history)| explain(seed, &history, args))
 }
 
-fn explain(seed: u64, seen: &Seen, args: &DynamoArgs) -> Result<()> {
-    let outcome = check(&REGISTER, seen, Budget::default());
+fn explain(seed: u64, history: &RegisterHistory, args: &DynamoArgs) -> Result<()> {
+    let outcome = check(&REGISTER, history, Budget::default());
     if let Some(path) = &args.timeline {
-        let written = std::fs::write(path, timeline(seen, &outcome));
+        let written = std::fs::write(path, timeline(history, &outcome));
         written.with_context(|| path.display().to_string())?;
     }
     let Outcome::NotLinearizable(found) = outcome else {
         return Ok(());
     };
     let name = |index: usize| {
-        let operation = &seen.operations()[index];
+        let operation = &history.operations()[index];
         match (&operation.input, operation.output()) {
             (RegisterInput::Write(value), _) => format!("\"write {value}\""),
             (_, Some(RegisterOutput::Value(Some(value)))) => format!("\"read {value}\""),
             _ => "\"read nothing\"".to_owned(),
         }
     };
-    if let Some(cycle) = found.cycle(&REGISTER, seen) {
+    if let Some(cycle) = found.cycle(&REGISTER, history) {
         println!(
             "\nWhy, in run {seed} of the first kind: {}.",
             cycle_in_words(&cycle, name)
@@ -107,19 +108,19 @@ fn explain(seed: u64, seen: &Seen, args: &DynamoArgs) -> Result<()> {
 
 /// The numbers of requests and responses during the partition.
 #[derive(Clone, Copy, Debug, Default)]
-struct Share {
+struct Availability {
     asked: u64,
     answered: u64,
 }
 
-impl Share {
+impl Availability {
     fn add(&mut self, other: Self) {
         self.asked += other.asked;
         self.answered += other.answered;
     }
 }
 
-impl std::fmt::Display for Share {
+impl std::fmt::Display for Availability {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} %", 100 * self.answered / self.asked.max(1))
     }
@@ -131,78 +132,78 @@ type Version = (u64, usize, Option<u64>);
 #[derive(Clone, Copy, Debug)]
 enum Event {
     /// A client sends a request to its server.
-    Ask(usize),
+    Invoke(usize),
     /// A replica receives a version to store, or with `None` a query for its own.
-    Hear {
+    ReplicaRequest {
         at: usize,
         from: usize,
         version: Option<Version>,
-        question: usize,
+        request: usize,
     },
     /// A replica's reply reaches the coordinator; `is_store` if it acknowledges a store.
-    Answered {
+    ReplicaReply {
         version: Version,
-        keeps: bool,
-        question: usize,
+        is_store: bool,
+        request: usize,
     },
     /// A client's request times out.
-    GiveUp(usize),
+    Timeout(usize),
     /// Each server sends its version to the others.
-    Tell,
+    Gossip,
 }
 
-struct Question {
+struct ClientRequest {
     client: usize,
     input: RegisterInput<u64>,
     /// The newest version among the replies.
     latest: Version,
     /// Whether the request is in its store phase, not its query phase. `done` counts the replies.
-    keeps: bool,
+    is_store: bool,
     done: usize,
     is_open: bool,
     /// Whether the request was made during the partition.
-    counts: bool,
+    during_partition: bool,
 }
 
 /// Three replicas of one register, and their clients.
 struct Store {
-    rules: Rules,
+    quorums: Quorums,
     seed: u64,
-    drawn: u64,
+    rng_counter: u64,
     now: u64,
     events: BTreeMap<(u64, u64), Event>,
-    copies: [Version; SERVERS],
-    questions: Vec<Question>,
+    replicas: [Version; SERVERS],
+    requests: Vec<ClientRequest>,
     clients: Recorder<RegisterInput<u64>, RegisterOutput<u64>>,
-    cut_off: Share,
-    others: Share,
+    cut_off: Availability,
+    others: Availability,
 }
 
 /// The result of a run.
 struct Run {
-    seen: Seen,
-    cut_off: Share,
-    others: Share,
+    history: RegisterHistory,
+    cut_off: Availability,
+    others: Availability,
 }
 
 impl Store {
-    fn new(rules: Rules, seed: u64) -> Self {
+    fn new(quorums: Quorums, seed: u64) -> Self {
         let mut store = Self {
-            rules,
+            quorums,
             seed,
-            drawn: 0,
+            rng_counter: 0,
             now: 0,
             events: BTreeMap::new(),
-            copies: [(0, 0, None); SERVERS],
-            questions: Vec::new(),
+            replicas: [(0, 0, None); SERVERS],
+            requests: Vec::new(),
             clients: Recorder::default(),
-            cut_off: Share::default(),
-            others: Share::default(),
+            cut_off: Availability::default(),
+            others: Availability::default(),
         };
         for client in 0..CLIENTS {
-            store.after(1, 10, Event::Ask(client));
+            store.after(1, 10, Event::Invoke(client));
         }
-        store.after(TELL, 1, Event::Tell);
+        store.after(GOSSIP_INTERVAL, 1, Event::Gossip);
         store
     }
 
@@ -211,10 +212,10 @@ impl Store {
             && at < END
         {
             self.now = at;
-            self.happen(event);
+            self.handle(event);
         }
         Run {
-            seen: self.clients.finish(),
+            history: self.clients.finish(),
             cut_off: self.cut_off,
             others: self.others,
         }
@@ -222,56 +223,56 @@ impl Store {
 
     /// Schedules `event` after `least` ms plus a random delay below `more`.
     fn after(&mut self, least: u64, more: u64, event: Event) {
-        let at = self.now + least + self.draw() % more;
-        self.events.insert((at, self.drawn), event);
+        let at = self.now + least + self.random() % more;
+        self.events.insert((at, self.rng_counter), event);
     }
 
-    fn draw(&mut self) -> u64 {
-        self.drawn += 1;
-        XxHash3_64::oneshot_with_seed(self.seed, &self.drawn.to_le_bytes())
+    fn random(&mut self) -> u64 {
+        self.rng_counter += 1;
+        XxHash3_64::oneshot_with_seed(self.seed, &self.rng_counter.to_le_bytes())
     }
 
-    fn happen(&mut self, event: Event) {
+    fn handle(&mut self, event: Event) {
         match event {
-            Event::Ask(client) => self.ask(client),
-            Event::Hear {
+            Event::Invoke(client) => self.start_request(client),
+            Event::ReplicaRequest {
                 at,
                 from,
                 version,
-                question,
+                request,
             } => {
-                self.copies[at] = self.copies[at].max(version.unwrap_or_default());
-                let answer = Event::Answered {
-                    version: self.copies[at],
-                    keeps: version.is_some(),
-                    question,
+                self.replicas[at] = self.replicas[at].max(version.unwrap_or_default());
+                let answer = Event::ReplicaReply {
+                    version: self.replicas[at],
+                    is_store: version.is_some(),
+                    request,
                 };
                 self.send(at, from, answer);
             }
-            Event::Answered {
+            Event::ReplicaReply {
                 version,
-                keeps,
-                question,
-            } => self.answered(version, keeps, question),
-            Event::GiveUp(question) => {
-                let question = &mut self.questions[question];
-                if std::mem::take(&mut question.is_open) {
-                    let client = question.client;
+                is_store,
+                request,
+            } => self.answered(version, is_store, request),
+            Event::Timeout(request) => {
+                let request = &mut self.requests[request];
+                if std::mem::take(&mut request.is_open) {
+                    let client = request.client;
                     self.clients.abandon(client as u64).expect("it has asked");
-                    self.after(PACE, PACE, Event::Ask(client));
+                    self.after(PACE, PACE, Event::Invoke(client));
                 }
             }
-            Event::Tell => {
+            Event::Gossip => {
                 for from in 0..SERVERS {
-                    self.tell_others(from, Some(self.copies[from]), TOLD);
+                    self.broadcast(from, Some(self.replicas[from]), GOSSIP_ID);
                 }
-                self.after(TELL, 1, Event::Tell);
+                self.after(GOSSIP_INTERVAL, 1, Event::Gossip);
             }
         }
     }
 
-    fn ask(&mut self, client: usize) {
-        let (server, number) = (client % SERVERS, self.questions.len());
+    fn start_request(&mut self, client: usize) {
+        let (server, number) = (client % SERVERS, self.requests.len());
         let writes = client < WRITERS;
         let input = match writes {
             true => RegisterInput::Write(number as u64),
@@ -280,100 +281,101 @@ impl Store {
         let asked = self.clients.invoke(client as u64, input);
         asked.expect("it has its last answer");
         if writes {
-            self.copies[server] = (self.now, server, Some(number as u64));
+            self.replicas[server] = (self.now, server, Some(number as u64));
         }
-        let own = self.copies[server];
-        let counts = CUT.contains(&self.now);
-        self.questions.push(Question {
+        let own = self.replicas[server];
+        let during_partition = PARTITION.contains(&self.now);
+        self.requests.push(ClientRequest {
             client,
             input,
             latest: own,
-            keeps: writes,
+            is_store: writes,
             done: 0,
             is_open: true,
-            counts,
+            during_partition,
         });
-        self.share(server).asked += u64::from(counts);
-        self.tell_others(server, writes.then_some(own), number);
-        self.after(PATIENCE, 1, Event::GiveUp(number));
+        self.availability(server).asked += u64::from(during_partition);
+        self.broadcast(server, writes.then_some(own), number);
+        self.after(TIMEOUT, 1, Event::Timeout(number));
         self.answered(own, writes, number);
     }
 
     /// Counts a replica's reply, or the coordinator's own, towards a request's quorum.
-    fn answered(&mut self, version: Version, keeps: bool, number: usize) {
-        let question = self.questions.get_mut(number);
-        let Some(question) = question.filter(|one| one.is_open && one.keeps == keeps) else {
+    fn answered(&mut self, version: Version, is_store: bool, number: usize) {
+        let request = self.requests.get_mut(number);
+        let Some(request) = request.filter(|one| one.is_open && one.is_store == is_store) else {
             return;
         };
-        question.latest = question.latest.max(version);
-        question.done += 1;
-        let needed = if keeps {
-            self.rules.write
+        request.latest = request.latest.max(version);
+        request.done += 1;
+        let needed = if is_store {
+            self.quorums.write
         } else {
-            self.rules.read
+            self.quorums.read
         };
-        if question.done < needed {
+        if request.done < needed {
             return;
         }
-        let (client, latest, counts) = (question.client, question.latest, question.counts);
+        let (client, latest, during_partition) =
+            (request.client, request.latest, request.during_partition);
         let server = client % SERVERS;
-        if !keeps && self.rules.writes_back {
-            (question.keeps, question.done) = (true, 0);
-            self.copies[server] = self.copies[server].max(latest);
-            self.tell_others(server, Some(latest), number);
+        if !is_store && self.quorums.writes_back {
+            (request.is_store, request.done) = (true, 0);
+            self.replicas[server] = self.replicas[server].max(latest);
+            self.broadcast(server, Some(latest), number);
             return self.answered(latest, true, number);
         }
-        question.is_open = false;
-        let output = match question.input {
+        request.is_open = false;
+        let output = match request.input {
             RegisterInput::Read => RegisterOutput::Value(latest.2),
             _ => RegisterOutput::Written,
         };
         let answered = self.clients.respond(client as u64, output);
         answered.expect("it has asked");
-        self.share(server).answered += u64::from(counts);
-        self.after(PACE, PACE, Event::Ask(client));
+        self.availability(server).answered += u64::from(during_partition);
+        self.after(PACE, PACE, Event::Invoke(client));
     }
 
-    fn tell_others(&mut self, from: usize, version: Option<Version>, question: usize) {
+    fn broadcast(&mut self, from: usize, version: Option<Version>, request: usize) {
         for at in (0..SERVERS).filter(|&at| at != from) {
-            let told = Event::Hear {
+            let message = Event::ReplicaRequest {
                 at,
                 from,
                 version,
-                question,
+                request,
             };
-            self.send(from, at, told);
+            self.send(from, at, message);
         }
     }
 
     /// Delivers a message after a delay, unless the partition drops it.
     fn send(&mut self, from: usize, to: usize, event: Event) {
-        if !(CUT.contains(&self.now) && [from, to].contains(&LONELY)) {
+        if !(PARTITION.contains(&self.now) && [from, to].contains(&ISOLATED)) {
             // Occasional long delays reorder messages.
-            let slow = self.draw().is_multiple_of(SLOW);
-            self.after(1, if slow { PATIENCE / 2 } else { PACE / 2 }, event);
+            let slow = self.random().is_multiple_of(SLOW);
+            self.after(1, if slow { TIMEOUT / 2 } else { PACE / 2 }, event);
         }
     }
 
     /// The counters of the server's side of the partition.
-    fn share(&mut self, server: usize) -> &mut Share {
+    fn availability(&mut self, server: usize) -> &mut Availability {
         match server {
-            LONELY => &mut self.cut_off,
+            ISOLATED => &mut self.cut_off,
             _ => &mut self.others,
         }
     }
 }
 
 const REGISTER: Register<u64> = Register { initial: None };
-const RULES: [Rules; 4] = [
-    rules(1, 1, false),
-    rules(3, 1, false),
-    rules(2, 2, false),
-    rules(2, 2, true),
+const QUORUMS: [Quorums; 4] = [
+    quorums(1, 1, false),
+    quorums(3, 1, false),
+    quorums(2, 2, false),
+    quorums(2, 2, true),
 ];
 
-const fn rules(write: usize, read: usize, writes_back: bool) -> Rules {
-    Rules {
+const fn quorums(write: usize, read: usize, writes_back: bool) -> Quorums {
+    Quorums {
         write,
         read,
         writes_back,
@@ -385,27 +387,27 @@ const SERVERS: usize = 3;
 const CLIENTS: usize = 2 * SERVERS;
 const WRITERS: usize = SERVERS;
 /// The partitioned server, and the partition's time span. All times are in milliseconds.
-const LONELY: usize = 2;
-const CUT: Range<u64> = 300..700;
+const ISOLATED: usize = 2;
+const PARTITION: Range<u64> = 300..700;
 const END: u64 = 1_000;
 /// A client's minimum pause between requests, and its timeout.
 const PACE: u64 = 10;
-const PATIENCE: u64 = 100;
+const TIMEOUT: u64 = 100;
 /// One in this many messages is slow.
 const SLOW: u64 = 4;
 /// The gossip interval, and the request ID that marks gossip.
-const TELL: u64 = 50;
-const TOLD: usize = usize::MAX;
+const GOSSIP_INTERVAL: u64 = 50;
+const GOSSIP_ID: usize = usize::MAX;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     /// Returns how many of 50 runs are linearizable, and the first run.
-    fn right(rules: Rules) -> (usize, Run) {
-        let run = |seed| Store::new(rules, seed).run();
+    fn right(quorums: Quorums) -> (usize, Run) {
+        let run = |seed| Store::new(quorums, seed).run();
         let is_right = |run: &Run| {
-            let decided = decide(&REGISTER, &run.seen, Budget::default(), Engines::Race);
+            let decided = decide(&REGISTER, &run.history, Budget::default(), Engines::Race);
             decided.expect("a short history")
         };
         let right = (0..50).filter(|&seed| is_right(&run(seed))).count();
@@ -413,16 +415,16 @@ mod tests {
     }
 
     #[test]
-    fn whoever_answers_alone_answers_always_and_wrongly() {
-        let (right, run) = right(RULES[0]);
+    fn quorum_of_one_is_available_but_not_linearizable() {
+        let (right, run) = right(QUORUMS[0]);
         assert_eq!((right, run.cut_off.to_string()), (0, "100 %".to_owned()));
     }
 
     #[test]
-    fn a_majority_that_has_what_is_read_answers_as_one_copy() {
-        let (right, run) = right(RULES[3]);
+    fn majority_with_write_back_is_linearizable() {
+        let (right, run) = right(QUORUMS[3]);
         assert_eq!((right, run.cut_off.to_string()), (50, "0 %".to_owned()));
-        let Share { asked, answered } = run.others;
+        let Availability { asked, answered } = run.others;
         assert!(10 * answered > 9 * asked, "{answered} of {asked}");
     }
 }

@@ -9,7 +9,7 @@ mod bench;
 mod clients;
 mod demo;
 mod dynamo;
-mod remains;
+mod offline;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -34,11 +34,11 @@ use raft_kv::tls::Tls;
 #[derive(Debug, Parser)]
 struct Command {
     #[command(subcommand)]
-    what: What,
+    action: Action,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum Action {
     /// Run one server.
     Server(ServerArgs),
     /// Print a key's value; exits with 1 if the key is absent, and with 3 if the request fails.
@@ -89,12 +89,12 @@ enum What {
     /// Inspect or reconfigure the cluster.
     Admin {
         #[command(subcommand)]
-        what: admin::Admin,
+        action: admin::Admin,
     },
     /// Create a new cluster from one server's data directory, after a permanent loss of quorum.
-    Recover(remains::RecoverArgs),
+    Recover(offline::RecoverArgs),
     /// List the keys in a stopped server's data directory, or print one value.
-    Keys(remains::KeysArgs),
+    Keys(offline::KeysArgs),
     /// Flip a bit in a stopped server's log, to simulate disk corruption.
     Rot {
         /// The server's data directory.
@@ -228,7 +228,7 @@ struct ServerArgs {
 }
 
 fn main() -> ExitCode {
-    match run(cli_output::arguments::<Command>().what) {
+    match run(cli_output::arguments::<Command>().action) {
         Ok(code) => code,
         Err(error) => {
             eprintln!("raft-kv: {error:#}");
@@ -237,11 +237,11 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(what: What) -> Result<ExitCode> {
+fn run(action: Action) -> Result<ExitCode> {
     let write = |to: &ClientArgs, operation| anyhow::Ok(to.client()?.write(operation)?);
-    match what {
-        What::Server(args) => return serve(&args),
-        What::Get {
+    match action {
+        Action::Server(args) => return serve(&args),
+        Action::Get {
             key,
             exact,
             read,
@@ -261,19 +261,19 @@ fn run(what: What) -> Result<ExitCode> {
             Ok(None) => return Ok(ExitCode::FAILURE),
             Err(error) => return Ok(unanswered(&error)),
         },
-        What::Put { key, value, to } => {
+        Action::Put { key, value, to } => {
             let (key, value) = (key.as_bytes(), &value_of(value)?);
             write(&to, Operation::Put { key, value })?;
         }
-        What::Delete { key, to } => {
+        Action::Delete { key, to } => {
             let key = key.as_bytes();
             write(&to, Operation::Delete { key })?;
         }
-        What::Append { key, value, to } => {
+        Action::Append { key, value, to } => {
             let (key, value) = (key.as_bytes(), &value_of(value)?);
             write(&to, Operation::Append { key, value })?;
         }
-        What::Cas {
+        Action::Cas {
             key,
             value,
             expect,
@@ -290,20 +290,20 @@ fn run(what: What) -> Result<ExitCode> {
                 Err(error) => return Ok(unanswered(&error)),
             }
         }
-        What::Admin { what } => admin::run(&what)?,
-        What::Recover(args) => return remains::recover(&args),
-        What::Keys(args) => return remains::keys(&args),
-        What::Rot { data } => {
+        Action::Admin { action } => admin::run(&action)?,
+        Action::Recover(args) => return offline::recover(&args),
+        Action::Keys(args) => return offline::keys(&args),
+        Action::Rot { data } => {
             let entry = raft_kv::folder::flip_a_bit(&data)?;
             println!("flipped a bit in entry {entry}");
         }
-        What::Bench(args) => {
+        Action::Bench(args) => {
             raise_file_limit();
             bench::run(&args)?;
         }
-        What::Clients(args) => clients::run(&args)?,
-        What::Demo(args) => demo::run(&args)?,
-        What::Dynamo(args) => dynamo::run(&args)?,
+        Action::Clients(args) => clients::run(&args)?,
+        Action::Demo(args) => demo::run(&args)?,
+        Action::Dynamo(args) => dynamo::run(&args)?,
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -401,14 +401,14 @@ mod tests {
 
     fn peers(text: &str) -> Result<Vec<(u64, String)>> {
         let words = ["raft-kv", "server", "--id=1", "--data=x", "--peers", text];
-        let What::Server(args) = Command::parse_from(words).what else {
+        let Action::Server(args) = Command::parse_from(words).action else {
             panic!("not a server");
         };
         Ok(settings(&args)?.peers.into_iter().collect())
     }
 
     #[test]
-    fn servers_are_listed_as_people_write_them() {
+    fn peer_list_accepts_spaces_and_trailing_comma() {
         let expected = [(1, "127.0.0.1:7001"), (2, "127.0.0.1:7002")];
         let expected = expected.map(|(id, address)| (id, address.to_owned()));
         for text in [

@@ -29,12 +29,12 @@ impl Remains {
     /// # Errors
     ///
     /// If `visit` fails, or the temporary directory has no space.
-    pub fn values(&self, mut told: impl FnMut(&[u8], &[u8]) -> Result<()>) -> Result<()> {
-        let told = |key: &[u8], value: &[u8]| {
-            let told = told(key, value);
-            told.map_err(|error| error.downcast().unwrap_or_else(io::Error::other))
+    pub fn values(&self, mut visit: impl FnMut(&[u8], &[u8]) -> Result<()>) -> Result<()> {
+        let visit = |key: &[u8], value: &[u8]| {
+            let visit = visit(key, value);
+            visit.map_err(|error| error.downcast().unwrap_or_else(io::Error::other))
         };
-        Ok(self.0.values(told)?)
+        Ok(self.0.values(visit)?)
     }
 
     /// Creates the data directory of a new cluster's only member, `id`, with all the data.

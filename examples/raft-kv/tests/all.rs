@@ -1,11 +1,11 @@
 //! Servers as processes, and the commands that talk to them.
 
-mod belonging;
 mod commands;
+mod compatibility;
 mod copies;
-mod earlier;
 mod failures;
 mod limits;
+mod membership;
 mod names;
 mod namespaces;
 mod recovery;
@@ -24,11 +24,11 @@ use raft_kv::client::Client;
 use raft_kv::protocol::{Operation, Status};
 use tempfile::TempDir;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Server processes, each with a data directory and an address. They are killed on drop.
 struct Cluster {
-    folder: TempDir,
+    directory: TempDir,
     addresses: BTreeMap<u64, String>,
     running: BTreeMap<u64, Child>,
 }
@@ -44,7 +44,7 @@ impl Cluster {
     /// Chooses three addresses, without starting servers.
     fn new() -> Self {
         Self {
-            folder: TempDir::new().unwrap(),
+            directory: TempDir::new().unwrap(),
             addresses: (1..).zip(free_addresses(3)).collect(),
             running: BTreeMap::new(),
         }
@@ -59,7 +59,7 @@ impl Cluster {
     }
 
     fn data(&self, id: u64) -> PathBuf {
-        self.folder.path().join(id.to_string())
+        self.directory.path().join(id.to_string())
     }
 
     /// The `--peers` argument for these servers.
@@ -101,24 +101,24 @@ impl Cluster {
     }
 
     fn run(&mut self, id: u64, mut command: Command) {
-        let mut said = File::options();
-        let said = said.create(true).append(true).open(self.log_of(id));
-        let child = command.stderr(said.unwrap()).spawn().unwrap();
+        let mut message = File::options();
+        let message = message.create(true).append(true).open(self.log_of(id));
+        let child = command.stderr(message.unwrap()).spawn().unwrap();
         self.running.insert(id, child);
     }
 
     fn log_of(&self, id: u64) -> PathBuf {
-        self.folder.path().join(format!("{id}.said"))
+        self.directory.path().join(format!("{id}.said"))
     }
 
     /// A server's standard error, across all its restarts.
-    fn said(&self, id: u64) -> String {
+    fn stderr_of(&self, id: u64) -> String {
         fs::read_to_string(self.log_of(id)).unwrap_or_default()
     }
 
-    fn until_said(&self, id: u64, what: &str) {
+    fn wait_for_message(&self, id: u64, what: &str) {
         self.until(&format!("\"{what}\" from server {id}"), |cluster| {
-            cluster.said(id).contains(what).then_some(())
+            cluster.stderr_of(id).contains(what).then_some(())
         });
     }
 
@@ -132,15 +132,15 @@ impl Cluster {
     /// Waits for a server to exit, and returns its exit code.
     fn end(&mut self, id: u64) -> Option<i32> {
         let mut child = self.running.remove(&id).unwrap();
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while child.try_wait().unwrap().is_none() && Instant::now() < deadline {
             thread::sleep(Duration::from_millis(20));
         }
         let ended = child.try_wait().unwrap();
         child.kill().unwrap();
         child.wait().unwrap();
-        let said = || panic!("server {id} does not end; it said:\n{}", self.said(id));
-        ended.unwrap_or_else(said).code()
+        let message = || panic!("server {id} does not end; it said:\n{}", self.stderr_of(id));
+        ended.unwrap_or_else(message).code()
     }
 
     fn client(&self) -> Client {
@@ -149,7 +149,7 @@ impl Cluster {
 
     fn client_of(&self, ids: impl IntoIterator<Item = u64>) -> Client {
         let addresses = ids.into_iter().map(|id| self.addresses[&id].clone());
-        Client::new("raft-kv", &addresses.collect::<Vec<_>>(), PATIENCE)
+        Client::new("raft-kv", &addresses.collect::<Vec<_>>(), TIMEOUT)
     }
 
     fn status(&self, id: u64) -> Option<Status> {
@@ -160,7 +160,7 @@ impl Cluster {
     }
 
     fn until<T>(&self, what: &str, found: impl Fn(&Self) -> Option<T>) -> T {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             if let Some(found) = found(self) {
                 return found;
@@ -170,7 +170,7 @@ impl Cluster {
                 "{what} did not come about; the servers said:\n{}",
                 self.addresses
                     .keys()
-                    .map(|id| self.said(*id))
+                    .map(|id| self.stderr_of(*id))
                     .collect::<String>()
             );
             thread::sleep(Duration::from_millis(20));
@@ -186,12 +186,12 @@ impl Cluster {
     }
 
     /// Runs a command to its end, against all servers.
-    fn ask(&self, arguments: &[&str]) -> Output {
-        self.ask_with(arguments, b"")
+    fn cli(&self, arguments: &[&str]) -> Output {
+        self.cli_with_input(arguments, b"")
     }
 
     /// Like `cli`, with `input` on standard input.
-    fn ask_with(&self, arguments: &[&str], input: &[u8]) -> Output {
+    fn cli_with_input(&self, arguments: &[&str], input: &[u8]) -> Output {
         let to: Vec<_> = self.addresses.values().cloned().collect();
         let mut command = program(arguments);
         command.args(["--to", &to.join(",")]).stdin(Stdio::piped());
@@ -205,14 +205,14 @@ impl Cluster {
     }
 
     /// Runs a command that must succeed.
-    fn must(&self, arguments: &[&str]) -> String {
+    fn cli_ok(&self, arguments: &[&str]) -> String {
         let Output {
             status,
             stdout,
             stderr,
-        } = self.ask(arguments);
-        let said = String::from_utf8_lossy(&stderr);
-        assert!(status.success(), "{arguments:?}: {said}");
+        } = self.cli(arguments);
+        let message = String::from_utf8_lossy(&stderr);
+        assert!(status.success(), "{arguments:?}: {message}");
         String::from_utf8(stdout).unwrap()
     }
 }

@@ -16,25 +16,25 @@ fn code(output: &Output) -> Option<i32> {
 }
 
 #[test]
-fn no_such_key_is_told_from_no_answer() {
+fn missing_key_and_timeout_have_distinct_exit_codes() {
     let mut cluster = Cluster::new();
     cluster.spawn_among(1, [1]);
-    cluster.must(&["put", "colour", "blue"]);
-    assert_eq!(cluster.must(&["get", "colour"]), "blue\n");
-    assert_eq!(cluster.must(&["get", "colour", "--exact"]), "blue");
-    assert_eq!(code(&cluster.ask(&["get", "size"])), Some(1));
+    cluster.cli_ok(&["put", "colour", "blue"]);
+    assert_eq!(cluster.cli_ok(&["get", "colour"]), "blue\n");
+    assert_eq!(cluster.cli_ok(&["get", "colour", "--exact"]), "blue");
+    assert_eq!(code(&cluster.cli(&["get", "size"])), Some(1));
     let swap = ["cas", "colour", "red", "--expect", "green"];
-    assert_eq!(code(&cluster.ask(&swap)), Some(1));
+    assert_eq!(code(&cluster.cli(&swap)), Some(1));
     cluster.kill(1);
     let hasty = ["--timeout", "100"];
-    let ask = |what: &[&str]| cluster.ask(&[what, &hasty].concat());
+    let ask = |what: &[&str]| cluster.cli(&[what, &hasty].concat());
     assert_eq!(code(&ask(&["get", "colour"])), Some(3));
     assert_eq!(code(&ask(&swap)), Some(3));
     assert_eq!(code(&ask(&["put", "colour", "red"])), Some(1));
 }
 
 #[test]
-fn values_come_from_the_standard_input_as_they_are() {
+fn stdin_values_are_stored_verbatim() {
     let mut cluster = Cluster::new();
     cluster.spawn_among(1, [1]);
     let every_byte = (0..=u8::MAX).cycle();
@@ -43,65 +43,65 @@ fn values_come_from_the_standard_input_as_they_are() {
         b"\xef\xbb\xbfone\r\ntwo \n".to_vec(),
         every_byte.clone().take(VALUE_MAX).collect(),
     ] {
-        let stored = cluster.ask_with(&["put", "k", "-"], &value);
+        let stored = cluster.cli_with_input(&["put", "k", "-"], &value);
         assert_eq!(code(&stored), Some(0), "{stored:?}");
-        let read = cluster.ask(&["get", "k", "--exact"]);
+        let read = cluster.cli(&["get", "k", "--exact"]);
         assert!(read.stdout == value, "{} bytes", read.stdout.len());
     }
     let long: Vec<_> = every_byte.take(VALUE_MAX + 1).collect();
-    let refused = cluster.ask_with(&["put", "k", "-"], &long);
+    let refused = cluster.cli_with_input(&["put", "k", "-"], &long);
     assert_eq!(code(&refused), Some(1));
-    cluster.must(&["put", "k", "a"]);
-    cluster.ask_with(&["append", "k", "-"], b"\n");
+    cluster.cli_ok(&["put", "k", "a"]);
+    cluster.cli_with_input(&["append", "k", "-"], b"\n");
     let swap = ["cas", "k", "-", "--expect", "a\n"];
-    assert_eq!(code(&cluster.ask_with(&swap, b"\xff")), Some(0));
-    assert_eq!(cluster.ask(&["get", "k"]).stdout, b"\xff\n");
+    assert_eq!(code(&cluster.cli_with_input(&swap, b"\xff")), Some(0));
+    assert_eq!(cluster.cli(&["get", "k"]).stdout, b"\xff\n");
 }
 
 /// Each client has one operation in flight, and no value is written twice.
 #[test]
-fn clients_tell_what_they_ask_and_are_answered() {
+fn clients_print_well_formed_history() {
     let mut cluster = Cluster::new();
     cluster.spawn_among(1, [1]);
     let ask = ["clients", "--count", "20", "--pause", "0", "--prefix", "a."];
-    let told = cluster.must(&ask);
+    let printed = cluster.cli_ok(&ask);
     let mut values = BTreeSet::new();
     for client in ["0", "1"] {
-        let own = told.lines().filter_map(|line| line.split_once(' '));
+        let own = printed.lines().filter_map(|line| line.split_once(' '));
         let own = own.filter(|(number, _)| *number == client);
         let own: Vec<_> = own.map(|(_, event)| event).collect();
-        assert_eq!(own.len(), 40, "{told}");
+        assert_eq!(own.len(), 40, "{printed}");
         for pair in own.chunks(2) {
             let asked: Vec<_> = pair[0].split(' ').collect();
-            assert!(pair[1].starts_with(":ok"), "{told}");
+            assert!(pair[1].starts_with(":ok"), "{printed}");
             match asked[..] {
-                [":invoke", "read", _] => assert!(pair[1].len() > 4, "{told}"),
+                [":invoke", "read", _] => assert!(pair[1].len() > 4, "{printed}"),
                 [":invoke", "write" | "cas", _, .., value] => {
-                    assert!(value.starts_with("a.") && values.insert(value), "{told}");
+                    assert!(value.starts_with("a.") && values.insert(value), "{printed}");
                 }
                 _ => panic!("{asked:?}"),
             }
         }
     }
-    assert!(values.len() > 9, "{told}");
+    assert!(values.len() > 9, "{printed}");
 }
 
 /// A server that cannot reach a majority answers only clients that accept old values.
 #[test]
-fn clients_read_as_they_are_told() {
+fn clients_honour_read_consistency() {
     let mut cluster = Cluster::new();
     for id in [1, 2] {
         cluster.spawn_among(id, [1, 2]);
     }
-    cluster.must(&["put", "a", "1"]);
+    cluster.cli_ok(&["put", "a", "1"]);
     cluster.kill(2);
     let to = &cluster.addresses[&1];
     let reads = |how| {
         let ask = ["clients", "--clients", "1", "--count", "12", "--pause", "0"];
         let mut ask = program(&ask);
         let ask = ask.args(["--to", to, "--timeout", "300", "--read", how]);
-        let told = String::from_utf8(ask.output().unwrap().stdout).unwrap();
-        let lines: Vec<_> = told.lines().map(str::to_owned).collect();
+        let printed = String::from_utf8(ask.output().unwrap().stdout).unwrap();
+        let lines: Vec<_> = printed.lines().map(str::to_owned).collect();
         let reads = lines.chunks(2).filter(|pair| pair[0].contains(" read "));
         let answers: BTreeSet<_> = reads.map(|pair| pair[1].clone()).collect();
         answers.into_iter().collect::<Vec<_>>()
@@ -114,19 +114,19 @@ fn clients_read_as_they_are_told() {
 
 /// A command that changed nothing must not appear to have made the change.
 #[test]
-fn an_admin_is_told_what_cannot_be_or_is_so_already() {
+fn admin_reports_invalid_and_redundant_changes() {
     let mut cluster = Cluster::new();
     cluster.spawn_among(1, [1]);
-    cluster.must(&["put", "a", "1"]);
+    cluster.cli_ok(&["put", "a", "1"]);
     let (own, free) = (cluster.addresses[&1].clone(), cluster.addresses[&2].clone());
     assert!(
         cluster
-            .must(&["admin", "transfer", "1"])
+            .cli_ok(&["admin", "transfer", "1"])
             .contains("leads already")
     );
     assert!(
         cluster
-            .must(&["admin", "add", "1", &own])
+            .cli_ok(&["admin", "add", "1", &own])
             .contains("a member already")
     );
     for (arguments, why) in [
@@ -143,17 +143,17 @@ fn an_admin_is_told_what_cannot_be_or_is_so_already() {
             "server 1 is at",
         ),
     ] {
-        let output = cluster.ask(&arguments);
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(code(&output), Some(1), "{said}");
-        assert!(said.contains(why), "{said}");
+        let output = cluster.cli(&arguments);
+        let message = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(code(&output), Some(1), "{message}");
+        assert!(message.contains(why), "{message}");
     }
     let output = program(&["get", "a", "--to", "127.0.0.1"])
         .output()
         .unwrap();
     assert_eq!(code(&output), Some(2));
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(said.contains("it has no port"), "{said}");
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert!(message.contains("it has no port"), "{message}");
     let both = format!("{own},");
     let output = program(&["get", "a", "--to", &both]).output().unwrap();
     assert_eq!(output.stdout, b"1\n");
@@ -161,9 +161,9 @@ fn an_admin_is_told_what_cannot_be_or_is_so_already() {
 
 /// Scripts rely on the exit codes.
 #[test]
-fn what_cannot_be_done_is_refused_before_anything_is_touched() {
-    let folder = tempfile::tempdir().unwrap();
-    let data = folder.path().join("data");
+fn invalid_arguments_create_no_data_directory() {
+    let directory = tempfile::tempdir().unwrap();
+    let data = directory.path().join("data");
     let data = data.to_str().unwrap();
     let wrong: [&[&str]; 4] = [
         &["demo", "--nodes", "2"],
@@ -191,27 +191,27 @@ fn what_cannot_be_done_is_refused_before_anything_is_touched() {
         let output = program(arguments).output().unwrap();
         assert_eq!(code(&output), Some(2), "{arguments:?}");
     }
-    assert!(!folder.path().join("data").exists());
+    assert!(!directory.path().join("data").exists());
 }
 
 /// Both the client and the server's log say that the protocols differ.
 #[test]
-fn a_client_of_redis_is_told_that_this_is_another_server() {
+fn redis_and_http_clients_get_protocol_error() {
     let mut cluster = Cluster::new();
     cluster.spawn_among(1, [1]);
-    cluster.must(&["put", "a", "1"]);
+    cluster.cli_ok(&["put", "a", "1"]);
     for (request, answer) in [
         ("*1\r\n$4\r\nPING\r\n", "-ERR this is raft-kv"),
         ("GET / HTTP/1.1\r\n\r\n", "HTTP/1.1 400 "),
     ] {
         let mut stream = TcpStream::connect(&cluster.addresses[&1]).unwrap();
         stream.write_all(request.as_bytes()).unwrap();
-        let mut told = String::new();
-        stream.read_to_string(&mut told).unwrap();
-        assert!(told.starts_with(answer), "{told}");
+        let mut printed = String::new();
+        stream.read_to_string(&mut printed).unwrap();
+        assert!(printed.starts_with(answer), "{printed}");
     }
-    cluster.until_said(1, "rejected a Redis client");
-    assert_eq!(cluster.must(&["get", "a"]), "1\n");
+    cluster.wait_for_message(1, "rejected a Redis client");
+    assert_eq!(cluster.cli_ok(&["get", "a"]), "1\n");
 }
 
 /// An argument can contain any byte except NUL.

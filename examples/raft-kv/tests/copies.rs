@@ -23,7 +23,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-fn put_back(from: &Path, to: &Path) {
+fn restore_backup(from: &Path, to: &Path) {
     fs::remove_dir_all(to).unwrap();
     copy(from, to);
 }
@@ -39,7 +39,7 @@ fn settle(cluster: &Cluster) {
 
 /// Returns a cluster, and the IDs of its leader and two followers. The first follower was
 /// restarted, and `copy_to` has its data directory from before the restart.
-fn with_a_copy(copy_to: &Path) -> (Cluster, [u64; 3]) {
+fn cluster_with_backup(copy_to: &Path) -> (Cluster, [u64; 3]) {
     let mut cluster = Cluster::start();
     cluster.client().write(put("a", b"1")).unwrap();
     settle(&cluster);
@@ -66,14 +66,14 @@ fn value(cluster: &Cluster, key: &str) -> Option<Vec<u8>> {
 }
 
 #[test]
-fn a_clone_is_refused_while_its_original_runs() {
-    let folder = tempfile::tempdir().unwrap();
-    let (mut cluster, [leader, copied, other]) = with_a_copy(folder.path());
+fn clone_is_refused_while_original_runs() {
+    let directory = tempfile::tempdir().unwrap();
+    let (mut cluster, [leader, copied, other]) = cluster_with_backup(directory.path());
     let address = free_addresses(1).remove(0);
     // Also tries a copy of the running server, which has its latest incarnation.
     let running = tempfile::tempdir().unwrap();
     copy(&cluster.data(copied), running.path());
-    for clone in [folder.path(), running.path()] {
+    for clone in [directory.path(), running.path()] {
         let peers = [
             cluster.peers([leader, other]),
             format!("{copied}={address}"),
@@ -89,7 +89,7 @@ fn a_clone_is_refused_while_its_original_runs() {
         });
         assert_ne!(status.leader, Some(copied));
         let original = &cluster.addresses[&copied];
-        cluster.until_said(9, &format!("at {original}: this one is a copy"));
+        cluster.wait_for_message(9, &format!("at {original}: this one is a copy"));
         // The quorum must include the original, not the clone.
         cluster.kill(other);
         cluster.client().write(put("paid", b"yes")).unwrap();
@@ -102,13 +102,13 @@ fn a_clone_is_refused_while_its_original_runs() {
 }
 
 #[test]
-fn a_folder_put_back_from_a_backup_catches_up() {
-    let folder = tempfile::tempdir().unwrap();
-    let (mut cluster, [_, copied, other]) = with_a_copy(folder.path());
+fn server_restored_from_backup_catches_up() {
+    let directory = tempfile::tempdir().unwrap();
+    let (mut cluster, [_, copied, other]) = cluster_with_backup(directory.path());
     cluster.kill(copied);
-    put_back(folder.path(), &cluster.data(copied));
+    restore_backup(directory.path(), &cluster.data(copied));
     cluster.spawn(copied, &[]);
-    cluster.until_said(copied, "knows a newer incarnation");
+    cluster.wait_for_message(copied, "knows a newer incarnation");
     settle(&cluster);
     // The restored server has caught up, and can be part of a quorum.
     cluster.kill(other);
@@ -119,20 +119,23 @@ fn a_folder_put_back_from_a_backup_catches_up() {
     cluster.kill(copied);
     cluster.spawn(copied, &[]);
     settle(&cluster);
-    assert_eq!(cluster.said(copied).matches("is a stale copy").count(), 2);
+    assert_eq!(
+        cluster.stderr_of(copied).matches("is a stale copy").count(),
+        2
+    );
 }
 
 /// Of the two servers that have a write, one is down and the other is restored from a backup.
 #[test]
-fn an_old_folder_does_not_outvote_an_acknowledged_write() {
-    let folder = tempfile::tempdir().unwrap();
+fn stale_backup_cannot_outvote_acknowledged_write() {
+    let directory = tempfile::tempdir().unwrap();
     for accepts_loss in [false, true] {
-        let (mut cluster, [leader, copied, other]) = with_a_copy(folder.path());
+        let (mut cluster, [leader, copied, other]) = cluster_with_backup(directory.path());
         cluster.kill(other);
         cluster.client().write(put("paid", b"yes")).unwrap();
         cluster.kill(leader);
         cluster.kill(copied);
-        put_back(folder.path(), &cluster.data(copied));
+        restore_backup(directory.path(), &cluster.data(copied));
         if accepts_loss {
             fs::remove_file(cluster.data(copied).join("lives")).unwrap();
         }
@@ -141,23 +144,23 @@ fn an_old_folder_does_not_outvote_an_acknowledged_write() {
         if accepts_loss {
             cluster.client().write(put("b", b"2")).unwrap();
             cluster.spawn(leader, &[]);
-            cluster.until_said(leader, "which this server had applied");
+            cluster.wait_for_message(leader, "which this server had applied");
             settle(&cluster);
             assert_eq!(value(&cluster, "paid"), None);
         } else {
-            cluster.until_said(copied, "knows a newer incarnation");
+            cluster.wait_for_message(copied, "knows a newer incarnation");
             cluster.spawn(leader, &[]);
             assert_eq!(value(&cluster, "paid").unwrap(), b"yes");
             settle(&cluster);
         }
-        fs::remove_dir_all(folder.path()).unwrap();
+        fs::remove_dir_all(directory.path()).unwrap();
     }
 }
 
 #[test]
-fn a_server_may_go_on_at_another_address() {
-    let folder = tempfile::tempdir().unwrap();
-    let (mut cluster, [leader, moved, other]) = with_a_copy(folder.path());
+fn server_can_restart_at_new_address() {
+    let directory = tempfile::tempdir().unwrap();
+    let (mut cluster, [leader, moved, other]) = cluster_with_backup(directory.path());
     cluster.kill(moved);
     cluster.addresses.insert(moved, free_addresses(1).remove(0));
     cluster.spawn(moved, &[]);
@@ -167,5 +170,5 @@ fn a_server_may_go_on_at_another_address() {
         .client_of([leader, moved])
         .write(put("b", b"2"))
         .unwrap();
-    assert!(!cluster.said(moved).contains("copy"));
+    assert!(!cluster.stderr_of(moved).contains("copy"));
 }

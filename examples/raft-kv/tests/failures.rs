@@ -9,13 +9,13 @@ use std::thread;
 use std::time::Duration;
 
 use raft_kv::client::{Client, ClientError};
-use raft_kv::folder::flip_a_bit;
+use raft_kv::directory::flip_a_bit;
 use raft_kv::protocol::{Effect, Operation, ReadConsistency, Request};
 
-use crate::{Cluster, PATIENCE, free_addresses, put};
+use crate::{Cluster, TIMEOUT, free_addresses, put};
 
 #[test]
-fn no_acknowledged_write_is_lost_when_the_leader_is_killed() {
+fn acknowledged_writes_survive_leader_kill() {
     let mut cluster = Cluster::start();
     let leader = cluster.leader();
     let (stop, written) = (AtomicBool::new(false), AtomicUsize::new(0));
@@ -71,13 +71,13 @@ fn no_acknowledged_write_is_lost_when_the_leader_is_killed() {
         let same = all.len() == 3 && all.iter().all(|status| status.applied == all[0].commit);
         same.then(|| acknowledged.last().unwrap())
     });
-    let mut client = Client::new("raft-kv", &[cluster.addresses[&leader].clone()], PATIENCE);
+    let mut client = Client::new("raft-kv", &[cluster.addresses[&leader].clone()], TIMEOUT);
     let value = client.get(last.as_bytes(), ReadConsistency::Stale).unwrap();
     assert_eq!(value.as_deref(), Some(last.as_bytes()));
 }
 
 #[test]
-fn a_write_sent_again_takes_effect_once() {
+fn retried_write_is_applied_once() {
     let mut cluster = Cluster::start();
     let mut client = cluster.client();
     let append = |value: &'static [u8]| Operation::Append { key: b"k", value };
@@ -120,7 +120,7 @@ fn a_write_sent_again_takes_effect_once() {
 }
 
 #[test]
-fn a_damaged_log_is_repaired_from_the_others() {
+fn corrupt_log_is_repaired_from_peers() {
     let mut cluster = Cluster::start();
     let mut client = cluster.client();
     for count in 0..40 {
@@ -142,7 +142,7 @@ fn a_damaged_log_is_repaired_from_the_others() {
         status.lost.map(|lost| (lost.first, lost.last)),
         Some((entry, entry))
     );
-    let mut client = Client::new("raft-kv", &[cluster.addresses[&victim].clone()], PATIENCE);
+    let mut client = Client::new("raft-kv", &[cluster.addresses[&victim].clone()], TIMEOUT);
     for count in 0..40 {
         let value = client
             .get(format!("k{count}").as_bytes(), ReadConsistency::Stale)
@@ -157,7 +157,7 @@ fn a_damaged_log_is_repaired_from_the_others() {
 }
 
 #[test]
-fn who_comes_late_gets_a_snapshot_and_members_change() {
+fn new_member_installs_snapshot_and_can_lead() {
     let mut cluster = Cluster::start();
     for id in 1..=3 {
         cluster.kill(id);
@@ -236,7 +236,7 @@ fn refusal(mut command: Command) -> String {
 }
 
 #[test]
-fn a_server_says_why_it_does_not_start() {
+fn server_reports_startup_errors() {
     let mut cluster = Cluster::start();
     cluster.leader();
     let again = refusal(cluster.command(1));
@@ -249,9 +249,9 @@ fn a_server_says_why_it_does_not_start() {
         wrong.contains("belongs to cluster raft-kv, server 2, not to cluster another"),
         "{wrong}"
     );
-    let moved = cluster.folder.path().join("1");
+    let moved = cluster.directory.path().join("1");
     cluster.kill(1);
-    fs::rename(cluster.data(2), cluster.folder.path().join("kept")).unwrap();
+    fs::rename(cluster.data(2), cluster.directory.path().join("kept")).unwrap();
     fs::rename(moved, cluster.data(2)).unwrap();
     let wrong = refusal(cluster.command(2));
     assert!(
@@ -270,11 +270,11 @@ fn a_server_says_why_it_does_not_start() {
 }
 
 #[test]
-fn a_client_says_why_it_gives_up() {
+fn client_reports_refusals_and_timeouts() {
     let mut cluster = Cluster::start();
     cluster.leader();
     let addresses: Vec<_> = cluster.addresses.values().cloned().collect();
-    let mut stranger = Client::new("another", &addresses, PATIENCE);
+    let mut stranger = Client::new("another", &addresses, TIMEOUT);
     let refused = stranger.status().unwrap_err().to_string();
     assert!(
         refused.contains("this is cluster raft-kv, not another"),

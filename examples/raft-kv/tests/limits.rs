@@ -12,7 +12,7 @@ use raft_kv::protocol::ReadConsistency;
 use crate::{Cluster, namespaces, put};
 
 #[test]
-fn more_clients_than_files_are_turned_away_and_the_others_served() {
+fn clients_beyond_descriptor_limit_are_rejected() {
     let mut cluster = Cluster::new();
     let server = cluster.command_among(1, &cluster.peers([1]));
     let mut few = Command::new("sh");
@@ -54,7 +54,7 @@ fn more_clients_than_files_are_turned_away_and_the_others_served() {
 const SMALL_DISK: &str = r#"mount -t tmpfs -o size=128m none "$1" && export TMPDIR="$1""#;
 
 #[test]
-fn a_full_disk_turns_writes_away_and_ends_nothing() {
+fn full_disk_rejects_writes_without_crashing() {
     namespaces::run("-m", SMALL_DISK, write_to_a_full_disk);
 }
 
@@ -63,7 +63,7 @@ fn write_to_a_full_disk() {
     cluster.spawn_among(1, [1]);
     let mut client = cluster.client_of([1]);
     client.write(put("a", b"1")).unwrap();
-    let path = cluster.folder.path().join("others");
+    let path = cluster.directory.path().join("others");
     let mut others = File::create(&path).unwrap();
     while others.write_all(&[1; 1 << 16]).is_ok() {}
     let bytes = others.metadata().unwrap().len();
@@ -78,7 +78,7 @@ fn write_to_a_full_disk() {
     assert!(client.get(b"a", ReadConsistency::Lease).unwrap().is_some());
     // Fills the disk completely, so the state machine's pending writes fail too.
     while others.write_all(&[1; 1 << 12]).is_ok() {}
-    cluster.until_said(1, "space");
+    cluster.wait_for_message(1, "space");
     fs::remove_file(path).unwrap();
     drop(others);
     client.write(put("a", b"3")).unwrap();

@@ -14,12 +14,12 @@ const NETWORK: &str = r#"
     mount --bind resolv /etc/resolv.conf && mount --bind hosts /etc/hosts"#;
 
 #[test]
-fn two_of_three_serve_while_the_name_server_is_silent() {
+fn quorum_serves_while_dns_hangs() {
     require!(program "ip");
-    namespaces::run("-mn", NETWORK, the_third_cannot_be_found);
+    namespaces::run("-mn", NETWORK, write_with_unresolvable_peer);
 }
 
-fn the_third_cannot_be_found() {
+fn write_with_unresolvable_peer() {
     let _silent = UdpSocket::bind("127.0.0.1:53").unwrap();
     let mut cluster = Cluster::new();
     cluster
@@ -35,18 +35,18 @@ fn the_third_cannot_be_found() {
     cluster.client_of([3, 1, 2]).write(put("k", b"v")).unwrap();
     // The writes completed before the DNS lookup timed out.
     for id in [1, 2] {
-        let said = cluster.said(id);
-        assert!(!said.contains("cannot resolve"), "{said}");
+        let message = cluster.stderr_of(id);
+        assert!(!message.contains("cannot resolve"), "{message}");
     }
 }
 
 #[test]
 fn every_address_of_a_name_is_tried() {
     require!(program "ip");
-    namespaces::run("-mn", NETWORK, the_second_address_is_right);
+    namespaces::run("-mn", NETWORK, write_through_second_address);
 }
 
-fn the_second_address_is_right() {
+fn write_through_second_address() {
     assert!(fs::read_to_string("/etc/hosts").unwrap().contains("here"));
     let mut cluster = Cluster::new();
     let listen = cluster.addresses.clone();
@@ -57,5 +57,5 @@ fn the_second_address_is_right() {
         cluster.spawn(id, &["--listen", &listen[&id]]);
     }
     cluster.client().write(put("k", b"v")).unwrap();
-    assert_eq!(cluster.must(&["get", "k"]), "v\n");
+    assert_eq!(cluster.cli_ok(&["get", "k"]), "v\n");
 }

@@ -8,9 +8,9 @@ use raft_kv::protocol::ReadConsistency;
 use crate::{Cluster, program, put};
 
 /// The paths and contents of all files below a directory.
-fn contents(folder: &Path) -> Vec<(std::path::PathBuf, Vec<u8>)> {
+fn contents(directory: &Path) -> Vec<(std::path::PathBuf, Vec<u8>)> {
     let mut files = Vec::new();
-    for entry in std::fs::read_dir(folder).unwrap() {
+    for entry in std::fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
             files.extend(contents(&path));
@@ -26,12 +26,12 @@ fn recover(from: &Path, to: &Path, more: &[&str]) -> (Option<i32>, String) {
     let mut command = program(&["recover", "--from"]);
     let output = command.arg(from).arg("--data").arg(to).args(more).output();
     let output = output.unwrap();
-    let said = [output.stdout, output.stderr].concat();
-    (output.status.code(), String::from_utf8(said).unwrap())
+    let message = [output.stdout, output.stderr].concat();
+    (output.status.code(), String::from_utf8(message).unwrap())
 }
 
 #[test]
-fn a_cluster_goes_on_from_the_one_folder_that_is_left() {
+fn cluster_recovers_from_one_data_directory() {
     let mut cluster = Cluster::start();
     let mut client = cluster.client();
     for count in 0..20 {
@@ -41,36 +41,42 @@ fn a_cluster_goes_on_from_the_one_folder_that_is_left() {
     cluster.until("all of it at server 3", |cluster| {
         cluster.status(3).filter(|status| status.applied >= last)
     });
-    let (left, new) = (cluster.data(3), cluster.folder.path().join("new"));
-    let (code, said) = recover(&left, &new, &["--accept-loss"]);
-    assert!(code == Some(1) && said.contains("a server uses"), "{said}");
+    let (left, new) = (cluster.data(3), cluster.directory.path().join("new"));
+    let (code, message) = recover(&left, &new, &["--accept-loss"]);
+    assert!(
+        code == Some(1) && message.contains("a server uses"),
+        "{message}"
+    );
     for id in 1..=2 {
         cluster.kill(id);
     }
-    let asked = cluster.ask(&["put", "a", "b", "--timeout", "2000"]);
-    let said = String::from_utf8(asked.stderr).unwrap();
+    let asked = cluster.cli(&["put", "a", "b", "--timeout", "2000"]);
+    let message = String::from_utf8(asked.stderr).unwrap();
     assert!(
-        said.contains("raft-kv recover") || said.contains("Connection refused"),
-        "{said}"
+        message.contains("raft-kv recover") || message.contains("Connection refused"),
+        "{message}"
     );
     cluster.kill(3);
     let before = contents(&left);
 
-    let (code, said) = recover(&left, &new, &[]);
+    let (code, message) = recover(&left, &new, &[]);
     assert!(
-        code == Some(2) && said.contains("nothing was changed"),
-        "{said}"
+        code == Some(2) && message.contains("nothing was changed"),
+        "{message}"
     );
-    assert!(said.contains("entries that the other 2 servers have acknowledged after entry"));
+    assert!(message.contains("entries that the other 2 servers have acknowledged after entry"));
     assert!(!new.exists());
-    let (code, said) = recover(&left, &new, &["--accept-loss"]);
-    assert!(code == Some(0) && said.contains("--join"), "{said}");
+    let (code, message) = recover(&left, &new, &["--accept-loss"]);
+    assert!(code == Some(0) && message.contains("--join"), "{message}");
     assert!(
         contents(&left) == before,
         "the folder that is left was changed"
     );
-    let (code, said) = recover(&left, &new, &["--accept-loss"]);
-    assert!(code == Some(1) && said.contains("is not empty"), "{said}");
+    let (code, message) = recover(&left, &new, &["--accept-loss"]);
+    assert!(
+        code == Some(1) && message.contains("is not empty"),
+        "{message}"
+    );
 
     // The new cluster starts, and a server of the old one returns with its old data.
     let mut command: Command = program(&["server", "--id", "3", "--peers", &cluster.peers([3])]);
@@ -88,9 +94,12 @@ fn a_cluster_goes_on_from_the_one_folder_that_is_left() {
     cluster.spawn(1, &[]);
     // If the old server had not yet stored its cluster ID, it only sees that it is not a member.
     cluster.until("its refusal", |cluster| {
-        let said = cluster.said(1);
+        let message = cluster.stderr_of(1);
         let refusals = ["belongs to another cluster", "was removed from the cluster"];
-        refusals.iter().any(|why| said.contains(why)).then_some(())
+        refusals
+            .iter()
+            .any(|why| message.contains(why))
+            .then_some(())
     });
     cluster.kill(1);
 
@@ -121,13 +130,13 @@ fn a_cluster_goes_on_from_the_one_folder_that_is_left() {
 }
 
 #[test]
-fn keys_and_values_are_read_without_any_server() {
+fn keys_and_values_are_readable_offline() {
     let mut cluster = Cluster::new();
     cluster.spawn_among(1, [1]);
-    cluster.must(&["put", "b", "2"]);
-    cluster.must(&["put", "a", "1"]);
-    cluster.must(&["delete", "b"]);
-    cluster.must(&["put", "c", "3"]);
+    cluster.cli_ok(&["put", "b", "2"]);
+    cluster.cli_ok(&["put", "a", "1"]);
+    cluster.cli_ok(&["delete", "b"]);
+    cluster.cli_ok(&["put", "c", "3"]);
     cluster.kill(1);
     let data = cluster.data(1);
     let keys = |more: &[&str]| {
@@ -144,6 +153,6 @@ fn keys_and_values_are_read_without_any_server() {
     assert_eq!(keys(&["--value", "b"]), (Some(1), String::new()));
     let nothing = tempfile::tempdir().unwrap();
     let output = program(&["keys", "--from"]).arg(nothing.path()).output();
-    let said = String::from_utf8(output.unwrap().stderr).unwrap();
-    assert!(said.contains("has no log"), "{said}");
+    let message = String::from_utf8(output.unwrap().stderr).unwrap();
+    assert!(message.contains("has no log"), "{message}");
 }

@@ -11,24 +11,24 @@ use raft_kv::tls::Tls;
 use tempfile::TempDir;
 use test_support::require;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Two servers, which need each other for every write.
 struct Pair {
-    folder: TempDir,
+    directory: TempDir,
     addresses: [String; 2],
     running: Vec<Child>,
 }
 
 impl Pair {
-    fn start(papers: Option<&Papers>) -> Self {
+    fn start(credentials: Option<&Papers>) -> Self {
         let held = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
         let addresses = held
             .each_ref()
             .map(|held| held.local_addr().unwrap().to_string());
         drop(held);
         let mut pair = Self {
-            folder: TempDir::new().unwrap(),
+            directory: TempDir::new().unwrap(),
             running: Vec::new(),
             addresses,
         };
@@ -36,11 +36,11 @@ impl Pair {
             let peers = format!("1={},2={}", pair.addresses[0], pair.addresses[1]);
             let mut command = Command::new(env!("CARGO_BIN_EXE_raft-kv"));
             command.args(["server", "--id", id, "--peers", &peers]);
-            command.arg("--data").arg(pair.folder.path().join(id));
-            if let Some(papers) = papers {
-                command.arg("--tls-ca").arg(&papers.authority);
-                command.arg("--tls-cert").arg(&papers.certificate);
-                command.arg("--tls-key").arg(&papers.key);
+            command.arg("--data").arg(pair.directory.path().join(id));
+            if let Some(credentials) = credentials {
+                command.arg("--tls-ca").arg(&credentials.authority);
+                command.arg("--tls-cert").arg(&credentials.certificate);
+                command.arg("--tls-key").arg(&credentials.key);
             }
             command.stdin(Stdio::null()).stdout(Stdio::null());
             pair.running.push(command.spawn().unwrap());
@@ -48,14 +48,15 @@ impl Pair {
         pair
     }
 
-    fn client(&self, papers: Option<&Papers>) -> Client {
-        let tls = papers.map(|of| Tls::from_pem(&of.authority, &of.certificate, &of.key).unwrap());
-        Client::new("raft-kv", &self.addresses, PATIENCE).with_tls(tls.as_ref())
+    fn client(&self, credentials: Option<&Papers>) -> Client {
+        let tls =
+            credentials.map(|of| Tls::from_pem(&of.authority, &of.certificate, &of.key).unwrap());
+        Client::new("raft-kv", &self.addresses, TIMEOUT).with_tls(tls.as_ref())
     }
 
-    fn put(&self, papers: Option<&Papers>) -> Result<(), ClientError> {
+    fn put(&self, credentials: Option<&Papers>) -> Result<(), ClientError> {
         let (key, value) = (b"colour".as_slice(), b"blue".as_slice());
-        let mut client = self.client(papers);
+        let mut client = self.client(credentials);
         client.write(Operation::Put { key, value })?;
         let read = client.get(key, ReadConsistency::Linearizable)?;
         assert_eq!(read.as_deref(), Some(value));
@@ -63,8 +64,8 @@ impl Pair {
     }
 
     /// The reason why a client is refused. It must be a refusal, not a timeout.
-    fn refusal(&self, papers: Option<&Papers>) -> String {
-        match self.put(papers) {
+    fn refusal(&self, credentials: Option<&Papers>) -> String {
+        match self.put(credentials) {
             Err(ClientError::Refused(why)) => why,
             other => panic!("not refused: {other:?}"),
         }
@@ -80,13 +81,13 @@ impl Drop for Pair {
 }
 
 #[test]
-fn who_shows_a_certificate_of_the_authority_is_served_and_nobody_else() {
-    let folder = TempDir::new().unwrap();
+fn only_clients_certified_by_ca_are_served() {
+    let directory = TempDir::new().unwrap();
     let loopback = ["127.0.0.1".to_owned()];
-    let authority = Authority::new(&folder.path().join("ours")).unwrap();
+    let authority = Authority::new(&directory.path().join("ours")).unwrap();
     let server = authority.certify("server", &loopback).unwrap();
     let client = authority.certify("client", &[]).unwrap();
-    let other = Authority::new(&folder.path().join("theirs")).unwrap();
+    let other = Authority::new(&directory.path().join("theirs")).unwrap();
     let stranger = other.certify("client", &loopback).unwrap();
 
     let pair = Pair::start(Some(&server));
@@ -105,9 +106,9 @@ fn who_shows_a_certificate_of_the_authority_is_served_and_nobody_else() {
 }
 
 #[test]
-fn a_server_without_tls_says_so_and_a_certificate_must_name_its_host() {
-    let folder = TempDir::new().unwrap();
-    let authority = Authority::new(folder.path()).unwrap();
+fn plaintext_server_and_wrong_host_are_reported() {
+    let directory = TempDir::new().unwrap();
+    let authority = Authority::new(directory.path()).unwrap();
     let client = authority.certify("client", &[]).unwrap();
     let plain = Pair::start(None).refusal(Some(&client));
     assert!(plain.contains("speaks plain text, not TLS"), "{plain}");
@@ -120,14 +121,14 @@ fn a_server_without_tls_says_so_and_a_certificate_must_name_its_host() {
 
 /// Without extensions, `openssl x509 -req` issues a version 1 certificate, which is rejected.
 #[test]
-fn a_certificate_that_tls_does_not_take_is_refused_with_what_it_lacks() {
+fn version_1_certificate_is_rejected_with_advice() {
     require!(program "openssl");
-    let folder = TempDir::new().unwrap();
+    let directory = TempDir::new().unwrap();
     let openssl = |arguments: &str| {
         let mut command = Command::new("openssl");
         command
             .args(arguments.split(' '))
-            .current_dir(folder.path());
+            .current_dir(directory.path());
         command.stderr(Stdio::null()).status()
     };
     let signed = [
@@ -138,13 +139,13 @@ fn a_certificate_that_tls_does_not_take_is_refused_with_what_it_lacks() {
     for arguments in signed {
         assert!(openssl(arguments).unwrap().success(), "{arguments}");
     }
-    let file = |name| folder.path().join(name);
+    let file = |name| directory.path().join(name);
     let refused = Tls::from_pem(&file("ca.pem"), &file("c.pem"), &file("c.key")).unwrap_err();
     let refused = anyhow::Error::from(refused);
-    let said = format!("{refused:#}");
+    let message = format!("{refused:#}");
     assert!(
-        said.contains("c.pem") && said.contains("needs version 3"),
-        "{said}"
+        message.contains("c.pem") && message.contains("needs version 3"),
+        "{message}"
     );
-    assert!(said.contains("-extfile"), "{said}");
+    assert!(message.contains("-extfile"), "{message}");
 }

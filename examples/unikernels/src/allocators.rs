@@ -29,10 +29,10 @@ pub fn outcome(image: &Image, allocator: &str) -> Result<Outcome> {
     let machine = machine.memory(MEMORY).time_limit(Duration::from_secs(60));
     let mut machine = machine.build()?;
     machine.run_to_end()?;
-    let said = machine.console();
-    let numbers: Vec<u64> = said.split_whitespace().flat_map(str::parse).collect();
+    let printed = machine.console();
+    let numbers: Vec<u64> = printed.split_whitespace().flat_map(str::parse).collect();
     let [changes, _, used] = numbers[..] else {
-        anyhow::bail!("{allocator}: {said}");
+        anyhow::bail!("{allocator}: {printed}");
     };
     let ns = machine.cost().busy.as_secs_f64() * 1e9 / changes as f64;
     Ok(Outcome { changes, ns, used })

@@ -51,11 +51,11 @@ pub fn table() -> Result<Table> {
 /// Describes the host kernel's CPU vulnerability mitigations that slow down each system call.
 /// Returns `None` if the files in `directory` list none.
 #[must_use]
-pub fn mitigations(folder: &Path) -> Option<String> {
-    let files = fs::read_dir(folder).ok()?;
+pub fn mitigations(directory: &Path) -> Option<String> {
+    let files = fs::read_dir(directory).ok()?;
     let texts = files.filter_map(|file| fs::read_to_string(file.ok()?.path()).ok());
     let mut found: Vec<_> = texts
-        .filter_map(|text| at_each_call(&text).map(str::to_owned))
+        .filter_map(|text| syscall_mitigation(&text).map(str::to_owned))
         .collect();
     found.sort();
     found.dedup();
@@ -71,7 +71,7 @@ pub fn mitigations(folder: &Path) -> Option<String> {
 pub const MITIGATIONS: &str = "/sys/devices/system/cpu/vulnerabilities";
 
 /// Returns the mitigation in `text`, if it runs on kernel entry or exit.
-fn at_each_call(text: &str) -> Option<&str> {
+fn syscall_mitigation(text: &str) -> Option<&str> {
     // Without updated microcode, the kernel reports "Vulnerable" but still uses Safe RET.
     if text.starts_with("Vulnerable: Safe RET") {
         return Some("Safe RET");

@@ -92,10 +92,10 @@ impl Program {
                     continue;
                 }
             };
-            for folder in ["lib", "usr/lib"] {
-                let folder = package.join(folder).join(TRIPLET);
-                if folder.exists() {
-                    libraries.push(folder);
+            for directory in ["lib", "usr/lib"] {
+                let directory = package.join(directory).join(TRIPLET);
+                if directory.exists() {
+                    libraries.push(directory);
                 }
             }
         }
@@ -191,7 +191,7 @@ impl Program {
         }
         let loader = format!("/lib/{TRIPLET}/{LOADER}");
         add(&format!("lib64/{LOADER}"), 0o120_777, loader.as_bytes())?;
-        let downloaded = self.libraries.iter().flat_map(|folder| files(folder));
+        let downloaded = self.libraries.iter().flat_map(|directory| files(directory));
         for library in downloaded.chain(self.installed.iter().cloned()) {
             let name = library.file_name().unwrap_or_default().to_string_lossy();
             let name = format!("lib/{TRIPLET}/{name}");
@@ -212,11 +212,14 @@ impl Program {
         let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let address = free.local_addr()?;
         drop(free);
-        let mut loaders = self.libraries.iter().map(|folder| folder.join(LOADER));
+        let mut loaders = self
+            .libraries
+            .iter()
+            .map(|directory| directory.join(LOADER));
         let loader = loaders.find(|loader| loader.exists());
         let installed = self.installed.iter().filter_map(|file| file.parent());
-        let folders = self.libraries.iter().map(PathBuf::as_path);
-        let path: Vec<_> = folders
+        let directories = self.libraries.iter().map(PathBuf::as_path);
+        let path: Vec<_> = directories
             .chain(installed)
             .map(Path::to_string_lossy)
             .collect();
@@ -268,8 +271,8 @@ fn installed_libraries(package: &str) -> Vec<PathBuf> {
 }
 
 /// The files in a directory, without its subdirectories.
-fn files(folder: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+fn files(directory: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let paths = entries
         .map(|entry| entry.path())
         .filter(|path| !path.is_dir());

@@ -140,9 +140,9 @@ fn edges(pages: usize) -> Vec<u8> {
             .wrapping_mul(6_364_136_223_846_793_005)
             .wrapping_add(1_442_695_040_888_963_407);
         // Cubing a uniform 21-bit fraction skews it towards 0.
-        let place = random >> 43;
-        let place = (((place * place) >> 21) * place) >> 21;
-        u32::try_from((place * vertices as u64) >> 21).expect("a vertex")
+        let fraction = random >> 43;
+        let fraction = (((fraction * fraction) >> 21) * fraction) >> 21;
+        u32::try_from((fraction * vertices as u64) >> 21).expect("a vertex")
     };
     (0..vertices * 16)
         .flat_map(|_| neighbour().to_le_bytes())

@@ -72,18 +72,18 @@ impl Image {
     }
 
     /// An explicit target `triple` keeps the static-linking flags away from build scripts.
-    fn build_for(named: Option<&str>, name: &str, has_lto: bool) -> Result<Self> {
-        let folder = if has_lto {
+    fn build_for(triple: Option<&str>, name: &str, has_lto: bool) -> Result<Self> {
+        let directory = if has_lto {
             "images"
         } else {
             "images-without-lto"
         };
-        let target = target_directory()?.join(folder);
+        let target = target_directory()?.join(directory);
         let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("images");
         let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
         let mut built = Command::new(&cargo)
             .args(["build", "--release", "--locked", "--package", name])
-            .args(named.map(|named| format!("--target={named}")))
+            .args(triple.map(|triple| format!("--target={triple}")))
             .arg("--manifest-path")
             .arg(workspace.join("Cargo.toml"))
             .arg("--target-dir")
@@ -96,7 +96,7 @@ impl Image {
             .env_remove("CARGO_PROFILE_RELEASE_DEBUG")
             .env(
                 "CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUSTFLAGS",
-                named.map_or("", |_| "-Ctarget-feature=+crt-static"),
+                triple.map_or("", |_| "-Ctarget-feature=+crt-static"),
             )
             .envs((!has_lto).then_some(("CARGO_PROFILE_RELEASE_LTO", "off")))
             .stdin(Stdio::null())
@@ -104,11 +104,11 @@ impl Image {
             .stderr(Stdio::piped())
             .spawn()
             .with_context(|| format!("{} cannot be run", Path::new(&cargo).display()))?;
-        let said = announced(name, built.stderr.take())?;
+        let printed = collect_build_output(name, built.stderr.take())?;
         if !built.wait()?.success() {
-            bail!("the image {name} cannot be built:\n{said}");
+            bail!("the image {name} cannot be built:\n{printed}");
         }
-        let path = target.join(named.unwrap_or("")).join("release").join(name);
+        let path = target.join(triple.unwrap_or("")).join("release").join(name);
         let elf = std::fs::read(&path).with_context(|| path.display().to_string())?;
         let name = name.to_owned();
         Ok(Self { name, path, elf })
@@ -182,18 +182,18 @@ fn lto_is_enabled() -> bool {
 }
 
 /// Collects cargo's output. If cargo starts to compile, prints a note to explain the wait.
-fn announced(name: &str, stderr: Option<ChildStderr>) -> Result<String> {
-    let (mut said, mut is_told) = (String::new(), false);
+fn collect_build_output(name: &str, stderr: Option<ChildStderr>) -> Result<String> {
+    let (mut printed, mut is_announced) = (String::new(), false);
     for line in BufReader::new(stderr.context("cargo says nothing")?).lines() {
         let line = line?;
-        if !is_told && line.trim_start().starts_with("Compiling") {
+        if !is_announced && line.trim_start().starts_with("Compiling") {
             eprintln!("building the image {name}, which the next run finds built ...");
-            is_told = true;
+            is_announced = true;
         }
-        said += &line;
-        said.push('\n');
+        printed += &line;
+        printed.push('\n');
     }
-    Ok(said)
+    Ok(printed)
 }
 
 /// Truncates an ELF file after its last segment, and drops its section table.

@@ -45,7 +45,7 @@ pub fn table(memory: u64, load: Load, runs: usize) -> Result<Table> {
     let exchanges: [(&str, &dyn Exchange); 2] = [("SET", &KeyValue::Set), ("GET", &KeyValue::Get)];
     let mut table = new_table(&exchanges);
     let image = Image::build("kv")?;
-    let guest = Guest::start(description(&image, memory)?, PATIENCE)?;
+    let guest = Guest::start(description(&image, memory)?, TIMEOUT)?;
     let measured = rates(guest.address, Some(&guest), &exchanges, load, runs)?;
     row(&mut table, "unikernel", Some((&guest, memory)), &measured);
     drop(guest);
@@ -57,7 +57,7 @@ pub fn table(memory: u64, load: Load, runs: usize) -> Result<Table> {
         ("redis-server, container in that guest", forms.container),
     ] {
         let memory = description.memory;
-        let guest = Guest::start(description, PATIENCE)?;
+        let guest = Guest::start(description, TIMEOUT)?;
         let measured = rates(guest.address, Some(&guest), &exchanges, load, runs)?;
         row(&mut table, name, Some((&guest, memory)), &measured);
     }
@@ -95,5 +95,5 @@ const REDIS: Service<'_> = Service {
     ready: "Ready to accept connections",
     port: 6379,
 };
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const DEBIAN_MEMORY: u64 = 256 << 20;

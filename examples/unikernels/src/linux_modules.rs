@@ -31,7 +31,7 @@ pub fn report() -> Result<String> {
         .nth(2)
         .context("the kernel's folder")?;
     let mut modules = BTreeMap::new();
-    read_folder(package, &mut modules)?;
+    read_directory(package, &mut modules)?;
     ensure!(!modules.is_empty(), "no modules in {}", package.display());
     let exported: BTreeSet<_> = modules
         .values()
@@ -93,12 +93,12 @@ fn name(file: &Path) -> Option<String> {
     Some(name.replace('-', "_"))
 }
 
-fn read_folder(folder: &Path, modules: &mut BTreeMap<String, Module>) -> Result<()> {
-    for entry in fs::read_dir(folder).with_context(|| folder.display().to_string())? {
+fn read_directory(directory: &Path, modules: &mut BTreeMap<String, Module>) -> Result<()> {
+    for entry in fs::read_dir(directory).with_context(|| directory.display().to_string())? {
         let entry = entry?;
         let path = entry.path();
         if entry.file_type()?.is_dir() {
-            read_folder(&path, modules)?;
+            read_directory(&path, modules)?;
         } else if let Some(name) = name(&path) {
             if !path.exists() {
                 eprintln!("left out: {} (a link that leads nowhere)", path.display());

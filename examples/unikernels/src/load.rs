@@ -49,7 +49,7 @@ pub fn run(server: SocketAddr, load: Load, exchange: &dyn Exchange) -> Result<Du
     for _ in 0..load.clients {
         let stream = TcpStream::connect(server).with_context(|| server.to_string())?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
         clients.push(BufReader::new(stream));
     }
     let rounds = load.requests.div_ceil(load.clients * load.pipeline);
@@ -57,17 +57,17 @@ pub fn run(server: SocketAddr, load: Load, exchange: &dyn Exchange) -> Result<Du
     let mut requests = Vec::new();
     for round in 0..rounds {
         let first = round * load.clients * load.pipeline;
-        let number = |client, place| first + client * load.pipeline + place;
+        let number = |client, slot| first + client * load.pipeline + slot;
         for (client, stream) in clients.iter_mut().enumerate() {
             requests.clear();
-            for place in 0..load.pipeline {
-                exchange.request(number(client, place), &mut requests);
+            for slot in 0..load.pipeline {
+                exchange.request(number(client, slot), &mut requests);
             }
             stream.get_mut().write_all(&requests)?;
         }
         for (client, stream) in clients.iter_mut().enumerate() {
-            for place in 0..load.pipeline {
-                let number = number(client, place);
+            for slot in 0..load.pipeline {
+                let number = number(client, slot);
                 let answer = exchange.answer(number, stream);
                 answer.with_context(|| format!("the answer to request {number}"))?;
             }
@@ -163,4 +163,4 @@ fn expect(from: &mut dyn BufRead, expected: &[u8]) -> Result<()> {
 }
 
 /// How long to wait for an answer.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);

@@ -76,8 +76,8 @@ pub fn on_shfs() -> Result<Cost> {
 ///
 /// Without `mke2fs` or Debian's packages, and when the guest does not find the files.
 pub fn on_ext4() -> Result<Cost> {
-    let folder = tempfile::tempdir()?;
-    let (tree, disk) = (folder.path().join("tree"), folder.path().join("disk"));
+    let directory = tempfile::tempdir()?;
+    let (tree, disk) = (directory.path().join("tree"), directory.path().join("disk"));
     for number in 0..FILES {
         let path = tree.join(name(number));
         fs::create_dir_all(path.parent().context("a folder")?)?;
@@ -113,10 +113,10 @@ pub fn on_ext4() -> Result<Cost> {
     let builder = Machine::builder(linux_guests::kernel::read(&files.kernel)?).initrd(initrd);
     let mut machine = with_disk(builder, &disk)?.build()?;
     machine.run_until("base\r\n")?;
-    let base = Point::of(&machine);
+    let base = Sample::of(&machine);
     let began = step_until(&mut machine, "base\r\nb")?;
     step_until(&mut machine, "begin\r\n")?;
-    let lookups = Point::of(&machine);
+    let lookups = Sample::of(&machine);
     let ended = step_until(&mut machine, "begin\r\nf")?;
     machine.run_until(&format!("ound {LOOKUPS}"))?;
     let (all, dropping) = (ended.since(lookups), began.since(base));
@@ -128,12 +128,12 @@ pub fn on_ext4() -> Result<Cost> {
 
 /// The VM's clock and disk read counter at one instant.
 #[derive(Clone, Copy, Debug)]
-struct Point {
+struct Sample {
     ns: u64,
     reads: u64,
 }
 
-impl Point {
+impl Sample {
     fn of(machine: &Machine) -> Self {
         let board = machine.board();
         let disk = board.device::<VirtioSlot<VirtioDisk>>();
@@ -152,7 +152,7 @@ impl Point {
 }
 
 /// Runs in small steps until the guest has printed `text`.
-fn step_until(machine: &mut Machine, text: &str) -> Result<Point> {
+fn step_until(machine: &mut Machine, text: &str) -> Result<Sample> {
     while !machine.console().contains(text) {
         ensure!(
             machine.run_for(STEP).is_none() || machine.console().contains(text),
@@ -160,7 +160,7 @@ fn step_until(machine: &mut Machine, text: &str) -> Result<Point> {
             machine.console()
         );
     }
-    Ok(Point::of(machine))
+    Ok(Sample::of(machine))
 }
 
 fn name(number: usize) -> String {

@@ -227,8 +227,8 @@ fn main() -> ExitCode {
             measure,
         } => match restore {
             Some(file) if measure.is_some() => {
-                let ask = measure.unwrap_or_default();
-                saved::measure::table(&file, &ask).map(|table| show(&table))
+                let request = measure.unwrap_or_default();
+                saved::measure::table(&file, &request).map(|table| show(&table))
             }
             Some(file) => saved::run(&file, port, program.name()).map_err(Into::into),
             None if port.is_some_and(|(_, inner)| inner == 0) => {
@@ -237,7 +237,7 @@ fn main() -> ExitCode {
             None => program.gather().and_then(|program| {
                 let program = share.into_iter().fold(program, Program::share);
                 match (write_initrd, save, port) {
-                    (Some(file), ..) => write_initial_disk(&program, &file),
+                    (Some(file), ..) => write_initramfs(&program, &file),
                     (_, Some(file), Some(ports)) => {
                         saved::save(&program, memory << 20, ports, &file)?;
                         Ok(ExitCode::SUCCESS)
@@ -305,7 +305,7 @@ fn main() -> ExitCode {
     })
 }
 
-fn write_initial_disk(program: &Program, file: &Path) -> Result<ExitCode> {
+fn write_initramfs(program: &Program, file: &Path) -> Result<ExitCode> {
     std::fs::write(file, program.archive()?).with_context(|| file.display().to_string())?;
     println!("{}", program.command_line());
     Ok(ExitCode::SUCCESS)
@@ -357,7 +357,7 @@ fn serve_web(volume: &Path, server: Server) -> Result<ExitCode> {
 }
 
 /// Prints `usage` with the port, and serves until the process is killed.
-fn serve(description: Description, port: u16, use_it: &str) -> Result<ExitCode> {
+fn serve(description: Description, port: u16, usage: &str) -> Result<ExitCode> {
     // Each client needs a file descriptor; clients beyond the limit would have to wait.
     linux_guests::share::raise_file_limit();
     let shown = true;
@@ -366,7 +366,7 @@ fn serve(description: Description, port: u16, use_it: &str) -> Result<ExitCode> 
         ..description
     };
     let guest = Guest::start_at(port, description, Duration::from_secs(30))?;
-    println!("{use_it}{}", guest.address.port());
+    println!("{usage}{}", guest.address.port());
     guest.wait();
     // A server that ends has failed.
     Ok(ExitCode::FAILURE)

@@ -29,7 +29,7 @@ pub fn picture() -> Result<String> {
     }
     let widest = rows.iter().map(Vec::len).max().unwrap_or(0);
     let (width, height) = (widest * COLUMN, rows.len() * ROW);
-    let mut places = BTreeMap::new();
+    let mut positions = BTreeMap::new();
     for (row, names) in rows.iter().enumerate() {
         for (column, name) in names.iter().enumerate() {
             // Centres each box in its share of the row. A lone box goes right, clear of the edges.
@@ -37,7 +37,7 @@ pub fn picture() -> Result<String> {
                 1 => width - COLUMN / 2,
                 count => (2 * column + 1) * width / (2 * count),
             };
-            places.insert(*name, (x, height - (row + 1) * ROW + (ROW - BOX) / 2));
+            positions.insert(*name, (x, height - (row + 1) * ROW + (ROW - BOX) / 2));
         }
     }
     let mut svg = format!(
@@ -47,9 +47,9 @@ pub fn picture() -> Result<String> {
          <path d=\"M0 0L8 4L0 8\" fill=\"#789\"/></marker>\n"
     );
     for (name, needed) in &modules {
-        let (x, y) = places[name.as_str()];
+        let (x, y) = positions[name.as_str()];
         for other in needed {
-            let (to_x, to_y) = places[other.as_str()];
+            let (to_x, to_y) = positions[other.as_str()];
             let from_y = y + BOX;
             writeln!(
                 svg,
@@ -57,7 +57,7 @@ pub fn picture() -> Result<String> {
             )?;
         }
     }
-    for (name, (x, y)) in &places {
+    for (name, (x, y)) in &positions {
         let (left, middle) = (x - WIDTH / 2, y + BOX / 2 + 5);
         writeln!(
             svg,
@@ -78,18 +78,18 @@ fn height(modules: &Modules, name: &str) -> usize {
 fn modules() -> Result<Modules> {
     let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let manifest = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../crates/unikernel/Cargo.toml");
-    let told = Command::new(cargo)
+    let metadata = Command::new(cargo)
         .args(["metadata", "--no-deps", "--format-version=1", "--offline"])
         .arg("--manifest-path")
         .arg(manifest)
         .output()?;
     ensure!(
-        told.status.success(),
+        metadata.status.success(),
         "{}",
-        String::from_utf8_lossy(&told.stderr)
+        String::from_utf8_lossy(&metadata.stderr)
     );
-    let told: Value = serde_json::from_slice(&told.stdout)?;
-    let mut packages = told["packages"].as_array().into_iter().flatten();
+    let metadata: Value = serde_json::from_slice(&metadata.stdout)?;
+    let mut packages = metadata["packages"].as_array().into_iter().flatten();
     let package = packages.find(|package| package["name"] == "unikernel");
     let features = package.and_then(|package| package["features"].as_object());
     let features = features.context("cargo tells of no features")?;

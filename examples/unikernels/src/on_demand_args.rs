@@ -33,11 +33,11 @@ pub(crate) struct OnDemand {
     #[arg(long, value_name = "REQUEST")]
     measure: Option<String>,
     #[command(subcommand)]
-    server: What,
+    server: ServerKind,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum ServerKind {
     /// A key-value server with Redis's protocol.
     Kv {
         /// MiB of memory.
@@ -83,10 +83,10 @@ impl OnDemand {
             idle: Duration::from_secs(self.idle.into()),
             is_per_client: self.per_client,
         };
-        if let Some(ask) = &self.measure {
+        if let Some(request) = &self.measure {
             (policy.idle, policy.is_per_client) = (Duration::ZERO, true);
             let front = Front::start(server, &ports, policy)?;
-            println!("{}", measure::table(&front, ask, policy.guests)?);
+            println!("{}", measure::table(&front, request, policy.guests)?);
             return Ok(ExitCode::SUCCESS);
         }
         let front = Front::start(server, &ports, policy)?;
@@ -98,7 +98,7 @@ impl OnDemand {
     }
 }
 
-impl What {
+impl ServerKind {
     fn describe(&self, port: u16) -> Result<Description> {
         Ok(match self {
             Self::Kv { memory } => kv::description(&Image::build("kv")?, memory << 20)?,

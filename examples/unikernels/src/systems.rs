@@ -22,7 +22,7 @@ use crate::image::Image;
 const GREETING: &str = "hello from";
 const QEMU: &str = "qemu-system-x86_64";
 const XEN: &str = "xen-hypervisor-4.17-amd64";
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Parts of a system, by the start of their symbols' names.
 const PARTS: [(&str, &str); 6] = [
@@ -65,19 +65,18 @@ pub fn table(runs: u16) -> Result<Table> {
     let mut table = Table::new();
     table.load_style(presets::ASCII_MARKDOWN);
     table.set_header(["guest", "monitor", "bytes", "first line", "published"]);
-    let mut row = |guest: &str, monitor: &str, bytes: usize, time: Time, published: &str| {
+    let mut row = |guest: &str, vmm: &str, bytes: usize, time: Time, published: &str| {
         let time = match time {
             Ok(time) => format!("{:.1} ms", time.as_secs_f64() * 1e3),
             Err(missing) => format!("needs {missing}"),
         };
-        table.add_row([guest, monitor, &bytes.to_string(), &time, published]);
+        table.add_row([guest, vmm, &bytes.to_string(), &time, published]);
     };
     let hello = Image::build("hello")?.kernel()?;
     let bytes = hello.bytes.len();
-    let time = median(
-        runs,
-        || own(Machine::builder(hello.clone()).memory(8 << 20)),
-    )?;
+    let time = median(runs, || {
+        time_in_machine(Machine::builder(hello.clone()).memory(8 << 20))
+    })?;
     row("hello", "ours", bytes, time, "Unikraft on Solo5: 3.1 ms");
     let mut file = NamedTempFile::new()?;
     file.write_all(&hello.bytes)?;
@@ -97,7 +96,7 @@ pub fn table(runs: u16) -> Result<Table> {
             "-accel tcg -cpu max -m 8 -nodefaults -no-reboot -display none -serial stdio"
                 .split(' '),
         );
-        let time = median(runs, || other(&mut qemu)).context(name)?;
+        let time = median(runs, || time_in_vmm(&mut qemu)).context(name)?;
         row("hello", name, bytes, time, published);
     }
     row("hello", "Xen, on ours", bytes, xen(&hello)?, "");
@@ -108,7 +107,8 @@ pub fn table(runs: u16) -> Result<Table> {
         .build()?;
     let bytes = usize::try_from(fs::metadata(&files.kernel)?.len())? + initrd.len();
     let linux = Machine::builder(kernel).initrd(initrd);
-    let time = own(linux.command_line("console=ttyS0 quiet panic=-1 cryptomgr.notests"))?;
+    let time =
+        time_in_machine(linux.command_line("console=ttyS0 quiet panic=-1 cryptomgr.notests"))?;
     let published = "Alpine Linux on Firecracker: 330 ms";
     row("Debian, busybox", "ours", bytes, time, published);
     Ok(table)
@@ -156,7 +156,7 @@ fn firecracker(kernel: &Path, runs: u16) -> Result<Time> {
         "--config-file",
     ]);
     command.arg(file.path());
-    match median(runs, || other(&mut command)) {
+    match median(runs, || time_in_vmm(&mut command)) {
         Err(_) if fs::File::open("/dev/kvm").is_err() => Ok(Err("/dev/kvm".into())),
         time => time.context("Firecracker"),
     }
@@ -180,7 +180,7 @@ fn xen(guest: &KernelImage) -> Result<Time> {
     })
     .with_module(&guest.bytes, "hello")
     .load(&ram)?;
-    own(Machine::loaded(ram, start).svm().iommu(iommu))
+    time_in_machine(Machine::loaded(ram, start).svm().iommu(iommu))
 }
 
 fn median(runs: u16, mut run: impl FnMut() -> Result<Time>) -> Result<Time> {
@@ -189,18 +189,18 @@ fn median(runs: u16, mut run: impl FnMut() -> Result<Time>) -> Result<Time> {
     times.get(times.len() / 2).cloned().context("no runs")
 }
 
-fn own(described: MachineBuilder) -> Result<Time> {
+fn time_in_machine(builder: MachineBuilder) -> Result<Time> {
     let began = Instant::now();
-    described.build()?.run_until(GREETING)?;
+    builder.build()?.run_until(GREETING)?;
     Ok(Ok(began.elapsed()))
 }
 
-fn other(monitor: &mut Command) -> Result<Time> {
+fn time_in_vmm(vmm: &mut Command) -> Result<Time> {
     let began = Instant::now();
-    let started = monitor.stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
+    let started = vmm.stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
     let mut child = match started {
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            return Ok(Err(monitor.get_program().to_string_lossy().into_owned()));
+            return Ok(Err(vmm.get_program().to_string_lossy().into_owned()));
         }
         started => started?,
     };
@@ -213,7 +213,7 @@ fn other(monitor: &mut Command) -> Result<Time> {
             let _ = sender.send(began.elapsed());
         }
     });
-    let time = time.recv_timeout(PATIENCE);
+    let time = time.recv_timeout(TIMEOUT);
     child.kill()?;
     child.wait()?;
     Ok(Ok(time.context("the guest printed no line")?))

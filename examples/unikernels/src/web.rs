@@ -43,15 +43,15 @@ pub fn table(memory: u64, load: Load, runs: usize) -> Result<Table> {
     let page = page();
     let exchanges: [(&str, &dyn Exchange); 1] = [("GET", &page)];
     let mut table = new_table(&exchanges);
-    let folder = tempfile::tempdir()?;
-    let volume = folder.path().join("volume");
+    let directory = tempfile::tempdir()?;
+    let volume = directory.path().join("volume");
     let file = fs::File::create_new(&volume)?;
     file.set_len(1 << 20)?;
     let file = fs::File::options().read(true).write(true).open(&volume)?;
     let mut store = Store::make(HostFile::new(file)?.without_flushes(), 8, [1; 16])?;
     store.put("index.html", &page.0)?;
     let image = Image::build("web")?;
-    let guest = Guest::start(description(&image, &volume, memory)?, PATIENCE)?;
+    let guest = Guest::start(description(&image, &volume, memory)?, TIMEOUT)?;
     let measured = rates(guest.address, Some(&guest), &exchanges, load, runs)?;
     row(&mut table, "unikernel", Some((&guest, memory)), &measured);
     drop(guest);
@@ -63,15 +63,15 @@ pub fn table(memory: u64, load: Load, runs: usize) -> Result<Table> {
         ("nginx, container in that guest", forms.container),
     ] {
         let memory = description.memory;
-        let guest = Guest::start(description, PATIENCE)?;
+        let guest = Guest::start(description, TIMEOUT)?;
         let measured = rates(guest.address, Some(&guest), &exchanges, load, runs)?;
         row(&mut table, name, Some((&guest, memory)), &measured);
     }
 
-    let root = folder.path().to_str().context("a temporary folder")?;
-    fs::write(folder.path().join("index.html"), &page.0)?;
+    let root = directory.path().to_str().context("a temporary folder")?;
+    fs::write(directory.path().join("index.html"), &page.0)?;
     let written = |port: u16| {
-        let mut file = fs::File::create(folder.path().join("nginx.conf"))?;
+        let mut file = fs::File::create(directory.path().join("nginx.conf"))?;
         file.write_all(configuration(&format!("127.0.0.1:{port}"), root).as_bytes())
     };
     let native = forms.program.native(|port| {
@@ -101,10 +101,10 @@ pub fn forms() -> Result<Forms> {
     let Page(page) = page();
     let settings = configuration("80", "/etc");
     // At level `notice`, nginx logs a line at startup that serves as the ready marker.
-    let telling = settings.replace("stderr;", "stderr notice;");
+    let verbose = settings.replace("stderr;", "stderr notice;");
     let nginx = program::Program::of_packages(&["nginx"], "nginx")?;
     let nginx = nginx
-        .file("/etc/nginx.conf", telling.into_bytes())
+        .file("/etc/nginx.conf", verbose.into_bytes())
         .file("/etc/index.html", page.clone())
         .arguments(["-e", "stderr", "-c", "/etc/nginx.conf"]);
     let unikernel = process::server(&nginx, NGINX_MEMORY, 80, "getrlimit")?;
@@ -143,5 +143,5 @@ until wget -q -O /dev/null http://127.0.0.1/; do usleep 10000; done
 echo 'softmetal: serving'
 wait";
 const NGINX_MEMORY: u64 = 64 << 20;
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const DEBIAN_MEMORY: u64 = 256 << 20;

@@ -14,8 +14,8 @@ const UNIKERNELS: &str = env!("CARGO_BIN_EXE_unikernels");
 fn compare(name: &str, memory: &str) {
     require!(program "cc");
     let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/calls");
-    let folder = tempfile::tempdir().unwrap();
-    let program = folder.path().join(name);
+    let directory = tempfile::tempdir().unwrap();
+    let program = directory.path().join(name);
     let mut compiler = Command::new("cc");
     compiler.args(["-O1", "-pthread", "-o"]).arg(&program);
     let compiled = compiler.arg(sources.join(format!("{name}.c"))).status();
@@ -24,7 +24,7 @@ fn compare(name: &str, memory: &str) {
     let linux = Command::new(program).stdin(Stdio::null()).output().unwrap();
     let arguments = ["program", "--memory", memory, program];
     let own = cli::output(UNIKERNELS, &arguments);
-    let said = String::from_utf8_lossy(&own.stderr);
+    let printed = String::from_utf8_lossy(&own.stderr);
     let [linux, own] = [linux.stdout, own.stdout].map(|text| String::from_utf8(text).unwrap());
     let differ = linux
         .lines()
@@ -33,53 +33,57 @@ fn compare(name: &str, memory: &str) {
     let differ: Vec<_> = differ.collect();
     assert!(
         differ.is_empty(),
-        "Linux, and not Linux: {differ:#?}\n{said}"
+        "Linux, and not Linux: {differ:#?}\n{printed}"
     );
-    assert_eq!(linux.lines().count(), own.lines().count(), "{own}\n{said}");
+    assert_eq!(
+        linux.lines().count(),
+        own.lines().count(),
+        "{own}\n{printed}"
+    );
 }
 
 #[test]
-fn files_are_what_they_are_on_linux() {
+fn files_match_linux() {
     compare("files", "32");
 }
 
 #[test]
-fn locks_are_what_they_are_on_linux() {
+fn locks_match_linux() {
     compare("locks", "32");
 }
 
 #[test]
-fn pipes_are_what_they_are_on_linux() {
+fn pipes_match_linux() {
     compare("pipes", "32");
 }
 
 #[test]
-fn processes_and_what_they_take_along_are_what_they_are_on_linux() {
+fn process_inheritance_matches_linux() {
     compare("processes", "64");
 }
 
 #[test]
-fn threads_are_what_they_are_on_linux() {
+fn threads_match_linux() {
     compare("threads", "32");
 }
 
 #[test]
-fn signals_are_what_they_are_on_linux() {
+fn signals_match_linux() {
     compare("signals", "32");
 }
 
 #[test]
-fn clocks_are_what_they_are_on_linux() {
+fn clocks_match_linux() {
     compare("times", "32");
 }
 
 #[test]
-fn maps_are_what_they_are_on_linux() {
+fn memory_mappings_match_linux() {
     compare("memory", "32");
 }
 
 /// Local sockets work without a NIC.
 #[test]
-fn sockets_are_what_they_are_on_linux() {
+fn sockets_match_linux() {
     compare("sockets", "32");
 }

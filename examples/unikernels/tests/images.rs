@@ -29,7 +29,7 @@ fn assert_prints_hello(image: &Image) {
 }
 
 #[test]
-fn the_smallest_image_prints_and_ends() {
+fn hello_image_prints_and_exits() {
     assert_prints_hello(&Image::build("hello").unwrap());
 }
 
@@ -44,7 +44,7 @@ fn long_lto_images_are_small() {
 }
 
 #[test]
-fn faults_and_panics_say_where() {
+fn faults_and_panics_report_location() {
     let image = Image::build("faults").unwrap();
     for (command, code, words) in [
         ("return", 7, "told to: return"),
@@ -73,7 +73,7 @@ fn faults_and_panics_say_where() {
 }
 
 #[test]
-fn memory_is_copied_set_and_compared_right() {
+fn memcpy_memset_memcmp_match_bytewise_versions() {
     let image = Image::build("memory").unwrap();
     let mut machine = machine(&image, "");
     machine.run_to_end().unwrap();
@@ -94,7 +94,7 @@ fn allocators_use_most_of_memory() {
 
 /// The README's diagram must match the current cargo features.
 #[test]
-fn the_picture_shows_the_modules() {
+fn module_diagram_is_up_to_date() {
     let kept = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/../../crates/unikernel/modules.svg"
@@ -109,7 +109,7 @@ fn the_picture_shows_the_modules() {
 
 /// Without the fault, the thread would overwrite other allocations.
 #[test]
-fn a_thread_that_needs_too_much_stack_faults() {
+fn thread_stack_overflow_faults() {
     let image = Image::build("threads").unwrap();
     let mut machine = machine(&image, "overflow");
     machine.run_to_end().unwrap();
@@ -130,7 +130,7 @@ fn threads_locks_clocks_and_memory_work() {
 }
 
 #[test]
-fn threads_that_do_not_wait_take_turns() {
+fn busy_threads_are_preempted() {
     let image = Image::build("preemptive").unwrap();
     let mut machine = machine(&image, "");
     machine.run_to_end().unwrap();
@@ -227,7 +227,7 @@ fn long_images_link_only_the_modules_that_they_enable() {
 
 /// With the application's policy, each pass pages in exactly the non-resident pages.
 #[test]
-fn an_application_chooses_its_pages() {
+fn application_paging_policy_beats_lru() {
     let walks = graph::walks(64, 16).unwrap();
     // LRU is the worst policy for sequential scans.
     assert_eq!((walks[0].usual, walks[0].own), (8 * 64, 64 + 7 * (64 - 15)));
@@ -251,34 +251,34 @@ fn long_graph_walks_give_the_same_results_with_linux_paging() {
 
 /// Of the mitigations that Linux names, only those in each system call explain its time.
 #[test]
-fn a_slow_system_call_is_explained() {
-    let folder = tempfile::tempdir().unwrap();
-    let write = |name: &str, text: &str| fs::write(folder.path().join(name), text).unwrap();
+fn only_syscall_mitigations_are_reported() {
+    let directory = tempfile::tempdir().unwrap();
+    let write = |name: &str, text: &str| fs::write(directory.path().join(name), text).unwrap();
     write("meltdown", "Not affected\n");
     write(
         "mds",
         "Vulnerable: Clear CPU buffers attempted, no microcode\n",
     );
     write("spectre_v1", "Mitigation: usercopy/swapgs barriers\n");
-    assert_eq!(calls::mitigations(folder.path()), None);
-    assert_eq!(calls::mitigations(&folder.path().join("none")), None);
+    assert_eq!(calls::mitigations(directory.path()), None);
+    assert_eq!(calls::mitigations(&directory.path().join("none")), None);
     write(
         "tsa",
         "Mitigation: Clear CPU buffers: user/kernel boundary\n",
     );
     write("spec_rstack_overflow", "Mitigation: Safe RET\n");
-    let reason = calls::mitigations(folder.path()).unwrap();
+    let reason = calls::mitigations(directory.path()).unwrap();
     let named = "takes time: Clear CPU buffers: user/kernel boundary; Safe RET";
     assert!(reason.ends_with(named), "{reason}");
     write(
         "spec_rstack_overflow",
         "Vulnerable: Safe RET, no microcode\n",
     );
-    assert_eq!(calls::mitigations(folder.path()), Some(reason));
+    assert_eq!(calls::mitigations(directory.path()), Some(reason));
 }
 
 #[test]
-fn a_file_is_found_by_one_read() {
+fn shfs_lookup_takes_one_read() {
     let cost = lookup::on_shfs().unwrap();
     assert!((cost.reads - 1.0).abs() < f64::EPSILON, "{cost:?}");
 }
@@ -305,7 +305,7 @@ fn images_use_the_versions_of_the_workspace() {
 }
 
 #[test]
-fn a_network_driver_of_linux_needs_other_modules_and_the_core() {
+fn report_lists_linux_nic_driver_dependencies() {
     require!(program "apt-get");
     let report = linux_modules::report().unwrap();
     // NFS is in `fs`, and needs the remote procedure calls of `net`.
@@ -321,7 +321,7 @@ fn a_network_driver_of_linux_needs_other_modules_and_the_core() {
 }
 
 #[test]
-fn a_unikernel_greets_in_each_monitor_and_is_smaller_than_linux() {
+fn hello_boots_in_each_vmm_and_is_small() {
     require!(program "apt-get");
     let table = systems::table(1).unwrap().to_string();
     let bytes = |guest| cli::cells(&table, guest)[2].parse::<usize>().unwrap();

@@ -46,7 +46,7 @@ fn policy(guests: usize, is_per_client: bool) -> Policy {
 }
 
 #[test]
-fn a_port_has_a_guest_while_it_has_clients() {
+fn guest_runs_while_port_has_clients() {
     let server = kv::description(&Image::build("kv").unwrap(), 8 << 20).unwrap();
     let front = Front::start(server, &[0, 0], policy(2, false)).unwrap();
     let [one, other] = front.addresses[..] else {
@@ -71,7 +71,7 @@ fn a_port_has_a_guest_while_it_has_clients() {
 }
 
 #[test]
-fn who_finds_no_guest_is_refused() {
+fn client_beyond_guest_limit_is_refused() {
     let server = kv::description(&Image::build("kv").unwrap(), 8 << 20).unwrap();
     let front = Front::start(server, &[0], policy(3, true)).unwrap();
     let address = front.addresses[0];
@@ -108,7 +108,7 @@ fn redis_starts_for_each_client() {
 }
 
 #[test]
-fn what_clients_wait_for_is_measured() {
+fn measure_reports_cold_start_latency() {
     let arguments = [
         "on-demand",
         "--port",
@@ -127,7 +127,7 @@ fn what_clients_wait_for_is_measured() {
 }
 
 #[test]
-fn a_wrong_port_is_said() {
+fn invalid_port_is_reported() {
     for (arguments, words) in [
         (&["--port", "1-0", "kv"][..], "a port of this host's"),
         (&["--port", "0:7", "kv"], "the server has port 6379"),
@@ -148,7 +148,7 @@ fn a_wrong_port_is_said() {
 }
 
 #[test]
-fn ports_are_read() {
+fn port_ranges_are_parsed() {
     assert_eq!(parse("6379"), Ok((vec![6379], None)));
     assert_eq!(parse("0"), Ok((vec![0], None)));
     assert_eq!(parse("8080:80"), Ok((vec![8080], Some(80))));

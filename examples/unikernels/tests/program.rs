@@ -13,7 +13,7 @@ use test_support::require;
 const PROGRAM: &str = env!("CARGO_BIN_EXE_unikernels");
 
 #[test]
-fn an_image_runs_with_its_output_and_exit_code() {
+fn run_forwards_output_and_exit_code() {
     // The first run also prints a note that the image is being built.
     let printed = cli::succeed(PROGRAM, &["run", "hello"]);
     assert!(printed.ends_with("hello from a unikernel\r\n"), "{printed}");
@@ -45,9 +45,9 @@ fn wrong_arguments_are_refused_with_a_reason() {
 
 /// The server must recover after clients have exhausted its file descriptors.
 #[test]
-fn a_port_answers_again_after_too_many_clients() {
-    let folder = tempfile::tempdir().unwrap();
-    let volume = folder.path().join("site.img");
+fn server_recovers_from_descriptor_exhaustion() {
+    let directory = tempfile::tempdir().unwrap();
+    let volume = directory.path().join("site.img");
     let file = File::create_new(&volume).unwrap();
     file.set_len(1 << 20).unwrap();
     drop(file);

@@ -44,7 +44,7 @@ fn compare(command: &[&str], input: &str) {
 }
 
 #[test]
-fn programs_print_what_they_print_on_linux() {
+fn program_output_matches_linux() {
     let lines = "pear 3\napple 1\n\"quince\" 2\r\n";
     // Covers dynamic linking, floating point, quoted arguments and the exit code.
     let script = "{ n += $2; print \"<\" $1 \">\", sqrt(n) } END { exit n }";
@@ -65,7 +65,7 @@ fn programs_print_what_they_print_on_linux() {
 
 /// The script makes the shell fork, and execute itself.
 #[test]
-fn processes_are_what_they_are_on_linux() {
+fn shell_subprocesses_match_linux() {
     let script = "exec 2>/dev/null; x=here; (x=there; echo $x; exit 4); echo $x $?
         printf 'one\\ntwo\\n' | while read -r line; do echo \"<$line>\"; done
         for i in 1 2 3; do (exit $i) & wait $!; echo $?; done
@@ -106,7 +106,7 @@ fn processes_are_what_they_are_on_linux() {
 }
 
 #[test]
-fn what_a_program_lacks_is_said() {
+fn invalid_program_options_are_reported() {
     for (arguments, words) in [
         (
             &["softmetal-none"][..],
@@ -124,7 +124,7 @@ fn what_a_program_lacks_is_said() {
 
 /// Python needs its standard library's files, which are not ELF dependencies.
 #[test]
-fn an_interpreter_has_its_modules() {
+fn python_imports_standard_modules() {
     require!(program "apt-get");
     let script = "import json, sqlite3; print(json.dumps([sum(range(10))]))";
     let arguments = ["program", "--package", "python3", "python3", "-c", script];
@@ -160,7 +160,7 @@ fn webassembly_runs_in_its_interpreter() {
 
 /// Debian's unmodified Redis, under a load that checks each response.
 #[test]
-fn redis_serves_as_it_is() {
+fn unmodified_redis_serves_requests() {
     require!(program "apt-get");
     let redis = Program::of_packages(&["redis-server"], "redis-server").unwrap();
     let arguments = "--protected-mode no --appendonly no --save";
@@ -181,10 +181,10 @@ fn redis_serves_as_it_is() {
 
 /// Go's runtime bypasses libc, and makes its own system calls for threads, signals and time.
 #[test]
-fn a_program_in_go_runs() {
+fn go_program_runs() {
     require!(program "apt-get");
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("here.json");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("here.json");
     std::fs::write(&file, r#"{"names": ["one", "two"]}"#).unwrap();
     let file = format!("{}:/here.json", file.display());
     let arguments = [

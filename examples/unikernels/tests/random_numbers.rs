@@ -16,7 +16,7 @@ const MEMORY: u64 = 64 << 20;
 
 /// `od` reads /dev/urandom in chunks of 4 KiB, which are 256 lines of output.
 #[test]
-fn forks_draw_their_own_numbers_and_the_same_for_the_same_id() {
+fn fork_randomness_depends_on_generation_id() {
     let program = Program::of_host("od").unwrap();
     let program = program.arguments(["-An", "-v", "-tx1", "/dev/urandom"]);
     let mut machine = Machine::builder(Image::build("linux").unwrap().kernel().unwrap())
@@ -57,7 +57,7 @@ fn forks_draw_their_own_numbers_and_the_same_for_the_same_id() {
 
 /// nginx's request IDs come from OpenSSL, which seeds itself at the first request.
 #[test]
-fn servers_on_demand_draw_their_own_numbers() {
+fn on_demand_guests_get_distinct_randomness() {
     require!(program "apt-get");
     let settings = "daemon off; master_process off; events {}
         http { access_log off; server { listen 80; location / { return 200 $request_id; } } }";

@@ -27,15 +27,15 @@ impl Restored {
             .stderr(Stdio::piped())
             .spawn()
             .unwrap();
-        let mut said = String::new();
+        let mut printed = String::new();
         let mut errors = BufReader::new(program.stderr.take().unwrap());
-        errors.read_line(&mut said).unwrap();
-        let address = said.trim().rsplit(' ').next().unwrap().parse();
-        let address: SocketAddr = address.unwrap_or_else(|_| panic!("{said}"));
+        errors.read_line(&mut printed).unwrap();
+        let address = printed.trim().rsplit(' ').next().unwrap().parse();
+        let address: SocketAddr = address.unwrap_or_else(|_| panic!("{printed}"));
         assert!(address.ip().is_loopback());
         let client = TcpStream::connect(address).unwrap();
-        let patience = Some(Duration::from_secs(60));
-        client.set_read_timeout(patience).unwrap();
+        let timeout = Some(Duration::from_secs(60));
+        client.set_read_timeout(timeout).unwrap();
         let client = BufReader::new(client);
         Self { program, client }
     }
@@ -63,10 +63,10 @@ impl Drop for Restored {
 }
 
 #[test]
-fn redis_goes_on_from_a_file_any_number_of_times() {
+fn redis_snapshot_restores_repeatedly() {
     require!(program "apt-get");
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("redis.vm");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("redis.vm");
     let arguments = format!(
         "program --save {} --port 0:6379 --memory 64 --package redis-server redis-server --protected-mode no --save",
         file.display()
@@ -81,13 +81,13 @@ fn redis_goes_on_from_a_file_any_number_of_times() {
     // The restored clock shows the current time, and keys expire on time.
     assert_eq!(one.ask("TIME"), "*2");
     one.line();
-    let told = Duration::from_secs(one.line().parse().unwrap());
+    let guest_time = Duration::from_secs(one.line().parse().unwrap());
     one.line();
     one.line();
-    let told = SystemTime::UNIX_EPOCH + told;
+    let guest_time = SystemTime::UNIX_EPOCH + guest_time;
     let now = SystemTime::now();
     let difference = now
-        .duration_since(told)
+        .duration_since(guest_time)
         .unwrap_or_else(|ahead| ahead.duration());
     assert!(difference < Duration::from_secs(60), "{difference:?}");
     assert_eq!(one.ask("SET k soon PX 1"), "+OK");
@@ -107,9 +107,9 @@ fn redis_goes_on_from_a_file_any_number_of_times() {
 }
 
 #[test]
-fn what_is_no_saved_program_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let [text, other] = ["text", "other"].map(|name| folder.path().join(name));
+fn restore_rejects_invalid_snapshots() {
+    let directory = tempfile::tempdir().unwrap();
+    let [text, other] = ["text", "other"].map(|name| directory.path().join(name));
     std::fs::write(&text, "this is no machine").unwrap();
     let mut machine = Machine::builder(greeting(""))
         .memory(4 << 20)

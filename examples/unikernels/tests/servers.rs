@@ -12,7 +12,7 @@ use example_unikernels::web;
 use shfs::{HostFile, Store};
 use test_support::require;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[track_caller]
 fn ask(guest: &Guest, stream: &mut TcpStream, request: &str, length: usize) -> String {
@@ -27,7 +27,7 @@ fn ask(guest: &Guest, stream: &mut TcpStream, request: &str, length: usize) -> S
 #[test]
 fn keys_and_values_are_served() {
     let image = Image::build("kv").unwrap();
-    let guest = Guest::start(kv::description(&image, 7 << 20).unwrap(), PATIENCE).unwrap();
+    let guest = Guest::start(kv::description(&image, 7 << 20).unwrap(), TIMEOUT).unwrap();
 
     // Concurrent connections, then a fragmented request.
     let load = Load {
@@ -39,7 +39,7 @@ fn keys_and_values_are_served() {
         load::run(guest.address, load, &exchange).unwrap();
     }
     let mut client = TcpStream::connect(guest.address).unwrap();
-    client.set_read_timeout(Some(PATIENCE)).unwrap();
+    client.set_read_timeout(Some(TIMEOUT)).unwrap();
     assert_eq!(ask(&guest, &mut client, "*1\r\n$4\r\nPI", 0), "");
     assert_eq!(ask(&guest, &mut client, "NG\r\n", 7), "+PONG\r\n");
 
@@ -96,7 +96,7 @@ fn files_of_a_volume_are_served() {
     let image = Image::build("web").unwrap();
     let guest = Guest::start(
         web::description(&image, volume.path(), 8 << 20).unwrap(),
-        PATIENCE,
+        TIMEOUT,
     )
     .unwrap();
 
@@ -108,7 +108,7 @@ fn files_of_a_volume_are_served() {
     load::run(guest.address, load, &page).unwrap();
 
     let client = TcpStream::connect(guest.address).unwrap();
-    client.set_read_timeout(Some(PATIENCE)).unwrap();
+    client.set_read_timeout(Some(TIMEOUT)).unwrap();
     let client = &mut BufReader::new(client);
     let (head, body) = get(client, "GET / HTTP/1.1\r\nHost: x\r\n\r\n");
     assert!(
@@ -154,32 +154,32 @@ fn web(files: &[(&str, &[u8])]) -> (tempfile::NamedTempFile, Guest) {
     }
     let image = Image::build("web").unwrap();
     let description = web::description(&image, volume.path(), 8 << 20).unwrap();
-    let guest = Guest::start(description, PATIENCE).unwrap();
+    let guest = Guest::start(description, TIMEOUT).unwrap();
     (volume, guest)
 }
 
 fn connect(guest: &Guest) -> BufReader<TcpStream> {
     let client = TcpStream::connect(guest.address).unwrap();
-    client.set_read_timeout(Some(PATIENCE)).unwrap();
+    client.set_read_timeout(Some(TIMEOUT)).unwrap();
     BufReader::new(client)
 }
 
 /// There are more connections than memory allows, so the server must evict idle ones.
 #[test]
-fn browsers_that_stay_are_all_answered() {
+fn idle_http_connections_do_not_block_new_ones() {
     let (_volume, guest) = web(&[("index.html", b"hello")]);
-    let mut there = Vec::new();
+    let mut connected = Vec::new();
     for _ in 0..250 {
         let mut client = connect(&guest);
         let (_, body) = get(&mut client, "GET / HTTP/1.1\r\nHost: x\r\n\r\n");
         assert_eq!(body, b"hello", "{}", guest.console());
-        there.push(client);
+        connected.push(client);
     }
     assert_eq!(guest.console().lines().count(), 1, "{}", guest.console());
 }
 
 #[test]
-fn large_files_go_to_many_at_once() {
+fn large_files_are_served_concurrently() {
     let photo: Vec<u8> = (0..500_000_u32).map(|at| at.to_le_bytes()[1]).collect();
     let names = ["a.jpg", "b.jpg", "c.jpg", "d.jpg", "e.jpg", "f.jpg"];
     let (_volume, guest) = web(&names.map(|name| (name, &photo[..])));
@@ -197,10 +197,10 @@ fn large_files_go_to_many_at_once() {
 
 /// Idle key-value clients are not evicted; a new client gets an error instead.
 #[test]
-fn too_many_clients_are_turned_away() {
+fn excess_clients_are_rejected() {
     let image = Image::build("kv").unwrap();
-    let guest = Guest::start(kv::description(&image, 8 << 20).unwrap(), PATIENCE).unwrap();
-    let mut there = Vec::new();
+    let guest = Guest::start(kv::description(&image, 8 << 20).unwrap(), TIMEOUT).unwrap();
+    let mut connected = Vec::new();
     let refused = loop {
         let mut client = connect(&guest);
         client.get_mut().write_all(b"PING\r\n").unwrap();
@@ -209,16 +209,16 @@ fn too_many_clients_are_turned_away() {
         if answer != "+PONG\r\n" {
             break (read, answer);
         }
-        there.push(client);
-        assert!(there.len() < 1000, "all of them were let in");
+        connected.push(client);
+        assert!(connected.len() < 1000, "all of them were let in");
     };
     assert!(
-        there.len() > 40,
+        connected.len() > 40,
         "{} clients, then {refused:?}",
-        there.len()
+        connected.len()
     );
     assert_eq!(refused.1, "-ERR max number of clients reached\r\n");
-    for client in &mut there {
+    for client in &mut connected {
         client.get_mut().write_all(b"SET k v\r\n").unwrap();
         let mut answer = String::new();
         client.read_line(&mut answer).unwrap();
@@ -227,9 +227,9 @@ fn too_many_clients_are_turned_away() {
 }
 
 #[test]
-fn memory_that_is_given_is_for_values() {
+fn extra_memory_is_usable_for_values() {
     let image = Image::build("kv").unwrap();
-    let guest = Guest::start(kv::description(&image, 64 << 20).unwrap(), PATIENCE).unwrap();
+    let guest = Guest::start(kv::description(&image, 64 << 20).unwrap(), TIMEOUT).unwrap();
     let mut client = connect(&guest);
     let value = "v".repeat(1_000_000);
     for key in 10..50 {
@@ -244,10 +244,10 @@ fn memory_that_is_given_is_for_values() {
 /// The responses exceed the server's memory, and one client never reads its own. All others get a
 /// response, and the value survives.
 #[test]
-fn many_clients_read_large_values_and_the_server_stays() {
+fn server_survives_concurrent_large_reads() {
     const LENGTH: usize = 700_000;
     let image = Image::build("kv").unwrap();
-    let guest = Guest::start(kv::description(&image, 8 << 20).unwrap(), PATIENCE).unwrap();
+    let guest = Guest::start(kv::description(&image, 8 << 20).unwrap(), TIMEOUT).unwrap();
     let value = "v".repeat(LENGTH);
     let mut first = connect(&guest);
     let set = format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n${LENGTH}\r\n{value}\r\n");
@@ -303,9 +303,9 @@ fn many_clients_read_large_values_and_the_server_stays() {
 
 /// Redis' clients send all of a value before they read an answer.
 #[test]
-fn a_value_that_is_too_long_is_refused_and_the_client_stays() {
+fn oversized_value_is_rejected_without_disconnect() {
     let image = Image::build("kv").unwrap();
-    let guest = Guest::start(kv::description(&image, 8 << 20).unwrap(), PATIENCE).unwrap();
+    let guest = Guest::start(kv::description(&image, 8 << 20).unwrap(), TIMEOUT).unwrap();
     let mut client = connect(&guest);
     let mut set = b"*3\r\n$3\r\nset\r\n$1\r\nk\r\n$5000000\r\n".to_vec();
     set.resize(set.len() + 5_000_000, b'v');

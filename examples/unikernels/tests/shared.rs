@@ -13,16 +13,16 @@ use test_support::require;
 const PROGRAM: &str = env!("CARGO_BIN_EXE_unikernels");
 
 /// Runs shell commands with `directory` shared; `how` is the rest of the `--share` argument.
-fn shell(folder: &Path, how: &str, commands: &str) -> (Option<i32>, String) {
-    let share = format!("{}{how}", folder.display());
+fn shell(directory: &Path, how: &str, commands: &str) -> (Option<i32>, String) {
+    let share = format!("{}{how}", directory.display());
     let arguments = ["program", "--share", &share, "/bin/sh", "-c", commands];
     cli::run(PROGRAM, &arguments)
 }
 
 #[test]
-fn a_shell_sees_the_hosts_files_and_changes_them() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = |name: &str| folder.path().join(name);
+fn shell_reads_and_writes_shared_directory() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| directory.path().join(name);
     fs::create_dir(path("inner")).unwrap();
     fs::write(path("inner/a"), "from the host\n").unwrap();
     symlink("inner/a", path("link")).unwrap();
@@ -33,7 +33,7 @@ fn a_shell_sees_the_hosts_files_and_changes_them() {
         n=0; while read -r line; do n=$((n + line)); done < long; echo $n; \
         [ -d inner ] && [ ! -e nothing ] && [ -s new ] && [ ! -s empty ] && cd inner && echo in > ../from-inner; \
         exec 2>&1; read -r line < nothing; echo x > /mnt/long/x; exit 7";
-    let (code, printed) = shell(folder.path(), "", commands);
+    let (code, printed) = shell(directory.path(), "", commands);
     assert_eq!(code, Some(7), "{printed}");
     assert!(
         printed.starts_with("from the host\ninner link long\n449985000\n"),
@@ -54,12 +54,12 @@ fn a_shell_sees_the_hosts_files_and_changes_them() {
 }
 
 #[test]
-fn a_folder_can_be_for_reading_alone() {
-    let folder = tempfile::tempdir().unwrap();
-    fs::write(folder.path().join("a"), "kept\n").unwrap();
+fn read_only_share_rejects_writes() {
+    let directory = tempfile::tempdir().unwrap();
+    fs::write(directory.path().join("a"), "kept\n").unwrap();
     let commands =
         "exec 2>&1; cd /srv/own && read -r line < a && echo $line; echo x > a; echo x > b; exit 3";
-    let (code, printed) = shell(folder.path(), ":/srv/own:ro", commands);
+    let (code, printed) = shell(directory.path(), ":/srv/own:ro", commands);
     assert_eq!(code, Some(3), "{printed}");
     assert!(printed.starts_with("kept\n"), "{printed}");
     assert_eq!(
@@ -67,21 +67,21 @@ fn a_folder_can_be_for_reading_alone() {
         2,
         "{printed}"
     );
-    assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
 }
 
 /// The host can read a database that the guest has written.
 #[test]
-fn a_database_is_the_same_on_both_sides() {
+fn host_reads_database_written_by_guest() {
     require!(program "sqlite3");
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("a.db");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("a.db");
     let queries = "create table t(a integer primary key, b);
         with recursive n(i) as (select 1 union all select i + 1 from n where i < 3000) insert into t select i, hex(i * i) from n;
         delete from t where a % 3 = 0; vacuum; pragma integrity_check;";
     let mut guest = Command::new(PROGRAM)
         .args(["program", "--stdin", "--share"])
-        .arg(folder.path())
+        .arg(directory.path())
         .args(["sqlite3", "-batch", "/mnt/a.db"])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -103,23 +103,23 @@ fn a_database_is_the_same_on_both_sides() {
         .unwrap();
     assert_eq!(String::from_utf8_lossy(&host.stdout), "ok\n2000|14\n");
     assert_eq!(
-        fs::read_dir(folder.path()).unwrap().count(),
+        fs::read_dir(directory.path()).unwrap().count(),
         1,
         "no journal is left"
     );
 }
 
 #[test]
-fn nginx_serves_a_folder_as_it_is_now() {
+fn nginx_sees_host_file_changes() {
     require!(program "apt-get");
-    let folder = tempfile::tempdir().unwrap();
-    let site = folder.path().join("site");
+    let directory = tempfile::tempdir().unwrap();
+    let site = directory.path().join("site");
     fs::create_dir(&site).unwrap();
     // The packaged nginx does not run its workers as root.
-    for path in [folder.path(), &site] {
+    for path in [directory.path(), &site] {
         fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
     }
-    let settings = folder.path().join("nginx.conf");
+    let settings = directory.path().join("nginx.conf");
     let text = "daemon off; master_process off; user root; events {}
         http { access_log off; server { listen 80; root /mnt; } }";
     fs::write(&settings, text).unwrap();
@@ -131,10 +131,10 @@ fn nginx_serves_a_folder_as_it_is_now() {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    let said = BufReader::new(program.stderr.take().unwrap());
-    let mut said = said.lines().map(Result::unwrap);
+    let printed = BufReader::new(program.stderr.take().unwrap());
+    let mut printed = printed.lines().map(Result::unwrap);
     // Skips the list of packages.
-    let line = said.find(|line| line.starts_with("port 80 ")).unwrap();
+    let line = printed.find(|line| line.starts_with("port 80 ")).unwrap();
     let address: SocketAddr = line.rsplit(' ').next().unwrap().parse().unwrap();
     assert!(address.ip().is_loopback());
     let ask = |page: &str| {

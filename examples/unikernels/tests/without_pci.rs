@@ -10,8 +10,8 @@ use test_support::require;
 /// Runs an image in QEMU, and returns its output; `None` without QEMU.
 fn run(kernel: &str, command_line: &str, more: &[&str]) -> Option<String> {
     require!(program "qemu-system-x86_64");
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("kernel");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("kernel");
     let image = Image::build(kernel).unwrap();
     std::fs::write(&file, image.kernel().unwrap().bytes).unwrap();
     let ran = Command::new("qemu-system-x86_64")
@@ -38,7 +38,7 @@ fn run(kernel: &str, command_line: &str, more: &[&str]) -> Option<String> {
 }
 
 #[test]
-fn a_network_adapter_that_the_command_line_names_works() {
+fn virtio_mmio_nic_works() {
     // Nothing but the echo service can be reached from there.
     let network = "user,id=n,restrict=on,guestfwd=tcp:10.0.2.100:7-cmd:cat";
     let adapter = "virtio-net-device,netdev=n";
@@ -55,7 +55,7 @@ fn a_network_adapter_that_the_command_line_names_works() {
 }
 
 #[test]
-fn a_disk_that_the_command_line_names_is_read() {
+fn virtio_mmio_disk_is_readable() {
     let file = tempfile::NamedTempFile::new().unwrap();
     file.as_file().set_len(1 << 20).unwrap();
     let mut store =

@@ -6,13 +6,13 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use linearizability::{Operation as Noted, Response};
+use linearizability::{Operation as RecordedOperation, Response};
 use raft_kv::client::{Client, ClientError};
 use raft_kv::protocol::{Effect, Operation, ReadConsistency};
 
 use crate::ClientArgs;
 
-use super::cells::{Answer, Ask, What};
+use super::model::{KeyOperation, OperationKind, OperationResult};
 
 /// The number of client threads.
 const CLIENTS: u64 = 6;
@@ -21,7 +21,7 @@ const KEYS: u64 = 4;
 /// The pause between requests, which keeps the history small enough to inspect.
 const PAUSE: Duration = Duration::from_millis(10);
 
-pub(crate) type History = Vec<Noted<Ask, Answer>>;
+pub(crate) type History = Vec<RecordedOperation<KeyOperation, OperationResult>>;
 
 /// The running clients.
 pub(crate) struct Load {
@@ -40,7 +40,7 @@ impl Load {
                 let address = std::slice::from_ref(address);
                 to.client_of(address, Duration::from_millis(100))
             });
-            let mut one = One {
+            let mut one = LoadClient {
                 process,
                 readers: readers.collect::<Result<_>>()?,
                 client: to.client_of(&to.addresses, Duration::from_secs(1))?,
@@ -53,7 +53,7 @@ impl Load {
             let stop: Arc<AtomicBool> = Arc::clone(&stop);
             Ok(thread::spawn(move || {
                 while !stop.load(Ordering::Relaxed) {
-                    one.turn();
+                    one.step();
                     thread::sleep(PAUSE);
                 }
                 one.history
@@ -76,7 +76,7 @@ impl Load {
     }
 }
 
-struct One {
+struct LoadClient {
     process: u64,
     client: Client,
     /// One client per server, for stale reads.
@@ -88,12 +88,12 @@ struct One {
     history: History,
 }
 
-impl One {
-    fn turn(&mut self) {
+impl LoadClient {
+    fn step(&mut self) {
         let key = format!("key-{}", self.below(KEYS));
-        let what = self.choose();
+        let kind = self.choose();
         let invoked = self.now();
-        let answer = self.ask(&key, &what);
+        let answer = self.request(&key, &kind);
         let returned = self.now();
         let response = match answer {
             Ok(output) => {
@@ -101,36 +101,36 @@ impl One {
                 Some(Response { output, returned })
             }
             // A read that was not answered changed nothing.
-            Err(_) if what == What::Get => return,
+            Err(_) if kind == OperationKind::Get => return,
             Err(_) => None,
         };
-        self.history.push(Noted {
+        self.history.push(RecordedOperation {
             process: self.process,
-            input: Ask { key, what },
+            input: KeyOperation { key, kind },
             invoked,
             response,
         });
     }
 
-    fn choose(&mut self) -> What {
+    fn choose(&mut self) -> OperationKind {
         self.count += 1;
         let value = format!("{}.{}", self.process, self.count);
         match self.below(10) {
-            0..=3 => What::Get,
-            4..=6 => What::Put(value),
-            7 => What::Append(format!("+{value}")),
-            8 => What::Delete,
-            _ => What::Cas(None, value),
+            0..=3 => OperationKind::Get,
+            4..=6 => OperationKind::Put(value),
+            7 => OperationKind::Append(format!("+{value}")),
+            8 => OperationKind::Delete,
+            _ => OperationKind::Cas(None, value),
         }
     }
 
-    fn ask(&mut self, key: &str, what: &What) -> Result<Answer, ClientError> {
+    fn request(&mut self, key: &str, kind: &OperationKind) -> Result<OperationResult, ClientError> {
         let key = key.as_bytes();
-        let operation = match what {
-            What::Get => {
+        let operation = match kind {
+            OperationKind::Get => {
                 // Lease reads are linearizable here, because all servers share the host's clock.
                 let lease = self.below(2) == 0;
-                let currency = if lease {
+                let consistency = if lease {
                     ReadConsistency::Lease
                 } else {
                     ReadConsistency::Linearizable
@@ -139,29 +139,29 @@ impl One {
                 let any = usize::try_from(any).unwrap_or(0);
                 let value = match self.readers.get_mut(any) {
                     Some(reader) => reader.get(key, ReadConsistency::Stale)?,
-                    None => self.client.get(key, currency)?,
+                    None => self.client.get(key, consistency)?,
                 };
                 let value = value.map(|value| String::from_utf8_lossy(&value).into_owned());
-                return Ok(Answer::Value(value));
+                return Ok(OperationResult::Value(value));
             }
-            What::Put(value) => Operation::Put {
+            OperationKind::Put(value) => Operation::Put {
                 key,
                 value: value.as_bytes(),
             },
-            What::Append(value) => Operation::Append {
+            OperationKind::Append(value) => Operation::Append {
                 key,
                 value: value.as_bytes(),
             },
-            What::Delete => Operation::Delete { key },
-            What::Cas(expected, value) => Operation::CompareAndSet {
+            OperationKind::Delete => Operation::Delete { key },
+            OperationKind::Cas(expected, value) => Operation::CompareAndSet {
                 key,
                 expected: expected.as_ref().map(String::as_bytes),
                 value: value.as_bytes(),
             },
         };
         Ok(match self.client.write(operation)? {
-            Effect::Swapped(swapped) => Answer::Swapped(swapped),
-            _ => Answer::Done,
+            Effect::Swapped(swapped) => OperationResult::Swapped(swapped),
+            _ => OperationResult::Done,
         })
     }
 

@@ -10,23 +10,23 @@ use std::process::{self, Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use raft_kv::authority::{Authority, Papers};
-use raft_kv::folder::flip_a_bit;
+use raft_kv::directory::flip_a_bit;
 
 use crate::TlsArgs;
 
 pub(crate) struct Processes {
-    folder: PathBuf,
+    directory: PathBuf,
     pub(crate) cluster: String,
     addresses: BTreeMap<u64, String>,
     running: BTreeMap<u64, Child>,
     net: Option<Net>,
     /// The credentials that all servers and clients use, if TLS is on.
-    pub(crate) papers: Option<Papers>,
+    pub(crate) credentials: Option<Papers>,
 }
 
 impl Processes {
     /// Chooses addresses for `count` servers, without starting them.
-    pub(crate) fn new(folder: &Path, count: u64, namespaces: bool, tls: bool) -> Result<Self> {
+    pub(crate) fn new(directory: &Path, count: u64, namespaces: bool, tls: bool) -> Result<Self> {
         let net = namespaces.then(|| Net::new(count)).transpose()?;
         let mut held = Vec::new();
         let mut addresses = BTreeMap::new();
@@ -41,25 +41,25 @@ impl Processes {
             };
             addresses.insert(id, address);
         }
-        let papers = tls
-            .then(|| certify(folder, addresses.values()))
+        let credentials = tls
+            .then(|| certify(directory, addresses.values()))
             .transpose()?;
         Ok(Self {
-            folder: folder.to_path_buf(),
+            directory: directory.to_path_buf(),
             cluster: format!("demo-{}", process::id()),
             addresses,
             running: BTreeMap::new(),
             net,
-            papers,
+            credentials,
         })
     }
 
     pub(crate) fn tls(&self) -> TlsArgs {
-        let papers = self.papers.as_ref();
+        let credentials = self.credentials.as_ref();
         TlsArgs {
-            tls_ca: papers.map(|papers| papers.authority.clone()),
-            tls_cert: papers.map(|papers| papers.certificate.clone()),
-            tls_key: papers.map(|papers| papers.key.clone()),
+            tls_ca: credentials.map(|credentials| credentials.authority.clone()),
+            tls_cert: credentials.map(|credentials| credentials.certificate.clone()),
+            tls_key: credentials.map(|credentials| credentials.key.clone()),
         }
     }
 
@@ -86,7 +86,7 @@ impl Processes {
     }
 
     pub(crate) fn data(&self, id: u64) -> PathBuf {
-        self.folder.join(format!("server-{id}"))
+        self.directory.join(format!("server-{id}"))
     }
 
     /// Whether partitions happen in the network, and so affect clients too.
@@ -116,7 +116,7 @@ impl Processes {
         let log = File::options()
             .create(true)
             .append(true)
-            .open(self.folder.join(format!("server-{id}.log")))?;
+            .open(self.directory.join(format!("server-{id}.log")))?;
         command
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -131,7 +131,9 @@ impl Processes {
         Ok(match &self.net {
             Some(net) => {
                 let mut command = Command::new("ip");
-                command.args(["netns", "exec", &net.space(id)]).arg(program);
+                command
+                    .args(["netns", "exec", &net.namespace(id)])
+                    .arg(program);
                 command
             }
             None => Command::new(program),
@@ -157,24 +159,24 @@ impl Processes {
     }
 
     /// Sets a server's link up or down. Returns `false` if namespaces are not in use.
-    pub(crate) fn plug(&self, id: u64, plugged: bool) -> Result<bool> {
+    pub(crate) fn set_link(&self, id: u64, plugged: bool) -> Result<bool> {
         let Some(net) = &self.net else {
             return Ok(false);
         };
         let state = if plugged { "up" } else { "down" };
-        ip(&["link", "set", &net.cable(id), state])?;
+        ip(&["link", "set", &net.veth(id), state])?;
         Ok(true)
     }
 
     /// Flips a bit in a stopped server's log. Returns the index of the corrupted entry.
-    pub(crate) fn rot(&self, id: u64) -> Result<u64> {
+    pub(crate) fn corrupt_log(&self, id: u64) -> Result<u64> {
         flip_a_bit(&self.data(id))
     }
 
     /// The standard error of all servers.
-    pub(crate) fn sayings(&self) -> String {
+    pub(crate) fn logs(&self) -> String {
         let logs = self.addresses.keys().map(|id| {
-            let path = self.folder.join(format!("server-{id}.log"));
+            let path = self.directory.join(format!("server-{id}.log"));
             fs::read_to_string(path).unwrap_or_default()
         });
         logs.collect()
@@ -182,10 +184,10 @@ impl Processes {
 }
 
 /// Issues one certificate that is valid for all the servers' hosts.
-fn certify<'a>(folder: &Path, addresses: impl Iterator<Item = &'a String>) -> Result<Papers> {
+fn certify<'a>(directory: &Path, addresses: impl Iterator<Item = &'a String>) -> Result<Papers> {
     let hosts = addresses.filter_map(|address| address.rsplit_once(':'));
     let hosts: BTreeSet<_> = hosts.map(|(host, _)| host.to_owned()).collect();
-    let authority = Authority::new(&folder.join("tls"))?;
+    let authority = Authority::new(&directory.join("tls"))?;
     authority.certify("anybody", &Vec::from_iter(hosts))
 }
 
@@ -218,13 +220,13 @@ impl Net {
         ip(&["addr", "add", &host, "dev", &net.bridge()])?;
         ip(&["link", "set", &net.bridge(), "up"])?;
         for id in 1..=servers {
-            let (space, cable) = (net.space(id), net.cable(id));
-            ip(&["netns", "add", &space])?;
+            let (namespace, veth) = (net.namespace(id), net.veth(id));
+            ip(&["netns", "add", &namespace])?;
             ip(&[
-                "link", "add", &cable, "type", "veth", "peer", "name", "eth0", "netns", &space,
+                "link", "add", &veth, "type", "veth", "peer", "name", "eth0", "netns", &namespace,
             ])?;
-            ip(&["link", "set", &cable, "master", &net.bridge(), "up"])?;
-            let inside = |args: &[&str]| ip(&[&["-n", space.as_str()], args].concat());
+            ip(&["link", "set", &veth, "master", &net.bridge(), "up"])?;
+            let inside = |args: &[&str]| ip(&[&["-n", namespace.as_str()], args].concat());
             let address = format!("{}/24", net.host(id));
             inside(&["addr", "add", &address, "dev", "eth0"])?;
             inside(&["link", "set", "eth0", "up"])?;
@@ -237,11 +239,11 @@ impl Net {
         format!("{}b", self.name)
     }
 
-    fn space(&self, id: u64) -> String {
+    fn namespace(&self, id: u64) -> String {
         format!("{}-{id}", self.name)
     }
 
-    fn cable(&self, id: u64) -> String {
+    fn veth(&self, id: u64) -> String {
         format!("{}c{id}", self.name)
     }
 
@@ -254,7 +256,7 @@ impl Drop for Net {
     fn drop(&mut self) {
         for id in 1..=self.servers {
             // Setup may have failed halfway. Deleting a namespace also deletes its veth pair.
-            let _none = ip(&["netns", "del", &self.space(id)]).is_err();
+            let _none = ip(&["netns", "del", &self.namespace(id)]).is_err();
         }
         let _none = ip(&["link", "del", &self.bridge()]).is_err();
     }

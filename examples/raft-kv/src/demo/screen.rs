@@ -26,7 +26,7 @@ impl Screen {
         }
     }
 
-    pub(crate) fn say(&mut self, what: &str) {
+    pub(crate) fn log_event(&mut self, what: &str) {
         self.wipe();
         println!("{:6.2} s  {what}", self.began.elapsed().as_secs_f64());
     }

@@ -16,12 +16,12 @@ use super::Front;
 /// # Errors
 ///
 /// When a client gets no response, or a client beyond the limit is not refused.
-pub fn table(front: &Front, ask: &str, guests: usize) -> Result<Table> {
+pub fn table(front: &Front, request: &str, guests: usize) -> Result<Table> {
     let server = front.addresses[0];
     let mut times = Vec::new();
     for _ in 0..ROUNDS {
         let began = Instant::now();
-        let client = answered(connected(server, ask)?)?;
+        let client = answered(connected(server, request)?)?;
         times.push(began.elapsed());
         drop(client);
         // Keeps this guest's shutdown out of the next measurement.
@@ -32,7 +32,7 @@ pub fn table(front: &Front, ask: &str, guests: usize) -> Result<Table> {
     let first = times[0];
     times.sort();
     let began = Instant::now();
-    let clients = (0..guests).map(|_| connected(server, ask));
+    let clients = (0..guests).map(|_| connected(server, request));
     let clients = clients.collect::<Result<Vec<_>>>()?;
     let clients = clients
         .into_iter()
@@ -41,7 +41,7 @@ pub fn table(front: &Front, ask: &str, guests: usize) -> Result<Table> {
     let all = began.elapsed();
     let memory = memory()?;
     let began = Instant::now();
-    let refused = connected(server, ask).and_then(answered);
+    let refused = connected(server, request).and_then(answered);
     ensure!(refused.is_err(), "there are more guests than {guests}");
     let refused = began.elapsed();
     drop(clients);
@@ -64,11 +64,11 @@ pub fn table(front: &Front, ask: &str, guests: usize) -> Result<Table> {
     Ok(table)
 }
 
-fn connected(server: SocketAddr, ask: &str) -> Result<TcpStream> {
+fn connected(server: SocketAddr, request: &str) -> Result<TcpStream> {
     let mut client = TcpStream::connect(server)?;
-    client.set_read_timeout(Some(PATIENCE))?;
+    client.set_read_timeout(Some(TIMEOUT))?;
     // The empty line ends an HTTP request, and Redis ignores it.
-    client.write_all(format!("{ask}\r\n\r\n").as_bytes())?;
+    client.write_all(format!("{request}\r\n\r\n").as_bytes())?;
     Ok(client)
 }
 
@@ -90,4 +90,4 @@ fn memory() -> Result<u64> {
 }
 
 const ROUNDS: usize = 101;
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);

@@ -16,8 +16,8 @@ use comfy_table::{Table, presets};
 /// # Errors
 ///
 /// When there is no response.
-pub fn table(file: &Path, ask: &str) -> Result<Table> {
-    let waits = (0..RUNS).map(|_| first_answer(file, ask));
+pub fn table(file: &Path, request: &str) -> Result<Table> {
+    let waits = (0..RUNS).map(|_| first_answer(file, request));
     let (mut waits, mut times): (Vec<_>, Vec<_>) =
         waits.collect::<Result<Vec<_>>>()?.into_iter().unzip();
     let mut table = Table::new();
@@ -36,7 +36,7 @@ pub fn table(file: &Path, ask: &str) -> Result<Table> {
 }
 
 /// Returns the latency, and the CPU time of the guest's thread, which excludes other threads.
-fn first_answer(file: &Path, ask: &str) -> Result<(Duration, Duration)> {
+fn first_answer(file: &Path, request: &str) -> Result<(Duration, Duration)> {
     let began = Instant::now();
     let mut program = Command::new(env::current_exe()?)
         .args(["program", "--port", "0", "--restore"])
@@ -47,14 +47,14 @@ fn first_answer(file: &Path, ask: &str) -> Result<(Duration, Duration)> {
         .spawn()?;
     let errors = program.stderr.take();
     let answered = errors.context("no standard error").and_then(|errors| {
-        let mut said = String::new();
-        BufReader::new(errors).read_line(&mut said)?;
-        let address = said.trim().rsplit(' ').next().unwrap_or_default();
+        let mut printed = String::new();
+        BufReader::new(errors).read_line(&mut printed)?;
+        let address = printed.trim().rsplit(' ').next().unwrap_or_default();
         let address = address.parse::<SocketAddr>().ok();
         let address = address.filter(|address| address.ip().is_loopback());
-        let mut client = TcpStream::connect(address.with_context(|| said.clone())?)?;
-        client.set_read_timeout(Some(PATIENCE))?;
-        client.write_all(format!("{ask}\r\n\r\n").as_bytes())?;
+        let mut client = TcpStream::connect(address.with_context(|| printed.clone())?)?;
+        client.set_read_timeout(Some(TIMEOUT))?;
+        client.write_all(format!("{request}\r\n\r\n").as_bytes())?;
         ensure!(client.read(&mut [0; 512])? > 0, "no answer");
         let waited = began.elapsed();
         let schedule = fs::read_to_string(format!("/proc/{}/schedstat", program.id()))?;
@@ -67,4 +67,4 @@ fn first_answer(file: &Path, ask: &str) -> Result<(Duration, Duration)> {
 }
 
 const RUNS: usize = 21;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);

@@ -11,7 +11,7 @@ use crate::{Cluster, put};
 
 /// Three data directories from commit df08319, which had neither directory nor cluster IDs.
 #[test]
-fn folders_of_df08319_open_whole_and_take_up_an_identity() {
+fn df08319_data_directories_open_and_gain_ids() {
     require!(program "tar");
     require!(program "xz");
     let mut cluster = Cluster::new();
@@ -20,10 +20,10 @@ fn folders_of_df08319_open_whole_and_take_up_an_identity() {
     tar.arg("-xJf")
         .arg(data)
         .arg("-C")
-        .arg(cluster.folder.path());
+        .arg(cluster.directory.path());
     assert!(tar.status().unwrap().success());
     for id in 1..=3 {
-        let unpacked = cluster.folder.path().join("kv").join(id.to_string());
+        let unpacked = cluster.directory.path().join("kv").join(id.to_string());
         fs::rename(unpacked, cluster.data(id)).unwrap();
         cluster.spawn(id, &[]);
     }
@@ -56,6 +56,6 @@ fn folders_of_df08319_open_whole_and_take_up_an_identity() {
     cluster.kill(2);
     fs::remove_dir_all(cluster.data(2)).unwrap();
     cluster.spawn(2, &[]);
-    cluster.until_said(2, "with a different data directory");
+    cluster.wait_for_message(2, "with a different data directory");
     client.write(put("colour", b"red")).unwrap();
 }

@@ -15,7 +15,7 @@ fn value(cluster: &Cluster, ids: &[u64], key: &str) -> Option<Vec<u8>> {
 
 /// Server 3 first starts with a wrong list of initial members, which is then corrected.
 #[test]
-fn a_server_that_was_a_cluster_by_itself_is_not_mixed_with_another() {
+fn single_node_cluster_does_not_merge_with_another() {
     let mut cluster = Cluster::new();
     cluster.spawn_among(3, [3]);
     cluster.client_of([3]).write(put("paid", b"yes")).unwrap();
@@ -24,7 +24,7 @@ fn a_server_that_was_a_cluster_by_itself_is_not_mixed_with_another() {
         cluster.spawn(id, &[]);
     }
     for id in [1, 2] {
-        cluster.until_said(id, "server 3 belongs to a cluster without server");
+        cluster.wait_for_message(id, "server 3 belongs to a cluster without server");
     }
     // All three addresses lead to one cluster, which has every acknowledged write.
     cluster.client().write(put("x", b"1")).unwrap();
@@ -35,7 +35,7 @@ fn a_server_that_was_a_cluster_by_itself_is_not_mixed_with_another() {
     // Servers 1 and 2 can still join that cluster.
     for id in ["1", "2"] {
         let address = cluster.addresses[&id.parse().unwrap()].clone();
-        cluster.must(&["admin", "add", id, &address]);
+        cluster.cli_ok(&["admin", "add", id, &address]);
     }
     cluster.kill(3);
     assert_eq!(value(&cluster, &[1, 2], "paid").unwrap(), b"yes");
@@ -43,7 +43,7 @@ fn a_server_that_was_a_cluster_by_itself_is_not_mixed_with_another() {
 
 /// Server 3 bootstraps alone, while the other two form their own cluster.
 #[test]
-fn a_server_that_finds_most_others_in_another_cluster_does_not_serve() {
+fn server_exits_if_majority_is_in_another_cluster() {
     let mut cluster = Cluster::new();
     cluster.spawn_among(3, [3]);
     cluster.client_of([3]).write(put("paid", b"yes")).unwrap();
@@ -53,8 +53,8 @@ fn a_server_that_finds_most_others_in_another_cluster_does_not_serve() {
     cluster.client_of([1, 2]).write(put("x", b"1")).unwrap();
     cluster.spawn(3, &[]);
     assert_eq!(cluster.end(3), Some(2));
-    let said = cluster.said(3);
-    assert!(said.contains("belongs to another cluster"), "{said}");
+    let message = cluster.stderr_of(3);
+    assert!(message.contains("belongs to another cluster"), "{message}");
     assert_eq!(value(&cluster, &[1, 2], "x").unwrap(), b"1");
     // Started alone, server 3 still serves its data.
     cluster.spawn_among(3, [3]);
@@ -62,7 +62,7 @@ fn a_server_that_finds_most_others_in_another_cluster_does_not_serve() {
 }
 
 #[test]
-fn a_server_whose_folder_was_emptied_does_not_vote() {
+fn wiped_server_does_not_vote() {
     let mut cluster = Cluster::start();
     let mut client = cluster.client();
     client.write(put("a", b"1")).unwrap();
@@ -79,7 +79,7 @@ fn a_server_whose_folder_was_emptied_does_not_vote() {
     fs::remove_dir_all(cluster.data(2)).unwrap();
     cluster.spawn(2, &[]);
     cluster.spawn(3, &[]);
-    cluster.until_said(2, "server 3 has registered server 2 with a different");
+    cluster.wait_for_message(2, "server 3 has registered server 2 with a different");
     let standing = cluster.status(2).unwrap();
     assert_eq!((standing.role.as_str(), standing.last), ("waits", 0));
     // Only server 1 has the second write, and no leader is elected without it.
@@ -87,16 +87,16 @@ fn a_server_whose_folder_was_emptied_does_not_vote() {
     assert_eq!(value(&cluster, &[1, 2, 3], "b").unwrap(), b"2");
     assert_eq!(cluster.status(2).unwrap().role, "waits");
     // After being removed and added, server 2 catches up and votes.
-    cluster.must(&["admin", "remove", "2"]);
+    cluster.cli_ok(&["admin", "remove", "2"]);
     let address = cluster.addresses[&2].clone();
-    cluster.must(&["admin", "add", "2", &address]);
+    cluster.cli_ok(&["admin", "add", "2", &address]);
     cluster.kill(1);
     assert_eq!(value(&cluster, &[2, 3], "b").unwrap(), b"2");
 }
 
 /// A server without a log may have lost it, even if the reachable peer has never seen it.
 #[test]
-fn a_server_without_a_log_is_let_in_by_a_majority_of_the_others() {
+fn empty_server_needs_admission_by_majority() {
     let mut cluster = Cluster::new();
     cluster.spawn(1, &[]);
     cluster.spawn(2, &[]);
@@ -116,16 +116,16 @@ fn a_server_without_a_log_is_let_in_by_a_majority_of_the_others() {
 }
 
 #[test]
-fn a_server_that_never_answers_does_not_get_a_vote() {
+fn unreachable_learner_is_not_promoted() {
     let mut cluster = Cluster::new();
     cluster.spawn_among(1, [1]);
     cluster.client_of([1]).write(put("a", b"1")).unwrap();
     let nobody = cluster.addresses[&3].clone();
     let hasty = ["--timeout", "1000"];
-    let added = cluster.ask(&[&["admin", "add", "2", &nobody][..], &hasty].concat());
+    let added = cluster.cli(&[&["admin", "add", "2", &nobody][..], &hasty].concat());
     assert_eq!(added.status.code(), Some(1));
-    let said = String::from_utf8(added.stderr).unwrap();
-    assert!(said.contains("server 2 at"), "{said}");
+    let message = String::from_utf8(added.stderr).unwrap();
+    assert!(message.contains("server 2 at"), "{message}");
     // The leader also refuses a client that skips the catch-up check.
     let mut client = cluster.client_of([1]);
     client.write(put("a", b"2")).unwrap();
@@ -137,14 +137,14 @@ fn a_server_that_never_answers_does_not_get_a_vote() {
     let refused = careless.admin(&Request::Members { voters, learners });
     assert!(refused.unwrap_err().to_string().contains("server 2"));
     // Removes the learner, and adds it at its real address.
-    cluster.must(&["admin", "remove", "2"]);
+    cluster.cli_ok(&["admin", "remove", "2"]);
     assert_eq!(cluster.status(1).unwrap().learners, [].into());
     let peers = cluster.peers([1, 2]);
     let mut joins = cluster.command_among(2, &peers);
     joins.arg("--join");
     cluster.run(2, joins);
     let address = cluster.addresses[&2].clone();
-    cluster.must(&["admin", "add", "2", &address]);
+    cluster.cli_ok(&["admin", "add", "2", &address]);
     assert_eq!(cluster.status(1).unwrap().voters, [1, 2].into());
     cluster.kill(1);
     cluster.spawn_among(1, [1]);
@@ -152,7 +152,7 @@ fn a_server_that_never_answers_does_not_get_a_vote() {
 }
 
 #[test]
-fn nobody_is_removed_whom_the_rest_cannot_do_without() {
+fn removal_that_loses_quorum_is_refused() {
     let mut cluster = Cluster::start();
     cluster.client().write(put("a", b"1")).unwrap();
     let leader = cluster.leader();
@@ -164,7 +164,7 @@ fn nobody_is_removed_whom_the_rest_cannot_do_without() {
     cluster.kill(dead);
     let remove = |id: u64| {
         let id = id.to_string();
-        let output = cluster.ask(&["admin", "remove", &id, "--timeout", "1500"]);
+        let output = cluster.cli(&["admin", "remove", &id, "--timeout", "1500"]);
         output.status.code()
     };
     assert_eq!(remove(other), Some(1));
@@ -176,38 +176,44 @@ fn nobody_is_removed_whom_the_rest_cannot_do_without() {
 
 /// The removal is in its own log, so it never campaigns and cannot learn of it from a peer.
 #[test]
-fn a_removed_leader_says_so_when_it_is_started_again() {
+fn removed_leader_reports_removal_after_restart() {
     let mut cluster = Cluster::start();
     cluster.client().write(put("a", b"1")).unwrap();
     let leader = cluster.leader();
-    cluster.must(&["admin", "remove", &leader.to_string()]);
+    cluster.cli_ok(&["admin", "remove", &leader.to_string()]);
     cluster.kill(leader);
     fs::write(cluster.log_of(leader), "").unwrap();
     cluster.spawn(leader, &[]);
-    cluster.until_said(leader, "was removed from the cluster");
+    cluster.wait_for_message(leader, "was removed from the cluster");
 }
 
 #[test]
-fn a_removed_server_says_so_and_lets_the_others_be() {
+fn removed_server_does_not_disrupt_cluster() {
     let mut cluster = Cluster::start();
     cluster.client().write(put("a", b"1")).unwrap();
     let leader = cluster.leader();
     let removed = leader % 3 + 1;
     let rest: Vec<_> = (1..=3).filter(|id| *id != removed).collect();
-    cluster.must(&["admin", "remove", &removed.to_string()]);
-    cluster.until_said(removed, "was removed from the cluster");
+    cluster.cli_ok(&["admin", "remove", &removed.to_string()]);
+    cluster.wait_for_message(removed, "was removed from the cluster");
     cluster.kill(removed);
     cluster.spawn(removed, &[]);
     let role = |cluster: &Cluster| Some(cluster.status(removed)?.role);
     cluster.until("its notice", |cluster| {
         role(cluster).filter(|role| role == "removed")
     });
-    assert_eq!(cluster.said(removed).matches("was removed from").count(), 2);
+    assert_eq!(
+        cluster
+            .stderr_of(removed)
+            .matches("was removed from")
+            .count(),
+        2
+    );
     let term = cluster.status(leader).unwrap().term;
     cluster.client_of(rest).write(put("a", b"2")).unwrap();
     assert_eq!(cluster.status(leader).unwrap().term, term);
     // Added again, the server resumes with its old log.
     let address = cluster.addresses[&removed].clone();
-    cluster.must(&["admin", "add", &removed.to_string(), &address]);
+    cluster.cli_ok(&["admin", "add", &removed.to_string(), &address]);
     assert!(cluster.status(leader).unwrap().voters.contains(&removed));
 }
