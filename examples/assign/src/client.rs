@@ -19,9 +19,10 @@ use crate::pinned::PinnedMemory;
 /// How the device accesses the guest's memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum DmaWay {
-    /// It sends a request for each piece, and gets what the guest's tables allow at that moment.
+    /// The device sends a request for each access, which is checked against the guest's current
+    /// tables.
     Messages,
-    /// It has mapped the guest's memory: all of it, or with an IOMMU the part that the guest's
+    /// The device maps the guest's memory: all of it, or with an IOMMU the part that the guest's
     /// tables allow.
     Mapped,
 }

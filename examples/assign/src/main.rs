@@ -85,7 +85,7 @@ struct GuestArgs {
     /// Boot this Linux kernel instead of Debian's; requires `--initrd`.
     #[arg(long, value_name = "FILE", requires = "initrd", conflicts_with_all = ["run", "no_network"])]
     kernel: Option<PathBuf>,
-    /// The initial RAM disk for this kernel; it must power off at the end.
+    /// The initramfs for this kernel; it must power off at the end.
     #[arg(long, value_name = "FILE", requires = "kernel")]
     initrd: Option<PathBuf>,
     /// Additional kernel parameters.
@@ -105,7 +105,7 @@ struct GuestArgs {
 /// The engine that runs a guest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum EngineArg {
-    /// Our own emulated processor, which needs no virtualization hardware.
+    /// The emulator, which needs no virtualization hardware.
     Dbt,
     /// The host's KVM.
     Kvm,

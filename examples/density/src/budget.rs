@@ -1,4 +1,4 @@
-//! Limits the host memory that guests can use in addition to what they need at rest.
+//! Limits the host memory that guests can use beyond their idle footprint.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

@@ -1,5 +1,5 @@
-//! The threads that run the guests, and the orders that they receive. A guest's processor always
-//! stays on the thread that created it.
+//! The worker threads that run the guests, and their commands. A guest's vCPU always stays on the
+//! thread that created it.
 
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
@@ -81,8 +81,8 @@ impl Crew {
         Ok(crew)
     }
 
-    /// Sends an order to all threads, and waits for them. Measuring the memory usage meanwhile
-    /// costs processor time.
+    /// Sends a command to all threads, and waits for them. Measuring the memory usage meanwhile
+    /// costs CPU time.
     pub(crate) fn order(&mut self, order: &Order, looks: bool) -> Result<Vec<Row>> {
         for thread in &self.orders {
             thread.send(order.clone()).context("a thread has ended")?;

@@ -18,7 +18,7 @@ pub(crate) fn memory() -> Result<u64> {
     Ok(kib << 10)
 }
 
-/// Processor time that this process has used.
+/// CPU time that this process has used.
 pub(crate) fn processor_time() -> Duration {
     let time = clock_gettime(ClockId::ProcessCPUTime);
     Duration::try_from(time).unwrap_or_default()

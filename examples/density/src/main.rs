@@ -97,8 +97,8 @@ fn run(args: &Args, out: &mut impl Write) -> Result<()> {
         rested / args.rest.max(1) as f64
     )?;
 
-    // Each guest that wakes up uses some memory for its processor, and the first one that uses a
-    // page of the balloon makes the host allocate a page of zeros that all share.
+    // Each guest that wakes up uses some memory for its vCPU, and the first one that uses a page of
+    // the balloon makes the host allocate a page of zeros that all share.
     let awake = at_rest + guests as u64 * PROCESSOR;
     let left = args.memory.checked_sub(awake);
     let left = left.with_context(|| {
@@ -209,7 +209,7 @@ fn size(text: &str) -> Result<u64, String> {
 }
 
 const FILLS: &str = "dd if=/dev/zero of=/dev/null bs=48M count=1 2>/dev/null";
-/// Additional host memory that a processor uses after its guest has woken up, mostly for translated
+/// Additional host memory that a vCPU uses after its guest has woken up, mostly for translated
 /// code.
 const PROCESSOR: u64 = 10 << 20;
 const COLUMNS: usize = 10;

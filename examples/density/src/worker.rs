@@ -11,7 +11,7 @@ use crate::guest::Guest;
 use crate::host;
 use crate::warm::Warm;
 
-/// Guests that take turns on one thread.
+/// Guests that are time-sliced on one thread.
 pub(crate) struct Worker {
     pub(crate) guests: Vec<Guest>,
     budget: Arc<Budget>,

@@ -93,8 +93,7 @@ impl Card {
     }
 }
 
-/// What the guest's driver maps for the device: device address, guest-physical address, whether it
-/// is writable.
+/// The driver's mappings for the device: IOVA, GPA, and whether the page is writable.
 fn buffer(careless: bool) -> impl Iterator<Item = (u64, u64, bool)> {
     let pages = (0..BUFFER_PAGES).map(|n| {
         let writable = n + 1 < BUFFER_PAGES;

@@ -53,7 +53,7 @@ impl Filter {
         if !code.len().is_multiple_of(ebpf::INSN_SIZE) || !(1..=INSTRUCTIONS_MAX).contains(&count) {
             return Err(Refusal::Length(code.len()));
         }
-        // For each instruction, what has been written on all paths to it; `None` if it is
+        // For each instruction, the locations initialized on all paths to it; `None` if it is
         // unreachable.
         let mut known: Vec<Option<Set>> = vec![None; count + 1];
         known[0] = Some(1 << FRAME);
@@ -102,14 +102,14 @@ impl Filter {
     }
 }
 
-/// Checks an instruction, given what has been written before it.
+/// Checks an instruction, given the locations initialized before it.
 struct Step {
     at: usize,
     instruction: ebpf::Insn,
     set: Set,
 }
 
-/// The instructions that can follow an instruction, with what has been written there.
+/// An instruction's successors, each with the locations initialized there.
 type Ways = [Option<(usize, Set)>; 2];
 
 impl Step {

@@ -76,7 +76,7 @@ fn packet(protocol: u8, port: u16) -> Vec<u8> {
     packet
 }
 
-/// Checks that each application got what belongs to it, and nothing else.
+/// Checks that each application accessed its own resources, and no others.
 fn run() -> Result<bool> {
     let apps = apps::all(DNS, WEB)?;
     let disk: File = tempfile::tempfile().context("a file for the disk")?;

@@ -38,7 +38,7 @@ const PACKET_MAX: u64 = 2048;
 /// How an application has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum End {
-    /// It exited with this code.
+    /// The process exited with this code.
     Own(u64),
     /// The kernel ended it: it accessed memory that it does not own.
     Stray(u64),

@@ -79,7 +79,7 @@ pub(crate) struct DemoArgs {
     /// Guest memory in MiB.
     #[arg(long, value_name = "MIB", default_value_t = 128, value_parser = clap::value_parser!(u64).range(96..=2048))]
     memory: u64,
-    /// Number of guest processors, which take turns on one thread.
+    /// Number of vCPUs, time-sliced on one thread.
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=8))]
     cpus: u8,
     /// How long a host may be silent before the other asks the arbiter, in milliseconds.
@@ -88,10 +88,10 @@ pub(crate) struct DemoArgs {
     /// Change a register in the backup's guest: the difference is detected, and a new backup joins.
     #[arg(long, conflicts_with_all = ["partition", "no_output_rule", "hosts"])]
     flip: bool,
-    /// Send the backup the guest's changed state every so many milliseconds, instead of its input.
+    /// Send the backup the guest's changed state at this interval, instead of its input.
     #[arg(long, value_name = "MS", conflicts_with_all = ["hosts", "flip"], value_parser = clap::value_parser!(u64).range(5..=10_000))]
     checkpoints: Option<u64>,
-    /// Keep the guest busy, on a host with and without a backup in turns, to measure the cost of
+    /// Keep the guest busy, alternately with and without a backup, to measure the cost of
     /// replication.
     #[arg(long, value_name = "WORK", num_args = 0..=1, default_missing_value = "sha256sum", conflicts_with_all = ["partition", "no_output_rule", "hosts"])]
     busy: Option<Work>,
@@ -388,7 +388,7 @@ impl Demo {
         Ok(())
     }
 
-    /// Runs the same host without and with a backup, in turns.
+    /// Runs the same host alternately without and with a backup.
     fn compare(&mut self) -> Result<()> {
         let address = self.address.clone();
         for _ in 0..TURNS {

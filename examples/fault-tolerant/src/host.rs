@@ -25,7 +25,7 @@ pub(crate) struct HostArgs {
     /// Address of the hub that connects the guest's network.
     #[arg(long, value_name = "HOST:PORT")]
     pub(crate) hub: String,
-    /// A folder that all hosts share, such as the storage of the guest's disks. When they lose
+    /// A directory that all hosts share, such as the storage of the guest's disks. When they lose
     /// contact, the first to create a file there continues.
     #[arg(long, value_name = "FOLDER", required_unless_present = "members")]
     pub(crate) arbiter: Option<PathBuf>,
@@ -53,7 +53,7 @@ pub(crate) struct HostArgs {
     /// Seed of the guest's random numbers; the same for all hosts of a cluster.
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     pub(crate) seed: u64,
-    /// Send the backup the guest's changed state every so many milliseconds, instead of its input.
+    /// Send the backup the guest's changed state at this interval, instead of its input.
     #[arg(long, value_name = "MS", conflicts_with = "members", value_parser = clap::value_parser!(u64).range(5..=10_000))]
     pub(crate) checkpoints: Option<u64>,
     /// Keep the guest busy with this work, besides serving clients.
@@ -62,7 +62,7 @@ pub(crate) struct HostArgs {
     /// Guest memory in MiB, if a guest is booted.
     #[arg(long, value_name = "MIB", default_value_t = 128, value_parser = clap::value_parser!(u64).range(96..=2048))]
     pub(crate) memory: u64,
-    /// Number of guest processors, which take turns on one thread, if a guest is booted.
+    /// Number of vCPUs, time-sliced on one thread, if a guest is booted.
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=8))]
     pub(crate) cpus: u8,
     /// How long the other host may be silent, in milliseconds.
@@ -79,7 +79,7 @@ pub(crate) struct HostArgs {
     /// conflicting answers.
     #[arg(long, conflicts_with = "members")]
     pub(crate) split_brain: bool,
-    /// As a backup, flip a bit of the guest's DR0 after so many milliseconds, to test that it is
+    /// As a backup, flip a bit of the guest's DR0 after this many milliseconds, to test that it is
     /// detected.
     #[arg(long, value_name = "MS")]
     pub(crate) flip: Option<u64>,

@@ -41,7 +41,7 @@ struct Args {
     /// restarted.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=8))]
     processes: u16,
-    /// Only run the job, with its snapshots and results in this folder.
+    /// Only run the job, with its snapshots and results in this directory.
     #[arg(long, value_name = "FOLDER")]
     run_in: Option<PathBuf>,
     /// Addresses on which the processes of the job listen, if there are several.

@@ -1,4 +1,4 @@
-//! The rule that rejects a payment, based on what the card paid within the last minute.
+//! The rule that rejects a payment, based on the card's payments of the last minute.
 
 use serde::{Deserialize, Serialize};
 

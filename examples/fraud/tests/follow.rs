@@ -127,8 +127,8 @@ fn runs_continue_where_the_last_one_ended() {
     assert!(answers.contains("1 have left after 12.0 pages in 11.0 min"));
 }
 
-/// Runs of an earlier release closed all windows at the end of a file; a folder that it created is
-/// continued in the same way.
+/// Runs of an earlier release closed all windows at the end of a file; a directory that it created
+/// is continued in the same way.
 #[test]
 fn a_folder_of_an_earlier_release_ends_as_it_would_have() {
     let folder = tempfile::tempdir().expect("a folder");

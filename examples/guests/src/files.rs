@@ -1,4 +1,4 @@
-//! What a boot needs.
+//! The files needed to boot a guest.
 
 use std::path::PathBuf;
 

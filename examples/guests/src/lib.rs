@@ -68,7 +68,7 @@ pub mod host {
     }
 }
 
-/// The folder that packages stay in.
+/// The cache directory for packages.
 pub mod cache {
     use std::path::PathBuf;
 
@@ -97,7 +97,7 @@ pub mod ext4 {
     }
 }
 
-/// What programs print.
+/// Standard output and standard error.
 pub mod output {
     use std::path::PathBuf;
 
@@ -110,7 +110,7 @@ pub mod output {
     }
 }
 
-/// Folders of the host that a guest has.
+/// Host directories that are shared with a guest.
 pub mod share {
     use std::path::Path;
 

@@ -11,7 +11,7 @@ use guests::{Flavour, Net, Packed, ext4, host, size};
 
 #[test]
 fn functions_have_the_same_types() {
-    // What they do is tested where they are.
+    // Only the signatures are checked here; `linux-guests` tests the behaviour.
     let _: fn(Flavour, Option<Net>) -> Result<Files> = debian::obtain;
     let _: fn(Option<Net>) -> Result<Files> = host::obtain;
     let _: fn(&str) -> Result<PathBuf> = debian::package;

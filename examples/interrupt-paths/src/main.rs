@@ -88,8 +88,8 @@ Each design has more hardware than the one before, and exits less often for an i
   once ready        the guest could not take it before
   end of interrupt  the guest tells its interrupt controller that it is done";
 
-/// The page must have delivered what the local APIC did, and no design with more hardware may exit
-/// more often.
+/// The virtual-APIC page must deliver the same interrupts as the local APIC, and no design with
+/// more hardware support may exit more often.
 fn check(rows: &[Row]) -> Result<()> {
     for row in rows {
         let wrong = row.counters.disagreements;

@@ -40,7 +40,8 @@ struct Args {
     /// second query.
     #[arg(long, value_name = "N")]
     kill_worker_at: Option<u64>,
-    /// Keep the errors with so many workers: what a lost one had is then not read again.
+    /// Replicate the errors on this many workers, so a lost worker's partitions need not be read
+    /// again.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=8))]
     copies: u8,
 }

@@ -1,4 +1,4 @@
-//! A guest that moves to a second process and from there to a third, as if it moved back.
+//! A guest that migrates to a second process and from there to a third, as if it migrated back.
 
 use anyhow::{Context, Result, ensure};
 use linux_guests::output::say;
@@ -9,7 +9,7 @@ use crate::process::answers;
 use crate::sides::{CAME, LISTENS, MOVED};
 use crate::work::{RIGHT, Work};
 
-/// Moves a guest there and back, and compares what its client received.
+/// Migrates a guest there and back, and compares what its client received.
 pub(crate) fn run(demo: &Demo, strategy: Strategy) -> Result<()> {
     let work = Work::new(&demo.shape.storage)?;
     let home = demo.side(demo.from_engine, &["receive"], &[])?;
@@ -32,7 +32,7 @@ pub(crate) fn run(demo: &Demo, strategy: Strategy) -> Result<()> {
     let pairs = all.iter().zip(&all[1..]);
     let mut waited = 0;
     for (&(before, number), &(at, next)) in pairs {
-        // A move may split a line in two; the halves are not answers.
+        // A migration may split a line in two; the halves are not answers.
         ensure!(
             (number + 1..=number + 2).contains(&next),
             "the client received answer {next} directly after {number}"
@@ -56,5 +56,5 @@ pub(crate) fn run(demo: &Demo, strategy: Strategy) -> Result<()> {
     Ok(())
 }
 
-/// Number of answers to wait for after the moves.
+/// Number of answers to wait for after the migrations.
 const AFTER: usize = 100;

@@ -1,6 +1,6 @@
 //! The cost of each strategy as a function of how much of its memory the guest writes.
 //!
-//! The guest is a thread that reads all its memory and writes a part of it. It moves over an
+//! The guest is a thread that reads all its memory and writes a part of it. It migrates over an
 //! emulated link with a given bandwidth. So the writable working set is known exactly, and a curve
 //! takes a minute.
 
@@ -59,7 +59,7 @@ struct Cost {
     share: f64,
 }
 
-/// Moves the guest with each strategy and each working set size.
+/// Migrates the guest with each strategy and each working set size.
 pub(crate) fn run(curves: &Curves) -> Result<()> {
     can_write(curves.chart.as_ref())?;
     let all = Strategy::value_variants().iter();
@@ -130,7 +130,7 @@ pub(crate) fn run(curves: &Curves) -> Result<()> {
 }
 
 impl Curves {
-    /// Moves a guest that writes this percentage of its memory.
+    /// Migrates a guest that writes this percentage of its memory.
     fn migrate(&self, config: &Config, written: u64) -> Result<Cost> {
         let pages = self.memory << 8;
         let length = usize::try_from(self.memory << 20)?;
@@ -271,5 +271,5 @@ fn draw(found: &[(String, Vec<Cost>)]) -> Result<String> {
 const SETS: [u64; 6] = [0, 5, 10, 25, 50, 100];
 /// The downtime of a Quake 3 server with 64 MiB, in milliseconds.
 const GAME_SERVER: f64 = 60.0;
-/// How long the guest runs before and after a move.
+/// How long the guest runs before and after a migration.
 const SETTLED: Duration = Duration::from_millis(50);

@@ -1,4 +1,4 @@
-//! Moves a guest between two processes of this host, and checks what the client in the guest
+//! Migrates a guest between two processes of this host, and checks what the client in the guest
 //! observed.
 
 use std::path::PathBuf;
@@ -37,28 +37,28 @@ pub(crate) struct Demo {
     /// Cut the link once: after this many MiB of the guest, or during the hand-over.
     #[arg(long, value_name = Point::FORM)]
     cut_at: Option<Point>,
-    /// Move the guest back afterwards.
+    /// Migrate the guest back afterwards.
     #[arg(long, conflicts_with_all = ["chart", "kill"])]
     back: bool,
-    /// Run the client on another host, where its connection must survive the moves. Source,
+    /// Run the client on another host, where its connection must survive the migrations. Source,
     /// destination and client are network namespaces with a switch, which requires root. Without
-    /// this option the client is in the guest and moves with it.
+    /// this option the client is in the guest and migrates with it.
     #[arg(long, value_enum, conflicts_with_all = ["back", "kill", "chart", "disks", "share"])]
     clients: Option<Clients>,
-    /// Number of moves between the two hosts; the default is two.
+    /// Number of migrations between the two hosts; the default is two.
     #[arg(long, value_name = "N", requires = "clients", value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) moves: Option<u16>,
     /// Shell commands that the guest runs in addition to its service, for example to write its
     /// memory.
     #[arg(long, value_name = "COMMANDS", requires = "clients")]
     pub(crate) run: Option<String>,
-    /// Cause a failure during each move: the link is cut, during the copy or the hand-over; the
-    /// destination is killed and replaced by another one; or the source is killed as soon as the
-    /// guest runs at the destination.
+    /// Cause a failure during each migration: the link is cut, during the copy or the hand-over;
+    /// the destination is killed and replaced by another one; or the source is killed as soon as
+    /// the guest runs at the destination.
     #[arg(long, requires = "clients", conflicts_with = "cut_at")]
     pub(crate) accidents: bool,
-    /// Kill the source or the destination with SIGKILL during the move, and report where the guest
-    /// is afterwards.
+    /// Kill the source or the destination with SIGKILL during the migration, and report where the
+    /// guest is afterwards.
     #[arg(long, value_enum, value_name = "END", conflicts_with_all = ["chart", "cut_at"])]
     kill: Option<End>,
     /// When to kill it: after this many MiB of the guest, or during the hand-over.
@@ -82,7 +82,7 @@ pub(crate) enum End {
     Destination,
 }
 
-/// The results of a move.
+/// The results of a migration.
 #[derive(Debug)]
 pub(crate) struct Move {
     pub(crate) strategy: Strategy,
@@ -90,7 +90,7 @@ pub(crate) struct Move {
     pub(crate) came: Came,
     /// When the client received each answer.
     pub(crate) answers: Vec<u64>,
-    /// How long the client waited for the first answer after the move, in nanoseconds.
+    /// How long the client waited for the first answer after the migration, in nanoseconds.
     pub(crate) waited: u64,
     /// When this answer arrived.
     first: u64,
@@ -135,7 +135,7 @@ pub(crate) struct Pair {
     pub(crate) destination: Side,
 }
 
-/// Moves a guest with each strategy, or with one.
+/// Migrates a guest with each strategy, or with one.
 pub(crate) fn run(demo: &Demo) -> Result<()> {
     let all = Strategy::value_variants().iter().copied();
     let wanted = all.filter(|&one| demo.strategy.is_none_or(|only| only == one));
@@ -238,7 +238,7 @@ impl Demo {
         Side::start(&words)
     }
 
-    /// Moves a guest, and compares the client's answers before and after.
+    /// Migrates a guest, and compares the client's answers before and after.
     fn migrate(&self, strategy: Strategy) -> Result<Move> {
         let work = Work::new(&self.shape.storage)?;
         let Pair {
@@ -258,7 +258,7 @@ impl Demo {
         let &(first, next) = after
             .first()
             .context("the client receives no answer after the move")?;
-        // The move may split a line in two; the halves are not answers.
+        // The migrate may split a line in two; the halves are not answers.
         ensure!(
             (number + 1..=number + 2).contains(&next),
             "the client received answer {number} before the move, and {next} after it"
@@ -331,5 +331,5 @@ pub(crate) fn milliseconds(ns: u64) -> f64 {
     ns as f64 / 1e6
 }
 
-/// Number of answers to wait for after a move.
+/// Number of answers to wait for after a migration.
 const AFTER: usize = 100;

@@ -126,7 +126,7 @@ fn can_run(result: &Result<()>) -> bool {
     result.is_ok()
 }
 
-/// Receives a guest, then runs it until it ends, or moves it on to `on_to`.
+/// Receives a guest, then runs it until it ends, or migrates it onward to `on_to`.
 pub(crate) fn receive(
     listen: &str,
     engine: EngineArg,

@@ -8,10 +8,10 @@ use machine::EngineChoice;
 /// Executes the guest's instructions. Source and destination may use different engines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum EngineArg {
-    /// Our own emulated processor, which needs no virtualization hardware.
+    /// The emulator, which needs no virtualization hardware.
     #[default]
     Dbt,
-    /// The host's KVM. The guest sees the same processor.
+    /// The host's KVM. The guest sees the same CPU model.
     Kvm,
 }
 

@@ -1,4 +1,4 @@
-//! The machine that moves. It runs on its own thread, which the migration controls.
+//! The machine that migrates. It runs on its own thread, which the migration controls.
 
 use std::io;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::storage::{self, Drives};
 pub(crate) struct Guest(Arc<Running<Engine>>);
 
 impl Guest {
-    /// Boots Debian, and waits until the guest is ready to move.
+    /// Boots Debian, and waits until the guest is ready to migrate.
     pub(crate) fn boot(
         engine: EngineArg,
         shape: &Shape,
@@ -82,7 +82,7 @@ impl Guest {
         self.0.ram()
     }
 
-    /// Stops the machine, and returns the state of its processors and devices.
+    /// Stops the machine, and returns the state of its vCPUs and devices.
     pub(crate) fn pause(&self) -> io::Result<Vec<u8>> {
         self.0.pause().map_err(io::Error::other)?;
         self.ask(|machine| {
@@ -141,8 +141,7 @@ impl Guest {
         self.0.run();
     }
 
-    /// Calls `find` while the machine is stopped, so that neither processors nor devices write
-    /// memory.
+    /// Calls `find` while the machine is stopped, so that neither vCPUs nor devices write memory.
     pub(crate) fn at_rest<T: Send + 'static>(
         &self,
         find: impl FnOnce() -> io::Result<T> + Send + 'static,
@@ -167,5 +166,5 @@ impl Guest {
 
 /// Translated code is needed at once: the guest waits while it is loaded.
 const BLOCKS: usize = 16;
-/// How long a guest may take until it is ready to move.
+/// How long a guest may take until it is ready to migrate.
 const PATIENCE: Duration = Duration::from_secs(120);

@@ -1,4 +1,5 @@
-//! Kills the source or the destination during a move, and reports where the guest is afterwards.
+//! Kills the source or the destination during a migration, and reports where the guest is
+//! afterwards.
 
 use std::time::{Duration, Instant};
 

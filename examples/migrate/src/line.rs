@@ -15,8 +15,8 @@ use live_migration::linux::Channel;
 use live_migration::sealed::Secret;
 use rustix::process::{Signal, getpid, kill_process};
 
-/// What this side does to its link. Positions are counted over all connections, in the direction of
-/// the guest's memory.
+/// The faults that this side injects into its link. Positions are counted over all connections, in
+/// the direction of the guest's memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
 pub(crate) struct Faults {
     /// Bandwidth of the link in Mbit/s.

@@ -1,4 +1,4 @@
-//! Moves a running Debian guest from one process to another, while a client in it keeps
+//! Migrates a running Debian guest from one process to another, while a client in it keeps
 //! communicating over TCP.
 #![forbid(unsafe_code)]
 
@@ -37,7 +37,7 @@ use payload::Task;
 use shape::Shape;
 use sides::Running;
 
-/// Moves a running Debian guest from one process to another.
+/// Migrates a running Debian guest from one process to another.
 #[derive(Debug, Parser)]
 #[command(name = "migrate", version)]
 struct Args {
@@ -47,12 +47,12 @@ struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Move a guest between two processes of this host with each strategy, and print the cost.
+    /// Migrate a guest between two processes of this host with each strategy, and print the cost.
     Demo(Demo),
     /// Print the cost of each strategy (traffic, downtime, waits for pages) for guests that write
     /// more and more of their memory.
     Curves(Curves),
-    /// Boot a guest, and move it as soon as it is ready.
+    /// Boot a guest, and migrate it as soon as it is ready.
     Send {
         /// Address on which `receive` listens.
         #[arg(long, value_name = "HOST:PORT")]
@@ -63,7 +63,7 @@ enum Command {
         /// Additional shell commands for the guest.
         #[arg(long, value_name = "COMMANDS")]
         run: Option<String>,
-        /// Move the guest when it prints a line that starts with this text, instead of when its
+        /// Migrate the guest when it prints a line that starts with this text, instead of when its
         /// client is connected.
         #[arg(long, value_name = "TEXT")]
         after: Option<String>,
@@ -87,11 +87,11 @@ enum Command {
         /// use a trusted network.
         #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:0")]
         listen: String,
-        /// Move the guest on to another `receive` at this address, as soon as all of it has
+        /// Migrate the guest onward to another `receive` at this address, as soon as all of it has
         /// arrived.
         #[arg(long, value_name = "HOST:PORT")]
         on_to: Option<String>,
-        /// When to copy the memory in this second move.
+        /// When to copy the memory in this second migration.
         #[arg(long, value_enum, default_value_t = Strategy::Automatic, requires = "on_to")]
         strategy: Strategy,
         /// The engine that runs the guest here.
@@ -111,13 +111,13 @@ enum Command {
 enum Strategy {
     /// Copy all memory while the guest is paused.
     StopAndCopy,
-    /// Copy the memory before the guest moves, then repeatedly the pages written meanwhile.
+    /// Copy the memory before the guest migrates, then repeatedly the pages written meanwhile.
     PreCopy,
     /// Copy the memory after the guest has moved, starting with the pages that it accesses.
     PostCopy,
-    /// Copy all memory once before the guest moves, and the pages written meanwhile afterwards.
+    /// Copy all memory once before the guest migrates, and the pages written meanwhile afterwards.
     Hybrid,
-    /// Copy before the guest moves as long as this makes progress, and the rest afterwards.
+    /// Copy before the guest migrates as long as this makes progress, and the rest afterwards.
     Automatic,
 }
 

@@ -21,8 +21,8 @@ use machine::{Section, StateError, Tap, Wire};
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct Network {
     /// Connect the guest to this host's network through this tap device. Source and destination
-    /// both need one on the same network; clients stay connected when the guest moves. By default
-    /// the guest has a private network that moves with it.
+    /// both need one on the same network; clients stay connected when the guest migrates. By
+    /// default the guest has a private network that migrates with it.
     #[arg(long, value_name = "NAME")]
     pub(crate) tap: Option<String>,
     /// MAC address of the guest's network adapter, the same at source and destination. It must be

@@ -1,4 +1,4 @@
-//! A client on another host that stays connected while the guest moves there and back.
+//! A client on another host that stays connected while the guest migrates there and back.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpStream};
@@ -18,7 +18,7 @@ use crate::line::Point;
 use crate::process::Side;
 use crate::sides::{CAME, Came, LISTENS, MOVED, RUNS, STAYS, Sent, UNKNOWN, now};
 
-/// Moves a guest from host to host, and reports what its client observed.
+/// Migrates a guest from host to host, and reports what its client observed.
 pub(crate) fn run(demo: &Demo, strategy: Strategy) -> Result<()> {
     // The hosts' networks have no access to the internet, so the guest's files must be downloaded
     // before.
@@ -65,7 +65,7 @@ pub(crate) fn run(demo: &Demo, strategy: Strategy) -> Result<()> {
     Ok(())
 }
 
-/// The times of a move.
+/// The times of a migration.
 struct Move {
     began: u64,
     paused: u64,
@@ -83,8 +83,8 @@ impl Move {
         }
     }
 
-    /// The same for a source that was killed and cannot report it: the guest was paused some time
-    /// before all of it had arrived.
+    /// Estimates the times if the source was killed and cannot report them: the guest was paused
+    /// some time before all of it had arrived.
     fn from_lost(came: &Came) -> Self {
         Self {
             began: came.whole,
@@ -95,7 +95,7 @@ impl Move {
     }
 }
 
-/// The longest time without an answer during the move.
+/// The longest time without an answer during the migration.
 fn longest(answers: &[u64], one: &Move) -> u64 {
     let pairs = answers.iter().zip(&answers[1..]);
     let during = pairs.filter(|&(&before, &at)| at > one.began && before < one.ended);
@@ -103,7 +103,7 @@ fn longest(answers: &[u64], one: &Move) -> u64 {
     waits.max().unwrap_or(0)
 }
 
-/// The failure to cause during a move.
+/// The failure to cause during a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Accident {
     /// The link is cut, and the source reconnects.
@@ -115,7 +115,7 @@ pub(crate) enum Accident {
 }
 
 impl Accident {
-    /// The failure of the n-th move, each at another point.
+    /// The failure of the n-th migration, each at another point.
     fn of(place: usize, strategy: Strategy) -> Self {
         let point = Point::Passed(1 + place as u64 * 7 % 24);
         // Memory of a running guest may still be at the source, and would be lost with it.
@@ -129,7 +129,7 @@ impl Accident {
     }
 }
 
-/// The hosts that a guest visits, and the failures of its moves.
+/// The hosts that a guest visits, and the failures of its migrations.
 struct Route<'a> {
     demo: &'a Demo,
     lan: &'a Lan,
@@ -138,8 +138,8 @@ struct Route<'a> {
 }
 
 impl Route<'_> {
-    /// Moves the guest as often as requested. Returns the times of each move, and the process that
-    /// runs the guest in the end.
+    /// Migrates the guest as often as requested. Returns the times of each migration, and the
+    /// process that runs the guest in the end.
     fn travel(&self) -> Result<(Vec<Move>, Side)> {
         let mut next = Some(self.receive(1, self.accident(1))?);
         let (to, name) = (listens(1), self.strategy.name());
@@ -153,7 +153,7 @@ impl Route<'_> {
         let mut moves = Vec::new();
         for place in 1..=self.moves {
             let mut here = next.take().context("there is a host for each move")?;
-            // The guest moves on from there at once.
+            // The guest migrates onward from there at once.
             if place < self.last() {
                 next = Some(self.receive(place + 1, self.accident(place + 1))?);
             }
@@ -210,7 +210,7 @@ impl Route<'_> {
         }
     }
 
-    /// Starts a process that receives the guest, and moves it on unless it is the last one.
+    /// Starts a process that receives the guest, and migrates it onward unless it is the last one.
     fn receive(&self, place: usize, accident: Option<Accident>) -> Result<Side> {
         let (here, on_to, name) = (listens(place), listens(place + 1), self.strategy.name());
         let mut words = vec!["receive", "--listen", &here];
@@ -292,5 +292,5 @@ const PACE: Duration = Duration::from_millis(1);
 const PATIENCE: Duration = Duration::from_secs(120);
 /// How long the client continues with a guest that has stayed.
 const PAUSE: Duration = Duration::from_millis(500);
-/// Maximum number of moves that are listed individually.
+/// Maximum number of migrations that are listed individually.
 const SHOWN: usize = 10;

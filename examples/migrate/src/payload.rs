@@ -1,4 +1,4 @@
-//! The Debian guest that moves: its kernel, the drivers for its devices, and its programs.
+//! The Debian guest that migrates: its kernel, the drivers for its devices, and its programs.
 
 use anyhow::{Context, Result};
 use linux_guests::initramfs::{Addressing, HostFiles, RamDisk};
@@ -9,25 +9,25 @@ use machine::{PciRoot, StartState, acpi_tables};
 use crate::network::Address;
 use crate::shape::Shape;
 
-/// What the guest runs while it moves: a client uses a TCP connection and prints the answers, and
-/// another process writes memory.
+/// The guest's workload during migration: a client uses a TCP connection and prints the answers,
+/// and another process writes memory.
 const SCRIPT: &str = "\
 (while :; do dd if=/dev/urandom of=/tmp/x bs=64k count=64 2>/dev/null; done) &
 (n=0; while :; do n=$((n+1)); echo tick $n; usleep 4000; done) | nc 10.0.2.2 7";
 
-/// The same for a guest on the host's network, whose clients are outside: it numbers the lines of
-/// each client and sends them back.
+/// The workload of a guest on the host's network, whose clients are outside: it numbers the lines
+/// of each client and sends them back.
 const SERVICE: &str = "\
 (while :; do dd if=/dev/urandom of=/tmp/x bs=64k count=64 2>/dev/null; done) &
 echo serves at port 7
 nc -ll -p 7 -e /bin/sh -c 'n=0; while read -r line; do n=$((n+1)); echo \"$n $line\"; [ $((n%100)) = 0 ] && echo \"answers $n\" > /dev/console; done'";
 
-/// What the guest runs.
+/// The guest's workload.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Task<'a> {
     /// Shell commands in addition to the service.
     pub(crate) commands: Option<&'a str>,
-    /// The text that the guest prints when it is ready to move.
+    /// The text that the guest prints when it is ready to migrate.
     pub(crate) after: Option<&'a str>,
     /// Whether it is on the host's network.
     pub(crate) serves: bool,
@@ -36,7 +36,7 @@ pub(crate) struct Task<'a> {
 }
 
 impl Task<'_> {
-    /// The text that the guest prints when it is ready to move.
+    /// The text that the guest prints when it is ready to migrate.
     pub(crate) fn sign(&self) -> &str {
         self.after
             .unwrap_or(if self.serves { SERVES } else { TALKS })
@@ -58,13 +58,13 @@ impl Task<'_> {
 const RENEW: &str = "udhcpc -f -i eth0 -s /etc/udhcpc >/dev/null 2>&1 &\n";
 /// An answer that shows that the client is connected.
 const TALKS: &str = "tick 100";
-/// What the guest prints when clients can connect.
+/// Printed by the guest when clients can connect.
 pub(crate) const SERVES: &str = "serves at port 7";
 
 /// Loads Debian into `ram`.
 pub(crate) fn load(ram: &Ram, shape: &Shape, task: Task<'_>) -> Result<StartState> {
     let share = shape.storage.shared_folder();
-    // The cloud kernel does not support shared folders.
+    // The cloud kernel does not support shared directories.
     let flavour = if share.is_some() {
         Flavour::Full
     } else {

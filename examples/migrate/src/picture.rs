@@ -1,4 +1,4 @@
-//! A chart of what happened when, for each strategy.
+//! A timeline chart for each strategy.
 
 use anyhow::{Result, anyhow};
 use example_support::chart::{self, Area, Axis, Chart, Failed, Series};
@@ -6,7 +6,7 @@ use plotters::prelude::*;
 
 use crate::demo::{Move, milliseconds};
 
-/// Draws an SVG with the phases of each move, and below them the costs over time.
+/// Draws an SVG with the phases of each migration, and below them the costs over time.
 pub(crate) fn draw(moves: &[Move]) -> Result<String> {
     let charts = [
         chart("memory sent (MiB)", moves, sent),
@@ -138,7 +138,7 @@ fn waits(one: &Move) -> Vec<(f64, f64)> {
         .collect()
 }
 
-/// The answers during the move, and some before and after.
+/// The answers during the migration, and some before and after.
 fn gaps(one: &Move) -> Vec<(f64, f64)> {
     let pairs = one.answers.iter().zip(&one.answers[1..]);
     pairs
@@ -151,5 +151,5 @@ const WIDTH: u32 = 1120;
 const HEIGHT: u32 = 400;
 /// The data of one strategy.
 const LANE: u32 = 34;
-/// Of the names of the colours, below the lanes, where they cover nothing.
+/// The height of the legend, which is below the lanes.
 const LEGEND: u32 = 26;

@@ -16,7 +16,7 @@ pub(crate) struct Shape {
     /// Guest memory in MiB.
     #[arg(long, value_name = "MIB", default_value_t = 256, value_parser = clap::value_parser!(u64).range(128..=4096))]
     memory: u64,
-    /// Number of processors of the guest.
+    /// Number of vCPUs.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=8))]
     pub(crate) cpus: u8,
     #[command(flatten)]
@@ -97,7 +97,7 @@ fn sum(bytes: &[u8]) -> u64 {
 struct Part {
     shift: u32,
     bits: u32,
-    /// What the user must do if this part differs.
+    /// The advice to the user if this part differs.
     remedy: &'static str,
 }
 
@@ -128,7 +128,7 @@ const fn part(shift: u32, bits: u32, remedy: &'static str) -> Part {
     }
 }
 
-/// What the user must do if the destination has a different memory size or machine than this end.
+/// The advice to the user if the destination's memory size or VM configuration differs.
 pub(crate) fn difference(own: &Layout, other: &Layout) -> &'static str {
     if (own.pages, own.page_size) != (other.pages, other.page_size) {
         return "both ends need the same --memory";

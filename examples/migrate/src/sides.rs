@@ -83,7 +83,7 @@ pub(crate) const RUNS: &str = "the guest runs here";
 /// Printed by the source before the reason why the guest has not moved.
 pub(crate) const STAYS: &str = "the guest stays: ";
 
-/// Printed by the source when it cannot find out who has the guest.
+/// Printed by the source when it cannot determine which side owns the guest.
 pub(crate) const UNKNOWN: &str = "migrate: cannot reach ";
 
 /// The section that lists the code to translate before the guest arrives.
@@ -222,7 +222,7 @@ pub(crate) struct Running {
 }
 
 impl Running {
-    /// Boots a guest, and waits until it is ready to move.
+    /// Boots a guest, and waits until it is ready to migrate.
     pub(crate) fn boot(
         engine: EngineArg,
         shape: &Shape,
@@ -243,7 +243,7 @@ impl Running {
         })
     }
 
-    /// Moves the guest. If this fails, the guest continues here until it ends, and an error is
+    /// Migrates the guest. If this fails, the guest continues here until it ends, and an error is
     /// returned nevertheless.
     pub(crate) fn send(self, to: &str, config: Config, faults: Faults) -> Result<()> {
         let line = Line::new(faults, self.secret);
@@ -303,7 +303,7 @@ enum Stays {
     Failed(Failure),
 }
 
-/// Connects again and again, until the guest has moved or the move has failed.
+/// Connects again and again, until the guest has migrated or the migration has failed.
 fn connect_until_over(sender: &mut Sender<Here>, line: &Line, to: &str) -> Result<(), Stays> {
     let (mut attempts, mut has_asked) = (0, false);
     loop {
@@ -393,8 +393,8 @@ const ATTEMPTS: usize = 50;
 /// How long to record which code the guest runs before any memory is sent: several times as long as
 /// it takes to answer its client.
 const WATCHED: Duration = Duration::from_millis(20);
-/// How long a guest that is ready to move continues to run here at most, until the destination has
-/// translated its code.
+/// How long a guest that is ready to migrate continues to run here at most, until the destination
+/// has translated its code.
 const PREPARATION: Duration = Duration::from_secs(1);
 pub(crate) const BETWEEN: Duration = Duration::from_millis(100);
 

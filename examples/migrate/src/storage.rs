@@ -1,4 +1,4 @@
-//! Disks and folders of the host that the guest uses at both source and destination.
+//! Disks and directories of the host that the guest uses at both source and destination.
 
 use std::path::{Path, PathBuf};
 
@@ -15,12 +15,12 @@ use machine::{AtaDisk, Board, MovableImage, VirtioDisk, VirtioShare, VirtioSlot}
 pub(crate) struct Storage {
     /// A disk; repeat the option for more. FILE,rw is written directly, and source and destination
     /// must access the same file. FILE,ro is read-only; with FILE,snapshot the guest's changes are
-    /// kept in memory and move with it. For these two a copy of the file is sufficient. The disks
-    /// are /dev/vda and so on. FILE alone is attached to the first ATA channel, and its changes are
-    /// also kept in memory. Disks are raw or qcow2.
+    /// kept in memory and migrate with it. For these two a copy of the file is sufficient. The
+    /// disks are /dev/vda and so on. FILE alone is attached to the first ATA channel, and its
+    /// changes are also kept in memory. Disks are raw or qcow2.
     #[arg(long = "disk", value_name = "FILE[,rw|,ro|,snapshot]", value_parser = disk)]
     pub(crate) disks: Vec<DiskArg>,
-    /// A folder that source and destination can both access, mounted at /mnt; with :ro the guest
+    /// A directory that source and destination can both access, mounted at /mnt; with :ro the guest
     /// cannot change it.
     #[arg(long, value_name = "FOLDER[:ro]")]
     share: Option<String>,
@@ -93,8 +93,8 @@ impl Storage {
             || matches!(self.shared_folder(), Some((_, false)))
     }
 
-    /// The shared folder, and whether it is read-only. A folder whose own name ends in `:ro` is
-    /// used as it is.
+    /// The shared directory, and whether it is read-only. A directory whose own name ends in `:ro`
+    /// is used as it is.
     pub(crate) fn shared_folder(&self) -> Option<(&Path, bool)> {
         let text = self.share.as_deref()?;
         Some(match text.strip_suffix(":ro") {
@@ -173,7 +173,7 @@ impl Drives {
 /// Maximum amount of disk changes that a source can send.
 const STATE_MAX: u64 = 4 << 30;
 
-/// Adds the shared folder to the machine, if there is one.
+/// Adds the shared directory to the machine, if there is one.
 pub(crate) fn share(storage: &Storage, board: &mut Board, ram: &Ram) -> Result<()> {
     let Some((path, read_only)) = storage.shared_folder() else {
         return Ok(());

@@ -13,7 +13,7 @@ use live_migration::linux::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use live_migration::linux::{DestinationVmm, GuestRam, SourceVmm, WriteLog};
 use live_migration::{PageSet, Section};
 
-/// What the guest does.
+/// The guest's memory access pattern.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Habits {
     /// Number of pages, and how many of them it writes in a circle: the writable working set.

@@ -1,4 +1,4 @@
-//! What the demo's guest writes to its disks and folder, and the check of their contents
+//! What the demo's guest writes to its disks and directory, and the check of their contents
 //! afterwards.
 //!
 //! The guest writes numbered blocks to each of them in a circle, and reads each block back from the
@@ -19,7 +19,7 @@ use crate::storage::Storage;
 pub(crate) const RIGHT: &str =
     "the guest read what it had written, and its disks and folder hold every block";
 
-/// What the guest does with its storage.
+/// The guest's storage workload.
 #[derive(Debug)]
 pub(crate) struct Work {
     /// The paths that the guest writes to.
@@ -136,7 +136,7 @@ fn are_whole(numbers: &[usize]) -> Result<()> {
     Ok(())
 }
 
-/// What the guest has printed about its work.
+/// The progress that the guest has printed.
 #[derive(Debug)]
 pub(crate) struct Seen {
     /// Number of blocks written to each path.
@@ -159,7 +159,7 @@ impl Seen {
     }
 
     /// Waits until the guest has written enough blocks to have read back, at this end, data from
-    /// before the move.
+    /// before the migration.
     pub(crate) fn goes_on(&mut self, side: &Side) -> Result<()> {
         let wanted: Vec<_> = self
             .blocks
@@ -203,7 +203,7 @@ keep() {
 const WRONG: &str = "wrong: ";
 /// Text before the number in a block.
 const MARK: &str = "softmetal block ";
-/// The file in the shared folder.
+/// The file in the shared directory.
 const NAME: &str = "softmetal.blocks";
 const BLOCK: usize = 4096;
 const BLOCKS: usize = 256;

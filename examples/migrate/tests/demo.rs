@@ -32,7 +32,7 @@ fn a_guest_outlives_the_end_that_it_was_to_move_to() {
     assert!(text.contains("continues at the source"), "{text}");
 }
 
-/// A guest that did not move is an error, even if the guest itself ended normally.
+/// A guest that did not migrate is an error, even if the guest itself ended normally.
 #[test]
 fn a_guest_that_cannot_go_anywhere_says_why() {
     if !can_move() {

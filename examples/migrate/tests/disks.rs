@@ -1,4 +1,4 @@
-//! Guests that write to their disks while they move.
+//! Guests that write to their disks while they migrate.
 
 use std::path::Path;
 

@@ -1,4 +1,5 @@
-//! A guest that moves from our own processor to KVM's and back, while its client stays connected.
+//! A guest that migrates from our own processor to KVM's and back, while its client stays
+//! connected.
 //!
 //! KVM runs in a second guest, whose processor emulates SVM in software, so this test needs no
 //! special hardware. A network namespace connects the two machines; this requires root, and without
@@ -34,9 +35,9 @@ fn enter_network() -> Result<(), String> {
     Ok(())
 }
 
-/// Starts the machine with KVM, which receives a guest and moves it on. It configures its address
-/// only when it is ready, so that earlier connections wait. Its kernel tracks writes to huge pages
-/// as a whole, which would lead to many rounds.
+/// Starts the machine with KVM, which receives a guest and migrates it onward. It configures its
+/// address only when it is ready, so that earlier connections wait. Its kernel tracks writes to
+/// huge pages as a whole, which would lead to many rounds.
 fn host_with_kvm(boot: &str, folder: &str, on_to: &str) -> End {
     let port = format!("{PORT:X}");
     let commands = format!(
@@ -73,7 +74,7 @@ fn there_and_back(boot: &str, folder: &str) {
     assert!(!home.has_said("BUG: "), "the guest's memory is not whole");
     let all = parts.concat();
     for (answer, next) in all.iter().zip(&all[1..]) {
-        // A move may split a line in two; the halves are not answers.
+        // A migration may split a line in two; the halves are not answers.
         assert!(
             (answer + 1..=answer + 2).contains(next),
             "{next} after {answer}"

@@ -5,7 +5,7 @@ use test_support::skip;
 
 use crate::common::{MIGRATE, can_move};
 
-/// One boot, and one move for each kind of failure. In the last one the guest stays.
+/// One boot, and one migration for each kind of failure. In the last one the guest stays.
 #[test]
 fn a_client_on_another_host_keeps_its_connection_through_moves_and_accidents() {
     if !can_move() {

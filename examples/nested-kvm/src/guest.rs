@@ -95,7 +95,7 @@ impl Hypervisor {
     }
 }
 
-/// The RAM disk of a Debian that runs the programs for `kinds` and powers off.
+/// The initramfs of a Debian that runs the programs for `kinds` and powers off.
 pub(crate) fn initrd(kinds: &[Kind], count: u32, maker: Maker) -> Result<Vec<u8>> {
     let files = debian::obtain(Flavour::Cloud, None)?;
     let commands = kinds.iter().map(|&kind| {

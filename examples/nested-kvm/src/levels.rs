@@ -5,7 +5,7 @@
 use clap::ValueEnum;
 use machine::x86_dbt::Sensitive;
 
-/// The maker of the processor, which determines its virtualization extension.
+/// The CPU vendor, which determines the virtualization extension.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Maker {
     /// SVM.

@@ -32,7 +32,7 @@ struct Args {
     /// Kinds of exits; the default is all.
     #[arg(long, value_enum, value_delimiter = ',')]
     kinds: Vec<Kind>,
-    /// Maker of the emulated processor: amd for SVM and kvm-amd, intel for VMX and kvm-intel.
+    /// Vendor of the emulated CPU: amd for SVM and kvm-amd, intel for VMX and kvm-intel.
     #[arg(long, value_enum, default_value_t = Maker::Amd)]
     maker: Maker,
     /// Make KVM use shadow page tables instead of nested paging.
@@ -42,7 +42,7 @@ struct Args {
     /// tables: those of its hypervisor, or those combined with the tables of the host.
     #[arg(long, value_enum, value_name = "HOW", conflicts_with = "no_npt")]
     walks: Option<Walks>,
-    /// Write the RAM disk of a guest that runs the whole measurement by itself to this file, and
+    /// Write the initramfs of a guest that runs the whole measurement by itself to this file, and
     /// exit. Use it to boot the same guest elsewhere.
     #[arg(long, value_name = "FILE")]
     write_initrd: Option<PathBuf>,

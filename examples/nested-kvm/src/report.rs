@@ -23,9 +23,9 @@ pub(crate) struct Row {
     /// Exits to the host below without features for nested guests, including the exit of the guest
     /// itself.
     exits_trapping: f64,
-    /// The same on a processor with its maker's features for nested guests.
+    /// The exits on a CPU with its vendor's support for nested guests.
     exits_assisted: f64,
-    /// The same if the hypervisor also accesses the guest's control block by loads and stores.
+    /// The exits if the hypervisor also accesses the guest's control block by loads and stores.
     exits_with_block_in_memory: f64,
     sensitive: Vec<(String, f64)>,
     /// Page walks of the guest, if they were counted.

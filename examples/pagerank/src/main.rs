@@ -231,7 +231,7 @@ mod tests {
 
     use super::*;
 
-    /// The same with a loop over all links.
+    /// Computes the ranks with a plain loop over all links, as the oracle.
     fn by_hand(links: &BTreeMap<u64, Vec<u64>>, iterations: u32) -> BTreeMap<u64, f64> {
         let mut ranks: BTreeMap<u64, f64> = links.keys().map(|page| (*page, 1.0)).collect();
         for _ in 0..iterations {

@@ -1,4 +1,4 @@
-//! The ranks do not depend on what happens to the workers.
+//! Worker failures do not change the ranks.
 
 use example_support::cli::{ends_with, succeed, succeeds_unread};
 

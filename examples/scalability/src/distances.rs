@@ -14,7 +14,7 @@ pub(crate) struct Distance {
     pub(crate) latency: Duration,
     /// The usual figure for today's machines.
     pub(crate) usual: Duration,
-    /// It was measured here, and not looked up.
+    /// Whether the value was measured on this host, not taken from a publication.
     pub(crate) is_measured: bool,
     /// Why the latency here may be much shorter than the usual one, and why much longer, if it can.
     pub(crate) reasons: [Option<&'static str>; 2],

@@ -12,7 +12,7 @@ pub(crate) enum Workload {
     Fork,
     /// A process replaces its image repeatedly.
     Exec,
-    /// Eight processes take turns, and each accesses its pages.
+    /// Eight processes run round-robin, and each accesses its pages.
     Switch,
     /// A process maps, accesses and unmaps pages in a loop.
     Tables,

@@ -41,8 +41,8 @@ struct Args {
     /// exit for each instruction, and with one for all.
     #[arg(long, conflicts_with_all = ["workload", "kernel", "svg"])]
     clusters: bool,
-    /// Instead of the simulation, count a KVM guest's exits for each ping, one by one
-    /// and handled together. KVM runs in a Debian on the software processor.
+    /// Instead of the simulation, count a KVM guest's exits for each ping, one by one and handled
+    /// together. KVM runs in a Debian on the emulator.
     #[arg(long, conflicts_with_all = ["workload", "kernel", "svg", "clusters", "rounds"])]
     round_trips: bool,
     /// Be the monitor in that Debian.
@@ -58,7 +58,7 @@ struct Args {
     /// accesses.
     #[arg(long, value_name = "FILE")]
     kernel: Option<PathBuf>,
-    /// Its initial RAM disk.
+    /// Its initramfs.
     #[arg(long, value_name = "FILE", requires = "kernel")]
     initrd: Option<PathBuf>,
     /// Kernel parameters.
@@ -258,7 +258,7 @@ mod tests {
         assert!(fork["  and tables out of sync"].exits < fork["  and updates on a write"].exits);
         assert!(fork["direct, batched"].exits * 2 < fork["direct, one by one"].exits);
         assert_eq!(fork["nested"].exits, 0);
-        // Caching several roots helps if processes take turns.
+        // Caching several roots helps with context switches.
         let switch = of(Workload::Switch);
         let (kept, discarded) = ("shadow, 16 roots", "shadow, discarded on switch");
         assert!(3 * switch[kept].exits < switch[discarded].exits);

@@ -21,12 +21,12 @@ const ADAPTERS: [(Net, &str, &str); 2] = [
     (Net::E1000, "e1000", "2.6 and 1.97"),
     (Net::Virtio, "virtio", "1.3 and 1.2 (vmxnet)"),
 ];
-/// So many that the exits for the console hardly count.
+/// Enough pings to make the console's exits negligible.
 const PINGS: u32 = 2_000;
 /// The start of the line with the inner monitor's counters.
 const COUNTED: &str = "counted:";
 
-/// Has a guest ping its gateway through each adapter.
+/// Makes a guest ping its gateway through each NIC.
 pub(crate) fn show() -> Result<()> {
     let mut table = Table::new();
     table.load_style(presets::UTF8_FULL_CONDENSED);

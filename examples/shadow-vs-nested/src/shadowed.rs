@@ -134,11 +134,11 @@ enum Translated {
 
 /// The result of an access by an observed guest.
 pub(crate) enum Missed {
-    /// It accesses this host physical address.
+    /// The access goes to this host physical address.
     At(u64),
-    /// It writes to a page table: [`Shadowed::emulated`] must be called next.
+    /// The access writes to a page table: [`Shadowed::emulated`] must be called next.
     Emulate,
-    /// It accesses a device, or causes a page fault in the guest.
+    /// The access goes to a device, or causes a page fault in the guest.
     Elsewhere,
 }
 

@@ -1,4 +1,4 @@
-//! The second process: it runs processors, but has no devices.
+//! The second process: it runs vCPUs, but has no devices.
 
 use std::collections::VecDeque;
 use std::io::stdin;
@@ -17,7 +17,7 @@ use crate::memory::{ExpectsEnd, Memory};
 use crate::platform::{Far, HostClock};
 use crate::seat::{Seat, Turn};
 
-/// The processors, and what this process knows about the devices.
+/// The vCPUs, and what this process knows about the devices.
 struct Away {
     engine: DbtEngine,
     seats: Vec<(Seat, Waiting)>,
@@ -30,12 +30,12 @@ struct Away {
     has_ended: bool,
 }
 
-/// Runs the processors until the first process reports that the machine has stopped. The socket is
-/// the standard input.
+/// Runs the vCPUs until the first process reports that the machine has stopped. The socket is the
+/// standard input.
 pub(crate) fn run(job: &Job) -> Result<()> {
     let socket = stdin().as_fd().try_clone_to_owned()?;
     let memory = Memory::shared(job.size, 1, &job.folder, ExpectsEnd::default())?;
-    // The initial state of the first processor does not matter here.
+    // The initial state of the first vCPU does not matter here.
     let start = StartState::linux_64(0);
     let (ram, model) = (memory.ram(), CpuModel::Default);
     let mut engine = DbtEngine::with_processors(job.processors, ram, &start, Chipset::Acpi, model)?;
@@ -142,7 +142,7 @@ impl Away {
         Ok(())
     }
 
-    /// Handles a message. No processor is in the middle of a run.
+    /// Handles a message. No vCPU is in the middle of a run.
     fn take(&mut self, message: &Message) -> Result<()> {
         if self.code.hear(message, &mut self.link)? {
             return Ok(());

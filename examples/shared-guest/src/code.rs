@@ -5,11 +5,11 @@ use machine::x86_dbt::{Ram, RemoteCode};
 
 use crate::link::{Link, Message};
 
-/// What this process and the other one have told each other about code.
+/// The notifications about translated and overwritten code between the two processes.
 #[derive(Debug)]
 pub(crate) struct SharedCode {
     remote: RemoteCode,
-    /// Number of answers that the processors of this process wait for.
+    /// Number of answers that the vCPUs of this process wait for.
     awaited: u64,
     pub(crate) told: u64,
 }
@@ -42,7 +42,7 @@ impl SharedCode {
         self.awaited > 0
     }
 
-    /// Handles a message if it is about code. No processor is in the middle of a run.
+    /// Handles a message if it is about code. No vCPU is in the middle of a run.
     pub(crate) fn hear(&mut self, message: &Message, link: &mut Link) -> Result<bool> {
         match *message {
             Message::Found(page) => {

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// Counters of one process, or of both.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Cost {
-    /// How many times a processor waited for a page.
+    /// How many times a vCPU waited for a page.
     pub(crate) faults: u64,
     /// Pages received from the other process.
     pub(crate) pages: u64,
@@ -15,7 +15,7 @@ pub(crate) struct Cost {
     pub(crate) messages: u64,
     /// Device accesses from the second process.
     pub(crate) accesses: u64,
-    /// How many times a processor waited because code was found or written.
+    /// How many times a vCPU waited because code was found or written.
     pub(crate) code: u64,
     /// Instructions retired.
     pub(crate) instructions: u64,

@@ -1,5 +1,4 @@
-//! A guest without an operating system: its processors increment counters, shared in different
-//! ways.
+//! A guest without an operating system: its vCPUs increment counters, shared in different ways.
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
@@ -10,12 +9,12 @@ use machine::kernel::{Ram, write_boot_tables};
 use machine::layout::{ACPI_PM, ACPI_PM_CONTROL, BOOT_GDT, BOOT_PAGE_TABLES, LAPIC, S5_SLEEP_TYPE};
 use vm_memory::{Bytes, GuestAddress};
 
-/// What the processors share.
+/// The kind of sharing between vCPUs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Way {
     /// Nothing: each has a word in its own page.
     Apart,
-    /// A page, in which each processor has its own word: false sharing.
+    /// A page, in which each vCPU has its own word: false sharing.
     Page,
     /// One word, incremented with LOCK XADD.
     Atomic,
@@ -25,13 +24,13 @@ pub(crate) enum Way {
     Lock,
 }
 
-/// Address where the first processor starts, in 64-bit mode.
+/// Address where the first vCPU starts, in 64-bit mode.
 const FIRST: u64 = 0x1_0000;
 /// Address of the counting loop.
 const WORK: u64 = 0x1_1000;
-/// Page where the other processors start after a start-up message.
+/// Page where the other vCPUs start after a SIPI.
 const START_UP: u64 = 0x8000;
-/// Number of processors that have started, number that have finished, and the time that each took.
+/// Number of vCPUs that have started, number that have finished, and the time that each took.
 const COME: u64 = 0x2_0000;
 const DONE: u64 = COME + 64;
 const TIMES: u64 = COME + 128;
@@ -68,7 +67,7 @@ pub(crate) fn load(ram: &Ram, way: Way, processors: u8, rounds: u32) -> Result<S
     Ok(StartState::linux_64(FIRST))
 }
 
-/// Checks the counters. Returns the nanoseconds that the slowest processor took.
+/// Checks the counters. Returns the nanoseconds that the slowest vCPU took.
 pub(crate) fn check(ram: &Ram, way: Way, processors: u8, rounds: u32) -> Result<u64> {
     let word = |at| ram.read_obj::<u64>(GuestAddress(at)).context("no result");
     let (processors, rounds) = (u64::from(processors), u64::from(rounds));
@@ -92,7 +91,7 @@ pub(crate) fn check(ram: &Ram, way: Way, processors: u8, rounds: u32) -> Result<
     times?.into_iter().max().context("no processors")
 }
 
-/// Distance between the words of two processors.
+/// Distance between the words of two vCPUs.
 fn distance(way: Way) -> u64 {
     if way == Way::Apart { 4096 } else { 64 }
 }
@@ -107,7 +106,7 @@ fn assembled(
     Ok(a.assemble(at)?)
 }
 
-/// All processors start to count together, and the last one turns the machine off.
+/// All vCPUs start to count together, and the last one turns the machine off.
 fn work(a: &mut CodeAssembler, way: Way, processors: u8, rounds: u32) -> Result<(), IcedError> {
     let (mut wait, mut begin, mut last) = (a.create_label(), a.create_label(), a.create_label());
     let processors = i32::from(processors);
@@ -136,7 +135,7 @@ fn work(a: &mut CodeAssembler, way: Way, processors: u8, rounds: u32) -> Result<
     Ok(())
 }
 
-/// Adds one R10D times, to the word at RBX if each processor has its own.
+/// Adds one R10D times, to the word at RBX if each vCPU has its own.
 fn count(a: &mut CodeAssembler, way: Way) -> Result<(), IcedError> {
     let [mut again, mut locked, mut retried] = [(); 3].map(|()| a.create_label());
     asm!(a; set_label(&mut again));

@@ -1,5 +1,4 @@
-//! The first process: it runs the devices and the first processors, and it starts and ends the
-//! guest.
+//! The first process: it runs the devices and the first vCPUs, and it starts and ends the guest.
 
 use std::io::Write;
 use std::os::fd::OwnedFd;
@@ -39,7 +38,7 @@ pub(crate) struct Setup {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Job {
     pub(crate) processors: u8,
-    /// Number of the first processor that the second process runs.
+    /// Number of the first vCPU that the second process runs.
     pub(crate) first: u8,
     pub(crate) size: Size,
     pub(crate) interpret: bool,
@@ -64,7 +63,7 @@ struct Other {
     process: Process,
     link: Link,
     code: SharedCode,
-    /// The interrupts pending for its processors, as last reported to it.
+    /// The interrupts pending for its vCPUs, as last reported to it.
     told: Vec<(u8, Waiting)>,
     _folder: TempDir,
 }
@@ -205,8 +204,7 @@ impl Home {
         }
     }
 
-    /// Handles requests of the second process. No processor of this process is in the middle of a
-    /// run.
+    /// Handles requests of the second process. No vCPU of this process is in the middle of a run.
     fn take(&mut self, message: &Message) -> Result<()> {
         let Some(other) = &mut self.other else {
             return Ok(());
@@ -247,7 +245,7 @@ impl Home {
         Ok(())
     }
 
-    /// Tells the second process about new interrupts for its processors.
+    /// Tells the second process about new interrupts for its vCPUs.
     fn notify(&mut self) -> Result<()> {
         let Some(Other { link, told, .. }) = &mut self.other else {
             return Ok(());

@@ -15,25 +15,25 @@ use crate::cost::Cost;
 /// A message. The first process runs the devices.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Message {
-    /// To the first process: a processor accesses a device, and waits for the answer.
+    /// To the first process: a vCPU accesses a device, and waits for the answer.
     Ask {
         processor: u8,
         access: Access,
     },
-    /// To the first process: a processor has shut down.
+    /// To the first process: a vCPU has shut down.
     Shutdown,
     /// From the first process: the value that was read, if a device answered, and the interrupts
-    /// now pending for the processor.
+    /// now pending for the vCPU.
     Answer {
         value: Option<u64>,
         waiting: Waiting,
     },
-    /// From the first process: the interrupts pending for a processor have changed.
+    /// From the first process: the interrupts pending for a vCPU have changed.
     Waiting {
         processor: u8,
         waiting: Waiting,
     },
-    /// From the first process: INIT or a start-up message for a processor.
+    /// From the first process: INIT or a SIPI for a vCPU.
     Signal {
         processor: u8,
         signal: Signal,
@@ -52,7 +52,7 @@ pub(crate) enum Message {
     Dropped,
 }
 
-/// A device access by a processor. Lengths are in bytes.
+/// A device access by a vCPU. Lengths are in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Access {
     PortRead { port: u16, length: u8 },

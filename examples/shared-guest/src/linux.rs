@@ -7,7 +7,7 @@ use linux_guests::initramfs::{self, Addressing};
 use machine::kernel::{ElfEntry, Guest, KernelImage, Loader, Ram};
 use machine::{PciRoot, StartState, acpi_tables};
 
-/// The kernel, and a RAM disk that runs the given commands.
+/// The kernel, and an initramfs that runs the given commands.
 pub(crate) struct Linux {
     kernel: KernelImage,
     initrd: Vec<u8>,
@@ -24,7 +24,7 @@ impl Linux {
         Ok(Self {
             kernel: linux_guests::kernel::read(&kernel)?,
             initrd: initramfs::build(&busybox, Some(commands), &[], Addressing::Manual)?,
-            // Time is the host's, which is the same for the processors of both processes.
+            // Time is the host's, which is the same for the vCPUs of both processes.
             command_line: format!(
                 "console=ttyS0 quiet panic=-1 cryptomgr.notests tsc=reliable {append}"
             ),

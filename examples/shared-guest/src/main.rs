@@ -1,4 +1,4 @@
-//! A guest whose processors run in two processes, which share its memory page by page.
+//! A guest whose vCPUs run in two processes, which share its memory page by page.
 #![deny(unsafe_code)]
 
 #[macro_use]
@@ -30,7 +30,7 @@ use linux::Linux;
 use linux_guests::scripted::Console;
 use memory::{LOST, Size};
 
-/// Run a guest whose processors are in two processes, which share its memory page by page.
+/// Run a guest whose vCPUs are in two processes, which share its memory page by page.
 ///
 /// Exits with 3 if the second process was lost.
 #[derive(Debug, Parser)]
@@ -41,13 +41,12 @@ struct Command {
 
 #[derive(Debug, Subcommand)]
 enum What {
-    /// Processors count together, without an operating system: shows the cost of each kind of
-    /// sharing.
+    /// vCPUs count together, without an operating system: shows the cost of each kind of sharing.
     Count {
-        /// What the processors share; may be repeated. The default is every kind.
+        /// What the vCPUs share; may be repeated. The default is every kind.
         #[arg(long, value_enum)]
         way: Vec<Way>,
-        /// How far each processor counts.
+        /// How far each vCPU counts.
         #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(1..))]
         rounds: u32,
         #[command(flatten)]
@@ -73,11 +72,10 @@ enum What {
 
 #[derive(Debug, Args)]
 struct How {
-    /// Number of processes to distribute the processors over; may be repeated. The default is 1,
-    /// then 2.
+    /// Number of processes to distribute the vCPUs over; may be repeated. The default is 1, then 2.
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=2))]
     processes: Vec<u8>,
-    /// Number of processors of the guest.
+    /// Number of vCPUs.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(2..=8))]
     processors: u8,
     /// Minimum time for which a process keeps a page, in microseconds.

@@ -74,8 +74,8 @@ impl Memory {
         let builder = MmapRegionBuilder::new(usize::try_from(size.bytes)?);
         // SAFETY: the mapping has this length and exists as long as `region`, which is dropped
         // after `ram`: everything made from `ram` borrows from the owner of this value or lives
-        // inside it. Processors and loaders use only volatile accesses, because other processes
-        // change the memory.
+        // inside it. vCPUs and loaders use only volatile accesses, because other processes change
+        // the memory.
         let builder = unsafe { builder.with_raw_mmap_pointer(start) };
         let mapped = GuestRegionMmap::new(builder.build()?, GuestAddress(0));
         let ram = Ram::from_regions(vec![mapped.context("too much memory")?])?;

@@ -1,4 +1,4 @@
-//! What processors access apart from memory: the devices, in this process or in the other one.
+//! The vCPUs' access to devices, which are in this process or in the other one.
 
 use std::collections::VecDeque;
 
@@ -32,7 +32,7 @@ fn monotonic() -> u64 {
     part(time.tv_sec) * 1_000_000_000 + part(time.tv_nsec)
 }
 
-/// The devices of this process, as one of the processors accesses them.
+/// The devices of this process, as one of the vCPUs accesses them.
 #[derive(Debug)]
 pub(crate) struct Near<'a> {
     pub(crate) board: &'a mut Board,
@@ -52,8 +52,8 @@ impl Near<'_> {
         self.board();
     }
 
-    /// An access by a processor of the other process; `None` if no device answers, or if the length
-    /// is invalid.
+    /// An access by a vCPU of the other process; `None` if no device answers, or if the length is
+    /// invalid.
     pub(crate) fn access(&mut self, access: Access) -> Option<u64> {
         let board = self.board();
         match access {
@@ -176,7 +176,7 @@ pub(crate) struct Far<'a> {
     pub(crate) link: &'a mut Link,
     pub(crate) processor: u8,
     pub(crate) clock: HostClock,
-    /// The interrupts pending for this processor, as last reported.
+    /// The interrupts pending for this vCPU, as last reported.
     pub(crate) waiting: &'a mut Waiting,
     /// Messages that arrived while waiting for an answer; they are handled after this run.
     pub(crate) later: &'a mut VecDeque<Message>,

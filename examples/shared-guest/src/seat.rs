@@ -1,4 +1,4 @@
-//! A processor that a process runs, and its scheduling.
+//! A vCPU that a process runs, and its scheduling.
 
 use machine::x86_dbt::{Cpu, Exit, Platform};
 use machine::{Signal, Waiting};
@@ -6,10 +6,10 @@ use machine::{Signal, Waiting};
 /// Instructions per turn. Between turns the process reads messages from the other one.
 const TURN: u64 = 5_000;
 
-/// A processor that this process runs.
+/// A vCPU that this process runs.
 #[derive(Debug)]
 pub(crate) struct Seat {
-    /// Its number in the machine.
+    /// The vCPU's index in the VM.
     pub(crate) number: u8,
     activity: Activity,
 }
@@ -28,18 +28,18 @@ enum Activity {
 /// Why a turn ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Turn {
-    /// The processor waits for an interrupt.
+    /// The vCPU waits for an interrupt.
     Halted,
-    /// The processor waits for another processor.
+    /// The vCPU waits for another vCPU.
     Paused,
-    /// The processor can continue at once.
+    /// The vCPU can continue at once.
     GoesOn,
     /// A triple fault.
     Shutdown,
 }
 
 impl Seat {
-    /// The first processor starts to run immediately.
+    /// The first vCPU starts to run immediately.
     pub(crate) fn new(number: u8) -> Self {
         let activity = match number {
             0 => Activity::Runs,
@@ -63,7 +63,7 @@ impl Seat {
         }
     }
 
-    /// Returns whether the processor can run, given these pending interrupts.
+    /// Returns whether the vCPU can run, given these pending interrupts.
     pub(crate) fn is_awake(&self, waiting: Waiting) -> bool {
         match self.activity {
             Activity::Runs => true,

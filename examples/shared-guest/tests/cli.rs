@@ -51,14 +51,14 @@ fn debian_runs_on_two_processes() {
         return;
     }
     let sum = "dd if=/dev/zero bs=64k count=16 2>/dev/null | md5sum";
-    // The shell itself moves to the last processor, which is in the other process, with its state.
+    // The shell itself moves to the last vCPU, which is in the other process, with its state.
     let moved =
         "here=here; taskset -p 1 $$; taskset -p 8 $$; echo $here $(cut -d ' ' -f 39 /proc/$$/stat)";
     let commands = format!("nproc; for i in 1 2 3 4; do {sum} & done; wait; {moved}");
     let run = ["linux", "--processes", "2", "--processors", "4", "--run"];
     let printed = cli::succeed(PROGRAM, &[&run[..], &[&commands]].concat());
     assert!(printed.lines().any(|line| line.trim() == "4"), "{printed}");
-    // Of a mebibyte of zeros.
+    // The MD5 of 1 MiB of zeros.
     let sums = printed.matches("b6d81b360a5672d80c27430f39153e2c").count();
     assert_eq!(sums, 4, "{printed}");
     assert!(

@@ -10,7 +10,7 @@ use crate::programs::Program;
 
 /// Number of steps between two snapshots.
 const INTERVALS: [u64; 5] = [1, 2, 5, 10, 20];
-/// Number of runs of each kind, in turns.
+/// Number of interleaved runs of each kind.
 const ROUNDS: usize = 3;
 
 /// The cost of a snapshot interval, and the work that is lost with a process.

@@ -31,7 +31,7 @@ pub(crate) enum Remedy {
     Release,
 }
 
-/// What serves the page faults of a thread.
+/// How a thread's page faults are served.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 pub(crate) enum Serving {
     /// A separate thread.
@@ -98,7 +98,7 @@ pub(crate) struct Cost {
     pub(crate) history: Vec<(u64, u32, bool)>,
 }
 
-/// What a process reports when others are lost.
+/// A process's report on the loss of other processes.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Loss {
     nodes: Vec<u8>,

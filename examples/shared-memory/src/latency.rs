@@ -23,7 +23,7 @@ pub(crate) struct Latency {
     /// Reading, then writing, a page that another process has; and reading a page with release
     /// consistency.
     pub(crate) shared: [u64; 3],
-    /// The same if threads serve their own page faults.
+    /// The latencies if threads serve their own page faults.
     pub(crate) own: [u64; 3],
     /// The last of these without a request to the other process.
     pub(crate) one_sided: u64,
@@ -36,8 +36,8 @@ pub(crate) struct Latency {
 /// One part of the total.
 pub(crate) type Part = fn(&Latency) -> u64;
 
-/// Measures everything this many times in turns, so that other load on the machine affects all
-/// parts equally.
+/// Interleaves `rounds` measurements of each kind, so that other load on the host affects all
+/// equally.
 pub(crate) fn measure(rounds: u32) -> Result<Vec<Latency>> {
     (0..rounds).map(|_| measure_once()).collect()
 }
@@ -88,7 +88,7 @@ pub(crate) fn work(serving: Serving, node: u8, sockets: &Path) -> Result<()> {
         answer(sockets, "latency", node, &touch(&region))?;
         region[1].store(1, SeqCst);
     }
-    // The other process must not spend processor time at a barrier.
+    // The other process must not spend CPU time at a barrier.
     while region[1].load(SeqCst) == 0 {
         thread::sleep(std::time::Duration::from_millis(1));
     }

@@ -86,13 +86,13 @@ enum What {
         /// Minimum number of runs of each test.
         #[arg(long, default_value_t = 100_000)]
         runs: u64,
-        /// What serves the page faults of a thread.
+        /// How a thread's page faults are served.
         #[arg(long, value_enum, default_value_t)]
         faults: Serving,
     },
     /// Measure the time to get a page from another process, and the times of its steps.
     Latency {
-        /// Number of measurements, in turns.
+        /// Number of interleaved measurements.
         #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u32).range(1..=1000))]
         rounds: u32,
     },
@@ -155,7 +155,7 @@ struct How {
     /// How pages are shared; may be repeated. The default is every way.
     #[arg(long, value_enum)]
     remedy: Vec<Remedy>,
-    /// What serves the page faults of a thread.
+    /// How a thread's page faults are served.
     #[arg(long, value_enum, default_value_t)]
     faults: Serving,
     /// Number of processes that store a copy of each value before other processes can read it.

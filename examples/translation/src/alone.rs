@@ -30,7 +30,7 @@ const LONGEST: usize = 0xe000;
 /// Sufficient for code that is short enough to read.
 const INSTRUCTIONS: u64 = 100_000_000;
 
-/// Interpreted calls, enough for the translator to trust what it has seen of a branch.
+/// Enough interpreted calls for the translator to trust its branch profile.
 const WARM_UP: u32 = 2;
 
 /// The operand size of the code.

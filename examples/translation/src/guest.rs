@@ -39,7 +39,7 @@ fn share_of_returns(block: &Translation) -> f64 {
     returns.count() as f64 / all.len().max(1) as f64
 }
 
-/// The kernel and the RAM disk of a Debian that runs `commands` between two marks.
+/// The kernel and the initramfs of a Debian that runs `commands` between two marks.
 pub(crate) fn files(commands: &str) -> Result<(KernelImage, Vec<u8>)> {
     let files = debian::obtain(Flavour::Cloud, None)?;
     let busybox = std::fs::read(&files.busybox).context("busybox")?;

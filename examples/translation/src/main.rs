@@ -40,7 +40,7 @@ struct Args {
     #[arg(long, conflicts_with_all = ["file", "bits", "argument", "run"])]
     adapt: bool,
     /// Instead, compare the sources of overhead with those of KVM, for programs.sh or the commands
-    /// of --run. KVM runs in a Debian on the software processor.
+    /// of --run. KVM runs in a Debian on the emulator.
     #[arg(long, conflicts_with_all = ["file", "bits", "argument", "top", "adapt", "rare", "html"])]
     overheads: bool,
     /// Draw them as bars to this SVG file.

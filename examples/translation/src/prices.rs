@@ -1,4 +1,4 @@
-//! Measures what the translator pays for one event of each kind, with loops that do nothing else.
+//! Measures the translator's cost per event of each kind, with loops that do nothing else.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::alone::{self, CODE, Width};
 
-/// Nanoseconds of processor time for each event.
+/// Nanoseconds of CPU time for each event.
 pub(crate) struct Prices {
     pub(crate) device: f64,
     pub(crate) system_call: f64,
@@ -54,7 +54,7 @@ fn skip(a: &mut CodeAssembler, code: fn(&mut CodeAssembler) -> Assembled) -> Ass
     a.nop()
 }
 
-/// With a handler that returns at once.
+/// Installs a system call handler that returns immediately.
 fn enable_system_calls(a: &mut CodeAssembler) -> Assembled {
     skip(a, CodeAssembler::sysretq)?;
     a.xor(edx, edx)?;

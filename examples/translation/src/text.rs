@@ -109,7 +109,8 @@ fn host(bytes: &[u8]) -> Vec<String> {
     in_short(&lines.collect::<Vec<_>>())
 }
 
-/// What becomes of an instruction, with the names that the literature has for three of the ways.
+/// Describes how an instruction is translated, with the literature's names for three of the
+/// methods.
 fn how(treatment: Treatment, i: &Instruction) -> String {
     match treatment {
         Treatment::Same => format!("IDENT: {treatment}"),
@@ -119,7 +120,7 @@ fn how(treatment: Treatment, i: &Instruction) -> String {
     }
 }
 
-/// The same code, where a line stands for what saves the guest's flags.
+/// Abbreviates a listing: one line replaces each sequence that saves the guest's flags.
 fn in_short(lines: &[String]) -> Vec<String> {
     let (mut short, mut rest) = (Vec::new(), lines);
     while let [first, others @ ..] = rest {

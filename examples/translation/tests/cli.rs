@@ -16,7 +16,7 @@ fn is_prime_is_shown_as_far_as_it_ran() {
     assert_eq!(shown.matches("block at ").count(), 3, "{shown}");
     assert!(shown.contains("JCC: ") && shown.contains("(saves the flags)"));
     assert!(!shown.contains("lahf"), "{shown}");
-    // A constant is no field of the processor.
+    // A constant must not be shown as a field of the vCPU.
     assert!(!shown.contains("],last_operand"), "{shown}");
     // 49 is not prime.
     assert!(!shown.contains("101a: mov eax,1"), "{shown}");

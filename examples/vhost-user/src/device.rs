@@ -13,14 +13,14 @@ use crate::frames::{HEADER, PACKET, packet};
 use crate::layout::{base, queue_state};
 use vhost_user::linux::memory::Memory;
 
-/// What a device does with its rings.
+/// How a device handles packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Role {
-    /// Receives what the driver sends.
+    /// Receives the driver's packets.
     Sink,
-    /// Generates packets for the driver, and receives what it sends.
+    /// Generates packets for the driver, and receives the driver's.
     Source,
-    /// Sends back what the driver sends.
+    /// Sends the driver's packets back.
     Loopback,
 }
 

@@ -35,7 +35,7 @@ pub struct DriverOptions {
     pub waiting: Waiting,
 }
 
-/// What a driver does.
+/// The direction of a driver's traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Traffic {
     /// Sends packets.

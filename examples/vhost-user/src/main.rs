@@ -67,7 +67,7 @@ struct DeviceOptions {
     /// Path of the socket to listen on.
     #[arg(long)]
     socket: PathBuf,
-    /// What to do with packets.
+    /// How to handle packets.
     #[arg(long, value_enum, default_value = "sink")]
     role: Role,
     /// Number of packets to generate.
@@ -86,7 +86,7 @@ struct Drive {
     /// Path of the device's socket.
     #[arg(long)]
     socket: PathBuf,
-    /// What to do.
+    /// The direction of the traffic.
     #[arg(long, value_enum, default_value = "both")]
     traffic: Traffic,
     /// Number of packets in each direction.
@@ -117,7 +117,7 @@ struct Blk {
     /// Keep the guest's writes in memory, and discard them at the end.
     #[arg(long, conflicts_with = "read_only")]
     snapshot: bool,
-    /// Number of queues: QEMU needs one for each processor of its machine.
+    /// Number of queues: QEMU needs one for each vCPU of its machine.
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=256))]
     queues: u16,
     /// Serial number of the disk that the driver reads.

@@ -24,7 +24,7 @@ pub enum Peer {
     Vhost,
 }
 
-/// What the generator does.
+/// The generator's forwarding mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Forward {
     /// Sends packets as fast as possible.
@@ -182,11 +182,11 @@ impl Drop for Testpmd {
     }
 }
 
-/// Creates a folder for a socket, and the name of the socket.
+/// Creates a directory for a socket, and the name of the socket.
 ///
 /// # Errors
 ///
-/// If the folder cannot be created.
+/// If the directory cannot be created.
 pub fn socket_path() -> Result<(tempfile::TempDir, PathBuf)> {
     let folder = tempfile::tempdir()?;
     let path = folder.path().join("vhost.sock");

@@ -19,7 +19,7 @@ const BATCH: u64 = 1_024;
 /// Positions of the table in one part, at least, as in `dataflow`.
 const PART: usize = 256;
 
-/// Counts words, and measures in processor time how long a snapshot keeps it from that.
+/// Counts words, and measures the CPU time for which a snapshot interrupts the counting.
 struct Worker {
     counts: Counts,
     words: u64,

@@ -85,7 +85,7 @@ struct Half {
     /// Nanoseconds from the arrival of a word until it was counted, sorted: only of the last
     /// quarter, after the backlog has been processed.
     latencies: Vec<u64>,
-    /// Processor time per word in microseconds, over the whole run.
+    /// CPU time per word in microseconds, over the whole run.
     processor: f64,
 }
 
@@ -178,7 +178,7 @@ fn measure_keys(
     })
 }
 
-/// Processor time that this process has used so far, in seconds.
+/// CPU time that this process has used so far, in seconds.
 fn processor_time() -> Result<f64> {
     let stat = fs::read_to_string("/proc/self/stat")?;
     let after = stat
@@ -245,7 +245,7 @@ pub(crate) fn slow(options: &Options, slower: u32) -> Result<Table> {
     Ok(table)
 }
 
-/// Runs each design with 1 to 16 workers, and shows words per second and processor time per word.
+/// Runs each design with 1 to 16 workers, and shows words per second and CPU time per word.
 pub(crate) fn grow(options: &Options) -> Result<Table> {
     const WORKERS: [u32; 5] = [1, 2, 4, 8, 16];
     let columns = WORKERS.map(|workers| format!("{workers}: words/s (us)"));

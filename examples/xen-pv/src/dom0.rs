@@ -131,8 +131,7 @@ impl Dom0 {
         self.0.console()
     }
 
-    /// Runs for a while. Returns what stopped it, if anything, or `None` if the guest has powered
-    /// off.
+    /// Runs for a while. Returns the stop reason, if any, or `None` if the guest has powered off.
     fn run(&mut self) -> Result<Option<Option<StopReason>>> {
         if self.processor().retired() > INSTRUCTIONS_MAX {
             bail!("Dom0 does not end:\n{}", self.console());

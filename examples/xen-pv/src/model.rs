@@ -107,7 +107,7 @@ impl<'m> Model<'m> {
         self.batches += i64::from(std::mem::take(&mut self.keeps));
     }
 
-    /// Xen has now done what was requested.
+    /// Called after Xen has handled the request.
     pub(crate) fn catch_up(&mut self) {
         self.memory.written.get_mut().clear();
     }

@@ -137,7 +137,7 @@ fn note(
     }
 }
 
-/// The model, and what it must be told after Xen has handled the current request.
+/// The model, and its pending update for when Xen has handled the current request.
 struct Beside<'m> {
     model: Model<'m>,
     /// The address of an entry that the kernel is about to write, and its old value.

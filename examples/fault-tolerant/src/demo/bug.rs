@@ -5,7 +5,8 @@ use linux_guests::output::say;
 
 use super::Demo;
 
-/// Has a client send the request that crashes the guest, and waits until both hosts have lost it.
+/// Makes a client send the request that crashes the guest, and waits until it has crashed on both
+/// hosts.
 pub(super) fn show(mut demo: Demo) -> Result<()> {
     let address = demo.address.clone();
     demo.add_backup(&address, &[])?;

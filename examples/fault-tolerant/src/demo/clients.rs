@@ -76,7 +76,7 @@ impl Clients {
         self.answered.load(Ordering::Relaxed)
     }
 
-    /// Has one client send [`guest::FATAL`] as its next request.
+    /// Makes one client send [`guest::FATAL`] as its next request.
     pub(crate) fn send_fatal(&self) {
         self.fatal.store(true, Ordering::Relaxed);
     }
@@ -150,7 +150,7 @@ impl Stack {
         }
     }
 
-    /// Lets each client do what it can, and waits for the next frame.
+    /// Polls each client, and waits for the next frame.
     fn turn(&mut self) -> Result<()> {
         let passed = self.began.elapsed().as_micros();
         let time = StackTime::from_micros(i64::try_from(passed)?);

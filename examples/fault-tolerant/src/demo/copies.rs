@@ -13,7 +13,7 @@ use super::judge::judge_disk;
 use crate::disk;
 use crate::guest::ANSWERS;
 
-/// One disk file per host, in a folder that is deleted at the end of the demonstration.
+/// One disk file per host, in a directory that is deleted at the end of the demonstration.
 #[derive(Debug)]
 pub(crate) struct Copies {
     folder: TempDir,
@@ -35,7 +35,7 @@ impl Copies {
         let named = || file.display().to_string();
         let file = file.canonicalize().with_context(named)?;
         ensure!(file.is_file(), "{} is not a regular file", file.display());
-        // In the same folder, so that the final copy can replace the file atomically.
+        // In the same directory, so that the final copy can replace the file atomically.
         let parent = file.parent().context("a file is in a folder")?;
         let name = file.file_name().unwrap_or_default().to_string_lossy();
         let folder = Builder::new()

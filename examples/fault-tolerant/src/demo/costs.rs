@@ -9,7 +9,7 @@ use vm_failover::{Event, Traffic};
 pub(crate) struct Costs {
     pub(crate) seconds: f64,
     pub(crate) instructions: f64,
-    /// Processor time in seconds.
+    /// CPU time in seconds.
     pub(crate) processor: f64,
     pub(crate) log_bytes: f64,
     pub(crate) payload: f64,
@@ -59,7 +59,7 @@ impl Costs {
         bytes * 8.0 / 1e6 / self.seconds
     }
 
-    /// How much more processor time an instruction takes than in `alone`, in percent.
+    /// How much more CPU time an instruction takes than in `alone`, in percent.
     pub(crate) fn slowdown(&self, alone: &Self) -> f64 {
         let each = |costs: &Self| costs.processor / costs.instructions;
         (each(self) / each(alone) - 1.0) * 100.0

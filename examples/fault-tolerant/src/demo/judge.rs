@@ -34,7 +34,7 @@ impl Model for Counter {
     }
 }
 
-/// Returns what is wrong with the answers, or `None`.
+/// Describes an inconsistency in the clients' responses, if there is one.
 pub(crate) fn judge(seen: &Seen) -> Option<String> {
     if let Some(line) = seen.strange.first() {
         return Some(format!("an answer without a request: {line:?}"));

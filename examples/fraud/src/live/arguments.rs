@@ -79,8 +79,8 @@ pub(crate) struct Lines {
     /// Ignore lines whose time is more than this many seconds ahead of this machine's clock.
     #[arg(long, value_name = "SECONDS", default_value_t = 86_400)]
     pub(crate) ahead: u64,
-    /// Write each answer exactly once to the file `answers` in this folder, and continue there when
-    /// started again, even after a crash.
+    /// Write each answer exactly once to the file `answers` in this directory, and continue there
+    /// when started again, even after a crash.
     #[arg(long, value_name = "FOLDER")]
     pub(crate) keep: Option<PathBuf>,
     /// With --keep: there will be no more lines, so also answer for minutes and visits that have

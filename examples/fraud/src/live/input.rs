@@ -31,7 +31,7 @@ enum Origin {
     File(PathBuf),
     /// An old file of a log that is followed, packed since.
     Old(PathBuf),
-    /// It can be read once: standard input, a pipe, or a packed file.
+    /// Input that can be read only once: standard input, a pipe, or a compressed file.
     Pipe(Pipe),
     Socket(Socket),
     Topic(Topic),
@@ -46,7 +46,7 @@ type Parse<T> = fn(&str) -> Option<(Time, T)>;
 struct Socket {
     listener: Arc<TcpListener>,
     log: PathBuf,
-    /// The folder of this log, if it is temporary.
+    /// The directory of this log, if it is temporary.
     _folder: Option<TempDir>,
 }
 

@@ -1,4 +1,4 @@
-//! The folder in which answers are kept, and the information for its next run.
+//! The directory in which answers are kept, and the information for its next run.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -7,13 +7,13 @@ use anyhow::{Context, Result};
 
 use crate::arguments::Lines;
 
-/// This marker file means that runs in the folder leave windows open that have not ended at the end
-/// of the file. Earlier releases closed all windows. A run that continues one of theirs still does,
-/// but the run after it need not.
+/// This marker file means that runs in the directory leave windows open that have not ended at the
+/// end of the file. Earlier releases closed all windows. A run that continues one of theirs still
+/// does, but the run after it need not.
 pub(crate) struct Pauses(Option<PathBuf>);
 
 impl Pauses {
-    /// Reads the marker, if the folder exists.
+    /// Reads the marker, if the directory exists.
     pub(crate) fn settle(lines: &mut Lines) -> Result<Self> {
         let Some(folder) = &lines.keep else {
             return Ok(Self(None));

@@ -7,7 +7,7 @@ use test_support::require;
 
 pub(crate) const MIGRATE: &str = env!("CARGO_BIN_EXE_migrate");
 
-/// Returns whether guests can move on this host; reports a skip if not.
+/// Returns whether guests can migrate on this host; reports a skip if not.
 pub(crate) fn can_move() -> bool {
     // Logging writes requires Linux 6.7.
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();

@@ -4,7 +4,7 @@
 use iced_x86::IcedError;
 use iced_x86::code_asm::*;
 
-/// Its address, and its variables.
+/// The addresses of the kernel's code and variables.
 pub(super) const CODE: u32 = 0x1_0000;
 pub(super) const STACK: u32 = 0x2_0000;
 pub(super) const IDT: u32 = 0x2_1000;
