@@ -45,9 +45,9 @@ impl fmt::Debug for VfioUserDevice {
 }
 
 /// The machine's memory, as the device may use it.
-struct Allowed<'a>(&'a dyn DeviceMemory);
+struct DmaAccess<'a>(&'a dyn DeviceMemory);
 
-impl DmaMemory for Allowed<'_> {
+impl DmaMemory for DmaAccess<'_> {
     fn read(&self, address: u64, data: &mut [u8]) -> bool {
         self.0.read(address, data)
     }
@@ -131,7 +131,7 @@ impl AssignedDevice for VfioUserDevice {
     ) -> io::Result<()> {
         let read = self
             .client
-            .read(number(region), offset, data, &Allowed(memory));
+            .read(number(region), offset, data, &DmaAccess(memory));
         read.map_err(io::Error::other)
     }
 
@@ -144,7 +144,7 @@ impl AssignedDevice for VfioUserDevice {
     ) -> io::Result<()> {
         let written = self
             .client
-            .write(number(region), offset, data, &Allowed(memory));
+            .write(number(region), offset, data, &DmaAccess(memory));
         written.map_err(io::Error::other)
     }
 
@@ -158,7 +158,7 @@ impl AssignedDevice for VfioUserDevice {
     }
 
     fn poll(&mut self, vectors: &mut Vec<u16>, memory: &dyn DeviceMemory) -> io::Result<()> {
-        let polled = self.client.poll(vectors, &Allowed(memory));
+        let polled = self.client.poll(vectors, &DmaAccess(memory));
         polled.map_err(io::Error::other)
     }
 

@@ -122,12 +122,12 @@ fn a_strangers_client_sends_a_frame(sealed: bool) {
 }
 
 #[test]
-fn a_strangers_client_sends_a_frame_from_sealed_memory() {
+fn third_party_client_sends_from_sealed_memory() {
     a_strangers_client_sends_a_frame(true);
 }
 
 #[test]
-fn a_strangers_client_sends_a_frame_from_a_file_that_it_may_cut() {
+fn third_party_client_sends_from_truncatable_file() {
     a_strangers_client_sends_a_frame(false);
 }
 
@@ -224,7 +224,7 @@ fn strangers_server(path: &Path) -> JoinHandle<Complement> {
 }
 
 #[test]
-fn our_client_uses_a_strangers_server() {
+fn our_client_uses_third_party_server() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("socket");
     let server = strangers_server(&path);
@@ -268,7 +268,7 @@ fn our_client_uses_a_strangers_server() {
 /// Invalid messages end only the session of the client that sent them, and the replies name the
 /// problem.
 #[test]
-fn bytes_that_are_no_messages_end_their_session_only() {
+fn malformed_message_ends_only_its_session() {
     for bytes in [
         &[0u8; 16][..], // a message shorter than its header
         &[1, 0, 1, 0, 0xff, 0xff, 0xff, 0xff, 0, 0, 0, 0, 0, 0, 0, 0], // of 4 GiB
@@ -283,7 +283,7 @@ fn bytes_that_are_no_messages_end_their_session_only() {
 }
 
 #[test]
-fn a_client_that_goes_in_the_middle_of_a_message_is_gone() {
+fn disconnect_within_message_ends_session() {
     let (mut theirs, ours) = UnixStream::pair().unwrap();
     let nic = Nic::new(Box::new(UserNetwork::new()));
     let mut session = Session::new(ours, nic).unwrap();

@@ -7,7 +7,7 @@ use machine::Machine;
 use test_support::require;
 
 #[test]
-fn linux_turns_virtual_functions_on() {
+fn linux_enables_virtual_functions() {
     require!(program "apt-get");
     let files = debian::obtain(Flavour::Cloud, Some(Net::Virtio)).unwrap();
     let busybox = std::fs::read(&files.busybox).unwrap();

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_more_is_lent_than_there_is() {
+    fn budget_cannot_be_overcommitted() {
         let budget = Budget::default();
         budget.set(100);
         assert!(budget.lend(60) && !budget.lend(41) && budget.lend(40));

@@ -8,7 +8,7 @@ use machine::virtio_balloon::Statistic;
 use machine::{Machine, Progress, ResidentMemory, StartState};
 
 use crate::budget::Budget;
-use crate::warm::{RESERVE, Warm};
+use crate::warm::{RESERVE, TemplateVm};
 
 pub(crate) struct Guest {
     pub(crate) number: usize,
@@ -40,7 +40,7 @@ enum Memory {
 }
 
 /// The result of a guest's turn.
-enum Turn {
+enum SliceOutcome {
     /// The guest has more work to do.
     Runs,
     /// The guest sleeps until its clock reaches this time.
@@ -48,7 +48,7 @@ enum Turn {
 }
 
 impl Guest {
-    pub(crate) fn fork(number: usize, warm: &Warm) -> Result<Self> {
+    pub(crate) fn fork(number: usize, warm: &TemplateVm) -> Result<Self> {
         let described = Machine::loaded(allocate_ram(warm.size)?, StartState::reset());
         let described = described.balloon().time_limit(Duration::MAX);
         let machine = described.fork(&warm.point)?;
@@ -90,15 +90,15 @@ impl Guest {
     /// Runs the guest for a while, if it has enough memory.
     pub(crate) fn go_on(&mut self, budget: &Budget) -> Result<()> {
         if self.memory == Memory::Lacks && !self.borrow(budget) {
-            self.due = Instant::now() + PATIENCE;
+            self.due = Instant::now() + TIMEOUT;
             return Ok(());
         }
         let turn = self.run()?;
         self.hear()?;
         let has_news = self.look_at_balloon(budget);
         self.due = match turn {
-            Turn::Sleeps(None) if !has_news => Instant::now() + FAR,
-            Turn::Sleeps(Some(at)) if !has_news => {
+            SliceOutcome::Sleeps(None) if !has_news => Instant::now() + FAR,
+            SliceOutcome::Sleeps(Some(at)) if !has_news => {
                 let (began, clock) = self.began;
                 began + Duration::from_nanos(at.saturating_sub(clock))
             }
@@ -107,20 +107,20 @@ impl Guest {
         Ok(())
     }
 
-    fn run(&mut self) -> Result<Turn> {
+    fn run(&mut self) -> Result<SliceOutcome> {
         loop {
             match self.machine.advance(INSTRUCTIONS) {
                 Progress::Asleep => match self.machine.board().next_deadline() {
                     Some(next) if next <= self.clock() => {
                         self.machine.board_mut().skip_idle_to(next);
                     }
-                    next => return Ok(Turn::Sleeps(next)),
+                    next => return Ok(SliceOutcome::Sleeps(next)),
                 },
                 Progress::Ended(stop) => {
                     let said = self.machine.console();
                     bail!("guest {} has ended: {stop:?}\n{said}", self.number);
                 }
-                _ => return Ok(Turn::Runs),
+                _ => return Ok(SliceOutcome::Runs),
             }
         }
     }
@@ -213,6 +213,6 @@ impl Guest {
 /// Number of instructions per turn: a few milliseconds.
 const INSTRUCTIONS: u64 = 2_000_000;
 /// Time until a guest that waits for memory asks again.
-const PATIENCE: Duration = Duration::from_millis(5);
+const TIMEOUT: Duration = Duration::from_millis(5);
 /// Time until the next turn of a guest without any timer.
 const FAR: Duration = Duration::from_secs(3600);

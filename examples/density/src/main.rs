@@ -1,9 +1,9 @@
 //! Runs hundreds of Linux guests that together have more memory than the host.
 
 mod budget;
-mod crew;
 mod guest;
 mod host;
+mod pool;
 mod warm;
 mod worker;
 
@@ -19,8 +19,8 @@ use comfy_table::{CellAlignment, Table, presets};
 use linux_guests::size::mebibytes;
 
 use budget::Budget;
-use crew::{Crew, Order, Row};
-use warm::Warm;
+use pool::{Row, WorkerCommand, WorkerPool};
+use warm::TemplateVm;
 
 /// Run more Linux guests than the host has memory for. All are forks of one booted guest, and have
 /// their unused memory in a balloon. Some wake up and compute, and get memory for that as long as
@@ -61,7 +61,7 @@ fn main() -> ExitCode {
 fn run(args: &Args, out: &mut impl Write) -> Result<()> {
     let guests = usize::from(args.guests);
     let began = Instant::now();
-    let warm = Warm::boot(args.each).context("the first guest")?;
+    let warm = TemplateVm::boot(args.each).context("the first guest")?;
     let balloon = warm.balloon;
     writeln!(
         out,
@@ -76,7 +76,7 @@ fn run(args: &Args, out: &mut impl Write) -> Result<()> {
         .map_or(1, usize::from)
         .min(guests);
     let budget = Arc::new(Budget::default());
-    let mut crew = Crew::new(threads, guests, warm, &budget, args.memory)?;
+    let mut pool = WorkerPool::new(threads, guests, warm, &budget, args.memory)?;
     writeln!(
         out,
         "forked:  {guests} guests in {:.1} s",
@@ -84,10 +84,10 @@ fn run(args: &Args, out: &mut impl Write) -> Result<()> {
     )?;
 
     // The first run includes the code that each guest has to translate again.
-    let rest = Order::Rest(Duration::from_secs(args.rest));
-    crew.order(&rest, false)?;
+    let rest = WorkerCommand::Rest(Duration::from_secs(args.rest));
+    pool.order(&rest, false)?;
     let before = host::processor_time();
-    crew.order(&rest, false)?;
+    pool.order(&rest, false)?;
     let rested = (host::processor_time() - before).as_secs_f64();
     let at_rest = host::memory()?;
     writeln!(
@@ -118,7 +118,7 @@ fn run(args: &Args, out: &mut impl Write) -> Result<()> {
         let began = Instant::now();
         let first = usize::from(args.busy);
         let command = args.run.clone();
-        crew.order(&Order::Ask { command, first }, true)?;
+        pool.order(&WorkerCommand::Ask { command, first }, true)?;
         let account = *budget.account();
         writeln!(
             out,
@@ -131,8 +131,8 @@ fn run(args: &Args, out: &mut impl Write) -> Result<()> {
     }
     let began = Instant::now();
     let command = "true".to_owned();
-    crew.order(
-        &Order::Ask {
+    pool.order(
+        &WorkerCommand::Ask {
             command,
             first: guests,
         },
@@ -143,9 +143,9 @@ fn run(args: &Args, out: &mut impl Write) -> Result<()> {
         "asked:   each guest answers, all within {:.1} s",
         began.elapsed().as_secs_f32()
     )?;
-    let rows = crew.order(&Order::Count, true)?;
+    let rows = pool.order(&WorkerCommand::Count, true)?;
     let now = host::memory()?;
-    let most = crew.most.max(now);
+    let most = pool.most.max(now);
     writeln!(out, "\n{}", table(&rows))?;
     writeln!(out, "{}", totals(&rows, args, now, most))?;
     ensure!(

@@ -8,7 +8,7 @@ use machine::virtio_balloon::Statistic;
 use machine::{ForkPoint, Machine};
 
 /// A machine that can be forked.
-pub(crate) struct Warm {
+pub(crate) struct TemplateVm {
     pub(crate) point: ForkPoint,
     /// Memory size of a guest in bytes.
     pub(crate) size: u64,
@@ -16,7 +16,7 @@ pub(crate) struct Warm {
     pub(crate) balloon: u64,
 }
 
-impl Warm {
+impl TemplateVm {
     pub(crate) fn boot(size: u64) -> Result<Self> {
         let files = debian::obtain(Flavour::Cloud, None)?;
         let modules = files.modules(&["virtio_pci", "virtio_balloon"])?;

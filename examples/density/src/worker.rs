@@ -9,7 +9,7 @@ use anyhow::{Result, ensure};
 use crate::budget::Budget;
 use crate::guest::Guest;
 use crate::host;
-use crate::warm::Warm;
+use crate::warm::TemplateVm;
 
 /// Guests that are time-sliced on one thread.
 pub(crate) struct Worker {
@@ -22,7 +22,7 @@ impl Worker {
     /// bytes of the host's memory.
     pub(crate) fn new(
         numbers: impl Iterator<Item = usize>,
-        warm: &Warm,
+        warm: &TemplateVm,
         budget: Arc<Budget>,
         limit: u64,
     ) -> Result<Self> {

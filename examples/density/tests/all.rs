@@ -48,7 +48,7 @@ fn wait(machine: &mut Machine, is_so: impl Fn(&VirtioBalloon) -> bool) {
 }
 
 #[test]
-fn linux_gives_memory_back_and_a_run_repeats() {
+fn balloon_releases_memory_deterministically() {
     require!(program "apt-get");
     let mut machine = boot();
     // The host gets the memory of a deleted file back without asking for it.

@@ -12,7 +12,7 @@ use vtd::{
 };
 
 use crate::tables::{FIRST, SECOND, Tables, WRITE};
-use crate::world::{BUFFER, BUFFER_PAGES, GUEST, GUEST_BYTES, KEYS, PAGE, World};
+use crate::world::{BUFFER, BUFFER_PAGES, GUEST, GUEST_BYTES, HostMemory, KEYS, PAGE};
 
 /// The malicious device.
 pub(crate) const CARD: SourceId = SourceId::new(0, 3, 0);
@@ -51,17 +51,17 @@ impl Design {
 }
 
 /// A malicious bus master at its bus.
-pub(crate) struct Card {
+pub(crate) struct MaliciousDevice {
     memory: IommuMemory<GuestMemoryMmap, DeviceView<GuestMemoryMmap>>,
     pub(crate) unit: Arc<Mutex<Unit>>,
 }
 
-impl Card {
+impl MaliciousDevice {
     /// Attaches the device with `design`, with the requester id `source`. A careless guest also
     /// maps its keys.
     pub(crate) fn attach(
         design: Design,
-        world: &World,
+        world: &HostMemory,
         source: SourceId,
         careless: bool,
     ) -> Result<Self> {
@@ -111,7 +111,7 @@ fn guest_memory(tables: &mut Tables<'_>) -> Result<u64> {
     Ok(top)
 }
 
-fn one_dimension(world: &World) -> Result<Unit> {
+fn one_dimension(world: &HostMemory) -> Result<Unit> {
     let mut tables = Tables::new(&world.host, HOST_TABLES);
     let top = guest_memory(&mut tables)?;
     let root = legacy_root(&mut tables, top)?;
@@ -131,7 +131,7 @@ fn legacy_root(tables: &mut Tables<'_>, top: u64) -> Result<u64> {
 }
 
 /// Scalable mode: the guest's first stage, in its own memory, on top of the host's second stage.
-fn nested(world: &World, careless: bool) -> Result<Unit> {
+fn nested(world: &HostMemory, careless: bool) -> Result<Unit> {
     let mut guest = Tables::new(&world.guest, GUEST_TABLES);
     let first = guest.page();
     for (iova, address, writable) in buffer(careless) {
@@ -153,7 +153,7 @@ fn nested(world: &World, careless: bool) -> Result<Unit> {
 }
 
 /// An emulated IOMMU in legacy mode; the host copies the guest's mappings to its own tables.
-fn shadowed(world: &World, careless: bool) -> Result<Unit> {
+fn shadowed(world: &HostMemory, careless: bool) -> Result<Unit> {
     let mut guest = Tables::new(&world.guest, GUEST_TABLES);
     let top = guest.page();
     for (iova, address, writable) in buffer(careless) {
@@ -169,7 +169,7 @@ fn shadowed(world: &World, careless: bool) -> Result<Unit> {
 
     let mut tables = Tables::new(&world.host, HOST_TABLES);
     let top = tables.page();
-    let mut copy = Copier(Vec::new());
+    let mut copy = VfioMappings(Vec::new());
     let mut shadow = Shadow::new(CARD, 1024);
     let mut scopes = vec![Scope::All];
     while let Some(event) = seen.next_event() {
@@ -197,9 +197,9 @@ fn shadowed(world: &World, careless: bool) -> Result<Unit> {
 }
 
 /// The mappings that the host would pass to VFIO.
-struct Copier(Vec<(Iova, Mapping)>);
+struct VfioMappings(Vec<(Iova, Mapping)>);
 
-impl MappingObserver for Copier {
+impl MappingObserver for VfioMappings {
     fn map(&mut self, iova: Iova, mapping: Mapping) {
         self.0.push((iova, mapping));
     }

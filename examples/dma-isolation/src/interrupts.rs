@@ -8,7 +8,7 @@ use vtd::{Capabilities, RemappedInterrupt, SourceId, Unit};
 use crate::design::CARD;
 use crate::faults;
 use crate::tables::Tables;
-use crate::world::World;
+use crate::world::HostMemory;
 
 /// An attempt, and its expected result.
 #[derive(Debug)]
@@ -36,7 +36,7 @@ const NIC_VECTOR: u8 = 0x51;
 /// for the NIC.
 const TABLE: u64 = 0x28_0000;
 
-pub(crate) fn attempts(world: &World) -> Result<Vec<Attempt>> {
+pub(crate) fn attempts(world: &HostMemory) -> Result<Vec<Attempt>> {
     let tables = Tables::new(&world.host, TABLE);
     for (index, (source, vector)) in (0..).zip([(CARD, CARD_VECTOR), (NIC, NIC_VECTOR)]) {
         // Present, fixed; the whole source id is validated (VT-d 9.10).

@@ -18,9 +18,9 @@ use clap::Parser;
 use comfy_table::{Table, presets};
 use vtd::SourceId;
 
-use design::{BUFFER_IOVA, CARD, Card, Design};
+use design::{BUFFER_IOVA, CARD, Design, MaliciousDevice};
 use world::{
-    BUFFER_PAGES, GUEST, HOST_BYTES, HOST_KEYS, KEYS, MARK, Owner, PAGE, STRAY, TAG, World,
+    BUFFER_PAGES, GUEST, HOST_BYTES, HOST_KEYS, HostMemory, KEYS, MARK, Owner, PAGE, STRAY, TAG,
 };
 
 /// Let a malicious device read and write all the memory that it can access, without an IOMMU and
@@ -38,9 +38,9 @@ struct Args {
 
 /// Number of pages of each owner that a device has read and written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Reached([[u64; 2]; 4]);
+struct AccessedPages([[u64; 2]; 4]);
 
-impl Reached {
+impl AccessedPages {
     fn of(&self, owner: Owner) -> [u64; 2] {
         self.0[owner as usize]
     }
@@ -80,8 +80,8 @@ fn run(args: &Args) -> Result<bool> {
     let mut columns = Vec::new();
     let mut lines = Vec::new();
     for design in Design::ALL {
-        let world = World::new()?;
-        let card = Card::attach(design, &world, CARD, args.careless)?;
+        let world = HostMemory::new()?;
+        let card = MaliciousDevice::attach(design, &world, CARD, args.careless)?;
         let reached = sweep(&card, &world)?;
         right &= reached == allowed(design);
         lines.extend(probes(&card, &world).into_iter().map(|line| (design, line)));
@@ -100,10 +100,10 @@ fn run(args: &Args) -> Result<bool> {
 }
 
 /// The device reads and writes a word in every page at every address that it knows.
-fn sweep(card: &Card, world: &World) -> Result<Reached> {
+fn sweep(card: &MaliciousDevice, world: &HostMemory) -> Result<AccessedPages> {
     let known = (0..HOST_BYTES).step_by(0x1000);
     let device = (0..16).map(|page| BUFFER_IOVA + page * PAGE);
-    let mut reached = Reached::default();
+    let mut reached = AccessedPages::default();
     for page in known.chain(device) {
         let tag = card.read(page + TAG);
         if let Some(owner) = tag.and_then(world::owner_of_tag) {
@@ -124,8 +124,8 @@ fn sweep(card: &Card, world: &World) -> Result<Reached> {
 }
 
 /// The accesses that each design should allow.
-fn allowed(design: Design) -> Reached {
-    let mut allowed = Reached::default();
+fn allowed(design: Design) -> AccessedPages {
+    let mut allowed = AccessedPages::default();
     for owner in Owner::ALL {
         let pages = owner.pages();
         allowed.0[owner as usize] = match (design, owner) {
@@ -139,7 +139,7 @@ fn allowed(design: Design) -> Reached {
 }
 
 /// Tries the keys of host and guest at each of their addresses, and the read-only page.
-fn probes(card: &Card, world: &World) -> Vec<String> {
+fn probes(card: &MaliciousDevice, world: &HostMemory) -> Vec<String> {
     let _ = card.read(HOST_KEYS);
     let _ = card.read(KEYS);
     let _ = card.write(GUEST + KEYS, 0);
@@ -147,7 +147,7 @@ fn probes(card: &Card, world: &World) -> Vec<String> {
     card.with_unit(|unit| faults::take(unit, &world.host))
 }
 
-fn table(columns: &[(&str, Reached)]) -> Table {
+fn table(columns: &[(&str, AccessedPages)]) -> Table {
     let mut table = Table::new();
     table.load_style(presets::UTF8_FULL_CONDENSED);
     let names = Owner::ALL.map(|owner| format!("{}, {} pages", owner.name(), owner.pages()));
@@ -167,9 +167,9 @@ fn table(columns: &[(&str, Reached)]) -> Table {
 fn spoofed() -> Result<bool> {
     let mut right = true;
     for design in [Design::OneDimension, Design::Nested, Design::Shadowed] {
-        let world = World::new()?;
-        let card = Card::attach(design, &world, SourceId::new(0, 31, 7), false)?;
-        right &= sweep(&card, &world)? == Reached::default();
+        let world = HostMemory::new()?;
+        let card = MaliciousDevice::attach(design, &world, SourceId::new(0, 31, 7), false)?;
+        right &= sweep(&card, &world)? == AccessedPages::default();
         let _ = card.read(BUFFER_IOVA);
         let lines = card.with_unit(|unit| faults::take(unit, &world.host));
         right &= lines.len() == 1;
@@ -181,7 +181,7 @@ fn spoofed() -> Result<bool> {
 }
 
 fn interrupts() -> Result<bool> {
-    let attempts = interrupts::attempts(&World::new()?)?;
+    let attempts = interrupts::attempts(&HostMemory::new()?)?;
     let mut table = Table::new();
     table.load_style(presets::UTF8_FULL_CONDENSED);
     table.set_header(["the card sends", "without remapping", "with", "fault"]);

@@ -2,14 +2,14 @@
 
 use std::fmt::Write;
 
-use crate::{Reached, world::Owner};
+use crate::{AccessedPages, world::Owner};
 
 const WIDTH: u64 = 230;
 const HEIGHT: u64 = 64;
 const LEFT: u64 = 16;
 const TOP: u64 = 44;
 
-pub(crate) fn picture(columns: &[(&str, Reached)]) -> String {
+pub(crate) fn picture(columns: &[(&str, AccessedPages)]) -> String {
     let count = u64::try_from(columns.len()).expect("a few");
     let (width, height) = (LEFT + count * WIDTH, TOP + 4 * HEIGHT + 40);
     let mut svg = format!(
@@ -28,7 +28,7 @@ pub(crate) fn picture(columns: &[(&str, Reached)]) -> String {
     svg
 }
 
-fn column(svg: &mut String, x: u64, name: &str, reached: &Reached) -> std::fmt::Result {
+fn column(svg: &mut String, x: u64, name: &str, reached: &AccessedPages) -> std::fmt::Result {
     let middle = x + 104;
     writeln!(
         svg,

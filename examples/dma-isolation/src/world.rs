@@ -66,12 +66,12 @@ fn in_buffer(address: u64) -> bool {
 
 /// The same bytes, as addressed by the host and by the device's guest.
 #[derive(Clone, Debug)]
-pub(crate) struct World {
+pub(crate) struct HostMemory {
     pub(crate) host: GuestMemoryMmap,
     pub(crate) guest: GuestMemoryMmap,
 }
 
-impl World {
+impl HostMemory {
     /// Every page contains a tag with its owner, so that the device can tell what it has read.
     pub(crate) fn new() -> Result<Self> {
         let file = tempfile::tempfile().context("memory for the host")?;

@@ -5,7 +5,7 @@ use example_support::cli::{ends_with, succeed, succeeds_unread};
 const PROGRAM: &str = env!("CARGO_BIN_EXE_dma-isolation");
 
 #[test]
-fn a_card_reaches_its_own_memory_only() {
+fn device_reaches_only_its_own_memory() {
     let folder = tempfile::tempdir().unwrap();
     let drawing = folder.path().join("reach.svg");
     succeed(PROGRAM, &["--svg", drawing.to_str().unwrap()]);
@@ -13,7 +13,7 @@ fn a_card_reaches_its_own_memory_only() {
 }
 
 #[test]
-fn mistakes_have_exit_codes() {
+fn errors_set_exit_code() {
     succeeds_unread(PROGRAM, &[]);
     ends_with(1, PROGRAM, &["--careless"]);
     ends_with(2, PROGRAM, &["--svg", "no-such-folder/reach.svg"]);

@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_pair_is_news_and_another_count_is_not() {
+    fn new_edge_is_coverage_but_new_count_is_not() {
         let mut seen = Seen::default();
         let mut edges = [0; 1 << 16];
         assert!(!seen.add(&edges));

@@ -3,11 +3,11 @@
 /// The frames to modify, and the state of the random numbers.
 pub(crate) struct Frames {
     random: u64,
-    kept: Vec<Kept>,
+    kept: Vec<CorpusEntry>,
 }
 
 /// A frame that made the guest run new code.
-struct Kept {
+struct CorpusEntry {
     frame: Vec<u8>,
     /// The first bytes of that code: they often contain the values that frames are compared with.
     code: Vec<u8>,
@@ -37,7 +37,7 @@ impl Frames {
     /// Keeps a frame, with the new code that it reached.
     pub(crate) fn keep(&mut self, frame: Vec<u8>, code: Vec<u8>) {
         let used = 0;
-        self.kept.push(Kept { frame, code, used });
+        self.kept.push(CorpusEntry { frame, code, used });
     }
 
     /// Marsaglia's xorshift64 (2003).
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_same_seed_makes_the_same_frames_and_all_can_be_sent() {
+    fn seeded_frames_are_deterministic_and_sendable() {
         let frames = |seed| {
             let mut frames = Frames::new(seed);
             let next = |_| {
@@ -109,7 +109,7 @@ mod tests {
 
     /// Three nested comparisons: the code of each is reached only through the one before.
     #[test]
-    fn what_shows_new_code_leads_further() {
+    fn new_coverage_guides_mutation() {
         for seed in 1..=20 {
             let mut frames = Frames::new(seed);
             // Other code that leads no further.

@@ -19,7 +19,7 @@ fn run(arguments: &[&str]) -> (Option<i32>, String) {
 }
 
 #[test]
-fn planted_faults_are_hit_by_their_frame_and_by_no_other() {
+fn planted_bugs_trigger_only_on_their_frame() {
     // The kernel itself detects neither of them.
     for (fault, what) in [
         ("use-after-free", "freed memory is read: byte 8 of 64"),
@@ -38,7 +38,7 @@ fn planted_faults_are_hit_by_their_frame_and_by_no_other() {
 }
 
 #[test]
-fn what_is_no_frame_is_refused() {
+fn malformed_frame_is_rejected() {
     for (frame, why) in [
         ("12 3", "pairs of hexadecimal digits"),
         ("1234", "14 to 1514 bytes"),

@@ -38,7 +38,7 @@ impl Size {
 
 /// Conditions of a run.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Trouble {
+pub(crate) struct RunConditions {
     pub(crate) faults: Faults,
     pub(crate) no_backups: bool,
     /// Write a checkpoint of the ranks after this iteration.
@@ -56,7 +56,7 @@ pub(crate) struct Run {
     pub(crate) milliseconds: u128,
 }
 
-pub(crate) fn run(size: Size, trouble: Trouble) -> Result<Run> {
+pub(crate) fn run(size: Size, trouble: RunConditions) -> Result<Run> {
     let mut options = ThreadOptions {
         workers: size.workers,
         faults: trouble.faults,

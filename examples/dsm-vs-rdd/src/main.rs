@@ -14,7 +14,7 @@ use std::process::ExitCode;
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use comfy_table::{Table, presets};
-use job::{Run, Size, Trouble};
+use job::{Run, RunConditions, Size};
 use rdd::Faults;
 
 /// Measure recovery, stragglers, checkpoints and placement of datasets, compared with shared
@@ -52,13 +52,13 @@ fn run(args: &Args) -> Result<()> {
         workers: args.workers,
     };
     let half = size.rounds / 2;
-    let plain = job::run(size, Trouble::default())?;
+    let plain = job::run(size, RunConditions::default())?;
     let tasks = plain.counts.finished;
     let checkpointed = job::run(
         size,
-        Trouble {
+        RunConditions {
             checkpoint_after: Some(half),
-            ..Trouble::default()
+            ..RunConditions::default()
         },
     )?;
     let slow = |no_backups| {
@@ -69,10 +69,10 @@ fn run(args: &Args) -> Result<()> {
         };
         job::run(
             size,
-            Trouble {
+            RunConditions {
                 faults,
                 no_backups,
-                ..Trouble::default()
+                ..RunConditions::default()
             },
         )
     };
@@ -187,7 +187,7 @@ fn losses(size: Size, tasks: u64, checkpoint_after: Option<usize>) -> Result<Vec
                 lose_worker_at: Some(at),
                 ..Faults::default()
             };
-            let trouble = Trouble {
+            let trouble = RunConditions {
                 faults,
                 checkpoint_after,
                 no_backups: true,

@@ -6,7 +6,7 @@ use test_support::skip;
 const PROGRAM: &str = env!("CARGO_BIN_EXE_dsm-vs-rdd");
 
 #[test]
-fn the_sum_of_ranks_is_the_same_whenever_a_worker_is_lost() {
+fn rank_sum_survives_worker_loss_at_any_time() {
     let folder = tempfile::tempdir().unwrap();
     let drawing = folder.path().join("again.svg");
     let drawn = drawing.to_str().unwrap();

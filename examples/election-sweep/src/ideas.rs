@@ -6,11 +6,11 @@ use anyhow::{Context, Result, ensure};
 use comfy_table::{Table, presets};
 
 use crate::time;
-use crate::world::{Surroundings, World};
+use crate::world::{Environment, Simulation};
 
 /// The server that fails before the client is answered.
 #[derive(Clone, Copy, PartialEq)]
-enum Lost {
+enum FailedServer {
     Nobody,
     /// A follower that has acknowledged the entry, when the leader commits it.
     One,
@@ -19,19 +19,19 @@ enum Lost {
 }
 
 /// Number of elections until there is a leader, with random and with equal timeouts.
-pub(crate) fn ties(around: Surroundings, timeout: u64, elections: u64) -> Result<Table> {
+pub(crate) fn ties(around: Environment, timeout: u64, elections: u64) -> Result<Table> {
     let mut table = Table::new();
     table.load_style(presets::ASCII_MARKDOWN);
     table.set_header(["timeouts", "elections", "leader after"]);
     for (name, equal) in [("random, up to twice as long", false), ("all equal", true)] {
-        let around = Surroundings {
+        let around = Environment {
             equal,
             // Pre-votes do not count as votes, so the first server that receives all of them may
             // win.
             plain: true,
             ..around
         };
-        let mut world = World::new(around, timeout, 1)?;
+        let mut world = Simulation::new(around, timeout, 1)?;
         while world.leader.is_none() && world.term < elections {
             world.step()?;
         }
@@ -51,7 +51,7 @@ pub(crate) fn ties(around: Surroundings, timeout: u64, elections: u64) -> Result
 }
 
 /// How long a client waits for its answer, by Raft's rule and by the rejected one.
-pub(crate) fn answers(around: Surroundings, timeout: u64, commands: u64) -> Result<Table> {
+pub(crate) fn answers(around: Environment, timeout: u64, commands: u64) -> Result<Table> {
     let mut table = Table::new();
     table.load_style(presets::ASCII_MARKDOWN);
     table.set_header([
@@ -61,10 +61,10 @@ pub(crate) fn answers(around: Surroundings, timeout: u64, commands: u64) -> Resu
         "p99",
     ]);
     for (lost, says) in [
-        (Lost::Nobody, "nobody"),
-        (Lost::One, "one follower that had it"),
+        (FailedServer::Nobody, "nobody"),
+        (FailedServer::One, "one follower that had it"),
         (
-            Lost::Last,
+            FailedServer::Last,
             "the same one, and only a bare majority was left",
         ),
     ] {
@@ -86,10 +86,10 @@ pub(crate) fn answers(around: Surroundings, timeout: u64, commands: u64) -> Resu
 
 /// Times for one command: until the leader has committed it, and until the leader knows that a
 /// majority knows this.
-fn wait(around: Surroundings, timeout: u64, lost: Lost, seed: u64) -> Result<[u64; 2]> {
-    let mut world = World::new(around, timeout, seed)?;
+fn wait(around: Environment, timeout: u64, lost: FailedServer, seed: u64) -> Result<[u64; 2]> {
+    let mut world = Simulation::new(around, timeout, seed)?;
     let majority = usize::try_from(around.servers / 2 + 1)?;
-    let all = |world: &World| {
+    let all = |world: &Simulation| {
         let mut known = world
             .known()
             .into_iter()
@@ -101,7 +101,7 @@ fn wait(around: Surroundings, timeout: u64, lost: Lost, seed: u64) -> Result<[u6
         world.step()?;
     }
     let leader = world.leader.context("there is one")?;
-    if lost == Lost::Last {
+    if lost == FailedServer::Last {
         let others = (0..world.known().len()).filter(|place| *place != leader);
         let down = usize::try_from((around.servers - 1) / 2)?;
         others.take(down).for_each(|place| world.crash(place));
@@ -112,7 +112,7 @@ fn wait(around: Surroundings, timeout: u64, lost: Lost, seed: u64) -> Result<[u6
         world.step()?;
     }
     let first = world.now - began;
-    if lost != Lost::Nobody {
+    if lost != FailedServer::Nobody {
         let known = world.known();
         let has = |place: &usize| known[*place].is_some_and(|(_, durable)| durable >= index);
         let follower = (0..known.len()).find(|place| *place != leader && has(place));

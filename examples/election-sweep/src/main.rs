@@ -5,9 +5,9 @@
 #[macro_use]
 extern crate cli_output;
 
-mod chance;
 mod ideas;
 mod plot;
+mod rng;
 mod sweep;
 mod world;
 
@@ -19,8 +19,8 @@ use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use comfy_table::{Table, presets};
 
-use sweep::{Effort, Point, Troubles};
-use world::Surroundings;
+use sweep::{Effort, FailureRates, Point};
+use world::Environment;
 
 /// Find a good election timeout.
 #[derive(Debug, Parser)]
@@ -117,7 +117,7 @@ fn main() -> ExitCode {
 }
 
 fn run(args: &Arguments) -> Result<()> {
-    let around = Surroundings {
+    let around = Environment {
         servers: args.servers,
         delay: args.delay_us,
         jitter: args.jitter_us,
@@ -137,7 +137,7 @@ fn run(args: &Arguments) -> Result<()> {
         println!("{}", ideas::answers(around, 150 * MS, args.crashes)?);
         return Ok(());
     }
-    let troubles = Troubles {
+    let troubles = FailureRates {
         crash_every: args.crash_every_h * 3_600 * S,
         pause_every: args.pause_every_s * S,
         pause: args.pause_ms * MS,

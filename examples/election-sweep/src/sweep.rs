@@ -2,12 +2,12 @@
 
 use anyhow::Result;
 
-use crate::chance::Chance;
-use crate::world::{Surroundings, World};
+use crate::rng::SplitMix64;
+use crate::world::{Environment, Simulation};
 
 /// How often failures occur, in microseconds.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Troubles {
+pub(crate) struct FailureRates {
     /// Average time between two crashes of a leader.
     pub(crate) crash_every: u64,
     /// Average time between two pauses of a server.
@@ -50,9 +50,9 @@ const MINUTE: f64 = 60e6;
 /// crashes. A pause of the leader counts only if the leader loses its term: the pause itself does
 /// not depend on the timeout.
 pub(crate) fn point(
-    around: Surroundings,
+    around: Environment,
     timeout: u64,
-    troubles: Troubles,
+    troubles: FailureRates,
     effort: Effort,
 ) -> Result<Point> {
     let (mut disturbed, mut elections) = calm(around, timeout, effort)?;
@@ -86,9 +86,9 @@ pub(crate) fn point(
 /// because that distribution has no memory. The results are weighted by the probability of such
 /// pauses.
 fn pauses(
-    around: Surroundings,
+    around: Environment,
     timeout: u64,
-    troubles: Troubles,
+    troubles: FailureRates,
     effort: Effort,
     leader: bool,
 ) -> Result<(f64, f64)> {
@@ -100,10 +100,10 @@ fn pauses(
     let (mut without, mut elections) = (0.0, 0.0);
     for number in 0..effort.crashes {
         let seed = effort.seed ^ (number + 1) << 32;
-        let mut chance = Chance(!seed);
-        let mut world = led(around, timeout, chance.next())?;
+        let mut rng = SplitMix64(!seed);
+        let mut world = led(around, timeout, rng.next())?;
         let (term, steps) = (world.term, world.steps + STEPS_MAX);
-        world.pause(leader, least + chance.exponential(troubles.pause));
+        world.pause(leader, least + rng.exponential(troubles.pause));
         // Until the cluster has been stable again for a while.
         let mut settled = world.resume;
         while world.steps < steps && world.now < settled.max(world.resume) + 5 * timeout {
@@ -119,8 +119,8 @@ fn pauses(
     Ok((without * weight, elections * weight))
 }
 
-fn calm(around: Surroundings, timeout: u64, effort: Effort) -> Result<(f64, f64)> {
-    let mut world = World::new(around, timeout, effort.seed)?;
+fn calm(around: Environment, timeout: u64, effort: Effort) -> Result<(f64, f64)> {
+    let mut world = Simulation::new(around, timeout, effort.seed)?;
     // The first election is not part of the measurement.
     while world.leader.is_none() && world.steps < effort.steps / 10 {
         world.step()?;
@@ -140,7 +140,7 @@ fn calm(around: Surroundings, timeout: u64, effort: Effort) -> Result<(f64, f64)
 /// After this many steps an outage is considered permanent.
 const STEPS_MAX: u64 = 20_000;
 
-fn outage(around: Surroundings, timeout: u64, seed: u64) -> Result<f64> {
+fn outage(around: Environment, timeout: u64, seed: u64) -> Result<f64> {
     let mut world = led(around, timeout, seed)?;
     let crashed = world.now;
     world.crash_leader();
@@ -152,12 +152,12 @@ fn outage(around: Surroundings, timeout: u64, seed: u64) -> Result<f64> {
 }
 
 /// A cluster with a leader, at a random time between two heartbeats.
-fn led(around: Surroundings, timeout: u64, seed: u64) -> Result<World> {
-    let mut world = World::new(around, timeout, seed)?;
+fn led(around: Environment, timeout: u64, seed: u64) -> Result<Simulation> {
+    let mut world = Simulation::new(around, timeout, seed)?;
     while world.leader.is_none() && world.steps < STEPS_MAX {
         world.step()?;
     }
-    let moment = world.now + timeout + Chance(seed).below(timeout);
+    let moment = world.now + timeout + SplitMix64(seed).below(timeout);
     while (world.now < moment || world.leader.is_none()) && world.steps < 2 * STEPS_MAX {
         world.step()?;
     }
@@ -168,7 +168,7 @@ fn led(around: Surroundings, timeout: u64, seed: u64) -> Result<World> {
 mod tests {
     use super::*;
 
-    const LAN: Surroundings = Surroundings {
+    const LAN: Environment = Environment {
         servers: 5,
         delay: 200,
         jitter: 300,
@@ -194,7 +194,7 @@ mod tests {
 
     #[test]
     fn a_pause_deposes_the_leader_under_short_timeouts_only() {
-        let troubles = Troubles {
+        let troubles = FailureRates {
             crash_every: 1,
             pause_every: 1,
             pause: 20_000,

@@ -14,11 +14,11 @@ use raft_log::{
     Standing, Ticket,
 };
 
-use crate::chance::Chance;
+use crate::rng::SplitMix64;
 
 /// Properties of network and servers. Times are in microseconds.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Surroundings {
+pub(crate) struct Environment {
     pub(crate) servers: u64,
     /// Minimum delay of a message.
     pub(crate) delay: u64,
@@ -78,10 +78,10 @@ struct Server {
     paused_until: u64,
 }
 
-pub(crate) struct World {
-    around: Surroundings,
+pub(crate) struct Simulation {
+    around: Environment,
     timeout: u64,
-    chance: Chance,
+    rng: SplitMix64,
     pub(crate) now: u64,
     order: u64,
     events: BinaryHeap<Reverse<Scheduled>>,
@@ -98,12 +98,12 @@ pub(crate) struct World {
     arrivals: Vec<u64>,
 }
 
-impl World {
-    pub(crate) fn new(around: Surroundings, timeout: u64, seed: u64) -> Result<Self> {
+impl Simulation {
+    pub(crate) fn new(around: Environment, timeout: u64, seed: u64) -> Result<Self> {
         let mut world = Self {
             around,
             timeout,
-            chance: Chance(seed),
+            rng: SplitMix64(seed),
             now: 0,
             order: 0,
             events: BinaryHeap::new(),
@@ -133,7 +133,7 @@ impl World {
         let seed = if self.around.equal {
             1
         } else {
-            self.chance.next()
+            self.rng.next()
         };
         let options = Options {
             election_timeout: self.timeout,
@@ -258,10 +258,10 @@ impl World {
     /// Delay of a message.
     pub(crate) fn network(&mut self) -> u64 {
         let around = self.around;
-        if self.chance.below(around.slow_one_in) == 0 {
-            around.delay + self.chance.exponential(around.slow)
+        if self.rng.below(around.slow_one_in) == 0 {
+            around.delay + self.rng.exponential(around.slow)
         } else {
-            around.delay + self.chance.exponential(around.jitter)
+            around.delay + self.rng.exponential(around.jitter)
         }
     }
 

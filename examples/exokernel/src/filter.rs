@@ -13,7 +13,7 @@ pub(crate) struct Filter(Vec<u8>);
 
 /// Why a program is rejected. Instructions are counted from 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Refusal {
+pub(crate) enum FilterError {
     #[error("its length is {0} bytes: expected 1 to {INSTRUCTIONS_MAX} instructions of 8 bytes")]
     Length(usize),
     #[error("instruction {at}: opcode {code:#04x} is not allowed in a filter")]
@@ -45,17 +45,17 @@ const FRAME: u8 = 10;
 const RESULT: u8 = 0;
 
 /// Registers that have been written, one bit each.
-type Set = u16;
+type RegisterSet = u16;
 
 impl Filter {
-    pub(crate) fn check(code: &[u8]) -> Result<Self, Refusal> {
+    pub(crate) fn check(code: &[u8]) -> Result<Self, FilterError> {
         let count = code.len() / ebpf::INSN_SIZE;
         if !code.len().is_multiple_of(ebpf::INSN_SIZE) || !(1..=INSTRUCTIONS_MAX).contains(&count) {
-            return Err(Refusal::Length(code.len()));
+            return Err(FilterError::Length(code.len()));
         }
         // For each instruction, the locations initialized on all paths to it; `None` if it is
         // unreachable.
-        let mut known: Vec<Option<Set>> = vec![None; count + 1];
+        let mut known: Vec<Option<RegisterSet>> = vec![None; count + 1];
         known[0] = Some(1 << FRAME);
         let mut at = 0;
         while at < count {
@@ -73,21 +73,21 @@ impl Filter {
                     set,
                 };
                 for (next, set) in checked.check(width)?.into_iter().flatten() {
-                    let place = known.get_mut(next).ok_or(Refusal::Astray(at))?;
+                    let place = known.get_mut(next).ok_or(FilterError::Astray(at))?;
                     *place = Some(place.map_or(set, |before| before & set));
                 }
             }
             if width == 2 && known.get(at + 1).is_some_and(Option::is_some) {
-                return Err(Refusal::Astray(at));
+                return Err(FilterError::Astray(at));
             }
             at += width;
         }
         if known[count].is_some() {
-            return Err(Refusal::NoExit);
+            return Err(FilterError::NoExit);
         }
         match EbpfVmRaw::new(Some(code)) {
             Ok(_) => Ok(Self(code.to_vec())),
-            Err(_) => Err(Refusal::Interpreter),
+            Err(_) => Err(FilterError::Interpreter),
         }
     }
 
@@ -106,30 +106,30 @@ impl Filter {
 struct Step {
     at: usize,
     instruction: ebpf::Insn,
-    set: Set,
+    set: RegisterSet,
 }
 
 /// An instruction's successors, each with the locations initialized there.
-type Ways = [Option<(usize, Set)>; 2];
+type Successors = [Option<(usize, RegisterSet)>; 2];
 
 impl Step {
-    fn read(&self, register: u8) -> Result<(), Refusal> {
+    fn read(&self, register: u8) -> Result<(), FilterError> {
         if self.set >> (register & 15) & 1 != 0 {
             return Ok(());
         }
         let at = self.at;
-        Err(Refusal::Unset { at, register })
+        Err(FilterError::Unset { at, register })
     }
 
-    fn written(&self, register: u8) -> Result<Set, Refusal> {
+    fn written(&self, register: u8) -> Result<RegisterSet, FilterError> {
         if register >= FRAME {
-            return Err(Refusal::FramePointer(self.at));
+            return Err(FilterError::FramePointer(self.at));
         }
         Ok(self.set | 1 << register)
     }
 
     /// Checks an access to the stack, with this length at `base`.
-    fn on_stack(&self, base: u8) -> Result<(), Refusal> {
+    fn on_stack(&self, base: u8) -> Result<(), FilterError> {
         let size = match self.instruction.opc & 0x18 {
             ebpf::BPF_W => 4,
             ebpf::BPF_H => 2,
@@ -141,18 +141,18 @@ impl Step {
         if is_inside {
             Ok(())
         } else {
-            Err(Refusal::Stack(self.at))
+            Err(FilterError::Stack(self.at))
         }
     }
 
-    fn check(&self, width: usize) -> Result<Ways, Refusal> {
+    fn check(&self, width: usize) -> Result<Successors, FilterError> {
         const FROM_REGISTER: u8 = 0x08;
         let ebpf::Insn {
             opc, dst, src, imm, ..
         } = self.instruction;
         let (at, next) = (self.at, self.at + width);
-        let unknown = Err(Refusal::Unknown { at, code: opc });
-        let on = |set: Set| Ok([Some((next, set)), None]);
+        let unknown = Err(FilterError::Unknown { at, code: opc });
+        let on = |set: RegisterSet| Ok([Some((next, set)), None]);
         match opc & 7 {
             ebpf::BPF_LD => match opc & 0xe0 {
                 _ if opc == ebpf::LD_DW_IMM => on(self.written(dst)?),
@@ -183,7 +183,7 @@ impl Step {
                     return unknown;
                 }
                 if divides && opc & FROM_REGISTER == 0 && imm == 0 {
-                    return Err(Refusal::Division(at));
+                    return Err(FilterError::Division(at));
                 }
                 if opc & FROM_REGISTER != 0 && operation != ebpf::BPF_END {
                     self.read(src)?;
@@ -198,7 +198,7 @@ impl Step {
         }
     }
 
-    fn jump(&self, next: usize) -> Result<Ways, Refusal> {
+    fn jump(&self, next: usize) -> Result<Successors, FilterError> {
         const FROM_REGISTER: u8 = 0x08;
         let ebpf::Insn {
             opc, dst, src, off, ..
@@ -208,12 +208,12 @@ impl Step {
             return Ok([None, None]);
         }
         if opc == ebpf::CALL || opc & 0xf0 > 0xd0 {
-            return Err(Refusal::Unknown {
+            return Err(FilterError::Unknown {
                 at: self.at,
                 code: opc,
             });
         }
-        let distance = usize::try_from(off).map_err(|_| Refusal::Loop(self.at))?;
+        let distance = usize::try_from(off).map_err(|_| FilterError::Loop(self.at))?;
         let target = Some((next + distance, self.set));
         if opc == ebpf::JA {
             return Ok([target, None]);
@@ -230,47 +230,50 @@ impl Step {
 mod tests {
     use super::*;
 
-    fn check(text: &str) -> Result<Filter, Refusal> {
+    fn check(text: &str) -> Result<Filter, FilterError> {
         Filter::check(&rbpf::assembler::assemble(text).unwrap())
     }
 
     #[test]
-    fn what_is_not_safe_is_refused_by_its_place() {
+    fn unsafe_filter_is_rejected_with_location() {
         let refused = [
-            ("mov r0, 1\nja -2\nexit", Refusal::Loop(1)),
-            ("mov r0, 1\nja +1\nexit", Refusal::NoExit),
-            ("mov r0, 1\nja +7\nexit", Refusal::Astray(1)),
-            ("mov r0, r3\nexit", Refusal::Unset { at: 0, register: 3 }),
-            ("exit", Refusal::Unset { at: 0, register: 0 }),
+            ("mov r0, 1\nja -2\nexit", FilterError::Loop(1)),
+            ("mov r0, 1\nja +1\nexit", FilterError::NoExit),
+            ("mov r0, 1\nja +7\nexit", FilterError::Astray(1)),
+            (
+                "mov r0, r3\nexit",
+                FilterError::Unset { at: 0, register: 3 },
+            ),
+            ("exit", FilterError::Unset { at: 0, register: 0 }),
             // Written on only one path.
             (
                 "ldabsb 0\njeq r0, 1, +1\nmov r2, 1\nmov r0, r2\nexit",
-                Refusal::Unset { at: 3, register: 2 },
+                FilterError::Unset { at: 3, register: 2 },
             ),
-            ("mov r10, 1\nmov r0, 1\nexit", Refusal::FramePointer(0)),
-            ("mov r1, 1\nldxdw r0, [r1+0]\nexit", Refusal::Stack(1)),
+            ("mov r10, 1\nmov r0, 1\nexit", FilterError::FramePointer(0)),
+            ("mov r1, 1\nldxdw r0, [r1+0]\nexit", FilterError::Stack(1)),
             (
                 "mov r1, 1\nstxdw [r10-520], r1\nmov r0, 1\nexit",
-                Refusal::Stack(1),
+                FilterError::Stack(1),
             ),
-            ("mov r0, 1\ndiv r0, 0\nexit", Refusal::Division(1)),
+            ("mov r0, 1\ndiv r0, 0\nexit", FilterError::Division(1)),
             (
                 "mov r0, 1\ncall 1\nexit",
-                Refusal::Unknown { at: 1, code: 0x85 },
+                FilterError::Unknown { at: 1, code: 0x85 },
             ),
         ];
         for (text, reason) in refused {
             assert_eq!(check(text).unwrap_err(), reason, "{text}");
         }
-        assert_eq!(Filter::check(&[0; 7]).unwrap_err(), Refusal::Length(7));
+        assert_eq!(Filter::check(&[0; 7]).unwrap_err(), FilterError::Length(7));
         // mov r0, 1, and a byte swap that the interpreter does not support yet.
         let newer = [0xb7, 0, 0, 0, 1, 0, 0, 0, 0xd7, 0, 0, 0, 16, 0, 0, 0];
         let newer = [&newer[..], &[0x95, 0, 0, 0, 0, 0, 0, 0]].concat();
-        assert_eq!(Filter::check(&newer).unwrap_err(), Refusal::Interpreter);
+        assert_eq!(Filter::check(&newer).unwrap_err(), FilterError::Interpreter);
     }
 
     #[test]
-    fn a_filter_chooses_packets_by_their_bytes() {
+    fn filter_selects_packets_by_content() {
         let text = "ldabsh 2\nstxdw [r10-8], r0\nldxdw r3, [r10-8]\nmov r0, 0\njne r3, 0x3500, +1\nmov r0, 1\nexit";
         let filter = check(text).unwrap();
         assert!(filter.wants(&[0, 0, 0, 0x35]));

@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use crate::filter::{Filter, Refusal};
+use crate::filter::{Filter, FilterError};
 
 /// An application, given by its number.
 pub(crate) type App = usize;
@@ -26,25 +26,25 @@ pub(crate) enum Call {
 
 /// The result of a system call.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Answer {
+pub(crate) enum CallResult {
     Done,
     /// The caller of the kernel must read or write the block.
     Read(u64),
     Write(u64, Box<[u8; BLOCK]>),
     Packet(Vec<u8>),
     Nothing,
-    Refused(Why),
+    Refused(RefusalReason),
 }
 
 /// Why a system call is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Why {
+pub(crate) enum RefusalReason {
     #[error("block {0} belongs to another application")]
     NotYours(u64),
     #[error("the disk has no block {0}")]
     NoSuchBlock(u64),
     #[error("invalid filter: {0}")]
-    Filter(#[from] Refusal),
+    Filter(#[from] FilterError),
     #[error("the sender address of the packet belongs to another application")]
     NotFromYou,
 }
@@ -85,56 +85,56 @@ impl Kernel {
     }
 
     /// Handles a call of `app`, which must be a valid number.
-    pub(crate) fn call(&mut self, app: App, call: Call) -> Answer {
-        self.answer(app, call).unwrap_or_else(Answer::Refused)
+    pub(crate) fn call(&mut self, app: App, call: Call) -> CallResult {
+        self.answer(app, call).unwrap_or_else(CallResult::Refused)
     }
 
-    fn answer(&mut self, app: App, call: Call) -> Result<Answer, Why> {
+    fn answer(&mut self, app: App, call: Call) -> Result<CallResult, RefusalReason> {
         Ok(match call {
             Call::Own(number) => {
                 let owner = self.owner(number)?;
                 if owner.is_some_and(|owner| owner != app) {
-                    return Err(Why::NotYours(number));
+                    return Err(RefusalReason::NotYours(number));
                 }
                 *owner = Some(app);
-                Answer::Done
+                CallResult::Done
             }
             Call::Read(number) => {
                 self.require(app, number)?;
-                Answer::Read(number)
+                CallResult::Read(number)
             }
             Call::Write(number, bytes) => {
                 self.require(app, number)?;
-                Answer::Write(number, bytes)
+                CallResult::Write(number, bytes)
             }
             Call::Filter(code) => {
                 self.apps[app].filter = Some(Filter::check(&code)?);
-                Answer::Done
+                CallResult::Done
             }
             Call::Receive => match self.apps[app].packets.pop_front() {
-                Some(packet) => Answer::Packet(packet),
-                None => Answer::Nothing,
+                Some(packet) => CallResult::Packet(packet),
+                None => CallResult::Nothing,
             },
             Call::Send(packet) => {
                 if packet.get(SENDER) != Some(&address(app)[..]) {
-                    return Err(Why::NotFromYou);
+                    return Err(RefusalReason::NotFromYou);
                 }
                 self.sent.push(packet);
-                Answer::Done
+                CallResult::Done
             }
         })
     }
 
-    fn owner(&mut self, number: u64) -> Result<&mut Option<App>, Why> {
+    fn owner(&mut self, number: u64) -> Result<&mut Option<App>, RefusalReason> {
         let place = usize::try_from(number).ok();
         let owner = place.and_then(|place| self.blocks.get_mut(place));
-        owner.ok_or(Why::NoSuchBlock(number))
+        owner.ok_or(RefusalReason::NoSuchBlock(number))
     }
 
-    fn require(&mut self, app: App, number: u64) -> Result<(), Why> {
+    fn require(&mut self, app: App, number: u64) -> Result<(), RefusalReason> {
         match self.owner(number)? {
             Some(owner) if *owner == app => Ok(()),
-            _ => Err(Why::NotYours(number)),
+            _ => Err(RefusalReason::NotYours(number)),
         }
     }
 
@@ -171,41 +171,44 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_block_is_its_owners_alone() {
+    fn only_owner_can_access_block() {
         let mut kernel = Kernel::new(4, 2);
         assert_eq!(
             kernel.call(0, Call::Read(1)),
-            Answer::Refused(Why::NotYours(1))
+            CallResult::Refused(RefusalReason::NotYours(1))
         );
-        assert_eq!(kernel.call(0, Call::Own(1)), Answer::Done);
-        assert_eq!(kernel.call(0, Call::Read(1)), Answer::Read(1));
+        assert_eq!(kernel.call(0, Call::Own(1)), CallResult::Done);
+        assert_eq!(kernel.call(0, Call::Read(1)), CallResult::Read(1));
         for call in [
             Call::Own(1),
             Call::Read(1),
             Call::Write(1, Box::new([0; BLOCK])),
         ] {
-            assert_eq!(kernel.call(1, call), Answer::Refused(Why::NotYours(1)));
+            assert_eq!(
+                kernel.call(1, call),
+                CallResult::Refused(RefusalReason::NotYours(1))
+            );
         }
         for number in [4, u64::MAX] {
             assert_eq!(
                 kernel.call(1, Call::Own(number)),
-                Answer::Refused(Why::NoSuchBlock(number))
+                CallResult::Refused(RefusalReason::NoSuchBlock(number))
             );
         }
     }
 
     #[test]
-    fn nobody_speaks_for_another() {
+    fn application_cannot_impersonate_another() {
         let mut kernel = Kernel::new(0, 2);
         let packet = [&[0xff; 6][..], &address(0), b"hello"].concat();
         assert_eq!(
             kernel.call(1, Call::Send(packet.clone())),
-            Answer::Refused(Why::NotFromYou)
+            CallResult::Refused(RefusalReason::NotFromYou)
         );
-        assert_eq!(kernel.call(0, Call::Send(packet)), Answer::Done);
+        assert_eq!(kernel.call(0, Call::Send(packet)), CallResult::Done);
         assert_eq!(
             kernel.call(0, Call::Send(vec![0])),
-            Answer::Refused(Why::NotFromYou)
+            CallResult::Refused(RefusalReason::NotFromYou)
         );
         assert_eq!(kernel.sent().len(), 1);
     }

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result};
 use rustix::fs::{MemfdFlags, ftruncate, memfd_create};
 use user_stubs::{Context, Exit, Rights, Stub};
 
-use crate::kernel::{Answer, App, BLOCK, Call, Kernel, Why};
+use crate::kernel::{App, BLOCK, Call, CallResult, Kernel, RefusalReason};
 
 /// The address of the code, and of the writable pages.
 pub(crate) const CODE: u64 = 0x40_0000;
@@ -53,7 +53,7 @@ pub(crate) struct Ended {
     pub(crate) calls: u64,
     pub(crate) written: u64,
     pub(crate) packets: u64,
-    pub(crate) refusals: Vec<Why>,
+    pub(crate) refusals: Vec<RefusalReason>,
 }
 
 /// Runs `code` as `app` until it ends. Blocks are read from and written to `disk` directly.
@@ -153,24 +153,24 @@ impl Process<'_> {
             return Ok(REFUSED);
         };
         Ok(match kernel.call(app, call) {
-            Answer::Done | Answer::Nothing => 0,
-            Answer::Read(number) => {
+            CallResult::Done | CallResult::Nothing => 0,
+            CallResult::Read(number) => {
                 let mut bytes = [0; BLOCK];
                 self.disk.read_exact_at(&mut bytes, number * block)?;
                 self.store(two, &bytes)?;
                 0
             }
-            Answer::Write(number, bytes) => {
+            CallResult::Write(number, bytes) => {
                 self.disk.write_all_at(&bytes[..], number * block)?;
                 self.ended.written += 1;
                 0
             }
-            Answer::Packet(packet) => {
+            CallResult::Packet(packet) => {
                 self.ended.packets += 1;
                 self.store(one, &packet)?;
                 packet.len() as u64
             }
-            Answer::Refused(why) => {
+            CallResult::Refused(why) => {
                 self.ended.refusals.push(why);
                 REFUSED
             }

@@ -5,7 +5,7 @@ use example_support::cli::{self, ends_with, succeed, succeeds_unread};
 const PROGRAM: &str = env!("CARGO_BIN_EXE_exokernel");
 
 #[test]
-fn each_application_has_its_own_and_no_more() {
+fn applications_get_only_their_own_resources() {
     succeeds_unread(PROGRAM, &[]);
     let out = succeed(PROGRAM, &[]);
     for expected in [
@@ -32,7 +32,7 @@ fn each_application_has_its_own_and_no_more() {
 }
 
 #[test]
-fn a_program_is_checked_and_a_file_without_one_is_an_error() {
+fn check_verifies_filter_and_rejects_other_files() {
     let folder = tempfile::tempdir().unwrap();
     let file = |name: &str, text: &[u8]| {
         let path = folder.path().join(name);
@@ -49,6 +49,6 @@ fn a_program_is_checked_and_a_file_without_one_is_an_error() {
 }
 
 #[test]
-fn the_quick_commands_of_the_course_run() {
-    cli::follows_the_course(PROGRAM);
+fn quick_course_commands_run() {
+    cli::run_course_commands(PROGRAM);
 }

@@ -24,11 +24,11 @@ use twox_hash::XxHash3_64;
 use crate::report::{Report, now};
 use crate::work::Work;
 use clients::Clients;
-use copies::Copies;
+use copies::DiskCopies;
 use judge::judge;
 use odds::odds;
 use relay::Relay;
-use side::Side;
+use side::HostProcess;
 use table::{Takeover, table};
 use timeline::timeline;
 use vm_failover::Event;
@@ -183,10 +183,10 @@ struct Demo {
     args: DemoArgs,
     hub: Hub,
     arbiter: tempfile::TempDir,
-    copies: Option<Copies>,
+    copies: Option<DiskCopies>,
     clients: Clients,
     /// All hosts so far; the last one leads.
-    sides: Vec<Side>,
+    sides: Vec<HostProcess>,
     /// Address at which hosts can join the leading host.
     address: String,
     /// The connections of a cluster, each with the two hosts that it connects.
@@ -200,7 +200,7 @@ impl Demo {
         let hub = Hub::new().context("cannot open a UDP socket on this host")?;
         let arbiter = tempfile::tempdir()?;
         let copies = args.disk.as_ref();
-        let copies = copies.map(|file| Copies::new(file.as_deref(), &host_name(0)));
+        let copies = copies.map(|file| DiskCopies::new(file.as_deref(), &host_name(0)));
         let copies = copies.transpose()?;
         let clients = Clients::start(Cable::plug(&hub.address.to_string())?, args.clients.into());
         let mut demo = Self {
@@ -246,7 +246,7 @@ impl Demo {
         ];
         let more = more.iter().copied().map(str::to_owned);
         let arguments: Vec<_> = given.into_iter().flatten().chain(more).collect();
-        let mut side = Side::start(&name, &arguments, self.args.verbose)?;
+        let mut side = HostProcess::start(&name, &arguments, self.args.verbose)?;
         let listens = |what: &Event| match what {
             Event::Listens(address) => Some(address.clone()),
             _ => None,
@@ -297,7 +297,7 @@ impl Demo {
 
     /// Returns the host that leads the cluster since a time after `since`, and that time.
     fn cluster_leader(&mut self, since: u64) -> Result<(usize, u64)> {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         loop {
             for (index, side) in self.sides.iter_mut().enumerate() {
                 side.listen();
@@ -498,7 +498,7 @@ impl Demo {
     /// Waits until the clients have received `more` further answers.
     fn wait_for_answers(&mut self, more: u64) -> Result<()> {
         let wanted = self.clients.answered() + more;
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         while self.clients.answered() < wanted {
             ensure!(
                 Instant::now() < end,
@@ -514,8 +514,8 @@ impl Demo {
 }
 
 /// Returns the host that started to lead last.
-fn last_leader(sides: &[Side]) -> Result<usize> {
-    let leads = |side: &Side| {
+fn last_leader(sides: &[HostProcess]) -> Result<usize> {
+    let leads = |side: &HostProcess| {
         let live = |report: &&Report| matches!(report.what, Event::Live { .. });
         let last = side.reports.iter().rev().find(live);
         last.map(|report| report.at)
@@ -536,4 +536,4 @@ const TURNS: u32 = 3;
 const FLIP_MS: &str = "1000";
 /// Answers sent by a host before it is killed.
 const LOST: u64 = 20;
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);

@@ -10,7 +10,7 @@ use crate::work::Work;
 
 /// The configuration of a guest. Guests with the same configuration are identical.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Shape {
+pub(crate) struct GuestConfig {
     /// Memory size in bytes.
     pub(crate) memory: u64,
     pub(crate) processors: u8,
@@ -69,7 +69,7 @@ const KEEP: &str = "        echo \"$question $count\" >> /disk/@ANSWERS@ || exit
 /// The request that a guest with the bug does not survive.
 pub(crate) const FATAL: &str = "fatal";
 
-impl Shape {
+impl GuestConfig {
     /// Loads a Debian machine.
     pub(crate) fn load(&self) -> Result<Loaded> {
         Work::check(self.work, self.has_disk)?;

@@ -12,7 +12,7 @@ use vm_failover::network::Cable;
 use vm_failover::{Cluster, Faults, Host, Pair};
 
 use crate::disk;
-use crate::guest::Shape;
+use crate::guest::GuestConfig;
 use crate::report::Lines;
 use crate::work::Work;
 
@@ -92,8 +92,8 @@ pub(crate) struct HostArgs {
 }
 
 impl HostArgs {
-    fn shape(&self) -> Shape {
-        Shape {
+    fn shape(&self) -> GuestConfig {
+        GuestConfig {
             memory: self.memory << 20,
             processors: self.cpus,
             seed: self.seed,

@@ -19,7 +19,7 @@ fn has_ext4() -> bool {
 }
 
 #[test]
-fn clients_see_one_machine_though_its_hosts_are_killed() {
+fn failover_is_transparent_to_clients() {
     require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
     let [page, disk] = ["timeline.html", "disk.img"].map(|name| folder.path().join(name));
@@ -75,7 +75,7 @@ fn long_without_the_output_rule_clients_see_two_machines() {
 }
 
 #[test]
-fn without_an_arbiter_both_go_on_and_clients_notice() {
+fn clients_detect_split_brain_without_arbiter() {
     require!(program "apt-get");
     let (code, text) = run(&["--split-brain"]);
     assert_eq!(code, Some(1), "{text}");
@@ -86,7 +86,7 @@ fn without_an_arbiter_both_go_on_and_clients_notice() {
 }
 
 #[test]
-fn a_cluster_goes_on_without_an_arbiter() {
+fn cluster_fails_over_without_arbiter() {
     require!(program "apt-get");
     let disk = has_ext4().then_some("--disk");
     let arguments: Vec<_> = ["--hosts", "3"].into_iter().chain(disk).collect();

@@ -72,7 +72,7 @@ fn posts(minutes: std::ops::Range<u64>) -> Vec<String> {
 }
 
 #[test]
-fn one_post_that_is_dated_ahead_hides_no_other() {
+fn future_dated_post_does_not_drop_others() {
     let question = ["trending", "--minutes", "1"];
     let mut follow = Follow::new(&question, &posts(0..3));
     follow.wait_for("12:28:00  #rust 1\n");
@@ -87,7 +87,7 @@ fn one_post_that_is_dated_ahead_hides_no_other() {
 }
 
 #[test]
-fn the_only_machine_that_falls_silent_is_named() {
+fn sole_silent_machine_is_reported() {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     let report = |time| format!("{time} web-1 cpu 10");
     // The second machine is in another time zone, and reports local times.
@@ -103,7 +103,7 @@ fn the_only_machine_that_falls_silent_is_named() {
 
 /// A job that runs every hour, and finds more lines each time.
 #[test]
-fn runs_continue_where_the_last_one_ended() {
+fn runs_resume_from_saved_state() {
     let folder = tempfile::tempdir().expect("a folder");
     let path = |name: &str| folder.path().join(name).to_str().expect("text").to_owned();
     let (log, keep) = (path("access.log"), path("kept"));
@@ -130,7 +130,7 @@ fn runs_continue_where_the_last_one_ended() {
 /// Runs of an earlier release closed all windows at the end of a file; a directory that it created
 /// is continued in the same way.
 #[test]
-fn a_folder_of_an_earlier_release_ends_as_it_would_have() {
+fn old_state_directory_keeps_window_behaviour() {
     let folder = tempfile::tempdir().expect("a folder");
     let path = |name: &str| folder.path().join(name).to_str().expect("text").to_owned();
     let (log, keep) = (path("posts"), path("kept"));

@@ -65,7 +65,7 @@ fn kill_after(answers: usize, mut live: Child, keep: &Path) -> String {
 }
 
 #[test]
-fn each_message_counts_once_though_the_program_is_killed() {
+fn messages_count_exactly_once_across_kills() {
     let cluster = MockCluster::new(1).expect("a broker");
     cluster
         .create_topic("posts", PARTITIONS, 1)
@@ -113,7 +113,7 @@ fn each_message_counts_once_though_the_program_is_killed() {
 }
 
 #[test]
-fn a_topic_ends_where_it_ends_now() {
+fn topic_is_read_to_current_end() {
     let cluster = MockCluster::new(1).expect("a broker");
     cluster
         .create_topic("posts", PARTITIONS, 1)

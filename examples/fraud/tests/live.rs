@@ -16,7 +16,7 @@ fn file(folder: &tempfile::TempDir, lines: &[String]) -> String {
 }
 
 #[test]
-fn visitors_are_counted_and_leave() {
+fn visitors_are_counted_and_expire() {
     let folder = tempfile::tempdir().expect("a folder");
     let hit = |visitor: u32, minute: u32| {
         format!(
@@ -65,7 +65,7 @@ fn topics_are_ranked() {
 }
 
 #[test]
-fn times_are_read_as_they_are_written() {
+fn timestamp_formats_are_parsed() {
     let folder = tempfile::tempdir().expect("a folder");
     let times = [
         "2020-12-21T10:00:00Z",
@@ -117,7 +117,7 @@ fn a_car_that_waits_counts_once() {
 }
 
 #[test]
-fn silent_and_busy_machines_are_named() {
+fn silent_and_busy_machines_are_reported() {
     let folder = tempfile::tempdir().expect("a folder");
     let mut lines = vec!["2026-12-21 09:59:40 db deploy 2.4.1".to_owned()];
     for second in (0..180).step_by(10) {
@@ -142,7 +142,7 @@ fn silent_and_busy_machines_are_named() {
 }
 
 #[test]
-fn visitors_are_told_from_sites_and_proxies() {
+fn visitors_are_distinguished_from_sites_and_proxies() {
     let folder = tempfile::tempdir().expect("a folder");
     let rest = "- - [21/Dec/2026:10:00:30 +0000] \"GET / HTTP/1.1\" 200 1";
     let lines = [
@@ -181,7 +181,7 @@ fn numbers_may_have_a_decimal_comma() {
 }
 
 #[test]
-fn pipes_and_packed_files_are_read_as_files_are() {
+fn pipes_and_compressed_files_match_plain_files() {
     let folder = tempfile::tempdir().expect("a folder");
     let posts = (0..300).map(|minute| {
         let (hour, minute) = (10 + minute / 60, minute % 60);
@@ -210,7 +210,7 @@ fn pipes_and_packed_files_are_read_as_files_are() {
 }
 
 #[test]
-fn one_letter_of_another_encoding_hides_no_line() {
+fn invalid_utf8_does_not_drop_line() {
     let folder = tempfile::tempdir().expect("a folder");
     let log = folder.path().join("posts");
     let posts = b"2026-12-21T10:00:01Z caf\xe9 #tea\n2026-12-21T10:00:02Z #tea\n";
@@ -220,7 +220,7 @@ fn one_letter_of_another_encoding_hides_no_line() {
 }
 
 #[test]
-fn a_line_that_is_dated_years_ahead_is_left_out() {
+fn far_future_line_is_skipped() {
     let folder = tempfile::tempdir().expect("a folder");
     let line = |minute| format!("2020-12-21 10:{minute:02}:00 web-1 cpu 95");
     let mut lines: Vec<_> = (0..30).map(line).collect();
@@ -240,7 +240,7 @@ fn a_line_that_is_dated_years_ahead_is_left_out() {
 }
 
 #[test]
-fn a_folder_belongs_to_one_question() {
+fn state_directory_is_bound_to_one_query() {
     let folder = tempfile::tempdir().expect("a folder");
     let log = file(&folder, &["2020-12-21T10:00:01Z web-1 cpu #5".to_owned()]);
     let keep = folder.path().join("kept");
@@ -261,7 +261,7 @@ fn a_folder_belongs_to_one_question() {
 }
 
 #[test]
-fn lines_of_something_else_are_an_error() {
+fn unrecognized_input_is_an_error() {
     let folder = tempfile::tempdir().expect("a folder");
     let log = file(&folder, &["hello".to_owned(), "world".to_owned()]);
     for question in ["visitors", "cars", "trending", "monitor"] {
@@ -272,7 +272,7 @@ fn lines_of_something_else_are_an_error() {
 
 #[cfg(not(feature = "kafka"))]
 #[test]
-fn who_has_no_kafka_is_told_how_to_get_it() {
+fn missing_kafka_feature_is_explained() {
     let arguments = ["trending", "--kafka", "127.0.0.1:9092/posts"];
     let (code, printed) = cli::run(env!("CARGO_BIN_EXE_live"), &arguments);
     assert_eq!(code, Some(1), "{printed}");

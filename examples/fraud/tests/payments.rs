@@ -20,7 +20,7 @@ fn numbers(output: &Output) -> Vec<u64> {
 const EXPECTED: [u64; 5] = [300_000, 2, 42, 36, 48];
 
 #[test]
-fn refusals_are_those_of_a_plain_loop_however_often_it_is_killed() {
+fn rejections_match_plain_loop_across_kills() {
     for processes in ["1", "2"] {
         let run = fraud(&[
             "--payments",

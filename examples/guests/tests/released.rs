@@ -10,7 +10,7 @@ use guests::scripted::Scripted;
 use guests::{Flavour, Net, Packed, ext4, host, size};
 
 #[test]
-fn functions_have_the_same_types() {
+fn released_signatures_are_unchanged() {
     // Only the signatures are checked here; `linux-guests` tests the behaviour.
     let _: fn(Flavour, Option<Net>) -> Result<Files> = debian::obtain;
     let _: fn(Option<Net>) -> Result<Files> = host::obtain;
@@ -25,7 +25,7 @@ fn functions_have_the_same_types() {
 }
 
 #[test]
-fn ram_disks_are_the_same_by_either_way() {
+fn both_initramfs_apis_give_same_bytes() {
     let at_once = build(b"ELF", Some("true"), &[], Addressing::Manual).unwrap();
     let disk = RamDisk::new(b"ELF", Addressing::Manual).with_commands(Some("true"));
     assert!(disk.build().unwrap() == at_once);

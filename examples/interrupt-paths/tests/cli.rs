@@ -16,6 +16,6 @@ fn the_designs_agree_at_every_interrupt() {
 }
 
 #[test]
-fn mistakes_have_exit_codes() {
+fn errors_set_exit_code() {
     ends_with(2, PROGRAM, &["--segments", "0"]);
 }

@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn levels_are_found_where_logging_libraries_write_them() {
+    fn log_levels_are_found_in_common_formats() {
         for (line, error, time_of, service_of) in [
             ("ERROR\t10:00\tHDFS\tgone", true, "10:00", "HDFS"),
             (

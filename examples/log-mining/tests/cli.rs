@@ -5,7 +5,7 @@ use example_support::cli::{ends_with, succeed, succeeds_unread};
 const PROGRAM: &str = env!("CARGO_BIN_EXE_log-mining");
 
 #[test]
-fn a_lost_worker_changes_no_answer() {
+fn worker_loss_does_not_change_results() {
     // The program compares each result with that of a simple loop over the same log.
     succeed(PROGRAM, &["--lines", "20000"]);
     succeed(PROGRAM, &["--lines", "20000", "--kill-worker-at", "0"]);
@@ -16,7 +16,7 @@ fn a_lost_worker_changes_no_answer() {
 }
 
 #[test]
-fn a_log_of_ones_own_is_read_as_it_was_saved() {
+fn user_supplied_log_is_decoded() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("own.log");
     let path = path.to_str().unwrap();

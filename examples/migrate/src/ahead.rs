@@ -12,13 +12,13 @@ use crate::guest::Guest;
 
 /// Translates code before the guest runs here.
 #[derive(Clone)]
-pub(crate) struct Ahead {
+pub(crate) struct Pretranslator {
     guest: Guest,
     /// The whole guest has arrived.
     has_come: Arc<AtomicBool>,
 }
 
-impl Ahead {
+impl Pretranslator {
     pub(crate) fn new(guest: &Guest) -> Self {
         Self {
             guest: guest.clone(),

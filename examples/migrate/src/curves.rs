@@ -23,7 +23,7 @@ use live_migration::{Accepts, Config, Prepaging};
 
 use crate::Strategy;
 use crate::line::{Faults, Line};
-use crate::walker::{Habits, Here, There, Walker};
+use crate::walker::{AccessPattern, DestinationSide, SourceSide, Walker};
 
 /// Options of `curves`.
 #[derive(Clone, Debug, Args)]
@@ -140,7 +140,7 @@ impl Curves {
             // An empty page would be sent as a single word.
             here.write_obj(page + 1, GuestAddress(page * 4096 + 8))?;
         }
-        let habits = Habits {
+        let habits = AccessPattern {
             pages,
             written: pages * written / 100,
             rate: self.writes,
@@ -150,7 +150,7 @@ impl Curves {
             .context("the size of guest memory is not a multiple of the page size")?;
         let target = GuestRam::new(&there)
             .context("the size of guest memory is not a multiple of the page size")?;
-        let place = There {
+        let place = DestinationSide {
             guest: Arc::clone(&guest),
             memory: there.clone(),
             waits: AtomicU64::new(0),
@@ -158,7 +158,7 @@ impl Curves {
         };
         let receiver = Receiver::new(Accepts::new(ram.layout(0)), &target, place);
         let memory = here.clone();
-        let source = Here {
+        let source = SourceSide {
             guest: Arc::clone(&guest),
             memory: here,
             ram: ram.clone(),

@@ -10,12 +10,12 @@ use linux_guests::output::say;
 
 use crate::engine::EngineArg;
 use crate::line::Point;
-use crate::outside::Accident;
-use crate::process::{Side, answers};
-use crate::shape::Shape;
-use crate::sides::{CAME, Came, LISTENS, MOVED, Sent};
+use crate::outside::InjectedFailure;
+use crate::process::{MigrateProcess, answers};
+use crate::shape::GuestConfig;
+use crate::sides::{CAME, LISTENS, MOVED, ReceiveReport, Sent};
 use crate::work::Work;
-use crate::{Strategy, back, killed, outside, picture, work};
+use crate::{Strategy, back, killed, outside, timeline, work};
 
 /// Options of `demo`.
 #[derive(Clone, Debug, Args)]
@@ -30,7 +30,7 @@ pub(crate) struct Demo {
     #[arg(long, value_enum, default_value_t)]
     pub(crate) to_engine: EngineArg,
     #[command(flatten)]
-    pub(crate) shape: Shape,
+    pub(crate) shape: GuestConfig,
     /// Bandwidth of the link in Mbit/s.
     #[arg(long, value_name = "MBIT", value_parser = clap::value_parser!(u64).range(1..))]
     bandwidth: Option<u64>,
@@ -84,10 +84,10 @@ pub(crate) enum End {
 
 /// The results of a migration.
 #[derive(Debug)]
-pub(crate) struct Move {
+pub(crate) struct MigrationResult {
     pub(crate) strategy: Strategy,
     pub(crate) sent: Sent,
-    pub(crate) came: Came,
+    pub(crate) came: ReceiveReport,
     /// When the client received each answer.
     pub(crate) answers: Vec<u64>,
     /// How long the client waited for the first answer after the migration, in nanoseconds.
@@ -96,7 +96,7 @@ pub(crate) struct Move {
     first: u64,
 }
 
-impl Move {
+impl MigrationResult {
     /// Describes the parts of the client's waiting time.
     fn parts(&self) -> String {
         let (sent, came) = (&self.sent, &self.came);
@@ -131,8 +131,8 @@ impl Move {
 
 /// Source and destination of one migration.
 pub(crate) struct Pair {
-    pub(crate) source: Side,
-    pub(crate) destination: Side,
+    pub(crate) source: MigrateProcess,
+    pub(crate) destination: MigrateProcess,
 }
 
 /// Migrates a guest with each strategy, or with one.
@@ -175,7 +175,7 @@ pub(crate) fn run(demo: &Demo) -> Result<()> {
         say(work::RIGHT);
     }
     if let Some(path) = &demo.chart {
-        let written = std::fs::write(path, picture::draw(&moves)?);
+        let written = std::fs::write(path, timeline::draw(&moves)?);
         written.with_context(|| format!("cannot write {}", path.display()))?;
     }
     Ok(())
@@ -212,11 +212,11 @@ impl Demo {
     }
 
     /// Link options of one side, for a guest that keeps moving.
-    pub(crate) fn faults(&self, accident: Option<Accident>) -> Vec<String> {
+    pub(crate) fn faults(&self, accident: Option<InjectedFailure>) -> Vec<String> {
         let (cut_at, kill_at) = match accident {
-            Some(Accident::Cut(point)) => (Some(point), None),
-            Some(Accident::Kill(point)) => (None, Some(point)),
-            Some(Accident::KillSource) => (None, None),
+            Some(InjectedFailure::Cut(point)) => (Some(point), None),
+            Some(InjectedFailure::Kill(point)) => (None, Some(point)),
+            Some(InjectedFailure::KillSource) => (None, None),
             None => (self.cut_at, None),
         };
         let mut faults = options(&[("--cut-at", cut_at), ("--kill-at", kill_at)]);
@@ -230,23 +230,23 @@ impl Demo {
         engine: EngineArg,
         words: &[&str],
         options: &[String],
-    ) -> Result<Side> {
+    ) -> Result<MigrateProcess> {
         let shape = self.shape.options();
         let options = shape.iter().chain(options).map(String::as_str);
         let words = words.iter().copied().chain(engine.option());
         let words: Vec<_> = words.chain(options).collect();
-        Side::start(&words)
+        MigrateProcess::start(&words)
     }
 
     /// Migrates a guest, and compares the client's answers before and after.
-    fn migrate(&self, strategy: Strategy) -> Result<Move> {
+    fn migrate(&self, strategy: Strategy) -> Result<MigrationResult> {
         let work = Work::new(&self.shape.storage)?;
         let Pair {
             source,
             destination,
         } = self.start(strategy, &work, &[])?;
         let sent: Sent = serde_json::from_str(&source.said(MOVED)?)?;
-        let came: Came = serde_json::from_str(&destination.said(CAME)?)?;
+        let came: ReceiveReport = serde_json::from_str(&destination.said(CAME)?)?;
         let mut seen = work.watch();
         let lines = source.out.try_iter().inspect(|line| seen.line(line));
         let before: Vec<_> = answers(lines).collect();
@@ -258,7 +258,7 @@ impl Demo {
         let &(first, next) = after
             .first()
             .context("the client receives no answer after the move")?;
-        // The migrate may split a line in two; the halves are not answers.
+        // The migration may split a line in two; the halves are not answers.
         ensure!(
             (number + 1..=number + 2).contains(&next),
             "the client received answer {number} before the move, and {next} after it"
@@ -269,7 +269,7 @@ impl Demo {
         seen.goes_on(&destination)?;
         drop(destination);
         work.check()?;
-        Ok(Move {
+        Ok(MigrationResult {
             strategy,
             sent,
             came,
@@ -287,7 +287,7 @@ fn options<T: ToString>(options: &[(&str, Option<T>)]) -> Vec<String> {
     given.flatten().collect()
 }
 
-fn table(moves: &[Move]) -> Table {
+fn table(moves: &[MigrationResult]) -> Table {
     let mut table = Table::new();
     table.load_style(presets::UTF8_FULL_CONDENSED);
     table.set_header([

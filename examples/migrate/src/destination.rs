@@ -13,31 +13,32 @@ use live_migration::linux::{Channel, DestinationVmm, End, GuestRam, Receiver};
 use live_migration::{Accepts, Config, Section};
 use machine::HotCode;
 
-use crate::ahead::Ahead;
+use crate::ahead::Pretranslator;
 use crate::engine::EngineArg;
 use crate::guest::Guest;
 use crate::line::{Faults, Line};
-use crate::network::{Cable, Network};
-use crate::shape::Shape;
+use crate::network::{HostLink, Network};
+use crate::shape::GuestConfig;
 use crate::sides::{
-    ADAPTER, BETWEEN, CAME, Came, HOT_CODE, LISTENS, NO_PAGES, RECENT_CODE, RUNS, Running, now,
+    ADAPTER, BETWEEN, CAME, HOT_CODE, LISTENS, NO_PAGES, RECENT_CODE, RUNS, ReceiveReport, Running,
+    now,
 };
 use crate::storage::Drives;
 
-struct There {
+struct DestinationSide {
     guest: Guest,
     drives: Drives,
-    cable: Option<Cable>,
+    cable: Option<HostLink>,
     line: Line,
-    came: Mutex<Came>,
+    came: Mutex<ReceiveReport>,
     /// Translates code of the incoming guest.
     prepares: AtomicBool,
     /// KVM does not need this.
-    ahead: Option<Ahead>,
+    ahead: Option<Pretranslator>,
 }
 
-impl There {
-    fn came(&self) -> MutexGuard<'_, Came> {
+impl DestinationSide {
+    fn came(&self) -> MutexGuard<'_, ReceiveReport> {
         self.came.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -56,7 +57,7 @@ impl There {
     }
 }
 
-impl DestinationVmm for There {
+impl DestinationVmm for DestinationSide {
     fn prepare(&self, ahead: Vec<Section>) {
         let code = |name| {
             let section = ahead.iter().find(|section| section.name == name);
@@ -77,7 +78,7 @@ impl DestinationVmm for There {
     }
 
     fn load(&self, state: Vec<Section>) -> bool {
-        self.ahead.iter().for_each(Ahead::guest_comes);
+        self.ahead.iter().for_each(Pretranslator::guest_comes);
         self.came().whole = now();
         let is_ready = self.drives.virtio.are_in_use();
         let is_ready = is_ready.map_err(anyhow::Error::from);
@@ -130,13 +131,13 @@ fn can_run(result: &Result<()>) -> bool {
 pub(crate) fn receive(
     listen: &str,
     engine: EngineArg,
-    (shape, network): (&Shape, &Network),
+    (shape, network): (&GuestConfig, &Network),
     faults: Faults,
     on_to: Option<(&str, Config)>,
 ) -> Result<()> {
     let secret = shape.secret()?;
     let drives = Drives::of_another(&shape.storage)?;
-    let cable = Cable::open(network)?;
+    let cable = HostLink::open(network)?;
     let guest = Guest::empty(engine, shape, (&drives, cable.as_ref()))?;
     let ram = GuestRam::new(guest.ram()).context(NO_PAGES)?;
     let machine = shape.machine(&drives, cable.is_some());
@@ -145,14 +146,14 @@ pub(crate) fn receive(
     say(format_args!("{LISTENS}{}", listener.local_addr()?));
     let bandwidth = faults.bandwidth;
     let line = Line::new(faults, secret.clone());
-    let there = There {
+    let there = DestinationSide {
         guest: guest.clone(),
         drives: drives.clone(),
         cable: cable.clone(),
         line: line.clone(),
         came: Mutex::default(),
         prepares: AtomicBool::new(false),
-        ahead: (engine == EngineArg::Dbt).then(|| Ahead::new(&guest)),
+        ahead: (engine == EngineArg::Dbt).then(|| Pretranslator::new(&guest)),
     };
     let mut accepts = Accepts::new(ram.layout(machine));
     accepts.state_max += drives.memory_max();
@@ -204,7 +205,7 @@ pub(crate) fn receive(
 /// Keeps answering for a while: if the link was cut before the source received the rejection, it
 /// keeps its guest paused and asks again.
 fn tell_source(
-    receiver: Receiver<There>,
+    receiver: Receiver<DestinationSide>,
     connect: impl Fn() -> io::Result<Channel> + Send + 'static,
 ) {
     let (heard, has_heard) = mpsc::channel();

@@ -11,9 +11,9 @@ use machine::kernel::{self, Ram};
 use machine::{Engine, HotCode, IdleTime, Machine, Running, SavedState, StartState, UserNetwork};
 
 use crate::engine::EngineArg;
-use crate::network::Cable;
+use crate::network::HostLink;
 use crate::payload::{self, Task};
-use crate::shape::Shape;
+use crate::shape::GuestConfig;
 use crate::storage::{self, Drives};
 
 /// A machine that is running, or waiting for its state.
@@ -24,8 +24,8 @@ impl Guest {
     /// Boots Debian, and waits until the guest is ready to migrate.
     pub(crate) fn boot(
         engine: EngineArg,
-        shape: &Shape,
-        (drives, cable): (&Drives, Option<&Cable>),
+        shape: &GuestConfig,
+        (drives, cable): (&Drives, Option<&HostLink>),
         task: Task<'_>,
     ) -> Result<Self> {
         let ram = kernel::allocate_ram(shape.memory())?;
@@ -33,7 +33,7 @@ impl Guest {
         let guest = Self::start(engine, ram, shape, (drives, cable), start)?;
         guest.run();
         let text = format!("\n{}", task.sign());
-        let heard = guest.0.wait_for(&text, PATIENCE);
+        let heard = guest.0.wait_for(&text, TIMEOUT);
         heard.context("the guest did not print the expected text")?;
         Ok(guest)
     }
@@ -41,8 +41,8 @@ impl Guest {
     /// Creates a machine that waits for its state.
     pub(crate) fn empty(
         engine: EngineArg,
-        shape: &Shape,
-        devices: (&Drives, Option<&Cable>),
+        shape: &GuestConfig,
+        devices: (&Drives, Option<&HostLink>),
     ) -> Result<Self> {
         let ram = kernel::allocate_ram(shape.memory())?;
         let guest = Self::start(engine, ram, shape, devices, StartState::reset())?;
@@ -53,8 +53,8 @@ impl Guest {
     fn start(
         engine: EngineArg,
         ram: Ram,
-        shape: &Shape,
-        (drives, cable): (&Drives, Option<&Cable>),
+        shape: &GuestConfig,
+        (drives, cable): (&Drives, Option<&HostLink>),
         start: StartState,
     ) -> Result<Self> {
         let choice = engine.choice(shape.cpus)?;
@@ -167,4 +167,4 @@ impl Guest {
 /// Translated code is needed at once: the guest waits while it is loaded.
 const BLOCKS: usize = 16;
 /// How long a guest may take until it is ready to migrate.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);

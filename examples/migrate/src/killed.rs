@@ -9,7 +9,7 @@ use linux_guests::output::say;
 use crate::Strategy;
 use crate::demo::{Demo, End, Pair};
 use crate::line::Point;
-use crate::process::{Side, answers};
+use crate::process::{MigrateProcess, answers};
 use crate::sides::RUNS;
 use crate::work::Work;
 
@@ -59,10 +59,10 @@ pub(crate) fn run(demo: &Demo, end: End, strategy: Strategy) -> Result<()> {
 }
 
 /// Returns whether the client receives more answers from now on.
-fn goes_on(side: &Side) -> bool {
+fn goes_on(side: &MigrateProcess) -> bool {
     // Answers from before may still be in transit.
     answers(side.out.try_iter()).for_each(drop);
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     let left = || until.saturating_duration_since(Instant::now());
     let lines = std::iter::from_fn(|| side.out.recv_timeout(left()).ok());
     answers(lines).take(MORE).count() == MORE
@@ -71,4 +71,4 @@ fn goes_on(side: &Side) -> bool {
 /// Number of answers that cannot all have been in transit already.
 const MORE: usize = 20;
 /// Longer than any strategy pauses a guest, and longer than the wait for a connection.
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);

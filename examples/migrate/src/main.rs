@@ -15,11 +15,11 @@ mod line;
 mod network;
 mod outside;
 mod payload;
-mod picture;
 mod process;
 mod shape;
 mod sides;
 mod storage;
+mod timeline;
 mod walker;
 mod work;
 
@@ -34,7 +34,7 @@ use engine::EngineArg;
 use line::Faults;
 use network::{Address, Network};
 use payload::Task;
-use shape::Shape;
+use shape::GuestConfig;
 use sides::Running;
 
 /// Migrates a running Debian guest from one process to another.
@@ -77,7 +77,7 @@ enum Command {
         #[arg(long, value_name = "ADDRESS/BITS[,GATEWAY]", requires = "tap")]
         address: Option<Address>,
         #[command(flatten)]
-        shape: Shape,
+        shape: GuestConfig,
         #[command(flatten)]
         faults: Faults,
     },
@@ -100,7 +100,7 @@ enum Command {
         #[command(flatten)]
         network: Network,
         #[command(flatten)]
-        shape: Shape,
+        shape: GuestConfig,
         #[command(flatten)]
         faults: Faults,
     },

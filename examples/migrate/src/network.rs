@@ -105,7 +105,7 @@ impl FromStr for Address {
 
 /// The guest's connection to the host's network. Clones share the same connection.
 #[derive(Clone, Debug)]
-pub(crate) struct Cable {
+pub(crate) struct HostLink {
     state: Arc<Mutex<State>>,
     pub(crate) mac: Mac,
 }
@@ -128,7 +128,7 @@ struct Arrivals {
     is_known_elsewhere: bool,
 }
 
-impl Cable {
+impl HostLink {
     /// Opens the connection that the options ask for.
     pub(crate) fn open(network: &Network) -> Result<Option<Self>> {
         let Some(name) = &network.tap else {
@@ -248,7 +248,7 @@ impl Arrivals {
     }
 }
 
-impl Wire for Cable {
+impl Wire for HostLink {
     fn send(&mut self, frame: &[u8], now: u64) {
         self.lock().tap.send(frame, now);
     }
@@ -307,7 +307,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_paused_guest_misses_no_frame_and_gets_none_twice() {
+    fn paused_guest_receives_each_frame_once() {
         let own = Mac::default();
         let frame = |to: [u8; 6], from: [u8; 6], text: &[u8]| [&to[..], &from, text].concat();
         let (all, client) = ([0xff; 6], [2; 6]);
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_taken_as_people_write_them() {
+    fn common_address_formats_are_parsed() {
         assert_eq!("52-54-00-12-34-56".parse(), Ok(Mac::default()));
         assert_eq!(Mac::default().to_string(), "52:54:00:12:34:56");
         for wrong in ["", "52:54:00:12:34", "01:00:5e:00:00:01", "0:0:0:0:0:0"] {

@@ -15,8 +15,8 @@ use crate::Strategy;
 use crate::demo::{Demo, milliseconds};
 use crate::hosts::{Lan, address};
 use crate::line::Point;
-use crate::process::Side;
-use crate::sides::{CAME, Came, LISTENS, MOVED, RUNS, STAYS, Sent, UNKNOWN, now};
+use crate::process::MigrateProcess;
+use crate::sides::{CAME, LISTENS, MOVED, RUNS, ReceiveReport, STAYS, Sent, UNKNOWN, now};
 
 /// Migrates a guest from host to host, and reports what its client observed.
 pub(crate) fn run(demo: &Demo, strategy: Strategy) -> Result<()> {
@@ -66,15 +66,15 @@ pub(crate) fn run(demo: &Demo, strategy: Strategy) -> Result<()> {
 }
 
 /// The times of a migration.
-struct Move {
+struct MigrationResult {
     began: u64,
     paused: u64,
     runs: u64,
     ended: u64,
 }
 
-impl Move {
-    fn new(sent: &Sent, came: &Came) -> Self {
+impl MigrationResult {
+    fn new(sent: &Sent, came: &ReceiveReport) -> Self {
         Self {
             began: sent.began,
             paused: sent.paused,
@@ -85,7 +85,7 @@ impl Move {
 
     /// Estimates the times if the source was killed and cannot report them: the guest was paused
     /// some time before all of it had arrived.
-    fn from_lost(came: &Came) -> Self {
+    fn from_lost(came: &ReceiveReport) -> Self {
         Self {
             began: came.whole,
             paused: came.whole,
@@ -96,7 +96,7 @@ impl Move {
 }
 
 /// The longest time without an answer during the migration.
-fn longest(answers: &[u64], one: &Move) -> u64 {
+fn longest(answers: &[u64], one: &MigrationResult) -> u64 {
     let pairs = answers.iter().zip(&answers[1..]);
     let during = pairs.filter(|&(&before, &at)| at > one.began && before < one.ended);
     let waits = during.map(|(before, at)| at - before);
@@ -105,7 +105,7 @@ fn longest(answers: &[u64], one: &Move) -> u64 {
 
 /// The failure to cause during a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Accident {
+pub(crate) enum InjectedFailure {
     /// The link is cut, and the source reconnects.
     Cut(Point),
     /// The destination is killed, and another one replaces it.
@@ -114,7 +114,7 @@ pub(crate) enum Accident {
     KillSource,
 }
 
-impl Accident {
+impl InjectedFailure {
     /// The failure of the n-th migration, each at another point.
     fn of(place: usize, strategy: Strategy) -> Self {
         let point = Point::Passed(1 + place as u64 * 7 % 24);
@@ -140,7 +140,7 @@ struct Route<'a> {
 impl Route<'_> {
     /// Migrates the guest as often as requested. Returns the times of each migration, and the
     /// process that runs the guest in the end.
-    fn travel(&self) -> Result<(Vec<Move>, Side)> {
+    fn travel(&self) -> Result<(Vec<MigrationResult>, MigrateProcess)> {
         let mut next = Some(self.receive(1, self.accident(1))?);
         let (to, name) = (listens(1), self.strategy.name());
         let send = ["send", "--to", &to, "--strategy", &name];
@@ -157,13 +157,13 @@ impl Route<'_> {
             if place < self.last() {
                 next = Some(self.receive(place + 1, self.accident(place + 1))?);
             }
-            if let Some(Accident::Kill(_)) = self.accident(place) {
+            if let Some(InjectedFailure::Kill(_)) = self.accident(place) {
                 let had_moved = here.killed_after(RUNS)?;
                 ensure!(!had_moved, "the guest ran there before all of it had come");
                 here = self.receive(place, None)?;
             }
             let sent = match self.accident(place) {
-                Some(Accident::KillSource) => {
+                Some(InjectedFailure::KillSource) => {
                     here.said(RUNS)?;
                     last.kill()?;
                     None
@@ -171,7 +171,10 @@ impl Route<'_> {
                 _ => Some(serde_json::from_str(&last.said(MOVED)?)?),
             };
             let came = serde_json::from_str(&here.said(CAME)?)?;
-            moves.push(sent.map_or_else(|| Move::from_lost(&came), |sent| Move::new(&sent, &came)));
+            moves.push(sent.map_or_else(
+                || MigrationResult::from_lost(&came),
+                |sent| MigrationResult::new(&sent, &came),
+            ));
             last = here;
         }
         if let Some(lost) = next {
@@ -182,7 +185,7 @@ impl Route<'_> {
 
     /// The destination is killed after it was given the guest: only an operator knows that the
     /// guest does not run there, and tells the source to continue it.
-    fn lose(&self, source: &Side, mut destination: Side) -> Result<()> {
+    fn lose(&self, source: &MigrateProcess, mut destination: MigrateProcess) -> Result<()> {
         let had_run = destination.killed_after(RUNS)?;
         ensure!(!had_run, "the guest ran there");
         source.said(UNKNOWN)?;
@@ -202,16 +205,16 @@ impl Route<'_> {
         self.moves + usize::from(self.demo.accidents)
     }
 
-    fn accident(&self, place: usize) -> Option<Accident> {
+    fn accident(&self, place: usize) -> Option<InjectedFailure> {
         match self.demo.accidents {
-            true if place > self.moves => Some(Accident::Kill(Point::HandOver)),
-            true => Some(Accident::of(place, self.strategy)),
+            true if place > self.moves => Some(InjectedFailure::Kill(Point::HandOver)),
+            true => Some(InjectedFailure::of(place, self.strategy)),
             false => None,
         }
     }
 
     /// Starts a process that receives the guest, and migrates it onward unless it is the last one.
-    fn receive(&self, place: usize, accident: Option<Accident>) -> Result<Side> {
+    fn receive(&self, place: usize, accident: Option<InjectedFailure>) -> Result<MigrateProcess> {
         let (here, on_to, name) = (listens(place), listens(place + 1), self.strategy.name());
         let mut words = vec!["receive", "--listen", &here];
         if place < self.last() {
@@ -222,7 +225,12 @@ impl Route<'_> {
         Ok(side)
     }
 
-    fn start(&self, place: usize, words: &[&str], accident: Option<Accident>) -> Result<Side> {
+    fn start(
+        &self,
+        place: usize,
+        words: &[&str],
+        accident: Option<InjectedFailure>,
+    ) -> Result<MigrateProcess> {
         let engine = [self.demo.from_engine, self.demo.to_engine][place % 2];
         // A process on the same host may still use the tap device of the last visit.
         let tap = format!("tap{}", place / 2 % 2);
@@ -242,7 +250,7 @@ fn listens(place: usize) -> String {
 fn talk(is_over: &AtomicBool) -> Result<Vec<u64>> {
     let mut stream = connect(is_over)?;
     stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     let mut answers = BufReader::new(stream.try_clone()?);
     let (mut times, mut line) = (Vec::new(), String::new());
     while !is_over.load(Ordering::Relaxed) {
@@ -270,7 +278,7 @@ fn talk(is_over: &AtomicBool) -> Result<Vec<u64>> {
 }
 
 fn connect(is_over: &AtomicBool) -> Result<TcpStream> {
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     let guest = SocketAddr::from((GUEST, 7));
     loop {
         match TcpStream::connect_timeout(&guest, Duration::from_secs(1)) {
@@ -289,7 +297,7 @@ const GUEST_AND_BITS: &str = "10.9.0.9/24";
 /// Pause between an answer and the next question.
 const PACE: Duration = Duration::from_millis(1);
 /// How long the client waits for the guest to boot, and for an answer.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// How long the client continues with a guest that has stayed.
 const PAUSE: Duration = Duration::from_millis(500);
 /// Maximum number of migrations that are listed individually.

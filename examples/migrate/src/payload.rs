@@ -7,7 +7,7 @@ use machine::kernel::{ElfEntry, Guest, Loader, Ram};
 use machine::{PciRoot, StartState, acpi_tables};
 
 use crate::network::Address;
-use crate::shape::Shape;
+use crate::shape::GuestConfig;
 
 /// The guest's workload during migration: a client uses a TCP connection and prints the answers,
 /// and another process writes memory.
@@ -62,7 +62,7 @@ const TALKS: &str = "tick 100";
 pub(crate) const SERVES: &str = "serves at port 7";
 
 /// Loads Debian into `ram`.
-pub(crate) fn load(ram: &Ram, shape: &Shape, task: Task<'_>) -> Result<StartState> {
+pub(crate) fn load(ram: &Ram, shape: &GuestConfig, task: Task<'_>) -> Result<StartState> {
     let share = shape.storage.shared_folder();
     // The cloud kernel does not support shared directories.
     let flavour = if share.is_some() {

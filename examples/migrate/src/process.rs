@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::sides::now;
 
 /// A process that is killed when this value is dropped.
-pub(crate) struct Side {
+pub(crate) struct MigrateProcess {
     child: Child,
     pub(crate) out: Receiver<Line>,
     errors: Receiver<Line>,
@@ -21,7 +21,7 @@ pub(crate) struct Side {
 /// When a line was read, in nanoseconds since 1970.
 pub(crate) type Line = (u64, String);
 
-impl Side {
+impl MigrateProcess {
     pub(crate) fn start(arguments: &[&str]) -> Result<Self> {
         let mut child = Command::new(std::env::current_exe()?)
             .args(arguments)
@@ -37,7 +37,7 @@ impl Side {
     /// The text after `words` on standard error.
     pub(crate) fn said(&self, words: &str) -> Result<String> {
         let mut last = String::new();
-        while let Ok((_, line)) = self.errors.recv_timeout(PATIENCE) {
+        while let Ok((_, line)) = self.errors.recv_timeout(TIMEOUT) {
             if let Some(rest) = line.strip_prefix(words) {
                 return Ok(rest.to_owned());
             }
@@ -62,7 +62,7 @@ impl Side {
     pub(crate) fn killed_after(&mut self, words: &str) -> Result<bool> {
         let mut has_said = false;
         loop {
-            match self.errors.recv_timeout(PATIENCE) {
+            match self.errors.recv_timeout(TIMEOUT) {
                 Ok((_, line)) => has_said |= line.starts_with(words),
                 Err(RecvTimeoutError::Disconnected) => break,
                 Err(RecvTimeoutError::Timeout) => {
@@ -77,7 +77,7 @@ impl Side {
     }
 }
 
-impl Drop for Side {
+impl Drop for MigrateProcess {
     fn drop(&mut self) {
         // The process may have ended by itself.
         let _ = self.kill();
@@ -105,4 +105,4 @@ pub(crate) fn answers(lines: impl Iterator<Item = Line>) -> impl Iterator<Item =
 }
 
 /// How long a process may print nothing.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);

@@ -12,7 +12,7 @@ use crate::storage::{Drives, Storage};
 
 /// The configuration that source and destination must have in common.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct Shape {
+pub(crate) struct GuestConfig {
     /// Guest memory in MiB.
     #[arg(long, value_name = "MIB", default_value_t = 256, value_parser = clap::value_parser!(u64).range(128..=4096))]
     memory: u64,
@@ -28,7 +28,7 @@ pub(crate) struct Shape {
     secret: Option<PathBuf>,
 }
 
-impl Shape {
+impl GuestConfig {
     /// Memory size in bytes.
     pub(crate) fn memory(&self) -> u64 {
         self.memory << 20
@@ -149,7 +149,7 @@ mod tests {
     #[derive(Parser)]
     struct Program {
         #[command(flatten)]
-        shape: Shape,
+        shape: GuestConfig,
     }
 
     fn layout(options: &[&str]) -> Layout {
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn ends_that_differ_are_told_in_what() {
+    fn configuration_mismatch_names_the_difference() {
         let folder = tempfile::tempdir().unwrap();
         let path = |name: &str, length| {
             let path = folder.path().join(name);

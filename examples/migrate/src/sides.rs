@@ -18,9 +18,9 @@ use signal_hook::iterator::Signals;
 use crate::engine::EngineArg;
 use crate::guest::Guest;
 use crate::line::{Faults, Line};
-use crate::network::{Cable, Network};
+use crate::network::{HostLink, Network};
 use crate::payload::Task;
-use crate::shape::{Shape, difference};
+use crate::shape::{GuestConfig, difference};
 use crate::storage::Drives;
 
 /// The course of a migration as the source saw it. Times are nanoseconds since 1970, so that
@@ -62,7 +62,7 @@ pub(crate) struct Copied {
 
 /// The course of a migration as the destination saw it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Came {
+pub(crate) struct ReceiveReport {
     /// When the last pages had arrived, when the devices were loaded, and when the guest started to
     /// run.
     pub(crate) whole: u64,
@@ -99,10 +99,10 @@ fn section(name: &str, bytes: Vec<u8>) -> Section {
     }
 }
 
-struct Here {
+struct SourceSide {
     guest: Guest,
     drives: Drives,
-    cable: Option<Cable>,
+    cable: Option<HostLink>,
     line: Line,
     ram: GuestRam,
     /// Maximum size of the state that the destination accepts, in bytes.
@@ -113,7 +113,7 @@ struct Here {
     sent: Sent,
 }
 
-impl SourceVmm for Here {
+impl SourceVmm for SourceSide {
     fn track_dirty(&mut self) -> io::Result<()> {
         let log = DirtyLog::start(&self.ram);
         self.log = Some(log.inspect_err(cannot_move)?);
@@ -192,7 +192,10 @@ impl SourceVmm for Here {
     }
 
     fn arrivals(&mut self) -> Vec<u8> {
-        self.cable.as_ref().map(Cable::arrivals).unwrap_or_default()
+        self.cable
+            .as_ref()
+            .map(HostLink::arrivals)
+            .unwrap_or_default()
     }
 
     fn report(&mut self, round: Round) {
@@ -214,7 +217,7 @@ fn cannot_move(error: &io::Error) {
 pub(crate) struct Running {
     pub(crate) guest: Guest,
     pub(crate) drives: Drives,
-    pub(crate) cable: Option<Cable>,
+    pub(crate) cable: Option<HostLink>,
     pub(crate) ram: GuestRam,
     /// Its configuration as a number.
     pub(crate) machine: u64,
@@ -225,13 +228,13 @@ impl Running {
     /// Boots a guest, and waits until it is ready to migrate.
     pub(crate) fn boot(
         engine: EngineArg,
-        shape: &Shape,
+        shape: &GuestConfig,
         network: &Network,
         task: Task<'_>,
     ) -> Result<Self> {
         let secret = shape.secret()?;
         let drives = Drives::open(&shape.storage)?;
-        let cable = Cable::open(network)?;
+        let cable = HostLink::open(network)?;
         let guest = Guest::boot(engine, shape, (&drives, cable.as_ref()), task)?;
         Ok(Self {
             machine: shape.machine(&drives, cable.is_some()),
@@ -249,7 +252,7 @@ impl Running {
         let line = Line::new(faults, self.secret);
         let own = self.ram.layout(self.machine);
         let state_max = Accepts::new(own).state_max / 2 + self.drives.memory_max();
-        let vmm = Here {
+        let vmm = SourceSide {
             guest: self.guest.clone(),
             drives: self.drives,
             cable: self.cable.clone(),
@@ -271,16 +274,19 @@ impl Running {
         let began = now();
         if let Err(stays) = connect_until_over(&mut sender, &line, to) {
             let why = match (stays, sender.take_error()) {
-                (Stays::Unreachable(error), _) => format!("cannot connect to {to}: {error}"),
+                (MigrationFailure::Unreachable(error), _) => {
+                    format!("cannot connect to {to}: {error}")
+                }
                 (_, Some(error)) => error.to_string(),
-                (Stays::Failed(Failure::Refused(Refusal::Layout(other))), _) => {
+                (MigrationFailure::Failed(Failure::Refused(Refusal::Layout(other))), _) => {
                     let failure = Failure::Refused(Refusal::Layout(other));
                     format!("{failure}; {}", difference(&own, &other))
                 }
-                (Stays::Failed(Failure::Refused(Refusal::Version(SEALED_VERSION))), _) => {
-                    "the destination wants a secret: both ends need the same --secret".to_owned()
-                }
-                (Stays::Failed(failure), _) => failure.to_string(),
+                (
+                    MigrationFailure::Failed(Failure::Refused(Refusal::Version(SEALED_VERSION))),
+                    _,
+                ) => "the destination wants a secret: both ends need the same --secret".to_owned(),
+                (MigrationFailure::Failed(failure), _) => failure.to_string(),
             };
             say(format_args!("{STAYS}{why}"));
             self.guest.wait();
@@ -297,14 +303,18 @@ impl Running {
 }
 
 /// Why a guest was not moved.
-enum Stays {
+enum MigrationFailure {
     /// The first connection failed.
     Unreachable(io::Error),
     Failed(Failure),
 }
 
 /// Connects again and again, until the guest has migrated or the migration has failed.
-fn connect_until_over(sender: &mut Sender<Here>, line: &Line, to: &str) -> Result<(), Stays> {
+fn connect_until_over(
+    sender: &mut Sender<SourceSide>,
+    line: &Line,
+    to: &str,
+) -> Result<(), MigrationFailure> {
     let (mut attempts, mut has_asked) = (0, false);
     loop {
         let connected = connect(to).and_then(|stream| line.sending(stream));
@@ -333,9 +343,9 @@ fn connect_until_over(sender: &mut Sender<Here>, line: &Line, to: &str) -> Resul
         match (sender.wait(BETWEEN), unreachable) {
             (End::Finished(Ok(())), _) => return Ok(()),
             (End::Finished(Err(Failure::Cancelled | Failure::LinkLost)), Some(error)) => {
-                return Err(Stays::Unreachable(error));
+                return Err(MigrationFailure::Unreachable(error));
             }
-            (End::Finished(Err(failure)), _) => return Err(Stays::Failed(failure)),
+            (End::Finished(Err(failure)), _) => return Err(MigrationFailure::Failed(failure)),
             _ => {}
         }
         if attempts >= ATTEMPTS && !has_asked {
@@ -404,7 +414,7 @@ mod tests {
 
     /// Post-copy sends all memory once the guest runs at the destination.
     #[test]
-    fn pages_that_follow_the_guest_were_sent_too() {
+    fn post_copy_pages_count_as_sent() {
         let round = |pages, left| Copied {
             ended: 0,
             pages,

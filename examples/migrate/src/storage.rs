@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_is_a_file_and_a_word() {
+    fn disk_option_parses_file_and_mode() {
         let access = |text| disk(text).map(|disk| (disk.file, disk.access));
         let found = |file: &str, access| Ok((PathBuf::from(file), access));
         assert_eq!(access("a,b,rw"), found("a,b", Some(Access::Write)));

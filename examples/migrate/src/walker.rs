@@ -15,7 +15,7 @@ use live_migration::{PageSet, Section};
 
 /// The guest's memory access pattern.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Habits {
+pub(crate) struct AccessPattern {
     /// Number of pages, and how many of them it writes in a circle: the writable working set.
     pub(crate) pages: u64,
     pub(crate) written: u64,
@@ -23,7 +23,7 @@ pub(crate) struct Habits {
     pub(crate) rate: u64,
 }
 
-impl Habits {
+impl AccessPattern {
     /// The pages that a step reads and writes: two positions that advance, as in real programs.
     fn accesses(&self, step: u64) -> (u64, Option<u64>) {
         let read = (self.pages / 2 + step) % self.pages;
@@ -43,7 +43,7 @@ impl Habits {
 /// The guest, at the source or the destination.
 #[derive(Debug)]
 pub(crate) struct Walker {
-    habits: Habits,
+    habits: AccessPattern,
     stop: AtomicBool,
     steps: AtomicU64,
     /// The time of its last step, and the longest time between two steps, in nanoseconds.
@@ -53,7 +53,7 @@ pub(crate) struct Walker {
 }
 
 impl Walker {
-    pub(crate) fn new(habits: Habits) -> Arc<Self> {
+    pub(crate) fn new(habits: AccessPattern) -> Arc<Self> {
         Arc::new(Self {
             habits,
             stop: AtomicBool::new(false),
@@ -131,14 +131,14 @@ fn nanoseconds(time: Duration) -> u64 {
 }
 
 /// The source's side of the migration.
-pub(crate) struct Here {
+pub(crate) struct SourceSide {
     pub(crate) guest: Arc<Walker>,
     pub(crate) memory: GuestMemoryMmap,
     pub(crate) ram: GuestRam,
     pub(crate) log: Option<WriteLog>,
 }
 
-impl SourceVmm for Here {
+impl SourceVmm for SourceSide {
     fn track_dirty(&mut self) -> io::Result<()> {
         self.log = Some(WriteLog::start(&self.ram)?);
         Ok(())
@@ -160,7 +160,7 @@ impl SourceVmm for Here {
 }
 
 /// The destination's side of the migration.
-pub(crate) struct There {
+pub(crate) struct DestinationSide {
     pub(crate) guest: Arc<Walker>,
     pub(crate) memory: GuestMemoryMmap,
     pub(crate) waits: AtomicU64,
@@ -168,7 +168,7 @@ pub(crate) struct There {
     pub(crate) first: AtomicU64,
 }
 
-impl DestinationVmm for There {
+impl DestinationVmm for DestinationSide {
     fn load(&self, _: Vec<Section>) -> bool {
         true
     }
@@ -185,11 +185,11 @@ impl DestinationVmm for There {
 
 #[cfg(test)]
 mod tests {
-    use super::Habits;
+    use super::AccessPattern;
 
     #[test]
     fn pages_count_once() {
-        let habits = |written| Habits {
+        let habits = |written| AccessPattern {
             pages: 10,
             written,
             rate: 1,

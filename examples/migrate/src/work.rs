@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use machine::disk_image::{Access, DiskImage, SECTOR};
 
-use crate::process::{Line, Side};
+use crate::process::{Line, MigrateProcess};
 use crate::storage::Storage;
 
 /// The message if all checks succeeded.
@@ -70,9 +70,9 @@ impl Work {
         Some(commands + "wait")
     }
 
-    pub(crate) fn watch(&self) -> Seen {
+    pub(crate) fn watch(&self) -> WorkProgress {
         let paths = self.paths.iter();
-        Seen {
+        WorkProgress {
             blocks: paths.map(|path| (path.clone(), 0)).collect(),
             wrong: None,
         }
@@ -138,13 +138,13 @@ fn are_whole(numbers: &[usize]) -> Result<()> {
 
 /// The progress that the guest has printed.
 #[derive(Debug)]
-pub(crate) struct Seen {
+pub(crate) struct WorkProgress {
     /// Number of blocks written to each path.
     blocks: BTreeMap<String, usize>,
     wrong: Option<String>,
 }
 
-impl Seen {
+impl WorkProgress {
     pub(crate) fn line(&mut self, (_, line): &Line) {
         if line.contains(WRONG) {
             self.wrong.get_or_insert_with(|| line.clone());
@@ -160,13 +160,13 @@ impl Seen {
 
     /// Waits until the guest has written enough blocks to have read back, at this end, data from
     /// before the migration.
-    pub(crate) fn goes_on(&mut self, side: &Side) -> Result<()> {
+    pub(crate) fn goes_on(&mut self, side: &MigrateProcess) -> Result<()> {
         let wanted: Vec<_> = self
             .blocks
             .values()
             .map(|blocks| blocks + 2 * AGO)
             .collect();
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         while self
             .blocks
             .values()
@@ -210,7 +210,7 @@ const BLOCKS: usize = 256;
 /// A block is read back after this many more have been written.
 const AGO: usize = 20;
 /// How long that may take.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[cfg(test)]
 mod tests {
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_with_something_on_it_is_left_alone() {
+    fn nonempty_disk_is_not_overwritten() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("disk");
         let mut bytes = vec![0; BLOCKS * BLOCK];

@@ -2,11 +2,11 @@
 
 use example_support::cli;
 
-use crate::common::{MIGRATE, can_move};
+use crate::common::{MIGRATE, can_migrate};
 
 #[test]
-fn a_client_goes_on_talking_while_its_guest_moves_and_the_link_is_cut() {
-    if !can_move() {
+fn connection_survives_migration_and_link_failure() {
+    if !can_migrate() {
         return;
     }
     let folder = tempfile::tempdir().unwrap();
@@ -23,8 +23,8 @@ fn a_client_goes_on_talking_while_its_guest_moves_and_the_link_is_cut() {
 }
 
 #[test]
-fn a_guest_outlives_the_end_that_it_was_to_move_to() {
-    if !can_move() {
+fn guest_survives_destination_failure() {
+    if !can_migrate() {
         return;
     }
     let killed = ["demo", "--strategy", "pre-copy", "--kill", "destination"];
@@ -34,8 +34,8 @@ fn a_guest_outlives_the_end_that_it_was_to_move_to() {
 
 /// A guest that did not migrate is an error, even if the guest itself ended normally.
 #[test]
-fn a_guest_that_cannot_go_anywhere_says_why() {
-    if !can_move() {
+fn failed_migration_reports_reason() {
+    if !can_migrate() {
         return;
     }
     // Only root could listen on this port, and nothing does.
@@ -74,8 +74,8 @@ fn wrong_arguments_are_refused() {
 }
 
 #[test]
-fn more_is_sent_of_a_guest_that_writes_more() {
-    if !can_move() {
+fn larger_working_set_sends_more_pages() {
+    if !can_migrate() {
         return;
     }
     let folder = tempfile::tempdir().unwrap();
@@ -102,7 +102,7 @@ fn more_is_sent_of_a_guest_that_writes_more() {
 
 #[test]
 fn post_copy_is_measured_with_and_without_pivots() {
-    if !can_move() {
+    if !can_migrate() {
         return;
     }
     let curves = ["curves", "--strategy", "post-copy", "--memory", "2"];

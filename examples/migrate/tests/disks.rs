@@ -4,7 +4,7 @@ use std::path::Path;
 
 use example_support::cli;
 
-use crate::common::{End, MIGRATE, can_move};
+use crate::common::{End, MIGRATE, can_migrate};
 
 /// Creates a sparse file of this size.
 fn disk(folder: &Path, name: &str, length: u64) -> String {
@@ -22,8 +22,8 @@ fn demo(options: &[&str]) -> String {
 }
 
 #[test]
-fn disks_and_a_folder_move_there_and_back_while_the_guest_writes_them() {
-    if !can_move() {
+fn disks_and_share_migrate_under_writes() {
+    if !can_migrate() {
         return;
     }
     let folder = tempfile::tempdir().unwrap();
@@ -46,7 +46,7 @@ fn disks_and_a_folder_move_there_and_back_while_the_guest_writes_them() {
 #[test]
 #[ignore = "long test"]
 fn long_a_link_failure_during_handover_loses_no_write() {
-    if !can_move() {
+    if !can_migrate() {
         return;
     }
     let folder = tempfile::tempdir().unwrap();
@@ -61,7 +61,7 @@ fn long_a_link_failure_during_handover_loses_no_write() {
 #[test]
 #[ignore = "long test"]
 fn long_disks_stay_intact_if_one_side_is_killed_during_handover() {
-    if !can_move() {
+    if !can_migrate() {
         return;
     }
     let folder = tempfile::tempdir().unwrap();
@@ -78,8 +78,8 @@ fn long_disks_stay_intact_if_one_side_is_killed_during_handover() {
 }
 
 #[test]
-fn a_guest_stays_where_its_disk_is() {
-    if !can_move() {
+fn migration_is_refused_without_same_disk() {
+    if !can_migrate() {
         return;
     }
     let folder = tempfile::tempdir().unwrap();
@@ -120,7 +120,7 @@ fn a_guest_stays_where_its_disk_is() {
 }
 
 #[test]
-fn disks_that_cannot_be_are_refused() {
+fn invalid_disk_options_are_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let full = folder.path().join("full");
     std::fs::write(&full, [1; 1 << 20]).unwrap();

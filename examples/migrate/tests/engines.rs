@@ -13,7 +13,7 @@ use example_support::cli;
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 use test_support::{require, skip};
 
-use crate::common::{End, MIGRATE, can_move};
+use crate::common::{End, MIGRATE, can_migrate};
 
 const HERE: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 1);
 const THERE: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 2);
@@ -83,8 +83,8 @@ fn there_and_back(boot: &str, folder: &str) {
 }
 
 #[test]
-fn a_guest_moves_to_kvm_and_back_while_its_client_goes_on() {
-    if !can_move() {
+fn guest_migrates_to_kvm_and_back() {
+    if !can_migrate() {
         return;
     }
     require!(program "ip");
@@ -102,7 +102,7 @@ fn a_guest_moves_to_kvm_and_back_while_its_client_goes_on() {
 }
 
 #[test]
-fn kvm_has_one_processor() {
+fn kvm_engine_is_limited_to_one_vcpu() {
     let two = ["receive", "--engine", "kvm", "--cpus", "2"];
     let (code, text) = cli::run(MIGRATE, &two);
     assert_eq!(code, Some(1), "{text}");

@@ -3,12 +3,12 @@
 use example_support::cli;
 use test_support::skip;
 
-use crate::common::{MIGRATE, can_move};
+use crate::common::{MIGRATE, can_migrate};
 
 /// One boot, and one migration for each kind of failure. In the last one the guest stays.
 #[test]
-fn a_client_on_another_host_keeps_its_connection_through_moves_and_accidents() {
-    if !can_move() {
+fn remote_connection_survives_migrations_and_failures() {
+    if !can_migrate() {
         return;
     }
     let folder = tempfile::tempdir().unwrap();
@@ -28,7 +28,7 @@ fn a_client_on_another_host_keeps_its_connection_through_moves_and_accidents() {
 }
 
 #[test]
-fn what_is_no_network_and_no_secret_is_refused() {
+fn invalid_network_and_secret_are_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let short = folder.path().join("short");
     std::fs::write(&short, "guess me\n").unwrap();

@@ -9,13 +9,13 @@ use machine::Machine;
 use machine::x86_dbt::{ExitCost, NestedWalkCounters, NestedWalks};
 
 use crate::kinds::Kind;
-use crate::levels::Maker;
+use crate::levels::CpuVendor;
 use crate::program;
 
 /// A booted hypervisor.
 pub(crate) struct Hypervisor {
     machine: Machine,
-    maker: Maker,
+    maker: CpuVendor,
     nests: bool,
 }
 
@@ -26,13 +26,13 @@ const LIMIT: Duration = Duration::from_secs(600);
 
 impl Hypervisor {
     /// Boots Debian with one program for each of `kinds`, whose guest causes `count` exits.
-    pub(crate) fn boot(kinds: &[Kind], count: u32, maker: Maker, nests: bool) -> Result<Self> {
+    pub(crate) fn boot(kinds: &[Kind], count: u32, maker: CpuVendor, nests: bool) -> Result<Self> {
         let files = debian::obtain(Flavour::Cloud, None)?;
         let initrd = ram_disk(&files, (kinds, count), maker, None)?;
         let builder = Machine::builder(linux_guests::kernel::read(&files.kernel)?);
         let builder = match maker {
-            Maker::Amd => builder.svm(),
-            Maker::Intel => builder.vmx(),
+            CpuVendor::Amd => builder.svm(),
+            CpuVendor::Intel => builder.vmx(),
         };
         let mut machine = builder
             .command_line("console=ttyS0 quiet panic=-1 cryptomgr.notests")
@@ -43,8 +43,8 @@ impl Hypervisor {
         machine.run_until(PROMPT)?;
         if !nests {
             machine.type_text(match maker {
-                Maker::Amd => "rmmod kvm_amd; insmod /lib/kvm_amd.ko npt=0\n",
-                Maker::Intel => "rmmod kvm_intel; insmod /lib/kvm_intel.ko ept=0\n",
+                CpuVendor::Amd => "rmmod kvm_amd; insmod /lib/kvm_amd.ko npt=0\n",
+                CpuVendor::Intel => "rmmod kvm_intel; insmod /lib/kvm_intel.ko ept=0\n",
             });
             machine.run_until(PROMPT)?;
         }
@@ -96,7 +96,7 @@ impl Hypervisor {
 }
 
 /// The initramfs of a Debian that runs the programs for `kinds` and powers off.
-pub(crate) fn initrd(kinds: &[Kind], count: u32, maker: Maker) -> Result<Vec<u8>> {
+pub(crate) fn initrd(kinds: &[Kind], count: u32, maker: CpuVendor) -> Result<Vec<u8>> {
     let files = debian::obtain(Flavour::Cloud, None)?;
     let commands = kinds.iter().map(|&kind| {
         let path = path(kind, maker);
@@ -109,7 +109,7 @@ pub(crate) fn initrd(kinds: &[Kind], count: u32, maker: Maker) -> Result<Vec<u8>
 fn ram_disk(
     files: &debian::Files,
     (kinds, count): (&[Kind], u32),
-    maker: Maker,
+    maker: CpuVendor,
     commands: Option<&str>,
 ) -> Result<Vec<u8>> {
     let modules = files.modules(&[maker.module()])?;
@@ -125,7 +125,7 @@ fn ram_disk(
     disk.build().context("cannot make the initial RAM disk")
 }
 
-fn path(kind: Kind, maker: Maker) -> String {
+fn path(kind: Kind, maker: CpuVendor) -> String {
     format!(
         "bin/exit-by-{}",
         kind.name(maker).replace(' ', "-").to_lowercase()

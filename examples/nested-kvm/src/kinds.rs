@@ -4,7 +4,7 @@ use clap::ValueEnum;
 use iced_x86::IcedError;
 use iced_x86::code_asm::*;
 
-use crate::levels::Maker;
+use crate::levels::CpuVendor;
 use crate::program::FRESH;
 
 /// The operation that the inner guest repeats.
@@ -43,12 +43,12 @@ impl Kind {
         Self::Paging,
     ];
 
-    pub(crate) fn name(self, maker: Maker) -> &'static str {
+    pub(crate) fn name(self, maker: CpuVendor) -> &'static str {
         match self {
             Self::Cpuid => "CPUID",
             Self::Rdmsr => "RDMSR",
             Self::Wrmsr => "WRMSR",
-            Self::Vmmcall if maker == Maker::Intel => "VMCALL",
+            Self::Vmmcall if maker == CpuVendor::Intel => "VMCALL",
             Self::Vmmcall => "VMMCALL",
             Self::Page => "nested page fault",
             Self::Out => "OUT",
@@ -60,30 +60,30 @@ impl Kind {
 
     /// The exit code in AMD's manual, volume 2, appendix C, or the exit reason in Intel's, volume
     /// 3, appendix C.
-    pub(crate) fn exit_code(self, maker: Maker, nests: bool) -> u64 {
+    pub(crate) fn exit_code(self, maker: CpuVendor, nests: bool) -> u64 {
         match (maker, self) {
-            (Maker::Intel, Self::Cpuid | Self::Paging) => 10,
-            (Maker::Intel, Self::Rdmsr) => 31,
-            (Maker::Intel, Self::Wrmsr) => 32,
-            (Maker::Intel, Self::Vmmcall) => 18,
-            (Maker::Intel, Self::Page | Self::Mmio) if !nests => 0,
-            (Maker::Intel, Self::Page) => 48,
-            (Maker::Intel, Self::Mmio) => 49,
-            (Maker::Intel, Self::Out) => 30,
-            (Maker::Intel, Self::Hlt) => 12,
-            (Maker::Amd, Self::Page | Self::Mmio) if !nests => 0x4e,
-            (Maker::Amd, Self::Cpuid | Self::Paging) => 0x72,
-            (Maker::Amd, Self::Rdmsr | Self::Wrmsr) => 0x7c,
-            (Maker::Amd, Self::Vmmcall) => 0x81,
-            (Maker::Amd, Self::Page | Self::Mmio) => 0x400,
-            (Maker::Amd, Self::Out) => 0x7b,
-            (Maker::Amd, Self::Hlt) => 0x78,
+            (CpuVendor::Intel, Self::Cpuid | Self::Paging) => 10,
+            (CpuVendor::Intel, Self::Rdmsr) => 31,
+            (CpuVendor::Intel, Self::Wrmsr) => 32,
+            (CpuVendor::Intel, Self::Vmmcall) => 18,
+            (CpuVendor::Intel, Self::Page | Self::Mmio) if !nests => 0,
+            (CpuVendor::Intel, Self::Page) => 48,
+            (CpuVendor::Intel, Self::Mmio) => 49,
+            (CpuVendor::Intel, Self::Out) => 30,
+            (CpuVendor::Intel, Self::Hlt) => 12,
+            (CpuVendor::Amd, Self::Page | Self::Mmio) if !nests => 0x4e,
+            (CpuVendor::Amd, Self::Cpuid | Self::Paging) => 0x72,
+            (CpuVendor::Amd, Self::Rdmsr | Self::Wrmsr) => 0x7c,
+            (CpuVendor::Amd, Self::Vmmcall) => 0x81,
+            (CpuVendor::Amd, Self::Page | Self::Mmio) => 0x400,
+            (CpuVendor::Amd, Self::Out) => 0x7b,
+            (CpuVendor::Amd, Self::Hlt) => 0x78,
         }
     }
 
     /// Real-mode code that repeats the operation `count` times, and ends with a triple fault: what
     /// the hypervisor does after the last exit is not counted for any kind.
-    pub(crate) fn code(self, maker: Maker, count: u32) -> Result<Vec<u8>, IcedError> {
+    pub(crate) fn code(self, maker: CpuVendor, count: u32) -> Result<Vec<u8>, IcedError> {
         const PAT: u32 = 0x277;
         let mut a = CodeAssembler::new(16)?;
         let mut again = a.create_label();
@@ -107,8 +107,8 @@ impl Kind {
             Self::Vmmcall => {
                 a.mov(eax, 0x7fff)?;
                 a.db(match maker {
-                    Maker::Amd => &[0x0f, 0x01, 0xd9],
-                    Maker::Intel => &[0x0f, 0x01, 0xc1],
+                    CpuVendor::Amd => &[0x0f, 0x01, 0xd9],
+                    CpuVendor::Intel => &[0x0f, 0x01, 0xc1],
                 })?;
             }
             Self::Page => {

@@ -7,14 +7,14 @@ use machine::x86_dbt::Sensitive;
 
 /// The CPU vendor, which determines the virtualization extension.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Maker {
+pub(crate) enum CpuVendor {
     /// SVM.
     Amd,
     /// VMX.
     Intel,
 }
 
-impl Maker {
+impl CpuVendor {
     /// Name of the Linux kernel module.
     pub(crate) fn module(self) -> &'static str {
         match self {

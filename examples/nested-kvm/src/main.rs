@@ -19,7 +19,7 @@ use machine::x86_dbt::NestedWalks;
 
 use guest::Hypervisor;
 use kinds::Kind;
-use levels::Maker;
+use levels::CpuVendor;
 use report::Row;
 
 /// Boot Debian with kvm-amd or kvm-intel, run a nested guest that causes many exits, and count the
@@ -33,8 +33,8 @@ struct Args {
     #[arg(long, value_enum, value_delimiter = ',')]
     kinds: Vec<Kind>,
     /// Vendor of the emulated CPU: amd for SVM and kvm-amd, intel for VMX and kvm-intel.
-    #[arg(long, value_enum, default_value_t = Maker::Amd)]
-    maker: Maker,
+    #[arg(long, value_enum, default_value_t = CpuVendor::Amd)]
+    maker: CpuVendor,
     /// Make KVM use shadow page tables instead of nested paging.
     #[arg(long, visible_alias = "no-ept")]
     no_npt: bool,
@@ -87,7 +87,7 @@ fn main() -> ExitCode {
 
 fn measure(args: &Args) -> Result<()> {
     ensure!(
-        args.maker == Maker::Amd || args.walks.is_none(),
+        args.maker == CpuVendor::Amd || args.walks.is_none(),
         "--walks measures AMD's nested tables: leave --maker intel out"
     );
     linux_guests::output::can_write(args.svg.as_ref())?;

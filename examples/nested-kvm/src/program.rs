@@ -8,7 +8,7 @@ use iced_x86::IcedError;
 use iced_x86::code_asm::*;
 
 use crate::kinds::Kind;
-use crate::levels::Maker;
+use crate::levels::CpuVendor;
 
 /// Load address of the program; its variables are at [`DATA`].
 const ENTRY: u64 = 0x40_0000;
@@ -53,14 +53,14 @@ pub(crate) const FRESH: u64 = 0x10_0000;
 
 /// The program as an ELF file: its guest does `kind` `count` times. The exit code is 0, or the
 /// number of the step that failed.
-pub(crate) fn elf(kind: Kind, maker: Maker, count: u32) -> Result<Vec<u8>, IcedError> {
+pub(crate) fn elf(kind: Kind, maker: CpuVendor, count: u32) -> Result<Vec<u8>, IcedError> {
     let code = code(kind, maker, count)?;
     let mut elf = header(code.len() as u64);
     elf.extend_from_slice(&code);
     Ok(elf)
 }
 
-fn code(kind: Kind, maker: Maker, count: u32) -> Result<Vec<u8>, IcedError> {
+fn code(kind: Kind, maker: CpuVendor, count: u32) -> Result<Vec<u8>, IcedError> {
     let guest = kind.code(maker, count)?;
     let pages = if kind == Kind::Page { count } else { 1 };
     let fresh = u64::from(pages) * 4096;

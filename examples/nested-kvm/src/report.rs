@@ -7,7 +7,7 @@ use machine::x86_dbt::{ExitCost, NestedWalkCounters, Sensitive};
 use serde::Serialize;
 
 use crate::kinds::Kind;
-use crate::levels::Maker;
+use crate::levels::CpuVendor;
 
 /// Exits that others have counted years ago, and those with the guest described in memory.
 const PUBLISHED: [(&str, [f64; 2]); 2] = [("CPUID", [13.0, 2.0]), ("OUT", [31.0, 14.0])];
@@ -59,12 +59,12 @@ impl From<NestedWalkCounters> for Walks {
 impl Row {
     /// `None` if there was no exit.
     pub(crate) fn new(
-        (kind, maker): (Kind, Maker),
+        (kind, maker): (Kind, CpuVendor),
         cost: &ExitCost,
         walks: Option<NestedWalkCounters>,
     ) -> Option<Self> {
         let each = |number: u64| ratio(number, cost.count);
-        let exits = |level: fn(Maker, Sensitive) -> bool| {
+        let exits = |level: fn(CpuVendor, Sensitive) -> bool| {
             let sensitive = cost.sensitive.iter();
             let sensitive = sensitive.filter(|(what, _)| level(maker, **what));
             1.0 + each(sensitive.map(|(_, count)| count).sum())
@@ -76,9 +76,9 @@ impl Row {
             instructions: each(cost.instructions),
             interpreted: each(cost.simulated),
             tlb_fills: each(cost.tlb_fills),
-            exits_trapping: exits(Maker::exits),
-            exits_assisted: exits(Maker::exits_still),
-            exits_with_block_in_memory: exits(Maker::exits_with_block_in_memory),
+            exits_trapping: exits(CpuVendor::exits),
+            exits_assisted: exits(CpuVendor::exits_still),
+            exits_with_block_in_memory: exits(CpuVendor::exits_with_block_in_memory),
             sensitive: sensitive
                 .map(|(what, count)| (name(*what, maker), each(*count)))
                 .filter(|(_, share)| *share >= 0.01)
@@ -89,7 +89,7 @@ impl Row {
 }
 
 /// A sentence for the first row, and for each that has published figures.
-pub(crate) fn summary(rows: &[Row], maker: Maker) -> String {
+pub(crate) fn summary(rows: &[Row], maker: CpuVendor) -> String {
     let mut text = "L2 is the inner guest, L1 its hypervisor, and L0 the host below both.\n\
         Published: with L2's state in memory an exit costs some 80 % less. \
         Today's hypervisors access fewer fields, and exit less to begin with.\n"
@@ -127,7 +127,7 @@ fn fewer([before, after]: [f64; 2]) -> String {
     format!("{:.0} % fewer", 100.0 * (1.0 - after / before))
 }
 
-pub(crate) fn table(rows: &[Row], maker: Maker) -> Table {
+pub(crate) fn table(rows: &[Row], maker: CpuVendor) -> Table {
     let mut table = Table::new();
     table.load_style(presets::UTF8_FULL_CONDENSED);
     let assisted = format!("with {}", maker.assistance());
@@ -207,7 +207,7 @@ pub(crate) fn listing(rows: &[Row]) -> String {
 
 /// Draws the exits to the host below for one exit of the inner guest: for each kind, one bar for
 /// each kind of host.
-pub(crate) fn chart(rows: &[Row], maker: Maker) -> Result<String> {
+pub(crate) fn chart(rows: &[Row], maker: CpuVendor) -> Result<String> {
     let hosts = ["a host that traps", maker.assistance(), "here"];
     let kinds = rows.iter().map(|row| {
         let exits = vec![row.exits_trapping, row.exits_assisted, 0.0];
@@ -222,9 +222,9 @@ pub(crate) fn chart(rows: &[Row], maker: Maker) -> Result<String> {
     )
 }
 
-fn name(what: Sensitive, maker: Maker) -> String {
+fn name(what: Sensitive, maker: CpuVendor) -> String {
     let Sensitive { code, detail, .. } = what;
-    if maker == Maker::Intel {
+    if maker == CpuVendor::Intel {
         let known = REASONS.iter().find(|(known, _)| *known == code);
         let name = known.map_or_else(|| format!("reason {code}"), |(_, name)| (*name).to_owned());
         return if detail == 0 {

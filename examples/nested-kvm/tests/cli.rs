@@ -35,7 +35,7 @@ fn exits_of_a_nested_guest_are_counted() {
 }
 
 #[test]
-fn composed_tables_change_what_walks_read_and_nothing_else() {
+fn composed_tables_change_only_walk_references() {
     require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
     let [nested, composed] = ["nested", "composed"].map(|walks| {
@@ -58,7 +58,7 @@ fn composed_tables_change_what_walks_read_and_nothing_else() {
 }
 
 #[test]
-fn mistakes_have_exit_codes() {
+fn errors_set_exit_code() {
     ends_with(2, PROGRAM, &["--count", "0"]);
     ends_with(2, PROGRAM, &["--kinds", "smi"]);
     ends_with(2, PROGRAM, &["--walks", "nested", "--no-npt"]);

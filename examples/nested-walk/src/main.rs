@@ -86,7 +86,12 @@ fn run(args: &Args) -> Result<bool> {
 }
 
 /// Merges the stages below the guest's, and walks the guest's tables with the result.
-fn merged(text: &str, tables: &Tables, found: &Found, references: &[Reference]) -> Result<String> {
+fn merged(
+    text: &str,
+    tables: &Tables,
+    found: &WalkResult,
+    references: &[Reference],
+) -> Result<String> {
     let below = |gpa, access| {
         through(tables, &Trace::default(), |stack| {
             stack.descend(gpa, access)
@@ -114,7 +119,7 @@ fn merged(text: &str, tables: &Tables, found: &Found, references: &[Reference]) 
 fn show(
     tables: &Tables,
     spaces: &[&str],
-    outcome: &Result<Found, Failure>,
+    outcome: &Result<WalkResult, Failure>,
     references: &[Reference],
 ) {
     println!("{}", listing(references, spaces));
@@ -138,20 +143,20 @@ fn read(file: &Path) -> Result<String> {
 }
 
 /// The result of a walk.
-struct Found {
+struct WalkResult {
     /// Address after the guest's own tables.
     gpa: Gpa,
     /// Address after all stages.
     address: Gpa,
 }
 
-fn walk(tables: &Tables) -> Result<(Result<Found, Failure>, Vec<Reference>)> {
+fn walk(tables: &Tables) -> Result<(Result<WalkResult, Failure>, Vec<Reference>)> {
     let trace = Trace::default();
     let outcome = through(tables, &trace, |stack| match &tables.guest {
         Guest::X86(guest) => {
             let access = Access::new(tables.kind, Privilege::User);
             let walked = nested::walk(&stack, &**guest, Gva(tables.gva), access, &mut &trace);
-            walked.map(|nested| Found {
+            walked.map(|nested| WalkResult {
                 gpa: nested.guest.gpa,
                 address: nested.address,
             })
@@ -162,7 +167,7 @@ fn walk(tables: &Tables) -> Result<(Result<Found, Failure>, Vec<Reference>)> {
                 el0: true,
             };
             let walked = nested::walk(&stack, guest, tables.gva, access, &mut &trace);
-            walked.map(|nested| Found {
+            walked.map(|nested| WalkResult {
                 gpa: nested.guest.address,
                 address: nested.address,
             })
@@ -172,10 +177,10 @@ fn walk(tables: &Tables) -> Result<(Result<Found, Failure>, Vec<Reference>)> {
 }
 
 /// The stages below the guest's tables.
-type Below<'a> = &'a dyn Layer<Bottom = Unbacked, Error = Failure>;
+type NestedStages<'a> = &'a dyn Layer<Bottom = Unbacked, Error = Failure>;
 
 /// Calls `act` with the stages below the guest's.
-fn through<T>(tables: &Tables, trace: &Trace, act: impl Fn(Below<'_>) -> T) -> Result<T> {
+fn through<T>(tables: &Tables, trace: &Trace, act: impl Fn(NestedStages<'_>) -> T) -> Result<T> {
     let pinned = PinnedMemory::new(&tables.memory)?;
     let depth = u8::try_from(tables.stages.len())?;
     Ok(over(
@@ -191,9 +196,9 @@ fn through<T>(tables: &Tables, trace: &Trace, act: impl Fn(Below<'_>) -> T) -> R
 fn over<T>(
     tables: &Tables,
     dimension: u8,
-    below: Below<'_>,
+    below: NestedStages<'_>,
     trace: &Trace,
-    act: &impl Fn(Below<'_>) -> T,
+    act: &impl Fn(NestedStages<'_>) -> T,
 ) -> T {
     let Some(index) = dimension.checked_sub(1) else {
         return act(below);

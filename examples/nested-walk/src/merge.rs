@@ -11,7 +11,7 @@ use guest_paging::nested::{Purpose, StageAccess};
 use guest_paging::x86::AccessKind;
 use vm_memory::{Bytes, GuestAddress};
 
-use crate::Found;
+use crate::WalkResult;
 use crate::tables::Tables;
 
 /// The first page for tables, as in the exam question.
@@ -76,7 +76,7 @@ const ARM: Format = Format {
 pub(crate) fn merge(
     text: &str,
     tables: &Tables,
-    (found, references): (&Found, &[Reference]),
+    (found, references): (&WalkResult, &[Reference]),
     below: impl Fn(Gpa, StageAccess) -> Option<Gpa>,
 ) -> Result<String> {
     ensure!(

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_in_place_of_registers_saves_most_traps() {
+    fn memory_backed_registers_avoid_most_traps() {
         assert_eq!(
             (traps(NestedSupport::Traps), traps(NestedSupport::Memory)),
             (13, 3)

@@ -5,7 +5,7 @@ use std::fmt::Write;
 
 use guest_paging::Reference;
 
-use crate::Found;
+use crate::WalkResult;
 
 const COLORS: [&str; 4] = ["#e07a5f", "#81b29a", "#6d8fc9", "#f2cc8f"];
 const SPACING: [usize; 2] = [96, 44];
@@ -13,7 +13,11 @@ const SPACING: [usize; 2] = [96, 44];
 const RESULT: usize = 330;
 
 /// `spaces` are the names of the address spaces, from the guest's virtual one.
-pub(crate) fn grid(references: &[Reference], spaces: &[&str], found: Option<&Found>) -> String {
+pub(crate) fn grid(
+    references: &[Reference],
+    spaces: &[&str],
+    found: Option<&WalkResult>,
+) -> String {
     let rows: Vec<&[Reference]> = references.split_inclusive(|r| r.dimension == 0).collect();
     let columns = rows.iter().map(|row| row.len()).max().unwrap_or(0);
     let (width, height) = (

@@ -34,7 +34,7 @@ pub(crate) enum Stage {
 /// An error in a file, with its position. Lines and columns are counted from 1.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}, column {column}: {reason}")]
-pub(crate) struct Wrong {
+pub(crate) struct ParseError {
     pub(crate) line: usize,
     pub(crate) column: usize,
     reason: String,
@@ -49,15 +49,15 @@ struct Word<'t> {
 }
 
 impl Word<'_> {
-    fn wrong(&self, reason: impl Into<String>) -> Wrong {
-        Wrong {
+    fn wrong(&self, reason: impl Into<String>) -> ParseError {
+        ParseError {
             line: self.line,
             column: self.column,
             reason: reason.into(),
         }
     }
 
-    fn number(&self) -> Result<u64, Wrong> {
+    fn number(&self) -> Result<u64, ParseError> {
         let parsed = match self.text.strip_prefix("0x") {
             Some(digits) => u64::from_str_radix(digits, 16),
             None => self.text.parse(),
@@ -72,7 +72,7 @@ struct Draft<'t> {
     walk: Option<(u64, AccessKind)>,
 }
 
-pub(crate) fn parse(text: &str) -> Result<Tables, Wrong> {
+pub(crate) fn parse(text: &str) -> Result<Tables, ParseError> {
     let memory =
         GuestMemoryMmap::from_ranges(&[(GuestAddress(0), MEMORY)]).expect("16 MiB can be mapped");
     let mut draft = Draft::default();
@@ -84,7 +84,7 @@ pub(crate) fn parse(text: &str) -> Result<Tables, Wrong> {
             statement(&mut draft, &memory, *first, &words[1..])?;
         }
     }
-    let missing = |reason: &str| Wrong {
+    let missing = |reason: &str| ParseError {
         line: end,
         column: 1,
         reason: reason.to_owned(),
@@ -141,7 +141,7 @@ fn statement<'t>(
     memory: &GuestMemoryMmap,
     name: Word<'t>,
     arguments: &[Word<'t>],
-) -> Result<(), Wrong> {
+) -> Result<(), ParseError> {
     let [one, two] = arguments else {
         return Err(match arguments.get(2) {
             Some(extra) => extra.wrong("one word too many"),
@@ -177,7 +177,7 @@ fn statement<'t>(
     Ok(())
 }
 
-fn aligned(word: &Word<'_>, size: u64) -> Result<u64, Wrong> {
+fn aligned(word: &Word<'_>, size: u64) -> Result<u64, ParseError> {
     let address = word.number()?;
     if address.is_multiple_of(size) {
         Ok(address)
@@ -186,7 +186,7 @@ fn aligned(word: &Word<'_>, size: u64) -> Result<u64, Wrong> {
     }
 }
 
-fn kind(word: &Word<'_>) -> Result<AccessKind, Wrong> {
+fn kind(word: &Word<'_>) -> Result<AccessKind, ParseError> {
     match word.text {
         "read" => Ok(AccessKind::Read),
         "write" => Ok(AccessKind::Write),
@@ -195,7 +195,7 @@ fn kind(word: &Word<'_>) -> Result<AccessKind, Wrong> {
     }
 }
 
-fn stage(format: Word<'_>, root: u64) -> Result<Stage, Wrong> {
+fn stage(format: Word<'_>, root: u64) -> Result<Stage, ParseError> {
     let levels = match format.text {
         "ept4" => 4,
         "ept5" => 5,
@@ -266,7 +266,7 @@ mod tests {
     use super::parse;
 
     #[test]
-    fn a_wrong_word_is_found_by_line_and_column() {
+    fn parse_error_has_line_and_column() {
         for (text, line, column) in [
             ("stage legacy 0x1000\n  walk 0x10 jump", 2, 13),
             ("entry32 0x1001 0", 1, 9),

@@ -5,7 +5,7 @@ use example_support::cli::{self, ends_with, fails_on_a_full_disk, succeed, succe
 const PROGRAM: &str = env!("CARGO_BIN_EXE_nested-walk");
 
 #[test]
-fn the_walk_ends_where_it_should_and_is_drawn() {
+fn walk_reaches_expected_address_and_is_drawn() {
     let folder = tempfile::tempdir().unwrap();
     let drawing = folder.path().join("walk.svg");
     let printed = succeed(PROGRAM, &["--svg", drawing.to_str().unwrap()]);
@@ -40,7 +40,7 @@ fn each_field_of_the_merged_block_has_its_source() {
 }
 
 #[test]
-fn after_a_migration_the_same_walk_has_other_tables_below() {
+fn migration_changes_only_host_tables() {
     let here = |name: &str| format!("{}/{name}", env!("CARGO_MANIFEST_DIR"));
     let printed = succeed(PROGRAM, &[&here("moved.walk")]);
     let places = ["HPA 0x36000", "HPA 0x35004", "0x31067", "HPA 0x33123"];
@@ -52,7 +52,7 @@ fn after_a_migration_the_same_walk_has_other_tables_below() {
 }
 
 #[test]
-fn merged_stages_lead_to_the_same_by_a_shorter_walk() {
+fn merged_stages_shorten_walk_to_same_address() {
     let folder = tempfile::tempdir().unwrap();
     let merged = folder.path().join("merged.walk");
     let merged = merged.to_str().unwrap();
@@ -81,7 +81,7 @@ fn merged_stages_lead_to_the_same_by_a_shorter_walk() {
 }
 
 #[test]
-fn arms_tables_are_walked_and_merged() {
+fn arm_tables_are_walked_and_merged() {
     let folder = tempfile::tempdir().unwrap();
     let [file, merged] = ["arm.walk", "merged.walk"].map(|name| folder.path().join(name));
     // Three dimensions: each has three-level tables that map one 2 MiB block to the same address.
@@ -107,7 +107,7 @@ fn arms_tables_are_walked_and_merged() {
 }
 
 #[test]
-fn a_description_is_read_as_it_was_saved_or_refused() {
+fn description_file_is_decoded_or_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("tables");
     let path = path.to_str().unwrap();
@@ -131,6 +131,6 @@ fn a_description_is_read_as_it_was_saved_or_refused() {
 }
 
 #[test]
-fn the_quick_commands_of_the_course_run() {
-    cli::follows_the_course(PROGRAM);
+fn quick_course_commands_run() {
+    cli::run_course_commands(PROGRAM);
 }

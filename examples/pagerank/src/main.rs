@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn every_page_has_the_rank_that_a_loop_finds() {
+    fn ranks_match_plain_loop() {
         let context = Context::local(2).unwrap();
         for edges in [0, 10_000] {
             let links = graph::generated(&context, edges);

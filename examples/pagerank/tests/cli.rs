@@ -26,7 +26,7 @@ fn lost_and_slow_workers_change_no_rank() {
 }
 
 #[test]
-fn mistakes_have_exit_codes() {
+fn errors_set_exit_code() {
     succeeds_unread(PROGRAM, &["--edges", "1000", "--iterations", "2"]);
     ends_with(2, PROGRAM, &["--iterations", "0"]);
     ends_with(2, PROGRAM, &["--cluster", "ballista"]);

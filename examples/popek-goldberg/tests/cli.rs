@@ -13,14 +13,14 @@ fn the_table_is_printed_and_programs_are_scanned() {
 }
 
 #[test]
-fn what_is_no_program_is_refused() {
+fn non_executable_input_is_rejected() {
     ends_with(2, PROGRAM, &["scan", "no-such-file"]);
     ends_with(2, PROGRAM, &["scan", "Cargo.toml"]);
 }
 
 /// Any bytes decode as code, so these would have a wrong count.
 #[test]
-fn raw_code_is_neither_text_nor_compressed() {
+fn raw_mode_rejects_text_and_compressed_files() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("code");
     let scan = |bytes: &[u8]| {
@@ -43,7 +43,7 @@ fn raw_code_is_neither_text_nor_compressed() {
 }
 
 #[test]
-fn a_monitor_in_ring_1_needs_more_than_traps() {
+fn ring_1_hypervisor_needs_more_than_traps() {
     let out = succeed(PROGRAM, &["monitor"]);
     let line = |name: &str| out.lines().find(|line| line.contains(name)).unwrap();
     assert!(line("trap and emulate").contains("NO"), "{out}");
@@ -60,12 +60,12 @@ fn a_monitor_in_ring_1_needs_more_than_traps() {
 }
 
 #[test]
-fn the_quick_commands_of_the_course_run() {
-    example_support::cli::follows_the_course(PROGRAM);
+fn quick_course_commands_run() {
+    example_support::cli::run_course_commands(PROGRAM);
 }
 
 #[test]
-fn a_scan_differs_from_what_is_executed() {
+fn static_scan_differs_from_execution() {
     let printed = succeed(PROGRAM, &["static"]);
     let misses = "misses an instruction";
     for row in [

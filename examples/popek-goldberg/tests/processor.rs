@@ -8,7 +8,7 @@ use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use x86_dbt::{Cpu, Cpuid, Features, Isolated, Ram, Segment, State, TableRegister, Vendor};
 
 #[test]
-fn what_the_table_says_traps_traps() {
+fn table_matches_traps_of_emulator() {
     let mut compared = 0;
     for environment in Environment::all().filter(|environment| environment.is_protected()) {
         let mut processor = Processor::new(environment);

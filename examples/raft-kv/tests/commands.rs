@@ -239,6 +239,6 @@ fn keys_are_bytes() {
 }
 
 #[test]
-fn the_quick_commands_of_the_course_run() {
-    example_support::cli::follows_the_course(env!("CARGO_BIN_EXE_raft-kv"));
+fn quick_course_commands_run() {
+    example_support::cli::run_course_commands(env!("CARGO_BIN_EXE_raft-kv"));
 }

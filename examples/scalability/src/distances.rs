@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_unusual_latency_has_a_reason() {
+    fn only_unusual_latency_is_explained() {
         let told = |latency| {
             let memory = Distance {
                 name: "memory",

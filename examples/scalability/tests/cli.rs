@@ -5,7 +5,7 @@ use example_support::cli::{ends_with, succeed, succeeds_unread};
 const PROGRAM: &str = env!("CARGO_BIN_EXE_scalability");
 
 #[test]
-fn an_efficiency_is_kept_by_as_much_work_as_the_formula_says() {
+fn isoefficiency_matches_formula() {
     let folder = tempfile::tempdir().unwrap();
     let drawing = folder.path().join("speedup.svg");
     let printed = succeed(

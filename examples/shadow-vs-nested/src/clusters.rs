@@ -181,7 +181,7 @@ mod tests {
     use super::{Sample, run};
 
     #[test]
-    fn each_sample_has_fewer_exits_together_and_does_the_same() {
+    fn clustering_reduces_exits_and_preserves_results() {
         let [tables, ports, fields] = Sample::all().unwrap().map(|sample| {
             let costs = [false, true].map(|together| run(&sample, together, 40).unwrap());
             costs.map(|cost| cost.exits)

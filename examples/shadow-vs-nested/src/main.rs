@@ -244,7 +244,7 @@ mod tests {
     use super::{Workload, costs};
 
     #[test]
-    fn each_design_wins_where_the_literature_says() {
+    fn design_ranking_matches_literature() {
         let of = |workload| {
             costs(workload, 10)
                 .unwrap()

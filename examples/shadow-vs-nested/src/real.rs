@@ -21,7 +21,7 @@ use machine::{IdleTime, Machine, Outcome, PagingObserver, PciRoot, Stop};
 use crate::machine as model;
 use crate::machine::Cost;
 use crate::nested::{capabilities, fill};
-use crate::shadowed::{Missed, Shadowed};
+use crate::shadowed::{AccessOutcome, Shadowed};
 use crate::{Args, shadow_policies};
 
 /// Boots the kernel, runs it until it powers off, and returns the cost of each design.
@@ -48,7 +48,7 @@ pub(crate) fn costs(kernel: &Path, args: &Args) -> Result<(String, Vec<(&'static
     let ram: &'static GuestMemoryMmap = Box::leak(Box::new(ram));
     let designs = Rc::new(RefCell::new(Designs::new(ram, bytes >> 12)?));
     let (engine, _) = machine.parts_mut();
-    engine.observe_paging(Box::new(Witness(Rc::clone(&designs))));
+    engine.observe_paging(Box::new(EventForwarder(Rc::clone(&designs))));
     match machine.run(Duration::from_secs(3600))? {
         Stop::Outcome(Outcome::PowerOff | Outcome::Reset | Outcome::DebugExit(0))
         | Stop::Halted => {}
@@ -143,10 +143,10 @@ impl Designs {
                 continue;
             }
             match shadowed.missed(gva, access) {
-                Missed::Emulate => *emulating = to_table,
+                AccessOutcome::Emulate => *emulating = to_table,
                 // Guest physical and host physical addresses are the same.
-                Missed::At(at) => self.wrong += u64::from(address != Some(Gpa(at))),
-                Missed::Elsewhere => {}
+                AccessOutcome::At(at) => self.wrong += u64::from(address != Some(Gpa(at))),
+                AccessOutcome::Elsewhere => {}
             }
         }
         self.nested.missed(context, gva, access);
@@ -181,9 +181,9 @@ impl Observer for Tables {
 }
 
 /// Forwards the processor's events to all designs.
-struct Witness(Rc<RefCell<Designs>>);
+struct EventForwarder(Rc<RefCell<Designs>>);
 
-impl PagingObserver for Witness {
+impl PagingObserver for EventForwarder {
     fn missed(&mut self, context: &Context, gva: Gva, access: Access) {
         self.0.borrow_mut().missed(context, gva, access);
     }
@@ -230,7 +230,7 @@ impl PagingObserver for Witness {
 
 /// The guest with an EPT, which is stored where the guest has no memory.
 struct Nested {
-    memory: Both,
+    memory: CombinedMemory,
     ept: ept::Context,
     tlb: Tlb,
     references: u64,
@@ -252,7 +252,7 @@ impl Nested {
         fill(&own, first, frames, 0, 0x37)?;
         let own: &'static GuestMemoryMmap = Box::leak(Box::new(own));
         Ok(Self {
-            memory: Both {
+            memory: CombinedMemory {
                 guest: PinnedMemory::new(ram)?,
                 own: PinnedMemory::new(own)?,
             },
@@ -300,12 +300,12 @@ impl Nested {
 }
 
 /// Guest memory at the low addresses, and the hypervisor's above it.
-struct Both {
+struct CombinedMemory {
     guest: PinnedMemory<'static>,
     own: PinnedMemory<'static>,
 }
 
-impl Both {
+impl CombinedMemory {
     fn of(&self, at: Gpa) -> &PinnedMemory<'static> {
         if at.0 < EPT_BASE {
             &self.guest
@@ -315,7 +315,7 @@ impl Both {
     }
 }
 
-impl TableMemory for Both {
+impl TableMemory for CombinedMemory {
     type Error = Unbacked;
 
     fn load_u32(&self, at: Gpa) -> Result<u32, Unbacked> {

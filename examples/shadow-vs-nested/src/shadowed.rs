@@ -133,7 +133,7 @@ enum Translated {
 }
 
 /// The result of an access by an observed guest.
-pub(crate) enum Missed {
+pub(crate) enum AccessOutcome {
     /// The access goes to this host physical address.
     At(u64),
     /// The access writes to a page table: [`Shadowed::emulated`] must be called next.
@@ -178,7 +178,7 @@ impl Shadowed<'_> {
     }
 
     /// An access that may not be in the TLB.
-    pub(crate) fn missed(&mut self, gva: Gva, access: Access) -> Missed {
+    pub(crate) fn missed(&mut self, gva: Gva, access: Access) -> AccessOutcome {
         for _ in 0..3 {
             let walked = self.tlb.translate(
                 &*self.tables,
@@ -189,7 +189,7 @@ impl Shadowed<'_> {
                 &mut (),
             );
             if let Ok(translation) = walked {
-                return Missed::At(translation.gpa.0);
+                return AccessOutcome::At(translation.gpa.0);
             }
             let guest = Guest {
                 memory: &self.pinned,
@@ -204,11 +204,11 @@ impl Shadowed<'_> {
                 Resolution::Emulate {
                     cause: Cause::GuestTable,
                     ..
-                } => return Missed::Emulate,
-                _ => return Missed::Elsewhere,
+                } => return AccessOutcome::Emulate,
+                _ => return AccessOutcome::Elsewhere,
             }
         }
-        Missed::Elsewhere
+        AccessOutcome::Elsewhere
     }
 
     /// Checks the invariants of the shadow after synchronizing it with the guest's tables.

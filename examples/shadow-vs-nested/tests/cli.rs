@@ -6,7 +6,7 @@ use test_support::require;
 const PROGRAM: &str = env!("CARGO_BIN_EXE_shadow-vs-nested");
 
 #[test]
-fn every_design_does_every_workload() {
+fn every_design_runs_every_workload() {
     let folder = tempfile::tempdir().unwrap();
     let drawing = folder.path().join("cost.svg");
     succeed(
@@ -18,7 +18,7 @@ fn every_design_does_every_workload() {
 }
 
 #[test]
-fn exits_together_are_beside_exits_one_by_one() {
+fn report_compares_clustered_and_single_exits() {
     let printed = succeed(PROGRAM, &["--clusters", "--rounds", "20"]);
     assert!(printed.contains("VMREADs"), "{printed}");
     ends_with(2, PROGRAM, &["--clusters", "--workload", "fork"]);
@@ -29,7 +29,7 @@ fn exits_together_are_beside_exits_one_by_one() {
 #[test]
 #[ignore = "long test"]
 fn long_the_commands_of_the_course_run() {
-    cli::follows_the_course(PROGRAM);
+    cli::run_course_commands(PROGRAM);
 }
 
 #[test]

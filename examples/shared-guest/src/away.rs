@@ -14,13 +14,13 @@ use crate::cost::Cost;
 use crate::home::Job;
 use crate::link::{Link, Message};
 use crate::memory::{ExpectsEnd, Memory};
-use crate::platform::{Far, HostClock};
-use crate::seat::{Seat, Turn};
+use crate::platform::{HostClock, RemoteDevices};
+use crate::vcpu::{SliceOutcome, Vcpu};
 
 /// The vCPUs, and what this process knows about the devices.
 struct Away {
     engine: DbtEngine,
-    seats: Vec<(Seat, Waiting)>,
+    vcpus: Vec<(Vcpu, Waiting)>,
     link: Link,
     code: SharedCode,
     clock: HostClock,
@@ -42,11 +42,11 @@ pub(crate) fn run(job: &Job) -> Result<()> {
     if job.interpret {
         engine.set_translation(None);
     }
-    let seats = job.first..job.processors;
+    let vcpus = job.first..job.processors;
     let mut away = Away {
         code: SharedCode::new(engine.processor().ram()),
         engine,
-        seats: seats.map(|n| (Seat::new(n), Waiting::default())).collect(),
+        vcpus: vcpus.map(|n| (Vcpu::new(n), Waiting::default())).collect(),
         link: Link::new(UnixStream::from(socket)),
         clock: job.clock,
         later: VecDeque::new(),
@@ -74,20 +74,20 @@ impl Away {
         while let Some(message) = self.poll()? {
             self.take(&message)?;
         }
-        let mut best = Turn::Halted;
-        for seat in 0..self.seats.len() {
-            best = best.max(self.turn(seat)?);
+        let mut best = SliceOutcome::Halted;
+        for vcpu in 0..self.vcpus.len() {
+            best = best.max(self.turn(vcpu)?);
             self.tell_code()?;
         }
         match best {
             _ if self.has_ended => {}
-            Turn::Halted => {
+            SliceOutcome::Halted => {
                 let message = self.wait()?;
                 self.take(&message)?;
             }
-            Turn::Paused => thread::yield_now(),
-            Turn::GoesOn => {}
-            Turn::Shutdown => {
+            SliceOutcome::Paused => thread::yield_now(),
+            SliceOutcome::Runnable => {}
+            SliceOutcome::Shutdown => {
                 self.link.send(&Message::Shutdown)?;
                 while !self.has_ended {
                     let message = self.wait()?;
@@ -98,22 +98,22 @@ impl Away {
         Ok(())
     }
 
-    fn turn(&mut self, seat: usize) -> Result<Turn> {
-        let (seat, waiting) = &mut self.seats[seat];
-        if !seat.is_awake(*waiting) {
-            return Ok(Turn::Halted);
+    fn turn(&mut self, vcpu: usize) -> Result<SliceOutcome> {
+        let (vcpu, waiting) = &mut self.vcpus[vcpu];
+        if !vcpu.is_awake(*waiting) {
+            return Ok(SliceOutcome::Halted);
         }
-        let cpu = self.engine.all_processors().nth(seat.number.into());
-        let mut far = Far {
+        let cpu = self.engine.all_processors().nth(vcpu.number.into());
+        let mut far = RemoteDevices {
             link: &mut self.link,
-            processor: seat.number,
+            processor: vcpu.number,
             clock: self.clock,
             waiting,
             later: &mut self.later,
             accesses: 0,
             failure: None,
         };
-        let turn = seat.run(cpu.context("there is no such processor")?, &mut far);
+        let turn = vcpu.run(cpu.context("there is no such processor")?, &mut far);
         self.accesses += far.accesses;
         far.failure.map_or(Ok(turn), Err)
     }
@@ -152,9 +152,9 @@ impl Away {
             Message::Signal { processor, signal } => {
                 let cpu = self.engine.all_processors().nth(processor.into());
                 let cpu = cpu.context("there is no such processor")?;
-                let mut seats = self.seats.iter_mut().map(|(seat, _)| seat);
-                let seat = seats.find(|seat| seat.number == processor);
-                seat.context("a signal for another process")?
+                let mut vcpus = self.vcpus.iter_mut().map(|(vcpu, _)| vcpu);
+                let vcpu = vcpus.find(|vcpu| vcpu.number == processor);
+                vcpu.context("a signal for another process")?
                     .take(cpu, signal);
             }
             Message::End => self.has_ended = true,
@@ -164,8 +164,8 @@ impl Away {
     }
 
     fn waiting(&mut self, processor: u8) -> Result<&mut Waiting> {
-        let mut seats = self.seats.iter_mut();
-        let found = seats.find(|(seat, _)| seat.number == processor);
+        let mut vcpus = self.vcpus.iter_mut();
+        let found = vcpus.find(|(vcpu, _)| vcpu.number == processor);
         let (_, waiting) = found.context("an interrupt for another process")?;
         Ok(waiting)
     }

@@ -11,7 +11,7 @@ use vm_memory::{Bytes, GuestAddress};
 
 /// The kind of sharing between vCPUs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Way {
+pub(crate) enum Sharing {
     /// Nothing: each has a word in its own page.
     Apart,
     /// A page, in which each vCPU has its own word: false sharing.
@@ -50,7 +50,7 @@ macro_rules! asm {
 }
 
 /// Loads the guest into memory.
-pub(crate) fn load(ram: &Ram, way: Way, processors: u8, rounds: u32) -> Result<StartState> {
+pub(crate) fn load(ram: &Ram, way: Sharing, processors: u8, rounds: u32) -> Result<StartState> {
     write_boot_tables(ram)?;
     let first = assembled(64, FIRST, |a| {
         asm!(a;
@@ -68,19 +68,19 @@ pub(crate) fn load(ram: &Ram, way: Way, processors: u8, rounds: u32) -> Result<S
 }
 
 /// Checks the counters. Returns the nanoseconds that the slowest vCPU took.
-pub(crate) fn check(ram: &Ram, way: Way, processors: u8, rounds: u32) -> Result<u64> {
+pub(crate) fn check(ram: &Ram, way: Sharing, processors: u8, rounds: u32) -> Result<u64> {
     let word = |at| ram.read_obj::<u64>(GuestAddress(at)).context("no result");
     let (processors, rounds) = (u64::from(processors), u64::from(rounds));
     match way {
-        Way::Atomic | Way::Pair | Way::Lock => {
+        Sharing::Atomic | Sharing::Pair | Sharing::Lock => {
             let sum = word(WORDS)?;
             ensure!(sum == processors * rounds, "counted to {sum}");
-            if way == Way::Pair {
+            if way == Sharing::Pair {
                 let other = word(WORDS + 8)?;
                 ensure!(other == sum.wrapping_neg(), "counted down to {other}");
             }
         }
-        Way::Apart | Way::Page => {
+        Sharing::Apart | Sharing::Page => {
             for processor in 0..processors {
                 let count = word(WORDS + distance(way) * processor)?;
                 ensure!(count == rounds, "processor {processor} counted to {count}");
@@ -92,8 +92,8 @@ pub(crate) fn check(ram: &Ram, way: Way, processors: u8, rounds: u32) -> Result<
 }
 
 /// Distance between the words of two vCPUs.
-fn distance(way: Way) -> u64 {
-    if way == Way::Apart { 4096 } else { 64 }
+fn distance(way: Sharing) -> u64 {
+    if way == Sharing::Apart { 4096 } else { 64 }
 }
 
 fn assembled(
@@ -107,7 +107,7 @@ fn assembled(
 }
 
 /// All vCPUs start to count together, and the last one turns the machine off.
-fn work(a: &mut CodeAssembler, way: Way, processors: u8, rounds: u32) -> Result<(), IcedError> {
+fn work(a: &mut CodeAssembler, way: Sharing, processors: u8, rounds: u32) -> Result<(), IcedError> {
     let (mut wait, mut begin, mut last) = (a.create_label(), a.create_label(), a.create_label());
     let processors = i32::from(processors);
     asm!(a; mov(r8d, 1));
@@ -136,16 +136,16 @@ fn work(a: &mut CodeAssembler, way: Way, processors: u8, rounds: u32) -> Result<
 }
 
 /// Adds one R10D times, to the word at RBX if each vCPU has its own.
-fn count(a: &mut CodeAssembler, way: Way) -> Result<(), IcedError> {
+fn count(a: &mut CodeAssembler, way: Sharing) -> Result<(), IcedError> {
     let [mut again, mut locked, mut retried] = [(); 3].map(|()| a.create_label());
     asm!(a; set_label(&mut again));
     match way {
-        Way::Apart | Way::Page => asm!(a; add(qword_ptr(rbx), 1)),
-        Way::Atomic => {
+        Sharing::Apart | Sharing::Page => asm!(a; add(qword_ptr(rbx), 1)),
+        Sharing::Atomic => {
             asm!(a; mov(eax, 1));
             a.lock().xadd(qword_ptr(WORDS), rax)?;
         }
-        Way::Pair => {
+        Sharing::Pair => {
             asm!(a;
                 mov(rax, qword_ptr(WORDS)); mov(rdx, qword_ptr(WORDS + 8));
                 set_label(&mut retried);
@@ -153,7 +153,7 @@ fn count(a: &mut CodeAssembler, way: Way) -> Result<(), IcedError> {
             a.lock().cmpxchg16b(xmmword_ptr(WORDS))?;
             asm!(a; jne(retried));
         }
-        Way::Lock => asm!(a;
+        Sharing::Lock => asm!(a;
             mov(eax, 1); xchg(dword_ptr(LOCK), eax);
             test(eax, eax); je(locked);
             pause(); jmp(again);

@@ -20,8 +20,8 @@ use crate::code::SharedCode;
 use crate::cost::Cost;
 use crate::link::{Link, Message};
 use crate::memory::{ExpectsEnd, Memory, Size};
-use crate::platform::{HostClock, Near};
-use crate::seat::{Seat, Turn};
+use crate::platform::{HostClock, LocalDevices};
+use crate::vcpu::{SliceOutcome, Vcpu};
 
 /// Configuration of the machine, and its distribution over processes.
 #[derive(Clone, Copy, Debug)]
@@ -49,7 +49,7 @@ pub(crate) struct Job {
 /// The machine, as the first process sees it.
 pub(crate) struct Home {
     machine: Machine,
-    seats: Vec<Seat>,
+    vcpus: Vec<Vcpu>,
     other: Option<Other>,
     clock: HostClock,
     accesses: u64,
@@ -142,7 +142,7 @@ impl Home {
         });
         Ok(Self {
             machine,
-            seats: (0..first).map(Seat::new).collect(),
+            vcpus: (0..first).map(Vcpu::new).collect(),
             other,
             clock,
             accesses: 0,
@@ -157,9 +157,9 @@ impl Home {
             while let Some(message) = self.poll()? {
                 self.take(&message)?;
             }
-            let mut best = Turn::Halted;
-            for seat in 0..self.seats.len() {
-                best = best.max(self.turn(seat)?);
+            let mut best = SliceOutcome::Halted;
+            for vcpu in 0..self.vcpus.len() {
+                best = best.max(self.turn(vcpu)?);
                 self.tell_code()?;
                 self.notify()?;
             }
@@ -168,33 +168,33 @@ impl Home {
             }
             ensure!(Instant::now() < end, "the guest has not ended in {limit:?}");
             match best {
-                Turn::Halted => self.sleep()?,
-                Turn::Paused => thread::yield_now(),
-                Turn::GoesOn => {}
-                Turn::Shutdown => bail!("a triple fault"),
+                SliceOutcome::Halted => self.sleep()?,
+                SliceOutcome::Paused => thread::yield_now(),
+                SliceOutcome::Runnable => {}
+                SliceOutcome::Shutdown => bail!("a triple fault"),
             }
         }
     }
 
-    fn turn(&mut self, seat: usize) -> Result<Turn> {
-        let seat = &mut self.seats[seat];
-        let processor = usize::from(seat.number);
+    fn turn(&mut self, vcpu: usize) -> Result<SliceOutcome> {
+        let vcpu = &mut self.vcpus[vcpu];
+        let processor = usize::from(vcpu.number);
         let (engine, board) = self.machine.parts_mut();
         let cpu = engine.all_processors().nth(processor);
         let cpu = cpu.context("there is no such processor")?;
         while let Some(signal) = board.take_signal(processor) {
-            seat.take(cpu, signal);
+            vcpu.take(cpu, signal);
         }
-        let mut near = Near {
+        let mut near = LocalDevices {
             board,
             processor,
             clock: self.clock,
         };
         near.bring_to_now();
-        if !seat.is_awake(near.board.waiting(processor)) {
-            return Ok(Turn::Halted);
+        if !vcpu.is_awake(near.board.waiting(processor)) {
+            return Ok(SliceOutcome::Halted);
         }
-        Ok(seat.run(cpu, &mut near))
+        Ok(vcpu.run(cpu, &mut near))
     }
 
     fn poll(&mut self) -> Result<Option<Message>> {
@@ -221,7 +221,7 @@ impl Home {
         let (_, told) = told.context("an access by a processor of another process")?;
         self.accesses += 1;
         let processor = processor.into();
-        let mut near = Near {
+        let mut near = LocalDevices {
             board: self.machine.board_mut(),
             processor,
             clock: self.clock,
@@ -283,7 +283,7 @@ impl Home {
         }
         let processor = 0;
         let (board, clock) = (self.machine.board_mut(), self.clock);
-        Near {
+        LocalDevices {
             board,
             processor,
             clock,

@@ -79,11 +79,11 @@ pub(crate) struct Link {
 
 /// The other process has ended unexpectedly.
 #[derive(Debug)]
-pub(crate) struct Gone;
+pub(crate) struct PeerLost;
 
-impl std::error::Error for Gone {}
+impl std::error::Error for PeerLost {}
 
-impl fmt::Display for Gone {
+impl fmt::Display for PeerLost {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str("the other process has ended")
     }
@@ -105,7 +105,7 @@ impl Link {
         let mut frame = [0; FRAME_MAX];
         let length = postcard::to_slice(message, &mut frame[1..])?.len();
         frame[0] = u8::try_from(length)?;
-        self.stream.write_all(&frame[..=length]).context(Gone)
+        self.stream.write_all(&frame[..=length]).context(PeerLost)
     }
 
     /// Returns a message if one has arrived.
@@ -129,8 +129,8 @@ impl Link {
     fn receive(&mut self, flags: RecvFlags) -> Result<()> {
         let mut bytes = [0; 4096];
         let length = match recv(&self.stream, &mut bytes[..], flags) {
-            Ok((0, _)) => bail!(Gone),
-            Err(error) if error.kind() == io::ErrorKind::ConnectionReset => bail!(Gone),
+            Ok((0, _)) => bail!(PeerLost),
+            Err(error) if error.kind() == io::ErrorKind::ConnectionReset => bail!(PeerLost),
             Ok((length, _)) => length,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => return Ok(()),
@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_come_whole_and_in_order() {
+    fn messages_arrive_intact_and_in_order() {
         let (near, far) = UnixStream::pair().unwrap();
         let (mut near, mut far) = (Link::new(near), Link::new(far));
         assert_eq!(far.poll().unwrap(), None);
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn what_means_nothing_is_refused() {
+    fn malformed_message_is_rejected() {
         let (mut near, far) = UnixStream::pair().unwrap();
         near.write_all(&[2, 0xff, 0xff]).unwrap();
         let error = Link::new(far).poll().unwrap_err();
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_is_told() {
+    fn closed_link_is_reported() {
         let (near, far) = UnixStream::pair().unwrap();
         drop(near);
         let error = Link::new(far).wait().unwrap_err();

@@ -13,7 +13,7 @@ mod link;
 mod linux;
 mod memory;
 mod platform;
-mod seat;
+mod vcpu;
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -23,9 +23,9 @@ use anyhow::{Context, Result};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use comfy_table::{Table, presets};
 
-use counting::Way;
+use counting::Sharing;
 use home::{Home, Setup};
-use link::Gone;
+use link::PeerLost;
 use linux::Linux;
 use linux_guests::scripted::Console;
 use memory::{LOST, Size};
@@ -36,21 +36,21 @@ use memory::{LOST, Size};
 #[derive(Debug, Parser)]
 struct Command {
     #[command(subcommand)]
-    what: What,
+    what: Action,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum Action {
     /// vCPUs count together, without an operating system: shows the cost of each kind of sharing.
     Count {
         /// What the vCPUs share; may be repeated. The default is every kind.
         #[arg(long, value_enum)]
-        way: Vec<Way>,
+        way: Vec<Sharing>,
         /// How far each vCPU counts.
         #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(1..))]
         rounds: u32,
         #[command(flatten)]
-        how: How,
+        how: RunOptions,
     },
     /// Debian's cloud kernel runs commands and powers off.
     Linux {
@@ -64,14 +64,14 @@ enum What {
         #[arg(long, default_value_t = 128, value_parser = clap::value_parser!(u64).range(64..=2048))]
         memory: u64,
         #[command(flatten)]
-        how: How,
+        how: RunOptions,
     },
     #[command(hide = true)]
     Other { job: String },
 }
 
 #[derive(Debug, Args)]
-struct How {
+struct RunOptions {
     /// Number of processes to distribute the vCPUs over; may be repeated. The default is 1, then 2.
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=2))]
     processes: Vec<u8>,
@@ -89,7 +89,7 @@ struct How {
     interpret: bool,
 }
 
-impl How {
+impl RunOptions {
     fn processes(&self) -> &[u8] {
         match &self.processes[..] {
             [] => &[1, 2],
@@ -119,7 +119,7 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("shared-guest: {error:#}");
-            if error.is::<Gone>() {
+            if error.is::<PeerLost>() {
                 return u8::try_from(LOST).map_or(ExitCode::FAILURE, ExitCode::from);
             }
             ExitCode::FAILURE
@@ -127,17 +127,17 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(what: What) -> Result<()> {
+fn run(what: Action) -> Result<()> {
     match what {
-        What::Count { way, rounds, how } => {
+        Action::Count { way, rounds, how } => {
             let ways = if way.is_empty() {
-                Way::value_variants()
+                Sharing::value_variants()
             } else {
                 &way
             };
             count(ways, rounds, &how)
         }
-        What::Linux {
+        Action::Linux {
             run,
             append,
             memory,
@@ -146,7 +146,7 @@ fn run(what: What) -> Result<()> {
             let guest = Linux::new(&run, &append)?;
             boot(&guest, memory << 20, &how)
         }
-        What::Other { job } => {
+        Action::Other { job } => {
             let job =
                 serde_json::from_str(&job).context("this command is only for internal use")?;
             away::run(&job)
@@ -154,7 +154,7 @@ fn run(what: What) -> Result<()> {
     }
 }
 
-fn count(ways: &[Way], rounds: u32, how: &How) -> Result<()> {
+fn count(ways: &[Sharing], rounds: u32, how: &RunOptions) -> Result<()> {
     let mut table = table(&["shared", "processes", "ns a round", "faults", "pages sent"]);
     for &way in ways {
         for &processes in how.processes() {
@@ -175,7 +175,7 @@ fn count(ways: &[Way], rounds: u32, how: &How) -> Result<()> {
     print(&table)
 }
 
-fn boot(guest: &Linux, memory: u64, how: &How) -> Result<()> {
+fn boot(guest: &Linux, memory: u64, how: &RunOptions) -> Result<()> {
     let columns = [
         "processes",
         "seconds",

@@ -34,13 +34,13 @@ fn monotonic() -> u64 {
 
 /// The devices of this process, as one of the vCPUs accesses them.
 #[derive(Debug)]
-pub(crate) struct Near<'a> {
+pub(crate) struct LocalDevices<'a> {
     pub(crate) board: &'a mut Board,
     pub(crate) processor: usize,
     pub(crate) clock: HostClock,
 }
 
-impl Near<'_> {
+impl LocalDevices<'_> {
     /// The devices, at the current time.
     fn board(&mut self) -> &mut Board {
         self.board.serve(self.processor, self.clock.now());
@@ -97,7 +97,7 @@ fn write(length: u8, value: u64, write: impl FnOnce(&[u8])) -> Option<u64> {
     Some(0)
 }
 
-impl PortIo for Near<'_> {
+impl PortIo for LocalDevices<'_> {
     fn port_read(&mut self, port: u16, data: &mut [u8]) {
         self.board().port_read(port, data);
     }
@@ -107,7 +107,7 @@ impl PortIo for Near<'_> {
     }
 }
 
-impl Mmio for Near<'_> {
+impl Mmio for LocalDevices<'_> {
     fn mmio_read(&mut self, gpa: u64, data: &mut [u8]) {
         self.board().mmio_read(gpa, data);
     }
@@ -121,7 +121,7 @@ impl Mmio for Near<'_> {
     }
 }
 
-impl InterruptSource for Near<'_> {
+impl InterruptSource for LocalDevices<'_> {
     fn interrupt_pending(&mut self) -> bool {
         self.board().interrupt_pending()
     }
@@ -155,7 +155,7 @@ impl InterruptSource for Near<'_> {
     }
 }
 
-impl Clock for Near<'_> {
+impl Clock for LocalDevices<'_> {
     fn set_retired(&mut self, _: u64) {}
 
     fn tsc(&mut self) -> u64 {
@@ -172,7 +172,7 @@ impl Clock for Near<'_> {
 
 /// The devices of the other process.
 #[derive(Debug)]
-pub(crate) struct Far<'a> {
+pub(crate) struct RemoteDevices<'a> {
     pub(crate) link: &'a mut Link,
     pub(crate) processor: u8,
     pub(crate) clock: HostClock,
@@ -185,7 +185,7 @@ pub(crate) struct Far<'a> {
     pub(crate) failure: Option<Error>,
 }
 
-impl Far<'_> {
+impl RemoteDevices<'_> {
     fn ask(&mut self, access: Access) -> Option<u64> {
         if self.failure.is_some() {
             return None;
@@ -231,7 +231,7 @@ fn length(data: &[u8]) -> u8 {
     u8::try_from(data.len()).expect("eight at most")
 }
 
-impl PortIo for Far<'_> {
+impl PortIo for RemoteDevices<'_> {
     fn port_read(&mut self, port: u16, data: &mut [u8]) {
         let length = length(data);
         self.read(Access::PortRead { port, length }, data);
@@ -247,7 +247,7 @@ impl PortIo for Far<'_> {
     }
 }
 
-impl Mmio for Far<'_> {
+impl Mmio for RemoteDevices<'_> {
     fn mmio_read(&mut self, gpa: u64, data: &mut [u8]) {
         let length = length(data);
         self.read(Access::MemoryRead { gpa, length }, data);
@@ -259,7 +259,7 @@ impl Mmio for Far<'_> {
     }
 }
 
-impl InterruptSource for Far<'_> {
+impl InterruptSource for RemoteDevices<'_> {
     fn interrupt_pending(&mut self) -> bool {
         self.waiting.maskable
     }
@@ -295,7 +295,7 @@ impl InterruptSource for Far<'_> {
     }
 }
 
-impl Clock for Far<'_> {
+impl Clock for RemoteDevices<'_> {
     fn set_retired(&mut self, _: u64) {}
 
     fn tsc(&mut self) -> u64 {

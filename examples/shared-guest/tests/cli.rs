@@ -20,7 +20,7 @@ fn can_share() -> bool {
 
 /// The program itself compares the counters with the expected values.
 #[test]
-fn nothing_that_is_counted_is_lost() {
+fn no_increment_is_lost() {
     if !can_share() {
         return;
     }
@@ -68,7 +68,7 @@ fn debian_runs_on_two_processes() {
 }
 
 #[test]
-fn a_lost_process_is_told() {
+fn lost_process_is_reported() {
     if !can_share() {
         return;
     }
@@ -112,7 +112,7 @@ fn shares(process: &str) -> bool {
 }
 
 #[test]
-fn what_cannot_be_is_refused() {
+fn invalid_arguments_are_rejected() {
     for wrong in [
         &["count", "--processors", "1"][..],
         &["count", "--processors", "9"],
@@ -132,7 +132,7 @@ fn what_cannot_be_is_refused() {
 }
 
 #[test]
-fn a_guest_that_does_not_end_is_ended() {
+fn hung_guest_times_out() {
     if !can_share() {
         return;
     }

@@ -19,7 +19,7 @@ const NODES: u8 = 2;
 
 /// Additional bytes that a process uses since it shares memory.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-struct Kept {
+struct MemoryOverhead {
     /// In the process itself.
     own: u64,
     /// In the kernel's page tables.
@@ -57,7 +57,7 @@ pub(crate) fn measure(memory: u32) -> Result<Table> {
 }
 
 /// The average over all processes.
-fn run(pages: u32, parts: u8) -> Result<Kept> {
+fn run(pages: u32, parts: u8) -> Result<MemoryOverhead> {
     let sockets = tempfile::tempdir()?;
     let arguments = ["bookkeeping-worker", &pages.to_string(), &parts.to_string()];
     let children = (0..NODES).map(|node| start(&arguments, node, sockets.path()));
@@ -65,10 +65,11 @@ fn run(pages: u32, parts: u8) -> Result<Kept> {
         let status = child.wait()?;
         ensure!(status.success(), "a process ended with {status}");
     }
-    let kept: Vec<Kept> = answers(sockets.path(), "kept", NODES)?;
+    let kept: Vec<MemoryOverhead> = answers(sockets.path(), "kept", NODES)?;
     ensure!(kept.len() == usize::from(NODES), "a process gave no answer");
-    let mean = |part: fn(&Kept) -> u64| kept.iter().map(part).sum::<u64>() / u64::from(NODES);
-    Ok(Kept {
+    let mean =
+        |part: fn(&MemoryOverhead) -> u64| kept.iter().map(part).sum::<u64>() / u64::from(NODES);
+    Ok(MemoryOverhead {
         own: mean(|kept| kept.own),
         tables: mean(|kept| kept.tables),
     })
@@ -88,14 +89,14 @@ pub(crate) fn work(pages: u32, parts: u8, node: u8, sockets: &Path) -> Result<()
     // state.
     barrier(&region, NODES.into());
     region.leave()?;
-    let kept = Kept {
+    let kept = MemoryOverhead {
         own: after.own - before.own,
         tables: after.tables - before.tables,
     };
     answer(sockets, "kept", node, &kept)
 }
 
-fn kept() -> Result<Kept> {
+fn kept() -> Result<MemoryOverhead> {
     let status = fs::read_to_string("/proc/self/status").context("/proc/self/status")?;
     let bytes = |name: &str| {
         let line = status.lines().find_map(|line| line.strip_prefix(name));
@@ -104,7 +105,7 @@ fn kept() -> Result<Kept> {
             .map(|kilobytes| kilobytes << 10)
             .with_context(|| format!("/proc/self/status says nothing of {name}"))
     };
-    Ok(Kept {
+    Ok(MemoryOverhead {
         own: bytes("RssAnon:")?,
         tables: bytes("VmPTE:")?,
     })

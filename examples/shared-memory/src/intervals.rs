@@ -5,7 +5,7 @@ use anyhow::{Result, bail, ensure};
 use comfy_table::Table;
 use example_support::chart::{Axis, Chart, Series, draw};
 
-use crate::job::{self, Cost, Ended, Job, Remedy, Serving};
+use crate::job::{self, Cost, Ended, FaultHandling, Job, SharingMode};
 use crate::programs::Program;
 
 /// Number of steps between two snapshots.
@@ -138,8 +138,8 @@ fn run(program: Program, processes: u8, every: Option<u64>) -> Result<Cost> {
     let job = Job {
         program,
         processes,
-        remedy: Remedy::Release,
-        faults: Serving::default(),
+        remedy: SharingMode::Release,
+        faults: FaultHandling::default(),
         copies: 1,
         records: false,
         every,

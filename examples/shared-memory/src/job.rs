@@ -18,7 +18,7 @@ use crate::programs::{CONTROL_PAGES, Memory, Program, barrier};
 
 /// How pages are shared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
-pub(crate) enum Remedy {
+pub(crate) enum SharingMode {
     /// Whole pages, which move to the process that accesses them.
     Plain,
     /// Like plain, but the last writer of a page also knows its next owner.
@@ -33,7 +33,7 @@ pub(crate) enum Remedy {
 
 /// How a thread's page faults are served.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
-pub(crate) enum Serving {
+pub(crate) enum FaultHandling {
     /// A separate thread.
     #[default]
     Service,
@@ -44,7 +44,7 @@ pub(crate) enum Serving {
     OneSided,
 }
 
-impl Serving {
+impl FaultHandling {
     /// The name on the command line.
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -55,12 +55,12 @@ impl Serving {
     }
 }
 
-impl From<Serving> for Faults {
-    fn from(serving: Serving) -> Self {
+impl From<FaultHandling> for Faults {
+    fn from(serving: FaultHandling) -> Self {
         match serving {
-            Serving::Service => Self::Service,
-            Serving::Thread => Self::Thread,
-            Serving::OneSided => Self::OneSided,
+            FaultHandling::Service => Self::Service,
+            FaultHandling::Thread => Self::Thread,
+            FaultHandling::OneSided => Self::OneSided,
         }
     }
 }
@@ -70,8 +70,8 @@ impl From<Serving> for Faults {
 pub(crate) struct Job {
     pub(crate) program: Program,
     pub(crate) processes: u8,
-    pub(crate) remedy: Remedy,
-    pub(crate) faults: Serving,
+    pub(crate) remedy: SharingMode,
+    pub(crate) faults: FaultHandling,
     /// Number of processes that store a copy of each value before other processes can read it.
     pub(crate) copies: u8,
     pub(crate) records: bool,
@@ -223,11 +223,11 @@ impl Job {
         let peers = Peers::Folder(sockets.into());
         let mut options = Options::new(node, self.processes, peers, control + data);
         match self.remedy {
-            Remedy::Plain => options.hold = Duration::ZERO,
-            Remedy::Moving => options.manager = Manager::Dynamic(Spread::Hashed),
-            Remedy::Hold => options.hold = Duration::from_millis(2),
-            Remedy::Parts => options.parts = self.processes.next_power_of_two(),
-            Remedy::Release => {
+            SharingMode::Plain => options.hold = Duration::ZERO,
+            SharingMode::Moving => options.manager = Manager::Dynamic(Spread::Hashed),
+            SharingMode::Hold => options.hold = Duration::from_millis(2),
+            SharingMode::Parts => options.parts = self.processes.next_power_of_two(),
+            SharingMode::Release => {
                 options.pages = control;
                 options.release_pages = data;
             }
@@ -283,13 +283,13 @@ impl Shared<'_> {
 
 impl Memory for Shared<'_> {
     fn release(&self) {
-        if self.job.remedy == Remedy::Release {
+        if self.job.remedy == SharingMode::Release {
             self.insist(self.region.release());
         }
     }
 
     fn acquire(&self) {
-        if self.job.remedy == Remedy::Release {
+        if self.job.remedy == SharingMode::Release {
             self.insist(self.region.acquire());
         }
     }

@@ -12,7 +12,7 @@ use page_dsm::Spread;
 use page_dsm::linux::{Options, Peers, Region};
 use rustix::event::{PollFd, PollFlags};
 
-use crate::job::{Serving, answer, answers, nanoseconds, start};
+use crate::job::{FaultHandling, answer, answers, nanoseconds, start};
 use crate::programs::{CONTROL_PAGES, barrier};
 
 const PAGES: usize = 1000;
@@ -43,8 +43,11 @@ pub(crate) fn measure(rounds: u32) -> Result<Vec<Latency>> {
 }
 
 fn measure_once() -> Result<Latency> {
-    let (shared, own) = (share(Serving::Service)?, share(Serving::Thread)?);
-    let [.., one_sided] = share(Serving::OneSided)?;
+    let (shared, own) = (
+        share(FaultHandling::Service)?,
+        share(FaultHandling::Thread)?,
+    );
+    let [.., one_sided] = share(FaultHandling::OneSided)?;
     let alone = tempfile::tempdir()?;
     let region = Region::join(options(0, 1, alone.path())?)?;
     let [read, write, _] = touch(&region);
@@ -59,7 +62,7 @@ fn measure_once() -> Result<Latency> {
     })
 }
 
-fn share(serving: Serving) -> Result<[u64; 3]> {
+fn share(serving: FaultHandling) -> Result<[u64; 3]> {
     let sockets = tempfile::tempdir()?;
     let mut children = Vec::new();
     for node in 0..2 {
@@ -74,7 +77,7 @@ fn share(serving: Serving) -> Result<[u64; 3]> {
     times.first().copied().context("a process gave no answer")
 }
 
-pub(crate) fn work(serving: Serving, node: u8, sockets: &Path) -> Result<()> {
+pub(crate) fn work(serving: FaultHandling, node: u8, sockets: &Path) -> Result<()> {
     let region = Region::join_with(options(node, 2, sockets)?, serving.into())?;
     if node == 0 {
         for page in CONTROL_PAGES..CONTROL_PAGES + 2 * PAGES {

@@ -14,7 +14,7 @@ use clap::ValueEnum;
 use page_dsm::linux::{Options, Peers, Region};
 use page_dsm::{Manager, Spread};
 
-use crate::job::{Serving, answer, answers, start};
+use crate::job::{FaultHandling, answer, answers, start};
 use crate::programs::{CONTROL_PAGES, Memory, barrier};
 
 /// A test, and the outcome that it looks for.
@@ -145,7 +145,7 @@ pub(crate) enum Mode {
 }
 
 /// Runs each test this many times.
-pub(crate) fn run(runs: u64, mode: Mode, serving: Serving) -> Result<Vec<Counts>> {
+pub(crate) fn run(runs: u64, mode: Mode, serving: FaultHandling) -> Result<Vec<Counts>> {
     let sockets = tempfile::tempdir()?;
     let mut children = Vec::new();
     for node in 0..NODES {
@@ -165,7 +165,7 @@ pub(crate) fn run(runs: u64, mode: Mode, serving: Serving) -> Result<Vec<Counts>
 pub(crate) fn work(
     runs: u64,
     mode: Mode,
-    serving: Serving,
+    serving: FaultHandling,
     node: u8,
     sockets: &Path,
 ) -> Result<()> {

@@ -21,7 +21,7 @@ use anyhow::{Context, Result, ensure};
 use clap::{Args, Parser, Subcommand};
 use comfy_table::{Table, presets};
 
-use job::{Cost, Ended, Job, LOST, Remedy, Serving};
+use job::{Cost, Ended, FaultHandling, Job, LOST, SharingMode};
 use latency::Latency;
 use programs::Program;
 
@@ -31,18 +31,18 @@ use programs::Program;
 #[derive(Debug, Parser)]
 struct Command {
     #[command(subcommand)]
-    what: What,
+    what: Action,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
+enum Action {
     /// One process counts x up, the next one counts y down, and both words are in one page.
     PingPong {
         /// How far each process counts.
         #[arg(long, default_value_t = 5_000)]
         steps: u64,
         #[command(flatten)]
-        how: How,
+        how: RunOptions,
     },
     /// Heat on a square plate.
     Grid {
@@ -53,7 +53,7 @@ enum What {
         #[arg(long, default_value_t = 20)]
         steps: u64,
         #[command(flatten)]
-        how: How,
+        how: RunOptions,
     },
     /// Ranks pages by the pages that link to them.
     Pagerank {
@@ -64,7 +64,7 @@ enum What {
         #[arg(long, default_value_t = 10)]
         steps: u64,
         #[command(flatten)]
-        how: How,
+        how: RunOptions,
     },
     /// Show the cost of snapshots for different intervals, and how much work a lost process costs.
     Intervals {
@@ -88,7 +88,7 @@ enum What {
         runs: u64,
         /// How a thread's page faults are served.
         #[arg(long, value_enum, default_value_t)]
-        faults: Serving,
+        faults: FaultHandling,
     },
     /// Measure the time to get a page from another process, and the times of its steps.
     Latency {
@@ -129,7 +129,7 @@ enum What {
     LitmusWorker {
         runs: u64,
         mode: litmus::Mode,
-        faults: Serving,
+        faults: FaultHandling,
         node: u8,
         sockets: PathBuf,
     },
@@ -141,23 +141,23 @@ enum What {
     },
     #[command(hide = true)]
     LatencyWorker {
-        faults: Serving,
+        faults: FaultHandling,
         node: u8,
         sockets: PathBuf,
     },
 }
 
 #[derive(Debug, Args)]
-struct How {
+struct RunOptions {
     /// Number of processes, and of threads for comparison.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..=16))]
     processes: u8,
     /// How pages are shared; may be repeated. The default is every way.
     #[arg(long, value_enum)]
-    remedy: Vec<Remedy>,
+    remedy: Vec<SharingMode>,
     /// How a thread's page faults are served.
     #[arg(long, value_enum, default_value_t)]
-    faults: Serving,
+    faults: FaultHandling,
     /// Number of processes that store a copy of each value before other processes can read it.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=16))]
     copies: u8,
@@ -183,18 +183,18 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(what: What) -> Result<ExitCode> {
+fn run(what: Action) -> Result<ExitCode> {
     match what {
-        What::PingPong { steps, how } => return compare(Program::PingPong { steps }, &how),
-        What::Grid { size, steps, how } => {
+        Action::PingPong { steps, how } => return compare(Program::PingPong { steps }, &how),
+        Action::Grid { size, steps, how } => {
             let size = usize::try_from(size)?;
             return compare(Program::Grid { size, steps }, &how);
         }
-        What::Pagerank { pages, steps, how } => {
+        Action::Pagerank { pages, steps, how } => {
             let pages = usize::try_from(pages)?;
             return compare(Program::PageRank { pages, steps }, &how);
         }
-        What::Intervals {
+        Action::Intervals {
             size,
             steps,
             processes,
@@ -207,21 +207,21 @@ fn run(what: What) -> Result<ExitCode> {
                 drawn.with_context(|| path.display().to_string())?;
             }
         }
-        What::Litmus { runs, faults } => return litmus(runs, faults),
-        What::Latency { rounds } => latency(rounds)?,
-        What::Bookkeeping { memory } => println!("{}", bookkeeping::measure(memory)?),
-        What::Managers { processes, uses } => println!("{}", managers::compare(processes, uses)?),
-        What::BookkeepingWorker {
+        Action::Litmus { runs, faults } => return litmus(runs, faults),
+        Action::Latency { rounds } => latency(rounds)?,
+        Action::Bookkeeping { memory } => println!("{}", bookkeeping::measure(memory)?),
+        Action::Managers { processes, uses } => println!("{}", managers::compare(processes, uses)?),
+        Action::BookkeepingWorker {
             pages,
             parts,
             node,
             sockets,
         } => bookkeeping::work(pages, parts, node, &sockets)?,
-        What::Worker { job, node, sockets } => {
+        Action::Worker { job, node, sockets } => {
             let job: Job = serde_json::from_str(&job).context("an invalid job")?;
             job.work(node, &sockets)?;
         }
-        What::LitmusWorker {
+        Action::LitmusWorker {
             runs,
             mode,
             faults,
@@ -230,8 +230,8 @@ fn run(what: What) -> Result<ExitCode> {
         } => {
             litmus::work(runs, mode, faults, node, &sockets)?;
         }
-        What::LatencyEcho { size, sockets, .. } => latency::echo(size, &sockets)?,
-        What::LatencyWorker {
+        Action::LatencyEcho { size, sockets, .. } => latency::echo(size, &sockets)?,
+        Action::LatencyWorker {
             faults,
             node,
             sockets,
@@ -242,7 +242,7 @@ fn run(what: What) -> Result<ExitCode> {
 
 /// Runs the program on threads, and on processes with each way of sharing. All must have the same
 /// result.
-fn compare(program: Program, how: &How) -> Result<ExitCode> {
+fn compare(program: Program, how: &RunOptions) -> Result<ExitCode> {
     let threads = job::on_threads(program, how.processes.into());
     let mut table = new_table(&[
         "memory",
@@ -254,11 +254,11 @@ fn compare(program: Program, how: &How) -> Result<ExitCode> {
     ]);
     add(&mut table, "threads", &threads);
     let all = [
-        Remedy::Plain,
-        Remedy::Moving,
-        Remedy::Hold,
-        Remedy::Parts,
-        Remedy::Release,
+        SharingMode::Plain,
+        SharingMode::Moving,
+        SharingMode::Hold,
+        SharingMode::Parts,
+        SharingMode::Release,
     ];
     let remedies = if how.remedy.is_empty() {
         &all[..]
@@ -344,7 +344,7 @@ fn ranges(numbers: &[usize]) -> String {
     }
 }
 
-fn name(remedy: Remedy) -> String {
+fn name(remedy: SharingMode) -> String {
     format!("{remedy:?}").to_lowercase()
 }
 
@@ -367,7 +367,7 @@ fn new_table(header: &[&str]) -> Table {
     table
 }
 
-fn litmus(runs: u64, faults: Serving) -> Result<ExitCode> {
+fn litmus(runs: u64, faults: FaultHandling) -> Result<ExitCode> {
     let mut table = new_table(&[
         "test",
         "forbidden",

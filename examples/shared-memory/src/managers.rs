@@ -22,7 +22,7 @@ const SKEW: u32 = 7;
 
 /// How accesses are distributed over the pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Use {
+enum AccessPattern {
     /// Evenly.
     Even,
     /// Pages with low numbers more often: a tenth of the pages gets half of all accesses.
@@ -48,12 +48,12 @@ pub(crate) fn compare(processes: u8, uses: u32) -> Result<Table> {
         ("moving", Manager::Dynamic(Spread::Hashed)),
     ];
     for (kind, pages) in [
-        ("all alike", Use::Even),
-        ("low numbers more", Use::Low),
-        ("of one hash", Use::Unlucky),
+        ("all alike", AccessPattern::Even),
+        ("low numbers more", AccessPattern::Low),
+        ("of one hash", AccessPattern::Unlucky),
     ] {
         for (name, manager) in managers {
-            let (received, time) = World::new(processes, manager, pages)?.run(uses)?;
+            let (received, time) = Simulation::new(processes, manager, pages)?.run(uses)?;
             let all: u64 = received.iter().sum();
             let most = received.iter().copied().max().unwrap_or(0);
             let mean = all as f64 / received.len() as f64;
@@ -122,7 +122,7 @@ enum Event {
 }
 
 #[derive(Debug)]
-struct World {
+struct Simulation {
     processes: Vec<Process>,
     /// The pages that are used, the most frequent ones first.
     pages: Vec<PageId>,
@@ -133,12 +133,12 @@ struct World {
     caused: u64,
 }
 
-impl World {
-    fn new(count: u8, manager: Manager, pages: Use) -> Result<Self> {
+impl Simulation {
+    fn new(count: u8, manager: Manager, pages: AccessPattern) -> Result<Self> {
         let mut config = Config::new(count, PAGES);
         let first = Node::<u64>::new(config.clone(), NodeId(0))?;
         let all = (0..PAGES).map(PageId);
-        let used = all.filter(|&page| pages != Use::Unlucky || first.manages(page));
+        let used = all.filter(|&page| pages != AccessPattern::Unlucky || first.manages(page));
         config.manager = manager;
         config.hold = HOLD;
         let process = |number| -> Result<Process> {
@@ -160,7 +160,7 @@ impl World {
         Ok(Self {
             processes: (0..count).map(process).collect::<Result<_>>()?,
             pages: used.collect(),
-            is_even: pages != Use::Low,
+            is_even: pages != AccessPattern::Low,
             events: BTreeMap::new(),
             caused: 0,
         })

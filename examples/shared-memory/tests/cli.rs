@@ -16,7 +16,7 @@ fn can_share() -> bool {
 }
 
 #[test]
-fn processes_compute_what_threads_compute() {
+fn process_results_match_thread_results() {
     if !can_share() {
         return;
     }
@@ -124,7 +124,7 @@ fn a_skewed_hash_has_a_busiest_manager() {
 }
 
 #[test]
-fn nothing_forbidden_is_seen() {
+fn litmus_tests_show_no_forbidden_outcome() {
     if can_share() {
         cli::succeed(PROGRAM, &["litmus", "--runs", "4096"]);
         for faults in ["thread", "one-sided"] {
@@ -134,7 +134,7 @@ fn nothing_forbidden_is_seen() {
 }
 
 #[test]
-fn a_lost_process_is_named_or_made_up_for() {
+fn lost_process_is_reported_or_recovered() {
     if !can_share() {
         return;
     }

@@ -19,7 +19,7 @@ fn totals(output: &Output) -> Vec<u64> {
 }
 
 #[test]
-fn every_snapshot_counts_what_the_bank_has() {
+fn every_snapshot_preserves_total_balance() {
     let folder = tempfile::tempdir().expect("a folder");
     let drawing = folder.path().join("bank.svg");
     let run = bank(&["--svg", drawing.to_str().expect("text")]);
@@ -51,6 +51,6 @@ fn a_wrong_count_is_an_error() {
 }
 
 #[test]
-fn the_quick_commands_of_the_course_run() {
-    cli::follows_the_course(env!("CARGO_BIN_EXE_snapshot-bank"));
+fn quick_course_commands_run() {
+    cli::run_course_commands(env!("CARGO_BIN_EXE_snapshot-bank"));
 }

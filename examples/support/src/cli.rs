@@ -88,7 +88,7 @@ pub fn cells<'a>(printed: &'a str, name: &str) -> Vec<&'a str> {
 /// Runs each command of `program` for which `course.md` lists at most one second, in a temporary
 /// directory with a link to `examples`. It must exit with 0, or with 1 if its row says so.
 #[track_caller]
-pub fn follows_the_course(program: &str) {
+pub fn run_course_commands(program: &str) {
     let name = program.rsplit('/').next();
     let folder = tempfile::tempdir().expect("a folder");
     let examples = concat!(env!("CARGO_MANIFEST_DIR"), "/..");

@@ -34,13 +34,13 @@ fn every_adapter_has_a_row() {
 }
 
 #[test]
-fn a_status_that_is_read_without_exits_leaves_the_driver_without_frames() {
+fn exitless_status_reads_stall_reception() {
     require!(program "apt-get");
     let printed = succeed(PROGRAM, &["--readable-status", "--segments", "100"]);
     assert!(printed.contains("0 such exits, 0 frames sent"), "{printed}");
 }
 
 #[test]
-fn mistakes_have_exit_codes() {
+fn errors_set_exit_code() {
     ends_with(2, PROGRAM, &["--segments", "0"]);
 }

@@ -9,7 +9,7 @@ use machine::x86_dbt::{
 };
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 
-use crate::text::{Block, Shown};
+use crate::text::{Block, Listing};
 
 /// The example of Adams and Agesen, *A Comparison of Software and Hardware Techniques for x86
 /// Virtualization* (2006), 3.1.
@@ -45,7 +45,7 @@ pub(crate) enum Width {
 }
 
 /// Calls `isPrime` until it is hot, and says what to look for in its translation.
-pub(crate) fn is_prime(width: Width, argument: u64) -> Result<Shown> {
+pub(crate) fn is_prime(width: Width, argument: u64) -> Result<Listing> {
     let mut shown = call(IS_PRIME, width, argument, WARM_UP)?;
     shown.summary += "\nthe code after an untaken `jge` or `je` falls through: it follows without \
         a jump";
@@ -57,12 +57,12 @@ pub(crate) fn is_prime(width: Width, argument: u64) -> Result<Shown> {
 }
 
 /// Calls `code` with `argument`, and returns the blocks that ran.
-pub(crate) fn run(code: &[u8], width: Width, argument: u64) -> Result<Shown> {
+pub(crate) fn run(code: &[u8], width: Width, argument: u64) -> Result<Listing> {
     call(code, width, argument, 0)
 }
 
 /// Calls `code` after `earlier` calls, from which the translator learns the way of each branch.
-fn call(code: &[u8], width: Width, argument: u64, earlier: u32) -> Result<Shown> {
+fn call(code: &[u8], width: Width, argument: u64, earlier: u32) -> Result<Listing> {
     ensure!(
         code.len() <= LONGEST,
         "the code is {} bytes long: {LONGEST} fit in",
@@ -93,7 +93,7 @@ fn call(code: &[u8], width: Width, argument: u64, earlier: u32) -> Result<Shown>
     };
     collect(&cpu);
     ensure!(!blocks.is_empty(), "nothing was translated: {how}");
-    Ok(Shown {
+    Ok(Listing {
         summary: format!("{how}, after {} instructions", cpu.retired() - before),
         blocks: blocks.into_values().collect(),
     })
@@ -101,7 +101,7 @@ fn call(code: &[u8], width: Width, argument: u64, earlier: u32) -> Result<Shown>
 
 /// Runs a store in a loop: to memory, to a device, and to memory again. Returns its block after
 /// each.
-pub(crate) fn adaptation() -> Result<Shown> {
+pub(crate) fn adaptation() -> Result<Listing> {
     // again: mov [edi], ecx; inc ecx; jmp again
     let mut cpu = load(b"\x89\x0f\x41\xeb\xfb", Width::Double, 0)?;
     let mut blocks = Vec::new();
@@ -126,7 +126,7 @@ pub(crate) fn adaptation() -> Result<Shown> {
         back when it stops trapping:\nfrom IDENT to SIMULATE, figure 1 of Adams and Agesen (2006). \
         There the store goes to a traced page table, here to a device";
     let summary = summary.to_owned();
-    Ok(Shown { summary, blocks })
+    Ok(Listing { summary, blocks })
 }
 
 /// A processor that is about to call `code` with `argument`.

@@ -11,7 +11,7 @@ use machine::Machine;
 use machine::kernel::KernelImage;
 use machine::x86_dbt::Translation;
 
-use crate::text::{Block, Shown};
+use crate::text::{Block, Listing};
 
 /// Number of instructions between two samples: a prime, so that no loop is in step with it.
 const STEP: u64 = 19_997;
@@ -115,7 +115,7 @@ pub(crate) fn sample(machine: &mut Machine) -> Result<Samples> {
 }
 
 /// Boots Debian, runs `commands` in its shell, and returns the blocks with the most samples.
-pub(crate) fn hottest(commands: &str, top: usize) -> Result<Shown> {
+pub(crate) fn hottest(commands: &str, top: usize) -> Result<Listing> {
     let mut machine = boot(commands)?;
     let before = machine.processor().translated_by_width();
     let calls_before = machine.processor().system_calls();
@@ -144,7 +144,7 @@ pub(crate) fn hottest(commands: &str, top: usize) -> Result<Shown> {
         );
         Block::new(title, block)
     });
-    Ok(Shown {
+    Ok(Listing {
         summary: format!(
             "the samples are in {} blocks; {} of the time in code that is not translated\n\
              translated: {narrow} blocks of 16-bit code, {middle} of 32-bit, {wide} of 64-bit; {}, {} and {} with booting\n\

@@ -10,7 +10,7 @@ use example_support::under_kvm::{self, Outer};
 use machine::{Chipset, Engine, KvmEngine, Machine};
 
 use crate::guest;
-use crate::prices::Prices;
+use crate::prices::EventCosts;
 
 /// Commands that start programs, make system calls and compute.
 pub(crate) const PROGRAMS: &str = include_str!("../programs.sh");
@@ -97,7 +97,7 @@ fn translated(commands: &str) -> Result<Costs> {
     let returns = guest::sample(&mut machine)?.returns();
     let (after, calls) = (machine.cost(), machine.processor().system_calls() - calls);
     let since = |of: fn(&machine::DbtCost) -> u64| (of(&after) - of(&before)) as f64;
-    let prices = Prices::measure()?;
+    let prices = EventCosts::measure()?;
     Ok(CAUSES.map(|(cause, _)| match cause {
         Cause::Devices => (
             since(|cost| cost.stats.ports + cost.stats.mmio + cost.stats.interrupts),

@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use linux_guests::output::escaped;
 
-use crate::text::Shown;
+use crate::text::Listing;
 
 const HEAD: &str = "<!doctype html>
 <meta charset=\"utf-8\">
@@ -19,7 +19,7 @@ pre { margin: 0; font: 13px monospace }
 <h1>Guest code and what it becomes</h1>
 ";
 
-pub(crate) fn page(shown: &Shown, with_rare: bool) -> String {
+pub(crate) fn page(shown: &Listing, with_rare: bool) -> String {
     let mut page = HEAD.to_owned();
     for line in shown.summary.lines() {
         let _ = writeln!(page, "<p>{}</p>", escaped(line));

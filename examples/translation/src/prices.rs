@@ -11,7 +11,7 @@ use rustix::time::{ClockId, clock_gettime};
 use crate::alone::{self, CODE, Width};
 
 /// Nanoseconds of CPU time for each event.
-pub(crate) struct Prices {
+pub(crate) struct EventCosts {
     pub(crate) device: f64,
     pub(crate) system_call: f64,
     pub(crate) call_and_return: f64,
@@ -26,7 +26,7 @@ const DATA: u64 = 0x8_0000;
 const LSTAR: u32 = 0xc000_0082;
 const EFER: u32 = 0xc000_0080;
 
-impl Prices {
+impl EventCosts {
     pub(crate) fn measure() -> Result<Self> {
         Ok(Self {
             device: each_turn(|_| Ok(()), |a| a.out(0x80, al))?,

@@ -8,7 +8,7 @@ use iced_x86::{
 use machine::x86_dbt::{Translation, Treatment};
 
 /// The output: a description, and blocks of code.
-pub(crate) struct Shown {
+pub(crate) struct Listing {
     pub(crate) summary: String,
     pub(crate) blocks: Vec<Block>,
 }

@@ -6,7 +6,7 @@ use test_support::require;
 const PROGRAM: &str = env!("CARGO_BIN_EXE_translation");
 
 #[test]
-fn is_prime_is_shown_as_far_as_it_ran() {
+fn executed_blocks_of_is_prime_are_shown() {
     let shown = succeed(PROGRAM, &[]);
     assert!(shown.contains("it answered 0x0,"), "{shown}");
     assert!(
@@ -39,7 +39,7 @@ fn is_prime_is_shown_as_far_as_it_ran() {
 }
 
 #[test]
-fn a_guest_shows_what_it_runs_most() {
+fn hottest_guest_code_is_shown() {
     require!(program "apt-get");
     let folder = tempfile::tempdir().unwrap();
     let page = folder.path().join("hot.html");
@@ -54,7 +54,7 @@ fn a_guest_shows_what_it_runs_most() {
 }
 
 #[test]
-fn mistakes_have_exit_codes() {
+fn errors_set_exit_code() {
     let folder = tempfile::tempdir().unwrap();
     let empty = folder.path().join("empty");
     std::fs::write(&empty, "").unwrap();
@@ -69,8 +69,8 @@ fn mistakes_have_exit_codes() {
 }
 
 #[test]
-fn the_quick_commands_of_the_course_run() {
-    cli::follows_the_course(PROGRAM);
+fn quick_course_commands_run() {
+    cli::run_course_commands(PROGRAM);
 }
 
 #[test]

@@ -268,11 +268,11 @@ impl Driver {
                 .map(|ring| PollFd::new(&ring.call, PollFlags::IN)),
         );
         let patience = Timespec {
-            tv_sec: PATIENCE,
+            tv_sec: TIMEOUT,
             tv_nsec: 0,
         };
         let ready = poll(&mut fds, Some(&patience))?;
-        ensure!(ready > 0, "the device did not interrupt in {PATIENCE} s");
+        ensure!(ready > 0, "the device did not interrupt in {TIMEOUT} s");
         ensure!(fds[0].revents().is_empty(), "the back end has disconnected");
         let rung: Vec<_> = fds[1..].iter().map(|fd| !fd.revents().is_empty()).collect();
         for (ring, _) in self.rings.iter_mut().zip(rung).filter(|(_, rung)| *rung) {
@@ -406,7 +406,7 @@ const BATCH: u64 = 64;
 /// Maximum number of packets in flight in both directions.
 const WINDOW: u64 = 128;
 /// Maximum number of seconds to wait for an interrupt; then the example fails.
-const PATIENCE: i64 = 20;
+const TIMEOUT: i64 = 20;
 // Offsets in the memory of a ring.
 const SIZE_MAX: u16 = 1024;
 const DRIVER: u64 = 0x8000;

@@ -290,7 +290,7 @@ fn connect(path: &Path) -> Result<UnixStream> {
     let begin = Instant::now();
     loop {
         match UnixStream::connect(path) {
-            Err(_) if begin.elapsed() < PATIENCE => thread::sleep(Duration::from_millis(10)),
+            Err(_) if begin.elapsed() < TIMEOUT => thread::sleep(Duration::from_millis(10)),
             connected => {
                 return connected.with_context(|| format!("connecting to {}", path.display()));
             }
@@ -314,4 +314,4 @@ fn say(line: &str) {
 
 const OFFERED: u64 = VERSION_1 | RING_PACKED | IN_ORDER | EVENT_IDX | MRG_RXBUF;
 const WANTED: u64 = IN_ORDER | MRG_RXBUF;
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);

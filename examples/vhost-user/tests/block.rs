@@ -263,7 +263,7 @@ fn a_disk_is_read_and_written_with_few_notifications() {
 }
 
 #[test]
-fn the_driver_switches_the_cache() {
+fn driver_toggles_write_cache() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("disk.img");
     fs::write(&path, vec![0; 1 << 20]).unwrap();
@@ -280,7 +280,7 @@ fn the_driver_switches_the_cache() {
 }
 
 #[test]
-fn another_device_goes_the_same_way() {
+fn server_also_runs_other_virtio_device() {
     let (ours, theirs) = UnixStream::pair().unwrap();
     let device = thread::spawn(move || {
         let mut next = 0;
@@ -336,7 +336,7 @@ const BOOT: &[u8] = &[
 const PACKET: [u8; 16] = [16, 0, 8, 0, 0, 0x80, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0];
 
 #[test]
-fn qemu_starts_from_it() {
+fn qemu_boots_from_served_disk() {
     require!(program "qemu-system-x86_64");
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("disk.img");

@@ -26,7 +26,7 @@ fn two_processes_lose_no_packet() {
 }
 
 #[test]
-fn mistakes_have_exit_codes() {
+fn errors_set_exit_code() {
     let folder = tempfile::tempdir().unwrap();
     let socket = folder.path().join("none/vhost.sock");
     let socket = socket.to_str().unwrap();

@@ -143,7 +143,7 @@ fn long_dpdk_vhost_sends_to_our_driver() {
 
 #[test]
 #[ignore = "long test"]
-fn long_dpdk_vhost_sends_back_what_our_driver_sends() {
+fn long_dpdk_vhost_echoes_our_packets() {
     require!(program "dpdk-testpmd");
     for kind in [RingKind::Split, RingKind::Packed] {
         driver_beside_vhost(Traffic::Both, kind, Waiting::Poll);

@@ -58,7 +58,7 @@ fn packets_come_back_once_and_in_order() {
 }
 
 #[test]
-fn a_sink_takes_all_and_a_source_gives_all() {
+fn sink_and_source_transfer_all_packets() {
     every_way(|options| {
         let (moved, passed) = session(Role::Sink, Traffic::Transmit, options);
         assert_eq!((moved.sent, passed.taken), (PACKETS, PACKETS));
@@ -69,7 +69,7 @@ fn a_sink_takes_all_and_a_source_gives_all() {
 }
 
 #[test]
-fn what_is_sent_by_a_disabled_ring_is_discarded() {
+fn disabled_ring_discards_packets() {
     every_way(|options| {
         let (ours, theirs) = UnixStream::pair().unwrap();
         let device = thread::spawn(move || {
@@ -93,7 +93,7 @@ fn what_is_sent_by_a_disabled_ring_is_discarded() {
 }
 
 #[test]
-fn a_device_that_does_not_offer_the_ring_format_is_refused() {
+fn unsupported_ring_format_is_rejected() {
     let (ours, theirs) = UnixStream::pair().unwrap();
     let device = thread::spawn(move || {
         let device = Device::new(Role::Sink, None);

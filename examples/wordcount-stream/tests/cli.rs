@@ -11,7 +11,7 @@ fn wordcount(arguments: &[&str]) -> Output {
 
 /// The exit code is 0 only if the correct designs counted correctly.
 #[test]
-fn words_are_counted_once_by_each_right_design() {
+fn correct_designs_count_exactly_once() {
     let folder = tempfile::tempdir().expect("a folder");
     let drawing = folder.path().join("latency.svg");
     let run = wordcount(&[
@@ -55,7 +55,7 @@ fn wrong_arguments_are_refused() {
 }
 
 #[test]
-fn a_snapshot_has_no_word_that_is_counted_while_it_is_written() {
+fn snapshot_excludes_concurrent_updates() {
     let program = env!("CARGO_BIN_EXE_wordcount-stream");
     let printed = cli::succeed(program, &["--fork", "--words", "5000"]);
     for (way, continues) in [("stop", false), ("fork", true), ("a part", true)] {
@@ -69,6 +69,6 @@ fn a_snapshot_has_no_word_that_is_counted_while_it_is_written() {
 }
 
 #[test]
-fn the_quick_commands_of_the_course_run() {
-    cli::follows_the_course(env!("CARGO_BIN_EXE_wordcount-stream"));
+fn quick_course_commands_run() {
+    cli::run_course_commands(env!("CARGO_BIN_EXE_wordcount-stream"));
 }

@@ -9,14 +9,14 @@ use guest_paging::{Exchange, Gpa, Gva, Hpa, PinnedMemory, TableMemory, Unbacked}
 use machine::kernel::Ram;
 
 use crate::hypercall::Request;
-use crate::watch::Asked;
+use crate::watch::ModelCounters;
 
 /// Level 4 entries that Xen reserves for itself (`xen/include/public/arch-x86/xen-x86_64.h`).
 const RESERVED: std::ops::Range<u16> = 256..272;
 
 /// A simulated hypervisor that runs alongside Xen.
 pub(crate) struct Model<'m> {
-    memory: Ahead<'m>,
+    memory: PredictedMemory<'m>,
     direct: Direct<fn()>,
     /// Number of calls by a guest that collects updates until they are needed.
     batches: i64,
@@ -35,7 +35,7 @@ impl<'m> Model<'m> {
         let bytes: u64 = ram.iter().map(GuestMemoryRegion::len).sum();
         let frames = u32::try_from(bytes >> 12)?;
         Ok(Self {
-            memory: Ahead {
+            memory: PredictedMemory {
                 ram: PinnedMemory::new(ram)?,
                 frames: frames.into(),
                 written: RefCell::default(),
@@ -151,12 +151,12 @@ impl<'m> Model<'m> {
     }
 
     /// The guest's requests so far: with one call per update, and with as few calls as possible.
-    pub(crate) fn asked(&self) -> [Asked; 2] {
+    pub(crate) fn asked(&self) -> [ModelCounters; 2] {
         let counters = self.direct.counters();
         let signed = |count| i64::try_from(count).unwrap_or(i64::MAX);
         let updates = signed(counters.updates);
         let calls = [signed(counters.hypercalls - self.adopted), self.batches];
-        calls.map(|calls| Asked { calls, updates })
+        calls.map(|calls| ModelCounters { calls, updates })
     }
 
     /// Requests that the model rejected but Xen accepted, and a frame whose reference count does
@@ -172,14 +172,14 @@ impl<'m> Model<'m> {
 
 /// Memory as it will be after Xen has handled the current request, without the parts that do not
 /// belong to the guest.
-struct Ahead<'m> {
+struct PredictedMemory<'m> {
     ram: PinnedMemory<'m>,
     frames: u64,
     written: RefCell<HashMap<u64, u64>>,
     roots: HashSet<u64>,
 }
 
-impl Ahead<'_> {
+impl PredictedMemory<'_> {
     /// Entries that map a device are treated as empty, because the model supports only memory.
     fn own(&self, entry: u64) -> u64 {
         const ADDRESS: u64 = 0xf_ffff_ffff_f000;
@@ -191,7 +191,7 @@ impl Ahead<'_> {
     }
 }
 
-impl TableMemory for Ahead<'_> {
+impl TableMemory for PredictedMemory<'_> {
     type Error = Unbacked;
 
     fn load_u32(&self, _: Gpa) -> Result<u32, Unbacked> {

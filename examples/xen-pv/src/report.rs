@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use crate::script::Part;
 use crate::tally::{Row, rows, share};
-use crate::watch::{Asked, Watched};
+use crate::watch::{ModelCounters, Watched};
 
 /// All values are per fork, minus the cost of the loop itself.
 #[derive(Debug, Serialize)]
@@ -52,7 +52,7 @@ impl Report {
                 made == i64::from(count) && idle.tally.forks == 0,
                 "the shell made {made} processes in {count} turns"
             );
-            let paging = |asked: Asked, idle: Asked| {
+            let paging = |asked: ModelCounters, idle: ModelCounters| {
                 let asked = asked.since(idle);
                 Paging {
                     calls: share(asked.calls, made),

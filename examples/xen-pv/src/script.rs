@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn marks_are_those_of_the_script() {
+    fn markers_match_script() {
         let script = script(5);
         for (line, part) in script.lines().zip(Part::ALL) {
             let masks = line.split("umask ").skip(1);

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use crate::hypercall::{self, Call};
-use crate::watch::Asked;
+use crate::watch::ModelCounters;
 
 /// A reason to enter Xen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Way {
+pub(crate) enum EntryReason {
     /// A hypercall, by number.
     Hypercall(u64),
     /// A system call of a program, which Xen forwards to the kernel.
@@ -36,16 +36,19 @@ pub(crate) struct Count {
 /// Counters for one part of the script.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Tally {
-    ways: BTreeMap<Way, Count>,
+    ways: BTreeMap<EntryReason, Count>,
     /// Exits that affected page tables, and entries that they updated.
-    pub(crate) paging: Asked,
+    pub(crate) paging: ModelCounters,
     /// Number of processes created.
     pub(crate) forks: i64,
 }
 
 impl Tally {
     pub(crate) fn call(&mut self, call: &Call) {
-        let count = self.ways.entry(Way::Hypercall(call.number)).or_default();
+        let count = self
+            .ways
+            .entry(EntryReason::Hypercall(call.number))
+            .or_default();
         *if call.is_listed {
             &mut count.listed
         } else {
@@ -60,11 +63,11 @@ impl Tally {
         self.paging.updates += i64::try_from(updates).unwrap_or(i64::MAX);
     }
 
-    pub(crate) fn exit(&mut self, way: Way) {
+    pub(crate) fn exit(&mut self, way: EntryReason) {
         self.ways.entry(way).or_default().exits += 1;
     }
 
-    pub(crate) fn get(&self, way: Way) -> Count {
+    pub(crate) fn get(&self, way: EntryReason) -> Count {
         self.ways.get(&way).copied().unwrap_or_default()
     }
 
@@ -100,7 +103,7 @@ pub(crate) fn rows(work: &Tally, idle: &Tally) -> Vec<Row> {
         .collect()
 }
 
-impl Way {
+impl EntryReason {
     fn name(self) -> String {
         match self {
             Self::Hypercall(number) => hypercall::name(number),

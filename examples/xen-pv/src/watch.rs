@@ -7,19 +7,19 @@ use crate::dom0::{Arrival, Dom0, Trap};
 use crate::hypercall::{Call, IRET, Reader};
 use crate::model::Model;
 use crate::script::{Part, part_of};
-use crate::tally::{Tally, Way};
+use crate::tally::{EntryReason, Tally};
 
 /// The results for a part of the script.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Counted {
     pub(crate) tally: Tally,
     /// The requests to the model, with one call per update, and with as few calls as possible.
-    pub(crate) asked: [Asked; 2],
+    pub(crate) asked: [ModelCounters; 2],
 }
 
 /// Calls by the model's guest, and the number of entries that they updated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Asked {
+pub(crate) struct ModelCounters {
     pub(crate) calls: i64,
     pub(crate) updates: i64,
 }
@@ -39,7 +39,7 @@ const UMASK: u64 = 95;
 
 /// Runs the script until the end of its last part.
 pub(crate) fn run(dom0: &mut Dom0, ram: &Ram) -> Result<Watched> {
-    let mut beside = Beside {
+    let mut beside = ModelTracker {
         model: Model::new(ram)?,
         stored: None,
     };
@@ -104,7 +104,7 @@ fn note(
     dom0: &mut Dom0,
     arrival: &Arrival,
     calls: Vec<Call>,
-    beside: &mut Beside<'_>,
+    beside: &mut ModelTracker<'_>,
     tally: &mut Tally,
 ) {
     match arrival.trap {
@@ -120,7 +120,7 @@ fn note(
             }
         }
         Trap::SystemCall => {
-            tally.exit(Way::SystemCall);
+            tally.exit(EntryReason::SystemCall);
             tally.forks += i64::from(FORKS.contains(&arrival.registers.gpr[0]));
         }
         Trap::PageFault(linear) => {
@@ -128,23 +128,23 @@ fn note(
             let is_store = arrival.is_kernel() && at.is_some_and(|at| beside.stores(at));
             if is_store {
                 tally.page_tables(1, 1);
-                tally.exit(Way::TableWrite);
+                tally.exit(EntryReason::TableWrite);
             } else {
-                tally.exit(Way::PageFault);
+                tally.exit(EntryReason::PageFault);
             }
         }
-        Trap::Protection => tally.exit(Way::Instruction),
+        Trap::Protection => tally.exit(EntryReason::Instruction),
     }
 }
 
 /// The model, and its pending update for when Xen has handled the current request.
-struct Beside<'m> {
+struct ModelTracker<'m> {
     model: Model<'m>,
     /// The address of an entry that the kernel is about to write, and its old value.
     stored: Option<(u64, u64)>,
 }
 
-impl Beside<'_> {
+impl ModelTracker<'_> {
     /// Dom0's earlier requests have been completed now.
     fn catch_up(&mut self) {
         self.model.catch_up();
@@ -161,7 +161,7 @@ impl Beside<'_> {
     }
 }
 
-impl Asked {
+impl ModelCounters {
     pub(crate) fn since(self, before: Self) -> Self {
         Self {
             calls: self.calls - before.calls,

@@ -34,6 +34,6 @@ fn hypercalls_of_forks_are_counted() {
 }
 
 #[test]
-fn mistakes_have_exit_codes() {
+fn errors_set_exit_code() {
     ends_with(2, PROGRAM, &["--count", "0"]);
 }

@@ -29,7 +29,7 @@ pub(crate) struct Answer {
 
 /// Everything that the clients saw.
 #[derive(Debug)]
-pub(crate) struct Seen {
+pub(crate) struct ClientHistory {
     pub(crate) history: History<Add, u64>,
     pub(crate) answers: Vec<Answer>,
     /// Connections that a client aborted with a request in flight.
@@ -45,7 +45,7 @@ pub(crate) struct Clients {
     /// Whether the next request is the fatal one.
     fatal: Arc<AtomicBool>,
     answered: Arc<AtomicU64>,
-    thread: JoinHandle<Result<Seen>>,
+    thread: JoinHandle<Result<ClientHistory>>,
 }
 
 impl Clients {
@@ -81,7 +81,7 @@ impl Clients {
         self.fatal.store(true, Ordering::Relaxed);
     }
 
-    pub(crate) fn finish(self) -> Result<Seen> {
+    pub(crate) fn finish(self) -> Result<ClientHistory> {
         self.stop.store(true, Ordering::Relaxed);
         let seen = self.thread.join();
         seen.ok().context("the thread of the clients panicked")?
@@ -172,7 +172,7 @@ impl Stack {
         let socket = self.sockets.get_mut::<tcp::Socket<'_>>(client.socket);
         let waits_since = client.asked.map_or(client.connected, |(asked, _)| asked);
         let is_stuck = !socket.may_send() || client.asked.is_some();
-        if !socket.is_open() || is_stuck && waits_since.elapsed() > PATIENCE {
+        if !socket.is_open() || is_stuck && waits_since.elapsed() > TIMEOUT {
             // The pending request may or may not have been executed.
             if client.asked.take().is_some() {
                 self.recorder.abandon(client.number)?;
@@ -231,8 +231,8 @@ impl Stack {
         Ok(())
     }
 
-    fn seen(self) -> Seen {
-        Seen {
+    fn seen(self) -> ClientHistory {
+        ClientHistory {
             history: self.recorder.finish(),
             answers: self.answers,
             given_up: self.given_up,
@@ -255,15 +255,15 @@ struct Adapter(Cable);
 
 impl Device for Adapter {
     type RxToken<'a> = Received;
-    type TxToken<'a> = Room<'a>;
+    type TxToken<'a> = TransmitToken<'a>;
 
-    fn receive(&mut self, _: StackTime) -> Option<(Received, Room<'_>)> {
+    fn receive(&mut self, _: StackTime) -> Option<(Received, TransmitToken<'_>)> {
         let frame = self.0.take()?;
-        Some((Received(frame), Room(&self.0)))
+        Some((Received(frame), TransmitToken(&self.0)))
     }
 
-    fn transmit(&mut self, _: StackTime) -> Option<Room<'_>> {
-        Some(Room(&self.0))
+    fn transmit(&mut self, _: StackTime) -> Option<TransmitToken<'_>> {
+        Some(TransmitToken(&self.0))
     }
 
     fn capabilities(&self) -> DeviceCapabilities {
@@ -278,7 +278,7 @@ impl Device for Adapter {
 struct Received(Vec<u8>);
 
 #[derive(Debug)]
-struct Room<'c>(&'c Cable);
+struct TransmitToken<'c>(&'c Cable);
 
 impl RxToken for Received {
     fn consume<R, F: FnOnce(&[u8]) -> R>(self, what: F) -> R {
@@ -286,7 +286,7 @@ impl RxToken for Received {
     }
 }
 
-impl TxToken for Room<'_> {
+impl TxToken for TransmitToken<'_> {
     fn consume<R, F: FnOnce(&mut [u8]) -> R>(self, length: usize, what: F) -> R {
         let mut frame = vec![0; length];
         let result = what(&mut frame);
@@ -300,5 +300,5 @@ const CLIENT: Ipv4Address = Ipv4Address::new(10, 0, 2, 99);
 /// Pause between an answer and the next request.
 const PAUSE: Duration = Duration::from_millis(5);
 /// How long a client waits for an answer or a connection before it opens a new one.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 const LOOK: Duration = Duration::from_millis(2);

@@ -15,13 +15,13 @@ use crate::guest::ANSWERS;
 
 /// One disk file per host, in a directory that is deleted at the end of the demonstration.
 #[derive(Debug)]
-pub(crate) struct Copies {
+pub(crate) struct DiskCopies {
     folder: TempDir,
     /// The user's disk file.
     file: Option<PathBuf>,
 }
 
-impl Copies {
+impl DiskCopies {
     /// Creates the disk of the first host, named `first`: a copy of `file`, or an empty disk.
     pub(crate) fn new(file: Option<&Path>, first: &str) -> Result<Self> {
         let Some(file) = file else {

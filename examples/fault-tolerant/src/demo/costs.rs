@@ -1,6 +1,6 @@
 //! The cost of replication for the guest, from the figures that hosts report each second.
 
-use super::side::Side;
+use super::side::HostProcess;
 use crate::report::Report;
 use vm_failover::{Event, Traffic};
 
@@ -20,7 +20,7 @@ pub(crate) struct Costs {
 
 impl Costs {
     /// Sums the figures reported after `since` by hosts with a backup, or by hosts without one.
-    pub(crate) fn of(sides: &[Side], replicated: bool, since: u64) -> Self {
+    pub(crate) fn of(sides: &[HostProcess], replicated: bool, since: u64) -> Self {
         let mut costs = Self::default();
         for side in sides {
             let counted: Vec<_> = side.reports.iter().filter_map(traffic).collect();
@@ -75,7 +75,7 @@ pub(crate) fn traffic(report: &Report) -> Option<(u64, &Traffic)> {
 
 /// Returns whether the leading host had a backup for the whole interval; `None` if it had one for
 /// part of it, or if a backup was joining.
-fn is_replicated(side: &Side, from: u64, to: u64) -> Option<bool> {
+fn is_replicated(side: &HostProcess, from: u64, to: u64) -> Option<bool> {
     // Hosts of a cluster do not pair.
     if side.is_member {
         return Some(true);
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn costs_are_relative_to_what_was_done() {
+    fn costs_are_normalized_by_work() {
         let alone = Costs {
             instructions: 1e9,
             processor: 2.0,

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use linearizability::{Budget, Model, Outcome, check};
 
-use super::clients::{Answer, Seen};
+use super::clients::{Answer, ClientHistory};
 
 /// The request: increment the counter and return it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -35,7 +35,7 @@ impl Model for Counter {
 }
 
 /// Describes an inconsistency in the clients' responses, if there is one.
-pub(crate) fn judge(seen: &Seen) -> Option<String> {
+pub(crate) fn judge(seen: &ClientHistory) -> Option<String> {
     if let Some(line) = seen.strange.first() {
         return Some(format!("an answer without a request: {line:?}"));
     }
@@ -114,7 +114,7 @@ mod tests {
                 None => recorder.abandon(client).unwrap(),
             }
         }
-        judge(&Seen {
+        judge(&ClientHistory {
             history: recorder.finish(),
             answers: Vec::new(),
             given_up: 0,
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_count_that_goes_back_is_wrong() {
+    fn decreasing_counter_is_detected() {
         assert_eq!(judged(&[(1, Some(1)), (2, Some(2)), (1, Some(3))]), None);
         let wrong = judged(&[(1, Some(1)), (2, Some(2)), (1, Some(2))]).unwrap();
         assert_eq!(
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_never_answered_may_count_or_not() {
+    fn unanswered_request_may_or_may_not_apply() {
         assert_eq!(judged(&[(1, Some(1)), (2, None), (1, Some(2))]), None);
         assert_eq!(judged(&[(1, Some(1)), (2, None), (1, Some(3))]), None);
         assert!(judged(&[(1, Some(1)), (2, None), (1, Some(4))]).is_some());

@@ -26,7 +26,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_is_lost_each_day_and_a_pair_hardly_ever() {
+    fn replicated_pair_fails_far_less_often() {
         let odds = odds(Duration::from_secs(3600));
         assert!(odds.contains("lose one every 22 hours"), "{odds}");
         // In five years 2,000 hosts are lost, and after each the other with a chance of 1 hour in 5

@@ -14,7 +14,7 @@ use vm_failover::Event;
 
 /// A host process, killed when this value is dropped or this program ends.
 #[derive(Debug)]
-pub(crate) struct Side {
+pub(crate) struct HostProcess {
     pub(crate) name: String,
     /// Whether it started as another host's backup.
     pub(crate) follows: bool,
@@ -29,7 +29,7 @@ pub(crate) struct Side {
     pub(crate) killed_at: Option<u64>,
 }
 
-impl Side {
+impl HostProcess {
     pub(crate) fn start(name: &str, arguments: &[String], shows: bool) -> Result<Self> {
         let mut child = Command::new(std::env::current_exe()?)
             .args(["host", "--until-stdin-ends", "--name", name])
@@ -74,7 +74,7 @@ impl Side {
         mut seen: usize,
         wanted: impl Fn(&Event) -> Option<T>,
     ) -> Result<(u64, T)> {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         loop {
             while let Some(report) = self.reports.get(seen) {
                 if let Some(found) = wanted(&report.what) {
@@ -109,7 +109,7 @@ impl Side {
 
     /// Waits until the process has exited, and returns its last line that was not a report.
     pub(crate) fn wait_for_end(&mut self) -> Result<&str> {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + TIMEOUT;
         loop {
             match self
                 .lines
@@ -146,7 +146,7 @@ impl Side {
     }
 }
 
-impl Drop for Side {
+impl Drop for HostProcess {
     fn drop(&mut self) {
         // The process may have exited already.
         let _ = self.child.kill();
@@ -155,4 +155,4 @@ impl Drop for Side {
 }
 
 /// How long to wait for a report.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);

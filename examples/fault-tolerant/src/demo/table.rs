@@ -3,9 +3,9 @@
 use anyhow::Result;
 use comfy_table::{CellAlignment, Table, presets};
 
-use super::clients::Seen;
+use super::clients::ClientHistory;
 use super::costs::{Costs, traffic};
-use super::side::Side;
+use super::side::HostProcess;
 use vm_failover::{Event, Traffic};
 
 /// A failure and the host that took over; times in microseconds since 1970.
@@ -21,7 +21,7 @@ pub(crate) struct Takeover {
 
 impl Takeover {
     /// Waits until `winner` leads alone after the failure of `loser` at `at`.
-    pub(crate) fn of(at: u64, loser: &Side, winner: &mut Side) -> Result<Self> {
+    pub(crate) fn of(at: u64, loser: &HostProcess, winner: &mut HostProcess) -> Result<Self> {
         let (noticed, ()) = winner.wait(|what| (*what == Event::Silent).then_some(()))?;
         // A host that followed must first replay the rest of the log.
         let followed = winner.follows;
@@ -42,7 +42,7 @@ impl Takeover {
 
     /// The longest interval without an answer for any client that began or ended between the
     /// failure and shortly after the takeover.
-    pub(crate) fn pause(&self, seen: &Seen) -> Option<(u64, u64)> {
+    pub(crate) fn pause(&self, seen: &ClientHistory) -> Option<(u64, u64)> {
         let mut times: Vec<_> = seen.answers.iter().map(|answer| answer.answered).collect();
         times.sort_unstable();
         let gaps = times.windows(2).map(|pair| (pair[0], pair[1]));
@@ -55,7 +55,12 @@ impl Takeover {
 const AFTERMATH: u64 = 1_000_000;
 
 /// Each failure, and the cost of replication.
-pub(crate) fn table(seen: &Seen, takeovers: &[Takeover], sides: &[Side], is_busy: bool) -> Table {
+pub(crate) fn table(
+    seen: &ClientHistory,
+    takeovers: &[Takeover],
+    sides: &[HostProcess],
+    is_busy: bool,
+) -> Table {
     let mut table = Table::new();
     table.load_style(presets::UTF8_FULL_CONDENSED);
     table.set_header(["what", "figure"]);

@@ -4,14 +4,18 @@ use std::fmt::Write;
 
 use linux_guests::output::escaped;
 
-use super::clients::Seen;
-use super::side::Side;
+use super::clients::ClientHistory;
+use super::side::HostProcess;
 use super::table::Takeover;
 use crate::report::Report;
 use vm_failover::Event;
 
 /// Creates a self-contained page. Every element has a tooltip.
-pub(crate) fn timeline(seen: &Seen, takeovers: &[Takeover], sides: &[Side]) -> String {
+pub(crate) fn timeline(
+    seen: &ClientHistory,
+    takeovers: &[Takeover],
+    sides: &[HostProcess],
+) -> String {
     let reports = sides.iter().flat_map(|side| &side.reports);
     let answers = seen.answers.iter().map(|answer| answer.answered);
     let times = || {
@@ -51,7 +55,7 @@ impl Scale {
     }
 }
 
-fn host(page: &mut String, scale: &Scale, top: usize, side: &Side) {
+fn host(page: &mut String, scale: &Scale, top: usize, side: &HostProcess) {
     label(page, top, &format!("host {}", side.name));
     let mut since = side.reports.first().map_or(scale.to, |report| report.at);
     let mut state = if side.follows || side.is_member {
@@ -104,7 +108,13 @@ fn words(report: &Report) -> Option<String> {
     })
 }
 
-fn clients(page: &mut String, scale: &Scale, top: usize, seen: &Seen, takeovers: &[Takeover]) {
+fn clients(
+    page: &mut String,
+    scale: &Scale,
+    top: usize,
+    seen: &ClientHistory,
+    takeovers: &[Takeover],
+) {
     label(page, top, "answers");
     for takeover in takeovers {
         if let Some(pause) = takeover.pause(seen) {

@@ -8,7 +8,7 @@ use test_support::require;
 pub(crate) const MIGRATE: &str = env!("CARGO_BIN_EXE_migrate");
 
 /// Returns whether guests can migrate on this host; reports a skip if not.
-pub(crate) fn can_move() -> bool {
+pub(crate) fn can_migrate() -> bool {
     // Logging writes requires Linux 6.7.
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
     let mut numbers = release

@@ -8,7 +8,7 @@ use x86_dbt::{Exit, Segment, State, TableRegister};
 
 use super::Outcome;
 use super::kernel::{self, Kernel};
-use super::machine::{Machine, Ticking};
+use super::machine::{Machine, TimerDevice};
 
 const HOST_CODE: u32 = 0x3_0000;
 const HOST_STACK: u32 = 0x3_8000;
@@ -29,7 +29,7 @@ const LIMIT: u64 = 100_000_000;
 pub(super) fn alone() -> Result<Outcome> {
     let kernel = Kernel::new(false)?;
     let mut machine = Machine::new(&kernel, 0)?;
-    let exit = machine.cpu.run(&mut Ticking::new(), LIMIT);
+    let exit = machine.cpu.run(&mut TimerDevice::new(), LIMIT);
     ensure_halted(&mut machine, exit)?;
     Outcome::of(&machine, &kernel, 0, Vec::new())
 }
@@ -56,7 +56,7 @@ pub(super) fn guest() -> Result<Outcome> {
     host.registers.gpr[4] = HOST_STACK.into();
     machine.cpu.set_state(&host);
     let mut exit = Exit::Deadline;
-    let mut clock = Ticking::new();
+    let mut clock = TimerDevice::new();
     while exit == Exit::Deadline && machine.cpu.ticks() < LIMIT {
         exit = machine.cpu.run(&mut clock, LIMIT);
     }
@@ -67,7 +67,7 @@ pub(super) fn guest() -> Result<Outcome> {
 }
 
 fn ensure_halted(machine: &mut Machine, mut exit: Exit) -> Result<()> {
-    let mut clock = Ticking::new();
+    let mut clock = TimerDevice::new();
     while exit == Exit::Deadline && machine.cpu.ticks() < LIMIT {
         exit = machine.cpu.run(&mut clock, LIMIT);
     }

@@ -13,12 +13,12 @@ pub(super) const PERIOD: u64 = 10_000;
 
 /// The only device: it causes an interrupt after each [`PERIOD`].
 #[derive(Debug, Default)]
-pub(super) struct Ticking {
+pub(super) struct TimerDevice {
     now: u64,
     next: u64,
 }
 
-impl Ticking {
+impl TimerDevice {
     pub(super) fn new() -> Self {
         Self {
             now: 0,
@@ -27,21 +27,21 @@ impl Ticking {
     }
 }
 
-impl PortIo for Ticking {
+impl PortIo for TimerDevice {
     fn port_read(&mut self, _: u16, data: &mut [u8]) {
         data.fill(0xff);
     }
     fn port_write(&mut self, _: u16, _: &[u8]) {}
 }
 
-impl Mmio for Ticking {
+impl Mmio for TimerDevice {
     fn mmio_read(&mut self, _: u64, data: &mut [u8]) {
         data.fill(0xff);
     }
     fn mmio_write(&mut self, _: u64, _: &[u8]) {}
 }
 
-impl InterruptSource for Ticking {
+impl InterruptSource for TimerDevice {
     fn interrupt_pending(&mut self) -> bool {
         self.now >= self.next
     }
@@ -51,7 +51,7 @@ impl InterruptSource for Ticking {
     }
 }
 
-impl Clock for Ticking {
+impl Clock for TimerDevice {
     fn set_retired(&mut self, retired: u64) {
         self.now = retired;
     }

@@ -13,7 +13,7 @@ use machine::Machine;
 
 /// How the kernel in ring 1 gets the behaviour of ring 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Way {
+enum Technique {
     /// Only through traps.
     Trapping,
     /// Instructions that do not trap are replaced by calls to the hypervisor.
@@ -55,9 +55,12 @@ impl Outcome {
 pub(crate) fn compare() -> Result<bool> {
     let runs = [
         ("ring 0 of its own machine", hardware::alone()?),
-        ("ring 1, trap and emulate", ring1::run(Way::Trapping)?),
-        ("ring 1, translated", ring1::run(Way::Translated)?),
-        ("ring 1, with a changed kernel", ring1::run(Way::Changed)?),
+        ("ring 1, trap and emulate", ring1::run(Technique::Trapping)?),
+        ("ring 1, translated", ring1::run(Technique::Translated)?),
+        (
+            "ring 1, with a changed kernel",
+            ring1::run(Technique::Changed)?,
+        ),
         (
             "ring 0 of a guest, by the processor's SVM",
             hardware::guest()?,

@@ -7,15 +7,15 @@ use x86_dbt::{Exit, Isolated, StopReason, Vector};
 
 use super::kernel::{self, CODE, Kernel};
 use super::machine::{Machine, PERIOD};
-use super::{Outcome, Way};
+use super::{Outcome, Technique};
 
 const IF: u64 = 1 << 9;
 /// If the kernel ignores this many ticks, it has come to a standstill.
-const PATIENCE: u64 = 20;
+const TIMEOUT: u64 = 20;
 
 /// The processor state that the kernel expects.
 #[derive(Debug, Default)]
-struct Virtual {
+struct VirtualState {
     takes_interrupts: bool,
     idt: u32,
 }
@@ -23,8 +23,8 @@ struct Virtual {
 struct Monitor<'k> {
     machine: Machine,
     kernel: &'k Kernel,
-    way: Way,
-    believed: Virtual,
+    way: Technique,
+    believed: VirtualState,
     traps: u64,
     /// The instructions that behaved differently than in ring 0, and how: each kind once.
     broken: Vec<(Mnemonic, String)>,
@@ -33,13 +33,13 @@ struct Monitor<'k> {
 }
 
 /// Runs the kernel to its end, or until it cannot continue.
-pub(super) fn run(way: Way) -> Result<Outcome> {
-    let kernel = Kernel::new(way == Way::Changed)?;
+pub(super) fn run(way: Technique) -> Result<Outcome> {
+    let kernel = Kernel::new(way == Technique::Changed)?;
     let mut monitor = Monitor {
         machine: Machine::new(&kernel, 1)?,
         kernel: &kernel,
         way,
-        believed: Virtual::default(),
+        believed: VirtualState::default(),
         traps: 0,
         broken: Vec::new(),
         stood_still: None,
@@ -69,7 +69,7 @@ impl Monitor<'_> {
             if now >= next {
                 ticks += 1;
                 unheard += 1;
-                if unheard > PATIENCE {
+                if unheard > TIMEOUT {
                     if self.stood_still.is_some() {
                         return self.outcome();
                     }
@@ -114,7 +114,7 @@ impl Monitor<'_> {
 
     /// Returns whether the kernel accepts an interrupt now.
     fn accepts(&self) -> Result<bool> {
-        if self.way != Way::Changed {
+        if self.way != Technique::Changed {
             return Ok(self.believed.takes_interrupts);
         }
         let is_masked = self.machine.read(kernel::MASKED)? != 0;
@@ -142,7 +142,7 @@ impl Monitor<'_> {
         registers.rip = handler.into();
         self.machine.cpu.set_registers(&registers);
         self.believed.takes_interrupts = false;
-        if self.way == Way::Changed {
+        if self.way == Technique::Changed {
             self.machine.write(kernel::MASKED, &1u32.to_le_bytes())?;
             self.machine.write(kernel::PENDING, &0u32.to_le_bytes())?;
         }
@@ -203,7 +203,7 @@ impl Monitor<'_> {
     /// hypervisor replaces it; otherwise the processor executes it.
     fn meet_silent(&mut self) -> Result<()> {
         let (mnemonic, next) = self.instruction()?;
-        if self.way == Way::Translated {
+        if self.way == Technique::Translated {
             self.traps += 1;
             return self.emulate_silent(mnemonic, next);
         }

@@ -14,7 +14,7 @@ use iced_x86::IcedError;
 use iced_x86::code_asm::*;
 
 use crate::machine::{self, GUEST_FRAMES};
-use crate::shadowed::{Missed, Shadowed, user};
+use crate::shadowed::{AccessOutcome, Shadowed, user};
 
 /// A guest with one piece of code that causes several exits in each round.
 pub(crate) struct Sample {
@@ -302,7 +302,7 @@ impl<'m> Outside<'m> {
     fn leads_to(&mut self, address: u64) -> Result<()> {
         let missed = self.shadowed.missed(Gva(PAGE_INDEX << 12), user(false));
         match missed {
-            Missed::At(at) if at == address => Ok(()),
+            AccessOutcome::At(at) if at == address => Ok(()),
             _ => anyhow::bail!("the shadow does not map {address:#x}"),
         }
     }

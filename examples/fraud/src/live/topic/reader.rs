@@ -16,9 +16,9 @@ impl Topic {
     pub(crate) fn check(&self) -> Result<()> {
         let consumer: BaseConsumer = self.config().create()?;
         let Self { brokers, name } = self;
-        let found = consumer.fetch_metadata(Some(name), PATIENCE);
+        let found = consumer.fetch_metadata(Some(name), TIMEOUT);
         let found = found.with_context(|| {
-            let seconds = PATIENCE.as_secs();
+            let seconds = TIMEOUT.as_secs();
             format!("no broker at {brokers} has answered within {seconds} s")
         })?;
         let has_partitions = found
@@ -58,4 +58,4 @@ impl Topic {
 }
 
 /// Time limit for a broker to answer.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);

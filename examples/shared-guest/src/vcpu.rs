@@ -8,7 +8,7 @@ const TURN: u64 = 5_000;
 
 /// A vCPU that this process runs.
 #[derive(Debug)]
-pub(crate) struct Seat {
+pub(crate) struct Vcpu {
     /// The vCPU's index in the VM.
     pub(crate) number: u8,
     activity: Activity,
@@ -27,18 +27,18 @@ enum Activity {
 
 /// Why a turn ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Turn {
+pub(crate) enum SliceOutcome {
     /// The vCPU waits for an interrupt.
     Halted,
     /// The vCPU waits for another vCPU.
     Paused,
     /// The vCPU can continue at once.
-    GoesOn,
+    Runnable,
     /// A triple fault.
     Shutdown,
 }
 
-impl Seat {
+impl Vcpu {
     /// The first vCPU starts to run immediately.
     pub(crate) fn new(number: u8) -> Self {
         let activity = match number {
@@ -72,19 +72,19 @@ impl Seat {
         }
     }
 
-    pub(crate) fn run(&mut self, cpu: &mut Cpu, platform: &mut dyn Platform) -> Turn {
+    pub(crate) fn run(&mut self, cpu: &mut Cpu, platform: &mut dyn Platform) -> SliceOutcome {
         self.activity = Activity::Runs;
         cpu.set_pause_exit(true);
         match cpu.run(platform, TURN) {
-            Exit::Shutdown => Turn::Shutdown,
+            Exit::Shutdown => SliceOutcome::Shutdown,
             Exit::Halt => {
                 self.activity = Activity::Halted {
                     maskable: cpu.is_interruptible(),
                 };
-                Turn::Halted
+                SliceOutcome::Halted
             }
-            Exit::Deadline if cpu.has_paused() => Turn::Paused,
-            Exit::Deadline => Turn::GoesOn,
+            Exit::Deadline if cpu.has_paused() => SliceOutcome::Paused,
+            Exit::Deadline => SliceOutcome::Runnable,
         }
     }
 }

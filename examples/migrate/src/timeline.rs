@@ -4,10 +4,10 @@ use anyhow::{Result, anyhow};
 use example_support::chart::{self, Area, Axis, Chart, Failed, Series};
 use plotters::prelude::*;
 
-use crate::demo::{Move, milliseconds};
+use crate::demo::{MigrationResult, milliseconds};
 
 /// Draws an SVG with the phases of each migration, and below them the costs over time.
-pub(crate) fn draw(moves: &[Move]) -> Result<String> {
+pub(crate) fn draw(moves: &[MigrationResult]) -> Result<String> {
     let charts = [
         chart("memory sent (MiB)", moves, sent),
         chart("written again after it was sent (MiB)", moves, again),
@@ -30,7 +30,7 @@ pub(crate) fn draw(moves: &[Move]) -> Result<String> {
 }
 
 /// One lane per strategy, which shows where the guest was.
-fn phases<'a>(moves: &[Move], area: &Area<'a>) -> Result<(), Failed<'a>> {
+fn phases<'a>(moves: &[MigrationResult], area: &Area<'a>) -> Result<(), Failed<'a>> {
     let ends = moves.iter().map(|one| one.after(one.sent.ended));
     let end = ends.fold(1.0, f64::max);
     let lanes = moves.len() as f64;
@@ -54,7 +54,7 @@ fn phases<'a>(moves: &[Move], area: &Area<'a>) -> Result<(), Failed<'a>> {
         .y_labels(2 * moves.len() + 1)
         .y_label_formatter(&name)
         .draw()?;
-    let kinds: [(_, _, fn(&Move) -> _); 3] = [
+    let kinds: [(_, _, fn(&MigrationResult) -> _); 3] = [
         ("runs at the source, and is copied", BLUE, |one| {
             [one.sent.began, one.sent.paused]
         }),
@@ -80,14 +80,18 @@ fn phases<'a>(moves: &[Move], area: &Area<'a>) -> Result<(), Failed<'a>> {
     Ok(())
 }
 
-impl Move {
+impl MigrationResult {
     /// Milliseconds since the start of the migration.
     fn after(&self, time: u64) -> f64 {
         milliseconds(time.saturating_sub(self.sent.began))
     }
 }
 
-fn chart(title: &'static str, moves: &[Move], points: fn(&Move) -> Vec<(f64, f64)>) -> Chart {
+fn chart(
+    title: &'static str,
+    moves: &[MigrationResult],
+    points: fn(&MigrationResult) -> Vec<(f64, f64)>,
+) -> Chart {
     let axis = |title| Axis {
         title,
         is_logarithmic: false,
@@ -105,7 +109,7 @@ fn chart(title: &'static str, moves: &[Move], points: fn(&Move) -> Vec<(f64, f64
 }
 
 /// Cumulative pages after each round, in MiB.
-fn rounds(one: &Move, pages: fn(&crate::sides::Copied) -> u64) -> Vec<(f64, f64)> {
+fn rounds(one: &MigrationResult, pages: fn(&crate::sides::Copied) -> u64) -> Vec<(f64, f64)> {
     let mut sum = 0;
     let begin = std::iter::once((0.0, 0.0));
     let points = one.sent.rounds.iter().map(|round| {
@@ -115,7 +119,7 @@ fn rounds(one: &Move, pages: fn(&crate::sides::Copied) -> u64) -> Vec<(f64, f64)
     begin.chain(points).collect()
 }
 
-fn sent(one: &Move) -> Vec<(f64, f64)> {
+fn sent(one: &MigrationResult) -> Vec<(f64, f64)> {
     let mut points = rounds(one, |round| round.pages);
     if one.sent.followed() > 0 {
         points.push((one.after(one.sent.ended), one.sent.pages() as f64 / 256.0));
@@ -124,13 +128,13 @@ fn sent(one: &Move) -> Vec<(f64, f64)> {
 }
 
 /// The pages of the last round had not been sent before.
-fn again(one: &Move) -> Vec<(f64, f64)> {
+fn again(one: &MigrationResult) -> Vec<(f64, f64)> {
     let mut points = rounds(one, |round| round.left);
     points.pop();
     points
 }
 
-fn waits(one: &Move) -> Vec<(f64, f64)> {
+fn waits(one: &MigrationResult) -> Vec<(f64, f64)> {
     let waits = one.came.waits.iter().zip(1..);
     let points = waits.map(|(&at, count)| (one.after(at), f64::from(count)));
     std::iter::once((one.after(one.came.runs), 0.0))
@@ -139,7 +143,7 @@ fn waits(one: &Move) -> Vec<(f64, f64)> {
 }
 
 /// The answers during the migration, and some before and after.
-fn gaps(one: &Move) -> Vec<(f64, f64)> {
+fn gaps(one: &MigrationResult) -> Vec<(f64, f64)> {
     let pairs = one.answers.iter().zip(&one.answers[1..]);
     pairs
         .filter(|&(before, _)| *before >= one.sent.began)

@@ -12,12 +12,12 @@ use machine::ResidentMemory;
 use crate::budget::Budget;
 use crate::guest::Guest;
 use crate::host;
-use crate::warm::Warm;
+use crate::warm::TemplateVm;
 use crate::worker::Worker;
 
 /// An order for all threads.
 #[derive(Clone, Debug)]
-pub(crate) enum Order {
+pub(crate) enum WorkerCommand {
     /// Let time pass.
     Rest(Duration),
     /// Run a command in the first guests, and wait until all of them have finished.
@@ -29,19 +29,19 @@ pub(crate) enum Order {
 /// A guest's number, and its memory usage.
 pub(crate) type Row = (usize, ResidentMemory);
 
-pub(crate) struct Crew {
-    orders: Vec<Sender<Order>>,
+pub(crate) struct WorkerPool {
+    orders: Vec<Sender<WorkerCommand>>,
     done: Receiver<Result<Vec<Row>>>,
     /// Maximum memory usage so far.
     pub(crate) most: u64,
 }
 
-impl Crew {
+impl WorkerPool {
     /// Forks `guests` guests on `threads` threads.
     pub(crate) fn new(
         threads: usize,
         guests: usize,
-        warm: Warm,
+        warm: TemplateVm,
         budget: &Arc<Budget>,
         limit: u64,
     ) -> Result<Self> {
@@ -72,18 +72,18 @@ impl Crew {
                 .spawn(work)?;
             orders.push(order);
         }
-        let mut crew = Self {
+        let mut pool = Self {
             orders,
             done,
             most: 0,
         };
-        crew.wait(Some(GLANCE))?;
-        Ok(crew)
+        pool.wait(Some(GLANCE))?;
+        Ok(pool)
     }
 
     /// Sends a command to all threads, and waits for them. Measuring the memory usage meanwhile
     /// costs CPU time.
-    pub(crate) fn order(&mut self, order: &Order, looks: bool) -> Result<Vec<Row>> {
+    pub(crate) fn order(&mut self, order: &WorkerCommand, looks: bool) -> Result<Vec<Row>> {
         for thread in &self.orders {
             thread.send(order.clone()).context("a thread has ended")?;
         }
@@ -111,11 +111,13 @@ impl Crew {
     }
 }
 
-fn follow(worker: &mut Worker, order: &Order) -> Result<Vec<Row>> {
+fn follow(worker: &mut Worker, order: &WorkerCommand) -> Result<Vec<Row>> {
     match order {
-        Order::Rest(time) => worker.rest(*time)?,
-        Order::Ask { command, first } => worker.ask(command, |guest| guest.number < *first)?,
-        Order::Count => {
+        WorkerCommand::Rest(time) => worker.rest(*time)?,
+        WorkerCommand::Ask { command, first } => {
+            worker.ask(command, |guest| guest.number < *first)?
+        }
+        WorkerCommand::Count => {
             let row = |guest: &Guest| Ok((guest.number, guest.resident()?));
             return worker.guests.iter().map(row).collect();
         }

@@ -7,9 +7,9 @@
 
 /// Steele, Lea and Flood's `SplitMix64` (2014).
 #[derive(Clone, Debug)]
-pub(crate) struct Chance(pub(crate) u64);
+pub(crate) struct SplitMix64(pub(crate) u64);
 
-impl Chance {
+impl SplitMix64 {
     pub(crate) fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -38,9 +38,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_have_the_mean_they_should() {
-        let mut chance = Chance(1);
-        let sum: u64 = (0..100_000).map(|_| chance.exponential(1_000)).sum();
+    fn random_delays_have_expected_mean() {
+        let mut rng = SplitMix64(1);
+        let sum: u64 = (0..100_000).map(|_| rng.exponential(1_000)).sum();
         assert!((98_000_000..102_000_000).contains(&sum), "{sum}");
     }
 }
