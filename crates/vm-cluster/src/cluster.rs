@@ -223,8 +223,8 @@ impl Cluster {
             .iter()
             .enumerate()
             .filter_map(|(number, progress)| {
-                let kind = progress.failure(self.machines.ended(number), verdict.is_some())?;
-                Some(format!("n{number}: {kind}"))
+                let reason = progress.failure(self.machines.ended(number), verdict.is_some())?;
+                Some(format!("n{number}: {reason}"))
             });
         Ok(Run {
             failures: failures.chain(unresponsive).collect(),

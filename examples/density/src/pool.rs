@@ -115,7 +115,7 @@ fn follow(worker: &mut Worker, order: &WorkerCommand) -> Result<Vec<Row>> {
     match order {
         WorkerCommand::Rest(time) => worker.rest(*time)?,
         WorkerCommand::Ask { command, first } => {
-            worker.ask(command, |guest| guest.number < *first)?
+            worker.ask(command, |guest| guest.number < *first)?;
         }
         WorkerCommand::Count => {
             let row = |guest: &Guest| Ok((guest.number, guest.resident()?));

@@ -9,7 +9,7 @@ use std::thread;
 use std::time::Duration;
 
 use raft_kv::client::{Client, ClientError};
-use raft_kv::directory::flip_a_bit;
+use raft_kv::folder::flip_a_bit;
 use raft_kv::protocol::{Effect, Operation, ReadConsistency, Request};
 
 use crate::{Cluster, TIMEOUT, free_addresses, put};

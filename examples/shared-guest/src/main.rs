@@ -1,9 +1,6 @@
 //! A guest whose vCPUs run in two processes, which share its memory page by page.
 #![deny(unsafe_code)]
 
-#[macro_use]
-extern crate cli_output;
-
 mod away;
 mod code;
 mod cost;

@@ -10,7 +10,7 @@ use std::process::{self, Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use raft_kv::authority::{Authority, Papers};
-use raft_kv::directory::flip_a_bit;
+use raft_kv::folder::flip_a_bit;
 
 use crate::TlsArgs;
 
