@@ -123,7 +123,7 @@ impl Cluster {
 
         let mut lines = Vec::new();
         let mut clients = ClientHistory::default();
-        let end = self.start_ns + length;
+        let end = self.start_ns.saturating_add(length);
         let mut was_aborted = false;
         loop {
             let now = self.machines.now() - self.start_ns;
@@ -187,7 +187,7 @@ impl Cluster {
         clients: &mut ClientHistory,
         progress: &mut [NodeProgress],
     ) -> Result<()> {
-        let end = scope.during.end + self.start_ns;
+        let end = scope.during.end.saturating_add(self.start_ns);
         for number in scope.links.ports() {
             match kind {
                 NodeFault::Pause => {}

@@ -214,6 +214,13 @@ const TENTH_SECOND: u64 = 100_000_000;
 mod tests {
     use super::*;
 
+    /// The README of `examples/cluster` shows this run.
+    #[test]
+    fn published_seed_keeps_its_schedule() {
+        let schedule = Schedule::random(7, 3, 15_000_000_000, false);
+        assert_eq!(schedule.to_string(), "cut n0 @1.1+5.7");
+    }
+
     #[test]
     fn schedule_round_trips_through_text() {
         let text = "cut n0,n3 @12+8; pause n1 @5+3; kill n2 @15.3+0; cut n0>n1 @1+1; clock n1,n2 -5 @3+0; suspend n0 @2+1";
