@@ -50,12 +50,12 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
     let (mut generator, seconds) = loop {
         left -= 1;
         match measure(args) {
-            Err(error) if left > 0 => eprintln!("raft-kv: once more: {error:#}"),
+            Err(error) if left > 0 => eprintln!("raft-kv: retrying: {error:#}"),
             measured => break measured?,
         }
     };
     let latencies = &mut generator.latencies;
-    ensure!(!latencies.is_empty(), "nothing was answered");
+    ensure!(!latencies.is_empty(), "no request completed");
     latencies.sort_unstable();
     let at = |part: usize| latencies[(latencies.len() * part / 100).min(latencies.len() - 1)];
     println!(
@@ -90,7 +90,7 @@ fn find_leader(to: &ClientArgs) -> Result<String> {
         .addresses
         .iter()
         .find(|(id, _)| Some(*id) == status.leader);
-    Ok(address.context("nobody leads")?.1.clone())
+    Ok(address.context("the cluster has no leader")?.1.clone())
 }
 
 /// One logical client. Its index is the request number on its connection.
@@ -179,7 +179,7 @@ impl<'a> LoadGenerator<'a> {
         input.drain(..taken);
         self.streams[index].input = input;
         // Checked last, because the server's final reply may give a better error.
-        ensure!(is_open, "the server closed a stream");
+        ensure!(is_open, "the server closed a connection");
         Ok(())
     }
 
@@ -187,13 +187,13 @@ impl<'a> LoadGenerator<'a> {
         let client = self
             .clients
             .get_mut(number)
-            .context("an answer to nobody")?;
+            .context("a reply has an unknown request number")?;
         match reply {
             Reply::Effect(Effect::Opened(session)) => client.session = Some(session),
             Reply::Effect(Effect::Done) | Reply::Value(_) => {
                 self.latencies.push(client.sent_at.elapsed());
             }
-            Reply::Busy(why) => bail!("a client was turned away: {why}"),
+            Reply::Busy(why) => bail!("the server rejected a client: {why}"),
             Reply::NotLeader { .. } => bail!("another server leads now"),
             other => bail!("unexpected: {other:?}"),
         }

@@ -83,7 +83,7 @@ pub(crate) fn run(args: &DemoArgs) -> Result<()> {
         stale: args.stale,
     };
     demo.run(&args.timeline)
-        .inspect_err(|_| eprint!("the servers said:\n{}", demo.servers.logs()))
+        .inspect_err(|_| eprint!("the servers' logs:\n{}", demo.servers.logs()))
 }
 
 struct Demo {
@@ -167,17 +167,17 @@ impl Demo {
         let current = self.read_probe(victim, "linearizable")?;
         ensure!(
             stale.as_deref() == Some("first"),
-            "a stale read tells {stale:?}"
+            "a stale read returned {stale:?}"
         );
         ensure!(
             current.is_none(),
-            "a server without a majority tells {current:?}"
+            "a server without a majority returned {current:?}"
         );
         self.log_event("cut off, it still tells the old value to who asks for a stale one, and nothing to others");
         self.run_load(load)?;
         self.cut(victim, false)?;
         self.log_event(&format!("server {victim} is back"));
-        self.until("its catching up", |all| {
+        self.until("the server to catch up", |all| {
             let Some(leader) = leader(all) else {
                 return false;
             };
@@ -296,7 +296,7 @@ impl Demo {
         let stopped = self.servers.stopped();
         ensure!(
             stopped.is_empty(),
-            "servers {stopped:?} have stopped by themselves"
+            "servers {stopped:?} have exited unexpectedly"
         );
         let mut all = Vec::new();
         for id in self.servers.running() {
@@ -316,7 +316,7 @@ impl Demo {
             }
             ensure!(
                 Instant::now() < deadline,
-                "{what} did not come about in {TIMEOUT:?}:\n{}",
+                "timed out after {TIMEOUT:?} waiting for {what}:\n{}",
                 admin::table(&all)
             );
             thread::sleep(Duration::from_millis(50));
@@ -328,7 +328,7 @@ impl Demo {
         let end = Instant::now() + self.phase / 2;
         let answered = || load.answered.load(std::sync::atomic::Ordering::Relaxed);
         let before = answered();
-        self.until("an answer to 50 clients' questions", |_| {
+        self.until("50 responses to clients", |_| {
             Instant::now() >= end && answered() >= before + 50
         })?;
         Ok(())
@@ -338,7 +338,7 @@ impl Demo {
         let all = self.until("a leader", |all| leader(all).is_some())?;
         leader(&all)
             .map(|status| status.node)
-            .context("nobody leads")
+            .context("the cluster has no leader")
     }
 
     fn put(&self, value: &str) -> Result<()> {

@@ -58,7 +58,7 @@ pub(crate) fn run(args: &DynamoArgs) -> Result<()> {
             cut_off.add(run.cut_off);
             others.add(run.others);
             let decided = decide(&REGISTER, &run.history, Budget::default(), Engines::Race);
-            if !decided.context("nobody knows what to say of a run")? {
+            if !decided.context("the checker cannot decide a history")? {
                 wrong += 1;
                 example.get_or_insert((seed, run.history));
             }

@@ -38,7 +38,7 @@ pub fn first_word(image: &Image, runs: u16) -> Result<FirstWord> {
         let host = started.elapsed();
         let instructions = machine.cost().instructions;
         if machine.console().is_empty() {
-            bail!("the guest ended without a word");
+            bail!("the guest exited without any output");
         }
         machine.run_to_end()?;
         words.push(FirstWord {

@@ -184,7 +184,7 @@ fn lto_is_enabled() -> bool {
 /// Collects cargo's output. If cargo starts to compile, prints a note to explain the wait.
 fn collect_build_output(name: &str, stderr: Option<ChildStderr>) -> Result<String> {
     let (mut printed, mut is_announced) = (String::new(), false);
-    for line in BufReader::new(stderr.context("cargo says nothing")?).lines() {
+    for line in BufReader::new(stderr.context("cannot read cargo's output")?).lines() {
         let line = line?;
         if !is_announced && line.trim_start().starts_with("Compiling") {
             eprintln!("building the image {name}, which the next run finds built ...");

@@ -101,7 +101,7 @@ fn read_directory(directory: &Path, modules: &mut BTreeMap<String, Module>) -> R
             read_directory(&path, modules)?;
         } else if let Some(name) = name(&path) {
             if !path.exists() {
-                eprintln!("left out: {} (a link that leads nowhere)", path.display());
+                eprintln!("left out: {} (a dangling symbolic link)", path.display());
                 continue;
             }
             modules.insert(

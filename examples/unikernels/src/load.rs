@@ -134,7 +134,10 @@ impl Exchange for Page {
         while line != "\r\n" {
             line.clear();
             ensure!(from.read_line(&mut line)? > 0, "the connection ended");
-            ensure!(!is_first || line == "HTTP/1.1 200 OK\r\n", "{line:?} came");
+            ensure!(
+                !is_first || line == "HTTP/1.1 200 OK\r\n",
+                "unexpected status line {line:?}"
+            );
             is_first = false;
             if let Some((name, value)) = line.split_once(": ")
                 && name.eq_ignore_ascii_case("content-length")
@@ -142,10 +145,13 @@ impl Exchange for Page {
                 length = value.trim().parse::<usize>().ok();
             }
         }
-        ensure!(length == Some(self.0.len()), "{length:?} bytes came");
+        ensure!(
+            length == Some(self.0.len()),
+            "unexpected Content-Length {length:?}"
+        );
         let mut body = vec![0; self.0.len()];
         from.read_exact(&mut body)?;
-        ensure!(body == self.0, "another page came");
+        ensure!(body == self.0, "the response has the wrong body");
         Ok(())
     }
 }
@@ -156,7 +162,7 @@ fn expect(from: &mut dyn BufRead, expected: &[u8]) -> Result<()> {
     from.read_exact(answer)?;
     ensure!(
         answer == expected,
-        "{:?} came",
+        "unexpected response {:?}",
         String::from_utf8_lossy(answer)
     );
     Ok(())

@@ -92,7 +92,7 @@ fn modules() -> Result<Modules> {
     let mut packages = metadata["packages"].as_array().into_iter().flatten();
     let package = packages.find(|package| package["name"] == "unikernel");
     let features = package.and_then(|package| package["features"].as_object());
-    let features = features.context("cargo tells of no features")?;
+    let features = features.context("cargo metadata lists no features")?;
     let named = features.iter().filter(|(name, _)| *name != "default");
     let modules = named.map(|(name, needed)| {
         let needed = needed

@@ -84,7 +84,7 @@ fn memory() -> Result<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix("Pss:"));
     let kib = line.and_then(|line| line.trim().strip_suffix(" kB"));
     Ok(kib
-        .context("the host does not say how much memory is taken")?
+        .context("/proc/self/smaps_rollup has no Pss line")?
         .parse::<u64>()?
         << 10)
 }
