@@ -1,5 +1,5 @@
-//! A VMM in one file: processor, memory, interrupt controllers and timer are KVM's, and all other
-//! devices are the board's.
+//! A VMM in one file. KVM provides the vCPU, memory, irqchip and PIT; the board provides all other
+//! devices.
 //!
 //! `cargo run --release -p pc-board --example kvm -- [KERNEL [INITRD [COMMAND LINE]]]` boots Linux
 //! with a network, or a guest that says hello.
@@ -45,7 +45,7 @@ fn main() -> Result<ExitCode, Box<dyn Error>> {
         );
         outcome.map_err(|error| error.to_string())
     });
-    // Devices such as a network act by themselves: a signal ends `KVM_RUN` to let them.
+    // Interrupt `KVM_RUN` periodically so that devices such as the NIC can make progress.
     register_signal_handler(SIGRTMIN(), wake_up)?;
     while !guest.is_finished() {
         thread::sleep(TICK);
@@ -95,7 +95,7 @@ fn boot(
     run(&vm, &mut vcpu, &mut board)
 }
 
-/// Runs the guest until it stops the machine.
+/// Runs the guest until it stops the VM.
 fn run(vm: &VmFd, vcpu: &mut VcpuFd, board: &mut Board) -> Result<Outcome, Box<dyn Error>> {
     board.use_host_controllers();
     let started = Instant::now();
@@ -138,7 +138,7 @@ fn run(vm: &VmFd, vcpu: &mut VcpuFd, board: &mut Board) -> Result<Outcome, Box<d
     }
 }
 
-/// Maps guest memory into the virtual machine. `ram` must live as long as that.
+/// Maps guest memory into the VM. `ram` must outlive `vm`.
 #[expect(unsafe_code, reason = "KVM takes host addresses")]
 fn map(vm: &VmFd, ram: &Ram) -> Result<(), Box<dyn Error>> {
     for (slot, region) in (0..).zip(ram.iter()) {
@@ -155,8 +155,7 @@ fn map(vm: &VmFd, ram: &Ram) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Where interrupt lines go: as KVM has it, but for the timer's, which is at pin 2 of the I/O APIC
-/// on every PC, and so in the ACPI tables.
+/// KVM's default GSI routing, except that the PIT uses I/O APIC pin 2, as the ACPI tables state.
 fn wiring() -> Result<KvmIrqRouting, Box<dyn Error>> {
     let wire = |line, irqchip, pin| kvm_irq_routing_entry {
         gsi: line,
@@ -166,7 +165,7 @@ fn wiring() -> Result<KvmIrqRouting, Box<dyn Error>> {
         },
         ..kvm_irq_routing_entry::default()
     };
-    // Line 2 is the second 8259A's way to the first.
+    // IRQ 2 is the PIC cascade.
     let lines = || (0..24).filter(|&line| line != 2);
     let old = lines()
         .take_while(|&line| line < 16)
@@ -179,13 +178,13 @@ fn wiring() -> Result<KvmIrqRouting, Box<dyn Error>> {
     KvmIrqRouting::from_entries(&wires).map_err(|error| format!("{error:?}").into())
 }
 
-/// How many bytes each access of the latest exit to a port has: KVM gathers those of a string
+/// The access width of the last PIO exit, in bytes. KVM batches the accesses of a string
 /// instruction.
 #[expect(unsafe_code, reason = "what an exit has to say is a union")]
 fn width(page: *const kvm_run) -> usize {
-    // SAFETY: the processor whose page it is has not been dropped.
+    // SAFETY: the vCPU that owns this `kvm_run` page is still alive.
     let exit = unsafe { (*page).__bindgen_anon_1 };
-    // SAFETY: for an exit to a port, KVM has set this form of the union.
+    // SAFETY: `io` is the active union member after a PIO exit.
     let size = unsafe { exit.io.size };
     usize::from(size.max(1))
 }
@@ -252,7 +251,7 @@ fn table(from: &DescriptorTable) -> kvm_dtable {
 
 const RAM: u64 = 256 << 20;
 const TICK: Duration = Duration::from_millis(4);
-/// Three pages that Intel processors need, where the board has neither memory nor devices.
+/// The three TSS pages that KVM needs on Intel CPUs, at an address unused by RAM and devices.
 const TSS: usize = 0xfeff_d000;
 
 #[cfg(test)]

@@ -1,16 +1,15 @@
-//! The tables that tell a kernel of this PC.
+//! The board's ACPI tables.
 
 use guest_boot::{AcpiTables, PciRoot};
 #[cfg(feature = "iommu")]
 use vtd::Capabilities;
 
-/// There is no remapping unit without the feature `iommu`.
+/// There is no IOMMU without the feature `iommu`.
 #[cfg(not(feature = "iommu"))]
 type Capabilities = std::convert::Infallible;
 
-/// The ACPI tables of a board with so many `processors`, and with the remapping unit `iommu`, if
-/// there is one. More can be added: [`AcpiTables::with_generation_id`],
-/// [`AcpiTables::with_table`].
+/// Builds the ACPI tables for a board with `processors` vCPUs and an optional IOMMU. Extend them
+/// with [`AcpiTables::with_generation_id`] or [`AcpiTables::with_table`].
 #[must_use]
 pub fn describe(processors: u8, pci: PciRoot, iommu: Option<&Capabilities>) -> AcpiTables {
     let tables = AcpiTables::new(processors).with_pci(pci);

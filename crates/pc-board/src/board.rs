@@ -1,5 +1,5 @@
-//! The board: devices in slots, interrupt controllers and time, behind the traits that a processor
-//! asks of its platform.
+//! The board: devices, interrupt controllers and the clock, behind the platform traits that a vCPU
+//! uses.
 
 mod bus_memory;
 mod cards;
@@ -70,18 +70,18 @@ pub use slot_device::SlotDevice;
 
 /// Frequency of the time-stamp counter in Hz.
 pub const TSC_HZ: u64 = 1_000_000_000;
-/// Frequency of the local APIC timer in Hz, before its divider: the crystal's, which the processor
-/// reports in CPUID leaf 0x15.
+/// Frequency of the local APIC timer in Hz, before its divider. Equals the crystal frequency in
+/// CPUID leaf 0x15.
 pub const APIC_TIMER_HZ: u64 = 1_000_000_000;
 
-/// Why the machine should stop.
+/// Why the VM should stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Outcome {
     /// The guest powered off through ACPI.
     PowerOff,
-    /// The guest asked for another sleep state, by this `SLP_TYP`.
+    /// The guest requested a sleep state other than S5, with this `SLP_TYP`.
     Sleep(u8),
-    /// The guest reset the machine.
+    /// The guest reset the VM.
     Reset,
     /// The guest wrote this to the debug-exit port.
     DebugExit(u32),
@@ -98,9 +98,9 @@ pub struct Exits {
 
 /// The devices of one PC.
 ///
-/// Implements the traits of [`pc_platform::Platform`]. Time is that of
-/// [`pc_platform::Clock::set_retired`] plus what [`skip_idle_to`](Self::skip_idle_to) added; the
-/// same accesses at the same times give the same answers.
+/// Implements the traits of [`pc_platform::Platform`]. Virtual time advances through
+/// [`pc_platform::Clock::set_retired`] and [`skip_idle_to`](Self::skip_idle_to). The board is
+/// deterministic: the same accesses at the same times give the same results.
 pub struct Board {
     chipset: Chipset,
     slots: Slots,
@@ -108,22 +108,22 @@ pub struct Board {
     pci: Pci,
     remapping: Option<Remapping>,
     written: WrittenLog,
-    /// Interrupt messages for controllers that are not the board's.
+    /// MSIs queued for an external irqchip.
     diverted: Option<Vec<MsiMessage>>,
     history: Option<History>,
-    /// Levels of interrupt lines as [`take_line_changes`](Board::take_line_changes) last told them.
+    /// IRQ levels last reported by [`take_line_changes`](Board::take_line_changes).
     driven: u32,
     clock: InstructionClock,
-    /// How long an access to a port takes.
+    /// Latency of a port access.
     port_ns: u64,
     /// The earliest deadline of any device, in nanoseconds; `u64::MAX` for none.
     deadline_ns: u64,
-    /// Where a run is to end; `u64::MAX` for nowhere.
+    /// The time at which vCPUs must exit; `u64::MAX` for never.
     alarm_ns: u64,
-    /// A deadline was due when the processor last told the time.
+    /// Whether a device deadline had expired when the vCPU last updated the clock.
     was_due: bool,
     outcome: Option<Outcome>,
-    /// Of what is in no slot.
+    /// Exit counters of built-in devices.
     exits: [Exits; DeviceKind::ALL.len()],
 }
 
@@ -138,30 +138,28 @@ impl fmt::Debug for Board {
 }
 
 impl Board {
-    /// Processors that a board can have.
+    /// Maximum number of vCPUs.
     pub const MAX_PROCESSORS: u8 = 8;
-    /// Virtual functions that an adapter can have.
+    /// Maximum number of SR-IOV virtual functions per NIC.
     pub const MAX_VIRTUAL_FUNCTIONS: u8 = 7;
-    /// How long an access to a port takes unless [set](Self::set_port_time) otherwise, in
-    /// nanoseconds: a cycle of the ISA bus.
+    /// Default [latency](Self::set_port_time) of a port access in nanoseconds: one ISA bus cycle.
     pub const PORT_NS: u64 = 1_000;
-    /// Deadlines that one [`skip_idle`](Self::skip_idle) or one jump in time goes through.
+    /// Maximum number of deadlines processed by one [`skip_idle`](Self::skip_idle) or clock jump.
     pub const IDLE_STEPS: usize = 10_000;
 
-    /// Sets how long the guest waits for a port to answer, in nanoseconds; 1,000 unless set, as on
-    /// a PC's buses. Guests that poll a timer count on it. 0 is for an engine whose time is the
-    /// host's.
+    /// Sets the latency of a port access in nanoseconds. Guests that poll a timer rely on the
+    /// default of 1,000, which matches real hardware. Use 0 if the engine runs in host time.
     pub fn set_port_time(&mut self, ns: u64) {
         self.port_ns = ns;
     }
 
-    /// How long the guest waits for a port to answer, in nanoseconds.
+    /// The latency of a port access, in nanoseconds.
     #[must_use]
     pub fn port_time(&self) -> u64 {
         self.port_ns
     }
 
-    /// Which devices there are.
+    /// The set of built-in devices.
     #[must_use]
     pub fn chipset(&self) -> Chipset {
         self.chipset
@@ -173,25 +171,25 @@ impl Board {
         self.clock.now()
     }
 
-    /// When a device next does something by itself, in nanoseconds.
+    /// The earliest timer deadline of any device, in nanoseconds.
     #[must_use]
     pub fn next_deadline(&self) -> Option<u64> {
         (self.deadline_ns != u64::MAX).then_some(self.deadline_ns)
     }
 
-    /// Stops processors at this time too, in nanoseconds ([`Clock::deadline`]), and changes nothing
-    /// that the guest sees; `u64::MAX` for never.
+    /// Makes vCPUs also exit at time `ns` ([`Clock::deadline`]), invisibly to the guest. `u64::MAX`
+    /// disables the alarm.
     pub fn set_alarm(&mut self, ns: u64) {
         self.alarm_ns = ns;
     }
 
-    /// Whether a device had something to do when the processor last told the time.
+    /// Whether a device deadline had expired when the vCPU last updated the clock.
     #[must_use]
     pub fn was_due(&self) -> bool {
         self.was_due
     }
 
-    /// Lets idle time pass up to `ns`; timers that fall due on the way fire in order.
+    /// Advances the clock to `ns` as idle time, firing expired timers in order.
     pub fn skip_idle_to(&mut self, ns: u64) {
         self.note_idle(true);
         self.clock.skip_to(ns);
@@ -199,16 +197,16 @@ impl Board {
         self.note_idle(false);
     }
 
-    /// For a halted processor: skips to the next deadline, again until an interrupt or the end
-    /// of the machine comes. `false` when nothing would ever wake it.
+    /// Advances the clock for a halted vCPU, deadline by deadline, until an interrupt is pending or
+    /// the VM stops. Returns `false` if nothing can ever wake the vCPU.
     ///
-    /// At most [`IDLE_STEPS`](Self::IDLE_STEPS) deadlines are skipped in one call; `true` means to
-    /// look again.
+    /// One call skips at most [`IDLE_STEPS`](Self::IDLE_STEPS) deadlines, so the caller must check
+    /// for interrupts after `true`.
     pub fn skip_idle(&mut self) -> bool {
         self.skip_idle_until(Self::requests_interrupt)
     }
 
-    /// The same until `woken` says so, for machines with several processors.
+    /// Like [`skip_idle`](Self::skip_idle), but with the wakeup condition `woken`, for SMP guests.
     pub fn skip_idle_until(&mut self, woken: impl Fn(&Self) -> bool) -> bool {
         for _ in 0..Self::IDLE_STEPS {
             if woken(self) || self.outcome.is_some() {
@@ -222,34 +220,35 @@ impl Board {
         true
     }
 
-    /// Whether the processor that runs has an interrupt to take.
+    /// Whether the current vCPU has a pending interrupt.
     #[must_use]
     pub fn requests_interrupt(&self) -> bool {
         self.interrupts.requested()
     }
 
-    /// From now on accesses are those of `processor`, which has retired `retired` instructions and
-    /// is one of `sharers` that take turns: an instruction takes that part of its time.
+    /// Makes `processor`, which has retired `retired` instructions, the current vCPU. With
+    /// `sharers` time-sliced vCPUs, an instruction advances the clock by 1/`sharers` of its
+    /// duration.
     ///
     /// # Panics
     ///
-    /// When there is no such processor, or no sharer.
+    /// If there is no such vCPU, or `sharers` is zero.
     pub fn switch_to(&mut self, processor: usize, retired: u64, sharers: u64) {
         self.clock.switch(retired, sharers);
         self.interrupts.select(processor);
     }
 
-    /// The local APIC of a processor.
+    /// The local APIC of a vCPU.
     ///
     /// # Panics
     ///
-    /// When there is no such processor, or no local APIC ([`Chipset::Legacy`]).
+    /// When there is no such vCPU, or no local APIC ([`Chipset::Legacy`]).
     #[must_use]
     pub fn lapic(&self, processor: usize) -> &LocalApic {
         &self.interrupts.lapics()[processor]
     }
 
-    /// The same, to change it.
+    /// Mutable access to a vCPU's local APIC.
     ///
     /// # Panics
     ///
@@ -258,13 +257,13 @@ impl Board {
         &mut self.interrupts.lapics_mut()[processor]
     }
 
-    /// How many processors there are.
+    /// The number of vCPUs.
     #[must_use]
     pub fn processors(&self) -> usize {
         self.interrupts.lapics().len().max(1)
     }
 
-    /// Why the machine should stop, once the guest has said so.
+    /// The guest's request to stop the VM, if any.
     #[must_use]
     pub fn outcome(&self) -> Option<Outcome> {
         self.outcome
@@ -276,8 +275,8 @@ impl Board {
         self.slots.device()
     }
 
-    /// Calls `what` with that device, to act on it from outside the guest, as a user presses a
-    /// button; `None` if there is none.
+    /// Calls `action` with the first device of type `T`, then updates its interrupts and deadline.
+    /// Use it for host events such as a button press. Returns `None` if there is no such device.
     pub fn with_device<T: Any, A>(&mut self, what: impl FnOnce(&mut T) -> A) -> Option<A> {
         let (slot, device) = self.slots.device_mut()?;
         let answer = what(device);
@@ -286,19 +285,19 @@ impl Board {
         Some(answer)
     }
 
-    /// Forgets which memory devices have written ([`Mmio::take_written`]). The host's processors
-    /// need not be told, so loops around KVM call this now and then.
+    /// Clears the log of DMA writes ([`Mmio::take_written`]). Hardware vCPUs do not consume the
+    /// log, so a KVM run loop calls this periodically.
     pub fn forget_written(&self) {
         self.written.forget();
     }
 
-    /// Calls `notice` with first address and length before a device writes to memory, so that the
-    /// old contents can be copied.
+    /// Registers `notice` to be called with the address and length of each DMA write before it
+    /// happens, so that the old contents can be copied.
     pub fn tell_before_writes(&self, notice: impl Fn(u64, u64) + Send + 'static) {
         self.written.tell(Box::new(notice));
     }
 
-    /// Sets the clock that guests read the time of day from, to a part of a second.
+    /// Sets the RTC, with sub-second precision.
     pub fn set_time_of_day(&mut self, since_1970: Duration) {
         self.with_device(|clock: &mut Mc146818| {
             let seconds = i64::try_from(since_1970.as_secs()).unwrap_or(i64::MAX);
@@ -306,19 +305,19 @@ impl Board {
         });
     }
 
-    /// Something has come to the other end of a network's cable: the adapter asks its
-    /// [`Wire`](crate::Wire) at once, and not only at the deadline that it has heard of.
+    /// Makes the NIC poll its [`Wire`](crate::Wire) now instead of at its next deadline. Call it
+    /// when the backend has new frames.
     pub fn look_at_network(&mut self) {
         self.with_device(|_: &mut Network| ());
     }
 
-    /// Types into the serial line.
+    /// Queues input for the serial console.
     pub fn push_input(&mut self, bytes: &[u8]) {
         self.with_device(|com1: &mut Com1| com1.push_input(bytes));
     }
 
-    /// Types into a further [`SerialPort`](crate::SerialPort) by its name, such as `COM4`; `false`
-    /// if the board has none of that name.
+    /// Queues input for the [`SerialPort`](crate::SerialPort) named `port`, such as `COM4`. Returns
+    /// `false` if there is no such port.
     pub fn push_input_on(&mut self, port: &str, bytes: &[u8]) -> bool {
         let found = self
             .slots
@@ -332,8 +331,7 @@ impl Board {
         true
     }
 
-    /// Removes the device at the port by which guests end the machine with a code (0xf4): for
-    /// machines that have it elsewhere, or not at all.
+    /// Removes the debug-exit device from port 0xf4, for VMs that have it elsewhere or not at all.
     pub fn remove_debug_exit(&mut self) {
         for &(first, _) in DebugExit::PORTS {
             self.slots.release_ports(first);
@@ -345,19 +343,19 @@ impl Board {
         self.with_device(|pm: &mut AcpiPm| pm.press(Button::Power));
     }
 
-    /// Takes what the guest wrote to the debug console.
+    /// Takes the output of the debug console.
     pub fn take_debug_output(&mut self) -> Vec<u8> {
         let console = self.slots.device_mut::<DebugConsole>();
         console.map_or_else(Vec::new, |(_, console)| console.take_output())
     }
 
-    /// When the guest said that it had booted, in nanoseconds.
+    /// The time at which the guest signalled boot completion, in nanoseconds.
     #[must_use]
     pub fn booted_at(&self) -> Option<u64> {
         self.device::<BootTimer>()?.booted_at()
     }
 
-    /// What the remapping unit counted, and its cache of translations, if there is one.
+    /// The IOMMU and IOTLB counters, if there is an IOMMU.
     #[cfg(feature = "iommu")]
     #[must_use]
     pub fn remapping_counters(&self) -> Option<(Counters, IotlbCounters)> {
@@ -371,20 +369,20 @@ impl Board {
         self.device().map(Network::adapter)
     }
 
-    /// Has the guest read the first page of an e1000's registers as memory, as a host can map it:
-    /// see [`E1000::set_readable_page`](e1000::E1000::set_readable_page).
+    /// Lets the guest read the e1000's first register page as plain memory; see
+    /// [`E1000::set_readable_page`](e1000::E1000::set_readable_page).
     pub fn map_adapter_to_read(&mut self) {
         self.with_device(Network::map_to_read);
     }
 
-    /// What the [assigned](Self::assign) function did, if there is one.
+    /// The counters of the [assigned](Self::assign) device, if there is one.
     #[cfg(feature = "iommu")]
     #[must_use]
     pub fn assigned(&self) -> Option<AssignedCounts> {
         self.device().map(Assigned::counts)
     }
 
-    /// Why that function is gone, if it is.
+    /// The error that disconnected the assigned device, if any.
     #[cfg(feature = "iommu")]
     #[must_use]
     pub fn assigned_failure(&self) -> Option<&std::io::Error> {

@@ -1,47 +1,45 @@
-//! Where things lie in the PC: what kernels are told of is from `guest-boot`, and here are the
-//! devices' places.
+//! The PC's address and IRQ map: the layout of `guest-boot`, plus device addresses.
 
 #[cfg(feature = "boot")]
 pub use guest_boot::layout::*;
 #[cfg(not(feature = "boot"))]
 pub use pc_platform::layout::*;
 
-/// The remapping unit: chipsets have it here, and guests that look for no table expect it.
+/// The IOMMU's conventional base address, which guests that ignore the DMAR table assume.
 pub const IOMMU: u64 = 0xfed9_0000;
-/// Bytes of its registers.
+/// The size of the IOMMU's register region.
 pub const IOMMU_LENGTH: u64 = 0x1000;
-/// Bus, device and function that the I/O APIC's messages come from: 00:04.0, as if it were part of
-/// that function. The function is there with the test device only, whose guests say that its pin's
-/// messages are its own.
+/// The I/O APIC's requester ID: 00:04.0. It matches the optional `edu` device, because test guests
+/// expect that device's INTx interrupts to carry its own ID.
 pub const IOAPIC_SOURCE: u16 = (EDU_SLOT as u16) << 3;
 
 /// Device number of the network adapter on PCI bus 0.
 pub const NETWORK_SLOT: u8 = 3;
-/// Where the network adapter's registers are after reset.
+/// The NIC's initial MMIO address.
 pub const NETWORK_MEMORY: u32 = 0xfeb0_0000;
-/// Where its ports are after reset.
+/// The NIC's initial port address.
 pub const NETWORK_PORTS: u16 = 0xc000;
-/// The interrupt that its INTA# is wired to.
+/// The NIC's INTA# line.
 pub const NETWORK_IRQ: u8 = 11;
-/// Device number of the bus master for test guests.
+/// The `edu` test device's PCI device number.
 pub const EDU_SLOT: u8 = 4;
-/// Where its registers are after reset.
+/// The `edu` device's initial MMIO address.
 pub const EDU_MEMORY: u32 = 0xfe00_0000;
-/// The interrupt that its INTA# is wired to.
+/// The `edu` device's INTA# line.
 pub const EDU_IRQ: u8 = 10;
-/// Device number of a function that is not the board's.
+/// The assigned device's PCI device number.
 pub const ASSIGNED_SLOT: u8 = 5;
-/// The interrupt that its INTA# is wired to.
+/// The assigned device's INTA# line.
 pub const ASSIGNED_IRQ: u8 = 5;
-/// Where its windows of memory are after reset, as far as they fit.
+/// The allocation range for the assigned device's memory BARs.
 pub const ASSIGNED_MEMORY: std::ops::Range<u64> = 0xe000_0000..0xfe00_0000;
-/// Where its ports are, likewise.
+/// The allocation range for the assigned device's I/O BARs.
 pub const ASSIGNED_PORTS: std::ops::Range<u64> = 0xd000..0x1_0000;
-/// Where the windows of other functions are after reset, as far as they fit.
+/// The allocation range for all other memory BARs.
 pub const SLOT_MEMORY: std::ops::Range<u64> = 0xfe10_0000..0xfeb0_0000;
-/// Where their ports are, likewise.
+/// The allocation range for all other I/O BARs.
 pub const SLOT_PORTS: std::ops::Range<u64> = 0xc100..0xd000;
-/// The interrupt that their INTA# is wired to; they share it.
+/// The INTA# line that all other functions share.
 pub const SLOT_IRQ: u8 = NETWORK_IRQ;
 
 #[cfg(all(test, feature = "boot"))]

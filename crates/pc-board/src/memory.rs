@@ -1,4 +1,4 @@
-//! Guest memory as the host has it: what is in use, and what is given back.
+//! Measures, zeroes and releases the host memory behind guest RAM.
 
 mod given_back;
 mod resident;

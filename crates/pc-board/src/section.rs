@@ -1,10 +1,9 @@
-//! A part of a saved machine: a version and bytes that describe themselves, so that a later release
-//! can read them.
+//! A snapshot section: versioned, self-describing CBOR that later releases can read.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// The saved state of one device, processor or wire.
+/// The saved state of one device, vCPU or network backend.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Section {
     version: u16,
@@ -12,50 +11,50 @@ pub struct Section {
     data: Vec<u8>,
 }
 
-/// Why a part of a machine cannot be saved or restored.
+/// Why a part of a VM cannot be saved or restored.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StateError {
     /// The device has state that cannot be copied.
     #[error("it cannot be saved")]
     Unsupported,
-    /// It is in the middle of something that cannot be saved.
+    /// The device's current state cannot be saved, for example because an operation is in progress.
     #[error("it cannot be saved now: {0}")]
     Busy(String),
-    /// Another release saved it, in a form that this one does not know.
+    /// The state has an unsupported format version.
     #[error("version {found} of its state is not known; this release reads {known}")]
     Version {
-        /// The version of what was saved.
+        /// The version in the snapshot.
         found: u16,
-        /// The one that is known.
+        /// The supported version.
         known: u16,
     },
-    /// The bytes are no state of such a device.
+    /// The state cannot be decoded.
     #[error("its state cannot be read: {0}")]
     Encoding(String),
-    /// A value that the device can never have.
+    /// The saved state contains an invalid value.
     #[error("its state is not valid: {0}")]
     Invalid(String),
 }
 
 impl StateError {
-    /// For the errors of devices, which name the field.
+    /// Wraps a device's validation error.
     pub fn invalid(error: impl std::fmt::Display) -> Self {
         Self::Invalid(error.to_string())
     }
 
-    /// For devices that hold something back.
+    /// Wraps the reason why a device cannot be saved now.
     pub fn busy(error: impl std::fmt::Display) -> Self {
         Self::Busy(error.to_string())
     }
 }
 
 impl Section {
-    /// Version `version` of a state.
+    /// Serializes `state` with the given format version.
     ///
     /// # Panics
     ///
-    /// For types that serde cannot write down, such as maps with keys that are no texts.
+    /// If `state` fails to serialize.
     #[must_use]
     pub fn new(version: u16, state: &impl Serialize) -> Self {
         let mut data = Vec::new();
@@ -71,8 +70,7 @@ impl Section {
             .ok_or(StateError::Version { found, known })
     }
 
-    /// As [`get`](Self::get), without a value for each number in between: for the few states that
-    /// are long.
+    /// Like [`get`](Self::get), but without an intermediate value tree. Use it for large states.
     ///
     /// # Errors
     ///
@@ -83,34 +81,34 @@ impl Section {
             .map_err(|error| StateError::Encoding(error.to_string()))
     }
 
-    /// The state, if it is of this version.
+    /// Deserializes the state.
     ///
     /// # Errors
     ///
-    /// When it is of another, or no such state.
+    /// If the version differs or the data cannot be decoded as `T`.
     pub fn get<T: DeserializeOwned>(&self, version: u16) -> Result<T, StateError> {
         self.check_version(version)?;
         let encoding = |error: &dyn std::fmt::Display| StateError::Encoding(error.to_string());
-        // By way of one type that bytes become: a reader of bytes for each of the hundred that
-        // devices have would be a third of this crate's code.
+        // Decode through `Value`: instantiating the CBOR reader for each of about a hundred state
+        // types would make up a third of this crate's code.
         let value: ciborium::Value =
             ciborium::from_reader(&self.data[..]).map_err(|error| encoding(&error))?;
         value.deserialized().map_err(|error| encoding(&error))
     }
 
-    /// A state as it was stored, by [`version`](Self::version) and [`bytes`](Self::bytes).
+    /// Rebuilds a section from its [`version`](Self::version) and [`bytes`](Self::bytes).
     #[must_use]
     pub fn stored(version: u16, data: Vec<u8>) -> Self {
         Self { version, data }
     }
 
-    /// Its version.
+    /// The format version.
     #[must_use]
     pub fn version(&self) -> u16 {
         self.version
     }
 
-    /// Its bytes.
+    /// The serialized state.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         &self.data

@@ -1,4 +1,4 @@
-//! The host's network as the other end of the cable, through a tap device.
+//! A network backend that uses a host TAP device.
 #![expect(
     unsafe_code,
     reason = "a tap device gets its name by an ioctl; this module holds the one call"
@@ -12,26 +12,26 @@ use std::os::unix::fs::OpenOptionsExt;
 
 use crate::devices::Wire;
 
-/// One end of a tap device. Frames come whole: no headers of the host's, no segmentation offload.
+/// A TAP device that carries plain Ethernet frames, without extra headers or segmentation offload.
 #[derive(Debug)]
 pub struct Tap {
     device: File,
     look_at: u64,
     lost: u64,
-    /// Where frames are read to.
+    /// The receive buffer.
     frame: Box<[u8]>,
 }
 
-/// Why there is no tap device.
+/// Why a TAP device cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum TapError {
-    /// The name is empty, longer than an interface's, or has a zero in it.
+    /// The name is empty, too long, or contains a NUL byte.
     #[error("{name:?} cannot be the name of an interface")]
     Name {
         /// The name.
         name: String,
     },
-    /// The host has no such driver, or does not let us.
+    /// The host lacks the TUN driver or denies access to it.
     #[error("/dev/net/tun cannot be opened")]
     Open(#[source] io::Error),
     /// The interface is in use, is no tap device, or must be created by a user with the right to:
@@ -42,18 +42,18 @@ pub enum TapError {
     Attach {
         /// The name.
         name: String,
-        /// What the host says.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
 }
 
 impl Tap {
-    /// Attaches to the tap device `name`, which is made if there is none and the host lets us.
+    /// Attaches to the TAP device `name`, creating it if necessary and permitted.
     ///
     /// # Errors
     ///
-    /// Says what the host does not allow.
+    /// If the name is invalid or the host denies access.
     pub fn open(name: &str) -> Result<Self, TapError> {
         let request = request(name).ok_or_else(|| TapError::Name { name: name.into() })?;
         let device = OpenOptions::new()
@@ -79,7 +79,7 @@ impl Tap {
         })
     }
 
-    /// Frames that the host did not take.
+    /// The number of frames dropped on transmit.
     #[must_use]
     pub fn lost(&self) -> u64 {
         self.lost
@@ -125,11 +125,11 @@ fn request(name: &str) -> Option<libc::ifreq> {
     fits.then_some(request)
 }
 
-/// How long the board waits until it looks for frames again.
+/// The polling interval.
 const LOOK_NS: u64 = 500_000;
-/// Frames taken at one look.
+/// Maximum number of frames read per poll.
 const FRAMES_AT_ONCE: usize = 64;
-/// Bytes of the longest frame that is looked at.
+/// The size of the receive buffer.
 const FRAME_MAX: usize = 65_553;
 
 #[cfg(test)]
@@ -145,8 +145,7 @@ mod tests {
 
     #[test]
     fn a_device_that_is_not_ours_is_refused_by_name() {
-        // The loopback interface is there and is no tap device; without rights the answer is the
-        // same.
+        // `lo` exists and is not a TAP device, so this fails with or without privileges.
         match Tap::open("lo") {
             Err(TapError::Attach { name, .. }) => assert_eq!(name, "lo"),
             Err(TapError::Open(error)) => test_support::skip("tun", error),

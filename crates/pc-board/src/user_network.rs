@@ -1,5 +1,4 @@
-//! A network without the host's: a router at 10.0.2.2 that gives the guest an address by DHCP,
-//! refuses names, answers pings, and has the small services of old at hand.
+//! An isolated network: a router at 10.0.2.2 that answers pings and runs these services.
 //!
 //! | port | service |
 //! |---|---|
@@ -9,10 +8,9 @@
 //! | TCP 9 | discard (RFC 863), counted |
 //! | TCP 19 | characters (RFC 864), as many as the connection takes, up to 16 MiB |
 //!
-//! Deterministic: time is the board's, and nothing else comes in but frames. So what came since the
-//! router was started is its state: a restored network is started again, and hears all of it once
-//! more. When much has come and there is no connection, the router starts anew by itself, in every
-//! run at the same point.
+//! The router is deterministic: its only inputs are frames and board time. Its saved state is
+//! therefore an event log, which a restore replays on a fresh router. When the log is long and no
+//! connection is open, the router restarts and drops the log, at the same point in every run.
 
 mod addresses;
 mod dhcp;
@@ -32,12 +30,12 @@ use crate::section::{Section, StateError};
 pub use addresses::{AddressError, UserAddresses};
 use router::Router;
 
-/// What passed through the services.
+/// Traffic counters of the built-in services.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserNetworkCounts {
     /// Addresses acknowledged by DHCP.
     pub leases: u64,
-    /// Questions refused.
+    /// DNS queries refused.
     pub refused_names: u64,
     /// Bytes that came back from the echo services.
     pub echoed: u64,
@@ -47,23 +45,22 @@ pub struct UserNetworkCounts {
     pub generated: u64,
 }
 
-/// The other end of the guest's cable.
+/// An isolated, deterministic network backend with DHCP and test services.
 pub struct UserNetwork {
     router: Router,
     past: Past,
-    /// Bytes of frames in it.
+    /// The approximate size of the event log.
     past_bytes: usize,
 }
 
-/// How the router came to be what it is.
+/// The event log from which the router's state is rebuilt.
 #[derive(Serialize, Deserialize)]
 struct Past {
-    /// When it was started, and how often one was before.
+    /// The router's start time and restart count.
     started: (u64, u64),
-    /// What had passed through the services then.
+    /// The counters at that start.
     counts: UserNetworkCounts,
-    /// What came since, at which time: frames of the guest's, or nothing but time. `None` when it
-    /// was too much to keep.
+    /// Timestamped guest frames and polls (no frame). `None` once the log has overflowed.
     events: Option<Vec<(u64, Option<ByteBuf>)>>,
 }
 
@@ -94,7 +91,7 @@ impl UserNetwork {
         }
     }
 
-    /// What passed through the services.
+    /// Traffic counters of the built-in services.
     #[must_use]
     pub fn counts(&self) -> UserNetworkCounts {
         self.router.counts
@@ -110,7 +107,7 @@ impl UserNetwork {
         }
     }
 
-    /// Forgets a long past as soon as no connection depends on it.
+    /// Restarts the router and drops a long log, once no connection depends on it.
     fn forget(&mut self, now: u64) {
         if self.past_bytes > PAST_LONG && self.router.is_quiet() {
             let (_, before) = self.past.started;
@@ -180,9 +177,9 @@ impl fmt::Debug for UserNetwork {
     }
 }
 
-/// Bytes that an event without a frame counts for.
+/// The size charged per event, in addition to its frame.
 const EVENT: usize = 32;
-/// A past that is better forgotten.
+/// The log size above which an idle router restarts.
 const PAST_LONG: usize = 1 << 20;
-/// The most that is kept.
+/// The maximum log size.
 const PAST_MAX: usize = 64 << 20;

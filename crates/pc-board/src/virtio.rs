@@ -1,8 +1,8 @@
-//! Virtio devices of other crates as functions of the machine.
+//! Adds virtio devices from other crates to the board.
 //!
 //! A device implements [`VirtioDevice`](crate::virtio_pci::VirtioDevice) and
-//! [`Serve`](crate::virtio_pci::virtqueue::Serve), and knows neither PCI nor the machine. One line
-//! plugs it in:
+//! [`Serve`](crate::virtio_pci::virtqueue::Serve), and knows neither PCI nor the VM. One line plugs
+//! it in:
 //!
 //! ```
 //! use pc_board::guest_boot::kernel::allocate_ram;
@@ -78,8 +78,8 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! What is behind a device, such as the disk of `virtio-blk`, is lent to it for each call. If it
-//! implements [`Backend`], the device is saved with the machine.
+//! A device borrows its backend, such as the disk of `virtio-blk`, for each call. The backend adds
+//! snapshot support through [`Backend`].
 
 pub use crate::devices::{
     Backed, Backend, ConsoleUser, GuestPages, Monitor, PortUsers, RandomNumbers,

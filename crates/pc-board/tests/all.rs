@@ -1,3 +1,3 @@
-//! All tests that use the crate as programs do, linked once.
+//! The integration tests, linked into one executable.
 
 mod slot_device;

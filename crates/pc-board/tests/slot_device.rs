@@ -1,5 +1,4 @@
-//! A device written with `SlotDevice`, as programs of earlier releases have them, and all that the
-//! board asks of it.
+//! Tests a device that implements the older `SlotDevice` trait.
 
 use std::io;
 
@@ -8,7 +7,7 @@ use pc_board::{
     Board, BoardConfig, Claims, Context, Outcome, Place, PortIo, Section, SlotDevice, StateError,
 };
 
-/// A PCI function with a window of ports, a timer, and a state.
+/// A PCI function with an I/O BAR, a timer and saved state.
 #[derive(Default)]
 struct Old {
     value: u8,
@@ -139,7 +138,7 @@ fn it_ends_the_machine_and_is_found_by_its_type() {
     assert_eq!(board.device::<Old>().unwrap().value, 0);
     board.port_write(0x444, &[0xff]);
     assert_eq!(board.outcome(), Some(Outcome::PowerOff));
-    // So it does when its user says so, not the guest.
+    // A stop request also takes effect after a host event.
     let mut board = self::board();
     board.with_device(|old: &mut Old| old.ends = true).unwrap();
     assert_eq!(board.outcome(), Some(Outcome::PowerOff));

@@ -1,5 +1,5 @@
-//! Guest memory as the board's devices see it: through the remapping unit, where there is one. What
-//! they write is noted, because the processor may have decoded code there.
+//! DMA access to guest memory, through the IOMMU if there is one. Writes are logged because they
+//! may invalidate translated code.
 
 use std::fmt;
 use std::iter::FusedIterator;
@@ -23,22 +23,22 @@ pub struct BusMemory {
     written: WrittenLog,
 }
 
-/// What devices have written, for the processors to be told.
+/// A log of DMA writes, which vCPUs use to invalidate translated code.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct WrittenLog(Arc<Mutex<Log>>);
 
 #[derive(Debug, Default)]
 struct Log {
     written: Vec<Written>,
-    /// Processors see by themselves what is written.
+    /// Logging is off because the vCPUs are coherent with DMA.
     is_ignored: bool,
-    /// Whom to tell before something is written, where memory can go back.
+    /// Called before each write, to support rollback.
     notice: Notice,
-    /// Others than this process know where the host has the guest's pages.
+    /// An assigned device may access guest pages, so they must not be released to the host.
     is_pinned: bool,
 }
 
-/// Gets first address and length of what is about to be written.
+/// A callback that receives the address and length of an upcoming write.
 #[derive(Default)]
 struct Notice(Option<Box<dyn Fn(u64, u64) + Send>>);
 
@@ -48,16 +48,16 @@ impl fmt::Debug for Notice {
     }
 }
 
-/// A stretch of memory: first address and length.
+/// A memory range: address and length.
 pub(crate) type Written = (u64, u64);
 
 impl WrittenLog {
-    /// A stretch that was written since it was last taken; `None` when all are.
+    /// Removes and returns a logged range.
     pub(crate) fn take(&self) -> Option<Written> {
         self.lock().written.pop()
     }
 
-    /// Forgets them: for processors that see by themselves what is written.
+    /// Clears the log.
     pub(crate) fn forget(&self) {
         self.lock().written.clear();
     }
@@ -83,20 +83,19 @@ impl WrittenLog {
         }
     }
 
-    /// Notes nothing from now on.
+    /// Clears the log and stops logging.
     pub(crate) fn ignore(&self) {
         let mut log = self.lock();
         log.is_ignored = true;
         log.written.clear();
     }
 
-    /// Calls `notice` before anything is written from now on.
+    /// Registers `notice` to be called before each write.
     pub(crate) fn tell(&self, notice: Box<dyn Fn(u64, u64) + Send>) {
         self.lock().notice = Notice(Some(notice));
     }
 
-    /// Has each page of the guest stay where the host has it, for a device that reaches it by
-    /// itself.
+    /// Keeps the balloon from releasing guest pages, which an assigned device may access directly.
     pub(crate) fn pin(&self) {
         self.lock().is_pinned = true;
     }
@@ -107,7 +106,7 @@ impl WrittenLog {
 }
 
 impl BusMemory {
-    /// Memory as it is.
+    /// Untranslated access to `ram`.
     pub(crate) fn new(ram: Ram, written: WrittenLog) -> Self {
         Self {
             ram,
@@ -116,7 +115,7 @@ impl BusMemory {
         }
     }
 
-    /// Memory as a device has it in `view`, through the remapping unit.
+    /// Access to `ram` through the IOMMU.
     pub(crate) fn behind(view: View, ram: Ram, written: WrittenLog) -> Self {
         Self {
             view: Some(view),
@@ -124,19 +123,19 @@ impl BusMemory {
         }
     }
 
-    /// The memory itself, where nothing is in between.
+    /// The underlying RAM, unless an IOMMU translates accesses.
     pub(crate) fn plain(&self) -> Option<&Ram> {
         self.view.is_none().then_some(&self.ram)
     }
 
-    /// Whether the guest decides where the device's addresses lead to.
+    /// Whether an IOMMU translates the device's addresses.
     #[must_use]
     pub fn is_translated(&self) -> bool {
         self.view.is_some()
     }
 
-    /// A device is about to write to the rings of a queue, which it reaches without this memory's
-    /// help.
+    /// Runs the write hook for a virtqueue's device-writable areas, since ring accesses can bypass
+    /// this type.
     pub(crate) fn before_rings(&self, config: &Config) {
         let size = u64::from(config.size);
         let (start, length) = match config.layout {
@@ -147,13 +146,12 @@ impl BusMemory {
         self.written.before(config.device, 4);
     }
 
-    /// Notes a stretch that was written by other ways than this memory.
+    /// Logs a write to a range.
     pub(crate) fn note(&self, start: u64, length: u64) {
         self.written.note(start, length);
     }
 
-    /// Makes whole pages of memory zero that the guest does without, and lets the host have them,
-    /// unless they are pinned.
+    /// Zeroes ballooned pages and, unless they are pinned, releases them to the host.
     pub(crate) fn give_back(&self, given: &mut GivenBack, start: u64, length: u64) {
         self.note(start, length);
         let is_pinned = self.written.lock().is_pinned;
@@ -164,7 +162,7 @@ impl BusMemory {
         cleared.expect("only memory is given back");
     }
 
-    /// Where a range leads to, piece by piece.
+    /// Translates an IOVA range into guest-physical ranges.
     fn pieces(
         &self,
         start: GuestAddress,
@@ -204,7 +202,7 @@ impl GuestMemory for BusMemory {
     }
 }
 
-/// Pieces of guest-physical memory: first address and length.
+/// Guest-physical ranges, as address and length.
 enum Pieces {
     Whole(Option<(GuestAddress, usize)>),
     Several(std::vec::IntoIter<(GuestAddress, usize)>),
@@ -221,7 +219,7 @@ impl Iterator for Pieces {
     }
 }
 
-/// The host's slices of some pieces.
+/// Iterates over the host slices that back guest-physical ranges.
 struct Slices<'a> {
     memory: &'a BusMemory,
     pieces: Pieces,

@@ -1,4 +1,4 @@
-//! Graphics and sound: the pictures and samples that a guest makes.
+//! Access to the graphics and sound devices.
 
 use ac97::{Ac97, Played};
 use virtio_gpu::{GpuFeatures, VirtioGpu};
@@ -8,8 +8,8 @@ use crate::devices::{GraphicsCard, SoundCard, VirtioSlot};
 use crate::memory::Ram;
 
 impl Board {
-    /// Adds a graphics card with a monitor of `width` by `height` points, whose
-    /// [picture](VirtioGpu::picture) the [card](Self::graphics) has.
+    /// Adds a virtio-gpu [device](Self::graphics) with a display of `width` by `height` pixels.
+    /// [`VirtioGpu::picture`] returns its framebuffer.
     ///
     /// # Errors
     ///
@@ -30,20 +30,20 @@ impl Board {
         Some(slot.device().device())
     }
 
-    /// Does something with the graphics card, such as to [change its
-    /// monitor](VirtioGpu::set_monitor); `None` if there is none.
+    /// Calls `action` with the graphics card, for example to [resize its
+    /// display](VirtioGpu::set_monitor). Returns `None` if there is no card.
     pub fn with_graphics<A>(&mut self, what: impl FnOnce(&mut VirtioGpu) -> A) -> Option<A> {
         self.with_device(|slot: &mut VirtioSlot<GraphicsCard>| what(slot.device_mut().device_mut()))
     }
 
-    /// Has `watcher` look at the graphics card each time before the guest changes something there.
+    /// Registers `watcher` to be called before the graphics card processes guest requests.
     pub fn watch_graphics(&mut self, watcher: impl FnMut(&VirtioGpu) + Send + 'static) {
         self.with_device(|slot: &mut VirtioSlot<GraphicsCard>| {
             slot.device_mut().watch(Box::new(watcher));
         });
     }
 
-    /// Adds a sound card. [`Ac97::listen`] starts keeping its samples.
+    /// Adds a sound card. [`Ac97::listen`] starts capturing its output.
     ///
     /// # Errors
     ///
@@ -52,13 +52,13 @@ impl Board {
         self.plug(|socket| SoundCard::new(ram, socket))
     }
 
-    /// Does something with the sound card, such as to [listen](Ac97::listen); `None` if there is
-    /// none.
+    /// Calls `action` with the sound card, for example to [capture its output](Ac97::listen).
+    /// Returns `None` if there is no card.
     pub fn with_sound<A>(&mut self, what: impl FnOnce(&mut Ac97) -> A) -> Option<A> {
         self.with_device(|card: &mut SoundCard| what(card.device_mut()))
     }
 
-    /// What the sound card has played since the last call, after [`Ac97::listen`].
+    /// Takes the samples played since the last call. Requires [`Ac97::listen`].
     pub fn take_played(&mut self) -> Vec<Played> {
         self.with_sound(Ac97::take_played).unwrap_or_default()
     }
@@ -74,7 +74,7 @@ mod tests {
 
     const SIZE: u64 = 1 << 20;
 
-    /// A register of configuration space of 00:07.0, which is behind the graphics card.
+    /// Selects a configuration register of the sound card at 00:07.0.
     fn select(board: &mut Board, register: u32) {
         let address = 0x8000_3800 | register;
         board.port_write(0xcf8, &address.to_le_bytes());
@@ -96,7 +96,7 @@ mod tests {
         ram.write_obj(list, GuestAddress(0x1000)).unwrap();
         ram.write_slice(&[5; 192], GuestAddress(0x2000)).unwrap();
         let mut first = board(&ram);
-        // The function answers at its ports, and may reach memory.
+        // Enable I/O decoding and bus mastering.
         select(&mut first, 4);
         first.port_write(0xcfc, &[5, 0]);
         select(&mut first, 0x14);
@@ -108,7 +108,7 @@ mod tests {
         first.port_write(ports + 0x1b, &[0x11]);
         let began = first.now();
         first.skip_idle_to(began + 1_500_000);
-        // It is heard buffer by buffer.
+        // Samples are delivered one buffer at a time.
         assert_eq!(first.take_played()[0].frames.len(), 48);
         assert_eq!(first.lines() & 1 << 11, 0);
 

@@ -1,13 +1,13 @@
 //! Time as a function of instructions retired, plus the idle time that was skipped.
 
-/// Nanoseconds since the machine started, counted in instructions of the processor that runs.
+/// Nanoseconds since VM start, derived from the current vCPU's instruction count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(super) struct InstructionClock {
-    /// The time when the processor that runs had retired `from`.
+    /// The time at which the current vCPU had retired `from` instructions.
     base_ns: u64,
     from: u64,
     ns_per_instruction: u64,
-    /// How many processors take turns: an instruction takes each a part of its time.
+    /// The number of time-sliced vCPUs; divides the time per instruction.
     sharers: u64,
     retired: u64,
 }
@@ -24,12 +24,12 @@ impl InstructionClock {
         }
     }
 
-    /// The clock, if time passes by it and has not come near its end.
+    /// Validates a restored clock: it must advance and be far from overflow.
     pub(super) fn checked(self) -> Result<Self, &'static str> {
         if self.ns_per_instruction == 0 || self.sharers == 0 {
             return Err("it stands still");
         }
-        // Each would have thousands of timers fire.
+        // Otherwise a single instruction could fire thousands of timers.
         if self.ns_per_instruction > SLOWEST {
             return Err("its instructions take longer than any processor's");
         }
@@ -50,8 +50,8 @@ impl InstructionClock {
         self.retired = retired;
     }
 
-    /// Goes on with a processor that has retired `retired`, one of `sharers`. Less than a
-    /// nanosecond may be lost.
+    /// Switches to a vCPU that has retired `retired` instructions, one of `sharers` time-sliced
+    /// vCPUs. Rounding loses less than a nanosecond.
     pub(super) fn switch(&mut self, retired: u64, sharers: u64) {
         assert!(sharers > 0, "at least one processor runs");
         self.base_ns = self.now();
@@ -63,11 +63,11 @@ impl InstructionClock {
         self.retired
     }
 
-    /// The last nanosecond that 64 bits can count lasts for ever.
+    /// The current time, saturating at `u64::MAX`.
     pub(super) fn now(&self) -> u64 {
         let instructions = self.retired.saturating_sub(self.from);
         let all = instructions.saturating_mul(self.ns_per_instruction);
-        // A division takes a while, and this is asked at each exit.
+        // Avoid the division in the common case: this runs on every exit.
         let passed = match self.sharers {
             1 => all,
             sharers => all / sharers,
@@ -75,8 +75,8 @@ impl InstructionClock {
         self.base_ns.saturating_add(passed)
     }
 
-    /// The time at instruction 0, modulo 2^64, and nanoseconds for each from there, if it goes on
-    /// so while one processor runs.
+    /// The clock as a linear function: the time at instruction 0 (modulo 2^64) and nanoseconds per
+    /// instruction. `None` while several vCPUs are time-sliced.
     pub(super) fn line(&self) -> Option<(u64, u64)> {
         let before = self.from.wrapping_mul(self.ns_per_instruction);
         (self.sharers == 1).then(|| (self.base_ns.wrapping_sub(before), self.ns_per_instruction))
@@ -88,12 +88,12 @@ impl InstructionClock {
         self.base_ns = self.base_ns.saturating_add(skipped);
     }
 
-    /// Lets `ns` pass for the processor that runs, beside its instructions.
+    /// Charges `ns` of stall time to the current vCPU.
     pub(super) fn pass(&mut self, ns: u64) {
         self.base_ns = self.base_ns.saturating_add(ns / self.sharers);
     }
 
-    /// The count of retired instructions at which `ns` has come.
+    /// The instruction count at which the clock reaches `ns`.
     pub(super) fn instruction_at(&self, ns: u64) -> u64 {
         let wait = ns.saturating_sub(self.base_ns).saturating_mul(self.sharers);
         let instructions = wait.div_ceil(self.ns_per_instruction);
@@ -101,10 +101,9 @@ impl InstructionClock {
     }
 }
 
-/// The longest that an instruction or an access to a port can take in a machine that is restored,
-/// in nanoseconds.
+/// Upper limit for a snapshot's instruction time and port latency, in nanoseconds.
 pub(super) const SLOWEST: u64 = 1_000_000;
-/// The latest time of a machine that is restored, 146 years after its start: it has as long to go.
+/// Upper limit for a snapshot's clock: 146 years, which leaves ample headroom before overflow.
 const LATEST: u64 = 1 << 62;
 
 #[cfg(test)]

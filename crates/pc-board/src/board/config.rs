@@ -1,4 +1,4 @@
-//! What a board is built with, and how it is put together: one line for each device of a PC.
+//! Board configuration and construction.
 
 use std::fmt;
 
@@ -23,12 +23,12 @@ use crate::layout::{ACPI_PM, EDU_IRQ, EDU_SLOT, LOW_RAM_END, NETWORK_IRQ, NETWOR
 use crate::layout::{ASSIGNED_IRQ, ASSIGNED_SLOT};
 use crate::memory::Ram;
 
-/// Which devices there are.
+/// The set of built-in devices.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Chipset {
     /// No APIC and no ACPI: 8259A, 8254, CMOS, i8042, COM1 and the debug ports.
     Legacy,
-    /// The same with a local APIC in virtual-wire mode, an I/O APIC, ACPI and PCI.
+    /// The legacy devices plus a local APIC in virtual-wire mode, an I/O APIC, ACPI and PCI.
     Acpi,
 }
 
@@ -40,11 +40,11 @@ impl Chipset {
     pub const M1: Self = Self::Acpi;
 }
 
-/// What a board is built with. [`Board::add`] and its kind add more.
+/// A board's configuration. More devices can be added later, for example with [`Board::add`].
 pub struct BoardConfig {
-    /// Devices.
+    /// The set of built-in devices.
     pub chipset: Chipset,
-    /// Processors, 1 to [`MAX_PROCESSORS`](Board::MAX_PROCESSORS); more than one need
+    /// The number of vCPUs, 1 to [`MAX_PROCESSORS`](Board::MAX_PROCESSORS). SMP requires
     /// [`Chipset::Acpi`].
     pub processors: u8,
     /// Bytes of RAM, for the CMOS fields.
@@ -53,25 +53,26 @@ pub struct BoardConfig {
     pub unix_seconds: i64,
     /// How long an instruction takes, in nanoseconds; not zero.
     pub ns_per_instruction: u64,
-    /// Devices for test guests to prod the machine with, and the memory that one of them reaches.
+    /// Enables the test devices for guests such as kvm-unit-tests; holds the RAM used for their
+    /// DMA.
     pub test_device: Option<Ram>,
     /// The bytes of a disk on the first ATA channel, if there is one.
     pub disk: Option<Vec<u8>>,
     /// Files that firmware finds in `fw_cfg`, by name.
     pub firmware_files: Vec<(String, Vec<u8>)>,
-    /// Where the serial line writes to.
+    /// The sink for serial output.
     pub console: Console,
     /// A network adapter, with [`Chipset::Acpi`].
     pub network: Option<NetworkConfig>,
     /// Whether local APICs have x2APIC mode.
     pub x2apic: bool,
-    /// A remapping unit before all devices that reach memory by themselves, with [`Chipset::Acpi`].
+    /// An IOMMU for all DMA-capable devices. Requires [`Chipset::Acpi`].
     pub iommu: Option<IommuConfig>,
 }
 
 impl BoardConfig {
-    /// [`Chipset::Acpi`] with one processor, `ram` bytes of RAM and nothing but what each PC has;
-    /// the serial line writes to `console`.
+    /// A minimal configuration: [`Chipset::Acpi`], one vCPU, `ram` bytes of RAM, and serial output
+    /// to `console`.
     #[must_use]
     pub fn new(ram: u64, console: Console) -> Self {
         Self {
@@ -101,20 +102,20 @@ impl fmt::Debug for BoardConfig {
     }
 }
 
-/// Why there can be no such board.
+/// An invalid board configuration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BoardError {
-    /// Time would stand still.
+    /// `ns_per_instruction` is zero.
     #[error("an instruction must take 1 ns or more")]
     NoTime,
-    /// A number of processors that there cannot be.
+    /// The vCPU count is out of range.
     #[error("{0} processors: a board has 1 to {max}", max = Board::MAX_PROCESSORS)]
     Processors(u8),
     /// [`Chipset::Legacy`] has neither PCI nor APICs.
     #[error("{0}: only a board with ACPI has that")]
     NeedsAcpi(&'static str),
-    /// What is wrong with one of the files for firmware.
+    /// An `fw_cfg` file is invalid.
     #[error("a file for firmware: {0}")]
     FirmwareFile(String),
 }
@@ -130,12 +131,12 @@ impl Board {
         Self::try_new(config).unwrap_or_else(|error| panic!("{error}"))
     }
 
-    /// The same, for a configuration that may be wrong.
+    /// Like [`new`](Self::new), but returns an error instead of panicking.
     ///
     /// # Errors
     ///
-    /// Says what cannot be: an instruction that takes no time, a network, a remapping unit or
-    /// several processors without [`Chipset::Acpi`], a name that no file for firmware can have.
+    /// If the instruction time, vCPU count or an `fw_cfg` file name is invalid, or if a NIC, an
+    /// IOMMU or SMP is requested without [`Chipset::Acpi`].
     pub fn try_new(config: BoardConfig) -> Result<Self, BoardError> {
         let mut board = Self::bare(&config)?;
         let fw_cfg = fw_cfg(config.ram, config.processors, config.firmware_files)?;
@@ -239,8 +240,7 @@ impl Board {
             .expect("the slot is free on a new board");
     }
 
-    /// Puts a disk on the first ATA channel, with those that it has beside it, and the function of
-    /// their controller on the bus.
+    /// Adds the PCI IDE controller with the disks in `disk`.
     ///
     /// # Panics
     ///
@@ -261,7 +261,7 @@ impl Board {
         self.wire_at((ide, 0), DeviceKind::Disk, |_| disk.with_claims());
     }
 
-    /// The former way to [`attach_ata`](Self::attach_ata).
+    /// Deprecated form of [`attach_ata`](Self::attach_ata).
     ///
     /// # Panics
     ///
@@ -273,11 +273,11 @@ impl Board {
         self.attach_ata(AtaDisk::new(disk.0));
     }
 
-    /// Adds a PCI function of another process, or of the host's hardware.
+    /// Assigns a PCI function, backed by another process or by host hardware, to the guest.
     ///
     /// # Errors
     ///
-    /// When the device is gone, or is not as PCI functions are.
+    /// If the device does not respond or its configuration space is invalid.
     ///
     /// # Panics
     ///
@@ -305,8 +305,7 @@ fn place(device: u8, function: u8) -> Bdf {
     Bdf::new(0, device, function).expect("a place on bus 0")
 }
 
-/// What firmware reads from `fw_cfg`: the number of processors, the size of RAM, and the user's
-/// files.
+/// Builds the `fw_cfg` device with the vCPU count, the RAM size and `files`.
 fn fw_cfg(ram: u64, processors: u8, files: Vec<(String, Vec<u8>)>) -> Result<FwCfg, BoardError> {
     let processors = u16::from(processors).to_le_bytes().to_vec();
     let mut device = FwCfg::new();

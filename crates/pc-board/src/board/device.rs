@@ -1,4 +1,4 @@
-//! What a device is to the board.
+//! The traits that devices implement.
 
 use std::any::Any;
 use std::io;
@@ -12,8 +12,8 @@ use crate::section::{Section, StateError};
 
 /// A device on the board: registers, interrupt lines and timers. It has no bus, thread or clock.
 ///
-/// [`name`](Self::name), [`read`](Self::read) and [`write`](Self::write) are required. What few
-/// devices have is in traits of their own:
+/// [`name`](Self::name), [`read`](Self::read) and [`write`](Self::write) are required. Optional
+/// capabilities have their own traits:
 ///
 /// | a device with | implements | and returns itself from |
 /// |---|---|---|
@@ -21,41 +21,41 @@ use crate::section::{Section, StateError};
 /// | a state that is saved with the machine | [`Saved`] | [`saved`](Self::saved) |
 /// | files or sockets of the host | [`HostSide`] | [`host`](Self::host) |
 pub trait Device: Any {
-    /// The name in tables, messages and saved machines.
+    /// The device's name in exit statistics, error messages and snapshots.
     fn name(&self) -> &str;
 
-    /// The guest reads. [`advance`](Self::advance) has been called for the present.
+    /// Handles a guest read. [`advance`](Self::advance) has already been called.
     fn read(&mut self, at: Place, data: &mut [u8], board: &mut Context<'_>);
 
-    /// The guest writes, likewise.
+    /// Handles a guest write. [`advance`](Self::advance) has already been called.
     fn write(&mut self, at: Place, data: &[u8], board: &mut Context<'_>);
 
-    /// Does what is due up to `board.now()`. Called at the [deadline](Self::next_deadline), and
-    /// before each access.
+    /// Runs timers up to `board.now()`. Called at the [deadline](Self::next_deadline) and before
+    /// each access.
     fn advance(&mut self, _board: &mut Context<'_>) {}
 
-    /// When it next does something by itself, in nanoseconds of the board's time.
+    /// The next timer deadline, in nanoseconds of board time.
     fn next_deadline(&self) -> Option<u64> {
         None
     }
 
-    /// Levels of the interrupt lines that are its own, bit `n` for line `n`. Read after each
-    /// access, [`advance`](Self::advance) and [`Board::with_device`](super::Board::with_device).
+    /// The levels of the device's IRQ lines, bit `n` for line `n`. Read after each access,
+    /// [`advance`](Self::advance) and [`Board::with_device`](super::Board::with_device).
     fn lines(&self) -> u32 {
         0
     }
 
-    /// Itself, if it is a function on the PCI bus.
+    /// Returns `self` if the device is a PCI function.
     fn pci(&mut self) -> Option<&mut dyn PciFunction> {
         None
     }
 
-    /// Itself, if it can be saved.
+    /// Returns `self` if the device supports snapshots.
     fn saved(&mut self) -> Option<&mut dyn Saved> {
         None
     }
 
-    /// Itself, if it uses files or sockets of the host.
+    /// Returns `self` if the device uses host files or sockets.
     fn host(&mut self) -> Option<&mut dyn HostSide> {
         None
     }
@@ -63,48 +63,47 @@ pub trait Device: Any {
 
 /// A device that is a function on the PCI bus.
 pub trait PciFunction {
-    /// The level of INTA#; messages go to `send`. Called when [`Device::lines`] is read.
+    /// Passes pending MSIs to `send` and returns the level of INTA#. Called along with
+    /// [`Device::lines`].
     fn interrupt(&mut self, _board: &mut Context<'_>, _send: &mut dyn FnMut(MsiMessage)) -> bool {
         false
     }
 
-    /// The guest is about to read a register of the configuration space.
+    /// Called before the guest reads a configuration register.
     fn before_config_read(&mut self, _register: u16, _board: &mut Context<'_>) {}
 
-    /// The guest reads `data` from a register of the configuration space: it may be changed.
+    /// Called after a configuration register is read; may change the `data` that the guest gets.
     fn after_config_read(&mut self, _register: u16, _data: &mut [u8]) {}
 
-    /// The guest has written a register of the configuration space.
+    /// Called after the guest writes a configuration register.
     fn after_config_write(&mut self, _register: u16, _data: &[u8], _board: &mut Context<'_>) {}
 
-    /// The guest has reset the function, or turned a virtual one on or off: all that the driver has
-    /// set is lost.
+    /// Resets the device after a function-level reset, or when its VF is enabled or disabled.
     fn reset(&mut self) {}
 
-    /// The remapping unit's tables have changed: for devices that keep translations.
+    /// Notifies devices that cache translations of changed IOMMU mappings.
     #[cfg(feature = "iommu")]
     fn mappings_changed(&mut self, _scopes: &[Scope]) {}
 }
 
-/// A device whose state is saved with the machine.
+/// A device that supports snapshots.
 pub trait Saved {
-    /// A copy of the state.
+    /// Serializes the device's state.
     ///
     /// # Errors
     ///
-    /// Says why it cannot be saved, or not now.
+    /// If the device is busy or does not support snapshots.
     fn save(&mut self) -> Result<Section, StateError>;
 
-    /// Replaces the state by a saved one.
+    /// Restores a saved state.
     ///
     /// # Errors
     ///
-    /// Says what is wrong with it.
+    /// If the state is invalid or snapshots are unsupported.
     fn restore(&mut self, saved: &Section) -> Result<(), StateError>;
 
-    /// Whether the state changes only through the methods of [`Device`]. A board that goes back
-    /// skips such a device if none was called. Not for devices that can be reached by a handle or a
-    /// file.
+    /// Whether the state changes only through the methods of [`Device`]. A rollback skips such a
+    /// device if none was called. Must be `false` if a handle or a file can change the state.
     fn is_self_contained(&self) -> bool {
         false
     }
@@ -112,34 +111,33 @@ pub trait Saved {
 
 /// A device that uses files or sockets of the host.
 pub trait HostSide {
-    /// The latest error of the host that the guest has felt, such as a write to a full disk.
+    /// Takes the last host I/O error that affected the guest, such as a write to a full disk.
     fn take_error(&mut self) -> Option<io::Error> {
         None
     }
 
-    /// The machine ends: writes to the host's disk all that the guest has written.
+    /// Flushes the guest's writes to host storage at shutdown.
     ///
     /// # Errors
     ///
-    /// What the host says. Some of it may be lost then.
+    /// If the flush fails; data may then be lost.
     fn finish(&mut self) -> io::Result<()> {
         Ok(())
     }
 
-    /// A hash of the files that a saved state needs unchanged, such as the image below a disk's
-    /// writes.
+    /// A hash of the host files that a snapshot depends on, such as a disk's base image.
     fn contents(&mut self) -> Option<u64> {
         None
     }
 
-    /// The machine resumes from a saved state, at `board.now()`: for devices that live in the
-    /// host's time.
+    /// Called after a restore, so that devices that follow host time can resynchronize with
+    /// `board.now()`.
     fn resume(&mut self, _board: &mut Context<'_>) {}
 }
 
-/// A device that knows where it listens, as those of every PC do.
+/// A device that declares its own address ranges.
 pub trait Claimed: Device {
-    /// Where it listens. Called once, when it is put on the board.
+    /// The device's address ranges. Called once, when the device is added.
     fn claims(&mut self) -> Claims;
 
     /// The device with its claims, for [`Board::put_with`](super::Board::put_with).

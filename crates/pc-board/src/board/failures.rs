@@ -1,21 +1,19 @@
-//! What the host has refused the devices: a guest sees a failed request, and its user should see
-//! why.
+//! Reports the host I/O errors behind failed guest requests.
 
 use std::fmt;
 use std::io;
 
 use super::{Board, HostSide};
 
-/// Something that a device asked of the host for the guest, and did not get.
+/// A host I/O error that a device encountered.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct DeviceFailure {
     /// The device's name.
     pub device: String,
-    /// Which of the devices of that name, in the order in which they came onto the board; the first
-    /// is 0.
+    /// The zero-based index among devices of that name, in order of insertion.
     pub number: usize,
-    /// What the host said.
+    /// The underlying I/O error.
     pub error: io::Error,
 }
 
@@ -28,14 +26,13 @@ impl fmt::Display for DeviceFailure {
 impl std::error::Error for DeviceFailure {}
 
 impl Board {
-    /// What the host has refused since the last call: the latest of each device.
+    /// Takes each device's most recent error since the last call.
     pub fn take_failures(&mut self) -> Vec<DeviceFailure> {
         self.failures(|device| device.take_error())
     }
 
-    /// For a machine that ends: has the host keep what the guest has given it, and answers what was
-    /// refused, since the last [`take_failures`](Self::take_failures) too. Disks that are written
-    /// in place are on the host's disk then.
+    /// Flushes all devices at shutdown, which makes in-place disk writes durable. Returns the flush
+    /// errors and any errors since the last [`take_failures`](Self::take_failures).
     pub fn finish(&mut self) -> Vec<DeviceFailure> {
         let mut failures = self.take_failures();
         failures.extend(self.failures(|device| device.finish().err()));

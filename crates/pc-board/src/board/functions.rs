@@ -1,20 +1,20 @@
-//! The functions on the PCI bus, and the virtual ones that some of them have: each has a
-//! configuration space, windows and a device of its own.
+//! The functions on the PCI bus, including SR-IOV VFs. Each has its own configuration space, BARs
+//! and device.
 
 use pci_config::{Bar, Bdf, Bus, ConfigSpace, Function, Occupied, PhysicalFunction};
 
 /// Bus 0.
 #[derive(Default)]
 pub(super) struct Functions {
-    /// All but the virtual ones.
+    /// All functions except VFs.
     pub(super) all: Bus<BoardFunction>,
 }
 
-/// What is at a place of the bus.
+/// A function on the bus.
 #[derive(Debug)]
 pub(super) enum BoardFunction {
     Single(Box<ConfigSpace>),
-    /// With virtual functions (SR-IOV).
+    /// An SR-IOV physical function.
     Physical(Box<PhysicalFunction>),
 }
 
@@ -27,8 +27,7 @@ impl Functions {
         self.all.function(place).is_none()
     }
 
-    /// The configuration space of the function that is at `place` now: a virtual one is there while
-    /// it is enabled.
+    /// The configuration space of the function at `place`. A VF exists only while it is enabled.
     pub(super) fn space(&self, place: Bdf) -> Option<&ConfigSpace> {
         match self.all.function(place) {
             Some(function) => Some(function.space()),
@@ -39,7 +38,7 @@ impl Functions {
         }
     }
 
-    /// The same, to change.
+    /// Mutable version of [`space`](Self::space).
     pub(super) fn space_mut(&mut self, place: Bdf) -> Option<&mut ConfigSpace> {
         if !self.is_free(place) {
             return self.all.function_mut(place).map(BoardFunction::space_mut);
@@ -48,7 +47,7 @@ impl Functions {
         self.physical_mut(own)?.virtual_function_mut(number)
     }
 
-    /// Where a function's windows are now, by their number.
+    /// A function's current BARs, with their indices.
     pub(super) fn windows(&self, place: Bdf) -> impl Iterator<Item = (usize, Bar)> {
         let own = self.all.function(place).map(BoardFunction::space);
         let shared = self.virtual_function(place);
@@ -62,15 +61,15 @@ impl Functions {
         })
     }
 
-    /// How often the guest has reset the function at `place`, and how many virtual ones that has:
-    /// another answer after a write means that there are devices to reset.
+    /// The function's reset count and number of enabled VFs. If a configuration write changes
+    /// either, devices must be reset.
     pub(super) fn resets(&self, place: Bdf) -> (u64, usize) {
         let resets = self.space(place).map_or(0, ConfigSpace::resets);
         let physical = self.physical(place);
         (resets, physical.map_or(0, PhysicalFunction::enabled))
     }
 
-    /// The function at `place`, if it can have virtual ones.
+    /// The function at `place`, if it is an SR-IOV PF.
     pub(super) fn physical(&self, place: Bdf) -> Option<&PhysicalFunction> {
         match self.all.function(place)? {
             BoardFunction::Physical(function) => Some(function),
@@ -78,7 +77,7 @@ impl Functions {
         }
     }
 
-    /// The same, to change.
+    /// Mutable version of [`physical`](Self::physical).
     pub(super) fn physical_mut(&mut self, place: Bdf) -> Option<&mut PhysicalFunction> {
         match self.all.function_mut(place)? {
             BoardFunction::Physical(function) => Some(function),
@@ -91,7 +90,7 @@ impl Functions {
         Some((self.physical(own)?, number))
     }
 
-    /// Whose virtual function is at `place`, and which.
+    /// The parent PF and index of the VF at `place`.
     fn number_of(&self, place: Bdf) -> Option<(Bdf, usize)> {
         let mut places = self.all.iter().map(|(own, _)| own);
         places.find_map(|own| Some((own, self.physical(own)?.number_at(own, place)?)))

@@ -1,25 +1,24 @@
-//! The guest's accesses to its interrupt controllers, and its interrupts, to estimate their cost on
-//! other hardware.
+//! Traces interrupts and irqchip accesses, to estimate their cost on other hardware.
 
 use apic::{ApicEvent, LocalApic, Pending, Source};
 
 use super::Board;
 use super::clock::InstructionClock;
 
-/// Events kept; more are not recorded.
+/// Maximum trace length; later events are dropped.
 const EVENTS_MAX: usize = 1 << 22;
 
 #[derive(Debug)]
 pub(super) struct History {
     events: Vec<ApicEvent>,
-    /// IRR as it was.
+    /// The IRR at the last poll.
     requested: [u32; 8],
     external: bool,
     /// When each vector was requested, in instructions, if the guest was running.
     since: [Option<u64>; 256],
-    /// The processor is halted.
+    /// The vCPU is halted.
     pub(super) idle: bool,
-    /// The guest has just sent an interrupt.
+    /// The last event sent an IPI.
     sent: bool,
 }
 
@@ -84,7 +83,8 @@ impl History {
         });
     }
 
-    /// The guest has taken `vector`. An instruction may have been on its way.
+    /// Records delivery of `vector`. A delay of one in-flight instruction does not count as
+    /// waiting.
     fn take(&mut self, vector: u8, clock: &InstructionClock) {
         let since = self.since[usize::from(vector)].take();
         let waited = since.is_some_and(|since| clock.retired() > since + 1);
@@ -93,17 +93,17 @@ impl History {
 }
 
 impl Board {
-    /// From now on keeps what the guest does with its local APIC and its 8259A pair.
+    /// Starts tracing the guest's use of the local APIC and the PIC.
     ///
     /// # Panics
     ///
-    /// When there are several processors.
+    /// When there are several vCPUs.
     pub fn record_interrupts(&mut self) {
         assert_eq!(self.processors(), 1, "one processor's history");
         self.history = Some(History::new());
     }
 
-    /// Takes what was recorded since the last time.
+    /// Takes the events recorded since the last call.
     pub fn take_history(&mut self) -> Vec<ApicEvent> {
         let history = self.history.as_mut();
         history.map_or_else(Vec::new, |history| std::mem::take(&mut history.events))
@@ -115,7 +115,7 @@ impl Board {
         }
     }
 
-    /// An access to a port of the 8259A pair; OCW2 with bit 5 set ends an interrupt.
+    /// Records a PIC port access. OCW2 with bit 5 set is an EOI.
     pub(super) fn note_port(&mut self, port: u16, written: Option<u8>) {
         const COMMANDS: [u16; 2] = [0x20, 0xa0];
         let end = written.is_some_and(|value| value & 0x38 == 0x20);
@@ -131,7 +131,7 @@ impl Board {
         }
     }
 
-    /// The guest takes the vector that its processor is handed; before the controllers learn of it.
+    /// Records delivery of the pending vector. Must run before the irqchip acknowledges it.
     pub(super) fn note_taken(&mut self) {
         let pending = self.interrupts.lapic().and_then(LocalApic::pending);
         let vector = match pending {

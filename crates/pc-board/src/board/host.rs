@@ -1,24 +1,22 @@
-//! The board for processors whose interrupt controllers are KVM's: lines and messages are handed
-//! over.
+//! Forwards IRQ lines and MSIs to KVM's in-kernel irqchip.
 
 use pci_config::MsiMessage;
 
 use super::Board;
 
 impl Board {
-    /// For a loop around KVM whose interrupt controllers and timer (`KVM_CREATE_IRQCHIP`,
-    /// `KVM_CREATE_PIT2`) are KVM's. From now on interrupts are in
+    /// Configures the board for KVM's in-kernel irqchip and PIT (`KVM_CREATE_IRQCHIP`,
+    /// `KVM_CREATE_PIT2`). Interrupts are then reported by
     /// [`take_line_changes`](Self::take_line_changes) and [`take_messages`](Self::take_messages),
-    /// an access to a port takes no time beside the host's, and the board does not note which
-    /// memory devices write.
+    /// port accesses add no latency, and DMA writes are not logged.
     pub fn use_host_controllers(&mut self) {
         self.set_port_time(0);
         self.divert_messages();
         self.written.ignore();
     }
 
-    /// Interrupt lines that have changed since the last call, with their levels: for
-    /// `KVM_IRQ_LINE`. Line 0 is the timer's, which is KVM's.
+    /// Takes the IRQ lines that changed since the last call, with their levels, for `KVM_IRQ_LINE`.
+    /// Omits line 0, which KVM's PIT drives.
     pub fn take_line_changes(&mut self) -> impl Iterator<Item = (u32, bool)> + use<> {
         let lines = self.lines() & !1;
         let changed = std::mem::replace(&mut self.driven, lines) ^ lines;
@@ -26,20 +24,19 @@ impl Board {
         all.map(move |line| (line, lines >> line & 1 != 0))
     }
 
-    /// Levels of the global system interrupts, bit `n` for interrupt `n`: for engines whose
-    /// interrupt controllers are not the board's.
+    /// The GSI levels, bit `n` for GSI `n`, for engines with their own irqchip.
     #[must_use]
     pub fn lines(&self) -> u32 {
         self.interrupts.lines()
     }
 
-    /// Keeps interrupt messages from the board's controllers, for
-    /// [`take_messages`](Self::take_messages).
+    /// Queues MSIs for [`take_messages`](Self::take_messages) instead of delivering them to the
+    /// board's irqchip.
     pub fn divert_messages(&mut self) {
         self.diverted.get_or_insert_default();
     }
 
-    /// Takes the messages since the last time, once they are diverted.
+    /// Takes the MSIs diverted since the last call.
     pub fn take_messages(&mut self) -> Vec<MsiMessage> {
         self.diverted
             .as_mut()
@@ -57,7 +54,7 @@ mod tests {
     use super::*;
     use crate::board::{BoardConfig, Claims, Context, Device, Outcome, Place};
 
-    /// Raises line 7 when 1 is written, and ends the machine when 2 is.
+    /// Writing 1 raises IRQ 7; writing 2 powers off.
     struct Bell(bool);
 
     impl Device for Bell {

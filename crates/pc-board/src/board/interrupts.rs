@@ -1,5 +1,5 @@
-//! From device levels to the processor's INTR: the 8259A pair alone, or behind a local APIC with
-//! an I/O APIC beside it.
+//! Routes IRQ lines to the vCPUs, through the PIC alone or through the PIC, I/O APIC and local
+//! APICs.
 
 use apic::{
     IoApic, IoApicState, IoApicVersion, LapicState, LocalApic, LocalApicConfig, Message, Output,
@@ -20,20 +20,19 @@ pub(super) struct Interrupts {
     pub(super) pic: I8259Pair,
     apics: Option<Apics>,
     lines: u32,
-    /// INTR of the processor that runs.
+    /// The INTR level of the current vCPU.
     requested: bool,
 }
 
 #[derive(Debug)]
 struct Apics {
-    /// One for each processor, by its number, which is its id; the first is the bootstrap
-    /// processor's.
+    /// Indexed by vCPU number, which equals the APIC ID. The BSP is first.
     lapics: Vec<LocalApic>,
-    /// The processor that runs: whose accesses these are.
+    /// The vCPU that accesses are attributed to.
     current: usize,
     ioapic: IoApic,
     x2apic: bool,
-    /// What all but the local APICs' own messages go through.
+    /// Interrupt remapping, applied to all messages except IPIs.
     remapping: Option<Remapping>,
 }
 
@@ -78,7 +77,7 @@ impl Interrupts {
         self.settle();
     }
 
-    /// Delivers a write by a function to where local APICs listen; any other is lost.
+    /// Delivers an MSI. Writes outside the interrupt address range are dropped.
     pub(super) fn send(&mut self, source: Bdf, message: MsiMessage) {
         let Some(apics) = &mut self.apics else { return };
         let message = match &apics.remapping {
@@ -94,13 +93,13 @@ impl Interrupts {
         self.lines
     }
 
-    /// Carries pending messages and the 8259A's output to the processor.
+    /// Delivers pending I/O APIC messages and the PIC's output, then updates INTR.
     pub(super) fn settle(&mut self) {
         self.requested = match &mut self.apics {
             None => self.pic.intr(),
             Some(apics) => {
                 apics.drain();
-                // The 8259A pair is wired to the bootstrap processor alone.
+                // The PIC is wired only to the BSP.
                 apics.lapics[0].set_lint(0, self.pic.intr());
                 apics.lapic().pending().is_some()
             }
@@ -124,7 +123,7 @@ impl Interrupts {
         vector
     }
 
-    /// From now on accesses are `processor`'s.
+    /// Makes `processor` the current vCPU.
     pub(super) fn select(&mut self, processor: usize) {
         if let Some(apics) = &mut self.apics {
             assert!(processor < apics.lapics.len(), "there is no such processor");
@@ -133,7 +132,7 @@ impl Interrupts {
         }
     }
 
-    /// The local APIC of the processor that runs.
+    /// The current vCPU's local APIC.
     pub(super) fn lapic(&self) -> Option<&LocalApic> {
         self.apics.as_ref().map(Apics::lapic)
     }
@@ -142,7 +141,7 @@ impl Interrupts {
         self.apics.as_mut().map(Apics::lapic_mut)
     }
 
-    /// Every processor's local APIC; none on a board without.
+    /// All local APICs; empty with the legacy chipset.
     pub(super) fn lapics(&self) -> &[LocalApic] {
         self.apics.as_ref().map_or(&[], |apics| &apics.lapics)
     }
@@ -153,7 +152,7 @@ impl Interrupts {
             .map_or(&mut [], |apics| &mut apics.lapics)
     }
 
-    /// Which of the memory-mapped controllers answers at `gpa`, and at which offset.
+    /// The APIC mapped at `gpa`, and the offset into its registers.
     pub(super) fn window(&self, gpa: u64) -> Option<(Window, u64)> {
         let apics = self.apics.as_ref()?;
         let within =
@@ -229,7 +228,7 @@ fn lapic_config(id: u8, x2apic: bool) -> LocalApicConfig {
     }
 }
 
-/// The interrupt controllers as data, for VMMs whose controllers are KVM's.
+/// The saved irqchip state, public so that a VMM can convert it to and from KVM's.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct SavedInterrupts {
@@ -241,11 +240,11 @@ pub struct SavedInterrupts {
     pub apics: Option<SavedApics>,
 }
 
-/// The APICs as data.
+/// The saved state of the APICs.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct SavedApics {
-    /// Each processor's.
+    /// One local APIC per vCPU.
     pub lapics: Vec<LapicState>,
     current: usize,
     /// The I/O APIC.
@@ -253,7 +252,7 @@ pub struct SavedApics {
 }
 
 impl SavedInterrupts {
-    /// The controllers of a new board with one processor, as firmware leaves them.
+    /// The controllers of a new board with one vCPU, as firmware leaves them.
     #[must_use]
     pub fn at_start(chipset: Chipset) -> Self {
         Interrupts::new(chipset, 1, true, None).save()

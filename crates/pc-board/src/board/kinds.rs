@@ -1,11 +1,11 @@
-//! What the tables of exits call the devices.
+//! Per-device exit statistics.
 
 use super::{Board, Exits};
 
-/// A device of the board, as the table of exits names it.
+/// A device category in exit statistics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum DeviceKind {
-    /// The serial line.
+    /// The serial port.
     Com1,
     /// The interrupt controllers at 0x20 and 0xa0.
     I8259,
@@ -29,7 +29,7 @@ pub enum DeviceKind {
     DebugConsole,
     /// The firmware configuration device.
     FwCfg,
-    /// PCI configuration space, by either way.
+    /// PCI configuration space, through ports or ECAM.
     PciConfig,
     /// The ATA disk.
     Disk,
@@ -37,17 +37,17 @@ pub enum DeviceKind {
     Test,
     /// The network adapter.
     Network,
-    /// The function that is not the board's.
+    /// The assigned (passthrough) device.
     Assigned,
     /// The local APIC.
     LocalApic,
     /// The I/O APIC.
     IoApic,
-    /// The remapping unit.
+    /// The IOMMU.
     Iommu,
-    /// Ports where there is nothing.
+    /// Ports that no device claims.
     UnassignedPort,
-    /// Addresses where there is nothing.
+    /// MMIO addresses that no device claims.
     UnassignedMemory,
 }
 
@@ -78,7 +78,7 @@ impl DeviceKind {
         Self::UnassignedMemory,
     ];
 
-    /// A name for tables.
+    /// The display name.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -109,8 +109,8 @@ impl DeviceKind {
 }
 
 impl Board {
-    /// Accesses by device, those without any left out. Devices of others are in
-    /// [`exits_by_name`](Self::exits_by_name) only.
+    /// The nonzero exit counts by device kind. Devices added by the caller appear only in
+    /// [`exits_by_name`](Self::exits_by_name).
     pub fn exits(&self) -> impl Iterator<Item = (DeviceKind, Exits)> {
         let mut all = self.exits;
         for slot in self.slots.iter() {
@@ -123,7 +123,7 @@ impl Board {
         all.filter(|(_, exits)| exits.reads + exits.writes > 0)
     }
 
-    /// Accesses by the name of the device, those without any left out.
+    /// The nonzero exit counts by device name.
     pub fn exits_by_name(&self) -> impl Iterator<Item = (&str, Exits)> {
         let slots = self.slots.iter();
         let others = DeviceKind::ALL.into_iter().zip(self.exits);

@@ -1,5 +1,4 @@
-//! Stands in for the remapping unit without the feature `iommu`: there is no value of these types,
-//! so that a board has none.
+//! Uninhabited stand-ins for the IOMMU types, used without the `iommu` feature.
 
 use std::convert::Infallible;
 

@@ -1,5 +1,4 @@
-//! PCI configuration space as the guest reaches it, through ports and as memory: beside the
-//! functions' own registers, those that lead to a device.
+//! PCI configuration accesses through ports and ECAM, and their side effects on devices.
 
 use pci_config::{Bdf, ConfigMechanism1, ConfigSpace, Ecam, Header};
 
@@ -7,19 +6,18 @@ use super::functions::{BoardFunction, Functions};
 use super::{Board, BoardError, Chipset};
 use crate::layout::{PCI_CONFIGURATION, PCI_CONFIGURATION_LENGTH};
 
-/// Bus 0 and what leads to it.
+/// Bus 0 and its configuration mechanisms.
 pub(super) struct Pci {
     pub(super) bus: Functions,
     pub(super) mechanism: ConfigMechanism1,
-    /// What a test guest wrote to the address register's lowest bits, for those that count on
-    /// QEMU's.
+    /// Bits 1:0 of the address register, kept only for test guests that rely on QEMU's behaviour.
     pub(super) low_bits: Option<u8>,
-    /// Configuration space is memory, too.
+    /// Whether ECAM is enabled.
     pub(super) has_ecam: bool,
 }
 
 impl Pci {
-    /// The bus with the host bridge that every PC has at 00:00.0, Intel's 440FX, which guests know.
+    /// Creates the bus with an Intel 440FX host bridge at 00:00.0.
     pub(super) fn new() -> Self {
         let host_bridge = Header {
             vendor: 0x8086,
@@ -39,9 +37,8 @@ impl Pci {
         }
     }
 
-    /// Test guests put the lower two bits of a register into the address, where PCI 3.0 (3.2.2.3.2)
-    /// has zeros, and read it at 0xcfc: for them, and them alone, the bits count, as they do in
-    /// QEMU.
+    /// Honours bits 1:0 of the address register, as QEMU does. PCI 3.0 (3.2.2.3.2) hardwires them
+    /// to zero, but test guests use them for unaligned reads at 0xcfc.
     pub(super) fn as_qemu(&mut self) {
         self.low_bits = Some(0);
     }
@@ -53,7 +50,7 @@ impl Pci {
         }
     }
 
-    /// Function and register that a data port leads to.
+    /// The function and register that a data port currently addresses.
     fn register(&self, port: u16) -> Option<(Bdf, u16)> {
         let within = port.checked_sub(DATA).filter(|&within| within < 4)?;
         let [register, low, bus, enable] = self.mechanism.address().to_le_bytes();
@@ -61,7 +58,7 @@ impl Pci {
         (enable & 0x80 != 0).then_some((function, u16::from(register) + within))
     }
 
-    /// The offset of `address` in configuration space, where that is memory.
+    /// The offset of `address` in the ECAM region, if ECAM is enabled.
     pub(super) fn ecam_offset(&self, address: u64) -> Option<u64> {
         let offset = address.checked_sub(PCI_CONFIGURATION.into())?;
         (self.has_ecam && offset < PCI_CONFIGURATION_LENGTH.into()).then_some(offset)
@@ -69,15 +66,14 @@ impl Pci {
 }
 
 impl Board {
-    /// Whether a port is one of the mechanism's.
+    /// Whether `port` belongs to configuration mechanism #1.
     pub(super) fn is_config_port(port: u16) -> bool {
         // The reset register lies between the address and the data port.
         port == ConfigMechanism1::BASE || (DATA..DATA + 4).contains(&port)
     }
 
-    /// Has the guest reach configuration space as memory as well (ECAM), from [`PCI_CONFIGURATION`]
-    /// on. There it sees extended capabilities; to look, it must be told by the ACPI tables
-    /// ([`AcpiTables::with_ecam`](guest_boot::AcpiTables::with_ecam)).
+    /// Enables ECAM at [`PCI_CONFIGURATION`], which exposes extended capabilities. The ACPI tables
+    /// must advertise it ([`AcpiTables::with_ecam`](guest_boot::AcpiTables::with_ecam)).
     ///
     /// # Errors
     ///
@@ -109,7 +105,7 @@ impl Board {
         });
     }
 
-    /// The same at an offset of configuration space as memory.
+    /// Handles a read at `offset` in the ECAM region.
     pub(super) fn ecam_read(&mut self, offset: u64, data: &mut [u8]) {
         self.read_register(function_at(offset), data, |pci, data| {
             Ecam::new(1).read(&mut pci.bus.all, offset, data);
@@ -122,8 +118,7 @@ impl Board {
         });
     }
 
-    /// Reads a register of a function's by one of the ways to it, with what the device has to do
-    /// with it.
+    /// Reads a configuration register with `read`, and runs the device's hooks.
     fn read_register(
         &mut self,
         found: Option<(Bdf, u16)>,
@@ -148,7 +143,8 @@ impl Board {
         }
     }
 
-    /// Writes it likewise.
+    /// Writes a configuration register with `write`, then applies BAR moves, resets and device
+    /// hooks.
     fn write_register(
         &mut self,
         found: Option<(Bdf, u16)>,
@@ -175,8 +171,7 @@ impl Board {
         self.look(slot);
     }
 
-    /// Resets what is behind the functions that a write to the one at `place` has reset, turned on
-    /// or turned off.
+    /// Resets the devices affected by a function-level reset or VF count change at `place`.
     fn reset_devices(&mut self, place: Bdf, before: (u64, usize)) {
         let now = self.pci.bus.resets(place);
         for index in 0..self.slots.len() {
@@ -196,7 +191,7 @@ impl Board {
     }
 }
 
-/// Function and register at an offset of configuration space as memory.
+/// Decodes an ECAM offset into function and register.
 fn function_at(offset: u64) -> Option<(Bdf, u16)> {
     let function = u16::try_from(offset >> 12).ok()?;
     let register = u16::try_from(offset & 0xfff).ok()?;

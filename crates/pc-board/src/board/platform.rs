@@ -1,4 +1,4 @@
-//! The board as a processor's platform: which device an access goes to, interrupts, and time.
+//! The platform traits for the board: PIO and MMIO dispatch, interrupts and time.
 
 use std::time::Duration;
 
@@ -234,7 +234,7 @@ impl Clock for Board {
 
     fn deadline(&mut self) -> u64 {
         match self.outcome {
-            // At once: the machine is to stop.
+            // Exit immediately: the VM is stopping.
             Some(_) => 0,
             None => self
                 .clock
@@ -243,7 +243,7 @@ impl Clock for Board {
     }
 }
 
-/// Who answers at a port.
+/// The handler of a port access.
 enum Target {
     Slot(usize, Place),
     I8259,
@@ -264,8 +264,8 @@ impl Board {
         }
     }
 
-    /// Lets the guest reach a device, which is brought to the present first. Returns how long that
-    /// takes, if it is at a port.
+    /// Advances a device to the current time and performs a guest access. Returns the latency to
+    /// charge if it is a port access.
     fn access(
         &mut self,
         slot: usize,
@@ -294,7 +294,7 @@ impl Board {
             });
         }
         self.interrupts.read(window, offset, data);
-        // Small kernels ask at each lock which processor they run on, and that changes nothing.
+        // Small kernels read the APIC ID on every lock operation; that read has no side effects.
         if (window, offset) != (Window::LocalApic, LAPIC_ID) {
             // A read may raise an error interrupt, and bringing the timer to now may raise its own.
             self.settle();
@@ -326,7 +326,7 @@ fn is_i8259(port: u16) -> bool {
 /// CR8 is the task priority.
 const TASK_PRIORITY: u8 = 0x08;
 
-/// Where the local APIC's number is in its page.
+/// Offset of the local APIC's ID register.
 const LAPIC_ID: u64 = 0x20;
 
 /// The local APIC's register at an offset in its page.

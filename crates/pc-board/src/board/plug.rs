@@ -1,4 +1,4 @@
-//! How devices come onto the board, also those that this crate has never heard of.
+//! Adds built-in and third-party devices to the board.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::devices::{MemoryBalloon, Network, NetworkConfig, VirtioSlot};
 use crate::layout::SLOT_IRQ;
 use crate::memory::Ram;
 
-/// The place that a device is about to get.
+/// The PCI address and DMA context of a device that is being added.
 #[derive(Debug)]
 pub struct Socket {
     place: Bdf,
@@ -24,8 +24,8 @@ pub struct Socket {
 }
 
 impl Socket {
-    /// Memory as the device's function sees it: through the remapping unit, if there is one. What
-    /// is written there the processors are told of.
+    /// The device's DMA view of memory, through the IOMMU if there is one. Writes are reported to
+    /// the vCPUs.
     #[must_use]
     pub fn memory(&self, ram: &Ram) -> Arc<BusMemory> {
         Arc::new(match &self.remapping {
@@ -34,18 +34,18 @@ impl Socket {
         })
     }
 
-    /// Memory as a processor sees it, for what is no function.
+    /// An untranslated view of memory, for devices that bypass the IOMMU.
     pub(crate) fn plain_memory(&self, ram: &Ram) -> BusMemory {
         BusMemory::new(ram.clone(), self.written.clone())
     }
 
-    /// The function's place on the PCI bus.
+    /// The function's PCI address.
     #[must_use]
     pub fn place(&self) -> Bdf {
         self.place
     }
 
-    /// How many processors the machine has, for devices with a queue for each.
+    /// The number of vCPUs, for multiqueue devices.
     #[must_use]
     pub fn processors(&self) -> u8 {
         self.processors
@@ -56,11 +56,11 @@ impl Socket {
     }
 }
 
-/// Why a device has no place on the board.
+/// Why a device cannot be added.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PlugError {
-    /// Two devices cannot listen at one port.
+    /// The ports overlap those of another device.
     #[error("{device} claims ports {first:#x} to {last:#x}, where another device listens")]
     Ports {
         /// The device.
@@ -70,17 +70,17 @@ pub enum PlugError {
         /// Last port.
         last: u16,
     },
-    /// Ranges that are empty or go beyond the end.
+    /// A port range is empty or exceeds the I/O address space.
     #[error("{device} claims {count} ports from {first:#x}")]
     PortRange {
         /// The device.
         device: String,
         /// First port.
         first: u16,
-        /// How many.
+        /// Number of ports.
         count: u16,
     },
-    /// Two devices cannot listen at one address.
+    /// The MMIO range overlaps that of another device.
     #[error(
         "{device} claims {length:#x} bytes of memory from {start:#x}, where another device listens"
     )]
@@ -89,7 +89,7 @@ pub enum PlugError {
         device: String,
         /// First address.
         start: u64,
-        /// How many.
+        /// Size in bytes.
         length: u64,
     },
     /// [`Chipset::Legacy`] has no PCI.
@@ -98,34 +98,34 @@ pub enum PlugError {
         /// The device.
         device: String,
     },
-    /// All places of the bus are taken.
+    /// The PCI bus has no free slot.
     #[error("the PCI bus has no place for {device}")]
     Full {
         /// The device.
         device: String,
     },
-    /// An adapter that cannot be shared so.
+    /// The NIC does not support this number of VFs.
     #[error(
         "{functions} virtual functions: a virtio adapter with messages has 1 to {max}, and others have none",
         max = Board::MAX_VIRTUAL_FUNCTIONS
     )]
     VirtualFunctions {
-        /// How many were asked for.
+        /// The requested number of VFs.
         functions: u8,
     },
 }
 
 impl Board {
-    /// Puts a device on the board, where it `claims` to listen.
+    /// Adds a device at the address ranges in `claims`.
     ///
     /// # Errors
     ///
-    /// When another device listens there, or the PCI bus is full.
+    /// If a range is already in use, or the PCI bus is full.
     pub fn put(&mut self, device: impl Device, claims: Claims) -> Result<(), PlugError> {
         self.put_with(|_| (device, claims))
     }
 
-    /// The same for a device that reaches memory by itself: `make` gets its place on the bus.
+    /// Like [`put`](Self::put), for a DMA-capable device, which `make` builds from its [`Socket`].
     ///
     /// # Errors
     ///
@@ -135,7 +135,8 @@ impl Board {
         make: impl FnOnce(&Socket) -> (D, Claims),
     ) -> Result<(), PlugError> {
         let free = self.free_place();
-        // A device that is no PCI function needs none; one that is will be refused.
+        // If the bus is full, use a dummy address: non-PCI devices ignore it, and `insert` rejects
+        // PCI devices.
         let (device, claims) = make(&self.socket(free.unwrap_or(HOST_BRIDGE)));
         let place = free.map(|place| (place, SLOT_IRQ));
         self.insert(Box::new(device), claims, place, None)?;
@@ -143,7 +144,7 @@ impl Board {
         Ok(())
     }
 
-    /// Adds a device that knows where it listens.
+    /// Adds a device that declares its own address ranges.
     ///
     /// # Errors
     ///
@@ -152,7 +153,7 @@ impl Board {
         self.plug(|_| device)
     }
 
-    /// Adds a device that reaches memory by itself: `make` gets its place.
+    /// Adds a DMA-capable device, which `make` builds from its [`Socket`].
     ///
     /// # Errors
     ///
@@ -178,16 +179,16 @@ impl Board {
         self.put_with(|socket| Network::new(config, socket))
     }
 
-    /// Adds a balloon in the guest's memory, with all that `offered` has: the guest gives memory up
-    /// when it is [asked](Self::with_balloon), and what it does not use without being asked. What
-    /// it does without is zero, and the host's.
+    /// Adds a virtio balloon with the `offered` features. The guest returns memory on
+    /// [request](Self::with_balloon) and through free page reporting. Returned pages are zeroed and
+    /// released to the host.
     ///
     /// # Errors
     ///
     /// As [`add`](Self::add).
     pub fn add_balloon(&mut self, ram: &Ram, offered: BalloonFeatures) -> Result<(), PlugError> {
         self.plug(|socket| {
-            // The driver passes guest-physical page numbers, which no remapping unit translates.
+            // The driver passes guest-physical page numbers, which no IOMMU translates.
             let memory = Arc::new(socket.plain_memory(ram));
             VirtioSlot::over(MemoryBalloon::new(offered, Arc::clone(&memory)), memory)
         })
@@ -200,15 +201,15 @@ impl Board {
         Some(slot.device().device())
     }
 
-    /// Does something with the balloon, such as to [ask](VirtioBalloon::set_target) the guest for
-    /// memory; `None` if there is none.
+    /// Calls `action` with the balloon, for example to [set its target](VirtioBalloon::set_target).
+    /// Returns `None` if there is no balloon.
     pub fn with_balloon<A>(&mut self, what: impl FnOnce(&mut VirtioBalloon) -> A) -> Option<A> {
         self.with_device(|slot: &mut VirtioSlot<MemoryBalloon>| {
             what(slot.device_mut().device_mut())
         })
     }
 
-    /// The first device of the bus that is not there.
+    /// The first free PCI slot.
     pub(super) fn free_place(&self) -> Option<Bdf> {
         (FIRST_SLOT..32)
             .filter_map(|device| Bdf::new(0, device, 0))
@@ -224,8 +225,7 @@ impl Board {
         }
     }
 
-    /// Puts a device into the next slot. `place` is where its function goes, if it is one, and the
-    /// line of INTA#.
+    /// Puts a device into the next slot. For a PCI function, `place` is its address and INTA# line.
     pub(super) fn insert(
         &mut self,
         device: Box<dyn Device>,
@@ -250,7 +250,7 @@ impl Board {
         Ok(())
     }
 
-    /// Where a function goes, if there is room for it.
+    /// Checks that the board has PCI and that the `wanted` address is free.
     fn place_for(
         &self,
         device: &dyn Device,
@@ -265,5 +265,5 @@ impl Board {
     }
 }
 
-/// Devices before it have places of their own.
+/// Lower PCI device numbers are reserved for built-in devices.
 const FIRST_SLOT: u8 = 6;

@@ -1,4 +1,4 @@
-//! The remapping unit between the devices on one side, memory and local APICs on the other.
+//! The VT-d IOMMU: DMA and interrupt remapping.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,12 +17,12 @@ use super::bus_memory::{BusMemory, WrittenLog};
 use crate::layout::{IOMMU, IOMMU_LENGTH};
 use crate::memory::Ram;
 
-/// A board with a remapping unit.
+/// The IOMMU's configuration.
 #[derive(Clone, Debug)]
 pub struct IommuConfig {
-    /// What the unit offers.
+    /// The capabilities advertised to the guest.
     pub capabilities: Capabilities,
-    /// Where its tables lie.
+    /// The guest memory that holds the translation tables.
     pub ram: Ram,
 }
 
@@ -30,7 +30,7 @@ pub struct IommuConfig {
 #[derive(Debug)]
 pub(crate) struct View(DeviceView<Ram>);
 
-/// The unit as all that is behind it shares it.
+/// A shared handle to the IOMMU.
 #[derive(Clone)]
 pub(crate) struct Remapping {
     unit: Arc<Mutex<Unit>>,
@@ -68,7 +68,7 @@ impl Remapping {
         self.unit().state()
     }
 
-    /// Goes on from a saved state, without the translations that were cached.
+    /// Restores a saved state, with empty translation caches.
     pub(crate) fn restore(&self, state: &UnitState) -> Result<(), InvalidState> {
         *self.unit() = Unit::restore(self.capabilities, state)?;
         Ok(())
@@ -88,8 +88,7 @@ impl Remapping {
         self.unit().write(&*self.memory, offset, data);
     }
 
-    /// What a write to where local APICs listen becomes; `None` if the unit blocks it, or has
-    /// posted it where a processor will look by itself.
+    /// Remaps an MSI. Returns `None` if it is blocked, or posted without a notification.
     pub(crate) fn remap(&self, source: u16, message: MsiMessage) -> Option<Message> {
         let MsiMessage { address, data } = message;
         if address >> 20 != INTERRUPT_RANGE {
@@ -115,7 +114,7 @@ impl Remapping {
         }
     }
 
-    /// Takes which mappings may have changed, for devices that copy them.
+    /// Takes the invalidated scopes, for devices that shadow the mappings.
     pub(crate) fn take_changed(&self) -> Vec<Scope> {
         let mut changed = self.changed.lock().unwrap_or_else(PoisonError::into_inner);
         std::mem::take(&mut *changed)
@@ -131,7 +130,7 @@ impl Remapping {
         shadow.update(&mut self.unit(), &*self.memory, scope, observer)
     }
 
-    /// A board without such a device never takes them, so few are kept, or the one that means all.
+    /// Queues an invalidated scope. On overflow the queue collapses to `Scope::All`.
     fn note_changed(&self, scope: Scope) {
         let mut changed = self.changed.lock().unwrap_or_else(PoisonError::into_inner);
         if changed.len() < SCOPES_MAX {
@@ -141,7 +140,7 @@ impl Remapping {
         }
     }
 
-    /// Takes the unit's own messages, and continues its queue.
+    /// Delivers the IOMMU's own interrupts and resumes its invalidation queue.
     pub(crate) fn settle(&self, mut send: impl FnMut(Message)) {
         let mut unit = self.unit();
         for _ in 0..ROUNDS {
@@ -153,7 +152,7 @@ impl Remapping {
                         msi_message_extended(message.address, message.data).map(&mut send);
                     }
                     Event::MappingsChanged(scope) => self.note_changed(scope),
-                    // The board's devices keep no translations and ask for no pages.
+                    // No device on the board has a device TLB or issues page requests.
                     Event::DeviceTlb(_) | Event::PageResponse(_) => {}
                 }
             }
@@ -166,7 +165,7 @@ impl Remapping {
 }
 
 impl View {
-    /// Where a range leads to, piece by piece.
+    /// Translates an IOVA range into guest-physical ranges.
     pub(crate) fn pieces(
         &self,
         start: GuestAddress,
@@ -192,7 +191,7 @@ fn remapped_message(message: RemappedMessage) -> Option<Message> {
         }
         delivery => delivery,
     };
-    // 255 is everyone for xAPICs alone; a wider id that is all ones always is.
+    // 255 is the broadcast ID only for xAPIC; a 32-bit ID of all ones always is.
     let destination = match u8::try_from(message.destination) {
         Ok(byte) => Destination::from_byte(byte, message.logical),
         Err(_) => Destination::from_word(message.destination, message.logical),
@@ -210,7 +209,8 @@ fn remapped_message(message: RemappedMessage) -> Option<Message> {
     })
 }
 
-/// The unit's own messages: bits 31:8 of a destination are in the upper address (VT-d 11.4.7.2).
+/// Decodes an MSI of the IOMMU itself, whose upper address holds destination bits 31:8 (VT-d
+/// 11.4.7.2).
 fn msi_message_extended(address: u64, data: u32) -> Option<Message> {
     let message = msi_message(address & 0xffff_ffff, data)?;
     let upper = u32::try_from(address >> 32).unwrap_or(0) & !0xff;
@@ -226,10 +226,10 @@ fn msi_message_extended(address: u64, data: u32) -> Option<Message> {
     })
 }
 
-/// Changes of mappings that are kept apart.
+/// Maximum number of invalidated scopes tracked individually.
 const SCOPES_MAX: usize = 256;
-/// Addresses of interrupts, without their lower 20 bits.
+/// Bits 63:20 of every MSI address.
 const INTERRUPT_RANGE: u64 = 0xfee;
-/// Times that the queue is continued in one step; it has at most 2^15 descriptors, and stands still
-/// for 64 events.
+/// Limit on invalidation queue resumptions per call. The queue has at most 2^15 descriptors and
+/// stalls after 64 events.
 const ROUNDS: usize = 1024;

@@ -1,47 +1,45 @@
-//! The board for processors that run elsewhere than in the machine's engine: in another process, or
-//! by other rules.
+//! Board access for vCPUs that run outside the VM's engine, for example in another process.
 
 use pc_platform::Clock;
 
 use super::Board;
 
-/// A signal that a local APIC passes to its processor even if interrupts are masked.
+/// A signal that a local APIC passes to its vCPU even if interrupts are masked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Signal {
-    /// INIT: reset the processor, and wait for a start-up message.
+    /// INIT: reset the vCPU and wait for a SIPI.
     Init,
-    /// A start-up message with its vector: if the processor waits for one, it begins in real mode
-    /// at the page of that number.
+    /// SIPI: a waiting vCPU starts in real mode at the page given by this vector.
     StartUp(u8),
 }
 
-/// Which interrupts wait for a processor.
+/// The interrupts pending for a vCPU.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Waiting {
-    /// One that the interrupt flag masks.
+    /// A maskable interrupt is pending.
     pub maskable: bool,
-    /// One that nothing masks.
+    /// An NMI is pending.
     pub nmi: bool,
 }
 
 impl Board {
-    /// From now on accesses are those of `processor`, and the time is `ns`, unless it is later
-    /// already. Instructions take no time until the engine runs again.
+    /// Makes `processor` the current vCPU and advances the clock to at least `ns`. Instructions
+    /// take no time until the engine runs again.
     ///
     /// # Panics
     ///
-    /// When there is no such processor.
+    /// When there is no such vCPU.
     pub fn serve(&mut self, processor: usize, ns: u64) {
         self.switch_to(processor, 0, 1);
         self.clock.skip_to(ns);
         self.set_retired(0);
     }
 
-    /// Takes an INIT or a start-up message that has come for `processor`, the older first.
+    /// Takes a pending INIT or SIPI for `processor`, INIT first.
     ///
     /// # Panics
     ///
-    /// When there is no such processor, or no local APIC.
+    /// When there is no such vCPU, or no local APIC.
     pub fn take_signal(&mut self, processor: usize) -> Option<Signal> {
         let lapic = self.lapic_mut(processor);
         if lapic.take_init() {
@@ -50,7 +48,7 @@ impl Board {
         lapic.take_start_up().map(Signal::StartUp)
     }
 
-    /// Which interrupts wait for `processor`.
+    /// The interrupts pending for a vCPU.
     ///
     /// # Panics
     ///

@@ -1,5 +1,5 @@
-//! How the rings of virtqueues are reached: their places are looked up once, or through the
-//! remapping unit at each access, since the driver may lead them elsewhere at any time.
+//! Access to virtqueue rings. Ring addresses are resolved once without an IOMMU, and on every
+//! access with one, since the driver may remap them at any time.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -9,12 +9,12 @@ use virtqueue::{ActiveConfig, Area, ConfigError, Fault, GuestRing, HostRing, Raw
 use super::bus_memory::BusMemory;
 use crate::memory::Ram;
 
-/// What rings are made over.
+/// The memory that backs a device's rings.
 #[derive(Clone, Debug)]
 pub(crate) enum RingMemory {
-    /// Memory as it is.
+    /// Untranslated RAM.
     Plain(Arc<Ram>),
-    /// Memory behind the remapping unit.
+    /// Memory behind the IOMMU.
     Translated(Arc<BusMemory>),
 }
 

@@ -1,4 +1,4 @@
-//! The whole board as data, and back.
+//! Saves and restores the board.
 
 use pci_config::{
     Bdf, ConfigMechanism1, ConfigSpaceState, PhysicalFunction, PhysicalFunctionState,
@@ -15,8 +15,8 @@ use super::slots::Slot;
 use super::{Board, Outcome, Remapping};
 use crate::section::{Section, StateError};
 
-/// The saved state of a board: every device with what it has pending, interrupt
-/// controllers, time. Counters are not part of it. [`Board::restore`] checks it.
+/// A snapshot of the devices, their pending work, the irqchip and the clock. Counters are not
+/// included. [`Board::restore`] validates it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SavedBoard {
     clock: InstructionClock,
@@ -24,11 +24,10 @@ pub struct SavedBoard {
     outcome: Option<Outcome>,
     interrupts: SavedInterrupts,
     remapping: Option<UnitState>,
-    /// The address register of configuration mechanism #1, and what a test guest wrote to its
-    /// lowest bits.
+    /// The address register of configuration mechanism #1, and its bits 1:0 for test guests.
     pci: (u32, Option<u8>),
     slots: Vec<SavedSlot>,
-    /// Configuration space is memory, too. What machines without it save is as it always was.
+    /// Whether ECAM is enabled. Omitted when false, to keep the earlier encoding.
     #[serde(default, skip_serializing_if = "is_not_there")]
     has_ecam: bool,
 }
@@ -38,7 +37,7 @@ pub(super) struct SavedSlot {
     device: String,
     function: Option<(u16, ConfigSpaceState)>,
     state: Section,
-    /// Of a function that can have virtual ones.
+    /// The SR-IOV state, for a PF.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     physical: Option<PhysicalFunctionState>,
 }
@@ -52,22 +51,22 @@ fn is_not_there(is_there: &bool) -> bool {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SaveError {
-    /// A device says why.
+    /// A device failed to save or restore its state.
     #[error("{device}: {source}")]
     Device {
-        /// Its name.
+        /// The device's name.
         device: String,
-        /// What it says. The text has all of it, so that it is no source as well.
+        /// The device's error. It is part of the message, so `Error::source` does not repeat it.
         r#source: StateError,
     },
-    /// The two machines do not have the same devices.
+    /// The snapshot has different devices.
     #[error("the saved machine has {saved} in slot {slot}, this one has {own}")]
     OtherDevices {
         /// The slot.
         slot: usize,
-        /// What the saved machine has there.
+        /// The device in the snapshot.
         saved: String,
-        /// What this one has there.
+        /// The device on this board.
         own: String,
     },
     /// A disk's image has changed, or is another one of the same size.
@@ -78,15 +77,15 @@ pub enum SaveError {
         /// The disk's name.
         device: String,
     },
-    /// The two differ in what is in no slot.
+    /// The snapshot differs in the board's own configuration.
     #[error("the saved machine and this one differ in {0}")]
     Other(&'static str),
-    /// A value that the machine can never have.
+    /// The saved state contains an invalid value.
     #[error("the saved {part} is not valid: {reason}")]
     Invalid {
-        /// Of what.
+        /// The affected component.
         part: &'static str,
-        /// Why not.
+        /// Why the value is invalid.
         reason: String,
     },
 }
@@ -104,7 +103,7 @@ impl SavedBoard {
         self.slots.iter().map(|slot| slot.device.as_str())
     }
 
-    /// How long a port takes to answer, in nanoseconds.
+    /// The latency of a port access, in nanoseconds.
     #[must_use]
     pub fn port_time(&self) -> u64 {
         self.port_ns
@@ -121,25 +120,26 @@ impl SavedBoard {
         &self.interrupts
     }
 
-    /// The same, to put in their place those of another VMM. [`Board::restore`] checks them.
+    /// Mutable access to the irqchip state, to import that of another VMM. [`Board::restore`]
+    /// validates it.
     pub fn interrupts_mut(&mut self) -> &mut SavedInterrupts {
         &mut self.interrupts
     }
 
-    /// The same, to change it.
+    /// Mutable access to the state of the device called `name`.
     pub fn device_mut(&mut self, name: &str) -> Option<&mut Section> {
         let slot = self.slots.iter_mut().find(|slot| slot.device == name)?;
         Some(&mut slot.state)
     }
 
-    /// The state of the device that is called so, if there is one.
+    /// The state of the device called `name`, if there is one.
     #[must_use]
     pub fn device(&self, name: &str) -> Option<&Section> {
         let slot = self.slots.iter().find(|slot| slot.device == name)?;
         Some(&slot.state)
     }
 
-    /// Each part by name, as bytes that two boards share if nothing could tell them apart.
+    /// Each component's name and serialized state. Indistinguishable boards yield equal bytes.
     pub fn parts(&self) -> impl Iterator<Item = (&str, Section)> {
         let slots = self.slots.iter();
         let slots = slots.map(|slot| (slot.device.as_str(), Section::new(1, slot)));
@@ -170,11 +170,11 @@ impl SavedBoard {
 }
 
 impl Board {
-    /// A copy of the state of everything that is on the board.
+    /// Saves the state of the board and all devices.
     ///
     /// # Errors
     ///
-    /// Names a device that cannot be saved, or not now.
+    /// If a device is busy or does not support snapshots.
     pub fn save(&mut self) -> Result<SavedBoard, SaveError> {
         let bus = &self.pci.bus;
         let slot = |slot: &mut Slot| {
@@ -213,11 +213,11 @@ impl Board {
         })
     }
 
-    /// Goes on from a saved state. The board must have been built alike.
+    /// Restores a snapshot taken from an identically configured board.
     ///
     /// # Errors
     ///
-    /// Names the device that differs, or whose state is not valid. The board is of no use then.
+    /// If a device differs or its state is invalid. The board is unusable afterwards.
     pub fn restore(&mut self, saved: &SavedBoard) -> Result<(), SaveError> {
         self.compare_devices(saved)?;
         match (&self.remapping, &saved.remapping) {
@@ -247,7 +247,7 @@ impl Board {
                 continue;
             }
             changed.push((index, saved));
-            // From here on it differs from the kept state, even if restoring fails.
+            // This drops the cached state, which is stale even if the restore fails.
             let device = self.slots.slot(index).device_mut();
             let failed = |source| SaveError::Device {
                 device: saved.device.clone(),
@@ -255,7 +255,7 @@ impl Board {
             };
             if let Some((place, state)) = &saved.function {
                 let place = Bdf::from_requester_id(*place);
-                // First how many virtual functions there are: they have their slots after it.
+                // Restore the VF count first: the VFs occupy the following slots.
                 if let Some(state) = &saved.physical {
                     let function = self.pci.bus.physical_mut(place);
                     let function = function.ok_or(SaveError::Other("virtual functions"))?;
@@ -272,7 +272,8 @@ impl Board {
             restored.map_err(failed)?;
         }
         self.slots.follow_windows(&self.pci.bus);
-        // Levels and deadlines are the devices'; the controllers have seen them.
+        // Refresh the cached IRQ levels and deadlines. The saved irqchip already reflects the
+        // levels.
         let now = self.now();
         for (index, saved) in changed {
             self.slots.slot(index).resume(now, &mut self.pci.bus);
@@ -284,14 +285,14 @@ impl Board {
         Ok(())
     }
 
-    /// What devices use of the host, by slot: see [`HostSide::contents`].
+    /// The hashes of the devices' host files, by slot; see [`HostSide::contents`].
     pub fn contents(&mut self) -> Vec<(usize, u64)> {
         let slots = self.slots.iter_mut().enumerate();
         let contents = slots.filter_map(|(index, slot)| Some((index, slot.contents()?)));
         contents.collect()
     }
 
-    /// Compares that with what the saved machine had. The devices must have been restored.
+    /// Compares [`contents`](Self::contents) with a snapshot's hashes. Restore the devices first.
     ///
     /// # Errors
     ///
@@ -309,9 +310,8 @@ impl Board {
         Ok(())
     }
 
-    /// Whether the restored clock fits the only processor, which has run `ticks`
-    /// instructions. Where there are several, each takes the clock to its own count when its turn
-    /// comes.
+    /// Checks the restored clock against a single vCPU that has retired `ticks` instructions. SMP
+    /// needs no check, since each time slice rebases the clock.
     ///
     /// # Errors
     ///

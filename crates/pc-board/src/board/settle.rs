@@ -1,12 +1,11 @@
-//! How time passes for the devices, and how what they say gets to the interrupt controllers and the
-//! machine's end.
+//! Runs device timers, and propagates interrupts and stop requests.
 
 use apic::LocalApic;
 
 use super::{Board, Outcome};
 
 impl Board {
-    /// Brings the processor's local APIC to the present, so that it answers for it.
+    /// Advances the current vCPU's local APIC to the current time.
     pub(super) fn advance_lapic(&mut self) {
         let now = self.now();
         if let Some(lapic) = self.interrupts.lapic_mut() {
@@ -14,7 +13,7 @@ impl Board {
         }
     }
 
-    /// The time that an access to a port has taken passes, once it is done.
+    /// Charges the latency of a completed port access.
     pub(super) fn pass_port_time(&mut self, ns: u64) {
         self.clock.pass(ns);
         if self.now() >= self.deadline_ns {
@@ -22,7 +21,7 @@ impl Board {
         }
     }
 
-    /// Brings everything that has something to do by `ns` to that time.
+    /// Advances the local APICs, and all devices with an expired deadline, to `ns`.
     fn advance_due(&mut self, ns: u64) {
         for index in 0..self.slots.len() {
             if self.slots.slot(index).is_due(ns) {
@@ -35,8 +34,8 @@ impl Board {
         }
     }
 
-    /// Goes from deadline to deadline up to now, so that no edge is lost. A machine that is very
-    /// late (a suspended host) jumps the rest and loses ticks, as hardware does.
+    /// Processes expired deadlines in order, so that no interrupt edge is lost. After a long gap,
+    /// such as a host suspend, the remaining ticks are dropped, as on hardware.
     pub(super) fn pass_time(&mut self) {
         let now = self.now();
         for _ in 0..Self::IDLE_STEPS {
@@ -50,8 +49,7 @@ impl Board {
         self.settle();
     }
 
-    /// Takes what a device says after an access or a step of time: levels, messages, its deadline,
-    /// the machine's end.
+    /// Collects a device's IRQ levels, MSIs, deadline and stop request after an access or timer.
     pub(super) fn look(&mut self, index: usize) {
         let now = self.now();
         let Self {
@@ -71,12 +69,12 @@ impl Board {
         slots.ask_beside(index);
     }
 
-    /// Carries the devices' levels to the interrupt controllers, and finds the next deadline.
+    /// Propagates IRQ levels to the irqchip and recomputes the next deadline.
     pub(super) fn settle(&mut self) {
         self.interrupts.set_lines(self.slots.lines());
         #[cfg(feature = "iommu")]
         if let Some(remapping) = &self.remapping {
-            // The unit has told of its tables now.
+            // `set_lines` has drained the IOMMU's invalidation events.
             let changed = remapping.take_changed();
             if !changed.is_empty() {
                 for slot in self.slots.iter_mut() {
@@ -87,7 +85,7 @@ impl Board {
             }
         }
         self.note_requests();
-        // No firmware waits at the reset vector for a bootstrap processor that alone is new.
+        // Treat an INIT of the BSP as a VM reset: there is no firmware at the reset vector.
         let bootstrap = self.interrupts.lapics_mut().first_mut();
         if bootstrap.is_some_and(LocalApic::take_init) {
             self.outcome = self.outcome.or(Some(Outcome::Reset));

@@ -1,4 +1,4 @@
-//! A network adapter for several guests of the guest: SR-IOV.
+//! An SR-IOV NIC whose VFs can be assigned to nested guests.
 
 use pci_config::Bdf;
 
@@ -7,13 +7,12 @@ use crate::devices::{AdapterKind, Network, NetworkConfig, Sharing, Switch};
 use crate::layout::SLOT_IRQ;
 
 impl Board {
-    /// Adds a virtio network adapter that has so many virtual `functions` beside its own (SR-IOV),
-    /// for the guest to turn on and give to guests of its own. Each is an adapter with queues,
-    /// messages and a requester id of its own, and with `config`'s address plus its number. A
-    /// switch connects them all and the cable.
+    /// Adds a virtio NIC with `functions` SR-IOV VFs, which the guest can enable and assign to
+    /// nested guests. Each VF has its own queues, MSI-X table and requester ID; its MAC address is
+    /// that of `config` plus its function number. An embedded switch connects all functions and the
+    /// backend.
     ///
-    /// A guest finds virtual functions in [configuration space as memory](Self::enable_ecam), which
-    /// the board has from now on.
+    /// Also [enables ECAM](Self::enable_ecam), which the guest needs to discover the VFs.
     ///
     /// # Errors
     ///
@@ -57,7 +56,7 @@ impl Board {
     }
 }
 
-/// The address of an adapter's function.
+/// The MAC address of function `number`.
 fn numbered(mac: [u8; 6], number: u8) -> [u8; 6] {
     let [vendor @ .., last] = mac;
     let [a, b, c, d, e] = vendor;

@@ -1,11 +1,11 @@
-//! Where a device listens, and what the board lends it for a call.
+//! A device's address ranges, and the context passed to its callbacks.
 
 use pci_config::{ConfigSpace, PhysicalFunction};
 
 use super::Outcome;
 use super::functions::BoardFunction;
 
-/// Where a device listens.
+/// The ports, MMIO ranges and PCI function that a device occupies.
 #[derive(Debug, Default)]
 pub struct Claims {
     pub(super) ports: Vec<(u16, u16)>,
@@ -14,7 +14,7 @@ pub struct Claims {
 }
 
 impl Claims {
-    /// Ports that are always the device's: first port and count of each range.
+    /// Fixed port ranges, each as first port and count.
     #[must_use]
     pub fn ports(ranges: &[(u16, u16)]) -> Self {
         Self {
@@ -23,7 +23,7 @@ impl Claims {
         }
     }
 
-    /// A PCI function. The guest places its windows; those that have no address get one.
+    /// A PCI function. Unassigned BARs get an address, which the guest may change.
     #[must_use]
     pub fn function(space: ConfigSpace) -> Self {
         Self {
@@ -32,7 +32,7 @@ impl Claims {
         }
     }
 
-    /// A PCI function that can have virtual ones, each with a slot of its own.
+    /// An SR-IOV PF. Each of its VFs gets its own slot.
     pub(crate) fn physical_function(function: PhysicalFunction) -> Self {
         Self {
             function: Some(BoardFunction::Physical(Box::new(function))),
@@ -40,14 +40,14 @@ impl Claims {
         }
     }
 
-    /// Ports as well.
+    /// Adds fixed port ranges.
     #[must_use]
     pub fn and_ports(mut self, ranges: &[(u16, u16)]) -> Self {
         self.ports.extend(ranges);
         self
     }
 
-    /// A stretch of memory that is always the device's, of `length` bytes.
+    /// Adds a fixed MMIO range of `length` bytes.
     #[must_use]
     pub fn and_memory(mut self, start: u64, length: u64) -> Self {
         self.memory.push((start, length));
@@ -55,24 +55,24 @@ impl Claims {
     }
 }
 
-/// Where an access goes.
+/// The target of a guest access.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
     /// A port.
     Port(u16),
     /// An address in memory that the device claimed.
     Memory(u64),
-    /// A window of its PCI function, by the number of its base address register.
+    /// A location within a BAR.
     Window {
-        /// Which.
+        /// The BAR index.
         bar: usize,
-        /// Bytes from its start.
+        /// The byte offset within the BAR.
         offset: u64,
     },
 }
 
 impl Place {
-    /// The port, for a device that has nothing else.
+    /// The port number, or `u16::MAX` for other targets.
     #[must_use]
     pub fn port(self) -> u16 {
         match self {
@@ -82,7 +82,7 @@ impl Place {
     }
 }
 
-/// What the board lends a device for a call.
+/// The board services available during a device callback.
 #[derive(Debug)]
 pub struct Context<'a> {
     pub(super) now: u64,
@@ -90,16 +90,16 @@ pub struct Context<'a> {
     pub(super) said: &'a mut Said,
 }
 
-/// What a device has told the board in its calls.
+/// Values that a device has set through its [`Context`].
 #[derive(Debug, Default)]
 pub(super) struct Said {
     pub(super) outcome: Option<Outcome>,
-    /// How long the access to a port takes.
+    /// Latency of a port access.
     pub(super) access_ns: u64,
 }
 
 impl Context<'_> {
-    /// Nanoseconds since the machine started.
+    /// Nanoseconds since the VM started.
     #[must_use]
     pub fn now(&self) -> u64 {
         self.now
@@ -110,25 +110,25 @@ impl Context<'_> {
         self.function.as_deref_mut()
     }
 
-    /// Whether the guest lets the function reach memory and send messages.
+    /// Whether the guest has enabled bus mastering, which DMA and MSIs require.
     #[must_use]
     pub fn is_bus_master(&self) -> bool {
         let function = self.function.as_ref();
         function.is_some_and(|function| function.is_bus_master())
     }
 
-    /// Stops the machine.
+    /// Stops the VM.
     pub fn end(&mut self, outcome: Outcome) {
         self.said.outcome.get_or_insert(outcome);
     }
 
-    /// How long the guest waits for this access, if it is to a port, in nanoseconds.
+    /// The latency of this access in nanoseconds, if it is a port access.
     #[must_use]
     pub fn access_ns(&self) -> u64 {
         self.said.access_ns
     }
 
-    /// Has it wait another time than for other ports.
+    /// Overrides the latency of this port access.
     pub fn set_access_ns(&mut self, ns: u64) {
         self.said.access_ns = ns;
     }

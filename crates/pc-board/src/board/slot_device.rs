@@ -1,4 +1,4 @@
-//! The trait that devices implemented before [`Device`], and what puts them on the board still.
+//! The older device trait, and adapters between it and [`Device`].
 
 use std::any::Any;
 use std::io;
@@ -12,11 +12,11 @@ use super::device::{Claimed, Device, HostSide, PciFunction, Saved};
 use super::slot::{Claims, Context, Place};
 use crate::section::{Section, StateError};
 
-/// A device in one trait: where it listens, its time, its interrupts, its state. [`Device`] is
-/// smaller, and new devices are better written with it; these continue to work.
+/// The older all-in-one device trait. It remains supported, but prefer the smaller [`Device`] for
+/// new devices.
 ///
 /// Only [`name`](Self::name), [`claims`](Self::claims), [`read`](Self::read) and
-/// [`write`](Self::write) must be there. What else a device can do is for those that need it:
+/// [`write`](Self::write) are required. The other methods are optional:
 ///
 /// | it has | methods |
 /// |---|---|
@@ -44,78 +44,77 @@ use crate::section::{Section, StateError};
 /// [`finish`]: Self::finish
 /// [`contents`]: Self::contents
 pub trait SlotDevice: Any {
-    /// What tables, messages and saved machines call it.
+    /// The device's name in exit statistics, error messages and snapshots.
     fn name(&self) -> &str;
 
-    /// Where it listens. Asked once, when it is put into its slot.
+    /// The device's address ranges. Called once, when the device is added.
     fn claims(&mut self) -> Claims;
 
-    /// The guest reads. The device has been brought to the present.
+    /// Handles a guest read. [`advance`](Self::advance) has already been called.
     fn read(&mut self, at: Place, data: &mut [u8], board: &mut Context<'_>);
 
-    /// The guest writes.
+    /// Handles a guest write. [`advance`](Self::advance) has already been called.
     fn write(&mut self, at: Place, data: &[u8], board: &mut Context<'_>);
 
-    /// Does what is due up to `board.now()`.
+    /// Runs timers up to `board.now()`.
     fn advance(&mut self, _board: &mut Context<'_>) {}
 
-    /// The machine resumes from a saved state, at `board.now()`: for devices that live in the
-    /// host's time.
+    /// Called after a restore, so that devices that follow host time can resynchronize with
+    /// `board.now()`.
     fn resume(&mut self, _board: &mut Context<'_>) {}
 
-    /// When it next does something by itself, in nanoseconds of the board's time.
+    /// The next timer deadline, in nanoseconds of board time.
     fn next_deadline(&self) -> Option<u64> {
         None
     }
 
-    /// Levels of the interrupt lines that are its own, bit `n` for line `n`. Asked after each
-    /// access and each step of time.
+    /// The levels of the device's IRQ lines, bit `n` for line `n`. Read after each access and
+    /// timer.
     fn lines(&self) -> u32 {
         0
     }
 
-    /// The same for a PCI function: the level of INTA#, and messages go to `send`.
+    /// Passes pending MSIs to `send` and returns the level of INTA#.
     fn interrupt(&mut self, _board: &mut Context<'_>, _send: &mut dyn FnMut(MsiMessage)) -> bool {
         false
     }
 
-    /// Why the machine should stop, if the device was told so since the last time.
+    /// Takes the guest's request to stop the VM, if any.
     fn take_outcome(&mut self) -> Option<Outcome> {
         None
     }
 
-    /// The guest is about to read a register of the function's configuration space.
+    /// Called before the guest reads a configuration register.
     fn before_config_read(&mut self, _register: u16, _board: &mut Context<'_>) {}
 
-    /// It has read it: `data` may be changed.
+    /// Called after a configuration register is read; may change the `data` that the guest gets.
     fn after_config_read(&mut self, _register: u16, _data: &mut [u8]) {}
 
-    /// It has written it.
+    /// Called after the guest writes a configuration register.
     fn after_config_write(&mut self, _register: u16, _data: &[u8], _board: &mut Context<'_>) {}
 
-    /// The guest has reset its PCI function, or turned a virtual one on or off: nothing is left of
-    /// what the driver has told it.
+    /// Resets the device after a function-level reset, or when its VF is enabled or disabled.
     fn function_reset(&mut self) {}
 
-    /// How long an access to one of its ports takes, where others take `port_ns`.
+    /// The latency of the device's ports, given the board's default `port_ns`.
     fn access_ns(&self, port_ns: u64) -> u64 {
         port_ns
     }
 
-    /// The remapping unit's tables have changed: for devices that keep translations.
+    /// Notifies devices that cache translations of changed IOMMU mappings.
     #[cfg(feature = "iommu")]
     fn mappings_changed(&mut self, _scopes: &[Scope]) {}
 
-    /// What the host refused it last, if that has cost the guest something: a write to a full disk.
+    /// Takes the last host I/O error that affected the guest, such as a write to a full disk.
     fn take_error(&mut self) -> Option<io::Error> {
         None
     }
 
-    /// The machine ends: has the host keep what the guest has given it, as disks do.
+    /// Flushes the guest's writes to host storage at shutdown.
     ///
     /// # Errors
     ///
-    /// What the host says. Part of it may be lost then.
+    /// If the flush fails; data may then be lost.
     fn finish(&mut self) -> io::Result<()> {
         Ok(())
     }
@@ -125,27 +124,27 @@ pub trait SlotDevice: Any {
         None
     }
 
-    /// Whether only the guest and these methods change what [`save`](Self::save) answers: a board
-    /// that goes back leaves such a device alone if none of them was called. Not for devices that
-    /// others reach, by a handle or a file.
+    /// Whether the [saved](Self::save) state changes only through these methods. A rollback skips
+    /// such a device if none was called. Must be `false` if a handle or a file can change the
+    /// state.
     fn is_self_contained(&self) -> bool {
         false
     }
 
-    /// A copy of its state.
+    /// Serializes the device's state.
     ///
     /// # Errors
     ///
-    /// Says why there is none.
+    /// If the device is busy or does not support snapshots.
     fn save(&mut self) -> Result<Section, StateError> {
         Err(StateError::Unsupported)
     }
 
-    /// Goes on from a saved state.
+    /// Restores a saved state.
     ///
     /// # Errors
     ///
-    /// Says what is wrong with it.
+    /// If the state is invalid or snapshots are unsupported.
     fn restore(&mut self, _saved: &Section) -> Result<(), StateError> {
         Err(StateError::Unsupported)
     }
@@ -155,7 +154,7 @@ pub trait SlotDevice: Any {
 pub(super) struct Slotted<D>(pub(super) D);
 
 impl<D: SlotDevice> Slotted<D> {
-    /// Whether the machine is to stop, which such a device is asked.
+    /// Forwards the device's stop request to the board.
     fn tell(&mut self, board: &mut Context<'_>) {
         if let Some(outcome) = self.0.take_outcome() {
             board.end(outcome);
@@ -268,7 +267,7 @@ impl<D: SlotDevice> HostSide for Slotted<D> {
     }
 }
 
-/// So that what takes a [`SlotDevice`] takes the board's own devices, too.
+/// Lets functions that take a [`SlotDevice`] accept the built-in devices.
 impl<D: Claimed> SlotDevice for D {
     fn name(&self) -> &str {
         Device::name(self)

@@ -1,5 +1,4 @@
-//! The devices of a board, in their slots: one list for access, time, interrupts, saving and the
-//! table of exits.
+//! The device table, used for dispatch, timers, interrupts, snapshots and exit statistics.
 
 use std::any::Any;
 
@@ -18,27 +17,27 @@ use crate::layout::{SLOT_MEMORY, SLOT_PORTS};
 pub(super) struct Slots {
     all: Vec<Slot>,
     ports: PioBus<usize>,
-    /// Claimed memory and the windows of functions as the guest has placed them.
+    /// Fixed MMIO ranges and currently enabled BARs.
     windows: Vec<Window>,
-    /// Where the next windows go that no firmware has placed.
+    /// The next free addresses for unassigned BARs.
     free_memory: u64,
     free_ports: u64,
 }
 
 pub(super) struct Slot {
     device: Box<dyn Device>,
-    /// What it has told the board since the last look.
+    /// Values that the device has set since it was last polled.
     pub(super) said: Said,
-    /// What it was when it was last saved or restored, if nothing has reached it since.
+    /// The last saved or restored state, if the device has not been touched since.
     kept: Option<SavedSlot>,
-    /// Its function's place on the PCI bus, and the line that INTA# is wired to.
+    /// The PCI address and INTA# line.
     pub(super) function: Option<(Bdf, u8)>,
-    /// The place of the physical function, where several share an adapter.
+    /// The address of the PF, for all functions of an SR-IOV NIC.
     pub(super) adapter: Option<Bdf>,
-    /// What [`Board::exits`](super::Board::exits) calls it.
+    /// The category in [`Board::exits`](super::Board::exits).
     pub(super) kind: Option<DeviceKind>,
     pub(super) exits: Exits,
-    /// Interrupt lines that it holds up, and its deadline, as of the last look.
+    /// The asserted IRQ lines and the deadline, as of the last poll.
     lines: u32,
     deadline: u64,
 }
@@ -48,12 +47,12 @@ struct Window {
     end: u64,
     ports: bool,
     slot: usize,
-    /// Of a function; else the address itself counts.
+    /// The BAR index; `None` for a fixed MMIO range.
     bar: Option<usize>,
 }
 
 impl Slots {
-    /// Puts a device into the next slot, with all that it claims, or changes nothing.
+    /// Puts a device into the next slot and registers its ranges. Changes nothing on error.
     pub(super) fn insert(
         &mut self,
         device: Box<dyn Device>,
@@ -65,7 +64,7 @@ impl Slots {
         let memory = self.free_windows(&*device, claims, slot)?;
         for (done, &(first, count)) in claims.ports.iter().enumerate() {
             if let Err(error) = self.claim_ports(&*device, (first, count), slot) {
-                // Ranges that were free are free again.
+                // Release the ranges registered so far.
                 for &(first, _) in &claims.ports[..done] {
                     self.ports.deregister(PioAddress(first));
                 }
@@ -108,12 +107,12 @@ impl Slots {
         })
     }
 
-    /// Frees the range of ports that begins with this one.
+    /// Frees the port range that starts at `first`.
     pub(super) fn release_ports(&mut self, first: u16) {
         self.ports.deregister(PioAddress(first));
     }
 
-    /// The stretches of memory that a device claims, if they are free.
+    /// Returns the claimed MMIO ranges, after checking them for overlaps.
     fn free_windows(
         &self,
         device: &dyn Device,
@@ -145,8 +144,7 @@ impl Slots {
         Ok(new)
     }
 
-    /// Gives addresses to windows that have none, as firmware would. What does not fit stays
-    /// nowhere, for the guest to place.
+    /// Assigns BAR addresses, as firmware would. BARs that do not fit are left to the guest.
     pub(super) fn place_windows(&mut self, space: &mut ConfigSpace) {
         self.free_memory = self.free_memory.max(SLOT_MEMORY.start);
         self.free_ports = self.free_ports.max(SLOT_PORTS.start);
@@ -167,7 +165,7 @@ impl Slots {
         }
     }
 
-    /// Finds out where the guest has the functions' windows now.
+    /// Rebuilds the dispatch table from the current BAR values.
     pub(super) fn follow_windows(&mut self, bus: &Functions) {
         self.windows.retain(|window| window.bar.is_none());
         for (slot, place) in self.places() {
@@ -189,7 +187,7 @@ impl Slots {
             .collect()
     }
 
-    /// Which slot's device answers at a port.
+    /// The slot that handles `port`.
     pub(super) fn at_port(&self, port: u16) -> Option<(usize, Place)> {
         if let Some((_, &slot)) = self.ports.device(PioAddress(port)) {
             return Some((slot, Place::Port(port)));
@@ -197,7 +195,7 @@ impl Slots {
         self.window(port.into(), true)
     }
 
-    /// Which slot's device answers at an address.
+    /// The slot that handles an MMIO address.
     pub(super) fn at_memory(&self, address: u64) -> Option<(usize, Place)> {
         self.window(address, false)
     }
@@ -215,22 +213,21 @@ impl Slots {
         Some((window.slot, place))
     }
 
-    /// The slot whose function is at a place of the bus.
+    /// The slot of the PCI function at `place`.
     pub(super) fn of_function(&self, place: Bdf) -> Option<usize> {
         let mut all = self.all.iter();
         all.position(|slot| slot.function.is_some_and(|(own, _)| own == place))
     }
 
-    /// Says that the latest device is the function at a place, which may be a virtual one, of the
-    /// adapter whose physical function is at `adapter`.
+    /// Marks the last added device as `function` of the SR-IOV NIC whose PF is at `adapter`.
     pub(super) fn share(&mut self, function: (Bdf, u8), adapter: Bdf) {
         if let Some(slot) = self.all.last_mut() {
             (slot.function, slot.adapter) = (Some(function), Some(adapter));
         }
     }
 
-    /// Has the functions that share an adapter with that of slot `index` say when they next do
-    /// something: what one sends may be for another.
+    /// Refreshes the deadlines of all functions on the same SR-IOV NIC as slot `index`, which may
+    /// have sent them frames.
     pub(super) fn ask_beside(&mut self, index: usize) {
         let Some(adapter) = self.all[index].adapter else {
             return;
@@ -258,7 +255,7 @@ impl Slots {
         self.all.iter().find_map(Slot::as_type)
     }
 
-    /// The same, to change it, and its slot.
+    /// The first device of type `T`, mutably, with its slot index.
     pub(super) fn device_mut<T: Any>(&mut self) -> Option<(usize, &mut T)> {
         self.device_where_mut(|_| true)
     }
@@ -273,12 +270,12 @@ impl Slots {
         Some((index, slot.as_type_mut()?))
     }
 
-    /// All interrupt lines that devices hold up.
+    /// The IRQ lines asserted by any device.
     pub(super) fn lines(&self) -> u32 {
         self.all.iter().fold(0, |lines, slot| lines | slot.lines)
     }
 
-    /// When the first device does something by itself; `u64::MAX` for never.
+    /// The earliest device deadline; `u64::MAX` for none.
     pub(super) fn deadline(&self) -> u64 {
         let deadlines = self.all.iter().map(|slot| slot.deadline);
         deadlines.min().unwrap_or(u64::MAX)
@@ -309,30 +306,30 @@ impl Slot {
         Some(&mut device.downcast_mut::<Slotted<T>>()?.0)
     }
 
-    /// The device, to change it.
+    /// Mutable access to the device. Drops the cached state.
     pub(super) fn device_mut(&mut self) -> &mut dyn Device {
         self.kept = None;
         &mut *self.device
     }
 
-    /// What the device uses of the host.
+    /// The hash of the device's host files.
     pub(super) fn contents(&mut self) -> Option<u64> {
         self.device.host()?.contents()
     }
 
-    /// Notes what it is now.
+    /// Caches `state` if the device is self-contained.
     pub(super) fn keep(&mut self, state: &SavedSlot) {
         let device = self.device.saved();
         let is_self_contained = device.is_some_and(|device| device.is_self_contained());
         self.kept = is_self_contained.then(|| state.clone());
     }
 
-    /// Whether it is known to be that still.
+    /// Whether the device is known to still be in `state`.
     pub(super) fn is_still(&self, state: &SavedSlot) -> bool {
         self.kept.as_ref() == Some(state)
     }
 
-    /// Whether the device has something to do by `now`.
+    /// Whether the device's deadline has expired at `now`.
     pub(super) fn is_due(&self, now: u64) -> bool {
         self.deadline <= now
     }
@@ -343,7 +340,7 @@ impl Slot {
         device.advance(&mut context);
     }
 
-    /// Tells the restored device that it is `now`.
+    /// Notifies a restored device of the current time.
     pub(super) fn resume(&mut self, now: u64, bus: &mut Functions) {
         let (device, mut context) = self.lend(now, bus);
         if let Some(host) = device.host() {
@@ -351,7 +348,7 @@ impl Slot {
         }
     }
 
-    /// Takes the levels of its lines, its messages and its next deadline.
+    /// Collects the device's IRQ levels, MSIs and next deadline.
     pub(super) fn look(
         &mut self,
         now: u64,
@@ -376,7 +373,7 @@ impl Slot {
         self.deadline = self.device.next_deadline().unwrap_or(u64::MAX);
     }
 
-    /// The device, with what the board lends it.
+    /// Borrows the device together with its callback context.
     pub(super) fn lend<'a>(
         &'a mut self,
         now: u64,

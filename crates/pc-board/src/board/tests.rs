@@ -4,7 +4,7 @@ use pc_platform::{Clock, InterruptSource, Mmio, PortIo};
 use std::io;
 use std::sync::{Arc, Mutex};
 
-/// Output that the test can look at.
+/// Captures console output.
 #[derive(Clone, Default)]
 struct Shared(Arc<Mutex<Vec<u8>>>);
 
@@ -92,7 +92,8 @@ fn the_timer_interrupts_at_its_deadline_in_both_chipsets() {
                 ticks += 1;
             }
         }
-        // The edge of programming the timer waits; of the hundred behind it the last is 16 us late.
+        // Programming the timer causes one edge. The last of the next 100 is 16 us too late to
+        // count.
         assert_eq!(ticks, 100, "{chipset:?}");
         assert!(retired > 99_000_000);
     }
@@ -246,7 +247,7 @@ fn exits_are_counted_by_device() {
 fn a_late_machine_catches_up_in_bounded_work() {
     let (mut board, _) = board(Chipset::Legacy);
     init_pic(&mut board);
-    // The shortest period there is, and an hour of absence.
+    // Use the shortest period, then skip an hour.
     for (port, value) in [(0x43, 0x34), (0x40, 2), (0x40, 0)] {
         out(&mut board, port, value);
     }
@@ -266,7 +267,7 @@ fn the_host_bridge_answers_beside_the_reset_register() {
     assert_eq!(board.outcome(), Some(Outcome::Reset));
 }
 
-/// A board with a remapping unit and the bus master for test guests, and its memory.
+/// A board with an IOMMU and the `edu` device, and its RAM.
 fn board_behind_a_unit() -> (Board, Ram) {
     let ram = guest_boot::kernel::allocate_ram(1 << 20).unwrap();
     let board = Board::new(BoardConfig {
@@ -299,7 +300,7 @@ fn unit_read(board: &mut Board, register: u64) -> u32 {
     u32::from_le_bytes(data)
 }
 
-/// Has the bus master write eight bytes of zero to an address.
+/// Makes the `edu` device write eight zero bytes to `address`.
 fn edu_dma(board: &mut Board, address: u64) {
     let edu = u64::from(crate::layout::EDU_MEMORY);
     for (register, value) in [(0x80, 0x4_0000), (0x88, address), (0x90, 8), (0x98, 3)] {
@@ -318,7 +319,7 @@ fn a_function_is_held_to_its_tables_and_its_fault_interrupts() {
         ram.write_obj(u64::MAX, GuestAddress(at)).unwrap();
     }
     lapic_write(&mut board, 0xf0, 0x1ff);
-    // Memory and bus master of 00:04.0.
+    // Enable memory decoding and bus mastering on 00:04.0.
     board.port_write(0xcf8, &0x8000_2004_u32.to_le_bytes());
     board.port_write(0xcfc, &6_u16.to_le_bytes());
     edu_dma(&mut board, 0x5000);
@@ -357,7 +358,7 @@ fn the_ioapic_and_functions_are_held_to_the_interrupt_table() {
     unit_write(&mut board, IRTA, 0x2_0007);
     unit_write(&mut board, GCMD, SIRTP);
     unit_write(&mut board, GCMD, IRE);
-    // In the clear: blocked. By index: the entry's vector, not the pin's.
+    // The compatibility format is blocked. The remappable format uses the table entry's vector.
     ioapic_route(&mut board, 2, 0x30);
     assert!(board.skip_idle());
     assert_eq!(board.acknowledge(), None);
@@ -430,7 +431,7 @@ fn several_network_adapters_have_places_of_their_own() {
     );
 }
 
-/// Listens at ports and, if it is one, as a PCI function; counts what it is asked.
+/// Claims the given ports and optionally a PCI function.
 struct Listener(Vec<(u16, u16)>, bool);
 
 impl SlotDevice for Listener {

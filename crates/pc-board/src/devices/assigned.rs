@@ -1,5 +1,5 @@
-//! A PCI function that is not the board's: another process has it, or the host's own hardware is
-//! it. The board gives it a place, translates its accesses to memory, and delivers its interrupts.
+//! Device assignment: a PCI function backed by another process or by host hardware. The board
+//! provides its bus address, DMA translation and interrupt delivery.
 
 mod capabilities;
 mod device;
@@ -26,11 +26,11 @@ pub use memory::{DeviceMemory, NoMemory};
 pub use range::DmaRange;
 use range::ranges;
 
-/// What a board is built with to have such a device.
+/// The configuration of an assigned device.
 pub struct AssignedConfig {
     /// The device.
     pub device: Box<dyn AssignedDevice>,
-    /// Memory that it may use.
+    /// The guest memory available for DMA.
     pub ram: Ram,
 }
 
@@ -40,40 +40,39 @@ impl fmt::Debug for AssignedConfig {
     }
 }
 
-/// Why a device cannot be given a place on the board.
+/// Why a device cannot be assigned.
 #[derive(Debug, thiserror::Error)]
 pub enum AssignError {
-    /// It is gone already.
+    /// The device does not respond.
     #[error("the device does not answer")]
     Gone(#[from] io::Error),
-    /// There is no function: the vendor id is 0xffff, as where nothing is.
+    /// The vendor ID is 0xffff, which means that no function is present.
     #[error("the device has no vendor")]
     Absent,
-    /// A window that PCI does not have.
+    /// A BAR is invalid.
     #[error("window {bar} has an invalid size of {size:#x} bytes")]
     Window {
-        /// Its number.
+        /// The BAR index.
         bar: usize,
-        /// Its bytes.
+        /// Size in bytes.
         size: u64,
-        /// What is wrong with it.
+        /// The validation error.
         #[source]
         source: pci_config::BarError,
     },
-    /// MSI or MSI-X that PCI does not have, or whose table and pending bits lie in different
-    /// windows.
+    /// The MSI or MSI-X capability is invalid, or the MSI-X table and PBA are in different BARs.
     #[error("the board cannot deliver the device's interrupt messages")]
     Messages,
 }
 
-/// What the device did.
+/// The counters of an assigned device.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AssignedCounts {
-    /// Interrupts delivered: the pin's rises, and messages.
+    /// Interrupts delivered, INTx and MSI together.
     pub interrupts: u64,
-    /// Ranges that were mapped for it.
+    /// DMA ranges mapped.
     pub maps: u64,
-    /// Ranges that were taken back.
+    /// DMA ranges unmapped.
     pub unmaps: u64,
 }
 
@@ -148,7 +147,7 @@ impl Assigned {
         self.failure.as_ref()
     }
 
-    /// All ones when the device is gone.
+    /// Reads from a BAR. A failed device reads as all ones.
     fn read_window(&mut self, bar: usize, offset: u64, data: &mut [u8]) {
         if let Some(table) = &self.table
             && table.read(bar, offset, data)
@@ -193,7 +192,7 @@ impl Assigned {
         Ok(())
     }
 
-    /// Tells the device what the guest has changed in its configuration space.
+    /// Forwards changes of the command register and interrupt mode to the device.
     fn follow(&mut self, space: &ConfigSpace) {
         let command = space.u16(COMMAND);
         if command != self.command {
@@ -237,8 +236,8 @@ impl Assigned {
         }
     }
 
-    /// Any access to a window may have served the device's interrupt: the level falls, and comes
-    /// again if it is still up. The board has no other way to learn of it, and looks at once.
+    /// Deasserts and unmasks INTx, and schedules an immediate poll. The board cannot know which BAR
+    /// access acknowledged the interrupt; the device signals again if it is still pending.
     fn serviced(&mut self) {
         self.look_at = 0;
         if std::mem::take(&mut self.level) {
@@ -246,7 +245,7 @@ impl Assigned {
         }
     }
 
-    /// Has the device do something, unless it is gone. Whether it did.
+    /// Runs `action` unless the device has failed. Returns whether it succeeded.
     fn ask(
         &mut self,
         what: impl FnOnce(&mut dyn AssignedDevice, &dyn DeviceMemory) -> io::Result<()>,
@@ -291,7 +290,7 @@ impl Device for Assigned {
 }
 
 impl PciFunction for Assigned {
-    /// Takes what the device has told of since the last look.
+    /// Delivers the interrupts signalled since the last poll.
     fn interrupt(&mut self, board: &mut Context<'_>, send: &mut dyn FnMut(MsiMessage)) -> bool {
         let now = board.now();
         let Some(space) = board.function() else {
@@ -311,7 +310,7 @@ impl PciFunction for Assigned {
         self.level
     }
 
-    /// Brings the device's mappings to what the unit's tables say.
+    /// Synchronizes the device's DMA mappings with the IOMMU tables.
     fn mappings_changed(&mut self, scopes: &[Scope]) {
         let (Some(remapping), Some(shadow)) = (&self.remapping, &mut self.shadow) else {
             return;
@@ -327,7 +326,7 @@ impl PciFunction for Assigned {
                 counts: &mut self.counts,
                 done: Ok(()),
             };
-            // Tables that cannot be copied map nothing; the guest sees errors of its device.
+            // Tables that cannot be shadowed map nothing, so the guest sees device errors.
             let _ = remapping.copy(shadow, scope, &mut copy);
             self.failure = copy.done.err();
         }
@@ -344,7 +343,7 @@ impl Saved for Assigned {
     }
 }
 
-/// The device's side of a copy of the unit's tables.
+/// Applies shadowed IOMMU mappings to the device.
 struct Copy<'a> {
     device: &'a mut dyn AssignedDevice,
     ram: &'a Ram,
@@ -354,7 +353,7 @@ struct Copy<'a> {
 }
 
 impl Copy<'_> {
-    /// Has the device do something, unless it is gone.
+    /// Runs `action` unless an earlier one failed.
     fn ask(&mut self, what: impl FnOnce(&mut dyn AssignedDevice) -> io::Result<()>) {
         if self.done.is_ok() {
             self.done = what(&mut *self.device);
@@ -374,7 +373,7 @@ impl MappingObserver for Copy<'_> {
         for range in ranges(self.ram, iova.0, &mapping) {
             self.counts.unmaps += 1;
             self.ask(|device| device.unmap(&range));
-            // The device may have written there unseen.
+            // The device may have written to the range without the board noticing.
             if range.write {
                 self.memory.note(range.address, range.size);
             }
@@ -382,7 +381,7 @@ impl MappingObserver for Copy<'_> {
     }
 }
 
-/// The function's identity; what else it has is added as the board understands it.
+/// Copies the device's PCI header. BARs and supported capabilities are added separately.
 fn function(bytes: &[u8; 256]) -> Result<ConfigSpace, AssignError> {
     let word = |at: usize| u16::from_le_bytes([bytes[at], bytes[at + 1]]);
     if word(0) == u16::MAX {
@@ -424,7 +423,7 @@ fn add_window(
         .map_err(|source| AssignError::Window { bar, size, source })
 }
 
-/// Puts the windows where firmware would. What does not fit stays nowhere, for the guest to place.
+/// Assigns BAR addresses, as firmware would. BARs that do not fit are left to the guest.
 fn place_windows(space: &mut ConfigSpace) {
     let (mut memory, mut ports) = (ASSIGNED_MEMORY, ASSIGNED_PORTS);
     for index in 0..6 {
@@ -449,7 +448,7 @@ const BAR0: u16 = 0x10;
 const INTERRUPT_PIN: usize = 0x3d;
 const BUS_MASTER: u16 = 1 << 2;
 const INTERRUPT_DISABLE: u16 = 1 << 10;
-/// How long the board waits until it looks at the device again.
+/// The polling interval.
 const LOOK_NS: u64 = 100_000;
-/// Pages that a device may have mapped: 256 MiB of small ones.
+/// Maximum number of DMA mappings: 256 MiB in 4 KiB pages.
 const MAPPINGS_MAX: usize = 1 << 16;

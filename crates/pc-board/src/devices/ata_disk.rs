@@ -1,4 +1,4 @@
-//! Disks on the two ATA channels of a PC, with the function that their controller is on the bus.
+//! The PCI IDE controller and the disks on its two ATA channels.
 
 mod medium;
 #[cfg(feature = "boot")]
@@ -21,8 +21,8 @@ use medium::{Medium, Writes};
 #[expect(deprecated, reason = "programs of earlier releases use them")]
 pub use released::{DiskError, DiskImage};
 
-/// A disk that each guest has a driver for, and firmware starts from:
-/// [`Board::attach_ata`](crate::Board::attach_ata). There can be more beside it.
+/// One to four ATA disks, which any guest can drive and firmware can boot from; see
+/// [`Board::attach_ata`](crate::Board::attach_ata).
 #[derive(Debug)]
 pub struct AtaDisk {
     /// Two on each channel, in order.
@@ -38,17 +38,17 @@ struct SavedParts {
 }
 
 impl AtaDisk {
-    /// Disks that two channels have.
+    /// Maximum number of disks.
     pub const MAX: usize = 4;
 
-    /// A disk of what `image` holds. The channel has no word for a disk that cannot be written:
-    /// writes to a read-only image fail.
+    /// A disk backed by `image`. ATA cannot advertise a read-only disk, so writes to a read-only
+    /// image fail.
     #[must_use]
     pub fn new(image: disk_image::DiskImage) -> Self {
         Self::movable(image.into())
     }
 
-    /// The same, for a machine that may move to another host, as
+    /// Like [`new`](Self::new), for a VM that may migrate; see
     /// [`VirtioDisk::movable`](crate::VirtioDisk::movable).
     #[must_use]
     pub fn movable(image: MovableImage) -> Self {
@@ -58,7 +58,7 @@ impl AtaDisk {
         }
     }
 
-    /// The same with the next disk beside it.
+    /// Adds another disk.
     ///
     /// # Panics
     ///
@@ -77,8 +77,7 @@ impl AtaDisk {
         self
     }
 
-    /// The same with a model and a serial number for the last disk, by which udev has it in
-    /// `/dev/disk/by-id`.
+    /// Sets the last disk's model and serial number, which udev uses for `/dev/disk/by-id`.
     #[must_use]
     pub fn with_identity(mut self, model: &str, serial: &str) -> Self {
         let last = self.disks.pop();
@@ -87,7 +86,7 @@ impl AtaDisk {
         self
     }
 
-    /// The disks of the channel that a port belongs to, and the port as the first channel has it.
+    /// The disks on the channel that owns `port`, and the equivalent port of the primary channel.
     fn channel(&mut self, port: u16) -> (&mut [Ata<Medium>], u16) {
         let on_first = self.disks.len().min(2);
         let (first, second) = self.disks.split_at_mut(on_first);
@@ -100,7 +99,7 @@ impl AtaDisk {
     }
 }
 
-/// A disk in memory. What follows the last whole sector is not part of it.
+/// Creates an in-memory disk. A trailing partial sector is dropped.
 impl From<Vec<u8>> for AtaDisk {
     fn from(mut bytes: Vec<u8>) -> Self {
         bytes.truncate(bytes.len() / SECTOR * SECTOR);
@@ -131,7 +130,7 @@ impl Device for AtaDisk {
     fn read(&mut self, at: Place, data: &mut [u8], board: &mut Context<'_>) {
         as_pio_4(board);
         let (disks, port) = self.channel(at.port());
-        // The first answers for one that is not there.
+        // Device 0 responds on behalf of an absent device 1.
         let selected = disks.iter().position(Ata::is_selected).unwrap_or(0);
         if let Some(disk) = disks.get_mut(selected) {
             disk.read(port, data);
@@ -188,7 +187,7 @@ impl Saved for AtaDisk {
         });
         let saved = saved.collect::<Result<Vec<_>, StateError>>()?;
         Ok(match &saved[..] {
-            // As it was when there was one.
+            // A single disk keeps the version 1 format.
             [saved] => Section::new(1, saved),
             _ => Section::new(2, &saved),
         })
@@ -222,7 +221,7 @@ impl HostSide for AtaDisk {
     }
 
     fn finish(&mut self) -> io::Result<()> {
-        // All are finished, even if one fails.
+        // Flush all disks, even if one fails.
         let finished = self
             .disks
             .iter()
@@ -236,7 +235,7 @@ impl HostSide for AtaDisk {
     }
 }
 
-/// A word of data takes less than other ports by PIO mode 4.
+/// Shortens the port latency to approximate PIO mode 4.
 fn as_pio_4(board: &mut Context<'_>) {
     board.set_access_ns(board.access_ns() / 8);
 }

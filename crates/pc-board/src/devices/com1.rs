@@ -1,5 +1,5 @@
-//! The serial ports: `vm-superio`'s 16550 with its interrupt as a level and an unbounded input,
-//! which waits for a driver.
+//! Serial ports: `vm-superio`'s 16550 with a level-based IRQ and an unbounded queue that holds
+//! input until the driver is ready.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -16,7 +16,7 @@ use crate::board::{Claimed, Claims, Context, Device, Place, Saved};
 use crate::layout::COM1;
 use crate::section::{Section, StateError};
 
-/// Where the serial line writes to.
+/// The sink for serial output.
 pub type Console = Box<dyn Write + Send>;
 
 /// The level is read from the registers instead: see [`Com1::level`].
@@ -30,8 +30,7 @@ impl Trigger for NoTrigger {
     }
 }
 
-/// A console that is waited for while it has no room, as a non-blocking pipe's slow reader leaves
-/// none.
+/// Retries on `WouldBlock`, so that a non-blocking pipe with a slow reader loses no output.
 struct Patient(Console);
 
 impl Patient {
@@ -55,8 +54,7 @@ impl Write for Patient {
     }
 }
 
-/// A serial port of a PC. The board has the first, which is its console; the others can be
-/// [added](crate::Board::add).
+/// A PC serial port. COM1, the console, is built in; the others can be [added](crate::Board::add).
 pub struct SerialPort {
     place: Registers,
     serial: Serial<NoTrigger, NoEvents, Patient>,
@@ -66,10 +64,10 @@ pub struct SerialPort {
     level: bool,
 }
 
-/// The first, where the console is.
+/// The console port.
 pub(crate) type Com1 = SerialPort;
 
-/// Its name, its first register, and its interrupt line.
+/// A port's name, base address and IRQ.
 type Registers = (&'static str, u16, u8);
 
 impl fmt::Debug for SerialPort {
@@ -83,19 +81,19 @@ impl SerialPort {
         Self::at(("COM1", COM1, 4), console)
     }
 
-    /// The second, which writes to `output`.
+    /// Creates COM2, which writes to `output`.
     #[must_use]
     pub fn com2(output: Console) -> Self {
         Self::at(("COM2", 0x2f8, 3), output)
     }
 
-    /// The third.
+    /// Creates COM3, which writes to `output`.
     #[must_use]
     pub fn com3(output: Console) -> Self {
         Self::at(("COM3", 0x3e8, 4), output)
     }
 
-    /// The fourth.
+    /// Creates COM4, which writes to `output`.
     #[must_use]
     pub fn com4(output: Console) -> Self {
         Self::at(("COM4", 0x2e8, 3), output)
@@ -145,13 +143,13 @@ impl SerialPort {
         self.settle();
     }
 
-    /// Appends what was typed.
+    /// Queues input for the guest.
     pub(crate) fn push_input(&mut self, bytes: &[u8]) {
         self.input.extend(bytes);
         self.settle();
     }
 
-    /// Whether some of that waits for the guest.
+    /// Whether input is still queued.
     pub(crate) fn has_input(&self) -> bool {
         !self.input.is_empty()
     }
@@ -167,13 +165,13 @@ impl SerialPort {
             .filter(|&offset| offset < 8)
     }
 
-    /// Interrupts once more for what is in the FIFO: a driver that has read its share leaves the
-    /// rest for the next interrupt, and `vm-superio` takes its look at the cause for an end of it.
+    /// Raises the receive interrupt again if the FIFO is not empty. `vm-superio` clears it on an
+    /// IIR read, but a driver that has used up its budget waits for another interrupt.
     fn ask_again(&mut self) {
         let state = self.serial.state();
         let is_asked = state.interrupt_enable & IER_RECEIVED != 0;
         if is_asked && !state.in_buffer.is_empty() && state.line_control & LCR_DIVISOR == 0 {
-            // Enabling it while its cause is there raises it.
+            // Rewriting the IER raises the interrupt if data is pending.
             let _ = self.serial.write(INTERRUPT_ENABLE, state.interrupt_enable);
         }
     }
@@ -184,9 +182,8 @@ impl SerialPort {
         self.level = state.interrupt_identification & IIR_NONE == 0 && state.interrupt_enable != 0;
     }
 
-    /// Takes back what the guest has not read when it stops listening: Linux enables all interrupts
-    /// for a moment to see whether the register is there, and empties the FIFO before it begins in
-    /// earnest.
+    /// Requeues unread input when the guest disables the receive interrupt or clears the FIFO.
+    /// Linux does both while probing the port.
     fn keep_unread(&mut self, register: u8, value: u8) {
         let stops = match register {
             INTERRUPT_ENABLE => value & IER_RECEIVED == 0,
@@ -197,7 +194,8 @@ impl SerialPort {
             return;
         }
         let state = self.serial.state();
-        // The data register is another then, or has what the guest sent itself.
+        // With DLAB set the data register is the divisor; in loopback mode it holds the guest's own
+        // output.
         if state.line_control & LCR_DIVISOR == 0 && state.modem_control & MCR_LOOP == 0 {
             for &unread in state.in_buffer.iter().rev() {
                 self.serial.read(DATA);
@@ -219,9 +217,9 @@ impl SerialPort {
 
     /// How many bytes the guest is ready for.
     ///
-    /// A driver that starts up reads the data register to empty it, and would throw away what was
-    /// typed before. So nothing arrives until it enables the interrupt, or asks for the line status
-    /// again and again, as who waits without interrupts does; that one gets a byte at a time.
+    /// A starting driver drains the data register, which would discard early input. Input is
+    /// therefore held until the driver enables the receive interrupt or polls the line status
+    /// repeatedly. A polling driver gets one byte at a time.
     fn wanted(&self) -> usize {
         let room = self.serial.fifo_capacity();
         if self.serial.state().interrupt_enable & IER_RECEIVED != 0 {
@@ -234,8 +232,7 @@ impl SerialPort {
     }
 }
 
-/// The line as data: the registers in the order of [`SerialState`], what is in the FIFO, and what
-/// waits.
+/// The saved port: registers in the order of [`SerialState`], the FIFO and queued input.
 #[derive(serde::Serialize, serde::Deserialize)]
 struct SavedParts {
     registers: [u8; 9],
@@ -350,7 +347,7 @@ const IIR_NONE: u8 = 1 << 0;
 const IER_RECEIVED: u8 = 1 << 0;
 /// Linux's start-up reads the line status once between other accesses.
 const POLLS: u8 = 2;
-/// What the receive FIFO of `vm-superio` holds.
+/// The size of `vm-superio`'s receive FIFO.
 const FIFO: usize = 64;
 
 #[cfg(test)]
@@ -384,7 +381,8 @@ mod tests {
         let typed: Vec<u8> = (0..=255).cycle().take(1000).collect();
         com1.push_input(&typed);
         let mut seen = Vec::new();
-        // As Linux's 8250 driver: 256 bytes for each look at the cause, until there is none.
+        // Like Linux's 8250 driver, read up to 256 bytes per IIR read until no interrupt is
+        // pending.
         while com1.level() {
             while read(&mut com1, COM1 + 2) & 1 == 0 {
                 for _ in 0..256 {

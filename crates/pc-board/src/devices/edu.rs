@@ -1,5 +1,5 @@
-//! A bus master for test guests: the registers of QEMU's `edu` device (its `docs/specs/edu.rst`),
-//! which kvm-unit-tests drives remapping units with. DMA and factorials are done at once.
+//! QEMU's `edu` device (its `docs/specs/edu.rst`), which kvm-unit-tests uses to test IOMMUs. DMA
+//! and factorials complete immediately.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::board::{BusMemory, Claimed, Claims, Context, Device, PciFunction, Pla
 use crate::layout::EDU_MEMORY;
 use crate::section::{Section, StateError};
 
-/// The function's device.
+/// The `edu` device.
 #[derive(Debug)]
 pub(crate) struct Edu {
     memory: Arc<BusMemory>,
@@ -31,7 +31,7 @@ struct Registers {
     command: u64,
     #[serde(with = "serde_bytes")]
     buffer: Vec<u8>,
-    /// A message is due.
+    /// An MSI is pending.
     raised: bool,
 }
 
@@ -88,7 +88,7 @@ impl Claimed for Edu {
         function.add_bar(0, window, WINDOW).expect("1 MiB");
         self.msi = Some(Msi::add(&mut function, 1).expect("room for a capability"));
         function.write(0x10, &EDU_MEMORY.to_le_bytes());
-        // Test guests come without firmware, and take the window for enabled.
+        // Test guests run without firmware and assume that memory decoding is enabled.
         function.write(0x04, &[0x02, 0x00]);
         function.set_interrupt_pin(InterruptPin::A);
         Claims::function(function)
@@ -211,8 +211,7 @@ impl Registers {
         }
     }
 
-    /// A transfer that does not fit the buffer does nothing; of one that memory refuses nobody
-    /// learns.
+    /// Performs DMA. Transfers outside the buffer and memory faults are silently ignored.
     fn transfer(
         &mut self,
         memory: &BusMemory,

@@ -1,5 +1,4 @@
-//! The virtual machine generation id: 16 bytes in the guest's memory, and an event when they are
-//! others.
+//! The VM generation ID: 16 bytes in guest memory, and an ACPI event when they change.
 
 use crate::memory::Ram;
 use vm_memory::{Bytes, GuestAddress};
@@ -8,25 +7,24 @@ use crate::board::{BusMemory, Claimed, Claims, Context, Device, Place, Saved, So
 use crate::layout::{GENERATION_EVENT, GENERATION_EVENTS, GENERATION_ID, SCI};
 use crate::section::{Section, StateError};
 
-/// Tells a guest that it is a copy, or has gone back in time, so that it does not continue with the
-/// random numbers of another.
+/// Notifies a guest that it was cloned or rolled back, so that it reseeds its RNG.
 ///
-/// The ACPI tables must tell of it:
-/// [`AcpiTables::with_generation_id`](guest_boot::AcpiTables::with_generation_id). Linux has the
-/// driver `vmgenid` since 5.18.
+/// The ACPI tables must describe the device:
+/// [`AcpiTables::with_generation_id`](guest_boot::AcpiTables::with_generation_id). Linux has had
+/// the `vmgenid` driver since 5.18.
 #[derive(Debug)]
 pub struct GenerationId {
     memory: BusMemory,
-    /// Events that have come, and those that are to interrupt.
+    /// The GPE status and enable registers.
     status: u16,
     enabled: u16,
 }
 
 impl GenerationId {
-    /// What tables and saved machines call it.
+    /// The device's name in exit statistics, error messages and snapshots.
     pub const NAME: &str = "generation id";
 
-    /// The id of a machine that starts. For [`Board::plug`](crate::Board::plug).
+    /// Creates the device with its initial ID, for [`Board::plug`](crate::Board::plug).
     #[must_use]
     pub fn new(id: [u8; 16], ram: &Ram, socket: &Socket) -> Self {
         let mut device = Self {
@@ -38,21 +36,20 @@ impl GenerationId {
         device
     }
 
-    /// Gives the machine another id, and tells its guest: when a saved one is restored, which
-    /// may do so anywhere and often.
+    /// Changes the ID and notifies the guest. Call it after a restore, since a snapshot can be
+    /// restored many times.
     pub fn renew(&mut self, id: [u8; 16]) {
         self.write_id(id);
         self.status |= 1 << GENERATION_EVENT;
     }
 
     fn write_id(&mut self, id: [u8; 16]) {
-        // A machine without memory there has no tables either.
+        // A VM without RAM at this address has no ACPI tables either.
         let _ = self.memory.write_slice(&id, GuestAddress(GENERATION_ID));
     }
 }
 
-/// ACPI 6.5, 4.8.4.1.1: the first half of the block is status, which ones clear, the second
-/// enables.
+/// A GPE block (ACPI 6.5, 4.8.4.1.1): write-1-to-clear status bits, then enable bits.
 impl Claimed for GenerationId {
     fn claims(&mut self) -> Claims {
         Claims::ports(&[(GENERATION_EVENTS, 4)])

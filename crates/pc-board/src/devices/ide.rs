@@ -1,5 +1,5 @@
-//! The IDE function of Intel's PIIX3 (82371SB, data sheet 290550, 2.3), whose channels stay at the
-//! ports of old: its identity, and the registers that say which channels are enabled.
+//! The PCI header and channel enable registers of Intel's PIIX3 IDE function (82371SB, data sheet
+//! 290550, 2.3). Its channels use the legacy ports.
 
 use pci_config::{ConfigSpace, Header};
 
@@ -11,19 +11,19 @@ use crate::section::{Section, StateError};
 pub(super) struct IdeTiming([u8; WRITABLE]);
 
 impl Default for IdeTiming {
-    /// As firmware leaves them where the first channel has a disk.
+    /// Enables the primary channel, as firmware would.
     fn default() -> Self {
         Self([0, ENABLED, 0, 0, 0])
     }
 }
 
 impl IdeTiming {
-    /// Where both channels have disks.
+    /// Enables both channels.
     pub(super) fn both() -> Self {
         Self([0, ENABLED, 0, ENABLED, 0])
     }
 
-    /// Puts its own bytes over those that were read from `register` on.
+    /// Overlays the timing registers on a configuration read that starts at `register`.
     pub(super) fn read(&self, register: u16, data: &mut [u8]) {
         for (at, byte) in (usize::from(register)..).zip(data) {
             if let Some(&own) = at.checked_sub(TIMING).and_then(|at| self.0.get(at)) {
@@ -41,12 +41,12 @@ impl IdeTiming {
     }
 }
 
-/// The function that the channel's controller is.
+/// The IDE controller's configuration space.
 pub(super) fn ide_function() -> ConfigSpace {
     function(0x7010, [0x01, 0x01, 0x00], false)
 }
 
-/// The ISA bridge that the controller is a part of: a function to be found, with nothing behind it.
+/// The PIIX3 ISA bridge. It exists only so that guests enumerate the IDE function.
 pub(crate) struct SouthBridge;
 
 impl Claimed for SouthBridge {

@@ -1,4 +1,4 @@
-//! The image of a disk, whichever controller it is on, as saved machines know it.
+//! Snapshot support for disk images, shared by all disk controllers.
 
 use std::collections::HashSet;
 use std::io;
@@ -9,8 +9,8 @@ use serde_bytes::ByteBuf;
 use super::samples;
 use crate::section::StateError;
 
-/// A hash of an image below what was written, without the sectors that `is_written`. `None` for
-/// one that is written in place: the machine's writes are in it.
+/// A hash of the base image, excluding sectors for which `is_written` holds. `None` for an image
+/// that is written in place.
 pub(super) fn contents(image: &MovableImage, is_written: impl Fn(u64) -> bool) -> Option<u64> {
     if image.access() == Access::Write {
         return None;
@@ -22,7 +22,7 @@ pub(super) fn contents(image: &MovableImage, is_written: impl Fn(u64) -> bool) -
     hashed.ok().flatten()
 }
 
-/// Whether a saved machine has what was written.
+/// Whether a snapshot includes the guest's writes to this image.
 pub(super) fn is_saved(image: &MovableImage) -> Result<bool, StateError> {
     let in_place = image.access() == Access::Write;
     if in_place && !image.moves() {
@@ -33,8 +33,7 @@ pub(super) fn is_saved(image: &MovableImage) -> Result<bool, StateError> {
     Ok(!in_place)
 }
 
-/// Whether to take up what a saved machine has of its disk. One that is written in place has it
-/// already.
+/// Whether a snapshot's writes must be applied. An image written in place already contains them.
 pub(super) fn takes_writes(image: &MovableImage, there_are_none: bool) -> Result<bool, StateError> {
     match (image.access(), there_are_none) {
         (Access::Write, true) => Ok(false),
@@ -45,8 +44,7 @@ pub(super) fn takes_writes(image: &MovableImage, there_are_none: bool) -> Result
     }
 }
 
-/// Has the host keep what the guest has written. An image that another machine has is that one's to
-/// finish.
+/// Flushes the image, unless it is closed because another VM owns it.
 pub(super) fn finish(image: &MovableImage) -> io::Result<()> {
     if image.is_open() {
         image.flush()
@@ -55,10 +53,10 @@ pub(super) fn finish(image: &MovableImage) -> io::Result<()> {
     }
 }
 
-/// Blocks that were written over an image which stays as it is, each by its first sector.
+/// The blocks of a copy-on-write overlay, keyed by first sector.
 pub(super) type Written = Vec<(u64, ByteBuf)>;
 
-/// What a saved machine has of a virtio disk.
+/// Returns the overlay blocks to store in a snapshot.
 pub(super) fn save(image: &MovableImage) -> Result<Written, StateError> {
     if !is_saved(image)? {
         return Ok(Vec::new());
@@ -72,7 +70,7 @@ pub(super) fn save(image: &MovableImage) -> Result<Written, StateError> {
     image.with(blocks).map_err(StateError::busy)
 }
 
-/// Puts the saved writes over an image.
+/// Restores the guest's writes from a snapshot.
 pub(super) fn restore(image: &MovableImage, written: &Written) -> Result<(), StateError> {
     let blocks: Result<Vec<(u64, Block)>, _> = written
         .iter()
@@ -88,7 +86,7 @@ pub(super) fn restore(image: &MovableImage, written: &Written) -> Result<(), Sta
     restored.map_err(StateError::invalid)
 }
 
-/// A hash of an image below what was written over it.
+/// A hash of the base image, excluding overwritten sectors.
 pub(super) fn unwritten(image: &MovableImage) -> Option<u64> {
     let blocks = |image: &mut DiskImage| Ok(image.written().map(|(sector, _)| sector).collect());
     let written: HashSet<u64> = image.with(blocks).ok()?;

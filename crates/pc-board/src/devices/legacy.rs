@@ -1,4 +1,4 @@
-//! The small devices of every PC, from `pc-devices`: where they listen and which lines they drive.
+//! Connects the legacy devices of `pc-devices` to their ports and IRQ lines.
 
 use pc_devices::{
     AcpiPm, AcpiPmState, BootTimer, DebugConsole, DebugExit, FwCfg, FwCfgState, I8042, I8042State,
@@ -9,7 +9,7 @@ use crate::board::{Claimed, Claims, Context, Device, Outcome, Place, Saved};
 use crate::layout::{ACPI_PM, S5_SLEEP_TYPE, SCI};
 use crate::section::{Section, StateError};
 
-/// A device that has ports alone, and may end the machine when one is written.
+/// Implements port I/O for a device whose writes may stop the VM.
 macro_rules! at_ports {
     ($name:literal) => {
         at_ports!($name, |_| None::<Outcome>);
@@ -37,7 +37,7 @@ macro_rules! at_ports {
     };
 }
 
-/// A device that lives in time.
+/// Implements the timer methods.
 macro_rules! in_time {
     () => {
         fn advance(&mut self, board: &mut Context<'_>) {
@@ -50,7 +50,7 @@ macro_rules! in_time {
     };
 }
 
-/// Where devices listen.
+/// Implements `Claimed` with the given address ranges.
 macro_rules! listen {
     ($($device:ty: $claims:expr;)*) => {
         $(impl Claimed for $device {
@@ -61,7 +61,7 @@ macro_rules! listen {
     };
 }
 
-/// Devices whose state is a type of their crate's, or the device itself.
+/// Implements `Saved` by serializing either the given state type or the device itself.
 macro_rules! saved {
     ($($device:ty $(= $state:ty)?;)*) => {
         $(impl Saved for $device {
@@ -195,7 +195,7 @@ impl Saved for FwCfg {
         Ok(Section::new(1, &self.state()))
     }
 
-    /// Its files are those that the machine was built with.
+    /// Files are not saved; they come from the board's configuration.
     fn restore(&mut self, saved: &Section) -> Result<(), StateError> {
         let state: FwCfgState = saved.get(1)?;
         self.restore(state);
@@ -207,7 +207,7 @@ impl Saved for FwCfg {
     }
 }
 
-/// It has a page of memory, too.
+/// Handles MMIO as well as ports.
 impl Device for TestDevice {
     fn name(&self) -> &'static str {
         "test device"

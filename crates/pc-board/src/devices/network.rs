@@ -1,4 +1,4 @@
-//! A network adapter in its slot: the card, its memory, and a cable.
+//! Connects a NIC model to guest memory and a network backend.
 
 mod adapter;
 mod cable;
@@ -33,27 +33,26 @@ pub enum AdapterKind {
     /// Intel's 82540EM.
     E1000,
     /// A virtio device that offers these features; with [`NetFeatures::MQ`] it has a pair of queues
-    /// for each processor.
+    /// for each vCPU.
     Virtio(NetFeatures),
 }
 
-/// What a network is built with.
+/// A NIC's configuration.
 pub struct NetworkConfig {
-    /// The adapter.
+    /// The NIC model.
     pub adapter: AdapterKind,
-    /// The adapter's address.
+    /// The MAC address.
     pub mac: [u8; 6],
     /// Memory for its rings and buffers.
     pub ram: Ram,
-    /// The other end of the cable.
+    /// The network backend.
     pub wire: Box<dyn Wire>,
-    /// How long the adapter takes to begin with what the guest queued, in nanoseconds; 0 is at
-    /// once.
+    /// The delay before the NIC processes queued work, in nanoseconds; 0 for none.
     pub service_ns: u64,
-    /// Whether the adapter can interrupt by messages: MSI, or MSI-X for virtio.
+    /// Whether the NIC supports MSI (e1000) or MSI-X (virtio).
     pub messages: bool,
-    /// A fault of the adapter's: with the first frame that it sends it writes to this address, and
-    /// reads there.
+    /// Fault injection: the NIC performs a stray DMA write and read at this address on its first
+    /// transmit.
     pub planted_dma: Option<u64>,
 }
 
@@ -65,8 +64,7 @@ impl Default for AdapterKind {
 }
 
 impl NetworkConfig {
-    /// A virtio adapter with the address 52:54:00:12:34:56 that does at once what the guest asks,
-    /// and a cable to `wire`.
+    /// A virtio NIC with MAC address 52:54:00:12:34:56, no service delay, and the backend `wire`.
     #[must_use]
     pub fn new(ram: &Ram, wire: Box<dyn Wire>) -> Self {
         Self {
@@ -93,12 +91,12 @@ impl fmt::Debug for NetworkConfig {
     }
 }
 
-/// What one of several functions is that share an adapter (SR-IOV).
+/// A function's role in an SR-IOV NIC.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Sharing {
-    /// The one that has so many virtual ones.
+    /// The PF, with this number of VFs.
     Physical(u16),
-    /// A virtual one.
+    /// A VF.
     Virtual,
 }
 
@@ -125,8 +123,7 @@ impl Network {
     pub(crate) fn new(config: NetworkConfig, socket: &Socket) -> (Self, Claims) {
         let memory = socket.memory(&config.ram);
         let (card, mut function) = Card::new(&config, &memory, socket.processors());
-        // The first adapter has windows of its own; guests without firmware's help look for them
-        // there.
+        // The first NIC has fixed BAR addresses, which guests without firmware rely on.
         if socket.place() == Bdf::from_requester_id(u16::from(NETWORK_SLOT) << 3) {
             function.write(0x10, &NETWORK_MEMORY.to_le_bytes());
             function.write(0x14, &u32::from(NETWORK_PORTS).to_le_bytes());
@@ -139,8 +136,8 @@ impl Network {
         (adapter, Claims::function(function))
     }
 
-    /// One of several functions that share a virtio adapter and have the features that are given;
-    /// its wire is its port of the [`Switch`] between them.
+    /// Creates one function of an SR-IOV virtio NIC. Its backend is a port of the embedded
+    /// [`Switch`].
     #[cfg(feature = "network")]
     pub(crate) fn shared(
         config: NetworkConfig,
@@ -180,7 +177,7 @@ impl Network {
         }
     }
 
-    /// New work is begun after the service delay; new buffers may let frames in.
+    /// Schedules new work after the service delay, and fills any new receive buffers.
     fn after_write(&mut self, board: &Context<'_>) {
         if self.card.has_work() {
             if self.service_ns == 0 {
@@ -202,14 +199,13 @@ impl Network {
         }
         let now = board.now();
         self.card.process(&self.memory, &mut self.cable, now);
-        // What was queued meanwhile is served after another delay.
+        // Remaining work is served after another delay.
         if self.card.has_work() {
             self.service_at = Some(now.saturating_add(self.service_ns.max(1)));
         }
     }
 
-    /// Lets frames in as far as there are buffers. The network is told to wait by its own
-    /// protocols.
+    /// Receives frames while the guest has buffers. Flow control is left to higher protocols.
     fn exchange(&mut self, board: &Context<'_>) {
         self.cable.advance(board.now());
         if board.is_bus_master() {
@@ -322,7 +318,7 @@ impl HostSide for Network {
     }
 }
 
-/// What a broken adapter does; an adapter learns of no fault.
+/// Performs the injected stray DMA. Like real hardware, the NIC ignores faults.
 fn stray(memory: &BusMemory, address: GuestAddress) {
     let _ = memory.write_obj(u32::MAX, address);
     let _ = memory.read_obj::<u32>(address);

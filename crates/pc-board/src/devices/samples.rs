@@ -1,5 +1,4 @@
-//! What a disk image is known by: a hash of its contents, of all of them where they are short, else
-//! of blocks here and there.
+//! Disk image fingerprints. Small images are hashed in full; large ones are sampled.
 
 use std::collections::BTreeSet;
 use std::hash::Hasher;
@@ -10,18 +9,17 @@ use twox_hash::XxHash3_64;
 
 /// Sectors of a block.
 const SECTORS: u64 = 8;
-/// Blocks of an image that is read whole: 16 MiB.
+/// The largest image that is hashed in full, in blocks: 16 MiB.
 const WHOLE: u64 = 4096;
-/// Partition tables and superblocks are there: at the start, at its end, and where the first
-/// partition begins.
+/// Blocks sampled at each likely location of partition tables and superblocks: both ends of the
+/// image and the start of the first partition.
 const AT_ENDS: u64 = 32;
 const FIRST_PARTITION: u64 = 256;
-/// Blocks anywhere else.
+/// Blocks sampled across the rest of the image.
 const SPREAD: u64 = 64;
 
-/// A hash of an image of so many sectors. Those that `is_written` are left out: the guest's writes
-/// are above them, and a block that has no others need not be read. `None` if the image cannot be
-/// read.
+/// Hashes an image of `sectors` sectors, excluding those for which `is_written` holds, since the
+/// overlay hides them. Returns `None` if the image cannot be read.
 pub(super) fn hash(
     sectors: u64,
     is_written: impl Fn(u64) -> bool,
@@ -53,7 +51,7 @@ fn blocks(count: u64) -> BTreeSet<u64> {
     if count <= WHOLE {
         return (0..count).collect();
     }
-    // The golden ratio's multiples lie evenly, and at no file system's strides.
+    // Multiples of the golden ratio spread evenly and avoid file system strides.
     let spread = (1..=SPREAD).map(|nth| nth.wrapping_mul(0x9e37_79b9_7f4a_7c15) % count);
     let ends = (0..AT_ENDS).chain(count - AT_ENDS..count);
     let partition = FIRST_PARTITION..FIRST_PARTITION + AT_ENDS;
@@ -89,7 +87,7 @@ mod tests {
             assert_ne!(of(&other, 0..0), Some(before), "{at}");
         }
         assert_ne!(of(&image[512..], 0..0), Some(before));
-        // What the guest has written over, the image may have anew.
+        // The base image may differ in overwritten sectors.
         let mut other = image.clone();
         other[BLOCK] = 8;
         assert_eq!(of(&other, 8..16), of(&image, 8..16));

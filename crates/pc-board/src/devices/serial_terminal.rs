@@ -1,4 +1,4 @@
-//! A serial port with a terminal at its other end, which may come, type and leave at any time.
+//! A serial port backed by a terminal that may connect, send input and disconnect at any time.
 
 use std::fmt;
 use std::io::{self, Write};
@@ -16,16 +16,16 @@ pub struct SerialTerminal {
     port: SerialPort,
     said: Said,
     user: Box<dyn Terminal + Send>,
-    /// When to ask for what was typed.
+    /// The time of the next input poll.
     look_at: u64,
 }
 
-/// What the port has sent and the user has not seen.
+/// Output not yet passed to the terminal.
 #[derive(Clone, Default)]
 struct Said(Arc<Mutex<Vec<u8>>>);
 
 impl SerialTerminal {
-    /// `user` at a `port`, such as [`SerialPort::com2`].
+    /// Connects `user` to the port created by `port`, such as [`SerialPort::com2`].
     #[must_use]
     pub fn over(port: impl FnOnce(Console) -> SerialPort, user: Box<dyn Terminal + Send>) -> Self {
         let said = Said::default();
@@ -66,7 +66,7 @@ impl Device for SerialTerminal {
             return;
         }
         self.look_at = board.now() + LOOK_NS;
-        // A user who types faster than the guest reads has to wait.
+        // Backpressure: take no more input until the queue is empty.
         if !self.port.has_input() && self.user.has_input() {
             let typed: Vec<u8> = self.user.input().drain(..).collect();
             self.port.push_input(&typed);

@@ -20,7 +20,7 @@ pub struct SoundCard {
 }
 
 impl SoundCard {
-    /// A card that plays what is in `ram`. For [`Board::plug`](crate::Board::plug).
+    /// Creates a card that reads samples from `ram`, for [`Board::plug`](crate::Board::plug).
     #[must_use]
     pub fn new(ram: &Ram, socket: &Socket) -> Self {
         Self {
@@ -35,12 +35,12 @@ impl SoundCard {
         &self.card
     }
 
-    /// The controller, to listen to it.
+    /// Mutable access to the device model.
     pub fn device_mut(&mut self) -> &mut Ac97 {
         &mut self.card
     }
 
-    /// Up to the present. A function that may not reach memory stands still.
+    /// Advances playback to the current time, if bus mastering is enabled.
     fn catch_up(&mut self, board: &Context<'_>) {
         if board.is_bus_master() {
             self.card.advance(board.now(), &*self.memory);
@@ -56,8 +56,7 @@ impl Claimed for SoundCard {
             device,
             revision: 1,
             class: [0x04, 0x01, 0x00],
-            // As virtual machines say that they are some: Linux knows then that it need not read
-            // positions twice.
+            // These IDs identify a VM, in which Linux does not read the DMA position twice.
             subsystem_vendor: 0x1af4,
             subsystem: 0x1100,
             ..Header::default()

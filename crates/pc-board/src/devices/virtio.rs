@@ -1,4 +1,4 @@
-//! Any virtio device in a slot: its registers, and its queues when they are kicked.
+//! Connects a virtio device to the board: register dispatch and queue processing.
 
 mod backed;
 mod balloon;
@@ -44,18 +44,18 @@ pub(super) use transport::Transport;
 /// A virtio device that a [`VirtioSlot`] puts on the board. [`Backed`] makes one of each device
 /// that implements [`Serve`](virtio_pci::virtqueue::Serve).
 pub trait VirtioFunction: VirtioDevice + 'static {
-    /// What tables, messages and saved machines call it.
+    /// The device's name in exit statistics, error messages and snapshots.
     fn name(&self) -> &str;
 
-    /// What its PCI function is.
+    /// The device type, PCI class and queue layout.
     fn identity(&self) -> Identity;
 
-    /// Serves a queue: called when the driver kicked it, and while the device
-    /// [`wants`](Self::wants) it. Answers whether to interrupt the driver.
+    /// Processes a queue after a kick, or while the device [`wants`](Self::wants) it. Returns
+    /// whether to interrupt the driver.
     ///
     /// # Errors
     ///
-    /// What the driver got wrong: the device asks for a reset.
+    /// If the driver violated the queue protocol; the device then needs a reset.
     fn serve(
         &mut self,
         index: u16,
@@ -64,24 +64,24 @@ pub trait VirtioFunction: VirtioDevice + 'static {
         now: u64,
     ) -> Result<Notify, QueueError>;
 
-    /// Queues that the device has something for without a kick, a bit for each.
+    /// A bitmask of the queues that need processing even without a kick.
     fn wants(&self) -> u64 {
         0
     }
 
-    /// How often to ask what it [`wants`](Self::wants), in nanoseconds, for a device that others
-    /// than the guest give something to while the machine runs. `None`: the guest's accesses are
-    /// enough.
+    /// The polling interval for [`wants`](Self::wants) in nanoseconds, for devices with
+    /// asynchronous host input. `None` disables polling.
     fn look_every(&self) -> Option<u64> {
         None
     }
 
-    /// When it next has something to do by itself, in nanoseconds of the board's time.
+    /// The next timer deadline, in nanoseconds of board time.
     fn next_deadline(&self) -> Option<u64> {
         None
     }
 
-    /// Whether its configuration has changed since the last call, so that the driver is to be told.
+    /// Whether the configuration changed since the last call, which triggers a configuration
+    /// interrupt.
     fn take_configuration_change(&mut self) -> bool {
         false
     }
@@ -95,7 +95,7 @@ pub trait VirtioFunction: VirtioDevice + 'static {
     ///
     /// # Errors
     ///
-    /// What the host says.
+    /// If the flush fails.
     fn finish(&mut self) -> io::Result<()> {
         Ok(())
     }
@@ -105,20 +105,20 @@ pub trait VirtioFunction: VirtioDevice + 'static {
         None
     }
 
-    /// A copy of the device's own state; registers and queues have theirs.
+    /// Serializes the device's state, excluding transport registers and queues.
     ///
     /// # Errors
     ///
-    /// Says why there is none.
+    /// If the device is busy or does not support snapshots.
     fn save(&mut self) -> Result<Section, StateError> {
         Err(StateError::Unsupported)
     }
 
-    /// Goes on from a saved state.
+    /// Restores a saved state.
     ///
     /// # Errors
     ///
-    /// Says what is wrong with it.
+    /// If the state is invalid or snapshots are unsupported.
     fn restore(&mut self, _saved: &Section) -> Result<(), StateError> {
         Err(StateError::Unsupported)
     }
@@ -129,9 +129,9 @@ pub trait VirtioFunction: VirtioDevice + 'static {
 pub struct VirtioSlot<D> {
     device: D,
     transport: Transport,
-    /// When to look again for what others than the guest have given it.
+    /// The time of the next poll for host input.
     look_at: Option<u64>,
-    /// Whether it has been asked for work since the board last took its interrupts.
+    /// Whether the queues were processed since the board last collected interrupts.
     is_served: bool,
 }
 
@@ -142,14 +142,14 @@ struct SavedParts {
 }
 
 impl<D: VirtioFunction> VirtioSlot<D> {
-    /// Puts `device` behind a PCI function that reaches `ram`. For
+    /// Wraps `device` in a PCI function with DMA access to `ram`, for
     /// [`Board::plug`](crate::Board::plug).
     #[must_use]
     pub fn new(device: D, ram: &Ram, socket: &Socket) -> Self {
         Self::over(device, socket.memory(ram))
     }
 
-    /// The same with the memory that is given.
+    /// Like [`new`](Self::new), with an explicit view of memory.
     pub(crate) fn over(device: D, memory: Arc<BusMemory>) -> Self {
         let (transport, _) = Transport::new(device.identity(), memory, true);
         Self {
@@ -166,19 +166,19 @@ impl<D: VirtioFunction> VirtioSlot<D> {
         &self.device
     }
 
-    /// The device, to change it from outside the guest, through
+    /// Mutable access to the device, for use within
     /// [`Board::with_device`](crate::Board::with_device).
     pub fn device_mut(&mut self) -> &mut D {
         &mut self.device
     }
 
-    /// Exits by structure, kicks, interrupts.
+    /// Counts of register accesses, kicks and interrupts.
     #[must_use]
     pub fn counters(&self) -> &virtio_pci::VirtioPciCounters {
         self.transport.registers.counters()
     }
 
-    /// Serves the queues that the driver has kicked, and those that the device has something for.
+    /// Processes the queues that were kicked or for which the device has pending work.
     fn serve(&mut self, board: &Context<'_>) {
         self.is_served = true;
         let every = self.device.look_every();
@@ -195,7 +195,7 @@ impl<D: VirtioFunction> VirtioSlot<D> {
             self.transport.serve(asked, |index, queue, memory| {
                 device.serve(index, queue, memory, now)
             });
-            // What came by one queue may be answered on another.
+            // A request on one queue may produce a response on another.
             asked = device.wants();
         }
         if self.device.take_configuration_change() {
@@ -253,7 +253,7 @@ impl<D: VirtioFunction> Device for VirtioSlot<D> {
 
 impl<D: VirtioFunction> PciFunction for VirtioSlot<D> {
     fn interrupt(&mut self, board: &mut Context<'_>, send: &mut dyn FnMut(MsiMessage)) -> bool {
-        // An access has served the queues. A deadline, or a change from outside the guest, has not.
+        // A guest access has already processed the queues; a timer or host event has not.
         if !self.is_served {
             self.serve(board);
         }
@@ -311,5 +311,5 @@ impl<D: VirtioFunction> Saved for VirtioSlot<D> {
     }
 }
 
-/// Times that the queues are served for one access.
+/// Maximum number of passes over the queues per access.
 const ROUNDS: usize = 3;

@@ -13,7 +13,7 @@ use super::virtio::Transport;
 use crate::board::{BusMemory, Claims};
 use crate::section::StateError;
 
-/// Exits by structure.
+/// Exit counts by virtio register region.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct VirtioExits {
     /// Accesses to the common configuration.
@@ -34,14 +34,14 @@ pub struct VirtioPci {
     exits: VirtioExits,
 }
 
-/// A device with one pair of queues.
+/// The saved state of a NIC with one queue pair.
 #[derive(Serialize, Deserialize)]
 pub(super) struct SavedVirtioNet {
     net: NetState,
     registers: VirtioPciState,
 }
 
-/// A device with several.
+/// The saved state of a multiqueue NIC.
 #[derive(Serialize, Deserialize)]
 pub(super) struct SavedVirtioPairs {
     net: PairsState,
@@ -49,7 +49,7 @@ pub(super) struct SavedVirtioPairs {
 }
 
 impl VirtioPci {
-    /// A device over a cable `C`, and its function. Without `messages` it has no MSI-X.
+    /// Creates a NIC for backend type `C`, and its configuration space. `messages` enables MSI-X.
     pub(super) fn new<C: Cable>(
         mac: [u8; 6],
         offered: NetFeatures,
@@ -63,7 +63,7 @@ impl VirtioPci {
         (Self::behind(transport, net), function)
     }
 
-    /// The device of one of several functions that share an adapter, and what it claims.
+    /// Creates one function of an SR-IOV virtio NIC, with its claims.
     pub(super) fn shared<C: Cable>(
         mac: [u8; 6],
         offered: NetFeatures,
@@ -93,7 +93,7 @@ impl VirtioPci {
         }
     }
 
-    /// The guest has reset the function.
+    /// Handles a function-level reset.
     pub(super) fn reset(&mut self) {
         self.transport.registers.reset_function(&mut self.net);
     }
@@ -104,13 +104,13 @@ impl VirtioPci {
         &self.net
     }
 
-    /// Exits by structure.
+    /// Exit counts by virtio register region.
     #[must_use]
     pub fn exits(&self) -> &VirtioExits {
         &self.exits
     }
 
-    /// Times that INTA# was asserted, and messages sent.
+    /// The number of INTA# assertions and MSIs.
     #[must_use]
     pub fn interrupts(&self) -> u64 {
         self.transport.registers.counters().interrupts
@@ -156,8 +156,7 @@ impl VirtioPci {
             || self.net.transmit_is_pending()
     }
 
-    /// The queues by which the driver says something: those that transmit, and the one that
-    /// controls.
+    /// A bitmask of the transmit queues and the control queue.
     fn driver_queues(&self) -> u64 {
         let transmit = (0..self.net.active_pairs()).map(|pair| 2 * pair + 1);
         let queues = transmit.chain([self.net.control_queue()]);
@@ -173,8 +172,7 @@ impl VirtioPci {
         });
     }
 
-    /// Delivers what waits in the cable, as far as there are buffers. Without, the driver kicks
-    /// when it has some.
+    /// Delivers pending frames while the guest has buffers. The driver kicks when it adds more.
     pub(super) fn receive(&mut self, cable: &mut impl Cable, now: u64) {
         while let Some(first) = cable.waiting().front() {
             let queue = self.net.receive_queue_for(first);
@@ -192,7 +190,7 @@ impl VirtioPci {
         }
     }
 
-    /// Delivers what is due: as messages, or as the level of INTA#, which is answered.
+    /// Passes pending MSIs to `send` and returns the level of INTA#.
     pub(super) fn interrupt(
         &mut self,
         space: &ConfigSpace,
@@ -201,7 +199,7 @@ impl VirtioPci {
         self.transport.registers.interrupt(space, send)
     }
 
-    /// What a device with one pair of queues saves.
+    /// Saves a NIC with one queue pair.
     pub(super) fn save(&mut self) -> Result<SavedVirtioNet, StateError> {
         self.put_back();
         Ok(SavedVirtioNet {
@@ -210,7 +208,7 @@ impl VirtioPci {
         })
     }
 
-    /// What one with several pairs saves.
+    /// Saves a multiqueue NIC.
     pub(super) fn save_pairs(&mut self) -> Result<SavedVirtioPairs, StateError> {
         self.put_back();
         Ok(SavedVirtioPairs {

@@ -1,4 +1,4 @@
-//! Memory that a guest does without: zero from then on, and the host's again.
+//! Releases ballooned pages to the host. They read as zero afterwards.
 #![expect(
     unsafe_code,
     reason = "advice about memory, and mappings in place of others, have no safe interface"
@@ -17,16 +17,15 @@ use vm_memory::{
 
 use super::{PAGE, clear, is_zero};
 
-/// Gives pages of a machine back to the host.
+/// Releases one VM's pages to the host.
 #[derive(Debug, Default)]
 pub(crate) struct GivenBack {
-    /// Stretches of a fork's memory in which nothing is shared any more: in order, none adjacent to
-    /// the next.
+    /// Ranges of a forked VM that were replaced by anonymous mappings; sorted and coalesced.
     own: Vec<Range<u64>>,
 }
 
 impl GivenBack {
-    /// Makes whole pages zero. Those that the host does not take back are written.
+    /// Zeroes whole pages by releasing them or, if that fails, by writing zeros.
     pub(crate) fn add(
         &mut self,
         ram: &Ram,
@@ -43,7 +42,7 @@ impl GivenBack {
         Ok(())
     }
 
-    /// After an error some of the pages may have been given back, and are zero.
+    /// Releases pages of one region. After an error, some may already be released and zero.
     fn discard(&mut self, region: &GuestRegionMmap, pages: Range<u64>) -> io::Result<()> {
         let is_shared = region.flags() & libc::MAP_SHARED != 0;
         match region.file_offset() {
@@ -53,8 +52,9 @@ impl GivenBack {
         }
     }
 
-    /// What a fork gives up reads as the machine again that it began as. That is right where it was
-    /// zero there; elsewhere new memory takes its place, as long as that is worth a mapping.
+    /// Releases pages of a private file mapping (a forked VM). `MADV_DONTNEED` exposes the file's
+    /// contents again, which is correct only where they are zero. Other ranges get an anonymous
+    /// mapping if they justify one.
     fn uncover(
         &mut self,
         region: &GuestRegionMmap,
@@ -85,7 +85,7 @@ impl GivenBack {
         Ok(())
     }
 
-    /// Whether nothing is shared at `at`, and up to where before `end` that is so.
+    /// Whether `at` is anonymously mapped, and where that changes, capped at `end`.
     fn part(&self, at: u64, end: u64) -> (bool, u64) {
         let next = self.own.iter().find(|own| own.end > at);
         match next {
@@ -95,7 +95,8 @@ impl GivenBack {
         }
     }
 
-    /// Notes a stretch that is not there yet, if it may have a mapping.
+    /// Records a new anonymous range. Fails for an isolated range that is too small or exceeds the
+    /// mapping limit.
     fn take(&mut self, stretch: Range<u64>) -> io::Result<()> {
         let at = self.own.partition_point(|own| own.end < stretch.start);
         let joins = |own: &&Range<u64>| own.start <= stretch.end;
@@ -117,8 +118,8 @@ impl GivenBack {
     }
 }
 
-/// Whether the first page of a stretch of a file is zero, and up to where others are the same in
-/// that.
+/// Whether the first page of a file range is zero, and where that run of zero or nonzero pages
+/// ends.
 fn alike(file: &File, pages: Range<u64>) -> io::Result<(bool, u64)> {
     let mut first = None;
     for at in pages.clone().step_by(PAGE) {
@@ -134,24 +135,24 @@ fn alike(file: &File, pages: Range<u64>) -> io::Result<(bool, u64)> {
 
 fn advise(region: &GuestRegionMmap, pages: &Range<u64>, advice: Advice) -> io::Result<()> {
     let (at, length) = place(region, pages);
-    // SAFETY: `place` has found whole pages of the region's mapping. Guest memory is never behind a
-    // Rust reference.
+    // SAFETY: `host_range` checked that these are whole pages of the region's mapping. Guest memory
+    // is never behind a Rust reference.
     unsafe { madvise(at.cast(), length, advice) }?;
     Ok(())
 }
 
-/// Has new memory at the place of pages, which reads as zero.
+/// Replaces `pages` with a zeroed anonymous mapping.
 fn replace(region: &GuestRegionMmap, pages: &Range<u64>) -> io::Result<()> {
     let (at, length) = place(region, pages);
     let flags = MapFlags::PRIVATE | MapFlags::FIXED | MapFlags::NORESERVE;
     let access = ProtFlags::READ | ProtFlags::WRITE;
-    // SAFETY: as in `advise`. The region unmaps all of its addresses when it goes, whatever is
-    // mapped there.
+    // SAFETY: as in `advise`. Dropping the region unmaps its entire address range, including this
+    // mapping.
     unsafe { mmap_anonymous(at.cast(), length, access, flags) }?;
     Ok(())
 }
 
-/// Where pages of a region are in this process, and their length.
+/// The host address and length of `pages`.
 fn place(region: &GuestRegionMmap, pages: &Range<u64>) -> (*mut u8, usize) {
     let first = region.start_addr().0;
     assert!(first <= pages.start && pages.end <= first + region.len());
@@ -165,10 +166,10 @@ fn place(region: &GuestRegionMmap, pages: &Range<u64>) -> (*mut u8, usize) {
     (region.as_ptr().wrapping_add(offset), length)
 }
 
-/// Bytes for which a mapping of their own is worth it.
+/// The smallest range that justifies a separate mapping.
 const MAPPED_FROM: u64 = 64 << 10;
-/// Mappings that a machine may have beside those of its regions: a process has 65,530 on Linux
-/// unless told otherwise, for all of its machines.
+/// Maximum number of extra mappings per VM. All VMs in a process share Linux's default limit of
+/// 65,530.
 const MAPPED_MAX: usize = 64;
 
 #[cfg(test)]
@@ -188,7 +189,7 @@ mod tests {
         ram.write_slice(bytes, GuestAddress(at)).unwrap();
     }
 
-    /// Memory that is a file's until it is written.
+    /// A copy-on-write mapping of `file`.
     fn fork(file: &File, size: u64) -> Ram {
         let access = libc::PROT_READ | libc::PROT_WRITE;
         let region = MmapRegionBuilder::new(usize::try_from(size).unwrap())
@@ -204,7 +205,7 @@ mod tests {
         ram.read_obj(GuestAddress(at)).unwrap()
     }
 
-    /// Fills all pages, gives some back, and looks at which are left.
+    /// Fills all pages, releases some, and checks the contents and resident size.
     fn check(ram: &Ram, mut given: GivenBack) {
         for at in (0..SIZE).step_by(PAGE) {
             write(ram, at, &[1; PAGE]);
@@ -212,7 +213,7 @@ mod tests {
         let before = ResidentMemory::of(ram).unwrap().own;
         given.add(ram, 0x1000, 0x1000).unwrap();
         given.add(ram, 0x20_0000, 0x10_0000).unwrap();
-        // To read such a page may take one again.
+        // Measure first: reading a released page may allocate it again.
         assert!(ResidentMemory::of(ram).unwrap().own <= before - 0x10_0000);
         for at in (0..SIZE).step_by(PAGE) {
             let is_gone = at == 0x1000 || (0x20_0000..0x30_0000).contains(&at);
@@ -237,7 +238,7 @@ mod tests {
         let forks = [(); 2].map(|()| fork(&file, 8 << 20));
         let [ram, other] = [&forks[0], &forks[1]];
         let mut given = GivenBack::default();
-        // What is zero there and what is not, much and little.
+        // Cover zero and nonzero file pages, with a large and a small range.
         given.add(ram, 0x3f_0000, 0x4_0000).unwrap();
         given.add(ram, 0x48_0000, 0x1000).unwrap();
         assert_eq!(

@@ -1,4 +1,4 @@
-//! How much of the host's memory a guest's takes.
+//! Measures a guest's resident memory.
 
 use std::fs::File;
 use std::io;
@@ -9,27 +9,27 @@ use vm_memory::{GuestMemoryBackend, GuestMemoryRegion, GuestRegionMmap};
 
 use super::PAGE;
 
-/// Bytes of the host's memory that a guest's takes, whatever the size of it that the guest sees.
+/// The host memory that backs a guest's RAM, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ResidentMemory {
-    /// What this machine has for itself.
+    /// Memory private to this VM.
     pub own: u64,
-    /// Pages of a file that this machine has only read. All machines that map the file share them.
+    /// Pages of a file that this VM has only read. All VMs that map the file share them.
     pub shared: u64,
 }
 
 impl ResidentMemory {
-    /// Asks the host, page by page.
+    /// Measures the resident pages of `ram`.
     ///
     /// # Errors
     ///
-    /// When the host does not tell which pages are mapped.
+    /// If `/proc/self/pagemap` or the backing file's metadata cannot be read.
     pub fn of(ram: &Ram) -> io::Result<Self> {
         let mut all = Self::default();
         for region in ram.iter() {
             match region.file_offset() {
-                // All of the file is this machine's, also what only another process has looked at.
+                // Count the whole file, including pages that only another process has touched.
                 Some(file) if region.flags() & libc::MAP_SHARED != 0 => {
                     all.own += file.file().metadata()?.blocks() * 512;
                 }
@@ -40,7 +40,7 @@ impl ResidentMemory {
     }
 }
 
-/// `Documentation/admin-guide/mm/pagemap.rst` of Linux.
+/// Counts a region's present pages; see Linux's `Documentation/admin-guide/mm/pagemap.rst`.
 fn add_mapped(region: &GuestRegionMmap, all: &mut ResidentMemory) -> io::Result<()> {
     let pagemap = File::open("/proc/self/pagemap")?;
     let first = region.as_ptr().addr() / PAGE;
@@ -55,7 +55,8 @@ fn add_mapped(region: &GuestRegionMmap, all: &mut ResidentMemory) -> io::Result<
             let entry = u64::from_le_bytes(entry);
             let page = PAGE as u64;
             match entry & (PRESENT | OF_FILE | EXCLUSIVE) {
-                // A page that was only read is one of zeros, which all have in common.
+                // An anonymous page that was only read maps the shared zero page and is not
+                // exclusive.
                 both if both == PRESENT | EXCLUSIVE => all.own += page,
                 both if both & OF_FILE != 0 && both & PRESENT != 0 => all.shared += page,
                 _ => {}

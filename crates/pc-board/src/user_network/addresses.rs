@@ -1,4 +1,4 @@
-//! Who has which address on a user's network.
+//! Address assignment for user networking.
 
 use std::net::Ipv4Addr;
 
@@ -14,17 +14,17 @@ pub struct UserAddresses {
     pub(super) names: Ipv4Addr,
 }
 
-/// Addresses that no network can have.
+/// An invalid address configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AddressError {
-    /// There is no room for three beside the network's own and the broadcast address.
+    /// The prefix length is outside 1 to 29. The subnet must hold three hosts.
     #[error("a prefix of {0} bits: it must have 1 to 29")]
     Prefix(u8),
     /// An address outside the network.
     #[error("{0} is not an address for a host of the network")]
     Outside(Ipv4Addr),
-    /// Two have the same.
+    /// Two hosts have the same address.
     #[error("two hosts have the address {0}")]
     Twice(Ipv4Addr),
 }
@@ -41,12 +41,12 @@ impl Default for UserAddresses {
 }
 
 impl UserAddresses {
-    /// The network that `address` is in, with the places that QEMU gives them: the router is the
-    /// second host, the name server the third, and the guest the fifteenth.
+    /// Uses QEMU's default host numbers in the subnet of `address`: 2 for the router, 3 for the DNS
+    /// server and 15 for the guest.
     ///
     /// # Errors
     ///
-    /// When the network has no room for them.
+    /// If the subnet cannot hold them.
     pub fn of_network(address: Ipv4Addr, prefix: u8) -> Result<Self, AddressError> {
         if !(1..=29).contains(&prefix) {
             return Err(AddressError::Prefix(prefix));
@@ -62,16 +62,16 @@ impl UserAddresses {
         own.checked()
     }
 
-    /// The same with the router elsewhere. It stands for the host, too.
+    /// Sets the router's address, which also represents the host.
     ///
     /// # Errors
     ///
-    /// When it is outside of the network, or has another's address.
+    /// If the address is outside the subnet or already in use.
     pub fn with_router(self, router: Ipv4Addr) -> Result<Self, AddressError> {
         Self { router, ..self }.checked()
     }
 
-    /// The same with another address for the guest.
+    /// Sets the guest's address.
     ///
     /// # Errors
     ///
@@ -80,7 +80,7 @@ impl UserAddresses {
         Self { guest, ..self }.checked()
     }
 
-    /// The same with the name server elsewhere.
+    /// Sets the DNS server's address.
     ///
     /// # Errors
     ///
@@ -95,7 +95,7 @@ impl UserAddresses {
         self.router
     }
 
-    /// The guest's own, by DHCP.
+    /// The address that DHCP assigns to the guest.
     #[must_use]
     pub fn guest(&self) -> Ipv4Addr {
         self.guest
@@ -107,7 +107,7 @@ impl UserAddresses {
         self.names
     }
 
-    /// Bits of an address that name the network.
+    /// The subnet's prefix length.
     #[must_use]
     pub fn prefix(&self) -> u8 {
         self.prefix

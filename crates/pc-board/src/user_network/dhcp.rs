@@ -1,12 +1,11 @@
-//! The guest's address: always the same. RFC 2131 says where an answer goes (4.1), and what a
-//! request means (4.3.2).
+//! A DHCP server with one fixed lease. See RFC 2131, 4.1 (reply addressing) and 4.3.2 (requests).
 
 use smoltcp::socket::udp;
 use smoltcp::wire::{DhcpMessageType, DhcpPacket, DhcpRepr, IpAddress, IpEndpoint, Ipv4Address};
 
 use super::addresses::UserAddresses;
 
-/// Answers a question that has come, if one has; whether an address was acknowledged.
+/// Handles one pending request, if any. Returns whether a lease was acknowledged.
 pub(super) fn answer(socket: &mut udp::Socket<'_>, addresses: &UserAddresses) -> Option<bool> {
     let request = socket.recv().ok()?.0.to_vec();
     let packet = DhcpPacket::new_checked(&request[..]).ok();
@@ -21,8 +20,7 @@ pub(super) fn answer(socket: &mut udp::Socket<'_>, addresses: &UserAddresses) ->
     let reply = dhcp_reply(&request, message_type, addresses);
     let mut bytes = vec![0; reply.buffer_len()];
     let emitted = reply.emit(&mut DhcpPacket::new_unchecked(&mut bytes));
-    // A guest that has its address hears what is sent there, and one that is wrong about it does
-    // not.
+    // Unicast only to a client with a valid address; any other client needs a broadcast.
     let to = match request.client_ip {
         own if has_address(own) && message_type == DhcpMessageType::Ack => own,
         _ => Ipv4Address::BROADCAST,
@@ -37,7 +35,7 @@ fn has_address(address: Ipv4Address) -> bool {
     address != Ipv4Address::UNSPECIFIED
 }
 
-/// `None` for messages without an answer.
+/// The reply type, or `None` if the message needs no reply.
 fn kind_of_answer(request: &DhcpRepr<'_>, addresses: &UserAddresses) -> Option<DhcpMessageType> {
     match request.message_type {
         DhcpMessageType::Discover => Some(DhcpMessageType::Offer),
@@ -45,7 +43,7 @@ fn kind_of_answer(request: &DhcpRepr<'_>, addresses: &UserAddresses) -> Option<D
         DhcpMessageType::Request => {
             let server = request.server_identifier;
             if server.is_some_and(|server| server != addresses.router) {
-                // It has chosen another server.
+                // The client has chosen another server.
                 return None;
             }
             let own = Some(request.client_ip).filter(|own| has_address(*own));
@@ -65,7 +63,7 @@ fn dhcp_reply<'a>(
     addresses: &UserAddresses,
 ) -> DhcpRepr<'a> {
     let is_refused = message_type == DhcpMessageType::Nak;
-    // Who only informs has an address, for as long as it likes.
+    // A `DHCPINFORM` client already has an address and gets no lease.
     let gives_address = !is_refused && request.message_type != DhcpMessageType::Inform;
     let knows_own = !is_refused && has_address(request.client_ip);
     let mut reply = DhcpRepr {

@@ -1,5 +1,4 @@
-//! A router that leads a guest's connections on: to sockets of the host, or wherever its user wants
-//! them.
+//! A sans-I/O NAT router. The caller relays the guest's connections, usually to host sockets.
 
 mod datagrams;
 mod stack;
@@ -24,62 +23,62 @@ use super::{UserAddresses, dhcp};
 use crate::devices::Wire;
 use crate::section::{Section, StateError};
 
-/// A connection of the guest's, for as long as it lasts.
+/// Identifies one of the guest's TCP connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionId(pub u64);
 
-/// What the guest wants of the world outside.
+/// An outbound request from the guest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum NatRequest {
-    /// A connection, which [`Nat::connected`] or [`Nat::reset`] answers.
+    /// A connection attempt. Complete it with [`Nat::connected`] or [`Nat::reset`].
     Connect {
-        /// Which.
+        /// The new connection.
         id: ConnectionId,
-        /// Where to.
+        /// The destination.
         to: SocketAddrV4,
     },
-    /// A UDP datagram is to be sent; [`Nat::deliver`] brings answers.
+    /// An outbound UDP datagram. Pass replies to [`Nat::deliver`].
     Datagram {
         /// The guest's port.
         from: u16,
-        /// Where to.
+        /// The destination.
         to: SocketAddrV4,
-        /// What is in it.
+        /// The payload.
         bytes: Vec<u8>,
     },
 }
 
-/// What [`Nat::take`] found.
+/// The result of [`Nat::take`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FromGuest {
-    /// So many bytes were taken.
+    /// The number of bytes consumed.
     Bytes(usize),
     /// The guest has sent nothing more yet.
     Nothing,
-    /// The guest sends nothing more.
+    /// The guest has shut down its sending side.
     End,
-    /// The connection is over: both have ended it, or the guest has broken it off.
+    /// The connection is closed on both sides, or the guest has reset it.
     Gone,
 }
 
-/// The other end of the guest's cable: a router at 10.0.2.2, which gives it the address 10.0.2.15.
-/// It has no sockets of its own: its user has them, and the clock. Every address leads to the user;
-/// 10.0.2.2 is the host's. [`with_addresses`](Self::with_addresses) has others.
+/// A NAT network backend. The router at 10.0.2.2 represents the host and leases 10.0.2.15 to the
+/// guest; see [`with_addresses`](Self::with_addresses) to change that. The caller owns the sockets
+/// and the clock, and receives the traffic for every destination.
 pub struct Nat {
     addresses: UserAddresses,
-    /// Has no connections, and answers all that is not for one.
+    /// Handles all traffic that belongs to no TCP connection.
     interface: Interface,
     sockets: SocketSet<'static>,
     cable: Cable,
     dhcp: SocketHandle,
-    /// By [`stack_of`].
+    /// The TCP stacks, keyed by [`stack_of`].
     stacks: BTreeMap<u64, Stack>,
     next: u64,
     requests: VecDeque<NatRequest>,
     changed: BTreeSet<ConnectionId>,
     guest: EthernetAddress,
-    /// How many were brought to the guest: each has a number.
+    /// The IP identification of the last datagram sent to the guest.
     datagrams: u16,
     now: u64,
     next_poll: Option<u64>,
@@ -92,9 +91,9 @@ impl Default for Nat {
 }
 
 impl Nat {
-    /// Connections that there can be at once; a further one is refused.
+    /// Maximum number of concurrent connections; further ones are refused.
     pub const CONNECTIONS_MAX: usize = 4096;
-    /// Where the guest has this host: the router's address.
+    /// The address at which the guest reaches the host.
     pub const HOST: std::net::Ipv4Addr = ROUTER;
 
     /// A network at time zero.
@@ -103,7 +102,7 @@ impl Nat {
         Self::with_addresses(UserAddresses::default())
     }
 
-    /// The same with other addresses.
+    /// Like [`new`](Self::new), with custom addresses.
     #[must_use]
     pub fn with_addresses(addresses: UserAddresses) -> Self {
         let mut cable = Cable::default();
@@ -127,13 +126,13 @@ impl Nat {
         }
     }
 
-    /// Who has which address.
+    /// The network's addresses.
     #[must_use]
     pub fn addresses(&self) -> &UserAddresses {
         &self.addresses
     }
 
-    /// What the guest wants since the last call.
+    /// Takes the guest's requests since the last call.
     pub fn requests(&mut self) -> impl Iterator<Item = NatRequest> {
         std::mem::take(&mut self.requests).into_iter()
     }
@@ -144,8 +143,7 @@ impl Nat {
         self.count() == 0
     }
 
-    /// Connections that may have sent something, or have room for more, since the last call: no
-    /// other need be looked at.
+    /// Takes the connections that may have become readable or writable since the last call.
     pub fn changed(&mut self) -> impl Iterator<Item = ConnectionId> {
         std::mem::take(&mut self.changed).into_iter()
     }
@@ -154,14 +152,14 @@ impl Nat {
         self.stacks.values().map(Stack::count).sum()
     }
 
-    /// The outside has accepted the guest's connection.
+    /// Completes the guest's handshake after the remote peer has accepted the connection.
     pub fn connected(&mut self, id: ConnectionId) {
         if let Some((_, socket)) = self.socket(id) {
             socket.pause_synack(false);
         }
     }
 
-    /// The connection cannot be had, or was broken off outside: the guest hears so at once.
+    /// Sends the guest a TCP reset, because the outbound connection failed or was aborted.
     pub fn reset(&mut self, id: ConnectionId) {
         if let Some((connection, socket)) = self.socket(id) {
             socket.abort();
@@ -174,13 +172,13 @@ impl Nat {
         if self.count() >= Self::CONNECTIONS_MAX {
             return None;
         }
-        // Ports are used again when the guest has long forgotten them.
+        // Cycle through the ephemeral ports, so that each is reused as late as possible.
         let own = EPHEMERAL + u16::try_from(self.next % u64::from(u16::MAX - EPHEMERAL)).ok()?;
         let (id, stack) = self.stack_for(port, own);
         stack.connect(id, port, own).then_some(id)
     }
 
-    /// Offers what the guest has sent, and has it take what `take` says it took.
+    /// Passes data from the guest to `take`, which returns the number of bytes it consumed.
     pub fn take(&mut self, id: ConnectionId, take: impl FnOnce(&[u8]) -> usize) -> FromGuest {
         let now = self.now;
         let Some(stack) = self.stacks.get_mut(&(id.0 % STACKS)) else {
@@ -214,7 +212,7 @@ impl Nat {
         found
     }
 
-    /// Bytes that there is room for on their way to the guest.
+    /// The free space in the send buffer towards the guest.
     #[must_use]
     pub fn room(&self, id: ConnectionId) -> usize {
         let stack = self.stacks.get(&(id.0 % STACKS));
@@ -225,28 +223,27 @@ impl Nat {
         })
     }
 
-    /// Sends to the guest; how many bytes there was [room](Self::room) for.
+    /// Sends data to the guest. Returns the number of bytes that [fit](Self::room).
     pub fn give(&mut self, id: ConnectionId, bytes: &[u8]) -> usize {
         let socket = self.socket(id);
         socket.map_or(0, |(_, socket)| socket.send_slice(bytes).unwrap_or(0))
     }
 
-    /// Nothing more comes from outside: the guest hears so after all that was sent.
+    /// Sends the guest a FIN after all queued data.
     pub fn finish(&mut self, id: ConnectionId) {
         if let Some((_, socket)) = self.socket(id) {
             socket.close();
         }
     }
 
-    /// A socket to do something with, after which there is work.
+    /// Borrows a connection's socket and schedules a poll of its stack.
     fn socket(&mut self, id: ConnectionId) -> Option<(&mut Connection, &mut tcp::Socket<'static>)> {
         let stack = self.stacks.get_mut(&(id.0 % STACKS))?;
         stack.next_poll = Some(self.now);
         stack.get_mut(id)
     }
 
-    /// The stack of a new connection between two ports, and the connection's number, which leads to
-    /// the stack.
+    /// Selects the stack for a new connection, and allocates an ID that encodes the stack's index.
     fn stack_for(&mut self, one: u16, other: u16) -> (ConnectionId, &mut Stack) {
         let number = stack_of(one, other);
         let id = ConnectionId(self.next * STACKS + number);
@@ -259,8 +256,8 @@ impl Nat {
         (id, stack)
     }
 
-    /// Whether the router's own stack is to have the frame. What the guest wants of others becomes
-    /// a request.
+    /// Dispatches a guest frame, turning outbound traffic into requests. Returns whether the
+    /// router's own interface should receive it.
     fn is_for_router(&mut self, bytes: &[u8]) -> bool {
         let Ok(frame) = EthernetFrame::new_checked(bytes) else {
             return false;
@@ -270,7 +267,7 @@ impl Nat {
             if ArpPacket::new_checked(frame.payload())
                 .is_ok_and(|packet| packet.operation() == ArpOperation::Reply)
             {
-                // Each stack asks for itself where the guest is.
+                // Each stack has its own ARP cache.
                 for stack in self.stacks.values_mut() {
                     stack.receive(bytes, self.now);
                 }
@@ -305,12 +302,13 @@ impl Nat {
                 }
                 _ => false,
             },
-            // Who else is there, the router does not know.
+            // Other protocols, such as ICMP, are not forwarded.
             _ => to == self.addresses.router,
         }
     }
 
-    /// Whether a segment goes to the stack of its connection, which there may be from now on.
+    /// Passes a TCP segment to its stack, creating a connection for a SYN. Returns whether a stack
+    /// took it.
     fn is_for_connection(
         &mut self,
         frame: &[u8],
@@ -331,7 +329,7 @@ impl Nat {
             return false;
         };
         stack.receive(frame, self.now);
-        // So that a new connection finds its own socket; the rest is worked on together.
+        // Poll now, so that the SYN binds to its own listening socket. Other segments are batched.
         if is_new {
             self.poll_stack(number);
         }
@@ -372,7 +370,7 @@ impl Nat {
     }
 }
 
-/// Which stack has the connection between two ports, whichever is the guest's.
+/// The stack index for a pair of ports, in either order.
 fn stack_of(one: u16, other: u16) -> u64 {
     (u64::from(one) + u64::from(other)) % STACKS
 }
@@ -397,7 +395,7 @@ impl Wire for Nat {
         stacks.chain([self.next_poll]).flatten().min()
     }
 
-    /// Without connections there is nothing to know.
+    /// Succeeds only without open connections, when there is no state to save.
     fn save(&self) -> Result<Section, StateError> {
         if self.is_quiet() {
             return Ok(Section::new(1, &()));
@@ -422,11 +420,11 @@ impl fmt::Debug for Nat {
     }
 }
 
-/// The router's ports for connections to the guest, and all above.
+/// The first source port for connections to the guest.
 const EPHEMERAL: u16 = 32_768;
-/// From one look at its sockets to the next, at least.
+/// The minimum polling interval.
 const POLL_NS: u64 = 50_000;
-/// With a thousand connections, each has some fifteen.
+/// With 1,000 connections, each stack holds about 15.
 const STACKS: u64 = 64;
-/// Requests that wait for the user; datagrams on top are lost, as anywhere.
+/// Maximum number of queued requests; further datagrams are dropped.
 const REQUESTS_MAX: usize = 8192;

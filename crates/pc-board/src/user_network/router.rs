@@ -10,7 +10,7 @@ use smoltcp::wire::{EthernetAddress, HardwareAddress, IpAddress, IpCidr, Ipv4Add
 
 use super::{UserAddresses, UserNetworkCounts, dhcp};
 
-/// The router as it was started, and all that came since.
+/// The router's network stack and services.
 pub(super) struct Router {
     interface: Interface,
     sockets: SocketSet<'static>,
@@ -32,7 +32,7 @@ struct Services {
 }
 
 impl Router {
-    /// A router that is new at `now`, the `start`th of its network.
+    /// Creates a router at time `now`. The restart count `start` seeds its RNG.
     pub(super) fn new(now: u64, start: u64) -> Self {
         let mut cable = Cable::default();
         let mut config = Config::new(HardwareAddress::Ethernet(ROUTER_MAC));
@@ -73,7 +73,7 @@ impl Router {
         frames.append(&mut self.cable.to_guest);
     }
 
-    /// Whether a new router would do as well: there is no connection, and no frame in flight.
+    /// Whether the router can be restarted safely: no connection is open and no frame is in flight.
     pub(super) fn is_quiet(&mut self) -> bool {
         let Services {
             echo,
@@ -120,7 +120,7 @@ impl Router {
             return false;
         };
         let mut answer = question.to_vec();
-        // RFC 1035, 4.1.1: the question again as a response, recursion not available, refused.
+        // RFC 1035, 4.1.1: echo the query as a response, with RA clear and RCODE 5 (refused).
         if let Some([high, low]) = answer.get_mut(2..4) {
             *high |= 0x80;
             *low = 0x05;
@@ -247,7 +247,7 @@ pub(super) fn instant(now: u64) -> Instant {
     Instant::from_micros(i64::try_from(now / 1_000).unwrap_or(i64::MAX))
 }
 
-/// Both directions of the cable, as a network device of the router's stack.
+/// The frame queues to and from the guest, as a smoltcp device.
 #[derive(Default)]
 pub(super) struct Cable {
     pub(super) to_router: VecDeque<Vec<u8>>,
@@ -299,9 +299,9 @@ pub(super) const ROUTER: Ipv4Address = Ipv4Address::new(10, 0, 2, 2);
 pub(super) const GUEST: Ipv4Address = Ipv4Address::new(10, 0, 2, 15);
 pub(super) const PREFIX: u8 = 24;
 const TCP_BUFFER: usize = 64 * 1024 - 1;
-/// Characters for each connection.
+/// Maximum number of characters generated per connection.
 const GENERATED_MAX: u64 = 16 << 20;
-/// Polls in one call.
+/// Maximum number of polls per call.
 const ROUNDS: usize = 64;
-/// Frames on their way to the guest.
+/// Maximum number of frames queued for the guest.
 const IN_CABLE_MAX: usize = 256;

@@ -15,7 +15,7 @@ use super::*;
 
 const GUEST_MAC: EthernetAddress = EthernetAddress([0x52, 0x54, 0, 0x12, 0x34, 0x56]);
 
-/// A guest's stack on the other end of the cable.
+/// A simulated guest network stack connected to the backend under test.
 pub(super) struct Guest<N = UserNetwork> {
     pub(super) network: N,
     interface: Interface,
@@ -48,14 +48,14 @@ impl<N: Wire> Guest<N> {
         }
     }
 
-    /// A millisecond of both stacks; the bytes that went each way.
+    /// Runs both stacks for a millisecond. Returns the bytes sent in each direction.
     pub(super) fn step(&mut self) -> [usize; 2] {
         self.now += 1_000_000;
         let time = instant(self.now);
         self.interface
             .poll(time, &mut self.cable, &mut self.sockets);
         let mut passed = [0; 2];
-        // The guest's cable calls what leaves it "to the guest".
+        // The queues are named from the router's side, so `to_guest` holds the guest's output here.
         for frame in std::mem::take(&mut self.cable.to_guest) {
             passed[0] += frame.len();
             self.network.send(&frame, self.now);
@@ -97,7 +97,7 @@ impl<N: Wire> Guest<N> {
         self.sockets.get_mut::<tcp::Socket<'_>>(handle)
     }
 
-    /// Sends `length` bytes to `port` and reads until the other side closes; what came back.
+    /// Sends `length` bytes to `port`, and returns all data received until the peer closes.
     fn talk(&mut self, port: u16, length: usize) -> Vec<u8> {
         let handle = self.connect(port);
         let bytes: Vec<u8> = (0..=255).cycle().take(length).collect();

@@ -70,7 +70,7 @@ fn a_board_goes_on_with_its_virtual_functions() {
     other.restore(&state).unwrap();
     assert_eq!(read(&mut other, STATUS) & 0xff, 1);
     assert_eq!(other.save().unwrap().difference(&state), None);
-    // Back to before they were on, and there again.
+    // Roll back to before the VFs were enabled, then forward again.
     let before = board(&ram, 3).unwrap().save().unwrap();
     other.restore(&before).unwrap();
     assert_eq!(read(&mut other, STATUS), u32::MAX);

@@ -1,10 +1,10 @@
-//! The interrupt messages of a device that is not the board's, which the board delivers.
+//! Emulated PCI capabilities of an assigned device: MSI, MSI-X and vendor-specific.
 
 use pci_config::{ConfigSpace, Msi, MsiMessage, MsixTable};
 
 use super::AssignError;
 
-/// Gives the function as many messages of MSI as the device has, if it has any.
+/// Mirrors the device's MSI capability, if it has one.
 pub(super) fn add_msi(
     space: &mut ConfigSpace,
     bytes: &[u8; 256],
@@ -20,7 +20,7 @@ pub(super) fn add_msi(
     }
 }
 
-/// Where a device has its table of MSI-X.
+/// The location of a device's MSI-X table and PBA.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct TablePlace {
     vectors: u16,
@@ -52,7 +52,7 @@ impl TablePlace {
     }
 }
 
-/// The board's own table, in place of the device's.
+/// An emulated MSI-X table that hides the device's own.
 #[derive(Debug)]
 pub(super) struct MessageTable {
     place: TablePlace,
@@ -91,7 +91,7 @@ impl MessageTable {
         self.table.next_unmasked(space)
     }
 
-    /// Answers a read of the table or the pending bits; `false` if it is neither.
+    /// Handles a read of the table or PBA. Returns `false` for other offsets.
     pub(super) fn read(&self, bar: usize, offset: u64, data: &mut [u8]) -> bool {
         match self.part(bar, offset) {
             Some(Part::Table(offset)) => self.table.read_table(offset, data),
@@ -101,7 +101,7 @@ impl MessageTable {
         true
     }
 
-    /// Takes a write likewise; pending bits cannot be written.
+    /// Handles a write to the table or the read-only PBA. Returns `false` for other offsets.
     pub(super) fn write(&mut self, bar: usize, offset: u64, data: &[u8]) -> bool {
         match self.part(bar, offset) {
             Some(Part::Table(offset)) => self.table.write_table(offset, data),
@@ -133,8 +133,8 @@ enum Part {
     Pending(u64),
 }
 
-/// Shows the guest what is the vendor's own, as it is now: drivers of virtio find their registers
-/// there. It cannot be written, and what has no room is left out.
+/// Adds read-only copies of the vendor-specific capabilities, through which virtio drivers locate
+/// their registers. Skips those that do not fit.
 pub(super) fn add_vendors(space: &mut ConfigSpace, bytes: &[u8; 256]) {
     for at in list(bytes).filter(|&at| bytes[at] == VENDORS) {
         let length = usize::from(bytes[at + 2]);
@@ -145,12 +145,12 @@ pub(super) fn add_vendors(space: &mut ConfigSpace, bytes: &[u8; 256]) {
     }
 }
 
-/// Where the capability is, if all of it lies in the space.
+/// The offset of capability `id`, if it lies entirely within configuration space.
 fn find(bytes: &[u8; 256], id: u8) -> Option<usize> {
     list(bytes).find(|&at| bytes[at] == id && at + 12 <= bytes.len())
 }
 
-/// Where capabilities are. A list that goes in circles ends.
+/// The offsets of all capabilities. The walk is bounded in case the list has a cycle.
 fn list(bytes: &[u8; 256]) -> impl Iterator<Item = usize> {
     let has_list = bytes[STATUS] & HAS_LIST != 0;
     let link = |at: usize| {

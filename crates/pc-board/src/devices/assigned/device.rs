@@ -1,24 +1,23 @@
-//! What the board asks of a device that is not its own.
+//! The interface to an assigned device.
 
 use std::io;
 
 use super::memory::DeviceMemory;
 use super::range::DmaRange;
 
-/// A device of another process, or of the host's hardware. Regions are numbered as VFIO numbers
-/// those of a PCI function: 0 to 5 are the windows of the base address registers, [`CONFIGURATION`]
-/// is configuration space.
+/// A device backed by another process or by host hardware. Regions are numbered as in VFIO: 0 to 5
+/// are the BARs, and [`CONFIGURATION`] is configuration space.
 ///
-/// An error means that the device is gone: it is not asked again.
+/// After any error the board treats the device as disconnected and stops calling it.
 pub trait AssignedDevice {
-    /// Bytes of a window; 0 if there is none.
+    /// The size of a BAR in bytes; 0 if it is not implemented.
     fn window(&self, bar: usize) -> u64;
 
     /// Reads a region. The device may use `memory` meanwhile.
     ///
     /// # Errors
     ///
-    /// When the device is gone.
+    /// When the device is disconnected.
     fn read(
         &mut self,
         region: usize,
@@ -31,7 +30,7 @@ pub trait AssignedDevice {
     ///
     /// # Errors
     ///
-    /// When the device is gone.
+    /// When the device is disconnected.
     fn write(
         &mut self,
         region: usize,
@@ -40,64 +39,64 @@ pub trait AssignedDevice {
         memory: &dyn DeviceMemory,
     ) -> io::Result<()>;
 
-    /// Says how the device tells of its interrupts from now on.
+    /// Sets the interrupt mode.
     ///
     /// # Errors
     ///
-    /// When the device is gone, or cannot do that.
+    /// When the device is disconnected, or cannot do that.
     fn set_signalling(&mut self, way: Signalling) -> io::Result<()>;
 
-    /// The pin's level may be told of again.
+    /// Unmasks INTx, so that the device can signal it again.
     ///
     /// # Errors
     ///
-    /// When the device is gone.
+    /// When the device is disconnected.
     fn unmask_pin(&mut self) -> io::Result<()>;
 
-    /// Lets the device use memory by itself, and puts the numbers of the interrupts that it has
-    /// told of since the last time into `vectors`; the pin is number 0.
+    /// Serves the device's DMA requests, and appends the interrupts signalled since the last call
+    /// to `vectors`. INTx is vector 0.
     ///
     /// # Errors
     ///
-    /// When the device is gone.
+    /// When the device is disconnected.
     fn poll(&mut self, vectors: &mut Vec<u16>, memory: &dyn DeviceMemory) -> io::Result<()>;
 
-    /// Whether the device reaches memory by what [`map`](Self::map) told it, without asking.
+    /// Whether the device accesses memory directly, through ranges passed to [`map`](Self::map).
     fn maps_memory(&self) -> bool;
 
-    /// Lets the device reach a range of RAM, of whole pages of 4 KiB.
+    /// Maps a 4 KiB-aligned range of RAM for DMA.
     ///
     /// # Errors
     ///
-    /// When the device is gone, or has no room for another mapping.
+    /// When the device is disconnected, or has no room for another mapping.
     fn map(&mut self, range: &DmaRange) -> io::Result<()>;
 
-    /// Takes back what [`map`](Self::map) gave.
+    /// Removes a mapping created by [`map`](Self::map).
     ///
     /// # Errors
     ///
-    /// When the device is gone.
+    /// When the device is disconnected.
     fn unmap(&mut self, range: &DmaRange) -> io::Result<()>;
 }
 
 /// The region that is configuration space.
 pub const CONFIGURATION: usize = 7;
 
-/// How a device tells of its interrupts.
+/// A device's interrupt mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Signalling {
-    /// Not at all.
+    /// Interrupts are disabled.
     Off,
-    /// By its pin.
+    /// INTx.
     Pin,
-    /// By so many messages of MSI.
+    /// MSI, with this number of vectors.
     Msi(u16),
-    /// By so many messages of MSI-X.
+    /// MSI-X, with this number of vectors.
     MsiX(u16),
 }
 
 impl Signalling {
-    /// VFIO's index of this kind of interrupt (`linux/vfio.h`), and how many there are.
+    /// The VFIO IRQ index of this mode (`linux/vfio.h`) and the vector count.
     #[must_use]
     pub fn vectors(self) -> Option<(u32, u32)> {
         match self {

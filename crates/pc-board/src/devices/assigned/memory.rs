@@ -1,19 +1,19 @@
-//! Memory as an assigned device reaches it.
+//! DMA by an assigned device.
 
 use vm_memory::{Bytes, GuestAddress};
 
 use crate::board::BusMemory;
 
-/// Memory behind whatever translates the device's addresses.
+/// Guest memory, addressed by IOVA.
 pub trait DeviceMemory {
-    /// Reads; `false` when some of the range may not be read, and then `data` is worth nothing.
+    /// Reads memory. Returns `false`, leaving `data` unspecified, if any part is not readable.
     fn read(&self, address: u64, data: &mut [u8]) -> bool;
 
-    /// Writes; `false` when some of the range may not be written. The rest may have been.
+    /// Writes memory. Returns `false`, possibly after a partial write, if any part is not writable.
     fn write(&self, address: u64, data: &[u8]) -> bool;
 }
 
-/// Memory of a function whose bus mastering is on or off.
+/// Memory that is accessible only while bus mastering is enabled.
 pub(super) struct Gated<'a> {
     memory: &'a BusMemory,
     open: bool,
@@ -35,7 +35,7 @@ impl DeviceMemory for Gated<'_> {
     }
 }
 
-/// No memory at all, for a device that is only looked at.
+/// Rejects all DMA. Used while probing a device.
 #[derive(Clone, Copy, Debug)]
 pub struct NoMemory;
 

@@ -1,18 +1,18 @@
-//! What of a mapping is RAM. Tables may map more: a pass-through maps every address there is.
+//! Clips IOMMU mappings to RAM. A pass-through mapping, for example, covers every address.
 
 use vm_memory::{GuestMemoryBackend, GuestMemoryRegion};
 use vtd::Mapping;
 
 use crate::memory::Ram;
 
-/// A range of device addresses that leads to one region of RAM.
+/// An IOVA range that maps into one RAM region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DmaRange {
     /// First device address.
     pub iova: u64,
-    /// The guest-physical address that it leads to.
+    /// The first guest-physical address.
     pub address: u64,
-    /// Bytes.
+    /// Size in bytes.
     pub size: u64,
     /// The device may read it.
     pub read: bool,

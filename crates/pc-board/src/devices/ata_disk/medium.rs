@@ -1,4 +1,4 @@
-//! An image as the ATA channel reads and writes it, and as saved machines have it.
+//! Sector access and snapshots for an ATA disk's image.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -15,14 +15,14 @@ use crate::section::StateError;
 #[derive(Debug)]
 pub(super) struct Medium {
     pub(super) image: MovableImage,
-    /// Sectors that the guest has written over a file that stays as it is: a saved machine has
-    /// these. One in memory is saved whole.
+    /// The sectors in the copy-on-write overlay of a file, which snapshots store. `None` for other
+    /// images; an in-memory disk is saved in full.
     written: Option<BTreeSet<u64>>,
-    /// What the host said last of an access that failed.
+    /// The last host I/O error.
     pub(super) error: Option<io::Error>,
 }
 
-/// What a guest has written: all sectors of a disk in memory, or those over a file.
+/// Saved disk data: an entire in-memory disk, or the overlay sectors of a file.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Writes {
     Memory(#[serde(with = "serde_bytes")] Vec<u8>),
@@ -39,7 +39,7 @@ impl Medium {
         }
     }
 
-    /// A hash of the file below what was written.
+    /// A hash of the base image, excluding overwritten sectors.
     pub(super) fn contents(&self) -> Option<u64> {
         if is_in_memory(&self.image) {
             return None;
@@ -69,13 +69,13 @@ impl Medium {
         writes.map_err(StateError::busy)
     }
 
-    /// Goes on with what another machine's guest has written to the same disk.
+    /// Restores the guest's writes from a snapshot.
     pub(super) fn take_writes(&mut self, writes: Writes) -> Result<(), StateError> {
         let image = &self.image;
         match (writes, is_in_memory(&self.image)) {
             (Writes::Memory(mut saved), true) => {
                 let own = length(image.sectors());
-                // Earlier releases also saved what follows the last whole sector.
+                // Earlier releases also saved a trailing partial sector.
                 if saved.len().abs_diff(own) < SECTOR {
                     saved.resize(own, 0);
                 }
@@ -132,7 +132,7 @@ fn is_in_memory(image: &MovableImage) -> bool {
     asked.unwrap_or(false)
 }
 
-/// Puts sectors over an image, in place of what was written to it.
+/// Replaces the image's overlay with `sectors`.
 fn write_over(image: &mut DiskImage, sectors: &[(u64, ByteBuf)]) -> io::Result<()> {
     image.restore(iter::empty()).map_err(io::Error::other)?;
     for (sector, data) in sectors {

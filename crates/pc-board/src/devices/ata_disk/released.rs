@@ -1,4 +1,4 @@
-//! The ATA disk's image as releases up to 0.2 had it. Nothing here uses it.
+//! The deprecated ATA image API of releases up to 0.2.
 #![allow(deprecated, reason = "that is what it is")]
 
 use std::io;
@@ -8,7 +8,7 @@ use disk_image::{Access, OpenError};
 use guest_boot::kernel::Format;
 use pc_devices::{SECTOR, Sectors};
 
-/// A disk whose changes stay in memory and end with it.
+/// A disk whose writes stay in memory and are lost when it is dropped.
 #[derive(Debug)]
 #[deprecated(note = "open a `disk_image::DiskImage` with `Access::Snapshot`, for `AtaDisk::new`")]
 pub struct DiskImage(pub(crate) disk_image::DiskImage);
@@ -18,30 +18,29 @@ pub struct DiskImage(pub(crate) disk_image::DiskImage);
 #[non_exhaustive]
 #[deprecated(note = "a `disk_image::DiskImage` has `OpenError`")]
 pub enum DiskError {
-    /// The host does not let it be read.
+    /// The file cannot be read.
     #[error("cannot read the disk {path}")]
     File {
         /// The file.
         path: String,
-        /// What the host said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// It describes a disk instead of being its sectors. Formats that are read are no error any
-    /// more, and others are an `Image`.
+    /// The image is not raw. No longer returned: supported formats open, and others yield `Image`.
     #[error("{path} is {format}")]
     Format {
         /// The file.
         path: String,
-        /// What it is.
+        /// The detected format.
         format: Format,
     },
-    /// What else can be wrong with an image.
+    /// Any other image error.
     #[error(transparent)]
     Image(OpenError),
 }
 
 impl DiskImage {
-    /// A disk of the sectors of an image, or of a block device.
+    /// Opens an image file or block device.
     ///
     /// # Errors
     ///
@@ -61,14 +60,14 @@ impl DiskImage {
     }
 }
 
-/// Each copy has writes of its own from here on.
+/// Later writes are private to each clone.
 impl Clone for DiskImage {
     fn clone(&self) -> Self {
         Self(self.0.fork().expect("no image is written in place"))
     }
 }
 
-/// What follows the last whole sector is not part of the disk.
+/// Creates an in-memory disk. A trailing partial sector is dropped.
 impl From<Vec<u8>> for DiskImage {
     fn from(mut bytes: Vec<u8>) -> Self {
         bytes.truncate(bytes.len() / SECTOR * SECTOR);

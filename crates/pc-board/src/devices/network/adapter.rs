@@ -1,4 +1,4 @@
-//! The two cards, behind one set of calls.
+//! A common interface to the e1000 and virtio NICs.
 
 use std::sync::Arc;
 
@@ -23,9 +23,9 @@ pub enum Adapter {
 
 pub(super) struct Card {
     pub(super) adapter: Adapter,
-    /// The e1000's; virtio keeps its own table.
+    /// The e1000's MSI capability; virtio keeps its own MSI-X table.
     msi: Option<Msi>,
-    /// The e1000's level when it was last looked at: a message goes out when it rises.
+    /// The e1000's last interrupt level. A rising edge sends an MSI.
     level: bool,
 }
 
@@ -43,7 +43,7 @@ enum SavedAdapter {
 }
 
 impl Card {
-    /// The card and its function, as firmware leaves it, in a machine with `processors`.
+    /// Creates the NIC and its configuration space, for a VM with `processors` vCPUs.
     pub(super) fn new(
         config: &NetworkConfig,
         memory: &Arc<BusMemory>,
@@ -72,7 +72,7 @@ impl Card {
         (Self::of(adapter, msi), function)
     }
 
-    /// One of several virtio cards that share an adapter, and what it claims.
+    /// Creates one function of an SR-IOV virtio NIC, with its claims.
     pub(super) fn shared(
         (mac, features): ([u8; 6], NetFeatures),
         memory: &Arc<BusMemory>,
@@ -92,7 +92,7 @@ impl Card {
         }
     }
 
-    /// The guest has reset the function.
+    /// Handles a function-level reset.
     pub(super) fn reset(&mut self) {
         if let Adapter::Virtio(device) = &mut self.adapter {
             device.reset();
@@ -137,7 +137,7 @@ impl Card {
         }
     }
 
-    /// Sends what the guest queued.
+    /// Transmits the frames that the guest queued.
     pub(super) fn process(&mut self, memory: &BusMemory, cable: &mut Cable, now: u64) {
         match &mut self.adapter {
             Adapter::E1000(nic) => nic.process(memory, &mut |frame| cable.send(frame, now)),
@@ -145,7 +145,7 @@ impl Card {
         }
     }
 
-    /// Delivers what waits in the cable, as far as there are buffers.
+    /// Delivers pending frames while the guest has buffers.
     pub(super) fn receive(&mut self, memory: &BusMemory, cable: &mut Cable, now: u64) {
         match &mut self.adapter {
             Adapter::E1000(nic) => {
@@ -160,7 +160,7 @@ impl Card {
         }
     }
 
-    /// The level of INTA#; messages go to `send`.
+    /// Passes pending MSIs to `send` and returns the level of INTA#.
     pub(super) fn interrupt(
         &mut self,
         space: &mut ConfigSpace,
@@ -180,7 +180,7 @@ impl Card {
                 msi.next_unmasked(space).map(&mut *send);
                 false
             }
-            // Switched on later, it tells of what is there then.
+            // Reset the edge detector, so that enabling MSI later signals a pending interrupt.
             _ => {
                 self.level = false;
                 level
@@ -216,19 +216,19 @@ impl Card {
     }
 }
 
-/// What a virtio card offers, and its pairs of queues, in a machine with `processors`.
+/// A virtio NIC's offered features and number of queue pairs, for `processors` vCPUs.
 fn queues(features: NetFeatures, processors: u8) -> (NetFeatures, u16) {
-    // Drivers take no device of this kind without it.
+    // Drivers reject a modern virtio device without `VERSION_1`.
     let features = NetFeatures(features.0 | NetFeatures::VERSION_1.0);
     let has_several = features.contains(NetFeatures::MQ);
     (features, if has_several { processors.into() } else { 1 })
 }
 
-/// The 82540EM's configuration space: its identity and its windows.
+/// The 82540EM's configuration space: header and BARs.
 ///
 /// # Panics
 ///
-/// Never: there is room for both windows.
+/// Never: both BARs are valid.
 #[must_use]
 pub fn e1000_function() -> ConfigSpace {
     let mut space = ConfigSpace::new(Header {

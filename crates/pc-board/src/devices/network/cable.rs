@@ -1,4 +1,4 @@
-//! The cable of a network adapter: who is at its other end, and frames that wait for buffers.
+//! A NIC's network backend and receive backlog.
 
 use std::collections::VecDeque;
 
@@ -7,45 +7,44 @@ use serde_bytes::ByteBuf;
 
 use crate::section::{Section, StateError};
 
-/// What is at the other end of the adapter's cable. Times are the board's, in nanoseconds.
+/// A NIC's network backend. Times are board time in nanoseconds.
 pub trait Wire {
     /// Takes a frame that the guest sent.
     fn send(&mut self, frame: &[u8], now: u64);
     /// Works up to `now`, and puts frames for the guest into `frames`.
     fn advance(&mut self, now: u64, frames: &mut VecDeque<Vec<u8>>);
-    /// When it next has something to do by itself.
+    /// The next timer deadline, in nanoseconds of board time.
     fn next_deadline(&self) -> Option<u64>;
 
-    /// The board resumes from a saved state, at `now`: for networks that live in the host's time,
-    /// and have looked at another.
+    /// Called after a restore, so that backends that follow host time can resynchronize with `now`.
     fn resume(&mut self, _now: u64) {}
 
-    /// Whether only these methods change what [`save`](Self::save) answers, as
+    /// Whether the [saved](Self::save) state changes only through these methods; see
     /// [`SlotDevice::is_self_contained`](crate::SlotDevice::is_self_contained).
     fn is_self_contained(&self) -> bool {
         false
     }
 
-    /// A copy of its state, for machines that are saved.
+    /// Serializes the backend's state for a snapshot.
     ///
     /// # Errors
     ///
-    /// Most networks have a life of their own, and cannot.
+    /// By default, since most backends have external state.
     fn save(&self) -> Result<Section, StateError> {
         Err(StateError::busy("the network at its cable cannot be saved"))
     }
 
-    /// Goes on from a saved state.
+    /// Restores a saved state.
     ///
     /// # Errors
     ///
-    /// When the state is not one of such a network.
+    /// If the state is invalid or snapshots are unsupported.
     fn restore(&mut self, _saved: &Section) -> Result<(), StateError> {
         Err(StateError::Unsupported)
     }
 }
 
-/// So that functions for any wire take one that is in a box already.
+/// Lets generic code accept a boxed backend.
 impl Wire for Box<dyn Wire> {
     fn send(&mut self, frame: &[u8], now: u64) {
         (**self).send(frame, now);
@@ -78,7 +77,7 @@ impl Wire for Box<dyn Wire> {
 
 pub(super) struct Cable {
     wire: Box<dyn Wire>,
-    /// Frames for the guest that found no buffers yet.
+    /// Frames waiting for receive buffers.
     waiting: VecDeque<Vec<u8>>,
 }
 
@@ -101,7 +100,7 @@ impl Cable {
         self.waiting.truncate(WAITING_MAX);
     }
 
-    /// Drops the frames that wait.
+    /// Drops the backlog.
     pub(super) fn clear(&mut self) {
         self.waiting.clear();
     }
@@ -149,5 +148,5 @@ impl virtio_net::Cable for Cable {
     }
 }
 
-/// Frames for the guest that are kept; what comes on top is lost, as in a switch.
+/// Maximum receive backlog in frames; further frames are dropped.
 pub(super) const WAITING_MAX: usize = 1024;

@@ -1,5 +1,4 @@
-//! The switch inside an adapter that several functions share: each has a port of it, and the
-//! adapter's cable has the last.
+//! The embedded switch of an SR-IOV NIC: one port per function, followed by the uplink.
 
 use std::cell::{RefCell, RefMut};
 use std::collections::VecDeque;
@@ -22,7 +21,7 @@ pub(crate) struct Switch {
 
 struct Shared {
     wire: Box<dyn Wire>,
-    /// Frames from the cable, on their way into the switch.
+    /// Frames from the uplink that have not been switched yet.
     from_cable: VecDeque<Vec<u8>>,
     frames: Frames,
 }
@@ -30,11 +29,11 @@ struct Shared {
 #[derive(Clone, Serialize, Deserialize)]
 struct Frames {
     lan: Lan,
-    /// For each function, with their times.
+    /// Each function's pending frames, with arrival times.
     arriving: Vec<VecDeque<(u64, ByteBuf)>>,
 }
 
-/// What the first port saves for all.
+/// The shared state, saved by port 0.
 #[derive(Serialize, Deserialize)]
 struct Saved {
     wire: Section,
@@ -42,7 +41,7 @@ struct Saved {
 }
 
 impl Switch {
-    /// A port for each of so many `functions`; `wire` is the adapter's cable.
+    /// Creates one port per function, with `wire` as the uplink.
     pub(crate) fn ports(functions: usize, wire: Box<dyn Wire>) -> impl Iterator<Item = Self> {
         let shared = Rc::new(RefCell::new(Shared {
             wire,
@@ -62,14 +61,14 @@ impl Switch {
         self.shared.borrow_mut()
     }
 
-    /// The first function's port looks after the cable.
+    /// Whether this is port 0, which polls and saves the uplink.
     fn has_cable(&self) -> bool {
         self.port == 0
     }
 }
 
 impl Shared {
-    /// Carries a frame from a port to where it is to go: other functions, the cable, or both.
+    /// Forwards a frame to other functions, the uplink, or both.
     fn carry(&mut self, from: usize, frame: &[u8], now: u64) {
         let Frames { lan, arriving } = &mut self.frames;
         let sent = lan.send(from, now, frame, |arrival| {

@@ -1,4 +1,4 @@
-//! Any device that serves its queues, with what is behind it, as a function of the machine.
+//! Pairs a virtio device model with its backend.
 
 use std::io;
 
@@ -9,8 +9,7 @@ use super::VirtioFunction;
 use crate::board::{BusMemory, BusRing};
 use crate::section::{Section, StateError};
 
-/// A virtio device of any crate, and what is behind it: the disk of a block device, `()` for a
-/// device that has all in itself.
+/// A virtio device and its backend, such as a block device's image, or `()` if it needs none.
 #[derive(Debug)]
 pub struct Backed<V, B = ()> {
     name: &'static str,
@@ -18,8 +17,7 @@ pub struct Backed<V, B = ()> {
     pub(super) behind: B,
 }
 
-/// What is behind a device `V`, as far as the machine has to do with it: errors of the host, and
-/// saved machines.
+/// The board's interface to the backend of a device `V`: host errors and snapshots.
 pub trait Backend<V>: 'static {
     /// As [`VirtioFunction::look_every`].
     fn look_every(&self) -> Option<u64> {
@@ -35,7 +33,7 @@ pub trait Backend<V>: 'static {
     ///
     /// # Errors
     ///
-    /// What the host says.
+    /// If the flush fails.
     fn finish(&mut self) -> io::Result<()> {
         Ok(())
     }
@@ -45,20 +43,20 @@ pub trait Backend<V>: 'static {
         None
     }
 
-    /// A copy of the device's state, and of its own.
+    /// Serializes the state of the device and the backend.
     ///
     /// # Errors
     ///
-    /// Says why there is none.
+    /// If either is busy or does not support snapshots.
     fn save(&mut self, _device: &V) -> Result<Section, StateError> {
         Err(StateError::Unsupported)
     }
 
-    /// Restores both from a saved state.
+    /// Restores the device and the backend.
     ///
     /// # Errors
     ///
-    /// Says what is wrong with it.
+    /// If the state is invalid or snapshots are unsupported.
     fn restore(&mut self, _device: &mut V, _saved: &Section) -> Result<(), StateError> {
         Err(StateError::Unsupported)
     }
@@ -67,7 +65,8 @@ pub trait Backend<V>: 'static {
 impl<V> Backend<V> for () {}
 
 impl<V, B> Backed<V, B> {
-    /// `device` over what is `behind` it; `name` is for tables, messages and saved machines.
+    /// Pairs `device` with the backend `behind`. `name` appears in exit statistics, error messages
+    /// and snapshots.
     #[must_use]
     pub fn over(name: &'static str, device: V, behind: B) -> Self {
         Self {
@@ -83,7 +82,7 @@ impl<V, B> Backed<V, B> {
         &self.device
     }
 
-    /// What is behind it.
+    /// The backend.
     #[must_use]
     pub fn behind(&self) -> &B {
         &self.behind

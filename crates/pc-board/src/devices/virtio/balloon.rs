@@ -1,4 +1,4 @@
-//! A memory balloon: the host asks the guest for memory, and hears what the guest does not use.
+//! The virtio balloon, through which the guest returns memory to the host.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::section::{Section, StateError};
 /// the board.
 pub type MemoryBalloon = Backed<VirtioBalloon, GuestPages>;
 
-/// The guest's memory, of which the host gets back what the guest does without.
+/// The balloon's backend, which releases guest pages to the host.
 pub struct GuestPages {
     memory: Arc<BusMemory>,
     given: GivenBack,
@@ -28,7 +28,7 @@ impl MemoryBalloon {
         Self::over("memory balloon", VirtioBalloon::new(offered), pages)
     }
 
-    /// The device, for the host's side of it.
+    /// Mutable access to the device model.
     pub fn device_mut(&mut self) -> &mut VirtioBalloon {
         &mut self.device
     }

@@ -1,4 +1,4 @@
-//! The console beside the serial line: a line of text costs an exit, not a byte.
+//! The virtio console. It costs one exit per line of text, where a serial port costs one per byte.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -16,9 +16,9 @@ pub type VirtioTerminal = Backed<VirtioConsole, ConsoleUser>;
 /// The terminal at the other end of a console.
 pub struct ConsoleUser {
     output: Console,
-    /// What was typed and had no room in the device yet.
+    /// Input that the device has not accepted yet.
     typed: VecDeque<u8>,
-    /// The guest has shown something.
+    /// Whether the guest has produced any output.
     shows: bool,
 }
 
@@ -35,19 +35,19 @@ impl VirtioTerminal {
         Self::over(NAME, device, user)
     }
 
-    /// Interrupts the guest for what it has shown only if it waits for that: see
+    /// Sends transmit interrupts only if the guest waits for them; see
     /// [`VirtioConsole::with_late_interrupts`].
     #[must_use]
     pub fn with_late_interrupts(self) -> Self {
         Self::over(NAME, self.device.with_late_interrupts(), self.behind)
     }
 
-    /// Types.
+    /// Queues input for the guest.
     pub fn push_input(&mut self, bytes: &[u8]) {
         self.behind.typed.extend(bytes);
     }
 
-    /// Says how large the window is that shows it.
+    /// Sets the terminal size.
     pub fn set_size(&mut self, columns: u16, rows: u16) {
         self.device.set_size(ConsoleSize { columns, rows });
     }

@@ -16,27 +16,26 @@ pub type VirtioDisk = Backed<VirtioBlk, MovableImage>;
 #[derive(Serialize, Deserialize)]
 struct Saved {
     device: BlkState,
-    /// What the guest has written over an image that stays as it is.
+    /// The copy-on-write overlay.
     written: image::Written,
 }
 
 impl VirtioDisk {
-    /// A disk of what `image` holds, read-only if that is.
+    /// A disk backed by `image`, read-only if the image is.
     #[must_use]
     pub fn new(image: DiskImage) -> Self {
         Self::movable(image.into())
     }
 
-    /// The same, for a machine that may move to another host. Its saved state has no content of an
-    /// image that is written in place: who restores it must have the same one, and may open it once
-    /// it is closed here.
+    /// Like [`new`](Self::new), for a VM that may migrate. An image written in place is not part of
+    /// the saved state: the destination must open the same image after the source has closed it.
     #[must_use]
     pub fn movable(image: MovableImage) -> Self {
         Self::with_serial(image, "")
     }
 
-    /// The same with a serial number, by which udev has it in `/dev/disk/by-id`. 20 bytes of it
-    /// count.
+    /// Like [`movable`](Self::movable), with a serial number for `/dev/disk/by-id`. Only its first
+    /// 20 bytes are used.
     #[must_use]
     pub fn with_serial(image: MovableImage, serial: &str) -> Self {
         let mut config = BlkConfig::new(image.sectors());
@@ -51,7 +50,7 @@ impl VirtioDisk {
         self.device.counts()
     }
 
-    /// What the host said last of a request that failed.
+    /// Takes the last host I/O error.
     pub fn take_error(&mut self) -> Option<io::Error> {
         self.device.take_error()
     }
@@ -83,7 +82,7 @@ impl Backend<VirtioBlk> for MovableImage {
     }
 }
 
-/// Why a disk cannot continue over an image that may be written, or may not.
+/// Explains a restore failure, in particular a mismatch between read-only and writable images.
 fn refusal(state: &Saved, access: Access, error: &InvalidState) -> StateError {
     let was_read_only = state.device.features.contains(BlkFeatures::RO);
     match (error, access) {

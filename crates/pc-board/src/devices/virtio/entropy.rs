@@ -1,4 +1,4 @@
-//! Random numbers for the guest: the host's, or the same in each run.
+//! The virtio entropy device.
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -10,14 +10,14 @@ use crate::section::{Section, StateError};
 /// An entropy device, from which Linux feeds its random numbers and `/dev/hwrng`.
 pub type VirtioEntropy = Backed<VirtioRng, RandomNumbers>;
 
-/// The host's random numbers, or the same in each run.
+/// An entropy source: the host's RNG or a seeded, deterministic one.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RandomNumbers(Origin);
 
 #[derive(Debug, Serialize, Deserialize)]
 enum Origin {
     Host,
-    /// SHA-256 of the seed and the number of each 32 bytes.
+    /// Each 32-byte block is the SHA-256 of the seed and a counter.
     Seeded {
         seed: [u8; 32],
         next: u64,
@@ -25,13 +25,13 @@ enum Origin {
 }
 
 impl VirtioEntropy {
-    /// The host's random numbers.
+    /// Uses the host's RNG.
     #[must_use]
     pub fn of_the_host() -> Self {
         Self::of(Origin::Host)
     }
 
-    /// Numbers that are the same in every run with the same seed.
+    /// Uses a deterministic RNG with the given seed.
     #[must_use]
     pub fn seeded(seed: [u8; 32]) -> Self {
         Self::of(Origin::Seeded { seed, next: 0 })
@@ -46,8 +46,8 @@ impl VirtioEntropy {
 impl Source for RandomNumbers {
     fn fill(&mut self, bytes: &mut [u8]) {
         match &mut self.0 {
-            // The host has numbers once it runs; a guest that gets zeros instead has its own beside
-            // them.
+            // This should not fail on a booted host. If it does, the guest has other entropy
+            // sources.
             Origin::Host => getrandom::fill(bytes).unwrap_or_else(|_| bytes.fill(0)),
             Origin::Seeded { seed, next } => {
                 for part in bytes.chunks_mut(32) {

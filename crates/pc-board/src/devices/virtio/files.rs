@@ -1,11 +1,11 @@
-//! A read-only folder of the host that the guest caches.
+//! A read-only host directory shared through virtio-fs, which the guest caches.
 
 use virtio_fs::{InvalidTag, ReadOnlyFolder, VirtioFs};
 
 use super::{Backed, Backend};
 
-/// A folder that Linux mounts by its tag: `mount -t virtiofs -o ro TAG /mnt`. It takes far fewer
-/// requests than a [`VirtioShare`](super::VirtioShare), but a machine with it cannot be saved.
+/// A directory that Linux mounts by its tag: `mount -t virtiofs -o ro TAG /mnt`. It takes far fewer
+/// requests than a [`VirtioShare`](super::VirtioShare), but a VM with it cannot be saved.
 pub type VirtioFiles = Backed<VirtioFs, ReadOnlyFolder>;
 
 impl VirtioFiles {
@@ -13,7 +13,7 @@ impl VirtioFiles {
     ///
     /// # Errors
     ///
-    /// For a tag that the device cannot have.
+    /// If the tag is invalid.
     pub fn new(tag: &str, folder: ReadOnlyFolder) -> Result<Self, InvalidTag> {
         Ok(Self::over("cached folder", VirtioFs::new(tag)?, folder))
     }

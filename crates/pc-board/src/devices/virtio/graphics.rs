@@ -1,4 +1,4 @@
-//! A graphics card: the guest draws, and the machine's user looks at its screen.
+//! The virtio-gpu device.
 
 use std::fmt;
 
@@ -11,8 +11,8 @@ use crate::section::{Section, StateError};
 /// puts one on the board.
 pub type GraphicsCard = Backed<VirtioGpu, Monitor>;
 
-/// What a card is connected to. It shows nothing by itself:
-/// [`Board::graphics`](crate::Board::graphics) has the picture.
+/// The graphics backend. It displays nothing; read the framebuffer through
+/// [`Board::graphics`](crate::Board::graphics).
 #[derive(Default)]
 pub struct Monitor {
     watcher: Option<Watch>,
@@ -25,7 +25,7 @@ impl GraphicsCard {
         Self::over("graphics card", device, Monitor::default())
     }
 
-    /// The device, for the host's side of it.
+    /// Mutable access to the device model.
     pub fn device_mut(&mut self) -> &mut VirtioGpu {
         &mut self.device
     }

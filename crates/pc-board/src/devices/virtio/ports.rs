@@ -1,4 +1,4 @@
-//! Lines between programs of the guest and of the host, each by its name.
+//! Named virtio-serial ports between guest and host programs.
 
 use std::{fmt, io};
 
@@ -10,12 +10,12 @@ use crate::section::{Section, StateError};
 /// Ports that Linux has as `/dev/vport0p1`, and udev as `/dev/virtio-ports/NAME`.
 pub type VirtioPorts = Backed<VirtioSerial, PortUsers>;
 
-/// Who is at the host's ends of [`VirtioPorts`].
+/// The host endpoints of [`VirtioPorts`].
 pub struct PortUsers(Vec<Box<dyn Terminal + Send>>);
 
 impl VirtioPorts {
-    /// A device with each port, and who is at it. `None`: two have one number, or a number is above
-    /// [`Port::MAX`].
+    /// Creates a device from ports and their host endpoints. Returns `None` if a port number is
+    /// duplicated or exceeds [`Port::MAX`].
     #[must_use]
     pub fn new(ports: Vec<(Port, Box<dyn Terminal + Send>)>) -> Option<Self> {
         let (ports, users): (Vec<_>, _) = ports.into_iter().unzip();
@@ -34,9 +34,9 @@ impl Ports for PortUsers {
     }
 }
 
-/// What was typed and not taken yet stays with who typed it.
+/// Unread input stays in the endpoints and is not saved.
 impl Backend<VirtioSerial> for PortUsers {
-    /// They come, type and go when they like.
+    /// Endpoints connect, send and disconnect asynchronously.
     fn look_every(&self) -> Option<u64> {
         Some(LOOK_NS)
     }

@@ -16,7 +16,7 @@ pub type VirtioScsiDisks = Backed<VirtioScsi, Vec<MovableImage>>;
 #[derive(Serialize, Deserialize)]
 struct Saved {
     device: ScsiState,
-    /// What the guest has written over images that stay as they are.
+    /// Each disk's copy-on-write overlay.
     written: Vec<image::Written>,
 }
 
@@ -32,7 +32,7 @@ impl VirtioScsiDisks {
         Self::described(described.collect())
     }
 
-    /// The same with all that a disk can say of itself.
+    /// Like [`new`](Self::new), with a full description of each disk.
     #[must_use]
     pub fn described(disks: Vec<(MovableImage, ScsiDisk)>) -> Self {
         let described = disks.iter().map(|(image, disk)| match image.access() {

@@ -1,11 +1,11 @@
-//! A folder of the host in the guest.
+//! A host directory shared through 9P.
 
 use virtio_9p::{Folder, FolderState, P9Counters, P9Features, P9State, TagTooLong, Virtio9p};
 
 use super::{Backed, Backend};
 use crate::section::{Section, StateError};
 
-/// A shared folder, which Linux mounts by its tag: `mount -t 9p -o
+/// A shared directory, which Linux mounts by its tag: `mount -t 9p -o
 /// trans=virtio,version=9p2000.L,cache=mmap TAG /mnt`.
 pub type VirtioShare = Backed<Virtio9p, Folder>;
 

@@ -75,7 +75,7 @@ fn each_access_asks_a_device_for_work_once() {
         .plug(|socket| VirtioSlot::new(device, &ram, socket))
         .unwrap();
     config(&mut board, 4);
-    // Memory, and access to the guest's.
+    // Enable memory decoding and bus mastering.
     board.port_write(0xcfc, &[6, 0]);
     let bars = (0x10..0x28).step_by(4);
     let window = bars.map(|bar| u32::from_le_bytes(config(&mut board, bar)));
@@ -86,11 +86,11 @@ fn each_access_asks_a_device_for_work_once() {
         access(&mut board);
         asked.get()
     };
-    // The driver's choice of features, which is no kick.
+    // Access the feature select register, which does not kick a queue.
     let write = count(&mut |board| board.mmio_write(u64::from(window) + 8, &[0; 4]));
     let read = count(&mut |board| board.mmio_read(u64::from(window) + 8, &mut [0; 4]));
     assert_eq!((write, read), (1, 1));
-    // It may have work from outside the guest, too.
+    // A host event also polls the device.
     let from_outside = count(&mut |board| {
         board.with_device(|_: &mut VirtioSlot<Idle>| ());
     });

@@ -1,4 +1,4 @@
-//! Registers, queues and memory of a virtio function, whichever device is behind them.
+//! The virtio PCI transport: registers, queues and DMA memory.
 
 use std::sync::Arc;
 
@@ -15,8 +15,7 @@ pub(in crate::devices) struct Transport {
 }
 
 impl Transport {
-    /// A function that reaches `memory`, and its configuration space. Without `messages` it has no
-    /// MSI-X.
+    /// Creates the transport and its configuration space. `messages` enables MSI-X.
     pub(in crate::devices) fn new(
         identity: Identity,
         memory: Arc<BusMemory>,
@@ -25,7 +24,7 @@ impl Transport {
         Self::over(memory, |rings| VirtioPci::new(identity, messages, rings))
     }
 
-    /// The same for a function with so many virtual ones.
+    /// Creates the transport of an SR-IOV PF with `count` VFs.
     pub(in crate::devices) fn physical(
         identity: Identity,
         memory: Arc<BusMemory>,
@@ -36,7 +35,7 @@ impl Transport {
         })
     }
 
-    /// The same for a virtual function, whose configuration space the physical one has.
+    /// Creates the transport of a VF, whose configuration space the PF owns.
     pub(in crate::devices) fn of_virtual(identity: Identity, memory: Arc<BusMemory>) -> Self {
         let made = |rings| (VirtioPci::new_virtual(identity, rings), ());
         Self::over(memory, made).0
@@ -55,14 +54,14 @@ impl Transport {
         (Self { registers, memory }, function)
     }
 
-    /// What the function reaches.
+    /// The function's DMA view of memory.
     #[cfg(test)]
     pub(in crate::devices) fn memory(&self) -> &Arc<BusMemory> {
         &self.memory
     }
 
-    /// Has a device serve those of the queues `asked` for that run, a bit for each, and notes whom
-    /// to interrupt.
+    /// Calls `device` for each enabled queue in the bitmask `asked`, and records the interrupts
+    /// due.
     pub(in crate::devices) fn serve(
         &mut self,
         mut asked: u64,

@@ -9,7 +9,7 @@ use crate::board::{RingMemory, WrittenLog};
 use guest_boot::kernel::allocate_ram;
 
 const MAC: [u8; 6] = [0x52, 0x54, 0, 0, 0, 1];
-// Where `virtio-pci` has the structures in the window.
+// Offsets of the `virtio-pci` structures in the BAR.
 const COMMON: u64 = 0x0000;
 const ISR: u64 = 0x1000;
 const NOTIFY: u64 = 0x3000;
@@ -18,7 +18,7 @@ const PENDING: u64 = 0x5000;
 const WINDOW: u64 = 0x8000;
 const VENDOR_SPECIFIC: u8 = 9;
 const NEEDS_RESET: u8 = 0x40;
-/// The queue by which the only pair transmits.
+/// The transmit queue's index.
 const TRANSMIT: u16 = 1;
 
 fn device() -> VirtioPci {
@@ -31,7 +31,7 @@ fn device_and_function() -> (VirtioPci, ConfigSpace) {
     VirtioPci::new::<Ends>(MAC, NetFeatures::ALL, 1, &memory, true)
 }
 
-/// A cable whose ends are both here.
+/// An in-memory network backend.
 #[derive(Default)]
 struct Ends {
     sent: Vec<usize>,
@@ -52,14 +52,14 @@ impl Cable for Ends {
     }
 }
 
-/// Lets the device send; how long the frames were.
+/// Processes the transmit queue and returns the lengths of the frames sent.
 fn process(device: &mut VirtioPci) -> Vec<usize> {
     let mut cable = Ends::default();
     device.process(&mut cable, 0);
     cable.sent
 }
 
-/// The level of INTA#, and the messages' data.
+/// The level of INTA# and the data of each MSI.
 fn interrupt(device: &mut VirtioPci, function: &ConfigSpace) -> (bool, Vec<u32>) {
     let mut messages = Vec::new();
     let level = device.interrupt(function, &mut |message| messages.push(message.data));
@@ -76,7 +76,7 @@ fn get(device: &mut VirtioPci, offset: u64, length: usize) -> u32 {
     u32::from_le_bytes(bytes)
 }
 
-/// What a driver does up to `DRIVER_OK`, with the transmit queue alone.
+/// Initializes the device up to `DRIVER_OK`, enabling only the transmit queue.
 fn start(device: &mut VirtioPci, features: NetFeatures) {
     set(device, 0x14, 1, 1);
     set(device, 0x14, 3, 1);
@@ -109,7 +109,7 @@ fn a_driver_starts_the_device_and_sends() {
     assert_eq!(device.exits().kicks, [0, 1, 0]);
 }
 
-/// A packet through the transmit queue, as its only one.
+/// Sends one packet through a fresh transmit queue.
 fn send(device: &mut VirtioPci) {
     let config = *device
         .transport
@@ -247,7 +247,7 @@ fn rings_outside_memory_ask_for_a_reset() {
     assert!(interrupt(&mut device, &function).0);
 }
 
-/// Any access in any order, with a frame now and then.
+/// Random register accesses, mixed with received frames.
 #[test]
 fn registers_survive_a_driver_that_writes_anything() {
     let mut device = device();
@@ -278,8 +278,7 @@ fn registers_survive_a_driver_that_writes_anything() {
     }
 }
 
-/// Tables of a remapping unit: three levels for the function at 00:03.0, whose low pages lead to
-/// themselves.
+/// Tests with three-level IOMMU tables that identity-map low memory for 00:03.0.
 #[cfg(feature = "iommu")]
 mod behind_a_unit {
     use pci_config::Bdf;
@@ -387,7 +386,8 @@ mod behind_a_unit {
         start(&mut machine.device, features);
         assert_eq!((machine.send(old, 1), machine.used(old)), (1, 1));
 
-        // The driver moves the rings; until it invalidates, the old place may be used, and is.
+        // The driver remaps the rings. The stale translation is used until it invalidates the
+        // IOTLB.
         machine.lead_rings(new);
         assert_eq!((machine.send(old, 2), machine.used(old)), (1, 2));
         let mut rings = vec![0; 0x5000];
@@ -398,7 +398,7 @@ mod behind_a_unit {
         assert_eq!((machine.send(new, 3), machine.used(new)), (1, 3));
         assert_eq!(machine.used(old), 2);
 
-        // It takes the used ring away: the device breaks, and memory stays as it is.
+        // The driver unmaps the used ring: the device needs a reset, and memory is unchanged.
         machine.lead(0x4000, 0);
         machine.invalidate();
         machine.send(new, 4);

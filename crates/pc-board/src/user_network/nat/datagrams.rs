@@ -1,4 +1,4 @@
-//! Datagrams for the guest, as frames.
+//! Builds the frames of UDP datagrams for the guest.
 
 use std::net::SocketAddrV4;
 
@@ -11,8 +11,8 @@ use smoltcp::wire::{
 use super::{Nat, ROUTER_MAC};
 
 impl Nat {
-    /// Brings a UDP datagram to a port of the guest's, from whom the guest takes it to be from.
-    /// Long ones go in fragments; one that is longer than a datagram can be is lost.
+    /// Delivers a UDP datagram with source `from` to a guest port, fragmenting it if necessary.
+    /// Drops datagrams that exceed the IPv4 size limit.
     pub fn deliver(&mut self, from: SocketAddrV4, port: u16, bytes: &[u8]) {
         let length = UDP_HEADER_LEN + bytes.len();
         if length + IPV4_HEADER_LEN > usize::from(u16::MAX) {
@@ -63,5 +63,5 @@ impl Nat {
     }
 }
 
-/// What fits into a frame beside its headers: fragments begin at multiples of eight.
+/// The payload size of a fragment. Must be a multiple of eight.
 const FRAGMENT: usize = 1480;

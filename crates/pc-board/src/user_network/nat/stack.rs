@@ -1,5 +1,5 @@
-//! A part of the connections, on a TCP stack of their own: a stack looks at all that it has
-//! whenever one has something to do.
+//! One shard of the TCP connections. Sharding keeps polls cheap, since smoltcp scans all sockets of
+//! a stack on each poll.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddrV4;
@@ -23,12 +23,12 @@ pub(super) struct Stack {
 
 pub(super) struct Connection {
     socket: SocketHandle,
-    /// The user knows that the guest sends nothing more.
+    /// The caller has seen the end of the guest's stream.
     pub(super) is_heard: bool,
 }
 
 impl Stack {
-    /// One that is the `number`th, and starts counting bytes elsewhere than the others.
+    /// Creates a stack whose initial sequence numbers are seeded by `number`.
     pub(super) fn new(number: u64, addresses: UserAddresses) -> Self {
         let mut cable = Cable::default();
         Self {
@@ -49,13 +49,13 @@ impl Stack {
         self.connections.keys().copied()
     }
 
-    /// Takes a frame, and works on it when it is looked at next.
+    /// Queues a frame for the next poll.
     pub(super) fn receive(&mut self, frame: &[u8], now: u64) {
         self.cable.to_router.push_back(frame.to_vec());
         self.next_poll = Some(now);
     }
 
-    /// Has a socket wait for a connection that the guest begins; not if it only asks again.
+    /// Creates a listening socket for a guest's SYN. Returns `false` for a retransmission.
     pub(super) fn listen(&mut self, id: ConnectionId, to: SocketAddrV4, from: u16) -> bool {
         let address = IpAddress::Ipv4(*to.ip());
         let is_known = self.connections.values().any(|known| {
@@ -68,7 +68,7 @@ impl Stack {
             return false;
         }
         let mut socket = tcp_socket();
-        // The guest hears nothing until the outside has answered.
+        // Hold back the SYN-ACK until the remote peer accepts.
         socket.pause_synack(true);
         let endpoint = IpListenEndpoint {
             addr: Some(address),
@@ -118,8 +118,8 @@ impl Stack {
         Some((connection, socket))
     }
 
-    /// Does what is to be done by `now`, and appends the frames for the guest. Whether any
-    /// connection may have changed.
+    /// Runs the stack up to `now` and appends frames for the guest. Returns whether any connection
+    /// may have changed.
     pub(super) fn poll(&mut self, now: u64, frames: &mut VecDeque<Vec<u8>>) -> bool {
         let time = instant(now);
         let result = self
@@ -135,8 +135,8 @@ impl Stack {
             !is_over
         });
         let delay = self.interface.poll_delay(time, &self.sockets);
-        // A connection that waits for the outside would be looked at all the time, and a look
-        // takes as long as there are connections.
+        // Limit the poll rate: a paused handshake always requests a poll, and a poll's cost grows
+        // with the number of connections.
         let least = POLL_NS + POLL_EACH_NS * self.connections.len() as u64;
         let delay = delay.map(|delay| (delay.total_micros() * 1_000).max(least));
         self.next_poll = delay.map(|delay| now.saturating_add(delay));
@@ -144,7 +144,7 @@ impl Stack {
     }
 }
 
-/// The router's interface, which answers for everybody outside.
+/// Creates a router interface that accepts any destination address.
 pub(super) fn interface(cable: &mut Cable, seed: u64, own: &UserAddresses) -> Interface {
     let mut config = Config::new(HardwareAddress::Ethernet(ROUTER_MAC));
     config.random_seed = seed;
@@ -159,7 +159,7 @@ pub(super) fn interface(cable: &mut Cable, seed: u64, own: &UserAddresses) -> In
     interface
 }
 
-/// Whether the guest needs the socket no more.
+/// Whether the socket can be dropped.
 fn is_over(socket: &tcp::Socket<'_>) -> bool {
     match socket.state() {
         State::Closed => socket.remote_endpoint().is_none(),
@@ -169,6 +169,6 @@ fn is_over(socket: &tcp::Socket<'_>) -> bool {
     }
 }
 
-/// From one look at its sockets to the next, at least.
+/// The minimum polling interval.
 const POLL_NS: u64 = 50_000;
 const POLL_EACH_NS: u64 = 1_000;

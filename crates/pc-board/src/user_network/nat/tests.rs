@@ -25,13 +25,13 @@ fn asked(guest: &mut Guest<Nat>) -> (ConnectionId, SocketAddrV4) {
     panic!("the guest asked for no connection");
 }
 
-/// All that comes from the guest until it ends or breaks off.
+/// Reads from the guest until it closes or resets the connection.
 fn heard(guest: &mut Guest<Nat>, id: ConnectionId) -> (Vec<u8>, FromGuest) {
     let mut bytes = Vec::new();
     for _ in 0..10_000 {
         guest.step();
         let taken = guest.network.take(id, |piece| {
-            // Whoever takes less is offered the rest again.
+            // Unconsumed bytes are offered again.
             let count = piece.len().min(1000);
             bytes.extend_from_slice(&piece[..count]);
             count
@@ -49,7 +49,7 @@ fn bytes_pass_both_ways_and_each_end_by_itself() {
     let handle = guest.connect_to(OUTSIDE, 80, 50_000);
     let (id, to) = asked(&mut guest);
     assert_eq!(to, SocketAddrV4::new(OUTSIDE, 80));
-    // Nobody has answered yet, and the guest asks again only once.
+    // The handshake stays pending, and a retransmitted SYN creates no new request.
     for _ in 0..3_000 {
         guest.step();
     }
@@ -87,7 +87,7 @@ fn a_guest_hears_of_refusals_and_others_of_its_resets() {
     let handle = guest.connect_to(OUTSIDE, 81, 50_000);
     let (id, _) = asked(&mut guest);
     guest.network.reset(id);
-    // The router has yet to ask where the guest is.
+    // Allow time for the router's ARP exchange.
     for _ in 0..4 {
         guest.step();
     }
@@ -140,7 +140,7 @@ fn one_of_many_connections_is_named_when_it_has_something() {
     for _ in 0..5 {
         guest.step();
     }
-    // Nobody has said anything since.
+    // Idle connections are not reported.
     let _ = guest.network.changed();
     guest.step();
     assert_eq!(guest.network.changed().count(), 0);

@@ -59,7 +59,8 @@ fn dhcp_offers_and_acknowledges_the_address() {
     }
 }
 
-/// What a guest that has its address hears, and whether everybody does.
+/// Sends `request` from a configured guest. Returns the reply's type, its address and whether it
+/// was broadcast.
 fn asked_by_guest(request: &DhcpRepr<'_>) -> Option<(DhcpMessageType, Ipv4Address, bool)> {
     let mut guest = Guest::new();
     let handle = guest.add(udp_socket(68));
