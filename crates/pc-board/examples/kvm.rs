@@ -180,7 +180,7 @@ fn wiring() -> Result<KvmIrqRouting, Box<dyn Error>> {
 
 /// The access width of the last PIO exit, in bytes. KVM batches the accesses of a string
 /// instruction.
-#[expect(unsafe_code, reason = "what an exit has to say is a union")]
+#[expect(unsafe_code, reason = "the exit data in `kvm_run` is a union")]
 fn width(page: *const kvm_run) -> usize {
     // SAFETY: the vCPU that owns this `kvm_run` page is still alive.
     let exit = unsafe { (*page).__bindgen_anon_1 };

@@ -2,7 +2,7 @@
 #![deny(unsafe_code)]
 #![cfg_attr(
     not(feature = "network"),
-    allow(dead_code, reason = "what only shared adapters use")
+    allow(dead_code, reason = "some code is used only by SR-IOV NICs")
 )]
 
 #[cfg(feature = "boot")]

@@ -26,7 +26,7 @@ pub struct Tap {
 #[derive(Debug, thiserror::Error)]
 pub enum TapError {
     /// The name is empty, too long, or contains a NUL byte.
-    #[error("{name:?} cannot be the name of an interface")]
+    #[error("{name:?} is not a valid interface name")]
     Name {
         /// The name.
         name: String,

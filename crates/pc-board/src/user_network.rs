@@ -142,7 +142,7 @@ impl Wire for UserNetwork {
     fn save(&self) -> Result<Section, StateError> {
         if self.past.events.is_none() {
             return Err(StateError::busy(
-                "its connections have carried too much to be repeated; try again when they are closed",
+                "its connections have overflowed the replay log; try again when they are closed",
             ));
         }
         Ok(Section::new(1, &self.past))
@@ -155,7 +155,7 @@ impl Wire for UserNetwork {
         let mut before = past.started.0;
         for (now, frame) in past.events.unwrap_or_default() {
             if now < before {
-                return Err(StateError::invalid("its past goes backwards"));
+                return Err(StateError::invalid("its event log is not in time order"));
             }
             before = now;
             match frame {

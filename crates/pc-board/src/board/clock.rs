@@ -27,17 +27,17 @@ impl InstructionClock {
     /// Validates a restored clock: it must advance and be far from overflow.
     pub(super) fn checked(self) -> Result<Self, &'static str> {
         if self.ns_per_instruction == 0 || self.sharers == 0 {
-            return Err("it stands still");
+            return Err("it does not advance");
         }
         // Otherwise a single instruction could fire thousands of timers.
         if self.ns_per_instruction > SLOWEST {
-            return Err("its instructions take longer than any processor's");
+            return Err("the time per instruction exceeds 1 ms");
         }
         if self.retired < self.from {
             return Err("it goes backwards");
         }
         if self.now() > LATEST {
-            return Err("it is centuries late");
+            return Err("its value exceeds 146 years");
         }
         Ok(self)
     }

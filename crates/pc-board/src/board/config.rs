@@ -116,7 +116,7 @@ pub enum BoardError {
     #[error("{0}: only a board with ACPI has that")]
     NeedsAcpi(&'static str),
     /// An `fw_cfg` file is invalid.
-    #[error("a file for firmware: {0}")]
+    #[error("invalid fw_cfg file: {0}")]
     FirmwareFile(String),
 }
 
@@ -192,7 +192,7 @@ impl Board {
         for (wanted, name) in [
             (processors > 1, "several processors"),
             (config.network.is_some(), "a network"),
-            (config.iommu.is_some(), "a remapping unit"),
+            (config.iommu.is_some(), "an IOMMU"),
         ] {
             if wanted && !has_apics {
                 return Err(BoardError::NeedsAcpi(name));
@@ -287,7 +287,7 @@ impl Board {
         assert_eq!(self.chipset, Chipset::Acpi, "a function needs PCI");
         assert!(
             self.device::<Assigned>().is_none(),
-            "there is a place for one"
+            "only one device can be assigned"
         );
         let place = slot(ASSIGNED_SLOT);
         let assigned = Assigned::new(config, &self.socket(place))?;

@@ -99,7 +99,11 @@ impl Board {
     ///
     /// When there are several vCPUs.
     pub fn record_interrupts(&mut self) {
-        assert_eq!(self.processors(), 1, "one processor's history");
+        assert_eq!(
+            self.processors(),
+            1,
+            "interrupt tracing requires a single vCPU"
+        );
         self.history = Some(History::new());
     }
 

@@ -80,7 +80,7 @@ impl Board {
     /// Without [`Chipset::Acpi`].
     pub fn enable_ecam(&mut self) -> Result<(), BoardError> {
         if self.chipset == Chipset::Legacy {
-            return Err(BoardError::NeedsAcpi("configuration space as memory"));
+            return Err(BoardError::NeedsAcpi("ECAM"));
         }
         self.pci.has_ecam = true;
         Ok(())

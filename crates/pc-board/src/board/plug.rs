@@ -61,7 +61,7 @@ impl Socket {
 #[non_exhaustive]
 pub enum PlugError {
     /// The ports overlap those of another device.
-    #[error("{device} claims ports {first:#x} to {last:#x}, where another device listens")]
+    #[error("{device} claims ports {first:#x} to {last:#x}, which another device already uses")]
     Ports {
         /// The device.
         device: String,
@@ -82,7 +82,7 @@ pub enum PlugError {
     },
     /// The MMIO range overlaps that of another device.
     #[error(
-        "{device} claims {length:#x} bytes of memory from {start:#x}, where another device listens"
+        "{device} claims {length:#x} bytes of memory from {start:#x}, which another device already uses"
     )]
     Memory {
         /// The device.
@@ -99,14 +99,14 @@ pub enum PlugError {
         device: String,
     },
     /// The PCI bus has no free slot.
-    #[error("the PCI bus has no place for {device}")]
+    #[error("the PCI bus has no free slot for {device}")]
     Full {
         /// The device.
         device: String,
     },
     /// The NIC does not support this number of VFs.
     #[error(
-        "{functions} virtual functions: a virtio adapter with messages has 1 to {max}, and others have none",
+        "{functions} virtual functions: a virtio NIC with MSI-X supports 1 to {max}; other NICs support none",
         max = Board::MAX_VIRTUAL_FUNCTIONS
     )]
     VirtualFunctions {

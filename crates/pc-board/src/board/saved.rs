@@ -226,15 +226,15 @@ impl Board {
                 restored.map_err(|error| SaveError::invalid("remapping unit", error))?;
             }
             (None, None) => {}
-            _ => return Err(SaveError::Other("whether there is a remapping unit")),
+            _ => return Err(SaveError::Other("whether there is an IOMMU")),
         }
         if self.pci.has_ecam != saved.has_ecam {
-            return Err(SaveError::Other("whether configuration space is memory"));
+            return Err(SaveError::Other("whether ECAM is enabled"));
         }
         let clock = saved.clock.checked();
         self.clock = clock.map_err(|reason| SaveError::invalid("clock", reason))?;
         if saved.port_ns > SLOWEST {
-            return Err(SaveError::invalid("time of a port", "it is too long"));
+            return Err(SaveError::invalid("port latency", "it is too long"));
         }
         self.port_ns = saved.port_ns;
         self.outcome = saved.outcome;
@@ -263,7 +263,7 @@ impl Board {
                     restored.map_err(|error| failed(StateError::invalid(error)))?;
                 }
                 let space = self.pci.bus.space_mut(place);
-                let space = space.ok_or(SaveError::Other("places on the PCI bus"))?;
+                let space = space.ok_or(SaveError::Other("PCI addresses"))?;
                 let restored = space.restore(state);
                 restored.map_err(|error| failed(StateError::invalid(error)))?;
             }

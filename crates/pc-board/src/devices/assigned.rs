@@ -47,10 +47,10 @@ pub enum AssignError {
     #[error("the device does not answer")]
     Gone(#[from] io::Error),
     /// The vendor ID is 0xffff, which means that no function is present.
-    #[error("the device has no vendor")]
+    #[error("no device is present: the vendor ID is 0xffff")]
     Absent,
     /// A BAR is invalid.
-    #[error("window {bar} has an invalid size of {size:#x} bytes")]
+    #[error("BAR {bar} has an invalid size of {size:#x} bytes")]
     Window {
         /// The BAR index.
         bar: usize,
@@ -61,7 +61,7 @@ pub enum AssignError {
         source: pci_config::BarError,
     },
     /// The MSI or MSI-X capability is invalid, or the MSI-X table and PBA are in different BARs.
-    #[error("the board cannot deliver the device's interrupt messages")]
+    #[error("the device's MSI or MSI-X capability is invalid or unsupported")]
     Messages,
 }
 

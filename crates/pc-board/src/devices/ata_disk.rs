@@ -201,7 +201,7 @@ impl Saved for AtaDisk {
         if saved.len() != self.disks.len() {
             let (saved, here) = (saved.len(), self.disks.len());
             return Err(StateError::invalid(format!(
-                "there were {saved} disks on ATA channels, and are {here}"
+                "the snapshot has {saved} disks on ATA channels, but this VM has {here}"
             )));
         }
         for (disk, saved) in self.disks.iter_mut().zip(saved) {

@@ -1,7 +1,7 @@
 //! Releases ballooned pages to the host. They read as zero afterwards.
 #![expect(
     unsafe_code,
-    reason = "advice about memory, and mappings in place of others, have no safe interface"
+    reason = "madvise and fixed mappings have no safe interface"
 )]
 
 use std::fs::File;

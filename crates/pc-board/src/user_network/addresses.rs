@@ -19,7 +19,7 @@ pub struct UserAddresses {
 #[non_exhaustive]
 pub enum AddressError {
     /// The prefix length is outside 1 to 29. The subnet must hold three hosts.
-    #[error("a prefix of {0} bits: it must have 1 to 29")]
+    #[error("invalid prefix length {0}: use 1 to 29")]
     Prefix(u8),
     /// An address outside the network.
     #[error("{0} is not an address for a host of the network")]

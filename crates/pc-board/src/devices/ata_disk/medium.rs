@@ -92,7 +92,7 @@ impl Medium {
                     .with(|image| write_over(image, &saved))
                     .map_err(StateError::invalid)
             }
-            _ => Err(StateError::invalid("it is of another disk")),
+            _ => Err(StateError::invalid("it belongs to a different disk")),
         }
     }
 }

@@ -1,5 +1,5 @@
 //! The deprecated ATA image API of releases up to 0.2.
-#![allow(deprecated, reason = "that is what it is")]
+#![allow(deprecated, reason = "this module defines the deprecated API")]
 
 use std::io;
 use std::path::Path;

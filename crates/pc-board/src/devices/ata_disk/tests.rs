@@ -69,7 +69,7 @@ fn states_of_other_disks_are_refused() {
         let refused = disk.restore(&Section::stored(1, saved.to_vec()));
         refused.unwrap_err().to_string()
     };
-    let other = "its state is not valid: it is of another disk";
+    let other = "its state is not valid: it belongs to a different disk";
     assert_eq!(
         refusal(&mut over_a_file(Access::Snapshot), IN_MEMORY),
         other

@@ -209,7 +209,7 @@ impl Card {
             (Adapter::Virtio(device), SavedAdapter::VirtioPairs(state)) => {
                 device.restore_pairs(*state)?;
             }
-            _ => return Err(StateError::invalid("it is of another adapter")),
+            _ => return Err(StateError::invalid("it belongs to a different NIC model")),
         }
         self.level = saved.level;
         Ok(())

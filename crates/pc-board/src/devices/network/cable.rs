@@ -31,7 +31,7 @@ pub trait Wire {
     ///
     /// By default, since most backends have external state.
     fn save(&self) -> Result<Section, StateError> {
-        Err(StateError::busy("the network at its cable cannot be saved"))
+        Err(StateError::busy("its network backend cannot be saved"))
     }
 
     /// Restores a saved state.
@@ -126,7 +126,7 @@ impl Cable {
     pub(super) fn restore(&mut self, saved: &Section) -> Result<(), StateError> {
         let state: Saved = saved.get(1)?;
         if state.waiting.len() > WAITING_MAX {
-            return Err(StateError::invalid("frames on their way"));
+            return Err(StateError::invalid("the receive backlog is too long"));
         }
         self.wire.restore(&state.wire)?;
         self.waiting = state.waiting.into_iter().map(ByteBuf::into_vec).collect();

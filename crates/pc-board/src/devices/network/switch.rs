@@ -143,7 +143,7 @@ impl Wire for Switch {
                 frames.len() > WAITING_MAX || !frames.iter().map(|(at, _)| at).is_sorted()
             });
         if is_other {
-            return Err(StateError::invalid("frames between functions"));
+            return Err(StateError::invalid("the SR-IOV switch is inconsistent"));
         }
         shared.wire.restore(&wire)?;
         shared.frames = frames;

@@ -72,7 +72,7 @@ impl Backend<VirtioScsi> for Vec<MovableImage> {
         let state: Saved = saved.get(1)?;
         device.restore(&state.device).map_err(StateError::invalid)?;
         if state.written.len() != self.len() {
-            return Err(StateError::invalid("another number of disks"));
+            return Err(StateError::invalid("the number of disks differs"));
         }
         let mut disks = self.iter().zip(&state.written);
         disks.try_for_each(|(image, written)| image::restore(image, written))
