@@ -86,7 +86,7 @@ fn boot(
         flags: KVM_PIT_SPEAKER_DUMMY,
         ..kvm_pit_config::default()
     })?;
-    vm.set_gsi_routing(&wiring()?)?;
+    vm.set_gsi_routing(&gsi_routing()?)?;
     map(&vm, &ram)?;
     let mut vcpu = vm.create_vcpu(0)?;
     vcpu.set_cpuid2(&kvm.get_supported_cpuid(KVM_MAX_CPUID_ENTRIES)?)?;
@@ -156,7 +156,7 @@ fn map(vm: &VmFd, ram: &Ram) -> Result<(), Box<dyn Error>> {
 }
 
 /// KVM's default GSI routing, except that the PIT uses I/O APIC pin 2, as the ACPI tables state.
-fn wiring() -> Result<KvmIrqRouting, Box<dyn Error>> {
+fn gsi_routing() -> Result<KvmIrqRouting, Box<dyn Error>> {
     let wire = |line, irqchip, pin| kvm_irq_routing_entry {
         gsi: line,
         type_: KVM_IRQ_ROUTING_IRQCHIP,

@@ -6,6 +6,7 @@ mod cards;
 mod clock;
 mod config;
 mod device;
+mod events;
 mod failures;
 mod functions;
 mod history;
@@ -20,12 +21,11 @@ mod remapping;
 mod remote;
 mod ring_memory;
 mod saved;
-mod settle;
-#[cfg(feature = "network")]
-mod shared_network;
 mod slot;
 mod slot_device;
 mod slots;
+#[cfg(feature = "network")]
+mod sriov;
 #[cfg(test)]
 mod tests;
 
@@ -45,13 +45,13 @@ use crate::devices::{Adapter, Com1, Network};
 #[cfg(feature = "iommu")]
 use crate::devices::{Assigned, AssignedCounts};
 use clock::InstructionClock;
-use history::History;
+use history::InterruptTrace;
 use interrupts::Interrupts;
 use pci::Pci;
 use slots::Slots;
 
 pub use bus_memory::BusMemory;
-pub(crate) use bus_memory::WrittenLog;
+pub(crate) use bus_memory::DmaWriteLog;
 pub use config::{BoardConfig, BoardError, Chipset};
 pub use device::{Claimed, Device, HostSide, PciFunction, Saved};
 pub use failures::DeviceFailure;
@@ -107,12 +107,12 @@ pub struct Board {
     interrupts: Interrupts,
     pci: Pci,
     remapping: Option<Remapping>,
-    written: WrittenLog,
+    written: DmaWriteLog,
     /// MSIs queued for an external irqchip.
     diverted: Option<Vec<MsiMessage>>,
-    history: Option<History>,
+    history: Option<InterruptTrace>,
     /// IRQ levels last reported by [`take_line_changes`](Board::take_line_changes).
-    driven: u32,
+    reported_lines: u32,
     clock: InstructionClock,
     /// Latency of a port access.
     port_ns: u64,
@@ -191,10 +191,10 @@ impl Board {
 
     /// Advances the clock to `ns` as idle time, firing expired timers in order.
     pub fn skip_idle_to(&mut self, ns: u64) {
-        self.note_idle(true);
+        self.trace_idle(true);
         self.clock.skip_to(ns);
-        self.pass_time();
-        self.note_idle(false);
+        self.run_timers();
+        self.trace_idle(false);
     }
 
     /// Advances the clock for a halted vCPU, deadline by deadline, until an interrupt is pending or
@@ -277,24 +277,24 @@ impl Board {
 
     /// Calls `action` with the first device of type `T`, then updates its interrupts and deadline.
     /// Use it for host events such as a button press. Returns `None` if there is no such device.
-    pub fn with_device<T: Any, A>(&mut self, what: impl FnOnce(&mut T) -> A) -> Option<A> {
+    pub fn with_device<T: Any, A>(&mut self, action: impl FnOnce(&mut T) -> A) -> Option<A> {
         let (slot, device) = self.slots.device_mut()?;
-        let answer = what(device);
-        self.look(slot);
-        self.settle();
+        let answer = action(device);
+        self.poll_device(slot);
+        self.propagate();
         Some(answer)
     }
 
     /// Clears the log of DMA writes ([`Mmio::take_written`]). Hardware vCPUs do not consume the
     /// log, so a KVM run loop calls this periodically.
     pub fn forget_written(&self) {
-        self.written.forget();
+        self.written.clear();
     }
 
     /// Registers `notice` to be called with the address and length of each DMA write before it
     /// happens, so that the old contents can be copied.
     pub fn tell_before_writes(&self, notice: impl Fn(u64, u64) + Send + 'static) {
-        self.written.tell(Box::new(notice));
+        self.written.set_hook(Box::new(notice));
     }
 
     /// Sets the RTC, with sub-second precision.
@@ -326,8 +326,8 @@ impl Board {
             return false;
         };
         device.push_input(bytes);
-        self.look(slot);
-        self.settle();
+        self.poll_device(slot);
+        self.propagate();
         true
     }
 
@@ -372,7 +372,7 @@ impl Board {
     /// Lets the guest read the e1000's first register page as plain memory; see
     /// [`E1000::set_readable_page`](e1000::E1000::set_readable_page).
     pub fn map_adapter_to_read(&mut self) {
-        self.with_device(Network::map_to_read);
+        self.with_device(Network::enable_readable_page);
     }
 
     /// The counters of the [assigned](Self::assign) device, if there is one.

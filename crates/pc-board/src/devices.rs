@@ -5,12 +5,12 @@ mod assigned;
 mod ata_disk;
 mod com1;
 mod edu;
+mod fingerprint;
 mod generation;
 mod ide;
 mod image;
 mod legacy;
 mod network;
-mod samples;
 mod serial_terminal;
 mod sound_card;
 mod virtio;
@@ -35,7 +35,7 @@ pub(crate) use ide::SouthBridge;
 pub(crate) use network::Network;
 pub use network::{Adapter, AdapterKind, NetworkConfig, Wire, e1000_function};
 #[cfg(feature = "network")]
-pub(crate) use network::{Sharing, Switch};
+pub(crate) use network::{SriovRole, Switch};
 pub use serial_terminal::SerialTerminal;
 pub use sound_card::SoundCard;
 pub use virtio::{

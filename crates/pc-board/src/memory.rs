@@ -1,13 +1,13 @@
 //! Measures, zeroes and releases the host memory behind guest RAM.
 
-mod given_back;
+mod reclaim;
 mod resident;
 
 use std::ops::Range;
 
 use vm_memory::{Bytes, GuestAddress, GuestMemoryError, GuestMemoryMmap};
 
-pub(crate) use given_back::GivenBack;
+pub(crate) use reclaim::PageReclaimer;
 pub use resident::ResidentMemory;
 
 /// Guest memory.

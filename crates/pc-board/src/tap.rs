@@ -16,7 +16,7 @@ use crate::devices::Wire;
 #[derive(Debug)]
 pub struct Tap {
     device: File,
-    look_at: u64,
+    next_poll_ns: u64,
     lost: u64,
     /// The receive buffer.
     frame: Box<[u8]>,
@@ -73,7 +73,7 @@ impl Tap {
         }
         Ok(Self {
             device,
-            look_at: 0,
+            next_poll_ns: 0,
             lost: 0,
             frame: vec![0; FRAME_MAX].into_boxed_slice(),
         })
@@ -93,8 +93,8 @@ impl Wire for Tap {
     }
 
     fn advance(&mut self, now: u64, frames: &mut VecDeque<Vec<u8>>) {
-        self.look_at = now.saturating_add(LOOK_NS);
-        for _ in 0..FRAMES_AT_ONCE {
+        self.next_poll_ns = now.saturating_add(POLL_INTERVAL_NS);
+        for _ in 0..FRAMES_PER_POLL {
             match self.device.read(&mut self.frame) {
                 Ok(length) => frames.push_back(self.frame[..length].to_vec()),
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
@@ -104,11 +104,11 @@ impl Wire for Tap {
     }
 
     fn next_deadline(&self) -> Option<u64> {
-        Some(self.look_at)
+        Some(self.next_poll_ns)
     }
 
     fn resume(&mut self, now: u64) {
-        self.look_at = now;
+        self.next_poll_ns = now;
     }
 }
 
@@ -126,9 +126,9 @@ fn request(name: &str) -> Option<libc::ifreq> {
 }
 
 /// The polling interval.
-const LOOK_NS: u64 = 500_000;
+const POLL_INTERVAL_NS: u64 = 500_000;
 /// Maximum number of frames read per poll.
-const FRAMES_AT_ONCE: usize = 64;
+const FRAMES_PER_POLL: usize = 64;
 /// The size of the receive buffer.
 const FRAME_MAX: usize = 65_553;
 

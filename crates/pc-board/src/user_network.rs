@@ -48,14 +48,14 @@ pub struct UserNetworkCounts {
 /// An isolated, deterministic network backend with DHCP and test services.
 pub struct UserNetwork {
     router: Router,
-    past: Past,
+    log: EventLog,
     /// The approximate size of the event log.
-    past_bytes: usize,
+    log_bytes: usize,
 }
 
 /// The event log from which the router's state is rebuilt.
 #[derive(Serialize, Deserialize)]
-struct Past {
+struct EventLog {
     /// The router's start time and restart count.
     started: (u64, u64),
     /// The counters at that start.
@@ -82,12 +82,12 @@ impl UserNetwork {
         router.counts = counts;
         Self {
             router,
-            past: Past {
+            log: EventLog {
                 started,
                 counts,
                 events: Some(Vec::new()),
             },
-            past_bytes: 0,
+            log_bytes: 0,
         }
     }
 
@@ -97,20 +97,20 @@ impl UserNetwork {
         self.router.counts
     }
 
-    fn note(&mut self, now: u64, frame: Option<&[u8]>) {
-        self.past_bytes += EVENT + frame.map_or(0, <[u8]>::len);
-        if self.past_bytes > PAST_MAX {
-            self.past.events = None;
+    fn log_event(&mut self, now: u64, frame: Option<&[u8]>) {
+        self.log_bytes += EVENT + frame.map_or(0, <[u8]>::len);
+        if self.log_bytes > LOG_MAX_BYTES {
+            self.log.events = None;
         }
-        if let Some(events) = &mut self.past.events {
+        if let Some(events) = &mut self.log.events {
             events.push((now, frame.map(|frame| ByteBuf::from(frame.to_vec()))));
         }
     }
 
     /// Restarts the router and drops a long log, once no connection depends on it.
-    fn forget(&mut self, now: u64) {
-        if self.past_bytes > PAST_LONG && self.router.is_quiet() {
-            let (_, before) = self.past.started;
+    fn compact_log(&mut self, now: u64) {
+        if self.log_bytes > LOG_COMPACT_BYTES && self.router.is_quiet() {
+            let (_, before) = self.log.started;
             *self = Self::started((now, before + 1), self.router.counts);
         }
     }
@@ -118,16 +118,16 @@ impl UserNetwork {
 
 impl Wire for UserNetwork {
     fn send(&mut self, frame: &[u8], now: u64) {
-        self.note(now, Some(frame));
+        self.log_event(now, Some(frame));
         self.router.send(frame, now);
     }
 
     fn advance(&mut self, now: u64, frames: &mut VecDeque<Vec<u8>>) {
         if self.router.next_poll.is_some_and(|at| at <= now) {
-            self.note(now, None);
+            self.log_event(now, None);
             self.router.work(now);
             self.router.take_frames(frames);
-            self.forget(now);
+            self.compact_log(now);
         }
     }
 
@@ -140,20 +140,20 @@ impl Wire for UserNetwork {
     }
 
     fn save(&self) -> Result<Section, StateError> {
-        if self.past.events.is_none() {
+        if self.log.events.is_none() {
             return Err(StateError::busy(
                 "its connections have overflowed the replay log; try again when they are closed",
             ));
         }
-        Ok(Section::new(1, &self.past))
+        Ok(Section::new(1, &self.log))
     }
 
     fn restore(&mut self, saved: &Section) -> Result<(), StateError> {
-        let past: Past = saved.get(1)?;
-        let mut network = Self::started(past.started, past.counts);
+        let log: EventLog = saved.get(1)?;
+        let mut network = Self::started(log.started, log.counts);
         let mut delivered = VecDeque::new();
-        let mut before = past.started.0;
-        for (now, frame) in past.events.unwrap_or_default() {
+        let mut before = log.started.0;
+        for (now, frame) in log.events.unwrap_or_default() {
             if now < before {
                 return Err(StateError::invalid("its event log is not in time order"));
             }
@@ -180,6 +180,6 @@ impl fmt::Debug for UserNetwork {
 /// The size charged per event, in addition to its frame.
 const EVENT: usize = 32;
 /// The log size above which an idle router restarts.
-const PAST_LONG: usize = 1 << 20;
+const LOG_COMPACT_BYTES: usize = 1 << 20;
 /// The maximum log size.
-const PAST_MAX: usize = 64 << 20;
+const LOG_MAX_BYTES: usize = 64 << 20;

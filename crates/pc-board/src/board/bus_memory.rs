@@ -13,62 +13,62 @@ use vm_memory::{
 
 use super::remapping::View;
 use crate::memory::Ram;
-use crate::memory::{GivenBack, clear};
+use crate::memory::{PageReclaimer, clear};
 
 /// RAM as one device sees it.
 #[derive(Debug)]
 pub struct BusMemory {
     ram: Ram,
     view: Option<View>,
-    written: WrittenLog,
+    written: DmaWriteLog,
 }
 
 /// A log of DMA writes, which vCPUs use to invalidate translated code.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct WrittenLog(Arc<Mutex<Log>>);
+pub(crate) struct DmaWriteLog(Arc<Mutex<Log>>);
 
 #[derive(Debug, Default)]
 struct Log {
-    written: Vec<Written>,
+    written: Vec<WrittenRange>,
     /// Logging is off because the vCPUs are coherent with DMA.
     is_ignored: bool,
     /// Called before each write, to support rollback.
-    notice: Notice,
+    notice: WriteHook,
     /// An assigned device may access guest pages, so they must not be released to the host.
     is_pinned: bool,
 }
 
 /// A callback that receives the address and length of an upcoming write.
 #[derive(Default)]
-struct Notice(Option<Box<dyn Fn(u64, u64) + Send>>);
+struct WriteHook(Option<Box<dyn Fn(u64, u64) + Send>>);
 
-impl fmt::Debug for Notice {
+impl fmt::Debug for WriteHook {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Notice").field(&self.0.is_some()).finish()
     }
 }
 
 /// A memory range: address and length.
-pub(crate) type Written = (u64, u64);
+pub(crate) type WrittenRange = (u64, u64);
 
-impl WrittenLog {
+impl DmaWriteLog {
     /// Removes and returns a logged range.
-    pub(crate) fn take(&self) -> Option<Written> {
+    pub(crate) fn take(&self) -> Option<WrittenRange> {
         self.lock().written.pop()
     }
 
     /// Clears the log.
-    pub(crate) fn forget(&self) {
+    pub(crate) fn clear(&self) {
         self.lock().written.clear();
     }
 
-    fn before(&self, start: u64, length: u64) {
+    fn run_hook(&self, start: u64, length: u64) {
         if let Some(notice) = &self.lock().notice.0 {
             notice(start, length);
         }
     }
 
-    pub(crate) fn note(&self, start: u64, length: u64) {
+    pub(crate) fn log_write(&self, start: u64, length: u64) {
         let mut log = self.lock();
         if let Some(notice) = &log.notice.0 {
             notice(start, length);
@@ -91,8 +91,8 @@ impl WrittenLog {
     }
 
     /// Registers `notice` to be called before each write.
-    pub(crate) fn tell(&self, notice: Box<dyn Fn(u64, u64) + Send>) {
-        self.lock().notice = Notice(Some(notice));
+    pub(crate) fn set_hook(&self, notice: Box<dyn Fn(u64, u64) + Send>) {
+        self.lock().notice = WriteHook(Some(notice));
     }
 
     /// Keeps the balloon from releasing guest pages, which an assigned device may access directly.
@@ -107,7 +107,7 @@ impl WrittenLog {
 
 impl BusMemory {
     /// Untranslated access to `ram`.
-    pub(crate) fn new(ram: Ram, written: WrittenLog) -> Self {
+    pub(crate) fn new(ram: Ram, written: DmaWriteLog) -> Self {
         Self {
             ram,
             view: None,
@@ -116,7 +116,7 @@ impl BusMemory {
     }
 
     /// Access to `ram` through the IOMMU.
-    pub(crate) fn behind(view: View, ram: Ram, written: WrittenLog) -> Self {
+    pub(crate) fn translated(view: View, ram: Ram, written: DmaWriteLog) -> Self {
         Self {
             view: Some(view),
             ..Self::new(ram, written)
@@ -136,44 +136,44 @@ impl BusMemory {
 
     /// Runs the write hook for a virtqueue's device-writable areas, since ring accesses can bypass
     /// this type.
-    pub(crate) fn before_rings(&self, config: &Config) {
+    pub(crate) fn before_ring_writes(&self, config: &Config) {
         let size = u64::from(config.size);
         let (start, length) = match config.layout {
             Layout::Split => (config.device, 6 + 8 * size),
             Layout::Packed => (config.descriptors, 16 * size),
         };
-        self.written.before(start, length);
-        self.written.before(config.device, 4);
+        self.written.run_hook(start, length);
+        self.written.run_hook(config.device, 4);
     }
 
     /// Logs a write to a range.
-    pub(crate) fn note(&self, start: u64, length: u64) {
-        self.written.note(start, length);
+    pub(crate) fn log_write(&self, start: u64, length: u64) {
+        self.written.log_write(start, length);
     }
 
     /// Zeroes ballooned pages and, unless they are pinned, releases them to the host.
-    pub(crate) fn give_back(&self, given: &mut GivenBack, start: u64, length: u64) {
-        self.note(start, length);
+    pub(crate) fn give_back(&self, reclaimer: &mut PageReclaimer, start: u64, length: u64) {
+        self.log_write(start, length);
         let is_pinned = self.written.lock().is_pinned;
         let cleared = match is_pinned {
             true => clear(&self.ram, start..start + length),
-            false => given.add(&self.ram, start, length),
+            false => reclaimer.add(&self.ram, start, length),
         };
         cleared.expect("only memory is given back");
     }
 
     /// Translates an IOVA range into guest-physical ranges.
-    fn pieces(
+    fn translate_range(
         &self,
         start: GuestAddress,
         count: usize,
         access: Permissions,
-    ) -> GuestMemoryResult<Pieces> {
+    ) -> GuestMemoryResult<GpaRanges> {
         let Some(view) = &self.view else {
-            return Ok(Pieces::Whole(Some((start, count))));
+            return Ok(GpaRanges::Whole(Some((start, count))));
         };
-        let pieces = view.pieces(start, count, access)?;
-        Ok(Pieces::Several(pieces.into_iter()))
+        let pieces = view.translate_range(start, count, access)?;
+        Ok(GpaRanges::Several(pieces.into_iter()))
     }
 }
 
@@ -182,9 +182,10 @@ impl GuestMemory for BusMemory {
     type Bitmap = ();
 
     fn check_range(&self, start: GuestAddress, count: usize, access: Permissions) -> bool {
-        self.pieces(start, count, access).is_ok_and(|mut pieces| {
-            pieces.all(|(at, length)| GuestMemory::check_range(&self.ram, at, length, access))
-        })
+        self.translate_range(start, count, access)
+            .is_ok_and(|mut pieces| {
+                pieces.all(|(at, length)| GuestMemory::check_range(&self.ram, at, length, access))
+            })
     }
 
     fn get_slices<'a>(
@@ -195,7 +196,7 @@ impl GuestMemory for BusMemory {
     ) -> GuestMemoryResult<impl GuestMemorySliceIterator<'a, ()>> {
         Ok(Slices {
             memory: self,
-            pieces: self.pieces(start, count, access)?,
+            pieces: self.translate_range(start, count, access)?,
             current: None,
             writes: access.has_write(),
         })
@@ -203,12 +204,12 @@ impl GuestMemory for BusMemory {
 }
 
 /// Guest-physical ranges, as address and length.
-enum Pieces {
+enum GpaRanges {
     Whole(Option<(GuestAddress, usize)>),
     Several(std::vec::IntoIter<(GuestAddress, usize)>),
 }
 
-impl Iterator for Pieces {
+impl Iterator for GpaRanges {
     type Item = (GuestAddress, usize);
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -222,7 +223,7 @@ impl Iterator for Pieces {
 /// Iterates over the host slices that back guest-physical ranges.
 struct Slices<'a> {
     memory: &'a BusMemory,
-    pieces: Pieces,
+    pieces: GpaRanges,
     current: Option<GuestMemoryBackendSliceIterator<'a, Ram>>,
     writes: bool,
 }
@@ -234,13 +235,13 @@ impl<'a> Iterator for Slices<'a> {
         loop {
             if let Some(slice) = self.current.as_mut().and_then(Iterator::next) {
                 if slice.is_err() {
-                    (self.current, self.pieces) = (None, Pieces::Whole(None));
+                    (self.current, self.pieces) = (None, GpaRanges::Whole(None));
                 }
                 return Some(slice);
             }
             let (start, length) = self.pieces.next()?;
             if self.writes {
-                self.memory.note(start.0, length as u64);
+                self.memory.log_write(start.0, length as u64);
             }
             let ram = &self.memory.ram;
             self.current = Some(GuestMemoryBackend::get_slices(ram, start, length));
@@ -259,7 +260,7 @@ mod tests {
 
     #[test]
     fn writes_are_noted_and_reads_are_not() {
-        let written = WrittenLog::default();
+        let written = DmaWriteLog::default();
         let memory = BusMemory::new(allocate_ram(1 << 20).unwrap(), written.clone());
         let _: u32 = memory.read_obj(GuestAddress(0x100)).unwrap();
         assert_eq!(written.take(), None);

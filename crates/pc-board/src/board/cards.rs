@@ -32,8 +32,10 @@ impl Board {
 
     /// Calls `action` with the graphics card, for example to [resize its
     /// display](VirtioGpu::set_monitor). Returns `None` if there is no card.
-    pub fn with_graphics<A>(&mut self, what: impl FnOnce(&mut VirtioGpu) -> A) -> Option<A> {
-        self.with_device(|slot: &mut VirtioSlot<GraphicsCard>| what(slot.device_mut().device_mut()))
+    pub fn with_graphics<A>(&mut self, action: impl FnOnce(&mut VirtioGpu) -> A) -> Option<A> {
+        self.with_device(|slot: &mut VirtioSlot<GraphicsCard>| {
+            action(slot.device_mut().device_mut())
+        })
     }
 
     /// Registers `watcher` to be called before the graphics card processes guest requests.
@@ -54,8 +56,8 @@ impl Board {
 
     /// Calls `action` with the sound card, for example to [capture its output](Ac97::listen).
     /// Returns `None` if there is no card.
-    pub fn with_sound<A>(&mut self, what: impl FnOnce(&mut Ac97) -> A) -> Option<A> {
-        self.with_device(|card: &mut SoundCard| what(card.device_mut()))
+    pub fn with_sound<A>(&mut self, action: impl FnOnce(&mut Ac97) -> A) -> Option<A> {
+        self.with_device(|card: &mut SoundCard| action(card.device_mut()))
     }
 
     /// Takes the samples played since the last call. Requires [`Ac97::listen`].

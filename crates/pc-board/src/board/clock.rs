@@ -30,13 +30,13 @@ impl InstructionClock {
             return Err("it does not advance");
         }
         // Otherwise a single instruction could fire thousands of timers.
-        if self.ns_per_instruction > SLOWEST {
+        if self.ns_per_instruction > MAX_LATENCY_NS {
             return Err("the time per instruction exceeds 1 ms");
         }
         if self.retired < self.from {
             return Err("it goes backwards");
         }
-        if self.now() > LATEST {
+        if self.now() > MAX_CLOCK_NS {
             return Err("its value exceeds 146 years");
         }
         Ok(self)
@@ -77,7 +77,7 @@ impl InstructionClock {
 
     /// The clock as a linear function: the time at instruction 0 (modulo 2^64) and nanoseconds per
     /// instruction. `None` while several vCPUs are time-sliced.
-    pub(super) fn line(&self) -> Option<(u64, u64)> {
+    pub(super) fn linear_form(&self) -> Option<(u64, u64)> {
         let before = self.from.wrapping_mul(self.ns_per_instruction);
         (self.sharers == 1).then(|| (self.base_ns.wrapping_sub(before), self.ns_per_instruction))
     }
@@ -102,9 +102,9 @@ impl InstructionClock {
 }
 
 /// Upper limit for a snapshot's instruction time and port latency, in nanoseconds.
-pub(super) const SLOWEST: u64 = 1_000_000;
+pub(super) const MAX_LATENCY_NS: u64 = 1_000_000;
 /// Upper limit for a snapshot's clock: 146 years, which leaves ample headroom before overflow.
-const LATEST: u64 = 1 << 62;
+const MAX_CLOCK_NS: u64 = 1 << 62;
 
 #[cfg(test)]
 mod tests {
@@ -138,7 +138,7 @@ mod tests {
             assert!(forged.checked().is_err(), "{forged:?}");
         }
         let mut last = InstructionClock {
-            base_ns: LATEST,
+            base_ns: MAX_CLOCK_NS,
             ..clock
         };
         last.skip_to(u64::MAX);
@@ -157,7 +157,7 @@ mod tests {
         clock.skip_to(3);
         clock.set_retired(6);
         assert_eq!(clock.now(), 1_010);
-        assert_eq!(clock.line(), Some((950, 10)));
+        assert_eq!(clock.linear_form(), Some((950, 10)));
     }
 
     #[test]

@@ -14,7 +14,7 @@ use super::pci::Pci;
 use super::plug::Socket;
 use super::remapping::{IommuConfig, Remapping};
 use super::slots::Slots;
-use super::{Board, Claimed, Claims, Device, DeviceKind, Exits, WrittenLog};
+use super::{Board, Claimed, Claims, Device, DeviceKind, DmaWriteLog, Exits};
 #[cfg(feature = "iommu")]
 use crate::devices::{AssignError, Assigned, AssignedConfig};
 use crate::devices::{AtaDisk, Com1, Console, Edu, Network, NetworkConfig, SouthBridge};
@@ -145,37 +145,37 @@ impl Board {
             below_4g: config.ram.min(LOW_RAM_END),
             above_4g: config.ram.saturating_sub(LOW_RAM_END),
         });
-        board.wire(DeviceKind::Com1, Com1::new(config.console));
-        board.wire(DeviceKind::I8254, I8254::new());
-        board.wire(DeviceKind::Mc146818, rtc);
-        board.wire(DeviceKind::I8042, I8042::new());
-        board.wire(DeviceKind::SystemControlA, SystemControlA::default());
-        board.wire(DeviceKind::DebugExit, DebugExit::default());
-        board.wire(DeviceKind::BootTimer, BootTimer::default());
-        board.wire(DeviceKind::DebugConsole, DebugConsole::default());
-        board.wire(DeviceKind::FwCfg, fw_cfg);
+        board.add_builtin(DeviceKind::Com1, Com1::new(config.console));
+        board.add_builtin(DeviceKind::I8254, I8254::new());
+        board.add_builtin(DeviceKind::Mc146818, rtc);
+        board.add_builtin(DeviceKind::I8042, I8042::new());
+        board.add_builtin(DeviceKind::SystemControlA, SystemControlA::default());
+        board.add_builtin(DeviceKind::DebugExit, DebugExit::default());
+        board.add_builtin(DeviceKind::BootTimer, BootTimer::default());
+        board.add_builtin(DeviceKind::DebugConsole, DebugConsole::default());
+        board.add_builtin(DeviceKind::FwCfg, fw_cfg);
         if config.chipset == Chipset::Acpi {
-            board.wire(DeviceKind::AcpiPm, AcpiPm::new(ACPI_PM, TimerWidth::Bits32));
-            board.wire(DeviceKind::ResetControl, ResetControl::default());
+            board.add_builtin(DeviceKind::AcpiPm, AcpiPm::new(ACPI_PM, TimerWidth::Bits32));
+            board.add_builtin(DeviceKind::ResetControl, ResetControl::default());
         }
         if let Some(network) = config.network {
             let place = (slot(NETWORK_SLOT), NETWORK_IRQ);
-            board.wire_at(place, DeviceKind::Network, |socket| {
+            board.add_builtin_pci(place, DeviceKind::Network, |socket| {
                 Network::new(network, socket)
             });
         }
         if let Some(ram) = config.test_device {
-            board.pci.as_qemu();
-            board.wire(DeviceKind::Test, TestDevice::new());
+            board.pci.honour_low_address_bits();
+            board.add_builtin(DeviceKind::Test, TestDevice::new());
             let place = (slot(EDU_SLOT), EDU_IRQ);
-            board.wire_at(place, DeviceKind::Test, |socket| {
+            board.add_builtin_pci(place, DeviceKind::Test, |socket| {
                 Edu::new(socket.memory(&ram)).with_claims()
             });
         }
         if let Some(disk) = config.disk {
             board.attach_ata(disk.into());
         }
-        board.settle();
+        board.propagate();
         Ok(board)
     }
 
@@ -198,7 +198,7 @@ impl Board {
                 return Err(BoardError::NeedsAcpi(name));
             }
         }
-        let written = WrittenLog::default();
+        let written = DmaWriteLog::default();
         let remapping = config
             .iommu
             .clone()
@@ -212,7 +212,7 @@ impl Board {
             written,
             diverted: None,
             history: None,
-            driven: 0,
+            reported_lines: 0,
             clock: InstructionClock::new(config.ns_per_instruction),
             port_ns: Self::PORT_NS,
             deadline_ns: u64::MAX,
@@ -223,13 +223,13 @@ impl Board {
         })
     }
 
-    fn wire(&mut self, kind: DeviceKind, mut device: impl Claimed) {
+    fn add_builtin(&mut self, kind: DeviceKind, mut device: impl Claimed) {
         let claims = device.claims();
         self.insert(Box::new(device), claims, None, Some(kind))
             .expect("devices of a PC do not overlap");
     }
 
-    fn wire_at<D: Device>(
+    fn add_builtin_pci<D: Device>(
         &mut self,
         place: (Bdf, u8),
         kind: DeviceKind,
@@ -258,7 +258,7 @@ impl Board {
             None,
         )
         .expect("the place is the disk's");
-        self.wire_at((ide, 0), DeviceKind::Disk, |_| disk.with_claims());
+        self.add_builtin_pci((ide, 0), DeviceKind::Disk, |_| disk.with_claims());
     }
 
     /// Deprecated form of [`attach_ata`](Self::attach_ata).
@@ -292,7 +292,7 @@ impl Board {
         let place = slot(ASSIGNED_SLOT);
         let assigned = Assigned::new(config, &self.socket(place))?;
         self.written.pin();
-        self.wire_at((place, ASSIGNED_IRQ), DeviceKind::Assigned, |_| assigned);
+        self.add_builtin_pci((place, ASSIGNED_IRQ), DeviceKind::Assigned, |_| assigned);
         Ok(())
     }
 }

@@ -14,10 +14,10 @@ impl Board {
     }
 
     /// Charges the latency of a completed port access.
-    pub(super) fn pass_port_time(&mut self, ns: u64) {
+    pub(super) fn charge_port_latency(&mut self, ns: u64) {
         self.clock.pass(ns);
         if self.now() >= self.deadline_ns {
-            self.pass_time();
+            self.run_timers();
         }
     }
 
@@ -26,7 +26,7 @@ impl Board {
         for index in 0..self.slots.len() {
             if self.slots.slot(index).is_due(ns) {
                 self.slots.slot(index).advance(ns, &mut self.pci.bus);
-                self.look(index);
+                self.poll_device(index);
             }
         }
         for lapic in self.interrupts.lapics_mut() {
@@ -36,21 +36,21 @@ impl Board {
 
     /// Processes expired deadlines in order, so that no interrupt edge is lost. After a long gap,
     /// such as a host suspend, the remaining ticks are dropped, as on hardware.
-    pub(super) fn pass_time(&mut self) {
+    pub(super) fn run_timers(&mut self) {
         let now = self.now();
         for _ in 0..Self::IDLE_STEPS {
             if self.deadline_ns > now {
                 return;
             }
             self.advance_due(self.deadline_ns);
-            self.settle();
+            self.propagate();
         }
         self.advance_due(now);
-        self.settle();
+        self.propagate();
     }
 
     /// Collects a device's IRQ levels, MSIs, deadline and stop request after an access or timer.
-    pub(super) fn look(&mut self, index: usize) {
+    pub(super) fn poll_device(&mut self, index: usize) {
         let now = self.now();
         let Self {
             slots,
@@ -60,17 +60,17 @@ impl Board {
             ..
         } = self;
         let slot = slots.slot(index);
-        slot.look(now, &mut pci.bus, &mut |source, message| match diverted {
+        slot.poll(now, &mut pci.bus, &mut |source, message| match diverted {
             Some(messages) => messages.push(message),
             None => interrupts.send(source, message),
         });
-        let said = slot.said.outcome.take();
-        self.outcome = self.outcome.or(said);
-        slots.ask_beside(index);
+        let requested = slot.output.outcome.take();
+        self.outcome = self.outcome.or(requested);
+        slots.refresh_sibling_deadlines(index);
     }
 
     /// Propagates IRQ levels to the irqchip and recomputes the next deadline.
-    pub(super) fn settle(&mut self) {
+    pub(super) fn propagate(&mut self) {
         self.interrupts.set_lines(self.slots.lines());
         #[cfg(feature = "iommu")]
         if let Some(remapping) = &self.remapping {
@@ -84,7 +84,7 @@ impl Board {
                 }
             }
         }
-        self.note_requests();
+        self.trace_requests();
         // Treat an INIT of the BSP as a VM reset: there is no firmware at the reset vector.
         let bootstrap = self.interrupts.lapics_mut().first_mut();
         if bootstrap.is_some_and(LocalApic::take_init) {

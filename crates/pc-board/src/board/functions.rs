@@ -48,7 +48,7 @@ impl Functions {
     }
 
     /// A function's current BARs, with their indices.
-    pub(super) fn windows(&self, place: Bdf) -> impl Iterator<Item = (usize, Bar)> {
+    pub(super) fn bars(&self, place: Bdf) -> impl Iterator<Item = (usize, Bar)> {
         let own = self.all.function(place).map(BoardFunction::space);
         let shared = self.virtual_function(place);
         (0..6).filter_map(move |index| {

@@ -9,7 +9,7 @@ use super::clock::InstructionClock;
 const EVENTS_MAX: usize = 1 << 22;
 
 #[derive(Debug)]
-pub(super) struct History {
+pub(super) struct InterruptTrace {
     events: Vec<ApicEvent>,
     /// The IRR at the last poll.
     requested: [u32; 8],
@@ -22,7 +22,7 @@ pub(super) struct History {
     sent: bool,
 }
 
-impl History {
+impl InterruptTrace {
     fn new() -> Self {
         Self {
             events: Vec::new(),
@@ -45,7 +45,7 @@ impl History {
     }
 
     /// Finds out which vectors are newly requested.
-    fn look(&mut self, lapic: &LocalApic, external: bool, clock: &InstructionClock) {
+    fn poll(&mut self, lapic: &LocalApic, external: bool, clock: &InstructionClock) {
         let page = lapic.state();
         let rising = external && !self.external;
         self.external = external;
@@ -104,7 +104,7 @@ impl Board {
             1,
             "interrupt tracing requires a single vCPU"
         );
-        self.history = Some(History::new());
+        self.history = Some(InterruptTrace::new());
     }
 
     /// Takes the events recorded since the last call.
@@ -113,30 +113,30 @@ impl Board {
         history.map_or_else(Vec::new, |history| std::mem::take(&mut history.events))
     }
 
-    pub(super) fn note(&mut self, event: ApicEvent) {
+    pub(super) fn trace(&mut self, event: ApicEvent) {
         if let Some(history) = &mut self.history {
             history.push(event);
         }
     }
 
     /// Records a PIC port access. OCW2 with bit 5 set is an EOI.
-    pub(super) fn note_port(&mut self, port: u16, written: Option<u8>) {
+    pub(super) fn trace_pic_access(&mut self, port: u16, written: Option<u8>) {
         const COMMANDS: [u16; 2] = [0x20, 0xa0];
         let end = written.is_some_and(|value| value & 0x38 == 0x20);
-        self.note(ApicEvent::Port {
+        self.trace(ApicEvent::Port {
             end: end && COMMANDS.contains(&port),
         });
     }
 
-    pub(super) fn note_requests(&mut self) {
+    pub(super) fn trace_requests(&mut self) {
         if let (Some(history), Some(lapic)) = (&mut self.history, self.interrupts.lapic()) {
             let external = lapic.pending() == Some(Pending::External);
-            history.look(lapic, external, &self.clock);
+            history.poll(lapic, external, &self.clock);
         }
     }
 
     /// Records delivery of the pending vector. Must run before the irqchip acknowledges it.
-    pub(super) fn note_taken(&mut self) {
+    pub(super) fn trace_delivery(&mut self) {
         let pending = self.interrupts.lapic().and_then(LocalApic::pending);
         let vector = match pending {
             Some(Pending::Vector(vector)) => vector,
@@ -151,7 +151,7 @@ impl Board {
         }
     }
 
-    pub(super) fn note_idle(&mut self, idle: bool) {
+    pub(super) fn trace_idle(&mut self, idle: bool) {
         if let Some(history) = &mut self.history {
             history.idle = idle;
         }

@@ -19,7 +19,7 @@ impl Board {
     /// Omits line 0, which KVM's PIT drives.
     pub fn take_line_changes(&mut self) -> impl Iterator<Item = (u32, bool)> + use<> {
         let lines = self.lines() & !1;
-        let changed = std::mem::replace(&mut self.driven, lines) ^ lines;
+        let changed = std::mem::replace(&mut self.reported_lines, lines) ^ lines;
         let all = (0..u32::BITS).filter(move |line| changed >> line & 1 != 0);
         all.map(move |line| (line, lines >> line & 1 != 0))
     }
@@ -55,9 +55,9 @@ mod tests {
     use crate::board::{BoardConfig, Claims, Context, Device, Outcome, Place};
 
     /// Writing 1 raises IRQ 7; writing 2 powers off.
-    struct Bell(bool);
+    struct IrqDevice(bool);
 
-    impl Device for Bell {
+    impl Device for IrqDevice {
         fn name(&self) -> &'static str {
             "bell"
         }
@@ -80,7 +80,7 @@ mod tests {
     fn board() -> Board {
         let mut board = Board::new(BoardConfig::new(1 << 20, Box::new(io::sink())));
         board
-            .put(Bell(false), Claims::ports(&[(0x444, 1)]))
+            .put(IrqDevice(false), Claims::ports(&[(0x444, 1)]))
             .unwrap();
         board
     }
@@ -112,11 +112,11 @@ mod tests {
     #[test]
     fn what_devices_write_is_not_kept_for_processors_of_the_host() {
         let mut board = board();
-        board.written.note(0x1000, 8);
+        board.written.log_write(0x1000, 8);
         assert_eq!(board.take_written(), Some((0x1000, 8)));
-        board.written.note(0x1000, 8);
+        board.written.log_write(0x1000, 8);
         board.use_host_controllers();
-        board.written.note(0x2000, 8);
+        board.written.log_write(0x2000, 8);
         assert_eq!(board.take_written(), None);
     }
 }

@@ -74,7 +74,7 @@ impl Interrupts {
                 apics.ioapic.set_line(pin_of(irq), level);
             }
         }
-        self.settle();
+        self.propagate();
     }
 
     /// Delivers an MSI. Writes outside the interrupt address range are dropped.
@@ -94,7 +94,7 @@ impl Interrupts {
     }
 
     /// Delivers pending I/O APIC messages and the PIC's output, then updates INTR.
-    pub(super) fn settle(&mut self) {
+    pub(super) fn propagate(&mut self) {
         self.requested = match &mut self.apics {
             None => self.pic.intr(),
             Some(apics) => {
@@ -119,7 +119,7 @@ impl Interrupts {
                 None => None,
             },
         };
-        self.settle();
+        self.propagate();
         vector
     }
 
@@ -153,7 +153,7 @@ impl Interrupts {
     }
 
     /// The APIC mapped at `gpa`, and the offset into its registers.
-    pub(super) fn window(&self, gpa: u64) -> Option<(Window, u64)> {
+    pub(super) fn window(&self, gpa: u64) -> Option<(ApicRegion, u64)> {
         let apics = self.apics.as_ref()?;
         let within =
             |base: u64, length: u64| gpa.checked_sub(base).filter(|&offset| offset < length);
@@ -163,28 +163,28 @@ impl Interrupts {
             .and_then(|base| within(base, LocalApic::LENGTH));
         let ioapic = within(IOAPIC, IoApic::LENGTH);
         lapic
-            .map(|offset| (Window::LocalApic, offset))
-            .or_else(|| ioapic.map(|offset| (Window::IoApic, offset)))
+            .map(|offset| (ApicRegion::LocalApic, offset))
+            .or_else(|| ioapic.map(|offset| (ApicRegion::IoApic, offset)))
     }
 
-    pub(super) fn read(&mut self, window: Window, offset: u64, data: &mut [u8]) {
+    pub(super) fn read(&mut self, window: ApicRegion, offset: u64, data: &mut [u8]) {
         let Some(apics) = &mut self.apics else { return };
         match window {
-            Window::LocalApic => apics.lapic_mut().read(offset, data),
-            Window::IoApic => apics.ioapic.read(offset, data),
+            ApicRegion::LocalApic => apics.lapic_mut().read(offset, data),
+            ApicRegion::IoApic => apics.ioapic.read(offset, data),
         }
     }
 
-    pub(super) fn write(&mut self, window: Window, offset: u64, data: &[u8]) {
+    pub(super) fn write(&mut self, window: ApicRegion, offset: u64, data: &[u8]) {
         let Some(apics) = &mut self.apics else { return };
         match window {
-            Window::LocalApic => {
+            ApicRegion::LocalApic => {
                 let output = apics.lapic_mut().write(offset, data);
                 apics.route(output);
             }
-            Window::IoApic => apics.ioapic.write(offset, data),
+            ApicRegion::IoApic => apics.ioapic.write(offset, data),
         }
-        self.settle();
+        self.propagate();
     }
 
     pub(super) fn read_msr(&mut self, index: u32) -> Option<u64> {
@@ -199,7 +199,7 @@ impl Interrupts {
             return false;
         };
         apics.route(output);
-        self.settle();
+        self.propagate();
         true
     }
 }
@@ -281,7 +281,7 @@ impl Interrupts {
             _ => return Err(SaveError::Other("their chipsets")),
         }
         self.lines = saved.lines;
-        self.settle();
+        self.propagate();
         Ok(())
     }
 }
@@ -305,7 +305,7 @@ impl Apics {
 
 /// A memory-mapped interrupt controller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Window {
+pub(super) enum ApicRegion {
     LocalApic,
     IoApic,
 }
@@ -341,7 +341,7 @@ impl Apics {
             let message = remapping.remap(IOAPIC_SOURCE, MsiMessage { address, data });
             message.is_some_and(|message| deliver(&message, lapics, None) > 0)
         });
-        remapping.settle(|message| {
+        remapping.propagate(|message| {
             deliver(&message, lapics, None);
         });
     }

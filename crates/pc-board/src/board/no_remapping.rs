@@ -7,7 +7,7 @@ use pci_config::{Bdf, MsiMessage};
 use serde::{Deserialize, Serialize};
 use vm_memory::{GuestAddress, GuestMemoryResult, Permissions};
 
-use super::bus_memory::{BusMemory, WrittenLog};
+use super::bus_memory::{BusMemory, DmaWriteLog};
 
 pub(super) type IommuConfig = Infallible;
 
@@ -23,7 +23,7 @@ pub(crate) enum UnitState {}
 pub(crate) enum View {}
 
 impl Remapping {
-    pub(crate) fn new(config: IommuConfig, _: WrittenLog) -> Self {
+    pub(crate) fn new(config: IommuConfig, _: DmaWriteLog) -> Self {
         match config {}
     }
 
@@ -55,13 +55,13 @@ impl Remapping {
         match *self {}
     }
 
-    pub(crate) fn settle(&self, _: impl FnMut(Message)) {
+    pub(crate) fn propagate(&self, _: impl FnMut(Message)) {
         match *self {}
     }
 }
 
 impl View {
-    pub(crate) fn pieces(
+    pub(crate) fn translate_range(
         &self,
         _: GuestAddress,
         _: usize,

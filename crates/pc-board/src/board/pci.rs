@@ -39,7 +39,7 @@ impl Pci {
 
     /// Honours bits 1:0 of the address register, as QEMU does. PCI 3.0 (3.2.2.3.2) hardwires them
     /// to zero, but test guests use them for unaligned reads at 0xcfc.
-    pub(super) fn as_qemu(&mut self) {
+    pub(super) fn honour_low_address_bits(&mut self) {
         self.low_bits = Some(0);
     }
 
@@ -129,7 +129,7 @@ impl Board {
             found.and_then(|(place, register)| Some((self.slots.of_function(place)?, register)));
         let now = self.now();
         if let Some((slot, register)) = slot {
-            let (device, mut context) = self.slots.slot(slot).lend(now, &mut self.pci.bus);
+            let (device, mut context) = self.slots.slot(slot).with_context(now, &mut self.pci.bus);
             if let Some(function) = device.pci() {
                 function.before_config_read(register, &mut context);
             }
@@ -139,7 +139,7 @@ impl Board {
             if let Some(function) = self.slots.slot(slot).device_mut().pci() {
                 function.after_config_read(register, data);
             }
-            self.look(slot);
+            self.poll_device(slot);
         }
     }
 
@@ -159,16 +159,16 @@ impl Board {
         let Some(slot) = self.slots.of_function(place) else {
             return;
         };
-        self.slots.follow_windows(&self.pci.bus);
+        self.slots.refresh_bars(&self.pci.bus);
         if let Some(before) = before {
             self.reset_devices(place, before);
         }
         let now = self.now();
-        let (device, mut context) = self.slots.slot(slot).lend(now, &mut self.pci.bus);
+        let (device, mut context) = self.slots.slot(slot).with_context(now, &mut self.pci.bus);
         if let Some(function) = device.pci() {
             function.after_config_write(register, data, &mut context);
         }
-        self.look(slot);
+        self.poll_device(slot);
     }
 
     /// Resets the devices affected by a function-level reset or VF count change at `place`.
@@ -185,7 +185,7 @@ impl Board {
                 if let Some(function) = slot.device_mut().pci() {
                     function.reset();
                 }
-                self.look(index);
+                self.poll_device(index);
             }
         }
     }

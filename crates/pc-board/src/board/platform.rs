@@ -6,7 +6,7 @@ use apic::ApicEvent;
 use pc_devices::I8259Pair;
 use pc_platform::{Clock, InterruptSource, Mmio, NativeTime, PortIo, SteadyTsc};
 
-use super::interrupts::Window;
+use super::interrupts::ApicRegion;
 use super::remapping::Remapping;
 use super::slot::{Context, Place};
 use super::{Board, Chipset, Device, DeviceKind, TSC_HZ};
@@ -20,14 +20,14 @@ impl PortIo for Board {
             Target::I8259 => {
                 self.count(DeviceKind::I8259, false);
                 self.interrupts.pic.read(port, data);
-                self.note_port(port, None);
-                self.settle();
+                self.trace_pic_access(port, None);
+                self.propagate();
                 self.port_ns
             }
             Target::PciConfig => {
                 self.count(DeviceKind::PciConfig, false);
                 self.config_read(port, data);
-                self.settle();
+                self.propagate();
                 self.port_ns
             }
             Target::Nothing => {
@@ -36,7 +36,7 @@ impl PortIo for Board {
                 self.port_ns
             }
         };
-        self.pass_port_time(ns);
+        self.charge_port_latency(ns);
     }
 
     fn port_write(&mut self, port: u16, data: &[u8]) {
@@ -47,14 +47,14 @@ impl PortIo for Board {
             Target::I8259 => {
                 self.count(DeviceKind::I8259, true);
                 self.interrupts.pic.write(port, data);
-                self.note_port(port, data.first().copied());
-                self.settle();
+                self.trace_pic_access(port, data.first().copied());
+                self.propagate();
                 self.port_ns
             }
             Target::PciConfig => {
                 self.count(DeviceKind::PciConfig, true);
                 self.config_write(port, data);
-                self.settle();
+                self.propagate();
                 self.port_ns
             }
             Target::Nothing => {
@@ -62,7 +62,7 @@ impl PortIo for Board {
                 self.port_ns
             }
         };
-        self.pass_port_time(ns);
+        self.charge_port_latency(ns);
     }
 }
 
@@ -78,7 +78,7 @@ impl Mmio for Board {
         if let Some(offset) = self.pci.ecam_offset(gpa) {
             self.count(DeviceKind::PciConfig, false);
             self.ecam_read(offset, data);
-            return self.settle();
+            return self.propagate();
         }
         match self.slots.at_memory(gpa) {
             Some((slot, place)) => {
@@ -104,12 +104,12 @@ impl Mmio for Board {
         if let (Some(offset), Some(remapping)) = (Remapping::offset(gpa), &self.remapping) {
             remapping.write(offset, data);
             self.count(DeviceKind::Iommu, true);
-            return self.settle();
+            return self.propagate();
         }
         if let Some(offset) = self.pci.ecam_offset(gpa) {
             self.count(DeviceKind::PciConfig, true);
             self.ecam_write(offset, data);
-            return self.settle();
+            return self.propagate();
         }
         match self.slots.at_memory(gpa) {
             Some((slot, place)) => {
@@ -128,9 +128,9 @@ impl InterruptSource for Board {
     }
 
     fn acknowledge(&mut self) -> Option<u8> {
-        self.note_taken();
+        self.trace_delivery();
         let vector = self.interrupts.acknowledge();
-        self.note_requests();
+        self.trace_requests();
         vector
     }
 
@@ -154,10 +154,10 @@ impl InterruptSource for Board {
     fn set_task_priority(&mut self, class: u8) {
         if let Some(lapic) = self.interrupts.lapic_mut() {
             lapic.set_task_priority(class);
-            self.interrupts.settle();
+            self.interrupts.propagate();
         }
         let value = u64::from(class) << 4;
-        self.note(ApicEvent::Write {
+        self.trace(ApicEvent::Write {
             register: TASK_PRIORITY,
             value,
         });
@@ -170,10 +170,10 @@ impl InterruptSource for Board {
         self.count(DeviceKind::LocalApic, false);
         self.advance_lapic();
         if let Some(register) = register_of(index) {
-            self.note(ApicEvent::Read { register });
+            self.trace(ApicEvent::Read { register });
         }
         let value = self.interrupts.read_msr(index);
-        self.settle();
+        self.propagate();
         value
     }
 
@@ -184,10 +184,10 @@ impl InterruptSource for Board {
         self.count(DeviceKind::LocalApic, true);
         self.advance_lapic();
         if let Some(register) = register_of(index) {
-            self.note(ApicEvent::Write { register, value });
+            self.trace(ApicEvent::Write { register, value });
         }
         let taken = self.interrupts.write_msr(index, value);
-        self.settle();
+        self.propagate();
         taken
     }
 }
@@ -217,7 +217,7 @@ impl Clock for Board {
         self.clock.set_retired(retired);
         self.was_due = self.now() >= self.deadline_ns;
         if self.was_due {
-            self.pass_time();
+            self.run_timers();
         }
     }
 
@@ -228,7 +228,7 @@ impl Clock for Board {
 
     fn steady_tsc(&mut self) -> Option<SteadyTsc> {
         const { assert!(TSC_HZ == 1_000_000_000, "a tick is a nanosecond") };
-        let (start, rate) = self.clock.line()?;
+        let (start, rate) = self.clock.linear_form()?;
         Some(SteadyTsc { start, rate })
     }
 
@@ -275,46 +275,46 @@ impl Board {
         let now = self.now();
         let found = self.slots.slot(slot);
         found.exits.add(write);
-        found.said.access_ns = self.port_ns;
-        let (device, mut context) = found.lend(now, &mut self.pci.bus);
+        found.output.access_ns = self.port_ns;
+        let (device, mut context) = found.with_context(now, &mut self.pci.bus);
         device.advance(&mut context);
         access(device, &mut context);
-        let ns = found.said.access_ns;
-        self.look(slot);
-        self.settle();
+        let ns = found.output.access_ns;
+        self.poll_device(slot);
+        self.propagate();
         ns
     }
 
-    fn controller_read(&mut self, window: Window, offset: u64, data: &mut [u8]) {
+    fn controller_read(&mut self, window: ApicRegion, offset: u64, data: &mut [u8]) {
         self.count(device_of(window), false);
-        if window == Window::LocalApic {
+        if window == ApicRegion::LocalApic {
             self.advance_lapic();
-            self.note(ApicEvent::Read {
+            self.trace(ApicEvent::Read {
                 register: register_at(offset),
             });
         }
         self.interrupts.read(window, offset, data);
         // Small kernels read the APIC ID on every lock operation; that read has no side effects.
-        if (window, offset) != (Window::LocalApic, LAPIC_ID) {
+        if (window, offset) != (ApicRegion::LocalApic, LAPIC_ID) {
             // A read may raise an error interrupt, and bringing the timer to now may raise its own.
-            self.settle();
+            self.propagate();
         }
     }
 
-    fn controller_write(&mut self, window: Window, offset: u64, data: &[u8]) {
+    fn controller_write(&mut self, window: ApicRegion, offset: u64, data: &[u8]) {
         self.count(device_of(window), true);
-        if window == Window::LocalApic {
+        if window == ApicRegion::LocalApic {
             self.advance_lapic();
             let mut bytes = [0; 8];
             let length = data.len().min(4);
             bytes[..length].copy_from_slice(&data[..length]);
-            self.note(ApicEvent::Write {
+            self.trace(ApicEvent::Write {
                 register: register_at(offset),
                 value: u64::from_le_bytes(bytes),
             });
         }
         self.interrupts.write(window, offset, data);
-        self.settle();
+        self.propagate();
     }
 }
 
@@ -340,9 +340,9 @@ fn register_of(index: u32) -> Option<u8> {
     u8::try_from(number).ok().filter(|&number| number < 64)
 }
 
-fn device_of(window: Window) -> DeviceKind {
+fn device_of(window: ApicRegion) -> DeviceKind {
     match window {
-        Window::LocalApic => DeviceKind::LocalApic,
-        Window::IoApic => DeviceKind::IoApic,
+        ApicRegion::LocalApic => DeviceKind::LocalApic,
+        ApicRegion::IoApic => DeviceKind::IoApic,
     }
 }

@@ -6,9 +6,9 @@ use pci_config::Bdf;
 use virtio_balloon::{BalloonFeatures, VirtioBalloon};
 
 use super::pci::HOST_BRIDGE;
-use super::slot_device::Slotted;
+use super::slot_device::SlotDeviceAdapter;
 use super::{
-    Board, BusMemory, Chipset, Claims, Device, DeviceKind, Remapping, SlotDevice, WrittenLog,
+    Board, BusMemory, Chipset, Claims, Device, DeviceKind, DmaWriteLog, Remapping, SlotDevice,
 };
 use crate::devices::{MemoryBalloon, Network, NetworkConfig, VirtioSlot};
 use crate::layout::SLOT_IRQ;
@@ -20,7 +20,7 @@ pub struct Socket {
     place: Bdf,
     processors: u8,
     remapping: Option<Remapping>,
-    written: WrittenLog,
+    written: DmaWriteLog,
 }
 
 impl Socket {
@@ -134,13 +134,13 @@ impl Board {
         &mut self,
         make: impl FnOnce(&Socket) -> (D, Claims),
     ) -> Result<(), PlugError> {
-        let free = self.free_place();
+        let free = self.free_pci_address();
         // If the bus is full, use a dummy address: non-PCI devices ignore it, and `insert` rejects
         // PCI devices.
         let (device, claims) = make(&self.socket(free.unwrap_or(HOST_BRIDGE)));
         let place = free.map(|place| (place, SLOT_IRQ));
         self.insert(Box::new(device), claims, place, None)?;
-        self.settle();
+        self.propagate();
         Ok(())
     }
 
@@ -165,7 +165,7 @@ impl Board {
         self.put_with(|socket| {
             let mut device = make(socket);
             let claims = device.claims();
-            (Slotted(device), claims)
+            (SlotDeviceAdapter(device), claims)
         })
     }
 
@@ -203,14 +203,14 @@ impl Board {
 
     /// Calls `action` with the balloon, for example to [set its target](VirtioBalloon::set_target).
     /// Returns `None` if there is no balloon.
-    pub fn with_balloon<A>(&mut self, what: impl FnOnce(&mut VirtioBalloon) -> A) -> Option<A> {
+    pub fn with_balloon<A>(&mut self, action: impl FnOnce(&mut VirtioBalloon) -> A) -> Option<A> {
         self.with_device(|slot: &mut VirtioSlot<MemoryBalloon>| {
-            what(slot.device_mut().device_mut())
+            action(slot.device_mut().device_mut())
         })
     }
 
     /// The first free PCI slot.
-    pub(super) fn free_place(&self) -> Option<Bdf> {
+    pub(super) fn free_pci_address(&self) -> Option<Bdf> {
         (FIRST_SLOT..32)
             .filter_map(|device| Bdf::new(0, device, 0))
             .find(|&place| self.pci.bus.is_free(place))
@@ -236,22 +236,22 @@ impl Board {
         let function = claims.function.take();
         let place = match function {
             None => None,
-            Some(_) => Some(self.place_for(&*device, place)?),
+            Some(_) => Some(self.check_pci_address(&*device, place)?),
         };
         let slot = self.slots.insert(device, &claims, place, kind)?;
         if let (Some(mut function), Some((place, line))) = (function, place) {
-            self.slots.place_windows(function.space_mut());
+            self.slots.assign_bars(function.space_mut());
             function.space_mut().set_interrupt_line(line);
             let inserted = self.pci.bus.insert(place, function);
             inserted.expect("the place was free just now");
         }
-        self.slots.follow_windows(&self.pci.bus);
-        self.look(slot);
+        self.slots.refresh_bars(&self.pci.bus);
+        self.poll_device(slot);
         Ok(())
     }
 
     /// Checks that the board has PCI and that the `wanted` address is free.
-    fn place_for(
+    fn check_pci_address(
         &self,
         device: &dyn Device,
         wanted: Option<(Bdf, u8)>,

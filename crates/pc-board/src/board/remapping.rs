@@ -13,7 +13,7 @@ use vtd::{
 
 pub(crate) use vtd::UnitState;
 
-use super::bus_memory::{BusMemory, WrittenLog};
+use super::bus_memory::{BusMemory, DmaWriteLog};
 use crate::layout::{IOMMU, IOMMU_LENGTH};
 use crate::memory::Ram;
 
@@ -37,12 +37,12 @@ pub(crate) struct Remapping {
     memory: Arc<BusMemory>,
     ram: Ram,
     changed: Arc<Mutex<Vec<Scope>>>,
-    written: WrittenLog,
+    written: DmaWriteLog,
     capabilities: Capabilities,
 }
 
 impl Remapping {
-    pub(crate) fn new(config: IommuConfig, written: WrittenLog) -> Self {
+    pub(crate) fn new(config: IommuConfig, written: DmaWriteLog) -> Self {
         Self {
             unit: Arc::new(Mutex::new(Unit::new(config.capabilities))),
             memory: Arc::new(BusMemory::new(config.ram.clone(), written.clone())),
@@ -57,7 +57,7 @@ impl Remapping {
     pub(crate) fn memory_of(&self, place: Bdf) -> BusMemory {
         let source = SourceId(place.requester_id());
         let view = DeviceView::new(Arc::clone(&self.unit), self.ram.clone(), source);
-        BusMemory::behind(View(view), self.ram.clone(), self.written.clone())
+        BusMemory::translated(View(view), self.ram.clone(), self.written.clone())
     }
 
     pub(crate) fn unit(&self) -> MutexGuard<'_, Unit> {
@@ -141,7 +141,7 @@ impl Remapping {
     }
 
     /// Delivers the IOMMU's own interrupts and resumes its invalidation queue.
-    pub(crate) fn settle(&self, mut send: impl FnMut(Message)) {
+    pub(crate) fn propagate(&self, mut send: impl FnMut(Message)) {
         let mut unit = self.unit();
         for _ in 0..ROUNDS {
             let mut taken = false;
@@ -166,7 +166,7 @@ impl Remapping {
 
 impl View {
     /// Translates an IOVA range into guest-physical ranges.
-    pub(crate) fn pieces(
+    pub(crate) fn translate_range(
         &self,
         start: GuestAddress,
         count: usize,

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 #[cfg(doc)]
 use super::HostSide;
 use super::Saved;
-use super::clock::{InstructionClock, SLOWEST};
+use super::clock::{InstructionClock, MAX_LATENCY_NS};
 use super::interrupts::SavedInterrupts;
 use super::remapping::UnitState;
 use super::slots::Slot;
@@ -194,7 +194,7 @@ impl Board {
                         state,
                         physical: physical.map(PhysicalFunction::state),
                     };
-                    slot.keep(&saved);
+                    slot.cache_state(&saved);
                     Ok(saved)
                 }
                 Err(source) => Err(SaveError::Device { device, source }),
@@ -233,7 +233,7 @@ impl Board {
         }
         let clock = saved.clock.checked();
         self.clock = clock.map_err(|reason| SaveError::invalid("clock", reason))?;
-        if saved.port_ns > SLOWEST {
+        if saved.port_ns > MAX_LATENCY_NS {
             return Err(SaveError::invalid("port latency", "it is too long"));
         }
         self.port_ns = saved.port_ns;
@@ -243,7 +243,7 @@ impl Board {
         self.pci.low_bits = low_bits;
         let mut changed = Vec::with_capacity(saved.slots.len());
         for (index, saved) in saved.slots.iter().enumerate() {
-            if self.slots.slot(index).is_still(saved) {
+            if self.slots.slot(index).matches_cached_state(saved) {
                 continue;
             }
             changed.push((index, saved));
@@ -271,17 +271,17 @@ impl Board {
             let restored = device.and_then(|device| device.restore(&saved.state));
             restored.map_err(failed)?;
         }
-        self.slots.follow_windows(&self.pci.bus);
+        self.slots.refresh_bars(&self.pci.bus);
         // Refresh the cached IRQ levels and deadlines. The saved irqchip already reflects the
         // levels.
         let now = self.now();
         for (index, saved) in changed {
             self.slots.slot(index).resume(now, &mut self.pci.bus);
-            self.look(index);
-            self.slots.slot(index).keep(saved);
+            self.poll_device(index);
+            self.slots.slot(index).cache_state(saved);
         }
         self.interrupts.restore(&saved.interrupts)?;
-        self.settle();
+        self.propagate();
         Ok(())
     }
 

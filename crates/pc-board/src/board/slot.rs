@@ -87,12 +87,12 @@ impl Place {
 pub struct Context<'a> {
     pub(super) now: u64,
     pub(super) function: Option<&'a mut ConfigSpace>,
-    pub(super) said: &'a mut Said,
+    pub(super) output: &'a mut DeviceOutput,
 }
 
 /// Values that a device has set through its [`Context`].
 #[derive(Debug, Default)]
-pub(super) struct Said {
+pub(super) struct DeviceOutput {
     pub(super) outcome: Option<Outcome>,
     /// Latency of a port access.
     pub(super) access_ns: u64,
@@ -119,17 +119,17 @@ impl Context<'_> {
 
     /// Stops the VM.
     pub fn end(&mut self, outcome: Outcome) {
-        self.said.outcome.get_or_insert(outcome);
+        self.output.outcome.get_or_insert(outcome);
     }
 
     /// The latency of this access in nanoseconds, if it is a port access.
     #[must_use]
     pub fn access_ns(&self) -> u64 {
-        self.said.access_ns
+        self.output.access_ns
     }
 
     /// Overrides the latency of this port access.
     pub fn set_access_ns(&mut self, ns: u64) {
-        self.said.access_ns = ns;
+        self.output.access_ns = ns;
     }
 }

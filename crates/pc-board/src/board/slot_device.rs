@@ -151,18 +151,18 @@ pub trait SlotDevice: Any {
 }
 
 /// A [`SlotDevice`] as a [`Device`].
-pub(super) struct Slotted<D>(pub(super) D);
+pub(super) struct SlotDeviceAdapter<D>(pub(super) D);
 
-impl<D: SlotDevice> Slotted<D> {
+impl<D: SlotDevice> SlotDeviceAdapter<D> {
     /// Forwards the device's stop request to the board.
-    fn tell(&mut self, board: &mut Context<'_>) {
+    fn forward_outcome(&mut self, board: &mut Context<'_>) {
         if let Some(outcome) = self.0.take_outcome() {
             board.end(outcome);
         }
     }
 }
 
-impl<D: SlotDevice> Device for Slotted<D> {
+impl<D: SlotDevice> Device for SlotDeviceAdapter<D> {
     fn name(&self) -> &str {
         self.0.name()
     }
@@ -170,18 +170,18 @@ impl<D: SlotDevice> Device for Slotted<D> {
     fn read(&mut self, at: Place, data: &mut [u8], board: &mut Context<'_>) {
         self.0.read(at, data, board);
         board.set_access_ns(self.0.access_ns(board.access_ns()));
-        self.tell(board);
+        self.forward_outcome(board);
     }
 
     fn write(&mut self, at: Place, data: &[u8], board: &mut Context<'_>) {
         self.0.write(at, data, board);
         board.set_access_ns(self.0.access_ns(board.access_ns()));
-        self.tell(board);
+        self.forward_outcome(board);
     }
 
     fn advance(&mut self, board: &mut Context<'_>) {
         self.0.advance(board);
-        self.tell(board);
+        self.forward_outcome(board);
     }
 
     fn next_deadline(&self) -> Option<u64> {
@@ -205,10 +205,10 @@ impl<D: SlotDevice> Device for Slotted<D> {
     }
 }
 
-impl<D: SlotDevice> PciFunction for Slotted<D> {
+impl<D: SlotDevice> PciFunction for SlotDeviceAdapter<D> {
     fn interrupt(&mut self, board: &mut Context<'_>, send: &mut dyn FnMut(MsiMessage)) -> bool {
         let level = self.0.interrupt(board, send);
-        self.tell(board);
+        self.forward_outcome(board);
         level
     }
 
@@ -234,7 +234,7 @@ impl<D: SlotDevice> PciFunction for Slotted<D> {
     }
 }
 
-impl<D: SlotDevice> Saved for Slotted<D> {
+impl<D: SlotDevice> Saved for SlotDeviceAdapter<D> {
     fn save(&mut self) -> Result<Section, StateError> {
         self.0.save()
     }
@@ -248,7 +248,7 @@ impl<D: SlotDevice> Saved for Slotted<D> {
     }
 }
 
-impl<D: SlotDevice> HostSide for Slotted<D> {
+impl<D: SlotDevice> HostSide for SlotDeviceAdapter<D> {
     fn take_error(&mut self) -> Option<io::Error> {
         self.0.take_error()
     }
@@ -263,7 +263,7 @@ impl<D: SlotDevice> HostSide for Slotted<D> {
 
     fn resume(&mut self, board: &mut Context<'_>) {
         self.0.resume(board);
-        self.tell(board);
+        self.forward_outcome(board);
     }
 }
 

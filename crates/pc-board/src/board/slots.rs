@@ -8,8 +8,8 @@ use vm_device::bus::{PioAddress, PioBus, PioRange};
 use super::device::Device;
 use super::functions::Functions;
 use super::saved::SavedSlot;
-use super::slot::{Claims, Context, Place, Said};
-use super::slot_device::Slotted;
+use super::slot::{Claims, Context, DeviceOutput, Place};
+use super::slot_device::SlotDeviceAdapter;
 use super::{DeviceKind, Exits, PlugError};
 use crate::layout::{SLOT_MEMORY, SLOT_PORTS};
 
@@ -27,9 +27,9 @@ pub(super) struct Slots {
 pub(super) struct Slot {
     device: Box<dyn Device>,
     /// Values that the device has set since it was last polled.
-    pub(super) said: Said,
+    pub(super) output: DeviceOutput,
     /// The last saved or restored state, if the device has not been touched since.
-    kept: Option<SavedSlot>,
+    cached_state: Option<SavedSlot>,
     /// The PCI address and INTA# line.
     pub(super) function: Option<(Bdf, u8)>,
     /// The address of the PF, for all functions of an SR-IOV NIC.
@@ -61,7 +61,7 @@ impl Slots {
         kind: Option<DeviceKind>,
     ) -> Result<usize, PlugError> {
         let slot = self.all.len();
-        let memory = self.free_windows(&*device, claims, slot)?;
+        let memory = self.checked_mmio_ranges(&*device, claims, slot)?;
         for (done, &(first, count)) in claims.ports.iter().enumerate() {
             if let Err(error) = self.claim_ports(&*device, (first, count), slot) {
                 // Release the ranges registered so far.
@@ -74,8 +74,8 @@ impl Slots {
         self.windows.extend(memory);
         self.all.push(Slot {
             device,
-            said: Said::default(),
-            kept: None,
+            output: DeviceOutput::default(),
+            cached_state: None,
             function,
             adapter: None,
             kind,
@@ -113,7 +113,7 @@ impl Slots {
     }
 
     /// Returns the claimed MMIO ranges, after checking them for overlaps.
-    fn free_windows(
+    fn checked_mmio_ranges(
         &self,
         device: &dyn Device,
         claims: &Claims,
@@ -145,7 +145,7 @@ impl Slots {
     }
 
     /// Assigns BAR addresses, as firmware would. BARs that do not fit are left to the guest.
-    pub(super) fn place_windows(&mut self, space: &mut ConfigSpace) {
+    pub(super) fn assign_bars(&mut self, space: &mut ConfigSpace) {
         self.free_memory = self.free_memory.max(SLOT_MEMORY.start);
         self.free_ports = self.free_ports.max(SLOT_PORTS.start);
         for index in 0..6 {
@@ -166,10 +166,10 @@ impl Slots {
     }
 
     /// Rebuilds the dispatch table from the current BAR values.
-    pub(super) fn follow_windows(&mut self, bus: &Functions) {
+    pub(super) fn refresh_bars(&mut self, bus: &Functions) {
         self.windows.retain(|window| window.bar.is_none());
         for (slot, place) in self.places() {
-            let enabled = bus.windows(place).filter(|(_, bar)| bar.enabled);
+            let enabled = bus.bars(place).filter(|(_, bar)| bar.enabled);
             self.windows.extend(enabled.map(|(index, bar)| Window {
                 start: bar.address,
                 end: bar.address.saturating_add(bar.size),
@@ -228,7 +228,7 @@ impl Slots {
 
     /// Refreshes the deadlines of all functions on the same SR-IOV NIC as slot `index`, which may
     /// have sent them frames.
-    pub(super) fn ask_beside(&mut self, index: usize) {
+    pub(super) fn refresh_sibling_deadlines(&mut self, index: usize) {
         let Some(adapter) = self.all[index].adapter else {
             return;
         };
@@ -294,7 +294,7 @@ impl Slot {
     /// The device, if it is of this type, also behind [`SlotDevice`](super::SlotDevice).
     fn as_type<T: Any>(&self) -> Option<&T> {
         let device = self.device() as &dyn Any;
-        let inner = || Some(&device.downcast_ref::<Slotted<T>>()?.0);
+        let inner = || Some(&device.downcast_ref::<SlotDeviceAdapter<T>>()?.0);
         device.downcast_ref().or_else(inner)
     }
 
@@ -303,12 +303,12 @@ impl Slot {
         if device.is::<T>() {
             return device.downcast_mut();
         }
-        Some(&mut device.downcast_mut::<Slotted<T>>()?.0)
+        Some(&mut device.downcast_mut::<SlotDeviceAdapter<T>>()?.0)
     }
 
     /// Mutable access to the device. Drops the cached state.
     pub(super) fn device_mut(&mut self) -> &mut dyn Device {
-        self.kept = None;
+        self.cached_state = None;
         &mut *self.device
     }
 
@@ -318,15 +318,15 @@ impl Slot {
     }
 
     /// Caches `state` if the device is self-contained.
-    pub(super) fn keep(&mut self, state: &SavedSlot) {
+    pub(super) fn cache_state(&mut self, state: &SavedSlot) {
         let device = self.device.saved();
         let is_self_contained = device.is_some_and(|device| device.is_self_contained());
-        self.kept = is_self_contained.then(|| state.clone());
+        self.cached_state = is_self_contained.then(|| state.clone());
     }
 
     /// Whether the device is known to still be in `state`.
-    pub(super) fn is_still(&self, state: &SavedSlot) -> bool {
-        self.kept.as_ref() == Some(state)
+    pub(super) fn matches_cached_state(&self, state: &SavedSlot) -> bool {
+        self.cached_state.as_ref() == Some(state)
     }
 
     /// Whether the device's deadline has expired at `now`.
@@ -336,20 +336,20 @@ impl Slot {
 
     /// Brings the device to `now`.
     pub(super) fn advance(&mut self, now: u64, bus: &mut Functions) {
-        let (device, mut context) = self.lend(now, bus);
+        let (device, mut context) = self.with_context(now, bus);
         device.advance(&mut context);
     }
 
     /// Notifies a restored device of the current time.
     pub(super) fn resume(&mut self, now: u64, bus: &mut Functions) {
-        let (device, mut context) = self.lend(now, bus);
+        let (device, mut context) = self.with_context(now, bus);
         if let Some(host) = device.host() {
             host.resume(&mut context);
         }
     }
 
     /// Collects the device's IRQ levels, MSIs and next deadline.
-    pub(super) fn look(
+    pub(super) fn poll(
         &mut self,
         now: u64,
         bus: &mut Functions,
@@ -357,7 +357,7 @@ impl Slot {
     ) {
         let place = self.function;
         self.lines = self.device.lines();
-        let (device, mut context) = self.lend(now, bus);
+        let (device, mut context) = self.with_context(now, bus);
         let level = device.pci().is_some_and(|function| {
             function.interrupt(&mut context, &mut |message| {
                 if let Some((source, _)) = place {
@@ -374,17 +374,17 @@ impl Slot {
     }
 
     /// Borrows the device together with its callback context.
-    pub(super) fn lend<'a>(
+    pub(super) fn with_context<'a>(
         &'a mut self,
         now: u64,
         bus: &'a mut Functions,
     ) -> (&'a mut dyn Device, Context<'a>) {
         let function = self.function.and_then(|(place, _)| bus.space_mut(place));
-        self.kept = None;
+        self.cached_state = None;
         let context = Context {
             now,
             function,
-            said: &mut self.said,
+            output: &mut self.output,
         };
         (&mut *self.device, context)
     }

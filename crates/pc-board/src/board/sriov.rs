@@ -3,7 +3,7 @@
 use pci_config::Bdf;
 
 use super::{Board, PlugError};
-use crate::devices::{AdapterKind, Network, NetworkConfig, Sharing, Switch};
+use crate::devices::{AdapterKind, Network, NetworkConfig, SriovRole, Switch};
 use crate::layout::SLOT_IRQ;
 
 impl Board {
@@ -22,15 +22,16 @@ impl Board {
         config: NetworkConfig,
         functions: u8,
     ) -> Result<(), PlugError> {
-        let can_be = config.messages && (1..=Self::MAX_VIRTUAL_FUNCTIONS).contains(&functions);
+        let is_supported =
+            config.messages && (1..=Self::MAX_VIRTUAL_FUNCTIONS).contains(&functions);
         let AdapterKind::Virtio(features) = config.adapter else {
             return Err(PlugError::VirtualFunctions { functions });
         };
-        if !can_be {
+        if !is_supported {
             return Err(PlugError::VirtualFunctions { functions });
         }
         let device = || "a network adapter".to_owned();
-        let physical = self.free_place();
+        let physical = self.free_pci_address();
         let physical = physical.ok_or_else(|| PlugError::Full { device: device() })?;
         self.enable_ecam()
             .map_err(|_| PlugError::NoPci { device: device() })?;
@@ -38,26 +39,26 @@ impl Board {
         for (number, port) in (0..).zip(Switch::ports(usize::from(functions) + 1, wire)) {
             let place = Bdf::from_requester_id(physical.requester_id() + u16::from(number));
             let config = NetworkConfig {
-                mac: numbered(mac, number),
+                mac: function_mac(mac, number),
                 ram: ram.clone(),
                 wire: Box::new(port),
                 ..config
             };
-            let sharing = match number {
-                0 => Sharing::Physical(functions.into()),
-                _ => Sharing::Virtual,
+            let role = match number {
+                0 => SriovRole::Physical(functions.into()),
+                _ => SriovRole::Virtual,
             };
-            let (device, claims) = Network::shared(config, features, &self.socket(place), sharing);
+            let (device, claims) = Network::shared(config, features, &self.socket(place), role);
             self.insert(Box::new(device), claims, Some((place, SLOT_IRQ)), None)?;
             self.slots.share((place, SLOT_IRQ), physical);
         }
-        self.settle();
+        self.propagate();
         Ok(())
     }
 }
 
 /// The MAC address of function `number`.
-fn numbered(mac: [u8; 6], number: u8) -> [u8; 6] {
+fn function_mac(mac: [u8; 6], number: u8) -> [u8; 6] {
     let [vendor @ .., last] = mac;
     let [a, b, c, d, e] = vendor;
     [a, b, c, d, e, last.wrapping_add(number)]

@@ -268,7 +268,7 @@ fn the_host_bridge_answers_beside_the_reset_register() {
 }
 
 /// A board with an IOMMU and the `edu` device, and its RAM.
-fn board_behind_a_unit() -> (Board, Ram) {
+fn board_with_iommu() -> (Board, Ram) {
     let ram = guest_boot::kernel::allocate_ram(1 << 20).unwrap();
     let board = Board::new(BoardConfig {
         chipset: Chipset::Acpi,
@@ -290,11 +290,11 @@ fn board_behind_a_unit() -> (Board, Ram) {
     (board, ram)
 }
 
-fn unit_write(board: &mut Board, register: u64, value: u32) {
+fn iommu_write(board: &mut Board, register: u64, value: u32) {
     board.mmio_write(crate::layout::IOMMU + register, &value.to_le_bytes());
 }
 
-fn unit_read(board: &mut Board, register: u64) -> u32 {
+fn iommu_read(board: &mut Board, register: u64) -> u32 {
     let mut data = [0; 4];
     board.mmio_read(crate::layout::IOMMU + register, &mut data);
     u32::from_le_bytes(data)
@@ -313,7 +313,7 @@ fn a_function_is_held_to_its_tables_and_its_fault_interrupts() {
     use vm_memory::{Bytes, GuestAddress};
     use vtd::registers::{FEADDR, FECTL, FEDATA, FRCD, GCMD, RTADDR, SRTP, TE};
 
-    let (mut board, ram) = board_behind_a_unit();
+    let (mut board, ram) = board_with_iommu();
     let words = || [0x5000, 0x6000].map(|at| ram.read_obj::<u64>(GuestAddress(at)).unwrap());
     for at in [0x5000, 0x6000] {
         ram.write_obj(u64::MAX, GuestAddress(at)).unwrap();
@@ -327,17 +327,17 @@ fn a_function_is_held_to_its_tables_and_its_fault_interrupts() {
     assert_eq!(board.take_written(), Some((0x5000, 8)));
 
     for (register, value) in [(FEDATA, 0x61), (FEADDR, 0xfee0_0000), (FECTL, 0)] {
-        unit_write(&mut board, register, value);
+        iommu_write(&mut board, register, value);
     }
-    unit_write(&mut board, RTADDR, 0x1_0000);
-    unit_write(&mut board, GCMD, SRTP);
-    unit_write(&mut board, GCMD, TE);
+    iommu_write(&mut board, RTADDR, 0x1_0000);
+    iommu_write(&mut board, GCMD, SRTP);
+    iommu_write(&mut board, GCMD, TE);
     edu_dma(&mut board, 0x6000);
     assert_eq!(words(), [0, u64::MAX]);
     assert_eq!(board.take_written(), None);
     assert_eq!(board.acknowledge(), Some(0x61));
-    assert_eq!(unit_read(&mut board, FRCD + 8), 0x20, "who");
-    assert_eq!(unit_read(&mut board, FRCD + 12), 1 << 31 | 1, "why");
+    assert_eq!(iommu_read(&mut board, FRCD + 8), 0x20, "who");
+    assert_eq!(iommu_read(&mut board, FRCD + 12), 1 << 31 | 1, "why");
 }
 
 #[test]
@@ -345,7 +345,7 @@ fn the_ioapic_and_functions_are_held_to_the_interrupt_table() {
     use vm_memory::{Bytes, GuestAddress};
     use vtd::registers::{GCMD, IRE, IRTA, SIRTP};
 
-    let (mut board, ram) = board_behind_a_unit();
+    let (mut board, ram) = board_with_iommu();
     lapic_write(&mut board, 0xf0, 0x1ff);
     out(&mut board, 0x21, 0xff);
     out(&mut board, 0xa1, 0xff);
@@ -355,9 +355,9 @@ fn the_ioapic_and_functions_are_held_to_the_interrupt_table() {
     for (at, word) in (0x2_0010..).step_by(8).zip(entry) {
         ram.write_obj::<u64>(word, GuestAddress(at)).unwrap();
     }
-    unit_write(&mut board, IRTA, 0x2_0007);
-    unit_write(&mut board, GCMD, SIRTP);
-    unit_write(&mut board, GCMD, IRE);
+    iommu_write(&mut board, IRTA, 0x2_0007);
+    iommu_write(&mut board, GCMD, SIRTP);
+    iommu_write(&mut board, GCMD, IRE);
     // The compatibility format is blocked. The remappable format uses the table entry's vector.
     ioapic_route(&mut board, 2, 0x30);
     assert!(board.skip_idle());

@@ -19,7 +19,7 @@ use crate::board::{
 use crate::layout::{ASSIGNED_MEMORY, ASSIGNED_PORTS};
 use crate::memory::Ram;
 use crate::section::{Section, StateError};
-use capabilities::{MessageTable, TablePlace};
+use capabilities::{EmulatedMsix, MsixLayout};
 
 pub use device::{AssignedDevice, CONFIGURATION, Signalling};
 pub use memory::{DeviceMemory, NoMemory};
@@ -83,11 +83,11 @@ pub(crate) struct Assigned {
     remapping: Option<Remapping>,
     shadow: Option<Shadow>,
     msi: Option<(Msi, u16)>,
-    table: Option<MessageTable>,
-    way: Signalling,
+    table: Option<EmulatedMsix>,
+    irq_mode: Signalling,
     command: u16,
     level: bool,
-    look_at: u64,
+    next_poll_ns: u64,
     counts: AssignedCounts,
     failure: Option<io::Error>,
 }
@@ -106,13 +106,13 @@ impl Assigned {
         }
         let mut space = function(&bytes)?;
         for bar in 0..6 {
-            add_window(&mut space, &bytes, bar, device.window(bar))?;
+            add_bar(&mut space, &bytes, bar, device.window(bar))?;
         }
-        place_windows(&mut space);
-        capabilities::add_vendors(&mut space, &bytes);
+        assign_bars(&mut space);
+        capabilities::add_vendor_capabilities(&mut space, &bytes);
         let msi = capabilities::add_msi(&mut space, &bytes)?;
-        let table = match TablePlace::find(&bytes)? {
-            Some(place) => Some(MessageTable::add(&mut space, place)?),
+        let table = match MsixLayout::find(&bytes)? {
+            Some(place) => Some(EmulatedMsix::add(&mut space, place)?),
             None => None,
         };
         let source = SourceId(socket.place().requester_id());
@@ -126,10 +126,10 @@ impl Assigned {
             remapping: socket.remapping().cloned(),
             msi,
             table,
-            way: Signalling::Off,
+            irq_mode: Signalling::Off,
             command: 0,
             level: false,
-            look_at: 0,
+            next_poll_ns: 0,
             counts: AssignedCounts::default(),
             failure: None,
         };
@@ -148,31 +148,31 @@ impl Assigned {
     }
 
     /// Reads from a BAR. A failed device reads as all ones.
-    fn read_window(&mut self, bar: usize, offset: u64, data: &mut [u8]) {
+    fn read_bar(&mut self, bar: usize, offset: u64, data: &mut [u8]) {
         if let Some(table) = &self.table
             && table.read(bar, offset, data)
         {
             return;
         }
-        if !self.ask(|device, memory| device.read(bar, offset, data, memory)) {
+        if !self.try_call(|device, memory| device.read(bar, offset, data, memory)) {
             data.fill(0xff);
         }
-        self.serviced();
+        self.rearm_intx();
     }
 
-    fn write_window(&mut self, bar: usize, offset: u64, data: &[u8]) {
+    fn write_bar(&mut self, bar: usize, offset: u64, data: &[u8]) {
         if let Some(table) = &mut self.table
             && table.write(bar, offset, data)
         {
             return;
         }
-        self.ask(|device, memory| device.write(bar, offset, data, memory));
-        self.serviced();
+        self.try_call(|device, memory| device.write(bar, offset, data, memory));
+        self.rearm_intx();
     }
 
     fn poll(&mut self, space: &mut ConfigSpace, send: &mut dyn FnMut(MsiMessage)) {
         let mut vectors = Vec::new();
-        self.ask(|device, memory| device.poll(&mut vectors, memory));
+        self.try_call(|device, memory| device.poll(&mut vectors, memory));
         for vector in vectors {
             self.raise(space, vector, send);
         }
@@ -193,18 +193,20 @@ impl Assigned {
     }
 
     /// Forwards changes of the command register and interrupt mode to the device.
-    fn follow(&mut self, space: &ConfigSpace) {
+    fn sync_config(&mut self, space: &ConfigSpace) {
         let command = space.u16(COMMAND);
         if command != self.command {
             self.command = command;
             let bytes = command.to_le_bytes();
-            self.ask(|device, memory| device.write(CONFIGURATION, COMMAND as u64, &bytes, memory));
+            self.try_call(|device, memory| {
+                device.write(CONFIGURATION, COMMAND as u64, &bytes, memory)
+            });
         }
-        let way = self.signalling(space);
-        if way != self.way {
-            self.way = way;
+        let irq_mode = self.signalling(space);
+        if irq_mode != self.irq_mode {
+            self.irq_mode = irq_mode;
             self.level = false;
-            self.ask(|device, _| device.set_signalling(way));
+            self.try_call(|device, _| device.set_signalling(irq_mode));
         }
     }
 
@@ -223,7 +225,7 @@ impl Assigned {
 
     fn raise(&mut self, space: &mut ConfigSpace, vector: u16, send: &mut dyn FnMut(MsiMessage)) {
         self.counts.interrupts += 1;
-        match (self.way, self.msi, &mut self.table) {
+        match (self.irq_mode, self.msi, &mut self.table) {
             (Signalling::Msi(_), Some((msi, _)), _) => {
                 let vector = u8::try_from(vector).unwrap_or(u8::MAX);
                 msi.raise(space, vector).map(send);
@@ -238,23 +240,23 @@ impl Assigned {
 
     /// Deasserts and unmasks INTx, and schedules an immediate poll. The board cannot know which BAR
     /// access acknowledged the interrupt; the device signals again if it is still pending.
-    fn serviced(&mut self) {
-        self.look_at = 0;
+    fn rearm_intx(&mut self) {
+        self.next_poll_ns = 0;
         if std::mem::take(&mut self.level) {
-            self.ask(|device, _| device.unmask_pin());
+            self.try_call(|device, _| device.unmask_pin());
         }
     }
 
     /// Runs `action` unless the device has failed. Returns whether it succeeded.
-    fn ask(
+    fn try_call(
         &mut self,
-        what: impl FnOnce(&mut dyn AssignedDevice, &dyn DeviceMemory) -> io::Result<()>,
+        action: impl FnOnce(&mut dyn AssignedDevice, &dyn DeviceMemory) -> io::Result<()>,
     ) -> bool {
         if self.failure.is_some() {
             return false;
         }
         let memory = self.memory.gated(self.command & BUS_MASTER != 0);
-        self.failure = what(&mut *self.device, &memory).err();
+        self.failure = action(&mut *self.device, &memory).err();
         self.failure.is_none()
     }
 }
@@ -266,18 +268,18 @@ impl Device for Assigned {
 
     fn read(&mut self, at: Place, data: &mut [u8], _: &mut Context<'_>) {
         if let Place::Window { bar, offset } = at {
-            self.read_window(bar, offset, data);
+            self.read_bar(bar, offset, data);
         }
     }
 
     fn write(&mut self, at: Place, data: &[u8], _: &mut Context<'_>) {
         if let Place::Window { bar, offset } = at {
-            self.write_window(bar, offset, data);
+            self.write_bar(bar, offset, data);
         }
     }
 
     fn next_deadline(&self) -> Option<u64> {
-        self.failure.is_none().then_some(self.look_at)
+        self.failure.is_none().then_some(self.next_poll_ns)
     }
 
     fn pci(&mut self) -> Option<&mut dyn PciFunction> {
@@ -296,9 +298,9 @@ impl PciFunction for Assigned {
         let Some(space) = board.function() else {
             return false;
         };
-        self.follow(space);
-        if now >= self.look_at {
-            self.look_at = now.saturating_add(LOOK_NS);
+        self.sync_config(space);
+        if now >= self.next_poll_ns {
+            self.next_poll_ns = now.saturating_add(POLL_INTERVAL_NS);
             self.poll(space, send);
         }
         if let Some((msi, _)) = self.msi {
@@ -319,7 +321,7 @@ impl PciFunction for Assigned {
             if self.failure.is_some() {
                 return;
             }
-            let mut copy = Copy {
+            let mut copy = DmaMapper {
                 device: &mut *self.device,
                 ram: &self.ram,
                 memory: &self.memory,
@@ -344,7 +346,7 @@ impl Saved for Assigned {
 }
 
 /// Applies shadowed IOMMU mappings to the device.
-struct Copy<'a> {
+struct DmaMapper<'a> {
     device: &'a mut dyn AssignedDevice,
     ram: &'a Ram,
     memory: &'a BusMemory,
@@ -352,30 +354,30 @@ struct Copy<'a> {
     done: io::Result<()>,
 }
 
-impl Copy<'_> {
+impl DmaMapper<'_> {
     /// Runs `action` unless an earlier one failed.
-    fn ask(&mut self, what: impl FnOnce(&mut dyn AssignedDevice) -> io::Result<()>) {
+    fn try_call(&mut self, action: impl FnOnce(&mut dyn AssignedDevice) -> io::Result<()>) {
         if self.done.is_ok() {
-            self.done = what(&mut *self.device);
+            self.done = action(&mut *self.device);
         }
     }
 }
 
-impl MappingObserver for Copy<'_> {
+impl MappingObserver for DmaMapper<'_> {
     fn map(&mut self, iova: Iova, mapping: Mapping) {
         for range in ranges(self.ram, iova.0, &mapping) {
             self.counts.maps += 1;
-            self.ask(|device| device.map(&range));
+            self.try_call(|device| device.map(&range));
         }
     }
 
     fn unmap(&mut self, iova: Iova, mapping: Mapping) {
         for range in ranges(self.ram, iova.0, &mapping) {
             self.counts.unmaps += 1;
-            self.ask(|device| device.unmap(&range));
+            self.try_call(|device| device.unmap(&range));
             // The device may have written to the range without the board noticing.
             if range.write {
-                self.memory.note(range.address, range.size);
+                self.memory.log_write(range.address, range.size);
             }
         }
     }
@@ -402,7 +404,7 @@ fn function(bytes: &[u8; 256]) -> Result<ConfigSpace, AssignError> {
     Ok(space)
 }
 
-fn add_window(
+fn add_bar(
     space: &mut ConfigSpace,
     bytes: &[u8; 256],
     bar: usize,
@@ -424,7 +426,7 @@ fn add_window(
 }
 
 /// Assigns BAR addresses, as firmware would. BARs that do not fit are left to the guest.
-fn place_windows(space: &mut ConfigSpace) {
+fn assign_bars(space: &mut ConfigSpace) {
     let (mut memory, mut ports) = (ASSIGNED_MEMORY, ASSIGNED_PORTS);
     for index in 0..6 {
         let Some(bar) = space.bar(index) else {
@@ -449,6 +451,6 @@ const INTERRUPT_PIN: usize = 0x3d;
 const BUS_MASTER: u16 = 1 << 2;
 const INTERRUPT_DISABLE: u16 = 1 << 10;
 /// The polling interval.
-const LOOK_NS: u64 = 100_000;
+const POLL_INTERVAL_NS: u64 = 100_000;
 /// Maximum number of DMA mappings: 256 MiB in 4 KiB pages.
 const MAPPINGS_MAX: usize = 1 << 16;

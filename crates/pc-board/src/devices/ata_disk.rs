@@ -1,8 +1,8 @@
 //! The PCI IDE controller and the disks on its two ATA channels.
 
-mod medium;
 #[cfg(feature = "boot")]
-mod released;
+mod compat;
+mod medium;
 #[cfg(test)]
 mod tests;
 
@@ -16,10 +16,10 @@ use super::ide::{IdeTiming, ide_function};
 use super::image;
 use crate::board::{Claimed, Claims, Context, Device, HostSide, PciFunction, Place, Saved};
 use crate::section::{Section, StateError};
-use medium::{Medium, Writes};
 #[cfg(feature = "boot")]
 #[expect(deprecated, reason = "programs of earlier releases use them")]
-pub use released::{DiskError, DiskImage};
+pub use compat::{DiskError, DiskImage};
+use medium::{Medium, Writes};
 
 /// One to four ATA disks, which any guest can drive and firmware can boot from; see
 /// [`Board::attach_ata`](crate::Board::attach_ata).
@@ -205,7 +205,7 @@ impl Saved for AtaDisk {
             )));
         }
         for (disk, saved) in self.disks.iter_mut().zip(saved) {
-            disk.disk_mut().take_writes(saved.writes)?;
+            disk.disk_mut().restore_writes(saved.writes)?;
             self.timing = saved.timing;
             let restored = disk.set_state(saved.channel);
             restored.map_err(StateError::invalid)?;

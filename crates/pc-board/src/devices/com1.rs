@@ -31,9 +31,9 @@ impl Trigger for NoTrigger {
 }
 
 /// Retries on `WouldBlock`, so that a non-blocking pipe with a slow reader loses no output.
-struct Patient(Console);
+struct BlockingConsole(Console);
 
-impl Patient {
+impl BlockingConsole {
     fn wait<T>(&mut self, mut step: impl FnMut(&mut Console) -> io::Result<T>) -> io::Result<T> {
         loop {
             match step(&mut self.0) {
@@ -44,7 +44,7 @@ impl Patient {
     }
 }
 
-impl Write for Patient {
+impl Write for BlockingConsole {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.wait(|console| console.write(bytes))
     }
@@ -56,8 +56,8 @@ impl Write for Patient {
 
 /// A PC serial port. COM1, the console, is built in; the others can be [added](crate::Board::add).
 pub struct SerialPort {
-    place: Registers,
-    serial: Serial<NoTrigger, NoEvents, Patient>,
+    resources: PortResources,
+    serial: Serial<NoTrigger, NoEvents, BlockingConsole>,
     input: VecDeque<u8>,
     /// Reads of the line status since any other access.
     polls: u8,
@@ -68,11 +68,13 @@ pub struct SerialPort {
 pub(crate) type Com1 = SerialPort;
 
 /// A port's name, base address and IRQ.
-type Registers = (&'static str, u16, u8);
+type PortResources = (&'static str, u16, u8);
 
 impl fmt::Debug for SerialPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("SerialPort").field(&self.place.0).finish()
+        f.debug_tuple("SerialPort")
+            .field(&self.resources.0)
+            .finish()
     }
 }
 
@@ -99,10 +101,10 @@ impl SerialPort {
         Self::at(("COM4", 0x2e8, 3), output)
     }
 
-    fn at(place: Registers, console: Console) -> Self {
+    fn at(resources: PortResources, console: Console) -> Self {
         Self {
-            place,
-            serial: Serial::new(NoTrigger, Patient(console)),
+            resources,
+            serial: Serial::new(NoTrigger, BlockingConsole(console)),
             input: VecDeque::new(),
             polls: 0,
             level: false,
@@ -114,21 +116,21 @@ impl SerialPort {
             *byte = match self.offset_of(at) {
                 Some(LINE_STATUS) => {
                     self.polls = self.polls.saturating_add(1);
-                    self.feed();
+                    self.fill_fifo();
                     self.serial.read(LINE_STATUS)
                 }
                 Some(offset) => {
                     self.polls = 0;
                     let value = self.serial.read(offset);
                     if offset == INTERRUPT_IDENTIFICATION && value & IIR_NONE != 0 {
-                        self.ask_again();
+                        self.reraise_rx_interrupt();
                     }
                     value
                 }
                 None => 0xff,
             };
         }
-        self.settle();
+        self.propagate();
     }
 
     pub(crate) fn write(&mut self, port: u16, data: &[u8]) {
@@ -137,16 +139,16 @@ impl SerialPort {
                 self.polls = 0;
                 // A console that cannot be written to loses output; the guest continues.
                 let _ = self.serial.write(offset, byte);
-                self.keep_unread(offset, byte);
+                self.requeue_unread(offset, byte);
             }
         }
-        self.settle();
+        self.propagate();
     }
 
     /// Queues input for the guest.
     pub(crate) fn push_input(&mut self, bytes: &[u8]) {
         self.input.extend(bytes);
-        self.settle();
+        self.propagate();
     }
 
     /// Whether input is still queued.
@@ -160,31 +162,31 @@ impl SerialPort {
     }
 
     fn offset_of(&self, port: u16) -> Option<u8> {
-        port.checked_sub(self.place.1)
+        port.checked_sub(self.resources.1)
             .and_then(|offset| u8::try_from(offset).ok())
             .filter(|&offset| offset < 8)
     }
 
     /// Raises the receive interrupt again if the FIFO is not empty. `vm-superio` clears it on an
     /// IIR read, but a driver that has used up its budget waits for another interrupt.
-    fn ask_again(&mut self) {
+    fn reraise_rx_interrupt(&mut self) {
         let state = self.serial.state();
-        let is_asked = state.interrupt_enable & IER_RECEIVED != 0;
-        if is_asked && !state.in_buffer.is_empty() && state.line_control & LCR_DIVISOR == 0 {
+        let is_enabled = state.interrupt_enable & IER_RECEIVED != 0;
+        if is_enabled && !state.in_buffer.is_empty() && state.line_control & LCR_DIVISOR == 0 {
             // Rewriting the IER raises the interrupt if data is pending.
             let _ = self.serial.write(INTERRUPT_ENABLE, state.interrupt_enable);
         }
     }
 
-    fn settle(&mut self) {
-        self.feed();
+    fn propagate(&mut self) {
+        self.fill_fifo();
         let state = self.serial.state();
         self.level = state.interrupt_identification & IIR_NONE == 0 && state.interrupt_enable != 0;
     }
 
     /// Requeues unread input when the guest disables the receive interrupt or clears the FIFO.
     /// Linux does both while probing the port.
-    fn keep_unread(&mut self, register: u8, value: u8) {
+    fn requeue_unread(&mut self, register: u8, value: u8) {
         let stops = match register {
             INTERRUPT_ENABLE => value & IER_RECEIVED == 0,
             FIFO_CONTROL => value & FCR_CLEAR_RECEIVED != 0,
@@ -205,9 +207,9 @@ impl SerialPort {
     }
 
     /// Moves input into the receive FIFO as far as the guest wants it and there is room.
-    fn feed(&mut self) {
+    fn fill_fifo(&mut self) {
         let (front, _) = self.input.as_slices();
-        let room = self.wanted().min(front.len());
+        let room = self.rx_capacity().min(front.len());
         if room > 0 {
             // In loopback mode nothing is taken, and the input waits.
             let taken = self.serial.enqueue_raw_bytes(&front[..room]).unwrap_or(0);
@@ -220,7 +222,7 @@ impl SerialPort {
     /// A starting driver drains the data register, which would discard early input. Input is
     /// therefore held until the driver enables the receive interrupt or polls the line status
     /// repeatedly. A polling driver gets one byte at a time.
-    fn wanted(&self) -> usize {
+    fn rx_capacity(&self) -> usize {
         let room = self.serial.fifo_capacity();
         if self.serial.state().interrupt_enable & IER_RECEIVED != 0 {
             room
@@ -245,13 +247,13 @@ struct SavedParts {
 
 impl Claimed for SerialPort {
     fn claims(&mut self) -> Claims {
-        Claims::ports(&[(self.place.1, 8)])
+        Claims::ports(&[(self.resources.1, 8)])
     }
 }
 
 impl Device for SerialPort {
     fn name(&self) -> &'static str {
-        self.place.0
+        self.resources.0
     }
 
     fn read(&mut self, at: Place, data: &mut [u8], _: &mut Context<'_>) {
@@ -263,7 +265,7 @@ impl Device for SerialPort {
     }
 
     fn lines(&self) -> u32 {
-        u32::from(self.level()) << self.place.2
+        u32::from(self.level()) << self.resources.2
     }
 
     fn saved(&mut self) -> Option<&mut dyn Saved> {
@@ -322,14 +324,14 @@ impl Saved for SerialPort {
             scratch,
             in_buffer: state.fifo,
         };
-        let nowhere = Patient(Box::new(io::sink()));
+        let nowhere = BlockingConsole(Box::new(io::sink()));
         let before = std::mem::replace(&mut self.serial, Serial::new(NoTrigger, nowhere));
         let console = before.into_writer();
         let serial = Serial::from_state(&registers, NoTrigger, NoEvents, console);
         self.serial = serial.map_err(|error| StateError::invalid(format!("{error:?}")))?;
         self.input = state.input.into();
         self.polls = state.polls;
-        self.settle();
+        self.propagate();
         Ok(())
     }
 }

@@ -6,7 +6,7 @@ use std::io;
 use disk_image::{Access, BLOCK, Block, DiskImage, MovableImage, SECTOR};
 use serde_bytes::ByteBuf;
 
-use super::samples;
+use super::fingerprint;
 use crate::section::StateError;
 
 /// A hash of the base image, excluding sectors for which `is_written` holds. `None` for an image
@@ -17,7 +17,7 @@ pub(super) fn contents(image: &MovableImage, is_written: impl Fn(u64) -> bool) -
     }
     let hashed = image.with(|image| {
         let read = |sector, into: &mut [u8]| image.read(sector, into);
-        Ok(samples::hash(image.sectors(), is_written, read))
+        Ok(fingerprint::hash(image.sectors(), is_written, read))
     });
     hashed.ok().flatten()
 }
@@ -34,8 +34,11 @@ pub(super) fn is_saved(image: &MovableImage) -> Result<bool, StateError> {
 }
 
 /// Whether a snapshot's writes must be applied. An image written in place already contains them.
-pub(super) fn takes_writes(image: &MovableImage, there_are_none: bool) -> Result<bool, StateError> {
-    match (image.access(), there_are_none) {
+pub(super) fn should_restore_writes(
+    image: &MovableImage,
+    overlay_is_empty: bool,
+) -> Result<bool, StateError> {
+    match (image.access(), overlay_is_empty) {
         (Access::Write, true) => Ok(false),
         (Access::Write, false) => Err(StateError::invalid(
             "the guest's writes were kept in memory, and this image is written in place: open it as a snapshot",
@@ -78,7 +81,7 @@ pub(super) fn restore(image: &MovableImage, written: &Written) -> Result<(), Sta
         .collect();
     let blocks =
         blocks.map_err(|_: std::array::TryFromSliceError| StateError::invalid("blocks"))?;
-    if !takes_writes(image, blocks.is_empty())? {
+    if !should_restore_writes(image, blocks.is_empty())? {
         return Ok(());
     }
     let blocks = blocks.iter().map(|(sector, block)| (*sector, block));
@@ -87,7 +90,7 @@ pub(super) fn restore(image: &MovableImage, written: &Written) -> Result<(), Sta
 }
 
 /// A hash of the base image, excluding overwritten sectors.
-pub(super) fn unwritten(image: &MovableImage) -> Option<u64> {
+pub(super) fn base_image_hash(image: &MovableImage) -> Option<u64> {
     let blocks = |image: &mut DiskImage| Ok(image.written().map(|(sector, _)| sector).collect());
     let written: HashSet<u64> = image.with(blocks).ok()?;
     let block = |sector| sector - sector % (BLOCK / SECTOR) as u64;

@@ -10,9 +10,9 @@ use crate::layout::{ACPI_PM, S5_SLEEP_TYPE, SCI};
 use crate::section::{Section, StateError};
 
 /// Implements port I/O for a device whose writes may stop the VM.
-macro_rules! at_ports {
+macro_rules! port_methods {
     ($name:literal) => {
-        at_ports!($name, |_| None::<Outcome>);
+        port_methods!($name, |_| None::<Outcome>);
     };
     ($name:literal, $outcome:expr) => {
         fn name(&self) -> &str {
@@ -38,7 +38,7 @@ macro_rules! at_ports {
 }
 
 /// Implements the timer methods.
-macro_rules! in_time {
+macro_rules! timer_methods {
     () => {
         fn advance(&mut self, board: &mut Context<'_>) {
             self.advance(board.now());
@@ -51,7 +51,7 @@ macro_rules! in_time {
 }
 
 /// Implements `Claimed` with the given address ranges.
-macro_rules! listen {
+macro_rules! impl_claimed {
     ($($device:ty: $claims:expr;)*) => {
         $(impl Claimed for $device {
             fn claims(&mut self) -> Claims {
@@ -88,7 +88,7 @@ macro_rules! saved {
     };
 }
 
-listen! {
+impl_claimed! {
     I8254: Claims::ports(Self::PORTS);
     Mc146818: Claims::ports(Self::PORTS);
     I8042: Claims::ports(Self::PORTS);
@@ -116,8 +116,8 @@ saved! {
 }
 
 impl Device for I8254 {
-    at_ports!("8254");
-    in_time!();
+    port_methods!("8254");
+    timer_methods!();
 
     fn lines(&self) -> u32 {
         self.irq().into()
@@ -125,8 +125,8 @@ impl Device for I8254 {
 }
 
 impl Device for Mc146818 {
-    at_ports!("CMOS clock");
-    in_time!();
+    port_methods!("CMOS clock");
+    timer_methods!();
 
     fn lines(&self) -> u32 {
         u32::from(self.irq()) << 8
@@ -134,10 +134,10 @@ impl Device for Mc146818 {
 }
 
 impl Device for I8042 {
-    at_ports!("i8042", |device| device
+    port_methods!("i8042", |device| device
         .take_reset()
         .then_some(Outcome::Reset));
-    in_time!();
+    timer_methods!();
 
     fn lines(&self) -> u32 {
         u32::from(self.keyboard_irq()) << 1 | u32::from(self.mouse_irq()) << 12
@@ -145,13 +145,13 @@ impl Device for I8042 {
 }
 
 impl Device for AcpiPm {
-    at_ports!("ACPI PM", |device| device.take_sleep().map(|sleep| {
+    port_methods!("ACPI PM", |device| device.take_sleep().map(|sleep| {
         match sleep {
             S5_SLEEP_TYPE => Outcome::PowerOff,
             other => Outcome::Sleep(other),
         }
     }));
-    in_time!();
+    timer_methods!();
 
     fn lines(&self) -> u32 {
         u32::from(self.sci()) << SCI
@@ -159,23 +159,23 @@ impl Device for AcpiPm {
 }
 
 impl Device for SystemControlA {
-    at_ports!("port 0x92", |device| device
+    port_methods!("port 0x92", |device| device
         .take_reset()
         .then_some(Outcome::Reset));
 }
 
 impl Device for ResetControl {
-    at_ports!("port 0xcf9", |device| device
+    port_methods!("port 0xcf9", |device| device
         .take_reset()
         .then_some(Outcome::Reset));
 }
 
 impl Device for DebugExit {
-    at_ports!("debug exit", |device| device.code().map(Outcome::DebugExit));
+    port_methods!("debug exit", |device| device.code().map(Outcome::DebugExit));
 }
 
 impl Device for BootTimer {
-    at_ports!("boot timer");
+    port_methods!("boot timer");
 
     fn advance(&mut self, board: &mut Context<'_>) {
         self.advance(board.now());
@@ -183,11 +183,11 @@ impl Device for BootTimer {
 }
 
 impl Device for DebugConsole {
-    at_ports!("debug console");
+    port_methods!("debug console");
 }
 
 impl Device for FwCfg {
-    at_ports!("fw_cfg");
+    port_methods!("fw_cfg");
 }
 
 impl Saved for FwCfg {

@@ -1,7 +1,7 @@
 //! Connects a NIC model to guest memory and a network backend.
 
 mod adapter;
-mod cable;
+mod backend;
 #[cfg(feature = "network")]
 mod switch;
 
@@ -21,9 +21,9 @@ use crate::memory::Ram;
 use crate::section::{Section, StateError};
 
 pub use adapter::{Adapter, e1000_function};
-use adapter::{Card, SavedCard};
-use cable::Cable;
-pub use cable::Wire;
+use adapter::{NicModel, SavedCard};
+use backend::Cable;
+pub use backend::Wire;
 #[cfg(feature = "network")]
 pub(crate) use switch::Switch;
 
@@ -93,7 +93,7 @@ impl fmt::Debug for NetworkConfig {
 
 /// A function's role in an SR-IOV NIC.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Sharing {
+pub(crate) enum SriovRole {
     /// The PF, with this number of VFs.
     Physical(u16),
     /// A VF.
@@ -102,7 +102,7 @@ pub(crate) enum Sharing {
 
 /// The adapter on the board.
 pub(crate) struct Network {
-    card: Card,
+    card: NicModel,
     memory: Arc<BusMemory>,
     cable: Cable,
     service_ns: u64,
@@ -122,7 +122,7 @@ impl Network {
     /// The adapter, and its function on the bus.
     pub(crate) fn new(config: NetworkConfig, socket: &Socket) -> (Self, Claims) {
         let memory = socket.memory(&config.ram);
-        let (card, mut function) = Card::new(&config, &memory, socket.processors());
+        let (card, mut function) = NicModel::new(&config, &memory, socket.processors());
         // The first NIC has fixed BAR addresses, which guests without firmware rely on.
         if socket.place() == Bdf::from_requester_id(u16::from(NETWORK_SLOT) << 3) {
             function.write(0x10, &NETWORK_MEMORY.to_le_bytes());
@@ -143,11 +143,11 @@ impl Network {
         config: NetworkConfig,
         features: NetFeatures,
         socket: &Socket,
-        sharing: Sharing,
+        role: SriovRole,
     ) -> (Self, Claims) {
         let memory = socket.memory(&config.ram);
         let processors = socket.processors();
-        let (card, claims) = Card::shared((config.mac, features), &memory, processors, sharing);
+        let (card, claims) = NicModel::shared((config.mac, features), &memory, processors, role);
         let adapter = Self {
             service_ns: config.service_ns,
             planted_dma: config.planted_dma,
@@ -156,7 +156,7 @@ impl Network {
         (adapter, claims)
     }
 
-    fn of(card: Card, memory: Arc<BusMemory>, wire: Box<dyn Wire>) -> Self {
+    fn of(card: NicModel, memory: Arc<BusMemory>, wire: Box<dyn Wire>) -> Self {
         Self {
             card,
             memory,
@@ -171,7 +171,7 @@ impl Network {
         &self.card.adapter
     }
 
-    pub(crate) fn map_to_read(&mut self) {
+    pub(crate) fn enable_readable_page(&mut self) {
         if let Adapter::E1000(nic) = &mut self.card.adapter {
             nic.set_readable_page(true);
         }

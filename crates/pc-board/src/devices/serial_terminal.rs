@@ -14,26 +14,26 @@ use crate::section::{Section, StateError};
 /// [`Terminal`].
 pub struct SerialTerminal {
     port: SerialPort,
-    said: Said,
+    output: OutputBuffer,
     user: Box<dyn Terminal + Send>,
     /// The time of the next input poll.
-    look_at: u64,
+    next_poll_ns: u64,
 }
 
 /// Output not yet passed to the terminal.
 #[derive(Clone, Default)]
-struct Said(Arc<Mutex<Vec<u8>>>);
+struct OutputBuffer(Arc<Mutex<Vec<u8>>>);
 
 impl SerialTerminal {
     /// Connects `user` to the port created by `port`, such as [`SerialPort::com2`].
     #[must_use]
     pub fn over(port: impl FnOnce(Console) -> SerialPort, user: Box<dyn Terminal + Send>) -> Self {
-        let said = Said::default();
+        let output = OutputBuffer::default();
         Self {
-            port: port(Box::new(said.clone())),
-            said,
+            port: port(Box::new(output.clone())),
+            output,
             user,
-            look_at: 0,
+            next_poll_ns: 0,
         }
     }
 }
@@ -55,17 +55,17 @@ impl Device for SerialTerminal {
 
     fn write(&mut self, at: Place, data: &[u8], _: &mut Context<'_>) {
         self.port.write(at.port(), data);
-        let said = std::mem::take(&mut *self.said.bytes());
-        if !said.is_empty() {
-            self.user.show(&said);
+        let output = std::mem::take(&mut *self.output.bytes());
+        if !output.is_empty() {
+            self.user.show(&output);
         }
     }
 
     fn advance(&mut self, board: &mut Context<'_>) {
-        if board.now() < self.look_at {
+        if board.now() < self.next_poll_ns {
             return;
         }
-        self.look_at = board.now() + LOOK_NS;
+        self.next_poll_ns = board.now() + POLL_INTERVAL_NS;
         // Backpressure: take no more input until the queue is empty.
         if !self.port.has_input() && self.user.has_input() {
             let typed: Vec<u8> = self.user.input().drain(..).collect();
@@ -74,7 +74,7 @@ impl Device for SerialTerminal {
     }
 
     fn next_deadline(&self) -> Option<u64> {
-        Some(self.look_at)
+        Some(self.next_poll_ns)
     }
 
     fn lines(&self) -> u32 {
@@ -106,13 +106,13 @@ impl HostSide for SerialTerminal {
     }
 }
 
-impl Said {
+impl OutputBuffer {
     fn bytes(&self) -> MutexGuard<'_, Vec<u8>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Write for Said {
+impl Write for OutputBuffer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.bytes().extend_from_slice(bytes);
         Ok(bytes.len())
@@ -129,4 +129,4 @@ impl fmt::Debug for SerialTerminal {
     }
 }
 
-const LOOK_NS: u64 = 1_000_000;
+const POLL_INTERVAL_NS: u64 = 1_000_000;

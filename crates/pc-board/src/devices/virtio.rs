@@ -130,7 +130,7 @@ pub struct VirtioSlot<D> {
     device: D,
     transport: Transport,
     /// The time of the next poll for host input.
-    look_at: Option<u64>,
+    next_poll_ns: Option<u64>,
     /// Whether the queues were processed since the board last collected interrupts.
     is_served: bool,
 }
@@ -153,7 +153,7 @@ impl<D: VirtioFunction> VirtioSlot<D> {
     pub(crate) fn over(device: D, memory: Arc<BusMemory>) -> Self {
         let (transport, _) = Transport::new(device.identity(), memory, true);
         Self {
-            look_at: device.look_every(),
+            next_poll_ns: device.look_every(),
             device,
             transport,
             is_served: false,
@@ -182,7 +182,7 @@ impl<D: VirtioFunction> VirtioSlot<D> {
     fn serve(&mut self, board: &Context<'_>) {
         self.is_served = true;
         let every = self.device.look_every();
-        self.look_at = every.map(|every| board.now().saturating_add(every));
+        self.next_poll_ns = every.map(|every| board.now().saturating_add(every));
         if !board.is_bus_master() {
             return;
         }
@@ -234,7 +234,7 @@ impl<D: VirtioFunction> Device for VirtioSlot<D> {
     }
 
     fn next_deadline(&self) -> Option<u64> {
-        let times = [self.look_at, self.device.next_deadline()];
+        let times = [self.next_poll_ns, self.device.next_deadline()];
         times.into_iter().flatten().min()
     }
 

@@ -8,7 +8,7 @@ use virtio_net::{Cable, NetFeatures, NetState, PairsState, VirtioNet};
 use virtio_pci::VirtioPciState;
 use virtio_pci::virtqueue::Serve;
 
-use super::network::Sharing;
+use super::network::SriovRole;
 use super::virtio::Transport;
 use crate::board::{BusMemory, Claims};
 use crate::section::StateError;
@@ -69,17 +69,17 @@ impl VirtioPci {
         offered: NetFeatures,
         pairs: u16,
         memory: &Arc<BusMemory>,
-        sharing: Sharing,
+        role: SriovRole,
     ) -> (Self, Claims) {
         let net = VirtioNet::with_pairs(mac, offered, pairs);
         let (identity, memory) = (Serve::<C>::identity(&net), Arc::clone(memory));
-        let (transport, claims) = match sharing {
-            Sharing::Physical(count) => {
+        let (transport, claims) = match role {
+            SriovRole::Physical(count) => {
                 let (transport, mut function) = Transport::physical(identity, memory, count);
                 function.space_mut().set_interrupt_pin(InterruptPin::A);
                 (transport, Claims::physical_function(function))
             }
-            Sharing::Virtual => (Transport::of_virtual(identity, memory), Claims::default()),
+            SriovRole::Virtual => (Transport::of_virtual(identity, memory), Claims::default()),
         };
         (Self::behind(transport, net), claims)
     }

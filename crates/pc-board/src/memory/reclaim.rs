@@ -19,12 +19,12 @@ use super::{PAGE, clear, is_zero};
 
 /// Releases one VM's pages to the host.
 #[derive(Debug, Default)]
-pub(crate) struct GivenBack {
+pub(crate) struct PageReclaimer {
     /// Ranges of a forked VM that were replaced by anonymous mappings; sorted and coalesced.
     own: Vec<Range<u64>>,
 }
 
-impl GivenBack {
+impl PageReclaimer {
     /// Zeroes whole pages by releasing them or, if that fails, by writing zeros.
     pub(crate) fn add(
         &mut self,
@@ -48,14 +48,14 @@ impl GivenBack {
         match region.file_offset() {
             _ if is_shared => advise(region, &pages, Advice::LinuxRemove),
             None => advise(region, &pages, Advice::LinuxDontNeed),
-            Some(file) => self.uncover(region, file, pages),
+            Some(file) => self.discard_private(region, file, pages),
         }
     }
 
     /// Releases pages of a private file mapping (a forked VM). `MADV_DONTNEED` exposes the file's
     /// contents again, which is correct only where they are zero. Other ranges get an anonymous
     /// mapping if they justify one.
-    fn uncover(
+    fn discard_private(
         &mut self,
         region: &GuestRegionMmap,
         origin: &FileOffset,
@@ -64,20 +64,20 @@ impl GivenBack {
         let first = region.start_addr().0;
         let mut at = pages.start;
         while at < pages.end {
-            let (is_own, end) = self.part(at, pages.end);
+            let (is_own, end) = self.anonymous_run(at, pages.end);
             let (is_zero, end) = match is_own {
                 true => (true, end),
                 false => {
                     let moved = origin.start();
-                    let stretch = at - first + moved..end - first + moved;
-                    let (is_zero, end) = alike(origin.file(), stretch)?;
+                    let range = at - first + moved..end - first + moved;
+                    let (is_zero, end) = zero_run(origin.file(), range)?;
                     (is_zero, first + end - moved)
                 }
             };
             if is_zero {
                 advise(region, &(at..end), Advice::LinuxDontNeed)?;
             } else {
-                self.take(at..end)?;
+                self.record_anonymous(at..end)?;
                 replace(region, &(at..end))?;
             }
             at = end;
@@ -86,7 +86,7 @@ impl GivenBack {
     }
 
     /// Whether `at` is anonymously mapped, and where that changes, capped at `end`.
-    fn part(&self, at: u64, end: u64) -> (bool, u64) {
+    fn anonymous_run(&self, at: u64, end: u64) -> (bool, u64) {
         let next = self.own.iter().find(|own| own.end > at);
         match next {
             Some(own) if own.start <= at => (true, own.end.min(end)),
@@ -97,22 +97,23 @@ impl GivenBack {
 
     /// Records a new anonymous range. Fails for an isolated range that is too small or exceeds the
     /// mapping limit.
-    fn take(&mut self, stretch: Range<u64>) -> io::Result<()> {
-        let at = self.own.partition_point(|own| own.end < stretch.start);
-        let joins = |own: &&Range<u64>| own.start <= stretch.end;
+    fn record_anonymous(&mut self, range: Range<u64>) -> io::Result<()> {
+        let at = self.own.partition_point(|own| own.end < range.start);
+        let joins = |own: &&Range<u64>| own.start <= range.end;
         let joined = self.own[at..].iter().take_while(joins).count();
-        let is_worth_it = stretch.end - stretch.start >= MAPPED_FROM && self.own.len() < MAPPED_MAX;
+        let is_worth_it =
+            range.end - range.start >= MIN_MAPPING_BYTES && self.own.len() < MAX_MAPPINGS;
         if joined == 0 && !is_worth_it {
             return Err(ErrorKind::OutOfMemory.into());
         }
         let joined = at..at + joined;
         let start = self.own[joined.clone()]
             .first()
-            .map_or(stretch.start, |own| own.start);
+            .map_or(range.start, |own| own.start);
         let end = self.own[joined.clone()]
             .last()
-            .map_or(stretch.end, |own| own.end);
-        let whole = start.min(stretch.start)..end.max(stretch.end);
+            .map_or(range.end, |own| own.end);
+        let whole = start.min(range.start)..end.max(range.end);
         self.own.splice(joined, [whole]);
         Ok(())
     }
@@ -120,7 +121,7 @@ impl GivenBack {
 
 /// Whether the first page of a file range is zero, and where that run of zero or nonzero pages
 /// ends.
-fn alike(file: &File, pages: Range<u64>) -> io::Result<(bool, u64)> {
+fn zero_run(file: &File, pages: Range<u64>) -> io::Result<(bool, u64)> {
     let mut first = None;
     for at in pages.clone().step_by(PAGE) {
         let mut page = [0; PAGE];
@@ -134,7 +135,7 @@ fn alike(file: &File, pages: Range<u64>) -> io::Result<(bool, u64)> {
 }
 
 fn advise(region: &GuestRegionMmap, pages: &Range<u64>, advice: Advice) -> io::Result<()> {
-    let (at, length) = place(region, pages);
+    let (at, length) = host_range(region, pages);
     // SAFETY: `host_range` checked that these are whole pages of the region's mapping. Guest memory
     // is never behind a Rust reference.
     unsafe { madvise(at.cast(), length, advice) }?;
@@ -143,7 +144,7 @@ fn advise(region: &GuestRegionMmap, pages: &Range<u64>, advice: Advice) -> io::R
 
 /// Replaces `pages` with a zeroed anonymous mapping.
 fn replace(region: &GuestRegionMmap, pages: &Range<u64>) -> io::Result<()> {
-    let (at, length) = place(region, pages);
+    let (at, length) = host_range(region, pages);
     let flags = MapFlags::PRIVATE | MapFlags::FIXED | MapFlags::NORESERVE;
     let access = ProtFlags::READ | ProtFlags::WRITE;
     // SAFETY: as in `advise`. Dropping the region unmaps its entire address range, including this
@@ -153,7 +154,7 @@ fn replace(region: &GuestRegionMmap, pages: &Range<u64>) -> io::Result<()> {
 }
 
 /// The host address and length of `pages`.
-fn place(region: &GuestRegionMmap, pages: &Range<u64>) -> (*mut u8, usize) {
+fn host_range(region: &GuestRegionMmap, pages: &Range<u64>) -> (*mut u8, usize) {
     let first = region.start_addr().0;
     assert!(first <= pages.start && pages.end <= first + region.len());
     assert!(
@@ -167,10 +168,10 @@ fn place(region: &GuestRegionMmap, pages: &Range<u64>) -> (*mut u8, usize) {
 }
 
 /// The smallest range that justifies a separate mapping.
-const MAPPED_FROM: u64 = 64 << 10;
+const MIN_MAPPING_BYTES: u64 = 64 << 10;
 /// Maximum number of extra mappings per VM. All VMs in a process share Linux's default limit of
 /// 65,530.
-const MAPPED_MAX: usize = 64;
+const MAX_MAPPINGS: usize = 64;
 
 #[cfg(test)]
 mod tests {
@@ -206,13 +207,13 @@ mod tests {
     }
 
     /// Fills all pages, releases some, and checks the contents and resident size.
-    fn check(ram: &Ram, mut given: GivenBack) {
+    fn check(ram: &Ram, mut reclaimer: PageReclaimer) {
         for at in (0..SIZE).step_by(PAGE) {
             write(ram, at, &[1; PAGE]);
         }
         let before = ResidentMemory::of(ram).unwrap().own;
-        given.add(ram, 0x1000, 0x1000).unwrap();
-        given.add(ram, 0x20_0000, 0x10_0000).unwrap();
+        reclaimer.add(ram, 0x1000, 0x1000).unwrap();
+        reclaimer.add(ram, 0x20_0000, 0x10_0000).unwrap();
         // Measure first: reading a released page may allocate it again.
         assert!(ResidentMemory::of(ram).unwrap().own <= before - 0x10_0000);
         for at in (0..SIZE).step_by(PAGE) {
@@ -225,8 +226,11 @@ mod tests {
 
     #[test]
     fn what_is_given_back_is_zero_and_the_hosts() {
-        check(&allocate_ram(SIZE).unwrap(), GivenBack::default());
-        check(&allocate_shared_ram(SIZE).unwrap(), GivenBack::default());
+        check(&allocate_ram(SIZE).unwrap(), PageReclaimer::default());
+        check(
+            &allocate_shared_ram(SIZE).unwrap(),
+            PageReclaimer::default(),
+        );
     }
 
     #[test]
@@ -237,16 +241,16 @@ mod tests {
         file.write_all(&contents).unwrap();
         let forks = [(); 2].map(|()| fork(&file, 8 << 20));
         let [ram, other] = [&forks[0], &forks[1]];
-        let mut given = GivenBack::default();
+        let mut reclaimer = PageReclaimer::default();
         // Cover zero and nonzero file pages, with a large and a small range.
-        given.add(ram, 0x3f_0000, 0x4_0000).unwrap();
-        given.add(ram, 0x48_0000, 0x1000).unwrap();
+        reclaimer.add(ram, 0x3f_0000, 0x4_0000).unwrap();
+        reclaimer.add(ram, 0x48_0000, 0x1000).unwrap();
         assert_eq!(
-            (given.own.len(), &given.own[0]),
+            (reclaimer.own.len(), &reclaimer.own[0]),
             (1, &(0x40_0000..0x43_0000))
         );
         write(ram, 0x41_0000, &[2]);
-        given.add(ram, 0x41_0000, 0x1000).unwrap();
+        reclaimer.add(ram, 0x41_0000, 0x1000).unwrap();
         for at in (0x3f_0000..0x51_0000).step_by(PAGE) {
             let was = u8::from((0x40_0000..0x50_0000).contains(&at));
             let is_given = at < 0x43_0000 || at == 0x48_0000;
@@ -257,21 +261,32 @@ mod tests {
 
     #[test]
     fn stretches_of_a_fork_join() {
-        let mut given = GivenBack::default();
-        let mapped = MAPPED_FROM;
-        given.take(4 * mapped..5 * mapped).unwrap();
-        given.take(0..mapped).unwrap();
-        given.take(8 * mapped..9 * mapped).unwrap();
+        let mut reclaimer = PageReclaimer::default();
+        let mapped = MIN_MAPPING_BYTES;
+        reclaimer.record_anonymous(4 * mapped..5 * mapped).unwrap();
+        reclaimer.record_anonymous(0..mapped).unwrap();
+        reclaimer.record_anonymous(8 * mapped..9 * mapped).unwrap();
         assert!(
-            given.take(2 * mapped..2 * mapped + 4096).is_err(),
+            reclaimer
+                .record_anonymous(2 * mapped..2 * mapped + 4096)
+                .is_err(),
             "too small"
         );
-        given.take(mapped..mapped + 4096).unwrap();
-        given.take(5 * mapped..8 * mapped).unwrap();
-        assert_eq!(given.own, [0..mapped + 4096, 4 * mapped..9 * mapped]);
-        assert_eq!(given.part(0, mapped), (true, mapped));
-        assert_eq!(given.part(2 * mapped, 9 * mapped), (false, 4 * mapped));
-        assert_eq!(given.part(4 * mapped, 10 * mapped), (true, 9 * mapped));
-        assert_eq!(given.part(9 * mapped, 10 * mapped), (false, 10 * mapped));
+        reclaimer.record_anonymous(mapped..mapped + 4096).unwrap();
+        reclaimer.record_anonymous(5 * mapped..8 * mapped).unwrap();
+        assert_eq!(reclaimer.own, [0..mapped + 4096, 4 * mapped..9 * mapped]);
+        assert_eq!(reclaimer.anonymous_run(0, mapped), (true, mapped));
+        assert_eq!(
+            reclaimer.anonymous_run(2 * mapped, 9 * mapped),
+            (false, 4 * mapped)
+        );
+        assert_eq!(
+            reclaimer.anonymous_run(4 * mapped, 10 * mapped),
+            (true, 9 * mapped)
+        );
+        assert_eq!(
+            reclaimer.anonymous_run(9 * mapped, 10 * mapped),
+            (false, 10 * mapped)
+        );
     }
 }

@@ -13,7 +13,7 @@ pub(super) fn answer(socket: &mut udp::Socket<'_>, addresses: &UserAddresses) ->
         .as_ref()
         .and_then(|packet| DhcpRepr::parse(packet).ok());
     let Some((request, message_type)) =
-        parsed.and_then(|request| Some((request.clone(), kind_of_answer(&request, addresses)?)))
+        parsed.and_then(|request| Some((request.clone(), reply_type(&request, addresses)?)))
     else {
         return Some(false);
     };
@@ -36,7 +36,7 @@ fn has_address(address: Ipv4Address) -> bool {
 }
 
 /// The reply type, or `None` if the message needs no reply.
-fn kind_of_answer(request: &DhcpRepr<'_>, addresses: &UserAddresses) -> Option<DhcpMessageType> {
+fn reply_type(request: &DhcpRepr<'_>, addresses: &UserAddresses) -> Option<DhcpMessageType> {
     match request.message_type {
         DhcpMessageType::Discover => Some(DhcpMessageType::Offer),
         DhcpMessageType::Inform => Some(DhcpMessageType::Ack),

@@ -18,7 +18,7 @@ use smoltcp::wire::{
 };
 
 use self::stack::{Connection, Stack};
-use super::router::{Cable, ROUTER, ROUTER_MAC, instant, udp_socket};
+use super::router::{FrameQueues, ROUTER, ROUTER_MAC, instant, udp_socket};
 use super::{UserAddresses, dhcp};
 use crate::devices::Wire;
 use crate::section::{Section, StateError};
@@ -70,7 +70,7 @@ pub struct Nat {
     /// Handles all traffic that belongs to no TCP connection.
     interface: Interface,
     sockets: SocketSet<'static>,
-    cable: Cable,
+    queues: FrameQueues,
     dhcp: SocketHandle,
     /// The TCP stacks, keyed by [`stack_of`].
     stacks: BTreeMap<u64, Stack>,
@@ -105,15 +105,15 @@ impl Nat {
     /// Like [`new`](Self::new), with custom addresses.
     #[must_use]
     pub fn with_addresses(addresses: UserAddresses) -> Self {
-        let mut cable = Cable::default();
-        let interface = stack::interface(&mut cable, 0, &addresses);
+        let mut queues = FrameQueues::default();
+        let interface = stack::interface(&mut queues, 0, &addresses);
         let mut sockets = SocketSet::new(Vec::new());
         let dhcp = sockets.add(udp_socket(67));
         Self {
             addresses,
             interface,
             sockets,
-            cable,
+            queues,
             dhcp,
             stacks: BTreeMap::new(),
             next: 0,
@@ -163,7 +163,7 @@ impl Nat {
     pub fn reset(&mut self, id: ConnectionId) {
         if let Some((connection, socket)) = self.socket(id) {
             socket.abort();
-            connection.is_heard = true;
+            connection.eof_reported = true;
         }
     }
 
@@ -198,7 +198,7 @@ impl Nat {
             Ok(0) => (FromGuest::Nothing, false),
             Ok(count) => (FromGuest::Bytes(count), true),
             Err(end) => {
-                let is_new = !std::mem::replace(&mut connection.is_heard, true);
+                let is_new = !std::mem::replace(&mut connection.eof_reported, true);
                 let found = match end {
                     RecvError::Finished => FromGuest::End,
                     RecvError::InvalidState => FromGuest::Gone,
@@ -338,7 +338,7 @@ impl Nat {
 
     fn poll_stack(&mut self, number: u64) {
         if let Some(stack) = self.stacks.get_mut(&number)
-            && stack.poll(self.now, &mut self.cable.to_guest)
+            && stack.poll(self.now, &mut self.queues.to_guest)
         {
             self.changed.extend(stack.ids());
         }
@@ -350,11 +350,11 @@ impl Nat {
         if is_due(self.next_poll) {
             let time = instant(now);
             self.interface
-                .poll(time, &mut self.cable, &mut self.sockets);
+                .poll(time, &mut self.queues, &mut self.sockets);
             let dhcp = self.sockets.get_mut::<udp::Socket<'_>>(self.dhcp);
             if dhcp::answer(dhcp, &self.addresses).is_some() {
                 self.interface
-                    .poll(time, &mut self.cable, &mut self.sockets);
+                    .poll(time, &mut self.queues, &mut self.sockets);
             }
             let delay = self.interface.poll_delay(time, &self.sockets);
             self.next_poll = delay.map(|delay| now + (delay.total_micros() * 1_000).max(POLL_NS));
@@ -379,7 +379,7 @@ impl Wire for Nat {
     fn send(&mut self, frame: &[u8], now: u64) {
         self.now = now;
         if self.is_for_router(frame) {
-            self.cable.to_router.push_back(frame.to_vec());
+            self.queues.to_router.push_back(frame.to_vec());
             self.next_poll = Some(now);
         }
     }
@@ -387,7 +387,7 @@ impl Wire for Nat {
     fn advance(&mut self, now: u64, frames: &mut VecDeque<Vec<u8>>) {
         self.now = now;
         self.poll();
-        frames.append(&mut self.cable.to_guest);
+        frames.append(&mut self.queues.to_guest);
     }
 
     fn next_deadline(&self) -> Option<u64> {

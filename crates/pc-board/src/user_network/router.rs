@@ -15,7 +15,7 @@ pub(super) struct Router {
     interface: Interface,
     sockets: SocketSet<'static>,
     services: Services,
-    cable: Cable,
+    queues: FrameQueues,
     pub(super) counts: UserNetworkCounts,
     pub(super) next_poll: Option<u64>,
 }
@@ -34,10 +34,10 @@ struct Services {
 impl Router {
     /// Creates a router at time `now`. The restart count `start` seeds its RNG.
     pub(super) fn new(now: u64, start: u64) -> Self {
-        let mut cable = Cable::default();
+        let mut queues = FrameQueues::default();
         let mut config = Config::new(HardwareAddress::Ethernet(ROUTER_MAC));
         config.random_seed = start + 1;
-        let mut interface = Interface::new(config, &mut cable, instant(now));
+        let mut interface = Interface::new(config, &mut queues, instant(now));
         interface.update_ip_addrs(|addresses| {
             let address = IpCidr::new(IpAddress::Ipv4(ROUTER), PREFIX);
             addresses.push(address).expect("room for one address");
@@ -56,7 +56,7 @@ impl Router {
             interface,
             sockets,
             services,
-            cable,
+            queues,
             counts: UserNetworkCounts::default(),
             next_poll: Some(now),
         }
@@ -64,13 +64,13 @@ impl Router {
 
     /// Takes a frame of the guest's.
     pub(super) fn send(&mut self, frame: &[u8], now: u64) {
-        self.cable.to_router.push_back(frame.to_vec());
+        self.queues.to_router.push_back(frame.to_vec());
         self.next_poll = Some(now);
     }
 
     /// Takes the frames for the guest.
     pub(super) fn take_frames(&mut self, frames: &mut VecDeque<Vec<u8>>) {
-        frames.append(&mut self.cable.to_guest);
+        frames.append(&mut self.queues.to_guest);
     }
 
     /// Whether the router can be restarted safely: no connection is open and no frame is in flight.
@@ -82,8 +82,8 @@ impl Router {
             ..
         } = self.services;
         let mut connections = [echo, discard, generator].into_iter();
-        self.cable.to_router.is_empty()
-            && self.cable.to_guest.is_empty()
+        self.queues.to_router.is_empty()
+            && self.queues.to_guest.is_empty()
             && connections.all(|handle| {
                 let socket = self.sockets.get::<tcp::Socket<'_>>(handle);
                 matches!(socket.state(), tcp::State::Listen | tcp::State::Closed)
@@ -95,14 +95,14 @@ impl Router {
         // Services may answer what a poll brought in; the bound is for a guest that never stops.
         for _ in 0..ROUNDS {
             self.interface
-                .poll(time, &mut self.cable, &mut self.sockets);
+                .poll(time, &mut self.queues, &mut self.sockets);
             let served = self.dhcp() | self.dns() | self.udp_echo() | self.tcp_services();
-            if !served && self.cable.to_router.is_empty() {
+            if !served && self.queues.to_router.is_empty() {
                 break;
             }
         }
         self.interface
-            .poll(time, &mut self.cable, &mut self.sockets);
+            .poll(time, &mut self.queues, &mut self.sockets);
         let delay = self.interface.poll_delay(time, &self.sockets);
         self.next_poll = delay.map(|delay| now.saturating_add(delay.total_micros().max(1) * 1_000));
     }
@@ -249,26 +249,26 @@ pub(super) fn instant(now: u64) -> Instant {
 
 /// The frame queues to and from the guest, as a smoltcp device.
 #[derive(Default)]
-pub(super) struct Cable {
+pub(super) struct FrameQueues {
     pub(super) to_router: VecDeque<Vec<u8>>,
     pub(super) to_guest: VecDeque<Vec<u8>>,
 }
 
-pub(super) struct Received(Vec<u8>);
+pub(super) struct ReceiveToken(Vec<u8>);
 
-pub(super) struct Room<'c>(&'c mut VecDeque<Vec<u8>>);
+pub(super) struct TransmitToken<'c>(&'c mut VecDeque<Vec<u8>>);
 
-impl Device for Cable {
-    type RxToken<'a> = Received;
-    type TxToken<'a> = Room<'a>;
+impl Device for FrameQueues {
+    type RxToken<'a> = ReceiveToken;
+    type TxToken<'a> = TransmitToken<'a>;
 
-    fn receive(&mut self, _: Instant) -> Option<(Received, Room<'_>)> {
+    fn receive(&mut self, _: Instant) -> Option<(ReceiveToken, TransmitToken<'_>)> {
         let frame = self.to_router.pop_front()?;
-        Some((Received(frame), Room(&mut self.to_guest)))
+        Some((ReceiveToken(frame), TransmitToken(&mut self.to_guest)))
     }
 
-    fn transmit(&mut self, _: Instant) -> Option<Room<'_>> {
-        (self.to_guest.len() < IN_CABLE_MAX).then_some(Room(&mut self.to_guest))
+    fn transmit(&mut self, _: Instant) -> Option<TransmitToken<'_>> {
+        (self.to_guest.len() < TX_QUEUE_MAX).then_some(TransmitToken(&mut self.to_guest))
     }
 
     fn capabilities(&self) -> DeviceCapabilities {
@@ -279,13 +279,13 @@ impl Device for Cable {
     }
 }
 
-impl RxToken for Received {
+impl RxToken for ReceiveToken {
     fn consume<R, F: FnOnce(&[u8]) -> R>(self, f: F) -> R {
         f(&self.0)
     }
 }
 
-impl TxToken for Room<'_> {
+impl TxToken for TransmitToken<'_> {
     fn consume<R, F: FnOnce(&mut [u8]) -> R>(self, length: usize, f: F) -> R {
         let mut frame = vec![0; length];
         let result = f(&mut frame);
@@ -304,4 +304,4 @@ const GENERATED_MAX: u64 = 16 << 20;
 /// Maximum number of polls per call.
 const ROUNDS: usize = 64;
 /// Maximum number of frames queued for the guest.
-const IN_CABLE_MAX: usize = 256;
+const TX_QUEUE_MAX: usize = 256;

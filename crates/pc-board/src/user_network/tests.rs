@@ -10,7 +10,7 @@ use smoltcp::socket::{AnySocket, tcp, udp};
 use smoltcp::time::Instant;
 use smoltcp::wire::{EthernetAddress, HardwareAddress, IpAddress, IpCidr, IpEndpoint, Ipv4Address};
 
-use super::router::{Cable, GUEST, PREFIX, ROUTER, instant, tcp_socket, udp_socket};
+use super::router::{FrameQueues, GUEST, PREFIX, ROUTER, instant, tcp_socket, udp_socket};
 use super::*;
 
 const GUEST_MAC: EthernetAddress = EthernetAddress([0x52, 0x54, 0, 0x12, 0x34, 0x56]);
@@ -20,7 +20,7 @@ pub(super) struct Guest<N = UserNetwork> {
     pub(super) network: N,
     interface: Interface,
     sockets: SocketSet<'static>,
-    cable: Cable,
+    queues: FrameQueues,
     now: u64,
 }
 
@@ -32,9 +32,9 @@ impl Guest {
 
 impl<N: Wire> Guest<N> {
     pub(super) fn on(network: N) -> Self {
-        let mut cable = Cable::default();
+        let mut queues = FrameQueues::default();
         let config = Config::new(HardwareAddress::Ethernet(GUEST_MAC));
-        let mut interface = Interface::new(config, &mut cable, Instant::ZERO);
+        let mut interface = Interface::new(config, &mut queues, Instant::ZERO);
         interface.update_ip_addrs(|addresses| {
             let address = IpCidr::new(IpAddress::Ipv4(GUEST), PREFIX);
             addresses.push(address).expect("room for one address");
@@ -43,7 +43,7 @@ impl<N: Wire> Guest<N> {
             network,
             interface,
             sockets: SocketSet::new(Vec::new()),
-            cable,
+            queues,
             now: 0,
         }
     }
@@ -53,17 +53,17 @@ impl<N: Wire> Guest<N> {
         self.now += 1_000_000;
         let time = instant(self.now);
         self.interface
-            .poll(time, &mut self.cable, &mut self.sockets);
+            .poll(time, &mut self.queues, &mut self.sockets);
         let mut passed = [0; 2];
         // The queues are named from the router's side, so `to_guest` holds the guest's output here.
-        for frame in std::mem::take(&mut self.cable.to_guest) {
+        for frame in std::mem::take(&mut self.queues.to_guest) {
             passed[0] += frame.len();
             self.network.send(&frame, self.now);
         }
         let mut frames = VecDeque::new();
         self.network.advance(self.now, &mut frames);
         passed[1] += frames.iter().map(Vec::len).sum::<usize>();
-        self.cable.to_router.append(&mut frames);
+        self.queues.to_router.append(&mut frames);
         passed
     }
 
@@ -292,11 +292,11 @@ fn a_long_past_is_forgotten_once_nobody_is_connected() {
     for _ in 0..30_000 {
         guest.step();
     }
-    assert!(guest.network.past.started.1 > 0, "it was started again");
+    assert!(guest.network.log.started.1 > 0, "it was started again");
     assert!(
-        guest.network.past_bytes < PAST_LONG,
+        guest.network.log_bytes < LOG_COMPACT_BYTES,
         "{}",
-        guest.network.past_bytes
+        guest.network.log_bytes
     );
     assert!(guest.network.save().is_ok());
     assert!(guest.network.counts().echoed >= 3 << 20);

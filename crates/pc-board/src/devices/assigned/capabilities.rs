@@ -22,14 +22,14 @@ pub(super) fn add_msi(
 
 /// The location of a device's MSI-X table and PBA.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct TablePlace {
+pub(super) struct MsixLayout {
     vectors: u16,
     bar: u8,
     table: u32,
     pending: u32,
 }
 
-impl TablePlace {
+impl MsixLayout {
     pub(super) fn find(bytes: &[u8; 256]) -> Result<Option<Self>, AssignError> {
         let Some(at) = find(bytes, MSIX) else {
             return Ok(None);
@@ -54,14 +54,14 @@ impl TablePlace {
 
 /// An emulated MSI-X table that hides the device's own.
 #[derive(Debug)]
-pub(super) struct MessageTable {
-    place: TablePlace,
+pub(super) struct EmulatedMsix {
+    place: MsixLayout,
     table: MsixTable,
 }
 
-impl MessageTable {
-    pub(super) fn add(space: &mut ConfigSpace, place: TablePlace) -> Result<Self, AssignError> {
-        let TablePlace {
+impl EmulatedMsix {
+    pub(super) fn add(space: &mut ConfigSpace, place: MsixLayout) -> Result<Self, AssignError> {
+        let MsixLayout {
             vectors,
             bar,
             table,
@@ -112,7 +112,7 @@ impl MessageTable {
     }
 
     fn part(&self, bar: usize, offset: u64) -> Option<Part> {
-        let TablePlace {
+        let MsixLayout {
             vectors,
             bar: own,
             table,
@@ -135,12 +135,12 @@ enum Part {
 
 /// Adds read-only copies of the vendor-specific capabilities, through which virtio drivers locate
 /// their registers. Skips those that do not fit.
-pub(super) fn add_vendors(space: &mut ConfigSpace, bytes: &[u8; 256]) {
-    for at in list(bytes).filter(|&at| bytes[at] == VENDORS) {
+pub(super) fn add_vendor_capabilities(space: &mut ConfigSpace, bytes: &[u8; 256]) {
+    for at in list(bytes).filter(|&at| bytes[at] == VENDOR_SPECIFIC) {
         let length = usize::from(bytes[at + 2]);
         if let Some(contents) = bytes.get(at + 2..at + length) {
             let read_only = vec![0; contents.len()];
-            let _ = space.add_capability(VENDORS, contents, &read_only);
+            let _ = space.add_capability(VENDOR_SPECIFIC, contents, &read_only);
         }
     }
 }
@@ -166,7 +166,7 @@ const HAS_LIST: u8 = 1 << 4;
 const LIST: usize = 0x34;
 const LONGEST_LIST: usize = 48;
 const MSI: u8 = 0x05;
-const VENDORS: u8 = 0x09;
+const VENDOR_SPECIFIC: u8 = 0x09;
 const MSIX: u8 = 0x11;
 const BAR: u32 = 7;
 
@@ -188,21 +188,21 @@ mod tests {
     fn a_table_is_found_behind_other_capabilities() {
         let msix = [0x11, 0, 3, 0x80, 4, 0x20, 0, 0, 4, 0x30, 0, 0];
         let bytes = with_list(&[(0x40, &[1, 0x50]), (0x50, &msix)]);
-        let place = TablePlace {
+        let place = MsixLayout {
             vectors: 4,
             bar: 4,
             table: 0x2000,
             pending: 0x3000,
         };
-        assert_eq!(TablePlace::find(&bytes).unwrap(), Some(place));
+        assert_eq!(MsixLayout::find(&bytes).unwrap(), Some(place));
     }
 
     #[test]
     fn a_list_in_a_circle_or_past_the_end_has_an_end() {
         let circle = with_list(&[(0x40, &[1, 0x44]), (0x44, &[1, 0x40])]);
         assert_eq!(find(&circle, MSI), None);
-        let past = with_list(&[(0x40, &[1, 0xf8]), (0xf8, &[0x05, 0])]);
-        assert_eq!(find(&past, MSI), None);
+        let log = with_list(&[(0x40, &[1, 0xf8]), (0xf8, &[0x05, 0])]);
+        assert_eq!(find(&log, MSI), None);
         let header = with_list(&[(0x40, &[1, 0x10])]);
         assert_eq!(find(&header, MSI), None);
     }
@@ -215,7 +215,7 @@ mod tests {
             (0xfc, &[9, 0, 200, 0]),
         ]);
         let mut space = ConfigSpace::new(pci_config::Header::default());
-        add_vendors(&mut space, &bytes);
+        add_vendor_capabilities(&mut space, &bytes);
         assert_eq!(
             (space.u32(0x40), space.u32(0x44)),
             (0x0108_0009, 0x0707_0004)
@@ -226,6 +226,6 @@ mod tests {
     #[test]
     fn a_table_apart_from_its_pending_bits_is_refused() {
         let msix = [0x11, 0, 3, 0, 4, 0, 0, 0, 2, 0, 0, 0];
-        TablePlace::find(&with_list(&[(0x40, &msix)])).unwrap_err();
+        MsixLayout::find(&with_list(&[(0x40, &msix)])).unwrap_err();
     }
 }

@@ -14,18 +14,18 @@ pub trait DeviceMemory {
 }
 
 /// Memory that is accessible only while bus mastering is enabled.
-pub(super) struct Gated<'a> {
+pub(super) struct BusMasterMemory<'a> {
     memory: &'a BusMemory,
     open: bool,
 }
 
 impl BusMemory {
-    pub(super) fn gated(&self, open: bool) -> Gated<'_> {
-        Gated { memory: self, open }
+    pub(super) fn gated(&self, open: bool) -> BusMasterMemory<'_> {
+        BusMasterMemory { memory: self, open }
     }
 }
 
-impl DeviceMemory for Gated<'_> {
+impl DeviceMemory for BusMasterMemory<'_> {
     fn read(&self, address: u64, data: &mut [u8]) -> bool {
         self.open && self.memory.read_slice(data, GuestAddress(address)).is_ok()
     }

@@ -70,7 +70,7 @@ impl Medium {
     }
 
     /// Restores the guest's writes from a snapshot.
-    pub(super) fn take_writes(&mut self, writes: Writes) -> Result<(), StateError> {
+    pub(super) fn restore_writes(&mut self, writes: Writes) -> Result<(), StateError> {
         let image = &self.image;
         match (writes, is_in_memory(&self.image)) {
             (Writes::Memory(mut saved), true) => {
@@ -82,7 +82,7 @@ impl Medium {
                 image.open(saved.into()).map_err(StateError::invalid)
             }
             (Writes::File(saved), false) => {
-                if !image::takes_writes(image, saved.is_empty())? {
+                if !image::should_restore_writes(image, saved.is_empty())? {
                     return Ok(());
                 }
                 if let Some(written) = &mut self.written {

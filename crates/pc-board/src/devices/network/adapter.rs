@@ -7,7 +7,7 @@ use pci_config::{BarKind, ConfigSpace, Header, InterruptPin, Msi, MsiMessage};
 use serde::{Deserialize, Serialize};
 use virtio_net::{Cable as _, NetFeatures};
 
-use super::{AdapterKind, Cable, NetworkConfig, Sharing};
+use super::{AdapterKind, Cable, NetworkConfig, SriovRole};
 use crate::board::{BusMemory, Claims, Place};
 use crate::devices::virtio_net::{SavedVirtioNet, SavedVirtioPairs, VirtioPci};
 use crate::section::StateError;
@@ -21,7 +21,7 @@ pub enum Adapter {
     Virtio(Box<VirtioPci>),
 }
 
-pub(super) struct Card {
+pub(super) struct NicModel {
     pub(super) adapter: Adapter,
     /// The e1000's MSI capability; virtio keeps its own MSI-X table.
     msi: Option<Msi>,
@@ -42,7 +42,7 @@ enum SavedAdapter {
     VirtioPairs(Box<SavedVirtioPairs>),
 }
 
-impl Card {
+impl NicModel {
     /// Creates the NIC and its configuration space, for a VM with `processors` vCPUs.
     pub(super) fn new(
         config: &NetworkConfig,
@@ -77,10 +77,10 @@ impl Card {
         (mac, features): ([u8; 6], NetFeatures),
         memory: &Arc<BusMemory>,
         processors: u8,
-        sharing: Sharing,
+        role: SriovRole,
     ) -> (Self, Claims) {
         let (features, pairs) = queues(features, processors);
-        let (device, claims) = VirtioPci::shared::<Cable>(mac, features, pairs, memory, sharing);
+        let (device, claims) = VirtioPci::shared::<Cable>(mac, features, pairs, memory, role);
         (Self::of(Adapter::Virtio(Box::new(device)), None), claims)
     }
 

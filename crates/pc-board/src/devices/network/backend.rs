@@ -97,7 +97,7 @@ impl Cable {
 
     pub(super) fn advance(&mut self, now: u64) {
         self.wire.advance(now, &mut self.waiting);
-        self.waiting.truncate(WAITING_MAX);
+        self.waiting.truncate(BACKLOG_MAX);
     }
 
     /// Drops the backlog.
@@ -125,7 +125,7 @@ impl Cable {
 
     pub(super) fn restore(&mut self, saved: &Section) -> Result<(), StateError> {
         let state: Saved = saved.get(1)?;
-        if state.waiting.len() > WAITING_MAX {
+        if state.waiting.len() > BACKLOG_MAX {
             return Err(StateError::invalid("the receive backlog is too long"));
         }
         self.wire.restore(&state.wire)?;
@@ -149,4 +149,4 @@ impl virtio_net::Cable for Cable {
 }
 
 /// Maximum receive backlog in frames; further frames are dropped.
-pub(super) const WAITING_MAX: usize = 1024;
+pub(super) const BACKLOG_MAX: usize = 1024;

@@ -10,7 +10,7 @@ use serde_bytes::ByteBuf;
 use virtual_lan::{Lan, Link};
 
 use super::Wire;
-use super::cable::WAITING_MAX;
+use super::backend::BACKLOG_MAX;
 use crate::section::{Section, StateError};
 
 /// One function's port.
@@ -22,7 +22,7 @@ pub(crate) struct Switch {
 struct Shared {
     wire: Box<dyn Wire>,
     /// Frames from the uplink that have not been switched yet.
-    from_cable: VecDeque<Vec<u8>>,
+    from_uplink: VecDeque<Vec<u8>>,
     frames: Frames,
 }
 
@@ -45,7 +45,7 @@ impl Switch {
     pub(crate) fn ports(functions: usize, wire: Box<dyn Wire>) -> impl Iterator<Item = Self> {
         let shared = Rc::new(RefCell::new(Shared {
             wire,
-            from_cable: VecDeque::new(),
+            from_uplink: VecDeque::new(),
             frames: Frames {
                 lan: Lan::new(functions + 1, Link::new(Duration::ZERO), 0),
                 arriving: vec![VecDeque::new(); functions],
@@ -62,18 +62,18 @@ impl Switch {
     }
 
     /// Whether this is port 0, which polls and saves the uplink.
-    fn has_cable(&self) -> bool {
+    fn owns_uplink(&self) -> bool {
         self.port == 0
     }
 }
 
 impl Shared {
     /// Forwards a frame to other functions, the uplink, or both.
-    fn carry(&mut self, from: usize, frame: &[u8], now: u64) {
+    fn forward(&mut self, from: usize, frame: &[u8], now: u64) {
         let Frames { lan, arriving } = &mut self.frames;
         let sent = lan.send(from, now, frame, |arrival| {
             match arriving.get_mut(arrival.port) {
-                Some(frames) if frames.len() < WAITING_MAX => {
+                Some(frames) if frames.len() < BACKLOG_MAX => {
                     frames.push_back((arrival.at, ByteBuf::from(arrival.frame)));
                 }
                 Some(_) => {}
@@ -86,19 +86,19 @@ impl Shared {
 
 impl Wire for Switch {
     fn send(&mut self, frame: &[u8], now: u64) {
-        self.shared().carry(self.port, frame, now);
+        self.shared().forward(self.port, frame, now);
     }
 
     fn advance(&mut self, now: u64, frames: &mut VecDeque<Vec<u8>>) {
         let mut shared = self.shared();
-        if self.has_cable() {
+        if self.owns_uplink() {
             let Shared {
-                wire, from_cable, ..
+                wire, from_uplink, ..
             } = &mut *shared;
-            wire.advance(now, from_cable);
+            wire.advance(now, from_uplink);
             let cable = shared.frames.arriving.len();
-            while let Some(frame) = shared.from_cable.pop_front() {
-                shared.carry(cable, &frame, now);
+            while let Some(frame) = shared.from_uplink.pop_front() {
+                shared.forward(cable, &frame, now);
             }
         }
         let arriving = &mut shared.frames.arriving[self.port];
@@ -109,19 +109,19 @@ impl Wire for Switch {
     fn next_deadline(&self) -> Option<u64> {
         let shared = self.shared.borrow();
         let first = shared.frames.arriving[self.port].front();
-        let cable = self.has_cable().then(|| shared.wire.next_deadline());
+        let cable = self.owns_uplink().then(|| shared.wire.next_deadline());
         let times = first.map(|(at, _)| *at).into_iter();
         times.chain(cable.flatten()).min()
     }
 
     fn resume(&mut self, now: u64) {
-        if self.has_cable() {
+        if self.owns_uplink() {
             self.shared().wire.resume(now);
         }
     }
 
     fn save(&self) -> Result<Section, StateError> {
-        if !self.has_cable() {
+        if !self.owns_uplink() {
             return Ok(Section::new(1, &()));
         }
         let shared = self.shared();
@@ -130,7 +130,7 @@ impl Wire for Switch {
     }
 
     fn restore(&mut self, saved: &Section) -> Result<(), StateError> {
-        if !self.has_cable() {
+        if !self.owns_uplink() {
             return saved.get(1);
         }
         let Saved { wire, frames } = saved.get(1)?;
@@ -140,7 +140,7 @@ impl Wire for Switch {
             || !frames.lan.is_sound()
             || frames.arriving.len() != own.arriving.len()
             || frames.arriving.iter().any(|frames| {
-                frames.len() > WAITING_MAX || !frames.iter().map(|(at, _)| at).is_sorted()
+                frames.len() > BACKLOG_MAX || !frames.iter().map(|(at, _)| at).is_sorted()
             });
         if is_other {
             return Err(StateError::invalid("the SR-IOV switch is inconsistent"));

@@ -8,7 +8,7 @@ use virtio_balloon::{BalloonFeatures, BalloonState, MemoryOwner, VirtioBalloon};
 
 use super::{Backed, Backend};
 use crate::board::BusMemory;
-use crate::memory::GivenBack;
+use crate::memory::PageReclaimer;
 use crate::section::{Section, StateError};
 
 /// A balloon in the guest's memory. [`Board::add_balloon`](crate::Board::add_balloon) puts one on
@@ -18,13 +18,13 @@ pub type MemoryBalloon = Backed<VirtioBalloon, GuestPages>;
 /// The balloon's backend, which releases guest pages to the host.
 pub struct GuestPages {
     memory: Arc<BusMemory>,
-    given: GivenBack,
+    reclaimer: PageReclaimer,
 }
 
 impl MemoryBalloon {
     pub(crate) fn new(offered: BalloonFeatures, memory: Arc<BusMemory>) -> Self {
-        let given = GivenBack::default();
-        let pages = GuestPages { memory, given };
+        let reclaimer = PageReclaimer::default();
+        let pages = GuestPages { memory, reclaimer };
         Self::over("memory balloon", VirtioBalloon::new(offered), pages)
     }
 
@@ -36,7 +36,7 @@ impl MemoryBalloon {
 
 impl MemoryOwner for GuestPages {
     fn give_back(&mut self, start: GuestAddress, length: u64) {
-        self.memory.give_back(&mut self.given, start.0, length);
+        self.memory.give_back(&mut self.reclaimer, start.0, length);
     }
 }
 

@@ -19,7 +19,7 @@ pub struct ConsoleUser {
     /// Input that the device has not accepted yet.
     typed: VecDeque<u8>,
     /// Whether the guest has produced any output.
-    shows: bool,
+    has_output: bool,
 }
 
 impl VirtioTerminal {
@@ -29,7 +29,7 @@ impl VirtioTerminal {
         let user = ConsoleUser {
             output,
             typed: VecDeque::new(),
-            shows: false,
+            has_output: false,
         };
         let device = VirtioConsole::new(ConsoleFeatures::ALL);
         Self::over(NAME, device, user)
@@ -56,7 +56,7 @@ impl VirtioTerminal {
 /// A console that cannot be written to loses output; the guest continues.
 impl Terminal for ConsoleUser {
     fn show(&mut self, text: &[u8]) {
-        self.shows = true;
+        self.has_output = true;
         let output = &mut self.output;
         let _ = output.write_all(text).and_then(|()| output.flush());
     }
@@ -66,7 +66,7 @@ impl Terminal for ConsoleUser {
     }
 
     fn has_input(&self) -> bool {
-        self.shows && !self.typed.is_empty()
+        self.has_output && !self.typed.is_empty()
     }
 
     fn input(&mut self) -> &mut VecDeque<u8> {
@@ -77,12 +77,12 @@ impl Terminal for ConsoleUser {
 impl Backend<VirtioConsole> for ConsoleUser {
     fn save(&mut self, device: &VirtioConsole) -> Result<Section, StateError> {
         let typed: Vec<u8> = self.typed.iter().copied().collect();
-        Ok(Section::new(1, &(device.state(), typed, self.shows)))
+        Ok(Section::new(1, &(device.state(), typed, self.has_output)))
     }
 
     fn restore(&mut self, device: &mut VirtioConsole, saved: &Section) -> Result<(), StateError> {
-        let (state, typed, shows): (ConsoleState, Vec<u8>, bool) = saved.get(1)?;
-        (self.typed, self.shows) = (typed.into(), shows);
+        let (state, typed, has_output): (ConsoleState, Vec<u8>, bool) = saved.get(1)?;
+        (self.typed, self.has_output) = (typed.into(), has_output);
         device.restore(state).map_err(StateError::invalid)
     }
 }

@@ -66,7 +66,7 @@ impl Backend<VirtioBlk> for MovableImage {
     }
 
     fn contents(&mut self) -> Option<u64> {
-        image::unwritten(self)
+        image::base_image_hash(self)
     }
 
     fn save(&mut self, device: &VirtioBlk) -> Result<Section, StateError> {

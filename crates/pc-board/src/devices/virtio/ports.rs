@@ -38,7 +38,7 @@ impl Ports for PortUsers {
 impl Backend<VirtioSerial> for PortUsers {
     /// Endpoints connect, send and disconnect asynchronously.
     fn look_every(&self) -> Option<u64> {
-        Some(LOOK_NS)
+        Some(POLL_INTERVAL_NS)
     }
 
     fn take_error(&mut self, _: &mut VirtioSerial) -> Option<io::Error> {
@@ -61,4 +61,4 @@ impl fmt::Debug for PortUsers {
     }
 }
 
-const LOOK_NS: u64 = 1_000_000;
+const POLL_INTERVAL_NS: u64 = 1_000_000;

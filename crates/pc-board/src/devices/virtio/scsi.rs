@@ -55,7 +55,7 @@ impl Backend<VirtioScsi> for Vec<MovableImage> {
     }
 
     fn contents(&mut self) -> Option<u64> {
-        let hashes = self.iter().filter_map(image::unwritten);
+        let hashes = self.iter().filter_map(image::base_image_hash);
         hashes.reduce(|all, hash| all.rotate_left(1) ^ hash)
     }
 

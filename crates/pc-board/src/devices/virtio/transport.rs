@@ -71,7 +71,7 @@ impl Transport {
             let index = u16::try_from(asked.trailing_zeros()).unwrap_or(0);
             asked &= asked - 1;
             if let Some(queue) = self.registers.queue(index) {
-                self.memory.before_rings(queue.config().config());
+                self.memory.before_ring_writes(queue.config().config());
                 let served = device(index, queue, &self.memory);
                 self.registers.after(index, served.ok());
             }

@@ -5,7 +5,7 @@ use virtqueue::{DriverQueue, Segment};
 use vm_memory::GuestAddress;
 
 use super::*;
-use crate::board::{RingMemory, WrittenLog};
+use crate::board::{DmaWriteLog, RingMemory};
 use guest_boot::kernel::allocate_ram;
 
 const MAC: [u8; 6] = [0x52, 0x54, 0, 0, 0, 1];
@@ -27,18 +27,18 @@ fn device() -> VirtioPci {
 
 fn device_and_function() -> (VirtioPci, ConfigSpace) {
     let ram = allocate_ram(1 << 20).unwrap();
-    let memory = Arc::new(BusMemory::new(ram, WrittenLog::default()));
-    VirtioPci::new::<Ends>(MAC, NetFeatures::ALL, 1, &memory, true)
+    let memory = Arc::new(BusMemory::new(ram, DmaWriteLog::default()));
+    VirtioPci::new::<TestBackend>(MAC, NetFeatures::ALL, 1, &memory, true)
 }
 
 /// An in-memory network backend.
 #[derive(Default)]
-struct Ends {
+struct TestBackend {
     sent: Vec<usize>,
     waiting: VecDeque<Vec<u8>>,
 }
 
-impl Cable for Ends {
+impl Cable for TestBackend {
     fn send(&mut self, frame: &[u8], _: u64) {
         self.sent.push(frame.len());
     }
@@ -54,7 +54,7 @@ impl Cable for Ends {
 
 /// Processes the transmit queue and returns the lengths of the frames sent.
 fn process(device: &mut VirtioPci) -> Vec<usize> {
-    let mut cable = Ends::default();
+    let mut cable = TestBackend::default();
     device.process(&mut cable, 0);
     cable.sent
 }
@@ -268,7 +268,7 @@ fn registers_survive_a_driver_that_writes_anything() {
         match next(4) {
             0 => device.read(offset, &mut data[..length]),
             1 => {
-                let mut cable = Ends::default();
+                let mut cable = TestBackend::default();
                 cable.waiting.push_back(vec![0xff; 60]);
                 device.receive(&mut cable, 0);
             }
@@ -280,7 +280,7 @@ fn registers_survive_a_driver_that_writes_anything() {
 
 /// Tests with three-level IOMMU tables that identity-map low memory for 00:03.0.
 #[cfg(feature = "iommu")]
-mod behind_a_unit {
+mod with_iommu {
     use pci_config::Bdf;
     use vm_memory::Bytes;
     use vtd::registers::{GCMD, IOTLB, IVT, RTADDR, SRTP, TE};
@@ -307,10 +307,10 @@ mod behind_a_unit {
                 capabilities: Capabilities::legacy(),
                 ram: ram.clone(),
             };
-            let remapping = Remapping::new(config, WrittenLog::default());
+            let remapping = Remapping::new(config, DmaWriteLog::default());
             let memory = remapping.memory_of(Bdf::new(0, 3, 0).unwrap());
             let (device, _) =
-                VirtioPci::new::<Ends>(MAC, NetFeatures::ALL, 1, &Arc::new(memory), true);
+                VirtioPci::new::<TestBackend>(MAC, NetFeatures::ALL, 1, &Arc::new(memory), true);
             let machine = Self {
                 device,
                 remapping,
@@ -328,7 +328,7 @@ mod behind_a_unit {
                 machine.poke(at, word);
             }
             for page in 0..0x80 {
-                machine.lead(page << 12, page << 12 | 3);
+                machine.map_page(page << 12, page << 12 | 3);
             }
             machine.command(RTADDR, &ROOT.to_le_bytes());
             machine.command(GCMD, &SRTP.to_le_bytes());
@@ -341,13 +341,13 @@ mod behind_a_unit {
         }
 
         /// Writes the entry of a page.
-        fn lead(&self, page: u64, entry: u64) {
+        fn map_page(&self, page: u64, entry: u64) {
             self.poke(PAGES + (page >> 12) * 8, entry);
         }
 
-        fn lead_rings(&self, base: u64) {
+        fn map_rings(&self, base: u64) {
             for page in [0x1000, 0x2000, 0x3000, 0x4000] {
-                self.lead(page, (base + page) | 3);
+                self.map_page(page, (base + page) | 3);
             }
         }
 
@@ -381,14 +381,14 @@ mod behind_a_unit {
     fn rings_are_where_the_unit_says_at_each_access() {
         let mut machine = Machine::new();
         let [old, new] = [0x1_0000, 0x2_0000];
-        machine.lead_rings(old);
+        machine.map_rings(old);
         let features = NetFeatures(NetFeatures::VERSION_1.0 | NetFeatures::ACCESS_PLATFORM.0);
         start(&mut machine.device, features);
         assert_eq!((machine.send(old, 1), machine.used(old)), (1, 1));
 
         // The driver remaps the rings. The stale translation is used until it invalidates the
         // IOTLB.
-        machine.lead_rings(new);
+        machine.map_rings(new);
         assert_eq!((machine.send(old, 2), machine.used(old)), (1, 2));
         let mut rings = vec![0; 0x5000];
         let at = GuestAddress(old);
@@ -399,7 +399,7 @@ mod behind_a_unit {
         assert_eq!(machine.used(old), 2);
 
         // The driver unmaps the used ring: the device needs a reset, and memory is unchanged.
-        machine.lead(0x4000, 0);
+        machine.map_page(0x4000, 0);
         machine.invalidate();
         machine.send(new, 4);
         assert_eq!((machine.used(old), machine.used(new)), (2, 3));

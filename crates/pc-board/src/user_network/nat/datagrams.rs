@@ -57,7 +57,7 @@ impl Nat {
             ip.set_dst_addr(self.addresses.guest);
             ip.payload_mut().copy_from_slice(piece);
             ip.fill_checksum();
-            self.cable.to_guest.push_back(frame);
+            self.queues.to_guest.push_back(frame);
         }
         self.next_poll = Some(self.now);
     }

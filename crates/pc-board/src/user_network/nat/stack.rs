@@ -9,14 +9,14 @@ use smoltcp::socket::tcp::{self, State};
 use smoltcp::wire::{HardwareAddress, IpAddress, IpCidr, IpListenEndpoint};
 
 use super::super::UserAddresses;
-use super::super::router::{Cable, ROUTER_MAC, instant, tcp_socket};
+use super::super::router::{FrameQueues, ROUTER_MAC, instant, tcp_socket};
 use super::ConnectionId;
 
 pub(super) struct Stack {
     addresses: UserAddresses,
     interface: Interface,
     sockets: SocketSet<'static>,
-    cable: Cable,
+    queues: FrameQueues,
     connections: BTreeMap<ConnectionId, Connection>,
     pub(super) next_poll: Option<u64>,
 }
@@ -24,18 +24,18 @@ pub(super) struct Stack {
 pub(super) struct Connection {
     socket: SocketHandle,
     /// The caller has seen the end of the guest's stream.
-    pub(super) is_heard: bool,
+    pub(super) eof_reported: bool,
 }
 
 impl Stack {
     /// Creates a stack whose initial sequence numbers are seeded by `number`.
     pub(super) fn new(number: u64, addresses: UserAddresses) -> Self {
-        let mut cable = Cable::default();
+        let mut queues = FrameQueues::default();
         Self {
             addresses,
-            interface: interface(&mut cable, number, &addresses),
+            interface: interface(&mut queues, number, &addresses),
             sockets: SocketSet::new(Vec::new()),
-            cable,
+            queues,
             connections: BTreeMap::new(),
             next_poll: None,
         }
@@ -51,7 +51,7 @@ impl Stack {
 
     /// Queues a frame for the next poll.
     pub(super) fn receive(&mut self, frame: &[u8], now: u64) {
-        self.cable.to_router.push_back(frame.to_vec());
+        self.queues.to_router.push_back(frame.to_vec());
         self.next_poll = Some(now);
     }
 
@@ -99,7 +99,7 @@ impl Stack {
     fn add(&mut self, id: ConnectionId, socket: tcp::Socket<'static>) {
         let connection = Connection {
             socket: self.sockets.add(socket),
-            is_heard: false,
+            eof_reported: false,
         };
         self.connections.insert(id, connection);
     }
@@ -124,11 +124,11 @@ impl Stack {
         let time = instant(now);
         let result = self
             .interface
-            .poll(time, &mut self.cable, &mut self.sockets);
-        frames.append(&mut self.cable.to_guest);
+            .poll(time, &mut self.queues, &mut self.sockets);
+        frames.append(&mut self.queues.to_guest);
         let sockets = &mut self.sockets;
         self.connections.retain(|_, known| {
-            let is_over = known.is_heard && is_over(sockets.get(known.socket));
+            let is_over = known.eof_reported && is_over(sockets.get(known.socket));
             if is_over {
                 sockets.remove(known.socket);
             }
@@ -145,10 +145,10 @@ impl Stack {
 }
 
 /// Creates a router interface that accepts any destination address.
-pub(super) fn interface(cable: &mut Cable, seed: u64, own: &UserAddresses) -> Interface {
+pub(super) fn interface(queues: &mut FrameQueues, seed: u64, own: &UserAddresses) -> Interface {
     let mut config = Config::new(HardwareAddress::Ethernet(ROUTER_MAC));
     config.random_seed = seed;
-    let mut interface = Interface::new(config, cable, instant(0));
+    let mut interface = Interface::new(config, queues, instant(0));
     interface.update_ip_addrs(|addresses| {
         let address = IpCidr::new(IpAddress::Ipv4(own.router), own.prefix());
         addresses.push(address).expect("room for one address");

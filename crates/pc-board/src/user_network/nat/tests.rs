@@ -26,7 +26,7 @@ fn asked(guest: &mut Guest<Nat>) -> (ConnectionId, SocketAddrV4) {
 }
 
 /// Reads from the guest until it closes or resets the connection.
-fn heard(guest: &mut Guest<Nat>, id: ConnectionId) -> (Vec<u8>, FromGuest) {
+fn read_to_end(guest: &mut Guest<Nat>, id: ConnectionId) -> (Vec<u8>, FromGuest) {
     let mut bytes = Vec::new();
     for _ in 0..10_000 {
         guest.step();
@@ -62,7 +62,7 @@ fn bytes_pass_both_ways_and_each_end_by_itself() {
     }
     assert_eq!(guest.socket(handle).send_slice(&request), Ok(50_000));
     guest.socket(handle).close();
-    assert_eq!(heard(&mut guest, id), (request, FromGuest::End));
+    assert_eq!(read_to_end(&mut guest, id), (request, FromGuest::End));
     let (mut sent, mut got) = (0, 0);
     while got < 300_000 {
         let room = guest.network.room(id).min(300_000 - sent);
@@ -101,7 +101,7 @@ fn a_guest_hears_of_refusals_and_others_of_its_resets() {
         guest.step();
     }
     guest.socket(handle).abort();
-    assert_eq!(heard(&mut guest, id), (Vec::new(), FromGuest::Gone));
+    assert_eq!(read_to_end(&mut guest, id), (Vec::new(), FromGuest::Gone));
     guest.step();
     assert!(guest.network.is_quiet() && guest.network.save().is_ok());
 }

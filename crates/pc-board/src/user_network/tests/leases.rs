@@ -108,8 +108,8 @@ fn another_address_is_refused_and_another_server_is_left_alone() {
     let refused = Some((DhcpMessageType::Nak, nobody, true));
     assert_eq!(asked([10, 0, 2, 99], None), refused);
     assert_eq!(asked([10, 0, 2, 99], Some(ROUTER)), refused);
-    let given = Some((DhcpMessageType::Ack, GUEST, true));
-    assert_eq!(asked([10, 0, 2, 15], Some(ROUTER)), given);
+    let reclaimer = Some((DhcpMessageType::Ack, GUEST, true));
+    assert_eq!(asked([10, 0, 2, 15], Some(ROUTER)), reclaimer);
     let other = Ipv4Address::new(10, 0, 2, 9);
     assert_eq!(asked([10, 0, 2, 15], Some(other)), None);
 }
