@@ -1,4 +1,4 @@
-//! Where packages stay from one run to the next.
+//! The on-disk cache for packages and kernels.
 
 use std::env;
 use std::fs::{self, DirBuilder, File};
@@ -10,14 +10,14 @@ use rustix::process::geteuid;
 
 use crate::{Error, Result};
 
-/// A folder that this user can write, and no other user decides about.
+/// Returns the cache directory, which this user can write and no other user controls.
 ///
-/// Beside a build it is `target/guests`. An installed program has the user's cache folder, or one
-/// for this user alone among the temporary files.
+/// In a Cargo build it is `target/guests`. An installed program uses the user's cache directory, or
+/// else a private one under the temporary directory.
 ///
 /// # Errors
 ///
-/// When there is no such place, with what was tried.
+/// If no candidate is usable. The error lists those that were tried.
 pub fn directory() -> Result<PathBuf> {
     let mut reasons = Vec::new();
     for (place, is_shared) in places() {
@@ -35,7 +35,7 @@ pub fn directory() -> Result<PathBuf> {
     ))
 }
 
-/// Places in the order in which they are tried, and whether other users have the folder above, too.
+/// The candidate directories in order, each with whether other users share its parent.
 fn places() -> Vec<(PathBuf, bool)> {
     let program = env::current_exe().unwrap_or_default();
     let mut folders = program.ancestors();
@@ -59,7 +59,7 @@ fn prepare(place: &Path, is_shared: bool) -> io::Result<PathBuf> {
             io::ErrorKind::AlreadyExists => Ok(()),
             _ => Err(error),
         })?;
-        // Whoever made the folder first decides which kernel boots.
+        // Another user who created the directory first could choose the kernel that we boot.
         let found = fs::symlink_metadata(place)?;
         if !found.is_dir() || found.uid() != geteuid().as_raw() {
             return Err(io::Error::other("it is somebody else's"));
@@ -71,7 +71,7 @@ fn prepare(place: &Path, is_shared: bool) -> io::Result<PathBuf> {
     Ok(folder)
 }
 
-/// Deletes all files of a folder but those that were written, or marked as used, last.
+/// Deletes all but the `count` most recently modified files in a directory.
 pub fn keep_newest(folder: &Path, count: usize) {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let mut files: Vec<_> = entries
@@ -80,12 +80,12 @@ pub fn keep_newest(folder: &Path, count: usize) {
     files.sort_unstable();
     let old = files.len().saturating_sub(count);
     for (_, path) in &files[..old] {
-        // Another process may have done so.
+        // Another process may have deleted it already.
         let _ = fs::remove_file(path);
     }
 }
 
-/// The file that a process locks while it looks for packages.
+/// The lock file that serializes package lookups.
 pub(crate) const LOCK: &str = "lock";
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! A kernel, its modules and busybox: Debian's or Ubuntu's by package name through apt, without
-//! root, or the host's own.
+//! Obtains a kernel, its modules and busybox, either from Debian or Ubuntu packages through apt
+//! (without root) or from the host.
 
 mod apt;
 mod commands;
@@ -21,47 +21,47 @@ use trees::kernel_in;
 pub use module_index::ModuleIndex;
 pub(crate) use trees::{kernels_in, release, release_of_build};
 
-/// What a boot needs.
+/// The files needed to boot a guest.
 #[derive(Debug)]
 pub struct Files {
     /// The kernel image.
     pub kernel: PathBuf,
     /// The busybox program.
     pub busybox: PathBuf,
-    /// Modules for the adapter, in the order in which they go in. Where the kernel has all of them
-    /// built in, its list of those is here in their place.
+    /// The NIC's modules in load order. If all are built in, this holds the path of
+    /// `modules.builtin` instead.
     pub modules: Vec<PathBuf>,
 }
 
-/// Downloads the packages unless they are there, checks them against the package index, and unpacks
-/// them.
+/// Downloads the packages unless they are cached, verifies them against the package index, and
+/// unpacks them.
 ///
 /// # Errors
 ///
-/// Without apt, network or room, and when a package is not what the index says.
+/// If apt, the network or disk space is unavailable, or a checksum does not match.
 pub fn obtain(flavour: Flavour, net: Option<Net>) -> Result<Files> {
     let apt = Apt::new(cache::directory()?)?;
     let kernel = kernel_in(&apt.kernel(flavour)?)?;
     Files::new(kernel, busybox(&apt)?, net)
 }
 
-/// The newest kernel of a version, such as 6.1 or 6.1.140, of those that the package index knows.
+/// Like [`obtain`], for the newest kernel in the package index that matches `version`, such as 6.1
+/// or 6.1.140.
 ///
 /// # Errors
 ///
-/// As those of [`obtain`]; a version that is not there is told with those that are.
+/// As [`obtain`]. For an unknown version, the error lists the available ones.
 pub fn obtain_version(version: &str, flavour: Flavour, net: Option<Net>) -> Result<Files> {
     let apt = Apt::new(cache::directory()?)?;
     let kernel = kernel_in(&apt.kernel_of(version, flavour)?)?;
     Files::new(kernel, busybox(&apt)?, net)
 }
 
-/// What is needed beside a kernel of one's own: its modules, from the tree that it was built in or
-/// where they are installed, and busybox.
+/// Finds busybox and the modules for a custom kernel, in its build tree or install location.
 ///
 /// # Errors
 ///
-/// Without a busybox, or a driver for the adapter.
+/// If busybox or the NIC's driver is missing.
 pub fn beside(kernel: &Path, net: Option<Net>) -> Result<Files> {
     let busybox = match programs::find("busybox") {
         None if has_apt() => busybox(&Apt::new(cache::directory()?)?)?,
@@ -70,7 +70,7 @@ pub fn beside(kernel: &Path, net: Option<Net>) -> Result<Files> {
     Files::new(kernel.to_path_buf(), busybox, net)
 }
 
-/// Debian's, or this host's own where that cannot be had.
+/// Debian's busybox, falling back to the host's.
 fn busybox(apt: &Apt) -> Result<PathBuf> {
     let busybox = apt.package("busybox-static");
     let busybox = busybox.and_then(|folder| busybox_in(&folder));
@@ -92,7 +92,8 @@ fn busybox_in(package: &Path) -> Result<PathBuf> {
     found.ok_or_else(|| Error::invalid("the package busybox-static", "has no busybox"))
 }
 
-/// Whether the host has what [`obtain`] needs: apt with at least one source, and `dpkg-deb`.
+/// Whether the host meets the requirements of [`obtain`]: apt with at least one source, and
+/// `dpkg-deb`.
 #[must_use]
 pub fn has_apt() -> bool {
     // Other distributions have apt without sources, or an `apt-get` that wraps their own tool.
@@ -112,23 +113,21 @@ pub fn has_apt() -> bool {
         && programs::command("apt-get").is_ok_and(has_sources)
 }
 
-/// The folder that a package of Debian's is unpacked in, downloaded and checked as those of
-/// [`obtain`] are.
+/// Downloads, verifies and unpacks a Debian package, and returns its directory.
 ///
 /// # Errors
 ///
-/// As those of [`obtain`].
+/// As [`obtain`].
 pub fn package(name: &str) -> Result<PathBuf> {
     Apt::new(cache::directory()?)?.package(name)
 }
 
-/// The folders that packages are unpacked in, and those of the packages that they need. Left out is
-/// what every Debian has, such as `dpkg` and `adduser`: a guest of [`initramfs`](crate::initramfs)
-/// has busybox in their place.
+/// Like [`package`], for several packages and their dependencies. Base system tools such as `dpkg`
+/// and `adduser` are skipped, since an [`initramfs`](crate::initramfs) guest uses busybox.
 ///
 /// # Errors
 ///
-/// As those of [`obtain`].
+/// As [`obtain`].
 pub fn packages(names: &[&str]) -> Result<Vec<PathBuf>> {
     match names {
         [] => Ok(Vec::new()),
@@ -162,7 +161,7 @@ impl Files {
         Ok(files)
     }
 
-    /// Modules for a disk on an ATA channel, in the order in which they go in.
+    /// The modules for an ATA disk, in load order.
     ///
     /// # Errors
     ///
@@ -171,12 +170,11 @@ impl Files {
         self.modules(&["sd_mod", "ata_piix"])
     }
 
-    /// Modules by name with those that they need, in the order in which they go in. What is built
-    /// into the kernel needs none.
+    /// The named modules and their dependencies, in load order. Built-in modules are skipped.
     ///
     /// # Errors
     ///
-    /// When the kernel has neither, with the option that it was built without.
+    /// If a module is missing. The error names its kernel config option, if known.
     pub fn modules(&self, names: &[&str]) -> Result<Vec<PathBuf>> {
         if names.is_empty() {
             return Ok(Vec::new());
@@ -187,12 +185,12 @@ impl Files {
         }
     }
 
-    /// The same with modules of one's own, which take the place of the kernel's and may be needed
-    /// by others.
+    /// Like [`modules`](Self::modules), plus the module files in `own`, which override the kernel's
+    /// and can satisfy dependencies.
     ///
     /// # Errors
     ///
-    /// As those of [`modules`](Self::modules).
+    /// As [`modules`](Self::modules).
     pub fn modules_with(&self, own: &[PathBuf], names: &[&str]) -> Result<Vec<PathBuf>> {
         if own.is_empty() {
             return self.modules(names);
@@ -206,7 +204,7 @@ impl Files {
         Modules::of(&tree)?.with(own).with_dependencies(&names)
     }
 
-    /// The same, without those that the kernel does not have.
+    /// Like [`modules`](Self::modules), but skips modules that the kernel lacks.
     ///
     /// # Errors
     ///
@@ -223,7 +221,7 @@ impl Files {
         modules.with_dependencies(&names.copied().collect::<Vec<_>>())
     }
 
-    /// Where the kernel's modules are. One that comes without has built in what it has.
+    /// The kernel's module tree. Without one, all drivers are assumed to be built in.
     fn tree(&self) -> Option<PathBuf> {
         trees::of(&self.kernel)
     }

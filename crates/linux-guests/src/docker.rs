@@ -1,7 +1,7 @@
 //! Docker's own daemon in a guest, for hosts that cannot run it: no root, namespaces or KVM.
 //!
-//! [`System::make`] boots Debian's packages once and saves the machine. [`Daemon::start`] resumes
-//! it with a disk for images, and [`Daemon::serve`] offers Docker's API on a socket of the host.
+//! [`System::make`] boots Debian's packages once and saves the VM. [`Daemon::start`] resumes it
+//! with a disk for images, and [`Daemon::serve`] offers Docker's API on a socket of the host.
 //!
 //! ```no_run
 //! use linux_guests::docker::{Daemon, Settings, System};
@@ -48,28 +48,28 @@ use published::Published;
 use relay::Relay;
 pub use system::{System, client};
 
-/// A folder of the host that containers can mount.
+/// A host directory that containers can mount.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub struct SharedFolder {
-    /// First, so that a folder is sorted before those in it.
+    /// The guest path. It is the first field so that parents sort before their children.
     at: String,
     path: PathBuf,
     read_only: bool,
 }
 
 impl SharedFolder {
-    /// The folder at an absolute path, which it has in the guest as well.
+    /// Shares `path` under the same absolute path in the guest.
     ///
     /// # Errors
     ///
-    /// When it is no folder, or would hide the guest's own system.
+    /// If it is not a directory, or would hide the guest's system files.
     pub fn new(path: &Path, read_only: bool) -> Result<Self> {
         let invalid = |reason| Error::invalid(path.display(), reason);
         let resolved = fs::canonicalize(path).at(path)?;
         if !resolved.is_dir() {
             return Err(invalid("it is not a folder"));
         }
-        // The guest lacks the folders that `..` leads through.
+        // The guest lacks the directories that a path with `..` traverses.
         let is_plain = path.is_absolute() && !path.iter().any(|name| name == "..");
         let at: PathBuf = if is_plain { path } else { &resolved }.iter().collect();
         if system::needs(&at) {
@@ -84,13 +84,13 @@ impl SharedFolder {
         })
     }
 
-    /// The host's folder, without symbolic links.
+    /// The host's directory, without symbolic links.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Whether the guest is kept from changing it.
+    /// Whether the share is read-only.
     #[must_use]
     pub fn is_read_only(&self) -> bool {
         self.read_only
@@ -106,8 +106,8 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Images, containers and volumes are kept in the file `disk`, which is made if it is missing.
-    /// A file with `.reserve` added to that name holds 64 MiB back for pruning a full store.
+    /// Stores images, containers and volumes in the file `disk`, which is created if missing. A
+    /// sibling file with the suffix `.reserve` sets aside 64 MiB for pruning a full store.
     #[must_use]
     pub fn new(disk: PathBuf) -> Self {
         Self {
@@ -117,7 +117,7 @@ impl Settings {
         }
     }
 
-    /// Folders that are there from the start, for containers that restart with the daemon.
+    /// Sets directories to share at startup, for containers that restart with the daemon.
     #[must_use]
     pub fn with_folders(self, folders: Vec<SharedFolder>) -> Self {
         Self { folders, ..self }
@@ -135,7 +135,7 @@ impl Settings {
 pub struct Daemon {
     guest: Guest,
     api: Api,
-    /// With the device and inode that each had: a path may lead to a new folder later.
+    /// Each share with its device and inode number, to detect a replaced directory.
     folders: Vec<(SharedFolder, (u64, u64))>,
     shares: usize,
     disk: PathBuf,
@@ -144,12 +144,12 @@ pub struct Daemon {
 }
 
 impl Daemon {
-    /// Resumes the machine that `system` has saved, and returns when Docker answers. `ended` is
-    /// called on another thread when the machine ends, also after an error.
+    /// Restores the snapshot created by `system`, and returns once Docker responds. `ended` is
+    /// called on another thread when the VM stops, even after an error.
     ///
     /// # Errors
     ///
-    /// When a file cannot be used, or the daemon does not start: with the end of its log.
+    /// If a file is unusable or the daemon does not start. The error includes the tail of its log.
     pub fn start(
         system: System,
         saved: &Path,
@@ -168,7 +168,7 @@ impl Daemon {
         };
         match daemon.prepare(settings) {
             Ok(()) => Ok(daemon),
-            // If the machine has crashed, that is the cause.
+            // If the VM has crashed, that is the cause.
             Err(error) => {
                 let _ = daemon.guest.run("stop Docker's daemon", "stop_daemon");
                 Err(daemon.guest.wait().err().unwrap_or(error))
@@ -195,8 +195,8 @@ impl Daemon {
         self.guest.run("start Docker's daemon", script)
     }
 
-    /// Mounts the disk. A new one gets its name after it is formatted, so that no damaged disk is
-    /// ever taken for an empty one.
+    /// Mounts the disk. A new disk is renamed into place only after formatting, so that a damaged
+    /// disk is never mistaken for an empty one.
     fn attach(&self, disk: &Path) -> Result<()> {
         let is_new = !disk.try_exists().at(disk)?;
         let mut file = disk.to_path_buf();
@@ -215,7 +215,7 @@ impl Daemon {
         let device = VirtioDisk::with_serial(MovableImage::from(image), "images");
         self.guest
             .plug(|board, ram| board.plug(|socket| VirtioSlot::new(device, ram, socket)))?;
-        // Files of the host must not come from the guest's future.
+        // Round up, so that host files never have timestamps in the guest's future.
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let now = now.unwrap_or_default().as_secs() + 1;
         let format = if is_new { "format_disk" } else { "" };
@@ -229,11 +229,11 @@ impl Daemon {
         Ok(())
     }
 
-    /// Mounts a folder in the guest until the daemon stops, unless the guest has it already.
+    /// Mounts a directory in the guest until the daemon stops, unless the guest has it already.
     ///
     /// # Errors
     ///
-    /// When it cannot be opened, or the machine has no room for another device.
+    /// When it cannot be opened, or the VM has no room for another device.
     pub fn share(&mut self, folder: &SharedFolder) -> Result<()> {
         let identity = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino()));
         let at = Path::new(&folder.at);
@@ -262,14 +262,14 @@ impl Daemon {
         Ok(())
     }
 
-    /// Serves Docker's API to the clients of a socket, on other threads. Published TCP ports are
-    /// open on the host's loopback interface before a client hears that its container has started.
+    /// Serves Docker's API on `listener` from background threads. Published TCP ports are opened on
+    /// the host's loopback interface before the client learns that its container has started.
     ///
-    /// A client has root in the guest, and so can change all shared folders.
+    /// A client has root in the guest, and so can change all shared directories.
     ///
     /// # Errors
     ///
-    /// When the host has no more threads.
+    /// If a thread cannot be spawned.
     pub fn serve(&self, listener: UnixListener) -> Result<()> {
         let published = Arc::new(Published::new(self.api.clone()));
         published.follow_events()?;
@@ -287,11 +287,11 @@ impl Daemon {
         self.space_limit.is_some() || space::is_low(&self.disk)
     }
 
-    /// Stops containers and the daemon, unmounts the disk, and ends the machine.
+    /// Stops containers and the daemon, unmounts the disk, and ends the VM.
     ///
     /// # Errors
     ///
-    /// When the machine has crashed, or the host has refused a write to the disk.
+    /// When the VM has crashed, or the host has refused a write to the disk.
     pub fn stop(self) -> Result<()> {
         let stopped = self.guest.run("stop Docker's daemon", "stop_daemon");
         self.guest.wait().and(stopped)
@@ -320,8 +320,8 @@ fn surroundings() -> String {
     script
 }
 
-/// Where Docker starts counting the ports that it picks. They must be free on the host, so they are
-/// above those that Linux picks, in a stretch that no other daemon is using.
+/// The first port for Docker's dynamic allocation. The ports must be free on the host, so this
+/// picks an unused range above Linux's ephemeral ports.
 fn first_random_port() -> u16 {
     let is_free = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
     let random = getrandom::u32().unwrap_or_default().to_le_bytes()[0];

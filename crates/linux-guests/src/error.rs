@@ -1,4 +1,4 @@
-//! What can fail around a guest.
+//! The crate's error type.
 
 use std::error::Error as StdError;
 use std::path::{Path, PathBuf};
@@ -7,65 +7,65 @@ use std::{fmt, io};
 use machine::kernel::{GuestError, LoadError};
 use machine::{BuildError, MachineStateError, Unfinished};
 
-/// The result of what this crate does.
+/// A result with this crate's [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// What has failed, and what to do where that is known.
+/// A failure, with a remedy if one is known.
 ///
-/// `{:#}` also prints the reasons behind it, in one line.
+/// `{:#}` also prints the chain of causes on one line.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Error {
-    /// A file or folder of this host cannot be used.
+    /// A file or directory of this host cannot be used.
     File {
-        /// Its path.
+        /// The affected path.
         path: PathBuf,
-        /// The host's reason.
+        /// The underlying error.
         source: io::Error,
     },
-    /// This host does not do something.
+    /// An operation on the host failed.
     Host {
-        /// What it should do.
+        /// The attempted operation.
         action: String,
-        /// The host's reason.
+        /// The underlying error.
         source: Box<dyn StdError + Send + Sync>,
     },
-    /// This host refuses a thread, a socket or the like.
+    /// The host denied a resource, such as a thread or a socket.
     Io(io::Error),
-    /// Something is not there: a program, a package, a kernel's module.
+    /// A program, package or kernel module is missing.
     Missing {
-        /// What.
+        /// A description of the missing item.
         what: String,
-        /// What to do; empty if there is nothing.
+        /// The suggested fix; empty if none is known.
         remedy: String,
     },
-    /// A file, a package or an argument is not what it should be.
+    /// A file, package or argument is invalid.
     Invalid {
-        /// Which.
+        /// The invalid item.
         what: String,
-        /// What is wrong with it.
+        /// Why it is invalid.
         reason: String,
     },
     /// A program of this host has failed.
     Program {
-        /// Its name.
+        /// The program's name.
         name: String,
-        /// What it says.
+        /// The program's error message.
         reason: String,
     },
-    /// The guest has ended, or does not do what it should.
+    /// The guest exited or misbehaved.
     Guest {
-        /// What has happened.
+        /// A description of the failure.
         reason: String,
-        /// What it has printed.
+        /// The guest's output.
         printed: String,
     },
-    /// The guest's machine cannot be built, saved or run.
+    /// The guest's VM cannot be built, saved or run.
     Machine(Box<dyn StdError + Send + Sync>),
 }
 
 impl Error {
-    /// Something that is not there, and what to do.
+    /// Creates an [`Error::Missing`].
     pub(crate) fn missing(what: impl Into<String>, remedy: impl Into<String>) -> Self {
         let (what, remedy) = (what.into(), remedy.into());
         Self::Missing { what, remedy }
@@ -147,13 +147,13 @@ of_the_machine!(
     Unfinished
 );
 
-/// Says which file an error is about, or what the host should have done.
+/// Adds context to an error: a path or the attempted operation.
 pub(crate) trait Named<T, E> {
-    /// The error is about a file or folder.
+    /// Attaches the affected path.
     fn at(self, path: &Path) -> Result<T>
     where
         E: Into<io::Error>;
-    /// The host could not do this.
+    /// Attaches the attempted operation.
     fn doing(self, action: impl FnOnce() -> String) -> Result<T>
     where
         E: Into<Box<dyn StdError + Send + Sync>>;
@@ -191,7 +191,7 @@ mod tests {
         let error = Err::<(), _>(missing()).at(Path::new("/x")).unwrap_err();
         assert_eq!(error.to_string(), "/x");
         assert_eq!(format!("{error:#}"), format!("/x: {}", missing()));
-        // As programs with `anyhow` print it.
+        // The output is the same through `anyhow`.
         let error = anyhow::Error::from(error);
         assert_eq!(format!("{error:#}"), format!("/x: {}", missing()));
         let error = Error::missing("there is no busybox", "install it");

@@ -1,4 +1,4 @@
-//! Disks with ext4, made and judged by programs of the package e2fsprogs.
+//! Creates, checks and reads ext4 images with e2fsprogs.
 
 use std::path::Path;
 use std::process::Output;
@@ -6,32 +6,31 @@ use std::process::Output;
 use crate::error::Named;
 use crate::{Error, Result, programs};
 
-/// Whether a disk begins as ext4 does, or its forerunners.
+/// Whether `disk` has an ext2, ext3 or ext4 superblock.
 #[must_use]
 pub fn begins(disk: &[u8]) -> bool {
     // `s_magic` of the superblock, which begins at 1024.
     disk.get(1080..1082) == Some(&[0x53, 0xef])
 }
 
-/// Makes a disk of so many MiB with an empty file system.
+/// Creates an image of `mebibytes` MiB with an empty file system.
 ///
 /// # Errors
 ///
-/// When e2fsprogs is not there, or says no.
+/// If e2fsprogs is missing or fails.
 pub fn make(disk: &Path, mebibytes: u32) -> Result<()> {
     let size = format!("{mebibytes}M");
     let made = run("mke2fs", &["-q", "-t", "ext4"], disk, &[&size])?;
     ensure_accepted("mke2fs", &made, &[0])
 }
 
-/// Plays a disk's journal, as a guest does that mounts it after a loss of power, and finds nothing
-/// wrong afterwards.
+/// Replays the journal, as a mount after a power loss would, then checks the file system.
 ///
 /// # Errors
 ///
-/// With what is wrong, and as [`make`].
+/// If the file system is damaged, and as [`make`].
 pub fn check(disk: &Path) -> Result<()> {
-    // The first puts right what a journal leaves to it, and refuses what is broken.
+    // The first pass replays the journal and makes safe repairs; the second must find nothing.
     for (options, accepts) in [("-fp", &[0, 1][..]), ("-fn", &[0])] {
         let checked = run("e2fsck", &[options], disk, &[])?;
         ensure_accepted("e2fsck", &checked, accepts)?;
@@ -39,20 +38,20 @@ pub fn check(disk: &Path) -> Result<()> {
     Ok(())
 }
 
-/// What a file on the disk holds.
+/// Reads a file from the image.
 ///
 /// # Errors
 ///
-/// When it is not there, and as [`make`].
+/// If the file does not exist, and as [`make`].
 pub fn read(disk: &Path, file: &str) -> Result<Vec<u8>> {
     debug(disk, &format!("cat {file}"))
 }
 
-/// Copies all files of the disk into a folder of this host, which must be there.
+/// Copies all files from the image into an existing host directory.
 ///
 /// # Errors
 ///
-/// What the folder does not take, and as [`make`].
+/// If the directory cannot be written, and as [`make`].
 pub fn copy(disk: &Path, into: &Path) -> Result<()> {
     debug(disk, &format!("rdump / \"{}\"", into.display())).map(drop)
 }
@@ -60,8 +59,8 @@ pub fn copy(disk: &Path, into: &Path) -> Result<()> {
 fn debug(disk: &Path, request: &str) -> Result<Vec<u8>> {
     let answered = run("debugfs", &["-R", request], disk, &[])?;
     let said = String::from_utf8_lossy(&answered.stderr);
-    // It says its version first, and succeeds whatever happens. Who is not root has all files as
-    // one's own.
+    // debugfs always exits with 0, so check stderr. Skip its version banner, and the chown errors
+    // that non-root users get.
     let said: Vec<_> = said
         .lines()
         .skip(1)
@@ -107,7 +106,7 @@ mod tests {
         copy(&disk, folder.path()).unwrap();
         assert!(folder.path().join("lost+found").is_dir());
         assert!(copy(&disk, &folder.path().join("none")).is_err());
-        // The group descriptors.
+        // Corrupt the group descriptors.
         bytes[4096..8192].fill(7);
         std::fs::write(&disk, bytes).unwrap();
         assert!(check(&disk).is_err());

@@ -1,4 +1,4 @@
-//! gdb on a guest of our own processor, which can go back, too.
+//! A gdb stub with reverse execution, for guests on the `x86-dbt` engine.
 
 mod floating_point;
 mod monitor;
@@ -20,58 +20,58 @@ use target::{Debugged, Failure};
 use crate::error::Named;
 use crate::{Error, Result};
 
-/// Where debuggers come to.
+/// Listens for gdb connections.
 #[derive(Debug)]
 pub struct Server(TcpListener);
 
-/// What a debugger has left of the guest.
+/// The guest's state at the end of a debug session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Left {
-    /// It goes on.
+    /// The debugger detached, and the guest can continue.
     Running,
-    /// It ended under the debugger.
+    /// The guest stopped during the session.
     Ended(Stop),
-    /// The debugger wants no more of it.
+    /// The debugger killed the guest.
     Killed,
 }
 
-/// What becomes of a guest's output while a debugger moves it about.
+/// Handles guest output during a debug session.
 pub trait Screen {
-    /// From here on the guest says again what it has said, or that is over.
+    /// Mutes or unmutes output. It is muted while the guest re-executes instructions.
     fn mute(&mut self, muted: bool);
-    /// Prints what the guest has written to the port for debuggers.
+    /// Prints output from the debug console.
     fn print(&mut self, bytes: &[u8]);
 }
 
-/// How a machine comes to its debugger.
+/// The options of a debug session.
 #[derive(Debug)]
 pub struct Way {
-    /// That by which it can go back.
+    /// The state for reverse execution.
     pub travel: Travel,
-    /// What comes to the guest is known, and so is what it does: the debugger can change nothing.
+    /// Whether the session replays a recording, in which case gdb cannot modify the guest.
     pub is_recorded: bool,
-    /// The debugger finds a recorded run at its end.
+    /// Whether to start at the end of the recording.
     pub from_end: bool,
 }
 
 impl Server {
-    /// Waits on a port of this host, any free one if it is 0.
+    /// Listens on a loopback port; 0 picks a free one.
     ///
     /// # Errors
     ///
-    /// When the port is taken.
+    /// When the port is in use.
     pub fn new(port: u16) -> Result<Self> {
-        // A debugger can do everything to the guest: only programs of this host may come.
+        // A debugger has full control of the guest, so accept only local connections.
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port));
         let listener = listener.doing(|| format!("wait for gdb on port {port}"))?;
         Ok(Self(listener))
     }
 
-    /// Where it waits.
+    /// The listening address.
     ///
     /// # Errors
     ///
-    /// What the host says.
+    /// If the socket cannot be queried.
     pub fn address(&self) -> io::Result<SocketAddr> {
         self.0.local_addr()
     }
@@ -80,17 +80,17 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// What the host says.
+    /// If `accept` fails.
     pub fn wait(&self) -> io::Result<TcpStream> {
         self.0.set_nonblocking(false)?;
         ready(self.0.accept()?.0)
     }
 
-    /// A debugger that has come.
+    /// Accepts a pending connection without blocking.
     ///
     /// # Errors
     ///
-    /// What the host says.
+    /// If `accept` fails.
     pub fn look(&self) -> io::Result<Option<TcpStream>> {
         self.0.set_nonblocking(true)?;
         match self.0.accept() {
@@ -107,12 +107,12 @@ fn ready(stream: TcpStream) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Lets the debugger at the other end of `stream` do with a machine what it likes. The machine is
-/// as far as it has come at most then, and what it went by is given back.
+/// Runs a debug session on `stream`. Leaves the VM at the furthest instruction that it reached, and
+/// returns the outcome and the replay log.
 ///
 /// # Errors
 ///
-/// When the machine cannot go on.
+/// If the VM cannot continue.
 pub fn debug(
     stream: TcpStream,
     (engine, board): (&mut DbtEngine, &mut Board),
@@ -134,7 +134,7 @@ pub fn debug(
             let failure = failure.map(|Failure(error)| error);
             return Err(failure.unwrap_or_else(|| Error::program("gdb", "the guest cannot resume")));
         }
-        // Its connection has ended without a word.
+        // Treat a dropped connection as a detach.
         Err(error) if error.is_connection_error() => Left::Running,
         Err(error) => return Err(Error::program("gdb", error.to_string())),
     };

@@ -1,4 +1,4 @@
-//! Which guest, on which network adapter.
+//! The choices of guest kernel and NIC.
 
 use clap::ValueEnum;
 use machine::AdapterKind;

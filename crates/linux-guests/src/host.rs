@@ -8,12 +8,11 @@ use std::time::SystemTime;
 use crate::debian::{self, Files};
 use crate::{Error, Net, Result, programs};
 
-/// The kernel that the host runs, or its newest one that can be read, with its modules and the
-/// host's busybox.
+/// Finds the host's running kernel, or else its newest readable one, with its modules and busybox.
 ///
 /// # Errors
 ///
-/// Names what is missing, and what to do.
+/// If one of them is missing. The error suggests a fix.
 pub fn obtain(net: Option<Net>) -> Result<Files> {
     let running = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let kernel = kernel(Path::new("/"), running.trim())?;

@@ -1,4 +1,4 @@
-//! The initial RAM disk: busybox as init and shell, in a cpio archive.
+//! Builds an initramfs: a cpio archive with busybox as init and shell.
 
 mod archive;
 mod caller;
@@ -26,22 +26,22 @@ pub use streams::Streams;
 pub use trees::of_folders;
 pub(crate) use trees::of_folders_without;
 
-/// What the guest prints when user space is up; the session takes the time then.
+/// The line that the guest prints once user space is up; used to time the boot.
 pub const READY: &str = "softmetal: user space is up";
 
-/// What the guest prints when its commands had files of the host and failed; their exit code
-/// follows. With [`Streams`] it reports the code instead.
+/// The prefix of the exit code that the guest prints when commands on shared files fail. With
+/// [`Streams`] the code goes to the control port instead.
 pub const FAILED: &str = "softmetal: the commands failed with code ";
 
-/// What the guest prints before it ends without what it was to have; what that is follows.
+/// The prefix of the message that the guest prints before it powers off after a setup failure.
 pub const CANNOT: &str = "softmetal: cannot ";
 
 /// How the guest's interface gets its address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Addressing {
-    /// It asks for one.
+    /// The guest uses DHCP.
     Dhcp,
-    /// The guest's commands see to it.
+    /// The guest's commands configure the address.
     Manual,
 }
 
@@ -65,7 +65,7 @@ pub fn build(
     .build()
 }
 
-/// The archive of a guest with more than [`build`] gives it.
+/// An initramfs builder, with more options than [`build`].
 #[derive(Clone, Debug)]
 pub struct RamDisk<'a> {
     busybox: &'a [u8],
@@ -93,25 +93,25 @@ pub struct RamDisk<'a> {
 /// Files of the host that the guest sees, shared by the tag [`SHARE`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostFiles {
-    /// Where the guest has the shared folder.
+    /// The mount point in the guest.
     pub at: String,
-    /// Whether the guest's programs are the host's: the folder [`TOOLS`] is `/` then, and `at` is
-    /// where the host has the folder.
+    /// Whether the guest runs the host's programs. The [`TOOLS`] share is then its root, and `at`
+    /// equals the host path.
     pub tools: bool,
 }
 
-/// A folder of the host that has the guest's whole system, which starts there.
+/// A host directory that the guest boots from as its root file system.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SharedRoot {
-    /// The folder's tag.
+    /// The directory's tag.
     pub tag: String,
-    /// What the kernel mounts 9p folders with (`rootflags=`).
+    /// The 9p mount options (`rootflags=`).
     pub options: String,
-    /// The program that is started, with its arguments.
+    /// The init program and its arguments.
     pub init: String,
 }
 
-/// The tag of a shared folder.
+/// The tag of a shared directory.
 pub const SHARE: &str = "share";
 /// The tag of the host's root.
 pub const TOOLS: &str = "tools";
@@ -144,40 +144,38 @@ impl<'a> RamDisk<'a> {
         }
     }
 
-    /// Has the guest run `commands` and power off instead, if there are any.
+    /// Makes the guest run `commands` and power off instead of offering a shell.
     #[must_use]
     pub fn with_commands(self, commands: Option<&'a str>) -> Self {
         Self { commands, ..self }
     }
 
-    /// Modules for the network adapter, in the order in which they go in; the guest then brings the
-    /// interface up.
+    /// Sets the NIC's modules, in load order. The guest then brings the interface up.
     #[must_use]
     pub fn with_network(self, network: &'a [PathBuf]) -> Self {
         Self { network, ..self }
     }
 
-    /// Modules for disks, likewise.
+    /// Sets the disk modules, in load order.
     #[must_use]
     pub fn with_disk(self, disk: &'a [PathBuf]) -> Self {
         Self { disk, ..self }
     }
 
-    /// Modules that the guest loads when it needs them, such as file systems; each comes after
-    /// those that it needs.
+    /// Sets modules to load on demand, such as file systems. Each must follow its dependencies.
     #[must_use]
     pub fn with_drivers(self, drivers: &'a [PathBuf]) -> Self {
         Self { drivers, ..self }
     }
 
-    /// Mounts files of the host, and runs the commands there; the modules that it takes are
-    /// [`with_disk`](Self::with_disk)'s.
+    /// Mounts a host directory and runs the commands in it. Pass the required modules to
+    /// [`with_disk`](Self::with_disk).
     #[must_use]
     pub fn with_host_files(self, files: Option<&'a HostFiles>) -> Self {
         Self { files, ..self }
     }
 
-    /// Mounts the folder [`TOOLS`] by virtio-fs instead of 9p.
+    /// Mounts the directory [`TOOLS`] by virtio-fs instead of 9p.
     #[must_use]
     pub fn with_virtio_fs_tools(self, virtio_fs_tools: bool) -> Self {
         Self {
@@ -186,27 +184,25 @@ impl<'a> RamDisk<'a> {
         }
     }
 
-    /// Mounts further folders of the host, each by its tag, at its place.
+    /// Mounts more host directories, each given as tag and mount point.
     #[must_use]
     pub fn with_folders(self, folders: &'a [(String, String)]) -> Self {
         Self { folders, ..self }
     }
 
-    /// Has a user run the commands whom the guest knows by name; else root does.
+    /// Runs the commands as this guest user instead of root.
     #[must_use]
     pub fn with_user(self, user: Option<&'a str>) -> Self {
         Self { user, ..self }
     }
 
-    /// The kernel may be anybody's: the guest names the options that it was built without, of those
-    /// that it takes.
+    /// Makes the guest check a custom kernel for required config options and report missing ones.
     #[must_use]
     pub fn with_own_kernel(self, own_kernel: bool) -> Self {
         Self { own_kernel, ..self }
     }
 
-    /// Starts the processors that the kernel has left out, as with `maxcpus=1`, once the guest is
-    /// set up.
+    /// After setup, brings online the vCPUs that the kernel skipped, as with `maxcpus=1`.
     #[must_use]
     pub fn with_late_processors(self, late_processors: bool) -> Self {
         Self {
@@ -215,22 +211,22 @@ impl<'a> RamDisk<'a> {
         }
     }
 
-    /// The guest waits for what [`start`](Self::start) makes, so that a machine which is saved then
-    /// can run any commands.
+    /// Makes the guest wait for the script from [`start`](Self::start), so that a snapshot taken at
+    /// that point can run any commands.
     #[must_use]
     pub fn with_commands_later(self, later: bool) -> Self {
         Self { later, ..self }
     }
 
-    /// Mounts this disk, such as `/dev/vda`, and starts the system that is on it, in place of the
-    /// commands and the shell. With [`Streams`] the commands run in that system's files.
+    /// Boots the system on this disk, such as `/dev/vda`, instead of running commands or a shell.
+    /// With [`Streams`], the commands run with that disk as their root.
     #[must_use]
     pub fn with_root(self, root: Option<&'a str>) -> Self {
         Self { root, ..self }
     }
 
-    /// Mounts this folder of the host and starts the system there, as a kernel does by itself that
-    /// has the drivers built in.
+    /// Boots from a shared host directory, as a kernel with built-in drivers could without an
+    /// initramfs.
     #[must_use]
     pub fn with_shared_root(self, shared_root: Option<&'a SharedRoot>) -> Self {
         Self {
@@ -239,13 +235,13 @@ impl<'a> RamDisk<'a> {
         }
     }
 
-    /// Has the commands' streams apart, and their exit code reported.
+    /// Connects the commands' standard streams to the host, and reports their exit code.
     #[must_use]
     pub fn with_streams(self, streams: Option<Streams>) -> Self {
         Self { streams, ..self }
     }
 
-    /// Adds programs, by their path without the first slash.
+    /// Adds executables, each with its path relative to the root.
     #[must_use]
     pub fn with_programs(self, programs: &'a [(String, Vec<u8>)]) -> Self {
         Self { programs, ..self }
@@ -318,12 +314,12 @@ impl<'a> RamDisk<'a> {
         archive.finish()
     }
 
-    /// What tells this RAM disk from others, without making it: all that it is made of, and its
-    /// files by their age.
+    /// A cache key for this initramfs, computed without building it. It covers the settings, the
+    /// programs, and each module's size and mtime.
     ///
     /// # Errors
     ///
-    /// When a module is not there.
+    /// If a module is missing.
     pub fn identity(&self) -> io::Result<String> {
         let mut contents = DefaultHasher::new();
         (self.busybox, self.programs).hash(&mut contents);
@@ -333,7 +329,7 @@ impl<'a> RamDisk<'a> {
             ..self.clone()
         };
         if self.later {
-            // What `start` says is not in here.
+            // Exclude the settings that `start` sends later.
             described = Self {
                 commands: None,
                 files: None,
@@ -343,7 +339,7 @@ impl<'a> RamDisk<'a> {
                 ..described
             };
         }
-        // Where folders are is told later, but not how many there are.
+        // Mount points are sent later, but the number of shares is fixed.
         let files = self.files.map(|files| (files.tools, self.folders.len()));
         let contents = contents.finish();
         let mut identity = format!("{described:?} {contents} {files:?}");
@@ -355,12 +351,12 @@ impl<'a> RamDisk<'a> {
         Ok(identity)
     }
 
-    /// Adds the modules that go in at the start; what loads them.
+    /// Adds the boot-time modules, and returns the commands that load them.
     fn modules(&self, archive: &mut Archive) -> io::Result<String> {
         let mut setup = String::new();
         let mut known = HashSet::new();
         for file in self.disk.iter().chain(self.network) {
-            // Else it is the list of what needs no file.
+            // Skip the `modules.builtin` placeholder.
             let Some(module) = modules::name(file) else {
                 continue;
             };

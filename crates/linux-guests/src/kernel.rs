@@ -1,4 +1,4 @@
-//! Kernels that are unpacked once: where XZ packed one, that takes as long as the half of its boot.
+//! Caches decompressed kernels. XZ decompression takes about half as long as a boot.
 
 use std::fs::{self, File, FileTimes};
 use std::os::unix::fs::MetadataExt;
@@ -10,12 +10,11 @@ use sha2::{Digest, Sha256};
 
 use crate::{cache, new_file};
 
-/// Reads a kernel as it starts soonest: a bzImage that can be unpacked here is, and is kept so for
-/// the next time.
+/// Reads a kernel. If possible, a bzImage is decompressed on the host and cached, for faster boots.
 ///
 /// # Errors
 ///
-/// When the file cannot be read, or is packed as a whole and damaged.
+/// If the file is unreadable, or is a damaged compressed file.
 pub fn read(path: &Path) -> Result<KernelImage, LoadError> {
     let kept = cache::directory().ok().and_then(|folder| {
         let folder = folder.join("unpacked");
@@ -26,14 +25,14 @@ pub fn read(path: &Path) -> Result<KernelImage, LoadError> {
 }
 
 fn read_through(path: &Path, kept: Option<&Path>) -> Result<KernelImage, LoadError> {
-    // Earlier versions did not wait until the disk had a kernel: a power cut left its file empty,
-    // or full of zeros.
+    // Earlier versions did not sync the cached file, so a power cut may have left it empty or
+    // zeroed.
     let is_whole = |bytes: &Vec<u8>| bytes.first().is_some_and(|&first| first != 0);
     let found = kept.and_then(|kept| fs::read(kept).ok());
     if let Some(bytes) = found.filter(is_whole) {
         let now = FileTimes::new().set_modified(SystemTime::now());
         let file = kept.and_then(|kept| File::options().append(true).open(kept).ok());
-        // That it is used is worth a word, and no more.
+        // Best effort: mark the file as recently used.
         let _ = file.map(|file| file.set_times(now));
         return Ok(KernelImage {
             name: path.display().to_string(),
@@ -44,7 +43,7 @@ fn read_through(path: &Path, kept: Option<&Path>) -> Result<KernelImage, LoadErr
     let Some(unpacked) = kernel.unpacked() else {
         return Ok(kernel);
     };
-    // A host without room for it unpacks it again.
+    // If caching fails, the next run decompresses the kernel again.
     let _ = kept.map(|kept| keep(kept, &unpacked.bytes));
     Ok(unpacked)
 }
@@ -55,7 +54,7 @@ fn keep(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     Ok(())
 }
 
-/// A name for the file as it is now.
+/// A cache key that changes whenever the file does.
 fn name(path: &Path) -> Option<PathBuf> {
     let path = fs::canonicalize(path).ok()?;
     let file = path.metadata().ok()?;
@@ -71,7 +70,7 @@ fn name(path: &Path) -> Option<PathBuf> {
     Some(digits.collect::<String>().into())
 }
 
-/// Kernels that are kept, of some 50 MiB each.
+/// Maximum number of cached kernels, of about 50 MiB each.
 const KEPT: usize = 8;
 
 #[cfg(test)]
@@ -87,7 +86,7 @@ mod tests {
         assert_eq!(name(&path).unwrap(), first);
         fs::write(&path, "other").unwrap();
         assert_ne!(name(&path).unwrap(), first);
-        // Nothing is there to unpack, and nothing is kept.
+        // An uncompressed kernel is not cached.
         let kept = folder.path().join("kept");
         let kernel = read_through(&path, Some(&kept)).unwrap();
         assert_eq!((&kernel.bytes[..], kept.exists()), (&b"other"[..], false));

@@ -1,4 +1,4 @@
-//! Files that a guest does not get, though they are in a folder that it is given.
+//! Reports files that were skipped while copying a directory into a guest.
 
 use std::fmt::Display;
 use std::fs::{FileType, Metadata};
@@ -7,7 +7,7 @@ use std::path::Path;
 
 use crate::output::say;
 
-/// What was passed over while a folder was read, to be told once.
+/// Collects skipped files for a single warning.
 #[derive(Debug, Default)]
 pub(crate) struct LeftOut {
     first: Vec<String>,
@@ -22,12 +22,12 @@ impl LeftOut {
         }
     }
 
-    /// Notes a file that is none to be read, such as a socket.
+    /// Records a special file, such as a socket.
     pub(crate) fn add_special(&mut self, path: &Path, metadata: &Metadata) {
         self.add(path, kind(metadata.file_type()));
     }
 
-    /// Notes `path` if it is a symbolic link without a target, and returns whether it is.
+    /// Records `path` if it is a dangling symlink, and returns whether it is.
     pub(crate) fn add_if_dangling(&mut self, path: &Path) -> bool {
         let is_dangling = path.is_symlink() && !path.exists();
         if is_dangling {
@@ -36,7 +36,7 @@ impl LeftOut {
         is_dangling
     }
 
-    /// One line for all, if there are any.
+    /// The warning, if any file was skipped.
     pub(crate) fn line(&self) -> Option<String> {
         let more = match self.count - self.first.len() {
             0 => String::new(),
@@ -61,7 +61,7 @@ fn kind(file: FileType) -> &'static str {
     }
 }
 
-/// Names in the line.
+/// Maximum number of files named in the warning.
 const NAMED: usize = 3;
 
 #[cfg(test)]

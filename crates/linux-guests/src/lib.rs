@@ -31,6 +31,6 @@ pub mod unikernel;
 pub use error::{Error, Result};
 pub use guest::{Flavour, Net};
 pub use lines::Lines;
-/// The guests' machine, whose types this crate's functions take.
+/// The VMM crate whose types appear in this API.
 pub use machine;
 pub use packed::Packed;

@@ -1,4 +1,4 @@
-//! What a program that is linked dynamically needs beside itself.
+//! Finds the shared libraries of a dynamically linked program.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -10,15 +10,14 @@ use object::elf::FileHeader64;
 use object::read::elf::{FileHeader, ProgramHeader};
 use rustix::fs::{MemfdFlags, memfd_create};
 
-/// The loader and the libraries of a program, by their path on this host, with what they hold; none
-/// for a static one.
+/// The host paths and contents of a program's loader and libraries; empty for a static program.
 pub(crate) fn of(program: &[u8]) -> io::Result<Vec<(String, Vec<u8>)>> {
     let Some(loader) = loader(program) else {
         return Ok(Vec::new());
     };
     let mut file = File::from(memfd_create("program", MemfdFlags::CLOEXEC)?);
     file.write_all(program)?;
-    // The loaders of glibc and musl both say what they would load, and from where.
+    // The glibc and musl loaders both support `--list`.
     let path = format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd());
     let listed = Command::new(&loader).args(["--list", &path]).output()?;
     if !listed.status.success() {
@@ -34,7 +33,7 @@ pub(crate) fn of(program: &[u8]) -> io::Result<Vec<(String, Vec<u8>)>> {
     paths.into_iter().map(read).collect()
 }
 
-/// The interpreter that the program names.
+/// The program's ELF interpreter.
 fn loader(program: &[u8]) -> Option<String> {
     let header = FileHeader64::<Endianness>::parse(program).ok()?;
     let endian = header.endian().ok()?;

@@ -15,7 +15,7 @@ pub fn memory() -> Option<u64> {
     lowest(Path::new(ROOT), &groups, "memory", &files)
 }
 
-/// Bytes of memory that the host has, if `/proc` says so.
+/// The host's total memory in bytes, from `/proc/meminfo`.
 #[must_use]
 pub fn host_memory() -> Option<u64> {
     let text = fs::read_to_string("/proc/meminfo").ok()?;
@@ -26,7 +26,7 @@ pub fn host_memory() -> Option<u64> {
     kib.checked_mul(1024)
 }
 
-/// The limits on processes and threads, in words: the usual reason why none can be started.
+/// Describes the tightest limit on processes and threads, the usual cause of spawn failures.
 #[must_use]
 pub fn processes() -> Option<String> {
     let groups = fs::read_to_string(GROUPS).unwrap_or_default();
@@ -55,15 +55,15 @@ pub fn explained(error: io::Error) -> io::Error {
 ///
 /// # Errors
 ///
-/// The host's, with the limit that was reached.
+/// If spawning fails. The error names the process limit if that is the likely cause.
 pub fn spawn<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<JoinHandle<T>> {
     Builder::new().spawn(work).map_err(explained)
 }
 
-/// The lowest limit of a controller in the process's groups and those above, in either version of
-/// cgroups. In a container the upper folders may be missing, or be the only ones.
+/// A controller's lowest limit in the process's cgroups (v1 or v2) and their ancestors. In a
+/// container, only some levels may be visible.
 fn lowest(root: &Path, groups: &str, controller: &str, files: &[&str]) -> Option<u64> {
     let groups = groups.lines().filter_map(|line| {
         let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
@@ -81,7 +81,7 @@ fn lowest(root: &Path, groups: &str, controller: &str, files: &[&str]) -> Option
 
 const GROUPS: &str = "/proc/self/cgroup";
 const ROOT: &str = "/sys/fs/cgroup";
-/// Version 1 has a huge number for no limit.
+/// cgroup v1 represents "no limit" as a huge number.
 const UNLIMITED: u64 = 1 << 60;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Lines of source, from the debug information of kernels and modules that one has built.
+//! Maps addresses to source lines, using the debug information of custom kernels and modules.
 
 use std::collections::HashMap;
 use std::fs;
@@ -9,7 +9,7 @@ use object::{Object, ObjectSection, ObjectSymbol};
 use crate::debian::modules;
 use crate::programs;
 
-/// What has debug information: a kernel's `vmlinux`, and modules.
+/// A source line resolver for a `vmlinux` and a set of modules.
 #[derive(Clone, Debug, Default)]
 pub struct Lines {
     kernel: Option<PathBuf>,
@@ -17,8 +17,7 @@ pub struct Lines {
 }
 
 impl Lines {
-    /// Modules of one's own, and a kernel's image, whose `vmlinux` is looked for where it was
-    /// built.
+    /// Creates a resolver for `modules` and for the `vmlinux` in the build tree of `kernel`.
     #[must_use]
     pub fn of(kernel: Option<&Path>, modules: &[PathBuf]) -> Self {
         let beside = kernel.and_then(|kernel| {
@@ -32,7 +31,7 @@ impl Lines {
         }
     }
 
-    /// The line of an address in the kernel, or of a place in a function of a module. Inlined
+    /// The source line of a kernel address, or of an offset in a module's function. Inlined
     /// functions come first, as in `list_del at list.h:148 < mine.c:20`.
     #[must_use]
     pub fn find(
@@ -54,9 +53,9 @@ impl Lines {
         Some(levels.join(" < "))
     }
 
-    /// Like [`find`](Self::find), for many places of one module or of the kernel, each given as
-    /// address, function and offset. Returns for each the function, the path and the line number of
-    /// every level of inlining, the innermost first; none without debug information.
+    /// Like [`find`](Self::find), for many locations in one module or the kernel, each given as
+    /// address, function and offset. Returns each location's inline frames (function, path and
+    /// line), innermost first; empty without debug information.
     #[must_use]
     pub fn levels(&self, module: Option<&str>, places: &[(u64, &str, u64)]) -> Vec<Vec<Level>> {
         let found = match module {
@@ -72,7 +71,7 @@ impl Lines {
     fn levels_in(&self, module: &str, places: &[(u64, &str, u64)]) -> Option<Vec<Vec<Level>>> {
         let mut files = self.modules.iter();
         let file = files.find(|file| modules::name(file).as_deref() == Some(module))?;
-        // Its sections have no addresses yet: a place is told by the section and how far in it.
+        // A module is not relocated, so locations are given as section and offset.
         let bytes = fs::read(file).ok()?;
         let object = object::File::parse(&*bytes).ok()?;
         let functions = object.symbols().filter_map(|symbol| {
@@ -108,7 +107,7 @@ impl Lines {
 /// A function, the path of its file, and a line number.
 type Level = (String, String, usize);
 
-/// What binutils' `addr2line` says about each address, if it is there and knows.
+/// Resolves addresses with `addr2line`. Results are empty if it is missing or finds nothing.
 fn ask(file: &Path, options: &[&str], addresses: &[u64]) -> Vec<Vec<Level>> {
     let run = |addresses: &[u64]| {
         let mut command = programs::command("addr2line").ok()?;
@@ -136,7 +135,7 @@ fn ask(file: &Path, options: &[&str], addresses: &[u64]) -> Vec<Vec<Level>> {
 
 fn level([function, position]: &[&str; 2]) -> Option<Level> {
     let line = position.split(" (discriminator").next()?;
-    // Without debug information it says `??:0`, and `?` where it knows the file alone.
+    // addr2line prints `??:0` without debug information, and `?` for an unknown line.
     let (path, number) = line.rsplit_once(':')?;
     let number = number.parse().ok().filter(|number| *number != 0)?;
     (!path.starts_with('?')).then(|| ((*function).to_owned(), path.to_owned(), number))

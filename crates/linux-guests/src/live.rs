@@ -1,5 +1,5 @@
-//! A machine in the host's time, whose clients connect by sockets. It has no thread of its own: the
-//! caller resumes it when it is due.
+//! A VM that follows host time and serves TCP clients. It has no thread; the caller's event loop
+//! runs it.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -13,20 +13,19 @@ use mio::{Registry, Token};
 
 use crate::outside::links::Links;
 
-/// A machine with its clients.
+/// A VM with its clients.
 pub(crate) struct Live {
     pub(crate) machine: Machine,
     network: Network,
     pub(crate) links: Links,
-    /// When its clock said nothing.
+    /// The host time that corresponds to guest time zero.
     began: Instant,
-    /// When to resume it; `None` if only a client can wake it.
+    /// When to run the VM next; `None` if only a client can wake it.
     pub(crate) due: Option<Instant>,
 }
 
 impl Live {
-    /// `network` is the other end of the machine's cable. The guest's clock says how long `began`
-    /// is ago.
+    /// `network` must be the VM's network backend. Guest time counts from `epoch`.
     pub(crate) fn new(machine: Machine, network: Network, began: Instant) -> Self {
         Self {
             machine,
@@ -42,7 +41,7 @@ impl Live {
         self.network.refused()
     }
 
-    /// Connects a client to a port of the guest's; not if there are too many.
+    /// Connects a client to a guest port. Returns `false` if there are too many connections.
     pub(crate) fn connect(&mut self, client: TcpStream, port: u16, registry: &Registry) -> bool {
         let mut nat = self.network.0.borrow_mut();
         let Some(id) = nat.open(port) else {
@@ -56,23 +55,23 @@ impl Live {
         is_there
     }
 
-    /// Something has come from a client, or there is room for more.
+    /// Records a socket readiness event.
     pub(crate) fn note(&mut self, event: &Event) {
         self.links.note(event);
         self.due = Some(Instant::now());
     }
 
-    /// Goes on until the guest sleeps, or others should have a turn; how it ended if it did.
+    /// Runs until the guest halts or its time slice ends. Returns the stop reason if the VM exits.
     pub(crate) fn go_on(&mut self) -> Option<Stop> {
         let turn = Instant::now();
-        // It has slept until now, and is to know that before it hears of anything.
+        // Advance the clock over the idle period before delivering any input.
         let now = self.clock();
         self.machine.board_mut().skip_idle_to(now);
         self.pass();
         loop {
             match self.machine.advance(INSTRUCTIONS) {
                 Progress::Asleep => {
-                    // It may have written to a client, or a client to it.
+                    // Relay pending data in both directions before sleeping.
                     self.pass();
                     let now = self.clock();
                     let next = self.machine.board().next_deadline();
@@ -96,24 +95,24 @@ impl Live {
         }
     }
 
-    /// Passes on what clients and guest have said.
+    /// Relays data between the clients and the guest.
     fn pass(&mut self) {
         self.links.pass(&mut self.network.0.borrow_mut());
         self.machine.board_mut().look_at_network();
     }
 
-    /// What the guest's clock is to say now.
+    /// The guest time that corresponds to the current host time.
     fn clock(&self) -> u64 {
         u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// Has the links' tokens begin there. There must be no links.
+    /// Sets the first poll token for connections, and drops any existing ones.
     pub(crate) fn set_tokens(&mut self, first: Token) {
         self.links = Links::with_tokens_from(first);
     }
 }
 
-/// The other end of a guest's cable, and the last port at which the guest has refused a client.
+/// A shared NAT backend that records the last port on which the guest refused a connection.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Network(pub(crate) Rc<RefCell<Nat>>, Rc<Cell<Option<u16>>>);
 
@@ -124,8 +123,8 @@ impl Network {
     }
 }
 
-/// The port from which a frame refuses a connection: TCP with RST and ACK, and the sequence 0, as
-/// the guest has sent nothing yet. RFC 9293, 3.5.2.
+/// The source port, if `frame` refuses a connection: a TCP segment with RST, ACK and sequence
+/// number 0 (RFC 9293, 3.5.2).
 fn refusal(frame: &[u8]) -> Option<u16> {
     const IPV4: &[u8] = &[8, 0];
     const TCP: u8 = 6;
@@ -167,7 +166,7 @@ impl Wire for Network {
     }
 }
 
-/// Between two looks at the clients: some 0.1 ms.
+/// Instructions between polls of the clients: about 0.1 ms.
 const INSTRUCTIONS: u64 = 100_000;
-/// How long a guest runs while others wait.
+/// A guest's time slice.
 const TURN: Duration = Duration::from_millis(2);

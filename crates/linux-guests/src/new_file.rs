@@ -1,4 +1,4 @@
-//! Files that are there whole, or as they were before, also after a power cut.
+//! Atomic, durable file replacement.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Write};
@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use tempfile::{Builder, NamedTempFile};
 
-/// A file that gets its name, and with it the place of an old one, once it is whole. Dropped
-/// before, it leaves nothing.
+/// A temporary file that atomically replaces its target once complete. Dropping it earlier deletes
+/// it.
 #[derive(Debug)]
 pub struct NewFile {
     path: PathBuf,
@@ -18,18 +18,18 @@ pub struct NewFile {
 #[derive(Debug)]
 enum Kind {
     Unnamed(NamedTempFile),
-    /// A pipe or a device takes bytes as they come.
+    /// A pipe or device, which is written directly.
     Stream(File),
 }
 
 impl NewFile {
-    /// Begins a file that will be at `path`.
+    /// Starts writing a replacement for `path`.
     ///
     /// # Errors
     ///
-    /// When its folder cannot be written.
+    /// When its directory cannot be written.
     pub fn create(path: &Path) -> io::Result<Self> {
-        // Behind a link it is the target that is replaced.
+        // Replace a symlink's target rather than the link.
         let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
         if fs::metadata(&path).is_ok_and(|there| !there.is_file()) {
             let file = Kind::Stream(File::options().write(true).open(&path)?);
@@ -45,7 +45,7 @@ impl NewFile {
         Ok(Self { path, file })
     }
 
-    /// The file as it is so far.
+    /// The file being written.
     #[must_use]
     pub fn file(&self) -> &File {
         match &self.file {
@@ -54,12 +54,11 @@ impl NewFile {
         }
     }
 
-    /// Puts it in its place, where a power cut does not take it away again.
+    /// Syncs the file, renames it into place and syncs its directory.
     ///
     /// # Errors
     ///
-    /// What the host says. The old file is as it was then, unless only the new name is not yet on
-    /// the disk.
+    /// On I/O errors. The old file is intact unless only the directory sync failed.
     pub fn keep(self) -> io::Result<File> {
         let file = match self.file {
             Kind::Stream(file) => return Ok(file),
@@ -72,34 +71,34 @@ impl NewFile {
     }
 }
 
-/// Waits until the disk has the name of a file whose contents it has.
+/// Makes the directory entry of an already synced file durable.
 ///
 /// # Errors
 ///
-/// What the host says.
+/// If the directory cannot be opened or synced.
 pub fn sync_name(path: &Path) -> io::Result<()> {
     match File::open(folder_of(path)).and_then(|folder| folder.sync_all()) {
-        // Some file systems have nothing to sync there.
+        // Some file systems do not support syncing a directory.
         Err(error) if error.kind() != ErrorKind::InvalidInput => Err(error),
         _ => Ok(()),
     }
 }
 
-/// Waits until the disk has all that other programs have written below a folder, so that a name or
-/// a file can say from now on that it is whole.
+/// Syncs the file system that contains a directory. Call it before marking a tree that other
+/// programs wrote as complete.
 ///
 /// # Errors
 ///
-/// What the host says.
+/// If the directory cannot be opened or `syncfs` fails.
 pub fn sync_below(folder: &Path) -> io::Result<()> {
     Ok(rustix::fs::syncfs(File::open(folder)?)?)
 }
 
-/// Writes a whole file.
+/// Replaces a file atomically and durably.
 ///
 /// # Errors
 ///
-/// What the host says; the old file is as it was then.
+/// On I/O errors; see [`NewFile::keep`].
 pub fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let new = NewFile::create(path)?;
     new.file().write_all(bytes)?;

@@ -1,8 +1,7 @@
-//! Servers on demand: a port starts a guest for its first client, and stops it some time after the
-//! last client has left.
+//! On-demand servers: a guest starts when the first client connects, and stops after an idle
+//! timeout.
 //!
-//! One machine boots the server and waits until that takes connections. Guests are forks of it:
-//! they share its memory until they write to it.
+//! A template VM boots until the server accepts connections. Guests are copy-on-write forks of it.
 
 mod guest;
 pub mod ports;
@@ -28,48 +27,47 @@ use crate::{Error, Result, share};
 /// How guests are started, and how many.
 #[derive(Clone, Copy, Debug)]
 pub struct Policy {
-    /// Guests that there may be at once. Clients of a further one are refused.
+    /// Maximum number of concurrent guests. Clients that would need another are refused.
     pub guests: usize,
-    /// How long a guest stays when its last client has gone.
+    /// How long a guest is kept after its last client disconnects.
     pub idle: Duration,
-    /// Each client has a guest of its own; otherwise all of a port share one.
+    /// Whether each client gets its own guest; otherwise there is one guest per port.
     pub is_per_client: bool,
 }
 
-/// Ports that are served, until this is dropped.
+/// The front end, which serves its ports until it is dropped.
 #[derive(Debug)]
 pub struct Front {
-    /// Where, one for each port that was asked for.
+    /// The listening address of each requested port.
     pub addresses: Vec<SocketAddr>,
-    /// From the first instruction until the server took connections, and until it could be forked.
+    /// The time from the first instruction until the server was ready and could be forked.
     pub ready_after: Duration,
     counts: Arc<Counts>,
     failed: mpsc::Receiver<Error>,
     wakers: Vec<Waker>,
 }
 
-/// What the threads have in common.
+/// State shared by the worker threads.
 #[derive(Debug, Default)]
 struct Counts {
-    /// Guests that there are.
+    /// Guests currently running.
     guests: AtomicUsize,
-    /// All that were started.
+    /// Guests started in total.
     started: AtomicUsize,
-    /// Clients that found none.
+    /// Clients refused for lack of a guest.
     refused: AtomicUsize,
-    /// The front was dropped.
+    /// The [`Front`] was dropped.
     is_over: AtomicBool,
 }
 
 impl Front {
-    /// Boots the server once, and has `ports` of 127.0.0.1 wait for clients from then on; 0 is any
-    /// that is free.
+    /// Boots the server once and listens on `ports` of 127.0.0.1; port 0 picks a free one.
     ///
     /// # Errors
     ///
-    /// When a port is taken, or the server does not take connections.
+    /// If a port is in use, or the server does not accept connections.
     pub fn start(server: Description, ports: &[u16], policy: Policy) -> Result<Self> {
-        // Each client has a file open.
+        // Each client needs a file descriptor.
         share::raise_file_limit();
         let listeners = ports.iter().map(|&port| {
             let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
@@ -85,7 +83,7 @@ impl Front {
         let mut shares: Vec<Vec<_>> = (0..threads).map(|_| Vec::new()).collect();
         for (number, listener) in listeners.into_iter().enumerate() {
             if policy.is_per_client {
-                // Whichever thread has time takes the next client.
+                // All workers share the listener, so that an idle one accepts the next client.
                 for share in &mut shares[1..] {
                     share.push(another(&listener)?);
                 }
@@ -121,7 +119,7 @@ impl Front {
         })
     }
 
-    /// Guests that there are now, that were started, and clients that were refused.
+    /// The numbers of running guests, started guests and refused clients.
     #[must_use]
     pub fn counts(&self) -> [usize; 3] {
         let counts = &self.counts;
@@ -129,11 +127,11 @@ impl Front {
             .map(|count| count.load(Ordering::Relaxed))
     }
 
-    /// Serves until that fails.
+    /// Blocks until a worker fails.
     ///
     /// # Errors
     ///
-    /// Always: with the reason.
+    /// Always returns that failure.
     pub fn wait(self) -> Result<()> {
         match self.failed.recv() {
             Ok(error) => Err(error),
@@ -149,13 +147,13 @@ impl Drop for Front {
     fn drop(&mut self) {
         self.counts.is_over.store(true, Ordering::Relaxed);
         for waker in &self.wakers {
-            // A thread that is gone needs none.
+            // The worker may have exited already.
             let _ = waker.wake();
         }
     }
 }
 
-/// The same listener for another thread.
+/// Duplicates a listener for another thread.
 fn another(listener: &TcpListener) -> Result<TcpListener> {
     let copy = rustix::io::fcntl_dupfd_cloexec(listener, 0).map_err(std::io::Error::from)?;
     Ok(TcpListener::from_std(copy.into()))

@@ -1,8 +1,7 @@
-//! Standard output and standard error, written to the last byte.
+//! Lossless writes to standard output and standard error.
 //!
-//! Whoever started the program may have made them non-blocking, as Node.js and some CI runners do
-//! with their pipes: a write that finds no room then fails, and the standard library's `print!` and
-//! `eprintln!` lose bytes or panic.
+//! The parent process may have made them non-blocking, as Node.js and some CI runners do. A write
+//! to a full pipe then fails, and `print!` and `eprintln!` lose bytes or panic.
 
 use std::fmt::Display;
 use std::fs::File;
@@ -16,11 +15,11 @@ use rustix::io::Errno;
 
 use crate::error::Named;
 
-/// Writes all of `bytes`, and waits for a reader who is slow.
+/// Writes all of `bytes`, blocking if the reader is slow.
 ///
 /// # Errors
 ///
-/// With what the host says, and how many bytes were written before.
+/// The I/O error, and the number of bytes written before it.
 pub fn write_all(to: impl AsFd, bytes: &[u8]) -> Result<(), (io::Error, usize)> {
     let mut written = 0;
     while written < bytes.len() {
@@ -40,19 +39,18 @@ pub fn write_all(to: impl AsFd, bytes: &[u8]) -> Result<(), (io::Error, usize)> 
     Ok(())
 }
 
-/// Text as a page for a browser has it, in quotes, too: guests print what they like.
+/// Escapes untrusted text for HTML content and double-quoted attributes.
 #[must_use]
 pub fn escaped(text: &str) -> String {
     let text = text.replace('&', "&amp;").replace('<', "&lt;");
     text.replace('"', "&quot;")
 }
 
-/// Makes sure that a file can be written, before the work begins whose results it is to have. What
-/// it has stays.
+/// Checks early that an output file is writable, without truncating it.
 ///
 /// # Errors
 ///
-/// With its name, and what the host says.
+/// If the file cannot be opened for writing.
 pub fn can_write(file: Option<&PathBuf>) -> crate::Result<()> {
     if let Some(path) = file {
         let opened = File::options().create(true).append(true).open(path);
@@ -61,7 +59,7 @@ pub fn can_write(file: Option<&PathBuf>) -> crate::Result<()> {
     Ok(())
 }
 
-/// Writes a line to standard error, or keeps it for later. When nobody can be told, nobody is.
+/// Writes a line to standard error, or buffers it after [`hold_back`]. Write errors are ignored.
 pub fn say(line: impl Display) {
     match &mut *held() {
         Some(lines) => lines.push_str(&format!("{line}\n")),
@@ -69,17 +67,17 @@ pub fn say(line: impl Display) {
     }
 }
 
-/// Writes a line to standard error, whatever is held back.
+/// Writes a line to standard error, bypassing the buffer.
 pub fn complain(line: impl Display) {
     let _ = write_all(io::stderr(), format!("{line}\n").as_bytes());
 }
 
-/// Keeps what is said from now on: where all goes well, only the guest's program is to be heard.
+/// Starts buffering the lines of [`say`], so that a successful run shows only the guest's output.
 pub fn hold_back() {
     held().get_or_insert_default();
 }
 
-/// Says what was kept, and all that comes.
+/// Prints the buffered lines and stops buffering.
 pub fn let_out() {
     let lines = held().take();
     if let Some(lines) = lines {

@@ -1,4 +1,4 @@
-//! The world outside for a guest, by sockets of this process: that takes no rights on the host.
+//! User networking: connects a guest to the host's network through unprivileged sockets.
 
 mod datagrams;
 mod dns;
@@ -25,18 +25,18 @@ use ports::Order;
 pub use ports::Ports;
 use services::Services;
 
-/// A port of this host's loopback interface that leads to one of the guest's.
+/// A host loopback port that is forwarded to a guest port.
 #[derive(Debug)]
 struct Forwarded {
     listener: TcpListener,
     to: u16,
-    /// There may be clients for whom this process could open no file. They stay in the host's
-    /// queue, and are accepted when other connections have ended.
+    /// The listen backlog may not be empty, for example because file descriptors ran out. Accepting
+    /// is retried on each poll.
     has_waiting: bool,
 }
 
-/// A network whose addresses are those outside. 10.0.2.2 is this host, and name servers there and
-/// at 10.0.2.3 ask those that this host asks.
+/// A NAT backend on host sockets. 10.0.2.2 is the host. DNS queries to it or to 10.0.2.3 are
+/// forwarded to the host's name servers.
 #[derive(Debug)]
 pub struct Outside {
     nat: Nat,
@@ -44,7 +44,7 @@ pub struct Outside {
     events: Events,
     links: Links,
     datagrams: Datagrams,
-    /// By the host's address.
+    /// Forwarded ports, keyed by host address.
     ports: BTreeMap<SocketAddr, Forwarded>,
     orders: (Sender<Order>, Receiver<Order>),
     services: Services,
@@ -56,11 +56,11 @@ pub struct Outside {
 }
 
 impl Outside {
-    /// A network that leads nowhere yet.
+    /// Creates a network with outbound connections disabled.
     ///
     /// # Errors
     ///
-    /// When the host cannot watch sockets.
+    /// If the poll instance cannot be created.
     pub fn new() -> io::Result<Self> {
         share::raise_file_limit();
         Ok(Self {
@@ -90,8 +90,8 @@ impl Outside {
         }
     }
 
-    /// Lets the guest's connections out, to wherever this process could connect, this host's own
-    /// services among them.
+    /// Lets the guest connect to any address that this process can reach, including the host's own
+    /// services.
     #[must_use]
     pub fn leading_out(self) -> Self {
         Self {
@@ -114,12 +114,12 @@ impl Outside {
         self
     }
 
-    /// Has a port of this host's loopback interface lead to one of the guest's; 0 is any that is
-    /// free. Answers which it is.
+    /// Forwards a host loopback port to the guest port `to`, and returns the host port. Port 0
+    /// picks a free one.
     ///
     /// # Errors
     ///
-    /// When the port is taken, or not for this user.
+    /// If the port is in use or privileged.
     pub fn forward(&mut self, port: u16, to: u16) -> io::Result<u16> {
         self.listen((Ipv4Addr::LOCALHOST, port).into(), to)
     }
@@ -176,7 +176,7 @@ impl Outside {
             let to = port.to;
             match port.listener.accept() {
                 Ok((socket, _)) => self.open(socket, to),
-                // That client has gone already.
+                // The client has already disconnected.
                 Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
                 Err(error) => {
                     port.has_waiting = error.kind() != ErrorKind::WouldBlock;
@@ -186,11 +186,11 @@ impl Outside {
         }
     }
 
-    /// Where an address of the guest's is, if the guest may go there.
+    /// Translates a guest's destination into a host address; `None` if it is not allowed.
     fn place(&self, to: SocketAddrV4) -> Option<SocketAddr> {
         let addresses = self.nat.addresses();
         let is_host = *to.ip() == addresses.router();
-        // Guests that were made for QEMU have its name server in their files, and do not ask DHCP.
+        // Images built for QEMU may hard-code its DNS address instead of using DHCP.
         let usual = UserAddresses::of_network(addresses.router(), addresses.prefix());
         let usual = usual.map(|usual| usual.names());
         let is_names = *to.ip() == addresses.names() || Ok(*to.ip()) == usual;
@@ -211,7 +211,7 @@ impl Outside {
                 .is_some_and(|place| place != to.into() || *to.ip() == self.nat.addresses().names())
     }
 
-    /// Leads a connection of the guest to a service or a socket, or refuses it.
+    /// Connects the guest to a service or a host socket, or resets the connection.
     fn connect(&mut self, id: ConnectionId, to: SocketAddrV4) {
         let service = self.services.start(to);
         let is_open = service.is_some();
@@ -227,7 +227,7 @@ impl Outside {
         }
     }
 
-    /// Passes on all that can go on now.
+    /// Polls the sockets and relays all pending traffic.
     fn work(&mut self, now: u64) {
         // Without sockets, and after a signal, there are no events.
         let _ = self.poll.poll(&mut self.events, Some(Duration::ZERO));
@@ -316,14 +316,14 @@ fn as_link(socket: UnixStream) -> TcpStream {
     TcpStream::from_std(OwnedFd::from(socket).into())
 }
 
-/// Tokens: connections have their numbers, and these begin the others.
+/// Poll token ranges. TCP connections use the tokens below these.
 const DATAGRAMS: usize = 1 << 48;
 const LISTENERS: usize = 1 << 49;
 const DNS: usize = 1 << 50;
-/// From one look at the sockets to the next, while they are in use, and else.
+/// The polling intervals for a busy and an idle network.
 const BUSY_NS: u64 = 200_000;
 const QUIET_NS: u64 = 2_000_000;
-/// A connection that stays open in silence should not keep the host busy.
+/// The inactivity after which polling slows down, even with open connections.
 const IDLE_AFTER_NS: u64 = 2_000_000_000;
 
 #[cfg(test)]

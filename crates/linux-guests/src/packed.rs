@@ -1,4 +1,4 @@
-//! Programs of the host with what belongs to them, for a guest that has files of its own alone.
+//! Collects host programs and their dependencies for a guest without shared directories.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
@@ -19,24 +19,23 @@ pub struct Packed {
     modules: Vec<PathBuf>,
 }
 
-/// A folder that is being read.
+/// The state of a directory walk.
 struct Taking<'a> {
     top: &'a Path,
     leaves_out: &'a dyn Fn(&Path) -> bool,
-    /// Bytes that there is room for.
+    /// The remaining size budget in bytes.
     left: u64,
     left_out: LeftOut,
 }
 
 impl Packed {
-    /// All files of a folder but for those that `leaves_out` names, at the same place, with the
-    /// libraries and interpreters of the programs among them. Kernel modules are apart: the guest
-    /// loads them. What cannot be read, and what is no file, is left out, and named in one line on
-    /// standard error.
+    /// Collects a directory's files under their host paths, except those that `exclude` matches,
+    /// along with the libraries and interpreters of executables. Kernel modules are listed
+    /// separately. Unreadable and special files are skipped, with one warning on standard error.
     ///
     /// # Errors
     ///
-    /// When the folder cannot be read, or has more than [`MOST`](Self::MOST) bytes.
+    /// When the directory cannot be read, or has more than [`MOST`](Self::MOST) bytes.
     pub fn folder(folder: &Path, leaves_out: &dyn Fn(&Path) -> bool) -> Result<Self> {
         let mut packed = Self::default();
         fs::read_dir(folder).at(folder)?;
@@ -51,7 +50,7 @@ impl Packed {
         Ok(packed)
     }
 
-    /// What a folder may have: it becomes a part of the guest's memory.
+    /// The maximum total file size, since the files occupy guest memory.
     pub const MOST: u64 = 128 << 20;
 
     fn take(&mut self, folder: &Path, taking: &mut Taking<'_>) -> Result<()> {
@@ -73,12 +72,12 @@ impl Packed {
             if (taking.leaves_out)(&path) {
                 continue;
             }
-            // What a link leads to is taken.
+            // Follow symlinks.
             match path.metadata() {
                 Err(_) if taking.left_out.add_if_dangling(&path) => {}
                 Err(error) => taking.left_out.add(&path, error),
                 Ok(metadata) if metadata.is_dir() => {
-                    // A link to a folder may lead back here.
+                    // A directory symlink could form a cycle.
                     if !path.is_symlink() {
                         self.take(&path, taking)?;
                     }
@@ -116,8 +115,7 @@ impl Packed {
             }
         };
         taking.left = rest;
-        // A program of another machine, or for an interpreter that is not installed, is a file like
-        // any other.
+        // A program for another architecture, or with a missing interpreter, is still copied.
         if metadata.permissions().mode() & 0o111 != 0
             && let Err(error) = self.add_needed(&bytes)
         {
@@ -128,12 +126,11 @@ impl Packed {
         Ok(())
     }
 
-    /// Adds a program that is called as a shell would, from `folder`; one that is packed already is
-    /// there.
+    /// Adds a program unless it is already present, resolving its name as a shell in `dir` would.
     ///
     /// # Errors
     ///
-    /// When there is none.
+    /// If the program is not found.
     pub fn add_program(&mut self, folder: &Path, program: &str) -> Result<()> {
         let found = match program.contains('/') {
             true => Some(folder.join(program)).filter(|path| path.is_file()),
@@ -150,7 +147,7 @@ impl Packed {
         Ok(())
     }
 
-    /// Adds what a program does not run without.
+    /// Adds a program's libraries and interpreter.
     fn add_needed(&mut self, program: &[u8]) -> io::Result<()> {
         for (path, library) in libraries::of(program)? {
             self.files.entry(path).or_insert(library);
@@ -173,7 +170,7 @@ impl Packed {
     }
 }
 
-/// What the first line of a script names.
+/// The interpreter in a script's shebang line.
 fn interpreter(script: &[u8]) -> Option<String> {
     let line = script
         .strip_prefix(b"#!")?
@@ -188,7 +185,7 @@ fn interpreter(script: &[u8]) -> Option<String> {
     }
 }
 
-/// Every guest has its own.
+/// Provided by the guest's busybox.
 const SHELL: &str = "/bin/sh";
 
 #[cfg(test)]
@@ -244,7 +241,7 @@ mod tests {
         let names = files.iter().map(|(name, _)| Path::new(name));
         let names: Vec<_> = names
             .filter_map(|name| name.strip_prefix(folder.path()).ok()?.to_str())
-            // Root reads all.
+            // Root can read this file regardless.
             .filter(|name| *name != "secret/file")
             .collect();
         assert_eq!(names, ["data", "old.py"]);

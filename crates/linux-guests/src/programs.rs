@@ -1,4 +1,4 @@
-//! Programs of the host, found where each Linux has them, whatever `PATH` says.
+//! Finds host programs in `PATH` and the standard directories.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -8,13 +8,13 @@ use std::{env, io};
 use crate::error::Named;
 use crate::{Error, Result};
 
-/// The file of a program.
+/// The path of a program.
 pub(crate) fn find(name: &str) -> Option<PathBuf> {
     let mut files = folders().into_iter().map(|folder| folder.join(name));
     files.find(|file| is_program(file))
 }
 
-/// A program that finds those which it runs itself, as `dpkg-deb` does `tar`.
+/// A command with the extended `PATH`, so that it finds its own helpers, as `dpkg-deb` needs `tar`.
 pub(crate) fn command(name: &str) -> Result<Command> {
     let program = find(name).ok_or_else(|| missing(name))?;
     let mut command = Command::new(program);
@@ -38,8 +38,7 @@ pub(crate) fn missing(name: &str) -> Error {
     Error::missing(format!("there is no {name} on this host"), remedy)
 }
 
-/// Those of `PATH`, and after them the usual ones. An entry that depends on where one stands is
-/// left out.
+/// The absolute entries of `PATH`, followed by the standard directories.
 fn folders() -> Vec<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     let named = env::split_paths(&path).filter(|folder| folder.is_absolute());
@@ -71,7 +70,7 @@ mod tests {
                 .to_string()
                 .contains("Debian or Ubuntu")
         );
-        // A folder is no program.
+        // A directory is not a program.
         assert!(find(".").is_none());
         let error = command("softmetal-no-such-program").unwrap_err();
         assert!(error.to_string().contains("softmetal-no-such-program"));

@@ -1,5 +1,4 @@
-//! A Debian guest that runs a script and powers off, for programs that count what that costs: the
-//! same in every run.
+//! A deterministic Debian guest that runs a script and powers off, for measurements.
 
 use std::io::{self, Write};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,7 +15,7 @@ use crate::initramfs::{Addressing, RamDisk};
 use crate::{Error, Result};
 use crate::{Flavour, Net, debian, initramfs};
 
-/// A guest that is ready to be booted again and again.
+/// A guest that can be booted repeatedly.
 #[derive(Debug)]
 pub struct Scripted {
     kernel: KernelImage,
@@ -24,32 +23,31 @@ pub struct Scripted {
     files: debian::Files,
 }
 
-/// One boot.
+/// The settings for one boot.
 #[derive(Clone, Debug)]
 pub struct Setup<'a> {
     /// Shell commands; the last of them must succeed.
     pub script: &'a str,
-    /// What the kernel's command line has beside the console.
+    /// Additional kernel command-line arguments.
     pub command_line: &'a str,
-    /// The network adapter, on a network of its own.
+    /// The NIC, which is attached to an isolated network.
     pub adapter: AdapterKind,
-    /// Whether it may interrupt by messages.
+    /// Whether the NIC supports MSI or MSI-X.
     pub messages: bool,
-    /// Nanoseconds until the adapter begins with what is queued.
+    /// The NIC's delay before it processes queued work, in nanoseconds.
     pub service_ns: u64,
     /// Guest nanoseconds for each instruction.
     pub ns_per_instruction: u64,
-    /// Keep what the guest does with its interrupt controllers.
+    /// Whether to trace the guest's interrupts and irqchip accesses.
     pub record_interrupts: bool,
 }
 
 impl Scripted {
-    /// Debian's full kernel, which has drivers for all adapters, with what `net` needs, if there is
-    /// one.
+    /// Obtains Debian's full kernel, which supports all NICs, and the modules for `net`.
     ///
     /// # Errors
     ///
-    /// When Debian's packages cannot be had.
+    /// If the packages are unavailable.
     pub fn new(net: Option<Net>) -> Result<Self> {
         let files = debian::obtain(Flavour::Full, net)?;
         Ok(Self {
@@ -59,8 +57,7 @@ impl Scripted {
         })
     }
 
-    /// Puts the guest into `ram`, with a script that it runs before it powers off, on a PC with one
-    /// processor and, if `iommu` says so, a remapping unit.
+    /// Loads the guest and its script into `ram`, for one vCPU and an optional IOMMU.
     ///
     /// # Errors
     ///
@@ -86,12 +83,12 @@ impl Scripted {
     ///
     /// # Errors
     ///
-    /// When the guest ends otherwise, or the script fails: with what the guest printed.
+    /// If the script fails or the guest does not power off. The error includes its output.
     pub fn run(&self, setup: &Setup<'_>) -> Result<Board> {
         self.run_on(setup, |_| ())
     }
 
-    /// The same on a board that `prepare` has changed.
+    /// Like [`run`](Self::run), but calls `prepare` on the board first.
     ///
     /// # Errors
     ///
@@ -132,12 +129,12 @@ impl Scripted {
     }
 }
 
-/// Puts Debian's cloud kernel into `ram`, with a virtio network adapter's driver, others by name,
-/// and a script, for a PC with so many processors. Linux's random numbers start from `seed`.
+/// Loads Debian's cloud kernel into `ram` with virtio-net, the named `drivers` and a script, for
+/// `processors` vCPUs. `seed` seeds the kernel's RNG.
 ///
 /// # Errors
 ///
-/// When Debian's packages cannot be had, or `ram` is too small.
+/// If the packages are unavailable, or `ram` is too small.
 pub fn load_cloud(
     ram: &Ram,
     processors: u8,
@@ -166,8 +163,7 @@ pub fn load_cloud(
     )
 }
 
-/// Puts a kernel with its RAM disk into `ram`, whoever made them, for a PC with one processor and,
-/// if `iommu` says so, a remapping unit.
+/// Loads any kernel and initramfs into `ram`, for one vCPU and an optional IOMMU.
 ///
 /// # Errors
 ///
@@ -202,7 +198,7 @@ fn load(
     Ok(Loader::new(guest).with_seed(seed).load(ram)?)
 }
 
-/// What the guest prints, kept; clones share it.
+/// Captures the guest's output. Clones share the buffer.
 #[derive(Clone, Debug, Default)]
 pub struct Console {
     kept: Arc<Mutex<Vec<u8>>>,
@@ -210,7 +206,7 @@ pub struct Console {
 }
 
 impl Console {
-    /// One that is shown as well, on standard output.
+    /// A console that also echoes to standard output.
     #[must_use]
     pub fn shown() -> Self {
         Self {
@@ -219,7 +215,7 @@ impl Console {
         }
     }
 
-    /// All that was printed.
+    /// The guest's output so far.
     #[must_use]
     pub fn text(&self) -> String {
         let kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
@@ -232,7 +228,7 @@ impl Write for Console {
         let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
         kept.extend_from_slice(bytes);
         if self.shown {
-            // A reader who has gone is no reason to stop the guest.
+            // A closed stdout must not stop the guest.
             let mut out = io::stdout();
             let _ = out.write_all(bytes).and_then(|()| out.flush());
         }
@@ -244,7 +240,7 @@ impl Write for Console {
     }
 }
 
-/// For Linux's random numbers: the same in every run.
+/// A fixed seed for the kernel's RNG.
 const SEED: [u8; 32] = *b"the same numbers again each time";
 const RAM: u64 = 256 << 20;
 const LIMIT: Duration = Duration::from_secs(120);

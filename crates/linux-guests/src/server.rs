@@ -1,5 +1,5 @@
-//! Guests that serve a port. One runs on a thread of its own, in the host's time, while clients
-//! connect to it through a port of the host.
+//! Server guests. Each runs on its own thread in host time, and clients reach it through a
+//! forwarded host port.
 
 mod generations;
 mod ready;
@@ -22,48 +22,48 @@ use crate::outside::Outside;
 pub(crate) use generations::Generations;
 pub(crate) use ready::{beginning, boot};
 
-/// What a guest is made of.
+/// A server guest's configuration.
 #[derive(Debug)]
 pub struct Description {
-    /// The kernel or the image.
+    /// The kernel or unikernel image.
     pub kernel: KernelImage,
-    /// An initial RAM disk.
+    /// An optional initramfs.
     pub initrd: Option<Vec<u8>>,
     /// The command line.
     pub command_line: String,
     /// Bytes of memory.
     pub memory: u64,
-    /// A virtio disk, which is only read.
+    /// An optional read-only virtio disk.
     pub disk: Option<PathBuf>,
-    /// The port that it serves.
+    /// The guest port on which the server listens.
     pub port: u16,
-    /// What it prints when it does.
+    /// The console text that signals readiness.
     pub ready: String,
     /// Whether its console is shown on standard error.
     pub shown: bool,
 }
 
-/// A guest that serves. Dropping it stops it.
+/// A running server guest, which stops when dropped.
 #[derive(Debug)]
 pub struct Guest {
-    /// The host's port that leads to the guest's.
+    /// The host address that is forwarded to the server.
     pub address: SocketAddr,
-    /// From the first instruction until it served.
+    /// The time from the first instruction until the server was ready.
     pub ready_after: Duration,
     machine: Running,
 }
 
 impl Guest {
-    /// Starts a guest and waits until it is ready, at a free port of this host.
+    /// Starts a guest behind a free host port, and waits until it is ready.
     ///
     /// # Errors
     ///
-    /// When it cannot be loaded, ends, or is not ready in time: with what it printed.
+    /// If the guest fails to load, exits or times out. The error includes its output.
     pub fn start(description: Description, limit: Duration) -> Result<Self> {
         Self::start_at(0, description, limit)
     }
 
-    /// The same at a port of 127.0.0.1.
+    /// Like [`start`](Self::start), on the given port of 127.0.0.1.
     ///
     /// # Errors
     ///
@@ -86,7 +86,7 @@ impl Guest {
         })
     }
 
-    /// All that it has printed.
+    /// The guest's output so far.
     #[must_use]
     pub fn console(&self) -> String {
         self.machine.console()
@@ -97,8 +97,7 @@ impl Guest {
         let _ = self.machine.wait();
     }
 
-    /// Processor time that the machine has taken so far, devices included: what other programs on
-    /// the host do changes it little.
+    /// The CPU time used by the VM and its devices, which is largely independent of host load.
     #[must_use]
     pub fn processor_time(&self) -> Duration {
         let time = self.machine.with(|_| clock_gettime(ClockId::ThreadCPUTime));
@@ -108,7 +107,7 @@ impl Guest {
 
 impl Drop for Guest {
     fn drop(&mut self) {
-        // Others are measured next.
+        // Pause now, so that this guest does not disturb later measurements.
         let _ = self.machine.pause();
     }
 }
@@ -136,11 +135,11 @@ fn build(description: Description, cable: impl Wire + 'static) -> Result<Machine
     Ok(builder.build()?)
 }
 
-/// Adds a virtio disk with the contents of `file`, which the guest can only read.
+/// Adds `file` as a read-only virtio disk.
 ///
 /// # Errors
 ///
-/// When the file is no disk.
+/// If the file cannot be opened as a disk image.
 pub fn with_disk(builder: MachineBuilder, file: &Path) -> Result<MachineBuilder> {
     let disk = DiskImage::open(file, Access::Read).doing(|| format!("use {}", file.display()))?;
     Ok(builder.device(|board, ram| {

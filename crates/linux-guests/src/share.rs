@@ -1,4 +1,4 @@
-//! Folders of the host that a guest has.
+//! Opens host directories for sharing with a guest.
 
 use std::path::Path;
 
@@ -8,19 +8,20 @@ use rustix::process::{Resource, getegid, geteuid, getrlimit, setrlimit};
 use crate::Result;
 use crate::error::Named;
 
-/// Lets this process have as many files open as the host allows.
+/// Raises the soft limit on open files to the hard limit.
 pub fn raise_file_limit() {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
-    // Whoever has fewer is told when too many are open.
+    // Best effort: a low limit shows up later as `EMFILE`.
     let _ = setrlimit(Resource::Nofile, limit);
 }
 
-/// Opens a folder for a guest, whose cache holds many files open.
+/// Opens a directory for sharing. Raises the file limit, since the guest's cache keeps many files
+/// open.
 ///
 /// # Errors
 ///
-/// When it cannot be opened, with its name.
+/// If the directory cannot be opened.
 pub fn open(path: &Path, read_only: bool) -> Result<Folder> {
     raise_file_limit();
     Folder::open(path, read_only).doing(|| format!("share {}", path.display()))

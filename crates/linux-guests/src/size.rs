@@ -1,6 +1,6 @@
-//! Sizes of memory, as people type them.
+//! Parses memory sizes.
 
-/// Whole MiB of a text such as `512`, `512M` or `2 GiB`.
+/// Parses a size such as `512`, `512M` or `2 GiB` into whole MiB.
 #[must_use]
 pub fn mebibytes(text: &str) -> Option<u64> {
     let (number, unit) = with_unit(text);
@@ -15,7 +15,7 @@ pub fn mebibytes(text: &str) -> Option<u64> {
     size.is_multiple_of(1024).then_some(size / 1024)
 }
 
-/// A number, and the unit that may come after it.
+/// Splits `text` into its digits and optional unit.
 #[must_use]
 pub fn with_unit(text: &str) -> (&str, &str) {
     let end = text.find(|letter: char| !letter.is_ascii_digit());

@@ -1,5 +1,5 @@
-//! Programs for Linux as guests without a Linux. A program is packed with its libraries into a RAM
-//! disk, for an image that calls `unikernel::linux::run`; `examples/unikernels` has one.
+//! Runs Linux programs as unikernels. A program and its libraries are packed into an initramfs for
+//! an image that calls `unikernel::linux::run`, such as the one in `examples/unikernels`.
 
 mod libraries;
 mod run;
@@ -25,32 +25,32 @@ pub use saved::{CLOCK, restore, save};
 /// A program with its files.
 #[derive(Clone, Debug, Default)]
 pub struct Program {
-    /// Where the guest has it.
+    /// The program's path in the guest.
     path: String,
     arguments: Vec<String>,
-    /// Variables of its environment, as `NAME=VALUE`.
+    /// Environment variables, as `NAME=VALUE`.
     environment: Vec<String>,
-    /// The system's own options.
+    /// Options for the unikernel.
     options: Vec<String>,
-    /// By path, from the root on.
+    /// Keyed by path relative to the root.
     files: BTreeMap<String, File>,
-    /// Those that it may write to.
+    /// Directories to create, which the program may write to.
     folders: BTreeSet<String>,
-    /// Folders of this host, in the order of their tags.
+    /// Shared host directories, in tag order.
     pub(crate) shares: Vec<Share>,
 }
 
-/// A folder of this host that a program sees as it is.
+/// A host directory shared with a program.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Share {
     pub(crate) folder: PathBuf,
-    /// Where the program finds it.
+    /// The mount point in the guest.
     pub(crate) place: String,
     pub(crate) is_read_only: bool,
 }
 
 impl Share {
-    /// What the machine calls the folder with this number.
+    /// The mount tag of share `number`.
     pub(crate) fn tag(number: usize) -> String {
         format!("share{number}")
     }
@@ -59,7 +59,7 @@ impl Share {
 impl FromStr for Share {
     type Err = String;
 
-    /// `FOLDER`, `FOLDER:PLACE`, and `:ro` behind either.
+    /// Parses `DIRECTORY[:MOUNT_POINT][:ro]`.
     fn from_str(text: &str) -> Result<Self, String> {
         let (rest, is_read_only) = match text.strip_suffix(":ro") {
             Some(rest) => (rest, true),
@@ -90,11 +90,11 @@ struct File {
 }
 
 impl Program {
-    /// A program of this host, called as a shell would, with the libraries that its loader names.
+    /// Packs a host program, looked up as a shell would, with its shared libraries.
     ///
     /// # Errors
     ///
-    /// When there is none, or a library is missing.
+    /// If the program or a library is missing.
     pub fn of_host(name: &str) -> Result<Self> {
         let mut packed = Packed::default();
         packed.add_program(&std::env::current_dir()?, name)?;
@@ -122,8 +122,8 @@ impl Program {
         Ok(program)
     }
 
-    /// A program of Debian's packages, which need not be installed, with the libraries that it
-    /// names, settings and folders. An interpreter has its modules, too.
+    /// Packs a program from Debian packages, which need not be installed, with its libraries,
+    /// `/etc` and `/var` files and, for an interpreter, its modules.
     ///
     /// # Errors
     ///
@@ -139,8 +139,8 @@ impl Program {
         Ok(program)
     }
 
-    /// What is in folders that are called as the program is, but for versions: `usr/lib/python3.11`
-    /// for `python3`. A module whose libraries no package has is left out.
+    /// Adds directories named after the program, ignoring versions: `usr/lib/python3.11` for
+    /// `python3`. Skips modules whose libraries are unavailable.
     fn take_modules(&mut self, packages: &[PathBuf]) {
         let name = Path::new(&self.path).file_name().unwrap_or_default();
         let name = without_version(&name.to_string_lossy()).to_owned();
@@ -165,8 +165,7 @@ impl Program {
         }
     }
 
-    /// Files and folders that a package has in `/etc` and `/var`. Links that lead elsewhere are
-    /// left out.
+    /// Adds a package's tree under `dir`, such as `etc` or `var`. Skips symlinks.
     fn take_settings(&mut self, package: &Path, folder: &str) {
         let Ok(entries) = fs::read_dir(package.join(folder)) else {
             return;
@@ -186,7 +185,7 @@ impl Program {
         }
     }
 
-    /// A program that is in one of the folders, each of which is like a root.
+    /// Packs a program found in `dirs`, each of which is treated as a root.
     pub(crate) fn of_folders(folders: &[PathBuf], name: &str) -> Result<Self> {
         let mut program = Self::default();
         let places = if name.contains('/') {
@@ -215,24 +214,24 @@ impl Program {
         Ok(program)
     }
 
-    /// Arguments after its name.
+    /// Appends command-line arguments.
     #[must_use]
     pub fn arguments(mut self, arguments: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.arguments.extend(arguments.into_iter().map(Into::into));
         self
     }
 
-    /// Where the guest has it.
+    /// The program's path in the guest.
     #[must_use]
     pub fn path(&self) -> &str {
         &self.path
     }
 
-    /// A variable of its environment, as `NAME=VALUE`.
+    /// Sets an environment variable, given as `NAME=VALUE`.
     ///
     /// # Errors
     ///
-    /// When it is none, or one that the system has a use for.
+    /// If the text is malformed, or the name is reserved for a unikernel option.
     pub fn variable(mut self, variable: &str) -> Result<Self> {
         let name = variable.split_once('=').map(|(name, _)| name);
         match name {
@@ -246,7 +245,7 @@ impl Program {
         Ok(self)
     }
 
-    /// What it reads as its standard input.
+    /// Sets the contents of standard input.
     #[must_use]
     pub fn input(mut self, bytes: Vec<u8>) -> Self {
         self.add("/run/stdin", bytes, 0o600);
@@ -254,7 +253,7 @@ impl Program {
         self
     }
 
-    /// A folder of this host, which it reads and writes in place: nothing of it is on the RAM disk.
+    /// Shares a host directory, which is accessed in place instead of being copied.
     #[must_use]
     pub fn share(mut self, share: Share) -> Self {
         let tag = Share::tag(self.shares.len());
@@ -263,15 +262,15 @@ impl Program {
         self
     }
 
-    /// A file for it.
+    /// Adds a file.
     #[must_use]
     pub fn file(mut self, path: &str, bytes: Vec<u8>) -> Self {
         self.add(path, bytes, 0o644);
         self
     }
 
-    /// A file or folder of this host, with all that is in it, at a path of the guest's.
-    /// Dangling symbolic links in a folder are skipped, with a note on standard error.
+    /// Copies a host file or directory tree to the guest path `to`. Dangling symlinks inside a
+    /// directory are skipped with a warning on standard error.
     ///
     /// # Errors
     ///
@@ -318,11 +317,11 @@ impl Program {
         self.files.insert(path, file);
     }
 
-    /// The RAM disk. Files begin at pages, so that the guest need not copy them.
+    /// Builds the initramfs. File contents are page-aligned, so that the guest need not copy them.
     ///
     /// # Errors
     ///
-    /// When a file has more than 4 GiB, or there are no random numbers.
+    /// If a file exceeds 4 GiB, or the host's RNG fails.
     pub fn archive(&self) -> Result<Vec<u8>> {
         let mut seed = [0; 32];
         getrandom::fill(&mut seed).map_err(Error::random)?;
@@ -370,7 +369,7 @@ fn no_program(name: &str) -> Error {
     Error::missing(format!("there is no program {name}"), "")
 }
 
-/// A word as the image takes it.
+/// Quotes a word for the unikernel's command line.
 fn quoted(word: &str) -> String {
     let is_plain = |byte: u8| byte.is_ascii_graphic() && byte != b'"' && byte != b'\\';
     if !word.is_empty() && word.bytes().all(is_plain) {
@@ -389,9 +388,9 @@ fn quoted(word: &str) -> String {
     quoted + "\""
 }
 
-/// Of an archive's entry, before its name.
+/// The size of a cpio `newc` header.
 const HEADER: usize = 110;
 const PAGE: usize = 4096;
 const C_LIBRARY: &str = "libc.so.6";
-/// No program names it, but the C library loads it to end a thread from outside.
+/// Not a declared dependency, but glibc loads it to cancel a thread.
 const UNWINDER: &str = "libgcc_s.so.1";

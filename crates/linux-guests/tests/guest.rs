@@ -1,4 +1,4 @@
-//! Debian's kernel with a RAM disk of ours.
+//! Boots Debian's kernel with a generated initramfs.
 
 use linux_guests::initramfs::{Addressing, READY, RamDisk};
 use linux_guests::{Flavour, debian, kernel};

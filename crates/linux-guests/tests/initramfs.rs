@@ -1,4 +1,4 @@
-//! The archive that the guest starts from.
+//! Tests of the initramfs contents.
 
 use std::io;
 
@@ -7,7 +7,7 @@ use linux_guests::initramfs::{Addressing, HostFiles, RamDisk, Streams, build};
 use linux_guests::unikernel::Program;
 use sha2::{Digest, Sha256};
 
-/// Types and permissions, as `stat` has them.
+/// File modes, as in `st_mode`.
 const LINK: u32 = 0o120_777;
 const EXECUTABLE: u32 = 0o100_755;
 const FILE: u32 = 0o100_644;
@@ -62,7 +62,7 @@ fn the_archive_holds_what_init_needs() {
     }
 }
 
-/// Users store digests and counts of instructions, which depend on each byte of the RAM disk.
+/// Users store digests and counts of instructions, which depend on each byte of the initramfs.
 #[test]
 fn the_default_ram_disk_never_changes() {
     let files = HostFiles {

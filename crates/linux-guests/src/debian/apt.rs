@@ -1,4 +1,4 @@
-//! Packages by name: from the host's package index, checked, and unpacked once.
+//! Downloads, verifies and caches packages from the host's package index.
 
 use std::cell::Cell;
 use std::env;
@@ -18,11 +18,11 @@ use crate::error::Named;
 use crate::output::say;
 use crate::{Error, Flavour, Result, cache, new_file, programs};
 
-/// The host's apt, with a place of ours for what it gives. One process has it at a time.
+/// The host's apt with our cache directory, which stays locked while this value exists.
 pub(super) struct Apt {
     cache: PathBuf,
     _lock: File,
-    /// The index names a package that cannot be downloaded: archives drop old ones.
+    /// A package was missing or failed to download, so the index may be stale.
     is_outdated: Cell<bool>,
 }
 
@@ -38,9 +38,9 @@ impl Apt {
         })
     }
 
-    /// The folder with the newest kernel of a flavour and its modules.
+    /// The directory with the newest kernel of a flavour and its modules.
     pub(super) fn kernel(&self, flavour: Flavour) -> Result<PathBuf> {
-        // Debian's name and Ubuntu's; apt answers for the one that it knows.
+        // Debian's and Ubuntu's names; apt ignores the one that it does not know.
         let named = match flavour {
             Flavour::Full => ["linux-image-amd64", "linux-image-generic"],
             _ => ["linux-image-cloud-amd64", "linux-image-virtual"],
@@ -55,7 +55,7 @@ impl Apt {
         })
     }
 
-    /// The folder with the newest kernel of a version and its modules.
+    /// The directory with the newest kernel of a version and its modules.
     pub(super) fn kernel_of(&self, version: &str, flavour: Flavour) -> Result<PathBuf> {
         self.with_index(|| {
             let names = self.query(&["pkgnames", "linux-image-"])?;
@@ -74,12 +74,12 @@ impl Apt {
         })
     }
 
-    /// The folder that a package is unpacked in.
+    /// The directory that a package is unpacked in.
     pub(super) fn package(&self, name: &str) -> Result<PathBuf> {
         self.with_index(|| self.unpacked(&[name.to_owned()]))
     }
 
-    /// A folder for each of some packages and of those that they need beside what every Debian has.
+    /// Unpacks `names` and their dependencies, except base system tools, into one directory each.
     pub(super) fn with_dependencies(&self, names: &[&str]) -> Result<Vec<PathBuf>> {
         self.with_index(|| {
             let mut simulation = vec!["--simulate", "--no-install-recommends", "install"];
@@ -94,7 +94,7 @@ impl Apt {
         })
     }
 
-    /// Tries again with a new index where the old one names what is gone.
+    /// Runs `get`, and retries once with a fresh index if the old one appears stale.
     fn with_index<T>(&self, get: impl Fn() -> Result<T>) -> Result<T> {
         self.is_outdated.set(false);
         let got = get();
@@ -106,8 +106,7 @@ impl Apt {
         get()
     }
 
-    /// The folder that packages which belong together are unpacked in; it is called after the
-    /// first.
+    /// Unpacks related packages into one directory, named after the first.
     fn unpacked(&self, names: &[String]) -> Result<PathBuf> {
         let mut question = vec!["show", "--no-all-versions"];
         question.extend(names.iter().map(String::as_str));
@@ -184,8 +183,8 @@ impl Apt {
         Ok(file.path())
     }
 
-    /// Asks the package index, unless the answer is known: apt takes a second for each where its
-    /// own cache is disabled, as in container images.
+    /// Queries the package index and caches the result. A query takes a second if apt's own cache
+    /// is disabled, as in container images.
     fn query(&self, arguments: &[&str]) -> Result<String> {
         self.query_of("apt-cache", arguments)
     }
@@ -200,8 +199,7 @@ impl Apt {
             return Ok(answer.to_owned());
         }
         let answer = self.ask(program, arguments)?;
-        // The first question may have fetched an index. An answer that cannot be kept is asked for
-        // again.
+        // The query may have fetched an index. Caching the result is best effort.
         if let Some(state) = self.index_state() {
             let _ = fs::create_dir_all(self.cache.join("answers"));
             let _ = new_file::write(&kept, format!("{state}\n{answer}").as_bytes());
@@ -209,7 +207,7 @@ impl Apt {
         Ok(answer)
     }
 
-    /// Where there is no index yet, one of our own is fetched.
+    /// Runs a query, fetching a private index if the host has none.
     fn ask(&self, program: &str, arguments: &[&str]) -> Result<String> {
         let ask = || run(self.command(program)?.args(arguments));
         match ask() {
@@ -223,8 +221,7 @@ impl Apt {
         }
     }
 
-    /// Fetches an index of our own. One that cannot be had whole does not take the place of what
-    /// there is.
+    /// Fetches a private index. A failed fetch leaves the old index in place.
     fn fetch_index(&self) -> Result<()> {
         let lists = self.own_lists();
         let new = lists.with_extension("new");
@@ -232,7 +229,7 @@ impl Apt {
         fs::create_dir_all(new.join("partial")).at(&new)?;
         let mut update = self.command_with("apt-get", Some(&new))?;
         let (_, complaint) = run_aloud(update.args(["update", "-q"]))?;
-        // apt-get ends well without network, too, and on a full disk.
+        // apt-get exits successfully even without a network or on a full disk.
         let mut names = fs::read_dir(&new)
             .at(&new)?
             .flatten()
@@ -248,14 +245,14 @@ impl Apt {
         fs::rename(new, &lists).at(&lists)
     }
 
-    /// Changes with all that apt's answers depend on: the index and its settings.
+    /// A fingerprint of the index and apt's settings, which invalidates cached queries.
     fn index_state(&self) -> Option<String> {
         let lists = match self.own_lists() {
             own if own.exists() => own,
             _ => system_lists()?,
         };
         let mut hasher = DefaultHasher::new();
-        // Answers of earlier releases had what was installed in them.
+        // Invalidates results cached by earlier releases, which included installed packages.
         "index alone".hash(&mut hasher);
         let settings = ["", "sources.list.d", "preferences.d", "apt.conf.d"];
         let settings = settings.map(|folder| Path::new("/etc/apt").join(folder));
@@ -269,8 +266,8 @@ impl Apt {
         Some(format!("{:016x}", hasher.finish()))
     }
 
-    /// A user who is not root, and a container without lists, keep the index with the packages; one
-    /// for each `APT_CONFIG`, which may name another release.
+    /// The directory of the private index, for non-root users and containers without package lists.
+    /// There is one per `APT_CONFIG`, which may select another release.
     fn own_lists(&self) -> PathBuf {
         match own_settings() {
             None => self.cache.join("lists"),
@@ -294,10 +291,9 @@ impl Apt {
         command.env("TMPDIR", &self.cache);
         // Downloads go to our own directory, which apt's sandbox user may not be able to write.
         command.args(["-o", "APT::Sandbox::User=root", "-o", "Debug::NoLocking=1"]);
-        // What is installed may be newer than the index, and has no file to download.
+        // Ignore installed versions: they may be newer than the index and cannot be downloaded.
         command.args(["-o", "Dir::State::status=/dev/null"]);
-        // Container images switch off what apt keeps between two questions, which then take it
-        // seconds each.
+        // Container images disable apt's binary caches, which makes each query take seconds.
         for (key, file) in KEPT {
             let setting = format!("Dir::Cache::{key}={}", self.cache.join(file).display());
             command.args(["-o", &setting]);
@@ -314,7 +310,7 @@ impl Apt {
     }
 }
 
-/// Many megabytes, and our own answers are kept.
+/// Deletes apt's binary caches: they are large, and we cache query results ourselves.
 impl Drop for Apt {
     fn drop(&mut self) {
         for (_, file) in KEPT {
@@ -323,13 +319,13 @@ impl Drop for Apt {
     }
 }
 
-/// What apt keeps, by its setting.
+/// The setting and file name of each of apt's binary caches.
 const KEPT: [(&str, &str); 2] = [
     ("pkgcache", "pkgcache.bin"),
     ("srcpkgcache", "srcpkgcache.bin"),
 ];
 
-/// A file with more of apt's settings, which its manual lets users name.
+/// The additional configuration file named by `APT_CONFIG`.
 fn own_settings() -> Option<PathBuf> {
     env::var_os("APT_CONFIG").map(PathBuf::from)
 }
@@ -345,7 +341,7 @@ fn system_lists() -> Option<PathBuf> {
     Some(PathBuf::from(path))
 }
 
-/// A question as the name of the file with its answer.
+/// The cache file name for a query.
 fn file_name(question: &[&str]) -> String {
     let name = question.join("_");
     if name.len() <= 200 {
@@ -358,7 +354,7 @@ fn file_name(question: &[&str]) -> String {
 
 type Stamp = (PathBuf, u64, SystemTime);
 
-/// What tells one state of a directory's files from another, in order; `None` where there is none.
+/// The sorted path, size and mtime of each entry; `None` if the directory is unreadable.
 fn files(directory: &Path) -> Option<Vec<Stamp>> {
     let entries = fs::read_dir(directory).ok()?;
     let paths = entries.filter_map(|entry| Some(entry.ok()?.path()));

@@ -1,4 +1,4 @@
-//! Debian's programs, and why they fail.
+//! Runs apt and dpkg, and explains their failures.
 
 use std::path::Path;
 use std::process::Command;
@@ -6,12 +6,12 @@ use std::process::Command;
 use crate::error::Named;
 use crate::{Error, Result};
 
-/// Runs a command to its end; its output, or its complaint as the error.
+/// Runs a command and returns its stdout. On failure, the error is taken from its stderr.
 pub(super) fn run(command: &mut Command) -> Result<String> {
     run_aloud(command).map(|(output, _)| output)
 }
 
-/// The same; what it complained of though it ended well comes with the output.
+/// Like [`run`], but also returns stderr on success.
 pub(super) fn run_aloud(command: &mut Command) -> Result<(String, String)> {
     let name = Path::new(command.get_program()).file_name();
     let name = name.unwrap_or_default().to_string_lossy().into_owned();
@@ -24,8 +24,7 @@ pub(super) fn run_aloud(command: &mut Command) -> Result<(String, String)> {
     Err(Error::program(name, reason(&complaint)))
 }
 
-/// Why a program of Debian's did not do what it was to: its last words, unless it has named a full
-/// disk, from which all others follow.
+/// Extracts the cause of a failure from stderr: a full disk if mentioned, otherwise the last line.
 fn reason(complaint: &str) -> String {
     let mut lines = complaint.lines().map(str::trim);
     full_disk(complaint).unwrap_or_else(|| {
@@ -34,7 +33,7 @@ fn reason(complaint: &str) -> String {
     })
 }
 
-/// Why there is no index after all went well.
+/// Explains why a successful `apt-get update` produced no index.
 pub(super) fn obstacle(complaint: &str) -> String {
     let first = complaint
         .lines()
@@ -51,7 +50,7 @@ fn full_disk(complaint: &str) -> Option<String> {
     Some(format!("{}: {advice}", line.trim()))
 }
 
-/// ENOSPC, as the C library has it without a translation.
+/// The message for `ENOSPC` in the C locale.
 const DISK_FULL: &str = "No space left on device";
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Which packages a program takes with it.
+//! Resolves package dependencies.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,12 +14,12 @@ pub(super) fn chosen(simulated: &str) -> impl Iterator<Item = &str> {
     names.collect::<BTreeSet<_>>().into_iter()
 }
 
-/// Of packages that were chosen, those that `names` need, and they themselves. What every Debian
-/// has is left out, with all that only it needs.
+/// Returns `names` and their transitive dependencies among the records in `output`. Skips base
+/// system tools and dependencies that only they need.
 pub(super) fn needed<'a>(names: &[&str], answer: &'a str) -> Result<Vec<&'a str>> {
     let records = answer.split("\n\n");
     let records = records.filter_map(|record| Some((field(record, "Package:")?, record)));
-    // Of several versions the first that has a file.
+    // Among several versions, prefer the first that can be downloaded.
     let (with_file, others): (Vec<_>, Vec<_>) =
         records.partition(|(_, record)| field(record, "Filename:").is_some());
     let records = others.into_iter().chain(with_file.into_iter().rev());
@@ -54,13 +54,13 @@ fn field<'a>(record: &'a str, key: &str) -> Option<&'a str> {
     lines.find_map(|line| line.strip_prefix(key).map(str::trim))
 }
 
-/// `libc6` of `libc6:any (>= 2.34)`.
+/// Extracts `libc6` from `libc6:any (>= 2.34)`.
 fn first_name(dependency: &str) -> &str {
     let name = dependency.trim().split([' ', '(', ':']).next();
     name.unwrap_or_default()
 }
 
-/// The package of this name, or one that stands for it.
+/// The package called `name`, or one that provides it.
 fn provider<'a>(name: &str, records: &BTreeMap<&'a str, &'a str>) -> Option<&'a str> {
     if let Some((name, _)) = records.get_key_value(name) {
         return Some(name);

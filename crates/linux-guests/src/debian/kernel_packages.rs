@@ -1,8 +1,8 @@
-//! Which packages a kernel is in: one with Debian 12, several with Debian 14 and Ubuntu.
+//! Finds a kernel's packages: one on Debian 12, several on Debian 14 and Ubuntu.
 
 use std::collections::HashMap;
 
-/// What apt-cache is asked before the names of the meta-packages.
+/// The apt-cache arguments that precede the meta-package names.
 pub(super) const QUESTION: [&str; 11] = [
     "depends",
     "--recurse",
@@ -17,8 +17,7 @@ pub(super) const QUESTION: [&str; 11] = [
     "APT::Cache::ShowOnlyFirstOr=true",
 ];
 
-/// The packages of the kernel that the first of the meta-packages names which apt knows. The one
-/// called as an image comes first.
+/// The kernel packages of the first meta-package that apt knows, with the image package first.
 pub(super) fn named_by(metas: &[&str], answer: &str) -> Vec<String> {
     let needs = dependencies(answer);
     for meta in metas {
@@ -50,7 +49,7 @@ pub(super) fn of_version<'a>(version: &str, for_clouds: bool, names: &'a str) ->
     images.max_by_key(|name| image_version(name))
 }
 
-/// The versions that there are, for who asked for another.
+/// The available major.minor versions, for error messages.
 pub(super) fn versions(names: &str) -> Vec<String> {
     let mut found: Vec<_> = names.lines().filter_map(image_version).collect();
     found.sort();
@@ -83,7 +82,7 @@ fn numbers(version: &str) -> Vec<u32> {
     parts.filter_map(|part| part.parse().ok()).collect()
 }
 
-/// Each package of apt-cache's answer with those that it depends on.
+/// Parses the output of `apt-cache depends` into each package's dependencies.
 fn dependencies(answer: &str) -> HashMap<&str, Vec<&str>> {
     let mut needs: HashMap<&str, Vec<&str>> = HashMap::new();
     let mut package = "";

@@ -1,5 +1,5 @@
-//! The lists by which `modprobe` finds a kernel's modules. Kernel packages come without them, and
-//! the host may have no `depmod`.
+//! Builds the index files that `modprobe` needs. Kernel packages do not include them, and the host
+//! may lack `depmod`.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -46,11 +46,11 @@ pub struct ModuleIndex {
 }
 
 impl ModuleIndex {
-    /// Where the index expects the tree of modules, below the RAM disk's root.
+    /// Where the index expects the tree of modules, below the initramfs's root.
     pub(crate) const TREE: &str = "module-tree";
     /// Configuration that makes kmod's `modprobe` call [`MODPROBE`](Self::MODPROBE).
     pub(crate) const KMOD_CONFIG: &str = "kmod.conf";
-    /// The command that runs the RAM disk's `modprobe` from another root.
+    /// The command that runs the initramfs's `modprobe` from another root.
     const MODPROBE: &str = "/proc/1/root/bin/busybox chroot /proc/1/root modprobe";
 }
 

@@ -1,4 +1,4 @@
-//! Kernel modules with those they need, packed or not.
+//! Finds kernel modules, compressed or not, and resolves their dependencies.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs;
@@ -19,8 +19,8 @@ pub(super) struct Modules {
 }
 
 impl Modules {
-    /// Those under `tree`, the folder that is called as the kernel's release. They are looked for
-    /// once: a kernel of a distribution has thousands.
+    /// Scans a module tree. The result is cached, since a distribution kernel has thousands of
+    /// modules.
     pub(super) fn of(tree: &Path) -> Result<Arc<Self>> {
         static KNOWN: Mutex<BTreeMap<PathBuf, Arc<Modules>>> = Mutex::new(BTreeMap::new());
         let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
@@ -37,7 +37,7 @@ impl Modules {
         Ok(modules)
     }
 
-    /// The same with other files for some, or for more.
+    /// Returns a copy in which the files in `own` add or override modules.
     pub(super) fn with(&self, own: &[PathBuf]) -> Self {
         let mut files = self.files.clone();
         files.extend(
@@ -48,8 +48,8 @@ impl Modules {
         Self { files, built_in }
     }
 
-    /// The files of the modules called `names`, each after those that it depends on. What the
-    /// kernel has built in needs none.
+    /// The files of the named modules and their dependencies, in load order. Built-in modules are
+    /// skipped.
     pub(super) fn with_dependencies(&self, names: &[&str]) -> Result<Vec<PathBuf>> {
         let mut ordered = Vec::new();
         for name in names {
@@ -96,12 +96,12 @@ fn list(tree: &Path, files: &mut HashMap<String, PathBuf>) -> Result<()> {
             Err(error) if folder == tree => {
                 return Err(error).at(&folder);
             }
-            // Beside a kernel that was built here there may be folders that are not for this user.
+            // A build tree may contain directories that this user cannot read.
             Err(_) => continue,
         };
         for entry in entries.flatten() {
             let path = entry.path();
-            // Links lead out of the tree.
+            // Do not follow directory symlinks, which may leave the tree.
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                 open.push(path);
             } else if let Some(name) = name(&path) {
@@ -116,7 +116,7 @@ fn list(tree: &Path, files: &mut HashMap<String, PathBuf>) -> Result<()> {
     Ok(())
 }
 
-/// A module's name by that of its file, if it is one.
+/// The module name for `file`, if it is a kernel module.
 pub(crate) fn name(file: &Path) -> Option<String> {
     let name = file.file_name()?.to_str()?;
     let packings = ["", ".xz", ".zst", ".gz"];
@@ -127,8 +127,7 @@ pub(crate) fn name(file: &Path) -> Option<String> {
     names.next().map(key)
 }
 
-/// A module as the kernel takes it: kernels that have no decompressor of their own know none of the
-/// packings.
+/// Reads and decompresses a module, since the kernel may not support compressed modules.
 pub(crate) fn read(file: &Path) -> io::Result<Vec<u8>> {
     let module = KernelImage {
         name: file.display().to_string(),
@@ -145,7 +144,7 @@ pub(crate) fn dependencies(module: &[u8]) -> Vec<String> {
     names.map(key).collect()
 }
 
-/// What the module's own information says of `field`, once for each time.
+/// All values of `field` in the module's modinfo.
 pub(crate) fn information(module: &[u8], field: &str) -> Vec<String> {
     let strings = module.split(|&byte| byte == 0);
     let values = strings.filter_map(|text| text.strip_prefix(field.as_bytes())?.strip_prefix(b"="));
@@ -154,7 +153,7 @@ pub(crate) fn information(module: &[u8], field: &str) -> Vec<String> {
         .collect()
 }
 
-/// What to do about a module that is not there.
+/// Advice for a missing module.
 fn remedy(module: &str) -> String {
     let option = OPTIONS.iter().find(|(name, _)| *name == module);
     option.map_or_else(String::new, |(_, option)| {
@@ -162,12 +161,12 @@ fn remedy(module: &str) -> String {
     })
 }
 
-/// Files and dependencies spell the same name with either.
+/// Normalizes a module name, in which `-` and `_` are interchangeable.
 fn key(name: &str) -> String {
     name.replace('-', "_")
 }
 
-/// Modules that a guest may be given, with the options that make them.
+/// The kernel config option of each module that a guest may need.
 const OPTIONS: [(&str, &str); 12] = [
     ("virtio_pci", "VIRTIO_PCI"),
     ("virtio_blk", "VIRTIO_BLK"),
@@ -183,7 +182,7 @@ const OPTIONS: [(&str, &str); 12] = [
     ("kvm_amd", "KVM_AMD"),
 ];
 
-/// The list of what needs no file.
+/// The file that lists built-in modules.
 pub(crate) const BUILT_IN: &str = "modules.builtin";
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! What the package index says about a package.
+//! Parses package records from `apt-cache show`.
 
 use std::fmt;
 
@@ -19,7 +19,7 @@ impl<'a> Record<'a> {
         };
         let own = answer.split("\n\n");
         let mut own = own.filter(|record| field(record, "Package:") == Some(name));
-        // A version that is only installed has none.
+        // A version that is installed but not in the index has no checksum.
         let has_file = |record: &&'a str| field(record, "SHA256:").is_some();
         let record = own.clone().find(has_file).or_else(|| own.next());
         let record = record.ok_or_else(|| no_package(name))?;

@@ -1,5 +1,4 @@
-//! Where kernels are, and their modules: as distributions install them, or in the tree that a
-//! kernel was built in.
+//! Locates kernels and their modules, in install locations and build trees.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -7,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use crate::{Error, Result};
 
-/// The folder with the modules of a kernel.
+/// The directory with the modules of a kernel.
 pub(super) fn of(kernel: &Path) -> Option<PathBuf> {
     let kernel = fs::canonicalize(kernel).unwrap_or_else(|_| kernel.to_path_buf());
     let installed = |release: String| {
@@ -25,7 +24,7 @@ pub(super) fn of(kernel: &Path) -> Option<PathBuf> {
         .or_else(|| release_inside(&kernel).and_then(installed))
 }
 
-/// The release of a kernel, by where it is: `vmlinuz-6.1.0-59-amd64`, or
+/// Derives a kernel's release from its path: `vmlinuz-6.1.0-59-amd64` or
 /// `modules/7.2.13-amd64/vmlinuz`.
 pub(crate) fn release(kernel: &Path) -> Option<String> {
     let name = kernel.file_name()?.to_string_lossy();
@@ -36,19 +35,20 @@ pub(crate) fn release(kernel: &Path) -> Option<String> {
     Some(folder.to_string_lossy().into_owned())
 }
 
-/// The kernel of a folder that has one: `boot/vmlinuz-*`, or beside its modules.
+/// Finds a kernel under `root`, as `boot/vmlinuz-*` or in its module tree.
 pub(super) fn kernel_in(root: &Path) -> Result<PathBuf> {
     let found = kernels_in(root).into_iter().next();
     found.ok_or_else(|| Error::invalid(root.display(), "has no vmlinuz"))
 }
 
-/// The release of the kernel that was built in a tree, if that is one.
+/// The kernel release of `tree`, if it is a build tree.
 pub(crate) fn release_of_build(tree: &Path) -> Option<String> {
     let release = fs::read_to_string(tree.join(RELEASE)).ok()?;
     Some(release.trim().to_owned())
 }
 
-/// What a bzImage says of itself (Linux, Documentation/arch/x86/boot.rst: `kernel_version`).
+/// Reads the release from a bzImage header (`kernel_version` in Linux's
+/// Documentation/arch/x86/boot.rst).
 fn release_inside(kernel: &Path) -> Option<String> {
     let mut setup = Vec::new();
     let file = File::open(kernel).ok()?;
@@ -77,9 +77,9 @@ pub(crate) fn kernels_in(root: &Path) -> Vec<PathBuf> {
 }
 
 const TREES: [&str; 2] = ["lib/modules", "usr/lib/modules"];
-/// Where a build writes which release it is.
+/// The file in a build tree that holds the release.
 const RELEASE: &str = "include/config/kernel.release";
-/// The longest that the part of a bzImage before the kernel can be.
+/// The maximum size of a bzImage's setup code.
 const SETUP_MAX: u64 = 128 << 10;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Our own requests to the daemon.
+//! A minimal client for Docker's API.
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -22,7 +22,7 @@ impl Api {
         self.ports.connect(PORT)
     }
 
-    /// Sends a request. With HTTP/1.0 the answer is not chunked, and ends with the connection.
+    /// Sends a request. With HTTP/1.0 the response is not chunked and ends at EOF.
     pub(super) fn send(&self, method: &str, path: &str) -> io::Result<UnixStream> {
         let mut daemon = self.connect()?;
         let request = format!("{method} {path} HTTP/1.0\r\nContent-Length: 0\r\n\r\n");
@@ -30,7 +30,7 @@ impl Api {
         Ok(daemon)
     }
 
-    /// The body of a successful answer.
+    /// Sends a request and returns the body of a 2xx response.
     pub(super) fn request(&self, method: &str, path: &str) -> io::Result<String> {
         let daemon = self.send(method, path)?;
         daemon.set_read_timeout(Some(PATIENCE))?;
@@ -44,7 +44,7 @@ impl Api {
     }
 }
 
-/// The guest's port that leads to the socket.
+/// The guest port that is forwarded to Docker's socket.
 const PORT: u16 = 2;
 const ANSWER_MAX: u64 = 64 << 20;
 const PATIENCE: Duration = Duration::from_secs(600);

@@ -1,4 +1,4 @@
-//! The daemon's machine, on a thread of its own.
+//! The daemon's VM, on a thread of its own.
 
 use std::error::Error as StdError;
 use std::fs::File;
@@ -21,7 +21,7 @@ use crate::{Error, Result, limits};
 
 type Order = Box<dyn FnOnce(&mut Machine) + Send>;
 
-/// A running machine; it ends with this value.
+/// A running VM, which stops when this value is dropped.
 #[derive(Debug)]
 pub(super) struct Guest {
     orders: Sender<Order>,
@@ -66,7 +66,7 @@ impl Guest {
         plug: impl FnOnce(&mut Board, &Ram) -> Result<(), PlugError> + Send + 'static,
     ) -> Result<()> {
         let (answer, answered) = mpsc::channel();
-        // If the machine has ended, the answer is missing.
+        // If the VM has stopped, `recv` fails below.
         let _ = self.orders.send(Box::new(move |machine| {
             let ram = machine.ram().clone();
             let _ = answer.send(plug(machine.board_mut(), &ram));
@@ -85,7 +85,7 @@ impl Guest {
         output(&self.ports, action, script).map(drop)
     }
 
-    /// Ends the machine, and waits until its disk is written.
+    /// Stops the VM and waits until its disk is flushed.
     pub(super) fn wait(self) -> Result<()> {
         drop(self.orders);
         let panicked = |_| Error::Machine("the machine's thread has panicked".into());
@@ -146,7 +146,8 @@ fn resumed(
         machine.engine_by(engine).fork(&point)?
     } else {
         let ram = match system.direct {
-            // Native programs map the guest's memory, so it cannot be the saved file's.
+            // Native execution maps guest memory into other processes, so it cannot be backed by
+            // the snapshot file.
             true => kernel::allocate_shared_ram(system.mebibytes << 20)?,
             false => kernel::allocate_ram(system.mebibytes << 20)?,
         };
@@ -204,6 +205,6 @@ const STATUS: &str = "softmetal: status ";
 const OUTPUT_MAX: u64 = 64 << 10;
 const PATIENCE: Duration = Duration::from_secs(600);
 const SLICE: Duration = Duration::from_millis(10);
-/// Instructions after which a program runs natively: some 2 ms.
+/// Instructions after which a program switches to native execution: about 2 ms.
 const DIRECT_AFTER: u64 = 1_000_000;
 const LAST_LINES: usize = 20;

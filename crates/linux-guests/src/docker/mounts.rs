@@ -1,4 +1,4 @@
-//! Bind mounts of paths that are not shared, where Docker does not get as far as `runtime.sh`.
+//! Diagnoses bind mounts of unshared paths in the cases that never reach `runtime.sh`.
 
 use serde_json::Value;
 
@@ -33,7 +33,7 @@ pub(super) fn copy_refusal(api: &Api, request: &[u8]) -> Option<String> {
     }
 }
 
-/// The HTTP response with advice added, if it calls a source missing that the host may have.
+/// Adds advice to an HTTP error about a missing mount source, which may exist on the host.
 pub(super) fn with_advice(response: &[u8]) -> Option<String> {
     if !matches!(response.strip_prefix(b"HTTP/1.1 ")?, [b'4' | b'5', ..]) {
         return None;

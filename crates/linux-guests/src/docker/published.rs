@@ -22,7 +22,7 @@ pub(super) struct Published {
 
 #[derive(Debug, Default)]
 struct State {
-    /// With the process ID of the proxy in the guest, if there is one.
+    /// The forwarded ports, each with the PID of its guest proxy, if any.
     open: BTreeMap<Binding, Option<u32>>,
     /// Containers that were killed as the host refused a port, and why.
     refused: Vec<(Container, String)>,
@@ -93,7 +93,7 @@ impl Container {
         })
     }
 
-    /// Whether a request that names a container in this way means this one.
+    /// Whether `name` is this container's name or a prefix of its ID.
     fn is_called(&self, name: &str) -> bool {
         let mut names = self.names.iter().flatten();
         self.id.starts_with(name) || names.any(|own| own.trim_start_matches('/') == name)
@@ -109,7 +109,7 @@ impl Published {
     /// Follows containers that start and end without a request through the host's socket.
     pub(super) fn follow_events(self: &Arc<Self>) -> io::Result<()> {
         let mut events = self.api.send("GET", EVENTS)?;
-        // The answer's head says that no later event is missed.
+        // Wait for the response header, after which no event can be missed.
         let mut buffer = vec![0; 64 << 10];
         let _ = events.read(&mut buffer)?;
         self.update();
@@ -134,7 +134,7 @@ impl Published {
         Some(refused.remove(found).1)
     }
 
-    /// Opens and closes ports of the host. A container whose port is taken is killed: its clients
+    /// Opens and closes ports of the host. A container whose port is in use is killed: its clients
     /// would talk to another program.
     pub(super) fn update(&self) {
         let mut state = self.state();
@@ -219,7 +219,7 @@ impl Published {
     }
 }
 
-/// In Docker's own words, which some clients look for.
+/// Formats a bind failure in Docker's wording, which some clients match.
 fn refusal(address: SocketAddr, error: &io::Error) -> String {
     let reason = match error.kind() {
         ErrorKind::AddrInUse => "port is already allocated on the host".to_owned(),
@@ -229,7 +229,7 @@ fn refusal(address: SocketAddr, error: &io::Error) -> String {
     format!("Bind for {address} failed: {reason}")
 }
 
-/// With the filter `{"event":["start","die"]}`.
+/// The events endpoint, with the filter `{"event":["start","die"]}`.
 const EVENTS: &str = "/events?filters=%7B%22event%22%3A%5B%22start%22%2C%22die%22%5D%7D";
 const REFUSED_MAX: usize = 256;
 

@@ -1,5 +1,5 @@
 //! The daemon's socket on the host. Bytes pass unchanged, so that streams and upgraded connections
-//! work; only the answer to a request that starts or stops a container is held back until the
+//! work; only the response to a request that starts or stops a container is held back until the
 //! host's ports match, and errors about mounts get advice.
 
 use std::borrow::Cow;
@@ -19,7 +19,7 @@ use crate::limits;
 /// A request that changes which ports are published.
 #[derive(Debug, PartialEq, Eq)]
 enum Change {
-    /// With the container's name or id.
+    /// Starts the container with this name or ID.
     Start(String),
     Stop,
 }
@@ -34,7 +34,7 @@ impl Relay {
     pub(super) fn serve(&self, listener: &UnixListener) {
         for client in listener.incoming() {
             let Ok(client) = client.map(Arc::new) else {
-                // Files run out, until other connections end.
+                // Back off: file descriptors are exhausted until other connections close.
                 thread::sleep(Duration::from_millis(50));
                 continue;
             };
@@ -90,7 +90,7 @@ impl Relay {
                 return Some(bytes.into());
             };
             if let Change::Start(name) = &change {
-                // That was about an earlier start.
+                // Discard any refusal left from an earlier start.
                 self.published.take_refusal(name);
             }
             changes.send(change).ok().map(|()| bytes.into())
@@ -141,8 +141,9 @@ fn copy(
     }
 }
 
-/// Clients write a request line at once, after the previous answer, so it begins what is read. A
-/// request that is missed here is seen as an event, a little later.
+/// Detects a request that starts or stops a container. Clients send the request line in one write
+/// after the previous response, so it starts the buffer. The event stream catches any request
+/// missed here.
 fn change_of(bytes: &[u8]) -> Option<Change> {
     let target = bytes.strip_prefix(b"POST /");
     let target = target.or_else(|| bytes.strip_prefix(b"DELETE /"))?;
@@ -156,7 +157,7 @@ fn change_of(bytes: &[u8]) -> Option<Change> {
     }
 }
 
-/// Answers with an error, as the daemon does.
+/// Sends an error response in the daemon's format.
 fn refuse(mut client: &UnixStream, message: &str) {
     let body = serde_json::json!({ "message": message }).to_string();
     let answer = format!(

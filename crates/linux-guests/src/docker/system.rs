@@ -1,4 +1,4 @@
-//! The guest's system: Debian's packages in a RAM disk, booted once and saved.
+//! The guest's system: Debian's packages in an initramfs, booted once and saved.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use crate::output::say;
 use crate::outside::Outside;
 use crate::{Error, Flavour, Net, Result, debian, kernel};
 
-/// The memory and processors of the daemon's machine.
+/// The memory and vCPU configuration of the daemon's VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct System {
     pub(super) mebibytes: u64,
@@ -24,10 +24,10 @@ pub struct System {
 }
 
 impl System {
-    /// Memory that the machine needs to boot, in MiB: its programs are in a RAM disk.
+    /// Memory that the VM needs to boot, in MiB: its programs are in an initramfs.
     pub const MEMORY_MIN: u64 = 768;
 
-    /// A machine with this memory in MiB, and processors that run at the same time.
+    /// A VM with `mebibytes` of RAM and `processors` vCPUs that run in parallel.
     #[must_use]
     pub fn new(mebibytes: u64, processors: u8) -> Self {
         Self {
@@ -38,19 +38,19 @@ impl System {
         }
     }
 
-    /// Gives the processors x86-64-v3, which the host must have.
+    /// Gives the vCPUs x86-64-v3, which the host must have.
     #[must_use]
     pub fn with_x86_64_v3(self, has_v3: bool) -> Self {
         Self { has_v3, ..self }
     }
 
-    /// Runs programs that compute for long natively, in sandboxed processes of the host.
+    /// Runs CPU-bound programs natively, in sandboxed host processes.
     #[must_use]
     pub fn with_direct(self, direct: bool) -> Self {
         Self { direct, ..self }
     }
 
-    /// Downloads the packages, boots them, and saves the machine to a file.
+    /// Downloads the packages, boots them, and saves the VM to a file.
     ///
     /// # Errors
     ///
@@ -86,13 +86,13 @@ impl System {
         new.keep().map(drop).at(saved)
     }
 
-    /// The machine for a saved state, whose kernel is in its memory.
+    /// A builder for restoring a snapshot, which needs no kernel image.
     pub(super) fn without_kernel(self, network: Outside) -> MachineBuilder {
         let (name, bytes) = Default::default();
         self.devices(Machine::builder(KernelImage { name, bytes }), network)
     }
 
-    /// The disk and folders are added after the machine is resumed.
+    /// The disk and directories are added after the VM is resumed.
     pub(super) fn devices(self, machine: MachineBuilder, network: Outside) -> MachineBuilder {
         let machine = if self.has_v3 {
             machine.x86_64_v3()
@@ -112,11 +112,11 @@ impl System {
 ///
 /// # Errors
 ///
-/// As those of [`debian::package`].
+/// As [`debian::package`].
 pub fn client() -> Result<PathBuf> {
     let program = |package| Ok(debian::package(package)?.join("usr/bin/docker"));
     match program("docker.io") {
-        // Debian 13 has a package for it.
+        // Debian 13 ships the client separately.
         Ok(file) if !Path::exists(&file) => program("docker-cli"),
         found => found,
     }

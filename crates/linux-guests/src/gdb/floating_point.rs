@@ -1,5 +1,5 @@
-//! x87 and SSE registers between an FXSAVE image and what gdb has of them. Intel SDM volume 1,
-//! 10.5.1, and gdb's `i386/64bit-sse.xml`.
+//! Converts x87 and SSE registers between FXSAVE and gdb formats. See Intel SDM volume 1, 10.5.1,
+//! and gdb's `i386/64bit-sse.xml`.
 
 use gdbstub_arch::x86::reg::X86_64CoreRegs;
 
@@ -16,7 +16,7 @@ pub(super) fn read(image: &[u8; 512], to: &mut X86_64CoreRegs) {
     (fpu.fctrl, fpu.fstat, fpu.fop) = (word(0), word(2), word(6) & 0x7ff);
     (fpu.fioff, fpu.fiseg) = (double(8), word(12));
     (fpu.fooff, fpu.foseg) = (double(16), word(20));
-    // The image says of each register only whether it is empty.
+    // Rebuild the full tag word: FXSAVE stores only whether each register is empty.
     let top = fpu.fstat >> 11 & 7;
     fpu.ftag = (0..8).fold(0, |tags, register: u32| {
         let is_used = image[4] >> register & 1 != 0;
@@ -53,7 +53,7 @@ pub(super) fn write(from: &X86_64CoreRegs, image: &mut [u8; 512]) {
     });
 }
 
-/// What kind of number a register holds: 0 for a normal one, 1 for zero, 2 for others.
+/// The x87 tag of a value: 0 for valid, 1 for zero, 2 for special.
 fn tag(register: &[u8; 10]) -> u32 {
     let [mantissa @ .., low, high] = register;
     let mantissa = u64::from_le_bytes(*mantissa);
@@ -66,7 +66,7 @@ fn tag(register: &[u8; 10]) -> u32 {
 }
 
 const EMPTY: u32 = 3;
-// Places in the image.
+// Byte ranges in the FXSAVE image.
 const ST: std::ops::Range<usize> = 32..160;
 const XMM: std::ops::Range<usize> = 160..416;
 
@@ -80,7 +80,7 @@ mod tests {
         for (at, byte) in (0_u16..).zip(&mut image[..416]) {
             *byte = at.to_le_bytes()[0] | 1;
         }
-        // Padding, reserved bits, and five bits of the opcode are nobody's.
+        // Padding, reserved bits and the opcode's top five bits are not preserved.
         for at in [5, 14, 15, 22, 23, 28, 29, 30, 31] {
             image[at] = 0;
         }

@@ -1,4 +1,4 @@
-//! gdb's `monitor`: what its own commands have no words for.
+//! gdb `monitor` commands.
 
 use gdbstub::target::ext::monitor_cmd::{ConsoleOutput, MonitorCmd, outputln};
 use machine::x86_dbt::State;
@@ -47,7 +47,7 @@ impl Debugged<'_> {
         }
     }
 
-    /// Which processor, where there are several.
+    /// A suffix that names the thread; empty with a single vCPU.
     fn of_processor(&mut self, number: usize) -> String {
         match self.engine.all_processors().len() {
             1 => String::new(),

@@ -1,4 +1,4 @@
-//! What gdb's protocol asks of a target.
+//! Implements the `gdbstub` target traits.
 
 use gdbstub::common::{Signal, Tid};
 use gdbstub::target::ext::base::BaseOps;
@@ -38,7 +38,7 @@ impl Target for Debugged<'_> {
     }
 }
 
-/// gdb has RAX, RBX, RCX, RDX, RSI, RDI, RBP, RSP.
+/// gdb's register order starts RAX, RBX, RCX, RDX, RSI, RDI, RBP, RSP.
 const ORDER: [usize; 16] = [0, 3, 1, 2, 6, 7, 5, 4, 8, 9, 10, 11, 12, 13, 14, 15];
 
 impl MultiThreadBase for Debugged<'_> {
@@ -55,8 +55,8 @@ impl MultiThreadBase for Debugged<'_> {
         Ok(())
     }
 
-    /// General registers, RIP, flags, x87 and SSE registers; selectors stay, as their descriptors
-    /// would have to be loaded.
+    /// Writes the general, x87 and SSE registers, RIP and flags. Selectors are ignored, since their
+    /// descriptors would have to be loaded.
     fn write_registers(&mut self, from: &X86_64CoreRegs, thread: Tid) -> TargetResult<(), Self> {
         let changed = self.change(|debugged| {
             let processor = debugged.processor(thread);
@@ -103,7 +103,7 @@ impl MultiThreadBase for Debugged<'_> {
     }
 }
 
-/// All processors go on together, whichever thread gdb names: they share the guest's time.
+/// All vCPUs resume together, whichever thread gdb names, because they share one clock.
 impl MultiThreadResume for Debugged<'_> {
     fn resume(&mut self) -> Result<(), Failure> {
         Ok(())
@@ -135,8 +135,7 @@ impl MultiThreadResume for Debugged<'_> {
     }
 }
 
-/// gdb wants others to stand still while one thread steps over its breakpoint. That one is the next
-/// to run anyway.
+/// gdb locks the scheduler to step one thread over its breakpoint. That thread runs next anyway.
 impl MultiThreadSchedulerLocking for Debugged<'_> {
     fn set_resume_action_scheduler_lock(&mut self) -> Result<(), Failure> {
         Ok(())

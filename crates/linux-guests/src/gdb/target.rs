@@ -1,4 +1,4 @@
-//! The machine as gdb has it: where it is in its run, and what it is to do next.
+//! Execution control for the debugged VM: running, stepping and reversing.
 
 use std::fmt;
 use std::io::{self, ErrorKind};
@@ -16,26 +16,26 @@ use machine::{Back, Board, DbtEngine, MachineStateError, Outcome, Played, Replay
 use super::{Screen, Way};
 use crate::Error;
 
-/// A machine under the debugger. Its processors are gdb's threads.
+/// A VM under the debugger. Its vCPUs are gdb's threads.
 pub(super) struct Debugged<'s> {
     pub(super) engine: &'s mut DbtEngine,
     board: &'s mut Board,
     travel: Travel,
     screen: &'s mut dyn Screen,
-    /// What gdb is at the other end of.
+    /// The connection to gdb.
     line: Rc<TcpStream>,
     /// How the guest has ended, once it has.
     ended: Option<Stop>,
     breakpoints: Vec<u64>,
     watchpoints: Vec<Watchpoint>,
     pub(super) resume: Resume,
-    /// What comes to the guest is in a log, which says what it does.
+    /// The session replays a recording, so the guest is read-only.
     is_recorded: bool,
-    /// The furthest instruction that has run: what is printed before it was printed already.
+    /// The highest instruction count reached. Output before it has already been printed.
     furthest: u64,
 }
 
-/// What gdb has asked for; steps are those of one processor.
+/// gdb's resume action. A step applies to one vCPU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Resume {
     Continue,
@@ -44,7 +44,7 @@ pub(super) enum Resume {
     StepBack(usize),
 }
 
-/// Who wrote to an address last.
+/// The result of a search for the last write to an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Writer {
     Instruction {
@@ -53,11 +53,11 @@ pub(super) enum Writer {
         ticks: u64,
     },
     Nobody,
-    /// Nobody waits for the answer any more.
+    /// The search was interrupted.
     Unknown,
 }
 
-/// The machine cannot go on.
+/// A fatal VM error.
 #[derive(Debug)]
 pub(super) struct Failure(pub(super) Error);
 
@@ -103,8 +103,7 @@ impl<'s> Debugged<'s> {
         self.ended
     }
 
-    /// Lets the guest go on without gdb from the furthest instruction that it has come to, and
-    /// gives back the log that it goes by.
+    /// Detaches at the furthest instruction reached, and returns the replay log.
     pub(super) fn leave(mut self) -> Result<Replay, Failure> {
         self.set_stops(&[], &[]);
         if self.engine.ticks() < self.furthest {
@@ -113,7 +112,7 @@ impl<'s> Debugged<'s> {
         Ok(self.travel.end(self.engine))
     }
 
-    /// Goes on with what gdb has asked for; why the guest has stopped, once it has.
+    /// Makes progress on the resume action. Returns the stop reason once the guest stops.
     pub(super) fn advance(&mut self) -> Result<Option<Stopped>, Failure> {
         match self.resume {
             Resume::Continue => self.go_on(None),
@@ -131,7 +130,7 @@ impl<'s> Debugged<'s> {
                 Ok(match self.back_to_stop()? {
                     Back::Stop(reason) => Some(self.stopped(reason)),
                     Back::Begin => Some(BEGIN),
-                    // What gdb has sent says why.
+                    // The event loop handles the input that interrupted the search.
                     Back::Enough => None,
                 })
             }
@@ -144,7 +143,7 @@ impl<'s> Debugged<'s> {
         Ok(())
     }
 
-    /// Searches backwards, until gdb sends something: Ctrl-C, or its end.
+    /// Runs backwards to a breakpoint or watchpoint, unless gdb interrupts or disconnects.
     fn back_to_stop(&mut self) -> Result<Back, Failure> {
         let line = Rc::clone(&self.line);
         self.quietly(|travel, engine, board| {
@@ -152,10 +151,10 @@ impl<'s> Debugged<'s> {
         })
     }
 
-    /// Runs for a while, or for one instruction of a processor.
+    /// Runs one time slice, or single-steps a vCPU.
     fn go_on(&mut self, stepping: Option<usize>) -> Result<Option<Stopped>, Failure> {
         let now = self.engine.ticks();
-        // Up to the furthest instruction the guest only says again what it has said.
+        // Re-executed instructions only repeat earlier output.
         let again = now < self.furthest;
         let goal = now + SLICE;
         let goal = if again { goal.min(self.furthest) } else { goal };
@@ -190,7 +189,7 @@ impl<'s> Debugged<'s> {
         self.quietly(|travel, engine, board| travel.go_to(engine, board, ticks))
     }
 
-    /// Does something in which the guest says again what it has said.
+    /// Runs `action` with guest output muted.
     fn quietly<T>(
         &mut self,
         what: impl FnOnce(&mut Travel, &mut DbtEngine, &mut Board) -> Result<T, MachineStateError>,
@@ -206,8 +205,8 @@ impl<'s> Debugged<'s> {
         all.nth(number(tid)).expect("gdb was told of this thread")
     }
 
-    /// Lets gdb change the guest. The way back ends there, as what led there does not any more; a
-    /// recorded run is what it was: `None`.
+    /// Applies a change from gdb and discards the execution history, which no longer leads to this
+    /// state. Returns `None` for a recording, which is read-only.
     pub(super) fn change<T>(
         &mut self,
         change: impl FnOnce(&mut Self) -> T,
@@ -282,7 +281,7 @@ impl<'s> Debugged<'s> {
         })
     }
 
-    /// A signal that comes to the processor which was stopped last.
+    /// A stop reason that reports `signal` on the last stopped vCPU.
     pub(super) fn stopped_by(&self, signal: Signal) -> Stopped {
         let tid = tid(self.engine.stopped_processor());
         Stopped::SignalWithThread { tid, signal }
@@ -306,7 +305,7 @@ impl<'s> Debugged<'s> {
     }
 }
 
-/// Whether gdb has sent something, or is gone.
+/// Whether gdb has sent data or disconnected.
 fn has_news(line: &TcpStream) -> bool {
     let look = || {
         line.set_nonblocking(true)?;
@@ -346,7 +345,7 @@ fn watchpoint(address: u64, length: u64, kind: WatchKind) -> Watchpoint {
     }
 }
 
-/// Instructions between two looks for Ctrl-C.
+/// Instructions between checks for Ctrl-C.
 const SLICE: u64 = 5_000_000;
 const BEGIN: Stopped = Stopped::ReplayLog {
     tid: None,

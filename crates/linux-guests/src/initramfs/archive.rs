@@ -26,7 +26,7 @@ impl Archive {
         Ok(())
     }
 
-    /// The same, after the folders above it that are not there yet.
+    /// Like [`add`](Self::add), but creates missing parent directories.
     pub(super) fn add_with_folders(
         &mut self,
         path: &str,

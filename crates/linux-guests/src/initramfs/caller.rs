@@ -35,7 +35,7 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// Reads the attributes of this process. Call it before sharing a folder, which raises the
+    /// Reads the attributes of this process. Call it before sharing a directory, which raises the
     /// limit on open files.
     ///
     /// # Errors

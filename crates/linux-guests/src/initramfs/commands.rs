@@ -1,4 +1,4 @@
-//! What a RAM disk mounts, and how its commands are started.
+//! Generates the scripts that mount file systems and launch the commands.
 
 use super::archive::{EXECUTABLE, FILE};
 use super::scripts::{self, ROOT};
@@ -33,12 +33,12 @@ impl RamDisk<'_> {
             || self.root.is_some() && (self.streams.is_none() || self.commands.is_none())
     }
 
-    /// Whether the commands' end is reported.
+    /// Whether the guest reports the commands' exit code.
     pub(super) fn reports(&self) -> bool {
         self.streams.is_some() && self.commands.is_some()
     }
 
-    /// The files that say what init runs.
+    /// The inittab and the scripts that it runs.
     pub(super) fn init(&self) -> Vec<(&'static str, u32, String)> {
         let mut files = match self.streams {
             _ if self.later => return streams::waiting().into(),
@@ -77,9 +77,9 @@ impl RamDisk<'_> {
         files
     }
 
-    /// What a guest is told that was to get its [commands later](Self::with_commands_later): a
-    /// shell script. Of this RAM disk it takes the commands, their streams and user, and where
-    /// folders of the host are.
+    /// The shell script to send to a guest that gets its [commands
+    /// later](Self::with_commands_later). It carries the commands, their streams and user, and the
+    /// mount points of shared directories.
     #[must_use]
     pub fn start(&self) -> String {
         let mut script = scripts::cannot() + &self.mounts();
@@ -94,7 +94,7 @@ impl RamDisk<'_> {
         script + self.streams.map_or("", Streams::begin)
     }
 
-    /// What runs the commands, where they are to run.
+    /// The script that runs the commands in their working directory.
     fn script(&self, commands: &str) -> String {
         let commands = format!("export LANG=C.UTF-8\n{commands}");
         match (self.files, self.streams) {
@@ -102,7 +102,7 @@ impl RamDisk<'_> {
             (Some(files), Some(_)) => {
                 format!("#!/bin/sh\ncd {} || exit\n{commands}\n", quoted(&files.at))
             }
-            // Who works on files of the host wants to know whether it worked.
+            // Without a control port, report failure on the console.
             (Some(files), None) => format!(
                 "#!/bin/sh\ncd {}\n(\n{commands}\n)\n\
                  status=$?\n[ $status = 0 ] || echo \"{FAILED}$status\"\n",

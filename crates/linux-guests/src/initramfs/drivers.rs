@@ -1,5 +1,4 @@
-//! Modules that the guest loads when it needs them: its kernel asks `modprobe`, which finds them by
-//! these lists.
+//! On-demand modules, and the index files through which `modprobe` finds them.
 
 use std::collections::HashMap;
 use std::fmt::Write;
@@ -9,13 +8,13 @@ use std::path::{Path, PathBuf};
 use super::archive::{Archive, FILE};
 use crate::debian::{modules, release_of_build};
 
-/// Adds the modules, each of which comes after those that it needs.
+/// Adds `drivers`, in which each module must follow its dependencies.
 pub(super) fn add(archive: &mut Archive, drivers: &[PathBuf]) -> io::Result<()> {
     let Some(tree) = drivers.first().and_then(|driver| tree(driver)) else {
         return Ok(());
     };
     let (mut needs, mut aliases) = (String::new(), String::new());
-    // A try costs the loading of a module, and most disks have this.
+    // Try the common case first, since each attempt loads a module.
     let mut systems = "ext4\n".to_owned();
     let mut known: HashMap<String, Vec<String>> = HashMap::new();
     for driver in drivers {
@@ -23,7 +22,7 @@ pub(super) fn add(archive: &mut Archive, drivers: &[PathBuf]) -> io::Result<()> 
             continue;
         };
         let module = modules::read(driver)?;
-        // What modprobe is to load first comes last.
+        // modprobe loads dependencies from the end of the line.
         let mut before: Vec<String> = Vec::new();
         for needed in modules::dependencies(&module) {
             let deeper = known.get(&needed).into_iter().flatten().cloned();
@@ -37,7 +36,7 @@ pub(super) fn add(archive: &mut Archive, drivers: &[PathBuf]) -> io::Result<()> 
         let files: String = before.iter().map(|name| format!(" {name}.ko")).collect();
         let _ = writeln!(needs, "{name}.ko:{files}");
         for alias in modules::information(&module, "alias") {
-            // Those of hardware are for other ways of loading.
+            // Skip hardware aliases, which are for udev.
             if !alias.contains(':') {
                 let _ = writeln!(aliases, "alias {alias} {name}");
             }
@@ -51,11 +50,11 @@ pub(super) fn add(archive: &mut Archive, drivers: &[PathBuf]) -> io::Result<()> 
     }
     archive.add(&format!("{tree}/modules.dep"), FILE, needs.as_bytes())?;
     archive.add(&format!("{tree}/modules.alias"), FILE, aliases.as_bytes())?;
-    // What busybox tries when it is not told what is on a disk.
+    // The file system types that busybox's `mount` tries without `-t`.
     archive.add("etc/filesystems", FILE, systems.as_bytes())
 }
 
-/// `lib/modules/RELEASE`, by where the host has a module.
+/// Derives `lib/modules/RELEASE` from a module's host path.
 fn tree(driver: &Path) -> Option<String> {
     let release = driver.ancestors().skip(1).find_map(|folder| {
         let installed = folder.parent()?.ends_with("lib/modules");

@@ -1,11 +1,11 @@
-//! Folders of the host, as the guest mounts them.
+//! Mount commands for shared host directories.
 
 use super::{HostFiles, SHARE, TOOLS, quoted, scripts};
 
 impl HostFiles {
-    /// Mounts them and further `folders` under `base`, each before those that are in it.
+    /// Returns commands that mount this share and `folders` under `base`, parents first.
     pub(super) fn mounts(&self, base: &str, folders: &[(String, String)]) -> String {
-        // Without this cache no program can map a file to write to it, as databases do.
+        // `cache=mmap` allows writable file mappings, which databases need.
         let share = |base: &str| -> String {
             let others = folders.iter().map(|(tag, at)| (&at[..], &tag[..]));
             let mut all: Vec<_> = std::iter::once((&self.at[..], SHARE))
@@ -23,8 +23,8 @@ impl HostFiles {
         share(if self.tools { "/host" } else { base })
     }
 
-    /// Mounts all files of the host, if the guest has its programs from there: each folder is in
-    /// its place then, under `/host`.
+    /// Returns commands that mount the host's root at `/host`, if the guest runs the host's
+    /// programs.
     pub(super) fn tools(&self, by_virtio_fs: bool, complete_root: &str) -> String {
         if !self.tools {
             return String::new();

@@ -1,4 +1,4 @@
-//! The parts of an ordinary Linux system that the minimal RAM disk lacks.
+//! The parts of an ordinary Linux system that the minimal initramfs lacks.
 //!
 //! Each program that the guest starts delays its commands, so files are prepared in the archive,
 //! and one `cp` or `mount` installs many.
@@ -31,7 +31,7 @@ impl<'a> RamDisk<'a> {
     /// cgroup2 and the kernel's other file systems, `/var/tmp`, `/run/lock`, and a root in which
     /// user namespaces work. [`with_user`](Self::with_user) then also takes `UID[:GID]`.
     ///
-    /// This is off by default, because the digest of a run depends on each byte of the RAM disk. A
+    /// This is off by default, because the digest of a run depends on each byte of the initramfs. A
     /// system that is started from a disk or a shared root does its own setup.
     #[must_use]
     pub fn with_full_setup(self, full_setup: bool) -> Self {
@@ -132,7 +132,7 @@ impl<'a> RamDisk<'a> {
         let (mut root, mut shell) = ("/", "/bin/sh /etc/commands");
         if !base.is_empty() {
             // Linux refuses user namespaces unless the process's root is the topmost mount on `/`,
-            // which `/..` resolves to. Init and the kernel's modprobe stay in the RAM disk.
+            // which `/..` resolves to. Init and the kernel's modprobe stay in the initramfs.
             (root, shell) = ("/..", "/bin/sh /run/commands");
             let _ = writeln!(
                 script,

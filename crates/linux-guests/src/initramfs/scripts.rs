@@ -1,8 +1,8 @@
-//! What the guest's init runs.
+//! The guest's init scripts.
 
 use super::{CANNOT, READY, SharedRoot};
 
-/// Prepares the guest: `setup` loads modules and mounts what it is given.
+/// The boot script, including `setup`, which loads modules and mounts file systems.
 pub(super) fn rc(setup: &str) -> String {
     let script = RC.replace("@READY@", READY).replace("@SETUP@", setup);
     let script = script.replace("@NAME@", NAME);
@@ -12,17 +12,17 @@ pub(super) fn rc(setup: &str) -> String {
     script.replace("@CANNOT@", &(cannot + if inserts { INSERT } else { "" }))
 }
 
-/// A guest without what it was to have ends, and says why.
+/// Defines the shell function `cannot`, which reports a setup failure and powers off.
 pub(super) fn cannot() -> String {
     format!("cannot() {{\n    echo \"{CANNOT}$1\"\n    /bin/busybox poweroff -f\n}}\n")
 }
 
-/// Loads a module of the archive. One that the kernel has loaded meanwhile is fine, too.
+/// The command that loads a module from the archive, unless it is already loaded.
 pub(super) fn insert(module: &str) -> String {
     format!("insert {module} {}\n", module.replace('-', "_"))
 }
 
-/// A module gets its options from the kernel's command line, as modprobe has it: `kvm_amd.npt=0`.
+/// Like modprobe, takes module options such as `kvm_amd.npt=0` from the kernel command line.
 const INSERT: &str = "\
 insert() {
     options=
@@ -34,7 +34,7 @@ insert() {
 }
 ";
 
-/// Mounts the disk `root` as the folder [`ROOT`]. The driver may need a moment to find it.
+/// Commands that wait for the disk `root` to appear and mount it at [`ROOT`].
 pub(super) fn mount_root(root: &str) -> String {
     format!(
         "for wait in 1 2 3 4 5 6 7 8 9 10; do [ -b {root} ] && break; sleep 0.1; done\n\
@@ -42,7 +42,7 @@ pub(super) fn mount_root(root: &str) -> String {
     )
 }
 
-/// Likewise a folder of the host.
+/// Commands that mount a shared host directory at [`ROOT`].
 pub(super) fn mount_shared_root(root: &SharedRoot) -> String {
     let (tag, options) = (quoted(&root.tag), quoted(&root.options));
     format!(
@@ -50,14 +50,15 @@ pub(super) fn mount_shared_root(root: &SharedRoot) -> String {
     )
 }
 
-/// In place of an init: hands over to that of what is mounted.
+/// An `/init` script that switches to the mounted root and runs its `init`.
 pub(super) fn start(init: &str) -> String {
     format!(
         "#!/bin/sh\n/etc/rc\nmount --move /dev {ROOT}/dev\numount /sys /proc\nexec switch_root {ROOT} {init}\n"
     )
 }
 
-/// Has the folder `base` the guest's devices, and temporary files of its own in `temporary`.
+/// Commands that bind `/proc`, `/sys` and `/dev` under `base`, and mount a tmpfs on each directory
+/// in `temporary`.
 pub(super) fn furnish(base: &str, temporary: &str) -> String {
     format!(
         "for folder in proc sys dev; do mount -o rbind /$folder {base}/$folder; done\n\
@@ -65,8 +66,8 @@ pub(super) fn furnish(base: &str, temporary: &str) -> String {
     )
 }
 
-/// The kernel starts modprobe in its own root, which has few modules; the system on the disk may
-/// have all.
+/// Commands that make modprobe fall back to the root disk. The kernel runs it in the initramfs,
+/// which has few modules.
 pub(super) fn modules_of_disk() -> String {
     MODULES_OF_DISK.replace("@ROOT@", ROOT)
 }
@@ -79,8 +80,8 @@ if [ -x @ROOT@/sbin/modprobe ] || [ -h @ROOT@/sbin/modprobe ]; then
 fi
 ";
 
-/// Has the host's programs ask the guest's name server. The host's file may be a link to where the
-/// guest has files of its own.
+/// Points the host's programs at the guest's DNS server. The host's `resolv.conf` may be a symlink
+/// into `/run`, which the guest mounts over.
 pub(super) const NAMES: &str = "\
 names=$(readlink /host/etc/resolv.conf)
 case $names in
@@ -89,15 +90,14 @@ case $names in
 esac 2> /dev/null
 ";
 
-/// Has the host's programs find the guest's own name. Where the host's file of names cannot be
-/// replaced, the name is one that every host has.
+/// Lets the host's programs resolve the guest's hostname. Falls back to `localhost` if `/etc/hosts`
+/// cannot be replaced.
 pub(super) const OWN_NAME: &str = "\
 (cat /host/etc/hosts; echo 127.0.0.1 softmetal) > /etc/hosts.tools 2> /dev/null
 mount --bind /etc/hosts.tools /host/etc/hosts 2> /dev/null || hostname localhost
 ";
 
-/// Starts all processors. Each would wait a tenth of a second for grace periods that are not
-/// expedited.
+/// Brings all vCPUs online. Without expedited RCU grace periods, each would take 100 ms.
 pub(super) const PROCESSORS: &str = "\
 read -r expedited < /sys/kernel/rcu_expedited
 echo 1 > /sys/kernel/rcu_expedited
@@ -107,7 +107,7 @@ done
 echo $expedited > /sys/kernel/rcu_expedited
 ";
 
-/// Has the system on a disk its own name, if it is one that it can find.
+/// Commands that adopt the root disk's hostname if its `/etc/hosts` lists it.
 pub(super) fn name_of_disk() -> String {
     format!(
         "read -r name 2> /dev/null < {ROOT}/etc/hostname\n\
@@ -115,7 +115,7 @@ pub(super) fn name_of_disk() -> String {
     )
 }
 
-/// Runs the commands in another root. Their text stays in a file of its own.
+/// A script that runs the commands in a chroot at `base`, from a separate file.
 pub(super) fn run_in(base: &str, home: &str, user: Option<&str>) -> String {
     let (tool, shell) = match user {
         None => (String::new(), "/bin/sh /run/commands".to_owned()),
@@ -131,7 +131,7 @@ pub(super) fn run_in(base: &str, home: &str, user: Option<&str>) -> String {
     )
 }
 
-/// Runs the commands of the archive as a user.
+/// A script that runs the commands as `user`.
 pub(super) fn run_as(user: &str) -> String {
     format!("#!/bin/sh\nexec {}\n", su(user, "/bin/sh /etc/commands"))
 }
@@ -140,8 +140,8 @@ pub(super) fn su(user: &str, command: &str) -> String {
     format!("su -s /bin/sh -c {} {}", quoted(command), quoted(user))
 }
 
-/// What a kernel may have been built without, or has as a module that is not here, that the
-/// commands' streams, the guest's devices and shared folders take.
+/// Commands that check for the kernel features needed by device nodes, streams and shared
+/// directories.
 pub(super) fn checks(streams: bool, folders: bool) -> String {
     let mut needs = vec![("[ -c /dev/null ]", "DEVTMPFS")];
     if streams {
@@ -165,25 +165,25 @@ pub(super) fn checks(streams: bool, folders: bool) -> String {
     needs.collect()
 }
 
-/// A kernel that takes modules may have come without them.
+/// A modular kernel may have been supplied without its modules.
 const MISSING: &str = "\
 missing=
 [ ! -e /proc/modules ] || missing=\"its modules are not here; put them into lib/modules/$(uname -r) beside it, or \"
 ";
 
-/// A text as the shell reads it back.
+/// Quotes `text` for the shell.
 #[must_use]
 pub fn quoted(text: &str) -> String {
     format!("'{}'", text.replace('\'', "'\\''"))
 }
 
-/// Where a disk with a system of its own is mounted.
+/// The mount point of the root disk.
 pub(super) const ROOT: &str = "/root-of-disk";
 
 /// The search path of commands in another root.
 pub(super) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// What the guest is called.
+/// The guest's hostname.
 const NAME: &str = "softmetal";
 
 const RC: &str = "\
@@ -202,7 +202,7 @@ hostname @NAME@
 echo 4194304 > /proc/sys/kernel/pid_max
 @SETUP@echo '@READY@'
 ";
-/// What programs of a distribution look for.
+/// Files in `/etc` that a distribution's programs expect.
 pub(super) const FILES: [(&str, &str); 6] = [
     (
         "etc/hosts",
@@ -229,7 +229,7 @@ ip link set eth0 up
 pub(super) const DHCP: &str = "\
 udhcpc -i eth0 -n -q -t 10 -T 1 -s /etc/udhcpc
 ";
-/// What udhcpc runs when it has an address.
+/// The script that udhcpc runs after obtaining a lease.
 pub(super) const UDHCPC: &str = "\
 #!/bin/sh
 [ \"$1\" = bound ] || exit 0
@@ -238,7 +238,7 @@ ip route add default via \"$router\"
 echo \"nameserver $dns\" > /etc/resolv.conf
 echo \"softmetal: $interface has $ip\"
 ";
-// The console is the serial line, or Xen's; cttyhack finds out which, and makes it the controlling
+// The console is the serial port, or Xen's; cttyhack finds out which, and makes it the controlling
 // terminal.
 pub(super) const INITTAB_SHELL: &str = "\
 ::sysinit:/etc/rc
@@ -252,7 +252,7 @@ pub(super) const INITTAB_RUN: &str = "\
 ::wait:/etc/off
 ::shutdown:/bin/busybox sync
 ";
-/// Init gives processes a second to end. Where the commands have left none, nobody needs it.
+/// Powers off. Skips init's one-second grace period if no other process is left.
 pub(super) const OFF: &str = "\
 #!/bin/sh
 running=0

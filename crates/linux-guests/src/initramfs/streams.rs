@@ -1,10 +1,9 @@
-//! How the commands of a guest reach the host: input, output and errors apart, and the exit code.
+//! Connects the standard streams and exit code of a guest's commands to the host.
 //!
-//! Each way has a serial port of its own, which every kernel drives from the start, and the console
-//! stays the kernel's. Programs have pipes, as in a shell's pipeline. The port that reports says
-//! `more` when the guest is ready for input, and `exit` with the code at the end. Input comes on
-//! the console's port, in pieces: a line with the number of bytes, and as many bytes; one of no
-//! bytes is the end.
+//! Each stream uses its own serial port, which needs no module, and console output is left to the
+//! kernel. The commands see pipes. On the control port, COM4, the guest sends `more` when it is
+//! ready for input, and `exit` with the code at the end. Input arrives on the console port in
+//! chunks: a line with the length, then that many bytes. An empty chunk means EOF.
 
 use super::archive::{EXECUTABLE, FILE};
 use super::scripts::ROOT;
@@ -13,36 +12,36 @@ use super::scripts::ROOT;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Streams {
-    /// All are the console, for who sits at a terminal; the exit code is reported.
+    /// All streams use the console, for interactive use. The exit code is still reported.
     Terminal,
-    /// Output comes from COM2, errors from COM3; or from two more virtio consoles.
+    /// Stdout uses COM2 and stderr COM3, or two additional virtio consoles.
     Apart {
-        /// Whether there is input; else it is at its end.
+        /// Whether stdin is forwarded; otherwise it is `/dev/null`.
         input: bool,
-        /// Errors go where output goes, in the order in which both are written.
+        /// Whether stderr is merged into stdout, preserving their order.
         joined: bool,
-        /// There are virtio consoles, where many bytes cost what one does.
+        /// Whether to use virtio consoles, which are faster for bulk output.
         virtio: bool,
     },
 }
 
 impl Streams {
-    /// Bytes of input that a piece has at most: Linux keeps as much that nobody has read.
+    /// The maximum size of an input chunk. Linux buffers this much unread input.
     pub const PIECE: usize = 32 << 10;
-    /// What the guest says when it is ready for a piece.
+    /// The guest's request for the next input chunk.
     pub const MORE: &str = "more";
-    /// What it says when commands at a terminal get what is typed from now on.
+    /// The guest's notice that terminal input now goes to the commands.
     pub const STARTED: &str = "started";
-    /// What it says before the exit code.
+    /// The prefix of the guest's exit code report.
     pub const EXIT: &str = "exit ";
     /// Reported before the exit code, with the full setup, if SIGILL has killed any process.
     pub const ILLEGAL_INSTRUCTION: &str = "illegal";
-    /// Likewise if the kernel has refused an allocation as too large.
+    /// Reported before the exit code, with the full setup, if the kernel refused an allocation as
+    /// too large.
     pub const REFUSED_ALLOCATION: &str = "refused";
-    /// What the guest is told, as a line on the port that reports, when nobody reads the commands'
-    /// output any more.
+    /// The line that the host sends on the control port when the reader of stdout has closed it.
     pub const OUTPUT_CLOSED: &str = "out";
-    /// The same of their errors.
+    /// Like [`OUTPUT_CLOSED`](Self::OUTPUT_CLOSED), for stderr.
     pub const ERRORS_CLOSED: &str = "err";
 
     pub(super) fn inittab(self) -> String {
@@ -52,7 +51,7 @@ impl Streams {
         })
     }
 
-    /// Has the commands take the place of the shell that prepared them.
+    /// The command that replaces the setup shell with the streams script.
     pub(super) fn begin(self) -> &'static str {
         match self {
             Self::Terminal => "exec /bin/busybox cttyhack /etc/streams\n",
@@ -60,11 +59,11 @@ impl Streams {
         }
     }
 
-    /// Runs the commands of `/etc/run`, reports, and ends the machine.
+    /// The script that runs `/etc/run`, reports its exit code and powers off.
     pub(super) fn script(self, is_full: bool) -> String {
         let start = match self {
-            // Ctrl-C is for the commands. Before them it is the host's, and one that came in
-            // between leaves them out.
+            // The host handles Ctrl-C until the commands start. A Ctrl-C during the handover skips
+            // them.
             Self::Terminal => AT_TERMINAL.to_owned(),
             Self::Apart {
                 input,
@@ -133,7 +132,7 @@ fn with_anonymous_pipes(input: bool, joined: bool, virtio: bool) -> String {
     )
 }
 
-/// What init runs in a guest that gets its commands later: they come as input does.
+/// The init files of a guest that receives its commands later, through the input protocol.
 pub(super) fn waiting() -> [(&'static str, u32, String); 2] {
     let script = format!(
         "#!/bin/sh\nmodes=$(stty -g < /dev/ttyS0)\n{INPUT} > /run/start\n\
@@ -149,11 +148,11 @@ fn inittab(terminal: &str) -> String {
     format!("::sysinit:/etc/rc\n::wait:{terminal}/etc/streams\n::shutdown:/bin/busybox sync\n")
 }
 
-/// The pipes that the programs have.
+/// The named pipes for the commands' standard streams.
 pub(super) const PIPES: [&str; 3] = ["run/in", "run/out", "run/err"];
 
-// Each port stays open to the end: the last close of one waits 30 s for a slow reader, and then
-// drops what the port has left.
+// Each port stays open until the end, since the last close waits only 30 s for a slow reader and
+// then drops pending output.
 const OUTPUT: &str = "\
 exec 6> /dev/ttyS1
 (trap '' TERM; exec cat < /run/out >&6) & out=$!
@@ -162,8 +161,8 @@ const ERRORS: &str = "\
 exec 7> /dev/ttyS2
 (trap '' TERM; exec cat < /run/err >&7) & err=$!
 ";
-/// Ends a copy whose reader on the host has gone: the commands then write to a closed pipe, as they
-/// would there.
+/// Kills a stream's `cat` when its host reader closes, so that the commands get a broken pipe as
+/// they would on the host.
 const READERS: &str = "\
 exec 8> /dev/ttyS3
 (
@@ -185,8 +184,8 @@ echo started > /dev/ttyS3
 if [ -n \"$early\" ]; then (exit 130); else /etc/run; fi
 code=$?
 ";
-/// Setting a mode waits until a port has sent all. A shell that was killed may have left the
-/// terminal to a job of its own.
+/// `stty` waits for pending output. SIGTTOU is ignored because a killed shell may have left one of
+/// its jobs in the foreground.
 const DRAIN_CONSOLE: &str = "trap '' TTOU\nstty cs8\n";
 /// The kernel logs these events below the level that a quiet console shows.
 const REPORT_CAUSES: &str = "\
@@ -195,7 +194,7 @@ case $log in *'trap invalid opcode'*) echo illegal > /dev/ttyS3 ;; esac
 case $log in *__vm_enough_memory:*) echo refused > /dev/ttyS3 ;; esac
 ";
 const REPORT: &str = "echo \"exit $code\" > /dev/ttyS3\n";
-/// Sends a signal to all that the commands have left, and notes whether there is something.
+/// Signals all leftover processes of the commands, and sets `left` if there are any.
 const END_LEFT: &str = "\
 end_left() {
     left=
@@ -214,8 +213,8 @@ end_left() {
     done 2> /dev/null
 }
 ";
-/// What the commands have left holds the pipes open. It is asked to end, and then made to, so that
-/// the pipes end behind all that is in them.
+/// Leftover processes hold the pipes open. They get SIGTERM, then SIGKILL, so that the pipes drain
+/// and reach EOF.
 const END: &str = "\
 [ -z \"$input$readers\" ] || kill $input $readers 2> /dev/null
 for signal in TERM 0 0 0 0 0 0 0 0 0 KILL KILL KILL KILL KILL KILL KILL KILL KILL KILL; do

@@ -1,5 +1,5 @@
-//! Folders of the host as archives of their own: Linux unpacks several that follow each other, and
-//! the later ones win.
+//! Packs host directories into additional cpio archives. Linux unpacks concatenated archives in
+//! order, and later files win.
 
 use std::fs::{self, DirEntry, Metadata};
 use std::io;
@@ -11,18 +11,18 @@ use crate::Result;
 use crate::error::Named;
 use crate::left_out::LeftOut;
 
-/// An archive of all that is in some folders, each as a root, to follow that of
-/// [`build`](super::build). What only people read is left out: manuals, licences, translations. So
-/// is what cannot be read, with a word about it on standard error.
+/// Merges the trees under `roots` into an archive to append to that of [`build`](super::build).
+/// Skips manuals, licences and translations. Unreadable files are skipped with a warning on
+/// standard error.
 ///
 /// # Errors
 ///
-/// When one of the folders cannot be read.
+/// When one of the directories cannot be read.
 pub fn of_folders(roots: &[PathBuf]) -> Result<Vec<u8>> {
     of_folders_without(roots, &[])
 }
 
-/// The same without further files and folders, which are named by the end of their path.
+/// Like [`of_folders`], but also skips paths that end with an entry of `unused`.
 pub(crate) fn of_folders_without(roots: &[PathBuf], unused: &[&str]) -> Result<Vec<u8>> {
     let unused = [&FOR_PEOPLE[..], unused].concat();
     let mut archive = Archive::default();
@@ -48,7 +48,7 @@ fn add(archive: &mut Archive, root: &Path, folder: &Path, unused: &[&str], left_
             return;
         }
     };
-    // Machines that are made of it shall be the same each time.
+    // Sort to make the archive reproducible.
     paths.sort_unstable();
     for path in paths {
         let inside = path.strip_prefix(root).unwrap_or(&path);
@@ -82,7 +82,7 @@ fn add_file(archive: &mut Archive, path: &Path, name: &str, metadata: &Metadata)
     }
     let bytes = fs::read(path)?;
     let mut mode = FILE & !0o777 | metadata.permissions().mode() & 0o7777;
-    // Not all packages say which files are programs.
+    // Some packages do not mark their ELF files executable.
     if bytes.starts_with(b"\x7fELF") {
         mode |= 0o111;
     }
@@ -95,8 +95,8 @@ const FOR_PEOPLE: [&str; 6] = [
     "share/locale",
     "share/lintian",
     "share/info",
-    // Character sets that no server asks for.
+    // Character set converters, which servers do not need.
     "x86_64-linux-gnu/gconv",
 ];
-/// What the package's folder has beside the package.
+/// Our checksum file in an unpacked package.
 const OWN: &str = ".sha256";

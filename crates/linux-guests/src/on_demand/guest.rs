@@ -10,12 +10,12 @@ use super::warm::Warm;
 use crate::live::Live;
 use crate::{Error, Result};
 
-/// A fork of the warm machine.
+/// A fork of the template VM.
 pub(super) struct Guest {
     pub(super) live: Live,
-    /// Since when it has had no clients.
+    /// When the last client disconnected.
     alone_since: Option<Instant>,
-    /// Where it began, as long as it can go back there.
+    /// The initial checkpoint, while rollback is still possible.
     start: Option<Checkpoint>,
     began: Instant,
 }
@@ -33,8 +33,8 @@ impl Guest {
         })
     }
 
-    /// Its first client comes. `tokens` are for all that it will have, and `generation` is for it
-    /// alone: its random numbers are then its own.
+    /// Prepares for the first client. `tokens` starts the guest's range of poll tokens, and the
+    /// unique `generation` makes it reseed its RNG.
     pub(super) fn begin(&mut self, tokens: Token, generation: [u8; 16]) {
         self.live.set_tokens(tokens);
         self.live.machine.renew_generation(generation);
@@ -42,15 +42,15 @@ impl Guest {
         self.live.due = Some(self.began);
     }
 
-    /// Connects a client to its server, if there are not too many.
+    /// Connects a client to the server, unless there are too many connections.
     pub(super) fn connect(&mut self, client: TcpStream, port: u16, registry: &Registry) {
         self.live.connect(client, port, registry);
-        // It may have been about to end. Whether it has clients, its next turn shows.
+        // Cancel the idle timeout. The next time slice restarts it if necessary.
         self.alone_since = None;
     }
 
-    /// Goes back to where it began, with nothing of what its clients have left, for the next ones:
-    /// the code that it has translated stays. `false` if it cannot.
+    /// Rolls back to the initial checkpoint for reuse, discarding all client state but keeping
+    /// translated code. Returns `false` if that is impossible.
     pub(super) fn go_back(&mut self) -> bool {
         // Clients that are still connected are disconnected.
         self.live.set_tokens(Token(0));
@@ -59,16 +59,16 @@ impl Guest {
         start.is_some_and(|start| self.live.machine.go_back(start).is_ok())
     }
 
-    /// When it has been alone for `idle`.
+    /// When the `idle` timeout expires.
     pub(super) fn ends_at(&self, idle: Duration) -> Option<Instant> {
         self.alone_since.map(|since| since + idle)
     }
 
-    /// Runs it until it sleeps, or its time slice has ended.
+    /// Runs until the guest halts or its time slice ends.
     ///
     /// # Errors
     ///
-    /// When it has ended, with its last lines.
+    /// If the guest exits. The error includes its last console lines.
     pub(super) fn go_on(&mut self) -> Result<()> {
         if let Some(stop) = self.live.go_on() {
             let machine = &self.live.machine;
@@ -80,7 +80,7 @@ impl Guest {
                 printed: last,
             });
         }
-        // All that it has written since is kept twice until then.
+        // Drop an old checkpoint, which keeps a second copy of every modified page.
         if self.began.elapsed() > SHORT
             && let Some(start) = self.start.take()
         {
@@ -95,5 +95,5 @@ impl Guest {
 }
 
 const LINES: usize = 10;
-/// A guest that has run longer is not reset, but replaced.
+/// Guests older than this are replaced instead of rolled back.
 const SHORT: Duration = Duration::from_secs(60);

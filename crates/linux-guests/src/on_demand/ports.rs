@@ -1,11 +1,10 @@
-//! Ports as a user names them.
+//! Parses port specifications.
 
-/// `PORT`, `PORT:GUEST`, or a range of the host's: those of 127.0.0.1, and the guest's if it is
-/// named.
+/// Parses `PORT[-LAST][:GUEST]` into the host ports and the optional guest port.
 ///
 /// # Errors
 ///
-/// When it is none of these.
+/// If the text is malformed.
 pub fn parse(text: &str) -> Result<(Vec<u16>, Option<u16>), String> {
     let (own, guest) = match text.split_once(':') {
         Some((own, guest)) => (own, Some(guest)),

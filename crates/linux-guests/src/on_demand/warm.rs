@@ -1,4 +1,4 @@
-//! The machine that all guests begin as: its server takes connections, and waits.
+//! The template VM from which guests are forked, with its server ready and idle.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -10,13 +10,13 @@ use crate::Result;
 use crate::live::{Live, Network};
 use crate::server::{Description, Generations, boot, with_disk};
 
-/// A machine to fork.
+/// A VM to fork.
 pub(super) struct Warm {
     point: ForkPoint,
     memory: u64,
     disk: Option<PathBuf>,
     pub(super) port: u16,
-    /// When its clock said nothing yet.
+    /// The host time that corresponds to guest time zero.
     began: Instant,
     pub(super) ready_after: Duration,
     pub(super) generations: Generations,
@@ -37,7 +37,7 @@ impl Warm {
         })
     }
 
-    /// Another machine that continues from there.
+    /// Forks a guest from the template.
     pub(super) fn fork(&self) -> Result<Live> {
         let network = Network::default();
         let described = Machine::loaded(allocate_ram(self.memory)?, StartState::reset());

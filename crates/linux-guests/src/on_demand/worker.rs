@@ -1,4 +1,4 @@
-//! A thread that has some of the ports, and runs the guests of their clients.
+//! A worker thread that accepts clients on some ports and runs their guests.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -18,22 +18,22 @@ use crate::output::say;
 pub(super) struct Worker {
     poll: Poll,
     ports: Vec<Port>,
-    /// Each place has tokens of its own.
+    /// Each index has its own range of poll tokens.
     guests: Vec<Option<Guest>>,
-    /// Whose turn it was last.
+    /// The round-robin position: the guest scheduled last.
     next: usize,
-    /// Guests without clients, most of them in the places of others that have ended.
+    /// A pool of unused guests, mostly rolled back after earlier use.
     spare: Vec<Guest>,
     warm: Arc<Warm>,
     counts: Arc<Counts>,
     policy: Policy,
-    /// Somebody was refused since a guest was started last.
+    /// A refusal has been logged since a guest was last started.
     is_full: bool,
 }
 
 struct Port {
     listener: TcpListener,
-    /// When to see whether clients wait there; `None` until the host says so.
+    /// When to call `accept` next; `None` until a readiness event arrives.
     look_at: Option<Instant>,
     /// The guest that new clients get, if they share one.
     guest: Option<usize>,
@@ -100,7 +100,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Until something is to be done without a client.
+    /// The poll timeout: the time until the next deadline.
     fn wait(&self) -> Option<Duration> {
         let guests = self.guests.iter().flatten();
         let times = guests.flat_map(|guest| [guest.live.due, guest.ends_at(self.policy.idle)]);
@@ -109,16 +109,15 @@ impl Worker {
         Some(next.saturating_duration_since(Instant::now()))
     }
 
-    /// Takes one client, so that the guest of who came first need not wait for those of all others
-    /// to be made.
+    /// Accepts a single client, so that its guest can run before guests for later clients are
+    /// forked.
     fn accept(&mut self, port: usize) {
         let client = match self.ports[port].listener.accept() {
             Ok((client, _)) => client,
-            // The client has gone already.
+            // The client has already disconnected.
             Err(error) if error.kind() == ErrorKind::ConnectionAborted => return,
             Err(error) => {
-                // Without files for more they stay in the host's queue until another connection has
-                // ended.
+                // If file descriptors are exhausted, clients stay in the backlog; retry later.
                 let has_waiting = error.kind() != ErrorKind::WouldBlock;
                 self.ports[port].look_at = has_waiting.then(|| Instant::now() + RETRY);
                 return;
@@ -140,7 +139,7 @@ impl Worker {
         }
     }
 
-    /// The place of a new guest; `None` if there may be no more.
+    /// Starts a guest and returns its index; `None` at the limit or if forking fails.
     fn start(&mut self) -> Option<usize> {
         let Counts {
             guests,
@@ -184,8 +183,8 @@ impl Worker {
         None
     }
 
-    /// Runs the guests that are due, and ends those that had no client for long enough.
-    /// Clients do not wait until all have had theirs.
+    /// Runs due guests round-robin and stops idle ones. Returns after `ROUND`, so that clients need
+    /// not wait for a full pass.
     fn go_on(&mut self) {
         let now = Instant::now();
         for _ in 0..self.guests.len() {
@@ -225,13 +224,13 @@ fn refuse(client: &TcpStream) {
     let _ = set_socket_linger(client, Some(Duration::ZERO));
 }
 
-/// Guests that wait for clients with their code translated, at most.
+/// Maximum number of pooled guests.
 const SPARE: usize = 16;
-/// From one look at the clients to the next.
+/// How long guests run before the sockets are polled again.
 const ROUND: Duration = Duration::from_millis(4);
 const RETRY: Duration = Duration::from_millis(100);
 pub(super) const WAKER: Token = Token(usize::MAX);
-/// Below it are the ports.
+/// The first guest token. Lower tokens identify listeners.
 const GUESTS: usize = 1 << 40;
-/// Of each guest.
+/// The number of poll tokens per guest.
 const TOKENS: usize = 1 << 40;

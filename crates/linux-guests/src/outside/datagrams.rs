@@ -1,4 +1,4 @@
-//! UDP: a socket for each port that the guest sends from, so that anybody can answer.
+//! The UDP relay. Each guest source port gets an unconnected socket, so that any peer can reply.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -11,7 +11,7 @@ use super::DATAGRAMS;
 
 #[derive(Debug, Default)]
 pub(super) struct Datagrams {
-    /// By the guest's port.
+    /// Keyed by the guest's port.
     sockets: BTreeMap<u16, Port>,
     sent: u64,
 }
@@ -19,9 +19,9 @@ pub(super) struct Datagrams {
 #[derive(Debug)]
 struct Port {
     socket: UdpSocket,
-    /// Whom the guest takes those for that it has written to, where that is not their own address.
+    /// Maps translated peer addresses back to the addresses that the guest used.
     seen: BTreeMap<SocketAddr, SocketAddrV4>,
-    /// When it was used last, by how many datagrams were sent then.
+    /// The send counter at the last use, for LRU eviction.
     used: u64,
 }
 
@@ -30,8 +30,7 @@ impl Datagrams {
         self.sockets.is_empty()
     }
 
-    /// Sends to `place`, which the guest calls `to`. What the host does not take is lost, as
-    /// datagrams may be.
+    /// Sends to `peer`, which the guest addressed as `to`. Drops the datagram on errors.
     pub(super) fn send(
         &mut self,
         from: u16,
@@ -56,7 +55,7 @@ impl Datagrams {
         }
     }
 
-    /// Brings the guest what has come to a socket, by the rest of its token.
+    /// Delivers a socket's datagrams to the guest. `token` is relative to `DATAGRAMS`.
     pub(super) fn receive(&mut self, token: usize, nat: &mut Nat) {
         let port = u16::try_from(token).unwrap_or_default();
         let Some(known) = self.sockets.get(&port) else {
@@ -75,7 +74,7 @@ impl Datagrams {
         }
     }
 
-    /// Closes the socket that was used longest ago when there are too many.
+    /// Closes the least recently used socket if the limit is reached.
     fn make_room(&mut self) {
         if self.sockets.len() < SOCKETS_MAX {
             return;
@@ -101,5 +100,5 @@ fn open(port: u16, registry: &Registry) -> Option<Port> {
 
 const SOCKETS_MAX: usize = 256;
 const SEEN_MAX: usize = 256;
-/// Bytes of the longest datagram.
+/// The maximum UDP payload.
 const LONGEST: usize = 65_507;

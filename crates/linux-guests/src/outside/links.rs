@@ -1,4 +1,4 @@
-//! TCP connections: bytes from one end to the other, as fast as each takes them.
+//! The TCP relay between guest connections and host sockets, with backpressure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{ErrorKind, Read, Write};
@@ -15,9 +15,9 @@ use rustix::net::sockopt::set_socket_linger;
 #[derive(Debug, Default)]
 pub struct Links {
     all: BTreeMap<ConnectionId, Link>,
-    /// The token of a connection is this and its number.
+    /// A connection's poll token is this base plus its ID.
     tokens_from: usize,
-    /// New ones, and those whose socket has changed.
+    /// Connections that are new or have a pending socket event.
     due: BTreeSet<ConnectionId>,
     buffer: Vec<u8>,
 }
@@ -28,27 +28,26 @@ struct Link {
     is_open: bool,
     can_read: bool,
     can_write: bool,
-    /// The other end has sent its last, which is found behind the rest.
+    /// The peer has closed or failed, so keep reading until EOF.
     has_end: bool,
-    /// The guest was told that nothing more comes.
+    /// The peer's EOF was forwarded to the guest.
     has_finished: bool,
-    /// The other end was.
+    /// The guest's EOF was forwarded to the peer.
     has_heard: bool,
 }
 
-/// What became of a connection.
+/// A connection's state after relaying.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     GoesOn,
     Over,
-    /// The guest broke it off, which the other end must not take for a good end.
+    /// The guest reset the connection. The peer must see a reset too, not a clean EOF.
     BrokenByGuest,
     BrokenOutside,
 }
 
 impl Links {
-    /// Those of one guest among several that share a `Poll`: its tokens are this one and the 2^40
-    /// that follow.
+    /// Uses the 2^40 tokens from `first`, so that several guests can share a `Poll`.
     #[must_use]
     pub fn with_tokens_from(first: Token) -> Self {
         Self {
@@ -57,14 +56,13 @@ impl Links {
         }
     }
 
-    /// How many there are.
+    /// The number of connections.
     #[must_use]
     pub fn count(&self) -> usize {
         self.all.len()
     }
 
-    /// Takes a socket that is connected already, or is about to be; not if the host can watch no
-    /// more of them.
+    /// Adds a connected or connecting socket. Returns `false` if it cannot be registered.
     #[must_use]
     pub fn add(
         &mut self,
@@ -94,7 +92,7 @@ impl Links {
         true
     }
 
-    /// Something has happened to a socket.
+    /// Records a socket readiness event.
     pub fn note(&mut self, event: &Event) {
         let id = ConnectionId((event.token().0 - self.tokens_from) as u64);
         if let Some(link) = self.all.get_mut(&id) {
@@ -105,7 +103,7 @@ impl Links {
         }
     }
 
-    /// Moves what can be moved, on connections where something has happened at either end.
+    /// Relays data on all connections with activity at either end.
     pub fn pass(&mut self, nat: &mut Nat) {
         self.buffer.resize(BUFFER, 0);
         let mut due = std::mem::take(&mut self.due);
@@ -132,7 +130,7 @@ impl Links {
 }
 
 impl Link {
-    /// Looks whether the connection is there by now.
+    /// Checks whether a non-blocking connect has completed.
     fn connect(&mut self, id: ConnectionId, nat: &mut Nat) -> State {
         if self.is_open || !self.can_write {
             return State::GoesOn;
@@ -185,7 +183,7 @@ impl Link {
                 }
                 Ok(count) => {
                     nat.give(id, &buffer[..count]);
-                    // There was no more, and of what comes later there is word.
+                    // A short read drained the socket. New data raises another event.
                     self.can_read = count == room || self.has_end;
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => self.can_read = false,
@@ -201,5 +199,5 @@ impl Link {
 }
 
 const BUFFER: usize = 64 << 10;
-/// Tokens of a guest's connections.
+/// The number of poll tokens per guest.
 const TOKENS: usize = 1 << 40;

@@ -1,12 +1,12 @@
-//! Ports of a running guest, for other threads.
+//! Lets other threads forward and connect to a running guest's ports.
 
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::net::UnixStream;
 use std::sync::mpsc::{self, Sender};
 
-/// A handle to an [`Outside`](super::Outside) network. Requests are carried out while its machine
-/// runs, so the machine's own thread must not make them.
+/// A handle to an [`Outside`](super::Outside) network. Requests are carried out while its VM runs,
+/// so the VM's own thread must not make them.
 #[derive(Clone, Debug)]
 pub struct Ports(Sender<Order>);
 
@@ -36,7 +36,7 @@ impl Ports {
     ///
     /// # Errors
     ///
-    /// When the port is taken or privileged, or the machine is gone.
+    /// When the port is in use or privileged, or the VM has stopped.
     pub fn forward(&self, port: u16, to: u16) -> io::Result<u16> {
         self.forward_at((Ipv4Addr::LOCALHOST, port).into(), to)
     }
@@ -53,7 +53,7 @@ impl Ports {
     ///
     /// # Errors
     ///
-    /// When the machine is gone.
+    /// When the VM has stopped.
     pub fn close(&self, port: u16) -> io::Result<()> {
         self.close_at((Ipv4Addr::LOCALHOST, port).into())
     }
@@ -67,7 +67,7 @@ impl Ports {
     ///
     /// # Errors
     ///
-    /// When the host has no more sockets, or the machine is gone.
+    /// When the host has no more sockets, or the VM has stopped.
     pub fn connect(&self, to: u16) -> io::Result<UnixStream> {
         let (ours, socket) = UnixStream::pair()?;
         socket.set_nonblocking(true)?;

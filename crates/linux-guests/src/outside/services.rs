@@ -1,4 +1,4 @@
-//! Addresses of the guest's network at which a program of the host answers.
+//! Host commands that serve addresses on the guest's network, like inetd.
 
 use std::io;
 use std::net::SocketAddrV4;
@@ -8,7 +8,7 @@ use std::process::{Child, Command};
 
 use crate::output::say;
 
-/// Shell commands by their address, and the processes that they have running.
+/// The shell command for each address, and the running processes.
 #[derive(Debug, Default)]
 pub(super) struct Services {
     commands: Vec<(SocketAddrV4, String)>,
@@ -20,7 +20,8 @@ impl Services {
         self.commands.push((at, command.to_owned()));
     }
 
-    /// The streams of a new process for this address; `None` if there is no such service.
+    /// Spawns the service for `at`, and returns a socket to its stdin and stdout. `None` if there
+    /// is no such service.
     pub(super) fn start(&mut self, at: SocketAddrV4) -> Option<io::Result<UnixStream>> {
         let (_, command) = self.commands.iter().find(|(own, _)| *own == at)?;
         let running = &mut self.running;

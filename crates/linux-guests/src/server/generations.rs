@@ -1,4 +1,4 @@
-//! Ids for machines that begin as one, so that each has random numbers of its own.
+//! VM generation IDs, which make forked guests reseed their RNGs.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -6,7 +6,7 @@ use sha2::{Digest, Sha256};
 
 use crate::{Error, Result};
 
-/// Secret generation ids, one for each machine.
+/// A source of unpredictable generation IDs.
 #[derive(Debug)]
 pub(crate) struct Generations {
     seed: [u8; 32],
@@ -14,7 +14,7 @@ pub(crate) struct Generations {
 }
 
 impl Generations {
-    /// Begins with random numbers of the host's.
+    /// Seeds the generator from the host's RNG.
     pub(crate) fn new() -> Result<Self> {
         let mut seed = [0; 32];
         getrandom::fill(&mut seed).map_err(Error::random)?;
@@ -22,7 +22,7 @@ impl Generations {
         Ok(Self { seed, given })
     }
 
-    /// One that no machine had before.
+    /// Returns a fresh ID.
     pub(crate) fn next(&self) -> [u8; 16] {
         let number = self.given.fetch_add(1, Ordering::Relaxed);
         let sum = Sha256::new().chain_update(self.seed);

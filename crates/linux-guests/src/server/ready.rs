@@ -1,4 +1,4 @@
-//! Machines that are booted up to where their server takes connections.
+//! Boots a VM until its server accepts connections.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -8,10 +8,10 @@ use super::{Description, with_disk};
 use crate::live::Network;
 use crate::{Error, Result};
 
-/// Boots a server until that takes connections, and sleeps; and when its clock said nothing. `id`
-/// is the machine's generation.
+/// Boots a server with generation ID `id` until it accepts connections and is idle. Also returns
+/// the host time of guest time zero.
 pub(crate) fn boot(server: Description, id: [u8; 16]) -> Result<(Machine, Instant)> {
-    // Images that have no use for the time pass over it.
+    // Images that do not need the time ignore this argument.
     let (began, command_line) = beginning(&server.command_line);
     let network = Network::default();
     let mut builder = Machine::builder(server.kernel)
@@ -40,8 +40,7 @@ pub(crate) fn boot(server: Description, id: [u8; 16]) -> Result<(Machine, Instan
     Ok((machine, began))
 }
 
-/// When a machine's clock begins, and the command line that has the guest know what time it is
-/// then.
+/// Returns the current instant, and `command_line` with the matching wall-clock time prepended.
 pub(crate) fn beginning(command_line: &str) -> (Instant, String) {
     let began = Instant::now();
     let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH);
@@ -49,7 +48,7 @@ pub(crate) fn beginning(command_line: &str) -> (Instant, String) {
     (began, format!("unikernel.time={since_1970} {command_line}"))
 }
 
-/// Runs a machine until its server has taken a connection, and sleeps after that.
+/// Runs the VM until its server has accepted a probe connection and is idle again.
 fn wait_for_port(
     machine: &mut Machine,
     network: &Network,
@@ -68,7 +67,7 @@ fn wait_for_port(
             Progress::Asleep => {
                 let mut nat = network.0.borrow_mut();
                 match connection {
-                    // It has time to come to its port.
+                    // Wait for the probe connection to close.
                     None if is_ready => {}
                     None => connection = nat.open(port),
                     Some(id) if nat.room(id) > 0 => {
@@ -100,7 +99,7 @@ fn wait_for_port(
 }
 
 const INSTRUCTIONS: u64 = 2_000_000;
-/// From one try to connect to the next.
+/// The interval between connection attempts.
 const LOOK_NS: u64 = 1_000_000;
-/// How long a server may take until it takes connections.
+/// The timeout for the server to start accepting connections.
 const PATIENCE: Duration = Duration::from_secs(120);

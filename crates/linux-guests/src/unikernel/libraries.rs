@@ -15,7 +15,7 @@ pub(super) fn without_version(name: &str) -> &str {
     name.trim_end_matches(|letter: char| letter.is_ascii_digit() || letter == '.')
 }
 
-/// The paths of all files below a folder, which is at `place` in the guest.
+/// Lists the guest paths of all files under `dir`, whose own guest path is `place`.
 pub(super) fn list(folder: &Path, place: &str, files: &mut Vec<String>) {
     let entries = fs::read_dir(folder).into_iter().flatten();
     for entry in entries.flatten() {
@@ -27,7 +27,7 @@ pub(super) fn list(folder: &Path, place: &str, files: &mut Vec<String>) {
     }
 }
 
-/// Files at their paths, with all libraries that they name, and that those do.
+/// Reads the given files and their transitive shared libraries, keyed by guest path.
 pub(super) fn closure(
     folders: &[PathBuf],
     mut missing: Vec<(String, PathBuf)>,
@@ -57,7 +57,7 @@ pub(super) fn closure(
     Ok(files)
 }
 
-/// The file that a path leads to, in whichever folder it is.
+/// Resolves `path` to a file in any of the package roots.
 pub(super) fn find(folders: &[PathBuf], path: &str) -> Option<PathBuf> {
     let mut path = PathBuf::from(path.trim_start_matches('/'));
     for _ in 0..LINKS_MAX {
@@ -66,7 +66,7 @@ pub(super) fn find(folders: &[PathBuf], path: &str) -> Option<PathBuf> {
         let Ok(target) = fs::read_link(&place) else {
             return place.is_file().then_some(place);
         };
-        // Another package may have what a link leads to.
+        // The symlink's target may be in another package.
         path = match target.strip_prefix("/") {
             Ok(target) => target.to_owned(),
             Err(_) => path.parent()?.join(target),
@@ -102,7 +102,7 @@ fn needed(program: &[u8]) -> Result<Vec<String>, object::Error> {
 }
 
 const LINKS_MAX: usize = 40;
-/// Where Debian's dynamic linker looks.
+/// The search path of Debian's dynamic linker.
 pub(super) const FOLDERS: [&str; 4] = [
     "lib/x86_64-linux-gnu",
     "usr/lib/x86_64-linux-gnu",

@@ -1,4 +1,4 @@
-//! A program for Linux as it runs: with what it prints, a port, and an exit code.
+//! Runs a Linux program as a unikernel, forwarding its output, a port and its exit code.
 
 use std::io::{self, ErrorKind, Write};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -17,12 +17,13 @@ use crate::output::say;
 use crate::server::{Description, beginning};
 use crate::{Error, Result, share};
 
-/// Runs a program until it ends, with its output on standard output. `kernel` is an image that
-/// calls `unikernel::linux::run`. `port` is one of 127.0.0.1, and the program's that it leads to.
+/// Runs a program to completion, with its output on standard output. `kernel` is an image that
+/// calls `unikernel::linux::run`. `port` is a host port on 127.0.0.1 and the guest port to forward
+/// it to.
 ///
 /// # Errors
 ///
-/// When the machine cannot be built, or ends without an exit code.
+/// When the VM cannot be built, or ends without an exit code.
 pub fn run(
     kernel: KernelImage,
     program: &Program,
@@ -54,10 +55,10 @@ pub fn run(
     serve(live, poll, door.as_ref())
 }
 
-/// A port of 127.0.0.1 where clients wait, and the program's.
+/// A listener on 127.0.0.1, and the guest port that it forwards to.
 pub(crate) type Door = (TcpListener, u16);
 
-/// Has a port lead to one of the program's, and says so.
+/// Opens a forwarded port and logs its address.
 pub(crate) fn open_door(poll: &Poll, (own, inner): (u16, u16)) -> Result<Door> {
     share::raise_file_limit();
     let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, own));
@@ -81,10 +82,10 @@ pub(crate) fn serve(mut live: Live, mut poll: Poll, door: Option<&Door>) -> Resu
     Ok(ExitCode::from(u8::try_from(code).unwrap_or(1)))
 }
 
-/// Runs a guest until it ends, with the clients that connect to the `door`.
+/// Runs a guest until it exits, accepting clients on `forward`.
 fn live_until_end(live: &mut Live, poll: &mut Poll, door: Option<&Door>) -> Result<Stop> {
     let mut events = Events::with_capacity(1024);
-    // When to look for clients, if there may be some.
+    // When to call `accept` next, if clients may be waiting.
     let mut look_at = None;
     let mut has_said = false;
     loop {
@@ -117,11 +118,11 @@ fn live_until_end(live: &mut Live, poll: &mut Poll, door: Option<&Door>) -> Resu
         {
             look_at = loop {
                 match listener.accept() {
-                    // Without room for another connection it is closed.
+                    // At the connection limit, the client is dropped.
                     Ok((client, _)) => drop(live.connect(client, *port, poll.registry())),
                     Err(error) if error.kind() == ErrorKind::WouldBlock => break None,
                     Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
-                    // No file is free until another connection has ended.
+                    // Back off: file descriptors are exhausted until another connection closes.
                     Err(_) => break Some(Instant::now() + RETRY),
                 }
             };
@@ -129,11 +130,11 @@ fn live_until_end(live: &mut Live, poll: &mut Poll, door: Option<&Door>) -> Resu
     }
 }
 
-/// A program that serves a port, as a guest. `ready` is the line that it prints then.
+/// Describes a server guest for `program`. `ready` is the line that signals readiness.
 ///
 /// # Errors
 ///
-/// As those of [`Program::archive`].
+/// As [`Program::archive`].
 pub fn server(
     kernel: KernelImage,
     program: &Program,
@@ -153,8 +154,7 @@ pub fn server(
     })
 }
 
-/// What a serial line carries, as its sender wrote it: consoles put a carriage return before each
-/// line feed.
+/// A writer that converts a serial console's CRLF line endings back to LF.
 #[derive(Debug)]
 pub struct Lines<W: Write> {
     to: W,
@@ -201,5 +201,5 @@ impl<W: Write> Drop for Lines<W> {
 }
 
 const LISTENER: Token = Token(usize::MAX - 1);
-/// From one look for clients to the next while there are no files for them.
+/// The backoff after `accept` fails for lack of file descriptors.
 const RETRY: Duration = Duration::from_millis(100);

@@ -1,5 +1,4 @@
-//! Servers that are booted once and saved, and continue from their file: the first answer comes in
-//! milliseconds.
+//! Snapshots of booted servers. A restored server responds within milliseconds.
 
 use std::fs::File;
 use std::path::Path;
@@ -21,27 +20,27 @@ use crate::live::{Live, Network};
 use crate::server::{Generations, boot};
 use crate::{Error, Result, new_file};
 
-/// What a file says of its machine.
+/// The metadata stored with a snapshot.
 #[derive(Debug, Serialize, Deserialize)]
 struct Kept {
-    /// The program that has written it.
+    /// The tool that wrote the snapshot.
     by: String,
     /// The program's path in the guest.
     program: String,
     memory: u64,
-    /// This host's port, and the program's.
+    /// The host port and the guest port.
     ports: (u16, u16),
-    /// Where the guest has the nanoseconds from 1970 to when its machine began.
+    /// The guest address of the [`CLOCK`] variable.
     clock: u64,
 }
 
-/// Boots a program until it accepts connections at the second of the `ports`, and saves it to a
-/// file that [`restore`] continues from. In the memory of `kernel`, the variable [`CLOCK`] is at
-/// the address `clock`.
+/// Boots a program until it accepts connections on the guest port `ports.1`, and writes a snapshot
+/// for [`restore`]. `clock` is the address of the [`CLOCK`] variable in `kernel`.
 ///
 /// # Errors
 ///
-/// When it accepts no connections, or the file cannot be written. An older file stays then.
+/// If the program accepts no connections or the file cannot be written. An existing file is then
+/// kept.
 pub fn save(
     (kernel, clock): (KernelImage, u64),
     program: &Program,
@@ -50,7 +49,8 @@ pub fn save(
     to: &Path,
 ) -> Result<()> {
     let action = || format!("write {}", to.display());
-    // Found before the program is booted. Behind a link the target is replaced.
+    // Create the file before booting, to fail early. Replace a symlink's target rather than the
+    // link.
     let target = to.canonicalize().unwrap_or_else(|_| to.to_owned());
     let folder = target.parent();
     let folder = folder.filter(|folder| !folder.as_os_str().is_empty());
@@ -71,14 +71,13 @@ pub fn save(
     new_file::sync_name(&target).doing(action)
 }
 
-/// Continues a saved program until it ends, with its output on standard output; returns its exit
-/// code. Its memory is mapped, so the file must not change meanwhile. `ports` are this host's and
-/// the program's; without them they are those that were named when the program was saved. `name` is
-/// the program that the file should have, if the caller expects one.
+/// Restores a program, runs it to completion with its output on standard output, and returns its
+/// exit code. The file is mapped and must not change meanwhile. `ports` (host, guest) defaults to
+/// the saved ports. If `name` is given, the snapshot must contain that program.
 ///
 /// # Errors
 ///
-/// When the file has no saved program, or another one.
+/// If the file is not a snapshot of the expected program.
 pub fn restore(file: &Path, ports: Option<(u16, u16)>, name: Option<&str>) -> Result<ExitCode> {
     let invalid = |reason: String| Error::invalid(file.display(), reason);
     let action = || format!("continue from {}", file.display());
@@ -100,7 +99,7 @@ pub fn restore(file: &Path, ports: Option<(u16, u16)>, name: Option<&str>) -> Re
     }
     let inner = kept.ports.1;
     let (own, asked) = ports.unwrap_or(kept.ports);
-    // One port stands for both.
+    // A single port on the command line arrives as both host and guest port.
     if asked != inner && asked != own {
         return Err(invalid(format!("serves port {inner}, not {asked}")));
     }
@@ -113,10 +112,10 @@ pub fn restore(file: &Path, ports: Option<(u16, u16)>, name: Option<&str>) -> Re
         .time_limit(Duration::MAX)
         .console(Lines::new(std::io::stdout()));
     let mut machine = described.fork(&point).doing(action)?;
-    // Others that continue from this file must have other random numbers.
+    // Each restore of this snapshot must get different random numbers.
     machine.renew_generation(Generations::new()?.next());
-    // The guest was not there while it was a file: what it waits for is as far away as before, and
-    // the time of day is the present.
+    // Monotonic time resumes where it stopped, so timers keep their remaining time. Only the wall
+    // clock jumps to the present.
     let ran = Duration::from_nanos(machine.board().now());
     let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH);
     let day = since_1970.unwrap_or_default().saturating_sub(ran);
@@ -129,8 +128,8 @@ pub fn restore(file: &Path, ports: Option<(u16, u16)>, name: Option<&str>) -> Re
     serve(Live::new(machine, network, began), poll, Some(&door))
 }
 
-/// The variable of the crate `unikernel` that has the nanoseconds from 1970 to the machine's start.
+/// The symbol in the `unikernel` crate that holds the VM's start time, in Unix nanoseconds.
 pub const CLOCK: &str = "unikernel::linux::clock::DAY";
-/// What is allocated until the first answer.
+/// The heap size needed up to the first response.
 const HEAP: usize = 4 << 20;
 const BY: &str = "unikernels program";
