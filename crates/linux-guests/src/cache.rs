@@ -28,10 +28,10 @@ pub fn directory() -> Result<PathBuf> {
     }
     Err(Error::missing(
         format!(
-            "there is no place for Debian's packages ({})",
+            "cannot create a cache directory for Debian's packages ({})",
             reasons.join("; ")
         ),
-        "set XDG_CACHE_HOME to a folder that can be written",
+        "set XDG_CACHE_HOME to a writable directory",
     ))
 }
 
@@ -62,7 +62,7 @@ fn prepare(place: &Path, is_shared: bool) -> io::Result<PathBuf> {
         // Another user who created the directory first could choose the kernel that we boot.
         let found = fs::symlink_metadata(place)?;
         if !found.is_dir() || found.uid() != geteuid().as_raw() {
-            return Err(io::Error::other("it is somebody else's"));
+            return Err(io::Error::other("it is not a directory owned by this user"));
         }
     }
     let folder = place.join("guests");

@@ -195,9 +195,9 @@ impl Files {
         if own.is_empty() {
             return self.modules(names);
         }
-        let tree = self
-            .tree()
-            .ok_or_else(|| Error::invalid(self.kernel.display(), "this kernel takes no modules"))?;
+        let tree = self.tree().ok_or_else(|| {
+            Error::invalid(self.kernel.display(), "this kernel has no module tree")
+        })?;
         let own_names: Vec<_> = own.iter().filter_map(|file| modules::name(file)).collect();
         let names = names.iter().copied();
         let names: Vec<_> = names.chain(own_names.iter().map(String::as_str)).collect();

@@ -62,18 +62,18 @@ impl SharedFolder {
     ///
     /// # Errors
     ///
-    /// If it is not a directory, or would hide the guest's system files.
+    /// If it is not a folder, or would hide the guest's system files.
     pub fn new(path: &Path, read_only: bool) -> Result<Self> {
         let invalid = |reason| Error::invalid(path.display(), reason);
         let resolved = fs::canonicalize(path).at(path)?;
         if !resolved.is_dir() {
-            return Err(invalid("it is not a folder"));
+            return Err(invalid("it is not a directory"));
         }
         // The guest lacks the directories that a path with `..` traverses.
         let is_plain = path.is_absolute() && !path.iter().any(|name| name == "..");
         let at: PathBuf = if is_plain { path } else { &resolved }.iter().collect();
         if system::needs(&at) {
-            return Err(invalid("the daemon's machine has its own files there"));
+            return Err(invalid("the daemon's VM keeps its own files there"));
         }
         let at = resolved.to_str().and_then(|_| at.to_str());
         let at = at.ok_or_else(|| invalid("Docker needs paths in UTF-8"))?;

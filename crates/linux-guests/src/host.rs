@@ -34,7 +34,7 @@ fn kernel(root: &Path, running: &str) -> Result<PathBuf> {
     match all.first() {
         Some(kernel) => {
             let kernel = kernel.display();
-            let remedy = format!("can be read by root alone: sudo chmod a+r {kernel}");
+            let remedy = format!("is readable only by root: sudo chmod a+r {kernel}");
             Err(Error::invalid(kernel, remedy))
         }
         None => Err(Error::missing(

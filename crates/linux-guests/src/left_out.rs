@@ -31,7 +31,7 @@ impl LeftOut {
     pub(crate) fn add_if_dangling(&mut self, path: &Path) -> bool {
         let is_dangling = path.is_symlink() && !path.exists();
         if is_dangling {
-            self.add(path, "a link that leads nowhere");
+            self.add(path, "a dangling symlink");
         }
         is_dangling
     }

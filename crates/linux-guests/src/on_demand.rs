@@ -71,7 +71,7 @@ impl Front {
         share::raise_file_limit();
         let listeners = ports.iter().map(|&port| {
             let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-            TcpListener::bind(address).doing(|| format!("wait for clients at port {port}"))
+            TcpListener::bind(address).doing(|| format!("listen on port {port}"))
         });
         let listeners = listeners.collect::<Result<Vec<_>>>()?;
         let addresses = listeners.iter().map(TcpListener::local_addr);
@@ -136,7 +136,7 @@ impl Front {
         match self.failed.recv() {
             Ok(error) => Err(error),
             Err(_) => Err(Error::Guest {
-                reason: "the threads that serve are gone".into(),
+                reason: "all worker threads have exited".into(),
                 printed: String::new(),
             }),
         }

@@ -97,7 +97,7 @@ impl Packed {
     ) -> Result<()> {
         let Some(rest) = taking.left.checked_sub(metadata.len()) else {
             let reason = format!(
-                "more than {} MiB of files, and all of them would be in the guest's memory: run this in a folder that has only what the program needs",
+                "more than {} MiB of files, and all of them would be in the guest's memory: run this in a directory with only the files that the program needs",
                 Self::MOST >> 20
             );
             return Err(Error::invalid(taking.top.display(), reason));
@@ -119,7 +119,7 @@ impl Packed {
         if metadata.permissions().mode() & 0o111 != 0
             && let Err(error) = self.add_needed(&bytes)
         {
-            let reason = format!("what it needs to run: {error}");
+            let reason = format!("its libraries or interpreter: {error}");
             taking.left_out.add(&path, reason);
         }
         self.files.insert(path.display().to_string(), bytes);

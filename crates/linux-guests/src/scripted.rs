@@ -75,7 +75,7 @@ impl Scripted {
             &self.files.modules,
             Addressing::Dhcp,
         )
-        .doing(|| "make a RAM disk".into())?;
+        .doing(|| "build the initramfs".into())?;
         load(ram, 1, &self.kernel, &initrd, command_line, iommu, SEED)
     }
 
@@ -150,7 +150,7 @@ pub fn load_cloud(
         .with_network(&files.modules)
         .with_disk(&files.modules(drivers)?)
         .build()
-        .doing(|| "make a RAM disk".into())?;
+        .doing(|| "build the initramfs".into())?;
     let image = crate::kernel::read(&files.kernel)?;
     load(
         ram,

@@ -69,7 +69,7 @@ impl FromStr for Share {
         let names = place.strip_prefix('/').unwrap_or("").split('/');
         if folder.is_empty() || !names.clone().all(|name| !matches!(name, "" | "." | "..")) {
             return Err(
-                "a folder, and where the program finds it: site:/srv/site, or site:/srv/site:ro"
+                "expected DIRECTORY[:MOUNT_POINT][:ro], such as site:/srv/site or site:/srv/site:ro"
                     .into(),
             );
         }
@@ -202,7 +202,7 @@ impl Program {
         program.path = format!("/{}", place.trim_start_matches('/'));
         let is_program = fs::read(&file).is_ok_and(|bytes| bytes.starts_with(b"\x7fELF"));
         if !is_program {
-            return Err(Error::invalid(&program.path, "no program for Linux"));
+            return Err(Error::invalid(&program.path, "not an ELF executable"));
         }
         let mut missing = vec![(program.path.clone(), file)];
         let unwinders = FOLDERS.iter().map(|folder| format!("/{folder}/{UNWINDER}"));
@@ -235,9 +235,9 @@ impl Program {
     pub fn variable(mut self, variable: &str) -> Result<Self> {
         let name = variable.split_once('=').map(|(name, _)| name);
         match name {
-            None | Some("") => return Err(Error::invalid(variable, "no NAME=VALUE")),
+            None | Some("") => return Err(Error::invalid(variable, "expected NAME=VALUE")),
             Some("ip" | "gateway" | "stdin" | "folder" | "share") => {
-                let reason = "the variable has the name of an option of the system";
+                let reason = "the variable has the name of an option of the unikernel";
                 return Err(Error::invalid(variable, reason));
             }
             Some(_) => self.environment.push(variable.to_owned()),
@@ -296,7 +296,7 @@ impl Program {
             return Ok(());
         }
         if !metadata.is_file() {
-            return Err(Error::invalid(from.display(), "no file"));
+            return Err(Error::invalid(from.display(), "not a regular file"));
         }
         let bytes = fs::read(from).at(from)?;
         self.add(to, bytes, metadata.permissions().mode() & 0o777);

@@ -40,13 +40,13 @@ pub(super) fn obstacle(complaint: &str) -> String {
         .map(str::trim)
         .find(|line| !line.is_empty());
     let first = first.map_or_else(String::new, |line| format!(" ({line})"));
-    let network = || format!("look at the network, and at /etc/apt/sources.list{first}");
+    let network = || format!("check the network and /etc/apt/sources.list{first}");
     full_disk(complaint).unwrap_or_else(network)
 }
 
 fn full_disk(complaint: &str) -> Option<String> {
     let line = complaint.lines().find(|line| line.contains(DISK_FULL))?;
-    let advice = "make room there, or set XDG_CACHE_HOME to a folder on another disk";
+    let advice = "free some space, or set XDG_CACHE_HOME to a directory on another disk";
     Some(format!("{}: {advice}", line.trim()))
 }
 

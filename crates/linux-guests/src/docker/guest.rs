@@ -73,8 +73,8 @@ impl Guest {
         }));
         match answered.recv().doing(|| "reach the machine".into())? {
             Err(PlugError::Full { .. }) => Err(Error::missing(
-                "the machine has no room for another shared folder",
-                "stop the daemon, and share a folder that contains the others",
+                "the VM has no free PCI slot for another shared directory",
+                "stop the daemon, and share a common parent directory instead",
             )),
             plugged => plugged.doing(|| "add a device".into()),
         }
@@ -175,8 +175,8 @@ fn drive(mut machine: Machine, orders: &Receiver<Order>) -> Result<()> {
         failures.truncate(1);
         match ran {
             Ok(Stop::TimeLimit) => {}
-            Ok(_) => break Some("the daemon's machine has ended by itself".to_owned()),
-            Err(error) => break Some(format!("the daemon's machine cannot run: {error}")),
+            Ok(_) => break Some("the daemon's VM stopped unexpectedly".to_owned()),
+            Err(error) => break Some(format!("the daemon's VM cannot run: {error}")),
         }
     };
     failures.extend(machine.board_mut().finish());

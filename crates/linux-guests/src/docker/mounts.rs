@@ -58,7 +58,7 @@ const MISSING_SOURCE: [&[&str]; 3] = [
     &["error while creating mount source path", "file exists"],
     &["failed to mount local volume", "no such file"],
 ];
-const ADVICE: &str = "the daemon sees only the current folder and those named with --share, \
+const ADVICE: &str = "the daemon sees only the current directory and those named with --share, \
     also through symbolic links";
 
 #[cfg(test)]

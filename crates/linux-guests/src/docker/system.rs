@@ -145,7 +145,7 @@ fn ram_disk(files: &debian::Files) -> Result<Vec<u8>> {
         .with_disk(&loaded)
         .with_drivers(&on_demand)
         .with_programs(&scripts);
-    let mut initrd = disk.build().doing(|| "make a RAM disk".into())?;
+    let mut initrd = disk.build().doing(|| "build the initramfs".into())?;
     initrd.extend(initramfs::of_folders_without(&packages, &UNUSED)?);
     Ok(initrd)
 }

@@ -32,7 +32,7 @@ pub(crate) fn of_folders_without(roots: &[PathBuf], unused: &[&str]) -> Result<V
         add(&mut archive, root, root, &unused, &mut left_out);
     }
     left_out.tell();
-    archive.finish().doing(|| "make a RAM disk".into())
+    archive.finish().doing(|| "build the initramfs".into())
 }
 
 fn named(path: &Path) -> String {

@@ -15,7 +15,7 @@ pub fn parse(text: &str) -> Result<(Vec<u16>, Option<u16>), String> {
     match (first.parse::<u16>(), last.parse::<u16>(), guest) {
         (Ok(first), Ok(last), Some(guest)) if first <= last && guest != Some(0) => {
             if first == 0 && last > 0 {
-                return Err("port 0 is any that is free: it begins no range".into());
+                return Err("port 0 picks a free port and cannot start a range".into());
             }
             Ok(((first..=last).collect(), guest))
         }

@@ -62,8 +62,7 @@ pub(crate) type Door = (TcpListener, u16);
 pub(crate) fn open_door(poll: &Poll, (own, inner): (u16, u16)) -> Result<Door> {
     share::raise_file_limit();
     let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, own));
-    let mut listener =
-        TcpListener::bind(listen).doing(|| format!("wait for clients at port {own}"))?;
+    let mut listener = TcpListener::bind(listen).doing(|| format!("listen on port {own}"))?;
     let address = listener.local_addr()?;
     say(format_args!("port {inner} of the program is at {address}"));
     let registry = poll.registry();
