@@ -20,9 +20,9 @@ use crate::{Error, Result};
 /// If no candidate is usable. The error lists those that were tried.
 pub fn directory() -> Result<PathBuf> {
     let mut reasons = Vec::new();
-    for (place, is_shared) in places() {
+    for (place, is_shared) in candidates() {
         match prepare(&place, is_shared) {
-            Ok(folder) => return Ok(folder),
+            Ok(dir) => return Ok(dir),
             Err(error) => reasons.push(format!("{}: {error}", place.display())),
         }
     }
@@ -36,20 +36,20 @@ pub fn directory() -> Result<PathBuf> {
 }
 
 /// The candidate directories in order, each with whether other users share its parent.
-fn places() -> Vec<(PathBuf, bool)> {
+fn candidates() -> Vec<(PathBuf, bool)> {
     let program = env::current_exe().unwrap_or_default();
-    let mut folders = program.ancestors();
-    let target = folders.find(|path| path.join("CACHEDIR.TAG").exists());
+    let mut dirs = program.ancestors();
+    let target = dirs.find(|path| path.join("CACHEDIR.TAG").exists());
     let home = || Some(PathBuf::from(env::var_os("HOME")?).join(".cache"));
     let named = env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
-    let cache = named.or_else(home).filter(|folder| folder.is_absolute());
+    let cache = named.or_else(home).filter(|dir| dir.is_absolute());
     let own = env::temp_dir().join(format!("softmetal-{}", geteuid().as_raw()));
-    let places = [
-        target.map(|folder| (folder.to_path_buf(), false)),
-        cache.map(|folder| (folder.join("softmetal"), false)),
+    let candidates = [
+        target.map(|dir| (dir.to_path_buf(), false)),
+        cache.map(|dir| (dir.join("softmetal"), false)),
         Some((own, true)),
     ];
-    places.into_iter().flatten().collect()
+    candidates.into_iter().flatten().collect()
 }
 
 fn prepare(place: &Path, is_shared: bool) -> io::Result<PathBuf> {
@@ -65,15 +65,15 @@ fn prepare(place: &Path, is_shared: bool) -> io::Result<PathBuf> {
             return Err(io::Error::other("it is not a directory owned by this user"));
         }
     }
-    let folder = place.join("guests");
-    fs::create_dir_all(&folder)?;
-    File::create(folder.join(LOCK))?;
-    Ok(folder)
+    let dir = place.join("guests");
+    fs::create_dir_all(&dir)?;
+    File::create(dir.join(LOCK))?;
+    Ok(dir)
 }
 
 /// Deletes all but the `count` most recently modified files in a directory.
-pub fn keep_newest(folder: &Path, count: usize) {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+pub fn keep_newest(dir: &Path, count: usize) {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let mut files: Vec<_> = entries
         .filter_map(|entry| Some((entry.metadata().ok()?.modified().ok()?, entry.path())))
         .collect();
@@ -95,14 +95,14 @@ mod tests {
 
     #[test]
     fn files_that_were_used_last_are_kept() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         for number in 0..10 {
-            let file = File::create(folder.path().join(number.to_string())).unwrap();
+            let file = File::create(dir.path().join(number.to_string())).unwrap();
             let used = UNIX_EPOCH + Duration::from_secs((number + 5) % 10);
             file.set_modified(used).unwrap();
         }
-        keep_newest(folder.path(), 6);
-        let left = fs::read_dir(folder.path()).unwrap().flatten();
+        keep_newest(dir.path(), 6);
+        let left = fs::read_dir(dir.path()).unwrap().flatten();
         let mut left: Vec<_> = left.map(|entry| entry.file_name()).collect();
         left.sort_unstable();
         assert_eq!(left, ["0", "1", "2", "3", "4", "9"]);
@@ -110,11 +110,11 @@ mod tests {
 
     #[test]
     fn a_folder_of_another_user_is_not_taken() {
-        let folder = tempfile::tempdir().unwrap();
-        let own = folder.path().join("own");
+        let dir = tempfile::tempdir().unwrap();
+        let own = dir.path().join("own");
         assert_eq!(prepare(&own, true).unwrap(), own.join("guests"));
         assert_eq!(prepare(&own, true).unwrap(), own.join("guests"));
-        let link = folder.path().join("link");
+        let link = dir.path().join("link");
         std::os::unix::fs::symlink(&own, &link).unwrap();
         assert!(prepare(&link, true).is_err());
         assert!(prepare(&own.join("guests").join(LOCK), false).is_err());

@@ -73,7 +73,7 @@ pub fn beside(kernel: &Path, net: Option<Net>) -> Result<Files> {
 /// Debian's busybox, falling back to the host's.
 fn busybox(apt: &Apt) -> Result<PathBuf> {
     let busybox = apt.package("busybox-static");
-    let busybox = busybox.and_then(|folder| busybox_in(&folder));
+    let busybox = busybox.and_then(|dir| busybox_in(&dir));
     busybox.or_else(|error| match programs::find("busybox") {
         Some(own) => {
             say(format_args!(

@@ -39,12 +39,12 @@ use std::{env, io};
 use machine::disk_image::{Access, DiskImage, Format, Options};
 use machine::{MovableImage, VirtioDisk, VirtioShare, VirtioSlot};
 
-use crate::error::Named;
+use crate::error::ErrorContext;
 use crate::initramfs::quoted;
 use crate::{Error, Result, limits, new_file, share};
 use api::Api;
 use guest::Guest;
-use published::Published;
+use published::PublishedPorts;
 use relay::Relay;
 pub use system::{System, client};
 
@@ -187,8 +187,8 @@ impl Daemon {
         }
         let arguments = settings.arguments.iter().map(|word| quoted(word));
         let arguments = arguments.collect::<Vec<_>>().join(" ");
-        let (surroundings, port) = (surroundings(), first_random_port());
-        let script = format!("{surroundings}start_daemon {port} {arguments}");
+        let (environment_script, port) = (environment_script(), first_random_port());
+        let script = format!("{environment_script}start_daemon {port} {arguments}");
         self.guest.run("start Docker's daemon", &script)?;
         let answered = self.api.request("GET", "/_ping");
         let script = if answered.is_ok() { "lead_in" } else { "fail" };
@@ -271,7 +271,7 @@ impl Daemon {
     ///
     /// If a thread cannot be spawned.
     pub fn serve(&self, listener: UnixListener) -> Result<()> {
-        let published = Arc::new(Published::new(self.api.clone()));
+        let published = Arc::new(PublishedPorts::new(self.api.clone()));
         published.follow_events()?;
         let relay = Relay {
             api: self.api.clone(),
@@ -300,7 +300,7 @@ impl Daemon {
 
 /// Commands that give the daemon this process's time zone, proxies and certificate authorities:
 /// sandboxes often reach registries through a proxy of their own.
-fn surroundings() -> String {
+fn environment_script() -> String {
     let mut script = time_zone::script("/etc".as_ref());
     for upper in ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"] {
         if let Ok(value) = env::var(upper).or_else(|_| env::var(upper.to_lowercase())) {

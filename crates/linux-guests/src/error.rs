@@ -129,7 +129,7 @@ impl From<io::Error> for Error {
     }
 }
 
-macro_rules! of_the_machine {
+macro_rules! impl_from_vm_error {
     ($($error:ty),*) => { $(
         impl From<$error> for Error {
             fn from(error: $error) -> Self {
@@ -139,7 +139,7 @@ macro_rules! of_the_machine {
     )* };
 }
 
-of_the_machine!(
+impl_from_vm_error!(
     BuildError,
     GuestError,
     LoadError,
@@ -148,7 +148,7 @@ of_the_machine!(
 );
 
 /// Adds context to an error: a path or the attempted operation.
-pub(crate) trait Named<T, E> {
+pub(crate) trait ErrorContext<T, E> {
     /// Attaches the affected path.
     fn at(self, path: &Path) -> Result<T>
     where
@@ -159,7 +159,7 @@ pub(crate) trait Named<T, E> {
         E: Into<Box<dyn StdError + Send + Sync>>;
 }
 
-impl<T, E> Named<T, E> for std::result::Result<T, E> {
+impl<T, E> ErrorContext<T, E> for std::result::Result<T, E> {
     fn at(self, path: &Path) -> Result<T>
     where
         E: Into<io::Error>,

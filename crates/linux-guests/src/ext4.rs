@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Output;
 
-use crate::error::Named;
+use crate::error::ErrorContext;
 use crate::{Error, Result, programs};
 
 /// Whether `disk` has an ext2, ext3 or ext4 superblock.
@@ -58,17 +58,17 @@ pub fn copy(disk: &Path, into: &Path) -> Result<()> {
 
 fn debug(disk: &Path, request: &str) -> Result<Vec<u8>> {
     let answered = run("debugfs", &["-R", request], disk, &[])?;
-    let said = String::from_utf8_lossy(&answered.stderr);
+    let text = String::from_utf8_lossy(&answered.stderr);
     // debugfs always exits with 0, so check stderr. Skip its version banner, and the chown errors
     // that non-root users get.
-    let said: Vec<_> = said
+    let text: Vec<_> = text
         .lines()
         .skip(1)
         .filter(|line| !line.ends_with("while changing ownership"))
         .collect();
-    match said.is_empty() {
+    match text.is_empty() {
         true => Ok(answered.stdout),
-        false => Err(Error::program("debugfs", said.join(" "))),
+        false => Err(Error::program("debugfs", text.join(" "))),
     }
 }
 
@@ -80,11 +80,11 @@ fn run(name: &str, before: &[&str], disk: &Path, after: &[&str]) -> Result<Outpu
 
 fn ensure_accepted(name: &str, ended: &Output, accepts: &[i32]) -> Result<()> {
     let code = ended.status.code().unwrap_or(-1);
-    let said = [&ended.stdout[..], &ended.stderr].concat();
-    let said = String::from_utf8_lossy(&said);
+    let text = [&ended.stdout[..], &ended.stderr].concat();
+    let text = String::from_utf8_lossy(&text);
     match accepts.contains(&code) {
         true => Ok(()),
-        false => Err(Error::program(name, said.trim())),
+        false => Err(Error::program(name, text.trim())),
     }
 }
 
@@ -96,16 +96,16 @@ mod tests {
     #[ignore = "system test"]
     fn disks_are_made_checked_and_read() {
         test_support::require!("mke2fs", programs::find("mke2fs"));
-        let folder = tempfile::tempdir().unwrap();
-        let disk = folder.path().join("disk");
+        let dir = tempfile::tempdir().unwrap();
+        let disk = dir.path().join("disk");
         make(&disk, 8).unwrap();
         check(&disk).unwrap();
         let mut bytes = std::fs::read(&disk).unwrap();
         assert!(begins(&bytes) && !begins(&[0; 4096]));
         assert!(read(&disk, "/none").is_err());
-        copy(&disk, folder.path()).unwrap();
-        assert!(folder.path().join("lost+found").is_dir());
-        assert!(copy(&disk, &folder.path().join("none")).is_err());
+        copy(&disk, dir.path()).unwrap();
+        assert!(dir.path().join("lost+found").is_dir());
+        assert!(copy(&disk, &dir.path().join("none")).is_err());
         // Corrupt the group descriptors.
         bytes[4096..8192].fill(7);
         std::fs::write(&disk, bytes).unwrap();

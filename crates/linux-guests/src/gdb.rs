@@ -15,9 +15,9 @@ use gdbstub::stub::run_blocking::{BlockingEventLoop, Event, WaitForStopReasonErr
 use gdbstub::stub::{DisconnectReason, GdbStub, MultiThreadStopReason};
 use machine::{Board, DbtEngine, Replay, Stop, Travel};
 
-use target::{Debugged, Failure};
+use target::{DebugTarget, Failure};
 
-use crate::error::Named;
+use crate::error::ErrorContext;
 use crate::{Error, Result};
 
 /// Listens for gdb connections.
@@ -121,11 +121,11 @@ pub fn debug(
 ) -> Result<(Left, Replay)> {
     let line = stream.try_clone().doing(|| "use gdb's connection".into())?;
     let from_end = way.from_end;
-    let mut target = Debugged::new((&mut *engine, &mut *board), way, screen, line);
+    let mut target = DebugTarget::new((&mut *engine, &mut *board), way, screen, line);
     if from_end {
         target.go_to_end().map_err(|Failure(error)| error)?;
     }
-    let stub = GdbStub::<Debugged<'_>, TcpStream>::new(stream);
+    let stub = GdbStub::<DebugTarget<'_>, TcpStream>::new(stream);
     let left = match stub.run_blocking::<Loop<'_>>(&mut target) {
         Ok(DisconnectReason::Kill) => Left::Killed,
         Ok(_) => target.ended().map_or(Left::Running, Left::Ended),
@@ -143,15 +143,15 @@ pub fn debug(
     Ok((left, replay))
 }
 
-struct Loop<'s>(PhantomData<Debugged<'s>>);
+struct Loop<'s>(PhantomData<DebugTarget<'s>>);
 
 impl<'s> BlockingEventLoop for Loop<'s> {
-    type Target = Debugged<'s>;
+    type Target = DebugTarget<'s>;
     type Connection = TcpStream;
     type StopReason = MultiThreadStopReason<u64>;
 
     fn wait_for_stop_reason(
-        target: &mut Debugged<'s>,
+        target: &mut DebugTarget<'s>,
         connection: &mut TcpStream,
     ) -> Result<Event<Self::StopReason>, WaitForStopReasonError<Failure, io::Error>> {
         loop {
@@ -173,7 +173,7 @@ impl<'s> BlockingEventLoop for Loop<'s> {
         }
     }
 
-    fn on_interrupt(target: &mut Debugged<'s>) -> Result<Option<Self::StopReason>, Failure> {
+    fn on_interrupt(target: &mut DebugTarget<'s>) -> Result<Option<Self::StopReason>, Failure> {
         Ok(Some(target.stopped_by(Signal::SIGINT)))
     }
 }

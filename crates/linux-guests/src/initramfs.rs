@@ -4,9 +4,9 @@ mod archive;
 mod caller;
 mod commands;
 mod drivers;
-mod folders;
 mod full_setup;
 mod scripts;
+mod shares;
 mod streams;
 mod trees;
 
@@ -17,14 +17,14 @@ use std::path::PathBuf;
 
 use crate::debian::{ModuleIndex, modules};
 use crate::libraries;
-use archive::{Archive, DIRECTORY, EXECUTABLE, FILE, FOR_EVERYBODY, LINK, PIPE};
+use archive::{Archive, DIRECTORY, EXECUTABLE, FILE, LINK, PIPE, STICKY_DIRECTORY};
 
 pub use caller::Caller;
 pub use full_setup::numeric_user;
 pub use scripts::quoted;
 pub use streams::Streams;
+pub(crate) use trees::of_dirs_excluding;
 pub use trees::of_folders;
-pub(crate) use trees::of_folders_without;
 
 /// The line that the guest prints once user space is up; used to time the boot.
 pub const READY: &str = "softmetal: user space is up";
@@ -261,7 +261,7 @@ impl<'a> RamDisk<'a> {
             archive.add(directory, DIRECTORY, b"")?;
         }
         for directory in ["tmp", "var/tmp"] {
-            archive.add(directory, FOR_EVERYBODY, b"")?;
+            archive.add(directory, STICKY_DIRECTORY, b"")?;
         }
         for (name, contents) in scripts::FILES {
             archive.add(name, FILE, contents.as_bytes())?;
@@ -269,10 +269,10 @@ impl<'a> RamDisk<'a> {
         archive.add("bin/busybox", EXECUTABLE, self.busybox)?;
         archive.add("bin/sh", LINK, b"busybox")?;
         for (path, library) in libraries::of(self.busybox)? {
-            archive.add_with_folders(&path, EXECUTABLE, &library)?;
+            archive.add_with_parents(&path, EXECUTABLE, &library)?;
         }
         for (path, program) in self.programs {
-            archive.add_with_folders(path, EXECUTABLE, program)?;
+            archive.add_with_parents(path, EXECUTABLE, program)?;
         }
         if self.starts_system() {
             let init = self.shared_root.map_or("/sbin/init", |root| &root.init);

@@ -16,22 +16,22 @@ use crate::{cache, new_file};
 ///
 /// If the file is unreadable, or is a damaged compressed file.
 pub fn read(path: &Path) -> Result<KernelImage, LoadError> {
-    let kept = cache::directory().ok().and_then(|folder| {
-        let folder = folder.join("unpacked");
-        fs::create_dir_all(&folder).ok()?;
-        Some(folder.join(name(path)?))
+    let cached = cache::directory().ok().and_then(|dir| {
+        let dir = dir.join("unpacked");
+        fs::create_dir_all(&dir).ok()?;
+        Some(dir.join(cache_key(path)?))
     });
-    read_through(path, kept.as_deref())
+    read_through(path, cached.as_deref())
 }
 
-fn read_through(path: &Path, kept: Option<&Path>) -> Result<KernelImage, LoadError> {
+fn read_through(path: &Path, cached: Option<&Path>) -> Result<KernelImage, LoadError> {
     // Earlier versions did not sync the cached file, so a power cut may have left it empty or
     // zeroed.
-    let is_whole = |bytes: &Vec<u8>| bytes.first().is_some_and(|&first| first != 0);
-    let found = kept.and_then(|kept| fs::read(kept).ok());
-    if let Some(bytes) = found.filter(is_whole) {
+    let is_intact = |bytes: &Vec<u8>| bytes.first().is_some_and(|&first| first != 0);
+    let found = cached.and_then(|cached| fs::read(cached).ok());
+    if let Some(bytes) = found.filter(is_intact) {
         let now = FileTimes::new().set_modified(SystemTime::now());
-        let file = kept.and_then(|kept| File::options().append(true).open(kept).ok());
+        let file = cached.and_then(|cached| File::options().append(true).open(cached).ok());
         // Best effort: mark the file as recently used.
         let _ = file.map(|file| file.set_times(now));
         return Ok(KernelImage {
@@ -44,18 +44,18 @@ fn read_through(path: &Path, kept: Option<&Path>) -> Result<KernelImage, LoadErr
         return Ok(kernel);
     };
     // If caching fails, the next run decompresses the kernel again.
-    let _ = kept.map(|kept| keep(kept, &unpacked.bytes));
+    let _ = cached.map(|cached| store(cached, &unpacked.bytes));
     Ok(unpacked)
 }
 
-fn keep(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+fn store(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     new_file::write(path, bytes)?;
-    cache::keep_newest(path.parent().unwrap_or_else(|| Path::new(".")), KEPT);
+    cache::keep_newest(path.parent().unwrap_or_else(|| Path::new(".")), CACHED_MAX);
     Ok(())
 }
 
 /// A cache key that changes whenever the file does.
-fn name(path: &Path) -> Option<PathBuf> {
+fn cache_key(path: &Path) -> Option<PathBuf> {
     let path = fs::canonicalize(path).ok()?;
     let file = path.metadata().ok()?;
     let (at, size) = ((file.dev(), file.ino()), file.len());
@@ -71,7 +71,7 @@ fn name(path: &Path) -> Option<PathBuf> {
 }
 
 /// Maximum number of cached kernels, of about 50 MiB each.
-const KEPT: usize = 8;
+const CACHED_MAX: usize = 8;
 
 #[cfg(test)]
 mod tests {
@@ -79,23 +79,23 @@ mod tests {
 
     #[test]
     fn a_kernel_that_changes_is_another_one() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("vmlinux");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("vmlinux");
         fs::write(&path, "one").unwrap();
-        let first = name(&path).unwrap();
-        assert_eq!(name(&path).unwrap(), first);
+        let first = cache_key(&path).unwrap();
+        assert_eq!(cache_key(&path).unwrap(), first);
         fs::write(&path, "other").unwrap();
-        assert_ne!(name(&path).unwrap(), first);
+        assert_ne!(cache_key(&path).unwrap(), first);
         // An uncompressed kernel is not cached.
-        let kept = folder.path().join("kept");
-        let kernel = read_through(&path, Some(&kept)).unwrap();
-        assert_eq!((&kernel.bytes[..], kept.exists()), (&b"other"[..], false));
-        keep(&kept, b"unpacked").unwrap();
-        let kernel = read_through(&path, Some(&kept)).unwrap();
+        let cached = dir.path().join("kept");
+        let kernel = read_through(&path, Some(&cached)).unwrap();
+        assert_eq!((&kernel.bytes[..], cached.exists()), (&b"other"[..], false));
+        store(&cached, b"unpacked").unwrap();
+        let kernel = read_through(&path, Some(&cached)).unwrap();
         assert_eq!(kernel.bytes, b"unpacked");
         for lost in [&b""[..], &[0; 8]] {
-            fs::write(&kept, lost).unwrap();
-            let kernel = read_through(&path, Some(&kept)).unwrap();
+            fs::write(&cached, lost).unwrap();
+            let kernel = read_through(&path, Some(&cached)).unwrap();
             assert_eq!(kernel.bytes, b"other");
         }
     }

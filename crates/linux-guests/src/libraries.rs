@@ -21,8 +21,8 @@ pub(crate) fn of(program: &[u8]) -> io::Result<Vec<(String, Vec<u8>)>> {
     let path = format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd());
     let listed = Command::new(&loader).args(["--list", &path]).output()?;
     if !listed.status.success() {
-        let complaint = String::from_utf8_lossy(&listed.stderr);
-        let text = format!("{loader} finds no libraries: {}", complaint.trim());
+        let stderr = String::from_utf8_lossy(&listed.stderr);
+        let text = format!("{loader} finds no libraries: {}", stderr.trim());
         return Err(io::Error::other(text));
     }
     let mut paths = paths(&String::from_utf8_lossy(&listed.stdout));

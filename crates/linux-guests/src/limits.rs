@@ -70,11 +70,11 @@ fn lowest(root: &Path, groups: &str, controller: &str, files: &[&str]) -> Option
         let applies = controllers.is_empty() || controllers.split(',').any(|c| c == controller);
         applies.then(|| (root.join(controllers), group.trim_start_matches('/')))
     });
-    let folders = groups.flat_map(|(top, group)| {
+    let dirs = groups.flat_map(|(top, group)| {
         let groups = Path::new(group).ancestors();
         groups.map(move |group| top.join(group))
     });
-    let files = folders.flat_map(|folder| files.iter().map(move |file| folder.join(file)));
+    let files = dirs.flat_map(|dir| files.iter().map(move |file| dir.join(file)));
     let limits = files.filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok());
     limits.filter(|limit| *limit < UNLIMITED).min()
 }

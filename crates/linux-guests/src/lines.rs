@@ -22,8 +22,8 @@ impl Lines {
     pub fn of(kernel: Option<&Path>, modules: &[PathBuf]) -> Self {
         let beside = kernel.and_then(|kernel| {
             let kernel = kernel.canonicalize().ok()?;
-            let mut folders = kernel.ancestors().skip(1).take(5);
-            folders.find_map(|folder| Some(folder.join("vmlinux")).filter(|file| file.is_file()))
+            let mut dirs = kernel.ancestors().skip(1).take(5);
+            dirs.find_map(|dir| Some(dir.join("vmlinux")).filter(|file| file.is_file()))
         });
         Self {
             kernel: beside,
@@ -42,7 +42,7 @@ impl Lines {
         module: Option<&str>,
     ) -> Option<String> {
         let levels = self.levels(module, &[(address, function, offset)]).pop()?;
-        let at = |(_, path, number): &Level| {
+        let at = |(_, path, number): &InlineFrame| {
             let name = Path::new(path).file_name().unwrap_or_default();
             format!("{}:{number}", name.to_string_lossy())
         };
@@ -57,18 +57,26 @@ impl Lines {
     /// address, function and offset. Returns each location's inline frames (function, path and
     /// line), innermost first; empty without debug information.
     #[must_use]
-    pub fn levels(&self, module: Option<&str>, places: &[(u64, &str, u64)]) -> Vec<Vec<Level>> {
+    pub fn levels(
+        &self,
+        module: Option<&str>,
+        places: &[(u64, &str, u64)],
+    ) -> Vec<Vec<InlineFrame>> {
         let found = match module {
             Some(module) => self.levels_in(module, places),
             None => self.kernel.as_ref().map(|kernel| {
                 let addresses: Vec<_> = places.iter().map(|place| place.0).collect();
-                ask(kernel, &[], &addresses)
+                addr2line(kernel, &[], &addresses)
             }),
         };
         found.unwrap_or_else(|| vec![Vec::new(); places.len()])
     }
 
-    fn levels_in(&self, module: &str, places: &[(u64, &str, u64)]) -> Option<Vec<Vec<Level>>> {
+    fn levels_in(
+        &self,
+        module: &str,
+        places: &[(u64, &str, u64)],
+    ) -> Option<Vec<Vec<InlineFrame>>> {
         let mut files = self.modules.iter();
         let file = files.find(|file| modules::name(file).as_deref() == Some(module))?;
         // A module is not relocated, so locations are given as section and offset.
@@ -93,9 +101,10 @@ impl Lines {
         }
         let mut all = vec![Vec::new(); places.len()];
         for (section, (indices, offsets)) in sections {
-            for (index, levels) in indices
-                .into_iter()
-                .zip(ask(file, &["-j", section], &offsets))
+            for (index, levels) in
+                indices
+                    .into_iter()
+                    .zip(addr2line(file, &["-j", section], &offsets))
             {
                 all[index] = levels;
             }
@@ -105,10 +114,10 @@ impl Lines {
 }
 
 /// A function, the path of its file, and a line number.
-type Level = (String, String, usize);
+type InlineFrame = (String, String, usize);
 
 /// Resolves addresses with `addr2line`. Results are empty if it is missing or finds nothing.
-fn ask(file: &Path, options: &[&str], addresses: &[u64]) -> Vec<Vec<Level>> {
+fn addr2line(file: &Path, options: &[&str], addresses: &[u64]) -> Vec<Vec<InlineFrame>> {
     let run = |addresses: &[u64]| {
         let mut command = programs::command("addr2line").ok()?;
         command
@@ -120,20 +129,20 @@ fn ask(file: &Path, options: &[&str], addresses: &[u64]) -> Vec<Vec<Level>> {
         command.output().ok()
     };
     let some = |addresses: &[u64]| {
-        let said = run(addresses).map(|said| said.stdout).unwrap_or_default();
-        let said = String::from_utf8_lossy(&said);
+        let text = run(addresses).map(|text| text.stdout).unwrap_or_default();
+        let text = String::from_utf8_lossy(&text);
         // After each address, a function and its line for each level.
-        let said: Vec<_> = said.lines().collect();
-        let answers = said.split(|line| line.starts_with("0x")).skip(1);
+        let text: Vec<_> = text.lines().collect();
+        let answers = text.split(|line| line.starts_with("0x")).skip(1);
         let levels = |answer: &[&str]| answer.as_chunks().0.iter().filter_map(level).collect();
         let mut all: Vec<_> = answers.map(levels).collect();
         all.resize(addresses.len(), Vec::new());
         all
     };
-    addresses.chunks(AT_ONCE).flat_map(some).collect()
+    addresses.chunks(BATCH_SIZE).flat_map(some).collect()
 }
 
-fn level([function, position]: &[&str; 2]) -> Option<Level> {
+fn level([function, position]: &[&str; 2]) -> Option<InlineFrame> {
     let line = position.split(" (discriminator").next()?;
     // addr2line prints `??:0` without debug information, and `?` for an unknown line.
     let (path, number) = line.rsplit_once(':')?;
@@ -142,7 +151,7 @@ fn level([function, position]: &[&str; 2]) -> Option<Level> {
 }
 
 /// Number of addresses on one command line.
-const AT_ONCE: usize = 20_000;
+const BATCH_SIZE: usize = 20_000;
 
 #[cfg(test)]
 mod tests {
@@ -154,8 +163,8 @@ mod tests {
     fn a_place_in_a_function_has_a_line() {
         test_support::require!(program "cc");
         test_support::require!("addr2line", programs::find("addr2line"));
-        let folder = tempfile::tempdir().unwrap();
-        let (source, module) = (folder.path().join("mine.c"), folder.path().join("mine.ko"));
+        let dir = tempfile::tempdir().unwrap();
+        let (source, module) = (dir.path().join("mine.c"), dir.path().join("mine.ko"));
         fs::write(
             &source,
             "int none;\nint add(int a)\n{\n\treturn a + none;\n}\n\

@@ -40,7 +40,7 @@ impl NewFile {
         let file = Builder::new()
             .prefix(&prefix)
             .permissions(Permissions::from_mode(0o666))
-            .tempfile_in(folder_of(&path))?;
+            .tempfile_in(parent_dir(&path))?;
         let file = Kind::Unnamed(file);
         Ok(Self { path, file })
     }
@@ -77,7 +77,7 @@ impl NewFile {
 ///
 /// If the directory cannot be opened or synced.
 pub fn sync_name(path: &Path) -> io::Result<()> {
-    match File::open(folder_of(path)).and_then(|folder| folder.sync_all()) {
+    match File::open(parent_dir(path)).and_then(|dir| dir.sync_all()) {
         // Some file systems do not support syncing a directory.
         Err(error) if error.kind() != ErrorKind::InvalidInput => Err(error),
         _ => Ok(()),
@@ -90,8 +90,8 @@ pub fn sync_name(path: &Path) -> io::Result<()> {
 /// # Errors
 ///
 /// If the directory cannot be opened or `syncfs` fails.
-pub fn sync_below(folder: &Path) -> io::Result<()> {
-    Ok(rustix::fs::syncfs(File::open(folder)?)?)
+pub fn sync_below(dir: &Path) -> io::Result<()> {
+    Ok(rustix::fs::syncfs(File::open(dir)?)?)
 }
 
 /// Replaces a file atomically and durably.
@@ -105,10 +105,9 @@ pub fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     new.keep().map(|_| ())
 }
 
-fn folder_of(path: &Path) -> &Path {
-    let folder = path.parent();
-    folder
-        .filter(|folder| !folder.as_os_str().is_empty())
+fn parent_dir(path: &Path) -> &Path {
+    let dir = path.parent();
+    dir.filter(|dir| !dir.as_os_str().is_empty())
         .unwrap_or_else(|| Path::new("."))
 }
 
@@ -118,11 +117,11 @@ mod tests {
 
     #[test]
     fn an_old_file_stays_until_the_new_one_is_whole() {
-        let folder = tempfile::tempdir().unwrap();
-        let (path, link) = (folder.path().join("a"), folder.path().join("link"));
+        let dir = tempfile::tempdir().unwrap();
+        let (path, link) = (dir.path().join("a"), dir.path().join("link"));
         fs::write(&path, "old").unwrap();
         std::os::unix::fs::symlink("a", &link).unwrap();
-        let names = || fs::read_dir(folder.path()).unwrap().count();
+        let names = || fs::read_dir(dir.path()).unwrap().count();
         let new = NewFile::create(&link).unwrap();
         new.file().write_all(b"ne").unwrap();
         drop(new);

@@ -5,7 +5,7 @@
 
 mod guest;
 pub mod ports;
-mod warm;
+mod template;
 mod worker;
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -18,9 +18,9 @@ use std::time::Duration;
 use mio::net::TcpListener;
 use mio::{Poll, Waker};
 
-use self::warm::Warm;
+use self::template::TemplateVm;
 use self::worker::Worker;
-use crate::error::Named;
+use crate::error::ErrorContext;
 use crate::server::{Description, Generations};
 use crate::{Error, Result, share};
 
@@ -57,7 +57,7 @@ struct Counts {
     /// Clients refused for lack of a guest.
     refused: AtomicUsize,
     /// The [`Front`] was dropped.
-    is_over: AtomicBool,
+    is_stopped: AtomicBool,
 }
 
 impl Front {
@@ -76,7 +76,7 @@ impl Front {
         let listeners = listeners.collect::<Result<Vec<_>>>()?;
         let addresses = listeners.iter().map(TcpListener::local_addr);
         let addresses = addresses.collect::<std::io::Result<_>>()?;
-        let warm = Arc::new(Warm::boot(server, Generations::new()?)?);
+        let template = Arc::new(TemplateVm::boot(server, Generations::new()?)?);
         let counts = Arc::new(Counts::default());
         let (report, failed) = mpsc::channel();
         let threads = thread::available_parallelism().map_or(1, usize::from);
@@ -85,7 +85,7 @@ impl Front {
             if policy.is_per_client {
                 // All workers share the listener, so that an idle one accepts the next client.
                 for share in &mut shares[1..] {
-                    share.push(another(&listener)?);
+                    share.push(clone_listener(&listener)?);
                 }
                 shares[0].push(listener);
             } else {
@@ -97,11 +97,12 @@ impl Front {
             if listeners.is_empty() {
                 continue;
             }
-            let (warm, counts, report) = (Arc::clone(&warm), Arc::clone(&counts), report.clone());
+            let (template, counts, report) =
+                (Arc::clone(&template), Arc::clone(&counts), report.clone());
             let poll = Poll::new()?;
             wakers.push(Waker::new(poll.registry(), worker::WAKER)?);
             let work = move || {
-                let worker = Worker::new(poll, listeners, warm, counts, policy);
+                let worker = Worker::new(poll, listeners, template, counts, policy);
                 if let Err(error) = worker.and_then(Worker::run) {
                     // There is no receiver once the front was dropped.
                     let _ = report.send(error);
@@ -112,7 +113,7 @@ impl Front {
         }
         Ok(Self {
             addresses,
-            ready_after: warm.ready_after,
+            ready_after: template.ready_after,
             counts,
             failed,
             wakers,
@@ -145,7 +146,7 @@ impl Front {
 
 impl Drop for Front {
     fn drop(&mut self) {
-        self.counts.is_over.store(true, Ordering::Relaxed);
+        self.counts.is_stopped.store(true, Ordering::Relaxed);
         for waker in &self.wakers {
             // The worker may have exited already.
             let _ = waker.wake();
@@ -154,7 +155,7 @@ impl Drop for Front {
 }
 
 /// Duplicates a listener for another thread.
-fn another(listener: &TcpListener) -> Result<TcpListener> {
+fn clone_listener(listener: &TcpListener) -> Result<TcpListener> {
     let copy = rustix::io::fcntl_dupfd_cloexec(listener, 0).map_err(std::io::Error::from)?;
     Ok(TcpListener::from_std(copy.into()))
 }

@@ -13,7 +13,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 
-use crate::error::Named;
+use crate::error::ErrorContext;
 
 /// Writes all of `bytes`, blocking if the reader is slow.
 ///

@@ -21,13 +21,13 @@ use mio::{Events, Interest, Poll, Token};
 use crate::share;
 use datagrams::Datagrams;
 use links::Links;
-use ports::Order;
+use ports::PortRequest;
 pub use ports::Ports;
 use services::Services;
 
 /// A host loopback port that is forwarded to a guest port.
 #[derive(Debug)]
-struct Forwarded {
+struct ForwardedPort {
     listener: TcpListener,
     to: u16,
     /// The listen backlog may not be empty, for example because file descriptors ran out. Accepting
@@ -45,12 +45,12 @@ pub struct Outside {
     links: Links,
     datagrams: Datagrams,
     /// Forwarded ports, keyed by host address.
-    ports: BTreeMap<SocketAddr, Forwarded>,
-    orders: (Sender<Order>, Receiver<Order>),
+    ports: BTreeMap<SocketAddr, ForwardedPort>,
+    commands: (Sender<PortRequest>, Receiver<PortRequest>),
     services: Services,
-    leads_out: bool,
+    allows_outbound: bool,
     dns: dns::Forwarder,
-    look_at: u64,
+    next_poll: u64,
     /// When the guest last sent a frame.
     sent_at: u64,
 }
@@ -70,13 +70,13 @@ impl Outside {
             links: Links::default(),
             datagrams: Datagrams::default(),
             ports: BTreeMap::new(),
-            orders: mpsc::channel(),
+            commands: mpsc::channel(),
             services: Services::default(),
-            leads_out: false,
+            allows_outbound: false,
             dns: dns::Forwarder::new(
                 &std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default(),
             ),
-            look_at: 0,
+            next_poll: 0,
             sent_at: 0,
         })
     }
@@ -95,7 +95,7 @@ impl Outside {
     #[must_use]
     pub fn leading_out(self) -> Self {
         Self {
-            leads_out: true,
+            allows_outbound: true,
             ..self
         }
     }
@@ -131,7 +131,7 @@ impl Outside {
         let token = Token(LISTENERS + usize::from(port));
         let registry = self.poll.registry();
         registry.register(&mut listener, token, Interest::READABLE)?;
-        let forwarded = Forwarded {
+        let forwarded = ForwardedPort {
             listener,
             to,
             has_waiting: false,
@@ -143,21 +143,19 @@ impl Outside {
     /// A handle by which other threads reach the guest's ports while it runs.
     #[must_use]
     pub fn ports(&self) -> Ports {
-        Ports::new(self.orders.0.clone())
+        Ports::new(self.commands.0.clone())
     }
 
-    fn follow(&mut self, order: Order) {
-        match order {
-            Order::Forward {
-                address,
-                to,
-                answer,
-            } => drop(answer.send(self.listen(address, to))),
-            Order::Close { address, answer } => {
-                self.ports.remove(&address);
-                let _ = answer.send(());
+    fn handle_request(&mut self, request: PortRequest) {
+        match request {
+            PortRequest::Forward { address, to, reply } => {
+                drop(reply.send(self.listen(address, to)))
             }
-            Order::Connect { socket, to } => self.open(as_link(socket), to),
+            PortRequest::Close { address, reply } => {
+                self.ports.remove(&address);
+                let _ = reply.send(());
+            }
+            PortRequest::Connect { socket, to } => self.open(as_link(socket), to),
         }
     }
 
@@ -187,7 +185,7 @@ impl Outside {
     }
 
     /// Translates a guest's destination into a host address; `None` if it is not allowed.
-    fn place(&self, to: SocketAddrV4) -> Option<SocketAddr> {
+    fn host_address(&self, to: SocketAddrV4) -> Option<SocketAddr> {
         let addresses = self.nat.addresses();
         let is_host = *to.ip() == addresses.router();
         // Images built for QEMU may hard-code its DNS address instead of using DHCP.
@@ -195,7 +193,7 @@ impl Outside {
         let usual = usual.map(|usual| usual.names());
         let is_names = *to.ip() == addresses.names() || Ok(*to.ip()) == usual;
         match to.port() {
-            _ if !self.leads_out => None,
+            _ if !self.allows_outbound => None,
             dns::PORT if is_host || is_names => Some(self.dns.tcp_server),
             port if is_host => Some((Ipv4Addr::LOCALHOST, port).into()),
             _ if is_names => None,
@@ -207,7 +205,7 @@ impl Outside {
     fn is_name_server(&self, to: SocketAddrV4) -> bool {
         to.port() == dns::PORT
             && self
-                .place(to)
+                .host_address(to)
                 .is_some_and(|place| place != to.into() || *to.ip() == self.nat.addresses().names())
     }
 
@@ -217,7 +215,9 @@ impl Outside {
         let is_open = service.is_some();
         let socket = match service {
             Some(started) => started.ok().map(as_link),
-            None => self.place(to).and_then(|to| TcpStream::connect(to).ok()),
+            None => self
+                .host_address(to)
+                .and_then(|to| TcpStream::connect(to).ok()),
         };
         let registry = self.poll.registry();
         if !socket.is_some_and(|socket| self.links.add(id, socket, is_open, registry)) {
@@ -228,7 +228,7 @@ impl Outside {
     }
 
     /// Polls the sockets and relays all pending traffic.
-    fn work(&mut self, now: u64) {
+    fn poll_sockets(&mut self, now: u64) {
         // Without sockets, and after a signal, there are no events.
         let _ = self.poll.poll(&mut self.events, Some(Duration::ZERO));
         let mut has_dns_event = false;
@@ -248,18 +248,18 @@ impl Outside {
         for port in waiting.map(|(port, _)| *port).collect::<Vec<_>>() {
             self.accept(port);
         }
-        while let Ok(order) = self.orders.1.try_recv() {
-            self.follow(order);
+        while let Ok(request) = self.commands.1.try_recv() {
+            self.handle_request(request);
         }
         let requests: Vec<_> = self.nat.requests().collect();
         for request in requests {
             match request {
                 NatRequest::Connect { id, to } => self.connect(id, to),
                 NatRequest::Datagram { from, to, bytes } if self.is_name_server(to) => {
-                    self.dns.ask((to, from), bytes);
+                    self.dns.submit((to, from), bytes);
                 }
                 NatRequest::Datagram { from, to, bytes } => {
-                    if let Some(place) = self.place(to) {
+                    if let Some(place) = self.host_address(to) {
                         let registry = self.poll.registry();
                         self.datagrams.send(from, (to, place), &bytes, registry);
                     }
@@ -283,22 +283,22 @@ impl Wire for Outside {
 
     fn advance(&mut self, now: u64, frames: &mut VecDeque<Vec<u8>>) {
         self.nat.advance(now, frames);
-        self.work(now);
+        self.poll_sockets(now);
         self.nat.advance(now, frames);
         let has_sockets =
             self.links.count() > 0 || !self.datagrams.is_empty() || !self.dns.is_idle();
         let is_busy = has_sockets && now.saturating_sub(self.sent_at) < IDLE_AFTER_NS;
         let next = if is_busy { BUSY_NS } else { QUIET_NS };
-        self.look_at = now + next;
+        self.next_poll = now + next;
     }
 
     fn next_deadline(&self) -> Option<u64> {
         let nat = self.nat.next_deadline();
-        Some(nat.map_or(self.look_at, |nat| nat.min(self.look_at)))
+        Some(nat.map_or(self.next_poll, |nat| nat.min(self.next_poll)))
     }
 
     fn resume(&mut self, now: u64) {
-        self.look_at = now;
+        self.next_poll = now;
     }
 
     fn save(&self) -> Result<Section, StateError> {
@@ -333,20 +333,24 @@ mod tests {
     #[test]
     fn names_are_asked_at_either_address() {
         let outside = Outside::new().unwrap().leading_out();
-        let place = |outside: &Outside, address: &str| outside.place(address.parse().unwrap());
+        let host_address =
+            |outside: &Outside, address: &str| outside.host_address(address.parse().unwrap());
         let resolver = Some(outside.dns.tcp_server);
-        assert_eq!(place(&outside, "10.0.2.2:53"), resolver);
-        assert_eq!(place(&outside, "10.0.2.3:53"), resolver);
-        assert_eq!(place(&outside, "10.0.2.3:80"), None);
+        assert_eq!(host_address(&outside, "10.0.2.2:53"), resolver);
+        assert_eq!(host_address(&outside, "10.0.2.3:53"), resolver);
+        assert_eq!(host_address(&outside, "10.0.2.3:80"), None);
         assert_eq!(
-            place(&outside, "10.0.2.2:80"),
+            host_address(&outside, "10.0.2.2:80"),
             Some("127.0.0.1:80".parse().unwrap())
         );
         let own = UserAddresses::of_network([10, 9, 0, 0].into(), 16).unwrap();
         let own = own.with_names([10, 9, 0, 7].into()).unwrap();
         let outside = Outside::new().unwrap().with_addresses(own).leading_out();
-        assert_eq!(place(&outside, "10.9.0.7:53"), resolver);
-        assert_eq!(place(&outside, "10.9.2.3:53"), resolver);
-        assert!(place(&outside, "10.0.2.3:53").is_some(), "somebody outside");
+        assert_eq!(host_address(&outside, "10.9.0.7:53"), resolver);
+        assert_eq!(host_address(&outside, "10.9.2.3:53"), resolver);
+        assert!(
+            host_address(&outside, "10.0.2.3:53").is_some(),
+            "somebody outside"
+        );
     }
 }

@@ -7,8 +7,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use crate::debian::modules;
-use crate::error::Named;
-use crate::left_out::LeftOut;
+use crate::error::ErrorContext;
+use crate::skipped::SkippedFiles;
 use crate::{Error, Result};
 use crate::{libraries, programs};
 
@@ -20,12 +20,12 @@ pub struct Packed {
 }
 
 /// The state of a directory walk.
-struct Taking<'a> {
+struct DirWalk<'a> {
     top: &'a Path,
-    leaves_out: &'a dyn Fn(&Path) -> bool,
+    exclude: &'a dyn Fn(&Path) -> bool,
     /// The remaining size budget in bytes.
     left: u64,
-    left_out: LeftOut,
+    skipped: SkippedFiles,
 }
 
 impl Packed {
@@ -36,28 +36,28 @@ impl Packed {
     /// # Errors
     ///
     /// When the directory cannot be read, or has more than [`MOST`](Self::MOST) bytes.
-    pub fn folder(folder: &Path, leaves_out: &dyn Fn(&Path) -> bool) -> Result<Self> {
+    pub fn folder(folder: &Path, exclude: &dyn Fn(&Path) -> bool) -> Result<Self> {
         let mut packed = Self::default();
         fs::read_dir(folder).at(folder)?;
-        let mut taking = Taking {
+        let mut walk = DirWalk {
             top: folder,
-            leaves_out,
+            exclude,
             left: Self::MOST,
-            left_out: LeftOut::default(),
+            skipped: SkippedFiles::default(),
         };
-        packed.take(folder, &mut taking)?;
-        taking.left_out.tell();
+        packed.take(folder, &mut walk)?;
+        walk.skipped.warn();
         Ok(packed)
     }
 
     /// The maximum total file size, since the files occupy guest memory.
     pub const MOST: u64 = 128 << 20;
 
-    fn take(&mut self, folder: &Path, taking: &mut Taking<'_>) -> Result<()> {
+    fn take(&mut self, folder: &Path, walk: &mut DirWalk<'_>) -> Result<()> {
         let entries = match fs::read_dir(folder) {
             Ok(entries) => entries,
             Err(error) => {
-                taking.left_out.add(folder, error);
+                walk.skipped.add(folder, error);
                 return Ok(());
             }
         };
@@ -65,25 +65,25 @@ impl Packed {
             let path = match entry {
                 Ok(entry) => entry.path(),
                 Err(error) => {
-                    taking.left_out.add(folder, error);
+                    walk.skipped.add(folder, error);
                     break;
                 }
             };
-            if (taking.leaves_out)(&path) {
+            if (walk.exclude)(&path) {
                 continue;
             }
             // Follow symlinks.
             match path.metadata() {
-                Err(_) if taking.left_out.add_if_dangling(&path) => {}
-                Err(error) => taking.left_out.add(&path, error),
+                Err(_) if walk.skipped.add_if_dangling(&path) => {}
+                Err(error) => walk.skipped.add(&path, error),
                 Ok(metadata) if metadata.is_dir() => {
                     // A directory symlink could form a cycle.
                     if !path.is_symlink() {
-                        self.take(&path, taking)?;
+                        self.take(&path, walk)?;
                     }
                 }
-                Ok(metadata) if metadata.is_file() => self.take_file(path, &metadata, taking)?,
-                Ok(metadata) => taking.left_out.add_special(&path, &metadata),
+                Ok(metadata) if metadata.is_file() => self.take_file(path, &metadata, walk)?,
+                Ok(metadata) => walk.skipped.add_special(&path, &metadata),
             }
         }
         Ok(())
@@ -93,40 +93,40 @@ impl Packed {
         &mut self,
         path: PathBuf,
         metadata: &Metadata,
-        taking: &mut Taking<'_>,
+        walk: &mut DirWalk<'_>,
     ) -> Result<()> {
-        let Some(rest) = taking.left.checked_sub(metadata.len()) else {
+        let Some(rest) = walk.left.checked_sub(metadata.len()) else {
             let reason = format!(
                 "more than {} MiB of files, and all of them would be in the guest's memory: run this in a directory with only the files that the program needs",
                 Self::MOST >> 20
             );
-            return Err(Error::invalid(taking.top.display(), reason));
+            return Err(Error::invalid(walk.top.display(), reason));
         };
         if modules::name(&path).is_some() {
-            taking.left = rest;
+            walk.left = rest;
             self.modules.push(path);
             return Ok(());
         }
         let bytes = match fs::read(&path) {
             Ok(bytes) => bytes,
             Err(error) => {
-                taking.left_out.add(&path, error);
+                walk.skipped.add(&path, error);
                 return Ok(());
             }
         };
-        taking.left = rest;
+        walk.left = rest;
         // A program for another architecture, or with a missing interpreter, is still copied.
         if metadata.permissions().mode() & 0o111 != 0
             && let Err(error) = self.add_needed(&bytes)
         {
             let reason = format!("its libraries or interpreter: {error}");
-            taking.left_out.add(&path, reason);
+            walk.skipped.add(&path, reason);
         }
         self.files.insert(path.display().to_string(), bytes);
         Ok(())
     }
 
-    /// Adds a program unless it is already present, resolving its name as a shell in `dir` would.
+    /// Adds a program unless it is already present, resolving its name as a shell in `folder` would.
     ///
     /// # Errors
     ///

@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, io};
 
-use crate::error::Named;
+use crate::error::ErrorContext;
 use crate::{Error, Result};
 
 /// The path of a program.
 pub(crate) fn find(name: &str) -> Option<PathBuf> {
-    let mut files = folders().into_iter().map(|folder| folder.join(name));
+    let mut files = dirs().into_iter().map(|dir| dir.join(name));
     files.find(|file| is_program(file))
 }
 
@@ -18,8 +18,8 @@ pub(crate) fn find(name: &str) -> Option<PathBuf> {
 pub(crate) fn command(name: &str) -> Result<Command> {
     let program = find(name).ok_or_else(|| missing(name))?;
     let mut command = Command::new(program);
-    let folders = env::join_paths(folders()).map_err(io::Error::other);
-    command.env("PATH", folders.doing(|| format!("run {name}"))?);
+    let dirs = env::join_paths(dirs()).map_err(io::Error::other);
+    command.env("PATH", dirs.doing(|| format!("run {name}"))?);
     Ok(command)
 }
 
@@ -39,16 +39,16 @@ pub(crate) fn missing(name: &str) -> Error {
 }
 
 /// The absolute entries of `PATH`, followed by the standard directories.
-fn folders() -> Vec<PathBuf> {
+fn dirs() -> Vec<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
-    let named = env::split_paths(&path).filter(|folder| folder.is_absolute());
-    let mut folders: Vec<_> = named.collect();
-    for usual in USUAL.map(PathBuf::from) {
-        if !folders.contains(&usual) {
-            folders.push(usual);
+    let named = env::split_paths(&path).filter(|dir| dir.is_absolute());
+    let mut dirs: Vec<_> = named.collect();
+    for usual in STANDARD_DIRS.map(PathBuf::from) {
+        if !dirs.contains(&usual) {
+            dirs.push(usual);
         }
     }
-    folders
+    dirs
 }
 
 fn is_program(file: &Path) -> bool {
@@ -56,7 +56,7 @@ fn is_program(file: &Path) -> bool {
     metadata.is_ok_and(|metadata| metadata.is_file() && metadata.permissions().mode() & 0o111 != 0)
 }
 
-const USUAL: [&str; 4] = ["/usr/bin", "/bin", "/usr/sbin", "/sbin"];
+const STANDARD_DIRS: [&str; 4] = ["/usr/bin", "/bin", "/usr/sbin", "/sbin"];
 
 #[cfg(test)]
 mod tests {

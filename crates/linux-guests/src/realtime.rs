@@ -14,25 +14,25 @@ use mio::{Registry, Token};
 use crate::outside::links::Links;
 
 /// A VM with its clients.
-pub(crate) struct Live {
+pub(crate) struct RealtimeVm {
     pub(crate) machine: Machine,
     network: Network,
     pub(crate) links: Links,
     /// The host time that corresponds to guest time zero.
-    began: Instant,
+    epoch: Instant,
     /// When to run the VM next; `None` if only a client can wake it.
     pub(crate) due: Option<Instant>,
 }
 
-impl Live {
+impl RealtimeVm {
     /// `network` must be the VM's network backend. Guest time counts from `epoch`.
-    pub(crate) fn new(machine: Machine, network: Network, began: Instant) -> Self {
+    pub(crate) fn new(machine: Machine, network: Network, epoch: Instant) -> Self {
         Self {
             machine,
             network,
             links: Links::default(),
-            began,
-            due: Some(began),
+            epoch,
+            due: Some(epoch),
         }
     }
 
@@ -56,14 +56,14 @@ impl Live {
     }
 
     /// Records a socket readiness event.
-    pub(crate) fn note(&mut self, event: &Event) {
+    pub(crate) fn handle_event(&mut self, event: &Event) {
         self.links.note(event);
         self.due = Some(Instant::now());
     }
 
     /// Runs until the guest halts or its time slice ends. Returns the stop reason if the VM exits.
-    pub(crate) fn go_on(&mut self) -> Option<Stop> {
-        let turn = Instant::now();
+    pub(crate) fn run_slice(&mut self) -> Option<Stop> {
+        let slice_start = Instant::now();
         // Advance the clock over the idle period before delivering any input.
         let now = self.clock();
         self.machine.board_mut().skip_idle_to(now);
@@ -85,7 +85,7 @@ impl Live {
                 Progress::Ended(stop) => return Some(stop),
                 _ => self.pass(),
             }
-            if turn.elapsed() > TURN {
+            if slice_start.elapsed() > TIME_SLICE {
                 // The clock of a guest that is always busy would fall behind.
                 let now = self.clock();
                 self.machine.board_mut().skip_idle_to(now);
@@ -103,7 +103,7 @@ impl Live {
 
     /// The guest time that corresponds to the current host time.
     fn clock(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX)
+        u64::try_from(self.epoch.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
     /// Sets the first poll token for connections, and drops any existing ones.
@@ -169,4 +169,4 @@ impl Wire for Network {
 /// Instructions between polls of the clients: about 0.1 ms.
 const INSTRUCTIONS: u64 = 100_000;
 /// A guest's time slice.
-const TURN: Duration = Duration::from_millis(2);
+const TIME_SLICE: Duration = Duration::from_millis(2);

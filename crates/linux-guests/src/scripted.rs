@@ -10,7 +10,7 @@ use machine::{
     AdapterKind, Board, Capabilities, Machine, Outcome, PciRoot, StartState, Stop, acpi_tables,
 };
 
-use crate::error::Named;
+use crate::error::ErrorContext;
 use crate::initramfs::{Addressing, RamDisk};
 use crate::{Error, Result};
 use crate::{Flavour, Net, debian, initramfs};

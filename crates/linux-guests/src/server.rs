@@ -16,7 +16,7 @@ use machine::{
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::Result;
-use crate::error::Named;
+use crate::error::ErrorContext;
 use crate::outside::Outside;
 
 pub(crate) use generations::Generations;

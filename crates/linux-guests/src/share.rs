@@ -6,7 +6,7 @@ use machine::virtio_9p::{Folder, Owner};
 use rustix::process::{Resource, getegid, geteuid, getrlimit, setrlimit};
 
 use crate::Result;
-use crate::error::Named;
+use crate::error::ErrorContext;
 
 /// Raises the soft limit on open files to the hard limit.
 pub fn raise_file_limit() {

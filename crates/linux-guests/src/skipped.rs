@@ -9,12 +9,12 @@ use crate::output::say;
 
 /// Collects skipped files for a single warning.
 #[derive(Debug, Default)]
-pub(crate) struct LeftOut {
+pub(crate) struct SkippedFiles {
     first: Vec<String>,
     count: usize,
 }
 
-impl LeftOut {
+impl SkippedFiles {
     pub(crate) fn add(&mut self, path: &Path, reason: impl Display) {
         self.count += 1;
         if self.first.len() < NAMED {
@@ -46,7 +46,7 @@ impl LeftOut {
         (self.count > 0).then(|| format!("left out: {names}{more}"))
     }
 
-    pub(crate) fn tell(&self) {
+    pub(crate) fn warn(&self) {
         if let Some(line) = self.line() {
             say(line);
         }
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn many_files_are_one_line() {
-        let mut left = LeftOut::default();
+        let mut left = SkippedFiles::default();
         assert_eq!(left.line(), None);
         left.add(Path::new("a"), "a socket");
         assert_eq!(left.line().unwrap(), "left out: a (a socket)");

@@ -3,7 +3,7 @@
 
 mod libraries;
 mod run;
-mod saved;
+mod snapshot;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -14,13 +14,13 @@ use std::str::FromStr;
 
 use cpio::newc;
 
-use crate::error::Named;
-use crate::left_out::LeftOut;
+use crate::error::ErrorContext;
+use crate::skipped::SkippedFiles;
 use crate::{Error, Packed, Result, debian};
-use libraries::{FOLDERS, closure, find, list, without_version};
+use libraries::{LIBRARY_DIRS, closure, find, list, without_version};
 
 pub use run::{Lines, run, server};
-pub use saved::{CLOCK, restore, save};
+pub use snapshot::{CLOCK, restore, save};
 
 /// A program with its files.
 #[derive(Clone, Debug, Default)]
@@ -145,7 +145,7 @@ impl Program {
         let name = Path::new(&self.path).file_name().unwrap_or_default();
         let name = without_version(&name.to_string_lossy()).to_owned();
         let mut modules = Vec::new();
-        for place in FOLDERS.into_iter().chain(["usr/share"]) {
+        for place in LIBRARY_DIRS.into_iter().chain(["usr/share"]) {
             for package in packages {
                 let entries = fs::read_dir(package.join(place)).into_iter().flatten();
                 for entry in entries.flatten() {
@@ -165,7 +165,7 @@ impl Program {
         }
     }
 
-    /// Adds a package's tree under `dir`, such as `etc` or `var`. Skips symlinks.
+    /// Adds a package's tree under `folder`, such as `etc` or `var`. Skips symlinks.
     fn take_settings(&mut self, package: &Path, folder: &str) {
         let Ok(entries) = fs::read_dir(package.join(folder)) else {
             return;
@@ -185,7 +185,7 @@ impl Program {
         }
     }
 
-    /// Packs a program found in `dirs`, each of which is treated as a root.
+    /// Packs a program found in `folders`, each of which is treated as a root.
     pub(crate) fn of_folders(folders: &[PathBuf], name: &str) -> Result<Self> {
         let mut program = Self::default();
         let places = if name.contains('/') {
@@ -205,7 +205,9 @@ impl Program {
             return Err(Error::invalid(&program.path, "not an ELF executable"));
         }
         let mut missing = vec![(program.path.clone(), file)];
-        let unwinders = FOLDERS.iter().map(|folder| format!("/{folder}/{UNWINDER}"));
+        let unwinders = LIBRARY_DIRS
+            .iter()
+            .map(|folder| format!("/{folder}/{UNWINDER}"));
         let found = unwinders.filter_map(|place| Some((find(folders, &place)?, place)));
         missing.extend(found.take(1).map(|(file, place)| (place, file)));
         for (path, bytes) in closure(folders, missing)? {
@@ -276,21 +278,21 @@ impl Program {
     ///
     /// When it cannot be read.
     pub fn files(mut self, from: &Path, to: &str) -> Result<Self> {
-        let mut left_out = LeftOut::default();
-        self.take(from, to, &mut left_out)?;
-        left_out.tell();
+        let mut skipped = SkippedFiles::default();
+        self.take(from, to, &mut skipped)?;
+        skipped.warn();
         Ok(self)
     }
 
-    fn take(&mut self, from: &Path, to: &str, left_out: &mut LeftOut) -> Result<()> {
+    fn take(&mut self, from: &Path, to: &str, skipped: &mut SkippedFiles) -> Result<()> {
         let metadata = from.metadata().at(from)?;
         if metadata.is_dir() {
             for entry in fs::read_dir(from).at(from)? {
                 let entry = entry.at(from)?;
                 let name = entry.file_name();
                 let to = format!("{}/{}", to.trim_end_matches('/'), name.to_string_lossy());
-                if !left_out.add_if_dangling(&entry.path()) {
-                    self.take(&entry.path(), &to, left_out)?;
+                if !skipped.add_if_dangling(&entry.path()) {
+                    self.take(&entry.path(), &to, skipped)?;
                 }
             }
             return Ok(());

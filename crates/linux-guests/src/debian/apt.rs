@@ -11,10 +11,10 @@ use std::time::SystemTime;
 use rustix::fs::{FlockOperation, flock};
 use sha2::{Digest, Sha256};
 
-use super::commands::{obstacle, run, run_aloud};
+use super::commands::{run, run_with_stderr, update_failure};
 use super::record::{Record, no_package};
 use super::{dependencies, kernel_packages};
-use crate::error::Named;
+use crate::error::ErrorContext;
 use crate::output::say;
 use crate::{Error, Flavour, Result, cache, new_file, programs};
 
@@ -46,8 +46,8 @@ impl Apt {
             _ => ["linux-image-cloud-amd64", "linux-image-virtual"],
         };
         self.with_index(|| {
-            let question = [&kernel_packages::QUESTION[..], &named[..]].concat();
-            let packages = kernel_packages::named_by(&named, &self.query(&question)?);
+            let query_args = [&kernel_packages::DEPENDS_ARGS[..], &named[..]].concat();
+            let packages = kernel_packages::named_by(&named, &self.query(&query_args)?);
             if packages.is_empty() {
                 return Err(no_package(&named.join(" or ")));
             }
@@ -67,9 +67,12 @@ impl Apt {
                     "add a release of Debian that has it to apt's sources, such as backports";
                 Error::missing(what, release)
             })?;
-            let question = [&kernel_packages::QUESTION[..], &[image]].concat();
+            let query_args = [&kernel_packages::DEPENDS_ARGS[..], &[image]].concat();
             let mut packages = vec![image.to_owned()];
-            packages.extend(kernel_packages::named_by(&[image], &self.query(&question)?));
+            packages.extend(kernel_packages::named_by(
+                &[image],
+                &self.query(&query_args)?,
+            ));
             self.unpacked(&packages)
         })
     }
@@ -85,12 +88,12 @@ impl Apt {
             let mut simulation = vec!["--simulate", "--no-install-recommends", "install"];
             simulation.extend(names);
             let chosen = self.query_of("apt-get", &simulation)?;
-            let mut question = vec!["show", "--no-all-versions"];
-            question.extend(dependencies::chosen(&chosen));
-            let answer = self.query(&question)?;
-            let needed = dependencies::needed(names, &answer)?;
-            let folder = |name| self.unpacked_of(&[Record::find(name, &answer)?]);
-            needed.into_iter().map(folder).collect()
+            let mut query_args = vec!["show", "--no-all-versions"];
+            query_args.extend(dependencies::chosen(&chosen));
+            let output = self.query(&query_args)?;
+            let needed = dependencies::needed(names, &output)?;
+            let dir = |name| self.unpacked_of(&[Record::find(name, &output)?]);
+            needed.into_iter().map(dir).collect()
         })
     }
 
@@ -108,12 +111,12 @@ impl Apt {
 
     /// Unpacks related packages into one directory, named after the first.
     fn unpacked(&self, names: &[String]) -> Result<PathBuf> {
-        let mut question = vec!["show", "--no-all-versions"];
-        question.extend(names.iter().map(String::as_str));
-        let answer = self.query(&question)?;
+        let mut query_args = vec!["show", "--no-all-versions"];
+        query_args.extend(names.iter().map(String::as_str));
+        let output = self.query(&query_args)?;
         let records: Result<Vec<_>> = names
             .iter()
-            .map(|name| Record::find(name, &answer))
+            .map(|name| Record::find(name, &output))
             .collect();
         let records = records.inspect_err(|_| self.is_outdated.set(true));
         self.unpacked_of(&records?)
@@ -124,28 +127,28 @@ impl Apt {
             .first()
             .ok_or_else(|| Error::missing("no package was named", ""))?;
         let version = first.version.replace(':', "_");
-        let folder = self.cache.join(format!("{}_{version}", first.name));
+        let dir = self.cache.join(format!("{}_{version}", first.name));
         let sums: Vec<_> = records.iter().map(|record| record.sha256).collect();
-        let (done, sums) = (folder.join(".sha256"), sums.join("\n"));
-        if fs::read_to_string(&done).is_ok_and(|kept| kept == sums) {
+        let (done, sums) = (dir.join(".sha256"), sums.join("\n"));
+        if fs::read_to_string(&done).is_ok_and(|cached| cached == sums) {
             for record in records {
                 say(format_args!(
                     "package: {record}, kept from before, sha256 {}",
                     record.sha256
                 ));
             }
-            return Ok(folder);
+            return Ok(dir);
         }
-        let _ = fs::remove_dir_all(&folder);
+        let _ = fs::remove_dir_all(&dir);
         for record in records {
-            self.unpack(record, &folder)?;
+            self.unpack(record, &dir)?;
         }
-        new_file::sync_below(&folder).at(&folder)?;
+        new_file::sync_below(&dir).at(&dir)?;
         new_file::write(&done, sums.as_bytes()).at(&done)?;
-        Ok(folder)
+        Ok(dir)
     }
 
-    fn unpack(&self, record: &Record<'_>, folder: &Path) -> Result<()> {
+    fn unpack(&self, record: &Record<'_>, dir: &Path) -> Result<()> {
         say(format_args!("package: {record}, downloading"));
         let archive = self.download(record).inspect_err(|_| {
             self.is_outdated.set(true);
@@ -162,7 +165,7 @@ impl Apt {
         run(programs::command("dpkg-deb")?
             .arg("-x")
             .arg(&archive)
-            .arg(folder))?;
+            .arg(dir))?;
         fs::remove_file(&archive).at(&archive)
     }
 
@@ -190,45 +193,45 @@ impl Apt {
     }
 
     fn query_of(&self, program: &str, arguments: &[&str]) -> Result<String> {
-        let kept = self.cache.join("answers").join(file_name(arguments));
+        let cached = self.cache.join("answers").join(file_name(arguments));
         let state = self.index_state();
-        if let (Some(state), Ok(text)) = (&state, fs::read_to_string(&kept))
-            && let Some((known, answer)) = text.split_once('\n')
+        if let (Some(state), Ok(text)) = (&state, fs::read_to_string(&cached))
+            && let Some((known, output)) = text.split_once('\n')
             && known == state
         {
-            return Ok(answer.to_owned());
+            return Ok(output.to_owned());
         }
-        let answer = self.ask(program, arguments)?;
+        let output = self.run_query(program, arguments)?;
         // The query may have fetched an index. Caching the result is best effort.
         if let Some(state) = self.index_state() {
             let _ = fs::create_dir_all(self.cache.join("answers"));
-            let _ = new_file::write(&kept, format!("{state}\n{answer}").as_bytes());
+            let _ = new_file::write(&cached, format!("{state}\n{output}").as_bytes());
         }
-        Ok(answer)
+        Ok(output)
     }
 
     /// Runs a query, fetching a private index if the host has none.
-    fn ask(&self, program: &str, arguments: &[&str]) -> Result<String> {
-        let ask = || run(self.command(program)?.args(arguments));
-        match ask() {
-            Ok(answer) if !answer.trim().is_empty() => Ok(answer),
-            _ if self.own_lists().exists() => ask(),
+    fn run_query(&self, program: &str, arguments: &[&str]) -> Result<String> {
+        let run_query = || run(self.command(program)?.args(arguments));
+        match run_query() {
+            Ok(output) if !output.trim().is_empty() => Ok(output),
+            _ if self.private_index_dir().exists() => run_query(),
             _ => {
                 say("package: no package index yet, fetching one");
                 self.fetch_index()?;
-                ask()
+                run_query()
             }
         }
     }
 
     /// Fetches a private index. A failed fetch leaves the old index in place.
     fn fetch_index(&self) -> Result<()> {
-        let lists = self.own_lists();
+        let lists = self.private_index_dir();
         let new = lists.with_extension("new");
         let _ = fs::remove_dir_all(&new);
         fs::create_dir_all(new.join("partial")).at(&new)?;
         let mut update = self.command_with("apt-get", Some(&new))?;
-        let (_, complaint) = run_aloud(update.args(["update", "-q"]))?;
+        let (_, stderr) = run_with_stderr(update.args(["update", "-q"]))?;
         // apt-get exits successfully even without a network or on a full disk.
         let mut names = fs::read_dir(&new)
             .at(&new)?
@@ -237,7 +240,7 @@ impl Apt {
         let has_packages = names.any(|name| name.to_string_lossy().contains("_Packages"));
         if !has_packages {
             let _ = fs::remove_dir_all(&new);
-            let reason = format!("fetched no package index: {}", obstacle(&complaint));
+            let reason = format!("fetched no package index: {}", update_failure(&stderr));
             return Err(Error::program("apt-get update", reason));
         }
         new_file::sync_below(&new).at(&new)?;
@@ -247,7 +250,7 @@ impl Apt {
 
     /// A fingerprint of the index and apt's settings, which invalidates cached queries.
     fn index_state(&self) -> Option<String> {
-        let lists = match self.own_lists() {
+        let lists = match self.private_index_dir() {
             own if own.exists() => own,
             _ => system_lists()?,
         };
@@ -255,11 +258,11 @@ impl Apt {
         // Invalidates results cached by earlier releases, which included installed packages.
         "index alone".hash(&mut hasher);
         let settings = ["", "sources.list.d", "preferences.d", "apt.conf.d"];
-        let settings = settings.map(|folder| Path::new("/etc/apt").join(folder));
+        let settings = settings.map(|dir| Path::new("/etc/apt").join(dir));
         for file in files(&lists)?
             .into_iter()
-            .chain(settings.iter().filter_map(|folder| files(folder)).flatten())
-            .chain(own_settings().and_then(|settings| stamp(&settings)))
+            .chain(settings.iter().filter_map(|dir| files(dir)).flatten())
+            .chain(apt_config_file().and_then(|settings| stamp(&settings)))
         {
             file.hash(&mut hasher);
         }
@@ -268,8 +271,8 @@ impl Apt {
 
     /// The directory of the private index, for non-root users and containers without package lists.
     /// There is one per `APT_CONFIG`, which may select another release.
-    fn own_lists(&self) -> PathBuf {
-        match own_settings() {
+    fn private_index_dir(&self) -> PathBuf {
+        match apt_config_file() {
             None => self.cache.join("lists"),
             Some(settings) => {
                 let mut hasher = DefaultHasher::new();
@@ -280,7 +283,7 @@ impl Apt {
     }
 
     fn command(&self, program: &str) -> Result<Command> {
-        let lists = Some(self.own_lists()).filter(|lists| lists.exists());
+        let lists = Some(self.private_index_dir()).filter(|lists| lists.exists());
         self.command_with(program, lists.as_deref())
     }
 
@@ -294,7 +297,7 @@ impl Apt {
         // Ignore installed versions: they may be newer than the index and cannot be downloaded.
         command.args(["-o", "Dir::State::status=/dev/null"]);
         // Container images disable apt's binary caches, which makes each query take seconds.
-        for (key, file) in KEPT {
+        for (key, file) in APT_CACHES {
             let setting = format!("Dir::Cache::{key}={}", self.cache.join(file).display());
             command.args(["-o", &setting]);
         }
@@ -313,37 +316,37 @@ impl Apt {
 /// Deletes apt's binary caches: they are large, and we cache query results ourselves.
 impl Drop for Apt {
     fn drop(&mut self) {
-        for (_, file) in KEPT {
+        for (_, file) in APT_CACHES {
             let _ = fs::remove_file(self.cache.join(file));
         }
     }
 }
 
 /// The setting and file name of each of apt's binary caches.
-const KEPT: [(&str, &str); 2] = [
+const APT_CACHES: [(&str, &str); 2] = [
     ("pkgcache", "pkgcache.bin"),
     ("srcpkgcache", "srcpkgcache.bin"),
 ];
 
 /// The additional configuration file named by `APT_CONFIG`.
-fn own_settings() -> Option<PathBuf> {
+fn apt_config_file() -> Option<PathBuf> {
     env::var_os("APT_CONFIG").map(PathBuf::from)
 }
 
 /// Where the host's own index is.
 fn system_lists() -> Option<PathBuf> {
-    if own_settings().is_none() {
+    if apt_config_file().is_none() {
         return Some(PathBuf::from("/var/lib/apt/lists"));
     }
     let mut command = programs::command("apt-config").ok()?;
-    let answer = run(command.args(["shell", "lists", "Dir::State::lists/d"])).ok()?;
-    let path = answer.trim().strip_prefix("lists='")?.strip_suffix('\'')?;
+    let output = run(command.args(["shell", "lists", "Dir::State::lists/d"])).ok()?;
+    let path = output.trim().strip_prefix("lists='")?.strip_suffix('\'')?;
     Some(PathBuf::from(path))
 }
 
 /// The cache file name for a query.
-fn file_name(question: &[&str]) -> String {
-    let name = question.join("_");
+fn file_name(query_args: &[&str]) -> String {
+    let name = query_args.join("_");
     if name.len() <= 200 {
         return name;
     }
@@ -388,9 +391,13 @@ mod tests {
         fs::create_dir(&lists).unwrap();
         let apt = Apt::new(cache.path().to_path_buf()).unwrap();
         let state = apt.index_state().unwrap();
-        let kept = cache.path().join("answers");
-        fs::create_dir(&kept).unwrap();
-        fs::write(kept.join("show_no-such-package"), format!("{state}\nknown")).unwrap();
+        let cached = cache.path().join("answers");
+        fs::create_dir(&cached).unwrap();
+        fs::write(
+            cached.join("show_no-such-package"),
+            format!("{state}\nknown"),
+        )
+        .unwrap();
         assert_eq!(apt.query(&["show", "no-such-package"]).unwrap(), "known");
         fs::write(lists.join("Packages"), "").unwrap();
         assert_ne!(apt.index_state().unwrap(), state);

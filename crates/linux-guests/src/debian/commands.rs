@@ -3,49 +3,46 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::error::Named;
+use crate::error::ErrorContext;
 use crate::{Error, Result};
 
 /// Runs a command and returns its stdout. On failure, the error is taken from its stderr.
 pub(super) fn run(command: &mut Command) -> Result<String> {
-    run_aloud(command).map(|(output, _)| output)
+    run_with_stderr(command).map(|(output, _)| output)
 }
 
 /// Like [`run`], but also returns stderr on success.
-pub(super) fn run_aloud(command: &mut Command) -> Result<(String, String)> {
+pub(super) fn run_with_stderr(command: &mut Command) -> Result<(String, String)> {
     let name = Path::new(command.get_program()).file_name();
     let name = name.unwrap_or_default().to_string_lossy().into_owned();
     let output = command.output().doing(|| format!("run {name}"))?;
-    let complaint = String::from_utf8_lossy(&output.stderr).into_owned();
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     if output.status.success() {
         let output = String::from_utf8_lossy(&output.stdout).into_owned();
-        return Ok((output, complaint));
+        return Ok((output, stderr));
     }
-    Err(Error::program(name, reason(&complaint)))
+    Err(Error::program(name, reason(&stderr)))
 }
 
 /// Extracts the cause of a failure from stderr: a full disk if mentioned, otherwise the last line.
-fn reason(complaint: &str) -> String {
-    let mut lines = complaint.lines().map(str::trim);
-    full_disk(complaint).unwrap_or_else(|| {
+fn reason(stderr: &str) -> String {
+    let mut lines = stderr.lines().map(str::trim);
+    full_disk(stderr).unwrap_or_else(|| {
         let last = lines.rfind(|line| !line.is_empty());
         last.unwrap_or("no message").to_owned()
     })
 }
 
 /// Explains why a successful `apt-get update` produced no index.
-pub(super) fn obstacle(complaint: &str) -> String {
-    let first = complaint
-        .lines()
-        .map(str::trim)
-        .find(|line| !line.is_empty());
+pub(super) fn update_failure(stderr: &str) -> String {
+    let first = stderr.lines().map(str::trim).find(|line| !line.is_empty());
     let first = first.map_or_else(String::new, |line| format!(" ({line})"));
     let network = || format!("check the network and /etc/apt/sources.list{first}");
-    full_disk(complaint).unwrap_or_else(network)
+    full_disk(stderr).unwrap_or_else(network)
 }
 
-fn full_disk(complaint: &str) -> Option<String> {
-    let line = complaint.lines().find(|line| line.contains(DISK_FULL))?;
+fn full_disk(stderr: &str) -> Option<String> {
+    let line = stderr.lines().find(|line| line.contains(DISK_FULL))?;
     let advice = "free some space, or set XDG_CACHE_HOME to a directory on another disk";
     Some(format!("{}: {advice}", line.trim()))
 }
@@ -66,13 +63,13 @@ mod tests {
 
     #[test]
     fn a_full_disk_is_named_as_that() {
-        let complaint = "W: Failed to fetch http://x/InRelease  Error writing to file - write (28: No space left on device)\n\
+        let stderr = "W: Failed to fetch http://x/InRelease  Error writing to file - write (28: No space left on device)\n\
                          W: Some index files failed to download. They have been ignored, or old ones used instead.\n";
-        for reason in [reason(complaint), obstacle(complaint)] {
+        for reason in [reason(stderr), update_failure(stderr)] {
             assert!(reason.contains("No space left on device"), "{reason}");
             assert!(!reason.contains("network"), "{reason}");
         }
-        let unreachable = obstacle(
+        let unreachable = update_failure(
             "W: Failed to fetch http://x/InRelease  Could not resolve 'x'\nW: Some failed\n",
         );
         assert!(unreachable.contains("network") && unreachable.contains("resolve"));

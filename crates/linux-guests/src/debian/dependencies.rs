@@ -16,8 +16,8 @@ pub(super) fn chosen(simulated: &str) -> impl Iterator<Item = &str> {
 
 /// Returns `names` and their transitive dependencies among the records in `output`. Skips base
 /// system tools and dependencies that only they need.
-pub(super) fn needed<'a>(names: &[&str], answer: &'a str) -> Result<Vec<&'a str>> {
-    let records = answer.split("\n\n");
+pub(super) fn needed<'a>(names: &[&str], output: &'a str) -> Result<Vec<&'a str>> {
+    let records = output.split("\n\n");
     let records = records.filter_map(|record| Some((field(record, "Package:")?, record)));
     // Among several versions, prefer the first that can be downloaded.
     let (with_file, others): (Vec<_>, Vec<_>) =
@@ -42,7 +42,7 @@ pub(super) fn needed<'a>(names: &[&str], answer: &'a str) -> Result<Vec<&'a str>
         for alternatives in fields.iter().flat_map(|field| field.split(',')) {
             let mut alternatives = alternatives.split('|').map(first_name);
             let found = alternatives.find_map(|name| provider(name, &records));
-            left.extend(found.filter(|name| !is_everywhere(records[name])));
+            left.extend(found.filter(|name| !is_base_system(records[name])));
         }
     }
     needed.sort_unstable();
@@ -73,7 +73,7 @@ fn provider<'a>(name: &str, records: &BTreeMap<&'a str, &'a str>) -> Option<&'a 
     records.find_map(|(other, record)| provides(record).then_some(*other))
 }
 
-fn is_everywhere(record: &str) -> bool {
+fn is_base_system(record: &str) -> bool {
     let priority = field(record, "Priority:").unwrap_or_default();
     let section = field(record, "Section:").unwrap_or_default();
     ["required", "important"].contains(&priority) && ["admin", "utils"].contains(&section)
@@ -92,7 +92,7 @@ mod tests {
                 "Package: {name}\nPriority: {priority}\nSection: {section}\nDepends: {depends}\n\n"
             )
         };
-        let answer = [
+        let output = [
             record(
                 "server",
                 "optional",
@@ -106,10 +106,10 @@ mod tests {
             record("real", "optional", "libs", "").replace("Depends:", "Provides: virtual (= 2)"),
             record("other", "optional", "libs", ""),
         ];
-        let answer = answer.concat();
-        let found = needed(&["server=1"], &answer).unwrap();
+        let output = output.concat();
+        let found = needed(&["server=1"], &output).unwrap();
         assert_eq!(found, ["libc6", "real", "server", "tools"]);
-        let error = needed(&["missing"], &answer).unwrap_err().to_string();
+        let error = needed(&["missing"], &output).unwrap_err().to_string();
         assert_eq!(error, "the package index has no missing");
     }
 }

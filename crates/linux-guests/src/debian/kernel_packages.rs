@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 /// The apt-cache arguments that precede the meta-package names.
-pub(super) const QUESTION: [&str; 11] = [
+pub(super) const DEPENDS_ARGS: [&str; 11] = [
     "depends",
     "--recurse",
     "--no-pre-depends",
@@ -18,14 +18,15 @@ pub(super) const QUESTION: [&str; 11] = [
 ];
 
 /// The kernel packages of the first meta-package that apt knows, with the image package first.
-pub(super) fn named_by(metas: &[&str], answer: &str) -> Vec<String> {
-    let needs = dependencies(answer);
+pub(super) fn named_by(metas: &[&str], output: &str) -> Vec<String> {
+    let needs = dependencies(output);
     for meta in metas {
         let mut found: Vec<&str> = Vec::new();
         let mut open = vec![*meta];
         while let Some(package) = open.pop() {
             let needed = needs.get(package).into_iter().flatten();
-            let new = needed.filter(|name| is_of_one_kernel(name) && !found.contains(name));
+            let new =
+                needed.filter(|name| is_versioned_kernel_package(name) && !found.contains(name));
             let new: Vec<&str> = new.copied().collect();
             found.extend(&new);
             open.extend(new);
@@ -39,12 +40,16 @@ pub(super) fn named_by(metas: &[&str], answer: &str) -> Vec<String> {
 }
 
 /// The newest image of a version, such as 6.1, among the names of packages.
-pub(super) fn of_version<'a>(version: &str, for_clouds: bool, names: &'a str) -> Option<&'a str> {
+pub(super) fn of_version<'a>(
+    version: &str,
+    cloud_flavour: bool,
+    names: &'a str,
+) -> Option<&'a str> {
     let wanted = numbers(version);
     let images = names.lines().filter(|name| {
         let clouds = name.contains("-cloud-") || name.ends_with("-virtual");
         let begins = image_version(name).is_some_and(|own| own.starts_with(&wanted));
-        begins && (clouds == for_clouds || name.ends_with("-generic"))
+        begins && (clouds == cloud_flavour || name.ends_with("-generic"))
     });
     images.max_by_key(|name| image_version(name))
 }
@@ -83,10 +88,10 @@ fn numbers(version: &str) -> Vec<u32> {
 }
 
 /// Parses the output of `apt-cache depends` into each package's dependencies.
-fn dependencies(answer: &str) -> HashMap<&str, Vec<&str>> {
+fn dependencies(output: &str) -> HashMap<&str, Vec<&str>> {
     let mut needs: HashMap<&str, Vec<&str>> = HashMap::new();
     let mut package = "";
-    for line in answer.lines() {
+    for line in output.lines() {
         if !line.starts_with([' ', '<']) {
             package = line.trim();
         } else if let Some(needed) = line.trim_start().strip_prefix("Depends: ") {
@@ -98,7 +103,7 @@ fn dependencies(answer: &str) -> HashMap<&str, Vec<&str>> {
 
 /// Whether a package has a kernel's version in its name, as the image and its modules do, and tools
 /// and firmware do not.
-fn is_of_one_kernel(name: &str) -> bool {
+fn is_versioned_kernel_package(name: &str) -> bool {
     let parts = name.strip_prefix("linux-").unwrap_or_default();
     let is_number = |part: &str| part.starts_with(|first: char| first.is_ascii_digit());
     parts.split('-').any(is_number) && !name.starts_with("linux-headers-")
@@ -110,22 +115,22 @@ mod tests {
 
     #[test]
     fn debian_12_has_one_package() {
-        let answer = "linux-image-cloud-amd64\n  Depends: linux-image-6.1.0-59-cloud-amd64\n\
+        let output = "linux-image-cloud-amd64\n  Depends: linux-image-6.1.0-59-cloud-amd64\n\
                       linux-image-6.1.0-59-cloud-amd64\n  Depends: kmod\n  Depends: linux-base\n";
         let metas = ["linux-image-cloud-amd64", "linux-image-virtual"];
         assert_eq!(
-            named_by(&metas, answer),
+            named_by(&metas, output),
             ["linux-image-6.1.0-59-cloud-amd64"]
         );
     }
 
     #[test]
     fn debian_14_has_the_kernel_and_its_modules_apart() {
-        let answer = "linux-image-amd64\n  Depends: linux-base-amd64\n  Depends: linux-image-7.2-amd64\n\
+        let output = "linux-image-amd64\n  Depends: linux-base-amd64\n  Depends: linux-image-7.2-amd64\n\
                       linux-base-amd64\n  Depends: linux-base-7.2-amd64\n\
                       linux-image-7.2-amd64\n  Depends: <linux-initramfs-tool>\n    dracut\n  Depends: linux-base-7.2-amd64\n  \
                       Depends: linux-binary-7.2-amd64\n  Depends: linux-modules-7.2-amd64\n";
-        let mut found = named_by(&["linux-image-amd64"], answer);
+        let mut found = named_by(&["linux-image-amd64"], output);
         assert_eq!(found.remove(0), "linux-image-7.2-amd64");
         found.sort();
         let parts = ["base", "binary", "modules"].map(|part| format!("linux-{part}-7.2-amd64"));
@@ -148,10 +153,10 @@ mod tests {
 
     #[test]
     fn ubuntu_has_other_names() {
-        let answer = "linux-image-generic\n  Depends: linux-image-6.8.0-31-generic\n  \
+        let output = "linux-image-generic\n  Depends: linux-image-6.8.0-31-generic\n  \
                       Depends: linux-modules-extra-6.8.0-31-generic\n  Depends: linux-firmware\n\
                       linux-image-6.8.0-31-generic\n  Depends: linux-modules-6.8.0-31-generic\n";
-        let found = named_by(&["linux-image-amd64", "linux-image-generic"], answer);
+        let found = named_by(&["linux-image-amd64", "linux-image-generic"], output);
         assert_eq!(found[0], "linux-image-6.8.0-31-generic");
         assert_eq!(found.len(), 3, "{found:?}");
         assert!(named_by(&["linux-image-amd64"], "").is_empty());

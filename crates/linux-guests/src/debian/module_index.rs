@@ -14,8 +14,8 @@ use sha2::{Digest, Sha256};
 
 use super::modules::{self, Modules};
 use super::{Files, release_of_build};
-use crate::error::Named;
-use crate::left_out::LeftOut;
+use crate::error::ErrorContext;
+use crate::skipped::SkippedFiles;
 use crate::{Result, cache, new_file};
 
 /// Drivers for physical hardware: half of a distribution's modules, and slow to unpack.
@@ -178,7 +178,7 @@ fn read_modules(
     };
     let indexed = modules.files.iter().filter(|(_, file)| is_indexed(file));
     let mut pending: Vec<_> = indexed.map(|(name, _)| name.clone()).collect();
-    let (mut all, mut left_out) = (BTreeMap::new(), LeftOut::default());
+    let (mut all, mut skipped) = (BTreeMap::new(), SkippedFiles::default());
     while let Some(name) = pending.pop() {
         let Some(file) = modules
             .files
@@ -194,12 +194,12 @@ fn read_modules(
             }
             // A bad module is skipped, but a full disk must not leave a partial index.
             Err(error) if matches!(error.kind(), Other | PermissionDenied) => {
-                left_out.add(file, error);
+                skipped.add(file, error);
             }
             Err(error) => return Err(error),
         }
     }
-    left_out.tell();
+    skipped.warn();
     Ok(all)
 }
 

@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use machine::kernel::KernelImage;
 
-use crate::error::Named;
-use crate::left_out::LeftOut;
+use crate::error::ErrorContext;
+use crate::skipped::SkippedFiles;
 use crate::{Error, Result};
 
 /// The modules of one kernel.
@@ -88,13 +88,13 @@ impl Modules {
 }
 
 fn list(tree: &Path, files: &mut HashMap<String, PathBuf>) -> Result<()> {
-    let mut left_out = LeftOut::default();
+    let mut skipped = SkippedFiles::default();
     let mut open = vec![tree.to_path_buf()];
-    while let Some(folder) = open.pop() {
-        let entries = match fs::read_dir(&folder) {
+    while let Some(dir) = open.pop() {
+        let entries = match fs::read_dir(&dir) {
             Ok(entries) => entries,
-            Err(error) if folder == tree => {
-                return Err(error).at(&folder);
+            Err(error) if dir == tree => {
+                return Err(error).at(&dir);
             }
             // A build tree may contain directories that this user cannot read.
             Err(_) => continue,
@@ -106,13 +106,13 @@ fn list(tree: &Path, files: &mut HashMap<String, PathBuf>) -> Result<()> {
                 open.push(path);
             } else if let Some(name) = name(&path) {
                 let is_file = entry.file_type().is_ok_and(|kind| kind.is_file());
-                if is_file || !left_out.add_if_dangling(&path) {
+                if is_file || !skipped.add_if_dangling(&path) {
                     files.insert(name, path);
                 }
             }
         }
     }
-    left_out.tell();
+    skipped.warn();
     Ok(())
 }
 
@@ -222,16 +222,16 @@ mod tests {
     #[test]
     fn each_module_comes_after_those_it_depends_on() {
         let tree = tempfile::tempdir().unwrap();
-        let folder = tree.path().join("kernel/drivers");
-        fs::create_dir_all(&folder).unwrap();
+        let dir = tree.path().join("kernel/drivers");
+        fs::create_dir_all(&dir).unwrap();
         for (name, needs) in [("top", "left,right-hand"), ("left", "base")] {
-            fs::write(folder.join(format!("{name}.ko")), module(name, needs)).unwrap();
+            fs::write(dir.join(format!("{name}.ko")), module(name, needs)).unwrap();
         }
         let mut packed = GzEncoder::new(Vec::new(), Compression::fast());
         packed.write_all(&module("right_hand", "base")).unwrap();
         let packed = packed.finish().unwrap();
         fs::write(tree.path().join("right_hand.ko.gz"), packed).unwrap();
-        fs::write(folder.join("base.ko"), module("base", "")).unwrap();
+        fs::write(dir.join("base.ko"), module("base", "")).unwrap();
         let modules = Modules::of(tree.path()).unwrap();
         let found = modules.with_dependencies(&["top", "base"]).unwrap();
         let names: Vec<_> = found.iter().filter_map(|path| name(path)).collect();

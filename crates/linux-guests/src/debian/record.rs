@@ -12,12 +12,12 @@ pub(super) struct Record<'a> {
 }
 
 impl<'a> Record<'a> {
-    pub(super) fn find(name: &'a str, answer: &'a str) -> Result<Self> {
+    pub(super) fn find(name: &'a str, output: &'a str) -> Result<Self> {
         let field = |record: &'a str, field: &str| {
             let mut lines = record.lines();
             lines.find_map(|line| line.strip_prefix(field).map(str::trim))
         };
-        let own = answer.split("\n\n");
+        let own = output.split("\n\n");
         let mut own = own.filter(|record| field(record, "Package:") == Some(name));
         // A version that is installed but not in the index has no checksum.
         let has_file = |record: &&'a str| field(record, "SHA256:").is_some();
@@ -51,22 +51,22 @@ mod tests {
 
     #[test]
     fn each_package_has_its_own_record() {
-        let answer =
+        let output =
             "Package: a\nVersion: 1\nSHA256: 0a\n\nPackage: ab\nVersion: 1:2\nSHA256: 0b\n";
-        let record = Record::find("ab", answer).unwrap();
+        let record = Record::find("ab", output).unwrap();
         assert_eq!((record.version, record.sha256), ("1:2", "0b"));
-        let error = Record::find("b", answer).err().unwrap();
+        let error = Record::find("b", output).err().unwrap();
         assert_eq!(error.to_string(), "the package index has no b");
     }
 
     #[test]
     fn a_version_that_is_only_installed_is_passed_over() {
         // `apt-cache show`, where a package is installed that the index does not know yet.
-        let answer = "Package: libpcre2-8-0\nStatus: install ok installed\nVersion: 10.42-1+deb12u2\n\n\
+        let output = "Package: libpcre2-8-0\nStatus: install ok installed\nVersion: 10.42-1+deb12u2\n\n\
                       Package: libpcre2-8-0\nVersion: 10.42-1\nFilename: pool/l.deb\nSHA256: 0c\n\n";
-        let record = Record::find("libpcre2-8-0", answer).unwrap();
+        let record = Record::find("libpcre2-8-0", output).unwrap();
         assert_eq!((record.version, record.sha256), ("10.42-1", "0c"));
-        let installed = answer.split("\n\n").next().unwrap();
+        let installed = output.split("\n\n").next().unwrap();
         let error = Record::find("libpcre2-8-0", installed).err().unwrap();
         assert!(error.to_string().contains("no SHA256"), "{error}");
     }

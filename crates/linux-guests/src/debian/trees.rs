@@ -21,7 +21,7 @@ pub(super) fn of(kernel: &Path) -> Option<PathBuf> {
     release(&kernel)
         .and_then(installed)
         .or_else(|| built().map(Path::to_path_buf))
-        .or_else(|| release_inside(&kernel).and_then(installed))
+        .or_else(|| release_from_header(&kernel).and_then(installed))
 }
 
 /// Derives a kernel's release from its path: `vmlinuz-6.1.0-59-amd64` or
@@ -31,8 +31,8 @@ pub(crate) fn release(kernel: &Path) -> Option<String> {
     if let Some(release) = name.strip_prefix("vmlinuz-") {
         return Some(release.to_owned());
     }
-    let folder = kernel.parent()?.file_name()?;
-    Some(folder.to_string_lossy().into_owned())
+    let dir = kernel.parent()?.file_name()?;
+    Some(dir.to_string_lossy().into_owned())
 }
 
 /// Finds a kernel under `root`, as `boot/vmlinuz-*` or in its module tree.
@@ -49,7 +49,7 @@ pub(crate) fn release_of_build(tree: &Path) -> Option<String> {
 
 /// Reads the release from a bzImage header (`kernel_version` in Linux's
 /// Documentation/arch/x86/boot.rst).
-fn release_inside(kernel: &Path) -> Option<String> {
+fn release_from_header(kernel: &Path) -> Option<String> {
     let mut setup = Vec::new();
     let file = File::open(kernel).ok()?;
     file.take(SETUP_MAX).read_to_end(&mut setup).ok()?;
@@ -62,8 +62,8 @@ fn release_inside(kernel: &Path) -> Option<String> {
 
 /// All kernels under a root, as distributions place them.
 pub(crate) fn kernels_in(root: &Path) -> Vec<PathBuf> {
-    let entries = |folder: &str| {
-        let entries = fs::read_dir(root.join(folder)).into_iter().flatten();
+    let entries = |dir: &str| {
+        let entries = fs::read_dir(root.join(dir)).into_iter().flatten();
         entries.flatten().map(|entry| entry.path())
     };
     let in_boot = entries("boot").filter(|path| {
@@ -92,8 +92,8 @@ mod tests {
         let root = root.path().canonicalize().unwrap();
         let build = root.join("linux");
         let image = build.join("arch/x86/boot/bzImage");
-        for folder in [image.parent().unwrap(), &build.join("include/config")] {
-            fs::create_dir_all(folder).unwrap();
+        for dir in [image.parent().unwrap(), &build.join("include/config")] {
+            fs::create_dir_all(dir).unwrap();
         }
         let mut setup = vec![0; 0x400];
         setup[0x202..0x206].copy_from_slice(b"HdrS");

@@ -33,10 +33,10 @@ impl Api {
     /// Sends a request and returns the body of a 2xx response.
     pub(super) fn request(&self, method: &str, path: &str) -> io::Result<String> {
         let daemon = self.send(method, path)?;
-        daemon.set_read_timeout(Some(PATIENCE))?;
-        let mut answer = String::new();
-        daemon.take(ANSWER_MAX).read_to_string(&mut answer)?;
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap_or_default();
+        daemon.set_read_timeout(Some(TIMEOUT))?;
+        let mut response = String::new();
+        daemon.take(RESPONSE_MAX).read_to_string(&mut response)?;
+        let (head, body) = response.split_once("\r\n\r\n").unwrap_or_default();
         match head.split(' ').nth(1) {
             Some(status) if status.starts_with('2') => Ok(body.to_owned()),
             _ => Err(io::Error::other(format!("{method} {path} failed: {body}"))),
@@ -46,5 +46,5 @@ impl Api {
 
 /// The guest port that is forwarded to Docker's socket.
 const PORT: u16 = 2;
-const ANSWER_MAX: u64 = 64 << 20;
-const PATIENCE: Duration = Duration::from_secs(600);
+const RESPONSE_MAX: u64 = 64 << 20;
+const TIMEOUT: Duration = Duration::from_secs(600);

@@ -15,16 +15,16 @@ use machine::{
 };
 
 use super::system::{System, is_on_tmpfs};
-use crate::error::Named;
+use crate::error::ErrorContext;
 use crate::outside::{Outside, Ports};
 use crate::{Error, Result, limits};
 
-type Order = Box<dyn FnOnce(&mut Machine) + Send>;
+type VmRequest = Box<dyn FnOnce(&mut Machine) + Send>;
 
 /// A running VM, which stops when this value is dropped.
 #[derive(Debug)]
 pub(super) struct Guest {
-    orders: Sender<Order>,
+    commands: Sender<VmRequest>,
     ports: Ports,
     thread: JoinHandle<Result<()>>,
 }
@@ -40,7 +40,7 @@ impl Guest {
             .with_host_name("host.docker.internal")
             .with_host_name("gateway.docker.internal");
         let ports = network.ports();
-        let (orders, taken) = mpsc::channel();
+        let (commands, taken) = mpsc::channel();
         let saved = PathBuf::from(saved);
         let thread = limits::spawn(move || {
             let machine = resumed(system, &saved, network);
@@ -50,7 +50,7 @@ impl Guest {
             result
         })?;
         Ok(Self {
-            orders,
+            commands,
             ports,
             thread,
         })
@@ -65,13 +65,13 @@ impl Guest {
         &self,
         plug: impl FnOnce(&mut Board, &Ram) -> Result<(), PlugError> + Send + 'static,
     ) -> Result<()> {
-        let (answer, answered) = mpsc::channel();
+        let (reply, replies) = mpsc::channel();
         // If the VM has stopped, `recv` fails below.
-        let _ = self.orders.send(Box::new(move |machine| {
+        let _ = self.commands.send(Box::new(move |machine| {
             let ram = machine.ram().clone();
-            let _ = answer.send(plug(machine.board_mut(), &ram));
+            let _ = reply.send(plug(machine.board_mut(), &ram));
         }));
-        match answered.recv().doing(|| "reach the machine".into())? {
+        match replies.recv().doing(|| "reach the machine".into())? {
             Err(PlugError::Full { .. }) => Err(Error::missing(
                 "the VM has no free PCI slot for another shared directory",
                 "stop the daemon, and share a common parent directory instead",
@@ -87,7 +87,7 @@ impl Guest {
 
     /// Stops the VM and waits until its disk is flushed.
     pub(super) fn wait(self) -> Result<()> {
-        drop(self.orders);
+        drop(self.commands);
         let panicked = |_| Error::Machine("the machine's thread has panicked".into());
         self.thread.join().map_err(panicked)?
     }
@@ -100,8 +100,8 @@ pub(super) fn output(ports: &Ports, action: &str, script: &str) -> Result<String
     );
     let mut printed = Vec::new();
     let exchanged = ports.connect(SHELL).and_then(|mut shell| {
-        shell.set_read_timeout(Some(PATIENCE))?;
-        shell.set_write_timeout(Some(PATIENCE))?;
+        shell.set_read_timeout(Some(TIMEOUT))?;
+        shell.set_write_timeout(Some(TIMEOUT))?;
         shell.write_all(script.as_bytes())?;
         shell.take(OUTPUT_MAX).read_to_end(&mut printed)
     });
@@ -162,11 +162,11 @@ fn resumed(
     Ok(machine)
 }
 
-fn drive(mut machine: Machine, orders: &Receiver<Order>) -> Result<()> {
+fn drive(mut machine: Machine, commands: &Receiver<VmRequest>) -> Result<()> {
     let mut failures = Vec::new();
     let crash = loop {
-        match orders.try_recv() {
-            Ok(order) => order(&mut machine),
+        match commands.try_recv() {
+            Ok(request) => request(&mut machine),
             Err(TryRecvError::Empty) => {}
             Err(TryRecvError::Disconnected) => break None,
         }
@@ -203,7 +203,7 @@ fn drive(mut machine: Machine, orders: &Receiver<Order>) -> Result<()> {
 const SHELL: u16 = 1;
 const STATUS: &str = "softmetal: status ";
 const OUTPUT_MAX: u64 = 64 << 10;
-const PATIENCE: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 const SLICE: Duration = Duration::from_millis(10);
 /// Instructions after which a program switches to native execution: about 2 ms.
 const DIRECT_AFTER: u64 = 1_000_000;

@@ -15,7 +15,7 @@ use crate::output::say;
 
 /// Keeps the host's ports in step with the running containers.
 #[derive(Debug)]
-pub(super) struct Published {
+pub(super) struct PublishedPorts {
     api: Api,
     state: Mutex<State>,
 }
@@ -100,7 +100,7 @@ impl Container {
     }
 }
 
-impl Published {
+impl PublishedPorts {
     pub(super) fn new(api: Api) -> Self {
         let state = Mutex::default();
         Self { api, state }

@@ -13,12 +13,12 @@ use std::time::Duration;
 
 use super::api::Api;
 use super::mounts;
-use super::published::Published;
+use super::published::PublishedPorts;
 use crate::limits;
 
 /// A request that changes which ports are published.
 #[derive(Debug, PartialEq, Eq)]
-enum Change {
+enum PortChange {
     /// Starts the container with this name or ID.
     Start(String),
     Stop,
@@ -27,7 +27,7 @@ enum Change {
 #[derive(Clone, Debug)]
 pub(super) struct Relay {
     pub(super) api: Api,
-    pub(super) published: Arc<Published>,
+    pub(super) published: Arc<PublishedPorts>,
 }
 
 impl Relay {
@@ -60,7 +60,7 @@ impl Relay {
                     let _ = daemon.shutdown(Shutdown::Write);
                 });
                 match started.map_err(limits::explained) {
-                    Ok(_) => drop(relay.answers(&daemon, &client, &changed)),
+                    Ok(_) => drop(relay.responses(&daemon, &client, &changed)),
                     Err(error) => refuse(&client, &format!("cannot serve a connection: {error}")),
                 }
                 // This ends the other thread, too.
@@ -77,7 +77,7 @@ impl Relay {
         &self,
         client: &UnixStream,
         daemon: &UnixStream,
-        changes: &Sender<Change>,
+        changes: &Sender<PortChange>,
     ) -> io::Result<()> {
         copy(client, daemon, |bytes| {
             if let Some(reason) = mounts::copy_refusal(&self.api, bytes) {
@@ -89,7 +89,7 @@ impl Relay {
             let Some(change) = change_of(bytes) else {
                 return Some(bytes.into());
             };
-            if let Change::Start(name) = &change {
+            if let PortChange::Start(name) = &change {
                 // Discard any refusal left from an earlier start.
                 self.published.take_refusal(name);
             }
@@ -97,22 +97,22 @@ impl Relay {
         })
     }
 
-    fn answers(
+    fn responses(
         &self,
         daemon: &UnixStream,
         client: &UnixStream,
-        changed: &Receiver<Change>,
+        changed: &Receiver<PortChange>,
     ) -> io::Result<()> {
         copy(daemon, client, |bytes| {
             match changed.try_recv() {
-                Ok(Change::Start(name)) if bytes.starts_with(b"HTTP/") => {
+                Ok(PortChange::Start(name)) if bytes.starts_with(b"HTTP/") => {
                     self.published.update();
                     if let Some(reason) = self.published.take_refusal(&name) {
                         refuse(client, &reason);
                         return None;
                     }
                 }
-                Ok(Change::Stop) if self.published.has_ports() => self.published.update(),
+                Ok(PortChange::Stop) if self.published.has_ports() => self.published.update(),
                 _ => {}
             }
             let advised = mounts::with_advice(bytes);
@@ -144,15 +144,15 @@ fn copy(
 /// Detects a request that starts or stops a container. Clients send the request line in one write
 /// after the previous response, so it starts the buffer. The event stream catches any request
 /// missed here.
-fn change_of(bytes: &[u8]) -> Option<Change> {
+fn change_of(bytes: &[u8]) -> Option<PortChange> {
     let target = bytes.strip_prefix(b"POST /");
     let target = target.or_else(|| bytes.strip_prefix(b"DELETE /"))?;
     let path = target.split(|byte| b" ?".contains(byte)).next()?;
     let (_, path) = str::from_utf8(path).ok()?.split_once("containers/")?;
     match path.trim_start_matches('/').split_once('/') {
-        Some((name, "start" | "restart")) => Some(Change::Start(name.to_owned())),
-        Some((_, "stop" | "kill")) => Some(Change::Stop),
-        None if bytes.starts_with(b"DELETE") => Some(Change::Stop),
+        Some((name, "start" | "restart")) => Some(PortChange::Start(name.to_owned())),
+        Some((_, "stop" | "kill")) => Some(PortChange::Stop),
+        None if bytes.starts_with(b"DELETE") => Some(PortChange::Stop),
         _ => None,
     }
 }
@@ -160,12 +160,12 @@ fn change_of(bytes: &[u8]) -> Option<Change> {
 /// Sends an error response in the daemon's format.
 fn refuse(mut client: &UnixStream, message: &str) {
     let body = serde_json::json!({ "message": message }).to_string();
-    let answer = format!(
+    let response = format!(
         "HTTP/1.1 500 Internal Server Error\r\nContent-Type: application/json\r\n\
          Content-Length: {}\r\nConnection: close\r\n\r\n{body}",
         body.len()
     );
-    let _ = client.write_all(answer.as_bytes());
+    let _ = client.write_all(response.as_bytes());
 }
 
 const BUFFER: usize = 64 << 10;
@@ -177,11 +177,14 @@ mod tests {
     #[test]
     fn requests_that_change_ports_are_recognized() {
         let of = |line: &str| change_of(format!("{line} HTTP/1.1\r\nHost: x\r\n\r\n").as_bytes());
-        let start = Some(Change::Start("web".to_owned()));
+        let start = Some(PortChange::Start("web".to_owned()));
         assert_eq!(of("POST /v1.41/containers/web/start"), start);
         assert_eq!(of("POST /containers/web/restart?t=1"), start);
-        assert_eq!(of("POST /v1.41/containers/web/stop"), Some(Change::Stop));
-        assert_eq!(of("DELETE /containers/web?force=1"), Some(Change::Stop));
+        assert_eq!(
+            of("POST /v1.41/containers/web/stop"),
+            Some(PortChange::Stop)
+        );
+        assert_eq!(of("DELETE /containers/web?force=1"), Some(PortChange::Stop));
         assert_eq!(of("POST /v1.41/containers/create?name=a/start"), None);
         assert_eq!(of("POST /v1.41/exec/0f/start"), None);
         assert_eq!(of("GET /containers/web/start"), None);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use machine::kernel::KernelImage;
 use machine::{Machine, MachineBuilder, Section};
 
-use crate::error::Named;
+use crate::error::ErrorContext;
 use crate::initramfs::{self, Addressing, RamDisk};
 use crate::new_file::NewFile;
 use crate::output::say;
@@ -146,7 +146,7 @@ fn ram_disk(files: &debian::Files) -> Result<Vec<u8>> {
         .with_drivers(&on_demand)
         .with_programs(&scripts);
     let mut initrd = disk.build().doing(|| "build the initramfs".into())?;
-    initrd.extend(initramfs::of_folders_without(&packages, &UNUSED)?);
+    initrd.extend(initramfs::of_dirs_excluding(&packages, &UNUSED)?);
     Ok(initrd)
 }
 

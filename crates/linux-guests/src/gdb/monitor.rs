@@ -3,9 +3,9 @@
 use gdbstub::target::ext::monitor_cmd::{ConsoleOutput, MonitorCmd, outputln};
 use machine::x86_dbt::State;
 
-use super::target::{Debugged, Failure, Writer, tid};
+use super::target::{DebugTarget, Failure, Writer, tid};
 
-impl Debugged<'_> {
+impl DebugTarget<'_> {
     fn command(&mut self, text: &str) -> Result<String, Failure> {
         let words: Vec<_> = text.split_whitespace().collect();
         let number = |text: &str| match text.strip_prefix("0x") {
@@ -72,7 +72,7 @@ fn system_registers(state: &State) -> String {
     )
 }
 
-impl MonitorCmd for Debugged<'_> {
+impl MonitorCmd for DebugTarget<'_> {
     fn handle_monitor_cmd(
         &mut self,
         text: &[u8],

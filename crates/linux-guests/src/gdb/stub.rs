@@ -19,9 +19,9 @@ use gdbstub_arch::x86::X86_64_SSE;
 use gdbstub_arch::x86::reg::X86_64CoreRegs;
 
 use super::floating_point;
-use super::target::{Debugged, Failure, Resume, number, tid};
+use super::target::{DebugTarget, Failure, Resume, number, tid};
 
-impl Target for Debugged<'_> {
+impl Target for DebugTarget<'_> {
     type Arch = X86_64_SSE;
     type Error = Failure;
 
@@ -41,7 +41,7 @@ impl Target for Debugged<'_> {
 /// gdb's register order starts RAX, RBX, RCX, RDX, RSI, RDI, RBP, RSP.
 const ORDER: [usize; 16] = [0, 3, 1, 2, 6, 7, 5, 4, 8, 9, 10, 11, 12, 13, 14, 15];
 
-impl MultiThreadBase for Debugged<'_> {
+impl MultiThreadBase for DebugTarget<'_> {
     fn read_registers(&mut self, to: &mut X86_64CoreRegs, thread: Tid) -> TargetResult<(), Self> {
         let state = self.processor(thread).state();
         to.regs = ORDER.map(|number| state.registers.gpr[number]);
@@ -104,7 +104,7 @@ impl MultiThreadBase for Debugged<'_> {
 }
 
 /// All vCPUs resume together, whichever thread gdb names, because they share one clock.
-impl MultiThreadResume for Debugged<'_> {
+impl MultiThreadResume for DebugTarget<'_> {
     fn resume(&mut self) -> Result<(), Failure> {
         Ok(())
     }
@@ -136,34 +136,34 @@ impl MultiThreadResume for Debugged<'_> {
 }
 
 /// gdb locks the scheduler to step one thread over its breakpoint. That thread runs next anyway.
-impl MultiThreadSchedulerLocking for Debugged<'_> {
+impl MultiThreadSchedulerLocking for DebugTarget<'_> {
     fn set_resume_action_scheduler_lock(&mut self) -> Result<(), Failure> {
         Ok(())
     }
 }
 
-impl MultiThreadSingleStep for Debugged<'_> {
+impl MultiThreadSingleStep for DebugTarget<'_> {
     fn set_resume_action_step(&mut self, thread: Tid, _: Option<Signal>) -> Result<(), Failure> {
         self.resume = Resume::Step(number(thread));
         Ok(())
     }
 }
 
-impl ReverseStep<Tid> for Debugged<'_> {
+impl ReverseStep<Tid> for DebugTarget<'_> {
     fn reverse_step(&mut self, thread: Tid) -> Result<(), Failure> {
         self.resume = Resume::StepBack(number(thread));
         Ok(())
     }
 }
 
-impl ReverseCont<Tid> for Debugged<'_> {
+impl ReverseCont<Tid> for DebugTarget<'_> {
     fn reverse_cont(&mut self) -> Result<(), Failure> {
         self.resume = Resume::Back;
         Ok(())
     }
 }
 
-impl Breakpoints for Debugged<'_> {
+impl Breakpoints for DebugTarget<'_> {
     fn support_sw_breakpoint(&mut self) -> Option<SwBreakpointOps<'_, Self>> {
         Some(self)
     }
@@ -177,7 +177,7 @@ impl Breakpoints for Debugged<'_> {
     }
 }
 
-impl SwBreakpoint for Debugged<'_> {
+impl SwBreakpoint for DebugTarget<'_> {
     fn add_sw_breakpoint(&mut self, address: u64, _: usize) -> TargetResult<bool, Self> {
         Ok(self.add_breakpoint(address))
     }
@@ -187,7 +187,7 @@ impl SwBreakpoint for Debugged<'_> {
     }
 }
 
-impl HwBreakpoint for Debugged<'_> {
+impl HwBreakpoint for DebugTarget<'_> {
     fn add_hw_breakpoint(&mut self, address: u64, _: usize) -> TargetResult<bool, Self> {
         Ok(self.add_breakpoint(address))
     }
@@ -197,7 +197,7 @@ impl HwBreakpoint for Debugged<'_> {
     }
 }
 
-impl HwWatchpoint for Debugged<'_> {
+impl HwWatchpoint for DebugTarget<'_> {
     fn add_hw_watchpoint(
         &mut self,
         address: u64,

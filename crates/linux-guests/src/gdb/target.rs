@@ -17,13 +17,13 @@ use super::{Screen, Way};
 use crate::Error;
 
 /// A VM under the debugger. Its vCPUs are gdb's threads.
-pub(super) struct Debugged<'s> {
+pub(super) struct DebugTarget<'s> {
     pub(super) engine: &'s mut DbtEngine,
     board: &'s mut Board,
     travel: Travel,
     screen: &'s mut dyn Screen,
     /// The connection to gdb.
-    line: Rc<TcpStream>,
+    connection: Rc<TcpStream>,
     /// How the guest has ended, once it has.
     ended: Option<Stop>,
     breakpoints: Vec<u64>,
@@ -75,12 +75,12 @@ impl fmt::Display for Failure {
 
 pub(super) type Stopped = MultiThreadStopReason<u64>;
 
-impl<'s> Debugged<'s> {
+impl<'s> DebugTarget<'s> {
     pub(super) fn new(
         (engine, board): (&'s mut DbtEngine, &'s mut Board),
         way: Way,
         screen: &'s mut dyn Screen,
-        line: TcpStream,
+        connection: TcpStream,
     ) -> Self {
         let furthest = engine.ticks();
         Self {
@@ -88,7 +88,7 @@ impl<'s> Debugged<'s> {
             board,
             travel: way.travel,
             screen,
-            line: Rc::new(line),
+            connection: Rc::new(connection),
             ended: None,
             breakpoints: Vec::new(),
             watchpoints: Vec::new(),
@@ -115,11 +115,12 @@ impl<'s> Debugged<'s> {
     /// Makes progress on the resume action. Returns the stop reason once the guest stops.
     pub(super) fn advance(&mut self) -> Result<Option<Stopped>, Failure> {
         match self.resume {
-            Resume::Continue => self.go_on(None),
-            Resume::Step(processor) => self.go_on(Some(processor)),
+            Resume::Continue => self.run_slice(None),
+            Resume::Step(processor) => self.run_slice(Some(processor)),
             Resume::StepBack(processor) => {
-                let stepped = self
-                    .quietly(|travel, engine, board| travel.step_back(engine, board, processor))?;
+                let stepped = self.with_output_muted(|travel, engine, board| {
+                    travel.step_back(engine, board, processor)
+                })?;
                 Ok(Some(if stepped {
                     stepped_by(processor)
                 } else {
@@ -139,20 +140,20 @@ impl<'s> Debugged<'s> {
 
     /// Runs to where the recorded run ends.
     pub(super) fn go_to_end(&mut self) -> Result<(), Failure> {
-        while self.go_on(None)?.is_none() {}
+        while self.run_slice(None)?.is_none() {}
         Ok(())
     }
 
     /// Runs backwards to a breakpoint or watchpoint, unless gdb interrupts or disconnects.
     fn back_to_stop(&mut self) -> Result<Back, Failure> {
-        let line = Rc::clone(&self.line);
-        self.quietly(|travel, engine, board| {
-            travel.back_to_stop_unless(engine, board, &mut || has_news(&line))
+        let connection = Rc::clone(&self.connection);
+        self.with_output_muted(|travel, engine, board| {
+            travel.back_to_stop_unless(engine, board, &mut || has_pending_input(&connection))
         })
     }
 
     /// Runs one time slice, or single-steps a vCPU.
-    fn go_on(&mut self, stepping: Option<usize>) -> Result<Option<Stopped>, Failure> {
+    fn run_slice(&mut self, stepping: Option<usize>) -> Result<Option<Stopped>, Failure> {
         let now = self.engine.ticks();
         // Re-executed instructions only repeat earlier output.
         let again = now < self.furthest;
@@ -186,16 +187,16 @@ impl<'s> Debugged<'s> {
     }
 
     pub(super) fn go_to(&mut self, ticks: u64) -> Result<(), Failure> {
-        self.quietly(|travel, engine, board| travel.go_to(engine, board, ticks))
+        self.with_output_muted(|travel, engine, board| travel.go_to(engine, board, ticks))
     }
 
     /// Runs `action` with guest output muted.
-    fn quietly<T>(
+    fn with_output_muted<T>(
         &mut self,
-        what: impl FnOnce(&mut Travel, &mut DbtEngine, &mut Board) -> Result<T, MachineStateError>,
+        action: impl FnOnce(&mut Travel, &mut DbtEngine, &mut Board) -> Result<T, MachineStateError>,
     ) -> Result<T, Failure> {
         self.screen.mute(true);
-        let done = what(&mut self.travel, self.engine, self.board);
+        let done = action(&mut self.travel, self.engine, self.board);
         self.screen.mute(false);
         Ok(done?)
     }
@@ -306,11 +307,11 @@ impl<'s> Debugged<'s> {
 }
 
 /// Whether gdb has sent data or disconnected.
-fn has_news(line: &TcpStream) -> bool {
+fn has_pending_input(connection: &TcpStream) -> bool {
     let look = || {
-        line.set_nonblocking(true)?;
-        let found = line.peek(&mut [0]);
-        line.set_nonblocking(false)?;
+        connection.set_nonblocking(true)?;
+        let found = connection.peek(&mut [0]);
+        connection.set_nonblocking(false)?;
         found
     };
     let found: io::Result<usize> = look();

@@ -9,13 +9,13 @@ use cpio::newc;
 pub(super) struct Archive {
     bytes: Vec<u8>,
     inode: u32,
-    folders: HashSet<String>,
+    dirs: HashSet<String>,
 }
 
 impl Archive {
     pub(super) fn add(&mut self, name: &str, mode: u32, contents: &[u8]) -> io::Result<()> {
         if mode & KIND == DIRECTORY & KIND {
-            self.folders.insert(name.to_owned());
+            self.dirs.insert(name.to_owned());
         }
         self.inode += 1;
         let size = u32::try_from(contents.len()).map_err(io::Error::other)?;
@@ -27,7 +27,7 @@ impl Archive {
     }
 
     /// Like [`add`](Self::add), but creates missing parent directories.
-    pub(super) fn add_with_folders(
+    pub(super) fn add_with_parents(
         &mut self,
         path: &str,
         mode: u32,
@@ -56,7 +56,7 @@ impl Archive {
 
     fn add_parents(&mut self, path: &str) -> io::Result<()> {
         for (end, _) in path.match_indices('/') {
-            if !self.folders.contains(&path[..end]) {
+            if !self.dirs.contains(&path[..end]) {
                 self.add(&path[..end], DIRECTORY, b"")?;
             }
         }
@@ -71,7 +71,7 @@ impl Archive {
 const KIND: u32 = 0o170_000;
 const CHARACTER_DEVICE: u32 = 0o020_000;
 pub(super) const DIRECTORY: u32 = 0o040_755;
-pub(super) const FOR_EVERYBODY: u32 = 0o041_777;
+pub(super) const STICKY_DIRECTORY: u32 = 0o041_777;
 pub(super) const EXECUTABLE: u32 = 0o100_755;
 pub(super) const FILE: u32 = 0o100_644;
 pub(super) const LINK: u32 = 0o120_777;

@@ -10,20 +10,20 @@ impl RamDisk<'_> {
             return scripts::mount_shared_root(root);
         }
         let root = self.root.map(|root| {
-            let furnished = match self.starts_system() {
+            let root_setup = match self.starts_system() {
                 true => String::new(),
                 false => {
                     self.complete_root(ROOT)
                         + &scripts::modules_of_disk()
-                        + &scripts::name_of_disk()
+                        + &scripts::adopt_disk_hostname()
                 }
             };
-            scripts::mount_root(root) + &furnished
+            scripts::mount_root(root) + &root_setup
         });
         let base = if root.is_some() { ROOT } else { "" };
         let files = self.files.map(|files| files.mounts(base, self.folders));
         let has_names = self.files.is_some_and(|files| files.tools) && !self.network.is_empty();
-        let names = has_names.then(|| scripts::NAMES.to_owned());
+        let names = has_names.then(|| scripts::SETUP_RESOLV_CONF.to_owned());
         [root, files, names].into_iter().flatten().collect()
     }
 

@@ -45,7 +45,7 @@ pub(super) fn add(archive: &mut Archive, drivers: &[PathBuf]) -> io::Result<()> 
                 let _ = writeln!(systems, "{system}");
             }
         }
-        archive.add_with_folders(&format!("{tree}/{name}.ko"), FILE, &module)?;
+        archive.add_with_parents(&format!("{tree}/{name}.ko"), FILE, &module)?;
         known.insert(name, before);
     }
     archive.add(&format!("{tree}/modules.dep"), FILE, needs.as_bytes())?;
@@ -56,11 +56,11 @@ pub(super) fn add(archive: &mut Archive, drivers: &[PathBuf]) -> io::Result<()> 
 
 /// Derives `lib/modules/RELEASE` from a module's host path.
 fn tree(driver: &Path) -> Option<String> {
-    let release = driver.ancestors().skip(1).find_map(|folder| {
-        let installed = folder.parent()?.ends_with("lib/modules");
+    let release = driver.ancestors().skip(1).find_map(|dir| {
+        let installed = dir.parent()?.ends_with("lib/modules");
         match installed {
-            true => Some(folder.file_name()?.to_string_lossy().into_owned()),
-            false => release_of_build(folder),
+            true => Some(dir.file_name()?.to_string_lossy().into_owned()),
+            false => release_of_build(dir),
         }
     })?;
     Some(format!("lib/modules/{release}"))
@@ -75,8 +75,8 @@ mod tests {
     #[test]
     fn modprobe_is_told_what_goes_in_first() {
         let root = tempfile::tempdir().unwrap();
-        let folder = root.path().join("lib/modules/6.1-x/kernel/fs");
-        fs::create_dir_all(&folder).unwrap();
+        let dir = root.path().join("lib/modules/6.1-x/kernel/fs");
+        fs::create_dir_all(&dir).unwrap();
         let drivers = [
             ("ring", ""),
             ("virtio", "ring"),
@@ -84,7 +84,7 @@ mod tests {
             ("xfs", "pci"),
         ];
         let drivers = drivers.map(|(name, needs)| {
-            let file = folder.join(format!("{name}.ko"));
+            let file = dir.join(format!("{name}.ko"));
             let module = format!("\0depends={needs}\0alias=fs-{name}\0alias=pci:v01*\0");
             fs::write(&file, module).unwrap();
             file

@@ -7,7 +7,7 @@ use std::fmt::Write;
 use std::io;
 use std::path::Path;
 
-use super::archive::{Archive, DIRECTORY, FILE, FOR_EVERYBODY, LINK};
+use super::archive::{Archive, DIRECTORY, FILE, LINK, STICKY_DIRECTORY};
 use super::scripts::{self, ROOT};
 use super::{Caller, RamDisk, quoted};
 use crate::debian::ModuleIndex;
@@ -71,12 +71,12 @@ impl<'a> RamDisk<'a> {
     pub(super) fn add_full_setup(&self, archive: &mut Archive) -> io::Result<String> {
         for (number, name) in ["stdin", "stdout", "stderr"].iter().enumerate() {
             let target = format!("/proc/self/fd/{number}");
-            archive.add_with_folders(&format!("etc/dev/{name}"), LINK, target.as_bytes())?;
+            archive.add_with_parents(&format!("etc/dev/{name}"), LINK, target.as_bytes())?;
         }
         archive.add("etc/dev/mqueue", DIRECTORY, b"")?;
-        archive.add("run/lock", FOR_EVERYBODY, b"")?;
+        archive.add("run/lock", STICKY_DIRECTORY, b"")?;
         archive.add("var/lock", LINK, b"/run/lock")?;
-        archive.add_with_folders("etc/run.d/lock", FOR_EVERYBODY, b"")?;
+        archive.add_with_parents("etc/run.d/lock", STICKY_DIRECTORY, b"")?;
         archive.add(HOST_FILES, DIRECTORY, b"")?;
         if let Some(index) = self.usable_module_index() {
             add_module_index(archive, index)?;
@@ -92,7 +92,7 @@ impl<'a> RamDisk<'a> {
     pub(super) fn complete_root(&self, base: &str) -> String {
         let has_tools = self.has_host_tools();
         if !self.is_full() {
-            return scripts::furnish(base, if has_tools { "tmp run" } else { "run" });
+            return scripts::mount_system_dirs(base, if has_tools { "tmp run" } else { "run" });
         }
         let mut table = format!("run {base}/run tmpfs defaults\n");
         for name in ["proc", "sys", "dev"] {
@@ -201,7 +201,7 @@ fn add_module_index(archive: &mut Archive, index: &ModuleIndex) -> io::Result<()
         .concat()
     };
     let directory = format!("lib/modules/{}", index.release);
-    archive.add_with_folders(&directory, LINK, &on_host(&index.directory))?;
+    archive.add_with_parents(&directory, LINK, &on_host(&index.directory))?;
     archive.add(ModuleIndex::TREE, LINK, &on_host(&index.tree))?;
     // The host's modprobe needs no help with a kernel that is installed there.
     if !Path::new("/")
@@ -211,7 +211,7 @@ fn add_module_index(archive: &mut Archive, index: &ModuleIndex) -> io::Result<()
     {
         let config = on_host(&index.directory.join(ModuleIndex::KMOD_CONFIG));
         let config = [b"/proc/1/root", &config[..]].concat();
-        archive.add_with_folders("etc/run.d/modprobe.d/softmetal.conf", LINK, &config)?;
+        archive.add_with_parents("etc/run.d/modprobe.d/softmetal.conf", LINK, &config)?;
     }
     for (path, major, minor) in &index.devices {
         let mode = if PUBLIC_DEVICES.contains(&&path[..]) {

@@ -59,7 +59,7 @@ pub(super) fn start(init: &str) -> String {
 
 /// Commands that bind `/proc`, `/sys` and `/dev` under `base`, and mount a tmpfs on each directory
 /// in `temporary`.
-pub(super) fn furnish(base: &str, temporary: &str) -> String {
+pub(super) fn mount_system_dirs(base: &str, temporary: &str) -> String {
     format!(
         "for folder in proc sys dev; do mount -o rbind /$folder {base}/$folder; done\n\
          for folder in {temporary}; do mount -t tmpfs $folder {base}/$folder; done\n"
@@ -82,7 +82,7 @@ fi
 
 /// Points the host's programs at the guest's DNS server. The host's `resolv.conf` may be a symlink
 /// into `/run`, which the guest mounts over.
-pub(super) const NAMES: &str = "\
+pub(super) const SETUP_RESOLV_CONF: &str = "\
 names=$(readlink /host/etc/resolv.conf)
 case $names in
     *run/*) names=/host/run/${names#*run/}; mkdir -p ${names%/*}; cp /etc/resolv.conf $names ;;
@@ -92,7 +92,7 @@ esac 2> /dev/null
 
 /// Lets the host's programs resolve the guest's hostname. Falls back to `localhost` if `/etc/hosts`
 /// cannot be replaced.
-pub(super) const OWN_NAME: &str = "\
+pub(super) const SETUP_HOSTS: &str = "\
 (cat /host/etc/hosts; echo 127.0.0.1 softmetal) > /etc/hosts.tools 2> /dev/null
 mount --bind /etc/hosts.tools /host/etc/hosts 2> /dev/null || hostname localhost
 ";
@@ -108,7 +108,7 @@ echo $expedited > /sys/kernel/rcu_expedited
 ";
 
 /// Commands that adopt the root disk's hostname if its `/etc/hosts` lists it.
-pub(super) fn name_of_disk() -> String {
+pub(super) fn adopt_disk_hostname() -> String {
     format!(
         "read -r name 2> /dev/null < {ROOT}/etc/hostname\n\
          [ -n \"$name\" ] && grep -qwsF \"$name\" {ROOT}/etc/hosts || name=localhost\nhostname \"$name\"\n"

@@ -15,7 +15,7 @@ impl HostFiles {
             let mounts = all.into_iter().map(|(at, tag)| {
                 let at = quoted(&format!("{base}{at}"));
                 format!(
-                    "mkdir -p {at}\n{NINE},cache=mmap {tag} {at} || cannot 'mount the shared folder'\n"
+                    "mkdir -p {at}\n{MOUNT_9P},cache=mmap {tag} {at} || cannot 'mount the shared folder'\n"
                 )
             });
             mounts.collect()
@@ -32,12 +32,12 @@ impl HostFiles {
         // The host's files rarely change, so the guest may cache them.
         let mount = match by_virtio_fs {
             true => "mount -t virtiofs -o ro".to_owned(),
-            false => format!("{NINE},ro,cache=loose"),
+            false => format!("{MOUNT_9P},ro,cache=loose"),
         };
         let mount =
             format!("mkdir /host\n{mount} {TOOLS} /host || cannot 'mount the files of the host'\n");
-        mount + complete_root + scripts::OWN_NAME
+        mount + complete_root + scripts::SETUP_HOSTS
     }
 }
 
-const NINE: &str = "mount -t 9p -o trans=virtio,version=9p2000.L,msize=512000";
+const MOUNT_9P: &str = "mount -t 9p -o trans=virtio,version=9p2000.L,msize=512000";

@@ -99,7 +99,7 @@ impl Streams {
         };
         let end = END.replace("@ROOT@", ROOT);
         let causes = if is_full { REPORT_CAUSES } else { "" };
-        format!("#!/bin/sh\n{start}{drain}{causes}{REPORT}{END_LEFT}{end}")
+        format!("#!/bin/sh\n{start}{drain}{causes}{REPORT}{SIGNAL_LEFTOVERS}{end}")
     }
 }
 
@@ -195,7 +195,7 @@ case $log in *__vm_enough_memory:*) echo refused > /dev/ttyS3 ;; esac
 ";
 const REPORT: &str = "echo \"exit $code\" > /dev/ttyS3\n";
 /// Signals all leftover processes of the commands, and sets `left` if there are any.
-const END_LEFT: &str = "\
+const SIGNAL_LEFTOVERS: &str = "\
 end_left() {
     left=
     for process in /proc/[1-9]*; do

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 
 use super::archive::{Archive, FILE, LINK};
 use crate::Result;
-use crate::error::Named;
-use crate::left_out::LeftOut;
+use crate::error::ErrorContext;
+use crate::skipped::SkippedFiles;
 
 /// Merges the trees under `roots` into an archive to append to that of [`build`](super::build).
 /// Skips manuals, licences and translations. Unreadable files are skipped with a warning on
@@ -19,19 +19,19 @@ use crate::left_out::LeftOut;
 ///
 /// When one of the directories cannot be read.
 pub fn of_folders(roots: &[PathBuf]) -> Result<Vec<u8>> {
-    of_folders_without(roots, &[])
+    of_dirs_excluding(roots, &[])
 }
 
 /// Like [`of_folders`], but also skips paths that end with an entry of `unused`.
-pub(crate) fn of_folders_without(roots: &[PathBuf], unused: &[&str]) -> Result<Vec<u8>> {
-    let unused = [&FOR_PEOPLE[..], unused].concat();
+pub(crate) fn of_dirs_excluding(roots: &[PathBuf], unused: &[&str]) -> Result<Vec<u8>> {
+    let unused = [&SKIPPED_PATHS[..], unused].concat();
     let mut archive = Archive::default();
-    let mut left_out = LeftOut::default();
+    let mut skipped = SkippedFiles::default();
     for root in roots {
         fs::read_dir(root).at(root)?;
-        add(&mut archive, root, root, &unused, &mut left_out);
+        add(&mut archive, root, root, &unused, &mut skipped);
     }
-    left_out.tell();
+    skipped.warn();
     archive.finish().doing(|| "build the initramfs".into())
 }
 
@@ -39,12 +39,18 @@ fn named(path: &Path) -> String {
     path.display().to_string()
 }
 
-fn add(archive: &mut Archive, root: &Path, folder: &Path, unused: &[&str], left_out: &mut LeftOut) {
-    let entries = fs::read_dir(folder).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+fn add(
+    archive: &mut Archive,
+    root: &Path,
+    dir: &Path,
+    unused: &[&str],
+    skipped: &mut SkippedFiles,
+) {
+    let entries = fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>);
     let mut paths: Vec<_> = match entries {
         Ok(entries) => entries.iter().map(DirEntry::path).collect(),
         Err(error) => {
-            left_out.add(folder, error);
+            skipped.add(dir, error);
             return;
         }
     };
@@ -52,25 +58,25 @@ fn add(archive: &mut Archive, root: &Path, folder: &Path, unused: &[&str], left_
     paths.sort_unstable();
     for path in paths {
         let inside = path.strip_prefix(root).unwrap_or(&path);
-        if unused.iter().any(|folder| inside.ends_with(folder)) || inside == Path::new(OWN) {
+        if unused.iter().any(|dir| inside.ends_with(dir)) || inside == Path::new(CHECKSUM_FILE) {
             continue;
         }
         let added = match path.symlink_metadata() {
             Ok(metadata) if metadata.is_dir() => {
-                add(archive, root, &path, unused, left_out);
+                add(archive, root, &path, unused, skipped);
                 Ok(())
             }
             Ok(metadata) if metadata.is_symlink() || metadata.is_file() => {
                 add_file(archive, &path, &named(inside), &metadata)
             }
             Ok(metadata) => {
-                left_out.add_special(&path, &metadata);
+                skipped.add_special(&path, &metadata);
                 Ok(())
             }
             Err(error) => Err(error),
         };
         if let Err(error) = added {
-            left_out.add(&path, error);
+            skipped.add(&path, error);
         }
     }
 }
@@ -78,7 +84,7 @@ fn add(archive: &mut Archive, root: &Path, folder: &Path, unused: &[&str], left_
 fn add_file(archive: &mut Archive, path: &Path, name: &str, metadata: &Metadata) -> io::Result<()> {
     if metadata.is_symlink() {
         let to = fs::read_link(path)?;
-        return archive.add_with_folders(name, LINK, named(&to).as_bytes());
+        return archive.add_with_parents(name, LINK, named(&to).as_bytes());
     }
     let bytes = fs::read(path)?;
     let mut mode = FILE & !0o777 | metadata.permissions().mode() & 0o7777;
@@ -86,10 +92,10 @@ fn add_file(archive: &mut Archive, path: &Path, name: &str, metadata: &Metadata)
     if bytes.starts_with(b"\x7fELF") {
         mode |= 0o111;
     }
-    archive.add_with_folders(name, mode, &bytes)
+    archive.add_with_parents(name, mode, &bytes)
 }
 
-const FOR_PEOPLE: [&str; 6] = [
+const SKIPPED_PATHS: [&str; 6] = [
     "share/doc",
     "share/man",
     "share/locale",
@@ -99,4 +105,4 @@ const FOR_PEOPLE: [&str; 6] = [
     "x86_64-linux-gnu/gconv",
 ];
 /// Our checksum file in an unpacked package.
-const OWN: &str = ".sha256";
+const CHECKSUM_FILE: &str = ".sha256";

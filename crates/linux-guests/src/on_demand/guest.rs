@@ -6,28 +6,28 @@ use machine::Checkpoint;
 use mio::net::TcpStream;
 use mio::{Registry, Token};
 
-use super::warm::Warm;
-use crate::live::Live;
+use super::template::TemplateVm;
+use crate::realtime::RealtimeVm;
 use crate::{Error, Result};
 
 /// A fork of the template VM.
 pub(super) struct Guest {
-    pub(super) live: Live,
+    pub(super) live: RealtimeVm,
     /// When the last client disconnected.
-    alone_since: Option<Instant>,
+    idle_since: Option<Instant>,
     /// The initial checkpoint, while rollback is still possible.
     start: Option<Checkpoint>,
     began: Instant,
 }
 
 impl Guest {
-    pub(super) fn fork(warm: &Warm) -> Result<Self> {
-        let mut live = warm.fork()?;
+    pub(super) fn fork(template: &TemplateVm) -> Result<Self> {
+        let mut live = template.fork()?;
         let start = Some(live.machine.checkpoint()?);
         live.due = None;
         Ok(Self {
             live,
-            alone_since: None,
+            idle_since: None,
             start,
             began: Instant::now(),
         })
@@ -46,7 +46,7 @@ impl Guest {
     pub(super) fn connect(&mut self, client: TcpStream, port: u16, registry: &Registry) {
         self.live.connect(client, port, registry);
         // Cancel the idle timeout. The next time slice restarts it if necessary.
-        self.alone_since = None;
+        self.idle_since = None;
     }
 
     /// Rolls back to the initial checkpoint for reuse, discarding all client state but keeping
@@ -54,14 +54,14 @@ impl Guest {
     pub(super) fn go_back(&mut self) -> bool {
         // Clients that are still connected are disconnected.
         self.live.set_tokens(Token(0));
-        (self.live.due, self.alone_since) = (None, None);
+        (self.live.due, self.idle_since) = (None, None);
         let start = self.start.as_ref();
         start.is_some_and(|start| self.live.machine.go_back(start).is_ok())
     }
 
     /// When the `idle` timeout expires.
-    pub(super) fn ends_at(&self, idle: Duration) -> Option<Instant> {
-        self.alone_since.map(|since| since + idle)
+    pub(super) fn idle_deadline(&self, idle: Duration) -> Option<Instant> {
+        self.idle_since.map(|since| since + idle)
     }
 
     /// Runs until the guest halts or its time slice ends.
@@ -69,11 +69,11 @@ impl Guest {
     /// # Errors
     ///
     /// If the guest exits. The error includes its last console lines.
-    pub(super) fn go_on(&mut self) -> Result<()> {
-        if let Some(stop) = self.live.go_on() {
+    pub(super) fn run_slice(&mut self) -> Result<()> {
+        if let Some(stop) = self.live.run_slice() {
             let machine = &self.live.machine;
-            let said = machine.console();
-            let lines: Vec<_> = said.lines().collect();
+            let text = machine.console();
+            let lines: Vec<_> = text.lines().collect();
             let last = lines[lines.len().saturating_sub(LINES)..].join("\n");
             return Err(Error::Guest {
                 reason: format!("{stop:?}, exit code {:?}", machine.exit_code()),
@@ -81,13 +81,13 @@ impl Guest {
             });
         }
         // Drop an old checkpoint, which keeps a second copy of every modified page.
-        if self.began.elapsed() > SHORT
+        if self.began.elapsed() > ROLLBACK_MAX_AGE
             && let Some(start) = self.start.take()
         {
             self.live.machine.forget(&start);
         }
-        self.alone_since = match self.live.links.count() {
-            0 => self.alone_since.or_else(|| Some(Instant::now())),
+        self.idle_since = match self.live.links.count() {
+            0 => self.idle_since.or_else(|| Some(Instant::now())),
             _ => None,
         };
         Ok(())
@@ -96,4 +96,4 @@ impl Guest {
 
 const LINES: usize = 10;
 /// Guests older than this are replaced instead of rolled back.
-const SHORT: Duration = Duration::from_secs(60);
+const ROLLBACK_MAX_AGE: Duration = Duration::from_secs(60);

@@ -7,11 +7,11 @@ use machine::kernel::allocate_ram;
 use machine::{ForkPoint, Machine, StartState};
 
 use crate::Result;
-use crate::live::{Live, Network};
+use crate::realtime::{Network, RealtimeVm};
 use crate::server::{Description, Generations, boot, with_disk};
 
 /// A VM to fork.
-pub(super) struct Warm {
+pub(super) struct TemplateVm {
     point: ForkPoint,
     memory: u64,
     disk: Option<PathBuf>,
@@ -22,7 +22,7 @@ pub(super) struct Warm {
     pub(super) generations: Generations,
 }
 
-impl Warm {
+impl TemplateVm {
     pub(super) fn boot(server: Description, generations: Generations) -> Result<Self> {
         let (memory, disk, port) = (server.memory, server.disk.clone(), server.port);
         let (mut machine, began) = boot(server, generations.next())?;
@@ -38,7 +38,7 @@ impl Warm {
     }
 
     /// Forks a guest from the template.
-    pub(super) fn fork(&self) -> Result<Live> {
+    pub(super) fn fork(&self) -> Result<RealtimeVm> {
         let network = Network::default();
         let described = Machine::loaded(allocate_ram(self.memory)?, StartState::reset());
         let mut described = described
@@ -48,6 +48,6 @@ impl Warm {
             described = with_disk(described, disk)?;
         }
         let machine = described.time_limit(Duration::MAX).fork(&self.point)?;
-        Ok(Live::new(machine, network, self.began))
+        Ok(RealtimeVm::new(machine, network, self.began))
     }
 }

@@ -10,7 +10,7 @@ use mio::{Events, Interest, Poll, Token};
 use rustix::net::sockopt::set_socket_linger;
 
 use super::guest::Guest;
-use super::warm::Warm;
+use super::template::TemplateVm;
 use super::{Counts, Policy};
 use crate::Result;
 use crate::output::say;
@@ -24,7 +24,7 @@ pub(super) struct Worker {
     next: usize,
     /// A pool of unused guests, mostly rolled back after earlier use.
     spare: Vec<Guest>,
-    warm: Arc<Warm>,
+    template: Arc<TemplateVm>,
     counts: Arc<Counts>,
     policy: Policy,
     /// A refusal has been logged since a guest was last started.
@@ -34,7 +34,7 @@ pub(super) struct Worker {
 struct Port {
     listener: TcpListener,
     /// When to call `accept` next; `None` until a readiness event arrives.
-    look_at: Option<Instant>,
+    next_poll: Option<Instant>,
     /// The guest that new clients get, if they share one.
     guest: Option<usize>,
 }
@@ -43,7 +43,7 @@ impl Worker {
     pub(super) fn new(
         poll: Poll,
         listeners: Vec<TcpListener>,
-        warm: Arc<Warm>,
+        template: Arc<TemplateVm>,
         counts: Arc<Counts>,
         policy: Policy,
     ) -> Result<Self> {
@@ -54,18 +54,18 @@ impl Worker {
             ports.push(Port {
                 listener,
                 // Clients may have come while the server booted.
-                look_at: Some(Instant::now()),
+                next_poll: Some(Instant::now()),
                 guest: None,
             });
         }
-        let spare = vec![Guest::fork(&warm)?];
+        let spare = vec![Guest::fork(&template)?];
         Ok(Self {
             poll,
             ports,
             guests: Vec::new(),
             next: 0,
             spare,
-            warm,
+            template,
             counts,
             policy,
             is_full: false,
@@ -74,28 +74,28 @@ impl Worker {
 
     pub(super) fn run(mut self) -> Result<()> {
         let mut events = Events::with_capacity(1024);
-        while !self.counts.is_over.load(Ordering::Relaxed) {
+        while !self.counts.is_stopped.load(Ordering::Relaxed) {
             match self.poll.poll(&mut events, self.wait()) {
                 Err(error) if error.kind() != ErrorKind::Interrupted => return Err(error.into()),
                 _ => {}
             }
             for event in events.iter().filter(|event| event.token() != WAKER) {
                 match event.token().0.checked_sub(GUESTS) {
-                    None => self.ports[event.token().0].look_at = Some(Instant::now()),
+                    None => self.ports[event.token().0].next_poll = Some(Instant::now()),
                     Some(token) => {
                         if let Some(Some(guest)) = self.guests.get_mut(token / TOKENS) {
-                            guest.live.note(event);
+                            guest.live.handle_event(event);
                         }
                     }
                 }
             }
             let now = Instant::now();
             for port in 0..self.ports.len() {
-                if self.ports[port].look_at.is_some_and(|at| at <= now) {
+                if self.ports[port].next_poll.is_some_and(|at| at <= now) {
                     self.accept(port);
                 }
             }
-            self.go_on();
+            self.run_slice();
         }
         Ok(())
     }
@@ -103,8 +103,9 @@ impl Worker {
     /// The poll timeout: the time until the next deadline.
     fn wait(&self) -> Option<Duration> {
         let guests = self.guests.iter().flatten();
-        let times = guests.flat_map(|guest| [guest.live.due, guest.ends_at(self.policy.idle)]);
-        let ports = self.ports.iter().map(|port| port.look_at);
+        let times =
+            guests.flat_map(|guest| [guest.live.due, guest.idle_deadline(self.policy.idle)]);
+        let ports = self.ports.iter().map(|port| port.next_poll);
         let next = times.chain(ports).flatten().min()?;
         Some(next.saturating_duration_since(Instant::now()))
     }
@@ -119,7 +120,7 @@ impl Worker {
             Err(error) => {
                 // If file descriptors are exhausted, clients stay in the backlog; retry later.
                 let has_waiting = error.kind() != ErrorKind::WouldBlock;
-                self.ports[port].look_at = has_waiting.then(|| Instant::now() + RETRY);
+                self.ports[port].next_poll = has_waiting.then(|| Instant::now() + RETRY);
                 return;
             }
         };
@@ -133,9 +134,9 @@ impl Worker {
         if !self.policy.is_per_client {
             self.ports[port].guest = Some(number);
         }
-        let (warm, registry) = (&self.warm, self.poll.registry());
+        let (template, registry) = (&self.template, self.poll.registry());
         if let Some(Some(guest)) = self.guests.get_mut(number) {
-            guest.connect(client, warm.port, registry);
+            guest.connect(client, template.port, registry);
         }
     }
 
@@ -156,9 +157,9 @@ impl Worker {
             let free = self.guests.iter().position(Option::is_none);
             let number = free.unwrap_or(self.guests.len());
             let spare = self.spare.pop();
-            match spare.map_or_else(|| Guest::fork(&self.warm), Ok) {
+            match spare.map_or_else(|| Guest::fork(&self.template), Ok) {
                 Ok(mut guest) => {
-                    let generation = self.warm.generations.next();
+                    let generation = self.template.generations.next();
                     guest.begin(Token(GUESTS + number * TOKENS), generation);
                     if number == self.guests.len() {
                         self.guests.push(None);
@@ -185,7 +186,7 @@ impl Worker {
 
     /// Runs due guests round-robin and stops idle ones. Returns after `ROUND`, so that clients need
     /// not wait for a full pass.
-    fn go_on(&mut self) {
+    fn run_slice(&mut self) {
         let now = Instant::now();
         for _ in 0..self.guests.len() {
             if now.elapsed() > ROUND {
@@ -195,17 +196,17 @@ impl Worker {
             let number = self.next;
             let place = &mut self.guests[number];
             let Some(guest) = place else { continue };
-            let mut is_over = guest
-                .ends_at(self.policy.idle)
+            let mut is_stopped = guest
+                .idle_deadline(self.policy.idle)
                 .is_some_and(|end| end <= now);
-            if !is_over
+            if !is_stopped
                 && guest.live.due.is_some_and(|due| due <= now)
-                && let Err(error) = guest.go_on()
+                && let Err(error) = guest.run_slice()
             {
                 say(format_args!("a guest has ended: {error:#}"));
-                is_over = true;
+                is_stopped = true;
             }
-            if is_over {
+            if is_stopped {
                 let mut guest = place.take();
                 if self.spare.len() < SPARE && guest.as_mut().is_some_and(Guest::go_back) {
                     self.spare.extend(guest);

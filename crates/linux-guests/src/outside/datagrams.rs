@@ -34,13 +34,13 @@ impl Datagrams {
     pub(super) fn send(
         &mut self,
         from: u16,
-        (to, place): (SocketAddrV4, SocketAddr),
+        (to, peer): (SocketAddrV4, SocketAddr),
         bytes: &[u8],
         registry: &Registry,
     ) {
         self.sent += 1;
         if !self.sockets.contains_key(&from) {
-            self.make_room();
+            self.evict_lru();
             let Some(port) = open(from, registry) else {
                 return;
             };
@@ -48,10 +48,10 @@ impl Datagrams {
         }
         if let Some(port) = self.sockets.get_mut(&from) {
             port.used = self.sent;
-            if place != SocketAddr::V4(to) && port.seen.len() < SEEN_MAX {
-                port.seen.insert(place, to);
+            if peer != SocketAddr::V4(to) && port.seen.len() < SEEN_MAX {
+                port.seen.insert(peer, to);
             }
-            let _ = port.socket.send_to(bytes, place);
+            let _ = port.socket.send_to(bytes, peer);
         }
     }
 
@@ -61,7 +61,7 @@ impl Datagrams {
         let Some(known) = self.sockets.get(&port) else {
             return;
         };
-        let mut bytes = [0; LONGEST];
+        let mut bytes = [0; PAYLOAD_MAX];
         while let Ok((count, from)) = known.socket.recv_from(&mut bytes) {
             let seen = known.seen.get(&from).copied();
             let seen = seen.or(match from {
@@ -75,7 +75,7 @@ impl Datagrams {
     }
 
     /// Closes the least recently used socket if the limit is reached.
-    fn make_room(&mut self) {
+    fn evict_lru(&mut self) {
         if self.sockets.len() < SOCKETS_MAX {
             return;
         }
@@ -101,4 +101,4 @@ fn open(port: u16, registry: &Registry) -> Option<Port> {
 const SOCKETS_MAX: usize = 256;
 const SEEN_MAX: usize = 256;
 /// The maximum UDP payload.
-const LONGEST: usize = 65_507;
+const PAYLOAD_MAX: usize = 65_507;

@@ -74,7 +74,7 @@ impl Forwarder {
     }
 
     /// Queues a query for [`advance`](Self::advance). A message without a header is dropped.
-    pub(super) fn ask(&mut self, client: Client, message: Vec<u8>) {
+    pub(super) fn submit(&mut self, client: Client, message: Vec<u8>) {
         if message.len() < HEADER {
             return;
         }

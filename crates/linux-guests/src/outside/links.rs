@@ -29,21 +29,21 @@ struct Link {
     can_read: bool,
     can_write: bool,
     /// The peer has closed or failed, so keep reading until EOF.
-    has_end: bool,
+    peer_closed: bool,
     /// The peer's EOF was forwarded to the guest.
-    has_finished: bool,
+    sent_eof_to_guest: bool,
     /// The guest's EOF was forwarded to the peer.
-    has_heard: bool,
+    sent_eof_to_peer: bool,
 }
 
 /// A connection's state after relaying.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
-    GoesOn,
-    Over,
+enum LinkState {
+    Active,
+    Closed,
     /// The guest reset the connection. The peer must see a reset too, not a clean EOF.
-    BrokenByGuest,
-    BrokenOutside,
+    ResetByGuest,
+    ResetByPeer,
 }
 
 impl Links {
@@ -83,9 +83,9 @@ impl Links {
             is_open,
             can_read: false,
             can_write: false,
-            has_end: false,
-            has_finished: false,
-            has_heard: false,
+            peer_closed: false,
+            sent_eof_to_guest: false,
+            sent_eof_to_peer: false,
         };
         self.all.insert(id, link);
         self.due.insert(id);
@@ -97,8 +97,8 @@ impl Links {
         let id = ConnectionId((event.token().0 - self.tokens_from) as u64);
         if let Some(link) = self.all.get_mut(&id) {
             self.due.insert(id);
-            link.has_end |= event.is_read_closed() || event.is_error();
-            link.can_read |= event.is_readable() || link.has_end;
+            link.peer_closed |= event.is_read_closed() || event.is_error();
+            link.can_read |= event.is_readable() || link.peer_closed;
             link.can_write |= event.is_writable() || event.is_write_closed() || event.is_error();
         }
     }
@@ -113,16 +113,16 @@ impl Links {
                 continue;
             };
             let state = match link.connect(id, nat) {
-                State::GoesOn if link.is_open => link.pass(id, nat, &mut self.buffer),
+                LinkState::Active if link.is_open => link.pass(id, nat, &mut self.buffer),
                 state => state,
             };
             match state {
-                State::GoesOn => continue,
-                State::Over => {}
-                State::BrokenByGuest => {
+                LinkState::Active => continue,
+                LinkState::Closed => {}
+                LinkState::ResetByGuest => {
                     let _ = set_socket_linger(&link.socket, Some(Duration::ZERO));
                 }
-                State::BrokenOutside => nat.reset(id),
+                LinkState::ResetByPeer => nat.reset(id),
             }
             self.all.remove(&id);
         }
@@ -131,20 +131,20 @@ impl Links {
 
 impl Link {
     /// Checks whether a non-blocking connect has completed.
-    fn connect(&mut self, id: ConnectionId, nat: &mut Nat) -> State {
+    fn connect(&mut self, id: ConnectionId, nat: &mut Nat) -> LinkState {
         if self.is_open || !self.can_write {
-            return State::GoesOn;
+            return LinkState::Active;
         }
         let has_failed = !matches!(self.socket.take_error(), Ok(None));
         if has_failed || self.socket.peer_addr().is_err() {
-            return State::BrokenOutside;
+            return LinkState::ResetByPeer;
         }
         self.is_open = true;
         nat.connected(id);
-        State::GoesOn
+        LinkState::Active
     }
 
-    fn pass(&mut self, id: ConnectionId, nat: &mut Nat, buffer: &mut [u8]) -> State {
+    fn pass(&mut self, id: ConnectionId, nat: &mut Nat, buffer: &mut [u8]) -> LinkState {
         loop {
             let mut is_broken = false;
             let taken = nat.take(id, |bytes| match self.can_write {
@@ -159,19 +159,19 @@ impl Link {
                 },
             });
             match taken {
-                _ if is_broken => return State::BrokenOutside,
+                _ if is_broken => return LinkState::ResetByPeer,
                 FromGuest::Bytes(_) => {}
                 FromGuest::Nothing => break,
                 FromGuest::End => {
-                    if !std::mem::replace(&mut self.has_heard, true) {
+                    if !std::mem::replace(&mut self.sent_eof_to_peer, true) {
                         let _ = self.socket.shutdown(Shutdown::Write);
                     }
                     break;
                 }
-                FromGuest::Gone => return State::BrokenByGuest,
+                FromGuest::Gone => return LinkState::ResetByGuest,
             }
         }
-        while self.can_read && !self.has_finished {
+        while self.can_read && !self.sent_eof_to_guest {
             let room = nat.room(id).min(buffer.len());
             if room == 0 {
                 break;
@@ -179,21 +179,21 @@ impl Link {
             match self.socket.read(&mut buffer[..room]) {
                 Ok(0) => {
                     nat.finish(id);
-                    self.has_finished = true;
+                    self.sent_eof_to_guest = true;
                 }
                 Ok(count) => {
                     nat.give(id, &buffer[..count]);
                     // A short read drained the socket. New data raises another event.
-                    self.can_read = count == room || self.has_end;
+                    self.can_read = count == room || self.peer_closed;
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => self.can_read = false,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(_) => return State::BrokenOutside,
+                Err(_) => return LinkState::ResetByPeer,
             }
         }
-        match self.has_finished && self.has_heard {
-            true => State::Over,
-            false => State::GoesOn,
+        match self.sent_eof_to_guest && self.sent_eof_to_peer {
+            true => LinkState::Closed,
+            false => LinkState::Active,
         }
     }
 }

@@ -8,18 +8,18 @@ use std::sync::mpsc::{self, Sender};
 /// A handle to an [`Outside`](super::Outside) network. Requests are carried out while its VM runs,
 /// so the VM's own thread must not make them.
 #[derive(Clone, Debug)]
-pub struct Ports(Sender<Order>);
+pub struct Ports(Sender<PortRequest>);
 
 #[derive(Debug)]
-pub(super) enum Order {
+pub(super) enum PortRequest {
     Forward {
         address: SocketAddr,
         to: u16,
-        answer: Sender<io::Result<u16>>,
+        reply: Sender<io::Result<u16>>,
     },
     Close {
         address: SocketAddr,
-        answer: Sender<()>,
+        reply: Sender<()>,
     },
     Connect {
         socket: UnixStream,
@@ -28,8 +28,8 @@ pub(super) enum Order {
 }
 
 impl Ports {
-    pub(super) fn new(orders: Sender<Order>) -> Self {
-        Self(orders)
+    pub(super) fn new(commands: Sender<PortRequest>) -> Self {
+        Self(commands)
     }
 
     /// As [`Outside::forward`](super::Outside::forward); the port is open when this returns.
@@ -42,11 +42,7 @@ impl Ports {
     }
 
     pub(crate) fn forward_at(&self, address: SocketAddr, to: u16) -> io::Result<u16> {
-        self.ask(|answer| Order::Forward {
-            address,
-            to,
-            answer,
-        })?
+        self.call(|reply| PortRequest::Forward { address, to, reply })?
     }
 
     /// Closes a forwarded port of the host. Its open connections continue.
@@ -59,7 +55,7 @@ impl Ports {
     }
 
     pub(crate) fn close_at(&self, address: SocketAddr) -> io::Result<()> {
-        self.ask(|answer| Order::Close { address, answer })
+        self.call(|reply| PortRequest::Close { address, reply })
     }
 
     /// Connects to a TCP port of the guest without opening a port of the host. If the guest refuses
@@ -71,14 +67,14 @@ impl Ports {
     pub fn connect(&self, to: u16) -> io::Result<UnixStream> {
         let (ours, socket) = UnixStream::pair()?;
         socket.set_nonblocking(true)?;
-        let sent = self.0.send(Order::Connect { socket, to });
+        let sent = self.0.send(PortRequest::Connect { socket, to });
         sent.map(|()| ours).map_err(|_| gone())
     }
 
-    fn ask<T>(&self, order: impl FnOnce(Sender<T>) -> Order) -> io::Result<T> {
-        let (answer, answered) = mpsc::channel();
-        self.0.send(order(answer)).map_err(|_| gone())?;
-        answered.recv().map_err(|_| gone())
+    fn call<T>(&self, request: impl FnOnce(Sender<T>) -> PortRequest) -> io::Result<T> {
+        let (reply, replies) = mpsc::channel();
+        self.0.send(request(reply)).map_err(|_| gone())?;
+        replies.recv().map_err(|_| gone())
     }
 }
 

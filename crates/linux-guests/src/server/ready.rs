@@ -5,14 +5,14 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use machine::{FromGuest, Machine, Progress};
 
 use super::{Description, with_disk};
-use crate::live::Network;
+use crate::realtime::Network;
 use crate::{Error, Result};
 
 /// Boots a server with generation ID `id` until it accepts connections and is idle. Also returns
 /// the host time of guest time zero.
 pub(crate) fn boot(server: Description, id: [u8; 16]) -> Result<(Machine, Instant)> {
     // Images that do not need the time ignore this argument.
-    let (began, command_line) = beginning(&server.command_line);
+    let (began, command_line) = stamp_boot_time(&server.command_line);
     let network = Network::default();
     let mut builder = Machine::builder(server.kernel)
         .command_line(&command_line)
@@ -41,7 +41,7 @@ pub(crate) fn boot(server: Description, id: [u8; 16]) -> Result<(Machine, Instan
 }
 
 /// Returns the current instant, and `command_line` with the matching wall-clock time prepended.
-pub(crate) fn beginning(command_line: &str) -> (Instant, String) {
+pub(crate) fn stamp_boot_time(command_line: &str) -> (Instant, String) {
     let began = Instant::now();
     let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH);
     let since_1970 = since_1970.unwrap_or_default().as_nanos();
@@ -83,7 +83,7 @@ fn wait_for_port(
                 }
                 drop(nat);
                 machine.board_mut().look_at_network();
-                let next = machine.board().now() + LOOK_NS;
+                let next = machine.board().now() + PROBE_INTERVAL_NS;
                 let next = machine
                     .board()
                     .next_deadline()
@@ -92,14 +92,14 @@ fn wait_for_port(
             }
             _ => {}
         }
-        if began.elapsed() > PATIENCE {
-            return Err(format!("not within {} s", PATIENCE.as_secs()));
+        if began.elapsed() > TIMEOUT {
+            return Err(format!("not within {} s", TIMEOUT.as_secs()));
         }
     }
 }
 
 const INSTRUCTIONS: u64 = 2_000_000;
 /// The interval between connection attempts.
-const LOOK_NS: u64 = 1_000_000;
+const PROBE_INTERVAL_NS: u64 = 1_000_000;
 /// The timeout for the server to start accepting connections.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);

@@ -8,7 +8,7 @@ use object::Endianness;
 use object::elf::{DT_NEEDED, FileHeader64, PT_INTERP};
 use object::read::elf::{Dyn, FileHeader, ProgramHeader};
 
-use crate::error::Named;
+use crate::error::ErrorContext;
 use crate::{Error, Result};
 
 pub(super) fn without_version(name: &str) -> &str {
@@ -16,8 +16,8 @@ pub(super) fn without_version(name: &str) -> &str {
 }
 
 /// Lists the guest paths of all files under `dir`, whose own guest path is `place`.
-pub(super) fn list(folder: &Path, place: &str, files: &mut Vec<String>) {
-    let entries = fs::read_dir(folder).into_iter().flatten();
+pub(super) fn list(dir: &Path, place: &str, files: &mut Vec<String>) {
+    let entries = fs::read_dir(dir).into_iter().flatten();
     for entry in entries.flatten() {
         let place = format!("{place}/{}", entry.file_name().to_string_lossy());
         match entry.file_type() {
@@ -29,7 +29,7 @@ pub(super) fn list(folder: &Path, place: &str, files: &mut Vec<String>) {
 
 /// Reads the given files and their transitive shared libraries, keyed by guest path.
 pub(super) fn closure(
-    folders: &[PathBuf],
+    dirs: &[PathBuf],
     mut missing: Vec<(String, PathBuf)>,
 ) -> Result<BTreeMap<String, Vec<u8>>> {
     let mut files = BTreeMap::new();
@@ -40,11 +40,11 @@ pub(super) fn closure(
             false => Vec::new(),
         };
         for name in needed {
-            let mut places = FOLDERS.iter().map(|folder| match name.starts_with('/') {
+            let mut places = LIBRARY_DIRS.iter().map(|dir| match name.starts_with('/') {
                 true => name.clone(),
-                false => format!("/{folder}/{name}"),
+                false => format!("/{dir}/{name}"),
             });
-            let found = places.find_map(|place| Some((find(folders, &place)?, place)));
+            let found = places.find_map(|place| Some((find(dirs, &place)?, place)));
             let (file, place) = found.ok_or_else(|| {
                 Error::missing(format!("{path} needs {name}, which no package has"), "")
             })?;
@@ -58,10 +58,10 @@ pub(super) fn closure(
 }
 
 /// Resolves `path` to a file in any of the package roots.
-pub(super) fn find(folders: &[PathBuf], path: &str) -> Option<PathBuf> {
+pub(super) fn find(dirs: &[PathBuf], path: &str) -> Option<PathBuf> {
     let mut path = PathBuf::from(path.trim_start_matches('/'));
     for _ in 0..LINKS_MAX {
-        let mut places = folders.iter().map(|folder| folder.join(&path));
+        let mut places = dirs.iter().map(|dir| dir.join(&path));
         let place = places.find(|place| place.symlink_metadata().is_ok())?;
         let Ok(target) = fs::read_link(&place) else {
             return place.is_file().then_some(place);
@@ -103,7 +103,7 @@ fn needed(program: &[u8]) -> Result<Vec<String>, object::Error> {
 
 const LINKS_MAX: usize = 40;
 /// The search path of Debian's dynamic linker.
-pub(super) const FOLDERS: [&str; 4] = [
+pub(super) const LIBRARY_DIRS: [&str; 4] = [
     "lib/x86_64-linux-gnu",
     "usr/lib/x86_64-linux-gnu",
     "lib",

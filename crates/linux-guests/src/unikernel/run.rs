@@ -11,9 +11,9 @@ use mio::net::TcpListener;
 use mio::{Events, Interest, Poll, Token};
 
 use super::{Program, Share};
-use crate::error::Named;
-use crate::live::{Live, Network};
+use crate::error::ErrorContext;
 use crate::output::say;
+use crate::realtime::{Network, RealtimeVm};
 use crate::server::{Description, beginning};
 use crate::{Error, Result, share};
 
@@ -32,8 +32,8 @@ pub fn run(
 ) -> Result<ExitCode> {
     let archive = program.archive()?;
     let poll = Poll::new()?;
-    let door = port.map(|ports| open_door(&poll, ports)).transpose()?;
-    let (began, command_line) = beginning(&program.command_line());
+    let forward = port.map(|ports| open_forward(&poll, ports)).transpose()?;
+    let (began, command_line) = stamp_boot_time(&program.command_line());
     let network = Network::default();
     let mut builder = Machine::builder(kernel)
         .initrd(archive)
@@ -41,7 +41,7 @@ pub fn run(
         .memory(memory)
         .time_limit(Duration::MAX)
         .console(Lines::new(io::stdout()));
-    if door.is_some() {
+    if forward.is_some() {
         builder = builder.network_to(network.clone());
     }
     for (number, shared) in program.shares.iter().enumerate() {
@@ -51,15 +51,15 @@ pub fn run(
         builder =
             builder.device(|board, ram| board.plug(|socket| VirtioSlot::new(share, ram, socket)));
     }
-    let live = Live::new(builder.build()?, network, began);
-    serve(live, poll, door.as_ref())
+    let live = RealtimeVm::new(builder.build()?, network, began);
+    serve(live, poll, forward.as_ref())
 }
 
 /// A listener on 127.0.0.1, and the guest port that it forwards to.
-pub(crate) type Door = (TcpListener, u16);
+pub(crate) type PortForward = (TcpListener, u16);
 
 /// Opens a forwarded port and logs its address.
-pub(crate) fn open_door(poll: &Poll, (own, inner): (u16, u16)) -> Result<Door> {
+pub(crate) fn open_forward(poll: &Poll, (own, inner): (u16, u16)) -> Result<PortForward> {
     share::raise_file_limit();
     let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, own));
     let mut listener = TcpListener::bind(listen).doing(|| format!("listen on port {own}"))?;
@@ -71,8 +71,12 @@ pub(crate) fn open_door(poll: &Poll, (own, inner): (u16, u16)) -> Result<Door> {
 }
 
 /// Runs a guest until it ends; returns its exit code.
-pub(crate) fn serve(mut live: Live, mut poll: Poll, door: Option<&Door>) -> Result<ExitCode> {
-    let stop = live_until_end(&mut live, &mut poll, door)?;
+pub(crate) fn serve(
+    mut live: RealtimeVm,
+    mut poll: Poll,
+    forward: Option<&PortForward>,
+) -> Result<ExitCode> {
+    let stop = run_until_exit(&mut live, &mut poll, forward)?;
     let code = live.machine.exit_code();
     let code = code.ok_or_else(|| Error::Guest {
         reason: format!("the guest ended without an exit code: {stop:?}"),
@@ -82,25 +86,29 @@ pub(crate) fn serve(mut live: Live, mut poll: Poll, door: Option<&Door>) -> Resu
 }
 
 /// Runs a guest until it exits, accepting clients on `forward`.
-fn live_until_end(live: &mut Live, poll: &mut Poll, door: Option<&Door>) -> Result<Stop> {
+fn run_until_exit(
+    live: &mut RealtimeVm,
+    poll: &mut Poll,
+    forward: Option<&PortForward>,
+) -> Result<Stop> {
     let mut events = Events::with_capacity(1024);
     // When to call `accept` next, if clients may be waiting.
-    let mut look_at = None;
-    let mut has_said = false;
+    let mut next_poll = None;
+    let mut has_warned = false;
     loop {
         let now = Instant::now();
         if live.due.is_some_and(|due| due <= now)
-            && let Some(stop) = live.go_on()
+            && let Some(stop) = live.run_slice()
         {
             return Ok(stop);
         }
-        if let Some(port) = live.refused().filter(|_| !has_said) {
-            has_said = true;
+        if let Some(port) = live.refused().filter(|_| !has_warned) {
+            has_warned = true;
             say(format_args!(
                 "a client was refused: the program does not listen on port {port} now. If it has another one, name both: --port {port}:PORT"
             ));
         }
-        let next = [live.due, look_at].into_iter().flatten().min();
+        let next = [live.due, next_poll].into_iter().flatten().min();
         let wait = next.map(|next| next.saturating_duration_since(Instant::now()));
         match poll.poll(&mut events, wait) {
             Err(error) if error.kind() != ErrorKind::Interrupted => return Err(error.into()),
@@ -108,14 +116,14 @@ fn live_until_end(live: &mut Live, poll: &mut Poll, door: Option<&Door>) -> Resu
         }
         for event in &events {
             match event.token() {
-                LISTENER => look_at = Some(Instant::now()),
-                _ => live.note(event),
+                LISTENER => next_poll = Some(Instant::now()),
+                _ => live.handle_event(event),
             }
         }
-        if let Some((listener, port)) = door
-            && look_at.is_some_and(|at| at <= Instant::now())
+        if let Some((listener, port)) = forward
+            && next_poll.is_some_and(|at| at <= Instant::now())
         {
-            look_at = loop {
+            next_poll = loop {
                 match listener.accept() {
                     // At the connection limit, the client is dropped.
                     Ok((client, _)) => drop(live.connect(client, *port, poll.registry())),

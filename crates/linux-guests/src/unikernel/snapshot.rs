@@ -14,15 +14,15 @@ use tempfile::NamedTempFile;
 use vm_memory::{Bytes, GuestAddress};
 
 use super::Program;
-use super::run::{Lines, open_door, serve, server};
-use crate::error::Named;
-use crate::live::{Live, Network};
+use super::run::{Lines, open_forward, serve, server};
+use crate::error::ErrorContext;
+use crate::realtime::{Network, RealtimeVm};
 use crate::server::{Generations, boot};
 use crate::{Error, Result, new_file};
 
 /// The metadata stored with a snapshot.
 #[derive(Debug, Serialize, Deserialize)]
-struct Kept {
+struct SnapshotMetadata {
     /// The tool that wrote the snapshot.
     by: String,
     /// The program's path in the guest.
@@ -52,20 +52,20 @@ pub fn save(
     // Create the file before booting, to fail early. Replace a symlink's target rather than the
     // link.
     let target = to.canonicalize().unwrap_or_else(|_| to.to_owned());
-    let folder = target.parent();
-    let folder = folder.filter(|folder| !folder.as_os_str().is_empty());
-    let file = NamedTempFile::new_in(folder.unwrap_or_else(|| Path::new("."))).doing(action)?;
+    let dir = target.parent();
+    let dir = dir.filter(|dir| !dir.as_os_str().is_empty());
+    let file = NamedTempFile::new_in(dir.unwrap_or_else(|| Path::new("."))).doing(action)?;
     let mut server = server(kernel, program, memory, ports.1, "")?;
     server.shown = true;
     let (mut machine, _) = boot(server, Generations::new()?.next())?;
-    let kept = Kept {
+    let metadata = SnapshotMetadata {
         by: BY.into(),
         program: program.path().into(),
         memory,
         ports,
         clock,
     };
-    let saved = machine.save_to_map(file.reopen().doing(action)?, &Section::new(1, &kept));
+    let saved = machine.save_to_map(file.reopen().doing(action)?, &Section::new(1, &metadata));
     saved.doing(action)?.sync_all().doing(action)?;
     file.persist(&target).doing(action)?;
     new_file::sync_name(&target).doing(action)
@@ -84,8 +84,11 @@ pub fn restore(file: &Path, ports: Option<(u16, u16)>, name: Option<&str>) -> Re
     let opened = File::open(file).at(file)?;
     warm_up(HEAP);
     let (point, section) = ForkPoint::open(opened).doing(action)?;
-    let kept = section.get::<Kept>(1).ok().filter(|kept| kept.by == BY);
-    let kept = kept.ok_or_else(|| {
+    let metadata = section
+        .get::<SnapshotMetadata>(1)
+        .ok()
+        .filter(|metadata| metadata.by == BY);
+    let metadata = metadata.ok_or_else(|| {
         invalid(
             "a machine of another program's; `unikernels program --save` writes files for this"
                 .into(),
@@ -93,20 +96,20 @@ pub fn restore(file: &Path, ports: Option<(u16, u16)>, name: Option<&str>) -> Re
     })?;
     let file_name = |path: &str| Path::new(path).file_name().map(ToOwned::to_owned);
     if let Some(name) = name
-        && file_name(name) != file_name(&kept.program)
+        && file_name(name) != file_name(&metadata.program)
     {
-        return Err(invalid(format!("has {}, not {name}", kept.program)));
+        return Err(invalid(format!("has {}, not {name}", metadata.program)));
     }
-    let inner = kept.ports.1;
-    let (own, asked) = ports.unwrap_or(kept.ports);
+    let inner = metadata.ports.1;
+    let (own, asked) = ports.unwrap_or(metadata.ports);
     // A single port on the command line arrives as both host and guest port.
     if asked != inner && asked != own {
         return Err(invalid(format!("serves port {inner}, not {asked}")));
     }
     let poll = Poll::new()?;
-    let door = open_door(&poll, (own, inner))?;
+    let forward = open_forward(&poll, (own, inner))?;
     let network = Network::default();
-    let described = Machine::loaded(allocate_ram(kept.memory)?, StartState::reset())
+    let described = Machine::loaded(allocate_ram(metadata.memory)?, StartState::reset())
         .network_to(network.clone())
         .generation_id([0; 16])
         .time_limit(Duration::MAX)
@@ -120,12 +123,16 @@ pub fn restore(file: &Path, ports: Option<(u16, u16)>, name: Option<&str>) -> Re
     let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH);
     let day = since_1970.unwrap_or_default().saturating_sub(ran);
     let day = u64::try_from(day.as_nanos()).unwrap_or(u64::MAX);
-    let clock = GuestAddress(kept.clock);
+    let clock = GuestAddress(metadata.clock);
     let set = machine.ram().write_slice(&day.to_le_bytes(), clock);
     set.map_err(|_| invalid("the guest has no clock".into()))?;
     let began = Instant::now().checked_sub(ran);
     let began = began.ok_or_else(|| invalid("ran longer than this host's clock".into()))?;
-    serve(Live::new(machine, network, began), poll, Some(&door))
+    serve(
+        RealtimeVm::new(machine, network, began),
+        poll,
+        Some(&forward),
+    )
 }
 
 /// The symbol in the `unikernel` crate that holds the VM's start time, in Unix nanoseconds.

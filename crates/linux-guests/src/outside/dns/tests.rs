@@ -46,7 +46,7 @@ fn forwarder(servers: &[UdpSocket]) -> Forwarder {
 /// Asks at time 0, and waits for the response while the guest's clock stays at `now`.
 fn resolve(forwarder: &mut Forwarder, query: &[u8], now: u64) -> Vec<u8> {
     let mut poll = Poll::new().unwrap();
-    forwarder.ask(CLIENT, query.to_vec());
+    forwarder.submit(CLIENT, query.to_vec());
     let mut responses = forwarder.advance(0, false, poll.registry());
     responses.extend(forwarder.advance(now, false, poll.registry()));
     while responses.is_empty() {
@@ -71,7 +71,7 @@ fn unreachable_servers_give_servfail_at_once() {
             b"id\x81\x82\0\0\0\0\0\0\0\0"
         );
     }
-    forwarder.ask(CLIENT, QUERY[..2].to_vec());
+    forwarder.submit(CLIENT, QUERY[..2].to_vec());
     assert!(forwarder.is_idle());
 }
 
