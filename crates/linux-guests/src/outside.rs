@@ -93,11 +93,18 @@ impl Outside {
     /// Lets the guest connect to any address that this process can reach, including the host's own
     /// services.
     #[must_use]
-    pub fn leading_out(self) -> Self {
+    pub fn allow_outbound(self) -> Self {
         Self {
             allows_outbound: true,
             ..self
         }
+    }
+
+    /// The former name of [`allow_outbound`](Self::allow_outbound).
+    #[deprecated(since = "0.1.0", note = "use `allow_outbound`")]
+    #[must_use]
+    pub fn leading_out(self) -> Self {
+        self.allow_outbound()
     }
 
     /// Resolves a name to the address at which the guest reaches this host.
@@ -332,7 +339,7 @@ mod tests {
 
     #[test]
     fn names_are_asked_at_either_address() {
-        let outside = Outside::new().unwrap().leading_out();
+        let outside = Outside::new().unwrap().allow_outbound();
         let host_address =
             |outside: &Outside, address: &str| outside.host_address(address.parse().unwrap());
         let resolver = Some(outside.dns.tcp_server);
@@ -345,7 +352,7 @@ mod tests {
         );
         let own = UserAddresses::of_network([10, 9, 0, 0].into(), 16).unwrap();
         let own = own.with_names([10, 9, 0, 7].into()).unwrap();
-        let outside = Outside::new().unwrap().with_addresses(own).leading_out();
+        let outside = Outside::new().unwrap().with_addresses(own).allow_outbound();
         assert_eq!(host_address(&outside, "10.9.0.7:53"), resolver);
         assert_eq!(host_address(&outside, "10.9.2.3:53"), resolver);
         assert!(

@@ -36,7 +36,7 @@ impl Guest {
         ended: impl FnOnce() + Send + 'static,
     ) -> Result<Self> {
         let network = Outside::new()?
-            .leading_out()
+            .allow_outbound()
             .with_host_name("host.docker.internal")
             .with_host_name("gateway.docker.internal");
         let ports = network.ports();
