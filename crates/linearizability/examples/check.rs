@@ -1,5 +1,5 @@
-//! Judges a history that Jepsen or another tool has written: `cargo run -p linearizability
-//! --example check -- history.edn`. See [`USAGE`].
+//! Checks a history file from Jepsen or another tool: `cargo run -p linearizability --example check
+//! -- history.edn`. See [`USAGE`].
 #![expect(clippy::print_stderr, reason = "it is a program")]
 
 use std::collections::BTreeMap;
@@ -55,8 +55,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Prints the answer, and ends with its code. A reader that has gone, as that of `| head -1`, has
-/// what it wanted.
+/// Prints the report and returns `code`. A broken pipe, as with `| head -1`, is not an error.
 fn print(answer: &[u8], code: u8) -> ExitCode {
     match stdout().write_all(answer).and_then(|()| stdout().flush()) {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => {
@@ -67,7 +66,7 @@ fn print(answer: &[u8], code: u8) -> ExitCode {
     }
 }
 
-/// What is to be judged, and how.
+/// The parsed command line.
 struct Request {
     path: String,
     kind: Option<String>,
@@ -76,7 +75,7 @@ struct Request {
 }
 
 impl Request {
-    /// Nothing, if it is asked what there is to ask.
+    /// Parses the arguments. Returns `None` for `--help`.
     fn read(mut arguments: impl Iterator<Item = String>) -> Result<Option<Self>, String> {
         let (mut places, mut initial) = (Vec::new(), None);
         while let Some(argument) = arguments.next() {
@@ -105,7 +104,7 @@ impl Request {
         }
     }
 
-    /// Says it to `out`; the exit code.
+    /// Checks the history, writes the report to `out`, and returns the exit code.
     fn judge(&self, out: &mut impl Write) -> Result<u8, Box<dyn Error>> {
         let bytes = std::fs::read(&self.path)?;
         let text = plain_lines::decode(&bytes)?;
@@ -142,8 +141,7 @@ impl Request {
         }
     }
 
-    /// The kind that was named, unless the history is of another one; otherwise the one that it
-    /// shows.
+    /// The history's kind: as given on the command line, if consistent, or else detected.
     fn form(&self, text: &str) -> Result<Form, Box<dyn Error>> {
         let shown = form(text);
         let Some(kind) = &self.kind else {
@@ -165,7 +163,7 @@ impl Request {
     }
 }
 
-/// Judges the register of each key. One that is not linearizable decides for all.
+/// Checks each key's register. A single violation makes the whole history non-linearizable.
 fn each<H, W: Write>(
     histories: BTreeMap<String, H>,
     out: &mut W,
@@ -187,7 +185,7 @@ fn each<H, W: Write>(
     })
 }
 
-/// A value as histories have it: strings are in quotes there, which a shell takes away.
+/// Converts an argument to history syntax, restoring the string quotes that the shell removed.
 fn as_written(value: &str) -> String {
     let is_whole = value.starts_with([':', '"', '[']) || ["nil", "true", "false"].contains(&value);
     match value.parse::<f64>() {
@@ -246,8 +244,7 @@ where
     })
 }
 
-/// Why a register's answers contradict each other, where that can be said: see
-/// [`Counterexample::cycle`].
+/// Explains a register's counterexample, if possible; see [`Counterexample::cycle`].
 fn why(
     register: &Register<String>,
     found: &Counterexample,
@@ -269,7 +266,7 @@ fn why(
     Some(format!("{}Why: {sentence}.\n", drawn(&cycle, name)))
 }
 
-/// The cycle with arrows: down from each operation to the next, and from the last to the first.
+/// Draws the cycle as ASCII art.
 fn drawn(cycle: &[Link], name: impl Fn(usize) -> String) -> String {
     let mut picture = "Each arrow means \"must come before\":\n".to_owned();
     for (place, link) in cycle.iter().enumerate() {
@@ -294,7 +291,7 @@ const UNDECIDED: u8 = 3;
 mod tests {
     use super::*;
 
-    /// The exit code and what is said, or why the history is refused.
+    /// Returns the exit code and the report, or the error message.
     fn judge_text(text: &str, kind: &[&str]) -> Result<(u8, String), String> {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), text).unwrap();
@@ -318,7 +315,7 @@ mod tests {
         event(process, "invoke", f, asked) + &event(process, "ok", f, told)
     }
 
-    /// As Maelstrom's `lin-kv` and Jepsen's `independent` write it.
+    /// The format of Maelstrom's `lin-kv` and Jepsen's `independent`.
     #[test]
     fn pairs_of_key_and_value_are_taken_for_what_they_are() {
         for keys in [["0", "1"], ["\"a\"", "\"b\""], [":a", ":b"], ["0", "0"]] {
@@ -352,14 +349,14 @@ mod tests {
         }
     }
 
-    /// One register whose values are pairs, or two: nothing is guessed.
+    /// The history could be one register of pairs or several registers, so the user must choose.
     #[test]
     fn what_nothing_tells_has_to_be_said() {
         let text = done(0, "write", "[0 3]", "[0 3]") + &done(0, "cas", "[0 [3 4]]", "[0 [3 4]]");
         let refused = judge_text(&text, &[]).unwrap_err();
         assert!(refused.contains("say which"), "{refused}");
         assert_eq!(judge_text(&text, &["registers"]).unwrap().0, LINEARIZABLE);
-        // Read as a value, a pair is no key.
+        // A read without a key shows that the pairs are values.
         let read = text.clone() + &done(0, "read", "nil", "[0 3]");
         let (code, said) = judge_text(&read, &[]).unwrap();
         assert!(
@@ -392,7 +389,7 @@ mod tests {
         }
     }
 
-    /// The exit code, and what is said of a history of one register.
+    /// Returns the exit code and the report for a single-register history.
     fn judge(events: &[(u8, &str, &str)]) -> (u8, String) {
         let event = |(process, ask, answer): &(u8, &str, &str)| {
             format!(
@@ -430,7 +427,7 @@ mod tests {
         assert!(said.contains(r#""read 2" ended before "read 1""#), "{said}");
     }
 
-    /// Nobody wrote what was read, so no operation is in another's way.
+    /// The value read was never written, so there is no cycle to report.
     #[test]
     fn no_reason_is_made_up() {
         let (code, said) = judge(&[(1, ":f :read, :value nil", ":f :read, :value 7")]);

@@ -1,6 +1,6 @@
-//! A set of entries that is short to write down while its members are mostly the first ones.
+//! A bit set with a compact encoding when its members are mostly a prefix.
 
-/// Entries by their rank.
+/// A set of operation ranks.
 #[derive(Clone, Debug)]
 pub(crate) struct PrefixSet {
     words: Vec<u64>,
@@ -40,7 +40,7 @@ impl PrefixSet {
         }
     }
 
-    /// Appends words that tell this set from every other of the same room.
+    /// Appends an encoding that is unique among sets of the same capacity.
     pub(crate) fn write(&self, key: &mut Vec<u64>) {
         key.push(self.low as u64);
         key.extend(self.words.get(self.low..self.high).unwrap_or_default());

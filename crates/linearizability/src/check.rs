@@ -1,4 +1,4 @@
-//! The checker: parts, races, certificates.
+//! The checker's entry points: partition a history, search, and build a certificate.
 
 use std::collections::BTreeMap;
 
@@ -7,14 +7,14 @@ use crate::race::{Raced, race};
 use crate::shrink::shrink;
 use crate::{Budget, History, Model, Outcome, Reason, Witness};
 
-/// Which engines take part.
+/// The search engines to use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Engines {
-    /// A model's [`shortcut`](crate::Model::shortcut) if it has one; else both, taking turns of
-    /// growing length, until one is done.
+    /// Uses the model's [`shortcut`](crate::Model::shortcut) if it applies. Otherwise interleaves
+    /// both engines, in growing slices, until one finishes.
     #[default]
     Race,
-    /// Wing and Gong's depth-first search with Lowe's memory: good at finding an order.
+    /// Wing and Gong's depth-first search with Lowe's memoization. Good at finding a linearization.
     WingGongLowe,
     /// Lowe's just-in-time linearization, breadth first: good at long histories of few clients.
     JustInTime,
@@ -22,8 +22,8 @@ pub enum Engines {
 
 /// Decides whether `history` is linearizable with respect to `model`.
 ///
-/// Deterministic: the same arguments give the same outcome. Its time follows [`Budget::steps`], its
-/// memory [`Budget::configurations`] for each part and the model's states.
+/// The result is deterministic. Time is bounded by [`Budget::steps`], and memory by
+/// [`Budget::configurations`] per partition plus the model's states.
 pub fn check<M: Model>(
     model: &M,
     history: &History<M::Input, M::Output>,
@@ -51,11 +51,11 @@ pub fn check_with<M: Model>(
     }
 }
 
-/// Decides without a certificate: the time goes into the search alone.
+/// Decides linearizability without spending time on a certificate.
 ///
 /// # Errors
 ///
-/// Why there is no answer.
+/// If the budget runs out.
 pub fn decide<M: Model>(
     model: &M,
     history: &History<M::Input, M::Output>,
@@ -82,7 +82,7 @@ fn split<'a, M: Model>(
     parts.into_values().collect()
 }
 
-/// One order out of one for each part: each operation at the earliest time its part's order allows.
+/// Merges the partitions' linearizations, placing each operation as early as its partition allows.
 fn merge<I, O>(history: &History<I, O>, orders: &[Vec<usize>]) -> Witness {
     let operations = history.operations();
     let mut timed = Vec::new();
@@ -93,7 +93,7 @@ fn merge<I, O>(history: &History<I, O>, orders: &[Vec<usize>]) -> Witness {
             timed.push((now, index));
         }
     }
-    // Stable, so equal times keep the order of their part.
+    // The sort is stable, so ties keep their partition's order.
     timed.sort_by_key(|&(time, _)| time);
     Witness {
         order: timed.into_iter().map(|(_, index)| index).collect(),

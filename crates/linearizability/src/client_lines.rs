@@ -1,9 +1,8 @@
-//! The lines that a client prints as it goes, as `raft-kv clients` does:
-//! `0 :invoke write KEY VALUE`, then `0 :ok`.
+//! Parses the output of `raft-kv clients`: `0 :invoke write KEY VALUE`, then `0 :ok`.
 //!
-//! Its number may be missing where there is one client only. What it asks is `read KEY`,
-//! `write KEY VALUE` or `cas KEY OLD NEW`; the answer is `:ok`, with the value that was read or
-//! with `false` for a comparison that failed, `:fail` or `:info`.
+//! A single client may omit its number. A request is `read KEY`, `write KEY VALUE` or
+//! `cas KEY OLD NEW`. A response is `:fail`, `:info` or `:ok`; the last is followed by the value
+//! read, or by `false` for a failed comparison.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -12,14 +11,14 @@ use crate::edn::{Edn, Value};
 use crate::events::Event;
 use crate::read_error::ReadError;
 
-/// A line in words, and where each begins.
+/// A line, split into words that borrow from its text.
 struct Line<'t> {
     number: usize,
     text: &'t str,
     words: Vec<&'t str>,
 }
 
-/// What a client has asked, for its answer does not say it again.
+/// A client's open request, which the response line does not repeat.
 #[derive(Clone)]
 struct Asked<'t> {
     function: Edn<'t>,
@@ -27,7 +26,7 @@ struct Asked<'t> {
     values: Vec<Edn<'t>>,
 }
 
-/// Whether a text has such lines. In Jepsen's logs what is asked has a colon.
+/// Whether `text` is in this format. Jepsen's logs differ by a colon before the function name.
 pub(crate) fn are_there(text: &str) -> bool {
     let mut lines = text.lines().map(|line| line.split_whitespace());
     lines.any(|mut words| {
@@ -46,7 +45,7 @@ fn is_number(word: &str) -> bool {
     word.bytes().all(|digit| digit.is_ascii_digit())
 }
 
-/// The same as events of registers: each `:value` is `[key value]`. Other lines are passed over.
+/// Converts the lines to register events with `:value [key value]`. Skips unrelated lines.
 pub(crate) fn read(text: &str) -> Result<Vec<Event<'_>>, ReadError> {
     let (mut events, mut open) = (Vec::new(), HashMap::new());
     for (number, text) in text.lines().enumerate() {
@@ -159,8 +158,7 @@ impl<'t> Line<'t> {
         let fields = fields.map(|(name, value)| (self.edn(name, Value::Keyword(name)), value));
         Event {
             edn: self.edn(self.text, Value::Map(fields.into())),
-            // Only a comparison that was answered has `false`; what surely did not happen has no
-            // answer.
+            // `:ok false` is a real response, whereas `:fail` means that the operation never ran.
             fail_is_answer: kind == "fail" && self.words.first() == Some(&":ok"),
             meeting: None,
         }

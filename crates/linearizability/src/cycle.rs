@@ -1,5 +1,5 @@
-//! From answers of a register that contradict each other to the cycle that shows why: each
-//! operation in it must come before the next.
+//! Explains a register counterexample as a cycle of operations, each of which must precede the
+//! next.
 
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::fmt;
@@ -11,18 +11,18 @@ use crate::{Counterexample, History, Operation, Register, RegisterInput, Registe
 /// Why one operation must come before another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Because {
-    /// It had ended before the other began.
+    /// The first returned before the second was invoked.
     Ended,
-    /// The other read what it wrote.
+    /// The second read the value that the first wrote.
     Read,
-    /// It read what the other replaced.
+    /// The first read a value that the second replaced.
     Replaced,
-    /// What the other wrote was still read after it.
+    /// The second's value was still read after the first.
     Overwritten,
 }
 
 impl fmt::Display for Because {
-    /// Words to stand between the two.
+    /// The phrase to put between the two operations.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Ended => "ended before",
@@ -38,11 +38,11 @@ impl fmt::Display for Because {
 pub struct Link {
     /// The operation's index in the history.
     pub operation: usize,
-    /// Why the next one must come after it. After the last comes the first.
+    /// Why this operation must precede the next. The last link leads to the first.
     pub because: Because,
 }
 
-/// A cycle as a sentence, with what each operation is called by its index.
+/// Describes a cycle in one sentence. `name` labels an operation by its index.
 pub fn cycle_in_words(cycle: &[Link], name: impl Fn(usize) -> String) -> String {
     let mut sentence = cycle
         .first()
@@ -58,12 +58,10 @@ pub fn cycle_in_words(cycle: &[Link], name: impl Fn(usize) -> String) -> String 
 type Asked<V> = Operation<RegisterInput<V>, RegisterOutput<V>>;
 
 impl Counterexample {
-    /// Why a register's answers contradict each other: the shortest cycle of operations each of
-    /// which must come before the next, and the last before the first.
+    /// Explains a register counterexample as the shortest cycle of must-precede constraints.
     ///
-    /// There is none where a value was read that nobody wrote, and none is found where two
-    /// operations write the same value, where it takes the refusal of a compare-and-set, or among
-    /// more than 256 operations.
+    /// Returns `None` if a value was read but never written, if two operations write the same
+    /// value, if the contradiction depends on a failed compare-and-set, or beyond 256 operations.
     ///
     /// # Panics
     ///
@@ -79,7 +77,8 @@ impl Counterexample {
             .iter()
             .filter_map(|&index| read(&all[index])?)
             .collect();
-        // Who wrote only after it was read had no say.
+        // Add the writers of all observed values: the counterexample omits those invoked after the
+        // read.
         let wrote = |index: &usize| written(&all[*index]).is_some_and(|value| seen.contains(value));
         let mut unanswered: BTreeSet<_> = (0..all.len()).filter(wrote).collect();
         unanswered.extend(&self.unanswered);
@@ -110,15 +109,15 @@ impl Counterexample {
     }
 }
 
-/// Who must come before whom.
+/// The must-precede relation between operations.
 struct Order {
-    /// Who wrote what each operation read; `Some(None)` is what was there in the beginning.
+    /// The writer of the value that each operation read; `Some(None)` for the initial value.
     sources: Vec<Option<Option<usize>>>,
-    /// Who surely wrote.
+    /// The writes that certainly took effect.
     writers: Vec<usize>,
-    /// Known directly, by who comes before whom.
+    /// The direct edges, indexed as `[before][after]`.
     known: Vec<Vec<Option<Because>>>,
-    /// By any way from one to the other.
+    /// The transitive closure of the edges.
     reaches: Vec<Vec<bool>>,
 }
 
@@ -186,8 +185,8 @@ impl Order {
         (0..self.reaches.len()).any(|place| self.reaches[place][place])
     }
 
-    /// A register has one value at a time: who writes another comes before the write of what is
-    /// read, or after the read. Whether that says something new.
+    /// Infers edges from the rule that any other write must precede a read's source or follow the
+    /// read. Returns whether an edge was added.
     fn conclude(&mut self) -> bool {
         let mut is_new = false;
         for (reader, source) in self.sources.iter().enumerate() {
@@ -213,14 +212,14 @@ impl Order {
         is_new
     }
 
-    /// Each operation of it, and why the next comes after it.
+    /// The shortest cycle, as operations with the reason for their outgoing edge.
     fn shortest_cycle(&self) -> Vec<(usize, Because)> {
         let all = (0..self.known.len()).filter(|&place| self.reaches[place][place]);
         let cycles = all.map(|place| self.way_back(place));
         cycles.min_by_key(Vec::len).unwrap_or_default()
     }
 
-    /// The shortest way from an operation back to it.
+    /// The shortest cycle through `start`, by breadth-first search.
     fn way_back(&self, start: usize) -> Vec<(usize, Because)> {
         let mut before = vec![None; self.known.len()];
         let mut queue = VecDeque::from([start]);
@@ -243,7 +242,7 @@ impl Order {
     }
 }
 
-/// What an operation was told that the register held, if it was told.
+/// The register value that an operation observed, if any.
 fn read<V>(operation: &Asked<V>) -> Option<Option<&V>> {
     match (&operation.input, operation.output()) {
         (RegisterInput::Read, Some(RegisterOutput::Value(value))) => Some(value.as_ref()),
@@ -254,7 +253,7 @@ fn read<V>(operation: &Asked<V>) -> Option<Option<&V>> {
     }
 }
 
-/// What it wrote, or may have.
+/// The value that an operation writes if it takes effect.
 fn written<V>(operation: &Asked<V>) -> Option<&V> {
     match (&operation.input, operation.output()) {
         (RegisterInput::Write(value), _) => Some(value),
@@ -263,5 +262,5 @@ fn written<V>(operation: &Asked<V>) -> Option<&V> {
     }
 }
 
-/// More than any counterexample that a person reads, and quick to go through.
+/// Bounds the cubic closure. Larger counterexamples would be unreadable anyway.
 const OPERATIONS_MAX: usize = 256;

@@ -1,17 +1,16 @@
-//! EDN and JSON, as far as histories need them: what no register can hold is passed over, however
-//! it is written.
+//! A parser for the EDN and JSON in histories. Values that no register can hold are parsed but not
+//! interpreted.
 //!
-//! JSON is read by the same rules: in it a colon stands between a key and its value, and means no
-//! more than a comma does.
+//! JSON uses the same rules, except that a colon is a separator, like a comma.
 
 use std::borrow::Cow;
 
 use crate::read_error::{ReadError, ReadProblem};
 
-/// The deepest nesting of vectors, maps, tags and their like.
+/// The maximum nesting depth of collections and tags.
 pub const DEPTH_MAX: usize = 32;
 
-/// A value, where it starts and how it is written.
+/// A value with its position and source text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Edn<'t> {
     pub(crate) line: usize,
@@ -25,13 +24,13 @@ pub(crate) enum Value<'t> {
     Nil,
     Integer(i64),
     Text(Cow<'t, str>),
-    /// Without its colon.
+    /// A keyword, without its colon.
     Keyword(&'t str),
     /// A vector or a list.
     Vector(Vec<Edn<'t>>),
     Map(Vec<(Edn<'t>, Edn<'t>)>),
     Set,
-    /// Booleans, symbols, characters, and numbers that are no integers of 64 bits.
+    /// A boolean, symbol, character, or number other than an `i64`.
     Word,
 }
 
@@ -48,7 +47,7 @@ impl<'t> Edn<'t> {
         self.error(ReadProblem::Expected(what))
     }
 
-    /// This map with another value under a key that it has.
+    /// Replaces the value of an existing field of this map.
     pub(crate) fn with_field(mut self, name: &str, value: Self) -> Self {
         if let Value::Map(pairs) = &mut self.value
             && let Some((_, old)) = pairs.iter_mut().find(|(key, _)| key.is_named(name))
@@ -58,7 +57,7 @@ impl<'t> Edn<'t> {
         self
     }
 
-    /// The value under a keyword of this map, or under a string, as JSON has it.
+    /// Looks up a map field by keyword or, for JSON, by string.
     pub(crate) fn field(&self, name: &str) -> Option<&Self> {
         let Value::Map(pairs) = &self.value else {
             return None;
@@ -95,8 +94,7 @@ pub(crate) fn read(text: &str) -> Result<Vec<Edn<'_>>, ReadError> {
     Ok(values)
 }
 
-/// Reads the first values of a line, as many as there are but at most `count`, from the character
-/// in this column on.
+/// Reads up to `count` values from `text`, which starts at the given line and column.
 pub(crate) fn read_line(
     text: &str,
     line: usize,
@@ -113,7 +111,7 @@ pub(crate) fn read_line(
 
 struct Reader<'t> {
     text: &'t str,
-    /// In bytes.
+    /// The cursor, as a byte offset.
     at: usize,
     line: usize,
     column: usize,
@@ -156,8 +154,7 @@ impl<'t> Reader<'t> {
         })
     }
 
-    /// What follows a `#`: a set, a tag with its value, or what Clojure prints of things that
-    /// cannot be read again.
+    /// Parses a `#` form: a set, a tagged value, or an unreadable Clojure object.
     fn dispatched(&mut self, depth: usize) -> Result<Value<'t>, ReadError> {
         self.bump();
         match self.peek() {
@@ -246,7 +243,7 @@ impl<'t> Reader<'t> {
             Some('u') => {
                 let first = self.unit().ok_or(error)?;
                 let mut units = vec![first];
-                // Half of a character: the other half follows.
+                // A high surrogate is followed by its low surrogate.
                 if (0xd800..0xdc00).contains(&first) && self.text[self.at..].starts_with("\\u") {
                     self.bump();
                     self.bump();
@@ -292,10 +289,10 @@ impl<'t> Reader<'t> {
         match word.strip_prefix(':') {
             Some(name) if !name.is_empty() => Value::Keyword(name),
             _ if word == "nil" => Value::Nil,
-            // What has no value is `NaN` where a column of numbers was saved.
+            // Tools that export numeric columns write `NaN` for a missing value.
             _ if self.json && (word == "null" || word == "NaN") => Value::Nil,
             _ => {
-                // In JSON a number is the same with a fraction of zeros.
+                // In JSON, `1.0` equals `1`.
                 let zeros =
                     |part: &str| !part.is_empty() && part.bytes().all(|digit| digit == b'0');
                 let whole = word
@@ -307,8 +304,7 @@ impl<'t> Reader<'t> {
         }
     }
 
-    /// Passes over blanks, commas, comments and discarded values; the next character, if there is
-    /// one.
+    /// Skips whitespace, commas, comments and `#_` forms, and returns the next character.
     fn skip_blank(&mut self, depth: usize) -> Result<Option<char>, ReadError> {
         if depth > DEPTH_MAX {
             return Err(self.error(ReadProblem::TooDeep));

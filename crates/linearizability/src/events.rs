@@ -1,4 +1,4 @@
-//! The events of a history, whichever way it is written.
+//! Extracts client events from a history in any supported format.
 
 use std::collections::HashMap;
 
@@ -9,21 +9,21 @@ use crate::order::in_order;
 use crate::read_error::{ReadError, ReadProblem};
 use crate::{EventError, History, Recorder};
 
-/// What a client asked, or what it was told.
+/// An invocation or a completion.
 #[derive(Clone, Debug)]
 pub(crate) struct Event<'t> {
-    /// A map.
+    /// The event's fields, as a map.
     pub(crate) edn: Edn<'t>,
-    /// In Jepsen's logs of 2014 a `:fail` of a compare-and-set says that the value was another.
-    /// Since then it is anything that surely did not happen, as in EDN.
+    /// Whether `:fail` on a compare-and-set means a mismatch, as in Jepsen's 2014 logs. Otherwise
+    /// it means that the operation did not take effect.
     pub(crate) fail_is_answer: bool,
-    /// Events with the same number happened at the same time.
+    /// Events in the same group are simultaneous.
     pub(crate) meeting: Option<usize>,
 }
 
 /// The events of clients in EDN, in JSON or in a log of Jepsen.
 ///
-/// They follow each other or stand in one vector; what is no event of a client is passed over.
+/// Events may be top-level values or elements of one vector. Non-client events are skipped.
 pub(crate) fn events(text: &str) -> Result<Vec<Event<'_>>, ReadError> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let mut is_history = false;
@@ -33,7 +33,7 @@ pub(crate) fn events(text: &str) -> Result<Vec<Event<'_>>, ReadError> {
         read_log(text)?
     } else {
         let values = read(text)?;
-        // Where only a nemesis did something, or nobody, nothing was answered wrongly.
+        // A history without client events is valid, and trivially linearizable.
         is_history = !values.is_empty();
         let flat = values.into_iter().flat_map(|value| match value.value {
             Value::Vector(events) => events,
@@ -76,7 +76,7 @@ fn is_client(event: &Edn<'_>) -> Result<bool, ReadError> {
     Ok(is_client)
 }
 
-/// The number of a client, also where a spreadsheet has made `"0"` or `0.0` of it.
+/// The client's process number. Accepts `"0"` and `0.0`, as spreadsheets export it.
 pub(crate) fn process_of(event: &Edn<'_>) -> Option<u64> {
     let process = event.field("process")?;
     let text = match &process.value {
@@ -90,7 +90,7 @@ pub(crate) fn process_of(event: &Edn<'_>) -> Option<u64> {
     whole.parse().ok().filter(|_| is_whole)
 }
 
-/// Adds an event to what is known of its object.
+/// Feeds an event to its object's recorder.
 pub(crate) fn record<I, O>(
     recorder: &mut Recorder<I, O>,
     event: &Event<'_>,
@@ -130,8 +130,7 @@ pub(crate) fn record<I, O>(
     done.map_err(|error| edn.error(ReadProblem::Event(error)))
 }
 
-/// Whether an event is of several operations at once, as Elle has them: `:value [[:append 8 1] [:r
-/// 9 nil]]`.
+/// Whether an event is an Elle-style transaction: `:value [[:append 8 1] [:r 9 nil]]`.
 fn is_transaction(event: &Edn<'_>) -> bool {
     let is_operation = |item: &Edn<'_>| match &item.value {
         Value::Vector(parts) => parts.first().and_then(Edn::name).is_some(),
@@ -155,14 +154,14 @@ pub(crate) trait Reader {
 
     fn input(&mut self, event: &Edn<'_>) -> Result<Self::Input, ReadError>;
 
-    /// The answer in `event`; `None` if it is to another question.
+    /// The output in `event`; `None` if it does not match the request.
     fn output(
         &mut self,
         asked: &Self::Input,
         event: &Edn<'_>,
     ) -> Result<Option<Self::Output>, ReadError>;
 
-    /// The answer that says why nothing was done, if there is one.
+    /// The output that a `:fail` event represents, if any.
     fn refusal(&self, asked: &Self::Input, event: &Edn<'_>) -> Option<Self::Output> {
         let _ = (asked, event);
         None
@@ -196,9 +195,9 @@ pub(crate) fn required<'e, 't>(
     })
 }
 
-/// Numbers for values that are none.
+/// Interns non-integer values as integers.
 ///
-/// They count up from the smallest; integers of a history that small are refused.
+/// IDs count up from `i64::MIN`, so real integers in that reserved range are rejected.
 #[derive(Debug, Default)]
 pub(crate) struct Numbers {
     by_text: HashMap<String, i64>,
@@ -221,7 +220,7 @@ impl Numbers {
     }
 }
 
-/// How a value is written, if values written alike are the same and others are not.
+/// A value's canonical text. Fails for `nil`, and for maps and sets, whose text is not canonical.
 pub(crate) fn written(value: &Edn<'_>) -> Result<String, ReadError> {
     match &value.value {
         Value::Nil | Value::Map(_) | Value::Set => {

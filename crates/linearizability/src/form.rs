@@ -1,37 +1,38 @@
-//! What a history is of. The same text may be read as one register whose values are pairs, or as
-//! several: a wrong guess gives a wrong verdict.
+//! Detects a history's data model. The same text can describe one register of pairs or several
+//! registers, and a wrong guess gives a wrong verdict.
 
 use crate::edn::{Edn, Value};
 use crate::events::{events, required};
 use crate::read_error::ReadError;
 
-/// What a history is of, as its events show.
+/// A history's data model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Form {
     /// One register: [`nullable_register_history`](crate::nullable_register_history).
     Register,
-    /// One for each key, each `:value` being `[key value]`:
+    /// One register per key, with `:value [key value]`:
     /// [`nullable_registers`](crate::nullable_registers).
     Registers,
-    /// One whose `:value` is `[version value]`:
+    /// One register with `:value [version value]`:
     /// [`versioned_register_history`](crate::versioned_register_history).
     VersionedRegister,
-    /// One for each key, with `[key [version value]]`:
+    /// One register per key, with `:value [key [version value]]`:
     /// [`versioned_registers`](crate::versioned_registers).
     VersionedRegisters,
-    /// Strings under keys: [`key_value_history`](crate::key_value_history).
+    /// A string key-value store: [`key_value_history`](crate::key_value_history).
     KeyValue,
 }
 
-/// Says what a history is of.
+/// Detects a history's data model.
 ///
-/// What a read asks tells: `nil` of one register, `[key nil]` of one among several, `[nil nil]` of
-/// one with a version. Where nothing is read, a written value that is no pair tells the same.
+/// A read invocation decides: its value is `nil` for one register, `[key nil]` for several, and
+/// `[nil nil]` for a versioned one. Without reads, a written value that is not a pair means one
+/// register.
 ///
 /// # Errors
 ///
-/// The first event that cannot be read, or that contradicts those before it; or if nothing tells.
+/// If an event is malformed or contradicts earlier ones, or if the model is ambiguous.
 pub fn form(text: &str) -> Result<Form, ReadError> {
     let events = events(text)?;
     let (mut by_reads, mut by_writes, mut pair) = (None, None, None);
@@ -94,7 +95,7 @@ fn of_read(value: &Edn<'_>) -> Form {
     }
 }
 
-/// A version is not known before the answer.
+/// In a versioned history, the version in an invocation is always `nil`.
 fn of_write(value: &Edn<'_>) -> Option<Form> {
     let Some((first, second)) = pair(value) else {
         return Some(Form::Register);

@@ -1,33 +1,33 @@
-//! What clients did, and when.
+//! Histories: timed operations of concurrent clients.
 
 use std::collections::HashMap;
 
 /// One operation of one client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation<I, O> {
-    /// The client; only shown to people, never used to decide.
+    /// The client's ID, used only for display.
     pub process: u64,
-    /// What was asked for.
+    /// The request.
     pub input: I,
-    /// When it was asked for, in any unit that all clients share.
+    /// The invocation time, in any unit that all clients share.
     pub invoked: u64,
-    /// What came back and when; `None` if nothing did, so that it may take effect at any later time
-    /// or never.
+    /// The response. `None` for a pending operation, which may take effect at any later time or
+    /// never.
     pub response: Option<Response<O>>,
 }
 
 impl<I, O> Operation<I, O> {
-    /// The answer, if one came.
+    /// The output, unless the operation is pending.
     pub fn output(&self) -> Option<&O> {
         self.response.as_ref().map(|response| &response.output)
     }
 
-    /// When the answer came, if one did.
+    /// The return time, unless the operation is pending.
     pub fn returned(&self) -> Option<u64> {
         self.response.as_ref().map(|response| response.returned)
     }
 
-    /// The same without what it owns.
+    /// Borrows the input and output.
     pub fn as_ref(&self) -> Operation<&I, &O> {
         Operation {
             process: self.process,
@@ -44,13 +44,13 @@ impl<I, O> Operation<I, O> {
 /// The end of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Response<O> {
-    /// The answer.
+    /// The operation's result.
     pub output: O,
-    /// When it came. An operation invoked at this very time still counts as concurrent.
+    /// The return time. An operation invoked at exactly this time counts as concurrent.
     pub returned: u64,
 }
 
-/// Operations whose times are in order. Those without a response are pending.
+/// A list of operations, none of which returns before it is invoked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct History<I, O> {
     operations: Vec<Operation<I, O>>,
@@ -80,17 +80,17 @@ impl<I, O> History<I, O> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("operation {index} returns before it is invoked")]
 pub struct ReturnsBeforeInvoked {
-    /// Its place in the list.
+    /// The operation's index in the history.
     pub index: usize,
 }
 
-/// Builds a history from events in the order in which they happened; time is their count.
+/// Builds a history from events in chronological order, using a logical clock.
 #[derive(Clone, Debug)]
 pub struct Recorder<I, O> {
     operations: Vec<Option<Operation<I, O>>>,
     open: HashMap<u64, usize>,
     now: u64,
-    /// Which events the last one happened together with.
+    /// The tie group of the last event.
     meeting: Option<usize>,
     stands_still: bool,
 }
@@ -108,11 +108,11 @@ impl<I, O> Default for Recorder<I, O> {
 }
 
 impl<I, O> Recorder<I, O> {
-    /// `process` asks for `input`.
+    /// Records that `process` invokes `input`.
     ///
     /// # Errors
     ///
-    /// [`EventError::Busy`] if it still waits for an answer.
+    /// [`EventError::Busy`] if it already has an open operation.
     pub fn invoke(&mut self, process: u64, input: I) -> Result<(), EventError> {
         if self.open.contains_key(&process) {
             return Err(EventError::Busy { process });
@@ -128,11 +128,11 @@ impl<I, O> Recorder<I, O> {
         Ok(())
     }
 
-    /// `process` is answered `output`.
+    /// Records that the operation of `process` returns `output`.
     ///
     /// # Errors
     ///
-    /// [`EventError::Idle`] if it asked for nothing.
+    /// [`EventError::Idle`] if it has no open operation.
     pub fn respond(&mut self, process: u64, output: O) -> Result<(), EventError> {
         let index = self.close(process)?;
         let returned = self.tick();
@@ -142,34 +142,33 @@ impl<I, O> Recorder<I, O> {
         Ok(())
     }
 
-    /// `process` learns that its operation did not and will not take effect: the history forgets
-    /// it.
+    /// Removes the operation of `process`, which is known never to take effect.
     ///
     /// # Errors
     ///
-    /// [`EventError::Idle`] if it asked for nothing.
+    /// [`EventError::Idle`] if it has no open operation.
     pub fn fail(&mut self, process: u64) -> Result<(), EventError> {
         let index = self.close(process)?;
         self.operations[index] = None;
         Ok(())
     }
 
-    /// `process` gives up waiting: its operation may take effect at any later time, or never.
+    /// Leaves the operation of `process` pending: it may take effect at any later time, or never.
     ///
     /// # Errors
     ///
-    /// [`EventError::Idle`] if it asked for nothing.
+    /// [`EventError::Idle`] if it has no open operation.
     pub fn abandon(&mut self, process: u64) -> Result<(), EventError> {
         self.close(process).map(|_| ())
     }
 
-    /// What `process` waits for.
+    /// The input of the open operation of `process`.
     pub fn waiting(&self, process: u64) -> Option<&I> {
         let operation = self.operations[*self.open.get(&process)?].as_ref();
         operation.map(|operation| &operation.input)
     }
 
-    /// The history so far; who still waits is pending.
+    /// Returns the history. Open operations become pending.
     pub fn finish(self) -> History<I, O> {
         History {
             operations: self.operations.into_iter().flatten().collect(),
@@ -182,7 +181,7 @@ impl<I, O> Recorder<I, O> {
             .ok_or(EventError::Idle { process })
     }
 
-    /// Events of one meeting happen at one time: the next one is of this.
+    /// Sets the next event's tie group. Consecutive events in one group share a timestamp.
     pub(crate) fn meet(&mut self, meeting: Option<usize>) {
         self.stands_still = meeting.is_some() && meeting == self.meeting;
         self.meeting = meeting;
@@ -197,13 +196,13 @@ impl<I, O> Recorder<I, O> {
 /// An event that cannot follow those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EventError {
-    /// A client asks again before it is answered.
+    /// A client invokes an operation while another is open.
     #[error("process {process} still waits for an answer")]
     Busy {
         /// The client.
         process: u64,
     },
-    /// A client is answered what it never asked.
+    /// A client completes an operation that it never invoked.
     #[error("process {process} has asked for nothing")]
     Idle {
         /// The client.

@@ -10,8 +10,7 @@ use crate::edn::{Edn, Value, read_line};
 use crate::events::Event;
 use crate::read_error::ReadError;
 
-/// The operations among the lines of a log; what else was logged is passed over, and so is what the
-/// nemesis did.
+/// Extracts the client operations from a log, skipping nemesis events and other lines.
 pub(crate) fn read_log(text: &str) -> Result<Vec<Event<'_>>, ReadError> {
     let mut events = Vec::new();
     for (number, line) in text.lines().enumerate() {
@@ -36,8 +35,8 @@ pub(crate) fn read_log(text: &str) -> Result<Vec<Event<'_>>, ReadError> {
     Ok(events)
 }
 
-/// Whether a text is no EDN or JSON: there a history begins with a bracket. So may a log, with a
-/// time.
+/// Whether `text` is a log rather than EDN or JSON. A leading `[` is ambiguous, since it may start
+/// a timestamp.
 pub(crate) fn is_log(text: &str) -> bool {
     match text.trim_start().chars().next() {
         Some('[') => text.lines().any(|line| operation(line).is_some()),
@@ -46,7 +45,7 @@ pub(crate) fn is_log(text: &str) -> bool {
     }
 }
 
-/// The part of a line from a client's number on, if it has one.
+/// The rest of a line from its process number, if the line is an operation.
 fn operation(line: &str) -> Option<&str> {
     let printed = match line.rfind("jepsen.") {
         Some(logger) => {

@@ -1,8 +1,8 @@
 //! The breadth-first engine: Lowe's just-in-time linearization.
 //!
-//! Events are taken in order of time. An operation happens only when its own return or that of a
-//! concurrent one demands it, so a configuration is a state and which of the *open* operations have
-//! happened: memory follows the number of open operations and not the length of the history.
+//! Events are processed in time order. An operation is linearized only when its own return, or that
+//! of a concurrent one, requires it. A configuration is therefore a state plus the set of *open*
+//! operations already linearized, and its size does not depend on the history's length.
 
 use rustc_hash::FxHashSet;
 
@@ -10,7 +10,7 @@ use crate::Model;
 use crate::links::{Node, events};
 use crate::machine::{Answer, Machine, StateId, Turn};
 
-/// The search, which can rest between any two steps.
+/// The search state, which can be suspended between steps.
 #[derive(Debug)]
 pub(crate) struct Jit {
     events: Vec<Node>,
@@ -18,21 +18,21 @@ pub(crate) struct Jit {
     position: usize,
     /// Open entries by slot.
     slots: Vec<Option<usize>>,
-    /// By entry, while it is open.
+    /// The slot of each open entry.
     slot_of: Vec<usize>,
-    /// What is possible after the events done.
+    /// The configurations reachable after the processed events.
     configurations: Vec<Configuration>,
     expansion: Option<Expansion>,
-    /// Every configuration's order, from its end.
+    /// The linearizations of all configurations, as backward-linked lists.
     trace: Vec<Happened>,
 }
 
-/// A state and who of the open operations has happened.
+/// A model state and the set of open operations already linearized.
 #[derive(Clone, Debug)]
 pub(crate) struct Configuration {
     pub(crate) state: StateId,
     pub(crate) happened: Slots,
-    /// The end of its order in [`Jit::trace`], if anything happened.
+    /// The tail of this configuration's linearization in [`Jit::trace`].
     last: Option<usize>,
 }
 
@@ -42,7 +42,7 @@ struct Happened {
     before: Option<usize>,
 }
 
-/// The way to all configurations in which an entry has happened that now returns.
+/// The worklist for finding all configurations in which a returning entry is linearized.
 #[derive(Debug, Default)]
 struct Expansion {
     to_expand: Vec<Configuration>,
@@ -57,7 +57,7 @@ impl Jit {
         Self::from_states(machine, [(state, Vec::new())])
     }
 
-    /// Starts where any of `states` is possible, in which those entries have already happened.
+    /// Starts from any of `states`, each with the entries already linearized in it.
     ///
     /// The entries named must be pending and be invoked before all others.
     pub(crate) fn from_states<M: Model>(
@@ -84,7 +84,7 @@ impl Jit {
         }
     }
 
-    /// Searches until the turn's steps are spent (`None`) or the answer is found.
+    /// Searches until there is a result or the slice's steps run out (`None`).
     pub(crate) fn advance<M: Model>(
         &mut self,
         machine: &mut Machine<'_, M>,
@@ -112,7 +112,7 @@ impl Jit {
         Some(Answer::Yes(self.order(last)))
     }
 
-    /// All that is possible after the last event, each with the pending entries that have happened.
+    /// The possible final states, each with the pending entries linearized in it.
     pub(crate) fn ends(&self) -> impl Iterator<Item = (StateId, Vec<usize>)> {
         self.configurations.iter().map(|configuration| {
             let open = self.slots.iter().enumerate();
@@ -139,7 +139,7 @@ impl Jit {
         self.configurations = self.expansion.take().expect("just expanded").done;
     }
 
-    /// Finds every configuration in which `op` has happened; `Some` to stop before that.
+    /// Finds every configuration in which `op` is linearized. Returns `Some` if it must stop early.
     #[expect(
         clippy::option_option,
         reason = "stopping without an answer is not going on"
@@ -192,8 +192,7 @@ impl Jit {
 }
 
 impl Expansion {
-    /// Files `configuration` if its `target` has happened; else lets each open operation happen
-    /// next.
+    /// Keeps `configuration` if `target` is linearized in it; otherwise queues its successors.
     fn take<M: Model>(
         &mut self,
         mut configuration: Configuration,
@@ -201,7 +200,7 @@ impl Expansion {
         mover: &mut Mover<'_, '_, '_, M>,
     ) {
         if configuration.happened.contains(target) {
-            // The slot will be another's.
+            // Free the slot for reuse.
             configuration.happened.remove(target);
             if self
                 .is_done
@@ -218,7 +217,7 @@ impl Expansion {
     }
 }
 
-/// What moving a configuration needs.
+/// The context for computing successor configurations.
 struct Mover<'a, 'm, 't, M: Model> {
     machine: &'a mut Machine<'m, M>,
     turn: &'a mut Turn<'t>,
@@ -228,8 +227,8 @@ struct Mover<'a, 'm, 't, M: Model> {
 }
 
 impl<M: Model> Mover<'_, '_, '_, M> {
-    /// Lets everything open happen that may happen now and never changes a state: whatever comes
-    /// later, it can come first.
+    /// Linearizes every read-only operation that is legal now. This is always safe, since it cannot
+    /// affect later operations.
     fn settle(&mut self, configuration: &mut Configuration) {
         for (slot, op) in self.slots.iter().enumerate() {
             let Some(op) = op.filter(|op| self.machine.is_pure(*op)) else {
@@ -283,7 +282,7 @@ impl<M: Model> Mover<'_, '_, '_, M> {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Slots {
     first: u64,
-    /// Without zeros at its end, so that equal sets are equal.
+    /// Has no trailing zeros, so that equal sets compare equal.
     rest: Vec<u64>,
 }
 

@@ -1,38 +1,38 @@
-//! Strings under keys, with get, put and append.
+//! A string key-value store with get, put and append.
 
 use crate::pieces::unique_pieces;
 use crate::{Model, Operation, Shortcut};
 
-/// A map from keys to strings, each at first empty; every key is a part.
+/// A map from keys to initially empty strings, partitioned by key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeyValue;
 
-/// What a client asks of one key.
+/// A request for one key.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct KeyValueInput {
     /// The key.
     pub key: String,
-    /// What to do with its value.
+    /// The operation on a key's value.
     pub request: KeyValueRequest,
 }
 
-/// What to do with a value.
+/// The operation on a key's value.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum KeyValueRequest {
-    /// Tell it.
+    /// Reads the value.
     Get,
-    /// Replace it.
+    /// Replaces the value.
     Put(String),
-    /// Add to its end.
+    /// Appends to the value.
     Append(String),
 }
 
-/// What a store answers.
+/// A key-value store's response.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum KeyValueOutput {
-    /// To a get: the value.
+    /// The value that a get returned.
     Value(String),
-    /// To a put or an append.
+    /// A put or append completed.
     Done,
 }
 
@@ -68,7 +68,7 @@ impl Model for KeyValue {
             (KeyValueRequest::Append(value), Some(KeyValueOutput::Done) | None) => {
                 next.push([state, value.as_str()].concat());
             }
-            // An answer to some other question.
+            // The response does not match the request type.
             _ => {}
         }
     }

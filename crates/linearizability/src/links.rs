@@ -1,10 +1,9 @@
-//! The invocations and returns of a part as a doubly linked list, from which an operation can be
-//! lifted and put back.
+//! A partition's invocations and returns as a doubly linked list, with reversible removal.
 
 use crate::Model;
 use crate::machine::Entry;
 
-/// What a node stands for.
+/// An event of the entry with the given index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Node {
     Invocation(usize),
@@ -16,10 +15,10 @@ pub(crate) enum Node {
 #[derive(Clone, Debug)]
 pub(crate) struct Links {
     nodes: Vec<Node>,
-    /// By node; the node after the last is both ends.
+    /// Each node's successor. An extra sentinel node is both head and tail.
     after: Vec<usize>,
     before: Vec<usize>,
-    /// By entry.
+    /// Each entry's invocation node.
     invocation: Vec<usize>,
     returning: Vec<Option<usize>>,
 }
@@ -73,7 +72,7 @@ impl Links {
         }
     }
 
-    /// Undoes [`lift`](Self::lift); the last lifted goes back first.
+    /// Undoes [`lift`](Self::lift). Calls must be in LIFO order.
     pub(crate) fn put_back(&mut self, op: usize) {
         if let Some(returning) = self.returning[op] {
             self.link(returning);

@@ -1,5 +1,4 @@
-//! The operations of one part and the states they lead to, with each state and each transition
-//! computed once.
+//! One partition's state space, with interned states and memoized transitions.
 
 use std::rc::Rc;
 
@@ -9,7 +8,7 @@ use crate::{Model, Operation, Response};
 
 /// One operation, as both engines see it.
 pub(crate) struct Entry<'a, M: Model> {
-    /// Its index in the history.
+    /// The operation's index in the history.
     pub(crate) index: usize,
     pub(crate) input: &'a M::Input,
     pub(crate) output: Option<&'a M::Output>,
@@ -29,7 +28,7 @@ impl<'a, M: Model> Entry<'a, M> {
         }
     }
 
-    /// What it was made of, for a process that matters to nobody.
+    /// Converts back to an operation, with a dummy process ID.
     pub(crate) fn operation(&self) -> Operation<&'a M::Input, &'a M::Output> {
         Operation {
             process: 0,
@@ -49,27 +48,27 @@ impl<M: Model> Clone for Entry<'_, M> {
     }
 }
 
-/// A state by its number.
+/// The index of an interned state.
 pub(crate) type StateId = usize;
 
-/// Where an operation leads from a state.
+/// The successors of a state under an operation.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Next {
-    /// It cannot answer so here.
+    /// The operation's output is illegal in this state.
     Nowhere,
-    /// To one state.
+    /// One successor.
     To(StateId),
-    /// To those in this range of [`Machine::choice`]; at least two.
+    /// Two or more successors; see [`Machine::choice`].
     Choices { first: usize, count: usize },
 }
 
-/// A part: entries in order of invocation, and what is known of the model on them.
+/// A partition's entries in invocation order, with cached model transitions.
 pub(crate) struct Machine<'a, M: Model> {
     model: &'a M,
     pub(crate) entries: Vec<Entry<'a, M>>,
-    /// By entry: leaves every state as it was.
+    /// Whether each entry is read-only.
     pure: Vec<bool>,
-    /// By entry, pending ones only: the last one before it that asks the same.
+    /// For each pending entry, the previous pending entry with the same input.
     twin: Vec<Option<usize>>,
     states: Vec<Rc<M::State>>,
     ids: FxHashMap<Rc<M::State>, StateId>,
@@ -79,8 +78,7 @@ pub(crate) struct Machine<'a, M: Model> {
 }
 
 impl<'a, M: Model> Machine<'a, M> {
-    /// Keeps those of `entries` that can matter: a pending operation that changes nothing explains
-    /// nothing.
+    /// Drops pending read-only operations, which cannot affect the verdict.
     pub(crate) fn new(model: &'a M, mut entries: Vec<Entry<'a, M>>) -> Self {
         entries.retain(|e| e.returned.is_some() || !model.never_changes(e.input, None));
         entries.sort_by_key(|e| e.invoked);
@@ -130,13 +128,13 @@ impl<'a, M: Model> Machine<'a, M> {
         &self.states[id]
     }
 
-    /// Whether `op` leaves every state as it was.
+    /// Whether `op` is read-only.
     pub(crate) fn is_pure(&self, op: usize) -> bool {
         self.pure[op]
     }
 
-    /// A pending operation that need not be tried before this one: they ask the same, so whichever
-    /// comes first may as well be the one invoked first.
+    /// An earlier pending operation with the same input. The two are interchangeable, so the search
+    /// linearizes them only in invocation order.
     pub(crate) fn twin(&self, op: usize) -> Option<usize> {
         self.twin[op]
     }
@@ -174,7 +172,7 @@ impl<'a, M: Model> Machine<'a, M> {
                 Next::Nowhere
             };
         }
-        // What nobody saw and changed nothing need not have happened.
+        // A pending operation that leaves the state unchanged need not be linearized.
         let unseen = entry.returned.is_none();
         for next in nexts.drain(..) {
             let id = self.intern(next);
@@ -192,28 +190,28 @@ impl<'a, M: Model> Machine<'a, M> {
     }
 }
 
-/// What an engine found out about a part.
+/// An engine's result for one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Answer {
     /// Linearizable in this order of entries.
     Yes(Vec<usize>),
-    /// Not linearizable; if known, not even up to the return of this entry, given the answers of
-    /// what was open then.
+    /// Not linearizable. If known, holds the entry at whose return the search failed, given the
+    /// outputs of the operations open at that point.
     No(Option<usize>),
     /// Too many configurations.
     Full,
 }
 
-/// The bounds of one turn of an engine.
+/// The budget for one slice of an engine's search.
 #[derive(Debug)]
 pub(crate) struct Turn<'a> {
-    /// What is left.
+    /// The remaining steps.
     pub(crate) steps: &'a mut u64,
     pub(crate) configurations: usize,
 }
 
 impl Turn<'_> {
-    /// Pays for one step; false if nothing is left.
+    /// Consumes one step. Returns `false` if none is left.
     pub(crate) fn pay(&mut self) -> bool {
         let left = self.steps.checked_sub(1);
         *self.steps = left.unwrap_or(0);

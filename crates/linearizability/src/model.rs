@@ -1,4 +1,4 @@
-//! What an object does, one operation at a time.
+//! Sequential specifications.
 
 use std::collections::BTreeMap;
 use std::hash::Hash;
@@ -7,31 +7,29 @@ use crate::{Operation, Witness};
 
 /// A sequential specification: which states an operation may lead to, one operation at a time.
 ///
-/// Histories over several independent objects name the object by [`part`](Self::part).
-/// Linearizability is local (Herlihy and Wing 1990, theorem 1), so each part is checked alone, at a
-/// fraction of the cost.
+/// A history over independent objects is partitioned by [`part`](Self::part). Linearizability is
+/// local (Herlihy and Wing 1990, theorem 1), so each partition is checked alone, at a fraction of
+/// the cost.
 pub trait Model {
-    /// What a client asks for.
+    /// An operation's request.
     type Input: Eq + Hash;
-    /// What it is told.
+    /// An operation's response.
     type Output;
-    /// The state of one part.
+    /// The state of one partition.
     type State: Clone + Eq + Hash;
     /// Names an independent object; `()` if there is only one.
     type Part: Ord;
 
-    /// Says which object `input` is for. It may not depend on anything but `input`.
+    /// The partition that `input` belongs to. Must depend only on `input`.
     fn part(&self, input: &Self::Input) -> Self::Part;
 
-    /// The state of every part before the first operation.
+    /// The initial state of every partition.
     fn initial(&self) -> Self::State;
 
-    /// Pushes each state in which `input`, applied to `state`, may leave the part having answered
-    /// `output`.
+    /// Pushes each state that can result from applying `input` to `state` and returning `output`.
     ///
-    /// Pushes nothing if `state` cannot answer so, and several states if the object is
-    /// nondeterministic. `None` is the answer nobody saw: push the outcome of every answer that is
-    /// possible.
+    /// Pushes nothing if `output` is illegal, and several states if the object is nondeterministic.
+    /// `None` means that the output is unknown: push the states for every possible output.
     fn step(
         &self,
         state: &Self::State,
@@ -40,17 +38,16 @@ pub trait Model {
         next: &mut Vec<Self::State>,
     );
 
-    /// Says that an operation that answered `output` leaves *every* state as it was.
+    /// Whether an operation that returned `output` leaves *every* state unchanged.
     ///
-    /// True for reads and for failed compare-and-sets; it may always be false, at the price of a
-    /// longer search. Saying true of an operation that does change a state makes verdicts wrong.
+    /// True for reads and failed compare-and-sets. Returning `false` is always safe but slows the
+    /// search; a wrong `true` makes verdicts wrong.
     fn never_changes(&self, input: &Self::Input, output: Option<&Self::Output>) -> bool {
         let _ = (input, output);
         false
     }
 
-    /// Decides operations on one part if they are of a kind that needs no search; by default, there
-    /// is none.
+    /// Decides one partition without a search, if possible. By default it never applies.
     fn shortcut(&self, part: &[Operation<&Self::Input, &Self::Output>]) -> Shortcut {
         let _ = part;
         Shortcut::NotApplicable
@@ -60,18 +57,18 @@ pub trait Model {
 /// A decision without a search.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Shortcut {
-    /// Linearizable, in this order of indexes into what was asked.
+    /// Linearizable, in this order of indices into the partition.
     Linearizable(Witness),
     /// Not linearizable.
     NotLinearizable,
-    /// They are not of the kind that can be decided so: search.
+    /// The shortcut does not apply, so a search is needed.
     NotApplicable,
 }
 
-/// The parts of a model checked together, as one object.
+/// Checks all partitions of a model together, as one object.
 ///
-/// Slower and never more precise: for objects whose parts turn out not to be independent, and to
-/// test that they are.
+/// This is slower and never more precise. Use it if the partitions turn out not to be independent,
+/// or to test that they are.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Joined<M>(pub M);
 

@@ -8,12 +8,11 @@ use crate::jit::Jit;
 use crate::machine::{Answer, Entry, Machine, Turn};
 use crate::{EventError, Model, Operation, Response};
 
-/// Checks events as they come.
+/// Checks events incrementally.
 ///
-/// Each part keeps a window of operations. When none of them waits any more (each is answered or
-/// abandoned), the window is checked from every state that was possible before it, and all that is
-/// kept is every state possible after it and the abandoned operations. Feed events in the order in
-/// which they happened.
+/// Each partition buffers a window of operations. Once all have returned or been abandoned, the
+/// window is checked from every possible start state. Only the possible end states and the
+/// abandoned operations are retained. Feed events in chronological order.
 #[derive(Debug)]
 pub struct Online<M: Model> {
     model: M,
@@ -26,14 +25,14 @@ pub struct Online<M: Model> {
 /// [`OnlineError`] for a model's operations.
 type Rejected<M> = OnlineError<<M as Model>::Input, <M as Model>::Output>;
 
-/// Bounds on what one part may keep and cost.
+/// Memory and time limits per partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OnlineLimits {
-    /// Operations in a window, with those abandoned before it.
+    /// Maximum operations in a window, including those abandoned earlier.
     pub window: usize,
-    /// Configurations, and states between windows.
+    /// Maximum configurations, and states between windows.
     pub configurations: usize,
-    /// Steps for a window.
+    /// Maximum search steps per window.
     pub steps: u64,
 }
 
@@ -51,8 +50,7 @@ impl Default for OnlineLimits {
 struct Part<M: Model> {
     /// Abandoned operations first, in order of invocation.
     window: Vec<Slot<M>>,
-    /// What may be before the window: a state, and which of the operations abandoned before it have
-    /// happened.
+    /// The possible start states, each with the abandoned operations already linearized.
     before: Vec<(M::State, Vec<usize>)>,
     waiting: HashMap<u64, usize>,
 }
@@ -74,7 +72,7 @@ impl<M: Model> Online<M>
 where
     M::Part: Clone,
 {
-    /// Nothing has happened yet.
+    /// Creates a checker with an empty history.
     pub fn new(model: M, limits: OnlineLimits) -> Self {
         Self {
             model,
@@ -85,12 +83,12 @@ where
         }
     }
 
-    /// `process` asks for `input`.
+    /// Records that `process` invokes `input`.
     ///
     /// # Errors
     ///
-    /// [`OnlineError::Event`] if it still waits; [`OnlineError::Window`] if the part is full:
-    /// nothing is recorded then.
+    /// [`OnlineError::Event`] if it has an open operation, or [`OnlineError::Window`] if the window
+    /// is full. Nothing is recorded in either case.
     pub fn invoke(&mut self, process: u64, input: M::Input) -> Result<(), Rejected<M>> {
         if self.open.contains_key(&process) {
             return Err(OnlineError::Event(EventError::Busy { process }));
@@ -115,7 +113,7 @@ where
         Ok(())
     }
 
-    /// `process` is answered `output`.
+    /// Records that the operation of `process` returns `output`.
     ///
     /// # Errors
     ///
@@ -130,7 +128,7 @@ where
         })
     }
 
-    /// `process` learns that its operation never takes effect.
+    /// Records that the operation of `process` never takes effect.
     ///
     /// # Errors
     ///
@@ -139,28 +137,28 @@ where
         self.end(process, |slot| *slot = None)
     }
 
-    /// `process` gives up waiting.
+    /// Records that `process` stops waiting for its operation.
     ///
     /// # Errors
     ///
-    /// [`OnlineError::Event`] if it asked for nothing. If this ends a window:
-    /// [`OnlineError::Violation`] with the window if it is not linearizable, [`OnlineError::Steps`]
-    /// or [`OnlineError::Configurations`] if that could not be found out. After the latter three
-    /// the part starts afresh in the state where nothing has happened.
+    /// [`OnlineError::Event`] if it has no open operation. If this completes a window:
+    /// [`OnlineError::Violation`] if the window is not linearizable, and [`OnlineError::Steps`] or
+    /// [`OnlineError::Configurations`] if a limit is hit. These three reset the partition to its
+    /// initial state.
     pub fn abandon(&mut self, process: u64) -> Result<(), Rejected<M>> {
         self.end(process, |_| ())
     }
 
-    /// Operations kept at present: the memory in use.
+    /// The number of buffered operations, a measure of memory use.
     pub fn kept(&self) -> usize {
         self.parts.values().map(|part| part.window.len()).sum()
     }
 
-    /// Checks what is left, counting as abandoned whatever waits.
+    /// Checks the remaining windows, treating open operations as abandoned.
     ///
     /// # Errors
     ///
-    /// As [`abandon`](Self::abandon), for the first part that has one.
+    /// As [`abandon`](Self::abandon), for the first partition that fails.
     pub fn finish(mut self) -> Result<(), Rejected<M>> {
         for part in self.parts.values_mut() {
             part.retire(&self.model, self.limits)?;
@@ -200,7 +198,7 @@ impl<M: Model> Part<M> {
         }
     }
 
-    /// Checks the window and keeps what is possible after it.
+    /// Checks the window and keeps its possible end states.
     fn retire(&mut self, model: &M, limits: OnlineLimits) -> Result<(), Rejected<M>> {
         let entries = self.window.iter().enumerate();
         let entries = entries.filter_map(|(at, slot)| Some(Entry::new(at, slot.as_ref()?)));
@@ -230,7 +228,7 @@ impl<M: Model> Part<M> {
             Some(Answer::Full) => return Err(OnlineError::Configurations),
             None => return Err(OnlineError::Steps),
         }
-        // The abandoned entries move to the front; the states after name them by their new places.
+        // Abandoned entries move to the front, so renumber them in the end states.
         let mut moved = vec![0; machine.entries.len()];
         let mut pending = 0;
         for (op, entry) in machine.entries.iter().enumerate() {
@@ -267,8 +265,7 @@ pub enum OnlineError<I, O> {
     /// The event cannot follow those before it.
     #[error("{0}")]
     Event(EventError),
-    /// The part's window has [`OnlineLimits::window`] operations and some still wait or were
-    /// abandoned.
+    /// A window holds [`OnlineLimits::window`] operations, some of them open or abandoned.
     #[error("too many operations in a window")]
     Window,
     /// The window has more than [`OnlineLimits::configurations`].
@@ -277,8 +274,7 @@ pub enum OnlineError<I, O> {
     /// The window takes more than [`OnlineLimits::steps`].
     #[error("the budget of steps was used up")]
     Steps,
-    /// The part is not linearizable: no state possible before these operations explains their
-    /// answers.
+    /// These operations cannot be linearized from any possible start state.
     #[error("not linearizable: {} operations have no explanation", .0.len())]
     Violation(Vec<Operation<I, O>>),
 }

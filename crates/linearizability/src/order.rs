@@ -1,8 +1,7 @@
-//! Events in the order in which they happened, also where the logs of several clients were put one
-//! after the other.
+//! Sorts events chronologically, for example after several clients' logs were concatenated.
 //!
-//! As a rule that is the order of the text. Where the times go back in it, the times count; without
-//! any, the indexes.
+//! Text order is kept unless `:time` decreases, in which case events are sorted by it. Without any
+//! `:time`, the same applies to `:index`.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,9 +48,9 @@ pub(crate) fn in_order(events: Vec<Event<'_>>) -> Result<Vec<Event<'_>>, ReadErr
     Ok(events)
 }
 
-/// Events of one time. An operation that begins when another ends is concurrent with it, so
-/// invocations come first, as far as those of one client keep their order. Where several clients go
-/// on at that time, nothing that meets there has an order.
+/// Orders events with equal timestamps. An operation invoked just as another returns is concurrent
+/// with it, so invocations go first, subject to each client's own order. If several clients both
+/// return and invoke at this time, all the events become one tie group.
 fn meet<'e, 't: 'e>(number: usize, same: impl Iterator<Item = &'e Event<'t>>) -> Vec<Event<'t>> {
     let mut clients: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for event in same {
@@ -91,12 +90,12 @@ fn meet<'e, 't: 'e>(number: usize, same: impl Iterator<Item = &'e Event<'t>>) ->
     first
 }
 
-/// What an event says of when it happened.
+/// An event's `:time` or `:index`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Stamp {
-    /// In billionths.
+    /// A fixed-point number with nine decimal places.
     Number(i128),
-    /// As ISO 8601 has it, whose order is that of the text.
+    /// An ISO 8601 timestamp, which sorts lexicographically.
     Text(String),
 }
 
@@ -113,7 +112,7 @@ impl Stamp {
             .or_else(|| is_date.then(|| Self::Text(text.to_owned())))
     }
 
-    /// Nothing if they cannot be compared.
+    /// Returns `None` if the formats differ.
     fn order(&self, other: &Self) -> Option<Ordering> {
         match (self, other) {
             (Self::Number(one), Self::Number(other)) => Some(one.cmp(other)),
@@ -140,7 +139,7 @@ fn stamps(events: &[Event<'_>], name: &str) -> Vec<Option<Stamp>> {
     let all: Vec<_> = events.iter().map(stamp).collect();
     let known: Vec<_> = all.iter().flatten().collect();
     let comparable = known.windows(2).all(|two| two[0].order(two[1]).is_some());
-    // Of times that are written in several ways nothing is known.
+    // Ignore timestamps in mixed formats.
     if comparable {
         all
     } else {
@@ -148,7 +147,7 @@ fn stamps(events: &[Event<'_>], name: &str) -> Vec<Option<Stamp>> {
     }
 }
 
-/// The first event whose stamp is before an earlier one's.
+/// The first event whose timestamp decreases.
 fn goes_back(stamps: &[Option<Stamp>]) -> Option<usize> {
     let mut last: Option<&Stamp> = None;
     stamps.iter().position(|stamp| {

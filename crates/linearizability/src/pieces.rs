@@ -1,10 +1,10 @@
-//! Strings of which every piece can be told from the others, decided without a search.
+//! Decides key-value histories without a search when the written pieces are distinguishable.
 //!
-//! Such a string tells who made it: its end is what was appended last, before that comes what was
-//! appended before, and so on to a put or to nothing. Where several wrote the same, the times
-//! usually leave one of them. An append that somebody saw is then a compare-and-set from the string
-//! before it to the one after. After one that nobody saw, the string is replaced before anybody
-//! looks, so it may as well be a write. What is left is a register whose values are written once.
+//! A string that was read then identifies its writers: its suffix is the last append, and so on
+//! back to a put or the empty string. Timestamps usually disambiguate writers of equal pieces. An
+//! observed append acts as a compare-and-set from the old string to the new one. An unobserved
+//! append is overwritten before any read, so it acts as a write. The result is a register history
+//! with unique values.
 
 use rustc_hash::{FxBuildHasher, FxHashMap};
 
@@ -16,20 +16,19 @@ use crate::{
 
 type Asked<'a> = Operation<&'a KeyValueInput, &'a KeyValueOutput>;
 
-/// The same, asked of a register that holds the strings' numbers.
+/// An operation on a register that holds string IDs.
 type Numbered = Operation<RegisterInput<usize>, RegisterOutput<usize>>;
 
-/// How many lengths the appended pieces may have: each is looked for at a string's end.
+/// Maximum number of distinct append lengths, each of which is tried as a suffix.
 const LENGTHS_MAX: usize = 64;
 
-/// How many operations may write the same.
+/// Maximum number of operations that write the same piece.
 const ALIKE_MAX: usize = 8;
 
-/// The string that was there first; others have the number of the operation that made them, and one
-/// more.
+/// The ID of the initial string. Any other string's ID is its writer's index plus one.
 const EMPTY: usize = 0;
 
-/// Decides the operations on one key, if what was read tells who wrote it.
+/// Decides one key's operations, if each read identifies its writers.
 pub(crate) fn unique_pieces(part: &[Asked<'_>]) -> Shortcut {
     match as_register(part) {
         Ok(operations) => {
@@ -40,7 +39,7 @@ pub(crate) fn unique_pieces(part: &[Asked<'_>]) -> Shortcut {
     }
 }
 
-/// The same history of a register, or the answer.
+/// Translates to a register history, or returns an early verdict.
 fn as_register(part: &[Asked<'_>]) -> Result<Vec<Numbered>, Shortcut> {
     let mut strings = Strings::written(part).ok_or(Shortcut::NotApplicable)?;
     let read = strings.read()?;
@@ -50,7 +49,7 @@ fn as_register(part: &[Asked<'_>]) -> Result<Vec<Numbered>, Shortcut> {
                 let value = RegisterOutput::Value(Some(read[index]));
                 (RegisterInput::Read, value)
             }
-            // An answer to some other question.
+            // The response does not match the request type.
             (KeyValueRequest::Get, _) | (_, Some(KeyValueOutput::Value(_))) => {
                 return Err(Shortcut::NotLinearizable);
             }
@@ -68,21 +67,21 @@ fn as_register(part: &[Asked<'_>]) -> Result<Vec<Numbered>, Shortcut> {
     part.iter().enumerate().map(translate).collect()
 }
 
-/// What was written, and the strings that it made as far as somebody saw them.
+/// The written pieces, and the observed strings that they produced.
 struct Strings<'a> {
     part: &'a [Asked<'a>],
-    /// The last to write a piece; `alike` leads to the others.
+    /// The last writer of each piece. `alike` links to earlier ones.
     writers: FxHashMap<(Way, &'a [u8]), usize>,
     alike: Vec<Option<usize>>,
-    /// Of what was appended.
+    /// The distinct lengths of appended pieces.
     lengths: Vec<usize>,
-    /// From then on the string is not empty.
+    /// The earliest return of a write, after which the string cannot be empty.
     first_return: u64,
-    /// By operation.
+    /// The string that each operation produced, if observed.
     made: Vec<Option<Made<'a>>>,
 }
 
-/// Whether a piece takes the place of the string or comes after it.
+/// Whether a piece replaces or extends the string.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Way {
     Put,
@@ -93,14 +92,14 @@ enum Way {
 #[derive(Clone, Copy, Debug)]
 struct Made<'a> {
     text: &'a [u8],
-    /// The number of the string before.
+    /// The ID of the previous string.
     before: usize,
-    /// When the last of all who wrote at it was invoked.
+    /// The latest invocation time among the string's writers.
     invoked: u64,
 }
 
 impl<'a> Strings<'a> {
-    /// `None` if too much is alike, or empty.
+    /// Indexes the writes. Returns `None` for an empty piece or if a limit is exceeded.
     fn written(part: &'a [Asked<'a>]) -> Option<Self> {
         let mut strings = Self {
             part,
@@ -130,7 +129,7 @@ impl<'a> Strings<'a> {
         Some(strings)
     }
 
-    /// Finds out how all that was read was made; by operation, the number of what it read.
+    /// Attributes every string read to its writers, and returns each operation's string ID.
     fn read(&mut self) -> Result<Vec<usize>, Shortcut> {
         let mut reads = Vec::with_capacity(self.part.len());
         for (index, operation) in self.part.iter().enumerate() {
@@ -140,7 +139,7 @@ impl<'a> Strings<'a> {
                 reads.push((response.returned, index, text.as_bytes()));
             }
         }
-        // The earlier a string was seen, the fewer may have written it.
+        // Start with the earliest reads, which have the fewest candidate writers.
         reads.sort_unstable();
         let mut read = vec![EMPTY; self.part.len()];
         for (returned, index, text) in reads {
@@ -149,7 +148,7 @@ impl<'a> Strings<'a> {
         Ok(read)
     }
 
-    /// The number of a string that was read by `returned`, having noted how it was made.
+    /// Records the writers of a string that was read by time `returned`, and returns its ID.
     fn trace(&mut self, text: &'a [u8], returned: u64) -> Result<usize, Shortcut> {
         let (mut unknown, mut length, mut number) = (Vec::new(), text.len(), EMPTY);
         while length > 0 {
@@ -173,8 +172,7 @@ impl<'a> Strings<'a> {
         Ok(number)
     }
 
-    /// Whether others may have made a known string once more by `returned`: each of its pieces,
-    /// from the put on.
+    /// Whether unattributed writes could have rebuilt a known string by time `returned`.
     fn may_be_made_again(&self, string: &[u8], returned: u64) -> Result<bool, Shortcut> {
         let mut length = string.len();
         while length > 0 {
@@ -191,7 +189,7 @@ impl<'a> Strings<'a> {
         Ok(true)
     }
 
-    /// Where the last piece of a string begins: an error if there is none, or more than one.
+    /// The offset of a string's last piece. Fails if there is none or it is ambiguous.
     fn last_piece(&self, string: &[u8]) -> Result<usize, Shortcut> {
         let starts = self
             .lengths
@@ -207,8 +205,8 @@ impl<'a> Strings<'a> {
         }
     }
 
-    /// Notes who made `string`, whose last piece begins at `start`, from the one with the number
-    /// `before`; its number.
+    /// Finds the write that turned string `before` into `string`, whose last piece is at `start`.
+    /// Returns the new string's ID.
     fn choose(
         &mut self,
         string: &'a [u8],
@@ -223,7 +221,7 @@ impl<'a> Strings<'a> {
         let mut writers = self.who_ended(string, start).filter(|&writer| {
             let operation = &self.part[writer];
             let to_nothing = start == 0 && written(operation) == Some((Way::Append, string));
-            // An operation happens once.
+            // Each write takes effect at most once.
             self.made[writer].is_none()
                 && operation.invoked <= returned
                 && operation
@@ -245,7 +243,7 @@ impl<'a> Strings<'a> {
         Ok(writer + 1)
     }
 
-    /// All who may have made `string` if its last piece begins at `start`.
+    /// The candidate writers of the last piece of `string`, which is at `start`.
     fn who_ended(&self, string: &[u8], start: usize) -> impl Iterator<Item = usize> {
         let put = (start == 0).then(|| self.who_wrote(Way::Put, string));
         let appended = self.who_wrote(Way::Append, &string[start..]);
@@ -261,7 +259,7 @@ impl<'a> Strings<'a> {
         self.writers.contains_key(&(way, piece))
     }
 
-    /// What the put or append at `index` is to a register, and its answer.
+    /// The register input and output equivalent to the put or append at `index`.
     fn write(&self, index: usize) -> (RegisterInput<usize>, RegisterOutput<usize>) {
         let new = index + 1;
         match (written(&self.part[index]), self.made[index]) {

@@ -1,23 +1,22 @@
-//! Both engines on one part, taking turns.
+//! Interleaves the two search engines until one finishes.
 
 use crate::jit::Jit;
 use crate::machine::{Answer, Entry, Machine, Turn};
 use crate::wgl::Wgl;
 use crate::{Budget, Engines, Model, Reason, Shortcut, Witness};
 
-/// Steps of the first turn.
+/// The number of steps in the first slice.
 const FIRST_TURN: u64 = 4096;
 
-/// The breadth-first engine gets one step for so many of the other, which is usually the first to
-/// know.
+/// Depth-first steps per breadth-first step. The depth-first engine usually finishes first.
 const BREADTH_FIRST_SHARE: u64 = 4;
 
-/// A part and the engines at work on it.
+/// A partition and its running engines.
 pub(crate) struct Race<'a, M: Model> {
     machine: Machine<'a, M>,
     wgl: Option<Wgl>,
     jit: Option<Jit>,
-    /// The breadth-first engine starts once the other has not been done in its first turn.
+    /// The breadth-first engine starts only if the other does not finish in its first slice.
     jit_waits: bool,
 }
 
@@ -32,7 +31,8 @@ impl<'a, M: Model> Race<'a, M> {
         }
     }
 
-    /// Gives the engines `slice` steps of `steps`, one of them fewer; `None` if neither is done.
+    /// Runs each engine for its share of `slice`, charged to `steps`. Returns `None` if neither
+    /// finishes.
     pub(crate) fn turn(
         &mut self,
         slice: u64,
@@ -68,7 +68,7 @@ impl<'a, M: Model> Race<'a, M> {
         self.wgl.is_none() && self.jit.is_none()
     }
 
-    /// Speaks of the history's operations, where engines speak of entries.
+    /// Maps an engine's entry indices back to the history.
     fn decision(&self, answer: Answer) -> Decision {
         let index = |op: usize| self.machine.entries[op].index;
         match answer {
@@ -79,17 +79,17 @@ impl<'a, M: Model> Race<'a, M> {
     }
 }
 
-/// What a race found out, in terms of the history.
+/// The verdict for one partition, in terms of the history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Decision {
     /// Linearizable, in this order of operations.
     Yes(Vec<usize>),
-    /// Not; if known, not even up to the return at this time, given the answers of what was invoked
-    /// by then.
+    /// Not linearizable. If known, holds the return time at which the search failed, given the
+    /// outputs of the operations invoked by then.
     No(Option<u64>),
 }
 
-/// Lets one engine work; it leaves the race when it is full.
+/// Runs one engine for a slice, and drops it if it hits the configuration limit.
 fn run<E>(
     engine: &mut Option<E>,
     slice: u64,
@@ -112,13 +112,13 @@ fn run<E>(
     answer
 }
 
-/// Races all parts at once, so that a contradiction in one ends the work on every other.
+/// Searches all partitions round-robin, so that a violation in one ends the work on the others.
 ///
-/// Answers each part's order, or which part contradicts itself.
+/// Returns each partition's linearization, or the partition that has none.
 ///
 /// # Errors
 ///
-/// Why some part is undecided, while no other contradicts itself.
+/// If the budget runs out before a verdict.
 pub(crate) fn race<'a, M: Model>(
     model: &'a M,
     parts: Vec<Vec<Entry<'a, M>>>,
@@ -152,9 +152,9 @@ pub(crate) fn race<'a, M: Model>(
     full.map_or(Ok(Raced::Yes(orders)), Err)
 }
 
-/// Decides a part without a search, if its model can, for a step for each operation.
+/// Tries the model's shortcut, charging one step per operation.
 ///
-/// Only where both engines may be used: tests of one engine mean that engine.
+/// Skipped if a single engine was requested, so that tests exercise that engine.
 fn shortcut<M: Model>(
     model: &M,
     entries: &[Entry<'_, M>],
@@ -176,11 +176,11 @@ fn shortcut<M: Model>(
     }
 }
 
-/// What races on all parts found out.
+/// The combined verdict for all partitions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Raced {
     /// All are linearizable, in these orders.
     Yes(Vec<Vec<usize>>),
-    /// This one is not; `until` as in [`Decision::No`].
+    /// This partition is not linearizable; `until` is as in [`Decision::No`].
     No { part: usize, until: Option<u64> },
 }

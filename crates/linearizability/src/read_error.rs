@@ -1,23 +1,23 @@
-//! What can be wrong with a history's text, and where.
+//! Parse errors.
 
 use crate::EventError;
 
-/// A place in a text and what is wrong there.
+/// A parse error with its position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}, column {column}: {problem}")]
 pub struct ReadError {
-    /// From 1.
+    /// The 1-based line number.
     pub line: usize,
-    /// In characters, from 1.
+    /// The 1-based column, in characters.
     pub column: usize,
-    /// What is wrong.
+    /// The kind of parse error.
     pub problem: ReadProblem,
 }
 
-/// What is wrong with a text.
+/// The kind of parse error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadProblem {
-    /// Something else belongs here.
+    /// Unexpected input; holds a description of the expected input.
     #[error("expected {0}")]
     Expected(&'static str),
     /// An integer does not fit 64 bits.
@@ -29,7 +29,7 @@ pub enum ReadProblem {
     /// The event cannot follow those before it.
     #[error("{0}")]
     Event(EventError),
-    /// The answer is to another question than its process asked.
+    /// The response does not match the process's open request.
     #[error("process {process}: the response does not match its request")]
     WrongAnswer {
         /// The client.

@@ -1,20 +1,18 @@
-//! Compare-and-sets that did not take effect, put where the register holds something else than they
-//! expected.
+//! Places failed compare-and-sets in a linearization, at points where their comparison fails.
 
 use std::ops::Range;
 
 use crate::Operation;
 
-/// A compare-and-set that did not take effect, and the number of the value it expected, if that was
-/// ever written.
+/// A failed compare-and-set, with the ID of its expected value if that was ever written.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Refusal {
     pub(crate) index: usize,
     pub(crate) expected: Option<usize>,
 }
 
-/// Inserts `refusals` into a legal `order` of operations, of which `held` says where each value is
-/// held; `None` if this order has no place for one of them. Another may.
+/// Inserts `refusals` into the legal `order`. `held` gives the range of positions in which each
+/// value is current. Returns `None` if one does not fit, although another order might work.
 pub(crate) fn insert<I, O>(
     operations: &[Operation<I, O>],
     order: Vec<usize>,
@@ -32,8 +30,8 @@ pub(crate) fn insert<I, O>(
     let (invoked_before, returned_after) = bounds(order.iter().map(|index| span(*index)));
     refusals.sort_by_key(|refusal| span(refusal.index).0);
     let mut placed: Vec<(usize, usize)> = Vec::with_capacity(refusals.len());
-    // What has returned goes before what is invoked later. Each takes the first place it can, which
-    // leaves most to others.
+    // Respect real-time order. Greedily taking the earliest position leaves the most room for
+    // others.
     let mut returning = Vec::from_iter(0..refusals.len());
     returning.sort_by_key(|place| span(refusals[*place].index).1);
     let (mut returned, mut first) = (returning.into_iter().peekable(), 0);
@@ -62,7 +60,7 @@ pub(crate) fn insert<I, O>(
     Some(merge(order, placed))
 }
 
-/// For each place in an order the latest invocation before it, and the earliest return after it.
+/// For each position in an order, the latest invocation before it and the earliest return after it.
 fn bounds(order: impl DoubleEndedIterator<Item = (u64, u64)> + Clone) -> (Vec<u64>, Vec<u64>) {
     let latest = order.clone().scan(0, |latest, (invoked, _)| {
         *latest = invoked.max(*latest);
@@ -78,7 +76,7 @@ fn bounds(order: impl DoubleEndedIterator<Item = (u64, u64)> + Clone) -> (Vec<u6
     (before, after)
 }
 
-/// Of those with the same place, the one invoked first comes first.
+/// Merges `placed` into `order`, breaking ties by invocation time.
 fn merge(order: Vec<usize>, mut placed: Vec<(usize, usize)>) -> Vec<usize> {
     placed.sort_by_key(|(place, _)| *place);
     let mut merged = Vec::with_capacity(order.len() + placed.len());

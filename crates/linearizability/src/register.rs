@@ -5,38 +5,38 @@ use std::hash::Hash;
 use crate::unique::unique_writes_after;
 use crate::{Model, Operation, Shortcut};
 
-/// A register that holds a value or, at first, nothing. Several of them: see
-/// [`KeyValue`](crate::KeyValue) for how to part.
+/// A single register, which may start empty. See [`KeyValue`](crate::KeyValue) for an example of
+/// partitioning by key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Register<V> {
-    /// What it holds before the first write.
+    /// The value before the first write.
     pub initial: Option<V>,
 }
 
-/// What a client asks of a register.
+/// A register operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum RegisterInput<V> {
-    /// Tell the value.
+    /// Reads the value.
     Read,
-    /// Replace it.
+    /// Replaces the value.
     Write(V),
-    /// Replace it if it is as expected.
+    /// Replaces the value if it equals `expected`.
     CompareAndSet {
-        /// The value wanted before.
+        /// The value to compare with.
         expected: V,
-        /// The value after.
+        /// The value to store.
         new: V,
     },
 }
 
-/// What a register answers.
+/// A register's response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum RegisterOutput<V> {
-    /// To a read: the value, if there is one.
+    /// The value that a read returned, if any.
     Value(Option<V>),
-    /// To a write.
+    /// A write completed.
     Written,
-    /// To a compare-and-set: whether the value was as expected.
+    /// Whether a compare-and-set succeeded.
     Swapped(bool),
 }
 

@@ -1,20 +1,19 @@
-//! From "not linearizable" to the few answers that contradict each other.
+//! Shrinks a non-linearizable history to a small counterexample.
 //!
-//! Leaving out an operation that changed something would invent contradictions (a read of a value
-//! nobody wrote). What may be done to a history without making a linearizable one not linearizable:
-//! cut it off at some time; forget an answer, so that the operation may have happened any time
-//! later or never; leave out what never changes a state.
+//! Dropping a write could invent violations, such as a read of a value never written. Only steps
+//! that preserve linearizability are used: truncating the history, making a completed operation
+//! pending, and dropping a read-only operation.
 
 use crate::machine::Entry;
 use crate::race::{Raced, race};
 use crate::{Budget, Counterexample, Engines, Model};
 
-/// Steps that one attempt at a smaller counterexample may take, at first and in the end.
+/// Step limits per shrink attempt, for coarse and for precise passes.
 const ATTEMPT: u64 = 100_000;
 const LAST_ATTEMPT: u64 = 2_000_000;
 
-/// Shrinks a part that is not linearizable; if known, not even up to the return at time `until`,
-/// given the answers of all operations that were invoked by then.
+/// Shrinks a non-linearizable partition. `until`, if known, is the return time at which the search
+/// failed.
 pub(crate) fn shrink<M: Model>(
     model: &M,
     part: &[Entry<'_, M>],
@@ -54,11 +53,11 @@ struct Shrinker<'a, M> {
 }
 
 impl<M: Model> Shrinker<'_, M> {
-    /// The shortest beginning that is not linearizable: if one is, so is every shorter one.
+    /// Finds the shortest non-linearizable prefix by bisection; linearizability is prefix-closed.
     fn shortest<'e>(&mut self, part: &[Entry<'e, M>]) -> Vec<Entry<'e, M>> {
         let mut returns: Vec<u64> = part.iter().filter_map(|e| e.returned).collect();
         returns.sort_unstable();
-        // Invariant: not linearizable until `returns[high]`; what is not known counts as
+        // Invariant: the prefix up to `returns[high]` is not linearizable. Undecided counts as
         // linearizable.
         let (mut low, mut high) = (0, returns.len() - 1);
         while low < high {
@@ -72,7 +71,7 @@ impl<M: Model> Shrinker<'_, M> {
         cut(part, returns[high])
     }
 
-    /// Forgets answers, many at a time at first, while what is left is not linearizable.
+    /// Drops responses in ever smaller batches while the violation persists.
     fn weaken(&mut self, entries: &mut Vec<Entry<'_, M>>) {
         let mut size = entries.len().div_ceil(2);
         while size > 1 {
@@ -81,13 +80,14 @@ impl<M: Model> Shrinker<'_, M> {
         }
     }
 
-    /// Forgets answers one at a time. Whether each one left is needed: an answer needed once stays
-    /// so when others go.
+    /// Drops responses one at a time, and returns whether the result is known to be minimal. One
+    /// pass suffices, since a needed response stays needed.
     fn minimize(&mut self, entries: &mut Vec<Entry<'_, M>>) -> bool {
         self.weaken_by(1, LAST_ATTEMPT, entries)
     }
 
-    /// Tries each run of `size` operations; false if some attempt took too long.
+    /// Tries to drop the responses of each run of `size` operations. Returns `false` if an attempt
+    /// was undecided.
     fn weaken_by(&mut self, size: usize, steps: u64, entries: &mut Vec<Entry<'_, M>>) -> bool {
         let mut all_known = true;
         let mut first = 0;
@@ -98,7 +98,7 @@ impl<M: Model> Shrinker<'_, M> {
                 all_known &= fails.is_some();
                 if fails == Some(true) {
                     *entries = weaker;
-                    // What follows has moved up where something went altogether.
+                    // Retry this index, since removals shift later entries down.
                     continue;
                 }
             }
@@ -107,8 +107,7 @@ impl<M: Model> Shrinker<'_, M> {
         all_known
     }
 
-    /// `entries` without the answers of `count` of them; those that never change anything go
-    /// altogether.
+    /// Makes `count` entries from `first` pending, and removes the read-only ones among them.
     fn forget<'e>(
         &self,
         entries: &[Entry<'e, M>],
@@ -129,7 +128,7 @@ impl<M: Model> Shrinker<'_, M> {
         weaker
     }
 
-    /// Whether `entries` are not linearizable, if that can be found out.
+    /// Whether `entries` are non-linearizable; `None` if undecided within `steps`.
     fn fails(&mut self, entries: &[Entry<'_, M>], steps: u64) -> Option<bool> {
         let mut steps = steps.min(self.budget.steps);
         let granted = steps;
@@ -149,14 +148,14 @@ fn answers<M: Model>(entries: &[Entry<'_, M>]) -> usize {
     entries.iter().filter(|e| e.returned.is_some()).count()
 }
 
-/// The beginning up to the last answer to an operation invoked by `time`, or all.
+/// The prefix up to the last response of any operation invoked by `time`; everything for `None`.
 fn with_answers<'e, M: Model>(part: &[Entry<'e, M>], time: Option<u64>) -> Vec<Entry<'e, M>> {
     let begun = |e: &&Entry<'e, M>| time.is_none_or(|time| e.invoked <= time);
     let last = part.iter().filter(begun).filter_map(|e| e.returned).max();
     last.map_or_else(|| part.to_vec(), |last| cut(part, last))
 }
 
-/// What had been invoked by `time`, with only those answers that had come.
+/// The history as of `time`, in which operations that return later are pending.
 fn cut<'e, M: Model>(part: &[Entry<'e, M>], time: u64) -> Vec<Entry<'e, M>> {
     let begun = part.iter().filter(|e| e.invoked <= time).cloned();
     let cut = begun.map(|mut entry| {

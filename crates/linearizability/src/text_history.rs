@@ -1,4 +1,4 @@
-//! Histories as text: which events there are for a register, and which for strings under keys.
+//! Parses register and key-value histories from text.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -13,25 +13,25 @@ use crate::{
 /// A history of a register of integers.
 pub type RegisterHistory = History<RegisterInput<i64>, RegisterOutput<i64>>;
 
-/// A history of a register of anything, as it was written.
+/// A register history whose values are kept as source text.
 pub type TextRegisterHistory = History<RegisterInput<String>, RegisterOutput<String>>;
 
-/// A history of strings under keys.
+/// A history of a string key-value store.
 pub type KeyValueHistory = History<KeyValueInput, KeyValueOutput>;
 
 /// Reads events such as `{:process 0, :type :invoke, :f :append, :key "7", :value "x"}`, with
 /// `:get`, `:put` and `:append`.
 ///
-/// The events follow each other or stand in one vector, in EDN or in JSON (`{"process": 0, "type":
-/// "invoke", ...}`). `:fail` is an operation that never happened, `:info` one that may happen at
-/// any later time; events of a process that is no number, such as `:nemesis`, are passed over, and
-/// so are other keys of the maps, whatever stands there. A value of `nil` is a missing key, which
-/// holds the empty string.
+/// Events are top-level values or elements of one vector, in EDN or JSON
+/// (`{"process": 0, "type": "invoke", ...}`). `:fail` marks an operation that never took effect,
+/// and `:info` one that may do so at any later time. Unknown fields and events of non-numeric
+/// processes such as `:nemesis` are skipped. A `nil` value is a missing key, which reads as the
+/// empty string.
 ///
 /// # Errors
 ///
-/// The first place that cannot be read, an event that cannot follow those before it, or a text
-/// without any operation of a client. Time and memory are linear in the text.
+/// On a syntax error, an impossible event sequence, or text that contains no history. Time and
+/// memory are linear in the input.
 pub fn key_value_history(text: &str) -> Result<KeyValueHistory, ReadError> {
     history(text, KeyValues)
 }
@@ -40,7 +40,7 @@ pub fn key_value_history(text: &str) -> Result<KeyValueHistory, ReadError> {
 /// `:read`, `:write` and `:cas`.
 ///
 /// As [`key_value_history`] otherwise; Jepsen's `history.edn`, `history.txt` and `jepsen.log` are
-/// read alike. Values that are no integers, such as `"a"` and `:a`, become numbers that count up
+/// read alike. Values that are not integers, such as `"a"` and `:a`, become numbers that count up
 /// from the smallest of 64 bits; [`text_register_history`] keeps them as they are.
 ///
 /// # Errors
@@ -60,13 +60,13 @@ pub fn text_register_history(text: &str) -> Result<TextRegisterHistory, ReadErro
     history(text, Registers::of(written))
 }
 
-/// How [`nullable_register_history`] writes the value that is none.
+/// The representation of `nil` in [`nullable_register_history`].
 pub const NIL: &str = "nil";
 
 /// As [`text_register_history`], where `nil` is a value like any other: [`NIL`].
 ///
-/// So a compare-and-set of `[nil 1]` is read, which sets what is not there yet. A register that
-/// holds nothing at first is then one whose `initial` is `NIL`.
+/// This allows a compare-and-set of `[nil 1]`, which creates the value. Model an initially empty
+/// register by setting its `initial` to `NIL`.
 ///
 /// # Errors
 ///
@@ -94,8 +94,8 @@ pub(crate) fn written_or_nil(value: &Edn<'_>) -> Result<String, ReadError> {
 /// Reads a log of one register that Jepsen printed, of any version: the same as
 /// [`register_history`].
 ///
-/// In the logs of 2014 a `:fail` of a `:cas` is the answer that the comparison failed; in later
-/// ones, as in `history.edn`, it is whatever surely did not happen.
+/// In 2014 logs, `:fail` on a `:cas` means that the comparison failed. In later logs and in
+/// `history.edn`, it means that the operation did not take effect.
 ///
 /// # Errors
 ///
@@ -107,10 +107,10 @@ pub fn jepsen_log(text: &str) -> Result<RegisterHistory, ReadError> {
 /// Reads events of many registers, as Jepsen's `independent` makes them: each `:value` is `[key
 /// value]`.
 ///
-/// `{:process 0, :type :invoke, :f :cas, :value [17 [1 2]]}` asks register 17. Keys are integers,
-/// strings or keywords, and become text; where `1` and `"1"` are both there, the later one keeps
-/// its quotes. Each register's history is checked by itself; linearizability is local (Herlihy and
-/// Wing 1990, section 3.2). As [`register_history`] otherwise.
+/// `{:process 0, :type :invoke, :f :cas, :value [17 [1 2]]}` addresses register 17. Keys are
+/// integers, strings or keywords, and become text; where `1` and `"1"` are both there, the later
+/// one keeps its quotes. Each register's history is checked by itself; linearizability is local
+/// (Herlihy and Wing 1990, section 3.2). As [`register_history`] otherwise.
 ///
 /// # Errors
 ///
@@ -122,13 +122,13 @@ pub fn independent_registers(text: &str) -> Result<BTreeMap<String, RegisterHist
 
 pub(crate) type ByKey<I, O> = BTreeMap<String, History<I, O>>;
 
-/// The histories of one kind of object under each key.
+/// Splits keyed events into one history per key.
 pub(crate) fn registers<R: Reader>(
     text: &str,
     mut reader: R,
 ) -> Result<ByKey<R::Input, R::Output>, ReadError> {
     let (mut recorders, mut names) = (BTreeMap::new(), Names::default());
-    // Whom each client has asked: an operation without an answer may have no `:value` any more.
+    // Each client's last key, since `:fail` and `:info` events may omit `:value`.
     let mut asked: HashMap<u64, String> = HashMap::new();
     for mut event in events(text)? {
         let (process, value) = (process_of(&event.edn), event.edn.field("value"));
@@ -157,7 +157,7 @@ pub(crate) fn registers<R: Reader>(
 
 const PAIR: &str = "a key and a value in brackets";
 
-/// Whether an event says what an operation did.
+/// Whether the event's type is neither `:fail` nor `:info`.
 fn is_answer(event: &Edn<'_>) -> bool {
     !matches!(
         event.field("type").and_then(Edn::name),
@@ -165,11 +165,11 @@ fn is_answer(event: &Edn<'_>) -> bool {
     )
 }
 
-/// What keys are called: as text without quotes or colon, unless another one is called so already.
-/// `"1"`, `:1` and `1` are three keys.
+/// Assigns display names to keys. Quotes and colons are stripped unless the name is taken, since
+/// `"1"`, `:1` and `1` are distinct keys.
 #[derive(Default)]
 struct Names {
-    /// How the key of each name is written.
+    /// The source text of each name's key.
     written: HashMap<String, String>,
 }
 
@@ -244,8 +244,8 @@ impl Reader for KeyValues {
     }
 }
 
-/// What a read asks of one register is `nil`; `[key nil]` and `[nil nil]` say that a value is
-/// something else than it seems.
+/// Detects `[key nil]` and `[nil nil]`, which mark a keyed or versioned read rather than a plain
+/// one.
 fn is_pair_with_nil(value: &Edn<'_>) -> bool {
     matches!(&value.value, Value::Vector(items) if items.len() == 2 && items[1].value == Value::Nil)
 }
@@ -253,10 +253,10 @@ fn is_pair_with_nil(value: &Edn<'_>) -> bool {
 const ONE_REGISTER: &str = "values of one register: [key value] belongs to several, which are read as `registers`, and [version value] to a \
                             register with versions";
 
-/// Registers whose values are read so.
+/// Reads register events, parsing values with `F`.
 pub(crate) struct Registers<F> {
     value: F,
-    /// `nil` is one of them.
+    /// Whether `nil` is an ordinary value.
     is_nullable: bool,
 }
 
@@ -324,7 +324,7 @@ impl<V, F: FnMut(&Edn<'_>) -> Result<V, ReadError>> Reader for Registers<F> {
     }
 
     fn refusal(&self, asked: &RegisterInput<V>, event: &Edn<'_>) -> Option<RegisterOutput<V>> {
-        // Without its values it is an error's, and nothing is known of the comparison.
+        // Without its value pair, the event reports an error rather than a failed comparison.
         let is_pair =
             |value: &Edn<'_>| matches!(&value.value, Value::Vector(items) if items.len() == 2);
         let is_answer = matches!(asked, RegisterInput::CompareAndSet { .. })
@@ -495,13 +495,12 @@ mod tests {
         assert!(!judge([10, 20], [70, 80], "nil"));
         assert!(judge([10, 20], [70, 80], "1"));
         assert!(judge([10, 20], [5, 8], "nil"));
-        // What begins when another ends is concurrent with it.
+        // An operation invoked just as another returns is concurrent with it.
         assert!(judge([10, 20], [20, 30], "nil"));
         assert!(!judge([10, 20], [21, 30], "nil"));
     }
 
-    /// Both clients go on at 20: nobody can tell whose first operation was over when the other's
-    /// second began.
+    /// Both clients return and invoke at time 20, so the order across clients is unknown.
     #[test]
     fn clients_that_go_on_at_the_same_time_are_in_no_order() {
         let event = |process: i32, kind: &str, f: &str, value: &str, time: i32| {
@@ -545,7 +544,7 @@ mod tests {
         let sorted = of([":index 2", ":index 3", ":index 0", ":index 1"]).unwrap();
         assert_eq!(first(sorted), 1);
         assert_eq!(first(of([""; 4]).unwrap()), 0);
-        // The order of the text is right, whatever a clock says by a hair.
+        // Increasing times keep the text order.
         let whole = of([":time 1", ":time 2", ":time 3", ":time 4"]).unwrap();
         assert_eq!(first(whole), 0);
         for (more, why) in [
@@ -636,8 +635,7 @@ mod tests {
         }
     }
 
-    /// A read that comes after a write, and does not see it, in every way in which such a history
-    /// is written.
+    /// A stale read, in every supported format.
     #[test]
     fn one_history_is_the_same_however_it_is_written() {
         let events = [

@@ -1,16 +1,15 @@
-//! A history as a page for people: one row for each client, one bar for each operation.
+//! Renders a history as HTML: one row per client, one bar per operation.
 
 use std::collections::BTreeMap;
 use std::fmt::{Debug, Write};
 
 use crate::{History, Operation, Outcome};
 
-/// Draws `history` and what `outcome` says of it as one HTML page that needs nothing else: no
-/// script, no style from elsewhere.
+/// Renders `history` and its `outcome` as a self-contained HTML page without scripts.
 ///
-/// Time is drawn by rank, so that every event has the same room. In a linearizable history each bar
-/// shows its place in the witness; in one that is not, the answers that contradict each other are
-/// red, and operations without a say are pale. Size is linear in the history.
+/// Events are evenly spaced. In a linearizable history, each bar shows its position in the witness.
+/// Otherwise the contradicting operations are red and irrelevant ones are pale. The page's size is
+/// linear in the history.
 ///
 /// # Panics
 ///
@@ -54,7 +53,7 @@ pub fn timeline<I: Debug, O: Debug>(history: &History<I, O>, outcome: &Outcome) 
     page
 }
 
-/// Room of one event.
+/// The width of one event, in em.
 const EM: usize = 4;
 
 const HEAD: &str = "<!doctype html>
@@ -76,7 +75,7 @@ body{font:13px sans-serif}
 #[derive(Clone, Copy)]
 struct Mark {
     class: &'static str,
-    /// From 1.
+    /// The 1-based position in the witness.
     place: Option<usize>,
 }
 

@@ -1,10 +1,9 @@
-//! Registers whose every value is written once, decided without a search.
+//! Decides register histories with unique written values, without a search.
 //!
-//! After Gibbons and Korach, "Testing shared memories", 1997, section 4: a value is held once, from
-//! its write to the next. A compare-and-set that took effect reads one value and writes another at
-//! the same moment, so it ties the two together: values tied so are held one after the other, and
-//! are a [`Run`]. Runs are put in order by their zones; the compare-and-sets that did not take
-//! effect then go where another value is held.
+//! Follows Gibbons and Korach, "Testing shared memories", 1997, section 4: each value is current
+//! during one interval. A successful compare-and-set chains two values, and each such chain forms a
+//! [`Run`]. Runs are ordered by their zones. Failed compare-and-sets are then placed where a
+//! different value is current.
 
 use std::hash::Hash;
 
@@ -16,11 +15,10 @@ use crate::{History, Operation, RegisterInput, RegisterOutput, Shortcut, Witness
 
 type Asked<'a, V> = Operation<&'a RegisterInput<V>, &'a RegisterOutput<V>>;
 
-/// Decides a history of a register that is at first empty, in O(n log n), if no value is written
-/// twice.
+/// Decides the history of an initially empty register in O(n log n), if no value is written twice.
 ///
-/// Reads and writes are always decided, compare-and-sets nearly always. The
-/// [`Register`](crate::Register) takes this way by itself.
+/// Reads and writes are always decided, and compare-and-sets nearly always.
+/// [`Register`](crate::Register) uses this shortcut automatically.
 pub fn unique_writes<V: Eq + Hash>(
     history: &History<RegisterInput<V>, RegisterOutput<V>>,
 ) -> Shortcut {
@@ -28,7 +26,7 @@ pub fn unique_writes<V: Eq + Hash>(
     unique_writes_after(None, &operations)
 }
 
-/// The same for a register that holds `initial` at first.
+/// Like [`unique_writes`], for a register that starts with `initial`.
 pub(crate) fn unique_writes_after<'a, V: Eq + Hash>(
     initial: Option<&'a V>,
     operations: &'a [Asked<'a, V>],
@@ -47,18 +45,18 @@ pub(crate) fn unique_writes_after<'a, V: Eq + Hash>(
     }
 }
 
-/// Who wrote a value, who read it, and which one replaced it on condition of it.
+/// A value's writer, its readers, and the value that replaced it by compare-and-set.
 #[derive(Debug, Default)]
 struct Value {
-    /// The initial one has no writer.
+    /// `None` for the initial value.
     writer: Option<usize>,
     reads: Vec<usize>,
     next: Option<usize>,
-    /// It was held for sure. What nobody waited for and nobody saw need not have happened.
+    /// Whether the value was certainly stored. An unobserved pending write may never take effect.
     certain: bool,
 }
 
-/// All values, by number.
+/// All written values, indexed by ID.
 struct Values<'a, V> {
     operations: &'a [Asked<'a, V>],
     numbers: FxHashMap<Option<&'a V>, usize>,
@@ -66,7 +64,7 @@ struct Values<'a, V> {
 }
 
 impl<'a, V: Eq + Hash> Values<'a, V> {
-    /// `None` if one is written twice.
+    /// Collects the written values. Returns `None` for a duplicate.
     fn written(initial: Option<&'a V>, operations: &'a [Asked<'a, V>]) -> Option<Self> {
         let certain = Value {
             certain: true,
@@ -100,8 +98,8 @@ impl<'a, V: Eq + Hash> Values<'a, V> {
         Some(values)
     }
 
-    /// Takes note of what was read; the compare-and-sets that did not take effect. `None` if a
-    /// value was read that was never written, or an answer is to some other question.
+    /// Attaches reads to their values, and returns the failed compare-and-sets. Returns `None` if a
+    /// value was read but never written, or a response does not match its request.
     fn answers(&mut self) -> Option<Vec<Refusal>> {
         let mut refusals = Vec::new();
         for (index, operation) in self.operations.iter().enumerate() {
@@ -127,7 +125,7 @@ impl<'a, V: Eq + Hash> Values<'a, V> {
         Some(refusals)
     }
 
-    /// Values tied together; `None` if that cannot be.
+    /// Builds the runs. Returns `None` on a contradiction.
     fn runs(&mut self) -> Option<Vec<Run>> {
         let certain = self.tie()?;
         let (mut runs, mut held) = (Vec::new(), 0);
@@ -153,12 +151,12 @@ impl<'a, V: Eq + Hash> Values<'a, V> {
             }
             runs.push(run);
         }
-        // Others would have to come before themselves.
+        // Any value not reached is part of a compare-and-set cycle.
         (held == certain).then_some(runs)
     }
 
-    /// Ties each value to the one on whose condition it was written, which therefore was held too.
-    /// How many were.
+    /// Links each value written by compare-and-set to its expected value, which thus becomes
+    /// certain. Returns the number of certain values.
     fn tie(&mut self) -> Option<usize> {
         let mut to_tie: Vec<_> = (0..self.all.len())
             .filter(|number| self.all[*number].certain)
@@ -181,7 +179,7 @@ impl<'a, V: Eq + Hash> Values<'a, V> {
         Some(certain)
     }
 
-    /// What had to be held for this one to be written.
+    /// The expected value of the compare-and-set that wrote this one.
     fn condition(&self, number: usize) -> Option<&'a V> {
         match self.operations[self.all[number].writer?].input {
             RegisterInput::CompareAndSet { expected, .. } => Some(expected),
@@ -189,7 +187,7 @@ impl<'a, V: Eq + Hash> Values<'a, V> {
         }
     }
 
-    /// Between which places of `order` each value is held.
+    /// The range of positions in `order` during which each value is current.
     fn held(&self, order: &[usize]) -> Vec<std::ops::Range<usize>> {
         let mut held = vec![0..0; self.all.len()];
         let (mut number, mut from) = (0, 0);
@@ -204,7 +202,7 @@ impl<'a, V: Eq + Hash> Values<'a, V> {
     }
 }
 
-/// What an operation writes if it takes effect.
+/// The value that an operation writes if it takes effect.
 fn written<'a, V>(operation: &Asked<'a, V>) -> Option<&'a V> {
     match (operation.input, operation.output().copied()) {
         (RegisterInput::Read, _)

@@ -1,20 +1,18 @@
-//! Answers and what backs them.
+//! Verdicts, certificates and budgets.
 
 use crate::{History, Operation};
 
 /// How much a check may cost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Budget {
-    /// Operations tried on states, over all engines and including the search for a small
-    /// counterexample.
+    /// Maximum model steps across all engines, including shrinking the counterexample.
     pub steps: u64,
-    /// Configurations remembered by one engine on one part, each some tens of bytes; states come on
-    /// top.
+    /// Maximum configurations per engine and partition. Each takes tens of bytes, excluding states.
     pub configurations: usize,
 }
 
 impl Default for Budget {
-    /// 100 million steps, some seconds; 4 million configurations, some hundred megabytes.
+    /// 100 million steps (a few seconds) and 4 million configurations (a few hundred megabytes).
     fn default() -> Self {
         Self {
             steps: 100_000_000,
@@ -23,35 +21,35 @@ impl Default for Budget {
     }
 }
 
-/// The answer to "is this history linearizable?".
+/// The result of a linearizability check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It is, by this order.
+    /// Linearizable, in this order.
     Linearizable(Witness),
-    /// It is not, and these operations show it.
+    /// Not linearizable, as these operations show.
     NotLinearizable(Counterexample),
-    /// Nobody knows, and why.
+    /// Undecided within the budget.
     Unknown(Reason),
 }
 
-/// An order of operations that explains every answer; [`verify`](crate::verify) checks it.
+/// An order of operations that explains every response; [`verify`](crate::verify) checks it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Witness {
-    /// Indexes into the history's operations. Pending ones that need not have happened are left
-    /// out.
+    /// Indices into the history's operations. Pending operations that need not take effect are
+    /// omitted.
     pub order: Vec<usize>,
 }
 
 /// A part of a history that is not linearizable by itself.
 ///
-/// Of all operations here, those in `answered` keep their times and answers; those in `unanswered`
-/// may have happened at any time after they were invoked, or never. No order explains this weaker
-/// history, so none explains the whole.
+/// Of all operations here, those in `answered` keep their times and responses; those in
+/// `unanswered` may have happened at any time after they were invoked, or never. No order explains
+/// this weaker history, so none explains the whole.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Counterexample {
-    /// Indexes of the operations whose answers contradict each other, ascending.
+    /// Indexes of the operations whose responses contradict each other, ascending.
     pub answered: Vec<usize>,
-    /// Indexes of the other operations that could have had a say, ascending.
+    /// Indices of the other operations that could affect them, ascending.
     pub unanswered: Vec<usize>,
     /// Whether every one of `answered` is needed: without any single one, the rest is linearizable.
     ///
@@ -60,7 +58,7 @@ pub struct Counterexample {
 }
 
 impl Counterexample {
-    /// The weaker history in question, to be checked by other means or drawn.
+    /// The weakened history, for rendering or independent checking.
     ///
     /// # Panics
     ///
@@ -77,13 +75,13 @@ impl Counterexample {
     }
 }
 
-/// Why there is no answer.
+/// Why a check is undecided.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Reason {
     /// [`Budget::steps`] are spent.
     #[error("the budget of steps was used up")]
     Steps,
-    /// Every engine has filled [`Budget::configurations`] on some part.
+    /// Every engine reached [`Budget::configurations`] on some partition.
     #[error("the budget of configurations was used up")]
     Configurations,
 }

@@ -1,15 +1,15 @@
-//! Checks a witness without trusting whoever found it: a replay, no search.
+//! Verifies a witness by replaying it, independently of the search.
 
 use std::collections::{BTreeMap, HashSet};
 
 use crate::{History, Model, Witness};
 
-/// Checks that `witness` explains `history`: every answered operation once, no pending one twice,
-/// none before one that returned before it was invoked, and answers as `model` gives them.
+/// Checks that `witness` is a linearization of `history`: it contains each completed operation once
+/// and each pending one at most once, respects real-time order, and is legal under `model`.
 ///
 /// # Errors
 ///
-/// The first of these that does not hold.
+/// The first violated condition.
 pub fn verify<M: Model>(
     model: &M,
     history: &History<M::Input, M::Output>,
@@ -52,37 +52,37 @@ pub fn verify<M: Model>(
     }
 }
 
-/// Why an order explains nothing.
+/// Why a witness is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WitnessError {
     /// The history has no such operation.
     #[error("there is no operation {index}")]
     NoSuchOperation {
-        /// Its index.
+        /// The operation's index in the history.
         index: usize,
     },
-    /// An operation is there twice.
+    /// An operation appears twice.
     #[error("operation {index} happens twice")]
     Repeated {
-        /// Its index.
+        /// The operation's index in the history.
         index: usize,
     },
     /// An operation follows one that was invoked only after it had returned.
     #[error("operation {index} had returned before one ahead of it was invoked")]
     TooLate {
-        /// Its index.
+        /// The operation's index in the history.
         index: usize,
     },
-    /// The model does not answer so at this place.
+    /// The model forbids the operation's output at this position.
     #[error("the model forbids the answer of operation {index} at this place")]
     WrongAnswer {
-        /// Its index.
+        /// The operation's index in the history.
         index: usize,
     },
-    /// An operation that was answered is not in the order.
+    /// A completed operation is missing from the order.
     #[error("operation {index} was answered but is left out")]
     Missing {
-        /// Its index.
+        /// The operation's index in the history.
         index: usize,
     },
 }

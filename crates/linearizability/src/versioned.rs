@@ -4,20 +4,20 @@ use std::hash::Hash;
 
 use crate::{Model, Register, RegisterInput, RegisterOutput};
 
-/// A register with a version: 0 at first, and one more after each write and each compare-and-set
-/// that took place.
+/// A register whose version starts at 0 and increases with each write and successful
+/// compare-and-set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct VersionedRegister<V> {
-    /// What it holds before the first write.
+    /// The value before the first write.
     pub initial: Option<V>,
 }
 
-/// What a [`VersionedRegister`] answers.
+/// A [`VersionedRegister`]'s response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Versioned<V> {
-    /// The version after the operation, if the client was told.
+    /// The version after the operation, if reported.
     pub version: Option<u64>,
-    /// The answer itself.
+    /// The operation's result.
     pub answer: RegisterOutput<V>,
 }
 

@@ -24,7 +24,7 @@ pub fn versioned_register_history(text: &str) -> Result<VersionedHistory, ReadEr
     history(text, Versions(Registers::nullable(written_or_nil)))
 }
 
-/// The same of many registers: each `:value` is `[key [version value]]`.
+/// Like [`versioned_register_history`], for several registers with `:value [key [version value]]`.
 ///
 /// # Errors
 ///
@@ -33,7 +33,7 @@ pub fn versioned_registers(text: &str) -> Result<BTreeMap<String, VersionedHisto
     registers(text, Versions(Registers::nullable(written_or_nil)))
 }
 
-/// Reads what is beside each version.
+/// Strips the version from each event, and parses the rest with `R`.
 struct Versions<R>(R);
 
 impl<V, R: Reader<Output = RegisterOutput<V>>> Reader for Versions<R> {
@@ -101,7 +101,7 @@ mod tests {
     fn versions_count_the_writes() {
         assert!(is_linearizable(["[1 3]", "[1 3]", "[2 [3 4]]"]));
         assert!(is_linearizable(["[nil 3]", "[nil 3]", "[2 [3 4]]"]));
-        // The value is right, and another write must have been between.
+        // The value matches, but the version implies another write.
         assert!(!is_linearizable(["[1 3]", "[2 3]", "[3 [3 4]]"]));
         assert!(!is_linearizable(["[1 3]", "[1 4]", "[2 [3 4]]"]));
         assert!(!is_linearizable(["[1 3]", "[1 3]", "[3 [3 4]]"]));

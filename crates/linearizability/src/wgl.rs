@@ -1,8 +1,8 @@
-//! The depth-first engine: Wing and Gong's search with Lowe's memory of configurations.
+//! The depth-first engine: Wing and Gong's search with Lowe's memoization.
 //!
-//! An operation may come next if nothing that has yet to come returned before it was invoked. Try
-//! each, in order of invocation; when a return stands in the way, go back. A configuration (what
-//! happened, in which state) that was met before led nowhere then and leads nowhere now.
+//! An operation may be linearized next if no remaining operation returned before its invocation.
+//! The search tries these in invocation order, and backtracks on reaching a return. A configuration
+//! (linearized set and state) seen before is a known dead end.
 
 use rustc_hash::{FxBuildHasher, FxHashSet};
 
@@ -11,18 +11,18 @@ use crate::bits::PrefixSet;
 use crate::links::Links;
 use crate::machine::{Answer, Machine, StateId, Turn};
 
-/// The search, which can rest between any two steps.
+/// The search state, which can be suspended between steps.
 #[derive(Debug)]
 pub(crate) struct Wgl {
     links: Links,
-    /// What happened, in order.
+    /// The linearization so far.
     order: Vec<usize>,
     state: StateId,
     /// Where to look for the next operation, and which of its outcomes to try.
     place: usize,
     choice: usize,
     choices_made: Vec<Choice>,
-    /// Answered operations left.
+    /// The number of completed operations not yet linearized.
     left: usize,
     ranks: Vec<Rank>,
     answered: PrefixSet,
@@ -32,7 +32,7 @@ pub(crate) struct Wgl {
     settled: bool,
 }
 
-/// What to go back to.
+/// A backtracking point.
 #[derive(Clone, Copy, Debug)]
 struct Choice {
     happened: usize,
@@ -41,8 +41,8 @@ struct Choice {
     choice: usize,
 }
 
-/// Pending operations are counted apart: they rarely happen, and would keep the other set from
-/// being a prefix.
+/// Pending operations are ranked separately. They are rarely linearized, and would leave holes in
+/// the prefix of completed ones.
 #[derive(Clone, Copy, Debug)]
 enum Rank {
     Answered(usize),
@@ -73,14 +73,14 @@ impl Wgl {
             ranks,
             answered: PrefixSet::new(left),
             pending: PrefixSet::new(pending),
-            // Most searches go back little.
+            // Most searches backtrack little.
             seen: FxHashSet::with_capacity_and_hasher(machine.entries.len(), FxBuildHasher),
             key: Vec::new(),
             settled: false,
         }
     }
 
-    /// Searches until the turn's steps are spent (`None`) or the answer is found.
+    /// Searches until there is a result or the slice's steps run out (`None`).
     pub(crate) fn advance<M: Model>(
         &mut self,
         machine: &mut Machine<'_, M>,
@@ -130,8 +130,8 @@ impl Wgl {
         }
     }
 
-    /// Lets everything happen that may happen now and never changes a state: whatever comes later,
-    /// it can come first.
+    /// Linearizes every read-only operation that is legal now. This is always safe, since it cannot
+    /// affect later operations.
     fn settle<M: Model>(&mut self, machine: &mut Machine<'_, M>, turn: &mut Turn<'_>) {
         let mut place = self.links.first();
         while let Some(op) = self.links.invoked_at(place) {
@@ -199,14 +199,14 @@ impl Wgl {
         self.key.clear();
         self.key.extend([self.state as u64, 0]);
         self.answered.write(&mut self.key);
-        // Tells where the first set ends.
+        // Record the boundary between the two sets.
         self.key[1] = self.key.len() as u64;
         self.pending.write(&mut self.key);
         self.seen.insert(Configuration::from(self.key.as_slice()))
     }
 }
 
-/// A configuration's words, most of the time without memory of its own.
+/// An encoded configuration, usually stored inline.
 #[derive(Debug, PartialEq, Eq, Hash)]
 enum Configuration {
     Short([u64; 6]),
@@ -217,7 +217,7 @@ impl From<&[u64]> for Configuration {
     fn from(words: &[u64]) -> Self {
         let mut short = [0; 6];
         match short.get_mut(..words.len()) {
-            // Neither set ends in a word of zero, so zeros that follow add nothing.
+            // Zero padding is unambiguous, since neither set ends in a zero word.
             Some(start) => {
                 start.copy_from_slice(words);
                 Self::Short(short)

@@ -1,4 +1,4 @@
-//! Runs of a register's values, one after the other.
+//! Orders the runs of a register's values by their zones.
 //!
 //! If the first operation of a run to return does so before its last is invoked, the register must
 //! hold the run's values all the time in between: a forward zone. Otherwise all of them overlap,
@@ -26,12 +26,12 @@ impl Default for Run {
 }
 
 impl Run {
-    /// The initial value was written before everything: before time 0.
+    /// Adds the initial value, as if written before time 0.
     pub(crate) fn add_initial(&mut self) {
         (self.first_return, self.last_invocation) = (-1, -1);
     }
 
-    /// Adds the next operation; `None` if it returned before one was invoked that comes before it.
+    /// Appends an operation. Returns `None` if that violates real-time order.
     pub(crate) fn add<I, O>(&mut self, index: usize, operation: &Operation<I, O>) -> Option<()> {
         let returned = operation.returned().map_or(i128::MAX, i128::from);
         if returned < self.last_invocation {
@@ -52,7 +52,7 @@ impl Run {
     }
 }
 
-/// From when to when.
+/// A run's time interval.
 #[derive(Clone, Copy, Debug)]
 enum Zone {
     Forward(i128, i128),
@@ -82,8 +82,8 @@ fn forward_zone(run: &Run) -> Option<(i128, i128)> {
     }
 }
 
-/// When a run begins. At that moment a forward zone that ends there is over, and one that starts
-/// there has not begun.
+/// A run's sort key: its start time, with backward zones before a forward zone that starts at the
+/// same time. `None` if it lies within a forward zone.
 fn place(zone: Zone, forward: &[(i128, i128)]) -> Option<(i128, bool)> {
     let (from, to) = match zone {
         Zone::Forward(from, _) => return Some((from, true)),

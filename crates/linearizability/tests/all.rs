@@ -8,7 +8,7 @@ mod timeline;
 mod unique_writes;
 mod verify;
 
-/// Random histories for each test; more by hand, as by `LINEARIZABILITY_CASES=1000000`.
+/// The number of random histories per test. Override it with `LINEARIZABILITY_CASES`.
 fn cases() -> u32 {
     let cases = std::env::var("LINEARIZABILITY_CASES").ok();
     cases.map_or(10_000, |cases| cases.parse().expect("a number of cases"))

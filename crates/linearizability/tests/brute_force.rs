@@ -10,8 +10,7 @@ use proptest::test_runner::{RngAlgorithm, TestRng, TestRunner};
 type Input = RegisterInput<u8>;
 type Output = RegisterOutput<u8>;
 
-/// Two cells that a client can fill, empty or look at; a put goes to either cell: the outcome is
-/// not determined.
+/// A nondeterministic object: two cells, where a put may go to either.
 #[derive(Clone, Copy, Debug)]
 struct Bag;
 
@@ -60,7 +59,7 @@ impl Model for Bag {
     }
 }
 
-/// Whether some order of all answered and any pending operations explains the answers.
+/// Whether some order of all answered and any pending operations explains the responses.
 fn linearizable<M: Model>(model: &M, operations: &[Operation<M::Input, M::Output>]) -> bool {
     every_order(
         model,
@@ -146,7 +145,8 @@ fn bag_operation() -> impl Strategy<Value = (BagInput, u8)> {
     (input, 0..3u8)
 }
 
-/// Runs `cases` random histories through brute force and all engines; how many were linearizable.
+/// Compares all engines with brute force on `cases` random histories. Returns how many were
+/// linearizable.
 fn agree<M: Model>(
     model: &M,
     strategy: &impl Strategy<Value = History<M::Input, M::Output>>,
@@ -186,7 +186,7 @@ where
     linearizable_count.get()
 }
 
-/// A counterexample is not linearizable, and is once any one answer is forgotten.
+/// Checks that a counterexample is non-linearizable and minimal.
 fn check_counterexample<M: Model>(
     model: &M,
     history: &History<M::Input, M::Output>,
@@ -247,7 +247,7 @@ fn engines_agree_with_every_order_on_a_nondeterministic_object() {
 #[test]
 fn a_budget_that_is_too_small_gives_a_reason_and_never_a_verdict() {
     use linearizability::Reason;
-    // One value twice, so that there is no way around the search.
+    // A duplicate value disables the shortcut.
     let values = (0..12u8).chain([0]);
     let writes = values.map(|value| (Input::Write(value), Output::Written));
     let reads = (0..12u8).map(|value| (Input::Read, Output::Value(Some(100 + value))));

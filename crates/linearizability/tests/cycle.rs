@@ -30,7 +30,7 @@ fn a_stale_read_is_a_cycle() {
     );
 }
 
-/// Writes of values of their own, and reads of any of them or of nothing.
+/// Histories with unique writes, and reads of any written value or none.
 fn histories() -> impl Strategy<Value = History<Ask<usize>, Answer<usize>>> {
     let operation = (
         0..2u8,

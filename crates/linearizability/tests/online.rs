@@ -1,4 +1,4 @@
-//! The online checker says what the offline one says, and forgets.
+//! The online checker agrees with the offline one and uses bounded memory.
 
 use linearizability::{
     Budget, EventError, Online, OnlineError, OnlineLimits, Outcome, Recorder, Register,
@@ -9,11 +9,11 @@ use proptest::prelude::*;
 type Input = RegisterInput<u8>;
 type Output = RegisterOutput<u8>;
 
-/// One thing a client does; when it may not, nothing happens.
+/// A client action, ignored if it is illegal in the client's state.
 #[derive(Clone, Copy, Debug)]
 enum Event {
     Invoke(u64, Input),
-    /// Answered as the register would have been, were all answers immediate; or not so, if true.
+    /// Responds as an atomic register would, or wrongly if the flag is set.
     Respond(u64, bool),
     Fail(u64),
     Abandon(u64),
@@ -35,7 +35,7 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
-/// What a register answers, and the lie.
+/// Applies `input` to the register, and falsifies the output if `lie` is set.
 fn answer(value: &mut Option<u8>, input: Input, lie: bool) -> Output {
     match input {
         Input::Read if lie => Output::Value(Some(3)),
@@ -118,7 +118,7 @@ fn memory_follows_the_open_operations_and_not_the_history() {
         online.respond(1, Output::Value(Some(value))).unwrap();
         assert!(online.kept() <= 3);
     }
-    // The write that nobody waited for shows up at last, and can do so only once.
+    // The abandoned write finally takes effect, which it can do only once.
     for (seen, is_explained) in [(9, true), (5, false)] {
         online.invoke(0, Input::Read).unwrap();
         let result = online.respond(0, Output::Value(Some(seen)));

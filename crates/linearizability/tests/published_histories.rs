@@ -7,7 +7,7 @@ use linearizability::{
     jepsen_log, key_value_history, verify,
 };
 
-/// The Jepsen logs of which porcupine's own test says that they are linearizable.
+/// The Jepsen logs that porcupine's tests list as linearizable.
 const LINEARIZABLE: [usize; 10] = [2, 5, 7, 18, 25, 31, 38, 45, 48, 49];
 
 const KEY_VALUE: [(&str, bool); 4] = [
@@ -82,7 +82,7 @@ fn key_value(engines: Engines) {
     }
 }
 
-/// Checks the verdict and what backs it.
+/// Checks the verdict and its certificate.
 fn judge<M>(
     name: &str,
     model: &M,
@@ -108,7 +108,7 @@ fn judge<M>(
                 Ok(false),
                 "{name}"
             );
-            // Among 50 clients, forgetting one answer leaves more orders than a search may try.
+            // With 50 clients, one more pending operation exceeds the search budget.
             let many = name == "c50-bad";
             for engines in [Engines::WingGongLowe, Engines::JustInTime] {
                 let budget = Budget {

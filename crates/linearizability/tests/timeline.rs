@@ -1,4 +1,4 @@
-//! The page that people look at.
+//! Tests of the HTML timeline.
 
 use linearizability::{
     Budget, KeyValue, KeyValueInput, KeyValueOutput, KeyValueRequest, Recorder, check, timeline,

@@ -1,4 +1,4 @@
-//! The ways around the search against the search.
+//! Compares the shortcuts with the full search.
 
 use linearizability::{
     Budget, Engines, History, KeyValue, KeyValueHistory, KeyValueInput, KeyValueOutput,
@@ -10,7 +10,7 @@ use proptest::prelude::*;
 type Input = RegisterInput<usize>;
 type Output = RegisterOutput<usize>;
 
-/// What an operation does: the first two of `kinds` write their own index.
+/// Histories of unique writes and reads, plus compare-and-sets if `kinds` exceeds 2.
 fn histories(kinds: u8) -> impl Strategy<Value = History<Input, Output>> {
     let operation = (
         0..kinds,
@@ -50,8 +50,8 @@ fn histories(kinds: u8) -> impl Strategy<Value = History<Input, Output>> {
 
 const LETTERS: [&str; 9] = ["a", "b", "c", "d", "e", "f", "g", "h", "i"];
 
-/// Operations on one string, one after the other but for the times around them. `piece` says what
-/// each writes; a read may be told an older string, or one that never was.
+/// Sequential operations on one key, with overlapping time intervals. `piece` gives each written
+/// value. A read may return a stale or invented string.
 fn strings(piece: fn(usize) -> String) -> impl Strategy<Value = KeyValueHistory> {
     let operation = (0..5u8, 0..5u64, 0..5u64, 0..8u8, 0..12u8);
     prop::collection::vec(operation, 0..=9).prop_map(move |operations| {
@@ -70,7 +70,7 @@ fn strings(piece: fn(usize) -> String) -> impl Strategy<Value = KeyValueHistory>
                 KeyValueRequest::Get => KeyValueOutput::Value(string.clone()),
                 KeyValueRequest::Put(_) | KeyValueRequest::Append(_) => KeyValueOutput::Done,
             };
-            // What nobody waits for happens now and then.
+            // Pending operations take effect only sometimes.
             if fate < 7 || lie % 2 == 0 {
                 match &request {
                     KeyValueRequest::Get => {}
@@ -100,7 +100,7 @@ fn strings(piece: fn(usize) -> String) -> impl Strategy<Value = KeyValueHistory>
     })
 }
 
-/// Whether the way around the search decided it, and as the search does.
+/// Asserts that the shortcut agrees with the search. Returns whether it applied.
 fn compare<M: Model>(
     model: &M,
     history: &History<M::Input, M::Output>,

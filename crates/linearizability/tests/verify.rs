@@ -1,11 +1,11 @@
-//! The verifier refuses every way in which an order can be wrong.
+//! The verifier rejects each kind of invalid witness.
 
 use linearizability::{
     History, Operation, Register, RegisterInput as Input, RegisterOutput as Output, Response,
     Witness, WitnessError, verify,
 };
 
-/// A write, then a read of it, and a compare-and-set that nobody saw end.
+/// A write, a read of it, and a pending compare-and-set.
 fn history() -> History<Input<u8>, Output<u8>> {
     let operation = |input, invoked, end: Option<(Output<u8>, u64)>| Operation {
         process: 0,
