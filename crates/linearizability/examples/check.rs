@@ -99,7 +99,7 @@ impl Request {
             initial: initial.map(|value| as_written(&value)),
         };
         match places.next() {
-            Some(more) => Err(format!("what is {more:?}?")),
+            Some(more) => Err(format!("unexpected argument {more:?}")),
             None => Ok(Some(request)),
         }
     }
@@ -137,7 +137,7 @@ impl Request {
                 let history = key_value_history(&text)?;
                 verdict(&KeyValue, &history, page, |_, _| None, out)
             }
-            _ => Err("this program does not know what the history is of".into()),
+            _ => Err("unsupported kind of history".into()),
         }
     }
 

@@ -214,7 +214,7 @@ impl Numbers {
         let text = written(value)?;
         let next = i64::try_from(self.by_text.len()).unwrap_or(RESERVED);
         if next == RESERVED {
-            return Err(value.expected("fewer values that are no integers"));
+            return Err(value.expected("fewer non-integer values"));
         }
         Ok(i64::MIN + *self.by_text.entry(text).or_insert(next))
     }

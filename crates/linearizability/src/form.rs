@@ -67,7 +67,7 @@ pub fn form(text: &str) -> Result<Form, ReadError> {
     }
 }
 
-const UNCLEAR: &str = "a read, or a value that is no pair: without one nothing tells one register whose values are pairs (`register`) from \
+const UNCLEAR: &str = "a read, or a non-pair value, to distinguish one register of pairs (`register`) from \
                        several with [key value] (`registers`); say which";
 
 fn pair<'e, 't>(value: &'e Edn<'t>) -> Option<(&'e Edn<'t>, &'e Edn<'t>)> {

@@ -197,13 +197,13 @@ impl<I, O> Recorder<I, O> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EventError {
     /// A client invokes an operation while another is open.
-    #[error("process {process} still waits for an answer")]
+    #[error("process {process} already has an open operation")]
     Busy {
         /// The client.
         process: u64,
     },
     /// A client completes an operation that it never invoked.
-    #[error("process {process} has asked for nothing")]
+    #[error("process {process} has no open operation")]
     Idle {
         /// The client.
         process: u64,

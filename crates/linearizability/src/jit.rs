@@ -142,7 +142,7 @@ impl Jit {
     /// Finds every configuration in which `op` is linearized. Returns `Some` if it must stop early.
     #[expect(
         clippy::option_option,
-        reason = "stopping without an answer is not going on"
+        reason = "suspending without a result differs from continuing"
     )]
     fn expand<M: Model>(
         &mut self,

@@ -36,7 +36,7 @@ pub(crate) fn in_order(events: Vec<Event<'_>>) -> Result<Vec<Event<'_>>, ReadErr
     let all = indexes.into_iter().collect::<Option<BTreeSet<_>>>();
     let Some(order) = all.filter(|all| all.len() == events.len()) else {
         return Err(events[back].edn.expected(
-            "events in the order in which they happened: here :index begins anew, and there is no :time",
+            "events in the order in which they happened: here :index restarts, and there is no :time",
         ));
     };
     let place = |event: &Event<'_>| {

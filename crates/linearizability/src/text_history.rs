@@ -550,7 +550,7 @@ mod tests {
         for (more, why) in [
             (
                 [":index 0", ":index 1", ":index 0", ":index 1"],
-                ":index begins anew",
+                ":index restarts",
             ),
             ([":time 5", "", ":time 1", ":time 2"], "a :time for each"),
         ] {
