@@ -77,7 +77,7 @@ struct Request {
 impl Request {
     /// Parses the arguments. Returns `None` for `--help`.
     fn read(mut arguments: impl Iterator<Item = String>) -> Result<Option<Self>, String> {
-        let (mut places, mut initial) = (Vec::new(), None);
+        let (mut positional, mut initial) = (Vec::new(), None);
         while let Some(argument) = arguments.next() {
             match argument.split_once('=').unwrap_or((&argument, "")) {
                 ("--help" | "-h", _) => return Ok(None),
@@ -88,17 +88,17 @@ impl Request {
                 (option, _) if option.starts_with("--") => {
                     return Err(format!("there is no option {option}"));
                 }
-                _ => places.push(argument),
+                _ => positional.push(argument),
             }
         }
-        let mut places = places.into_iter();
+        let mut positional = positional.into_iter();
         let request = Self {
-            path: places.next().ok_or("no history is named")?,
-            kind: places.next(),
-            page: places.next(),
+            path: positional.next().ok_or("no history is named")?,
+            kind: positional.next(),
+            page: positional.next(),
             initial: initial.map(|value| as_written(&value)),
         };
-        match places.next() {
+        match positional.next() {
             Some(more) => Err(format!("unexpected argument {more:?}")),
             None => Ok(Some(request)),
         }
@@ -263,11 +263,11 @@ fn why(
     };
     let cycle = found.cycle(register, history)?;
     let sentence = cycle_in_words(&cycle, name);
-    Some(format!("{}Why: {sentence}.\n", drawn(&cycle, name)))
+    Some(format!("{}Why: {sentence}.\n", draw_cycle(&cycle, name)))
 }
 
 /// Draws the cycle as ASCII art.
-fn drawn(cycle: &[Link], name: impl Fn(usize) -> String) -> String {
+fn draw_cycle(cycle: &[Link], name: impl Fn(usize) -> String) -> String {
     let mut picture = "Each arrow means \"must come before\":\n".to_owned();
     for (place, link) in cycle.iter().enumerate() {
         let left = if place == 0 { "+->" } else { "|  " };
@@ -300,11 +300,11 @@ mod tests {
             .into_iter()
             .chain(kind.iter().map(ToString::to_string));
         let request = Request::read(arguments).unwrap().unwrap();
-        let mut said = Vec::new();
+        let mut report = Vec::new();
         let code = request
-            .judge(&mut said)
+            .judge(&mut report)
             .map_err(|error| error.to_string())?;
-        Ok((code, String::from_utf8(said).unwrap()))
+        Ok((code, String::from_utf8(report).unwrap()))
     }
 
     fn event(process: u8, kind: &str, f: &str, value: &str) -> String {
@@ -358,19 +358,19 @@ mod tests {
         assert_eq!(judge_text(&text, &["registers"]).unwrap().0, LINEARIZABLE);
         // A read without a key shows that the pairs are values.
         let read = text.clone() + &done(0, "read", "nil", "[0 3]");
-        let (code, said) = judge_text(&read, &[]).unwrap();
+        let (code, report) = judge_text(&read, &[]).unwrap();
         assert!(
-            code == NOT_LINEARIZABLE && !said.contains("register 0"),
-            "{said}"
+            code == NOT_LINEARIZABLE && !report.contains("register 0"),
+            "{report}"
         );
     }
 
     #[test]
     fn what_raft_kv_clients_print_is_read() {
         let text = "0 :invoke write 2 0.0\n0 :ok\n1 :invoke read 2\n1 :ok 0.0\n";
-        let (code, said) = judge_text(text, &[]).unwrap();
+        let (code, report) = judge_text(text, &[]).unwrap();
         assert_eq!(
-            (code, said.as_str()),
+            (code, report.as_str()),
             (LINEARIZABLE, "register 2: linearizable, 2 operations\n")
         );
         let stale = text.replace(":ok 0.0", ":ok nil");
@@ -404,10 +404,10 @@ mod tests {
         let write = (1, ":f :write, :value 1", ":f :write, :value 1");
         let swap = (1, ":f :cas, :value [1 2]", ":f :cas, :value [1 2]");
         let stale = (2, ":f :read, :value nil", ":f :read, :value 1");
-        let (code, said) = judge(&[write, swap, stale]);
+        let (code, report) = judge(&[write, swap, stale]);
         let why = "\nWhy: \"set 2 in place of 1\" ended before \"read 1\", which read what was replaced by \"set 2 in place of 1\".\n";
         assert_eq!(code, NOT_LINEARIZABLE);
-        assert!(said.ends_with(why), "{said}");
+        assert!(report.ends_with(why), "{report}");
         let picture = r#"
   +-> "set 2 in place of 1"
   |     | ended before
@@ -416,23 +416,26 @@ mod tests {
   |     | read what was replaced by
   +-----+
 "#;
-        assert!(said.contains(picture), "{said}");
+        assert!(report.contains(picture), "{report}");
     }
 
     #[test]
     fn a_read_that_goes_back_in_time_is_in_a_cycle_of_three() {
-        let (code, said) = judge_text(include_str!("stale-read.edn"), &[]).unwrap();
+        let (code, report) = judge_text(include_str!("stale-read.edn"), &[]).unwrap();
         assert_eq!(code, NOT_LINEARIZABLE);
-        assert_eq!(said.matches("  |     | ").count(), 3, "{said}");
-        assert!(said.contains(r#""read 2" ended before "read 1""#), "{said}");
+        assert_eq!(report.matches("  |     | ").count(), 3, "{report}");
+        assert!(
+            report.contains(r#""read 2" ended before "read 1""#),
+            "{report}"
+        );
     }
 
     /// The value read was never written, so there is no cycle to report.
     #[test]
     fn no_reason_is_made_up() {
-        let (code, said) = judge(&[(1, ":f :read, :value nil", ":f :read, :value 7")]);
+        let (code, report) = judge(&[(1, ":f :read, :value nil", ":f :read, :value 7")]);
         assert_eq!(code, NOT_LINEARIZABLE);
-        assert!(said.contains("process 1: Read"), "{said}");
-        assert!(!said.contains("Why"), "{said}");
+        assert!(report.contains("process 1: Read"), "{report}");
+        assert!(!report.contains("Why"), "{report}");
     }
 }

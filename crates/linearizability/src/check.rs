@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::machine::Entry;
-use crate::race::{Raced, race};
+use crate::race::{RaceResult, race};
 use crate::shrink::shrink;
+use crate::state_space::Entry;
 use crate::{Budget, History, Model, Outcome, Reason, Witness};
 
 /// The search engines to use.
@@ -42,8 +42,8 @@ pub fn check_with<M: Model>(
     let parts = split(model, history);
     let mut steps = budget.steps;
     match race(model, parts.clone(), engines, &mut steps, budget) {
-        Ok(Raced::Yes(orders)) => Outcome::Linearizable(merge(history, &orders)),
-        Ok(Raced::No { part, until }) => {
+        Ok(RaceResult::Yes(orders)) => Outcome::Linearizable(merge(history, &orders)),
+        Ok(RaceResult::No { part, until }) => {
             let left = Budget { steps, ..budget };
             Outcome::NotLinearizable(shrink(model, &parts[part], until, left, engines))
         }
@@ -64,7 +64,7 @@ pub fn decide<M: Model>(
 ) -> Result<bool, Reason> {
     let mut steps = budget.steps;
     let raced = race(model, split(model, history), engines, &mut steps, budget)?;
-    Ok(matches!(raced, Raced::Yes(_)))
+    Ok(matches!(raced, RaceResult::Yes(_)))
 }
 
 fn split<'a, M: Model>(

@@ -20,14 +20,14 @@ struct Line<'t> {
 
 /// A client's open request, which the response line does not repeat.
 #[derive(Clone)]
-struct Asked<'t> {
+struct OpenRequest<'t> {
     function: Edn<'t>,
     key: Edn<'t>,
     values: Vec<Edn<'t>>,
 }
 
 /// Whether `text` is in this format. Jepsen's logs differ by a colon before the function name.
-pub(crate) fn are_there(text: &str) -> bool {
+pub(crate) fn is_client_log(text: &str) -> bool {
     let mut lines = text.lines().map(|line| line.split_whitespace());
     lines.any(|mut words| {
         let first = words.next();
@@ -35,7 +35,10 @@ pub(crate) fn are_there(text: &str) -> bool {
             Some(number) if is_number(number) => words.next(),
             first => first,
         };
-        kind == Some(":invoke") && words.next().is_some_and(|asked| FUNCTIONS.contains(&asked))
+        kind == Some(":invoke")
+            && words
+                .next()
+                .is_some_and(|request| FUNCTIONS.contains(&request))
     })
 }
 
@@ -65,14 +68,14 @@ pub(crate) fn read(text: &str) -> Result<Vec<Event<'_>>, ReadError> {
         };
         let event = match kind {
             ":invoke" => {
-                let asked = line.asked()?;
-                open.insert(client, asked.clone());
-                line.event(client, "invoke", &asked, asked.values.clone())
+                let request = line.request()?;
+                open.insert(client, request.clone());
+                line.event(client, "invoke", &request, request.values.clone())
             }
             ":ok" | ":fail" | ":info" => {
                 let none = "an :invoke of this client before";
-                let asked = open.remove(client).ok_or_else(|| line.expected(none))?;
-                line.answer(client, &kind[1..], &asked)?
+                let request = open.remove(client).ok_or_else(|| line.expected(none))?;
+                line.answer(client, &kind[1..], &request)?
             }
             _ => continue,
         };
@@ -106,14 +109,14 @@ impl<'t> Line<'t> {
         self.edn(word, value)
     }
 
-    fn asked(&self) -> Result<Asked<'t>, ReadError> {
+    fn request(&self) -> Result<OpenRequest<'t>, ReadError> {
         match self.words[1..] {
             [function @ "read", key] => Ok((function, key, vec![])),
             [function @ "write", key, value] => Ok((function, key, vec![value])),
             [function @ "cas", key, old, new] => Ok((function, key, vec![old, new])),
             _ => Err(self.expected("`read KEY`, `write KEY VALUE` or `cas KEY OLD NEW`")),
         }
-        .map(|(function, key, values)| Asked {
+        .map(|(function, key, values)| OpenRequest {
             function: self.edn(function, Value::Keyword(function)),
             key: self.edn(key, Value::Text(Cow::Borrowed(key))),
             values: values.into_iter().map(|word| self.value(word)).collect(),
@@ -124,14 +127,14 @@ impl<'t> Line<'t> {
         &self,
         client: &'t str,
         kind: &'t str,
-        asked: &Asked<'t>,
+        request: &OpenRequest<'t>,
     ) -> Result<Event<'t>, ReadError> {
-        let reads = asked.function.name() == Some("read");
+        let reads = request.function.name() == Some("read");
         Ok(match (kind, &self.words[1..]) {
-            ("ok", [value]) if reads => self.event(client, kind, asked, vec![self.value(value)]),
+            ("ok", [value]) if reads => self.event(client, kind, request, vec![self.value(value)]),
             ("ok", _) if reads => return Err(self.expected("the value that was read, or nil")),
-            ("ok", ["false", ..]) => self.event(client, "fail", asked, asked.values.clone()),
-            _ => self.event(client, kind, asked, asked.values.clone()),
+            ("ok", ["false", ..]) => self.event(client, "fail", request, request.values.clone()),
+            _ => self.event(client, kind, request, request.values.clone()),
         })
     }
 
@@ -139,7 +142,7 @@ impl<'t> Line<'t> {
         &self,
         client: &'t str,
         kind: &'t str,
-        asked: &Asked<'t>,
+        request: &OpenRequest<'t>,
         mut values: Vec<Edn<'t>>,
     ) -> Event<'t> {
         let value = match values.len() {
@@ -148,19 +151,19 @@ impl<'t> Line<'t> {
             _ => self.edn(self.text, Value::Vector(values)),
         };
         let process = client.parse().map_or(Value::Word, Value::Integer);
-        let keyed = Value::Vector(vec![asked.key.clone(), value]);
+        let keyed = Value::Vector(vec![request.key.clone(), value]);
         let fields = [
             ("process", self.edn(client, process)),
             ("type", self.edn(self.text, Value::Keyword(kind))),
-            ("f", asked.function.clone()),
+            ("f", request.function.clone()),
             ("value", self.edn(self.text, keyed)),
         ];
         let fields = fields.map(|(name, value)| (self.edn(name, Value::Keyword(name)), value));
         Event {
             edn: self.edn(self.text, Value::Map(fields.into())),
             // `:ok false` is a real response, whereas `:fail` means that the operation never ran.
-            fail_is_answer: kind == "fail" && self.words.first() == Some(&":ok"),
-            meeting: None,
+            fail_is_response: kind == "fail" && self.words.first() == Some(&":ok"),
+            tie_group: None,
         }
     }
 }

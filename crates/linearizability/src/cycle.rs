@@ -55,7 +55,7 @@ pub fn cycle_in_words(cycle: &[Link], name: impl Fn(usize) -> String) -> String 
     sentence
 }
 
-type Asked<V> = Operation<RegisterInput<V>, RegisterOutput<V>>;
+type RegisterOp<V> = Operation<RegisterInput<V>, RegisterOutput<V>>;
 
 impl Counterexample {
     /// Explains a register counterexample as the shortest cycle of must-precede constraints.
@@ -94,9 +94,9 @@ impl Counterexample {
         };
         let indexes: Vec<_> = weaker.answered.iter().chain(&weaker.unanswered).collect();
         let weaker = weaker.history(history);
-        let mut order = Order::new(register, weaker.operations())?;
+        let mut order = PrecedenceGraph::new(register, weaker.operations())?;
         while !order.has_cycle() {
-            if !order.conclude() {
+            if !order.infer_edges() {
                 return None;
             }
         }
@@ -110,19 +110,19 @@ impl Counterexample {
 }
 
 /// The must-precede relation between operations.
-struct Order {
+struct PrecedenceGraph {
     /// The writer of the value that each operation read; `Some(None)` for the initial value.
     sources: Vec<Option<Option<usize>>>,
     /// The writes that certainly took effect.
     writers: Vec<usize>,
     /// The direct edges, indexed as `[before][after]`.
-    known: Vec<Vec<Option<Because>>>,
+    edges: Vec<Vec<Option<Because>>>,
     /// The transitive closure of the edges.
     reaches: Vec<Vec<bool>>,
 }
 
-impl Order {
-    fn new<V: Eq>(register: &Register<V>, operations: &[Asked<V>]) -> Option<Self> {
+impl PrecedenceGraph {
+    fn new<V: Eq>(register: &Register<V>, operations: &[RegisterOp<V>]) -> Option<Self> {
         let count = operations.len();
         let wrote = |value: &V| {
             let mut writers =
@@ -151,26 +151,26 @@ impl Order {
         let mut order = Self {
             writers: (0..count).filter(happened).collect(),
             sources,
-            known: vec![vec![None; count]; count],
+            edges: vec![vec![None; count]; count],
             reaches: Vec::new(),
         };
         for before in 0..count {
             for after in 0..count {
                 let ended = operations[before].returned();
                 if order.sources[after] == Some(Some(before)) {
-                    order.known[before][after] = Some(Because::Read);
+                    order.edges[before][after] = Some(Because::Read);
                 } else if ended.is_some_and(|ended| ended < operations[after].invoked) {
-                    order.known[before][after] = Some(Because::Ended);
+                    order.edges[before][after] = Some(Because::Ended);
                 }
             }
         }
-        order.close();
+        order.compute_closure();
         Some(order)
     }
 
-    fn close(&mut self) {
+    fn compute_closure(&mut self) {
         let is_known = |row: &Vec<Option<Because>>| row.iter().map(Option::is_some).collect();
-        self.reaches = self.known.iter().map(is_known).collect();
+        self.reaches = self.edges.iter().map(is_known).collect();
         for through in 0..self.reaches.len() {
             let onwards = self.reaches[through].clone();
             for row in self.reaches.iter_mut().filter(|row| row[through]) {
@@ -187,7 +187,7 @@ impl Order {
 
     /// Infers edges from the rule that any other write must precede a read's source or follow the
     /// read. Returns whether an edge was added.
-    fn conclude(&mut self) -> bool {
+    fn infer_edges(&mut self) -> bool {
         let mut is_new = false;
         for (reader, source) in self.sources.iter().enumerate() {
             let Some(source) = *source else { continue };
@@ -197,9 +197,9 @@ impl Order {
                 }
                 let comes_later = source.is_none_or(|source| self.reaches[source][other]);
                 let mut learn = |before: usize, after: usize, because| {
-                    let known = &mut self.known[before][after];
-                    is_new |= known.is_none();
-                    known.get_or_insert(because);
+                    let edges = &mut self.edges[before][after];
+                    is_new |= edges.is_none();
+                    edges.get_or_insert(because);
                 };
                 if comes_later {
                     learn(reader, other, Because::Replaced);
@@ -208,23 +208,23 @@ impl Order {
                 }
             }
         }
-        self.close();
+        self.compute_closure();
         is_new
     }
 
     /// The shortest cycle, as operations with the reason for their outgoing edge.
     fn shortest_cycle(&self) -> Vec<(usize, Because)> {
-        let all = (0..self.known.len()).filter(|&place| self.reaches[place][place]);
-        let cycles = all.map(|place| self.way_back(place));
+        let all = (0..self.edges.len()).filter(|&place| self.reaches[place][place]);
+        let cycles = all.map(|place| self.cycle_through(place));
         cycles.min_by_key(Vec::len).unwrap_or_default()
     }
 
     /// The shortest cycle through `start`, by breadth-first search.
-    fn way_back(&self, start: usize) -> Vec<(usize, Because)> {
-        let mut before = vec![None; self.known.len()];
+    fn cycle_through(&self, start: usize) -> Vec<(usize, Because)> {
+        let mut before = vec![None; self.edges.len()];
         let mut queue = VecDeque::from([start]);
         while let Some(place) = queue.pop_front().filter(|_| before[start].is_none()) {
-            for (next, because) in self.known[place].iter().enumerate() {
+            for (next, because) in self.edges[place].iter().enumerate() {
                 if let Some(because) = *because
                     && before[next].is_none()
                 {
@@ -243,7 +243,7 @@ impl Order {
 }
 
 /// The register value that an operation observed, if any.
-fn read<V>(operation: &Asked<V>) -> Option<Option<&V>> {
+fn read<V>(operation: &RegisterOp<V>) -> Option<Option<&V>> {
     match (&operation.input, operation.output()) {
         (RegisterInput::Read, Some(RegisterOutput::Value(value))) => Some(value.as_ref()),
         (RegisterInput::CompareAndSet { expected, .. }, Some(RegisterOutput::Swapped(true))) => {
@@ -254,7 +254,7 @@ fn read<V>(operation: &Asked<V>) -> Option<Option<&V>> {
 }
 
 /// The value that an operation writes if it takes effect.
-fn written<V>(operation: &Asked<V>) -> Option<&V> {
+fn written<V>(operation: &RegisterOp<V>) -> Option<&V> {
     match (&operation.input, operation.output()) {
         (RegisterInput::Write(value), _) => Some(value),
         (_, Some(RegisterOutput::Swapped(false))) | (RegisterInput::Read, _) => None,

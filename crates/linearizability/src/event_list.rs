@@ -1,7 +1,7 @@
 //! A partition's invocations and returns as a doubly linked list, with reversible removal.
 
 use crate::Model;
-use crate::machine::Entry;
+use crate::state_space::Entry;
 
 /// An event of the entry with the given index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -13,7 +13,7 @@ pub(crate) enum Node {
 /// The events of all entries not yet lifted, in order of time; an invocation comes before a return
 /// at the same time.
 #[derive(Clone, Debug)]
-pub(crate) struct Links {
+pub(crate) struct EventList {
     nodes: Vec<Node>,
     /// Each node's successor. An extra sentinel node is both head and tail.
     after: Vec<usize>,
@@ -23,16 +23,16 @@ pub(crate) struct Links {
     returning: Vec<Option<usize>>,
 }
 
-impl Links {
+impl EventList {
     pub(crate) fn new<M: Model>(entries: &[Entry<'_, M>]) -> Self {
         let nodes = events(entries);
         let count = nodes.len();
         let mut invocation = vec![0; entries.len()];
         let mut returning = vec![None; entries.len()];
-        for (place, node) in nodes.iter().enumerate() {
+        for (position, node) in nodes.iter().enumerate() {
             match *node {
-                Node::Invocation(op) => invocation[op] = place,
-                Node::Return(op) => returning[op] = Some(place),
+                Node::Invocation(op) => invocation[op] = position,
+                Node::Return(op) => returning[op] = Some(position),
             }
         }
         Self {
@@ -53,13 +53,13 @@ impl Links {
         self.nodes.len()
     }
 
-    pub(crate) fn after(&self, place: usize) -> usize {
-        self.after[place]
+    pub(crate) fn after(&self, position: usize) -> usize {
+        self.after[position]
     }
 
-    /// The entry invoked at `place`; `None` at a return and at the end.
-    pub(crate) fn invoked_at(&self, place: usize) -> Option<usize> {
-        match self.nodes.get(place) {
+    /// The entry invoked at `position`; `None` at a return and at the end.
+    pub(crate) fn invoked_at(&self, position: usize) -> Option<usize> {
+        match self.nodes.get(position) {
             Some(&Node::Invocation(op)) => Some(op),
             _ => None,
         }
@@ -80,16 +80,16 @@ impl Links {
         self.link(self.invocation[op]);
     }
 
-    fn unlink(&mut self, place: usize) {
-        let (before, after) = (self.before[place], self.after[place]);
+    fn unlink(&mut self, position: usize) {
+        let (before, after) = (self.before[position], self.after[position]);
         self.after[before] = after;
         self.before[after] = before;
     }
 
-    fn link(&mut self, place: usize) {
-        let (before, after) = (self.before[place], self.after[place]);
-        self.after[before] = place;
-        self.before[after] = place;
+    fn link(&mut self, position: usize) {
+        let (before, after) = (self.before[position], self.after[position]);
+        self.after[before] = position;
+        self.before[after] = position;
     }
 }
 

@@ -16,9 +16,9 @@ pub(crate) struct Event<'t> {
     pub(crate) edn: Edn<'t>,
     /// Whether `:fail` on a compare-and-set means a mismatch, as in Jepsen's 2014 logs. Otherwise
     /// it means that the operation did not take effect.
-    pub(crate) fail_is_answer: bool,
+    pub(crate) fail_is_response: bool,
     /// Events in the same group are simultaneous.
-    pub(crate) meeting: Option<usize>,
+    pub(crate) tie_group: Option<usize>,
 }
 
 /// The events of clients in EDN, in JSON or in a log of Jepsen.
@@ -27,7 +27,7 @@ pub(crate) struct Event<'t> {
 pub(crate) fn events(text: &str) -> Result<Vec<Event<'_>>, ReadError> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let mut is_history = false;
-    let events = if client_lines::are_there(text) {
+    let events = if client_lines::is_client_log(text) {
         client_lines::read(text)?
     } else if is_log(text) {
         read_log(text)?
@@ -44,8 +44,8 @@ pub(crate) fn events(text: &str) -> Result<Vec<Event<'_>>, ReadError> {
             if is_client(&edn)? {
                 events.push(Event {
                     edn,
-                    fail_is_answer: false,
-                    meeting: None,
+                    fail_is_response: false,
+                    tie_group: None,
                 });
             }
         }
@@ -101,7 +101,7 @@ pub(crate) fn record<I, O>(
         let number = required(edn, "process")?;
         return Err(number.expected("a process number that fits 64 bits"));
     };
-    recorder.meet(event.meeting);
+    recorder.set_tie_group(event.tie_group);
     if is_transaction(edn) {
         return Err(
             edn.expected("one operation on one register or key: transactions are not supported")
@@ -112,14 +112,16 @@ pub(crate) fn record<I, O>(
         Some("invoke") => recorder.invoke(process, reader.input(edn)?),
         Some("ok") => {
             let idle = ReadProblem::Event(EventError::Idle { process });
-            let asked = recorder.waiting(process).ok_or_else(|| edn.error(idle))?;
+            let request = recorder.waiting(process).ok_or_else(|| edn.error(idle))?;
             let wrong = ReadProblem::WrongAnswer { process };
-            let answer = reader.output(asked, edn)?.ok_or_else(|| edn.error(wrong))?;
+            let answer = reader
+                .output(request, edn)?
+                .ok_or_else(|| edn.error(wrong))?;
             recorder.respond(process, answer)
         }
         Some("fail") => {
-            let asked = recorder.waiting(process).filter(|_| event.fail_is_answer);
-            match asked.and_then(|asked| reader.refusal(asked, edn)) {
+            let request = recorder.waiting(process).filter(|_| event.fail_is_response);
+            match request.and_then(|request| reader.refusal(request, edn)) {
                 Some(answer) => recorder.respond(process, answer),
                 None => recorder.fail(process),
             }
@@ -157,13 +159,13 @@ pub(crate) trait Reader {
     /// The output in `event`; `None` if it does not match the request.
     fn output(
         &mut self,
-        asked: &Self::Input,
+        request: &Self::Input,
         event: &Edn<'_>,
     ) -> Result<Option<Self::Output>, ReadError>;
 
     /// The output that a `:fail` event represents, if any.
-    fn refusal(&self, asked: &Self::Input, event: &Edn<'_>) -> Option<Self::Output> {
-        let _ = (asked, event);
+    fn refusal(&self, request: &Self::Input, event: &Edn<'_>) -> Option<Self::Output> {
+        let _ = (request, event);
         None
     }
 }
@@ -199,11 +201,11 @@ pub(crate) fn required<'e, 't>(
 ///
 /// IDs count up from `i64::MIN`, so real integers in that reserved range are rejected.
 #[derive(Debug, Default)]
-pub(crate) struct Numbers {
+pub(crate) struct ValueInterner {
     by_text: HashMap<String, i64>,
 }
 
-impl Numbers {
+impl ValueInterner {
     pub(crate) fn of(&mut self, value: &Edn<'_>) -> Result<i64, ReadError> {
         if let Value::Integer(integer) = value.value {
             let is_free = integer >= i64::MIN + RESERVED;

@@ -6,20 +6,20 @@ use crate::Operation;
 
 /// A failed compare-and-set, with the ID of its expected value if that was ever written.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Refusal {
+pub(crate) struct FailedCas {
     pub(crate) index: usize,
     pub(crate) expected: Option<usize>,
 }
 
-/// Inserts `refusals` into the legal `order`. `held` gives the range of positions in which each
+/// Inserts `failed_cas` into the legal `order`. `held` gives the range of positions in which each
 /// value is current. Returns `None` if one does not fit, although another order might work.
 pub(crate) fn insert<I, O>(
     operations: &[Operation<I, O>],
     order: Vec<usize>,
-    mut refusals: Vec<Refusal>,
+    mut failed_cas: Vec<FailedCas>,
     held: impl FnOnce(&[usize]) -> Vec<Range<usize>>,
 ) -> Option<Vec<usize>> {
-    if refusals.is_empty() {
+    if failed_cas.is_empty() {
         return Some(order);
     }
     let held = held(&order);
@@ -28,34 +28,34 @@ pub(crate) fn insert<I, O>(
         (operation.invoked, operation.returned().unwrap_or(u64::MAX))
     };
     let (invoked_before, returned_after) = bounds(order.iter().map(|index| span(*index)));
-    refusals.sort_by_key(|refusal| span(refusal.index).0);
-    let mut placed: Vec<(usize, usize)> = Vec::with_capacity(refusals.len());
+    failed_cas.sort_by_key(|refusal| span(refusal.index).0);
+    let mut placed: Vec<(usize, usize)> = Vec::with_capacity(failed_cas.len());
     // Respect real-time order. Greedily taking the earliest position leaves the most room for
     // others.
-    let mut returning = Vec::from_iter(0..refusals.len());
-    returning.sort_by_key(|place| span(refusals[*place].index).1);
+    let mut returning = Vec::from_iter(0..failed_cas.len());
+    returning.sort_by_key(|position| span(failed_cas[*position].index).1);
     let (mut returned, mut first) = (returning.into_iter().peekable(), 0);
-    for Refusal { index, expected } in refusals {
+    for FailedCas { index, expected } in failed_cas {
         let (from, to) = span(index);
         while let Some(&earlier) = returned.peek()
-            && let Some(&(place, of)) = placed.get(earlier)
+            && let Some(&(position, of)) = placed.get(earlier)
             && span(of).1 < from
         {
-            first = first.max(place);
+            first = first.max(position);
             returned.next();
         }
-        let mut place = returned_after
+        let mut position = returned_after
             .partition_point(|time| *time < from)
             .max(first);
         if let Some(held) = expected.map(|number| &held[number])
-            && held.contains(&place)
+            && held.contains(&position)
         {
-            place = held.end;
+            position = held.end;
         }
-        if place >= invoked_before.partition_point(|time| *time <= to) {
+        if position >= invoked_before.partition_point(|time| *time <= to) {
             return None;
         }
-        placed.push((place, index));
+        placed.push((position, index));
     }
     Some(merge(order, placed))
 }
@@ -78,11 +78,11 @@ fn bounds(order: impl DoubleEndedIterator<Item = (u64, u64)> + Clone) -> (Vec<u6
 
 /// Merges `placed` into `order`, breaking ties by invocation time.
 fn merge(order: Vec<usize>, mut placed: Vec<(usize, usize)>) -> Vec<usize> {
-    placed.sort_by_key(|(place, _)| *place);
+    placed.sort_by_key(|(position, _)| *position);
     let mut merged = Vec::with_capacity(order.len() + placed.len());
     let mut placed = placed.into_iter().peekable();
-    for (place, index) in order.into_iter().enumerate() {
-        while let Some((_, refused)) = placed.next_if(|(before, _)| *before <= place) {
+    for (position, index) in order.into_iter().enumerate() {
+        while let Some((_, refused)) = placed.next_if(|(before, _)| *before <= position) {
             merged.push(refused);
         }
         merged.push(index);

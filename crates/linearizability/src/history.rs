@@ -91,8 +91,8 @@ pub struct Recorder<I, O> {
     open: HashMap<u64, usize>,
     now: u64,
     /// The tie group of the last event.
-    meeting: Option<usize>,
-    stands_still: bool,
+    tie_group: Option<usize>,
+    is_tied: bool,
 }
 
 impl<I, O> Default for Recorder<I, O> {
@@ -101,8 +101,8 @@ impl<I, O> Default for Recorder<I, O> {
             operations: Vec::new(),
             open: HashMap::new(),
             now: 0,
-            meeting: None,
-            stands_still: false,
+            tie_group: None,
+            is_tied: false,
         }
     }
 }
@@ -182,13 +182,13 @@ impl<I, O> Recorder<I, O> {
     }
 
     /// Sets the next event's tie group. Consecutive events in one group share a timestamp.
-    pub(crate) fn meet(&mut self, meeting: Option<usize>) {
-        self.stands_still = meeting.is_some() && meeting == self.meeting;
-        self.meeting = meeting;
+    pub(crate) fn set_tie_group(&mut self, tie_group: Option<usize>) {
+        self.is_tied = tie_group.is_some() && tie_group == self.tie_group;
+        self.tie_group = tie_group;
     }
 
     fn tick(&mut self) -> u64 {
-        self.now += u64::from(!self.stands_still);
+        self.now += u64::from(!self.is_tied);
         self.now
     }
 }

@@ -28,8 +28,8 @@ pub(crate) fn read_log(text: &str) -> Result<Vec<Event<'_>>, ReadError> {
                 text: printed,
                 value: Value::Map(fields.collect()),
             },
-            fail_is_answer: line[..column - 1].ends_with("jepsen.util - "),
-            meeting: None,
+            fail_is_response: line[..column - 1].ends_with("jepsen.util - "),
+            tie_group: None,
         });
     }
     Ok(events)

@@ -7,8 +7,8 @@
 use rustc_hash::FxHashSet;
 
 use crate::Model;
-use crate::links::{Node, events};
-use crate::machine::{Answer, Machine, StateId, Turn};
+use crate::event_list::{Node, events};
+use crate::state_space::{SearchResult, SliceBudget, StateId, StateSpace};
 
 /// The search state, which can be suspended between steps.
 #[derive(Debug)]
@@ -24,20 +24,20 @@ pub(crate) struct Jit {
     configurations: Vec<Configuration>,
     expansion: Option<Expansion>,
     /// The linearizations of all configurations, as backward-linked lists.
-    trace: Vec<Happened>,
+    trace: Vec<TraceNode>,
 }
 
 /// A model state and the set of open operations already linearized.
 #[derive(Clone, Debug)]
 pub(crate) struct Configuration {
     pub(crate) state: StateId,
-    pub(crate) happened: Slots,
+    pub(crate) linearized: Slots,
     /// The tail of this configuration's linearization in [`Jit::trace`].
     last: Option<usize>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Happened {
+struct TraceNode {
     op: usize,
     before: Option<usize>,
 }
@@ -52,32 +52,32 @@ struct Expansion {
 }
 
 impl Jit {
-    pub(crate) fn new<M: Model>(machine: &mut Machine<'_, M>) -> Self {
-        let state = machine.initial();
-        Self::from_states(machine, [(state, Vec::new())])
+    pub(crate) fn new<M: Model>(space: &mut StateSpace<'_, M>) -> Self {
+        let state = space.initial();
+        Self::from_states(space, [(state, Vec::new())])
     }
 
     /// Starts from any of `states`, each with the entries already linearized in it.
     ///
     /// The entries named must be pending and be invoked before all others.
     pub(crate) fn from_states<M: Model>(
-        machine: &Machine<'_, M>,
+        space: &StateSpace<'_, M>,
         states: impl IntoIterator<Item = (StateId, Vec<usize>)>,
     ) -> Self {
-        let configurations = states.into_iter().map(|(state, happened)| {
+        let configurations = states.into_iter().map(|(state, linearized)| {
             let mut slots = Slots::default();
-            happened.into_iter().for_each(|op| slots.insert(op));
+            linearized.into_iter().for_each(|op| slots.insert(op));
             Configuration {
                 state,
-                happened: slots,
+                linearized: slots,
                 last: None,
             }
         });
         Self {
-            events: events(&machine.entries),
+            events: events(&space.entries),
             position: 0,
             slots: Vec::new(),
-            slot_of: vec![0; machine.entries.len()],
+            slot_of: vec![0; space.entries.len()],
             configurations: configurations.collect(),
             expansion: None,
             trace: Vec::new(),
@@ -87,19 +87,19 @@ impl Jit {
     /// Searches until there is a result or the slice's steps run out (`None`).
     pub(crate) fn advance<M: Model>(
         &mut self,
-        machine: &mut Machine<'_, M>,
-        turn: &mut Turn<'_>,
-    ) -> Option<Answer> {
+        space: &mut StateSpace<'_, M>,
+        budget: &mut SliceBudget<'_>,
+    ) -> Option<SearchResult> {
         while let Some(&event) = self.events.get(self.position) {
             match event {
                 Node::Invocation(op) => self.open(op),
                 Node::Return(op) => {
-                    if let Some(stop) = self.expand(machine, turn, op) {
+                    if let Some(stop) = self.expand(space, budget, op) {
                         return stop;
                     }
                     self.close(op);
                     if self.configurations.is_empty() {
-                        return Some(Answer::No(Some(op)));
+                        return Some(SearchResult::No(Some(op)));
                     }
                 }
             }
@@ -109,17 +109,17 @@ impl Jit {
             .configurations
             .first()
             .and_then(|configuration| configuration.last);
-        Some(Answer::Yes(self.order(last)))
+        Some(SearchResult::Yes(self.order(last)))
     }
 
     /// The possible final states, each with the pending entries linearized in it.
     pub(crate) fn ends(&self) -> impl Iterator<Item = (StateId, Vec<usize>)> {
         self.configurations.iter().map(|configuration| {
             let open = self.slots.iter().enumerate();
-            let happened = open.filter(|(slot, _)| configuration.happened.contains(*slot));
+            let linearized = open.filter(|(slot, _)| configuration.linearized.contains(*slot));
             (
                 configuration.state,
-                happened.filter_map(|(_, op)| *op).collect(),
+                linearized.filter_map(|(_, op)| *op).collect(),
             )
         })
     }
@@ -146,45 +146,45 @@ impl Jit {
     )]
     fn expand<M: Model>(
         &mut self,
-        machine: &mut Machine<'_, M>,
-        turn: &mut Turn<'_>,
+        space: &mut StateSpace<'_, M>,
+        budget: &mut SliceBudget<'_>,
         op: usize,
-    ) -> Option<Option<Answer>> {
+    ) -> Option<Option<SearchResult>> {
         let configurations = &mut self.configurations;
         let expansion = self.expansion.get_or_insert_with(|| Expansion {
             to_expand: std::mem::take(configurations),
             ..Expansion::default()
         });
         let target = self.slot_of[op];
-        let mut mover = Mover {
-            machine,
-            turn,
+        let mut expander = Expander {
+            space,
+            budget,
             slots: &self.slots,
             slot_of: &self.slot_of,
             trace: &mut self.trace,
         };
         while let Some(mut configuration) = expansion.to_expand.pop() {
-            if mover.turn.pay() {
-                mover.settle(&mut configuration);
+            if expander.budget.charge_step() {
+                expander.linearize_reads(&mut configuration);
             } else {
                 expansion.to_expand.push(configuration);
                 return Some(None);
             }
-            if expansion.expanded.len() + expansion.done.len() >= mover.turn.configurations
-                || mover.trace.len() / 4 >= mover.turn.configurations
+            if expansion.expanded.len() + expansion.done.len() >= expander.budget.configurations
+                || expander.trace.len() / 4 >= expander.budget.configurations
             {
-                return Some(Some(Answer::Full));
+                return Some(Some(SearchResult::Full));
             }
-            expansion.take(configuration, target, &mut mover);
+            expansion.take(configuration, target, &mut expander);
         }
         None
     }
 
     fn order(&self, mut last: Option<usize>) -> Vec<usize> {
         let mut order = Vec::new();
-        while let Some(place) = last {
-            order.push(self.trace[place].op);
-            last = self.trace[place].before;
+        while let Some(position) = last {
+            order.push(self.trace[position].op);
+            last = self.trace[position].before;
         }
         order.reverse();
         order
@@ -197,74 +197,80 @@ impl Expansion {
         &mut self,
         mut configuration: Configuration,
         target: usize,
-        mover: &mut Mover<'_, '_, '_, M>,
+        expander: &mut Expander<'_, '_, '_, M>,
     ) {
-        if configuration.happened.contains(target) {
+        if configuration.linearized.contains(target) {
             // Free the slot for reuse.
-            configuration.happened.remove(target);
+            configuration.linearized.remove(target);
             if self
                 .is_done
-                .insert((configuration.state, configuration.happened.clone()))
+                .insert((configuration.state, configuration.linearized.clone()))
             {
                 self.done.push(configuration);
             }
         } else if self
             .expanded
-            .insert((configuration.state, configuration.happened.clone()))
+            .insert((configuration.state, configuration.linearized.clone()))
         {
-            mover.successors(&configuration, &mut self.to_expand);
+            expander.successors(&configuration, &mut self.to_expand);
         }
     }
 }
 
 /// The context for computing successor configurations.
-struct Mover<'a, 'm, 't, M: Model> {
-    machine: &'a mut Machine<'m, M>,
-    turn: &'a mut Turn<'t>,
+struct Expander<'a, 'm, 't, M: Model> {
+    space: &'a mut StateSpace<'m, M>,
+    budget: &'a mut SliceBudget<'t>,
     slots: &'a [Option<usize>],
     slot_of: &'a [usize],
-    trace: &'a mut Vec<Happened>,
+    trace: &'a mut Vec<TraceNode>,
 }
 
-impl<M: Model> Mover<'_, '_, '_, M> {
+impl<M: Model> Expander<'_, '_, '_, M> {
     /// Linearizes every read-only operation that is legal now. This is always safe, since it cannot
     /// affect later operations.
-    fn settle(&mut self, configuration: &mut Configuration) {
+    fn linearize_reads(&mut self, configuration: &mut Configuration) {
         for (slot, op) in self.slots.iter().enumerate() {
-            let Some(op) = op.filter(|op| self.machine.is_pure(*op)) else {
+            let Some(op) = op.filter(|op| self.space.is_pure(*op)) else {
                 continue;
             };
-            if configuration.happened.contains(slot) {
+            if configuration.linearized.contains(slot) {
                 continue;
             }
-            self.turn.pay();
-            let next = self.machine.next(configuration.state, op);
-            if self.machine.choice(next, 0).is_some() {
-                configuration.happened.insert(slot);
-                configuration.last = self.note(op, configuration.last);
+            self.budget.charge_step();
+            let next = self.space.next(configuration.state, op);
+            if self.space.choice(next, 0).is_some() {
+                configuration.linearized.insert(slot);
+                configuration.last = self.push_trace(op, configuration.last);
             }
         }
     }
 
     fn successors(&mut self, from: &Configuration, to: &mut Vec<Configuration>) {
         for (slot, op) in self.slots.iter().enumerate() {
-            let Some(op) = op.filter(|_| !from.happened.contains(slot)) else {
+            let Some(op) = op.filter(|_| !from.linearized.contains(slot)) else {
                 continue;
             };
-            let twin = self.machine.twin(op).map(|twin| self.slot_of[twin]);
-            if self.machine.is_pure(op) || twin.is_some_and(|twin| !from.happened.contains(twin)) {
+            let earlier_duplicate = self
+                .space
+                .earlier_duplicate(op)
+                .map(|earlier_duplicate| self.slot_of[earlier_duplicate]);
+            if self.space.is_pure(op)
+                || earlier_duplicate
+                    .is_some_and(|earlier_duplicate| !from.linearized.contains(earlier_duplicate))
+            {
                 continue;
             }
-            self.turn.pay();
-            let next = self.machine.next(from.state, op);
+            self.budget.charge_step();
+            let next = self.space.next(from.state, op);
             let mut nth = 0;
-            while let Some(state) = self.machine.choice(next, nth) {
-                let mut happened = from.happened.clone();
-                happened.insert(slot);
-                let last = self.note(op, from.last);
+            while let Some(state) = self.space.choice(next, nth) {
+                let mut linearized = from.linearized.clone();
+                linearized.insert(slot);
+                let last = self.push_trace(op, from.last);
                 to.push(Configuration {
                     state,
-                    happened,
+                    linearized,
                     last,
                 });
                 nth += 1;
@@ -272,8 +278,8 @@ impl<M: Model> Mover<'_, '_, '_, M> {
         }
     }
 
-    fn note(&mut self, op: usize, before: Option<usize>) -> Option<usize> {
-        self.trace.push(Happened { op, before });
+    fn push_trace(&mut self, op: usize, before: Option<usize>) -> Option<usize> {
+        self.trace.push(TraceNode { op, before });
         Some(self.trace.len() - 1)
     }
 }
@@ -292,11 +298,11 @@ impl Slots {
     }
 
     fn insert(&mut self, slot: usize) {
-        let place = slot / 64;
-        if place > self.rest.len() {
-            self.rest.resize(place, 0);
+        let position = slot / 64;
+        if position > self.rest.len() {
+            self.rest.resize(position, 0);
         }
-        *self.word_mut(place) |= 1 << (slot % 64);
+        *self.word_mut(position) |= 1 << (slot % 64);
     }
 
     fn remove(&mut self, slot: usize) {
@@ -306,17 +312,17 @@ impl Slots {
         }
     }
 
-    fn word(&self, place: usize) -> u64 {
-        match place.checked_sub(1) {
+    fn word(&self, position: usize) -> u64 {
+        match position.checked_sub(1) {
             None => self.first,
-            Some(place) => self.rest.get(place).copied().unwrap_or(0),
+            Some(position) => self.rest.get(position).copied().unwrap_or(0),
         }
     }
 
-    fn word_mut(&mut self, place: usize) -> &mut u64 {
-        match place.checked_sub(1) {
+    fn word_mut(&mut self, position: usize) -> &mut u64 {
+        match position.checked_sub(1) {
             None => &mut self.first,
-            Some(place) => &mut self.rest[place],
+            Some(position) => &mut self.rest[position],
         }
     }
 }

@@ -1,6 +1,6 @@
 //! A string key-value store with get, put and append.
 
-use crate::pieces::unique_pieces;
+use crate::unique_appends::unique_pieces;
 use crate::{Model, Operation, Shortcut};
 
 /// A map from keys to initially empty strings, partitioned by key.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use rustc_hash::FxHashSet;
 
 use crate::jit::Jit;
-use crate::machine::{Answer, Entry, Machine, Turn};
+use crate::state_space::{Entry, SearchResult, SliceBudget, StateSpace};
 use crate::{EventError, Model, Operation, Response};
 
 /// Checks events incrementally.
@@ -202,50 +202,50 @@ impl<M: Model> Part<M> {
     fn retire(&mut self, model: &M, limits: OnlineLimits) -> Result<(), Rejected<M>> {
         let entries = self.window.iter().enumerate();
         let entries = entries.filter_map(|(at, slot)| Some(Entry::new(at, slot.as_ref()?)));
-        let mut machine = Machine::new(model, entries.collect());
-        let kept: Vec<usize> = machine.entries.iter().map(|entry| entry.index).collect();
+        let mut space = StateSpace::new(model, entries.collect());
+        let kept: Vec<usize> = space.entries.iter().map(|entry| entry.index).collect();
         let op = |place: &usize| kept.binary_search(place).expect("what was carried is kept");
         let before = self
             .before
             .drain(..)
-            .map(|(state, happened)| (machine.intern(state), happened.iter().map(op).collect()));
+            .map(|(state, linearized)| (space.intern(state), linearized.iter().map(op).collect()));
         let before: Vec<(usize, Vec<usize>)> = before.collect();
-        let mut jit = Jit::from_states(&machine, before);
+        let mut jit = Jit::from_states(&space, before);
         let mut steps = limits.steps;
-        let mut turn = Turn {
+        let mut budget = SliceBudget {
             steps: &mut steps,
             configurations: limits.configurations,
         };
-        let answer = jit.advance(&mut machine, &mut turn);
+        let answer = jit.advance(&mut space, &mut budget);
         match answer {
-            Some(Answer::Yes(_)) => {}
-            Some(Answer::No(_)) => {
+            Some(SearchResult::Yes(_)) => {}
+            Some(SearchResult::No(_)) => {
                 let window = std::mem::take(&mut self.window);
                 return Err(OnlineError::Violation(
                     window.into_iter().flatten().collect(),
                 ));
             }
-            Some(Answer::Full) => return Err(OnlineError::Configurations),
+            Some(SearchResult::Full) => return Err(OnlineError::Configurations),
             None => return Err(OnlineError::Steps),
         }
         // Abandoned entries move to the front, so renumber them in the end states.
-        let mut moved = vec![0; machine.entries.len()];
+        let mut moved = vec![0; space.entries.len()];
         let mut pending = 0;
-        for (op, entry) in machine.entries.iter().enumerate() {
+        for (op, entry) in space.entries.iter().enumerate() {
             moved[op] = pending;
             pending += usize::from(entry.returned.is_none());
         }
         let after: FxHashSet<(usize, Vec<usize>)> = jit
             .ends()
-            .map(|(state, mut happened)| {
-                happened.iter_mut().for_each(|op| *op = moved[*op]);
-                happened.sort_unstable();
-                (state, happened)
+            .map(|(state, mut linearized)| {
+                linearized.iter_mut().for_each(|op| *op = moved[*op]);
+                linearized.sort_unstable();
+                (state, linearized)
             })
             .collect();
         let after = after
             .into_iter()
-            .map(|(id, happened)| (machine.state(id).clone(), happened));
+            .map(|(id, linearized)| (space.state(id).clone(), linearized));
         self.before = after.collect();
         let mut at = 0;
         self.window.retain(|slot| {

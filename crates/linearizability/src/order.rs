@@ -13,7 +13,7 @@ use crate::read_error::ReadError;
 /// Puts events in order.
 pub(crate) fn in_order(events: Vec<Event<'_>>) -> Result<Vec<Event<'_>>, ReadError> {
     let times = stamps(&events, "time");
-    if let Some(back) = goes_back(&times) {
+    if let Some(back) = first_decrease(&times) {
         let Some(times) = times.into_iter().collect::<Option<Vec<_>>>() else {
             return Err(events[back].edn.expected(
                 "events in the order in which they happened, or a :time for each: here the times go back",
@@ -25,12 +25,12 @@ pub(crate) fn in_order(events: Vec<Event<'_>>) -> Result<Vec<Event<'_>>, ReadErr
         return Ok(all
             .chunk_by(|(one, _), (other, _)| one.order(other) == Some(Ordering::Equal))
             .enumerate()
-            .flat_map(|(number, same)| meet(number, same.iter().map(|(_, event)| event)))
+            .flat_map(|(number, same)| order_ties(number, same.iter().map(|(_, event)| event)))
             .collect());
     }
     let has_times = times.iter().any(Option::is_some);
     let indexes = stamps(&events, "index");
-    let Some(back) = goes_back(&indexes).filter(|_| !has_times) else {
+    let Some(back) = first_decrease(&indexes).filter(|_| !has_times) else {
         return Ok(events);
     };
     let all = indexes.into_iter().collect::<Option<BTreeSet<_>>>();
@@ -40,7 +40,7 @@ pub(crate) fn in_order(events: Vec<Event<'_>>) -> Result<Vec<Event<'_>>, ReadErr
         ));
     };
     let place = |event: &Event<'_>| {
-        let index = event.edn.field("index").and_then(Stamp::of);
+        let index = event.edn.field("index").and_then(Timestamp::of);
         index.map_or(0, |index| order.range(..index).count())
     };
     let mut events = events;
@@ -51,7 +51,10 @@ pub(crate) fn in_order(events: Vec<Event<'_>>) -> Result<Vec<Event<'_>>, ReadErr
 /// Orders events with equal timestamps. An operation invoked just as another returns is concurrent
 /// with it, so invocations go first, subject to each client's own order. If several clients both
 /// return and invoke at this time, all the events become one tie group.
-fn meet<'e, 't: 'e>(number: usize, same: impl Iterator<Item = &'e Event<'t>>) -> Vec<Event<'t>> {
+fn order_ties<'e, 't: 'e>(
+    number: usize,
+    same: impl Iterator<Item = &'e Event<'t>>,
+) -> Vec<Event<'t>> {
     let mut clients: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for event in same {
         clients
@@ -63,25 +66,28 @@ fn meet<'e, 't: 'e>(number: usize, same: impl Iterator<Item = &'e Event<'t>>) ->
         let kind = event.edn.field("type").and_then(Edn::name);
         kind == Some("invoke")
     };
-    let goes_on =
+    let invokes_again =
         |events: &[Event<'_>]| events.iter().skip_while(|event| begins(event)).any(begins);
-    let going_on = clients.values().filter(|events| goes_on(events)).count();
-    if going_on > 1 {
+    let invoking_again = clients
+        .values()
+        .filter(|events| invokes_again(events))
+        .count();
+    if invoking_again > 1 {
         let mut all: Vec<_> = clients.into_values().flatten().collect();
         all.iter_mut()
-            .for_each(|event| event.meeting = Some(number));
+            .for_each(|event| event.tie_group = Some(number));
         return all;
     }
     let (mut first, mut last) = (Vec::new(), Vec::new());
     for events in clients.into_values() {
-        let goes_on = goes_on(&events);
+        let invokes_again = invokes_again(&events);
         let ends = events
             .iter()
             .position(|event| !begins(event))
             .unwrap_or(events.len());
         let mut events = events.into_iter();
         first.extend(events.by_ref().take(ends));
-        match goes_on {
+        match invokes_again {
             true => last.splice(0..0, events).for_each(drop),
             false => last.extend(events),
         }
@@ -92,14 +98,14 @@ fn meet<'e, 't: 'e>(number: usize, same: impl Iterator<Item = &'e Event<'t>>) ->
 
 /// An event's `:time` or `:index`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Stamp {
+enum Timestamp {
     /// A fixed-point number with nine decimal places.
     Number(i128),
     /// An ISO 8601 timestamp, which sorts lexicographically.
     Text(String),
 }
 
-impl Stamp {
+impl Timestamp {
     fn of(value: &Edn<'_>) -> Option<Self> {
         let text = match &value.value {
             Value::Integer(_) | Value::Word => value.text,
@@ -134,8 +140,8 @@ fn billionths(number: &str) -> Option<i128> {
         .filter(|_| is_number && !whole.is_empty())
 }
 
-fn stamps(events: &[Event<'_>], name: &str) -> Vec<Option<Stamp>> {
-    let stamp = |event: &Event<'_>| event.edn.field(name).and_then(Stamp::of);
+fn stamps(events: &[Event<'_>], name: &str) -> Vec<Option<Timestamp>> {
+    let stamp = |event: &Event<'_>| event.edn.field(name).and_then(Timestamp::of);
     let all: Vec<_> = events.iter().map(stamp).collect();
     let known: Vec<_> = all.iter().flatten().collect();
     let comparable = known.windows(2).all(|two| two[0].order(two[1]).is_some());
@@ -148,8 +154,8 @@ fn stamps(events: &[Event<'_>], name: &str) -> Vec<Option<Stamp>> {
 }
 
 /// The first event whose timestamp decreases.
-fn goes_back(stamps: &[Option<Stamp>]) -> Option<usize> {
-    let mut last: Option<&Stamp> = None;
+fn first_decrease(stamps: &[Option<Timestamp>]) -> Option<usize> {
+    let mut last: Option<&Timestamp> = None;
     stamps.iter().position(|stamp| {
         let Some(stamp) = stamp else {
             return false;

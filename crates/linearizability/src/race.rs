@@ -1,19 +1,19 @@
 //! Interleaves the two search engines until one finishes.
 
 use crate::jit::Jit;
-use crate::machine::{Answer, Entry, Machine, Turn};
+use crate::state_space::{Entry, SearchResult, SliceBudget, StateSpace};
 use crate::wgl::Wgl;
 use crate::{Budget, Engines, Model, Reason, Shortcut, Witness};
 
 /// The number of steps in the first slice.
-const FIRST_TURN: u64 = 4096;
+const FIRST_SLICE: u64 = 4096;
 
 /// Depth-first steps per breadth-first step. The depth-first engine usually finishes first.
 const BREADTH_FIRST_SHARE: u64 = 4;
 
 /// A partition and its running engines.
 pub(crate) struct Race<'a, M: Model> {
-    machine: Machine<'a, M>,
+    space: StateSpace<'a, M>,
     wgl: Option<Wgl>,
     jit: Option<Jit>,
     /// The breadth-first engine starts only if the other does not finish in its first slice.
@@ -22,12 +22,12 @@ pub(crate) struct Race<'a, M: Model> {
 
 impl<'a, M: Model> Race<'a, M> {
     pub(crate) fn new(model: &'a M, entries: Vec<Entry<'a, M>>, engines: Engines) -> Self {
-        let mut machine = Machine::new(model, entries);
+        let mut space = StateSpace::new(model, entries);
         Self {
-            wgl: (engines != Engines::JustInTime).then(|| Wgl::new(&mut machine)),
+            wgl: (engines != Engines::JustInTime).then(|| Wgl::new(&mut space)),
             jit: None,
             jit_waits: engines != Engines::WingGongLowe,
-            machine,
+            space,
         }
     }
 
@@ -40,24 +40,24 @@ impl<'a, M: Model> Race<'a, M> {
         configurations: usize,
     ) -> Option<Result<Decision, Reason>> {
         let Self {
-            machine,
+            space,
             wgl,
             jit,
             jit_waits,
         } = self;
         run(wgl, slice, steps, configurations, |wgl, turn| {
-            wgl.advance(machine, turn)
+            wgl.advance(space, turn)
         })
         .or_else(|| {
             if std::mem::take(jit_waits) {
-                *jit = Some(Jit::new(machine));
+                *jit = Some(Jit::new(space));
             }
             run(
                 jit,
                 slice / BREADTH_FIRST_SHARE,
                 steps,
                 configurations,
-                |jit, turn| jit.advance(machine, turn),
+                |jit, turn| jit.advance(space, turn),
             )
         })
         .map(|answer| Ok(self.decision(answer)))
@@ -69,12 +69,14 @@ impl<'a, M: Model> Race<'a, M> {
     }
 
     /// Maps an engine's entry indices back to the history.
-    fn decision(&self, answer: Answer) -> Decision {
-        let index = |op: usize| self.machine.entries[op].index;
+    fn decision(&self, answer: SearchResult) -> Decision {
+        let index = |op: usize| self.space.entries[op].index;
         match answer {
-            Answer::Yes(order) => Decision::Yes(order.into_iter().map(index).collect()),
-            Answer::No(last) => Decision::No(last.and_then(|op| self.machine.entries[op].returned)),
-            Answer::Full => unreachable!("full engines leave the race"),
+            SearchResult::Yes(order) => Decision::Yes(order.into_iter().map(index).collect()),
+            SearchResult::No(last) => {
+                Decision::No(last.and_then(|op| self.space.entries[op].returned))
+            }
+            SearchResult::Full => unreachable!("full engines leave the race"),
         }
     }
 }
@@ -95,17 +97,17 @@ fn run<E>(
     slice: u64,
     steps: &mut u64,
     configurations: usize,
-    advance: impl FnOnce(&mut E, &mut Turn<'_>) -> Option<Answer>,
-) -> Option<Answer> {
+    advance: impl FnOnce(&mut E, &mut SliceBudget<'_>) -> Option<SearchResult>,
+) -> Option<SearchResult> {
     let mut left = slice.min(*steps);
     let granted = left;
-    let mut turn = Turn {
+    let mut turn = SliceBudget {
         steps: &mut left,
         configurations,
     };
     let answer = advance(engine.as_mut()?, &mut turn);
     *steps -= granted - left;
-    if answer == Some(Answer::Full) {
+    if answer == Some(SearchResult::Full) {
         *engine = None;
         return None;
     }
@@ -125,22 +127,22 @@ pub(crate) fn race<'a, M: Model>(
     engines: Engines,
     steps: &mut u64,
     budget: Budget,
-) -> Result<Raced, Reason> {
+) -> Result<RaceResult, Reason> {
     let (mut orders, mut open, mut full) = (Vec::new(), Vec::new(), None);
     for (part, entries) in parts.into_iter().enumerate() {
         match shortcut(model, &entries, engines, steps) {
             Some(Decision::Yes(order)) => orders.push(order),
-            Some(Decision::No(until)) => return Ok(Raced::No { part, until }),
+            Some(Decision::No(until)) => return Ok(RaceResult::No { part, until }),
             None => open.push((part, Race::new(model, entries, engines))),
         }
     }
-    let mut slice = FIRST_TURN;
+    let mut slice = FIRST_SLICE;
     while !open.is_empty() {
         let mut still_open = Vec::new();
         for (part, mut race) in open {
             match race.turn(slice, steps, budget.configurations) {
                 Some(Ok(Decision::Yes(order))) => orders.push(order),
-                Some(Ok(Decision::No(until))) => return Ok(Raced::No { part, until }),
+                Some(Ok(Decision::No(until))) => return Ok(RaceResult::No { part, until }),
                 Some(Err(reason)) => full = Some(reason),
                 None if *steps == 0 => return Err(Reason::Steps),
                 None => still_open.push((part, race)),
@@ -149,7 +151,7 @@ pub(crate) fn race<'a, M: Model>(
         open = still_open;
         slice = slice.saturating_mul(2);
     }
-    full.map_or(Ok(Raced::Yes(orders)), Err)
+    full.map_or(Ok(RaceResult::Yes(orders)), Err)
 }
 
 /// Tries the model's shortcut, charging one step per operation.
@@ -178,7 +180,7 @@ fn shortcut<M: Model>(
 
 /// The combined verdict for all partitions.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Raced {
+pub(crate) enum RaceResult {
     /// All are linearizable, in these orders.
     Yes(Vec<Vec<usize>>),
     /// This partition is not linearizable; `until` is as in [`Decision::No`].

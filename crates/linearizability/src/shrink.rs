@@ -4,8 +4,8 @@
 //! that preserve linearizability are used: truncating the history, making a completed operation
 //! pending, and dropping a read-only operation.
 
-use crate::machine::Entry;
-use crate::race::{Raced, race};
+use crate::race::{RaceResult, race};
+use crate::state_space::Entry;
 use crate::{Budget, Counterexample, Engines, Model};
 
 /// Step limits per shrink attempt, for coarse and for precise passes.
@@ -26,7 +26,7 @@ pub(crate) fn shrink<M: Model>(
         budget,
         engines,
     };
-    let mut entries = shrinker.shortest(&with_answers(part, until));
+    let mut entries = shrinker.shortest_prefix(&prefix_with_responses(part, until));
     shrinker.weaken(&mut entries);
     let minimal = shrinker.minimize(&mut entries);
     let indexes = |answered: bool| {
@@ -54,7 +54,7 @@ struct Shrinker<'a, M> {
 
 impl<M: Model> Shrinker<'_, M> {
     /// Finds the shortest non-linearizable prefix by bisection; linearizability is prefix-closed.
-    fn shortest<'e>(&mut self, part: &[Entry<'e, M>]) -> Vec<Entry<'e, M>> {
+    fn shortest_prefix<'e>(&mut self, part: &[Entry<'e, M>]) -> Vec<Entry<'e, M>> {
         let mut returns: Vec<u64> = part.iter().filter_map(|e| e.returned).collect();
         returns.sort_unstable();
         // Invariant: the prefix up to `returns[high]` is not linearizable. Undecided counts as
@@ -92,8 +92,8 @@ impl<M: Model> Shrinker<'_, M> {
         let mut all_known = true;
         let mut first = 0;
         while first < entries.len() {
-            let weaker = self.forget(entries, first, size);
-            if answers(&weaker) < answers(entries) {
+            let weaker = self.drop_responses(entries, first, size);
+            if response_count(&weaker) < response_count(entries) {
                 let fails = self.fails(&weaker, steps);
                 all_known &= fails.is_some();
                 if fails == Some(true) {
@@ -108,7 +108,7 @@ impl<M: Model> Shrinker<'_, M> {
     }
 
     /// Makes `count` entries from `first` pending, and removes the read-only ones among them.
-    fn forget<'e>(
+    fn drop_responses<'e>(
         &self,
         entries: &[Entry<'e, M>],
         first: usize,
@@ -140,16 +140,21 @@ impl<M: Model> Shrinker<'_, M> {
             self.budget,
         );
         self.budget.steps -= granted - steps;
-        raced.ok().map(|raced| matches!(raced, Raced::No { .. }))
+        raced
+            .ok()
+            .map(|raced| matches!(raced, RaceResult::No { .. }))
     }
 }
 
-fn answers<M: Model>(entries: &[Entry<'_, M>]) -> usize {
+fn response_count<M: Model>(entries: &[Entry<'_, M>]) -> usize {
     entries.iter().filter(|e| e.returned.is_some()).count()
 }
 
 /// The prefix up to the last response of any operation invoked by `time`; everything for `None`.
-fn with_answers<'e, M: Model>(part: &[Entry<'e, M>], time: Option<u64>) -> Vec<Entry<'e, M>> {
+fn prefix_with_responses<'e, M: Model>(
+    part: &[Entry<'e, M>],
+    time: Option<u64>,
+) -> Vec<Entry<'e, M>> {
     let begun = |e: &&Entry<'e, M>| time.is_none_or(|time| e.invoked <= time);
     let last = part.iter().filter(begun).filter_map(|e| e.returned).max();
     last.map_or_else(|| part.to_vec(), |last| cut(part, last))

@@ -55,21 +55,21 @@ pub(crate) type StateId = usize;
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Next {
     /// The operation's output is illegal in this state.
-    Nowhere,
+    Illegal,
     /// One successor.
     To(StateId),
-    /// Two or more successors; see [`Machine::choice`].
+    /// Two or more successors; see [`StateSpace::choice`].
     Choices { first: usize, count: usize },
 }
 
 /// A partition's entries in invocation order, with cached model transitions.
-pub(crate) struct Machine<'a, M: Model> {
+pub(crate) struct StateSpace<'a, M: Model> {
     model: &'a M,
     pub(crate) entries: Vec<Entry<'a, M>>,
     /// Whether each entry is read-only.
     pure: Vec<bool>,
     /// For each pending entry, the previous pending entry with the same input.
-    twin: Vec<Option<usize>>,
+    earlier_duplicate: Vec<Option<usize>>,
     states: Vec<Rc<M::State>>,
     ids: FxHashMap<Rc<M::State>, StateId>,
     transitions: FxHashMap<(StateId, usize), Next>,
@@ -77,7 +77,7 @@ pub(crate) struct Machine<'a, M: Model> {
     scratch: Vec<M::State>,
 }
 
-impl<'a, M: Model> Machine<'a, M> {
+impl<'a, M: Model> StateSpace<'a, M> {
     /// Drops pending read-only operations, which cannot affect the verdict.
     pub(crate) fn new(model: &'a M, mut entries: Vec<Entry<'a, M>>) -> Self {
         entries.retain(|e| e.returned.is_some() || !model.never_changes(e.input, None));
@@ -87,20 +87,20 @@ impl<'a, M: Model> Machine<'a, M> {
             .map(|e| model.never_changes(e.input, e.output))
             .collect();
         let mut last = FxHashMap::default();
-        let mut twin = vec![None; entries.len()];
+        let mut earlier_duplicate = vec![None; entries.len()];
         for (op, entry) in entries
             .iter()
             .enumerate()
             .filter(|(_, e)| e.returned.is_none())
         {
-            twin[op] = last.insert(entry.input, op);
+            earlier_duplicate[op] = last.insert(entry.input, op);
         }
         let count = entries.len();
         Self {
             model,
             entries,
             pure,
-            twin,
+            earlier_duplicate,
             states: Vec::with_capacity(count),
             ids: FxHashMap::with_capacity_and_hasher(count, FxBuildHasher),
             transitions: FxHashMap::with_capacity_and_hasher(2 * count, FxBuildHasher),
@@ -135,8 +135,8 @@ impl<'a, M: Model> Machine<'a, M> {
 
     /// An earlier pending operation with the same input. The two are interchangeable, so the search
     /// linearizes them only in invocation order.
-    pub(crate) fn twin(&self, op: usize) -> Option<usize> {
-        self.twin[op]
+    pub(crate) fn earlier_duplicate(&self, op: usize) -> Option<usize> {
+        self.earlier_duplicate[op]
     }
 
     pub(crate) fn next(&mut self, state: StateId, op: usize) -> Next {
@@ -153,7 +153,7 @@ impl<'a, M: Model> Machine<'a, M> {
         match next {
             Next::To(state) => (nth == 0).then_some(state),
             Next::Choices { first, count } => (nth < count).then(|| self.choices[first + nth]),
-            Next::Nowhere => None,
+            Next::Illegal => None,
         }
     }
 
@@ -169,7 +169,7 @@ impl<'a, M: Model> Machine<'a, M> {
             return if answers {
                 Next::To(state)
             } else {
-                Next::Nowhere
+                Next::Illegal
             };
         }
         // A pending operation that leaves the state unchanged need not be linearized.
@@ -183,7 +183,7 @@ impl<'a, M: Model> Machine<'a, M> {
         }
         self.scratch = nexts;
         match self.choices.len() - first {
-            0 => Next::Nowhere,
+            0 => Next::Illegal,
             1 => Next::To(self.choices.pop().expect("one was pushed")),
             count => Next::Choices { first, count },
         }
@@ -192,7 +192,7 @@ impl<'a, M: Model> Machine<'a, M> {
 
 /// An engine's result for one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Answer {
+pub(crate) enum SearchResult {
     /// Linearizable in this order of entries.
     Yes(Vec<usize>),
     /// Not linearizable. If known, holds the entry at whose return the search failed, given the
@@ -204,15 +204,15 @@ pub(crate) enum Answer {
 
 /// The budget for one slice of an engine's search.
 #[derive(Debug)]
-pub(crate) struct Turn<'a> {
+pub(crate) struct SliceBudget<'a> {
     /// The remaining steps.
     pub(crate) steps: &'a mut u64,
     pub(crate) configurations: usize,
 }
 
-impl Turn<'_> {
+impl SliceBudget<'_> {
     /// Consumes one step. Returns `false` if none is left.
-    pub(crate) fn pay(&mut self) -> bool {
+    pub(crate) fn charge_step(&mut self) -> bool {
         let left = self.steps.checked_sub(1);
         *self.steps = left.unwrap_or(0);
         left.is_some()

@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, HashMap};
 
 use crate::edn::{Edn, Value};
-use crate::events::{Numbers, Reader, events, history, process_of, record, required, written};
+use crate::events::{
+    Reader, ValueInterner, events, history, process_of, record, required, written,
+};
 use crate::read_error::ReadError;
 use crate::{
     History, KeyValueInput, KeyValueOutput, KeyValueRequest, Recorder, RegisterInput,
@@ -47,7 +49,7 @@ pub fn key_value_history(text: &str) -> Result<KeyValueHistory, ReadError> {
 ///
 /// As [`key_value_history`].
 pub fn register_history(text: &str) -> Result<RegisterHistory, ReadError> {
-    let mut numbers = Numbers::default();
+    let mut numbers = ValueInterner::default();
     history(text, Registers::of(|value: &Edn<'_>| numbers.of(value)))
 }
 
@@ -116,7 +118,7 @@ pub fn jepsen_log(text: &str) -> Result<RegisterHistory, ReadError> {
 ///
 /// As [`key_value_history`].
 pub fn independent_registers(text: &str) -> Result<BTreeMap<String, RegisterHistory>, ReadError> {
-    let mut numbers = Numbers::default();
+    let mut numbers = ValueInterner::default();
     registers(text, Registers::of(|value: &Edn<'_>| numbers.of(value)))
 }
 
@@ -127,9 +129,9 @@ pub(crate) fn registers<R: Reader>(
     text: &str,
     mut reader: R,
 ) -> Result<ByKey<R::Input, R::Output>, ReadError> {
-    let (mut recorders, mut names) = (BTreeMap::new(), Names::default());
+    let (mut recorders, mut names) = (BTreeMap::new(), KeyNames::default());
     // Each client's last key, since `:fail` and `:info` events may omit `:value`.
-    let mut asked: HashMap<u64, String> = HashMap::new();
+    let mut request: HashMap<u64, String> = HashMap::new();
     for mut event in events(text)? {
         let (process, value) = (process_of(&event.edn), event.edn.field("value"));
         let key = match value.map(|value| (value, &value.value)) {
@@ -139,14 +141,14 @@ pub(crate) fn registers<R: Reader>(
                 key
             }
             None | Some((_, Value::Nil)) if !is_answer(&event.edn) => {
-                let before = process.and_then(|process| asked.get(&process));
+                let before = process.and_then(|process| request.get(&process));
                 before.cloned().ok_or_else(|| event.edn.expected(PAIR))?
             }
             Some((value, _)) => return Err(value.expected(PAIR)),
             None => return Err(event.edn.expected(PAIR)),
         };
         if let Some(process) = process {
-            asked.insert(process, key.clone());
+            request.insert(process, key.clone());
         }
         let recorder: &mut Recorder<_, _> = recorders.entry(key).or_default();
         record(recorder, &event, &mut reader)?;
@@ -168,12 +170,12 @@ fn is_answer(event: &Edn<'_>) -> bool {
 /// Assigns display names to keys. Quotes and colons are stripped unless the name is taken, since
 /// `"1"`, `:1` and `1` are distinct keys.
 #[derive(Default)]
-struct Names {
+struct KeyNames {
     /// The source text of each name's key.
     written: HashMap<String, String>,
 }
 
-impl Names {
+impl KeyNames {
     fn of(&mut self, key: &Edn<'_>) -> Result<String, ReadError> {
         let written = written(key)?;
         let name = name(key).unwrap_or_else(|_| written.clone());
@@ -227,13 +229,13 @@ impl Reader for KeyValues {
 
     fn output(
         &mut self,
-        asked: &KeyValueInput,
+        request: &KeyValueInput,
         event: &Edn<'_>,
     ) -> Result<Option<KeyValueOutput>, ReadError> {
-        if name(required(event, "key")?)? != asked.key {
+        if name(required(event, "key")?)? != request.key {
             return Ok(None);
         }
-        match (&asked.request, required(event, "f")?.name()) {
+        match (&request.request, required(event, "f")?.name()) {
             (KeyValueRequest::Get, Some("get")) => {
                 Ok(Some(KeyValueOutput::Value(Self::value(event)?)))
             }
@@ -305,10 +307,10 @@ impl<V, F: FnMut(&Edn<'_>) -> Result<V, ReadError>> Reader for Registers<F> {
 
     fn output(
         &mut self,
-        asked: &RegisterInput<V>,
+        request: &RegisterInput<V>,
         event: &Edn<'_>,
     ) -> Result<Option<RegisterOutput<V>>, ReadError> {
-        Ok(match (asked, required(event, "f")?.name()) {
+        Ok(match (request, required(event, "f")?.name()) {
             (RegisterInput::Read, Some("read")) => {
                 let value = required(event, "value")?;
                 let is_value = self.is_nullable || value.value != Value::Nil;
@@ -323,11 +325,11 @@ impl<V, F: FnMut(&Edn<'_>) -> Result<V, ReadError>> Reader for Registers<F> {
         })
     }
 
-    fn refusal(&self, asked: &RegisterInput<V>, event: &Edn<'_>) -> Option<RegisterOutput<V>> {
+    fn refusal(&self, request: &RegisterInput<V>, event: &Edn<'_>) -> Option<RegisterOutput<V>> {
         // Without its value pair, the event reports an error rather than a failed comparison.
         let is_pair =
             |value: &Edn<'_>| matches!(&value.value, Value::Vector(items) if items.len() == 2);
-        let is_answer = matches!(asked, RegisterInput::CompareAndSet { .. })
+        let is_answer = matches!(request, RegisterInput::CompareAndSet { .. })
             && event.field("value").is_some_and(is_pair);
         is_answer.then_some(RegisterOutput::Swapped(false))
     }

@@ -76,24 +76,24 @@ body{font:13px sans-serif}
 struct Mark {
     class: &'static str,
     /// The 1-based position in the witness.
-    place: Option<usize>,
+    position: Option<usize>,
 }
 
 fn marks(outcome: &Outcome, count: usize) -> Vec<Mark> {
     let plain = Mark {
         class: "",
-        place: None,
+        position: None,
     };
     let pale = Mark {
         class: " pale",
-        place: None,
+        position: None,
     };
     let mut marks = vec![pale; count];
     match outcome {
         Outcome::Linearizable(witness) => {
-            for (place, &index) in witness.order.iter().enumerate() {
+            for (position, &index) in witness.order.iter().enumerate() {
                 marks[index].class = "";
-                marks[index].place = Some(place + 1);
+                marks[index].position = Some(position + 1);
             }
         }
         Outcome::NotLinearizable(found) => {
@@ -130,12 +130,12 @@ fn bar<I: Debug, O: Debug>(
         Some(output) => escape(&format!("{:?} \u{2192} {output:?}", operation.input)),
         None => escape(&format!("{:?} \u{2192} ?", operation.input)),
     };
-    let place = mark
-        .place
-        .map_or_else(String::new, |place| format!("<i>{place}</i>"));
+    let position = mark
+        .position
+        .map_or_else(String::new, |position| format!("<i>{position}</i>"));
     let _ = write!(
         page,
-        "<div class=\"o{}{open}\" title=\"{label}\" style=\"left:{}em;width:{}em\">{place}{label}</div>",
+        "<div class=\"o{}{open}\" title=\"{label}\" style=\"left:{}em;width:{}em\">{position}{label}</div>",
         mark.class,
         left * EM + EM,
         (right - left).max(1) * EM - 1,
@@ -150,7 +150,7 @@ fn ranks<I, O>(operations: &[Operation<I, O>]) -> BTreeMap<u64, usize> {
     ranks
         .values_mut()
         .enumerate()
-        .for_each(|(rank, place)| *place = rank);
+        .for_each(|(rank, position)| *position = rank);
     ranks
 }
 

@@ -9,11 +9,11 @@ use std::hash::Hash;
 
 use rustc_hash::{FxBuildHasher, FxHashMap};
 
-use crate::refusals::{Refusal, insert};
+use crate::failed_cas::{FailedCas, insert};
 use crate::zones::{Run, arrange};
 use crate::{History, Operation, RegisterInput, RegisterOutput, Shortcut, Witness};
 
-type Asked<'a, V> = Operation<&'a RegisterInput<V>, &'a RegisterOutput<V>>;
+type RegisterOp<'a, V> = Operation<&'a RegisterInput<V>, &'a RegisterOutput<V>>;
 
 /// Decides the history of an initially empty register in O(n log n), if no value is written twice.
 ///
@@ -29,17 +29,17 @@ pub fn unique_writes<V: Eq + Hash>(
 /// Like [`unique_writes`], for a register that starts with `initial`.
 pub(crate) fn unique_writes_after<'a, V: Eq + Hash>(
     initial: Option<&'a V>,
-    operations: &'a [Asked<'a, V>],
+    operations: &'a [RegisterOp<'a, V>],
 ) -> Shortcut {
     let Some(mut values) = Values::written(initial, operations) else {
         return Shortcut::NotApplicable;
     };
-    let refusals = values.answers();
-    let order = refusals.as_ref().and_then(|_| arrange(values.runs()?));
-    let (Some(refusals), Some(order)) = (refusals, order) else {
+    let failed_cas = values.record_responses();
+    let order = failed_cas.as_ref().and_then(|_| arrange(values.runs()?));
+    let (Some(failed_cas), Some(order)) = (failed_cas, order) else {
         return Shortcut::NotLinearizable;
     };
-    match insert(operations, order, refusals, |order| values.held(order)) {
+    match insert(operations, order, failed_cas, |order| values.held(order)) {
         Some(order) => Shortcut::Linearizable(Witness { order }),
         None => Shortcut::NotApplicable,
     }
@@ -58,14 +58,14 @@ struct Value {
 
 /// All written values, indexed by ID.
 struct Values<'a, V> {
-    operations: &'a [Asked<'a, V>],
+    operations: &'a [RegisterOp<'a, V>],
     numbers: FxHashMap<Option<&'a V>, usize>,
     all: Vec<Value>,
 }
 
 impl<'a, V: Eq + Hash> Values<'a, V> {
     /// Collects the written values. Returns `None` for a duplicate.
-    fn written(initial: Option<&'a V>, operations: &'a [Asked<'a, V>]) -> Option<Self> {
+    fn written(initial: Option<&'a V>, operations: &'a [RegisterOp<'a, V>]) -> Option<Self> {
         let certain = Value {
             certain: true,
             ..Value::default()
@@ -100,8 +100,8 @@ impl<'a, V: Eq + Hash> Values<'a, V> {
 
     /// Attaches reads to their values, and returns the failed compare-and-sets. Returns `None` if a
     /// value was read but never written, or a response does not match its request.
-    fn answers(&mut self) -> Option<Vec<Refusal>> {
-        let mut refusals = Vec::new();
+    fn record_responses(&mut self) -> Option<Vec<FailedCas>> {
+        let mut failed_cas = Vec::new();
         for (index, operation) in self.operations.iter().enumerate() {
             match (operation.input, operation.output().copied()) {
                 (RegisterInput::Read, Some(RegisterOutput::Value(value))) => {
@@ -114,7 +114,7 @@ impl<'a, V: Eq + Hash> Values<'a, V> {
                     Some(RegisterOutput::Swapped(false)),
                 ) => {
                     let expected = self.numbers.get(&Some(expected)).copied();
-                    refusals.push(Refusal { index, expected });
+                    failed_cas.push(FailedCas { index, expected });
                 }
                 (_, None)
                 | (RegisterInput::Write(_), Some(RegisterOutput::Written))
@@ -122,12 +122,12 @@ impl<'a, V: Eq + Hash> Values<'a, V> {
                 _ => return None,
             }
         }
-        Some(refusals)
+        Some(failed_cas)
     }
 
     /// Builds the runs. Returns `None` on a contradiction.
     fn runs(&mut self) -> Option<Vec<Run>> {
-        let certain = self.tie()?;
+        let certain = self.link_cas_chains()?;
         let (mut runs, mut held) = (Vec::new(), 0);
         for number in 0..self.all.len() {
             if !self.all[number].certain || self.condition(number).is_some() {
@@ -157,7 +157,7 @@ impl<'a, V: Eq + Hash> Values<'a, V> {
 
     /// Links each value written by compare-and-set to its expected value, which thus becomes
     /// certain. Returns the number of certain values.
-    fn tie(&mut self) -> Option<usize> {
+    fn link_cas_chains(&mut self) -> Option<usize> {
         let mut to_tie: Vec<_> = (0..self.all.len())
             .filter(|number| self.all[*number].certain)
             .collect();
@@ -191,10 +191,10 @@ impl<'a, V: Eq + Hash> Values<'a, V> {
     fn held(&self, order: &[usize]) -> Vec<std::ops::Range<usize>> {
         let mut held = vec![0..0; self.all.len()];
         let (mut number, mut from) = (0, 0);
-        for (place, index) in order.iter().enumerate() {
+        for (position, index) in order.iter().enumerate() {
             if let Some(value) = written(&self.operations[*index]) {
-                held[number] = from..place + 1;
-                (number, from) = (self.numbers[&Some(value)], place + 1);
+                held[number] = from..position + 1;
+                (number, from) = (self.numbers[&Some(value)], position + 1);
             }
         }
         held[number] = from..usize::MAX;
@@ -203,7 +203,7 @@ impl<'a, V: Eq + Hash> Values<'a, V> {
 }
 
 /// The value that an operation writes if it takes effect.
-fn written<'a, V>(operation: &Asked<'a, V>) -> Option<&'a V> {
+fn written<'a, V>(operation: &RegisterOp<'a, V>) -> Option<&'a V> {
     match (operation.input, operation.output().copied()) {
         (RegisterInput::Read, _)
         | (RegisterInput::CompareAndSet { .. }, Some(RegisterOutput::Swapped(false))) => None,

@@ -14,22 +14,22 @@ use crate::{
     Response, Shortcut,
 };
 
-type Asked<'a> = Operation<&'a KeyValueInput, &'a KeyValueOutput>;
+type KeyValueOp<'a> = Operation<&'a KeyValueInput, &'a KeyValueOutput>;
 
 /// An operation on a register that holds string IDs.
-type Numbered = Operation<RegisterInput<usize>, RegisterOutput<usize>>;
+type RegisterOp = Operation<RegisterInput<usize>, RegisterOutput<usize>>;
 
 /// Maximum number of distinct append lengths, each of which is tried as a suffix.
 const LENGTHS_MAX: usize = 64;
 
 /// Maximum number of operations that write the same piece.
-const ALIKE_MAX: usize = 8;
+const DUPLICATES_MAX: usize = 8;
 
 /// The ID of the initial string. Any other string's ID is its writer's index plus one.
 const EMPTY: usize = 0;
 
 /// Decides one key's operations, if each read identifies its writers.
-pub(crate) fn unique_pieces(part: &[Asked<'_>]) -> Shortcut {
+pub(crate) fn unique_pieces(part: &[KeyValueOp<'_>]) -> Shortcut {
     match as_register(part) {
         Ok(operations) => {
             let operations: Vec<_> = operations.iter().map(Operation::as_ref).collect();
@@ -40,10 +40,10 @@ pub(crate) fn unique_pieces(part: &[Asked<'_>]) -> Shortcut {
 }
 
 /// Translates to a register history, or returns an early verdict.
-fn as_register(part: &[Asked<'_>]) -> Result<Vec<Numbered>, Shortcut> {
-    let mut strings = Strings::written(part).ok_or(Shortcut::NotApplicable)?;
+fn as_register(part: &[KeyValueOp<'_>]) -> Result<Vec<RegisterOp>, Shortcut> {
+    let mut strings = StringIndex::written(part).ok_or(Shortcut::NotApplicable)?;
     let read = strings.read()?;
-    let translate = |(index, operation): (usize, &Asked<'_>)| {
+    let translate = |(index, operation): (usize, &KeyValueOp<'_>)| {
         let (input, output) = match (&operation.input.request, operation.output()) {
             (KeyValueRequest::Get, None | Some(KeyValueOutput::Value(_))) => {
                 let value = RegisterOutput::Value(Some(read[index]));
@@ -68,29 +68,29 @@ fn as_register(part: &[Asked<'_>]) -> Result<Vec<Numbered>, Shortcut> {
 }
 
 /// The written pieces, and the observed strings that they produced.
-struct Strings<'a> {
-    part: &'a [Asked<'a>],
-    /// The last writer of each piece. `alike` links to earlier ones.
-    writers: FxHashMap<(Way, &'a [u8]), usize>,
-    alike: Vec<Option<usize>>,
+struct StringIndex<'a> {
+    part: &'a [KeyValueOp<'a>],
+    /// The last writer of each piece. `previous_writer` links to earlier ones.
+    writers: FxHashMap<(WriteKind, &'a [u8]), usize>,
+    previous_writer: Vec<Option<usize>>,
     /// The distinct lengths of appended pieces.
     lengths: Vec<usize>,
     /// The earliest return of a write, after which the string cannot be empty.
     first_return: u64,
     /// The string that each operation produced, if observed.
-    made: Vec<Option<Made<'a>>>,
+    made: Vec<Option<ObservedString<'a>>>,
 }
 
 /// Whether a piece replaces or extends the string.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Way {
+enum WriteKind {
     Put,
     Append,
 }
 
 /// The string after an operation that wrote.
 #[derive(Clone, Copy, Debug)]
-struct Made<'a> {
+struct ObservedString<'a> {
     text: &'a [u8],
     /// The ID of the previous string.
     before: usize,
@@ -98,28 +98,28 @@ struct Made<'a> {
     invoked: u64,
 }
 
-impl<'a> Strings<'a> {
+impl<'a> StringIndex<'a> {
     /// Indexes the writes. Returns `None` for an empty piece or if a limit is exceeded.
-    fn written(part: &'a [Asked<'a>]) -> Option<Self> {
+    fn written(part: &'a [KeyValueOp<'a>]) -> Option<Self> {
         let mut strings = Self {
             part,
             writers: FxHashMap::with_capacity_and_hasher(part.len(), FxBuildHasher),
-            alike: vec![None; part.len()],
+            previous_writer: vec![None; part.len()],
             lengths: Vec::new(),
             first_return: u64::MAX,
             made: vec![None; part.len()],
         };
         for (index, operation) in part.iter().enumerate() {
-            let Some((way, piece)) = written(operation) else {
+            let Some((kind, piece)) = written(operation) else {
                 continue;
             };
-            if way == Way::Append && !strings.lengths.contains(&piece.len()) {
+            if kind == WriteKind::Append && !strings.lengths.contains(&piece.len()) {
                 strings.lengths.push(piece.len());
             }
-            strings.alike[index] = strings.writers.insert((way, piece), index);
+            strings.previous_writer[index] = strings.writers.insert((kind, piece), index);
             if piece.is_empty()
                 || strings.lengths.len() > LENGTHS_MAX
-                || strings.who_wrote(way, piece).count() > ALIKE_MAX
+                || strings.writers_of(kind, piece).count() > DUPLICATES_MAX
             {
                 return None;
             }
@@ -156,7 +156,7 @@ impl<'a> Strings<'a> {
             let start = self.last_piece(string)?;
             let is_known =
                 |writer: &usize| self.made[*writer].is_some_and(|made| made.text == string);
-            if let Some(writer) = self.who_ended(string, start).find(is_known) {
+            if let Some(writer) = self.suffix_writers(string, start).find(is_known) {
                 if self.may_be_made_again(string, returned)? {
                     return Err(Shortcut::NotApplicable);
                 }
@@ -181,7 +181,7 @@ impl<'a> Strings<'a> {
             let is_free = |writer: usize| {
                 self.made[writer].is_none() && self.part[writer].invoked <= returned
             };
-            if !self.who_ended(string, start).any(is_free) {
+            if !self.suffix_writers(string, start).any(is_free) {
                 return Ok(false);
             }
             length = start;
@@ -195,8 +195,8 @@ impl<'a> Strings<'a> {
             .lengths
             .iter()
             .filter_map(|length| string.len().checked_sub(*length));
-        let appended = starts.filter(|start| self.is_written(Way::Append, &string[*start..]));
-        let put = self.is_written(Way::Put, string).then_some(0);
+        let appended = starts.filter(|start| self.is_written(WriteKind::Append, &string[*start..]));
+        let put = self.is_written(WriteKind::Put, string).then_some(0);
         let mut starts = appended.chain(put);
         match starts.next() {
             Some(start) if starts.all(|other| other == start) => Ok(start),
@@ -218,9 +218,9 @@ impl<'a> Strings<'a> {
             .checked_sub(1)
             .and_then(|writer| self.made[writer])
             .map_or(0, |made| made.invoked);
-        let mut writers = self.who_ended(string, start).filter(|&writer| {
+        let mut writers = self.suffix_writers(string, start).filter(|&writer| {
             let operation = &self.part[writer];
-            let to_nothing = start == 0 && written(operation) == Some((Way::Append, string));
+            let to_nothing = start == 0 && written(operation) == Some((WriteKind::Append, string));
             // Each write takes effect at most once.
             self.made[writer].is_none()
                 && operation.invoked <= returned
@@ -235,7 +235,7 @@ impl<'a> Strings<'a> {
             (Some(_), Some(_)) => return Err(Shortcut::NotApplicable),
         };
         drop(writers);
-        self.made[writer] = Some(Made {
+        self.made[writer] = Some(ObservedString {
             text: string,
             before,
             invoked: invoked.max(self.part[writer].invoked),
@@ -244,26 +244,26 @@ impl<'a> Strings<'a> {
     }
 
     /// The candidate writers of the last piece of `string`, which is at `start`.
-    fn who_ended(&self, string: &[u8], start: usize) -> impl Iterator<Item = usize> {
-        let put = (start == 0).then(|| self.who_wrote(Way::Put, string));
-        let appended = self.who_wrote(Way::Append, &string[start..]);
+    fn suffix_writers(&self, string: &[u8], start: usize) -> impl Iterator<Item = usize> {
+        let put = (start == 0).then(|| self.writers_of(WriteKind::Put, string));
+        let appended = self.writers_of(WriteKind::Append, &string[start..]);
         appended.chain(put.into_iter().flatten())
     }
 
-    fn who_wrote(&self, way: Way, piece: &[u8]) -> impl Iterator<Item = usize> {
-        let last = self.writers.get(&(way, piece)).copied();
-        std::iter::successors(last, |writer| self.alike[*writer])
+    fn writers_of(&self, kind: WriteKind, piece: &[u8]) -> impl Iterator<Item = usize> {
+        let last = self.writers.get(&(kind, piece)).copied();
+        std::iter::successors(last, |writer| self.previous_writer[*writer])
     }
 
-    fn is_written(&self, way: Way, piece: &[u8]) -> bool {
-        self.writers.contains_key(&(way, piece))
+    fn is_written(&self, kind: WriteKind, piece: &[u8]) -> bool {
+        self.writers.contains_key(&(kind, piece))
     }
 
     /// The register input and output equivalent to the put or append at `index`.
     fn write(&self, index: usize) -> (RegisterInput<usize>, RegisterOutput<usize>) {
         let new = index + 1;
         match (written(&self.part[index]), self.made[index]) {
-            (Some((Way::Append, _)), Some(Made { before, .. })) => (
+            (Some((WriteKind::Append, _)), Some(ObservedString { before, .. })) => (
                 RegisterInput::CompareAndSet {
                     expected: before,
                     new,
@@ -275,10 +275,10 @@ impl<'a> Strings<'a> {
     }
 }
 
-fn written<'a>(operation: &Asked<'a>) -> Option<(Way, &'a [u8])> {
+fn written<'a>(operation: &KeyValueOp<'a>) -> Option<(WriteKind, &'a [u8])> {
     match &operation.input.request {
         KeyValueRequest::Get => None,
-        KeyValueRequest::Put(text) => Some((Way::Put, text.as_bytes())),
-        KeyValueRequest::Append(text) => Some((Way::Append, text.as_bytes())),
+        KeyValueRequest::Put(text) => Some((WriteKind::Put, text.as_bytes())),
+        KeyValueRequest::Append(text) => Some((WriteKind::Append, text.as_bytes())),
     }
 }

@@ -41,22 +41,22 @@ impl<V, R: Reader<Output = RegisterOutput<V>>> Reader for Versions<R> {
     type Output = Versioned<V>;
 
     fn input(&mut self, event: &Edn<'_>) -> Result<Self::Input, ReadError> {
-        self.0.input(&parted(event)?.1)
+        self.0.input(&split_version(event)?.1)
     }
 
     fn output(
         &mut self,
-        asked: &Self::Input,
+        request: &Self::Input,
         event: &Edn<'_>,
     ) -> Result<Option<Self::Output>, ReadError> {
-        let (version, event) = parted(event)?;
-        let answer = self.0.output(asked, &event)?;
+        let (version, event) = split_version(event)?;
+        let answer = self.0.output(request, &event)?;
         Ok(answer.map(|answer| Versioned { version, answer }))
     }
 }
 
 /// The version, and the event without it.
-fn parted<'t>(event: &Edn<'t>) -> Result<(Option<u64>, Edn<'t>), ReadError> {
+fn split_version<'t>(event: &Edn<'t>) -> Result<(Option<u64>, Edn<'t>), ReadError> {
     let value = required(event, "value")?;
     let Value::Vector(items) = &value.value else {
         return Err(value.expected("a version and a value in brackets"));
@@ -80,9 +80,9 @@ mod tests {
     use crate::{Budget, NIL, Outcome, VersionedRegister, check, versioned_registers};
 
     fn is_linearizable(answers: [&str; 3]) -> bool {
-        let ask = |process: u8, f: &str, asked: &str, told: &str| {
+        let ask = |process: u8, f: &str, request: &str, told: &str| {
             format!(
-                "{{:process {process}, :type :invoke, :f :{f}, :value [0 [nil {asked}]]}} {{:process {process}, :type :ok, :f :{f}, :value [0 {told}]}}\n"
+                "{{:process {process}, :type :invoke, :f :{f}, :value [0 [nil {request}]]}} {{:process {process}, :type :ok, :f :{f}, :value [0 {told}]}}\n"
             )
         };
         let text = [

@@ -8,18 +8,18 @@ use rustc_hash::{FxBuildHasher, FxHashSet};
 
 use crate::Model;
 use crate::bits::PrefixSet;
-use crate::links::Links;
-use crate::machine::{Answer, Machine, StateId, Turn};
+use crate::event_list::EventList;
+use crate::state_space::{SearchResult, SliceBudget, StateId, StateSpace};
 
 /// The search state, which can be suspended between steps.
 #[derive(Debug)]
 pub(crate) struct Wgl {
-    links: Links,
+    links: EventList,
     /// The linearization so far.
     order: Vec<usize>,
     state: StateId,
     /// Where to look for the next operation, and which of its outcomes to try.
-    place: usize,
+    position: usize,
     choice: usize,
     choices_made: Vec<Choice>,
     /// The number of completed operations not yet linearized.
@@ -35,9 +35,9 @@ pub(crate) struct Wgl {
 /// A backtracking point.
 #[derive(Clone, Copy, Debug)]
 struct Choice {
-    happened: usize,
+    linearized: usize,
     state: StateId,
-    place: usize,
+    position: usize,
     choice: usize,
 }
 
@@ -50,10 +50,10 @@ enum Rank {
 }
 
 impl Wgl {
-    pub(crate) fn new<M: Model>(machine: &mut Machine<'_, M>) -> Self {
+    pub(crate) fn new<M: Model>(space: &mut StateSpace<'_, M>) -> Self {
         let (mut left, mut pending) = (0, 0);
-        let mut ranks = Vec::with_capacity(machine.entries.len());
-        for entry in &machine.entries {
+        let mut ranks = Vec::with_capacity(space.entries.len());
+        for entry in &space.entries {
             let (count, rank): (_, fn(usize) -> Rank) = match entry.returned {
                 Some(_) => (&mut left, Rank::Answered),
                 None => (&mut pending, Rank::Pending),
@@ -61,12 +61,12 @@ impl Wgl {
             ranks.push(rank(*count));
             *count += 1;
         }
-        let links = Links::new(&machine.entries);
+        let links = EventList::new(&space.entries);
         Self {
-            place: links.first(),
+            position: links.first(),
             links,
             order: Vec::new(),
-            state: machine.initial(),
+            state: space.initial(),
             choice: 0,
             choices_made: Vec::new(),
             left,
@@ -74,7 +74,7 @@ impl Wgl {
             answered: PrefixSet::new(left),
             pending: PrefixSet::new(pending),
             // Most searches backtrack little.
-            seen: FxHashSet::with_capacity_and_hasher(machine.entries.len(), FxBuildHasher),
+            seen: FxHashSet::with_capacity_and_hasher(space.entries.len(), FxBuildHasher),
             key: Vec::new(),
             settled: false,
         }
@@ -83,84 +83,95 @@ impl Wgl {
     /// Searches until there is a result or the slice's steps run out (`None`).
     pub(crate) fn advance<M: Model>(
         &mut self,
-        machine: &mut Machine<'_, M>,
-        turn: &mut Turn<'_>,
-    ) -> Option<Answer> {
+        space: &mut StateSpace<'_, M>,
+        budget: &mut SliceBudget<'_>,
+    ) -> Option<SearchResult> {
         if !self.settled {
-            self.settle(machine, turn);
+            self.linearize_reads(space, budget);
             self.settled = true;
         }
         while self.left > 0 {
-            if self.seen.len() >= turn.configurations {
-                return Some(Answer::Full);
+            if self.seen.len() >= budget.configurations {
+                return Some(SearchResult::Full);
             }
-            match self.links.invoked_at(self.place) {
+            match self.links.invoked_at(self.position) {
                 Some(op) => {
-                    if !turn.pay() {
+                    if !budget.charge_step() {
                         return None;
                     }
-                    self.attempt(machine, turn, op);
+                    self.attempt(space, budget, op);
                 }
-                None if self.go_back() => {}
-                None => return Some(Answer::No(None)),
+                None if self.backtrack() => {}
+                None => return Some(SearchResult::No(None)),
             }
         }
-        Some(Answer::Yes(self.order.clone()))
+        Some(SearchResult::Yes(self.order.clone()))
     }
 
-    fn attempt<M: Model>(&mut self, machine: &mut Machine<'_, M>, turn: &mut Turn<'_>, op: usize) {
-        let waits = machine.twin(op).is_some_and(|twin| !self.happened(twin));
-        let next = machine.next(self.state, op);
-        let Some(next) = machine.choice(next, self.choice).filter(|_| !waits) else {
-            self.place = self.links.after(self.place);
+    fn attempt<M: Model>(
+        &mut self,
+        space: &mut StateSpace<'_, M>,
+        budget: &mut SliceBudget<'_>,
+        op: usize,
+    ) {
+        let waits = space
+            .earlier_duplicate(op)
+            .is_some_and(|earlier_duplicate| !self.linearized(earlier_duplicate));
+        let next = space.next(self.state, op);
+        let Some(next) = space.choice(next, self.choice).filter(|_| !waits) else {
+            self.position = self.links.after(self.position);
             self.choice = 0;
             return;
         };
         self.choices_made.push(Choice {
-            happened: self.order.len(),
+            linearized: self.order.len(),
             state: self.state,
-            place: self.place,
+            position: self.position,
             choice: self.choice + 1,
         });
         self.state = next;
-        self.happen(op);
-        self.settle(machine, turn);
+        self.linearize(op);
+        self.linearize_reads(space, budget);
         if !self.is_new() {
-            self.go_back();
+            self.backtrack();
         }
     }
 
     /// Linearizes every read-only operation that is legal now. This is always safe, since it cannot
     /// affect later operations.
-    fn settle<M: Model>(&mut self, machine: &mut Machine<'_, M>, turn: &mut Turn<'_>) {
-        let mut place = self.links.first();
-        while let Some(op) = self.links.invoked_at(place) {
-            if machine.is_pure(op) {
-                turn.pay();
-                let next = machine.next(self.state, op);
-                if machine.choice(next, 0).is_some() {
-                    self.happen(op);
+    fn linearize_reads<M: Model>(
+        &mut self,
+        space: &mut StateSpace<'_, M>,
+        budget: &mut SliceBudget<'_>,
+    ) {
+        let mut position = self.links.first();
+        while let Some(op) = self.links.invoked_at(position) {
+            if space.is_pure(op) {
+                budget.charge_step();
+                let next = space.next(self.state, op);
+                if space.choice(next, 0).is_some() {
+                    self.linearize(op);
                 }
             }
-            place = self.links.after(place);
+            position = self.links.after(position);
         }
-        self.place = self.links.first();
+        self.position = self.links.first();
         self.choice = 0;
     }
 
     /// Returns to the last choice; false if there is none.
-    fn go_back(&mut self) -> bool {
+    fn backtrack(&mut self) -> bool {
         let Some(choice) = self.choices_made.pop() else {
             return false;
         };
-        while self.order.len() > choice.happened {
-            self.unhappen();
+        while self.order.len() > choice.linearized {
+            self.undo_last();
         }
-        (self.state, self.place, self.choice) = (choice.state, choice.place, choice.choice);
+        (self.state, self.position, self.choice) = (choice.state, choice.position, choice.choice);
         true
     }
 
-    fn happen(&mut self, op: usize) {
+    fn linearize(&mut self, op: usize) {
         self.links.lift(op);
         self.order.push(op);
         match self.ranks[op] {
@@ -172,7 +183,7 @@ impl Wgl {
         }
     }
 
-    fn unhappen(&mut self) {
+    fn undo_last(&mut self) {
         let op = self
             .order
             .pop()
@@ -187,7 +198,7 @@ impl Wgl {
         }
     }
 
-    fn happened(&self, op: usize) -> bool {
+    fn linearized(&self, op: usize) -> bool {
         match self.ranks[op] {
             Rank::Answered(rank) => self.answered.contains(rank),
             Rank::Pending(rank) => self.pending.contains(rank),
