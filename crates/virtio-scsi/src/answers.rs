@@ -1,4 +1,4 @@
-//! Answers about a disk: SPC-4, chapters 6 and 7, and SBC-3, chapters 5 and 6.
+//! Builds the data for query commands: SPC-4, chapters 6 and 7, and SBC-3, chapters 5 and 6.
 
 use disk_image::SECTOR;
 
@@ -9,7 +9,7 @@ use crate::inquiry::inquiry;
 use crate::modes;
 use crate::sense::Sense;
 
-/// The data that answers a question.
+/// Builds the data-in payload for a query.
 pub(crate) fn answer(disk: &ScsiDisk, question: Question) -> Result<Vec<u8>, Sense> {
     Ok(match question {
         Question::Sense => Sense::NONE.bytes().to_vec(),
@@ -21,7 +21,7 @@ pub(crate) fn answer(disk: &ScsiDisk, question: Question) -> Result<Vec<u8>, Sen
     })
 }
 
-/// REPORT LUNS: unit 0, and none of the well-known ones.
+/// REPORT LUNS: LUN 0, and no well-known LUNs.
 pub(crate) fn units(well_known: bool) -> Vec<u8> {
     if well_known {
         return vec![0; 8];
@@ -35,7 +35,7 @@ pub(crate) fn capacity(disk: &ScsiDisk, is_long: bool) -> Vec<u8> {
     let block = u32::try_from(SECTOR as u64 * sectors).unwrap_or(u32::MAX);
     let block = block.to_be_bytes();
     if !is_long {
-        // More than fits: "issue a READ CAPACITY (16) command".
+        // A saturated LBA tells the driver to use READ CAPACITY (16).
         let last = u32::try_from(last).unwrap_or(u32::MAX);
         return [last.to_be_bytes(), block].concat();
     }
@@ -49,7 +49,7 @@ pub(crate) fn capacity(disk: &ScsiDisk, is_long: bool) -> Vec<u8> {
     data
 }
 
-/// 4 KiB are a physical block, as a power of two of sectors.
+/// Log2 of the sectors per 4 KiB physical block.
 const PHYSICAL_BLOCK_EXPONENT: u8 = 3;
 /// Logical block provisioning management is enabled.
 const THIN: u8 = 0x80;

@@ -3,27 +3,27 @@
 use crate::config::{CD_SECTORS, ScsiDisk};
 use crate::sense::Sense;
 
-/// A question about the disc or its drive.
+/// An MMC query about the disc or the drive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Disc {
-    /// READ TOC/PMA/ATIP: its tracks, from one on.
+    /// READ TOC/PMA/ATIP, starting at `track`.
     Contents {
-        /// Places are minutes, seconds and frames, and not blocks.
+        /// Report addresses as minutes, seconds and frames instead of LBAs.
         in_time: bool,
         format: u8,
         track: u8,
     },
-    /// GET EVENT STATUS NOTIFICATION, of some classes of events.
+    /// GET EVENT STATUS NOTIFICATION for the given event classes.
     Events {
-        /// The answer must not wait for an event.
+        /// The command must complete without waiting for an event.
         is_polled: bool,
         classes: u8,
     },
-    /// GET CONFIGURATION: features, from one on or that one alone.
+    /// GET CONFIGURATION for feature `first` and, unless `only_one`, later ones.
     Features { only_one: bool, first: u16 },
 }
 
-/// The data that answers a question.
+/// Builds the data-in payload for a query.
 pub(crate) fn answer(disk: &ScsiDisk, question: Disc) -> Result<Vec<u8>, Sense> {
     match question {
         _ if !disk.is_cdrom => Err(Sense::UNKNOWN_COMMAND),
@@ -63,13 +63,13 @@ pub(crate) fn answer(disk: &ScsiDisk, question: Disc) -> Result<Vec<u8>, Sense> 
     }
 }
 
-/// The kind of the disc, by its size, and that the drive reads both.
+/// Lists the CD and DVD profiles. The image's size selects the current one.
 fn features(disk: &ScsiDisk, only_one: bool, first: u16) -> Vec<u8> {
     let is_dvd = disk.sectors > CD_SECTORS_MAX;
     let current = if is_dvd { DVD_ROM } else { CD_ROM };
     let mut data = vec![0, 0, 0, 4, 0, 0, 0, current];
     if first == 0 {
-        // Feature 0, which is always there: the profiles.
+        // Feature 0 is the mandatory profile list.
         data.extend([0, 0, 3, 8]);
         data.extend([
             0,
@@ -89,7 +89,7 @@ fn features(disk: &ScsiDisk, only_one: bool, first: u16) -> Vec<u8> {
     data
 }
 
-/// Minutes, seconds and frames of a block, of which 75 are a second; the first is at 2 s.
+/// Converts an LBA to MSF: 75 frames per second, with LBA 0 at 2 s.
 fn time(block: u32) -> [u8; 4] {
     let frames = block.saturating_add(150);
     let part = |number: u32| u8::try_from(number).unwrap_or(u8::MAX);
@@ -101,8 +101,7 @@ fn time(block: u32) -> [u8; 4] {
     ]
 }
 
-/// The mode page of the drive: it reads all discs at 50 times the speed of audio, and has a tray
-/// that can be locked.
+/// The capabilities mode page: a 50x drive that reads all disc types and has a lockable tray.
 pub(crate) fn capabilities() -> Vec<u8> {
     let [high, low] = (50 * 176_u16).to_be_bytes();
     let mut content = vec![0x3b, 0, 0x70, 0, TRAY, 0, high, low, 0, 0, 0, 0, high, low];
@@ -112,9 +111,9 @@ pub(crate) fn capabilities() -> Vec<u8> {
 
 /// "Lead-out area", after the last track.
 const LEAD_OUT: u8 = 0xaa;
-/// A track of data that can be copied, with its place in the table.
+/// The ADR/CONTROL byte of a data track.
 const DATA_TRACK: u8 = 0x14;
-/// The class of events of discs, as a number and as a bit.
+/// The media event class, as a number and as a mask.
 const MEDIA: u8 = 4;
 const MEDIA_EVENTS: u8 = 1 << MEDIA;
 const NO_EVENT: u8 = 0x80;
@@ -123,7 +122,7 @@ const DISC_PRESENT: u8 = 2;
 const CD_ROM: u8 = 0x08;
 const DVD_ROM: u8 = 0x10;
 const REMOVABLE_MEDIUM: u16 = 3;
-/// A tray that opens, and that can be locked.
+/// An ejectable, lockable tray.
 const TRAY: u8 = 0x29;
-/// Of a disc of 80 minutes.
+/// The capacity of an 80-minute CD.
 const CD_SECTORS_MAX: u64 = 80 * 60 * 75 * CD_SECTORS;

@@ -1,72 +1,72 @@
-//! What a command asks for: SPC-4, chapter 6, and SBC-3, chapter 5.
+//! Decodes CDBs: SPC-4, chapter 6, and SBC-3, chapter 5.
 
 use crate::cdrom::Disc;
 use crate::sense::Sense;
 
-/// A command of a disk.
+/// A decoded SCSI command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Command {
-    /// Whether it is ready, which it is, or to start or stop, which changes nothing.
+    /// TEST UNIT READY, or another command that succeeds without effect.
     Ready,
-    /// Something about the disk, of which the driver has room for so many bytes.
+    /// A query, with its allocation length.
     Ask(Question, u32),
     Read(Blocks),
     Write {
         blocks: Blocks,
-        /// The data is on the disk when the command ends.
+        /// Force unit access: the data must be durable on completion.
         is_stable: bool,
     },
-    /// Whether the blocks are there.
+    /// VERIFY, which only checks the range.
     Verify(Blocks),
     Flush,
-    /// Ranges that the driver needs no more are in so many bytes of its data.
+    /// UNMAP, with its parameter list length.
     Unmap(u16),
-    /// So many bytes of the driver's data say how the disk is to work.
+    /// MODE SELECT, with its parameter list length.
     Select {
         is_long: bool,
         length: u16,
     },
-    /// One block again and again.
+    /// WRITE SAME: repeats one block over a range.
     WriteSame {
         blocks: Blocks,
         may_unmap: bool,
-        /// It is of zeros, and does not come with the command.
+        /// NDOB: write zeros, without a data-out buffer.
         is_zero: bool,
     },
 }
 
-/// What a driver can ask.
+/// A command that only returns information.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Question {
-    /// What went wrong last: it was told at once.
+    /// REQUEST SENSE. Always empty, since errors are reported by autosense.
     Sense,
-    /// What it is; a page of its vital product data, if one is named.
+    /// INQUIRY, optionally for a VPD page.
     Inquiry(Option<u8>),
     Mode(Mode),
-    /// How large it is, in 32 or 64 bits.
+    /// READ CAPACITY (10) or (16).
     Capacity {
         is_long: bool,
     },
-    /// Which units its target has.
+    /// REPORT LUNS.
     Units {
         well_known: bool,
     },
-    /// Something that only a CD-ROM drive knows.
+    /// A query that only CD-ROM drives support.
     Disc(Disc),
 }
 
-/// Which mode pages are asked for, and how.
+/// The parameters of MODE SENSE.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Mode {
-    /// By the command of 10 bytes.
+    /// Whether this is the 10-byte form.
     pub(crate) is_long: bool,
     pub(crate) page: u8,
-    /// Which bits of them can be changed, in place of what they are.
+    /// Return the mask of changeable bits instead of the current values.
     pub(crate) changeable: bool,
     pub(crate) has_block_descriptor: bool,
 }
 
-/// Blocks that a command is about.
+/// A range of logical blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Blocks {
     pub(crate) first: u64,
@@ -74,7 +74,7 @@ pub(crate) struct Blocks {
 }
 
 impl Command {
-    /// Reads a command, whose length its first byte tells.
+    /// Decodes a CDB, whose length follows from its opcode.
     pub(crate) fn decode(bytes: &[u8; COMMAND_LENGTH]) -> Result<Self, Sense> {
         let [operation, flags, ..] = *bytes;
         let half = |at: usize| u16::from_be_bytes([bytes[at], bytes[at + 1]]);
@@ -99,7 +99,7 @@ impl Command {
                 let room = if is_long { half(7) } else { bytes[4].into() };
                 return ask(Question::Mode(mode), room.into());
             }
-            // MODE SELECT, of pages as the standard has them, not to be kept over a loss of power.
+            // MODE SELECT with PF set (standard pages) and SP clear (do not save).
             0x15 | 0x55 if flags & 0x11 == 0x10 => {
                 let is_long = operation == 0x55;
                 let length = if is_long { half(7) } else { bytes[4].into() };
@@ -185,8 +185,7 @@ impl Mode {
 }
 
 impl Blocks {
-    /// The fields of all commands of one length are at the same place: the three upper bits of the
-    /// operation tell it.
+    /// Extracts the LBA and length. The opcode's top three bits select the CDB layout.
     fn decode(bytes: &[u8; COMMAND_LENGTH]) -> Self {
         let number = |from: usize, to: usize| {
             let bytes = bytes[from..to].iter();
@@ -207,7 +206,7 @@ impl Blocks {
         Self { first, count }
     }
 
-    /// The same of commands that can ask for protection information, which no disk here has.
+    /// Like `decode`, but rejects requests for protection information.
     fn unprotected(bytes: &[u8; COMMAND_LENGTH]) -> Result<Self, Sense> {
         if bytes[1] >> 5 != 0 {
             return Err(Sense::INVALID_FIELD);
@@ -216,6 +215,6 @@ impl Blocks {
     }
 }
 
-/// Bytes of a command that are looked at.
+/// The number of CDB bytes that are decoded.
 pub(crate) const COMMAND_LENGTH: usize = 32;
 const FORCE_UNIT_ACCESS: u8 = 8;

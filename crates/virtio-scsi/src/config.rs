@@ -1,13 +1,13 @@
-//! What a device is made with, and how the driver reads it: virtio 1.3, 5.6.4.
+//! Disk descriptions and the device's configuration space: virtio 1.3, 5.6.4.
 
-/// A disk as its driver sees it: unit 0 of a target of its own.
+/// A disk's guest-visible properties. Each disk is LUN 0 of its own target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScsiDisk {
     pub(crate) sectors: u64,
     pub(crate) is_read_only: bool,
-    /// It is a disc in a drive, and has longer blocks.
+    /// Whether this is a CD-ROM drive, with 2,048-byte blocks.
     pub(crate) is_cdrom: bool,
-    /// What is written may stay in a cache until the driver flushes.
+    /// Whether the write cache is enabled.
     pub(crate) is_cached: bool,
     pub(crate) serial: String,
     /// Vendor, product and revision.
@@ -16,7 +16,7 @@ pub struct ScsiDisk {
 }
 
 impl ScsiDisk {
-    /// A disk of `sectors` that can be written, without a serial number.
+    /// A writable disk of `sectors` sectors, without a serial number.
     #[must_use]
     pub fn new(sectors: u64) -> Self {
         Self {
@@ -30,7 +30,7 @@ impl ScsiDisk {
         }
     }
 
-    /// One that the driver may not write.
+    /// Makes the disk read-only.
     #[must_use]
     pub fn read_only(self) -> Self {
         Self {
@@ -39,8 +39,8 @@ impl ScsiDisk {
         }
     }
 
-    /// A CD-ROM drive with a disc in it that has this disk's sectors, which Linux calls `/dev/sr0`:
-    /// read-only, in blocks of 2,048 bytes. Sectors that do not fill a block cannot be read.
+    /// Presents the disk as a loaded CD-ROM drive (`/dev/sr0` in Linux): read-only, with 2,048-byte
+    /// blocks. A trailing partial block cannot be read.
     #[must_use]
     pub fn cdrom(mut self) -> Self {
         if self.names == NAMES {
@@ -52,13 +52,13 @@ impl ScsiDisk {
         }
     }
 
-    /// Sectors of a block.
+    /// Sectors per logical block.
     pub(crate) fn block_sectors(&self) -> u64 {
         if self.is_cdrom { CD_SECTORS } else { 1 }
     }
 
-    /// With a serial number, by which udev has it in `/dev/disk/by-id`. 20 bytes of it are used,
-    /// and what is not printable ASCII is a space.
+    /// Sets the serial number, which udev uses for `/dev/disk/by-id`. It is truncated to 20 bytes,
+    /// and bytes other than printable ASCII become spaces.
     #[must_use]
     pub fn with_serial(self, serial: &str) -> Self {
         Self {
@@ -67,8 +67,7 @@ impl ScsiDisk {
         }
     }
 
-    /// With other names than this crate's: 8 characters of the vendor's, 16 of the product's and 4
-    /// of the revision's are used.
+    /// Sets the INQUIRY vendor, product and revision, truncated to 8, 16 and 4 characters.
     #[must_use]
     pub fn with_names(mut self, vendor: &str, product: &str, revision: &str) -> Self {
         self.names = [b' '; 28];
@@ -81,7 +80,7 @@ impl ScsiDisk {
         self
     }
 
-    /// With an identification of its maker's own, which has 247 characters at most; else it is the
+    /// Sets a vendor-specific device identifier of up to 247 characters. The default combines the
     /// vendor, `DISK` and the serial number.
     #[must_use]
     pub fn with_id(self, id: &str) -> Self {
@@ -93,7 +92,7 @@ impl ScsiDisk {
     }
 }
 
-/// The first characters of a text as a disk can say them.
+/// Truncates `text`, and replaces bytes other than printable ASCII with spaces.
 fn printable(text: &str, length: usize) -> impl Iterator<Item = char> {
     let letters = text.bytes().take(length);
     letters.map(|letter| match letter {
@@ -102,12 +101,12 @@ fn printable(text: &str, length: usize) -> impl Iterator<Item = char> {
     })
 }
 
-/// The lengths that the driver chooses: 5.6.4.
+/// The driver-configurable field sizes: 5.6.4.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Lengths {
-    /// Bytes of a request's command.
+    /// `cdb_size`: the size of a request's CDB field.
     pub(crate) command: u8,
-    /// Bytes that a response has for what went wrong.
+    /// `sense_size`: the size of a response's sense buffer.
     pub(crate) sense: u8,
 }
 
@@ -131,9 +130,9 @@ pub(crate) fn encode(targets: usize, lengths: Lengths) -> [u8; CONFIG_LENGTH] {
         EVENT_LENGTH,
         lengths.sense.into(),
         lengths.command.into(),
-        // One channel, and so many targets on it.
+        // `max_channel` (0) and `max_target`.
         u32::from(last_target) << 16,
-        // Each has one unit.
+        // `max_lun`.
         0,
     ];
     let mut bytes = [0; CONFIG_LENGTH];
@@ -143,18 +142,18 @@ pub(crate) fn encode(targets: usize, lengths: Lengths) -> [u8; CONFIG_LENGTH] {
     bytes
 }
 
-/// Sectors of a CD-ROM's block.
+/// Sectors per CD-ROM block.
 pub(crate) const CD_SECTORS: u64 = 4;
-/// Bytes of the configuration.
+/// The size of the configuration space in bytes.
 pub(crate) const CONFIG_LENGTH: usize = 36;
-/// Where the driver writes [`Lengths::sense`], and after it [`Lengths::command`].
+/// The offset of `sense_size`, which `cdb_size` follows.
 pub(crate) const SENSE_SIZE: u64 = 20;
-/// Descriptors of a queue: two more than the buffers of a request.
+/// The queue size: the maximum data segments plus the request and response headers.
 pub(crate) const QUEUE_SIZE: u16 = 256;
 const SEGMENTS_MAX: u32 = 254;
-/// Sectors of one transfer.
+/// Maximum sectors per transfer.
 const SECTORS_MAX: u32 = 0xffff;
-/// Commands for one disk at a time.
+/// Maximum outstanding commands per LUN.
 const COMMANDS_MAX: u32 = 128;
 const EVENT_LENGTH: u32 = 16;
 const SERIAL_LENGTH: usize = 20;

@@ -1,5 +1,5 @@
-//! Requests about other requests: virtio 1.3, 5.6.6.2. Each command has ended before anybody can
-//! ask about it.
+//! The control queue: virtio 1.3, 5.6.6.2. Commands complete synchronously, so there is never a
+//! task to abort.
 
 use virtqueue::Chain;
 use virtqueue::vm_memory::GuestMemory;
@@ -7,7 +7,7 @@ use virtqueue::vm_memory::GuestMemory;
 use crate::device::VirtioScsi;
 
 impl VirtioScsi {
-    /// Does one request of the control queue; how many bytes were written.
+    /// Handles one control request, and returns the number of bytes written.
     pub(crate) fn control<M: GuestMemory + ?Sized>(&mut self, chain: &Chain, memory: &M) -> u32 {
         let mut request = [0; TASK_REQUEST];
         let length = chain.read(memory, 0, &mut request).unwrap_or(0);
@@ -21,7 +21,7 @@ impl VirtioScsi {
                 };
                 vec![result]
             }
-            // No event that they ask for ever comes.
+            // No asynchronous events are supported.
             QUERY_EVENTS | SUBSCRIBE if length >= EVENTS_REQUEST => {
                 vec![0, 0, 0, 0, self.found(&request[4..12])]
             }
@@ -37,7 +37,7 @@ impl VirtioScsi {
         u32::try_from(written).unwrap_or(0)
     }
 
-    /// Whether there is such a unit.
+    /// The response code for a LUN address: success if the unit exists.
     fn found(&self, address: &[u8]) -> u8 {
         match *address {
             [1, target, high, low, ..] if usize::from(target) < self.disks.len() => {
@@ -54,16 +54,16 @@ impl VirtioScsi {
 const TASK_REQUEST: usize = 24;
 const EVENTS_REQUEST: usize = 16;
 
-// `type`.
+// Values of the `type` field.
 const TASK: u32 = 0;
 const QUERY_EVENTS: u32 = 1;
 const SUBSCRIBE: u32 = 2;
 
-// `subtype`.
+// Values of the `subtype` field.
 const ABORT_TASK: u32 = 0;
 const QUERY_TASK_SET: u32 = 7;
 
-// `response`.
+// Values of the `response` field.
 const FUNCTION_COMPLETE: u8 = 0;
 pub(crate) const BAD_TARGET: u8 = 3;
 const FUNCTION_REJECTED: u8 = 11;

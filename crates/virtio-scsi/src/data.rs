@@ -1,5 +1,4 @@
-//! The buffers of a command: its request and its response, and behind each of them the data that
-//! goes that way.
+//! A command's buffers: the request followed by data-out, and the response followed by data-in.
 
 use std::cell::Cell;
 use std::io;
@@ -10,14 +9,14 @@ use virtqueue::vm_memory::{GuestMemory, GuestMemoryError};
 use crate::config::Lengths;
 use crate::sense::Sense;
 
-/// Why a command was not done.
+/// Why a command failed.
 #[derive(Debug)]
 pub(crate) enum Failure {
-    /// The disk says so.
+    /// A SCSI error, reported as sense data.
     Disk(Sense),
-    /// The host does, and the disk after it.
+    /// A host I/O error, also reported as sense data.
     Host(Sense, io::Error),
-    /// The device does, in its response.
+    /// A transport error, reported as a virtio response code.
     Device(u8),
 }
 
@@ -28,16 +27,16 @@ pub(crate) struct Data<'c, M: ?Sized> {
     memory: &'c M,
     request: u64,
     response: u64,
-    /// Bytes of data from the driver.
+    /// The size of the data-out buffer.
     pub(crate) given: u64,
-    /// Bytes that it has room for.
+    /// The size of the data-in buffer.
     pub(crate) room: u64,
-    /// Up to where that was written.
+    /// The number of data-in bytes written.
     filled: Cell<u64>,
 }
 
 impl<'c, M: GuestMemory + ?Sized> Data<'c, M> {
-    /// `None` if there is no room for a request or a response.
+    /// Returns `None` if the chain is too short for the request or response header.
     pub(crate) fn new(chain: &'c Chain, memory: &'c M, lengths: Lengths) -> Option<Self> {
         let request = REQUEST as u64 + u64::from(lengths.command);
         let response = RESPONSE as u64 + u64::from(lengths.sense);
@@ -52,7 +51,7 @@ impl<'c, M: GuestMemory + ?Sized> Data<'c, M> {
         })
     }
 
-    /// The first bytes of the request; those that it does not have are 0.
+    /// The first `N` bytes of the request, padded with zeros.
     pub(crate) fn request<const N: usize>(&self) -> Result<[u8; N], GuestMemoryError> {
         let mut bytes = [0; N];
         let length = usize::try_from(self.request).map_or(N, |length| length.min(N));
@@ -66,13 +65,13 @@ impl<'c, M: GuestMemory + ?Sized> Data<'c, M> {
         Ok(())
     }
 
-    /// Reads data from the driver, of which it gave enough.
+    /// Reads from the data-out buffer. The caller has checked its size.
     pub(crate) fn read(&self, skip: u64, into: &mut [u8]) -> Result<(), Failure> {
         let read = self.chain.read(self.memory, self.request + skip, into);
         read.map(drop).map_err(|_| NOT_IN_MEMORY)
     }
 
-    /// Writes data for the driver, which has room for it.
+    /// Writes to the data-in buffer. The caller has checked its size.
     pub(crate) fn write(&self, skip: u64, from: &[u8]) -> Result<(), Failure> {
         let written = self.chain.write(self.memory, self.response + skip, from);
         written.map_err(|_| NOT_IN_MEMORY)?;
@@ -81,12 +80,12 @@ impl<'c, M: GuestMemory + ?Sized> Data<'c, M> {
         Ok(())
     }
 
-    /// Bytes of data that the driver has got.
+    /// The number of data-in bytes written.
     pub(crate) fn filled(&self) -> u64 {
         self.filled.get()
     }
 
-    /// Writes what the driver wants `length` bytes of; how many there were.
+    /// Writes `payload`, truncated to the allocation `length`. Returns the bytes written.
     pub(crate) fn answer(&self, length: u32, answer: &[u8]) -> Result<u64, Failure> {
         self.check_room(length.into())?;
         let length = usize::try_from(length).map_or(answer.len(), |most| answer.len().min(most));
@@ -117,9 +116,9 @@ impl From<Sense> for Failure {
     }
 }
 
-/// Bytes of a request before its command.
+/// The size of the request header before the CDB.
 pub(crate) const REQUEST: usize = 19;
-/// Bytes of a response before what it says about an error.
+/// The size of the response header before the sense data.
 pub(crate) const RESPONSE: usize = 12;
 const OVERRUN: u8 = 1;
 const NOT_IN_MEMORY: Failure = Failure::Device(9);

@@ -1,4 +1,4 @@
-//! The device: its configuration, and which queue is for what.
+//! The device's configuration and queue dispatch.
 
 use std::io;
 
@@ -9,53 +9,53 @@ use virtqueue::{DeviceQueue, Negotiated, Notify, QueueError, QueueServer, Ring};
 use crate::config::{CONFIG_LENGTH, Lengths, SENSE_SIZE, ScsiDisk, encode};
 use crate::features::ScsiFeatures;
 
-/// A SCSI host without a transport: queues, memory and the disks' sectors are lent for each call.
+/// A transport-independent SCSI host. It borrows queues, memory and disks for each call.
 #[derive(Debug)]
 pub struct VirtioScsi {
     pub(crate) disks: Vec<ScsiDisk>,
     pub(crate) features: Negotiated<ScsiFeatures>,
     pub(crate) lengths: Lengths,
-    /// Storage that is reused.
+    /// Scratch space, reused across requests.
     server: QueueServer,
     pub(crate) buffer: Vec<u8>,
     pub(crate) counts: ScsiCounters,
     pub(crate) error: Option<io::Error>,
 }
 
-/// What passed through the device; not part of its state.
+/// I/O statistics. They are not part of the saved state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ScsiCounters {
-    /// Reads done.
+    /// Completed reads.
     pub reads: u64,
-    /// Their bytes.
+    /// Bytes read.
     pub read_bytes: u64,
-    /// Writes done.
+    /// Completed writes.
     pub writes: u64,
-    /// Their bytes.
+    /// Bytes written.
     pub written_bytes: u64,
-    /// Flushes done.
+    /// Completed flushes.
     pub flushes: u64,
-    /// Other commands done.
+    /// Other completed commands.
     pub others: u64,
-    /// Commands that ended with an error, and were told so.
+    /// Commands that completed with an error status.
     pub refused: u64,
-    /// Commands that a disk failed.
+    /// Commands that failed with a host I/O error.
     pub disk_errors: u64,
-    /// Requests without room for an answer, or not in memory: nobody can be told.
+    /// Requests that got no response because their buffers were too small or outside memory.
     pub malformed: u64,
 }
 
 impl VirtioScsi {
-    /// The device id of the specification: 5.6.1.
+    /// The virtio device ID: 5.6.1.
     pub const DEVICE_TYPE: u16 = 8;
-    /// Bytes of the configuration.
+    /// The size of the configuration space in bytes.
     pub const CONFIG_LENGTH: u64 = CONFIG_LENGTH as u64;
-    /// Queues: for control, for events, and for commands.
+    /// The number of queues: control, event and request.
     pub const QUEUES: u16 = 3;
-    /// The most disks: a target's number is a byte.
+    /// Maximum number of disks, since a target ID is one byte.
     pub const DISKS_MAX: usize = 256;
 
-    /// A host with `disks` as its targets, from 0 on.
+    /// Creates a host with `disks` as targets 0, 1 and so on.
     ///
     /// # Panics
     ///
@@ -74,27 +74,27 @@ impl VirtioScsi {
         }
     }
 
-    /// Features for the driver to choose from.
+    /// The offered features.
     #[must_use]
     pub fn offered(&self) -> ScsiFeatures {
         self.features.offered()
     }
 
-    /// Features that the driver chose.
+    /// The negotiated features.
     #[must_use]
     pub fn features(&self) -> ScsiFeatures {
         self.features.accepted()
     }
 
-    /// Takes the driver's choice. `false`, and nothing changes, when it may not choose that:
+    /// Accepts the driver's features. Returns `false` and changes nothing if they are invalid;
     /// `FEATURES_OK` must then read as 0.
     #[must_use]
     pub fn negotiate(&mut self, features: ScsiFeatures) -> bool {
         self.features.accept(features)
     }
 
-    /// Forgets what the driver chose, except that a disk writes without a cache: a driver that
-    /// resets the device to sleep goes by that when it wakes.
+    /// Resets the features and field sizes. Write cache settings persist, because a driver that
+    /// resets the device for suspend relies on them after resume.
     pub fn reset(&mut self) {
         self.features.reset();
         self.lengths = Lengths::default();
@@ -111,8 +111,7 @@ impl VirtioScsi {
         }
     }
 
-    /// Writes the configuration, of which a driver can change how long commands are, and what a
-    /// response has for errors: up to 255 bytes each.
+    /// Writes the configuration. Only `cdb_size` and `sense_size` are writable, up to 255 each.
     pub fn write_config(&mut self, offset: u64, data: &[u8]) {
         let value = <[u8; 4]>::try_from(data).map(u32::from_le_bytes);
         let Some(value) = value.ok().and_then(|value| u8::try_from(value).ok()) else {
@@ -125,24 +124,23 @@ impl VirtioScsi {
         }
     }
 
-    /// What passed through.
+    /// The I/O statistics.
     #[must_use]
     pub fn counts(&self) -> &ScsiCounters {
         &self.counts
     }
 
-    /// The last error of a disk since somebody asked. The driver knows only that a command failed.
+    /// Takes the last host I/O error. The driver sees only a failed command.
     pub fn take_error(&mut self) -> Option<io::Error> {
         self.error.take()
     }
 
-    /// Does the requests of the queue `index`, also those that come while it works, then asks for a
-    /// kick. Whether to interrupt the driver, once for all of them. `disks` are those that the
-    /// device was made with, in their order.
+    /// Processes queue `index`, including requests that arrive meanwhile, then re-enables kicks.
+    /// Returns whether to interrupt the driver for the batch. `disks` must be in target order.
     ///
     /// # Errors
     ///
-    /// What the driver got wrong: the device needs a reset.
+    /// If the driver violated the queue protocol; the device then needs a reset.
     pub fn process<R: Ring, M: GuestMemory + ?Sized>(
         &mut self,
         index: u16,
@@ -151,7 +149,7 @@ impl VirtioScsi {
         disks: &mut [impl Disk],
     ) -> Result<Notify, QueueError> {
         if index == EVENTS {
-            // Its buffers are for disks that come and go, which none does here.
+            // The event queue is unused, since hotplug is not supported.
             return Ok(Notify::Idle);
         }
         let mut server = std::mem::take(&mut self.server);

@@ -1,4 +1,4 @@
-//! What a disk says it is: SPC-4, 6.4 and 7.8, and SBC-3, 6.6.
+//! INQUIRY data: SPC-4, 6.4 and 7.8, and SBC-3, 6.6.
 
 use crate::config::{NAMES, ScsiDisk};
 use crate::sense::Sense;
@@ -21,9 +21,9 @@ pub(crate) fn inquiry(disk: &ScsiDisk, page: Option<u8>) -> Result<Vec<u8>, Sens
         0x80 => disk.serial.clone().into_bytes(),
         0x83 => identification(disk),
         0xb0 if !disk.is_cdrom => limits(disk),
-        // It does not rotate.
+        // Block device characteristics: a non-rotating medium.
         0xb1 if !disk.is_cdrom => [&[0, 1][..], &[0; 58]].concat(),
-        // It is thin: UNMAP and both lengths of WRITE SAME let storage go.
+        // Thin provisioning, through UNMAP and WRITE SAME (10) and (16).
         0xb2 if !disk.is_read_only => vec![0, 0xe0, 2, 0],
         _ => return Err(Sense::INVALID_FIELD),
     };
@@ -36,7 +36,7 @@ fn kind(disk: &ScsiDisk) -> u8 {
     if disk.is_cdrom { CD_ROM } else { DIRECT_ACCESS }
 }
 
-/// For a unit that the target does not have.
+/// The INQUIRY data for a nonexistent LUN.
 pub(crate) fn no_unit() -> Vec<u8> {
     standard(NO_UNIT, &NAMES)
 }
@@ -47,7 +47,7 @@ fn standard(kind: u8, names: &[u8]) -> Vec<u8> {
     data
 }
 
-/// Who made it, and its serial number if it has one.
+/// The device identification VPD page.
 fn identification(disk: &ScsiDisk) -> Vec<u8> {
     let (kind, name) = match &disk.id {
         Some(id) => (VENDOR_SPECIFIC, id.clone().into_bytes()),
@@ -57,11 +57,11 @@ fn identification(disk: &ScsiDisk) -> Vec<u8> {
         }
     };
     let length = u8::try_from(name.len()).unwrap_or(u8::MAX);
-    // In ASCII, of the unit.
+    // An ASCII designator associated with the logical unit.
     [&[2, kind, 0, length][..], &name].concat()
 }
 
-/// Block limits.
+/// The block limits VPD page.
 fn limits(disk: &ScsiDisk) -> Vec<u8> {
     let mut data = vec![0; 60];
     if disk.is_read_only {
@@ -72,7 +72,7 @@ fn limits(disk: &ScsiDisk) -> Vec<u8> {
     put(20, u32::from(UNMAP_RANGES_MAX));
     put(24, PHYSICAL_BLOCK);
     put(36, WRITE_SAME_SECTORS_MAX);
-    // WRITE SAME of no blocks does not mean all of them.
+    // WSNZ: WRITE SAME with a length of zero is not supported.
     data[0] = 1;
     data
 }
@@ -85,14 +85,14 @@ const NO_UNIT: u8 = 0x7f;
 const SPC_3: u8 = 5;
 const RESPONSE_FORMAT: u8 = 2;
 const COMMAND_QUEUES: u8 = 2;
-/// Kinds of designators.
+/// Designator types.
 const VENDOR_SPECIFIC: u8 = 0;
 const BY_VENDOR: u8 = 1;
-/// Sectors that are best let go together.
+/// The optimal unmap granularity, in sectors.
 const PHYSICAL_BLOCK: u32 = 8;
-/// Sectors of one range of an UNMAP.
+/// Maximum sectors per UNMAP range.
 pub(crate) const UNMAP_SECTORS_MAX: u32 = 1 << 16;
-/// Ranges of an UNMAP.
+/// Maximum ranges per UNMAP.
 pub(crate) const UNMAP_RANGES_MAX: u16 = 16;
-/// Sectors of a WRITE SAME.
+/// Maximum sectors per WRITE SAME.
 pub(crate) const WRITE_SAME_SECTORS_MAX: u32 = 1 << 16;

@@ -1,5 +1,4 @@
-//! Mode pages, of which a driver can change whether writes may stay in a cache: SPC-4, 6.9 to 6.12
-//! and 7.5, and SBC-3, 6.5.
+//! Mode pages: SPC-4, 6.9 to 6.12 and 7.5, and SBC-3, 6.5. Only the write cache bit is changeable.
 
 use disk_image::SECTOR;
 
@@ -9,7 +8,7 @@ use crate::command::Mode;
 use crate::config::ScsiDisk;
 use crate::sense::Sense;
 
-/// MODE SENSE: the pages that are asked for, or which of their bits can be changed.
+/// MODE SENSE: the requested pages, or their masks of changeable bits.
 pub(crate) fn sense(disk: &ScsiDisk, mode: Mode) -> Result<Vec<u8>, Sense> {
     let mut asked = Vec::new();
     for (code, mut content) in pages(disk) {
@@ -54,8 +53,7 @@ pub(crate) fn sense(disk: &ScsiDisk, mode: Mode) -> Result<Vec<u8>, Sense> {
     Ok([header, blocks, asked].concat())
 }
 
-/// MODE SELECT: takes pages as [`sense`] gives them. Nothing changes when one of them has a bit
-/// otherwise that cannot be changed.
+/// MODE SELECT, with pages in the format of [`sense`]. Fails without effect if a fixed bit differs.
 pub(crate) fn select(disk: &mut ScsiDisk, is_long: bool, list: &[u8]) -> Result<(), Sense> {
     // "This condition shall not be considered as an error."
     if list.is_empty() {
@@ -72,7 +70,7 @@ pub(crate) fn select(disk: &mut ScsiDisk, is_long: bool, list: &[u8]) -> Result<
     let block = SECTOR as u64 * disk.block_sectors();
     match *blocks {
         [] => {}
-        // Blocks keep their length.
+        // The block size cannot be changed.
         [_, _, _, _, _, a, b, c] if [0, block].contains(&number([a, b, c])) => {}
         _ => return Err(Sense::INVALID_PARAMETER),
     }
@@ -80,7 +78,7 @@ pub(crate) fn select(disk: &mut ScsiDisk, is_long: bool, list: &[u8]) -> Result<
     while !rest.is_empty() {
         let (start, content) = cut(rest, 2)?;
         let (content, next) = cut(content, start[1].into())?;
-        // Without the bit that says, in answers, that a page can be saved.
+        // Ignore the PS bit, which only MODE SENSE defines.
         let code = start[0] & 0x7f;
         let mut own = pages(disk).into_iter();
         let (_, now) = own
@@ -113,7 +111,7 @@ fn own(length: usize) -> u8 {
     u8::try_from(length).unwrap_or(u8::MAX)
 }
 
-/// The pages by their codes, each without its code and length.
+/// Each page's code and contents, without its header.
 fn pages(disk: &ScsiDisk) -> Vec<(u8, Vec<u8>)> {
     let cache = if disk.is_cached { WRITE_CACHE } else { 0 };
     let padded = |start: &[u8], length| {
@@ -132,7 +130,7 @@ fn pages(disk: &ScsiDisk) -> Vec<(u8, Vec<u8>)> {
         (RIGID_DISK, rigid_disk(disk)),
         (FLEXIBLE_DISK, flexible_disk(disk)),
         (CACHING, padded(&[cache], 18)),
-        // Commands may be done in any order.
+        // Commands may be reordered.
         (CONTROL, padded(&[0, ANY_ORDER], 10)),
     ]
 }
@@ -146,8 +144,8 @@ fn changeable(page: u8, at: usize) -> u8 {
     }
 }
 
-/// "Rigid disk drive geometry", long obsolete, for partitioners that ask. Its figures, and the next
-/// page's, are those of QEMU's disks.
+/// The obsolete rigid disk geometry page, which some partitioning tools read. Its values, like
+/// those of the flexible disk page, match QEMU's.
 fn rigid_disk(disk: &ScsiDisk) -> Vec<u8> {
     let [_, cylinders @ ..] = cylinders(disk).to_be_bytes();
     let steps = 200_u16.to_be_bytes();
@@ -155,7 +153,7 @@ fn rigid_disk(disk: &ScsiDisk) -> Vec<u8> {
     [
         &cylinders[..],
         &[HEADS],
-        // Cylinders to be written otherwise begin after the last.
+        // Write precompensation and reduced current start past the last cylinder.
         &cylinders,
         &cylinders,
         &steps,
@@ -167,12 +165,12 @@ fn rigid_disk(disk: &ScsiDisk) -> Vec<u8> {
     .concat()
 }
 
-/// "Flexible disk": the geometry as floppy disks had it.
+/// The flexible disk page: floppy-style geometry.
 fn flexible_disk(disk: &ScsiDisk) -> Vec<u8> {
     let [_, _, cylinders @ ..] = cylinders(disk).to_be_bytes();
     let [_, _, sector @ ..] = u32::try_from(SECTOR).unwrap_or(0).to_be_bytes();
     let kilobits = 5000_u16.to_be_bytes();
-    // Steps, their pulses, the head's settling, and the motor, in units of each.
+    // Step rate, step pulse width, head settle delay and motor delays.
     let times = [0, 1, 1, 0, 1, 1, 1];
     [
         &kilobits[..],
@@ -189,7 +187,7 @@ fn flexible_disk(disk: &ScsiDisk) -> Vec<u8> {
     .concat()
 }
 
-/// As BIOSes count them.
+/// The cylinder count in BIOS geometry.
 fn cylinders(disk: &ScsiDisk) -> u32 {
     let cylinder = u64::from(HEADS) * u64::from(TRACK_SECTORS);
     let cylinders = (disk.sectors / cylinder).clamp(2, CYLINDERS_MAX);
@@ -206,14 +204,14 @@ const CONTROL: u8 = 0x0a;
 const CAPABILITIES: u8 = 0x2a;
 
 const REALLOCATES_WRITES: u8 = 0x80;
-/// Writes may stay in a cache, which a flush empties.
+/// WCE: the write cache is enabled.
 const WRITE_CACHE: u8 = 4;
 const ANY_ORDER: u8 = 0x10;
 const WRITE_PROTECTED: u8 = 0x80;
-/// Writes can be forced to the medium.
+/// DPOFUA: force unit access is supported.
 const FORCED_ACCESS: u8 = 0x10;
 const HEADS: u8 = 16;
 const TRACK_SECTORS: u8 = 63;
 const CYLINDERS_MAX: u64 = 16383;
-/// 5,400 a minute.
+/// The rotation rate in rpm.
 const ROTATIONS: [u8; 2] = 5400_u16.to_be_bytes();

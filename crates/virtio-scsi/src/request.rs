@@ -1,4 +1,4 @@
-//! From a command's buffers to its response: virtio 1.3, 5.6.6.1.
+//! The request queue: virtio 1.3, 5.6.6.1.
 
 use disk_image::Disk;
 use virtqueue::Chain;
@@ -14,7 +14,7 @@ use crate::sense::{SENSE_LENGTH, Sense};
 use crate::unit::Unit;
 
 impl VirtioScsi {
-    /// Does one command; how many bytes were written from the start of its writable buffers on.
+    /// Handles one request, and returns its used length.
     pub(crate) fn command<M: GuestMemory + ?Sized>(
         &mut self,
         chain: &Chain,
@@ -36,7 +36,7 @@ impl VirtioScsi {
         written.unwrap_or(0)
     }
 
-    /// Does what the request says; how many bytes of data were moved.
+    /// Executes a command, and returns the number of data bytes transferred.
     fn execute<M: GuestMemory + ?Sized>(
         &mut self,
         request: &[u8; REQUEST + COMMAND_LENGTH],
@@ -71,7 +71,7 @@ impl VirtioScsi {
         unit.execute(command?, data)
     }
 
-    /// The response to a command that left so many bytes of its data.
+    /// Builds the response header, with `residual` untransferred bytes.
     fn response(&mut self, done: Result<u64, Failure>, left: u64) -> Vec<u8> {
         let sense_length = usize::from(self.lengths.sense);
         let mut response = vec![0; RESPONSE + sense_length];

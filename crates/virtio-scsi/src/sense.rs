@@ -1,4 +1,4 @@
-//! Why a command was not done, in SCSI's terms: SPC-4, 4.5 and annex D.
+//! Sense data: SPC-4, 4.5 and annex D.
 
 use std::io;
 
@@ -7,7 +7,7 @@ use std::io;
 pub(crate) struct Sense(u8, u8, u8);
 
 impl Sense {
-    /// Nothing is wrong.
+    /// NO SENSE.
     pub(crate) const NONE: Self = Self(0, 0, 0);
     pub(crate) const READ_ERROR: Self = Self(MEDIUM_ERROR, 0x11, 0);
     pub(crate) const WRITE_ERROR: Self = Self(MEDIUM_ERROR, 0x0c, 0);
@@ -19,10 +19,10 @@ impl Sense {
     pub(crate) const INVALID_PARAMETER: Self = Self(ILLEGAL_REQUEST, 0x26, 0);
     pub(crate) const NOT_SAVED: Self = Self(ILLEGAL_REQUEST, 0x39, 0);
     pub(crate) const READ_ONLY: Self = Self(DATA_PROTECT, 0x27, 0);
-    /// A thin disk cannot grow.
+    /// Space allocation failed on a thinly provisioned disk.
     pub(crate) const NO_SPACE: Self = Self(DATA_PROTECT, 0x27, 7);
 
-    /// What the driver is told of a write that the host refused.
+    /// The sense data for a failed host write.
     pub(crate) fn of_write(error: &io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Self::NO_SPACE,

@@ -1,4 +1,4 @@
-//! What the device needs to go on elsewhere.
+//! Saves and restores the device.
 
 use crate::config::Lengths;
 use crate::device::VirtioScsi;
@@ -6,46 +6,46 @@ use crate::features::ScsiFeatures;
 
 /// Saved state of the device; untrusted until [`VirtioScsi::restore`] accepts it.
 ///
-/// Its queues have states of their own, and so have the disks. Counts are not part of it. Process
-/// each queue once after a restore: the kick for what it holds may have come before.
+/// Queues and disk contents are saved separately, and counters are not saved. Process each queue
+/// once after a restore, since its kick may predate the snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct ScsiState {
-    /// What the driver chose; empty when it has not.
+    /// The negotiated features; empty before negotiation.
     pub features: ScsiFeatures,
-    /// Bytes of a command.
+    /// `cdb_size`: the size of a request's CDB field.
     pub command_length: u8,
-    /// Bytes that a response has for what went wrong.
+    /// `sense_size`: the size of a response's sense buffer.
     pub sense_length: u8,
     /// Sectors of each disk.
     pub sectors: Vec<u64>,
-    /// Disks whose driver has them write without a cache, by their targets.
+    /// The targets whose write cache is disabled.
     #[cfg_attr(feature = "serde", serde(default))]
     pub uncached: Vec<u8>,
 }
 
-/// Why a saved state was turned down.
+/// Why a saved state was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum InvalidState {
     /// Features that the device does not offer.
     #[error("features {features:#x} cannot be chosen")]
     Features {
-        /// The bits.
+        /// The saved feature bits.
         features: u64,
     },
-    /// The disks are not those that the driver knows.
+    /// The number or sizes of the disks differ.
     #[error("the disks had {saved:?} sectors, and have {here:?}")]
     Sectors {
-        /// Sectors when they were saved.
+        /// The saved sizes, in sectors.
         saved: Vec<u64>,
-        /// Sectors of this device's.
+        /// The current sizes, in sectors.
         here: Vec<u64>,
     },
-    /// A target without a disk is to write without a cache.
+    /// The state disables the write cache of a nonexistent target.
     #[error("there is no target {target} to write without a cache")]
     Uncached {
-        /// Its number.
+        /// The target ID.
         target: u8,
     },
 }
@@ -63,11 +63,11 @@ impl VirtioScsi {
         }
     }
 
-    /// Takes a state up, in place of what the device is now.
+    /// Restores a saved state.
     ///
     /// # Errors
     ///
-    /// Names the first rule that is broken; nothing has changed then.
+    /// If the state is invalid. The device is then unchanged.
     pub fn restore(&mut self, state: &ScsiState) -> Result<(), InvalidState> {
         let Some(features) = self.features.restored(state.features) else {
             let features = state.features.0;

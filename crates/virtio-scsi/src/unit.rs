@@ -1,4 +1,4 @@
-//! What a disk does for its commands: SBC-3, chapter 5.
+//! Executes block commands: SBC-3, chapter 5.
 
 use disk_image::{Disk, SECTOR};
 use virtqueue::vm_memory::GuestMemory;
@@ -12,18 +12,18 @@ use crate::inquiry::{UNMAP_RANGES_MAX, UNMAP_SECTORS_MAX, WRITE_SAME_SECTORS_MAX
 use crate::modes;
 use crate::sense::Sense;
 
-/// A disk while it does a command.
+/// A logical unit, borrowed for one command.
 #[derive(Debug)]
 pub(crate) struct Unit<'a, D> {
     pub(crate) about: &'a mut ScsiDisk,
     pub(crate) disk: &'a mut D,
-    /// It grows to the longest piece there was.
+    /// A bounce buffer that grows to the largest chunk seen.
     pub(crate) buffer: &'a mut Vec<u8>,
     pub(crate) counts: &'a mut ScsiCounters,
 }
 
 impl<D: Disk> Unit<'_, D> {
-    /// Does a command; how many bytes of data were moved.
+    /// Executes a command, and returns the number of data bytes transferred.
     pub(crate) fn execute<M: GuestMemory + ?Sized>(
         &mut self,
         command: Command,
@@ -103,8 +103,7 @@ impl<D: Disk> Unit<'_, D> {
         self.disk.flush().map_err(not_written)
     }
 
-    /// Has what was written on the disk before the command ends, if the command wants that or the
-    /// disk has no cache.
+    /// Flushes before completion if FUA is set or the write cache is disabled.
     fn settle(&mut self, is_stable: bool) -> Result<(), Failure> {
         if is_stable || !self.about.is_cached {
             self.flush()?;
@@ -112,8 +111,7 @@ impl<D: Disk> Unit<'_, D> {
         Ok(())
     }
 
-    /// Has the disk work as pages say; without a cache from then on, all is on the disk that was in
-    /// it.
+    /// Applies MODE SELECT. Disabling the write cache flushes it.
     fn select<M: GuestMemory + ?Sized>(
         &mut self,
         is_long: bool,
@@ -128,7 +126,7 @@ impl<D: Disk> Unit<'_, D> {
         Ok(length.into())
     }
 
-    /// Lets go of ranges, all of which are checked before the first is touched.
+    /// Discards ranges, after validating all of them.
     fn unmap<M: GuestMemory + ?Sized>(
         &mut self,
         length: u16,
@@ -167,7 +165,7 @@ impl<D: Disk> Unit<'_, D> {
         Ok(length.into())
     }
 
-    /// Writes a block of the data's, or of zeros if that has none, to all of `blocks`.
+    /// Fills `blocks` with the data-out block, or with zeros if there is none.
     fn write_same<M: GuestMemory + ?Sized>(
         &mut self,
         blocks: Blocks,
@@ -205,7 +203,7 @@ impl<D: Disk> Unit<'_, D> {
         self.check(blocks)
     }
 
-    /// The sectors that blocks are. Only blocks that are read may be longer than one.
+    /// Converts logical blocks to sectors. They differ only on CD-ROMs, which are never written.
     fn sectors(&self, blocks: Blocks) -> Result<Blocks, Sense> {
         let sectors = |number: u64| {
             let sectors = number.checked_mul(self.about.block_sectors());
@@ -217,10 +215,10 @@ impl<D: Disk> Unit<'_, D> {
         })
     }
 
-    /// Whether the disk has the blocks; their bytes.
+    /// Checks that the range is within the disk, and returns its size in bytes.
     fn check(&self, blocks: Blocks) -> Result<u64, Sense> {
         let end = blocks.first.checked_add(blocks.count);
-        // A disk that was made smaller has no more than it has.
+        // The backing disk may be smaller than advertised.
         let sectors = self.about.sectors.min(self.disk.sectors());
         let is_there = end.is_some_and(|end| end <= sectors);
         let length = blocks.count.checked_mul(SECTOR as u64);
@@ -232,8 +230,7 @@ fn not_written(error: std::io::Error) -> Failure {
     Failure::Host(Sense::of_write(&error), error)
 }
 
-/// Cuts blocks into pieces that the buffer holds: the first sector, where its data is, and how many
-/// bytes.
+/// Splits a range into chunks, each as first sector, data offset and byte length.
 fn pieces(blocks: Blocks) -> impl Iterator<Item = (u64, u64, usize)> {
     let length = blocks.count * SECTOR as u64;
     (0..length).step_by(PIECE).map(move |at| {
@@ -249,9 +246,9 @@ fn piece(buffer: &mut Vec<u8>, length: usize) -> &mut [u8] {
     &mut buffer[..length]
 }
 
-/// Bytes that are moved at once: more than most commands have, less than a processor's cache.
+/// The transfer chunk size: larger than most commands, but small enough for the CPU cache.
 const PIECE: usize = 256 * 1024;
-/// Bytes before the ranges of an UNMAP.
+/// The size of the UNMAP parameter list header.
 const UNMAP_HEADER: usize = 8;
-/// Bytes of a range.
+/// The size of an UNMAP block descriptor.
 const UNMAP_RANGE: usize = 16;

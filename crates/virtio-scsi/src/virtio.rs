@@ -1,4 +1,4 @@
-//! The device as transports see it.
+//! Implements the traits that transports use.
 
 use disk_image::Disk;
 use virtqueue::vm_memory::GuestMemory;
@@ -30,7 +30,7 @@ impl VirtioDevice for VirtioScsi {
     }
 }
 
-/// Over the disks that the device was made with, in their order.
+/// The disks must be in target order.
 impl<D: Disk> Serve<Vec<D>> for VirtioScsi {
     fn identity(&self) -> Identity {
         Identity {

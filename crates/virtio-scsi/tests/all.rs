@@ -1,4 +1,4 @@
-//! A device under our own driver side, whose requests have the kernel's layout.
+//! Drives the device with requests in Linux's struct layout.
 
 use std::io;
 use std::mem::{offset_of, size_of};
@@ -77,7 +77,7 @@ struct Host<'m> {
     queue: DeviceQueue<HostRing<&'m GuestMemoryMmap>>,
 }
 
-/// What a command ended with.
+/// A command's result.
 #[derive(Debug, PartialEq)]
 struct End {
     response: u8,
@@ -105,7 +105,7 @@ fn segment(address: u64, length: usize) -> Segment {
 }
 
 impl<'m> Host<'m> {
-    /// A disk that can be written, and one that cannot.
+    /// A host with one writable and one read-only disk.
     fn new(memory: &'m GuestMemoryMmap) -> Self {
         let disk = ScsiDisk::new(SECTORS);
         let named = disk.clone().with_names("QEMU", "QEMU HARDDISK", "2.5+");
@@ -142,7 +142,7 @@ impl<'m> Host<'m> {
         bytes
     }
 
-    /// Sends a command to a unit, with data that goes along, or room for data.
+    /// Sends a command with a data-out payload or a data-in buffer.
     fn command(&mut self, unit: [u8; 4], command: &[u8], given: &[u8], room: usize) -> End {
         let mut request = [0; size_of::<Request>()];
         request[..4].copy_from_slice(&unit);
@@ -181,7 +181,7 @@ impl<'m> Host<'m> {
         }
     }
 
-    /// A command to a disk.
+    /// Sends a command without data-out to LUN 0 of target `disk`.
     fn ask(&mut self, disk: u8, command: &[u8], room: usize) -> End {
         self.command([1, disk, 0x40, 0], command, &[], room)
     }
@@ -280,7 +280,7 @@ fn what_cannot_be_done_is_told_by_its_sense() {
     assert_eq!(host.ask(0, &read(0, 1), 512).how(), (0, Some([3, 0x11, 0])));
     let error = host.scsi.take_error().unwrap();
     assert_eq!(error.kind(), io::ErrorKind::StorageFull);
-    // Without room for a response nobody can be told.
+    // The response buffer is too small to report an error.
     let readable = [segment(REQUEST, size_of::<Request>())];
     assert_eq!(host.send(2, &readable, &[segment(RESPONSE, 100)]), 0);
     assert_eq!(host.scsi.counts().malformed, 1);
@@ -300,7 +300,7 @@ fn storage_is_let_go_and_filled() {
     let end = host.command([1, 0, 0, 0], &unmap, &past, 0);
     assert_eq!(end.how(), (0, Some([5, 0x21, 0])));
     assert_eq!(host.disks[0].discarded, [(8, 8), (60, 4)]);
-    // WRITE SAME (10) of a block, and (16) of zeros that do not come along.
+    // WRITE SAME (10) with a pattern, then WRITE SAME (16) with NDOB.
     let same = [0x41, 0, 0, 0, 0, 20, 0, 0, 3, 0];
     assert_eq!(
         host.command([1, 0, 0, 0], &same, &[0xaa; 512], 0).how(),
@@ -334,7 +334,7 @@ fn a_disk_says_what_it_is() {
     assert_eq!(data(&mut host, 0, &[0x12, 0, 0, 0, 252]).len(), 36);
     assert_eq!(data(&mut host, 0, &[0x12, 0, 0, 0, 5]).len(), 5);
     assert_eq!(data(&mut host, 0, &[0x12, 1, 0x80, 0, 252])[4..], *b"one");
-    // As others call theirs, udev has them in /dev/disk/by-id.
+    // Custom names determine udev's links in /dev/disk/by-id.
     let names = data(&mut host, 1, &[0x12, 0, 0, 0, 252]);
     assert_eq!(names[8..], *b"QEMU    QEMU HARDDISK   2.5+");
     let own = data(&mut host, 0, &[0x12, 1, 0x83, 0, 252]);
@@ -361,12 +361,12 @@ fn a_disk_says_what_it_is() {
     );
 }
 
-/// As Linux' `sr` asks when it finds one.
+/// Sends the commands with which Linux's `sr` driver probes a drive.
 #[test]
 fn a_cdrom_drive_has_a_disc_in_it() {
     let memory = memory();
     let mut host = Host::new(&memory);
-    // The last of 62 sectors fill no block.
+    // The last two of the 62 sectors do not fill a block.
     host.scsi = VirtioScsi::new(vec![ScsiDisk::new(62).cdrom(), ScsiDisk::new(62)]);
     let data = |host: &mut Host<'_>, command: &[u8]| {
         let end = host.ask(0, command, 252);
@@ -387,7 +387,7 @@ fn a_cdrom_drive_has_a_disc_in_it() {
             0, 18, 1, 1, 0, 0x14, 1, 0, 0, 0, 0, 0, 0, 0x14, 0xaa, 0, 0, 0, 0, 15
         ]
     );
-    // The end alone, in minutes, seconds and frames.
+    // Only the lead-out, in MSF format.
     let end = [0x43, 2, 0, 0, 0, 0, 0xaa, 0, 252, 0];
     assert_eq!(
         data(&mut host, &end),
@@ -436,7 +436,7 @@ fn mode_pages_are_those_of_qemu() {
         let bytes = expected.split(' ');
         let bytes = bytes.map(|byte| u8::from_str_radix(byte, 16).unwrap());
         assert_eq!(page(&mut host, code), bytes.collect::<Vec<_>>(), "{code}");
-        // Of what can be changed there is the cache.
+        // Only the write cache bit is changeable.
         let changeable = page(&mut host, code | 0x40);
         let bits: u32 = changeable[2..].iter().map(|byte| byte.count_ones()).sum();
         assert_eq!(
@@ -461,7 +461,7 @@ fn without_a_cache_writes_are_on_the_disk_when_they_end() {
         let end = host.command(unit, &[0x15, 0x10, 0, 0, length], &list, 0);
         (end.how(), host.disks[0].flushes)
     };
-    // What cannot be changed, or is cut short, changes nothing.
+    // A changed fixed bit or a truncated list has no effect.
     let refused = |code| (0, Some([5, code, 0]));
     let ask = |list: &mut Vec<u8>| (list[6], list[8]) = (0, 1);
     assert_eq!(select(&mut host, &ask), (refused(0x26), 0));
@@ -471,12 +471,12 @@ fn without_a_cache_writes_are_on_the_disk_when_they_end() {
     assert_eq!(save.how(), refused(0x24));
     assert_eq!(host.command(unit, &write, &[1; 512], 0).how(), GOOD);
     assert_eq!(host.disks[0].flushes, 0);
-    // Off: what is in the cache goes to the disk, and each write after it.
+    // Disabling the cache flushes it, and every later write flushes too.
     assert_eq!(select(&mut host, &|list| list[6] = 0), (GOOD, 1));
     assert_eq!(host.command(unit, &write, &[2; 512], 0).how(), GOOD);
     assert_eq!(host.command(unit, &fill, &[3; 512], 0).how(), GOOD);
     assert_eq!(host.disks[0].flushes, 3);
-    // Also after a reset, and elsewhere.
+    // The setting survives a reset and a restore.
     host.scsi.reset();
     let state = host.scsi.state();
     assert_eq!(state.uncached, [0]);
@@ -484,7 +484,7 @@ fn without_a_cache_writes_are_on_the_disk_when_they_end() {
     host.scsi.restore(&state).unwrap();
     assert_eq!(host.ask(0, &[0x1a, 8, 8, 0, 252], 252).data[6], 0);
     assert_eq!(host.ask(1, &[0x1a, 8, 8, 0, 252], 252).data[6], 4);
-    // On, by the longer command.
+    // Enable the cache again with MODE SELECT (10).
     let list = [&[0; 8][..], &pages[4..]].concat();
     let end = host.command(unit, &[0x55, 0x10, 0, 0, 0, 0, 0, 0, 28], &list, 0);
     assert_eq!((end.how(), host.scsi.state().uncached.len()), (GOOD, 0));
