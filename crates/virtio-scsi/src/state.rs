@@ -35,7 +35,7 @@ pub enum InvalidState {
         features: u64,
     },
     /// The number or sizes of the disks differ.
-    #[error("the disks had {saved:?} sectors, and have {here:?}")]
+    #[error("the saved disks have {saved:?} sectors, but these have {here:?}")]
     Sectors {
         /// The saved sizes, in sectors.
         saved: Vec<u64>,
@@ -43,7 +43,7 @@ pub enum InvalidState {
         here: Vec<u64>,
     },
     /// The state disables the write cache of a nonexistent target.
-    #[error("there is no target {target} to write without a cache")]
+    #[error("cannot disable the write cache of nonexistent target {target}")]
     Uncached {
         /// The target ID.
         target: u8,
