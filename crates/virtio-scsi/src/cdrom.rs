@@ -5,11 +5,11 @@ use crate::sense::Sense;
 
 /// An MMC query about the disc or the drive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Disc {
+pub(crate) enum MmcQuery {
     /// READ TOC/PMA/ATIP, starting at `track`.
-    Contents {
+    ReadToc {
         /// Report addresses as minutes, seconds and frames instead of LBAs.
-        in_time: bool,
+        is_msf: bool,
         format: u8,
         track: u8,
     },
@@ -24,11 +24,11 @@ pub(crate) enum Disc {
 }
 
 /// Builds the data-in payload for a query.
-pub(crate) fn answer(disk: &ScsiDisk, question: Disc) -> Result<Vec<u8>, Sense> {
-    match question {
+pub(crate) fn query_data(disk: &ScsiDisk, query: MmcQuery) -> Result<Vec<u8>, Sense> {
+    match query {
         _ if !disk.is_cdrom => Err(Sense::UNKNOWN_COMMAND),
-        Disc::Contents {
-            in_time,
+        MmcQuery::ReadToc {
+            is_msf,
             format: 0,
             track: track @ (0 | 1 | LEAD_OUT),
         } => {
@@ -36,7 +36,11 @@ pub(crate) fn answer(disk: &ScsiDisk, question: Disc) -> Result<Vec<u8>, Sense> 
             let tracks = [(1, 0), (LEAD_OUT, end)].into_iter();
             let tracks = tracks.filter(|(number, _)| *number >= track);
             let tracks = tracks.flat_map(|(number, at)| {
-                let at = if in_time { time(at) } else { at.to_be_bytes() };
+                let at = if is_msf {
+                    lba_to_msf(at)
+                } else {
+                    at.to_be_bytes()
+                };
                 [&[0, DATA_TRACK, number, 0][..], &at].concat()
             });
             let tracks: Vec<_> = tracks.collect();
@@ -44,22 +48,22 @@ pub(crate) fn answer(disk: &ScsiDisk, question: Disc) -> Result<Vec<u8>, Sense> 
             Ok([&[0, length, 1, 1][..], &tracks].concat())
         }
         // The first track of the last session.
-        Disc::Contents {
-            in_time, format: 1, ..
+        MmcQuery::ReadToc {
+            is_msf, format: 1, ..
         } => {
-            let at = if in_time { time(0) } else { [0; 4] };
+            let at = if is_msf { lba_to_msf(0) } else { [0; 4] };
             Ok([&[0, 10, 1, 1, 0, DATA_TRACK, 1, 0][..], &at].concat())
         }
-        Disc::Contents { .. }
-        | Disc::Events {
+        MmcQuery::ReadToc { .. }
+        | MmcQuery::Events {
             is_polled: false, ..
         } => Err(Sense::INVALID_FIELD),
-        Disc::Events { classes, .. } if classes & MEDIA_EVENTS == 0 => {
+        MmcQuery::Events { classes, .. } if classes & MEDIA_EVENTS == 0 => {
             Ok(vec![0, 2, NO_EVENT, MEDIA_EVENTS])
         }
         // There is no event, and a disc is in the drive.
-        Disc::Events { .. } => Ok(vec![0, 6, MEDIA, MEDIA_EVENTS, 0, DISC_PRESENT, 0, 0]),
-        Disc::Features { only_one, first } => Ok(features(disk, only_one, first)),
+        MmcQuery::Events { .. } => Ok(vec![0, 6, MEDIA, MEDIA_EVENTS, 0, DISC_PRESENT, 0, 0]),
+        MmcQuery::Features { only_one, first } => Ok(features(disk, only_one, first)),
     }
 }
 
@@ -90,7 +94,7 @@ fn features(disk: &ScsiDisk, only_one: bool, first: u16) -> Vec<u8> {
 }
 
 /// Converts an LBA to MSF: 75 frames per second, with LBA 0 at 2 s.
-fn time(block: u32) -> [u8; 4] {
+fn lba_to_msf(block: u32) -> [u8; 4] {
     let frames = block.saturating_add(150);
     let part = |number: u32| u8::try_from(number).unwrap_or(u8::MAX);
     [

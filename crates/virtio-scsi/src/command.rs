@@ -1,6 +1,6 @@
 //! Decodes CDBs: SPC-4, chapter 6, and SBC-3, chapter 5.
 
-use crate::cdrom::Disc;
+use crate::cdrom::MmcQuery;
 use crate::sense::Sense;
 
 /// A decoded SCSI command.
@@ -9,26 +9,26 @@ pub(crate) enum Command {
     /// TEST UNIT READY, or another command that succeeds without effect.
     Ready,
     /// A query, with its allocation length.
-    Ask(Question, u32),
-    Read(Blocks),
+    Query(Query, u32),
+    Read(BlockRange),
     Write {
-        blocks: Blocks,
+        blocks: BlockRange,
         /// Force unit access: the data must be durable on completion.
-        is_stable: bool,
+        fua: bool,
     },
     /// VERIFY, which only checks the range.
-    Verify(Blocks),
+    Verify(BlockRange),
     Flush,
     /// UNMAP, with its parameter list length.
     Unmap(u16),
     /// MODE SELECT, with its parameter list length.
-    Select {
+    ModeSelect {
         is_long: bool,
         length: u16,
     },
     /// WRITE SAME: repeats one block over a range.
     WriteSame {
-        blocks: Blocks,
+        blocks: BlockRange,
         may_unmap: bool,
         /// NDOB: write zeros, without a data-out buffer.
         is_zero: bool,
@@ -37,27 +37,27 @@ pub(crate) enum Command {
 
 /// A command that only returns information.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Question {
+pub(crate) enum Query {
     /// REQUEST SENSE. Always empty, since errors are reported by autosense.
     Sense,
     /// INQUIRY, optionally for a VPD page.
     Inquiry(Option<u8>),
-    Mode(Mode),
+    ModeSense(ModeSense),
     /// READ CAPACITY (10) or (16).
     Capacity {
         is_long: bool,
     },
     /// REPORT LUNS.
-    Units {
+    ReportLuns {
         well_known: bool,
     },
     /// A query that only CD-ROM drives support.
-    Disc(Disc),
+    MmcQuery(MmcQuery),
 }
 
 /// The parameters of MODE SENSE.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Mode {
+pub(crate) struct ModeSense {
     /// Whether this is the 10-byte form.
     pub(crate) is_long: bool,
     pub(crate) page: u8,
@@ -68,7 +68,7 @@ pub(crate) struct Mode {
 
 /// A range of logical blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Blocks {
+pub(crate) struct BlockRange {
     pub(crate) first: u64,
     pub(crate) count: u64,
 }
@@ -79,58 +79,58 @@ impl Command {
         let [operation, flags, ..] = *bytes;
         let half = |at: usize| u16::from_be_bytes([bytes[at], bytes[at + 1]]);
         let word = |at: usize| u32::from(half(at)) << 16 | u32::from(half(at + 2));
-        let ask = |question, room: u32| Ok(Self::Ask(question, room));
-        let is_stable = flags & FORCE_UNIT_ACCESS != 0;
+        let as_query = |query, allocation_length: u32| Ok(Self::Query(query, allocation_length));
+        let fua = flags & FORCE_UNIT_ACCESS != 0;
         Ok(match operation {
             // TEST UNIT READY, START STOP UNIT, PREVENT ALLOW MEDIUM REMOVAL.
             0x00 | 0x1b | 0x1e => Self::Ready,
-            0x03 if flags & 1 == 0 => return ask(Question::Sense, bytes[4].into()),
+            0x03 if flags & 1 == 0 => return as_query(Query::Sense, bytes[4].into()),
             0x12 => {
                 let page = match (flags & 3, bytes[2]) {
                     (0, 0) => None,
                     (1, page) => Some(page),
                     _ => return Err(Sense::INVALID_FIELD),
                 };
-                return ask(Question::Inquiry(page), half(3).into());
+                return as_query(Query::Inquiry(page), half(3).into());
             }
             0x1a | 0x5a => {
                 let is_long = operation == 0x5a;
-                let mode = Mode::decode(is_long, flags, [bytes[2], bytes[3]])?;
-                let room = if is_long { half(7) } else { bytes[4].into() };
-                return ask(Question::Mode(mode), room.into());
+                let mode = ModeSense::decode(is_long, flags, [bytes[2], bytes[3]])?;
+                let allocation_length = if is_long { half(7) } else { bytes[4].into() };
+                return as_query(Query::ModeSense(mode), allocation_length.into());
             }
             // MODE SELECT with PF set (standard pages) and SP clear (do not save).
             0x15 | 0x55 if flags & 0x11 == 0x10 => {
                 let is_long = operation == 0x55;
                 let length = if is_long { half(7) } else { bytes[4].into() };
-                Self::Select { is_long, length }
+                Self::ModeSelect { is_long, length }
             }
-            0x25 => return ask(Question::Capacity { is_long: false }, 8),
+            0x25 => return as_query(Query::Capacity { is_long: false }, 8),
             // SERVICE ACTION IN (16).
             0x9e if flags & 0x1f == 0x10 => {
-                return ask(Question::Capacity { is_long: true }, word(10));
+                return as_query(Query::Capacity { is_long: true }, word(10));
             }
             0x43 => {
-                let question = Disc::Contents {
-                    in_time: flags & 2 != 0,
+                let query = MmcQuery::ReadToc {
+                    is_msf: flags & 2 != 0,
                     format: bytes[2] & 0xf,
                     track: bytes[6],
                 };
-                return ask(Question::Disc(question), half(7).into());
+                return as_query(Query::MmcQuery(query), half(7).into());
             }
             0x46 => {
-                let question = Disc::Features {
+                let query = MmcQuery::Features {
                     only_one: flags & 3 == 2,
                     first: half(2),
                 };
-                return ask(Question::Disc(question), half(7).into());
+                return as_query(Query::MmcQuery(query), half(7).into());
             }
             0x4a => {
-                let question = Disc::Events {
+                let query = MmcQuery::Events {
                     is_polled: flags & 1 != 0,
                     classes: bytes[4],
                 };
-                return ask(Question::Disc(question), half(7).into());
+                return as_query(Query::MmcQuery(query), half(7).into());
             }
             0xa0 => {
                 let well_known = match bytes[2] {
@@ -138,24 +138,24 @@ impl Command {
                     1 => true,
                     _ => return Err(Sense::INVALID_FIELD),
                 };
-                return ask(Question::Units { well_known }, word(6));
+                return as_query(Query::ReportLuns { well_known }, word(6));
             }
-            0x08 => Self::Read(Blocks::decode(bytes)),
-            0x28 | 0xa8 | 0x88 => Self::Read(Blocks::unprotected(bytes)?),
+            0x08 => Self::Read(BlockRange::decode(bytes)),
+            0x28 | 0xa8 | 0x88 => Self::Read(BlockRange::unprotected(bytes)?),
             0x0a => Self::Write {
-                blocks: Blocks::decode(bytes),
-                is_stable: false,
+                blocks: BlockRange::decode(bytes),
+                fua: false,
             },
             0x2a | 0xaa | 0x8a => Self::Write {
-                blocks: Blocks::unprotected(bytes)?,
-                is_stable,
+                blocks: BlockRange::unprotected(bytes)?,
+                fua,
             },
             // VERIFY, without data to compare with.
-            0x2f | 0xaf | 0x8f if flags & 6 == 0 => Self::Verify(Blocks::unprotected(bytes)?),
+            0x2f | 0xaf | 0x8f if flags & 6 == 0 => Self::Verify(BlockRange::unprotected(bytes)?),
             0x35 | 0x91 => Self::Flush,
             0x42 => Self::Unmap(half(7)),
             0x41 | 0x93 => Self::WriteSame {
-                blocks: Blocks::unprotected(bytes)?,
+                blocks: BlockRange::unprotected(bytes)?,
                 may_unmap: flags & 8 != 0,
                 is_zero: operation == 0x93 && flags & 1 != 0,
             },
@@ -165,7 +165,7 @@ impl Command {
     }
 }
 
-impl Mode {
+impl ModeSense {
     fn decode(is_long: bool, flags: u8, [page, subpage]: [u8; 2]) -> Result<Self, Sense> {
         if !matches!(subpage, 0 | 0xff) {
             return Err(Sense::INVALID_FIELD);
@@ -184,7 +184,7 @@ impl Mode {
     }
 }
 
-impl Blocks {
+impl BlockRange {
     /// Extracts the LBA and length. The opcode's top three bits select the CDB layout.
     fn decode(bytes: &[u8; COMMAND_LENGTH]) -> Self {
         let number = |from: usize, to: usize| {

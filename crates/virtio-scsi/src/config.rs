@@ -103,14 +103,14 @@ fn printable(text: &str, length: usize) -> impl Iterator<Item = char> {
 
 /// The driver-configurable field sizes: 5.6.4.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Lengths {
+pub(crate) struct FieldSizes {
     /// `cdb_size`: the size of a request's CDB field.
     pub(crate) command: u8,
     /// `sense_size`: the size of a response's sense buffer.
     pub(crate) sense: u8,
 }
 
-impl Default for Lengths {
+impl Default for FieldSizes {
     fn default() -> Self {
         Self {
             command: 32,
@@ -120,7 +120,7 @@ impl Default for Lengths {
 }
 
 /// `struct virtio_scsi_config`.
-pub(crate) fn encode(targets: usize, lengths: Lengths) -> [u8; CONFIG_LENGTH] {
+pub(crate) fn encode(targets: usize, lengths: FieldSizes) -> [u8; CONFIG_LENGTH] {
     let last_target = u16::try_from(targets.saturating_sub(1)).unwrap_or(u16::MAX);
     let fields = [
         1,

@@ -16,14 +16,14 @@ impl VirtioScsi {
         let response = match word(0) {
             TASK if length == TASK_REQUEST => {
                 let result = match word(1) {
-                    ABORT_TASK..=QUERY_TASK_SET => self.found(&request[8..16]),
+                    ABORT_TASK..=QUERY_TASK_SET => self.lun_status(&request[8..16]),
                     _ => FUNCTION_REJECTED,
                 };
                 vec![result]
             }
             // No asynchronous events are supported.
             QUERY_EVENTS | SUBSCRIBE if length >= EVENTS_REQUEST => {
-                vec![0, 0, 0, 0, self.found(&request[4..12])]
+                vec![0, 0, 0, 0, self.lun_status(&request[4..12])]
             }
             _ => Vec::new(),
         };
@@ -38,7 +38,7 @@ impl VirtioScsi {
     }
 
     /// The response code for a LUN address: success if the unit exists.
-    fn found(&self, address: &[u8]) -> u8 {
+    fn lun_status(&self, address: &[u8]) -> u8 {
         match *address {
             [1, target, high, low, ..] if usize::from(target) < self.disks.len() => {
                 match (high & 0x3f, low) {

@@ -6,12 +6,12 @@ use std::io;
 use virtqueue::Chain;
 use virtqueue::vm_memory::{GuestMemory, GuestMemoryError};
 
-use crate::config::Lengths;
+use crate::config::FieldSizes;
 use crate::sense::Sense;
 
 /// Why a command failed.
 #[derive(Debug)]
-pub(crate) enum Failure {
+pub(crate) enum CommandError {
     /// A SCSI error, reported as sense data.
     Disk(Sense),
     /// A host I/O error, also reported as sense data.
@@ -22,22 +22,22 @@ pub(crate) enum Failure {
 
 /// A command's buffers.
 #[derive(Debug)]
-pub(crate) struct Data<'c, M: ?Sized> {
+pub(crate) struct CommandBuffers<'c, M: ?Sized> {
     chain: &'c Chain,
     memory: &'c M,
     request: u64,
     response: u64,
     /// The size of the data-out buffer.
-    pub(crate) given: u64,
+    pub(crate) data_out_len: u64,
     /// The size of the data-in buffer.
-    pub(crate) room: u64,
+    pub(crate) data_in_len: u64,
     /// The number of data-in bytes written.
     filled: Cell<u64>,
 }
 
-impl<'c, M: GuestMemory + ?Sized> Data<'c, M> {
+impl<'c, M: GuestMemory + ?Sized> CommandBuffers<'c, M> {
     /// Returns `None` if the chain is too short for the request or response header.
-    pub(crate) fn new(chain: &'c Chain, memory: &'c M, lengths: Lengths) -> Option<Self> {
+    pub(crate) fn new(chain: &'c Chain, memory: &'c M, lengths: FieldSizes) -> Option<Self> {
         let request = REQUEST as u64 + u64::from(lengths.command);
         let response = RESPONSE as u64 + u64::from(lengths.sense);
         Some(Self {
@@ -45,8 +45,8 @@ impl<'c, M: GuestMemory + ?Sized> Data<'c, M> {
             memory,
             request,
             response,
-            given: chain.readable_bytes().checked_sub(request)?,
-            room: chain.writable_bytes().checked_sub(response)?,
+            data_out_len: chain.readable_bytes().checked_sub(request)?,
+            data_in_len: chain.writable_bytes().checked_sub(response)?,
             filled: Cell::new(0),
         })
     }
@@ -66,13 +66,13 @@ impl<'c, M: GuestMemory + ?Sized> Data<'c, M> {
     }
 
     /// Reads from the data-out buffer. The caller has checked its size.
-    pub(crate) fn read(&self, skip: u64, into: &mut [u8]) -> Result<(), Failure> {
+    pub(crate) fn read(&self, skip: u64, into: &mut [u8]) -> Result<(), CommandError> {
         let read = self.chain.read(self.memory, self.request + skip, into);
         read.map(drop).map_err(|_| NOT_IN_MEMORY)
     }
 
     /// Writes to the data-in buffer. The caller has checked its size.
-    pub(crate) fn write(&self, skip: u64, from: &[u8]) -> Result<(), Failure> {
+    pub(crate) fn write(&self, skip: u64, from: &[u8]) -> Result<(), CommandError> {
         let written = self.chain.write(self.memory, self.response + skip, from);
         written.map_err(|_| NOT_IN_MEMORY)?;
         let end = skip + from.len() as u64;
@@ -86,31 +86,31 @@ impl<'c, M: GuestMemory + ?Sized> Data<'c, M> {
     }
 
     /// Writes `payload`, truncated to the allocation `length`. Returns the bytes written.
-    pub(crate) fn answer(&self, length: u32, answer: &[u8]) -> Result<u64, Failure> {
-        self.check_room(length.into())?;
-        let length = usize::try_from(length).map_or(answer.len(), |most| answer.len().min(most));
-        self.write(0, &answer[..length])?;
+    pub(crate) fn write_payload(&self, length: u32, payload: &[u8]) -> Result<u64, CommandError> {
+        self.check_data_in(length.into())?;
+        let length = usize::try_from(length).map_or(payload.len(), |most| payload.len().min(most));
+        self.write(0, &payload[..length])?;
         Ok(length as u64)
     }
 
-    pub(crate) fn check_room(&self, length: u64) -> Result<(), Failure> {
-        enough(self.room, length)
+    pub(crate) fn check_data_in(&self, length: u64) -> Result<(), CommandError> {
+        check_length(self.data_in_len, length)
     }
 
-    pub(crate) fn check_given(&self, length: u64) -> Result<(), Failure> {
-        enough(self.given, length)
+    pub(crate) fn check_data_out(&self, length: u64) -> Result<(), CommandError> {
+        check_length(self.data_out_len, length)
     }
 }
 
 /// "If the content of the CDB requires more data than is available", 5.6.6.1.
-fn enough(there: u64, needed: u64) -> Result<(), Failure> {
-    if needed > there {
-        return Err(Failure::Device(OVERRUN));
+fn check_length(available: u64, needed: u64) -> Result<(), CommandError> {
+    if needed > available {
+        return Err(CommandError::Device(OVERRUN));
     }
     Ok(())
 }
 
-impl From<Sense> for Failure {
+impl From<Sense> for CommandError {
     fn from(sense: Sense) -> Self {
         Self::Disk(sense)
     }
@@ -121,4 +121,4 @@ pub(crate) const REQUEST: usize = 19;
 /// The size of the response header before the sense data.
 pub(crate) const RESPONSE: usize = 12;
 const OVERRUN: u8 = 1;
-const NOT_IN_MEMORY: Failure = Failure::Device(9);
+const NOT_IN_MEMORY: CommandError = CommandError::Device(9);

@@ -6,7 +6,7 @@ use disk_image::Disk;
 use virtqueue::vm_memory::GuestMemory;
 use virtqueue::{DeviceQueue, Negotiated, Notify, QueueError, QueueServer, Ring};
 
-use crate::config::{CONFIG_LENGTH, Lengths, SENSE_SIZE, ScsiDisk, encode};
+use crate::config::{CONFIG_LENGTH, FieldSizes, SENSE_SIZE, ScsiDisk, encode};
 use crate::features::ScsiFeatures;
 
 /// A transport-independent SCSI host. It borrows queues, memory and disks for each call.
@@ -14,7 +14,7 @@ use crate::features::ScsiFeatures;
 pub struct VirtioScsi {
     pub(crate) disks: Vec<ScsiDisk>,
     pub(crate) features: Negotiated<ScsiFeatures>,
-    pub(crate) lengths: Lengths,
+    pub(crate) lengths: FieldSizes,
     /// Scratch space, reused across requests.
     server: QueueServer,
     pub(crate) buffer: Vec<u8>,
@@ -66,7 +66,7 @@ impl VirtioScsi {
         Self {
             disks,
             features: Negotiated::new(ScsiFeatures::ALL),
-            lengths: Lengths::default(),
+            lengths: FieldSizes::default(),
             server: QueueServer::default(),
             buffer: Vec::new(),
             counts: ScsiCounters::default(),
@@ -97,7 +97,7 @@ impl VirtioScsi {
     /// resets the device for suspend relies on them after resume.
     pub fn reset(&mut self) {
         self.features.reset();
-        self.lengths = Lengths::default();
+        self.lengths = FieldSizes::default();
     }
 
     /// Reads the configuration: 5.6.4. Bytes past it read as 0.

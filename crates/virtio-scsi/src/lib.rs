@@ -1,7 +1,6 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
-mod answers;
 mod cdrom;
 mod command;
 mod config;
@@ -11,6 +10,7 @@ mod device;
 mod features;
 mod inquiry;
 mod modes;
+mod queries;
 mod request;
 mod sense;
 mod state;

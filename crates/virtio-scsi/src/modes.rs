@@ -2,15 +2,15 @@
 
 use disk_image::SECTOR;
 
-use crate::answers::capacity;
 use crate::cdrom::capabilities;
-use crate::command::Mode;
+use crate::command::ModeSense;
 use crate::config::ScsiDisk;
+use crate::queries::capacity;
 use crate::sense::Sense;
 
 /// MODE SENSE: the requested pages, or their masks of changeable bits.
-pub(crate) fn sense(disk: &ScsiDisk, mode: Mode) -> Result<Vec<u8>, Sense> {
-    let mut asked = Vec::new();
+pub(crate) fn sense(disk: &ScsiDisk, mode: ModeSense) -> Result<Vec<u8>, Sense> {
+    let mut requested = Vec::new();
     for (code, mut content) in pages(disk) {
         if !matches!(mode.page, ALL) && mode.page != code {
             continue;
@@ -20,10 +20,10 @@ pub(crate) fn sense(disk: &ScsiDisk, mode: Mode) -> Result<Vec<u8>, Sense> {
                 *byte = changeable(code, at);
             }
         }
-        asked.extend([code, own(content.len())]);
-        asked.extend(content);
+        requested.extend([code, length_byte(content.len())]);
+        requested.extend(content);
     }
-    if asked.is_empty() {
+    if requested.is_empty() {
         return Err(Sense::INVALID_FIELD);
     }
     let blocks = if mode.has_block_descriptor {
@@ -39,18 +39,28 @@ pub(crate) fn sense(disk: &ScsiDisk, mode: Mode) -> Result<Vec<u8>, Sense> {
     } else {
         0
     };
-    let about = if disk.is_cdrom {
-        0
-    } else {
-        protected | FORCED_ACCESS
-    };
-    let length = |header: usize| header - 1 + blocks.len() + asked.len();
+    let device_flags = if disk.is_cdrom { 0 } else { protected | DPOFUA };
+    let length = |header: usize| header - 1 + blocks.len() + requested.len();
     let header = if mode.is_long {
-        vec![0, own(length(8) - 1), 0, about, 0, 0, 0, own(blocks.len())]
+        vec![
+            0,
+            length_byte(length(8) - 1),
+            0,
+            device_flags,
+            0,
+            0,
+            0,
+            length_byte(blocks.len()),
+        ]
     } else {
-        vec![own(length(4)), 0, about, own(blocks.len())]
+        vec![
+            length_byte(length(4)),
+            0,
+            device_flags,
+            length_byte(blocks.len()),
+        ]
     };
-    Ok([header, blocks, asked].concat())
+    Ok([header, blocks, requested].concat())
 }
 
 /// MODE SELECT, with pages in the format of [`sense`]. Fails without effect if a fixed bit differs.
@@ -107,7 +117,7 @@ fn number(bytes: [u8; 3]) -> u64 {
     bytes.fold(0, |number, &byte| number << 8 | u64::from(byte))
 }
 
-fn own(length: usize) -> u8 {
+fn length_byte(length: usize) -> u8 {
     u8::try_from(length).unwrap_or(u8::MAX)
 }
 
@@ -209,7 +219,7 @@ const WRITE_CACHE: u8 = 4;
 const ANY_ORDER: u8 = 0x10;
 const WRITE_PROTECTED: u8 = 0x80;
 /// DPOFUA: force unit access is supported.
-const FORCED_ACCESS: u8 = 0x10;
+const DPOFUA: u8 = 0x10;
 const HEADS: u8 = 16;
 const TRACK_SECTORS: u8 = 63;
 const CYLINDERS_MAX: u64 = 16383;

@@ -3,26 +3,26 @@
 use disk_image::SECTOR;
 
 use crate::cdrom;
-use crate::command::Question;
+use crate::command::Query;
 use crate::config::ScsiDisk;
 use crate::inquiry::inquiry;
 use crate::modes;
 use crate::sense::Sense;
 
 /// Builds the data-in payload for a query.
-pub(crate) fn answer(disk: &ScsiDisk, question: Question) -> Result<Vec<u8>, Sense> {
-    Ok(match question {
-        Question::Sense => Sense::NONE.bytes().to_vec(),
-        Question::Inquiry(page) => inquiry(disk, page)?,
-        Question::Mode(mode) => modes::sense(disk, mode)?,
-        Question::Capacity { is_long } => capacity(disk, is_long),
-        Question::Units { well_known } => units(well_known),
-        Question::Disc(question) => cdrom::answer(disk, question)?,
+pub(crate) fn query_data(disk: &ScsiDisk, query: Query) -> Result<Vec<u8>, Sense> {
+    Ok(match query {
+        Query::Sense => Sense::NONE.bytes().to_vec(),
+        Query::Inquiry(page) => inquiry(disk, page)?,
+        Query::ModeSense(mode) => modes::sense(disk, mode)?,
+        Query::Capacity { is_long } => capacity(disk, is_long),
+        Query::ReportLuns { well_known } => report_luns(well_known),
+        Query::MmcQuery(query) => cdrom::query_data(disk, query)?,
     })
 }
 
 /// REPORT LUNS: LUN 0, and no well-known LUNs.
-pub(crate) fn units(well_known: bool) -> Vec<u8> {
+pub(crate) fn report_luns(well_known: bool) -> Vec<u8> {
     if well_known {
         return vec![0; 8];
     }

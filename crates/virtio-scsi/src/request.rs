@@ -4,14 +4,14 @@ use disk_image::Disk;
 use virtqueue::Chain;
 use virtqueue::vm_memory::GuestMemory;
 
-use crate::answers::units;
-use crate::command::{COMMAND_LENGTH, Command, Question};
+use crate::command::{COMMAND_LENGTH, Command, Query};
 use crate::control::BAD_TARGET;
-use crate::data::{Data, Failure, REQUEST, RESPONSE};
+use crate::data::{CommandBuffers, CommandError, REQUEST, RESPONSE};
 use crate::device::VirtioScsi;
 use crate::inquiry::no_unit;
+use crate::queries::report_luns;
 use crate::sense::{SENSE_LENGTH, Sense};
-use crate::unit::Unit;
+use crate::unit::LogicalUnit;
 
 impl VirtioScsi {
     /// Handles one request, and returns its used length.
@@ -21,12 +21,12 @@ impl VirtioScsi {
         memory: &M,
         disks: &mut [impl Disk],
     ) -> u32 {
-        let written = Data::new(chain, memory, self.lengths).and_then(|data| {
+        let written = CommandBuffers::new(chain, memory, self.lengths).and_then(|data| {
             let request = data.request().ok()?;
             let done = self.execute(&request, &data, disks);
             let moved = *done.as_ref().unwrap_or(&0);
-            let left = (data.given + data.room).saturating_sub(moved);
-            let response = self.response(done, left);
+            let residual = (data.data_out_len + data.data_in_len).saturating_sub(moved);
+            let response = self.response(done, residual);
             data.respond(&response).ok()?;
             u32::try_from(response.len() as u64 + data.filled()).ok()
         });
@@ -40,30 +40,30 @@ impl VirtioScsi {
     fn execute<M: GuestMemory + ?Sized>(
         &mut self,
         request: &[u8; REQUEST + COMMAND_LENGTH],
-        data: &Data<'_, M>,
+        data: &CommandBuffers<'_, M>,
         disks: &mut [impl Disk],
-    ) -> Result<u64, Failure> {
+    ) -> Result<u64, CommandError> {
         let (header, command) = request.split_at(REQUEST);
         let target = usize::from(header[1]);
         // 5.6.6.1: "first byte set to 1, second byte set to target, third and fourth byte
         // representing a single level LUN structure".
         let there = (header[0] == 1).then(|| self.disks.get_mut(target).zip(disks.get_mut(target)));
-        let (about, disk) = there.flatten().ok_or(Failure::Device(BAD_TARGET))?;
+        let (config, disk) = there.flatten().ok_or(CommandError::Device(BAD_TARGET))?;
         let command = command.try_into().map(Command::decode);
         let command = command.map_err(|_| Sense::UNKNOWN_COMMAND)?;
         if (header[2] & 0x3f, header[3]) != (0, 0) {
             return match command {
-                Ok(Command::Ask(Question::Inquiry(None), length)) => {
-                    data.answer(length, &no_unit())
+                Ok(Command::Query(Query::Inquiry(None), length)) => {
+                    data.write_payload(length, &no_unit())
                 }
-                Ok(Command::Ask(Question::Units { well_known }, length)) => {
-                    data.answer(length, &units(well_known))
+                Ok(Command::Query(Query::ReportLuns { well_known }, length)) => {
+                    data.write_payload(length, &report_luns(well_known))
                 }
                 _ => Err(Sense::NO_SUCH_UNIT.into()),
             };
         }
-        let mut unit = Unit {
-            about,
+        let mut unit = LogicalUnit {
+            config,
             disk,
             buffer: &mut self.buffer,
             counts: &mut self.counts,
@@ -72,26 +72,26 @@ impl VirtioScsi {
     }
 
     /// Builds the response header, with `residual` untransferred bytes.
-    fn response(&mut self, done: Result<u64, Failure>, left: u64) -> Vec<u8> {
+    fn response(&mut self, done: Result<u64, CommandError>, residual: u64) -> Vec<u8> {
         let sense_length = usize::from(self.lengths.sense);
         let mut response = vec![0; RESPONSE + sense_length];
-        let left = u32::try_from(left).unwrap_or(u32::MAX);
-        response[4..8].copy_from_slice(&left.to_le_bytes());
+        let residual = u32::try_from(residual).unwrap_or(u32::MAX);
+        response[4..8].copy_from_slice(&residual.to_le_bytes());
         let Err(failure) = done else {
             return response;
         };
         self.counts.refused += 1;
         let sense = match failure {
-            Failure::Device(code) => {
+            CommandError::Device(code) => {
                 response[11] = code;
                 return response;
             }
-            Failure::Host(sense, error) => {
+            CommandError::Host(sense, error) => {
                 self.counts.disk_errors += 1;
                 self.error = Some(error);
                 sense
             }
-            Failure::Disk(sense) => sense,
+            CommandError::Disk(sense) => sense,
         };
         let length = sense_length.min(SENSE_LENGTH);
         response[0] = u8::try_from(length).unwrap_or(0);

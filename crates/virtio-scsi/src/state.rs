@@ -1,6 +1,6 @@
 //! Saves and restores the device.
 
-use crate::config::Lengths;
+use crate::config::FieldSizes;
 use crate::device::VirtioScsi;
 use crate::features::ScsiFeatures;
 
@@ -86,7 +86,7 @@ impl VirtioScsi {
             disk.is_cached = !state.uncached.contains(&target);
         }
         self.features = features;
-        self.lengths = Lengths {
+        self.lengths = FieldSizes {
             command: state.command_length,
             sense: state.sense_length,
         };

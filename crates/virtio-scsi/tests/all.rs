@@ -79,7 +79,7 @@ struct Host<'m> {
 
 /// A command's result.
 #[derive(Debug, PartialEq)]
-struct End {
+struct Completion {
     response: u8,
     /// Key, code and qualifier, if the status is CHECK CONDITION.
     sense: Option<[u8; 3]>,
@@ -89,8 +89,8 @@ struct End {
 
 const GOOD: (u8, Option<[u8; 3]>) = (0, None);
 
-impl End {
-    fn how(&self) -> (u8, Option<[u8; 3]>) {
+impl Completion {
+    fn status(&self) -> (u8, Option<[u8; 3]>) {
         (self.response, self.sense)
     }
 }
@@ -143,7 +143,13 @@ impl<'m> Host<'m> {
     }
 
     /// Sends a command with a data-out payload or a data-in buffer.
-    fn command(&mut self, unit: [u8; 4], command: &[u8], given: &[u8], room: usize) -> End {
+    fn command(
+        &mut self,
+        unit: [u8; 4],
+        command: &[u8],
+        data_out: &[u8],
+        data_in_len: usize,
+    ) -> Completion {
         let mut request = [0; size_of::<Request>()];
         request[..4].copy_from_slice(&unit);
         let at = offset_of!(Request, cdb);
@@ -151,14 +157,14 @@ impl<'m> Host<'m> {
         let put = |bytes: &[u8], at| self.memory.write_slice(bytes, GuestAddress(at)).unwrap();
         put(&request, REQUEST);
         put(&[0xee; size_of::<Response>()], RESPONSE);
-        put(given, DATA);
+        put(data_out, DATA);
         let mut readable = vec![segment(REQUEST, request.len())];
         let mut writable = vec![segment(RESPONSE, size_of::<Response>())];
-        if !given.is_empty() {
-            readable.push(segment(DATA, given.len()));
+        if !data_out.is_empty() {
+            readable.push(segment(DATA, data_out.len()));
         }
-        if room > 0 {
-            writable.push(segment(DATA, room));
+        if data_in_len > 0 {
+            writable.push(segment(DATA, data_in_len));
         }
         let written = self.send(2, &readable, &writable);
         let data = written.checked_sub(size_of::<Response>()).unwrap();
@@ -167,7 +173,7 @@ impl<'m> Host<'m> {
         let left = offset_of!(Response, resid);
         let failed = response[offset_of!(Response, status)] == 2;
         assert_eq!(response[0], if failed { 18 } else { 0 }, "sense_len");
-        End {
+        Completion {
             response: response[offset_of!(Response, response)],
             sense: failed.then(|| {
                 [
@@ -182,8 +188,8 @@ impl<'m> Host<'m> {
     }
 
     /// Sends a command without data-out to LUN 0 of target `disk`.
-    fn ask(&mut self, disk: u8, command: &[u8], room: usize) -> End {
-        self.command([1, disk, 0x40, 0], command, &[], room)
+    fn query(&mut self, disk: u8, command: &[u8], data_in_len: usize) -> Completion {
+        self.command([1, disk, 0x40, 0], command, &[], data_in_len)
     }
 }
 
@@ -240,11 +246,11 @@ fn blocks_are_read_and_written_by_each_length_of_command() {
         ),
     ];
     for (number, (read, write)) in (100..).zip(commands) {
-        let end = host.ask(0, read, 1024);
-        assert_eq!((end.how(), end.left), (GOOD, 0));
+        let end = host.query(0, read, 1024);
+        assert_eq!((end.status(), end.left), (GOOD, 0));
         assert_eq!(end.data, [[5; SECTOR], [6; SECTOR]].concat());
         let end = host.command([1, 0, 0, 0], write, &[number; SECTOR], 0);
-        assert_eq!((end.how(), end.left), (GOOD, 0));
+        assert_eq!((end.status(), end.left), (GOOD, 0));
         assert_eq!(
             host.disks[0].bytes[9 * SECTOR..10 * SECTOR],
             [number; SECTOR]
@@ -262,22 +268,29 @@ fn what_cannot_be_done_is_told_by_its_sense() {
     let illegal = |code| (0, Some([5, code, 0]));
     let read = |first, count| [0x28, 0, 0, 0, 0, first, 0, 0, count, 0];
     let write = [0x2a, 0, 0, 0, 0, 0, 0, 0, 1, 0];
-    assert_eq!(host.ask(0, &read(63, 1), 512).how(), GOOD, "the last");
-    assert_eq!(host.ask(0, &read(63, 2), 1024).how(), illegal(0x21));
-    let end = host.ask(0, &read(0, 2), 1000);
+    assert_eq!(host.query(0, &read(63, 1), 512).status(), GOOD, "the last");
+    assert_eq!(host.query(0, &read(63, 2), 1024).status(), illegal(0x21));
+    let end = host.query(0, &read(0, 2), 1000);
     assert_eq!((end.response, end.left), (1, 1000), "an overrun");
-    assert_eq!(host.ask(0, &[0x5e], 0).how(), illegal(0x20));
+    assert_eq!(host.query(0, &[0x5e], 0).status(), illegal(0x20));
     let protected = host.command([1, 1, 0, 0], &write, &[0; 512], 0);
-    assert_eq!(protected.how(), (0, Some([7, 0x27, 0])));
-    assert_eq!(host.ask(2, &read(0, 1), 512).response, 3, "no such target");
+    assert_eq!(protected.status(), (0, Some([7, 0x27, 0])));
+    assert_eq!(
+        host.query(2, &read(0, 1), 512).response,
+        3,
+        "no such target"
+    );
     let no_unit = host.command([1, 0, 0x40, 1], &read(0, 1), &[], 512);
-    assert_eq!(no_unit.how(), illegal(0x25));
+    assert_eq!(no_unit.status(), illegal(0x25));
     let inquiry = host.command([1, 0, 0x40, 1], &[0x12, 0, 0, 0, 36], &[], 36);
-    assert_eq!((inquiry.how(), inquiry.data[0]), (GOOD, 0x7f));
+    assert_eq!((inquiry.status(), inquiry.data[0]), (GOOD, 0x7f));
     host.disks[0].fails = Some(io::ErrorKind::StorageFull);
     let full = host.command([1, 0, 0, 0], &write, &[0; 512], 0);
-    assert_eq!(full.how(), (0, Some([7, 0x27, 7])));
-    assert_eq!(host.ask(0, &read(0, 1), 512).how(), (0, Some([3, 0x11, 0])));
+    assert_eq!(full.status(), (0, Some([7, 0x27, 7])));
+    assert_eq!(
+        host.query(0, &read(0, 1), 512).status(),
+        (0, Some([3, 0x11, 0]))
+    );
     let error = host.scsi.take_error().unwrap();
     assert_eq!(error.kind(), io::ErrorKind::StorageFull);
     // The response buffer is too small to report an error.
@@ -295,19 +308,19 @@ fn storage_is_let_go_and_filled() {
     let list = |ranges: [Vec<u8>; 2]| [&[0, 38, 0, 32, 0, 0, 0, 0][..], &ranges.concat()].concat();
     let unmap = [0x42, 0, 0, 0, 0, 0, 0, 0, 40, 0];
     let good = list([range(8, 8), range(60, 4)]);
-    assert_eq!(host.command([1, 0, 0, 0], &unmap, &good, 0).how(), GOOD);
+    assert_eq!(host.command([1, 0, 0, 0], &unmap, &good, 0).status(), GOOD);
     let past = list([range(8, 8), range(60, 5)]);
     let end = host.command([1, 0, 0, 0], &unmap, &past, 0);
-    assert_eq!(end.how(), (0, Some([5, 0x21, 0])));
+    assert_eq!(end.status(), (0, Some([5, 0x21, 0])));
     assert_eq!(host.disks[0].discarded, [(8, 8), (60, 4)]);
     // WRITE SAME (10) with a pattern, then WRITE SAME (16) with NDOB.
     let same = [0x41, 0, 0, 0, 0, 20, 0, 0, 3, 0];
     assert_eq!(
-        host.command([1, 0, 0, 0], &same, &[0xaa; 512], 0).how(),
+        host.command([1, 0, 0, 0], &same, &[0xaa; 512], 0).status(),
         GOOD
     );
     let zeros = [0x93, 1, 0, 0, 0, 0, 0, 0, 0, 21, 0, 0, 0, 1, 0, 0];
-    assert_eq!(host.ask(0, &zeros, 0).how(), GOOD);
+    assert_eq!(host.query(0, &zeros, 0).status(), GOOD);
     let filled = [
         [19; SECTOR],
         [0xaa; SECTOR],
@@ -326,8 +339,8 @@ fn a_disk_says_what_it_is() {
     let memory = memory();
     let mut host = Host::new(&memory);
     let data = |host: &mut Host<'_>, disk, command: &[u8]| {
-        let end = host.ask(disk, command, 252);
-        assert_eq!(end.how(), GOOD, "{command:x?}");
+        let end = host.query(disk, command, 252);
+        assert_eq!(end.status(), GOOD, "{command:x?}");
         assert_eq!(end.data.len() + usize::try_from(end.left).unwrap(), 252);
         end.data
     };
@@ -369,8 +382,8 @@ fn a_cdrom_drive_has_a_disc_in_it() {
     // The last two of the 62 sectors do not fill a block.
     host.scsi = VirtioScsi::new(vec![ScsiDisk::new(62).cdrom(), ScsiDisk::new(62)]);
     let data = |host: &mut Host<'_>, command: &[u8]| {
-        let end = host.ask(0, command, 252);
-        assert_eq!(end.how(), GOOD, "{command:x?}");
+        let end = host.query(0, command, 252);
+        assert_eq!(end.status(), GOOD, "{command:x?}");
         end.data
     };
     let inquiry = data(&mut host, &[0x12, 0, 0, 0, 252]);
@@ -402,19 +415,23 @@ fn a_cdrom_drive_has_a_disc_in_it() {
     assert_eq!((drive[8], drive[9], drive.len()), (0x2a, 20, 30));
     // Blocks of four sectors each.
     let read = [0x28, 0, 0, 0, 0, 3, 0, 0, 1, 0];
-    let block = host.ask(0, &read, 2048);
+    let block = host.query(0, &read, 2048);
     assert_eq!(block.data, [12, 13, 14, 15].map(|n| [n; SECTOR]).concat());
     let refused = |code| (0, Some([5, code, 0]));
     let past = [0x28, 0, 0, 0, 0, 15, 0, 0, 1, 0];
-    assert_eq!(host.ask(0, &past, 2048).how(), refused(0x21));
+    assert_eq!(host.query(0, &past, 2048).status(), refused(0x21));
     let write = host.command(
         [1, 0, 0, 0],
         &[0x2a, 0, 0, 0, 0, 0, 0, 0, 1, 0],
         &[0; 2048],
         0,
     );
-    assert_eq!(write.how(), (0, Some([7, 0x27, 0])));
-    assert_eq!(host.ask(1, &contents, 252).how(), refused(0x20), "a disk");
+    assert_eq!(write.status(), (0, Some([7, 0x27, 0])));
+    assert_eq!(
+        host.query(1, &contents, 252).status(),
+        refused(0x20),
+        "a disk"
+    );
 }
 
 /// The current values are what `sg_modes -H` shows of QEMU 7.2's `scsi-hd` with a disk of 10 MiB.
@@ -424,8 +441,8 @@ fn mode_pages_are_those_of_qemu() {
     let mut host = Host::new(&memory);
     host.scsi = VirtioScsi::new(vec![ScsiDisk::new(20480)]);
     let page = |host: &mut Host<'_>, code| {
-        let end = host.ask(0, &[0x1a, 8, code, 0, 252], 252);
-        assert_eq!(end.how(), GOOD);
+        let end = host.query(0, &[0x1a, 8, code, 0, 252], 252);
+        assert_eq!(end.status(), GOOD);
         end.data[4..].to_vec()
     };
     let errors = "01 0a 80 00 00 00 00 00 00 00 00 00";
@@ -453,13 +470,13 @@ fn without_a_cache_writes_are_on_the_disk_when_they_end() {
     let unit = [1, 0, 0, 0];
     let write = [0x2a, 0, 0, 0, 0, 0, 0, 0, 1, 0];
     let fill = [0x41, 0, 0, 0, 0, 0, 0, 0, 1, 0];
-    let pages = host.ask(0, &[0x1a, 8, 8, 0, 252], 252).data;
+    let pages = host.query(0, &[0x1a, 8, 8, 0, 252], 252).data;
     let select = |host: &mut Host<'_>, change: &dyn Fn(&mut Vec<u8>)| {
         let mut list = pages.clone();
         change(&mut list);
         let length = u8::try_from(list.len()).unwrap();
         let end = host.command(unit, &[0x15, 0x10, 0, 0, length], &list, 0);
-        (end.how(), host.disks[0].flushes)
+        (end.status(), host.disks[0].flushes)
     };
     // A changed fixed bit or a truncated list has no effect.
     let refused = |code| (0, Some([5, code, 0]));
@@ -468,13 +485,13 @@ fn without_a_cache_writes_are_on_the_disk_when_they_end() {
     let cut = |list: &mut Vec<u8>| list.truncate(20);
     assert_eq!(select(&mut host, &cut), (refused(0x1a), 0));
     let save = host.command(unit, &[0x15, 0x11, 0, 0, 24], &pages, 0);
-    assert_eq!(save.how(), refused(0x24));
-    assert_eq!(host.command(unit, &write, &[1; 512], 0).how(), GOOD);
+    assert_eq!(save.status(), refused(0x24));
+    assert_eq!(host.command(unit, &write, &[1; 512], 0).status(), GOOD);
     assert_eq!(host.disks[0].flushes, 0);
     // Disabling the cache flushes it, and every later write flushes too.
     assert_eq!(select(&mut host, &|list| list[6] = 0), (GOOD, 1));
-    assert_eq!(host.command(unit, &write, &[2; 512], 0).how(), GOOD);
-    assert_eq!(host.command(unit, &fill, &[3; 512], 0).how(), GOOD);
+    assert_eq!(host.command(unit, &write, &[2; 512], 0).status(), GOOD);
+    assert_eq!(host.command(unit, &fill, &[3; 512], 0).status(), GOOD);
     assert_eq!(host.disks[0].flushes, 3);
     // The setting survives a reset and a restore.
     host.scsi.reset();
@@ -482,12 +499,12 @@ fn without_a_cache_writes_are_on_the_disk_when_they_end() {
     assert_eq!(state.uncached, [0]);
     host.scsi = VirtioScsi::new(vec![ScsiDisk::new(SECTORS); 2]);
     host.scsi.restore(&state).unwrap();
-    assert_eq!(host.ask(0, &[0x1a, 8, 8, 0, 252], 252).data[6], 0);
-    assert_eq!(host.ask(1, &[0x1a, 8, 8, 0, 252], 252).data[6], 4);
+    assert_eq!(host.query(0, &[0x1a, 8, 8, 0, 252], 252).data[6], 0);
+    assert_eq!(host.query(1, &[0x1a, 8, 8, 0, 252], 252).data[6], 4);
     // Enable the cache again with MODE SELECT (10).
     let list = [&[0; 8][..], &pages[4..]].concat();
     let end = host.command(unit, &[0x55, 0x10, 0, 0, 0, 0, 0, 0, 28], &list, 0);
-    assert_eq!((end.how(), host.scsi.state().uncached.len()), (GOOD, 0));
+    assert_eq!((end.status(), host.scsi.state().uncached.len()), (GOOD, 0));
 }
 
 #[test]
