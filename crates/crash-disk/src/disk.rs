@@ -10,13 +10,13 @@ use crate::left::{Left, States};
 /// A disk with a write cache, on top of another disk that holds only flushed data.
 ///
 /// Reads see all writes. Writes since the last flush are in the cache: if the power fails, any
-/// subset of their sectors may have reached the disk below.
+/// subset of their sectors may have reached the backing disk.
 #[derive(Clone, Debug)]
 pub struct CrashDisk<D> {
     below: D,
     /// Writes since the last flush, in order. Each piece reaches the disk completely or not at all.
     cache: Vec<(u64, Box<[u8]>)>,
-    /// The pieces of each block, in order.
+    /// The indices into `cache` of each block's writes, in order.
     blocks: BTreeMap<u64, Vec<usize>>,
     /// Sectors per block.
     block: u64,
@@ -55,14 +55,14 @@ impl<D: Disk> CrashDisk<D> {
     }
 
     /// Limits the cache size; the default is 128 MiB. When the cache is full, all of it is written
-    /// to the disk below, as if it had been flushed.
+    /// to the backing disk, as if it had been flushed.
     #[must_use]
     pub fn room(self, sectors: usize) -> Self {
         let room = sectors.max(1);
         Self { room, ..self }
     }
 
-    /// The disk below: what would be left if the power failed and the whole cache were lost.
+    /// The backing disk, which holds the data that survives if the whole cache is lost.
     #[must_use]
     pub fn below(&self) -> &D {
         &self.below
@@ -88,15 +88,14 @@ impl<D: Disk> CrashDisk<D> {
         States::new(self.blocks.clone())
     }
 
-    /// Picks one of these states at random; `random` returns arbitrary numbers. Nothing,
-    /// everything, all writes up to some point, and all but a few writes are as frequent as all
-    /// other states, because these are the states that programs fail on.
+    /// Samples one of these states, using the RNG `random`. The sample is biased towards the states
+    /// that programs tend to fail on: no writes, all writes, a prefix, and all but a few.
     pub fn draw(&self, random: impl FnMut() -> u64) -> Left {
         Left::draw(&self.blocks, self.cache.len(), random)
     }
 
-    /// The writes that reach the disk below in state `left`, in order, for callers that keep a copy
-    /// of it.
+    /// The writes that reach the backing disk in state `left`, in order, for callers that keep a
+    /// copy of it.
     ///
     /// # Panics
     ///
@@ -110,12 +109,12 @@ impl<D: Disk> CrashDisk<D> {
         })
     }
 
-    /// Simulates a power failure: the part `left` of the cache reaches the disk below, the rest is
+    /// Simulates a power failure: the writes in `left` reach the backing disk, and the rest are
     /// lost.
     ///
     /// # Errors
     ///
-    /// Errors of the disk below. The cache is kept then.
+    /// If the backing disk fails. The cache is then kept.
     ///
     /// # Panics
     ///
@@ -141,7 +140,7 @@ impl<D: Disk> CrashDisk<D> {
         self.sectors = 0;
     }
 
-    /// Writes the whole cache to the disk below.
+    /// Writes the whole cache to the backing disk.
     fn settle(&mut self) -> io::Result<()> {
         for (sector, bytes) in &self.cache {
             self.below.write(*sector, bytes)?;

@@ -6,13 +6,13 @@ use disk_image::SECTOR;
 
 use crate::left::{Left, States};
 
-/// Files in memory, as a program sees them, and what a power failure may leave of them.
+/// An in-memory file system that can simulate power failures.
 ///
-/// A file system keeps what POSIX promises, and no more:
+/// It gives the durability guarantees of POSIX, and no more:
 ///
 /// - [`sync`](Self::sync) (`fsync` of a file) makes its bytes and its length durable, but not its
 ///   name.
-/// - [`sync_names`](Self::sync_names) (`fsync` of folders) makes creations, renames and removals
+/// - [`sync_names`](Self::sync_names) (`fsync` of a directory) makes creations, renames and removals
 ///   durable. Without it, those up to any point have happened.
 /// - Other writes reach the disk in any order, sector by sector, with or without the new length.
 ///   What was never written reads as zeros.
@@ -39,24 +39,24 @@ use crate::left::{Left, States};
 pub struct CrashFiles {
     now: Files,
     durable: Files,
-    /// Changes that are not durable, by a number that grows.
+    /// Changes that are not yet durable, by sequence number.
     changes: BTreeMap<usize, Change>,
-    /// The changes of each part, in order: of these, those up to any point reach the disk.
+    /// Each part's changes in order. Any prefix of them may reach the disk.
     parts: BTreeMap<u64, Vec<usize>>,
-    /// The numbers of the parts.
+    /// The ID of each part.
     known: BTreeMap<Part, u64>,
     next_change: usize,
     next_file: u64,
 }
 
-/// The contents of a folder.
+/// The contents of a directory.
 #[derive(Clone, Debug, Default)]
 struct Files {
     names: BTreeMap<String, u64>,
     contents: BTreeMap<u64, Vec<u8>>,
 }
 
-/// What reaches the disk by itself.
+/// A unit that reaches the disk independently of the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Part {
     Names,
@@ -102,13 +102,13 @@ impl CrashFiles {
         }
     }
 
-    /// Cuts the file, or fills it up with zeros. Creates it if it does not exist.
+    /// Truncates or zero-extends a file, creating it if necessary.
     pub fn set_length(&mut self, name: &str, length: usize) {
         let (file, _) = self.open(name);
         self.change(Part::Length(file), Change::Length(file, length));
     }
 
-    /// Renames a file, and replaces one of that name. Returns `false` if it does not exist.
+    /// Renames a file, replacing any file called `to`. Returns `false` if `from` does not exist.
     pub fn rename(&mut self, from: &str, to: &str) -> bool {
         let exists = self.now.names.contains_key(from);
         if exists && from != to {
@@ -135,7 +135,7 @@ impl CrashFiles {
         true
     }
 
-    /// Makes all names durable.
+    /// Makes all directory entries durable.
     pub fn sync_names(&mut self) {
         self.settle(|part| part == Part::Names);
     }
@@ -175,7 +175,7 @@ impl CrashFiles {
         self.known.clear();
     }
 
-    /// The file's number and length.
+    /// Opens or creates a file, and returns its ID and length.
     fn open(&mut self, name: &str) -> (u64, usize) {
         if let Some(&file) = self.now.names.get(name) {
             return (file, self.now.contents[&file].len());

@@ -1,9 +1,8 @@
-//! What a power failure may leave of a cache.
+//! Enumerates and samples crash states.
 
 use std::collections::BTreeMap;
 
-/// What a power failure leaves of a cache: for each block that reached the disk, the last write
-/// that did.
+/// A crash state: for each block that reached the disk, the last write that did.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Left(pub(crate) BTreeMap<u64, usize>);
 

@@ -1,4 +1,4 @@
-//! What is left after a power failure.
+//! Tests the crash states of a disk.
 
 mod files;
 mod raft_log;

@@ -1,4 +1,4 @@
-//! What a power failure may leave of files.
+//! Tests the crash states of files.
 
 use std::collections::BTreeSet;
 

@@ -9,7 +9,7 @@ use raft_log::{Boot, Entry, HardState, Membership, Payload, Position, Write};
 
 use crate::random;
 
-/// A request of the log.
+/// A storage operation issued by the WAL.
 enum Step {
     Write(String, u64, Vec<u8>),
     Sync(String),
