@@ -5,7 +5,7 @@ use std::io;
 
 use disk_image::{Disk, SECTOR};
 
-use crate::left::{Left, States};
+use crate::crash_state::{Left, States};
 
 /// A disk with a write cache, on top of another disk that holds only flushed data.
 ///
@@ -34,7 +34,7 @@ impl<D: Disk> CrashDisk<D> {
             blocks: BTreeMap::new(),
             block: 1,
             sectors: 0,
-            room: ROOM,
+            room: DEFAULT_CACHE_SECTORS,
         }
     }
 
@@ -125,7 +125,7 @@ impl<D: Disk> CrashDisk<D> {
         for (sector, bytes) in written {
             self.below.write(sector, &bytes)?;
         }
-        self.forget();
+        self.clear_cache();
         Ok(())
     }
 
@@ -134,18 +134,18 @@ impl<D: Disk> CrashDisk<D> {
         (*sector, bytes)
     }
 
-    fn forget(&mut self) {
+    fn clear_cache(&mut self) {
         self.cache.clear();
         self.blocks.clear();
         self.sectors = 0;
     }
 
     /// Writes the whole cache to the backing disk.
-    fn settle(&mut self) -> io::Result<()> {
+    fn write_back(&mut self) -> io::Result<()> {
         for (sector, bytes) in &self.cache {
             self.below.write(*sector, bytes)?;
         }
-        self.forget();
+        self.clear_cache();
         Ok(())
     }
 }
@@ -186,7 +186,7 @@ impl<D: Disk> Disk for CrashDisk<D> {
         let (mut sector, mut rest) = (sector, from);
         while !rest.is_empty() {
             if self.sectors >= self.room {
-                self.settle()?;
+                self.write_back()?;
             }
             let block = sector / self.block;
             let until_next = usize::try_from((block + 1) * self.block - sector);
@@ -204,10 +204,10 @@ impl<D: Disk> Disk for CrashDisk<D> {
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.settle()?;
+        self.write_back()?;
         self.below.flush()
     }
 }
 
 /// 128 MiB in sectors.
-const ROOM: usize = (128 << 20) / SECTOR;
+const DEFAULT_CACHE_SECTORS: usize = (128 << 20) / SECTOR;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use disk_image::SECTOR;
 
-use crate::left::{Left, States};
+use crate::crash_state::{Left, States};
 
 /// An in-memory file system that can simulate power failures.
 ///
@@ -37,14 +37,14 @@ use crate::left::{Left, States};
 /// ```
 #[derive(Clone, Debug, Default)]
 pub struct CrashFiles {
-    now: Files,
+    visible: Files,
     durable: Files,
     /// Changes that are not yet durable, by sequence number.
     changes: BTreeMap<usize, Change>,
     /// Each part's changes in order. Any prefix of them may reach the disk.
     parts: BTreeMap<u64, Vec<usize>>,
     /// The ID of each part.
-    known: BTreeMap<Part, u64>,
+    part_ids: BTreeMap<Part, u64>,
     next_change: usize,
     next_file: u64,
 }
@@ -77,13 +77,13 @@ impl CrashFiles {
     /// The bytes of a file as the program sees them; `None` if it does not exist.
     #[must_use]
     pub fn read(&self, name: &str) -> Option<&[u8]> {
-        let file = self.now.names.get(name)?;
-        self.now.contents.get(file).map(Vec::as_slice)
+        let file = self.visible.names.get(name)?;
+        self.visible.contents.get(file).map(Vec::as_slice)
     }
 
     /// The names of all files.
     pub fn names(&self) -> impl Iterator<Item = &str> {
-        self.now.names.keys().map(String::as_str)
+        self.visible.names.keys().map(String::as_str)
     }
 
     /// Writes at `offset`, and makes the file longer if needed. Creates it if it does not exist.
@@ -110,7 +110,7 @@ impl CrashFiles {
 
     /// Renames a file, replacing any file called `to`. Returns `false` if `from` does not exist.
     pub fn rename(&mut self, from: &str, to: &str) -> bool {
-        let exists = self.now.names.contains_key(from);
+        let exists = self.visible.names.contains_key(from);
         if exists && from != to {
             self.change(Part::Names, Change::Rename(from.into(), to.into()));
         }
@@ -119,7 +119,7 @@ impl CrashFiles {
 
     /// Removes a file. Returns `false` if it does not exist.
     pub fn remove(&mut self, name: &str) -> bool {
-        let exists = self.now.names.contains_key(name);
+        let exists = self.visible.names.contains_key(name);
         if exists {
             self.change(Part::Names, Change::Remove(name.into()));
         }
@@ -128,16 +128,16 @@ impl CrashFiles {
 
     /// Makes the bytes and the length of a file durable. Returns `false` if it does not exist.
     pub fn sync(&mut self, name: &str) -> bool {
-        let Some(&file) = self.now.names.get(name) else {
+        let Some(&file) = self.visible.names.get(name) else {
             return false;
         };
-        self.settle(|part| matches!(part, Part::Length(of) | Part::Sector(of, _) if of == file));
+        self.persist(|part| matches!(part, Part::Length(of) | Part::Sector(of, _) if of == file));
         true
     }
 
     /// Makes all directory entries durable.
     pub fn sync_names(&mut self) {
-        self.settle(|part| part == Part::Names);
+        self.persist(|part| part == Part::Names);
     }
 
     /// All states that a power failure could leave now. Their number doubles with each sector that
@@ -169,16 +169,16 @@ impl CrashFiles {
         for change in reached {
             self.durable.apply(&self.changes[&change]);
         }
-        self.now = self.durable.clone();
+        self.visible = self.durable.clone();
         self.changes.clear();
         self.parts.clear();
-        self.known.clear();
+        self.part_ids.clear();
     }
 
     /// Opens or creates a file, and returns its ID and length.
     fn open(&mut self, name: &str) -> (u64, usize) {
-        if let Some(&file) = self.now.names.get(name) {
-            return (file, self.now.contents[&file].len());
+        if let Some(&file) = self.visible.names.get(name) {
+            return (file, self.visible.contents[&file].len());
         }
         let file = self.next_file;
         self.next_file += 1;
@@ -187,17 +187,17 @@ impl CrashFiles {
     }
 
     fn change(&mut self, part: Part, change: Change) {
-        self.now.apply(&change);
-        let next_part = self.known.len() as u64;
-        let number = *self.known.entry(part).or_insert(next_part);
+        self.visible.apply(&change);
+        let next_part = self.part_ids.len() as u64;
+        let number = *self.part_ids.entry(part).or_insert(next_part);
         self.parts.entry(number).or_default().push(self.next_change);
         self.changes.insert(self.next_change, change);
         self.next_change += 1;
     }
 
     /// Makes the changes of some parts durable.
-    fn settle(&mut self, is_settled: impl Fn(Part) -> bool) {
-        let settled = self.known.iter().filter(|&(&part, _)| is_settled(part));
+    fn persist(&mut self, is_settled: impl Fn(Part) -> bool) {
+        let settled = self.part_ids.iter().filter(|&(&part, _)| is_settled(part));
         let settled = settled.filter_map(|(_, number)| self.parts.remove(number));
         let mut settled: Vec<_> = settled.flatten().collect();
         settled.sort_unstable();

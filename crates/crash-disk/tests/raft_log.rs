@@ -31,7 +31,7 @@ struct File {
 }
 
 /// A new file has space for one segment of the log.
-const ROOM: usize = 32 * SECTOR;
+const FILE_CAPACITY: usize = 32 * SECTOR;
 const SEGMENT: u64 = 8192;
 
 impl File {
@@ -107,7 +107,7 @@ impl Storage for Files {
         let step = Step::Write(name.to_owned(), offset, bytes.to_vec());
         self.steps.push(step);
         let file = self.files.entry(name.to_owned()).or_insert_with(|| File {
-            disk: CrashDisk::new(vec![0; ROOM]),
+            disk: CrashDisk::new(vec![0; FILE_CAPACITY]),
             length: 0,
             durable: None,
         });
@@ -170,7 +170,7 @@ fn raft_log_has_all_entries_that_it_acknowledged() {
 
     let (mut files, mut done) = (Files::default(), 0);
     let mut random = random(7);
-    let mut under_way = 0;
+    let mut in_flight = 0;
     for state in 0..states {
         let until = begins + (steps.len() - begins) * state / states;
         steps[done..until].iter().for_each(|step| files.apply(step));
@@ -184,7 +184,7 @@ fn raft_log_has_all_entries_that_it_acknowledged() {
             (certain..=certain + 1).contains(&count),
             "state {state}: {count} entries, and {certain} were acknowledged"
         );
-        under_way += count - certain;
+        in_flight += count - certain;
     }
-    assert!(under_way > 0, "no write was ever under way");
+    assert!(in_flight > 0, "no write was ever under way");
 }
