@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_are_long_only_while_the_guest_is_fast() {
+    fn budget_grows_with_guest_speed() {
         assert_eq!(after(&[30_000], u64::MAX), 50_000);
         assert_eq!(after(&[30_000, 3_500_000], u64::MAX), 700_000);
         assert_eq!(after(&[90_000_000], u64::MAX), 800_000);

@@ -112,7 +112,7 @@ const PAGE: usize = 4096;
 #[cfg(test)]
 mod tests {
     #[test]
-    fn allocations_go_on_meanwhile() {
+    fn allocation_works_during_warm_up() {
         super::warm_up(8 << 20);
         let mut all: Vec<Vec<usize>> = Vec::new();
         for length in 0..4000 {

@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_by_roles_goes_past_branches_and_ends_at_what_needs_more_than_registers() {
+    fn role_based_cluster_spans_branches() {
         // mov al, 1; out dx, al; jz +1; out dx, al; jmp 0
         let past = plain(b"\xb0\x01\xee\x74\x01\xee\xeb\x00", 64);
         assert_eq!(
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_has_an_end() {
+    fn cluster_length_is_bounded() {
         assert_eq!(at(&[0xee; 100], 4).instructions, 8);
         assert_eq!(at(&[0xee; 3], 4).exits, 3);
         // The first instruction has exited, even if `exits` denies it; half an instruction does not
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_of_flags_make_clusters() {
+    fn exit_flags_group_into_clusters() {
         let policy = ClusterPolicy { gap: 1, longest: 4 };
         let flags = |text: &str| text.bytes().map(|byte| byte == b'x').collect::<Vec<_>>();
         let one = clusters(&flags("x.x..x"), policy);

@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_decoder_says_the_same() {
+    fn memory_operand_check_matches_decoder() {
         let prefixes: [&[u8]; 5] = [&[], &[0x66], &[0xf3], &[0xf2], &[0x48]];
         let maps: [&[u8]; 4] = [&[], &[0x0f], &[0x0f, 0x38], &[0x0f, 0x3a]];
         let mut seen = BTreeSet::new();

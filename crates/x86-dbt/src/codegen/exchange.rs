@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn the_most_used_register_gets_the_place_of_the_least_used() {
+    fn hottest_register_replaces_coldest() {
         let found = pairs(|a| {
             a.add(r13, rax)?;
             a.add(r13, r15)?;
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn registers_that_an_instruction_needs_keep_their_place() {
+    fn fixed_registers_are_not_swapped() {
         let found = pairs(|a| {
             a.mul(r13)?;
             a.mov(ch, byte_ptr(rbx + rbp))?;

@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_site_gives_back_what_it_is_made_of() {
+    fn site_fields_round_trip() {
         let last = UnitId(u32::try_from(Site::UNITS_MAX - 1).unwrap());
         for (unit, first, end, untranslated) in [
             (UnitId(0), 0, 1, false),

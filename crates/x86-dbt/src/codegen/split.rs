@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn jumps_between_the_parts_arrive() {
+    fn jumps_between_hot_and_cold_code_are_relocated() {
         let mut code = Code::default();
         let there = code.jmp();
         let cold = code.here();

@@ -53,7 +53,7 @@ fn lower(bytes: &[u8]) -> Lowered {
 }
 
 #[test]
-fn registers_are_in_the_hosts_of_the_same_name_but_for_the_stack_pointer() {
+fn guest_registers_map_to_host_except_rsp() {
     // add rax, rbx; add rsp, 8; jmp 0x2000
     let lowered = lower(b"\x48\x01\xd8\x48\x83\xc4\x08\xe9\xf4\x0f\x00\x00");
     let host = decode(&lowered.code.bytes, 0);
@@ -74,7 +74,7 @@ fn registers_are_in_the_hosts_of_the_same_name_but_for_the_stack_pointer() {
 }
 
 #[test]
-fn what_has_no_template_becomes_a_call_of_the_interpreter() {
+fn missing_template_calls_interpreter() {
     // cpuid; jmp 0x2000
     let lowered = lower(b"\x0f\xa2\xe9\xf9\x0f\x00\x00");
     let host = decode(&lowered.code.bytes, 0);

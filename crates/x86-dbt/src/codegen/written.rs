@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_register_counts_at_any_size() {
+    fn partial_register_write_counts() {
         let written = Written::default().with(Register::AH).with(Register::R9D);
         assert_eq!(written.numbers().collect::<Vec<_>>(), [0, 9]);
         assert!(written.has(Register::RAX) && written.has(Register::R9L));

@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_double_fault_table_of_the_manual() {
+    fn double_fault_table_matches_sdm() {
         let pf = Exception::coded(Vector::PageFault, 0);
         let df = Exception::coded(Vector::DoubleFault, 0);
         assert_eq!(UD.then(GP0), Some(GP0));

@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_that_wraps_is_outside() {
+    fn wrapping_range_exceeds_limit() {
         assert!(!Segment::flat(0, 0).contains(u64::MAX, 2));
     }
 }

@@ -353,7 +353,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stretches_that_touch_or_overlap_are_found_from_each_side() {
+    fn overlapping_spans_are_hit() {
         let spans = Spans::new(vec![(10, 19), (15, 16), (30, 30), (u64::MAX - 1, u64::MAX)]);
         let hits = [
             (0, 9),
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn one_by_one_they_are_the_same_as_all_at_once() {
+    fn incremental_updates_match_rebuild() {
         let watch = |(first, last): (u64, u64)| Watchpoint {
             start: WatchedAddress::Linear(first),
             length: last + 1 - first,

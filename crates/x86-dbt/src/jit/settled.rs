@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn units_are_made_anew_once_a_guest_that_has_many_has_settled() {
+    fn steady_state_triggers_retranslation() {
         let settling = &mut Settling::default();
         // Measured with Debian and Redis, as it starts and then serves requests.
         let redis = [
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn units_that_are_to_be_told_stay_for_a_while() {
+    fn postpone_delays_retranslation() {
         let settling = &mut Settling::default();
         assert_eq!(looks(settling, &[5000; 4]), None);
         settling.postpone();
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_that_computes_must_be_quiet_for_longer() {
+    fn compute_bound_guest_retranslates_later() {
         for (units, expected) in [(5000, 13), (100_000, 260)] {
             let settling = &mut Settling::default();
             // Programs make many system calls when they start.
@@ -170,12 +170,12 @@ mod tests {
     }
 
     #[test]
-    fn few_units_stay_as_they_are() {
+    fn small_cache_is_not_retranslated() {
         assert_eq!(looks(&mut Settling::default(), &[4000; 1000]), None);
     }
 
     #[test]
-    fn units_that_were_made_ahead_stay_until_there_are_others() {
+    fn pretranslated_units_do_not_trigger_retranslation() {
         let settling = &mut Settling::default();
         settling.begin();
         assert_eq!(looks(settling, &[10_000; 1000]), None);

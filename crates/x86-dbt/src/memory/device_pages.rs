@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_is_known_for_what_was_walked_only() {
+    fn cache_hits_only_matching_walk() {
         let mut pages = DevicePages::default();
         assert_eq!(pages.find(1, 0, Kind::Read, Bank::Supervisor), None);
         pages.add(1, 0x7008, Kind::Read, Bank::Supervisor, 0xfee0_0008);

@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_of_address_space_leaves_what_is_global() {
+    fn address_space_switch_keeps_global_pages() {
         let (mut fetch_pages, mut frame) = (FetchPages::default(), Frame::new().unwrap());
         let [a, b] =
             [0x1000, 0x2000].map(|linear| fetch_pages.number(fetch_page(linear, 0x5000)).unwrap());
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn invalidating_a_page_hits_all_that_was_found_there() {
+    fn invalidation_revokes_all_mappings_of_page() {
         let (mut fetch_pages, mut frame) = (FetchPages::default(), Frame::new().unwrap());
         let places = [(0x1000, 0x5000), (0x1000, 0x6000), (0x2000, 0x5000)];
         let [a, b, c] =
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn arriving_again_and_again_takes_no_more_memory() {
+    fn repeated_fetches_use_bounded_memory() {
         let (mut fetch_pages, mut frame) = (FetchPages::default(), Frame::new().unwrap());
         let a = fetch_pages.number(fetch_page(0x1000, 0x5000)).unwrap();
         for _ in 0..100 {
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn there_are_as_many_numbers_as_bytes() {
+    fn fetch_page_ids_are_bounded() {
         let mut fetch_pages = FetchPages::default();
         for page in 0..FETCH_PAGES_MAX as u64 {
             assert!(fetch_pages.number(fetch_page(page << 12, 0)).is_some());

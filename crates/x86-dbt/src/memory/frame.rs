@@ -307,14 +307,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_slot_is_looked_into_for_what_stands_for_nothing_there() {
+    fn empty_jump_slot_tag_never_matches() {
         for slot in 0..JUMPS {
             assert!(!jump_slots(empty_slot_key(slot)).contains(&slot), "{slot}");
         }
     }
 
     #[test]
-    fn jumps_to_neighbours_are_remembered_and_forgotten() {
+    fn nearby_jumps_are_cached_and_evicted() {
         let mut frame = Frame::new().unwrap();
         let code = |linear: u64| std::ptr::without_provenance::<u8>(linear as usize + 1);
         let near = || (0x1_2340..0x1_234f).step_by(3);

@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_anywhere_take_little_memory() {
+    fn sparse_pages_use_little_memory() {
         let mut set = PageSet::default();
         let pages = [0, 63, 64, DENSE - 1, DENSE, (1 << 40) - 1, u64::MAX / PAGE];
         for page in pages {

@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_with_new_code_is_told_once() {
+    fn new_code_page_is_reported_once() {
         // inc ax; jmp $ - 1
         let mut cpu = processor(&memory(), b"\x40\xeb\xfd");
         let mut remote = cpu.ram().remote_code();
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn what_another_process_wrote_runs_once_it_is_told() {
+    fn remote_write_takes_effect_after_notice() {
         let memory = memory();
         // inc ax; jmp $ - 1
         let mut cpu = processor(&memory, b"\x40\xeb\xfd");
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn without_other_processes_no_run_is_cut() {
+    fn run_is_not_interrupted_without_peers() {
         let mut cpu = processor(&memory(), b"\x40\xeb\xfd");
         drop(cpu.ram().remote_code());
         cpu.run(&mut Isolated, 100);

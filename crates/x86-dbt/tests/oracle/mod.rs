@@ -23,7 +23,7 @@ use x86_oracle::run::{self, Effort, Report};
 use x86_oracle::{compare, segments};
 
 #[test]
-fn forms_are_many_and_what_is_left_out_has_a_reason() {
+fn excluded_forms_have_reasons() {
     let catalogue = run::catalogue();
     let distinct: BTreeSet<_> = catalogue
         .forms

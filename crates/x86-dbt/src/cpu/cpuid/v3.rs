@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn the_areas_fit_what_is_enabled() {
+    fn xsave_sizes_follow_enabled_components() {
         let Some(cpuid) = cpuid(Features::ALL) else {
             return;
         };
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_offered_only_when_asked_for() {
+    fn v3_is_opt_in() {
         let plain = Cpuid::new(Vendor::Amd, Features::DEFAULT, 0);
         assert_eq!(plain.leaf(0xd, 0, 0), [0; 4]);
         assert_eq!(plain.cr4_mask() & crate::cpu::control::CR4_OSXSAVE, 0);
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_named() {
+    fn missing_features_are_reported() {
         let features = vec!["AVX2", "FMA"];
         let text = LacksV3 { features }.to_string();
         assert!(text.contains("lacks AVX2, FMA"), "{text}");

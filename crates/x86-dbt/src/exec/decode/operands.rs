@@ -199,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_as_long_as_the_decoder_says() {
+    fn address_size_matches_decoder() {
         // For those with an operand in memory, its size is used; no processor here has VIA's
         // instructions.
         let is_elsewhere = |code: Code| {

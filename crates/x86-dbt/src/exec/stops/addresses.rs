@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_shares_a_bit_is_told_apart() {
+    fn filter_collisions_are_resolved() {
         let mut addresses = Addresses::new(&[0x1000, 0x1010]);
         let other = (0x2000..).find(|&other| place(other) == place(0x1000));
         assert!(addresses.has(0x1000) && addresses.has(0x1010));

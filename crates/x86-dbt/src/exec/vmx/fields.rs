@@ -177,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_field_has_a_place_of_its_own() {
+    fn vmcs_fields_do_not_overlap() {
         let known: Vec<_> = (0..1 << 16).filter_map(Field::new).collect();
         let whole = known.iter().filter(|(_, is_high)| !is_high);
         let mut places: Vec<_> = whole.map(|(field, _)| field.place()).collect();

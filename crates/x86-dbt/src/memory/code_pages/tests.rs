@@ -7,7 +7,7 @@ fn holders() -> [PageHolder; 3] {
 }
 
 #[test]
-fn the_first_holder_of_a_page_has_the_others_protect_it() {
+fn first_holder_write_protects_page_on_other_vcpus() {
     let [a, b, c] = holders();
     a.hold(5);
     b.hold(5);
@@ -20,7 +20,7 @@ fn the_first_holder_of_a_page_has_the_others_protect_it() {
 }
 
 #[test]
-fn writes_are_told_to_those_who_hold_the_page() {
+fn writes_notify_page_holders() {
     let [a, b, c] = holders();
     a.hold(5);
     b.hold(5);
@@ -37,7 +37,7 @@ fn writes_are_told_to_those_who_hold_the_page() {
 }
 
 #[test]
-fn a_page_is_held_until_its_last_holder_lets_go() {
+fn page_is_released_with_last_holder() {
     let [a, b, c] = holders();
     a.hold(5);
     b.hold(5);
@@ -53,7 +53,7 @@ fn a_page_is_held_until_its_last_holder_lets_go() {
 }
 
 #[test]
-fn what_a_halted_processor_misses_is_bounded() {
+fn halted_vcpu_backlog_is_bounded() {
     let [a, b, _] = holders();
     b.hold(5);
     a.take_invalidations();
@@ -72,7 +72,7 @@ fn what_a_halted_processor_misses_is_bounded() {
 }
 
 #[test]
-fn a_parallel_processor_decodes_again_once_it_is_told_of_writes() {
+fn parallel_vcpu_redecodes_after_write_notice() {
     let pages = Arc::<CodePages>::default();
     let frames = [(); 2].map(|()| Frame::new().unwrap());
     let [a, b] = (frames.each_ref())

@@ -28,7 +28,7 @@ fn readable(tlb: &Tlb, linear: u64) -> bool {
 }
 
 #[test]
-fn two_aliasing_pages_stay_both() {
+fn aliasing_pages_coexist() {
     let mut tlb = Tlb::new().unwrap();
     let (a, b) = (0x1000, 0x1000 + 4096 * SETS as u64);
     tlb.fill(Bank::Supervisor, fill(a, false), HostPage::NONE);
@@ -50,7 +50,7 @@ fn a_flush_keeps_global_entries_when_asked() {
 }
 
 #[test]
-fn a_page_that_is_watched_is_looked_at_in_each_address_space() {
+fn watched_page_is_evicted_from_all_address_spaces() {
     let mut tlb = Tlb::new().unwrap();
     for (left, entered) in [(0, 1), (1, 2), (2, 1)] {
         tlb.fill(Bank::User, fill(0x1000, false), HostPage::NONE);
@@ -66,7 +66,7 @@ fn a_page_that_is_watched_is_looked_at_in_each_address_space() {
 }
 
 #[test]
-fn invalidating_a_page_again_and_again_takes_no_more_memory() {
+fn repeated_invalidation_uses_bounded_memory() {
     let mut tlb = Tlb::new().unwrap();
     for _ in 0..10 * ENTRIES {
         tlb.fill(Bank::Supervisor, fill(0x1000, false), HostPage::NONE);
@@ -134,7 +134,7 @@ proptest! {
     /// Each entry of the TLB was inserted for this address space, or for all, and was not
     /// removed since.
     #[test]
-    fn nothing_outlives_its_invalidation(steps in vec(step(), 1..80)) {
+    fn invalidated_entries_never_hit(steps in vec(step(), 1..80)) {
         let mut tlb = Tlb::new().unwrap();
         let mut valid: Vec<(u16, Fill)> = Vec::new();
         let mut here = 0;
@@ -228,7 +228,7 @@ proptest! {
 }
 
 #[test]
-fn address_spaces_that_take_turns_are_all_kept() {
+fn alternating_address_spaces_stay_cached() {
     let mut tlb = Tlb::new().unwrap();
     let turn = |from: u16| (from, (from + 1) % 6);
     let mut refills = 0;
