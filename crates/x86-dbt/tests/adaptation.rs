@@ -41,7 +41,7 @@ fn run(first: u64, second: u64, translate: Option<u32>) -> (Guest, TranslatorCou
 }
 
 #[test]
-fn an_instruction_that_traps_often_is_left_to_the_interpreter_until_it_cools() {
+fn frequently_trapping_instruction_is_temporarily_interpreted() {
     let (translated, stats) = run(DEVICE, DATA, Some(2));
     assert_eq!((stats.adapted, stats.cooled), (1, 1), "{stats:?}");
     assert!(stats.simulated_trapped > 150, "{stats:?}");
@@ -100,7 +100,7 @@ fn a_cluster_of_port_accesses_is_one_call_of_the_interpreter() {
 }
 
 #[test]
-fn a_cluster_runs_in_the_interpreter_for_a_guest_of_anothers() {
+fn run_cluster_serves_external_vmm() {
     let mut guest = Guest::long_mode(port_runs);
     // Runs to the first OUT, at which hardware would cause an exit to the VMM.
     for _ in 0..3 {

@@ -89,7 +89,7 @@ fn run(translate: Option<u32>, loads: [u64; 2]) -> (u64, u64, u64) {
 }
 
 #[test]
-fn links_lead_to_the_page_that_took_another_ones_place() {
+fn block_chaining_follows_remapped_page() {
     let mut guest = Guest::long_mode(|a| {
         for root in ROOTS {
             let mut top = a.create_label();
@@ -158,7 +158,7 @@ fn calls_from_a_page_that_goes(translate: Option<u32>) -> (u64, u64) {
 }
 
 #[test]
-fn calls_come_back_to_the_page_that_is_there() {
+fn return_follows_remapped_page() {
     let expected = calls_from_a_page_that_goes(None);
     for threshold in [0, 1, 3, 16] {
         assert_eq!(calls_from_a_page_that_goes(Some(threshold)), expected);
@@ -177,7 +177,7 @@ const LOADS: [[u64; 2]; 2] = [ROOTS, [ROOTS[0] | 1 | KEEP, ROOTS[1] | 2]];
 const KEEP: u64 = 1 << 63;
 
 #[test]
-fn code_runs_from_where_the_address_space_has_it() {
+fn code_fetch_follows_address_space() {
     for loads in LOADS {
         let (a, b, _) = run(Some(0), loads);
         // Twice and once per iteration; the second address space starts with 0x7000.
@@ -235,7 +235,7 @@ fn invpcid(a: &mut CodeAssembler, kind: u64) {
 }
 
 #[test]
-fn a_pcid_keeps_its_translations_until_told_otherwise() {
+fn pcid_keeps_translations_until_flushed() {
     assert_eq!(read_again(|_| {}), 0x6000);
     // Flushes only the page of the first address space.
     assert_eq!(read_again(|a| a.invlpg(ptr(SHARED)).unwrap()), 0x6000);

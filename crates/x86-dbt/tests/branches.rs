@@ -32,7 +32,7 @@ fn guest() -> Guest {
 }
 
 #[test]
-fn a_branch_that_turns_goes_both_ways() {
+fn branch_changing_direction_matches_interpreter() {
     let run = |translate, budget| {
         let mut guest = guest();
         guest.cpu.set_translation(translate);
@@ -48,7 +48,7 @@ fn a_branch_that_turns_goes_both_ways() {
 }
 
 #[test]
-fn what_no_branch_has_led_to_is_not_translated() {
+fn unreached_code_is_not_translated() {
     let mut guest = guest();
     assert_eq!(guest.run(), Exit::Halt);
     let stats = guest.cpu.translator_stats();

@@ -131,12 +131,12 @@ fn check(case: &Case) -> TestCaseResult {
 }
 
 #[test]
-fn memory_goes_back_to_any_checkpoint() {
+fn memory_rolls_back_to_any_checkpoint() {
     for_a_while(&case(), |case| check(&case));
 }
 
 #[test]
-fn a_run_that_is_repeated_needs_no_new_copies_and_no_new_code() {
+fn repeated_run_reuses_page_copies_and_code() {
     let mut guest = Guest::long_mode(|a| {
         let mut again = a.create_label();
         a.mov(ecx, 100).unwrap();
@@ -168,7 +168,7 @@ fn a_run_that_is_repeated_needs_no_new_copies_and_no_new_code() {
 }
 
 #[test]
-fn copies_that_runs_leave_unused_are_given_up() {
+fn unused_page_copies_are_freed() {
     let guest = Guest::new(Features::ALL);
     let ram = guest.cpu.ram();
     let checkpoint = ram.checkpoint();
@@ -180,7 +180,7 @@ fn copies_that_runs_leave_unused_are_given_up() {
 }
 
 #[test]
-fn what_goes_back_is_marked_as_written() {
+fn rollback_marks_pages_dirty() {
     let guest = Guest::long_mode(|a| a.hlt().unwrap());
     let (_, memory) = guest.tracked();
     let ram = Ram::new(memory.clone()).unwrap();
@@ -196,7 +196,7 @@ fn what_goes_back_is_marked_as_written() {
 /// Translations that a run has not changed are kept when the processor returns to the checkpoint;
 /// the others must be dropped.
 #[test]
-fn a_page_that_a_run_has_mapped_elsewhere_is_where_it_was() {
+fn rollback_undoes_remapping() {
     const PAGE: u64 = 0x20_0000;
     for translate in [None, Some(0)] {
         let mut guest = Guest::long_mode(|a| {

@@ -10,7 +10,7 @@ const FAR: u64 = 0x4_0000;
 const JUMPS: usize = 140_000;
 
 #[test]
-fn what_ran_once_is_decoded_again_and_its_page_is_written_freely() {
+fn cold_code_is_not_cached_or_write_protected() {
     let mut guest = Guest::long_mode(|a| {
         a.xor(eax, eax).unwrap();
         a.xor(edx, edx).unwrap();
@@ -32,7 +32,7 @@ fn what_ran_once_is_decoded_again_and_its_page_is_written_freely() {
 }
 
 #[test]
-fn runs_that_end_in_the_middle_of_code_decode_no_more_of_it() {
+fn mid_block_exit_avoids_extra_decoding() {
     let run = |translate, budget| {
         let mut guest = Guest::long_mode(|a| {
             let mut again = a.create_label();

@@ -44,7 +44,7 @@ fn translated_code_counts_as_the_interpreter_does() {
 }
 
 #[test]
-fn a_loop_is_one_edge_for_each_way_through_it() {
+fn loop_records_one_edge_per_path() {
     for translate in [None, Some(0)] {
         let mut guest = Guest::long_mode(|a| {
             let (mut again, mut even) = (a.create_label(), a.create_label());
@@ -84,7 +84,7 @@ fn a_loop_is_one_edge_for_each_way_through_it() {
 }
 
 #[test]
-fn new_code_is_noted_without_edges() {
+fn new_code_is_reported_without_edge_counts() {
     for translate in [None, Some(0)] {
         let mut guest = Guest::long_mode(|a| {
             let mut function = a.create_label();
@@ -110,7 +110,7 @@ fn new_code_is_noted_without_edges() {
 }
 
 #[test]
-fn a_processor_goes_to_another_thread_if_it_has_its_memory_alone() {
+fn vcpu_with_exclusive_memory_changes_thread() {
     let mut guest = Guest::long_mode(|a| {
         a.mov(ecx, 1000).unwrap();
         let mut again = a.create_label();

@@ -43,7 +43,7 @@ fn loops() -> Guest {
 }
 
 #[test]
-fn what_was_hot_is_neither_decoded_nor_translated_again() {
+fn pretranslated_code_is_not_translated_again() {
     let mut guest = loops();
     guest.run_for(3_000);
     let hot = guest.cpu.hot_code();
@@ -64,7 +64,7 @@ fn what_was_hot_is_neither_decoded_nor_translated_again() {
 }
 
 #[test]
-fn what_ran_of_late_is_told_from_what_ran_before() {
+fn recent_code_excludes_earlier_hot_code() {
     // A finite loop, and an endless one.
     let mut guest = Guest::long_mode(|a| {
         let [mut first, mut second] = [(); 2].map(|()| a.create_label());
@@ -87,7 +87,7 @@ fn what_ran_of_late_is_told_from_what_ran_before() {
 }
 
 #[test]
-fn a_guest_that_was_expected_goes_on() {
+fn pretranslated_guest_resumes_identically() {
     let mut guest = loops();
     guest.run_for(3_000);
     let mut other = Guest::new(Features::ALL);
@@ -105,7 +105,7 @@ fn a_guest_that_was_expected_goes_on() {
 }
 
 #[test]
-fn a_guest_does_the_same_while_its_code_is_watched() {
+fn code_profiling_is_invisible_to_guest() {
     let case = (steps(), (0u32..4, 3u64..300), vec(1u64..400, 1..5));
     for_a_while(&case, |(steps, (translate, period), budgets)| {
         let [mut watched, mut twin] = [(); 2].map(|()| guest(&steps));
@@ -129,7 +129,7 @@ fn a_guest_does_the_same_while_its_code_is_watched() {
 }
 
 #[test]
-fn code_that_changed_on_the_way_is_forgotten() {
+fn modified_pretranslated_code_is_discarded() {
     let mut guest = loops();
     guest.run_for(3_000);
     let (hot, before) = (guest.cpu.hot_code(), memory(&guest));
@@ -147,7 +147,7 @@ fn code_that_changed_on_the_way_is_forgotten() {
 }
 
 #[test]
-fn whatever_a_list_says_the_guest_does_the_same() {
+fn arbitrary_hot_list_is_harmless() {
     let case = (
         steps(),
         [0u64..1000, 0u64..1000],

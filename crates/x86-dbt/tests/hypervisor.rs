@@ -70,7 +70,7 @@ fn calls(a: &mut CodeAssembler) {
 }
 
 #[test]
-fn both_instructions_are_hypercalls_in_each_mode() {
+fn vmcall_and_vmmcall_work_in_every_mode() {
     const LOWER: u64 = 0xffff_ffff;
     for (mut guest, mask) in [
         (Guest::protected_mode(calls), LOWER),
@@ -108,7 +108,7 @@ fn copy_to_lstar(a: &mut CodeAssembler) {
 }
 
 #[test]
-fn a_hypervisor_answers_for_registers_now_or_later() {
+fn hypervisor_handles_msrs_now_or_deferred() {
     const UNKNOWN: u32 = 0xdead_beef;
     const LSTAR: u32 = 0xc000_0082;
     let mut guest = Guest::long_mode(copy_to_lstar);
@@ -139,7 +139,7 @@ fn a_hypervisor_answers_for_registers_now_or_later() {
 }
 
 #[test]
-fn a_register_that_a_hypervisor_refuses_faults() {
+fn msr_rejected_by_hypervisor_faults() {
     let mut guest = Guest::long_mode(copy_to_lstar);
     let mut host = Host {
         answers: vec![Some(MsrAnswer::Refused)],
@@ -150,7 +150,7 @@ fn a_register_that_a_hypervisor_refuses_faults() {
 }
 
 #[test]
-fn what_a_guest_adds_to_its_counter_is_in_tsc_adjust() {
+fn tsc_write_updates_tsc_adjust() {
     let write = |a: &mut CodeAssembler, index: u32, value: u32| {
         a.mov(ecx, index).unwrap();
         a.mov(eax, value).unwrap();
@@ -181,7 +181,7 @@ fn what_a_guest_adds_to_its_counter_is_in_tsc_adjust() {
 }
 
 #[test]
-fn an_injected_exception_returns_to_the_next_instruction_or_behind_a_trap() {
+fn injected_exception_pushes_correct_rip() {
     for (vector, error, returns_to) in [(13, Some(0x18), CODE), (3, None, CODE + 1)] {
         let mut guest = Guest::long_mode(|a| {
             a.int3().unwrap();

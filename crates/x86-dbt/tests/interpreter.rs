@@ -51,7 +51,7 @@ fn the_deadline_stops_between_two_instructions_of_a_block() {
 }
 
 #[test]
-fn code_that_changes_its_own_next_instruction_runs_the_new_one() {
+fn self_modifying_code_sees_next_instruction() {
     let mut guest = Guest::protected_mode(|a| {
         let mut patched = a.create_label();
         a.mov(byte_ptr(CODE + 7), 0x43).unwrap();
@@ -143,7 +143,7 @@ fn a_fault_with_no_handler_is_a_shutdown() {
 }
 
 #[test]
-fn what_is_decoded_does_not_show_in_the_count_of_a_rep() {
+fn rep_count_ignores_decode_cache() {
     let retired = |executed: bool| {
         let mut guest = Guest::long_mode(|a| {
             if executed {
@@ -192,7 +192,7 @@ fn a_rep_replaces_code_in_few_writes() {
 }
 
 #[test]
-fn code_that_a_device_has_written_is_decoded_again() {
+fn dma_invalidates_decoded_code() {
     let mut guest = Guest::long_mode(|a| {
         let mut again = a.create_label();
         a.mov(ecx, 40).unwrap();
@@ -219,7 +219,7 @@ fn code_that_a_device_has_written_is_decoded_again() {
 
 /// The platform measures idle time from this point.
 #[test]
-fn a_halt_tells_the_time() {
+fn hlt_updates_platform_clock() {
     let mut guest = Guest::long_mode(|a| {
         a.nop().unwrap();
         a.nop().unwrap();

@@ -123,7 +123,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
 
     #[test]
-    fn interrupts_come_between_the_same_instructions(
+    fn interrupt_timing_matches_interpreter(
         steps in vec(step(), 1..20),
         period in 3u64..100,
         threshold in 0u32..4,

@@ -12,7 +12,7 @@ const IS_PRIME: &[u8] =
     \xff\xc6\x39\xce\x7c\xf1\xb8\x01\x00\x00\x00\xc3\x31\xc0\xc3";
 
 #[test]
-fn a_block_stands_beside_its_host_code() {
+fn listing_pairs_guest_and_host_code() {
     const NEXT: u64 = CODE + 0xb;
     let mut guest = Guest::long_mode(|_| ());
     guest.load(CODE, IS_PRIME);

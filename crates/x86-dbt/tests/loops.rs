@@ -58,7 +58,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1000, ..ProptestConfig::default() })]
 
     #[test]
-    fn exchanged_registers_are_back_wherever_a_loop_is_left(
+    fn loop_exits_restore_swapped_registers(
         body in vec(prop_oneof![2 => busy(), 1 => step()], 2..10),
         rest in step(),
         ends_in_jump in any::<bool>(),
@@ -74,7 +74,7 @@ proptest! {
 }
 
 #[test]
-fn such_a_loop_computes_in_host_registers() {
+fn hot_loop_uses_host_registers() {
     let body = assembled(64, 0, |a| {
         a.imul_2(r13, r13).unwrap();
         a.add(rax, rcx).unwrap();

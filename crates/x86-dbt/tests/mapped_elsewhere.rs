@@ -65,7 +65,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    fn it_does_the_same_at_each(
+    fn aliased_code_matches_interpreter(
         mut steps in vec(step(), 1..12),
         seed in any::<u64>(),
         threshold in 0u32..8,
@@ -141,7 +141,7 @@ fn sums(translate: Option<u32>, leaves: bool) -> (Vec<u64>, u64, TranslatorCount
 }
 
 #[test]
-fn it_is_decoded_once() {
+fn aliased_code_is_decoded_once() {
     let (expected, decoded, _) = sums(None, false);
     assert!(
         expected.is_sorted_by(|a, b| a > b) && decoded < 5,
@@ -156,7 +156,7 @@ fn it_is_decoded_once() {
 }
 
 #[test]
-fn what_is_gone_from_where_it_was_is_translated_once() {
+fn moved_code_is_translated_once() {
     let (expected, ..) = sums(None, false);
     let (found, decoded, stats) = sums(Some(16), true);
     assert_eq!(found, expected);
@@ -165,7 +165,7 @@ fn what_is_gone_from_where_it_was_is_translated_once() {
 
 /// Accesses that share one check, near the limit of a displacement.
 #[test]
-fn neighbours_at_the_end_of_a_displacement_are_found() {
+fn merged_checks_handle_displacement_limit() {
     let run = |translate| {
         let mut guest = Guest::long_mode(|a| {
             let mut again = a.create_label();

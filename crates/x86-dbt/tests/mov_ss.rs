@@ -45,7 +45,7 @@ fn ends_with(
 }
 
 #[test]
-fn a_code_breakpoint_takes_the_held_back_trap_along() {
+fn code_breakpoint_merges_with_delayed_trap() {
     let nop = |a: &mut CodeAssembler| a.nop().unwrap();
     assert_eq!(ends_with(32, Vendor::Amd, true, nop), (1, 0, 0b11));
     // Intel's processors delay it as well.
@@ -54,7 +54,7 @@ fn a_code_breakpoint_takes_the_held_back_trap_along() {
 }
 
 #[test]
-fn a_fault_drops_the_held_back_trap_and_a_breakpoint_does_not() {
+fn fault_drops_delayed_trap_but_breakpoint_keeps_it() {
     for vendor in [Vendor::Amd, Vendor::Intel] {
         let faults = ends_with(6, vendor, false, |a| a.ud2().unwrap());
         assert_eq!((faults.0, faults.1), (0, 1));

@@ -64,7 +64,7 @@ fn told_of(guest: &mut Guest, watched: Vec<u64>) -> Vec<Told> {
 }
 
 #[test]
-fn loads_of_registers_and_flushes_are_told_in_order() {
+fn register_loads_and_flushes_are_reported_in_order() {
     let mut guest = Guest::long_mode(|a| {
         a.mov(rax, cr3).unwrap();
         a.mov(cr3, rax).unwrap();
@@ -89,7 +89,7 @@ fn loads_of_registers_and_flushes_are_told_in_order() {
 }
 
 #[test]
-fn every_write_to_a_watched_page_is_told_and_no_other() {
+fn only_watched_page_writes_are_reported() {
     // Once with the interpreter, and once with the translator.
     for after in [None, Some(1)] {
         let mut guest = Guest::long_mode(|a| {

@@ -19,7 +19,7 @@ fn tell_nobody(guest: &mut Guest, after: Option<u32>) {
 }
 
 #[test]
-fn new_code_runs_once_its_page_is_mapped_anew() {
+fn modified_code_runs_after_remap() {
     for after in [None, Some(1)] {
         let mut guest = Guest::long_mode(|a| {
             let mut again = a.create_label();
@@ -50,7 +50,7 @@ fn new_code_runs_once_its_page_is_mapped_anew() {
 }
 
 #[test]
-fn the_guests_own_changes_are_no_reason_to_decode_a_page_again() {
+fn guest_changes_do_not_force_redecode() {
     let mut guest = Guest::long_mode(|a| {
         a.mov(byte_ptr(FUNCTION + 3), 5).unwrap();
         a.mov(rax, cr3).unwrap();
@@ -77,7 +77,7 @@ fn the_guests_own_changes_are_no_reason_to_decode_a_page_again() {
 }
 
 #[test]
-fn without_paging_new_code_runs_once_it_is_expected() {
+fn announced_external_writes_work_without_paging() {
     for after in [None, Some(1)] {
         let mut guest = Guest::long_mode(|a| a.hlt().unwrap());
         tell_nobody(&mut guest, after);
@@ -98,7 +98,7 @@ fn without_paging_new_code_runs_once_it_is_expected() {
 }
 
 #[test]
-fn a_change_is_found_in_any_part_of_a_page() {
+fn change_is_detected_anywhere_in_page() {
     // In the middle of a line of 64 bytes, across two, and in the page's first and last.
     let places = [0x810, 0x13e, 0xffb, 0].map(|offset| FUNCTION + offset);
     let mut guest = Guest::long_mode(|a| {

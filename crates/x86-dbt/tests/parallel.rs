@@ -213,7 +213,7 @@ fn no_load_overtakes_a_store_through_a_fence() {
 }
 
 #[test]
-fn messages_pass_and_loads_are_not_early() {
+fn message_passing_and_load_ordering_hold() {
     for how in ALL {
         // MP: the flag comes after the message.
         let (_, results) = race(
@@ -240,7 +240,7 @@ fn messages_pass_and_loads_are_not_early() {
 }
 
 #[test]
-fn all_see_writes_in_one_order() {
+fn stores_have_total_order() {
     for how in [How::Translated, How::Checked] {
         // IRIW: two readers agree on which of two writes came first.
         let (_, results) = race(
@@ -270,7 +270,7 @@ fn all_see_writes_in_one_order() {
 }
 
 #[test]
-fn locked_instructions_lose_nothing() {
+fn locked_instructions_are_atomic() {
     for how in ALL {
         let body = |a: &mut CodeAssembler| {
             let mut again = a.create_label();
@@ -299,7 +299,7 @@ fn locked_instructions_lose_nothing() {
 
 /// A comparison with memory that changes meanwhile has one result, however often it is used.
 #[test]
-fn flags_are_those_of_one_value() {
+fn flags_come_from_single_load() {
     let (_, results) = race(
         How::Translated,
         &[
@@ -328,7 +328,7 @@ fn flags_are_those_of_one_value() {
 
 /// One processor writes a function and tells the other by a plain store.
 #[test]
-fn new_code_runs_once_another_is_told_of_it() {
+fn cross_modified_code_runs_after_signal() {
     const FUNCTION: u64 = 0x6000;
     for how in ALL {
         let (_, results) = race(

@@ -157,7 +157,7 @@ fn ram_and_code_can_be_at_the_highest_addresses() {
 }
 
 #[test]
-fn a_width_that_no_processor_has_is_refused() {
+fn invalid_address_width_is_rejected() {
     for bits in [0, 31, 53, 64, 255] {
         let refused = Cpuid::new(Vendor::Amd, Features::ALL, 0).with_physical_bits(bits);
         let message = refused.unwrap_err().to_string();

@@ -97,7 +97,7 @@ fn patcher(at: u64) -> Vec<u8> {
 }
 
 #[test]
-fn what_one_patches_the_other_runs_in_its_next_turn() {
+fn patch_is_visible_in_next_time_slice() {
     for after in [None, Some(1), Some(16)] {
         let mut machine = Machine::new(&caller(CODE), &patcher(OTHER), true, after);
         let mut expected = 0;
@@ -116,7 +116,7 @@ fn what_one_patches_the_other_runs_in_its_next_turn() {
 }
 
 #[test]
-fn both_run_what_both_patch() {
+fn mutual_patches_are_visible() {
     let mut machine = Machine::new(&caller(CODE), &caller(OTHER), true, Some(1));
     for n in 1..50u8 {
         machine.run(0, 400);
@@ -139,7 +139,7 @@ fn both_run_what_both_patch() {
 }
 
 #[test]
-fn a_page_that_was_only_data_is_watched_once_another_runs_it() {
+fn data_page_is_protected_once_executed() {
     let mut machine = Machine::new(&caller(CODE), &patcher(OTHER), true, Some(1));
     // The second processor has the page in its TLB, with write permission.
     machine.run(1, 1 + 3 * 10);
@@ -152,7 +152,7 @@ fn a_page_that_was_only_data_is_watched_once_another_runs_it() {
 }
 
 #[test]
-fn a_processor_that_ends_lets_go_of_its_pages() {
+fn dropped_vcpu_releases_code_pages() {
     let mut machine = Machine::new(&caller(CODE), &patcher(OTHER), true, Some(1));
     machine.run(0, 400);
     machine.cpus.remove(0);
@@ -202,7 +202,7 @@ proptest! {
     /// Compares with processors that use the interpreter, and are told before each turn that all
     /// memory was written.
     #[test]
-    fn turns_end_as_without_anything_kept(
+    fn time_slices_match_uncached_interpreter(
         programs in [vec(step(), 1..8), vec(step(), 1..8)],
         turns in vec((0usize..2, 1u64..60), 1..120),
     ) {
@@ -224,7 +224,7 @@ proptest! {
 }
 
 #[test]
-fn pause_ends_a_run_where_it_is_told_to() {
+fn pause_exits_when_enabled() {
     let code = assembled(64, CODE, |a| {
         let mut again = a.create_label();
         a.set_label(&mut again).unwrap();
@@ -250,7 +250,7 @@ fn pause_ends_a_run_where_it_is_told_to() {
 }
 
 #[test]
-fn init_and_start_up_begin_in_real_mode_at_the_vectors_page() {
+fn init_sipi_starts_in_real_mode() {
     let mut guest = Guest::long_mode(|a| {
         a.mov(rbx, 7u64).unwrap();
         a.movq(xmm1, rbx).unwrap();

@@ -69,7 +69,7 @@ fn run(translate: Option<u32>, budget: u64) -> (Vec<u8>, [u64; 16], u64, Transla
 }
 
 #[test]
-fn pages_of_one_set_take_turns_without_the_interpreter() {
+fn tlb_conflicts_refill_without_interpreter() {
     let expected = run(None, u64::MAX);
     for budget in [u64::MAX, 1_000, 7] {
         let found = run(Some(2), budget);

@@ -34,7 +34,7 @@ fn region(at: u64, first: u32) -> Arc<GuestRegionMmap> {
 }
 
 #[test]
-fn translated_code_stays_when_regions_come_and_go() {
+fn translations_survive_region_hotplug() {
     let mut guest = Guest::protected_mode(reader(1));
     guest.cpu.set_translation(Some(1));
     guest.run_for(3 * ROUNDS);
@@ -53,7 +53,7 @@ fn translated_code_stays_when_regions_come_and_go() {
 }
 
 #[test]
-fn code_whose_memory_is_another_one_is_decoded_again() {
+fn replaced_region_invalidates_code() {
     for replaces in [true, false] {
         let mut guest = Guest::protected_mode(reader(1));
         guest.cpu.set_translation(Some(1));

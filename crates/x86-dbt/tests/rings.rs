@@ -12,14 +12,14 @@ use crate::common::CODE;
 use crate::saved::random::Recorder;
 
 #[test]
-fn system_calls_take_no_interpreter() {
+fn syscalls_avoid_interpreter() {
     let (guest, counters) = compare(&|| guest(&call, &answer));
     assert!(guest.cpu.system_calls() > 100);
     assert!(counters.simulated < 30, "{counters:?}");
 }
 
 #[test]
-fn an_interrupt_that_waits_comes_right_after_sysret() {
+fn pending_interrupt_follows_sysret() {
     let guest = || {
         guest(
             &|a| {
@@ -45,7 +45,7 @@ fn an_interrupt_that_waits_comes_right_after_sysret() {
 }
 
 #[test]
-fn sysret_loads_flags_that_trap() {
+fn sysret_loads_trapping_flags() {
     for flag in [TF, AC, TF | DF] {
         let (guest, _) = compare(&|| {
             let mut guest = guest(&call, &|a| a.or(r11, flag).unwrap());
@@ -61,7 +61,7 @@ fn sysret_loads_flags_that_trap() {
 }
 
 #[test]
-fn syscall_leaves_the_flags_that_fmask_does() {
+fn syscall_applies_fmask() {
     const SEEN: u64 = 0x602;
     for mask in [0, 0x200, 0x400, 0xd5, 0x800, 0x4_0000] {
         let (guest, counters) = compare(&|| {
@@ -103,7 +103,7 @@ fn sysret_leads_to_32_bit_code() {
 }
 
 #[test]
-fn each_ring_has_its_own_view_of_a_page_right_after_the_change() {
+fn page_permissions_follow_ring_change() {
     // The kernel removes user access to the second page, which user code then accesses immediately.
     // Before that, the kernel accesses the page itself.
     let (guest, _) = compare(&|| {
@@ -126,7 +126,7 @@ fn each_ring_has_its_own_view_of_a_page_right_after_the_change() {
 }
 
 #[test]
-fn pages_that_left_the_tlb_come_back_for_the_ring_that_asks() {
+fn tlb_refill_uses_current_ring() {
     // Pages at this distance are in one set, which has two ways.
     const APART: u64 = 16 << 20;
     let (guest, counters) = compare(&|| {
@@ -154,7 +154,7 @@ fn pages_that_left_the_tlb_come_back_for_the_ring_that_asks() {
 }
 
 #[test]
-fn the_clock_may_be_the_kernels_alone() {
+fn cr4_tsd_faults_user_rdtsc() {
     let (guest, _) = compare(&|| {
         let mut guest = guest(
             &|a| {
@@ -180,7 +180,7 @@ fn the_clock_may_be_the_kernels_alone() {
 }
 
 #[test]
-fn syscall_is_undefined_where_efer_says_so() {
+fn syscall_requires_efer_sce() {
     for translate in [None, Some(0)] {
         let mut guest = guest(&call, &answer);
         run(&mut guest, translate, u64::MAX, &[u64::MAX], 2000);
@@ -195,7 +195,7 @@ fn syscall_is_undefined_where_efer_says_so() {
 }
 
 #[test]
-fn who_wants_to_see_a_change_of_ring_sees_it_in_hot_code() {
+fn ring_change_stops_work_in_translated_code() {
     let mut guest = guest(&call, &answer);
     guest.cpu.set_translation(Some(1));
     assert_eq!(guest.run_for(2000), Exit::Deadline);
@@ -214,7 +214,7 @@ fn who_wants_to_see_a_change_of_ring_sees_it_in_hot_code() {
 }
 
 #[test]
-fn a_ring_without_translated_code_has_none_at_zero_either() {
+fn sysret_to_address_zero_faults() {
     // SYSRET is translated before any user code. The page is accessible only to the kernel.
     let run = |translate| {
         let mut guest = guest(&call, &|a| a.xor(ecx, ecx).unwrap());

@@ -70,7 +70,7 @@ pub(crate) fn handle(guest: &mut Guest, vector: u64, handler: impl FnOnce(&mut C
 }
 
 #[test]
-fn interrupts_stay_out_after_sti() {
+fn restore_keeps_sti_shadow() {
     let mut guest = Guest::long_mode(|a| {
         a.sti().unwrap();
         a.inc(rbx).unwrap();
@@ -115,7 +115,7 @@ fn a_data_breakpoint_waits_for_the_instruction_after_mov_ss() {
 }
 
 #[test]
-fn a_rep_goes_on_where_it_was() {
+fn restore_resumes_rep() {
     let mut guest = Guest::long_mode(|a| {
         a.mov(esi, 0x4_0000).unwrap();
         a.mov(edi, 0x5_0000).unwrap();
@@ -155,7 +155,7 @@ fn a_second_nmi_waits_for_the_iret_of_the_first() {
 }
 
 #[test]
-fn the_a20_gate_stays_shut() {
+fn restore_keeps_a20_state() {
     let mut guest = Guest::real_mode(|a| {
         a.mov(ax, 0xffff).unwrap();
         a.mov(ds, ax).unwrap();
@@ -171,7 +171,7 @@ fn the_a20_gate_stays_shut() {
 }
 
 #[test]
-fn pdptes_are_those_that_were_latched() {
+fn restore_keeps_latched_pdptes() {
     const PDPT: u64 = 0x6000;
     let mut guest = Guest::protected_mode(|a| {
         a.mov(dword_ptr(0x6000), 0).unwrap();
@@ -193,7 +193,7 @@ fn pdptes_are_those_that_were_latched() {
 }
 
 #[test]
-fn x87_and_sse_go_on_in_the_middle() {
+fn restore_keeps_x87_and_sse_state() {
     let mut guest = Guest::long_mode(|a| {
         a.fninit().unwrap();
         a.fldpi().unwrap();
@@ -283,7 +283,7 @@ fn address_spaces_are_kept_in_their_order() {
 }
 
 #[test]
-fn a_processor_that_gets_nowhere_is_as_near_to_its_end() {
+fn restore_keeps_fault_loop_counter() {
     // #UD, whose handler is #UD.
     let mut guest = Guest::long_mode(|a| a.ud2().unwrap());
     handle(&mut guest, 6, |a| {
@@ -300,7 +300,7 @@ fn a_processor_that_gets_nowhere_is_as_near_to_its_end() {
 
 /// `run` and `step` reach the same point, each after executing a part.
 #[test]
-fn a_run_without_a_budget_brings_steps_to_where_runs_end() {
+fn zero_budget_run_aligns_step_with_run() {
     let guest = || {
         let mut guest = Guest::long_mode(|a| {
             a.sti().unwrap();
@@ -346,7 +346,7 @@ fn a_run_without_a_budget_brings_steps_to_where_runs_end() {
 }
 
 #[test]
-fn what_cannot_have_been_saved_is_refused_by_name() {
+fn invalid_state_error_names_field() {
     let mut guest = Guest::long_mode(|a| {
         a.mov(rax, qword_ptr(STRIDE)).unwrap();
         a.hlt().unwrap();
@@ -383,7 +383,7 @@ fn what_cannot_have_been_saved_is_refused_by_name() {
 /// Accesses more pages than the TLB can keep, and clears their accessed bits on the way: the result
 /// does not depend on the engine.
 #[test]
-fn translations_that_are_too_many_are_forgotten_at_the_same_place() {
+fn tlb_eviction_is_engine_independent() {
     let run = |translate| {
         let mut guest = Guest::long_mode(|a| {
             let (mut round, mut page) = (a.create_label(), a.create_label());
@@ -470,7 +470,7 @@ proptest! {
     /// Accessed bits show which translations are in the TLB, so the TLB must not depend on the
     /// engine.
     #[test]
-    fn pages_are_walked_for_once_whoever_executes(pages in vec(0u8..4, 1..12)) {
+    fn page_walk_count_is_engine_independent(pages in vec(0u8..4, 1..12)) {
         let mut distinct = pages.clone();
         distinct.sort_unstable();
         distinct.dedup();

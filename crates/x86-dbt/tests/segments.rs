@@ -396,7 +396,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1500, ..ProptestConfig::default() })]
 
     #[test]
-    fn translated_code_does_what_the_interpreter_does(
+    fn translator_matches_interpreter(
         kind in prop::sample::select(KINDS.to_vec()),
         steps in vec(step(), 1..12),
         seed in any::<u64>(),

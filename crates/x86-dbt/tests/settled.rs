@@ -21,7 +21,7 @@ const EFER: u32 = 0xc000_0080;
 const LSTAR: u32 = 0xc000_0082;
 
 #[test]
-fn code_that_has_run_for_long_is_translated_once_more() {
+fn steady_state_code_is_retranslated() {
     let mut guest = Guest::long_mode(|a| {
         let [mut again, mut next, mut call, mut called] = [(); 4].map(|()| a.create_label());
         a.mov(ecx, EFER).unwrap();

@@ -32,7 +32,7 @@ fn watch(start: WatchedAddress, length: u64, kind: WatchKind) -> Watchpoint {
 }
 
 #[test]
-fn a_run_stops_before_an_address_and_goes_on_from_there() {
+fn breakpoint_stops_and_resumes() {
     for translate in [None, Some(2)] {
         let mut guest = counter();
         guest.cpu.set_translation(translate);
@@ -50,7 +50,7 @@ fn a_run_stops_before_an_address_and_goes_on_from_there() {
 }
 
 #[test]
-fn code_that_was_translated_before_stops_too_and_then_no_more() {
+fn breakpoint_applies_to_translated_code_until_removed() {
     let mut guest = counter();
     guest.cpu.set_translation(Some(2));
     guest.run_for(301);
@@ -66,7 +66,7 @@ fn code_that_was_translated_before_stops_too_and_then_no_more() {
 }
 
 #[test]
-fn a_stop_where_a_budget_ends_is_told_by_the_next_run() {
+fn breakpoint_at_budget_end_fires_on_next_run() {
     let mut guest = counter();
     guest.cpu.set_stops(&[LOOP]);
     assert_eq!(guest.run_for(1), Exit::Deadline);
@@ -83,7 +83,7 @@ fn a_stop_where_a_budget_ends_is_told_by_the_next_run() {
 }
 
 #[test]
-fn stops_leave_all_other_code_translated() {
+fn breakpoints_keep_other_code_translated() {
     let mut guest = counter();
     let everywhere: Vec<u64> = (0..10_000).map(|n| 0x10_0000 + n).collect();
     guest.cpu.set_translation(Some(2));
@@ -94,7 +94,7 @@ fn stops_leave_all_other_code_translated() {
 }
 
 #[test]
-fn an_access_stops_after_its_instruction_and_names_it() {
+fn watchpoint_stops_after_instruction() {
     use WatchedAddress::{Linear, Physical};
     for translate in [None, Some(1)] {
         let mut guest = Guest::long_mode(|a| {
@@ -139,7 +139,7 @@ fn an_access_stops_after_its_instruction_and_names_it() {
 }
 
 #[test]
-fn a_device_is_watched_in_both_directions() {
+fn mmio_watchpoint_sees_reads_and_writes() {
     let mut guest = Guest::long_mode(|a| {
         a.mov(eax, dword_ptr(0x20_0010)).unwrap();
         a.mov(dword_ptr(0x20_0010), eax).unwrap();
@@ -178,7 +178,7 @@ fn a_device_is_watched_in_both_directions() {
 }
 
 #[test]
-fn an_exception_is_told_before_it_is_delivered() {
+fn exception_stop_precedes_delivery() {
     for translate in [None, Some(0)] {
         let mut guest = Guest::long_mode(|a| {
             a.mov(rbx, qword_ptr(0x40_0000)).unwrap();
@@ -228,7 +228,7 @@ fn an_exception_is_told_before_it_is_delivered() {
 }
 
 #[test]
-fn a_system_call_is_told_before_it_is_made() {
+fn syscall_stop_precedes_execution() {
     let mut guest = Guest::long_mode(|a| {
         a.int(0x20).unwrap();
         a.syscall().unwrap();
@@ -250,7 +250,7 @@ fn a_system_call_is_told_before_it_is_made() {
 }
 
 #[test]
-fn a_debugger_reads_and_writes_unnoticed() {
+fn debugger_access_is_invisible_to_guest() {
     let mut guest = counter();
     guest.cpu.set_translation(Some(2));
     guest.run_for(100);
@@ -307,7 +307,7 @@ fn next_access(guest: &mut Guest) -> Option<(u64, u64)> {
 }
 
 #[test]
-fn what_is_watched_of_a_page_may_change_while_translated_code_uses_the_rest() {
+fn watchpoints_change_under_translated_code() {
     let mut guest = words();
     guest.cpu.set_translation(Some(1));
     let [first, second] =
@@ -336,7 +336,7 @@ fn what_is_watched_of_a_page_may_change_while_translated_code_uses_the_rest() {
 }
 
 #[test]
-fn exempt_code_goes_on_and_what_it_has_accessed_is_told() {
+fn exempt_code_logs_accesses_without_stopping() {
     for translate in [None, Some(1)] {
         let mut guest = words();
         guest.cpu.set_translation(translate);
@@ -367,7 +367,7 @@ fn exempt_code_goes_on_and_what_it_has_accessed_is_told() {
 }
 
 #[test]
-fn a_push_onto_what_is_watched_is_told_wherever_the_stack_was_before() {
+fn push_triggers_watchpoint() {
     let mut guest = Guest::long_mode(|a| {
         let mut again = a.create_label();
         a.mov(ecx, 40).unwrap();
@@ -391,7 +391,7 @@ fn a_push_onto_what_is_watched_is_told_wherever_the_stack_was_before() {
 }
 
 #[test]
-fn an_exception_of_code_that_the_platform_has_waits_as_well() {
+fn exception_stop_works_for_mmio_code() {
     let mut guest = Guest::protected_mode(|a| a.nop().unwrap());
     let mut state = guest.cpu.state();
     // An address without RAM: the platform returns FFh, which is not an instruction.

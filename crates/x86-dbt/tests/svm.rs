@@ -233,7 +233,7 @@ impl Host {
 }
 
 #[test]
-fn a_guest_runs_in_each_mode_and_its_host_comes_back() {
+fn guest_enters_and_exits_in_every_mode() {
     for (mode, translated) in MODES
         .iter()
         .flat_map(|mode| [(*mode, false), (*mode, true)])
@@ -267,7 +267,7 @@ fn a_guest_runs_in_each_mode_and_its_host_comes_back() {
 }
 
 #[test]
-fn what_is_not_legal_is_refused() {
+fn illegal_entry_is_rejected() {
     type Change = (&'static str, u64, u64);
     let changes: [Change; 16] = [
         ("EFER.SVME clear", 0x4d0, 0xd01),
@@ -313,7 +313,7 @@ fn what_is_not_legal_is_refused() {
 }
 
 #[test]
-fn without_the_feature_nothing_of_it_is_there() {
+fn svm_is_absent_unless_enabled() {
     for code in [VMRUN, VMMCALL, &[0x0f, 0x01, 0xdc], &[0x0f, 0x01, 0xda]] {
         let mut guest = Guest::long_mode(|a| a.db(code).unwrap());
         let mut state = guest.cpu.state();

@@ -273,7 +273,7 @@ fn single_stepping_traps_after_each_instruction_but_not_after_mov_ss() {
 }
 
 #[test]
-fn breakpoints_strike_before_code_and_after_data() {
+fn code_breakpoints_fault_and_data_breakpoints_trap() {
     let program = |a: &mut CodeAssembler| {
         a.mov(dword_ptr(0x3000), 5).unwrap();
         a.nop().unwrap();
@@ -308,7 +308,7 @@ fn breakpoints_strike_before_code_and_after_data() {
 }
 
 #[test]
-fn a_rep_move_that_faults_can_go_on() {
+fn faulting_rep_movs_is_restartable() {
     let mut guest = Guest::long_mode(|a| {
         a.rep().movsb().unwrap();
         a.hlt().unwrap();
@@ -391,7 +391,7 @@ fn syscall_and_sysret_keep_rip_and_flags_in_rcx_and_r11() {
 
 /// Intel SDM volume 2, CLI, table 3-7: the results by PE, VM, IOPL compared with CPL, VME and PVI.
 #[test]
-fn cli_has_its_outcomes() {
+fn cli_outcomes_match_sdm() {
     const VME: u64 = 1;
     const PVI: u64 = 2;
     #[derive(Debug, PartialEq)]
@@ -483,7 +483,7 @@ fn two_runs_from_one_state_are_identical() {
 }
 
 #[test]
-fn an_instruction_that_crosses_into_a_page_remapped_each_time_is_decoded_each_time() {
+fn page_crossing_instruction_follows_remap() {
     // mov eax, imm32 with its last two bytes on the next page, then hlt.
     let mut guest = Guest::long_mode(|a| a.nop().unwrap());
     let crossing = 0x3ffd;
@@ -513,7 +513,7 @@ fn an_instruction_that_crosses_into_a_page_remapped_each_time_is_decoded_each_ti
 }
 
 #[test]
-fn syscall_and_sysret_trap_by_the_tf_they_leave() {
+fn syscall_and_sysret_trap_on_resulting_tf() {
     let mut guest = Guest::long_mode(|a| {
         a.syscall().unwrap();
         a.nop().unwrap();
@@ -648,7 +648,7 @@ fn pcids_begin_with_zero_and_invpcid_checks_its_descriptor() {
 }
 
 #[test]
-fn pcids_need_long_mode_and_a_root_without_one() {
+fn pcide_requires_long_mode_and_zero_pcid() {
     for (root, refused) in [(0x10_0000, false), (0x10_0001, true)] {
         let mut guest = Guest::long_mode(|a| {
             a.mov(rax, cr4).unwrap();
@@ -692,7 +692,7 @@ fn a_handler_that_only_faults_ends_in_a_shutdown() {
 }
 
 #[test]
-fn code_in_a_device_is_read_once() {
+fn mmio_code_is_fetched_once() {
     const TURNS: u64 = 50;
     let reads = [None, Some(0)].map(|translate| {
         let mut guest = protected(|a| {
@@ -738,7 +738,7 @@ fn msr(vendor: Vendor, index: u32, value: Option<u64>) -> Option<u64> {
 }
 
 #[test]
-fn memory_types_that_do_not_exist_are_refused() {
+fn invalid_memory_types_are_rejected() {
     let writes = |index, value| msr(Vendor::Amd, index, Some(value)).is_some();
     for kind in 0..=255u64 {
         let exists = matches!(kind, 0 | 1 | 4 | 5 | 6);
@@ -758,14 +758,14 @@ fn memory_types_that_do_not_exist_are_refused() {
 }
 
 #[test]
-fn registers_that_linux_reads_unguarded_on_intel_are_there() {
+fn intel_msrs_that_linux_reads_exist() {
     assert_eq!(msr(Vendor::Intel, 0x1a0, None), Some(0x1801));
     assert!(msr(Vendor::Intel, 0x1a0, Some(0x1801)).is_some());
     assert_eq!(msr(Vendor::Amd, 0x1a0, None), None);
 }
 
 #[test]
-fn syscall_is_shown_where_it_works() {
+fn cpuid_syscall_bit_follows_vendor_and_mode() {
     let shown = |guest: Guest, vendor| {
         let mut guest = guest.with_vendor(vendor);
         guest.run();

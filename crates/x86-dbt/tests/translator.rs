@@ -398,7 +398,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 500, ..ProptestConfig::default() })]
 
     #[test]
-    fn translated_code_does_what_the_interpreter_does(
+    fn translator_matches_interpreter(
         steps in vec(step(), 1..24),
         seed in any::<u64>(),
         threshold in 0u32..4,
@@ -419,7 +419,7 @@ proptest! {
 
     /// The same bytes as 32-bit code, in which REX prefixes are INC and DEC.
     #[test]
-    fn so_it_does_in_protected_mode(
+    fn translator_matches_interpreter_in_protected_mode(
         steps in vec(step(), 1..24),
         seed in any::<u64>(),
         threshold in 0u32..4,
@@ -439,7 +439,7 @@ proptest! {
 
     /// Reads and clears the bitmap between runs, as a live migration would.
     #[test]
-    fn every_page_that_a_program_writes_is_marked(
+    fn written_pages_are_marked_dirty(
         steps in vec(step(), 1..24),
         seed in any::<u64>(),
         threshold in prop::option::of(0u32..4),
@@ -479,7 +479,7 @@ proptest! {
 }
 
 #[test]
-fn a_page_is_marked_when_it_is_written_and_not_when_it_is_read() {
+fn reads_do_not_mark_pages_dirty() {
     for threshold in [None, Some(2)] {
         let mut guest = Guest::long_mode(|a| {
             let mut again = a.create_label();
@@ -505,7 +505,7 @@ fn a_page_is_marked_when_it_is_written_and_not_when_it_is_read() {
 }
 
 #[test]
-fn the_clock_is_read_without_the_interpreter() {
+fn rdtsc_avoids_interpreter() {
     // mov ecx, 100; 1: rdtsc; add r8, rax; dec ecx; jnz 1b; hlt
     let code = [
         0xb9, 100, 0, 0, 0, 0x0f, 0x31, 0x49, 0x01, 0xc0, 0xff, 0xc9, 0x75, 0xf7, 0xf4,
@@ -523,7 +523,7 @@ fn the_clock_is_read_without_the_interpreter() {
 }
 
 #[test]
-fn neighbours_on_two_pages_are_reached_without_the_interpreter() {
+fn adjacent_accesses_across_pages_avoid_interpreter() {
     let run = |translate| {
         let mut guest = Guest::long_mode(|a| {
             let mut again = a.create_label();

@@ -112,7 +112,7 @@ fn undefined_flags_are_clear_wherever_a_guest_sees_them() {
 }
 
 #[test]
-fn a_count_that_changes_itself_counts_as_it_was() {
+fn shift_flags_use_original_cl() {
     let changes: [Emit; 4] = [
         |a| a.rol(ecx, cl),
         |a| a.shr(cl, cl),

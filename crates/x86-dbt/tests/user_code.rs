@@ -44,7 +44,7 @@ fn guest() -> Guest {
 }
 
 #[test]
-fn a_run_ends_where_user_code_is_to_go_on() {
+fn run_stops_on_entry_to_user_mode() {
     for translate in [None, Some(1)] {
         let mut guest = guest();
         guest.cpu.set_translation(translate);
@@ -76,7 +76,7 @@ fn a_run_ends_where_user_code_is_to_go_on() {
 }
 
 #[test]
-fn pages_are_told_as_the_tables_have_them() {
+fn user_entries_match_page_tables() {
     let mut guest = guest();
     let mut entries = [0; 512];
     guest.cpu.user_entries(0x1234, &mut entries);

@@ -211,7 +211,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 500, ..ProptestConfig::default() })]
 
     #[test]
-    fn vector_code_does_translated_what_it_does_interpreted(
+    fn translated_vector_code_matches_interpreter(
         steps in steps(),
         seed in any::<u64>(),
         threshold in 0u32..4,
@@ -233,7 +233,7 @@ proptest! {
 }
 
 #[test]
-fn it_is_there_when_it_is_offered_and_turned_on() {
+fn avx_must_be_offered_and_enabled() {
     let avx = |a: &mut CodeAssembler| a.vaddps(ymm0, ymm1, ymm2).unwrap();
     let bmi = |a: &mut CodeAssembler| a.andn(eax, ecx, edx).unwrap();
     let get = |a: &mut CodeAssembler| {
@@ -282,7 +282,7 @@ fn it_is_there_when_it_is_offered_and_turned_on() {
 }
 
 #[test]
-fn xcr0_takes_only_what_exists_and_goes_together() {
+fn xcr0_rejects_invalid_combinations() {
     let set = |value: u32, register: u32| {
         guest(|a| {
             a.mov(eax, value).unwrap();
@@ -305,7 +305,7 @@ fn xcr0_takes_only_what_exists_and_goes_together() {
 }
 
 #[test]
-fn upper_halves_are_saved_and_refused_where_they_cannot_be() {
+fn ymm_state_is_saved_and_validated() {
     let Some(mut used) = guest(|a| {
         a.vpcmpeqd(ymm3, ymm3, ymm3).unwrap();
         a.nop().unwrap();
@@ -348,7 +348,7 @@ fn upper_halves_are_saved_and_refused_where_they_cannot_be() {
 }
 
 #[test]
-fn who_has_not_used_it_is_saved_as_before() {
+fn unused_avx_keeps_snapshot_format() {
     let Some(cpuid) = cpuid() else { return };
     let plain = Guest::long_mode(|a| a.hlt().unwrap());
     let mut offered = Guest::long_mode(|a| a.hlt().unwrap()).with_cpuid(cpuid);

@@ -346,7 +346,7 @@ impl Host {
 }
 
 #[test]
-fn a_guest_runs_in_each_mode_and_its_host_comes_back() {
+fn guest_enters_and_exits_in_every_mode() {
     for (mode, translated) in MODES
         .iter()
         .flat_map(|mode| [(*mode, None), (*mode, Some(0))])
@@ -381,7 +381,7 @@ fn a_guest_runs_in_each_mode_and_its_host_comes_back() {
 }
 
 #[test]
-fn what_is_not_legal_is_refused() {
+fn illegal_entry_is_rejected() {
     // Errors of failed instructions, by number: 7 for control fields, 8 for the host's state.
     let failures: [(&str, u64, u64, u64); 8] = [
         ("a pin-based control that must be set", PIN, 0, 7),
@@ -425,7 +425,7 @@ fn what_is_not_legal_is_refused() {
 }
 
 #[test]
-fn without_the_feature_nothing_of_it_is_there() {
+fn vmx_is_absent_unless_enabled() {
     for code in [VMCALL, &[0x0f, 0x01, 0xc2], &[0x0f, 0x01, 0xc4]] {
         let guest = Guest::long_mode(|a| a.db(code).unwrap());
         let mut guest = guest.with_vendor(Vendor::Intel);

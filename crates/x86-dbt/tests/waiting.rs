@@ -155,7 +155,7 @@ fn run(is_late: bool, translate: Option<u32>) -> (Registers, Vec<u64>, Late, u32
 }
 
 #[test]
-fn an_instruction_waits_for_its_device_and_does_the_same() {
+fn deferred_device_reads_match_immediate_reads() {
     for translate in [None, Some(0)] {
         let (registers, memory, devices, runs) = run(false, translate);
         assert_eq!(runs, 0);

@@ -51,7 +51,7 @@ fn run(guest: &mut Guest, turns: u64) {
 }
 
 #[test]
-fn translated_code_is_left_less_often() {
+fn prewalking_reduces_exits() {
     let [alone, ahead] = [false, true].map(|walks_ahead| {
         let mut guest = guest(turns, walks_ahead);
         run(&mut guest, TURNS);
@@ -63,7 +63,7 @@ fn translated_code_is_left_less_often() {
 }
 
 #[test]
-fn a_page_that_was_replaced_meanwhile_is_found() {
+fn remapped_page_is_detected() {
     let mut guest = guest(|a| calls(a, ROOTS), true);
     run(&mut guest, 1);
     let sum = TURNS + TURNS / 2 * 1000 + TURNS / 2 * 1_000_000;
@@ -71,7 +71,7 @@ fn a_page_that_was_replaced_meanwhile_is_found() {
 }
 
 #[test]
-fn code_that_a_device_has_written_meanwhile_runs() {
+fn dma_modified_code_runs() {
     let mut guest = guest(turns, true);
     let mut expected = 0;
     for amount in 2..20 {
@@ -83,7 +83,7 @@ fn code_that_a_device_has_written_meanwhile_runs() {
 }
 
 #[test]
-fn a_page_is_marked_as_accessed_by_its_use_only() {
+fn prewalk_does_not_set_accessed_bit() {
     let mut guest = guest(turns, true);
     run(&mut guest, 10);
     let at = page_table(ROOTS[1]) + 8 * (DATA >> 12);
@@ -136,7 +136,7 @@ fn translated_code_walks_pages_without_the_interpreter() {
 }
 
 #[test]
-fn a_write_of_translated_code_marks_its_page() {
+fn translated_write_sets_dirty_bit() {
     let body = |a: &mut CodeAssembler| {
         pass_time(a);
         a.mov(qword_ptr(DATA), r9).unwrap();

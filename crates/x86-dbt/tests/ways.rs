@@ -97,7 +97,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 500, ..ProptestConfig::default() })]
 
     #[test]
-    fn whatever_the_way_translated_code_does_what_the_interpreter_does(
+    fn random_control_flow_matches_interpreter(
         pieces in vec((step(), way(), any::<u16>()), 1..16),
         seed in any::<u64>(),
         threshold in 0u32..20,
@@ -112,7 +112,7 @@ proptest! {
 }
 
 #[test]
-fn pieces_that_jumps_lead_between_are_one_unit() {
+fn jump_linked_blocks_form_one_unit() {
     let nop = |place| (vec![0x90], Way::Jump, place);
     let guest = Guest::long_mode(|a| scatter(a, &[5, 2, 4, 1, 3].map(nop)).unwrap());
     let (endings, units) = run_in(guest, 1, Some(8), &[u64::MAX]);
@@ -121,7 +121,7 @@ fn pieces_that_jumps_lead_between_are_one_unit() {
 }
 
 #[test]
-fn calls_find_their_function_without_the_interpreter() {
+fn calls_avoid_interpreter() {
     for way in [Way::Call, Way::CallIndirect] {
         let piece = |place| (vec![0x90], way, place);
         let mut guest = Guest::long_mode(|a| scatter(a, &[2, 1, 3].map(piece)).unwrap());

@@ -97,7 +97,7 @@ fn kernel_step(a: &mut CodeAssembler, step: u8) {
 }
 
 #[test]
-fn whatever_programs_and_their_kernel_do_is_the_same_translated() {
+fn random_ring_changes_match_interpreter() {
     let case = (
         vec(0u8..24, 1..12),
         vec(0u8..27, 0..8),

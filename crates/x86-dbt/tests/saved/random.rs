@@ -236,7 +236,7 @@ fn run_to(cpu: &mut Cpu, platform: &mut Recorder, ticks: u64) -> bool {
 }
 
 #[test]
-fn the_platform_is_told_when_a_shutdown_was() {
+fn shutdown_updates_platform_clock() {
     for translate in [None, Some(0)] {
         let mut guest = Guest::long_mode(|a| {
             a.rdtsc().unwrap();
@@ -313,7 +313,7 @@ pub(crate) fn for_a_while<S: Strategy>(strategy: &S, check: impl Fn(S::Value) ->
 }
 
 #[test]
-fn nothing_shows_that_a_processor_was_restored() {
+fn restore_is_invisible_to_guest() {
     for_a_while(&case(), |case| check(&case));
 }
 
@@ -348,6 +348,6 @@ fn check_again(case: &Case) -> TestCaseResult {
 }
 
 #[test]
-fn nothing_shows_that_a_processor_went_back() {
+fn rollback_is_invisible_to_guest() {
     for_a_while(&case(), |case| check_again(&case));
 }

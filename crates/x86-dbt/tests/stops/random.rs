@@ -187,6 +187,6 @@ fn check(case: &Case) -> TestCaseResult {
 }
 
 #[test]
-fn stops_change_nothing_and_are_where_single_steps_find_them() {
+fn stops_match_single_stepping() {
     for_a_while(&case(), |case| check(&case));
 }

@@ -36,7 +36,7 @@ fn a_page_fault_that_is_intercepted_leaves_cr2_alone() {
 }
 
 #[test]
-fn a_fault_on_the_way_to_a_handler_tells_the_first_event() {
+fn fault_during_delivery_reports_original_event() {
     // #UD, which has no gate: #GP. Nothing of it becomes a double fault.
     let mut host = Host::with_bytes(Mode::Long, &[0x0f, 0x0b]);
     host.intercept(0x4d);
@@ -59,7 +59,7 @@ fn a_fault_on_the_way_to_a_handler_tells_the_first_event() {
 }
 
 #[test]
-fn a_triple_fault_is_the_hosts_to_see() {
+fn triple_fault_exits_to_host() {
     let mut host = Host::with_bytes(Mode::Protected, &[0x0f, 0x0b]);
     assert_eq!(host.run(), 0x7f);
     host.ignore(0x7f);
@@ -71,7 +71,7 @@ fn a_triple_fault_is_the_hosts_to_see() {
 }
 
 #[test]
-fn what_is_injected_comes_before_the_first_instruction() {
+fn injected_event_precedes_first_instruction() {
     for mode in [Mode::Protected, Mode::Long] {
         // #GP with an error code.
         let mut host = Host::with_bytes(mode, &[0xf4]);
@@ -93,7 +93,7 @@ fn what_is_injected_comes_before_the_first_instruction() {
 }
 
 #[test]
-fn a_software_interrupt_returns_to_where_the_host_says() {
+fn software_interrupt_returns_to_next_rip() {
     let mut host = Host::with_bytes(Mode::Long, &[0xcd, 0x42, 0x0f, 0x01, 0xd9]);
     host.handle(Mode::Long, 0x42, |a| a.iretq().unwrap());
     host.put(INJECTION, VALID | SOFTWARE | 0x42);
@@ -103,7 +103,7 @@ fn a_software_interrupt_returns_to_where_the_host_says() {
 }
 
 #[test]
-fn an_injection_that_fails_is_told_again() {
+fn failed_injection_is_reported() {
     let mut host = Host::with_bytes(Mode::Long, &[0xf4]);
     host.intercept(0x4d);
     host.put(INJECTION, VALID | 0x42);
@@ -115,7 +115,7 @@ fn an_injection_that_fails_is_told_again() {
 }
 
 #[test]
-fn an_interrupt_ends_the_guests_run_and_waits_for_stgi() {
+fn interrupt_exits_and_waits_for_stgi() {
     for (masking, host_if, guest_if) in [(true, true, false), (false, false, true)] {
         let mut host = Host::with_bytes(Mode::Long, &[0xeb, 0xfe]);
         host.intercept(0x60);
@@ -143,7 +143,7 @@ fn an_interrupt_ends_the_guests_run_and_waits_for_stgi() {
 }
 
 #[test]
-fn a_virtual_interrupt_waits_for_the_guests_flag_shadow_and_priority() {
+fn virtual_interrupt_respects_if_shadow_and_tpr() {
     let code = |a: &mut CodeAssembler| {
         a.inc(ebx).unwrap();
         a.sti().unwrap();
@@ -175,7 +175,7 @@ fn a_virtual_interrupt_waits_for_the_guests_flag_shadow_and_priority() {
 }
 
 #[test]
-fn the_interrupt_shadow_goes_in_and_comes_out() {
+fn interrupt_shadow_is_loaded_and_saved() {
     // The interrupt is delayed by one instruction.
     let mut host = Host::with_bytes(Mode::Long, &[0x90, 0x90, 0x90]);
     host.put(VIRTUAL_INTERRUPT, V_IRQ | HIGHEST | 0x31 << 32);
@@ -200,7 +200,7 @@ fn the_interrupt_shadow_goes_in_and_comes_out() {
 }
 
 #[test]
-fn an_nmi_that_ends_the_run_is_the_hosts() {
+fn intercepted_nmi_goes_to_host() {
     let mut host = Host::with_bytes(Mode::Long, &[0xeb, 0xfe]);
     host.intercept(0x61);
     host.guest.load(
@@ -221,7 +221,7 @@ fn an_nmi_that_ends_the_run_is_the_hosts() {
 }
 
 #[test]
-fn a_trace_of_vmrun_comes_after_the_exit() {
+fn vmrun_single_step_traps_after_exit() {
     let mut host = Host::with_bytes(Mode::Long, VMMCALL);
     // Installs a handler for #DB in the host, whose IDT is also the guest's.
     host.handle(Mode::Long, 1, |a| {
@@ -248,7 +248,7 @@ fn a_trace_of_vmrun_comes_after_the_exit() {
 }
 
 #[test]
-fn a_guest_may_have_a_global_interrupt_flag_of_its_own() {
+fn virtual_gif_is_separate() {
     const V_GIF: u64 = 1 << 9;
     const V_GIF_ENABLE: u64 = 1 << 25;
     let mut host = Host::new(Mode::Long, |a| {

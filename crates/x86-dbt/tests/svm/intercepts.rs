@@ -65,7 +65,7 @@ const CASES: [Case; 47] = [
 ];
 
 #[test]
-fn an_intercepted_instruction_does_nothing_and_is_told() {
+fn intercepted_instruction_exits_without_side_effects() {
     for translated in [false, true] {
         for Case(code, exit, info) in &CASES {
             let mut host = Host::with_bytes(Mode::Long, code);
@@ -88,7 +88,7 @@ fn an_intercepted_instruction_does_nothing_and_is_told() {
 }
 
 #[test]
-fn what_is_not_intercepted_is_the_guests_own_matter() {
+fn unintercepted_instructions_run_in_guest() {
     let mut host = Host::new(Mode::Long, |a| {
         a.cpuid().unwrap();
         a.mov(rcx, cr0).unwrap();
@@ -106,7 +106,7 @@ fn what_is_not_intercepted_is_the_guests_own_matter() {
 }
 
 #[test]
-fn privilege_comes_before_the_intercept() {
+fn privilege_check_precedes_intercept() {
     // HLT in ring 3: #GP, without a handler.
     let mut host = Host::with_bytes(Mode::Long, &[0xf4]);
     host.intercept(0x78);
@@ -119,7 +119,7 @@ fn privilege_comes_before_the_intercept() {
 }
 
 #[test]
-fn only_some_changes_of_cr0_are_selected() {
+fn selective_cr0_intercept_ignores_ts_and_mp() {
     let write = |flip: i32| {
         let mut host = Host::new(Mode::Long, |a| {
             a.mov(rcx, cr0).unwrap();
@@ -135,7 +135,7 @@ fn only_some_changes_of_cr0_are_selected() {
 }
 
 #[test]
-fn each_port_has_a_bit() {
+fn iopm_has_bit_per_port() {
     let access = |port: u16, allowed: u64| {
         let mut host = Host::new(Mode::Long, |a| {
             a.mov(dx, u32::from(port)).unwrap();
@@ -162,7 +162,7 @@ fn each_port_has_a_bit() {
 }
 
 #[test]
-fn a_repeated_string_output_tells_its_segment() {
+fn rep_outs_exit_reports_segment() {
     let mut host = Host::new(Mode::Long, |a| {
         a.mov(edx, 0x3f8).unwrap();
         a.mov(ecx, 3).unwrap();
@@ -180,7 +180,7 @@ fn a_repeated_string_output_tells_its_segment() {
 }
 
 #[test]
-fn each_msr_has_two_bits() {
+fn msrpm_has_read_and_write_bits() {
     let access = |index: u32, is_write: bool, allowed: Option<u64>| {
         let mut host = Host::new(Mode::Long, |a| {
             a.mov(ecx, index).unwrap();
@@ -213,7 +213,7 @@ fn each_msr_has_two_bits() {
 }
 
 #[test]
-fn the_guests_clock_is_set_off_in_translated_code_too() {
+fn tsc_offset_applies_in_translated_code() {
     for translated in [None, Some(0)] {
         let mut host = Host::new(Mode::Long, |a| {
             a.rdtsc().unwrap();

@@ -62,7 +62,7 @@ fn visits(a: &mut CodeAssembler) {
 }
 
 #[test]
-fn a_guest_is_where_its_host_has_put_it() {
+fn npt_relocates_guest_memory() {
     for (mode, translated) in [Mode::Protected, Mode::Long]
         .iter()
         .flat_map(|mode| [(*mode, None), (*mode, Some(0))])
@@ -93,7 +93,7 @@ fn a_guest_is_where_its_host_has_put_it() {
 }
 
 #[test]
-fn nested_faults_say_what_was_wrong() {
+fn nested_faults_report_cause() {
     let fault = |entry: u64, change: fn(&Host)| {
         let mut host = Host::new(Mode::Protected, visits);
         host.nest(NPT);
@@ -121,7 +121,7 @@ fn nested_faults_say_what_was_wrong() {
 }
 
 #[test]
-fn the_guests_own_tables_are_written_to() {
+fn guest_table_walk_counts_as_write() {
     let mut host = Host::with_bytes(Mode::Long, VMMCALL);
     host.nest(NPT);
     host.map(NPT, 0x10_0000, 0x10_0000 | 1 | USER);
@@ -133,7 +133,7 @@ fn the_guests_own_tables_are_written_to() {
 }
 
 #[test]
-fn the_host_gets_the_instruction_that_it_may_have_to_emulate() {
+fn exit_provides_instruction_bytes() {
     let mut host = Host::new(Mode::Protected, visits);
     host.nest(NPT);
     host.map(NPT, PAGE, 0);
@@ -153,7 +153,7 @@ fn the_host_gets_the_instruction_that_it_may_have_to_emulate() {
 }
 
 #[test]
-fn nested_paging_needs_the_hosts_own_and_a_good_pat() {
+fn npt_requires_host_paging_and_valid_pat() {
     for (at, value) in [(PAT, 2), (NESTED_CR3, 1 << 50)] {
         let mut host = Host::with_bytes(Mode::Protected, VMMCALL);
         host.nest(NPT);
@@ -174,7 +174,7 @@ fn go_around(host: &mut Host) -> u64 {
 }
 
 #[test]
-fn each_asid_keeps_what_it_has_found_until_it_is_flushed() {
+fn asid_keeps_translations_until_flushed() {
     let endless = assembled(64, CODE, |a| {
         a.mov(rax, VMCB).unwrap();
         a.db(VMRUN).unwrap();
@@ -238,7 +238,7 @@ impl Host {
 }
 
 #[test]
-fn composed_tables_lead_where_the_hosts_own_do() {
+fn composed_tables_match_nested_walk() {
     let outcomes = WALKS.map(|walks| {
         let mut host = Host::new(Mode::Protected, visits);
         host.measure(walks);
@@ -290,7 +290,7 @@ fn walks_are_counted_by_the_entries_that_they_read() {
 }
 
 #[test]
-fn vmload_and_vmsave_take_the_guests_addresses_where_the_host_says_so() {
+fn virtual_vmload_and_vmsave_use_gpas() {
     const VIRTUALIZED: u64 = 0x0b8;
     const STAR: u64 = 0x600;
     let mut host = Host::new(Mode::Long, |a| {
@@ -315,7 +315,7 @@ fn vmload_and_vmsave_take_the_guests_addresses_where_the_host_says_so() {
 }
 
 #[test]
-fn init_ends_a_guests_run_and_what_the_host_had_found() {
+fn init_leaves_guest_mode_and_flushes_tlb() {
     let page = u32::try_from(PAGE).unwrap();
     let mut host = Host::with_bytes(Mode::Long, &[0xeb, 0xfe]);
     // The host reads the page before it enters its guest, and afterwards.
@@ -348,7 +348,7 @@ fn init_ends_a_guests_run_and_what_the_host_had_found() {
 }
 
 #[test]
-fn nested_tables_reach_as_far_as_physical_addresses() {
+fn npt_covers_physical_address_width() {
     const FAR: u64 = 1 << 51;
     let writes = |a: &mut CodeAssembler| {
         a.mov(dword_ptr(PAGE), 5).unwrap();

@@ -52,7 +52,7 @@ const CASES: [Case; 27] = [
 ];
 
 #[test]
-fn an_instruction_that_exits_does_nothing_and_is_told() {
+fn intercepted_instruction_exits_without_side_effects() {
     for translated in [None, Some(0)] {
         for Case(code, (field, bits), reason, qualification) in &CASES {
             // mov eax, 0x1234; mov ecx, 0x277; mov edx, 0x80
@@ -77,7 +77,7 @@ fn an_instruction_that_exits_does_nothing_and_is_told() {
 }
 
 #[test]
-fn a_host_is_told_where_an_operand_is() {
+fn exit_reports_operand_location() {
     // INVPCID RCX, [RAX+8]
     let mut host = Host::with_bytes(Mode::Long, &[0x66, 0x0f, 0x38, 0x82, 0x48, 8]);
     host.add(PROCESSOR, 1 << 9);
@@ -106,7 +106,7 @@ fn bitmaps_let_some_ports_and_msrs_pass() {
 }
 
 #[test]
-fn a_guest_sees_what_its_host_shows_of_control_registers() {
+fn guest_reads_control_register_shadows() {
     let mut host = Host::new(Mode::Long, |a| {
         a.mov(rbx, cr0).unwrap();
         a.mov(rdi, cr4).unwrap();
@@ -133,7 +133,7 @@ fn a_guest_sees_what_its_host_shows_of_control_registers() {
 }
 
 #[test]
-fn exceptions_and_interrupts_exit_if_the_host_wants_them() {
+fn exceptions_and_interrupts_exit_when_enabled() {
     // A page fault outside the mapped memory: error code 0, and its address.
     let mut host = Host::new(Mode::Long, |a| a.mov(rax, qword_ptr(0x40_0000)).unwrap());
     host.put(EXCEPTIONS, 1 << 14);
@@ -200,7 +200,7 @@ fn list(host: &mut Host, (address, count): (u64, u64), at: u64, register: [u64; 
 }
 
 #[test]
-fn a_failed_entry_loads_the_hosts_registers_as_any_exit_does() {
+fn failed_entry_loads_host_state() {
     let mut host = Host::with_bytes(Mode::Long, VMCALL);
     list(&mut host, (0x2008, 0x4010), LISTS, [LSTAR, 0x1234]);
     // Bit 1 must always be set in a guest's RFLAGS.
@@ -210,7 +210,7 @@ fn a_failed_entry_loads_the_hosts_registers_as_any_exit_does() {
 }
 
 #[test]
-fn an_entry_can_load_efer_by_its_list() {
+fn entry_msr_list_loads_efer() {
     const EFER: u64 = 0xc000_0080;
     let mut host = Host::new(Mode::Long, |a| {
         a.mov(ecx, 0xc000_0080u32).unwrap();

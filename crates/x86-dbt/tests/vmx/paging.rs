@@ -22,7 +22,7 @@ impl Host {
 }
 
 #[test]
-fn what_ept_does_not_permit_exits() {
+fn ept_violation_exits() {
     // mov eax, [PAGE]; mov [PAGE], eax; vmcall
     let visits = |a: &mut CodeAssembler| {
         a.mov(edi, u32::try_from(PAGE).unwrap()).unwrap();
@@ -92,7 +92,7 @@ fn translations_stay_until_the_host_flushes_them() {
 }
 
 #[test]
-fn ept_reaches_as_far_as_physical_addresses() {
+fn ept_covers_physical_address_width() {
     const FAR: u64 = 1 << 51;
     let writes = |a: &mut CodeAssembler| {
         a.mov(dword_ptr(PAGE), 5).unwrap();

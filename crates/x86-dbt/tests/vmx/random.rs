@@ -229,7 +229,7 @@ fn run(case: &Case, translate: Option<u32>, piece: u64, saves: bool) -> (End, u6
 }
 
 #[test]
-fn whoever_executes_a_nested_guest_it_does_the_same() {
+fn nested_guest_is_engine_independent() {
     let exits = Cell::new(0);
     let check = |case: Case| -> TestCaseResult {
         let (whole, count) = run(&case, None, u64::MAX, false);
@@ -255,7 +255,7 @@ fn whoever_executes_a_nested_guest_it_does_the_same() {
 }
 
 #[test]
-fn damaged_hosts_of_a_guest_are_refused_or_run() {
+fn corrupt_nested_state_is_rejected_or_runs() {
     let (refused, ran) = (Cell::new(0), Cell::new(0));
     let damaged = (case(), vec(damage(), 1..4), prop::option::of(0u32..3));
     for_a_while(&damaged, |(case, damages, translate)| {
