@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_encoded_is_decoded_once_it_is_whole() {
+    fn complete_frame_round_trips() {
         for wire in wires() {
             let mut bytes = Vec::new();
             encode(&wire, &mut bytes);
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_bit_of_the_body_is_found() {
+    fn bit_flip_in_body_is_detected() {
         for wire in wires() {
             let mut bytes = Vec::new();
             encode(&wire, &mut bytes);
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_frame_is_refused_before_it_is_there() {
+    fn oversized_frame_is_rejected_from_header() {
         assert_eq!(decode(&[101, 0, 0, 0], 100), Err(FrameError::Long(101)));
     }
 

@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_group_has_the_one_owner_whose_range_it_is_in() {
+    fn group_owner_matches_key_group_range() {
         for count in [1, 2, 7, 128, 1_000] {
             let groups = KeyGroups::new(count).unwrap();
             for tasks in 1..=20 {
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn there_are_1_to_32768() {
+    fn group_count_is_bounded() {
         assert_eq!(KeyGroups::new(0), None);
         assert_eq!(KeyGroups::new(KeyGroups::MAX + 1), None);
         let all = KeyGroups::new(KeyGroups::MAX).unwrap();

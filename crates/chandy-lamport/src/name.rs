@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_names_that_snapshots_give_are_theirs() {
+    fn parse_accepts_only_snapshot_file_names() {
         let task = |operator, subtask| Some(Named::Part(Task { operator, subtask }));
         assert_eq!(Named::parse("state-1.0-7.2"), task(1, 0));
         assert_eq!(Named::parse("state-1.0-7"), task(1, 0));

@@ -79,7 +79,7 @@ const TWO: [Protocol; 3] = [
 ];
 
 #[test]
-fn two_snapshots_at_once() {
+fn concurrent_snapshots() {
     for protocol in TWO {
         explored(protocol, CYCLE, |setup| {
             setup.hops = 1;

@@ -13,7 +13,7 @@ fn schedule(seed: u64) -> Schedule {
 }
 
 #[test]
-fn every_record_comes_out_once() {
+fn records_are_emitted_exactly_once() {
     let mut total = JobOutcome::default();
     for seed in 0..1_000 {
         let outcome = run_job(&schedule(seed), seed)

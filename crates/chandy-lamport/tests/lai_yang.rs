@@ -20,7 +20,7 @@ fn receive(process: &mut Process<u8>, colour: u64, message: u8) -> Result<(), St
 /// Seed 4468 of the simulator: the coordinator's request was slower than a message from after the
 /// next cut.
 #[test]
-fn a_cut_is_declined_once_something_from_after_a_later_one_was_received() {
+fn snapshot_is_declined_after_message_from_later_epoch() {
     let options = Options::new(Protocol::LaiYang);
     for by_marker in [false, true] {
         let mut process = Process::new(options.clone(), [Edge::Back], 0).unwrap();
@@ -46,7 +46,7 @@ fn a_cut_is_declined_once_something_from_after_a_later_one_was_received() {
 }
 
 #[test]
-fn a_message_from_before_the_cut_is_recorded_and_completes_it() {
+fn in_flight_message_is_recorded_and_completes_snapshot() {
     let options = Options::new(Protocol::LaiYang);
     let mut process = Process::new(options, [Edge::Back], 0).unwrap();
     let (id, marker) = (SnapshotId(1), Marker::Count(1));

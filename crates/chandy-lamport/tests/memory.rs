@@ -48,7 +48,7 @@ fn count(tree: &mut KeyedTree<u32, (u32, String)>, keys: impl Iterator<Item = u3
 }
 
 #[test]
-fn what_is_written_while_snapshots_wait_does_not_stay_in_memory() {
+fn writes_during_pending_snapshots_use_bounded_memory() {
     let folder = tempfile::tempdir().unwrap();
     let trees = Trees::open(folder.path(), CACHE).unwrap();
     let groups = KeyGroups::new(16).unwrap();

@@ -48,7 +48,7 @@ fn first_violation(mutation: Mutation) -> Option<(u64, Violation)> {
 }
 
 #[test]
-fn each_is_found() {
+fn each_planted_bug_is_detected() {
     for mutation in Mutation::OF_PROCESSES {
         let found = first_violation(mutation);
         println!("{mutation:?}: {found:?}");
@@ -58,21 +58,21 @@ fn each_is_found() {
 
 /// "What if the router does not wait for all barriers?" The checkpoints are inconsistent.
 #[test]
-fn a_router_that_does_not_wait_cuts_inconsistently() {
+fn unaligned_router_gives_inconsistent_cut() {
     let found = first_violation(Mutation::DoNotWait);
     assert!(matches!(found, Some((_, Violation::Inconsistent { .. }))));
 }
 
 /// "Can't wait for the barrier on all input streams": it never comes.
 #[test]
-fn waiting_for_a_back_edge_never_ends() {
+fn aligning_on_back_edge_deadlocks() {
     let found = first_violation(Mutation::WaitForBackEdges);
     assert!(matches!(found, Some((_, Violation::Unfinished(_)))));
 }
 
 /// "Store back edge channel messages": without them the checkpoint is inconsistent.
 #[test]
-fn a_cycle_without_its_back_edges_cuts_inconsistently() {
+fn unlogged_back_edges_give_inconsistent_cut() {
     let found = first_violation(Mutation::ForgetBackEdges);
     assert!(matches!(found, Some((_, Violation::Inconsistent { .. }))));
 }

@@ -64,7 +64,7 @@ fn every_protocol_cuts_consistently_and_restores() {
 }
 
 #[test]
-fn snapshots_begun_anywhere_at_once_are_consistent() {
+fn concurrently_initiated_snapshots_are_consistent() {
     for protocol in [Protocol::ChandyLamport, Protocol::Unaligned] {
         for seed in 0..500 {
             let mut random = Random::new(seed);
@@ -83,7 +83,7 @@ fn snapshots_begun_anywhere_at_once_are_consistent() {
 
 /// Chandy and Lamport's own assumption: without it their algorithm is wrong.
 #[test]
-fn chandy_lamport_needs_channels_in_order() {
+fn chandy_lamport_requires_fifo_channels() {
     let inconsistent = (0..100).any(|seed| {
         let setup = Setup {
             fifo: false,

@@ -106,7 +106,7 @@ proptest! {
     /// A snapshot has the state of its time, whatever changes while it is written: for one task or
     /// for three.
     #[test]
-    fn snapshots_are_the_state_of_their_time(changes in vec(change(), 0..600)) {
+    fn snapshots_capture_point_in_time_state(changes in vec(change(), 0..600)) {
         check(Pair::<u32>::new(), &changes);
         check(Pair::<Box<u32>>::new(), &changes);
     }
@@ -141,7 +141,7 @@ fn written(state: &mut Keyed<u64, u64>, since: Option<u32>) -> Vec<u8> {
 }
 
 #[test]
-fn an_increment_is_as_long_as_what_changed() {
+fn increment_size_is_proportional_to_changes() {
     let mut state = Keyed::new(groups(), 0..16);
     for key in 0..100_000u64 {
         state.change(&key, || 0u64, |count| *count += 1);
@@ -156,7 +156,7 @@ fn an_increment_is_as_long_as_what_changed() {
 }
 
 #[test]
-fn one_call_writes_a_little_however_large_the_state() {
+fn write_step_is_bounded_for_large_state() {
     let mut state = Keyed::new(groups(), 0..16);
     for key in 0..16_000u64 {
         state.insert(key, key);
@@ -168,7 +168,7 @@ fn one_call_writes_a_little_however_large_the_state() {
 }
 
 #[test]
-fn what_is_abandoned_is_not_written() {
+fn abandoned_snapshot_is_not_written() {
     let mut state = Keyed::new(groups(), 0..16);
     state.insert(1u64, 1u64);
     let first = state.snapshot(None);
@@ -183,7 +183,7 @@ fn what_is_abandoned_is_not_written() {
 
 /// A key that takes no bytes is the only one of its type, and can be removed repeatedly.
 #[test]
-fn a_key_without_bytes_comes_and_goes() {
+fn zero_sized_key_can_be_inserted_and_removed() {
     let groups = KeyGroups::new(1).expect("allowed");
     let mut state: Keyed<(), u64> = Keyed::new(groups, 0..1);
     for value in 0..20 {

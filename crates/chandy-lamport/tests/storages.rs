@@ -15,7 +15,7 @@ mod objects {
     use object_store::memory::InMemory;
 
     #[test]
-    fn object_stores_keep_the_same_promises() {
+    fn object_stores_satisfy_storage_contract() {
         for check in [
             super::what_is_put_is_read_until_it_is_deleted,
             super::files_of_others_stay,
@@ -150,7 +150,7 @@ fn what_is_damaged_is_passed_over<S: Storage<Error: Debug>>(storage: &mut S) {
 }
 
 #[test]
-fn a_folder_keeps_its_promises() {
+fn directory_satisfies_storage_contract() {
     for check in [
         what_is_put_is_read_until_it_is_deleted,
         files_of_others_stay,
@@ -165,7 +165,7 @@ fn a_folder_keeps_its_promises() {
 }
 
 #[test]
-fn a_folder_that_is_gone_is_an_error_and_no_empty_storage() {
+fn missing_directory_is_an_error() {
     let folder = tempfile::tempdir().unwrap();
     let storage = Directory::open(&folder.path().join("gone")).unwrap();
     fs::remove_dir(folder.path().join("gone")).unwrap();

@@ -77,7 +77,7 @@ fn check(trees: &Trees, changes: Vec<Change>) -> Result<(), TestCaseError> {
 }
 
 #[test]
-fn snapshots_are_the_state_of_their_time() {
+fn snapshots_capture_point_in_time_state() {
     let folder = tempfile::tempdir().unwrap();
     let trees = Trees::open(folder.path(), 1 << 20).unwrap();
     let config = ProptestConfig::with_cases(12);
@@ -86,7 +86,7 @@ fn snapshots_are_the_state_of_their_time() {
 }
 
 #[test]
-fn an_increment_is_as_long_as_what_changed_and_needs_no_owner() {
+fn increment_is_small_and_readable_without_its_tree() {
     let folder = tempfile::tempdir().unwrap();
     let trees = Trees::open(folder.path(), 1 << 20).unwrap();
     let mut tree = KeyedTree::new(&trees, groups(), 0..16).unwrap();
@@ -107,7 +107,7 @@ fn an_increment_is_as_long_as_what_changed_and_needs_no_owner() {
 
 /// Some of the old values are then saved, and the rest must be searched.
 #[test]
-fn an_increment_is_of_its_time_however_much_changes_before_it_is_read() {
+fn increment_is_isolated_from_later_changes() {
     let folder = tempfile::tempdir().unwrap();
     let trees = Trees::open(folder.path(), 1 << 20).unwrap();
     let mut tree = KeyedTree::new(&trees, groups(), 0..16).unwrap();
@@ -191,7 +191,7 @@ fn large_files_of_trees_and_of_tables_load_into_trees() {
 }
 
 #[test]
-fn a_folder_has_one_owner_and_begins_empty() {
+fn directory_is_locked_while_open() {
     let folder = tempfile::tempdir().unwrap();
     let trees = Trees::open(folder.path(), 1 << 20).unwrap();
     assert!(matches!(
@@ -203,7 +203,7 @@ fn a_folder_has_one_owner_and_begins_empty() {
 }
 
 #[test]
-fn files_of_a_snapshot_keep_the_folder() {
+fn snapshot_files_keep_directory_alive() {
     let folder = tempfile::tempdir().unwrap();
     let trees = Trees::open(folder.path(), 1 << 20).unwrap();
     let mut tree = KeyedTree::new(&trees, groups(), 0..16).unwrap();
@@ -227,7 +227,7 @@ fn files_of_a_snapshot_keep_the_folder() {
 }
 
 #[test]
-fn what_others_have_in_the_folder_stays() {
+fn foreign_files_in_directory_are_kept() {
     let folder = tempfile::tempdir().unwrap();
     let theirs = ["trees/photo", "lock", "data"].map(|name| folder.path().join(name));
     fs::create_dir(folder.path().join("trees")).unwrap();

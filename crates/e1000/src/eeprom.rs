@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn both_ways_of_reading_agree_and_the_checksum_is_right() {
+    fn both_read_methods_agree_and_checksum_is_valid() {
         let mut eeprom = EepromState::new(MAC);
         let mut sum = 0_u16;
         for address in 0..64 {
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pins_are_granted_when_asked_for() {
+    fn access_request_is_granted() {
         let mut eeprom = EepromState::new(MAC);
         assert_eq!(eeprom.read_eecd() & GNT, 0);
         eeprom.write_eecd(REQ);

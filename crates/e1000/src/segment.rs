@@ -175,7 +175,7 @@ mod tests {
 
     /// RFC 1071, section 3: the example's sum is 0xddf2.
     #[test]
-    fn the_sum_is_that_of_rfc_1071() {
+    fn checksum_matches_rfc1071() {
         assert_eq!(
             sum(&[0x00, 0x01, 0xf2, 0x03, 0xf4, 0xf5, 0xf6, 0xf7]),
             0xddf2
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn checksums_that_do_not_lie_in_the_frame_are_left_out() {
+    fn out_of_frame_checksum_is_skipped() {
         for context in [
             Context {
                 transport_start: 200,

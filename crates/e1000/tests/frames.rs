@@ -9,7 +9,7 @@ use e1000::{Compat, RxOutcome};
 use proptest::prelude::*;
 
 #[test]
-fn a_legacy_frame_goes_out_and_its_descriptor_is_done() {
+fn legacy_transmit_sets_descriptor_done() {
     let mut machine = Machine::new(Compat::Datasheet);
     let buffer = machine.place(&frame(100));
     let sent = machine.send(&[legacy(buffer, 100, EOP | IFCS | RS)]);
@@ -21,7 +21,7 @@ fn a_legacy_frame_goes_out_and_its_descriptor_is_done() {
 }
 
 #[test]
-fn a_frame_may_lie_in_pieces() {
+fn transmit_gathers_multiple_descriptors() {
     let mut machine = Machine::new(Compat::Datasheet);
     let buffer = machine.place(&frame(100));
     let sent = machine.send(&[
@@ -94,7 +94,7 @@ fn assert_checksums(segment: &[u8]) {
 }
 
 #[test]
-fn checksums_are_inserted_where_the_context_says() {
+fn checksum_offload_uses_context_offsets() {
     let mut machine = Machine::new(Compat::Datasheet);
     let mut bytes = packet(101);
     let length = u16::try_from(bytes.len() - 14).unwrap();
@@ -117,7 +117,7 @@ proptest! {
 
     /// Segments contain the payload in order, with valid headers.
     #[test]
-    fn segments_are_whole_packets(payload in 1..20_000_usize, segment in 88..9_000_u16) {
+    fn tso_emits_complete_packets(payload in 1..20_000_usize, segment in 88..9_000_u16) {
         let mut machine = Machine::new(Compat::Datasheet);
         let bytes = packet(payload);
         let buffer = machine.place(&bytes);
@@ -162,7 +162,7 @@ fn a_short_last_segment_is_padded() {
 
 /// Measured with QEMU 7.2: 3000 bytes in segments of 1000 make 1054, 1054, 1054 and 54.
 #[test]
-fn qemu_sends_headers_alone_after_an_even_division() {
+fn qemu_compat_sends_header_only_last_segment() {
     for (compat, lengths) in [
         (Compat::Qemu, &[1054, 1054, 1054, 54][..]),
         (Compat::Datasheet, &[1054, 1054, 1054][..]),
@@ -204,7 +204,7 @@ fn a_broadcast_arrives_in_memory() {
 }
 
 #[test]
-fn with_secrc_off_the_check_sequence_is_in_the_length() {
+fn length_includes_fcs_without_secrc() {
     let mut machine = Machine::new(Compat::Datasheet);
     machine.set(RCTL, RCTL_EN | RCTL_BAM);
     machine.receive(&frame(100));
@@ -221,7 +221,7 @@ fn short_frames_are_padded() {
 
 /// On the network it had 60 bytes including its tag.
 #[test]
-fn a_short_tagged_frame_is_padded_before_its_tag_goes() {
+fn short_frame_is_padded_before_vlan_strip() {
     let mut machine = Machine::new(Compat::Datasheet);
     let control = machine.get(CTRL);
     machine.set(CTRL, control | CTRL_VME);
@@ -245,7 +245,7 @@ fn a_frame_may_fill_several_buffers() {
 }
 
 #[test]
-fn few_descriptors_are_told_of() {
+fn low_descriptor_threshold_interrupts() {
     let mut machine = Machine::new(Compat::Datasheet);
     for round in 0..7 {
         machine.receive(&frame(60));
@@ -260,7 +260,7 @@ fn few_descriptors_are_told_of() {
 
 /// Which destinations pass, depending on the bits of RCTL.
 #[test]
-fn the_address_filters_let_through_what_they_should() {
+fn address_filters_accept_matching_frames() {
     let multicast = [0x01, 0x00, 0x5e, 0x00, 0x00, 0xfb];
     let other = [0x52, 0x54, 0x00, 0x99, 0x99, 0x99];
     let cases = [
@@ -287,7 +287,7 @@ fn the_address_filters_let_through_what_they_should() {
 
 /// 13.5.1: bits 47:36, 46:35, 45:34 or 43:32 of the address, whose last bytes are 9A-BC here.
 #[test]
-fn the_multicast_hash_takes_the_bits_that_mo_says() {
+fn multicast_hash_uses_mo_bits() {
     for (offset, bit) in [(0, 0xbc9_u32), (1, 0x793), (2, 0xf26), (3, 0xc9a)] {
         let mut bytes = frame(60);
         bytes[..6].copy_from_slice(&[0x13, 0x34, 0x56, 0x78, 0x9a, 0xbc]);
@@ -341,7 +341,7 @@ fn frames_loop_back_through_mac_and_phy() {
 }
 
 #[test]
-fn a_ring_goes_around() {
+fn ring_wraps_around() {
     let mut machine = Machine::new(Compat::Datasheet);
     for round in 0..100_u64 {
         let mut bytes = frame(64);
@@ -392,7 +392,7 @@ fn checks_of(frame: &[u8], compat: Compat, control: u32) -> (u8, u8) {
 }
 
 #[test]
-fn checksums_of_received_frames_are_told_as_rxcsum_asks() {
+fn receive_checksum_status_follows_rxcsum() {
     const IXSM: u8 = 1 << 2;
     const TCPCS: u8 = 1 << 5;
     const IPCS: u8 = 1 << 6;

@@ -8,7 +8,7 @@ use e1000::vm_memory::{Bytes, GuestAddress};
 use e1000::{Compat, E1000, PACKET_MAX, RxOutcome};
 
 #[test]
-fn e1_descriptors_of_nonsense_end_after_a_lap() {
+fn e1_garbage_descriptors_stop_after_one_pass() {
     let mut machine = Machine::new(Compat::Datasheet);
     for slot in 0..u64::from(RING) {
         let at = GuestAddress(TX_RING + 16 * slot);
@@ -19,7 +19,7 @@ fn e1_descriptors_of_nonsense_end_after_a_lap() {
 }
 
 #[test]
-fn e2_a_tail_outside_the_ring_is_one_lap() {
+fn e2_out_of_range_tail_stops_after_one_pass() {
     let mut machine = Machine::new(Compat::Datasheet);
     let buffer = machine.place(&frame(60));
     for slot in 0..u64::from(RING) {
@@ -64,7 +64,7 @@ fn e3_a_ring_of_no_length_is_empty() {
 
 /// Segmentation with contradictory fields sends nothing, or a limited number of frames.
 #[test]
-fn e4_segmentation_that_makes_no_sense_sends_nothing() {
+fn e4_invalid_tso_context_sends_nothing() {
     // Header length, segment size, packet length.
     for (header, segment, length) in [(54, 0, 1000), (0, 100, 1000), (200, 100, 100), (255, 1, 0)] {
         let mut machine = Machine::new(Compat::Datasheet);
@@ -119,7 +119,7 @@ fn e5_checksums_outside_the_frame_are_left_out() {
 }
 
 #[test]
-fn e6_a_packet_without_end_is_dropped() {
+fn e6_packet_without_eop_is_dropped() {
     let mut machine = Machine::new(Compat::Datasheet);
     let buffer = machine.place(&frame(0x1_0000));
     let sent = machine.send(&[
@@ -147,7 +147,7 @@ fn e7_no_frame_is_empty_or_shorter_than_the_wire_allows() {
 
 /// DMA can only access memory, so no descriptor can write a register; and loopback uses a queue.
 #[test]
-fn e8_loopback_into_its_own_rings_ends() {
+fn e8_loopback_into_own_rings_terminates() {
     let mut machine = Machine::new(Compat::Datasheet);
     machine.set(
         RCTL,
@@ -247,7 +247,7 @@ fn e12_a_reset_stops_the_timers_that_run() {
 }
 
 #[test]
-fn e12_states_that_no_adapter_was_in_are_refused() {
+fn e12_restore_rejects_invalid_state() {
     let state = Machine::new(Compat::Datasheet).nic.state();
     let field = |change: &dyn Fn(&mut e1000::E1000State)| {
         let mut state = state.clone();
@@ -278,7 +278,7 @@ fn e12_states_that_no_adapter_was_in_are_refused() {
 
 /// Registers have 32 bits. The effect of other accesses is documented at `E1000::read` and `write`.
 #[test]
-fn e13_accesses_of_other_sizes_are_total() {
+fn e13_all_access_sizes_are_handled() {
     let mut machine = Machine::new(Compat::Datasheet);
     machine.set(FCAL, 0x1122_3344);
     machine.set(FCAH, 0x7788);

@@ -397,7 +397,7 @@ impl Pair {
 
 #[test]
 #[ignore = "system test"]
-fn ten_thousand_steps_like_qemu() {
+fn random_steps_match_qemu() {
     let steps = std::env::var("E1000_STEPS").ok();
     let steps = steps.and_then(|steps| steps.parse().ok()).unwrap_or(10_000);
     test_support::require!(program "qemu-system-x86_64");

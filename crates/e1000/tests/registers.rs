@@ -66,7 +66,7 @@ fn every_register_has_its_reset_value_and_its_writable_bits() {
 }
 
 #[test]
-fn qemu_s_reset_values_are_those_measured() {
+fn qemu_compat_reset_values_match_measurements() {
     let mut machine = Machine::new(Compat::Qemu);
     assert_eq!(machine.get(CTRL), 0x0014_0240);
     assert_eq!(machine.get(STATUS), 0x8008_0783);
@@ -90,7 +90,7 @@ fn icr_is_cleared_by_reading_and_masks_are_set_and_cleared() {
 }
 
 #[test]
-fn a_page_that_is_read_as_memory_costs_no_exits_and_clears_nothing() {
+fn mapped_register_page_avoids_exits_and_read_clear() {
     let mut machine = Machine::new(Compat::Datasheet);
     machine.nic.set_readable_page(true);
     machine.set(IMS, ICR_LSC);
@@ -208,7 +208,7 @@ fn negotiation_takes_time_and_ends_with_lsc() {
 }
 
 #[test]
-fn a_cable_that_comes_or_goes_during_a_negotiation_counts_when_it_ends() {
+fn link_change_applies_after_autonegotiation() {
     for cable in [true, false] {
         let mut machine = Machine::new(Compat::Datasheet);
         mdic(&mut machine, WRITE_PHY | 0x1340);
@@ -222,7 +222,7 @@ fn a_cable_that_comes_or_goes_during_a_negotiation_counts_when_it_ends() {
 }
 
 #[test]
-fn a_reset_phy_knows_its_partner() {
+fn phy_reset_renegotiates_with_link_partner() {
     let mut machine = Machine::new(Compat::Datasheet);
     let partner = |machine: &mut Machine| {
         let abilities = mdic(machine, READ_PHY | 5 << 16) & 0xffff;
@@ -287,7 +287,7 @@ fn the_self_test_of_linux_passes() {
 }
 
 #[test]
-fn a_cable_that_is_pulled_takes_the_link_down() {
+fn unplugging_takes_link_down() {
     let mut machine = Machine::new(Compat::Datasheet);
     machine.nic.set_cable(false);
     assert_eq!(machine.get(STATUS) & STATUS_LU, 0);
@@ -309,7 +309,7 @@ fn the_io_ports_reach_the_registers() {
 }
 
 #[test]
-fn it_sits_on_the_buses_of_vm_device() {
+fn works_on_vm_device_buses() {
     use std::sync::{Arc, Mutex};
     use vm_device::bus::{MmioAddress, MmioRange, PioAddress, PioRange};
     use vm_device::device_manager::{IoManager, MmioManager, PioManager};
@@ -350,7 +350,7 @@ fn exits_are_counted_by_register() {
 }
 
 #[test]
-fn a_saved_adapter_goes_on() {
+fn restored_nic_resumes() {
     let mut machine = Machine::new(Compat::Datasheet);
     machine.set(RDTR, 10);
     machine.set(IMS, ICR_RXT0);

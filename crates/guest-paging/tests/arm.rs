@@ -201,7 +201,7 @@ fn run(seed: u64) -> u32 {
 
 proptest! {
     #[test]
-    fn the_walk_is_the_model(seed: u64) {
+    fn walk_matches_model(seed: u64) {
         run(seed);
     }
 }
@@ -213,7 +213,7 @@ fn random_tables_map_pages_too() {
 }
 
 #[test]
-fn sixteen_concatenated_tables_stand_for_a_level() {
+fn concatenated_tables_replace_one_level() {
     let memory = GuestMemoryMmap::<()>::from_ranges(&[(GuestAddress(0), 0x4_0000)]).unwrap();
     // 43 bits with 4 KiB granules: three levels, with 16 tables from 0x1_0000 on. Uses the last
     // entry of the last one.

@@ -80,7 +80,7 @@ fn from_scratch(
 
 proptest! {
     #[test]
-    fn what_is_composed_is_what_two_walks_give(seed: u64, flags: [bool; 2]) {
+    fn composed_tables_match_two_walks(seed: u64, flags: [bool; 2]) {
         let mut random = Random(seed);
         let memory = random_memory(&mut random);
         let pinned = PinnedMemory::new(&memory).unwrap();
@@ -186,7 +186,7 @@ fn random_npt_memory(random: &mut Random) -> GuestMemoryMmap {
 
 proptest! {
     #[test]
-    fn composed_npt_is_what_two_walks_give(seed: u64) {
+    fn composed_npt_matches_two_walks(seed: u64) {
         composed_npt(seed)?;
     }
 }
@@ -249,7 +249,7 @@ fn hardware_walk(
 }
 
 #[test]
-fn a_write_to_a_clean_page_is_seen_by_both_dirty_flags() {
+fn write_sets_both_dirty_flags() {
     let memory = GuestMemoryMmap::<()>::from_ranges(&[(GuestAddress(0), 0x2_0000)]).unwrap();
     for (at, entry) in [
         // EPT1-2 from 0x1000, and EPT0-1 from 0x8000, which maps all tables to themselves.
@@ -303,7 +303,7 @@ fn a_write_to_a_clean_page_is_seen_by_both_dirty_flags() {
 }
 
 #[test]
-fn a_traced_page_stops_what_its_trace_says() {
+fn traced_page_traps_selected_accesses() {
     let memory = GuestMemoryMmap::<()>::from_ranges(&[(GuestAddress(0), 0x2_0000)]).unwrap();
     for (at, entry) in [(0x8000, 0x9007), (0x9000, 0xa007), (0xa000, 0xb7_u64)] {
         memory.write_obj(entry, GuestAddress(at)).unwrap();
@@ -332,7 +332,7 @@ fn a_traced_page_stops_what_its_trace_says() {
 }
 
 #[test]
-fn the_hardware_runs_what_level_1_wants_and_returns_to_level_0() {
+fn control_blocks_compose_and_reflect_exits() {
     let own = ControlBlock {
         guest_state: [1; 8],
         host_state: [2; 8],
@@ -366,7 +366,7 @@ fn the_hardware_runs_what_level_1_wants_and_returns_to_level_0() {
 }
 
 #[test]
-fn a_block_in_memory_makes_13_exits_2() {
+fn vmcs_shadowing_reduces_exits() {
     // With CPUID, 13 exits become 2 if the block is in memory.
     let operations = [Operation::Field; 11];
     let exits = |shadowing| {

@@ -38,7 +38,7 @@ fn laid_out(memory: &GuestMemoryMmap) {
 }
 
 #[test]
-fn a_root_types_all_that_it_reaches() {
+fn loading_root_types_reachable_frames() {
     let memory = memory();
     laid_out(&memory);
     let pinned = PinnedMemory::new(&memory).unwrap();
@@ -56,7 +56,7 @@ fn a_root_types_all_that_it_reaches() {
 }
 
 #[test]
-fn what_the_guest_must_not_have_is_refused() {
+fn forbidden_mappings_are_rejected() {
     let memory = memory();
     laid_out(&memory);
     let pinned = PinnedMemory::new(&memory).unwrap();
@@ -95,7 +95,7 @@ fn what_the_guest_must_not_have_is_refused() {
 }
 
 #[test]
-fn a_refused_validation_leaves_nothing_behind() {
+fn failed_validation_rolls_back() {
     let memory = memory();
     laid_out(&memory);
     // The very last entry is invalid.
@@ -131,7 +131,7 @@ fn a_frame_changes_its_type_only_after_a_flush() {
 }
 
 #[test]
-fn an_entry_written_after_its_back_is_found() {
+fn check_detects_unvalidated_entry_write() {
     let memory = memory();
     laid_out(&memory);
     let pinned = PinnedMemory::new(&memory).unwrap();
@@ -155,7 +155,7 @@ fn random_entry(random: &mut Random) -> u64 {
 
 proptest! {
     #[test]
-    fn types_and_counts_are_those_of_the_tables(seed: u64) {
+    fn frame_types_and_counts_match_tables(seed: u64) {
         let mut random = Random(seed);
         let memory = memory();
         laid_out(&memory);

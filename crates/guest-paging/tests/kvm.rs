@@ -93,7 +93,7 @@ const ARENAS: u32 = 400;
 const ADDRESSES: u32 = 50;
 
 #[test]
-fn kvm_translates_four_levels_alike_with_its_own_maxphyaddr() {
+fn kvm_matches_four_level_walk_with_native_maxphyaddr() {
     let Some(agreed) = compare(None, 0x6b76_6d01) else {
         return;
     };
@@ -101,7 +101,7 @@ fn kvm_translates_four_levels_alike_with_its_own_maxphyaddr() {
 }
 
 #[test]
-fn kvm_translates_four_levels_alike_with_maxphyaddr_40() {
+fn kvm_matches_four_level_walk_with_maxphyaddr40() {
     let Some(agreed) = compare(Some(40), 0x6b76_6d02) else {
         return;
     };

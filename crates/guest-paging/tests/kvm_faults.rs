@@ -347,7 +347,7 @@ const ARENAS: u32 = 100;
 const ACCESSES: u32 = 60;
 
 #[test]
-fn kvm_guests_meet_the_page_faults_that_the_walk_predicts() {
+fn kvm_page_faults_match_walk() {
     let mut random = Random(0x6b76_6d03);
     let mut agreed = Agreed::default();
     for _ in 0..ARENAS {

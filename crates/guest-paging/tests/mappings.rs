@@ -91,7 +91,7 @@ fn pages_of_all_sizes_are_found_in_both_halves() {
 }
 
 #[test]
-fn the_list_is_that_of_a_walk_to_each_page() {
+fn mapping_list_matches_per_page_walks() {
     // 32-bit paging: a page of 4 MiB, and a table with every seventh entry present.
     let memory = GuestMemoryMmap::<()>::from_ranges(&[(GuestAddress(0), 0x1_0000)]).unwrap();
     memory

@@ -160,7 +160,7 @@ fn compare(seed: u64) -> Result<[usize; 4], TestCaseError> {
 
 proptest! {
     #[test]
-    fn merged_tables_lead_where_three_dimensions_do(seed: u64) {
+    fn merged_tables_match_three_dimensional_walk(seed: u64) {
         compare(seed)?;
     }
 }

@@ -222,7 +222,7 @@ const ALL_PERMITTED: Qualification = Qualification::READABLE
 const FINAL: Qualification = Qualification::LINEAR.union(Qualification::TRANSLATED);
 
 #[test]
-fn a_page_that_is_absent_in_ept_is_a_violation_of_the_access_proper() {
+fn absent_ept_page_faults_on_final_access() {
     let machine = Machine::new(4, &[4]);
     let ept = machine.ept(0, 0);
     machine.change(machine.ept_entry(PAGE_GPA, 1), |_| 0);
@@ -237,7 +237,7 @@ fn a_page_that_is_absent_in_ept_is_a_violation_of_the_access_proper() {
 }
 
 #[test]
-fn rights_reported_are_those_of_all_levels_together() {
+fn permissions_combine_across_levels() {
     let machine = Machine::new(4, &[4]);
     let ept = machine.ept(0, 0);
     machine.change(machine.ept_entry(PAGE_GPA, 3), |entry| entry & !4);
@@ -249,7 +249,7 @@ fn rights_reported_are_those_of_all_levels_together() {
 }
 
 #[test]
-fn a_guest_table_is_read_and_its_update_is_a_write() {
+fn guest_table_update_counts_as_write() {
     let machine = Machine::new(4, &[4]);
     // The guest's PML4 is in its page 0, which EPT makes read-only.
     machine.change(machine.ept_entry(0, 1), |entry| entry & !2);
@@ -322,7 +322,7 @@ fn execute_only_pages_are_fetched_and_not_read() {
 }
 
 #[test]
-fn mode_based_execute_control_asks_bit_10_for_user_addresses() {
+fn mode_based_execute_uses_user_execute_bit() {
     let machine = Machine::new(4, &[4]);
     let ept = ept::Context::new(
         &ept::Capabilities {
@@ -393,7 +393,7 @@ fn probing_stages_write_nothing() {
 }
 
 #[test]
-fn the_guests_fault_is_that_of_dimension_0() {
+fn guest_fault_reports_dimension_zero() {
     let machine = Machine::new(4, &[4]);
     machine.change(machine.guest_entry(1), |entry| entry & !2);
     let failed = machine.over_ept(&machine.ept(0, 0), WRITE).unwrap_err();
@@ -432,7 +432,7 @@ fn faults_of_a_lower_stage_carry_its_dimension() {
 }
 
 #[test]
-fn an_address_beyond_the_structures_is_a_violation() {
+fn out_of_range_gpa_is_ept_violation() {
     let machine = Machine::new(4, &[4]);
     machine.change(machine.guest_entry(1), |_| 1 << 48 >> 4 | 0x67);
     let ept = machine.ept(0, 0);
@@ -509,7 +509,7 @@ fn npt_failure(
 }
 
 #[test]
-fn nested_page_faults_say_where_they_were_met() {
+fn nested_page_faults_report_walk_stage() {
     let final_fault = npt_failure(1, PAGE_GPA, READ, |_| 0);
     assert_eq!(final_fault.exit_info_2, Gpa(PAGE_GPA + 0x789));
     let expected = ExitInfo1::USER | ExitInfo1::FINAL_ADDRESS;

@@ -142,7 +142,7 @@ fn protection_keys_under_every_control_bit() {
 
 /// P, A, D, G, PS and reserved bits of an upper and the leaf entry.
 #[test]
-fn flags_of_two_entries() {
+fn accessed_and_dirty_flags_of_two_entries() {
     let mut tables = Tables::new();
     for case in 0..1 << 10 {
         tables.entries[2].1 = 0x6 | spread(case, &[0, 5, 7, 41]);
@@ -163,7 +163,7 @@ fn flags_of_two_entries() {
 
 /// The bits that may be set in an entry of each level, for each vendor, MAXPHYADDR and NXE.
 #[test]
-fn each_single_bit_of_each_entry() {
+fn every_entry_bit_is_checked() {
     let mut tables = Tables::new();
     let (sound, read) = (tables.entries, Access::ALL[0]);
     for level in 0..4 {
@@ -193,7 +193,7 @@ fn each_single_bit_of_each_entry() {
 
 /// Checking a cached translation gives the same result as a walk.
 #[test]
-fn a_kept_translation_permits_what_a_walk_does() {
+fn cached_translation_permissions_match_walk() {
     use guest_paging::x86::{AccessKind, Context, Privilege, walk};
     let mut tables = Tables::new();
     for case in 0..1 << 4 {

@@ -46,13 +46,13 @@ fn run(config: Config, mode: Mode, seed: u64, steps: u32) -> World {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
     #[test]
-    fn a_shadow_grants_what_the_guest_does_and_no_more(config in config(), mode in mode(), seed: u64) {
+    fn shadow_permissions_never_exceed_guest(config in config(), mode in mode(), seed: u64) {
         run(config, mode, seed, 200);
     }
 }
 
 #[test]
-fn a_long_run_meets_everything() {
+fn random_run_covers_all_events() {
     for mode in Mode::ALL {
         meets_everything(mode);
     }

@@ -301,7 +301,7 @@ fn run(size: TlbSize, broken: Option<u64>, seed: u64) -> Result<u32, String> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
     #[test]
-    fn what_is_cached_may_be_stale(seed: u64, ways in 0..4_usize, structure_entries in 0..4_usize) {
+    fn cached_translations_may_be_stale(seed: u64, ways in 0..4_usize, structure_entries in 0..4_usize) {
         let size = TlbSize { sets: 4, ways, structure_entries };
         prop_assert!(run(size, None, seed).is_ok());
     }
@@ -318,7 +318,7 @@ fn a_model_that_ignores_an_invalidation_is_found() {
 }
 
 #[test]
-fn references_fall_from_four_to_one_to_none() {
+fn caches_reduce_walk_references() {
     let mut world = World::new(SMALL, None);
     let mut seen: Vec<Reference> = Vec::new();
     let mut references = |gva: u64, world: &mut World| {
@@ -388,7 +388,7 @@ fn all_but(gone: impl Fn(&(u16, u16, &'static str)) -> bool) -> Vec<(u16, u16, &
 }
 
 #[test]
-fn each_instruction_invalidates_what_the_manual_says() {
+fn invalidation_scope_matches_sdm() {
     assert_eq!(left_after(|_| {}), ALL);
     // MOV to CR3: SDM 4.10.4.1.
     let tagged = tag(1);
@@ -456,7 +456,7 @@ fn a_write_walks_again_until_the_page_is_dirty() {
 }
 
 #[test]
-fn a_cached_stage_spares_most_of_the_24_references() {
+fn stage_cache_avoids_most_nested_references() {
     let memory = GuestMemoryMmap::<()>::from_ranges(&[(GuestAddress(0), 0x10_0000)]).unwrap();
     let mut pages = Pages {
         memory: &memory,

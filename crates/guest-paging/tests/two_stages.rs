@@ -211,7 +211,7 @@ const SECOND_STAGE: u64 = 3;
 proptest! {
     #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
     #[test]
-    fn arm_stages_compose_as_walks_from_scratch(seed: u64) {
+    fn arm_stages_match_independent_walks(seed: u64) {
         let mut random = Random(seed);
         let words = words(&mut random, descriptor, STAGE_2);
         let pan = random.next() & 1 != 0;
@@ -227,7 +227,7 @@ proptest! {
     }
 
     #[test]
-    fn vtd_stages_compose_as_walks_from_scratch(seed: u64) {
+    fn vtd_stages_match_independent_walks(seed: u64) {
         let mut random = Random(seed);
         let words = words(&mut random, first_stage_entry, SECOND_STAGE);
         let (upper, lower) = vtd_stages(random.next() & 1 != 0);
@@ -347,7 +347,7 @@ fn four_levels_over_four_make_24_references() {
 }
 
 #[test]
-fn a_fault_of_stage_2_says_whose_it_is() {
+fn stage2_fault_identifies_its_origin() {
     let memory = memory();
     identity(&memory, 0, 3, 0x443);
     identity(&memory, LOWER, 3, 0x4c3);

@@ -110,7 +110,7 @@ fn memory(words: &[u64]) -> GuestMemoryMmap {
 
 proptest! {
     #[test]
-    fn the_walk_is_the_model(
+    fn walk_matches_model(
         seed: u64,
         haw in 36..=52_u8,
         features: [bool; 4],
@@ -146,7 +146,7 @@ proptest! {
 }
 
 #[test]
-fn it_is_a_stage_like_any_other() {
+fn second_stage_works_as_generic_stage() {
     let mut words = vec![0; 8 * 512];
     for (word, entry) in [(512, 0x2003), (1024, 0x3003), (1536, 0x7001)] {
         words[word] = entry;

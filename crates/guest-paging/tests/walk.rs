@@ -92,7 +92,7 @@ const FOUR_LEVELS: [(u64, u64); 4] = [
 ];
 
 #[test]
-fn a_first_write_loads_and_marks_level_by_level() {
+fn first_write_sets_accessed_and_dirty_bits() {
     let memory = memory(&FOUR_LEVELS);
     let context = Context::new(&PROCESSOR, &LONG);
     let pinned = PinnedMemory::new(&memory).unwrap();
@@ -134,7 +134,7 @@ fn a_second_write_only_loads() {
 }
 
 #[test]
-fn a_translation_tells_what_a_tlb_keeps() {
+fn translation_reports_tlb_attributes() {
     let mut entries = FOUR_LEVELS;
     entries[3].1 = 0x5000 | 0x101 | 7 << 59 | 1 << 63;
     let memory = memory(&entries);
@@ -184,7 +184,7 @@ fn a_denied_leaf_is_not_marked() {
 }
 
 #[test]
-fn a_probe_writes_nothing_and_tells_of_the_dirty_flag() {
+fn probe_reports_dirty_flag_without_writing() {
     let memory = memory(&FOUR_LEVELS);
     let context = Context::new(&PROCESSOR, &LONG);
     let pinned = PinnedMemory::new(&memory).unwrap();
@@ -199,7 +199,7 @@ fn a_probe_writes_nothing_and_tells_of_the_dirty_flag() {
 }
 
 #[test]
-fn an_entry_that_references_itself_is_every_level() {
+fn recursive_entry_serves_every_level() {
     let memory = memory(&[(0x1000, 0x1003)]);
     let translation = walk(&memory, &LONG, 0x10, WRITE).unwrap();
     assert_eq!(translation.gpa, Gpa(0x1010));
@@ -343,7 +343,7 @@ fn latched_pdptes_outlive_their_memory() {
 }
 
 #[test]
-fn a_pdpte_is_neither_marked_nor_does_it_deny() {
+fn pdpte_has_no_accessed_or_permission_bits() {
     let memory = memory(&[(0x1000, 0x2001), (0x2000, 0x3007), (0x3000, 0x5007)]);
     walk(&memory, &PAE, 0x123, USER_WRITE).unwrap();
     assert_eq!(
@@ -381,7 +381,7 @@ fn loading_a_pdpte_refuses_reserved_bits_unless_it_is_absent() {
 }
 
 #[test]
-fn setters_follow_what_guests_change_often() {
+fn context_setters_affect_next_walk() {
     let mut entries = FOUR_LEVELS.to_vec();
     entries.extend([(0x6000, 0x2007)]);
     entries[3].1 |= 3 << 59;
@@ -458,7 +458,7 @@ fn race(memory: &GuestMemoryMmap, access: Access, rival: impl FnMut(Gpa)) -> (Wa
 }
 
 #[test]
-fn losing_to_another_walk_costs_one_restart() {
+fn lost_update_race_restarts_once() {
     let memory = memory(&FOUR_LEVELS);
     let (walked, loads) = race(&memory, WRITE, |at| {
         if at == Gpa(0x4000) {
@@ -471,7 +471,7 @@ fn losing_to_another_walk_costs_one_restart() {
 }
 
 #[test]
-fn a_page_unmapped_meanwhile_faults_and_stays_unmarked() {
+fn concurrent_unmap_faults_without_marking() {
     let memory = memory(&FOUR_LEVELS);
     let (walked, _) = race(&memory, WRITE, |at| {
         if at == Gpa(0x4000) {
@@ -483,7 +483,7 @@ fn a_page_unmapped_meanwhile_faults_and_stays_unmarked() {
 }
 
 #[test]
-fn a_page_write_protected_meanwhile_is_checked_again() {
+fn concurrent_write_protect_is_rechecked() {
     let memory = memory(&FOUR_LEVELS);
     let (walked, _) = race(&memory, USER_WRITE, |at| {
         if at == Gpa(0x4000) {
@@ -496,7 +496,7 @@ fn a_page_write_protected_meanwhile_is_checked_again() {
 }
 
 #[test]
-fn a_table_replaced_meanwhile_is_followed() {
+fn concurrently_replaced_table_is_followed() {
     let mut entries = FOUR_LEVELS.to_vec();
     entries.extend([(0x7000, 0x8007)]);
     let memory = memory(&entries);
@@ -510,7 +510,7 @@ fn a_table_replaced_meanwhile_is_followed() {
 }
 
 #[test]
-fn a_walk_that_loses_every_race_gives_up() {
+fn walk_retries_are_bounded() {
     let memory = memory(&FOUR_LEVELS);
     let (walked, loads) = race(&memory, READ, |at| {
         let rival = read(&memory, at.0) ^ 1 << 9;

@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_confirmed_after_its_entries_were_replaced_says_nothing() {
+    fn stale_write_completion_is_ignored() {
         let mut log = log(&[1, 1, 1, 1]);
         log.writes(1);
         log.truncate(2);
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slice_holds_one_entry_however_large() {
+    fn slice_returns_at_least_one_entry() {
         let log = log(&[1, 1, 1, 1]);
         assert_eq!(log.slice(2, 4, 0).len(), 1);
         assert_eq!(log.slice(2, 4, 64).len(), 2);
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn logs_may_agree_no_later_than_the_term_allows() {
+    fn conflict_hint_skips_later_terms() {
         let log = log(&[1, 1, 3, 3, 5]);
         let agree = |index, term| log.agree_before(index, term).index;
         assert_eq!(agree(5, 4), 4);
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_membership_goes_with_its_entry() {
+    fn membership_is_truncated_with_its_entry() {
         let mut log = log(&[1]);
         let at = Position { term: 1, index: 2 };
         let membership = Arc::new(Membership::of([7]));

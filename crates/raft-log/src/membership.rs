@@ -220,7 +220,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_majority_reaches_what_counting_says(values in prop::collection::vec(0u64..9, 1..12)) {
+        fn quorum_index_matches_counting(values in prop::collection::vec(0u64..9, 1..12)) {
             let ids = 0..u64::try_from(values.len()).unwrap();
             let fast = Membership::of(ids).reached(|id| values[usize::try_from(id).unwrap()]);
             let by_majority = |limit: &u64| {
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn impossible_clusters_are_refused() {
+    fn invalid_memberships_are_rejected() {
         let three = Membership::of([1, 2, 3]);
         let mut odd = Membership::of([1]);
         odd.learners.insert(1);

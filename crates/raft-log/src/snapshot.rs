@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_make_the_whole() {
+    fn chunks_reassemble_snapshot() {
         let whole = Snapshot::new(
             Position { term: 1, index: 9 },
             Arc::default(),

@@ -17,7 +17,7 @@ use fetch::scripts;
 
 #[test]
 #[ignore = "system test"]
-fn etcd_counts_majorities_the_same() {
+fn quorums_match_etcd() {
     for script in scripts("quorum/testdata") {
         quorum::run(&script);
     }
@@ -25,7 +25,7 @@ fn etcd_counts_majorities_the_same() {
 
 #[test]
 #[ignore = "system test"]
-fn etcd_changes_memberships_to_the_same() {
+fn membership_changes_match_etcd() {
     for script in scripts("confchange/testdata") {
         changes::run(&script);
     }

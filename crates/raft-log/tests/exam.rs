@@ -18,7 +18,7 @@ fn happens(text: &str) -> bool {
 }
 
 #[test]
-fn logs_are_read_as_people_type_them() {
+fn handwritten_logs_are_parsed() {
     let plain = question("S1: 1 1 1 3\nS2: 1 1 1 3\nS3: 1 1 1 2 2\n");
     for text in [
         "\u{feff}S1 [1|1|1|3]\r\n\r\nS2 [1|1|1|3] <- commitIndex=4\r\nS3 [1|1|1|2|2]\r\n",
@@ -57,7 +57,7 @@ fn the_last_entry_decides_who_can_win() {
 }
 
 #[test]
-fn questions_of_the_literature_are_answered() {
+fn textbook_scenarios_are_decided_correctly() {
     // A majority had the entry of term 2, so only its members could lead in term 3.
     assert!(!happens("1 1 1 3\n1 1 1 2\n1 1 1 2\n1 1 1 2\n1 1 1"));
     assert!(happens("1 1 1 3\n1 1 1 2\n1 1 1 2\n1 1 1\n1 1 1"));
@@ -126,7 +126,7 @@ fn next(state: &[One; 3], rule: Leaders) -> Vec<[One; 3]> {
 }
 
 #[test]
-fn what_can_happen_is_what_a_plain_search_reaches() {
+fn reachability_matches_brute_force() {
     compare(Leaders::AddAnEntry);
     compare(Leaders::MayAddNothing);
 }

@@ -13,12 +13,12 @@ fn holds(bounds: Bounds) {
 }
 
 #[test]
-fn two_terms_keep_the_rules() {
+fn invariants_hold_over_two_terms() {
     holds(Bounds::terms(2));
 }
 
 #[test]
-fn late_disks_keep_the_rules() {
+fn invariants_hold_with_slow_disks() {
     let late = Bounds {
         late_disks: true,
         ..Bounds::terms(1)
@@ -31,7 +31,7 @@ fn late_disks_keep_the_rules() {
 }
 
 #[test]
-fn reads_keep_the_rules() {
+fn invariants_hold_with_reads() {
     holds(Bounds {
         reads: 1,
         heartbeats: 1,

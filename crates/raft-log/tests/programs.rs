@@ -13,7 +13,7 @@ fn ends_with(code: i32, program: &str, arguments: &[&str]) {
 }
 
 #[test]
-fn the_simulator_finds_no_broken_rule() {
+fn simulator_finds_no_violation() {
     let program = env!("CARGO_BIN_EXE_raft-sim");
     ends_with(0, program, &["--runs", "300"]);
     ends_with(0, program, &["--runs", "100", "--bytes"]);
@@ -22,7 +22,7 @@ fn the_simulator_finds_no_broken_rule() {
 }
 
 #[test]
-fn the_model_checker_says_what_it_has_not_seen() {
+fn model_checker_reports_incomplete_search_and_violations() {
     let program = env!("CARGO_BIN_EXE_raft-model");
     ends_with(0, program, &["terms=2", "elections=2"]);
     ends_with(1, program, &["terms=2", "states=1000"]);
@@ -51,7 +51,7 @@ fn the_model_checker_says_what_it_has_not_seen() {
 }
 
 #[test]
-fn a_log_is_inspected_if_there_is_one() {
+fn wal_tool_inspects_existing_log() {
     let program = env!("CARGO_BIN_EXE_raft-wal");
     ends_with(2, program, &["inspect", "no/such/folder"]);
     ends_with(2, program, &["repair"]);
@@ -59,7 +59,7 @@ fn a_log_is_inspected_if_there_is_one() {
 
 /// A pipe that `| head -1` has closed, and a full disk.
 #[test]
-fn text_that_nobody_reads_is_no_error_and_a_full_disk_is_one() {
+fn broken_pipe_is_ignored_but_full_disk_fails() {
     let logs = tempfile::NamedTempFile::new().expect("a file");
     std::fs::write(&logs, "1 1 3\n1 1 3\n1 1 2 2").expect("written");
     let logs = logs.path().to_str().expect("text");
@@ -85,7 +85,7 @@ fn text_that_nobody_reads_is_no_error_and_a_full_disk_is_one() {
 }
 
 #[test]
-fn an_exam_is_answered() {
+fn exam_tool_prints_answers() {
     let program = env!("CARGO_BIN_EXE_raft-exam");
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("logs.txt");

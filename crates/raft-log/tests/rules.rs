@@ -12,7 +12,7 @@ use raft_log::{
 };
 
 #[test]
-fn rules_that_chance_seldom_tests_hold() {
+fn rarely_exercised_safety_rules_hold() {
     assert!(a_follower_commits_only_what_it_has_matched(&|options| {
         options
     }));
@@ -43,7 +43,7 @@ fn leader() -> Raft {
 
 /// The entry was committed while nothing could be sent to the second follower.
 #[test]
-fn who_answers_later_hears_at_once_what_is_committed() {
+fn late_follower_learns_commit_immediately() {
     let mut raft = leader();
     hear(&mut raft, 1, 2, 1, Body::Appended { index: 1 });
     assert_eq!(raft.commit(), 1);
@@ -55,7 +55,7 @@ fn who_answers_later_hears_at_once_what_is_committed() {
 
 /// A server that starts an election knows that the leader is gone.
 #[test]
-fn two_that_campaign_replace_a_leader_they_have_just_heard() {
+fn campaigning_server_grants_pre_vote() {
     let mut raft = server(&|options| options, false);
     let heartbeat = Body::Heartbeat {
         commit: 0,
@@ -81,7 +81,7 @@ fn two_that_campaign_replace_a_leader_they_have_just_heard() {
 /// A leader may be reading under a lease that relies on this server's promise not to vote yet, and
 /// a candidate votes for itself.
 #[test]
-fn nobody_campaigns_within_a_lease_that_it_acknowledged() {
+fn no_campaign_during_acknowledged_lease() {
     let mut raft = server(&|options| options, true);
     raft.campaign(0);
     assert_eq!(raft.standing(), Standing::PreCandidate);
@@ -158,7 +158,7 @@ fn only_the_entry_that_a_disk_has_lost_is_sent_again() {
 /// For example, its folder was restored from a backup. The server considers its log complete until
 /// the leader refers to entries that it lacks.
 #[test]
-fn a_follower_whose_disk_went_back_is_sent_everything_again_and_counts_for_nothing_else() {
+fn rolled_back_follower_resyncs_and_withholds_vote() {
     let all = ten_entries();
     let mut leader = leader_of(&all);
     hear(&mut leader, 1, 2, 3, Body::Appended { index: 11 });
@@ -210,7 +210,7 @@ fn a_follower_whose_disk_went_back_is_sent_everything_again_and_counts_for_nothi
 }
 
 #[test]
-fn what_contradicts_a_committed_entry_is_never_acknowledged() {
+fn conflict_with_committed_entry_is_never_acknowledged() {
     let all = ten_entries();
     let mut follower = server(&|options| options, false);
     let append = |prev, entries: &[Entry]| Body::Append {

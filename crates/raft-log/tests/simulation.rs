@@ -18,7 +18,7 @@ fn quiet(seed: u64) -> Scenario {
 }
 
 #[test]
-fn no_schedule_of_faults_breaks_the_rules() {
+fn invariants_hold_under_random_faults() {
     let (mut steps, mut committed, mut answered) = (0, 0, 0);
     for seed in 0..SCHEDULES {
         let outcome = run(&Scenario::from_seed(seed));
@@ -35,7 +35,7 @@ fn no_schedule_of_faults_breaks_the_rules() {
 }
 
 #[test]
-fn no_schedule_of_faults_breaks_the_rules_on_disks_of_bytes() {
+fn invariants_hold_under_byte_level_disk_faults() {
     // 102954: a log that ended earlier than before was considered damaged.
     for seed in (0..SCHEDULES / 4).chain([102_954]) {
         let scenario = Scenario {
@@ -47,7 +47,7 @@ fn no_schedule_of_faults_breaks_the_rules_on_disks_of_bytes() {
 }
 
 #[test]
-fn followers_that_are_behind_have_entries_from_their_leaders_disk() {
+fn lagging_followers_catch_up_from_leader_disk() {
     let mut read = 0;
     for seed in 0..SCHEDULES / 4 {
         let mut scenario = Scenario::from_seed(seed);
@@ -64,7 +64,7 @@ fn followers_that_are_behind_have_entries_from_their_leaders_disk() {
 
 /// Seeds whose runs once ended in a violation, of the server or of the checker.
 #[test]
-fn seeds_that_once_failed_do_not() {
+fn regression_seeds_pass() {
     // 4307: a snapshot taken by a server that had joined with an empty disk contained no members.
     // 25170: the joint membership to leave had been compacted away. 4849668: the clients' history
     // took the checker too long. 10124097: a pause delayed an acknowledgement until its entry had
@@ -79,7 +79,7 @@ fn seeds_that_once_failed_do_not() {
 }
 
 #[test]
-fn a_server_whose_disk_was_emptied_does_no_harm_once_the_others_let_it_in() {
+fn wiped_server_rejoins_safely() {
     let mut answered = 0;
     for seed in 0..SCHEDULES / 2 {
         let outcome = run_emptying(&Scenario::from_seed(seed), Return::LetIn);
@@ -99,7 +99,7 @@ fn a_server_whose_disk_was_emptied_does_no_harm_once_the_others_let_it_in() {
 }
 
 #[test]
-fn a_server_whose_disk_went_back_does_no_harm_once_the_others_let_it_in() {
+fn rolled_back_server_rejoins_safely() {
     for seed in 0..SCHEDULES / 2 {
         let outcome = run_restoring(&Scenario::from_seed(seed), Return::LetIn);
         assert_eq!(outcome.violation, None, "seed {seed}");
@@ -118,7 +118,7 @@ fn a_server_whose_disk_went_back_does_no_harm_once_the_others_let_it_in() {
 /// The ratios of sync duration to election timeout at which users had no leader: 150 to 400 ms to
 /// 300 ms.
 #[test]
-fn disks_that_are_slower_than_the_election_timeout_elect_leaders() {
+fn leader_is_elected_despite_slow_disks() {
     for sync in [75, 150, 200, 400] {
         let mut committed = 0;
         for seed in 0..SCHEDULES / 20 {
@@ -134,7 +134,7 @@ fn disks_that_are_slower_than_the_election_timeout_elect_leaders() {
 }
 
 #[test]
-fn a_run_is_determined_by_its_scenario() {
+fn simulation_is_deterministic() {
     let scenario = Scenario {
         faults: FAULTS.to_vec(),
         ..Scenario::from_seed(7)

@@ -74,7 +74,7 @@ fn settle(raft: &mut Raft, now: u64, to: u64, line: &mut Line) {
 /// Heartbeats, reads and their answers continue in the meantime, and must not cause a piece to be
 /// sent again.
 #[test]
-fn each_piece_of_a_snapshot_is_sent_once() {
+fn snapshot_chunks_are_sent_once() {
     let members = Membership::of([1, 2]);
     let mut boot = Boot::first(members.clone());
     let last = Position { term: 1, index: 9 };

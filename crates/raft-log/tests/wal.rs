@@ -396,7 +396,7 @@ fn step() -> impl Strategy<Value = Step> {
 /// The disk loses a write that it has confirmed: the snapshot for which older segments were
 /// removed.
 #[test]
-fn a_lost_snapshot_is_missed() {
+fn lost_snapshot_is_detected() {
     for (after, seed) in (0..12).flat_map(|after| (0..16).map(move |seed| (after, seed))) {
         let mut model = Model::new();
         for step in [
@@ -424,7 +424,7 @@ fn a_lost_snapshot_is_missed() {
 /// Of two commits whose second headers were not settled, the disk has lost the first, though it had
 /// confirmed it.
 #[test]
-fn what_follows_a_lost_commit_counts() {
+fn recovery_handles_commit_after_lost_commit() {
     for seed in 0..64 {
         let mut model = Model::new();
         let entry = || Step::Entries {
@@ -454,7 +454,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 2_000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_was_acknowledged_is_there_or_known_to_be_lost(steps in prop::collection::vec(step(), 1..40)) {
+    fn acknowledged_data_survives_or_is_reported_lost(steps in prop::collection::vec(step(), 1..40)) {
         let mut model = Model::new();
         for step in steps {
             model.run(step);

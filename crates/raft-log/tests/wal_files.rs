@@ -9,7 +9,7 @@ use raft_log::{Boot, Entry, Membership, Payload, Position, Write};
 const AT: Position = Position { term: 1, index: 1 };
 
 #[test]
-fn a_folder_keeps_a_log_and_one_flipped_byte_is_found() {
+fn directory_persists_log_and_detects_corruption() {
     let folder = tempfile::tempdir().expect("a folder");
     let entry = make(folder.path());
     let files = || Files::new(folder.path());
@@ -42,7 +42,7 @@ fn other_files_are_left_alone() {
 }
 
 #[test]
-fn inspect_says_what_is_lost() {
+fn inspect_reports_lost_data() {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().to_str().expect("a name");
     assert_eq!(inspect(&["inspect", path]).0, Some(2));

@@ -10,7 +10,7 @@ const LOG: &str = "0000000000000000.log";
 const IDS: &str = "0000000000000000.ids";
 
 #[test]
-fn what_was_written_is_read_again() {
+fn log_round_trips() {
     let disk = filled().into_storage();
     let (wal, recovery) = Wal::open(disk, 4096).expect("a good disk");
     assert!(recovery.is_whole() && recovery.boot.beyond.is_empty() && recovery.healed.is_empty());
@@ -22,7 +22,7 @@ fn what_was_written_is_read_again() {
 }
 
 #[test]
-fn each_byte_of_a_payload_is_missed_and_of_a_header_is_not() {
+fn payload_corruption_is_detected_and_header_corruption_tolerated() {
     let disk = filled().into_storage();
     let used = |name: &str| {
         let mut bytes = vec![0; usize::try_from(disk.len(name).expect("a file")).expect("small")];
@@ -52,7 +52,7 @@ fn each_byte_of_a_payload_is_missed_and_of_a_header_is_not() {
 
 /// A disk that reports a lost sector with an error causes no more harm than a damaged record.
 #[test]
-fn each_sector_that_cannot_be_read_is_a_hole_and_no_end() {
+fn unreadable_sector_is_hole_not_end_of_log() {
     let disk = filled().into_storage();
     let mut holes = 0;
     for name in [LOG, IDS] {
@@ -88,7 +88,7 @@ fn each_sector_that_cannot_be_read_is_a_hole_and_no_end() {
 
 /// In this case the disk fails, and no statement about the log is made.
 #[test]
-fn a_disk_that_gives_nothing_is_named() {
+fn unreadable_disk_gives_storage_error() {
     let wal = Wal::create(Memory::default(), 1 << 20, &image()).expect("a good disk");
     let mut disk = wal.into_storage();
     for sector in 0..disk.len(LOG).expect("a file") / 512 {
@@ -143,7 +143,7 @@ fn a_hole_is_there_until_the_leader_fills_it() {
 
 /// A later leader may replace acknowledged entries by entries of an earlier term.
 #[test]
-fn a_log_may_end_before_where_it_once_did() {
+fn overwrite_may_shorten_log() {
     let mut wal = filled();
     for (ticket, entries) in [(9, vec![entry(3, 6), entry(3, 7)]), (10, vec![entry(2, 6)])] {
         wal.append(write(ticket, entries)).expect("a write");
@@ -194,7 +194,7 @@ fn a_whole_segment_lost_is_noticed() {
 }
 
 #[test]
-fn each_crash_leaves_a_commit_whole_or_not_at_all() {
+fn commits_are_crash_atomic() {
     let next = write(9, vec![entry(2, 6), entry(2, 7), entry(2, 8)]);
     let (mut before, mut after) = (0, 0);
     for seed in 0..200 {
@@ -219,7 +219,7 @@ fn each_crash_leaves_a_commit_whole_or_not_at_all() {
 }
 
 #[test]
-fn what_another_commit_follows_was_acknowledged_and_the_last_one_once_settled() {
+fn followed_or_settled_commit_counts_as_acknowledged() {
     for (follows, settles) in [(true, false), (false, true), (false, false)] {
         let mut wal = filled();
         wal.settle().expect("a good disk");
@@ -276,7 +276,7 @@ fn a_failure_poisons_the_log() {
 }
 
 #[test]
-fn what_a_failed_sync_left_in_the_cache_is_durable_once_opened() {
+fn open_persists_data_cached_by_failed_sync() {
     let mut wal = filled();
     wal.storage_mut().fail(1, Fault::Failed);
     wal.append(write(9, vec![entry(2, 6)])).expect("a write");
@@ -333,7 +333,7 @@ fn a_snapshot_frees_the_segments_it_covers() {
 }
 
 #[test]
-fn a_log_is_made_once() {
+fn create_rejects_existing_log() {
     let disk = filled().into_storage();
     let boot = Boot::joining();
     assert_eq!(
@@ -363,7 +363,7 @@ fn a_log_is_made_once() {
 }
 
 #[test]
-fn a_segment_in_which_nothing_can_be_read_may_have_held_a_vote() {
+fn unreadable_segment_may_hide_vote() {
     let mut disk = filled().into_storage();
     disk.put(LOG, &[0xa5; 4096]);
     disk.put(IDS, &[0x5a; 1024]);
@@ -374,7 +374,7 @@ fn a_segment_in_which_nothing_can_be_read_may_have_held_a_vote() {
 /// A single file that claims another version is damaged: neither a crash nor a flipped bit makes a
 /// whole log look like another version's.
 #[test]
-fn a_log_of_another_version_is_named_and_left_alone() {
+fn unknown_log_version_is_rejected_unmodified() {
     let other = |disk: &mut Memory, name: &str| {
         let mut bytes = vec![0; usize::try_from(disk.len(name).expect("a file")).expect("small")];
         disk.read(name, 0, &mut bytes).expect("a file");

@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_changed_bit_is_found() {
+    fn every_bit_flip_is_detected() {
         let bytes = encode(&[(1u32, "one".to_owned()), (2, "two".to_owned())]);
         assert_eq!(
             decode::<(u32, String)>(&bytes)
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn values_of_no_size_are_counted() {
+    fn zero_sized_values_are_counted() {
         assert_eq!(decode::<()>(&encode(&[(), ()])), Ok(vec![(), ()]));
     }
 }

@@ -23,7 +23,7 @@ fn parts(folder: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn a_checkpoint_has_no_ancestors_and_computes_nothing_again() {
+fn checkpoint_truncates_lineage() {
     let folder = tempfile::tempdir().expect("a folder");
     let context = context();
     let computed = context.counter();
@@ -54,7 +54,7 @@ fn a_checkpoint_has_no_ancestors_and_computes_nothing_again() {
 }
 
 #[test]
-fn rounds_beyond_number_stay_shallow() {
+fn periodic_checkpoints_bound_lineage_depth() {
     let folder = tempfile::tempdir().expect("a folder");
     let context = context();
     let mut numbers = context.parallelize(0..10u64, 2);
@@ -72,7 +72,7 @@ fn rounds_beyond_number_stay_shallow() {
 }
 
 #[test]
-fn a_worker_lost_afterwards_costs_nothing_before_the_checkpoint() {
+fn worker_loss_does_not_recompute_past_checkpoint() {
     let folder = tempfile::tempdir().expect("a folder");
     let faults = Faults {
         lose_worker_at: Some(9),
@@ -101,7 +101,7 @@ fn a_worker_lost_afterwards_costs_nothing_before_the_checkpoint() {
 }
 
 #[test]
-fn a_later_program_restores_it_and_removes_it() {
+fn later_program_restores_and_removes_checkpoint() {
     let folder = tempfile::tempdir().expect("a folder");
     let words = ["to", "be", "or", "not"].map(str::to_owned);
     let written = context()

@@ -17,7 +17,7 @@ fn context() -> Context {
 }
 
 #[test]
-fn narrow_operators_do_what_iterators_do() {
+fn narrow_operators_match_iterators() {
     let context = context();
     let numbers = context.parallelize(0..100u64, 7);
     let made = numbers
@@ -63,7 +63,7 @@ fn narrow_operators_do_what_iterators_do() {
 }
 
 #[test]
-fn a_split_by_weight_loses_and_doubles_nothing() {
+fn weighted_split_preserves_all_elements() {
     let numbers = context().parallelize(0..1000u64, 3);
     let parts = numbers.random_split(&[1.0, 2.0, 1.0], 7);
     let all: Vec<u64> = parts
@@ -79,7 +79,7 @@ fn a_split_by_weight_loses_and_doubles_nothing() {
 }
 
 #[test]
-fn actions_do_what_iterators_do() {
+fn actions_match_iterators() {
     let numbers = context().parallelize((0..50i64).map(|n| n * 37 % 50), 4);
     assert_eq!(numbers.count(), Ok(50));
     assert_eq!(numbers.reduce(|a, b| a + b), Ok(Some(1225)));
@@ -98,7 +98,7 @@ fn actions_do_what_iterators_do() {
 }
 
 #[test]
-fn sorting_is_total_in_both_directions_and_keeps_all() {
+fn sort_orders_all_elements_in_both_directions() {
     let numbers = context().parallelize((0..5000u64).map(|n| n * 7919 % 1000), 4);
     let up = numbers
         .sort_by(3, false, |n| *n)
@@ -123,7 +123,7 @@ fn sorting_is_total_in_both_directions_and_keeps_all() {
 }
 
 #[test]
-fn joins_pair_what_has_equal_keys() {
+fn joins_match_equal_keys() {
     let context = context();
     let left = context.parallelize(
         [(1, "a"), (2, "b"), (2, "c")].map(|(k, v)| (k, v.to_owned())),
@@ -150,7 +150,7 @@ fn joins_pair_what_has_equal_keys() {
 }
 
 #[test]
-fn a_join_of_co_partitioned_datasets_moves_nothing() {
+fn copartitioned_join_avoids_shuffle() {
     let context = context();
     let parts = Arc::new(HashPartitioner::new(4));
     let left = context
@@ -214,7 +214,7 @@ fn persisted_partitions_are_computed_once_and_again_when_unpersisted() {
 }
 
 #[test]
-fn a_table_over_its_budget_goes_through_runs_on_disk() {
+fn table_over_budget_spills_to_disk() {
     let folder = tempfile::tempdir().expect("a folder");
     let options = ThreadOptions {
         table_bytes: 1000,
@@ -345,7 +345,7 @@ fn eagerly(values: &Pairs, op: &Op) -> Pairs {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(150))]
     #[test]
-    fn random_lineages_give_what_an_eager_interpreter_gives(
+    fn random_lineages_match_eager_interpreter(
         values in proptest::collection::vec((0..20u64, 0..100u64), 0..60),
         partitions in 1..5usize,
         ops in proptest::collection::vec(op(), 0..7),
@@ -361,7 +361,7 @@ proptest! {
 }
 
 #[test]
-fn pairs_by_borrowed_keys_are_the_ones_of_owned_keys() {
+fn borrowed_keys_match_owned_keys() {
     use std::io::Write;
 
     let mut file = tempfile::NamedTempFile::new().expect("a file");
@@ -388,7 +388,7 @@ fn pairs_by_borrowed_keys_are_the_ones_of_owned_keys() {
 }
 
 #[test]
-fn a_heavy_key_among_many_single_ones_moves_once_for_each_task() {
+fn hot_key_is_combined_map_side() {
     let context = context();
     let moved = context.counter();
     let count = moved.clone();
@@ -411,7 +411,7 @@ fn a_heavy_key_among_many_single_ones_moves_once_for_each_task() {
 }
 
 #[test]
-fn a_skewed_join_pairs_the_same_and_spreads_the_heavy_key() {
+fn skew_join_splits_hot_key() {
     let context = context();
     let left = context.parallelize((0..4000u64).map(|n| (if n % 2 == 0 { 7 } else { n }, n)), 5);
     let right = context.parallelize((0..4000u64).filter(|n| n % 3 > 0).map(|n| (n, n * n)), 3);
@@ -436,7 +436,7 @@ fn a_skewed_join_pairs_the_same_and_spreads_the_heavy_key() {
 }
 
 #[test]
-fn numbers_are_summed_spread_and_counted() {
+fn numeric_statistics_are_correct() {
     let context = context();
     let numbers = context.parallelize((1..=100u32).map(f64::from), 7);
     let stats = numbers.stats().expect("runs");
@@ -522,7 +522,7 @@ fn lines_are_saved_once_and_read_again() {
 }
 
 #[test]
-fn few_elements_are_found_without_computing_all() {
+fn small_results_avoid_full_computation() {
     let context = context();
     let seen = context.counter();
     let count = seen.clone();
@@ -536,7 +536,7 @@ fn few_elements_are_found_without_computing_all() {
 }
 
 #[test]
-fn a_partition_with_most_of_the_keys_is_sorted_by_many_tasks() {
+fn skewed_partition_is_sorted_in_parallel() {
     let context = context();
     // One partition in a hundred has 99 % of the rows, and its own range of keys.
     let skewed = context.generate(100, |p| {
@@ -562,7 +562,7 @@ fn a_partition_with_most_of_the_keys_is_sorted_by_many_tasks() {
 }
 
 #[test]
-fn the_picture_has_a_box_for_each_dataset_and_dashes_for_shuffles() {
+fn lineage_graph_shows_datasets_and_shuffles() {
     let words = context()
         .parallelize([(1u8, 1u8)], 2)
         .set_name("a<b")

@@ -85,7 +85,7 @@ const SHORT: Wanted = Wanted {
 };
 
 #[test]
-fn a_short_job_waits_for_a_long_one_unless_shares_are_fair() {
+fn fifo_delays_short_job_but_fair_does_not() {
     // 20 tasks on two slots take 100.
     let in_order = run(Sharing::InOrder, 1, &[LONG, SHORT], None);
     assert_eq!(in_order, [(0, 100), (100, 110)]);
@@ -94,7 +94,7 @@ fn a_short_job_waits_for_a_long_one_unless_shares_are_fair() {
 }
 
 #[test]
-fn who_came_later_runs_while_the_first_waits_for_its_own_tasks() {
+fn later_job_uses_idle_slots() {
     let first = Wanted {
         at: 0,
         stages: [3, 1],
@@ -109,7 +109,7 @@ fn who_came_later_runs_while_the_first_waits_for_its_own_tasks() {
 }
 
 #[test]
-fn a_lost_worker_costs_its_tasks_only() {
+fn worker_loss_reruns_only_its_tasks() {
     for sharing in [Sharing::InOrder, Sharing::Fair] {
         let times = run(sharing, 3, &[LONG, SHORT], Some((15, 1)));
         // 21 tasks, two of them restarted: six slots until 15, then four.
@@ -118,7 +118,7 @@ fn a_lost_worker_costs_its_tasks_only() {
 }
 
 #[test]
-fn many_jobs_take_no_longer_together_than_their_tasks() {
+fn many_jobs_keep_all_slots_busy() {
     let jobs: Vec<_> = (0..2_000_u64)
         .map(|job| Wanted {
             at: job,

@@ -21,12 +21,12 @@ use rdd::{
 type Test = (&'static str, fn());
 
 const TESTS: [Test; 6] = [
-    ("nothing_happens_and_every_task_runs_once", undisturbed),
+    ("tasks_run_once_without_faults", undisturbed),
     ("a_stopped_worker_gets_a_backup", stopped),
     ("a_killed_worker_is_replaced", killed),
-    ("deleted_shuffle_folders_are_made_again", deleted),
-    ("what_a_lost_worker_kept_is_computed_again", kept_once),
-    ("what_another_worker_keeps_too_is_not", kept_twice),
+    ("deleted_shuffle_files_are_recomputed", deleted),
+    ("lost_cached_partitions_are_recomputed", kept_once),
+    ("replicated_partitions_are_not_recomputed", kept_twice),
 ];
 
 fn main() {

@@ -78,7 +78,7 @@ fn a_stage_waits_for_all_outputs_it_reads() {
 }
 
 #[test]
-fn outputs_of_an_earlier_job_are_not_made_again_until_they_are_lost() {
+fn shuffle_outputs_are_reused_until_lost() {
     let mut stages = plan(2, 1);
     stages[0].available = vec![Some(WorkerId(1)), Some(WorkerId(1))];
     let mut scheduler = Scheduler::new(stages, Limits::default(), 0);
@@ -146,7 +146,7 @@ fn a_recomputed_output_that_differs_rolls_its_readers_back() {
 }
 
 #[test]
-fn a_job_whose_outputs_never_agree_is_given_up() {
+fn nondeterministic_job_is_aborted() {
     let mut scheduler = Scheduler::new(
         plan(1, 2),
         Limits {
@@ -172,7 +172,7 @@ fn a_job_whose_outputs_never_agree_is_given_up() {
 }
 
 #[test]
-fn a_task_gets_a_backup_when_it_would_take_longer_than_a_fresh_copy() {
+fn straggler_gets_speculative_copy() {
     let mut scheduler = Scheduler::new(vec![StagePlan::new(4, vec![])], Limits::default(), 0);
     handle(&mut scheduler, joined(0, 0), 0);
     handle(&mut scheduler, joined(1, 0), 0);
@@ -226,7 +226,7 @@ fn tasks_are_admitted_by_memory_and_the_largest_runs_alone() {
 }
 
 #[test]
-fn a_task_runs_where_its_input_is_and_not_where_it_failed() {
+fn placement_prefers_locality_and_avoids_failed_worker() {
     let mut stages = plan(1, 1);
     stages[0].available = vec![Some(WorkerId(0))];
     stages[1].preferred = vec![vec![WorkerId(2)]];
@@ -244,7 +244,7 @@ fn a_task_runs_where_its_input_is_and_not_where_it_failed() {
 }
 
 #[test]
-fn a_job_without_workers_is_given_up_in_time() {
+fn job_without_workers_times_out() {
     let limits = Limits {
         no_workers_for: 500,
         ..Limits::default()

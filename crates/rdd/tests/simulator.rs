@@ -495,7 +495,7 @@ fn the_same_seed_gives_the_same_actions() {
 }
 
 #[test]
-fn a_straggler_ten_times_slow_costs_its_own_share_and_one_wave() {
+fn straggler_delay_is_bounded() {
     // Ten tasks per worker in each stage: the most that can be lost is the rest of the straggler's
     // last task.
     let wide = |context: &Context| {
@@ -554,7 +554,7 @@ fn a_straggler_among_ten_workers_costs_less_than_a_third() {
 }
 
 #[test]
-fn a_lost_partition_costs_its_share_of_its_ancestry() {
+fn lost_partition_recomputes_only_its_lineage() {
     const PARTS: usize = 8;
     const TASK: u64 = 110;
     // Eight partitions, eight workers, and a shuffle in every round, so that a worker holds an

@@ -31,7 +31,7 @@ mod csv {
     }
 
     #[test]
-    fn each_file_is_a_partition_and_quotes_hold_lines_together() {
+    fn csv_partitions_by_file_and_keeps_quoted_newlines() {
         let folder = tempfile::tempdir().expect("a folder");
         let paths = ["a", "b"].map(|name| folder.path().join(name)).to_vec();
         std::fs::write(&paths[0], "town,people\n\"Two,\nlines\",7\nOne,5\n").expect("written");
@@ -45,7 +45,7 @@ mod csv {
     }
 
     #[test]
-    fn a_row_that_does_not_fit_names_the_file_and_the_line() {
+    fn invalid_row_reports_file_and_line() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("bad.csv");
         std::fs::write(&path, "town,people\nOne,many\n").expect("written");
@@ -87,7 +87,7 @@ mod objects {
     }
 
     #[test]
-    fn checkpoints_lie_below_a_url() {
+    fn checkpoints_are_stored_under_url() {
         let folder = tempfile::tempdir().expect("a folder");
         let url = format!("file://{}", folder.path().display());
         let objects: Arc<dyn Storage> = Arc::new(Objects::at(&url).expect("a store"));
@@ -159,7 +159,7 @@ mod parquet {
     }
 
     #[test]
-    fn columns_come_in_the_order_asked_for_whatever_their_names() {
+    fn columns_follow_requested_order() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("columns");
         let column = |n: u64| -> ArrayRef { Arc::new(UInt64Array::from(vec![n])) };
@@ -192,7 +192,7 @@ mod parquet {
     }
 
     #[test]
-    fn what_cannot_be_read_is_named() {
+    fn unreadable_source_is_reported() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("short");
         let context = Context::local(1).expect("a folder");

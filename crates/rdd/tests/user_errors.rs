@@ -37,7 +37,7 @@ fn a_panic_in_a_closure_names_stage_partition_and_attempt() {
 }
 
 #[test]
-fn an_absent_file_is_named() {
+fn missing_file_is_reported() {
     let context = Context::local(2).expect("a folder");
     let error = context
         .text_file("no/such/file", 2)
@@ -65,7 +65,7 @@ fn a_line_that_is_not_utf8_is_located() {
 
 /// Text as saved by people and by Windows, and files that are not text.
 #[test]
-fn a_saved_text_is_read_alike_or_its_form_is_named() {
+fn text_is_decoded_or_format_is_reported() {
     let folder = tempfile::tempdir().expect("a folder");
     let context = Context::local(2).expect("a folder");
     let lines = |name: &str, bytes: &[u8]| {
@@ -111,7 +111,7 @@ fn a_saved_text_is_read_alike_or_its_form_is_named() {
 }
 
 #[test]
-fn a_folder_that_vanishes_is_an_error_of_the_task() {
+fn deleted_directory_fails_task() {
     let options = ThreadOptions {
         table_bytes: 100,
         memory_bytes: 100,
@@ -178,13 +178,13 @@ fn a_worker_lost_at_any_moment_changes_no_result() {
 }
 
 #[test]
-fn a_lost_worker_takes_the_partitions_it_kept_and_no_others() {
+fn worker_loss_drops_only_its_cached_partitions() {
     let again = computed_again(1);
     assert!((1..8).contains(&again), "{again} of 8");
 }
 
 #[test]
-fn what_two_workers_keep_is_not_computed_again_when_one_is_lost() {
+fn replicated_partition_survives_worker_loss() {
     assert_eq!(computed_again(2), 0);
 }
 
@@ -264,7 +264,7 @@ fn a_table_over_its_budget_with_nowhere_to_spill_is_an_error() {
 }
 
 #[test]
-fn an_operator_that_is_not_deterministic_is_named_and_its_consumers_are_made_again() {
+fn nondeterministic_operator_is_reported_and_consumers_rerun() {
     let run = |lose_worker_at| {
         let options = ThreadOptions {
             check_determinism: true,

@@ -221,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_feature_bit_says_one_thing_about_rings() {
+    fn feature_bits_map_to_ring_options() {
         let said = |bit: u32| {
             let ring = RingFeatures::of(1 << bit);
             let packed = Layout::of(1 << bit) == Layout::Packed;

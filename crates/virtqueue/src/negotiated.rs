@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_offered_is_accepted_also_from_saved_devices() {
+    fn unoffered_features_fail_negotiation_and_restore() {
         let offered = Bits(0b11);
         let mut features = Negotiated::new(offered);
         assert!(!features.accept(Bits(0b101)));

@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_is_passed_exactly_when_it_lies_in_the_range() {
+    fn event_index_triggers_only_within_range() {
         for old in [0, 1, 7, 0x7fff, 0xfff0, 0xffff_u16] {
             for count in 0..20 {
                 let new = old.wrapping_add(count);

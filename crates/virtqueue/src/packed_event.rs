@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn every_slot_written_since_is_passed_and_none_before() {
+    fn event_triggers_only_for_newly_written_slots() {
         for size in [1, 2, 3, 5, 8_u16] {
             for old in 0..4 * u32::from(size) {
                 for count in 0..=size {
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn positions_advance_like_the_tape() {
+    fn positions_match_unbounded_counter() {
         for size in [1, 2, 3, 7_u16] {
             for tape in 0..50 {
                 for count in 0..=size {
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_survives_its_encoding() {
+    fn event_round_trips() {
         let events = [
             PackedEvent::Enable,
             PackedEvent::Disable,
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_position_outside_the_ring_gets_its_notification() {
+    fn out_of_range_position_notifies() {
         let outside = Position::new(4, true);
         let notify = PackedEvent::Descriptor(outside).decide(Position::START, 1, 4, true);
         assert_eq!(notify, Notify::Send);

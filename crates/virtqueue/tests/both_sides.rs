@@ -100,7 +100,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn chains_arrive_whole_once_and_come_back((layout, size, features, steps) in case()) {
+    fn chains_round_trip_exactly_once((layout, size, features, steps) in case()) {
         let memory = memory();
         let config = config(layout, size, features).activate().unwrap();
         let mut driver = if features.indirect {
@@ -249,7 +249,7 @@ proptest! {
 /// More than 2^17 chains: every index wraps around, and the packed ring completes thousands of
 /// laps.
 #[test]
-fn nothing_is_lost_over_many_laps() {
+fn nothing_is_lost_across_wraparounds() {
     for layout in [Layout::Split, Layout::Packed] {
         for features in all_features() {
             let memory = memory();

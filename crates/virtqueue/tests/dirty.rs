@@ -16,7 +16,7 @@ fn dirty(memory: &Tracked) -> Vec<u64> {
 }
 
 #[test]
-fn each_side_marks_the_areas_that_it_writes() {
+fn each_side_marks_its_writes_dirty() {
     for layout in [Layout::Split, Layout::Packed] {
         let memory = Tracked::from_ranges(&[(GuestAddress(0), 0x10000)]).unwrap();
         let config = Config {

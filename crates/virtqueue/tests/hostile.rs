@@ -50,7 +50,7 @@ fn chain_error_of(config: &ActiveConfig, memory: &GuestMemoryMmap) -> ChainError
 }
 
 #[test]
-fn v1_a_loop_of_descriptors_ends() {
+fn v1_descriptor_loop_terminates() {
     let memory = memory();
     for index in 0..4 {
         let next = (index + 1) % 4;
@@ -64,7 +64,7 @@ fn v1_a_loop_of_descriptors_ends() {
 }
 
 #[test]
-fn v1_a_descriptor_that_follows_itself_ends() {
+fn v1_self_referencing_descriptor_terminates() {
     let memory = memory();
     split_descriptor(&memory, DESCRIPTORS, 2, fields(1, NEXT, 2));
     make_available(&memory, &[2], 1);
@@ -75,7 +75,7 @@ fn v1_a_descriptor_that_follows_itself_ends() {
 }
 
 #[test]
-fn v1_a_loop_in_an_indirect_table_ends() {
+fn v1_indirect_table_loop_terminates() {
     let memory = memory();
     let table = fields(2 * 16, INDIRECT, 0);
     split_descriptor(
@@ -107,7 +107,7 @@ fn v1_a_packed_chain_cannot_go_around_the_ring() {
 }
 
 #[test]
-fn v1_a_chain_as_long_as_the_queue_is_whole() {
+fn v1_maximum_length_chain_is_accepted() {
     let memory = memory();
     for index in 0..4 {
         let flags = if index < 3 { NEXT } else { 0 };
@@ -120,7 +120,7 @@ fn v1_a_chain_as_long_as_the_queue_is_whole() {
 }
 
 #[test]
-fn v1_a_next_field_outside_the_table_is_named() {
+fn v1_out_of_range_next_is_reported() {
     let memory = memory();
     split_descriptor(&memory, DESCRIPTORS, 0, fields(1, NEXT, 4));
     make_available(&memory, &[0], 1);
@@ -272,7 +272,7 @@ fn v3_the_same_head_twice_in_flight_is_refused() {
 }
 
 #[test]
-fn v3_a_head_again_after_it_was_used_is_fine() {
+fn v3_head_is_reusable_after_completion() {
     let memory = memory();
     split_descriptor(&memory, DESCRIPTORS, 1, fields(1, 0, 0));
     make_available(&memory, &[1, 1], 2);
@@ -284,7 +284,7 @@ fn v3_a_head_again_after_it_was_used_is_fine() {
 }
 
 #[test]
-fn v4_nothing_changes_a_queue_that_runs() {
+fn v4_active_queue_config_is_immutable() {
     let memory = memory();
     let mut set = QueueSet::<HostRing<&GuestMemoryMmap>>::new(1);
     let before = config(Layout::Split, 4, RingFeatures::default());
@@ -303,7 +303,7 @@ fn v4_nothing_changes_a_queue_that_runs() {
 }
 
 #[test]
-fn v5_sizes_that_no_ring_has_are_refused() {
+fn v5_invalid_queue_sizes_are_rejected() {
     let active = |layout, size| config(layout, size, RingFeatures::default()).activate();
     for size in [0, 3, 12, 32769, 65535] {
         assert_eq!(active(Layout::Split, size), Err(ConfigError::Size { size }));
@@ -320,7 +320,7 @@ fn v5_sizes_that_no_ring_has_are_refused() {
 }
 
 #[test]
-fn v5_areas_must_be_aligned_and_end() {
+fn v5_misaligned_or_overflowing_areas_are_rejected() {
     let good = config(Layout::Split, 4, RingFeatures::default());
     let misaligned = Config {
         descriptors: DESCRIPTORS + 8,
@@ -373,7 +373,7 @@ fn v6_a_packed_chain_may_wrap() {
 }
 
 #[test]
-fn v6_a_packed_chain_that_goes_on_in_a_stale_slot_is_refused() {
+fn v6_packed_chain_into_stale_slot_is_rejected() {
     let memory = memory();
     packed_descriptor(&memory, DESCRIPTORS, 0, fields(1, NEXT | AVAIL, 0));
     packed_descriptor(&memory, DESCRIPTORS, 1, fields(1, 0, 0));
@@ -382,7 +382,7 @@ fn v6_a_packed_chain_that_goes_on_in_a_stale_slot_is_refused() {
 }
 
 #[test]
-fn v6_next_flags_in_a_packed_table_mean_nothing() {
+fn v6_packed_indirect_table_ignores_next_flag() {
     let memory = memory();
     let descriptor = fields(2 * 16, INDIRECT | AVAIL, 3);
     let descriptor = crate::common::Fields {
@@ -421,7 +421,7 @@ fn v6_a_buffer_id_outside_the_queue_is_refused() {
 }
 
 #[test]
-fn v6_more_in_flight_than_a_packed_ring_has_is_refused() {
+fn v6_packed_ring_overcommit_is_rejected() {
     let memory = memory();
     packed_descriptor(&memory, DESCRIPTORS, 0, fields(1, AVAIL, 0));
     packed_descriptor(&memory, DESCRIPTORS, 1, fields(1, AVAIL, 1));
@@ -538,7 +538,7 @@ fn v7_data_crosses_regions_and_stops_at_a_hole() {
 }
 
 #[test]
-fn v8_what_changes_after_a_pop_changes_nothing() {
+fn v8_descriptor_changes_after_pop_are_ignored() {
     let memory = memory();
     let table = crate::common::Fields {
         address: TABLES,
@@ -569,7 +569,7 @@ fn v8_what_changes_after_a_pop_changes_nothing() {
 }
 
 #[test]
-fn v9_a_device_cannot_claim_more_than_it_had() {
+fn v9_used_length_is_bounded_by_buffers() {
     let memory = memory();
     split_descriptor(&memory, DESCRIPTORS, 0, fields(8, WRITE, 0));
     make_available(&memory, &[0], 1);
@@ -601,7 +601,7 @@ fn split_fault(id: u32, written: u32, index: u16) -> DeviceFault {
 }
 
 #[test]
-fn v9_the_driver_side_believes_no_id_length_or_index() {
+fn v9_driver_validates_id_length_and_index() {
     for id in [1, 3, 4, 65536, u32::MAX] {
         assert_eq!(split_fault(id, 0, 1), DeviceFault::UnknownId { id });
     }
@@ -636,7 +636,7 @@ fn v9_a_chain_that_is_used_twice_is_refused() {
 }
 
 #[test]
-fn v9_a_packed_device_cannot_lie_either() {
+fn v9_packed_driver_validates_used_entries() {
     const USED: u16 = 1 << 15 | AVAIL;
     let cases = [
         (
@@ -664,7 +664,7 @@ fn v9_a_packed_device_cannot_lie_either() {
 }
 
 #[test]
-fn v9_the_driver_side_adds_no_chain_that_the_device_would_refuse() {
+fn v9_driver_rejects_invalid_chains() {
     let memory = memory();
     let mut driver = driver(&plain(Layout::Split, 2), &memory);
     let one = segment(BUFFERS, 1);
@@ -684,7 +684,7 @@ fn v9_the_driver_side_adds_no_chain_that_the_device_would_refuse() {
 }
 
 #[test]
-fn v10_kicks_for_queues_that_do_not_run_find_nothing() {
+fn v10_kicks_on_inactive_queues_are_ignored() {
     let memory = memory();
     let mut set = QueueSet::<HostRing<&GuestMemoryMmap>>::new(2);
     let config = config(Layout::Split, 4, RingFeatures::default());
@@ -703,7 +703,7 @@ fn v10_kicks_for_queues_that_do_not_run_find_nothing() {
 }
 
 #[test]
-fn v10_a_queue_that_is_wrong_does_not_start() {
+fn v10_invalid_queue_does_not_activate() {
     let memory = memory();
     let mut set = QueueSet::<HostRing<&GuestMemoryMmap>>::new(1);
     let config = config(Layout::Split, 3, RingFeatures::default());
@@ -714,7 +714,7 @@ fn v10_a_queue_that_is_wrong_does_not_start() {
 }
 
 #[test]
-fn v11_rings_lie_in_memory_or_nowhere() {
+fn v11_rings_must_be_inside_memory() {
     let memory = memory();
     let config = config(Layout::Split, 4, RingFeatures::default());
     let end = MEMORY as u64;
@@ -755,7 +755,7 @@ fn v11_a_table_outside_memory_is_a_fault() {
 }
 
 #[test]
-fn v12_states_that_no_queue_was_in_are_refused() {
+fn v12_restore_rejects_invalid_state() {
     let memory = memory();
     let state = |layout, size, next_avail, next_used| QueueState {
         config: config(layout, size, RingFeatures::default()),
@@ -797,7 +797,7 @@ fn v12_states_that_no_queue_was_in_are_refused() {
 }
 
 #[test]
-fn v12_a_queue_with_chains_out_is_not_saved() {
+fn v12_save_rejects_in_flight_chains() {
     let memory = memory();
     for layout in [Layout::Split, Layout::Packed] {
         let config = plain(layout, 4);
@@ -816,7 +816,7 @@ fn v12_a_queue_with_chains_out_is_not_saved() {
 
 /// A restored queue behaves exactly like the original.
 #[test]
-fn a_restored_queue_goes_on() {
+fn restored_queue_resumes() {
     for (layout, event_idx) in [
         (Layout::Split, false),
         (Layout::Split, true),

@@ -10,7 +10,7 @@ use virtqueue::{
 };
 
 #[test]
-fn an_indirect_table_may_lie_in_memory_that_came_later() {
+fn indirect_table_works_in_hotplugged_memory() {
     let first: GuestMemoryMmap =
         GuestMemoryMmap::from_ranges(&[(GuestAddress(0), 0x10000)]).unwrap();
     let space = GuestMemoryAtomic::new(first);

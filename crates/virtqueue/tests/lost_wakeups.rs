@@ -481,7 +481,7 @@ fn without_the_fences_of_either_side_a_wakeup_is_lost() {
 }
 
 #[test]
-fn without_a_second_look_a_wakeup_is_lost() {
+fn missing_recheck_loses_wakeup() {
     for plan in plans() {
         let plan = Plan {
             rechecks: false,

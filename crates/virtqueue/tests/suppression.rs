@@ -49,7 +49,7 @@ fn section_2_7_7_no_interrupt_is_honoured() {
 /// A driver that polls the ring has seen everything by the time the device decides about an
 /// interrupt.
 #[test]
-fn a_late_look_spares_interrupts_that_would_have_no_work() {
+fn deferred_check_suppresses_needless_interrupts() {
     for layout in [Layout::Split, Layout::Packed] {
         let memory = memory();
         let config = config(layout, 4, EVENT_IDX).activate().unwrap();
@@ -161,7 +161,7 @@ fn one_store_of_the_used_index_publishes_a_batch() {
 
 /// 2.7.9 and 2.8.9: one element, with the last id, at the start of the batch.
 #[test]
-fn with_in_order_one_element_stands_for_its_batch() {
+fn in_order_uses_one_element_per_batch() {
     let memory = memory();
     let config = config(Layout::Split, 8, IN_ORDER).activate().unwrap();
     let mut driver = driver(&config, &memory);
@@ -193,7 +193,7 @@ fn with_in_order_one_element_stands_for_its_batch() {
 }
 
 #[test]
-fn policies_say_when_a_batch_is_shown() {
+fn policies_control_batch_flush() {
     let memory = memory();
     let config = config(Layout::Split, 16, FLAGS).activate().unwrap();
     let mut driver = driver(&config, &memory);

@@ -79,7 +79,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn its_device_side_takes_our_chains(chains in chains(), event_idx: bool, indirect: bool) {
+    fn peer_device_accepts_our_chains(chains in chains(), event_idx: bool, indirect: bool) {
         let memory = memory();
         let features = RingFeatures { event_idx, indirect, in_order: false };
         let config = config(Layout::Split, SIZE, features).activate().unwrap();
@@ -97,7 +97,7 @@ proptest! {
 /// A VMM may move a running queue between the crates in both directions.
 #[cfg(feature = "virtio-queue")]
 #[test]
-fn a_queue_moves_between_the_crates() {
+fn queue_state_converts_between_crates() {
     use virtqueue::{Chain, QueueState};
 
     let memory = memory();
@@ -140,7 +140,7 @@ fn a_queue_moves_between_the_crates() {
 /// A back end's handler serves the queue that its framework holds.
 #[cfg(feature = "virtio-queue")]
 #[test]
-fn a_back_ends_queue_is_served_and_returned() {
+fn backend_queue_is_served_and_returned() {
     use virtqueue::{Chain, DeviceQueue, HostRing};
 
     let memory = memory();
@@ -173,7 +173,7 @@ fn a_back_ends_queue_is_served_and_returned() {
 
 /// `GuestRing` gives the same results as `HostRing`, also in memory with two regions.
 #[test]
-fn both_rings_see_the_same() {
+fn guest_ring_matches_host_ring() {
     let ranges = [
         (GuestAddress(0), 0x2_0000),
         (GuestAddress(0x2_0000), MEMORY - 0x2_0000),

@@ -195,7 +195,7 @@ mod tests {
     use crate::Capabilities;
 
     #[test]
-    fn a_table_is_what_the_manual_lays_out() {
+    fn table_layout_matches_spec() {
         let mut dmar = Dmar::of_one_unit(
             &Capabilities::legacy(),
             0xfed9_0000,

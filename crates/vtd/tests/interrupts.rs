@@ -43,7 +43,7 @@ fn message(vector: u8, destination: u32) -> RemappedInterrupt {
 }
 
 #[test]
-fn an_entry_says_where_an_interrupt_goes() {
+fn irte_routes_interrupt() {
     let mut guest = remapping(true);
     entry(&guest, 5, 0x1234_5678_0041_0001, 0);
     assert_eq!(
@@ -77,7 +77,7 @@ fn a_subhandle_is_added_to_the_handle() {
 }
 
 #[test]
-fn every_entry_has_its_faults() {
+fn invalid_irtes_fault() {
     let mut guest = remapping(true);
     assert_eq!(remap(&mut guest, handle(256), 0), Err(0x21));
     assert_eq!(remap(&mut guest, handle(0x8001), 0), Err(0x21));
@@ -106,7 +106,7 @@ fn every_entry_has_its_faults() {
 }
 
 #[test]
-fn a_source_is_held_to_its_entry() {
+fn source_id_is_validated() {
     let mut guest = remapping(true);
     let mut try_from = |source: u16, validation: u64| {
         entry(&guest, 1, 0x41_0001, validation);
@@ -131,7 +131,7 @@ fn a_source_is_held_to_its_entry() {
 }
 
 #[test]
-fn compatibility_format_needs_leave_and_8_bit_destinations() {
+fn compatibility_format_needs_cfi_and_xapic_mode() {
     let msi = (0xfee0_1000, 0x41);
     let passed = RemappedInterrupt::Compatibility {
         address: msi.0,
@@ -206,7 +206,7 @@ fn a_posted_interrupt_notifies_once() {
 }
 
 #[test]
-fn a_suppressed_notification_is_for_urgent_interrupts_alone() {
+fn suppression_exempts_urgent_interrupts() {
     for (urgent, notified) in [(false, false), (true, true)] {
         let mut guest = remapping(true);
         posted(&guest, 0x20, urgent);
@@ -222,7 +222,7 @@ fn a_suppressed_notification_is_for_urgent_interrupts_alone() {
 }
 
 #[test]
-fn a_malformed_descriptor_gets_nothing() {
+fn malformed_posted_descriptor_is_not_updated() {
     let mut guest = remapping(true);
     for (offset, value) in [(32, 4), (32, 1 << 24), (40, 1), (56, 1 << 63)] {
         posted(&guest, 0x20, false);
@@ -242,7 +242,7 @@ fn a_malformed_descriptor_gets_nothing() {
 }
 
 #[test]
-fn posting_needs_a_unit_that_posts() {
+fn posting_requires_capability() {
     let mut capabilities = Capabilities::scalable();
     capabilities.features -= Features::POSTED_INTERRUPTS;
     let mut guest = Guest::new(capabilities);

@@ -5,7 +5,7 @@ use vtd::registers::*;
 use vtd::{AccessKind, Capabilities, Event, Features, Message, SourceId};
 
 #[test]
-fn without_translation_addresses_are_themselves() {
+fn disabled_translation_is_identity() {
     let mut guest = Guest::new(Capabilities::legacy());
     assert_eq!(guest.write(0x1234_5678_9abc), Ok(0x1234_5678_9abc));
 }
@@ -31,7 +31,7 @@ fn pages_of_all_sizes_translate() {
 }
 
 #[test]
-fn rights_are_those_of_all_levels() {
+fn permissions_combine_across_levels() {
     let (mut guest, root) = legacy();
     guest.map(root, 4, 0x1000, 0x5000 | 1, 1);
     guest.map(root, 4, 0x2000, 0x6000 | 2, 1);
@@ -56,7 +56,7 @@ fn three_levels_take_39_bits() {
 }
 
 #[test]
-fn every_table_has_its_faults() {
+fn each_table_level_reports_faults() {
     let (mut guest, root) = legacy();
     let context = CONTEXTS + u64::from(NIC.function()) * 16;
     let mut expect = |at: u64, value: u64, reason: u8| {
@@ -89,7 +89,7 @@ fn every_table_has_its_faults() {
 }
 
 #[test]
-fn pass_through_reaches_what_the_host_has() {
+fn pass_through_covers_host_address_width() {
     let mut guest = Guest::new(Capabilities::legacy());
     guest.context(NIC, 1, 2, 0, 4);
     guest.enable();
@@ -98,7 +98,7 @@ fn pass_through_reaches_what_the_host_has() {
 }
 
 #[test]
-fn nothing_leads_into_the_interrupt_range() {
+fn dma_to_interrupt_range_is_blocked() {
     let (mut guest, root) = legacy();
     guest.map(root, 4, 0x1000, 0xfee0_0000 | 3, 1);
     guest.map(root, 4, 0xc000_0000, 0xc000_0000 | 3, 3);
@@ -167,7 +167,7 @@ fn a_cached_context_stays_until_it_is_invalidated() {
 }
 
 #[test]
-fn more_rights_need_no_invalidation() {
+fn permission_upgrade_needs_no_invalidation() {
     let (mut guest, root) = legacy();
     guest.map(root, 4, 0x1000, 0x5000 | 1, 1);
     assert_eq!(guest.read(0x1000), Ok(0x5000));
@@ -202,7 +202,7 @@ fn a_wait_descriptor_writes_and_interrupts() {
 }
 
 #[test]
-fn a_malformed_descriptor_stops_the_queue_at_itself() {
+fn malformed_descriptor_halts_queue() {
     let cases: [([u64; 2], u32); 8] = [
         ([0, 0], 3),
         ([0xf, 0], 3),
@@ -259,7 +259,7 @@ fn the_queue_wraps() {
 }
 
 #[test]
-fn faults_are_recorded_in_turn_until_there_is_no_room() {
+fn fault_records_fill_until_overflow() {
     let (mut guest, _) = legacy();
     guest.set(FEADDR, 0xfee0_2000);
     guest.set(FEDATA, 0x55);
@@ -299,7 +299,7 @@ fn faults_are_recorded_in_turn_until_there_is_no_room() {
 }
 
 #[test]
-fn a_pending_message_goes_away_with_its_cause() {
+fn clearing_fault_cancels_pending_interrupt() {
     let (mut guest, _) = legacy();
     assert_eq!(guest.read(0x1000), Err(6));
     assert_eq!(guest.get(FECTL), INTERRUPT_MASK | INTERRUPT_PENDING);
@@ -322,7 +322,7 @@ fn fpd_keeps_faults_unrecorded() {
 }
 
 #[test]
-fn faults_of_one_requester_collapse_where_asked_for() {
+fn faults_per_requester_collapse_when_enabled() {
     let mut capabilities = Capabilities::legacy();
     capabilities.features |= Features::COLLAPSE_FAULTS;
     let mut guest = Guest::new(capabilities);
@@ -335,7 +335,7 @@ fn faults_of_one_requester_collapse_where_asked_for() {
 }
 
 #[test]
-fn an_iotlb_of_the_largest_size_holds_as_many_pages() {
+fn largest_iotlb_reaches_full_capacity() {
     let mut capabilities = Capabilities::legacy();
     capabilities.iotlb_entries = 1 << 18;
     let mut guest = Guest::new(capabilities);

@@ -400,7 +400,7 @@ impl Pair {
 
 #[test]
 #[ignore = "system test"]
-fn qemu_translates_as_we_do() {
+fn translation_matches_qemu() {
     let scenarios = std::env::var("VTD_STEPS").ok();
     let scenarios = scenarios
         .and_then(|steps| steps.parse().ok())
@@ -456,7 +456,7 @@ fn qemu_translates_as_we_do() {
 
 #[test]
 #[ignore = "system test"]
-fn qemu_runs_the_queue_as_we_do() {
+fn invalidation_queue_matches_qemu() {
     test_support::require!(program "qemu-system-x86_64");
     let mut pair = Pair::start(0x2545_f491_4f6c_dd1d);
     pair.set_quad(IQA, QUEUE);

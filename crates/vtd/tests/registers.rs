@@ -25,7 +25,7 @@ fn capabilities_read_as_built() {
 }
 
 #[test]
-fn only_writable_bits_take_what_is_written() {
+fn read_only_bits_ignore_writes() {
     let mut guest = Guest::new(Capabilities::legacy());
     let expected = [
         (VER, 0x10),
@@ -50,7 +50,7 @@ fn only_writable_bits_take_what_is_written() {
 }
 
 #[test]
-fn quads_may_be_written_by_halves() {
+fn qword_registers_accept_dword_writes() {
     let mut guest = Guest::new(Capabilities::legacy());
     guest.set(RTADDR, 0x4567_8000);
     guest.set(RTADDR + 4, 0x12);
@@ -59,7 +59,7 @@ fn quads_may_be_written_by_halves() {
 }
 
 #[test]
-fn other_sizes_and_places_are_ignored_and_counted() {
+fn invalid_accesses_are_ignored_and_counted() {
     let mut guest = Guest::new(Capabilities::legacy());
     for (offset, length) in [(RTADDR, 2), (RTADDR + 1, 4), (RTADDR, 16), (LENGTH, 4)] {
         guest.unit.write(&guest.memory, offset, &vec![0xff; length]);
@@ -86,7 +86,7 @@ fn commands_toggle_one_status_each() {
 }
 
 #[test]
-fn what_is_not_offered_cannot_be_commanded() {
+fn unsupported_commands_are_ignored() {
     let mut capabilities = Capabilities::legacy();
     capabilities.features = Features::WIDTH_48;
     let mut guest = Guest::new(capabilities);

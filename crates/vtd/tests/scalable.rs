@@ -86,7 +86,7 @@ fn write(guest: &mut Guest, iova: u64) -> Result<u64, u8> {
 }
 
 #[test]
-fn requests_without_pasid_use_that_of_the_context() {
+fn requests_without_pasid_use_rid_pasid() {
     let mut guest = scalable();
     let root = guest.table();
     pasid_entry(&guest, 3, [root | SECOND | AW_48 | 1, 1, 0]);
@@ -96,7 +96,7 @@ fn requests_without_pasid_use_that_of_the_context() {
 }
 
 #[test]
-fn the_first_stage_is_a_process_s_paging() {
+fn first_stage_uses_cpu_page_tables() {
     let mut guest = scalable();
     let root = guest.table();
     // SRE and WPE.
@@ -138,7 +138,7 @@ fn no_execute_enable_changes_nothing_for_reads_and_writes() {
 }
 
 #[test]
-fn a_first_stage_page_is_written_once_it_is_marked() {
+fn first_stage_sets_accessed_and_dirty() {
     let mut guest = scalable();
     let root = guest.table();
     pasid_entry(&guest, 7, [FIRST | 1, 1, root]);
@@ -154,7 +154,7 @@ fn a_first_stage_page_is_written_once_it_is_marked() {
 }
 
 #[test]
-fn the_first_stage_lies_over_the_second() {
+fn nested_translation_composes_stages() {
     let mut guest = scalable();
     let (first, second) = (guest.table(), guest.table());
     pasid_entry(&guest, 7, [second | NESTED | AW_48 | 1, 1, first]);
@@ -180,7 +180,7 @@ fn the_first_stage_lies_over_the_second() {
 }
 
 #[test]
-fn a_nested_walk_tells_what_the_second_stage_denied() {
+fn nested_walk_reports_second_stage_fault() {
     let mut guest = scalable();
     let (first, second) = (guest.table(), guest.table());
     pasid_entry(&guest, 7, [second | NESTED | AW_48 | 1, 1, first]);
@@ -204,7 +204,7 @@ fn a_nested_walk_tells_what_the_second_stage_denied() {
 }
 
 #[test]
-fn every_table_has_its_faults() {
+fn each_table_level_reports_faults() {
     let mut guest = scalable();
     let root = guest.table();
     pasid_entry(&guest, 7, [root | SECOND | AW_48 | 1, 1, 0]);
@@ -264,7 +264,7 @@ fn every_table_has_its_faults() {
 }
 
 #[test]
-fn a_fault_tells_its_process() {
+fn fault_reports_pasid() {
     let mut guest = scalable();
     assert_eq!(write(&mut guest, 0x1234), Err(0x59));
     assert_eq!(guest.get_quad(FRCD), 0x1000);
@@ -273,7 +273,7 @@ fn a_fault_tells_its_process() {
 }
 
 #[test]
-fn what_is_cached_of_a_process_stays_until_it_is_invalidated() {
+fn pasid_cache_persists_until_invalidated() {
     let caches: [[u64; 2]; 3] = [[7, 0], [7 | 1 << 4 | 7 << 32, 0], [7 | 3 << 4, 0]];
     for pasid_cache in caches {
         let mut guest = scalable();
@@ -296,7 +296,7 @@ fn what_is_cached_of_a_process_stays_until_it_is_invalidated() {
 }
 
 #[test]
-fn process_pages_are_invalidated_alone() {
+fn invalidation_is_pasid_selective() {
     let mut guest = scalable();
     let root = guest.table();
     pasid_entry(&guest, 7, [FIRST | 1, 1, root]);
@@ -331,7 +331,7 @@ fn process_pages_are_invalidated_alone() {
 }
 
 #[test]
-fn the_second_stage_marks_pages_where_it_is_to() {
+fn second_stage_sets_accessed_and_dirty_when_enabled() {
     let mut guest = scalable();
     let root = guest.table();
     pasid_entry(&guest, 7, [root | SECOND | AW_48 | 1 << 9 | 1, 1, 0]);
@@ -346,7 +346,7 @@ fn the_second_stage_marks_pages_where_it_is_to() {
 }
 
 #[test]
-fn a_device_translates_for_itself() {
+fn ats_translation_requests_are_served() {
     let mut guest = scalable();
     let root = guest.table();
     pasid_entry(&guest, 3, [root | SECOND | AW_48 | 1, 1, 0]);
@@ -377,7 +377,7 @@ fn a_device_translates_for_itself() {
 }
 
 #[test]
-fn a_wait_completes_after_the_device_was_told() {
+fn wait_completes_after_device_tlb_invalidation() {
     let mut guest = scalable();
     let source = u64::from(NIC.0);
     guest.submit(&[
@@ -432,7 +432,7 @@ fn page_request(last: bool) -> PageRequest {
 }
 
 #[test]
-fn a_device_asks_for_pages_and_is_answered() {
+fn page_request_gets_response() {
     let mut guest = scalable();
     pasid_entry(&guest, 7, [PASS | 1, 1, 0]);
     guest.set_quad(PQA, REQUESTS);
@@ -471,7 +471,7 @@ fn a_device_asks_for_pages_and_is_answered() {
 }
 
 #[test]
-fn a_full_queue_of_page_requests_answers_itself() {
+fn full_page_request_queue_auto_responds() {
     let mut guest = scalable();
     pasid_entry(&guest, 7, [PASS | 1, 1, 0]);
     guest.set_quad(PQA, REQUESTS);
@@ -498,7 +498,7 @@ fn a_full_queue_of_page_requests_answers_itself() {
 }
 
 #[test]
-fn page_requests_need_leave() {
+fn page_requests_require_enable_bit() {
     let mut guest = scalable();
     pasid_entry(&guest, 7, [PASS | 1, 1, 0]);
     guest.poke(OWN, DIRECTORY | 0b1101);
@@ -517,7 +517,7 @@ fn page_requests_need_leave() {
 }
 
 #[test]
-fn descriptors_have_256_bits_where_they_must() {
+fn wide_descriptors_are_enforced() {
     let mut guest = scalable();
     guest.poke(crate::common::QUEUE + 16, 1);
     guest.poke(crate::common::QUEUE, 5);

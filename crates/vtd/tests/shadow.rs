@@ -76,7 +76,7 @@ fn page(address: u64, bytes: u64, write: bool) -> Mapping {
 }
 
 #[test]
-fn a_wait_completes_after_the_copy_was_made() {
+fn wait_completes_after_shadow_update() {
     let (mut assigned, root) = Assigned::new(64);
     assigned.guest.map(root, 4, 0x1000, 0x5000 | 3, 1);
     assigned.guest.events();
@@ -88,7 +88,7 @@ fn a_wait_completes_after_the_copy_was_made() {
 }
 
 #[test]
-fn an_observer_is_told_of_differences_alone() {
+fn observer_receives_only_changes() {
     let (mut assigned, root) = Assigned::new(64);
     assigned.guest.map(root, 4, 0x1000, 0x5000 | 3, 1);
     assigned.guest.map(root, 4, 0x20_0000, 0x60_0000 | 1, 2);
@@ -109,7 +109,7 @@ fn an_observer_is_told_of_differences_alone() {
 }
 
 #[test]
-fn tables_without_end_are_given_up() {
+fn unbounded_tables_abort_shadowing() {
     let (mut assigned, root) = Assigned::new(64);
     for entry in 0..512 {
         assigned.guest.poke(root + 8 * entry, root | 3);
@@ -120,7 +120,7 @@ fn tables_without_end_are_given_up() {
 }
 
 #[test]
-fn what_passes_through_is_one_mapping() {
+fn pass_through_is_single_mapping() {
     let (mut assigned, _) = Assigned::new(64);
     assigned.guest.context(NIC, 1, 2, 0, 4);
     assigned
@@ -135,7 +135,7 @@ fn what_passes_through_is_one_mapping() {
 proptest! {
     /// After any mapping and invalidation, the copy equals a new one.
     #[test]
-    fn a_copy_kept_up_to_date_is_a_copy_from_scratch(
+    fn incremental_shadow_matches_rebuild(
         steps in prop::collection::vec((0..4_u64, 0..4_u64, 0..4_u64, any::<bool>()), 1..40),
     ) {
         let (mut assigned, root) = Assigned::new(256);

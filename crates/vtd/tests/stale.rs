@@ -159,7 +159,7 @@ const DEVICES: [SourceId; 3] = [
 proptest! {
     /// Three devices in three domains, compared with a new unit without cached data.
     #[test]
-    fn caches_change_no_answer(
+    fn caching_does_not_change_results(
         steps in prop::collection::vec(step(), 1..60),
         entries in prop::sample::select(vec![4, 16, 256]),
     ) {

@@ -5,7 +5,7 @@ use vtd::registers::*;
 use vtd::{Capabilities, InvalidState, Unit, UnitState};
 
 #[test]
-fn a_restored_unit_goes_on() {
+fn restored_iommu_resumes() {
     let (mut guest, root) = legacy();
     guest.map(root, 4, 0x1000, 0x5000 | 3, 1);
     assert_eq!(guest.read(0x1000), Ok(0x5000));

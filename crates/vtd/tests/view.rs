@@ -27,7 +27,7 @@ fn behind() -> (Behind, Arc<Mutex<Unit>>, GuestMemoryMmap) {
 }
 
 #[test]
-fn dma_goes_where_the_tables_lead() {
+fn dma_follows_page_tables() {
     let (device, _, memory) = behind();
     let bytes: Vec<u8> = (0..=255).cycle().take(0x1800).collect();
     device.write_slice(&bytes, GuestAddress(0x1400)).unwrap();
@@ -46,7 +46,7 @@ fn dma_goes_where_the_tables_lead() {
 }
 
 #[test]
-fn what_is_not_permitted_fails_and_is_recorded() {
+fn denied_dma_records_fault() {
     let (device, unit, _) = behind();
     assert!(device.read_obj::<u64>(GuestAddress(0x3000)).is_ok());
     assert!(device.write_obj(0_u64, GuestAddress(0x3000)).is_err());
@@ -56,7 +56,7 @@ fn what_is_not_permitted_fails_and_is_recorded() {
 }
 
 #[test]
-fn ranges_at_the_ends_of_addresses_are_answers() {
+fn extreme_ranges_do_not_panic() {
     let (device, ..) = behind();
     for (address, length) in [(u64::MAX, 2), (u64::MAX, 1), (0, usize::MAX), (0x1000, 0)] {
         let slices = device.get_slices(GuestAddress(address), length, Permissions::Read);
@@ -66,7 +66,7 @@ fn ranges_at_the_ends_of_addresses_are_answers() {
 }
 
 #[test]
-fn another_device_sees_nothing_of_it() {
+fn devices_are_isolated() {
     let (_, unit, memory) = behind();
     let view = DeviceView::new(unit, memory.clone(), SourceId::new(0, 9, 0));
     let other = IommuMemory::new(memory, view, true, ());

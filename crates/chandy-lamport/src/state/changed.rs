@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn too_many_changes_are_forgotten_until_the_next_snapshot() {
+    fn change_log_overflow_lasts_until_next_snapshot() {
         let mut keys = Changed::new(3 * 3);
         keys.add(&[1]);
         keys.end(0);
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_come_once_and_in_order() {
+    fn changed_keys_are_unique_and_sorted() {
         let mut keys = Changed::new(1 << 20);
         for (epoch, all) in (1..).zip([["b", "", "a"], ["ab", "b", "a"]]) {
             all.iter().for_each(|key| keys.add(key.as_bytes()));

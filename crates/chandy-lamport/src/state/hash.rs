@@ -70,13 +70,13 @@ mod tests {
 
     /// Any change here makes all existing snapshots unusable.
     #[test]
-    fn it_is_what_it_was() {
+    fn hash_values_are_stable() {
         assert_eq!(stable_hash(&7u64), 0x3e6b_1a5d_7366_adbb);
         assert_eq!(stable_hash("word"), 0xe00a_07c9_9877_1624);
     }
 
     #[test]
-    fn neighbours_are_spread() {
+    fn adjacent_keys_hash_apart() {
         let mut groups = [0u32; 128];
         for key in 0..128_000u64 {
             groups[usize::try_from(stable_hash(&key) >> 57).unwrap()] += 1;

@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn with_memory_only_what_counts_at_once_traps() {
+    fn memory_backed_registers_reduce_traps() {
         let trapping = |support| {
             let all = El2Register::ALL.into_iter();
             all.filter(move |register| register.access(support) == El2Access::Traps)

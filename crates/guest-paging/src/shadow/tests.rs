@@ -65,7 +65,7 @@ fn a_bug_planted_in_each_step_is_found() {
 }
 
 #[test]
-fn nothing_is_found_where_nothing_is_planted() {
+fn no_false_positive_without_planted_bug() {
     for mode in Mode::ALL {
         let mut stale = 0;
         for seed in 0..RUNS {

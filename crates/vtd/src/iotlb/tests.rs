@@ -85,7 +85,7 @@ fn is_first(kind: Kind) -> bool {
 proptest! {
     /// Large enough that no entry is replaced: the cache must contain exactly the model's entries.
     #[test]
-    fn it_holds_what_was_inserted_and_not_invalidated(steps in prop::collection::vec(step(), 1..200)) {
+    fn entries_persist_until_invalidated(steps in prop::collection::vec(step(), 1..200)) {
         let mut iotlb = Iotlb::new(4096, 4);
         let mut model = Model::default();
         for (number, step) in (1..).zip(steps) {
@@ -137,7 +137,7 @@ proptest! {
 
     /// As small as possible: the remaining entries must be correct.
     #[test]
-    fn a_small_one_forgets_and_never_lies(steps in prop::collection::vec(step(), 1..200)) {
+    fn small_iotlb_evicts_without_stale_hits(steps in prop::collection::vec(step(), 1..200)) {
         let mut iotlb = Iotlb::new(4, 4);
         let mut truth = HashMap::new();
         for (number, step) in (1..).zip(steps) {
@@ -167,7 +167,7 @@ proptest! {
 }
 
 #[test]
-fn incarnations_that_run_out_begin_again_with_nothing_cached() {
+fn generation_wraparound_flushes_cache() {
     let mut iotlb = Iotlb::new(64, 4);
     let space = |domain| Space {
         domain,

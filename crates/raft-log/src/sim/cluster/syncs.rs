@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_comes_in_during_a_sync_waits_for_the_next_one() {
+    fn writes_during_sync_wait_for_next_sync() {
         let mut syncs = Syncs::default();
         let ends = [0, 10, 99, 100, 150, 250, 400].map(|now| syncs.write(now, 100));
         assert_eq!(ends, [100, 200, 200, 300, 300, 400, 500]);
