@@ -75,7 +75,7 @@ impl Machine {
 }
 
 #[test]
-fn buffers_are_played_at_the_rate_of_the_clock() {
+fn playback_follows_sample_clock() {
     let mut machine = Machine::new(memory(3, 96));
     machine.start(2);
     // 48 frames take one millisecond.
@@ -104,7 +104,7 @@ fn buffers_are_played_at_the_rate_of_the_clock() {
 }
 
 #[test]
-fn the_driver_sees_how_far_it_is() {
+fn position_registers_track_playback() {
     let mut machine = Machine::new(memory(2, 96));
     machine.start(1);
     machine.now += 500_000;
@@ -141,7 +141,7 @@ fn the_driver_sees_how_far_it_is() {
 }
 
 #[test]
-fn it_goes_on_when_there_is_more() {
+fn halted_channel_resumes_on_new_buffer() {
     let mut machine = Machine::new(memory(2, 96));
     machine.start(0);
     machine.wait();
@@ -164,7 +164,7 @@ fn it_goes_on_when_there_is_more() {
 }
 
 #[test]
-fn other_rates_are_for_who_asks_for_them() {
+fn custom_rate_requires_variable_rate_mode() {
     let mut machine = Machine::new(memory(1, 441 * 2));
     assert_eq!(machine.mixer(0x2c, 44_100), 48_000);
     machine.mixer(0x2a, 1);
@@ -178,7 +178,7 @@ fn other_rates_are_for_who_asks_for_them() {
 }
 
 #[test]
-fn the_microphone_hears_nothing() {
+fn microphone_records_silence() {
     let mut machine = Machine::new(memory(1, 96));
     for (engine, frames) in [(0, 48), (0x20, 96)] {
         machine.memory.write_slice(&[7; 200], at(0x2000)).unwrap();
@@ -193,7 +193,7 @@ fn the_microphone_hears_nothing() {
 }
 
 #[test]
-fn volumes_are_told_and_not_applied() {
+fn volume_is_reported_but_not_applied() {
     let mut machine = Machine::new(memory(1, 96));
     assert_eq!(machine.card.volume(), None);
     // With the sixth bit set, the lowest volume with five bits is used.
@@ -208,7 +208,7 @@ fn volumes_are_told_and_not_applied() {
 }
 
 #[test]
-fn the_codec_is_reached_by_one_at_a_time() {
+fn codec_semaphore_serializes_access() {
     let mut machine = Machine::new(memory(1, 96));
     assert_eq!((machine.read(0x34), machine.read(0x34)), (0, 1));
     machine.mixer(0x02, 0);
@@ -226,7 +226,7 @@ fn the_codec_is_reached_by_one_at_a_time() {
 }
 
 #[test]
-fn hostile_lists_come_to_an_end() {
+fn hostile_descriptor_lists_terminate() {
     let mut machine = Machine::new(memory(32, 0));
     machine.start(31);
     assert_eq!(machine.read(CURRENT), 31);
@@ -249,7 +249,7 @@ fn hostile_lists_come_to_an_end() {
 }
 
 #[test]
-fn a_restored_card_plays_on_and_a_forged_state_is_refused() {
+fn restore_resumes_playback_and_rejects_forged_state() {
     let mut machine = Machine::new(memory(2, 96));
     machine.start(1);
     machine.now += 500_000;

@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn reset_values_are_the_data_sheets() {
+    fn reset_values_match_data_sheet() {
         let mut ioapic = IoApic::new(1, IoApicVersion::V11);
         assert_eq!(register(&mut ioapic, 0), 1 << 24);
         assert_eq!(register(&mut ioapic, 1), 0x0017_0011);
@@ -446,7 +446,7 @@ mod tests {
     /// Level-triggered and lowest priority to APIC 3; edge-triggered and fixed to logical
     /// destination 3.
     #[test]
-    fn a_pin_tells_its_message_while_it_is_not_masked() {
+    fn only_unmasked_pin_reports_its_message() {
         let mut ioapic = IoApic::new(0, IoApicVersion::V20);
         assert_eq!(ioapic.msi(9), None);
         set_entry(&mut ioapic, 9, 3 << 56 | 0x8139);
@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_in_either_format_is_a_write() {
+    fn both_entry_formats_produce_msi_writes() {
         let mut ioapic = IoApic::new(0, IoApicVersion::V20);
         let mut writes = Vec::new();
         // To logical destination 3 by compatibility format; then index 0x8123, level triggered.
@@ -520,7 +520,7 @@ mod tests {
     }
 
     #[test]
-    fn a_level_that_nobody_accepts_is_not_waited_for() {
+    fn unaccepted_level_interrupt_needs_no_eoi() {
         let mut ioapic = IoApic::new(0, IoApicVersion::V11);
         set_entry(&mut ioapic, 9, 0x8039);
         ioapic.set_line(9, true);
@@ -564,7 +564,7 @@ mod tests {
     }
 
     #[test]
-    fn read_only_bits_stay() {
+    fn read_only_bits_ignore_writes() {
         let mut ioapic = IoApic::new(0, IoApicVersion::V11);
         set_entry(&mut ioapic, 0, u64::MAX);
         let state = ioapic.state();
@@ -584,7 +584,7 @@ mod tests {
     }
 
     #[test]
-    fn hostile_state_is_turned_down() {
+    fn restore_rejects_invalid_state() {
         let mut state = IoApic::new(0, IoApicVersion::V11).state();
         state.redirection[3] = RTE_REMOTE_IRR;
         assert_eq!(IoApic::try_from(state).unwrap_err().field, "redirection");

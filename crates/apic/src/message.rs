@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_msi_names_vector_and_processor() {
+    fn msi_decodes_vector_and_destination() {
         let message = msi_message(0xfee0_5000, 0x0041).unwrap();
         assert_eq!(message.vector, 0x41);
         assert_eq!(message.destination, Destination::Physical(5));
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_interrupt_is_none() {
+    fn invalid_msi_is_rejected() {
         assert_eq!(msi_message(0xfed0_0000, 0x31), None);
         assert_eq!(msi_message(0x1_fee0_0000, 0x31), None);
         assert_eq!(

@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn shorthands_go_by_the_sender() {
+    fn shorthands_are_relative_to_sender() {
         let mut lapics = four();
         let mut shout = message(Destination::Physical(0));
         shout.shorthand = Shorthand::AllExcludingSelf;

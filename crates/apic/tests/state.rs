@@ -17,7 +17,7 @@ const CONFIG: LocalApicConfig = LocalApicConfig {
 };
 
 #[test]
-fn a_local_apic_goes_on_from_its_text() {
+fn lapic_state_round_trips() {
     let mut lapic = LocalApic::new(CONFIG);
     // A periodic timer with vector 0x40, in the middle of its second period.
     for (offset, value) in [(0x3e0, 0b1011u32), (0x320, 0x2_0040), (0x380, 1000)] {
@@ -38,7 +38,7 @@ fn a_local_apic_goes_on_from_its_text() {
 }
 
 #[test]
-fn an_io_apic_goes_on_from_its_text() {
+fn ioapic_state_round_trips() {
     let mut ioapic = IoApic::new(1, IoApicVersion::V20);
     // Pin 5: vector 0x55, level-triggered, to APIC 3; asserted and accepted.
     for (select, value) in [(0x1b, 0x0300_0000u32), (0x1a, 0x8055)] {

@@ -67,7 +67,7 @@ fn word(lapic: &mut LocalApic, register: u8) -> u32 {
 
 proptest! {
     #[test]
-    fn the_page_does_what_the_local_apic_does(steps in prop::collection::vec(step(), 1..200)) {
+    fn virtual_apic_page_matches_lapic(steps in prop::collection::vec(step(), 1..200)) {
         let (mut lapic, mut page) = (local_apic(), VirtualApic::new(all()));
         let mut level_of = [false; 256];
         for step in steps {
@@ -126,7 +126,7 @@ fn without_controls_every_access_exits() {
 }
 
 #[test]
-fn the_task_priority_exits_below_its_threshold_only_without_delivery() {
+fn tpr_threshold_exits_only_without_virtual_delivery() {
     let mut page = VirtualApic::new(VirtualApicControls::TPR_SHADOW);
     page.set_tpr_threshold(4);
     assert_eq!(page.write(TPR, 0x40), Ok(()));
@@ -135,7 +135,7 @@ fn the_task_priority_exits_below_its_threshold_only_without_delivery() {
 }
 
 #[test]
-fn only_plain_self_interrupts_need_no_vmm() {
+fn only_plain_self_ipis_avoid_exits() {
     let mut page = VirtualApic::new(all());
     let written = Err(ApicExit::Written { register: ICR_LOW });
     // NMI, level trigger, another shorthand, invalid vectors.
@@ -153,7 +153,7 @@ fn only_plain_self_interrupts_need_no_vmm() {
 }
 
 #[test]
-fn the_priority_and_the_current_count_are_not_read_from_the_page() {
+fn ppr_and_current_count_bypass_apic_page() {
     let page = VirtualApic::new(all());
     for register in [PPR, 0x39] {
         let exit = ApicExit::Access {
@@ -191,7 +191,7 @@ fn one_notification_is_outstanding_at_a_time() {
 }
 
 #[test]
-fn nothing_that_threads_post_is_lost_or_taken_twice() {
+fn concurrent_posts_are_delivered_exactly_once() {
     const EACH: u32 = 20_000;
     let descriptor = PostedDescriptor::default();
     let (mut taken, mut notified) = ([0u32; 2], 0);
@@ -255,7 +255,7 @@ fn life(level: bool) -> [ApicEvent; 3] {
 }
 
 #[test]
-fn each_design_leaves_the_guest_less_often() {
+fn exit_counts_per_delivery_design() {
     let exits = |design, level| {
         let mut model = DeliveryModel::new(design);
         life(level).into_iter().for_each(|event| model.step(event));

@@ -1,7 +1,7 @@
 //! Outside a guest that counts. The tests of `boot` cover the inside.
 
 #[test]
-fn markers_only_run_the_code() {
+fn markers_are_inert_outside_counting_guest() {
     assert!(!count_all::is_counted());
     assert_eq!(count_all::measure("sum", || 2 + 3), (5, None));
     assert_eq!(count_all::section(&"long".repeat(100), || 7), 7);
@@ -9,7 +9,7 @@ fn markers_only_run_the_code() {
 
 #[cfg(feature = "criterion")]
 #[test]
-fn the_measurement_is_time_whose_samples_differ() {
+fn measurement_falls_back_to_wall_time() {
     use criterion::measurement::Measurement;
 
     let measurement = count_all::Instructions::new();

@@ -31,7 +31,7 @@ proptest! {
     /// Compares with a slow and simple model: every subset of the sectors written since the last
     /// flush, in order.
     #[test]
-    fn states_are_all_subsets_of_what_was_not_flushed(steps in steps()) {
+    fn states_cover_all_subsets_of_unflushed_writes(steps in steps()) {
         let mut disk = CrashDisk::new(vec![0; 4 * SECTOR]);
         let (mut flushed, mut since) = ([0; 4], Vec::new());
         for step in &steps {
@@ -77,7 +77,7 @@ proptest! {
 }
 
 #[test]
-fn a_full_cache_writes_and_nothing_goes_past_the_end() {
+fn full_cache_writes_back_and_bounds_are_checked() {
     let mut disk = CrashDisk::new(vec![0; 4 * SECTOR]).room(2);
     disk.write(0, &[1; 3 * SECTOR]).unwrap();
     assert_eq!(
@@ -139,7 +139,7 @@ impl Device for Volume {
 
 /// The file system guarantees that each file is either the old one or the new one.
 #[test]
-fn a_file_system_that_is_made_for_it_loses_nothing() {
+fn shfs_file_is_old_or_new_after_crash() {
     let device = Volume(Recorded::new(vec![0x5a; 64 * SECTOR]));
     let mut store = Store::make(device, 1, *b"0123456789abcdef").unwrap();
     store.put("file", &[1; 700]).unwrap();

@@ -20,7 +20,7 @@ fn texts<const N: usize>(texts: [Option<&str>; N]) -> BTreeSet<Option<Vec<u8>>> 
 }
 
 #[test]
-fn a_file_needs_its_name_and_its_bytes() {
+fn durability_needs_file_and_directory_sync() {
     let mut files = CrashFiles::default();
     files.write("log", 0, b"ab");
     let zeros = Some("\0\0");
@@ -35,7 +35,7 @@ fn a_file_needs_its_name_and_its_bytes() {
 }
 
 #[test]
-fn a_replaced_file_is_the_old_or_the_new_one_only_if_it_was_synchronized() {
+fn rename_is_atomic_only_after_fsync() {
     let mut files = CrashFiles::default();
     files.write("data", 0, b"old");
     files.sync("data");
@@ -68,7 +68,7 @@ fn a_write_tears_between_sectors() {
 }
 
 #[test]
-fn a_cut_file_does_not_regain_its_bytes() {
+fn truncated_bytes_do_not_reappear() {
     let mut files = CrashFiles::default();
     files.write("log", 0, b"abcd");
     files.set_length("log", 1);

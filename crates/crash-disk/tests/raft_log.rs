@@ -143,7 +143,7 @@ fn entry(index: u64) -> Entry {
 /// Simulates power failures at any write and sync of 60 commits. `CRASH_STATES=10000` tries more of
 /// them.
 #[test]
-fn raft_log_has_all_entries_that_it_acknowledged() {
+fn raft_log_keeps_acknowledged_entries() {
     let states = std::env::var("CRASH_STATES").ok();
     let states: usize = states.map_or(400, |states| states.parse().unwrap());
     let first = Boot::first(Membership::of([1, 2, 3]));

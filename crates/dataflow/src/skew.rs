@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_heavy_key_is_found_among_many() {
+    fn hot_key_is_detected() {
         let mut heavy = HeavyKeys::new(20);
         for n in 0..10_000u64 {
             heavy.add(&if n % 4 == 0 { 0 } else { n });
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_heavy_where_all_are_alike() {
+    fn uniform_keys_are_not_hot() {
         let mut heavy = HeavyKeys::new(20);
         (0..10_000u64).for_each(|n| heavy.add(&n));
         assert!(heavy.above(1, 8).is_empty());

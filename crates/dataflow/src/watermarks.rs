@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn the_slowest_input_counts_unless_it_is_idle() {
+    fn watermark_follows_slowest_active_input() {
         let mut all = Watermarks::new(3);
         let mut say = |input, time| all.advance(input, time).collect::<Vec<_>>();
         assert_eq!(say(0, 25), NOTHING);
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn each_input_goes_on_from_its_own_time() {
+    fn restore_keeps_per_input_watermarks() {
         let mut before = Watermarks::new(2);
         before.advance(0, 25).for_each(drop);
         before.advance(1, 5).for_each(drop);

@@ -93,7 +93,7 @@ fn again(broker: &Broker, cursor: &[u8]) -> KafkaTopic<Text> {
 }
 
 #[test]
-fn the_end_of_a_transaction_may_be_deleted() {
+fn deleted_transaction_marker_is_tolerated() {
     let broker = Broker::new();
     broker.transaction(&["a", "b", "c"]);
     let mut topic = broker.follow();
@@ -116,7 +116,7 @@ fn the_end_of_a_transaction_may_be_deleted() {
 }
 
 #[test]
-fn messages_that_were_deleted_unread_are_an_error_unless_told_otherwise() {
+fn deleted_unread_messages_fail_by_default() {
     let broker = Broker::new();
     broker.transaction(&["a"]);
     let mut topic = broker.follow();
@@ -132,7 +132,7 @@ fn messages_that_were_deleted_unread_are_an_error_unless_told_otherwise() {
 }
 
 #[test]
-fn a_topic_is_read_to_where_it_ended() {
+fn bounded_read_stops_at_end_offset() {
     let broker = Broker::new();
     broker.transaction(&["a", "b", "c"]);
     let text: Text = text;
@@ -190,7 +190,7 @@ impl log::Log for Told {
 
 /// It may be the only group that the brokers' rules permit.
 #[test]
-fn the_group_that_a_configuration_names_is_kept() {
+fn configured_consumer_group_is_used() {
     log::set_logger(&Told).unwrap();
     log::set_max_level(log::LevelFilter::Debug);
     let broker = Broker::new();
@@ -220,7 +220,7 @@ fn the_group_that_a_configuration_names_is_kept() {
 
 /// The brokers' rules may permit a topic and no group.
 #[test]
-fn no_group_is_needed() {
+fn consumer_group_is_optional() {
     let broker = Broker::new();
     let refused = [RDKafkaRespErr::RD_KAFKA_RESP_ERR_GROUP_AUTHORIZATION_FAILED; 200];
     let cluster = broker.client.client().mock_cluster().expect("a broker");

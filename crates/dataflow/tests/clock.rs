@@ -123,7 +123,7 @@ fn held_to(clock: &Clock, left_out: &LeftOut) -> Timing {
 }
 
 #[test]
-fn one_record_that_is_dated_ahead_does_not_end_the_others() {
+fn future_dated_outlier_does_not_close_windows() {
     for (wrong, ahead) in [(9_000, 1), (90, 0)] {
         let (clock, output, left_out) = (Clock::default(), Shared::default(), LeftOut::default());
         let records = [
@@ -145,7 +145,7 @@ fn one_record_that_is_dated_ahead_does_not_end_the_others() {
 
 /// Like the records of a machine in another time zone.
 #[test]
-fn records_that_are_all_ahead_have_another_clock() {
+fn uniform_clock_skew_drops_no_records() {
     let (clock, output, left_out) = (Clock::default(), Shared::default(), LeftOut::default());
     let records: Vec<_> = (0..30).map(|now| (now, now + 50)).collect();
     let source = Live::new(&clock, &records, 2_000);
@@ -156,7 +156,7 @@ fn records_that_are_all_ahead_have_another_clock() {
 }
 
 #[test]
-fn time_goes_on_while_nothing_comes() {
+fn watermark_advances_while_source_is_idle() {
     let (clock, output, left_out) = (Clock::default(), Shared::default(), LeftOut::default());
     // Its records are older than the clock, like those of a log that is read later.
     let source = Live::new(&clock, &[(1_000, 1), (1_001, 2)], 1_007);
@@ -175,7 +175,7 @@ fn time_goes_on_while_nothing_comes() {
 }
 
 #[test]
-fn a_snapshot_that_is_far_ahead_is_no_obstacle() {
+fn recovers_from_far_future_watermark() {
     let (clock, output, left_out) = (Clock::default(), Shared::default(), LeftOut::default());
     let mut storage = MemoryStorage::default();
     let mut records = vec![(1, 1), (2, 9_000)];

@@ -76,7 +76,7 @@ fn batches(context: Context) -> MicroBatch {
 }
 
 #[test]
-fn small_batches_compute_the_same_although_a_worker_is_lost() {
+fn micro_batches_survive_worker_loss() {
     let output = Shared::default();
     let threads = Threads::new(ThreadOptions {
         workers: 2,
@@ -98,7 +98,7 @@ fn small_batches_compute_the_same_although_a_worker_is_lost() {
 }
 
 #[test]
-fn small_batches_go_on_after_the_driver_is_lost() {
+fn micro_batches_survive_driver_loss() {
     let output = Shared::default();
     let mut storage = MemoryStorage::default();
     for (run, at) in [500, 1_500, NUMBERS].into_iter().enumerate() {
@@ -140,7 +140,7 @@ fn replicated(threads: usize, lost: Option<usize>) -> Vec<u8> {
 }
 
 #[test]
-fn replicas_write_the_same_and_either_may_be_lost() {
+fn replicas_agree_and_survive_single_loss() {
     let whole = Shared::default();
     Replicated::new().run(&job(&whole), &[]).unwrap();
     assert_eq!(lines(&whole), expected());
@@ -192,7 +192,7 @@ fn a_panic_of_one_thread_loses_its_replica_only() {
 }
 
 #[test]
-fn all_replicas_lost_is_an_end() {
+fn losing_all_replicas_stops_job() {
     let stoppers = [Stopper::default(), Stopper::default()];
     stoppers.iter().for_each(Stopper::stop);
     let report = Replicated::new()

@@ -58,7 +58,7 @@ impl Storage for Failing {
 }
 
 #[test]
-fn each_pair_is_there_once_whichever_write_is_the_last() {
+fn output_is_exactly_once_at_every_crash_point() {
     let (within, expected) = ((-5, 10), by_hand(3, (-5, 10)));
     for workers in [1, 3] {
         for writes in (9..60).step_by(3) {
@@ -90,7 +90,7 @@ fn each_pair_is_there_once_whichever_write_is_the_last() {
 }
 
 #[test]
-fn steps_of_another_job_or_design_are_an_error() {
+fn steps_from_different_job_or_runtime_are_rejected() {
     let cause = |error: TaskError| -> RestoreError {
         let TaskError::Io { source, .. } = &error else {
             panic!("{error:?}");

@@ -112,7 +112,7 @@ fn plain(times: Stream<u64>) -> Stream<u64> {
 }
 
 #[test]
-fn windows_that_are_due_after_a_restart_come_out() {
+fn due_windows_fire_after_restart() {
     let (output, mut storage) = (Shared::default(), MemoryStorage::default());
     let ahead = Script::new(&[(0, &[1, 25])]);
     let behind = Script::new(&[(0, &[2, 5])]);
@@ -124,7 +124,7 @@ fn windows_that_are_due_after_a_restart_come_out() {
 }
 
 #[test]
-fn nobody_waits_for_an_idle_source() {
+fn idle_source_does_not_block_watermark() {
     let silent = Script::new(&[]);
     let busy = Script::new(&[(0, &[1, 25])]);
     let run = |time: fn(Stream<u64>) -> Stream<u64>| {
@@ -139,7 +139,7 @@ fn nobody_waits_for_an_idle_source() {
 
 /// One task reads a whole partition before the next, and stops before the end of that.
 #[test]
-fn the_slowest_split_says_how_late_it_is() {
+fn slowest_split_determines_watermark() {
     let (output, mut storage) = (Shared::default(), MemoryStorage::default());
     let mut records: Vec<(u32, &[u64])> = vec![(3, &[1, 12, 23]), (3, &[34]), (5, &[2, 13])];
     let first = job(&output, &[Script::new(&records)], plain);
@@ -154,7 +154,7 @@ fn the_slowest_split_says_how_late_it_is() {
 }
 
 #[test]
-fn a_job_that_gets_more_after_its_end_counts_that_too() {
+fn finished_job_resumes_with_new_input() {
     let (output, mut storage) = (Shared::default(), MemoryStorage::default());
     for end in [25, 40] {
         let program = Program::new(KeyGroups::new(4).expect("allowed"));

@@ -80,7 +80,7 @@ fn crashing(protocol: Protocol, seed: u64) -> Local {
 }
 
 #[test]
-fn counts_are_exact_whatever_crashes() {
+fn counts_are_exact_despite_crashes() {
     for protocol in PROTOCOLS {
         let mut total = LocalOutcome::default();
         for seed in 0..60 {
@@ -131,7 +131,7 @@ fn windows_close_once() {
 /// One number in seven has a time that is 60 too early. Windows of 20 are closed by the batch
 /// before it.
 #[test]
-fn each_late_record_comes_out_once() {
+fn late_records_are_emitted_once() {
     let time = |n: u64| if n % 7 == 6 { n.saturating_sub(60) } else { n };
     let windows = Windows::tumbling(20);
     let (mut watermark, mut sums, mut expected) = (0, BTreeMap::new(), Vec::new());
@@ -236,7 +236,7 @@ fn cycles_lose_nothing() {
 }
 
 #[test]
-fn heavy_keys_are_combined_before_the_exchange() {
+fn hot_keys_are_combined_before_shuffle() {
     let output = Shared::default();
     let sink = output.clone();
     let program = Program::new(groups());
@@ -275,7 +275,7 @@ fn heavy_keys_are_combined_before_the_exchange() {
 
 /// A job whose sources and state are distributed to other tasks than those of the snapshot.
 #[test]
-fn keyed_state_moves_to_another_number_of_tasks() {
+fn keyed_state_survives_rescaling() {
     let job = |tasks: u32, end: u64, output: &Shared| {
         let output = output.clone();
         let program = Program::new(groups());
@@ -316,7 +316,7 @@ fn keyed_state_moves_to_another_number_of_tasks() {
 /// "What if the router doesn't wait for all barriers?"
 #[cfg(feature = "mutation")]
 #[test]
-fn a_router_that_does_not_wait_counts_wrong() {
+fn unaligned_router_miscounts() {
     let wrong = (0..60).any(|seed| {
         let outputs = [Shared::default(), Shared::default()];
         let local = Local {

@@ -52,7 +52,7 @@ impl Source for Numbers {
 }
 
 #[test]
-fn a_slow_worker_hands_tasks_on_and_each_record_counts_once() {
+fn task_handover_is_exactly_once() {
     for protocol in [
         Protocol::Aligned,
         Protocol::Unaligned,

@@ -62,7 +62,7 @@ pub(crate) fn by_hand(seed: u64, (least, most): (i64, i64)) -> Vec<String> {
 }
 
 #[test]
-fn pairs_are_those_of_a_plain_loop_whatever_crashes() {
+fn join_matches_nested_loop_despite_crashes() {
     let mut crashes = 0;
     let within = [(0, 0), (-5, 10), (3, 6), (-9, -2), (-1_000, 1_000)];
     for (seed, within) in (0..60).zip(within.into_iter().cycle()) {
@@ -75,7 +75,7 @@ fn pairs_are_those_of_a_plain_loop_whatever_crashes() {
 }
 
 #[test]
-fn every_design_pairs_the_same() {
+fn all_runtimes_join_identically() {
     let (within, expected) = ((-5, 10), by_hand(7, (-5, 10)));
     let outputs = || [Shared::default(), Shared::default()];
     let (storage, stopper) = (MemoryStorage::default, Stopper::default());
@@ -100,7 +100,7 @@ fn every_design_pairs_the_same() {
 
 /// Records after the watermark have no partner, and every record is emitted.
 #[test]
-fn a_late_record_has_no_partner() {
+fn late_record_is_not_joined() {
     let output = Shared::default();
     let (sink, program) = (output.clone(), program());
     let left = program
@@ -125,7 +125,7 @@ fn a_late_record_has_no_partner() {
 }
 
 #[test]
-fn a_union_has_all_and_a_fork_has_them_twice() {
+fn union_merges_and_fork_duplicates_records() {
     for seed in 0..30 {
         let outputs = [(); 4].map(|()| Shared::default());
         let (sinks, program) = (outputs.clone(), program());

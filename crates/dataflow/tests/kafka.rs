@@ -130,7 +130,7 @@ fn run_with_stops(job: &Job, outputs: &Outputs, bytes: u64) {
 }
 
 #[test]
-fn messages_count_once_however_often_all_threads_are_lost() {
+fn source_is_exactly_once_across_crashes() {
     let (broker, outputs) = (Broker::new(), Outputs::default());
     send(&broker.config, 0..90_000);
     run_with_stops(&broker.counts(&outputs, false), &outputs, 1);
@@ -138,7 +138,7 @@ fn messages_count_once_however_often_all_threads_are_lost() {
 }
 
 #[test]
-fn partitions_have_each_line_once_however_often_all_threads_are_lost() {
+fn sink_is_exactly_once_across_crashes() {
     let (broker, outputs) = (Broker::new(), Outputs::default());
     send(&broker.config, 0..50_000);
     let (config, watched) = (broker.config.clone(), outputs.clone());
@@ -175,7 +175,7 @@ fn a_topic_that_grows_is_followed() {
 
 /// One task reads the partitions one after the other, each in batches.
 #[test]
-fn no_partition_makes_the_records_of_another_late() {
+fn watermarks_are_tracked_per_partition() {
     let (broker, output) = (Broker::new(), Shared::default());
     send(&broker.config, 0..6_000);
     let (config, sink) = (broker.config.clone(), output.clone());
@@ -212,7 +212,7 @@ fn no_partition_makes_the_records_of_another_late() {
 /// The broker keeps 5 MiB of a partition: a larger message deletes all before it, and is itself
 /// deleted by the next one.
 #[test]
-fn an_output_whose_messages_the_broker_has_deleted_goes_on() {
+fn sink_resumes_after_broker_retention() {
     let (broker, outputs) = (Broker::new(), Outputs::default());
     let config = broker.config.clone();
     let job = broker.job(false, move |task| {
@@ -251,7 +251,7 @@ fn an_output_whose_messages_the_broker_has_deleted_goes_on() {
 /// Each batch begins with a new connection.
 #[cfg(feature = "micro-batch")]
 #[test]
-fn small_batches_read_a_topic() {
+fn micro_batches_read_topic() {
     let (broker, outputs) = (Broker::new(), Outputs::default());
     send(&broker.config, 0..1_000);
     let batches = dataflow::MicroBatch {
@@ -269,7 +269,7 @@ fn small_batches_read_a_topic() {
 }
 
 #[test]
-fn offsets_that_are_gone_are_an_error() {
+fn expired_offsets_are_an_error() {
     let (broker, outputs) = (Broker::new(), Outputs::default());
     send(&broker.config, 0..1_000);
     run(

@@ -77,7 +77,7 @@ fn why(error: &TaskError) -> String {
 }
 
 #[test]
-fn lines_come_once_however_a_log_is_rotated() {
+fn lines_are_read_once_across_rotations() {
     for rotate in [Log::rename, Log::copy_and_empty] {
         for stopped in [false, true] {
             let log = Log::new(b"a1\na2\n");
@@ -120,7 +120,7 @@ fn a_log_that_was_rotated_twice_is_read_in_order() {
 
 /// Like the result of `cp -r`, in any order.
 #[test]
-fn a_log_that_was_copied_without_its_times_is_read_in_the_order_of_names() {
+fn copied_logs_are_ordered_by_name() {
     let log = Log::new(b"a1\na2\n");
     let mut lines = Lines::follow(&log.path);
     assert_eq!(read(&mut lines).unwrap(), ["a1", "a2"]);
@@ -195,7 +195,7 @@ fn gzip(path: &Path) {
 
 /// As `logrotate` does with `compress`: the file that is read is packed, too.
 #[test]
-fn packed_files_are_read_where_they_belong() {
+fn compressed_rotations_are_read_in_order() {
     let log = Log::new(b"a1\na2\n");
     let mut lines = Lines::follow(&log.path);
     assert_eq!(read(&mut lines).unwrap(), ["a1", "a2"]);
@@ -222,7 +222,7 @@ fn packed_files_are_read_where_they_belong() {
 }
 
 #[test]
-fn files_that_cannot_be_unpacked_are_asked_for_by_name() {
+fn unsupported_compression_error_names_file() {
     let log = Log::new(b"a1\na2\n");
     let mut lines = Lines::follow(&log.path);
     assert_eq!(read(&mut lines).unwrap(), ["a1", "a2"]);
@@ -253,7 +253,7 @@ fn files_that_cannot_be_unpacked_are_asked_for_by_name() {
 
 /// A number or a date determines the order, at any position in the name.
 #[test]
-fn old_files_may_have_their_numbers_before_the_ending() {
+fn rotation_number_may_precede_extension() {
     for names in [
         ["app-1.log", "app-2.log"],
         ["app-2.log", "app-1.log"],
@@ -287,7 +287,7 @@ fn old_files_may_have_their_numbers_before_the_ending() {
 }
 
 #[test]
-fn a_rotation_that_may_hide_a_file_is_told() {
+fn possibly_missed_rotation_is_reported() {
     let notes = Arc::new(Mutex::new(Vec::new()));
     let take = notes.clone();
     let log = Log::new(format!("{}\n", "a".repeat(100)).as_bytes());
@@ -310,7 +310,7 @@ fn a_rotation_that_may_hide_a_file_is_told() {
 }
 
 #[test]
-fn a_log_is_read_so_far_and_continued_in_the_next_run() {
+fn next_run_resumes_at_saved_cursor() {
     let log = Log::new(b"a1\na2");
     let next = |cursor: &[u8]| {
         let mut lines = Lines::so_far(&log.path);
@@ -331,7 +331,7 @@ fn a_log_is_read_so_far_and_continued_in_the_next_run() {
 /// The new file contains only the beginning of a line when the job is stopped, and is also rotated
 /// before the job is restarted.
 #[test]
-fn a_file_of_which_nothing_was_read_yet_is_not_left_out() {
+fn unread_file_is_not_skipped() {
     let log = Log::new(b"a1\n");
     let mut lines = Lines::follow(&log.path);
     assert_eq!(read(&mut lines).unwrap(), ["a1"]);
@@ -347,7 +347,7 @@ fn a_file_of_which_nothing_was_read_yet_is_not_left_out() {
 }
 
 #[test]
-fn lines_that_were_cut_are_an_error_unless_told_otherwise() {
+fn truncated_log_fails_by_default() {
     let log = Log::new(b"a1\na2\na3\n");
     let mut lines = Lines::follow(&log.path);
     assert_eq!(read(&mut lines).unwrap().len(), 3);
@@ -377,7 +377,7 @@ fn a_cursor_of_an_older_release_is_an_offset() {
 }
 
 #[test]
-fn text_is_read_as_people_save_it() {
+fn common_text_encodings_are_read() {
     for text in [
         &b"one\none\n"[..],
         b"\xef\xbb\xbfone\r\none\r\n",

@@ -114,7 +114,7 @@ fn all_runtimes_keep_state_on_disk() {
 
 /// State from memory continues on disk, and vice versa.
 #[test]
-fn a_snapshot_does_not_say_where_its_state_was() {
+fn snapshots_are_portable_between_state_backends() {
     let folder = tempfile::tempdir().unwrap();
     let output = Shared::default();
     let mut storage = MemoryStorage::default();

@@ -15,7 +15,7 @@ fn read(lines: &mut PipedLines) -> Result<Vec<String>, TaskError> {
 }
 
 #[test]
-fn a_pipe_is_read_as_a_file_is() {
+fn pipe_reads_like_file() {
     let text = b"\xef\xbb\xbfone\r\ntw\xf6\n\nthree".as_slice();
     let mut lines = PipedLines::new(text);
     assert_eq!(
@@ -33,7 +33,7 @@ fn a_pipe_is_read_as_a_file_is() {
 }
 
 #[test]
-fn nobody_waits_for_a_pipe_that_has_nothing_yet() {
+fn empty_pipe_does_not_block() {
     let (from, mut to) = io::pipe().unwrap();
     let mut lines = PipedLines::new(from);
     assert_eq!(read_until(&mut lines, Poll::Idle).unwrap(), [""; 0]);
@@ -45,7 +45,7 @@ fn nobody_waits_for_a_pipe_that_has_nothing_yet() {
 }
 
 #[test]
-fn a_job_that_is_started_again_gets_the_same_text_or_what_comes_after_it() {
+fn restart_accepts_repeated_or_continued_input() {
     let day = |day: u32| {
         let line = |minute| format!("2026-12-{day} 10:{minute:02} something\n");
         (10..40).map(line).collect::<String>()
@@ -70,7 +70,7 @@ fn a_job_that_is_started_again_gets_the_same_text_or_what_comes_after_it() {
 }
 
 #[test]
-fn what_fails_is_told() {
+fn read_errors_are_reported() {
     struct Broken;
     impl Read for Broken {
         fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {

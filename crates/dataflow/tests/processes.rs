@@ -151,7 +151,7 @@ fn expected_sums() -> Vec<String> {
 }
 
 #[test]
-fn whichever_process_is_lost_each_record_is_written_once() {
+fn output_is_exactly_once_after_any_process_loss() {
     let expected = expected_sums();
     for protocol in [Protocol::Aligned, Protocol::Unaligned] {
         let sums = |outputs: &_| sums(outputs, Backend::default());

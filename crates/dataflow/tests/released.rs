@@ -45,7 +45,7 @@ fn lines(outputs: &[Shared; 2]) -> Vec<String> {
 }
 
 #[test]
-fn a_job_goes_on_from_it() {
+fn job_resumes_from_released_snapshot() {
     let whole = [Shared::default(), Shared::default()];
     local().run(&job(&whole, NUMBERS, NUMBERS)).unwrap();
     let (mut storage, outputs) = released();
@@ -64,7 +64,7 @@ fn a_job_goes_on_from_it() {
 
 /// It does not name its operators, so the state cannot be assigned to others.
 #[test]
-fn another_job_does_not() {
+fn different_job_rejects_released_snapshot() {
     let (mut storage, [output, _]) = released();
     let program = Program::new(KeyGroups::new(8).expect("8 is allowed"));
     program

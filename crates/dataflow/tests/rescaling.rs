@@ -111,7 +111,7 @@ fn job(outputs: &[Shared; 4], tasks: u32, left: usize) -> Job {
 }
 
 #[test]
-fn joins_sessions_and_windows_move_to_other_tasks_after_each_snapshot() {
+fn joins_sessions_and_windows_survive_rescaling() {
     let whole = [(); 4].map(|()| Shared::default());
     let local = |seed| Local {
         interval: 60,

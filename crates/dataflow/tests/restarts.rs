@@ -101,7 +101,7 @@ fn cause(run: Result<Report, TaskError>) -> RestoreError {
 }
 
 #[test]
-fn files_of_others_stay_in_the_folder_of_the_snapshots() {
+fn foreign_files_in_snapshot_directory_are_kept() {
     let place = Place::new();
     let folder = place.path("snapshots");
     fs::create_dir_all(folder.join("lost+found")).unwrap();
@@ -127,7 +127,7 @@ fn files_of_others_stay_in_the_folder_of_the_snapshots() {
 }
 
 #[test]
-fn snapshots_that_are_all_damaged_are_an_error_unless_told_otherwise() {
+fn all_snapshots_damaged_fails_by_default() {
     let place = Place::new();
     place.run(&counts(&place, 50)).unwrap();
     let state = |path: &&PathBuf| path.to_string_lossy().contains("state-");
@@ -186,7 +186,7 @@ fn is_manifest(path: &Path) -> bool {
 }
 
 #[test]
-fn state_goes_on_where_stages_are_put_in_and_taken_out() {
+fn state_survives_adding_and_removing_stages() {
     let place = Place::new();
     place.run(&counts(&place, 50)).unwrap();
     // Before the operator with the state, after it, both, and none of them again.
@@ -221,7 +221,7 @@ fn state_goes_on_where_stages_are_put_in_and_taken_out() {
 }
 
 #[test]
-fn state_without_an_operator_is_an_error_unless_it_is_left_out() {
+fn orphaned_state_fails_unless_skipped() {
     let place = Place::new();
     place.run(&counts(&place, 50)).unwrap();
     let before = place.files("snapshots");
@@ -242,7 +242,7 @@ fn state_without_an_operator_is_an_error_unless_it_is_left_out() {
 }
 
 #[test]
-fn tasks_that_cannot_go_on_for_others_are_an_error() {
+fn incompatible_tasks_fail_restore() {
     let place = Place::new();
     place.run(&counts(&place, 50)).unwrap();
     let sources = job(&place, |program| {
@@ -290,7 +290,7 @@ fn tasks_that_cannot_go_on_for_others_are_an_error() {
 }
 
 #[test]
-fn an_output_that_is_not_what_it_was_is_an_error() {
+fn modified_output_fails_restore() {
     let place = Place::new();
     place.run(&counts(&place, 50)).unwrap();
     let text = |run: Result<Report, TaskError>| {
@@ -319,7 +319,7 @@ fn an_output_that_is_not_what_it_was_is_an_error() {
 
 /// Without durable storage, each run is a first one, and replaces the output of the one before.
 #[test]
-fn a_job_without_lasting_snapshots_writes_anew() {
+fn job_without_durable_snapshots_overwrites_output() {
     let place = Place::new();
     for end in [50, 30] {
         let storage = MemoryStorage::default();

@@ -59,7 +59,7 @@ fn sessions_by_hand(visits: impl Iterator<Item = (u64, u64)>) -> Vec<String> {
 }
 
 #[test]
-fn sessions_are_those_of_sorted_events_whatever_crashes() {
+fn sessions_match_sorted_model_despite_crashes() {
     for seed in 0..60 {
         let output = Shared::default();
         let job = sessions(&output, 2, 120, seed);
@@ -112,7 +112,7 @@ fn sessions_do_not_depend_on_the_order() {
 
 /// Each record is in a session or is emitted as late, once.
 #[test]
-fn a_late_record_comes_out_alone() {
+fn late_record_is_emitted_separately() {
     for seed in 0..20 {
         let (in_time, late) = (Shared::default(), Shared::default());
         let (sink, side, program) = (in_time.clone(), late.clone(), program());
@@ -149,7 +149,7 @@ fn a_late_record_comes_out_alone() {
 }
 
 #[test]
-fn a_value_expires_when_its_key_was_silent() {
+fn idle_key_expires() {
     const KEEP: u64 = 9;
     // Each key in order.
     let event = |seed: u64, n: u64| (scattered(seed, n) % 5, n);
@@ -192,7 +192,7 @@ fn a_value_expires_when_its_key_was_silent() {
 
 /// Cleared keys are not in the snapshots either.
 #[test]
-fn expired_state_takes_no_room() {
+fn expired_state_is_freed() {
     let size = |keep| {
         let program = program();
         program
@@ -222,7 +222,7 @@ fn expired_state_takes_no_room() {
 /// Each timer fires once, in order, after all earlier events; a repeating one ends with the
 /// sources.
 #[test]
-fn timers_come_in_order() {
+fn timers_fire_in_order() {
     for seed in 0..30 {
         let output = Shared::default();
         let (sink, program) = (output.clone(), program());

@@ -80,7 +80,7 @@ fn length(file: &Path) -> u64 {
 }
 
 #[test]
-fn each_record_comes_once_whichever_end_crashes() {
+fn delivery_is_exactly_once_across_peer_crashes() {
     let folder = tempfile::tempdir().unwrap();
     let (log, output) = (folder.path().join("log"), folder.path().join("output"));
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -109,7 +109,7 @@ fn each_record_comes_once_whichever_end_crashes() {
 }
 
 #[test]
-fn plain_lines_are_in_the_log_before_they_count() {
+fn plain_lines_are_logged_before_processing() {
     let folder = tempfile::tempdir().unwrap();
     let output = folder.path().join("output");
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -173,7 +173,7 @@ impl Receiver {
 
 /// Like a sender whose host has lost power: its connection remains open.
 #[test]
-fn a_sender_that_is_gone_without_a_word_is_in_nobodys_way() {
+fn half_open_connection_does_not_block_senders() {
     let plain = Receiver::new();
     let _gone = plain.connect(b"half a li");
     let _next = plain.connect(b"one\n");
@@ -190,7 +190,7 @@ fn a_sender_that_is_gone_without_a_word_is_in_nobodys_way() {
 }
 
 #[test]
-fn text_that_is_not_utf8_is_refused_and_its_sender_told() {
+fn invalid_utf8_is_reported_to_sender() {
     let receiver = Receiver::new();
     let text = b"\xef\xbb\xbfone\r\ncaf\xe9\n";
     let mut refused = receiver.connect(text);

@@ -131,7 +131,7 @@ fn run_with_stops(job: &Job, continuous: &Continuous, output: &Path, step: u64) 
 }
 
 #[test]
-fn a_file_has_each_record_once_however_often_all_threads_are_lost() {
+fn file_sink_is_exactly_once_across_crashes() {
     let folder = tempfile::tempdir().unwrap();
     for protocol in PROTOCOLS {
         let output = folder.path().join("sums");
@@ -212,7 +212,7 @@ fn lines_of_a_file_are_counted_by_several_tasks() {
 }
 
 #[test]
-fn cycles_end_when_nothing_goes_round() {
+fn cycles_terminate_when_drained() {
     let folder = tempfile::tempdir().unwrap();
     let output = folder.path().join("collatz");
     let sink = output.clone();
@@ -329,7 +329,7 @@ fn a_disk_that_is_too_slow_is_an_error_and_nothing_is_lost() {
 }
 
 #[test]
-fn a_source_that_is_gone_is_an_error_and_nothing_is_lost() {
+fn missing_source_fails_without_data_loss() {
     let folder = tempfile::tempdir().unwrap();
     let (input, output) = (folder.path().join("input"), folder.path().join("output"));
     let (from, to) = (input.clone(), output.clone());
@@ -355,7 +355,7 @@ fn a_source_that_is_gone_is_an_error_and_nothing_is_lost() {
 }
 
 #[test]
-fn a_panic_of_the_program_is_an_error() {
+fn user_panic_becomes_error() {
     let program = program();
     program
         .source("numbers", 1, 8, |_| Generator::new(0, 1, 100, |n| n))

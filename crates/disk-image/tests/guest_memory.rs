@@ -46,7 +46,7 @@ fn raw_files_and_snapshots_are_read_into_guest_memory() {
 }
 
 #[test]
-fn pages_that_the_host_writes_are_marked() {
+fn host_writes_mark_pages_dirty() {
     let folder = Folder::new();
     let path = folder.file("disk.img", &[1; 4096]);
     let disk = DiskImage::open(&path, Access::Read).unwrap();

@@ -27,7 +27,7 @@ fn a_file_is_read_and_written_in_place() {
 }
 
 #[test]
-fn nothing_is_outside_of_the_disk_or_less_than_a_sector() {
+fn out_of_range_and_partial_sector_io_fails() {
     let folder = Folder::new();
     let path = folder.file("disk.img", &sectors(8));
     for access in [Access::Write, Access::Snapshot] {
@@ -69,7 +69,7 @@ fn discarded_sectors_are_holes_and_zeros() {
 }
 
 #[test]
-fn the_last_sector_is_filled_up() {
+fn partial_last_sector_is_zero_padded() {
     let folder = Folder::new();
     let bytes = &sectors(3)[..1030];
     let path = folder.file("disk.img", bytes);
@@ -90,7 +90,7 @@ fn the_last_sector_is_filled_up() {
 }
 
 #[test]
-fn a_read_only_disk_is_only_read() {
+fn read_only_disk_rejects_writes() {
     let folder = Folder::new();
     let path = folder.file("disk.img", &sectors(8));
     let mut disk = DiskImage::open(&path, Access::Read).unwrap();
@@ -107,7 +107,7 @@ fn a_read_only_disk_is_only_read() {
 }
 
 #[test]
-fn a_file_that_shrinks_fails_as_a_medium_does() {
+fn truncated_file_gives_io_errors() {
     let folder = Folder::new();
     let path = folder.file("disk.img", &sectors(8));
     let disk = DiskImage::open(&path, Access::Read).unwrap();

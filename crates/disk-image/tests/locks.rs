@@ -9,7 +9,7 @@ use test_support::require;
 use crate::common::*;
 
 #[test]
-fn two_machines_do_not_write_one_file() {
+fn second_writer_is_locked_out() {
     let folder = Folder::new();
     let path = folder.file("disk.img", &sectors(8));
     let writer = DiskImage::open(&path, Access::Write).unwrap();
@@ -27,7 +27,7 @@ fn two_machines_do_not_write_one_file() {
 }
 
 #[test]
-fn a_file_that_was_opened_elsewhere_is_left_without_locks() {
+fn from_file_takes_no_locks() {
     let folder = Folder::new();
     let path = folder.file("disk.img", &sectors(8));
     let _reader = DiskImage::open(&path, Access::Read).unwrap();

@@ -3,7 +3,7 @@ use disk_image::{Access, Disk, DiskImage, MovableImage};
 use crate::common::{Folder, sectors};
 
 #[test]
-fn one_machine_after_the_other_has_the_image() {
+fn image_ownership_passes_between_vms() {
     let folder = Folder::new();
     let path = folder.file("disk.img", &sectors(8));
     let open = || DiskImage::open(&path, Access::Write);
@@ -24,7 +24,7 @@ fn one_machine_after_the_other_has_the_image() {
 }
 
 #[test]
-fn another_image_is_refused() {
+fn mismatched_image_is_rejected() {
     let image = DiskImage::from(vec![0; 1024]);
     let error = MovableImage::elsewhere(2).open(image).unwrap_err();
     let text = "the image has 2 sectors for Snapshot, and the machine's disk has 2 for Write";
@@ -44,7 +44,7 @@ fn use_as_controller(disk: &mut dyn Disk) -> Vec<u8> {
 }
 
 #[test]
-fn all_disks_do_what_controllers_ask() {
+fn disk_implementations_behave_identically() {
     let bytes = sectors(32);
     let expected = [&[0; 512], &[9; 512], &bytes[2 * 512..3 * 512]].concat();
     let mut image = DiskImage::from(bytes.clone());

@@ -118,7 +118,7 @@ fn an_image_grows() {
 /// Flushed data is in the file, even if the process is killed.
 #[test]
 #[ignore = "system test"]
-fn a_flush_leaves_a_whole_image() {
+fn flush_leaves_consistent_image() {
     require!(program "qemu-img");
     let folder = Folder::new();
     let path = folder.path("disk.qcow2");
@@ -134,7 +134,7 @@ fn a_flush_leaves_a_whole_image() {
 
 #[test]
 #[ignore = "system test"]
-fn backing_files_are_below() {
+fn reads_fall_through_to_backing_file() {
     require!(program "qemu-img");
     let folder = Folder::new();
     let mut expected = sectors(4096);
@@ -177,7 +177,7 @@ fn a_missing_backing_file_is_named() {
 
 #[test]
 #[ignore = "system test"]
-fn a_backing_file_elsewhere_must_be_allowed() {
+fn external_backing_file_needs_permission() {
     require!(program "qemu-img");
     let (folder, other) = (Folder::new(), Folder::new());
     let secret = other.file("secret", &sectors(8));
@@ -196,7 +196,7 @@ fn a_backing_file_elsewhere_must_be_allowed() {
 
 #[test]
 #[ignore = "system test"]
-fn an_image_below_itself_is_refused() {
+fn backing_file_cycle_is_rejected() {
     require!(program "qemu-img");
     let folder = Folder::new();
     let base = convert(&folder, "base.qcow2", &sectors(128));
@@ -293,7 +293,7 @@ fn lost_reference_counts_must_be_repaired_first() {
 /// reference count.
 #[test]
 #[ignore = "system test"]
-fn a_process_that_ends_leaves_a_whole_image() {
+fn process_exit_leaves_consistent_image() {
     require!(program "qemu-img");
     let folder = Folder::new();
     // An L2 table covers 32 KiB, and a refcount block 128 KiB of the file.
@@ -314,7 +314,7 @@ fn a_process_that_ends_leaves_a_whole_image() {
 /// reference count.
 #[test]
 #[ignore = "system test"]
-fn a_table_that_is_not_counted_must_be_repaired_first() {
+fn table_without_refcount_needs_repair() {
     require!(program "qemu-img");
     let folder = Folder::new();
     let good = convert(&folder, "disk.qcow2", &sectors(512));
@@ -340,7 +340,7 @@ fn a_table_that_is_not_counted_must_be_repaired_first() {
 /// The library would misread them as plain data, or reject them without advice.
 #[test]
 #[ignore = "system test"]
-fn what_is_not_supported_is_named_with_its_remedy() {
+fn unsupported_feature_error_suggests_remedy() {
     require!(program "qemu-img");
     let folder = Folder::new();
     let aes = encrypted(&folder);
@@ -430,7 +430,7 @@ fn a_backing_file_in_another_format_is_refused() {
 /// Version 2 has no zero clusters: discarding does nothing, and zeros are written.
 #[test]
 #[ignore = "system test"]
-fn images_of_version_2_forget_and_clear() {
+fn v2_images_handle_discard_and_write_zeroes() {
     require!(program "qemu-img");
     let folder = Folder::new();
     let path = create(&folder, "disk.qcow2", "compat=0.10", "4M");
@@ -469,7 +469,7 @@ fn a_refused_image_keeps_its_bitmaps() {
 
 #[test]
 #[ignore = "system test"]
-fn data_that_is_apart_has_several_readers() {
+fn external_data_file_allows_multiple_readers() {
     require!(program "qemu-img");
     let folder = Folder::new();
     let data = folder.path("data.raw");

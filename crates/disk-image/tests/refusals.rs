@@ -9,7 +9,7 @@ use test_support::require;
 use crate::common::*;
 
 #[test]
-fn what_is_no_file() {
+fn non_file_paths_are_rejected() {
     let folder = Folder::new();
     for access in [Access::Write, Access::Read, Access::Snapshot] {
         let error = DiskImage::open(folder.path("none.img"), access).unwrap_err();
@@ -26,7 +26,7 @@ fn what_is_no_file() {
 }
 
 #[test]
-fn other_formats_are_named() {
+fn unsupported_formats_are_identified() {
     let folder = Folder::new();
     let mut vdi = vec![0; 512];
     vdi[0x40..0x44].copy_from_slice(&[0x7f, 0x10, 0xda, 0xbe]);
@@ -62,7 +62,7 @@ fn other_formats_are_named() {
 /// The same for images created by QEMU.
 #[test]
 #[ignore = "system test"]
-fn qemu_makes_images_that_are_named() {
+fn qemu_img_formats_are_identified() {
     require!(program "qemu-img");
     let folder = Folder::new();
     let formats = [
@@ -97,7 +97,7 @@ fn qemu_makes_images_that_are_named() {
 }
 
 #[test]
-fn a_file_that_may_not_be_written_says_why() {
+fn unwritable_file_error_gives_cause() {
     let error = DiskImage::open("/proc/version", Access::Write).unwrap_err();
     assert!(matches!(error, OpenError::File { .. }), "{error:?}");
     assert!(error.source().is_some());

@@ -16,7 +16,7 @@ fn all(disk: &DiskImage) -> Vec<u8> {
 
 /// Writes of all lengths and positions, compared with a vector.
 #[test]
-fn a_snapshot_is_the_image_and_what_was_written() {
+fn snapshot_overlays_writes_on_image() {
     let folder = Folder::new();
     let mut expected = sectors(101);
     let path = folder.file("disk.img", &expected);
@@ -49,7 +49,7 @@ fn a_snapshot_is_the_image_and_what_was_written() {
 }
 
 #[test]
-fn a_machine_is_restored_twice() {
+fn overlay_can_be_restored_twice() {
     let folder = Folder::new();
     let path = folder.file("disk.img", &sectors(64));
     let mut disk = DiskImage::open(&path, Access::Snapshot).unwrap();
@@ -74,7 +74,7 @@ fn a_machine_is_restored_twice() {
 }
 
 #[test]
-fn a_fork_begins_with_what_was_written() {
+fn fork_inherits_overlay() {
     let mut disk = DiskImage::from(sectors(16));
     disk.write(1, &[1; 512]).unwrap();
     let mut fork = disk.fork().unwrap();
@@ -91,7 +91,7 @@ fn a_fork_begins_with_what_was_written() {
 }
 
 #[test]
-fn discards_free_memory_and_never_take_any() {
+fn discard_frees_memory_without_allocating() {
     let mut disk = DiskImage::from(vec![1; 64 * 512]);
     disk.write(8, &[2; 8 * 512]).unwrap();
     disk.discard(0, 64).unwrap();
@@ -104,7 +104,7 @@ fn discards_free_memory_and_never_take_any() {
 }
 
 #[test]
-fn memory_has_a_limit() {
+fn overlay_memory_is_bounded() {
     let folder = Folder::new();
     let path = folder.file("disk.img", &sectors(64));
     let mut options = Options::from(Access::Snapshot);
@@ -137,7 +137,7 @@ fn blocks_of_another_disk_are_refused() {
 }
 
 #[test]
-fn a_disk_goes_to_another_thread() {
+fn disk_moves_between_threads() {
     let disk = DiskImage::from(sectors(1));
     let text = std::thread::spawn(move || format!("{disk:?}")).join();
     let expected = "DiskImage { access: Snapshot, format: Raw, sectors: 1, written: Some(0), .. }";

@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn every_table_is_found_and_sums_to_zero() {
+    fn all_tables_are_reachable_with_valid_checksums() {
         let image = with_a_table(1);
         assert_eq!(&image[..8], b"RSD PTR ");
         assert_eq!((sum(&image[..20]), sum(&image[..36])), (0, 0));
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn configuration_space_as_memory_has_a_table_and_is_reserved() {
+    fn ecam_has_mcfg_and_reserved_range() {
         let tables = AcpiTables::new(1).with_pci(PciRoot::Shown);
         let image = tables.clone().with_ecam().bytes();
         let xsdt = table(&image, u64::from(u32_at(&image, 24)));

@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn small_memory_is_one_piece_beside_the_legacy_hole() {
+    fn small_ram_is_contiguous_except_legacy_hole() {
         let map = memory_map(256 << 20);
         assert_eq!(map.last().unwrap().start, HIGH_MEMORY);
         let usable: u64 = map

@@ -317,7 +317,7 @@ mod tests {
 
     /// The format of Maelstrom's `lin-kv` and Jepsen's `independent`.
     #[test]
-    fn pairs_of_key_and_value_are_taken_for_what_they_are() {
+    fn keyed_registers_are_detected() {
         for keys in [["0", "1"], ["\"a\"", "\"b\""], [":a", ":b"], ["0", "0"]] {
             let [first, second] = keys.map(|key| move |value: &str| format!("[{key} {value}]"));
             let text = [
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_are_taken_for_what_they_are() {
+    fn versioned_registers_are_detected() {
         let text = |version: &str| {
             let read = format!("[0 [{version} 3]]");
             done(0, "write", "[0 [nil 3]]", "[0 [1 3]]") + &done(1, "read", "[0 [nil nil]]", &read)
@@ -351,7 +351,7 @@ mod tests {
 
     /// The history could be one register of pairs or several registers, so the user must choose.
     #[test]
-    fn what_nothing_tells_has_to_be_said() {
+    fn ambiguous_history_needs_explicit_kind() {
         let text = done(0, "write", "[0 3]", "[0 3]") + &done(0, "cas", "[0 [3 4]]", "[0 [3 4]]");
         let refused = judge_text(&text, &[]).unwrap_err();
         assert!(refused.contains("say which"), "{refused}");
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn what_raft_kv_clients_print_is_read() {
+    fn raft_kv_client_output_is_parsed() {
         let text = "0 :invoke write 2 0.0\n0 :ok\n1 :invoke read 2\n1 :ok 0.0\n";
         let (code, report) = judge_text(text, &[]).unwrap();
         assert_eq!(
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn where_only_a_nemesis_did_something_nothing_is_wrong() {
+    fn nemesis_only_history_is_linearizable() {
         let text = "[{:process :nemesis, :type :info, :f :kill, :value nil}]";
         for kind in [&[][..], &["register"], &["registers"], &["key-value"]] {
             let judged = judge_text(text, kind).unwrap();
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn a_register_that_contradicts_itself_is_explained() {
+    fn register_violation_is_explained() {
         let write = (1, ":f :write, :value 1", ":f :write, :value 1");
         let swap = (1, ":f :cas, :value [1 2]", ":f :cas, :value [1 2]");
         let stale = (2, ":f :read, :value nil", ":f :read, :value 1");
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_that_goes_back_in_time_is_in_a_cycle_of_three() {
+    fn stale_read_gives_three_operation_cycle() {
         let (code, report) = judge_text(include_str!("stale-read.edn"), &[]).unwrap();
         assert_eq!(code, NOT_LINEARIZABLE);
         assert_eq!(report.matches("  |     | ").count(), 3, "{report}");
@@ -432,7 +432,7 @@ mod tests {
 
     /// The value read was never written, so there is no cycle to report.
     #[test]
-    fn no_reason_is_made_up() {
+    fn unwritten_value_gives_no_cycle() {
         let (code, report) = judge(&[(1, ":f :read, :value nil", ":f :read, :value 7")]);
         assert_eq!(code, NOT_LINEARIZABLE);
         assert!(report.contains("process 1: Read"), "{report}");

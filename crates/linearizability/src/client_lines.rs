@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_lines_are_a_history_of_registers() {
+    fn client_lines_parse_as_register_histories() {
         let text = "0 :invoke write k 0.0\n1 :invoke read k\n1 :ok nil\nserver 1 leads\n0 :ok\n1 :invoke cas k 0.0 1.1\n1 :ok\n\
                     0 :invoke cas k 0.0 0.2\n0 :ok false\n0 :invoke read k\n0 :ok 1.1\n1 :invoke write other 1.3\n1 :info\n";
         let (k, other) = ("k".to_owned(), "other".to_owned());
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_client_cannot_have_said_is_an_error_with_its_line() {
+    fn invalid_client_line_reports_line_number() {
         for (text, line) in [
             ("0 :invoke write k\n", 1),
             ("0 :invoke write k 1\n1 :ok\n", 2),

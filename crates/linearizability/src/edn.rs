@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_read_with_their_places() {
+    fn values_record_their_positions() {
         let values = read("; a comment\n {:a [1 -2 nil true], :b \"x\\n\"}").unwrap();
         assert_eq!(values.len(), 1);
         let vector = values[0].field("a").unwrap();
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn what_clojure_prints_is_passed_over() {
+    fn clojure_forms_are_tolerated() {
         for word in [
             "1.5",
             "3/4",
@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn json_is_read_as_edn_is() {
+    fn json_parses_like_edn() {
         let values = read("{\"f\":\"read\",\"value\":null,\"process\":12}\n{\"value\": \"\\u00e9\\ud83d\\ude80:\"}").unwrap();
         assert_eq!(values[0].field("f").unwrap().name(), Some("read"));
         assert_eq!(values[0].field("value").unwrap().value, Value::Nil);

@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn independent_registers_are_told_apart() {
+    fn independent_registers_are_split_by_key() {
         let histories = independent_registers(
             "{:type :invoke, :f :write, :value [8 3], :process 0}
              {:type :invoke, :f :read, :value [9 nil], :process 1}
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_of_another_register_is_refused() {
+    fn response_for_wrong_key_is_rejected() {
         let error = independent_registers(
             "{:type :invoke, :f :read, :value [1 nil], :process 0}
              {:type :ok, :f :read, :value [2 5], :process 0}",
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_told_apart_as_they_are_written_and_one_may_be_missing_in_the_end() {
+    fn keys_keep_their_type_and_info_may_omit_key() {
         let ask = |process: u8, key: &str| {
             format!(
                 "{{:process {process}, :type :invoke, :f :write, :value [{key} 1]}} {{:process {process}, :type :info, :f :write, :value nil}}\n"
@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pair_that_a_read_asks_for_is_no_value_of_one_register() {
+    fn single_register_parser_rejects_keyed_reads() {
         for value in ["[0 nil]", "[nil nil]"] {
             let text = format!("{{:process 0, :type :invoke, :f :read, :value {value}}}");
             let error = nullable_register_history(&text).unwrap_err();
@@ -485,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn logs_of_several_clients_are_put_in_the_order_of_their_times() {
+    fn concatenated_logs_are_sorted_by_time() {
         let judge = |write: [i32; 2], read: [i32; 2], value| {
             let text = joined(
                 [("invoke", write[0]), ("ok", write[1])],
@@ -504,7 +504,7 @@ mod tests {
 
     /// Both clients return and invoke at time 20, so the order across clients is unknown.
     #[test]
-    fn clients_that_go_on_at_the_same_time_are_in_no_order() {
+    fn simultaneous_events_are_unordered() {
         let event = |process: i32, kind: &str, f: &str, value: &str, time: i32| {
             format!("{{:process {process} :type :{kind} :f :{f} :value {value} :time {time}}}")
         };
@@ -528,7 +528,7 @@ mod tests {
     }
 
     #[test]
-    fn without_times_the_indexes_count_and_what_cannot_be_ordered_is_an_error() {
+    fn ordering_falls_back_to_index_or_fails() {
         let event = |number: usize, kind: &str, more: &str| {
             format!("{{:process {number} :type :{kind} :f :write :value 1 {more}}}\n")
         };
@@ -576,7 +576,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_created_where_there_is_none() {
+    fn cas_from_nil_creates_value() {
         let text = "{:process 0, :type :invoke, :f :cas, :value [nil 1]} {:process 0, :type :ok, :f :cas, :value [nil 1]}
                     {:process 1, :type :invoke, :f :read, :value nil} {:process 1, :type :ok, :f :read, :value ";
         assert!(register(
@@ -590,7 +590,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_what_they_are_however_a_column_was_saved() {
+    fn exported_number_formats_are_normalized() {
         let text = |process: &str, one: &str, none: &str| {
             let event = |kind, f, value| {
                 format!(
@@ -613,7 +613,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_history_of_a_register_is_refused_by_name() {
+    fn transactions_and_named_clients_are_rejected() {
         for (event, why) in [
             (
                 "{:process 0 :type :invoke :f :txn :value [[:append 8 1] [:r 9 nil]]}",
@@ -639,7 +639,7 @@ mod tests {
 
     /// A stale read, in every supported format.
     #[test]
-    fn one_history_is_the_same_however_it_is_written() {
+    fn all_formats_parse_identically() {
         let events = [
             (0, "invoke", "write", "1"),
             (0, "ok", "write", "1"),
@@ -723,7 +723,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_that_is_no_history_is_an_error_and_one_without_operations_is_none() {
+    fn empty_history_parses_but_empty_text_fails() {
         for text in [
             "[]",
             "[{:process :nemesis, :type :info, :f :kill, :value nil}]",
@@ -753,7 +753,7 @@ mod tests {
     }
 
     #[test]
-    fn registers_hold_anything_that_can_be_told_apart() {
+    fn non_integer_values_stay_distinct() {
         let text = |first, second| {
             format!(
                 "{{:process 0 :type :invoke :f :cas :value [{first} {second}]}} {{:process 1 :type :invoke :f :write :value {first}}}"
@@ -799,7 +799,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_comparison_is_an_answer_in_the_logs_of_2014_only() {
+    fn failed_cas_is_response_only_in_old_logs() {
         let of = |logger: &str, failed: &str| {
             let text =
                 format!("{logger}4\t:invoke\t:cas\t[1 2]\n{logger}4\t:fail\t:cas\t{failed}\n");

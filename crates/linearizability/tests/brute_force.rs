@@ -221,7 +221,7 @@ where
 }
 
 #[test]
-fn engines_agree_with_every_order_on_register_histories() {
+fn engines_match_brute_force_on_registers() {
     let cases = crate::cases();
     let count = agree(
         &Register::default(),
@@ -235,7 +235,7 @@ fn engines_agree_with_every_order_on_register_histories() {
 }
 
 #[test]
-fn engines_agree_with_every_order_on_a_nondeterministic_object() {
+fn engines_match_brute_force_on_nondeterministic_model() {
     let cases = crate::cases();
     let count = agree(&Bag, &histories(bag_operation()), cases);
     assert!(
@@ -245,7 +245,7 @@ fn engines_agree_with_every_order_on_a_nondeterministic_object() {
 }
 
 #[test]
-fn a_budget_that_is_too_small_gives_a_reason_and_never_a_verdict() {
+fn exhausted_budget_gives_unknown() {
     use linearizability::Reason;
     // A duplicate value disables the shortcut.
     let values = (0..12u8).chain([0]);

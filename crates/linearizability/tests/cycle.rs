@@ -63,7 +63,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: crate::cases(), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn each_contradiction_has_one_and_each_step_of_it_can_be_seen(history in histories()) {
+    fn every_violation_has_valid_cycle(history in histories()) {
         let register = Register::default();
         if let Outcome::NotLinearizable(found) = check(&register, &history, Budget::default()) {
             let cycle = found.cycle(&register, &history);

@@ -106,7 +106,7 @@ proptest! {
 }
 
 #[test]
-fn memory_follows_the_open_operations_and_not_the_history() {
+fn memory_is_bounded_by_open_operations() {
     let mut online = Online::new(Register::default(), OnlineLimits::default());
     online.invoke(9, Input::Write(9)).unwrap();
     online.abandon(9).unwrap();
@@ -127,7 +127,7 @@ fn memory_follows_the_open_operations_and_not_the_history() {
 }
 
 #[test]
-fn a_window_that_does_not_end_is_refused() {
+fn full_window_rejects_invocation() {
     let limits = OnlineLimits {
         window: 3,
         ..OnlineLimits::default()

@@ -18,17 +18,17 @@ const KEY_VALUE: [(&str, bool); 4] = [
 ];
 
 #[test]
-fn the_race_gives_every_verdict_of_the_jepsen_etcd_logs() {
+fn race_matches_etcd_verdicts() {
     jepsen_etcd(Engines::Race);
 }
 
 #[test]
-fn wing_gong_lowe_gives_every_verdict_of_the_jepsen_etcd_logs() {
+fn wgl_matches_etcd_verdicts() {
     jepsen_etcd(Engines::WingGongLowe);
 }
 
 #[test]
-fn just_in_time_gives_every_verdict_of_the_jepsen_etcd_logs() {
+fn jit_matches_etcd_verdicts() {
     jepsen_etcd(Engines::JustInTime);
 }
 
@@ -47,17 +47,17 @@ fn jepsen_etcd(engines: Engines) {
 }
 
 #[test]
-fn the_race_gives_every_verdict_of_the_key_value_histories() {
+fn race_matches_key_value_verdicts() {
     key_value(Engines::Race);
 }
 
 #[test]
-fn wing_gong_lowe_gives_every_verdict_of_the_key_value_histories() {
+fn wgl_matches_key_value_verdicts() {
     key_value(Engines::WingGongLowe);
 }
 
 #[test]
-fn just_in_time_gives_every_verdict_of_the_key_value_histories() {
+fn jit_matches_key_value_verdicts() {
     key_value(Engines::JustInTime);
 }
 

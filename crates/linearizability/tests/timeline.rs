@@ -31,7 +31,7 @@ fn a_witness_is_numbered_and_labels_are_escaped() {
 }
 
 #[test]
-fn answers_that_contradict_each_other_are_marked() {
+fn counterexample_is_highlighted() {
     let page = page("x");
     assert_eq!(
         page.matches("class=\"o bad\"").count(),

@@ -130,7 +130,7 @@ proptest! {
     }
 
     #[test]
-    fn compare_and_sets_are_decided_as_the_search_does(
+    fn cas_shortcut_matches_search(
         history in histories(4),
         initial in prop::option::of(0..12usize),
     ) {
@@ -153,21 +153,21 @@ proptest! {
     }
 
     #[test]
-    fn strings_with_the_same_piece_twice_are_decided_as_the_search_does(
+    fn duplicate_pieces_match_search(
         history in strings(|index| LETTERS[index / 2].into()),
     ) {
         compare(&KeyValue, &history)?;
     }
 
     #[test]
-    fn strings_written_again_later_are_decided_as_the_search_does(
+    fn rewritten_strings_match_search(
         history in strings(|index| LETTERS[index % 2].into()),
     ) {
         compare(&KeyValue, &history)?;
     }
 
     #[test]
-    fn strings_of_pieces_that_look_alike_are_decided_as_the_search_does(
+    fn ambiguous_pieces_match_search(
         history in strings(|index| ["a", "b", "aa", "ab", "ba", "bb", "aab", "c", "d"][index].into()),
     ) {
         compare(&KeyValue, &history)?;

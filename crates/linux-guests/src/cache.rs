@@ -94,7 +94,7 @@ mod tests {
     use std::time::{Duration, UNIX_EPOCH};
 
     #[test]
-    fn files_that_were_used_last_are_kept() {
+    fn keep_newest_evicts_oldest_files() {
         let dir = tempfile::tempdir().unwrap();
         for number in 0..10 {
             let file = File::create(dir.path().join(number.to_string())).unwrap();
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_of_another_user_is_not_taken() {
+    fn untrusted_cache_directory_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let own = dir.path().join("own");
         assert_eq!(prepare(&own, true).unwrap(), own.join("guests"));

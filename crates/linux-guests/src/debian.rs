@@ -233,7 +233,7 @@ mod tests {
     use std::fs;
 
     #[test]
-    fn kernels_and_modules_are_found_where_distributions_have_them() {
+    fn distribution_kernel_layouts_are_found() {
         let places = [
             ("boot/vmlinuz-6.1-amd64", "lib/modules/6.1-amd64"),
             ("boot/vmlinuz-6.12-amd64", "usr/lib/modules/6.12-amd64"),
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_driver_that_is_built_in_leaves_a_word() {
+    fn builtin_driver_yields_placeholder() {
         let root = tempfile::tempdir().unwrap();
         let tree = root.path().join("lib/modules/6.8");
         fs::create_dir_all(&tree).unwrap();

@@ -340,7 +340,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_keeps_the_path_that_the_user_has_for_it() {
+    fn share_keeps_symlinked_path() {
         let root = tempfile::tempdir().unwrap();
         let root = root.path().canonicalize().unwrap();
         fs::create_dir(root.join("real")).unwrap();

@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernel_that_runs_comes_first_and_then_the_newest() {
+    fn prefers_running_kernel_then_newest() {
         let root = tempfile::tempdir().unwrap();
         let error = kernel(root.path(), "6.2").unwrap_err();
         assert!(error.to_string().contains("--kernel"), "{error}");

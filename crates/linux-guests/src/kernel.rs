@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kernel_that_changes_is_another_one() {
+    fn cache_detects_changed_and_damaged_kernels() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("vmlinux");
         fs::write(&path, "one").unwrap();

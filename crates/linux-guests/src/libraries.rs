@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn libraries_are_found_by_what_the_loader_says() {
+    fn parses_glibc_and_musl_loader_output() {
         let glibc = "\tlinux-vdso.so.1 (0x00007ffc)\n\tlibc.so.6 => /lib/x/libc.so.6 (0x00007f)\n\
                      \t/lib64/ld-linux-x86-64.so.2 (0x00007f)\n";
         assert_eq!(

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lowest_limit_above_the_process_counts() {
+    fn lowest_ancestor_cgroup_limit_applies() {
         let root = tempfile::tempdir().unwrap();
         let limits = [
             ("pod/memory.max", "2147483648\n"),

@@ -160,7 +160,7 @@ mod tests {
 
     #[test]
     #[ignore = "system test"]
-    fn a_place_in_a_function_has_a_line() {
+    fn function_offset_resolves_to_source_line() {
         test_support::require!(program "cc");
         test_support::require!("addr2line", programs::find("addr2line"));
         let dir = tempfile::tempdir().unwrap();

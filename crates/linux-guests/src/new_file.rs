@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_old_file_stays_until_the_new_one_is_whole() {
+    fn replacement_is_atomic() {
         let dir = tempfile::tempdir().unwrap();
         let (path, link) = (dir.path().join("a"), dir.path().join("link"));
         fs::write(&path, "old").unwrap();
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_stays_a_device() {
+    fn device_is_written_in_place() {
         let new = NewFile::create(Path::new("/dev/null")).unwrap();
         new.file().write_all(b"gone").unwrap();
         new.keep().unwrap();

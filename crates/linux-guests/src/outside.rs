@@ -338,7 +338,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_asked_at_either_address() {
+    fn dns_is_served_at_both_addresses() {
         let outside = Outside::new().unwrap().allow_outbound();
         let host_address =
             |outside: &Outside, address: &str| outside.host_address(address.parse().unwrap());

@@ -194,7 +194,7 @@ mod tests {
     use std::fs::Permissions;
 
     #[test]
-    fn a_folder_comes_with_what_its_programs_need() {
+    fn directory_includes_program_dependencies() {
         let folder = tempfile::tempdir().unwrap();
         let inside = |name: &str| folder.path().join(name);
         fs::create_dir(inside("data")).unwrap();
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn oddities_of_a_folder_are_left_out() {
+    fn special_and_unreadable_files_are_skipped() {
         let folder = tempfile::tempdir().unwrap();
         let inside = |name: &str| folder.path().join(name);
         fs::write(inside("data"), "text").unwrap();
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn more_than_fits_is_refused() {
+    fn oversized_directory_is_rejected() {
         let folder = tempfile::tempdir().unwrap();
         let file = fs::File::create(folder.path().join("large")).unwrap();
         file.set_len(Packed::MOST + 1).unwrap();

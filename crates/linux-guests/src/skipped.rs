@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_files_are_one_line() {
+    fn warning_summarizes_many_files() {
         let mut left = SkippedFiles::default();
         assert_eq!(left.line(), None);
         left.add(Path::new("a"), "a socket");

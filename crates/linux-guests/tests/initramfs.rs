@@ -13,7 +13,7 @@ const EXECUTABLE: u32 = 0o100_755;
 const FILE: u32 = 0o100_644;
 
 #[test]
-fn a_machine_that_waits_for_commands_is_the_same_for_all_folders() {
+fn deferred_identity_ignores_mount_points() {
     let files = ["/a", "/b"].map(|at| HostFiles {
         at: at.to_owned(),
         tools: false,
@@ -35,7 +35,7 @@ fn a_machine_that_waits_for_commands_is_the_same_for_all_folders() {
 }
 
 #[test]
-fn the_archive_holds_what_init_needs() {
+fn archive_contains_init_files() {
     let bytes = build(b"ELF", Some("uname -a"), &[], Addressing::Dhcp).unwrap();
     let mut rest = io::Cursor::new(bytes);
     let mut found = Vec::new();
@@ -64,7 +64,7 @@ fn the_archive_holds_what_init_needs() {
 
 /// Users store digests and counts of instructions, which depend on each byte of the initramfs.
 #[test]
-fn the_default_ram_disk_never_changes() {
+fn default_initramfs_is_byte_stable() {
     let files = HostFiles {
         at: "/project".to_owned(),
         tools: true,

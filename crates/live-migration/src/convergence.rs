@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn the_downtime_is_the_rest_the_devices_and_one_and_a_half_round_trips() {
+    fn downtime_sums_pages_devices_and_round_trips() {
         let config = Config::PRE_COPY;
         assert_eq!(
             round(&config, 2, 9000, 7000).downtime,
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn rounds_go_on_while_they_gain() {
+    fn rounds_continue_while_converging() {
         let mut config = Config::AUTOMATIC;
         let after = |config: &Config, number, pages, left, throttle| {
             decide(config, &round(config, number, pages, left), throttle)

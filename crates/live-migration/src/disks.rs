@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_is_handed_over_while_one_side_has_it() {
+    fn disk_handover_is_exclusive() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("disk");
         std::fs::write(&path, [7; 4096]).unwrap();

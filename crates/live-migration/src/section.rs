@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sections_come_back_and_cut_ones_are_named() {
+    fn sections_round_trip_and_report_truncation() {
         let section = |name: &str, length| Section {
             name: name.to_owned(),
             version: 3,

@@ -42,7 +42,7 @@ fn parsed<T>(
 }
 
 #[test]
-fn raw_pages_cost_less_than_three_parts_in_a_thousand() {
+fn raw_page_overhead_is_small() {
     let mut encoder = PageEncoder::new(&LAYOUT);
     let mut writer = FrameWriter::new(1);
     let pages = [range(5, 32), range(100, 1), range(300, 31)];
@@ -63,7 +63,7 @@ fn raw_pages_cost_less_than_three_parts_in_a_thousand() {
 }
 
 #[test]
-fn zero_pages_cost_less_than_six_parts_in_ten_thousand() {
+fn zero_pages_encode_compactly() {
     let mut encoder = PageEncoder::new(&LAYOUT);
     let mut writer = FrameWriter::new(1);
     let frame = encoder.encode(&mut writer, &batch(0, &[range(0, 64)]), |_, bytes| {
@@ -77,7 +77,7 @@ fn zero_pages_cost_less_than_six_parts_in_ten_thousand() {
 }
 
 #[test]
-fn a_page_sent_again_goes_as_a_difference() {
+fn resent_page_is_delta_encoded() {
     let mut encoder = PageEncoder::new(&LAYOUT).with_deltas(8);
     let mut writer = FrameWriter::new(1);
     let mut old = vec![0; 4096];
@@ -111,7 +111,7 @@ fn a_page_sent_again_goes_as_a_difference() {
 }
 
 #[test]
-fn batches_that_lie_are_refused() {
+fn malformed_batches_are_rejected() {
     let check = |payload: &[u8]| PageBatch::parse(payload, &LAYOUT).map(|batch| batch.ranges());
     // Records, the batch's number, the records' length.
     let payload = |data: &[u8], records: &[u8]| {
@@ -150,7 +150,7 @@ fn batches_that_lie_are_refused() {
 
 #[cfg(feature = "zstd")]
 #[test]
-fn pages_go_compressed_where_that_is_shorter() {
+fn pages_are_compressed_when_smaller() {
     let mut encoder = PageEncoder::new(&LAYOUT).with_zstd(1);
     let mut writer = FrameWriter::new(1);
     let text = |bytes: &mut [u8]| {
@@ -186,7 +186,7 @@ fn place(page: u64) -> usize {
 proptest! {
     /// After each batch, the destination has the source's contents, for any writes in between.
     #[test]
-    fn memory_follows(
+    fn destination_matches_source_after_each_batch(
         rounds in prop::collection::vec(prop::collection::vec((0_u64..20, 0_usize..64, 0_u8..3), 1..12), 1..8),
         room in 0_usize..12,
     ) {

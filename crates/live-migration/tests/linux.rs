@@ -98,7 +98,7 @@ fn unix_pair(name: &str) -> (tempfile::TempDir, PathBuf, UnixListener) {
 }
 
 #[test]
-fn a_writing_guest_moves_by_every_strategy() {
+fn writing_guest_migrates_with_every_strategy() {
     if !can_post_copy() {
         return;
     }
@@ -135,7 +135,7 @@ fn a_writing_guest_moves_by_every_strategy() {
 }
 
 #[test]
-fn a_guest_moves_over_several_tcp_connections() {
+fn migrates_over_multiple_tcp_connections() {
     if !can_post_copy() {
         return;
     }
@@ -152,7 +152,7 @@ fn a_guest_moves_over_several_tcp_connections() {
 }
 
 #[test]
-fn a_guest_moves_between_files_in_memory() {
+fn migrates_between_memory_backed_files() {
     if !can_post_copy() {
         return;
     }
@@ -167,7 +167,7 @@ fn a_guest_moves_between_files_in_memory() {
 }
 
 #[test]
-fn a_guest_with_huge_pages_finds_what_it_wrote_last() {
+fn huge_page_guest_keeps_latest_writes() {
     if !can_post_copy() {
         return;
     }
@@ -210,7 +210,7 @@ fn short(path: &Path, left: usize) -> Channel {
 }
 
 #[test]
-fn a_guest_moves_over_a_link_that_is_cut_again_and_again() {
+fn migration_survives_repeated_disconnects() {
     if !can_post_copy() {
         return;
     }
@@ -228,7 +228,7 @@ fn a_guest_moves_over_a_link_that_is_cut_again_and_again() {
 }
 
 #[test]
-fn a_guest_stays_where_no_destination_is_or_where_it_is_wanted() {
+fn guest_stays_on_timeout_or_cancel() {
     test_support::require!("userfaultfd-wp-async", probe_write_log());
     let memory = guest::memory();
     let ram = GuestRam::new(&memory).unwrap();
@@ -258,7 +258,7 @@ fn a_guest_stays_where_no_destination_is_or_where_it_is_wanted() {
 }
 
 #[test]
-fn the_log_has_the_pages_that_were_written() {
+fn dirty_log_reports_written_pages() {
     use live_migration::linux::vm_memory::{Bytes, GuestAddress};
     test_support::require!("userfaultfd-wp-async", probe_write_log());
     let memory = guest::memory();
@@ -277,7 +277,7 @@ fn the_log_has_the_pages_that_were_written() {
 
 /// A silent connection must not block the guest's source.
 #[test]
-fn a_stranger_who_says_nothing_is_given_up() {
+fn silent_peer_times_out() {
     let memory = guest::memory();
     let ram = GuestRam::new(&memory).unwrap();
     let accepts = Accepts::new(ram.layout(7));

@@ -112,7 +112,7 @@ fn pre_copy_step_by_step() {
 }
 
 #[test]
-fn a_destination_that_errs_loses_its_connection_and_the_guest_goes_on() {
+fn destination_protocol_error_keeps_guest_running() {
     let errors = [
         (
             Message::Prepared,
@@ -147,7 +147,7 @@ fn a_destination_that_errs_loses_its_connection_and_the_guest_goes_on() {
 }
 
 #[test]
-fn silence_ends_the_connection_and_then_the_attempt() {
+fn timeout_closes_connection_then_aborts() {
     let (mut source, _) = connected(Config::STOP_AND_COPY);
     let paused = SourceEvent::Paused {
         dirty: PageSet::new(100),
@@ -238,7 +238,7 @@ fn hello(session: u128, epoch: u32, features: Features) -> Message {
 }
 
 #[test]
-fn a_destination_says_what_it_lacks() {
+fn destination_reports_missing_features() {
     let accepts = Accepts::new(LAYOUT);
     let refuse = |hello: Message, refusal: Refusal| {
         let mut destination = Destination::new(accepts);
@@ -280,7 +280,7 @@ fn a_destination_says_what_it_lacks() {
 /// On most hosts ordinary users may not wait for pages: the usual strategy then does without, and
 /// one that needs it reports an error.
 #[test]
-fn a_source_that_can_do_without_post_copy_does() {
+fn source_falls_back_without_post_copy() {
     let refusal = Refusal::Features(Features::POST_COPY);
     let greeting = |actions: &[SourceAction]| match &actions[0] {
         SourceAction::Send(Message::Hello(hello)) => hello.features,
@@ -303,7 +303,7 @@ fn a_source_that_can_do_without_post_copy_does() {
 }
 
 #[test]
-fn a_source_that_errs_loses_its_connection() {
+fn source_protocol_error_closes_connection() {
     let mut accepts = Accepts::new(LAYOUT);
     accepts.state_max = 10;
     let errors = [
@@ -366,7 +366,7 @@ fn running() -> Destination {
 }
 
 #[test]
-fn a_page_that_the_guest_may_have_written_is_left_as_it_is() {
+fn possibly_dirty_page_is_not_overwritten() {
     let mut destination = running();
     let event = DestinationEvent::Pages {
         epoch: 1,
@@ -390,7 +390,7 @@ fn a_page_that_the_guest_may_have_written_is_left_as_it_is() {
 }
 
 #[test]
-fn a_page_that_the_guest_waits_for_is_asked_for_once_over_each_connection() {
+fn faulted_page_is_requested_once_per_connection() {
     let mut destination = running();
     let request = DestinationAction::Send(Message::Request(95));
     assert_eq!(
@@ -408,7 +408,7 @@ fn a_page_that_the_guest_waits_for_is_asked_for_once_over_each_connection() {
 }
 
 #[test]
-fn what_reached_the_paused_guest_comes_with_it() {
+fn input_during_pause_is_migrated() {
     let source = Source::new(Config::PRE_COPY, LAYOUT, 5).unwrap();
     assert!(!source.hello(0).features.has(Features::ARRIVALS));
     let source = source.with_arrivals();
@@ -431,7 +431,7 @@ fn what_reached_the_paused_guest_comes_with_it() {
 }
 
 #[test]
-fn what_comes_before_the_pause_is_to_prepare_by_and_no_state() {
+fn early_sections_are_not_final_state() {
     let mut destination = Destination::new(Accepts::new(LAYOUT));
     let state = |bytes: &[u8]| Message::State(bytes.to_vec());
     // Version 0 of a section without a name, and a byte in it.

@@ -42,7 +42,7 @@ fn check(name: &str, config: Config, pages: u64, channels: u16, budget: Budget) 
 }
 
 #[test]
-fn a_cut_link_loses_nothing() {
+fn disconnect_loses_nothing() {
     for (name, config) in STRATEGIES {
         let budget = Budget {
             cuts: if large() { 2 } else { 1 },
@@ -55,7 +55,7 @@ fn a_cut_link_loses_nothing() {
 }
 
 #[test]
-fn a_guest_that_waits_for_its_destination_is_not_kept() {
+fn migration_with_preparation_completes() {
     for (name, config) in STRATEGIES {
         let budget = Budget {
             cuts: 1,
@@ -69,7 +69,7 @@ fn a_guest_that_waits_for_its_destination_is_not_kept() {
 }
 
 #[test]
-fn a_killed_side_leaves_the_guest_to_the_other() {
+fn guest_survives_either_side_crashing() {
     for (name, config) in STRATEGIES {
         let budget = Budget {
             kills: 1,
@@ -82,7 +82,7 @@ fn a_killed_side_leaves_the_guest_to_the_other() {
 }
 
 #[test]
-fn a_fence_ends_every_doubt() {
+fn fencing_resolves_ambiguous_ownership() {
     for (name, config) in STRATEGIES {
         let fence = true;
         let config = small(Config { fence, ..config });
@@ -99,7 +99,7 @@ fn a_fence_ends_every_doubt() {
 }
 
 #[test]
-fn a_guest_whose_disks_cannot_be_had_goes_back() {
+fn unavailable_disks_abort_to_source() {
     for (name, config) in STRATEGIES {
         let budget = Budget {
             cuts: 1,
@@ -113,7 +113,7 @@ fn a_guest_whose_disks_cannot_be_had_goes_back() {
 }
 
 #[test]
-fn pages_may_overtake_each_other_on_other_channels() {
+fn pages_may_be_reordered_across_channels() {
     let config = small(Config {
         post_copy: PostCopy::Always,
         ..Config::HYBRID

@@ -3,7 +3,7 @@ use proptest::prelude::*;
 use std::collections::BTreeSet;
 
 #[test]
-fn a_set_knows_its_ends() {
+fn page_set_respects_bounds() {
     let mut set = PageSet::full(70);
     assert_eq!((set.len(), set.words()), (70, &[u64::MAX, 0x3f][..]));
     assert!(!set.insert(70));
@@ -32,7 +32,7 @@ fn pages_are_taken_in_order_from_anywhere() {
 
 proptest! {
     #[test]
-    fn a_set_is_a_set(steps in prop::collection::vec((any::<bool>(), 0_u64..300), 0..200), from in 0_u64..300) {
+    fn page_set_matches_model(steps in prop::collection::vec((any::<bool>(), 0_u64..300), 0..200), from in 0_u64..300) {
         let mut set = PageSet::new(300);
         let mut model = BTreeSet::new();
         for (add, page) in steps {

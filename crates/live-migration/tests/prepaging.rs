@@ -53,7 +53,7 @@ proptest! {
 
 /// Pages continue from where the guest requests them, in the direction in which it moves there.
 #[test]
-fn bubbles_learn_their_direction() {
+fn bubble_prepaging_follows_access_direction() {
     let mut left = PageSet::full(10_000);
     let mut prepager = Prepager::new(Prepaging::Bubble { pivots: 2 }, 3);
     assert_eq!(prepager.ask(1000, &mut left), [range(1000, 4)]);
@@ -72,7 +72,7 @@ fn bubbles_learn_their_direction() {
 }
 
 #[test]
-fn others_go_on_from_the_last_asked_or_as_recorded() {
+fn forward_and_recorded_prepaging_order() {
     let mut left = PageSet::full(100);
     let mut prepager = Prepager::new(Prepaging::ForwardFrom, 0);
     assert_eq!(prepager.take(&mut left, 4), [range(0, 4)]);

@@ -13,7 +13,7 @@ fn run(seed: u64, accident: Accident) -> Outcome {
 
 /// `MIGRATION_SEEDS=1000000` runs as many.
 #[test]
-fn memory_and_devices_arrive_as_they_were() {
+fn memory_and_devices_arrive_intact() {
     let seeds = std::env::var("MIGRATION_SEEDS").ok();
     let seeds = seeds.map_or(300, |seeds| seeds.parse().expect("a number"));
     let mut moved = 0;
@@ -26,7 +26,7 @@ fn memory_and_devices_arrive_as_they_were() {
 /// One session of a few kilobytes for each strategy, cut at each of its bytes, and with each byte
 /// changed.
 #[test]
-fn a_session_survives_a_cut_or_a_change_at_every_byte() {
+fn session_survives_disconnect_or_corruption_at_every_byte() {
     for seed in 0..4 {
         let whole = run(seed, Accident::None);
         assert!(whole.moved);

@@ -54,7 +54,7 @@ fn messages() -> Vec<Message> {
 }
 
 #[test]
-fn messages_come_back_from_any_pieces() {
+fn fragmented_messages_round_trip() {
     let messages = messages();
     let mut writer = FrameWriter::new(3);
     let mut bytes = Vec::new();
@@ -77,7 +77,7 @@ fn messages_come_back_from_any_pieces() {
 }
 
 #[test]
-fn a_message_that_is_cut_or_goes_on_is_refused() {
+fn truncated_or_overlong_message_is_rejected() {
     for message in messages() {
         let payload = message.encode();
         // The decoder accepts any contents for these two; their receiver checks them.
@@ -134,7 +134,7 @@ fn each_flipped_bit_is_found() {
 }
 
 #[test]
-fn frames_that_are_lost_repeated_or_of_another_connection_are_found() {
+fn lost_replayed_and_foreign_frames_are_detected() {
     let mut frames = [const { Vec::new() }; 3];
     let mut writer = FrameWriter::new(1);
     for frame in &mut frames {
@@ -157,7 +157,7 @@ fn frames_that_are_lost_repeated_or_of_another_connection_are_found() {
 }
 
 #[test]
-fn a_long_payload_is_refused_before_there_is_room_for_it() {
+fn oversized_payload_is_rejected_before_allocation() {
     let longest = vec![7; PAYLOAD_MAX];
     let mut writer = FrameWriter::new(1);
     let header = writer.header(Kind::Pages, &longest);
@@ -180,7 +180,7 @@ fn a_long_payload_is_refused_before_there_is_room_for_it() {
 }
 
 #[test]
-fn sets_come_back_part_by_part() {
+fn page_sets_round_trip_in_chunks() {
     let pages = 5_000_000;
     let mut set = PageSet::new(pages);
     for (first, count) in [(1, 1), (100, 300_000), (2_097_150, 4), (4_999_999, 1)] {

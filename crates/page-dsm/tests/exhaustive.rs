@@ -153,7 +153,7 @@ fn nodes_leave() {
 
 /// Nodes that rely on order reject messages that overtake others.
 #[test]
-fn a_broken_promise_of_order_is_found() {
+fn fifo_violation_is_detected() {
     let program: &[Op] = &[Write(0), Read(0)];
     let mut world = World::new(&config(MANAGERS[0], 2, 1), &[program; 2], 0).in_order();
     world.is_ordered = false;

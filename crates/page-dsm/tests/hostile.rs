@@ -119,7 +119,7 @@ fn impossible_messages_are_refused() {
 }
 
 #[test]
-fn a_node_that_was_given_up_must_stop() {
+fn evicted_node_must_stop() {
     let mut node: Node<u8> = Node::new(Config::new(3, 4), NodeId(0)).unwrap();
     let message = Message {
         lost: NodeSet::EMPTY.with(NodeId(0)),
@@ -130,7 +130,7 @@ fn a_node_that_was_given_up_must_stop() {
 }
 
 #[test]
-fn impossible_memories_are_refused() {
+fn invalid_memory_configurations_are_rejected() {
     let new = |nodes, me| Node::<u8>::new(Config::new(nodes, 1), NodeId(me)).err();
     assert_eq!(new(0, 0), Some(ConfigError::Nodes(0)));
     assert_eq!(new(65, 0), Some(ConfigError::Nodes(65)));

@@ -13,7 +13,7 @@ const WHICH: &str = "PAGE_DSM_HOSTS_A_THREAD";
 
 /// Its pointers to other frames of its stack, and its return addresses, are valid in all processes.
 #[test]
-fn a_thread_goes_on_in_another_process() {
+fn thread_migrates_to_another_process() {
     if let Ok(which) = std::env::var(WHICH) {
         return host_thread(&which);
     }
@@ -22,7 +22,7 @@ fn a_thread_goes_on_in_another_process() {
     let start = |node: u8| {
         let mut process = Command::new(std::env::current_exe().unwrap());
         let which = format!("{node} {}", folder.path().display());
-        process.args(["moving::a_thread_goes_on_in_another_process", "--exact"]);
+        process.args(["moving::thread_migrates_to_another_process", "--exact"]);
         process.env(WHICH, which).spawn().unwrap()
     };
     for mut process in (0..3).map(start).collect::<Vec<_>>() {

@@ -74,7 +74,7 @@ fn barrier(region: &Region, counter: usize, nodes: u64) {
 }
 
 #[test]
-fn every_increment_counts() {
+fn concurrent_increments_are_not_lost() {
     for manager in [
         Manager::Fixed(Spread::Hashed),
         Manager::Dynamic(Spread::Hashed),
@@ -133,7 +133,7 @@ fn every_thread_of_a_process_is_served() {
 }
 
 #[test]
-fn the_pages_of_a_process_that_leaves_stay() {
+fn departing_process_hands_over_pages() {
     run(
         2,
         |_| {},
@@ -157,7 +157,7 @@ fn the_pages_of_a_process_that_leaves_stay() {
 }
 
 #[test]
-fn parts_of_a_page_do_not_disturb_each_other() {
+fn subpages_avoid_false_sharing() {
     run(
         2,
         |options| options.parts = 8,
@@ -209,7 +209,7 @@ fn released_changes_are_merged() {
 }
 
 #[test]
-fn other_options_are_refused() {
+fn join_rejects_mismatched_options() {
     let folder = tempfile::tempdir().unwrap();
     let join = |node, pages| {
         Region::join(Options::new(
@@ -251,7 +251,7 @@ fn count(node: u8, region: &Region, rounds: u64) {
 }
 
 #[test]
-fn a_snapshot_is_a_place_to_go_on_from() {
+fn region_resumes_from_snapshot() {
     let mut sums = Vec::new();
     for stops in [vec![9], vec![4, 9], vec![1, 2, 9]] {
         let folder = tempfile::tempdir().unwrap();
@@ -299,7 +299,7 @@ fn a_node_leaves_right_after_its_snapshot() {
 
 /// A wrong option at one start must not destroy the results so far.
 #[test]
-fn snapshots_of_another_number_of_nodes_stay() {
+fn snapshots_with_other_node_count_are_kept() {
     let folder = tempfile::tempdir().unwrap();
     let snapshots = |options: &mut Options| options.snapshots = Some(folder.path().join("kept"));
     std::fs::create_dir(folder.path().join("kept")).unwrap();
@@ -345,7 +345,7 @@ fn snapshots_of_another_number_of_nodes_stay() {
 
 /// Like the folders of build machines.
 #[test]
-fn a_folder_may_have_a_long_name() {
+fn directory_path_may_be_long() {
     let folder = tempfile::tempdir().unwrap();
     let long = folder.path().join("a".repeat(200));
     std::fs::create_dir(&long).unwrap();
@@ -362,7 +362,7 @@ fn a_folder_may_have_a_long_name() {
 /// A child process is not a node: it must neither read outdated values, nor write where no node
 /// reads.
 #[test]
-fn a_child_process_has_none_of_the_memory() {
+fn child_process_does_not_inherit_region() {
     run(
         1,
         |_| {},
@@ -380,7 +380,7 @@ fn a_child_process_has_none_of_the_memory() {
 }
 
 #[test]
-fn what_a_lost_process_had_is_named() {
+fn crashed_process_pages_are_reported_lost() {
     let named = std::sync::Mutex::new(Vec::new());
     run(
         2,
@@ -413,7 +413,7 @@ fn what_a_lost_process_had_is_named() {
 }
 
 #[test]
-fn what_a_lost_process_had_is_kept_by_others() {
+fn replicas_preserve_crashed_process_pages() {
     run(
         3,
         |options| options.copies = 2,
@@ -444,7 +444,7 @@ fn what_a_lost_process_had_is_kept_by_others() {
 }
 
 #[test]
-fn nodes_meet_over_tcp() {
+fn nodes_connect_over_tcp() {
     let free = || {
         std::net::TcpListener::bind("127.0.0.1:0")
             .unwrap()
@@ -487,7 +487,7 @@ fn nodes_meet_over_tcp() {
 
 /// The reader gets the pages, and neither node sends a message.
 #[test]
-fn pages_are_read_without_their_home() {
+fn shared_page_reads_send_no_messages() {
     const FIRST: usize = 4 * 512;
     let together = Barrier::new(2);
     let options = |options: &mut Options| {
@@ -527,7 +527,7 @@ fn pages_are_read_without_their_home() {
 /// A length of 4 GB is rejected before memory is reserved for it; a node that joins again gets its
 /// old place.
 #[test]
-fn strangers_are_refused() {
+fn foreign_peers_are_rejected() {
     use std::io::Write;
     let folder = tempfile::tempdir().unwrap();
     for said in [vec![0xff; 4], vec![3, 0, 0, 0, 1, 2, 3], vec![1]] {

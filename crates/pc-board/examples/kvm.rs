@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_prints_and_ends_the_machine() {
+    fn guest_prints_and_exits() {
         let screen = Screen::default();
         let outcome = boot(&greeting("hello, KVM"), None, "", Box::new(screen.clone()));
         assert_eq!(outcome.unwrap(), Outcome::DebugExit(0));

@@ -48,7 +48,7 @@ mod tests {
     use pc_devices::{AcpiPm, Mc146818, ResetControl};
 
     #[test]
-    fn the_tables_tell_of_the_devices_that_there_are() {
+    fn acpi_constants_match_devices() {
         assert_eq!(pci_interrupt(NETWORK_SLOT), Some(NETWORK_IRQ));
         assert_eq!(pci_interrupt(ASSIGNED_SLOT), Some(ASSIGNED_IRQ));
         assert_eq!(pci_interrupt(6), Some(SLOT_IRQ));

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_cleared_is_zero_and_nothing_else() {
+    fn clear_zeroes_only_its_range() {
         let ram = allocate_ram(4 << 20).unwrap();
         let [before, first, last, after] = [0xfff_u64, 0x1000, 0x20_0fff, 0x20_1000];
         for at in [before, first, last, after] {

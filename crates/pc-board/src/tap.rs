@@ -137,14 +137,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_no_interface_has_are_refused() {
+    fn invalid_interface_names_are_rejected() {
         for name in ["", "sixteen-letters-", "a\0b"] {
             assert!(matches!(Tap::open(name), Err(TapError::Name { .. })));
         }
     }
 
     #[test]
-    fn a_device_that_is_not_ours_is_refused_by_name() {
+    fn attach_error_names_interface() {
         // `lo` exists and is not a TAP device, so this fails with or without privileges.
         match Tap::open("lo") {
             Err(TapError::Attach { name, .. }) => assert_eq!(name, "lo"),

@@ -112,7 +112,7 @@ fn config(board: &mut Board, register: u8) -> [u8; 4] {
 }
 
 #[test]
-fn it_has_ports_a_window_a_timer_and_an_interrupt() {
+fn ports_bar_timer_and_irq_work() {
     let mut board = board();
     let began = board.now();
     board.port_write(0x444, &[7]);
@@ -133,7 +133,7 @@ fn it_has_ports_a_window_a_timer_and_an_interrupt() {
 }
 
 #[test]
-fn it_ends_the_machine_and_is_found_by_its_type() {
+fn device_stops_vm_and_downcasts() {
     let mut board = board();
     assert_eq!(board.device::<Old>().unwrap().value, 0);
     board.port_write(0x444, &[0xff]);
@@ -145,7 +145,7 @@ fn it_ends_the_machine_and_is_found_by_its_type() {
 }
 
 #[test]
-fn it_is_saved_and_finished_with_the_machine() {
+fn restore_and_finish_reach_device() {
     let mut first = board();
     first.port_write(0x444, &[5]);
     let mut second = board();

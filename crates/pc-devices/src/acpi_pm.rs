@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn hostile_state_is_turned_down() {
+    fn restore_rejects_invalid_state() {
         let mut state = AcpiPm::new(0x600, TimerWidth::Bits24).state();
         state.sleep = Some(9);
         assert_eq!(AcpiPm::try_from(state).unwrap_err().field, "sleep");

@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_exit_code_counts() {
+    fn first_exit_code_wins() {
         let mut exit = DebugExit::default();
         exit.write(0xf4, &[]);
         assert_eq!(exit.code(), Some(0));
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn the_boot_timer_wants_its_magic() {
+    fn boot_timer_requires_magic_value() {
         let mut timer = BootTimer::default();
         timer.advance(7);
         timer.write(0x3f0, &[122]);

@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn the_signature_and_the_interface_are_there() {
+    fn signature_and_interface_id_are_readable() {
         let mut device = FwCfg::new();
         assert_eq!(item(&mut device, 0, 5), b"QEMU\0");
         assert_eq!(item(&mut device, 1, 4), [1, 0, 0, 0]);
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn reading_goes_on_where_it_was_until_an_item_is_selected() {
+    fn read_offset_persists_until_select() {
         let mut device = FwCfg::new();
         let mut byte = [0];
         assert_eq!(item(&mut device, 0, 1), b"Q");

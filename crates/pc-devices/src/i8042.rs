@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn the_controller_tests_and_its_command_byte_answer() {
+    fn self_test_and_command_byte_respond() {
         let mut kbc = I8042::new();
         kbc.write(0x64, &[0xaa]);
         assert_eq!(inb(&mut kbc, 0x64) & 0x29, 0x09);
@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn the_aux_loopback_that_linux_probes_with_comes_back_as_aux() {
+    fn aux_loopback_returns_aux_data() {
         let mut kbc = I8042::new();
         kbc.write(0x64, &[0xd3]);
         kbc.write(0x60, &[0x5a]);

@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_latch_keeps_what_fits() {
+    fn latch_truncates_wide_writes() {
         let mut device = TestDevice::new();
         device.write(0xe2, &[1, 2, 3, 4]);
         let mut data = [0; 6];
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_ends_where_it_ends() {
+    fn memory_access_is_bounds_checked() {
         let mut device = TestDevice::new();
         let last = TestDevice::MEMORY_LENGTH - 1;
         device.write_memory(last, &[5, 6]);

@@ -18,7 +18,7 @@ where
 }
 
 #[test]
-fn an_8259_pair_keeps_what_is_requested_and_in_service() {
+fn pic_state_keeps_irr_and_isr() {
     let mut pic = I8259Pair::new();
     for (port, value) in [(0x20, 0x11), (0x21, 0x30), (0x21, 0x04), (0x21, 0x01)] {
         pic.write(port, &[value]);
@@ -69,7 +69,7 @@ fn an_mc146818_keeps_time_and_cmos() {
 }
 
 #[test]
-fn an_i8042_keeps_its_answers() {
+fn i8042_state_keeps_output_queue() {
     let mut kbc = I8042::new();
     kbc.write(0x64, &[0xaa]);
     kbc.advance(1_000_000);

@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn an_absent_function_and_a_closed_window_read_all_ones() {
+    fn absent_function_and_disabled_access_read_all_ones() {
         let (mut mechanism, mut bus) = machine();
         for address in [0x8000_2000, 0x0000_1800, 0x8001_1800, 0x8000_1900] {
             mechanism.write(&mut bus, 0xcf8, &dword(address));
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn accesses_that_leave_the_window_are_ignored() {
+    fn out_of_range_accesses_are_ignored() {
         let (mut mechanism, mut bus) = machine();
         mechanism.write(&mut bus, 0xcf8, &dword(0x8000_183c));
         mechanism.write(&mut bus, 0xcff, &[5, 5]);

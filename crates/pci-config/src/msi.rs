@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn masked_vectors_wait() {
+    fn masked_vectors_stay_pending() {
         let mut space = ConfigSpace::new(Header::default());
         let msi = Msi::add(&mut space, 2).unwrap();
         put(&mut space, 0x40, 0x0011_0000);
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn odd_numbers_of_vectors_are_refused() {
+    fn invalid_vector_counts_are_rejected() {
         let mut space = ConfigSpace::new(Header::default());
         for vectors in [0, 3, 64] {
             assert_eq!(

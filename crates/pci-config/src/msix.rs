@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn hostile_state_is_turned_down() {
+    fn restore_rejects_invalid_state() {
         let (_, mut table) = function(2);
         let mut state = table.state();
         state.pending[0] = 0b100;

@@ -22,7 +22,7 @@ fn write(space: &mut ConfigSpace, offset: u16, value: u32) {
 }
 
 #[test]
-fn a_rom_answers_its_size_and_moves() {
+fn rom_bar_sizes_and_relocates() {
     let mut space = ConfigSpace::new(Header::default());
     assert!(space.add_rom(0x400).is_err(), "2 KiB at least");
     space.add_rom(0x1_0000).unwrap();
@@ -109,7 +109,7 @@ fn sr_iov_follows_other_extended_capabilities() {
 }
 
 #[test]
-fn a_bridge_passes_on_what_the_guest_programs() {
+fn bridge_forwards_programmed_ranges() {
     let mut space = ConfigSpace::new_bridge(Header {
         vendor: 0x1b36,
         device: 0x000c,
@@ -153,7 +153,7 @@ fn a_bridge_passes_on_what_the_guest_programs() {
 }
 
 #[test]
-fn ranges_move_once_and_not_for_size_probes() {
+fn bar_moves_ignore_size_probes() {
     let mut space = ConfigSpace::new(Header::default());
     space.add_bar(0, MEMORY, 0x1000).unwrap();
     space

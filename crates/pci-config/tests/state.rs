@@ -16,7 +16,7 @@ fn function(vectors: u16) -> (ConfigSpace, MsixTable) {
 }
 
 #[test]
-fn a_function_goes_on_from_its_text() {
+fn function_state_round_trips() {
     let (mut space, mut table) = function(3);
     space.write(0x10, &0x1234_4000u32.to_le_bytes());
     space.write(0x04, &[0x06]);

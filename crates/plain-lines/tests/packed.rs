@@ -28,7 +28,7 @@ fn xz(text: &str) -> Vec<u8> {
 }
 
 #[test]
-fn all_parts_of_a_packed_file_are_read() {
+fn multi_member_archive_is_read_fully() {
     let text = "a line of a log\n".repeat(10_000);
     for pack in [gzip, xz, zstd, |text: &str| text.as_bytes().to_vec()] {
         assert_eq!(unpacked(&pack(&text)).unwrap(), text);
@@ -44,7 +44,7 @@ fn all_parts_of_a_packed_file_are_read() {
 }
 
 #[test]
-fn a_packed_file_that_is_cut_is_an_error() {
+fn truncated_archive_is_an_error() {
     let text: String = (0..10_000)
         .map(|number| format!("line {number}\n"))
         .collect();
@@ -54,7 +54,7 @@ fn a_packed_file_that_is_cut_is_an_error() {
 }
 
 #[test]
-fn single_letters_of_another_encoding_are_replaced() {
+fn invalid_characters_are_replaced() {
     assert_eq!(
         decode_lossy(b"\xef\xbb\xbfcaf\xe9\r\n"),
         Ok("caf\u{fffd}\r\n".into())

@@ -11,7 +11,7 @@ fn utf16(text: &str, order: fn(u16) -> [u8; 2]) -> Vec<u8> {
 }
 
 #[test]
-fn a_whole_text_is_the_same_however_it_was_saved() {
+fn all_encodings_decode_identically() {
     let crlf = TEXT.replace('\n', "\r\n");
     let saved = [
         TEXT.as_bytes().to_vec(),
@@ -45,7 +45,7 @@ fn by_lines(bytes: &[u8]) -> Result<Vec<String>, TextError> {
 }
 
 #[test]
-fn lines_are_the_same_one_by_one() {
+fn line_decoding_matches_whole_text() {
     let crlf = TEXT.replace('\n', "\r\n");
     for bytes in [
         TEXT.as_bytes().to_vec(),
@@ -67,7 +67,7 @@ fn lines_are_the_same_one_by_one() {
 }
 
 #[test]
-fn a_file_that_grows_may_still_get_a_line_feed() {
+fn growing_file_may_complete_line_ending() {
     let bar = b"10 %\r20 %\r";
     assert!(Format::of_growing(bar).unwrap().is_plain());
     assert!(!Format::of(bar).unwrap().is_plain());
@@ -76,7 +76,7 @@ fn a_file_that_grows_may_still_get_a_line_feed() {
 }
 
 #[test]
-fn what_is_no_plain_text_is_named() {
+fn binary_formats_are_identified() {
     let refused = |bytes: &[u8]| {
         let both = (opening(bytes).unwrap_err(), decode(bytes).unwrap_err());
         assert_eq!(both.0, both.1);
@@ -110,7 +110,7 @@ fn what_is_no_plain_text_is_named() {
 }
 
 #[test]
-fn files_read_by_lines_are_refused_where_only_a_whole_text_can_be_converted() {
+fn line_reader_rejects_whole_file_encodings() {
     let encoding = TextError::Encoding { encoding: "UTF-16" };
     assert_eq!(opening(&utf16(TEXT, u16::to_le_bytes)), Err(encoding));
     assert_eq!(opening(b"one\rtwo\r"), Err(TextError::CarriageReturns));
@@ -120,7 +120,7 @@ fn files_read_by_lines_are_refused_where_only_a_whole_text_can_be_converted() {
 }
 
 #[test]
-fn a_line_loses_its_end_and_nothing_else() {
+fn only_line_ending_is_stripped() {
     assert_eq!(line(b" one \r\n", 0), Ok(" one "));
     assert_eq!(line(b"one\r\r\n", 0), Ok("one\r"));
     assert_eq!(line(b"one\r", 0), Ok("one\r"));

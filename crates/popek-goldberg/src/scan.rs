@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_survive_bytes_that_are_no_instruction() {
+    fn addresses_stay_correct_after_invalid_bytes() {
         // #UD bytes (06 does not exist in 64-bit code), nop, popfq, sidt [rax]
         let code = [0x06, 0x90, 0x9d, 0x0f, 0x01, 0x08];
         let found: Vec<_> = scan(&code, 0x1000, 64)
@@ -115,13 +115,13 @@ mod tests {
     }
 
     #[test]
-    fn the_end_may_cut_an_instruction() {
+    fn truncated_last_instruction_is_tolerated() {
         assert_eq!(scan(&[0x0f], 0, 32).count(), 0);
     }
 
     #[cfg(feature = "elf")]
     #[test]
-    fn what_is_not_elf_is_an_error() {
+    fn non_elf_input_is_an_error() {
         assert!(matches!(scan_elf(b"MZ"), Err(ScanError::Elf(_))));
         assert!(scan_elf(&[]).is_err());
     }

@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn forms_of_one_mnemonic_are_told_apart() {
+    fn mnemonic_forms_are_distinguished() {
         // mov eax, ebx; mov ax, ds; mov eax, cr0
         assert_eq!(classified(32, &[0x89, 0xd8]), None);
         assert_eq!(classified(32, &[0x8c, 0xd8]), Some(Group::Segments));
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn robin_and_irvine_found_seventeen_in_five_groups() {
+    fn table_matches_robin_and_irvine() {
         // The paper's table counts PUSHF, POPF and IRET once each, for all operand sizes.
         let mut names: Vec<_> = TABLE
             .iter()

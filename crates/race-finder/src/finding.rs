@@ -283,7 +283,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_jump_to_nowhere_is_told() {
+    fn unsymbolized_frame_is_printed_as_address() {
         let kernel = Kernel::new("ffffffff81000000 T kfree\n", None).unwrap();
         let finding = Finding {
             fault: Fault::DoubleFree { size: 8 },

@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_may_access_is_told_with_its_place() {
+    fn shared_access_reports_address_and_size() {
         let mut registers = Registers::default();
         registers.gpr[3] = 0x5000;
         registers.gpr[RSP] = 0x9_0000;
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn atomic_and_own_accesses_are_left_out() {
+    fn atomic_and_private_accesses_are_skipped() {
         // lock add dword [rbx], 1; xchg [rbx], eax; push rax; mov rax, gs:[0]; lea rax, [rbx]; nop
         // dword [rax]
         let all: [&[u8]; 6] = [

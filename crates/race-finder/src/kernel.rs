@@ -312,7 +312,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_are_freed_by_another_name_since_6_14() {
+    fn renamed_page_free_symbol_is_found() {
         for name in [
             "free_unref_page",
             "free_frozen_pages",

@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn who_writes_what_another_reads_is_held_back_first() {
+    fn plan_delays_conflicting_writer_first() {
         let accesses = [
             access(0, 0x10, 0x1000, true, [50, 70]),
             access(0, 0x14, 0x2000, false, [51, 70]),

@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn functions_have_their_roles() {
+    fn functions_are_classified_by_name() {
         let roles = [
             "kmem_cache_alloc_node",
             "memset_erms",

@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_that_is_left_is_needed() {
+    fn shrunk_set_is_minimal() {
         // 9 is necessary as long as 3 is present.
         let holds = |some: &[u32]| some.contains(&5) && (!some.contains(&3) || some.contains(&9));
         assert_eq!(shrink((0..10).collect(), 100, holds), [5]);

@@ -218,7 +218,7 @@ mod tests {
         0000000000000000 T hidden\n";
 
     #[test]
-    fn places_have_names_and_names_places() {
+    fn symbols_resolve_both_ways() {
         let cold = format!("{TEXT}ffffffff83000000 t first.cold\n");
         let symbols = Symbols::parse(&cold);
         assert_eq!(

@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_found_in_structures_without_a_name() {
+    fn anonymous_struct_fields_are_found() {
         let types = Types::parse(&sample()).unwrap();
         assert_eq!(types.offset("slab", "flags"), Some(0));
         assert_eq!(types.offset("slab", "cache"), Some(8));
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_off_or_something_else_is_refused() {
+    fn truncated_or_foreign_data_is_rejected() {
         let bytes = sample();
         for length in 0..bytes.len() {
             assert!(Types::parse(&bytes[..length]).is_err(), "{length}");

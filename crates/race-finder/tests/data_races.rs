@@ -65,7 +65,7 @@ fn search(work: impl Fn(&mut CodeAssembler)) -> Option<Finding> {
 }
 
 #[test]
-fn an_update_that_another_processor_writes_over_is_lost() {
+fn lost_update_is_detected() {
     let finding = search(|a| {
         a.mov(al, byte_ptr(SHARED)).unwrap();
         a.add(al, 16).unwrap();
@@ -91,7 +91,7 @@ fn an_update_that_another_processor_writes_over_is_lost() {
 }
 
 #[test]
-fn atomic_accesses_and_those_of_one_processor_are_none() {
+fn atomic_and_unshared_accesses_do_not_race() {
     let atomic = search(|a| a.lock().add(byte_ptr(SHARED), 16).unwrap());
     assert_eq!(atomic, None);
     let own = search(|a| a.add(byte_ptr(SHARED + 8), 16).unwrap());

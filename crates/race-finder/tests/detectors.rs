@@ -43,7 +43,7 @@ fn found(ran: Ran) -> Finding {
 }
 
 #[test]
-fn freed_memory_is_the_allocators_until_it_is_given_out() {
+fn use_after_free_is_detected_until_reallocation() {
     let finding = found(after_free(|a| a.mov(rax, qword_ptr(OBJECT + 8)).unwrap()));
     let fault = Fault::UseAfterFree {
         write: false,
@@ -68,7 +68,7 @@ fn freed_memory_is_the_allocators_until_it_is_given_out() {
 
 /// A page contains many objects, and its next owner clears all of it at once.
 #[test]
-fn all_that_is_cleared_has_an_owner() {
+fn bulk_clear_marks_objects_reallocated() {
     const OWNER: u64 = KSIZE + 64;
     let next = |cleared: u32| {
         after_free_with(
@@ -99,7 +99,7 @@ fn all_that_is_cleared_has_an_owner() {
 }
 
 #[test]
-fn who_clears_what_it_has_freed_is_no_owner() {
+fn memset_after_free_is_detected() {
     let finding = found(after_free(|a| {
         a.mov(rdi, OBJECT).unwrap();
         a.mov(edx, 16).unwrap();
@@ -116,7 +116,7 @@ fn who_clears_what_it_has_freed_is_no_owner() {
 }
 
 #[test]
-fn the_second_free_is_one_too_many() {
+fn double_free_is_detected() {
     let twice = found(after_free(|a| {
         a.mov(rdi, OBJECT).unwrap();
         a.call(KFREE).unwrap();
@@ -140,7 +140,7 @@ fn after_allocation(module: impl FnOnce(&mut CodeAssembler)) -> Ran {
 }
 
 #[test]
-fn behind_what_was_asked_for_nobody_owns_anything() {
+fn out_of_bounds_write_is_detected() {
     let finding = found(after_allocation(|a| {
         a.mov(qword_ptr(rax + 32), 1).unwrap();
         a.mov(byte_ptr(rax + 41), 1).unwrap();
@@ -163,7 +163,7 @@ fn behind_what_was_asked_for_nobody_owns_anything() {
 }
 
 #[test]
-fn who_jumps_to_a_function_at_its_end_was_called() {
+fn stack_trace_handles_tail_calls() {
     let finding = found(after_allocation(|a| {
         let [mut caller, mut copy, mut end] = [(); 3].map(|()| a.create_label());
         a.mov(rdi, rax).unwrap();
@@ -185,7 +185,7 @@ fn who_jumps_to_a_function_at_its_end_was_called() {
 }
 
 #[test]
-fn texts_may_be_read_by_words_and_owners_may_ask_for_the_rest() {
+fn word_overread_and_ksize_are_allowed() {
     let by_words = after_allocation(|a| a.mov(rcx, qword_ptr(rax + 36)).unwrap());
     assert!(matches!(by_words, Ran::Ended(_)), "{by_words:?}");
     let all = after_allocation(|a| {
@@ -206,7 +206,7 @@ fn texts_may_be_read_by_words_and_owners_may_ask_for_the_rest() {
 }
 
 #[test]
-fn a_task_that_waits_for_ever_is_told_with_where_it_waits() {
+fn hung_task_reports_its_stack() {
     const SHOW: u64 = MODULE + 0x1000;
     const TASK: u64 = 0x5_0000;
     const STACK: u64 = 0x6_0000;

@@ -80,7 +80,7 @@ fn take(a: &mut CodeAssembler, lock: u64) {
 const SLEEP: &[u8] = &[0xf4];
 
 #[test]
-fn a_lock_that_is_taken_twice_is_never_free() {
+fn recursive_lock_is_deadlock() {
     let twice = run(
         |a| {
             take(a, LOCKS[0]);
@@ -96,7 +96,7 @@ fn a_lock_that_is_taken_twice_is_never_free() {
 }
 
 #[test]
-fn two_locks_in_opposite_order_are_told_with_both_who_wait() {
+fn lock_inversion_reports_both_cpus() {
     // mov byte [di], 1; then, until it is free: cmp byte [bx], 0; pause; jne
     let other = [0xc6, 5, 1, 0x80, 0x3f, 0, 0xf3, 0x90, 0x75, 0xf9];
     let both = run(
@@ -120,7 +120,7 @@ fn two_locks_in_opposite_order_are_told_with_both_who_wait() {
 
 /// The first processor waits for a lock that the other holds while it counts to half a million.
 #[test]
-fn a_long_wait_for_who_is_at_work_ends() {
+fn waiting_on_busy_holder_is_not_lockup() {
     // mov byte [bx], 1; mov dx, 8; dec cx; jne; dec dx; jne; mov byte [bx], 0; hlt
     let other = [
         0xc6, 7, 1, 0xba, 8, 0, 0xff, 0xc9, 0x75, 0xfc, 0xff, 0xca, 0x75, 0xf8, 0xc6, 7, 0, 0xf4,
@@ -140,7 +140,7 @@ fn a_long_wait_for_who_is_at_work_ends() {
 }
 
 #[test]
-fn who_changes_anything_comes_to_an_end() {
+fn loop_with_progress_is_not_lockup() {
     let counts = |count: fn(&mut CodeAssembler)| {
         run(
             |a| {
@@ -164,7 +164,7 @@ fn who_changes_anything_comes_to_an_end() {
 
 /// With interrupts enabled, another task may run and end the wait.
 #[test]
-fn who_may_be_interrupted_is_left_alone() {
+fn interruptible_spin_is_not_lockup() {
     let waits = run(
         |a| {
             a.sti().unwrap();

@@ -61,7 +61,7 @@ fn with_page(a: &mut CodeAssembler, function: u64, order: u32) {
 }
 
 #[test]
-fn pages_are_nobodys_until_they_are_cleared() {
+fn page_use_after_free_is_detected() {
     let finding = found(run(|a| {
         with_page(a, FREE, 1);
         a.mov(byte_ptr(PAGE + 4100), 1).unwrap();
@@ -87,7 +87,7 @@ fn pages_are_nobodys_until_they_are_cleared() {
 }
 
 #[test]
-fn pages_that_are_free_are_not_freed() {
+fn page_double_free_is_detected() {
     let twice = found(run(|a| {
         with_page(a, LET_GO, 0);
         with_page(a, FREE, 0);
@@ -104,7 +104,7 @@ fn unmap(a: &mut CodeAssembler) {
 }
 
 #[test]
-fn addresses_that_lead_nowhere_are_told_with_who_unmapped_them() {
+fn use_after_unmap_reports_origin() {
     let fault = Fault::UseAfterFree {
         write: true,
         offset: 4104,

@@ -69,7 +69,7 @@ fn search() -> (Machine, Search, Arc<race_finder::Kernel>) {
 }
 
 #[test]
-fn a_failure_comes_again_each_time_and_takes_each_switch_that_is_left() {
+fn shrunk_failure_is_reproducible_and_minimal() {
     let (mut machine, mut search, kernel) = search();
     let found = (0..200).find_map(|_| match search.next(&mut machine, &mut ()).unwrap() {
         Next::Found(found) => Some(found),

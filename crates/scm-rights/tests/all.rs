@@ -51,7 +51,7 @@ fn a_message_longer_than_the_sockets_buffer_arrives_whole() {
 }
 
 #[test]
-fn the_end_is_told_from_half_a_message() {
+fn eof_differs_from_truncated_message() {
     let (here, there) = pair();
     send(&here, b"ab", &[]).unwrap();
     drop(here);
@@ -66,7 +66,7 @@ fn the_end_is_told_from_half_a_message() {
 }
 
 #[test]
-fn the_kernels_limit_holds() {
+fn kernel_fd_limit_is_enforced() {
     let (here, there) = pair();
     let many = vec![here.as_fd(); MAX + 1];
     send(&here, b"a", &many[..MAX]).unwrap();

@@ -100,7 +100,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn pieces_are_free_again_when_no_entry_leads_there() {
+    fn extent_is_freed_with_last_reference() {
         let mut extents = Extents::new(10..20);
         assert_eq!(extents.take(6), Some(10));
         assert!(extents.insert(10, 6), "a second entry");
@@ -117,7 +117,7 @@ mod tests {
     proptest! {
         /// Compared with a list of all blocks and their files.
         #[test]
-        fn no_block_is_given_away_twice(lengths in prop::collection::vec((1u64..6, any::<bool>()), 1..60)) {
+        fn blocks_are_never_allocated_twice(lengths in prop::collection::vec((1u64..6, any::<bool>()), 1..60)) {
             let mut extents = Extents::new(3..40);
             let mut owners = [None; 40];
             let mut files = Vec::new();

@@ -15,7 +15,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn files_are_what_was_written_last(changes in prop::collection::vec((0..6_usize, prop::option::of(0..3 * BLOCK), any::<u8>()), 1..40)) {
+    fn files_hold_latest_write(changes in prop::collection::vec((0..6_usize, prop::option::of(0..3 * BLOCK), any::<u8>()), 1..40)) {
         let mut store = store(20);
         let mut model = BTreeMap::new();
         for (name, length, value) in changes {
@@ -62,7 +62,7 @@ fn a_file_is_found_by_its_digest_too() {
 
 /// An empty file has the first block for files as its start, but no blocks.
 #[test]
-fn removing_an_empty_file_frees_nobody_elses_blocks() {
+fn removing_empty_file_frees_no_blocks() {
     let mut store = store(20);
     store.put("empty", b"").unwrap();
     let file = store.put("first", &[1; BLOCK]).unwrap();

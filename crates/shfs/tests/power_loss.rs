@@ -118,7 +118,7 @@ const RUN: [Action; 8] = [
 ];
 
 #[test]
-fn every_loss_of_power_leaves_old_or_new() {
+fn power_loss_leaves_old_or_new_contents() {
     let mut medium = empty_volume();
     let mut old = Files::new();
     let mut losses = 0;
@@ -139,7 +139,7 @@ fn every_loss_of_power_leaves_old_or_new() {
 
 /// Further changes work after any power failure, and may be interrupted too.
 #[test]
-fn a_second_loss_leaves_old_or_new() {
+fn second_power_loss_leaves_old_or_new_contents() {
     let mut medium = empty_volume();
     let mut old = Files::new();
     for action in RUN {
@@ -199,7 +199,7 @@ fn a_second_loss_leaves_old_or_new() {
 
 /// A truncated device has another length.
 #[test]
-fn a_volume_that_was_cut_off_is_refused() {
+fn truncated_volume_is_rejected() {
     let medium = empty_volume();
     let error = Store::open(Recorder::new(medium[..4 * BLOCK].to_vec())).err();
     assert!(matches!(

@@ -34,7 +34,7 @@ fn fails(code: i32, arguments: &[&str], words: &str) {
 }
 
 #[test]
-fn a_folder_comes_out_as_it_went_in() {
+fn directory_round_trips() {
     let here = tempfile::tempdir().unwrap();
     let path = |name: &str| here.path().join(name).to_str().unwrap().to_owned();
     fs::create_dir_all(path("site/css")).unwrap();
@@ -77,7 +77,7 @@ fn a_folder_comes_out_as_it_went_in() {
 }
 
 #[test]
-fn names_do_not_leave_the_folder() {
+fn names_cannot_escape_directory() {
     let here = tempfile::tempdir().unwrap();
     let path = |name: &str| here.path().join(name).to_str().unwrap().to_owned();
     fs::create_dir(path("empty")).unwrap();
@@ -93,7 +93,7 @@ fn names_do_not_leave_the_folder() {
 
 /// The image is in the folder that the volume is created from, and is created again.
 #[test]
-fn a_volume_is_no_part_of_itself() {
+fn volume_excludes_its_own_file() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
     fs::write(path("index.html"), "hi").unwrap();
@@ -110,7 +110,7 @@ fn a_volume_is_no_part_of_itself() {
 
 /// If a volume cannot be created, the old one is kept.
 #[test]
-fn a_volume_that_fails_leaves_the_old_one() {
+fn failed_build_keeps_old_volume() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
     let site = path("site");
@@ -127,7 +127,7 @@ fn a_volume_that_fails_leaves_the_old_one() {
 }
 
 #[test]
-fn a_file_that_finds_no_room_is_an_error() {
+fn full_volume_is_an_error() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
     let (image, site) = (path("site.img"), path("site"));

@@ -248,7 +248,7 @@ fn rdtsc_is_trapped_unless_the_monitor_allows_it() {
 }
 
 #[test]
-fn all_registers_are_the_programs() {
+fn all_guest_registers_are_transferred() {
     let Some(mut test) = Test::new(registers()) else {
         return;
     };
@@ -277,7 +277,7 @@ fn all_registers_are_the_programs() {
 }
 
 #[test]
-fn pages_are_there_when_they_are_mapped() {
+fn mapped_pages_are_accessible() {
     let Some(mut test) = Test::new(pages()) else {
         return;
     };
@@ -333,7 +333,7 @@ fn exceptions_leave_rip_at_their_instruction() {
 }
 
 #[test]
-fn instructions_that_trap_are_told_with_all_their_bytes() {
+fn trap_reports_full_instruction() {
     let Some(mut test) = Test::new(traps()) else {
         return;
     };
@@ -346,7 +346,7 @@ fn instructions_that_trap_are_told_with_all_their_bytes() {
 }
 
 #[test]
-fn flags_that_signals_do_not_carry_are_the_programs() {
+fn nt_and_id_flags_are_preserved() {
     const BOTH: u64 = 1 << 14 | 1 << 21;
     let Some(mut test) = Test::new(flags()) else {
         return;
@@ -364,7 +364,7 @@ fn flags_that_signals_do_not_carry_are_the_programs() {
 }
 
 #[test]
-fn segments_that_a_program_loads_are_told() {
+fn loaded_selectors_are_reported() {
     let Some(mut test) = Test::new(segments()) else {
         return;
     };
@@ -391,7 +391,7 @@ fn segments_that_a_program_loads_are_told() {
 }
 
 #[test]
-fn time_ends() {
+fn time_limit_stops_endless_loop() {
     let Some(mut test) = Test::new(endless()) else {
         return;
     };
@@ -431,7 +431,7 @@ fn another_thread_interrupts_a_program() {
 }
 
 #[test]
-fn mappings_run_out_and_nothing_is_lost() {
+fn mapping_exhaustion_preserves_context() {
     let Some(mut test) = Test::new(idle()) else {
         return;
     };

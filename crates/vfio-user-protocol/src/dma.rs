@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_that_end_nowhere_are_refused() {
+    fn invalid_range_ends_are_rejected() {
         let table = DmaTable::default();
         table.check(&map(u64::MAX, 1)).unwrap();
         for (address, size) in [(0, 0), (1, u64::MAX), (u64::MAX, 2)] {
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn an_access_needs_all_of_its_range() {
+    fn access_must_be_fully_mapped() {
         let mut table = table(&[(0x1000, 0x1000), (0x2000, 0x1000)]);
         let read_only = DmaMap {
             direction: Direction {
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn there_are_so_many_regions_and_no_more() {
+    fn region_count_is_bounded() {
         let mut table = DmaTable::default();
         for number in 0..DMA_REGIONS_MAX as u64 {
             let region = table.check(&map(number << 12, 1)).unwrap();

@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_header_comes_back_as_it_was() {
+    fn header_round_trips() {
         for kind in [
             Kind::Command { wants_reply: true },
             Kind::Command { wants_reply: false },
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_that_no_message_has_are_refused() {
+    fn invalid_message_sizes_are_rejected() {
         let sized = |size: u32| {
             let mut bytes = [0; Header::LENGTH];
             bytes[4..8].copy_from_slice(&size.to_le_bytes());

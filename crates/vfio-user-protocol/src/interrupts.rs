@@ -304,7 +304,7 @@ mod tests {
     const EVENTS: u32 = SetIrqs::EVENTFD | SetIrqs::TRIGGER;
 
     #[test]
-    fn a_pin_is_told_of_once_for_each_unmasking() {
+    fn intx_signals_once_per_unmask() {
         let mut interrupts = interrupts();
         assert_eq!(interrupts.raise(PIN, 0), None, "nobody is told");
         set(&mut interrupts, PIN, (0, 1), EVENTS, &[7]).unwrap();
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_masked_message_is_told_of_when_it_is_unmasked() {
+    fn masked_msi_signals_on_unmask() {
         let mut interrupts = interrupts();
         set(&mut interrupts, MSI, (1, 2), EVENTS, &[5, 6]).unwrap();
         set(
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn no_interrupts_from_zero_on_switches_a_kind_off() {
+    fn zero_count_disables_irq_index() {
         let mut interrupts = interrupts();
         set(&mut interrupts, MSI, (0, 2), EVENTS, &[5, 6]).unwrap();
         let off = SetIrqs::NONE | SetIrqs::TRIGGER;
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn events_without_descriptors_are_taken_away() {
+    fn missing_fds_deassign_vectors() {
         let mut interrupts = interrupts();
         set(&mut interrupts, MSI, (0, 3), EVENTS, &[5, 6, 7]).unwrap();
         set(&mut interrupts, MSI, (1, 1), EVENTS, &[]).unwrap();
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_are_one_action_with_one_kind_of_data() {
+    fn flags_need_one_action_and_one_data_type() {
         let mut interrupts = interrupts();
         for flags in [
             0,

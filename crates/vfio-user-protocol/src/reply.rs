@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_come_back_as_they_were() {
+    fn replies_round_trip() {
         let device = DeviceInfo {
             resets: true,
             pci: true,
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_to_something_else_are_refused() {
+    fn mismatched_replies_are_rejected() {
         let access = Access {
             region: 7,
             offset: 4,
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_are_handed_on() {
+    fn error_replies_are_propagated() {
         let header = Header {
             id: 1,
             command: Request::Reset.command(),

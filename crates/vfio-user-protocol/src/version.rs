@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_out_has_its_default() {
+    fn missing_fields_use_defaults() {
         let default = Capabilities::default();
         assert_eq!(said(b""), Some(default));
         assert_eq!(said(b"{}\0"), Some(default));
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn text_that_is_no_json_is_refused() {
+    fn invalid_json_is_rejected() {
         for text in [&b"{}"[..], b"\0", b"{\0", b"[]\0x", b"\xff\0"] {
             assert_eq!(said(text), None, "{text:?}");
         }
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn ours_comes_back() {
+    fn own_version_round_trips() {
         let version = Version::ours(16);
         assert_eq!(Version::decode(&version.encode()), Some(version));
         assert!(version.is_understood());

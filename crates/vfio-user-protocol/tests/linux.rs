@@ -106,7 +106,7 @@ fn serve(stream: UnixStream) -> JoinHandle<Served> {
 }
 
 #[test]
-fn a_function_uses_memory_and_interrupts_each_time() {
+fn device_performs_dma_and_interrupts() {
     let (ours, theirs) = UnixStream::pair().unwrap();
     let server = serve(theirs);
     let mut client = Client::new(ours).unwrap();
@@ -147,7 +147,7 @@ fn a_request_outside_a_region_is_rejected_and_the_session_continues() {
 }
 
 #[test]
-fn a_device_that_is_no_pci_function_is_refused() {
+fn non_pci_device_is_rejected() {
     struct Nothing;
     impl Function for Nothing {
         fn description(&self) -> Device {

@@ -47,7 +47,7 @@ fn a_header_is_bounded() {
 }
 
 #[test]
-fn a_payload_must_have_its_length() {
+fn payload_length_is_validated() {
     for code in Code::ALL {
         let header = Header {
             code: code.number(),
@@ -69,7 +69,7 @@ fn a_payload_must_have_its_length() {
 }
 
 #[test]
-fn descriptors_are_counted() {
+fn fd_count_is_validated() {
     let region = Region {
         guest_address: 0,
         size: 1,
@@ -117,7 +117,7 @@ fn unknown_requests_and_answers_are_refused() {
 }
 
 #[test]
-fn answers_survive_their_encoding() {
+fn replies_round_trip() {
     let base = Reply::VringBase {
         ring: 1,
         base: 0x8001_8001,
@@ -172,7 +172,7 @@ fn requests() -> impl Strategy<Value = Request> {
 
 proptest! {
     #[test]
-    fn requests_survive_their_encoding(request in requests(), needs_reply in any::<bool>()) {
+    fn requests_round_trip(request in requests(), needs_reply in any::<bool>()) {
         let message = request.encode(needs_reply);
         prop_assert_eq!(decode(&message, request.descriptors()), Ok(request));
         prop_assert_eq!(message[4] & 8 != 0, needs_reply);

@@ -58,7 +58,7 @@ fn configured(features: u64) -> Session {
 }
 
 #[test]
-fn a_ring_starts_with_its_kick_where_it_was_put() {
+fn kick_fd_starts_configured_ring() {
     let mut session = configured(VERSION_1);
     assert_eq!(session.ring(0), Err(SessionError::NotRunning { ring: 0 }));
     let setup = RingSetup {
@@ -122,7 +122,7 @@ fn a_running_ring_cannot_be_moved() {
 }
 
 #[test]
-fn a_ring_lies_in_memory() {
+fn ring_must_be_inside_memory() {
     let mut session = configured(VERSION_1);
     // In the hole between the regions, and before them.
     for address in [USER + 0x10000, USER - 1, 0] {
@@ -135,7 +135,7 @@ fn a_ring_lies_in_memory() {
 }
 
 #[test]
-fn memory_changes_under_a_running_ring_only_if_the_ring_stays_in_it() {
+fn memory_update_must_cover_running_rings() {
     let mut session = configured(VERSION_1);
     ask(&mut session, kick(0)).unwrap();
     let elsewhere = Request::SetMemoryTable(vec![region(0, 0x10000)]);
@@ -151,7 +151,7 @@ fn memory_changes_under_a_running_ring_only_if_the_ring_stays_in_it() {
 }
 
 #[test]
-fn regions_are_sound() {
+fn memory_regions_are_validated() {
     let cases = [
         (vec![], RegionError::Count { count: 0 }),
         (vec![region(0, 0)], RegionError::Empty { index: 0 }),
@@ -177,7 +177,7 @@ fn regions_are_sound() {
 }
 
 #[test]
-fn rings_sizes_bases_and_features_have_ranges() {
+fn ring_parameters_and_features_are_range_checked() {
     let mut session = configured(VERSION_1);
     for ring in [2, u32::MAX] {
         let refused = Err(SessionError::NoRing { ring });
@@ -207,7 +207,7 @@ fn rings_sizes_bases_and_features_have_ranges() {
 }
 
 #[test]
-fn a_log_is_refused() {
+fn dirty_logging_is_rejected() {
     let mut session = configured(VERSION_1);
     let request = Request::SetVringAddresses(VringAddresses {
         ring: 0,
@@ -221,7 +221,7 @@ fn a_log_is_refused() {
 }
 
 #[test]
-fn answers_are_given_when_asked_for_and_agreed_on() {
+fn acks_need_request_flag_and_negotiation() {
     let mut session = Session::new(2, VERSION_1);
     let done = |session: &mut Session, needs_reply| {
         let outcome = session.handle(Request::SetOwner, needs_reply, vec![]);

@@ -9,7 +9,7 @@ use crate::client::Field::{Long, Name, Word};
 use crate::client::{Client, INVAL, OPNOTSUPP, ROOT, mode_of, u32_at, u64_at};
 
 #[test]
-fn attributes_are_those_of_the_host() {
+fn attributes_match_host() {
     let mut client = Client::new();
     fs::write(client.path("file"), vec![1; 5000]).unwrap();
     let fid = client.fid("file");
@@ -71,7 +71,7 @@ fn mode_size_and_times_are_set() {
 }
 
 #[test]
-fn what_a_user_makes_is_theirs_where_the_host_allows_it() {
+fn new_files_belong_to_creator_if_permitted() {
     let mut client = Client::new();
     let ours = fs::metadata(client.folder.path()).unwrap().uid();
     let attach = [Word(9), Word(u32::MAX), Name(b""), Name(b""), Word(1234)];
@@ -96,7 +96,7 @@ fn what_a_user_makes_is_theirs_where_the_host_allows_it() {
 }
 
 #[test]
-fn attributes_of_the_user_are_set_listed_and_removed() {
+fn user_xattrs_are_set_listed_and_removed() {
     let mut client = Client::new();
     let fid = client.create(ROOT, b"file", 0o600).unwrap();
     let mut set = |name: &[u8], value: &[u8], length: u64| {
@@ -137,7 +137,7 @@ fn attributes_of_the_user_are_set_listed_and_removed() {
 }
 
 #[test]
-fn the_file_system_is_described() {
+fn statfs_describes_file_system() {
     let mut client = Client::new();
     let reply = client.call(8, &[Word(ROOT)]).unwrap();
     assert_eq!(reply.len(), 60);
@@ -150,7 +150,7 @@ fn the_file_system_is_described() {
 /// A sandbox often has only one user. `chown` to another then fails with `EINVAL`, not `EPERM`.
 #[test]
 #[ignore = "system test"]
-fn a_user_that_the_host_does_not_know_makes_files_too() {
+fn unknown_uid_can_create_files() {
     const INSIDE: &str = "IN_A_SMALL_USER_NAMESPACE";
     if std::env::var_os(INSIDE).is_some() {
         let mut client = Client::new();
@@ -167,7 +167,7 @@ fn a_user_that_the_host_does_not_know_makes_files_too() {
     test_support::require!(program "unshare");
     let probe = Command::new("unshare").args(alone).arg("true").output();
     test_support::require!("user-namespaces", probe.unwrap().status.success());
-    let test = "attributes::a_user_that_the_host_does_not_know_makes_files_too";
+    let test = "attributes::unknown_uid_can_create_files";
     let output = Command::new("unshare")
         .args(alone)
         .arg(std::env::current_exe().unwrap())

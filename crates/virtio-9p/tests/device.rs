@@ -107,7 +107,7 @@ fn requests_reach_the_server_and_replies_the_driver() {
 
 /// Without a reply, a driver would wait forever.
 #[test]
-fn what_cannot_be_answered_is_an_error() {
+fn unanswerable_request_is_an_error() {
     let memory = memory();
     let mut device = device(P9Features::MOUNT_TAG);
     let mut echo = Echo::default();
@@ -149,7 +149,7 @@ fn what_cannot_be_answered_is_an_error() {
 
 /// Linux before 4.19 sets the size of a Twrite to that of its header if it does not copy the data.
 #[test]
-fn data_that_the_size_leaves_out_is_taken() {
+fn twrite_accepts_header_only_size() {
     let memory = memory();
     let mut device = device(P9Features::MOUNT_TAG);
     let mut echo = Echo::default();
@@ -178,7 +178,7 @@ fn data_that_the_size_leaves_out_is_taken() {
 }
 
 #[test]
-fn the_configuration_is_the_tag_after_its_length() {
+fn config_holds_tag_length_and_tag() {
     let device = device(P9Features::MOUNT_TAG);
     let mut config = [0xff; 9];
     device.read_config(0, &mut config);
@@ -192,7 +192,7 @@ fn the_configuration_is_the_tag_after_its_length() {
 }
 
 #[test]
-fn a_server_hears_of_a_reset_and_a_restored_device_goes_on() {
+fn reset_reaches_server_and_restore_resumes() {
     let memory = memory();
     let mut device = device(P9Features::EVENT_IDX);
     let mut echo = Echo::default();
@@ -221,7 +221,7 @@ fn a_server_hears_of_a_reset_and_a_restored_device_goes_on() {
 }
 
 #[test]
-fn a_driver_must_take_what_the_device_needs() {
+fn required_features_are_enforced() {
     let platform = P9Features::ACCESS_PLATFORM;
     let offered = P9Features(P9Features::ALL.0 | platform.0);
     let mut device = Virtio9p::new("share", offered).unwrap();

@@ -19,7 +19,7 @@ fn beside_a_secret() -> (TempDir, Client) {
 }
 
 #[test]
-fn names_that_lead_elsewhere_are_refused_everywhere() {
+fn path_traversal_is_rejected() {
     let (outside, mut client) = beside_a_secret();
     let absolute = outside.path().join("secret");
     let absolute = absolute.to_str().unwrap().as_bytes();
@@ -94,7 +94,7 @@ fn the_server_follows_no_link() {
 }
 
 #[test]
-fn a_part_of_the_share_can_be_attached() {
+fn subdirectory_can_be_attached() {
     let (_outside, mut client) = beside_a_secret();
     fs::write(client.path("inner/file"), "").unwrap();
     client.attach(100, b"/inner/").unwrap();
@@ -105,7 +105,7 @@ fn a_part_of_the_share_can_be_attached() {
 }
 
 #[test]
-fn a_folder_that_is_none_says_so() {
+fn non_directory_share_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("file");
     fs::write(&file, "").unwrap();

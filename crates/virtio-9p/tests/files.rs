@@ -7,7 +7,7 @@ use crate::client::Field::{Long, Name, Word};
 use crate::client::{BADF, Client, Entry, INVAL, PROTO, ROOT, mode_of, u32_at, u64_at};
 
 #[test]
-fn both_sides_see_what_the_other_writes() {
+fn host_and_guest_see_each_others_writes() {
     let mut client = Client::new();
     fs::write(client.path("of the host"), "Grüße").unwrap();
     let fid = client.fid("of the host");
@@ -33,7 +33,7 @@ fn both_sides_see_what_the_other_writes() {
 }
 
 #[test]
-fn a_message_is_no_longer_than_agreed() {
+fn messages_respect_msize() {
     let mut client = Client::new();
     fs::write(client.path("long"), vec![7; 20_000]).unwrap();
     let fid = client.fid("long");
@@ -80,7 +80,7 @@ fn ten_thousand_entries_are_listed_once_each() {
 }
 
 #[test]
-fn entries_have_the_numbers_that_their_files_have() {
+fn readdir_inode_numbers_match_files() {
     let mut client = Client::new();
     fs::create_dir(client.path("folder")).unwrap();
     fs::write(client.path("file"), "").unwrap();
@@ -101,7 +101,7 @@ fn entries_have_the_numbers_that_their_files_have() {
 }
 
 #[test]
-fn a_file_that_is_gone_stays_with_who_has_it_open() {
+fn unlinked_file_stays_open() {
     let mut client = Client::new();
     let fid = client.create(ROOT, b"file", 0o600).unwrap();
     client.write(fid, 0, b"still here").unwrap();
@@ -112,7 +112,7 @@ fn a_file_that_is_gone_stays_with_who_has_it_open() {
 }
 
 #[test]
-fn creating_opens_what_the_host_made_first() {
+fn create_opens_existing_host_file() {
     let mut client = Client::new();
     fs::write(client.path("file"), "of the host").unwrap();
     let fid = client.create(ROOT, b"file", 0o600).unwrap();
@@ -123,7 +123,7 @@ fn creating_opens_what_the_host_made_first() {
 }
 
 #[test]
-fn locks_are_the_guests_own() {
+fn locks_are_local_to_guest() {
     let mut client = Client::new();
     let fid = client.create(ROOT, b"file", 0o600).unwrap();
     let kind = crate::client::Field::Byte;
@@ -144,7 +144,7 @@ fn locks_are_the_guests_own() {
 }
 
 #[test]
-fn what_is_no_message_is_an_error() {
+fn malformed_message_is_an_error() {
     let mut client = Client::new();
     assert_eq!(client.call(24, &[Word(0)]), Err(PROTO), "too short");
     assert_eq!(client.call(110, &[Word(0)]), Err(PROTO));

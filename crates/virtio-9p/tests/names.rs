@@ -45,7 +45,7 @@ fn names_are_any_bytes() {
 }
 
 #[test]
-fn folders_are_made_and_removed() {
+fn mkdir_and_rmdir_work() {
     let mut client = Client::new();
     client.mkdir(ROOT, b"a", 0o777).unwrap();
     assert_eq!(mode_of(client.path("a")), 0o777, "whatever our umask is");
@@ -87,7 +87,7 @@ fn a_fid_follows_its_file_through_renames() {
 }
 
 #[test]
-fn links_of_both_kinds() {
+fn hard_links_and_symlinks_work() {
     let mut client = Client::new();
     let fid = client.create(ROOT, b"file", 0o600).unwrap();
     client.write(fid, 0, b"one file").unwrap();
@@ -121,7 +121,7 @@ fn links_of_both_kinds() {
 }
 
 #[test]
-fn pipes_can_be_made_but_not_opened_and_devices_neither() {
+fn special_files_cannot_be_opened() {
     let mut client = Client::new();
     let make = |client: &mut Client, name: &[u8], mode| {
         let fields = [
@@ -156,7 +156,7 @@ fn pipes_can_be_made_but_not_opened_and_devices_neither() {
 }
 
 #[test]
-fn a_walk_says_how_far_it_came() {
+fn partial_walk_reports_progress() {
     let mut client = Client::new();
     fs::create_dir_all(client.path("a/b")).unwrap();
     fs::write(client.path("a/file"), "").unwrap();

@@ -37,7 +37,7 @@ fn chown(client: &mut Client, name: &str, uid: u32, gid: u32) {
 }
 
 #[test]
-fn every_kind_of_file_can_be_given_away_and_taken_back() {
+fn chown_works_for_every_file_type() {
     let mut client = Client::new();
     restart(&mut client);
     client.create(ROOT, b"read-only", 0o444).unwrap();

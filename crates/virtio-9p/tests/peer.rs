@@ -9,7 +9,7 @@ use crate::client::Field::{Long, Name, Short, Word};
 use crate::client::message;
 
 #[test]
-fn replies_are_those_of_another_server() {
+fn replies_match_reference_server() {
     let folder = tempfile::tempdir().unwrap();
     fs::write(folder.path().join("file"), vec![b'x'; 9000]).unwrap();
     fs::create_dir(folder.path().join("folder")).unwrap();

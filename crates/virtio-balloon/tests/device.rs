@@ -86,7 +86,7 @@ const LAYOUTS: [BalloonFeatures; 4] = [
 ];
 
 #[test]
-fn pages_are_given_back_in_stretches() {
+fn pages_are_released_in_ranges() {
     for layout in LAYOUTS {
         let memory = memory();
         let mut machine = Machine::new(&memory, layout);
@@ -103,7 +103,7 @@ fn pages_are_given_back_in_stretches() {
 }
 
 #[test]
-fn what_is_no_memory_is_not_given_back() {
+fn non_ram_pages_are_not_released() {
     let memory = memory();
     let mut machine = Machine::new(&memory, BalloonFeatures::REPORTING);
     // The last page of the first region, the hole after it, and the end of the address space.
@@ -120,7 +120,7 @@ fn what_is_no_memory_is_not_given_back() {
 }
 
 #[test]
-fn free_pages_are_reported_on_either_number_of_their_queue() {
+fn free_page_reporting_accepts_both_queue_indices() {
     let (statistics, reporting) = (BalloonFeatures::STATS_VQ, BalloonFeatures::REPORTING);
     // Linux counts only the queues that it uses; the specification has a fixed number for each.
     for (features, queue) in [
@@ -145,7 +145,7 @@ fn free_pages_are_reported_on_either_number_of_their_queue() {
 }
 
 #[test]
-fn pages_that_are_filled_with_a_pattern_keep_it() {
+fn poisoned_pages_keep_pattern() {
     let memory = memory();
     let poison = BalloonFeatures::REPORTING.with(BalloonFeatures::PAGE_POISON);
     let mut machine = Machine::new(&memory, poison);
@@ -158,7 +158,7 @@ fn pages_that_are_filled_with_a_pattern_keep_it() {
 }
 
 #[test]
-fn statistics_come_when_they_are_asked_for() {
+fn statistics_arrive_on_request() {
     for layout in LAYOUTS {
         let memory = memory();
         let mut machine = Machine::new(&memory, layout.with(BalloonFeatures::STATS_VQ));
@@ -205,7 +205,7 @@ fn statistics_come_when_they_are_asked_for() {
 }
 
 #[test]
-fn the_driver_reads_the_target_and_writes_how_far_it_is() {
+fn driver_reads_target_and_writes_actual() {
     let mut balloon = VirtioBalloon::new(BalloonFeatures::ALL);
     balloon.set_target((3 << 20) + 5);
     assert!(Serve::<fn(GuestAddress, u64)>::take_configuration_change(
@@ -232,7 +232,7 @@ fn the_driver_reads_the_target_and_writes_how_far_it_is() {
 }
 
 #[test]
-fn a_restored_device_goes_on_and_a_forged_state_is_refused() {
+fn restore_resumes_and_rejects_forged_state() {
     let memory = memory();
     let mut machine = Machine::new(&memory, BalloonFeatures::REPORTING);
     machine.balloon.set_target(1 << 20);

@@ -30,7 +30,7 @@ fn field(blk: &VirtioBlk, offset: usize, length: usize) -> u64 {
 }
 
 #[test]
-fn each_field_is_where_the_kernel_looks() {
+fn config_layout_matches_linux() {
     let blk = VirtioBlk::new(config());
     // In the kernel, the topology is not a separate structure.
     let fields = [
@@ -66,7 +66,7 @@ fn each_field_is_where_the_kernel_looks() {
 }
 
 #[test]
-fn features_have_the_kernels_numbers() {
+fn feature_bits_match_linux() {
     for (feature, bit) in [
         (BlkFeatures::SIZE_MAX, kernel::VIRTIO_BLK_F_SIZE_MAX),
         (BlkFeatures::SEG_MAX, kernel::VIRTIO_BLK_F_SEG_MAX),
@@ -84,7 +84,7 @@ fn features_have_the_kernels_numbers() {
 }
 
 #[test]
-fn what_is_offered_fits_the_disk() {
+fn offered_features_match_disk() {
     let offered = |change: fn(&mut BlkConfig)| {
         let mut config = BlkConfig::new(8);
         change(&mut config);
@@ -105,7 +105,7 @@ fn what_is_offered_fits_the_disk() {
 }
 
 #[test]
-fn a_driver_may_not_choose_what_was_not_offered() {
+fn unoffered_features_are_rejected() {
     let mut config = BlkConfig::new(8);
     config.features = config.features.with(BlkFeatures::ACCESS_PLATFORM);
     let mut blk = VirtioBlk::new(config);
@@ -119,7 +119,7 @@ fn a_driver_may_not_choose_what_was_not_offered() {
 }
 
 #[test]
-fn the_cache_alone_can_be_written() {
+fn only_writeback_field_is_writable() {
     let mut blk = VirtioBlk::new(BlkConfig::new(8));
     let cache = |blk: &VirtioBlk| field(blk, 32, 1);
     let chosen = BlkFeatures::VERSION_1.with(BlkFeatures::FLUSH);

@@ -108,7 +108,7 @@ fn busy_machine(memory: &GuestMemoryMmap) -> Machine<'_> {
 }
 
 #[test]
-fn requests_that_come_while_it_works_need_no_kick() {
+fn requests_during_processing_need_no_kick() {
     let memory = memory();
     let mut machine = busy_machine(&memory);
     add_one(&mut machine.driver);
@@ -128,7 +128,7 @@ fn requests_that_come_while_it_works_need_no_kick() {
 /// A driver that adds requests continuously gets nothing back before the end of the call, so it
 /// cannot keep the device busy forever.
 #[test]
-fn one_call_takes_as_many_requests_as_fit_the_queue() {
+fn batch_is_bounded_by_queue_size() {
     let memory = memory();
     let mut machine = busy_machine(&memory);
     add_one(&mut machine.driver);
@@ -148,7 +148,7 @@ fn one_call_takes_as_many_requests_as_fit_the_queue() {
 }
 
 #[test]
-fn each_queue_does_any_request() {
+fn any_queue_serves_any_request() {
     let memory = memory();
     let mut config = BlkConfig::new(SECTORS);
     config.queues = 2;

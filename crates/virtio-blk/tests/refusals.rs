@@ -28,7 +28,7 @@ fn sectors_past_the_end() {
 }
 
 #[test]
-fn sectors_that_the_disk_has_lost() {
+fn sectors_beyond_shrunk_disk() {
     let memory = memory();
     let mut machine = Machine::new(&memory, BlkConfig::new(2 * SECTORS));
     assert_eq!(machine.request(IN, 64, 512).0, ERROR);
@@ -47,7 +47,7 @@ fn data_that_is_not_whole_sectors() {
 }
 
 #[test]
-fn data_that_goes_the_other_way() {
+fn wrong_data_direction() {
     let memory = memory();
     let mut machine = Machine::new(&memory, BlkConfig::new(SECTORS));
     let header = segment(HEADER, 16);
@@ -82,7 +82,7 @@ fn a_missing_status_byte() {
 }
 
 #[test]
-fn buffers_in_no_memory() {
+fn buffers_outside_memory() {
     let memory = memory();
     let mut machine = Machine::new(&memory, BlkConfig::new(SECTORS));
     let (header, status) = (segment(HEADER, 16), segment(STATUS, 1));
@@ -155,7 +155,7 @@ fn any_change_of_a_read_only_disk() {
 
 /// 5.2.6.2: `VIRTIO_BLK_S_UNSUPP`.
 #[test]
-fn flags_that_nobody_knows() {
+fn unknown_flags() {
     let memory = memory();
     let mut machine = Machine::new(&memory, BlkConfig::new(SECTORS));
     assert_eq!(machine.ranges(DISCARD, &[(0, 1, 1)]), UNSUPPORTED);
@@ -212,7 +212,7 @@ fn requests_that_are_not_known_or_were_not_negotiated() {
 }
 
 #[test]
-fn room_for_a_serial_number_of_another_length() {
+fn wrong_serial_buffer_length() {
     let memory = memory();
     let mut machine = Machine::new(&memory, BlkConfig::new(SECTORS));
     for length in [0, 19, 21, 512] {
@@ -222,7 +222,7 @@ fn room_for_a_serial_number_of_another_length() {
 }
 
 #[test]
-fn what_the_disk_refuses() {
+fn disk_io_errors() {
     let memory = memory();
     let mut machine = Machine::new(&memory, BlkConfig::new(SECTORS));
     machine.disk.fails = true;

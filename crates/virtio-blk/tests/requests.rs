@@ -30,7 +30,7 @@ fn sectors_are_read_and_written() {
 
 /// 2.7.4: a device must not assume a particular arrangement of descriptors.
 #[test]
-fn header_data_and_status_may_be_cut_anywhere() {
+fn request_may_be_split_at_any_byte() {
     let memory = memory();
     let mut machine = Machine::new(&memory, BlkConfig::new(SECTORS));
     // The header is split into three parts, the last of which also contains the first data bytes.
@@ -54,7 +54,7 @@ fn header_data_and_status_may_be_cut_anywhere() {
 }
 
 #[test]
-fn large_requests_are_moved_in_pieces() {
+fn large_requests_are_chunked() {
     let memory = memory();
     let mut machine = Machine::new(&memory, BlkConfig::new(2048));
     machine.disk.bytes = (0..2048 * SECTOR)
@@ -85,7 +85,7 @@ fn many_buffers_are_one_transfer() {
 }
 
 #[test]
-fn a_serial_number_has_20_bytes_with_or_without_an_end() {
+fn serial_is_padded_or_unterminated() {
     let memory = memory();
     for (serial, id) in [
         ("disk-1", *b"disk-1\0\0\0\0\0\0\0\0\0\0\0\0\0\0"),
@@ -121,7 +121,7 @@ fn ranges_are_discarded_and_zeroed() {
 
 /// 5.2.6.2: the three cases in which a completed write must be durable.
 #[test]
-fn writes_are_flushed_when_the_driver_does_not() {
+fn writes_through_without_driver_flush() {
     let memory = memory();
     let with = |features| Machine::with_features(&memory, BlkConfig::new(SECTORS), features);
     let asked = |machine: &mut Machine| {
@@ -147,7 +147,7 @@ fn writes_are_flushed_when_the_driver_does_not() {
 }
 
 #[test]
-fn a_disk_is_borrowed_as_an_object() {
+fn disk_works_as_trait_object() {
     let memory = memory();
     let mut machine = Machine::new(&memory, BlkConfig::new(SECTORS));
     let mut disk: Box<dyn Disk> = Box::new(vec![0; 64 * SECTOR]);

@@ -11,7 +11,7 @@ fn chosen() -> VirtioBlk {
 }
 
 #[test]
-fn a_device_goes_on_elsewhere() {
+fn restored_device_resumes() {
     let blk = chosen();
     let text = serde_json::to_string(&blk.state()).unwrap();
     let state: BlkState = serde_json::from_str(&text).unwrap();

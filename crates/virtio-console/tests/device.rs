@@ -84,7 +84,7 @@ impl<'m> Machine<'m> {
 }
 
 #[test]
-fn many_buffers_make_one_run() {
+fn output_buffers_are_coalesced() {
     for extra in [
         ConsoleFeatures::EVENT_IDX,
         ConsoleFeatures::RING_PACKED,
@@ -125,7 +125,7 @@ impl Terminal for Reader {
 
 /// Like Linux, which polls until its buffer is free.
 #[test]
-fn a_driver_that_has_seen_all_is_not_interrupted() {
+fn polling_driver_is_not_interrupted() {
     let memory = memory();
     let mut machine = Machine::new(&memory, ConsoleFeatures::EVENT_IDX);
     machine.console = VirtioConsole::new(ConsoleFeatures::ALL).with_late_interrupts();
@@ -154,7 +154,7 @@ fn a_driver_that_has_seen_all_is_not_interrupted() {
 }
 
 #[test]
-fn output_without_end_is_taken_in_parts() {
+fn endless_output_is_processed_in_batches() {
     let memory = memory();
     let mut machine = Machine::new(&memory, ConsoleFeatures::VERSION_1);
     let address = GuestAddress(BUFFERS);
@@ -208,7 +208,7 @@ fn input_waits_for_buffers_and_the_driver_is_asked_for_a_kick() {
 }
 
 #[test]
-fn no_more_input_waits_than_there_is_room_for() {
+fn pending_input_is_bounded() {
     let memory = memory();
     let mut machine = Machine::new(&memory, ConsoleFeatures::VERSION_1);
     assert_eq!(
@@ -231,7 +231,7 @@ fn no_more_input_waits_than_there_is_room_for() {
 }
 
 #[test]
-fn buffers_that_cannot_be_used_go_back() {
+fn unusable_buffers_are_returned() {
     let memory = memory();
     let mut machine = Machine::new(&memory, ConsoleFeatures::VERSION_1);
     let address = GuestAddress(0xfebc_0000);
@@ -258,7 +258,7 @@ fn buffers_that_cannot_be_used_go_back() {
 }
 
 #[test]
-fn a_malformed_chain_asks_for_a_reset_and_shows_what_came_before() {
+fn malformed_chain_needs_reset_after_earlier_output() {
     let memory = memory();
     let mut machine = Machine::new(&memory, ConsoleFeatures::VERSION_1);
     machine.add_output(0, b"before");
@@ -281,7 +281,7 @@ fn a_malformed_chain_asks_for_a_reset_and_shows_what_came_before() {
 }
 
 #[test]
-fn the_configuration_has_the_size_and_takes_emergencies() {
+fn config_has_size_and_emergency_write() {
     let memory = memory();
     let mut machine = Machine::new(&memory, ConsoleFeatures::VERSION_1);
     let size = ConsoleSize {
@@ -305,7 +305,7 @@ fn the_configuration_has_the_size_and_takes_emergencies() {
 }
 
 #[test]
-fn a_restored_device_has_what_was_typed() {
+fn restore_keeps_pending_input() {
     let memory = memory();
     let mut machine = Machine::new(&memory, ConsoleFeatures::EVENT_IDX);
     assert_eq!(machine.console.push_input(b"typed"), 5);

@@ -148,7 +148,7 @@ fn message(port: u8, event: u8, value: u8) -> Vec<u8> {
 }
 
 #[test]
-fn the_driver_is_told_of_ports_their_names_and_who_is_there() {
+fn control_queue_announces_ports_names_and_open_state() {
     let memory = memory();
     let mut machine = Machine::new(&memory);
     let mut config = [0xff; 8];
@@ -230,7 +230,7 @@ fn output_waits_for_a_slow_reader() {
 }
 
 #[test]
-fn a_restored_device_knows_what_was_said() {
+fn restore_keeps_control_state() {
     let memory = memory();
     let mut machine = Machine::new(&memory);
     machine.tell(0, 0, 1);
@@ -254,7 +254,7 @@ fn a_restored_device_knows_what_was_said() {
 }
 
 #[test]
-fn ports_have_numbers_of_their_own() {
+fn port_numbers_must_be_unique() {
     assert!(VirtioSerial::new([Port::named(1, "x"), Port::named(1, "y")]).is_none());
     assert!(VirtioSerial::new([Port::console(Port::MAX + 1)]).is_none());
     let last = VirtioSerial::new([Port::named(Port::MAX, &"é".repeat(200))]).unwrap();

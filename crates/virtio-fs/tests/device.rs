@@ -50,7 +50,7 @@ fn ask(request: &[u8], room: u32) -> Vec<u8> {
 }
 
 #[test]
-fn a_reply_has_its_length_and_the_number_of_its_request() {
+fn reply_carries_length_and_request_id() {
     assert_eq!(ask(&request(42, 0, b"abc"), 19), reply(0, b"\x03ab"));
     assert_eq!(ask(&request(42, 2, b"ab"), 99), reply(-2, b""));
     assert_eq!(ask(&request(40, 0, b""), 0), b"", "as for FORGET");

@@ -82,7 +82,7 @@ fn a_missing_name_may_be_cached_for_five_seconds() {
 }
 
 #[test]
-fn nothing_outside_the_folder_is_reached() {
+fn lookup_cannot_escape_directory() {
     let mut share = Share::new();
     for name in ["..", ".", "", "../secret", "/etc", "d/a"] {
         assert_eq!(share.find(name), Err(EINVAL), "{name}");
@@ -101,7 +101,7 @@ fn nothing_outside_the_folder_is_reached() {
 }
 
 #[test]
-fn a_pipe_is_not_opened_and_nothing_is_changed() {
+fn fifo_open_and_writes_are_rejected() {
     let mut share = Share::new();
     mknodat(CWD, share.path.join("p"), FileType::Fifo, Mode::RUSR, 0).unwrap();
     let pipe = share.find("p").unwrap();
@@ -111,7 +111,7 @@ fn a_pipe_is_not_opened_and_nothing_is_changed() {
 }
 
 #[test]
-fn a_replaced_file_is_another_node_and_the_old_one_stays_readable_once_read() {
+fn replaced_file_gets_new_node() {
     let mut share = Share::new();
     let old = share.find("d a").unwrap();
     share.read(old, 0, 1).unwrap();
@@ -139,7 +139,7 @@ fn a_node_lives_until_each_lookup_is_forgotten_or_the_session_ends() {
 }
 
 #[test]
-fn a_large_folder_is_listed_in_parts_and_all_its_files_are_read() {
+fn large_directory_is_listed_and_read() {
     let mut share = Share::new();
     let mut expected = Vec::from([".", "..", "d"].map(String::from));
     for name in (0..1500).map(|number| number.to_string()) {
@@ -167,7 +167,7 @@ fn a_large_folder_is_listed_in_parts_and_all_its_files_are_read() {
 }
 
 #[test]
-fn only_extended_attributes_of_users_are_visible() {
+fn only_user_xattrs_are_visible() {
     let mut share = Share::new();
     let node = share.find("d a").unwrap();
     assert_eq!(share.ask(22, node, &[99], "security.capability"), Err(95));

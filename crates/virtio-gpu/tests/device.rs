@@ -101,7 +101,7 @@ fn the_screen_shows_what_was_transferred() {
 }
 
 #[test]
-fn a_window_learns_what_is_new() {
+fn flush_reports_damage() {
     let memory = memory();
     let mut machine = Machine::new(&memory);
     machine.draw(7);
@@ -124,7 +124,7 @@ fn a_window_learns_what_is_new() {
 }
 
 #[test]
-fn the_pointer_is_over_the_picture() {
+fn cursor_is_drawn_over_framebuffer() {
     let memory = memory();
     let mut machine = Machine::new(&memory);
     machine.draw(7);
@@ -161,7 +161,7 @@ fn the_pointer_is_over_the_picture() {
 }
 
 #[test]
-fn the_last_picture_stays_when_the_screen_goes_off() {
+fn disabled_scanout_keeps_last_frame() {
     let memory = memory();
     let mut machine = Machine::new(&memory);
     assert_eq!(machine.gpu.last_picture(), None);
@@ -185,7 +185,7 @@ fn the_last_picture_stays_when_the_screen_goes_off() {
 }
 
 #[test]
-fn what_cannot_be_is_answered_with_an_error() {
+fn invalid_requests_get_errors() {
     let memory = memory();
     let mut machine = Machine::new(&memory);
     machine.draw(7);
@@ -235,7 +235,7 @@ fn what_cannot_be_is_answered_with_an_error() {
 }
 
 #[test]
-fn there_is_an_end_to_resources() {
+fn resources_are_bounded() {
     let memory = memory();
     let mut machine = Machine::new(&memory);
     let most = u32::try_from(RESOURCES_MAX).unwrap();
@@ -249,7 +249,7 @@ fn there_is_an_end_to_resources() {
 }
 
 #[test]
-fn a_fence_comes_back_with_the_answer() {
+fn response_echoes_fence() {
     let memory = memory();
     let mut machine = Machine::new(&memory);
     let answer = machine.ask(&[CREATE, 1, 77, 3, 5, 0, 9, B8G8R8X8, 1, 1]);
@@ -259,7 +259,7 @@ fn a_fence_comes_back_with_the_answer() {
 }
 
 #[test]
-fn the_monitor_says_what_it_is() {
+fn display_describes_itself() {
     let memory = memory();
     let mut machine = Machine::new(&memory);
     let info = machine.ask(&[GET_DISPLAY_INFO, 0, 0, 0, 0, 0]);
@@ -293,7 +293,7 @@ fn the_monitor_says_what_it_is() {
 }
 
 #[test]
-fn a_restored_device_goes_on_and_a_forged_state_is_refused() {
+fn restore_resumes_and_rejects_forged_state() {
     let memory = memory();
     let mut machine = Machine::new(&memory);
     machine.draw(7);

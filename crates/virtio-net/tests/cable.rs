@@ -36,7 +36,7 @@ fn serve(machine: &mut Machine<'_>, index: u16, cable: &mut Ends) -> Notify {
 }
 
 #[test]
-fn frames_wait_in_the_cable_for_buffers() {
+fn backend_holds_frames_until_buffers_arrive() {
     let memory = memory();
     let mut machine = Machine::new(&memory, &[]);
     let mut cable = Ends::default();
@@ -55,7 +55,7 @@ fn frames_wait_in_the_cable_for_buffers() {
 }
 
 #[test]
-fn what_the_driver_sends_goes_into_the_cable() {
+fn transmit_reaches_backend() {
     let memory = memory();
     let mut machine = Machine::new(&memory, &[]);
     let mut cable = Ends::default();

@@ -9,7 +9,7 @@ use crate::common::{
 };
 
 #[test]
-fn a_packet_goes_out_as_it_is() {
+fn packet_is_transmitted_unchanged() {
     for extra in [
         NetFeatures::EVENT_IDX,
         NetFeatures::RING_PACKED,
@@ -41,7 +41,7 @@ fn partial_checksums_are_finished() {
 }
 
 #[test]
-fn segments_are_whole_packets() {
+fn tso_emits_complete_packets() {
     for (payload, segment) in [
         (1, 1460),
         (1460, 1460),
@@ -92,7 +92,7 @@ fn segments_on_a_vlan_keep_their_tags() {
 }
 
 #[test]
-fn headers_that_do_not_fit_drop_the_packet() {
+fn invalid_header_drops_packet() {
     let memory = memory();
     let mut machine = Machine::new(&memory, &[NetFeatures::CSUM, NetFeatures::HOST_TSO4]);
     let headers = [
@@ -181,7 +181,7 @@ fn a_frame_waits_for_buffers_and_the_driver_is_asked_for_a_kick() {
 }
 
 #[test]
-fn a_driver_that_does_not_merge_loses_what_does_not_fit() {
+fn oversized_frame_is_dropped_without_mergeable_buffers() {
     let memory = memory();
     let mut machine = Machine::new(&memory, &[]);
     machine.give(&[100, 2000]);
@@ -211,7 +211,7 @@ fn buffers_outside_memory_drop_the_frame() {
 }
 
 #[test]
-fn a_malformed_chain_asks_for_a_reset() {
+fn malformed_chain_needs_reset() {
     let memory = memory();
     let mut machine = Machine::new(&memory, &[]);
     memory
@@ -227,7 +227,7 @@ fn a_malformed_chain_asks_for_a_reset() {
 }
 
 #[test]
-fn the_control_queue_says_which_frames_are_wanted() {
+fn control_queue_sets_receive_filters() {
     let memory = memory();
     let features = [
         NetFeatures::CTRL_VQ,
@@ -273,7 +273,7 @@ fn the_control_queue_says_which_frames_are_wanted() {
 }
 
 #[test]
-fn features_that_need_others_are_refused_without_them() {
+fn feature_dependencies_are_enforced() {
     let mut net = VirtioNet::new(MAC, NetFeatures::ALL.without(NetFeatures::RING_PACKED));
     for refused in [
         NetFeatures(0),
@@ -327,7 +327,7 @@ fn flags_of(frame: &[u8], features: &[NetFeatures]) -> u8 {
 }
 
 #[test]
-fn sound_frames_say_so_to_a_driver_that_believes_it() {
+fn valid_checksum_sets_data_valid() {
     const DATA_VALID: u8 = 2;
     let guest_csum = [NetFeatures::GUEST_CSUM];
     for payload in [0, 1, 99, 1460] {
@@ -347,7 +347,7 @@ fn sound_frames_say_so_to_a_driver_that_believes_it() {
 }
 
 #[test]
-fn fragments_and_other_protocols_say_nothing() {
+fn fragments_and_icmp_lack_data_valid() {
     let guest_csum = [NetFeatures::GUEST_CSUM];
     let refit = |at: usize, value: u8| {
         let mut frame = finished(64);
@@ -364,7 +364,7 @@ fn fragments_and_other_protocols_say_nothing() {
 }
 
 #[test]
-fn a_restored_device_goes_on_as_it_was() {
+fn restored_device_resumes() {
     let memory = memory();
     let control = [
         NetFeatures::CTRL_VQ,

@@ -50,7 +50,7 @@ fn slices(frames: &[Vec<u8>]) -> impl Iterator<Item = &[u8]> {
 
 /// Merging the segments of a packet restores it, and splitting it again gives the same segments.
 #[test]
-fn segments_are_joined_to_what_they_were_cut_from() {
+fn coalescing_reverses_segmentation() {
     for packet in [
         tcp4(10_000),
         tcp4(1460),
@@ -106,7 +106,7 @@ fn changed(segment: &[u8], at: usize, value: u8) -> Vec<u8> {
 }
 
 #[test]
-fn what_does_not_belong_together_is_not_joined() {
+fn unrelated_segments_are_not_coalesced() {
     let cut = segments(&tcp4(5000), 1000);
     let mut joiner = Joiner::default();
     let mut count = |frames: &[Vec<u8>], features| joiner.join(slices(frames), features).count;
@@ -157,7 +157,7 @@ fn what_does_not_belong_together_is_not_joined() {
 }
 
 #[test]
-fn a_packet_is_no_longer_than_ip_can_say() {
+fn coalescing_respects_ip_length_limit() {
     let cut = segments(&tcp4(65_480), 1460);
     let mut next = changed(&cut[0], 0, 0xff);
     let sequence = 0xffff_ff00_u32.wrapping_add(44 * 1460);
@@ -197,7 +197,7 @@ fn a_driver_reads_one_packet_over_many_buffers() {
 }
 
 #[test]
-fn a_tap_device_says_what_a_packet_lacks() {
+fn tap_offload_header_is_honoured() {
     let large = Offload::from_tap([1, 1, 54, 0, 0xe8, 3, 34, 0, 16, 0]);
     let partial = Offload::from_tap([1, 0, 0, 0, 0, 0, 34, 0, 16, 0]);
     let checked = Offload::from_tap([2, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
@@ -237,7 +237,7 @@ fn a_tap_device_says_what_a_packet_lacks() {
 }
 
 #[test]
-fn headers_that_do_not_fit_their_packet_reach_no_driver() {
+fn invalid_offload_headers_are_not_delivered() {
     let memory = memory();
     let mut machine = Machine::new(&memory, &LARGE);
     machine.give(&[4096; 4]);
@@ -265,7 +265,7 @@ fn headers_that_do_not_fit_their_packet_reach_no_driver() {
 
 /// Waiting for more buffers than a ring can hold would never end.
 #[test]
-fn a_packet_that_no_ring_of_buffers_holds_is_dropped() {
+fn packet_larger_than_ring_is_dropped() {
     let memory = memory();
     let mut machine = Machine::new(&memory, &LARGE);
     machine.give(&[1000; 15]);

@@ -94,7 +94,7 @@ fn flow(port: u16) -> [Vec<u8>; 2] {
 }
 
 #[test]
-fn the_configuration_says_how_many_pairs_there_are() {
+fn config_reports_queue_pair_count() {
     let net = VirtioNet::with_pairs(MAC, NetFeatures::ALL, 300);
     let mut config = [0xff; 12];
     net.read_config(0, &mut config);
@@ -120,7 +120,7 @@ fn the_configuration_says_how_many_pairs_there_are() {
 }
 
 #[test]
-fn the_driver_chooses_how_many_it_uses() {
+fn driver_sets_active_pairs() {
     let memory = memory();
     let mut machine = Machine::new(&memory, 4);
     assert_eq!(machine.net.control_queue(), 8);
@@ -141,7 +141,7 @@ fn the_driver_chooses_how_many_it_uses() {
 }
 
 #[test]
-fn answers_come_where_the_question_was_sent() {
+fn flows_are_steered_to_transmitting_pair() {
     let memory = memory();
     let mut machine = Machine::new(&memory, 4);
     assert_eq!(machine.use_pairs(4), 0);
@@ -171,7 +171,7 @@ fn answers_come_where_the_question_was_sent() {
 }
 
 #[test]
-fn pairs_receive_each_for_itself() {
+fn pairs_receive_independently() {
     let memory = memory();
     let mut machine = Machine::new(&memory, 2);
     assert_eq!(machine.use_pairs(2), 0);
@@ -247,6 +247,6 @@ fn all_pairs_are_saved() {
 
 #[test]
 #[should_panic(expected = "pairs")]
-fn there_is_a_pair() {
+fn zero_pairs_panics() {
     let _ = VirtioNet::with_pairs(MAC, NetFeatures::ALL, 0);
 }

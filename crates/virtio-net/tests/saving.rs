@@ -7,7 +7,7 @@ use virtio_net::{HeldChains, NetFeatures, RxOutcome, VirtioNet};
 use crate::common::{MAC, Machine, frame, memory};
 
 #[test]
-fn chains_that_a_frame_waits_with_are_put_back_and_found_again() {
+fn held_receive_chains_survive_save() {
     for extra in [
         NetFeatures::EVENT_IDX,
         NetFeatures::RING_PACKED,

@@ -183,7 +183,7 @@ fn a_driver_starts_kicks_and_is_interrupted() {
 }
 
 #[test]
-fn the_configuration_is_written_and_numbered() {
+fn config_change_bumps_generation() {
     let mut machine = Machine::new();
     assert!(machine.start(VERSION_1));
     let first = machine.get(0x15, 1);
@@ -196,7 +196,7 @@ fn the_configuration_is_written_and_numbered() {
 }
 
 #[test]
-fn a_device_behind_an_iommu_takes_no_driver_that_ignores_it() {
+fn iommu_requires_access_platform() {
     let mut machine = Machine::new();
     assert!(!machine.start(VERSION_1 | ACCESS_PLATFORM), "not offered");
     machine.transport = machine.transport.translated();
@@ -206,7 +206,7 @@ fn a_device_behind_an_iommu_takes_no_driver_that_ignores_it() {
 }
 
 #[test]
-fn a_restored_device_goes_on_with_its_queues() {
+fn restore_keeps_queues_running() {
     let mut machine = Machine::new();
     assert!(machine.start(VERSION_1));
     let mut driver = driver(&machine);
@@ -227,7 +227,7 @@ fn a_restored_device_goes_on_with_its_queues() {
 }
 
 #[test]
-fn states_that_do_not_fit_are_refused() {
+fn mismatched_states_are_rejected() {
     let mut machine = Machine::new();
     assert!(machine.start(VERSION_1));
     let saved = machine.transport.state().unwrap();
@@ -258,7 +258,7 @@ fn states_that_do_not_fit_are_refused() {
 }
 
 #[test]
-fn registers_survive_a_driver_that_writes_anything() {
+fn registers_survive_random_accesses() {
     let mut machine = Machine::new();
     machine
         .memory
@@ -289,7 +289,7 @@ fn registers_survive_a_driver_that_writes_anything() {
 }
 
 #[test]
-fn a_shared_adapter_says_so_and_its_virtual_functions_have_no_pin() {
+fn pf_offers_sriov_and_vfs_lack_intx() {
     let Machine {
         mut device, memory, ..
     } = Machine::new();

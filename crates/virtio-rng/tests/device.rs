@@ -83,7 +83,7 @@ fn buffers_are_filled_in_order() {
 }
 
 #[test]
-fn a_call_gives_so_much_and_no_more() {
+fn bytes_per_call_are_bounded() {
     let memory = memory();
     let mut machine = Machine::new(&memory, RngFeatures::VERSION_1);
     for _ in 0..20 {
@@ -98,7 +98,7 @@ fn a_call_gives_so_much_and_no_more() {
 }
 
 #[test]
-fn buffers_that_cannot_be_written_go_back_empty() {
+fn unwritable_buffers_are_returned_empty() {
     let memory = memory();
     let mut machine = Machine::new(&memory, RngFeatures::VERSION_1);
     machine.add(0xfebc_0000, 64);
@@ -114,7 +114,7 @@ fn buffers_that_cannot_be_written_go_back_empty() {
 }
 
 #[test]
-fn a_restored_device_goes_on_and_a_forged_state_is_refused() {
+fn restore_resumes_and_rejects_forged_state() {
     let memory = memory();
     let machine = Machine::new(&memory, RngFeatures::EVENT_IDX);
     let state = machine.rng.state();

@@ -194,7 +194,7 @@ impl<'m> Host<'m> {
 }
 
 #[test]
-fn the_configuration_is_where_the_kernel_looks() {
+fn config_layout_matches_linux() {
     let mut scsi = VirtioScsi::new(vec![ScsiDisk::new(1); 3]);
     let field = |scsi: &VirtioScsi, offset: usize, length: usize| {
         let mut bytes = [0; 4];
@@ -227,7 +227,7 @@ fn the_configuration_is_where_the_kernel_looks() {
 }
 
 #[test]
-fn blocks_are_read_and_written_by_each_length_of_command() {
+fn read_and_write_work_for_all_cdb_sizes() {
     let memory = memory();
     let mut host = Host::new(&memory);
     let commands: [(&[u8], &[u8]); 4] = [
@@ -262,7 +262,7 @@ fn blocks_are_read_and_written_by_each_length_of_command() {
 }
 
 #[test]
-fn what_cannot_be_done_is_told_by_its_sense() {
+fn failures_report_sense_data() {
     let memory = memory();
     let mut host = Host::new(&memory);
     let illegal = |code| (0, Some([5, code, 0]));
@@ -300,7 +300,7 @@ fn what_cannot_be_done_is_told_by_its_sense() {
 }
 
 #[test]
-fn storage_is_let_go_and_filled() {
+fn unmap_and_write_same_work() {
     let memory = memory();
     let mut host = Host::new(&memory);
     let range =
@@ -335,7 +335,7 @@ fn storage_is_let_go_and_filled() {
 }
 
 #[test]
-fn a_disk_says_what_it_is() {
+fn queries_describe_disk() {
     let memory = memory();
     let mut host = Host::new(&memory);
     let data = |host: &mut Host<'_>, disk, command: &[u8]| {
@@ -376,7 +376,7 @@ fn a_disk_says_what_it_is() {
 
 /// Sends the commands with which Linux's `sr` driver probes a drive.
 #[test]
-fn a_cdrom_drive_has_a_disc_in_it() {
+fn cdrom_reports_and_reads_disc() {
     let memory = memory();
     let mut host = Host::new(&memory);
     // The last two of the 62 sectors do not fill a block.
@@ -436,7 +436,7 @@ fn a_cdrom_drive_has_a_disc_in_it() {
 
 /// The current values are what `sg_modes -H` shows of QEMU 7.2's `scsi-hd` with a disk of 10 MiB.
 #[test]
-fn mode_pages_are_those_of_qemu() {
+fn mode_pages_match_qemu() {
     let memory = memory();
     let mut host = Host::new(&memory);
     host.scsi = VirtioScsi::new(vec![ScsiDisk::new(20480)]);
@@ -464,7 +464,7 @@ fn mode_pages_are_those_of_qemu() {
 }
 
 #[test]
-fn without_a_cache_writes_are_on_the_disk_when_they_end() {
+fn disabled_cache_flushes_each_write() {
     let memory = memory();
     let mut host = Host::new(&memory);
     let unit = [1, 0, 0, 0];
@@ -508,7 +508,7 @@ fn without_a_cache_writes_are_on_the_disk_when_they_end() {
 }
 
 #[test]
-fn a_task_has_always_ended() {
+fn task_management_response_codes() {
     let memory = memory();
     let mut host = Host::new(&memory);
     for (subtype, target, answer) in [

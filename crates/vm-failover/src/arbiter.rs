@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn one_wins_and_keeps_it() {
+    fn single_winner_is_stable() {
         let folder = tempfile::tempdir().unwrap();
         let [a, b] = hosts(folder.path());
         assert!(a.test_and_set(1).unwrap());
@@ -102,7 +102,7 @@ mod tests {
 
     /// Each host has its own folder of that name, and would win alone.
     #[test]
-    fn a_folder_that_is_not_shared_is_noticed() {
+    fn unshared_directory_is_detected() {
         let (folder, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let [a, b] = hosts(folder.path());
         a.mark(7).unwrap();
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_cannot_reach_it_has_no_answer() {
+    fn unreachable_arbiter_gives_no_decision() {
         let folder = tempfile::tempdir().unwrap();
         let gone = folder.path().join("gone");
         assert!(Arbiter::new(gone.clone(), "a").is_err());

@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_come_back_in_order() {
+    fn messages_round_trip_in_order() {
         let mut stream = Vec::new();
         for message in messages() {
             send(&message, &mut stream).unwrap();
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_off_or_wrong_is_an_error() {
+    fn truncated_or_invalid_message_fails() {
         for message in messages() {
             let sent = frame(&message).unwrap();
             for length in 0..sent.len() {
@@ -169,7 +169,7 @@ mod tests {
     /// Corrupt, truncated and concatenated bytes: a message that can be read encodes to the same
     /// bytes.
     #[test]
-    fn changed_messages_do_no_harm() {
+    fn corrupt_messages_do_not_panic() {
         let sent: Vec<_> = messages().iter().map(|it| frame(it).unwrap()).collect();
         let mut random = 1_u64;
         let mut below =

@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_comes_as_it_was() {
+    fn memory_round_trips() {
         let (from, from_pages) = ram();
         let (to, to_pages) = ram();
         for at in [0, 0x4_0000, 0xf_ffff] {
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_that_the_guest_has_not_are_refused_before_any_is_written() {
+    fn out_of_range_pages_are_rejected_before_writing() {
         let (ram, pages) = ram();
         let page = |first, length| Pages(first, ByteBuf::from(vec![7; length]));
         for wrong in [page(256, 4096), page(u64::MAX, 4096), page(1, 100)] {

@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn where_a_part_ends_counts() {
+    fn digest_includes_part_boundaries() {
         let of = |parts: &[&[u8]]| {
             let mut digest = Digest::new();
             parts.iter().for_each(|part| digest.add(part));

@@ -32,7 +32,7 @@ fn events(log: &[u8]) -> (Vec<(Pos, Event<'static>)>, Ending) {
 }
 
 #[test]
-fn a_log_cut_off_anywhere_is_played_to_its_last_whole_block() {
+fn truncated_log_replays_to_last_complete_block() {
     let (log, ends) = log();
     for length in ends[0]..=log.len() {
         let (events, ending) = events(&log[..length]);
@@ -64,7 +64,7 @@ fn a_wrong_byte_ends_the_log_at_its_block() {
 }
 
 #[test]
-fn zeros_and_missing_blocks_end_it_too() {
+fn zeroed_or_missing_blocks_end_log() {
     let (log, ends) = log();
     let mut zeros = log[..ends[1]].to_vec();
     zeros.extend([0; 100]);
@@ -76,7 +76,7 @@ fn zeros_and_missing_blocks_end_it_too() {
 }
 
 #[test]
-fn a_log_goes_on_when_more_of_it_comes() {
+fn replay_resumes_when_log_grows() {
     let (log, ends) = log();
     let mut replayer = Replayer::new(log[..ends[0]].to_vec()).unwrap();
     let mut played = 0;

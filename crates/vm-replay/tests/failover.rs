@@ -229,13 +229,13 @@ fn search(careless: bool) -> Result<usize, &'static str> {
 }
 
 #[test]
-fn never_two_are_live_and_no_output_is_lost() {
+fn no_split_brain_or_lost_output() {
     let worlds = search(false).unwrap();
     assert!(worlds > 1_000, "only {worlds}");
 }
 
 #[test]
-fn output_that_does_not_wait_is_lost() {
+fn ungated_output_is_lost() {
     assert_eq!(
         search(true),
         Err("output has left that the backup does not know of")

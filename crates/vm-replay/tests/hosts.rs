@@ -515,7 +515,7 @@ const TWO_HOSTS: Scope = Scope {
 };
 
 #[test]
-fn two_hosts_are_one_machine_whatever_happens() {
+fn two_hosts_appear_as_one_vm_under_faults() {
     let worlds = search(TWO_HOSTS).unwrap();
     assert!(worlds > 10_000, "only {worlds}");
 }
@@ -538,7 +538,7 @@ fn three_hosts_take_over_from_each_other() {
 }
 
 #[test]
-fn output_that_does_not_wait_shows_two_machines() {
+fn ungated_output_exposes_divergence() {
     let careless = true;
     let scope = Scope {
         careless,

@@ -58,7 +58,7 @@ proptest! {
     /// A machine that was copied in the middle reaches the same state as the original, continues
     /// from there, and is followed by a third.
     #[test]
-    fn whoever_joins_in_the_middle_comes_to_the_same(
+    fn late_joiner_converges(
         before in prop::collection::vec(any::<Turn>(), 0..60),
         after in prop::collection::vec(any::<Turn>(), 1..200),
         later in prop::collection::vec(any::<Turn>(), 1..60),
@@ -93,7 +93,7 @@ proptest! {
     /// Data from a connection may be changed, truncated or reordered: the machine replays the
     /// intact part and stops there.
     #[test]
-    fn parts_that_were_changed_are_not_played(
+    fn modified_log_parts_are_not_replayed(
         turns in prop::collection::vec(any::<Turn>(), 1..100),
         wrong in any::<prop::sample::Index>(),
         at in any::<prop::sample::Index>(),
@@ -128,7 +128,7 @@ proptest! {
 }
 
 #[test]
-fn there_is_no_way_back_to_what_was_forgotten() {
+fn cannot_seek_into_discarded_log() {
     let mut replayer = Replayer::new(record(&each_kind())).unwrap();
     let start = replayer.mark().clone();
     for _ in 0..6 {
@@ -146,7 +146,7 @@ fn there_is_no_way_back_to_what_was_forgotten() {
 }
 
 #[test]
-fn output_leaves_once_and_is_kept_until_then() {
+fn output_is_held_then_released_once() {
     let (mut primary, mut sent) = (Primary::new(100), Outbox::default());
     let (mut backup, mut kept) = (Backup::new(), Outbox::default());
     for events in 1..=3 {
@@ -170,7 +170,7 @@ fn output_leaves_once_and_is_kept_until_then() {
 }
 
 #[test]
-fn whoever_joins_at_a_forged_place_does_no_harm() {
+fn forged_join_position_is_harmless() {
     let mut recorder = Recorder::new(&HEADER);
     let mut mark = recorder.mark().clone();
     mark.events = u64::MAX;

@@ -8,7 +8,7 @@ use vm_replay::{Difference, Ending, Event, Header, OpenError, Pos, Recorder, Rep
 use crate::common::{HEADER, each_kind, record};
 
 #[test]
-fn each_kind_of_event_comes_back() {
+fn all_event_kinds_round_trip() {
     let events = each_kind();
     let mut replayer = Replayer::new(record(&events)).unwrap();
     assert_eq!(*replayer.header(), HEADER);
@@ -38,14 +38,14 @@ fn logs_of_version_1_0_are_played() {
 }
 
 #[test]
-fn comparisons_since_version_1_1_come_back() {
+fn check_events_round_trip() {
     let check = (Pos::at(5, 10), Event::Check(77));
     let mut replayer = Replayer::new(record(std::slice::from_ref(&check))).unwrap();
     assert_eq!(replayer.play(), Some(check));
 }
 
 #[test]
-fn a_quiet_run_takes_no_room() {
+fn idle_run_logs_nothing() {
     let mut recorder = Recorder::new(&HEADER);
     let header = recorder.take().len();
     // Ten seconds at 500 million instructions per second: a digest every 80 ms, and a network query
@@ -70,7 +70,7 @@ fn a_quiet_run_takes_no_room() {
 }
 
 #[test]
-fn a_timer_of_a_network_takes_two_entries() {
+fn unchanged_network_deadline_is_not_relogged() {
     let mut recorder = Recorder::new(&HEADER);
     for now in 0..1_000 {
         assert_eq!(
@@ -89,7 +89,7 @@ fn a_timer_of_a_network_takes_two_entries() {
 
 #[cfg(feature = "serde")]
 #[test]
-fn marks_are_saved_with_the_machine() {
+fn marks_round_trip() {
     let mut recorder = Recorder::new(&HEADER);
     recorder.look(3, 10, Some(20), iter::empty());
     let saved = serde_json::to_string(recorder.mark()).unwrap();
@@ -112,7 +112,7 @@ fn forged_marks_do_no_harm() {
 }
 
 #[test]
-fn what_differs_is_listed() {
+fn differences_are_listed() {
     let other = Header {
         seed: 8,
         family: 25,
@@ -143,7 +143,7 @@ fn other_files_are_refused() {
 
 #[test]
 #[should_panic(expected = "a run goes forwards")]
-fn a_recorder_does_not_go_back() {
+fn recorder_position_is_monotonic() {
     let mut recorder = Recorder::new(&HEADER);
     recorder.record(Pos::at(5, 10), &Event::Button);
     recorder.record(Pos::at(4, 8), &Event::Button);
@@ -195,7 +195,7 @@ proptest! {
     /// Each event is returned at its position, and each query gets the recorded answer; also from a
     /// mark in the middle, and after going live there.
     #[test]
-    fn runs_come_back(steps in prop::collection::vec(step(), 0..60), middle in 0_usize..60) {
+    fn runs_round_trip(steps in prop::collection::vec(step(), 0..60), middle in 0_usize..60) {
         let mut recorder = Recorder::new(&HEADER);
         let (mut log, mut pos, mut answers, mut marks) = (Vec::new(), Pos::default(), Vec::new(), Vec::new());
         for (ticks, faults, idle, step) in &steps {

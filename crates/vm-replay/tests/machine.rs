@@ -66,7 +66,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn any_point_of_a_run_comes_back(
+    fn any_point_of_run_is_reproducible(
         keys in prop::collection::hash_map(0..LENGTH, any::<[u8; 3]>(), 0..40),
         frames in prop::collection::hash_map(0..LENGTH, any::<[u8; 5]>(), 0..40),
         visits in prop::collection::vec(0..LENGTH, 1..12),
@@ -128,7 +128,7 @@ proptest! {
 }
 
 #[test]
-fn a_machine_that_goes_another_way_is_noticed() {
+fn divergence_is_detected() {
     let mut recorder = Recorder::new(&HEADER);
     let frame = || [&b"frame"[..]].into_iter();
     recorder.look(0, 10, None, frame());

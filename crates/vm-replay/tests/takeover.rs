@@ -120,7 +120,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn who_listens_hears_one_machine(turns in prop::collection::vec(any::<Turn>(), 1..120), arrive in 0_usize..5) {
+    fn output_is_consistent_across_takeover(turns in prop::collection::vec(any::<Turn>(), 1..120), arrive in 0_usize..5) {
         let mut first = First {
             machine: Machine::default(),
             recorder: Recorder::new(&HEADER),

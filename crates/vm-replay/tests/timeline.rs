@@ -13,7 +13,7 @@ fn positions(timeline: &Timeline<u64>) -> Vec<u64> {
 
 /// 45,000 distances are an hour, if each is 80 ms.
 #[test]
-fn a_long_run_keeps_what_is_recent_and_some_of_the_rest() {
+fn older_snapshots_are_thinned() {
     const DISTANCE: u64 = 40_000_000;
     let mut timeline = Timeline::new(Spacing::every(DISTANCE));
     for number in 0..45_000 {
@@ -33,7 +33,7 @@ fn a_long_run_keeps_what_is_recent_and_some_of_the_rest() {
 }
 
 #[test]
-fn a_plan_leads_from_the_last_snapshot_before() {
+fn seek_starts_at_preceding_snapshot() {
     let mut timeline = Timeline::new(Spacing {
         step: 10,
         ..Spacing::every(1_000)
@@ -87,7 +87,7 @@ proptest! {
 
     /// Compared with a plain list of all snapshots that were not dropped.
     #[test]
-    fn whoever_goes_anywhere_can_step_back(steps in steps(), limit in 16_usize..50) {
+    fn step_back_after_seek_is_cheap(steps in steps(), limit in 16_usize..50) {
         let spacing = Spacing { limit, ticks: 1_000, dense: 8, step: 10 };
         let mut timeline = Timeline::new(spacing);
         let mut model = vec![(0, 0)];

@@ -47,7 +47,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn every_snapshot_of_a_chain_has_the_memory_of_its_time(steps in steps(), reads in prop::collection::vec((0..PAGES, 1..PAGES), 8)) {
+    fn each_chained_snapshot_restores_its_memory(steps in steps(), reads in prop::collection::vec((0..PAGES, 1..PAGES), 8)) {
         let mut files = Files::new();
         let mut model = vec![0; length(PAGES)];
         let mut times = Vec::new();

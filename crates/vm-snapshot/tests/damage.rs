@@ -5,7 +5,7 @@ use vm_snapshot::{OpenError, Snapshot};
 use crate::common::{contents, small};
 
 #[test]
-fn a_file_cut_off_anywhere_is_refused() {
+fn truncated_file_is_rejected() {
     let file = small();
     for length in 0..file.len() {
         let error = Snapshot::open(&file[..length]).unwrap_err();
@@ -18,7 +18,7 @@ fn a_file_cut_off_anywhere_is_refused() {
 }
 
 #[test]
-fn a_wrong_byte_is_noticed_or_does_not_matter() {
+fn corruption_is_detected_or_harmless() {
     let mut file = small();
     let sound = contents(&file).unwrap();
     let mut unnoticed = 0;
@@ -35,7 +35,7 @@ fn a_wrong_byte_is_noticed_or_does_not_matter() {
 }
 
 #[test]
-fn bytes_behind_the_end_are_refused() {
+fn trailing_bytes_are_rejected() {
     let mut file = small();
     file.push(0);
     assert!(matches!(
@@ -45,7 +45,7 @@ fn bytes_behind_the_end_are_refused() {
 }
 
 #[test]
-fn other_versions_and_features_are_named() {
+fn unknown_versions_and_features_are_reported() {
     let open = |at: usize, value: u8| {
         let mut file = small();
         file[at] = value;

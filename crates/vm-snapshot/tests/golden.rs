@@ -36,7 +36,7 @@ fn make() -> (Vec<u8>, Vec<u8>) {
 
 /// This test may be changed together with the writer.
 #[test]
-fn the_writer_still_makes_the_same_files() {
+fn writer_output_matches_golden_files() {
     let (whole, child) = make();
     assert!(whole == WHOLE && child == CHILD);
 }

@@ -18,7 +18,7 @@ fn forged(before_end: usize, value: &[u8]) -> OpenError {
 const LAST_RUN: usize = 48 + 40;
 
 #[test]
-fn values_that_do_not_fit_are_named() {
+fn out_of_range_values_are_reported() {
     let cases = [
         (
             48,

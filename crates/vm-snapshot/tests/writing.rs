@@ -12,7 +12,7 @@ fn writer() -> Writer<Vec<u8>> {
 }
 
 #[test]
-fn pages_are_aligned_and_zeros_take_no_room() {
+fn pages_are_aligned_and_zeros_omitted() {
     let mut writer = writer();
     writer.section(Section::new("cpu", 1), b"odd").unwrap();
     let memory: Vec<u8> = [page(0), page(1), [0; PAGE], [0; PAGE], page(4)].concat();
@@ -55,7 +55,7 @@ fn page_runs_are_cut_every_two_mebibytes() {
 }
 
 #[test]
-fn mistakes_are_named() {
+fn writer_misuse_is_reported() {
     let mut writer = writer();
     writer.pages(4, &[page(4), page(5)].concat()).unwrap();
     let twice = writer.pages(3, &[page(3), page(4)].concat()).unwrap_err();
@@ -136,7 +136,7 @@ fn files_are_read_in_place() {
 
 #[cfg(feature = "lz4")]
 #[test]
-fn compressed_pages_are_shorter_and_the_same() {
+fn compressed_pages_round_trip() {
     let noise = page(3);
     let memory = [[7; PAGE], [8; PAGE], [0; PAGE]].concat();
     let mut writer = Writer::with_lz4(Vec::new(), CONFIGURATION, None).unwrap();

@@ -25,7 +25,7 @@ fn failure(values: &[(usize, u64)], bytes: &[u8]) -> Error<Broken> {
 }
 
 #[test]
-fn page_faults_are_the_guests() {
+fn page_faults_are_reported_to_guest() {
     let load = failure(&[(RBX, 0x5008)], b"\x8b\x03");
     assert_eq!(load, fault(Vector::PageFault, 0, Some(0x5008)));
     let store = failure(&[(RBX, 0x5008)], b"\x89\x03");
@@ -56,7 +56,7 @@ fn non_canonical_addresses_raise_gp() {
 }
 
 #[test]
-fn the_vmms_error_comes_back() {
+fn vmm_error_is_propagated() {
     let error = failure(&[(RBX, BROKEN)], b"\x8b\x03");
     let expected = Error::Memory {
         address: BROKEN,

@@ -8,7 +8,7 @@ const ZF: u64 = 1 << 6;
 const SF: u64 = 1 << 7;
 
 #[test]
-fn or_sets_flags() {
+fn or_instruction_sets_flags() {
     let mut memory = TwoPages::with(0x1010, &[0x80]);
     // or [rbx], al
     let after = registers(&[(RAX, 1), (RBX, 0x1010)], b"\x08\x03", &mut memory);
@@ -47,7 +47,7 @@ fn low_bytes_of_rsp_and_rbp_are_registers() {
 }
 
 #[test]
-fn operands_may_lie_on_two_pages() {
+fn operands_may_cross_pages() {
     let mut memory = TwoPages::with(0x1ffd, &[1, 2, 3, 4, 5, 6, 7, 8]);
     // xchg [rbx], rax
     let after = registers(
@@ -99,7 +99,7 @@ fn code_and_data_have_segments_in_16_bit_code() {
 }
 
 #[test]
-fn vector_registers_are_asked_for() {
+fn vector_registers_are_fetched_on_demand() {
     let mut memory = TwoPages::new();
     let mut emulator = Emulator::new().unwrap();
     let mut state = state(&[(RDI, 0x1ff8)]);

@@ -152,7 +152,7 @@ fn segment(selector: u16) -> Segment {
 }
 
 #[test]
-fn random_instructions_end_as_on_the_host() {
+fn random_instructions_match_host() {
     let mut emulator = Emulator::new().unwrap();
     let cases = run::cases(Effort::from_environment(1));
     let report = test_support::require!("single-step", run::compare_cases(&mut emulator, cases));

@@ -12,7 +12,7 @@ fn stos_advances_its_pointer() {
 }
 
 #[test]
-fn an_address_size_prefix_cuts_the_pointers() {
+fn address_size_prefix_truncates_pointers() {
     let mut memory = TwoPages::with(0x1010, &[9]);
     let high = 7 << 32;
     // movsb with 32-bit addresses
@@ -41,7 +41,7 @@ fn a_count_of_zero_does_nothing() {
 }
 
 #[test]
-fn a_long_repetition_returns_in_between() {
+fn large_rep_count_yields() {
     let mut memory = TwoPages::new();
     let mut emulator = Emulator::new().unwrap();
     let mut state = state(&[(RAX, 0xee), (RCX, 5000), (RDI, 0x1000)]);
@@ -53,7 +53,7 @@ fn a_long_repetition_returns_in_between() {
 }
 
 #[test]
-fn a_repetition_that_faults_keeps_its_complete_iterations() {
+fn faulting_rep_keeps_completed_iterations() {
     let mut memory = TwoPages::new();
     let mut state = state(&[(RAX, 0xee), (RCX, 5), (RDI, END - 3)]);
     let fault = Exception {

@@ -489,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn carry_goes_in_and_out() {
+    fn carry_is_consumed_and_produced() {
         let mut flags = CF;
         assert_eq!(u64::MAX.adc(0, &mut flags), 0);
         assert_eq!(flags & CF, CF);

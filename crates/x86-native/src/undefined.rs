@@ -103,7 +103,7 @@ mod tests {
 
     /// Translators clear the same flags after an instruction as the arithmetic here does.
     #[test]
-    fn the_arithmetic_here_clears_what_is_said_of_the_instruction() {
+    fn alu_clears_declared_undefined_flags() {
         const FROM: AsmRegister32 = ecx;
         let all: [(Emit, Compute); 14] = [
             (|a| a.shl(eax, 1), |v, f| _ = v.shl(1, f)),

@@ -44,7 +44,7 @@ fn fixed(vector: u8, trigger: Trigger) -> Message {
 }
 
 #[test]
-fn reset_values_are_the_manuals() {
+fn reset_values_match_sdm() {
     // SDM 11.4.7.1.
     let mut lapic = LocalApic::new(CONFIG);
     for (offset, value) in [
@@ -87,7 +87,7 @@ fn virtual_wire_lets_the_8259_through() {
 }
 
 #[test]
-fn a_disabled_apic_passes_its_pins_on() {
+fn disabled_apic_forwards_lint_pins() {
     let mut lapic = LocalApic::new(CONFIG);
     lapic.write_msr(0x1b, 0xfee0_0100).unwrap();
     lapic.set_lint(0, true);
@@ -115,7 +115,7 @@ fn the_highest_vector_goes_first_and_blocks_its_class() {
 }
 
 #[test]
-fn the_task_priority_holds_back_its_class_and_below() {
+fn tpr_masks_its_class_and_below() {
     let mut lapic = enabled();
     lapic.accept(&fixed(0x45, Trigger::Edge));
     lapic.set_task_priority(4);
@@ -165,7 +165,7 @@ fn an_illegal_error_vector_does_not_recurse() {
 }
 
 #[test]
-fn software_disabled_takes_no_vectors_and_keeps_the_table_masked() {
+fn software_disable_rejects_vectors_and_masks_lvt() {
     let mut lapic = enabled();
     out(&mut lapic, 0x320, 0x40);
     out(&mut lapic, 0xf0, 0xff);
@@ -200,7 +200,7 @@ fn one_shot_counts_down_once() {
 }
 
 #[test]
-fn every_divider_divides() {
+fn timer_honours_every_divider() {
     for (code, divisor) in [
         (0, 2),
         (1, 4),
@@ -269,7 +269,7 @@ fn tsc_deadline_fires_once_at_its_count() {
 }
 
 #[test]
-fn a_deadline_that_the_tsc_offset_passed_expires_without_time_passing() {
+fn tsc_offset_change_expires_deadline() {
     let mut lapic = enabled();
     out(&mut lapic, 0x320, 0x4_0040);
     lapic.write_msr(0x6e0, 1500).unwrap();
@@ -291,7 +291,7 @@ fn a_masked_timer_has_no_deadline() {
 }
 
 #[test]
-fn icr_describes_a_message() {
+fn icr_write_sends_ipi() {
     let mut lapic = enabled();
     out(&mut lapic, 0x310, 0x0300_0000);
     let Some(Output::Message(message)) = out(&mut lapic, 0x300, 0x0000_0841) else {
@@ -324,7 +324,7 @@ fn level_lint0_is_sent_again_after_eoi() {
 }
 
 #[test]
-fn apic_base_changes_mode_only_as_the_figure_allows() {
+fn apic_base_rejects_illegal_mode_transitions() {
     let gp = Err(GeneralProtection { index: 0x1b });
     let mut lapic = LocalApic::new(CONFIG);
     assert_eq!(lapic.write_msr(0x1b, 0xfee0_0500), gp, "EXTD without EN");
@@ -349,7 +349,7 @@ fn apic_base_changes_mode_only_as_the_figure_allows() {
 }
 
 #[test]
-fn x2apic_registers_check_what_is_written() {
+fn x2apic_validates_register_writes() {
     let mut lapic = x2apic();
     assert_eq!(lapic.read_msr(0x802), Ok(0));
     assert_eq!(lapic.read_msr(0x803), Ok(0x0105_0014));
@@ -418,7 +418,7 @@ fn init_resets_but_keeps_the_base() {
 }
 
 #[test]
-fn init_takes_along_what_came_before_it() {
+fn init_discards_pending_nmi_and_sipi() {
     let mut lapic = enabled();
     for (delivery, vector) in [
         (DeliveryMode::Nmi, 0),
@@ -440,7 +440,7 @@ fn init_takes_along_what_came_before_it() {
 }
 
 #[test]
-fn the_id_can_be_written_where_there_is_no_x2apic_mode() {
+fn apic_id_is_writable_without_x2apic() {
     let with = |x2apic| {
         let mut lapic = LocalApic::new(LocalApicConfig {
             id: 3,
@@ -485,7 +485,7 @@ fn odd_accesses_are_harmless() {
 }
 
 #[test]
-fn hostile_state_is_turned_down() {
+fn restore_rejects_invalid_state() {
     let good = enabled().state();
     let refused = |state| LocalApic::restore(CONFIG, state).unwrap_err().field;
     assert_eq!(

@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ticks_of_any_length_are_counted_from_time_zero() {
+    fn tick_count_starts_at_time_zero() {
         let hz = [SECOND, 100_000_000, 3, 2_399_999_999];
         let ticks = [7_000_000_001, 700_000_000, 21, 16_799_999_995];
         assert_eq!(hz.map(|hz| ticks_at(7_000_000_001, hz)), ticks);

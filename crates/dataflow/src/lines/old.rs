@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn names_say_which_file_is_older() {
+    fn rotated_files_are_ordered_by_name() {
         for names in [
             ["app.log.10.gz", "app.log.9", "app.log.1"],
             [
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn times_say_in_which_direction_numbers_grow() {
+    fn mtimes_determine_numbering_direction() {
         for names in [
             ["app-3.log", "app-2.log", "app-1.log"],
             ["app-9.log", "app-10.log", "app-11.log"],
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn a_packed_file_beside_its_original_does_not_count() {
+    fn compressed_duplicate_is_ignored() {
         let found = found(&["app.log.2.gz", "app.log.1.gz", "app.log.1"], false).unwrap();
         assert_eq!(found, ["app.log.2.gz", "app.log.1"]);
     }

@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_worker_hands_its_tasks_on_and_gets_some_back() {
+    fn tasks_migrate_from_slow_worker_and_back() {
         let mut owners: Vec<usize> = (0..64).map(|task| task % 8).collect();
         let mut balance = Balance::new(8);
         assert_eq!(balance.moves(&loads(&owners, 1)), []);
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn one_task_cannot_be_shared() {
+    fn single_task_is_not_moved() {
         let mut balance = Balance::new(2);
         let load = |worker, nanos| Load {
             operator: 1,

@@ -105,7 +105,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(2_000))]
 
         #[test]
-        fn it_is_reached_when_nothing_is_under_way_and_only_then(
+        fn terminates_only_with_nothing_in_flight(
             first in prop::collection::vec((0..PROCESSES, 0..PROCESSES, 0..5u8), 0..3),
             steps in prop::collection::vec((any::<bool>(), 0..9usize), 0..200),
         ) {
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn the_busy_and_late_answers_count_for_nothing() {
+    fn busy_and_stale_replies_do_not_terminate() {
         let mut termination = Termination::default();
         let mut round = |counts: [Option<Counts>; 2]| {
             let round = termination.begin(2).expect("the last one is over");

@@ -121,7 +121,7 @@ mod tests {
 
     /// Follows the instructions like SeaBIOS, `src/fw/romfile_loader.c`.
     #[test]
-    fn firmware_that_follows_the_script_has_sound_tables_anywhere() {
+    fn table_loader_script_relocates_tables() {
         let tables = AcpiTables::new(2).with_pci(PciRoot::Shown);
         let mut files = tables.firmware_files();
         let (_, script) = files.pop().unwrap();

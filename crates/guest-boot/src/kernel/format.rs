@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn formats_are_told_by_their_magic_numbers() {
+    fn formats_are_detected_by_magic() {
         let at = |offset: usize, magic: &[u8]| {
             let mut bytes = vec![0; offset];
             bytes.extend(magic);
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn programs_of_the_host_are_told_from_kernels() {
+    fn host_executables_are_not_kernels() {
         let own = std::fs::read("/proc/self/exe").unwrap();
         assert_eq!(Format::of(&own), Some(Format::Program));
     }

@@ -99,7 +99,7 @@ fn a_bzimage_is_loaded_at_its_preferred_address() {
 }
 
 #[test]
-fn a_screen_has_the_end_of_low_memory_to_itself() {
+fn framebuffer_is_reserved_at_top_of_low_ram() {
     for (memory, low) in [(64 << 20, 64 << 20), (4 << 30, LOW_RAM_END)] {
         let ram = allocate_ram(memory).unwrap();
         let kernel = image(bzimage(&[]));
@@ -151,7 +151,7 @@ fn a_screen_has_the_end_of_low_memory_to_itself() {
 }
 
 #[test]
-fn the_boot_page_tables_map_4_gib_to_themselves() {
+fn boot_page_tables_identity_map_4gib() {
     let ram = allocate_ram(64 << 20).unwrap();
     let kernel = image(bzimage(&[]));
     let start = load(&ram, &guest(&kernel)).unwrap();
@@ -203,7 +203,7 @@ fn pvh_start_information_names_command_line_module_and_map() {
 }
 
 #[test]
-fn what_is_no_kernel_is_named_so() {
+fn non_kernel_file_is_rejected() {
     let text = "image is neither a Linux bzImage nor a 64-bit x86 ELF kernel nor a Multiboot image";
     assert_eq!(refusal(64 << 20, vec![]), text);
     assert_eq!(refusal(64 << 20, vec![0xcc; 5000]), text);
@@ -223,7 +223,7 @@ fn multiboot(flags: u32, addresses: &[u32]) -> Vec<u8> {
 }
 
 #[test]
-fn a_multiboot_image_goes_where_its_header_says() {
+fn multiboot_loads_at_header_address() {
     let ram = allocate_ram(64 << 20).unwrap();
     // Header, load, end of data, end of bss, entry.
     let addresses = [0x10_0010, 0x10_0010, 0x10_0050, 0x10_0100, 0x10_0030];
@@ -255,7 +255,7 @@ fn a_multiboot_image_goes_where_its_header_says() {
 }
 
 #[test]
-fn a_multiboot_image_that_lies_is_refused() {
+fn inconsistent_multiboot_header_is_rejected() {
     let past_its_end = [0x10_0000, 0x10_0000, 0x20_0000, 0, 0x10_0000];
     assert_eq!(
         refusal(64 << 20, multiboot(1 << 16, &past_its_end)),
@@ -294,7 +294,7 @@ fn a_truncated_image_says_how_much_is_missing() {
 }
 
 #[test]
-fn every_cut_of_an_image_is_refused_or_loaded() {
+fn truncated_images_never_panic() {
     for whole in [bzimage(&[1; 64]), elf(&[1; 64])] {
         let ram = allocate_ram(32 << 20).unwrap();
         for length in 0..whole.len() {
@@ -392,7 +392,7 @@ fn linux_is_given_its_seed_by_setup_data() {
 }
 
 #[test]
-fn multiboot_modules_have_their_texts() {
+fn multiboot_modules_keep_command_lines() {
     let ram = allocate_ram(64 << 20).unwrap();
     let kernel = image(multiboot(1 << 16, &[0x10_0000, 0x10_0000, 0, 0, 0x10_0020]));
     let loader = Loader::new(Guest {
@@ -433,7 +433,7 @@ fn linux_takes_one_module() {
 }
 
 #[test]
-fn a_kernel_that_runs_elsewhere_than_it_is_loaded_is_entered_where_it_is() {
+fn entry_point_uses_load_address() {
     let ram = allocate_ram(64 << 20).unwrap();
     let mut kernel = elf(&[0xf4; 3]);
     // Entry point and segment are 2 MiB into the last 2 GiB; the segment is executable.
@@ -446,7 +446,7 @@ fn a_kernel_that_runs_elsewhere_than_it_is_loaded_is_entered_where_it_is() {
 }
 
 #[test]
-fn a_ram_disk_too_large_for_any_memory_says_so() {
+fn oversized_initramfs_is_reported() {
     let ram = allocate_ram(4 << 30).unwrap();
     let kernel = image(bzimage(&[]));
     let disk = vec![0; 2_100 << 20];
@@ -472,7 +472,7 @@ fn uefi_firmware_is_refused_whatever_its_reset_vector_does() {
 }
 
 #[test]
-fn what_is_loaded_lies_where_it_was_said_to() {
+fn loaded_ranges_match_reported_ranges() {
     let kernel = image(elf(&[0xf4; 5000]));
     let ram = allocate_ram(64 << 20).unwrap();
     let disk = vec![7; 9000];

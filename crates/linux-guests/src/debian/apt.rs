@@ -385,7 +385,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_is_kept_until_the_index_changes() {
+    fn query_is_cached_until_index_changes() {
         let cache = tempfile::tempdir().unwrap();
         let lists = cache.path().join("lists");
         fs::create_dir(&lists).unwrap();

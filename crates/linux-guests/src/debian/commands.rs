@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_is_named_as_that() {
+    fn full_disk_is_diagnosed() {
         let stderr = "W: Failed to fetch http://x/InRelease  Error writing to file - write (28: No space left on device)\n\
                          W: Some index files failed to download. They have been ignored, or old ones used instead.\n";
         for reason in [reason(stderr), update_failure(stderr)] {

@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_comes_with_its_libraries_and_without_the_system() {
+    fn dependencies_exclude_base_system() {
         let simulated = "Reading package lists...\nInst libc6 (2.36 Debian [amd64]) []\nInst server:amd64 (1)\nConf libc6 (2.36)\n";
         assert!(chosen(simulated).eq(["libc6", "server"]));
         let record = |name: &str, priority: &str, section: &str, depends: &str| {

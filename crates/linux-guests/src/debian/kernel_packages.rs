@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_has_a_newest_image() {
+    fn version_selects_newest_image() {
         let names = "linux-image-6.1.0-9-amd64\nlinux-image-6.1.0-10-amd64\nlinux-image-6.1.0-11-cloud-amd64\n\
                      linux-image-6.1.0-12-rt-amd64\nlinux-image-6.1.0-13-amd64-dbg\nlinux-image-amd64\n\
                      linux-image-6.12.43+deb12-amd64\nlinux-image-6.12.43+deb12-amd64-unsigned\n";

@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_built_in_needs_no_file() {
+    fn builtin_modules_need_no_files() {
         let tree = tempfile::tempdir().unwrap();
         let list = tree.path().join(BUILT_IN);
         fs::write(list, "kernel/fs/ext4/ext4.ko\nkernel/lib/a-b.ko\n").unwrap();
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn packed_modules_have_the_same_names() {
+    fn module_name_ignores_compression_suffix() {
         let name = |file| name(Path::new(file));
         for file in ["a-b.ko", "a-b.ko.xz", "x/a_b.ko.zst", "/a-b.ko.gz"] {
             assert_eq!(name(file).as_deref(), Some("a_b"), "{file}");

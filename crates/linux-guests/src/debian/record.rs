@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_that_is_only_installed_is_passed_over() {
+    fn installed_only_version_is_skipped() {
         // `apt-cache show`, where a package is installed that the index does not know yet.
         let output = "Package: libpcre2-8-0\nStatus: install ok installed\nVersion: 10.42-1+deb12u2\n\n\
                       Package: libpcre2-8-0\nVersion: 10.42-1\nFilename: pool/l.deb\nSHA256: 0c\n\n";

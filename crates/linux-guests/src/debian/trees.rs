@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kernel_of_ones_own_has_its_modules_where_it_was_built_or_installed() {
+    fn custom_kernel_module_tree_is_found() {
         let root = tempfile::tempdir().unwrap();
         let root = root.path().canonicalize().unwrap();
         let build = root.join("linux");

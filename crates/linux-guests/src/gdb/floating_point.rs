@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn registers_are_the_same_after_both_ways() {
+    fn fxsave_registers_round_trip() {
         let mut image = [0; 512];
         for (at, byte) in (0_u16..).zip(&mut image[..416]) {
             *byte = at.to_le_bytes()[0] | 1;
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn tags_tell_numbers_apart() {
+    fn tag_word_classifies_values() {
         let mut image = [0; 512];
         // 1.0 on top of the stack, in register 7; 0.0 in register 0; the others are empty.
         (image[3], image[4]) = (7 << 3, 0b1000_0001);

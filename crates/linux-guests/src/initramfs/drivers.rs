@@ -73,7 +73,7 @@ mod tests {
     use std::fs;
 
     #[test]
-    fn modprobe_is_told_what_goes_in_first() {
+    fn modules_dep_lists_load_order() {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("lib/modules/6.1-x/kernel/fs");
         fs::create_dir_all(&dir).unwrap();

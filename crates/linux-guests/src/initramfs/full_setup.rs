@@ -245,7 +245,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_mount_at_the_usual_place_replaces_ours() {
+    fn detects_mounts_at_standard_paths_only() {
         let found = |commands| mounted_by(commands).collect::<Vec<_>>();
         assert_eq!(
             found("exec '/bin/mount' '-t' 'debugfs' 'x' '/sys/kernel/debug/'"),

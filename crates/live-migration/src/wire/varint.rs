@@ -16,7 +16,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_come_back_and_long_ones_are_refused() {
+    fn round_trips_and_rejects_overlong_encoding() {
         for value in [0, 1, 127, 128, 300, u64::from(u32::MAX), u64::MAX] {
             let mut bytes = Vec::new();
             put_varint(&mut bytes, value);

@@ -17,7 +17,7 @@ fn secret(text: &str) -> Secret {
 }
 
 #[test]
-fn a_secret_is_the_same_however_its_file_was_saved() {
+fn secret_ignores_file_encoding() {
     let text = "correct horse battery staple";
     assert_eq!(secret(text), secret(&format!("\u{feff}{text}\r\n")));
     assert_ne!(secret(text), secret("Correct horse battery staple"));
@@ -29,7 +29,7 @@ fn a_secret_is_the_same_however_its_file_was_saved() {
 }
 
 #[test]
-fn records_open_once_in_order_and_unchanged() {
+fn records_resist_replay_reordering_and_tampering() {
     let known = secret("correct horse battery staple");
     let (handshake, first) = Handshake::new(&known);
     // The seal and a length precede the body.
@@ -57,7 +57,7 @@ fn records_open_once_in_order_and_unchanged() {
 }
 
 #[test]
-fn a_guest_moves_over_an_encrypted_link_that_is_cut_again_and_again() {
+fn encrypted_migration_survives_repeated_disconnects() {
     if !can_post_copy() {
         return;
     }
@@ -75,7 +75,7 @@ fn a_guest_moves_over_an_encrypted_link_that_is_cut_again_and_again() {
 
 /// The results of both ends, for each pair of secrets.
 #[test]
-fn who_has_another_secret_or_none_is_refused_before_any_memory() {
+fn wrong_secret_is_rejected_before_memory_transfer() {
     let (one, other) = (
         secret("correct horse battery staple"),
         secret("correct horse battery stable"),

@@ -63,7 +63,7 @@ fn the_guest_is_not_paused_before_the_destination_has_prepared() {
 }
 
 #[test]
-fn a_guest_whose_destination_is_ready_moves_at_once() {
+fn ready_destination_migrates_immediately() {
     let mut source = patient();
     source.step(said(1, HAS_PREPARED), 0);
     assert_eq!(waiting(1, &mut source, MS)[1..], [SourceAction::Pause]);
@@ -87,7 +87,7 @@ fn a_guest_whose_destination_is_ready_moves_at_once() {
 }
 
 #[test]
-fn a_destination_that_cannot_say_when_it_has_prepared_is_not_waited_for() {
+fn source_does_not_wait_without_prepare_support() {
     let mut source = patient();
     let lacks = Message::Refuse(Refusal::Features(Features::PREPARED_AHEAD));
     let actions = source.step(said(1, lacks), 0);

@@ -259,7 +259,7 @@ mod tests {
     use vm_memory::Bytes;
 
     #[test]
-    fn writes_are_noted_and_reads_are_not() {
+    fn only_writes_are_logged() {
         let written = DmaWriteLog::default();
         let memory = BusMemory::new(allocate_ram(1 << 20).unwrap(), written.clone());
         let _: u32 = memory.read_obj(GuestAddress(0x100)).unwrap();

@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_saved_card_plays_on_and_interrupts() {
+    fn restored_sound_card_plays_and_interrupts() {
         let ram = allocate_ram(SIZE).unwrap();
         // Two buffers of a millisecond, of which the second interrupts.
         let list = [0x2000_u32, 96, 0x2000, 96 | 1 << 31];

@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_saved_clock_overflows() {
+    fn restored_clock_cannot_overflow() {
         let clock = InstructionClock::new(10);
         assert!(clock.checked().is_ok());
         let forged = [
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn processors_that_take_turns_share_the_time() {
+    fn time_sliced_vcpus_share_clock() {
         let mut clock = InstructionClock::new(10);
         clock.switch(0, 3);
         clock.set_retired(100);

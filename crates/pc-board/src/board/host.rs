@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_handed_over_when_it_changes() {
+    fn irq_changes_are_reported_once() {
         let mut board = board();
         board.use_host_controllers();
         let changes = |board: &mut Board| board.take_line_changes().collect::<Vec<_>>();
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_ends_the_machine_and_sets_the_time_of_its_ports() {
+    fn device_sets_outcome_and_port_latency() {
         let mut board = board();
         let began = board.now();
         board.port_write(0x444, &[0]);
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn what_devices_write_is_not_kept_for_processors_of_the_host() {
+    fn host_irqchip_disables_dma_log() {
         let mut board = board();
         board.written.log_write(0x1000, 8);
         assert_eq!(board.take_written(), Some((0x1000, 8)));

@@ -145,7 +145,7 @@ fn the_local_apic_timer_wakes_an_idle_processor() {
 }
 
 #[test]
-fn m0_has_no_apic() {
+fn legacy_chipset_has_no_apic() {
     let (mut board, _) = board(Chipset::Legacy);
     assert_eq!(board.msr_read(0x1b), None);
     let mut data = [0; 4];
@@ -177,7 +177,7 @@ fn power_off_needs_the_s5_type() {
 }
 
 #[test]
-fn every_way_to_reset_resets() {
+fn all_reset_ports_reset_vm() {
     for (port, value) in [(0x64, 0xfe), (0x92, 0x01), (0xcf9, 0x06)] {
         let (mut board, _) = board(Chipset::Acpi);
         out(&mut board, port, value);
@@ -244,7 +244,7 @@ fn exits_are_counted_by_device() {
 }
 
 #[test]
-fn a_late_machine_catches_up_in_bounded_work() {
+fn clock_jump_takes_bounded_work() {
     let (mut board, _) = board(Chipset::Legacy);
     init_pic(&mut board);
     // Use the shortest period, then skip an hour.
@@ -256,7 +256,7 @@ fn a_late_machine_catches_up_in_bounded_work() {
 }
 
 #[test]
-fn the_host_bridge_answers_beside_the_reset_register() {
+fn host_bridge_coexists_with_reset_register() {
     let (mut board, _) = board(Chipset::Acpi);
     board.port_write(0xcf8, &0x8000_0000u32.to_le_bytes());
     let mut id = [0; 4];
@@ -309,7 +309,7 @@ fn edu_dma(board: &mut Board, address: u64) {
 }
 
 #[test]
-fn a_function_is_held_to_its_tables_and_its_fault_interrupts() {
+fn iommu_blocks_dma_and_raises_fault() {
     use vm_memory::{Bytes, GuestAddress};
     use vtd::registers::{FEADDR, FECTL, FEDATA, FRCD, GCMD, RTADDR, SRTP, TE};
 
@@ -341,7 +341,7 @@ fn a_function_is_held_to_its_tables_and_its_fault_interrupts() {
 }
 
 #[test]
-fn the_ioapic_and_functions_are_held_to_the_interrupt_table() {
+fn ioapic_interrupts_are_remapped() {
     use vm_memory::{Bytes, GuestAddress};
     use vtd::registers::{GCMD, IRE, IRTA, SIRTP};
 
@@ -390,7 +390,7 @@ fn the_ide_function_has_its_enable_bits() {
 }
 
 #[test]
-fn a_port_takes_its_time_to_answer() {
+fn port_access_advances_clock() {
     let (mut board, _) = board(Chipset::Acpi);
     inb(&mut board, 0x80);
     out(&mut board, 0x80, 0);
@@ -401,7 +401,7 @@ fn a_port_takes_its_time_to_answer() {
 }
 
 #[test]
-fn several_network_adapters_have_places_of_their_own() {
+fn nics_get_disjoint_bars() {
     use crate::{AdapterKind, NetworkConfig, UserNetwork};
 
     let ram = guest_boot::kernel::allocate_ram(1 << 20).unwrap();
@@ -460,7 +460,7 @@ impl SlotDevice for Listener {
 }
 
 #[test]
-fn a_device_that_is_refused_leaves_nothing_behind() {
+fn failed_add_releases_resources() {
     let (mut board, _) = board(Chipset::Acpi);
     let functions = board.pci.bus.all.iter().count();
     for is_function in [false, true] {
@@ -480,7 +480,7 @@ fn a_device_that_is_refused_leaves_nothing_behind() {
 }
 
 #[test]
-fn a_configuration_that_cannot_be_is_refused() {
+fn invalid_config_is_rejected() {
     let refused = |change: &dyn Fn(&mut BoardConfig)| {
         let mut config = BoardConfig::new(1 << 20, Box::new(io::sink()));
         change(&mut config);
@@ -494,7 +494,7 @@ fn a_configuration_that_cannot_be_is_refused() {
 }
 
 #[test]
-fn what_the_host_refuses_is_told_by_device() {
+fn host_errors_are_reported_per_device() {
     let (mut board, _) = board(Chipset::Acpi);
     for port in [0x2e8, 0x3e8] {
         board.add(Listener(vec![(port, 8)], false)).unwrap();
@@ -515,7 +515,7 @@ fn what_the_host_refuses_is_told_by_device() {
 }
 
 #[test]
-fn another_generation_raises_the_sci() {
+fn new_generation_id_raises_sci() {
     use crate::GenerationId;
     use crate::layout::GENERATION_ID;
     use vm_memory::{Bytes, GuestAddress};

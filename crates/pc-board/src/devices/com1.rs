@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn a_driver_that_reads_its_share_is_interrupted_for_the_rest() {
+    fn partial_read_reraises_interrupt() {
         let mut com1 = Com1::new(Box::new(io::sink()));
         com1.write(COM1 + 1, &[1]);
         let typed: Vec<u8> = (0..=255).cycle().take(1000).collect();
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn a_console_without_room_is_waited_for() {
+    fn output_retries_on_would_block() {
         /// Refuses every other call.
         struct Slow(std::sync::mpsc::Sender<u8>, bool);
         impl Write for Slow {
@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn input_waits_for_a_driver_that_empties_the_line_first() {
+    fn input_survives_driver_probe() {
         let mut com1 = Com1::new(Box::new(io::sink()));
         com1.push_input(b"uname");
         // As Linux's 8250 driver starts: interrupts tried out, FIFOs cleared, then status, data,
@@ -444,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_without_interrupts_gets_what_it_polls_for() {
+    fn polling_driver_receives_input() {
         let mut com1 = Com1::new(Box::new(io::sink()));
         com1.push_input(b"ab");
         let mut next = || {
@@ -455,7 +455,7 @@ mod tests {
     }
 
     #[test]
-    fn the_level_falls_when_the_guest_identifies_the_interrupt() {
+    fn iir_read_lowers_irq() {
         let mut com1 = Com1::new(Box::new(io::sink()));
         assert!(!com1.level());
         com1.write(COM1 + 1, &[2]);

@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_image_is_known_by_every_byte() {
+    fn small_image_is_hashed_fully() {
         let image = vec![7; 3 * BLOCK + 512];
         let before = of(&image, 0..0).unwrap();
         for at in [0, 5000, image.len() - 1] {
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_image_is_known_by_its_superblocks() {
+    fn large_image_hash_covers_superblocks() {
         let image = vec![7; 20 << 20];
         let before = of(&image, 0..0).unwrap();
         for at in [1024, 64 << 10, (1 << 20) + 1024, image.len() - 1] {

@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_given_back_is_zero_and_the_hosts() {
+    fn released_pages_are_zero_and_not_resident() {
         check(&allocate_ram(SIZE).unwrap(), PageReclaimer::default());
         check(
             &allocate_shared_ram(SIZE).unwrap(),
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fork_gives_back_what_it_shares() {
+    fn fork_releases_file_backed_pages() {
         let mut file = tempfile::tempfile().unwrap();
         let mut contents = vec![0; 8 << 20];
         contents[0x40_0000..0x50_0000].fill(1);
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn stretches_of_a_fork_join() {
+    fn anonymous_ranges_coalesce() {
         let mut reclaimer = PageReclaimer::default();
         let mapped = MIN_MAPPING_BYTES;
         reclaimer.record_anonymous(4 * mapped..5 * mapped).unwrap();

@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn everybody_has_the_place_that_qemu_gives() {
+    fn addresses_match_qemu_defaults() {
         let own = UserAddresses::of_network([10, 0, 2, 0].into(), 24).unwrap();
         assert_eq!(own.names(), Ipv4Addr::new(10, 0, 2, 3));
         let others = (own.router(), own.guest());
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_without_room_is_refused() {
+    fn invalid_addresses_are_rejected() {
         let own = UserAddresses::default();
         let of = |prefix| UserAddresses::of_network([10, 0, 2, 0].into(), prefix);
         assert_eq!(of(30), Err(AddressError::Prefix(30)));

@@ -126,7 +126,7 @@ impl<N: Wire> Guest<N> {
 }
 
 #[test]
-fn tcp_echo_gives_back_what_it_got() {
+fn tcp_echo_returns_input() {
     let mut guest = Guest::new();
     let expected: Vec<u8> = (0..=255).cycle().take(300_000).collect();
     assert_eq!(guest.talk(7, 300_000), expected);
@@ -134,7 +134,7 @@ fn tcp_echo_gives_back_what_it_got() {
 }
 
 #[test]
-fn a_service_takes_one_connection_after_the_other() {
+fn service_accepts_sequential_connections() {
     let mut guest = Guest::new();
     for _ in 0..3 {
         assert!(guest.talk(9, 10_000).is_empty());
@@ -143,7 +143,7 @@ fn a_service_takes_one_connection_after_the_other() {
 }
 
 #[test]
-fn the_same_frames_at_the_same_times_give_the_same_answers() {
+fn network_is_deterministic() {
     let run = || {
         let mut guest = Guest::new();
         let handle = guest.connect(19);
@@ -205,7 +205,7 @@ fn answer(network: &mut UserNetwork, frame: &[u8], now: u64) -> Option<Vec<u8>> 
 }
 
 #[test]
-fn names_are_refused() {
+fn dns_queries_are_refused() {
     let mut guest = Guest::new();
     // An ARP exchange first, so that the router knows the guest.
     let handle = guest.connect(9);
@@ -223,7 +223,7 @@ fn names_are_refused() {
 }
 
 #[test]
-fn frames_of_nonsense_are_survived() {
+fn garbage_frames_do_not_panic() {
     let mut network = UserNetwork::new();
     let mut frames = VecDeque::new();
     for length in 0..200 {
@@ -235,7 +235,7 @@ fn frames_of_nonsense_are_survived() {
 }
 
 #[test]
-fn a_datagram_in_fragments_comes_back_whole() {
+fn fragmented_datagram_is_echoed() {
     let mut guest = Guest::new();
     let bytes: Vec<u8> = (0..=255).cycle().take(3_000).collect();
     let mut socket = udp_socket(5_000);
@@ -254,7 +254,7 @@ fn a_datagram_in_fragments_comes_back_whole() {
 }
 
 #[test]
-fn a_restored_network_goes_on_in_the_middle_of_a_connection() {
+fn open_connection_survives_restore() {
     let mut guest = Guest::new();
     let handle = guest.connect(7);
     for _ in 0..20 {
@@ -285,7 +285,7 @@ fn a_restored_network_goes_on_in_the_middle_of_a_connection() {
 }
 
 #[test]
-fn a_long_past_is_forgotten_once_nobody_is_connected() {
+fn event_log_is_dropped_when_idle() {
     let mut guest = Guest::new();
     let bytes = 3 << 20;
     assert_eq!(guest.talk(7, bytes).len(), bytes);

@@ -39,7 +39,7 @@ fn words(ata: &mut Ata<Vec<u8>>, count: usize) -> Vec<u8> {
 }
 
 #[test]
-fn identify_tells_the_size_and_the_name() {
+fn identify_reports_capacity_and_model() {
     let mut ata = channel(3000);
     out(&mut ata, 7, 0xec);
     assert!(ata.irq());
@@ -89,7 +89,7 @@ fn sectors_are_read_with_an_interrupt_each_and_none_at_the_end() {
 }
 
 #[test]
-fn a_count_of_zero_is_256_and_multiple_moves_blocks() {
+fn zero_count_and_multiple_mode_transfers() {
     let mut ata = channel(300);
     command(&mut ata, 0xc4, 0, 1);
     assert_eq!((inb(&mut ata, 7), inb(&mut ata, 1)), (0x51, 4), "not set");
@@ -109,7 +109,7 @@ fn a_count_of_zero_is_256_and_multiple_moves_blocks() {
 }
 
 #[test]
-fn written_sectors_arrive_when_they_are_whole() {
+fn write_commits_complete_sectors() {
     let mut ata = channel(20);
     command(&mut ata, 0x30, 5, 2);
     assert!(!ata.irq());
@@ -129,7 +129,7 @@ fn written_sectors_arrive_when_they_are_whole() {
 }
 
 #[test]
-fn addresses_of_48_bits_and_of_cylinders_name_the_same_sectors() {
+fn lba48_and_chs_address_same_sectors() {
     let mut ata = channel(1200);
     for (register, value) in [
         (2, 0),
@@ -157,7 +157,7 @@ fn addresses_of_48_bits_and_of_cylinders_name_the_same_sectors() {
 }
 
 #[test]
-fn sectors_that_are_not_there_are_an_error() {
+fn out_of_range_sectors_fail() {
     let mut ata = channel(20);
     for (lba, count) in [(20, 1), (19, 2), (0x0fff_ffff, 0)] {
         command(&mut ata, 0x20, lba, count);
@@ -211,7 +211,7 @@ fn two_disks_share_a_channel() {
 }
 
 #[test]
-fn a_reset_ends_what_was_going_on() {
+fn reset_aborts_command() {
     let mut ata = channel(20);
     command(&mut ata, 0x20, 5, 2);
     ata.write(CONTROL, &[4]);
@@ -227,7 +227,7 @@ fn a_reset_ends_what_was_going_on() {
 }
 
 #[test]
-fn a_state_goes_on_where_it_was_and_a_forged_one_is_refused() {
+fn restore_resumes_and_rejects_forged_state() {
     let mut ata = channel(20);
     command(&mut ata, 0x20, 5, 2);
     words(&mut ata, 100);

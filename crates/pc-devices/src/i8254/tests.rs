@@ -85,7 +85,7 @@ fn mode_2_takes_a_new_count_at_the_end_of_the_period() {
 }
 
 #[test]
-fn half_a_new_count_is_not_taken() {
+fn partial_count_write_is_not_loaded() {
     let mut channel = channel(2, 3);
     assert_eq!(waveform(&mut channel, 2), "--");
     channel.write(5);
@@ -237,7 +237,7 @@ fn port_61_gates_channel_2_and_shows_its_output() {
 }
 
 #[test]
-fn the_speakers_tones_can_be_noted() {
+fn speaker_tones_are_recorded() {
     let mut pit = I8254::new();
     let beep = |pit: &mut I8254, count: u16| {
         let [low, high] = count.to_le_bytes();
@@ -295,7 +295,7 @@ fn deadlines_meet_every_edge_of_irq_0() {
 }
 
 #[test]
-fn time_never_goes_back_and_never_overflows() {
+fn time_is_monotonic_and_never_overflows() {
     let mut pit = I8254::new();
     for (port, value) in [(0x43, 0x36), (0x40, 0x01), (0x40, 0x00)] {
         out(&mut pit, port, value);
@@ -329,7 +329,7 @@ proptest! {
 
     /// Jumping over many pulses has the same result as single pulses.
     #[test]
-    fn jumping_equals_pulsing(steps in prop::collection::vec(step(), 1..40)) {
+    fn bulk_advance_matches_single_ticks(steps in prop::collection::vec(step(), 1..40)) {
         let mut fast = Channel::new();
         let mut slow = Channel::new();
         for step in steps {
@@ -348,7 +348,7 @@ proptest! {
 
     /// OUT does not change before the announced time.
     #[test]
-    fn output_changes_when_announced(steps in prop::collection::vec(step(), 1..20)) {
+    fn output_changes_at_reported_deadline(steps in prop::collection::vec(step(), 1..20)) {
         let mut channel = Channel::new();
         for step in steps {
             match step {
@@ -366,7 +366,7 @@ proptest! {
 }
 
 #[test]
-fn hostile_state_is_turned_down() {
+fn restore_rejects_invalid_state() {
     let mut state = I8254::new().state();
     state.channels[0].initial = 0;
     assert_eq!(I8254::try_from(state.clone()).unwrap_err().field, "initial");

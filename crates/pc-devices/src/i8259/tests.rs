@@ -79,7 +79,7 @@ fn elcr_keeps_the_edge_only_lines_edge() {
 }
 
 #[test]
-fn a_more_urgent_line_nests_and_a_less_urgent_one_waits() {
+fn only_higher_priority_irq_nests() {
     let mut pic = linux_pair();
     pic.set_line(4, true);
     assert_eq!(pic.acknowledge(), 0x34);
@@ -133,7 +133,7 @@ fn special_fully_nested_mode_lets_the_slave_nest() {
 }
 
 #[test]
-fn an_edge_outlives_its_line() {
+fn edge_stays_latched_after_line_drops() {
     let mut pic = linux_pair();
     pic.set_line(11, true);
     pic.set_line(11, false);
@@ -207,7 +207,7 @@ fn two_slave_lines_in_automatic_eoi_are_both_delivered() {
 }
 
 #[test]
-fn automatic_eoi_rotates_when_told() {
+fn auto_eoi_rotates_when_enabled() {
     let mut pic = I8259Pair::new();
     init(&mut pic, 0x03, 0x01);
     out(&mut pic, 0x20, 0x80);
@@ -219,7 +219,7 @@ fn automatic_eoi_rotates_when_told() {
 }
 
 #[test]
-fn rotate_on_eoi_makes_the_ended_line_the_least_urgent() {
+fn rotate_on_eoi_gives_lowest_priority() {
     let mut pic = linux_pair();
     for irq in [3, 4] {
         pulse(&mut pic, irq);
@@ -231,7 +231,7 @@ fn rotate_on_eoi_makes_the_ended_line_the_least_urgent() {
 }
 
 #[test]
-fn set_priority_and_rotate_on_specific_eoi_move_the_bottom() {
+fn set_priority_and_specific_rotate_change_lowest_irq() {
     let mut pic = linux_pair();
     out(&mut pic, 0x20, 0xc5);
     pulse(&mut pic, 0);
@@ -295,7 +295,7 @@ fn single_mode_without_icw4_takes_one_word() {
 }
 
 #[test]
-fn hostile_state_is_turned_down() {
+fn restore_rejects_invalid_state() {
     let mut state = linux_pair().state();
     state.slave.lowest_priority = 8;
     let error = I8259Pair::try_from(state).unwrap_err();

@@ -82,7 +82,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn known_dates_split_as_date_prints_them() {
+    fn known_timestamps_convert_to_dates() {
         // `date -u -d @N`.
         for (seconds, fields) in [
             (0, [0, 0, 0, 4, 1, 1, 70, 19]),
@@ -111,7 +111,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_join_to_a_time(bytes: [u8; 8]) {
+        fn any_register_values_convert_to_time(bytes: [u8; 8]) {
             let [second, minute, hour, weekday, day, month, year_of_century, century] = bytes;
             let time = Calendar { second, minute, hour, weekday, day, month, year_of_century, century };
             prop_assert!((0..=253_402_300_799).contains(&time.to_seconds()));

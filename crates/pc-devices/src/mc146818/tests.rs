@@ -29,7 +29,7 @@ fn shows_the_time_in_bcd_and_binary() {
 }
 
 #[test]
-fn the_time_can_be_set_to_a_part_of_a_second() {
+fn time_has_subsecond_precision() {
     let mut rtc = Mc146818::new(0);
     rtc.advance(5 * S);
     rtc.set_time(LEAP, 900_000_000);
@@ -41,7 +41,7 @@ fn the_time_can_be_set_to_a_part_of_a_second() {
 }
 
 #[test]
-fn twelve_hour_mode_marks_the_afternoon() {
+fn twelve_hour_mode_sets_pm_bit() {
     let mut rtc = Mc146818::new(LEAP);
     put(&mut rtc, 0x0b, 0x00);
     assert_eq!(get(&mut rtc, 4), 0x92, "12 PM is noon");
@@ -59,7 +59,7 @@ fn time_passes_and_rolls_over_into_march() {
 }
 
 #[test]
-fn a_guest_sets_the_clock_under_set() {
+fn set_bit_lets_guest_write_time() {
     let mut rtc = Mc146818::new(LEAP);
     put(&mut rtc, 0x0b, 0x86);
     for (index, value) in [
@@ -161,7 +161,7 @@ fn a_stopped_divider_stops_the_clock() {
 }
 
 #[test]
-fn memory_size_is_where_firmware_looks() {
+fn cmos_reports_memory_size() {
     let mut rtc = Mc146818::new(0);
     rtc.set_memory_size(MemorySize {
         below_4g: 256 << 20,
@@ -181,7 +181,7 @@ fn memory_size_is_where_firmware_looks() {
 }
 
 #[test]
-fn time_may_jump_to_its_end() {
+fn advance_to_maximum_time_is_safe() {
     let mut rtc = Mc146818::new(i64::MAX);
     put(&mut rtc, 0x0b, 0x72);
     rtc.advance(u64::MAX);
@@ -191,7 +191,7 @@ fn time_may_jump_to_its_end() {
 }
 
 #[test]
-fn hostile_state_is_turned_down() {
+fn restore_rejects_invalid_state() {
     let good = Mc146818::new(LEAP).state();
     let bad = Mc146818State {
         ram: vec![0; 5],

@@ -26,7 +26,7 @@ fn put(space: &mut ConfigSpace, offset: u16, value: u32) {
 }
 
 #[test]
-fn the_header_is_where_the_specification_puts_it() {
+fn header_layout_matches_spec() {
     let mut space = function();
     assert_eq!(dword(&mut space, 0x00), 0x100e_8086);
     assert_eq!(dword(&mut space, 0x08), 0x0200_0003);
@@ -36,7 +36,7 @@ fn the_header_is_where_the_specification_puts_it() {
 }
 
 #[test]
-fn a_memory_bar_answers_its_size() {
+fn memory_bar_size_probe() {
     let mut space = function();
     space
         .add_bar(
@@ -65,7 +65,7 @@ fn a_memory_bar_answers_its_size() {
 }
 
 #[test]
-fn a_bar_stays_off_while_a_guest_asks_for_its_size() {
+fn bar_is_disabled_during_size_probe() {
     let mut space = function();
     let kind = BarKind::Memory64 { prefetchable: true };
     space.add_bar(2, kind, 0x8_0000).unwrap();
@@ -88,7 +88,7 @@ fn a_bar_stays_off_while_a_guest_asks_for_its_size() {
 }
 
 #[test]
-fn an_io_bar_answers_its_size() {
+fn io_bar_size_probe() {
     let mut space = function();
     space.add_bar(1, BarKind::Io, 64).unwrap();
     put(&mut space, 0x14, u32::MAX);
@@ -118,7 +118,7 @@ fn a_64_bit_bar_takes_two_registers() {
 }
 
 #[test]
-fn bars_that_cannot_be_are_refused() {
+fn invalid_bars_are_rejected() {
     let mut space = function();
     let memory = BarKind::Memory32 {
         prefetchable: false,
@@ -181,7 +181,7 @@ fn a_full_list_is_refused() {
 }
 
 #[test]
-fn intx_is_status_without_disable() {
+fn intx_follows_status_and_disable_bits() {
     let mut space = function();
     space.set_interrupt_pin(InterruptPin::A);
     space.set_interrupt_line(11);
@@ -209,7 +209,7 @@ fn reads_past_the_end_are_all_ones() {
 }
 
 #[test]
-fn a_saved_space_must_be_this_functions() {
+fn restore_rejects_other_function() {
     let mut space = function();
     space
         .add_bar(

@@ -67,7 +67,7 @@ impl Machine {
 }
 
 #[test]
-fn the_capability_reads_as_the_specification_lays_it_out() {
+fn capability_layout_matches_spec() {
     let mut machine = Machine::new();
     let expected = [
         (0x100, 0x0001_0010),
@@ -94,7 +94,7 @@ fn the_capability_reads_as_the_specification_lays_it_out() {
 }
 
 #[test]
-fn virtual_functions_come_and_go_with_the_enable_bit() {
+fn vf_enable_adds_and_removes_vfs() {
     let mut machine = Machine::new();
     machine.write(0x110, &[5, 0]);
     assert_eq!(machine.read(OWN + 0x80, 8), u32::MAX, "not enabled");
@@ -116,7 +116,7 @@ fn virtual_functions_come_and_go_with_the_enable_bit() {
 }
 
 #[test]
-fn all_that_a_virtual_function_lets_change_is_bus_mastering() {
+fn only_vf_bus_master_bit_is_writable() {
     let mut machine = Machine::new();
     machine.enable(2);
     let first = u64::from(OWN + 0x80) << 12;
@@ -135,7 +135,7 @@ fn all_that_a_virtual_function_lets_change_is_bus_mastering() {
 }
 
 #[test]
-fn windows_lie_one_after_the_other() {
+fn vf_bars_are_contiguous() {
     let mut machine = Machine::new();
     machine.write(0x124, &[0xff; 8]);
     assert_eq!(machine.read(OWN, 0x124), 0xffff_c00c, "the size of one");
@@ -151,7 +151,7 @@ fn windows_lie_one_after_the_other() {
 }
 
 #[test]
-fn windows_are_at_least_a_page_of_the_system() {
+fn vf_bars_span_at_least_system_page() {
     let mut machine = Machine::new();
     machine.write(0x120, &0x10_u32.to_le_bytes());
     assert_eq!(machine.read(OWN, 0x120), 0x10);
@@ -168,7 +168,7 @@ fn windows_are_at_least_a_page_of_the_system() {
 }
 
 #[test]
-fn the_number_is_bounded_and_fixed_while_enabled() {
+fn num_vfs_is_bounded_and_fixed_while_enabled() {
     let mut machine = Machine::new();
     machine.write(0x110, &[8, 0]);
     assert_eq!(machine.read(OWN, 0x110), 0);
@@ -179,7 +179,7 @@ fn the_number_is_bounded_and_fixed_while_enabled() {
 }
 
 #[test]
-fn accesses_across_edges_reach_both_sides() {
+fn straddling_access_reaches_both_registers() {
     let mut machine = Machine::new();
     let mut data = [0; 4];
     let edge = u64::from(OWN) << 12 | 0xfe;
@@ -190,7 +190,7 @@ fn accesses_across_edges_reach_both_sides() {
 }
 
 #[test]
-fn a_reset_of_the_physical_function_takes_the_virtual_ones() {
+fn pf_reset_removes_vfs() {
     let mut space = ConfigSpace::new(header());
     let express = u64::from(add_integrated_express(&mut space).unwrap());
     let mut config = config();
@@ -246,7 +246,7 @@ fn layouts_that_collide_are_refused() {
 }
 
 #[test]
-fn a_state_comes_back_and_a_forged_one_does_not() {
+fn restore_resumes_and_rejects_forged_state() {
     let mut machine = Machine::new();
     machine.write(0x120, &0x10_u32.to_le_bytes());
     machine.write(0x124, &0x10_0000_0000_u64.to_le_bytes());

@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn switches_are_told_with_what_ran_then() {
+    fn forced_switch_is_paired_with_next() {
         let switch = |processor, ticks, is_forced| Switch {
             processor,
             ticks,

@@ -209,7 +209,7 @@ mod tests {
 
     /// Compared with a list that has an owner for each of the smallest blocks.
     #[test]
-    fn blocks_are_disjoint_aligned_and_grow_together_again() {
+    fn blocks_are_disjoint_aligned_and_coalesce() {
         const UNIT: usize = 1 << SMALLEST;
         const COUNT: usize = 4096;
         let layout = Layout::from_size_align(COUNT * UNIT, COUNT * UNIT).unwrap();

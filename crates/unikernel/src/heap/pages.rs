@@ -126,7 +126,7 @@ mod tests {
 
     /// Compared with a list that has an owner for each page.
     #[test]
-    fn pieces_are_disjoint_and_grow_together_again() {
+    fn allocations_are_disjoint_and_coalesce() {
         const COUNT: usize = 64;
         let layout = Layout::from_size_align(COUNT * PAGE, 16 * PAGE).unwrap();
         // SAFETY: the layout has a size.

@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn archives_follow_each_other_and_may_be_damaged() {
+    fn concatenated_and_damaged_archives_are_handled() {
         let mut archive = Vec::new();
         for name in ["./etc/a", ".b"] {
             add(&mut archive, name, b"12345");

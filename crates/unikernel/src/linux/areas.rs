@@ -120,7 +120,7 @@ mod tests {
 
     /// Compared with an array that holds the contents of each address.
     #[test]
-    fn areas_are_what_was_last_put_there() {
+    fn areas_match_array_model() {
         const SIZE: usize = 64;
         let mut areas = Areas::new();
         let mut bytes = [None; SIZE];

@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_has_two_halves() {
+    fn aml_address_package_is_parsed() {
         let read = |address: &[u8]| address_in(&table(address));
         assert_eq!(
             read(&[0x12, 8, 2, 0x0c, 0, 0xf0, 0x0e, 0, 0]),

@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn devices_are_named_as_for_linux() {
+    fn linux_device_syntax_is_parsed() {
         let mapped = |registers, input| Some(Mapped { registers, input });
         // Those of Firecracker and of QEMU.
         let found = named("virtio_mmio.device=4K@0xc0001000:5");
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_device_is_passed_over() {
+    fn non_device_arguments_are_skipped() {
         for option in [
             "virtio_mmio.device=4K@0x1000:5",
             "virtio_mmio.device=4K@0xfffffffc:5",

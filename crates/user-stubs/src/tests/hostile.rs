@@ -79,7 +79,7 @@ fn robbed(test: &mut Test) -> bool {
 }
 
 #[test]
-fn no_call_of_the_stubs_is_the_programs() {
+fn program_cannot_use_stub_syscall_sites() {
     let sites = sites();
     let all = [sites.told, sites.ordered, sites.returned];
     // At the instruction, and after it, as if the call had been made.
@@ -97,7 +97,7 @@ fn no_call_of_the_stubs_is_the_programs() {
 }
 
 #[test]
-fn a_program_cannot_end_a_trap_or_use_other_options() {
+fn program_cannot_disable_traps() {
     const ARCH_GET_FS: u64 = 0x1003;
     let enable = libc::PR_TSC_ENABLE as u64;
     for (call, option, value) in [
@@ -123,7 +123,7 @@ fn a_program_cannot_end_a_trap_or_use_other_options() {
 }
 
 #[test]
-fn a_mapping_of_ones_own_ends_the_process() {
+fn forged_mmap_kills_stub() {
     let Some(mut test) = thief() else {
         return;
     };
@@ -134,7 +134,7 @@ fn a_mapping_of_ones_own_ends_the_process() {
 }
 
 #[test]
-fn earlier_orders_cannot_be_repeated() {
+fn stub_commands_cannot_be_replayed() {
     let Some(mut test) = thief() else {
         return;
     };
@@ -170,7 +170,7 @@ fn earlier_orders_cannot_be_repeated() {
 }
 
 #[test]
-fn the_stubs_pages_stay_as_they_are() {
+fn stub_pages_are_immutable() {
     if Test::new(vandal()).is_none() {
         return;
     }
@@ -190,7 +190,7 @@ fn the_stubs_pages_stay_as_they_are() {
 }
 
 #[test]
-fn a_program_that_blocks_all_signals_is_ended_at_once() {
+fn program_blocking_signals_is_killed() {
     // Uses its own frame, with all signals blocked, for `rt_sigreturn`, and loops forever.
     let Some(mut test) = Test::new(deaf()) else {
         return;
@@ -221,7 +221,7 @@ fn feigned_stop(test: &mut Test) {
 }
 
 #[test]
-fn a_stop_that_is_only_told_is_none() {
+fn faked_stop_grants_no_access() {
     // It claims to have stopped, like the stub, and is thereby stopped.
     let Some(mut test) = thief() else {
         return;
@@ -255,7 +255,7 @@ fn no_program_runs_once_its_monitor_believes_it_stopped() {
 }
 
 #[test]
-fn registers_are_taken_from_their_own_place_only() {
+fn forged_signal_frame_is_rejected() {
     // It claims that its frame is elsewhere, and reports that it has stopped.
     let Some(mut test) = Test::new(forger()) else {
         return;

@@ -61,13 +61,13 @@ fn decode(message: &[u8], descriptors: usize) -> Result<Request, RequestError> {
 
 proptest! {
     #[test]
-    fn a_request_comes_back_as_it_was(request in requests(), id in any::<u16>()) {
+    fn request_round_trips(request in requests(), id in any::<u16>()) {
         let message = request.encode(id, true);
         prop_assert_eq!(decode(&message, 0), Ok(request));
     }
 
     #[test]
-    fn a_request_cut_short_is_refused(request in requests(), keep in any::<prop::sample::Index>()) {
+    fn truncated_request_is_rejected(request in requests(), keep in any::<prop::sample::Index>()) {
         let message = request.encode(1, true);
         let payload = &message[Header::LENGTH..];
         prop_assume!(!payload.is_empty());
@@ -80,7 +80,7 @@ proptest! {
 }
 
 #[test]
-fn numbers_are_where_the_protocol_has_them() {
+fn wire_layout_matches_protocol() {
     let map = Request::DmaMap(DmaMap {
         direction: Direction {
             read: true,
@@ -100,7 +100,7 @@ fn numbers_are_where_the_protocol_has_them() {
 }
 
 #[test]
-fn more_than_a_message_has_is_not_asked_for() {
+fn oversized_read_is_rejected() {
     let access = Access {
         region: 0,
         offset: 0,
@@ -114,7 +114,7 @@ fn more_than_a_message_has_is_not_asked_for() {
 }
 
 #[test]
-fn descriptors_come_with_what_needs_them() {
+fn fds_must_match_request() {
     let irqs = |flags, count| {
         Request::SetIrqs(SetIrqs {
             index: 0,
@@ -137,7 +137,7 @@ fn descriptors_come_with_what_needs_them() {
 }
 
 #[test]
-fn commands_that_are_not_served_are_named() {
+fn unsupported_commands_are_reported() {
     for command in [0, 6, 14, 15, 16, 17, 18, 19, u16::MAX] {
         let header = Header {
             id: 1,

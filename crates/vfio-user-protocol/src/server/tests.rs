@@ -54,7 +54,7 @@ fn map(address: u64) -> Request {
 }
 
 #[test]
-fn versions_come_first_and_once() {
+fn version_is_negotiated_first_and_once() {
     let mut server = Server::<u8>::new(device());
     let (error, answer) = ask(&mut server, &Request::DeviceInfo, &[]).unwrap_err();
     assert_eq!(error, SessionError::Order);
@@ -74,7 +74,7 @@ fn versions_come_first_and_once() {
 }
 
 #[test]
-fn a_client_of_an_older_version_is_answered_in_it() {
+fn older_client_version_is_accepted() {
     // As QEMU requires, which rejects a higher minor version and more than 16 descriptors.
     let mut server = Server::<u8>::new(device());
     let version = Request::Version(Version {
@@ -94,7 +94,7 @@ fn a_client_of_an_older_version_is_answered_in_it() {
 }
 
 #[test]
-fn an_interrupt_nobody_waits_for_any_more_is_asked_for_without_a_descriptor() {
+fn set_irqs_without_fd_disables_irq() {
     let irqs = Request::SetIrqs(SetIrqs {
         index: 0,
         start: 0,
@@ -183,7 +183,7 @@ fn memory_is_mapped_when_the_effect_has_succeeded() {
 }
 
 #[test]
-fn commands_that_want_no_answer_get_none() {
+fn no_reply_flag_is_honoured() {
     let mut server = greeted();
     for (request, right) in [(map(0x1000), true), (Request::Reset, false)] {
         let message = request.encode(1, false);
@@ -197,7 +197,7 @@ fn commands_that_want_no_answer_get_none() {
 }
 
 #[test]
-fn interrupts_are_kept_until_the_client_goes() {
+fn irqs_persist_until_disconnect() {
     let mut server = greeted();
     let irqs = Request::SetIrqs(SetIrqs {
         index: 0,

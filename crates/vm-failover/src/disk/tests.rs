@@ -26,7 +26,7 @@ fn send(from: &mut DiskCopy, to: &Path) -> Arriving {
 }
 
 #[test]
-fn a_copy_takes_its_place_when_it_is_whole_and_both_are_written_alike() {
+fn complete_copy_replaces_file_and_mirrors_writes() {
     let folder = tempfile::tempdir().unwrap();
     let [here, there] = ["here", "there"].map(|name| folder.path().join(name));
     std::fs::write(&there, "before").unwrap();
@@ -65,7 +65,7 @@ fn a_copy_that_differs_is_refused() {
 }
 
 #[test]
-fn what_the_host_refuses_is_not_told_to_the_guest() {
+fn host_errors_are_hidden_from_guest() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("disk");
     let mut disk = disk(&file, 80);
@@ -80,7 +80,7 @@ fn what_the_host_refuses_is_not_told_to_the_guest() {
 }
 
 #[test]
-fn files_in_use_and_folders_stay_as_they_are() {
+fn busy_files_and_directories_are_not_replaced() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("file");
     assert!(Arriving::new(folder.path(), 8).is_err());

@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_that_starts_again_is_not_heard() {
+    fn restarted_host_is_rejected() {
         let hello = |node, life, machine| Hello {
             node,
             life,

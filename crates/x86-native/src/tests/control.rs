@@ -20,7 +20,7 @@ fn sample() -> FxState {
 }
 
 #[test]
-fn power_on_and_fninit_are_those_of_the_manual() {
+fn reset_and_fninit_match_sdm() {
     let mut fx = FxState::power_on();
     assert_eq!(
         (fx.fcw(), fx.fsw(), fx.ftw(), fx.mxcsr()),
@@ -52,7 +52,7 @@ fn there_are_sixteen_xmm_registers() {
 
 /// SDM volume 1, figures 8-9 to 8-12.
 #[test]
-fn the_four_environments_have_their_layouts() {
+fn x87_environment_layouts_are_correct() {
     let dwords = |dwords: [u32; 7]| dwords.map(u32::to_le_bytes).concat();
     let words = |words: [u16; 7]| words.map(u16::to_le_bytes).concat();
     let protected_32 = [
@@ -149,7 +149,7 @@ fn reserved_mxcsr_bits_are_refused_without_a_change() {
 }
 
 #[test]
-fn pointers_in_an_image_have_the_width_of_the_code() {
+fn fxsave_pointer_width_follows_mode() {
     let mut unit = NativeUnit::new().unwrap();
     let mut io = NativeIo::new();
     let (fip, fdp) = (0x1023_0001_2345u64, 0x102b_000a_bcdeu64);

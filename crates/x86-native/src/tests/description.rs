@@ -34,7 +34,7 @@ fn every_instruction_of_the_families_prepares() {
 }
 
 #[test]
-fn what_is_said_without_the_decoders_table_is_what_it_has() {
+fn descriptions_match_decoder_tables() {
     use iced_x86::OpCodeOperandKind as Kind;
     for bytes in encodings() {
         let instruction = decode(&bytes, 64);

@@ -8,7 +8,7 @@ use iced_x86::code_asm::{CodeAssembler, mm0, mm1, st0, st1, xmm0, xmm1, xmm2};
 use iced_x86::{Decoder, DecoderOptions, IcedError, Instruction};
 
 #[test]
-fn control_words_are_the_hosts_after_every_kind_of_stub() {
+fn stubs_restore_host_control_words() {
     let mut unit = NativeUnit::new().unwrap();
     let mut io = NativeIo::new();
     let mut fx = FxState::power_on();

@@ -12,7 +12,7 @@ use super::{DONE, Machine, doubles, low_double};
 use crate::{MXCSR_DEFAULT, NativeOutcome};
 
 #[test]
-fn registers_and_memory_reach_an_addition() {
+fn add_takes_register_and_memory_operands() {
     let mut m = Machine::new();
     m.fx.set_xmm(13, doubles(1.5, 2.5));
     m.fx.set_xmm(3, doubles(10.0, 20.0));
@@ -38,7 +38,7 @@ fn one_register_as_both_operands_is_read_twice() {
 }
 
 #[test]
-fn general_registers_go_in_and_out() {
+fn gpr_operands_are_passed_both_ways() {
     let mut m = Machine::new();
     let op = m.prepare(|a| a.movd(xmm2, r9d));
     assert_eq!(op.gpr_in, [Some(Register::R9D), None]);
@@ -52,7 +52,7 @@ fn general_registers_go_in_and_out() {
 }
 
 #[test]
-fn the_next_use_of_a_stub_has_its_own_registers() {
+fn reused_stub_rebinds_registers() {
     let mut m = Machine::new();
     m.prepare(|a| a.pextrw(esi, xmm2, 0));
     m.fx.set_xmm(9, 0x4321);
@@ -110,7 +110,7 @@ fn rounding_follows_the_mode() {
 }
 
 #[test]
-fn denormals_are_zeros_and_results_are_flushed_when_asked() {
+fn daz_and_ftz_are_honoured() {
     let mut m = Machine::new();
     let tiny = f64::MIN_POSITIVE / 4.0;
     let mut add = |mxcsr| {
@@ -183,7 +183,7 @@ fn an_exact_tiny_result_underflows_only_unmasked() {
 }
 
 #[test]
-fn operands_end_the_instruction_before_results_do() {
+fn pre_computation_exception_hides_post_computation() {
     let mut m = Machine::new();
     m.fx.set_xmm(1, doubles(1.0, f64::MAX));
     m.fx.set_xmm(2, doubles(0.0, f64::MIN_POSITIVE));
@@ -197,7 +197,7 @@ fn operands_end_the_instruction_before_results_do() {
 }
 
 #[test]
-fn masked_moves_give_their_bytes() {
+fn masked_moves_return_selected_bytes() {
     let mut m = Machine::new();
     let data = 0x0f0e_0d0c_0b0a_0908_0706_0504_0302_0100u128;
     m.fx.set_xmm(1, data);
@@ -222,7 +222,7 @@ type Build<'a> = &'a dyn Fn(&mut CodeAssembler) -> Result<(), IcedError>;
 
 proptest! {
     #[test]
-    fn scalar_arithmetic_is_that_of_f64(a in any::<u64>(), b in any::<u64>()) {
+    fn scalar_arithmetic_matches_f64(a in any::<u64>(), b in any::<u64>()) {
         let (x, y) = (f64::from_bits(a), f64::from_bits(b));
         let mut m = Machine::new();
         let cases: [(Build, f64); 5] = [

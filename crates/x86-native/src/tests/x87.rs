@@ -30,7 +30,7 @@ fn stored(m: &mut Machine) -> f64 {
 
 /// pi, log2(e) and ln(2) to 64 bits, rounded to nearest (SDM volume 1, 8.3.8 names the constants).
 #[test]
-fn constants_have_their_bits() {
+fn constants_are_bit_exact() {
     let mut m = Machine::new();
     m.run(|a| a.fldpi());
     m.run(|a| a.fldl2e());
@@ -87,7 +87,7 @@ fn an_unmasked_exception_waits_for_the_next_waiting_instruction() {
 }
 
 #[test]
-fn sse_does_not_wait() {
+fn sse_ignores_pending_x87_exception() {
     let mut m = Machine::new();
     m.fx.set_fsw(ZE);
     m.fx.set_fcw(FCW_DEFAULT & !ZE);
@@ -134,7 +134,7 @@ fn unmasking_a_set_flag_makes_it_pending() {
 }
 
 #[test]
-fn pointers_are_the_guests_own() {
+fn fip_and_fdp_hold_guest_addresses() {
     let mut m = Machine::new();
     m.io.fip = 0x1111;
     m.io.fdp = 0x2222;
@@ -192,7 +192,7 @@ fn mmx_aliases_the_physical_registers() {
 
 proptest! {
     #[test]
-    fn double_precision_is_that_of_f64(x in -1e100..1e100f64, y in -1e100..1e100f64) {
+    fn double_precision_matches_f64(x in -1e100..1e100f64, y in -1e100..1e100f64) {
         let mut m = Machine::new();
         // 53 bits of precision; none of these results is out of the range of a double.
         m.fx.set_fcw(FCW_DEFAULT & !0x300 | 0x200);
@@ -222,7 +222,7 @@ proptest! {
     }
 
     #[test]
-    fn the_summary_always_follows_from_flags_and_masks(fcw in any::<u16>(), fsw in any::<u16>()) {
+    fn error_summary_follows_flags_and_masks(fcw in any::<u16>(), fsw in any::<u16>()) {
         let mut m = Machine::new();
         m.fx.set_fsw(fsw);
         m.fx.set_fcw(fcw);

@@ -38,7 +38,7 @@ fn enable(board: &mut Board) {
 const STATUS: u64 = 0xe000_0014;
 
 #[test]
-fn virtual_functions_have_registers_while_they_are_on() {
+fn vf_registers_exist_only_while_enabled() {
     let ram = allocate_ram(1 << 20).unwrap();
     let mut board = board(&ram, 3).unwrap();
     assert_eq!(read(&mut board, register(0, 0x100)), 0x0001_0010);
@@ -60,7 +60,7 @@ fn virtual_functions_have_registers_while_they_are_on() {
 }
 
 #[test]
-fn a_board_goes_on_with_its_virtual_functions() {
+fn vf_state_survives_restore() {
     let ram = allocate_ram(1 << 20).unwrap();
     let mut saved = board(&ram, 3).unwrap();
     enable(&mut saved);
@@ -89,7 +89,7 @@ fn board_writes(board: &mut Board) {
 }
 
 #[test]
-fn adapters_that_cannot_be_shared_are_refused() {
+fn invalid_vf_count_is_rejected() {
     let ram = allocate_ram(1 << 20).unwrap();
     for functions in [0, 8] {
         let refused = board(&ram, functions).unwrap_err();

@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_is_found_behind_other_capabilities() {
+    fn msix_is_found_after_other_capabilities() {
         let msix = [0x11, 0, 3, 0x80, 4, 0x20, 0, 0, 4, 0x30, 0, 0];
         let bytes = with_list(&[(0x40, &[1, 0x50]), (0x50, &msix)]);
         let place = MsixLayout {
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_in_a_circle_or_past_the_end_has_an_end() {
+    fn malformed_capability_list_terminates() {
         let circle = with_list(&[(0x40, &[1, 0x44]), (0x44, &[1, 0x40])]);
         assert_eq!(find(&circle, MSI), None);
         let log = with_list(&[(0x40, &[1, 0xf8]), (0xf8, &[0x05, 0])]);
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_the_vendors_own_is_shown_as_far_as_it_is_there() {
+    fn vendor_capabilities_are_copied_if_in_bounds() {
         let bytes = with_list(&[
             (0x40, &[9, 0x50, 8, 1, 4, 0, 7, 7]),
             (0x50, &[1, 0xfc]),
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_apart_from_its_pending_bits_is_refused() {
+    fn msix_table_and_pba_must_share_bar() {
         let msix = [0x11, 0, 3, 0, 4, 0, 0, 0, 2, 0, 0, 0];
         MsixLayout::find(&with_list(&[(0x40, &msix)])).unwrap_err();
     }

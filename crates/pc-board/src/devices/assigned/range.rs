@@ -60,14 +60,14 @@ mod tests {
     }
 
     #[test]
-    fn a_mapping_of_everything_is_all_of_ram() {
+    fn mapping_is_clipped_to_ram() {
         let all = [(0x5000, 0, 0x3000), (0x15000, 0x10000, 0x1000)];
         assert_eq!(found(0, 1 << 46), all);
         assert_eq!(found(0x2000, 0x2000), [(0x5000, 0x2000, 0x1000)]);
     }
 
     #[test]
-    fn a_mapping_past_ram_is_nothing() {
+    fn mapping_outside_ram_is_empty() {
         assert_eq!(found(0x4000, 0x1000), []);
         assert_eq!(found(1 << 45, 0x1000), []);
     }

@@ -39,7 +39,7 @@ fn file(folder: &tempfile::TempDir) -> impl Fn(Access) -> AtaDisk {
 }
 
 #[test]
-fn disks_are_saved_as_release_0_2_did() {
+fn saved_state_matches_released_format() {
     let folder = tempfile::tempdir().unwrap();
     let over_a_file = file(&folder);
     let in_memory = || AtaDisk::from(vec![7; 2 * SECTOR + 100]);

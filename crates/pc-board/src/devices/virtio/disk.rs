@@ -102,7 +102,7 @@ mod tests {
     use crate::devices::VirtioFunction;
 
     #[test]
-    fn what_is_written_in_place_is_no_part_of_the_state() {
+    fn in_place_writes_are_not_saved() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("disk");
         std::fs::write(&path, [7; 4096]).unwrap();
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_in_memory_move_with_the_machine() {
+    fn overlay_writes_survive_restore() {
         let image = || MovableImage::new(DiskImage::from(vec![7; 8192]));
         let (here, there) = (image(), image());
         here.with(|image| image.write(3, &[1; 512])).unwrap();

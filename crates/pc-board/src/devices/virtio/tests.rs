@@ -66,7 +66,7 @@ fn config(board: &mut Board, register: u8) -> [u8; 4] {
 }
 
 #[test]
-fn each_access_asks_a_device_for_work_once() {
+fn each_access_polls_device_once() {
     let ram = allocate_ram(1 << 20).unwrap();
     let mut board = Board::new(BoardConfig::new(1 << 20, Box::new(io::sink())));
     let asked = Rc::new(Cell::new(0));

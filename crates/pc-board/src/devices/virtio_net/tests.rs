@@ -148,7 +148,7 @@ fn enable_messages(function: &mut ConfigSpace) {
 }
 
 #[test]
-fn each_queue_sends_the_message_of_its_vector() {
+fn queue_uses_its_msix_vector() {
     let (mut device, mut function) = device_and_function();
     enable_messages(&mut function);
     set(&mut device, 0x16, TRANSMIT.into(), 2);
@@ -168,7 +168,7 @@ fn each_queue_sends_the_message_of_its_vector() {
 }
 
 #[test]
-fn a_masked_message_waits() {
+fn masked_msix_stays_pending() {
     let (mut device, mut function) = device_and_function();
     enable_messages(&mut function);
     set(&mut device, 0x16, TRANSMIT.into(), 2);
@@ -195,7 +195,7 @@ fn a_vector_that_does_not_exist_reads_back_as_none() {
 }
 
 #[test]
-fn a_running_queue_has_no_registers() {
+fn enabled_queue_ignores_register_writes() {
     let mut device = device();
     start(&mut device, NetFeatures::VERSION_1);
     let before = *device.transport.registers.queue(TRANSMIT).unwrap().config();
@@ -235,7 +235,7 @@ fn features_that_are_not_offered_are_not_ok() {
 }
 
 #[test]
-fn rings_outside_memory_ask_for_a_reset() {
+fn invalid_ring_address_sets_needs_reset() {
     let (mut device, function) = device_and_function();
     set(&mut device, 0x16, TRANSMIT.into(), 2);
     set(&mut device, 0x20, 0xfeb0_0000, 4);
@@ -249,7 +249,7 @@ fn rings_outside_memory_ask_for_a_reset() {
 
 /// Random register accesses, mixed with received frames.
 #[test]
-fn registers_survive_a_driver_that_writes_anything() {
+fn registers_survive_random_accesses() {
     let mut device = device();
     let mut random = 0x9e37_79b9_7f4a_7c15_u64;
     let mut next = |bound: u64| seeded_rng::xorshift64(&mut random) % bound;
@@ -378,7 +378,7 @@ mod with_iommu {
     }
 
     #[test]
-    fn rings_are_where_the_unit_says_at_each_access() {
+    fn rings_are_translated_on_each_access() {
         let mut machine = Machine::new();
         let [old, new] = [0x1_0000, 0x2_0000];
         machine.map_rings(old);
@@ -409,7 +409,7 @@ mod with_iommu {
     }
 
     #[test]
-    fn a_driver_that_passes_the_unit_by_is_refused() {
+    fn iommu_requires_access_platform() {
         let mut machine = Machine::new();
         let device = &mut machine.device;
         set(device, 0x14, 3, 1);
@@ -434,7 +434,7 @@ fn capability(function: &ConfigSpace, kind: u8) -> u16 {
 }
 
 #[test]
-fn configuration_space_has_a_window_to_the_registers() {
+fn pci_cfg_capability_reaches_registers() {
     let (mut device, mut function) = device_and_function();
     let window = capability(&function, 5);
     let data = window + 16;

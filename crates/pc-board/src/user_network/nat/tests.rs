@@ -44,7 +44,7 @@ fn read_to_end(guest: &mut Guest<Nat>, id: ConnectionId) -> (Vec<u8>, FromGuest)
 }
 
 #[test]
-fn bytes_pass_both_ways_and_each_end_by_itself() {
+fn tcp_relays_both_ways_with_half_close() {
     let mut guest = guest();
     let handle = guest.connect_to(OUTSIDE, 80, 50_000);
     let (id, to) = asked(&mut guest);
@@ -82,7 +82,7 @@ fn bytes_pass_both_ways_and_each_end_by_itself() {
 }
 
 #[test]
-fn a_guest_hears_of_refusals_and_others_of_its_resets() {
+fn resets_propagate_both_ways() {
     let mut guest = guest();
     let handle = guest.connect_to(OUTSIDE, 81, 50_000);
     let (id, _) = asked(&mut guest);
@@ -128,7 +128,7 @@ fn ports_of_the_guest_can_be_reached() {
 }
 
 #[test]
-fn one_of_many_connections_is_named_when_it_has_something() {
+fn changed_reports_active_connection() {
     let mut guest = guest();
     let mut all = Vec::new();
     for port in 0..300 {
@@ -153,7 +153,7 @@ fn one_of_many_connections_is_named_when_it_has_something() {
 }
 
 #[test]
-fn datagrams_come_from_whom_they_are() {
+fn udp_reply_keeps_source_address() {
     let mut guest = guest();
     let handle = guest.add(udp_socket(4000));
     let to = (IpAddress::Ipv4(OUTSIDE), 53);

@@ -83,7 +83,7 @@ fn asked_by_guest(request: &DhcpRepr<'_>) -> Option<(DhcpMessageType, Ipv4Addres
 }
 
 #[test]
-fn a_lease_is_renewed_where_the_guest_is() {
+fn renewal_ack_is_unicast() {
     let renewal = |client_ip| DhcpRepr {
         client_ip,
         ..dhcp(DhcpMessageType::Request)
@@ -96,7 +96,7 @@ fn a_lease_is_renewed_where_the_guest_is() {
 }
 
 #[test]
-fn another_address_is_refused_and_another_server_is_left_alone() {
+fn wrong_address_gets_nak_and_other_server_is_ignored() {
     let asked = |requested: [u8; 4], server: Option<Ipv4Address>| {
         asked_by_guest(&DhcpRepr {
             requested_ip: Some(requested.into()),
@@ -115,7 +115,7 @@ fn another_address_is_refused_and_another_server_is_left_alone() {
 }
 
 #[test]
-fn who_has_an_address_is_told_the_rest() {
+fn inform_is_acknowledged_without_lease() {
     let informed = asked_by_guest(&DhcpRepr {
         client_ip: GUEST,
         ..dhcp(DhcpMessageType::Inform)

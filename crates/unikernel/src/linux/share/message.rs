@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_is_read_as_it_was_written() {
+    fn message_round_trips() {
         let message = Message::new(100).u16(1).u32(2).u64(3);
         let (kind, bytes) = message.string(b"name").data(&[7; 300]).finish().unwrap();
         assert_eq!((kind, bytes.len()), (100, 7 + 14 + 6 + 304));
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn lengths_that_lead_out_of_a_message_are_refused() {
+    fn out_of_bounds_lengths_are_rejected() {
         assert_eq!(Fields(&[4, 0, 1, 2, 3]).string(), Err(Errno::EIO));
         assert_eq!(Fields(&[255; 8]).data(), Err(Errno::EIO));
         assert!(Fields(&[0x80; 12]).qid().is_err());

@@ -68,7 +68,7 @@ fn sealed_files_are_mapped_and_others_are_read() {
 }
 
 #[test]
-fn a_file_that_is_cut_is_an_error_and_nothing_worse() {
+fn truncated_file_gives_error() {
     let (mut memory, _client) = memory();
     let unsealed = file(false);
     let kept = unsealed.try_clone().unwrap();
@@ -82,7 +82,7 @@ fn a_file_that_is_cut_is_an_error_and_nothing_worse() {
 }
 
 #[test]
-fn only_what_was_permitted_is_reached() {
+fn dma_permissions_are_enforced() {
     let (mut memory, _client) = memory();
     memory
         .map(region(0x10000, false), Some(file(true)))
@@ -106,7 +106,7 @@ fn only_what_was_permitted_is_reached() {
 }
 
 #[test]
-fn memory_without_a_file_is_asked_for() {
+fn memory_without_fd_uses_dma_messages() {
     let (mut memory, mut client) = memory();
     memory.map(region(0x1000, true), None).unwrap();
     let answering = thread::spawn(move || {

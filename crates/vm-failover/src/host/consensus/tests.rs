@@ -366,7 +366,7 @@ fn clients_of_any_cluster_see_one_counter() {
 }
 
 #[test]
-fn the_host_that_has_less_to_play_leads() {
+fn host_with_smaller_replay_backlog_leads() {
     for seed in 1..=50 {
         let mut world = World::new(seed);
         while world.leader().is_none() {
@@ -391,7 +391,7 @@ fn the_host_that_has_less_to_play_leads() {
 }
 
 #[test]
-fn a_host_leads_though_it_has_much_to_play_if_nobody_has_less() {
+fn host_leads_despite_backlog_if_none_is_smaller() {
     let mut world = World::new(1);
     while world.leader().is_none() {
         world.turn();
