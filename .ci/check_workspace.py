@@ -25,8 +25,8 @@ TESTED_BY_SHARDS = {
     "crates/rdd/src/objects.rs",
     "crates/rdd/tests/sources.rs",
     "examples/fraud/tests/kafka.rs",
-    "compressed_pages_are_shorter_and_the_same",
-    "object_stores_keep_the_same_promises",
+    "compressed_pages_round_trip",
+    "object_stores_satisfy_storage_contract",
 }
 
 
