@@ -27,14 +27,14 @@ mod name;
 #[cfg(feature = "object-store")]
 mod objects;
 mod options;
-mod overtaking;
 mod process;
+mod process_io;
 mod recovery;
 #[cfg(feature = "sim")]
 pub mod sim;
 mod state;
 mod storage;
-mod vocabulary;
+mod unaligned;
 mod wire;
 
 pub use coordinator::{Action, Coordinator, Event, Schedule};
@@ -51,10 +51,10 @@ pub use object_store;
 pub use objects::Objects;
 pub use options::{Options, Protocol};
 pub use process::{Edge, Process};
+pub use process_io::{Input, Output};
 pub use recovery::{PlanError, Recovered, Restore, Unusable, plan, recover};
 pub use state::{Keyed, StateError, Written, stable_hash};
 #[cfg(feature = "fjall")]
 pub use state::{KeyedTree, TreeError, TreeFiles, Trees};
 pub use storage::{MemoryStorage, Storage};
-pub use vocabulary::{Input, Output};
 pub use wire::{Channel, Marker, Place, SnapshotId, Time, Wire};

@@ -1,12 +1,12 @@
 //! Keyed state whose snapshots take a time that does not depend on the number of keys.
 
-#[cfg(feature = "fjall")]
-mod aside;
 mod batch;
 #[cfg(feature = "fjall")]
 mod changed;
 mod file;
 mod hash;
+#[cfg(feature = "fjall")]
+mod old_values;
 mod table;
 #[cfg(feature = "fjall")]
 mod tree;

@@ -2,12 +2,12 @@
 
 mod age;
 mod checked;
-mod log;
-mod notes;
-mod old;
 #[cfg(feature = "unpack")]
-mod packed;
+mod compressed;
+mod diagnostics;
+mod log;
 mod piped;
+mod rotated;
 
 use std::io;
 use std::path::Path;
@@ -16,7 +16,7 @@ use plain_lines::Format;
 
 use log::{Log, Until};
 
-pub use notes::LinesCut;
+pub use diagnostics::LinesCut;
 pub use piped::PipedLines;
 
 use crate::{Poll, Source, TaskError};
@@ -73,7 +73,7 @@ impl Lines {
     /// Fails if the folder of `old` does not contain its log.
     #[cfg(feature = "unpack")]
     pub fn follow_since(old: &Path) -> io::Result<Self> {
-        let lines = Self::follow(&old::log_of(old)?);
+        let lines = Self::follow(&rotated::log_of(old)?);
         Ok(Self {
             log: lines.log.since(old),
             ..lines

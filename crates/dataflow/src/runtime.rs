@@ -10,14 +10,12 @@ mod channel;
 mod connection;
 #[cfg(feature = "threads")]
 mod continuous;
-#[cfg(feature = "threads")]
-mod crew;
+#[cfg(feature = "processes")]
+mod control_link;
 #[cfg(feature = "threads")]
 mod driver;
 #[cfg(feature = "threads")]
 mod durable;
-#[cfg(feature = "processes")]
-mod line;
 #[cfg(feature = "micro-batch")]
 mod micro_batch;
 #[cfg(feature = "processes")]
@@ -29,14 +27,16 @@ mod replicated;
 #[cfg(feature = "threads")]
 mod restore;
 #[cfg(feature = "threads")]
+mod snapshot_writer;
+#[cfg(feature = "threads")]
 mod stage;
 #[cfg(feature = "threads")]
 mod steps;
 mod stopper;
 #[cfg(feature = "threads")]
-mod storekeeper;
-#[cfg(feature = "threads")]
 mod termination;
+#[cfg(feature = "threads")]
+mod thread_pool;
 #[cfg(feature = "threads")]
 mod worker;
 

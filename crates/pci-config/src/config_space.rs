@@ -61,7 +61,7 @@ pub struct ConfigSpaceState {
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(
     feature = "serde",
-    serde(try_from = "crate::whole::Whole", into = "crate::whole::Whole")
+    serde(try_from = "crate::snapshot::Whole", into = "crate::snapshot::Whole")
 )]
 pub struct ConfigSpace {
     pub(crate) bytes: Vec<u8>,

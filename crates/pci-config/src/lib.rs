@@ -14,9 +14,9 @@ mod msi;
 mod msix;
 mod registers;
 mod rom;
-mod sriov;
 #[cfg(feature = "serde")]
-mod whole;
+mod snapshot;
+mod sriov;
 
 pub use bar::{Bar, BarError, BarKind};
 pub use bridge::Bridge;

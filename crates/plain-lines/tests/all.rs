@@ -1,4 +1,4 @@
 //! All tests in one program, so that shared code is compiled once.
 
-mod packed;
-mod saved;
+mod compressed;
+mod encodings;

@@ -14,12 +14,12 @@ use std::sync::Arc;
 use machine::x86_dbt::StopReason;
 use machine::{DbtEngine, Machine, Progress, Stop};
 
+use crate::access_pairs::Access;
 use crate::bounds::{Bounds, Calls, is_object};
 use crate::finding::Finding;
 use crate::freed::{Freed, Sizes};
 use crate::instructions::Instructions;
 use crate::kernel::Kernel;
-use crate::meetings::Access;
 use data_races::Spot;
 use lockups::Busy;
 pub use sleeps::Sleep;

@@ -1,13 +1,13 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
+mod access_pairs;
 mod bounds;
 mod detectors;
 mod finding;
 mod freed;
 mod instructions;
 mod kernel;
-mod meetings;
 mod names;
 mod registers;
 mod report;

@@ -5,7 +5,7 @@ mod accesses;
 mod causes;
 mod delays;
 mod focus;
-mod holding;
+mod long_waits;
 mod results;
 mod shrinking;
 mod trials;
@@ -15,10 +15,10 @@ use std::sync::Arc;
 
 use machine::{Checkpoint, Machine, MachineStateError, Turns};
 
+use crate::access_pairs::{Meeting, Tried};
 use crate::detectors::{Detectors, Known, Looks, Ran, Sleep};
 use crate::finding::{Certainty, Fault, Finding};
 use crate::kernel::Kernel;
-use crate::meetings::{Meeting, Tried};
 use focus::{Focus, Preemption};
 pub use results::{Delay, Found, Next, Program, Shrunk};
 use trials::Trials;

@@ -6,6 +6,7 @@ extern crate alloc;
 #[cfg(any(feature = "model", feature = "sim", feature = "wal-files", test))]
 extern crate std;
 
+mod adaptive_timeout;
 mod archive;
 mod boot;
 mod election;
@@ -22,7 +23,6 @@ mod message;
 pub mod model;
 mod mutation;
 mod options;
-mod pace;
 mod progress;
 mod propose;
 mod raft;

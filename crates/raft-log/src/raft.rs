@@ -5,9 +5,9 @@ use alloc::collections::VecDeque;
 use alloc::vec::{self, Vec};
 use core::mem;
 
+use crate::adaptive_timeout::Pace;
 use crate::log::Log;
 use crate::mutation::broken;
-use crate::pace::Pace;
 use crate::rng::Rng;
 use crate::role::Role;
 use crate::snapshot::Incoming;

@@ -16,6 +16,7 @@ mod executor;
 mod heavy;
 mod job;
 mod lineage;
+mod lineage_graph;
 mod map_side;
 mod more_actions;
 mod narrow;
@@ -23,7 +24,6 @@ mod narrow;
 mod objects;
 mod pair;
 mod partitioner;
-mod picture;
 #[cfg(feature = "processes")]
 mod processes;
 mod rdd;

@@ -2,7 +2,7 @@
 //! workers, a thread only runs tasks while its job has that worker.
 
 mod driver;
-mod turns;
+mod job_selection;
 mod worker;
 
 use std::collections::HashMap;
@@ -20,7 +20,7 @@ use crate::job::{Job, JobError};
 use crate::scheduler::{Limits, Sharing, WorkerId};
 use crate::store::{BlockStore, Kept};
 use driver::Driver;
-use turns::{SharedPool, Turns};
+use job_selection::{SharedPool, Turns};
 use worker::Worker;
 
 /// Options of [`Threads`].

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use rustix::fs::{MemfdFlags, ftruncate, memfd_create};
 use vm_memory::{FileOffset, MmapRegion, VolatileMemory};
 
+use crate::commands::Call;
 use crate::context::Context;
 use crate::frame::{FRAME, Frame, VECTORS, own_flags};
 use crate::image::call;
 use crate::layout::{
     CALL, CONTROL_BYTES, HEADER, ORDERS, SHARED, SHARED_IN_CONTROL, STACK, WINDOW,
 };
-use crate::orders::Call;
 
 /// The memory for all communication with the stub. The stub cannot write to the first part.
 #[derive(Debug)]

@@ -5,8 +5,8 @@
 //! filters disagree, the host sends the signal.
 
 use crate::code::Sites;
+use crate::commands::ARCH_SET_CPUID;
 use crate::layout::{REACH, STOP, WINDOW};
-use crate::orders::ARCH_SET_CPUID;
 
 /// An instruction of the host's filters (`struct sock_filter`): code, jump offsets for true and
 /// false, and a value.

@@ -2,12 +2,12 @@
 //! as plain data.
 
 use crate::code;
+use crate::commands::{Call, trap_cpuid, trap_rdtsc};
 use crate::filter::{Instruction, filter, stops};
 use crate::layout::{
     CALL, CODE, CONTROL, DATA, FIRST_RAM, HEADER, IMAGE_END, ORDERS_END, PAGE, SCRIPT, SHARED,
     SHARED_END, SHARED_IN_CONTROL, SOCKET, STACK, STOPS, USER_END, WINDOW,
 };
-use crate::orders::{Call, trap_cpuid, trap_rdtsc};
 
 /// A system call of the script, with its required result, if any.
 struct Step {

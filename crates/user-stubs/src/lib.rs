@@ -5,6 +5,7 @@
 )]
 
 mod code;
+mod commands;
 mod context;
 mod control;
 mod error;
@@ -12,7 +13,6 @@ mod filter;
 mod frame;
 mod image;
 mod layout;
-mod orders;
 mod process;
 mod processor;
 mod stops;

@@ -9,12 +9,12 @@ use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 
 use crate::StubError;
+use crate::commands::{Order, is_free, trap_cpuid, trap_rdtsc};
 use crate::context::{Context, Exit, Rights, Selectors};
 use crate::control::Control;
 use crate::frame::{Frame, has_avx512_state, selectors};
 use crate::image::image;
 use crate::layout::{IMAGE_END, OBEYED, ORDERS_MAX, PAGE, REACH, REFUSED, WINDOW};
-use crate::orders::{Order, is_free, trap_cpuid, trap_rdtsc};
 use crate::process::{Process, hides_cpuid};
 use crate::stops::Stops;
 

@@ -6,9 +6,9 @@ use std::ops::RangeInclusive;
 use virtqueue::Chain;
 use virtqueue::vm_memory::GuestMemory;
 
+use crate::cursor::Pointer;
 use crate::edid;
-use crate::picture::{Area, Picture};
-use crate::pointer::Pointer;
+use crate::pixels::{Area, Picture};
 use crate::request::*;
 use crate::resource::{ENTRIES_MAX, MEMORY_MAX, RESOURCES_MAX, Resource};
 

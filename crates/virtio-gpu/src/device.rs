@@ -6,9 +6,9 @@ use virtqueue::vm_memory::GuestMemory;
 use virtqueue::{DeviceQueue, Negotiated, Notify, QueueError, QueueServer, Ring};
 
 use crate::card::{Card, SIDES};
+use crate::cursor::Pointer;
 use crate::features::GpuFeatures;
-use crate::picture::{Area, Picture};
-use crate::pointer::Pointer;
+use crate::pixels::{Area, Picture};
 use crate::request::Request;
 
 /// A graphics card with one monitor, without a transport or a window: queues and memory are passed

@@ -1,6 +1,6 @@
 //! Pixels and their colours.
 
-use crate::pointer::Pointer;
+use crate::cursor::Pointer;
 use crate::resource::Resource;
 
 /// A rectangle of a screen or a resource.

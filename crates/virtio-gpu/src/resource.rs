@@ -3,7 +3,7 @@
 use virtqueue::Chain;
 use virtqueue::vm_memory::{Bytes, GuestAddress, GuestMemory};
 
-use crate::picture::{Area, Format};
+use crate::pixels::{Area, Format};
 use crate::request::{Refusal, Request};
 
 /// Maximum number of resources.

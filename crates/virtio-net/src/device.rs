@@ -3,10 +3,10 @@
 use virtqueue::vm_memory::GuestMemory;
 use virtqueue::{Chain, DeviceQueue, Negotiated, Notify, QueueError, Ring};
 
+use crate::coalesce::Joiner;
 use crate::control::{Ack, Filter};
 use crate::features::NetFeatures;
 use crate::flows::Flows;
-use crate::large::Joiner;
 use crate::pair::Pair;
 
 /// A network device without a transport: the queues are passed to each call.

@@ -2,12 +2,12 @@
 #![forbid(unsafe_code)]
 
 mod checksum;
+mod coalesce;
 mod control;
 mod device;
 mod features;
 mod flows;
 mod header;
-mod large;
 mod offload;
 mod pair;
 mod receive;
@@ -15,10 +15,10 @@ mod state;
 mod transmit;
 mod virtio;
 
+pub use coalesce::{Joined, Joiner, Offload};
 pub use control::{Ack, Filter};
 pub use device::{NetCounters, PACKET_MAX, VirtioNet};
 pub use features::NetFeatures;
-pub use large::{Joined, Joiner, Offload};
 pub use receive::RxOutcome;
 pub use state::{HeldChains, InvalidPairs, InvalidState, NetState, PairState, PairsState};
 pub use virtio::Cable;

@@ -4,10 +4,10 @@ use virtqueue::vm_memory::GuestMemory;
 use virtqueue::{Chain, DeviceQueue, Fault, Notify, Pending, QueueError, Ring, UsedError};
 
 use crate::checksum::is_sound;
+use crate::coalesce::Offload;
 use crate::device::{PACKET_MAX, VirtioNet};
 use crate::features::NetFeatures;
 use crate::header::{Header, LENGTH};
-use crate::large::Offload;
 use crate::offload::fill_checksum;
 
 /// The result of delivering a frame.

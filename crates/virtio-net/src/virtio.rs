@@ -5,9 +5,9 @@ use std::collections::VecDeque;
 use virtqueue::vm_memory::GuestMemory;
 use virtqueue::{DeviceQueue, Identity, Notify, QueueError, Ring, Serve, VirtioDevice};
 
+use crate::coalesce::Offload;
 use crate::device::VirtioNet;
 use crate::features::NetFeatures;
-use crate::large::Offload;
 use crate::receive::RxOutcome;
 
 /// The network that the device is connected to. Frames have no frame check sequence.

@@ -1,8 +1,8 @@
 //! All tests in one program, so that shared code is compiled once.
 
-mod cable;
+mod backend;
+mod coalesce;
 mod common;
 mod device;
-mod large;
 mod pairs;
 mod saving;

@@ -3,7 +3,7 @@
 
 mod capabilities;
 mod common;
-mod sharing;
+mod sriov;
 mod state;
 mod transport;
 

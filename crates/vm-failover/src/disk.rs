@@ -1,6 +1,6 @@
 //! The guest's disk: each host has a copy, and both guests write the same data to theirs.
 
-mod first;
+mod original;
 
 use std::fs::File;
 use std::hash::{Hash, Hasher};
@@ -21,7 +21,7 @@ use twox_hash::XxHash3_64;
 use virtio_blk::{BlkConfig, BlkState, VirtioBlk};
 
 use crate::memory::{self, Paged, Pages};
-use first::FirstContent;
+use original::FirstContent;
 
 /// A host's copy of the disk. Clones share the same copy: one belongs to the guest, one to the
 /// thread that sends the disk to a new backup.

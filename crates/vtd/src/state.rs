@@ -2,7 +2,7 @@
 
 use crate::capabilities::{Capabilities, Features};
 use crate::event::{EVENTS_MAX, Event};
-use crate::file::RegisterFile;
+use crate::register_file::RegisterFile;
 use crate::registers::IRTA_EIME;
 use crate::unit::{MESSAGES_MAX, Unit};
 

@@ -10,10 +10,10 @@ use crate::context_cache::ContextCache;
 use crate::event::{EVENTS_MAX, Event, Message};
 use crate::fault::Fault;
 use crate::fault_log::{FaultLog, Recorded};
-use crate::file::{CCMD_HIGH, IOTLB_HIGH, RegisterFile};
 use crate::ids::u32_at;
 use crate::interrupt_cache::InterruptCache;
 use crate::iotlb::{Iotlb, IotlbCounters};
+use crate::register_file::{CCMD_HIGH, IOTLB_HIGH, RegisterFile};
 use crate::registers::*;
 
 /// Counters of a unit since its creation.

@@ -16,10 +16,10 @@ use fjall::{Database, Keyspace, KeyspaceCreateOptions, UserKey};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::aside::Asides;
 use super::changed::Changed;
 use super::file::{StateError, put, read};
 use super::hash::stable_hash;
+use super::old_values::Asides;
 use super::tree_files::TreeFiles;
 use super::view::{Search, View};
 use crate::KeyGroups;

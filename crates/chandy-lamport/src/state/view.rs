@@ -8,7 +8,7 @@ use core::ops::Bound;
 use fjall::{AbstractTree, Keyspace, UserKey, UserValue};
 use lsm_tree::Tree;
 
-use super::aside::Aside;
+use super::old_values::Aside;
 use super::tree::{TreeError, Trees, dated};
 
 /// The contents of a tree in memory and on disk at one time, and no other data.

@@ -23,7 +23,7 @@ enum From {
     File(File),
     /// The unpacked bytes, and the metadata of the packed file.
     #[cfg(feature = "unpack")]
-    Packed(Box<super::packed::Packed>, Metadata),
+    Packed(Box<super::compressed::Packed>, Metadata),
 }
 
 impl Checked {
@@ -49,7 +49,7 @@ impl Checked {
         let file = File::open(path)?;
         let metadata = file.metadata()?;
         let length = length_before(position);
-        let (packed, before) = super::packed::Packed::open(file, position, length)?;
+        let (packed, before) = super::compressed::Packed::open(file, position, length)?;
         let same = before.len() == length && before.ends_with(last(seen));
         Ok(same.then(|| Self {
             path: path.into(),

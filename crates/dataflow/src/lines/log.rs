@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use plain_lines::Format;
 
 use super::checked::{Checked, last, remember};
-use super::notes::{LinesCut, Notes};
-use super::old::{Next, Old, beside, is_same, rotated, successor};
+use super::diagnostics::{LinesCut, Notes};
+use super::rotated::{Next, Old, beside, is_same, rotated, successor};
 use crate::TaskError;
 
 /// The point up to which a log is read.

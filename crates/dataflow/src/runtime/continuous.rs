@@ -11,10 +11,10 @@ use chandy_lamport::{
 
 use super::any_storage::AnyStorage;
 use super::channel::{Pipe, Ring};
-use super::crew::{Crew, Share};
 use super::driver::Driver;
 use super::restore::restored;
 use super::stopper::{Ended, Stopper};
+use super::thread_pool::{Crew, Share};
 use crate::operators::notes;
 use crate::persist::begun;
 use crate::recovery;

@@ -8,8 +8,8 @@ use chandy_lamport::{Event, Part, SnapshotId, Task as TaskId, Wire, frame};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::snapshot_writer::Done;
 use super::stopper::Ended;
-use super::storekeeper::Done;
 use super::termination::Counts;
 use super::worker::{News, Order};
 use crate::TaskError;

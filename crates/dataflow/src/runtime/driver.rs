@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use chandy_lamport::{Action, Coordinator, Event, SnapshotId};
 
 use super::continuous::{Continuous, Report};
-use super::crew::Crew;
+use super::snapshot_writer::{Chore, Done};
 use super::stopper::{Ended, Stopper};
-use super::storekeeper::{Chore, Done};
 use super::termination::Termination;
+use super::thread_pool::Crew;
 use super::worker::{News, Order};
 use crate::{Job, TaskError};
 

@@ -14,11 +14,11 @@ use super::any_storage::AnyStorage;
 use super::channel::Pipe;
 use super::connection::{Incoming, Outgoing};
 use super::continuous::{Continuous, Report};
-use super::crew::{Crew, Share};
+use super::control_link::{Hello, Line, Purpose, Said, Told};
 use super::driver::Driver;
-use super::line::{Hello, Line, Purpose, Said, Told};
+use super::snapshot_writer::Chore;
 use super::stopper::{Ended, Stopper};
-use super::storekeeper::Chore;
+use super::thread_pool::{Crew, Share};
 use super::worker::{News, Order};
 use crate::{Job, TaskError, recovery};
 

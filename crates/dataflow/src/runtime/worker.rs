@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use chandy_lamport::{SnapshotId, Task as TaskId};
 
 use super::channel::Pipe;
+use super::snapshot_writer::Done;
 use super::stopper::Ended;
-use super::storekeeper::Done;
 use super::termination::Counts;
 use crate::task::{Capture, Task, TaskEvent};
 use crate::{Job, TaskError, Time};

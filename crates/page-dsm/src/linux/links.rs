@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use rustix::net::sockopt;
 
 use super::frame::{self, Hello, Inbox};
-use super::lent::{self, Lent};
+use super::peer_memory::{self, Lent};
 use crate::ConfigError;
 
 /// The addresses of the nodes of a memory.
@@ -373,14 +373,14 @@ impl Stream {
     /// Sends these bytes, with the memory if possible.
     fn lend(&mut self, said: &[u8], memory: BorrowedFd<'_>) -> io::Result<()> {
         match self {
-            Self::Unix(stream) => lent::send(stream, said, memory),
+            Self::Unix(stream) => peer_memory::send(stream, said, memory),
             Self::Tcp(stream) => stream.write_all(said),
         }
     }
 
     fn borrow(&mut self, byte: &mut [u8]) -> io::Result<Option<Lent>> {
         match self {
-            Self::Unix(stream) => lent::receive(stream, byte),
+            Self::Unix(stream) => peer_memory::receive(stream, byte),
             Self::Tcp(stream) => stream.read_exact(byte).map(|()| None),
         }
     }

@@ -8,7 +8,7 @@ use rustix::io::Errno;
 use rustix::time::{ClockId, clock_gettime};
 use serde_bytes::ByteBuf;
 
-use super::lent::Lent;
+use super::peer_memory::Lent;
 use super::region::Shared;
 use super::statistics::{Moment, count};
 use super::view::PAGE_SIZE;

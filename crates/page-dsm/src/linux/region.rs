@@ -16,9 +16,9 @@ use rustix::io::Errno;
 use super::engine::Engine;
 use super::events::Events;
 use super::frame::Hello;
-use super::lent;
 use super::links::{self, JoinError};
 use super::options::{Faults, Loss, OnLoss, Options};
+use super::peer_memory;
 use super::service::{Command, Service};
 use super::signals::Served;
 use super::statistics::{Counters, Moment, Statistics};
@@ -178,7 +178,7 @@ impl Region {
         }
         let memory = shared.view.file();
         let mut links = links::connect(&options.peers, &hello, limit, options.patience, memory)?;
-        lent::keep(&mut links, faults)?;
+        peer_memory::keep(&mut links, faults)?;
         if let Some(Snapshots { folder, node, .. }) = &snapshots {
             let nodes = hello.sequential.nodes;
             let prepared = store::go_on_from(folder, hello.snapshot, *node, nodes);

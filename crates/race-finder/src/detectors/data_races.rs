@@ -5,9 +5,9 @@ use machine::DbtEngine;
 use machine::x86_dbt::{Cpu, WatchKind, WatchedAddress, Watchpoint};
 
 use super::{DEEP, Detectors};
+use crate::access_pairs::{Access, PROCESSORS};
 use crate::finding::{Certainty, Fault, Finding};
 use crate::instructions::{Instructions, was_atomic};
-use crate::meetings::{Access, PROCESSORS};
 use crate::registers::RSP;
 use crate::stack::Stack;
 

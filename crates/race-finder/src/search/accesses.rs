@@ -3,8 +3,8 @@
 use machine::{Machine, MachineStateError, Turns};
 
 use super::{Found, Plan, Program, Search};
+use crate::access_pairs::Meeting;
 use crate::detectors::Looks;
-use crate::meetings::Meeting;
 
 impl Search {
     /// Runs once to record the accesses by modules, and plans which pairs to test.

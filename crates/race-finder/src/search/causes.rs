@@ -3,9 +3,9 @@
 use machine::{Machine, MachineStateError};
 
 use super::{Found, Program, Search};
+use crate::access_pairs::Access;
 use crate::detectors::Looks;
 use crate::finding::Fault;
-use crate::meetings::Access;
 
 impl Search {
     /// Completes a finding with the write of another processor that the failing one has read last.

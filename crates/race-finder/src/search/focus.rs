@@ -5,8 +5,8 @@ use machine::{Machine, MachineStateError, Turns};
 
 use super::accesses::{AFTER, NOTED};
 use super::{Found, Plan, Program, Search};
+use crate::access_pairs::{Access, PROCESSORS};
 use crate::detectors::{Looks, Ran};
-use crate::meetings::{Access, PROCESSORS};
 
 /// A position in focus.
 #[derive(Clone, Debug)]

@@ -6,7 +6,7 @@
 use std::collections::{HashMap, HashSet};
 use std::ops::RangeInclusive;
 
-use crate::meetings::{Access, WORD};
+use crate::access_pairs::{Access, WORD};
 
 #[derive(Debug, Default)]
 pub(super) struct Trials {

@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use super::Bounds;
 use super::state::Packet;
-use crate::pace::Pace;
+use crate::adaptive_timeout::Pace;
 use crate::rng::Rng;
 use crate::role::Role;
 use crate::{

@@ -1,8 +1,8 @@
 //! The simulated world: events in order of time, servers, and faults.
 
 mod archive;
-mod emptied;
-mod mischief;
+mod disk_loss;
+mod faults;
 mod syncs;
 
 use alloc::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -22,7 +22,7 @@ use crate::{
     Action, Boot, Index, Membership, Message, NodeId, Options, Payload, Position, Raft, ReadMode,
     Standing, Ticket,
 };
-use emptied::Silent;
+use disk_loss::Silent;
 use syncs::Syncs;
 
 const CLIENTS: u64 = 4;

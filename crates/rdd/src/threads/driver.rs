@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, PoisonError};
 
-use super::turns::Turns;
+use super::job_selection::Turns;
 use super::{MapOutput, Threads};
 use crate::accumulator::Counts;
 use crate::block::Block;

@@ -103,7 +103,7 @@ fn program_cannot_disable_traps() {
     for (call, option, value) in [
         (
             libc::SYS_arch_prctl,
-            crate::orders::ARCH_SET_CPUID.into(),
+            crate::commands::ARCH_SET_CPUID.into(),
             1,
         ),
         (libc::SYS_arch_prctl, ARCH_GET_FS, DATA),

@@ -11,7 +11,7 @@ use super::attributes::{PERMISSIONS, hand_over, qid_kind};
 use super::fids::{Fid, Open, errno, link_of};
 use super::wire::{Fields, Put, Qid};
 use super::write_back::Opened;
-use super::{Folder, HEADER, lookup, repeatable};
+use super::{Folder, HEADER, deterministic, lookup};
 
 impl Folder {
     pub(super) fn lopen(
@@ -159,7 +159,7 @@ impl Folder {
         let (number, offset, count) = (fields.u32()?, fields.u64()?, fields.u32()?);
         let room = self.room(count);
         if self.is_repeatable {
-            return repeatable::list(self.fids.get(number)?.file()?, offset, room, reply);
+            return deterministic::list(self.fids.get(number)?.file()?, offset, room, reply);
         }
         let metadata = self.fids.get(number)?.path.metadata().map_err(errno)?;
         let (device, inode) = (metadata.dev(), metadata.ino());

@@ -1,15 +1,15 @@
 //! A server of 9P2000.L for a folder of the host.
 
 mod attributes;
-mod extended;
+mod deterministic;
 mod fids;
 mod files;
 mod names;
 mod owners;
-mod repeatable;
 mod state;
 mod wire;
 mod write_back;
+mod xattr;
 
 use std::fs::File;
 use std::io;
@@ -239,7 +239,7 @@ impl Folder {
     }
 
     fn clunk(&mut self, fields: &mut Fields<'_>) -> Result<(), Errno> {
-        extended::finish(self.remove_fid(fields.u32()?)?)
+        xattr::finish(self.remove_fid(fields.u32()?)?)
     }
 
     fn remove_fid(&mut self, number: u32) -> Result<Fid, Errno> {
@@ -265,7 +265,7 @@ impl Folder {
             kind,
             version: attributes::version(&metadata),
             path: match self.is_repeatable {
-                true => repeatable::inode(file)?,
+                true => deterministic::inode(file)?,
                 false => metadata.ino() ^ self.device_bits(metadata.dev()),
             },
         })
