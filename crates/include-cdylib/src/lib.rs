@@ -1,0 +1,32 @@
+#![doc = include_str!("../README.md")]
+#![forbid(unsafe_code)]
+
+use std::path::Path;
+
+use proc_macro::{Literal, TokenStream};
+
+/// Expands to the named crate's shared library, as an `Option<&'static [u8]>`.
+#[proc_macro]
+pub fn include_cdylib(crate_name: TokenStream) -> TokenStream {
+    let expansion = match library_path(&crate_name.to_string()) {
+        Some(path) => format!(
+            "Some(include_bytes!({}).as_slice())",
+            Literal::string(&path)
+        ),
+        None => "None::<&[u8]>".to_owned(),
+    };
+    expansion.parse().expect("the expansion is an expression")
+}
+
+/// A macro runs in the compiler's process, whose arguments include `--extern NAME=PATH.rlib`.
+fn library_path(crate_name: &str) -> Option<String> {
+    std::env::args_os().find_map(|argument| {
+        let rlib = argument
+            .to_str()?
+            .strip_prefix(crate_name)?
+            .strip_prefix('=')?;
+        let library = format!("{}.so", rlib.strip_suffix(".rlib")?);
+        let library = Path::new(&library).canonicalize().ok()?;
+        library.into_os_string().into_string().ok()
+    })
+}
