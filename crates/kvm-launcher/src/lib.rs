@@ -1,50 +1,32 @@
-//! Runs a VMM that asks for KVM where there is none: `softmetal-kvm qemu-system-x86_64 -accel kvm
-//! ...`.
+#![doc = include_str!("../README.md")]
+#![forbid(unsafe_code)]
+
+mod library;
 
 use std::ffi::{OsStr, OsString};
-use std::io::{self, Read, Write};
+use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::{env, fs};
 
-const USAGE: &str = "usage: softmetal-kvm [--] PROGRAM [ARGUMENT...]
+pub use library::library_path;
 
-Runs a program that needs /dev/kvm, such as qemu-system-x86_64 -accel kvm or
-firecracker, on a processor in software. Nothing else about the program changes.
-
-The guest is confined by that processor alone, inside the program's own process:
-run guests that you do not trust in a container.
-
-SOFT_KVM=host uses this host's own KVM, SOFT_KVM=soft never does. By default it is
-used where the processor has virtualization and /dev/kvm can be opened.
-
-SOFT_KVM_NATIVE=10 runs a guest's program natively after 10 ms of work (default: 2).
-SOFT_KVM_NATIVE=off translates all code.
-";
-const LIBRARY: &str = "libsoft_kvm.so";
-
-fn main() -> ExitCode {
-    let mut arguments = env::args_os().skip(1).peekable();
-    if arguments.next_if(|first| first == "--").is_none()
-        && arguments
-            .peek()
-            .is_some_and(|first| first == "--help" || first == "-h")
-    {
-        return print(USAGE);
-    }
-    let Some(program) = arguments.next() else {
-        return refuse(2, USAGE.trim_end());
-    };
-    let arguments: Vec<_> = arguments.collect();
-    if let Some(message) = invalid_setting().or_else(|| qemu_livelock(&program, &arguments)) {
-        return refuse(2, &format!("softmetal-kvm: {message}"));
-    }
-    match run(&program, &arguments) {
-        Ok(never) => match never {},
-        Err((code, message)) => refuse(code, &format!("softmetal-kvm: {message}")),
-    }
+/// Replaces this process with `program`. `embedded` is the caller's copy of the library, if any.
+///
+/// Returns only after printing an error, prefixed with `command`. The exit code is 2 for an invalid
+/// setting, 126 if the program cannot run, and 127 if it is not found.
+#[must_use]
+pub fn exec(
+    command: &str,
+    program: &OsStr,
+    arguments: &[OsString],
+    embedded: Option<&[u8]>,
+) -> ExitCode {
+    let Err((code, message)) = try_exec(program, arguments, embedded);
+    eprintln!("{command}: {message}");
+    ExitCode::from(code)
 }
 
 /// The library cannot refuse a setting, and would use the default.
@@ -91,30 +73,18 @@ fn qemu_livelock(program: &OsStr, arguments: &[OsString]) -> Option<String> {
     })
 }
 
-/// It is no error if the reader closes the pipe.
-fn print(text: &str) -> ExitCode {
-    match io::stdout().write_all(text.as_bytes()) {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => refuse(
-            1,
-            &format!("softmetal-kvm: cannot write the help text: {error}"),
-        ),
-        _ => ExitCode::SUCCESS,
+fn try_exec(
+    program: &OsStr,
+    arguments: &[OsString],
+    embedded: Option<&[u8]>,
+) -> Result<std::convert::Infallible, (u8, String)> {
+    if let Some(message) = invalid_setting().or_else(|| qemu_livelock(program, arguments)) {
+        return Err((2, message));
     }
-}
-
-fn refuse(code: u8, message: &str) -> ExitCode {
-    eprintln!("{message}");
-    ExitCode::from(code)
-}
-
-/// Becomes the program. Codes are those of shells: 127 if it is not found, 126 if it cannot run.
-fn run(program: &OsStr, arguments: &[OsString]) -> Result<std::convert::Infallible, (u8, String)> {
     let name = Path::new(program).display();
-    let path = find(program).ok_or_else(|| (127, format!("{name} is not found")))?;
-    let library = library().ok_or_else(|| {
-        let text = format!("{LIBRARY} is not beside this program: install the whole package");
-        (126, text)
-    })?;
+    let path = find_program(program).ok_or_else(|| (127, format!("{name} is not found")))?;
+    let library = library_path(embedded).map_err(|error| (126, error.to_string()))?;
+    log::debug!("preloading {}", library.display());
     if is_static(&path) {
         let text = format!(
             "{name} is linked statically, so no library can be preloaded: take a build for glibc, or build it with the crate soft-kvm"
@@ -135,8 +105,9 @@ fn run(program: &OsStr, arguments: &[OsString]) -> Result<std::convert::Infallib
     Err((126, format!("cannot run {name}: {error}")))
 }
 
-/// As a shell finds a program.
-fn find(program: &OsStr) -> Option<PathBuf> {
+/// Resolves a program name through `PATH`, as a shell does.
+#[must_use]
+pub fn find_program(program: &OsStr) -> Option<PathBuf> {
     if program.as_bytes().contains(&b'/') {
         return Some(program.into()).filter(|path: &PathBuf| path.exists());
     }
@@ -145,16 +116,9 @@ fn find(program: &OsStr) -> Option<PathBuf> {
     found.find(|path| path.is_file())
 }
 
-/// Beside this program, or where the package puts it.
-fn library() -> Option<PathBuf> {
-    let folder = env::current_exe().ok()?.canonicalize().ok()?;
-    let folder = folder.parent()?.to_owned();
-    let places = ["", "deps", "../lib/softmetal"].map(|place| folder.join(place).join(LIBRARY));
-    places.into_iter().find(|path| path.is_file())
-}
-
-/// Whether a program is an ELF file that names no loader.
-fn is_static(path: &Path) -> bool {
+/// Whether `path` is an ELF file without an interpreter, so that nothing can be preloaded into it.
+#[must_use]
+pub fn is_static(path: &Path) -> bool {
     const INTERPRETER: u32 = 3;
     const HEADER: usize = 56;
     /// Linkers put the headers first. Files that have them elsewhere count as not static.

@@ -25,3 +25,36 @@ fn invalid_settings_are_refused() {
         assert!(String::from_utf8_lossy(&output.stderr).contains(&format!("{name} cannot be")));
     }
 }
+
+#[test]
+#[ignore = "system test"]
+fn rejected_ioctl_is_logged_on_request() {
+    test_support::require!(program "perl");
+    let expected = "[DEBUG soft_kvm::requests] rejected system ioctl 0xae80 (KVM_RUN): errno 22\n";
+    for (filter, expected) in [("soft_kvm=debug", expected), ("", "")] {
+        let mut command = launcher();
+        command.env("RUST_LOG", filter).env("LC_ALL", "C");
+        command.args(["perl", "-e", "open(KVM, '/dev/kvm'); ioctl(KVM, 0xae80, 0)"]);
+        assert_eq!(
+            String::from_utf8_lossy(&command.output().unwrap().stderr),
+            expected
+        );
+    }
+}
+
+#[test]
+fn launcher_works_without_installed_library() {
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let launcher = dir.path().join("softmetal-kvm");
+    // A copy could be open for writing in another test's child, and so fail to execute.
+    std::fs::hard_link(env!("CARGO_BIN_EXE_softmetal-kvm"), &launcher).unwrap();
+    let mut command = Command::new(launcher);
+    command
+        .env("XDG_CACHE_HOME", dir.path())
+        .args(["cat", "/proc/self/maps"]);
+    let output = command.output().unwrap();
+    assert!(
+        String::from_utf8_lossy(&output.stdout).contains("/libsoft_kvm-"),
+        "{output:?}"
+    );
+}

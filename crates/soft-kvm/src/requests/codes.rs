@@ -20,81 +20,97 @@ const fn iowr<T>(number: u32) -> u32 {
     iow::<T>(number) | ior::<T>(number)
 }
 
-// System ioctls, on /dev/kvm.
-pub(crate) const GET_API_VERSION: u32 = io(0x00);
-pub(crate) const CREATE_VM: u32 = io(0x01);
-pub(crate) const GET_MSR_INDEX_LIST: u32 = iowr::<kvm_msr_list>(0x02);
-pub(crate) const CHECK_EXTENSION: u32 = io(0x03);
-pub(crate) const GET_VCPU_MMAP_SIZE: u32 = io(0x04);
-pub(crate) const GET_SUPPORTED_CPUID: u32 = iowr::<kvm_cpuid2>(0x05);
-pub(crate) const GET_EMULATED_CPUID: u32 = iowr::<kvm_cpuid2>(0x09);
-pub(crate) const GET_MSR_FEATURE_INDEX_LIST: u32 = iowr::<kvm_msr_list>(0x0a);
-pub(crate) const X86_GET_MCE_CAP_SUPPORTED: u32 = ior::<u64>(0x9d);
-pub(crate) const GET_SUPPORTED_HV_CPUID: u32 = iowr::<kvm_cpuid2>(0xc1);
+macro_rules! codes {
+    ($($name:ident = $code:expr;)*) => {
+        $(pub(crate) const $name: u32 = $code;)*
 
-// VM ioctls.
-pub(crate) const CREATE_VCPU: u32 = io(0x41);
-pub(crate) const GET_DIRTY_LOG: u32 = iow::<kvm_dirty_log>(0x42);
-pub(crate) const SET_NR_MMU_PAGES: u32 = io(0x44);
-pub(crate) const SET_USER_MEMORY_REGION: u32 = iow::<kvm_userspace_memory_region>(0x46);
-pub(crate) const SET_TSS_ADDR: u32 = io(0x47);
-pub(crate) const SET_IDENTITY_MAP_ADDR: u32 = iow::<u64>(0x48);
-pub(crate) const CREATE_IRQCHIP: u32 = io(0x60);
-pub(crate) const IRQ_LINE: u32 = iow::<kvm_irq_level>(0x61);
-pub(crate) const GET_IRQCHIP: u32 = iowr::<kvm_irqchip>(0x62);
-pub(crate) const SET_IRQCHIP: u32 = ior::<kvm_irqchip>(0x63);
-pub(crate) const IRQ_LINE_STATUS: u32 = iowr::<kvm_irq_level>(0x67);
-pub(crate) const REGISTER_COALESCED_MMIO: u32 = iow::<kvm_coalesced_mmio_zone>(0x67);
-pub(crate) const UNREGISTER_COALESCED_MMIO: u32 = iow::<kvm_coalesced_mmio_zone>(0x68);
-pub(crate) const SET_GSI_ROUTING: u32 = iow::<kvm_irq_routing>(0x6a);
-pub(crate) const REINJECT_CONTROL: u32 = io(0x71);
-pub(crate) const IRQFD: u32 = iow::<kvm_irqfd>(0x76);
-pub(crate) const CREATE_PIT2: u32 = iow::<kvm_pit_config>(0x77);
-pub(crate) const IOEVENTFD: u32 = iow::<kvm_ioeventfd>(0x79);
-pub(crate) const SET_CLOCK: u32 = iow::<kvm_clock_data>(0x7b);
-pub(crate) const GET_CLOCK: u32 = ior::<kvm_clock_data>(0x7c);
-pub(crate) const GET_PIT2: u32 = ior::<kvm_pit_state2>(0x9f);
-pub(crate) const SET_PIT2: u32 = iow::<kvm_pit_state2>(0xa0);
-pub(crate) const ENABLE_CAP: u32 = iow::<kvm_enable_cap>(0xa3);
-pub(crate) const SIGNAL_MSI: u32 = iow::<kvm_msi>(0xa5);
-pub(crate) const X86_SET_MSR_FILTER: u32 = iow::<kvm_msr_filter>(0xc6);
-pub(crate) const CREATE_DEVICE: u32 = iowr::<kvm_create_device>(0xe0);
+        /// The name of a request in `linux/kvm.h`.
+        pub(crate) fn name(code: u32) -> Option<&'static str> {
+            match code {
+                $($name => Some(concat!("KVM_", stringify!($name))),)*
+                _ => None,
+            }
+        }
+    };
+}
 
-// vCPU ioctls.
-pub(crate) const RUN: u32 = io(0x80);
-pub(crate) const GET_REGS: u32 = ior::<kvm_regs>(0x81);
-pub(crate) const SET_REGS: u32 = iow::<kvm_regs>(0x82);
-pub(crate) const GET_SREGS: u32 = ior::<kvm_sregs>(0x83);
-pub(crate) const SET_SREGS: u32 = iow::<kvm_sregs>(0x84);
-pub(crate) const TRANSLATE: u32 = iowr::<kvm_translation>(0x85);
-pub(crate) const INTERRUPT: u32 = iow::<kvm_interrupt>(0x86);
-pub(crate) const GET_MSRS: u32 = iowr::<kvm_msrs>(0x88);
-pub(crate) const SET_MSRS: u32 = iow::<kvm_msrs>(0x89);
-pub(crate) const SET_SIGNAL_MASK: u32 = iow::<kvm_signal_mask>(0x8b);
-pub(crate) const GET_FPU: u32 = ior::<kvm_fpu>(0x8c);
-pub(crate) const SET_FPU: u32 = iow::<kvm_fpu>(0x8d);
-pub(crate) const GET_LAPIC: u32 = ior::<kvm_lapic_state>(0x8e);
-pub(crate) const SET_LAPIC: u32 = iow::<kvm_lapic_state>(0x8f);
-pub(crate) const SET_CPUID2: u32 = iow::<kvm_cpuid2>(0x90);
-pub(crate) const GET_CPUID2: u32 = iowr::<kvm_cpuid2>(0x91);
-pub(crate) const TPR_ACCESS_REPORTING: u32 = iowr::<kvm_tpr_access_ctl>(0x92);
-pub(crate) const SET_VAPIC_ADDR: u32 = iow::<kvm_vapic_addr>(0x93);
-pub(crate) const GET_MP_STATE: u32 = ior::<kvm_mp_state>(0x98);
-pub(crate) const SET_MP_STATE: u32 = iow::<kvm_mp_state>(0x99);
-pub(crate) const NMI: u32 = io(0x9a);
-pub(crate) const SET_GUEST_DEBUG: u32 = iow::<kvm_guest_debug>(0x9b);
-pub(crate) const X86_SETUP_MCE: u32 = iow::<u64>(0x9c);
-pub(crate) const X86_SET_MCE: u32 = iow::<kvm_x86_mce>(0x9e);
-pub(crate) const GET_VCPU_EVENTS: u32 = ior::<kvm_vcpu_events>(0x9f);
-pub(crate) const SET_VCPU_EVENTS: u32 = iow::<kvm_vcpu_events>(0xa0);
-pub(crate) const GET_DEBUGREGS: u32 = ior::<kvm_debugregs>(0xa1);
-pub(crate) const SET_DEBUGREGS: u32 = iow::<kvm_debugregs>(0xa2);
-pub(crate) const SET_TSC_KHZ: u32 = io(0xa2);
-pub(crate) const GET_TSC_KHZ: u32 = io(0xa3);
-pub(crate) const GET_XSAVE: u32 = ior::<kvm_xsave>(0xa4);
-pub(crate) const SET_XSAVE: u32 = iow::<kvm_xsave>(0xa5);
-pub(crate) const GET_XCRS: u32 = ior::<kvm_xcrs>(0xa6);
-pub(crate) const SET_XCRS: u32 = iow::<kvm_xcrs>(0xa7);
-pub(crate) const KVMCLOCK_CTRL: u32 = io(0xad);
-pub(crate) const GET_NESTED_STATE: u32 = iowr::<kvm_nested_state>(0xbe);
-pub(crate) const SET_NESTED_STATE: u32 = iow::<kvm_nested_state>(0xbf);
+codes! {
+    // System ioctls, on /dev/kvm.
+    GET_API_VERSION = io(0x00);
+    CREATE_VM = io(0x01);
+    GET_MSR_INDEX_LIST = iowr::<kvm_msr_list>(0x02);
+    CHECK_EXTENSION = io(0x03);
+    GET_VCPU_MMAP_SIZE = io(0x04);
+    GET_SUPPORTED_CPUID = iowr::<kvm_cpuid2>(0x05);
+    GET_EMULATED_CPUID = iowr::<kvm_cpuid2>(0x09);
+    GET_MSR_FEATURE_INDEX_LIST = iowr::<kvm_msr_list>(0x0a);
+    X86_GET_MCE_CAP_SUPPORTED = ior::<u64>(0x9d);
+    GET_SUPPORTED_HV_CPUID = iowr::<kvm_cpuid2>(0xc1);
+
+    // VM ioctls.
+    CREATE_VCPU = io(0x41);
+    GET_DIRTY_LOG = iow::<kvm_dirty_log>(0x42);
+    SET_NR_MMU_PAGES = io(0x44);
+    SET_USER_MEMORY_REGION = iow::<kvm_userspace_memory_region>(0x46);
+    SET_TSS_ADDR = io(0x47);
+    SET_IDENTITY_MAP_ADDR = iow::<u64>(0x48);
+    CREATE_IRQCHIP = io(0x60);
+    IRQ_LINE = iow::<kvm_irq_level>(0x61);
+    GET_IRQCHIP = iowr::<kvm_irqchip>(0x62);
+    SET_IRQCHIP = ior::<kvm_irqchip>(0x63);
+    IRQ_LINE_STATUS = iowr::<kvm_irq_level>(0x67);
+    REGISTER_COALESCED_MMIO = iow::<kvm_coalesced_mmio_zone>(0x67);
+    UNREGISTER_COALESCED_MMIO = iow::<kvm_coalesced_mmio_zone>(0x68);
+    SET_GSI_ROUTING = iow::<kvm_irq_routing>(0x6a);
+    REINJECT_CONTROL = io(0x71);
+    IRQFD = iow::<kvm_irqfd>(0x76);
+    CREATE_PIT2 = iow::<kvm_pit_config>(0x77);
+    IOEVENTFD = iow::<kvm_ioeventfd>(0x79);
+    SET_CLOCK = iow::<kvm_clock_data>(0x7b);
+    GET_CLOCK = ior::<kvm_clock_data>(0x7c);
+    GET_PIT2 = ior::<kvm_pit_state2>(0x9f);
+    SET_PIT2 = iow::<kvm_pit_state2>(0xa0);
+    ENABLE_CAP = iow::<kvm_enable_cap>(0xa3);
+    SIGNAL_MSI = iow::<kvm_msi>(0xa5);
+    X86_SET_MSR_FILTER = iow::<kvm_msr_filter>(0xc6);
+    CREATE_DEVICE = iowr::<kvm_create_device>(0xe0);
+
+    // vCPU ioctls.
+    RUN = io(0x80);
+    GET_REGS = ior::<kvm_regs>(0x81);
+    SET_REGS = iow::<kvm_regs>(0x82);
+    GET_SREGS = ior::<kvm_sregs>(0x83);
+    SET_SREGS = iow::<kvm_sregs>(0x84);
+    TRANSLATE = iowr::<kvm_translation>(0x85);
+    INTERRUPT = iow::<kvm_interrupt>(0x86);
+    GET_MSRS = iowr::<kvm_msrs>(0x88);
+    SET_MSRS = iow::<kvm_msrs>(0x89);
+    SET_SIGNAL_MASK = iow::<kvm_signal_mask>(0x8b);
+    GET_FPU = ior::<kvm_fpu>(0x8c);
+    SET_FPU = iow::<kvm_fpu>(0x8d);
+    GET_LAPIC = ior::<kvm_lapic_state>(0x8e);
+    SET_LAPIC = iow::<kvm_lapic_state>(0x8f);
+    SET_CPUID2 = iow::<kvm_cpuid2>(0x90);
+    GET_CPUID2 = iowr::<kvm_cpuid2>(0x91);
+    TPR_ACCESS_REPORTING = iowr::<kvm_tpr_access_ctl>(0x92);
+    SET_VAPIC_ADDR = iow::<kvm_vapic_addr>(0x93);
+    GET_MP_STATE = ior::<kvm_mp_state>(0x98);
+    SET_MP_STATE = iow::<kvm_mp_state>(0x99);
+    NMI = io(0x9a);
+    SET_GUEST_DEBUG = iow::<kvm_guest_debug>(0x9b);
+    X86_SETUP_MCE = iow::<u64>(0x9c);
+    X86_SET_MCE = iow::<kvm_x86_mce>(0x9e);
+    GET_VCPU_EVENTS = ior::<kvm_vcpu_events>(0x9f);
+    SET_VCPU_EVENTS = iow::<kvm_vcpu_events>(0xa0);
+    GET_DEBUGREGS = ior::<kvm_debugregs>(0xa1);
+    SET_DEBUGREGS = iow::<kvm_debugregs>(0xa2);
+    SET_TSC_KHZ = io(0xa2);
+    GET_TSC_KHZ = io(0xa3);
+    GET_XSAVE = ior::<kvm_xsave>(0xa4);
+    SET_XSAVE = iow::<kvm_xsave>(0xa5);
+    GET_XCRS = ior::<kvm_xcrs>(0xa6);
+    SET_XCRS = iow::<kvm_xcrs>(0xa7);
+    KVMCLOCK_CTRL = io(0xad);
+    GET_NESTED_STATE = iowr::<kvm_nested_state>(0xbe);
+    SET_NESTED_STATE = iow::<kvm_nested_state>(0xbf);
+}

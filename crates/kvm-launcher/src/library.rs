@@ -1,0 +1,106 @@
+//! Finds `libsoft_kvm.so`, or extracts the embedded copy.
+
+use std::env;
+use std::fs::{self, DirBuilder};
+use std::hash::{DefaultHasher, Hasher};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{self, Path, PathBuf};
+
+use rustix::fs::{StatVfsMountFlags, statvfs};
+use rustix::process::geteuid;
+use tempfile::NamedTempFile;
+
+const LIBRARY: &str = "libsoft_kvm.so";
+const VARIABLE: &str = "SOFT_KVM_LIBRARY";
+
+/// Returns the path to put in `LD_PRELOAD`. Extracts `embedded` if no library is installed.
+///
+/// # Errors
+///
+/// If there is no library, or no directory to extract it to. The message includes a remedy.
+pub fn library_path(embedded: Option<&[u8]>) -> io::Result<PathBuf> {
+    match (from_environment()?.or_else(installed), embedded) {
+        (Some(path), _) if has_separator(&path) => extract(&fs::read(path)?),
+        (Some(path), _) => Ok(path),
+        (None, Some(bytes)) => extract(bytes),
+        (None, None) => Err(io::Error::other(format!(
+            "{LIBRARY} is not beside this program: install the whole package, or set {VARIABLE}"
+        ))),
+    }
+}
+
+fn from_environment() -> io::Result<Option<PathBuf>> {
+    let Some(path) = env::var_os(VARIABLE).filter(|path| !path.is_empty()) else {
+        return Ok(None);
+    };
+    if !Path::new(&path).is_file() {
+        return Err(io::Error::other(format!(
+            "{VARIABLE}={path:?} is not a file: set it to the path of {LIBRARY}, or unset it"
+        )));
+    }
+    path::absolute(path).map(Some)
+}
+
+fn installed() -> Option<PathBuf> {
+    let executable = env::current_exe().ok()?.canonicalize().ok()?;
+    let dir = executable.parent()?;
+    let candidates = ["", "deps", "../lib/softmetal"].map(|name| dir.join(name).join(LIBRARY));
+    candidates.into_iter().find(|path| path.is_file())
+}
+
+/// The dynamic loader splits `LD_PRELOAD` at spaces and colons, and has no way to escape them.
+fn has_separator(path: &Path) -> bool {
+    path.to_string_lossy().contains([' ', ':'])
+}
+
+fn extract(library: &[u8]) -> io::Result<PathBuf> {
+    let home = || Some(PathBuf::from(env::var_os("HOME")?).join(".cache"));
+    let cache = env::var_os("XDG_CACHE_HOME")
+        .map(PathBuf::from)
+        .or_else(home);
+    let temporary = env::temp_dir().join(format!("softmetal-lib-{}", geteuid().as_raw()));
+    let dirs = cache.map(|dir| dir.join("softmetal/lib")).into_iter();
+    let mut errors = Vec::new();
+    for dir in dirs.chain([temporary]) {
+        match create_private_dir(&dir).and_then(|()| write_once(&dir, library)) {
+            Ok(path) => return Ok(path),
+            Err(error) => errors.push(format!("{}: {error}", dir.display())),
+        }
+    }
+    Err(io::Error::other(format!(
+        "cannot extract {LIBRARY} ({}): set XDG_CACHE_HOME to another directory",
+        errors.join("; ")
+    )))
+}
+
+fn create_private_dir(dir: &Path) -> io::Result<()> {
+    if dir.is_relative() || has_separator(dir) {
+        return Err(io::Error::other(
+            "the path is relative, or contains a space or a colon",
+        ));
+    }
+    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    // Anyone who can write here can inject code into the VMM.
+    let metadata = fs::symlink_metadata(dir)?;
+    if !metadata.is_dir() || metadata.uid() != geteuid().as_raw() || metadata.mode() & 0o022 != 0 {
+        return Err(io::Error::other("other users can write there"));
+    }
+    if statvfs(dir)?.f_flag.contains(StatVfsMountFlags::NOEXEC) {
+        return Err(io::Error::other("it is mounted noexec"));
+    }
+    Ok(())
+}
+
+/// The hash keeps versions apart. Renaming keeps concurrent launchers from loading a partial file.
+fn write_once(dir: &Path, library: &[u8]) -> io::Result<PathBuf> {
+    let mut hasher = DefaultHasher::new();
+    hasher.write(library);
+    let path = dir.join(format!("libsoft_kvm-{:016x}.so", hasher.finish()));
+    if !fs::read(&path).is_ok_and(|existing| existing == library) {
+        let mut file = NamedTempFile::new_in(dir)?;
+        file.write_all(library)?;
+        file.persist(&path)?;
+    }
+    Ok(path)
+}

@@ -1,0 +1,55 @@
+//! The same as `softmetal kvm`: runs a VMM with this package's library preloaded.
+
+use std::env;
+use std::io::{self, Write};
+use std::process::ExitCode;
+
+const USAGE: &str = "usage: softmetal-kvm [--] PROGRAM [ARGUMENT...]
+
+Runs a program that needs /dev/kvm, such as qemu-system-x86_64 -accel kvm or
+firecracker, on a processor in software. Nothing else about the program changes.
+
+The guest is confined by that processor alone, inside the program's own process:
+run guests that you do not trust in a container.
+
+SOFT_KVM=host uses this host's own KVM, SOFT_KVM=soft never does. By default it is
+used where the processor has virtualization and /dev/kvm can be opened.
+
+SOFT_KVM_NATIVE=10 runs a guest's program natively after 10 ms of work (default: 2).
+SOFT_KVM_NATIVE=off translates all code.
+RUST_LOG=soft_kvm=debug logs each rejected ioctl.
+";
+
+fn main() -> ExitCode {
+    env_log::init();
+    let mut arguments = env::args_os().skip(1).peekable();
+    if arguments.next_if(|first| first == "--").is_none()
+        && arguments
+            .peek()
+            .is_some_and(|first| first == "--help" || first == "-h")
+    {
+        return print(USAGE);
+    }
+    let Some(program) = arguments.next() else {
+        return refuse(2, USAGE.trim_end());
+    };
+    let arguments: Vec<_> = arguments.collect();
+    let library = include_cdylib::include_cdylib!(soft_kvm);
+    kvm_launcher::exec("softmetal-kvm", &program, &arguments, library)
+}
+
+/// It is no error if the reader closes the pipe.
+fn print(text: &str) -> ExitCode {
+    match io::stdout().write_all(text.as_bytes()) {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => refuse(
+            1,
+            &format!("softmetal-kvm: cannot write the help text: {error}"),
+        ),
+        _ => ExitCode::SUCCESS,
+    }
+}
+
+fn refuse(code: u8, message: &str) -> ExitCode {
+    eprintln!("{message}");
+    ExitCode::from(code)
+}
