@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 
 /// The balloon between a machine and its monitors, which are on threads of their own.
 #[derive(Debug, Default)]
-pub(crate) struct Balloon(Mutex<Option<Known>>);
+pub struct Balloon(Mutex<Option<Known>>);
 
 #[derive(Clone, Debug, Default)]
 struct Known {
@@ -30,7 +30,7 @@ struct Known {
 
 impl Balloon {
     /// Tells monitors how things are. What one wants comes back: so many bytes in the balloon.
-    pub(crate) fn exchange(&self, board: &mut Board, memory: u64, can_ask: bool) -> Option<u64> {
+    pub fn exchange(&self, board: &mut Board, memory: u64, can_ask: bool) -> Option<u64> {
         let own = board.balloon()?;
         let mut known = self.known();
         let known = known.get_or_insert_default();
@@ -53,7 +53,7 @@ impl Balloon {
     }
 
     /// Wants the guest to have so many bytes of its memory. `None`: it has no balloon.
-    pub(super) fn set(&self, bytes: u64) -> Option<()> {
+    pub(crate) fn set(&self, bytes: u64) -> Option<()> {
         let mut known = self.known();
         let known = known.as_mut()?;
         known.wanted = Some(known.memory.saturating_sub(bytes));
@@ -61,21 +61,21 @@ impl Balloon {
     }
 
     /// Bytes of its memory that the guest has.
-    pub(super) fn actual(&self) -> Option<u64> {
+    pub(crate) fn actual(&self) -> Option<u64> {
         let known = self.known();
         let known = known.as_ref()?;
         Some(known.memory.saturating_sub(known.actual))
     }
 
     /// Has the guest's statistics come every so many seconds, or no more.
-    pub(super) fn poll(&self, seconds: u64) -> Option<()> {
+    pub(crate) fn poll(&self, seconds: u64) -> Option<()> {
         let every = (seconds > 0).then_some(Duration::from_secs(seconds));
         self.known().as_mut()?.every = every;
         Some(())
     }
 
     /// The guest's statistics by QEMU's names.
-    pub(super) fn statistics(&self) -> Option<Value> {
+    pub(crate) fn statistics(&self) -> Option<Value> {
         let known = self.known();
         let known = known.as_ref()?;
         let figure = |&(name, which): &(&str, Statistic)| {

@@ -21,8 +21,8 @@ use super::stream::{Address, Socket};
 
 /// Where the adapter's frames go.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Cable {
-    pub(super) socket: Socket,
+pub struct Cable {
+    pub(crate) socket: Socket,
     /// A client tries again after this time, if its peer is missing or has left.
     reconnect: Option<Duration>,
 }
@@ -39,7 +39,7 @@ struct Frames {
 type Peer = Arc<Mutex<Option<Arc<File>>>>;
 
 impl Cable {
-    pub(super) fn of_stream(pairs: &Pairs) -> Result<Self> {
+    pub(crate) fn of_stream(pairs: &Pairs) -> Result<Self> {
         let value = |name| pairs.get(name).with_context(|| format!("it needs {name}"));
         let address = match value("addr.type")? {
             "unix" if pairs.is_on("addr.abstract", false) => bail!("a socket needs a file here"),
@@ -69,7 +69,7 @@ impl Cable {
         })
     }
 
-    pub(super) fn of_socket(pairs: &Pairs) -> Result<Self> {
+    pub(crate) fn of_socket(pairs: &Pairs) -> Result<Self> {
         // Without a host QEMU listens everywhere; `hostfwd` does not do that here either.
         let tcp = |text: &str| match text.starts_with(':') {
             true => Address::Tcp(format!("127.0.0.1{text}")),
@@ -94,7 +94,7 @@ impl Cable {
     }
 
     /// Connects or listens; threads read and write the socket.
-    pub(crate) fn open(&self) -> Result<Box<dyn Wire>> {
+    pub fn open(&self) -> Result<Box<dyn Wire>, crate::Error> {
         let (sent, outgoing) = mpsc::sync_channel::<Vec<u8>>(QUEUE);
         let (incoming, received) = mpsc::sync_channel(QUEUE);
         let peer = Peer::default();

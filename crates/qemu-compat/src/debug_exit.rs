@@ -7,14 +7,14 @@ use super::pairs::Pairs;
 
 /// One such device (QEMU, `hw/misc/debugexit.c`).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct DebugExit {
+pub struct DebugExit {
     first: u16,
     count: u16,
     code: Option<u32>,
 }
 
 impl DebugExit {
-    pub(super) fn new(pairs: &Pairs) -> Result<Self> {
+    pub(crate) fn new(pairs: &Pairs) -> Result<Self> {
         let number = |name: &str, usual| match pairs.get(name) {
             Some(text) => {
                 number(text).with_context(|| format!("{name}={text}: no number of a port"))

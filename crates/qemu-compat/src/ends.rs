@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use linux_guests::output;
 use machine::virtio_console::Terminal;
 use rustix::net::Shutdown;
@@ -19,7 +19,7 @@ use super::stream::{Socket, Stream, To};
 
 /// A line's end: what the guest says is written there, and what comes from there is for the guest.
 #[derive(Debug)]
-pub(crate) struct End {
+pub struct End {
     output: Output,
     log: Option<File>,
     input: Input,
@@ -46,7 +46,7 @@ struct Writer {
 
 /// What comes for the guest.
 #[derive(Debug, Default)]
-pub(crate) struct Input {
+pub struct Input {
     pieces: Option<Receiver<Vec<u8>>>,
     peer: Arc<Peer>,
     typed: VecDeque<u8>,
@@ -68,10 +68,13 @@ struct Peer {
 
 impl End {
     /// Opens what `stream` names.
-    pub(crate) fn open(stream: &Stream) -> Result<Self> {
+    pub fn open(stream: &Stream) -> Result<Self, crate::Error> {
         let (output, input) = match &stream.to {
             To::Nowhere => (Output::Nowhere, Input::default()),
-            To::Standard => (Output::Standard, Input::from_file(standard_input()?)),
+            To::Standard => (
+                Output::Standard,
+                Input::from_file(standard_input().context("stdin")?),
+            ),
             To::File(path) => (Output::File(write_to(path)?), Input::default()),
             To::Pipe(path) => {
                 let (from, to) = pipe(path)?;
@@ -103,7 +106,7 @@ impl End {
     ///
     /// With what the host says, and how many bytes were written before. To a peer who has gone it
     /// is lost, as on any line.
-    pub(crate) fn put(&mut self, bytes: &[u8]) -> Result<(), (io::Error, usize)> {
+    pub fn put(&mut self, bytes: &[u8]) -> Result<(), (io::Error, usize)> {
         if let Some(log) = &self.log {
             output::write_all(log, bytes)?;
         }
@@ -160,7 +163,7 @@ impl Terminal for End {
 
 impl Input {
     /// What has come since the last time.
-    pub(crate) fn take(&mut self) -> Vec<u8> {
+    pub fn take(&mut self) -> Vec<u8> {
         self.fetch();
         self.typed.drain(..).collect()
     }

@@ -8,11 +8,11 @@ use pc_devices::I8042;
 
 /// Keys between monitors and their machine. There are none where nobody may press them.
 #[derive(Debug, Default)]
-pub(crate) struct Keys(Mutex<Option<VecDeque<Vec<u8>>>>);
+pub struct Keys(Mutex<Option<VecDeque<Vec<u8>>>>);
 
 impl Keys {
     /// Presses keys together, and lets them go.
-    pub(super) fn press(&self, names: &[&str]) -> Result<(), String> {
+    pub(crate) fn press(&self, names: &[&str]) -> Result<(), String> {
         let codes = names.iter().map(|name| {
             let code = scan_code(name);
             code.ok_or_else(|| format!("there is no key {name:?}"))
@@ -33,7 +33,7 @@ impl Keys {
 
     /// Types as much as the keyboard has room for. In a run that is written down or had again
     /// `can_type` is false: its log has no keys.
-    pub(crate) fn type_on(&self, board: &mut Board, can_type: bool) {
+    pub fn type_on(&self, board: &mut Board, can_type: bool) {
         if !can_type {
             return;
         }

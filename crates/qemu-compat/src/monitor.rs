@@ -33,7 +33,7 @@ struct Shared {
 
 /// Monitors of one machine.
 #[derive(Debug, Default)]
-pub(crate) struct Monitors {
+pub struct Monitors {
     shared: Arc<Shared>,
     files: Vec<SocketFile>,
 }
@@ -48,34 +48,34 @@ impl Monitors {
     }
 
     /// Somebody has told the machine to end.
-    pub(crate) fn has_quit(&self) -> bool {
+    pub fn has_quit(&self) -> bool {
         self.shared.has_quit.load(Ordering::Relaxed)
     }
 
     /// The guest's balloon, if it has one.
-    pub(crate) fn balloon(&self) -> &Balloon {
+    pub fn balloon(&self) -> &Balloon {
         &self.shared.balloon
     }
 
     /// Pictures of the guest's screen.
-    pub(crate) fn pictures(&self) -> &Pictures {
+    pub fn pictures(&self) -> &Pictures {
         &self.shared.pictures
     }
 
     /// Keys that somebody presses.
-    pub(crate) fn keys(&self) -> &Keys {
+    pub fn keys(&self) -> &Keys {
         &self.shared.keys
     }
 
     /// Listens at a socket for the machine protocol.
-    pub(crate) fn listen(&mut self, path: &Path) -> Result<()> {
+    pub fn listen(&mut self, path: &Path) -> Result<(), crate::Error> {
         let address = Address::Unix(path.to_path_buf());
         let to = To::Socket(Socket {
             address,
             listens: true,
             waits: false,
         });
-        self.add(Language::Qmp, &Stream::to(to))
+        Ok(self.add(Language::Qmp, &Stream::to(to))?)
     }
 
     fn add(&mut self, language: Language, stream: &Stream) -> Result<()> {
@@ -101,7 +101,7 @@ fn talk(language: Language, peer: File, shared: &Shared) {
 }
 
 /// Answers on the standard streams until somebody has it quit.
-pub(super) fn talk_alone() {
+pub fn talk_alone() {
     let shared = Shared::default();
     // Whoever went away wants no more answers.
     let _ = protocol(std::io::stdin().lock(), std::io::stdout(), &shared);
@@ -163,6 +163,9 @@ fn protocol(from: impl Read, mut to: impl Write, shared: &Shared) -> Result<()> 
                 error_of("CommandNotFound", &text)
             }
         };
+        if let Some(error) = answer.get("error") {
+            log::debug!("rejected QMP command {name:?}: {error}");
+        }
         if let Some(id) = request.get("id") {
             answer["id"] = id.clone();
         }

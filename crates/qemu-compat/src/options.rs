@@ -13,21 +13,23 @@ use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
+use linux_guests::size;
 use machine::disk_image::Access;
 
 use super::monitor::Language;
 use super::pairs::Pairs;
 use super::sandbox::Sandbox;
 use super::stream::{Stream, To};
-use super::{Folder, Front};
-use crate::args::DiskArg;
+use super::{Error, Folder, Machine};
+use crate::DiskArg;
 use crate::os_text;
 use drives::IdeDisk;
 use network::Network;
 
 /// What a command line comes to.
 #[derive(Debug)]
-pub(super) enum Answer {
+pub enum Answer {
+    /// Run this VM.
     Run(Box<Machine>),
     /// Somebody asks what this is.
     Say(String),
@@ -35,19 +37,6 @@ pub(super) enum Answer {
     Talk,
     /// `-machine none` runs nothing until it is killed; tools try options with it.
     Idle,
-}
-
-/// A machine in this program's own options, and what those do not have.
-#[derive(Debug, Default)]
-pub(super) struct Machine {
-    pub(super) arguments: Vec<OsString>,
-    pub(super) disks: Vec<DiskArg>,
-    pub(super) front: Front,
-    /// Neither a kernel nor a BIOS was named.
-    pub(super) needs_firmware: bool,
-    pub(super) sandbox: Option<Sandbox>,
-    /// What is otherwise than asked for.
-    pub(super) notes: Vec<String>,
 }
 
 /// What is put together only when all was read: an option may name what comes after it.
@@ -73,10 +62,6 @@ struct Parts {
     has_no_defaults: bool,
     /// The serial line and the monitor share the terminal.
     is_shared: bool,
-    has_kernel: bool,
-    bios: Option<OsString>,
-    has_command_line: bool,
-    has_memory: bool,
     keeps_disks: bool,
     wants_kvm: bool,
     /// The named processor has x86-64-v3.
@@ -84,11 +69,20 @@ struct Parts {
     has_no_machine: bool,
     /// The guest waits until gdb has it begin.
     waits: bool,
-    has_debugger: bool,
 }
 
-pub(super) fn parse(line: &[OsString]) -> Result<Answer> {
+/// Parses QEMU's arguments, without the program name. Reads the boot sectors of IDE disks.
+///
+/// # Errors
+///
+/// If an option is invalid or unsupported.
+pub fn parse(line: &[OsString]) -> Result<Answer, Error> {
+    Ok(parse_options(line)?)
+}
+
+fn parse_options(line: &[OsString]) -> Result<Answer> {
     let mut parts = Parts::default();
+    (parts.machine.memory_mib, parts.machine.vcpus) = (128, 1);
     let mut words = line.iter();
     while let Some(word) = words.next() {
         let text = word.to_string_lossy();
@@ -121,7 +115,7 @@ pub(super) fn parse(line: &[OsString]) -> Result<Answer> {
     if parts.only_talks() {
         return Ok(Answer::Talk);
     }
-    if parts.has_no_machine && parts.monitors.is_empty() && !parts.has_kernel {
+    if parts.has_no_machine && parts.monitors.is_empty() && !parts.has_kernel() {
         return Ok(Answer::Idle);
     }
     Ok(Answer::Run(Box::new(parts.finish()?)))
@@ -135,7 +129,7 @@ impl Parts {
             "no-reboot" => self.machine.front.ends_with_reset = true,
             "enable-kvm" => self.wants_kvm = true,
             "snapshot" => self.keeps_disks = true,
-            "s" => self.debugger("1234"),
+            "s" => self.machine.gdb_port = Some(1234),
             "S" => self.waits = true,
             _ => {}
         }
@@ -146,25 +140,18 @@ impl Parts {
         let text = value.to_string_lossy();
         let id = || pairs.get("id").context("it needs an id").map(str::to_owned);
         match name {
-            "kernel" => {
-                self.has_kernel = true;
-                self.push("--kernel", value);
-            }
-            "initrd" => self.push("--initrd", value),
-            "append" => {
-                self.has_command_line = true;
-                self.push("--cmdline", value);
-            }
+            "kernel" => self.machine.kernel = Some(value.into()),
+            "initrd" => self.machine.initrd = Some(value.into()),
+            "append" => self.machine.cmdline = Some(value.into()),
             "m" => {
-                self.has_memory = true;
-                let size = pairs.get("size").unwrap_or(&pairs.first);
-                self.push("--memory", size);
+                let mib = size::mebibytes(pairs.get("size").unwrap_or(&pairs.first));
+                self.machine.memory_mib = mib.context("expected whole MiB, such as 512M or 2G")?;
             }
             "smp" => self.processors(&pairs)?,
             "accel" => {
                 self.wants_kvm |= pairs.first == "kvm";
                 if pairs.get("thread") == Some("multi") {
-                    self.machine.arguments.push("--threads".into());
+                    self.machine.vcpu_threads = true;
                 }
             }
             "M" | "machine" => self.machine_type(&pairs)?,
@@ -222,37 +209,26 @@ impl Parts {
                 let port = text
                     .strip_prefix("tcp:")
                     .and_then(|at| at.rsplit(':').next());
-                let port = port.filter(|port| port.parse::<u16>().is_ok());
-                self.debugger(port.context("it must be tcp::PORT")?);
+                let port = port.and_then(|port| port.parse().ok());
+                self.machine.gdb_port = Some(port.context("it must be tcp::PORT")?);
             }
             "sandbox" => self.machine.sandbox = Sandbox::of(&pairs)?,
             // They name each other in any order.
             "device" => self.devices.push(text.into_owned()),
             "net" | "nic" | "netdev" => self.network(name, &pairs)?,
             "parallel" if text != "none" => bail!("there is none here but \"none\""),
-            "bios" => self.bios = Some(value.to_owned()),
+            "bios" => self.machine.bios = Some(value.into()),
             // Of the processor and the rest the guest has what there is.
             _ => {}
         }
         Ok(())
     }
 
-    fn debugger(&mut self, port: &str) {
-        self.has_debugger = true;
-        self.push("--gdb", port);
-    }
-
-    fn push(&mut self, option: &str, value: impl AsRef<OsStr>) {
-        let mut argument = OsString::from(option);
-        argument.push("=");
-        argument.push(value);
-        self.machine.arguments.push(argument);
+    fn has_kernel(&self) -> bool {
+        self.machine.kernel.is_some()
     }
 
     fn finish(mut self) -> Result<Machine> {
-        if !self.has_memory {
-            self.push("--memory", "128");
-        }
         for device in std::mem::take(&mut self.devices) {
             let pairs = Pairs::new(&device);
             let added = self.device(&pairs);
@@ -261,7 +237,7 @@ impl Parts {
         self.name_disks()?;
         self.finish_network();
         self.machine.front.waits = self.waits;
-        if self.waits && !self.has_debugger {
+        if self.waits && self.machine.gdb_port.is_none() {
             bail!("-S: with -s gdb has the guest begin; no monitor here does, so leave it out");
         }
         if self.keeps_disks {
@@ -270,7 +246,9 @@ impl Parts {
                 disk.access = Access::Snapshot;
             }
         }
-        self.boot()?;
+        if !self.has_kernel() && self.machine.disks.is_empty() {
+            bail!("there is nothing to boot: -kernel is needed, or a disk (-drive)");
+        }
         if self.machine.sandbox.is_some_and(Sandbox::denies_programs)
             && !self.machine.front.ends_with_reset
         {
@@ -284,24 +262,6 @@ impl Parts {
         self.finish_monitors()?;
         self.finish_processors();
         Ok(self.machine)
-    }
-
-    /// A kernel, or what a disk starts by its BIOS.
-    fn boot(&mut self) -> Result<()> {
-        if self.has_kernel {
-            if !self.has_command_line {
-                self.push("--cmdline", "");
-            }
-            return Ok(());
-        }
-        if self.machine.disks.is_empty() {
-            bail!("there is nothing to boot: -kernel is needed, or a disk (-drive)");
-        }
-        match self.bios.take() {
-            Some(bios) => self.push("--firmware", &bios),
-            None => self.machine.needs_firmware = true,
-        }
-        Ok(())
     }
 
     /// Where the serial ports lead, of which there is one at least.

@@ -6,9 +6,9 @@ use std::path::Path;
 
 use crate::os_text;
 
-pub(super) struct Pairs {
+pub(crate) struct Pairs {
     /// What stands first without a name.
-    pub(super) first: String,
+    pub(crate) first: String,
     first_path: OsString,
     rest: Vec<(String, Value)>,
 }
@@ -20,7 +20,7 @@ struct Value {
 }
 
 impl Pairs {
-    pub(super) fn new(text: impl AsRef<OsStr>) -> Self {
+    pub(crate) fn new(text: impl AsRef<OsStr>) -> Self {
         let mut words = words(text.as_ref()).into_iter();
         let first = words.next().unwrap_or_default();
         let mut pairs = Self {
@@ -44,7 +44,7 @@ impl Pairs {
     }
 
     /// The list of these.
-    pub(super) fn of(all: &[(&str, &OsStr)]) -> Self {
+    pub(crate) fn of(all: &[(&str, &OsStr)]) -> Self {
         let mut pairs = Self::new("");
         for (name, value) in all {
             pairs.add(name.as_ref(), value);
@@ -60,25 +60,25 @@ impl Pairs {
         self.rest.push((name.to_string_lossy().into_owned(), value));
     }
 
-    pub(super) fn get(&self, name: &str) -> Option<&str> {
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
         self.all(name).next()
     }
 
-    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
         self.rest.iter().map(|(name, _)| name.as_str())
     }
 
     /// A file's name.
-    pub(super) fn path(&self, name: &str) -> Option<&Path> {
+    pub(crate) fn path(&self, name: &str) -> Option<&Path> {
         self.values(name).next().map(|value| value.given.as_ref())
     }
 
     /// The file's name that stands first.
-    pub(super) fn first_path(&self) -> &Path {
+    pub(crate) fn first_path(&self) -> &Path {
         self.first_path.as_ref()
     }
 
-    pub(super) fn all(&self, name: &str) -> impl Iterator<Item = &str> {
+    pub(crate) fn all(&self, name: &str) -> impl Iterator<Item = &str> {
         self.values(name).map(|value| value.text.as_str())
     }
 
@@ -88,7 +88,7 @@ impl Pairs {
     }
 
     /// What is true unless the list says otherwise, or the other way round.
-    pub(super) fn is_on(&self, name: &str, default: bool) -> bool {
+    pub(crate) fn is_on(&self, name: &str, default: bool) -> bool {
         match self.get(name) {
             Some(value) => matches!(value, "on" | "yes" | "y" | "true"),
             None => default,

@@ -1,6 +1,7 @@
 //! Pictures of the guest's screen that monitors ask for while it runs.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io::BufWriter;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -8,11 +9,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use anyhow::{Context, Result};
 use machine::Board;
 
-use crate::screen::write_png;
-
 /// What a picture is written as.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Format {
+pub(crate) enum Format {
     Ppm,
     Png,
 }
@@ -20,7 +19,7 @@ pub(super) enum Format {
 /// Pictures between a machine and its monitors, which are on threads of their own. There are none
 /// before the machine runs.
 #[derive(Debug, Default)]
-pub(crate) struct Pictures(Mutex<Option<Vec<Wanted>>>);
+pub struct Pictures(Mutex<Option<Vec<Wanted>>>);
 
 #[derive(Debug)]
 struct Wanted {
@@ -30,7 +29,7 @@ struct Wanted {
 }
 
 impl Format {
-    pub(super) fn of(name: &str) -> Option<Self> {
+    pub(crate) fn of(name: &str) -> Option<Self> {
         match name {
             "ppm" => Some(Self::Ppm),
             "png" => Some(Self::Png),
@@ -41,7 +40,7 @@ impl Format {
 
 impl Pictures {
     /// Has the machine write one, and waits for that.
-    pub(super) fn ask(&self, path: &Path, format: Format) -> Result<(), String> {
+    pub(crate) fn ask(&self, path: &Path, format: Format) -> Result<(), String> {
         let (done, answer) = channel();
         let path = path.to_path_buf();
         let wanted = Wanted { path, format, done };
@@ -54,7 +53,7 @@ impl Pictures {
     }
 
     /// Writes those that are wanted.
-    pub(crate) fn write(&self, board: &Board) {
+    pub fn write(&self, board: &Board) {
         let all = std::mem::take(self.lock().get_or_insert_default());
         for wanted in all {
             let written = write(board, &wanted).map_err(|error| format!("{error:#}"));
@@ -73,11 +72,24 @@ fn write(board: &Board, wanted: &Wanted) -> Result<()> {
     let picture = picture.context(NO_SCREEN)?;
     let (width, height) = (picture.width(), picture.height());
     if wanted.format == Format::Png {
-        return write_png(&wanted.path, (width, height), picture.rgb());
+        return Ok(write_png(&wanted.path, (width, height), picture.rgb())?);
     }
     let header = format!("P6\n{width} {height}\n255\n");
     let written = fs::write(&wanted.path, [header.as_bytes(), picture.rgb()].concat());
     written.with_context(|| wanted.path.display().to_string())
+}
+
+/// Writes a picture whose points are red, green and blue.
+pub fn write_png(path: &Path, (width, height): (u32, u32), rgb: &[u8]) -> Result<(), crate::Error> {
+    let write = || -> Result<()> {
+        let file = BufWriter::new(File::create(path)?);
+        let mut picture = png::Encoder::new(file, width, height);
+        picture.set_color(png::ColorType::Rgb);
+        let mut picture = picture.write_header()?;
+        picture.write_image_data(rgb)?;
+        Ok(picture.finish()?)
+    };
+    Ok(write().with_context(|| path.display().to_string())?)
 }
 
 /// QEMU's words.

@@ -16,7 +16,7 @@ use rustix::process::{PidfdFlags, PidfdGetfdFlags};
 use super::stream::{Address, Socket};
 
 /// Has `attend` see to each connection of a socket, one after the other, on a thread of its own.
-pub(super) fn attend_each(
+pub(crate) fn attend_each(
     socket: &Socket,
     mut attend: impl FnMut(File) + Send + 'static,
 ) -> Result<Option<SocketFile>> {
@@ -45,7 +45,7 @@ enum Listener {
 
 /// Its file, which goes when the program ends.
 #[derive(Debug)]
-pub(super) struct SocketFile(PathBuf);
+pub(crate) struct SocketFile(PathBuf);
 
 impl Listener {
     fn bind(address: &Address) -> Result<(Self, Option<SocketFile>)> {
@@ -94,7 +94,7 @@ fn socket(number: RawFd) -> Result<File> {
     Ok(socket)
 }
 
-pub(super) fn connect(address: &Address) -> Result<File> {
+pub(crate) fn connect(address: &Address) -> Result<File> {
     Ok(match address {
         Address::Inherited(number) => socket(*number)?,
         Address::Unix(path) => {
@@ -110,12 +110,12 @@ pub(super) fn connect(address: &Address) -> Result<File> {
     })
 }
 
-pub(super) fn standard_input() -> io::Result<File> {
+pub(crate) fn standard_input() -> io::Result<File> {
     Ok(io::stdin().as_fd().try_clone_to_owned()?.into())
 }
 
 /// Pipes by their custom: `PATH.in` is read, `PATH.out` written; without those, one file for both.
-pub(super) fn pipe(path: &Path) -> Result<(File, File)> {
+pub(crate) fn pipe(path: &Path) -> Result<(File, File)> {
     let with = |end: &str| {
         let mut name = path.as_os_str().to_owned();
         name.push(end);
@@ -141,7 +141,7 @@ pub(super) fn pipe(path: &Path) -> Result<(File, File)> {
 }
 
 /// The file, emptied; one that was inherited stays as it is.
-pub(super) fn write_to(path: &Path) -> Result<File> {
+pub(crate) fn write_to(path: &Path) -> Result<File> {
     let file = match inherited(path) {
         Some(file) => file,
         None => File::create(path),

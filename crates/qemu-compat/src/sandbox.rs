@@ -10,9 +10,9 @@ use seccompiler::{
 
 use super::pairs::Pairs;
 
-/// The groups that are denied beside [`ALWAYS`].
+/// The groups that are denied in addition to `mount`, `ptrace` and the like.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Sandbox {
+pub struct Sandbox {
     obsolete: bool,
     privileges: bool,
     spawn: bool,
@@ -21,7 +21,7 @@ pub(super) struct Sandbox {
 
 impl Sandbox {
     /// `None` for `-sandbox off`.
-    pub(super) fn of(pairs: &Pairs) -> Result<Option<Self>> {
+    pub(crate) fn of(pairs: &Pairs) -> Result<Option<Self>> {
         if let Some(name) = pairs.names().find(|name| !NAMES.contains(name)) {
             bail!("there is no {name}; there are {}", NAMES.join(", "));
         }
@@ -47,12 +47,16 @@ impl Sandbox {
     }
 
     /// Whether no program can be started, not even this one again.
-    pub(super) fn denies_programs(self) -> bool {
+    pub(crate) fn denies_programs(self) -> bool {
         self.spawn
     }
 
     /// Filters this thread and those that it starts. Denied calls fail with `EPERM`.
-    pub(super) fn enter(self) -> Result<()> {
+    pub fn enter(self) -> Result<(), crate::Error> {
+        Ok(self.install_filters()?)
+    }
+
+    fn install_filters(self) -> Result<()> {
         let groups = [
             (true, ALWAYS),
             (self.obsolete, OBSOLETE),

@@ -6,7 +6,7 @@ use machine::{Claims, Context, Place, SlotDevice};
 /// The registers of a VGA's text mode, which keep what is written to them. Its text is in memory
 /// like any other.
 #[derive(Debug, Default)]
-pub(crate) struct Screen {
+pub struct Screen {
     /// Which of them the second port leads to.
     index: u8,
     registers: [u8; REGISTERS],

@@ -11,7 +11,7 @@ use crate::os_text;
 
 /// A line's end on the host, with a copy of what the guest says.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Stream {
+pub struct Stream {
     pub(crate) to: To,
     pub(crate) log: Option<PathBuf>,
     /// Ctrl-A begins a command to this program.
@@ -53,7 +53,7 @@ impl Default for Stream {
 }
 
 impl Stream {
-    pub(super) fn to(to: To) -> Self {
+    pub(crate) fn to(to: To) -> Self {
         Self {
             to,
             log: None,
@@ -62,7 +62,7 @@ impl Stream {
     }
 
     /// What `-chardev` says.
-    pub(super) fn of_chardev(pairs: &Pairs) -> Result<Self> {
+    pub(crate) fn of_chardev(pairs: &Pairs) -> Result<Self> {
         let path = || pairs.path("path").context("it needs a path");
         let to = match &*pairs.first {
             "stdio" => To::Standard,
@@ -95,7 +95,7 @@ impl Stream {
     }
 
     /// What `-serial`, `-monitor` and `-qmp` say by themselves.
-    pub(super) fn of_text(text: &OsStr) -> Result<Self> {
+    pub(crate) fn of_text(text: &OsStr) -> Result<Self> {
         let (kind, rest) = os_text::split_once(text, b':').unwrap_or_else(|| (text, "".as_ref()));
         let socket = |address: fn(&Pairs) -> Address| {
             let pairs = Pairs::new(rest);
@@ -123,7 +123,7 @@ impl Stream {
 }
 
 impl Address {
-    pub(super) fn inherited(number: &str) -> Result<Self> {
+    pub(crate) fn inherited(number: &str) -> Result<Self> {
         let parsed = number.parse().ok().filter(|number| *number >= 0);
         let parsed = parsed.with_context(|| format!("{number} is not a file descriptor"))?;
         Ok(Self::Inherited(parsed))

@@ -4,10 +4,10 @@ use anyhow::{Context, Result, bail};
 
 use super::Parts;
 use super::drives::{MODEL, as_cdrom};
-use crate::args::{Bus, DiskArg};
-use crate::qemu::debug_exit::DebugExit;
-use crate::qemu::pairs::Pairs;
-use crate::qemu::{Folder, PortLine, PortsDevice};
+use crate::debug_exit::DebugExit;
+use crate::front::{Folder, PortLine, PortsDevice};
+use crate::pairs::Pairs;
+use crate::{Bus, DiskArg};
 
 impl Parts {
     pub(super) fn device(&mut self, pairs: &Pairs) -> Result<()> {
@@ -20,17 +20,20 @@ impl Parts {
             bail!("there is no device {name} here; -device help lists those that are");
         }
         match name {
-            "pc-testdev" => self.machine.arguments.push("--test-device".into()),
+            "pc-testdev" => self.machine.test_device = true,
             "virtio-balloon" | "virtio-balloon-pci" => {
-                self.machine.arguments.push("--balloon".into());
+                self.machine.balloon = true;
             }
-            "AC97" => self.machine.arguments.push("--ac97".into()),
+            "AC97" => self.machine.ac97 = true,
             "virtio-gpu" | "virtio-gpu-pci" | "virtio-vga" => {
                 let [width, height] = [("xres", "1280"), ("yres", "800")]
                     .map(|(name, usual)| pairs.get(name).unwrap_or(usual));
-                self.push("--gpu", format!("{width}x{height}"));
+                self.machine.gpu = Some((
+                    width.parse().context("xres")?,
+                    height.parse().context("yres")?,
+                ));
             }
-            "virtio-rng" | "virtio-rng-pci" => self.machine.arguments.push("--rng".into()),
+            "virtio-rng" | "virtio-rng-pci" => self.machine.rng = true,
             "virtio-9p-pci" => {
                 let name = pairs.get("fsdev").context("it needs an fsdev")?;
                 let tag = pairs.get("mount_tag").context("it needs a mount_tag")?;

@@ -8,8 +8,8 @@ use anyhow::{Context, Result, bail};
 use machine::disk_image::Access;
 
 use super::Parts;
-use crate::args::{self, Bus, DiskArg};
-use crate::qemu::pairs::Pairs;
+use crate::pairs::Pairs;
+use crate::{Bus, DiskArg, disk_format};
 
 /// A disk on an IDE channel.
 pub(super) struct IdeDisk {
@@ -51,7 +51,7 @@ impl Parts {
         } else {
             Access::Write
         };
-        let format = pairs.get("format").map(args::disk_format).transpose();
+        let format = pairs.get("format").map(disk_format).transpose();
         let disk = DiskArg {
             file: file.into(),
             access,
@@ -109,7 +109,7 @@ impl Parts {
             if ide.is_cdrom {
                 self.machine.disks.push(as_cdrom(ide.disk.clone()));
             }
-            if !ide.is_disk(self.has_kernel) {
+            if !ide.is_disk(self.has_kernel()) {
                 continue;
             }
             let mut disk = ide.disk;
@@ -127,7 +127,7 @@ impl Parts {
     /// Tells the BIOS which disk comes first, if that is not the first one: by `-boot`, or because
     /// the first is not bootable.
     fn choose_boot_disk(&mut self) {
-        if self.has_kernel {
+        if self.has_kernel() {
             return;
         }
         let order = self.boot_order.as_deref().unwrap_or("cd");
@@ -156,7 +156,7 @@ impl Parts {
         if let Some(other) = order.chars().find(|letter| !"acdn".contains(*letter)) {
             bail!("{other}: disks (c), a CD-ROM (d) and the network (n) can be started");
         }
-        if order.starts_with('n') && !self.has_kernel {
+        if order.starts_with('n') && !self.has_kernel() {
             bail!(
                 "the network's ROM is started by boot --firmware BIOS --option-rom ROM --net e1000, and not by this name"
             );

@@ -3,14 +3,15 @@
 use anyhow::{Context, Result, bail};
 
 use super::Parts;
-use crate::qemu::monitor::Language;
-use crate::qemu::stream::To;
+use crate::monitor::Language;
+use crate::stream::To;
 
 impl Parts {
     /// Whether there is nothing to run, and a monitor on the standard streams.
     pub(super) fn only_talks(&self) -> bool {
         let mut monitors = self.monitors.iter();
-        let has_nothing = !self.has_kernel && self.machine.disks.is_empty() && self.ide.is_empty();
+        let has_nothing =
+            !self.has_kernel() && self.machine.disks.is_empty() && self.ide.is_empty();
         has_nothing && monitors.any(|line| *line == (Language::Qmp, "stdio".into()))
     }
 

@@ -4,21 +4,22 @@
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use anyhow::{Context, Result, bail};
+use linux_guests::Net;
 use machine::UserAddresses;
 
 use super::Parts;
-use crate::qemu::cable::Cable;
-use crate::qemu::pairs::Pairs;
+use crate::cable::Cable;
+use crate::pairs::Pairs;
 
 /// What the command line has said of the network.
 #[derive(Default)]
 pub(super) struct Network {
     /// QEMU's own choice does not count any more.
     is_told: bool,
-    adapter: Option<&'static str>,
+    adapter: Option<Net>,
     mac: Option<[u8; 6]>,
     leads_out: bool,
-    forwards: Vec<String>,
+    forwards: Vec<(u16, u16)>,
     tap: Option<String>,
     addresses: Option<UserAddresses>,
 }
@@ -76,9 +77,9 @@ impl Parts {
     /// The guest's adapter, with its address if one was named.
     pub(super) fn adapter(&mut self, model: &str, mac: Option<&str>) -> Result<()> {
         let adapter = match model {
-            "e1000" | "e1000-82540em" => "e1000",
+            "e1000" | "e1000-82540em" => Net::E1000,
             "virtio" | "virtio-net" | "virtio-net-pci" | "virtio-net-pci-non-transitional" => {
-                "virtio"
+                Net::Virtio
             }
             other => bail!("there is no adapter {other} here: e1000 and virtio-net-pci are"),
         };
@@ -93,23 +94,16 @@ impl Parts {
     pub(super) fn finish_network(&mut self) {
         let network = std::mem::take(&mut self.network);
         let is_usual = !network.is_told && !self.has_no_defaults;
-        let usual_adapter = is_usual.then_some("e1000");
+        let usual_adapter = is_usual.then_some(Net::E1000);
         let adapter = network.adapter.or(usual_adapter);
         let front = &mut self.machine.front;
         front.mac = network.mac;
         front.addresses = network.addresses.unwrap_or_else(usual);
-        let Some(adapter) = adapter else {
-            return;
-        };
-        self.push("--net", adapter);
-        if let Some(tap) = network.tap {
-            self.push("--net-tap", tap);
-        }
-        if network.leads_out || is_usual {
-            self.machine.arguments.push("--net-outside".into());
-        }
-        for forward in network.forwards {
-            self.push("--forward", &forward);
+        if adapter.is_some() {
+            self.machine.nic = adapter;
+            self.machine.tap = network.tap;
+            self.machine.outbound = network.leads_out || is_usual;
+            self.machine.forwards = network.forwards;
         }
     }
 }
@@ -211,12 +205,12 @@ fn address(text: &str) -> Result<[u8; 6]> {
 }
 
 /// `tcp:127.0.0.1:2222-:22` as `--forward` has it.
-fn forwarded(way: &str) -> Result<String> {
+fn forwarded(way: &str) -> Result<(u16, u16)> {
     let ports = way.split_once('-').and_then(|(from, to)| {
         let from = from.strip_prefix("tcp:").or_else(|| from.strip_prefix(':'));
         let ((address, from), (_, to)) = (from?.rsplit_once(':')?, to.rsplit_once(':')?);
         let is_own = matches!(address, "" | "localhost") || address.starts_with("127.");
-        is_own.then(|| format!("{from}:{to}"))
+        is_own.then_some((from.trim().parse().ok()?, to.trim().parse().ok()?))
     });
     ports.with_context(|| {
         format!("hostfwd={way}: it is to be tcp::PORT-:PORT, and leads here from this host alone")

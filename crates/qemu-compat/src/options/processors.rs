@@ -4,7 +4,7 @@ use anyhow::{Result, bail};
 use machine::Board;
 
 use super::Parts;
-use crate::qemu::pairs::Pairs;
+use crate::pairs::Pairs;
 
 /// Whether guests of this model may use AVX2, BMI and FMA, and the host can offer those.
 pub(super) fn has_v3(model: &str) -> bool {
@@ -39,7 +39,7 @@ impl Parts {
         }
         // On KVM the guest has the host's features.
         if self.wants_v3 && (lacks_kvm || !self.wants_kvm) {
-            self.machine.arguments.push("--x86-64-v3".into());
+            self.machine.x86_64_v3 = true;
         }
     }
 
@@ -65,7 +65,7 @@ impl Parts {
             let note = format!("the guest has {most} processors, not {count}");
             self.machine.notes.push(note);
         }
-        self.push("--cpus", count.min(most).to_string());
+        self.machine.vcpus = count.min(most);
         Ok(())
     }
 }

@@ -2,11 +2,12 @@ mod tools;
 
 use std::path::Path;
 
+use linux_guests::Net;
 use machine::disk_image::{Access, Format};
 
 use super::*;
-use crate::args::Bus;
-use crate::qemu::stream::{Address, Socket};
+use crate::stream::{Address, Socket};
+use crate::{Bus, Front};
 
 fn machine(line: &str) -> Result<Machine> {
     // A value with spaces is written with tildes here.
@@ -22,20 +23,13 @@ fn machine(line: &str) -> Result<Machine> {
     }
 }
 
-fn arguments(machine: &Machine) -> Vec<String> {
-    let all = machine.arguments.iter();
-    all.map(|word| word.to_string_lossy().into_owned())
-        .collect()
-}
-
 #[test]
 fn what_kunit_passes_is_known() {
     let line = "-nodefaults -m 1024 -kernel K -append a=b~c -no-reboot -nographic -serial stdio -bios qboot.rom";
     let machine = machine(line).unwrap();
-    assert_eq!(
-        arguments(&machine),
-        ["--memory=1024", "--kernel=K", "--cmdline=a=b c"]
-    );
+    assert_eq!(machine.memory_mib, 1024);
+    assert_eq!(machine.kernel, Some("K".into()));
+    assert_eq!(machine.cmdline, Some("a=b c".into()));
     assert_eq!(machine.front.serial, Stream::default());
     assert!(machine.front.ends_with_reset);
 }
@@ -83,13 +77,11 @@ fn folders_and_disks_come_by_either_way() {
 fn cards_are_called_as_qemu_calls_them() {
     let cards = |line: &str| {
         let machine = machine(&format!("-kernel K -m 1G -nographic {line}"));
-        let arguments = arguments(&machine.unwrap()).into_iter();
-        let cards = arguments.filter(|word| word.starts_with("--gpu") || word == "--ac97");
-        cards.collect::<Vec<_>>()
+        machine.map(|machine| (machine.gpu, machine.ac97)).unwrap()
     };
     let line = "-device virtio-gpu-pci,xres=800,yres=600 -device AC97";
-    assert_eq!(cards(line), ["--gpu=800x600", "--ac97"]);
-    assert_eq!(cards("-device virtio-gpu"), ["--gpu=1280x800"]);
+    assert_eq!(cards(line), (Some((800, 600)), true));
+    assert_eq!(cards("-device virtio-gpu"), (Some((1280, 800)), false));
 }
 
 #[test]
@@ -132,15 +124,12 @@ fn a_disk_starts_by_its_bios() {
     let line = "-m 1024 -smp 1 -nographic -net nic,model=virtio -net user,hostfwd=tcp:127.0.0.1:10022-:22 -serial unix:A,server=on,wait=off \
                 -serial unix:B,server=on,wait=off -drive index=0,file=F,format=qcow2,cache=unsafe,if=virtio,discard=unmap";
     let own = machine(line).unwrap();
-    assert!(own.needs_firmware && own.front.serials.len() == 1);
-    let networks = arguments(&own).into_iter();
-    let networks: Vec<_> = networks.filter(|word| word.starts_with("--net=")).collect();
-    assert_eq!(networks, ["--net=virtio"]);
+    assert!(own.bios.is_none() && own.front.serials.len() == 1);
+    assert_eq!(own.nic, Some(Net::Virtio));
     // As libguestfs has its disks.
     let line = "-nographic -bios B -device virtio-scsi-pci,id=scsi -drive file=F,format=raw,id=hd0,if=none -device scsi-hd,drive=hd0";
     let own = machine(line).unwrap();
-    assert!(!own.needs_firmware && own.disks[0].bus == Bus::Scsi);
-    assert!(arguments(&own).contains(&"--firmware=B".to_owned()));
+    assert_eq!((own.disks[0].bus, own.bios), (Bus::Scsi, Some("B".into())));
 }
 
 #[test]
@@ -207,23 +196,27 @@ fn ports_and_monitors_lead_where_tools_listen() {
 fn there_is_a_network_unless_told_otherwise() {
     let network = |line: &str| {
         let machine = machine(&format!("-kernel K -nographic {line}")).unwrap();
-        let words = arguments(&machine).into_iter();
-        let words = words.filter(|word| word.starts_with("--net") || word.starts_with("--forward"));
-        (words.collect::<Vec<_>>().join(" "), machine.front)
+        (
+            (machine.nic, machine.outbound, machine.forwards),
+            machine.front,
+        )
     };
-    let usual = "--net=e1000 --net-outside";
+    let usual = (Some(Net::E1000), true, vec![]);
     assert_eq!(network("").0, usual);
     assert_eq!(network("-device e1000").0, usual);
     // As syzkaller's guide has it.
     let line = "-net user,host=10.0.2.10,hostfwd=tcp:127.0.0.1:10021-:22 -net nic,model=e1000 -pidfile vm.pid";
-    let (words, front) = network(line);
-    assert_eq!(words, "--net=e1000 --net-outside --forward=10021:22");
+    let (nic, front) = network(line);
+    assert_eq!(nic, (Some(Net::E1000), true, vec![(10021, 22)]));
     assert_eq!(front.addresses.router().octets(), [10, 0, 2, 10]);
     for none in ["-nodefaults", "-nic none", "-net none", "-netdev user,id=n"] {
-        assert_eq!(network(none).0, "", "{none}");
+        assert_eq!(network(none).0, (None, false, vec![]), "{none}");
     }
     let line = "-nic user,model=virtio,restrict=on,hostfwd=tcp::2222-:22";
-    assert_eq!(network(line).0, "--net=virtio --forward=2222:22");
+    assert_eq!(
+        network(line).0,
+        (Some(Net::Virtio), false, vec![(2222, 22)])
+    );
     let names = |front: &Front| front.addresses.names().octets();
     assert_eq!(names(&network("").1), [10, 0, 2, 3]);
     let line = "-netdev user,id=n,net=10.1.0.0/16,dns=10.1.0.9,dhcpstart=0.0.0.20 -device virtio-net-pci,netdev=n,mac=52:54:0:12:35:2";
@@ -246,10 +239,7 @@ fn processors_are_counted_or_multiplied() {
         ("4,cores=2,threads=2", "4"),
     ] {
         let own = machine(&format!("-kernel K -nographic -smp {line}")).unwrap();
-        assert!(
-            arguments(&own).contains(&format!("--cpus={count}")),
-            "{line}"
-        );
+        assert_eq!(own.vcpus.to_string(), count, "{line}");
     }
 }
 
@@ -257,8 +247,7 @@ fn processors_are_counted_or_multiplied() {
 fn processors_run_at_once_if_that_is_asked_for() {
     for (line, has_threads) in [("tcg,thread=multi", true), ("tcg", false)] {
         let own = machine(&format!("-kernel K -nographic -smp 2 -accel {line}")).unwrap();
-        let arguments = arguments(&own);
-        assert_eq!(arguments.contains(&"--threads".to_owned()), has_threads);
+        assert_eq!(own.vcpu_threads, has_threads);
     }
 }
 

@@ -1,16 +1,9 @@
 //! The options that sandboxes and build systems pass.
 
-use clap::Parser;
-
 use super::*;
-use crate::args::Args;
 
-/// The machine, whose options `boot` itself must accept.
-fn accepted(line: &str) -> (Machine, Args) {
-    let machine = machine(line).unwrap();
-    let words = std::iter::once("boot".into()).chain(machine.arguments.clone());
-    let args = Args::try_parse_from(words).unwrap();
-    (machine, args)
+fn accepted(line: &str) -> Machine {
+    machine(line).unwrap()
 }
 
 fn cable(machine: &Machine) -> &Socket {
@@ -19,7 +12,7 @@ fn cable(machine: &Machine) -> &Socket {
 
 #[test]
 fn gondolin_has_its_network_on_a_socket() {
-    let (machine, args) = accepted(
+    let machine = accepted(
         "-nodefaults -no-reboot -m 1G -smp 2 -kernel K -initrd I -append a -nographic \
          -drive file=R,format=qcow2,if=none,id=d,snapshot=on -device virtio-blk-pci,drive=d \
          -machine q35 -accel tcg -cpu max -serial stdio -object rng-random,id=r \
@@ -30,12 +23,12 @@ fn gondolin_has_its_network_on_a_socket() {
     );
     assert_eq!(cable(&machine).address, Address::Unix("N".into()));
     assert!(!cable(&machine).listens && machine.notes.is_empty());
-    assert!(args.network.net.is_some() && !args.network.leads_outside());
+    assert!(machine.nic.is_some() && !machine.outbound && machine.forwards.is_empty());
 }
 
 #[test]
 fn exec_sandbox_has_a_microvm_and_an_inherited_monitor() {
-    let (machine, args) = accepted(
+    let machine = accepted(
         "-name guest=g -nodefaults -no-user-config -accel tcg,thread=single,tb-size=32 \
          -cpu SapphireRapids-v2 -M microvm,acpi=off,isa-serial=off -no-reboot -m 256M \
          -smp 1,maxcpus=1 -kernel K -initrd I -append a -object iothread,id=t \
@@ -50,7 +43,7 @@ fn exec_sandbox_has_a_microvm_and_an_inherited_monitor() {
     );
     assert!(machine.sandbox.unwrap().denies_programs());
     assert_eq!(machine.disks[0].bus, Bus::Virtio);
-    assert!(args.devices.rng && args.devices.balloon.is_some());
+    assert!(machine.rng && machine.balloon);
     let [(Language::Qmp, monitor)] = &machine.front.monitors[..] else {
         panic!("{:?}", machine.front.monitors);
     };
@@ -66,7 +59,7 @@ fn exec_sandbox_has_a_microvm_and_an_inherited_monitor() {
 
 #[test]
 fn quicksand_has_its_file_server_and_is_told_of_vnc() {
-    let (machine, args) = accepted(
+    let machine = accepted(
         "-nodefaults -machine q35 -m 512M -smp 1 -L D -object iothread,id=t -serial stdio \
          -drive file=R,format=qcow2,if=none,id=d,aio=io_uring -device virtio-blk-pci,drive=d \
          -device virtio-gpu-pci -display vnc=127.0.0.1:1 -device usb-ehci,id=e \
@@ -75,7 +68,7 @@ fn quicksand_has_its_file_server_and_is_told_of_vnc() {
          -netdev user,id=n,restrict=on,hostfwd=tcp:127.0.0.1:80-:80,guestfwd=tcp:10.0.2.100:445-cmd:x \
          -device virtio-net-pci,netdev=n",
     );
-    assert!(!args.network.net_outside && args.network.forward.len() == 1);
+    assert!(!machine.outbound && machine.forwards.len() == 1);
     let server = ("10.0.2.100:445".parse().unwrap(), "x".to_owned());
     assert_eq!(machine.front.services, [server]);
     assert!(machine.notes.concat().contains("VNC"));
@@ -83,24 +76,24 @@ fn quicksand_has_its_file_server_and_is_told_of_vnc() {
 
 #[test]
 fn syzkallers_guide_has_the_host_at_its_own_address() {
-    let (machine, args) = accepted(
+    let machine = accepted(
         "-m 2G -smp 2 -kernel K -append a -drive file=R,format=raw -net nic,model=e1000 \
          -net user,host=10.0.2.10,hostfwd=tcp:127.0.0.1:10021-:22 -enable-kvm -nographic -pidfile P",
     );
     assert_eq!(machine.front.addresses.router().octets(), [10, 0, 2, 10]);
-    assert_eq!(args.network.forward[0].from, 10021);
+    assert_eq!(machine.forwards[0].0, 10021);
 }
 
 #[test]
 fn runqemu_has_a_tap_device_and_a_newer_processor() {
-    let (machine, args) = accepted(
+    let machine = accepted(
         "-device virtio-net-pci,netdev=n,mac=52:54:00:12:34:02 -object rng-random,id=r \
          -netdev tap,id=n,ifname=tap0,script=no,downscript=no -device virtio-rng-pci,rng=r \
          -drive file=R,if=virtio,format=raw -usb -device usb-tablet -usb -device usb-kbd \
          -cpu Skylake-Client -machine q35,i8042=off -smp 4 -m 256 -serial mon:vc -serial null \
          -display none -kernel K -append a",
     );
-    assert_eq!(args.network.net_tap.as_deref(), Some("tap0"));
-    assert_eq!(args.processor.v3, is_x86_feature_detected!("avx2"));
+    assert_eq!(machine.tap.as_deref(), Some("tap0"));
+    assert_eq!(machine.x86_64_v3, is_x86_feature_detected!("avx2"));
     assert_eq!(machine.front.serial.to, To::Nowhere);
 }
