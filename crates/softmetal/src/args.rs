@@ -12,16 +12,19 @@ mod payload;
 mod processor;
 mod programs;
 mod purpose;
+mod resolve;
 mod search;
 mod setup;
 mod state;
 mod storage;
 mod values;
 
-use clap::{Parser, ValueEnum};
-use machine::Turns;
+use std::ffi::OsString;
 
-use crate::qemu::Front;
+use clap::parser::ValueSource;
+use clap::{Command, FromArgMatches, Parser, ValueEnum};
+use machine::Turns;
+use qemu_compat::Front;
 
 pub(crate) use choices::{
     Check, ConsoleArg, CpuArg, EngineArg, GuestArg, IommuArg, MachineArg, StreamsArg,
@@ -34,15 +37,17 @@ pub(crate) use network::NetworkArgs;
 pub(crate) use payload::{Origin, PayloadArgs};
 pub(crate) use processor::ProcessorArgs;
 pub(crate) use programs::ProgramArgs;
+pub(crate) use qemu_compat::{Bus, DiskArg};
+pub(crate) use resolve::Mode;
 pub(crate) use search::{SearchArgs, SearchTime, with_check_race};
 pub(crate) use state::StateArgs;
 pub(crate) use storage::StorageArgs;
-pub(crate) use values::{Bus, DirectArg, DiskArg, Forward, RootArg, Tag, disk_format};
+pub(crate) use values::{DirectArg, Forward, RootArg, Tag};
 
-/// Boots an unmodified Linux on a PC made of this workspace's crates.
+/// Boots unmodified Linux without virtualization hardware, as in "boot -- make test".
 ///
-/// Without options: Debian's newest cloud kernel and busybox, to a shell. Ctrl-A x quits.
-/// "boot docker -- COMMAND" runs a command with a Docker daemon: see "boot docker --help".
+/// Without options, Debian's cloud kernel boots to a busybox shell; Ctrl-A x quits. See also
+/// "boot docker --help". The command "softmetal" offers the same features as subcommands.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "boot", version)]
 pub(crate) struct Args {
@@ -67,9 +72,48 @@ pub(crate) struct Args {
     /// The program was called as QEMU.
     #[arg(skip)]
     pub(crate) front: Option<Front>,
+    /// The arguments before the guest's command, for starting this program again.
+    #[arg(skip)]
+    pub(crate) raw_options: Vec<OsString>,
+    /// The options that the user gave, such as `--memory`.
+    #[arg(skip)]
+    pub(crate) explicit: Vec<String>,
 }
 
 impl Args {
+    /// Parses `arguments`, which lack the program name. `parser` must define every option.
+    pub(crate) fn parse_with(parser: Command, arguments: &[OsString]) -> Result<Self, clap::Error> {
+        let mut parser = parser.no_binary_name(true);
+        let matches = parser.try_get_matches_from_mut(arguments)?;
+        let explicit = parser.get_arguments().filter_map(|option| {
+            let source = matches.value_source(option.get_id().as_str())?;
+            let name = option.get_long()?;
+            (source == ValueSource::CommandLine).then(|| format!("--{name}"))
+        });
+        let parsed = Self::from_arg_matches(&matches)?;
+        let options = &arguments[..arguments.len() - parsed.program.command.len()];
+        Ok(Self {
+            raw_options: options
+                .strip_suffix(&["--".into()])
+                .unwrap_or(options)
+                .to_vec(),
+            explicit: explicit.collect(),
+            ..parsed
+        })
+    }
+
+    /// Parses a command line of `boot`.
+    #[cfg(test)]
+    pub(crate) fn from_line(line: &str) -> Self {
+        let arguments: Vec<_> = line.split(' ').skip(1).map(OsString::from).collect();
+        Self::parse_with(<Self as clap::CommandFactory>::command(), &arguments).unwrap()
+    }
+
+    /// Whether the user gave `option`, rather than accepting its default.
+    pub(crate) fn is_explicit(&self, option: &str) -> bool {
+        self.explicit.iter().any(|name| name == option)
+    }
+
     /// Whether firmware finds ACPI tables. Machines that were saved before it did have none.
     pub(crate) fn has_firmware_tables(&self) -> bool {
         self.devices.firmware_tables

@@ -21,7 +21,7 @@ use crate::payload::{self, Payload};
 use crate::recording::{self, Outside};
 use crate::saving::{self, Saving};
 use crate::session::Session;
-use crate::{devices, direct, disks, engines, gdb, qemu, streams};
+use crate::{devices, direct, disks, engines, gdb, streams};
 
 /// The guest's adapter; a locally administered address.
 const MAC: [u8; 6] = [0x52, 0x54, 0x00, 0x12, 0x34, 0x56];
@@ -81,7 +81,7 @@ fn sockets(args: &Args) -> anyhow::Result<linux_guests::outside::Outside> {
 fn network(args: &Args, ram: &Ram, outside: &Outside) -> anyhow::Result<Option<NetworkConfig>> {
     let wire = outside.wire(&args.network, || {
         if let Some(cable) = args.front.as_ref().and_then(|front| front.cable.as_ref()) {
-            return cable.open();
+            return Ok(cable.open()?);
         }
         Ok(match &args.network.net_tap {
             Some(name) => Box::new(Tap::open(name)?) as Box<dyn Wire>,
@@ -178,6 +178,7 @@ fn may_fork(args: &Args, saved: Option<&StoredMachine<File>>) -> bool {
 
 /// Puts the machine together, and has it as it was `saved`.
 pub(crate) fn prepare(args: &Args, saved: Option<StoredMachine<File>>) -> anyhow::Result<Session> {
+    log::debug!("building a VM: {}", args.shape().join(" "));
     streams::check(args)?;
     let chipset = check_chipset(args)?;
     let may_fork = may_fork(args, saved.as_ref());
@@ -205,8 +206,12 @@ pub(crate) fn prepare(args: &Args, saved: Option<StoredMachine<File>>) -> anyhow
     };
     let console = Console::new();
     let mut lines = match &args.front {
-        Some(front) => front.open(&console)?,
-        None => qemu::Lines::default(),
+        Some(front) => {
+            let (lines, output) = front.open()?;
+            console.lead_to(output, front.keyboard().is_none());
+            lines
+        }
+        None => qemu_compat::Lines::default(),
     };
     if let Some(path) = &args.devices.qmp {
         lines.monitors.listen(path)?;

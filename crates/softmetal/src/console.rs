@@ -5,8 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use linux_guests::initramfs::READY;
 use linux_guests::output;
-
-use crate::qemu::End;
+use qemu_compat::End;
 
 /// One of the lines that the guest prints on; clones and lines share what was printed.
 #[derive(Clone, Debug, Default)]

@@ -20,6 +20,7 @@ use linux_guests::output::{self, complain};
 use machine::Engine;
 
 use crate::args::Args;
+use crate::invocation::warn;
 use crate::{assembly, saving, warm};
 use comparison::Comparison;
 pub(crate) use counter::Counter;
@@ -31,7 +32,7 @@ use warm_up::FirstCalls;
 type Counted<T = Results> = std::result::Result<T, ExitCode>;
 
 /// Counts the command, reports, compares and stores the results.
-pub(crate) fn run(args: Args) -> ExitCode {
+pub(crate) fn run(args: &Args) -> ExitCode {
     output::hold_back();
     count_and_compare(args).unwrap_or_else(|error| {
         output::let_out();
@@ -39,8 +40,8 @@ pub(crate) fn run(args: Args) -> ExitCode {
     })
 }
 
-fn count_and_compare(args: Args) -> Result<ExitCode> {
-    let options = args.count.clone();
+fn count_and_compare(args: &Args) -> Result<ExitCode> {
+    let options = &args.count;
     if let Some(file) = &options.count_into {
         return match in_guest(args)? {
             Ok(results) => cargo::append(file, &results).map(|()| ExitCode::SUCCESS),
@@ -54,21 +55,19 @@ fn count_and_compare(args: Args) -> Result<ExitCode> {
     if let Some(file) = &options.results {
         NewFile::create(file).with_context(|| format!("cannot write {}", file.display()))?;
     }
-    let counted = match cargo::is_command(&args) {
-        true => cargo::run(&args)?,
+    let counted = match cargo::is_command(args) {
+        true => cargo::run(args)?,
         false => in_guest(args)?,
     };
     // Checked after the run, when the writer of a pipe has had time.
     let input = std::io::stdin();
     if !input.is_terminal() && rustix::io::ioctl_fionread(input).is_ok_and(|bytes| bytes > 0) {
-        complain(
-            "boot: warning: --count does not pass standard input on: let the program read a file",
-        );
+        warn("warning: --count does not pass standard input on: let the program read a file");
     }
     let results = match counted {
         Ok(results) => results,
         Err(code) => {
-            complain("boot: the command has failed, so there are no counts");
+            warn("the command has failed, so there are no counts");
             return Ok(code);
         }
     };
@@ -81,8 +80,8 @@ fn count_and_compare(args: Args) -> Result<ExitCode> {
     if let Some(file) = &options.results {
         // Otherwise a second attempt would pass.
         if !passes && baseline.is_some_and(|baseline| is_same_file(baseline, file)) {
-            complain(format_args!(
-                "boot: the baseline is unchanged; to accept the new counts, delete {}",
+            warn(format_args!(
+                "the baseline is unchanged; to accept the new counts, delete {}",
                 file.display()
             ));
         } else {
@@ -90,9 +89,7 @@ fn count_and_compare(args: Args) -> Result<ExitCode> {
         }
     }
     if comparison.is_disjoint() {
-        complain(
-            "boot: nothing was compared: the baseline has none of these names; use one of this command",
-        );
+        warn("nothing was compared: the baseline has none of these names; use one of this command");
     }
     Ok(if passes {
         ExitCode::SUCCESS
@@ -106,8 +103,8 @@ fn is_same_file(one: &Path, other: &Path) -> bool {
 }
 
 /// Counts a program, and in a second run the warm iterations of its criterion benchmarks.
-fn in_guest(args: Args) -> Result<Counted> {
-    let (mut results, benchmarks) = match run_once(args.clone(), None)? {
+fn in_guest(args: &Args) -> Result<Counted> {
+    let (mut results, benchmarks) = match run_once(args, None)? {
         Ok(first) => first,
         Err(code) => return Ok(Err(code)),
     };
@@ -120,8 +117,8 @@ fn in_guest(args: Args) -> Result<Counted> {
     for (name, _) in benchmarks {
         let expected = warm_up::section_name(&name);
         if !warm.iter().any(|section| section.name.ends_with(&expected)) {
-            complain(format_args!(
-                "boot: warning: {name:?} has no warm count, so one-time work can hide a regression"
+            warn(format_args!(
+                "warning: {name:?} has no warm count, so one-time work can hide a regression"
             ));
         }
     }
@@ -130,15 +127,10 @@ fn in_guest(args: Args) -> Result<Counted> {
 }
 
 /// Runs the program in a machine that has booted before.
-fn run_once(
-    mut args: Args,
-    warm_run: Option<FirstCalls>,
-) -> Result<Counted<(Results, FirstCalls)>> {
-    let program = Program::of(&args, warm_run)?;
-    let (setting, preparation) = guest::describe(&mut args, &program)?;
-    warm::take(&mut args)?;
-    let start = args.program.start.get_or_insert_default();
-    start.splice(..0, preparation.into_bytes());
+fn run_once(args: &Args, warm_run: Option<FirstCalls>) -> Result<Counted<(Results, FirstCalls)>> {
+    let program = Program::of(args, warm_run)?;
+    let (args, setting, preparation) = guest::describe(args, &program)?;
+    let args = warm::take(&args, &preparation)?;
     let file = args.state.restore.clone().context("no machine was kept")?;
     let (saved, args) = saving::read(&file, args)?;
     let mut session = assembly::prepare(&args, Some(saved))?;

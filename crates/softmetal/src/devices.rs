@@ -14,10 +14,10 @@ use machine::{
     AtaDisk, Board, SerialPort, SerialTerminal, VirtioDisk, VirtioEntropy, VirtioFiles,
     VirtioScsiDisks, VirtioShare, VirtioSlot, VirtioTerminal,
 };
+use qemu_compat::{DebugExit, End, PortsDevice, Screen};
 
 use crate::args::{Args, Bus, Check, ConsoleArg, Monitor};
 use crate::console::Console;
-use crate::qemu::{DebugExit, End, PortsDevice, Screen};
 use crate::streams;
 
 /// What is to be put on the board.
@@ -161,7 +161,7 @@ impl Extra {
                 .collect();
         }
         let lines = front.iter().flat_map(|front| &front.serials);
-        let lines: anyhow::Result<_> = lines.map(End::open).collect();
+        let lines: Result<_, _> = lines.map(End::open).collect();
         let terminal = (args.devices.console == ConsoleArg::Virtio)
             .then(|| streams::terminal(args, Box::new(console.clone())));
         let entropy = args.devices.rng.then(|| entropy(args)).transpose()?;

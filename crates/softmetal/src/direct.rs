@@ -25,12 +25,17 @@ const ALL: &str = "BOOT_DIRECT";
 /// For tests: so many stretches of code that ran directly are run again, and compared.
 const CHECKED: &str = "BOOT_DIRECT_CHECK";
 
-/// Settles which programs run directly, and refuses what needs the translator for all.
-pub(crate) fn settle(args: &mut Args) -> anyhow::Result<()> {
-    if args.processor.direct_choice.is_none() && can_be_direct(args) {
-        args.processor.direct_choice = number(ALL)?.map(DirectArg::After);
+/// The value of `--direct`, or else of its environment variable.
+pub(crate) fn requested(args: &Args) -> anyhow::Result<Option<DirectArg>> {
+    match args.processor.direct_choice {
+        None if can_be_direct(args) => Ok(number(ALL)?.map(DirectArg::After)),
+        choice => Ok(choice),
     }
-    args.processor.direct = match args.processor.direct_choice {
+}
+
+/// The time after which a program runs natively, if ever. Fails if another option forbids it.
+pub(crate) fn threshold_ms(args: &Args) -> anyhow::Result<Option<u64>> {
+    Ok(match args.processor.direct_choice {
         Some(DirectArg::Off) => None,
         Some(DirectArg::After(milliseconds)) => {
             if let Some(obstacle) = obstacle(args) {
@@ -39,8 +44,7 @@ pub(crate) fn settle(args: &mut Args) -> anyhow::Result<()> {
             Some(milliseconds)
         }
         None => is_default(args).then_some(DEFAULT),
-    };
-    Ok(())
+    })
 }
 
 /// Why programs cannot run directly, if so.
@@ -88,15 +92,19 @@ fn is_default(args: &Args) -> bool {
     has_own && !goes_on && is_usual && !decide(args.processor.engine).kvm && has_stubs()
 }
 
-/// Whether this host lets programs run directly.
-fn has_stubs() -> bool {
-    // A limit for files would hold for the guest's memory.
-    let obstacle = match getrlimit(Resource::Fsize).current {
+/// Why this host does not allow native execution, if it does not.
+pub(crate) fn host_obstacle() -> Option<String> {
+    // The limit would apply to the file that backs guest memory.
+    match getrlimit(Resource::Fsize).current {
         Some(_) => Some("the size of files is limited (ulimit -f)".to_owned()),
         None => user_stubs::Stub::new(&[])
             .err()
             .map(|error| format!("{:#}", anyhow::Error::from(error))),
-    };
+    }
+}
+
+fn has_stubs() -> bool {
+    let obstacle = host_obstacle();
     if let Some(obstacle) = &obstacle {
         say(format_args!(
             "direct:  all programs are translated, since {obstacle}"

@@ -1,10 +1,10 @@
 //! What the host refuses to the guest's disks: the guest sees an I/O error, and the user is told
 //! why.
 
-use linux_guests::output::say;
 use machine::{Board, DeviceFailure};
 
 use crate::args::{Bus, StorageArgs};
+use crate::invocation::inform_on_new_line;
 
 /// Failures that the user was told of.
 #[derive(Debug, Default)]
@@ -26,7 +26,7 @@ impl Failures {
         for failure in failures {
             let text = named(&failure, storage);
             if !self.0.contains(&text) {
-                say(format_args!("\r\nboot: the guest has lost data: {text}"));
+                inform_on_new_line(format_args!("the guest has lost data: {text}"));
                 self.0.push(text);
             }
         }

@@ -22,38 +22,31 @@ use linux_guests::size;
 use machine::Board;
 use serde::{Deserialize, Serialize};
 
-use crate::{os_text, stdout};
+use crate::invocation::{self, inform};
+use crate::os_text;
 use lease::{Lease, Purpose};
 use store::Store;
 
-/// Runs a command of this host with a Docker daemon, without root, namespaces or KVM.
-///
-/// The daemon runs in a virtual machine that is made from Debian's packages at first use. It sees
-/// the current folder at the same path, published ports are on 127.0.0.1, and images are kept.
 #[derive(Debug, Parser)]
-#[command(
-    name = "boot docker",
-    bin_name = "boot docker",
-    version,
-    arg_required_else_help = true
-)]
-#[command(
-    override_usage = "boot docker [OPTIONS] -- <PROGRAM>...\n       boot docker [OPTIONS] <COMMAND>"
-)]
-struct Line {
+#[command(version, arg_required_else_help = true)]
+pub(crate) struct Line {
     #[command(subcommand)]
     action: Option<Action>,
-    /// The folder for the machine and its images; by default in the cache. Each store has its own
-    /// daemon.
-    #[arg(long, global = true, value_name = "FOLDER")]
+    /// Keep the VM and its images here.
+    ///
+    /// The default is in the cache. Each store has its own daemon.
+    #[arg(long, global = true, value_name = "DIR")]
     store: Option<PathBuf>,
-    /// A further folder that containers can mount; with :ro they cannot change it. Repeat it for
-    /// more folders.
-    #[arg(long, global = true, value_name = "FOLDER[:ro]")]
+    /// Let containers mount this directory; repeatable.
+    ///
+    /// With :ro they cannot write to it.
+    #[arg(long, global = true, value_name = "DIR[:ro]")]
     share: Vec<OsString>,
     #[command(flatten)]
     options: Options,
-    /// The program to run with DOCKER_HOST set, and its arguments. The exit code is the program's.
+    /// The program to run with DOCKER_HOST set, and its arguments.
+    ///
+    /// Its exit code becomes this command's.
     #[arg(last = true, value_name = "PROGRAM")]
     #[expect(clippy::doc_markdown, reason = "this is the text of --help")]
     program: Vec<OsString>,
@@ -61,11 +54,11 @@ struct Line {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Start a daemon that keeps running, and print its variables: eval "$(boot docker env)".
+    /// Start a lasting daemon, and print its variables for eval.
     Env,
     /// Stop the daemon that env has started.
     Stop,
-    /// Delete the stored machine with its images, containers and volumes.
+    /// Delete the VM with its images, containers and volumes.
     Remove {
         /// Delete only the machine, so that the next run takes the newest packages.
         #[arg(long)]
@@ -79,24 +72,29 @@ enum Action {
 /// Settings that hold from the daemon's start to its stop.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args, Serialize, Deserialize)]
 struct Options {
-    /// Memory of the machine, such as 4G; by default 2G, or less in a container that has less.
+    /// Guest memory, such as 4G.
+    ///
+    /// The default is 2G, or less if the container's limit requires it.
     #[arg(long, global = true, value_name = "SIZE", value_parser = memory)]
     memory: Option<u64>,
-    /// Number of processors, each on a thread of this host; by default 1.
+    /// Number of vCPUs, each on a thread; by default 1.
     #[arg(long, global = true, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..=i64::from(Board::MAX_PROCESSORS)))]
     cpus: Option<u8>,
-    /// Run programs that compute for long natively on the host's processor, in a sandbox.
+    /// Run compute-bound programs natively, in a sandbox.
     #[arg(long, global = true)]
     direct: bool,
-    /// Give the processors AVX2 and the rest of x86-64-v3, for images that need it.
-    #[arg(long = "x86-64-v3", global = true)]
+    /// Enable AVX2 and the rest of x86-64-v3.
+    #[arg(long = "x86-64-v3", global = true, hide_short_help = true)]
     v3: bool,
-    /// An argument for dockerd, such as --dockerd=--registry-mirror=URL. Repeat it for more.
+    /// Pass an argument to dockerd; repeatable.
+    ///
+    /// For example, --dockerd=--registry-mirror=URL.
     #[arg(
         long,
         global = true,
         value_name = "ARGUMENT",
-        allow_hyphen_values = true
+        allow_hyphen_values = true,
+        hide_short_help = true
     )]
     dockerd: Vec<String>,
 }
@@ -130,13 +128,7 @@ fn memory(text: &str) -> Result<u64, String> {
     mib.ok_or_else(|| format!("whole MiB from {least}M to 64G, such as 4G"))
 }
 
-/// Whether the first argument is `docker`.
-pub(crate) fn is_called() -> bool {
-    env::args_os().nth(1).is_some_and(|word| word == "docker")
-}
-
-pub(crate) fn main() -> Result<ExitCode> {
-    let line = Line::parse_from(env::args_os().skip(1));
+pub(crate) fn main(line: &Line) -> Result<ExitCode> {
     if line.action.is_some() != line.program.is_empty() {
         bail!("give either a program after --, or one of env, stop and remove");
     }
@@ -149,7 +141,7 @@ pub(crate) fn main() -> Result<ExitCode> {
             let left = lease.end();
             let code = code?;
             if let Err(error) = left {
-                say(format_args!("boot: {error:#}"));
+                inform(format_args!("{error:#}"));
                 return Ok(ExitCode::from(code.max(1)));
             }
             return Ok(ExitCode::from(code));
@@ -158,8 +150,11 @@ pub(crate) fn main() -> Result<ExitCode> {
             let variables = variables(&store)?;
             let script = exports(&variables)?;
             join(Purpose::Keep)?.end()?;
-            stdout::write(format_args!("{script}"));
-            say("docker:  the daemon runs until \"boot docker stop\"");
+            cli_output::print!("{script}");
+            let command = invocation::command("docker");
+            say(format_args!(
+                "docker:  the daemon runs until \"{command} stop\""
+            ));
         }
         Some(Action::Stop) => lease::stop(&store)?,
         Some(Action::Remove { keep_images }) => {

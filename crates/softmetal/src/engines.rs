@@ -13,6 +13,7 @@ use vm_memory::GuestMemoryMmap;
 
 use crate::args::{Args, CpuArg, DirectArg, EngineArg, ProcessorArgs};
 use crate::direct;
+use crate::invocation::warn;
 
 /// The engine that the command line asks for, or the best that this host has for it.
 pub(crate) fn choose(
@@ -113,8 +114,8 @@ pub(crate) fn choose(
 fn warn_of_slow_kvm() {
     let probe = Probe::run();
     if matches!(probe, Probe::Measured { .. }) && !probe.is_hardware() {
-        complain(format_args!(
-            "boot: {probe}; the guest may take minutes to start, or never do: leave --engine kvm out for our own engine",
+        warn(format_args!(
+            "{probe}; the guest may take minutes to start, or never do: leave --engine kvm out for our own engine",
         ));
     }
 }

@@ -4,33 +4,39 @@
 use std::env;
 use std::ffi::OsString;
 use std::os::unix::process::ExitStatusExt;
-use std::path::PathBuf;
 use std::process::{Command, ExitCode, ExitStatus};
 use std::time::Instant;
 
 use comfy_table::{Table, presets};
-use linux_guests::output::{complain, say};
+use linux_guests::output::say;
+
+use crate::args::Args;
+use crate::invocation::{self, warn};
 
 /// Runs this program once for each kernel; the exit code is the worst.
-pub(crate) fn run_on_each(kernels: &[PathBuf]) -> ExitCode {
-    let rest = without_kernels(env::args_os().skip(1));
+pub(crate) fn run_on_each(args: &Args) -> ExitCode {
+    let rest = without_kernels(args.raw_options.iter().cloned());
     let mut table = Table::new();
     table.load_style(presets::UTF8_FULL_CONDENSED);
     table.set_header(["kernel", "exit code", "seconds"]);
     let mut worst = 0;
-    for kernel in kernels {
+    for kernel in &args.payload.kernel {
         say(format_args!("== {}", kernel.display()));
         let began = Instant::now();
-        let program = env::current_exe().unwrap_or_else(|_| "boot".into());
+        let program =
+            env::current_exe().unwrap_or_else(|_| env::args_os().next().unwrap_or_default().into());
         let ended = Command::new(program)
+            .args(invocation::subcommand())
             .arg("--kernel")
             .arg(kernel)
             .args(&rest)
+            .arg("--")
+            .args(&args.program.command)
             .status();
         let code = match ended {
             Ok(status) => code(status),
             Err(error) => {
-                complain(format_args!("boot: cannot start itself: {error}"));
+                warn(format_args!("cannot start itself: {error}"));
                 1
             }
         };
@@ -53,11 +59,6 @@ fn without_kernels(line: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let (mut rest, mut line) = (Vec::new(), line);
     while let Some(word) = line.next() {
         let text = word.to_string_lossy();
-        if text == "--" {
-            rest.push(word);
-            rest.extend(line);
-            break;
-        }
         let has_value = text.starts_with("--kernel=") || text.starts_with("-k") && text.len() > 2;
         if text == "-k" || text == "--kernel" {
             line.next();
@@ -74,9 +75,9 @@ mod tests {
 
     #[test]
     fn only_kernels_are_left_out() {
-        let line = "-k 6.1 --run x --kernel=b -k./c --memory 1G --kernel d -- -k 6.1";
+        let line = "-k 6.1 --run x --kernel=b -k./c --memory 1G --kernel d";
         let rest = without_kernels(line.split(' ').map(OsString::from));
-        assert_eq!(rest.join(" ".as_ref()), "--run x --memory 1G -- -k 6.1");
+        assert_eq!(rest.join(" ".as_ref()), "--run x --memory 1G");
     }
 
     #[test]

@@ -17,7 +17,8 @@ use sha2::{Digest, Sha256};
 
 use crate::args::{Args, GuestArg, IommuArg, Origin, PayloadArgs};
 use crate::direct::Allocate;
-use crate::{embedded, screen};
+use crate::invocation::inform;
+use crate::{embedded, qemu, screen};
 pub(crate) use command_line::command_line;
 pub(crate) use ram_disk::{initrd, packages, with_ram_disk};
 
@@ -203,9 +204,9 @@ fn read(payload: &PayloadArgs, path: &Path) -> Result<KernelImage, LoadError> {
 fn own_guest(args: &Args, path: &Path) -> anyhow::Result<Kernel> {
     let initrd = match (&args.payload.initrd, &args.front) {
         (Some(initrd), _) => Some(Module::own_initrd(initrd)),
-        (None, Some(front)) => front
-            .ram_disk(&args.payload, path)
-            .map(|disk| Ok(Module::initrd(disk))),
+        (None, Some(front)) => {
+            qemu::root::ram_disk(front, &args.payload, path).map(|disk| Ok(Module::initrd(disk)))
+        }
         (None, None) => None,
     };
     let modules = args.payload.module.iter().map(|text| Module::read(text));
@@ -247,9 +248,9 @@ fn linux(args: &Args) -> anyhow::Result<Kernel> {
             );
         }
         Err(error) => {
-            say(format_args!("boot: {error:#}"));
-            say(
-                "boot: booting the small guest that is built in instead; the exit code will be 3, not 0",
+            inform(format_args!("{error:#}"));
+            inform(
+                "booting the small guest that is built in instead; the exit code will be 3, not 0",
             );
             let guest = embedded_guest(args)?;
             return Ok(Kernel {

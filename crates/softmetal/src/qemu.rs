@@ -1,243 +1,149 @@
-//! `boot` under QEMU's name: a link called `qemu-system-x86_64` takes QEMU's options, so that tools
-//! that start QEMU have this engine in its place.
+//! `softmetal qemu`, and the same program under a name that starts with `qemu`.
 
-mod balloon;
-mod cable;
-mod debug_exit;
-mod ends;
 mod firmware;
-mod keys;
-mod monitor;
-mod options;
-mod pairs;
-mod pictures;
-mod pid_file;
-mod places;
-mod root;
-mod sandbox;
-mod screen;
-mod stream;
+pub(crate) mod root;
 
 use std::env;
-use std::ffi::OsString;
-use std::net::SocketAddrV4;
+use std::ffi::{OsStr, OsString};
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
-use anyhow::{Context, Result};
-use clap::Parser;
-use linux_guests::output::complain;
-use linux_guests::outside::Outside;
-use machine::kernel::Ram;
-use machine::virtio_console::{Port, Terminal};
-use machine::{Board, Outcome, Stop, UserAddresses, VirtioPorts, VirtioSlot};
+use anyhow::{Result, anyhow};
+use clap::{Parser, ValueEnum};
+use machine::{Outcome, Stop};
+use qemu_compat::{Answer, Front};
 
 use crate::args::Args;
-use crate::console::Console;
-use cable::Cable;
-pub(crate) use debug_exit::DebugExit;
-pub(crate) use ends::{End, Input};
-use monitor::Language;
-pub(crate) use monitor::Monitors;
-use options::Answer;
-use pid_file::PidFile;
-pub(crate) use screen::Screen;
-use stream::{Stream, To};
+use crate::invocation::{self, warn};
 
-/// What a machine has beside its options when QEMU's name stands over it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Front {
-    /// Folders of the host by their tags; the guest mounts them itself.
-    pub(crate) folders: Vec<Folder>,
-    serial: Stream,
-    /// Further serial ports.
-    pub(crate) serials: Vec<Stream>,
-    pub(crate) ports: Vec<PortsDevice>,
-    monitors: Vec<(Language, Stream)>,
-    /// A reset ends the run.
-    ends_with_reset: bool,
-    /// The adapter's address, if one was named.
-    pub(crate) mac: Option<[u8; 6]>,
-    /// Who is where on the guest's network.
-    addresses: UserAddresses,
-    /// Commands of the host that answer at addresses there.
-    services: Vec<(SocketAddrV4, String)>,
-    /// The socket that the adapter's frames go to, instead of that network.
-    pub(crate) cable: Option<Cable>,
-    /// Ports at which the guest ends the machine with a code.
-    pub(crate) exits: Vec<DebugExit>,
-    /// What firmware reads of the order of disks.
-    pub(crate) boot_order: Option<String>,
-    /// The guest begins when a debugger says so.
-    pub(crate) waits: bool,
-    pid_file: Option<PathBuf>,
+/// Runs a QEMU command line. Like QEMU, exits with 1 after any error, and with 0 after SIGTERM.
+pub(crate) fn main(arguments: &[OsString]) -> ExitCode {
+    run(arguments).unwrap_or_else(|error| {
+        warn(format_args!("{error:#}"));
+        ExitCode::FAILURE
+    })
 }
 
-/// What leads to the host's side of a running machine, beside its devices.
-#[derive(Debug, Default)]
-pub(crate) struct Lines {
-    /// What comes by the serial line, where that is neither the terminal's nor a file.
-    pub(crate) serial: Input,
-    pub(crate) monitors: Monitors,
-    _pid_file: Option<PidFile>,
-}
-
-/// A device with ports.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct PortsDevice {
-    id: String,
-    lines: Vec<PortLine>,
-}
-
-/// A port, and where it leads.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct PortLine {
-    number: u16,
-    name: String,
-    is_console: bool,
-    stream: Stream,
-}
-
-/// A folder of the host.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Folder {
-    pub(crate) tag: String,
-    pub(crate) path: PathBuf,
-    pub(crate) read_only: bool,
-}
-
-/// Whether this program was started by QEMU's name.
-pub(crate) fn is_called() -> bool {
-    let name = env::args_os().next().unwrap_or_default();
-    let name = Path::new(&name).file_name().unwrap_or_default();
-    name.to_string_lossy().starts_with("qemu")
-}
-
-/// The command line as this program has it; or an exit code, when there is nothing to run.
-pub(crate) fn arguments() -> Result<Args, ExitCode> {
-    let line: Vec<OsString> = env::args_os().skip(1).collect();
-    let machine = match options::parse(&line) {
-        Ok(Answer::Run(machine)) => *machine,
-        Ok(Answer::Say(text)) => {
-            crate::stdout::write(format_args!("{text}"));
-            return Err(ExitCode::SUCCESS);
+fn run(arguments: &[OsString]) -> Result<ExitCode> {
+    match qemu_compat::parse(arguments)? {
+        Answer::Run(vm) => {
+            if let Some(sandbox) = vm.sandbox {
+                sandbox.enter()?;
+            }
+            vm.notes.iter().for_each(warn);
+            return crate::run::run(&convert(*vm)?.resolve()?);
         }
-        Ok(Answer::Talk) => {
-            monitor::talk_alone();
-            return Err(ExitCode::SUCCESS);
-        }
-        Ok(Answer::Idle) => loop {
+        Answer::Say(text) => cli_output::print!("{text}"),
+        Answer::Talk => qemu_compat::talk_alone(),
+        Answer::Idle => loop {
             std::thread::park();
         },
-        Err(error) => return Err(refuse(&error)),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Goes through the options of `run`, so that their limits and conflicts apply here, too.
+fn convert(vm: qemu_compat::Machine) -> Result<Args> {
+    let (cmdline, firmware) = match vm.kernel {
+        Some(_) => (Some(vm.cmdline.unwrap_or_default()), None),
+        None => (vm.cmdline, Some(vm.bios.map_or_else(firmware::find, Ok)?)),
     };
-    if let Some(sandbox) = machine.sandbox {
-        sandbox.enter().map_err(|error| refuse(&error))?;
+    let nic = vm.nic.and_then(|nic| nic.to_possible_value());
+    let values = [
+        option("kernel", vm.kernel),
+        option("initrd", vm.initrd),
+        option("cmdline", cmdline),
+        option("firmware", firmware),
+        option("memory", Some(vm.memory_mib.to_string())),
+        option("cpus", Some(vm.vcpus.to_string())),
+        option("gdb", vm.gdb_port.map(|port| port.to_string())),
+        option("gpu", vm.gpu.map(|(x, y)| format!("{x}x{y}"))),
+        option("net", nic.as_ref().map(|nic| nic.get_name())),
+        option("net-tap", vm.tap),
+    ];
+    let flags = [
+        ("--threads", vm.vcpu_threads),
+        ("--x86-64-v3", vm.x86_64_v3),
+        ("--test-device", vm.test_device),
+        ("--balloon", vm.balloon),
+        ("--ac97", vm.ac97),
+        ("--rng", vm.rng),
+        ("--net-outside", vm.outbound),
+    ];
+    let flags = flags.map(|(flag, is_set)| is_set.then(|| flag.into()));
+    let mut line = vec![OsString::from(invocation::name())];
+    line.extend(values.into_iter().chain(flags).flatten());
+    for (host, guest) in vm.forwards {
+        line.push(format!("--forward={host}:{guest}").into());
     }
-    for note in &machine.notes {
-        complain(format_args!("qemu-system-x86_64 (softmetal): {note}"));
-    }
-    let firmware = machine.needs_firmware.then(firmware::find).transpose();
-    let firmware = firmware.map_err(|error| refuse(&error))?;
-    let firmware = firmware.map(|path| ["--firmware".into(), path.into_os_string()]);
-    let words = std::iter::once("boot".into()).chain(machine.arguments);
-    let words = words.chain(firmware.into_iter().flatten());
-    let mut args = Args::try_parse_from(words).map_err(|error| {
-        complain(error);
-        ExitCode::FAILURE
+    let mut args = Args::try_parse_from(line).map_err(|error| {
+        // The usage line after the first paragraph does not describe QEMU's options.
+        let text = error.to_string();
+        let reason = text.split("\n\n").next().unwrap_or_default();
+        anyhow!("{}", reason.trim_start_matches("error: "))
     })?;
-    args.storage.disk = machine.disks;
-    args.front = Some(machine.front);
+    args.storage.disk = vm.disks;
+    args.front = Some(vm.front);
     Ok(args)
 }
 
-/// What cannot be started has QEMU's code.
-pub(crate) fn refuse(error: &anyhow::Error) -> ExitCode {
-    complain(format_args!("qemu-system-x86_64 (softmetal): {error:#}"));
-    ExitCode::FAILURE
+fn option(name: &str, value: Option<impl AsRef<OsStr>>) -> Option<OsString> {
+    let mut argument = OsString::from(format!("--{name}="));
+    argument.push(value?);
+    Some(argument)
 }
 
-impl PortsDevice {
-    /// Opens the lines, and puts the device on the board.
-    pub(crate) fn put_on(&self, board: &mut Board, ram: &Ram) -> Result<()> {
-        let mut ports = Vec::new();
-        for line in &self.lines {
-            let port = match line.is_console {
-                true => Port::console(line.number),
-                false => Port::named(line.number, &line.name),
-            };
-            let end: Box<dyn Terminal + Send> = Box::new(End::open(&line.stream)?);
-            ports.push((port, end));
+/// Returns QEMU's exit code for `stop`. Without `-no-reboot`, a reset re-executes this program.
+pub(crate) fn exit_or_reboot(front: &Front, stop: Stop) -> ExitCode {
+    match stop {
+        Stop::Outcome(Outcome::DebugExit(code)) => ExitCode::from((code << 1 | 1).to_le_bytes()[0]),
+        Stop::Outcome(Outcome::Reset) | Stop::Shutdown if !front.ends_with_reset => {
+            let mut line = env::args_os();
+            let name = line.next().unwrap_or_default();
+            let program = env::current_exe().unwrap_or_else(|_| name.clone().into());
+            let error = Command::new(program).arg0(name).args(line).exec();
+            warn(format_args!("cannot restart: {error}"));
+            ExitCode::FAILURE
         }
-        let device = VirtioPorts::new(ports);
-        let device = device.with_context(|| {
-            let most = Port::MAX;
-            format!("ports of a device have numbers of their own, up to {most}")
-        })?;
-        board.plug(|socket| VirtioSlot::new(device, ram, socket))?;
-        Ok(())
+        // QEMU would hang until it is killed.
+        Stop::Halted => {
+            warn("the guest halted for good");
+            ExitCode::FAILURE
+        }
+        _ => ExitCode::SUCCESS,
     }
 }
 
-impl Front {
-    /// Gives the guest's network its addresses and services.
-    pub(crate) fn arrange(&self, network: Outside) -> Outside {
-        let network = network.with_addresses(self.addresses);
-        let services = self.services.iter();
-        services.fold(network, |network, (at, command)| {
-            network.with_service(*at, command)
-        })
-    }
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-    /// Opens the serial line and the monitors.
-    pub(crate) fn open(&self, console: &Console) -> Result<Lines> {
-        let mut lines = Lines {
-            monitors: Monitors::open(&self.monitors)?,
-            _pid_file: self.pid_file.as_deref().map(PidFile::write).transpose()?,
-            ..Lines::default()
-        };
-        let mut stream = self.serial.clone();
-        let is_alone = stream.to != To::Standard;
-        if !is_alone {
-            // The console writes there itself.
-            stream.to = To::Nowhere;
+    fn converted(options: &str) -> Result<Args> {
+        let line = format!("-nographic -kernel K {options}");
+        let line: Vec<_> = line.split(' ').map(OsString::from).collect();
+        match qemu_compat::parse(&line)? {
+            Answer::Run(vm) => convert(*vm),
+            other => panic!("{other:?}"),
         }
-        let (end, input) = End::open(&stream)?.split();
-        lines.serial = input;
-        console.lead_to(end, is_alone);
-        Ok(lines)
     }
 
-    /// Whether standard input is the serial line's, and Ctrl-A begins a command to this program
-    /// also where nobody types.
-    pub(crate) fn keyboard(&self) -> Option<bool> {
-        (self.serial.to == To::Standard).then_some(self.serial.has_commands)
-    }
-
-    /// The exit code for an end that the machine came to by itself, as QEMU has it. A reset starts
-    /// the machine again, unless it is to end it.
-    pub(crate) fn end(&self, stop: Stop) -> ExitCode {
-        match stop {
-            Stop::Outcome(Outcome::DebugExit(code)) => {
-                ExitCode::from((code << 1 | 1).to_le_bytes()[0])
-            }
-            Stop::Outcome(Outcome::Reset) | Stop::Shutdown if !self.ends_with_reset => {
-                let mut line = env::args_os();
-                let name = line.next().unwrap_or_default();
-                let program = env::current_exe().unwrap_or_else(|_| name.clone().into());
-                let error = Command::new(program).arg0(name).args(line).exec();
-                complain(format_args!(
-                    "qemu-system-x86_64 (softmetal): cannot start again: {error}"
-                ));
-                ExitCode::FAILURE
-            }
-            // QEMU would wait for somebody to end it.
-            Stop::Halted => {
-                complain("qemu-system-x86_64 (softmetal): the guest halted for good");
-                ExitCode::FAILURE
-            }
-            _ => ExitCode::SUCCESS,
+    #[test]
+    fn settings_reach_the_configuration() {
+        let args = converted(
+            "-m 1G -smp 2 -accel tcg,thread=multi -device virtio-rng -device virtio-balloon \
+             -device AC97 -device virtio-gpu -nic user,model=virtio,hostfwd=tcp::2222-:22",
+        )
+        .unwrap();
+        let expected = "--memory=1024 --cpus=2 --rng --balloon --ac97 --gpu=1280x800 --net=virtio";
+        for option in expected.split(' ') {
+            assert!(args.shape().contains(&option.to_owned()), "{option}");
         }
+        assert!(args.processor.threads && args.network.net_outside);
+        assert_eq!(args.network.forward[0].from, 2222);
+        assert_eq!(args.payload.cmdline.as_deref(), Some(""));
+        let args = converted("-nic tap,ifname=tap0").unwrap();
+        assert_eq!(args.network.net_tap.as_deref(), Some("tap0"));
+        assert_eq!(converted("-s").unwrap().state.gdb, Some(1234));
+        assert!(converted("-m 65G").unwrap_err().to_string().contains("64G"));
     }
 }

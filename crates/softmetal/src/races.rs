@@ -54,8 +54,8 @@ struct Shared {
 }
 
 impl Shared {
-    /// Also completes the options to those of the machines.
-    fn new(args: &mut Args, searches: usize) -> Result<Self> {
+    /// Also returns the configuration of the searchers' VMs.
+    fn new(args: &Args, searches: usize) -> Result<(Self, Args)> {
         sources::validate(&args.search)?;
         let check = args
             .search
@@ -64,9 +64,9 @@ impl Shared {
             .map(Check::read)
             .transpose()?;
         let given = args.clone();
-        let pairs = guest::describe(args, searches)?;
+        let (args, pairs) = guest::describe(args, searches)?;
         let limit = Ending::new(&args.search).limit;
-        Ok(Self {
+        let shared = Self {
             pairs: pairs.map(|pairs| {
                 let each = pairs.time(limit);
                 (pairs, each)
@@ -74,7 +74,8 @@ impl Shared {
             reporter: Reporter::new(given, &args.payload.own_modules)?,
             check,
             ..Self::default()
-        })
+        };
+        Ok((shared, args))
     }
 
     /// Whether a finding has nothing in common with those before: one race shows in many ways.
@@ -109,10 +110,10 @@ enum News {
 }
 
 /// Searches until the time is over, and prints each race once.
-pub(crate) fn run(mut args: Args) -> ExitCode {
+pub(crate) fn run(args: &Args) -> ExitCode {
     output::hold_back();
     let searches = thread::available_parallelism().map_or(1, usize::from);
-    let shared = match Shared::new(&mut args, searches) {
+    let (shared, args) = match Shared::new(args, searches) {
         Ok(shared) => shared,
         Err(error) => return crate::refuse(&error),
     };

@@ -14,6 +14,7 @@ use machine::{Board, DbtEngine, Engine, Played, Recording, Replay, Stop, Wire};
 
 use crate::args::{Args, NetworkArgs, StateArgs};
 use crate::gdb::{self, Left};
+use crate::invocation::inform_on_new_line;
 use crate::saving;
 use crate::session::Session;
 
@@ -195,7 +196,7 @@ pub(crate) fn play(mut session: Session, state: &StateArgs) -> ExitCode {
             }
         }
         Err(error) => {
-            say(format_args!("\r\nboot: {error:#}"));
+            inform_on_new_line(format_args!("{error:#}"));
             ExitCode::FAILURE
         }
     }

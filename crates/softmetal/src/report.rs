@@ -12,6 +12,7 @@ use machine::{Board, ClusterCounters, Counters, DbtCost, Engine, IotlbCounters};
 
 use crate::console::Console;
 use crate::direct;
+use crate::invocation::inform;
 pub(crate) use rows::Rows;
 
 pub(crate) struct Report<'a> {
@@ -66,7 +67,7 @@ impl Report<'_> {
                 let line = format!("icount: {count} instructions, final state {digest:016x}\n");
                 console.print(line.as_bytes());
             }
-            Err(error) => say(format_args!("boot: no digest: {error}")),
+            Err(error) => inform(format_args!("no digest: {error}")),
         }
     }
 

@@ -98,7 +98,7 @@ pub(crate) fn read(path: &Path, given: Args) -> Result<(StoredMachine<File>, Arg
         let text = text.lines().next().unwrap_or_default();
         anyhow!("{}: {}", named(), text.trim_start_matches("error: "))
     })?;
-    if let Some(conflict) = shape::conflict(std::env::args_os(), &given, &options) {
+    if let Some(conflict) = shape::conflict(&given, &options) {
         bail!("{}: {conflict}", named());
     }
     Ok((saved, shape::merge(given, &built)))

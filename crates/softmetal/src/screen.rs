@@ -1,14 +1,13 @@
 //! `--screen`: what the guest's screen shows at the end, as a picture.
 
-use std::fs::File;
-use std::io::BufWriter;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::{Context, Result, bail, ensure};
 use machine::Board;
 use machine::kernel::{Ram, Screen};
 use machine::virtio_gpu;
+use qemu_compat::write_png;
 
 use crate::args::{Args, DeviceArgs};
 use crate::streams::Reports;
@@ -77,7 +76,7 @@ impl Picture {
                 "the guest has shown nothing on its graphics card: it needs the driver virtio-gpu, which Debian's full kernel has",
             )?;
             let size = (picture.width(), picture.height());
-            return write_png(&self.path, size, picture.rgb());
+            return Ok(write_png(&self.path, size, picture.rgb())?);
         };
         let points = screen.read(ram)?;
         ensure!(
@@ -85,7 +84,11 @@ impl Picture {
             "the guest has drawn nothing on its screen: Linux does with CONFIG_FB_EFI and CONFIG_FRAMEBUFFER_CONSOLE"
         );
         let (width, height) = screen.size();
-        write_png(&self.path, (width.into(), height.into()), &points)
+        Ok(write_png(
+            &self.path,
+            (width.into(), height.into()),
+            &points,
+        )?)
     }
 }
 
@@ -93,19 +96,6 @@ fn lock(
     picture: &Mutex<Option<virtio_gpu::Picture>>,
 ) -> std::sync::MutexGuard<'_, Option<virtio_gpu::Picture>> {
     picture.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Writes a picture whose points are red, green and blue.
-pub(crate) fn write_png(path: &Path, (width, height): (u32, u32), rgb: &[u8]) -> Result<()> {
-    let write = || -> Result<()> {
-        let file = BufWriter::new(File::create(path)?);
-        let mut picture = png::Encoder::new(file, width, height);
-        picture.set_color(png::ColorType::Rgb);
-        let mut picture = picture.write_header()?;
-        picture.write_image_data(rgb)?;
-        Ok(picture.finish()?)
-    };
-    write().with_context(|| path.display().to_string())
 }
 
 /// 128 letters in a row, and 48 rows.

@@ -8,20 +8,21 @@ use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 use machine::{Board, Engine, Stop};
+use qemu_compat::Lines;
 
 use crate::args::{Args, ConsoleArg, ProcessorArgs, StreamsArg};
 use crate::console::{Console, Line};
 use crate::count::Counter;
 use crate::disks::Failures;
 use crate::gdb::{self, Left};
+use crate::invocation::{inform, inform_on_new_line, warn};
 use crate::keyboard::{Keyboard, Typed};
 use crate::media::Media;
-use crate::qemu::Lines;
 use crate::recording::Outside;
 use crate::report::Report;
 use crate::saving::Saving;
 use crate::streams::Reports;
-use crate::{direct, engines, report, signals};
+use crate::{direct, engines, qemu, report, signals};
 use linux_guests::initramfs::{READY, Streams};
 use linux_guests::output::{self, complain, say};
 use verdict::{End, FAILURE, FALLBACK};
@@ -86,14 +87,14 @@ impl Session {
         let end = match end {
             Ok(end) => end,
             Err(error) => {
-                complain(format_args!("boot: {error:#}"));
+                warn(format_args!("{error:#}"));
                 return ExitCode::FAILURE;
             }
         };
         self.console.write_pending();
         if let (Some(front), None, None) = (&args.front, &lost, self.console.lost()) {
             return match end {
-                End::Machine(stop) => front.end(stop),
+                End::Machine(stop) => qemu::exit_or_reboot(front, stop),
                 _ => ExitCode::SUCCESS,
             };
         }
@@ -131,7 +132,7 @@ impl Session {
             code = if code == 0 { FALLBACK } else { code };
         }
         let (engine, seconds) = (engines::name(&self.engine), report::seconds(elapsed));
-        say(format_args!("boot: {verdict} ({seconds}, {engine} engine)"));
+        inform(format_args!("{verdict} ({seconds}, {engine} engine)"));
         // A program that ran to its end has said what there is to say, and who ended it knows.
         let is_expected = self.reports.code() == Some(code) || end == End::Interrupted;
         if !is_heard && !is_expected {
@@ -318,7 +319,7 @@ impl Session {
             return;
         };
         if let Err(error) = saving.save(&mut self.engine, &mut self.board) {
-            say(format_args!("\r\nboot: {error:#}"));
+            inform_on_new_line(format_args!("{error:#}"));
             self.unsaved = true;
         }
     }

@@ -14,10 +14,9 @@ use crate::args::{Args, StreamsArg};
 use crate::session::STEP;
 use crate::{payload, saving, signals};
 
-/// Turns the command line into one that goes on with a machine that waits for commands, and has it
-/// run them. There is one for each way to build it: that of another kernel, program or option is
-/// another one.
-pub(crate) fn take(args: &mut Args) -> Result<()> {
+/// Returns a configuration that restores a booted VM and sends it `preamble` and the command.
+/// Creates the snapshot on first use; each kernel, executable and hardware has its own.
+pub(crate) fn take(args: &Args, preamble: &str) -> Result<Args> {
     if args.program.run.is_none() {
         bail!("--warm needs commands: --run COMMANDS, or -- PROGRAM");
     }
@@ -41,9 +40,11 @@ pub(crate) fn take(args: &mut Args) -> Result<()> {
             cache::keep_newest(&folder, KEPT);
         }
     }
-    args.state.restore = Some(path);
-    args.program.start = Some(start.into_bytes());
-    Ok(())
+    log::debug!("restoring {}", path.display());
+    let mut restored = args.clone();
+    restored.state.restore = Some(path);
+    restored.program.start = Some([preamble, &start].concat().into_bytes());
+    Ok(restored)
 }
 
 /// Boots a machine until it waits for commands, and saves it.

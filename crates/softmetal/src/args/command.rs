@@ -15,7 +15,7 @@ use super::{Args, ConsoleArg};
 impl Args {
     /// Turns a program after `--` into what it takes: the host's programs, this folder, and
     /// commands that start it.
-    pub(crate) fn take_command(&mut self) -> Result<()> {
+    pub(super) fn with_command(mut self) -> Result<Self> {
         if self.program.command.is_empty() {
             // A recording is played with the commands that it was made with, wherever that is.
             let is_recorded = self.state.is_recorded();
@@ -25,7 +25,7 @@ impl Args {
             {
                 run.insert_str(0, &places(|name| env::var(name).ok()));
             }
-            return Ok(());
+            return Ok(self);
         }
         self.program.quiet = !self.program.verbose;
         // Many bytes cost there what one does. Kernels of others may have no driver.
@@ -37,7 +37,7 @@ impl Args {
         let exec = format!("exec{}", words(&self.program.command));
         if self.storage.root.is_some() {
             self.program.run = Some(exec);
-            return Ok(());
+            return Ok(self);
         }
         self.storage.host_tools = true;
         self.share_too(&here, "")?;
@@ -55,7 +55,7 @@ impl Args {
             // The guest sets LANG, which the caller may not have.
             false => format!("unset LANG\n{}{enter}{exec}", environment(env::vars_os())),
         });
-        Ok(())
+        Ok(self)
     }
 
     /// Gives the guest a folder, unless it is in one that it has; what is there already is the

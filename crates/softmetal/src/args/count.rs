@@ -12,18 +12,22 @@ pub(crate) struct CountArgs {
     #[arg(long, requires = "command",
           conflicts_with_all = ["races", "direct", "threads", "clusters", "disk", "root", "install", "module", "save", "record", "check", "gdb", "net_tap", "net_outside", "forward", "expect", "qmp", "svm", "vmx"])]
     pub(crate) count: bool,
-    /// Write the counts to this file as JSON, after comparing them with those that it had. If
-    /// that comparison fails, the file is kept.
+    /// Compare with this JSON file, then update it.
+    ///
+    /// The file is created if it is missing, and left unchanged if the comparison with it fails.
     #[arg(long, value_name = "FILE", requires = "count")]
     pub(crate) results: Option<PathBuf>,
-    /// Compare the counts with those in this file instead.
+    /// Compare with this file instead.
     #[arg(long, value_name = "FILE", requires = "count")]
     pub(crate) baseline: Option<PathBuf>,
-    /// End with exit code 1 if any instruction count has grown by more than this.
+    /// Fail if a count grows by more.
+    ///
+    /// This applies to each instruction count. The exit code is then 1.
     #[arg(long, value_name = "PERCENT", default_value = "1", value_parser = percent, requires = "count")]
     pub(crate) threshold: f64,
-    /// Add a variable to the fixed environment of a counted program; without a value, with the one
-    /// that it has here. Repeat it for more variables.
+    /// Set an environment variable; repeatable.
+    ///
+    /// The program's environment is otherwise fixed. NAME alone passes the current value.
     #[arg(long, value_name = "NAME[=VALUE]", requires = "count")]
     pub(crate) env: Vec<String>,
     /// Let criterion take its samples and print its report, instead of counting iterations.

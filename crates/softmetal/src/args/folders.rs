@@ -32,13 +32,13 @@ impl Args {
             };
             let Some(at) = at.to_str().map(str::to_owned) else {
                 bail!(
-                    "the guest's place for {} is not UTF-8: name another, as in --share FOLDER:/mnt/two",
+                    "the guest's place for {} is not UTF-8: name another, as in --share DIR:/mnt/two",
                     path.display()
                 );
             };
             if folders.iter().any(|other| other.at == at) {
                 bail!(
-                    "two shared folders cannot both be at {at}: name a place, as in --share FOLDER:/mnt/two"
+                    "two shared folders cannot both be at {at}: name a place, as in --share DIR:/mnt/two"
                 );
             }
             folders.push(SharedFolder {

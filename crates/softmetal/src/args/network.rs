@@ -12,8 +12,10 @@ pub(crate) struct NetworkArgs {
     /// and character services. Debian loads its driver and requests an address.
     #[arg(long, value_enum, conflicts_with = "check")]
     pub(crate) net: Option<Net>,
-    /// Forward the guest's connections to any address that this process can reach, through its own
-    /// sockets; 10.0.2.2 is this host. Implies --net virtio.
+    /// Allow outbound connections.
+    ///
+    /// The guest can reach any address that this process can; 10.0.2.2 is the host. Implies --net
+    /// virtio.
     #[arg(long, conflicts_with_all = ["check", "icount", "net_tap"])]
     pub(crate) net_outside: bool,
     /// Forward a port of this host's loopback interface to a port of the guest, such as 2222:22.

@@ -13,9 +13,11 @@ pub(crate) struct PayloadArgs {
     /// The system to boot without --kernel.
     #[arg(long, value_enum, default_value_t = GuestArg::Cloud)]
     pub(crate) guest: GuestArg,
-    /// Your own kernel: a Linux bzImage, a 64-bit ELF kernel or a Multiboot image, which may be
-    /// compressed. Or a version, such as 6.1, for Debian's newest kernel of that version. With
-    /// several kernels, the commands run on each.
+    /// A kernel image, or a version such as 6.1.
+    ///
+    /// An image is a Linux bzImage, a 64-bit ELF kernel or a Multiboot image, and may be
+    /// compressed. A version selects Debian's newest such kernel. Repeat the option to run on each
+    /// of several kernels.
     #[arg(short, long, value_name = "FILE", action = clap::ArgAction::Append)]
     pub(crate) kernel: Vec<PathBuf>,
     /// The initial RAM disk for the kernel.
@@ -31,11 +33,12 @@ pub(crate) struct PayloadArgs {
     /// Text to add to the default kernel command line.
     #[arg(long, value_name = "TEXT", conflicts_with_all = ["cmdline", "firmware"])]
     pub(crate) append: Option<String>,
-    /// Load this kernel module before the commands run. Repeat it for more modules.
+    /// Load a kernel module first; repeatable.
     #[arg(long, value_name = "MODULE", conflicts_with_all = ["firmware", "initrd", "restore", "replay"])]
     pub(crate) load: Vec<String>,
-    /// Install this Debian package, with its dependencies, beside busybox. Repeat it for more
-    /// packages.
+    /// Add a Debian package to busybox; repeatable.
+    ///
+    /// Its dependencies are installed, too.
     #[arg(long, value_name = "PACKAGE", conflicts_with_all = ["firmware", "initrd", "root", "host_tools", "restore", "replay", "races"])]
     pub(crate) install: Vec<String>,
     /// Firmware to start instead of a kernel, such as SeaBIOS. Its debug console is shown.

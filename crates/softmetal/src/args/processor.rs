@@ -8,17 +8,20 @@ use super::{Check, CpuArg, EngineArg, MachineArg};
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct ProcessorArgs {
-    /// Guest memory in MiB, or with a unit, such as 2G. By default half of the host's or the
-    /// container's memory, from 256 MiB to 2 GiB; 512 MiB for runs that must repeat, and for guests
-    /// that bring their own RAM disk or firmware.
+    /// Guest memory in MiB, or such as 2G.
+    ///
+    /// The default is half of the host's or the container's memory, from 256 MiB to 2 GiB. It is
+    /// 512 MiB for deterministic runs, and for guests with their own initramfs or firmware.
     #[arg(long, value_name = "SIZE", default_value = "512", hide_default_value = true, value_parser = memory)]
     pub(crate) memory: u64,
-    /// Number of processors. Software processors take turns on one thread, unless there are
-    /// --threads.
+    /// Number of vCPUs.
+    ///
+    /// Without --threads, emulated vCPUs are time-sliced on one thread.
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=i64::from(Board::MAX_PROCESSORS)))]
     pub(crate) cpus: u8,
-    /// Run software processors at the same time, each on a thread of this host. The guest is faster
-    /// on a host with several cores, but no run repeats.
+    /// Run each emulated vCPU on its own thread.
+    ///
+    /// This is faster on a multi-core host, but not deterministic.
     #[arg(long, conflicts_with_all = ["record", "replay", "gdb", "races", "check", "icount", "svm", "vmx", "clusters"])]
     pub(crate) threads: bool,
     /// What executes the guest.

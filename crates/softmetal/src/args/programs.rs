@@ -11,8 +11,10 @@ use super::values::duration;
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct ProgramArgs {
-    /// Shell commands to run in a Linux guest instead of an interactive shell. The guest then
-    /// powers off, and this program ends with the exit code of the commands.
+    /// Run shell commands in the guest.
+    ///
+    /// They replace the interactive shell. The guest then powers off, and their exit code becomes
+    /// this program's.
     #[arg(long, value_name = "COMMANDS")]
     pub(crate) run: Option<String>,
     /// The user who runs the commands, by a name that the guest knows or by number; by default
@@ -23,15 +25,18 @@ pub(crate) struct ProgramArgs {
     /// --write-initrd.
     #[arg(long, value_enum)]
     pub(crate) setup: Option<SetupArg>,
-    /// Run the commands in a machine that has already booted, within half a second. The first run
-    /// boots and saves it, as does the first run with another kernel or other options.
+    /// Skip the boot by restoring a cached snapshot.
+    ///
+    /// The first run with each kernel and set of options creates the snapshot.
     #[arg(long, conflicts_with_all = ["disk", "root", "initrd", "firmware", "save", "restore", "record", "replay", "check", "gdb", "net_tap", "write_initrd", "module"])]
     pub(crate) warm: bool,
     /// Stop when the guest prints this text, with exit code 0. The exit code is 1 if the guest ends
     /// without printing it.
     #[arg(long, value_name = "TEXT")]
     pub(crate) expect: Option<String>,
-    /// Stop after this time, with exit code 1: seconds, or with a unit, such as 5m.
+    /// Fail after this time, such as 90 or 5m.
+    ///
+    /// The default unit is seconds. The exit code is 1, or that of --timeout-code.
     #[arg(long, value_name = "TIME", value_parser = duration)]
     pub(crate) timeout: Option<u64>,
     /// The exit code after --timeout, to distinguish it from commands that fail with 1.
@@ -44,8 +49,10 @@ pub(crate) struct ProgramArgs {
     /// the network adapter.
     #[arg(long)]
     pub(crate) counters: bool,
-    /// After --, a program of the host with its arguments. It runs in the guest as it would run
-    /// here: in this folder, with its environment and its streams. Nothing else is printed.
+    /// A host program and its arguments.
+    ///
+    /// It runs in the guest with the current directory, environment and standard streams. Nothing
+    /// else is printed.
     #[arg(last = true, value_name = "PROGRAM", conflicts_with_all = ["run", "firmware", "restore", "replay", "write_initrd", "initrd"])]
     pub(crate) command: Vec<OsString>,
     /// Where the streams of the commands go, in a machine that has ports for them.

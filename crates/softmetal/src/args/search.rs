@@ -17,29 +17,35 @@ pub(crate) struct SearchArgs {
     #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "auto", value_parser = search_time,
           conflicts_with_all = ["firmware", "initrd", "root", "share", "host_tools", "disk", "user", "warm", "save", "restore", "record", "replay", "check", "gdb", "net_tap", "net_outside", "forward", "write_initrd", "expect", "timeout"])]
     pub(crate) races: Option<SearchTime>,
-    /// End the search after this number of races.
+    /// Stop after this many races.
     #[arg(long, value_name = "COUNT", requires = "races", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) max_races: Option<u32>,
-    /// Look for races between programs: each program in this folder runs in a loop with each other
-    /// one, and with itself, on two processors. The commands of --run prepare the guest; files that
-    /// they open with exec are open in the programs, too.
+    /// Race the programs in this directory pairwise.
+    ///
+    /// Each runs in a loop against each other one, and against itself. The commands of --run
+    /// prepare the guest, and the programs inherit files that those open with exec.
     #[arg(long, requires = "races", conflicts_with = "command")]
     pub(crate) pairs: bool,
-    /// Also look for data races: two accesses to the same memory, at least one of them a write,
-    /// that no lock orders.
+    /// Also report data races.
+    ///
+    /// These are two accesses to the same memory, at least one of them a write, that no lock
+    /// orders.
     #[arg(long, requires = "races")]
     pub(crate) data_races: bool,
-    /// Write each race to a subfolder of this one, for a maintainer: the program, a script that
-    /// runs it, a patch with delays that provokes the race on other machines, and a mail.
-    #[arg(long, value_name = "FOLDER", requires = "races")]
+    /// Write a bug report for each race.
+    ///
+    /// Each gets a subdirectory with the program, a script that runs it, a patch whose delays
+    /// provoke the race on other machines, and a draft email.
+    #[arg(long, value_name = "DIR", requires = "races")]
     pub(crate) report: Option<PathBuf>,
-    /// Test a fix: search around the positions of the race in this subfolder of a report. The exit
-    /// code is 0 if all were reached without a race, 1 for a race, and 3 if one was never reached.
-    /// With --races, --check is short for this option.
-    #[arg(long, value_name = "FOLDER", requires = "races")]
+    /// Test a fix against a race from --report.
+    ///
+    /// The search preempts at that race's code locations. The exit code is 0 if all were reached
+    /// without a race, 1 for a race, and 3 if one was never reached.
+    #[arg(long, value_name = "DIR", requires = "races")]
     pub(crate) check_race: Option<PathBuf>,
     /// The kernel's source tree, for --report and --check, if the modules were built elsewhere.
-    #[arg(long, value_name = "FOLDER", requires = "races")]
+    #[arg(long, value_name = "DIR", requires = "races")]
     pub(crate) source: Option<PathBuf>,
 }
 

@@ -1,11 +1,9 @@
 //! Defaults that depend on the host and on the kind of run: setup, memory size and file owners.
 
-use std::ffi::OsString;
 use std::fs;
 
 use anyhow::{Context, Result, bail};
-use clap::parser::ValueSource;
-use clap::{CommandFactory, ValueEnum};
+use clap::ValueEnum;
 use linux_guests::initramfs::{Caller, numeric_user};
 use linux_guests::{limits, share};
 use machine::virtio_9p::Owner;
@@ -25,8 +23,8 @@ pub(crate) enum SetupArg {
 }
 
 impl Args {
-    /// Fills in the defaults. `line` is the command line that was parsed.
-    pub(crate) fn choose_setup(&mut self, line: impl IntoIterator<Item = OsString>) -> Result<()> {
+    /// Fills in the defaults.
+    pub(super) fn with_setup(mut self) -> Result<Self> {
         if !self.has_own_ram_disk()
             && self.program.command.is_empty()
             && self.payload.write_initrd.is_none()
@@ -36,7 +34,7 @@ impl Args {
                     "--setup is for the RAM disk that boot makes, and this guest has none: leave it out"
                 );
             }
-            return Ok(());
+            return Ok(self);
         }
         let must_repeat = self.processor.icount
             || self.count.count
@@ -51,14 +49,14 @@ impl Args {
         // These runs keep or compare copies of the memory.
         let copies_memory =
             self.state.is_recorded() || self.state.gdb.is_some() || self.processor.check.is_some();
-        if !must_repeat && !copies_memory && !names_memory(line) {
+        if !must_repeat && !copies_memory && !self.is_explicit("--memory") {
             let sizes = [limits::host_memory(), limits::memory()];
             if let Some(bytes) = sizes.into_iter().flatten().min() {
                 self.processor.memory = default_memory(bytes);
             }
         }
         if self.has_full_setup() {
-            return self.choose_identity(must_repeat);
+            return self.with_identity(must_repeat);
         }
         if self
             .program
@@ -69,7 +67,7 @@ impl Args {
         {
             bail!("the minimal setup takes --user only by name: give a name, or add --setup full");
         }
-        Ok(())
+        Ok(self)
     }
 
     pub(crate) fn has_full_setup(&self) -> bool {
@@ -77,7 +75,7 @@ impl Args {
     }
 
     /// Decides who owns the caller's files in the guest, and what the command inherits.
-    fn choose_identity(&mut self, must_repeat: bool) -> Result<()> {
+    fn with_identity(mut self, must_repeat: bool) -> Result<Self> {
         let host = share::host_user();
         let user = self.program.user.as_deref();
         let is_caller = user.and_then(uid_on_host) == Some(host.uid);
@@ -85,7 +83,7 @@ impl Args {
             .shown_owner
             .get_or_insert(if is_caller { host } else { Owner::ROOT });
         if self.program.command.is_empty() || must_repeat {
-            return Ok(());
+            return Ok(self);
         }
         let caller = Caller::current().context("cannot read /proc/self/status: mount /proc")?;
         let keeps_groups = (is_caller || user.is_none()) && self.storage.root.is_none();
@@ -98,13 +96,8 @@ impl Args {
         if keeps_groups && user.is_some_and(|user| !user.contains(':')) {
             self.program.user = Some(host.to_string());
         }
-        Ok(())
+        Ok(self)
     }
-}
-
-fn names_memory(line: impl IntoIterator<Item = OsString>) -> bool {
-    let matches = Args::command().try_get_matches_from(line).ok();
-    matches.and_then(|matches| matches.value_source("memory")) != Some(ValueSource::DefaultValue)
 }
 
 /// Returns the MiB of a guest on a host with `available` bytes.
@@ -124,13 +117,10 @@ fn uid_on_host(user: &str) -> Option<u32> {
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser;
-
     use super::*;
 
     fn chosen(line: &str) -> Result<(bool, u64)> {
-        let mut args = Args::try_parse_from(line.split(' '))?;
-        args.choose_setup(line.split(' ').map(OsString::from))?;
+        let args = Args::from_line(line).with_setup()?;
         Ok((args.has_full_setup(), args.processor.memory))
     }
 

@@ -6,7 +6,8 @@ use clap::Args;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use machine::virtio_9p::Owner;
 
-use super::values::{DiskArg, RootArg, disk, root};
+use super::DiskArg;
+use super::values::{RootArg, disk, root};
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct StorageArgs {
@@ -20,10 +21,11 @@ pub(crate) struct StorageArgs {
     /// UUID=..., LABEL=..., PARTUUID=... or PARTLABEL=...
     #[arg(long, value_name = "DEVICE", value_parser = root, conflicts_with_all = ["firmware", "host_tools"])]
     pub(crate) root: Option<RootArg>,
-    /// Share a folder of the host with a Linux guest. The first is mounted at /mnt, where the
-    /// commands run, others at their path on the host, unless PLACE is given. With :ro the guest
-    /// cannot change it. Repeat it for more folders.
-    #[arg(long, value_name = "FOLDER[:PLACE][:ro]", conflicts_with = "firmware")]
+    /// Share a host directory; repeatable.
+    ///
+    /// The syntax is `DIR[:MOUNTPOINT][:ro]`. By default the first is mounted at /mnt, where the
+    /// commands run, and the others at their host paths. With :ro the guest cannot write to it.
+    #[arg(long, value_name = "DIR", conflicts_with = "firmware")]
     pub(crate) share: Vec<OsString>,
     /// Run the host's programs in the guest. The guest can read every file that you can read, and
     /// write only to shared folders.

@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use linux_guests::size;
-use machine::disk_image::{Access, Format};
+use machine::disk_image::Access;
+use qemu_compat::{Bus, DiskArg, disk_format};
 
 use crate::os_text;
 
@@ -60,35 +61,6 @@ pub(super) fn forward(text: &str) -> Result<Forward, String> {
     ports.ok_or_else(|| "two ports, this host's and the guest's, as 2222:22".to_owned())
 }
 
-/// A disk as the command line has it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct DiskArg {
-    pub(crate) file: PathBuf,
-    /// What may happen to it.
-    pub(crate) access: Access,
-    pub(crate) bus: Bus,
-    /// What it is, in place of what it begins with.
-    pub(crate) format: Option<Format>,
-    /// What the guest is told that it is called.
-    pub(crate) model: String,
-    pub(crate) serial: String,
-    /// The same on a SCSI host.
-    pub(crate) id: String,
-}
-
-/// How the guest reaches a disk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Bus {
-    /// By the ATA channels, which have four.
-    Ata,
-    /// By a virtio device of its own.
-    Virtio,
-    /// By a SCSI host for all of them.
-    Scsi,
-    /// As a disc in a drive of that host.
-    Cdrom,
-}
-
 /// Words after the last commas; a file's own name may have commas, too.
 pub(super) fn disk(text: &OsStr) -> Result<DiskArg, String> {
     let mut file = text;
@@ -133,16 +105,6 @@ pub(super) fn disk(text: &OsStr) -> Result<DiskArg, String> {
         serial: String::new(),
         id: String::new(),
     })
-}
-
-pub(crate) fn disk_format(name: &str) -> Result<Format, String> {
-    match name {
-        "raw" => Ok(Format::Raw),
-        "qcow2" => Ok(Format::Qcow2),
-        _ => Err(format!(
-            "disks are raw or qcow2: convert this one (qemu-img convert -f {name} -O qcow2)"
-        )),
-    }
 }
 
 /// Where the guest's system is.
@@ -245,6 +207,8 @@ const MEMORY_MAX: u64 = 64 << 10;
 #[cfg(test)]
 mod tests {
     use std::os::unix::ffi::OsStrExt;
+
+    use machine::disk_image::Format;
 
     use super::*;
 

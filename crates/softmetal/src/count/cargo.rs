@@ -14,7 +14,7 @@ use linux_guests::initramfs::quoted;
 use super::results::{Results, Setting};
 use super::{Counted, guest};
 use crate::args::{Args, text};
-use crate::kernels;
+use crate::{invocation, kernels};
 
 pub(super) fn is_command(args: &Args) -> bool {
     let program = args.program.command.first().map(Path::new);
@@ -30,7 +30,7 @@ pub(super) fn run(args: &Args) -> Result<Counted> {
     if text(&script)?.contains(char::is_whitespace) {
         bail!("cargo cannot start {script:?}: set TMPDIR to a folder without spaces");
     }
-    fs::write(&script, runner(&parts)?).with_context(|| script.display().to_string())?;
+    fs::write(&script, runner(args, &parts)?).with_context(|| script.display().to_string())?;
     fs::write(&parts, "").with_context(|| parts.display().to_string())?;
     let runner = format!("/bin/sh {}", script.display());
     let status = Command::new(&words[0])
@@ -50,8 +50,9 @@ pub(super) fn run(args: &Args) -> Result<Counted> {
 }
 
 /// A script that starts this program with the same options, in the folder that their paths need.
-fn runner(parts: &Path) -> Result<String> {
-    let options = env::args_os().skip(1).take_while(|word| word != "--");
+fn runner(args: &Args, parts: &Path) -> Result<String> {
+    let subcommand = invocation::subcommand().map(Into::into);
+    let options = subcommand.into_iter().chain(args.raw_options.clone());
     let line = iter::once(env::current_exe()?.into_os_string()).chain(options);
     let line = line.chain(["--count-into".into(), parts.into()]);
     let line: Result<Vec<_>> = line.map(|word| Ok(quoted(text(word.as_ref())?))).collect();

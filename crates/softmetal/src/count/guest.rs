@@ -102,7 +102,8 @@ fn find(name: &str, folder: &Path) -> Result<PathBuf> {
 
 /// Completes the options. Returns all that the counts depend on beside the program, and the script
 /// that prepares the guest before it mounts shared folders.
-pub(super) fn describe(args: &mut Args, program: &Program) -> Result<(Setting, String)> {
+pub(super) fn describe(args: &Args, program: &Program) -> Result<(Args, Setting, String)> {
+    let mut args = args.clone();
     let here = env::current_dir().context("cannot read the current folder")?;
     let mut preparation = PREPARATION.to_owned();
     // In order, so that none hides one that is inside it.
@@ -130,22 +131,22 @@ pub(super) fn describe(args: &mut Args, program: &Program) -> Result<(Setting, S
     args.program.streams = Some(StreamsArg::Apart);
     let environment = environment(&args.count.env)?;
     args.program.run = Some(commands(program, &environment)?);
-    let files = payload::files(args)?;
+    let files = payload::files(&args)?;
     if files.modules(&["overlay"]).is_ok() {
         args.payload.load.push("overlay".to_owned());
     }
     let variables = environment.iter();
     let variables = variables.map(|(name, value)| format!("{name}={value}"));
-    let machine = format!("boot {} {}", env!("CARGO_PKG_VERSION"), machine(args));
+    let machine = format!("boot {} {}", env!("CARGO_PKG_VERSION"), machine(&args));
     let setting = [
-        ("command", words(args)?.join(" ")),
+        ("command", words(&args)?.join(" ")),
         ("environment", variables.collect::<Vec<_>>().join(" ")),
         ("folder", text(&here)?.to_owned()),
-        ("kernel", kernel(args, &files)?),
+        ("kernel", kernel(&args, &files)?),
         ("machine", machine),
     ];
     let setting = setting.map(|(name, value)| (name.to_owned(), value));
-    Ok((setting.into(), preparation))
+    Ok((args, setting.into(), preparation))
 }
 
 /// The options of the machine, without those that every counting machine has.

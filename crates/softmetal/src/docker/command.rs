@@ -10,7 +10,6 @@ use std::sync::atomic::AtomicBool;
 
 use anyhow::Result;
 use linux_guests::limits;
-use linux_guests::output::say;
 use rustix::process::{Pid, Signal, getpgrp, kill_process};
 use rustix::termios::tcgetpgrp;
 use signal_hook::consts::{SIGCHLD, SIGHUP, SIGINT, SIGQUIT, SIGTERM};
@@ -18,6 +17,7 @@ use signal_hook::flag;
 use signal_hook::iterator::Signals;
 
 use super::Variable;
+use crate::invocation::inform;
 
 /// Runs the command to its end; the exit code is as a shell has it.
 pub(super) fn run(words: &[OsString], variables: &[Variable]) -> Result<u8> {
@@ -32,7 +32,7 @@ pub(super) fn run(words: &[OsString], variables: &[Variable]) -> Result<u8> {
     let mut child = match command.spawn().map_err(limits::explained) {
         Ok(child) => child,
         Err(error) => {
-            say(format_args!("boot: {}: {error}", words[0].display()));
+            inform(format_args!("{}: {error}", words[0].display()));
             return Ok(if error.kind() == ErrorKind::NotFound {
                 127
             } else {

@@ -76,7 +76,7 @@ impl Lease {
             } else if let Some(lock) = store.try_lock()? {
                 server = Some(start(store, options, lock)?);
             } else if waiting.take_if(|since| since.elapsed() > QUIET).is_some() {
-                say("docker:  waiting for another \"boot docker\" that makes or stops the machine");
+                say("docker:  waiting for another command that is creating or stopping the VM");
             }
             thread::sleep(Duration::from_millis(10));
         }

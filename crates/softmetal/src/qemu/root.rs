@@ -4,31 +4,29 @@ use std::path::Path;
 
 use linux_guests::debian;
 use linux_guests::initramfs::{Addressing, RamDisk, SharedRoot};
+use qemu_compat::Front;
 
-use super::Front;
 use crate::args::PayloadArgs;
 
-impl Front {
-    /// Distributions have the drivers for a root in a folder as modules, so that their kernels
-    /// panic without a RAM disk that loads them. With QEMU that is the user's to make.
-    pub(crate) fn ram_disk(&self, payload: &PayloadArgs, kernel: &Path) -> Option<Vec<u8>> {
-        let root = shared_root(payload.cmdline.as_deref()?)?;
-        if !self.folders.iter().any(|folder| folder.tag == root.tag) {
-            return None;
-        }
-        // Without modules the kernel has all that it will ever have.
-        let files = debian::beside(kernel, None).ok()?;
-        let needed = files.modules(&DRIVERS).ok()?;
-        let wanted = files.modules_if_any(&["virtio_console"]).ok()?;
-        let modules = [needed, wanted].concat();
-        if modules.is_empty() {
-            return None;
-        }
-        let busybox = std::fs::read(&files.busybox).ok()?;
-        let disk = RamDisk::new(&busybox, Addressing::Manual);
-        let disk = disk.with_disk(&modules).with_shared_root(Some(&root));
-        disk.build().ok()
+/// Distributions have the drivers for a root in a folder as modules, so that their kernels
+/// panic without a RAM disk that loads them. With QEMU that is the user's to make.
+pub(crate) fn ram_disk(front: &Front, payload: &PayloadArgs, kernel: &Path) -> Option<Vec<u8>> {
+    let root = shared_root(payload.cmdline.as_deref()?)?;
+    if !front.folders.iter().any(|folder| folder.tag == root.tag) {
+        return None;
     }
+    // Without modules the kernel has all that it will ever have.
+    let files = debian::beside(kernel, None).ok()?;
+    let needed = files.modules(&DRIVERS).ok()?;
+    let wanted = files.modules_if_any(&["virtio_console"]).ok()?;
+    let modules = [needed, wanted].concat();
+    if modules.is_empty() {
+        return None;
+    }
+    let busybox = std::fs::read(&files.busybox).ok()?;
+    let disk = RamDisk::new(&busybox, Addressing::Manual);
+    let disk = disk.with_disk(&modules).with_shared_root(Some(&root));
+    disk.build().ok()
 }
 
 /// What a kernel is told that has its root in a folder.

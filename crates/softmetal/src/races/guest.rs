@@ -16,7 +16,8 @@ use crate::streams::Reports;
 
 /// Completes the options to those of a machine that does the same in each run, and runs the program
 /// for ever, or the pairs that it answers, which so many `searches` share.
-pub(super) fn describe(args: &mut Args, searches: usize) -> Result<Option<Pairs>> {
+pub(super) fn describe(args: &Args, searches: usize) -> Result<(Args, Option<Pairs>)> {
+    let mut args = args.clone();
     let here = std::env::current_dir().context("this folder cannot be had")?;
     let search = &args.search;
     let others = [&search.report, &search.check_race, &search.source];
@@ -40,7 +41,10 @@ pub(super) fn describe(args: &mut Args, searches: usize) -> Result<Option<Pairs>
                 .collect();
             words?.into_iter().map(quoted).collect::<Vec<_>>().join(" ")
         }
-        (None, None) => bail!("--races needs a program: boot --races -- PROGRAM"),
+        (None, None) => bail!(
+            "the search needs a program: {} -- PROGRAM",
+            crate::invocation::command("races")
+        ),
     };
     let here = quoted(text(&here)?);
     let begin = format!("mkdir -p {here}; cd {here} || exit\n");
@@ -71,7 +75,7 @@ pub(super) fn describe(args: &mut Args, searches: usize) -> Result<Option<Pairs>
     // By this the detectors see who gets memory that was freed.
     let append = args.payload.append.take().unwrap_or_default();
     args.payload.append = Some(format!("init_on_alloc=1 {append}").trim_end().to_owned());
-    Ok(pairs)
+    Ok((args, pairs))
 }
 
 /// The names of the programs in a folder.

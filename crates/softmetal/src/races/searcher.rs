@@ -166,7 +166,10 @@ impl Searcher<'_> {
             if self.usual < USUAL {
                 return Ok((machine, None));
             }
-            bail!("{what}, with the processors' usual turns, too: see why without --races");
+            bail!(
+                "{what}, with the processors' usual turns, too: see why with \"{}\"",
+                crate::invocation::command("run")
+            );
         }
         let mut text = shrunk.found.finding.describe(&self.kernel, &line);
         text += &shrunk.describe_schedule(&self.kernel, search.holds());
@@ -180,7 +183,8 @@ impl Searcher<'_> {
         }
         let kept = kept::keep(self.args, search, machine, (&shrunk, &text));
         let (machine, kept) = kept.with_context(|| format!("{text}\nwas found, but not kept"))?;
-        text += &format!("\n  again: boot --replay {kept} --gdb 1234{files}");
+        let run = crate::invocation::command("run");
+        text += &format!("\n  again: {run} --replay {kept} --gdb 1234{files}");
         Ok((machine, Some(text)))
     }
 }

@@ -1,10 +1,6 @@
 //! Options that say how a machine is built: they are saved with it, and are not given again.
 
-use std::ffi::OsString;
-
 use anyhow::{Result, bail};
-use clap::CommandFactory;
-use clap::parser::ValueSource;
 
 use crate::args::{
     Args, DeviceArgs, NetworkArgs, ProcessorArgs, ProgramArgs, StateArgs, StorageArgs,
@@ -50,23 +46,11 @@ pub(super) fn check(options: &[String]) -> Result<()> {
 }
 
 /// What the command line asks for that the saved machine has otherwise, and what to do.
-pub(super) fn conflict(
-    line: impl IntoIterator<Item = OsString>,
-    given: &Args,
-    saved: &[String],
-) -> Option<String> {
-    let command = Args::command();
-    let matches = command.clone().try_get_matches_from(line).ok()?;
-    let is_given = |name: &str| {
-        let mut arguments = command.get_arguments();
-        let argument = arguments.find(|argument| argument.get_long() == name.strip_prefix("--"));
-        argument.is_some_and(|argument| {
-            let source = matches.value_source(argument.get_id().as_str());
-            source == Some(ValueSource::CommandLine)
-        })
-    };
+pub(super) fn conflict(given: &Args, saved: &[String]) -> Option<String> {
     let wanted = given.shape();
-    let mut wanted = wanted.iter().filter(|option| is_given(name(option)));
+    let mut wanted = wanted
+        .iter()
+        .filter(|option| given.is_explicit(name(option)));
     let other = wanted.find(|option| !saved.contains(option))?;
     let name = name(other);
     let own = saved.iter().find(|option| self::name(option) == name);
@@ -168,10 +152,7 @@ mod tests {
     #[test]
     fn another_machine_is_refused_with_a_remedy() {
         let saved = parsed("boot --memory 96").shape();
-        let conflict = |line: &str| {
-            let words = line.split(' ').map(OsString::from);
-            conflict(words, &parsed(line), &saved)
-        };
+        let conflict = |line| conflict(&Args::from_line(line), &saved);
         let text = conflict("boot --memory 512").unwrap();
         assert!(text.contains("has --memory 96, and keeps it: leave --memory out"));
         let text = conflict("boot --net virtio").unwrap();

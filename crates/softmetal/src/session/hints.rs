@@ -1,10 +1,10 @@
 //! Names the option that helps when a program in the guest has hit a limit of the machine.
 
-use linux_guests::output::complain;
 use machine::Engine;
 
 use super::Session;
 use crate::args::Args;
+use crate::invocation::warn;
 
 /// Linux prints this even with `quiet`. A cgroup's limit has another message.
 const OUT_OF_MEMORY: [&str; 2] = ["] Out of memory: Kill", "System is deadlocked on memory"];
@@ -17,8 +17,8 @@ impl Session {
         // A program may probe for memory and do with less.
         let was_refused = self.reports.saw_refused_allocation() && code != Some(0);
         if was_refused || OUT_OF_MEMORY.iter().any(|text| self.console.has_said(text)) {
-            complain(format_args!(
-                "boot: the guest ran out of its {} MiB of memory: raise --memory",
+            warn(format_args!(
+                "the guest ran out of its {} MiB of memory: raise --memory",
                 args.processor.memory
             ));
         }
@@ -26,8 +26,8 @@ impl Session {
         let was_illegal = self.reports.saw_illegal_instruction()
             || !args.has_full_setup() && code == Some(ILLEGAL_INSTRUCTION);
         if was_illegal && !args.processor.v3 && !matches!(self.engine, Engine::Kvm(_)) {
-            complain(
-                "boot: a program was killed by an illegal instruction: if it needs AVX2, BMI or FMA, add --x86-64-v3",
+            warn(
+                "a program was killed by an illegal instruction: if it needs AVX2, BMI or FMA, add --x86-64-v3",
             );
         }
     }

@@ -1,0 +1,199 @@
+//! The command lines of `softmetal` and `boot`.
+
+mod guest;
+mod help;
+
+use std::ffi::OsString;
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::{env, fs};
+
+use anyhow::Context;
+use clap::{ArgMatches, Command, CommandFactory, FromArgMatches, ValueHint, arg, value_parser};
+use clap_complete::Shell;
+
+use crate::args::{Args, Mode, with_check_race};
+use crate::{docker, invocation};
+
+/// A parsed command line.
+#[derive(Debug)]
+pub(crate) enum Request {
+    Guest(Box<Args>),
+    Docker(docker::Line),
+    Qemu(Vec<OsString>),
+    /// A program and its arguments.
+    Kvm(OsString, Vec<OsString>),
+    Doctor,
+    Completions(Shell),
+    Man(PathBuf),
+}
+
+/// Parses this process's arguments as those of `softmetal`.
+pub(crate) fn softmetal() -> Result<Request, clap::Error> {
+    let line: Vec<_> = env::args_os().collect();
+    if let Some(request) = called_as_qemu(&line) {
+        return Ok(request);
+    }
+    if let Some(subcommand) = line.get(1) {
+        invocation::set_name(&format!("softmetal {}", subcommand.display()));
+    }
+    parse(&line)
+}
+
+/// Parses this process's arguments as those of `boot`.
+pub(crate) fn boot() -> Result<Request, clap::Error> {
+    let line: Vec<_> = env::args_os().collect();
+    if let Some(request) = called_as_qemu(&line) {
+        return Ok(request);
+    }
+    invocation::set_name("boot");
+    let arguments = line.get(1..).unwrap_or_default();
+    if arguments.first().is_some_and(|word| word == "docker") {
+        let parser = docker_command("boot")
+            .name("boot docker")
+            .bin_name("boot docker");
+        return docker::Line::from_arg_matches(&parser.try_get_matches_from(arguments)?)
+            .map(Request::Docker);
+    }
+    let renamed = with_check_race(arguments.iter().cloned());
+    let args = Args::parse_with(Args::command(), renamed.as_deref().unwrap_or(arguments))?;
+    Ok(Request::Guest(Box::new(args)))
+}
+
+fn called_as_qemu(line: &[OsString]) -> Option<Request> {
+    let (program, arguments) = line.split_first()?;
+    let name = Path::new(program).file_name()?;
+    name.as_encoded_bytes().starts_with(b"qemu").then(|| {
+        invocation::set_name("qemu-system-x86_64 (softmetal)");
+        Request::Qemu(arguments.to_vec())
+    })
+}
+
+fn parse(line: &[OsString]) -> Result<Request, clap::Error> {
+    // clap would take QEMU's `-hda` for a group of short options.
+    if let [_, subcommand, first, ..] = line
+        && subcommand == "qemu"
+        && first != "-h"
+        && first != "--help"
+    {
+        return Ok(Request::Qemu(line[2..].to_vec()));
+    }
+    let matches = command().try_get_matches_from(line)?;
+    let guest = |mode| guest::parse(mode, &line[2..]).map(|args| Request::Guest(Box::new(args)));
+    match matches.subcommand() {
+        Some(("run", _)) => guest(Mode::Run),
+        Some(("count", _)) => guest(Mode::Count),
+        Some(("races", _)) => guest(Mode::Races),
+        Some(("docker", matches)) => docker::Line::from_arg_matches(matches).map(Request::Docker),
+        Some(("kvm", matches)) => {
+            let arguments = matches.get_many("PROGRAM").into_iter().flatten().skip(1);
+            Ok(Request::Kvm(
+                required(matches, "PROGRAM"),
+                arguments.cloned().collect(),
+            ))
+        }
+        Some(("doctor", _)) => Ok(Request::Doctor),
+        Some(("completions", matches)) => Ok(Request::Completions(required(matches, "SHELL"))),
+        Some(("man", matches)) => Ok(Request::Man(required(matches, "DIR"))),
+        _ => Err(command().error(
+            clap::error::ErrorKind::MissingSubcommand,
+            "name a subcommand",
+        )),
+    }
+}
+
+fn required<T: Clone + Send + Sync + 'static>(matches: &ArgMatches, id: &str) -> T {
+    matches
+        .get_one(id)
+        .cloned()
+        .expect("clap requires the argument")
+}
+
+/// The definition from which help, completions and manual pages are generated.
+fn command() -> Command {
+    let qemu = Command::new("qemu")
+        .about("Run a QEMU command line on softmetal's own VMM")
+        .before_help(
+            "Example: softmetal qemu -m 1G -nographic -kernel bzImage -append console=ttyS0",
+        )
+        .arg(arg!(<OPTION>... "QEMU's options; -help lists the supported ones"))
+        .arg_required_else_help(true)
+        .after_help(help::QEMU);
+    let vmm = arg!(<PROGRAM>... "A dynamically linked VMM, and its arguments")
+        .value_parser(value_parser!(OsString))
+        .value_hint(ValueHint::CommandWithArguments)
+        .trailing_var_arg(true);
+    let kvm = Command::new("kvm")
+        .about("Run QEMU, Firecracker or another VMM without /dev/kvm")
+        .before_help("Example: softmetal kvm qemu-system-x86_64 -accel kvm -nographic disk.img")
+        .arg(vmm)
+        .arg_required_else_help(true)
+        .after_help(help::KVM);
+    let doctor = Command::new("doctor")
+        .about("Report what this host supports, and how to fix each gap")
+        .before_help("Example: softmetal doctor")
+        .after_help("It uses no network. The exit code is 0 even if there are gaps.");
+    let completions = Command::new("completions")
+        .about("Print a shell's completion script")
+        .before_help("Example: source <(softmetal completions bash)")
+        .arg(arg!(<SHELL>).value_parser(value_parser!(Shell)));
+    let man = Command::new("man")
+        .about("Write the manual pages")
+        .before_help("Example: softmetal man ~/.local/share/man/man1")
+        .arg(arg!(<DIR> "The directory to write them to").value_parser(value_parser!(PathBuf)));
+    Command::new("softmetal")
+        .version(env!("CARGO_PKG_VERSION"))
+        .about("Linux VMs without root or virtualization hardware")
+        .before_help("Example: softmetal run -- uname -r")
+        .after_help("RUST_LOG=debug prints diagnostics to standard error.")
+        .arg_required_else_help(true)
+        .subcommands([
+            guest::command(Mode::Run),
+            help::with_help_all(docker_command("softmetal")),
+            guest::command(Mode::Count),
+            guest::command(Mode::Races),
+        ])
+        .subcommands([qemu, kvm, doctor, completions, man])
+}
+
+fn docker_command(program: &str) -> Command {
+    docker::Line::command()
+        .name("docker")
+        .about("Run a host command with a Docker daemon in a VM")
+        .long_about(help::DOCKER)
+        .before_help(format!("Example: {program} docker -- docker compose up"))
+        .override_usage(format!(
+            "{program} docker [OPTIONS] (-- <PROGRAM>... | <COMMAND>)"
+        ))
+}
+
+/// Prints help or a usage error. Unlike clap's `exit`, fails if the help cannot be written.
+pub(crate) fn print_usage(usage: &clap::Error) -> ExitCode {
+    match usage.print().and_then(|()| io::stdout().flush()) {
+        _ if usage.use_stderr() => ExitCode::from(crate::BAD_INPUT),
+        Err(error) if error.kind() != ErrorKind::BrokenPipe => {
+            invocation::warn(format_args!("cannot write to standard output: {error}"));
+            ExitCode::FAILURE
+        }
+        _ => ExitCode::SUCCESS,
+    }
+}
+
+pub(crate) fn print_completions(shell: Shell) -> ExitCode {
+    // The generator panics if a write fails.
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut command(), "softmetal", &mut script);
+    cli_output::print!("{}", String::from_utf8_lossy(&script));
+    ExitCode::SUCCESS
+}
+
+pub(crate) fn write_man_pages(dir: &Path) -> anyhow::Result<ExitCode> {
+    fs::create_dir_all(dir)
+        .and_then(|()| clap_mangen::generate_to(help::for_man_page(command()), dir))
+        .with_context(|| format!("cannot write to {}", dir.display()))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,168 @@
+//! `run`, `count` and `races`. Each option is defined once, in [`Args`], and each subcommand
+//! selects those that it honours.
+//!
+//! A line is parsed twice. [`command`] has only the selected options, and rejects all others.
+//! [`parse`] then applies the complete definition, which has the conflicts and all defaults.
+
+use std::ffi::OsString;
+
+use clap::builder::Resettable::Reset;
+use clap::{Arg, Command, CommandFactory, ValueHint};
+
+use super::help;
+use crate::args::{Args, Mode};
+
+/// A subcommand's texts and options. Options are lists of field names.
+struct Spec {
+    name: &'static str,
+    about: &'static str,
+    description: &'static str,
+    example: &'static str,
+    /// The options that the short help shows.
+    common: &'static str,
+    /// The other options, in addition to [`SHARED`].
+    rare: &'static str,
+}
+
+/// The options of all three subcommands.
+const SHARED: &str = "setup guest kernel cmdline append load net net_delay net_intx net_queues rng \
+    gpu ac97 iommu memory cpus cpu v3 ns_per_instruction translate_after";
+
+const RUN: Spec = Spec {
+    name: "run",
+    about: "Boot Linux, and run a host program or a shell in it",
+    description: help::RUN,
+    example: "-k 6.1 -- make test",
+    common: "command run warm timeout kernel install share net_outside memory cpus threads",
+    rare: "user expect timeout_code verbose counters initrd module firmware option_rom \
+        write_initrd no_unpack disk root host_tools forward net_tap plant_dma console balloon \
+        screen sound qmp test_device engine svm vmx direct clusters machine icount turns check \
+        save restore record replay until gdb",
+};
+
+const COUNT: Spec = Spec {
+    name: "count",
+    about: "Count a program's instructions, identically in each run",
+    description: help::COUNT,
+    example: "--results counts.json -- cargo bench",
+    common: "command results baseline threshold env kernel memory timeout",
+    rare: "sample user timeout_code verbose share turns count_into count_in",
+};
+
+const RACES: Spec = Spec {
+    name: "races",
+    about: "Search for races in the kernel",
+    description: help::RACES,
+    example: "--load snd-seq -- ./reproducer",
+    common: "command run races max_races pairs data_races report check_race kernel load",
+    rare: "source no_unpack balloon svm vmx",
+};
+
+fn spec(mode: Mode) -> Spec {
+    match mode {
+        Mode::Run => RUN,
+        Mode::Count => COUNT,
+        Mode::Races => RACES,
+    }
+}
+
+/// The subcommand as the user sees it.
+pub(super) fn command(mode: Mode) -> Command {
+    let spec = spec(mode);
+    let definition = definition(mode);
+    let options = definition.get_arguments().filter_map(|option| {
+        let is_in = |list: &str| list.split(' ').any(|id| option.get_id() == id);
+        // Conflicts and requirements may name options that this subcommand lacks.
+        let option = option.clone().conflicts_with(Reset).requires(Reset);
+        if is_in(spec.common) {
+            Some(option.help_heading(None))
+        } else {
+            (is_in(spec.rare) || is_in(SHARED)).then(|| option.hide_short_help(true))
+        }
+    });
+    let command = Command::new(spec.name)
+        .about(spec.about)
+        .long_about(spec.description)
+        .before_help(format!("Example: softmetal {} {}", spec.name, spec.example))
+        .override_usage(usage(mode))
+        .args(options);
+    help::with_help_all(command)
+}
+
+/// Parses the arguments of a subcommand, which [`command`] has accepted.
+pub(super) fn parse(mode: Mode, arguments: &[OsString]) -> Result<Args, clap::Error> {
+    Args::parse_with(definition(mode).override_usage(usage(mode)), arguments)
+}
+
+fn usage(mode: Mode) -> String {
+    let program = if mode == Mode::Count {
+        "<PROGRAM>"
+    } else {
+        "[PROGRAM]"
+    };
+    format!("softmetal {} [OPTIONS] [--] {program}...", spec(mode).name)
+}
+
+/// The options of `boot`, with the subcommand in place of `--count` or `--races`.
+fn definition(mode: Mode) -> Command {
+    Args::command().mut_args(|option| match (mode, option.get_id().as_str()) {
+        (_, "command") => program(option, mode),
+        (Mode::Count, "count") => option.default_value("true"),
+        (Mode::Races, "races") => time_limit(option),
+        // This frees the name `--check`.
+        (Mode::Races, "check") => option.long("check-engine"),
+        (Mode::Races, "check_race") => option.long("check").requires(Reset),
+        (Mode::Count, "results" | "baseline" | "threshold" | "env" | "sample" | "count_into")
+        | (Mode::Races, "max_races" | "pairs" | "data_races" | "report" | "source") => {
+            option.requires(Reset)
+        }
+        _ => option,
+    })
+}
+
+fn program(option: Arg, mode: Mode) -> Arg {
+    let option = option
+        .last(false)
+        .trailing_var_arg(true)
+        .value_hint(ValueHint::CommandWithArguments);
+    match mode {
+        Mode::Run => option,
+        Mode::Count => option.long_help(None).required(true),
+        Mode::Races => option.long_help(None),
+    }
+}
+
+fn time_limit(option: Arg) -> Arg {
+    option
+        .long("time")
+        .num_args(1)
+        .require_equals(false)
+        .default_value("auto")
+        .help("Search this long, such as 10m")
+        .long_help("Search this long, such as 10m; auto is a minute, or 5 s after the last race.")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn every_option_belongs_to_a_subcommand() {
+        let lists = [RUN, COUNT, RACES]
+            .into_iter()
+            .flat_map(|spec| [spec.common, spec.rare]);
+        let selected: BTreeSet<_> = lists
+            .chain([SHARED])
+            .flat_map(|list| list.split(' '))
+            .collect();
+        let definition = Args::command();
+        let visible = definition
+            .get_arguments()
+            .filter(|option| !option.is_hide_set());
+        let visible: BTreeSet<_> = visible.map(|option| option.get_id().as_str()).collect();
+        assert_eq!(&visible - &selected, ["count"].into());
+        assert_eq!(&selected - &visible, ["count_in", "count_into"].into());
+    }
+}

@@ -1,0 +1,113 @@
+//! `softmetal doctor`: reports what this host supports, without using the network.
+
+use std::fmt::Display;
+use std::path::Path;
+use std::process::{Command, ExitCode};
+
+use cli_output::println;
+use linux_guests::{cache, debian};
+use machine::Probe;
+
+use crate::direct;
+
+/// A missing feature of the host.
+struct Gap {
+    problem: String,
+    remedy: &'static str,
+}
+
+fn gap(problem: impl Display, remedy: &'static str) -> Gap {
+    let problem = problem.to_string();
+    Gap { problem, remedy }
+}
+
+/// Succeeds despite gaps, because none of them rules out every use.
+pub(crate) fn run(kvm_library: Option<&[u8]>) -> ExitCode {
+    let cache = cache::directory().map(|dir| dir.display().to_string());
+    let library = kvm_launcher::library_path(kvm_library).map(|path| path.display().to_string());
+    for (name, result) in [
+        ("KVM", kvm()),
+        ("native execution", native_execution()),
+        ("package source", package_source()),
+        (
+            "cache",
+            cache.map_err(|error| gap(error, "Until then, kernels cannot be downloaded.")),
+        ),
+        (
+            "soft-kvm",
+            library.map_err(|error| gap(error, "Until then, \"softmetal kvm\" fails.")),
+        ),
+        ("QEMU", qemu()),
+    ] {
+        match result {
+            Ok(detail) => println!("ok   {name}: {detail}"),
+            Err(Gap { problem, remedy }) => {
+                println!("gap  {name}: {problem}");
+                for line in remedy.lines() {
+                    println!("     {line}");
+                }
+            }
+        }
+    }
+    ExitCode::SUCCESS
+}
+
+fn kvm() -> Result<String, Gap> {
+    let probe = Probe::run();
+    let remedy = match probe {
+        _ if probe.is_hardware() => return Ok(probe.to_string()),
+        Probe::Measured { .. } => {
+            "Guests run on the emulator, which is faster than this KVM.\n\
+             For hardware speed, enable nested virtualization for this host."
+        }
+        Probe::Absent { .. } if Path::new("/dev/kvm").exists() => {
+            "Guests run on the emulator. For hardware speed, get access to /dev/kvm,\n\
+             usually by joining the group kvm."
+        }
+        Probe::Absent { .. } => {
+            "Guests run on the emulator. For hardware speed, load kvm-intel or kvm-amd,\n\
+             or start the container with --device /dev/kvm."
+        }
+    };
+    Err(gap(probe, remedy))
+}
+
+fn native_execution() -> Result<String, Gap> {
+    let remedy = "All guest code is translated, which slows compute-bound programs.\n\
+        Lift the named limit, or allow the named call in the seccomp profile.";
+    match direct::host_obstacle() {
+        None => Ok("compute-bound guest programs can run on the host CPU".to_owned()),
+        Some(problem) => Err(gap(problem, remedy)),
+    }
+}
+
+fn package_source() -> Result<String, Gap> {
+    let remedy = "Use a Debian or Ubuntu container. Otherwise install a static busybox, and\n\
+        pass -k FILE or --guest host; --install and \"softmetal docker\" need apt.";
+    match debian::has_apt() {
+        true => Ok("apt has sources configured (not contacted)".to_owned()),
+        false => Err(gap("apt, its sources or dpkg-deb are missing", remedy)),
+    }
+}
+
+fn qemu() -> Result<String, Gap> {
+    let remedy = "To run QEMU under \"softmetal kvm\", install the package qemu-system-x86.\n\
+        \"softmetal qemu\" works without it.";
+    let path = kvm_launcher::find_program("qemu-system-x86_64".as_ref())
+        .ok_or_else(|| gap("qemu-system-x86_64 is not in PATH", remedy))?;
+    let unusable = |problem| gap(format_args!("{} {problem}", path.display()), remedy);
+    let output = Command::new(&path).arg("--version").output().ok();
+    let output = output.filter(|output| output.status.success());
+    let output = output.ok_or_else(|| unusable("does not run"))?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    let version = text.lines().next().unwrap_or_default();
+    if version.contains("softmetal") {
+        Err(unusable("is softmetal under QEMU's name"))
+    } else if kvm_launcher::is_static(&path) {
+        Err(unusable(
+            "is linked statically, so soft-kvm cannot be preloaded",
+        ))
+    } else {
+        Ok(format!("{}, {version}", path.display()))
+    }
+}

@@ -1,0 +1,48 @@
+//! The command that the user typed, and messages that name it.
+
+use std::fmt::Display;
+use std::sync::OnceLock;
+
+use linux_guests::output::{complain, say};
+
+static NAME: OnceLock<String> = OnceLock::new();
+
+/// Sets the name of the command. Only the first call has an effect.
+pub(crate) fn set_name(name: &str) {
+    NAME.get_or_init(|| name.to_owned());
+}
+
+/// The prefix of messages, such as `softmetal run` or `boot`.
+pub(crate) fn name() -> &'static str {
+    NAME.get().map_or("softmetal", String::as_str)
+}
+
+/// The argument that must come first when this program starts itself again.
+pub(crate) fn subcommand() -> Option<&'static str> {
+    name().strip_prefix("softmetal ")
+}
+
+/// How to type `subcommand` with the program that the user has started.
+pub(crate) fn command(subcommand: &str) -> String {
+    match (name(), subcommand) {
+        ("boot", "run") => "boot".to_owned(),
+        ("boot", "docker") => "boot docker".to_owned(),
+        ("boot", _) => format!("boot --{subcommand}"),
+        _ => format!("softmetal {subcommand}"),
+    }
+}
+
+/// Prints a warning or an error, even in a quiet run.
+pub(crate) fn warn(message: impl Display) {
+    complain(format_args!("{}: {message}", name()));
+}
+
+/// Prints a status line. A quiet run buffers it, and prints it only after a failure.
+pub(crate) fn inform(message: impl Display) {
+    say(format_args!("{}: {message}", name()));
+}
+
+/// Like [`inform`], while the guest may be in the middle of a line on a raw terminal.
+pub(crate) fn inform_on_new_line(message: impl Display) {
+    say(format_args!("\r\n{}: {message}", name()));
+}
