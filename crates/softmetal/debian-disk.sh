@@ -3,6 +3,7 @@
 # debian-disk.sh IMAGE [SIZE [PACKAGE...]]
 # It needs mmdebstrap, fakeroot and e2fsprogs, and no root. Packages come from where this machine's
 # apt gets them. The root password is empty.
+# shellcheck disable=SC1091,SC2016 # Inner shells expand the quoted variables.
 set -eu
 [ $# -ge 1 ] || { echo "usage: $0 IMAGE [SIZE [PACKAGE...]], such as $0 debian.img 1G nginx" >&2; exit 2; }
 image=$(realpath -m "$1")
@@ -25,4 +26,4 @@ mmdebstrap --variant=apt --include="${packages#,}" \
 export work image size
 fakeroot sh -c 'mkdir "$work/root" && tar -C "$work/root" -xf "$work/root.tar" && rm -f "$image" &&
   mke2fs -q -t ext4 -d "$work/root" "$image" "$size"'
-echo "$image is ready: boot --disk $image,rw --root /dev/vda"
+echo "$image is ready: softmetal run --disk $image,rw --root /dev/vda"

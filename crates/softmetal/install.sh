@@ -1,30 +1,49 @@
 #!/bin/sh
-# Installs boot and softmetal-kvm from the archive that package.sh makes, without Rust or root.
+# Installs softmetal, boot and softmetal-kvm from package.sh's archive, without Rust or root.
 set -eu
 usage() {
     cat << END
-usage: install.sh [--prefix FOLDER] ARCHIVE    a file or URL of softmetal-boot-*-x86_64.tar.xz
-       install.sh [--prefix FOLDER] --remove
-All files go to FOLDER/lib/softmetal, with two links in FOLDER/bin.
-FOLDER is ~/.local by default, and /usr/local for root.
+usage: install.sh [--prefix DIR] ARCHIVE    a file or URL of softmetal-boot-*-x86_64.tar.xz
+       install.sh [--prefix DIR] --remove
+All files go to DIR/lib/softmetal, with links in DIR/bin and DIR/share.
+DIR is ~/.local by default, and /usr/local for root.
 END
 }
 fail() {
     printf 'install.sh: %s\n' "$1" >&2
     exit "${2:-1}"
 }
-programs='boot softmetal-kvm'
 
-# Whether a file in bin is the link that this script makes.
+# Lists the links that the unpacked archive $1 needs, relative to the prefix.
+links() (
+    cd "$1"
+    for program in softmetal boot softmetal-kvm; do
+        [ ! -f $program ] || echo bin/$program
+    done
+    [ ! -d share ] || find share -type f
+)
+
+link_target() {
+    case $1 in
+        bin/*) echo "../lib/softmetal/${1#bin/}" ;;
+        *) printf '%s\n' "$home/$1" ;;
+    esac
+}
+
+# Whether $1 is a link that this script has created.
 is_ours() {
-    [ "$(readlink "$prefix/bin/$1")" = "../lib/softmetal/$1" ]
+    case $(readlink "$prefix/$1") in */lib/softmetal/"${1#bin/}") ;; *) return 1 ;; esac
+}
+
+remove_links() {
+    for link in $(links "$home"); do
+        if is_ours "$link"; then rm "$prefix/$link"; fi
+    done
 }
 
 remove() {
     [ -f "$home/install.sh" ] || fail "nothing is installed in $home: name the place with --prefix"
-    for program in $programs; do
-        if is_ours "$program"; then rm "$prefix/bin/$program"; fi
-    done
+    remove_links
     rm -r "$home"
     printf 'Removed %s.\n' "$home"
     printf 'Downloads and Docker images remain in %s.\n' "${XDG_CACHE_HOME:-${HOME:-}/.cache}/softmetal"
@@ -41,17 +60,11 @@ download() {
 }
 
 install() {
-    [ "$(uname -sm)" = 'Linux x86_64' ] || fail "boot needs Linux on x86-64, not $(uname -sm)"
+    [ "$(uname -sm)" = 'Linux x86_64' ] || fail "softmetal needs Linux on x86-64, not $(uname -sm)"
     [ ! -e "$home" ] || [ -f "$home/install.sh" ] ||
         fail "$home was not made by this script: remove it, or use another --prefix"
-    for program in $programs; do
-        link=$prefix/bin/$program
-        if [ -e "$link" ] || [ -h "$link" ]; then
-            is_ours "$program" || fail "$link exists: remove it, or use another --prefix"
-        fi
-    done
     command -v xz > /dev/null || fail "the archive needs xz: install the package xz-utils"
-    mkdir -p "$prefix/bin" "$prefix/lib" && work=$(mktemp -d "$prefix/lib/softmetal.XXXXXX") ||
+    work=$(mkdir -p "$prefix/bin" "$prefix/lib" && mktemp -d "$prefix/lib/softmetal.XXXXXX") ||
         fail "cannot write to $prefix: use another --prefix"
     trap 'rm -rf "$work"' EXIT
     trap 'exit 130' HUP INT TERM
@@ -67,10 +80,21 @@ install() {
         fail "cannot unpack $archive"
     [ -f "$work/new/install.sh" ] || fail "$archive is not an archive of package.sh"
     version=$("$work/new/boot" --version) || fail "boot does not run in $prefix: is it mounted noexec?"
-    [ ! -e "$home" ] || mv "$home" "$work/old"
+    for link in $(links "$work/new"); do
+        if [ -e "$prefix/$link" ] || [ -h "$prefix/$link" ]; then
+            is_ours "$link" || fail "$prefix/$link exists: remove it, or use another --prefix"
+        fi
+    done
+    if [ -e "$home" ]; then
+        remove_links
+        mv "$home" "$work/old"
+    fi
     mv "$work/new" "$home"
-    for program in $programs; do ln -sf "../lib/softmetal/$program" "$prefix/bin/$program"; done
-    printf 'Installed %s in %s, with links in %s.\n' "$version" "$home" "$prefix/bin"
+    for link in $(links "$home"); do
+        mkdir -p "$prefix/${link%/*}"
+        ln -sf "$(link_target "$link")" "$prefix/$link"
+    done
+    printf 'Installed softmetal %s in %s, with links in %s.\n' "${version#* }" "$home" "$prefix/bin"
     printf 'To remove it, run %s with --remove.\n' "$home/install.sh"
     case :$PATH: in
         *:"$prefix/bin":*) ;;
@@ -83,7 +107,7 @@ main() {
     prefix='' archive='' action=install
     while [ $# -gt 0 ]; do
         case $1 in
-            --prefix) [ -n "${2:-}" ] || fail "--prefix needs a folder" 2; prefix=$2; shift ;;
+            --prefix) [ -n "${2:-}" ] || fail "--prefix needs a directory" 2; prefix=$2; shift ;;
             --remove) action=remove ;;
             -h | --help) usage; exit ;;
             -*) fail "there is no option $1; see --help" 2 ;;
@@ -99,7 +123,7 @@ main() {
         elif [ "$(id -u)" = 0 ]; then
             prefix=/usr/local
         else
-            prefix=${HOME:?name a folder with --prefix}/.local
+            prefix=${HOME:?name a directory with --prefix}/.local
         fi
     fi
     case $prefix in /*) ;; *) prefix=$PWD/$prefix ;; esac

@@ -1,10 +1,9 @@
 #!/bin/sh
-# Makes files to install `boot` and `softmetal-kvm` from where there is neither Rust nor this
-# source:
-# an archive with install.sh, and a Debian package.
-# usage: package.sh [FOLDER [BUILT]]; BUILT is a folder with programs that are built already.
+# Packages softmetal, boot and softmetal-kvm for hosts without Rust: an archive with install.sh, and
+# a Debian package.
+# usage: package.sh [DIR [BUILT]]; BUILT is a directory with programs that are already built.
 set -eu
-here=$(cd "$(dirname "$0")" && pwd)
+here=$(dirname "$(readlink -f "$0")")
 into=${1:-.}
 mkdir -p "$into"
 into=$(cd "$into" && pwd)
@@ -15,12 +14,13 @@ if [ $# -ge 2 ]; then
     cd "$here"
 else
     cd "$here"
-    # With the C library in it, it needs nothing of the system that it runs on.
+    # Linked statically, so that they run on any distribution.
     target=x86_64-unknown-linux-gnu
-    RUSTFLAGS='-C target-feature=+crt-static' cargo build --release --locked --target $target -p boot
+    RUSTFLAGS='-C target-feature=+crt-static' cargo build --release --locked --target $target \
+        --no-default-features -p boot -p softmetal
     built=$(cargo metadata --format-version 1 --no-deps | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')
     program=$built/$target/release/boot
-    # Other programs load this one, and so it needs the C library that they have.
+    # The preloaded library must share the VMM's libc, so it is built separately.
     if ../../crates/soft-kvm/tune.sh >&2; then
         built=$built/tuned
     elif [ $? = 3 ]; then
@@ -42,7 +42,21 @@ mkdir -p "$work/$name/doc" "$work/$name/qemu"
 cp "$program" "$work/$name/boot"
 cp "$built/softmetal-kvm" "$library" install.sh "$work/$name"
 strip "$work/$name/boot" "$work/$name/softmetal-kvm" "$work/$name/libsoft_kvm.so" 2> /dev/null || true
-# Tools that start QEMU find it with this folder in PATH.
+tool=$(dirname "$program")/softmetal
+if [ -f "$tool" ]; then
+    cp "$tool" "$work/$name"
+    strip "$work/$name/softmetal" 2> /dev/null || true
+    share=$work/$name/share
+    mkdir -p "$share/bash-completion/completions" "$share/zsh/site-functions" \
+        "$share/fish/vendor_completions.d"
+    "$tool" man "$share/man/man1"
+    "$tool" completions bash > "$share/bash-completion/completions/softmetal"
+    "$tool" completions zsh > "$share/zsh/site-functions/_softmetal"
+    "$tool" completions fish > "$share/fish/vendor_completions.d/softmetal.fish"
+else
+    echo "$tool is missing, so it is not packaged: build it with -p softmetal" >&2
+fi
+# Tools that start QEMU find it with this directory in PATH.
 ln -s ../boot "$work/$name/qemu/qemu-system-x86_64"
 cp -r README.md doc "$work/$name/doc"
 mkdir "$work/$name/doc/softmetal-kvm"
@@ -59,6 +73,12 @@ fi
 root=$work/deb
 mkdir -p "$root/DEBIAN" "$root/usr/bin" "$root/usr/lib/softmetal" "$root/usr/share/doc/softmetal-boot"
 cp "$work/$name/boot" "$root/usr/bin/boot"
+if [ -f "$tool" ]; then
+    cp "$work/$name/softmetal" "$root/usr/bin"
+    cp -r "$share" "$root/usr"
+    # Debian's zsh searches this directory instead.
+    mv "$root/usr/share/zsh/site-functions" "$root/usr/share/zsh/vendor-completions"
+fi
 ln -s ../../bin/boot "$root/usr/lib/softmetal/qemu-system-x86_64"
 cp "$work/$name/softmetal-kvm" "$root/usr/bin/softmetal-kvm"
 cp "$work/$name/libsoft_kvm.so" "$root/usr/lib/softmetal/libsoft_kvm.so"

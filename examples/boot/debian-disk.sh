@@ -1,0 +1,1 @@
+../../crates/softmetal/debian-disk.sh

@@ -1,0 +1,1 @@
+../../crates/softmetal/package.sh
