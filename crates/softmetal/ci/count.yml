@@ -1,5 +1,5 @@
-# Copy to .github/workflows/count.yml, and set SOFTMETAL and BOOT_REVISION. Each run is compared
-# with the latest one of the main branch; it fails if a benchmark needs over 1 % more instructions.
+# Copy to .github/workflows/count.yml, and set SOFTMETAL and SOFTMETAL_REVISION. A run fails if a
+# benchmark needs over 1 % more instructions than in the latest run of the main branch.
 name: instruction counts
 
 on:
@@ -12,7 +12,7 @@ permissions:
 
 env:
   SOFTMETAL: ADDRESS OF THE SOFTMETAL REPOSITORY
-  BOOT_REVISION: ONE OF ITS COMMITS
+  SOFTMETAL_REVISION: ONE OF ITS COMMITS
 
 jobs:
   count:
@@ -22,18 +22,18 @@ jobs:
     steps:
       - uses: actions/checkout@v4
 
-      - id: boot
+      - id: softmetal
         uses: actions/cache/restore@v4
         with:
-          path: ~/.cargo/bin/boot
-          key: boot-${{ env.BOOT_REVISION }}
-      - if: steps.boot.outputs.cache-hit != 'true'
-        run: cargo +stable install --locked --git "$SOFTMETAL" --rev "$BOOT_REVISION" boot
-      - if: steps.boot.outputs.cache-hit != 'true'
+          path: ~/.cargo/bin/softmetal
+          key: softmetal-${{ env.SOFTMETAL_REVISION }}
+      - if: steps.softmetal.outputs.cache-hit != 'true'
+        run: cargo +stable install --locked --git "$SOFTMETAL" --rev "$SOFTMETAL_REVISION" softmetal
+      - if: steps.softmetal.outputs.cache-hit != 'true'
         uses: actions/cache/save@v4
         with:
-          path: ~/.cargo/bin/boot
-          key: boot-${{ env.BOOT_REVISION }}
+          path: ~/.cargo/bin/softmetal
+          key: softmetal-${{ env.SOFTMETAL_REVISION }}
 
       - uses: actions/cache/restore@v4
         with:
@@ -52,7 +52,7 @@ jobs:
             mv counts.json "$RUNNER_TEMP/baseline.json"
             options+=(--baseline "$RUNNER_TEMP/baseline.json")
           fi
-          boot --count "${options[@]}" -- cargo --quiet bench 2>&1 > /dev/null |
+          softmetal count "${options[@]}" -- cargo --quiet bench 2>&1 > /dev/null |
             tee -a "$GITHUB_STEP_SUMMARY"
 
       # Also after a regression: once it is on the main branch, it is the new baseline.
