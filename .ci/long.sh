@@ -126,11 +126,13 @@ step_packages() {
   rm -rf $directory
   llvm=$(rustc -vV | grep -oP 'LLVM version: \K\d+')
   (install_packages "llvm-$llvm") || echo "soft-kvm is built without profile-guided optimization"
-  examples/boot/package.sh $directory
+  crates/softmetal/package.sh $directory
   tar -C $directory -xJf $directory/*.tar.xz
   env -i $directory/*/boot --guest embedded
+  env -i $directory/*/softmetal run --guest embedded
   # The loader prints a message if it cannot preload the library.
   [ -z "$(env $directory/*/softmetal-kvm true 2>&1)" ]
+  [ -z "$(env $directory/*/softmetal kvm true 2>&1)" ]
 }
 
 step_libafl() {
