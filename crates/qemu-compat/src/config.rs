@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use linux_guests::Net;
 use machine::disk_image::{Access, Format};
 
-use crate::{Front, Sandbox};
+use crate::{QemuSettings, Sandbox};
 
 /// The VM that a command line describes.
 #[derive(Debug, Default)]
 #[non_exhaustive]
-pub struct Machine {
+pub struct VmConfig {
     /// `-kernel`. Without it, the BIOS boots from a disk.
     pub kernel: Option<PathBuf>,
     /// `-initrd`.
@@ -49,9 +49,9 @@ pub struct Machine {
     /// The host port and guest port of each `hostfwd`.
     pub forwards: Vec<(u16, u16)>,
     /// Disks and CD-ROMs.
-    pub disks: Vec<DiskArg>,
+    pub disks: Vec<DiskConfig>,
     /// Character devices, monitors and the other settings that this crate implements itself.
-    pub front: Front,
+    pub qemu: QemuSettings,
     /// `-sandbox`.
     pub sandbox: Option<Sandbox>,
     /// Warnings for the user, where the VM differs from the command line.
@@ -60,7 +60,7 @@ pub struct Machine {
 
 /// A disk as the command line has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DiskArg {
+pub struct DiskConfig {
     /// The image.
     pub file: PathBuf,
     /// What may happen to it.

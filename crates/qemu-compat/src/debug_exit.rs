@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result};
 use machine::{Claims, Context, Outcome, Place, SlotDevice};
 
-use super::pairs::Pairs;
+use super::properties::Properties;
 
 /// One such device (QEMU, `hw/misc/debugexit.c`).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -14,12 +14,12 @@ pub struct DebugExit {
 }
 
 impl DebugExit {
-    pub(crate) fn new(pairs: &Pairs) -> Result<Self> {
-        let number = |name: &str, usual| match pairs.get(name) {
+    pub(crate) fn new(properties: &Properties) -> Result<Self> {
+        let number = |name: &str, default| match properties.get(name) {
             Some(text) => {
                 number(text).with_context(|| format!("{name}={text}: no number of a port"))
             }
-            None => Ok(usual),
+            None => Ok(default),
         };
         Ok(Self {
             first: number("iobase", 0x501)?,
@@ -68,13 +68,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_port_is_qemus_unless_given() {
+    fn iobase_defaults_to_0x501() {
         let at = |text: &str| {
-            let device = DebugExit::new(&Pairs::new(text)).unwrap();
+            let device = DebugExit::new(&Properties::new(text)).unwrap();
             (device.first, device.count)
         };
         assert_eq!(at("isa-debug-exit"), (0x501, 2));
         assert_eq!(at("isa-debug-exit,iobase=0xf4,iosize=0x04"), (0xf4, 4));
-        assert!(DebugExit::new(&Pairs::new("isa-debug-exit,iobase=x")).is_err());
+        assert!(DebugExit::new(&Properties::new("isa-debug-exit,iobase=x")).is_err());
     }
 }

@@ -18,36 +18,36 @@ impl Keys {
             code.ok_or_else(|| format!("there is no key {name:?}"))
         });
         let codes = codes.collect::<Result<Vec<_>, _>>()?;
-        if codes.len() > MOST {
+        if codes.len() > COMBINATION_MAX {
             return Err(format!("nobody presses {} keys at a time", codes.len()));
         }
-        let mut waiting = self.lock();
-        let waiting = waiting.as_mut().ok_or(NOBODY)?;
-        if waiting.len() > WAITING_MAX {
+        let mut queue = self.lock();
+        let queue = queue.as_mut().ok_or(INPUT_DISABLED)?;
+        if queue.len() > QUEUE_MAX {
             return Err("the guest does not read its keyboard".to_owned());
         }
-        waiting.extend(codes.iter().map(|code| bytes(*code, true)));
-        waiting.extend(codes.iter().rev().map(|code| bytes(*code, false)));
+        queue.extend(codes.iter().map(|code| bytes(*code, true)));
+        queue.extend(codes.iter().rev().map(|code| bytes(*code, false)));
         Ok(())
     }
 
     /// Types as much as the keyboard has room for. In a run that is written down or had again
     /// `can_type` is false: its log has no keys.
-    pub fn type_on(&self, board: &mut Board, can_type: bool) {
+    pub fn inject(&self, board: &mut Board, can_type: bool) {
         if !can_type {
             return;
         }
-        let mut waiting = self.lock();
-        let waiting = waiting.get_or_insert_default();
-        if waiting.is_empty() {
+        let mut queue = self.lock();
+        let queue = queue.get_or_insert_default();
+        if queue.is_empty() {
             return;
         }
         board.with_device(|keyboard: &mut I8042| {
-            while let Some(next) = waiting.front() {
+            while let Some(next) = queue.front() {
                 if !keyboard.key(next) {
                     break;
                 }
-                waiting.pop_front();
+                queue.pop_front();
             }
         });
     }
@@ -78,11 +78,12 @@ fn bytes(code: u16, is_pressed: bool) -> Vec<u8> {
     bytes
 }
 
-const NOBODY: &str = "nobody can type here: the machine has not begun, or its run is recorded";
+const INPUT_DISABLED: &str =
+    "nobody can type here: the machine has not begun, or its run is recorded";
 /// Keys that are pressed together.
-const MOST: usize = 16;
+const COMBINATION_MAX: usize = 16;
 /// Keys that wait for the guest to read those before them.
-const WAITING_MAX: usize = 4096;
+const QUEUE_MAX: usize = 4096;
 const CODES: &str = "\
     1c:a 32:b 21:c 23:d 24:e 2b:f 34:g 33:h 43:i 3b:j 42:k 4b:l 3a:m 31:n 44:o 4d:p 15:q 2d:r 1b:s 2c:t 3c:u 2a:v 1d:w 22:x 35:y 1a:z \
     45:0 16:1 1e:2 26:3 25:4 2e:5 36:6 3d:7 3e:8 46:9 4e:minus 55:equal 54:bracket_left 5b:bracket_right 4c:semicolon 52:apostrophe \
@@ -98,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_have_codes_for_either_way() {
+    fn keys_have_make_and_break_codes() {
         let code = |name| scan_code(name).map(|code| (bytes(code, true), bytes(code, false)));
         assert_eq!(code("a"), Some((vec![0x1c], vec![0xf0, 0x1c])));
         assert_eq!(code("F1"), Some((vec![0x05], vec![0xf0, 0x05])));
@@ -107,6 +108,6 @@ mod tests {
         assert_eq!((code(""), code("no"), code("1c:a")), (None, None, None));
         let keys = Keys::default();
         assert!(keys.press(&["any"]).unwrap_err().contains("\"any\""));
-        assert_eq!(keys.press(&["a"]), Err(NOBODY.to_owned()));
+        assert_eq!(keys.press(&["a"]), Err(INPUT_DISABLED.to_owned()));
     }
 }

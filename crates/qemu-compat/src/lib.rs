@@ -2,36 +2,36 @@
 #![forbid(unsafe_code)]
 
 mod balloon;
-mod cable;
+mod chardev;
+mod chardev_config;
 mod config;
 mod debug_exit;
-mod ends;
-mod front;
+mod host_io;
 mod keys;
 mod monitor;
+mod netdev;
 mod options;
 mod os_text;
-mod pairs;
-mod pictures;
 mod pid_file;
-mod places;
+mod properties;
 mod sandbox;
-mod screen;
-mod stream;
+mod screendumps;
+mod settings;
+mod vga;
 
 pub use balloon::Balloon;
-pub use cable::Cable;
-pub use config::{Bus, DiskArg, Machine, disk_format};
+pub use chardev::{Chardev, ChardevInput};
+pub use chardev_config::ChardevConfig;
+pub use config::{Bus, DiskConfig, VmConfig, disk_format};
 pub use debug_exit::DebugExit;
-pub use ends::{End, Input};
-pub use front::{Folder, Front, Lines, PortsDevice};
 pub use keys::Keys;
-pub use monitor::{Monitors, talk_alone};
-pub use options::{Answer, parse};
-pub use pictures::{Pictures, write_png};
+pub use monitor::{Monitors, serve_qmp_on_stdio};
+pub use netdev::SocketNetdev;
+pub use options::{Action, parse};
 pub use sandbox::Sandbox;
-pub use screen::Screen;
-pub use stream::Stream;
+pub use screendumps::{Screendumps, write_png};
+pub use settings::{HostResources, QemuSettings, SharedDir, VirtioSerial};
+pub use vga::VgaRegisters;
 
 /// An invalid option, or a host resource that cannot be opened. Format it with `{:#}` to include
 /// the causes.

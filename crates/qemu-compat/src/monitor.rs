@@ -10,14 +10,14 @@ use anyhow::Result;
 use serde_json::{Value, json};
 
 use super::balloon::Balloon;
+use super::chardev_config::{Address, Backend, ChardevConfig, Socket};
+use super::host_io::{self, SocketFile};
 use super::keys::Keys;
-use super::pictures::{Format, Pictures};
-use super::places::{self, SocketFile};
-use super::stream::{Address, Socket, Stream, To};
+use super::screendumps::{Format, Screendumps};
 
 /// Who speaks on a monitor's line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Language {
+pub(crate) enum MonitorMode {
     Qmp,
     Human,
 }
@@ -27,7 +27,7 @@ pub(crate) enum Language {
 struct Shared {
     has_quit: AtomicBool,
     balloon: Balloon,
-    pictures: Pictures,
+    screendumps: Screendumps,
     keys: Keys,
 }
 
@@ -39,10 +39,10 @@ pub struct Monitors {
 }
 
 impl Monitors {
-    pub(crate) fn open(lines: &[(Language, Stream)]) -> Result<Self> {
+    pub(crate) fn open(lines: &[(MonitorMode, ChardevConfig)]) -> Result<Self> {
         let mut monitors = Self::default();
-        for (language, stream) in lines {
-            monitors.add(*language, stream)?;
+        for (mode, stream) in lines {
+            monitors.add(*mode, stream)?;
         }
         Ok(monitors)
     }
@@ -58,8 +58,8 @@ impl Monitors {
     }
 
     /// Pictures of the guest's screen.
-    pub fn pictures(&self) -> &Pictures {
-        &self.shared.pictures
+    pub fn screendumps(&self) -> &Screendumps {
+        &self.shared.screendumps
     }
 
     /// Keys that somebody presses.
@@ -70,18 +70,19 @@ impl Monitors {
     /// Listens at a socket for the machine protocol.
     pub fn listen(&mut self, path: &Path) -> Result<(), crate::Error> {
         let address = Address::Unix(path.to_path_buf());
-        let to = To::Socket(Socket {
+        let to = Backend::Socket(Socket {
             address,
-            listens: true,
+            is_server: true,
             waits: false,
         });
-        Ok(self.add(Language::Qmp, &Stream::to(to))?)
+        Ok(self.add(MonitorMode::Qmp, &ChardevConfig::to(to))?)
     }
 
-    fn add(&mut self, language: Language, stream: &Stream) -> Result<()> {
+    fn add(&mut self, mode: MonitorMode, stream: &ChardevConfig) -> Result<()> {
         let shared = Arc::clone(&self.shared);
-        if let To::Socket(socket) = &stream.to {
-            let file = places::attend_each(socket, move |peer| talk(language, peer, &shared))?;
+        if let Backend::Socket(socket) = &stream.to {
+            let file =
+                host_io::serve_connections(socket, move |peer| serve_client(mode, peer, &shared))?;
             self.files.extend(file);
         }
         Ok(())
@@ -89,26 +90,26 @@ impl Monitors {
 }
 
 /// Answers until the peer has gone, which ends nothing else.
-fn talk(language: Language, peer: File, shared: &Shared) {
+fn serve_client(mode: MonitorMode, peer: File, shared: &Shared) {
     let Ok(to) = peer.try_clone() else {
         return;
     };
-    let from = BufReader::new(peer).take(HEARD_MAX);
-    let _ = match language {
-        Language::Qmp => protocol(from, to, shared),
-        Language::Human => prompt(from, to, shared),
+    let from = BufReader::new(peer).take(INPUT_MAX);
+    let _ = match mode {
+        MonitorMode::Qmp => serve_qmp(from, to, shared),
+        MonitorMode::Human => serve_hmp(from, to, shared),
     };
 }
 
 /// Answers on the standard streams until somebody has it quit.
-pub fn talk_alone() {
+pub fn serve_qmp_on_stdio() {
     let shared = Shared::default();
     // Whoever went away wants no more answers.
-    let _ = protocol(std::io::stdin().lock(), std::io::stdout(), &shared);
+    let _ = serve_qmp(std::io::stdin().lock(), std::io::stdout(), &shared);
 }
 
 /// QEMU's `docs/interop/qmp-spec.rst`.
-fn protocol(from: impl Read, mut to: impl Write, shared: &Shared) -> Result<()> {
+fn serve_qmp(from: impl Read, mut to: impl Write, shared: &Shared) -> Result<()> {
     let version = json!({"qemu": {"major": 7, "minor": 2, "micro": 0}, "package": "softmetal"});
     let greeting = json!({"QMP": {"version": version, "capabilities": []}});
     write!(to, "{greeting}\r\n")?;
@@ -117,16 +118,16 @@ fn protocol(from: impl Read, mut to: impl Write, shared: &Shared) -> Result<()> 
         let request = match request {
             Ok(request) => request,
             Err(error) => {
-                let answer = error_of("GenericError", &format!("JSON parse error, {error}"));
-                write!(to, "{answer}\r\n")?;
+                let response = qmp_error("GenericError", &format!("JSON parse error, {error}"));
+                write!(to, "{response}\r\n")?;
                 return Ok(());
             }
         };
         let name = request["execute"].as_str().unwrap_or_default();
         is_ready |= name == "qmp_capabilities";
-        let mut answer = match name {
-            "" => error_of("GenericError", "QMP input lacks member 'execute'"),
-            _ if !is_ready => error_of(
+        let mut response = match name {
+            "" => qmp_error("GenericError", "QMP input lacks member 'execute'"),
+            _ if !is_ready => qmp_error(
                 "CommandNotFound",
                 "Expecting capabilities negotiation with 'qmp_capabilities'",
             ),
@@ -144,32 +145,32 @@ fn protocol(from: impl Read, mut to: impl Write, shared: &Shared) -> Result<()> 
                 json!({"return": named})
             }
             "balloon" | "query-balloon" | "qom-get" | "qom-set" => {
-                let answer = ask_balloon(&shared.balloon, name, &request["arguments"]);
-                answer.unwrap_or_else(|(class, text)| error_of(class, text))
+                let response = balloon_command(&shared.balloon, name, &request["arguments"]);
+                response.unwrap_or_else(|(class, text)| qmp_error(class, text))
             }
             "screendump" | "send-key" => {
-                let given = &request["arguments"];
+                let arguments = &request["arguments"];
                 let done = match name {
-                    "send-key" => press(&shared.keys, given),
-                    _ => take_picture(&shared.pictures, given),
+                    "send-key" => press(&shared.keys, arguments),
+                    _ => screendump(&shared.screendumps, arguments),
                 };
                 match done {
                     Ok(()) => json!({"return": {}}),
-                    Err(text) => error_of("GenericError", &text),
+                    Err(text) => qmp_error("GenericError", &text),
                 }
             }
             _ => {
                 let text = format!("The command {name} has not been found");
-                error_of("CommandNotFound", &text)
+                qmp_error("CommandNotFound", &text)
             }
         };
-        if let Some(error) = answer.get("error") {
+        if let Some(error) = response.get("error") {
             log::debug!("rejected QMP command {name:?}: {error}");
         }
         if let Some(id) = request.get("id") {
-            answer["id"] = id.clone();
+            response["id"] = id.clone();
         }
-        write!(to, "{answer}\r\n")?;
+        write!(to, "{response}\r\n")?;
         if name == "quit" && is_ready {
             shared.has_quit.store(true, Ordering::Relaxed);
             return Ok(());
@@ -179,13 +180,13 @@ fn protocol(from: impl Read, mut to: impl Write, shared: &Shared) -> Result<()> 
 }
 
 /// What QEMU's balloon answers to; an error has a class and a text.
-fn ask_balloon(
+fn balloon_command(
     balloon: &Balloon,
     name: &str,
-    given: &Value,
+    arguments: &Value,
 ) -> Result<Value, (&'static str, &'static str)> {
-    let number = |name: &str, text| given[name].as_u64().ok_or(("GenericError", text));
-    let answer = match (name, given["property"].as_str()) {
+    let number = |name: &str, text| arguments[name].as_u64().ok_or(("GenericError", text));
+    let response = match (name, arguments["property"].as_str()) {
         ("query-balloon", _) => balloon.actual().map(|actual| json!({"actual": actual})),
         ("balloon", _) => {
             let wanted = number("value", "Parameter 'value' expects a size in bytes")?;
@@ -203,40 +204,40 @@ fn ask_balloon(
             ));
         }
     };
-    let answer = answer.ok_or(("DeviceNotActive", "No balloon device has been activated"))?;
-    Ok(json!({"return": answer}))
+    let response = response.ok_or(("DeviceNotActive", "No balloon device has been activated"))?;
+    Ok(json!({"return": response}))
 }
 
 /// QEMU's `screendump`: a file, and what it is to be.
-fn take_picture(pictures: &Pictures, given: &Value) -> Result<(), String> {
-    let file = given["filename"].as_str();
+fn screendump(screendumps: &Screendumps, arguments: &Value) -> Result<(), String> {
+    let file = arguments["filename"].as_str();
     let file = file.ok_or("Parameter 'filename' is missing")?;
-    let format = Format::of(given["format"].as_str().unwrap_or("ppm"));
+    let format = Format::of(arguments["format"].as_str().unwrap_or("ppm"));
     let format = format.ok_or("Parameter 'format' is to be ppm or png")?;
-    pictures.ask(Path::new(file), format)
+    screendumps.request(Path::new(file), format)
 }
 
 /// Its `send-key`: keys by name, which are let go at once.
-fn press(keys: &Keys, given: &Value) -> Result<(), String> {
-    let named = given["keys"].as_array();
+fn press(keys: &Keys, arguments: &Value) -> Result<(), String> {
+    let named = arguments["keys"].as_array();
     let named = named.ok_or("Parameter 'keys' is missing")?;
     let names = named.iter().map(|key| key["data"].as_str());
     let names: Option<Vec<_>> = names.collect();
     keys.press(&names.ok_or("Parameter 'keys' takes {\"type\": \"qcode\", \"data\": NAME}")?)
 }
 
-fn error_of(class: &str, text: &str) -> Value {
+fn qmp_error(class: &str, text: &str) -> Value {
     json!({"error": {"class": class, "desc": text}})
 }
 
-fn prompt(from: impl BufRead, mut to: impl Write, shared: &Shared) -> Result<()> {
+fn serve_hmp(from: impl BufRead, mut to: impl Write, shared: &Shared) -> Result<()> {
     write!(
         to,
         "QEMU 7.2.0 monitor - type 'help' for more information\r\n(qemu) "
     )?;
     for line in from.lines() {
         let line = line?;
-        let answer = match line.trim() {
+        let response = match line.trim() {
             "" => String::new(),
             "q" | "quit" => {
                 shared.has_quit.store(true, Ordering::Relaxed);
@@ -249,7 +250,7 @@ fn prompt(from: impl BufRead, mut to: impl Write, shared: &Shared) -> Result<()>
             },
             "help" | "?" => HELP.to_owned(),
             other if other.starts_with("screendump ") || other.starts_with("sendkey ") => {
-                match see_or_type(other, shared) {
+                match screendump_or_sendkey(other, shared) {
                     Ok(()) => String::new(),
                     Err(text) => format!("Error: {text}\r\n"),
                 }
@@ -262,23 +263,23 @@ fn prompt(from: impl BufRead, mut to: impl Write, shared: &Shared) -> Result<()>
                 _ => format!("unknown command: '{other}'\r\n"),
             },
         };
-        write!(to, "{answer}(qemu) ")?;
+        write!(to, "{response}(qemu) ")?;
     }
     Ok(())
 }
 
 /// `screendump FILE -f png`, and `sendkey ctrl-alt-f1`. How long a key is held is of no matter to a
 /// guest.
-fn see_or_type(line: &str, shared: &Shared) -> Result<(), String> {
+fn screendump_or_sendkey(line: &str, shared: &Shared) -> Result<(), String> {
     let words: Vec<_> = line.split_ascii_whitespace().collect();
     match words[..] {
         ["sendkey", keys] | ["sendkey", keys, _] => {
             shared.keys.press(&keys.split('-').collect::<Vec<_>>())
         }
-        ["screendump", file] => shared.pictures.ask(Path::new(file), Format::Ppm),
+        ["screendump", file] => shared.screendumps.request(Path::new(file), Format::Ppm),
         ["screendump", file, "-f", format] | ["screendump", "-f", format, file] => {
-            let given = json!({"filename": file, "format": format});
-            take_picture(&shared.pictures, &given)
+            let arguments = json!({"filename": file, "format": format});
+            screendump(&shared.screendumps, &arguments)
         }
         _ => Err(format!("{line:?} has other words than it takes")),
     }
@@ -302,49 +303,49 @@ const COMMANDS: [&str; 13] = [
     "send-key",
 ];
 /// What one peer can say.
-const HEARD_MAX: u64 = 16 << 20;
+const INPUT_MAX: u64 = 16 << 20;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_machine_is_asked_and_told_to_quit() {
+    fn qmp_requires_capability_negotiation() {
         let shared = Shared::default();
-        let mut said = Vec::new();
-        let asked = r#"{"execute":"quit"} {"execute":"qmp_capabilities","id":1}
+        let mut output = Vec::new();
+        let input = r#"{"execute":"quit"} {"execute":"qmp_capabilities","id":1}
             {"execute":"query-status"}{"execute":"stop"}"#;
-        protocol(asked.as_bytes(), &mut said, &shared).unwrap();
+        serve_qmp(input.as_bytes(), &mut output, &shared).unwrap();
         assert!(
             !shared.has_quit.load(Ordering::Relaxed),
             "it was not agreed on"
         );
-        let said = String::from_utf8(said).unwrap();
-        let said: Vec<Value> = said
+        let output = String::from_utf8(output).unwrap();
+        let output: Vec<Value> = output
             .lines()
             .map(|line| serde_json::from_str(line).unwrap())
             .collect();
-        assert_eq!(said[0]["QMP"]["version"]["qemu"]["major"], 7);
-        assert_eq!(said[1]["error"]["class"], "CommandNotFound");
-        assert_eq!(said[2], json!({"return": {}, "id": 1}));
-        assert_eq!(said[3]["return"]["running"], true);
+        assert_eq!(output[0]["QMP"]["version"]["qemu"]["major"], 7);
+        assert_eq!(output[1]["error"]["class"], "CommandNotFound");
+        assert_eq!(output[2], json!({"return": {}, "id": 1}));
+        assert_eq!(output[3]["return"]["running"], true);
         assert_eq!(
-            said[4]["error"]["desc"],
+            output[4]["error"]["desc"],
             "The command stop has not been found"
         );
-        let asked = r#"{"execute":"qmp_capabilities"}{"execute":"quit"}"#;
-        protocol(asked.as_bytes(), Vec::new(), &shared).unwrap();
+        let input = r#"{"execute":"qmp_capabilities"}{"execute":"quit"}"#;
+        serve_qmp(input.as_bytes(), Vec::new(), &shared).unwrap();
         assert!(shared.has_quit.load(Ordering::Relaxed));
     }
 
     #[test]
-    fn people_have_a_prompt() {
+    fn hmp_handles_status_and_quit() {
         let shared = Shared::default();
-        let mut said = Vec::new();
-        prompt(&b"info status\nboot\nq\n"[..], &mut said, &shared).unwrap();
-        let said = String::from_utf8(said).unwrap();
-        assert!(said.contains("(qemu) VM status: running\r\n(qemu) "));
-        assert!(said.ends_with("unknown command: 'boot'\r\n(qemu) "));
+        let mut output = Vec::new();
+        serve_hmp(&b"info status\nboot\nq\n"[..], &mut output, &shared).unwrap();
+        let output = String::from_utf8(output).unwrap();
+        assert!(output.contains("(qemu) VM status: running\r\n(qemu) "));
+        assert!(output.ends_with("unknown command: 'boot'\r\n(qemu) "));
         assert!(shared.has_quit.load(Ordering::Relaxed));
     }
 }

@@ -3,9 +3,9 @@
 
 mod devices;
 mod drives;
+mod help;
 mod monitors;
 mod network;
-mod others;
 mod processors;
 
 use std::collections::HashMap;
@@ -16,53 +16,53 @@ use anyhow::{Context, Result, bail};
 use linux_guests::size;
 use machine::disk_image::Access;
 
-use super::monitor::Language;
-use super::pairs::Pairs;
+use super::chardev_config::{Backend, ChardevConfig};
+use super::monitor::MonitorMode;
+use super::properties::Properties;
 use super::sandbox::Sandbox;
-use super::stream::{Stream, To};
-use super::{Error, Folder, Machine};
-use crate::DiskArg;
+use super::{Error, SharedDir, VmConfig};
+use crate::DiskConfig;
 use crate::os_text;
 use drives::IdeDisk;
 use network::Network;
 
 /// What a command line comes to.
 #[derive(Debug)]
-pub enum Answer {
+pub enum Action {
     /// Run this VM.
-    Run(Box<Machine>),
+    Run(Box<VmConfig>),
     /// Somebody asks what this is.
-    Say(String),
+    Print(String),
     /// Somebody asks the same by its protocol, of a machine without anything to run.
-    Talk,
+    ServeQmp,
     /// `-machine none` runs nothing until it is killed; tools try options with it.
     Idle,
 }
 
 /// What is put together only when all was read: an option may name what comes after it.
 #[derive(Default)]
-struct Parts {
-    machine: Machine,
+struct Parser {
+    vm: VmConfig,
     serials: Vec<OsString>,
     /// By their identifiers.
-    streams: HashMap<String, Stream>,
-    file_systems: HashMap<String, Folder>,
-    drives: HashMap<String, DiskArg>,
+    streams: HashMap<String, ChardevConfig>,
+    file_systems: HashMap<String, SharedDir>,
+    drives: HashMap<String, DiskConfig>,
     ide: Vec<IdeDisk>,
     /// What a BIOS starts, by QEMU's letters.
     boot_order: Option<String>,
     network: Network,
     devices: Vec<String>,
-    monitors: Vec<(Language, OsString)>,
+    monitors: Vec<(MonitorMode, OsString)>,
     /// Those of `-mon`, by their chardev.
-    chardev_monitors: Vec<(Language, String)>,
+    chardev_monitors: Vec<(MonitorMode, String)>,
     /// Descriptors that this program was started with, by the set that they are in.
     descriptors: HashMap<String, String>,
-    has_no_screen: bool,
+    has_no_display: bool,
     has_no_defaults: bool,
     /// The serial line and the monitor share the terminal.
     is_shared: bool,
-    keeps_disks: bool,
+    snapshot: bool,
     wants_kvm: bool,
     /// The named processor has x86-64-v3.
     wants_v3: bool,
@@ -76,13 +76,13 @@ struct Parts {
 /// # Errors
 ///
 /// If an option is invalid or unsupported.
-pub fn parse(line: &[OsString]) -> Result<Answer, Error> {
+pub fn parse(line: &[OsString]) -> Result<Action, Error> {
     Ok(parse_options(line)?)
 }
 
-fn parse_options(line: &[OsString]) -> Result<Answer> {
-    let mut parts = Parts::default();
-    (parts.machine.memory_mib, parts.machine.vcpus) = (128, 1);
+fn parse_options(line: &[OsString]) -> Result<Action> {
+    let mut parts = Parser::default();
+    (parts.vm.memory_mib, parts.vm.vcpus) = (128, 1);
     let mut words = line.iter();
     while let Some(word) = words.next() {
         let text = word.to_string_lossy();
@@ -91,133 +91,147 @@ fn parse_options(line: &[OsString]) -> Result<Answer> {
             continue;
         };
         match name {
-            "version" => return Ok(Answer::Say(VERSION.to_owned())),
-            "h" | "help" => return Ok(Answer::Say(help())),
+            "version" => return Ok(Action::Print(VERSION.to_owned())),
+            "h" | "help" => return Ok(Action::Print(help())),
             _ if FLAGS.contains(&name) => {
                 parts.flag(name);
                 continue;
             }
             _ if !VALUES.split(' ').any(|known| known == name) => {
-                bail!("option -{name} {}", others::remedy(name))
+                bail!("option -{name} {}", help::remedy(name))
             }
             _ => {}
         }
         let value = words
             .next()
             .with_context(|| format!("-{name} needs a value"))?;
-        if let Some(list) = others::list(name).filter(|_| value == "help" || value == "?") {
-            return Ok(Answer::Say(list));
+        if let Some(list) = help::list(name).filter(|_| value == "help" || value == "?") {
+            return Ok(Action::Print(list));
         }
         parts
             .value(name, value)
             .with_context(|| format!("-{name} {}", value.display()))?;
     }
-    if parts.only_talks() {
-        return Ok(Answer::Talk);
+    if parts.is_qmp_probe() {
+        return Ok(Action::ServeQmp);
     }
     if parts.has_no_machine && parts.monitors.is_empty() && !parts.has_kernel() {
-        return Ok(Answer::Idle);
+        return Ok(Action::Idle);
     }
-    Ok(Answer::Run(Box::new(parts.finish()?)))
+    Ok(Action::Run(Box::new(parts.finish()?)))
 }
 
-impl Parts {
+impl Parser {
     fn flag(&mut self, name: &str) {
         match name {
-            "nographic" => (self.has_no_screen, self.is_shared) = (true, true),
+            "nographic" => (self.has_no_display, self.is_shared) = (true, true),
             "nodefaults" => self.has_no_defaults = true,
-            "no-reboot" => self.machine.front.ends_with_reset = true,
+            "no-reboot" => self.vm.qemu.no_reboot = true,
             "enable-kvm" => self.wants_kvm = true,
-            "snapshot" => self.keeps_disks = true,
-            "s" => self.machine.gdb_port = Some(1234),
+            "snapshot" => self.snapshot = true,
+            "s" => self.vm.gdb_port = Some(1234),
             "S" => self.waits = true,
             _ => {}
         }
     }
 
     fn value(&mut self, name: &str, value: &OsStr) -> Result<()> {
-        let pairs = Pairs::new(value);
+        let properties = Properties::new(value);
         let text = value.to_string_lossy();
-        let id = || pairs.get("id").context("it needs an id").map(str::to_owned);
+        let id = || {
+            properties
+                .get("id")
+                .context("it needs an id")
+                .map(str::to_owned)
+        };
         match name {
-            "kernel" => self.machine.kernel = Some(value.into()),
-            "initrd" => self.machine.initrd = Some(value.into()),
-            "append" => self.machine.cmdline = Some(value.into()),
+            "kernel" => self.vm.kernel = Some(value.into()),
+            "initrd" => self.vm.initrd = Some(value.into()),
+            "append" => self.vm.cmdline = Some(value.into()),
             "m" => {
-                let mib = size::mebibytes(pairs.get("size").unwrap_or(&pairs.first));
-                self.machine.memory_mib = mib.context("expected whole MiB, such as 512M or 2G")?;
+                let mib = size::mebibytes(properties.get("size").unwrap_or(&properties.first));
+                self.vm.memory_mib = mib.context("expected whole MiB, such as 512M or 2G")?;
             }
-            "smp" => self.processors(&pairs)?,
+            "smp" => self.processors(&properties)?,
             "accel" => {
-                self.wants_kvm |= pairs.first == "kvm";
-                if pairs.get("thread") == Some("multi") {
-                    self.machine.vcpu_threads = true;
+                self.wants_kvm |= properties.first == "kvm";
+                if properties.get("thread") == Some("multi") {
+                    self.vm.vcpu_threads = true;
                 }
             }
-            "M" | "machine" => self.machine_type(&pairs)?,
-            "cpu" => self.wants_v3 = processors::has_v3(&pairs.first),
+            "M" | "machine" => self.machine_type(&properties)?,
+            "cpu" => self.wants_v3 = processors::has_v3(&properties.first),
             "display" if text.starts_with("vnc=") => {
                 let note = "there is no VNC server; screendump of -qmp takes pictures";
-                self.machine.notes.push(note.to_owned());
+                self.vm.notes.push(note.to_owned());
             }
-            "display" | "vga" => self.has_no_screen |= text == "none",
+            "display" | "vga" => self.has_no_display |= text == "none",
             "serial" => self.serials.push(value.to_owned()),
-            "monitor" => self.monitors.push((Language::Human, value.to_owned())),
-            "qmp" => self.monitors.push((Language::Qmp, value.to_owned())),
+            "monitor" => self.monitors.push((MonitorMode::Human, value.to_owned())),
+            "qmp" => self.monitors.push((MonitorMode::Qmp, value.to_owned())),
             "mon" => {
-                let id = pairs.get("chardev").unwrap_or(&pairs.first).to_owned();
-                let is_qmp = pairs.get("mode") == Some("control");
-                let language = if is_qmp {
-                    Language::Qmp
+                let id = properties
+                    .get("chardev")
+                    .unwrap_or(&properties.first)
+                    .to_owned();
+                let is_qmp = properties.get("mode") == Some("control");
+                let mode = if is_qmp {
+                    MonitorMode::Qmp
                 } else {
-                    Language::Human
+                    MonitorMode::Human
                 };
-                self.chardev_monitors.push((language, id));
+                self.chardev_monitors.push((mode, id));
             }
             "chardev" => {
-                self.streams.insert(id()?, Stream::of_chardev(&pairs)?);
+                self.streams
+                    .insert(id()?, ChardevConfig::from_chardev(&properties)?);
             }
             "add-fd" => {
-                let set = pairs.get("set").context("it needs a set")?;
-                let number = pairs.get("fd").context("it needs an fd")?;
+                let set = properties.get("set").context("it needs a set")?;
+                let number = properties.get("fd").context("it needs an fd")?;
                 self.descriptors.insert(set.to_owned(), number.to_owned());
             }
             "fsdev" => {
-                self.file_systems.insert(id()?, folder(&pairs, "")?);
+                self.file_systems.insert(id()?, dir(&properties, "")?);
             }
             "virtfs" => {
-                let tag = pairs.get("mount_tag").context("it needs a mount_tag")?;
-                self.machine.front.folders.push(folder(&pairs, tag)?);
+                let tag = properties
+                    .get("mount_tag")
+                    .context("it needs a mount_tag")?;
+                self.vm.qemu.dirs.push(dir(&properties, tag)?);
             }
-            "drive" => self.drive(&pairs)?,
+            "drive" => self.drive(&properties)?,
             "hda" | "hdb" | "hdc" | "hdd" => {
                 let index = name.as_bytes()[2] - b'a';
                 let index = index.to_string();
-                self.drive(&Pairs::of(&[("file", value), ("index", index.as_ref())]))?;
+                self.drive(&Properties::of(&[
+                    ("file", value),
+                    ("index", index.as_ref()),
+                ]))?;
             }
             "cdrom" => {
                 let (index, media) = ("2".as_ref(), "cdrom".as_ref());
-                self.drive(&Pairs::of(&[
+                self.drive(&Properties::of(&[
                     ("file", value),
                     ("index", index),
                     ("media", media),
                 ]))?;
             }
-            "boot" => self.boot_from(&pairs)?,
-            "pidfile" => self.machine.front.pid_file = Some(value.into()),
+            "boot" => self.boot_from(&properties)?,
+            "pidfile" => self.vm.qemu.pid_file = Some(value.into()),
             "gdb" => {
                 let port = text
                     .strip_prefix("tcp:")
                     .and_then(|at| at.rsplit(':').next());
                 let port = port.and_then(|port| port.parse().ok());
-                self.machine.gdb_port = Some(port.context("it must be tcp::PORT")?);
+                self.vm.gdb_port = Some(port.context("it must be tcp::PORT")?);
             }
-            "sandbox" => self.machine.sandbox = Sandbox::of(&pairs)?,
+            "sandbox" => self.vm.sandbox = Sandbox::of(&properties)?,
             // They name each other in any order.
             "device" => self.devices.push(text.into_owned()),
-            "net" | "nic" | "netdev" => self.network(name, &pairs)?,
+            "net" | "nic" | "netdev" => self.network(name, &properties)?,
             "parallel" if text != "none" => bail!("there is none here but \"none\""),
-            "bios" => self.machine.bios = Some(value.into()),
+            "bios" => self.vm.bios = Some(value.into()),
             // Of the processor and the rest the guest has what there is.
             _ => {}
         }
@@ -225,47 +239,45 @@ impl Parts {
     }
 
     fn has_kernel(&self) -> bool {
-        self.machine.kernel.is_some()
+        self.vm.kernel.is_some()
     }
 
-    fn finish(mut self) -> Result<Machine> {
+    fn finish(mut self) -> Result<VmConfig> {
         for device in std::mem::take(&mut self.devices) {
-            let pairs = Pairs::new(&device);
-            let added = self.device(&pairs);
+            let properties = Properties::new(&device);
+            let added = self.device(&properties);
             added.with_context(|| format!("-device {device}"))?;
         }
         self.name_disks()?;
         self.finish_network();
-        self.machine.front.waits = self.waits;
-        if self.waits && self.machine.gdb_port.is_none() {
+        self.vm.qemu.waits = self.waits;
+        if self.waits && self.vm.gdb_port.is_none() {
             bail!("-S: with -s gdb has the guest begin; no monitor here does, so leave it out");
         }
-        if self.keeps_disks {
-            let disks = self.machine.disks.iter_mut();
+        if self.snapshot {
+            let disks = self.vm.disks.iter_mut();
             for disk in disks.filter(|disk| disk.access == Access::Write) {
                 disk.access = Access::Snapshot;
             }
         }
-        if !self.has_kernel() && self.machine.disks.is_empty() {
+        if !self.has_kernel() && self.vm.disks.is_empty() {
             bail!("there is nothing to boot: -kernel is needed, or a disk (-drive)");
         }
-        if self.machine.sandbox.is_some_and(Sandbox::denies_programs)
-            && !self.machine.front.ends_with_reset
-        {
+        if self.vm.sandbox.is_some_and(Sandbox::denies_programs) && !self.vm.qemu.no_reboot {
             let note = "-sandbox with spawn=deny: a reset ends the machine, as with -no-reboot";
-            self.machine.notes.push(note.to_owned());
-            self.machine.front.ends_with_reset = true;
+            self.vm.notes.push(note.to_owned());
+            self.vm.qemu.no_reboot = true;
         }
         let mut lines = self.serial_lines()?.into_iter();
-        self.machine.front.serial = lines.next().unwrap_or_default();
-        self.machine.front.serials = lines.collect();
+        self.vm.qemu.serial = lines.next().unwrap_or_default();
+        self.vm.qemu.serials = lines.collect();
         self.finish_monitors()?;
         self.finish_processors();
-        Ok(self.machine)
+        Ok(self.vm)
     }
 
     /// Where the serial ports lead, of which there is one at least.
-    fn serial_lines(&self) -> Result<Vec<Stream>> {
+    fn serial_lines(&self) -> Result<Vec<ChardevConfig>> {
         if self.serials.len() > SERIAL_PORTS {
             bail!(
                 "there are {SERIAL_PORTS} serial ports, not {}",
@@ -273,12 +285,12 @@ impl Parts {
             );
         }
         if self.serials.is_empty() {
-            return match self.has_no_screen {
-                _ if self.has_no_defaults => Ok(vec![Stream::to(To::Nowhere)]),
+            return match self.has_no_display {
+                _ if self.has_no_defaults => Ok(vec![ChardevConfig::to(Backend::Null)]),
                 false => bail!("there is no screen here: add -nographic or -serial stdio"),
-                true => Ok(vec![Stream {
-                    has_commands: self.is_shared,
-                    ..Stream::to(To::Standard)
+                true => Ok(vec![ChardevConfig {
+                    is_multiplexed: self.is_shared,
+                    ..ChardevConfig::to(Backend::Stdio)
                 }]),
             };
         }
@@ -290,19 +302,19 @@ impl Parts {
     }
 
     /// Where a line leads, by itself or by the name of a chardev.
-    fn stream(&self, text: &OsStr) -> Result<Stream> {
+    fn stream(&self, text: &OsStr) -> Result<ChardevConfig> {
         match os_text::strip_prefix(text, "chardev:") {
             Some(id) => self.chardev(&id.to_string_lossy()),
-            None => Stream::of_text(text),
+            None => ChardevConfig::from_inline(text),
         }
     }
 
-    fn chardev(&self, id: &str) -> Result<Stream> {
+    fn chardev(&self, id: &str) -> Result<ChardevConfig> {
         let stream = self.streams.get(id);
         let mut stream = stream
             .with_context(|| format!("there is no chardev {id}"))?
             .clone();
-        if let To::File(path) | To::Pipe(path) = &mut stream.to
+        if let Backend::File(path) | Backend::Pipe(path) = &mut stream.to
             && let Some(set) = path
                 .to_str()
                 .and_then(|path| path.strip_prefix("/dev/fdset/"))
@@ -316,14 +328,14 @@ impl Parts {
     }
 }
 
-fn folder(pairs: &Pairs, tag: &str) -> Result<Folder> {
-    if pairs.first != "local" {
+fn dir(properties: &Properties, tag: &str) -> Result<SharedDir> {
+    if properties.first != "local" {
         bail!("folders are local here");
     }
-    Ok(Folder {
+    Ok(SharedDir {
         tag: tag.to_owned(),
-        path: pairs.path("path").context("it needs a path")?.into(),
-        read_only: pairs.is_on("readonly", false),
+        path: properties.path("path").context("it needs a path")?.into(),
+        read_only: properties.is_on("readonly", false),
     })
 }
 

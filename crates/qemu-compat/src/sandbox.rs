@@ -8,7 +8,7 @@ use seccompiler::{
     SeccompRule, TargetArch,
 };
 
-use super::pairs::Pairs;
+use super::properties::Properties;
 
 /// The groups that are denied in addition to `mount`, `ptrace` and the like.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,12 +21,12 @@ pub struct Sandbox {
 
 impl Sandbox {
     /// `None` for `-sandbox off`.
-    pub(crate) fn of(pairs: &Pairs) -> Result<Option<Self>> {
-        if let Some(name) = pairs.names().find(|name| !NAMES.contains(name)) {
+    pub(crate) fn of(properties: &Properties) -> Result<Option<Self>> {
+        if let Some(name) = properties.names().find(|name| !NAMES.contains(name)) {
             bail!("there is no {name}; there are {}", NAMES.join(", "));
         }
-        let denies = |name, usual| match pairs.get(name) {
-            None => Ok(usual),
+        let denies = |name, default| match properties.get(name) {
+            None => Ok(default),
             Some("deny") => Ok(true),
             Some("allow") => Ok(false),
             // Every filter keeps children from gaining privileges.
@@ -39,7 +39,7 @@ impl Sandbox {
             spawn: denies("spawn", false)?,
             resources: denies("resourcecontrol", false)?,
         };
-        match pairs.get("enable").unwrap_or(&pairs.first) {
+        match properties.get("enable").unwrap_or(&properties.first) {
             "on" | "yes" | "true" => Ok(Some(sandbox)),
             "off" | "no" | "false" => Ok(None),
             _ => bail!("it must begin with on or off"),
@@ -165,7 +165,7 @@ mod tests {
     /// Whether programs start and the thread can be moved, on a thread with the filter.
     fn allowed(line: &'static str) -> (bool, bool) {
         let filtered = thread::spawn(move || {
-            Sandbox::of(&Pairs::new(line))
+            Sandbox::of(&Properties::new(line))
                 .unwrap()
                 .unwrap()
                 .enter()
@@ -184,12 +184,12 @@ mod tests {
         assert_eq!(allowed("on"), (true, true));
         assert_eq!(allowed("on,spawn=deny"), (false, true));
         assert_eq!(allowed("on,resourcecontrol=deny"), (true, false));
-        assert_eq!(Sandbox::of(&Pairs::new("off")).unwrap(), None);
+        assert_eq!(Sandbox::of(&Properties::new("off")).unwrap(), None);
     }
 
     /// As the seccomp profile of a container would.
     #[test]
-    fn the_call_that_blocks_native_programs_is_named() {
+    fn stub_error_names_blocked_syscall() {
         require!("native-execution", Stub::new(&[]));
         for (call, name) in [
             (libc::SYS_memfd_create, "memfd_create"),

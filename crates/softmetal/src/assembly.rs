@@ -14,14 +14,14 @@ use machine::{
 };
 use virtio_net::NetFeatures;
 
-use crate::args::{Args, Check, Forward, IommuArg, MachineArg};
+use crate::config::{Check, Config, Forward, IommuArg, MachineArg};
 use crate::console::Console;
 use crate::media::Media;
 use crate::payload::{self, Payload};
-use crate::recording::{self, Outside};
-use crate::saving::{self, Saving};
+use crate::recording::{self, InputMode};
 use crate::session::Session;
-use crate::{devices, direct, disks, engines, gdb, streams};
+use crate::snapshot::{self, SnapshotWriter};
+use crate::{devices, disks, engines, gdb, native, streams};
 
 /// The guest's adapter; a locally administered address.
 const MAC: [u8; 6] = [0x52, 0x54, 0x00, 0x12, 0x34, 0x56];
@@ -39,35 +39,35 @@ fn adapter(net: Net, has_several_queues: bool) -> anyhow::Result<AdapterKind> {
 }
 
 /// Refuses options that the smaller machine has nothing for.
-fn check_chipset(args: &Args) -> anyhow::Result<Chipset> {
-    if args.processor.machine == MachineArg::M1 {
+fn check_chipset(config: &Config) -> anyhow::Result<Chipset> {
+    if config.processor.machine == MachineArg::M1 {
         return Ok(Chipset::Acpi);
     }
-    if args.network.net.is_some() {
+    if config.network.net.is_some() {
         bail!("--net needs --machine m1: m0 has no PCI");
     }
-    if args.devices.iommu.is_some() {
+    if config.devices.iommu.is_some() {
         bail!("--iommu needs --machine m1: m0 has no APICs whose interrupts could be remapped");
     }
-    if devices::need_virtio(args) {
+    if devices::need_virtio(config) {
         bail!("virtio disks, --share, --gpu and --console virtio need --machine m1: m0 has no PCI");
     }
-    if args.processor.cpus > 1 {
+    if config.processor.cpus > 1 {
         bail!("--cpus needs --machine m1: m0 has no APICs to start processors with");
     }
     Ok(Chipset::Legacy)
 }
 
 /// A network that leads on by sockets of this process.
-fn sockets(args: &Args) -> anyhow::Result<linux_guests::outside::Outside> {
+fn user_network(config: &Config) -> anyhow::Result<linux_guests::outside::Outside> {
     let mut network = linux_guests::outside::Outside::new().context("cannot watch sockets")?;
-    if let Some(front) = &args.front {
-        network = front.arrange(network);
+    if let Some(qemu) = &config.qemu {
+        network = qemu.configure_network(network);
     }
-    if args.network.net_outside {
+    if config.network.net_outside {
         network = network.leading_out();
     }
-    for &Forward { from, to } in &args.network.forward {
+    for &Forward { from, to } in &config.network.forward {
         let port = network.forward(from, to);
         let port = port.with_context(|| format!("cannot listen at 127.0.0.1:{from}"))?;
         say(format_args!(
@@ -78,41 +78,45 @@ fn sockets(args: &Args) -> anyhow::Result<linux_guests::outside::Outside> {
 }
 
 /// The adapter, and the network that it is on.
-fn network(args: &Args, ram: &Ram, outside: &Outside) -> anyhow::Result<Option<NetworkConfig>> {
-    let wire = outside.wire(&args.network, || {
-        if let Some(cable) = args.front.as_ref().and_then(|front| front.cable.as_ref()) {
-            return Ok(cable.open()?);
+fn network(
+    config: &Config,
+    ram: &Ram,
+    input_mode: &InputMode,
+) -> anyhow::Result<Option<NetworkConfig>> {
+    let wire = input_mode.wire(&config.network, || {
+        if let Some(netdev) = config.qemu.as_ref().and_then(|qemu| qemu.netdev.as_ref()) {
+            return Ok(netdev.open()?);
         }
-        Ok(match &args.network.net_tap {
+        Ok(match &config.network.net_tap {
             Some(name) => Box::new(Tap::open(name)?) as Box<dyn Wire>,
-            None if args.network.leads_outside() || args.front.is_some() => {
-                Box::new(sockets(args)?)
+            None if config.network.uses_host_sockets() || config.qemu.is_some() => {
+                Box::new(user_network(config)?)
             }
             None => Box::new(UserNetwork::new()),
         })
     })?;
-    let adapter = args
+    let adapter = config
         .network
         .net
-        .map(|net| adapter(net, args.network.net_queues));
+        .map(|net| adapter(net, config.network.net_queues));
     Ok(adapter.transpose()?.map(|adapter| NetworkConfig {
         adapter,
-        mac: args
-            .front
+        mac: config
+            .qemu
             .as_ref()
-            .and_then(|front| front.mac)
+            .and_then(|qemu| qemu.mac)
             .unwrap_or(MAC),
         ram: ram.clone(),
         wire,
-        service_ns: args.network.net_delay,
-        messages: !args.network.net_intx,
-        planted_dma: args.network.plant_dma,
+        service_ns: config.network.net_delay,
+        messages: !config.network.net_intx,
+        planted_dma: config.network.plant_dma,
     }))
 }
 
 /// All but the devices that the command line names.
-struct Shape<'a> {
-    args: &'a Args,
+struct BaseVm<'a> {
+    config: &'a Config,
     chipset: Chipset,
     ram: Ram,
     start: StartState,
@@ -121,186 +125,198 @@ struct Shape<'a> {
     now: Duration,
 }
 
-impl Shape<'_> {
+impl BaseVm<'_> {
     fn build<E: MachineEngine + 'static>(
         &self,
         engine: E,
         console: machine::Console,
         network: Option<NetworkConfig>,
     ) -> anyhow::Result<(E, Board)> {
-        let Self { args, chipset, .. } = *self;
+        let Self {
+            config, chipset, ..
+        } = *self;
         let machine = Machine::loaded(self.ram.clone(), self.start)
             .engine_by(|_, _| Ok(engine))
-            .processors(args.processor.cpus)
-            .cpu(engines::model(&args.processor));
-        let machine = match args.devices.iommu {
+            .processors(config.processor.cpus)
+            .cpu(engines::model(&config.processor));
+        let machine = match config.devices.iommu {
             Some(iommu) => machine.iommu(iommu.capabilities()),
             None => machine,
         };
-        let test_device = args.devices.test_device.then(|| self.ram.clone());
+        let test_device = config.devices.test_device.then(|| self.ram.clone());
         let firmware_files = self.firmware_files.clone();
         let (ram, ns_per_instruction) = (
-            args.processor.memory << 20,
-            args.processor.ns_per_instruction,
+            config.processor.memory << 20,
+            config.processor.ns_per_instruction,
         );
         let now = i64::try_from(self.now.as_secs()).unwrap_or(YEAR_2000);
-        let unix_seconds = if args.processor.icount {
+        let unix_seconds = if config.processor.icount {
             YEAR_2000
         } else {
             now
         };
-        let machine = machine.board(move |config| {
-            config.chipset = chipset;
-            config.ram = ram;
-            config.unix_seconds = unix_seconds;
-            config.ns_per_instruction = ns_per_instruction;
-            config.test_device = test_device;
-            config.firmware_files = firmware_files;
-            config.network = network;
+        let machine = machine.board(move |board_config| {
+            board_config.chipset = chipset;
+            board_config.ram = ram;
+            board_config.unix_seconds = unix_seconds;
+            board_config.ns_per_instruction = ns_per_instruction;
+            board_config.test_device = test_device;
+            board_config.firmware_files = firmware_files;
+            board_config.network = network;
             // What is printed is kept here, and not by the machine.
-            config.console = console;
+            board_config.console = console;
         });
         Ok(machine.build()?.into_parts())
     }
 }
 
 /// Whoever saves a machine may have it go on twice.
-fn may_fork(args: &Args, saved: Option<&StoredMachine<File>>) -> bool {
+fn needs_generation_id(config: &Config, saved: Option<&StoredMachine<File>>) -> bool {
     match saved {
         Some(saved) => saved.devices().any(|name| name == GenerationId::NAME),
         None => {
             let has_tables =
-                args.processor.machine == MachineArg::M1 && args.payload.firmware.is_none();
-            args.state.save.is_some() && !args.processor.icount && has_tables
+                config.processor.machine == MachineArg::M1 && config.payload.firmware.is_none();
+            config.state.save.is_some() && !config.processor.icount && has_tables
         }
     }
 }
 
 /// Puts the machine together, and has it as it was `saved`.
-pub(crate) fn prepare(args: &Args, saved: Option<StoredMachine<File>>) -> anyhow::Result<Session> {
-    log::debug!("building a VM: {}", args.shape().join(" "));
-    streams::check(args)?;
-    let chipset = check_chipset(args)?;
-    let may_fork = may_fork(args, saved.as_ref());
+pub(crate) fn prepare(
+    config: &Config,
+    saved: Option<StoredMachine<File>>,
+) -> anyhow::Result<Session> {
+    log::debug!("building a VM: {}", config.hardware_options().join(" "));
+    streams::check(config)?;
+    let chipset = check_chipset(config)?;
+    let needs_generation_id = needs_generation_id(config, saved.as_ref());
     let payload = match saved {
         Some(saved) => Payload::Saved(Box::new(saved)),
-        None => Payload::of(args)?,
+        None => Payload::of(config)?,
     };
-    let pci = if devices::need_pci(args) {
+    let pci = if devices::need_pci(config) {
         PciRoot::Shown
     } else {
         PciRoot::Hidden
     };
-    let load = |iommu, may_fork| {
-        let memory = direct::memory(&args.processor);
-        payload.load(memory, args.processor.cpus, chipset, pci, iommu, may_fork)
+    let load = |iommu, needs_generation_id| {
+        let memory = native::memory(&config.processor);
+        payload.load(
+            memory,
+            config.processor.cpus,
+            chipset,
+            pci,
+            iommu,
+            needs_generation_id,
+        )
     };
-    let (ram, start) = load(args.devices.iommu, may_fork)?;
-    let shape = Shape {
-        args,
+    let (ram, start) = load(config.devices.iommu, needs_generation_id)?;
+    let base = BaseVm {
+        config,
         chipset,
         ram: ram.clone(),
         start,
-        firmware_files: firmware_files(args)?,
+        firmware_files: firmware_files(config)?,
         now: now_for_linux(),
     };
     let console = Console::new();
-    let mut lines = match &args.front {
-        Some(front) => {
-            let (lines, output) = front.open()?;
-            console.lead_to(output, front.keyboard().is_none());
-            lines
+    let mut resources = match &config.qemu {
+        Some(qemu) => {
+            let (resources, output) = qemu.open()?;
+            console.copy_to(output, qemu.keyboard().is_none());
+            resources
         }
-        None => qemu_compat::Lines::default(),
+        None => qemu_compat::HostResources::default(),
     };
-    if let Some(path) = &args.devices.qmp {
-        lines.monitors.listen(path)?;
+    if let Some(path) = &config.devices.qmp {
+        resources.monitors.listen(path)?;
     }
-    let reports = streams::reports(args, &console);
-    let mut extra = devices::Extra::open(args, &ram, &console)?;
-    let outside = Outside::new(args)?;
-    let network = network(args, &ram, &outside)?;
+    let status = streams::guest_status(config, &console);
+    let mut extra = devices::Devices::open(config, &ram, &console)?;
+    let input_mode = InputMode::new(config)?;
+    let network = network(config, &ram, &input_mode)?;
     // Without a console it is that of a machine that is only compared with.
-    let mut put_on = |board: &mut Board, console: Option<&Console>| -> anyhow::Result<()> {
-        extra.put_on(board)?;
-        if args.program.streams.is_some() {
-            streams::put_on(board, args, &ram, console, &reports)?;
+    let mut attach = |board: &mut Board, console: Option<&Console>| -> anyhow::Result<()> {
+        extra.attach(board)?;
+        if config.program.streams.is_some() {
+            streams::attach(board, config, &ram, console, &status)?;
         }
         Ok(())
     };
-    let engine = match args.processor.check {
+    let engine = match config.processor.check {
         Some(Check::Lockstep) => {
-            let (twin, _) = load(None, false)?;
+            let (reference_ram, _) = load(None, false)?;
             let reference = (
-                engines::processors(&args.processor, &twin, &start, chipset)?,
-                twin,
+                engines::processors(&config.processor, &reference_ram, &start, chipset)?,
+                reference_ram,
             );
-            let subject = engines::translating(&args.processor, &ram, &start, chipset)?;
+            let subject = engines::create_emulator(&config.processor, &ram, &start, chipset)?;
             say("engine:  dbt, translating and interpreting in lockstep");
-            let (subject, mut board) = shape.build(subject, Box::new(std::io::sink()), None)?;
-            put_on(&mut board, None)?;
-            if !args.processor.icount {
-                board.set_time_of_day(shape.now);
+            let (subject, mut board) = base.build(subject, Box::new(std::io::sink()), None)?;
+            attach(&mut board, None)?;
+            if !config.processor.icount {
+                board.set_time_of_day(base.now);
             }
             let subject = (subject, ram.clone());
             Engine::Lockstep(Box::new(Lockstep::new(subject, reference, board)))
         }
-        None => engines::choose(args, &ram, &start, chipset)?,
+        None => engines::choose(config, &ram, &start, chipset)?,
     };
-    let (mut engine, mut board) = shape.build(engine, Box::new(console.clone()), network)?;
-    put_on(&mut board, Some(&console))?;
-    if !args.processor.icount {
-        let compared = args.processor.check.map(|_| shape.now);
+    let (mut engine, mut board) = base.build(engine, Box::new(console.clone()), network)?;
+    attach(&mut board, Some(&console))?;
+    if !config.processor.icount {
+        let compared = config.processor.check.map(|_| base.now);
         board.set_time_of_day(compared.unwrap_or_else(now_for_linux));
     }
-    if may_fork {
+    if needs_generation_id {
         let id = payload::random()?;
         board.plug(|socket| GenerationId::new(id, &ram, socket))?;
     }
     if let Payload::Saved(saved) = &payload {
-        saving::restore(&mut engine, &mut board, saved, args)?;
+        snapshot::restore(&mut engine, &mut board, saved, config)?;
     }
-    let media = Media::new(args, &ram, &mut board, &reports)?;
+    let media = Media::new(config, &ram, &mut board, &status)?;
     let mut session = Session {
         engine,
         board,
         console,
-        saving: Saving::new(args)?,
-        unsaved: false,
-        outside,
-        reports,
-        start: args.program.start.clone(),
-        lines,
+        snapshot: SnapshotWriter::new(config)?,
+        save_failed: false,
+        input_mode,
+        status,
+        start: config.program.start.clone(),
+        resources,
         is_fallback: payload.is_fallback(),
         failures: disks::Failures::default(),
-        debugger: gdb::Server::of(args)?,
+        debugger: gdb::Server::of(config)?,
         media,
         counter: None,
     };
-    recording::save_start(args, &mut session)?;
+    recording::save_start(config, &mut session)?;
     Ok(session)
 }
 
 /// What SeaBIOS is told: text goes to COM1, and which ROM to run.
-fn firmware_files(args: &Args) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
+fn firmware_files(config: &Config) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
     let console = (
         "etc/sercon-port".to_owned(),
         machine::layout::COM1.to_le_bytes().to_vec(),
     );
-    let rom = args
+    let rom = config
         .payload
         .option_rom
         .as_deref()
         .map(option_rom)
         .transpose()?;
-    let order = args
-        .front
+    let order = config
+        .qemu
         .as_ref()
-        .and_then(|front| front.boot_order.clone());
+        .and_then(|qemu| qemu.boot_order.clone());
     let order = order.map(|order| ("bootorder".to_owned(), order.into_bytes()));
-    let tables = args.has_firmware_tables().then(|| {
-        let iommu = args.devices.iommu.map(IommuArg::capabilities);
-        machine::describe(args.processor.cpus, PciRoot::Shown, iommu.as_ref()).firmware_files()
+    let tables = config.has_firmware_tables().then(|| {
+        let iommu = config.devices.iommu.map(IommuArg::capabilities);
+        machine::describe(config.processor.cpus, PciRoot::Shown, iommu.as_ref()).firmware_files()
     });
     let tables = tables.into_iter().flatten();
     let files = std::iter::once(console).chain(rom).chain(order);

@@ -13,14 +13,14 @@ use anyhow::Context;
 use clap::{ArgMatches, Command, CommandFactory, FromArgMatches, ValueHint, arg, value_parser};
 use clap_complete::Shell;
 
-use crate::args::{Args, Mode, with_check_race};
+use crate::config::{Config, Mode, with_check_race};
 use crate::{docker, invocation};
 
 /// A parsed command line.
 #[derive(Debug)]
 pub(crate) enum Request {
-    Guest(Box<Args>),
-    Docker(docker::Line),
+    Guest(Box<Config>),
+    Docker(docker::DockerArgs),
     Qemu(Vec<OsString>),
     /// A program and its arguments.
     Kvm(OsString, Vec<OsString>),
@@ -53,12 +53,12 @@ pub(crate) fn boot() -> Result<Request, clap::Error> {
         let parser = docker_command("boot")
             .name("boot docker")
             .bin_name("boot docker");
-        return docker::Line::from_arg_matches(&parser.try_get_matches_from(arguments)?)
+        return docker::DockerArgs::from_arg_matches(&parser.try_get_matches_from(arguments)?)
             .map(Request::Docker);
     }
     let renamed = with_check_race(arguments.iter().cloned());
-    let args = Args::parse_with(Args::command(), renamed.as_deref().unwrap_or(arguments))?;
-    Ok(Request::Guest(Box::new(args)))
+    let config = Config::parse_with(Config::command(), renamed.as_deref().unwrap_or(arguments))?;
+    Ok(Request::Guest(Box::new(config)))
 }
 
 fn called_as_qemu(line: &[OsString]) -> Option<Request> {
@@ -80,12 +80,15 @@ fn parse(line: &[OsString]) -> Result<Request, clap::Error> {
         return Ok(Request::Qemu(line[2..].to_vec()));
     }
     let matches = command().try_get_matches_from(line)?;
-    let guest = |mode| guest::parse(mode, &line[2..]).map(|args| Request::Guest(Box::new(args)));
+    let guest =
+        |mode| guest::parse(mode, &line[2..]).map(|config| Request::Guest(Box::new(config)));
     match matches.subcommand() {
         Some(("run", _)) => guest(Mode::Run),
         Some(("count", _)) => guest(Mode::Count),
         Some(("races", _)) => guest(Mode::Races),
-        Some(("docker", matches)) => docker::Line::from_arg_matches(matches).map(Request::Docker),
+        Some(("docker", matches)) => {
+            docker::DockerArgs::from_arg_matches(matches).map(Request::Docker)
+        }
         Some(("kvm", matches)) => {
             let arguments = matches.get_many("PROGRAM").into_iter().flatten().skip(1);
             Ok(Request::Kvm(
@@ -158,7 +161,7 @@ fn command() -> Command {
 }
 
 fn docker_command(program: &str) -> Command {
-    docker::Line::command()
+    docker::DockerArgs::command()
         .name("docker")
         .about("Run a host command with a Docker daemon in a VM")
         .long_about(help::DOCKER)

@@ -19,9 +19,9 @@ use linux_guests::new_file::NewFile;
 use linux_guests::output::{self, complain};
 use machine::Engine;
 
-use crate::args::Args;
+use crate::config::Config;
 use crate::invocation::warn;
-use crate::{assembly, saving, warm};
+use crate::{assembly, snapshot, warm};
 use comparison::Comparison;
 pub(crate) use counter::Counter;
 use guest::Program;
@@ -32,18 +32,18 @@ use warm_up::FirstCalls;
 type Counted<T = Results> = std::result::Result<T, ExitCode>;
 
 /// Counts the command, reports, compares and stores the results.
-pub(crate) fn run(args: &Args) -> ExitCode {
+pub(crate) fn run(config: &Config) -> ExitCode {
     output::hold_back();
-    count_and_compare(args).unwrap_or_else(|error| {
+    count_and_compare(config).unwrap_or_else(|error| {
         output::let_out();
-        crate::refuse(&error)
+        crate::fail_to_start(&error)
     })
 }
 
-fn count_and_compare(args: &Args) -> Result<ExitCode> {
-    let options = &args.count;
+fn count_and_compare(config: &Config) -> Result<ExitCode> {
+    let options = &config.count;
     if let Some(file) = &options.count_into {
-        return match in_guest(args)? {
+        return match in_guest(config)? {
             Ok(results) => cargo::append(file, &results).map(|()| ExitCode::SUCCESS),
             Err(code) => Ok(code),
         };
@@ -55,9 +55,9 @@ fn count_and_compare(args: &Args) -> Result<ExitCode> {
     if let Some(file) = &options.results {
         NewFile::create(file).with_context(|| format!("cannot write {}", file.display()))?;
     }
-    let counted = match cargo::is_command(args) {
-        true => cargo::run(args)?,
-        false => in_guest(args)?,
+    let counted = match cargo::is_command(config) {
+        true => cargo::run(config)?,
+        false => in_guest(config)?,
     };
     // Checked after the run, when the writer of a pipe has had time.
     let input = std::io::stdin();
@@ -103,8 +103,8 @@ fn is_same_file(one: &Path, other: &Path) -> bool {
 }
 
 /// Counts a program, and in a second run the warm iterations of its criterion benchmarks.
-fn in_guest(args: &Args) -> Result<Counted> {
-    let (mut results, benchmarks) = match run_once(args, None)? {
+fn in_guest(config: &Config) -> Result<Counted> {
+    let (mut results, benchmarks) = match run_once(config, None)? {
         Ok(first) => first,
         Err(code) => return Ok(Err(code)),
     };
@@ -112,7 +112,7 @@ fn in_guest(args: &Args) -> Result<Counted> {
         return Ok(Ok(results));
     }
     // The first counts stay valid if this fails, as it may with a profiler that criterion starts.
-    let second = run_once(args, Some(benchmarks.clone()))?;
+    let second = run_once(config, Some(benchmarks.clone()))?;
     let warm = second.map(|(warm, _)| warm.sections).unwrap_or_default();
     for (name, _) in benchmarks {
         let expected = warm_up::section_name(&name);
@@ -127,18 +127,25 @@ fn in_guest(args: &Args) -> Result<Counted> {
 }
 
 /// Runs the program in a machine that has booted before.
-fn run_once(args: &Args, warm_run: Option<FirstCalls>) -> Result<Counted<(Results, FirstCalls)>> {
-    let program = Program::of(args, warm_run)?;
-    let (args, setting, preparation) = guest::describe(args, &program)?;
-    let args = warm::take(&args, &preparation)?;
-    let file = args.state.restore.clone().context("no machine was kept")?;
-    let (saved, args) = saving::read(&file, args)?;
-    let mut session = assembly::prepare(&args, Some(saved))?;
+fn run_once(
+    config: &Config,
+    warm_run: Option<FirstCalls>,
+) -> Result<Counted<(Results, FirstCalls)>> {
+    let program = Program::of(config, warm_run)?;
+    let (config, setting, preparation) = guest::configure(config, &program)?;
+    let config = warm::prepare(&config, &preparation)?;
+    let file = config
+        .state
+        .restore
+        .clone()
+        .context("no machine was kept")?;
+    let (saved, config) = snapshot::read(&file, config)?;
+    let mut session = assembly::prepare(&config, Some(saved))?;
     let Engine::Dbt(engine) = &mut session.engine else {
         bail!("--count needs the dbt engine");
     };
     session.counter = Some(Counter::new(engine, program));
-    let code = session.run_in_place(&args);
+    let code = session.run_in_place(&config);
     if code != ExitCode::SUCCESS {
         return Ok(Err(code));
     }

@@ -14,14 +14,14 @@ use machine::{
     AtaDisk, Board, SerialPort, SerialTerminal, VirtioDisk, VirtioEntropy, VirtioFiles,
     VirtioScsiDisks, VirtioShare, VirtioSlot, VirtioTerminal,
 };
-use qemu_compat::{DebugExit, End, PortsDevice, Screen};
+use qemu_compat::{Chardev, DebugExit, VgaRegisters, VirtioSerial};
 
-use crate::args::{Args, Bus, Check, ConsoleArg, Monitor};
+use crate::config::{Bus, Check, Config, ConsoleArg, Resolution};
 use crate::console::Console;
 use crate::streams;
 
 /// What is to be put on the board.
-pub(crate) struct Extra {
+pub(crate) struct Devices {
     ram: Ram,
     /// On the ATA channels, with their models and serial numbers; two machines in lockstep have
     /// them each.
@@ -33,10 +33,10 @@ pub(crate) struct Extra {
     shares: Vec<(String, Folder)>,
     /// The host's root, unless it is among `shares`.
     tools: Option<ReadOnlyFolder>,
-    ports: Vec<PortsDevice>,
+    ports: Vec<VirtioSerial>,
     /// Further serial ports.
-    lines: Vec<End>,
-    screen: Option<Screen>,
+    lines: Vec<Chardev>,
+    screen: Option<VgaRegisters>,
     /// The ports at which QEMU's guests end the machine, in place of the board's own.
     exits: Option<Vec<DebugExit>>,
     terminal: Option<VirtioTerminal>,
@@ -44,7 +44,7 @@ pub(crate) struct Extra {
     entropy: Option<VirtioEntropy>,
     /// Bytes that the guest is to do without.
     balloon: Option<u64>,
-    gpu: Option<Monitor>,
+    gpu: Option<Resolution>,
     ac97: bool,
 }
 
@@ -57,51 +57,52 @@ pub(crate) fn tags() -> impl Iterator<Item = String> {
 /// Whether the host's programs come by virtio-fs, which saves most of 9p's requests.
 ///
 /// Saved machines, recordings, counts of instructions and RAM disks for other VMMs rely on 9p.
-pub(crate) fn has_virtio_fs(args: &Args) -> bool {
-    let is_saved = args.state.save.is_some() || args.state.restore.is_some() || args.program.warm;
-    args.storage.host_tools
-        && args.processor.direct.is_some()
+pub(crate) fn has_virtio_fs(config: &Config) -> bool {
+    let is_saved =
+        config.state.save.is_some() || config.state.restore.is_some() || config.program.warm;
+    config.storage.host_tools
+        && config.processor.direct.is_some()
         && !is_saved
-        && args.payload.boots_debians_kernel()
+        && config.payload.boots_debians_kernel()
 }
 
 /// Whether the guest has to look for a PCI bus.
-pub(crate) fn need_pci(args: &Args) -> bool {
-    args.network.net.is_some()
-        || !args.storage.disk.is_empty()
-        || args.devices.ac97
-        || need_virtio(args)
+pub(crate) fn need_pci(config: &Config) -> bool {
+    config.network.net.is_some()
+        || !config.storage.disk.is_empty()
+        || config.devices.ac97
+        || need_virtio(config)
 }
 
 /// Whether there are virtio devices beside the network.
-pub(crate) fn need_virtio(args: &Args) -> bool {
-    let disks = args.storage.disk.iter().any(|disk| disk.bus != Bus::Ata);
-    let front = args.front.as_ref();
-    let by_name = front.is_some_and(|front| !front.folders.is_empty() || !front.ports.is_empty());
+pub(crate) fn need_virtio(config: &Config) -> bool {
+    let disks = config.storage.disk.iter().any(|disk| disk.bus != Bus::Ata);
+    let qemu = config.qemu.as_ref();
+    let by_name = qemu.is_some_and(|qemu| !qemu.dirs.is_empty() || !qemu.ports.is_empty());
     disks
         || by_name
-        || !args.storage.share.is_empty()
-        || args.devices.console == ConsoleArg::Virtio
-        || args.devices.rng
-        || args.devices.balloon.is_some()
-        || args.devices.gpu.is_some()
+        || !config.storage.share.is_empty()
+        || config.devices.console == ConsoleArg::Virtio
+        || config.devices.rng
+        || config.devices.balloon.is_some()
+        || config.devices.gpu.is_some()
 }
 
-impl Extra {
+impl Devices {
     /// Opens what the command line names.
-    pub(crate) fn open(args: &Args, ram: &Ram, console: &Console) -> anyhow::Result<Self> {
-        if args.processor.check == Some(Check::Lockstep) && need_virtio(args) {
+    pub(crate) fn open(config: &Config, ram: &Ram, console: &Console) -> anyhow::Result<Self> {
+        if config.processor.check == Some(Check::Lockstep) && need_virtio(config) {
             bail!(
                 "--check lockstep needs two machines alike, and a virtio disk or a shared folder has one user"
             );
         }
-        let front = args.front.as_ref();
+        let qemu = config.qemu.as_ref();
         let (mut ata, mut disks, mut scsi_disks) = (Vec::new(), Vec::new(), Vec::new());
-        for disk in &args.storage.disk {
+        for disk in &config.storage.disk {
             let options = Options {
                 format: disk.format,
                 // As QEMU has it.
-                backing: front.map_or_else(Backing::default, |_| Backing::Anywhere),
+                backing: qemu.map_or_else(Backing::default, |_| Backing::Anywhere),
                 ..disk.access.into()
             };
             let image = DiskImage::open(&disk.file, options)?;
@@ -129,72 +130,70 @@ impl Extra {
                 Bus::Ata => bail!(
                     "ATA channels have {} disks: {}",
                     AtaDisk::MAX,
-                    more_disks(args)
+                    too_many_disks_remedy(config)
                 ),
             }
         }
         let mut shares = Vec::new();
-        for (tag, folder) in tags().zip(args.shared_folders()?) {
-            shares.push((tag, share::open(&folder.path, folder.read_only)?));
+        for (tag, dir) in tags().zip(config.shared_dirs()?) {
+            shares.push((tag, share::open(&dir.path, dir.read_only)?));
         }
-        for folder in front.iter().flat_map(|front| &front.folders) {
-            let open = share::open(&folder.path, folder.read_only)?;
-            shares.push((folder.tag.clone(), open));
+        for dir in qemu.iter().flat_map(|qemu| &qemu.dirs) {
+            let open = share::open(&dir.path, dir.read_only)?;
+            shares.push((dir.tag.clone(), open));
         }
-        let tools = has_virtio_fs(args).then(|| ReadOnlyFolder::open("/"));
+        let tools = has_virtio_fs(config).then(|| ReadOnlyFolder::open("/"));
         let mut tools = tools.transpose().context("cannot share /")?;
-        if args.storage.host_tools && tools.is_none() {
+        if config.storage.host_tools && tools.is_none() {
             let root = Folder::open("/", true).context("cannot share /")?;
             shares.push((TOOLS.to_owned(), root));
         }
-        if let Some(guest) = args.storage.shown_owner {
+        if let Some(guest) = config.storage.shown_owner {
             let host = share::host_user();
-            let map = |(tag, folder): (_, Folder)| (tag, folder.with_mapped_owners(host, guest));
+            let map = |(tag, dir): (_, Folder)| (tag, dir.with_mapped_owners(host, guest));
             shares = shares.into_iter().map(map).collect();
             tools = tools
                 .map(|root| root.with_mapped_owner((host.uid, host.gid), (guest.uid, guest.gid)));
         }
-        if args.count.count {
+        if config.count.count {
             let all = shares.into_iter();
-            shares = all
-                .map(|(tag, folder)| (tag, folder.repeatable()))
-                .collect();
+            shares = all.map(|(tag, dir)| (tag, dir.repeatable())).collect();
         }
-        let lines = front.iter().flat_map(|front| &front.serials);
-        let lines: Result<_, _> = lines.map(End::open).collect();
-        let terminal = (args.devices.console == ConsoleArg::Virtio)
-            .then(|| streams::terminal(args, Box::new(console.clone())));
-        let entropy = args.devices.rng.then(|| entropy(args)).transpose()?;
+        let lines = qemu.iter().flat_map(|qemu| &qemu.serials);
+        let lines: Result<_, _> = lines.map(Chardev::open).collect();
+        let terminal = (config.devices.console == ConsoleArg::Virtio)
+            .then(|| streams::terminal(config, Box::new(console.clone())));
+        let entropy = config.devices.rng.then(|| entropy(config)).transpose()?;
         Ok(Self {
             ram: ram.clone(),
             entropy,
-            balloon: args.devices.balloon.map(|mib| mib << 20),
-            gpu: args.devices.gpu,
-            ac97: args.devices.ac97,
+            balloon: config.devices.balloon.map(|mib| mib << 20),
+            gpu: config.devices.gpu,
+            ac97: config.devices.ac97,
             ata,
             disks,
             scsi_disks,
             shares,
             tools,
-            ports: front.map_or_else(Vec::new, |front| front.ports.clone()),
+            ports: qemu.map_or_else(Vec::new, |qemu| qemu.ports.clone()),
             lines: lines?,
-            screen: front.map(|_| Screen::default()),
-            exits: front.map(|front| front.exits.clone()),
+            screen: qemu.map(|_| VgaRegisters::default()),
+            exits: qemu.map(|qemu| qemu.exits.clone()),
             terminal,
             // A run that repeats must not depend on the window.
             terminal_size: crossterm::terminal::size()
                 .ok()
-                .filter(|_| !args.processor.icount),
+                .filter(|_| !config.processor.icount),
         })
     }
 
-    pub(crate) fn put_on(&mut self, board: &mut Board) -> anyhow::Result<()> {
+    pub(crate) fn attach(&mut self, board: &mut Board) -> anyhow::Result<()> {
         // One that is written in place has one user.
-        let twins = self
+        let forks = self
             .ata
             .iter()
             .map(|(disk, model, serial)| Some((disk.fork()?, model.clone(), serial.clone())));
-        let disks = twins.collect::<Option<Vec<_>>>();
+        let disks = forks.collect::<Option<Vec<_>>>();
         let disks = disks.unwrap_or_else(|| std::mem::take(&mut self.ata));
         let disks =
             disks
@@ -222,8 +221,8 @@ impl Extra {
         for (port, line) in ports.into_iter().zip(self.lines.drain(..)) {
             board.add(SerialTerminal::over(port, Box::new(line)))?;
         }
-        for (tag, folder) in self.shares.drain(..) {
-            let share = VirtioShare::new(&tag, folder)?;
+        for (tag, dir) in self.shares.drain(..) {
+            let share = VirtioShare::new(&tag, dir)?;
             board.plug(|socket| VirtioSlot::new(share, ram, socket))?;
         }
         if let Some(root) = self.tools.take() {
@@ -231,7 +230,7 @@ impl Extra {
             board.plug(|socket| VirtioSlot::new(files, ram, socket))?;
         }
         for device in self.ports.drain(..) {
-            device.put_on(board, ram)?;
+            device.attach(board, ram)?;
         }
         if let Some(screen) = self.screen.take() {
             board.add(screen)?;
@@ -249,7 +248,7 @@ impl Extra {
             board.add_balloon(ram, BalloonFeatures::ALL)?;
             board.with_balloon(|own| own.set_target(bytes));
         }
-        if let Some(Monitor { width, height }) = self.gpu.take() {
+        if let Some(Resolution { width, height }) = self.gpu.take() {
             board.add_graphics(ram, width, height)?;
         }
         if std::mem::take(&mut self.ac97) {
@@ -266,8 +265,8 @@ impl Extra {
 }
 
 /// How to have more than one.
-fn more_disks(args: &Args) -> &'static str {
-    match args.front {
+fn too_many_disks_remedy(config: &Config) -> &'static str {
+    match config.qemu {
         Some(_) => "further ones are virtio disks (if=virtio)",
         None => "write --disk FILE,snapshot for further ones",
     }
@@ -275,12 +274,12 @@ fn more_disks(args: &Args) -> &'static str {
 
 /// The host's random numbers are in no log: a run that is to be had again begins with a seed, which
 /// is saved with the machine.
-fn entropy(args: &Args) -> anyhow::Result<VirtioEntropy> {
+fn entropy(config: &Config) -> anyhow::Result<VirtioEntropy> {
     let mut seed = [0; 32];
-    if args.processor.icount {
+    if config.processor.icount {
         return Ok(VirtioEntropy::seeded(seed));
     }
-    if args.state.record.is_none() && args.state.gdb.is_none() {
+    if config.state.record.is_none() && config.state.gdb.is_none() {
         return Ok(VirtioEntropy::of_the_host());
     }
     getrandom::fill(&mut seed).context("the host gives no random numbers")?;

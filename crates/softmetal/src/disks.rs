@@ -3,7 +3,7 @@
 
 use machine::{Board, DeviceFailure};
 
-use crate::args::{Bus, StorageArgs};
+use crate::config::{Bus, StorageArgs};
 use crate::invocation::inform_on_new_line;
 
 /// Failures that the user was told of.
@@ -12,19 +12,19 @@ pub(crate) struct Failures(Vec<String>);
 
 impl Failures {
     /// Tells of new ones.
-    pub(crate) fn look(&mut self, board: &mut Board, storage: &StorageArgs) {
-        self.tell(board.take_failures(), storage);
+    pub(crate) fn poll(&mut self, board: &mut Board, storage: &StorageArgs) {
+        self.report(board.take_failures(), storage);
     }
 
     /// Has the disks' images written to the end; all that was refused, in words, if anything was.
     pub(crate) fn finish(&mut self, board: &mut Board, storage: &StorageArgs) -> Option<String> {
-        self.tell(board.finish(), storage);
+        self.report(board.finish(), storage);
         (!self.0.is_empty()).then(|| self.0.join("; "))
     }
 
-    fn tell(&mut self, failures: Vec<DeviceFailure>, storage: &StorageArgs) {
+    fn report(&mut self, failures: Vec<DeviceFailure>, storage: &StorageArgs) {
         for failure in failures {
-            let text = named(&failure, storage);
+            let text = describe(&failure, storage);
             if !self.0.contains(&text) {
                 inform_on_new_line(format_args!("the guest has lost data: {text}"));
                 self.0.push(text);
@@ -34,7 +34,7 @@ impl Failures {
 }
 
 /// By the file, for disks; a SCSI host and the ATA channels may have several.
-fn named(failure: &DeviceFailure, storage: &StorageArgs) -> String {
+fn describe(failure: &DeviceFailure, storage: &StorageArgs) -> String {
     let bus = match &*failure.device {
         "virtio disk" => Bus::Virtio,
         "virtio SCSI host" => Bus::Scsi,

@@ -29,7 +29,7 @@ use store::Store;
 
 #[derive(Debug, Parser)]
 #[command(version, arg_required_else_help = true)]
-pub(crate) struct Line {
+pub(crate) struct DockerArgs {
     #[command(subcommand)]
     action: Option<Action>,
     /// Keep the VM and its images here.
@@ -104,17 +104,17 @@ impl Options {
     /// all of its memory with cached files sooner or later.
     fn system(&self, limit: Option<u64>) -> Result<System> {
         let limit = limit.map_or(u64::MAX, |bytes| bytes >> 20);
-        let room = limit.saturating_sub(BESIDE_GUEST);
-        let usual = MEMORY.min(room).max(System::MEMORY_MIN);
-        let memory = self.memory.unwrap_or(usual);
-        if memory > room {
-            let remedy = match room >= System::MEMORY_MIN {
-                true => format!("use --memory {room} or less"),
+        let available = limit.saturating_sub(OVERHEAD_MIB);
+        let default = MEMORY.min(available).max(System::MEMORY_MIN);
+        let memory = self.memory.unwrap_or(default);
+        if memory > available {
+            let remedy = match available >= System::MEMORY_MIN {
+                true => format!("use --memory {available} or less"),
                 false => "raise the limit".to_owned(),
             };
             bail!(
                 "this container may use {limit} MiB (memory.max), and a machine of {memory} MiB needs {}: {remedy}",
-                memory + BESIDE_GUEST
+                memory + OVERHEAD_MIB
             );
         }
         let system = System::new(memory, self.cpus.unwrap_or(1));
@@ -128,12 +128,12 @@ fn memory(text: &str) -> Result<u64, String> {
     mib.ok_or_else(|| format!("whole MiB from {least}M to 64G, such as 4G"))
 }
 
-pub(crate) fn main(line: &Line) -> Result<ExitCode> {
+pub(crate) fn main(line: &DockerArgs) -> Result<ExitCode> {
     if line.action.is_some() != line.program.is_empty() {
         bail!("give either a program after --, or one of env, stop and remove");
     }
     let store = Store::new(line.store.as_deref())?;
-    let join = |purpose| Lease::take(&store, purpose, folders(&line.share)?, &line.options);
+    let join = |purpose| Lease::take(&store, purpose, dirs(&line.share)?, &line.options);
     match line.action {
         None => {
             let lease = join(Purpose::Command)?;
@@ -167,30 +167,30 @@ pub(crate) fn main(line: &Line) -> Result<ExitCode> {
 }
 
 /// The current folder and those of `--share`, each before the folders in it.
-fn folders(shares: &[OsString]) -> Result<Vec<SharedFolder>> {
+fn dirs(shares: &[OsString]) -> Result<Vec<SharedFolder>> {
     let here = env::current_dir().context("cannot find the current folder")?;
     // Shells have the path with its symbolic links, and programs the one without.
     let typed = env::var_os("PWD").map(PathBuf::from);
     let typed =
         typed.filter(|typed| *typed != here && typed.canonicalize().is_ok_and(|to| to == here));
-    let mut folders = Vec::new();
+    let mut dirs = Vec::new();
     for text in shares {
         let read_only = os_text::strip_suffix(text, ":ro").filter(|_| !Path::new(text).is_dir());
         let path = here.join(read_only.unwrap_or(text));
-        let folder = SharedFolder::new(&path, read_only.is_some()).context("--share")?;
-        folders.push(folder);
+        let dir = SharedFolder::new(&path, read_only.is_some()).context("--share")?;
+        dirs.push(dir);
     }
     // The user may have named the current folder to make it read-only.
-    let named = folders.iter().find(|folder| folder.path() == here);
+    let named = dirs.iter().find(|dir| dir.path() == here);
     let read_only = named.is_some_and(SharedFolder::is_read_only);
     for path in typed.iter().chain([&here]) {
         match SharedFolder::new(path, read_only) {
-            Ok(folder) => folders.push(folder),
+            Ok(dir) => dirs.push(dir),
             Err(error) => say(format_args!("docker:  containers cannot mount {error:#}")),
         }
     }
-    folders.sort();
-    Ok(folders)
+    dirs.sort();
+    Ok(dirs)
 }
 
 /// A variable's name, and its value unless it must be unset.
@@ -206,9 +206,9 @@ fn variables(store: &Store) -> Result<Vec<Variable>> {
         ["DOCKER_CONTEXT", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH"].map(|name| (name, None)),
     );
     let path = env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
-    if !env::split_paths(&path).any(|folder| folder.join("docker").is_file()) {
-        let folders = env::split_paths(&path).chain([store.client()?]);
-        let path = env::join_paths(folders).context("cannot add Docker's client to PATH")?;
+    if !env::split_paths(&path).any(|dir| dir.join("docker").is_file()) {
+        let dirs = env::split_paths(&path).chain([store.client()?]);
+        let path = env::join_paths(dirs).context("cannot add Docker's client to PATH")?;
         variables.push(("PATH", Some(path)));
     }
     Ok(variables)
@@ -240,15 +240,15 @@ const TESTCONTAINERS: [(&str, &str); 3] = [
 /// MiB of the machine by default.
 const MEMORY: u64 = 2048;
 /// MiB for translated code, and for the command.
-const BESIDE_GUEST: u64 = 768;
+const OVERHEAD_MIB: u64 = 768;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn the_machine_fits_into_the_container_or_the_limit_is_named() {
-        <Line as clap::CommandFactory>::command().debug_assert();
+    fn vm_fits_container_memory_limit() {
+        <DockerArgs as clap::CommandFactory>::command().debug_assert();
         let system = |memory, limit| {
             let options = Options {
                 memory,

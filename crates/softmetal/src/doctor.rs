@@ -8,7 +8,7 @@ use cli_output::println;
 use linux_guests::{cache, debian};
 use machine::Probe;
 
-use crate::direct;
+use crate::native;
 
 /// A missing feature of the host.
 struct Gap {
@@ -75,7 +75,7 @@ fn kvm() -> Result<String, Gap> {
 fn native_execution() -> Result<String, Gap> {
     let remedy = "All guest code is translated, which slows compute-bound programs.\n\
         Lift the named limit, or allow the named call in the seccomp profile.";
-    match direct::host_obstacle() {
+    match native::host_obstacle() {
         None => Ok("compute-bound guest programs can run on the host CPU".to_owned()),
         Some(problem) => Err(gap(problem, remedy)),
     }

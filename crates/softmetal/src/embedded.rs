@@ -20,13 +20,13 @@ pub(crate) fn elf() -> Vec<u8> {
 }
 
 /// Five instructions a turn.
-const TURNS: u32 = MILLIONS * 1_000_000 / 5;
+const ITERATIONS: u32 = MILLIONS * 1_000_000 / 5;
 
 fn code() -> Vec<u8> {
     // Each from the end of its LEA.
     const TO_RIGHT: u8 = 39;
     let to_wrong = u8::try_from(27 + RIGHT.len() + 1).expect("a short text");
-    let [a, b, c, d] = TURNS.to_le_bytes();
+    let [a, b, c, d] = ITERATIONS.to_le_bytes();
     let [low, high] = COM1.to_le_bytes();
     let [pm_low, pm_high] = (ACPI_PM + 4).to_le_bytes();
     // PM1a control: SLP_TYP and SLP_EN (ACPI 6.5, 4.8.3.2.1).
@@ -69,7 +69,7 @@ fn code() -> Vec<u8> {
 /// What the loop leaves in RBX.
 fn expected() -> u64 {
     let (mut sum, mut mixed) = (0u64, 0u64);
-    for n in (1..=u64::from(TURNS)).rev() {
+    for n in (1..=u64::from(ITERATIONS)).rev() {
         sum = sum.wrapping_add(n);
         mixed = (mixed ^ sum).rotate_left(7);
     }

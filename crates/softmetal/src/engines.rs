@@ -11,53 +11,58 @@ use machine::{
 };
 use vm_memory::GuestMemoryMmap;
 
-use crate::args::{Args, CpuArg, DirectArg, EngineArg, ProcessorArgs};
-use crate::direct;
+use crate::config::{Config, CpuArg, CpuArgs, DirectArg, EngineArg};
 use crate::invocation::warn;
+use crate::native;
 
 /// The engine that the command line asks for, or the best that this host has for it.
 pub(crate) fn choose(
-    args: &Args,
+    config: &Config,
     ram: &GuestMemoryMmap,
     start: &StartState,
     chipset: Chipset,
 ) -> anyhow::Result<Engine> {
-    if (args.processor.svm || args.processor.vmx) && args.processor.engine == EngineArg::Kvm {
-        let option = if args.processor.svm { "--svm" } else { "--vmx" };
+    if (config.processor.svm || config.processor.vmx) && config.processor.engine == EngineArg::Kvm {
+        let option = if config.processor.svm {
+            "--svm"
+        } else {
+            "--vmx"
+        };
         bail!(
             "{option} needs the dbt engine: what the kvm engine's guest sees of it is the host's matter"
         );
     }
-    let is_recorded = args.state.is_recorded();
-    if is_recorded && args.processor.engine == EngineArg::Kvm {
+    let is_recorded = config.state.is_recorded();
+    if is_recorded && config.processor.engine == EngineArg::Kvm {
         bail!("--record and --replay need the dbt engine: KVM counts no instructions");
     }
-    let kept = is_recorded || args.state.save.is_some() || args.state.restore.is_some();
-    if args.processor.cpus > 1 && kept && args.processor.engine == EngineArg::Kvm {
+    let uses_snapshot =
+        is_recorded || config.state.save.is_some() || config.state.restore.is_some();
+    if config.processor.cpus > 1 && uses_snapshot && config.processor.engine == EngineArg::Kvm {
         bail!(
             "--cpus with --save or --restore needs the dbt engine: of KVM's machines those with one processor can be saved"
         );
     }
-    if args.processor.v3 && !kept && args.processor.engine == EngineArg::Kvm {
+    if config.processor.v3 && !uses_snapshot && config.processor.engine == EngineArg::Kvm {
         bail!("--x86-64-v3 needs the dbt engine: the kvm engine's guest has what the host has");
     }
-    if args.processor.clusters.is_some()
-        && (args.processor.cpus > 1 || args.processor.engine != EngineArg::Kvm)
+    if config.processor.clusters.is_some()
+        && (config.processor.cpus > 1 || config.processor.engine != EngineArg::Kvm)
     {
         bail!("--clusters needs --engine kvm, and one processor: our own has no exits to save");
     }
-    let only_dbt = args.processor.svm
-        || args.processor.vmx
-        || args.processor.v3
-        || matches!(args.processor.direct_choice, Some(DirectArg::After(_)))
-        || kept
-        || args.state.gdb.is_some()
-        || args.processor.icount
-        || args.devices.iommu.is_some();
+    let only_dbt = config.processor.svm
+        || config.processor.vmx
+        || config.processor.v3
+        || matches!(config.processor.direct_choice, Some(DirectArg::After(_)))
+        || uses_snapshot
+        || config.state.gdb.is_some()
+        || config.processor.icount
+        || config.devices.iommu.is_some();
     let decision = match (
-        args.processor.icount,
-        args.devices.iommu,
-        args.processor.engine,
+        config.processor.icount,
+        config.devices.iommu,
+        config.processor.engine,
     ) {
         (true, _, EngineArg::Kvm) => {
             bail!("--icount needs the dbt engine: KVM counts no instructions")
@@ -65,35 +70,35 @@ pub(crate) fn choose(
         (_, Some(_), EngineArg::Kvm) => {
             bail!("--iommu needs the dbt engine: KVM's own interrupt controllers bypass the unit")
         }
-        (_, _, EngineArg::Kvm) if args.state.gdb.is_none() => EngineChoice::Kvm.decide(),
+        (_, _, EngineArg::Kvm) if config.state.gdb.is_none() => EngineChoice::Kvm.decide(),
         _ if only_dbt => EngineChoice::Dbt.decide(),
         (_, _, engine) => decide(engine),
     };
-    if decision.kvm && args.processor.engine == EngineArg::Kvm && args.front.is_none() {
+    if decision.kvm && config.processor.engine == EngineArg::Kvm && config.qemu.is_none() {
         warn_of_slow_kvm();
     }
     let (name, engine) = if decision.kvm {
-        let engine = if args.processor.clusters == Some(0) {
+        let engine = if config.processor.clusters == Some(0) {
             KvmEngine::new(ram, start, chipset, Controllers::Board)?
-        } else if let Some(gap) = args.processor.clusters {
+        } else if let Some(gap) = config.processor.clusters {
             let policy = ClusterPolicy {
                 gap: gap.into(),
                 ..ClusterPolicy::default()
             };
             KvmEngine::with_clusters(ram, start, chipset, policy)?
-        } else if kept {
-            let engine = KvmEngine::alike(ram, start, chipset, model(&args.processor))?;
-            if args.processor.v3 {
+        } else if uses_snapshot {
+            let engine = KvmEngine::alike(ram, start, chipset, model(&config.processor))?;
+            if config.processor.v3 {
                 engine.with_x86_64_v3()?
             } else {
                 engine
             }
         } else {
-            KvmEngine::with_processors(args.processor.cpus, ram, start, chipset)?
+            KvmEngine::with_processors(config.processor.cpus, ram, start, chipset)?
         };
         ("kvm", Engine::Kvm(Box::new(engine)))
     } else {
-        let engine = translating(&args.processor, ram, start, chipset)?;
+        let engine = create_emulator(&config.processor, ram, start, chipset)?;
         let name = match engine.direct_counters() {
             None => "dbt (our own: no virtualization hardware used)",
             Some(_) => {
@@ -103,7 +108,7 @@ pub(crate) fn choose(
         (name, Engine::Dbt(Box::new(engine)))
     };
     let line = format!("engine:  {name}; {}", decision.reason);
-    match args.front {
+    match config.qemu {
         Some(_) => complain(line),
         None => say(line),
     }
@@ -130,13 +135,13 @@ pub(crate) fn name(engine: &Engine) -> &'static str {
 }
 
 /// Our own engine, as the command line has it.
-pub(crate) fn translating(
-    processor: &ProcessorArgs,
+pub(crate) fn create_emulator(
+    processor: &CpuArgs,
     ram: &GuestMemoryMmap,
     start: &StartState,
     chipset: Chipset,
 ) -> anyhow::Result<DbtEngine> {
-    let mut engine = direct::engine(processor, || processors(processor, ram, start, chipset))?;
+    let mut engine = native::engine(processor, || processors(processor, ram, start, chipset))?;
     engine.set_translation(processor.translate_after.0);
     engine.set_turns(processor.turns.clone());
     if processor.icount {
@@ -147,7 +152,7 @@ pub(crate) fn translating(
 
 /// Its processors, before anything is said about how they run.
 pub(crate) fn processors(
-    processor: &ProcessorArgs,
+    processor: &CpuArgs,
     ram: &GuestMemoryMmap,
     start: &StartState,
     chipset: Chipset,
@@ -180,7 +185,7 @@ pub(crate) fn decide(engine: EngineArg) -> Decision {
 }
 
 /// The features that the processors offer.
-pub(crate) fn model(processor: &ProcessorArgs) -> CpuModel {
+pub(crate) fn model(processor: &CpuArgs) -> CpuModel {
     match processor.cpu {
         CpuArg::Default => CpuModel::Default,
         CpuArg::Max => CpuModel::Max,

@@ -11,9 +11,9 @@ use linux_guests::gdb::{self, Screen, Way};
 use linux_guests::output::say;
 use machine::{Engine, Replay, Travel};
 
-use crate::args::Args;
+use crate::config::Config;
 use crate::console::Console;
-use crate::recording::Outside;
+use crate::recording::InputMode;
 use crate::session::Session;
 use crate::signals;
 
@@ -29,8 +29,8 @@ pub(crate) struct Server {
 
 impl Server {
     /// The one that the command line asks for. Says where it is.
-    pub(crate) fn of(args: &Args) -> Result<Option<Self>> {
-        let Some(port) = args.state.gdb else {
+    pub(crate) fn of(config: &Config) -> Result<Option<Self>> {
+        let Some(port) = config.state.gdb else {
             return Ok(None);
         };
         let server = gdb::Server::new(port)?;
@@ -41,8 +41,8 @@ impl Server {
         Ok(Some(Self {
             server,
             // QEMU's -s alone lets the guest run.
-            is_first: args.front.as_ref().is_none_or(|front| front.waits),
-            from_end: args.state.from_end,
+            is_first: config.qemu.as_ref().is_none_or(|qemu| qemu.waits),
+            from_end: config.state.from_end,
         }))
     }
 
@@ -54,16 +54,16 @@ impl Server {
                 self.is_first = false;
                 return Ok(Some(stream));
             }
-            if !self.is_first || signals::ending().is_some() {
+            if !self.is_first || signals::pending().is_some() {
                 return Ok(None);
             }
-            thread::sleep(LOOK);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 }
 
 /// Lets a debugger that has come do with the guest what it likes.
-pub(crate) fn attend(session: &mut Session) -> Result<Left> {
+pub(crate) fn serve_client(session: &mut Session) -> Result<Left> {
     let Some(server) = &mut session.debugger else {
         return Ok(Left::Running);
     };
@@ -75,7 +75,7 @@ pub(crate) fn attend(session: &mut Session) -> Result<Left> {
     if was_raw {
         let _ = terminal::disable_raw_mode();
     }
-    signals::end_at_once();
+    signals::stop_polling();
     let from_end = std::mem::take(&mut server.from_end);
     let left = debug(session, stream, from_end);
     if was_raw {
@@ -88,9 +88,9 @@ fn debug(session: &mut Session, stream: TcpStream, from_end: bool) -> Result<Lef
     let Engine::Dbt(engine) = &mut session.engine else {
         bail!("--gdb needs the dbt engine");
     };
-    let outside = std::mem::replace(&mut session.outside, Outside::Live);
-    let (replay, is_recorded) = match outside {
-        Outside::Replayed(replay) => (replay, true),
+    let input_mode = std::mem::replace(&mut session.input_mode, InputMode::Live);
+    let (replay, is_recorded) = match input_mode {
+        InputMode::Replayed(replay) => (replay, true),
         _ => (Replay::of_nothing(), false),
     };
     let way = Way {
@@ -101,7 +101,7 @@ fn debug(session: &mut Session, stream: TcpStream, from_end: bool) -> Result<Lef
     let machine = (&mut **engine, &mut session.board);
     let (left, replay) = gdb::debug(stream, machine, way, &mut session.console)?;
     if is_recorded {
-        session.outside = Outside::Replayed(replay);
+        session.input_mode = InputMode::Replayed(replay);
     }
     if left == Left::Running {
         say("gdb has left: the guest goes on, and another gdb can come");
@@ -120,4 +120,4 @@ impl Screen for Console {
 }
 
 /// How often to look for the first debugger.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -10,19 +10,19 @@ use std::time::Instant;
 use comfy_table::{Table, presets};
 use linux_guests::output::say;
 
-use crate::args::Args;
+use crate::config::Config;
 use crate::invocation::{self, warn};
 
 /// Runs this program once for each kernel; the exit code is the worst.
-pub(crate) fn run_on_each(args: &Args) -> ExitCode {
-    let rest = without_kernels(args.raw_options.iter().cloned());
+pub(crate) fn run_on_each(config: &Config) -> ExitCode {
+    let rest = without_kernels(config.raw_options.iter().cloned());
     let mut table = Table::new();
     table.load_style(presets::UTF8_FULL_CONDENSED);
     table.set_header(["kernel", "exit code", "seconds"]);
     let mut worst = 0;
-    for kernel in &args.payload.kernel {
+    for kernel in &config.payload.kernel {
         say(format_args!("== {}", kernel.display()));
-        let began = Instant::now();
+        let started = Instant::now();
         let program =
             env::current_exe().unwrap_or_else(|_| env::args_os().next().unwrap_or_default().into());
         let ended = Command::new(program)
@@ -31,7 +31,7 @@ pub(crate) fn run_on_each(args: &Args) -> ExitCode {
             .arg(kernel)
             .args(&rest)
             .arg("--")
-            .args(&args.program.command)
+            .args(&config.program.command)
             .status();
         let code = match ended {
             Ok(status) => code(status),
@@ -40,7 +40,7 @@ pub(crate) fn run_on_each(args: &Args) -> ExitCode {
                 1
             }
         };
-        let seconds = format!("{:.1}", began.elapsed().as_secs_f32());
+        let seconds = format!("{:.1}", started.elapsed().as_secs_f32());
         table.add_row([kernel.display().to_string(), code.to_string(), seconds]);
         worst = worst.max(code);
     }
@@ -74,14 +74,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_kernels_are_left_out() {
+    fn strips_kernel_options() {
         let line = "-k 6.1 --run x --kernel=b -k./c --memory 1G --kernel d";
         let rest = without_kernels(line.split(' ').map(OsString::from));
         assert_eq!(rest.join(" ".as_ref()), "--run x --memory 1G");
     }
 
     #[test]
-    fn a_signal_has_a_code() {
+    fn signal_maps_to_exit_code() {
         assert_eq!(code(ExitStatus::from_raw(9)), 137);
         assert_eq!(code(ExitStatus::from_raw(3 << 8)), 3);
     }

@@ -20,7 +20,7 @@ pub(crate) struct Keyboard {
     for_console: bool,
     raw: bool,
     /// Ctrl-A begins a command, whoever types.
-    has_commands: bool,
+    is_multiplexed: bool,
     escaped: bool,
     /// What has come and was not taken yet.
     rest: Vec<u8>,
@@ -28,7 +28,7 @@ pub(crate) struct Keyboard {
 
 /// Something typed.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Typed {
+pub(crate) enum ConsoleInput {
     ForGuest(Vec<u8>),
     Save,
     Quit,
@@ -42,16 +42,16 @@ impl Keyboard {
 
     /// For a guest's console. With `has_commands` Ctrl-A begins one also where a program types, as
     /// QEMU has it.
-    pub(crate) fn of_monitor(has_commands: bool) -> Self {
-        Self::with_commands(true, has_commands)
+    pub(crate) fn for_qemu(is_multiplexed: bool) -> Self {
+        Self::with_commands(true, is_multiplexed)
     }
 
-    fn with_commands(for_console: bool, has_commands: bool) -> Self {
+    fn with_commands(for_console: bool, is_multiplexed: bool) -> Self {
         let mut keyboard = Self {
             typed: None,
             for_console,
             raw: false,
-            has_commands,
+            is_multiplexed,
             escaped: false,
             rest: Vec::new(),
         };
@@ -83,21 +83,21 @@ impl Keyboard {
 
     /// What was typed since the last call. Ctrl-A starts a command: `x` quits, `s` saves, Ctrl-A is
     /// Ctrl-A itself.
-    pub(crate) fn take(&mut self) -> Option<Typed> {
+    pub(crate) fn take(&mut self) -> Option<ConsoleInput> {
         self.begin();
         let bytes: Vec<u8> = self.typed.as_ref()?.try_iter().flatten().collect();
         if bytes.is_empty() {
             return None;
         }
-        if !self.raw && !self.has_commands {
-            return Some(Typed::ForGuest(bytes));
+        if !self.raw && !self.is_multiplexed {
+            return Some(ConsoleInput::ForGuest(bytes));
         }
         self.interpret(&bytes)
     }
 
     /// The next piece of a stream, if there is one yet, of `max` bytes at most; an empty one is its
     /// end.
-    pub(crate) fn piece(&mut self, max: usize) -> Option<Vec<u8>> {
+    pub(crate) fn chunk(&mut self, max: usize) -> Option<Vec<u8>> {
         self.begin();
         let typed = self.typed.as_ref()?;
         let mut has_ended = false;
@@ -114,19 +114,19 @@ impl Keyboard {
         (length > 0 || has_ended).then(|| self.rest.drain(..length).collect())
     }
 
-    fn interpret(&mut self, bytes: &[u8]) -> Option<Typed> {
+    fn interpret(&mut self, bytes: &[u8]) -> Option<ConsoleInput> {
         let mut for_guest = Vec::new();
         for &byte in bytes {
             match (std::mem::take(&mut self.escaped), byte) {
-                (true, b'x') => return Some(Typed::Quit),
+                (true, b'x') => return Some(ConsoleInput::Quit),
                 // What was typed before it the guest gets later, what comes after it is lost:
                 // nobody types that fast.
-                (true, b's') if for_guest.is_empty() => return Some(Typed::Save),
+                (true, b's') if for_guest.is_empty() => return Some(ConsoleInput::Save),
                 (false, CTRL_A) => self.escaped = true,
                 (_, byte) => for_guest.push(byte),
             }
         }
-        Some(Typed::ForGuest(for_guest))
+        Some(ConsoleInput::ForGuest(for_guest))
     }
 }
 
@@ -157,38 +157,38 @@ mod tests {
             typed: Some(typed),
             for_console: false,
             raw: false,
-            has_commands: false,
+            is_multiplexed: false,
             escaped: false,
             rest: Vec::new(),
         }
     }
 
     #[test]
-    fn ctrl_a_x_quits_and_ctrl_a_twice_is_one() {
+    fn handles_escape_key() {
         let mut keyboard = keyboard(mpsc::channel().1);
         assert_eq!(
             keyboard.interpret(b"a\x01\x01b"),
-            Some(Typed::ForGuest(b"a\x01b".to_vec()))
+            Some(ConsoleInput::ForGuest(b"a\x01b".to_vec()))
         );
         assert_eq!(
             keyboard.interpret(b"\x01"),
-            Some(Typed::ForGuest(Vec::new()))
+            Some(ConsoleInput::ForGuest(Vec::new()))
         );
-        assert_eq!(keyboard.interpret(b"x"), Some(Typed::Quit));
-        assert_eq!(keyboard.interpret(b"\x01s"), Some(Typed::Save));
+        assert_eq!(keyboard.interpret(b"x"), Some(ConsoleInput::Quit));
+        assert_eq!(keyboard.interpret(b"\x01s"), Some(ConsoleInput::Save));
     }
 
     #[test]
-    fn a_stream_comes_in_pieces_and_ends() {
+    fn stdin_is_chunked_until_eof() {
         let (sender, typed) = mpsc::channel();
         let mut keyboard = keyboard(typed);
-        assert_eq!(keyboard.piece(4), None);
+        assert_eq!(keyboard.chunk(4), None);
         sender.send(b"abcde".to_vec()).unwrap();
         sender.send(b"f".to_vec()).unwrap();
-        assert_eq!(keyboard.piece(4).unwrap(), b"abcd");
-        assert_eq!(keyboard.piece(4).unwrap(), b"ef");
-        assert_eq!(keyboard.piece(4), None);
+        assert_eq!(keyboard.chunk(4).unwrap(), b"abcd");
+        assert_eq!(keyboard.chunk(4).unwrap(), b"ef");
+        assert_eq!(keyboard.chunk(4), None);
         drop(sender);
-        assert_eq!(keyboard.piece(4).unwrap(), b"");
+        assert_eq!(keyboard.chunk(4).unwrap(), b"");
     }
 }

@@ -2,13 +2,12 @@
 //! `machine` and `linux-guests`.
 #![forbid(unsafe_code)]
 
-mod args;
 mod assembly;
 mod cli;
+mod config;
 mod console;
 mod count;
 mod devices;
-mod direct;
 mod disks;
 mod docker;
 mod doctor;
@@ -19,6 +18,7 @@ mod invocation;
 mod kernels;
 mod keyboard;
 mod media;
+mod native;
 mod os_text;
 mod payload;
 mod qemu;
@@ -26,10 +26,10 @@ mod races;
 mod recording;
 mod report;
 mod run;
-mod saving;
 mod screen;
 mod session;
 mod signals;
+mod snapshot;
 mod sound;
 mod streams;
 mod volumes;
@@ -39,8 +39,8 @@ use std::process::ExitCode;
 
 use linux_guests::limits;
 
-use args::Args;
 use cli::Request;
+use config::Config;
 use invocation::warn;
 
 /// Runs the `softmetal` command. `kvm_library` is the embedded `libsoft_kvm.so`, if any.
@@ -58,9 +58,9 @@ pub fn boot_main() -> ExitCode {
 fn execute(request: Result<Request, clap::Error>, kvm_library: Option<&[u8]>) -> ExitCode {
     env_log::init();
     let result = match request {
-        Ok(Request::Guest(args)) => {
-            let code = run_guest(*args).unwrap_or_else(|error| refuse(&error));
-            signals::end();
+        Ok(Request::Guest(config)) => {
+            let code = run_guest(*config).unwrap_or_else(|error| fail_to_start(&error));
+            signals::reraise();
             Ok(code)
         }
         Ok(Request::Docker(line)) => docker::main(&line),
@@ -76,22 +76,22 @@ fn execute(request: Result<Request, clap::Error>, kvm_library: Option<&[u8]>) ->
         Ok(Request::Man(dir)) => cli::write_man_pages(&dir),
         Err(usage) => Ok(cli::print_usage(&usage)),
     };
-    result.unwrap_or_else(|error| refuse(&error))
+    result.unwrap_or_else(|error| fail_to_start(&error))
 }
 
-fn run_guest(args: Args) -> anyhow::Result<ExitCode> {
-    if args.payload.kernel.len() > 1 {
-        return Ok(kernels::run_on_each(&args));
+fn run_guest(config: Config) -> anyhow::Result<ExitCode> {
+    if config.payload.kernel.len() > 1 {
+        return Ok(kernels::run_on_each(&config));
     }
-    let args = args.resolve()?;
-    match args.mode() {
-        args::Mode::Run => run::run(&args),
-        args::Mode::Count => Ok(count::run(&args)),
-        args::Mode::Races => Ok(races::run(&args)),
+    let config = config.resolve()?;
+    match config.mode() {
+        config::Mode::Run => run::run(&config),
+        config::Mode::Count => Ok(count::run(&config)),
+        config::Mode::Races => Ok(races::run(&config)),
     }
 }
 
-fn refuse(error: &anyhow::Error) -> ExitCode {
+fn fail_to_start(error: &anyhow::Error) -> ExitCode {
     let mut text = format!("{error:#}");
     // This is how the host refuses a thread or a process.
     let cause = error.root_cause().downcast_ref::<std::io::Error>();

@@ -4,41 +4,41 @@ use anyhow::Result;
 use machine::Board;
 use machine::kernel::Ram;
 
-use crate::args::Args;
-use crate::screen::Picture;
+use crate::config::Config;
+use crate::screen::Screenshot;
 use crate::sound::Sound;
-use crate::streams::Reports;
+use crate::streams::GuestStatus;
 
 /// A picture and a recording, if they are wanted.
 #[derive(Debug)]
 pub(crate) struct Media {
-    picture: Option<Picture>,
+    picture: Option<Screenshot>,
     sound: Option<Sound>,
 }
 
 impl Media {
     /// Finds out early whether they can be written.
     pub(crate) fn new(
-        args: &Args,
+        config: &Config,
         ram: &Ram,
         board: &mut Board,
-        reports: &Reports,
+        status: &GuestStatus,
     ) -> Result<Self> {
         Ok(Self {
-            picture: Picture::new(args, ram, board, reports)?,
-            sound: Sound::new(&args.devices, board)?,
+            picture: Screenshot::new(config, ram, board, status)?,
+            sound: Sound::new(&config.devices, board)?,
         })
     }
 
     /// Whether somebody listens while the guest runs.
-    pub(crate) fn listens(&self) -> bool {
+    pub(crate) fn records_audio(&self) -> bool {
         self.sound.is_some()
     }
 
     /// Takes what was played since the last time.
-    pub(crate) fn hear(&mut self, board: &mut Board) {
+    pub(crate) fn capture(&mut self, board: &mut Board) {
         if let Some(sound) = &mut self.sound {
-            sound.hear(board);
+            sound.capture(board);
         }
     }
 

@@ -1,7 +1,7 @@
 //! What is booted: a kernel with what belongs to it, or firmware.
 
 mod command_line;
-mod ram_disk;
+mod initramfs;
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -15,12 +15,12 @@ use machine::kernel::{self, ElfEntry, Format, Guest, GuestError, KernelImage, Lo
 use machine::{Chipset, PciRoot, StartState, StoredMachine};
 use sha2::{Digest, Sha256};
 
-use crate::args::{Args, GuestArg, IommuArg, Origin, PayloadArgs};
-use crate::direct::Allocate;
+use crate::config::{Config, GuestArg, IommuArg, Origin, PayloadArgs};
 use crate::invocation::inform;
+use crate::native::Allocate;
 use crate::{embedded, qemu, screen};
 pub(crate) use command_line::command_line;
-pub(crate) use ram_disk::{initrd, packages, with_ram_disk};
+pub(crate) use initramfs::{initrd, packages, with_initramfs};
 
 /// A guest before it is loaded.
 #[derive(Debug)]
@@ -71,7 +71,7 @@ impl Module {
     }
 
     /// A RAM disk, whose text is its path, as QEMU has it; one that no text can have is left out.
-    fn own_initrd(path: &Path) -> anyhow::Result<Self> {
+    fn custom_initrd(path: &Path) -> anyhow::Result<Self> {
         let text = path.display().to_string();
         let mut module = Self::initrd(kernel::read_file(path)?);
         if !text.contains(char::is_control) {
@@ -88,17 +88,17 @@ impl Module {
 
 impl Payload {
     /// What the command line asks for.
-    pub(crate) fn of(args: &Args) -> anyhow::Result<Self> {
-        if let Some(path) = &args.payload.firmware {
+    pub(crate) fn of(config: &Config) -> anyhow::Result<Self> {
+        if let Some(path) = &config.payload.firmware {
             return Ok(Self::Firmware(KernelImage::read(path)?));
         }
-        let kernel = match (args.payload.own_kernel(), args.payload.guest) {
-            (Some(path), _) if !needs_ram_disk(args) => own_guest(args, path)?,
-            (None, GuestArg::Embedded) => embedded_guest(args)?,
-            _ => linux(args)?,
+        let kernel = match (config.payload.custom_kernel(), config.payload.guest) {
+            (Some(path), _) if !needs_initramfs(config) => custom_guest(config, path)?,
+            (None, GuestArg::Embedded) => embedded_guest(config)?,
+            _ => linux(config)?,
         };
-        let seed = kernel.seed(args.processor.icount)?;
-        let screen = screen::of(&args.devices);
+        let seed = kernel.seed(config.processor.icount)?;
+        let screen = screen::of(&config.devices);
         Ok(Self::Kernel(Kernel {
             seed,
             screen,
@@ -201,18 +201,17 @@ fn read(payload: &PayloadArgs, path: &Path) -> Result<KernelImage, LoadError> {
     linux_guests::kernel::read(path)
 }
 
-fn own_guest(args: &Args, path: &Path) -> anyhow::Result<Kernel> {
-    let initrd = match (&args.payload.initrd, &args.front) {
-        (Some(initrd), _) => Some(Module::own_initrd(initrd)),
-        (None, Some(front)) => {
-            qemu::root::ram_disk(front, &args.payload, path).map(|disk| Ok(Module::initrd(disk)))
-        }
+fn custom_guest(config: &Config, path: &Path) -> anyhow::Result<Kernel> {
+    let initrd = match (&config.payload.initrd, &config.qemu) {
+        (Some(initrd), _) => Some(Module::custom_initrd(initrd)),
+        (None, Some(qemu)) => qemu::root::build_initramfs(qemu, &config.payload, path)
+            .map(|disk| Ok(Module::initrd(disk))),
         (None, None) => None,
     };
-    let modules = args.payload.module.iter().map(|text| Module::read(text));
+    let modules = config.payload.module.iter().map(|text| Module::read(text));
     let modules: anyhow::Result<Vec<_>> = initrd.into_iter().chain(modules).collect();
-    let image = read(&args.payload, path);
-    let image = match args.front {
+    let image = read(&config.payload, path);
+    let image = match config.qemu {
         // QEMU's words, which test suites look for.
         Some(_) => image.context("could not load kernel")?,
         None => image?,
@@ -220,7 +219,7 @@ fn own_guest(args: &Args, path: &Path) -> anyhow::Result<Kernel> {
     Ok(Kernel {
         image,
         modules: modules?,
-        command_line: command_line(args),
+        command_line: command_line(config),
         entry: ElfEntry::Auto,
         seed: [0; 32],
         screen: None,
@@ -232,17 +231,17 @@ fn own_guest(args: &Args, path: &Path) -> anyhow::Result<Kernel> {
 const HEAP: usize = 40 << 20;
 
 /// Linux with busybox.
-fn linux(args: &Args) -> anyhow::Result<Kernel> {
-    if args.payload.initrd.is_some() {
+fn linux(config: &Config) -> anyhow::Result<Kernel> {
+    if config.payload.initrd.is_some() {
         bail!(
             "--initrd needs --kernel, and neither --run, --share nor --root: those come with a RAM disk made here"
         );
     }
-    let files = match files(args) {
+    let files = match files(config) {
         Ok(files) => files,
-        Err(error) if args.payload.kernel().is_some() => return Err(error),
+        Err(error) if config.payload.kernel().is_some() => return Err(error),
         // Another guest would not do what was asked for, and end well.
-        Err(error) if needs_linux(args) => {
+        Err(error) if needs_linux(config) => {
             return Err(
                 error.context("--run, --root, --share, --install and --guest host need a Linux")
             );
@@ -252,7 +251,7 @@ fn linux(args: &Args) -> anyhow::Result<Kernel> {
             inform(
                 "booting the small guest that is built in instead; the exit code will be 3, not 0",
             );
-            let guest = embedded_guest(args)?;
+            let guest = embedded_guest(config)?;
             return Ok(Kernel {
                 is_fallback: true,
                 ..guest
@@ -260,8 +259,8 @@ fn linux(args: &Args) -> anyhow::Result<Kernel> {
         }
     };
     machine::x86_dbt::warm_up(HEAP);
-    let image = read(&args.payload, &files.kernel)?;
-    if args.payload.own_kernel().is_some() && !is_linux(&image) {
+    let image = read(&config.payload, &files.kernel)?;
+    if config.payload.custom_kernel().is_some() && !is_linux(&image) {
         bail!(
             "{} is no Linux: --run, --share and --root need one",
             image.name
@@ -269,8 +268,8 @@ fn linux(args: &Args) -> anyhow::Result<Kernel> {
     }
     Ok(Kernel {
         image,
-        modules: vec![Module::initrd(initrd(args, &files)?)],
-        command_line: command_line(args),
+        modules: vec![Module::initrd(initrd(config, &files)?)],
+        command_line: command_line(config),
         entry: ElfEntry::Auto,
         seed: [0; 32],
         screen: None,
@@ -286,27 +285,27 @@ fn is_linux(image: &KernelImage) -> bool {
 }
 
 /// Whether a kernel of the user's is to do what takes a RAM disk of ours.
-fn needs_ram_disk(args: &Args) -> bool {
-    let has_files = args.storage.root.is_some()
-        || !args.storage.share.is_empty()
-        || !args.payload.install.is_empty();
-    args.program.run.is_some() || has_files
+fn needs_initramfs(config: &Config) -> bool {
+    let has_files = config.storage.root.is_some()
+        || !config.storage.share.is_empty()
+        || !config.payload.install.is_empty();
+    config.program.run.is_some() || has_files
 }
 
 /// Whether a guest that is no Linux would be of no use.
-fn needs_linux(args: &Args) -> bool {
-    needs_ram_disk(args) || args.payload.guest == GuestArg::Host
+fn needs_linux(config: &Config) -> bool {
+    needs_initramfs(config) || config.payload.guest == GuestArg::Host
 }
 
 /// The kernel that the command line names, with busybox.
-pub(crate) fn files(args: &Args) -> anyhow::Result<debian::Files> {
-    let net = args.network.net;
-    Ok(match args.payload.origin() {
+pub(crate) fn files(config: &Config) -> anyhow::Result<debian::Files> {
+    let net = config.network.net;
+    Ok(match config.payload.origin() {
         Origin::File(kernel) => debian::beside(kernel, net)?,
         Origin::Host => host::obtain(net)?,
-        _ if args.payload.guest == GuestArg::Embedded => bail!("the embedded guest is no Linux"),
-        Origin::Debian => present_debian(args)?,
-        Origin::DebianVersion(version) => debian::obtain_version(version, flavour(args), net)?,
+        _ if config.payload.guest == GuestArg::Embedded => bail!("the embedded guest is no Linux"),
+        Origin::Debian => current_debian(config)?,
+        Origin::DebianVersion(version) => debian::obtain_version(version, flavour(config), net)?,
         Origin::HostWithoutApt => {
             say("guest:   this host's own kernel, since there is no apt to get Debian's with");
             host::obtain(net)?
@@ -315,11 +314,13 @@ pub(crate) fn files(args: &Args) -> anyhow::Result<debian::Files> {
 }
 
 /// Debian's kernel for clouds, unless the full one was asked for or is needed.
-fn flavour(args: &Args) -> Flavour {
-    let lacks = match args.payload.guest {
+fn flavour(config: &Config) -> Flavour {
+    let lacks = match config.payload.guest {
         GuestArg::Full => return Flavour::Full,
-        _ if !args.storage.share.is_empty() => "shared folders (9p)",
-        _ if args.devices.gpu.is_some() || args.devices.ac97 => "drivers for graphics and sound",
+        _ if !config.storage.share.is_empty() => "shared folders (9p)",
+        _ if config.devices.gpu.is_some() || config.devices.ac97 => {
+            "drivers for graphics and sound"
+        }
         _ => return Flavour::Cloud,
     };
     say(format_args!(
@@ -328,27 +329,28 @@ fn flavour(args: &Args) -> Flavour {
     Flavour::Full
 }
 
-fn present_debian(args: &Args) -> anyhow::Result<debian::Files> {
-    let flavour = flavour(args);
-    let files = debian::obtain(flavour, args.network.net)
+fn current_debian(config: &Config) -> anyhow::Result<debian::Files> {
+    let flavour = flavour(config);
+    let files = debian::obtain(flavour, config.network.net)
         .context("cannot get Debian's packages (--guest host takes this host's own kernel)")?;
     // A restored machine has new random numbers only if its kernel learns of the restore.
-    let is_safe =
-        args.state.save.is_none() || args.processor.icount || files.modules(&["vmgenid"]).is_ok();
+    let is_safe = config.state.save.is_none()
+        || config.processor.icount
+        || files.modules(&["vmgenid"]).is_ok();
     if is_safe || flavour == Flavour::Full {
         return Ok(files);
     }
     say(
         "guest:   Debian's full kernel, since this one for clouds would have the same random numbers each time it is restored",
     );
-    Ok(debian::obtain(Flavour::Full, args.network.net)?)
+    Ok(debian::obtain(Flavour::Full, config.network.net)?)
 }
 
-fn embedded_guest(args: &Args) -> anyhow::Result<Kernel> {
-    if args.program.run.is_some() {
+fn embedded_guest(config: &Config) -> anyhow::Result<Kernel> {
+    if config.program.run.is_some() {
         bail!("--run needs Linux: the embedded guest has no shell");
     }
-    if needs_ram_disk(args) {
+    if needs_initramfs(config) {
         bail!("--root, --share and --install need Linux: the embedded guest has no files");
     }
     say(format_args!(
@@ -361,7 +363,7 @@ fn embedded_guest(args: &Args) -> anyhow::Result<Kernel> {
             bytes: embedded::elf(),
         },
         modules: Vec::new(),
-        command_line: args.payload.cmdline.clone().unwrap_or_default(),
+        command_line: config.payload.cmdline.clone().unwrap_or_default(),
         entry: ElfEntry::Linux64,
         seed: [0; 32],
         screen: None,
@@ -374,9 +376,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_module_may_have_spaces_in_its_name() {
-        let folder = tempfile::tempdir().unwrap();
-        let [short, long] = ["mein", "mein Kern.bz"].map(|name| folder.path().join(name));
+    fn module_path_may_contain_spaces() {
+        let dir = tempfile::tempdir().unwrap();
+        let [short, long] = ["mein", "mein Kern.bz"].map(|name| dir.path().join(name));
         std::fs::write(&long, "kernel").unwrap();
         std::fs::create_dir(&short).unwrap();
         let read =
@@ -388,7 +390,7 @@ mod tests {
         std::fs::remove_dir(&short).unwrap();
         std::fs::write(&short, "other").unwrap();
         assert_eq!(read(&long, "").unwrap().bytes, b"other", "as ever");
-        let error = read(&folder.path().join("none"), " x y").err().unwrap();
+        let error = read(&dir.path().join("none"), " x y").err().unwrap();
         assert!(format!("{error:#}").contains("/none"), "{error:#}");
     }
 }

@@ -11,9 +11,9 @@ use std::process::{Command, ExitCode};
 use anyhow::{Result, anyhow};
 use clap::{Parser, ValueEnum};
 use machine::{Outcome, Stop};
-use qemu_compat::{Answer, Front};
+use qemu_compat::{Action, QemuSettings};
 
-use crate::args::Args;
+use crate::config::Config;
 use crate::invocation::{self, warn};
 
 /// Runs a QEMU command line. Like QEMU, exits with 1 after any error, and with 0 after SIGTERM.
@@ -26,16 +26,16 @@ pub(crate) fn main(arguments: &[OsString]) -> ExitCode {
 
 fn run(arguments: &[OsString]) -> Result<ExitCode> {
     match qemu_compat::parse(arguments)? {
-        Answer::Run(vm) => {
+        Action::Run(vm) => {
             if let Some(sandbox) = vm.sandbox {
                 sandbox.enter()?;
             }
             vm.notes.iter().for_each(warn);
             return crate::run::run(&convert(*vm)?.resolve()?);
         }
-        Answer::Say(text) => cli_output::print!("{text}"),
-        Answer::Talk => qemu_compat::talk_alone(),
-        Answer::Idle => loop {
+        Action::Print(text) => cli_output::print!("{text}"),
+        Action::ServeQmp => qemu_compat::serve_qmp_on_stdio(),
+        Action::Idle => loop {
             std::thread::park();
         },
     }
@@ -43,7 +43,7 @@ fn run(arguments: &[OsString]) -> Result<ExitCode> {
 }
 
 /// Goes through the options of `run`, so that their limits and conflicts apply here, too.
-fn convert(vm: qemu_compat::Machine) -> Result<Args> {
+fn convert(vm: qemu_compat::VmConfig) -> Result<Config> {
     let (cmdline, firmware) = match vm.kernel {
         Some(_) => (Some(vm.cmdline.unwrap_or_default()), None),
         None => (vm.cmdline, Some(vm.bios.map_or_else(firmware::find, Ok)?)),
@@ -76,15 +76,15 @@ fn convert(vm: qemu_compat::Machine) -> Result<Args> {
     for (host, guest) in vm.forwards {
         line.push(format!("--forward={host}:{guest}").into());
     }
-    let mut args = Args::try_parse_from(line).map_err(|error| {
+    let mut config = Config::try_parse_from(line).map_err(|error| {
         // The usage line after the first paragraph does not describe QEMU's options.
         let text = error.to_string();
         let reason = text.split("\n\n").next().unwrap_or_default();
         anyhow!("{}", reason.trim_start_matches("error: "))
     })?;
-    args.storage.disk = vm.disks;
-    args.front = Some(vm.front);
-    Ok(args)
+    config.storage.disk = vm.disks;
+    config.qemu = Some(vm.qemu);
+    Ok(config)
 }
 
 fn option(name: &str, value: Option<impl AsRef<OsStr>>) -> Option<OsString> {
@@ -94,10 +94,10 @@ fn option(name: &str, value: Option<impl AsRef<OsStr>>) -> Option<OsString> {
 }
 
 /// Returns QEMU's exit code for `stop`. Without `-no-reboot`, a reset re-executes this program.
-pub(crate) fn exit_or_reboot(front: &Front, stop: Stop) -> ExitCode {
+pub(crate) fn exit_or_reboot(qemu: &QemuSettings, stop: Stop) -> ExitCode {
     match stop {
         Stop::Outcome(Outcome::DebugExit(code)) => ExitCode::from((code << 1 | 1).to_le_bytes()[0]),
-        Stop::Outcome(Outcome::Reset) | Stop::Shutdown if !front.ends_with_reset => {
+        Stop::Outcome(Outcome::Reset) | Stop::Shutdown if !qemu.no_reboot => {
             let mut line = env::args_os();
             let name = line.next().unwrap_or_default();
             let program = env::current_exe().unwrap_or_else(|_| name.clone().into());
@@ -118,31 +118,34 @@ pub(crate) fn exit_or_reboot(front: &Front, stop: Stop) -> ExitCode {
 mod tests {
     use super::*;
 
-    fn converted(options: &str) -> Result<Args> {
+    fn converted(options: &str) -> Result<Config> {
         let line = format!("-nographic -kernel K {options}");
         let line: Vec<_> = line.split(' ').map(OsString::from).collect();
         match qemu_compat::parse(&line)? {
-            Answer::Run(vm) => convert(*vm),
+            Action::Run(vm) => convert(*vm),
             other => panic!("{other:?}"),
         }
     }
 
     #[test]
     fn settings_reach_the_configuration() {
-        let args = converted(
+        let config = converted(
             "-m 1G -smp 2 -accel tcg,thread=multi -device virtio-rng -device virtio-balloon \
              -device AC97 -device virtio-gpu -nic user,model=virtio,hostfwd=tcp::2222-:22",
         )
         .unwrap();
         let expected = "--memory=1024 --cpus=2 --rng --balloon --ac97 --gpu=1280x800 --net=virtio";
         for option in expected.split(' ') {
-            assert!(args.shape().contains(&option.to_owned()), "{option}");
+            assert!(
+                config.hardware_options().contains(&option.to_owned()),
+                "{option}"
+            );
         }
-        assert!(args.processor.threads && args.network.net_outside);
-        assert_eq!(args.network.forward[0].from, 2222);
-        assert_eq!(args.payload.cmdline.as_deref(), Some(""));
-        let args = converted("-nic tap,ifname=tap0").unwrap();
-        assert_eq!(args.network.net_tap.as_deref(), Some("tap0"));
+        assert!(config.processor.threads && config.network.net_outside);
+        assert_eq!(config.network.forward[0].from, 2222);
+        assert_eq!(config.payload.cmdline.as_deref(), Some(""));
+        let config = converted("-nic tap,ifname=tap0").unwrap();
+        assert_eq!(config.network.net_tap.as_deref(), Some("tap0"));
         assert_eq!(converted("-s").unwrap().state.gdb, Some(1234));
         assert!(converted("-m 65G").unwrap_err().to_string().contains("64G"));
     }

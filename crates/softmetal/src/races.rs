@@ -2,14 +2,14 @@
 //! processors, and detectors watch the kernel.
 
 mod check;
-mod covered;
-mod ending;
+mod coverage;
 mod guest;
-mod kept;
 mod pairs;
+mod recordings;
 mod report;
 mod searcher;
 mod sources;
+mod stop_condition;
 
 use std::collections::HashSet;
 use std::process::ExitCode;
@@ -24,14 +24,14 @@ use indicatif::{ProgressBar, ProgressStyle};
 use linux_guests::output::{self, complain};
 use race_finder::{Finding, Kernel};
 
-use crate::args::Args;
+use crate::config::Config;
 use crate::signals;
 
 use check::Check;
-use covered::Covered;
-use ending::Ending;
+use coverage::Coverage;
 use pairs::Pairs;
 use report::Reporter;
+use stop_condition::StopCondition;
 
 /// What the searches have in common.
 #[derive(Default)]
@@ -45,48 +45,48 @@ struct Shared {
     schedules: AtomicU64,
     /// What they took: instructions, and microseconds of processor time.
     instructions: AtomicU64,
-    busy: AtomicU64,
+    cpu_time_us: AtomicU64,
     /// Which functions of modules have run.
-    covered: Mutex<Covered>,
+    coverage: Mutex<Coverage>,
     /// Searches that have a program that runs.
-    began: AtomicU64,
+    started: AtomicU64,
     is_over: AtomicBool,
 }
 
 impl Shared {
     /// Also returns the configuration of the searchers' VMs.
-    fn new(args: &Args, searches: usize) -> Result<(Self, Args)> {
-        sources::validate(&args.search)?;
-        let check = args
+    fn new(config: &Config, searches: usize) -> Result<(Self, Config)> {
+        sources::validate(&config.search)?;
+        let check = config
             .search
             .check_race
             .as_deref()
             .map(Check::read)
             .transpose()?;
-        let given = args.clone();
-        let (args, pairs) = guest::describe(args, searches)?;
-        let limit = Ending::new(&args.search).limit;
+        let given = config.clone();
+        let (config, pairs) = guest::configure(config, searches)?;
+        let limit = StopCondition::new(&config.search).limit;
         let shared = Self {
             pairs: pairs.map(|pairs| {
                 let each = pairs.time(limit);
                 (pairs, each)
             }),
-            reporter: Reporter::new(given, &args.payload.own_modules)?,
+            reporter: Reporter::new(given, &config.payload.own_modules)?,
             check,
             ..Self::default()
         };
-        Ok((shared, args))
+        Ok((shared, config))
     }
 
     /// Whether a finding has nothing in common with those before: one race shows in many ways.
     fn is_new(&self, finding: &Finding, kernel: &Kernel) -> bool {
-        let mut signs = finding.subjects(kernel);
-        if signs.is_empty() {
-            signs.push(finding.key(kernel));
+        let mut subjects = finding.subjects(kernel);
+        if subjects.is_empty() {
+            subjects.push(finding.key(kernel));
         }
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_new = signs.iter().all(|sign| !known.contains(sign));
-        known.extend(signs);
+        let is_new = subjects.iter().all(|sign| !known.contains(sign));
+        known.extend(subjects);
         is_new
     }
 
@@ -104,35 +104,35 @@ impl Shared {
 }
 
 /// What a search says.
-enum News {
+enum SearchEvent {
     Race { text: String, after: Duration },
     Failed(anyhow::Error),
 }
 
 /// Searches until the time is over, and prints each race once.
-pub(crate) fn run(args: &Args) -> ExitCode {
+pub(crate) fn run(config: &Config) -> ExitCode {
     output::hold_back();
     let searches = thread::available_parallelism().map_or(1, usize::from);
-    let (shared, args) = match Shared::new(args, searches) {
+    let (shared, config) = match Shared::new(config, searches) {
         Ok(shared) => shared,
-        Err(error) => return crate::refuse(&error),
+        Err(error) => return crate::fail_to_start(&error),
     };
-    let began = Instant::now();
-    let ending = Ending::new(&args.search);
-    let (send, news) = mpsc::channel();
+    let started = Instant::now();
+    let stop_condition = StopCondition::new(&config.search);
+    let (send, events) = mpsc::channel();
     let races = thread::scope(|scope| {
         for number in 0..searches {
-            let (args, shared, send) = (&args, &shared, send.clone());
+            let (config, shared, send) = (&config, &shared, send.clone());
             scope.spawn(move || {
                 let place = (number as u64, searches as u64);
-                if let Err(error) = searcher::search(args, shared, place, &send) {
+                if let Err(error) = searcher::search(config, shared, place, &send) {
                     // Nobody listens any more once the time is over.
-                    let _ = send.send(News::Failed(error));
+                    let _ = send.send(SearchEvent::Failed(error));
                 }
             });
         }
         drop(send);
-        let races = listen(&shared, &news, began, ending);
+        let races = listen(&shared, &events, started, stop_condition);
         shared.is_over.store(true, Ordering::Relaxed);
         races
     });
@@ -140,7 +140,7 @@ pub(crate) fn run(args: &Args) -> ExitCode {
     match races {
         Ok(0) if schedules == 0 => {
             output::let_out();
-            crate::refuse(&anyhow!(
+            crate::fail_to_start(&anyhow!(
                 "nothing was tried, as the guest was still booting"
             ))
         }
@@ -151,15 +151,15 @@ pub(crate) fn run(args: &Args) -> ExitCode {
             complain(format_args!(
                 "{races} race{} in {schedules} schedules{pairs}, {:.0} s ({:.1} billion instructions in {:.1} s of processor time)",
                 if races == 1 { "" } else { "s" },
-                began.elapsed().as_secs_f32(),
+                started.elapsed().as_secs_f32(),
                 shared.instructions.load(Ordering::Relaxed) as f64 / 1e9,
-                shared.busy.load(Ordering::Relaxed) as f64 / 1e6
+                shared.cpu_time_us.load(Ordering::Relaxed) as f64 / 1e6
             ));
-            let covered = shared
-                .covered
+            let coverage = shared
+                .coverage
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner);
-            if let Some(text) = covered.describe() {
+            if let Some(text) = coverage.describe() {
                 complain(text);
             }
             match &shared.check {
@@ -170,26 +170,31 @@ pub(crate) fn run(args: &Args) -> ExitCode {
         }
         Err(error) => {
             output::let_out();
-            crate::refuse(&error)
+            crate::fail_to_start(&error)
         }
     }
 }
 
 /// Prints what is found as it comes; how much that was.
-fn listen(shared: &Shared, news: &Receiver<News>, began: Instant, ending: Ending) -> Result<u32> {
+fn listen(
+    shared: &Shared,
+    events: &Receiver<SearchEvent>,
+    started: Instant,
+    stop_condition: StopCondition,
+) -> Result<u32> {
     let style = ProgressStyle::with_template("{spinner} {msg}")?;
     let progress = ProgressBar::new_spinner().with_style(style);
     let (mut races, mut latest) = (0, None);
     // The guests take their time to boot.
     let mut since = None;
     loop {
-        if since.is_none() && shared.began.load(Ordering::Relaxed) > 0 {
+        if since.is_none() && shared.started.load(Ordering::Relaxed) > 0 {
             since = Some(Instant::now());
         }
         let searched = since.map_or(Duration::ZERO, |since| since.elapsed());
         let schedules = shared.schedules.load(Ordering::Relaxed);
         progress.set_message(match since {
-            None => format!("booting, {:.0} s", began.elapsed().as_secs_f32()),
+            None => format!("booting, {:.0} s", started.elapsed().as_secs_f32()),
             Some(_) => format!(
                 "{schedules} schedules, {:.0} a second; {}{races} races",
                 schedules as f64 / searched.as_secs_f64().max(0.1),
@@ -197,15 +202,15 @@ fn listen(shared: &Shared, news: &Receiver<News>, began: Instant, ending: Ending
             ),
         });
         let quiet = latest.map(|latest: Instant| latest.elapsed());
-        if signals::ending().is_some() {
+        if signals::pending().is_some() {
             break;
         }
         // What was found just before is still to be told.
-        if ending.is_reached(searched, races, quiet) {
+        if stop_condition.is_reached(searched, races, quiet) {
             shared.is_over.store(true, Ordering::Relaxed);
         }
-        match news.recv_timeout(LOOK) {
-            Ok(News::Race { text, after }) => {
+        match events.recv_timeout(POLL_INTERVAL) {
+            Ok(SearchEvent::Race { text, after }) => {
                 races += 1;
                 latest = Some(Instant::now());
                 progress.suspend(|| {
@@ -215,7 +220,7 @@ fn listen(shared: &Shared, news: &Receiver<News>, began: Instant, ending: Ending
                     ));
                 });
             }
-            Ok(News::Failed(error)) => return Err(error),
+            Ok(SearchEvent::Failed(error)) => return Err(error),
             Err(RecvTimeoutError::Timeout) => {}
             // All have ended.
             Err(RecvTimeoutError::Disconnected) => break,
@@ -226,4 +231,4 @@ fn listen(shared: &Shared, news: &Receiver<News>, began: Instant, ending: Ending
 }
 
 /// How often to look whether the time is over.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -12,15 +12,15 @@ use linux_guests::output::say;
 use machine::vm_replay::{Ending, Header};
 use machine::{Board, DbtEngine, Engine, Played, Recording, Replay, Stop, Wire};
 
-use crate::args::{Args, NetworkArgs, StateArgs};
+use crate::config::{Config, NetworkArgs, StateArgs};
 use crate::gdb::{self, Left};
 use crate::invocation::inform_on_new_line;
-use crate::saving;
 use crate::session::Session;
+use crate::snapshot;
 
 /// Where input comes from and goes to.
 #[derive(Debug)]
-pub(crate) enum Outside {
+pub(crate) enum InputMode {
     /// To the guest, and it is forgotten.
     Live,
     Recorded(Box<Log>),
@@ -37,33 +37,33 @@ pub(crate) struct Log {
     file: Option<File>,
     written: u64,
     /// When the machine's position was written down last.
-    noted: Instant,
+    position_logged_at: Instant,
 }
 
-impl Outside {
-    pub(crate) fn new(args: &Args) -> Result<Self> {
-        if let Some(path) = &args.state.replay {
-            let path = log_of(path);
+impl InputMode {
+    pub(crate) fn new(config: &Config) -> Result<Self> {
+        if let Some(path) = &config.state.replay {
+            let path = log_path(path);
             let named = || format!("cannot play {}", path.display());
             let log = fs::read(&path).with_context(named)?;
             return Ok(Self::Replayed(Replay::new(log).with_context(named)?));
         }
-        let Some(path) = &args.state.record else {
+        let Some(path) = &config.state.record else {
             return Ok(Self::Live);
         };
-        if !args.storage.share.is_empty() {
+        if !config.storage.share.is_empty() {
             bail!("--record and --share: files of the host change, and are in no log");
         }
         let header = Header {
-            ns_per_tick: args.processor.ns_per_instruction,
+            ns_per_tick: config.processor.ns_per_instruction,
             ..Header::default()
         };
         Ok(Self::Recorded(Box::new(Log {
             recording: Recording::new(&header),
-            path: log_of(path),
+            path: log_path(path),
             file: None,
             written: 0,
-            noted: Instant::now(),
+            position_logged_at: Instant::now(),
         })))
     }
 
@@ -76,7 +76,9 @@ impl Outside {
         match self {
             Self::Replayed(replay) if network.net_recorded => Ok(replay.wire()),
             // A network of the machine's own repeats by itself.
-            Self::Recorded(log) if network.net_lives() => Ok(log.recording.wire(inner()?)),
+            Self::Recorded(log) if network.has_external_network() => {
+                Ok(log.recording.wire(inner()?))
+            }
             _ => inner(),
         }
     }
@@ -91,7 +93,7 @@ impl Outside {
     }
 
     /// Tells the guest something by the port on which it reports.
-    pub(crate) fn tell(&mut self, engine: &mut Engine, board: &mut Board, line: &str) {
+    pub(crate) fn send_control_line(&mut self, engine: &mut Engine, board: &mut Board, line: &str) {
         let bytes = format!("{line}\n").into_bytes();
         match (self, engine) {
             (Self::Recorded(log), Engine::Dbt(engine)) => {
@@ -126,9 +128,9 @@ impl Log {
         let stop = self.recording.run(engine, board, limit);
         // A guest that computes, or hangs, has nothing else to write down, and whatever ends this
         // program may not ask first.
-        if self.noted.elapsed() >= NOTED_EVERY {
+        if self.position_logged_at.elapsed() >= POSITION_INTERVAL {
             self.recording.note_position(engine, board);
-            self.noted = Instant::now();
+            self.position_logged_at = Instant::now();
         }
         self.flush()?;
         Ok(stop)
@@ -159,37 +161,43 @@ impl Log {
 }
 
 /// Begins a recording with the machine as it is.
-pub(crate) fn save_start(args: &Args, session: &mut Session) -> Result<()> {
-    let (Some(path), Outside::Recorded(log)) = (&args.state.record, &mut session.outside) else {
+pub(crate) fn save_start(config: &Config, session: &mut Session) -> Result<()> {
+    let (Some(path), InputMode::Recorded(log)) = (&config.state.record, &mut session.input_mode)
+    else {
         return Ok(());
     };
-    let named = || format!("cannot write {}", log_of(path).display());
+    let named = || format!("cannot write {}", log_path(path).display());
     let file = NewFile::create(&log.path).with_context(named)?;
     // The log of an earlier run stays with the machine that it began with until both are replaced.
-    saving::save_to(path, &args.shape(), &mut session.engine, &mut session.board)?;
+    snapshot::save_to(
+        path,
+        &config.hardware_options(),
+        &mut session.engine,
+        &mut session.board,
+    )?;
     log.file = Some(file.keep().with_context(named)?);
     log.flush()
 }
 
 /// Plays a recorded run to its end, or to where `--until` says.
 pub(crate) fn play(mut session: Session, state: &StateArgs) -> ExitCode {
-    let began = Instant::now();
+    let started = Instant::now();
     if let Some(finding) = &state.finding {
         // The file may be anybody's, and must not control the terminal.
         let finding = finding.replace(|sign: char| sign.is_control() && sign != '\n', " ");
         say(format_args!("this run ends in a race: {finding}"));
     }
     match play_all(&mut session, state) {
-        Ok((mut verdict, mut right)) => {
+        Ok((mut verdict, mut matches)) => {
             for missing in session.media.write(&mut session.board) {
                 verdict = format!("{verdict}, but {missing}");
-                right = false;
+                matches = false;
             }
             say(format_args!(
                 "\r\n{verdict}, in {:.2} s",
-                began.elapsed().as_secs_f32()
+                started.elapsed().as_secs_f32()
             ));
-            if right {
+            if matches {
                 ExitCode::SUCCESS
             } else {
                 ExitCode::FAILURE
@@ -206,7 +214,7 @@ fn play_all(session: &mut Session, state: &StateArgs) -> Result<(String, bool)> 
     let until = state.until.unwrap_or(u64::MAX);
     let begin = ticks(session)?;
     loop {
-        match gdb::attend(session)? {
+        match gdb::serve_client(session)? {
             Left::Running => {}
             Left::Killed => return Ok(("gdb ended the replay".to_owned(), true)),
             Left::Ended(_) => {
@@ -214,18 +222,18 @@ fn play_all(session: &mut Session, state: &StateArgs) -> Result<(String, bool)> 
                 return Ok((format!("played {ticks} instructions under gdb"), true));
             }
         }
-        let (Outside::Replayed(replay), Engine::Dbt(engine)) =
-            (&mut session.outside, &mut session.engine)
+        let (InputMode::Replayed(replay), Engine::Dbt(engine)) =
+            (&mut session.input_mode, &mut session.engine)
         else {
             bail!(ONLY_DBT);
         };
         // In parts only where somebody may want to look, or listens.
-        let part = match session.debugger.is_some() || session.media.listens() {
-            true => engine.ticks().saturating_add(PART).min(until),
+        let part = match session.debugger.is_some() || session.media.records_audio() {
+            true => engine.ticks().saturating_add(POLL_INSTRUCTIONS).min(until),
             false => until,
         };
         let played = replay.run_to(engine, &mut session.board, part)?;
-        session.media.hear(&mut session.board);
+        session.media.capture(&mut session.board);
         if played != Played::Paused || engine.ticks() >= until {
             return Ok(verdict(played, replay, (begin, engine.ticks())));
         }
@@ -271,7 +279,7 @@ fn verdict(played: Played, replay: &Replay, (begin, now): (u64, u64)) -> (String
     }
 }
 
-pub(crate) fn log_of(path: &Path) -> PathBuf {
+pub(crate) fn log_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".log");
     name.into()
@@ -279,6 +287,6 @@ pub(crate) fn log_of(path: &Path) -> PathBuf {
 
 const ONLY_DBT: &str = "only runs of the dbt engine are recorded";
 /// How much of a run is lost at most when the program is killed.
-const NOTED_EVERY: Duration = Duration::from_secs(1);
+const POSITION_INTERVAL: Duration = Duration::from_secs(1);
 /// Instructions between two looks for a debugger.
-const PART: u64 = 50_000_000;
+const POLL_INSTRUCTIONS: u64 = 50_000_000;

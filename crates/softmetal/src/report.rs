@@ -11,8 +11,8 @@ use linux_guests::output::say;
 use machine::{Board, ClusterCounters, Counters, DbtCost, Engine, IotlbCounters};
 
 use crate::console::Console;
-use crate::direct;
 use crate::invocation::inform;
+use crate::native;
 pub(crate) use rows::Rows;
 
 pub(crate) struct Report<'a> {
@@ -40,7 +40,7 @@ impl Report<'_> {
             clusters(&mut rows, &counters);
         }
         self.devices(&mut rows);
-        direct::report(&mut rows, self.engine);
+        native::report(&mut rows, self.engine);
         if let Engine::Dbt(engine) = self.engine {
             nested::report(&mut rows, &engine.svm_cost());
         }
@@ -49,7 +49,7 @@ impl Report<'_> {
         }
         rows.print();
         if let Some((unit, iotlb)) = self.board.remapping_counters() {
-            remapping(&unit, &iotlb);
+            print_iommu(&unit, &iotlb);
         }
         if let Some(adapter) = self.board.network() {
             network::report(adapter);
@@ -150,7 +150,7 @@ fn clusters(rows: &mut Rows, counters: &ClusterCounters) {
 }
 
 /// What the remapping unit did.
-fn remapping(unit: &Counters, iotlb: &IotlbCounters) {
+fn print_iommu(unit: &Counters, iotlb: &IotlbCounters) {
     say(format_args!(
         "IOMMU: {} addresses translated by its TLB, {} by page tables; {} interrupts remapped, {} blocked; {} invalidations; {} faults",
         grouped(iotlb.hits),

@@ -9,8 +9,8 @@ use machine::kernel::{Ram, Screen};
 use machine::virtio_gpu;
 use qemu_compat::write_png;
 
-use crate::args::{Args, DeviceArgs};
-use crate::streams::Reports;
+use crate::config::{Config, DeviceArgs};
+use crate::streams::GuestStatus;
 
 /// The screen in memory that a guest is given, if there is to be a picture of it.
 pub(crate) fn of(devices: &DeviceArgs) -> Option<Screen> {
@@ -20,7 +20,7 @@ pub(crate) fn of(devices: &DeviceArgs) -> Option<Screen> {
 
 /// Where the picture is to be, and what it is of.
 #[derive(Debug)]
-pub(crate) struct Picture {
+pub(crate) struct Screenshot {
     path: PathBuf,
     /// In memory; else the graphics card has it.
     screen: Option<(Screen, Ram)>,
@@ -29,23 +29,23 @@ pub(crate) struct Picture {
     at_end: Arc<Mutex<Option<virtio_gpu::Picture>>>,
 }
 
-impl Picture {
+impl Screenshot {
     /// Finds out early whether it can be written.
     pub(crate) fn new(
-        args: &Args,
+        config: &Config,
         ram: &Ram,
         board: &mut Board,
-        reports: &Reports,
+        status: &GuestStatus,
     ) -> Result<Option<Self>> {
-        let Some(path) = args.devices.screen.clone() else {
+        let Some(path) = config.devices.screen.clone() else {
             return Ok(None);
         };
-        let screen = of(&args.devices).map(|screen| (screen, ram.clone()));
+        let screen = of(&config.devices).map(|screen| (screen, ram.clone()));
         // Only a kernel that is started here is told of a screen in memory.
         for (is_so, option) in [
-            (args.payload.firmware.is_some(), "--firmware"),
-            (args.state.restore.is_some(), "--restore"),
-            (args.state.replay.is_some(), "--replay"),
+            (config.payload.firmware.is_some(), "--firmware"),
+            (config.state.restore.is_some(), "--restore"),
+            (config.state.replay.is_some(), "--replay"),
         ] {
             if is_so && screen.is_some() {
                 bail!("--screen with {option} needs a machine with a graphics card: --gpu");
@@ -53,9 +53,9 @@ impl Picture {
         }
         linux_guests::output::can_write(Some(&path))?;
         let at_end = Arc::default();
-        let (kept, reports) = (Arc::clone(&at_end), reports.clone());
+        let (kept, status) = (Arc::clone(&at_end), status.clone());
         board.watch_graphics(move |card| {
-            if reports.code().is_some() {
+            if status.code().is_some() {
                 let mut kept = lock(&kept);
                 *kept = kept.take().or_else(|| card.last_picture());
             }
@@ -78,16 +78,16 @@ impl Picture {
             let size = (picture.width(), picture.height());
             return Ok(write_png(&self.path, size, picture.rgb())?);
         };
-        let points = screen.read(ram)?;
+        let pixels = screen.read(ram)?;
         ensure!(
-            points.iter().any(|&colour| colour != 0),
+            pixels.iter().any(|&colour| colour != 0),
             "the guest has drawn nothing on its screen: Linux does with CONFIG_FB_EFI and CONFIG_FRAMEBUFFER_CONSOLE"
         );
         let (width, height) = screen.size();
         Ok(write_png(
             &self.path,
             (width.into(), height.into()),
-            &points,
+            &pixels,
         )?)
     }
 }

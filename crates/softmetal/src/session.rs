@@ -8,24 +8,24 @@ use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 use machine::{Board, Engine, Stop};
-use qemu_compat::Lines;
+use qemu_compat::HostResources;
 
-use crate::args::{Args, ConsoleArg, ProcessorArgs, StreamsArg};
-use crate::console::{Console, Line};
+use crate::config::{Config, ConsoleArg, CpuArgs, StreamsArg};
+use crate::console::{Channel, Console};
 use crate::count::Counter;
 use crate::disks::Failures;
 use crate::gdb::{self, Left};
 use crate::invocation::{inform, inform_on_new_line, warn};
-use crate::keyboard::{Keyboard, Typed};
+use crate::keyboard::{ConsoleInput, Keyboard};
 use crate::media::Media;
-use crate::recording::Outside;
+use crate::recording::InputMode;
 use crate::report::Report;
-use crate::saving::Saving;
-use crate::streams::Reports;
-use crate::{direct, engines, qemu, report, signals};
+use crate::snapshot::SnapshotWriter;
+use crate::streams::GuestStatus;
+use crate::{engines, native, qemu, report, signals};
 use linux_guests::initramfs::{READY, Streams};
 use linux_guests::output::{self, complain, say};
-use verdict::{End, FAILURE, FALLBACK};
+use verdict::{ExitReason, FAILURE, FALLBACK};
 
 /// A loaded machine.
 #[derive(Debug)]
@@ -33,16 +33,16 @@ pub(crate) struct Session {
     pub(crate) engine: Engine,
     pub(crate) board: Board,
     pub(crate) console: Console,
-    pub(crate) saving: Option<Saving>,
+    pub(crate) snapshot: Option<SnapshotWriter>,
     /// The machine was to be saved, and could not be.
-    pub(crate) unsaved: bool,
-    pub(crate) outside: Outside,
+    pub(crate) save_failed: bool,
+    pub(crate) input_mode: InputMode,
     /// What the guest says about its commands.
-    pub(crate) reports: Reports,
+    pub(crate) status: GuestStatus,
     /// What a guest is yet to be told that waits for its commands.
     pub(crate) start: Option<Vec<u8>>,
     /// Where QEMU's name stands over it.
-    pub(crate) lines: Lines,
+    pub(crate) resources: HostResources,
     /// The small guest that is built in runs, since the one that was asked for could not be had.
     pub(crate) is_fallback: bool,
     pub(crate) failures: Failures,
@@ -55,33 +55,33 @@ pub(crate) struct Session {
 
 impl Session {
     /// Runs to the end, prints the table, and turns the end into the exit code.
-    pub(crate) fn run(mut self, args: &Args) -> ExitCode {
-        self.run_in_place(args)
+    pub(crate) fn run(mut self, config: &Config) -> ExitCode {
+        self.run_in_place(config)
     }
 
     /// Like [`run`](Self::run), and keeps the machine.
-    pub(crate) fn run_in_place(&mut self, args: &Args) -> ExitCode {
+    pub(crate) fn run_in_place(&mut self, config: &Config) -> ExitCode {
         let started = Instant::now();
-        for text in [Some(READY), args.program.expect.as_deref()]
+        for text in [Some(READY), config.program.expect.as_deref()]
             .into_iter()
             .flatten()
         {
-            self.console.await_text(text);
+            self.console.watch_for(text);
         }
         let before = report::instructions(&self.engine);
         let mut ready = None;
-        let end = self.until_end(args, started, before, &mut ready);
+        let end = self.until_end(config, started, before, &mut ready);
         let end = end.and_then(|end| {
-            if let (Outside::Recorded(log), Engine::Dbt(engine)) =
-                (&mut self.outside, &mut self.engine)
+            if let (InputMode::Recorded(log), Engine::Dbt(engine)) =
+                (&mut self.input_mode, &mut self.engine)
             {
                 log.end(engine, &mut self.board)?;
             }
             Ok(end)
         });
-        let lost = self.failures.finish(&mut self.board, &args.storage);
+        let lost = self.failures.finish(&mut self.board, &config.storage);
         let elapsed = started.elapsed();
-        if self.console.is_in_line() {
+        if self.console.is_mid_line() {
             say("");
         }
         let end = match end {
@@ -92,9 +92,9 @@ impl Session {
             }
         };
         self.console.write_pending();
-        if let (Some(front), None, None) = (&args.front, &lost, self.console.lost()) {
+        if let (Some(qemu), None, None) = (&config.qemu, &lost, self.console.lost()) {
             return match end {
-                End::Machine(stop) => qemu::exit_or_reboot(front, stop),
+                ExitReason::Machine(stop) => qemu::exit_or_reboot(qemu, stop),
                 _ => ExitCode::SUCCESS,
             };
         }
@@ -105,16 +105,16 @@ impl Session {
             before,
             board: &self.board,
         };
-        let is_heard = !args.program.quiet && args.front.is_none();
-        if args.program.counters || is_heard && direct::is_checked() {
+        let is_verbose = !config.program.quiet && config.qemu.is_none();
+        if config.program.counters || is_verbose && native::is_checked() {
             report.print();
-            direct::recommend(args, &self.engine);
+            native::recommend(config, &self.engine);
         }
-        if args.processor.icount && self.counter.is_none() {
-            report.print_digest(&mut self.console.line(Line::Output));
+        if config.processor.icount && self.counter.is_none() {
+            report.print_digest(&mut self.console.line(Channel::Output));
             self.console.write_pending();
         }
-        let (mut verdict, mut code) = self.verdict(end, args);
+        let (mut verdict, mut code) = self.verdict(end, config);
         if let Some(lost) = lost {
             verdict = format!("{verdict}, but lost data: {lost}");
             code = code.max(FAILURE);
@@ -134,51 +134,51 @@ impl Session {
         let (engine, seconds) = (engines::name(&self.engine), report::seconds(elapsed));
         inform(format_args!("{verdict} ({seconds}, {engine} engine)"));
         // A program that ran to its end has said what there is to say, and who ended it knows.
-        let is_expected = self.reports.code() == Some(code) || end == End::Interrupted;
-        if !is_heard && !is_expected {
+        let is_expected = self.status.code() == Some(code) || end == ExitReason::Interrupted;
+        if !is_verbose && !is_expected {
             complain(self.console.last_lines());
             output::let_out();
         }
-        self.print_hints(args);
+        self.print_hints(config);
         ExitCode::from(code)
     }
 
     fn until_end(
         &mut self,
-        args: &Args,
+        config: &Config,
         started: Instant,
         before: u64,
         ready: &mut Option<Duration>,
-    ) -> anyhow::Result<End> {
-        let mut keyboard = keyboard(args);
+    ) -> anyhow::Result<ExitReason> {
+        let mut keyboard = keyboard(config);
         let progress = progress();
-        let limit = args.program.timeout.map(Duration::from_secs);
+        let limit = config.program.timeout.map(Duration::from_secs);
         loop {
-            match gdb::attend(self)? {
+            match gdb::serve_client(self)? {
                 Left::Running => {}
-                Left::Ended(stop) => return Ok(End::Machine(stop)),
-                Left::Killed => return Ok(End::Killed),
+                Left::Ended(stop) => return Ok(ExitReason::Machine(stop)),
+                Left::Killed => return Ok(ExitReason::Killed),
             }
-            if signals::ending().is_some() {
-                return Ok(End::Signal);
+            if signals::pending().is_some() {
+                return Ok(ExitReason::Signal);
             }
-            if self.lines.monitors.has_quit() {
-                return Ok(End::Quit);
+            if self.resources.monitors.has_quit() {
+                return Ok(ExitReason::Quit);
             }
-            let sent = self.lines.serial.take();
+            let sent = self.resources.serial.take();
             if !sent.is_empty() {
                 self.board.push_input(&sent);
             }
-            self.see_to_balloon(&args.processor);
-            self.lines.monitors.pictures().write(&self.board);
-            let is_live = matches!(self.outside, Outside::Live);
-            let keys = self.lines.monitors.keys();
-            keys.type_on(&mut self.board, is_live);
-            let stop = self.advance(args.processor.icount)?;
-            self.failures.look(&mut self.board, &args.storage);
-            self.media.hear(&mut self.board);
+            self.update_balloon(&config.processor);
+            self.resources.monitors.screendumps().write(&self.board);
+            let is_live = matches!(self.input_mode, InputMode::Live);
+            let keys = self.resources.monitors.keys();
+            keys.inject(&mut self.board, is_live);
+            let stop = self.advance(config.processor.icount)?;
+            self.failures.poll(&mut self.board, &config.storage);
+            self.media.capture(&mut self.board);
             let debug_output = self.board.take_debug_output();
-            if args.front.is_none() {
+            if config.qemu.is_none() {
                 self.console.print(&debug_output);
             }
             self.console.write_pending();
@@ -194,54 +194,60 @@ impl Session {
             if ready.is_none() && self.console.has_printed(READY) {
                 *ready = Some(started.elapsed());
             }
-            if args
+            if config
                 .program
                 .expect
                 .as_ref()
                 .is_some_and(|text| self.console.has_printed(text))
             {
                 self.save();
-                return Ok(End::Expected);
+                return Ok(ExitReason::Expected);
             }
-            if self.saving.as_ref().is_some_and(Saving::is_asked) {
+            if self
+                .snapshot
+                .as_ref()
+                .is_some_and(SnapshotWriter::is_requested)
+            {
                 self.save();
             }
             if stop != Stop::TimeLimit {
-                return Ok(End::Machine(stop));
+                return Ok(ExitReason::Machine(stop));
             }
             if limit.is_some_and(|limit| started.elapsed() >= limit) {
-                return Ok(End::TimedOut);
+                return Ok(ExitReason::TimedOut);
             }
             if let Some(start) = &mut self.start {
-                if self.reports.wants_input() {
+                if self.status.wants_input() {
                     let length = start.len().min(Streams::PIECE);
-                    let piece: Vec<u8> = start.drain(..length).collect();
-                    if piece.is_empty() {
+                    let chunk: Vec<u8> = start.drain(..length).collect();
+                    if chunk.is_empty() {
                         self.start = None;
                     }
-                    self.give(&piece);
+                    self.send_chunk(&chunk);
                 }
                 continue;
             }
-            if self.tell_closed(args) {
-                return Ok(End::Unread);
+            if self.notify_closed_pipes(config) {
+                return Ok(ExitReason::ConsoleClosed);
             }
             let Some(keyboard) = &mut keyboard else {
                 continue;
             };
-            if args.program.streams.is_some_and(StreamsArg::has_input) {
-                self.feed(keyboard);
+            if config.program.streams.is_some_and(StreamsArg::has_input) {
+                self.forward_stdin(keyboard);
                 continue;
             }
             match keyboard.take() {
-                Some(Typed::ForGuest(bytes))
-                    if bytes.contains(&CTRL_C) && self.is_booting(args, ready.is_some()) =>
+                Some(ConsoleInput::ForGuest(bytes))
+                    if bytes.contains(&CTRL_C) && self.is_booting(config, ready.is_some()) =>
                 {
-                    return Ok(End::Interrupted);
+                    return Ok(ExitReason::Interrupted);
                 }
-                Some(Typed::ForGuest(bytes)) => self.type_in(&typed(bytes, args.devices.console)),
-                Some(Typed::Save) => self.save(),
-                Some(Typed::Quit) => return Ok(End::Quit),
+                Some(ConsoleInput::ForGuest(bytes)) => {
+                    self.type_in(&escape_sysrq(bytes, config.devices.console));
+                }
+                Some(ConsoleInput::Save) => self.save(),
+                Some(ConsoleInput::Quit) => return Ok(ExitReason::Quit),
                 None => {}
             }
         }
@@ -249,84 +255,84 @@ impl Session {
 
     /// Has the guest hear what a monitor wants of its memory. Nothing is asked of one whose run is
     /// written down: it would have to be in the log.
-    fn see_to_balloon(&mut self, processor: &ProcessorArgs) {
-        let is_live = matches!(self.outside, Outside::Live);
-        let balloon = self.lines.monitors.balloon();
-        let wanted = balloon.exchange(&mut self.board, processor.memory << 20, is_live);
+    fn update_balloon(&mut self, processor: &CpuArgs) {
+        let is_live = matches!(self.input_mode, InputMode::Live);
+        let balloon = self.resources.monitors.balloon();
+        let wanted = balloon.sync(&mut self.board, processor.memory << 20, is_live);
         if let Some(bytes) = wanted {
             let (engine, board) = (&mut self.engine, &mut self.board);
-            self.outside.set_balloon(engine, board, bytes);
+            self.input_mode.set_balloon(engine, board, bytes);
         }
     }
 
     /// Tells the guest which of its commands' streams nobody reads any more, so that they write to
     /// a closed pipe there, too. Whether the machine has nobody left to run for.
-    fn tell_closed(&mut self, args: &Args) -> bool {
+    fn notify_closed_pipes(&mut self, config: &Config) -> bool {
         for line in self.console.take_closed() {
             let line = match line {
-                Line::Output => Streams::OUTPUT_CLOSED,
-                Line::Errors => Streams::ERRORS_CLOSED,
-                Line::Console => match args.runs_for_its_console() {
+                Channel::Output => Streams::OUTPUT_CLOSED,
+                Channel::Errors => Streams::ERRORS_CLOSED,
+                Channel::Console => match config.is_console_only() {
                     true => return true,
                     false => continue,
                 },
             };
             let (engine, board) = (&mut self.engine, &mut self.board);
-            self.outside.tell(engine, board, line);
+            self.input_mode.send_control_line(engine, board, line);
         }
         false
     }
 
     /// Whether Ctrl-C would be lost, since the guest has no program yet that could get it.
-    fn is_booting(&self, args: &Args, is_up: bool) -> bool {
-        match args.program.streams {
-            Some(StreamsArg::Terminal) => !self.reports.has_started(),
+    fn is_booting(&self, config: &Config, is_up: bool) -> bool {
+        match config.program.streams {
+            Some(StreamsArg::Terminal) => !self.status.has_started(),
             Some(_) => false,
-            None => args.has_own_ram_disk() && !is_up,
+            None => config.has_generated_initramfs() && !is_up,
         }
     }
 
     fn type_in(&mut self, bytes: &[u8]) {
         let (engine, board) = (&mut self.engine, &mut self.board);
-        self.outside.type_in(engine, board, bytes);
+        self.input_mode.type_in(engine, board, bytes);
     }
 
     /// Gives the commands the next piece of their input when they are ready for it.
-    fn feed(&mut self, keyboard: &mut Keyboard) {
-        if !self.reports.wants_input() {
+    fn forward_stdin(&mut self, keyboard: &mut Keyboard) {
+        if !self.status.wants_input() {
             return;
         }
-        if let Some(piece) = keyboard.piece(Streams::PIECE) {
-            self.give(&piece);
+        if let Some(chunk) = keyboard.chunk(Streams::PIECE) {
+            self.send_chunk(&chunk);
         }
     }
 
     /// Sends a piece of input for which the guest is ready.
-    fn give(&mut self, piece: &[u8]) {
-        let bytes = [format!("{}\n", piece.len()).as_bytes(), piece].concat();
-        match self.outside {
+    fn send_chunk(&mut self, chunk: &[u8]) {
+        let bytes = [format!("{}\n", chunk.len()).as_bytes(), chunk].concat();
+        match self.input_mode {
             // Whichever console there is, this comes by the serial one: on others Linux takes some
             // bytes for itself.
-            Outside::Live => self.board.push_input(&bytes),
+            InputMode::Live => self.board.push_input(&bytes),
             _ => self.type_in(&bytes),
         }
-        self.reports.has_input();
+        self.status.mark_input_sent();
     }
 
     /// Saves the machine; the guest goes on. Who asked is told why if it cannot be.
     fn save(&mut self) {
-        let Some(saving) = &self.saving else {
+        let Some(snapshot) = &self.snapshot else {
             return;
         };
-        if let Err(error) = saving.save(&mut self.engine, &mut self.board) {
+        if let Err(error) = snapshot.save(&mut self.engine, &mut self.board) {
             inform_on_new_line(format_args!("{error:#}"));
-            self.unsaved = true;
+            self.save_failed = true;
         }
     }
 
     /// Runs the guest for a while.
-    fn advance(&mut self, repeats: bool) -> anyhow::Result<Stop> {
-        if let (true, Engine::Dbt(engine)) = (repeats, &mut self.engine) {
+    fn advance(&mut self, is_deterministic: bool) -> anyhow::Result<Stop> {
+        if let (true, Engine::Dbt(engine)) = (is_deterministic, &mut self.engine) {
             // A guest that waits for its commands must get them at the same instruction each time.
             let stop = match (&mut self.counter, &self.start) {
                 (_, Some(_)) => Some(engine.run_for(&mut self.board, STEP)),
@@ -343,8 +349,8 @@ impl Session {
         } else {
             SLICE
         };
-        match (&mut self.outside, &mut self.engine) {
-            (Outside::Recorded(log), Engine::Dbt(engine)) => {
+        match (&mut self.input_mode, &mut self.engine) {
+            (InputMode::Recorded(log), Engine::Dbt(engine)) => {
                 log.run(engine, &mut self.board, slice)
             }
             (_, engine) => Ok(engine.run(&mut self.board, slice)?),
@@ -354,7 +360,7 @@ impl Session {
 
 /// What is typed, as the console takes it. Linux has Ctrl-O on `hvc0` begin a command to the
 /// kernel, and the second stand for itself.
-fn typed(bytes: Vec<u8>, console: ConsoleArg) -> Vec<u8> {
+fn escape_sysrq(bytes: Vec<u8>, console: ConsoleArg) -> Vec<u8> {
     if console == ConsoleArg::Serial || !bytes.contains(&CTRL_O) {
         return bytes;
     }
@@ -363,16 +369,16 @@ fn typed(bytes: Vec<u8>, console: ConsoleArg) -> Vec<u8> {
 }
 
 /// Standard input, if the guest has any use for it.
-fn keyboard(args: &Args) -> Option<Keyboard> {
-    if let Some(front) = &args.front {
-        return front.keyboard().map(Keyboard::of_monitor);
+fn keyboard(config: &Config) -> Option<Keyboard> {
+    if let Some(qemu) = &config.qemu {
+        return qemu.keyboard().map(Keyboard::for_qemu);
     }
-    let for_console = match args.program.streams {
+    let for_console = match config.program.streams {
         None | Some(StreamsArg::Terminal) => true,
         Some(streams) if streams.has_input() => false,
         Some(_) => return None,
     };
-    (!args.processor.icount).then(|| Keyboard::new(for_console))
+    (!config.processor.icount).then(|| Keyboard::new(for_console))
 }
 
 fn progress() -> ProgressBar {
@@ -393,7 +399,7 @@ mod tests {
     #[test]
     fn ctrl_o_reaches_programs_on_either_console() {
         let text = b"save\x0f\r".to_vec();
-        assert_eq!(typed(text.clone(), ConsoleArg::Serial), text);
-        assert_eq!(typed(text, ConsoleArg::Virtio), b"save\x0f\x0f\r");
+        assert_eq!(escape_sysrq(text.clone(), ConsoleArg::Serial), text);
+        assert_eq!(escape_sysrq(text, ConsoleArg::Virtio), b"save\x0f\x0f\r");
     }
 }

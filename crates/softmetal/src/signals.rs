@@ -14,51 +14,51 @@ use signal_hook::iterator::Signals;
 use signal_hook::low_level;
 
 /// Held while the terminal changes its mode, so that no signal ends the program while it is raw.
-static CHANGING: Mutex<()> = Mutex::new(());
+static TERMINAL_LOCK: Mutex<()> = Mutex::new(());
 /// The signal that has come; 0 is none.
-static CAME: AtomicI32 = AtomicI32::new(0);
+static RECEIVED: AtomicI32 = AtomicI32::new(0);
 /// Somebody looks for it, and ends the program properly.
-static ATTENDED: AtomicBool = AtomicBool::new(false);
+static IS_POLLED: AtomicBool = AtomicBool::new(false);
 
 /// Raised by SIGUSR1.
 pub(crate) fn on_request() -> io::Result<Arc<AtomicBool>> {
-    let asked = Arc::new(AtomicBool::new(false));
-    signal_hook::flag::register(SIGUSR1, Arc::clone(&asked))?;
-    Ok(asked)
+    let flag = Arc::new(AtomicBool::new(false));
+    signal_hook::flag::register(SIGUSR1, Arc::clone(&flag))?;
+    Ok(flag)
 }
 
 /// Whether it was raised since the last call.
-pub(crate) fn take(asked: &AtomicBool) -> bool {
-    asked.swap(false, Ordering::Relaxed)
+pub(crate) fn take(flag: &AtomicBool) -> bool {
+    flag.swap(false, Ordering::Relaxed)
 }
 
 /// The signal that asks the program to end, if one has come. Whoever calls this has a few seconds
-/// for it, from the signal on, and then calls [`end`].
-pub(crate) fn ending() -> Option<i32> {
-    ATTENDED.store(true, Ordering::Relaxed);
+/// for it, from the signal on, and then calls [`reraise`].
+pub(crate) fn pending() -> Option<i32> {
+    IS_POLLED.store(true, Ordering::Relaxed);
     watch();
-    let signal = CAME.load(Ordering::Relaxed);
+    let signal = RECEIVED.load(Ordering::Relaxed);
     (signal != 0).then_some(signal)
 }
 
-/// Nobody looks for signals from here on, until the next call of [`ending`]: they end the program
+/// Nobody looks for signals from here on, until the next call of [`pending`]: they end the program
 /// at once.
-pub(crate) fn end_at_once() {
-    ATTENDED.store(false, Ordering::Relaxed);
+pub(crate) fn stop_polling() {
+    IS_POLLED.store(false, Ordering::Relaxed);
 }
 
 /// Ends the program by the signal that has come, if one has: whoever started it sees that.
-pub(crate) fn end() {
-    match CAME.load(Ordering::Relaxed) {
+pub(crate) fn reraise() {
+    match RECEIVED.load(Ordering::Relaxed) {
         0 => {}
-        signal => end_by(signal),
+        signal => terminate_by(signal),
     }
 }
 
 /// Puts the terminal into raw mode, if it can be, until the program ends, by a signal too.
 pub(crate) fn enter_raw_mode() -> bool {
     watch();
-    let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _changing = TERMINAL_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     terminal::enable_raw_mode().is_ok()
 }
 
@@ -75,24 +75,24 @@ fn watch() {
         let Ok(mut signals) = Signals::new(watched) else {
             return;
         };
-        thread::spawn(move || signals.forever().for_each(come));
+        thread::spawn(move || signals.forever().for_each(handle));
     });
 }
 
 /// The second signal, and one that asks for a core, is not kept waiting.
-fn come(signal: i32) {
-    let is_first = CAME.swap(signal, Ordering::Relaxed) == 0;
-    if !is_first || signal == SIGQUIT || !ATTENDED.load(Ordering::Relaxed) {
-        end_by(signal);
+fn handle(signal: i32) {
+    let is_first = RECEIVED.swap(signal, Ordering::Relaxed) == 0;
+    if !is_first || signal == SIGQUIT || !IS_POLLED.load(Ordering::Relaxed) {
+        terminate_by(signal);
     }
     thread::spawn(move || {
-        thread::sleep(PATIENCE);
-        end_by(signal);
+        thread::sleep(GRACE_PERIOD);
+        terminate_by(signal);
     });
 }
 
-fn end_by(signal: i32) {
-    let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
+fn terminate_by(signal: i32) {
+    let _changing = TERMINAL_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     let _ = terminal::disable_raw_mode();
     let _ = low_level::emulate_default_handler(signal);
 }
@@ -109,4 +109,4 @@ fn ignored() -> u64 {
 }
 
 /// How long the program may take to end: less than those wait who kill it then.
-const PATIENCE: Duration = Duration::from_secs(8);
+const GRACE_PERIOD: Duration = Duration::from_secs(8);

@@ -9,7 +9,7 @@ use machine::Board;
 use machine::ac97::Ac97;
 use pc_devices::I8254;
 
-use crate::args::DeviceArgs;
+use crate::config::DeviceArgs;
 use card::Card;
 use speaker::Speaker;
 
@@ -37,15 +37,15 @@ impl Sound {
     }
 
     /// Takes what was played since the last time: a card plays more than one would keep.
-    pub(crate) fn hear(&mut self, board: &mut Board) {
+    pub(crate) fn capture(&mut self, board: &mut Board) {
         if let Self::Card(card) = self {
-            card.hear(&board.take_played());
+            card.capture(&board.take_played());
         }
     }
 
     /// Ends the recording.
     pub(crate) fn write(&mut self, board: &mut Board) -> Result<()> {
-        self.hear(board);
+        self.capture(board);
         match self {
             Self::Speaker(speaker) => speaker.write(board),
             Self::Card(card) => card.finish(),
@@ -54,4 +54,4 @@ impl Sound {
 }
 
 /// Seconds of silence that a recording has at most in one place.
-const LONGEST: u64 = 3_600;
+const SILENCE_MAX: u64 = 3_600;

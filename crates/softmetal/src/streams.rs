@@ -12,15 +12,15 @@ use linux_guests::initramfs::Streams;
 use machine::kernel::Ram;
 use machine::{Board, SerialPort, VirtioSlot, VirtioTerminal};
 
-use crate::args::{Args, ConsoleArg, StreamsArg};
-use crate::console::{Console, Line};
+use crate::config::{Config, ConsoleArg, StreamsArg};
+use crate::console::{Channel, Console};
 
 /// What the guest has reported; clones share it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Reports(Arc<Mutex<Said>>);
+pub(crate) struct GuestStatus(Arc<Mutex<StatusState>>);
 
 #[derive(Debug, Default)]
-struct Said {
+struct StatusState {
     /// What is not whole yet.
     line: String,
     wants_input: bool,
@@ -35,14 +35,14 @@ struct Said {
 
 /// Which streams commands get that are started now: who sits at a terminal has them there, and
 /// programs have pipes. A run that is to repeat has no input.
-pub(crate) fn choose(args: &Args) -> StreamsArg {
-    if args.processor.icount {
+pub(crate) fn choose(config: &Config) -> StreamsArg {
+    if config.processor.icount {
         return StreamsArg::Apart;
     }
     if io::stdin().is_terminal() && io::stdout().is_terminal() {
         return StreamsArg::Terminal;
     }
-    let has_input = args.state.gdb.is_none() && !is_nothing(io::stdin());
+    let has_input = config.state.gdb.is_none() && !is_dev_null(io::stdin());
     let joined = same_file(io::stdout(), io::stderr());
     match (has_input, joined) {
         (true, false) => StreamsArg::Input,
@@ -53,9 +53,9 @@ pub(crate) fn choose(args: &Args) -> StreamsArg {
 }
 
 /// Refuses what the commands could not read.
-pub(crate) fn check(args: &Args) -> Result<()> {
-    let has_input = args.program.streams.is_some_and(StreamsArg::has_input);
-    if has_input && args.state.record.is_some() && args.devices.console == ConsoleArg::Virtio {
+pub(crate) fn check(config: &Config) -> Result<()> {
+    let has_input = config.program.streams.is_some_and(StreamsArg::has_input);
+    if has_input && config.state.record.is_some() && config.devices.console == ConsoleArg::Virtio {
         bail!(
             "--record with --console virtio has no way for the commands' input: leave --console virtio out, or write < /dev/null"
         );
@@ -65,31 +65,31 @@ pub(crate) fn check(args: &Args) -> Result<()> {
 
 /// What the guest will report, for commands that have standard output for themselves unless they
 /// are at a terminal.
-pub(crate) fn reports(args: &Args, console: &Console) -> Reports {
-    let mut streams = args.program.streams.into_iter();
+pub(crate) fn guest_status(config: &Config, console: &Console) -> GuestStatus {
+    let mut streams = config.program.streams.into_iter();
     if streams.any(|streams| streams != StreamsArg::Terminal) {
-        console.give_way();
+        console.reserve_stdout();
     }
-    if args.program.quiet {
+    if config.program.quiet {
         console.show_commands();
     }
-    let reports = Reports::default();
-    reports.said().console = Some(console.clone());
+    let status = GuestStatus::default();
+    status.state().console = Some(console.clone());
     // A guest may have asked before it was saved. What it did not ask for waits until it does.
-    reports.said().wants_input = args.state.restore.is_some();
+    status.state().wants_input = config.state.restore.is_some();
     // One that was saved before with its commands got what was typed.
-    reports.said().has_started = args.state.restore.is_some() && args.program.start.is_none();
-    reports
+    status.state().has_started = config.state.restore.is_some() && config.program.start.is_none();
+    status
 }
 
 /// Puts the ports on the board that the commands' streams come by; without a console they lead
 /// nowhere.
-pub(crate) fn put_on(
+pub(crate) fn attach(
     board: &mut Board,
-    args: &Args,
+    config: &Config,
     ram: &Ram,
     console: Option<&Console>,
-    reports: &Reports,
+    status: &GuestStatus,
 ) -> Result<()> {
     let to = |line| -> machine::Console {
         match console {
@@ -97,19 +97,19 @@ pub(crate) fn put_on(
             None => Box::new(io::sink()),
         }
     };
-    if args.program.streams == Some(StreamsArg::Terminal) && args.program.start.is_none() {
+    if config.program.streams == Some(StreamsArg::Terminal) && config.program.start.is_none() {
         // The console has them.
-    } else if args.devices.console == ConsoleArg::Virtio {
-        for line in [Line::Output, Line::Errors] {
-            let terminal = terminal(args, to(line));
+    } else if config.devices.console == ConsoleArg::Virtio {
+        for line in [Channel::Output, Channel::Errors] {
+            let terminal = terminal(config, to(line));
             board.plug(|socket| VirtioSlot::new(terminal, ram, socket))?;
         }
     } else {
-        board.add(SerialPort::com2(to(Line::Output)))?;
-        board.add(SerialPort::com3(to(Line::Errors)))?;
+        board.add(SerialPort::com2(to(Channel::Output)))?;
+        board.add(SerialPort::com3(to(Channel::Errors)))?;
     }
     let reported: machine::Console = match console {
-        Some(_) => Box::new(reports.clone()),
+        Some(_) => Box::new(status.clone()),
         None => Box::new(io::sink()),
     };
     board.add(SerialPort::com4(reported))?;
@@ -117,84 +117,84 @@ pub(crate) fn put_on(
 }
 
 /// A virtio console of this machine.
-pub(crate) fn terminal(args: &Args, output: machine::Console) -> VirtioTerminal {
+pub(crate) fn terminal(config: &Config, output: machine::Console) -> VirtioTerminal {
     let terminal = VirtioTerminal::new(output);
-    match args.has_late_interrupts() {
+    match config.has_late_interrupts() {
         true => terminal.with_late_interrupts(),
         false => terminal,
     }
 }
 
-impl Reports {
+impl GuestStatus {
     /// Whether the guest waits for a piece of input.
     pub(crate) fn wants_input(&self) -> bool {
-        self.said().wants_input
+        self.state().wants_input
     }
 
     /// The piece is on its way.
-    pub(crate) fn has_input(&self) {
-        self.said().wants_input = false;
+    pub(crate) fn mark_input_sent(&self) {
+        self.state().wants_input = false;
     }
 
     /// Whether commands at a terminal get what is typed.
     pub(crate) fn has_started(&self) -> bool {
-        self.said().has_started
+        self.state().has_started
     }
 
     /// The exit code of the commands, once they have ended.
     pub(crate) fn code(&self) -> Option<u8> {
-        self.said().code
+        self.state().code
     }
 
     /// Whether an illegal instruction has killed any process.
     pub(crate) fn saw_illegal_instruction(&self) -> bool {
-        self.said().illegal_instruction
+        self.state().illegal_instruction
     }
 
     /// Whether the kernel has refused an allocation as too large.
     pub(crate) fn saw_refused_allocation(&self) -> bool {
-        self.said().refused_allocation
+        self.state().refused_allocation
     }
 
     /// The guest is where it had not ended yet.
     pub(crate) fn forget(&self) {
-        let mut said = self.said();
-        said.code = None;
-        said.line.clear();
+        let mut state = self.state();
+        state.code = None;
+        state.line.clear();
     }
 
-    fn said(&self) -> MutexGuard<'_, Said> {
+    fn state(&self) -> MutexGuard<'_, StatusState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Write for Reports {
+impl Write for GuestStatus {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let mut said = self.said();
+        let mut state = self.state();
         for &byte in bytes {
             if byte != b'\n' {
                 // No report is longer, whoever writes to this port.
-                if said.line.len() < LONGEST {
-                    said.line.push(byte.into());
+                if state.line.len() < LINE_MAX {
+                    state.line.push(byte.into());
                 }
                 continue;
             }
-            let line = std::mem::take(&mut said.line);
+            let line = std::mem::take(&mut state.line);
             // The guest's terminal may echo something of ours in the middle of a report.
             if let Some((_, code)) = line.split_once(Streams::EXIT) {
                 let digits = code.bytes().take_while(u8::is_ascii_digit).count();
-                said.code = code[..digits].parse().ok();
-                if let Some(console) = &said.console {
+                state.code = code[..digits].parse().ok();
+                if let Some(console) = &state.console {
                     console.end_commands();
                 }
             } else if line.contains(Streams::MORE) {
-                said.wants_input = true;
+                state.wants_input = true;
             } else if line.contains(Streams::STARTED) {
-                said.has_started = true;
+                state.has_started = true;
             } else if line.contains(Streams::ILLEGAL_INSTRUCTION) {
-                said.illegal_instruction = true;
+                state.illegal_instruction = true;
             } else if line.contains(Streams::REFUSED_ALLOCATION) {
-                said.refused_allocation = true;
+                state.refused_allocation = true;
             }
         }
         Ok(bytes.len())
@@ -205,10 +205,10 @@ impl Write for Reports {
     }
 }
 
-const LONGEST: usize = 64;
+const LINE_MAX: usize = 64;
 
 /// Whether reading it ends at once, as `/dev/null` does.
-fn is_nothing(stream: impl AsFd) -> bool {
+fn is_dev_null(stream: impl AsFd) -> bool {
     let null = File::open("/dev/null").and_then(|null| null.metadata());
     let stream = metadata(stream);
     match (stream, null) {
@@ -236,30 +236,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reports_are_lines() {
-        let mut reports = Reports::default();
-        reports.write_all(b"mo").unwrap();
-        assert!(!reports.wants_input());
-        reports.write_all(b"re\r\nexit 2").unwrap();
-        assert!(reports.wants_input());
-        reports.has_input();
-        assert_eq!((reports.wants_input(), reports.code()), (false, None));
-        reports.write_all(b"2\r\n").unwrap();
-        assert_eq!(reports.code(), Some(22));
-        reports.write_all(b"outexit 141err\r\n\r\n").unwrap();
-        assert_eq!(reports.code(), Some(141), "with an echo in between");
-        assert!(!reports.has_started());
-        reports.write_all(b"started\r\n").unwrap();
-        assert!(reports.has_started());
-        reports.write_all(&[b'x'; 1000]).unwrap();
-        assert_eq!(reports.said().line.len(), LONGEST);
+    fn parses_status_lines() {
+        let mut status = GuestStatus::default();
+        status.write_all(b"mo").unwrap();
+        assert!(!status.wants_input());
+        status.write_all(b"re\r\nexit 2").unwrap();
+        assert!(status.wants_input());
+        status.mark_input_sent();
+        assert_eq!((status.wants_input(), status.code()), (false, None));
+        status.write_all(b"2\r\n").unwrap();
+        assert_eq!(status.code(), Some(22));
+        status.write_all(b"outexit 141err\r\n\r\n").unwrap();
+        assert_eq!(status.code(), Some(141), "with an echo in between");
+        assert!(!status.has_started());
+        status.write_all(b"started\r\n").unwrap();
+        assert!(status.has_started());
+        status.write_all(&[b'x'; 1000]).unwrap();
+        assert_eq!(status.state().line.len(), LINE_MAX);
     }
 
     #[test]
-    fn streams_are_told_apart() {
+    fn detects_null_and_shared_streams() {
         let null = || File::open("/dev/null").unwrap();
         let (reader, writer) = io::pipe().unwrap();
-        assert!(is_nothing(null()) && !is_nothing(&reader));
+        assert!(is_dev_null(null()) && !is_dev_null(&reader));
         assert!(same_file(&writer, writer.try_clone().unwrap()));
         assert!(!same_file(&writer, null()));
     }

@@ -14,7 +14,7 @@ use linux_guests::debian::Files;
 use linux_guests::output::say;
 use machine::disk_image::{Access, DiskImage, Options, SECTOR};
 
-use crate::args::{Bus, DiskArg, RootArg, Tag};
+use crate::config::{Bus, DiskConfig, RootArg, Tag};
 use file_system::FileSystem;
 use partitions::Partition;
 
@@ -28,7 +28,7 @@ pub(crate) struct Volume {
 }
 
 /// All volumes of the disks, in order.
-pub(crate) fn of(disks: &[DiskArg]) -> Result<Vec<Volume>> {
+pub(crate) fn of(disks: &[DiskConfig]) -> Result<Vec<Volume>> {
     let (mut volumes, mut virtio) = (Vec::new(), 0);
     for disk in disks {
         let device = match disk.bus {
@@ -57,7 +57,7 @@ pub(crate) fn of(disks: &[DiskArg]) -> Result<Vec<Volume>> {
 
 fn volumes_of(device: &str, disk: &DiskImage) -> Vec<Volume> {
     let whole = Volume {
-        file_system: FileSystem::of(&beginning(disk, 0)),
+        file_system: FileSystem::of(&read_superblocks(disk, 0)),
         ..Volume::unknown(device.to_owned())
     };
     // A boot sector of FAT looks like a table of partitions, too.
@@ -66,7 +66,7 @@ fn volumes_of(device: &str, disk: &DiskImage) -> Vec<Volume> {
     }
     let partitions = partitions::of(disk).into_iter().map(|partition| Volume {
         device: format!("{device}{}", partition.number),
-        file_system: FileSystem::of(&beginning(disk, partition.start)),
+        file_system: FileSystem::of(&read_superblocks(disk, partition.start)),
         partition: Some(partition),
     });
     let mut volumes: Vec<_> = partitions.collect();
@@ -78,8 +78,8 @@ fn volumes_of(device: &str, disk: &DiskImage) -> Vec<Volume> {
 
 /// What a volume begins with, as far as file systems tell what they are; what cannot be read is
 /// left out.
-fn beginning(disk: &DiskImage, start: u64) -> Vec<u8> {
-    let sectors = disk.sectors().saturating_sub(start).min(BEGINNING);
+fn read_superblocks(disk: &DiskImage, start: u64) -> Vec<u8> {
+    let sectors = disk.sectors().saturating_sub(start).min(PROBE_SECTORS);
     let mut bytes = vec![0; usize::try_from(sectors).unwrap_or(0) * SECTOR];
     match disk.read(start, &mut bytes) {
         Ok(()) => bytes,
@@ -96,12 +96,12 @@ pub(crate) fn find(root: &RootArg, volumes: &[Volume]) -> Result<String> {
         RootArg::Device(device) => return Ok(device.clone()),
         RootArg::Tagged(tag, value) => (*tag, value),
     };
-    let is_it = |volume: &&Volume| {
+    let matches = |volume: &&Volume| {
         let own = volume.tag(tag);
         // Identifiers are numbers, whose digits may be written either way.
         !own.is_empty() && (own == value || tag.is_identifier() && own.eq_ignore_ascii_case(value))
     };
-    if let Some(volume) = volumes.iter().find(is_it) {
+    if let Some(volume) = volumes.iter().find(matches) {
         return Ok(volume.device.clone());
     }
     let known: Vec<_> = volumes.iter().map(Volume::describe).collect();
@@ -185,20 +185,20 @@ fn letters(count: u32) -> String {
 }
 
 /// Sectors; btrfs has its name the farthest in.
-const BEGINNING: u64 = 136;
+const PROBE_SECTORS: u64 = 136;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn disks_are_lettered_as_linux_does() {
+    fn disk_letters_match_linux() {
         let names = [1, 26, 27, 52, 53, 702, 703].map(letters);
         assert_eq!(names, ["a", "z", "aa", "az", "ba", "zz", "aaa"]);
     }
 
     #[test]
-    fn a_root_is_found_by_its_names() {
+    fn finds_root_by_uuid_or_label() {
         let volumes = [Volume {
             device: "/dev/vda1".to_owned(),
             partition: Some(Partition {

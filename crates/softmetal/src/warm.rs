@@ -10,53 +10,53 @@ use linux_guests::{cache, debian};
 use machine::{Engine, Stop};
 use sha2::{Digest, Sha256};
 
-use crate::args::{Args, StreamsArg};
+use crate::config::{Config, StreamsArg};
 use crate::session::STEP;
-use crate::{payload, saving, signals};
+use crate::{payload, signals, snapshot};
 
 /// Returns a configuration that restores a booted VM and sends it `preamble` and the command.
 /// Creates the snapshot on first use; each kernel, executable and hardware has its own.
-pub(crate) fn take(args: &Args, preamble: &str) -> Result<Args> {
-    if args.program.run.is_none() {
+pub(crate) fn prepare(config: &Config, preamble: &str) -> Result<Config> {
+    if config.program.run.is_none() {
         bail!("--warm needs commands: --run COMMANDS, or -- PROGRAM");
     }
-    let mut waiting = args.clone();
+    let mut waiting = config.clone();
     // Such a machine has all ways, and its commands take those that they need.
     waiting.program.streams = Some(StreamsArg::Input);
     waiting.program.run = None;
     waiting.program.awaits_commands = true;
     waiting.state.save = Some(PathBuf::new());
     let files = payload::files(&waiting)?;
-    let start = payload::with_ram_disk(args, &files, |disk| disk.start())?;
-    let folder = cache::directory()?.join("warm");
-    fs::create_dir_all(&folder).with_context(|| folder.display().to_string())?;
-    let path = folder.join(name(&waiting, &files)?);
+    let start = payload::with_initramfs(config, &files, |disk| disk.start())?;
+    let dir = cache::directory()?.join("warm");
+    fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
+    let path = dir.join(snapshot_name(&waiting, &files)?);
     match File::options().append(true).open(&path) {
         // Those that nobody uses go first.
         Ok(file) => file.set_modified(SystemTime::now()).unwrap_or_default(),
         Err(_) => {
             waiting.state.save = Some(path.clone());
-            make(&waiting)?;
-            cache::keep_newest(&folder, KEPT);
+            create_snapshot(&waiting)?;
+            cache::keep_newest(&dir, SNAPSHOTS_MAX);
         }
     }
     log::debug!("restoring {}", path.display());
-    let mut restored = args.clone();
+    let mut restored = config.clone();
     restored.state.restore = Some(path);
     restored.program.start = Some([preamble, &start].concat().into_bytes());
     Ok(restored)
 }
 
 /// Boots a machine until it waits for commands, and saves it.
-fn make(args: &Args) -> Result<()> {
+fn create_snapshot(config: &Config) -> Result<()> {
     say("warm:    booting a machine to keep; the next run goes on from it");
-    let began = Instant::now();
-    let limit = args.program.timeout.map(Duration::from_secs);
-    let mut session = crate::assembly::prepare(args, None)?;
-    while !session.reports.wants_input() {
+    let started = Instant::now();
+    let limit = config.program.timeout.map(Duration::from_secs);
+    let mut session = crate::assembly::prepare(config, None)?;
+    while !session.status.wants_input() {
         let stop = match &mut session.engine {
             // The saved machine is then the same on each host.
-            Engine::Dbt(engine) if args.processor.icount => {
+            Engine::Dbt(engine) if config.processor.icount => {
                 let stop = engine.run_for(&mut session.board, STEP);
                 stop.unwrap_or(Stop::TimeLimit)
             }
@@ -64,42 +64,46 @@ fn make(args: &Args) -> Result<()> {
         };
         session.console.write_pending();
         if stop != Stop::TimeLimit {
-            let said = session.console.last_lines();
-            bail!("the guest ended before it could have commands:\n{said}");
+            let output = session.console.last_lines();
+            bail!("the guest ended before it could have commands:\n{output}");
         }
-        if signals::ending().is_some() {
+        if signals::pending().is_some() {
             bail!("ended by a signal");
         }
-        if limit.is_some_and(|limit| began.elapsed() > limit) {
-            bail!("timed out after {} s", began.elapsed().as_secs());
+        if limit.is_some_and(|limit| started.elapsed() > limit) {
+            bail!("timed out after {} s", started.elapsed().as_secs());
         }
     }
-    if !args.processor.icount {
-        saving::settle(&mut session.engine, &mut session.board);
+    if !config.processor.icount {
+        snapshot::settle(&mut session.engine, &mut session.board);
     }
-    let saving = session.saving.context("a machine to keep is saved")?;
-    saving.save(&mut session.engine, &mut session.board)
+    let snapshot = session.snapshot.context("a machine to keep is saved")?;
+    snapshot.save(&mut session.engine, &mut session.board)
 }
 
 /// The file's name: a number for all that the machine is made of.
-fn name(args: &Args, files: &debian::Files) -> Result<String> {
+fn snapshot_name(config: &Config, files: &debian::Files) -> Result<String> {
     let program = std::env::current_exe()?;
-    let ram_disk = payload::with_ram_disk(args, files, |disk| disk.identity())?;
-    let ram_disk = ram_disk.context("cannot make the initial RAM disk")?;
+    let initramfs = payload::with_initramfs(config, files, |disk| disk.identity())?;
+    let initramfs = initramfs.context("cannot make the initial RAM disk")?;
     let mut sum = Sha256::new();
     for file in [&program, &files.kernel] {
         let metadata = file.metadata();
         let metadata = metadata.with_context(|| file.display().to_string())?;
-        sum.update(format!("{} {}\n", file.display(), age(&metadata)));
+        sum.update(format!(
+            "{} {}\n",
+            file.display(),
+            size_and_mtime(&metadata)
+        ));
     }
-    for option in args.shape() {
+    for option in config.hardware_options() {
         sum.update(option + "\n");
     }
-    sum.update(payload::command_line(args) + "\n");
-    sum.update(ram_disk);
+    sum.update(payload::command_line(config) + "\n");
+    sum.update(initramfs);
     // Its files have other inode numbers.
-    sum.update([u8::from(args.count.count)]);
-    for package in payload::packages(&args.payload)? {
+    sum.update([u8::from(config.count.count)]);
+    for package in payload::packages(&config.payload)? {
         sum.update(format!("{}\n", package.display()));
     }
     let sum = sum.finalize();
@@ -107,7 +111,7 @@ fn name(args: &Args, files: &debian::Files) -> Result<String> {
     Ok(digits.collect::<String>() + ".vm")
 }
 
-fn age(metadata: &Metadata) -> String {
+fn size_and_mtime(metadata: &Metadata) -> String {
     let changed = metadata.modified().unwrap_or(UNIX_EPOCH);
     let changed = changed.duration_since(UNIX_EPOCH).unwrap_or_default();
     format!("{} {}", metadata.len(), changed.as_nanos())
@@ -115,4 +119,4 @@ fn age(metadata: &Metadata) -> String {
 
 const SLICE: Duration = Duration::from_millis(10);
 /// Machines that are kept, of some 70 MiB each.
-const KEPT: usize = 6;
+const SNAPSHOTS_MAX: usize = 6;

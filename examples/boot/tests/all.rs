@@ -1,6 +1,5 @@
 //! All tests in one program, so that what they share is compiled and linked once.
 
-mod cards;
 mod commands;
 mod common;
 mod containers;
@@ -11,21 +10,22 @@ mod disks;
 mod docker;
 mod engines;
 mod gdb;
+mod gpu_and_sound;
 mod host_tools;
 mod install;
 mod kernels;
-mod left;
 mod ordinary;
 mod output;
-mod outside;
+mod pipes;
 mod qemu;
 mod races;
 mod real_qemu;
 mod saved;
-mod saving;
 mod screen;
+mod snapshots;
 mod tap;
 mod terminal;
+mod user_network;
 mod warm;
 mod x86_64_v3;
 mod xen;

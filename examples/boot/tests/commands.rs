@@ -6,12 +6,12 @@ use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 
-use crate::common::{Ended, Given, boot, run};
+use crate::common::{RunOutput, TempFile, boot, run};
 use linux_guests::{Flavour, debian};
 use test_support::require;
 
 /// A run whose commands read `input`.
-fn fed(arguments: &[&str], input: Vec<u8>) -> std::process::Output {
+fn run_with_input(arguments: &[&str], input: Vec<u8>) -> std::process::Output {
     let mut child = boot(arguments)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -28,10 +28,10 @@ fn fed(arguments: &[&str], input: Vec<u8>) -> std::process::Output {
 
 #[test]
 #[ignore = "system test"]
-fn boot_ends_with_the_code_of_the_commands() {
+fn exit_code_is_forwarded() {
     require!(program "apt-get");
-    let folder = tempfile::tempdir().unwrap();
-    let share = folder.path().to_str().unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let share = dir.path().to_str().unwrap();
     let tools = ["--share", share, "--host-tools"];
     let cases: [(&[&str], &str, i32); 3] = [
         (&[], "exit 22", 22),
@@ -47,17 +47,17 @@ fn boot_ends_with_the_code_of_the_commands() {
 
 #[test]
 #[ignore = "system test"]
-fn commands_find_the_programs_that_the_user_has() {
+fn commands_inherit_user_path() {
     require!(program "apt-get");
-    let tools = Given::new("own-tool", b"#!/bin/sh\necho found\n");
+    let tools = TempFile::new("own-tool", b"#!/bin/sh\necho found\n");
     fs::set_permissions(tools.path(), fs::Permissions::from_mode(0o755)).unwrap();
     let path = std::env::var("PATH").unwrap();
-    let shared = Given::new("file", b"");
+    let shared = TempFile::new("file", b"");
     // The guest has temporary files of its own, but for what is shared.
-    let folders = [&shared, &tools].map(|given| given.folder().to_str().unwrap());
-    let shares = ["--share", folders[0], "--share", folders[1], "--host-tools"];
-    let ended: Ended = boot(&[&shares[..], &["--run", "own-tool; ls"]].concat())
-        .env("PATH", format!("{path}:{}", folders[1]))
+    let dirs = [&shared, &tools].map(|given| given.dir().to_str().unwrap());
+    let shares = ["--share", dirs[0], "--share", dirs[1], "--host-tools"];
+    let ended: RunOutput = boot(&[&shares[..], &["--run", "own-tool; ls"]].concat())
+        .env("PATH", format!("{path}:{}", dirs[1]))
         .output()
         .unwrap()
         .into();
@@ -66,14 +66,14 @@ fn commands_find_the_programs_that_the_user_has() {
 
 #[test]
 #[ignore = "system test"]
-fn a_program_of_the_host_runs_as_it_does_here() {
+fn host_program_runs_unchanged() {
     require!(program "apt-get");
-    let folder = tempfile::tempdir().unwrap();
-    fs::write(folder.path().join("file"), "read\n").unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("file"), "read\n").unwrap();
     let script = "cat file -; printf '%s\\n' \"$TEXT\" \"$1\"; pwd; echo error >&2; echo written > new; exit 7";
     let mut command = boot(&["--", "sh", "-c", script, "sh", "a  b"]);
     let mut child = command
-        .current_dir(&folder)
+        .current_dir(&dir)
         .env("TEXT", "it's $HOME")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -81,26 +81,26 @@ fn a_program_of_the_host_runs_as_it_does_here() {
         .spawn()
         .unwrap();
     child.stdin.take().unwrap().write_all(b"typed\n").unwrap();
-    let ended = Ended::from(child.wait_with_output().unwrap());
-    let here = folder.path().display();
+    let ended = RunOutput::from(child.wait_with_output().unwrap());
+    let here = dir.path().display();
     assert_eq!(
         ended.out,
         format!("read\ntyped\nit's $HOME\na  b\n{here}\n")
     );
     assert_eq!((ended.code, &ended.errors[..]), (Some(7), "error\n"));
-    let new = fs::read_to_string(folder.path().join("new"));
+    let new = fs::read_to_string(dir.path().join("new"));
     assert_eq!(new.unwrap(), "written\n");
 }
 
 #[test]
 #[ignore = "system test"]
-fn a_kernel_of_ones_own_has_folders_and_a_user() {
+fn custom_kernel_supports_shares_and_user() {
     require!(program "apt-get");
     let package = debian::obtain(Flavour::Full, None).unwrap();
     let kernel = package.kernel.to_str().unwrap();
-    let folder = tempfile::tempdir().unwrap();
-    let share = folder.path().to_str().unwrap();
-    fs::write(folder.path().join("file"), "read\n").unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let share = dir.path().to_str().unwrap();
+    fs::write(dir.path().join("file"), "read\n").unwrap();
     let read_only = format!("{share}:/a/b:ro");
     let ended = run(&[
         "--kernel",
@@ -117,7 +117,7 @@ fn a_kernel_of_ones_own_has_folders_and_a_user() {
     assert_eq!(ended.out, "read\nread\nnobody\n", "{}", ended.errors);
     assert_eq!(ended.code, Some(1), "{}", ended.errors);
     // Without its modules it has nothing to mount the folder with.
-    let alone = folder.path().join("bzImage");
+    let alone = dir.path().join("bzImage");
     let mut image = fs::read(kernel).unwrap();
     let release = image
         .windows(3)
@@ -143,7 +143,7 @@ fn a_kernel_of_ones_own_has_folders_and_a_user() {
 
 #[test]
 #[ignore = "system test"]
-fn every_byte_comes_and_goes_as_it_is() {
+fn streams_are_binary_safe() {
     require!(program "apt-get");
     // All bytes, and more of them than Linux keeps for a terminal.
     let input: Vec<u8> = (0..100_000_u32)
@@ -151,19 +151,19 @@ fn every_byte_comes_and_goes_as_it_is() {
         .chain(0..=255)
         .collect();
     let commands = "cat; printf 'end\\r\\n'; [ -t 1 ] || echo no terminal >&2";
-    let output = fed(&["--run", commands], input.clone());
+    let output = run_with_input(&["--run", commands], input.clone());
     let errors = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(0), "{errors}");
     let expected = [&input[..], b"end\r\n"].concat();
     assert!(output.stdout == expected, "{} bytes", output.stdout.len());
     assert!(errors.contains("\nno terminal\n"), "{errors}");
-    let output = fed(&["--run", "head -c 3"], input.clone());
+    let output = run_with_input(&["--run", "head -c 3"], input.clone());
     assert_eq!(output.stdout, input[..3]);
 }
 
 #[test]
 #[ignore = "system test"]
-fn output_and_errors_keep_their_order_in_one_file() {
+fn merged_streams_keep_order() {
     require!(program "apt-get");
     let (mut reader, writer) = std::io::pipe().unwrap();
     let commands = "for n in 1 2 3; do echo out $n; echo error $n >&2; done";
@@ -180,13 +180,13 @@ fn output_and_errors_keep_their_order_in_one_file() {
 
 #[test]
 #[ignore = "system test"]
-fn commands_run_in_the_system_of_a_disk_by_its_name() {
+fn root_disk_is_found_by_tag() {
     require!(program "apt-get");
     require!(program "mke2fs");
-    let disk = Given::new("disk.img", &[]);
-    let root = disk.folder().join("root");
-    for folder in ["bin", "dev", "proc", "run", "sbin", "sys"] {
-        fs::create_dir_all(root.join(folder)).unwrap();
+    let disk = TempFile::new("disk.img", &[]);
+    let root = disk.dir().join("root");
+    for dir in ["bin", "dev", "proc", "run", "sbin", "sys"] {
+        fs::create_dir_all(root.join(dir)).unwrap();
     }
     let package = debian::package("busybox-static").unwrap();
     let busybox = ["bin/busybox", "usr/bin/busybox"].map(|file| package.join(file));
@@ -204,7 +204,7 @@ fn commands_run_in_the_system_of_a_disk_by_its_name() {
         .status();
     assert!(made.unwrap().success());
     let written = format!("{},rw", disk.path());
-    let on = |root: &str, commands: &str| -> Ended {
+    let on = |root: &str, commands: &str| -> RunOutput {
         run(&["--disk", &written, "--root", root, "--run", commands])
     };
     let commands = "echo kept > /file; echo /*; mount -t unheard x /run; read asked < /asked; echo $asked; exit 5";
@@ -226,9 +226,9 @@ fn commands_run_in_the_system_of_a_disk_by_its_name() {
 
 #[test]
 #[ignore = "system test"]
-fn drivers_of_file_systems_come_when_they_are_needed() {
+fn file_system_drivers_load_on_demand() {
     require!(program "apt-get");
-    let disk = Given::new("disk.img", &vec![0; 8 << 20]);
+    let disk = TempFile::new("disk.img", &vec![0; 8 << 20]);
     let disk = format!("{},snapshot", disk.path());
     let commands = "mkdosfs /dev/vda > /dev/null; mount /dev/vda /mnt; echo kept > /mnt/file; umount /mnt; \
                     mount /dev/vda /mnt && cat /mnt/file; grep -o -m1 vfat /proc/mounts";
@@ -243,33 +243,33 @@ fn drivers_of_file_systems_come_when_they_are_needed() {
 
 #[test]
 #[ignore = "system test"]
-fn files_of_the_host_can_be_mapped_and_written() {
+fn shared_files_support_writable_mmap() {
     require!(program "apt-get");
     require!(program "python3");
-    let file = Given::new("mapped", b"before");
-    let folder = file.folder().to_str().unwrap();
+    let file = TempFile::new("mapped", b"before");
+    let dir = file.dir().to_str().unwrap();
     let map = "import mmap; file = open(\"mapped\", \"r+b\"); mmap.mmap(file.fileno(), 6)[:] = b\"after!\"";
     let commands = format!("python3 -c '{map}'");
-    let ended = run(&["--share", folder, "--host-tools", "--run", &commands]);
+    let ended = run(&["--share", dir, "--host-tools", "--run", &commands]);
     assert_eq!(ended.code, Some(0), "{}", ended.errors);
     assert_eq!(fs::read(file.path()).unwrap(), b"after!");
 }
 
 #[test]
 #[ignore = "system test"]
-fn a_script_can_tell_the_guest_that_is_built_in() {
+fn fallback_guest_has_distinct_exit_code() {
     require!(program "apt-get");
     // An apt that knows of no packages.
-    let folder = tempfile::tempdir().unwrap();
-    let lists = folder.path().join("lists/partial");
+    let dir = tempfile::tempdir().unwrap();
+    let lists = dir.path().join("lists/partial");
     fs::create_dir_all(&lists).unwrap();
     let settings = format!(
         "Dir::Etc::SourceList \"/dev/null\"; Dir::Etc::SourceParts \"/dev/null\"; Dir::State::Lists \"{}\";",
-        folder.path().join("lists").display()
+        dir.path().join("lists").display()
     );
-    let file = folder.path().join("apt.conf");
+    let file = dir.path().join("apt.conf");
     fs::write(&file, settings).unwrap();
-    let ended = |arguments: &[&str]| -> Ended {
+    let ended = |arguments: &[&str]| -> RunOutput {
         let output = boot(arguments).env("APT_CONFIG", &file).output();
         output.unwrap().into()
     };

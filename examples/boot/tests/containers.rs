@@ -5,7 +5,7 @@ use std::process::Command;
 
 use test_support::require;
 
-use crate::common::Ended;
+use crate::common::RunOutput;
 
 const BOOT: &str = env!("CARGO_BIN_EXE_boot");
 
@@ -28,14 +28,14 @@ fn long_make_gives_the_same_result_in_gvisor() {
     let rules = "passes:\n\t@cat given && echo made > new && mkdir d && mv new d && cat d/new\n\
                  fails:\n\t@grep absent given\n";
     for (target, code, printed) in [("passes", 0, "given\nmade\n"), ("fails", 2, "")] {
-        let folder = tempfile::tempdir().unwrap();
-        fs::write(folder.path().join("given"), "given\n").unwrap();
-        fs::write(folder.path().join("Makefile"), rules).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("given"), "given\n").unwrap();
+        fs::write(dir.path().join("Makefile"), rules).unwrap();
         let mut sandboxed = Command::new(gvisor[0]);
         sandboxed
             .args(&gvisor[1..])
             .args([BOOT, "--", "make", target]);
-        let ended = Ended::from(sandboxed.current_dir(folder.path()).output().unwrap());
+        let ended = RunOutput::from(sandboxed.current_dir(dir.path()).output().unwrap());
         assert_eq!(
             (ended.code, &*ended.out),
             (Some(code), printed),
@@ -83,7 +83,7 @@ fn long_an_unprivileged_container_works_and_its_memory_limit_is_reported() {
             "-c",
             "echo runs; exit 5",
         ]);
-        Ended::from(command.current_dir("/usr").output().unwrap())
+        RunOutput::from(command.current_dir("/usr").output().unwrap())
     };
     let ended = run("512M");
     assert_eq!(

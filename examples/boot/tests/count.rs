@@ -6,7 +6,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 use test_support::require;
 
-use crate::common::{Ended, Given, boot, compile, run};
+use crate::common::{RunOutput, TempFile, boot, compile, run};
 
 const PROGRAM: &str = r#"
 #include <dirent.h>
@@ -50,9 +50,9 @@ int main(int count, char **words) {
 }
 "#;
 
-fn count(folder: &Path, arguments: &[&str]) -> Ended {
+fn count(dir: &Path, arguments: &[&str]) -> RunOutput {
     let mut command = boot(&[&["--count", "--cpus=2"], arguments].concat());
-    let command = command.current_dir(folder);
+    let command = command.current_dir(dir);
     let command = command.env("OUTSIDE", arguments.join(" "));
     command.output().unwrap().into()
 }
@@ -64,24 +64,24 @@ fn sections(file: &Path) -> Value {
 
 #[test]
 #[ignore = "system test"]
-fn counts_are_exact_and_repeat_and_growth_is_named() {
-    let given = Given::new("work.c", PROGRAM.as_bytes());
+fn counts_are_deterministic_and_show_regressions() {
+    let given = TempFile::new("work.c", PROGRAM.as_bytes());
     require!(program "apt-get");
     if compile(&given, &["-O1", "-pthread"]).is_none() {
         return;
     }
-    let folder = given.folder();
+    let dir = given.dir();
     for name in ["data/c", "data/a", "data/d", "data/b"] {
-        fs::create_dir_all(folder.join(name)).unwrap();
+        fs::create_dir_all(dir.join(name)).unwrap();
     }
-    let first = count(folder, &["--results=a.json", "--", "./program", "1"]);
+    let first = count(dir, &["--results=a.json", "--", "./program", "1"]);
     assert_eq!(first.code, Some(0), "{first:?}");
     // The file was new, and the environment is fixed.
     assert!(first.out.ends_with(" 0 (null)\n"), "{first:?}");
     assert!(first.out.contains(" . .. a b c d "), "{first:?}");
     assert!(first.errors.contains("kernel: vmlinuz"), "{first:?}");
-    assert!(!folder.join("new").exists());
-    let counts = sections(&folder.join("a.json"));
+    assert!(!dir.join("new").exists());
+    let counts = sections(&dir.join("a.json"));
     assert_eq!(counts[0]["name"], "loop");
     assert_eq!(counts[0]["program"], 6_000_004);
     assert!(counts[0]["interrupts"].as_u64() > Some(0));
@@ -90,13 +90,13 @@ fn counts_are_exact_and_repeat_and_growth_is_named() {
     assert!(counts[1]["kernel"].as_u64() > Some(50));
 
     // A file with another inode and other times, as after a new build.
-    fs::copy(folder.join("program"), folder.join("copy")).unwrap();
-    fs::rename(folder.join("copy"), folder.join("program")).unwrap();
-    let again = count(folder, &["--results=b.json", "--", "./program", "1"]);
+    fs::copy(dir.join("program"), dir.join("copy")).unwrap();
+    fs::rename(dir.join("copy"), dir.join("program")).unwrap();
+    let again = count(dir, &["--results=b.json", "--", "./program", "1"]);
     assert_eq!((again.code, &again.out), (Some(0), &first.out), "{again:?}");
-    assert_eq!(sections(&folder.join("b.json")), counts);
+    assert_eq!(sections(&dir.join("b.json")), counts);
 
-    let more = count(folder, &["--results=a.json", "--", "./program", "2"]);
+    let more = count(dir, &["--results=a.json", "--", "./program", "2"]);
     assert_eq!((more.code, &more.out), (Some(1), &first.out), "{more:?}");
     let line = more
         .errors
@@ -105,15 +105,11 @@ fn counts_are_exact_and_repeat_and_growth_is_named() {
     let line = line.unwrap_or_default();
     assert!(line.starts_with("- calls"), "{more:?}");
     assert!(line.ends_with("system call getppid +1, allocation malloc +1"));
-    assert_eq!(
-        sections(&folder.join("a.json")),
-        counts,
-        "the baseline stays"
-    );
+    assert_eq!(sections(&dir.join("a.json")), counts, "the baseline stays");
 
-    let failed = count(folder, &["--results=c.json", "--", "./program", "0"]);
+    let failed = count(dir, &["--results=c.json", "--", "./program", "0"]);
     assert_eq!(failed.code, Some(7), "{failed:?}");
-    assert!(!folder.join("c.json").exists());
+    assert!(!dir.join("c.json").exists());
 }
 
 /// Prints and reads the clock as criterion does with `--test` and `--profile-time`.
@@ -165,23 +161,20 @@ fn main() {
 
 #[test]
 #[ignore = "system test"]
-fn cargo_builds_on_the_host_and_its_benchmarks_are_counted() {
+fn counts_cargo_benchmarks() {
     require!(program "apt-get");
-    let given = Given::new("timed.rs", BENCH.as_bytes());
+    let given = TempFile::new("timed.rs", BENCH.as_bytes());
     let markers = concat!(env!("CARGO_MANIFEST_DIR"), "/../../crates/count-all");
     let manifest = format!(
         "[package]\nname = 'mine'\nedition = '2021'\n[workspace]\n\
          [dependencies]\ncount-all = {{ path = {markers:?}, default-features = false }}\n\
          [[bench]]\nname = 'timed'\npath = 'timed.rs'\nharness = false\n"
     );
-    fs::write(given.folder().join("Cargo.toml"), manifest).unwrap();
+    fs::write(given.dir().join("Cargo.toml"), manifest).unwrap();
     let cargo = [env!("CARGO"), "bench", "--offline", "--target-dir=target"];
-    let ended = count(
-        given.folder(),
-        &[&["--results=a", "--"], &cargo[..]].concat(),
-    );
+    let ended = count(given.dir(), &[&["--results=a", "--"], &cargo[..]].concat());
     assert_eq!(ended.code, Some(0), "{ended:?}");
-    let counts = sections(&given.folder().join("a"));
+    let counts = sections(&given.dir().join("a"));
     assert_eq!(counts[0]["name"], "mine/timed: parent");
     assert_eq!(
         counts[0]["system_calls"],
@@ -200,9 +193,9 @@ fn cargo_builds_on_the_host_and_its_benchmarks_are_counted() {
 
 #[test]
 #[ignore = "long test"]
-fn long_a_program_without_markers_is_counted_whole() {
+fn long_counts_whole_program_without_markers() {
     require!(program "apt-get");
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let dd = [
         "dd",
         "if=/dev/zero",
@@ -210,9 +203,9 @@ fn long_a_program_without_markers_is_counted_whole() {
         "count=100",
         "status=none",
     ];
-    let ended = count(folder.path(), &[&["--results=a", "--"], &dd[..]].concat());
+    let ended = count(dir.path(), &[&["--results=a", "--"], &dd[..]].concat());
     assert_eq!(ended.code, Some(0), "{ended:?}");
-    let counts = &sections(&folder.path().join("a"))[0];
+    let counts = &sections(&dir.path().join("a"))[0];
     assert_eq!(counts["name"], "dd");
     assert_eq!(counts["system_calls"]["write"], 100);
     assert_eq!(counts["system_calls"]["execve"], 1);
@@ -229,19 +222,19 @@ fn long_a_program_without_markers_is_counted_whole() {
         "wc",
     ]);
     other
-        .current_dir(&folder)
-        .stdin(fs::File::open(folder.path().join("a")).unwrap());
-    let other = Ended::from(other.output().unwrap());
+        .current_dir(&dir)
+        .stdin(fs::File::open(dir.path().join("a")).unwrap());
+    let other = RunOutput::from(other.output().unwrap());
     assert_eq!(other.code, Some(1), "{other:?}");
     assert!(other.errors.contains("nothing was compared"), "{other:?}");
     assert!(other.errors.contains("standard input"), "{other:?}");
-    assert_eq!(sections(&folder.path().join("b"))[0]["name"], "wc");
+    assert_eq!(sections(&dir.path().join("b"))[0]["name"], "wc");
 }
 
 #[test]
-fn wrong_input_is_refused_before_any_boot() {
-    let other = Given::new("other.json", b"{}");
-    let newer = Given::new("newer.json", b"\xef\xbb\xbf{\"format\": 2}\r\n");
+fn invalid_input_fails_before_boot() {
+    let other = TempFile::new("other.json", b"{}");
+    let newer = TempFile::new("newer.json", b"\xef\xbb\xbf{\"format\": 2}\r\n");
     for (arguments, expected) in [
         (&["--count"][..], "<PROGRAM>"),
         (&["--count", "--", "./none"], "not an executable file"),

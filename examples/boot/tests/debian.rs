@@ -7,7 +7,7 @@ use std::process::Stdio;
 use linux_guests::{Flavour, debian};
 use test_support::require;
 
-use crate::common::{Given, boot, run};
+use crate::common::{TempFile, boot, run};
 
 /// Whether these lines come one after the other.
 fn has_lines(out: &str, lines: &[&str]) -> bool {
@@ -25,7 +25,7 @@ fn printed(arguments: &[&str], commands: &str) -> Option<String> {
 
 #[test]
 #[ignore = "system test"]
-fn commands_typed_before_the_guest_is_up_arrive_whole() {
+fn input_during_boot_is_preserved() {
     require!(program "apt-get");
     let mut child = boot(&[])
         .stdin(Stdio::piped())
@@ -43,7 +43,7 @@ fn commands_typed_before_the_guest_is_up_arrive_whole() {
 
 #[test]
 #[ignore = "system test"]
-fn the_files_that_programs_look_for_are_there() {
+fn standard_files_exist() {
     let commands = "ping -c 1 localhost > /dev/null && id -un && stat -c %a /tmp /dev/shm \
                     && grep -c -E 'devpts|/dev/shm' /proc/mounts && grep root /etc/group";
     let Some(out) = printed(&[], commands) else {
@@ -57,7 +57,7 @@ fn the_files_that_programs_look_for_are_there() {
 
 #[test]
 #[ignore = "system test"]
-fn linux_finds_its_clock_and_its_randomness_at_once() {
+fn clock_and_rng_initialize_early() {
     let commands = "dmesg | grep -E 'crng init done|TSC'; head -c 8 /dev/urandom | wc -c";
     let Some(out) = printed(&["--icount"], commands) else {
         return;
@@ -72,7 +72,7 @@ fn linux_finds_its_clock_and_its_randomness_at_once() {
 
 #[test]
 #[ignore = "system test"]
-fn each_machine_has_random_numbers_of_its_own() {
+fn each_vm_has_distinct_rng_seed() {
     let commands = "cat /proc/sys/kernel/random/boot_id";
     let id = |arguments: &[&str]| {
         let out = printed(arguments, commands)?;
@@ -88,7 +88,7 @@ fn each_machine_has_random_numbers_of_its_own() {
 
 #[test]
 #[ignore = "system test"]
-fn a_run_repeats_to_the_instruction() {
+fn icount_run_is_deterministic() {
     // Translated after a while or at once, and with several processors.
     for processors in ["1", "2"] {
         let run = |translate: &str| {
@@ -107,7 +107,7 @@ fn a_run_repeats_to_the_instruction() {
 
 #[test]
 #[ignore = "system test"]
-fn processors_compute_at_the_same_time() {
+fn vcpus_run_in_parallel() {
     let commands = "for n in 1 2 3 4; do head -c 3000000 /dev/zero | sha256sum & done; wait; nproc";
     if let Some(out) = printed(&["--cpus", "2", "--threads"], commands) {
         let digest = "35bce4eae54ec8e6cc2868baa8d157914d6ae2858811b4cc0c078c94460fa26f";
@@ -118,7 +118,7 @@ fn processors_compute_at_the_same_time() {
 
 #[test]
 #[ignore = "system test"]
-fn threads_start_after_the_boot_unless_the_user_says_how_many_boot() {
+fn aps_start_late_unless_maxcpus_is_set() {
     let commands = "nproc; cat /sys/kernel/rcu_expedited; dmesg | grep -o 'Brought up.*'
         dmesg | grep -c 'switching to SMP code' | sed 's/^/patched /'";
     for (append, booted) in [("quiet", "1 CPU"), ("maxcpus=2", "2 CPUs")] {
@@ -135,10 +135,10 @@ fn threads_start_after_the_boot_unless_the_user_says_how_many_boot() {
 
 #[test]
 #[ignore = "system test"]
-fn linux_has_the_disk() {
+fn linux_detects_disk() {
     let mut disk = b"sector 0".to_vec();
     disk.resize(1 << 20, 0);
-    let disk = Given::new("disk.img", &disk);
+    let disk = TempFile::new("disk.img", &disk);
     let commands =
         "head -c 8 /dev/sda; echo; echo changed > /dev/sda; sync; head -c 7 /dev/sda; echo";
     let Some(out) = printed(&["--disk", disk.path()], commands) else {
@@ -150,7 +150,7 @@ fn linux_has_the_disk() {
 
 #[test]
 #[ignore = "system test"]
-fn fragments_reach_the_network_and_come_back() {
+fn fragmented_ping_round_trips() {
     let commands = "ping -c 1 -s 3000 10.0.2.2";
     if let Some(out) = printed(&["--net", "virtio"], commands) {
         assert!(out.contains("1 packets received"), "{out}");
@@ -159,7 +159,7 @@ fn fragments_reach_the_network_and_come_back() {
 
 #[test]
 #[ignore = "system test"]
-fn linux_finds_processors_and_interrupts_without_acpi() {
+fn smp_works_without_acpi() {
     let commands = "nproc; grep -c IO-APIC.*ttyS0 /proc/interrupts";
     let arguments = ["--guest", "full", "--cpus", "2", "--append", "acpi=off"];
     if let Some(out) = printed(&arguments, commands) {
@@ -169,7 +169,7 @@ fn linux_finds_processors_and_interrupts_without_acpi() {
 
 #[test]
 #[ignore = "system test"]
-fn intels_timer_runs_at_the_crystals_rate() {
+fn intel_timer_matches_crystal_frequency() {
     // Linux takes the rate from CPUID there. A timer that is faster interrupts each time before it
     // is due.
     let arguments = [
@@ -214,14 +214,14 @@ fn long_a_guest_with_svm_runs_kvm() {
 }
 
 #[test]
-fn exits_are_handled_together_only_on_kvm() {
+fn exit_clustering_requires_kvm() {
     let ended = run(&["--guest", "embedded", "--engine", "dbt", "--clusters"]);
     assert_eq!(ended.code, Some(2), "{}", ended.errors);
     assert!(ended.errors.contains("--engine kvm"), "{}", ended.errors);
 }
 
 #[test]
-fn svm_is_refused_where_there_is_none() {
+fn unsupported_svm_is_rejected() {
     for (option, value) in [("--engine", "kvm"), ("--cpu", "max-intel")] {
         let ended = run(&["--guest", "embedded", "--svm", option, value]);
         assert_eq!(ended.code, Some(2), "{}", ended.errors);

@@ -8,12 +8,12 @@ use std::process::Command;
 
 use test_support::{require, skip};
 
-use crate::common::{Ended, Given, boot, compile, run};
+use crate::common::{RunOutput, TempFile, boot, compile, run};
 
 const NO_CPUID_FAULT: &str = "USER_STUBS_NO_CPUID_FAULT";
 
 /// The value in a row of `--counters`.
-fn counter(ended: &Ended, label: &str) -> u64 {
+fn counter(ended: &RunOutput, label: &str) -> u64 {
     let row = ended.errors.lines().find(|line| line.contains(label));
     let number = row.and_then(|row| row.split('┆').nth(1));
     number
@@ -133,28 +133,23 @@ int main(void) {
 
 #[test]
 #[ignore = "system test"]
-fn programs_do_what_they_do_on_the_host() {
+fn native_programs_match_host() {
     require!(program "apt-get");
-    let given = Given::new("all.c", PROGRAM);
+    let given = TempFile::new("all.c", PROGRAM);
     let Some(program) = compile(&given, &["-O2", "-static", "-pthread", "-lm"]) else {
         return;
     };
     let expected = Command::new(&program).output().unwrap().stdout;
     let expected = String::from_utf8(expected).unwrap();
     assert_eq!(expected.lines().count(), 9, "{expected}");
-    let folder = given.folder().to_str().unwrap();
+    let dir = given.dir().to_str().unwrap();
     // The first stretches are run again by the translator, which must come to the same.
-    let ended: Ended = on_last_processor(&boot(&[
-        "--direct=0",
-        "--share",
-        folder,
-        "--run",
-        "./program",
-    ]))
-    .env("BOOT_DIRECT_CHECK", "500")
-    .output()
-    .unwrap()
-    .into();
+    let ended: RunOutput =
+        pin_to_last_cpu(&boot(&["--direct=0", "--share", dir, "--run", "./program"]))
+            .env("BOOT_DIRECT_CHECK", "500")
+            .output()
+            .unwrap()
+            .into();
     if ended.code == Some(2) && ended.errors.contains("does not let a stub process") {
         return skip("native-execution", &ended.errors);
     }
@@ -169,13 +164,13 @@ fn programs_do_what_they_do_on_the_host() {
 /// possible.
 #[test]
 #[ignore = "system test"]
-fn host_programs_run_directly_unless_told_otherwise() {
+fn host_programs_run_natively_by_default() {
     require!(program "apt-get");
-    let given = Given::new("file", b"");
-    let folder = given.folder().to_str().unwrap();
+    let given = TempFile::new("file", b"");
+    let dir = given.dir().to_str().unwrap();
     let work = "i=0; while [ $i -lt 300000 ]; do i=$((i+1)); done; echo $i";
     let has_run = |more: &[&str]| {
-        let ended = run(&[&["--counters", "--share", folder, "--run", work], more].concat());
+        let ended = run(&[&["--counters", "--share", dir, "--run", work], more].concat());
         assert!(ended.out.starts_with("300000\n"), "{}", ended.errors);
         ended
             .errors
@@ -189,7 +184,7 @@ fn host_programs_run_directly_unless_told_otherwise() {
 
 /// The guest's processor has the number 0: one of the host's with another shows whose number
 /// programs are told.
-fn on_last_processor(command: &Command) -> Command {
+fn pin_to_last_cpu(command: &Command) -> Command {
     let allowed = std::fs::read_to_string("/proc/self/status").unwrap();
     let allowed = allowed
         .lines()
@@ -202,7 +197,7 @@ fn on_last_processor(command: &Command) -> Command {
 }
 
 #[test]
-fn what_must_repeat_is_refused() {
+fn deterministic_options_reject_native_execution() {
     for (option, why) in [
         (["--icount", "--cpus=1"], "--icount"),
         (["--svm", "--cpus=1"], "--svm"),
@@ -218,7 +213,7 @@ fn what_must_repeat_is_refused() {
 /// What stub processes cannot keep, after the program has computed for so long that it runs in one:
 /// 32-bit code, other segments, flags that signals do not carry, and instructions that trap behind
 /// themselves.
-const AWKWARD: &[u8] = br#"
+const UNUSUAL_STATE: &[u8] = br#"
 #define _GNU_SOURCE
 #include <setjmp.h>
 #include <signal.h>
@@ -259,18 +254,18 @@ int main(void) {
 
 #[test]
 #[ignore = "system test"]
-fn what_a_stub_cannot_keep_runs_in_the_translator() {
+fn unsupported_state_falls_back_to_translator() {
     require!(program "apt-get");
-    let given = Given::new("awkward.c", AWKWARD);
+    let given = TempFile::new("awkward.c", UNUSUAL_STATE);
     let Some(program) = compile(&given, &["-O1", "-static", "-mno-red-zone"]) else {
         return;
     };
     let expected = Command::new(&program).output().unwrap().stdout;
     let expected = String::from_utf8(expected).unwrap();
     assert_eq!(expected, "32-bit code 9\nkept 1 2b\ntraps 11 5 5 5\n");
-    let folder = given.folder().to_str().unwrap();
+    let dir = given.dir().to_str().unwrap();
     for direct in ["--direct=off", "--direct", "--direct=0"] {
-        let ended: Ended = boot(&[direct, "--share", folder, "--run", "./program"])
+        let ended: RunOutput = boot(&[direct, "--share", dir, "--run", "./program"])
             .output()
             .unwrap()
             .into();

@@ -8,13 +8,13 @@ use std::process::{Command, Stdio};
 
 use test_support::require;
 
-use crate::common::{Given, boot, run};
+use crate::common::{TempFile, boot, run};
 
 /// A disk of 64 MiB with an empty ext4, if the host can make one.
-fn formatted() -> Option<Given> {
+fn formatted() -> Option<TempFile> {
     require!(program "apt-get");
     require!(program "mke2fs");
-    let disk = Given::new("disk.img", &[]);
+    let disk = TempFile::new("disk.img", &[]);
     let made = Command::new("mke2fs")
         .args(["-q", "-t", "ext4", disk.path(), "64M"])
         .status();
@@ -23,7 +23,7 @@ fn formatted() -> Option<Given> {
 }
 
 /// The exit code of e2fsck: 0 for a clean file system, 1 for one that is clean now.
-fn checked(disk: &Given, how: &str) -> Option<i32> {
+fn checked(disk: &TempFile, how: &str) -> Option<i32> {
     let output = Command::new("e2fsck")
         .args(["-f", how, disk.path()])
         .output()
@@ -33,7 +33,7 @@ fn checked(disk: &Given, how: &str) -> Option<i32> {
 }
 
 /// What a file on the disk holds.
-fn content(disk: &Given, file: &str) -> Vec<u8> {
+fn content(disk: &TempFile, file: &str) -> Vec<u8> {
     let output = Command::new("debugfs")
         .args(["-R", &format!("cat {file}"), disk.path()])
         .output();
@@ -42,7 +42,7 @@ fn content(disk: &Given, file: &str) -> Vec<u8> {
 
 #[test]
 #[ignore = "system test"]
-fn a_guest_that_powers_off_leaves_a_clean_disk() {
+fn power_off_leaves_clean_file_system() {
     let Some(disk) = formatted() else { return };
     let written = format!("{},rw", disk.path());
     let commands = "mount /dev/vda /mnt && echo kept > /mnt/file && umount /mnt";
@@ -54,7 +54,7 @@ fn a_guest_that_powers_off_leaves_a_clean_disk() {
 
 #[test]
 #[ignore = "system test"]
-fn a_guest_that_is_killed_keeps_what_it_had_synced() {
+fn synced_data_survives_kill() {
     let Some(disk) = formatted() else { return };
     let written = format!("{},rw", disk.path());
     let commands = "mount /dev/vda /mnt; echo kept > /mnt/file; sync; echo all is synced; \
@@ -78,14 +78,14 @@ fn a_guest_that_is_killed_keeps_what_it_had_synced() {
 /// Names of an old disk may be in Latin-1.
 #[test]
 #[ignore = "system test"]
-fn files_may_have_names_that_are_no_text() {
+fn file_names_may_be_non_utf8() {
     require!(program "apt-get");
-    let own = Given::new("unused", &[]);
-    let name = |bytes| own.folder().join(OsStr::from_bytes(bytes));
-    let (disk, folder) = (name(b"M\xfcll.img"), name(b"M\xfcll"));
+    let own = TempFile::new("unused", &[]);
+    let name = |bytes| own.dir().join(OsStr::from_bytes(bytes));
+    let (disk, dir) = (name(b"M\xfcll.img"), name(b"M\xfcll"));
     std::fs::write(&disk, [b"on the disk\n".as_slice(), &[0; 4096]].concat()).unwrap();
-    std::fs::create_dir(&folder).unwrap();
-    std::fs::write(folder.join("file"), "in the folder\n").unwrap();
+    std::fs::create_dir(&dir).unwrap();
+    std::fs::write(dir.join("file"), "in the folder\n").unwrap();
     let option = |name: &str, path: &Path, end: &str| {
         let mut option = OsString::from(name);
         option.push(path);
@@ -94,7 +94,7 @@ fn files_may_have_names_that_are_no_text() {
     };
     let ended = boot(&["--run", "head -n 1 /dev/vda; cat file"])
         .arg(option("--disk=", &disk, ",ro"))
-        .arg(option("--share=", &folder, ":ro"))
+        .arg(option("--share=", &dir, ":ro"))
         .output()
         .unwrap();
     let printed = String::from_utf8_lossy(&ended.stdout).replace('\r', "");

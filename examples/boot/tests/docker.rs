@@ -5,25 +5,25 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::common::Ended;
+use crate::common::RunOutput;
 
 /// The subcommand in a folder, with a store that belongs to the test.
-fn docker(store: &Path, folder: &Path, arguments: &[&str]) -> Command {
+fn docker(store: &Path, dir: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_boot"));
     command.args(["docker", "--store"]).arg(store);
-    command.args(arguments).current_dir(folder);
+    command.args(arguments).current_dir(dir);
     command.stdin(Stdio::null());
     command
 }
 
-fn run(store: &Path, folder: &Path, arguments: &[&str]) -> Ended {
-    docker(store, folder, arguments).output().unwrap().into()
+fn run(store: &Path, dir: &Path, arguments: &[&str]) -> RunOutput {
+    docker(store, dir, arguments).output().unwrap().into()
 }
 
 #[test]
-fn wrong_input_is_refused_before_anything_is_downloaded() {
-    let folder = tempfile::tempdir().unwrap();
-    let here = folder.path();
+fn invalid_input_fails_before_download() {
+    let dir = tempfile::tempdir().unwrap();
+    let here = dir.path();
     let refused = |store: &Path, arguments: &[&str], named| {
         let ended = run(store, here, arguments);
         assert_eq!(ended.code, Some(2), "{ended:?}");
@@ -70,8 +70,8 @@ mod with_a_daemon {
         fn new() -> Self {
             let setting = Self(tempfile::tempdir().unwrap());
             let root = setting.0.path();
-            for folder in ["one", "two"] {
-                fs::create_dir(root.join(folder)).unwrap();
+            for dir in ["one", "two"] {
+                fs::create_dir(root.join(dir)).unwrap();
             }
             let busybox = debian::obtain(Flavour::Full, None).unwrap().busybox;
             fs::copy(busybox, root.join("one/busybox")).unwrap();
@@ -80,16 +80,16 @@ mod with_a_daemon {
             setting
         }
 
-        fn command(&self, folder: &str, arguments: &[&str]) -> Command {
-            docker(self.0.path(), &self.0.path().join(folder), arguments)
+        fn command(&self, dir: &str, arguments: &[&str]) -> Command {
+            docker(self.0.path(), &self.0.path().join(dir), arguments)
         }
 
-        fn run(&self, folder: &str, arguments: &[&str]) -> Ended {
-            self.command(folder, arguments).output().unwrap().into()
+        fn run(&self, dir: &str, arguments: &[&str]) -> RunOutput {
+            self.command(dir, arguments).output().unwrap().into()
         }
 
-        fn succeeds(&self, folder: &str, script: &str) -> String {
-            let ended = self.run(folder, &["--", "sh", "-ec", script]);
+        fn succeeds(&self, dir: &str, script: &str) -> String {
+            let ended = self.run(dir, &["--", "sh", "-ec", script]);
             assert_eq!(ended.code, Some(0), "{ended:?}");
             ended.out
         }
@@ -107,7 +107,7 @@ mod with_a_daemon {
 
     #[test]
     #[ignore = "long test"]
-    fn long_commands_share_a_daemon_that_stops_after_the_last() {
+    fn long_shared_daemon_stops_after_last_command() {
         require!(program "apt-get");
         let setting = Setting::new();
         assert!(!setting.is_running());
@@ -153,7 +153,7 @@ mod with_a_daemon {
 
     #[test]
     #[ignore = "long test"]
-    fn long_published_ports_are_open_when_the_container_has_started() {
+    fn long_published_ports_open_at_container_start() {
         require!(program "apt-get");
         let setting = Setting::new();
         let kept = setting.run("one", &["env"]);

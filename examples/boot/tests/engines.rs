@@ -3,12 +3,12 @@
 use std::io::Write;
 use std::process::Stdio;
 
-use crate::common::{Ended, boot, run};
+use crate::common::{RunOutput, boot, run};
 use linux_guests::{Flavour, Net, debian};
 use test_support::require;
 
 /// A run with something typed.
-fn typed(arguments: &[&str], text: &str) -> Ended {
+fn typed(arguments: &[&str], text: &str) -> RunOutput {
     let mut child = boot(arguments)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -30,7 +30,7 @@ fn counts(out: &str) -> Vec<u32> {
 
 /// What the guest is asked on each engine: a variable of its shell, a counter in the background,
 /// and the network.
-const QUESTIONS: &str = "echo word: $word; echo count $(cat /count); ping -c 1 10.0.2.2; sleep 1; echo count $(cat /count)";
+const CHECKS: &str = "echo word: $word; echo count $(cat /count); ping -c 1 10.0.2.2; sleep 1; echo count $(cat /count)";
 
 /// KVM is that of a guest with SVM, so that this needs no hardware: the second run is inside it.
 #[test]
@@ -41,8 +41,8 @@ fn long_a_running_guest_switches_to_kvm_and_back() {
         "debian-packages",
         debian::obtain(Flavour::Full, Some(Net::Virtio))
     );
-    let folder = tempfile::tempdir().unwrap();
-    let file = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
+    let dir = tempfile::tempdir().unwrap();
+    let file = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
     let (first, last) = (file("first.vm"), file("last.vm"));
 
     let count = "(n=0; while sleep 0.1; do n=$((n+1)); echo $n > /count; done) &";
@@ -54,11 +54,11 @@ fn long_a_running_guest_switches_to_kvm_and_back() {
     // The host's /tmp is not in the guest, and this program may lie there.
     std::fs::copy(env!("CARGO_BIN_EXE_boot"), file("boot")).unwrap();
     let go_on = format!(
-        "printf '{QUESTIONS}; echo again-$((40+3))\\n' | ./boot --engine kvm --timeout 90 \
+        "printf '{CHECKS}; echo again-$((40+3))\\n' | ./boot --engine kvm --timeout 90 \
          --restore first.vm --save last.vm --expect again-43 2>&1"
     );
     std::fs::write(file("go-on.sh"), go_on).unwrap();
-    let share = folder.path().to_str().unwrap();
+    let share = dir.path().to_str().unwrap();
     let host = ["--svm", "--memory", "512", "--host-tools", "--share", share];
     let inside = run(&[&host[..], &["--run", "sh go-on.sh"]].concat());
     assert_eq!(inside.code, Some(0), "{}\n{}", inside.out, inside.errors);
@@ -67,7 +67,7 @@ fn long_a_running_guest_switches_to_kvm_and_back() {
     assert!(on_kvm.contains("word: kept"), "{on_kvm}");
     assert!(on_kvm.contains("1 packets received"), "{on_kvm}");
 
-    let end = format!("{QUESTIONS}; poweroff\n");
+    let end = format!("{CHECKS}; poweroff\n");
     let back = typed(&["--restore", &last], &end);
     assert_eq!(back.code, Some(0), "{}", back.errors);
     assert!(back.errors.contains("what the kvm engine saved"));
@@ -81,9 +81,9 @@ fn long_a_running_guest_switches_to_kvm_and_back() {
 }
 
 #[test]
-fn runs_are_recorded_on_our_own_processor_alone() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("run");
+fn recording_requires_emulator() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("run");
     let record = ["--record", file.to_str().unwrap()];
     let ended = run(&[&["--guest", "embedded", "--engine", "kvm"], &record[..]].concat());
     assert_eq!(ended.code, Some(2), "{}", ended.errors);

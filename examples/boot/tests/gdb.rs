@@ -5,7 +5,7 @@ use std::process::{Child, ChildStderr, Command, Stdio};
 
 use test_support::require;
 
-use crate::common::{Given, boot, kernel};
+use crate::common::{TempFile, boot, kernel};
 
 const CONNECT: &str = "set remotetimeout 100
 set architecture i386:x86-64
@@ -44,14 +44,14 @@ kill
 "#;
 
 /// A guest that waits for gdb, and where.
-struct Waiting {
+struct PausedGuest {
     guest: Child,
     address: String,
     /// Read, or the guest could not write it.
     _errors: Lines<BufReader<ChildStderr>>,
 }
 
-impl Waiting {
+impl PausedGuest {
     /// `None` where there is no gdb.
     fn new(arguments: &[&str]) -> Option<Self> {
         require!(program "gdb");
@@ -74,8 +74,8 @@ impl Waiting {
 
     /// What gdb says to a script, at whose end it leaves.
     fn debug(&self, script: &str) -> String {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("script");
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("script");
         std::fs::write(&file, format!("{CONNECT}{}{script}", self.address)).unwrap();
         let gdb = Command::new("gdb")
             .args(["-nx", "-batch", "-x"])
@@ -93,7 +93,7 @@ impl Waiting {
 /// What gdb says of the embedded guest, which goes on to its end then; `None` where there is no
 /// gdb.
 fn debug(script: &str, processors: &str) -> Option<String> {
-    let mut waiting = Waiting::new(&["--guest", "embedded", "--cpus", processors])?;
+    let mut waiting = PausedGuest::new(&["--guest", "embedded", "--cpus", processors])?;
     let text = waiting.debug(script);
     assert!(waiting.guest.wait().unwrap().success());
     Some(text)
@@ -108,7 +108,7 @@ fn assert_lines(text: &str, expected: &[&str]) {
 
 #[test]
 #[ignore = "system test"]
-fn a_guest_is_stepped_both_ways() {
+fn steps_forwards_and_backwards() {
     let Some(text) = debug(BOTH_WAYS, "1") else {
         return;
     };
@@ -128,7 +128,7 @@ fn a_guest_is_stepped_both_ways() {
 
 #[test]
 #[ignore = "system test"]
-fn processors_are_threads_and_can_be_changed() {
+fn vcpus_are_writable_gdb_threads() {
     let Some(text) = debug(TWO_PROCESSORS, "2") else {
         return;
     };
@@ -145,14 +145,14 @@ fn processors_are_threads_and_can_be_changed() {
 
 #[test]
 #[ignore = "system test"]
-fn one_debugger_leaves_and_another_comes() {
+fn gdb_can_reconnect() {
     let image = kernel(|a| {
         let mut forever = a.create_label();
         a.set_label(&mut forever).unwrap();
         a.jmp(forever).unwrap();
     });
-    let file = Given::new("busy.elf", &image);
-    let Some(mut waiting) = Waiting::new(&["--kernel", file.path()]) else {
+    let file = TempFile::new("busy.elf", &image);
+    let Some(mut waiting) = PausedGuest::new(&["--kernel", file.path()]) else {
         return;
     };
     let first = waiting.debug("\nbreak *0x10000c\nstepi 3\nmonitor where\ndetach\n");
@@ -174,7 +174,7 @@ fn one_debugger_leaves_and_another_comes() {
 
 #[test]
 #[ignore = "system test"]
-fn floating_point_registers_are_real() {
+fn gdb_accesses_fpu_registers() {
     let script = r#"
 stepi
 printf "control %#x %#x\n", $fctrl, $mxcsr

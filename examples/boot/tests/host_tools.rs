@@ -4,7 +4,7 @@ use std::process::Command;
 
 use test_support::{require, skip};
 
-use crate::common::{Given, run};
+use crate::common::{TempFile, run};
 
 /// Names, attributes, links and contents, as the host's own programs print them.
 const LOOK: &str = "export LC_ALL=C
@@ -19,12 +19,12 @@ echo $(($(interrupts) - before))";
 
 #[test]
 #[ignore = "system test"]
-fn they_are_the_same_by_9p_and_by_virtio_fs_which_caches_opens_and_misses() {
+fn virtio_fs_matches_9p_and_caches_lookups() {
     require!(program "apt-get");
     let expected = Command::new("sh").args(["-c", LOOK]).output().unwrap();
     let expected = String::from_utf8(expected.stdout).unwrap();
-    let given = Given::new("script", format!("{LOOK}\n{COUNT}").as_bytes());
-    let share = ["--share", given.folder().to_str().unwrap(), "--host-tools"];
+    let given = TempFile::new("script", format!("{LOOK}\n{COUNT}").as_bytes());
+    let share = ["--share", given.dir().to_str().unwrap(), "--host-tools"];
     for (direct, kind, requests) in [
         ("--direct=off", "9p", 400..u32::MAX),
         ("--direct", "virtiofs", 0..40),

@@ -10,11 +10,11 @@ use std::thread;
 
 use test_support::require;
 
-use crate::common::Ended;
+use crate::common::RunOutput;
 
-fn run(program: &Path, folder: &Path, arguments: &[&str]) -> Ended {
+fn run(program: &Path, dir: &Path, arguments: &[&str]) -> RunOutput {
     let mut command = Command::new(program);
-    let output = command.args(arguments).current_dir(folder).output();
+    let output = command.args(arguments).current_dir(dir).output();
     output.unwrap().into()
 }
 
@@ -56,8 +56,8 @@ fn serve(status: &'static str, body: Vec<u8>) -> String {
 fn one_line_downloads_and_installs_the_archive() {
     require!(program "xz");
     require!(program "curl");
-    let folder = tempfile::tempdir().unwrap();
-    let here = folder.path();
+    let dir = tempfile::tempdir().unwrap();
+    let here = dir.path();
     let archive = fs::read(here.join(pack(here))).unwrap();
     let install = |url: &str| {
         let line = "cat out/install.sh | no_proxy=127.0.0.1 sh -s -- --prefix home \"$0\"";
@@ -76,8 +76,8 @@ fn one_line_downloads_and_installs_the_archive() {
 #[ignore = "system test"]
 fn the_archive_is_installed_replaced_and_removed() {
     require!(program "xz");
-    let folder = tempfile::tempdir().unwrap();
-    let here = folder.path();
+    let dir = tempfile::tempdir().unwrap();
+    let here = dir.path();
     let archive = &*pack(here);
     let prefix = here.join("it's here");
     let install = |from| {
@@ -104,8 +104,8 @@ fn the_archive_is_installed_replaced_and_removed() {
         &["--remove"],
     );
     assert_eq!(removed.code, Some(0), "{removed:?}");
-    for folder in ["bin", "lib"] {
-        assert_eq!(fs::read_dir(prefix.join(folder)).unwrap().count(), 0);
+    for dir in ["bin", "lib"] {
+        assert_eq!(fs::read_dir(prefix.join(dir)).unwrap().count(), 0);
     }
     fs::write(prefix.join("bin/boot"), "another program").unwrap();
     assert!(install(archive).errors.contains("bin/boot exists"));

@@ -1,11 +1,11 @@
 //! Kernels as people link, compress and load them, and files that are none.
 
-use crate::common::{Given, LOADED, MULTIBOOT, code, elf, kernel, print, run};
+use crate::common::{LOAD_ADDRESS, MULTIBOOT, TempFile, code, elf, kernel, print, run};
 use iced_x86::code_asm::*;
 
 /// What a kernel prints, when it ends well.
 fn printed(image: &[u8], arguments: &[&str]) -> String {
-    let guest = Given::new("kernel.elf", image);
+    let guest = TempFile::new("kernel.elf", image);
     let ended = run(&[&["--kernel", guest.path()], arguments].concat());
     assert_eq!(ended.code, Some(0), "{}", ended.errors);
     ended.out
@@ -13,7 +13,7 @@ fn printed(image: &[u8], arguments: &[&str]) -> String {
 
 /// Why a file is refused.
 fn refusal(name: &str, bytes: &[u8]) -> String {
-    let given = Given::new(name, bytes);
+    let given = TempFile::new(name, bytes);
     let ended = run(&["--kernel", given.path()]);
     assert_eq!(ended.code, Some(2), "{}", ended.errors);
     ended.errors
@@ -29,7 +29,7 @@ fn say(text: &'static str) -> impl Fn(&mut CodeAssembler) {
 }
 
 #[test]
-fn the_bios_data_area_ends_conventional_memory() {
+fn bios_data_area_reports_conventional_memory() {
     let image = kernel(|a| {
         for (address, expected) in [(0x413_u32, 639), (0x40e, 0x9fc0), (0x400, 0x3f8)] {
             a.xor(eax, eax).unwrap();
@@ -43,7 +43,7 @@ fn the_bios_data_area_ends_conventional_memory() {
 }
 
 #[test]
-fn selectors_are_those_that_kernels_expect() {
+fn initial_selectors_can_be_reloaded() {
     let image = kernel(|a| {
         // Reloads them, as kernels do that bring no descriptor table of their own.
         a.mov(ax, ds).unwrap();
@@ -57,19 +57,24 @@ fn selectors_are_those_that_kernels_expect() {
 }
 
 #[test]
-fn a_virtual_entry_is_found_where_its_segment_is_loaded() {
-    let image = elf(false, &MULTIBOOT, &code(say("MB OK")), 0xc000_0000 - LOADED);
+fn virtual_entry_point_is_translated() {
+    let image = elf(
+        false,
+        &MULTIBOOT,
+        &code(say("MB OK")),
+        0xc000_0000 - LOAD_ADDRESS,
+    );
     assert_eq!(printed(&image, &[]), "MB OK");
 }
 
 #[test]
-fn a_multiboot_header_in_a_64_bit_file_counts() {
+fn multiboot_header_in_elf64_is_used() {
     let image = elf(true, &MULTIBOOT, &code(say("OK")), 0);
     assert_eq!(printed(&image, &[]), "OK");
 }
 
 #[test]
-fn modules_come_in_order_with_their_texts() {
+fn modules_keep_order_and_cmdline() {
     let image = kernel(|a| {
         // EBX leads to the count of modules and to their list: start, end, text.
         a.mov(eax, dword_ptr(ebx + 20)).unwrap();
@@ -86,7 +91,7 @@ fn modules_come_in_order_with_their_texts() {
             }
         }
     });
-    let (one, two) = (Given::new("one", b"1st"), Given::new("two", b"2nd"));
+    let (one, two) = (TempFile::new("one", b"1st"), TempFile::new("two", b"2nd"));
     let texts = [one.path(), two.path()].map(|path| format!("{path} console=hvc0"));
     let out = printed(&image, &["--module", &texts[0], "--module", &texts[1]]);
     assert_eq!(out, format!("21{0}2{0}", &one.path()[..3]));
@@ -108,7 +113,7 @@ fn a_compressed_kernel_is_unpacked() {
 }
 
 #[test]
-fn polling_a_timer_takes_as_long_as_it_says() {
+fn polled_pit_matches_virtual_time() {
     // 100 ms of the 8254's 1,193,182 Hz, counted by latching and reading channel 0.
     let image = kernel(|a| {
         let mut again = a.create_label();
@@ -145,7 +150,7 @@ fn polling_a_timer_takes_as_long_as_it_says() {
 }
 
 #[test]
-fn other_files_are_named() {
+fn error_names_non_kernel_format() {
     let multiboot_2 = [0xe852_50d6, 0, 24, 0x17ad_af12, 0, 8];
     let start = code(say("never"));
     assert!(refusal("mb2", &elf(true, &multiboot_2, &start, 0)).contains("Multiboot 2"));
@@ -162,15 +167,15 @@ fn other_files_are_named() {
 }
 
 #[test]
-fn disks_and_firmware_of_other_kinds_are_named() {
+fn error_names_disk_and_firmware_format() {
     let mut uefi = vec![0; 1 << 16];
     uefi[0x28..0x2c].copy_from_slice(b"_FVH");
     uefi[(1 << 16) - 16] = 0xe9;
-    let uefi = Given::new("OVMF.fd", &uefi);
+    let uefi = TempFile::new("OVMF.fd", &uefi);
     let ended = run(&["--firmware", uefi.path()]);
     assert_eq!(ended.code, Some(2), "{}", ended.errors);
     assert!(ended.errors.contains("UEFI firmware"), "{}", ended.errors);
-    let disk = Given::new("disk.vhdx", b"vhdxfile");
+    let disk = TempFile::new("disk.vhdx", b"vhdxfile");
     let ended = run(&["--guest", "embedded", "--disk", disk.path()]);
     assert_eq!(ended.code, Some(2), "{}", ended.errors);
     assert!(
@@ -181,11 +186,14 @@ fn disks_and_firmware_of_other_kinds_are_named() {
 }
 
 #[test]
-fn what_cannot_be_started_is_said_before_anything_runs() {
+fn invalid_configuration_fails_before_boot() {
     let noise: Vec<u8> = (0..100_000_u32)
         .map(|at| (at.wrapping_mul(2_654_435_761) >> 24).to_le_bytes()[0])
         .collect();
-    let (noise, short) = (Given::new("noise", &noise), Given::new("short", b"short"));
+    let (noise, short) = (
+        TempFile::new("noise", &noise),
+        TempFile::new("short", b"short"),
+    );
     for arguments in [
         &["--kernel", "no-such-file"][..],
         &["--kernel", noise.path()],

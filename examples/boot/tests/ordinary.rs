@@ -12,7 +12,7 @@ use linux_guests::{Flavour, cache, debian};
 use tempfile::TempDir;
 use test_support::require;
 
-use crate::common::{Ended, Given, boot, compile, run};
+use crate::common::{RunOutput, TempFile, boot, compile, run};
 
 const PROBE: &[u8] = include_bytes!("ordinary/probe.c");
 const ANYWHERE: &str = include_str!("ordinary/anywhere.sh");
@@ -41,7 +41,7 @@ impl Project {
         // Outside /tmp, so that the guest reads the repository through the host's root.
         let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let top = directory.path();
-        let source = Given::new("probe.c", PROBE);
+        let source = TempFile::new("probe.c", PROBE);
         fs::copy(compile(&source, &[])?, top.join("probe")).unwrap();
         succeed(top, "git init -q; mkdir -m 755 work");
         let drops_root = is_root && !as_root;
@@ -56,7 +56,7 @@ impl Project {
     }
 
     /// Runs a script after `prefix`, and takes the files that it wrote.
-    fn run(&self, prefix: &[&str], script: &str) -> (Ended, BTreeMap<PathBuf, String>) {
+    fn run(&self, prefix: &[&str], script: &str) -> (RunOutput, BTreeMap<PathBuf, String>) {
         let work = self.directory.path().join("work");
         let mut command = Command::new("setpriv");
         if self.drops_root {
@@ -75,7 +75,7 @@ impl Project {
             .args(prefix)
             .args(["sh", "-c", script]);
         command.envs(["HOME", "XDG_CACHE_HOME"].map(|name| (name, self.directory.path())));
-        let ended = Ended::from(command.current_dir(&work).output().unwrap());
+        let ended = RunOutput::from(command.current_dir(&work).output().unwrap());
         assert_eq!(ended.code, Some(0), "{ended:?}");
         (ended, take_files(&work))
     }
@@ -172,7 +172,7 @@ fn user_on_6_12() {
 
 #[test]
 #[ignore = "system test"]
-fn the_caller_keeps_its_identity_with_the_user_option() {
+fn user_option_keeps_caller_identity() {
     if let Some(project) = Project::new(false, "6.1") {
         let name = project.run(&[], "id -un || id -u").0.out;
         project.compare(
@@ -187,13 +187,13 @@ fn the_caller_keeps_its_identity_with_the_user_option() {
 #[ignore = "system test"]
 fn environment_and_arguments_arrive_byte_for_byte() {
     require!(program "apt-get");
-    let given = Given::new("file", b"");
+    let given = TempFile::new("file", b"");
     let printed = |command: &mut Command| {
         command.env_remove("PWD").env_remove("_").env_remove("TERM");
-        command.env("a.b-c", "it's\n").env("TMPDIR", given.folder());
+        command.env("a.b-c", "it's\n").env("TMPDIR", given.dir());
         command.env("BYTES", OsStr::from_bytes(b"\xff'\n"));
         command.arg("-0").arg(OsStr::from_bytes(b"PWD=\xfe\n"));
-        let output = command.current_dir(given.folder()).output().unwrap().stdout;
+        let output = command.current_dir(given.dir()).output().unwrap().stdout;
         let variables = output.split(|&byte| byte == 0);
         variables
             .map(|bytes| OsStr::from_bytes(bytes).to_owned())
@@ -206,15 +206,15 @@ fn environment_and_arguments_arrive_byte_for_byte() {
 
 #[test]
 #[ignore = "system test"]
-fn a_killed_child_names_the_option_that_helps() {
-    let given = Given::new("probe.c", PROBE);
+fn killed_child_produces_hint() {
+    let given = TempFile::new("probe.c", PROBE);
     require!(program "apt-get");
     if compile(&given, &[]).is_none() {
         return;
     }
     let script = "./program illegal; ./program memory; true";
     let mut command = boot(&["--memory=160", "--", "sh", "-c", script]);
-    let ended = Ended::from(command.current_dir(given.folder()).output().unwrap());
+    let ended = RunOutput::from(command.current_dir(given.dir()).output().unwrap());
     assert_eq!(ended.code, Some(0), "{ended:?}");
     for hint in ["160 MiB of memory: raise --memory", "add --x86-64-v3"] {
         assert!(ended.errors.contains(hint), "{ended:?}");

@@ -3,7 +3,7 @@
 use std::fs::OpenOptions;
 use std::io::Read;
 
-use crate::common::{Given, boot, kernel, print, run};
+use crate::common::{TempFile, boot, kernel, print, run};
 use iced_x86::code_asm::*;
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 use rustix::io::ioctl_fionread;
@@ -12,7 +12,7 @@ use rustix::pipe::fcntl_setpipe_size;
 const PRINTED: u32 = 50_000;
 
 /// Prints one letter again and again.
-fn talker() -> Given {
+fn printing_kernel() -> TempFile {
     let image = kernel(|a| {
         let mut again = a.create_label();
         a.mov(ecx, PRINTED).unwrap();
@@ -22,12 +22,12 @@ fn talker() -> Given {
         a.dec(ecx).unwrap();
         a.jnz(again).unwrap();
     });
-    Given::new("talker.elf", &image)
+    TempFile::new("talker.elf", &image)
 }
 
 #[test]
-fn a_slow_reader_gets_everything() {
-    let guest = talker();
+fn slow_reader_loses_no_output() {
+    let guest = printing_kernel();
     let (mut reader, writer) = std::io::pipe().unwrap();
     let size = fcntl_setpipe_size(&writer, 4096).unwrap();
     let flags = fcntl_getfl(&writer).unwrap();
@@ -51,8 +51,8 @@ fn a_slow_reader_gets_everything() {
 }
 
 #[test]
-fn a_full_disk_is_no_success() {
-    let guest = talker();
+fn unwritable_output_fails_run() {
+    let guest = printing_kernel();
     let full = OpenOptions::new().write(true).open("/dev/full").unwrap();
     let mut command = boot(&["--kernel", guest.path()]);
     let output = command.stdout(full).output().unwrap();
@@ -65,8 +65,8 @@ fn a_full_disk_is_no_success() {
 }
 
 #[test]
-fn a_reader_who_has_enough_may_leave() {
-    let guest = talker();
+fn closed_pipe_is_not_an_error() {
+    let guest = printing_kernel();
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     let mut command = boot(&["--kernel", guest.path()]);
@@ -74,8 +74,8 @@ fn a_reader_who_has_enough_may_leave() {
 }
 
 #[test]
-fn commands_that_would_not_run_are_refused() {
-    let guest = talker();
+fn unrunnable_commands_are_rejected() {
+    let guest = printing_kernel();
     for arguments in [
         &["--kernel", guest.path(), "--run", "echo x"][..],
         &[
@@ -99,7 +99,7 @@ fn commands_that_would_not_run_are_refused() {
 }
 
 #[test]
-fn a_guest_that_aborts_is_no_success() {
+fn guest_abort_fails_run() {
     let ended = |words: &str, resets: bool| {
         let image = kernel(|a| {
             for letter in words.bytes() {
@@ -112,7 +112,7 @@ fn a_guest_that_aborts_is_no_success() {
                 a.out(dx, al).unwrap();
             }
         });
-        run(&["--kernel", Given::new("last.elf", &image).path()]).code
+        run(&["--kernel", TempFile::new("last.elf", &image).path()]).code
     };
     for (words, resets, code) in [
         ("Solo5: solo5_exit(0) called", false, 0),

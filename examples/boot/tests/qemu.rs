@@ -11,7 +11,7 @@ use iced_x86::code_asm::*;
 use linux_guests::{Flavour, debian};
 use test_support::require;
 
-use crate::common::{Ended, Given, boot, kernel, print, run};
+use crate::common::{RunOutput, TempFile, boot, kernel, print, run};
 
 /// Prints B on COM1, and leaves with code 3.
 const PRINTS_B: [u8; 11] = [
@@ -20,19 +20,19 @@ const PRINTS_B: [u8; 11] = [
 /// Where small test kernels have it.
 const EXIT: [&str; 2] = ["-device", "isa-debug-exit,iobase=0xf4,iosize=0x04"];
 
-fn qemu(given: &Given, arguments: &[&str]) -> Ended {
-    let output = started(given.folder(), arguments).output();
+fn qemu(given: &TempFile, arguments: &[&str]) -> RunOutput {
+    let output = started(given.dir(), arguments).output();
     output.expect("it starts").into()
 }
 
 /// The program by QEMU's name, in `folder`.
-fn started(folder: &Path, arguments: &[&str]) -> Command {
-    let name = folder.join("qemu-system-x86_64");
+fn started(dir: &Path, arguments: &[&str]) -> Command {
+    let name = dir.join("qemu-system-x86_64");
     if !name.exists() {
         symlink(env!("CARGO_BIN_EXE_boot"), &name).unwrap();
     }
     let mut command = Command::new(name);
-    command.args(arguments).current_dir(folder);
+    command.args(arguments).current_dir(dir);
     command.stdin(Stdio::null());
     command
 }
@@ -63,15 +63,15 @@ fn ask(at: &Path, machine: &mut Child, question: &str) -> String {
 }
 
 #[test]
-fn a_guest_ends_with_the_codes_of_qemu() {
+fn exit_codes_match_qemu() {
     let image = kernel(|a| {
         a.mov(eax, u32::from(b'K')).unwrap();
         print(a);
         a.mov(eax, 3).unwrap();
         a.out(0xf4, al).unwrap();
     });
-    let given = Given::new("kernel", &image);
-    let log = given.folder().join("log");
+    let given = TempFile::new("kernel", &image);
+    let log = given.dir().join("log");
     let stream = format!("stdio,id=c,logfile={}", log.display());
     let machine = ["-kernel", given.path(), "-nographic", "-no-reboot"];
     // Without the device it is a port like any other.
@@ -104,7 +104,7 @@ fn a_guest_ends_with_the_codes_of_qemu() {
 
 /// xv6 and others stop when the cursor is not on the screen.
 #[test]
-fn a_small_kernel_has_a_cursor_to_move() {
+fn vga_cursor_registers_work() {
     let image = kernel(|a| {
         // Register 14 is the upper half of its place.
         a.mov(edx, 0x3d4).unwrap();
@@ -115,7 +115,7 @@ fn a_small_kernel_has_a_cursor_to_move() {
         a.in_(al, dx).unwrap();
         a.out(0xf4, al).unwrap();
     });
-    let given = Given::new("kernel", &image);
+    let given = TempFile::new("kernel", &image);
     let machine = ["-kernel", given.path(), "-nographic"];
     let ended = qemu(&given, &[&machine[..], &EXIT].concat());
     assert_eq!(ended.code, Some(11), "{ended:?}");
@@ -124,12 +124,12 @@ fn a_small_kernel_has_a_cursor_to_move() {
 /// SeaBIOS has drivers of its own for each.
 #[test]
 #[ignore = "system test"]
-fn firmware_starts_a_disk_on_any_bus() {
+fn bios_boots_disk_on_each_bus() {
     require!(program "apt-get");
     let mut sector = PRINTS_B.to_vec();
     sector.resize(1 << 20, 0);
     sector[510..512].copy_from_slice(&[0x55, 0xaa]);
-    let given = Given::new("disk", &sector);
+    let given = TempFile::new("disk", &sector);
     for (bus, device) in [
         ("ide", None),
         ("virtio", None),
@@ -150,7 +150,7 @@ fn firmware_starts_a_disk_on_any_bus() {
 /// A disc that is no disk as well: ISO 9660's boot record (El Torito 1.0) leads to its program.
 #[test]
 #[ignore = "system test"]
-fn firmware_starts_a_disc_in_its_drive() {
+fn bios_boots_cdrom() {
     require!(program "apt-get");
     const BLOCK: usize = 2048;
     let mut disc = vec![0; 32 * BLOCK];
@@ -163,7 +163,7 @@ fn firmware_starts_a_disc_in_its_drive() {
     put(20 * BLOCK + 0x1c, &[0xaa, 0x55, 0x55, 0xaa]);
     put(20 * BLOCK + 0x20, &[0x88, 0, 0, 0, 0, 0, 4, 0, 21]);
     put(21 * BLOCK, &PRINTS_B);
-    let given = Given::new("disc.iso", &disc);
+    let given = TempFile::new("disc.iso", &disc);
     let ended = qemu(
         &given,
         &["-nographic", "-cdrom", given.path(), EXIT[0], EXIT[1]],
@@ -174,11 +174,11 @@ fn firmware_starts_a_disc_in_its_drive() {
 
 #[test]
 #[ignore = "system test"]
-fn ports_lead_to_sockets_and_a_monitor_ends_the_machine() {
+fn socket_ports_and_qmp_quit_work() {
     require!(program "apt-get");
     let kernel = debian::obtain(Flavour::Cloud, None).unwrap().kernel;
-    let folder = tempfile::tempdir().unwrap();
-    let initrd = folder.path().join("initrd");
+    let dir = tempfile::tempdir().unwrap();
+    let initrd = dir.path().join("initrd");
     let initrd = initrd.to_str().unwrap();
     // Linux forgets what came before a port was closed.
     let commands = "exec 3<> /dev/$(ls /sys/class/virtio-ports)
@@ -209,15 +209,15 @@ fn ports_lead_to_sockets_and_a_monitor_ends_the_machine() {
                 -chardev socket,path=line,id=a,server=on,wait=off -device virtio-serial -device virtserialport,name=org.test,chardev=a \
                 -device virtio-scsi-pci -drive file=disk,format=raw,if=none,id=d -device scsi-hd,drive=d -cdrom disc -serial null -serial unix:second,server=on,wait=off \
                 -device virtio-balloon-pci";
-    let disk = folder.path().join("disk");
+    let disk = dir.path().join("disk");
     fs::write(&disk, [[0; 512], [7; 512], [0; 512]].concat()).unwrap();
     let disc = [&b"read from a disc\n"[..], &[0; 2031]].concat();
-    fs::write(folder.path().join("disc"), disc).unwrap();
+    fs::write(dir.path().join("disc"), disc).unwrap();
     let arguments: Vec<&str> = line.split_whitespace().collect();
     let kernel = ["-kernel", kernel.to_str().unwrap()];
-    let mut machine = started(folder.path(), &[&arguments[..], &kernel].concat());
+    let mut machine = started(dir.path(), &[&arguments[..], &kernel].concat());
     let mut machine = machine.spawn().unwrap();
-    let mut port = connect(&folder.path().join("line"), &mut machine);
+    let mut port = connect(&dir.path().join("line"), &mut machine);
     let mut said = String::new();
     port.read_line(&mut said).unwrap();
     port.get_mut().write_all(b"this host\n").unwrap();
@@ -233,13 +233,13 @@ fn ports_lead_to_sockets_and_a_monitor_ends_the_machine() {
         "write through",
     ];
     assert_eq!(said, expected);
-    let mut line = connect(&folder.path().join("second"), &mut machine);
+    let mut line = connect(&dir.path().join("second"), &mut machine);
     line.get_mut().write_all(b"by COM2\n").unwrap();
     let mut said = String::new();
     while !said.contains("by COM2") {
         line.read_line(&mut said).unwrap();
     }
-    let mut ask = |asked: &str| ask(&folder.path().join("qmp"), &mut machine, asked);
+    let mut ask = |asked: &str| ask(&dir.path().join("qmp"), &mut machine, asked);
     // The guest gives back 56 of its 256 MiB, and says how much is free.
     ask(r#"{"execute": "balloon", "arguments": {"value": 209715200}}"#);
     ask(
@@ -258,7 +258,7 @@ fn ports_lead_to_sockets_and_a_monitor_ends_the_machine() {
     assert_eq!(machine.wait().unwrap().code(), Some(0));
     assert_eq!(fs::read(disk).unwrap()[1024..], [7; 512]);
     assert!(
-        !folder.path().join("line").exists(),
+        !dir.path().join("line").exists(),
         "it goes with the program"
     );
 }
@@ -266,10 +266,10 @@ fn ports_lead_to_sockets_and_a_monitor_ends_the_machine() {
 /// Linux's own driver reads them from the PC's keyboard, and its console has the text.
 #[test]
 #[ignore = "system test"]
-fn keys_that_a_monitor_presses_are_typed() {
+fn send_key_reaches_guest() {
     require!(program "apt-get");
-    let folder = tempfile::tempdir().unwrap();
-    let monitor = folder.path().join("monitor");
+    let dir = tempfile::tempdir().unwrap();
+    let monitor = dir.path().join("monitor");
     let mut machine = boot(&[
         "--qmp",
         monitor.to_str().unwrap(),
@@ -293,8 +293,8 @@ fn keys_that_a_monitor_presses_are_typed() {
 }
 
 /// A RAM disk that runs commands, with an interface that has no address yet.
-fn with_ram_disk(commands: &str) -> Given {
-    let given = Given::new("initrd", b"");
+fn boot_with_initramfs(commands: &str) -> TempFile {
+    let given = TempFile::new("initrd", b"");
     let tap = ["--net", "virtio", "--net-tap", "unused", "--run", commands];
     let written = run(&[&tap[..], &["--write-initrd", given.path()]].concat());
     assert_eq!(written.code, Some(0), "{written:?}");
@@ -302,7 +302,7 @@ fn with_ram_disk(commands: &str) -> Given {
 }
 
 /// Boots Debian's kernel with that RAM disk, and further options.
-fn linux(given: &Given, options: &str) -> Ended {
+fn linux(given: &TempFile, options: &str) -> RunOutput {
     let kernel = debian::obtain(Flavour::Cloud, None).unwrap().kernel;
     let usual = "-nodefaults -m 256M -no-reboot -serial stdio -initrd initrd";
     let mut line: Vec<_> = usual.split(' ').chain(options.split(' ')).collect();
@@ -313,10 +313,10 @@ fn linux(given: &Given, options: &str) -> Ended {
 
 #[test]
 #[ignore = "system test"]
-fn a_program_of_the_host_answers_on_a_restricted_network() {
+fn guestfwd_works_on_restricted_network() {
     require!(program "apt-get");
     let given =
-        with_ram_disk("ip address add 10.0.2.15/24 dev eth0; echo 12345 | nc 10.0.2.100 445");
+        boot_with_initramfs("ip address add 10.0.2.15/24 dev eth0; echo 12345 | nc 10.0.2.100 445");
     let line = "-nic user,model=virtio,restrict=on,guestfwd=tcp:10.0.2.100:445-cmd:md5sum";
     let ended = linux(&given, line);
     assert!(
@@ -328,10 +328,11 @@ fn a_program_of_the_host_answers_on_a_restricted_network() {
 /// The command line of sandboxes: a microvm in a seccomp filter, whose network is a socket.
 #[test]
 #[ignore = "system test"]
-fn a_sandboxed_linux_talks_to_its_peer_on_a_stream() {
+fn stream_netdev_works_in_sandbox() {
     require!(program "apt-get");
-    let given = with_ram_disk("ip address add 10.9.0.2/24 dev eth0; arping -f -w 60 10.9.0.1");
-    let listener = UnixListener::bind(given.folder().join("cable")).unwrap();
+    let given =
+        boot_with_initramfs("ip address add 10.9.0.2/24 dev eth0; arping -f -w 60 10.9.0.1");
+    let listener = UnixListener::bind(given.dir().join("cable")).unwrap();
     let peer = std::thread::spawn(move || {
         let (mut guest, _) = listener.accept().unwrap();
         let mut length = [0; 4];

@@ -6,12 +6,12 @@ use std::process::Command;
 
 use test_support::require;
 
-use crate::common::Ended;
+use crate::common::RunOutput;
 
-fn races(folder: &tempfile::TempDir, arguments: &[&str]) -> Ended {
+fn races(dir: &tempfile::TempDir, arguments: &[&str]) -> RunOutput {
     let mut command = Command::new(env!("CARGO_BIN_EXE_boot"));
     command
-        .current_dir(folder)
+        .current_dir(dir)
         .args(arguments)
         .output()
         .unwrap()
@@ -20,18 +20,18 @@ fn races(folder: &tempfile::TempDir, arguments: &[&str]) -> Ended {
 
 #[test]
 #[ignore = "system test"]
-fn an_update_that_is_lost_is_found_and_had_again() {
+fn lost_update_is_found_and_replayed() {
     require!(program "apt-get");
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     // Both add one, by reading and writing; the second starts when the first should be done. What
     // the program prints goes through a module.
     let add = "read n < count; echo $((n + 1)) > count";
     let script = format!(
         "#!/bin/sh\necho 0 > count\n({add}) &\n(:); ({add})\nwait\necho added\nread n < count\n[ $n = 2 ] || exit 9\n"
     );
-    std::fs::write(folder.path().join("both"), &script).unwrap();
+    std::fs::write(dir.path().join("both"), &script).unwrap();
     let found = races(
-        &folder,
+        &dir,
         &[
             "--races=5m",
             "--max-races=1",
@@ -46,7 +46,7 @@ fn an_update_that_is_lost_is_found_and_had_again() {
         "{found:?}"
     );
     assert!(found.errors.contains("functions of virtio"), "{found:?}");
-    let read = |name| std::fs::read_to_string(folder.path().join("out/race-1").join(name)).unwrap();
+    let read = |name| std::fs::read_to_string(dir.path().join("out/race-1").join(name)).unwrap();
     assert_eq!(read("program/both"), script);
     assert!(read("run.sh").contains("sh -c 'sh ./both' || exit"));
     let report = read("report.txt");
@@ -58,7 +58,7 @@ fn an_update_that_is_lost_is_found_and_had_again() {
     ] {
         assert!(report.contains(part), "{part}: {report}");
     }
-    let again = races(&folder, &["--replay", "race-1.vm"]);
+    let again = races(&dir, &["--replay", "race-1.vm"]);
     assert_eq!(again.code, Some(0), "{again:?}");
     let finding = "ends in a race: the program ended with code 9";
     assert!(again.errors.contains(finding), "{again:?}");
@@ -69,12 +69,12 @@ fn an_update_that_is_lost_is_found_and_had_again() {
 }
 
 #[test]
-fn what_cannot_be_searched_says_why() {
-    let folder = tempfile::tempdir().unwrap();
-    let none = races(&folder, &["--races"]);
+fn invalid_search_reports_reason() {
+    let dir = tempfile::tempdir().unwrap();
+    let none = races(&dir, &["--races"]);
     assert_eq!(none.code, Some(2));
     assert!(none.errors.contains("--races needs a program"), "{none:?}");
-    let unknown = races(&folder, &["--races", "--", "./no-such-program"]);
+    let unknown = races(&dir, &["--races", "--", "./no-such-program"]);
     assert_eq!(unknown.code, Some(2));
     assert!(
         unknown
@@ -82,10 +82,10 @@ fn what_cannot_be_searched_says_why() {
             .contains("there is no program ./no-such-program"),
         "{unknown:?}"
     );
-    let alone = races(&folder, &["--races", "--pairs"]);
+    let alone = races(&dir, &["--races", "--pairs"]);
     assert_eq!(alone.code, Some(2));
     assert!(alone.errors.contains("there is none"), "{alone:?}");
-    std::fs::write(folder.path().join("positions"), "text").unwrap();
+    std::fs::write(dir.path().join("positions"), "text").unwrap();
     for (option, value, reason) in [
         (
             "--check",
@@ -96,7 +96,7 @@ fn what_cannot_be_searched_says_why() {
         ("--report", "positions/out", "cannot create"),
         ("--source", "positions", "is not a folder"),
     ] {
-        let wrong = races(&folder, &["--races", option, value, "--run", "true"]);
+        let wrong = races(&dir, &["--races", option, value, "--run", "true"]);
         assert_eq!(wrong.code, Some(2));
         assert!(wrong.errors.contains(reason), "{wrong:?}");
     }
@@ -106,12 +106,12 @@ fn what_cannot_be_searched_says_why() {
 #[ignore = "long test"]
 fn long_a_check_passes_only_if_each_position_is_reached() {
     require!(program "apt-get");
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let check = |function: &str| {
         let positions = format!("\tvfs_write\tvfs_write\t\t0\t\n\t{function}\t{function}\t\t0\t\n");
-        std::fs::write(folder.path().join("positions"), positions).unwrap();
+        std::fs::write(dir.path().join("positions"), positions).unwrap();
         let program = "while :; do echo > /dev/null; done";
-        races(&folder, &["--races=10", "--check", ".", "--run", program])
+        races(&dir, &["--races=10", "--check", ".", "--run", program])
     };
     let passed = check("write_null");
     assert_eq!(passed.code, Some(0), "{passed:?}");
@@ -128,12 +128,12 @@ fn long_a_check_passes_only_if_each_position_is_reached() {
 #[ignore = "long test"]
 fn long_each_program_in_a_directory_is_tried() {
     require!(program "apt-get");
-    let folder = tempfile::tempdir().unwrap();
-    let program = folder.path().join("crash");
+    let dir = tempfile::tempdir().unwrap();
+    let program = dir.path().join("crash");
     std::fs::write(&program, "#!/bin/sh\necho c >&3\n").unwrap();
     std::fs::set_permissions(&program, Permissions::from_mode(0o755)).unwrap();
     let prepare = "exec 3> /proc/sysrq-trigger";
-    let found = races(&folder, &["--races=5", "--pairs", "--run", prepare]);
+    let found = races(&dir, &["--races=5", "--pairs", "--run", prepare]);
     assert_eq!(found.code, Some(1), "{found:?}");
     assert!(found.errors.contains("crash twice: panic"), "{found:?}");
     assert!(found.errors.contains("of 1 of 1 pairs"), "{found:?}");

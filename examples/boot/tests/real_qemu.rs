@@ -14,7 +14,7 @@ use crate::common::run;
 /// QEMU, and not a link to this program.
 fn real() -> Option<PathBuf> {
     let path = std::env::var_os("PATH")?;
-    let mut files = std::env::split_paths(&path).map(|folder| folder.join(NAME));
+    let mut files = std::env::split_paths(&path).map(|dir| dir.join(NAME));
     files.find(|file| {
         let real = file.canonicalize().unwrap_or_default();
         real.file_name().is_some_and(|name| name == NAME)
@@ -22,11 +22,11 @@ fn real() -> Option<PathBuf> {
 }
 
 /// What the guest says between two marks, and QEMU's exit code.
-fn outcome(program: &Path, folder: &Path, line: &str) -> (Vec<String>, Option<i32>) {
+fn outcome(program: &Path, dir: &Path, line: &str) -> (Vec<String>, Option<i32>) {
     let mut command = Command::new(program);
     // A value with spaces is written with tildes.
     let words = line.split_whitespace().map(|word| word.replace('~', " "));
-    let command = command.args(words).current_dir(folder);
+    let command = command.args(words).current_dir(dir);
     let output = command.stdin(Stdio::null()).output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
     let lines = text.lines().map(|line| line.trim().to_owned());
@@ -39,16 +39,16 @@ fn outcome(program: &Path, folder: &Path, line: &str) -> (Vec<String>, Option<i3
 
 #[test]
 #[ignore = "system test"]
-fn the_same_line_has_the_same_outcome() {
+fn results_match_real_qemu() {
     let real = require!(NAME, real());
     require!(program "apt-get");
-    let folder = tempfile::tempdir().unwrap();
-    let folder = folder.path();
-    let own = folder.join(NAME);
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let own = dir.join(NAME);
     symlink(env!("CARGO_BIN_EXE_boot"), &own).unwrap();
     let kernel = debian::obtain(Flavour::Full, None).unwrap().kernel;
-    symlink(kernel, folder.join("kernel")).unwrap();
-    let initrd = folder.join("initrd");
+    symlink(kernel, dir.join("kernel")).unwrap();
+    let initrd = dir.join("initrd");
     // Port 501h is where QEMU has its device for the end, unless told otherwise.
     let commands = "dmesg -n 1; echo begin; cat /sys/class/net/*/address /etc/resolv.conf; ip -4 address show dev eth0 | grep -o 'inet [0-9./]*'
         ip route; nproc; cat /sys/block/sd?/device/model; printf '\\003' | dd of=/dev/port bs=1 seek=1281 2> /dev/null; echo end";
@@ -63,7 +63,7 @@ fn the_same_line_has_the_same_outcome() {
         initrd.to_str().unwrap(),
     ]);
     assert_eq!(made.code, Some(0), "{made:?}");
-    fs::write(folder.join("disk"), vec![0; 1 << 20]).unwrap();
+    fs::write(dir.join("disk"), vec![0; 1 << 20]).unwrap();
     let always = "-kernel kernel -initrd initrd -append console=ttyS0~quiet~panic=-1 -m 256 -no-reboot -nographic";
     for line in [
         "-hda disk -snapshot -pidfile pid -boot c -device usb-kbd -usb",
@@ -71,9 +71,9 @@ fn the_same_line_has_the_same_outcome() {
          -device e1000,netdev=n,mac=52:54:00:12:34:99 -smp cores=2 -device isa-debug-exit",
     ] {
         let line = format!("{always} {line}");
-        let [judge, tried] = [&real, &own].map(|program| outcome(program, folder, &line));
+        let [judge, tried] = [&real, &own].map(|program| outcome(program, dir, &line));
         assert_eq!(tried, judge, "{line}");
-        assert!(!folder.join("pid").exists(), "it goes with the program");
+        assert!(!dir.join("pid").exists(), "it goes with the program");
     }
 }
 

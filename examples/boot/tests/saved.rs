@@ -80,7 +80,7 @@ dd if=/dev/vda bs=64k count=32 | md5sum; dd if=/tmp/x of=/dev/vda bs=4096; sync"
 
 #[test]
 #[ignore = "system test"]
-fn a_guest_with_virtio_devices_does_not_notice() {
+fn snapshots_are_transparent_with_virtio() {
     let Some(guest) = Guest::new(Net::Virtio, Some(SCRIPT)) else {
         return;
     };
@@ -113,7 +113,7 @@ fn long_snapshots_are_transparent_with_four_vcpus_and_an_e1000() {
 
 #[test]
 #[ignore = "system test"]
-fn a_shell_answers_what_commands_print_and_how_they_end() {
+fn shell_returns_output_and_exit_code() {
     let Some(guest) = Guest::new(Net::Virtio, None) else {
         return;
     };

@@ -7,19 +7,19 @@ use std::process::Command;
 
 use test_support::require;
 
-use crate::common::Ended;
+use crate::common::RunOutput;
 
 #[test]
 #[ignore = "system test"]
-fn what_linux_draws_is_in_the_picture() {
+fn screenshot_shows_framebuffer() {
     require!(program "apt-get");
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("screen.png");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("screen.png");
     // An empty screen without a cursor, and two red cells at its beginning, of 8 by 16 points each.
     let draw = r"printf '\033[2J\033[?25l\033[H\033[41m  \033[0m' > /dev/tty1";
     let mut command = Command::new(env!("CARGO_BIN_EXE_boot"));
     let command = command.arg("--screen").arg(&path).args(["--run", draw]);
-    let ended = Ended::from(command.output().unwrap());
+    let ended = RunOutput::from(command.output().unwrap());
     assert_eq!(ended.code, Some(0), "{ended:?}");
 
     let ((width, height), points) = picture(&path);
@@ -46,16 +46,16 @@ pub(crate) fn picture(path: &Path) -> ((u32, u32), Vec<u8>) {
 
 #[test]
 #[ignore = "system test"]
-fn what_linux_plays_is_in_the_recording() {
+fn wav_contains_speaker_tone() {
     require!(program "apt-get");
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("sound.wav");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("sound.wav");
     let mut command = Command::new(env!("CARGO_BIN_EXE_boot"));
     let command = command
         .args(["--icount", "--guest", "full", "--load", "pcspkr", "--sound"])
         .arg(&path);
     let command = command.args(["--run", r"printf '\a' > /dev/tty1; sleep 0.2"]);
-    let ended = Ended::from(command.output().unwrap());
+    let ended = RunOutput::from(command.output().unwrap());
     assert_eq!(ended.code, Some(0), "{ended:?}");
 
     // The console's bell: 750 Hz for an eighth of a second, which a timer of 250 Hz ends. The

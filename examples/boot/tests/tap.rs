@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::common::{Given, run};
+use crate::common::{TempFile, run};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 use test_support::require;
 
@@ -31,7 +31,7 @@ fn enter_network() -> Result<(), String> {
 }
 
 /// Tells who connects the time, in pieces: what no second run would hear.
-fn tell_time(listener: &TcpListener) {
+fn serve_time(listener: &TcpListener) {
     let (mut guest, _) = listener.accept().unwrap();
     for _ in 0..50 {
         let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
@@ -41,17 +41,17 @@ fn tell_time(listener: &TcpListener) {
 
 #[test]
 #[ignore = "system test"]
-fn frames_of_the_hosts_network_come_again_without_it() {
+fn tap_traffic_replays_without_tap() {
     require!(program "apt-get");
     require!(program "ip");
-    let place = Given::new("run", b"");
+    let place = TempFile::new("run", b"");
     let recorded: Result<_, String> = std::thread::scope(|scope| {
         let alone = scope.spawn(|| {
             enter_network()?;
             let listener = TcpListener::bind((HOST, 7000)).unwrap();
             let record = ["--net", "virtio", "--net-tap", "tap0", "--run", TALK];
             std::thread::scope(|scope| {
-                scope.spawn(|| tell_time(&listener));
+                scope.spawn(|| serve_time(&listener));
                 Ok(run(&[&record[..], &["--record", place.path()]].concat()))
             })
         });

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, Stdio};
 
-use crate::common::{Given, boot, kernel};
+use crate::common::{TempFile, boot, kernel};
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{LocalModes, tcgetattr};
@@ -27,13 +27,13 @@ fn echoes(terminal: &File) -> bool {
 }
 
 #[test]
-fn a_signal_leaves_no_raw_terminal() {
+fn signal_restores_terminal_mode() {
     let image = kernel(|a| {
         let mut forever = a.create_label();
         a.set_label(&mut forever).unwrap();
         a.jmp(forever).unwrap();
     });
-    let guest = Given::new("busy.elf", &image);
+    let guest = TempFile::new("busy.elf", &image);
     for signal in [Signal::TERM, Signal::HUP, Signal::INT] {
         let (_user, terminal) = terminal();
         assert!(echoes(&terminal));
@@ -64,7 +64,7 @@ fn a_signal_leaves_no_raw_terminal() {
 /// The guest has no program yet that could get it.
 #[test]
 #[ignore = "system test"]
-fn ctrl_c_ends_a_machine_that_boots() {
+fn ctrl_c_interrupts_boot() {
     require!(program "apt-get");
     for arguments in [&["--", "sleep", "1000"][..], &[]] {
         let (mut user, terminal) = terminal();
@@ -85,7 +85,7 @@ fn ctrl_c_ends_a_machine_that_boots() {
 
 #[test]
 #[ignore = "system test"]
-fn a_job_in_the_background_runs() {
+fn runs_as_background_job() {
     require!(program "setsid");
     let (_user, terminal) = terminal();
     // A shell whose terminal this is, and which gives a job of its own no part in it.

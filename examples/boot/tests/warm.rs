@@ -4,19 +4,19 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use test_support::require;
 
-use crate::common::{Ended, boot, run};
+use crate::common::{RunOutput, boot, run};
 
 #[test]
 #[ignore = "system test"]
-fn commands_run_in_a_machine_that_has_booted_before() {
+fn warm_run_reuses_snapshot() {
     require!(program "apt-get");
     let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let run_in = |folder: &tempfile::TempDir, code: u8| -> Ended {
+    let run_in = |dir: &tempfile::TempDir, code: u8| -> RunOutput {
         let script = format!(
             "pwd; date +%s; od -An -N 8 -tx8 /dev/urandom; echo $$ > new; echo error >&2; exit {code}"
         );
         let mut command = boot(&["--warm", "--verbose", "--", "sh", "-c", &script]);
-        command.current_dir(folder).output().unwrap().into()
+        command.current_dir(dir).output().unwrap().into()
     };
     // The first may have to make it, if no earlier run has; the second finds it, from another
     // folder.
@@ -36,7 +36,7 @@ fn commands_run_in_a_machine_that_has_booted_before() {
 }
 
 #[test]
-fn a_warm_machine_needs_commands() {
+fn warm_requires_command() {
     let ended = run(&["--warm"]);
     assert_eq!(ended.code, Some(2));
     assert!(ended.errors.contains("--warm needs commands"), "{ended:?}");

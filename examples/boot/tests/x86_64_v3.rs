@@ -4,7 +4,7 @@ use std::process::Command;
 
 use test_support::require;
 
-use crate::common::{Given, compile, run};
+use crate::common::{TempFile, compile, run};
 
 /// Sums that AVX2, FMA and BMI2 compute.
 const PROGRAM: &[u8] = br#"
@@ -41,24 +41,24 @@ fn has_v3() -> bool {
 
 #[test]
 #[ignore = "system test"]
-fn a_program_for_it_computes_what_it_does_on_the_host() {
+fn v3_program_matches_host() {
     require!("avx2", has_v3());
     require!(program "apt-get");
-    let given = Given::new("sums.c", PROGRAM);
+    let given = TempFile::new("sums.c", PROGRAM);
     let Some(program) = compile(&given, &["-O3", "-march=x86-64-v3", "-static"]) else {
         return;
     };
     let expected = Command::new(&program).output().unwrap().stdout;
     let expected = String::from_utf8(expected).unwrap();
     assert!(expected.starts_with("sums "), "{expected}");
-    let folder = format!("{}:ro", given.folder().display());
+    let dir = format!("{}:ro", given.dir().display());
     for count in ["1", "2"] {
         let ended = run(&[
             "--x86-64-v3",
             "--cpus",
             count,
             "--share",
-            &folder,
+            &dir,
             "--run",
             "/mnt/program > /tmp/other & /mnt/program; wait; cat /tmp/other",
         ]);
@@ -69,7 +69,7 @@ fn a_program_for_it_computes_what_it_does_on_the_host() {
 }
 
 #[test]
-fn it_is_refused_on_the_kvm_engine() {
+fn kvm_engine_rejects_v3() {
     let ended = run(&["--guest", "embedded", "--x86-64-v3", "--engine", "kvm"]);
     assert_eq!(ended.code, Some(2), "{}", ended.errors);
     assert!(ended.errors.contains("--x86-64-v3"), "{}", ended.errors);

@@ -1,6 +1,6 @@
 //! Debian's Xen with Debian's kernel as its Dom0. Skipped without apt.
 
-use crate::common::{Given, run};
+use crate::common::{TempFile, run};
 use linux_guests::{Flavour, debian};
 use test_support::require;
 
@@ -14,7 +14,7 @@ fn long_xen_starts_linux_as_dom0() {
     );
     let xen = xen.join("boot/xen-4.17-amd64.gz");
     let linux = debian::obtain(Flavour::Full, None).unwrap().kernel;
-    let disk = Given::new("initrd.img", b"");
+    let disk = TempFile::new("initrd.img", b"");
     let commands = "cat /sys/hypervisor/type /sys/hypervisor/guest_type; echo 6 x 7 = $((6 * 7))";
     let made = run(&[
         "--guest",

@@ -7,14 +7,14 @@ use std::path::Path;
 use anyhow::{Context, Result, bail};
 use machine::disk_image::Access;
 
-use super::Parts;
-use crate::pairs::Pairs;
-use crate::{Bus, DiskArg, disk_format};
+use super::Parser;
+use crate::properties::Properties;
+use crate::{Bus, DiskConfig, disk_format};
 
 /// A disk on an IDE channel.
 pub(super) struct IdeDisk {
-    place: u32,
-    disk: DiskArg,
+    index: u32,
+    disk: DiskConfig,
     is_cdrom: bool,
 }
 
@@ -27,55 +27,55 @@ impl IdeDisk {
 }
 
 /// The same image as a disc in a drive, which the guest finds as `/dev/sr0` or so.
-pub(super) fn as_cdrom(disk: DiskArg) -> DiskArg {
-    DiskArg {
+pub(super) fn as_cdrom(disk: DiskConfig) -> DiskConfig {
+    DiskConfig {
         bus: Bus::Cdrom,
         access: Access::Read,
         ..disk
     }
 }
 
-impl Parts {
-    pub(super) fn drive(&mut self, pairs: &Pairs) -> Result<()> {
-        let is_cdrom = pairs.get("media") == Some("cdrom");
-        let file = match pairs.path("file") {
+impl Parser {
+    pub(super) fn drive(&mut self, properties: &Properties) -> Result<()> {
+        let is_cdrom = properties.get("media") == Some("cdrom");
+        let file = match properties.path("file") {
             Some(file) => file,
             // An empty drive is nothing that a guest here could be given a disk in.
             None if is_cdrom => return Ok(()),
             None => bail!("it needs a file"),
         };
-        let access = if is_cdrom || pairs.is_on("snapshot", false) {
+        let access = if is_cdrom || properties.is_on("snapshot", false) {
             Access::Snapshot
-        } else if pairs.is_on("readonly", false) || pairs.is_on("read-only", false) {
+        } else if properties.is_on("readonly", false) || properties.is_on("read-only", false) {
             Access::Read
         } else {
             Access::Write
         };
-        let format = pairs.get("format").map(disk_format).transpose();
-        let disk = DiskArg {
+        let format = properties.get("format").map(disk_format).transpose();
+        let disk = DiskConfig {
             file: file.into(),
             access,
             bus: Bus::Ata,
             format: format.map_err(anyhow::Error::msg)?,
             model: String::new(),
-            serial: pairs.get("serial").unwrap_or_default().to_owned(),
+            serial: properties.get("serial").unwrap_or_default().to_owned(),
             id: String::new(),
         };
-        match pairs.get("if") {
+        match properties.get("if") {
             Some("virtio") => {
                 let bus = Bus::Virtio;
-                self.machine.disks.push(DiskArg { bus, ..disk });
+                self.vm.disks.push(DiskConfig { bus, ..disk });
             }
             None | Some("ide") => {
-                let place = pairs.get("index").map(str::parse).transpose();
-                let place = place.context("index: no number")?;
+                let index = properties.get("index").map(str::parse).transpose();
+                let index = index.context("index: no number")?;
                 // QEMU has the first CD-ROM on the second channel.
-                let usual = (is_cdrom && self.is_free(CDROM)).then_some(CDROM);
-                let place = place.or(usual);
-                self.add_ide(place, disk, is_cdrom);
+                let default = (is_cdrom && self.is_free(CDROM)).then_some(CDROM);
+                let index = index.or(default);
+                self.add_ide(index, disk, is_cdrom);
             }
             Some("none") => {
-                let id = pairs.get("id").context("it needs an id")?;
+                let id = properties.get("id").context("it needs an id")?;
                 self.drives.insert(id.to_owned(), disk);
             }
             Some(other) => bail!("if={other}: disks are at virtio, ide or none here"),
@@ -83,15 +83,15 @@ impl Parts {
         Ok(())
     }
 
-    fn is_free(&self, place: u32) -> bool {
-        self.ide.iter().all(|other| other.place != place)
+    fn is_free(&self, index: u32) -> bool {
+        self.ide.iter().all(|other| other.index != index)
     }
 
     /// An IDE disk at its place, else at the next one.
-    pub(super) fn add_ide(&mut self, place: Option<u32>, disk: DiskArg, is_cdrom: bool) {
-        let place = place.or_else(|| (0..).find(|place| self.is_free(*place)));
+    pub(super) fn add_ide(&mut self, index: Option<u32>, disk: DiskConfig, is_cdrom: bool) {
+        let index = index.or_else(|| (0..).find(|index| self.is_free(*index)));
         self.ide.push(IdeDisk {
-            place: place.unwrap_or_default(),
+            index: index.unwrap_or_default(),
             disk,
             is_cdrom,
         });
@@ -99,15 +99,15 @@ impl Parts {
 
     /// Puts IDE disks in order, with the names that QEMU gives them, by which guests look for them.
     pub(super) fn name_disks(&mut self) -> Result<()> {
-        self.ide.sort_by_key(|disk| disk.place);
-        if let Some(twice) = self.ide.windows(2).find(|two| two[0].place == two[1].place) {
+        self.ide.sort_by_key(|disk| disk.index);
+        if let Some(twice) = self.ide.windows(2).find(|two| two[0].index == two[1].index) {
             let file = twice[1].disk.file.display();
             bail!("{file}: another disk has its place; index=1, 2 and 3 are others");
         }
         self.choose_boot_disk();
         for (number, ide) in (1..).zip(std::mem::take(&mut self.ide)) {
             if ide.is_cdrom {
-                self.machine.disks.push(as_cdrom(ide.disk.clone()));
+                self.vm.disks.push(as_cdrom(ide.disk.clone()));
             }
             if !ide.is_disk(self.has_kernel()) {
                 continue;
@@ -119,7 +119,7 @@ impl Parts {
             if disk.serial.is_empty() {
                 disk.serial = format!("QM{number:05}");
             }
-            self.machine.disks.push(disk);
+            self.vm.disks.push(disk);
         }
         Ok(())
     }
@@ -131,25 +131,25 @@ impl Parts {
             return;
         }
         let order = self.boot_order.as_deref().unwrap_or("cd");
-        let can_start = |disk: &&(usize, &IdeDisk)| has_boot_sector(&disk.1.disk.file);
+        let is_bootable = |disk: &&(usize, &IdeDisk)| has_boot_sector(&disk.1.disk.file);
         let disks = self.ide.iter().filter(|disk| disk.is_disk(false));
         let all: Vec<_> = disks.enumerate().collect();
         let first = order.chars().find_map(|letter| {
             let wants_cdrom = letter == 'd';
             let mut own = all.iter().filter(|disk| disk.1.is_cdrom == wants_cdrom);
-            own.find(can_start)
+            own.find(is_bootable)
         });
         if let Some((number @ 1.., _)) = first {
             let (channel, unit) = (number / 2, number % 2);
             let path = format!("/pci@i0cf8/ide@1,1/drive@{channel}/disk@{unit}\n\0");
-            self.machine.front.boot_order = Some(path);
+            self.vm.qemu.boot_order = Some(path);
         }
     }
 
     /// `-boot`: letters, or a list with them.
-    pub(super) fn boot_from(&mut self, pairs: &Pairs) -> Result<()> {
-        let once = pairs.get("once").or_else(|| pairs.get("order"));
-        let order = once.unwrap_or(&pairs.first);
+    pub(super) fn boot_from(&mut self, properties: &Properties) -> Result<()> {
+        let once = properties.get("once").or_else(|| properties.get("order"));
+        let order = once.unwrap_or(&properties.first);
         if order.is_empty() {
             return Ok(());
         }

@@ -2,40 +2,39 @@
 
 use anyhow::{Context, Result, bail};
 
-use super::Parts;
-use crate::monitor::Language;
-use crate::stream::To;
+use super::Parser;
+use crate::chardev_config::Backend;
+use crate::monitor::MonitorMode;
 
-impl Parts {
+impl Parser {
     /// Whether there is nothing to run, and a monitor on the standard streams.
-    pub(super) fn only_talks(&self) -> bool {
+    pub(super) fn is_qmp_probe(&self) -> bool {
         let mut monitors = self.monitors.iter();
-        let has_nothing =
-            !self.has_kernel() && self.machine.disks.is_empty() && self.ide.is_empty();
-        has_nothing && monitors.any(|line| *line == (Language::Qmp, "stdio".into()))
+        let has_nothing = !self.has_kernel() && self.vm.disks.is_empty() && self.ide.is_empty();
+        has_nothing && monitors.any(|line| *line == (MonitorMode::Qmp, "stdio".into()))
     }
 
     pub(super) fn finish_monitors(&mut self) -> Result<()> {
-        for (language, id) in std::mem::take(&mut self.chardev_monitors) {
+        for (mode, id) in std::mem::take(&mut self.chardev_monitors) {
             // A monitor that shares its line with a serial port is left out.
             if let Ok(stream) = self.chardev(&id)
-                && matches!(stream.to, To::Socket(_))
-                && !stream.has_commands
+                && matches!(stream.to, Backend::Socket(_))
+                && !stream.is_multiplexed
             {
-                self.machine.front.monitors.push((language, stream));
+                self.vm.qemu.monitors.push((mode, stream));
             }
         }
-        for (language, line) in std::mem::take(&mut self.monitors) {
-            let name = match language {
-                Language::Human => "monitor",
-                Language::Qmp => "qmp",
+        for (mode, line) in std::mem::take(&mut self.monitors) {
+            let name = match mode {
+                MonitorMode::Human => "monitor",
+                MonitorMode::Qmp => "qmp",
             };
             let stream = self.stream(&line);
             let stream = stream.with_context(|| format!("-{name} {}", line.display()))?;
-            match (&stream.to, language) {
-                (To::Socket(_), _) => self.machine.front.monitors.push((language, stream)),
+            match (&stream.to, mode) {
+                (Backend::Socket(_), _) => self.vm.qemu.monitors.push((mode, stream)),
                 // It shares the terminal with the serial line.
-                (To::Nowhere, _) | (To::Standard, Language::Human) => {}
+                (Backend::Null, _) | (Backend::Stdio, MonitorMode::Human) => {}
                 _ => bail!("-{name} {}: it leads to a socket here", line.display()),
             }
         }

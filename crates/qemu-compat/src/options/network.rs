@@ -7,70 +7,70 @@ use anyhow::{Context, Result, bail};
 use linux_guests::Net;
 use machine::UserAddresses;
 
-use super::Parts;
-use crate::cable::Cable;
-use crate::pairs::Pairs;
+use super::Parser;
+use crate::netdev::SocketNetdev;
+use crate::properties::Properties;
 
 /// What the command line has said of the network.
 #[derive(Default)]
 pub(super) struct Network {
     /// QEMU's own choice does not count any more.
-    is_told: bool,
+    is_configured: bool,
     adapter: Option<Net>,
     mac: Option<[u8; 6]>,
-    leads_out: bool,
+    outbound: bool,
     forwards: Vec<(u16, u16)>,
     tap: Option<String>,
     addresses: Option<UserAddresses>,
 }
 
-impl Parts {
-    pub(super) fn network(&mut self, option: &str, pairs: &Pairs) -> Result<()> {
-        match &*pairs.first {
+impl Parser {
+    pub(super) fn network(&mut self, option: &str, properties: &Properties) -> Result<()> {
+        match &*properties.first {
             "none" | "nic" => {}
-            "user" => self.user_network(pairs)?,
-            "stream" => self.machine.front.cable = Some(Cable::of_stream(pairs)?),
-            "socket" => self.machine.front.cable = Some(Cable::of_socket(pairs)?),
-            "tap" => self.network.tap = Some(tap(pairs)?),
+            "user" => self.user_network(properties)?,
+            "stream" => self.vm.qemu.netdev = Some(SocketNetdev::from_stream(properties)?),
+            "socket" => self.vm.qemu.netdev = Some(SocketNetdev::from_socket(properties)?),
+            "tap" => self.network.tap = Some(tap(properties)?),
             _ => bail!("there is no such network here: user, stream, socket, tap and none are"),
         }
-        self.network.is_told = true;
+        self.network.is_configured = true;
         // A network of the older kind has its adapter by itself.
-        if pairs.first == "nic" || option == "nic" && pairs.first != "none" {
-            let mac = pairs.get("mac").or_else(|| pairs.get("macaddr"));
-            self.adapter(pairs.get("model").unwrap_or("e1000"), mac)?;
+        if properties.first == "nic" || option == "nic" && properties.first != "none" {
+            let mac = properties.get("mac").or_else(|| properties.get("macaddr"));
+            self.adapter(properties.get("model").unwrap_or("e1000"), mac)?;
         }
         Ok(())
     }
 
-    fn user_network(&mut self, pairs: &Pairs) -> Result<()> {
-        for way in pairs.all("hostfwd") {
-            self.network.forwards.push(forwarded(way)?);
+    fn user_network(&mut self, properties: &Properties) -> Result<()> {
+        for rule in properties.all("hostfwd") {
+            self.network.forwards.push(parse_hostfwd(rule)?);
         }
-        for way in pairs.all("guestfwd") {
-            match service(way) {
-                Some(service) => self.machine.front.services.push(service),
-                None => self.machine.notes.push(format!(
-                    "guestfwd={way} is left out: only tcp:ADDRESS:PORT-cmd:COMMAND is supported"
+        for rule in properties.all("guestfwd") {
+            match parse_guestfwd(rule) {
+                Some(service) => self.vm.qemu.services.push(service),
+                None => self.vm.notes.push(format!(
+                    "guestfwd={rule} is left out: only tcp:ADDRESS:PORT-cmd:COMMAND is supported"
                 )),
             }
         }
-        self.network.leads_out = !pairs.is_on("restrict", false);
-        if !pairs.is_on("ipv4", true) {
+        self.network.outbound = !properties.is_on("restrict", false);
+        if !properties.is_on("ipv4", true) {
             bail!("ipv4=off: there is no IPv6 here, so that nothing would be left");
         }
         if let Some(name) = ["tftp", "bootfile", "smb"]
             .into_iter()
-            .find(|name| pairs.get(name).is_some())
+            .find(|name| properties.get(name).is_some())
         {
             let note = format!("the guest's network has no {name}=");
-            self.machine.notes.push(note);
+            self.vm.notes.push(note);
         }
-        let own = match pairs.get("net") {
+        let addresses = match properties.get("net") {
             Some(network) => of_network(network).context("net")?,
-            None => usual(),
+            None => default_addresses(),
         };
-        self.network.addresses = Some(placed(own, pairs)?);
+        self.network.addresses = Some(with_overrides(addresses, properties)?);
         Ok(())
     }
 
@@ -86,50 +86,50 @@ impl Parts {
         if self.network.adapter.replace(adapter).is_some() {
             bail!("a guest has one network adapter here: leave the others out");
         }
-        self.network.mac = mac.map(address).transpose()?;
+        self.network.mac = mac.map(parse_mac).transpose()?;
         Ok(())
     }
 
     /// Puts together what was said, in any order, or what QEMU has when nothing was.
     pub(super) fn finish_network(&mut self) {
         let network = std::mem::take(&mut self.network);
-        let is_usual = !network.is_told && !self.has_no_defaults;
-        let usual_adapter = is_usual.then_some(Net::E1000);
-        let adapter = network.adapter.or(usual_adapter);
-        let front = &mut self.machine.front;
-        front.mac = network.mac;
-        front.addresses = network.addresses.unwrap_or_else(usual);
+        let is_default = !network.is_configured && !self.has_no_defaults;
+        let default_nic = is_default.then_some(Net::E1000);
+        let adapter = network.adapter.or(default_nic);
+        let qemu = &mut self.vm.qemu;
+        qemu.mac = network.mac;
+        qemu.addresses = network.addresses.unwrap_or_else(default_addresses);
         if adapter.is_some() {
-            self.machine.nic = adapter;
-            self.machine.tap = network.tap;
-            self.machine.outbound = network.leads_out || is_usual;
-            self.machine.forwards = network.forwards;
+            self.vm.nic = adapter;
+            self.vm.tap = network.tap;
+            self.vm.outbound = network.outbound || is_default;
+            self.vm.forwards = network.forwards;
         }
     }
 }
 
 /// `tcp:10.0.2.100:445-cmd:COMMAND`.
-fn service(way: &str) -> Option<(SocketAddrV4, String)> {
-    let (at, command) = way.strip_prefix("tcp:")?.split_once("-cmd:")?;
+fn parse_guestfwd(rule: &str) -> Option<(SocketAddrV4, String)> {
+    let (at, command) = rule.strip_prefix("tcp:")?.split_once("-cmd:")?;
     Some((at.parse().ok()?, command.to_owned()))
 }
 
 /// The name of a tap device that is set up already.
-fn tap(pairs: &Pairs) -> Result<String> {
-    if pairs
+fn tap(properties: &Properties) -> Result<String> {
+    if properties
         .get("script")
         .is_some_and(|script| !matches!(script, "no" | ""))
     {
         bail!("no script is run here: set the device up first, and write script=no");
     }
-    let name = pairs.get("ifname").context("it needs an ifname")?;
+    let name = properties.get("ifname").context("it needs an ifname")?;
     Ok(name.to_owned())
 }
 
 /// QEMU's, where nothing is said.
-fn usual() -> UserAddresses {
-    let own = UserAddresses::default();
-    UserAddresses::of_network(own.router(), own.prefix()).unwrap_or(own)
+fn default_addresses() -> UserAddresses {
+    let addresses = UserAddresses::default();
+    UserAddresses::of_network(addresses.router(), addresses.prefix()).unwrap_or(addresses)
 }
 
 /// `10.0.0.0/8`, `10.0.0.0/255.0.0.0`, or an address alone, which says by itself how long its
@@ -138,7 +138,7 @@ fn of_network(text: &str) -> Result<UserAddresses> {
     let (address, length) = text.split_once('/').unwrap_or((text, ""));
     let address: Ipv4Addr = address.parse()?;
     let prefix = match length {
-        "" => usual_prefix(address),
+        "" => implied_prefix(address),
         mask if mask.contains('.') => {
             let mask = u32::from(mask.parse::<Ipv4Addr>()?);
             if mask.leading_ones() + mask.trailing_zeros() != u32::BITS {
@@ -152,7 +152,7 @@ fn of_network(text: &str) -> Result<UserAddresses> {
 }
 
 /// Those of the classes that addresses had once, and of private networks, as slirp has them.
-fn usual_prefix(address: Ipv4Addr) -> u8 {
+fn implied_prefix(address: Ipv4Addr) -> u8 {
     match address.octets() {
         [0..=127, ..] => 8,
         [172, 16..=31, ..] => 12,
@@ -165,11 +165,11 @@ fn usual_prefix(address: Ipv4Addr) -> u8 {
 
 /// The same with those who are elsewhere. An address may be written without the network's part, as
 /// `0.0.0.9`.
-fn placed(mut own: UserAddresses, pairs: &Pairs) -> Result<UserAddresses> {
-    let hosts = u32::MAX >> own.prefix();
-    let network = u32::from(own.router()) & !hosts;
+fn with_overrides(mut addresses: UserAddresses, properties: &Properties) -> Result<UserAddresses> {
+    let hosts = u32::MAX >> addresses.prefix();
+    let network = u32::from(addresses.router()) & !hosts;
     let named = |name: &'static str| -> Result<Option<Ipv4Addr>> {
-        let Some(text) = pairs.get(name) else {
+        let Some(text) = properties.get(name) else {
             return Ok(None);
         };
         let address = u32::from(text.parse::<Ipv4Addr>().context(name)?);
@@ -178,19 +178,19 @@ fn placed(mut own: UserAddresses, pairs: &Pairs) -> Result<UserAddresses> {
         Ok(Some(whole.into()))
     };
     if let Some(guest) = named("dhcpstart")? {
-        own = own.with_guest(guest).context("dhcpstart")?;
+        addresses = addresses.with_guest(guest).context("dhcpstart")?;
     }
     if let Some(router) = named("host")? {
-        own = own.with_router(router).context("host")?;
+        addresses = addresses.with_router(router).context("host")?;
     }
     if let Some(names) = named("dns")? {
-        own = own.with_names(names).context("dns")?;
+        addresses = addresses.with_names(names).context("dns")?;
     }
-    Ok(own)
+    Ok(addresses)
 }
 
 /// An adapter's address: `52:54:00:12:34:56`.
-fn address(text: &str) -> Result<[u8; 6]> {
+fn parse_mac(text: &str) -> Result<[u8; 6]> {
     let parts = text
         .split([':', '-'])
         .map(|part| u8::from_str_radix(part, 16));
@@ -205,14 +205,14 @@ fn address(text: &str) -> Result<[u8; 6]> {
 }
 
 /// `tcp:127.0.0.1:2222-:22` as `--forward` has it.
-fn forwarded(way: &str) -> Result<(u16, u16)> {
-    let ports = way.split_once('-').and_then(|(from, to)| {
+fn parse_hostfwd(rule: &str) -> Result<(u16, u16)> {
+    let ports = rule.split_once('-').and_then(|(from, to)| {
         let from = from.strip_prefix("tcp:").or_else(|| from.strip_prefix(':'));
         let ((address, from), (_, to)) = (from?.rsplit_once(':')?, to.rsplit_once(':')?);
-        let is_own = matches!(address, "" | "localhost") || address.starts_with("127.");
-        is_own.then_some((from.trim().parse().ok()?, to.trim().parse().ok()?))
+        let is_loopback = matches!(address, "" | "localhost") || address.starts_with("127.");
+        is_loopback.then_some((from.trim().parse().ok()?, to.trim().parse().ok()?))
     });
     ports.with_context(|| {
-        format!("hostfwd={way}: it is to be tcp::PORT-:PORT, and leads here from this host alone")
+        format!("hostfwd={rule}: it is to be tcp::PORT-:PORT, and leads here from this host alone")
     })
 }

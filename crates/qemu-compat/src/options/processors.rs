@@ -3,8 +3,8 @@
 use anyhow::{Result, bail};
 use machine::Board;
 
-use super::Parts;
-use crate::pairs::Pairs;
+use super::Parser;
+use crate::properties::Properties;
 
 /// Whether guests of this model may use AVX2, BMI and FMA, and the host can offer those.
 pub(super) fn has_v3(model: &str) -> bool {
@@ -15,18 +15,18 @@ pub(super) fn has_v3(model: &str) -> bool {
         && is_x86_feature_detected!("fma")
 }
 
-impl Parts {
-    pub(super) fn machine_type(&mut self, pairs: &Pairs) -> Result<()> {
-        if pairs.is_on("smm", false) {
+impl Parser {
+    pub(super) fn machine_type(&mut self, properties: &Properties) -> Result<()> {
+        if properties.is_on("smm", false) {
             bail!("there is no system management mode here: leave smm out");
         }
-        let kind = pairs.get("type").unwrap_or(&pairs.first);
+        let kind = properties.get("type").unwrap_or(&properties.first);
         if kind.starts_with("microvm") {
             let note = "microvm is a PC with ACPI here, and its virtio devices are on PCI: the kernel needs CONFIG_VIRTIO_PCI";
-            self.machine.notes.push(note.to_owned());
+            self.vm.notes.push(note.to_owned());
         }
         self.has_no_machine |= kind == "none";
-        let accelerators = pairs.get("accel").unwrap_or_default();
+        let accelerators = properties.get("accel").unwrap_or_default();
         self.wants_kvm |= accelerators.split(':').next() == Some("kvm");
         Ok(())
     }
@@ -35,26 +35,26 @@ impl Parts {
         let lacks_kvm = !std::path::Path::new("/dev/kvm").exists();
         if self.wants_kvm && lacks_kvm {
             let note = "there is no KVM here: the processor is in software";
-            self.machine.notes.push(note.to_owned());
+            self.vm.notes.push(note.to_owned());
         }
         // On KVM the guest has the host's features.
         if self.wants_v3 && (lacks_kvm || !self.wants_kvm) {
-            self.machine.x86_64_v3 = true;
+            self.vm.x86_64_v3 = true;
         }
     }
 
     /// A number, or what it is the product of.
-    pub(super) fn processors(&mut self, pairs: &Pairs) -> Result<()> {
+    pub(super) fn processors(&mut self, properties: &Properties) -> Result<()> {
         let number = |text: &str| match text.parse() {
             Ok(count @ 1..) => Ok(count),
             _ => bail!("{text} is no number of processors"),
         };
-        let named = |name| pairs.get(name).map(number).transpose();
+        let named = |name| properties.get(name).map(number).transpose();
         let mut parts = 1_u64;
         for name in ["sockets", "dies", "clusters", "cores", "threads"] {
             parts = parts.saturating_mul(named(name)?.unwrap_or(1));
         }
-        let first = Some(&*pairs.first).filter(|first| !first.is_empty());
+        let first = Some(&*properties.first).filter(|first| !first.is_empty());
         let count = match first {
             Some(first) => Some(number(first)?),
             None => named("cpus")?,
@@ -63,9 +63,9 @@ impl Parts {
         let most = u64::from(Board::MAX_PROCESSORS);
         if count > most {
             let note = format!("the guest has {most} processors, not {count}");
-            self.machine.notes.push(note);
+            self.vm.notes.push(note);
         }
-        self.machine.vcpus = count.min(most);
+        self.vm.vcpus = count.min(most);
         Ok(())
     }
 }

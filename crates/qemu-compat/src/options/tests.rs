@@ -6,78 +6,78 @@ use linux_guests::Net;
 use machine::disk_image::{Access, Format};
 
 use super::*;
-use crate::stream::{Address, Socket};
-use crate::{Bus, Front};
+use crate::chardev_config::{Address, Socket};
+use crate::{Bus, QemuSettings};
 
-fn machine(line: &str) -> Result<Machine> {
+fn vm(line: &str) -> Result<VmConfig> {
     // A value with spaces is written with tildes here.
     let line: Vec<OsString> = line
         .split(' ')
         .map(|word| word.replace('~', " ").into())
         .collect();
     match parse(&line)? {
-        Answer::Run(machine) => Ok(*machine),
-        Answer::Say(text) => bail!("{text}"),
-        Answer::Talk => bail!("it only talks"),
-        Answer::Idle => bail!("it idles"),
+        Action::Run(vm) => Ok(*vm),
+        Action::Print(text) => bail!("{text}"),
+        Action::ServeQmp => bail!("it only talks"),
+        Action::Idle => bail!("it idles"),
     }
 }
 
 #[test]
-fn what_kunit_passes_is_known() {
+fn parses_kunit_options() {
     let line = "-nodefaults -m 1024 -kernel K -append a=b~c -no-reboot -nographic -serial stdio -bios qboot.rom";
-    let machine = machine(line).unwrap();
-    assert_eq!(machine.memory_mib, 1024);
-    assert_eq!(machine.kernel, Some("K".into()));
-    assert_eq!(machine.cmdline, Some("a=b c".into()));
-    assert_eq!(machine.front.serial, Stream::default());
-    assert!(machine.front.ends_with_reset);
+    let vm = vm(line).unwrap();
+    assert_eq!(vm.memory_mib, 1024);
+    assert_eq!(vm.kernel, Some("K".into()));
+    assert_eq!(vm.cmdline, Some("a=b c".into()));
+    assert_eq!(vm.qemu.serial, ChardevConfig::default());
+    assert!(vm.qemu.no_reboot);
 }
 
 #[test]
-fn a_stream_has_a_copy_where_the_line_names_it() {
+fn serial_resolves_chardev_with_logfile() {
     let line = "-append x -nographic -monitor none -chardev stdio,id=char0,logfile=F,signal=off -serial chardev:char0 -no-user-config -m 4G -kernel K -initrd I";
     let log = Some(PathBuf::from("F"));
-    let stream = Stream {
+    let stream = ChardevConfig {
         log,
-        ..Stream::default()
+        ..ChardevConfig::default()
     };
-    assert_eq!(machine(line).unwrap().front.serial, stream);
-    let error = machine("-nographic -kernel K -serial chardev:no").unwrap_err();
+    assert_eq!(vm(line).unwrap().qemu.serial, stream);
+    let error = vm("-nographic -kernel K -serial chardev:no").unwrap_err();
     let error = format!("{error:#}");
     assert_eq!(error, "-serial chardev:no: there is no chardev no");
 }
 
 #[test]
-fn folders_and_disks_come_by_either_way() {
+fn parses_exports_and_drives() {
     let line = "-fsdev local,id=a,path=/,security_model=none,readonly=on,multidevs=remap -device virtio-9p-pci,fsdev=a,mount_tag=/dev/root \
                 -virtfs local,path=/x,mount_tag=x,security_model=none -device virtio-blk-pci,drive=d,serial=data -drive if=none,id=d,file=F,,rw,format=raw \
                 -snapshot -kernel K -display none -serial none -smp 200";
-    let machine = machine(line).unwrap();
-    let folder = |tag: &str, path: &str, read_only| Folder {
+    let vm = vm(line).unwrap();
+    let dir = |tag: &str, path: &str, read_only| SharedDir {
         tag: tag.to_owned(),
         path: path.into(),
         read_only,
     };
     assert_eq!(
-        machine.front.folders,
-        [folder("x", "/x", false), folder("/dev/root", "/", true)]
+        vm.qemu.dirs,
+        [dir("x", "/x", false), dir("/dev/root", "/", true)]
     );
-    let disk = &machine.disks[0];
+    let disk = &vm.disks[0];
     assert_eq!(
         (disk.file.as_path(), &*disk.serial),
         (Path::new("F,rw"), "data")
     );
     let how = (disk.access, disk.format);
     assert_eq!(how, (Access::Snapshot, Some(Format::Raw)));
-    assert_eq!(machine.notes.len(), 1, "{:?}", machine.notes);
+    assert_eq!(vm.notes.len(), 1, "{:?}", vm.notes);
 }
 
 #[test]
-fn cards_are_called_as_qemu_calls_them() {
+fn parses_gpu_and_sound_devices() {
     let cards = |line: &str| {
-        let machine = machine(&format!("-kernel K -m 1G -nographic {line}"));
-        machine.map(|machine| (machine.gpu, machine.ac97)).unwrap()
+        let vm = vm(&format!("-kernel K -m 1G -nographic {line}"));
+        vm.map(|vm| (vm.gpu, vm.ac97)).unwrap()
     };
     let line = "-device virtio-gpu-pci,xres=800,yres=600 -device AC97";
     assert_eq!(cards(line), (Some((800, 600)), true));
@@ -85,7 +85,7 @@ fn cards_are_called_as_qemu_calls_them() {
 }
 
 #[test]
-fn what_is_not_known_is_refused_by_name() {
+fn errors_name_unsupported_option() {
     for (line, named) in [
         ("-kernel K -nographic -qmp stdio", "-qmp"),
         ("-kernel K -nographic -device virtserialport,chardev=c", "c"),
@@ -113,55 +113,58 @@ fn what_is_not_known_is_refused_by_name() {
         ("-kernel K -nographic -netdev user,id=n,dns=10.9.0.1", "dns"),
         ("-kernel K -nographic -hda a -drive file=b,index=0", "b"),
     ] {
-        let error = format!("{:#}", machine(line).unwrap_err());
+        let error = format!("{:#}", vm(line).unwrap_err());
         assert!(error.contains(named), "{line}: {error}");
     }
 }
 
 #[test]
-fn a_disk_starts_by_its_bios() {
+fn disk_boots_through_bios() {
     // As autopkgtest has it.
     let line = "-m 1024 -smp 1 -nographic -net nic,model=virtio -net user,hostfwd=tcp:127.0.0.1:10022-:22 -serial unix:A,server=on,wait=off \
                 -serial unix:B,server=on,wait=off -drive index=0,file=F,format=qcow2,cache=unsafe,if=virtio,discard=unmap";
-    let own = machine(line).unwrap();
-    assert!(own.bios.is_none() && own.front.serials.len() == 1);
-    assert_eq!(own.nic, Some(Net::Virtio));
+    let parsed = vm(line).unwrap();
+    assert!(parsed.bios.is_none() && parsed.qemu.serials.len() == 1);
+    assert_eq!(parsed.nic, Some(Net::Virtio));
     // As libguestfs has its disks.
     let line = "-nographic -bios B -device virtio-scsi-pci,id=scsi -drive file=F,format=raw,id=hd0,if=none -device scsi-hd,drive=hd0";
-    let own = machine(line).unwrap();
-    assert_eq!((own.disks[0].bus, own.bios), (Bus::Scsi, Some("B".into())));
+    let parsed = vm(line).unwrap();
+    assert_eq!(
+        (parsed.disks[0].bus, parsed.bios),
+        (Bus::Scsi, Some("B".into()))
+    );
 }
 
 #[test]
-fn ide_disks_are_in_their_places() {
+fn ide_disks_are_sorted_by_index() {
     let line = "-nographic -kernel K -hdb b,c -drive file=d,if=ide,index=3 -hda a -drive file=c -drive if=none,file=e,id=e -device ide-hd,bus=ide.2,drive=e,model=disk,serial=root";
-    let disks = machine(line).unwrap().disks;
+    let disks = vm(line).unwrap().disks;
     let disks = disks.iter();
     let disks: Vec<_> = disks
         .map(|disk| (disk.file.to_str().unwrap(), &*disk.model, &*disk.serial))
         .collect();
-    let own = |file, serial| (file, "QEMU HARDDISK", serial);
+    let parsed = |file, serial| (file, "QEMU HARDDISK", serial);
     let named = [
-        own("a", "QM00001"),
-        own("b,c", "QM00002"),
-        own("c", "QM00003"),
-        own("d", "QM00004"),
+        parsed("a", "QM00001"),
+        parsed("b,c", "QM00002"),
+        parsed("c", "QM00003"),
+        parsed("d", "QM00004"),
         ("e", "disk", "root"),
     ];
     assert_eq!(disks, named);
 }
 
 #[test]
-fn who_asks_first_is_answered() {
+fn recognizes_capability_probes() {
     // As libguestfs does.
     let line = "-display none -machine accel=kvm:tcg -qmp stdio";
-    assert!(machine(line).unwrap_err().to_string().contains("talks"));
-    let devices = machine("-display none -device ?").unwrap_err().to_string();
+    assert!(vm(line).unwrap_err().to_string().contains("talks"));
+    let devices = vm("-display none -device ?").unwrap_err().to_string();
     assert!(devices.contains("name \"virtio-scsi-pci\"\n"));
 }
 
 #[test]
-fn ports_and_monitors_lead_where_tools_listen() {
+fn parses_port_and_monitor_backends() {
     // As vmtest has it.
     let line = "-nodefaults -display none -serial mon:stdio -cpu qemu64 -qmp unix:Q,server=on,wait=off \
                 -chardev socket,path=A,server=on,wait=off,id=qga0 -device virtio-serial \
@@ -169,21 +172,24 @@ fn ports_and_monitors_lead_where_tools_listen() {
                 -device virtio-serial,id=two -device virtserialport,chardev=cmd,name=out,bus=two.0 \
                 -device virtconsole,chardev=cmd -chardev pipe,id=cmd,path=/dev/fdset/1 -add-fd fd=7,set=1 \
                 -kernel K -no-reboot";
-    let front = machine(line).unwrap().front;
-    assert!(front.serial.to == To::Standard && front.serial.has_commands);
+    let qemu = vm(line).unwrap().qemu;
+    assert!(qemu.serial.to == Backend::Stdio && qemu.serial.is_multiplexed);
     let socket = |path: &str| {
-        To::Socket(Socket {
+        Backend::Socket(Socket {
             address: Address::Unix(path.into()),
-            listens: true,
+            is_server: true,
             waits: false,
         })
     };
-    assert_eq!(front.monitors, [(Language::Qmp, Stream::to(socket("Q")))]);
-    let ports = front.ports.iter().flat_map(|device| &device.lines);
+    assert_eq!(
+        qemu.monitors,
+        [(MonitorMode::Qmp, ChardevConfig::to(socket("Q")))]
+    );
+    let ports = qemu.ports.iter().flat_map(|device| &device.lines);
     let ports: Vec<_> = ports
         .map(|port| (port.number, &*port.name, &port.stream.to))
         .collect();
-    let descriptor = To::Pipe("/proc/self/fd/7".into());
+    let descriptor = Backend::Pipe("/proc/self/fd/7".into());
     let named = [
         (1, "org.qemu.guest_agent.0", &socket("A")),
         (1, "out", &descriptor),
@@ -193,22 +199,19 @@ fn ports_and_monitors_lead_where_tools_listen() {
 }
 
 #[test]
-fn there_is_a_network_unless_told_otherwise() {
+fn user_networking_is_default() {
     let network = |line: &str| {
-        let machine = machine(&format!("-kernel K -nographic {line}")).unwrap();
-        (
-            (machine.nic, machine.outbound, machine.forwards),
-            machine.front,
-        )
+        let vm = vm(&format!("-kernel K -nographic {line}")).unwrap();
+        ((vm.nic, vm.outbound, vm.forwards), vm.qemu)
     };
     let usual = (Some(Net::E1000), true, vec![]);
     assert_eq!(network("").0, usual);
     assert_eq!(network("-device e1000").0, usual);
     // As syzkaller's guide has it.
     let line = "-net user,host=10.0.2.10,hostfwd=tcp:127.0.0.1:10021-:22 -net nic,model=e1000 -pidfile vm.pid";
-    let (nic, front) = network(line);
+    let (nic, qemu) = network(line);
     assert_eq!(nic, (Some(Net::E1000), true, vec![(10021, 22)]));
-    assert_eq!(front.addresses.router().octets(), [10, 0, 2, 10]);
+    assert_eq!(qemu.addresses.router().octets(), [10, 0, 2, 10]);
     for none in ["-nodefaults", "-nic none", "-net none", "-netdev user,id=n"] {
         assert_eq!(network(none).0, (None, false, vec![]), "{none}");
     }
@@ -217,20 +220,20 @@ fn there_is_a_network_unless_told_otherwise() {
         network(line).0,
         (Some(Net::Virtio), false, vec![(2222, 22)])
     );
-    let names = |front: &Front| front.addresses.names().octets();
+    let names = |qemu: &QemuSettings| qemu.addresses.names().octets();
     assert_eq!(names(&network("").1), [10, 0, 2, 3]);
     let line = "-netdev user,id=n,net=10.1.0.0/16,dns=10.1.0.9,dhcpstart=0.0.0.20 -device virtio-net-pci,netdev=n,mac=52:54:0:12:35:2";
-    let front = network(line).1;
+    let qemu = network(line).1;
     assert_eq!(
-        (names(&front), front.mac),
+        (names(&qemu), qemu.mac),
         ([10, 1, 0, 9], Some([0x52, 0x54, 0, 0x12, 0x35, 2]))
     );
-    assert_eq!(front.addresses.guest().octets(), [10, 1, 0, 20]);
-    assert_eq!(front.addresses.router().octets(), [10, 1, 2, 2]);
+    assert_eq!(qemu.addresses.guest().octets(), [10, 1, 0, 20]);
+    assert_eq!(qemu.addresses.router().octets(), [10, 1, 2, 2]);
 }
 
 #[test]
-fn processors_are_counted_or_multiplied() {
+fn smp_accepts_count_or_topology() {
     for (line, count) in [
         ("2", "2"),
         ("cores=2", "2"),
@@ -238,26 +241,26 @@ fn processors_are_counted_or_multiplied() {
         ("sockets=2,cores=2,threads=1", "4"),
         ("4,cores=2,threads=2", "4"),
     ] {
-        let own = machine(&format!("-kernel K -nographic -smp {line}")).unwrap();
-        assert_eq!(own.vcpus.to_string(), count, "{line}");
+        let parsed = vm(&format!("-kernel K -nographic -smp {line}")).unwrap();
+        assert_eq!(parsed.vcpus.to_string(), count, "{line}");
     }
 }
 
 #[test]
-fn processors_run_at_once_if_that_is_asked_for() {
+fn thread_multi_enables_vcpu_threads() {
     for (line, has_threads) in [("tcg,thread=multi", true), ("tcg", false)] {
-        let own = machine(&format!("-kernel K -nographic -smp 2 -accel {line}")).unwrap();
-        assert_eq!(own.vcpu_threads, has_threads);
+        let parsed = vm(&format!("-kernel K -nographic -smp 2 -accel {line}")).unwrap();
+        assert_eq!(parsed.vcpu_threads, has_threads);
     }
 }
 
 #[test]
-fn the_disk_with_a_boot_sector_is_started() {
-    let folder = tempfile::tempdir().unwrap();
+fn boot_order_prefers_bootable_disk() {
+    let dir = tempfile::tempdir().unwrap();
     let file = |name: &str, starts: bool| {
         let mut sector = [0; 1024];
         sector[510..512].copy_from_slice(if starts { &[0x55, 0xaa] } else { &[0, 0] });
-        let path = folder.path().join(name);
+        let path = dir.path().join(name);
         std::fs::write(&path, sector).unwrap();
         path.display().to_string()
     };
@@ -266,7 +269,7 @@ fn the_disk_with_a_boot_sector_is_started() {
         file("iso", true),
         file("system", true),
     );
-    let order = |line: String| machine(&line).unwrap().front.boot_order;
+    let order = |line: String| vm(&line).unwrap().qemu.boot_order;
     let second = Some("/pci@i0cf8/ide@1,1/drive@0/disk@1\n\0".to_owned());
     assert_eq!(
         order(format!("-nographic -hda {blank} -cdrom {iso}")),
@@ -287,11 +290,11 @@ fn the_disk_with_a_boot_sector_is_started() {
             format!("-drive file={file},media=cdrom"),
             format!("-drive file={file},media=cdrom,if=none,id=d -device ide-cd,drive=d"),
         ] {
-            let own = machine(&format!("-nographic {line}")).unwrap();
-            let buses: Vec<_> = own.disks.iter().map(|disk| disk.bus).collect();
+            let parsed = vm(&format!("-nographic {line}")).unwrap();
+            let buses: Vec<_> = parsed.disks.iter().map(|disk| disk.bus).collect();
             assert_eq!(buses, disks, "{line}");
-            assert!(own.disks.iter().all(|disk| disk.access != Access::Write));
-            let with_kernel = machine(&format!("-nographic -kernel K {line}")).unwrap();
+            assert!(parsed.disks.iter().all(|disk| disk.access != Access::Write));
+            let with_kernel = vm(&format!("-nographic -kernel K {line}")).unwrap();
             assert_eq!(with_kernel.disks.len(), 1, "{line}");
         }
     }

@@ -1,4 +1,4 @@
-//! `run`, `count` and `races`. Each option is defined once, in [`Args`], and each subcommand
+//! `run`, `count` and `races`. Each option is defined once, in [`Config`], and each subcommand
 //! selects those that it honours.
 //!
 //! A line is parsed twice. [`command`] has only the selected options, and rejects all others.
@@ -10,7 +10,7 @@ use clap::builder::Resettable::Reset;
 use clap::{Arg, Command, CommandFactory, ValueHint};
 
 use super::help;
-use crate::args::{Args, Mode};
+use crate::config::{Config, Mode};
 
 /// A subcommand's texts and options. Options are lists of field names.
 struct Spec {
@@ -90,8 +90,8 @@ pub(super) fn command(mode: Mode) -> Command {
 }
 
 /// Parses the arguments of a subcommand, which [`command`] has accepted.
-pub(super) fn parse(mode: Mode, arguments: &[OsString]) -> Result<Args, clap::Error> {
-    Args::parse_with(definition(mode).override_usage(usage(mode)), arguments)
+pub(super) fn parse(mode: Mode, arguments: &[OsString]) -> Result<Config, clap::Error> {
+    Config::parse_with(definition(mode).override_usage(usage(mode)), arguments)
 }
 
 fn usage(mode: Mode) -> String {
@@ -105,7 +105,7 @@ fn usage(mode: Mode) -> String {
 
 /// The options of `boot`, with the subcommand in place of `--count` or `--races`.
 fn definition(mode: Mode) -> Command {
-    Args::command().mut_args(|option| match (mode, option.get_id().as_str()) {
+    Config::command().mut_args(|option| match (mode, option.get_id().as_str()) {
         (_, "command") => program(option, mode),
         (Mode::Count, "count") => option.default_value("true"),
         (Mode::Races, "races") => time_limit(option),
@@ -157,7 +157,7 @@ mod tests {
             .chain([SHARED])
             .flat_map(|list| list.split(' '))
             .collect();
-        let definition = Args::command();
+        let definition = Config::command();
         let visible = definition
             .get_arguments()
             .filter(|option| !option.is_hide_set());

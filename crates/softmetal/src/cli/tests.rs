@@ -1,14 +1,14 @@
 use super::*;
-use crate::args::SearchTime;
+use crate::config::SearchTime;
 
 fn request(line: &str) -> Result<Request, clap::Error> {
     let words = ["softmetal"].into_iter().chain(line.split_whitespace());
     parse(&words.map(OsString::from).collect::<Vec<_>>())
 }
 
-fn guest(line: &str) -> Args {
+fn guest(line: &str) -> Config {
     match request(line) {
-        Ok(Request::Guest(args)) => *args,
+        Ok(Request::Guest(config)) => *config,
         other => panic!("{line}: {other:?}"),
     }
 }
@@ -72,9 +72,9 @@ fn subcommand_selects_mode() {
 #[test]
 fn arguments_after_program_are_not_parsed() {
     for separator in ["", "--"] {
-        let args = guest(&format!("run --cpus 2 {separator} x -- -k --help"));
-        assert_eq!(args.raw_options, ["--cpus", "2"]);
-        assert_eq!(args.program.command, ["x", "--", "-k", "--help"]);
+        let config = guest(&format!("run --cpus 2 {separator} x -- -k --help"));
+        assert_eq!(config.raw_options, ["--cpus", "2"]);
+        assert_eq!(config.program.command, ["x", "--", "-k", "--help"]);
         let kvm = request(&format!("kvm {separator} x -h --")).unwrap();
         assert!(
             matches!(kvm, Request::Kvm(program, rest) if program == "x" && rest == ["-h", "--"])

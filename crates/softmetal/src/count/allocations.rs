@@ -36,7 +36,7 @@ pub(super) struct Allocator {
 
 impl Allocator {
     /// A process opens a file.
-    pub(super) fn opens(&mut self, path: String) {
+    pub(super) fn on_open(&mut self, path: String) {
         if path.starts_with('/') && path.ends_with("/libc.so.6") {
             self.opened = Some(path);
         }
@@ -44,7 +44,7 @@ impl Allocator {
 
     /// A process maps `length` bytes of code from `offset` of a file at `address`. Returns the
     /// addresses that need a stop.
-    pub(super) fn maps(&mut self, address: u64, length: u64, offset: u64) -> Vec<u64> {
+    pub(super) fn on_mmap(&mut self, address: u64, length: u64, offset: u64) -> Vec<u64> {
         let has_room = self.libraries.len() < LIMIT && self.mapped.len() < LIMIT;
         let Some(path) = self.opened.take().filter(|_| has_room) else {
             return Vec::new();

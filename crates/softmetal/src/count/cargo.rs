@@ -13,24 +13,24 @@ use linux_guests::initramfs::quoted;
 
 use super::results::{Results, Setting};
 use super::{Counted, guest};
-use crate::args::{Args, text};
+use crate::config::{Config, text};
 use crate::{invocation, kernels};
 
-pub(super) fn is_command(args: &Args) -> bool {
-    let program = args.program.command.first().map(Path::new);
+pub(super) fn is_command(config: &Config) -> bool {
+    let program = config.program.command.first().map(Path::new);
     program.is_some_and(|program| program.ends_with("cargo"))
 }
 
 /// Runs cargo, and joins the results of its programs.
-pub(super) fn run(args: &Args) -> Result<Counted> {
-    let words = guest::words(args)?;
-    let folder = tempfile::tempdir().context("cannot make a temporary folder")?;
-    let (script, parts) = (folder.path().join("runner"), folder.path().join("parts"));
+pub(super) fn run(config: &Config) -> Result<Counted> {
+    let words = guest::words(config)?;
+    let dir = tempfile::tempdir().context("cannot make a temporary folder")?;
+    let (script, parts) = (dir.path().join("runner"), dir.path().join("parts"));
     // Cargo splits the variable at white space.
     if text(&script)?.contains(char::is_whitespace) {
         bail!("cargo cannot start {script:?}: set TMPDIR to a folder without spaces");
     }
-    fs::write(&script, runner(args, &parts)?).with_context(|| script.display().to_string())?;
+    fs::write(&script, runner(config, &parts)?).with_context(|| script.display().to_string())?;
     fs::write(&parts, "").with_context(|| parts.display().to_string())?;
     let runner = format!("/bin/sh {}", script.display());
     let status = Command::new(&words[0])
@@ -50,9 +50,9 @@ pub(super) fn run(args: &Args) -> Result<Counted> {
 }
 
 /// A script that starts this program with the same options, in the folder that their paths need.
-fn runner(args: &Args, parts: &Path) -> Result<String> {
+fn runner(config: &Config, parts: &Path) -> Result<String> {
     let subcommand = invocation::subcommand().map(Into::into);
-    let options = subcommand.into_iter().chain(args.raw_options.clone());
+    let options = subcommand.into_iter().chain(config.raw_options.clone());
     let line = iter::once(env::current_exe()?.into_os_string()).chain(options);
     let line = line.chain(["--count-into".into(), parts.into()]);
     let line: Result<Vec<_>> = line.map(|word| Ok(quoted(text(word.as_ref())?))).collect();

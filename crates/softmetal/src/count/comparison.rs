@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn only_growth_beyond_the_threshold_is_a_regression() {
+    fn regression_requires_growth_above_threshold() {
         let before = results(
             "6.1",
             &[("a", 1000, 1), ("b", 1000, 1), ("c", 1000, 2), ("d", 1, 1)],

@@ -58,7 +58,7 @@ pub(crate) struct Counter {
     /// The program is a test harness that has measured nothing.
     is_empty_harness: bool,
     /// The first wrong use of markers.
-    mistake: Option<String>,
+    marker_error: Option<String>,
 }
 
 impl Counter {
@@ -86,7 +86,7 @@ impl Counter {
             open: Vec::new(),
             sections: Vec::new(),
             is_empty_harness: false,
-            mistake: None,
+            marker_error: None,
         }
     }
 
@@ -114,8 +114,8 @@ impl Counter {
         let Phase::Ended(counts) = self.phase else {
             bail!("{name} was not seen to run to its end");
         };
-        if let Some(mistake) = self.mistake {
-            bail!("{name} {mistake}");
+        if let Some(marker_error) = self.marker_error {
+            bail!("{name} {marker_error}");
         }
         if let Some((section, _)) = self.open.first() {
             bail!("{name} began the section {section:?} and never ended it");
@@ -123,7 +123,7 @@ impl Counter {
         for section in &mut self.sections {
             if section.name.is_empty() {
                 section.name.clone_from(&name);
-            } else if self.program.is_of_cargo {
+            } else if self.program.is_run_by_cargo {
                 section.name = format!("{name}: {}", section.name);
             }
         }
@@ -136,16 +136,16 @@ impl Counter {
     fn handle(&mut self, engine: &mut DbtEngine, number: usize, reason: StopReason) {
         match reason {
             StopReason::Address(address) => {
-                let cpu = processor(engine, number);
+                let cpu = vcpu(engine, number);
                 match self.allocator.called(cpu, address) {
                     Some(function) => self.totals.allocations[function] += 1,
-                    None => self.random.returns(cpu),
+                    None => self.random.on_return(cpu),
                 }
             }
             StopReason::SystemCall { vector: None } => self.system_call(engine, number),
             StopReason::SystemCall { .. } => self.totals.system_calls[CALLS - 1] += 1,
             StopReason::Marker { subleaf } => self.marker(engine, number, subleaf),
-            StopReason::Clock => self.reads_clock(engine, number),
+            StopReason::Clock => self.on_clock_read(engine, number),
             _ => {}
         }
     }
@@ -161,7 +161,7 @@ impl Counter {
     }
 
     fn system_call(&mut self, engine: &mut DbtEngine, number: usize) {
-        let cpu = processor(engine, number);
+        let cpu = vcpu(engine, number);
         let registers = cpu.registers();
         let gpr = &registers.gpr;
         let call = usize::try_from(gpr[RAX]).unwrap_or(CALLS);
@@ -180,16 +180,16 @@ impl Counter {
                     *exit = Some(now);
                 }
             }
-            (_, Some(Sysno::openat)) => self.allocator.opens(path(cpu, gpr[RSI])),
+            (_, Some(Sysno::openat)) => self.allocator.on_open(path(cpu, gpr[RSI])),
             (_, Some(Sysno::mmap)) if gpr[RDX] & PROT_EXEC != 0 && gpr[R10] & MAP_FIXED != 0 => {
-                add_stops(engine, &self.allocator.maps(gpr[RDI], gpr[RSI], gpr[R9]));
+                add_stops(engine, &self.allocator.on_mmap(gpr[RDI], gpr[RSI], gpr[R9]));
             }
             (_, Some(Sysno::getrandom)) => add_stops(engine, &[self.random.calls(&registers)]),
             (_, Some(Sysno::write)) if self.reads_output(gpr[RDI]) => {
                 let line = string(cpu, gpr[RSI], gpr[RDX].min(LINE_MAX));
                 match self.program.warm_run {
-                    Some(_) => self.prints_in_warm_run(&line),
-                    None => self.prints(engine, &line),
+                    Some(_) => self.on_warm_output(&line),
+                    None => self.on_output(engine, &line),
                 }
                 for cpu in engine.all_processors() {
                     cpu.set_clock_stops(self.benchmark.is_some() || self.warm_up.is_some());
@@ -201,11 +201,11 @@ impl Counter {
     }
 
     fn reads_output(&self, descriptor: u64) -> bool {
-        descriptor == 1 && (self.program.is_criterion || self.program.is_of_cargo)
+        descriptor == 1 && (self.program.is_criterion || self.program.is_run_by_cargo)
             || descriptor == 2 && self.program.warm_run.is_some()
     }
 
-    fn prints(&mut self, engine: &mut DbtEngine, line: &str) {
+    fn on_output(&mut self, engine: &mut DbtEngine, line: &str) {
         // `cargo bench` also starts the harness of a library's tests.
         self.is_empty_harness |=
             line.contains(" 0 passed; 0 failed;") && line.contains(" 0 measured;");
@@ -226,7 +226,7 @@ impl Counter {
         }
     }
 
-    fn prints_in_warm_run(&mut self, line: &str) {
+    fn on_warm_output(&mut self, line: &str) {
         if let (Some(name), Some(calls)) = (warm_up::announced(line), &mut self.program.warm_run) {
             let first = calls.extract_if(.., |(known, _)| known == name).next();
             self.warm_up = first.map(|(name, call)| WarmUp::new(name, call));
@@ -238,17 +238,17 @@ impl Counter {
         }
     }
 
-    fn reads_clock(&mut self, engine: &mut DbtEngine, number: usize) {
+    fn on_clock_read(&mut self, engine: &mut DbtEngine, number: usize) {
         let now = self.now(engine);
-        let cpu = processor(engine, number);
+        let cpu = vcpu(engine, number);
         let mut registers = cpu.registers();
         let gpr = &mut registers.gpr;
         let tsc = gpr[RDX] << 32 | gpr[RAX];
         if let Some(benchmark) = &mut self.benchmark {
-            benchmark.reads_clock(now);
-            benchmark.call.reads_clock(tsc);
+            benchmark.on_clock_read(now);
+            benchmark.call.on_clock_read(tsc);
         } else if let Some(benchmark) = &mut self.warm_up {
-            let tsc = tsc.wrapping_add(benchmark.reads_clock(now, gpr[RSP]));
+            let tsc = tsc.wrapping_add(benchmark.on_clock_read(now, gpr[RSP]));
             (gpr[RAX], gpr[RDX]) = (tsc & 0xffff_ffff, tsc >> 32);
             cpu.set_registers(&registers);
         }
@@ -256,7 +256,7 @@ impl Counter {
 
     fn marker(&mut self, engine: &mut DbtEngine, number: usize, request: u32) {
         let now = self.now(engine);
-        let cpu = processor(engine, number);
+        let cpu = vcpu(engine, number);
         let mut registers: Registers = cpu.registers();
         let gpr = &mut registers.gpr;
         let name = || string(cpu, gpr[RSI], gpr[RDI].min(marker::NAME_MAX as u64));
@@ -265,7 +265,8 @@ impl Counter {
             marker::BEGIN => {
                 match self.open.len() < SECTIONS_MAX {
                     true => self.open.push((name(), now)),
-                    false => self.complain(format!("has more than {SECTIONS_MAX} open sections")),
+                    false => self
+                        .record_marker_error(format!("has more than {SECTIONS_MAX} open sections")),
                 }
                 0
             }
@@ -280,7 +281,7 @@ impl Counter {
     /// Ends a section; returns its instructions.
     fn end(&mut self, name: &str, now: &Totals) -> u64 {
         let Some(index) = self.open.iter().rposition(|(open, _)| open == name) else {
-            self.complain(format!("ended the section {name:?}, which had not begun"));
+            self.record_marker_error(format!("ended the section {name:?}, which had not begun"));
             return 0;
         };
         let counts = now.since(&self.open.remove(index).1);
@@ -308,7 +309,9 @@ impl Counter {
         let mut sections = self.sections.iter_mut().rev();
         match sections.find(|section| section.name == name) {
             Some(section) => section.counts.add(counts),
-            None if is_full => self.complain(format!("has more than {SECTIONS_MAX} sections")),
+            None if is_full => {
+                self.record_marker_error(format!("has more than {SECTIONS_MAX} sections"));
+            }
             None => {
                 let name = name.to_owned();
                 self.sections.push(Section { name, counts });
@@ -316,8 +319,8 @@ impl Counter {
         }
     }
 
-    fn complain(&mut self, mistake: String) {
-        self.mistake.get_or_insert(mistake);
+    fn record_marker_error(&mut self, marker_error: String) {
+        self.marker_error.get_or_insert(marker_error);
     }
 }
 
@@ -350,7 +353,7 @@ fn by_name(now: &[u64], start: &[u64], name: fn(usize) -> &'static str) -> BTree
     counts
 }
 
-fn processor(engine: &mut DbtEngine, number: usize) -> &mut Cpu {
+fn vcpu(engine: &mut DbtEngine, number: usize) -> &mut Cpu {
     let cpu = engine.all_processors().nth(number);
     cpu.expect("the engine has named it")
 }

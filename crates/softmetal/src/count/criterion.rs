@@ -55,7 +55,7 @@ impl<T> Benchmark<T> {
         }
     }
 
-    pub(super) fn reads_clock(&mut self, totals: T) {
+    pub(super) fn on_clock_read(&mut self, totals: T) {
         if self.readings.len() == 4 {
             self.readings.remove(2);
         }
@@ -78,11 +78,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_inner_readings_of_the_clock_enclose_the_measured_code() {
+    fn inner_clock_readings_bound_measurement() {
         for (readings, expected) in [(0, (0, 99)), (2, (1, 2)), (4, (2, 3)), (9, (2, 8))] {
             let mut benchmark = Benchmark::new("", 0);
             for reading in 1..=readings {
-                benchmark.reads_clock(reading);
+                benchmark.on_clock_read(reading);
             }
             let (from, to) = benchmark.measured(&99);
             assert_eq!((*from, *to), expected, "{readings}");

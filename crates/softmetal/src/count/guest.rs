@@ -15,7 +15,7 @@ use super::counter::END_PROCESS;
 use super::results::Setting;
 use super::warm_up::{self, FirstCalls};
 use super::{cargo, criterion};
-use crate::args::{Args, ConsoleArg, EngineArg, StreamsArg, hidden, text};
+use crate::config::{Config, ConsoleArg, EngineArg, StreamsArg, hidden, text};
 use crate::payload;
 
 /// The program that is counted.
@@ -27,31 +27,31 @@ pub(super) struct Program {
     pub(super) name: String,
     pub(super) is_criterion: bool,
     /// Cargo has started it, among others.
-    pub(super) is_of_cargo: bool,
+    pub(super) is_run_by_cargo: bool,
     /// A second run follows, for criterion's warm counts.
     pub(super) needs_warm_run: bool,
     /// In that second run: the benchmarks of the first that have not begun yet.
     pub(super) warm_run: Option<FirstCalls>,
     arguments: Vec<String>,
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl Program {
-    pub(super) fn of(args: &Args, warm_run: Option<FirstCalls>) -> Result<Self> {
-        let mut arguments = words(args)?;
-        let folder = match &args.count.count_in {
-            Some(folder) => folder.clone(),
+    pub(super) fn of(config: &Config, warm_run: Option<FirstCalls>) -> Result<Self> {
+        let mut arguments = words(config)?;
+        let dir = match &config.count.count_in {
+            Some(dir) => dir.clone(),
             None => env::current_dir().context("cannot read the current folder")?,
         };
-        let path = find(&arguments.remove(0), &folder)?;
-        let is_of_cargo = args.count.count_into.is_some();
+        let path = find(&arguments.remove(0), &dir)?;
+        let is_run_by_cargo = config.count.count_into.is_some();
         let name = text(Path::new(path.file_name().unwrap_or_default()))?;
-        let name = match is_of_cargo {
+        let name = match is_run_by_cargo {
             true => cargo::target(name),
             false => name.to_owned(),
         };
         let is_criterion = criterion::is_benchmark(&path, &arguments);
-        let sets_mode = is_criterion && !args.count.sample && !criterion::has_mode(&arguments);
+        let sets_mode = is_criterion && !config.count.sample && !criterion::has_mode(&arguments);
         if sets_mode {
             let mode = warm_run.as_ref().map_or("--test", |_| warm_up::ARGUMENT);
             arguments.insert(0, mode.to_owned());
@@ -62,23 +62,23 @@ impl Program {
             name,
             path: text(&path)?.to_owned(),
             is_criterion,
-            is_of_cargo,
+            is_run_by_cargo,
             arguments,
-            folder,
+            dir,
         })
     }
 }
 
 /// The command after `--`.
-pub(super) fn words(args: &Args) -> Result<Vec<String>> {
-    let words = args.program.command.iter();
+pub(super) fn words(config: &Config) -> Result<Vec<String>> {
+    let words = config.program.command.iter();
     words
         .map(|word| Ok(text(Path::new(word))?.to_owned()))
         .collect()
 }
 
 /// Looks for a program as a shell does.
-fn find(name: &str, folder: &Path) -> Result<PathBuf> {
+fn find(name: &str, dir: &Path) -> Result<PathBuf> {
     let places = match name.contains('/') {
         true => vec![PathBuf::new()],
         false => env::split_paths(&env::var_os("PATH").unwrap_or_default()).collect(),
@@ -87,7 +87,7 @@ fn find(name: &str, folder: &Path) -> Result<PathBuf> {
         let file = path.metadata();
         file.is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
     };
-    let mut paths = places.iter().map(|place| folder.join(place).join(name));
+    let mut paths = places.iter().map(|place| dir.join(place).join(name));
     let Some(path) = paths.find(is_program) else {
         bail!("{name} is not an executable file: check its name, or build it first");
     };
@@ -102,70 +102,70 @@ fn find(name: &str, folder: &Path) -> Result<PathBuf> {
 
 /// Completes the options. Returns all that the counts depend on beside the program, and the script
 /// that prepares the guest before it mounts shared folders.
-pub(super) fn describe(args: &Args, program: &Program) -> Result<(Args, Setting, String)> {
-    let mut args = args.clone();
+pub(super) fn configure(config: &Config, program: &Program) -> Result<(Config, Setting, String)> {
+    let mut config = config.clone();
     let here = env::current_dir().context("cannot read the current folder")?;
     let mut preparation = PREPARATION.to_owned();
     // In order, so that none hides one that is inside it.
-    let mut folders = vec![here.clone(), program.folder.clone()];
-    folders.extend(hidden(&here, Path::new(&program.path)));
-    folders.sort();
-    folders.dedup_by(|inner, outer| inner.starts_with(outer));
-    for folder in folders.iter().filter(|folder| folder.parent().is_some()) {
-        preparation += &format!("overlay {}\n", quoted(text(folder)?));
+    let mut dirs = vec![here.clone(), program.dir.clone()];
+    dirs.extend(hidden(&here, Path::new(&program.path)));
+    dirs.sort();
+    dirs.dedup_by(|inner, outer| inner.starts_with(outer));
+    for dir in dirs.iter().filter(|dir| dir.parent().is_some()) {
+        preparation += &format!("overlay {}\n", quoted(text(dir)?));
     }
-    if args.storage.share.is_empty() {
+    if config.storage.share.is_empty() {
         // The host's programs come only together with a shared folder.
         let share = format!("{}:/run/count/folder:ro", text(&here)?);
-        args.storage.share.push(share.into());
+        config.storage.share.push(share.into());
     }
-    args.storage.host_tools = true;
-    args.processor.icount = true;
-    if args.processor.engine == EngineArg::Kvm {
+    config.storage.host_tools = true;
+    config.processor.icount = true;
+    if config.processor.engine == EngineArg::Kvm {
         bail!("KVM counts no instructions: leave --engine kvm out");
     }
-    if args.payload.own_kernel().is_none() {
-        args.devices.console = ConsoleArg::Virtio;
+    if config.payload.custom_kernel().is_none() {
+        config.devices.console = ConsoleArg::Virtio;
     }
-    args.program.quiet = !args.program.verbose;
-    args.program.streams = Some(StreamsArg::Apart);
-    let environment = environment(&args.count.env)?;
-    args.program.run = Some(commands(program, &environment)?);
-    let files = payload::files(&args)?;
+    config.program.quiet = !config.program.verbose;
+    config.program.streams = Some(StreamsArg::Apart);
+    let environment = environment(&config.count.env)?;
+    config.program.run = Some(commands(program, &environment)?);
+    let files = payload::files(&config)?;
     if files.modules(&["overlay"]).is_ok() {
-        args.payload.load.push("overlay".to_owned());
+        config.payload.load.push("overlay".to_owned());
     }
     let variables = environment.iter();
     let variables = variables.map(|(name, value)| format!("{name}={value}"));
-    let machine = format!("boot {} {}", env!("CARGO_PKG_VERSION"), machine(&args));
+    let machine = format!("boot {} {}", env!("CARGO_PKG_VERSION"), machine(&config));
     let setting = [
-        ("command", words(&args)?.join(" ")),
+        ("command", words(&config)?.join(" ")),
         ("environment", variables.collect::<Vec<_>>().join(" ")),
         ("folder", text(&here)?.to_owned()),
-        ("kernel", kernel(&args, &files)?),
+        ("kernel", kernel(&config, &files)?),
         ("machine", machine),
     ];
     let setting = setting.map(|(name, value)| (name.to_owned(), value));
-    Ok((args, setting.into(), preparation))
+    Ok((config, setting.into(), preparation))
 }
 
 /// The options of the machine, without those that every counting machine has.
-fn machine(args: &Args) -> String {
+fn machine(config: &Config) -> String {
     let is_implied = |option: &String| {
         let implied = ["--icount", "--streams", "--late-interrupts", "--console"];
         implied.iter().any(|name| option.starts_with(name))
     };
-    let mut options = args.shape();
+    let mut options = config.hardware_options();
     options.retain(|option| !is_implied(option));
     options.join(" ")
 }
 
-fn kernel(args: &Args, files: &debian::Files) -> Result<String> {
+fn kernel(config: &Config, files: &debian::Files) -> Result<String> {
     let image = fs::read(&files.kernel).with_context(|| files.kernel.display().to_string())?;
     let digest = Sha256::digest(image);
     let digest = digest.iter().take(4).map(|byte| format!("{byte:02x}"));
     let name = files.kernel.file_name().unwrap_or_default();
-    let given = args.payload.cmdline.iter().chain(&args.payload.append);
+    let given = config.payload.cmdline.iter().chain(&config.payload.append);
     let given: String = given.map(|text| format!(" {text}")).collect();
     let digest: String = digest.collect();
     Ok(format!("{} (SHA-256 {digest}){given}", name.display()))
@@ -194,7 +194,7 @@ fn environment(added: &[String]) -> Result<BTreeMap<String, String>> {
 /// meanwhile would be counted. Its code is read before, so that loading it is not, and it
 /// starts when the shell is already waiting.
 fn commands(program: &Program, environment: &BTreeMap<String, String>) -> Result<String> {
-    let mut variables = match program.is_of_cargo {
+    let mut variables = match program.is_run_by_cargo {
         true => cargo::variables(),
         false => BTreeMap::new(),
     };
@@ -204,14 +204,14 @@ fn commands(program: &Program, environment: &BTreeMap<String, String>) -> Result
     let words = words.chain([program.path.clone()]);
     let words = words.chain(program.arguments.iter().cloned());
     let words: Vec<_> = words.map(|word| quoted(&word)).collect();
-    let (folder, path) = (quoted(text(&program.folder)?), quoted(&program.path));
+    let (dir, path) = (quoted(text(&program.dir)?), quoted(&program.path));
     // The first run has shown the program's output already.
     let skip_output = program
         .warm_run
         .as_ref()
         .map_or("", |_| "[ $code != 0 ] || exit 0\n");
     Ok(format!(
-        "cd {folder} || exit\n\
+        "cd {dir} || exit\n\
          {BUSYBOX} cat {path} {LIBRARIES} > /dev/null 2>&1\n\
          ({BUSYBOX} usleep 1000; exec {BUSYBOX} env -i {}) > /run/count/output 2> /run/count/errors\n\
          code=$?\n\

@@ -25,7 +25,7 @@ impl Random {
     }
 
     /// Replaces the kernel's bytes, if `cpu` has stopped on its return from `getrandom`.
-    pub(super) fn returns(&mut self, cpu: &mut Cpu) {
+    pub(super) fn on_return(&mut self, cpu: &mut Cpu) {
         if self.pending.is_empty() {
             return;
         }

@@ -21,7 +21,7 @@ pub(super) struct FirstCall {
 pub(super) type FirstCalls = Vec<(String, FirstCall)>;
 
 impl FirstCall {
-    pub(super) fn reads_clock(&mut self, tsc: u64) {
+    pub(super) fn on_clock_read(&mut self, tsc: u64) {
         if self.readings == 0 {
             self.first_tsc = tsc;
         }
@@ -57,7 +57,7 @@ impl<T> WarmUp<T> {
     }
 
     /// Returns the ticks to add to this reading.
-    pub(super) fn reads_clock(&mut self, totals: T, stack: u64) -> u64 {
+    pub(super) fn on_clock_read(&mut self, totals: T, stack: u64) -> u64 {
         let per_call = self.first.readings;
         self.readings += 1;
         let Some(number) = self.readings.checked_sub(per_call + 1) else {
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_measured_code_of_the_second_call_is_counted() {
+    fn counts_measured_code_of_second_call() {
         // Each bit stands for the code after one reading of the second call.
         for (first, second, expected) in [
             (2, 2, Some(0b1)),
@@ -158,7 +158,7 @@ mod tests {
         ] {
             let mut run = warm_up(first, 0);
             for total in std::iter::repeat_n(0, first).chain((0..second).map(|bit| 1 << bit)) {
-                run.reads_clock(total, 0);
+                run.on_clock_read(total, 0);
             }
             let counts = run.finish(|from, to| Counts {
                 program: to - from,
@@ -173,10 +173,10 @@ mod tests {
     }
 
     #[test]
-    fn the_warm_up_ends_after_the_second_call_however_long_the_first_takes() {
+    fn warm_up_stops_after_second_call() {
         for (ticks, shift) in [(1000, 0), (5 * SECOND, 5 * SECOND)] {
             let mut run = warm_up(3, ticks);
-            let shifts = [7, 8, 7, 7, 8, 8, 7].map(|stack| run.reads_clock(0, stack));
+            let shifts = [7, 8, 7, 7, 8, 8, 7].map(|stack| run.on_clock_read(0, stack));
             assert_eq!(shifts, [shift, 0, 0, 0, 0, 0, 2 * SECOND]);
         }
     }

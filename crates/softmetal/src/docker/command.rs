@@ -42,7 +42,7 @@ pub(super) fn run(words: &[OsString], variables: &[Variable]) -> Result<u8> {
     };
     let status = wait(&mut child)?;
     // Another signal ends the wait for the daemon, which still stops in the background.
-    for signal in PASSED {
+    for signal in FORWARDED {
         flag::register_conditional_default(signal, Arc::new(AtomicBool::new(true)))?;
     }
     let code = status.code().or_else(|| Some(128 + status.signal()?));
@@ -51,15 +51,16 @@ pub(super) fn run(words: &[OsString], variables: &[Variable]) -> Result<u8> {
 
 /// Handlers are installed after the child has started, so that it inherits ignored signals.
 fn wait(child: &mut Child) -> Result<ExitStatus> {
-    let mut signals = Signals::new(PASSED.iter().chain(&[SIGCHLD]))?;
+    let mut signals = Signals::new(FORWARDED.iter().chain(&[SIGCHLD]))?;
     loop {
         if let Some(status) = child.try_wait()? {
             return Ok(status);
         }
         for signal in signals.wait() {
             // The terminal sends its keys to the child, too, and Compose kills at a second Ctrl-C.
-            let has_it = [SIGINT, SIGQUIT].contains(&signal) && is_in_foreground();
-            let passed = Signal::from_named_raw(signal).filter(|_| signal != SIGCHLD && !has_it);
+            let child_got_signal = [SIGINT, SIGQUIT].contains(&signal) && is_in_foreground();
+            let passed =
+                Signal::from_named_raw(signal).filter(|_| signal != SIGCHLD && !child_got_signal);
             if let Some(signal) = passed {
                 let _ = kill_process(Pid::from_child(child), signal);
             }
@@ -71,4 +72,4 @@ fn is_in_foreground() -> bool {
     File::open("/dev/tty").is_ok_and(|terminal| tcgetpgrp(terminal) == Ok(getpgrp()))
 }
 
-const PASSED: [i32; 4] = [SIGHUP, SIGINT, SIGQUIT, SIGTERM];
+const FORWARDED: [i32; 4] = [SIGHUP, SIGINT, SIGQUIT, SIGTERM];

@@ -33,12 +33,13 @@ pub(super) enum Purpose {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Request {
     pub(super) purpose: Purpose,
-    pub(super) folders: Vec<SharedFolder>,
+    #[serde(rename = "folders")]
+    pub(super) dirs: Vec<SharedFolder>,
     pub(super) options: Options,
 }
 
 /// A note for the user, which may be empty, or an error.
-pub(super) type Answer = Result<String, String>;
+pub(super) type Response = Result<String, String>;
 
 /// The daemon runs at least as long as this value lives, also if this process is killed.
 #[derive(Debug)]
@@ -49,19 +50,19 @@ impl Lease {
     pub(super) fn take(
         store: &Store,
         purpose: Purpose,
-        folders: Vec<SharedFolder>,
+        dirs: Vec<SharedFolder>,
         options: &Options,
     ) -> Result<Self> {
         store.create()?;
         let request = Request {
             purpose,
-            folders,
+            dirs,
             options: options.clone(),
         };
         let mut server: Option<Child> = None;
         let mut waiting = Some(Instant::now());
         loop {
-            if let Some(lease) = Self::ask(store, &request)? {
+            if let Some(lease) = Self::connect(store, &request)? {
                 return Ok(lease);
             }
             if let Some(child) = &mut server {
@@ -83,7 +84,7 @@ impl Lease {
     }
 
     /// `None` if no daemon runs, or it was about to stop.
-    fn ask(store: &Store, request: &Request) -> Result<Option<Self>> {
+    fn connect(store: &Store, request: &Request) -> Result<Option<Self>> {
         let Ok(stream) = UnixStream::connect(store.control()) else {
             return Ok(None);
         };
@@ -91,19 +92,19 @@ impl Lease {
             return Ok(None);
         }
         let mut stream = BufReader::new(stream);
-        let answer = receive(&mut stream).map(tell).transpose()?;
-        Ok(answer.map(|()| Self(stream)))
+        let response = receive(&mut stream).map(print_response).transpose()?;
+        Ok(response.map(|()| Self(stream)))
     }
 
     /// Leaves the daemon, and waits until it has stopped if no other invocation needs it.
     pub(super) fn end(mut self) -> Result<()> {
         let _ = self.0.get_ref().shutdown(Shutdown::Write);
-        let answer = receive(&mut self.0).context(
+        let response = receive(&mut self.0).context(
             "the daemon's process was killed; if the host ran out of memory, use less --memory",
         )?;
         // After the last lease the process ends, and its lock is free.
         let _ = self.0.read(&mut [0]);
-        tell(answer)
+        print_response(response)
     }
 }
 
@@ -111,10 +112,10 @@ impl Lease {
 pub(super) fn stop(store: &Store) -> Result<()> {
     let request = Request {
         purpose: Purpose::Stop,
-        folders: Vec::new(),
+        dirs: Vec::new(),
         options: Options::default(),
     };
-    Lease::ask(store, &request)?.map_or(Ok(()), Lease::end)
+    Lease::connect(store, &request)?.map_or(Ok(()), Lease::end)
 }
 
 /// What the background process is started with.
@@ -151,8 +152,8 @@ fn log(store: &Store) -> String {
     }
 }
 
-fn tell(answer: Answer) -> Result<()> {
-    let note = answer.map_err(|error| anyhow!(error))?;
+fn print_response(response: Response) -> Result<()> {
+    let note = response.map_err(|error| anyhow!(error))?;
     if !note.is_empty() {
         say(format_args!("docker:  {note}"));
     }

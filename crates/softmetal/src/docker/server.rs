@@ -15,7 +15,7 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
 use super::Options;
-use super::lease::{Answer, Plan, Purpose, Request, receive, send};
+use super::lease::{Plan, Purpose, Request, Response, receive, send};
 use super::store::Store;
 
 type Client = Arc<UnixStream>;
@@ -50,7 +50,7 @@ pub(super) fn run(store: &Store, plan: &Plan) -> Result<()> {
     let mut leases = Leases::default();
     let mut result = Ok(());
     // The invocation that started this process may have been killed.
-    if let Ok(Event::Joined(client, request)) = received.recv_timeout(FIRST_CLIENT) {
+    if let Ok(Event::Joined(client, request)) = received.recv_timeout(FIRST_CLIENT_TIMEOUT) {
         result = match start(store, plan, &request, events) {
             Ok(mut daemon) => {
                 leases.join(client, &request, &mut daemon, plan);
@@ -65,12 +65,12 @@ pub(super) fn run(store: &Store, plan: &Plan) -> Result<()> {
         };
     }
     close(store);
-    let answer: Answer = result
+    let response: Response = result
         .as_ref()
         .map(|()| String::new())
         .map_err(|error| format!("{error:#}"));
     for client in leases.clients {
-        let _ = send(&client, &answer);
+        let _ = send(&client, &response);
         // Clients wait for the end of this process, which closes their sockets.
         std::mem::forget(client);
     }
@@ -81,7 +81,7 @@ pub(super) fn run(store: &Store, plan: &Plan) -> Result<()> {
 
 fn start(store: &Store, plan: &Plan, first: &Request, events: Sender<Event>) -> Result<Daemon> {
     let settings = Settings::new(store.disk())
-        .with_folders(first.folders.clone())
+        .with_folders(first.dirs.clone())
         .with_arguments(plan.options.dockerd.clone());
     let system = plan.options.system(limits::memory())?;
     let socket = listen(&store.socket())?;
@@ -103,7 +103,7 @@ impl Leases {
                 Event::Left(_) if self.clients.len() == 1 && !self.is_kept => return,
                 Event::Left(client) => {
                     self.clients.retain(|other| !Arc::ptr_eq(other, &client));
-                    let _ = send(&client, &Answer::Ok(String::new()));
+                    let _ = send(&client, &Response::Ok(String::new()));
                 }
                 Event::End => return,
             }
@@ -111,8 +111,8 @@ impl Leases {
     }
 
     fn join(&mut self, client: Client, request: &Request, daemon: &mut Daemon, plan: &Plan) {
-        let mut folders = request.folders.iter();
-        let shared = folders.try_for_each(|folder| daemon.share(folder));
+        let mut dirs = request.dirs.iter();
+        let shared = dirs.try_for_each(|dir| daemon.share(dir));
         match request.purpose {
             Purpose::Keep if shared.is_ok() => self.is_kept = true,
             Purpose::Stop => self.is_kept = false,
@@ -127,10 +127,10 @@ impl Leases {
         } else {
             ""
         };
-        let answer: Answer = shared
+        let response: Response = shared
             .map(|()| note.to_owned())
             .map_err(|error| format!("{error:#}"));
-        let _ = send(&client, &answer);
+        let _ = send(&client, &response);
         self.clients.push(client);
     }
 }
@@ -142,7 +142,7 @@ fn accept(control: &UnixListener, events: &Sender<Event>) {
             let mut stream = BufReader::new(&*own);
             let Some(request) = receive(&mut stream) else {
                 let reason = "the daemon belongs to another release of boot: stop it with that one";
-                let _ = send(&own, &Answer::Err(reason.to_owned()));
+                let _ = send(&own, &Response::Err(reason.to_owned()));
                 return;
             };
             let _ = events.send(Event::Joined(Arc::clone(&own), request));
@@ -152,7 +152,7 @@ fn accept(control: &UnixListener, events: &Sender<Event>) {
         if let Err(error) = started {
             let _ = send(
                 &client,
-                &Answer::Err(format!("cannot join the daemon: {error}")),
+                &Response::Err(format!("cannot join the daemon: {error}")),
             );
         }
     }
@@ -172,4 +172,4 @@ fn close(store: &Store) {
     );
 }
 
-const FIRST_CLIENT: Duration = Duration::from_secs(60);
+const FIRST_CLIENT_TIMEOUT: Duration = Duration::from_secs(60);

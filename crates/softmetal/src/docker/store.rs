@@ -19,18 +19,18 @@ use sha2::{Digest, Sha256};
 pub(super) struct Store {
     /// As `--store` names it.
     pub(super) parent: PathBuf,
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl Store {
     /// The subfolder `docker` of the named folder, or of the cache.
     pub(super) fn new(named: Option<&Path>) -> Result<Self> {
         let parent = match named {
-            Some(folder) => std::path::absolute(folder).context("--store")?,
+            Some(dir) => std::path::absolute(dir).context("--store")?,
             None => cache::directory()?,
         };
-        let folder = parent.join("docker");
-        let store = Self { parent, folder };
+        let dir = parent.join("docker");
+        let store = Self { parent, dir };
         if store.socket().as_os_str().len() > SOCKET_PATH_MAX {
             bail!(
                 "{} is too long for a socket: name a shorter folder with --store",
@@ -42,15 +42,15 @@ impl Store {
 
     /// Makes the folder, or checks that it is private.
     pub(super) fn create(&self) -> Result<()> {
-        let name = self.folder.display();
+        let name = self.dir.display();
         let made = fs::create_dir_all(&self.parent)
             .and_then(|()| {
                 DirBuilder::new()
                     .recursive(true)
                     .mode(0o700)
-                    .create(&self.folder)
+                    .create(&self.dir)
             })
-            .and_then(|()| fs::symlink_metadata(&self.folder));
+            .and_then(|()| fs::symlink_metadata(&self.dir));
         let found =
             made.with_context(|| format!("cannot make {name}; --store names another place"))?;
         if !found.is_dir() || found.uid() != geteuid().as_raw() || found.mode() & 0o077 != 0 {
@@ -63,30 +63,30 @@ impl Store {
 
     /// Docker's API.
     pub(super) fn socket(&self) -> PathBuf {
-        self.folder.join("docker.sock")
+        self.dir.join("docker.sock")
     }
 
     /// The socket for leases.
     pub(super) fn control(&self) -> PathBuf {
-        self.folder.join("lease.sock")
+        self.dir.join("lease.sock")
     }
 
     pub(super) fn disk(&self) -> PathBuf {
-        self.folder.join(DISK)
+        self.dir.join(DISK)
     }
 
     /// The background process's messages.
     pub(super) fn log(&self) -> PathBuf {
-        self.folder.join("log")
+        self.dir.join("log")
     }
 
     /// The right to run the machine, unless another process has it.
     pub(super) fn try_lock(&self) -> Result<Option<File>> {
-        let named = || format!("cannot lock {}", self.folder.display());
-        let folder = File::open(&self.folder).with_context(named)?;
-        match flock(&folder, FlockOperation::NonBlockingLockExclusive) {
+        let named = || format!("cannot lock {}", self.dir.display());
+        let dir = File::open(&self.dir).with_context(named)?;
+        match flock(&dir, FlockOperation::NonBlockingLockExclusive) {
             Err(Errno::WOULDBLOCK) => Ok(None),
-            locked => locked.map(|()| Some(folder)).with_context(named),
+            locked => locked.map(|()| Some(dir)).with_context(named),
         }
     }
 
@@ -101,7 +101,7 @@ impl Store {
             .take(8)
             .map(|byte| format!("{byte:02x}"))
             .collect();
-        let machines = self.folder.join(MACHINES);
+        let machines = self.dir.join(MACHINES);
         let path = machines.join(name + ".vm");
         if !path.exists() {
             fs::create_dir_all(&machines).with_context(|| machines.display().to_string())?;
@@ -115,13 +115,13 @@ impl Store {
     /// A folder with Docker's client, for hosts that have none.
     pub(super) fn client(&self) -> Result<PathBuf> {
         self.create()?;
-        let folder = self.folder.join(CLIENT);
-        let program = folder.join("docker");
+        let dir = self.dir.join(CLIENT);
+        let program = dir.join("docker");
         if !program.exists() {
             say("docker:  this host has no client; getting Debian's");
             let bytes = fs::read(docker::client()?).context("cannot read Docker's client")?;
             let write = || -> io::Result<()> {
-                fs::create_dir_all(&folder)?;
+                fs::create_dir_all(&dir)?;
                 let new = new_file::NewFile::create(&program)?;
                 io::Write::write_all(&mut new.file(), &bytes)?;
                 new.file().set_permissions(Permissions::from_mode(0o755))?;
@@ -129,12 +129,12 @@ impl Store {
             };
             write().with_context(|| format!("cannot write {}", program.display()))?;
         }
-        Ok(folder)
+        Ok(dir)
     }
 
     /// Deletes the files that were put here, and no others.
     pub(super) fn remove(&self, keep_images: bool) -> Result<()> {
-        if !self.folder.exists() {
+        if !self.dir.exists() {
             say(format_args!(
                 "docker:  nothing is stored in {}",
                 self.parent.display()
@@ -146,7 +146,7 @@ impl Store {
             bail!("commands are using the daemon: try again when they have ended");
         };
         let mut own = vec![self.socket(), self.control(), self.log()];
-        own.extend([MACHINES, CLIENT, NEW_DISK, RESERVE].map(|name| self.folder.join(name)));
+        own.extend([MACHINES, CLIENT, NEW_DISK, RESERVE].map(|name| self.dir.join(name)));
         own.extend((!keep_images).then(|| self.disk()));
         for path in own {
             let removed = match path.is_dir() {
@@ -159,7 +159,7 @@ impl Store {
             }
         }
         // It stays if it has the images.
-        let _ = fs::remove_dir(&self.folder);
+        let _ = fs::remove_dir(&self.dir);
         Ok(())
     }
 }

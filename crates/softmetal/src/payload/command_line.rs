@@ -1,28 +1,32 @@
 //! Linux's command line.
 
-use super::ram_disk::starts_processors_late;
-use crate::args::{Args, ConsoleArg, IommuArg};
+use super::initramfs::starts_aps_late;
+use crate::config::{Config, ConsoleArg, IommuArg};
 
 /// What a Linux is told.
-pub(crate) fn command_line(args: &Args) -> String {
-    let given = args.payload.cmdline.clone();
-    given.unwrap_or_else(|| default_command_line(args))
+pub(crate) fn command_line(config: &Config) -> String {
+    let given = config.payload.cmdline.clone();
+    given.unwrap_or_else(|| default_command_line(config))
 }
 
 /// Without the self-tests of the crypto code a boot is a third of the instructions.
-fn default_command_line(args: &Args) -> String {
-    let verbosity = if args.program.verbose { "" } else { " quiet" };
-    let second = match args.devices.console {
+fn default_command_line(config: &Config) -> String {
+    let verbosity = if config.program.verbose { "" } else { " quiet" };
+    let second = match config.devices.console {
         ConsoleArg::Serial => "",
         ConsoleArg::Virtio => " console=hvc0",
     };
     // What is named last has the commands' output.
-    let screen = args.devices.screen.as_ref().map_or("", |_| "console=tty0 ");
+    let screen = config
+        .devices
+        .screen
+        .as_ref()
+        .map_or("", |_| "console=tty0 ");
     let ours = format!("{screen}console=ttyS0{second}{verbosity} cryptomgr.notests panic=-1");
-    let remapping = args.devices.iommu.map(IommuArg::kernel_parameter);
+    let remapping = config.devices.iommu.map(IommuArg::kernel_parameter);
     // Linux would otherwise remove its 9,000 LOCK prefixes, and then put them back.
-    let processors = starts_processors_late(args).then_some("maxcpus=1 noreplace-smp");
-    let parts = [remapping, processors, args.payload.append.as_deref()];
+    let processors = starts_aps_late(config).then_some("maxcpus=1 noreplace-smp");
+    let parts = [remapping, processors, config.payload.append.as_deref()];
     let parts = parts.into_iter().flatten();
     parts.fold(ours, |line, part| format!("{line} {part}"))
 }

@@ -7,8 +7,8 @@ use linux_guests::debian;
 
 /// The host's SeaBIOS, else Debian's by its package.
 pub(super) fn find() -> Result<PathBuf> {
-    let folders = ["seabios", "qemu"].map(|name| PathBuf::from("/usr/share").join(name));
-    let mut files = folders.into_iter().map(|folder| folder.join(FILE));
+    let dirs = ["seabios", "qemu"].map(|name| PathBuf::from("/usr/share").join(name));
+    let mut files = dirs.into_iter().map(|dir| dir.join(FILE));
     if let Some(file) = files.find(|file| file.exists()) {
         return Ok(file);
     }

@@ -4,15 +4,19 @@ use std::path::Path;
 
 use linux_guests::debian;
 use linux_guests::initramfs::{Addressing, RamDisk, SharedRoot};
-use qemu_compat::Front;
+use qemu_compat::QemuSettings;
 
-use crate::args::PayloadArgs;
+use crate::config::PayloadArgs;
 
 /// Distributions have the drivers for a root in a folder as modules, so that their kernels
 /// panic without a RAM disk that loads them. With QEMU that is the user's to make.
-pub(crate) fn ram_disk(front: &Front, payload: &PayloadArgs, kernel: &Path) -> Option<Vec<u8>> {
+pub(crate) fn build_initramfs(
+    qemu: &QemuSettings,
+    payload: &PayloadArgs,
+    kernel: &Path,
+) -> Option<Vec<u8>> {
     let root = shared_root(payload.cmdline.as_deref()?)?;
-    if !front.folders.iter().any(|folder| folder.tag == root.tag) {
+    if !qemu.dirs.iter().any(|dir| dir.tag == root.tag) {
         return None;
     }
     // Without modules the kernel has all that it will ever have.
@@ -53,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_root_is_found_in_what_the_kernel_is_told() {
+    fn parses_9p_root_from_cmdline() {
         let line =
             "rootfstype=9p rootflags=trans=virtio,cache=mmap rw init=/tmp/init.sh panic=-1 -- a b";
         let root = SharedRoot {

@@ -23,8 +23,8 @@ struct Position {
 }
 
 impl Check {
-    pub(super) fn read(folder: &Path) -> Result<Self> {
-        let path = folder.join(POSITIONS);
+    pub(super) fn read(dir: &Path) -> Result<Self> {
+        let path = dir.join(POSITIONS);
         let text = fs::read_to_string(&path).with_context(|| {
             format!(
                 "--check needs a race's folder from --report, such as DIR/race-1: {}",

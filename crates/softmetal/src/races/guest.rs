@@ -10,30 +10,32 @@ use linux_guests::initramfs::quoted;
 use machine::{Engine, Machine};
 use race_finder::Kernel;
 
-use super::{kept, pairs::Pairs};
-use crate::args::{Args, ConsoleArg, EngineArg, GuestArg, StreamsArg};
-use crate::streams::Reports;
+use super::{pairs::Pairs, recordings};
+use crate::config::{Config, ConsoleArg, EngineArg, GuestArg, StreamsArg};
+use crate::streams::GuestStatus;
 
 /// Completes the options to those of a machine that does the same in each run, and runs the program
 /// for ever, or the pairs that it answers, which so many `searches` share.
-pub(super) fn describe(args: &Args, searches: usize) -> Result<(Args, Option<Pairs>)> {
-    let mut args = args.clone();
+pub(super) fn configure(config: &Config, searches: usize) -> Result<(Config, Option<Pairs>)> {
+    let mut config = config.clone();
     let here = std::env::current_dir().context("this folder cannot be had")?;
-    let search = &args.search;
+    let search = &config.search;
     let others = [&search.report, &search.check_race, &search.source];
     let others = others.map(|path| path.as_ref()?.canonicalize().ok());
     let is_other = |path: &Path| others.iter().flatten().any(|other| other == path);
-    let mut packed = Packed::folder(&here, &|path| kept::is_kept(path) || is_other(path))?;
-    let pairs = match args.search.pairs {
+    let mut packed = Packed::folder(&here, &|path| {
+        recordings::is_recording(path) || is_other(path)
+    })?;
+    let pairs = match config.search.pairs {
         true => Some(Pairs::new(programs(&here)?, searches)),
         false => None,
     };
-    let program = match (&args.program.run, args.program.command.first()) {
-        _ if args.search.pairs => String::new(),
+    let program = match (&config.program.run, config.program.command.first()) {
+        _ if config.search.pairs => String::new(),
         (Some(commands), _) => format!("sh -c {}", quoted(commands)),
         (None, Some(program)) => {
             packed.add_program(&here, text(Path::new(program))?)?;
-            let words: Result<Vec<_>> = args
+            let words: Result<Vec<_>> = config
                 .program
                 .command
                 .iter()
@@ -48,7 +50,7 @@ pub(super) fn describe(args: &Args, searches: usize) -> Result<(Args, Option<Pai
     };
     let here = quoted(text(&here)?);
     let begin = format!("mkdir -p {here}; cd {here} || exit\n");
-    args.program.run = Some(match (&pairs, &args.program.run) {
+    config.program.run = Some(match (&pairs, &config.program.run) {
         (None, _) => format!("{begin}{SYMBOLS}while :; do {program} || exit; done"),
         (Some(pairs), before) => {
             let before = before.as_deref().unwrap_or(":");
@@ -59,29 +61,29 @@ pub(super) fn describe(args: &Args, searches: usize) -> Result<(Args, Option<Pai
             )
         }
     });
-    (args.payload.packed, args.payload.own_modules) = packed.files();
-    args.processor.cpus = args.processor.cpus.max(2);
-    args.processor.engine = EngineArg::Dbt;
-    args.processor.icount = true;
-    args.program.streams = Some(StreamsArg::Joined);
-    args.program.quiet = true;
-    if args.payload.own_kernel().is_none() {
-        args.devices.console = ConsoleArg::Virtio;
+    (config.payload.packed, config.payload.own_modules) = packed.files();
+    config.processor.cpus = config.processor.cpus.max(2);
+    config.processor.engine = EngineArg::Dbt;
+    config.processor.icount = true;
+    config.program.streams = Some(StreamsArg::Joined);
+    config.program.quiet = true;
+    if config.payload.custom_kernel().is_none() {
+        config.devices.console = ConsoleArg::Virtio;
     }
-    if args.payload.guest == GuestArg::Cloud {
+    if config.payload.guest == GuestArg::Cloud {
         // The other has few drivers.
-        args.payload.guest = GuestArg::Full;
+        config.payload.guest = GuestArg::Full;
     }
     // By this the detectors see who gets memory that was freed.
-    let append = args.payload.append.take().unwrap_or_default();
-    args.payload.append = Some(format!("init_on_alloc=1 {append}").trim_end().to_owned());
-    Ok((args, pairs))
+    let append = config.payload.append.take().unwrap_or_default();
+    config.payload.append = Some(format!("init_on_alloc=1 {append}").trim_end().to_owned());
+    Ok((config, pairs))
 }
 
 /// The names of the programs in a folder.
-fn programs(folder: &Path) -> Result<Vec<String>> {
+fn programs(dir: &Path) -> Result<Vec<String>> {
     let mut programs = Vec::new();
-    for entry in std::fs::read_dir(folder)? {
+    for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         if path.is_symlink() && !path.exists() {
             linux_guests::output::say(format_args!(
@@ -109,78 +111,79 @@ fn programs(folder: &Path) -> Result<Vec<String>> {
 
 /// Boots the guest until its program begins; `None` if the time is over before.
 pub(super) fn boot(
-    args: &Args,
+    config: &Config,
     is_over: &dyn Fn() -> bool,
-) -> Result<Option<(Machine, Kernel, Reports)>> {
-    let mut session = crate::assembly::prepare(args, None)?;
-    session.console.keep_output();
+) -> Result<Option<(Machine, Kernel, GuestStatus)>> {
+    let mut session = crate::assembly::prepare(config, None)?;
+    session.console.capture_output();
     let Engine::Dbt(mut engine) = session.engine else {
         bail!("--races needs the dbt engine");
     };
-    let mut said = Vec::new();
+    let mut output = Vec::new();
     let (symbols, types) = loop {
         // Its program begins a second of its time after the last of what is read here: that is over
         // at once, but not in one slice.
         let stop = engine.run_for(&mut session.board, SLICE);
-        said.extend(session.console.take_output());
+        output.extend(session.console.take_output());
         // It is megabytes, and is looked through once.
-        if said.ends_with(BEGINS.as_bytes())
-            && let Some(found) = described(&said)
+        if output.ends_with(BEGINS.as_bytes())
+            && let Some(found) = find_sections(&output)
         {
             break found;
         }
         if stop.is_some() {
             let kernel = session.console.last_lines();
-            let said = String::from_utf8_lossy(&said);
-            bail!("the guest ended before its program began:\n{kernel}\n{said}");
+            let output = String::from_utf8_lossy(&output);
+            bail!("the guest ended before its program began:\n{kernel}\n{output}");
         }
         if is_over() {
             return Ok(None);
         }
     };
-    let symbols = String::from_utf8_lossy(&said[symbols]).replace(';', "\n");
+    let symbols = String::from_utf8_lossy(&output[symbols]).replace(';', "\n");
     let kernel = Kernel::new(
         &symbols,
-        Some(&said[types]).filter(|types| !types.is_empty()),
+        Some(&output[types]).filter(|types| !types.is_empty()),
     )?;
     // Those that bring the guest its program and take its words are not what anybody looks for.
     let modules: Vec<_> = kernel.symbols().modules().map(str::to_owned).collect();
-    let theirs = modules
+    let watched = modules
         .iter()
         .map(String::as_str)
         .filter(|name| !name.starts_with("virtio"));
-    let kernel = kernel.watching(theirs);
+    let kernel = kernel.watching(watched);
     session.console.mute(true);
     Ok(Some((
         Machine::of_parts(*engine, session.board),
         kernel,
-        session.reports,
+        session.status,
     )))
 }
 
 /// Where the kernel's symbols and types are in what the guest has said, once all is there.
-fn described(said: &[u8]) -> Option<(std::ops::Range<usize>, std::ops::Range<usize>)> {
-    let symbols = part(said, 0, "symbols")?;
-    let types = part(said, symbols.end, "types")?;
-    said.get(types.end..)?
+fn find_sections(output: &[u8]) -> Option<(std::ops::Range<usize>, std::ops::Range<usize>)> {
+    let symbols = part(output, 0, "symbols")?;
+    let types = part(output, symbols.end, "types")?;
+    output
+        .get(types.end..)?
         .starts_with(BEGINS.as_bytes())
         .then_some((symbols, types))
 }
 
 /// The bytes after a line that says how many there are.
-fn part(said: &[u8], from: usize, name: &str) -> Option<std::ops::Range<usize>> {
+fn part(output: &[u8], from: usize, name: &str) -> Option<std::ops::Range<usize>> {
     let title = format!("softmetal: {name} ");
-    let mut places = said.get(from..)?.windows(title.len());
+    let mut places = output.get(from..)?.windows(title.len());
     let at = from + places.position(|window| window == title.as_bytes())? + title.len();
-    let length = said[at..].iter().position(|&byte| byte == b'\n')?;
-    let count: usize = std::str::from_utf8(&said[at..at + length])
+    let length = output[at..].iter().position(|&byte| byte == b'\n')?;
+    let count: usize = std::str::from_utf8(&output[at..at + length])
         .ok()?
         .trim()
         .parse()
         .ok()?;
     let start = at + length + 1;
     let end = start.checked_add(count)?;
-    (end <= said.len()).then_some(start..end)
+    (end <= output.len()).then_some(start..end)
 }
 
 fn text(path: &Path) -> Result<&str> {
@@ -211,16 +214,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn symbols_and_types_are_told_apart() {
-        let said =
+    fn splits_symbols_and_types() {
+        let output =
             b"loading\nsoftmetal: symbols 4\nab\n\nsoftmetal: types 3\n\n\x9fxsoftmetal: begins\n";
-        let (symbols, types) = described(said).unwrap();
+        let (symbols, types) = find_sections(output).unwrap();
         assert_eq!(
-            (&said[symbols], &said[types]),
+            (&output[symbols], &output[types]),
             (&b"ab\n\n"[..], &b"\n\x9fx"[..])
         );
-        for length in 0..said.len() {
-            assert_eq!(described(&said[..length]), None, "{length}");
+        for length in 0..output.len() {
+            assert_eq!(find_sections(&output[..length]), None, "{length}");
         }
     }
 }

@@ -68,7 +68,7 @@ impl Pairs {
     /// For how long each is tried where there is `limit` for all.
     pub(super) fn time(&self, limit: Duration) -> Duration {
         let each = u32::try_from(self.count().div_ceil(self.searches)).unwrap_or(u32::MAX);
-        (limit / each.max(1)).max(LEAST)
+        (limit / each.max(1)).max(TIME_MIN)
     }
 
     /// Shell commands that wait for two numbers on the first serial port, and run these programs at
@@ -112,14 +112,14 @@ impl Pair<'_> {
 }
 
 /// Programs need some hundred million instructions until they do what they are to do.
-const LEAST: Duration = Duration::from_secs(3);
+const TIME_MIN: Duration = Duration::from_secs(3);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn each_program_meets_each() {
+    fn generates_all_pairs() {
         let pairs = Pairs::new(["a", "b", "c"].map(str::to_owned).to_vec(), 2);
         let mut names: Vec<_> = std::iter::from_fn(|| pairs.take())
             .map(|pair| pair.name())

@@ -12,30 +12,30 @@ use linux_guests::initramfs::quoted;
 use race_finder::{Landmark, Missing, Report, Setting};
 
 use super::pairs::Pair;
-use crate::args::Args;
+use crate::config::Config;
 
 pub(super) struct Reporter {
-    folder: PathBuf,
+    dir: PathBuf,
     /// The options as the user gave them.
-    given: Args,
+    given: Config,
     own_modules: Vec<String>,
 }
 
 impl Reporter {
     /// Creates the folder, so that a wrong one is noticed before the search. `None` without
     /// `--report`.
-    pub(super) fn new(given: Args, own_modules: &[PathBuf]) -> Result<Option<Self>> {
-        let Some(folder) = given.search.report.clone() else {
+    pub(super) fn new(given: Config, own_modules: &[PathBuf]) -> Result<Option<Self>> {
+        let Some(dir) = given.search.report.clone() else {
             return Ok(None);
         };
-        fs::create_dir_all(&folder)
-            .with_context(|| format!("--report: cannot create {}", folder.display()))?;
+        fs::create_dir_all(&dir)
+            .with_context(|| format!("--report: cannot create {}", dir.display()))?;
         let own_modules = own_modules.iter().filter_map(|path| {
             let (name, _) = path.file_name()?.to_str()?.rsplit_once(".ko")?;
             Some(name.to_owned())
         });
         Ok(Some(Self {
-            folder,
+            dir,
             given,
             own_modules: own_modules.collect(),
         }))
@@ -49,23 +49,23 @@ impl Reporter {
         version: Option<&str>,
         pair: Option<Pair<'_>>,
     ) -> Result<String> {
-        let folder = self.new_folder()?;
+        let dir = self.new_dir()?;
         let write = |name: &str, text: &str| {
-            let path = folder.join(name);
+            let path = dir.join(name);
             fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))
         };
         let programs = self.programs(pair);
         let sources = sources_of(&programs);
         let names = sources.iter().map(|(name, _)| Path::new(name));
-        fs::create_dir(folder.join("program"))?;
+        fs::create_dir(dir.join("program"))?;
         for name in programs.iter().map(PathBuf::as_path).chain(names) {
-            let copy = folder.join("program").join(name);
-            fs::create_dir_all(copy.parent().unwrap_or(&folder))?;
+            let copy = dir.join("program").join(name);
+            fs::create_dir_all(copy.parent().unwrap_or(&dir))?;
             fs::copy(name, &copy).with_context(|| format!("cannot write {}", copy.display()))?;
         }
         let commands = self.commands(pair);
-        write("run.sh", &format!("{BEGINNING}{commands}"))?;
-        fs::set_permissions(folder.join("run.sh"), Permissions::from_mode(0o755))?;
+        write("run.sh", &format!("{SCRIPT_HEADER}{commands}"))?;
+        fs::set_permissions(dir.join("run.sh"), Permissions::from_mode(0o755))?;
         write(POSITIONS, &Landmark::write_all(report.landmarks()))?;
         if let Some(patch) = report.patch() {
             write("delay.patch", patch)?;
@@ -80,7 +80,7 @@ impl Reporter {
         };
         write("report.txt", &report.text(&setting))?;
 
-        let mut text = format!("\n  report: {}", folder.display());
+        let mut text = format!("\n  report: {}", dir.display());
         if report.patch().is_none() {
             text += ", without a delay patch";
         }
@@ -94,15 +94,15 @@ impl Reporter {
     }
 
     /// Creates the first subfolder that does not exist: earlier reports are kept.
-    fn new_folder(&self) -> Result<PathBuf> {
+    fn new_dir(&self) -> Result<PathBuf> {
         let mut number = 1_u64;
         loop {
-            let folder = self.folder.join(format!("race-{number}"));
-            match fs::create_dir(&folder) {
+            let dir = self.dir.join(format!("race-{number}"));
+            match fs::create_dir(&dir) {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => number += 1,
                 made => {
-                    made.with_context(|| format!("cannot create {}", folder.display()))?;
-                    return Ok(folder);
+                    made.with_context(|| format!("cannot create {}", dir.display()))?;
+                    return Ok(dir);
                 }
             }
         }
@@ -201,7 +201,7 @@ fn advice(missing: &Missing) -> &'static str {
 
 /// The file that `--check` reads.
 pub(super) const POSITIONS: &str = "positions";
-const BEGINNING: &str = "\
+const SCRIPT_HEADER: &str = "\
 #!/bin/sh
 # Runs for 10 seconds, or as many as given. It may crash the machine.
 cd \"$(dirname \"$0\")/program\" || exit

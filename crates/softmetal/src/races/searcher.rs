@@ -12,19 +12,19 @@ use race_finder::{Fault, Found, Kernel, Next, Place, Program, Report, Search};
 
 use super::pairs::Pair;
 use super::sources::HostSources;
-use super::{News, Shared, guest, kept};
-use crate::args::Args;
-use crate::streams::Reports;
+use super::{SearchEvent, Shared, guest, recordings};
+use crate::config::Config;
+use crate::streams::GuestStatus;
 
 /// One search, with a machine of its own; `place` is its number and how many there are.
 pub(super) fn search(
-    args: &Args,
+    config: &Config,
     shared: &Shared,
     (number, count): (u64, u64),
-    news: &Sender<News>,
+    events: &Sender<SearchEvent>,
 ) -> Result<()> {
     let is_over = || shared.is_over.load(Ordering::Relaxed);
-    let Some((mut machine, kernel, reports)) = guest::boot(args, &is_over)? else {
+    let Some((mut machine, kernel, status)) = guest::boot(config, &is_over)? else {
         return Ok(());
     };
     if number == 0 && !kernel.watches_memory() {
@@ -37,24 +37,24 @@ pub(super) fn search(
         );
     }
     let kernel = Arc::new(kernel);
-    let sources = HostSources::new(args);
+    let sources = HostSources::new(config);
     let focus = shared.check.as_ref();
     let focus = focus.map(|check| check.find(&kernel, &mut machine, &sources));
-    shared.began.fetch_add(1, Ordering::Relaxed);
+    shared.started.fetch_add(1, Ordering::Relaxed);
     let mut searcher = Searcher {
-        args,
+        config,
         shared,
-        news,
+        events,
         kernel,
         sources,
         focus: focus.unwrap_or_default(),
-        reports,
+        status,
         place: (number, count),
-        began: Instant::now(),
-        usual: 0,
+        started: Instant::now(),
+        default_failures: 0,
     };
     let Some((pairs, each)) = &shared.pairs else {
-        searcher.look(machine, None, &is_over)?;
+        searcher.explore(machine, None, &is_over)?;
         return Ok(());
     };
     let waits = machine.checkpoint()?;
@@ -64,31 +64,31 @@ pub(super) fn search(
         machine.go_back(&waits)?;
         machine.type_text(&pair.input());
         let end = Instant::now() + *each;
-        machine = searcher.look(machine, Some(pair), &|| is_over() || Instant::now() >= end)?;
+        machine = searcher.explore(machine, Some(pair), &|| is_over() || Instant::now() >= end)?;
     }
     Ok(())
 }
 
 /// Who searches, with all that it takes but for the machine.
 struct Searcher<'a> {
-    args: &'a Args,
+    config: &'a Config,
     shared: &'a Shared,
-    news: &'a Sender<News>,
+    events: &'a Sender<SearchEvent>,
     kernel: Arc<Kernel>,
     sources: HostSources,
     /// The instructions of each position that is checked.
     focus: Vec<Vec<u64>>,
-    reports: Reports,
+    status: GuestStatus,
     /// Its number, and how many there are.
     place: (u64, u64),
-    began: Instant,
+    started: Instant,
     /// How often the program has failed with the processors' usual turns, too.
-    usual: u32,
+    default_failures: u32,
 }
 
 impl Searcher<'_> {
     /// Searches from where the machine is, and gives it back.
-    fn look(
+    fn explore(
         &mut self,
         mut machine: Machine,
         pair: Option<Pair<'_>>,
@@ -96,20 +96,20 @@ impl Searcher<'_> {
     ) -> Result<Machine> {
         let (number, count) = self.place;
         let mut search = Search::new(Arc::clone(&self.kernel), &mut machine, number, count)?;
-        search.set_data_races(self.args.search.data_races);
+        search.set_data_races(self.config.search.data_races);
         search.set_focus(self.focus.clone());
         search.note_functions(&mut machine);
-        let began = busy();
+        let started = cpu_time_us();
         while !is_over() {
-            let next = search.next(&mut machine, &mut self.reports)?;
+            let next = search.next(&mut machine, &mut self.status)?;
             self.shared.schedules.fetch_add(1, Ordering::Relaxed);
             let Next::Found(found) = next else {
                 continue;
             };
-            let after = self.began.elapsed();
+            let after = self.started.elapsed();
             if self.shared.is_new(&found.finding, &self.kernel) {
                 let text;
-                (machine, text) = self.tell(machine, &mut search, &found, pair)?;
+                (machine, text) = self.report_finding(machine, &mut search, &found, pair)?;
                 let Some(text) = text else {
                     self.shared.forget(&found.finding, &self.kernel);
                     search.begin_anew();
@@ -117,7 +117,7 @@ impl Searcher<'_> {
                 };
                 let between = pair.map_or_else(String::new, |pair| format!("{}: ", pair.name()));
                 let text = between + &text;
-                let _ = self.news.send(News::Race { text, after });
+                let _ = self.events.send(SearchEvent::Race { text, after });
             }
         }
         let (_, instructions) = search.counts();
@@ -125,19 +125,19 @@ impl Searcher<'_> {
             .instructions
             .fetch_add(instructions, Ordering::Relaxed);
         self.shared
-            .busy
-            .fetch_add(busy() - began, Ordering::Relaxed);
+            .cpu_time_us
+            .fetch_add(cpu_time_us() - started, Ordering::Relaxed);
         let run = search.functions_run(&mut machine);
-        let mut covered = self
+        let mut coverage = self
             .shared
-            .covered
+            .coverage
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        covered.add(self.kernel.symbols(), &run);
+        coverage.add(self.kernel.symbols(), &run);
         if !self.kernel.can_hold_tasks() {
-            covered.add_sleeps(search.sleeps());
+            coverage.add_sleeps(search.sleeps());
         }
-        drop(covered);
+        drop(coverage);
         if let Some(check) = &self.shared.check {
             check.add(search.preemptions());
         }
@@ -147,7 +147,7 @@ impl Searcher<'_> {
 
     /// What was found, in words, with the switches that it takes and where it is kept. `None` if it
     /// may be no race.
-    fn tell(
+    fn report_finding(
         &mut self,
         mut machine: Machine,
         search: &mut Search,
@@ -155,15 +155,15 @@ impl Searcher<'_> {
         pair: Option<Pair<'_>>,
     ) -> Result<(Machine, Option<String>)> {
         let line = |address, place: Place<'_>| self.sources.describe(address, place);
-        let Some(shrunk) = search.shrink(&mut machine, &mut self.reports, found)? else {
+        let Some(shrunk) = search.shrink(&mut machine, &mut self.status, found)? else {
             let text = found.finding.describe(&self.kernel, &line)
                 + "\n  not saved: a second run did not repeat it";
             return Ok((machine, Some(text)));
         };
         if let (Fault::Program { what }, true) = (&found.finding.fault, shrunk.is_usual) {
             // The race may have been lost before, and only show now.
-            self.usual += 1;
-            if self.usual < USUAL {
+            self.default_failures += 1;
+            if self.default_failures < DEFAULT_FAILURES_MAX {
                 return Ok((machine, None));
             }
             bail!(
@@ -175,13 +175,13 @@ impl Searcher<'_> {
         text += &shrunk.describe_schedule(&self.kernel, search.holds());
         let mut files = String::new();
         if let Some(reporter) = &self.shared.reporter {
-            let delays = search.delays(&mut machine, &mut self.reports, &shrunk)?;
+            let delays = search.delays(&mut machine, &mut self.status, &shrunk)?;
             let report = Report::new(&self.kernel, &shrunk.found.finding, &delays, &self.sources);
             let version = self.kernel.version(&mut machine);
             let written = reporter.write(&report, &text, version.as_deref(), pair);
             files = written.with_context(|| format!("{text}\nwas found, but not reported"))?;
         }
-        let kept = kept::keep(self.args, search, machine, (&shrunk, &text));
+        let kept = recordings::save(self.config, search, machine, (&shrunk, &text));
         let (machine, kept) = kept.with_context(|| format!("{text}\nwas found, but not kept"))?;
         let run = crate::invocation::command("run");
         text += &format!("\n  again: {run} --replay {kept} --gdb 1234{files}");
@@ -190,23 +190,23 @@ impl Searcher<'_> {
 }
 
 /// Microseconds of processor time that this thread has had.
-fn busy() -> u64 {
+fn cpu_time_us() -> u64 {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     let time = Duration::try_from(time).unwrap_or_default();
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
-impl Program for Reports {
+impl Program for GuestStatus {
     fn failure(&mut self) -> Option<String> {
         let code = self.code()?;
         Some(format!("the program ended with code {code}"))
     }
 
     fn forget(&mut self) {
-        Reports::forget(self);
+        GuestStatus::forget(self);
     }
 }
 
 /// A program that has failed so often with the usual turns, each time after others, does not fail
 /// by a race.
-const USUAL: u32 = 5;
+const DEFAULT_FAILURES_MAX: u32 = 5;

@@ -7,7 +7,7 @@ use anyhow::{Result, bail};
 use linux_guests::Lines;
 use race_finder::{Place, SourceFile, SourceLine, Sources};
 
-use crate::args::{Args, SearchArgs};
+use crate::config::{Config, SearchArgs};
 
 pub(super) struct HostSources {
     lines: Lines,
@@ -27,10 +27,10 @@ pub(super) fn validate(search: &SearchArgs) -> Result<()> {
 }
 
 impl HostSources {
-    pub(super) fn new(args: &Args) -> Self {
+    pub(super) fn new(config: &Config) -> Self {
         Self {
-            lines: Lines::of(args.payload.own_kernel(), &args.payload.own_modules),
-            tree: args.search.source.clone(),
+            lines: Lines::of(config.payload.custom_kernel(), &config.payload.own_modules),
+            tree: config.search.source.clone(),
         }
     }
 
@@ -86,8 +86,8 @@ fn within(tree: &Path, path: &Path) -> Option<PathBuf> {
 fn where_built(path: &Path) -> Option<(PathBuf, PathBuf)> {
     let path = path.canonicalize().ok().filter(|path| path.is_file())?;
     let is_linux = |top: &Path| top.join("MAINTAINERS").exists() && top.join("Kbuild").exists();
-    let mut folders = path.ancestors().skip(1);
-    let top = folders.find(|top| is_linux(top) || top.join(".git").exists());
+    let mut dirs = path.ancestors().skip(1);
+    let top = dirs.find(|top| is_linux(top) || top.join(".git").exists());
     let top = top.or_else(|| path.parent())?;
     Some((top.to_owned(), path.strip_prefix(top).ok()?.to_owned()))
 }
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_named_from_the_top_of_its_tree() {
+    fn source_path_is_relative_to_tree() {
         let tree = tempfile::tempdir().unwrap();
         let tree = tree.path().canonicalize().unwrap();
         fs::create_dir_all(tree.join("fs/fuse")).unwrap();

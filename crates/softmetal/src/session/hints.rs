@@ -3,7 +3,7 @@
 use machine::Engine;
 
 use super::Session;
-use crate::args::Args;
+use crate::config::Config;
 use crate::invocation::warn;
 
 /// Linux prints this even with `quiet`. A cgroup's limit has another message.
@@ -12,20 +12,24 @@ const OUT_OF_MEMORY: [&str; 2] = ["] Out of memory: Kill", "System is deadlocked
 const ILLEGAL_INSTRUCTION: u8 = 128 + 4;
 
 impl Session {
-    pub(super) fn print_hints(&self, args: &Args) {
-        let code = self.reports.code();
+    pub(super) fn print_hints(&self, config: &Config) {
+        let code = self.status.code();
         // A program may probe for memory and do with less.
-        let was_refused = self.reports.saw_refused_allocation() && code != Some(0);
-        if was_refused || OUT_OF_MEMORY.iter().any(|text| self.console.has_said(text)) {
+        let was_refused = self.status.saw_refused_allocation() && code != Some(0);
+        if was_refused
+            || OUT_OF_MEMORY
+                .iter()
+                .any(|text| self.console.kernel_printed(text))
+        {
             warn(format_args!(
                 "the guest ran out of its {} MiB of memory: raise --memory",
-                args.processor.memory
+                config.processor.memory
             ));
         }
         // Only the full setup reads the kernel's log.
-        let was_illegal = self.reports.saw_illegal_instruction()
-            || !args.has_full_setup() && code == Some(ILLEGAL_INSTRUCTION);
-        if was_illegal && !args.processor.v3 && !matches!(self.engine, Engine::Kvm(_)) {
+        let was_illegal = self.status.saw_illegal_instruction()
+            || !config.has_full_setup() && code == Some(ILLEGAL_INSTRUCTION);
+        if was_illegal && !config.processor.v3 && !matches!(self.engine, Engine::Kvm(_)) {
             warn(
                 "a program was killed by an illegal instruction: if it needs AVX2, BMI or FMA, add --x86-64-v3",
             );

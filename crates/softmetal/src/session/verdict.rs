@@ -4,12 +4,12 @@ use linux_guests::initramfs::{CANNOT, FAILED};
 use machine::{Outcome, Stop};
 
 use super::Session;
-use crate::args::Args;
+use crate::config::Config;
 use crate::embedded;
 
 /// Why a session ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum ExitReason {
     Machine(Stop),
     Expected,
     Quit,
@@ -19,14 +19,14 @@ pub(super) enum End {
     /// Ctrl-C came before the guest had anybody for it.
     Interrupted,
     /// Nobody reads its console, and it has nothing else to do.
-    Unread,
+    ConsoleClosed,
 }
 
 impl Session {
     /// How the run ended in words, and the exit code.
-    pub(super) fn verdict(&self, end: End, args: &Args) -> (String, u8) {
-        let (text, code) = self.judge(end, args);
-        let missing = args.program.expect.as_ref();
+    pub(super) fn verdict(&self, end: ExitReason, config: &Config) -> (String, u8) {
+        let (text, code) = self.classify(end, config);
+        let missing = config.program.expect.as_ref();
         match missing.filter(|text| !self.console.has_printed(text)) {
             Some(expected) => (
                 format!("{text}, and never printed {expected:?}"),
@@ -36,58 +36,60 @@ impl Session {
         }
     }
 
-    fn judge(&self, end: End, args: &Args) -> (String, u8) {
-        let said = |words: &[&str]| words.iter().any(|words| self.console.has_said(words));
+    fn classify(&self, end: ExitReason, config: &Config) -> (String, u8) {
+        let printed = |words: &[&str]| words.iter().any(|words| self.console.kernel_printed(words));
         let stop = match end {
-            _ if self.unsaved => return ("the machine was not saved".to_owned(), FAILURE),
-            End::Expected => return ("the expected text was printed".to_owned(), 0),
-            End::Quit => return ("quit by Ctrl-A x".to_owned(), 0),
-            End::Killed => return ("gdb killed the guest".to_owned(), 0),
-            End::Signal => return ("ended by a signal".to_owned(), FAILURE),
-            End::Interrupted => return ("ended by Ctrl-C while booting".to_owned(), INTERRUPTED),
-            End::Unread => return ("nobody reads its output any more".to_owned(), 0),
-            End::TimedOut => {
-                let limit = args.program.timeout.unwrap_or(0);
+            _ if self.save_failed => return ("the machine was not saved".to_owned(), FAILURE),
+            ExitReason::Expected => return ("the expected text was printed".to_owned(), 0),
+            ExitReason::Quit => return ("quit by Ctrl-A x".to_owned(), 0),
+            ExitReason::Killed => return ("gdb killed the guest".to_owned(), 0),
+            ExitReason::Signal => return ("ended by a signal".to_owned(), FAILURE),
+            ExitReason::Interrupted => {
+                return ("ended by Ctrl-C while booting".to_owned(), INTERRUPTED);
+            }
+            ExitReason::ConsoleClosed => return ("nobody reads its output any more".to_owned(), 0),
+            ExitReason::TimedOut => {
+                let limit = config.program.timeout.unwrap_or(0);
                 return (
                     format!("timed out after {limit} s"),
-                    args.program.timeout_code,
+                    config.program.timeout_code,
                 );
             }
-            End::Machine(stop) => stop,
+            ExitReason::Machine(stop) => stop,
         };
-        if said(&ABORTED) {
+        if printed(&ABORTED) {
             return ("the guest aborted".to_owned(), FAILURE);
         }
-        if stop == Stop::Outcome(Outcome::Reset) && said(&PANICKED) {
+        if stop == Stop::Outcome(Outcome::Reset) && printed(&PANICKED) {
             return ("the kernel panicked".to_owned(), FAILURE);
         }
-        if said(&[CANNOT]) {
+        if printed(&[CANNOT]) {
             let text = "the guest could not have what it was to have: see its last line";
             return (text.to_owned(), FAILURE);
         }
-        if let Some(code) = self.reports.code().filter(|&code| code != 0) {
+        if let Some(code) = self.status.code().filter(|&code| code != 0) {
             return (
                 format!("the guest's commands failed with code {code}"),
                 code,
             );
         }
         // Machines have this that were saved before commands had a way to report.
-        if !args.storage.share.is_empty() && said(&[FAILED]) {
+        if !config.storage.share.is_empty() && printed(&[FAILED]) {
             return ("the guest's commands failed".to_owned(), FAILURE);
         }
         let failed_if = |wrong| if wrong { FAILURE } else { 0 };
         match stop {
             // Debian's guest does so when its commands tell it to.
             Stop::Outcome(Outcome::PowerOff)
-                if (args.program.quiet
-                    || args.program.run.is_some() && args.payload.kernel().is_some())
-                    && self.reports.code().is_none() =>
+                if (config.program.quiet
+                    || config.program.run.is_some() && config.payload.kernel().is_some())
+                    && self.status.code().is_none() =>
             {
                 let text = "the guest powered off before its commands had ended";
                 (text.to_owned(), FAILURE)
             }
             Stop::Outcome(Outcome::PowerOff) => {
-                let wrong = args.payload.kernel().is_none() && said(&[embedded::WRONG]);
+                let wrong = config.payload.kernel().is_none() && printed(&[embedded::WRONG]);
                 ("the guest powered off".to_owned(), failed_if(wrong))
             }
             Stop::Outcome(Outcome::Reset) => ("the guest reset the machine".to_owned(), 0),
@@ -100,7 +102,7 @@ impl Session {
             }
             Stop::Halted => {
                 let text = "the guest halted for good".to_owned();
-                (text, failed_if(!self.halted_as_meant()))
+                (text, failed_if(!self.halted_cleanly()))
             }
             Stop::Shutdown => (
                 "the processor shut down: a triple fault".to_owned(),
@@ -111,8 +113,9 @@ impl Session {
     }
 
     /// Without ACPI, halting is how a guest powers off.
-    fn halted_as_meant(&self) -> bool {
-        self.console.has_said("reboot: System halted") || self.console.has_said(embedded::RIGHT)
+    fn halted_cleanly(&self) -> bool {
+        self.console.kernel_printed("reboot: System halted")
+            || self.console.kernel_printed(embedded::RIGHT)
     }
 }
 

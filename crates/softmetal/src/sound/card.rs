@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail};
 use hound::{SampleFormat, WavSpec, WavWriter};
 use machine::ac97::Played;
 
-use super::LONGEST;
+use super::SILENCE_MAX;
 
 /// A recording that grows. It begins with the first stream in which something is to be heard, and
 /// has silence where the guest's time passes between two.
@@ -19,9 +19,9 @@ pub(crate) struct Card {
     recording: Option<Recording>,
     /// Frames of the present stream, which has been silent so far, and when it began.
     silent: u64,
-    began: u64,
+    started: u64,
     /// Something was heard in it.
-    is_heard: bool,
+    is_audible: bool,
     /// Why the recording has no more.
     failure: Option<anyhow::Error>,
 }
@@ -30,7 +30,7 @@ struct Recording {
     file: WavWriter<BufWriter<File>>,
     rate: u32,
     /// When its first frame was played, and how many there are.
-    began: u64,
+    started: u64,
     frames: u64,
     /// Frames of the present stream that have come, and those that were written for them.
     taken: u64,
@@ -43,13 +43,13 @@ impl Card {
             path,
             recording: None,
             silent: 0,
-            began: 0,
-            is_heard: false,
+            started: 0,
+            is_audible: false,
             failure: None,
         }
     }
 
-    pub(super) fn hear(&mut self, all: &[Played]) {
+    pub(super) fn capture(&mut self, all: &[Played]) {
         for played in all {
             if self.failure.is_some() {
                 return;
@@ -62,19 +62,19 @@ impl Card {
 
     fn add(&mut self, played: &Played) -> Result<()> {
         if !played.continues {
-            (self.silent, self.began, self.is_heard) = (0, played.at, false);
+            (self.silent, self.started, self.is_audible) = (0, played.at, false);
         }
-        if !self.is_heard {
+        if !self.is_audible {
             if played.frames.iter().all(|frame| *frame == [0, 0]) {
                 self.silent += played.frames.len() as u64;
                 return Ok(());
             }
-            self.is_heard = true;
+            self.is_audible = true;
             let recording = match &mut self.recording {
                 Some(recording) => recording,
-                none => none.insert(Recording::new(&self.path, played.rate, self.began)?),
+                none => none.insert(Recording::new(&self.path, played.rate, self.started)?),
             };
-            recording.begin(self.began)?;
+            recording.begin(self.started)?;
             recording.add(
                 std::iter::repeat_n(&[0, 0], index(self.silent)),
                 played.rate,
@@ -101,7 +101,7 @@ impl Card {
 }
 
 impl Recording {
-    fn new(path: &PathBuf, rate: u32, began: u64) -> Result<Self> {
+    fn new(path: &PathBuf, rate: u32, started: u64) -> Result<Self> {
         let format = WavSpec {
             channels: 2,
             sample_rate: rate,
@@ -112,7 +112,7 @@ impl Recording {
         Ok(Self {
             file: file.with_context(|| path.display().to_string())?,
             rate,
-            began,
+            started,
             frames: 0,
             taken: 0,
             written: 0,
@@ -122,10 +122,10 @@ impl Recording {
     /// A stream begins: what lies before it is silence.
     fn begin(&mut self, at: u64) -> Result<()> {
         (self.taken, self.written) = (0, 0);
-        let microseconds = (at - self.began) / 1_000;
+        let microseconds = (at - self.started) / 1_000;
         let place = microseconds * u64::from(self.rate) / 1_000_000;
         let silence = place.saturating_sub(self.frames);
-        for _ in 0..silence.min(LONGEST * u64::from(self.rate)) {
+        for _ in 0..silence.min(SILENCE_MAX * u64::from(self.rate)) {
             self.write([0, 0])?;
         }
         Ok(())

@@ -7,7 +7,7 @@ use hound::{SampleFormat, WavSpec, WavWriter};
 use machine::Board;
 use pc_devices::I8254;
 
-use super::LONGEST;
+use super::SILENCE_MAX;
 
 /// Where its recording is to be.
 #[derive(Debug)]
@@ -32,14 +32,14 @@ impl Speaker {
             let mut file = WavWriter::create(&self.0, FORMAT)?;
             let ends = tones.iter().skip(1).map(|tone| tone.at).chain([end]);
             for (tone, end) in tones.iter().zip(ends) {
-                for sample in
-                    samples(tone.at - begin)..samples(end - begin).min(LONGEST * u64::from(RATE))
+                for sample in samples(tone.at - begin)
+                    ..samples(end - begin).min(SILENCE_MAX * u64::from(RATE))
                 {
                     let halves = u64::from(tone.hertz) * 2 * sample / u64::from(RATE);
                     let level = match (tone.hertz, halves % 2) {
                         (0, _) => 0,
-                        (_, 0) => LOUD,
-                        _ => -LOUD,
+                        (_, 0) => AMPLITUDE,
+                        _ => -AMPLITUDE,
                     };
                     file.write_sample(level)?;
                 }
@@ -61,4 +61,4 @@ const FORMAT: WavSpec = WavSpec {
     bits_per_sample: 8,
     sample_format: SampleFormat::Int,
 };
-const LOUD: i8 = 60;
+const AMPLITUDE: i8 = 60;

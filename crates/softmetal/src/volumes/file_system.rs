@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn file_systems_say_who_they_are() {
+    fn superblock_gives_uuid_and_label() {
         let number: Vec<u8> = (0..16).collect();
         let uuid = "00010203-0405-0607-0809-0a0b0c0d0e0f";
         let found = volume(&[(0x438, b"\x53\xef"), (0x468, &number), (0x478, b"my root")]);

@@ -31,7 +31,7 @@ pub(super) fn of(disk: &DiskImage) -> Vec<Partition> {
         let table = read(u64_at(&header, 72), (count * size).div_ceil(SECTOR));
         return gpt(&table.unwrap_or_default(), size);
     }
-    boot_sector(&boot)
+    mbr(&boot)
 }
 
 fn gpt(table: &[u8], size: usize) -> Vec<Partition> {
@@ -54,7 +54,7 @@ fn gpt(table: &[u8], size: usize) -> Vec<Partition> {
 }
 
 /// Four entries before the signature. Those within an extended partition are not looked at.
-fn boot_sector(boot: &[u8]) -> Vec<Partition> {
+fn mbr(boot: &[u8]) -> Vec<Partition> {
     let disk = u32_at(boot, 0x1b8);
     let entries = (1..).zip(boot[0x1be..0x1fe].chunks_exact(16));
     let used = entries.filter(|(_, entry)| entry[4] != 0 && u32_at(entry, 12) != 0);
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_boot_sector_names_partitions_by_the_disk() {
+    fn mbr_partuuid_uses_disk_signature() {
         let entry = [0, 0, 0, 0, 0x83, 0, 0, 0, 8, 0, 0, 0, 9, 0, 0, 0];
         let signature: &[u8] = &[0x55, 0xaa];
         let found = partitions(&[

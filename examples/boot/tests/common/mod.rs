@@ -24,17 +24,17 @@ pub(crate) fn boot(arguments: &[&str]) -> Command {
 
 /// How a run ended: its exit code, and what it wrote.
 #[derive(Debug)]
-pub(crate) struct Ended {
+pub(crate) struct RunOutput {
     pub(crate) code: Option<i32>,
     pub(crate) out: String,
     pub(crate) errors: String,
 }
 
-pub(crate) fn run(arguments: &[&str]) -> Ended {
+pub(crate) fn run(arguments: &[&str]) -> RunOutput {
     boot(arguments).output().expect("it starts").into()
 }
 
-impl From<Output> for Ended {
+impl From<Output> for RunOutput {
     fn from(output: Output) -> Self {
         Self {
             code: output.status.code(),
@@ -45,38 +45,38 @@ impl From<Output> for Ended {
 }
 
 /// A folder with one file in it.
-pub(crate) struct Given {
-    folder: TempDir,
+pub(crate) struct TempFile {
+    dir: TempDir,
     path: PathBuf,
 }
 
-impl Given {
+impl TempFile {
     pub(crate) fn new(name: &str, bytes: &[u8]) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join(name);
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(name);
         std::fs::write(&path, bytes).unwrap();
-        Self { folder, path }
+        Self { dir, path }
     }
 
     pub(crate) fn path(&self) -> &str {
         self.path.to_str().unwrap()
     }
 
-    pub(crate) fn folder(&self) -> &Path {
-        self.folder.path()
+    pub(crate) fn dir(&self) -> &Path {
+        self.dir.path()
     }
 }
 
 /// What gcc makes of the C that is `given`; `None` where it cannot make any program with these
 /// options.
-pub(crate) fn compile(given: &Given, options: &[&str]) -> Option<PathBuf> {
+pub(crate) fn compile(given: &TempFile, options: &[&str]) -> Option<PathBuf> {
     let gcc = |source: &str, program: &Path| {
         let mut command = Command::new("gcc");
         command.arg("-w").arg("-o").arg(program).arg(source);
         command.args(options).output()
     };
-    let program = given.folder().join("program");
-    let least = Given::new("least.c", b"int main(void) { return 0; }");
+    let program = given.dir().join("program");
+    let least = TempFile::new("least.c", b"int main(void) { return 0; }");
     let can = gcc(least.path(), &program).is_ok_and(|made| made.status.success());
     if !can {
         skip("gcc", format!("cannot build a program with {options:?}"));
@@ -89,15 +89,15 @@ pub(crate) fn compile(given: &Given, options: &[&str]) -> Option<PathBuf> {
 }
 
 /// Where small guests are loaded.
-pub(crate) const LOADED: u32 = 0x10_0000;
+pub(crate) const LOAD_ADDRESS: u32 = 0x10_0000;
 
-/// An ELF image of one segment at [`LOADED`]: `header` as its first bytes, and `code`, which is
+/// An ELF image of one segment at [`LOAD_ADDRESS`]: `header` as its first bytes, and `code`, which is
 /// entered. It runs `distance` above where it is loaded.
 pub(crate) fn elf(wide: bool, header: &[u32], code: &[u8], distance: u32) -> Vec<u8> {
     let start = if wide { 120 } else { 84 };
     let contents: Vec<u8> = header.iter().flat_map(|word| word.to_le_bytes()).collect();
     let length = u32::try_from(contents.len() + code.len()).unwrap();
-    let entry = LOADED + distance + 4 * u32::try_from(header.len()).unwrap();
+    let entry = LOAD_ADDRESS + distance + 4 * u32::try_from(header.len()).unwrap();
     // Addresses, offsets and sizes are as wide as the class says.
     let field = |value: u32| {
         let bytes = u64::from(value).to_le_bytes();
@@ -120,7 +120,7 @@ pub(crate) fn elf(wide: bool, header: &[u32], code: &[u8], distance: u32) -> Vec
     };
     bytes.extend([0; 4]);
     bytes.extend(sizes.iter().flat_map(|size| size.to_le_bytes()));
-    let places = [start, LOADED + distance, LOADED, length, length];
+    let places = [start, LOAD_ADDRESS + distance, LOAD_ADDRESS, length, length];
     bytes.extend(1_u32.to_le_bytes());
     if wide {
         bytes.extend(5_u32.to_le_bytes());
@@ -153,7 +153,7 @@ pub(crate) fn code(write: impl FnOnce(&mut CodeAssembler)) -> Vec<u8> {
     a.mov(eax, u32::from(S5_SLEEP_TYPE) << 10 | 1 << 13)
         .unwrap();
     a.out(dx, ax).unwrap();
-    a.assemble(u64::from(LOADED) + 12).unwrap()
+    a.assemble(u64::from(LOAD_ADDRESS) + 12).unwrap()
 }
 
 /// Prints what is in AL.

@@ -5,17 +5,17 @@ use std::process::{Command, Stdio};
 use test_support::{require, skip};
 
 use super::{NO_CPUID_FAULT, counter};
-use crate::common::{Ended, Given};
+use crate::common::{RunOutput, TempFile};
 
 /// With CPUID faulting, and as many without.
 const RUNS: usize = 25;
 
-fn assert_output_of_host(tool: &str, source: &Given, script: &str) {
+fn assert_output_of_host(tool: &str, source: &TempFile, script: &str) {
     require!(program "apt-get");
     require!(program tool);
-    let run = |command: &mut Command| -> Ended {
+    let run = |command: &mut Command| -> RunOutput {
         command
-            .current_dir(source.folder())
+            .current_dir(source.dir())
             .stdin(Stdio::null())
             .output()
             .unwrap()
@@ -52,14 +52,14 @@ fn assert_output_of_host(tool: &str, source: &Given, script: &str) {
 #[test]
 #[ignore = "long test"]
 fn long_javac_gives_the_hosts_output() {
-    let source = Given::new("A.java", b"class A { int square(int n) { return n * n; } }");
+    let source = TempFile::new("A.java", b"class A { int square(int n) { return n * n; } }");
     assert_output_of_host("javac", &source, "javac A.java; cksum A.class; rm A.class");
 }
 
 #[test]
 #[ignore = "long test"]
 fn long_rustc_gives_the_hosts_output() {
-    let source = Given::new("a.rs", b"fn main() { dbg!(std::env::args().count()); }");
+    let source = TempFile::new("a.rs", b"fn main() { dbg!(std::env::args().count()); }");
     assert_output_of_host(
         "rustc",
         &source,
@@ -70,7 +70,7 @@ fn long_rustc_gives_the_hosts_output() {
 #[test]
 #[ignore = "long test"]
 fn long_node_gives_the_hosts_output() {
-    let source = Given::new(
+    let source = TempFile::new(
         "a.js",
         b"let sum = 0;
         for (let i = 0; i < 1e7; i++) sum = Math.imul(sum, 31) + i ^ 0xa20f;

@@ -2,13 +2,13 @@
 
 use test_support::{require, skip};
 
-use super::{NO_CPUID_FAULT, counter, on_last_processor};
-use crate::common::{Ended, Given, boot, compile, run};
+use super::{NO_CPUID_FAULT, counter, pin_to_last_cpu};
+use crate::common::{RunOutput, TempFile, boot, compile, run};
 
 #[test]
 #[ignore = "system test"]
-fn programs_see_their_own_bytes_and_the_guests_processor() {
-    let given = Given::new("transparency.c", include_bytes!("transparency.c"));
+fn native_programs_see_unpatched_code_and_vcpu() {
+    let given = TempFile::new("transparency.c", include_bytes!("transparency.c"));
     require!(program "apt-get");
     if compile(&given, &["-O1", "-static", "-pthread"]).is_none() {
         return;
@@ -16,7 +16,7 @@ fn programs_see_their_own_bytes_and_the_guests_processor() {
     let program = [
         "--counters",
         "--share",
-        given.folder().to_str().unwrap(),
+        given.dir().to_str().unwrap(),
         "--run",
         "./program",
     ];
@@ -33,9 +33,9 @@ fn programs_see_their_own_bytes_and_the_guests_processor() {
     for (no_fault, vcpus) in [("0", &[][..]), ("1", &["--cpus=2", "--threads"])] {
         let mut command = boot(&[&["--direct=0"], vcpus, &program].concat());
         if vcpus.is_empty() {
-            command = on_last_processor(&command);
+            command = pin_to_last_cpu(&command);
         }
-        let native: Ended = command
+        let native: RunOutput = command
             .env(NO_CPUID_FAULT, no_fault)
             .output()
             .unwrap()
@@ -73,12 +73,12 @@ int main(void) {
 fn long_a_program_continues_after_a_refused_mapping() {
     let limit = std::fs::read_to_string("/proc/sys/vm/max_map_count").unwrap_or_default();
     require!("default-max-map-count", limit.trim() == "65530");
-    let given = Given::new("many.c", MANY_MAPPINGS);
+    let given = TempFile::new("many.c", MANY_MAPPINGS);
     require!(program "apt-get");
     if compile(&given, &["-O1", "-static"]).is_none() {
         return;
     }
-    let directory = given.folder().to_str().unwrap();
+    let directory = given.dir().to_str().unwrap();
     let ended = run(&[
         "--direct=0",
         "--counters",

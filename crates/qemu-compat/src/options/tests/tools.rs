@@ -2,17 +2,17 @@
 
 use super::*;
 
-fn accepted(line: &str) -> Machine {
-    machine(line).unwrap()
+fn accepted(line: &str) -> VmConfig {
+    vm(line).unwrap()
 }
 
-fn cable(machine: &Machine) -> &Socket {
-    &machine.front.cable.as_ref().unwrap().socket
+fn netdev(vm: &VmConfig) -> &Socket {
+    &vm.qemu.netdev.as_ref().unwrap().socket
 }
 
 #[test]
-fn gondolin_has_its_network_on_a_socket() {
-    let machine = accepted(
+fn parses_gondolin_options() {
+    let vm = accepted(
         "-nodefaults -no-reboot -m 1G -smp 2 -kernel K -initrd I -append a -nographic \
          -drive file=R,format=qcow2,if=none,id=d,snapshot=on -device virtio-blk-pci,drive=d \
          -machine q35 -accel tcg -cpu max -serial stdio -object rng-random,id=r \
@@ -21,14 +21,14 @@ fn gondolin_has_its_network_on_a_socket() {
          -netdev stream,id=n,server=off,addr.type=unix,addr.path=N \
          -device virtio-net-pci,netdev=n,mac=02:00:00:00:00:01",
     );
-    assert_eq!(cable(&machine).address, Address::Unix("N".into()));
-    assert!(!cable(&machine).listens && machine.notes.is_empty());
-    assert!(machine.nic.is_some() && !machine.outbound && machine.forwards.is_empty());
+    assert_eq!(netdev(&vm).address, Address::Unix("N".into()));
+    assert!(!netdev(&vm).is_server && vm.notes.is_empty());
+    assert!(vm.nic.is_some() && !vm.outbound && vm.forwards.is_empty());
 }
 
 #[test]
-fn exec_sandbox_has_a_microvm_and_an_inherited_monitor() {
-    let machine = accepted(
+fn parses_exec_sandbox_options() {
+    let vm = accepted(
         "-name guest=g -nodefaults -no-user-config -accel tcg,thread=single,tb-size=32 \
          -cpu SapphireRapids-v2 -M microvm,acpi=off,isa-serial=off -no-reboot -m 256M \
          -smp 1,maxcpus=1 -kernel K -initrd I -append a -object iothread,id=t \
@@ -41,15 +41,17 @@ fn exec_sandbox_has_a_microvm_and_an_inherited_monitor() {
          -device virtio-net-device,netdev=n,mq=off -chardev socket,id=q,fd=7,server=on,wait=off \
          -mon chardev=q,mode=control",
     );
-    assert!(machine.sandbox.unwrap().denies_programs());
-    assert_eq!(machine.disks[0].bus, Bus::Virtio);
-    assert!(machine.rng && machine.balloon);
-    let [(Language::Qmp, monitor)] = &machine.front.monitors[..] else {
-        panic!("{:?}", machine.front.monitors);
+    assert!(vm.sandbox.unwrap().denies_programs());
+    assert_eq!(vm.disks[0].bus, Bus::Virtio);
+    assert!(vm.rng && vm.balloon);
+    let [(MonitorMode::Qmp, monitor)] = &vm.qemu.monitors[..] else {
+        panic!("{:?}", vm.qemu.monitors);
     };
-    assert!(matches!(&monitor.to, To::Socket(own) if own.address == Address::Inherited(7)));
-    assert!(machine.notes.concat().contains("CONFIG_VIRTIO_PCI"));
-    let probe = |line| super::machine(line).unwrap_err().to_string();
+    assert!(
+        matches!(&monitor.to, Backend::Socket(parsed) if parsed.address == Address::Inherited(7))
+    );
+    assert!(vm.notes.concat().contains("CONFIG_VIRTIO_PCI"));
+    let probe = |line| super::vm(line).unwrap_err().to_string();
     assert_eq!(
         probe("-machine none -sandbox on -S -display none"),
         "it idles"
@@ -58,8 +60,8 @@ fn exec_sandbox_has_a_microvm_and_an_inherited_monitor() {
 }
 
 #[test]
-fn quicksand_has_its_file_server_and_is_told_of_vnc() {
-    let machine = accepted(
+fn parses_quicksand_options() {
+    let vm = accepted(
         "-nodefaults -machine q35 -m 512M -smp 1 -L D -object iothread,id=t -serial stdio \
          -drive file=R,format=qcow2,if=none,id=d,aio=io_uring -device virtio-blk-pci,drive=d \
          -device virtio-gpu-pci -display vnc=127.0.0.1:1 -device usb-ehci,id=e \
@@ -68,32 +70,32 @@ fn quicksand_has_its_file_server_and_is_told_of_vnc() {
          -netdev user,id=n,restrict=on,hostfwd=tcp:127.0.0.1:80-:80,guestfwd=tcp:10.0.2.100:445-cmd:x \
          -device virtio-net-pci,netdev=n",
     );
-    assert!(!machine.outbound && machine.forwards.len() == 1);
+    assert!(!vm.outbound && vm.forwards.len() == 1);
     let server = ("10.0.2.100:445".parse().unwrap(), "x".to_owned());
-    assert_eq!(machine.front.services, [server]);
-    assert!(machine.notes.concat().contains("VNC"));
+    assert_eq!(vm.qemu.services, [server]);
+    assert!(vm.notes.concat().contains("VNC"));
 }
 
 #[test]
-fn syzkallers_guide_has_the_host_at_its_own_address() {
-    let machine = accepted(
+fn parses_syzkaller_options() {
+    let vm = accepted(
         "-m 2G -smp 2 -kernel K -append a -drive file=R,format=raw -net nic,model=e1000 \
          -net user,host=10.0.2.10,hostfwd=tcp:127.0.0.1:10021-:22 -enable-kvm -nographic -pidfile P",
     );
-    assert_eq!(machine.front.addresses.router().octets(), [10, 0, 2, 10]);
-    assert_eq!(machine.forwards[0].0, 10021);
+    assert_eq!(vm.qemu.addresses.router().octets(), [10, 0, 2, 10]);
+    assert_eq!(vm.forwards[0].0, 10021);
 }
 
 #[test]
-fn runqemu_has_a_tap_device_and_a_newer_processor() {
-    let machine = accepted(
+fn parses_runqemu_options() {
+    let vm = accepted(
         "-device virtio-net-pci,netdev=n,mac=52:54:00:12:34:02 -object rng-random,id=r \
          -netdev tap,id=n,ifname=tap0,script=no,downscript=no -device virtio-rng-pci,rng=r \
          -drive file=R,if=virtio,format=raw -usb -device usb-tablet -usb -device usb-kbd \
          -cpu Skylake-Client -machine q35,i8042=off -smp 4 -m 256 -serial mon:vc -serial null \
          -display none -kernel K -append a",
     );
-    assert_eq!(machine.tap.as_deref(), Some("tap0"));
-    assert_eq!(machine.x86_64_v3, is_x86_feature_detected!("avx2"));
-    assert_eq!(machine.front.serial.to, To::Nowhere);
+    assert_eq!(vm.tap.as_deref(), Some("tap0"));
+    assert_eq!(vm.x86_64_v3, is_x86_feature_detected!("avx2"));
+    assert_eq!(vm.qemu.serial.to, Backend::Null);
 }

@@ -44,12 +44,10 @@ with_docker 'docker container prune -f >&2; docker ps -aq; docker run --rm box /
 fn long_a_full_store_is_reported_and_can_be_pruned() {
     require!(program "apt-get");
     require!(program "unshare");
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let in_namespace = |script| {
         let mut command = Command::new("unshare");
-        command
-            .args(["-rm", "sh", "-ec", script])
-            .current_dir(&folder);
+        command.args(["-rm", "sh", "-ec", script]).current_dir(&dir);
         command
     };
     let probe = in_namespace("mount -t tmpfs none .").output();
@@ -57,7 +55,7 @@ fn long_a_full_store_is_reported_and_can_be_pruned() {
     let busybox = debian::obtain(Flavour::Full, None).unwrap().busybox;
     let mut command = in_namespace(FILL_AND_PRUNE);
     command.arg(env!("CARGO_BIN_EXE_boot")).arg(busybox);
-    let ended = Ended::from(command.output().unwrap());
+    let ended = RunOutput::from(command.output().unwrap());
     let expected = "the store is full\nthe store is full\nworks\n";
     assert_eq!((ended.code, &*ended.out), (Some(0), expected), "{ended:?}");
 }

@@ -1,0 +1,330 @@
+//! The host's ends of the guest's lines, once they are open.
+
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io::{self, Read};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::mpsc::{self, Receiver, Sender, SyncSender};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use linux_guests::output;
+use machine::virtio_console::Terminal;
+use rustix::net::Shutdown;
+
+use super::chardev_config::{Backend, ChardevConfig, Socket};
+use super::host_io::{SocketFile, open_output, pipe, serve_connections, standard_input};
+
+/// A line's end: what the guest says is written there, and what comes from there is for the guest.
+#[derive(Debug)]
+pub struct Chardev {
+    output: Output,
+    log: Option<File>,
+    input: ChardevInput,
+    /// Why something is lost that the guest said on a port.
+    lost: Option<io::Error>,
+}
+
+#[derive(Debug)]
+enum Output {
+    Null,
+    Stdio,
+    File(File),
+    /// A thread writes, since whoever reads may be slow.
+    Peer(Writer),
+}
+
+#[derive(Debug)]
+struct Writer {
+    chunks: Option<Sender<Vec<u8>>>,
+    peer: Arc<Peer>,
+    /// Says when all is written.
+    drained: Receiver<()>,
+}
+
+/// What comes for the guest.
+#[derive(Debug, Default)]
+pub struct ChardevInput {
+    chunks: Option<Receiver<Vec<u8>>>,
+    peer: Arc<Peer>,
+    buffer: VecDeque<u8>,
+    /// The socket's file, which goes with it.
+    _file: Option<SocketFile>,
+}
+
+/// What the threads at an end and the guest's side know of each other.
+#[derive(Debug, Default)]
+struct Peer {
+    /// Somebody is there.
+    is_connected: AtomicBool,
+    /// Bytes that the guest said and nobody has read.
+    unsent: AtomicUsize,
+    /// Pieces that came and the guest has not read.
+    unread: AtomicUsize,
+    connection: Mutex<Option<File>>,
+}
+
+impl Chardev {
+    /// Opens what `stream` names.
+    pub fn open(stream: &ChardevConfig) -> Result<Self, crate::Error> {
+        let (output, input) = match &stream.to {
+            Backend::Null => (Output::Null, ChardevInput::default()),
+            Backend::Stdio => (
+                Output::Stdio,
+                ChardevInput::from_file(standard_input().context("stdin")?),
+            ),
+            Backend::File(path) => (Output::File(open_output(path)?), ChardevInput::default()),
+            Backend::Pipe(path) => {
+                let (from, to) = pipe(path)?;
+                let input = ChardevInput::from_file(from);
+                (Output::Peer(Writer::to_file(to)), input)
+            }
+            Backend::Socket(socket) => {
+                let peer = Arc::<Peer>::default();
+                let input = ChardevInput::from_socket(socket, &peer)?;
+                (Output::Peer(Writer::new(peer)), input)
+            }
+        };
+        let log = stream.log.as_deref().map(open_output).transpose()?;
+        // Nobody types, and somebody listens.
+        if input.chunks.is_none() {
+            input.peer.is_connected.store(true, Ordering::Release);
+        }
+        Ok(Self {
+            output,
+            log,
+            input,
+            lost: None,
+        })
+    }
+
+    /// Writes what the guest says.
+    ///
+    /// # Errors
+    ///
+    /// With what the host says, and how many bytes were written before. To a peer who has gone it
+    /// is lost, as on any line.
+    pub fn put(&mut self, bytes: &[u8]) -> Result<(), (io::Error, usize)> {
+        if let Some(log) = &self.log {
+            output::write_all(log, bytes)?;
+        }
+        match &mut self.output {
+            Output::Null => Ok(()),
+            Output::Stdio => output::write_all(io::stdout(), bytes),
+            Output::File(file) => output::write_all(file, bytes),
+            Output::Peer(writer) => {
+                writer.write(bytes);
+                Ok(())
+            }
+        }
+    }
+
+    /// The two ways apart.
+    pub(crate) fn split(mut self) -> (Self, ChardevInput) {
+        let input = std::mem::take(&mut self.input);
+        (self, input)
+    }
+}
+
+impl Terminal for Chardev {
+    fn show(&mut self, text: &[u8]) {
+        if let Err((reason, _)) = self.put(text) {
+            self.lost.get_or_insert(reason);
+        }
+    }
+
+    fn take_error(&mut self) -> Option<io::Error> {
+        self.lost.take()
+    }
+
+    fn has_input(&self) -> bool {
+        self.input.has_data()
+    }
+
+    fn input(&mut self) -> &mut VecDeque<u8> {
+        self.input.fetch();
+        &mut self.input.buffer
+    }
+
+    fn has_room(&self) -> bool {
+        match &self.output {
+            Output::Peer(writer) => writer.peer.unsent.load(Ordering::Acquire) < UNSENT_MAX,
+            _ => true,
+        }
+    }
+
+    /// Until the guest has read all that somebody left.
+    fn is_connected(&self) -> bool {
+        self.input.peer.is_connected.load(Ordering::Acquire) || self.input.has_data()
+    }
+}
+
+impl ChardevInput {
+    /// What has come since the last time.
+    pub fn take(&mut self) -> Vec<u8> {
+        self.fetch();
+        self.buffer.drain(..).collect()
+    }
+
+    fn has_data(&self) -> bool {
+        !self.buffer.is_empty() || self.peer.unread.load(Ordering::Acquire) > 0
+    }
+
+    fn fetch(&mut self) {
+        while self.buffer.len() < CHUNK_SIZE
+            && let Some(chunk) = self.chunks.as_ref().and_then(|all| all.try_recv().ok())
+        {
+            self.buffer.extend(chunk);
+            self.peer.unread.fetch_sub(1, Ordering::AcqRel);
+        }
+    }
+
+    fn from_file(file: File) -> Self {
+        let peer = Arc::<Peer>::default();
+        peer.is_connected.store(true, Ordering::Release);
+        let (sender, chunks) = mpsc::sync_channel(QUEUE_LENGTH);
+        let shared = Arc::clone(&peer);
+        thread::spawn(move || {
+            read_all(&file, &shared, &sender);
+            shared.is_connected.store(false, Ordering::Release);
+        });
+        Self {
+            chunks: Some(chunks),
+            peer,
+            ..Self::default()
+        }
+    }
+
+    fn from_socket(socket: &Socket, peer: &Arc<Peer>) -> Result<Self> {
+        let (sender, chunks) = mpsc::sync_channel(QUEUE_LENGTH);
+        let shared = Arc::clone(peer);
+        let file = serve_connections(socket, move |connection| {
+            serve(&connection, &shared, &sender);
+        })?;
+        Ok(Self {
+            chunks: Some(chunks),
+            peer: Arc::clone(peer),
+            buffer: VecDeque::new(),
+            _file: file,
+        })
+    }
+}
+
+impl Writer {
+    fn new(peer: Arc<Peer>) -> Self {
+        let (chunks, queue) = mpsc::channel::<Vec<u8>>();
+        let (end, drained) = mpsc::channel();
+        let shared = Arc::clone(&peer);
+        thread::spawn(move || {
+            for chunk in queue {
+                let connection = shared.connection();
+                // To nobody it is lost, as on any line.
+                let _ = connection.map(|to| output::write_all(to, &chunk));
+                shared.unsent.fetch_sub(chunk.len(), Ordering::AcqRel);
+            }
+            let _ = end.send(());
+        });
+        Self {
+            chunks: Some(chunks),
+            peer,
+            drained,
+        }
+    }
+
+    fn to_file(file: File) -> Self {
+        let peer = Peer {
+            connection: Mutex::new(Some(file)),
+            ..Peer::default()
+        };
+        Self::new(Arc::new(peer))
+    }
+
+    fn write(&mut self, bytes: &[u8]) {
+        self.peer.unsent.fetch_add(bytes.len(), Ordering::AcqRel);
+        if let Some(chunks) = &self.chunks {
+            let _ = chunks.send(bytes.to_vec());
+        }
+    }
+}
+
+/// The last words are written, unless nobody reads them.
+impl Drop for Writer {
+    fn drop(&mut self) {
+        self.chunks = None;
+        let _ = self.drained.recv_timeout(DRAIN_TIMEOUT);
+    }
+}
+
+impl Peer {
+    fn connection(&self) -> Option<File> {
+        let connection = self.connection.lock();
+        let connection = connection.unwrap_or_else(PoisonError::into_inner);
+        connection.as_ref().and_then(|file| file.try_clone().ok())
+    }
+
+    fn set_connection(&self, file: Option<File>) {
+        self.is_connected.store(file.is_some(), Ordering::Release);
+        *self
+            .connection
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = file;
+    }
+}
+
+/// Sees to one connection until it ends.
+fn serve(connection: &File, peer: &Peer, sender: &SyncSender<Vec<u8>>) {
+    let Ok(shared) = connection.try_clone() else {
+        return;
+    };
+    peer.set_connection(Some(shared));
+    read_all(connection, peer, sender);
+    peer.set_connection(None);
+    // Whoever still writes there is to stop.
+    let _ = rustix::net::shutdown(connection, Shutdown::Both);
+}
+
+fn read_all(mut from: &File, peer: &Peer, sender: &SyncSender<Vec<u8>>) {
+    let mut bytes = [0; CHUNK_SIZE];
+    loop {
+        match from.read(&mut bytes) {
+            Ok(count @ 1..) => {
+                peer.unread.fetch_add(1, Ordering::AcqRel);
+                if sender.send(bytes[..count].to_vec()).is_err() {
+                    return;
+                }
+            }
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Ok(0) | Err(_) => return,
+        }
+    }
+}
+
+/// Bytes that are read at once.
+const CHUNK_SIZE: usize = 16 << 10;
+/// Pieces that wait for the guest; a faster writer waits, too.
+const QUEUE_LENGTH: usize = 16;
+/// Bytes that wait for a slow reader before the guest does.
+const UNSENT_MAX: usize = 1 << 20;
+/// How long the last words wait for one.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn write_error_is_reported_once() {
+        let stream = ChardevConfig {
+            to: Backend::File("/dev/full".into()),
+            log: None,
+            is_multiplexed: false,
+        };
+        let mut end = Chardev::open(&stream).unwrap();
+        end.show(b"lost");
+        let error = end.take_error().unwrap();
+        assert_eq!(error.kind(), io::ErrorKind::StorageFull);
+        assert!(end.take_error().is_none());
+    }
+}

@@ -1,0 +1,145 @@
+//! Where a line of the guest's leads on the host: QEMU's character devices.
+
+use std::ffi::OsStr;
+use std::os::fd::RawFd;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, bail};
+
+use super::properties::Properties;
+use crate::os_text;
+
+/// A line's end on the host, with a copy of what the guest says.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ChardevConfig {
+    pub(crate) to: Backend,
+    pub(crate) log: Option<PathBuf>,
+    /// Ctrl-A begins a command to this program.
+    pub(crate) is_multiplexed: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Backend {
+    /// Standard input and output.
+    Stdio,
+    /// What the guest says, and nothing comes back.
+    File(PathBuf),
+    /// Two pipes, `PATH.in` and `PATH.out`, or one file for both ways.
+    Pipe(PathBuf),
+    Socket(Socket),
+    Null,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Socket {
+    pub(crate) address: Address,
+    pub(crate) is_server: bool,
+    /// The guest starts when somebody has come.
+    pub(crate) waits: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Address {
+    Unix(PathBuf),
+    Tcp(String),
+    /// A socket that this program was started with.
+    Inherited(RawFd),
+}
+
+impl Default for ChardevConfig {
+    fn default() -> Self {
+        Self::to(Backend::Stdio)
+    }
+}
+
+impl ChardevConfig {
+    pub(crate) fn to(to: Backend) -> Self {
+        Self {
+            to,
+            log: None,
+            is_multiplexed: false,
+        }
+    }
+
+    /// What `-chardev` says.
+    pub(crate) fn from_chardev(properties: &Properties) -> Result<Self> {
+        let path = || properties.path("path").context("it needs a path");
+        let to = match &*properties.first {
+            "stdio" => Backend::Stdio,
+            "file" => Backend::File(path()?.into()),
+            "pipe" => Backend::Pipe(path()?.into()),
+            "socket" => {
+                let address = match (properties.path("path"), properties.get("port")) {
+                    (Some(path), _) => Address::Unix(path.into()),
+                    (None, Some(port)) => {
+                        let host = properties.get("host").unwrap_or_default();
+                        Address::Tcp(format!("{host}:{port}"))
+                    }
+                    (None, None) => {
+                        let number = properties.get("fd");
+                        Address::inherited(number.context("it needs a path, a port or an fd")?)?
+                    }
+                };
+                Backend::Socket(Socket::new(address, properties))
+            }
+            "null" => Backend::Null,
+            other => {
+                bail!("there is no chardev {other} here: stdio, file, pipe, socket and null are")
+            }
+        };
+        Ok(Self {
+            to,
+            log: properties.path("logfile").map(PathBuf::from),
+            is_multiplexed: properties.is_on("mux", false),
+        })
+    }
+
+    /// What `-serial`, `-monitor` and `-qmp` say by themselves.
+    pub(crate) fn from_inline(text: &OsStr) -> Result<Self> {
+        let (kind, rest) = os_text::split_once(text, b':').unwrap_or_else(|| (text, "".as_ref()));
+        let socket = |address: fn(&Properties) -> Address| {
+            let properties = Properties::new(rest);
+            Backend::Socket(Socket::new(address(&properties), &properties))
+        };
+        let to = match &*kind.to_string_lossy() {
+            "mon" => {
+                let is_multiplexed = true;
+                return Self::from_inline(rest).map(|inner| Self {
+                    is_multiplexed,
+                    ..inner
+                });
+            }
+            "stdio" => Backend::Stdio,
+            // A virtual console is in a window, and there is none.
+            "none" | "null" | "vc" => Backend::Null,
+            "file" => Backend::File(rest.into()),
+            "pipe" => Backend::Pipe(rest.into()),
+            "unix" => socket(|properties| Address::Unix(properties.first_path().into())),
+            "tcp" => socket(|properties| Address::Tcp(properties.first.clone())),
+            _ => bail!("a line leads to stdio, file:, pipe:, unix:, tcp:, null or none here"),
+        };
+        Ok(Self::to(to))
+    }
+}
+
+impl Address {
+    pub(crate) fn inherited(number: &str) -> Result<Self> {
+        let parsed = number.parse().ok().filter(|number| *number >= 0);
+        let parsed = parsed.with_context(|| format!("{number} is not a file descriptor"))?;
+        Ok(Self::Inherited(parsed))
+    }
+}
+
+impl Socket {
+    fn new(address: Address, properties: &Properties) -> Self {
+        let is_server = properties.is_on("server", false);
+        Self {
+            address,
+            is_server,
+            // `nowait` is how it was written once.
+            waits: is_server
+                && properties.is_on("wait", true)
+                && !properties.is_on("nowait", false),
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! Sockets, pipes and files that lines lead to.
+
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::net::{TcpListener, TcpStream};
+use std::os::fd::{AsFd, OwnedFd, RawFd};
+use std::os::unix::fs::FileTypeExt;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::{Path, PathBuf};
+use std::thread;
+
+use anyhow::{Context, Result};
+use rustix::net::{SocketFlags, accept_with};
+use rustix::process::{PidfdFlags, PidfdGetfdFlags};
+
+use super::chardev_config::{Address, Socket};
+
+/// Has `attend` see to each connection of a socket, one after the other, on a thread of its own.
+pub(crate) fn serve_connections(
+    socket: &Socket,
+    mut serve: impl FnMut(File) + Send + 'static,
+) -> Result<Option<SocketFile>> {
+    if !socket.is_server {
+        let peer = connect(&socket.address)?;
+        thread::spawn(move || serve(peer));
+        return Ok(None);
+    }
+    let (listener, file) = Listener::bind(&socket.address)?;
+    let first = socket.waits.then(|| listener.accept()).transpose();
+    let mut first = first.context("cannot wait for a connection")?;
+    thread::spawn(move || {
+        while let Some(peer) = first.take().or_else(|| listener.accept().ok()) {
+            serve(peer);
+        }
+    });
+    Ok(file)
+}
+
+/// A socket that others connect to.
+enum Listener {
+    Unix(UnixListener),
+    Tcp(TcpListener),
+    Inherited(File),
+}
+
+/// Its file, which goes when the program ends.
+#[derive(Debug)]
+pub(crate) struct SocketFile(PathBuf);
+
+impl Listener {
+    fn bind(address: &Address) -> Result<(Self, Option<SocketFile>)> {
+        match address {
+            Address::Unix(path) => {
+                // What an earlier run left; a file of another kind is not ours to delete.
+                let old = fs::symlink_metadata(path);
+                if old.is_ok_and(|old| old.file_type().is_socket()) {
+                    let _ = fs::remove_file(path);
+                }
+                let listener = UnixListener::bind(path);
+                let named = || format!("cannot listen at {}", path.display());
+                let file = SocketFile(path.clone());
+                Ok((Self::Unix(listener.with_context(named)?), Some(file)))
+            }
+            Address::Tcp(address) => {
+                let listener = TcpListener::bind(address);
+                let named = || format!("cannot listen at {address}");
+                Ok((Self::Tcp(listener.with_context(named)?), None))
+            }
+            Address::Inherited(number) => Ok((Self::Inherited(socket(*number)?), None)),
+        }
+    }
+
+    fn accept(&self) -> io::Result<File> {
+        Ok(match self {
+            Self::Unix(listener) => OwnedFd::from(listener.accept()?.0).into(),
+            Self::Tcp(listener) => OwnedFd::from(listener.accept()?.0).into(),
+            Self::Inherited(listener) => accept_with(listener, SocketFlags::CLOEXEC)?.into(),
+        })
+    }
+}
+
+impl Drop for SocketFile {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.0);
+    }
+}
+
+/// An inherited socket, which threads wait for.
+fn socket(number: RawFd) -> Result<File> {
+    let named = || format!("cannot use the socket {number} (system call pidfd_getfd)");
+    let socket = duplicate(number).with_context(named)?;
+    rustix::net::sockopt::socket_type(&socket).with_context(named)?;
+    rustix::io::ioctl_fionbio(&socket, false).with_context(named)?;
+    Ok(socket)
+}
+
+pub(crate) fn connect(address: &Address) -> Result<File> {
+    Ok(match address {
+        Address::Inherited(number) => socket(*number)?,
+        Address::Unix(path) => {
+            let connected = UnixStream::connect(path);
+            let named = || format!("cannot connect to {}", path.display());
+            OwnedFd::from(connected.with_context(named)?).into()
+        }
+        Address::Tcp(address) => {
+            let connected = TcpStream::connect(address);
+            let named = || format!("cannot connect to {address}");
+            OwnedFd::from(connected.with_context(named)?).into()
+        }
+    })
+}
+
+pub(crate) fn standard_input() -> io::Result<File> {
+    Ok(io::stdin().as_fd().try_clone_to_owned()?.into())
+}
+
+/// Pipes by their custom: `PATH.in` is read, `PATH.out` written; without those, one file for both.
+pub(crate) fn pipe(path: &Path) -> Result<(File, File)> {
+    let with = |end: &str| {
+        let mut name = path.as_os_str().to_owned();
+        name.push(end);
+        PathBuf::from(name)
+    };
+    let (from, to) = (with(".in"), with(".out"));
+    let named = || format!("cannot open {}", path.display());
+    if from.exists() && to.exists() {
+        // A pipe opened for both ways does not wait for its other end.
+        let open = |path: &Path| OpenOptions::new().read(true).write(true).open(path);
+        return Ok((
+            open(&from).with_context(named)?,
+            open(&to).with_context(named)?,
+        ));
+    }
+    let both = match inherited(path) {
+        Some(file) => file,
+        None => OpenOptions::new().read(true).write(true).open(path),
+    };
+    let both = both.with_context(named)?;
+    let other = both.try_clone().with_context(named)?;
+    Ok((both, other))
+}
+
+/// The file, emptied; one that was inherited stays as it is.
+pub(crate) fn open_output(path: &Path) -> Result<File> {
+    let file = match inherited(path) {
+        Some(file) => file,
+        None => File::create(path),
+    };
+    file.with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// A descriptor that this program was started with. To open its path anew would begin the file
+/// anew, and does not work for sockets.
+fn inherited(path: &Path) -> Option<io::Result<File>> {
+    let path = path.to_str()?;
+    let number = match path {
+        "/dev/stdin" => 0,
+        "/dev/stdout" => 1,
+        "/dev/stderr" => 2,
+        _ => ["/proc/self/fd/", "/dev/fd/"]
+            .iter()
+            .find_map(|dir| path.strip_prefix(dir)?.parse().ok())?,
+    };
+    Some(duplicate(number))
+}
+
+fn duplicate(number: RawFd) -> io::Result<File> {
+    let own = match number {
+        0 => return standard_input(),
+        1 => io::stdout().as_fd().try_clone_to_owned()?,
+        2 => io::stderr().as_fd().try_clone_to_owned()?,
+        _ => {
+            let own = rustix::process::getpid();
+            let own = rustix::process::pidfd_open(own, PidfdFlags::empty())?;
+            let copied = rustix::process::pidfd_getfd(own, number, PidfdGetfdFlags::empty());
+            // Where that is not allowed, the path does for all but sockets.
+            return copied.map(File::from).or_else(|_| {
+                let path = format!("/proc/self/fd/{number}");
+                OpenOptions::new().read(true).append(true).open(&path)
+            });
+        }
+    };
+    Ok(own.into())
+}

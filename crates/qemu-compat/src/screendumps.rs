@@ -1,0 +1,123 @@
+//! Pictures of the guest's screen that monitors ask for while it runs.
+
+use std::fs::{self, File};
+use std::io::BufWriter;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{Sender, channel};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use anyhow::{Context, Result};
+use machine::Board;
+
+/// What a picture is written as.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Format {
+    Ppm,
+    Png,
+}
+
+/// Pictures between a machine and its monitors, which are on threads of their own. There are none
+/// before the machine runs.
+#[derive(Debug, Default)]
+pub struct Screendumps(Mutex<Option<Vec<PendingDump>>>);
+
+#[derive(Debug)]
+struct PendingDump {
+    path: PathBuf,
+    format: Format,
+    done: Sender<Result<(), String>>,
+}
+
+impl Format {
+    pub(crate) fn of(name: &str) -> Option<Self> {
+        match name {
+            "ppm" => Some(Self::Ppm),
+            "png" => Some(Self::Png),
+            _ => None,
+        }
+    }
+}
+
+impl Screendumps {
+    /// Has the machine write one, and waits for that.
+    pub(crate) fn request(&self, path: &Path, format: Format) -> Result<(), String> {
+        let (done, answer) = channel();
+        let path = path.to_path_buf();
+        let dump = PendingDump { path, format, done };
+        match &mut *self.lock() {
+            Some(all) => all.push(dump),
+            None => return Err(NO_SCREEN.to_owned()),
+        }
+        let answer = answer.recv();
+        answer.unwrap_or_else(|_| Err("the machine has ended".to_owned()))
+    }
+
+    /// Writes those that are wanted.
+    pub fn write(&self, board: &Board) {
+        let all = std::mem::take(self.lock().get_or_insert_default());
+        for dump in all {
+            let written = write(board, &dump).map_err(|error| format!("{error:#}"));
+            // Who asked may have gone.
+            let _ = dump.done.send(written);
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<Vec<PendingDump>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn write(board: &Board, dump: &PendingDump) -> Result<()> {
+    let picture = board.graphics().and_then(|card| card.last_picture());
+    let picture = picture.context(NO_SCREEN)?;
+    let (width, height) = (picture.width(), picture.height());
+    if dump.format == Format::Png {
+        return Ok(write_png(&dump.path, (width, height), picture.rgb())?);
+    }
+    let header = format!("P6\n{width} {height}\n255\n");
+    let written = fs::write(&dump.path, [header.as_bytes(), picture.rgb()].concat());
+    written.with_context(|| dump.path.display().to_string())
+}
+
+/// Writes a picture whose points are red, green and blue.
+pub fn write_png(path: &Path, (width, height): (u32, u32), rgb: &[u8]) -> Result<(), crate::Error> {
+    let write = || -> Result<()> {
+        let file = BufWriter::new(File::create(path)?);
+        let mut picture = png::Encoder::new(file, width, height);
+        picture.set_color(png::ColorType::Rgb);
+        let mut picture = picture.write_header()?;
+        picture.write_image_data(rgb)?;
+        Ok(picture.finish()?)
+    };
+    Ok(write().with_context(|| path.display().to_string())?)
+}
+
+/// QEMU's words.
+const NO_SCREEN: &str = "There is no console to take a screendump from";
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+
+    use machine::{Machine, greeting};
+
+    use super::*;
+
+    #[test]
+    fn screendump_fails_without_display() {
+        let screendumps = Screendumps::default();
+        let request = || screendumps.request(Path::new("/dev/null"), Format::Ppm);
+        let nothing = Err(NO_SCREEN.to_owned());
+        assert_eq!(request(), nothing, "there is no machine");
+        let (_, board) = Machine::builder(greeting("")).build().unwrap().into_parts();
+        screendumps.write(&board);
+        thread::scope(|scope| {
+            let asked = scope.spawn(request);
+            while !asked.is_finished() {
+                screendumps.write(&board);
+                thread::yield_now();
+            }
+            assert_eq!(asked.join().unwrap(), nothing);
+        });
+    }
+}

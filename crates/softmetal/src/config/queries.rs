@@ -1,0 +1,93 @@
+//! What a machine runs for, by its options.
+
+use machine::disk_image::Access;
+
+use super::{Config, ConsoleArg, GuestArg};
+
+impl Config {
+    /// Whether virtio consoles spare the guest interrupts without work. Machines that were saved,
+    /// and runs that were recorded, before they did continue as they were.
+    pub(crate) fn has_late_interrupts(&self) -> bool {
+        let is_new = !self.state.is_resumed();
+        self.devices.console == ConsoleArg::Virtio && (self.devices.late_interrupts || is_new)
+    }
+
+    /// Whether the guest starts with the RAM disk that is made here, and says when user space is
+    /// up.
+    pub(crate) fn has_generated_initramfs(&self) -> bool {
+        let is_other = self.qemu.is_some()
+            || self.payload.firmware.is_some()
+            || self.state.is_resumed()
+            || self.payload.guest == GuestArg::Embedded;
+        let has_files = self.storage.root.is_some()
+            || !self.storage.share.is_empty()
+            || !self.payload.install.is_empty();
+        !is_other
+            && (self.payload.custom_kernel().is_none() || self.program.run.is_some() || has_files)
+    }
+
+    /// Whether nobody would miss a machine whose console has lost its reader: it has no commands,
+    /// writes no file of the host's, has no network that leads outside, and ends by nothing that is
+    /// still awaited.
+    pub(crate) fn is_console_only(&self) -> bool {
+        let writes_disk = self
+            .storage
+            .disk
+            .iter()
+            .any(|disk| disk.access == Access::Write);
+        let writes = writes_disk || !self.storage.share.is_empty() || self.state.save.is_some();
+        let has_others = self.network.has_external_network()
+            || self.devices.qmp.is_some()
+            || self.state.gdb.is_some();
+        let has_results = self.state.record.is_some()
+            || self.devices.screen.is_some()
+            || self.devices.sound.is_some()
+            || self.processor.icount;
+        self.program.run.is_none()
+            && !writes
+            && !has_others
+            && !has_results
+            && self.program.expect.is_none()
+            && self.qemu.is_none()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::Parser;
+
+    fn config(line: &str) -> Config {
+        Config::try_parse_from(line.split(' ')).unwrap()
+    }
+
+    #[test]
+    fn side_effects_keep_vm_running() {
+        assert!(config("boot --kernel k").is_console_only());
+        assert!(config("boot --kernel k --disk d").is_console_only());
+        for line in [
+            "boot --disk d,rw",
+            "boot --forward 2222:22",
+            "boot --share .",
+            "boot --expect x",
+            "boot --qmp s",
+            "boot --run x",
+        ] {
+            assert!(!config(line).is_console_only(), "{line}");
+        }
+    }
+
+    #[test]
+    fn detects_generated_initramfs() {
+        for line in ["boot", "boot --kernel k --run x", "boot --root /dev/vda"] {
+            assert!(config(line).has_generated_initramfs(), "{line}");
+        }
+        for line in [
+            "boot --kernel k",
+            "boot --guest embedded",
+            "boot --firmware f",
+        ] {
+            assert!(!config(line).has_generated_initramfs(), "{line}");
+        }
+    }
+}

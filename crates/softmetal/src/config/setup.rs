@@ -1,0 +1,156 @@
+//! Defaults that depend on the host and on the kind of run: setup, memory size and file owners.
+
+use std::fs;
+
+use anyhow::{Context, Result, bail};
+use clap::ValueEnum;
+use linux_guests::initramfs::{Caller, numeric_user};
+use linux_guests::{limits, share};
+use machine::virtio_9p::Owner;
+
+use super::Config;
+
+/// Bounds of the default memory size, in MiB.
+const MEMORY_MIN: u64 = 256;
+const MEMORY_MAX: u64 = 2048;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum SetupArg {
+    /// As in a distribution: /dev/stdout, the usual mounts, user namespaces, modules on demand.
+    Full,
+    /// Only /proc, /sys and /dev, without /dev/stdout. Digests and counts stay comparable.
+    Minimal,
+}
+
+impl Config {
+    /// Fills in the defaults.
+    pub(super) fn with_setup(mut self) -> Result<Self> {
+        if !self.has_generated_initramfs()
+            && self.program.command.is_empty()
+            && self.payload.write_initrd.is_none()
+        {
+            if self.program.setup.is_some() {
+                bail!(
+                    "--setup is for the RAM disk that boot makes, and this guest has none: leave it out"
+                );
+            }
+            return Ok(self);
+        }
+        let is_deterministic = self.processor.icount
+            || self.count.count
+            || self.search.races.is_some()
+            || self.payload.write_initrd.is_some();
+        let default = if is_deterministic {
+            SetupArg::Minimal
+        } else {
+            SetupArg::Full
+        };
+        self.program.setup.get_or_insert(default);
+        // These runs keep or compare copies of the memory.
+        let copies_memory =
+            self.state.is_recorded() || self.state.gdb.is_some() || self.processor.check.is_some();
+        if !is_deterministic && !copies_memory && !self.is_explicit("--memory") {
+            let sizes = [limits::host_memory(), limits::memory()];
+            if let Some(bytes) = sizes.into_iter().flatten().min() {
+                self.processor.memory = default_memory(bytes);
+            }
+        }
+        if self.has_full_setup() {
+            return self.with_identity(is_deterministic);
+        }
+        if self
+            .program
+            .user
+            .as_deref()
+            .and_then(numeric_user)
+            .is_some()
+        {
+            bail!("the minimal setup takes --user only by name: give a name, or add --setup full");
+        }
+        Ok(self)
+    }
+
+    pub(crate) fn has_full_setup(&self) -> bool {
+        self.program.setup == Some(SetupArg::Full)
+    }
+
+    /// Decides who owns the caller's files in the guest, and what the command inherits.
+    fn with_identity(mut self, is_deterministic: bool) -> Result<Self> {
+        let host = share::host_user();
+        let user = self.program.user.as_deref();
+        let is_caller = user.and_then(uid_on_host) == Some(host.uid);
+        self.storage
+            .shown_owner
+            .get_or_insert(if is_caller { host } else { Owner::ROOT });
+        if self.program.command.is_empty() || is_deterministic {
+            return Ok(self);
+        }
+        let caller = Caller::current().context("cannot read /proc/self/status: mount /proc")?;
+        let keeps_groups = (is_caller || user.is_none()) && self.storage.root.is_none();
+        self.program.caller = Some(if keeps_groups {
+            caller
+        } else {
+            caller.without_groups()
+        });
+        // The caller's current groups may differ from those of the account.
+        if keeps_groups && user.is_some_and(|user| !user.contains(':')) {
+            self.program.user = Some(host.to_string());
+        }
+        Ok(self)
+    }
+}
+
+/// Returns the MiB of a guest on a host with `available` bytes.
+fn default_memory(available: u64) -> u64 {
+    ((available >> 20) / 2).clamp(MEMORY_MIN, MEMORY_MAX)
+}
+
+fn uid_on_host(user: &str) -> Option<u32> {
+    numeric_user(user).map(|(uid, _)| uid).or_else(|| {
+        let accounts = fs::read_to_string("/etc/passwd").ok()?;
+        let account = accounts
+            .lines()
+            .find(|line| line.split(':').next() == Some(user))?;
+        account.split(':').nth(2)?.parse().ok()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn chosen(line: &str) -> Result<(bool, u64)> {
+        let config = Config::from_line(line).with_setup()?;
+        Ok((config.has_full_setup(), config.processor.memory))
+    }
+
+    #[test]
+    fn deterministic_defaults_ignore_host() {
+        for line in [
+            "boot --icount",
+            "boot --count -- x",
+            "boot --races -- x",
+            "boot --write-initrd x",
+        ] {
+            assert_eq!(chosen(line).unwrap(), (false, 512), "{line}");
+        }
+        assert_eq!(chosen("boot --icount --setup full").unwrap(), (true, 512));
+        assert_eq!(chosen("boot --memory 512 -- x").unwrap(), (true, 512));
+    }
+
+    #[test]
+    fn default_memory_is_clamped_half() {
+        let sizes = [300 << 20, 1 << 30, 64 << 30];
+        assert_eq!(sizes.map(default_memory), [256, 512, 2048]);
+    }
+
+    #[test]
+    fn unsupported_setup_is_rejected() {
+        for (line, remedy) in [
+            ("boot --firmware x --setup full", "leave it out"),
+            ("boot --icount --user 7", "--setup full"),
+        ] {
+            assert!(chosen(line).unwrap_err().to_string().contains(remedy));
+        }
+    }
+}

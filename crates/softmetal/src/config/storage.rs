@@ -1,0 +1,37 @@
+//! Disks and folders of the host.
+
+use std::ffi::OsString;
+
+use clap::Args;
+use clap::builder::{OsStringValueParser, TypedValueParser};
+use machine::virtio_9p::Owner;
+
+use super::DiskConfig;
+use super::values::{RootArg, disk, root};
+
+#[derive(Clone, Debug, Args)]
+pub(crate) struct StorageArgs {
+    /// A disk image, raw or qcow2. FILE,rw is written in place, FILE,ro is read-only, and with
+    /// FILE,snapshot changes stay in memory: /dev/vda and so on. FILE alone is an ATA disk whose
+    /// changes stay in memory. format=raw or format=qcow2 overrides the detected format. Repeat it
+    /// for more disks.
+    #[arg(long, value_name = "FILE[,rw|,ro|,snapshot][,format=FORMAT]", value_parser = OsStringValueParser::new().try_map(|text| disk(&text)))]
+    pub(crate) disk: Vec<DiskConfig>,
+    /// Start the system on this disk instead of busybox, or run the commands there: /dev/vda,
+    /// UUID=..., LABEL=..., PARTUUID=... or PARTLABEL=...
+    #[arg(long, value_name = "DEVICE", value_parser = root, conflicts_with_all = ["firmware", "host_tools"])]
+    pub(crate) root: Option<RootArg>,
+    /// Share a host directory; repeatable.
+    ///
+    /// The syntax is `DIR[:MOUNTPOINT][:ro]`. By default the first is mounted at /mnt, where the
+    /// commands run, and the others at their host paths. With :ro the guest cannot write to it.
+    #[arg(long, value_name = "DIR", conflicts_with = "firmware")]
+    pub(crate) share: Vec<OsString>,
+    /// Run the host's programs in the guest. The guest can read every file that you can read, and
+    /// write only to shared folders.
+    #[arg(long, requires = "share")]
+    pub(crate) host_tools: bool,
+    /// The owner that the guest sees for the caller's files. Without it, owners are not mapped.
+    #[arg(long, hide = true, value_parser = |text: &str| Owner::parse(text).ok_or("expected UID:GID"))]
+    pub(crate) shown_owner: Option<Owner>,
+}

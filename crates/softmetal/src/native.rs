@@ -1,0 +1,242 @@
+//! `--direct`: programs that compute for long run on this host's processor itself.
+
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use linux_guests::output::say;
+use machine::kernel::{self, LoadError, Ram};
+use machine::{DbtEngine, Engine, user_stubs};
+use rustix::process::{Resource, getrlimit};
+
+use crate::config::{Config, CpuArg, CpuArgs, DirectArg, EngineArg};
+use crate::engines::decide;
+use crate::report::Rows;
+
+/// How memory is allocated.
+pub(crate) type Allocate = fn(u64) -> Result<Ram, LoadError>;
+
+/// Milliseconds after which programs are taken over if nobody says otherwise.
+const DEFAULT_THRESHOLD_MS: u64 = 2;
+/// Instructions of the translator's in a millisecond.
+const INSTRUCTIONS_PER_MS: u64 = 500_000;
+
+/// For tests: `--direct` with this number, wherever that is possible.
+const THRESHOLD_VARIABLE: &str = "BOOT_DIRECT";
+/// For tests: so many stretches of code that ran directly are run again, and compared.
+const CHECK_VARIABLE: &str = "BOOT_DIRECT_CHECK";
+
+/// The value of `--direct`, or else of its environment variable.
+pub(crate) fn requested(config: &Config) -> anyhow::Result<Option<DirectArg>> {
+    match config.processor.direct_choice {
+        None if allows_native(config) => Ok(number(THRESHOLD_VARIABLE)?.map(DirectArg::After)),
+        choice => Ok(choice),
+    }
+}
+
+/// The time after which a program runs natively, if ever. Fails if another option forbids it.
+pub(crate) fn threshold_ms(config: &Config) -> anyhow::Result<Option<u64>> {
+    Ok(match config.processor.direct_choice {
+        Some(DirectArg::Off) => None,
+        Some(DirectArg::After(milliseconds)) => {
+            if let Some(obstacle) = obstacle(config) {
+                bail!(obstacle);
+            }
+            Some(milliseconds)
+        }
+        None => is_default(config).then_some(DEFAULT_THRESHOLD_MS),
+    })
+}
+
+/// Why programs cannot run directly, if so.
+fn obstacle(config: &Config) -> Option<String> {
+    let others = [
+        (config.processor.icount, "--icount"),
+        (config.state.record.is_some(), "--record"),
+        (config.state.replay.is_some(), "--replay"),
+        (config.state.gdb.is_some(), "--gdb"),
+        (config.processor.svm, "--svm"),
+        (config.processor.vmx, "--vmx"),
+        (config.search.races.is_some(), "--races"),
+        (config.processor.check.is_some(), "--check"),
+        (config.payload.firmware.is_some(), "--firmware"),
+        (config.processor.clusters.is_some(), "--clusters"),
+    ];
+    if let Some((_, option)) = others.iter().find(|(is_set, _)| *is_set) {
+        return Some(format!(
+            "--direct cannot be used with {option}, for which all code runs on one engine"
+        ));
+    }
+    let reason = if config.processor.engine == EngineArg::Kvm {
+        "--direct needs the dbt engine: on KVM all code runs on the host's processor"
+    } else if config.processor.cpus > 1 && !config.processor.threads {
+        "--direct with several processors needs --threads"
+    } else {
+        return None;
+    };
+    Some(reason.to_owned())
+}
+
+/// Whether the user could add `--direct`. A saved machine has the processors that it has.
+fn allows_native(config: &Config) -> bool {
+    config.state.restore.is_none() && obstacle(config).is_none()
+}
+
+/// Whether programs run directly though nobody has said so: those of this host, which its user
+/// would run here as well. No run is to fail for it, to have another engine, or to be one that goes
+/// on elsewhere.
+fn is_default(config: &Config) -> bool {
+    let runs_host_programs = config.storage.host_tools
+        || !config.program.command.is_empty() && config.storage.root.is_none();
+    let uses_snapshot = config.state.save.is_some() || config.program.warm;
+    let is_usual = config.processor.cpu == CpuArg::Default && allows_native(config);
+    runs_host_programs
+        && !uses_snapshot
+        && is_usual
+        && !decide(config.processor.engine).kvm
+        && has_stubs()
+}
+
+/// Why this host does not allow native execution, if it does not.
+pub(crate) fn host_obstacle() -> Option<String> {
+    // The limit would apply to the file that backs guest memory.
+    match getrlimit(Resource::Fsize).current {
+        Some(_) => Some("the size of files is limited (ulimit -f)".to_owned()),
+        None => user_stubs::Stub::new(&[])
+            .err()
+            .map(|error| format!("{:#}", anyhow::Error::from(error))),
+    }
+}
+
+fn has_stubs() -> bool {
+    let obstacle = host_obstacle();
+    if let Some(obstacle) = &obstacle {
+        say(format_args!(
+            "direct:  all programs are translated, since {obstacle}"
+        ));
+    }
+    obstacle.is_none()
+}
+
+/// Whether stretches of code that run directly are run again, so that what came of it is to be
+/// told.
+pub(crate) fn is_checked() -> bool {
+    std::env::var_os(CHECK_VARIABLE).is_some()
+}
+
+/// The value of an environment variable, if it is set.
+fn number(name: &str) -> anyhow::Result<Option<u64>> {
+    let value = std::env::var_os(name);
+    let value = value.map(|value| {
+        value
+            .to_string_lossy()
+            .parse()
+            .context(format!("{name} must be a number"))
+    });
+    value.transpose()
+}
+
+/// How much memory, and of which kind: stubs map it.
+pub(crate) fn memory(processor: &CpuArgs) -> (u64, Allocate) {
+    let allocate: Allocate = match (processor.direct, processor.direct_choice) {
+        (Some(_), Some(_)) => kernel::allocate_shared_ram,
+        (Some(_), None) => {
+            |size| kernel::allocate_shared_ram(size).or_else(|_| kernel::allocate_ram(size))
+        }
+        (None, _) => kernel::allocate_ram,
+    };
+    (processor.memory << 20, allocate)
+}
+
+/// The engine that is `made`, with programs directly on the host if that is wanted; if nobody has
+/// asked for it, where the host allows it.
+pub(crate) fn engine(
+    processor: &CpuArgs,
+    create: impl Fn() -> anyhow::Result<DbtEngine>,
+) -> anyhow::Result<DbtEngine> {
+    let create = || match create()? {
+        engine if processor.threads => Ok::<_, anyhow::Error>(engine.with_threads()?),
+        engine => Ok(engine),
+    };
+    let engine = create()?;
+    let Some(milliseconds) = processor.direct else {
+        return Ok(engine);
+    };
+    let mut engine = match engine.with_direct(milliseconds.saturating_mul(INSTRUCTIONS_PER_MS)) {
+        Err(_) if processor.direct_choice.is_none() => return create(),
+        engine => engine?,
+    };
+    if let Some(intervals) = number(CHECK_VARIABLE)? {
+        engine.check_direct(intervals);
+    }
+    Ok(engine)
+}
+
+/// Says after a run that mostly computed that programs could do so at the host's speed.
+pub(crate) fn recommend(config: &Config, engine: &Engine) {
+    let Engine::Dbt(engine) = engine else {
+        return;
+    };
+    let cost = engine.cost();
+    let computes = is_compute_bound(cost.busy, cost.instructions, engine.system_calls());
+    if computes
+        && config.processor.direct_choice.is_none()
+        && config.processor.direct.is_none()
+        && allows_native(config)
+    {
+        say(
+            "Programs that compute for long take a third of this time with --direct: they run on this host's processor itself then.",
+        );
+    }
+}
+
+/// Whether a run of this length was one of programs that seldom need their kernel.
+fn is_compute_bound(busy: Duration, instructions: u64, system_calls: u64) -> bool {
+    busy >= Duration::from_secs(20) && system_calls < instructions / 100_000
+}
+
+/// What ran natively, and why the rest did not.
+pub(crate) fn report(rows: &mut Rows, engine: &Engine) {
+    let Engine::Dbt(engine) = engine else {
+        return;
+    };
+    let Some(direct) = engine.direct_counters() else {
+        return;
+    };
+    rows.heading("programs run natively on the host CPU");
+    rows.time("time in them", direct.time);
+    rows.count("programs switched to native execution", direct.programs);
+    rows.count("system calls and exceptions in them", direct.exits);
+    rows.count("pages mapped when first used", direct.faults);
+    for (reason, count) in &direct.returns {
+        rows.count(&format!("returned to translation: {reason}"), *count);
+    }
+    let Some(checks) = engine.direct_checks() else {
+        return;
+    };
+    rows.count("repeated in translation: same result", checks.same);
+    rows.count(
+        "repeated in translation: stopped, not comparable",
+        checks.unfinished,
+    );
+    rows.count(
+        "repeated in translation: DIFFERENT result",
+        checks.different,
+    );
+    for difference in &checks.differences {
+        say(format!("direct:  different {difference}"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn detects_compute_bound_runs() {
+        let minute = Duration::from_secs(60);
+        // `gcc` of a large file three times, and a shell that starts thousands of programs.
+        assert!(is_compute_bound(minute, 23_000_000_000, 4_617));
+        assert!(!is_compute_bound(minute, 20_000_000_000, 900_000));
+        assert!(!is_compute_bound(minute / 10, 2_000_000_000, 400));
+    }
+}

@@ -1,0 +1,141 @@
+//! What Linux has beside its kernel: busybox, drivers, packages, and the commands that it is to
+//! run.
+
+use std::path::PathBuf;
+
+use anyhow::Context;
+use linux_guests::debian;
+use linux_guests::initramfs::{self, HostFiles, RamDisk};
+
+use crate::config::{Bus, Config, ConsoleArg, PayloadArgs};
+use crate::{devices, volumes};
+
+/// The RAM disk that Linux gets.
+pub(crate) fn initrd(config: &Config, files: &debian::Files) -> anyhow::Result<Vec<u8>> {
+    let initrd = with_initramfs(config, files, |disk| disk.build())?;
+    let mut initrd = initrd.context("cannot make the initial RAM disk")?;
+    // The kernel unpacks one archive after the other.
+    let packages = packages(&config.payload)?;
+    if !packages.is_empty() {
+        initrd.extend(initramfs::of_folders(&packages)?);
+    }
+    Ok(initrd)
+}
+
+/// The folders of the packages that the guest is to have.
+pub(crate) fn packages(payload: &PayloadArgs) -> anyhow::Result<Vec<PathBuf>> {
+    let names: Vec<_> = payload.install.iter().map(String::as_str).collect();
+    debian::packages(&names).context("cannot get what --install names")
+}
+
+/// Describes the RAM disk that Linux gets, for who makes something of it.
+pub(crate) fn with_initramfs<T>(
+    config: &Config,
+    files: &debian::Files,
+    make: impl FnOnce(RamDisk<'_>) -> T,
+) -> anyhow::Result<T> {
+    let busybox = std::fs::read(&files.busybox);
+    let busybox = busybox.with_context(|| files.busybox.display().to_string())?;
+    let modules = modules(config, files)?;
+    let mut dirs = config.shared_dirs()?.into_iter().map(|dir| dir.at);
+    let host_files = dirs.next().map(|at| HostFiles {
+        at,
+        tools: config.storage.host_tools,
+    });
+    let dirs: Vec<_> = devices::tags().skip(1).zip(dirs).collect();
+    let volumes = volumes::of(&config.storage.disk)?;
+    let root = config.storage.root.as_ref();
+    let root = root.map(|root| volumes::find(root, &volumes)).transpose()?;
+    // Debian makes it when a system is installed, and programs count on its folder.
+    let logins = [("var/log/wtmp".to_owned(), Vec::new())];
+    let programs = match config.payload.install.is_empty() {
+        true => &config.payload.packed[..],
+        false => &logins,
+    };
+    let drivers = files.modules_if_any(&volumes::drivers(&volumes, files))?;
+    let module_index = match config.has_full_setup() && config.storage.host_tools {
+        true => files.module_index()?,
+        false => None,
+    };
+    let disk = RamDisk::new(&busybox, config.network.addressing())
+        .with_full_setup(config.has_full_setup())
+        .with_module_index(module_index.as_ref())
+        .with_caller(config.program.caller.as_ref())
+        .with_commands(config.program.run.as_deref())
+        .with_commands_later(config.program.awaits_commands)
+        .with_streams(
+            config
+                .program
+                .streams
+                .map(|streams| streams.on(config.devices.console)),
+        )
+        .with_network(&files.modules)
+        .with_disk(&modules)
+        .with_drivers(&drivers)
+        .with_programs(programs)
+        .with_host_files(host_files.as_ref())
+        .with_virtio_fs_tools(devices::has_virtio_fs(config))
+        .with_late_processors(starts_aps_late(config))
+        .with_folders(&dirs)
+        .with_root(root.as_deref())
+        .with_user(config.program.user.as_deref())
+        .with_own_kernel(config.payload.custom_kernel().is_some());
+    Ok(make(disk))
+}
+
+/// Whether Linux boots on one processor, and starts the others when it is set up. A boot does one
+/// thing after the other, and each processor would translate its code again.
+pub(super) fn starts_aps_late(config: &Config) -> bool {
+    let (processor, payload) = (&config.processor, &config.payload);
+    let mut appended = payload.append.iter().flat_map(|text| text.split(' '));
+    let is_chosen = payload.cmdline.is_some() || appended.any(|word| word.starts_with("maxcpus="));
+    processor.threads && processor.cpus > 1 && !is_chosen && payload.boots_debians_kernel()
+}
+
+/// Drivers for what the guest was given beside its network, in the order in which they go in.
+fn modules(config: &Config, files: &debian::Files) -> anyhow::Result<Vec<PathBuf>> {
+    let mut names = Vec::new();
+    if config.storage.disk.iter().any(|disk| disk.bus == Bus::Ata) {
+        names.extend(["sd_mod", "ata_piix"]);
+    }
+    if config
+        .storage
+        .disk
+        .iter()
+        .any(|disk| disk.bus == Bus::Virtio)
+    {
+        names.extend(["virtio_pci", "virtio_blk"]);
+    }
+    if !config.storage.share.is_empty() {
+        names.extend(["virtio_pci", "9pnet_virtio", "9p"]);
+    }
+    if devices::has_virtio_fs(config) {
+        names.push("virtiofs");
+    }
+    if config.devices.console == ConsoleArg::Virtio {
+        names.extend(["virtio_pci", "virtio_console"]);
+    }
+    if config.devices.rng {
+        names.extend(["virtio_pci", "virtio_rng"]);
+    }
+    if config.devices.balloon.is_some() {
+        names.extend(["virtio_pci", "virtio_balloon"]);
+    }
+    if config.devices.gpu.is_some() {
+        names.extend(["virtio_pci", "virtio-gpu"]);
+    }
+    if config.devices.ac97 {
+        names.push("snd-intel8x0");
+    }
+    if config.state.save.is_some() && files.modules(&["vmgenid"]).is_ok() {
+        names.push("vmgenid");
+    }
+    if config.processor.svm {
+        names.push("kvm-amd");
+    }
+    if config.processor.vmx {
+        names.push("kvm-intel");
+    }
+    names.extend(config.payload.load.iter().map(String::as_str));
+    Ok(files.modules_with(&config.payload.own_modules, &names)?)
+}

@@ -1,0 +1,78 @@
+//! Which functions of modules the schedules came to: a race in any other cannot have been found.
+//! And which have slept, if the search cannot hold tasks: a race across such a wait may be missed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use race_finder::{Sleep, Symbols};
+
+#[derive(Debug, Default)]
+pub(super) struct Coverage {
+    /// For each module its functions, and whether they have run.
+    modules: BTreeMap<String, BTreeMap<String, bool>>,
+    sleeps: BTreeSet<Sleep>,
+}
+
+impl Coverage {
+    /// Adds what ran in one machine. In another one modules may lie elsewhere.
+    pub(super) fn add(&mut self, symbols: &Symbols, run: &BTreeSet<u64>) {
+        for module in symbols.modules() {
+            let functions = self.modules.entry(module.to_owned()).or_default();
+            for (name, start) in symbols.functions_of(module) {
+                *functions.entry(name.to_owned()).or_default() |= run.contains(&start);
+            }
+        }
+    }
+
+    pub(super) fn add_sleeps<'a>(&mut self, sleeps: impl Iterator<Item = &'a Sleep>) {
+        self.sleeps.extend(sleeps.cloned());
+    }
+
+    /// The modules of which most has run, and what has not of the first of them.
+    pub(super) fn describe(&self) -> Option<String> {
+        let count =
+            |functions: &BTreeMap<_, bool>| functions.values().filter(|has_run| **has_run).count();
+        let mut modules: Vec<_> = self
+            .modules
+            .iter()
+            .map(|(name, functions)| (count(functions), name, functions))
+            .collect();
+        modules.retain(|(count, ..)| *count > 0);
+        modules.sort_by_key(|(count, ..)| std::cmp::Reverse(*count));
+        let (_, name, first) = modules.first()?;
+        let all: Vec<_> = modules
+            .iter()
+            .take(MODULES)
+            .map(|(count, name, functions)| {
+                format!("{count} of {} functions of {name}", functions.len())
+            })
+            .collect();
+        let mut text = format!("what ran: {}", all.join(", "));
+        let missing: Vec<_> = first
+            .iter()
+            .filter(|(_, has_run)| !**has_run)
+            .map(|(name, _)| name.as_str())
+            .collect();
+        if !missing.is_empty() {
+            let more = missing.len().saturating_sub(NAMES);
+            text += &format!(
+                "\nwhat did not, of {name}: {}",
+                missing[..missing.len() - more].join(", ")
+            );
+            if more > 0 {
+                text += &format!(" and {more} more");
+            }
+        }
+        let sleeps = self.sleeps.iter();
+        let sleeps = sleeps.map(|sleep| format!("{} in {}", sleep.function, sleep.callee));
+        let sleeps = sleeps.collect::<Vec<_>>().join(", ");
+        if !sleeps.is_empty() {
+            text += &format!("\nraces across these waits may have been missed: {sleeps}");
+        }
+        Some(text)
+    }
+}
+
+/// Modules that are told.
+const MODULES: usize = 4;
+/// Functions that are told.
+const NAMES: usize = 12;

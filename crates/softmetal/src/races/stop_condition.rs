@@ -1,0 +1,69 @@
+//! When a search ends.
+
+use std::time::Duration;
+
+use crate::config::{SearchArgs, SearchTime};
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct StopCondition {
+    pub(super) limit: Duration,
+    /// Whether it ends soon after its last race.
+    is_early: bool,
+    races: Option<u32>,
+}
+
+impl StopCondition {
+    pub(super) fn new(search: &SearchArgs) -> Self {
+        let (limit, is_early) = match search.races {
+            Some(SearchTime::Seconds(seconds)) => (Duration::from_secs(seconds), false),
+            _ => (DEFAULT, !search.pairs),
+        };
+        Self {
+            limit,
+            is_early,
+            races: search.max_races,
+        }
+    }
+
+    /// Whether a search is over that has found so many `races`, and none for the time `quiet`.
+    pub(super) fn is_reached(
+        self,
+        searched: Duration,
+        races: u32,
+        quiet: Option<Duration>,
+    ) -> bool {
+        searched >= self.limit
+            || self.races.is_some_and(|enough| races >= enough)
+            || self.is_early && quiet.is_some_and(|quiet| quiet > QUIET)
+    }
+}
+
+const DEFAULT: Duration = Duration::from_secs(60);
+/// How long to look for another race once there is one.
+const QUIET: Duration = Duration::from_secs(5);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Config;
+    use clap::Parser;
+
+    #[test]
+    fn explicit_time_disables_early_stop() {
+        for (line, searched, races, is_reached) in [
+            ("boot --races", 30, 1, true),
+            ("boot --races", 30, 0, false),
+            ("boot --races", 60, 0, true),
+            ("boot --races --pairs", 30, 1, false),
+            ("boot --races=60", 30, 1, false),
+            ("boot --races=5m", 300, 1, true),
+            ("boot --races=5m --max-races 2", 30, 1, false),
+            ("boot --races=5m --max-races 2", 30, 2, true),
+        ] {
+            let stop_condition = StopCondition::new(&Config::parse_from(line.split(' ')).search);
+            let quiet = (races > 0).then_some(Duration::from_secs(6));
+            let found = stop_condition.is_reached(Duration::from_secs(searched), races, quiet);
+            assert_eq!(found, is_reached, "{line} after {searched} s");
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! The machine as a file: `--save` and `--restore`.
+
+use std::fs::File;
+use std::io::{BufWriter, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::{Duration, Instant, SystemTime};
+
+use anyhow::{Context, Result, anyhow, bail};
+use clap::Parser;
+use linux_guests::new_file::NewFile;
+use linux_guests::output::say;
+use machine::{
+    Board, Engine, GenerationId, MachineStateError, SaveError, SavedMachine, Section, StoredMachine,
+};
+
+use crate::config::{Config, StateArgs, StorageArgs};
+use crate::payload;
+use crate::signals;
+
+mod hardware;
+
+/// When and where the machine is saved.
+#[derive(Debug)]
+pub(crate) struct SnapshotWriter {
+    path: PathBuf,
+    requested: Arc<AtomicBool>,
+    options: Vec<String>,
+}
+
+impl SnapshotWriter {
+    pub(crate) fn new(config: &Config) -> Result<Option<Self>> {
+        let Some(path) = config.state.save.clone() else {
+            return Ok(None);
+        };
+        let requested = signals::on_request().context("cannot wait for SIGUSR1")?;
+        let options = config.hardware_options();
+        Ok(Some(Self {
+            path,
+            requested,
+            options,
+        }))
+    }
+
+    /// Whether somebody asks for it from outside.
+    pub(crate) fn is_requested(&self) -> bool {
+        signals::take(&self.requested)
+    }
+
+    /// Saves to a new file, and puts that in place of an old one when it is whole.
+    pub(crate) fn save(&self, engine: &mut Engine, board: &mut Board) -> Result<()> {
+        save_to(&self.path, &self.options, engine, board)
+    }
+}
+
+/// Saves a machine to `path`.
+pub(crate) fn save_to(
+    path: &Path,
+    options: &[String],
+    engine: &mut Engine,
+    board: &mut Board,
+) -> Result<()> {
+    let started = Instant::now();
+    let written = write(engine, board, options, path);
+    let bytes =
+        written.with_context(|| format!("cannot save the machine to {}", path.display()))?;
+    say(format_args!(
+        "\r\nsaved:   {}, {} MiB in {:.2} s",
+        path.display(),
+        bytes >> 20,
+        started.elapsed().as_secs_f32()
+    ));
+    Ok(())
+}
+
+/// Answers how long the file is.
+fn write(engine: &mut Engine, board: &mut Board, options: &[String], path: &Path) -> Result<u64> {
+    let new = NewFile::create(path)?;
+    let file = BufWriter::with_capacity(1 << 20, new.file());
+    let mut file = engine.save_to(board, file, &Section::new(VERSION, &options))?;
+    file.flush()?;
+    drop(file);
+    Ok(new.keep()?.metadata()?.len())
+}
+
+/// Reads a saved machine. `given` is the command line; what it answers has the options that the
+/// machine was built with as well.
+pub(crate) fn read(path: &Path, given: Config) -> Result<(StoredMachine<File>, Config)> {
+    let named = || format!("cannot restore {}", path.display());
+    let file = File::open(path).with_context(named)?;
+    let (saved, program) = SavedMachine::open(file).with_context(named)?;
+    let options: Vec<String> = program.get(VERSION).with_context(named)?;
+    hardware::check(&options).with_context(named)?;
+    let line = std::iter::once("boot".to_owned()).chain(options.clone());
+    let built = Config::try_parse_from(line).map_err(|error| {
+        let text = error.to_string();
+        let text = text.lines().next().unwrap_or_default();
+        anyhow!("{}: {}", named(), text.trim_start_matches("error: "))
+    })?;
+    if let Some(conflict) = hardware::conflict(&given, &options) {
+        bail!("{}: {conflict}", named());
+    }
+    Ok((saved, hardware::merge(given, &built)))
+}
+
+/// Makes the machine the saved one.
+pub(crate) fn restore(
+    engine: &mut Engine,
+    board: &mut Board,
+    saved: &StoredMachine<File>,
+    config: &Config,
+) -> Result<()> {
+    engine.restore(board, saved).map_err(|error| {
+        let what = match &error {
+            MachineStateError::Board(SaveError::OtherDevices { .. }) => {
+                "the saved machine wants its disks and shared folders again, in the same order"
+            }
+            _ => "the saved machine does not fit what it is given",
+        };
+        anyhow::Error::from(error).context(what)
+    })?;
+    if let Some(engine) = saved.engine() {
+        say(format_args!("goes on: what the {engine} engine saved"));
+    }
+    // What is had again is as it was.
+    if config.state.replay.is_none() && !config.processor.icount {
+        warn_of_images(saved, &config.storage);
+        reseed_and_advance_clock(engine, board, saved, &config.state)?;
+    }
+    Ok(())
+}
+
+/// The machine may go on in many places, and long after it was saved: each has random numbers of
+/// its own, and the host's time.
+fn reseed_and_advance_clock(
+    engine: &mut Engine,
+    board: &mut Board,
+    saved: &StoredMachine<File>,
+    state: &StateArgs,
+) -> Result<()> {
+    let id = payload::random()?;
+    board.with_device(|generation: &mut GenerationId| generation.renew(id));
+    let since = saved
+        .saved_at()
+        .and_then(|then| SystemTime::now().duration_since(then).ok());
+    // A run that is written down has its time from its log.
+    if let (Some(since), None) = (since, &state.record) {
+        engine.advance_clock(since);
+        if state.gdb.is_none() {
+            settle(engine, board);
+        }
+    }
+    Ok(())
+}
+
+/// Lets the guest go on until its clock is right and it rests, but not for long: kernels take their
+/// new random numbers in the background, and that should be done before anybody types. How it ends,
+/// if it does, the next run says again.
+pub(crate) fn settle(engine: &mut Engine, board: &mut Board) {
+    let Engine::Dbt(engine) = engine else {
+        return;
+    };
+    let mut idle_slices = 0;
+    for _ in 0..SETTLE_SLICES_MAX {
+        let before = engine.ticks();
+        engine.run(board, SLICE);
+        // The time that a sleeping guest is late passes while it sleeps.
+        let is_idle =
+            engine.ticks() - before < IDLE_INSTRUCTIONS && engine.late(board) < CLOCK_LAG_MAX;
+        idle_slices = if is_idle { idle_slices + 1 } else { 0 };
+        if idle_slices > 2 {
+            return;
+        }
+    }
+}
+
+/// Contents that differ are refused, but only samples of a long image are compared.
+fn warn_of_images(saved: &StoredMachine<File>, storage: &StorageArgs) {
+    let Some(saved_at) = saved.saved_at() else {
+        return;
+    };
+    for disk in &storage.disk {
+        let Ok(file) = disk.file.metadata() else {
+            continue;
+        };
+        let is_newer = file.modified().is_ok_and(|modified| modified > saved_at);
+        if is_newer && file.len() > FULLY_COMPARED_MAX {
+            say(format_args!(
+                "warning: {} was copied or written after the machine was saved; the parts of it that were compared are the same",
+                disk.file.display()
+            ));
+        }
+    }
+}
+
+const VERSION: u16 = 1;
+const SLICE: Duration = Duration::from_millis(4);
+/// Slices that a restored guest may take to come to rest.
+const SETTLE_SLICES_MAX: u32 = 125;
+/// Instructions in a slice of a guest that has nothing to do but its ticks.
+const IDLE_INSTRUCTIONS: u64 = 80_000;
+const CLOCK_LAG_MAX: Duration = Duration::from_millis(100);
+/// Bytes of an image that `machine` compares from end to end.
+const FULLY_COMPARED_MAX: u64 = 16 << 20;

@@ -1,0 +1,166 @@
+//! Options that say how a machine is built: they are saved with it, and are not given again.
+
+use anyhow::{Result, bail};
+
+use crate::config::{
+    Config, CpuArgs, DeviceArgs, NetworkArgs, ProgramArgs, StateArgs, StorageArgs,
+};
+
+const HARDWARE_OPTIONS: &[&str] = &[
+    "--memory",
+    "--cpus",
+    "--cpu",
+    "--machine",
+    "--net",
+    "--net-delay",
+    "--net-intx",
+    "--net-queues",
+    "--iommu",
+    "--test-device",
+    "--svm",
+    "--vmx",
+    "--x86-64-v3",
+    "--ns-per-instruction",
+    "--console",
+    "--icount",
+    "--net-recorded",
+    "--firmware-tables",
+    "--late-interrupts",
+    "--rng",
+    "--balloon",
+    "--gpu",
+    "--ac97",
+    "--streams",
+    "--turns",
+    "--shown-owner",
+    "--from-end",
+    "--finding",
+];
+
+/// The file may be anybody's: it says how the machine is built, and nothing of the host.
+pub(super) fn check(options: &[String]) -> Result<()> {
+    match options
+        .iter()
+        .find(|option| !HARDWARE_OPTIONS.contains(&name(option)))
+    {
+        Some(option) => bail!("it has an option {option:?}, which no machine is saved with"),
+        None => Ok(()),
+    }
+}
+
+/// What the command line asks for that the saved machine has otherwise, and what to do.
+pub(super) fn conflict(given: &Config, saved: &[String]) -> Option<String> {
+    let wanted = given.hardware_options();
+    let mut wanted = wanted
+        .iter()
+        .filter(|option| given.is_explicit(name(option)));
+    let other = wanted.find(|option| !saved.contains(option))?;
+    let name = name(other);
+    let own = saved.iter().find(|option| self::name(option) == name);
+    Some(match own {
+        Some(own) => format!(
+            "the saved machine has {}, and keeps it: leave {name} out",
+            own.replacen('=', " ", 1)
+        ),
+        None => format!("the saved machine has no {name}, and gets none: leave it out"),
+    })
+}
+
+/// The command line, for a machine that was built with other options.
+pub(super) fn merge(given: Config, built: &Config) -> Config {
+    let (processor, network, devices) = (&built.processor, &built.network, &built.devices);
+    Config {
+        processor: CpuArgs {
+            memory: processor.memory,
+            cpus: processor.cpus,
+            cpu: processor.cpu,
+            machine: processor.machine,
+            svm: processor.svm,
+            vmx: processor.vmx,
+            v3: processor.v3,
+            ns_per_instruction: processor.ns_per_instruction,
+            icount: processor.icount,
+            turns: processor.turns.clone(),
+            ..given.processor
+        },
+        network: NetworkArgs {
+            net: network.net,
+            net_delay: network.net_delay,
+            net_intx: network.net_intx,
+            net_queues: network.net_queues,
+            net_recorded: network.net_recorded,
+            ..given.network
+        },
+        devices: DeviceArgs {
+            iommu: devices.iommu,
+            test_device: devices.test_device,
+            console: devices.console,
+            firmware_tables: devices.firmware_tables,
+            late_interrupts: devices.late_interrupts,
+            rng: devices.rng,
+            balloon: devices.balloon,
+            gpu: devices.gpu,
+            ac97: devices.ac97,
+            ..given.devices
+        },
+        storage: StorageArgs {
+            shown_owner: built.storage.shown_owner,
+            ..given.storage
+        },
+        state: StateArgs {
+            from_end: built.state.from_end,
+            finding: built.state.finding.clone(),
+            ..given.state
+        },
+        program: ProgramArgs {
+            // One that waited for its commands has all ways.
+            streams: match given.program.start {
+                Some(_) => given.program.streams,
+                None => built.program.streams,
+            },
+            ..given.program
+        },
+        ..given
+    }
+}
+
+fn name(option: &str) -> &str {
+    option.split('=').next().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::Parser;
+
+    fn parsed(line: &str) -> Config {
+        Config::parse_from(line.split(' '))
+    }
+
+    #[test]
+    fn hardware_options_round_trip() {
+        let config = parsed(
+            "boot --net virtio --net-delay 7 --net-intx --net-queues --iommu --test-device --svm --x86-64-v3 --icount --rng --balloon --gpu=800x600 --ac97 \
+             --memory 77 --cpus 3 --cpu max --ns-per-instruction 3 --console virtio --streams apart --shown-owner 5:6",
+        );
+        let saved = config.hardware_options();
+        check(&saved).unwrap();
+        let line = std::iter::once("boot".to_owned()).chain(saved.clone());
+        let merged = merge(parsed("boot --timeout 5"), &Config::parse_from(line));
+        assert_eq!(merged.hardware_options(), saved);
+        assert_eq!(merged.program.timeout, Some(5));
+        assert!(check(&["--share=/".to_owned()]).is_err());
+    }
+
+    #[test]
+    fn conflicting_option_is_rejected() {
+        let saved = parsed("boot --memory 96").hardware_options();
+        let conflict = |line| conflict(&Config::from_line(line), &saved);
+        let text = conflict("boot --memory 512").unwrap();
+        assert!(text.contains("has --memory 96, and keeps it: leave --memory out"));
+        let text = conflict("boot --net virtio").unwrap();
+        assert!(text.contains("has no --net"), "{text}");
+        assert_eq!(conflict("boot --memory 96 --timeout 9"), None);
+        assert_eq!(conflict("boot --disk a,ro"), None);
+    }
+}

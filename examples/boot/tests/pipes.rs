@@ -1,0 +1,114 @@
+//! The output of commands arrives whole, also when they leave processes behind, and they end when
+//! nobody reads it. Skipped without apt.
+
+use std::io::{Read, Write};
+use std::process::{Child, Stdio};
+
+use crate::common::{boot, run};
+use rustix::pipe::fcntl_setpipe_size;
+use test_support::require;
+
+/// One that only waits, and one that ignores signals and keeps writing.
+const LEFT: [&str; 2] = [
+    "sleep 1000 &",
+    "(trap '' TERM HUP; while :; do echo more; done) &",
+];
+
+/// The same commands in either way.
+fn ways(commands: &str) -> [Vec<&str>; 2] {
+    [vec!["--run", commands], vec!["--", "sh", "-c", commands]]
+}
+
+fn started(arguments: &[&str]) -> Child {
+    let mut command = boot(arguments);
+    command.stdout(Stdio::piped()).stderr(Stdio::null());
+    command.spawn().unwrap()
+}
+
+#[test]
+#[ignore = "system test"]
+fn background_process_loses_no_output() {
+    require!(program "apt-get");
+    for left in LEFT {
+        let commands = format!("{left} seq 1 20000; exit 3");
+        for arguments in ways(&commands) {
+            let mut child = started(&arguments);
+            let mut out = child.stdout.take().unwrap();
+            // The guest has to wait for its reader again and again.
+            fcntl_setpipe_size(&out, 4096).unwrap();
+            let mut text = Vec::new();
+            let mut piece = [0; 512];
+            while let Ok(count @ 1..) = out.read(&mut piece) {
+                text.extend(&piece[..count]);
+                std::thread::yield_now();
+            }
+            // The two write at any time, in the middle of the other's line, too.
+            let own = String::from_utf8(text).unwrap().replace("more\n", "");
+            let expected = (1..=20_000).map(|number: u32| number.to_string());
+            assert!(own.lines().eq(expected), "{arguments:?}: {}", own.len());
+            assert_eq!(child.wait().unwrap().code(), Some(3), "{arguments:?}");
+        }
+    }
+}
+
+/// As `yes | head -n 1` ends on a host: 128 and the number of SIGPIPE.
+#[test]
+#[ignore = "system test"]
+fn closed_stdout_raises_sigpipe() {
+    require!(program "apt-get");
+    for mut arguments in ways("yes") {
+        // Input that nobody takes does not keep them.
+        let mut command = boot(&std::mem::take(&mut arguments));
+        let command = command.stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = command.stderr(Stdio::null()).spawn().unwrap();
+        let mut input = child.stdin.take().unwrap();
+        let writer = std::thread::spawn(move || input.write_all(&vec![b'x'; 1 << 20]));
+        let mut first = [0; 2];
+        let mut out = child.stdout.take().unwrap();
+        out.read_exact(&mut first).unwrap();
+        drop(out);
+        assert_eq!(&first, b"y\n");
+        assert_eq!(child.wait().unwrap().code(), Some(141));
+        let _ = writer.join().unwrap();
+    }
+}
+
+/// The kernel's messages are there, too, and the commands are not done with them.
+#[test]
+#[ignore = "system test"]
+fn closed_stderr_keeps_exit_code() {
+    require!(program "apt-get");
+    let mut command = boot(&["--verbose", "--run", "yes >&2; exit 6"]);
+    let command = command.stdout(Stdio::null());
+    let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
+    let mut errors = child.stderr.take().unwrap();
+    errors.read_exact(&mut [0; 10]).unwrap();
+    drop(errors);
+    assert_eq!(child.wait().unwrap().code(), Some(6));
+}
+
+#[test]
+#[ignore = "system test"]
+fn script_continues_after_pipe_closes() {
+    require!(program "apt-get");
+    let dir = tempfile::tempdir().unwrap();
+    let share = dir.path().to_str().unwrap();
+    let commands = "yes; echo after > after; exit 5";
+    let mut child = started(&["--share", share, "--run", commands]);
+    let mut out = child.stdout.take().unwrap();
+    out.read_exact(&mut [0; 2]).unwrap();
+    drop(out);
+    assert_eq!(child.wait().unwrap().code(), Some(5));
+    let after = std::fs::read_to_string(dir.path().join("after"));
+    assert_eq!(after.unwrap(), "after\n");
+}
+
+/// Each line has an interrupt, for which its driver has nothing left to do.
+#[test]
+#[ignore = "system test"]
+fn large_output_keeps_irq_enabled() {
+    require!(program "apt-get");
+    let commands = "i=0; while [ $i -lt 100100 ]; do echo $i; i=$((i+1)); done > /dev/hvc0; dmesg | grep -c 'nobody cared'";
+    let ended = run(&["--console=virtio", "--run", commands]);
+    assert_eq!(ended.out, "0\n", "{}", ended.errors.len());
+}

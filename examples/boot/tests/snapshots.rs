@@ -1,0 +1,218 @@
+//! Machines that are saved to a file, and go on from it.
+
+use std::io::{Read, Write};
+use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
+use std::process::{Output, Stdio};
+
+use rustix::process::{Pid, Signal, kill_process};
+use test_support::require;
+
+use crate::common::{RunOutput, TempFile, boot, kernel, print, run};
+
+/// A run with something typed.
+fn typed(arguments: &[&str], text: &str) -> RunOutput {
+    let mut child = boot(arguments)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut input = child.stdin.take().unwrap();
+    input.write_all(text.as_bytes()).unwrap();
+    let output: Output = child.wait_with_output().unwrap();
+    output.into()
+}
+
+#[test]
+#[ignore = "system test"]
+fn snapshot_restores_repeatedly() {
+    require!(program "apt-get");
+    let place = TempFile::new("m.vm", b"");
+    let saved = run(&[
+        "--net",
+        "virtio",
+        "--net-queues",
+        "--cpus",
+        "2",
+        "--save",
+        place.path(),
+        "--expect",
+        ":/# ",
+    ]);
+    assert_eq!(saved.code, Some(0), "{}", saved.errors);
+    assert!(saved.errors.contains("saved:   "), "{}", saved.errors);
+    for (number, threads) in [("6", &[][..]), ("7", &["--threads"])] {
+        // From each processor, and so on each pair of queues.
+        let text = format!(
+            "echo is $(({number} * 7)); taskset 1 ping -c 1 10.0.2.2; taskset 2 ping -c 1 10.0.2.2
+            grep virtio /proc/interrupts; poweroff\n"
+        );
+        let ended = typed(&[&["--restore", place.path()], threads].concat(), &text);
+        assert_eq!(ended.code, Some(0), "{}", ended.errors);
+        let answer = number.parse::<u32>().unwrap() * 7;
+        assert!(ended.out.contains(&format!("is {answer}")), "{}", ended.out);
+        let answers = ended.out.matches("1 packets received").count();
+        assert_eq!(answers, 2, "{}", ended.out);
+        for queue in ["input.1", "output.1"] {
+            assert!(ended.out.contains(queue), "{}", ended.out);
+        }
+    }
+    let wrong = run(&["--restore", place.path(), "--memory", "64"]);
+    assert_eq!(wrong.code, Some(2));
+    assert!(
+        wrong.errors.contains("leave --memory out"),
+        "{}",
+        wrong.errors
+    );
+}
+
+#[test]
+fn invalid_snapshot_is_rejected() {
+    let file = TempFile::new("notes.txt", &[b'x'; 500]);
+    let ended = run(&["--restore", file.path()]);
+    assert_eq!(ended.code, Some(2));
+    assert!(
+        ended.errors.contains("this is not a snapshot"),
+        "{}",
+        ended.errors
+    );
+    let ended = run(&["--restore", "no-such-file"]);
+    assert_eq!(ended.code, Some(2), "{}", ended.errors);
+}
+
+#[test]
+#[ignore = "system test"]
+fn recording_replays() {
+    require!(program "apt-get");
+    for cpus in ["1", "3"] {
+        let place = TempFile::new("run", b"");
+        let record = ["--net", "virtio", "--cpus", cpus, "--record", place.path()];
+        let text = "head -c 20 /dev/urandom | md5sum; ping -c 1 10.0.2.2; poweroff\n";
+        let recorded = typed(&record, text);
+        assert_eq!(recorded.code, Some(0), "{}", recorded.errors);
+        let again = run(&["--replay", place.path()]);
+        assert_eq!(again.code, Some(0), "{}", again.errors);
+        assert_eq!(again.out, recorded.out);
+        assert!(
+            again.errors.contains("to the same final state"),
+            "{}",
+            again.errors
+        );
+        // Bytes of the log: 0.02 for 1000 instructions, and what was typed.
+        let log = std::fs::metadata(format!("{}.log", place.path()))
+            .unwrap()
+            .len();
+        assert!(log < 10_000, "{log}");
+    }
+}
+
+/// Prints a letter, and then nothing for ever.
+fn hanging() -> TempFile {
+    let image = kernel(|a| {
+        a.mov(iced_x86::code_asm::eax, u32::from(b'h')).unwrap();
+        print(a);
+        let mut forever = a.create_label();
+        a.set_label(&mut forever).unwrap();
+        a.jmp(forever).unwrap();
+    });
+    TempFile::new("hanging.elf", &image)
+}
+
+/// Records a guest that hangs, and ends the program once it has, and `is_enough` says so of the
+/// log.
+fn record_until(file: &str, signal: Signal, is_enough: impl Fn(u64) -> bool) {
+    let guest = hanging();
+    let mut child = boot(&["--kernel", guest.path(), "--record", file])
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null())
+        .spawn()
+        .unwrap();
+    let mut letter = [0];
+    let mut out = child.stdout.take().unwrap();
+    out.read_exact(&mut letter).unwrap();
+    assert_eq!(letter, *b"h");
+    let log = format!("{file}.log");
+    while !is_enough(std::fs::metadata(&log).unwrap().len()) {
+        std::thread::yield_now();
+    }
+    kill_process(Pid::from_child(&child), signal).unwrap();
+    let status = child.wait().unwrap();
+    assert_eq!(status.signal(), Some(signal.as_raw()));
+}
+
+/// Bytes of a log in which nothing has come.
+const EMPTY: u64 = 80;
+
+#[test]
+fn interrupted_recording_replays() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("run").to_str().unwrap().to_owned();
+    record_until(&file, Signal::TERM, |_| true);
+    let again = run(&["--replay", &file]);
+    assert_eq!(
+        (again.code, &*again.out),
+        (Some(0), "h"),
+        "{}",
+        again.errors
+    );
+    assert!(
+        again.errors.contains("to the same final state"),
+        "{}",
+        again.errors
+    );
+
+    // One that cannot be caught: all but its last second.
+    record_until(&file, Signal::KILL, |length| length > EMPTY);
+    let again = run(&["--replay", &file]);
+    assert_eq!(
+        (again.code, &*again.out),
+        (Some(0), "h"),
+        "{}",
+        again.errors
+    );
+    assert!(
+        again.errors.contains("the recording was cut off there"),
+        "{}",
+        again.errors
+    );
+
+    // A wrong byte, and nothing at all.
+    let log = format!("{file}.log");
+    let mut bytes = std::fs::read(&log).unwrap();
+    *bytes.last_mut().unwrap() ^= 1;
+    std::fs::write(&log, &bytes).unwrap();
+    let damaged = run(&["--replay", &file]);
+    assert_eq!(damaged.code, Some(1));
+    assert!(
+        damaged.errors.contains("the log is damaged after 80 bytes"),
+        "{}",
+        damaged.errors
+    );
+    std::fs::write(&log, &bytes[..80]).unwrap();
+    let nothing = run(&["--replay", &file]);
+    assert_eq!(nothing.code, Some(1));
+    assert!(
+        nothing.errors.contains("nothing to play"),
+        "{}",
+        nothing.errors
+    );
+}
+
+#[test]
+fn rejected_recording_leaves_no_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("run");
+    let record = ["--guest", "embedded", "--record", file.to_str().unwrap()];
+    for refused in [["--engine", "kvm"], ["--disk", "no-such-file"]] {
+        let ended = run(&[&record[..], &refused].concat());
+        assert_eq!(ended.code, Some(2), "{}", ended.errors);
+        assert_eq!(names(dir.path()), Vec::<String>::new());
+    }
+}
+
+fn names(dir: &Path) -> Vec<String> {
+    let entries = std::fs::read_dir(dir).unwrap();
+    let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    names.collect()
+}
