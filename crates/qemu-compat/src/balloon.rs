@@ -1,4 +1,4 @@
-//! What monitors are told of the guest's memory, and want of it.
+//! The monitors' view of the memory balloon.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -7,29 +7,30 @@ use machine::Board;
 use machine::virtio_balloon::{Statistic, Statistics};
 use serde_json::{Map, Value, json};
 
-/// The balloon between a machine and its monitors, which are on threads of their own.
+/// Balloon state that the VM's thread shares with the monitor threads.
 #[derive(Debug, Default)]
 pub struct Balloon(Mutex<Option<BalloonState>>);
 
 #[derive(Clone, Debug, Default)]
 struct BalloonState {
-    /// Bytes of memory that the guest has with an empty balloon.
+    /// Guest memory in bytes, with the balloon deflated.
     memory: u64,
     /// Bytes in the balloon.
     actual: u64,
-    /// Bytes that somebody wants there, for the machine to take.
+    /// A requested balloon size in bytes that the VM has not applied yet.
     target: Option<u64>,
     statistics: Option<Statistics>,
-    /// When those came, in seconds since 1970.
+    /// The Unix time of the latest statistics.
     updated: u64,
-    /// How often they are to come.
+    /// The polling interval for statistics.
     interval: Option<Duration>,
     polled_at: Option<Instant>,
     is_pending: bool,
 }
 
 impl Balloon {
-    /// Tells monitors how things are. What one wants comes back: so many bytes in the balloon.
+    /// Publishes the device's state, and returns a newly requested balloon size in bytes. `memory`
+    /// is the guest's size in bytes.
     pub fn sync(&self, board: &mut Board, memory: u64, can_poll: bool) -> Option<u64> {
         let device = board.balloon()?;
         let mut state = self.state();
@@ -53,7 +54,7 @@ impl Balloon {
         state.target.take()
     }
 
-    /// Wants the guest to have so many bytes of its memory. `None`: it has no balloon.
+    /// Requests that the guest keep `bytes` of memory. Returns `None` without a balloon.
     pub(crate) fn set(&self, bytes: u64) -> Option<()> {
         let mut state = self.state();
         let state = state.as_mut()?;
@@ -61,14 +62,14 @@ impl Balloon {
         Some(())
     }
 
-    /// Bytes of its memory that the guest has.
+    /// Guest memory outside the balloon, in bytes.
     pub(crate) fn actual(&self) -> Option<u64> {
         let state = self.state();
         let state = state.as_ref()?;
         Some(state.memory.saturating_sub(state.actual))
     }
 
-    /// Has the guest's statistics come every so many seconds, or no more.
+    /// Sets the polling interval for statistics; 0 disables polling.
     pub(crate) fn poll(&self, seconds: u64) -> Option<()> {
         let interval = (seconds > 0).then_some(Duration::from_secs(seconds));
         self.state().as_mut()?.interval = interval;
@@ -81,7 +82,7 @@ impl Balloon {
         let state = state.as_ref()?;
         let figure = |&(name, which): &(&str, Statistic)| {
             let value = state.statistics.and_then(|all| all.get(which));
-            // What a guest does not tell is all ones.
+            // QEMU reports a missing statistic as all ones.
             (name.to_owned(), json!(value.unwrap_or(u64::MAX)))
         };
         let stats: Map<_, _> = NAMES.iter().map(figure).collect();

@@ -1,4 +1,4 @@
-//! The host's ends of the guest's lines, once they are open.
+//! Open character devices: the host side of serial and virtio ports.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -17,13 +17,13 @@ use rustix::net::Shutdown;
 use super::chardev_config::{Backend, ChardevConfig, Socket};
 use super::host_io::{SocketFile, open_output, pipe, serve_connections, standard_input};
 
-/// A line's end: what the guest says is written there, and what comes from there is for the guest.
+/// A character device. It receives guest output, and supplies guest input.
 #[derive(Debug)]
 pub struct Chardev {
     output: Output,
     log: Option<File>,
     input: ChardevInput,
-    /// Why something is lost that the guest said on a port.
+    /// The first write error that has not been reported.
     lost: Option<io::Error>,
 }
 
@@ -32,7 +32,7 @@ enum Output {
     Null,
     Stdio,
     File(File),
-    /// A thread writes, since whoever reads may be slow.
+    /// Written by a separate thread, because the reader may be slow.
     Peer(Writer),
 }
 
@@ -40,34 +40,33 @@ enum Output {
 struct Writer {
     chunks: Option<Sender<Vec<u8>>>,
     peer: Arc<Peer>,
-    /// Says when all is written.
+    /// Signalled when the writer thread has drained its queue.
     drained: Receiver<()>,
 }
 
-/// What comes for the guest.
+/// The input half of a character device.
 #[derive(Debug, Default)]
 pub struct ChardevInput {
     chunks: Option<Receiver<Vec<u8>>>,
     peer: Arc<Peer>,
     buffer: VecDeque<u8>,
-    /// The socket's file, which goes with it.
+    /// Unlinks the socket on drop.
     _file: Option<SocketFile>,
 }
 
-/// What the threads at an end and the guest's side know of each other.
+/// State shared between the I/O threads and the device.
 #[derive(Debug, Default)]
 struct Peer {
-    /// Somebody is there.
     is_connected: AtomicBool,
-    /// Bytes that the guest said and nobody has read.
+    /// Bytes of guest output that are still queued.
     unsent: AtomicUsize,
-    /// Pieces that came and the guest has not read.
+    /// Input chunks that are still queued.
     unread: AtomicUsize,
     connection: Mutex<Option<File>>,
 }
 
 impl Chardev {
-    /// Opens what `stream` names.
+    /// Opens the backend. Blocks if it is a server socket that waits for a client.
     pub fn open(stream: &ChardevConfig) -> Result<Self, crate::Error> {
         let (output, input) = match &stream.to {
             Backend::Null => (Output::Null, ChardevInput::default()),
@@ -88,7 +87,7 @@ impl Chardev {
             }
         };
         let log = stream.log.as_deref().map(open_output).transpose()?;
-        // Nobody types, and somebody listens.
+        // An output-only backend counts as connected.
         if input.chunks.is_none() {
             input.peer.is_connected.store(true, Ordering::Release);
         }
@@ -100,12 +99,12 @@ impl Chardev {
         })
     }
 
-    /// Writes what the guest says.
+    /// Writes guest output.
     ///
     /// # Errors
     ///
-    /// With what the host says, and how many bytes were written before. To a peer who has gone it
-    /// is lost, as on any line.
+    /// Returns the I/O error and the number of bytes written. Output to a disconnected peer is
+    /// dropped without an error.
     pub fn put(&mut self, bytes: &[u8]) -> Result<(), (io::Error, usize)> {
         if let Some(log) = &self.log {
             output::write_all(log, bytes)?;
@@ -121,7 +120,7 @@ impl Chardev {
         }
     }
 
-    /// The two ways apart.
+    /// Separates output from input.
     pub(crate) fn split(mut self) -> (Self, ChardevInput) {
         let input = std::mem::take(&mut self.input);
         (self, input)
@@ -155,14 +154,14 @@ impl Terminal for Chardev {
         }
     }
 
-    /// Until the guest has read all that somebody left.
+    /// Stays true after a disconnect until the guest has read the remaining input.
     fn is_connected(&self) -> bool {
         self.input.peer.is_connected.load(Ordering::Acquire) || self.input.has_data()
     }
 }
 
 impl ChardevInput {
-    /// What has come since the last time.
+    /// Takes the input that has arrived.
     pub fn take(&mut self) -> Vec<u8> {
         self.fetch();
         self.buffer.drain(..).collect()
@@ -220,7 +219,7 @@ impl Writer {
         thread::spawn(move || {
             for chunk in queue {
                 let connection = shared.connection();
-                // To nobody it is lost, as on any line.
+                // Without a peer, output is dropped.
                 let _ = connection.map(|to| output::write_all(to, &chunk));
                 shared.unsent.fetch_sub(chunk.len(), Ordering::AcqRel);
             }
@@ -249,7 +248,7 @@ impl Writer {
     }
 }
 
-/// The last words are written, unless nobody reads them.
+/// Drains the queue, with a timeout in case the peer does not read.
 impl Drop for Writer {
     fn drop(&mut self) {
         self.chunks = None;
@@ -273,7 +272,7 @@ impl Peer {
     }
 }
 
-/// Sees to one connection until it ends.
+/// Serves one connection until it closes.
 fn serve(connection: &File, peer: &Peer, sender: &SyncSender<Vec<u8>>) {
     let Ok(shared) = connection.try_clone() else {
         return;
@@ -281,7 +280,7 @@ fn serve(connection: &File, peer: &Peer, sender: &SyncSender<Vec<u8>>) {
     peer.set_connection(Some(shared));
     read_all(connection, peer, sender);
     peer.set_connection(None);
-    // Whoever still writes there is to stop.
+    // Unblocks the writer thread.
     let _ = rustix::net::shutdown(connection, Shutdown::Both);
 }
 
@@ -301,13 +300,12 @@ fn read_all(mut from: &File, peer: &Peer, sender: &SyncSender<Vec<u8>>) {
     }
 }
 
-/// Bytes that are read at once.
+/// The size of one read.
 const CHUNK_SIZE: usize = 16 << 10;
-/// Pieces that wait for the guest; a faster writer waits, too.
+/// The input queue's length, in chunks. A full queue blocks the sender.
 const QUEUE_LENGTH: usize = 16;
-/// Bytes that wait for a slow reader before the guest does.
+/// Queued output bytes at which the guest gets backpressure.
 const UNSENT_MAX: usize = 1 << 20;
-/// How long the last words wait for one.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Where a line of the guest's leads on the host: QEMU's character devices.
+//! Parses the backends of character devices.
 
 use std::ffi::OsStr;
 use std::os::fd::RawFd;
@@ -9,12 +9,12 @@ use anyhow::{Context, Result, bail};
 use super::properties::Properties;
 use crate::os_text;
 
-/// A line's end on the host, with a copy of what the guest says.
+/// The backend of a character device, and its optional log file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChardevConfig {
     pub(crate) to: Backend,
     pub(crate) log: Option<PathBuf>,
-    /// Ctrl-A begins a command to this program.
+    /// `mux=on` or `mon:`: Ctrl-A is an escape key.
     pub(crate) is_multiplexed: bool,
 }
 
@@ -22,9 +22,9 @@ pub struct ChardevConfig {
 pub(crate) enum Backend {
     /// Standard input and output.
     Stdio,
-    /// What the guest says, and nothing comes back.
+    /// Output only.
     File(PathBuf),
-    /// Two pipes, `PATH.in` and `PATH.out`, or one file for both ways.
+    /// `PATH.in` and `PATH.out`, or one file for both directions.
     Pipe(PathBuf),
     Socket(Socket),
     Null,
@@ -34,7 +34,7 @@ pub(crate) enum Backend {
 pub(crate) struct Socket {
     pub(crate) address: Address,
     pub(crate) is_server: bool,
-    /// The guest starts when somebody has come.
+    /// The guest starts only after a client has connected.
     pub(crate) waits: bool,
 }
 
@@ -42,7 +42,7 @@ pub(crate) struct Socket {
 pub(crate) enum Address {
     Unix(PathBuf),
     Tcp(String),
-    /// A socket that this program was started with.
+    /// An inherited descriptor.
     Inherited(RawFd),
 }
 
@@ -61,7 +61,7 @@ impl ChardevConfig {
         }
     }
 
-    /// What `-chardev` says.
+    /// Parses `-chardev`.
     pub(crate) fn from_chardev(properties: &Properties) -> Result<Self> {
         let path = || properties.path("path").context("it needs a path");
         let to = match &*properties.first {
@@ -94,7 +94,7 @@ impl ChardevConfig {
         })
     }
 
-    /// What `-serial`, `-monitor` and `-qmp` say by themselves.
+    /// Parses the inline syntax of `-serial`, `-monitor` and `-qmp`.
     pub(crate) fn from_inline(text: &OsStr) -> Result<Self> {
         let (kind, rest) = os_text::split_once(text, b':').unwrap_or_else(|| (text, "".as_ref()));
         let socket = |address: fn(&Properties) -> Address| {
@@ -110,7 +110,7 @@ impl ChardevConfig {
                 });
             }
             "stdio" => Backend::Stdio,
-            // A virtual console is in a window, and there is none.
+            // `vc` would need a graphical window.
             "none" | "null" | "vc" => Backend::Null,
             "file" => Backend::File(rest.into()),
             "pipe" => Backend::Pipe(rest.into()),
@@ -136,7 +136,7 @@ impl Socket {
         Self {
             address,
             is_server,
-            // `nowait` is how it was written once.
+            // `nowait` is the legacy spelling of `wait=off`.
             waits: is_server
                 && properties.is_on("wait", true)
                 && !properties.is_on("nowait", false),

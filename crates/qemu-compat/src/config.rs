@@ -58,35 +58,35 @@ pub struct VmConfig {
     pub notes: Vec<String>,
 }
 
-/// A disk as the command line has it.
+/// A disk image, and how it is attached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskConfig {
     /// The image.
     pub file: PathBuf,
-    /// What may happen to it.
+    /// Whether guest writes reach the image.
     pub access: Access,
     /// The controller that the disk is attached to.
     pub bus: Bus,
-    /// What it is, in place of what it begins with.
+    /// Overrides format detection.
     pub format: Option<Format>,
-    /// What the guest is told that it is called.
+    /// The model name that the guest sees.
     pub model: String,
     /// The serial number that the guest sees.
     pub serial: String,
-    /// The same on a SCSI host.
+    /// The SCSI device identifier.
     pub id: String,
 }
 
-/// How the guest reaches a disk.
+/// The controller of a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bus {
-    /// By the ATA channels, which have four.
+    /// IDE, for up to four disks.
     Ata,
-    /// By a virtio device of its own.
+    /// A virtio-blk device for each disk.
     Virtio,
-    /// By a SCSI host for all of them.
+    /// A shared virtio-scsi controller.
     Scsi,
-    /// As a disc in a drive of that host.
+    /// A CD-ROM drive on that SCSI controller.
     Cdrom,
 }
 

@@ -1,11 +1,11 @@
-//! `isa-debug-exit`: a port at which test guests end the machine with a code.
+//! `isa-debug-exit`: an I/O port through which test guests exit with a code.
 
 use anyhow::{Context as _, Result};
 use machine::{Claims, Context, Outcome, Place, SlotDevice};
 
 use super::properties::Properties;
 
-/// One such device (QEMU, `hw/misc/debugexit.c`).
+/// The `isa-debug-exit` device (QEMU, `hw/misc/debugexit.c`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DebugExit {
     first: u16,
@@ -29,7 +29,7 @@ impl DebugExit {
     }
 }
 
-/// Hexadecimal after `0x`, octal after `0`, as C has it.
+/// Parses a C integer literal: hexadecimal after `0x`, octal after `0`.
 fn number(text: &str) -> Option<u16> {
     let (digits, base) = match text.strip_prefix("0x").or_else(|| text.strip_prefix("0X")) {
         Some(digits) => (digits, 16),

@@ -1,4 +1,4 @@
-//! Sockets, pipes and files that lines lead to.
+//! Opens the sockets, pipes and files behind character devices.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -15,7 +15,7 @@ use rustix::process::{PidfdFlags, PidfdGetfdFlags};
 
 use super::chardev_config::{Address, Socket};
 
-/// Has `attend` see to each connection of a socket, one after the other, on a thread of its own.
+/// Connects or listens, then serves one connection at a time on a new thread.
 pub(crate) fn serve_connections(
     socket: &Socket,
     mut serve: impl FnMut(File) + Send + 'static,
@@ -36,14 +36,13 @@ pub(crate) fn serve_connections(
     Ok(file)
 }
 
-/// A socket that others connect to.
 enum Listener {
     Unix(UnixListener),
     Tcp(TcpListener),
     Inherited(File),
 }
 
-/// Its file, which goes when the program ends.
+/// Unlinks a Unix socket on drop.
 #[derive(Debug)]
 pub(crate) struct SocketFile(PathBuf);
 
@@ -51,7 +50,7 @@ impl Listener {
     fn bind(address: &Address) -> Result<(Self, Option<SocketFile>)> {
         match address {
             Address::Unix(path) => {
-                // What an earlier run left; a file of another kind is not ours to delete.
+                // Remove a stale socket, but no other kind of file.
                 let old = fs::symlink_metadata(path);
                 if old.is_ok_and(|old| old.file_type().is_socket()) {
                     let _ = fs::remove_file(path);
@@ -85,7 +84,7 @@ impl Drop for SocketFile {
     }
 }
 
-/// An inherited socket, which threads wait for.
+/// Duplicates an inherited socket, and makes it blocking.
 fn socket(number: RawFd) -> Result<File> {
     let named = || format!("cannot use the socket {number} (system call pidfd_getfd)");
     let socket = duplicate(number).with_context(named)?;
@@ -114,7 +113,7 @@ pub(crate) fn standard_input() -> io::Result<File> {
     Ok(io::stdin().as_fd().try_clone_to_owned()?.into())
 }
 
-/// Pipes by their custom: `PATH.in` is read, `PATH.out` written; without those, one file for both.
+/// Opens `PATH.in` for reading and `PATH.out` for writing, or else `PATH` for both.
 pub(crate) fn pipe(path: &Path) -> Result<(File, File)> {
     let with = |end: &str| {
         let mut name = path.as_os_str().to_owned();
@@ -124,7 +123,7 @@ pub(crate) fn pipe(path: &Path) -> Result<(File, File)> {
     let (from, to) = (with(".in"), with(".out"));
     let named = || format!("cannot open {}", path.display());
     if from.exists() && to.exists() {
-        // A pipe opened for both ways does not wait for its other end.
+        // Opening a FIFO read-write does not block.
         let open = |path: &Path| OpenOptions::new().read(true).write(true).open(path);
         return Ok((
             open(&from).with_context(named)?,
@@ -140,7 +139,7 @@ pub(crate) fn pipe(path: &Path) -> Result<(File, File)> {
     Ok((both, other))
 }
 
-/// The file, emptied; one that was inherited stays as it is.
+/// Creates or truncates a file. An inherited descriptor is not truncated.
 pub(crate) fn open_output(path: &Path) -> Result<File> {
     let file = match inherited(path) {
         Some(file) => file,
@@ -149,8 +148,8 @@ pub(crate) fn open_output(path: &Path) -> Result<File> {
     file.with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// A descriptor that this program was started with. To open its path anew would begin the file
-/// anew, and does not work for sockets.
+/// Duplicates the descriptor behind a path such as `/dev/fd/3`. Reopening would lose the file
+/// offset, and fails for sockets.
 fn inherited(path: &Path) -> Option<io::Result<File>> {
     let path = path.to_str()?;
     let number = match path {
@@ -173,7 +172,7 @@ fn duplicate(number: RawFd) -> io::Result<File> {
             let own = rustix::process::getpid();
             let own = rustix::process::pidfd_open(own, PidfdFlags::empty())?;
             let copied = rustix::process::pidfd_getfd(own, number, PidfdGetfdFlags::empty());
-            // Where that is not allowed, the path does for all but sockets.
+            // Without `pidfd_getfd`, reopening works for everything but sockets.
             return copied.map(File::from).or_else(|_| {
                 let path = format!("/proc/self/fd/{number}");
                 OpenOptions::new().read(true).append(true).open(&path)

@@ -1,4 +1,4 @@
-//! Keys that monitors press, by QEMU's names, on the PC's keyboard.
+//! `send-key`: QEMU's key names as PS/2 scan codes.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -6,12 +6,12 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use machine::Board;
 use pc_devices::I8042;
 
-/// Keys between monitors and their machine. There are none where nobody may press them.
+/// Scan codes that monitors have queued. Keys are rejected until the VM first accepts input.
 #[derive(Debug, Default)]
 pub struct Keys(Mutex<Option<VecDeque<Vec<u8>>>>);
 
 impl Keys {
-    /// Presses keys together, and lets them go.
+    /// Presses the keys in order, and releases them in reverse.
     pub(crate) fn press(&self, names: &[&str]) -> Result<(), String> {
         let codes = names.iter().map(|name| {
             let code = scan_code(name);
@@ -31,8 +31,8 @@ impl Keys {
         Ok(())
     }
 
-    /// Types as much as the keyboard has room for. In a run that is written down or had again
-    /// `can_type` is false: its log has no keys.
+    /// Moves queued keys into the keyboard controller until it is full. Pass `can_type = false`
+    /// during record and replay, whose log has no key events.
     pub fn inject(&self, board: &mut Board, can_type: bool) {
         if !can_type {
             return;
@@ -57,7 +57,7 @@ impl Keys {
     }
 }
 
-/// Of set 2. Codes above 0xff begin with 0xe0.
+/// Looks up a key in scan code set 2. Extended codes have 0xe0 in the high byte.
 fn scan_code(name: &str) -> Option<u16> {
     let name = name.to_ascii_lowercase();
     let mut all = CODES.split_ascii_whitespace();
@@ -80,9 +80,9 @@ fn bytes(code: u16, is_pressed: bool) -> Vec<u8> {
 
 const INPUT_DISABLED: &str =
     "nobody can type here: the machine has not begun, or its run is recorded";
-/// Keys that are pressed together.
+/// The most keys in one combination.
 const COMBINATION_MAX: usize = 16;
-/// Keys that wait for the guest to read those before them.
+/// The most queued key events.
 const QUEUE_MAX: usize = 4096;
 const CODES: &str = "\
     1c:a 32:b 21:c 23:d 24:e 2b:f 34:g 33:h 43:i 3b:j 42:k 4b:l 3a:m 31:n 44:o 4d:p 15:q 2d:r 1b:s 2c:t 3c:u 2a:v 1d:w 22:x 35:y 1a:z \

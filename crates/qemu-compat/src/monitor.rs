@@ -1,4 +1,4 @@
-//! What tools ask a running QEMU: its machine protocol (QMP), and its monitor for people.
+//! QMP and the human monitor (HMP).
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -15,14 +15,13 @@ use super::host_io::{self, SocketFile};
 use super::keys::Keys;
 use super::screendumps::{Format, Screendumps};
 
-/// Who speaks on a monitor's line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MonitorMode {
     Qmp,
     Human,
 }
 
-/// What monitors and their machine tell each other.
+/// State shared between the monitor threads and the VM's thread.
 #[derive(Debug, Default)]
 struct Shared {
     has_quit: AtomicBool,
@@ -31,7 +30,7 @@ struct Shared {
     keys: Keys,
 }
 
-/// Monitors of one machine.
+/// The monitors of a VM. The VMM polls them between time slices.
 #[derive(Debug, Default)]
 pub struct Monitors {
     shared: Arc<Shared>,
@@ -47,27 +46,27 @@ impl Monitors {
         Ok(monitors)
     }
 
-    /// Somebody has told the machine to end.
+    /// Whether a client has sent `quit`.
     pub fn has_quit(&self) -> bool {
         self.shared.has_quit.load(Ordering::Relaxed)
     }
 
-    /// The guest's balloon, if it has one.
+    /// Balloon requests and statistics.
     pub fn balloon(&self) -> &Balloon {
         &self.shared.balloon
     }
 
-    /// Pictures of the guest's screen.
+    /// Pending `screendump` requests.
     pub fn screendumps(&self) -> &Screendumps {
         &self.shared.screendumps
     }
 
-    /// Keys that somebody presses.
+    /// Pending `send-key` requests.
     pub fn keys(&self) -> &Keys {
         &self.shared.keys
     }
 
-    /// Listens at a socket for the machine protocol.
+    /// Serves QMP on a Unix socket.
     pub fn listen(&mut self, path: &Path) -> Result<(), crate::Error> {
         let address = Address::Unix(path.to_path_buf());
         let to = Backend::Socket(Socket {
@@ -89,7 +88,7 @@ impl Monitors {
     }
 }
 
-/// Answers until the peer has gone, which ends nothing else.
+/// Serves one client. The VM keeps running when it disconnects.
 fn serve_client(mode: MonitorMode, peer: File, shared: &Shared) {
     let Ok(to) = peer.try_clone() else {
         return;
@@ -101,10 +100,10 @@ fn serve_client(mode: MonitorMode, peer: File, shared: &Shared) {
     };
 }
 
-/// Answers on the standard streams until somebody has it quit.
+/// Serves QMP on standard I/O, without a VM, until `quit` or the end of input.
 pub fn serve_qmp_on_stdio() {
     let shared = Shared::default();
-    // Whoever went away wants no more answers.
+    // A write error means that the client has disconnected.
     let _ = serve_qmp(std::io::stdin().lock(), std::io::stdout(), &shared);
 }
 
@@ -134,7 +133,7 @@ fn serve_qmp(from: impl Read, mut to: impl Write, shared: &Shared) -> Result<()>
             "qmp_capabilities" | "quit" => json!({"return": {}}),
             "query-version" => json!({"return": version}),
             "query-status" => json!({"return": {"status": "running", "running": true}}),
-            // What its commands take is not described.
+            // No schema is provided.
             "query-qmp-schema" => json!({"return": []}),
             "query-kvm" => {
                 let present = Path::new("/dev/kvm").exists();
@@ -179,7 +178,7 @@ fn serve_qmp(from: impl Read, mut to: impl Write, shared: &Shared) -> Result<()>
     Ok(())
 }
 
-/// What QEMU's balloon answers to; an error has a class and a text.
+/// Handles the balloon commands. An error is a QMP class and a description.
 fn balloon_command(
     balloon: &Balloon,
     name: &str,
@@ -208,7 +207,6 @@ fn balloon_command(
     Ok(json!({"return": response}))
 }
 
-/// QEMU's `screendump`: a file, and what it is to be.
 fn screendump(screendumps: &Screendumps, arguments: &Value) -> Result<(), String> {
     let file = arguments["filename"].as_str();
     let file = file.ok_or("Parameter 'filename' is missing")?;
@@ -217,7 +215,7 @@ fn screendump(screendumps: &Screendumps, arguments: &Value) -> Result<(), String
     screendumps.request(Path::new(file), format)
 }
 
-/// Its `send-key`: keys by name, which are let go at once.
+/// Handles `send-key`. Keys are released immediately.
 fn press(keys: &Keys, arguments: &Value) -> Result<(), String> {
     let named = arguments["keys"].as_array();
     let named = named.ok_or("Parameter 'keys' is missing")?;
@@ -268,8 +266,7 @@ fn serve_hmp(from: impl BufRead, mut to: impl Write, shared: &Shared) -> Result<
     Ok(())
 }
 
-/// `screendump FILE -f png`, and `sendkey ctrl-alt-f1`. How long a key is held is of no matter to a
-/// guest.
+/// Handles `screendump FILE -f png` and `sendkey ctrl-alt-f1`. The hold time is ignored.
 fn screendump_or_sendkey(line: &str, shared: &Shared) -> Result<(), String> {
     let words: Vec<_> = line.split_ascii_whitespace().collect();
     match words[..] {
@@ -302,7 +299,7 @@ const COMMANDS: [&str; 13] = [
     "screendump",
     "send-key",
 ];
-/// What one peer can say.
+/// The most bytes read from one client.
 const INPUT_MAX: u64 = 16 << 20;
 
 #[cfg(test)]

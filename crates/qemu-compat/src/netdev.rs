@@ -19,15 +19,15 @@ use super::chardev_config::{Address, Socket};
 use super::host_io::{SocketFile, connect, serve_connections};
 use super::properties::Properties;
 
-/// Where the adapter's frames go.
+/// A network backend on a stream socket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SocketNetdev {
     pub(crate) socket: Socket,
-    /// A client tries again after this time, if its peer is missing or has left.
+    /// The delay before a client reconnects.
     reconnect: Option<Duration>,
 }
 
-/// The adapter's end of an open cable. Without a peer, or with a slow one, frames are lost.
+/// An open backend. It drops frames if the peer is absent or slow.
 struct OpenNetdev {
     sent: SyncSender<Vec<u8>>,
     received: Receiver<Vec<u8>>,
@@ -76,7 +76,7 @@ impl SocketNetdev {
     }
 
     pub(crate) fn from_socket(properties: &Properties) -> Result<Self> {
-        // Without a host QEMU listens everywhere; `hostfwd` does not do that here either.
+        // QEMU defaults to all interfaces. Like `hostfwd`, this backend defaults to loopback.
         let tcp = |text: &str| match text.starts_with(':') {
             true => Address::Tcp(format!("127.0.0.1{text}")),
             false => Address::Tcp(text.to_owned()),
@@ -135,7 +135,7 @@ impl SocketNetdev {
     }
 }
 
-/// Reads a peer's frames until it leaves.
+/// Reads a peer's frames until it disconnects.
 fn serve(socket: File, peer: &Peer, incoming: &SyncSender<Vec<u8>>) {
     let _ = sockopt::set_tcp_nodelay(&socket, true);
     let socket = Arc::new(socket);
@@ -194,10 +194,10 @@ impl Wire for OpenNetdev {
 
 /// QEMU's limit.
 const FRAME_MAX: usize = 68 << 10;
-/// Frames that wait in each direction.
+/// The queue length in each direction, in frames.
 const QUEUE: usize = 1024;
 const BATCH: usize = 64;
-/// From one look for frames to the next: while the guest is sending, and else.
+/// Polling intervals: while the guest is sending, and while it is idle.
 const BUSY_NS: u64 = 200_000;
 const QUIET_NS: u64 = 2_000_000;
 const IDLE_AFTER_NS: u64 = 1_000_000_000;

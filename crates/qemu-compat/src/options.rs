@@ -1,5 +1,4 @@
-//! QEMU's options, of those that tools pass which run tests in virtual machines, each with QEMU's
-//! meaning. What is not known is refused by name.
+//! Parses the QEMU options that test tools use. Any other option is rejected by name.
 
 mod devices;
 mod drives;
@@ -26,48 +25,48 @@ use crate::os_text;
 use drives::IdeDisk;
 use network::Network;
 
-/// What a command line comes to.
+/// The action that a command line requests.
 #[derive(Debug)]
 pub enum Action {
     /// Run this VM.
     Run(Box<VmConfig>),
-    /// Somebody asks what this is.
+    /// Print this help or version text, and exit.
     Print(String),
-    /// Somebody asks the same by its protocol, of a machine without anything to run.
+    /// Call [`serve_qmp_on_stdio`](crate::serve_qmp_on_stdio): a tool is probing capabilities.
     ServeQmp,
     /// `-machine none` runs nothing until it is killed; tools try options with it.
     Idle,
 }
 
-/// What is put together only when all was read: an option may name what comes after it.
+/// Options are collected first and resolved at the end, because they may refer to later ones.
 #[derive(Default)]
 struct Parser {
     vm: VmConfig,
     serials: Vec<OsString>,
-    /// By their identifiers.
+    /// Backends by ID.
     streams: HashMap<String, ChardevConfig>,
     file_systems: HashMap<String, SharedDir>,
     drives: HashMap<String, DiskConfig>,
     ide: Vec<IdeDisk>,
-    /// What a BIOS starts, by QEMU's letters.
+    /// The drive letters of `-boot`.
     boot_order: Option<String>,
     network: Network,
     devices: Vec<String>,
     monitors: Vec<(MonitorMode, OsString)>,
-    /// Those of `-mon`, by their chardev.
+    /// The chardev ID of each `-mon`.
     chardev_monitors: Vec<(MonitorMode, String)>,
-    /// Descriptors that this program was started with, by the set that they are in.
+    /// The descriptors of `-add-fd`, by set.
     descriptors: HashMap<String, String>,
     has_no_display: bool,
     has_no_defaults: bool,
-    /// The serial line and the monitor share the terminal.
+    /// The serial port and the monitor are multiplexed on the terminal.
     is_shared: bool,
     snapshot: bool,
     wants_kvm: bool,
-    /// The named processor has x86-64-v3.
+    /// The CPU model includes x86-64-v3.
     wants_v3: bool,
     has_no_machine: bool,
-    /// The guest waits until gdb has it begin.
+    /// `-S`.
     waits: bool,
 }
 
@@ -227,12 +226,12 @@ impl Parser {
                 self.vm.gdb_port = Some(port.context("it must be tcp::PORT")?);
             }
             "sandbox" => self.vm.sandbox = Sandbox::of(&properties)?,
-            // They name each other in any order.
+            // Deferred, because a device may precede its backend.
             "device" => self.devices.push(text.into_owned()),
             "net" | "nic" | "netdev" => self.network(name, &properties)?,
             "parallel" if text != "none" => bail!("there is none here but \"none\""),
             "bios" => self.vm.bios = Some(value.into()),
-            // Of the processor and the rest the guest has what there is.
+            // The remaining options are accepted and have no effect.
             _ => {}
         }
         Ok(())
@@ -276,7 +275,7 @@ impl Parser {
         Ok(self.vm)
     }
 
-    /// Where the serial ports lead, of which there is one at least.
+    /// The backends of the serial ports; there is at least one.
     fn serial_lines(&self) -> Result<Vec<ChardevConfig>> {
         if self.serials.len() > SERIAL_PORTS {
             bail!(
@@ -301,7 +300,7 @@ impl Parser {
         lines.collect()
     }
 
-    /// Where a line leads, by itself or by the name of a chardev.
+    /// Parses an inline backend, or resolves `chardev:ID`.
     fn stream(&self, text: &OsStr) -> Result<ChardevConfig> {
         match os_text::strip_prefix(text, "chardev:") {
             Some(id) => self.chardev(&id.to_string_lossy()),
@@ -347,13 +346,13 @@ fn help() -> String {
     )
 }
 
-/// Tools read the number, and pass what that version knows.
+/// Tools choose their options by this version number.
 const VERSION: &str = concat!(
     "QEMU emulator version 7.2.0 (in its place: softmetal boot ",
     env!("CARGO_PKG_VERSION"),
     ")\n"
 );
-/// Those that a PC has.
+/// COM1 to COM4.
 const SERIAL_PORTS: usize = 4;
 const FLAGS: [&str; 17] = [
     "nographic",

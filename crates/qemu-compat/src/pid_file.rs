@@ -1,4 +1,4 @@
-//! `-pidfile`: who wants to end the machine finds its process there.
+//! `-pidfile`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,7 +6,7 @@ use std::process;
 
 use anyhow::{Context, Result};
 
-/// The file, which goes when the program ends.
+/// Deletes the file on drop.
 #[derive(Debug)]
 pub(crate) struct PidFile(PathBuf);
 

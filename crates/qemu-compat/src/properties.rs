@@ -1,4 +1,4 @@
-//! QEMU's lists of options: `first,name=value,name=value`, where two commas are one of the value's.
+//! QEMU's property lists: `first,name=value,name=value`. A doubled comma is a literal one.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -7,13 +7,13 @@ use std::path::Path;
 use crate::os_text;
 
 pub(crate) struct Properties {
-    /// What stands first without a name.
+    /// The leading value without a name.
     pub(crate) first: String,
     first_path: OsString,
     rest: Vec<(String, Value)>,
 }
 
-/// A value as text, and as it was given: a file's name may be no text.
+/// A value as lossy text and as raw bytes, because a path need not be UTF-8.
 struct Value {
     text: String,
     given: OsString,
@@ -43,7 +43,7 @@ impl Properties {
         properties
     }
 
-    /// The list of these.
+    /// Builds a list from names and values.
     pub(crate) fn of(all: &[(&str, &OsStr)]) -> Self {
         let mut properties = Self::new("");
         for (name, value) in all {
@@ -68,12 +68,11 @@ impl Properties {
         self.rest.iter().map(|(name, _)| name.as_str())
     }
 
-    /// A file's name.
     pub(crate) fn path(&self, name: &str) -> Option<&Path> {
         self.values(name).next().map(|value| value.given.as_ref())
     }
 
-    /// The file's name that stands first.
+    /// The leading value as a path.
     pub(crate) fn first_path(&self) -> &Path {
         self.first_path.as_ref()
     }
@@ -87,7 +86,7 @@ impl Properties {
         own.map(|(_, value)| value)
     }
 
-    /// What is true unless the list says otherwise, or the other way round.
+    /// Reads a boolean property.
     pub(crate) fn is_on(&self, name: &str, default: bool) -> bool {
         match self.get(name) {
             Some(value) => matches!(value, "on" | "yes" | "y" | "true"),

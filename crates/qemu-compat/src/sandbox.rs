@@ -46,7 +46,7 @@ impl Sandbox {
         }
     }
 
-    /// Whether no program can be started, not even this one again.
+    /// Whether `execve` is denied, which also prevents a reboot.
     pub(crate) fn denies_programs(self) -> bool {
         self.spawn
     }
@@ -162,7 +162,7 @@ mod tests {
 
     use super::*;
 
-    /// Whether programs start and the thread can be moved, on a thread with the filter.
+    /// Whether a filtered thread can spawn programs, and set its affinity.
     fn allowed(line: &'static str) -> (bool, bool) {
         let filtered = thread::spawn(move || {
             Sandbox::of(&Properties::new(line))
@@ -187,7 +187,7 @@ mod tests {
         assert_eq!(Sandbox::of(&Properties::new("off")).unwrap(), None);
     }
 
-    /// As the seccomp profile of a container would.
+    /// Imitates a container's seccomp profile.
     #[test]
     fn stub_error_names_blocked_syscall() {
         require!("native-execution", Stub::new(&[]));

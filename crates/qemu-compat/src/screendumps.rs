@@ -1,4 +1,4 @@
-//! Pictures of the guest's screen that monitors ask for while it runs.
+//! `screendump`: screenshots of a running guest.
 
 use std::fs::{self, File};
 use std::io::BufWriter;
@@ -9,15 +9,13 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use anyhow::{Context, Result};
 use machine::Board;
 
-/// What a picture is written as.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Format {
     Ppm,
     Png,
 }
 
-/// Pictures between a machine and its monitors, which are on threads of their own. There are none
-/// before the machine runs.
+/// Screenshot requests from monitor threads. They fail until the VM first polls for them.
 #[derive(Debug, Default)]
 pub struct Screendumps(Mutex<Option<Vec<PendingDump>>>);
 
@@ -39,7 +37,7 @@ impl Format {
 }
 
 impl Screendumps {
-    /// Has the machine write one, and waits for that.
+    /// Queues a request, and blocks until the VM's thread has served it.
     pub(crate) fn request(&self, path: &Path, format: Format) -> Result<(), String> {
         let (done, answer) = channel();
         let path = path.to_path_buf();
@@ -52,12 +50,12 @@ impl Screendumps {
         answer.unwrap_or_else(|_| Err("the machine has ended".to_owned()))
     }
 
-    /// Writes those that are wanted.
+    /// Serves the pending requests.
     pub fn write(&self, board: &Board) {
         let all = std::mem::take(self.lock().get_or_insert_default());
         for dump in all {
             let written = write(board, &dump).map_err(|error| format!("{error:#}"));
-            // Who asked may have gone.
+            // The requester may have exited.
             let _ = dump.done.send(written);
         }
     }
@@ -79,7 +77,7 @@ fn write(board: &Board, dump: &PendingDump) -> Result<()> {
     written.with_context(|| dump.path.display().to_string())
 }
 
-/// Writes a picture whose points are red, green and blue.
+/// Writes 8-bit RGB pixels to a PNG file.
 pub fn write_png(path: &Path, (width, height): (u32, u32), rgb: &[u8]) -> Result<(), crate::Error> {
     let write = || -> Result<()> {
         let file = BufWriter::new(File::create(path)?);
@@ -92,7 +90,7 @@ pub fn write_png(path: &Path, (width, height): (u32, u32), rgb: &[u8]) -> Result
     Ok(write().with_context(|| path.display().to_string())?)
 }
 
-/// QEMU's words.
+/// QEMU's message.
 const NO_SCREEN: &str = "There is no console to take a screendump from";
 
 #[cfg(test)]

@@ -14,54 +14,54 @@ use crate::monitor::MonitorMode;
 use crate::pid_file::PidFile;
 use crate::{Chardev, ChardevConfig, ChardevInput, DebugExit, Error, Monitors, SocketNetdev};
 
-/// What a machine has beside its options when QEMU's name stands over it.
+/// The QEMU-specific settings of a VM.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct QemuSettings {
-    /// Folders of the host by their tags; the guest mounts them itself.
+    /// 9p exports, which the guest mounts by tag.
     pub dirs: Vec<SharedDir>,
     pub(crate) serial: ChardevConfig,
-    /// Further serial ports.
+    /// The serial ports after the first.
     pub serials: Vec<ChardevConfig>,
     /// The virtio-serial devices.
     pub ports: Vec<VirtioSerial>,
     pub(crate) monitors: Vec<(MonitorMode, ChardevConfig)>,
-    /// A reset ends the run.
+    /// `-no-reboot`: exit on a reset.
     pub no_reboot: bool,
-    /// The adapter's address, if one was named.
+    /// The NIC's MAC address, if specified.
     pub mac: Option<[u8; 6]>,
-    /// Who is where on the guest's network.
+    /// The addresses of user networking.
     pub(crate) addresses: UserAddresses,
-    /// Commands of the host that answer at addresses there.
+    /// `guestfwd`: host commands that serve addresses on the guest's network.
     pub(crate) services: Vec<(SocketAddrV4, String)>,
-    /// The socket that the adapter's frames go to, instead of that network.
+    /// A socket backend that replaces user networking.
     pub netdev: Option<SocketNetdev>,
-    /// Ports at which the guest ends the machine with a code.
+    /// The `isa-debug-exit` devices.
     pub exits: Vec<DebugExit>,
-    /// What firmware reads of the order of disks.
+    /// The contents of the firmware's `bootorder` file.
     pub boot_order: Option<String>,
-    /// The guest begins when a debugger says so.
+    /// `-S`: the guest starts paused, until gdb resumes it.
     pub waits: bool,
     pub(crate) pid_file: Option<PathBuf>,
 }
 
-/// What leads to the host's side of a running machine, beside its devices.
+/// The host resources that stay open while the VM runs.
 #[derive(Debug, Default)]
 pub struct HostResources {
-    /// What comes by the serial line, where that is neither the terminal's nor a file.
+    /// Input for the first serial port, if its backend is a socket or a pipe.
     pub serial: ChardevInput,
     /// The open monitors.
     pub monitors: Monitors,
     _pid_file: Option<PidFile>,
 }
 
-/// A device with ports.
+/// A virtio-serial device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VirtioSerial {
     pub(crate) id: String,
     pub(crate) lines: Vec<VirtioPort>,
 }
 
-/// A port, and where it leads.
+/// A virtio-serial port and its backend.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct VirtioPort {
     pub(crate) number: u16,
@@ -70,7 +70,7 @@ pub(crate) struct VirtioPort {
     pub(crate) stream: ChardevConfig,
 }
 
-/// A folder of the host.
+/// A host directory that is exported over 9p.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SharedDir {
     /// The mount tag.
@@ -82,7 +82,7 @@ pub struct SharedDir {
 }
 
 impl VirtioSerial {
-    /// Opens the lines, and puts the device on the board.
+    /// Opens the backends, and attaches the device.
     pub fn attach(&self, board: &mut Board, ram: &Ram) -> Result<(), Error> {
         let mut ports = Vec::new();
         for line in &self.lines {
@@ -106,7 +106,7 @@ impl VirtioSerial {
 }
 
 impl QemuSettings {
-    /// Gives the guest's network its addresses and services.
+    /// Applies the addresses and `guestfwd` services to user networking.
     pub fn configure_network(&self, network: Outside) -> Outside {
         let network = network.with_addresses(self.addresses);
         let services = self.services.iter();
@@ -132,8 +132,8 @@ impl QemuSettings {
         Ok((lines, end))
     }
 
-    /// Whether standard input is the serial line's, and Ctrl-A begins a command to this program
-    /// also where nobody types.
+    /// `None` unless the first serial port is on standard I/O. Otherwise whether it is multiplexed,
+    /// so that Ctrl-A is an escape key even without a terminal.
     pub fn keyboard(&self) -> Option<bool> {
         (self.serial.to == Backend::Stdio).then_some(self.serial.is_multiplexed)
     }

@@ -1,16 +1,14 @@
-//! The text screen that a PC has and nobody looks at here: small kernels move its cursor before
-//! they have anything else to write to.
+//! Minimal VGA text-mode registers. Small kernels move the cursor before they set up a serial port.
 
 use machine::{Claims, Context, Place, SlotDevice};
 
-/// The registers of a VGA's text mode, which keep what is written to them. Its text is in memory
-/// like any other.
+/// VGA CRT controller registers that read back their values. The text buffer is ordinary RAM.
 #[derive(Debug, Default)]
 pub struct VgaRegisters {
-    /// Which of them the second port leads to.
+    /// The register that the data port accesses.
     index: u8,
     registers: [u8; REGISTERS],
-    /// Whether the beam returns, which programs wait for either way.
+    /// Toggles on each read, because guests poll for both states.
     in_retrace: bool,
 }
 
@@ -55,9 +53,8 @@ impl SlotDevice for VgaRegisters {
     }
 }
 
-/// Of the controller for cathode-ray tubes.
 const REGISTERS: usize = 25;
 const INDEX: u16 = 0x3d4;
 const STATUS: u16 = 0x3da;
-/// The beam returns to the left, and to the top.
+/// The status bits for horizontal and vertical retrace.
 const RETRACE: u8 = 9;

@@ -1,4 +1,4 @@
-//! `-device`, and the ports that lines between programs have.
+//! `-device`.
 
 use anyhow::{Context, Result, bail};
 
@@ -11,7 +11,7 @@ use crate::{Bus, DiskConfig};
 
 impl Parser {
     pub(super) fn device(&mut self, properties: &Properties) -> Result<()> {
-        // Those of `microvm` are on PCI, too.
+        // The virtio-mmio devices of `microvm` become PCI devices.
         let on_pci = properties.first.strip_suffix("-device");
         let on_pci = on_pci.map(|kind| format!("{kind}-pci"));
         let name = on_pci.as_deref().unwrap_or(&properties.first);
@@ -97,14 +97,14 @@ impl Parser {
                 });
             }
             "virtserialport" | "virtconsole" => self.port(properties)?,
-            // They are there already, or would only watch guests that hang, or be for a screen that
-            // nobody sees.
+            // The rest is built in or not needed: controllers, watchdogs, display and input
+            // devices.
             _ => {}
         }
         Ok(())
     }
 
-    /// A line of its own between programs, on the device that it names or on the last one.
+    /// Adds a port to the virtio-serial device that `bus=` names, or else to the last one.
     fn port(&mut self, properties: &Properties) -> Result<()> {
         let stream = self.chardev(properties.get("chardev").context("it needs a chardev")?)?;
         let is_console = properties.first == "virtconsole";
@@ -115,7 +115,7 @@ impl Parser {
         let is_free = |number: &u16| device.lines.iter().all(|line| line.number != *number);
         let number = match properties.get("nr") {
             Some(number) => number.parse().context("no number of a port")?,
-            // The first one is for consoles.
+            // Port 0 is reserved for a console.
             None => (u16::from(!is_console)..).find(is_free).unwrap_or(u16::MAX),
         };
         device.lines.push(VirtioPort {
@@ -128,7 +128,7 @@ impl Parser {
     }
 }
 
-/// Those that a guest can have, and those that it does not miss.
+/// The devices that are emulated, or accepted and omitted.
 pub(super) const DEVICES: [&str; 42] = [
     "AC97",
     "VGA",

@@ -1,4 +1,4 @@
-//! Disks: `-drive`, `-hda`, `-cdrom`, and which of them a BIOS starts.
+//! `-drive`, `-hda`, `-cdrom` and `-boot`.
 
 use std::fs::File;
 use std::io::Read;
@@ -19,14 +19,14 @@ pub(super) struct IdeDisk {
 }
 
 impl IdeDisk {
-    /// Whether the guest has it as a disk. A CD-ROM that starts as one is one beside its drive, as
-    /// few systems that come on one have a driver for that drive while they start.
+    /// Whether to attach the image as an IDE disk. A hybrid ISO is both a disk and a CD-ROM,
+    /// because few boot images have a driver for the virtio-scsi CD-ROM drive.
     fn is_disk(&self, has_kernel: bool) -> bool {
         !self.is_cdrom || !has_kernel && has_boot_sector(&self.disk.file)
     }
 }
 
-/// The same image as a disc in a drive, which the guest finds as `/dev/sr0` or so.
+/// Attaches the image as a SCSI CD-ROM, such as `/dev/sr0`.
 pub(super) fn as_cdrom(disk: DiskConfig) -> DiskConfig {
     DiskConfig {
         bus: Bus::Cdrom,
@@ -40,7 +40,7 @@ impl Parser {
         let is_cdrom = properties.get("media") == Some("cdrom");
         let file = match properties.path("file") {
             Some(file) => file,
-            // An empty drive is nothing that a guest here could be given a disk in.
+            // Media cannot be inserted later, so an empty drive is omitted.
             None if is_cdrom => return Ok(()),
             None => bail!("it needs a file"),
         };
@@ -87,7 +87,7 @@ impl Parser {
         self.ide.iter().all(|other| other.index != index)
     }
 
-    /// An IDE disk at its place, else at the next one.
+    /// Adds an IDE disk at the given index, or else at the first free one.
     pub(super) fn add_ide(&mut self, index: Option<u32>, disk: DiskConfig, is_cdrom: bool) {
         let index = index.or_else(|| (0..).find(|index| self.is_free(*index)));
         self.ide.push(IdeDisk {
@@ -97,7 +97,7 @@ impl Parser {
         });
     }
 
-    /// Puts IDE disks in order, with the names that QEMU gives them, by which guests look for them.
+    /// Sorts IDE disks, and assigns QEMU's model names and serial numbers, which guests rely on.
     pub(super) fn name_disks(&mut self) -> Result<()> {
         self.ide.sort_by_key(|disk| disk.index);
         if let Some(twice) = self.ide.windows(2).find(|two| two[0].index == two[1].index) {
@@ -124,8 +124,7 @@ impl Parser {
         Ok(())
     }
 
-    /// Tells the BIOS which disk comes first, if that is not the first one: by `-boot`, or because
-    /// the first is not bootable.
+    /// Sets the BIOS boot order if `-boot`, or a missing boot sector, rules out the first disk.
     fn choose_boot_disk(&mut self) {
         if self.has_kernel() {
             return;
@@ -146,7 +145,7 @@ impl Parser {
         }
     }
 
-    /// `-boot`: letters, or a list with them.
+    /// Parses `-boot`: drive letters, alone or in `once=` or `order=`.
     pub(super) fn boot_from(&mut self, properties: &Properties) -> Result<()> {
         let once = properties.get("once").or_else(|| properties.get("order"));
         let order = once.unwrap_or(&properties.first);
@@ -166,15 +165,15 @@ impl Parser {
     }
 }
 
-/// Whether a BIOS would start the disk. What is in a qcow2 image is not looked at, and neither is
-/// one that cannot be read: that is told when it is opened.
+/// Whether a BIOS would boot the disk. Assumed for qcow2, and for unreadable files, which fail
+/// later when they are opened.
 fn has_boot_sector(file: &Path) -> bool {
     let mut sector = [0; 512];
     let read = File::open(file).and_then(|mut file| file.read_exact(&mut sector));
     read.is_err() || sector.starts_with(b"QFI\xfb") || sector[510..] == [0x55, 0xaa]
 }
 
-/// What QEMU calls its disks.
+/// QEMU's default disk model.
 pub(super) const MODEL: &str = "QEMU HARDDISK";
-/// The first on the second channel.
+/// The index of the secondary master.
 const CDROM: u32 = 2;

@@ -1,8 +1,8 @@
-//! Answers to `help`, and what to do in place of QEMU's options that are not here.
+//! Responses to `-OPTION help`, and alternatives to unsupported options.
 
 use super::devices::DEVICES;
 
-/// The values of an option, for tools that ask by `help`.
+/// The output of `-OPTION help`.
 pub(super) fn list(option: &str) -> Option<String> {
     match option {
         "device" => Some(DEVICES.map(|name| format!("name \"{name}\"\n")).concat()),
@@ -12,7 +12,7 @@ pub(super) fn list(option: &str) -> Option<String> {
     }
 }
 
-/// The rest of a sentence that begins with the option.
+/// The error text that follows an unsupported option's name.
 pub(super) fn remedy(option: &str) -> String {
     let known = REMEDIES.iter().find(|(names, _)| {
         let mut names = names.split(' ');

@@ -7,7 +7,7 @@ use crate::chardev_config::Backend;
 use crate::monitor::MonitorMode;
 
 impl Parser {
-    /// Whether there is nothing to run, and a monitor on the standard streams.
+    /// Whether the command line has `-qmp stdio` and nothing to boot.
     pub(super) fn is_qmp_probe(&self) -> bool {
         let mut monitors = self.monitors.iter();
         let has_nothing = !self.has_kernel() && self.vm.disks.is_empty() && self.ide.is_empty();
@@ -16,7 +16,7 @@ impl Parser {
 
     pub(super) fn finish_monitors(&mut self) -> Result<()> {
         for (mode, id) in std::mem::take(&mut self.chardev_monitors) {
-            // A monitor that shares its line with a serial port is left out.
+            // A monitor that is multiplexed with a serial port is omitted.
             if let Ok(stream) = self.chardev(&id)
                 && matches!(stream.to, Backend::Socket(_))
                 && !stream.is_multiplexed
@@ -33,7 +33,7 @@ impl Parser {
             let stream = stream.with_context(|| format!("-{name} {}", line.display()))?;
             match (&stream.to, mode) {
                 (Backend::Socket(_), _) => self.vm.qemu.monitors.push((mode, stream)),
-                // It shares the terminal with the serial line.
+                // A monitor on the serial port's terminal is omitted.
                 (Backend::Null, _) | (Backend::Stdio, MonitorMode::Human) => {}
                 _ => bail!("-{name} {}: it leads to a socket here", line.display()),
             }

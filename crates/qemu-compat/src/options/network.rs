@@ -1,5 +1,4 @@
-//! `-netdev`, `-nic`, `-net`, and adapters: one on a user's network, unless the command line says
-//! otherwise.
+//! `-netdev`, `-nic` and `-net`. The default is one NIC with user networking.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
@@ -11,10 +10,10 @@ use super::Parser;
 use crate::netdev::SocketNetdev;
 use crate::properties::Properties;
 
-/// What the command line has said of the network.
+/// The network options seen so far.
 #[derive(Default)]
 pub(super) struct Network {
-    /// QEMU's own choice does not count any more.
+    /// Any network option disables the default network.
     is_configured: bool,
     adapter: Option<Net>,
     mac: Option<[u8; 6]>,
@@ -35,7 +34,7 @@ impl Parser {
             _ => bail!("there is no such network here: user, stream, socket, tap and none are"),
         }
         self.network.is_configured = true;
-        // A network of the older kind has its adapter by itself.
+        // `-net nic` and `-nic` create the NIC; `-netdev` needs a `-device`.
         if properties.first == "nic" || option == "nic" && properties.first != "none" {
             let mac = properties.get("mac").or_else(|| properties.get("macaddr"));
             self.adapter(properties.get("model").unwrap_or("e1000"), mac)?;
@@ -74,7 +73,7 @@ impl Parser {
         Ok(())
     }
 
-    /// The guest's adapter, with its address if one was named.
+    /// Adds the guest's only NIC.
     pub(super) fn adapter(&mut self, model: &str, mac: Option<&str>) -> Result<()> {
         let adapter = match model {
             "e1000" | "e1000-82540em" => Net::E1000,
@@ -90,7 +89,7 @@ impl Parser {
         Ok(())
     }
 
-    /// Puts together what was said, in any order, or what QEMU has when nothing was.
+    /// Applies the collected options, or else QEMU's defaults.
     pub(super) fn finish_network(&mut self) {
         let network = std::mem::take(&mut self.network);
         let is_default = !network.is_configured && !self.has_no_defaults;
@@ -126,14 +125,13 @@ fn tap(properties: &Properties) -> Result<String> {
     Ok(name.to_owned())
 }
 
-/// QEMU's, where nothing is said.
+/// QEMU's default addresses.
 fn default_addresses() -> UserAddresses {
     let addresses = UserAddresses::default();
     UserAddresses::of_network(addresses.router(), addresses.prefix()).unwrap_or(addresses)
 }
 
-/// `10.0.0.0/8`, `10.0.0.0/255.0.0.0`, or an address alone, which says by itself how long its
-/// network's part is.
+/// Parses `10.0.0.0/8`, `10.0.0.0/255.0.0.0`, or an address with an implied prefix length.
 fn of_network(text: &str) -> Result<UserAddresses> {
     let (address, length) = text.split_once('/').unwrap_or((text, ""));
     let address: Ipv4Addr = address.parse()?;
@@ -151,7 +149,7 @@ fn of_network(text: &str) -> Result<UserAddresses> {
     Ok(UserAddresses::of_network(address, prefix)?)
 }
 
-/// Those of the classes that addresses had once, and of private networks, as slirp has them.
+/// slirp's implied prefix lengths: those of private ranges, or else of the address class.
 fn implied_prefix(address: Ipv4Addr) -> u8 {
     match address.octets() {
         [0..=127, ..] => 8,
@@ -163,8 +161,7 @@ fn implied_prefix(address: Ipv4Addr) -> u8 {
     }
 }
 
-/// The same with those who are elsewhere. An address may be written without the network's part, as
-/// `0.0.0.9`.
+/// Applies `dhcpstart=`, `host=` and `dns=`. Each may omit the network part, as in `0.0.0.9`.
 fn with_overrides(mut addresses: UserAddresses, properties: &Properties) -> Result<UserAddresses> {
     let hosts = u32::MAX >> addresses.prefix();
     let network = u32::from(addresses.router()) & !hosts;
@@ -189,7 +186,7 @@ fn with_overrides(mut addresses: UserAddresses, properties: &Properties) -> Resu
     Ok(addresses)
 }
 
-/// An adapter's address: `52:54:00:12:34:56`.
+/// Parses a MAC address such as `52:54:00:12:34:56`.
 fn parse_mac(text: &str) -> Result<[u8; 6]> {
     let parts = text
         .split([':', '-'])
@@ -204,7 +201,7 @@ fn parse_mac(text: &str) -> Result<[u8; 6]> {
     Ok(address)
 }
 
-/// `tcp:127.0.0.1:2222-:22` as `--forward` has it.
+/// Parses `tcp:127.0.0.1:2222-:22` into a host port and a guest port.
 fn parse_hostfwd(rule: &str) -> Result<(u16, u16)> {
     let ports = rule.split_once('-').and_then(|(from, to)| {
         let from = from.strip_prefix("tcp:").or_else(|| from.strip_prefix(':'));

@@ -43,7 +43,7 @@ impl Parser {
         }
     }
 
-    /// A number, or what it is the product of.
+    /// Parses `-smp`: a vCPU count, or a topology.
     pub(super) fn processors(&mut self, properties: &Properties) -> Result<()> {
         let number = |text: &str| match text.parse() {
             Ok(count @ 1..) => Ok(count),

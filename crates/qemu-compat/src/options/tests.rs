@@ -10,7 +10,7 @@ use crate::chardev_config::{Address, Socket};
 use crate::{Bus, QemuSettings};
 
 fn vm(line: &str) -> Result<VmConfig> {
-    // A value with spaces is written with tildes here.
+    // A tilde stands for a space within a value.
     let line: Vec<OsString> = line
         .split(' ')
         .map(|word| word.replace('~', " ").into())
@@ -120,13 +120,13 @@ fn errors_name_unsupported_option() {
 
 #[test]
 fn disk_boots_through_bios() {
-    // As autopkgtest has it.
+    // autopkgtest's command line.
     let line = "-m 1024 -smp 1 -nographic -net nic,model=virtio -net user,hostfwd=tcp:127.0.0.1:10022-:22 -serial unix:A,server=on,wait=off \
                 -serial unix:B,server=on,wait=off -drive index=0,file=F,format=qcow2,cache=unsafe,if=virtio,discard=unmap";
     let parsed = vm(line).unwrap();
     assert!(parsed.bios.is_none() && parsed.qemu.serials.len() == 1);
     assert_eq!(parsed.nic, Some(Net::Virtio));
-    // As libguestfs has its disks.
+    // libguestfs's disks.
     let line = "-nographic -bios B -device virtio-scsi-pci,id=scsi -drive file=F,format=raw,id=hd0,if=none -device scsi-hd,drive=hd0";
     let parsed = vm(line).unwrap();
     assert_eq!(
@@ -156,7 +156,7 @@ fn ide_disks_are_sorted_by_index() {
 
 #[test]
 fn recognizes_capability_probes() {
-    // As libguestfs does.
+    // libguestfs's probe.
     let line = "-display none -machine accel=kvm:tcg -qmp stdio";
     assert!(vm(line).unwrap_err().to_string().contains("talks"));
     let devices = vm("-display none -device ?").unwrap_err().to_string();
@@ -165,7 +165,7 @@ fn recognizes_capability_probes() {
 
 #[test]
 fn parses_port_and_monitor_backends() {
-    // As vmtest has it.
+    // vmtest's command line.
     let line = "-nodefaults -display none -serial mon:stdio -cpu qemu64 -qmp unix:Q,server=on,wait=off \
                 -chardev socket,path=A,server=on,wait=off,id=qga0 -device virtio-serial \
                 -device virtserialport,chardev=qga0,name=org.qemu.guest_agent.0 \
@@ -207,7 +207,7 @@ fn user_networking_is_default() {
     let usual = (Some(Net::E1000), true, vec![]);
     assert_eq!(network("").0, usual);
     assert_eq!(network("-device e1000").0, usual);
-    // As syzkaller's guide has it.
+    // From syzkaller's guide.
     let line = "-net user,host=10.0.2.10,hostfwd=tcp:127.0.0.1:10021-:22 -net nic,model=e1000 -pidfile vm.pid";
     let (nic, qemu) = network(line);
     assert_eq!(nic, (Some(Net::E1000), true, vec![(10021, 22)]));
@@ -283,7 +283,7 @@ fn boot_order_prefers_bootable_disk() {
         order(format!("-nographic -boot d {system} -cdrom {iso}")),
         second
     );
-    // The BIOS starts it from its drive, or as a disk beside that.
+    // A hybrid ISO is also attached as a disk.
     for (file, disks) in [(blank, &[Bus::Cdrom][..]), (iso, &[Bus::Cdrom, Bus::Ata])] {
         for line in [
             format!("-cdrom {file}"),
