@@ -1,4 +1,4 @@
-//! The machine that the command line describes, put together and ready to run.
+//! Builds the VM that a configuration describes.
 
 use std::fs::File;
 use std::path::Path;
@@ -23,7 +23,7 @@ use crate::session::Session;
 use crate::snapshot::{self, SnapshotWriter};
 use crate::{devices, disks, engines, gdb, native, streams};
 
-/// The guest's adapter; a locally administered address.
+/// The default MAC address, which is locally administered.
 const MAC: [u8; 6] = [0x52, 0x54, 0x00, 0x12, 0x34, 0x56];
 
 fn adapter(net: Net, has_several_queues: bool) -> anyhow::Result<AdapterKind> {
@@ -38,7 +38,7 @@ fn adapter(net: Net, has_several_queues: bool) -> anyhow::Result<AdapterKind> {
     })
 }
 
-/// Refuses options that the smaller machine has nothing for.
+/// Rejects options that `--machine m0` cannot support.
 fn check_chipset(config: &Config) -> anyhow::Result<Chipset> {
     if config.processor.machine == MachineArg::M1 {
         return Ok(Chipset::Acpi);
@@ -58,7 +58,7 @@ fn check_chipset(config: &Config) -> anyhow::Result<Chipset> {
     Ok(Chipset::Legacy)
 }
 
-/// A network that leads on by sockets of this process.
+/// User networking through host sockets.
 fn user_network(config: &Config) -> anyhow::Result<linux_guests::outside::Outside> {
     let mut network = linux_guests::outside::Outside::new().context("cannot watch sockets")?;
     if let Some(qemu) = &config.qemu {
@@ -77,7 +77,7 @@ fn user_network(config: &Config) -> anyhow::Result<linux_guests::outside::Outsid
     Ok(network)
 }
 
-/// The adapter, and the network that it is on.
+/// The NIC and its backend.
 fn network(
     config: &Config,
     ram: &Ram,
@@ -114,14 +114,14 @@ fn network(
     }))
 }
 
-/// All but the devices that the command line names.
+/// A VM without its optional devices.
 struct BaseVm<'a> {
     config: &'a Config,
     chipset: Chipset,
     ram: Ram,
     start: StartState,
     firmware_files: Vec<(String, Vec<u8>)>,
-    /// The time of day, the same for machines that are compared.
+    /// Wall-clock time, which must be equal for both VMs in lockstep.
     now: Duration,
 }
 
@@ -163,14 +163,14 @@ impl BaseVm<'_> {
             board_config.test_device = test_device;
             board_config.firmware_files = firmware_files;
             board_config.network = network;
-            // What is printed is kept here, and not by the machine.
+            // Replaces the console buffer of `Machine`.
             board_config.console = console;
         });
         Ok(machine.build()?.into_parts())
     }
 }
 
-/// Whoever saves a machine may have it go on twice.
+/// A snapshot can be restored more than once, so its guest needs a VM generation ID to reseed.
 fn needs_generation_id(config: &Config, saved: Option<&StoredMachine<File>>) -> bool {
     match saved {
         Some(saved) => saved.devices().any(|name| name == GenerationId::NAME),
@@ -182,7 +182,7 @@ fn needs_generation_id(config: &Config, saved: Option<&StoredMachine<File>>) -> 
     }
 }
 
-/// Puts the machine together, and has it as it was `saved`.
+/// Builds the VM, and restores the snapshot if there is one.
 pub(crate) fn prepare(
     config: &Config,
     saved: Option<StoredMachine<File>>,
@@ -236,7 +236,7 @@ pub(crate) fn prepare(
     let mut extra = devices::Devices::open(config, &ram, &console)?;
     let input_mode = InputMode::new(config)?;
     let network = network(config, &ram, &input_mode)?;
-    // Without a console it is that of a machine that is only compared with.
+    // The second board of a lockstep run has no console.
     let mut attach = |board: &mut Board, console: Option<&Console>| -> anyhow::Result<()> {
         extra.attach(board)?;
         if config.program.streams.is_some() {
@@ -297,7 +297,7 @@ pub(crate) fn prepare(
     Ok(session)
 }
 
-/// What SeaBIOS is told: text goes to COM1, and which ROM to run.
+/// The `fw_cfg` files for SeaBIOS: serial console, option ROM, boot order and ACPI tables.
 fn firmware_files(config: &Config) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
     let console = (
         "etc/sercon-port".to_owned(),
@@ -323,7 +323,7 @@ fn firmware_files(config: &Config) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
     Ok(files.chain(tables).collect())
 }
 
-/// The file as firmware looks for it (SeaBIOS, `docs/Runtime_config.md`: "genroms/").
+/// Names the ROM so that SeaBIOS runs it (`docs/Runtime_config.md`, "genroms/").
 fn option_rom(path: &Path) -> anyhow::Result<(String, Vec<u8>)> {
     let bytes = kernel::read_file(path)?;
     if !bytes.starts_with(&[0x55, 0xaa]) {
@@ -335,9 +335,8 @@ fn option_rom(path: &Path) -> anyhow::Result<(String, Vec<u8>)> {
     Ok(("genroms/option.rom".to_owned(), bytes))
 }
 
-/// Linux reads whole seconds and takes them for half past. A guest whose clock is behind the host's
-/// finds files on a shared folder that come from its future, so that it is ahead, by a second at
-/// most.
+/// Linux reads whole seconds from the RTC, and adds half a second. The offset keeps the guest ahead
+/// of the host by up to about a second, so that shared files never have future timestamps.
 fn now_for_linux() -> Duration {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     now.unwrap_or_default() + Duration::from_millis(600)

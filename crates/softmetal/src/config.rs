@@ -1,4 +1,4 @@
-//! The command line.
+//! The configuration of a guest: its options, and the settings derived from them.
 
 mod choices;
 mod command;
@@ -69,7 +69,7 @@ pub(crate) struct Config {
     pub(crate) search: SearchArgs,
     #[command(flatten, next_help_heading = "Count instructions")]
     pub(crate) count: CountArgs,
-    /// The program was called as QEMU.
+    /// Set if the configuration comes from a QEMU command line.
     #[arg(skip)]
     pub(crate) qemu: Option<QemuSettings>,
     /// The arguments before the guest's command, for starting this program again.
@@ -114,13 +114,13 @@ impl Config {
         self.explicit.iter().any(|name| name == option)
     }
 
-    /// Whether firmware finds ACPI tables. Machines that were saved before it did have none.
+    /// Whether firmware gets ACPI tables. Older snapshots have none.
     pub(crate) fn has_firmware_tables(&self) -> bool {
         self.devices.firmware_tables
             || self.payload.firmware.is_some() && self.processor.machine == MachineArg::M1
     }
 
-    /// The options that say how the machine is built, for one that goes on with its state.
+    /// The options that define the virtual hardware. Snapshots store them.
     pub(crate) fn hardware_options(&self) -> Vec<String> {
         let name = |value: Option<clap::builder::PossibleValue>| {
             value.map_or_else(String::new, |value| value.get_name().to_owned())

@@ -1,4 +1,4 @@
-//! What the guest prints, and where it goes on the host.
+//! Routes guest output to the host's standard streams.
 
 use std::io::{self, ErrorKind, Write};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -7,52 +7,52 @@ use linux_guests::initramfs::READY;
 use linux_guests::output;
 use qemu_compat::Chardev;
 
-/// One of the lines that the guest prints on; clones and lines share what was printed.
+/// A writer for one output channel. All clones and channels share their state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Console {
     all: Arc<Mutex<ConsoleState>>,
     line: Channel,
 }
 
-/// The lines of a guest.
+/// The guest's output channels.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Channel {
-    /// The kernel's console. It goes to standard output, unless the commands have that.
+    /// The kernel console. It goes to stdout, or to stderr if the command has its own streams.
     #[default]
     Console,
-    /// The commands' output.
+    /// The command's stdout.
     Output,
-    /// Their errors.
+    /// The command's stderr.
     Errors,
 }
 
 #[derive(Debug, Default)]
 struct ConsoleState {
     lines: [ChannelBuffer; 3],
-    /// The commands have standard output for themselves.
+    /// The host's stdout is reserved for the command.
     has_streams: bool,
     hidden: Hidden,
-    /// Has all that the console prints.
+    /// Receives a copy of the console output.
     copy: Option<Chardev>,
-    /// Texts that somebody waits for, and whether they have come.
+    /// Watched texts, and whether each has appeared.
     awaited: Vec<(String, bool)>,
     bytes: u64,
-    /// What was shown last is no whole line.
+    /// The last output did not end with a newline.
     is_mid_line: bool,
     lost: Option<LostOutput>,
-    /// Lines whose reader on the host has gone, until the guest is told.
+    /// Channels with a broken pipe that the guest has not been notified of.
     closed: Vec<Channel>,
     muted: bool,
-    /// The commands' output, for who asked for it.
+    /// The command's output, while it is being captured.
     captured: Option<Vec<u8>>,
 }
 
-/// What of the console nobody sees, unless things go wrong.
+/// The part of the console output that is shown only after a failure.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Hidden {
     #[default]
     Nothing,
-    /// What comes before the commands and after them; they have the console for themselves.
+    /// Boot messages, until the command starts on the console.
     UntilStart,
     End,
     All,
@@ -60,17 +60,17 @@ enum Hidden {
 
 #[derive(Debug, Default)]
 struct ChannelBuffer {
-    /// The latest output, long enough to look for a text in.
+    /// The tail of the output, for text searches.
     recent: Vec<u8>,
-    /// What waits to be written with more.
+    /// Buffered output.
     pending: Vec<u8>,
     /// A carriage return was the last byte, and is held back until the next one.
     pending_cr: bool,
-    /// Its reader on the host has gone.
+    /// The host's reader has closed the pipe.
     is_closed: bool,
 }
 
-/// Output that could not be written: why, from the first time on, and how much.
+/// The first write error, and the total of unwritten bytes.
 #[derive(Debug)]
 struct LostOutput {
     reason: io::Error,
@@ -82,18 +82,18 @@ impl Console {
         Self::default()
     }
 
-    /// Another line of the same guest.
+    /// Returns a writer for another channel.
     pub(crate) fn line(&self, line: Channel) -> Self {
         let all = Arc::clone(&self.all);
         Self { all, line }
     }
 
-    /// Leaves standard output to the commands.
+    /// Reserves the host's stdout for the command.
     pub(crate) fn reserve_stdout(&self) {
         self.state().has_streams = true;
     }
 
-    /// Has all that the console prints go to `copy`, too, or there alone.
+    /// Copies console output to a character device, or with `alone` sends it only there.
     pub(crate) fn copy_to(&self, copy: Chardev, alone: bool) {
         let mut state = self.state();
         state.copy = Some(copy);
@@ -102,7 +102,7 @@ impl Console {
         }
     }
 
-    /// Shows what the commands print, and nothing of the kernel's.
+    /// Hides kernel messages, and shows only the command's output.
     pub(crate) fn show_commands(&self) {
         let mut state = self.state();
         state.hidden = match state.has_streams {
@@ -111,7 +111,7 @@ impl Console {
         };
     }
 
-    /// The commands have ended: what comes is the kernel's.
+    /// Marks the command's exit. Later console output is the kernel's.
     pub(crate) fn end_commands(&self) {
         let mut state = self.state();
         if state.hidden != Hidden::Nothing {
@@ -119,13 +119,12 @@ impl Console {
         }
     }
 
-    /// Keeps what the commands print from now on, for [`take_output`](Self::take_output), and shows
-    /// nothing of it.
+    /// Captures the command's output for [`take_output`](Self::take_output) instead of printing it.
     pub(crate) fn capture_output(&self) {
         self.state().captured = Some(Vec::new());
     }
 
-    /// What they have printed since the last call.
+    /// Takes the captured output.
     pub(crate) fn take_output(&self) -> Vec<u8> {
         let mut state = self.state();
         state
@@ -135,7 +134,7 @@ impl Console {
             .unwrap_or_default()
     }
 
-    /// The last lines of the guest itself, for who did not see them.
+    /// The last console lines, for error reports.
     pub(crate) fn last_lines(&self) -> String {
         let state = self.state();
         let recent = &state.lines[Channel::Console as usize].recent;
@@ -144,18 +143,18 @@ impl Console {
         lines[lines.len().saturating_sub(LINES)..].join("\n")
     }
 
-    /// Prints something beside what the guest's serial line does.
+    /// Writes to this channel on behalf of the host.
     pub(crate) fn print(&mut self, bytes: &[u8]) {
         self.write_all(bytes)
             .expect("it notes what it cannot write");
     }
 
-    /// Looks out for a text from now on, however much is printed after it.
+    /// Starts watching for `text`. A match is remembered however much output follows.
     pub(crate) fn watch_for(&self, text: &str) {
         self.state().awaited.push((text.to_owned(), false));
     }
 
-    /// Whether a text that was looked out for has come, or another is in what was printed lately.
+    /// Whether a watched text has appeared. Any other text is searched in recent output.
     pub(crate) fn has_printed(&self, text: &str) -> bool {
         let state = self.state();
         let mut awaited = state.awaited.iter();
@@ -168,13 +167,12 @@ impl Console {
         }
     }
 
-    /// Whether a text is in what the guest itself printed lately, and not its commands.
+    /// Whether `text` is in the recent output of the kernel console.
     pub(crate) fn kernel_printed(&self, text: &str) -> bool {
         contains(&self.state().lines[Channel::Console as usize].recent, text)
     }
 
-    /// What was lost of the output, in words. A reader who left, as `head` does, has all that he
-    /// wanted.
+    /// Describes output that could not be written. A closed pipe, as after `head`, is not a loss.
     pub(crate) fn lost(&self) -> Option<String> {
         let state = self.state();
         let lost = state.lost.as_ref()?;
@@ -184,17 +182,17 @@ impl Console {
         ))
     }
 
-    /// The lines whose reader has gone since the last call.
+    /// The channels whose pipe has closed since the last call.
     pub(crate) fn take_closed(&self) -> Vec<Channel> {
         std::mem::take(&mut self.state().closed)
     }
 
-    /// Drops what the guest prints, while it does again what it has done.
+    /// Discards output, for use while the guest re-executes.
     pub(crate) fn mute(&self, muted: bool) {
         self.state().muted = muted;
     }
 
-    /// Whether what was shown last is no whole line.
+    /// Whether the last output did not end with a newline.
     pub(crate) fn is_mid_line(&self) -> bool {
         self.state().is_mid_line
     }
@@ -204,7 +202,7 @@ impl Console {
         self.state().bytes
     }
 
-    /// Writes what was printed of lines that are not whole yet.
+    /// Flushes incomplete lines.
     pub(crate) fn write_pending(&self) {
         self.state().write_pending();
     }
@@ -246,13 +244,13 @@ impl Write for Console {
 }
 
 impl ConsoleState {
-    /// Keeps it for who asks, and looks for what is awaited.
+    /// Appends to the recent output, and checks for watched texts.
     fn record(&mut self, line: Channel, bytes: &[u8]) {
         let recent = &mut self.lines[line as usize].recent;
         let before = recent.len();
         recent.extend_from_slice(bytes);
         for (text, has_appeared) in self.awaited.iter_mut().filter(|awaited| !awaited.1) {
-            // It may have begun in what was there.
+            // A match may span two writes.
             let from = before.saturating_sub(text.len().saturating_sub(1));
             *has_appeared = contains(&recent[from..], text);
         }
@@ -262,7 +260,7 @@ impl ConsoleState {
         }
     }
 
-    /// How many of the last `bytes` of the console are to be seen.
+    /// The length of the suffix of `bytes` that is visible.
     fn visible_length(&mut self, bytes: &[u8]) -> usize {
         if self.hidden == Hidden::UntilStart {
             let recent = &self.lines[Channel::Console as usize].recent;
@@ -283,8 +281,7 @@ impl ConsoleState {
         }
     }
 
-    /// Writes lines as soon as they are whole, and much at once: a serial port has single bytes,
-    /// and whoever reads them wakes up for each.
+    /// Buffers by line. A serial port delivers single bytes, and each write wakes the reader.
     fn collect(&mut self, line: Channel, bytes: &[u8]) {
         let pending = &mut self.lines[line as usize].pending;
         pending.extend_from_slice(bytes);
@@ -346,8 +343,7 @@ impl Drop for ConsoleState {
 }
 
 impl ChannelBuffer {
-    /// What the commands wrote: Linux puts a carriage return before each line feed on its way
-    /// through a serial port.
+    /// Removes the carriage return that the guest's tty inserts before each line feed.
     fn strip_tty_cr(&mut self, bytes: &[u8]) -> Vec<u8> {
         let mut stripped = Vec::with_capacity(bytes.len() + 1);
         for &byte in bytes {
@@ -368,7 +364,7 @@ fn contains(bytes: &[u8], text: &str) -> bool {
     text.is_empty() || windows.any(|window| window == text.as_bytes())
 }
 
-/// How many lines explain why a guest ended.
+/// Console lines in an error report.
 const LINES: usize = 25;
 const RECENT_MAX: usize = 64 << 10;
 const PENDING_MAX: usize = 4 << 10;

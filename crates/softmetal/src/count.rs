@@ -1,4 +1,4 @@
-//! `--count`: the instructions that a program and the kernel execute for it, the same in each run.
+//! `softmetal count`: deterministic instruction counts of a program, including its kernel time.
 
 mod allocations;
 mod cargo;
@@ -48,7 +48,7 @@ fn count_and_compare(config: &Config) -> Result<ExitCode> {
             Err(code) => Ok(code),
         };
     }
-    // Before the work, which may take long.
+    // Check the files first, because the run may take long.
     let previous = options.results.as_ref().filter(|file| file.is_file());
     let baseline = options.baseline.as_ref().or(previous);
     let before = baseline.map(|file| Results::read(file)).transpose()?;
@@ -126,7 +126,7 @@ fn in_guest(config: &Config) -> Result<Counted> {
     Ok(Ok(results))
 }
 
-/// Runs the program in a machine that has booted before.
+/// Runs the program in a VM that is restored from a warm snapshot.
 fn run_once(
     config: &Config,
     warm_run: Option<FirstCalls>,

@@ -1,5 +1,4 @@
-//! Disks, a shared folder and the second console: what the command line puts on the board beside
-//! the network.
+//! Opens and attaches the optional devices, except the NIC.
 
 use anyhow::{Context, bail};
 use linux_guests::initramfs::{SHARE, TOOLS};
@@ -20,43 +19,41 @@ use crate::config::{Bus, Check, Config, ConsoleArg, Resolution};
 use crate::console::Console;
 use crate::streams;
 
-/// What is to be put on the board.
+/// Devices that are open but not yet attached.
 pub(crate) struct Devices {
     ram: Ram,
-    /// On the ATA channels, with their models and serial numbers; two machines in lockstep have
-    /// them each.
+    /// ATA disks with model and serial number. In lockstep, each VM gets a fork.
     ata: Vec<(DiskImage, String, String)>,
-    /// With the serial numbers that they have.
+    /// virtio-blk disks with their serial numbers.
     disks: Vec<(MovableImage, String)>,
-    /// On the SCSI host.
     scsi_disks: Vec<(MovableImage, ScsiDisk)>,
     shares: Vec<(String, Folder)>,
     /// The host's root, unless it is among `shares`.
     tools: Option<ReadOnlyFolder>,
     ports: Vec<VirtioSerial>,
-    /// Further serial ports.
+    /// Backends of COM2 to COM4.
     lines: Vec<Chardev>,
     screen: Option<VgaRegisters>,
-    /// The ports at which QEMU's guests end the machine, in place of the board's own.
+    /// QEMU's `isa-debug-exit` devices, which replace the board's own.
     exits: Option<Vec<DebugExit>>,
     terminal: Option<VirtioTerminal>,
     terminal_size: Option<(u16, u16)>,
     entropy: Option<VirtioEntropy>,
-    /// Bytes that the guest is to do without.
+    /// The initial balloon size in bytes.
     balloon: Option<u64>,
     gpu: Option<Resolution>,
     ac97: bool,
 }
 
-/// The tags of shared folders, in order.
+/// The tags of shared directories, in order.
 pub(crate) fn tags() -> impl Iterator<Item = String> {
     let more = (1..).map(|number| format!("{SHARE}{number}"));
     std::iter::once(SHARE.to_owned()).chain(more)
 }
 
-/// Whether the host's programs come by virtio-fs, which saves most of 9p's requests.
+/// Whether the host's root is shared over virtio-fs, which needs far fewer requests than 9p.
 ///
-/// Saved machines, recordings, counts of instructions and RAM disks for other VMMs rely on 9p.
+/// Snapshots, recordings, instruction counts and an initramfs for another VMM rely on 9p.
 pub(crate) fn has_virtio_fs(config: &Config) -> bool {
     let is_saved =
         config.state.save.is_some() || config.state.restore.is_some() || config.program.warm;
@@ -66,7 +63,7 @@ pub(crate) fn has_virtio_fs(config: &Config) -> bool {
         && config.payload.boots_debians_kernel()
 }
 
-/// Whether the guest has to look for a PCI bus.
+/// Whether the guest needs a PCI bus.
 pub(crate) fn need_pci(config: &Config) -> bool {
     config.network.net.is_some()
         || !config.storage.disk.is_empty()
@@ -74,7 +71,7 @@ pub(crate) fn need_pci(config: &Config) -> bool {
         || need_virtio(config)
 }
 
-/// Whether there are virtio devices beside the network.
+/// Whether there are virtio devices other than the NIC.
 pub(crate) fn need_virtio(config: &Config) -> bool {
     let disks = config.storage.disk.iter().any(|disk| disk.bus != Bus::Ata);
     let qemu = config.qemu.as_ref();
@@ -89,7 +86,7 @@ pub(crate) fn need_virtio(config: &Config) -> bool {
 }
 
 impl Devices {
-    /// Opens what the command line names.
+    /// Opens the configured images, directories and backends.
     pub(crate) fn open(config: &Config, ram: &Ram, console: &Console) -> anyhow::Result<Self> {
         if config.processor.check == Some(Check::Lockstep) && need_virtio(config) {
             bail!(
@@ -101,7 +98,7 @@ impl Devices {
         for disk in &config.storage.disk {
             let options = Options {
                 format: disk.format,
-                // As QEMU has it.
+                // QEMU allows backing files anywhere.
                 backing: qemu.map_or_else(Backing::default, |_| Backing::Anywhere),
                 ..disk.access.into()
             };
@@ -112,7 +109,7 @@ impl Devices {
                 Bus::Scsi => {
                     let image = MovableImage::from(image);
                     let about = ScsiDisk::new(image.sectors()).with_serial(&serial);
-                    // As QEMU has it, which alone has such disks.
+                    // Only QEMU command lines create SCSI disks, so use QEMU's names.
                     let about = about.with_names("QEMU", &disk.model, "2.5+");
                     scsi_disks.push((image, about.with_id(&disk.id)));
                 }
@@ -180,7 +177,7 @@ impl Devices {
             screen: qemu.map(|_| VgaRegisters::default()),
             exits: qemu.map(|qemu| qemu.exits.clone()),
             terminal,
-            // A run that repeats must not depend on the window.
+            // A deterministic run must not depend on the window size.
             terminal_size: crossterm::terminal::size()
                 .ok()
                 .filter(|_| !config.processor.icount),
@@ -188,7 +185,7 @@ impl Devices {
     }
 
     pub(crate) fn attach(&mut self, board: &mut Board) -> anyhow::Result<()> {
-        // One that is written in place has one user.
+        // A writable image cannot be forked.
         let forks = self
             .ata
             .iter()
@@ -264,7 +261,7 @@ impl Devices {
     }
 }
 
-/// How to have more than one.
+/// The remedy for too many ATA disks.
 fn too_many_disks_remedy(config: &Config) -> &'static str {
     match config.qemu {
         Some(_) => "further ones are virtio disks (if=virtio)",
@@ -272,8 +269,7 @@ fn too_many_disks_remedy(config: &Config) -> &'static str {
     }
 }
 
-/// The host's random numbers are in no log: a run that is to be had again begins with a seed, which
-/// is saved with the machine.
+/// The host's RNG is not recorded, so a replayable run uses a seed, which the snapshot stores.
 fn entropy(config: &Config) -> anyhow::Result<VirtioEntropy> {
     let mut seed = [0; 32];
     if config.processor.icount {

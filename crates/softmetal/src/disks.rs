@@ -1,22 +1,21 @@
-//! What the host refuses to the guest's disks: the guest sees an I/O error, and the user is told
-//! why.
+//! Reports host I/O errors on disk images. The guest sees only a failed request.
 
 use machine::{Board, DeviceFailure};
 
 use crate::config::{Bus, StorageArgs};
 use crate::invocation::inform_on_new_line;
 
-/// Failures that the user was told of.
+/// The failures that have been reported.
 #[derive(Debug, Default)]
 pub(crate) struct Failures(Vec<String>);
 
 impl Failures {
-    /// Tells of new ones.
+    /// Reports new failures.
     pub(crate) fn poll(&mut self, board: &mut Board, storage: &StorageArgs) {
         self.report(board.take_failures(), storage);
     }
 
-    /// Has the disks' images written to the end; all that was refused, in words, if anything was.
+    /// Flushes the images. Returns a summary of all failures, if any.
     pub(crate) fn finish(&mut self, board: &mut Board, storage: &StorageArgs) -> Option<String> {
         self.report(board.finish(), storage);
         (!self.0.is_empty()).then(|| self.0.join("; "))
@@ -33,7 +32,7 @@ impl Failures {
     }
 }
 
-/// By the file, for disks; a SCSI host and the ATA channels may have several.
+/// Names the image file. For SCSI and ATA the failure identifies only the controller.
 fn describe(failure: &DeviceFailure, storage: &StorageArgs) -> String {
     let bus = match &*failure.device {
         "virtio disk" => Bus::Virtio,

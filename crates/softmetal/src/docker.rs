@@ -1,7 +1,7 @@
-//! `boot docker`: commands of the host with a Docker daemon that runs in a guest.
+//! `softmetal docker`: runs host commands with a Docker daemon in a guest.
 //!
-//! One background process runs the machine of a store. Each invocation holds a connection to it,
-//! and the machine stops when the last one is closed.
+//! One background process runs the VM of a store. Each invocation holds a connection to it, and the
+//! VM stops when the last one is closed.
 
 mod command;
 mod lease;
@@ -60,11 +60,11 @@ enum Action {
     Stop,
     /// Delete the VM with its images, containers and volumes.
     Remove {
-        /// Delete only the machine, so that the next run takes the newest packages.
+        /// Delete only the VM, so that the next run takes the newest packages.
         #[arg(long)]
         keep_images: bool,
     },
-    /// Run the machine; the first invocation starts this in the background.
+    /// Run the VM; the first invocation starts this in the background.
     #[command(hide = true)]
     Serve { plan: String },
 }
@@ -100,8 +100,8 @@ struct Options {
 }
 
 impl Options {
-    /// The machine, which must fit into the container that this process runs in: the guest fills
-    /// all of its memory with cached files sooner or later.
+    /// The VM's size. It must fit the container's memory limit, because the guest's page cache
+    /// eventually fills all of its memory.
     fn system(&self, limit: Option<u64>) -> Result<System> {
         let limit = limit.map_or(u64::MAX, |bytes| bytes >> 20);
         let available = limit.saturating_sub(OVERHEAD_MIB);
@@ -166,10 +166,10 @@ pub(crate) fn main(line: &DockerArgs) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The current folder and those of `--share`, each before the folders in it.
+/// The current directory and those of `--share`, parents first.
 fn dirs(shares: &[OsString]) -> Result<Vec<SharedFolder>> {
     let here = env::current_dir().context("cannot find the current folder")?;
-    // Shells have the path with its symbolic links, and programs the one without.
+    // Shells use the logical path with its symbolic links; other programs use the physical one.
     let typed = env::var_os("PWD").map(PathBuf::from);
     let typed =
         typed.filter(|typed| *typed != here && typed.canonicalize().is_ok_and(|to| to == here));
@@ -180,7 +180,7 @@ fn dirs(shares: &[OsString]) -> Result<Vec<SharedFolder>> {
         let dir = SharedFolder::new(&path, read_only.is_some()).context("--share")?;
         dirs.push(dir);
     }
-    // The user may have named the current folder to make it read-only.
+    // The user may have named the current directory to make it read-only.
     let named = dirs.iter().find(|dir| dir.path() == here);
     let read_only = named.is_some_and(SharedFolder::is_read_only);
     for path in typed.iter().chain([&here]) {
@@ -237,7 +237,7 @@ const TESTCONTAINERS: [(&str, &str); 3] = [
     ("TESTCONTAINERS_HOST_OVERRIDE", "localhost"),
     ("TESTCONTAINERS_CONNECTION_MODE", "docker_host"),
 ];
-/// MiB of the machine by default.
+/// The default guest memory in MiB.
 const MEMORY: u64 = 2048;
 /// MiB for translated code, and for the command.
 const OVERHEAD_MIB: u64 = 768;

@@ -1,11 +1,10 @@
-//! The guest that is built in: 64-bit code that computes, prints whether it came out right, and
-//! powers off.
+//! The embedded guest: 64-bit code that computes a checksum, prints the verdict, and powers off.
 
 use machine::layout::{ACPI_PM, COM1, S5_SLEEP_TYPE};
 
-/// What it executes, rounded.
+/// Its approximate instruction count, in millions.
 pub(crate) const MILLIONS: u32 = 50;
-/// What it prints when its sum is right.
+/// The output for a correct checksum.
 pub(crate) const RIGHT: &str = "softmetal: the sum is right\n";
 pub(crate) const WRONG: &str = "softmetal: the sum is wrong\n";
 const ENTRY: u64 = 0x10_0000;
@@ -19,11 +18,11 @@ pub(crate) fn elf() -> Vec<u8> {
     elf
 }
 
-/// Five instructions a turn.
+/// Each iteration has five instructions.
 const ITERATIONS: u32 = MILLIONS * 1_000_000 / 5;
 
 fn code() -> Vec<u8> {
-    // Each from the end of its LEA.
+    // Offsets of the messages from the end of their LEA.
     const TO_RIGHT: u8 = 39;
     let to_wrong = u8::try_from(27 + RIGHT.len() + 1).expect("a short text");
     let [a, b, c, d] = ITERATIONS.to_le_bytes();
@@ -66,7 +65,7 @@ fn code() -> Vec<u8> {
     code
 }
 
-/// What the loop leaves in RBX.
+/// The value of RBX after the loop.
 fn expected() -> u64 {
     let (mut sum, mut mixed) = (0u64, 0u64);
     for n in (1..=u64::from(ITERATIONS)).rev() {

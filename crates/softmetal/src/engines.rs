@@ -1,4 +1,4 @@
-//! Which engine runs the guest, and with which processors.
+//! Selects and configures the engine.
 
 use std::sync::OnceLock;
 
@@ -15,7 +15,7 @@ use crate::config::{Config, CpuArg, CpuArgs, DirectArg, EngineArg};
 use crate::invocation::warn;
 use crate::native;
 
-/// The engine that the command line asks for, or the best that this host has for it.
+/// Creates the requested engine, or the best one for this host and configuration.
 pub(crate) fn choose(
     config: &Config,
     ram: &GuestMemoryMmap,
@@ -115,7 +115,7 @@ pub(crate) fn choose(
     Ok(engine)
 }
 
-/// A KVM without hardware behind it may be silent for minutes: its user is told at once.
+/// Without hardware support, a KVM guest may print nothing for minutes.
 fn warn_of_slow_kvm() {
     let probe = Probe::run();
     if matches!(probe, Probe::Measured { .. }) && !probe.is_hardware() {
@@ -125,7 +125,7 @@ fn warn_of_slow_kvm() {
     }
 }
 
-/// What a user calls an engine.
+/// The engine's name in messages.
 pub(crate) fn name(engine: &Engine) -> &'static str {
     match engine {
         Engine::Dbt(_) => "dbt",
@@ -134,7 +134,7 @@ pub(crate) fn name(engine: &Engine) -> &'static str {
     }
 }
 
-/// Our own engine, as the command line has it.
+/// Creates the emulator with all configured execution options.
 pub(crate) fn create_emulator(
     processor: &CpuArgs,
     ram: &GuestMemoryMmap,
@@ -150,7 +150,7 @@ pub(crate) fn create_emulator(
     Ok(engine)
 }
 
-/// Its processors, before anything is said about how they run.
+/// Creates the emulator with only the configured CPU features.
 pub(crate) fn processors(
     processor: &CpuArgs,
     ram: &GuestMemoryMmap,
@@ -173,8 +173,7 @@ pub(crate) fn processors(
     })
 }
 
-/// The engine for what the user asked for. KVM is tried once at most, as that takes up to 100 ms
-/// where it is slow.
+/// Resolves `--engine`. The probe of KVM is cached, because it can take 100 ms.
 pub(crate) fn decide(engine: EngineArg) -> Decision {
     static AUTO: OnceLock<Decision> = OnceLock::new();
     match engine {
@@ -184,7 +183,6 @@ pub(crate) fn decide(engine: EngineArg) -> Decision {
     }
 }
 
-/// The features that the processors offer.
 pub(crate) fn model(processor: &CpuArgs) -> CpuModel {
     match processor.cpu {
         CpuArg::Default => CpuModel::Default,

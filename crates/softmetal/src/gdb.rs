@@ -1,4 +1,4 @@
-//! `--gdb`: a debugger for the guest. It may leave, and another may come.
+//! `--gdb`: a gdb server for the guest. Clients can detach and reconnect.
 
 use std::net::TcpStream;
 use std::thread;
@@ -17,18 +17,18 @@ use crate::recording::InputMode;
 use crate::session::Session;
 use crate::signals;
 
-/// Where debuggers come to.
+/// The listening socket.
 #[derive(Debug)]
 pub(crate) struct Server {
     server: gdb::Server,
-    /// The guest waits for the first.
+    /// The guest is paused until the first client connects.
     is_first: bool,
-    /// That one finds a recorded run at its end.
+    /// The first client starts at the end of the recording.
     from_end: bool,
 }
 
 impl Server {
-    /// The one that the command line asks for. Says where it is.
+    /// Starts the server if configured, and prints its address.
     pub(crate) fn of(config: &Config) -> Result<Option<Self>> {
         let Some(port) = config.state.gdb else {
             return Ok(None);
@@ -46,8 +46,7 @@ impl Server {
         }))
     }
 
-    /// A debugger that has come; the first is waited for. `None` when a signal asks the program to
-    /// end, too.
+    /// Accepts a client. Blocks only for the first one, or until a termination signal arrives.
     fn next(&mut self) -> Result<Option<TcpStream>> {
         loop {
             if let Some(stream) = self.server.look()? {
@@ -62,7 +61,7 @@ impl Server {
     }
 }
 
-/// Lets a debugger that has come do with the guest what it likes.
+/// Serves a newly connected client, if any, until it detaches.
 pub(crate) fn serve_client(session: &mut Session) -> Result<Left> {
     let Some(server) = &mut session.debugger else {
         return Ok(Left::Running);
@@ -70,7 +69,7 @@ pub(crate) fn serve_client(session: &mut Session) -> Result<Left> {
     let Some(stream) = server.next()? else {
         return Ok(Left::Running);
     };
-    // Nothing is typed for the guest meanwhile, and Ctrl-C is for this program.
+    // The guest gets no keyboard input meanwhile, and Ctrl-C must reach this process.
     let was_raw = terminal::is_raw_mode_enabled().unwrap_or(false);
     if was_raw {
         let _ = terminal::disable_raw_mode();
@@ -119,5 +118,4 @@ impl Screen for Console {
     }
 }
 
-/// How often to look for the first debugger.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -1,5 +1,4 @@
-//! `-k 6.1 -k 6.12 -k ./bzImage`: the same on each kernel, one after the other, and a table at the
-//! end.
+//! `-k 6.1 -k 6.12 -k ./bzImage`: repeats the run on each kernel, and prints a summary.
 
 use std::env;
 use std::ffi::OsString;
@@ -48,13 +47,13 @@ pub(crate) fn run_on_each(config: &Config) -> ExitCode {
     ExitCode::from(worst)
 }
 
-/// As a shell has it.
+/// The exit code as a shell reports it.
 pub(crate) fn code(status: ExitStatus) -> u8 {
     let code = status.code().or_else(|| Some(128 + status.signal()?));
     code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
 }
 
-/// The command line without the options that name kernels; what comes after `--` is the guest's.
+/// Removes each `-k` and `--kernel` from the options.
 fn without_kernels(line: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let (mut rest, mut line) = (Vec::new(), line);
     while let Some(word) = line.next() {

@@ -1,4 +1,4 @@
-//! What the guest reads: what is typed, or comes from a file or a pipe.
+//! Forwards standard input to the guest.
 
 use std::io::{self, IsTerminal, Read};
 use std::sync::mpsc::{self, Receiver, TryRecvError};
@@ -10,23 +10,21 @@ use rustix::termios::tcgetpgrp;
 
 use crate::signals;
 
-/// Standard input while this lives. For what is typed on the guest's console, a terminal is in raw
-/// mode meanwhile.
+/// Reads standard input on a thread. A terminal that feeds the console is in raw mode until drop.
 #[derive(Debug)]
 pub(crate) struct Keyboard {
-    /// `None` while the terminal belongs to another job of its shell: to touch it would stop this
-    /// one.
+    /// `None` while this is a background job, which reading the terminal would stop.
     typed: Option<Receiver<Vec<u8>>>,
     for_console: bool,
     raw: bool,
-    /// Ctrl-A begins a command, whoever types.
+    /// Ctrl-A is an escape key even if stdin is not a terminal.
     is_multiplexed: bool,
     escaped: bool,
-    /// What has come and was not taken yet.
+    /// Input that has been read but not consumed.
     rest: Vec<u8>,
 }
 
-/// Something typed.
+/// Console input, after escape processing.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ConsoleInput {
     ForGuest(Vec<u8>),
@@ -35,13 +33,12 @@ pub(crate) enum ConsoleInput {
 }
 
 impl Keyboard {
-    /// For the guest's console, or for what reads a stream.
+    /// Input for the console, or else for the command's stdin.
     pub(crate) fn new(for_console: bool) -> Self {
         Self::with_commands(for_console, false)
     }
 
-    /// For a guest's console. With `has_commands` Ctrl-A begins one also where a program types, as
-    /// QEMU has it.
+    /// Console input for a QEMU command line. A multiplexed console always has the escape key.
     pub(crate) fn for_qemu(is_multiplexed: bool) -> Self {
         Self::with_commands(true, is_multiplexed)
     }
@@ -59,7 +56,7 @@ impl Keyboard {
         keyboard
     }
 
-    /// Begins to read once the terminal, if it is one, is ours.
+    /// Starts the reader thread, unless this is a background job on a terminal.
     fn begin(&mut self) {
         if self.typed.is_some() {
             return;
@@ -81,8 +78,7 @@ impl Keyboard {
         self.typed = Some(typed);
     }
 
-    /// What was typed since the last call. Ctrl-A starts a command: `x` quits, `s` saves, Ctrl-A is
-    /// Ctrl-A itself.
+    /// Takes new console input. Ctrl-A x quits, Ctrl-A s saves, and Ctrl-A twice sends Ctrl-A.
     pub(crate) fn take(&mut self) -> Option<ConsoleInput> {
         self.begin();
         let bytes: Vec<u8> = self.typed.as_ref()?.try_iter().flatten().collect();
@@ -95,8 +91,7 @@ impl Keyboard {
         self.interpret(&bytes)
     }
 
-    /// The next piece of a stream, if there is one yet, of `max` bytes at most; an empty one is its
-    /// end.
+    /// Takes up to `max` bytes of the stream, if any are ready. An empty chunk means end of file.
     pub(crate) fn chunk(&mut self, max: usize) -> Option<Vec<u8>> {
         self.begin();
         let typed = self.typed.as_ref()?;
@@ -119,8 +114,7 @@ impl Keyboard {
         for &byte in bytes {
             match (std::mem::take(&mut self.escaped), byte) {
                 (true, b'x') => return Some(ConsoleInput::Quit),
-                // What was typed before it the guest gets later, what comes after it is lost:
-                // nobody types that fast.
+                // The rest of this read is dropped; typed input does not arrive that fast.
                 (true, b's') if for_guest.is_empty() => return Some(ConsoleInput::Save),
                 (false, CTRL_A) => self.escaped = true,
                 (_, byte) => for_guest.push(byte),
@@ -138,13 +132,12 @@ impl Drop for Keyboard {
     }
 }
 
-/// Whether the terminal's shell has this job in the foreground. A terminal of no shell of ours is
-/// anybody's.
+/// Whether this job is in the foreground. True if stdin is not our controlling terminal.
 fn is_in_foreground() -> bool {
     tcgetpgrp(io::stdin()).map_or(true, |foreground| foreground == getpgrp())
 }
 
-/// Pieces that wait for the guest; a faster writer waits, too.
+/// The input queue's length, in chunks. A full queue blocks the writer.
 const READ_AHEAD: usize = 64;
 const CTRL_A: u8 = 1;
 

@@ -93,7 +93,7 @@ fn run_guest(config: Config) -> anyhow::Result<ExitCode> {
 
 fn fail_to_start(error: &anyhow::Error) -> ExitCode {
     let mut text = format!("{error:#}");
-    // This is how the host refuses a thread or a process.
+    // `EAGAIN` means that the host has refused a new thread or process.
     let cause = error.root_cause().downcast_ref::<std::io::Error>();
     if cause.and_then(std::io::Error::raw_os_error) == Some(libc::EAGAIN)
         && let Some(limit) = limits::processes()
@@ -104,5 +104,5 @@ fn fail_to_start(error: &anyhow::Error) -> ExitCode {
     ExitCode::from(BAD_INPUT)
 }
 
-/// What cannot be started at all: the user's input, or the host's.
+/// The exit code if the run cannot start, because of the input or the host.
 const BAD_INPUT: u8 = 2;

@@ -1,4 +1,4 @@
-//! What the guest shows and plays, for the files that are to have it.
+//! The output files of `--screen` and `--sound`.
 
 use anyhow::Result;
 use machine::Board;
@@ -9,7 +9,7 @@ use crate::screen::Screenshot;
 use crate::sound::Sound;
 use crate::streams::GuestStatus;
 
-/// A picture and a recording, if they are wanted.
+/// The optional screenshot and audio recording.
 #[derive(Debug)]
 pub(crate) struct Media {
     picture: Option<Screenshot>,
@@ -17,7 +17,7 @@ pub(crate) struct Media {
 }
 
 impl Media {
-    /// Finds out early whether they can be written.
+    /// Fails early if a file is not writable.
     pub(crate) fn new(
         config: &Config,
         ram: &Ram,
@@ -30,19 +30,19 @@ impl Media {
         })
     }
 
-    /// Whether somebody listens while the guest runs.
+    /// Whether audio is being recorded.
     pub(crate) fn records_audio(&self) -> bool {
         self.sound.is_some()
     }
 
-    /// Takes what was played since the last time.
+    /// Records the audio since the last call.
     pub(crate) fn capture(&mut self, board: &mut Board) {
         if let Some(sound) = &mut self.sound {
             sound.capture(board);
         }
     }
 
-    /// Writes both at the end. What cannot be had is told.
+    /// Finishes both files. Returns a message for each failure.
     pub(crate) fn write(&mut self, board: &mut Board) -> Vec<String> {
         let picture = self.picture.as_ref().map(|picture| picture.write(board));
         let sound = self.sound.as_mut().map(|sound| sound.write(board));

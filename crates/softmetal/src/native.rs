@@ -1,4 +1,4 @@
-//! `--direct`: programs that compute for long run on this host's processor itself.
+//! `--direct`: native execution of compute-bound guest programs.
 
 use std::time::Duration;
 
@@ -15,14 +15,14 @@ use crate::report::Rows;
 /// How memory is allocated.
 pub(crate) type Allocate = fn(u64) -> Result<Ram, LoadError>;
 
-/// Milliseconds after which programs are taken over if nobody says otherwise.
+/// The default threshold for native execution, in milliseconds.
 const DEFAULT_THRESHOLD_MS: u64 = 2;
-/// Instructions of the translator's in a millisecond.
+/// Translated instructions per millisecond.
 const INSTRUCTIONS_PER_MS: u64 = 500_000;
 
 /// For tests: `--direct` with this number, wherever that is possible.
 const THRESHOLD_VARIABLE: &str = "BOOT_DIRECT";
-/// For tests: so many stretches of code that ran directly are run again, and compared.
+/// For tests: the number of native intervals to re-execute in the translator and compare.
 const CHECK_VARIABLE: &str = "BOOT_DIRECT_CHECK";
 
 /// The value of `--direct`, or else of its environment variable.
@@ -47,7 +47,7 @@ pub(crate) fn threshold_ms(config: &Config) -> anyhow::Result<Option<u64>> {
     })
 }
 
-/// Why programs cannot run directly, if so.
+/// The option that rules out native execution, as an error message.
 fn obstacle(config: &Config) -> Option<String> {
     let others = [
         (config.processor.icount, "--icount"),
@@ -76,14 +76,13 @@ fn obstacle(config: &Config) -> Option<String> {
     Some(reason.to_owned())
 }
 
-/// Whether the user could add `--direct`. A saved machine has the processors that it has.
+/// Whether the user could add `--direct`. A restored VM keeps its vCPUs as they are.
 fn allows_native(config: &Config) -> bool {
     config.state.restore.is_none() && obstacle(config).is_none()
 }
 
-/// Whether programs run directly though nobody has said so: those of this host, which its user
-/// would run here as well. No run is to fail for it, to have another engine, or to be one that goes
-/// on elsewhere.
+/// Native execution is the default for host programs, which the user already trusts. It must not
+/// make a run fail, change its engine, or affect a snapshot.
 fn is_default(config: &Config) -> bool {
     let runs_host_programs = config.storage.host_tools
         || !config.program.command.is_empty() && config.storage.root.is_none();
@@ -117,8 +116,7 @@ fn has_stubs() -> bool {
     obstacle.is_none()
 }
 
-/// Whether stretches of code that run directly are run again, so that what came of it is to be
-/// told.
+/// Whether native execution is being verified, so that the report must be printed.
 pub(crate) fn is_checked() -> bool {
     std::env::var_os(CHECK_VARIABLE).is_some()
 }
@@ -135,7 +133,7 @@ fn number(name: &str) -> anyhow::Result<Option<u64>> {
     value.transpose()
 }
 
-/// How much memory, and of which kind: stubs map it.
+/// The guest's memory size and allocator. Stub processes need shared memory.
 pub(crate) fn memory(processor: &CpuArgs) -> (u64, Allocate) {
     let allocate: Allocate = match (processor.direct, processor.direct_choice) {
         (Some(_), Some(_)) => kernel::allocate_shared_ram,
@@ -147,8 +145,8 @@ pub(crate) fn memory(processor: &CpuArgs) -> (u64, Allocate) {
     (processor.memory << 20, allocate)
 }
 
-/// The engine that is `made`, with programs directly on the host if that is wanted; if nobody has
-/// asked for it, where the host allows it.
+/// Creates the engine, with native execution if configured. Falls back to translation on failure,
+/// unless the user has asked for `--direct`.
 pub(crate) fn engine(
     processor: &CpuArgs,
     create: impl Fn() -> anyhow::Result<DbtEngine>,
@@ -171,7 +169,7 @@ pub(crate) fn engine(
     Ok(engine)
 }
 
-/// Says after a run that mostly computed that programs could do so at the host's speed.
+/// Suggests `--direct` after a compute-bound run.
 pub(crate) fn recommend(config: &Config, engine: &Engine) {
     let Engine::Dbt(engine) = engine else {
         return;
@@ -189,12 +187,12 @@ pub(crate) fn recommend(config: &Config, engine: &Engine) {
     }
 }
 
-/// Whether a run of this length was one of programs that seldom need their kernel.
+/// Whether a run was long, and made few system calls.
 fn is_compute_bound(busy: Duration, instructions: u64, system_calls: u64) -> bool {
     busy >= Duration::from_secs(20) && system_calls < instructions / 100_000
 }
 
-/// What ran natively, and why the rest did not.
+/// Adds the counters of native execution.
 pub(crate) fn report(rows: &mut Rows, engine: &Engine) {
     let Engine::Dbt(engine) = engine else {
         return;

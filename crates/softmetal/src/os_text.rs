@@ -1,10 +1,9 @@
-//! Splits what a command line has. Names of files may be any bytes, and `OsStr` has no such
-//! methods.
+//! String methods that `OsStr` lacks. File names in options need not be UTF-8.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
-/// What is before the last such byte, and behind it.
+/// Splits at the last occurrence of `byte`.
 pub(crate) fn rsplit_once(text: &OsStr, byte: u8) -> Option<(&OsStr, &OsStr)> {
     let bytes = text.as_bytes();
     let at = bytes.iter().rposition(|&other| other == byte)?;

@@ -1,4 +1,4 @@
-//! What is booted: a kernel with what belongs to it, or firmware.
+//! Loads the guest: a kernel with its modules, firmware, or a snapshot.
 
 mod command_line;
 mod initramfs;
@@ -27,11 +27,11 @@ pub(crate) use initramfs::{initrd, packages, with_initramfs};
 pub(crate) enum Payload {
     Kernel(Kernel),
     Firmware(KernelImage),
-    /// A machine that has been running before.
+    /// A snapshot.
     Saved(Box<StoredMachine<File>>),
 }
 
-/// A kernel and what it is given.
+/// A kernel and its boot parameters.
 #[derive(Debug)]
 pub(crate) struct Kernel {
     image: KernelImage,
@@ -40,11 +40,11 @@ pub(crate) struct Kernel {
     entry: ElfEntry,
     seed: [u8; 32],
     screen: Option<kernel::Screen>,
-    /// It is the small guest that is built in, in place of Linux.
+    /// The embedded guest stands in for an unavailable Linux.
     is_fallback: bool,
 }
 
-/// A file for the kernel; the first is Linux's initial RAM disk.
+/// A boot module. For Linux, the first is the initramfs.
 #[derive(Debug)]
 struct Module {
     bytes: Vec<u8>,
@@ -52,8 +52,7 @@ struct Module {
 }
 
 impl Module {
-    /// A file and its text, which begins with the file's path. That ends at the first space behind
-    /// which there is such a file.
+    /// Parses `PATH ARGUMENTS`. The path ends at the first space where it names an existing file.
     fn read(text: &OsStr) -> anyhow::Result<Self> {
         let text = text.as_bytes();
         let path = |end: usize| Path::new(OsStr::from_bytes(&text[..end]));
@@ -62,7 +61,7 @@ impl Module {
         let is_file = |end: &usize| path(*end).metadata().is_ok_and(|file| !file.is_dir());
         let end = ends.clone().find(is_file).or_else(|| ends.next());
         let end = end.unwrap_or_default();
-        // For the kernel the first word is the name.
+        // The kernel takes the first word for the module's name.
         let name = path(end).to_string_lossy().replace(' ', "_");
         Ok(Self {
             bytes: kernel::read_file(path(end))?,
@@ -70,7 +69,8 @@ impl Module {
         })
     }
 
-    /// A RAM disk, whose text is its path, as QEMU has it; one that no text can have is left out.
+    /// Reads `--initrd`. As in QEMU, its command line is its path, unless that has control
+    /// characters.
     fn custom_initrd(path: &Path) -> anyhow::Result<Self> {
         let text = path.display().to_string();
         let mut module = Self::initrd(kernel::read_file(path)?);
@@ -87,7 +87,7 @@ impl Module {
 }
 
 impl Payload {
-    /// What the command line asks for.
+    /// Reads the configured kernel or firmware.
     pub(crate) fn of(config: &Config) -> anyhow::Result<Self> {
         if let Some(path) = &config.payload.firmware {
             return Ok(Self::Firmware(KernelImage::read(path)?));
@@ -106,13 +106,12 @@ impl Payload {
         }))
     }
 
-    /// Whether another guest is here than was asked for.
+    /// Whether the embedded guest stands in for Linux.
     pub(crate) fn is_fallback(&self) -> bool {
         matches!(self, Self::Kernel(kernel) if kernel.is_fallback)
     }
 
-    /// Allocates `size` bytes of RAM and loads the guest into them; answers how its processor
-    /// starts.
+    /// Allocates `size` bytes of RAM, and loads the guest. Also returns the BSP's initial state.
     pub(crate) fn load(
         &self,
         (size, allocate): (u64, Allocate),
@@ -166,8 +165,7 @@ impl Payload {
 }
 
 impl Kernel {
-    /// What the guest's random numbers begin with: the machine's own, and the same again for a run
-    /// that is to repeat.
+    /// The seed for the guest's RNG: random, or derived from the payload in a deterministic run.
     fn seed(&self, repeatable: bool) -> anyhow::Result<[u8; 32]> {
         if repeatable {
             let sum = Sha256::new().chain_update(&self.command_line);
@@ -179,14 +177,14 @@ impl Kernel {
     }
 }
 
-/// Bytes that nobody knows.
+/// Bytes from the host's RNG.
 pub(crate) fn random<const N: usize>() -> anyhow::Result<[u8; N]> {
     let mut bytes = [0; N];
     getrandom::fill(&mut bytes).context("the host gives no random numbers")?;
     Ok(bytes)
 }
 
-/// Says what a file is that is no firmware, if that is known.
+/// Improves a "not firmware" error with the file's actual format.
 fn named(error: LoadError, image: &KernelImage) -> GuestError {
     match (error, Format::of(&image.bytes)) {
         (LoadError::NotFirmware { name }, Some(format)) => GuestError::Format { name, format },
@@ -212,7 +210,7 @@ fn custom_guest(config: &Config, path: &Path) -> anyhow::Result<Kernel> {
     let modules: anyhow::Result<Vec<_>> = initrd.into_iter().chain(modules).collect();
     let image = read(&config.payload, path);
     let image = match config.qemu {
-        // QEMU's words, which test suites look for.
+        // QEMU's message, which test suites match.
         Some(_) => image.context("could not load kernel")?,
         None => image?,
     };
@@ -227,7 +225,7 @@ fn custom_guest(config: &Config, path: &Path) -> anyhow::Result<Kernel> {
     })
 }
 
-/// About as much as the decoded code of a boot takes.
+/// The approximate heap size for the decoded code of a Linux boot.
 const HEAP: usize = 40 << 20;
 
 /// Linux with busybox.
@@ -240,7 +238,7 @@ fn linux(config: &Config) -> anyhow::Result<Kernel> {
     let files = match files(config) {
         Ok(files) => files,
         Err(error) if config.payload.kernel().is_some() => return Err(error),
-        // Another guest would not do what was asked for, and end well.
+        // The embedded guest would succeed without doing the requested work.
         Err(error) if needs_linux(config) => {
             return Err(
                 error.context("--run, --root, --share, --install and --guest host need a Linux")
@@ -277,14 +275,14 @@ fn linux(config: &Config) -> anyhow::Result<Kernel> {
     })
 }
 
-/// By the header of a bzImage, or the greeting that each Linux has.
+/// Looks for a bzImage header, or Linux's version banner.
 fn is_linux(image: &KernelImage) -> bool {
     let greeting = b"Linux version ";
     let mut parts = image.bytes.windows(greeting.len());
     image.bytes.get(0x202..0x206) == Some(b"HdrS") || parts.any(|part| part == greeting)
 }
 
-/// Whether a kernel of the user's is to do what takes a RAM disk of ours.
+/// Whether the options need the generated initramfs.
 fn needs_initramfs(config: &Config) -> bool {
     let has_files = config.storage.root.is_some()
         || !config.storage.share.is_empty()
@@ -292,12 +290,12 @@ fn needs_initramfs(config: &Config) -> bool {
     config.program.run.is_some() || has_files
 }
 
-/// Whether a guest that is no Linux would be of no use.
+/// Whether the options rule out the embedded guest.
 fn needs_linux(config: &Config) -> bool {
     needs_initramfs(config) || config.payload.guest == GuestArg::Host
 }
 
-/// The kernel that the command line names, with busybox.
+/// Locates or downloads the configured kernel, and busybox.
 pub(crate) fn files(config: &Config) -> anyhow::Result<debian::Files> {
     let net = config.network.net;
     Ok(match config.payload.origin() {
@@ -313,7 +311,7 @@ pub(crate) fn files(config: &Config) -> anyhow::Result<debian::Files> {
     })
 }
 
-/// Debian's kernel for clouds, unless the full one was asked for or is needed.
+/// Debian's cloud kernel, unless the full one is requested or needed.
 fn flavour(config: &Config) -> Flavour {
     let lacks = match config.payload.guest {
         GuestArg::Full => return Flavour::Full,
@@ -333,7 +331,7 @@ fn current_debian(config: &Config) -> anyhow::Result<debian::Files> {
     let flavour = flavour(config);
     let files = debian::obtain(flavour, config.network.net)
         .context("cannot get Debian's packages (--guest host takes this host's own kernel)")?;
-    // A restored machine has new random numbers only if its kernel learns of the restore.
+    // A restored guest reseeds its RNG only if it has the `vmgenid` driver.
     let is_safe = config.state.save.is_none()
         || config.processor.icount
         || files.modules(&["vmgenid"]).is_ok();

@@ -1,5 +1,5 @@
-//! `--races`: a program runs on from one moment again and again, each time with other turns of the
-//! processors, and detectors watch the kernel.
+//! `softmetal races`: reruns a program from a checkpoint under many vCPU schedules, while detectors
+//! watch the kernel.
 
 mod check;
 mod coverage;
@@ -33,22 +33,22 @@ use pairs::Pairs;
 use report::Reporter;
 use stop_condition::StopCondition;
 
-/// What the searches have in common.
+/// State shared by the search threads. Its atomics publish no other data, so they are relaxed.
 #[derive(Default)]
 struct Shared {
-    /// What is tried one after the other, and for how long; `None` for one program all the time.
+    /// With `--pairs`: the pairs, and the time for each.
     pairs: Option<(Pairs, Duration)>,
     reporter: Option<Reporter>,
     check: Option<Check>,
-    /// What was found already.
+    /// The keys of earlier findings.
     known: Mutex<HashSet<String>>,
     schedules: AtomicU64,
-    /// What they took: instructions, and microseconds of processor time.
+    /// The cost of those schedules: instructions, and microseconds of CPU time.
     instructions: AtomicU64,
     cpu_time_us: AtomicU64,
     /// Which functions of modules have run.
     coverage: Mutex<Coverage>,
-    /// Searches that have a program that runs.
+    /// The number of searchers whose guest has booted.
     started: AtomicU64,
     is_over: AtomicBool,
 }
@@ -78,7 +78,7 @@ impl Shared {
         Ok((shared, config))
     }
 
-    /// Whether a finding has nothing in common with those before: one race shows in many ways.
+    /// Whether a finding shares no subject with an earlier one. One race can have many symptoms.
     fn is_new(&self, finding: &Finding, kernel: &Kernel) -> bool {
         let mut subjects = finding.subjects(kernel);
         if subjects.is_empty() {
@@ -90,7 +90,7 @@ impl Shared {
         is_new
     }
 
-    /// It is to be told when it comes again.
+    /// Allows a finding to be reported when it recurs.
     fn forget(&self, finding: &Finding, kernel: &Kernel) {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         known.remove(&finding.key(kernel));
@@ -103,7 +103,7 @@ impl Shared {
     }
 }
 
-/// What a search says.
+/// A message from a search thread.
 enum SearchEvent {
     Race { text: String, after: Duration },
     Failed(anyhow::Error),
@@ -126,7 +126,7 @@ pub(crate) fn run(config: &Config) -> ExitCode {
             scope.spawn(move || {
                 let place = (number as u64, searches as u64);
                 if let Err(error) = searcher::search(config, shared, place, &send) {
-                    // Nobody listens any more once the time is over.
+                    // The receiver may have stopped already.
                     let _ = send.send(SearchEvent::Failed(error));
                 }
             });
@@ -175,7 +175,7 @@ pub(crate) fn run(config: &Config) -> ExitCode {
     }
 }
 
-/// Prints what is found as it comes; how much that was.
+/// Prints races as they arrive, and returns their number.
 fn listen(
     shared: &Shared,
     events: &Receiver<SearchEvent>,
@@ -185,7 +185,7 @@ fn listen(
     let style = ProgressStyle::with_template("{spinner} {msg}")?;
     let progress = ProgressBar::new_spinner().with_style(style);
     let (mut races, mut latest) = (0, None);
-    // The guests take their time to boot.
+    // The time limit starts after the boot.
     let mut since = None;
     loop {
         if since.is_none() && shared.started.load(Ordering::Relaxed) > 0 {
@@ -205,7 +205,7 @@ fn listen(
         if signals::pending().is_some() {
             break;
         }
-        // What was found just before is still to be told.
+        // Keep receiving until the searchers exit, so that no late finding is lost.
         if stop_condition.is_reached(searched, races, quiet) {
             shared.is_over.store(true, Ordering::Relaxed);
         }
@@ -222,7 +222,7 @@ fn listen(
             }
             Ok(SearchEvent::Failed(error)) => return Err(error),
             Err(RecvTimeoutError::Timeout) => {}
-            // All have ended.
+            // All searchers have exited.
             Err(RecvTimeoutError::Disconnected) => break,
         }
     }
@@ -230,5 +230,4 @@ fn listen(
     Ok(races)
 }
 
-/// How often to look whether the time is over.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

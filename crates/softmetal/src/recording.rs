@@ -1,4 +1,4 @@
-//! Runs that are written down, and runs that are had again: `--record` and `--replay`.
+//! `--record` and `--replay`.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -18,13 +18,13 @@ use crate::invocation::inform_on_new_line;
 use crate::session::Session;
 use crate::snapshot;
 
-/// Where input comes from and goes to.
+/// How nondeterministic input reaches the guest.
 #[derive(Debug)]
 pub(crate) enum InputMode {
-    /// To the guest, and it is forgotten.
+    /// Input is delivered without being recorded.
     Live,
     Recorded(Box<Log>),
-    /// From a log.
+    /// Input comes from a log.
     Replayed(Replay),
 }
 
@@ -33,10 +33,10 @@ pub(crate) enum InputMode {
 pub(crate) struct Log {
     recording: Recording,
     path: PathBuf,
-    /// Once the machine is saved that it begins with.
+    /// Opened once the initial snapshot is saved.
     file: Option<File>,
     written: u64,
-    /// When the machine's position was written down last.
+    /// When the instruction count was last logged.
     position_logged_at: Instant,
 }
 
@@ -67,7 +67,7 @@ impl InputMode {
         })))
     }
 
-    /// The network that `inner` makes, if it is to be written down, or the one in the log.
+    /// Returns the network backend: that of `inner`, a recording wrapper around it, or the log's.
     pub(crate) fn wire(
         &self,
         network: &NetworkArgs,
@@ -75,7 +75,7 @@ impl InputMode {
     ) -> Result<Box<dyn Wire>> {
         match self {
             Self::Replayed(replay) if network.net_recorded => Ok(replay.wire()),
-            // A network of the machine's own repeats by itself.
+            // The private network is deterministic, and needs no recording.
             Self::Recorded(log) if network.has_external_network() => {
                 Ok(log.recording.wire(inner()?))
             }
@@ -92,7 +92,7 @@ impl InputMode {
         }
     }
 
-    /// Tells the guest something by the port on which it reports.
+    /// Sends a line to the guest's control port, COM4.
     pub(crate) fn send_control_line(&mut self, engine: &mut Engine, board: &mut Board, line: &str) {
         let bytes = format!("{line}\n").into_bytes();
         match (self, engine) {
@@ -105,7 +105,7 @@ impl InputMode {
         }
     }
 
-    /// Asks the guest to do without so many bytes of its memory.
+    /// Sets the balloon's target size.
     pub(crate) fn set_balloon(&mut self, engine: &mut Engine, board: &mut Board, bytes: u64) {
         match (self, engine) {
             (Self::Recorded(log), Engine::Dbt(engine)) => {
@@ -126,8 +126,8 @@ impl Log {
         limit: Duration,
     ) -> Result<Stop> {
         let stop = self.recording.run(engine, board, limit);
-        // A guest that computes, or hangs, has nothing else to write down, and whatever ends this
-        // program may not ask first.
+        // A guest that computes or hangs logs no events, and this process may be killed at any
+        // time.
         if self.position_logged_at.elapsed() >= POSITION_INTERVAL {
             self.recording.note_position(engine, board);
             self.position_logged_at = Instant::now();
@@ -136,7 +136,7 @@ impl Log {
         Ok(stop)
     }
 
-    /// What happened up to here can be played, whatever becomes of this program.
+    /// Writes buffered events, so that they can be replayed even if this process is killed.
     fn flush(&mut self) -> Result<()> {
         let bytes = self.recording.take();
         self.written += bytes.len() as u64;
@@ -160,7 +160,7 @@ impl Log {
     }
 }
 
-/// Begins a recording with the machine as it is.
+/// Saves the initial snapshot of a recording.
 pub(crate) fn save_start(config: &Config, session: &mut Session) -> Result<()> {
     let (Some(path), InputMode::Recorded(log)) = (&config.state.record, &mut session.input_mode)
     else {
@@ -168,7 +168,7 @@ pub(crate) fn save_start(config: &Config, session: &mut Session) -> Result<()> {
     };
     let named = || format!("cannot write {}", log_path(path).display());
     let file = NewFile::create(&log.path).with_context(named)?;
-    // The log of an earlier run stays with the machine that it began with until both are replaced.
+    // Replace an earlier log only after its snapshot, so that a failed save leaves a matching pair.
     snapshot::save_to(
         path,
         &config.hardware_options(),
@@ -179,11 +179,11 @@ pub(crate) fn save_start(config: &Config, session: &mut Session) -> Result<()> {
     log.flush()
 }
 
-/// Plays a recorded run to its end, or to where `--until` says.
+/// Replays a recording to its end, or to `--until`.
 pub(crate) fn play(mut session: Session, state: &StateArgs) -> ExitCode {
     let started = Instant::now();
     if let Some(finding) = &state.finding {
-        // The file may be anybody's, and must not control the terminal.
+        // The file is untrusted, and must not control the terminal.
         let finding = finding.replace(|sign: char| sign.is_control() && sign != '\n', " ");
         say(format_args!("this run ends in a race: {finding}"));
     }
@@ -227,7 +227,7 @@ fn play_all(session: &mut Session, state: &StateArgs) -> Result<(String, bool)> 
         else {
             bail!(ONLY_DBT);
         };
-        // In parts only where somebody may want to look, or listens.
+        // Pause periodically only to poll for gdb, or to record audio.
         let part = match session.debugger.is_some() || session.media.records_audio() {
             true => engine.ticks().saturating_add(POLL_INSTRUCTIONS).min(until),
             false => until,
@@ -247,7 +247,7 @@ fn ticks(session: &Session) -> Result<u64> {
     }
 }
 
-/// What a replay came to in words, and whether that is what was recorded.
+/// Describes the result of a replay, and whether it matches the recording.
 fn verdict(played: Played, replay: &Replay, (begin, now): (u64, u64)) -> (String, bool) {
     let so_far = format!("played {now} instructions");
     match played {
@@ -288,5 +288,5 @@ pub(crate) fn log_path(path: &Path) -> PathBuf {
 const ONLY_DBT: &str = "only runs of the dbt engine are recorded";
 /// How much of a run is lost at most when the program is killed.
 const POSITION_INTERVAL: Duration = Duration::from_secs(1);
-/// Instructions between two looks for a debugger.
+/// Instructions between two polls.
 const POLL_INSTRUCTIONS: u64 = 50_000_000;

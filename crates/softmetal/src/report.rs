@@ -1,4 +1,4 @@
-//! The table at the end: what the guest cost.
+//! `--counters`: the table of statistics after a run.
 
 mod nested;
 mod network;
@@ -20,7 +20,7 @@ pub(crate) struct Report<'a> {
     /// When user space came up.
     pub(crate) ready: Option<Duration>,
     pub(crate) engine: &'a Engine,
-    /// Instructions from before this run, of a machine that was saved.
+    /// Instructions that were executed before the snapshot.
     pub(crate) before: u64,
     pub(crate) board: &'a Board,
 }
@@ -72,7 +72,7 @@ impl Report<'_> {
     }
 
     fn times(&self, rows: &mut Rows, cost: Option<&DbtCost>) {
-        // In lockstep two processors share the time.
+        // In lockstep, two engines share the time.
         let cost = cost.filter(|_| !matches!(self.engine, Engine::Lockstep(_)));
         rows.heading("time");
         rows.time("from start to end", self.elapsed);
@@ -90,7 +90,7 @@ impl Report<'_> {
         }
     }
 
-    /// What the guest's programs and kernel did.
+    /// Adds instructions, system calls, interrupts and exceptions.
     fn guest(&self, rows: &mut Rows, cost: &DbtCost) {
         rows.heading("guest");
         rows.text("instructions", &grouped(cost.instructions));
@@ -137,7 +137,7 @@ fn purpose(device: &str) -> &str {
     }
 }
 
-/// What exits that were handled together have saved.
+/// Adds the exits that clustering has saved.
 fn clusters(rows: &mut Rows, counters: &ClusterCounters) {
     rows.heading("exits from KVM");
     rows.count("exits for devices", counters.exits);
@@ -149,7 +149,7 @@ fn clusters(rows: &mut Rows, counters: &ClusterCounters) {
     rows.count("instructions emulated in them", counters.instructions);
 }
 
-/// What the remapping unit did.
+/// Prints the IOMMU's counters.
 fn print_iommu(unit: &Counters, iotlb: &IotlbCounters) {
     say(format_args!(
         "IOMMU: {} addresses translated by its TLB, {} by page tables; {} interrupts remapped, {} blocked; {} invalidations; {} faults",
@@ -162,7 +162,7 @@ fn print_iommu(unit: &Counters, iotlb: &IotlbCounters) {
     ));
 }
 
-/// What a run cost that began after so many instructions.
+/// The emulator's counters, without the first `before` instructions.
 fn cost(engine: &Engine, before: u64) -> Option<DbtCost> {
     let cost = match engine {
         Engine::Dbt(engine) => engine.cost(),
@@ -175,12 +175,12 @@ fn cost(engine: &Engine, before: u64) -> Option<DbtCost> {
     })
 }
 
-/// Instructions that the guest has executed in all its life.
+/// The guest's total instruction count, including that of its snapshot.
 pub(crate) fn instructions(engine: &Engine) -> u64 {
     cost(engine, 0).map_or(0, |cost| cost.instructions)
 }
 
-/// One line while nothing is printed yet.
+/// The progress line that is shown until the guest prints something.
 pub(crate) fn progress(engine: &Engine, before: u64, elapsed: Duration) -> String {
     match cost(engine, before) {
         Some(cost) => {
@@ -214,7 +214,7 @@ pub(crate) fn seconds(time: Duration) -> String {
     format!("{:.2} s", time.as_secs_f64())
 }
 
-/// Digits in threes.
+/// Formats a number with thousands separators.
 pub(crate) fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut out = String::new();

@@ -1,4 +1,4 @@
-//! `--screen`: what the guest's screen shows at the end, as a picture.
+//! `--screen`: a screenshot at the end of the run.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,25 +12,25 @@ use qemu_compat::write_png;
 use crate::config::{Config, DeviceArgs};
 use crate::streams::GuestStatus;
 
-/// The screen in memory that a guest is given, if there is to be a picture of it.
+/// The framebuffer to give the guest, if a screenshot is wanted and there is no GPU.
 pub(crate) fn of(devices: &DeviceArgs) -> Option<Screen> {
     let is_wanted = devices.screen.is_some() && devices.gpu.is_none();
     is_wanted.then(|| Screen::new(WIDTH, HEIGHT))
 }
 
-/// Where the picture is to be, and what it is of.
+/// A pending screenshot.
 #[derive(Debug)]
 pub(crate) struct Screenshot {
     path: PathBuf,
-    /// In memory; else the graphics card has it.
+    /// The framebuffer in guest RAM; `None` with a GPU.
     screen: Option<(Screen, Ram)>,
-    /// What that showed when the commands ended. What they have left running is ended after that,
-    /// and the screen is the kernel's again.
+    /// The GPU's image when the command exited. Later its background processes are killed, and the
+    /// kernel's console takes over the display.
     at_end: Arc<Mutex<Option<virtio_gpu::Picture>>>,
 }
 
 impl Screenshot {
-    /// Finds out early whether it can be written.
+    /// Fails early if the file is not writable.
     pub(crate) fn new(
         config: &Config,
         ram: &Ram,
@@ -41,7 +41,7 @@ impl Screenshot {
             return Ok(None);
         };
         let screen = of(&config.devices).map(|screen| (screen, ram.clone()));
-        // Only a kernel that is started here is told of a screen in memory.
+        // Only a direct kernel boot can announce a framebuffer.
         for (is_so, option) in [
             (config.payload.firmware.is_some(), "--firmware"),
             (config.state.restore.is_some(), "--restore"),
@@ -98,6 +98,6 @@ fn lock(
     picture.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// 128 letters in a row, and 48 rows.
+/// 128 columns and 48 rows of text.
 const WIDTH: u16 = 1024;
 const HEIGHT: u16 = 768;

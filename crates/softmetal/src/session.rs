@@ -1,4 +1,4 @@
-//! One run of a guest: time slices, the keyboard, what is waited for, and the verdict.
+//! The main loop of a run: time slices, input, stop conditions and the exit code.
 
 mod hints;
 mod verdict;
@@ -27,39 +27,38 @@ use linux_guests::initramfs::{READY, Streams};
 use linux_guests::output::{self, complain, say};
 use verdict::{ExitReason, FAILURE, FALLBACK};
 
-/// A loaded machine.
+/// A loaded VM.
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(crate) engine: Engine,
     pub(crate) board: Board,
     pub(crate) console: Console,
     pub(crate) snapshot: Option<SnapshotWriter>,
-    /// The machine was to be saved, and could not be.
+    /// A requested snapshot has failed.
     pub(crate) save_failed: bool,
     pub(crate) input_mode: InputMode,
-    /// What the guest says about its commands.
+    /// The command's status, as reported by the guest.
     pub(crate) status: GuestStatus,
-    /// What a guest is yet to be told that waits for its commands.
+    /// The unsent rest of the script for a warm guest.
     pub(crate) start: Option<Vec<u8>>,
-    /// Where QEMU's name stands over it.
+    /// The monitors, and serial input from a character device.
     pub(crate) resources: HostResources,
-    /// The small guest that is built in runs, since the one that was asked for could not be had.
+    /// The embedded guest stands in for an unavailable Linux.
     pub(crate) is_fallback: bool,
     pub(crate) failures: Failures,
     pub(crate) debugger: Option<gdb::Server>,
-    /// What is to be kept of its screen and its sound.
     pub(crate) media: Media,
     /// For `--count`.
     pub(crate) counter: Option<Counter>,
 }
 
 impl Session {
-    /// Runs to the end, prints the table, and turns the end into the exit code.
+    /// Runs the guest until it stops, prints the result, and returns the exit code.
     pub(crate) fn run(mut self, config: &Config) -> ExitCode {
         self.run_in_place(config)
     }
 
-    /// Like [`run`](Self::run), and keeps the machine.
+    /// Like [`run`](Self::run), and keeps the VM.
     pub(crate) fn run_in_place(&mut self, config: &Config) -> ExitCode {
         let started = Instant::now();
         for text in [Some(READY), config.program.expect.as_deref()]
@@ -133,7 +132,7 @@ impl Session {
         }
         let (engine, seconds) = (engines::name(&self.engine), report::seconds(elapsed));
         inform(format_args!("{verdict} ({seconds}, {engine} engine)"));
-        // A program that ran to its end has said what there is to say, and who ended it knows.
+        // The command's own exit, or Ctrl-C, needs no diagnostics.
         let is_expected = self.status.code() == Some(code) || end == ExitReason::Interrupted;
         if !is_verbose && !is_expected {
             complain(self.console.last_lines());
@@ -253,8 +252,8 @@ impl Session {
         }
     }
 
-    /// Has the guest hear what a monitor wants of its memory. Nothing is asked of one whose run is
-    /// written down: it would have to be in the log.
+    /// Applies a monitor's balloon request. Statistics are not polled while recording, because the
+    /// log has no such event.
     fn update_balloon(&mut self, processor: &CpuArgs) {
         let is_live = matches!(self.input_mode, InputMode::Live);
         let balloon = self.resources.monitors.balloon();
@@ -265,8 +264,8 @@ impl Session {
         }
     }
 
-    /// Tells the guest which of its commands' streams nobody reads any more, so that they write to
-    /// a closed pipe there, too. Whether the machine has nobody left to run for.
+    /// Notifies the guest of closed output pipes, so that the command gets SIGPIPE. Returns whether
+    /// the VM should stop because its console has no reader.
     fn notify_closed_pipes(&mut self, config: &Config) -> bool {
         for line in self.console.take_closed() {
             let line = match line {
@@ -297,7 +296,7 @@ impl Session {
         self.input_mode.type_in(engine, board, bytes);
     }
 
-    /// Gives the commands the next piece of their input when they are ready for it.
+    /// Sends the next chunk of stdin, if the guest has asked for one.
     fn forward_stdin(&mut self, keyboard: &mut Keyboard) {
         if !self.status.wants_input() {
             return;
@@ -307,19 +306,18 @@ impl Session {
         }
     }
 
-    /// Sends a piece of input for which the guest is ready.
+    /// Sends a chunk of input, preceded by its length.
     fn send_chunk(&mut self, chunk: &[u8]) {
         let bytes = [format!("{}\n", chunk.len()).as_bytes(), chunk].concat();
         match self.input_mode {
-            // Whichever console there is, this comes by the serial one: on others Linux takes some
-            // bytes for itself.
+            // Always use the serial port: on other consoles Linux intercepts some bytes.
             InputMode::Live => self.board.push_input(&bytes),
             _ => self.type_in(&bytes),
         }
         self.status.mark_input_sent();
     }
 
-    /// Saves the machine; the guest goes on. Who asked is told why if it cannot be.
+    /// Takes a snapshot, and reports a failure. The guest keeps running.
     fn save(&mut self) {
         let Some(snapshot) = &self.snapshot else {
             return;
@@ -330,7 +328,7 @@ impl Session {
         }
     }
 
-    /// Runs the guest for a while.
+    /// Runs the guest for one time slice.
     fn advance(&mut self, is_deterministic: bool) -> anyhow::Result<Stop> {
         if let (true, Engine::Dbt(engine)) = (is_deterministic, &mut self.engine) {
             // A guest that waits for its commands must get them at the same instruction each time.
@@ -343,7 +341,7 @@ impl Session {
                 return Ok(stop.unwrap_or(Stop::TimeLimit));
             }
         }
-        // A guest that is about to get its commands has little to do until then.
+        // Short slices deliver the script sooner.
         let slice = if self.start.is_some() {
             SLICE / 10
         } else {
@@ -358,8 +356,7 @@ impl Session {
     }
 }
 
-/// What is typed, as the console takes it. Linux has Ctrl-O on `hvc0` begin a command to the
-/// kernel, and the second stand for itself.
+/// Doubles Ctrl-O, which is the `SysRq` prefix on `hvc0`.
 fn escape_sysrq(bytes: Vec<u8>, console: ConsoleArg) -> Vec<u8> {
     if console == ConsoleArg::Serial || !bytes.contains(&CTRL_O) {
         return bytes;
@@ -389,7 +386,7 @@ fn progress() -> ProgressBar {
 const CTRL_C: u8 = 0x03;
 const CTRL_O: u8 = 0x0f;
 const SLICE: Duration = Duration::from_millis(20);
-/// Instructions between two checks whether a guest that repeats waits for input.
+/// Instructions between two checks whether a deterministic guest waits for input.
 pub(crate) const STEP: u64 = 100_000;
 
 #[cfg(test)]

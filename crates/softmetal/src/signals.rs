@@ -1,5 +1,5 @@
-//! Signals that end the program: it closes what it has open and gives back the terminal first, and
-//! ends as it would have.
+//! Termination signals. The main loop gets time to close its files; then the terminal is restored,
+//! and the signal's default action ends the process.
 
 use std::fs;
 use std::io;
@@ -15,25 +15,25 @@ use signal_hook::low_level;
 
 /// Held while the terminal changes its mode, so that no signal ends the program while it is raw.
 static TERMINAL_LOCK: Mutex<()> = Mutex::new(());
-/// The signal that has come; 0 is none.
+/// The received signal, or 0.
 static RECEIVED: AtomicI32 = AtomicI32::new(0);
-/// Somebody looks for it, and ends the program properly.
+/// Whether a loop polls for signals, and will shut down cleanly.
 static IS_POLLED: AtomicBool = AtomicBool::new(false);
 
-/// Raised by SIGUSR1.
+/// Returns a flag that SIGUSR1 sets.
 pub(crate) fn on_request() -> io::Result<Arc<AtomicBool>> {
     let flag = Arc::new(AtomicBool::new(false));
     signal_hook::flag::register(SIGUSR1, Arc::clone(&flag))?;
     Ok(flag)
 }
 
-/// Whether it was raised since the last call.
+/// Reads and clears the flag.
 pub(crate) fn take(flag: &AtomicBool) -> bool {
     flag.swap(false, Ordering::Relaxed)
 }
 
-/// The signal that asks the program to end, if one has come. Whoever calls this has a few seconds
-/// for it, from the signal on, and then calls [`reraise`].
+/// Returns a received termination signal. The caller then has [`GRACE_PERIOD`] from its arrival to
+/// clean up and call [`reraise`].
 pub(crate) fn pending() -> Option<i32> {
     IS_POLLED.store(true, Ordering::Relaxed);
     watch();
@@ -41,13 +41,12 @@ pub(crate) fn pending() -> Option<i32> {
     (signal != 0).then_some(signal)
 }
 
-/// Nobody looks for signals from here on, until the next call of [`pending`]: they end the program
-/// at once.
+/// Makes signals fatal immediately, until the next call of [`pending`].
 pub(crate) fn stop_polling() {
     IS_POLLED.store(false, Ordering::Relaxed);
 }
 
-/// Ends the program by the signal that has come, if one has: whoever started it sees that.
+/// Terminates by the received signal, if any, so that the parent process sees it.
 pub(crate) fn reraise() {
     match RECEIVED.load(Ordering::Relaxed) {
         0 => {}
@@ -55,20 +54,20 @@ pub(crate) fn reraise() {
     }
 }
 
-/// Puts the terminal into raw mode, if it can be, until the program ends, by a signal too.
+/// Tries to put the terminal into raw mode. A fatal signal restores it.
 pub(crate) fn enter_raw_mode() -> bool {
     watch();
     let _changing = TERMINAL_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     terminal::enable_raw_mode().is_ok()
 }
 
-/// Waits in the background for what would end the program.
+/// Starts the signal thread, once.
 fn watch() {
     static WATCHED: Once = Once::new();
     WATCHED.call_once(|| {
         let ignored = ignored();
         let watched = [SIGHUP, SIGINT, SIGQUIT, SIGTERM];
-        // Whoever started us under `nohup` wants it to stay ignored.
+        // Signals that were ignored at start, as under `nohup`, stay ignored.
         let watched = watched
             .iter()
             .filter(|&&signal| ignored & 1 << (signal - 1) == 0);
@@ -79,7 +78,7 @@ fn watch() {
     });
 }
 
-/// The second signal, and one that asks for a core, is not kept waiting.
+/// A second signal, or SIGQUIT, is fatal immediately.
 fn handle(signal: i32) {
     let is_first = RECEIVED.swap(signal, Ordering::Relaxed) == 0;
     if !is_first || signal == SIGQUIT || !IS_POLLED.load(Ordering::Relaxed) {
@@ -97,8 +96,7 @@ fn terminate_by(signal: i32) {
     let _ = low_level::emulate_default_handler(signal);
 }
 
-/// The signals that the program was started to ignore, a bit for each from signal 1 on (proc(5),
-/// `SigIgn`).
+/// The mask of ignored signals, with signal 1 in bit 0 (proc(5), `SigIgn`).
 fn ignored() -> u64 {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status
@@ -108,5 +106,5 @@ fn ignored() -> u64 {
     mask.unwrap_or(0)
 }
 
-/// How long the program may take to end: less than those wait who kill it then.
+/// The time for a clean shutdown. It is shorter than supervisors usually wait before SIGKILL.
 const GRACE_PERIOD: Duration = Duration::from_secs(8);

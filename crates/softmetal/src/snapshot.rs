@@ -1,4 +1,4 @@
-//! The machine as a file: `--save` and `--restore`.
+//! `--save` and `--restore`.
 
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -21,7 +21,7 @@ use crate::signals;
 
 mod hardware;
 
-/// When and where the machine is saved.
+/// When and where the VM is saved.
 #[derive(Debug)]
 pub(crate) struct SnapshotWriter {
     path: PathBuf,
@@ -43,18 +43,18 @@ impl SnapshotWriter {
         }))
     }
 
-    /// Whether somebody asks for it from outside.
+    /// Whether SIGUSR1 has arrived since the last call.
     pub(crate) fn is_requested(&self) -> bool {
         signals::take(&self.requested)
     }
 
-    /// Saves to a new file, and puts that in place of an old one when it is whole.
+    /// Writes the snapshot, and replaces an older file atomically.
     pub(crate) fn save(&self, engine: &mut Engine, board: &mut Board) -> Result<()> {
         save_to(&self.path, &self.options, engine, board)
     }
 }
 
-/// Saves a machine to `path`.
+/// Saves a VM to `path`.
 pub(crate) fn save_to(
     path: &Path,
     options: &[String],
@@ -74,7 +74,7 @@ pub(crate) fn save_to(
     Ok(())
 }
 
-/// Answers how long the file is.
+/// Returns the file's size.
 fn write(engine: &mut Engine, board: &mut Board, options: &[String], path: &Path) -> Result<u64> {
     let new = NewFile::create(path)?;
     let file = BufWriter::with_capacity(1 << 20, new.file());
@@ -84,8 +84,7 @@ fn write(engine: &mut Engine, board: &mut Board, options: &[String], path: &Path
     Ok(new.keep()?.metadata()?.len())
 }
 
-/// Reads a saved machine. `given` is the command line; what it answers has the options that the
-/// machine was built with as well.
+/// Opens a snapshot. Also returns `given` with the snapshot's hardware options applied.
 pub(crate) fn read(path: &Path, given: Config) -> Result<(StoredMachine<File>, Config)> {
     let named = || format!("cannot restore {}", path.display());
     let file = File::open(path).with_context(named)?;
@@ -104,7 +103,7 @@ pub(crate) fn read(path: &Path, given: Config) -> Result<(StoredMachine<File>, C
     Ok((saved, hardware::merge(given, &built)))
 }
 
-/// Makes the machine the saved one.
+/// Loads the snapshot into the VM.
 pub(crate) fn restore(
     engine: &mut Engine,
     board: &mut Board,
@@ -123,7 +122,7 @@ pub(crate) fn restore(
     if let Some(engine) = saved.engine() {
         say(format_args!("goes on: what the {engine} engine saved"));
     }
-    // What is had again is as it was.
+    // Replays and deterministic runs must resume with the exact saved state.
     if config.state.replay.is_none() && !config.processor.icount {
         warn_of_images(saved, &config.storage);
         reseed_and_advance_clock(engine, board, saved, &config.state)?;
@@ -131,8 +130,8 @@ pub(crate) fn restore(
     Ok(())
 }
 
-/// The machine may go on in many places, and long after it was saved: each has random numbers of
-/// its own, and the host's time.
+/// Renews the generation ID and advances the clock, because a snapshot may be restored many times,
+/// and long after it was taken.
 fn reseed_and_advance_clock(
     engine: &mut Engine,
     board: &mut Board,
@@ -144,7 +143,7 @@ fn reseed_and_advance_clock(
     let since = saved
         .saved_at()
         .and_then(|then| SystemTime::now().duration_since(then).ok());
-    // A run that is written down has its time from its log.
+    // A recorded run takes its time from the log.
     if let (Some(since), None) = (since, &state.record) {
         engine.advance_clock(since);
         if state.gdb.is_none() {
@@ -154,9 +153,8 @@ fn reseed_and_advance_clock(
     Ok(())
 }
 
-/// Lets the guest go on until its clock is right and it rests, but not for long: kernels take their
-/// new random numbers in the background, and that should be done before anybody types. How it ends,
-/// if it does, the next run says again.
+/// Runs the guest briefly, until it is idle and its clock has caught up. The kernel reseeds in the
+/// background, which should finish before any input. A stop is reported again by the next run.
 pub(crate) fn settle(engine: &mut Engine, board: &mut Board) {
     let Engine::Dbt(engine) = engine else {
         return;
@@ -165,7 +163,7 @@ pub(crate) fn settle(engine: &mut Engine, board: &mut Board) {
     for _ in 0..SETTLE_SLICES_MAX {
         let before = engine.ticks();
         engine.run(board, SLICE);
-        // The time that a sleeping guest is late passes while it sleeps.
+        // The clock catches up while the guest is halted.
         let is_idle =
             engine.ticks() - before < IDLE_INSTRUCTIONS && engine.late(board) < CLOCK_LAG_MAX;
         idle_slices = if is_idle { idle_slices + 1 } else { 0 };
@@ -175,7 +173,7 @@ pub(crate) fn settle(engine: &mut Engine, board: &mut Board) {
     }
 }
 
-/// Contents that differ are refused, but only samples of a long image are compared.
+/// A changed image is rejected, but only samples of a large one are compared.
 fn warn_of_images(saved: &StoredMachine<File>, storage: &StorageArgs) {
     let Some(saved_at) = saved.saved_at() else {
         return;
@@ -196,10 +194,10 @@ fn warn_of_images(saved: &StoredMachine<File>, storage: &StorageArgs) {
 
 const VERSION: u16 = 1;
 const SLICE: Duration = Duration::from_millis(4);
-/// Slices that a restored guest may take to come to rest.
+/// The most time slices to wait for a restored guest to become idle.
 const SETTLE_SLICES_MAX: u32 = 125;
-/// Instructions in a slice of a guest that has nothing to do but its ticks.
+/// An upper bound for the instructions per time slice of an idle guest.
 const IDLE_INSTRUCTIONS: u64 = 80_000;
 const CLOCK_LAG_MAX: Duration = Duration::from_millis(100);
-/// Bytes of an image that `machine` compares from end to end.
+/// The largest image that `machine` compares completely.
 const FULLY_COMPARED_MAX: u64 = 16 << 20;

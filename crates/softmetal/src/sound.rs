@@ -1,5 +1,4 @@
-//! `--sound`: what the guest plays, as a recording: on its sound card if it has one, else on the
-//! PC's speaker.
+//! `--sound`: records the sound card, or else the PC speaker.
 
 mod card;
 mod speaker;
@@ -13,7 +12,7 @@ use crate::config::DeviceArgs;
 use card::Card;
 use speaker::Speaker;
 
-/// A recording that is to be.
+/// An audio recording in progress.
 #[derive(Debug)]
 pub(crate) enum Sound {
     Speaker(Speaker),
@@ -21,7 +20,7 @@ pub(crate) enum Sound {
 }
 
 impl Sound {
-    /// Finds out early whether it can be written, and listens.
+    /// Starts recording. Fails early if the file is not writable.
     pub(crate) fn new(devices: &DeviceArgs, board: &mut Board) -> Result<Option<Self>> {
         linux_guests::output::can_write(devices.sound.as_ref())?;
         let Some(path) = devices.sound.clone() else {
@@ -36,7 +35,7 @@ impl Sound {
         }))
     }
 
-    /// Takes what was played since the last time: a card plays more than one would keep.
+    /// Drains the sound card's samples, which are too many to buffer until the end.
     pub(crate) fn capture(&mut self, board: &mut Board) {
         if let Self::Card(card) = self {
             card.capture(&board.take_played());
@@ -53,5 +52,5 @@ impl Sound {
     }
 }
 
-/// Seconds of silence that a recording has at most in one place.
+/// The longest recorded silence, in seconds.
 const SILENCE_MAX: u64 = 3_600;

@@ -1,5 +1,5 @@
-//! The commands' streams: which the guest is given, the ports that they come by, and what the guest
-//! reports.
+//! The guest command's standard streams, and the control port on which the guest reports its
+//! status.
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Write};
@@ -15,26 +15,26 @@ use machine::{Board, SerialPort, VirtioSlot, VirtioTerminal};
 use crate::config::{Config, ConsoleArg, StreamsArg};
 use crate::console::{Channel, Console};
 
-/// What the guest has reported; clones share it.
+/// Parses the guest's control port. Clones share their state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct GuestStatus(Arc<Mutex<StatusState>>);
 
 #[derive(Debug, Default)]
 struct StatusState {
-    /// What is not whole yet.
+    /// The incomplete last line.
     line: String,
     wants_input: bool,
-    /// The commands get what is typed.
+    /// The command has started, and receives terminal input.
     has_started: bool,
     code: Option<u8>,
     illegal_instruction: bool,
     refused_allocation: bool,
-    /// What the kernel says after the commands' end goes there.
+    /// Notified when the command exits.
     console: Option<Console>,
 }
 
-/// Which streams commands get that are started now: who sits at a terminal has them there, and
-/// programs have pipes. A run that is to repeat has no input.
+/// Selects the stream mode that matches this process's own streams. A deterministic run has no
+/// input.
 pub(crate) fn choose(config: &Config) -> StreamsArg {
     if config.processor.icount {
         return StreamsArg::Apart;
@@ -52,7 +52,7 @@ pub(crate) fn choose(config: &Config) -> StreamsArg {
     }
 }
 
-/// Refuses what the commands could not read.
+/// Rejects a configuration in which stdin cannot reach the command.
 pub(crate) fn check(config: &Config) -> Result<()> {
     let has_input = config.program.streams.is_some_and(StreamsArg::has_input);
     if has_input && config.state.record.is_some() && config.devices.console == ConsoleArg::Virtio {
@@ -63,8 +63,7 @@ pub(crate) fn check(config: &Config) -> Result<()> {
     Ok(())
 }
 
-/// What the guest will report, for commands that have standard output for themselves unless they
-/// are at a terminal.
+/// Sets up the console for the stream mode, and creates the status parser.
 pub(crate) fn guest_status(config: &Config, console: &Console) -> GuestStatus {
     let mut streams = config.program.streams.into_iter();
     if streams.any(|streams| streams != StreamsArg::Terminal) {
@@ -75,15 +74,14 @@ pub(crate) fn guest_status(config: &Config, console: &Console) -> GuestStatus {
     }
     let status = GuestStatus::default();
     status.state().console = Some(console.clone());
-    // A guest may have asked before it was saved. What it did not ask for waits until it does.
+    // The guest may have requested input before the snapshot. If not, the input waits for it.
     status.state().wants_input = config.state.restore.is_some();
-    // One that was saved before with its commands got what was typed.
+    // Unless the snapshot is a warm one, its command has already started.
     status.state().has_started = config.state.restore.is_some() && config.program.start.is_none();
     status
 }
 
-/// Puts the ports on the board that the commands' streams come by; without a console they lead
-/// nowhere.
+/// Attaches the ports for the command's streams. Without a console their output is discarded.
 pub(crate) fn attach(
     board: &mut Board,
     config: &Config,
@@ -98,7 +96,7 @@ pub(crate) fn attach(
         }
     };
     if config.program.streams == Some(StreamsArg::Terminal) && config.program.start.is_none() {
-        // The console has them.
+        // The streams use the console.
     } else if config.devices.console == ConsoleArg::Virtio {
         for line in [Channel::Output, Channel::Errors] {
             let terminal = terminal(config, to(line));
@@ -116,7 +114,7 @@ pub(crate) fn attach(
     Ok(())
 }
 
-/// A virtio console of this machine.
+/// Creates a virtio console.
 pub(crate) fn terminal(config: &Config, output: machine::Console) -> VirtioTerminal {
     let terminal = VirtioTerminal::new(output);
     match config.has_late_interrupts() {
@@ -126,17 +124,17 @@ pub(crate) fn terminal(config: &Config, output: machine::Console) -> VirtioTermi
 }
 
 impl GuestStatus {
-    /// Whether the guest waits for a piece of input.
+    /// Whether the guest waits for a chunk of input.
     pub(crate) fn wants_input(&self) -> bool {
         self.state().wants_input
     }
 
-    /// The piece is on its way.
+    /// Records that the requested chunk has been sent.
     pub(crate) fn mark_input_sent(&self) {
         self.state().wants_input = false;
     }
 
-    /// Whether commands at a terminal get what is typed.
+    /// Whether the command has started, and receives terminal input.
     pub(crate) fn has_started(&self) -> bool {
         self.state().has_started
     }
@@ -156,7 +154,7 @@ impl GuestStatus {
         self.state().refused_allocation
     }
 
-    /// The guest is where it had not ended yet.
+    /// Clears the exit code after a rollback.
     pub(crate) fn forget(&self) {
         let mut state = self.state();
         state.code = None;
@@ -173,14 +171,14 @@ impl Write for GuestStatus {
         let mut state = self.state();
         for &byte in bytes {
             if byte != b'\n' {
-                // No report is longer, whoever writes to this port.
+                // Any guest process can write to this port, so the line is bounded.
                 if state.line.len() < LINE_MAX {
                     state.line.push(byte.into());
                 }
                 continue;
             }
             let line = std::mem::take(&mut state.line);
-            // The guest's terminal may echo something of ours in the middle of a report.
+            // The guest's tty may echo host input in the middle of a line.
             if let Some((_, code)) = line.split_once(Streams::EXIT) {
                 let digits = code.bytes().take_while(u8::is_ascii_digit).count();
                 state.code = code[..digits].parse().ok();
@@ -207,7 +205,7 @@ impl Write for GuestStatus {
 
 const LINE_MAX: usize = 64;
 
-/// Whether reading it ends at once, as `/dev/null` does.
+/// Whether the stream is `/dev/null`, or closed.
 fn is_dev_null(stream: impl AsFd) -> bool {
     let null = File::open("/dev/null").and_then(|null| null.metadata());
     let stream = metadata(stream);
@@ -219,7 +217,7 @@ fn is_dev_null(stream: impl AsFd) -> bool {
     }
 }
 
-/// Whether what is written to either comes to the same place, in order.
+/// Whether both descriptors refer to the same file.
 fn same_file(one: impl AsFd, other: impl AsFd) -> bool {
     match (metadata(one), metadata(other)) {
         (Ok(one), Ok(other)) => (one.dev(), one.ino()) == (other.dev(), other.ino()),

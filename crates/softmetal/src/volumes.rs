@@ -1,7 +1,7 @@
-//! What is on the disks that a guest gets: their partitions, and the file systems on them.
+//! Probes disk images for partitions and file systems.
 //!
-//! The host looks, so that a disk can be named by what is on it, and the guest has the drivers that
-//! it needs and no others.
+//! Probing on the host resolves `--root LABEL=...`, and selects only the drivers that the guest
+//! needs.
 
 mod file_system;
 mod partitions;
@@ -21,7 +21,7 @@ use partitions::Partition;
 /// A disk or a partition.
 #[derive(Debug)]
 pub(crate) struct Volume {
-    /// What the guest calls it.
+    /// The device path in the guest.
     device: String,
     partition: Option<Partition>,
     file_system: Option<FileSystem>,
@@ -40,7 +40,7 @@ pub(crate) fn of(disks: &[DiskConfig]) -> Result<Vec<Volume>> {
             Bus::Cdrom => "/dev/sr0".to_owned(),
         };
         let kind = fs::metadata(&disk.file).map(|found| found.file_type());
-        // A pipe can be read once, and the machine does.
+        // A pipe can be read only once, so leave it to the VM.
         if kind.is_ok_and(|kind| kind.is_fifo() || kind.is_char_device()) {
             volumes.push(Volume::unknown(device));
             continue;
@@ -60,7 +60,7 @@ fn volumes_of(device: &str, disk: &DiskImage) -> Vec<Volume> {
         file_system: FileSystem::of(&read_superblocks(disk, 0)),
         ..Volume::unknown(device.to_owned())
     };
-    // A boot sector of FAT looks like a table of partitions, too.
+    // A FAT boot sector also looks like an MBR.
     if whole.file_system.is_some() {
         return vec![whole];
     }
@@ -76,8 +76,7 @@ fn volumes_of(device: &str, disk: &DiskImage) -> Vec<Volume> {
     volumes
 }
 
-/// What a volume begins with, as far as file systems tell what they are; what cannot be read is
-/// left out.
+/// Reads enough of a volume to cover all known superblocks. Returns nothing after an error.
 fn read_superblocks(disk: &DiskImage, start: u64) -> Vec<u8> {
     let sectors = disk.sectors().saturating_sub(start).min(PROBE_SECTORS);
     let mut bytes = vec![0; usize::try_from(sectors).unwrap_or(0) * SECTOR];
@@ -87,7 +86,7 @@ fn read_superblocks(disk: &DiskImage, start: u64) -> Vec<u8> {
     }
 }
 
-/// The guest's name for the volume that is to be its root.
+/// Resolves `--root` to a device path in the guest.
 pub(crate) fn find(root: &RootArg, volumes: &[Volume]) -> Result<String> {
     if volumes.is_empty() {
         bail!("--root needs the disk that it is on: --disk FILE,rw");
@@ -98,7 +97,7 @@ pub(crate) fn find(root: &RootArg, volumes: &[Volume]) -> Result<String> {
     };
     let matches = |volume: &&Volume| {
         let own = volume.tag(tag);
-        // Identifiers are numbers, whose digits may be written either way.
+        // UUIDs are case-insensitive.
         !own.is_empty() && (own == value || tag.is_identifier() && own.eq_ignore_ascii_case(value))
     };
     if let Some(volume) = volumes.iter().find(matches) {
@@ -120,7 +119,7 @@ pub(crate) fn drivers(volumes: &[Volume], files: &Files) -> Vec<&'static str> {
     let mut names = vec!["ext4"];
     for volume in volumes {
         let Some(system) = &volume.file_system else {
-            // The guest may make any there.
+            // The guest may format the volume with any of these.
             names.extend(file_system::DRIVERS);
             continue;
         };
@@ -135,7 +134,7 @@ pub(crate) fn drivers(volumes: &[Volume], files: &Files) -> Vec<&'static str> {
     if names.contains(&"vfat") {
         names.extend(["nls_cp437", "nls_ascii", "nls_iso8859-1", "nls_utf8"]);
     }
-    // The kernel asks for the checksum by what it is, not by who computes it.
+    // File systems request CRC32C by algorithm name, so it is not a module dependency.
     names.extend(["crc32c_generic", "crc32c", "crc32c-cryptoapi"]);
     names
 }
@@ -184,7 +183,7 @@ fn letters(count: u32) -> String {
     }
 }
 
-/// Sectors; btrfs has its name the farthest in.
+/// Sectors to probe. The btrfs label has the highest offset.
 const PROBE_SECTORS: u64 = 136;
 
 #[cfg(test)]

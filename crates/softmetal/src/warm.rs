@@ -1,4 +1,4 @@
-//! `--warm`: commands run in a machine that has booted before, which is made and kept here.
+//! `--warm`: runs commands from a cached snapshot of a booted VM.
 
 use std::fs::{self, File, Metadata};
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ pub(crate) fn prepare(config: &Config, preamble: &str) -> Result<Config> {
         bail!("--warm needs commands: --run COMMANDS, or -- PROGRAM");
     }
     let mut waiting = config.clone();
-    // Such a machine has all ways, and its commands take those that they need.
+    // This mode has all ports, so the snapshot suits any command.
     waiting.program.streams = Some(StreamsArg::Input);
     waiting.program.run = None;
     waiting.program.awaits_commands = true;
@@ -32,7 +32,7 @@ pub(crate) fn prepare(config: &Config, preamble: &str) -> Result<Config> {
     fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
     let path = dir.join(snapshot_name(&waiting, &files)?);
     match File::options().append(true).open(&path) {
-        // Those that nobody uses go first.
+        // The cache evicts the least recently used snapshots.
         Ok(file) => file.set_modified(SystemTime::now()).unwrap_or_default(),
         Err(_) => {
             waiting.state.save = Some(path.clone());
@@ -47,7 +47,7 @@ pub(crate) fn prepare(config: &Config, preamble: &str) -> Result<Config> {
     Ok(restored)
 }
 
-/// Boots a machine until it waits for commands, and saves it.
+/// Boots a VM until it waits for commands, and saves it.
 fn create_snapshot(config: &Config) -> Result<()> {
     say("warm:    booting a machine to keep; the next run goes on from it");
     let started = Instant::now();
@@ -55,7 +55,7 @@ fn create_snapshot(config: &Config) -> Result<()> {
     let mut session = crate::assembly::prepare(config, None)?;
     while !session.status.wants_input() {
         let stop = match &mut session.engine {
-            // The saved machine is then the same on each host.
+            // The snapshot is then the same on each host.
             Engine::Dbt(engine) if config.processor.icount => {
                 let stop = engine.run_for(&mut session.board, STEP);
                 stop.unwrap_or(Stop::TimeLimit)
@@ -81,7 +81,7 @@ fn create_snapshot(config: &Config) -> Result<()> {
     snapshot.save(&mut session.engine, &mut session.board)
 }
 
-/// The file's name: a number for all that the machine is made of.
+/// The snapshot's file name: a hash of everything that the VM depends on.
 fn snapshot_name(config: &Config, files: &debian::Files) -> Result<String> {
     let program = std::env::current_exe()?;
     let initramfs = payload::with_initramfs(config, files, |disk| disk.identity())?;
@@ -101,7 +101,7 @@ fn snapshot_name(config: &Config, files: &debian::Files) -> Result<String> {
     }
     sum.update(payload::command_line(config) + "\n");
     sum.update(initramfs);
-    // Its files have other inode numbers.
+    // A counting guest sees other inode numbers.
     sum.update([u8::from(config.count.count)]);
     for package in payload::packages(&config.payload)? {
         sum.update(format!("{}\n", package.display()));
@@ -118,5 +118,5 @@ fn size_and_mtime(metadata: &Metadata) -> String {
 }
 
 const SLICE: Duration = Duration::from_millis(10);
-/// Machines that are kept, of some 70 MiB each.
+/// The most cached snapshots, of about 70 MiB each.
 const SNAPSHOTS_MAX: usize = 6;

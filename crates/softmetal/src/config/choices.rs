@@ -1,22 +1,22 @@
-//! What options choose among, by the names of their values.
+//! Enumerated option values.
 
 use clap::ValueEnum;
 use linux_guests::initramfs::Streams;
 use machine::Capabilities;
 
-/// What can be checked while the guest runs.
+/// Values of `--check`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Check {
-    /// Registers after every few instructions, memory now and then.
+    /// Compare registers every few instructions, and memory periodically.
     Lockstep,
 }
 
-/// The guests by their option values.
+/// Values of `--guest`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum GuestArg {
-    /// Debian's or Ubuntu's kernel for clouds, linux-image-cloud-amd64 or linux-image-virtual.
+    /// Debian's or Ubuntu's cloud kernel.
     Cloud,
-    /// Their full kernel, linux-image-amd64 or linux-image-generic.
+    /// Debian's or Ubuntu's full kernel.
     Full,
     /// This host's own kernel and busybox.
     Host,
@@ -24,28 +24,28 @@ pub(crate) enum GuestArg {
     Embedded,
 }
 
-/// Where the commands' streams go, by their option values.
+/// How the guest command's standard streams are connected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum StreamsArg {
-    /// All to the console.
+    /// All three use the console.
     Terminal,
-    /// Each to a port, with input.
+    /// Separate ports, with stdin.
     Input,
-    /// Each to a port, with input; errors go with output.
+    /// With stdin; stderr is merged into stdout.
     InputJoined,
-    /// Each to a port, without input.
+    /// Separate ports, without stdin.
     Apart,
-    /// The same; errors go with output.
+    /// Without stdin; stderr is merged into stdout.
     Joined,
 }
 
 impl StreamsArg {
-    /// Whether the commands read a stream, and not what is typed on their terminal.
+    /// Whether stdin is forwarded as a stream rather than typed on the console.
     pub(crate) fn has_input(self) -> bool {
         matches!(self, Self::Input | Self::InputJoined)
     }
 
-    /// What the RAM disk is made for.
+    /// The corresponding setting of the initramfs.
     pub(crate) fn on(self, console: ConsoleArg) -> Streams {
         match self {
             Self::Terminal => Streams::Terminal,
@@ -58,7 +58,7 @@ impl StreamsArg {
     }
 }
 
-/// Consoles by their option values.
+/// Values of `--console`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ConsoleArg {
     /// COM1.
@@ -67,7 +67,7 @@ pub(crate) enum ConsoleArg {
     Virtio,
 }
 
-/// Remapping units by their option values.
+/// Values of `--iommu`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum IommuArg {
     /// Second-stage tables, queued invalidation, interrupt remapping.
@@ -84,7 +84,7 @@ impl IommuArg {
         }
     }
 
-    /// What makes Linux use the unit.
+    /// The kernel parameter that enables the IOMMU.
     pub(crate) fn kernel_parameter(self) -> &'static str {
         match self {
             Self::Legacy => "intel_iommu=on",
@@ -93,31 +93,31 @@ impl IommuArg {
     }
 }
 
-/// The engines by their option values.
+/// Values of `--engine`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum EngineArg {
-    /// KVM where it is real hardware virtualization, else dbt.
+    /// KVM if it has hardware support, otherwise dbt.
     Auto,
-    /// Our own processor in software.
+    /// The emulator, a dynamic binary translator.
     Dbt,
     /// The host's KVM.
     Kvm,
 }
 
-/// The processors by their option values.
+/// Values of `--cpu`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum CpuArg {
-    /// What costs a guest nothing to ignore.
+    /// The features that cost nothing if a guest ignores them.
     Default,
-    /// All that is implemented: with SMAP, protection keys, 5-level paging, MTRRs, SHA.
+    /// Adds SMAP, protection keys, 5-level paging, MTRRs and SHA.
     Max,
-    /// All that is implemented, by Intel's rules where AMD's differ.
+    /// Like max, with Intel's behaviour where AMD's differs.
     MaxIntel,
-    /// All that is implemented but x2APIC mode.
+    /// Like max, without x2APIC.
     MaxXapic,
 }
 
-/// The machines by their option values.
+/// Values of `--machine`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum MachineArg {
     /// 8259A, 8254, CMOS, i8042, COM1.

@@ -1,4 +1,4 @@
-//! `boot -- PROGRAM ARGUMENTS`: a program of the host runs in the guest as it would here.
+//! Runs a host program in the guest, with the caller's directory and environment.
 
 use std::env;
 use std::ffi::OsString;
@@ -13,11 +13,11 @@ use super::environment::{exec_with, is_shell_name, words};
 use super::{Config, ConsoleArg};
 
 impl Config {
-    /// Turns a program after `--` into what it takes: the host's programs, this folder, and
-    /// commands that start it.
+    /// Adds the settings that a host program implies: the host's root, the current directory, and a
+    /// script that starts it.
     pub(super) fn with_command(mut self) -> Result<Self> {
         if self.program.command.is_empty() {
-            // A recording is played with the commands that it was made with, wherever that is.
+            // A recording must not depend on this host's environment.
             let is_recorded = self.state.is_recorded();
             if self.storage.host_tools
                 && !is_recorded
@@ -28,7 +28,8 @@ impl Config {
             return Ok(self);
         }
         self.program.quiet = !self.program.verbose;
-        // Many bytes cost there what one does. Kernels of others may have no driver.
+        // virtio-console needs one exit per buffer, not per byte. A custom kernel may lack its
+        // driver.
         let at_terminal = io::stdin().is_terminal() && io::stdout().is_terminal();
         if !at_terminal && self.payload.custom_kernel().is_none() {
             self.devices.console = ConsoleArg::Virtio;
@@ -58,8 +59,8 @@ impl Config {
         Ok(self)
     }
 
-    /// Gives the guest a folder, unless it is in one that it has; what is there already is the
-    /// first, where commands begin.
+    /// Shares a directory, unless an existing share contains it. Appending keeps the first share as
+    /// the working directory.
     fn add_share(&mut self, dir: &Path, how: &str) -> Result<()> {
         let shared = self.shared_dirs()?;
         let contains_dir = |other: &SharedDir| {
@@ -82,8 +83,8 @@ fn git_discovery(here: &Path) -> &'static str {
     }
 }
 
-/// The folder of a program that is among the host's temporary files, where the guest has its own: a
-/// whole project's, since programs come with others.
+/// The directory to share if the guest's own `/tmp` or `/run` would hide `program`. It is the
+/// topmost one below these, because a program may need its whole project.
 pub(crate) fn hidden(here: &Path, program: &Path) -> Option<PathBuf> {
     hidden_in(&GUEST_MOUNTS, here, program)
 }
@@ -111,8 +112,8 @@ fn environment(variables: impl Iterator<Item = (OsString, OsString)>) -> String 
     script
 }
 
-/// Where the host's user has programs, as shell commands. Those of Rust look for their own in the
-/// user's folder, and the guest's is empty.
+/// Shell commands that export the user's `PATH` and locale. Rust's tools also need their
+/// directories, because the guest's home is empty.
 fn export_user_paths(variable: impl Fn(&str) -> Option<String>) -> String {
     let path = variable("PATH").unwrap_or_default();
     let dirs = env::split_paths(&path).filter(|dir| dir.is_absolute());
@@ -144,9 +145,9 @@ pub(crate) fn text(path: &Path) -> Result<&str> {
     }
 }
 
-/// Folders that the guest has files of its own in.
+/// Host directories that the guest mounts over.
 const GUEST_MOUNTS: [&str; 2] = ["/tmp", "/run"];
-/// Variables that say something of this process.
+/// Variables that describe this process, and are not passed on.
 const NOT_INHERITED: [&str; 5] = ["_", "OLDPWD", "PWD", "SHLVL", "TMPDIR"];
 
 #[cfg(test)]

@@ -36,7 +36,7 @@ pub(crate) struct CountArgs {
     /// Cargo has started this run, which appends its results to this file.
     #[arg(long, hide = true, requires = "count")]
     pub(crate) count_into: Option<PathBuf>,
-    /// The folder in which cargo runs the program.
+    /// The directory in which cargo runs the program.
     #[arg(long, hide = true, requires = "count_into")]
     pub(crate) count_in: Option<PathBuf>,
 }

@@ -1,4 +1,4 @@
-//! Devices beside disks and the network.
+//! Devices other than disks and the NIC.
 
 use std::path::PathBuf;
 
@@ -14,16 +14,15 @@ pub(crate) struct DeviceArgs {
     /// instead of each byte.
     #[arg(long, value_enum, default_value_t = ConsoleArg::Serial, conflicts_with_all = ["firmware", "check"])]
     pub(crate) console: ConsoleArg,
-    /// A virtio entropy device, /dev/hwrng, with random numbers of the host, or of a seed if the
-    /// run must repeat.
+    /// Add a virtio entropy device, /dev/hwrng. It uses the host's RNG, or a seed if the run is
+    /// deterministic.
     #[arg(long, conflicts_with = "check")]
     pub(crate) rng: bool,
     /// A memory balloon: the guest returns memory that it does not use, and gives up SIZE unless it
     /// runs out of memory. --qmp changes the size while the guest runs.
     #[arg(long, value_name = "SIZE", num_args = 0..=1, require_equals = true, default_missing_value = "0", value_parser = balloon, conflicts_with = "check")]
     pub(crate) balloon: Option<u64>,
-    /// A graphics card, /dev/dri/card0 and /dev/fb0, with a monitor of this size, by default
-    /// 1024x768.
+    /// Add a virtio GPU, /dev/dri/card0 and /dev/fb0, with this resolution; by default 1024x768.
     #[arg(long, value_name = "WIDTHxHEIGHT", num_args = 0..=1, require_equals = true, default_missing_value = "1024x768", value_parser = resolution, conflicts_with = "check")]
     pub(crate) gpu: Option<Resolution>,
     /// Write the final contents of the guest's screen to this PNG file. Without --gpu, Linux gets a
@@ -33,23 +32,22 @@ pub(crate) struct DeviceArgs {
     /// A sound card: AC'97, as in Intel's chipsets.
     #[arg(long, conflicts_with = "check")]
     pub(crate) ac97: bool,
-    /// Write what the guest plays to this WAV file: on the sound card with --ac97, otherwise on the
-    /// PC speaker.
+    /// Record audio to this WAV file: from the sound card with --ac97, otherwise from the PC
+    /// speaker.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["warm", "races", "check", "write_initrd"])]
     pub(crate) sound: Option<PathBuf>,
-    /// A VT-d remapping unit for the memory accesses and interrupts of devices, in legacy or
-    /// scalable mode. Linux is configured to use it. Needs the software processor.
+    /// Add a VT-d IOMMU for DMA and interrupt remapping, and enable it in Linux. Needs the
+    /// emulator.
     #[arg(long, value_enum, value_name = "MODE", num_args = 0..=1, default_missing_value = "legacy",
           conflicts_with_all = ["check", "firmware"])]
     pub(crate) iommu: Option<IommuArg>,
-    /// Listen at this socket for QEMU's machine protocol: balloon, query-balloon, query-status,
-    /// screendump, send-key, quit.
+    /// Serve QMP on this socket: balloon, query-balloon, query-status, screendump, send-key, quit.
     #[arg(long, value_name = "SOCKET", conflicts_with_all = ["check", "icount", "replay", "gdb"])]
     pub(crate) qmp: Option<PathBuf>,
     /// Add the test device that kvm-unit-tests expects.
     #[arg(long)]
     pub(crate) test_device: bool,
-    /// Firmware finds ACPI tables.
+    /// Provide ACPI tables to the firmware.
     #[arg(long, hide = true)]
     pub(crate) firmware_tables: bool,
     /// Virtio consoles interrupt the guest only when it waits for them.

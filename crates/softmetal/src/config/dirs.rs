@@ -1,4 +1,4 @@
-//! `--share`: folders of the host, and where the guest has them.
+//! `--share`: host directories and their mount points.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -8,18 +8,18 @@ use anyhow::{Context, Result, bail};
 use super::Config;
 use crate::os_text;
 
-/// A folder of the host for the guest.
+/// A host directory that the guest mounts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SharedDir {
-    /// Its place without links and `..`.
+    /// The canonical host path.
     pub(crate) path: PathBuf,
     pub(crate) read_only: bool,
-    /// Where the guest has it.
+    /// The mount point in the guest.
     pub(crate) at: String,
 }
 
 impl Config {
-    /// What `--share` asks for, in order.
+    /// Resolves the values of `--share`, in order.
     pub(crate) fn shared_dirs(&self) -> Result<Vec<SharedDir>> {
         let mut dirs: Vec<SharedDir> = Vec::new();
         for text in &self.storage.share {
@@ -51,8 +51,7 @@ impl Config {
     }
 }
 
-/// The folder, the place, and whether it is read only. A folder whose own name has colons is taken
-/// as it is.
+/// Splits `DIR[:MOUNTPOINT][:ro]`. The name of an existing directory is never split at its colons.
 fn split(text: &OsStr) -> (&OsStr, Option<&OsStr>, bool) {
     let is_dir = |text: &OsStr| Path::new(text).is_dir();
     if is_dir(text) {

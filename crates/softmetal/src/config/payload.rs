@@ -1,4 +1,4 @@
-//! What to boot.
+//! The kernel, initramfs and firmware.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -20,11 +20,11 @@ pub(crate) struct PayloadArgs {
     /// of several kernels.
     #[arg(short, long, value_name = "FILE", action = clap::ArgAction::Append)]
     pub(crate) kernel: Vec<PathBuf>,
-    /// The initial RAM disk for the kernel.
+    /// The initramfs for --kernel.
     #[arg(long, value_name = "FILE")]
     pub(crate) initrd: Option<PathBuf>,
-    /// A file for a Multiboot or PVH kernel, with its text after a space, such as "vmlinuz
-    /// console=hvc0". Repeat it for more files. The initial RAM disk, if any, comes first.
+    /// A module for a Multiboot or PVH kernel, followed by its command line, such as "vmlinuz
+    /// console=hvc0"; repeatable. The initramfs, if any, comes first.
     #[arg(long, value_name = "FILE TEXT", requires = "kernel")]
     pub(crate) module: Vec<OsString>,
     /// The kernel command line, replacing the default one.
@@ -44,17 +44,17 @@ pub(crate) struct PayloadArgs {
     /// Firmware to start instead of a kernel, such as SeaBIOS. Its debug console is shown.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["kernel", "initrd", "cmdline", "run", "write_initrd"])]
     pub(crate) firmware: Option<PathBuf>,
-    /// An option ROM for the firmware to run, such as iPXE's for the network adapter.
+    /// An option ROM for the firmware to run, such as iPXE's for the NIC.
     #[arg(long, value_name = "FILE", requires = "firmware")]
     pub(crate) option_rom: Option<PathBuf>,
-    /// Write the RAM disk that the Linux guest would get to a file, and stop. Use it to boot the
+    /// Write the initramfs that the Linux guest would get to a file, and stop. Use it to boot the
     /// same system elsewhere.
     #[arg(long, value_name = "FILE")]
     pub(crate) write_initrd: Option<PathBuf>,
     /// Let the guest decompress its kernel itself.
     #[arg(long)]
     pub(crate) no_unpack: bool,
-    /// Files in the guest's RAM disk.
+    /// Files in the guest's initramfs.
     #[arg(skip)]
     pub(crate) packed: Vec<(String, Vec<u8>)>,
     /// Kernel modules that replace the guest's own.
@@ -67,7 +67,7 @@ pub(crate) struct PayloadArgs {
 pub(crate) enum Origin<'a> {
     File(&'a Path),
     Host,
-    /// Debian's present kernel.
+    /// Debian's current kernel.
     Debian,
     DebianVersion(&'a str),
     /// The host's, because Debian's cannot be fetched.
@@ -92,17 +92,17 @@ impl PayloadArgs {
         }
     }
 
-    /// Whether this run boots Debian's present kernel, whose drivers and features are known.
+    /// Whether this run boots Debian's current kernel, whose drivers and features are known.
     pub(crate) fn boots_debians_kernel(&self) -> bool {
         self.origin() == Origin::Debian && self.write_initrd.is_none()
     }
 
-    /// The file of a kernel that was named.
+    /// The value of `--kernel`, if it is a file.
     pub(crate) fn custom_kernel(&self) -> Option<&Path> {
         self.kernel().filter(|_| self.kernel_version().is_none())
     }
 
-    /// The version that was given instead of a kernel's file.
+    /// The value of `--kernel`, if it is a version.
     pub(crate) fn kernel_version(&self) -> Option<&str> {
         let name = self.kernel()?.to_str()?;
         let is_number = |part: &str| part.starts_with(|first: char| first.is_ascii_digit());

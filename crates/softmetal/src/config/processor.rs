@@ -1,4 +1,4 @@
-//! Processors, memory and time.
+//! vCPUs, memory and time.
 
 use clap::Args;
 use machine::{Board, Turns};
@@ -24,50 +24,44 @@ pub(crate) struct CpuArgs {
     /// This is faster on a multi-core host, but not deterministic.
     #[arg(long, conflicts_with_all = ["record", "replay", "gdb", "races", "check", "icount", "svm", "vmx", "clusters"])]
     pub(crate) threads: bool,
-    /// What executes the guest.
+    /// The backend that executes vCPUs.
     #[arg(long, value_enum, default_value_t = EngineArg::Auto)]
     pub(crate) engine: EngineArg,
-    /// The features of the software processor, and those on KVM if the machine is saved or
-    /// restored.
+    /// The CPU model. On KVM it applies only with --save or --restore.
     #[arg(long, value_enum, default_value_t = CpuArg::Default)]
     pub(crate) cpu: CpuArg,
-    /// Give the software processor SVM, AMD's hardware virtualization, so that kvm-amd in the guest
-    /// can run nested guests.
+    /// Emulate AMD SVM, so that kvm-amd in the guest can run nested guests.
     #[arg(long)]
     pub(crate) svm: bool,
-    /// Give the software processor VMX, Intel's hardware virtualization, so that kvm-intel in the
-    /// guest can run nested guests. The processor is then an Intel.
+    /// Emulate an Intel CPU with VMX, so that kvm-intel in the guest can run nested guests.
     #[arg(long, conflicts_with = "svm")]
     pub(crate) vmx: bool,
-    /// Give the software processor all features of x86-64-v3, such as AVX2, BMI and FMA. The host
-    /// must have them.
+    /// Enable x86-64-v3 (AVX2, BMI, FMA) in the emulator. The host must support it.
     #[arg(long = "x86-64-v3")]
     pub(crate) v3: bool,
-    /// Run long-running programs natively on the host's processor, in a sandbox: at almost native
-    /// speed, but runs no longer repeat exactly. MS is the time in milliseconds after which a
-    /// program runs natively, by default 2; 0 selects all programs, and off none. This is the
-    /// default for programs of the host.
+    /// Run compute-bound guest programs natively on the host CPU, in a sandbox. This is fast but
+    /// not deterministic. A program switches after MS milliseconds, by default 2; 0 selects all
+    /// programs, and off none. Enabled by default for host programs.
     #[arg(id = "direct", long = "direct", value_name = "MS", num_args = 0..=1, require_equals = true, default_missing_value = "2")]
     pub(crate) direct_choice: Option<DirectArg>,
-    /// On KVM, interpret the instructions after an exit to a device up to the next such exit, if
-    /// there are at most N between them, by default 16. The interrupt controllers are then those of
-    /// this program, not KVM's, also with N = 0, which handles each exit separately.
+    /// On KVM, handle consecutive device exits together by interpreting up to N instructions
+    /// between them, by default 16. This uses a userspace irqchip, even with N = 0, which handles
+    /// each exit separately.
     #[arg(long, value_name = "N", num_args = 0..=1, require_equals = true, default_missing_value = "16", value_parser = clap::value_parser!(u8).range(..=100),
           conflicts_with_all = ["save", "restore", "record", "replay", "gdb", "svm", "vmx", "races", "check", "icount", "iommu"])]
     pub(crate) clusters: Option<u8>,
     /// The devices of the PC: m0 has no APIC and no ACPI.
     #[arg(long, value_enum, default_value_t = MachineArg::M1)]
     pub(crate) machine: MachineArg,
-    /// Make each run repeat exactly on the software processor: idle time is skipped, the clock
-    /// starts in the year 2000, and nothing can be typed. Prints the number of instructions and a
-    /// digest of the final state.
+    /// Make the run deterministic: idle time is skipped, the clock starts in the year 2000, and
+    /// there is no input. Prints the instruction count and a digest of the final state. Needs the
+    /// emulator.
     #[arg(long, conflicts_with = "check")]
     pub(crate) icount: bool,
-    /// Guest nanoseconds for each instruction of the software processor.
+    /// Virtual nanoseconds per emulated instruction.
     #[arg(long, value_name = "NS", default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=1000))]
     pub(crate) ns_per_instruction: u64,
-    /// Vary the lengths of the turns that several processors take. The same number gives the same
-    /// run.
+    /// A seed that varies the time slices of the vCPUs. The same seed gives the same run.
     #[arg(
         long,
         value_name = "NUMBER",
@@ -75,11 +69,11 @@ pub(crate) struct CpuArgs {
         hide_default_value = true
     )]
     pub(crate) turns: Turns,
-    /// How often the software processor interprets a block before it translates it; "never"
-    /// interprets everything.
+    /// How often the emulator interprets a block before translating it; "never" interprets
+    /// everything.
     #[arg(long, value_name = "TIMES", default_value = "16", value_parser = threshold)]
     pub(crate) translate_after: Threshold,
-    /// Run the software processor twice, translating and interpreting, and compare both.
+    /// Run the translator and the interpreter in lockstep, and compare them.
     #[arg(long, value_enum)]
     pub(crate) check: Option<Check>,
     /// The milliseconds after which programs run natively, if they do.

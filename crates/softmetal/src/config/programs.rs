@@ -1,4 +1,4 @@
-//! What runs in the guest, and how the run ends.
+//! The guest command, and the conditions that end a run.
 
 use std::ffi::OsString;
 
@@ -46,7 +46,7 @@ pub(crate) struct ProgramArgs {
     #[arg(long)]
     pub(crate) verbose: bool,
     /// Print a table at the end: times, instructions, exits to devices by cause, and the cost of
-    /// the network adapter.
+    /// the NIC.
     #[arg(long)]
     pub(crate) counters: bool,
     /// A host program and its arguments.
@@ -55,7 +55,7 @@ pub(crate) struct ProgramArgs {
     /// else is printed.
     #[arg(last = true, value_name = "PROGRAM", conflicts_with_all = ["run", "firmware", "restore", "replay", "write_initrd", "initrd"])]
     pub(crate) command: Vec<OsString>,
-    /// Where the streams of the commands go, in a machine that has ports for them.
+    /// How the command's streams are connected, if the VM has ports for them.
     #[arg(long, hide = true, value_enum)]
     pub(crate) streams: Option<StreamsArg>,
     /// The process attributes that the program inherits.
@@ -64,10 +64,10 @@ pub(crate) struct ProgramArgs {
     /// Only the output of the commands is shown.
     #[arg(skip)]
     pub(crate) quiet: bool,
-    /// The machine waits for its commands.
+    /// The guest boots without a command, and waits for one.
     #[arg(skip)]
     pub(crate) awaits_commands: bool,
-    /// What is sent to a machine that waited for its commands.
+    /// The script to send to a guest that waits for its command.
     #[arg(skip)]
     pub(crate) start: Option<Vec<u8>>,
 }

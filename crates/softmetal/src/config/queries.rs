@@ -1,19 +1,17 @@
-//! What a machine runs for, by its options.
+//! Properties of a run that follow from several options.
 
 use machine::disk_image::Access;
 
 use super::{Config, ConsoleArg, GuestArg};
 
 impl Config {
-    /// Whether virtio consoles spare the guest interrupts without work. Machines that were saved,
-    /// and runs that were recorded, before they did continue as they were.
+    /// Whether virtio consoles suppress needless interrupts. Older snapshots and recordings do not.
     pub(crate) fn has_late_interrupts(&self) -> bool {
         let is_new = !self.state.is_resumed();
         self.devices.console == ConsoleArg::Virtio && (self.devices.late_interrupts || is_new)
     }
 
-    /// Whether the guest starts with the RAM disk that is made here, and says when user space is
-    /// up.
+    /// Whether the guest boots the generated initramfs, which announces when user space is up.
     pub(crate) fn has_generated_initramfs(&self) -> bool {
         let is_other = self.qemu.is_some()
             || self.payload.firmware.is_some()
@@ -26,9 +24,7 @@ impl Config {
             && (self.payload.custom_kernel().is_none() || self.program.run.is_some() || has_files)
     }
 
-    /// Whether nobody would miss a machine whose console has lost its reader: it has no commands,
-    /// writes no file of the host's, has no network that leads outside, and ends by nothing that is
-    /// still awaited.
+    /// Whether console output is the VM's only effect, so that it can stop when the reader exits.
     pub(crate) fn is_console_only(&self) -> bool {
         let writes_disk = self
             .storage

@@ -1,10 +1,10 @@
-//! How many points a monitor has.
+//! The value of `--gpu`.
 
 use std::fmt;
 
 use machine::virtio_gpu::VirtioGpu;
 
-/// Points in a row, and rows: `1024x768`.
+/// A display size in pixels, written `1024x768`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Resolution {
     pub(crate) width: u16,

@@ -57,7 +57,7 @@ impl Config {
     }
 }
 
-/// The host kills a container's process without a word when it exceeds the limit.
+/// The OOM killer ends a container's process without any message.
 fn warn_of_memory(config: &Config) {
     let (wanted, limit) = (config.processor.memory, limits::memory());
     if let Some(limit) = limit

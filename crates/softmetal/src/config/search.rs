@@ -10,10 +10,10 @@ use super::values::duration;
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct SearchArgs {
-    /// Look for races in the kernel for this time; without one for a minute, or until 5 s after the
-    /// last race. The program after -- runs again and again from one point, with two processors
-    /// interleaved differently each time. It gets a copy of this folder, and kernel modules in it
-    /// are loaded. Each race is reported once, and saved as a recorded run.
+    /// Search for races in the kernel for this time; by default for a minute, or until 5 s after
+    /// the last race. The program after -- runs repeatedly from a checkpoint, each time with
+    /// another schedule of two vCPUs. It gets a copy of this directory, and kernel modules there
+    /// are loaded. Each race is saved as a recording. With this option, --check means --check-race.
     #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "auto", value_parser = search_time,
           conflicts_with_all = ["firmware", "initrd", "root", "share", "host_tools", "disk", "user", "warm", "save", "restore", "record", "replay", "check", "gdb", "net_tap", "net_outside", "forward", "write_initrd", "expect", "timeout"])]
     pub(crate) races: Option<SearchTime>,
@@ -49,8 +49,8 @@ pub(crate) struct SearchArgs {
     pub(crate) source: Option<PathBuf>,
 }
 
-/// Returns the command line with `--check-race` for `--check`, if it has that and `--races`. The
-/// processor's option of this name excludes devices, whose drivers a search must be able to test.
+/// Rewrites `--check` to `--check-race` if `--races` is present. The lockstep option of that name
+/// conflicts with devices whose drivers a search must be able to test.
 pub(crate) fn with_check_race(words: impl Iterator<Item = OsString>) -> Option<Vec<OsString>> {
     let mut words: Vec<_> = words.collect();
     let position = |option: &[u8]| {

@@ -1,4 +1,4 @@
-//! Saved and recorded machines, and the debugger.
+//! Snapshots, record and replay, and the debugger.
 
 use std::path::PathBuf;
 
@@ -6,16 +6,14 @@ use clap::Args;
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct StateArgs {
-    /// Save the machine to this file when the text of --expect appears, on Ctrl-A s, and on
+    /// Write a snapshot to this file when the text of --expect appears, on Ctrl-A s, and on
     /// SIGUSR1.
     #[arg(long, value_name = "FILE", conflicts_with = "check")]
     pub(crate) save: Option<PathBuf>,
-    /// Resume the machine saved in this file, on either engine. Give its disks and shared folders
-    /// again.
+    /// Restore this snapshot, on either engine. Pass its disks and shared directories again.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["check", "kernel", "firmware", "run", "root", "cmdline", "append", "guest"])]
     pub(crate) restore: Option<PathBuf>,
-    /// Record the run, so that --replay can repeat it to the instruction: the initial machine in
-    /// this file, its input in FILE.log.
+    /// Record the run for --replay: the initial snapshot in FILE, and all input in FILE.log.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["check", "icount"])]
     pub(crate) record: Option<PathBuf>,
     /// Replay a recorded run.
@@ -42,7 +40,7 @@ impl StateArgs {
         self.record.is_some() || self.replay.is_some()
     }
 
-    /// Whether the machine was saved or recorded before.
+    /// Whether the VM starts from a snapshot.
     pub(crate) fn is_resumed(&self) -> bool {
         self.restore.is_some() || self.replay.is_some()
     }

@@ -1,4 +1,4 @@
-//! Disks and folders of the host.
+//! Disks and shared directories.
 
 use std::ffi::OsString;
 
@@ -28,7 +28,7 @@ pub(crate) struct StorageArgs {
     #[arg(long, value_name = "DIR", conflicts_with = "firmware")]
     pub(crate) share: Vec<OsString>,
     /// Run the host's programs in the guest. The guest can read every file that you can read, and
-    /// write only to shared folders.
+    /// write only to shared directories.
     #[arg(long, requires = "share")]
     pub(crate) host_tools: bool,
     /// The owner that the guest sees for the caller's files. Without it, owners are not mapped.

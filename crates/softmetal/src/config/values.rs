@@ -1,4 +1,4 @@
-//! Values of options, as people write them.
+//! Parsers for option values.
 
 use std::ffi::OsStr;
 use std::path::PathBuf;
@@ -10,7 +10,7 @@ use qemu_compat::{Bus, DiskConfig, disk_format};
 
 use crate::os_text;
 
-/// When to translate; `None`: never.
+/// Executions of a block before it is translated; `None` means never.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Threshold(pub(crate) Option<u32>);
 
@@ -24,11 +24,11 @@ pub(super) fn threshold(text: &str) -> Result<Threshold, String> {
     Ok(Threshold(Some(number)))
 }
 
-/// Which programs run directly on this host's processor.
+/// Which guest programs run natively.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DirectArg {
     Off,
-    /// Those that have computed for so many milliseconds.
+    /// Programs that have computed for this many milliseconds.
     After(u64),
 }
 
@@ -46,7 +46,7 @@ impl FromStr for DirectArg {
     }
 }
 
-/// A port of this host's, and the one of the guest's that it leads to.
+/// A host port, and the guest port that it is forwarded to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Forward {
     pub(crate) from: u16,
@@ -61,7 +61,7 @@ pub(super) fn forward(text: &str) -> Result<Forward, String> {
     ports.ok_or_else(|| "two ports, this host's and the guest's, as 2222:22".to_owned())
 }
 
-/// Words after the last commas; a file's own name may have commas, too.
+/// Parses flags from the right, because the file name may contain commas.
 pub(super) fn disk(text: &OsStr) -> Result<DiskConfig, String> {
     let mut file = text;
     let mut access = None;
@@ -82,7 +82,7 @@ pub(super) fn disk(text: &OsStr) -> Result<DiskConfig, String> {
         if access.is_some_and(|other| other == Access::Write || asked == Access::Write) {
             return Err("rw goes with neither ro nor snapshot".to_owned());
         }
-        // A disk that nobody writes needs nothing kept.
+        // `ro` overrides `snapshot`: a read-only disk needs no overlay.
         access = match access {
             Some(Access::Read) => access,
             _ => Some(asked),
@@ -107,25 +107,25 @@ pub(super) fn disk(text: &OsStr) -> Result<DiskConfig, String> {
     })
 }
 
-/// Where the guest's system is.
+/// The guest's root file system.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RootArg {
     /// `/dev/vda`.
     Device(String),
-    /// What the disk or the partition says about itself.
+    /// `UUID=...`, `LABEL=...` and the like.
     Tagged(Tag, String),
 }
 
-/// What disks and partitions are known by.
+/// The ways to identify a volume, as in fstab.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Tag {
     /// A file system's identifier.
     Uuid,
-    /// Its name.
+    /// A file system's label.
     Label,
     /// A partition's identifier.
     PartUuid,
-    /// Its name.
+    /// A partition's label.
     PartLabel,
 }
 
@@ -143,7 +143,7 @@ impl Tag {
         found.map_or("", |(name, _)| name)
     }
 
-    /// Whether it is a number, and not a name.
+    /// Whether the tag is a UUID rather than a label.
     pub(crate) fn is_identifier(self) -> bool {
         matches!(self, Self::Uuid | Self::PartUuid)
     }
@@ -172,7 +172,7 @@ pub(super) fn address(text: &str) -> Result<u64, String> {
     number.map_err(|_| "an address, such as 0xdead0000".to_owned())
 }
 
-/// MiB of memory to do without.
+/// Parses a balloon size into MiB; 0 is allowed.
 pub(super) fn balloon(text: &str) -> Result<u64, String> {
     match text {
         "0" => Ok(0),
@@ -180,14 +180,14 @@ pub(super) fn balloon(text: &str) -> Result<u64, String> {
     }
 }
 
-/// MiB of memory.
+/// Parses a memory size into MiB.
 pub(super) fn memory(text: &str) -> Result<u64, String> {
     let mib = size::mebibytes(text);
     mib.filter(|mib| (1..=MEMORY_MAX).contains(mib))
         .ok_or_else(|| "whole MiB, such as 512, 512M or 2G, up to 64G".to_owned())
 }
 
-/// Seconds.
+/// Parses a duration into seconds.
 pub(super) fn duration(text: &str) -> Result<u64, String> {
     let (number, unit) = size::with_unit(text);
     let seconds = match unit {

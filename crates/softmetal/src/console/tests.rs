@@ -17,7 +17,7 @@ fn watched_text_survives_buffer_trim() {
     let mut output = console.line(Channel::Output);
     output.mute(false);
     output.write_all(b"the first f").unwrap();
-    // What another line prints does not come between.
+    // Output on another channel does not break a match.
     console.write_all(b"softmetal").unwrap();
     assert!(!console.has_printed("the first file"));
     output.state().record(Channel::Output, b"ile\n");

@@ -1,5 +1,5 @@
-//! Calls of glibc's allocator, counted by stops at its functions. The dynamic loader's system calls
-//! show where each process has them.
+//! Counts calls of glibc's allocator with breakpoints. The dynamic loader's system calls reveal the
+//! functions' addresses in each process.
 
 use std::collections::HashMap;
 use std::fs;
@@ -19,7 +19,7 @@ pub(super) const FUNCTIONS: [&str; 5] = [
 struct Function {
     /// Its index in [`FUNCTIONS`].
     number: usize,
-    /// Its place in the library's file.
+    /// Its offset in the library file.
     offset: u64,
     /// Its first bytes: another process may have other code at the same address.
     code: [u8; 16],
@@ -30,20 +30,19 @@ pub(super) struct Allocator {
     /// The path of the C library that was opened last and is not mapped yet.
     opened: Option<String>,
     libraries: HashMap<String, Vec<Function>>,
-    /// By address.
+    /// Sorted by address.
     mapped: Vec<(u64, Function)>,
 }
 
 impl Allocator {
-    /// A process opens a file.
+    /// Handles `openat`.
     pub(super) fn on_open(&mut self, path: String) {
         if path.starts_with('/') && path.ends_with("/libc.so.6") {
             self.opened = Some(path);
         }
     }
 
-    /// A process maps `length` bytes of code from `offset` of a file at `address`. Returns the
-    /// addresses that need a stop.
+    /// Handles an executable `mmap`. Returns the addresses that need a breakpoint.
     pub(super) fn on_mmap(&mut self, address: u64, length: u64, offset: u64) -> Vec<u64> {
         let has_room = self.libraries.len() < LIMIT && self.mapped.len() < LIMIT;
         let Some(path) = self.opened.take().filter(|_| has_room) else {
@@ -67,7 +66,7 @@ impl Allocator {
     }
 
     /// The index of the function that begins at `address`, where `cpu` has stopped. If its page is
-    /// not mapped yet, the processor stops there again after the page fault.
+    /// not mapped yet, the vCPU stops there again after the page fault.
     pub(super) fn called(&self, cpu: &Cpu, address: u64) -> Option<usize> {
         let index = self
             .mapped
@@ -101,6 +100,6 @@ fn read(path: &str) -> Option<Vec<Function>> {
     Some(functions.collect())
 }
 
-/// Of libraries, and of addresses.
+/// The most libraries, and the most breakpoints.
 const LIMIT: usize = 4096;
 const LIBRARY_MAX: u64 = 64 << 20;

@@ -8,7 +8,7 @@ use indicatif::HumanCount;
 
 use super::results::{Counts, Results, Section};
 
-/// Results, beside earlier ones if there are any.
+/// Results, and an optional baseline.
 #[derive(Debug)]
 pub(super) struct Comparison<'a> {
     now: &'a Results,
@@ -139,7 +139,7 @@ impl fmt::Display for Comparison<'_> {
     }
 }
 
-/// In percent of the instructions `before`.
+/// The growth of the instruction count, in percent.
 fn growth(now: &Counts, before: &Counts) -> f64 {
     let (now, before) = (now.instructions() as f64, before.instructions() as f64);
     (now - before) * 100.0 / before.max(1.0)

@@ -1,4 +1,4 @@
-//! Follows a guest from stop to stop, and adds up what happens in each section of its program.
+//! Handles the guest's breakpoints, and accumulates counts for each section of the program.
 
 use std::collections::BTreeMap;
 
@@ -18,12 +18,12 @@ use super::warm_up::{self, FirstCalls, WarmUp};
 /// When the program has ended, the guest's shell signals this process, which cannot exist.
 pub(super) const END_PROCESS: u64 = 2_147_483_646;
 
-/// Sums over all processors since the machine was restored.
+/// Sums over all vCPUs since the VM was restored.
 #[derive(Clone, Debug)]
 struct Totals {
     instructions: InstructionCounts,
     page_faults: u64,
-    /// By number; the last stands for all others.
+    /// Indexed by system call number; the last entry collects all others.
     system_calls: Box<[u64; CALLS]>,
     allocations: [u64; FUNCTIONS.len()],
 }
@@ -33,7 +33,7 @@ enum Phase {
     Preparing,
     Running {
         start: Totals,
-        /// At the latest exit of a process: the program's own is the last.
+        /// The totals at the latest process exit. The program itself exits last.
         exit: Option<Totals>,
     },
     Ended(Counts),
@@ -62,7 +62,7 @@ pub(crate) struct Counter {
 }
 
 impl Counter {
-    /// Begins to watch the processors of `engine` for `program`.
+    /// Begins to watch the vCPUs of `engine` for `program`.
     pub(super) fn new(engine: &mut DbtEngine, program: Program) -> Self {
         for cpu in engine.all_processors() {
             cpu.set_counting(true);
@@ -90,7 +90,7 @@ impl Counter {
         }
     }
 
-    /// Runs the guest for some `instructions`; how it ended, if it did.
+    /// Runs the guest for `instructions`. Returns the reason if it has stopped.
     pub(crate) fn run(
         &mut self,
         engine: &mut DbtEngine,

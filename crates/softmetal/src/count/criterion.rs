@@ -40,7 +40,7 @@ pub(super) struct Benchmark<T> {
     pub(super) is_marked: bool,
     pub(super) call: FirstCall,
     start: T,
-    /// The first two and the latest two.
+    /// The totals at the first two and the latest two clock readings.
     readings: Vec<T>,
 }
 

@@ -26,7 +26,7 @@ pub(super) struct Program {
     /// Its name in the results.
     pub(super) name: String,
     pub(super) is_criterion: bool,
-    /// Cargo has started it, among others.
+    /// The program is one of several that cargo runs.
     pub(super) is_run_by_cargo: bool,
     /// A second run follows, for criterion's warm counts.
     pub(super) needs_warm_run: bool,
@@ -100,13 +100,13 @@ fn find(name: &str, dir: &Path) -> Result<PathBuf> {
     Ok(path.components().collect())
 }
 
-/// Completes the options. Returns all that the counts depend on beside the program, and the script
-/// that prepares the guest before it mounts shared folders.
+/// Returns the VM's configuration, the conditions that the counts depend on, and the script that
+/// prepares the guest before it mounts shared directories.
 pub(super) fn configure(config: &Config, program: &Program) -> Result<(Config, Setting, String)> {
     let mut config = config.clone();
     let here = env::current_dir().context("cannot read the current folder")?;
     let mut preparation = PREPARATION.to_owned();
-    // In order, so that none hides one that is inside it.
+    // Sorted, so that no mount hides a nested one.
     let mut dirs = vec![here.clone(), program.dir.clone()];
     dirs.extend(hidden(&here, Path::new(&program.path)));
     dirs.sort();
@@ -115,7 +115,7 @@ pub(super) fn configure(config: &Config, program: &Program) -> Result<(Config, S
         preparation += &format!("overlay {}\n", quoted(text(dir)?));
     }
     if config.storage.share.is_empty() {
-        // The host's programs come only together with a shared folder.
+        // The host's root is mounted only if there is a shared directory.
         let share = format!("{}:/run/count/folder:ro", text(&here)?);
         config.storage.share.push(share.into());
     }
@@ -149,7 +149,7 @@ pub(super) fn configure(config: &Config, program: &Program) -> Result<(Config, S
     Ok((config, setting.into(), preparation))
 }
 
-/// The options of the machine, without those that every counting machine has.
+/// The options of the VM, without those that every counting VM has.
 fn machine(config: &Config) -> String {
     let is_implied = |option: &String| {
         let implied = ["--icount", "--streams", "--late-interrupts", "--console"];
@@ -228,7 +228,8 @@ const LIBRARIES: &str = "/lib/x86_64-linux-gnu/libc.so.6 /lib/x86_64-linux-gnu/l
     /lib/x86_64-linux-gnu/libgcc_s.so.1 /lib64/libc.so.6 /lib64/libm.so.6 /lib64/libgcc_s.so.1";
 
 const ENVIRONMENT: [(&str, &str); 4] = [
-    // Else criterion starts cargo to find its folder, and reads the results of earlier runs there.
+    // Else criterion starts cargo to find its directory, and reads the results of earlier runs
+    // there.
     ("CRITERION_HOME", "/tmp/criterion"),
     ("HOME", "/tmp"),
     ("LANG", "C.UTF-8"),
@@ -237,7 +238,7 @@ const ENVIRONMENT: [(&str, &str); 4] = [
 
 /// Addresses are fixed, and a page fault maps all cached pages of a file around it, so that the
 /// counts hardly depend on where the linker has put a function. During the sleep the kernel
-/// finishes its start. `overlay` mounts a folder of the host whose changes stay in the guest, or
+/// finishes its start. `overlay` mounts a directory of the host whose changes stay in the guest, or
 /// read-only if the kernel has no overlayfs.
 const PREPARATION: &str = "\
 {

@@ -1,5 +1,5 @@
-//! Fixed results of `getrandom`. The guest's own random numbers repeat, too, but they change with
-//! every instruction before them: after any edit, each hash table would have other collisions.
+//! Fixed results for `getrandom`. The guest's RNG is deterministic, but depends on every earlier
+//! instruction: any edit to the program would change the collisions of its hash tables.
 
 use machine::x86_dbt::{Cpu, Registers};
 
@@ -13,7 +13,7 @@ pub(super) struct Random {
 }
 
 impl Random {
-    /// A process calls `getrandom`. Returns the address that needs a stop.
+    /// Handles the entry to `getrandom`. Returns the address that needs a breakpoint.
     pub(super) fn calls(&mut self, registers: &Registers) -> u64 {
         let after = registers.rip.wrapping_add(SYSCALL_LENGTH);
         if self.pending.len() == PENDING_MAX {
@@ -53,5 +53,5 @@ impl Random {
 
 const SYSCALL_LENGTH: u64 = 2;
 const PENDING_MAX: usize = 256;
-/// Seeds are shorter.
+/// The most bytes replaced per call; enough for any seed.
 const LENGTH_MAX: usize = 4096;

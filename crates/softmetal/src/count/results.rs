@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail};
 use linux_guests::new_file;
 use serde::{Deserialize, Serialize};
 
-/// All that counts depend on beside the program, in words.
+/// The conditions that counts depend on, such as kernel and environment.
 pub(super) type Setting = BTreeMap<String, String>;
 
 /// The results of one command.

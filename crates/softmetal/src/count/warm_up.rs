@@ -38,7 +38,8 @@ pub(super) struct WarmUp<T> {
     marked: Option<Counts>,
     first: FirstCall,
     readings: usize,
-    /// The stack pointer at a call's last reading. It tells that reading from the measured code's.
+    /// The stack pointer at a call's last reading, which distinguishes it from readings by the
+    /// measured code.
     last_stack: u64,
     /// By the number of the reading in the second call.
     totals: BTreeMap<usize, T>,

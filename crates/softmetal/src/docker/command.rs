@@ -19,7 +19,7 @@ use signal_hook::iterator::Signals;
 use super::Variable;
 use crate::invocation::inform;
 
-/// Runs the command to its end; the exit code is as a shell has it.
+/// Runs the command, and returns its exit code as a shell would.
 pub(super) fn run(words: &[OsString], variables: &[Variable]) -> Result<u8> {
     let mut command = Command::new(&words[0]);
     command.args(&words[1..]);

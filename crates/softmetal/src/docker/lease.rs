@@ -1,5 +1,5 @@
-//! An invocation's connection to the background process: a request, an answer when the daemon is
-//! ready, and another after the invocation has closed its side. Each is a line of JSON.
+//! A command's connection to the background process. It sends a request, gets a response when the
+//! daemon is ready, and another after closing its side. Each message is a line of JSON.
 
 use std::env;
 use std::fs::{self, File};
@@ -118,15 +118,15 @@ pub(super) fn stop(store: &Store) -> Result<()> {
     Lease::connect(store, &request)?.map_or(Ok(()), Lease::end)
 }
 
-/// What the background process is started with.
+/// The arguments of the background process.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Plan {
     pub(super) machine: PathBuf,
     pub(super) options: Options,
 }
 
-/// Makes the machine here, where the user sees the progress, and starts the background process. It
-/// inherits the lock as its standard input.
+/// Builds the snapshot in this process, where the user sees progress. Then starts the background
+/// process, which inherits the lock as its standard input.
 fn start(store: &Store, options: &Options, lock: File) -> Result<Child> {
     let machine = store.machine(options.system(limits::memory())?)?;
     let options = options.clone();

@@ -1,4 +1,4 @@
-//! The background process: it runs the machine while there are leases.
+//! The background process: it runs the VM while there are leases.
 
 use std::fs;
 use std::io::{self, BufReader};
@@ -23,7 +23,7 @@ type Client = Arc<UnixStream>;
 enum Event {
     Joined(Client, Request),
     Left(Client),
-    /// The machine has ended, or this process got a signal.
+    /// The VM has ended, or this process got a signal.
     End,
 }
 
@@ -35,7 +35,7 @@ struct Leases {
 }
 
 pub(super) fn run(store: &Store, plan: &Plan) -> Result<()> {
-    // Ctrl-C and the terminal's end are for the command.
+    // Detach from the terminal, so that SIGINT and SIGHUP reach only the command.
     let _ = rustix::process::setsid();
     let (events, received) = mpsc::channel();
     let mut signals = Signals::new([SIGHUP, SIGINT, SIGTERM])?;
@@ -95,7 +95,7 @@ fn start(store: &Store, plan: &Plan, first: &Request, events: Sender<Event>) -> 
 }
 
 impl Leases {
-    /// Returns when the daemon is to stop. The clients that are left wait for that.
+    /// Returns when the daemon should stop. The remaining clients wait for that.
     fn serve(&mut self, events: &Receiver<Event>, daemon: &mut Daemon, plan: &Plan) {
         while let Ok(event) = events.recv() {
             match event {
@@ -164,7 +164,7 @@ fn listen(path: &Path) -> Result<UnixListener> {
     UnixListener::bind(path).with_context(|| format!("cannot listen at {}", path.display()))
 }
 
-/// Later invocations wait for the lock, and start the machine again.
+/// Later invocations wait for the lock, and start the VM again.
 fn close(store: &Store) {
     let _ = (
         fs::remove_file(store.control()),

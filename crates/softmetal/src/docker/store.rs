@@ -1,4 +1,4 @@
-//! The folder with a daemon's saved machine, disk and sockets.
+//! The directory with a daemon's snapshot, disk and sockets.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, ErrorKind};
@@ -14,16 +14,17 @@ use rustix::io::Errno;
 use rustix::process::geteuid;
 use sha2::{Digest, Sha256};
 
-/// A folder that only this user can enter, since a client of the daemon can change shared folders.
+/// A directory that only this user can enter, since a client of the daemon can change shared
+/// directories.
 #[derive(Debug)]
 pub(super) struct Store {
-    /// As `--store` names it.
+    /// The value of `--store`, or the cache.
     pub(super) parent: PathBuf,
     dir: PathBuf,
 }
 
 impl Store {
-    /// The subfolder `docker` of the named folder, or of the cache.
+    /// The subdirectory `docker` of the named directory, or of the cache.
     pub(super) fn new(named: Option<&Path>) -> Result<Self> {
         let parent = match named {
             Some(dir) => std::path::absolute(dir).context("--store")?,
@@ -40,7 +41,7 @@ impl Store {
         Ok(store)
     }
 
-    /// Makes the folder, or checks that it is private.
+    /// Makes the directory, or checks that it is private.
     pub(super) fn create(&self) -> Result<()> {
         let name = self.dir.display();
         let made = fs::create_dir_all(&self.parent)
@@ -61,7 +62,7 @@ impl Store {
         Ok(())
     }
 
-    /// Docker's API.
+    /// The socket of Docker's API.
     pub(super) fn socket(&self) -> PathBuf {
         self.dir.join("docker.sock")
     }
@@ -80,7 +81,7 @@ impl Store {
         self.dir.join("log")
     }
 
-    /// The right to run the machine, unless another process has it.
+    /// Takes the lock for running the VM, unless another process holds it.
     pub(super) fn try_lock(&self) -> Result<Option<File>> {
         let named = || format!("cannot lock {}", self.dir.display());
         let dir = File::open(&self.dir).with_context(named)?;
@@ -90,8 +91,8 @@ impl Store {
         }
     }
 
-    /// The saved machine, which is made if this program has none of that size. The caller has the
-    /// lock.
+    /// Returns the snapshot for this executable and VM size, and builds it if needed. The caller
+    /// holds the lock.
     pub(super) fn machine(&self, system: System) -> Result<PathBuf> {
         let program = std::env::current_exe().and_then(fs::metadata)?;
         let identity = format!("{system:?} {} {}", program.len(), program.mtime());
@@ -112,7 +113,7 @@ impl Store {
         Ok(path)
     }
 
-    /// A folder with Docker's client, for hosts that have none.
+    /// A directory with Docker's client, for hosts that have none.
     pub(super) fn client(&self) -> Result<PathBuf> {
         self.create()?;
         let dir = self.dir.join(CLIENT);
@@ -158,7 +159,7 @@ impl Store {
                 removed => removed.with_context(|| format!("cannot delete {}", path.display()))?,
             }
         }
-        // It stays if it has the images.
+        // This fails if the images were kept.
         let _ = fs::remove_dir(&self.dir);
         Ok(())
     }
@@ -169,5 +170,5 @@ const CLIENT: &str = "client";
 const DISK: &str = "images.ext4";
 const NEW_DISK: &str = "images.ext4.new";
 const RESERVE: &str = "images.ext4.reserve";
-/// `sun_path` without its zero.
+/// The size of `sun_path` without the terminator.
 const SOCKET_PATH_MAX: usize = 107;

@@ -3,20 +3,20 @@
 use super::initramfs::starts_aps_late;
 use crate::config::{Config, ConsoleArg, IommuArg};
 
-/// What a Linux is told.
+/// The value of `--cmdline`, or else the default.
 pub(crate) fn command_line(config: &Config) -> String {
     let given = config.payload.cmdline.clone();
     given.unwrap_or_else(|| default_command_line(config))
 }
 
-/// Without the self-tests of the crypto code a boot is a third of the instructions.
+/// Skipping the crypto self-tests cuts a boot to a third of the instructions.
 fn default_command_line(config: &Config) -> String {
     let verbosity = if config.program.verbose { "" } else { " quiet" };
     let second = match config.devices.console {
         ConsoleArg::Serial => "",
         ConsoleArg::Virtio => " console=hvc0",
     };
-    // What is named last has the commands' output.
+    // The last `console=` becomes `/dev/console`, which gets the command's output.
     let screen = config
         .devices
         .screen

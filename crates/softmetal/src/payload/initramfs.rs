@@ -1,5 +1,4 @@
-//! What Linux has beside its kernel: busybox, drivers, packages, and the commands that it is to
-//! run.
+//! The generated initramfs: busybox, drivers, packages and the guest command.
 
 use std::path::PathBuf;
 
@@ -10,7 +9,7 @@ use linux_guests::initramfs::{self, HostFiles, RamDisk};
 use crate::config::{Bus, Config, ConsoleArg, PayloadArgs};
 use crate::{devices, volumes};
 
-/// The RAM disk that Linux gets.
+/// Builds the initramfs.
 pub(crate) fn initrd(config: &Config, files: &debian::Files) -> anyhow::Result<Vec<u8>> {
     let initrd = with_initramfs(config, files, |disk| disk.build())?;
     let mut initrd = initrd.context("cannot make the initial RAM disk")?;
@@ -22,13 +21,13 @@ pub(crate) fn initrd(config: &Config, files: &debian::Files) -> anyhow::Result<V
     Ok(initrd)
 }
 
-/// The folders of the packages that the guest is to have.
+/// The unpacked packages of `--install`.
 pub(crate) fn packages(payload: &PayloadArgs) -> anyhow::Result<Vec<PathBuf>> {
     let names: Vec<_> = payload.install.iter().map(String::as_str).collect();
     debian::packages(&names).context("cannot get what --install names")
 }
 
-/// Describes the RAM disk that Linux gets, for who makes something of it.
+/// Passes the description of the initramfs to `make`.
 pub(crate) fn with_initramfs<T>(
     config: &Config,
     files: &debian::Files,
@@ -46,7 +45,7 @@ pub(crate) fn with_initramfs<T>(
     let volumes = volumes::of(&config.storage.disk)?;
     let root = config.storage.root.as_ref();
     let root = root.map(|root| volumes::find(root, &volumes)).transpose()?;
-    // Debian makes it when a system is installed, and programs count on its folder.
+    // Debian's installer creates this file, and programs rely on its directory.
     let logins = [("var/log/wtmp".to_owned(), Vec::new())];
     let programs = match config.payload.install.is_empty() {
         true => &config.payload.packed[..],
@@ -83,8 +82,8 @@ pub(crate) fn with_initramfs<T>(
     Ok(make(disk))
 }
 
-/// Whether Linux boots on one processor, and starts the others when it is set up. A boot does one
-/// thing after the other, and each processor would translate its code again.
+/// Whether Linux boots on the BSP alone, and brings the APs online afterwards. Booting is
+/// sequential, and each vCPU thread would translate the same code again.
 pub(super) fn starts_aps_late(config: &Config) -> bool {
     let (processor, payload) = (&config.processor, &config.payload);
     let mut appended = payload.append.iter().flat_map(|text| text.split(' '));
@@ -92,7 +91,7 @@ pub(super) fn starts_aps_late(config: &Config) -> bool {
     processor.threads && processor.cpus > 1 && !is_chosen && payload.boots_debians_kernel()
 }
 
-/// Drivers for what the guest was given beside its network, in the order in which they go in.
+/// The drivers for all devices but the NIC, in load order.
 fn modules(config: &Config, files: &debian::Files) -> anyhow::Result<Vec<PathBuf>> {
     let mut names = Vec::new();
     if config.storage.disk.iter().any(|disk| disk.bus == Bus::Ata) {

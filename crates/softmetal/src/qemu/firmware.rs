@@ -1,11 +1,11 @@
-//! The BIOS that starts a disk's system where no kernel is named.
+//! The BIOS for QEMU command lines without `-kernel`.
 
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use linux_guests::debian;
 
-/// The host's SeaBIOS, else Debian's by its package.
+/// Finds the host's SeaBIOS, or else downloads Debian's package.
 pub(super) fn find() -> Result<PathBuf> {
     let dirs = ["seabios", "qemu"].map(|name| PathBuf::from("/usr/share").join(name));
     let mut files = dirs.into_iter().map(|dir| dir.join(FILE));

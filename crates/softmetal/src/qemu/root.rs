@@ -1,4 +1,4 @@
-//! A folder of the host as the guest's root.
+//! A 9p export as the guest's root file system.
 
 use std::path::Path;
 
@@ -8,8 +8,8 @@ use qemu_compat::QemuSettings;
 
 use crate::config::PayloadArgs;
 
-/// Distributions have the drivers for a root in a folder as modules, so that their kernels
-/// panic without a RAM disk that loads them. With QEMU that is the user's to make.
+/// Builds an initramfs that mounts a 9p root. Distribution kernels have those drivers as modules,
+/// and would panic without it.
 pub(crate) fn build_initramfs(
     qemu: &QemuSettings,
     payload: &PayloadArgs,
@@ -19,7 +19,7 @@ pub(crate) fn build_initramfs(
     if !qemu.dirs.iter().any(|dir| dir.tag == root.tag) {
         return None;
     }
-    // Without modules the kernel has all that it will ever have.
+    // A kernel without modules gains nothing from an initramfs.
     let files = debian::beside(kernel, None).ok()?;
     let needed = files.modules(&DRIVERS).ok()?;
     let wanted = files.modules_if_any(&["virtio_console"]).ok()?;
@@ -33,7 +33,7 @@ pub(crate) fn build_initramfs(
     disk.build().ok()
 }
 
-/// What a kernel is told that has its root in a folder.
+/// Extracts a 9p root from the kernel command line.
 fn shared_root(command_line: &str) -> Option<SharedRoot> {
     let (line, arguments) = command_line
         .split_once(" -- ")

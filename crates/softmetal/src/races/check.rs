@@ -18,7 +18,7 @@ struct Position {
     landmark: Landmark,
     /// Its instructions in this kernel, once a guest has booted.
     code: Option<Code>,
-    /// Number of schedules that switched processors there.
+    /// Number of schedules that switched vCPUs there.
     switches: u64,
 }
 
@@ -50,7 +50,7 @@ impl Check {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the instructions of each position in a machine.
+    /// Returns the instructions of each position in a VM.
     pub(super) fn find(
         &self,
         kernel: &Kernel,

@@ -1,5 +1,5 @@
-//! Which functions of modules the schedules came to: a race in any other cannot have been found.
-//! And which have slept, if the search cannot hold tasks: a race across such a wait may be missed.
+//! Function coverage of kernel modules: no race can be found in code that never ran. Also lists
+//! functions that slept if tasks cannot be held, because races across such waits may be missed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ pub(super) struct Coverage {
 }
 
 impl Coverage {
-    /// Adds what ran in one machine. In another one modules may lie elsewhere.
+    /// Merges one VM's coverage by name, because module addresses can differ between VMs.
     pub(super) fn add(&mut self, symbols: &Symbols, run: &BTreeSet<u64>) {
         for module in symbols.modules() {
             let functions = self.modules.entry(module.to_owned()).or_default();
@@ -27,7 +27,7 @@ impl Coverage {
         self.sleeps.extend(sleeps.cloned());
     }
 
-    /// The modules of which most has run, and what has not of the first of them.
+    /// Lists the modules with the most covered functions, and the uncovered functions of the first.
     pub(super) fn describe(&self) -> Option<String> {
         let count =
             |functions: &BTreeMap<_, bool>| functions.values().filter(|has_run| **has_run).count();
@@ -72,7 +72,7 @@ impl Coverage {
     }
 }
 
-/// Modules that are told.
+/// The most modules listed.
 const MODULES: usize = 4;
-/// Functions that are told.
+/// The most functions listed.
 const NAMES: usize = 12;

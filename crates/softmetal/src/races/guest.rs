@@ -1,5 +1,4 @@
-//! The machine that is searched: a kernel, the program with its folder in memory, and nothing of
-//! the host.
+//! The VM under test. Its files are in the initramfs, so it does not depend on the host.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -14,8 +13,8 @@ use super::{pairs::Pairs, recordings};
 use crate::config::{Config, ConsoleArg, EngineArg, GuestArg, StreamsArg};
 use crate::streams::GuestStatus;
 
-/// Completes the options to those of a machine that does the same in each run, and runs the program
-/// for ever, or the pairs that it answers, which so many `searches` share.
+/// Returns the configuration of a deterministic VM that runs the program in a loop. With `--pairs`,
+/// also returns the pairs for the search threads to share.
 pub(super) fn configure(config: &Config, searches: usize) -> Result<(Config, Option<Pairs>)> {
     let mut config = config.clone();
     let here = std::env::current_dir().context("this folder cannot be had")?;
@@ -54,7 +53,7 @@ pub(super) fn configure(config: &Config, searches: usize) -> Result<(Config, Opt
         (None, _) => format!("{begin}{SYMBOLS}while :; do {program} || exit; done"),
         (Some(pairs), before) => {
             let before = before.as_deref().unwrap_or(":");
-            // What comes before a terminal is open is lost.
+            // The tty drops input that arrives before it is opened.
             format!(
                 "{begin}{before}\nexec 4< /dev/ttyS0\n{SYMBOLS}{}",
                 pairs.script()
@@ -71,16 +70,16 @@ pub(super) fn configure(config: &Config, searches: usize) -> Result<(Config, Opt
         config.devices.console = ConsoleArg::Virtio;
     }
     if config.payload.guest == GuestArg::Cloud {
-        // The other has few drivers.
+        // The cloud kernel has few drivers.
         config.payload.guest = GuestArg::Full;
     }
-    // By this the detectors see who gets memory that was freed.
+    // Zeroing on allocation lets the detectors see when freed memory is reused.
     let append = config.payload.append.take().unwrap_or_default();
     config.payload.append = Some(format!("init_on_alloc=1 {append}").trim_end().to_owned());
     Ok((config, pairs))
 }
 
-/// The names of the programs in a folder.
+/// The names of the programs in a directory.
 fn programs(dir: &Path) -> Result<Vec<String>> {
     let mut programs = Vec::new();
     for entry in std::fs::read_dir(dir)? {
@@ -109,7 +108,7 @@ fn programs(dir: &Path) -> Result<Vec<String>> {
     Ok(programs)
 }
 
-/// Boots the guest until its program begins; `None` if the time is over before.
+/// Boots the guest up to the start of its program. Returns `None` if the search ends first.
 pub(super) fn boot(
     config: &Config,
     is_over: &dyn Fn() -> bool,
@@ -121,11 +120,11 @@ pub(super) fn boot(
     };
     let mut output = Vec::new();
     let (symbols, types) = loop {
-        // Its program begins a second of its time after the last of what is read here: that is over
-        // at once, but not in one slice.
+        // The guest sleeps for a second after this output, so the program does not start within the
+        // same time slice.
         let stop = engine.run_for(&mut session.board, SLICE);
         output.extend(session.console.take_output());
-        // It is megabytes, and is looked through once.
+        // The output has megabytes, so parse it only when it is complete.
         if output.ends_with(BEGINS.as_bytes())
             && let Some(found) = find_sections(&output)
         {
@@ -145,7 +144,7 @@ pub(super) fn boot(
         &symbols,
         Some(&output[types]).filter(|types| !types.is_empty()),
     )?;
-    // Those that bring the guest its program and take its words are not what anybody looks for.
+    // The virtio drivers carry the harness's own I/O, and are not under test.
     let modules: Vec<_> = kernel.symbols().modules().map(str::to_owned).collect();
     let watched = modules
         .iter()
@@ -160,7 +159,7 @@ pub(super) fn boot(
     )))
 }
 
-/// Where the kernel's symbols and types are in what the guest has said, once all is there.
+/// The ranges of the kernel's symbols and BTF types in the output, once both are complete.
 fn find_sections(output: &[u8]) -> Option<(std::ops::Range<usize>, std::ops::Range<usize>)> {
     let symbols = part(output, 0, "symbols")?;
     let types = part(output, symbols.end, "types")?;
@@ -170,7 +169,7 @@ fn find_sections(output: &[u8]) -> Option<(std::ops::Range<usize>, std::ops::Ran
         .then_some((symbols, types))
 }
 
-/// The bytes after a line that says how many there are.
+/// The range of a section whose header line gives its length.
 fn part(output: &[u8], from: usize, name: &str) -> Option<std::ops::Range<usize>> {
     let title = format!("softmetal: {name} ");
     let mut places = output.get(from..)?.windows(title.len());
@@ -191,8 +190,8 @@ fn text(path: &Path) -> Result<&str> {
     text.with_context(|| format!("{} must be UTF-8 to reach the guest", path.display()))
 }
 
-/// Has the kernel describe itself. A terminal takes long for line feeds, of which the symbols have
-/// a hundred thousand.
+/// Dumps the kernel's symbols and types. Line feeds are replaced, because the tty is slow with a
+/// hundred thousand of them.
 const SYMBOLS: &str = "\
 tr '\\n' ';' < /proc/kallsyms > /run/symbols
 types=/sys/kernel/btf/vmlinux
@@ -206,7 +205,7 @@ echo softmetal: begins
 sleep 1
 ";
 const BEGINS: &str = "softmetal: begins\n";
-/// Instructions.
+/// Instructions per time slice.
 const SLICE: u64 = 200_000;
 
 #[cfg(test)]

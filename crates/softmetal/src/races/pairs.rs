@@ -1,4 +1,4 @@
-//! Programs that are tried against each other, two at a time.
+//! `--pairs`: runs programs against each other, two at a time.
 
 use std::fmt::Write as _;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -6,24 +6,23 @@ use std::time::Duration;
 
 use linux_guests::initramfs::quoted;
 
-/// What is tried, and how far that has come.
+/// The work queue of program pairs.
 #[derive(Debug, Default)]
 pub(super) struct Pairs {
-    /// Their names.
     programs: Vec<String>,
     order: Vec<(usize, usize)>,
     taken: AtomicUsize,
-    /// Who share the work.
+    /// The number of search threads.
     searches: usize,
 }
 
 impl Pairs {
-    /// Each program with each other, and with itself.
+    /// Pairs each program with every other, and with itself.
     pub(super) fn new(programs: Vec<String>, searches: usize) -> Self {
         let count = programs.len();
         let all = (0..count).flat_map(|one| (one..count).map(move |other| (one, other)));
         let mut order: Vec<_> = all.collect();
-        // Where time does not suffice for all, it is to see something of each program.
+        // Shuffle, so that a search that runs out of time is likely to have covered each program.
         let mut random = 1_u64;
         for last in (1..order.len()).rev() {
             // Marsaglia's xorshift64 (2003).
@@ -40,18 +39,17 @@ impl Pairs {
         }
     }
 
-    /// How many there are.
     pub(super) fn count(&self) -> usize {
         self.order.len()
     }
 
-    /// How many were begun.
+    /// The number of pairs that have been started.
     pub(super) fn begun(&self) -> usize {
         self.taken.load(Ordering::Relaxed).min(self.count())
     }
 
-    /// The next that nobody has tried. If there are fewer than searches, some try the same, by
-    /// other schedules.
+    /// Takes the next pair. With more threads than pairs, some get the same pair and other
+    /// schedules.
     pub(super) fn take(&self) -> Option<Pair<'_>> {
         let at = self.taken.fetch_add(1, Ordering::Relaxed);
         if at >= self.count().max(self.searches) {
@@ -65,14 +63,14 @@ impl Pairs {
         })
     }
 
-    /// For how long each is tried where there is `limit` for all.
+    /// The time for each pair, given the total `limit`.
     pub(super) fn time(&self, limit: Duration) -> Duration {
         let each = u32::try_from(self.count().div_ceil(self.searches)).unwrap_or(u32::MAX);
         (limit / each.max(1)).max(TIME_MIN)
     }
 
-    /// Shell commands that wait for two numbers on the first serial port, and run these programs at
-    /// once and for ever.
+    /// A script that reads two program indexes from COM1, and runs both programs in concurrent
+    /// loops.
     pub(super) fn script(&self) -> String {
         let mut script = "again() {\n    while :; do\n        case $1 in\n".to_owned();
         for (number, program) in self.programs.iter().enumerate() {
@@ -93,7 +91,7 @@ pub(super) struct Pair<'a> {
 }
 
 impl Pair<'_> {
-    /// What the guest is told to try them.
+    /// The serial input that starts this pair.
     pub(super) fn input(&self) -> String {
         format!("{} {}\n", self.one, self.other)
     }
@@ -111,7 +109,7 @@ impl Pair<'_> {
     }
 }
 
-/// Programs need some hundred million instructions until they do what they are to do.
+/// The least time per pair: programs need some hundred million instructions to reach their work.
 const TIME_MIN: Duration = Duration::from_secs(3);
 
 #[cfg(test)]

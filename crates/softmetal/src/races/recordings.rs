@@ -1,4 +1,4 @@
-//! A race that was found, as a recorded run.
+//! Saves a race as a recording.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
@@ -13,8 +13,7 @@ use race_finder::{Search, Shrunk};
 use crate::config::Config;
 use crate::{recording, snapshot};
 
-/// Writes the run from where the search began it up to the fault, and nothing after that. Gives the
-/// machine back, and the name of the file.
+/// Records the run from the search's checkpoint up to the fault. Returns the VM and the file name.
 pub(super) fn save(
     config: &Config,
     search: &mut Search,
@@ -32,7 +31,7 @@ pub(super) fn save(
         format!("--finding={finding}"),
     ]);
     snapshot::save_to(&path, &options, &mut engine, &mut board).inspect_err(|_| {
-        // It is empty, and has only taken the name.
+        // Remove the empty file that has reserved the name.
         let _ = fs::remove_file(&path);
     })?;
     let Engine::Dbt(engine) = engine else {
@@ -56,8 +55,7 @@ pub(super) fn save(
     Ok((machine, path.display().to_string()))
 }
 
-/// Whether a file is a race that was kept, or has the log of one: what was found before is not for
-/// the next guest.
+/// Whether a file is an earlier race's snapshot or log, which the guest should not get.
 pub(super) fn is_recording(path: &Path) -> bool {
     let name = path.file_name().and_then(|name| name.to_str());
     let number = name.and_then(|name| {
@@ -68,7 +66,7 @@ pub(super) fn is_recording(path: &Path) -> bool {
     number.is_some_and(|number| number.parse::<u32>().is_ok())
 }
 
-/// The first name that no file has, which is taken with that: other searches look for one, too.
+/// Reserves the first unused name by creating the file, because other searchers compete for it.
 fn reserve_name() -> Result<PathBuf> {
     for number in 1..1000 {
         let name = PathBuf::from(format!("{PREFIX}{number}.vm"));

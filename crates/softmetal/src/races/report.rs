@@ -1,4 +1,4 @@
-//! `--report`: writes a folder for each race.
+//! `--report`: writes a directory for each race.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -22,7 +22,7 @@ pub(super) struct Reporter {
 }
 
 impl Reporter {
-    /// Creates the folder, so that a wrong one is noticed before the search. `None` without
+    /// Creates the directory, so that a wrong one is noticed before the search. `None` without
     /// `--report`.
     pub(super) fn new(given: Config, own_modules: &[PathBuf]) -> Result<Option<Self>> {
         let Some(dir) = given.search.report.clone() else {
@@ -93,7 +93,7 @@ impl Reporter {
         Ok(text)
     }
 
-    /// Creates the first subfolder that does not exist: earlier reports are kept.
+    /// Creates the first subdirectory that does not exist: earlier reports are kept.
     fn new_dir(&self) -> Result<PathBuf> {
         let mut number = 1_u64;
         loop {
@@ -108,7 +108,7 @@ impl Reporter {
         }
     }
 
-    /// The files of this folder that the commands name. Others may be private.
+    /// The files of this directory that the commands name. Others may be private.
     fn programs(&self, pair: Option<Pair<'_>>) -> BTreeSet<PathBuf> {
         let program = &self.given.program;
         let commands = program.run.iter();
@@ -120,7 +120,7 @@ impl Reporter {
         words.filter_map(local_file).collect()
     }
 
-    /// Shell commands that do on another machine what the guest did.
+    /// Shell commands that reproduce the guest's workload on another machine.
     fn commands(&self, pair: Option<Pair<'_>>) -> String {
         let mut script = String::new();
         let mut loaded = BTreeSet::new();
@@ -149,7 +149,7 @@ impl Reporter {
     }
 }
 
-/// The path without `./`, if it names a file in or below the current folder.
+/// The path without `./`, if it names a file in or below the current directory.
 fn local_file(path: &Path) -> Option<PathBuf> {
     let parts = path.components().filter(|part| *part != Component::CurDir);
     let is_below = |part| matches!(part, Component::Normal(_));

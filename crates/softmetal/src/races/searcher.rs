@@ -1,4 +1,4 @@
-//! One search, on a thread and a machine of its own.
+//! A search thread, with its own VM.
 
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::Sender;
@@ -16,7 +16,7 @@ use super::{SearchEvent, Shared, guest, recordings};
 use crate::config::Config;
 use crate::streams::GuestStatus;
 
-/// One search, with a machine of its own; `place` is its number and how many there are.
+/// Runs searcher `number` of `count`.
 pub(super) fn search(
     config: &Config,
     shared: &Shared,
@@ -69,7 +69,7 @@ pub(super) fn search(
     Ok(())
 }
 
-/// Who searches, with all that it takes but for the machine.
+/// A search thread's state, except for its VM.
 struct Searcher<'a> {
     config: &'a Config,
     shared: &'a Shared,
@@ -79,15 +79,15 @@ struct Searcher<'a> {
     /// The instructions of each position that is checked.
     focus: Vec<Vec<u64>>,
     status: GuestStatus,
-    /// Its number, and how many there are.
+    /// This searcher's index, and the number of searchers.
     place: (u64, u64),
     started: Instant,
-    /// How often the program has failed with the processors' usual turns, too.
+    /// How often the program has also failed under the default schedule.
     default_failures: u32,
 }
 
 impl Searcher<'_> {
-    /// Searches from where the machine is, and gives it back.
+    /// Searches from the VM's current state, and returns the VM.
     fn explore(
         &mut self,
         mut machine: Machine,
@@ -145,8 +145,7 @@ impl Searcher<'_> {
         Ok(machine)
     }
 
-    /// What was found, in words, with the switches that it takes and where it is kept. `None` if it
-    /// may be no race.
+    /// Minimizes, saves and describes a finding. The text is `None` if it may not be a race.
     fn report_finding(
         &mut self,
         mut machine: Machine,
@@ -161,7 +160,7 @@ impl Searcher<'_> {
             return Ok((machine, Some(text)));
         };
         if let (Fault::Program { what }, true) = (&found.finding.fault, shrunk.is_usual) {
-            // The race may have been lost before, and only show now.
+            // The race may have happened before the checkpoint.
             self.default_failures += 1;
             if self.default_failures < DEFAULT_FAILURES_MAX {
                 return Ok((machine, None));
@@ -189,7 +188,7 @@ impl Searcher<'_> {
     }
 }
 
-/// Microseconds of processor time that this thread has had.
+/// This thread's CPU time in microseconds.
 fn cpu_time_us() -> u64 {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     let time = Duration::try_from(time).unwrap_or_default();
@@ -207,6 +206,5 @@ impl Program for GuestStatus {
     }
 }
 
-/// A program that has failed so often with the usual turns, each time after others, does not fail
-/// by a race.
+/// After this many failures under the default schedule, the cause is not a race.
 const DEFAULT_FAILURES_MAX: u32 = 5;

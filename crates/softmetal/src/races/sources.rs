@@ -15,7 +15,7 @@ pub(super) struct HostSources {
     tree: Option<PathBuf>,
 }
 
-/// Refuses a wrong `--source` before the search takes its time.
+/// Rejects an invalid `--source` before the search starts.
 pub(super) fn validate(search: &SearchArgs) -> Result<()> {
     match &search.source {
         Some(tree) if !tree.is_dir() => bail!(
@@ -67,7 +67,7 @@ impl Sources for HostSources {
     }
 }
 
-/// The longest end of `path` that names a file in `tree`.
+/// The longest suffix of `path` that names a file in `tree`.
 fn within(tree: &Path, path: &Path) -> Option<PathBuf> {
     let mut parts = Vec::new();
     for part in path.components() {
@@ -82,7 +82,7 @@ fn within(tree: &Path, path: &Path) -> Option<PathBuf> {
 }
 
 /// The top of a file's tree, and its path from there. The top is that of Linux or of a git
-/// repository, or else the file's own folder.
+/// repository, or else the file's own directory.
 fn where_built(path: &Path) -> Option<(PathBuf, PathBuf)> {
     let path = path.canonicalize().ok().filter(|path| path.is_file())?;
     let is_linux = |top: &Path| top.join("MAINTAINERS").exists() && top.join("Kbuild").exists();

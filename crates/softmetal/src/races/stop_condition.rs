@@ -7,7 +7,7 @@ use crate::config::{SearchArgs, SearchTime};
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StopCondition {
     pub(super) limit: Duration,
-    /// Whether it ends soon after its last race.
+    /// Whether the search stops soon after its last race.
     is_early: bool,
     races: Option<u32>,
 }
@@ -25,7 +25,7 @@ impl StopCondition {
         }
     }
 
-    /// Whether a search is over that has found so many `races`, and none for the time `quiet`.
+    /// Whether to stop. `quiet` is the time since the last race.
     pub(super) fn is_reached(
         self,
         searched: Duration,

@@ -1,4 +1,4 @@
-//! Exits of the guest's own guests, as its kvm-amd or kvm-intel has them.
+//! Exits of nested guests.
 
 use machine::x86_dbt::SvmCounters;
 
@@ -13,7 +13,7 @@ pub(super) fn report(rows: &mut Rows, counters: &SvmCounters) {
         return;
     }
     rows.heading("exits of nested guests, by cause");
-    // Intel's reasons end where AMD's codes for interrupts begin, and no guest runs without one.
+    // VMX exit reasons are below SVM's code for interrupts, which every SVM guest produces.
     let names = if exits.iter().any(|(code, _)| *code >= INTERRUPT) {
         AMD
     } else {

@@ -1,4 +1,4 @@
-//! What the network adapter cost.
+//! The NIC's counters.
 
 use comfy_table::{Table, presets};
 use e1000::registers;
@@ -17,7 +17,7 @@ pub(super) fn report(adapter: &Adapter) {
     }
 }
 
-/// By register and by frame.
+/// Prints the accesses to each register, in total and per frame.
 fn e1000(nic: &e1000::E1000) {
     let counts = nic.counts();
     say(format_args!(
@@ -46,7 +46,7 @@ fn e1000(nic: &e1000::E1000) {
     rows::print(table);
 }
 
-/// The same of a virtio device, by structure.
+/// Prints the accesses to each virtio configuration structure.
 fn virtio(device: &VirtioPci) {
     let counts = device.net().counts();
     let exits = device.exits();

@@ -7,8 +7,7 @@ use linux_guests::output::say;
 
 use super::{grouped, per_million, seconds};
 
-/// Rows under headings: what was counted, how often, and how often in a million instructions of the
-/// guest.
+/// A table of events, each with its total and its rate per million guest instructions.
 pub(crate) struct Rows {
     table: Table,
     /// Instructions that the guest has executed, where the engine counts them.
@@ -45,7 +44,7 @@ impl Rows {
             .add_row([label, &grouped(count), &rate.unwrap_or_default()]);
     }
 
-    /// A row for what most guests never do.
+    /// Adds a row for a rare event, unless its count is zero.
     pub(crate) fn count_if_any(&mut self, label: &str, count: u64) {
         if count > 0 {
             self.count(label, count);

@@ -1,4 +1,4 @@
-//! What the translator did.
+//! The translator's counters.
 
 use machine::DbtCost;
 

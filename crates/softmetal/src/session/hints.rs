@@ -1,4 +1,4 @@
-//! Names the option that helps when a program in the guest has hit a limit of the machine.
+//! Names the option that helps when a program in the guest has hit a limit of the VM.
 
 use machine::Engine;
 

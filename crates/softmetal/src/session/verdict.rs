@@ -1,4 +1,4 @@
-//! What the end of a run means: in words, and as an exit code.
+//! Turns the end of a run into a message and an exit code.
 
 use linux_guests::initramfs::{CANNOT, FAILED};
 use machine::{Outcome, Stop};
@@ -16,14 +16,14 @@ pub(super) enum ExitReason {
     Killed,
     Signal,
     TimedOut,
-    /// Ctrl-C came before the guest had anybody for it.
+    /// Ctrl-C arrived during the boot.
     Interrupted,
-    /// Nobody reads its console, and it has nothing else to do.
+    /// The console's pipe has closed, and the VM has no other effect.
     ConsoleClosed,
 }
 
 impl Session {
-    /// How the run ended in words, and the exit code.
+    /// Returns the final message and the exit code.
     pub(super) fn verdict(&self, end: ExitReason, config: &Config) -> (String, u8) {
         let (text, code) = self.classify(end, config);
         let missing = config.program.expect.as_ref();
@@ -73,13 +73,13 @@ impl Session {
                 code,
             );
         }
-        // Machines have this that were saved before commands had a way to report.
+        // Older snapshots have no control port, and report a failure on the console.
         if !config.storage.share.is_empty() && printed(&[FAILED]) {
             return ("the guest's commands failed".to_owned(), FAILURE);
         }
         let failed_if = |wrong| if wrong { FAILURE } else { 0 };
         match stop {
-            // Debian's guest does so when its commands tell it to.
+            // A command such as `poweroff` ends the guest before an exit code is reported.
             Stop::Outcome(Outcome::PowerOff)
                 if (config.program.quiet
                     || config.program.run.is_some() && config.payload.kernel().is_some())
@@ -119,18 +119,17 @@ impl Session {
     }
 }
 
-/// The last words of kernels that reset the machine after an error: Linux's, Xen's, and those of
-/// the BSDs.
+/// The panic messages of Linux, Xen and the BSDs, which then reset the VM.
 const PANICKED: [&str; 3] = ["Kernel panic", "Panic on CPU ", "\npanic: "];
-/// Those of Solo5's unikernels, which power off after an error as they do after success.
+/// The failure messages of Solo5 unikernels, which power off just as after success.
 const ABORTED: [&str; 3] = [
     "Solo5: ABORT: ",
     "Solo5: solo5_abort() called",
     "Solo5: solo5_exit(1) called",
 ];
-/// The exit code of what went wrong here or in the guest.
+/// The exit code for a failure in the VMM or the guest.
 pub(super) const FAILURE: u8 = 1;
-/// That of a program that Ctrl-C has ended, as shells have it.
+/// The shell's exit code for SIGINT.
 pub(super) const INTERRUPTED: u8 = 130;
-/// The guest that was asked for could not be had, and another one ran.
+/// The exit code if the embedded guest has run in place of Linux.
 pub(super) const FALLBACK: u8 = 3;

@@ -1,4 +1,5 @@
-//! Options that say how a machine is built: they are saved with it, and are not given again.
+//! The options that define the virtual hardware. A snapshot stores them, and a restore applies
+//! them.
 
 use anyhow::{Result, bail};
 
@@ -37,7 +38,7 @@ const HARDWARE_OPTIONS: &[&str] = &[
     "--finding",
 ];
 
-/// The file may be anybody's: it says how the machine is built, and nothing of the host.
+/// A snapshot is untrusted, so it must not carry options that give access to the host.
 pub(super) fn check(options: &[String]) -> Result<()> {
     match options
         .iter()
@@ -48,7 +49,7 @@ pub(super) fn check(options: &[String]) -> Result<()> {
     }
 }
 
-/// What the command line asks for that the saved machine has otherwise, and what to do.
+/// An error message if an explicit option contradicts the snapshot.
 pub(super) fn conflict(given: &Config, saved: &[String]) -> Option<String> {
     let wanted = given.hardware_options();
     let mut wanted = wanted
@@ -66,7 +67,7 @@ pub(super) fn conflict(given: &Config, saved: &[String]) -> Option<String> {
     })
 }
 
-/// The command line, for a machine that was built with other options.
+/// Overrides the hardware options of `given` with those of `built`.
 pub(super) fn merge(given: Config, built: &Config) -> Config {
     let (processor, network, devices) = (&built.processor, &built.network, &built.devices);
     Config {
@@ -113,7 +114,7 @@ pub(super) fn merge(given: Config, built: &Config) -> Config {
             ..given.state
         },
         program: ProgramArgs {
-            // One that waited for its commands has all ways.
+            // A warm snapshot has ports for every stream mode.
             streams: match given.program.start {
                 Some(_) => given.program.streams,
                 None => built.program.streams,

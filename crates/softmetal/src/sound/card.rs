@@ -1,4 +1,4 @@
-//! The sound card, whose samples go to the recording as the guest plays them.
+//! Streams the sound card's samples to a WAV file.
 
 use std::fmt;
 use std::fs::File;
@@ -11,28 +11,27 @@ use machine::ac97::Played;
 
 use super::SILENCE_MAX;
 
-/// A recording that grows. It begins with the first stream in which something is to be heard, and
-/// has silence where the guest's time passes between two.
+/// A recording that starts with the first audible stream. Gaps between streams become silence.
 #[derive(Debug)]
 pub(crate) struct Card {
     path: PathBuf,
     recording: Option<Recording>,
-    /// Frames of the present stream, which has been silent so far, and when it began.
+    /// The leading silent frames of the current stream, and its start time.
     silent: u64,
     started: u64,
-    /// Something was heard in it.
+    /// The current stream has had a nonzero sample.
     is_audible: bool,
-    /// Why the recording has no more.
+    /// The error that has stopped the recording.
     failure: Option<anyhow::Error>,
 }
 
 struct Recording {
     file: WavWriter<BufWriter<File>>,
     rate: u32,
-    /// When its first frame was played, and how many there are.
+    /// The time of the first frame, and the number of frames.
     started: u64,
     frames: u64,
-    /// Frames of the present stream that have come, and those that were written for them.
+    /// Input and output frames of the current stream, for resampling.
     taken: u64,
     written: u64,
 }
@@ -119,7 +118,7 @@ impl Recording {
         })
     }
 
-    /// A stream begins: what lies before it is silence.
+    /// Starts a stream, and fills the gap before it with silence.
     fn begin(&mut self, at: u64) -> Result<()> {
         (self.taken, self.written) = (0, 0);
         let microseconds = (at - self.started) / 1_000;
@@ -131,8 +130,7 @@ impl Recording {
         Ok(())
     }
 
-    /// Adds frames. Those of another rate than the recording's are there more than once, or not
-    /// all.
+    /// Appends frames. Resamples by repeating or dropping them.
     fn add<'a>(&mut self, frames: impl Iterator<Item = &'a [i16; 2]>, rate: u32) -> Result<()> {
         for frame in frames {
             self.taken += 1;

@@ -9,7 +9,7 @@ use pc_devices::I8254;
 
 use super::SILENCE_MAX;
 
-/// Where its recording is to be.
+/// Renders the speaker's tones to a WAV file.
 #[derive(Debug)]
 pub(crate) struct Speaker(PathBuf);
 
@@ -18,7 +18,7 @@ impl Speaker {
         Self(path)
     }
 
-    /// Writes it from the first tone to the end of the last.
+    /// Writes the file, from the first tone to the end of the last.
     pub(super) fn write(&self, board: &mut Board) -> Result<()> {
         let tones = board.with_device(I8254::take_tones).unwrap_or_default();
         let Some(first) = tones.first() else {

@@ -1,11 +1,11 @@
-//! File systems by their magic numbers, and the names that they have.
+//! Identifies file systems by their magic numbers, and reads UUID and label.
 
 use std::fmt::Write;
 
-/// What a file system says about itself.
+/// The identity in a superblock.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct FileSystem {
-    /// Linux's module for it.
+    /// The name of the Linux module.
     pub(super) driver: &'static str,
     pub(super) uuid: String,
     pub(super) label: String,
@@ -16,7 +16,7 @@ struct Kind {
     driver: &'static str,
     magic: (usize, &'static [u8]),
     uuid: Option<(usize, Identifier)>,
-    /// With the bytes that it has at most.
+    /// The offset and maximum length.
     label: Option<(usize, usize)>,
 }
 
@@ -29,7 +29,7 @@ enum Identifier {
     Eight,
 }
 
-/// Drivers that a disk may come to need on which nothing is yet.
+/// Drivers that the guest may need for an unformatted disk.
 pub(super) const DRIVERS: [&str; 5] = ["vfat", "exfat", "xfs", "btrfs", "f2fs"];
 
 const KINDS: [Kind; 13] = [
@@ -82,7 +82,7 @@ impl Kind {
 }
 
 impl FileSystem {
-    /// What a volume begins with, if it is known.
+    /// Identifies the file system from the first bytes of a volume.
     pub(super) fn of(volume: &[u8]) -> Option<Self> {
         let has = |at: usize, magic: &[u8]| {
             let rest = volume.get(at..);

@@ -1,8 +1,8 @@
-//! Tables of partitions: GPT (UEFI 2.10, 5.3) and that of the PC's boot sector.
+//! Partition tables: GPT (UEFI 2.10, 5.3) and MBR.
 
 use machine::disk_image::{DiskImage, SECTOR};
 
-/// A partition, and what its table calls it.
+/// An entry of a partition table.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Partition {
     pub(super) number: u32,
@@ -53,7 +53,7 @@ fn gpt(table: &[u8], size: usize) -> Vec<Partition> {
     .collect()
 }
 
-/// Four entries before the signature. Those within an extended partition are not looked at.
+/// Reads the four primary MBR entries. Logical partitions are ignored.
 fn mbr(boot: &[u8]) -> Vec<Partition> {
     let disk = u32_at(boot, 0x1b8);
     let entries = (1..).zip(boot[0x1be..0x1fe].chunks_exact(16));
@@ -81,7 +81,7 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
 }
 
-/// More than any tool makes.
+/// The most GPT entries that are read.
 const ENTRIES_MAX: usize = 1024;
 
 #[cfg(test)]
