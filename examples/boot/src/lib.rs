@@ -1,5 +1,4 @@
-//! What this program had for others before there was the crate `linux-guests`: its successor for
-//! everything here.
+//! Re-exports `linux-guests` for existing users. New code should depend on that crate.
 #![forbid(unsafe_code)]
 
 pub use linux_guests::*;

@@ -1,4 +1,4 @@
-//! All tests in one program, so that what they share is compiled and linked once.
+//! One test executable, so that shared code is compiled and linked once.
 
 mod commands;
 mod common;

@@ -1,5 +1,4 @@
-//! Commands in the guest as a script has them: their exit code, and their streams. Skipped without
-//! apt.
+//! Exit codes and standard streams of guest commands. Skipped without apt.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -21,7 +20,7 @@ fn run_with_input(arguments: &[&str], input: Vec<u8>) -> std::process::Output {
     let mut stdin = child.stdin.take().unwrap();
     let writer = std::thread::spawn(move || stdin.write_all(&input));
     let output = child.wait_with_output().unwrap();
-    // Commands need not read all.
+    // The command may exit before it has read everything.
     let _ = writer.join().unwrap();
     output
 }
@@ -53,7 +52,7 @@ fn commands_inherit_user_path() {
     fs::set_permissions(tools.path(), fs::Permissions::from_mode(0o755)).unwrap();
     let path = std::env::var("PATH").unwrap();
     let shared = TempFile::new("file", b"");
-    // The guest has temporary files of its own, but for what is shared.
+    // The guest has its own `/tmp`, except for shared directories.
     let dirs = [&shared, &tools].map(|given| given.dir().to_str().unwrap());
     let shares = ["--share", dirs[0], "--share", dirs[1], "--host-tools"];
     let ended: RunOutput = boot(&[&shares[..], &["--run", "own-tool; ls"]].concat())
@@ -116,7 +115,7 @@ fn custom_kernel_supports_shares_and_user() {
     ]);
     assert_eq!(ended.out, "read\nread\nnobody\n", "{}", ended.errors);
     assert_eq!(ended.code, Some(1), "{}", ended.errors);
-    // Without its modules it has nothing to mount the folder with.
+    // Without its modules, the kernel cannot mount the directory.
     let alone = dir.path().join("bzImage");
     let mut image = fs::read(kernel).unwrap();
     let release = image
@@ -145,7 +144,7 @@ fn custom_kernel_supports_shares_and_user() {
 #[ignore = "system test"]
 fn streams_are_binary_safe() {
     require!(program "apt-get");
-    // All bytes, and more of them than Linux keeps for a terminal.
+    // Every byte value, and more data than a tty buffers.
     let input: Vec<u8> = (0..100_000_u32)
         .map(|at| (at.wrapping_mul(2_654_435_761) >> 24).to_le_bytes()[0])
         .chain(0..=255)
@@ -194,7 +193,7 @@ fn root_disk_is_found_by_tag() {
     for program in ["bin/sh", "bin/mount"] {
         fs::copy(busybox, root.join(program)).unwrap();
     }
-    // The kernel asks for what it has not loaded; this one only notes it.
+    // The kernel requests missing modules; this helper only logs the request.
     let modprobe = root.join("sbin/modprobe");
     fs::write(&modprobe, "#!/bin/sh\necho \"$@\" > /asked\n").unwrap();
     fs::set_permissions(&modprobe, fs::Permissions::from_mode(0o755)).unwrap();

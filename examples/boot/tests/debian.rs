@@ -1,4 +1,4 @@
-//! Debian's guest as its users find it. Skipped without apt.
+//! The default Debian guest. Skipped without apt.
 
 use std::io::Write;
 use std::path::Path;
@@ -9,13 +9,13 @@ use test_support::require;
 
 use crate::common::{TempFile, boot, run};
 
-/// Whether these lines come one after the other.
+/// Whether the output has these lines consecutively.
 fn has_lines(out: &str, lines: &[&str]) -> bool {
     let all: Vec<_> = out.lines().map(str::trim).collect();
     all.windows(lines.len()).any(|found| found == lines)
 }
 
-/// What commands print in Debian's guest.
+/// The output of commands in the Debian guest.
 fn printed(arguments: &[&str], commands: &str) -> Option<String> {
     require!(program "apt-get");
     let ended = run(&[arguments, &["--run", commands]].concat());
@@ -63,7 +63,7 @@ fn clock_and_rng_initialize_early() {
         return;
     };
     assert!(out.contains("Fast TSC calibration using PIT"), "{out}");
-    // Before any device is there to gather it from.
+    // The RNG is ready before any device can supply entropy.
     assert!(
         out.contains("[    0.000000] random: crng init done"),
         "{out}"
@@ -89,7 +89,7 @@ fn each_vm_has_distinct_rng_seed() {
 #[test]
 #[ignore = "system test"]
 fn icount_run_is_deterministic() {
-    // Translated after a while or at once, and with several processors.
+    // With delayed and immediate translation, and with several vCPUs.
     for processors in ["1", "2"] {
         let run = |translate: &str| {
             let arguments = [
@@ -170,8 +170,7 @@ fn smp_works_without_acpi() {
 #[test]
 #[ignore = "system test"]
 fn intel_timer_matches_crystal_frequency() {
-    // Linux takes the rate from CPUID there. A timer that is faster interrupts each time before it
-    // is due.
+    // On Intel, Linux takes the rate from CPUID. A faster timer would always fire early.
     let arguments = [
         "--icount",
         "--cpu",
@@ -196,10 +195,10 @@ fn intel_timer_matches_crystal_frequency() {
 #[ignore = "long test"]
 fn long_a_guest_with_svm_runs_kvm() {
     require!(program "apt-get");
-    // The guest has no network to get them by.
+    // The guest has no network to download packages.
     debian::obtain(Flavour::Cloud, None).unwrap();
     let program = Path::new(env!("CARGO_BIN_EXE_boot"));
-    // Where it keeps its packages.
+    // The package cache of the inner `boot`.
     let target = program.parent().and_then(Path::parent).unwrap();
     let inside = format!(
         "grep -o -m1 npt /proc/cpuinfo; {0} --engine kvm --cpus 2 --run nproc; \

@@ -1,5 +1,4 @@
-//! Programs directly on the host's processor, each from its first instruction. Skipped without apt
-//! or gcc.
+//! Native execution from each program's first instruction. Skipped without apt or gcc.
 
 mod toolchains;
 mod transparency;
@@ -24,9 +23,9 @@ fn counter(ended: &RunOutput, label: &str) -> u64 {
         .unwrap()
 }
 
-/// What page tables, signals and the scheduler are used for: threads, forks, mapped files, faults
-/// that are handled, code that changes, timers; and the processor's number, its features and the
-/// time, which programs have without a system call.
+/// Exercises paging, signals and scheduling: threads, forks, mapped files, handled faults,
+/// self-modifying code and timers. Also reads the CPU number, features and time without system
+/// calls.
 const PROGRAM: &[u8] = br#"
 #define _GNU_SOURCE
 #include <cpuid.h>
@@ -143,7 +142,7 @@ fn native_programs_match_host() {
     let expected = String::from_utf8(expected).unwrap();
     assert_eq!(expected.lines().count(), 9, "{expected}");
     let dir = given.dir().to_str().unwrap();
-    // The first stretches are run again by the translator, which must come to the same.
+    // The translator re-executes the first native intervals, and must get the same result.
     let ended: RunOutput =
         pin_to_last_cpu(&boot(&["--direct=0", "--share", dir, "--run", "./program"]))
             .env("BOOT_DIRECT_CHECK", "500")
@@ -160,8 +159,7 @@ fn native_programs_match_host() {
     assert!(count("system calls and exceptions") > 1_000);
 }
 
-/// Only programs of the host's own run there though nobody says so, and only where that is
-/// possible.
+/// By default only host programs run natively, and only where the options allow it.
 #[test]
 #[ignore = "system test"]
 fn host_programs_run_natively_by_default() {
@@ -182,8 +180,7 @@ fn host_programs_run_natively_by_default() {
     assert!(!has_run(&[]), "they are the guest's own");
 }
 
-/// The guest's processor has the number 0: one of the host's with another shows whose number
-/// programs are told.
+/// The vCPU is number 0, so pinning to another host CPU reveals which number programs see.
 fn pin_to_last_cpu(command: &Command) -> Command {
     let allowed = std::fs::read_to_string("/proc/self/status").unwrap();
     let allowed = allowed
@@ -210,9 +207,8 @@ fn deterministic_options_reject_native_execution() {
     }
 }
 
-/// What stub processes cannot keep, after the program has computed for so long that it runs in one:
-/// 32-bit code, other segments, flags that signals do not carry, and instructions that trap behind
-/// themselves.
+/// Computes until it runs natively, then uses state that a stub process cannot hold: 32-bit code,
+/// other segments, flags that signals do not preserve, and trapping instructions.
 const UNUSUAL_STATE: &[u8] = br#"
 #define _GNU_SOURCE
 #include <setjmp.h>

@@ -1,4 +1,4 @@
-//! A file system on a disk of the guest's. Skipped without apt or e2fsprogs.
+//! File systems on guest disks. Skipped without apt or e2fsprogs.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{BufRead, BufReader};
@@ -22,7 +22,7 @@ fn formatted() -> Option<TempFile> {
     Some(disk)
 }
 
-/// The exit code of e2fsck: 0 for a clean file system, 1 for one that is clean now.
+/// The exit code of e2fsck: 0 if the file system was clean, 1 if it was repaired.
 fn checked(disk: &TempFile, how: &str) -> Option<i32> {
     let output = Command::new("e2fsck")
         .args(["-f", how, disk.path()])
@@ -32,7 +32,7 @@ fn checked(disk: &TempFile, how: &str) -> Option<i32> {
     output.status.code()
 }
 
-/// What a file on the disk holds.
+/// Reads a file from the image.
 fn content(disk: &TempFile, file: &str) -> Vec<u8> {
     let output = Command::new("debugfs")
         .args(["-R", &format!("cat {file}"), disk.path()])
@@ -69,13 +69,13 @@ fn synced_data_survives_kill() {
     guest.kill().unwrap();
     guest.wait().unwrap();
     assert!(is_synced);
-    // The journal is played back, and nothing is left to mend.
+    // After the journal is replayed, nothing needs repair.
     assert!(matches!(checked(&disk, "-p"), Some(0 | 1)));
     assert_eq!(checked(&disk, "-n"), Some(0));
     assert_eq!(content(&disk, "/file"), b"kept\n");
 }
 
-/// Names of an old disk may be in Latin-1.
+/// File names may be in Latin-1.
 #[test]
 #[ignore = "system test"]
 fn file_names_may_be_non_utf8() {

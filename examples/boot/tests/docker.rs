@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 
 use crate::common::RunOutput;
 
-/// The subcommand in a folder, with a store that belongs to the test.
+/// The subcommand in a directory, with a store that belongs to the test.
 fn docker(store: &Path, dir: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_boot"));
     command.args(["docker", "--store"]).arg(store);
@@ -63,7 +63,7 @@ mod with_a_daemon {
 
     use super::*;
 
-    /// A store with the image `box`, and two folders to work in.
+    /// A store with the image `box`, and two directories to work in.
     struct Setting(TempDir);
 
     impl Setting {

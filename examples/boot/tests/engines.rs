@@ -1,4 +1,4 @@
-//! A machine that goes from our own processor to KVM's, and back.
+//! Moves a VM from the emulator to KVM and back, through snapshots.
 
 use std::io::Write;
 use std::process::Stdio;
@@ -7,7 +7,7 @@ use crate::common::{RunOutput, boot, run};
 use linux_guests::{Flavour, Net, debian};
 use test_support::require;
 
-/// A run with something typed.
+/// Runs with console input.
 fn typed(arguments: &[&str], text: &str) -> RunOutput {
     let mut child = boot(arguments)
         .stdin(Stdio::piped())
@@ -28,11 +28,10 @@ fn counts(out: &str) -> Vec<u32> {
         .collect()
 }
 
-/// What the guest is asked on each engine: a variable of its shell, a counter in the background,
-/// and the network.
+/// Checks on each engine: a shell variable, a background counter, and the network.
 const CHECKS: &str = "echo word: $word; echo count $(cat /count); ping -c 1 10.0.2.2; sleep 1; echo count $(cat /count)";
 
-/// KVM is that of a guest with SVM, so that this needs no hardware: the second run is inside it.
+/// The second run uses the KVM of an outer guest with SVM, so the test needs no hardware support.
 #[test]
 #[ignore = "long test"]
 fn long_a_running_guest_switches_to_kvm_and_back() {

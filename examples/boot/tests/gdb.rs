@@ -43,11 +43,11 @@ printf "second %#lx\n", $rip
 kill
 "#;
 
-/// A guest that waits for gdb, and where.
+/// A guest that waits for gdb, and its address.
 struct PausedGuest {
     guest: Child,
     address: String,
-    /// Read, or the guest could not write it.
+    /// Kept open, so that the guest's writes succeed.
     _errors: Lines<BufReader<ChildStderr>>,
 }
 
@@ -72,7 +72,7 @@ impl PausedGuest {
         })
     }
 
-    /// What gdb says to a script, at whose end it leaves.
+    /// Runs a gdb script, and returns its output.
     fn debug(&self, script: &str) -> String {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("script");
@@ -90,8 +90,7 @@ impl PausedGuest {
     }
 }
 
-/// What gdb says of the embedded guest, which goes on to its end then; `None` where there is no
-/// gdb.
+/// Runs a gdb script on the embedded guest, which then finishes. Returns `None` without gdb.
 fn debug(script: &str, processors: &str) -> Option<String> {
     let mut waiting = PausedGuest::new(&["--guest", "embedded", "--cpus", processors])?;
     let text = waiting.debug(script);
@@ -112,7 +111,7 @@ fn steps_forwards_and_backwards() {
     let Some(text) = debug(BOTH_WAYS, "1") else {
         return;
     };
-    // Three instructions of nine bytes, and then five in each turn.
+    // Three setup instructions of nine bytes in all, then five per iteration.
     let expected = [
         "first 0x100000",
         "fourth 0x10000c",
@@ -133,7 +132,7 @@ fn vcpus_are_writable_gdb_threads() {
         return;
     };
     assert!(text.contains("Thread 1.2"), "{text}");
-    // There is no way back behind a change, and the second processor has not been started.
+    // Reverse execution stops at a modification, and the AP has not been started.
     let expected = [
         "changed 77 4711",
         "No more reverse-execution history.",

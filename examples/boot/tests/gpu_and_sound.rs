@@ -1,5 +1,5 @@
-//! `--gpu` and `--ac97`: programs of Debian's draw and play by Linux's own drivers, and the files
-//! have each point and each sample. Skipped without apt.
+//! `--gpu` and `--ac97` with Linux's drivers: the files must match each pixel and sample. Skipped
+//! without apt.
 
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use test_support::require;
 use crate::common::{RunOutput, boot};
 use crate::screen::picture;
 
-/// The guest's time is that of its instructions, so that a busy host changes nothing.
+/// Virtual time keeps the result independent of host load.
 fn run(arguments: &[&str]) -> RunOutput {
     let mut command = boot(&[&["--icount"], arguments].concat());
     let ended = RunOutput::from(command.output().unwrap());
@@ -63,7 +63,7 @@ fn wav_matches_aplay_input() {
         "some of {} samples differ",
         samples.len()
     );
-    // What is missing of its last period is silence.
+    // The last period is padded with silence.
     assert!(rest.iter().all(|&sample| sample == 0));
 }
 
@@ -73,7 +73,7 @@ fn screenshot_matches_modetest_pattern() {
     require!(program "apt-get");
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("screen.png");
-    // It draws until somebody presses a key. The monitor has a number that it is called by.
+    // modetest draws until a key is pressed. It selects the connector by ID.
     let commands = "card='modetest -M virtio_gpu'; monitor=$($card -c | awk '$3 == \"connected\" { print $1 }'); \
                     sleep 9 | $card -s $monitor:640x480 & sleep 1";
     run(&[
@@ -93,7 +93,7 @@ fn screenshot_matches_modetest_pattern() {
     }
 }
 
-/// The colour bars of SMPTE's engineering guideline 1, as libdrm has them on 640 by 480 points.
+/// The SMPTE EG 1 colour bars, as libdrm draws them at 640x480.
 fn test_card(x: usize, y: usize) -> [u8; 3] {
     const ON: u8 = 192;
     const BLACK: [u8; 3] = [19; 3];

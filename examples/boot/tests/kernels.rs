@@ -1,9 +1,9 @@
-//! Kernels as people link, compress and load them, and files that are none.
+//! Kernel formats and boot protocols, and files that are not kernels.
 
 use crate::common::{LOAD_ADDRESS, MULTIBOOT, TempFile, code, elf, kernel, print, run};
 use iced_x86::code_asm::*;
 
-/// What a kernel prints, when it ends well.
+/// The output of a kernel that exits successfully.
 fn printed(image: &[u8], arguments: &[&str]) -> String {
     let guest = TempFile::new("kernel.elf", image);
     let ended = run(&[&["--kernel", guest.path()], arguments].concat());
@@ -11,7 +11,7 @@ fn printed(image: &[u8], arguments: &[&str]) -> String {
     ended.out
 }
 
-/// Why a file is refused.
+/// The error message for a rejected file.
 fn refusal(name: &str, bytes: &[u8]) -> String {
     let given = TempFile::new(name, bytes);
     let ended = run(&["--kernel", given.path()]);
@@ -45,7 +45,7 @@ fn bios_data_area_reports_conventional_memory() {
 #[test]
 fn initial_selectors_can_be_reloaded() {
     let image = kernel(|a| {
-        // Reloads them, as kernels do that bring no descriptor table of their own.
+        // Reloads the selectors, as kernels without their own GDT do.
         a.mov(ax, ds).unwrap();
         a.mov(es, ax).unwrap();
         a.push(cs).unwrap();
@@ -76,7 +76,7 @@ fn multiboot_header_in_elf64_is_used() {
 #[test]
 fn modules_keep_order_and_cmdline() {
     let image = kernel(|a| {
-        // EBX leads to the count of modules and to their list: start, end, text.
+        // EBX points to the module count and list: start, end, command line.
         a.mov(eax, dword_ptr(ebx + 20)).unwrap();
         a.add(eax, i32::from(b'0')).unwrap();
         print(a);
@@ -145,7 +145,7 @@ fn polled_pit_matches_virtual_time() {
     let out = printed(&image, &["--icount"]);
     let rest = out.strip_prefix("Kicount: ").expect(&out);
     let instructions: u64 = rest.split(' ').next().unwrap().parse().unwrap();
-    // 3 us and 11 instructions for each look.
+    // Each poll takes 3 us and 11 instructions.
     assert!((250_000..400_000).contains(&instructions), "{instructions}");
 }
 
@@ -158,7 +158,7 @@ fn error_names_non_kernel_format() {
     let aligned = [&[0], &multiboot_2[..]].concat();
     assert!(refusal("mb2", &elf(false, &aligned, &start, 0)).contains("Multiboot 2"));
     assert!(refusal("disk.img", b"QFI\xfb\0\0\0\x03").contains("qcow2"));
-    // Xen's UEFI program has a Multiboot header in it, but is no image that one can be loaded by.
+    // Xen's UEFI executable contains a Multiboot header, but cannot be loaded through it.
     let mut program = [&b"MZ"[..], &[0; 0x3a], &[0x40, 0, 0, 0], b"PE\0\0"].concat();
     program.extend(MULTIBOOT.iter().flat_map(|word| word.to_le_bytes()));
     assert!(refusal("xen.efi", &program).contains("a UEFI or Windows program"));

@@ -1,4 +1,4 @@
-//! All that a guest prints arrives, or the exit code says that it did not.
+//! Guest output is either delivered completely, or the run fails.
 
 use std::fs::OpenOptions;
 use std::io::Read;
@@ -11,7 +11,7 @@ use rustix::pipe::fcntl_setpipe_size;
 
 const PRINTED: u32 = 50_000;
 
-/// Prints one letter again and again.
+/// A kernel that prints one letter repeatedly.
 fn printing_kernel() -> TempFile {
     let image = kernel(|a| {
         let mut again = a.create_label();
@@ -36,8 +36,7 @@ fn slow_reader_loses_no_output() {
     let mut command = boot(&["--kernel", guest.path()]);
     let mut child = command.stdout(writer).stderr(errors).spawn().unwrap();
     drop(command);
-    // Reads only once there is no room for more: the guest's output comes in pieces as long as the
-    // pipe.
+    // Read only once the pipe is full, so that the writer must wait.
     assert_eq!(size, 4096);
     while ioctl_fionread(&reader).unwrap() == 0 {
         std::thread::yield_now();

@@ -1,5 +1,5 @@
-//! The output of commands arrives whole, also when they leave processes behind, and they end when
-//! nobody reads it. Skipped without apt.
+//! Background processes and closed pipes: no output is lost, and commands get SIGPIPE. Skipped
+//! without apt.
 
 use std::io::{Read, Write};
 use std::process::{Child, Stdio};
@@ -8,13 +8,13 @@ use crate::common::{boot, run};
 use rustix::pipe::fcntl_setpipe_size;
 use test_support::require;
 
-/// One that only waits, and one that ignores signals and keeps writing.
+/// Two background processes: one sleeps, the other ignores signals and keeps writing.
 const LEFT: [&str; 2] = [
     "sleep 1000 &",
     "(trap '' TERM HUP; while :; do echo more; done) &",
 ];
 
-/// The same commands in either way.
+/// The two ways to pass the same command.
 fn ways(commands: &str) -> [Vec<&str>; 2] {
     [vec!["--run", commands], vec!["--", "sh", "-c", commands]]
 }
@@ -34,7 +34,7 @@ fn background_process_loses_no_output() {
         for arguments in ways(&commands) {
             let mut child = started(&arguments);
             let mut out = child.stdout.take().unwrap();
-            // The guest has to wait for its reader again and again.
+            // A slow reader blocks the guest repeatedly.
             fcntl_setpipe_size(&out, 4096).unwrap();
             let mut text = Vec::new();
             let mut piece = [0; 512];
@@ -42,7 +42,7 @@ fn background_process_loses_no_output() {
                 text.extend(&piece[..count]);
                 std::thread::yield_now();
             }
-            // The two write at any time, in the middle of the other's line, too.
+            // The two writers can interleave within a line.
             let own = String::from_utf8(text).unwrap().replace("more\n", "");
             let expected = (1..=20_000).map(|number: u32| number.to_string());
             assert!(own.lines().eq(expected), "{arguments:?}: {}", own.len());
@@ -51,13 +51,13 @@ fn background_process_loses_no_output() {
     }
 }
 
-/// As `yes | head -n 1` ends on a host: 128 and the number of SIGPIPE.
+/// Like `yes | head -n 1` on a host, the exit code is 128 + SIGPIPE.
 #[test]
 #[ignore = "system test"]
 fn closed_stdout_raises_sigpipe() {
     require!(program "apt-get");
     for mut arguments in ways("yes") {
-        // Input that nobody takes does not keep them.
+        // Unread input does not keep the command alive.
         let mut command = boot(&std::mem::take(&mut arguments));
         let command = command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.stderr(Stdio::null()).spawn().unwrap();
@@ -73,7 +73,7 @@ fn closed_stdout_raises_sigpipe() {
     }
 }
 
-/// The kernel's messages are there, too, and the commands are not done with them.
+/// Kernel messages also go to stderr, and closing it must not end the command.
 #[test]
 #[ignore = "system test"]
 fn closed_stderr_keeps_exit_code() {
@@ -103,7 +103,7 @@ fn script_continues_after_pipe_closes() {
     assert_eq!(after.unwrap(), "after\n");
 }
 
-/// Each line has an interrupt, for which its driver has nothing left to do.
+/// Each line raises an interrupt for which the driver finds no work.
 #[test]
 #[ignore = "system test"]
 fn large_output_keeps_irq_enabled() {

@@ -13,11 +13,11 @@ use test_support::require;
 
 use crate::common::{RunOutput, TempFile, boot, kernel, print, run};
 
-/// Prints B on COM1, and leaves with code 3.
+/// Prints B on COM1, and exits with code 3.
 const PRINTS_B: [u8; 11] = [
     0xba, 0xf8, 0x03, 0xb0, b'B', 0xee, 0xb0, 0x03, 0xe6, 0xf4, 0xf4,
 ];
-/// Where small test kernels have it.
+/// The exit device at the port that test kernels use.
 const EXIT: [&str; 2] = ["-device", "isa-debug-exit,iobase=0xf4,iosize=0x04"];
 
 fn qemu(given: &TempFile, arguments: &[&str]) -> RunOutput {
@@ -25,7 +25,7 @@ fn qemu(given: &TempFile, arguments: &[&str]) -> RunOutput {
     output.expect("it starts").into()
 }
 
-/// The program by QEMU's name, in `folder`.
+/// Runs `boot` through a link with QEMU's name.
 fn started(dir: &Path, arguments: &[&str]) -> Command {
     let name = dir.join("qemu-system-x86_64");
     if !name.exists() {
@@ -37,7 +37,7 @@ fn started(dir: &Path, arguments: &[&str]) -> Command {
     command
 }
 
-/// A line that the guest listens at, once it does.
+/// Connects to a socket of the VM, once it listens.
 fn connect(to: &Path, machine: &mut Child) -> BufReader<UnixStream> {
     loop {
         if let Ok(stream) = UnixStream::connect(to) {
@@ -48,7 +48,7 @@ fn connect(to: &Path, machine: &mut Child) -> BufReader<UnixStream> {
     }
 }
 
-/// What a machine answers by QEMU's protocol. Each question has a connection of its own.
+/// Sends a QMP command on a new connection, and returns the response.
 fn ask(at: &Path, machine: &mut Child, question: &str) -> String {
     let mut monitor = connect(at, machine);
     let asked = format!(r#"{{"execute": "qmp_capabilities"}} {question}"#);
@@ -74,12 +74,12 @@ fn exit_codes_match_qemu() {
     let log = given.dir().join("log");
     let stream = format!("stdio,id=c,logfile={}", log.display());
     let machine = ["-kernel", given.path(), "-nographic", "-no-reboot"];
-    // Without the device it is a port like any other.
+    // Without the device, the write has no effect.
     assert_eq!(qemu(&given, &machine).code, Some(0));
     let machine = [&machine[..], &EXIT].concat();
     let serial = ["-chardev", &stream, "-serial", "chardev:c"];
     let ended = qemu(&given, &[&machine[..], &serial].concat());
-    // QEMU has 2n+1 for its device, and 0 for all else.
+    // QEMU exits with 2n+1 for the device, and otherwise with 0.
     assert_eq!((ended.code, &ended.out[..]), (Some(7), "K"), "{ended:?}");
     assert_eq!(fs::read(log).unwrap(), b"K");
     assert_eq!(
@@ -95,7 +95,7 @@ fn exit_codes_match_qemu() {
     assert_eq!(ended.code, Some(1));
     assert!(ended.errors.contains("-qmp"), "{}", ended.errors);
     assert!(qemu(&given, &["--version"]).out.contains("version 7.2"));
-    // A log that cannot be written is no success.
+    // An unwritable log fails the run.
     let full = ["-display", "none", "-serial", "file:/dev/full"];
     let ended = qemu(&given, &[&["-kernel", given.path()], &full[..]].concat());
     assert_eq!(ended.code, Some(1), "{ended:?}");
@@ -106,7 +106,7 @@ fn exit_codes_match_qemu() {
 #[test]
 fn vga_cursor_registers_work() {
     let image = kernel(|a| {
-        // Register 14 is the upper half of its place.
+        // Register 14 is the high byte of the cursor position.
         a.mov(edx, 0x3d4).unwrap();
         a.mov(eax, 0x050e).unwrap();
         a.out(dx, ax).unwrap();
@@ -121,7 +121,7 @@ fn vga_cursor_registers_work() {
     assert_eq!(ended.code, Some(11), "{ended:?}");
 }
 
-/// SeaBIOS has drivers of its own for each.
+/// SeaBIOS has a driver for each bus.
 #[test]
 #[ignore = "system test"]
 fn bios_boots_disk_on_each_bus() {
@@ -147,7 +147,7 @@ fn bios_boots_disk_on_each_bus() {
     }
 }
 
-/// A disc that is no disk as well: ISO 9660's boot record (El Torito 1.0) leads to its program.
+/// A non-hybrid ISO 9660 image, which boots through its El Torito 1.0 record.
 #[test]
 #[ignore = "system test"]
 fn bios_boots_cdrom() {
@@ -158,7 +158,7 @@ fn bios_boots_cdrom() {
     put(16 * BLOCK, b"\x01CD001\x01");
     put(17 * BLOCK, b"\x00CD001\x01EL TORITO SPECIFICATION");
     put(17 * BLOCK + 0x47, &[20]);
-    // The catalog: its validation, then the program, of four sectors in block 21.
+    // The boot catalog: the validation entry, then a program of four sectors in block 21.
     put(20 * BLOCK, &[1]);
     put(20 * BLOCK + 0x1c, &[0xaa, 0x55, 0x55, 0xaa]);
     put(20 * BLOCK + 0x20, &[0x88, 0, 0, 0, 0, 0, 4, 0, 21]);
@@ -180,7 +180,7 @@ fn socket_ports_and_qmp_quit_work() {
     let dir = tempfile::tempdir().unwrap();
     let initrd = dir.path().join("initrd");
     let initrd = initrd.to_str().unwrap();
-    // Linux forgets what came before a port was closed.
+    // Linux discards a port's input when the port is closed.
     let commands = "exec 3<> /dev/$(ls /sys/class/virtio-ports)
         cat /sys/class/virtio-ports/*/name >&3
         read line <&3
@@ -240,7 +240,7 @@ fn socket_ports_and_qmp_quit_work() {
         line.read_line(&mut said).unwrap();
     }
     let mut ask = |asked: &str| ask(&dir.path().join("qmp"), &mut machine, asked);
-    // The guest gives back 56 of its 256 MiB, and says how much is free.
+    // The guest releases 56 of its 256 MiB, and reports its free memory.
     ask(r#"{"execute": "balloon", "arguments": {"value": 209715200}}"#);
     ask(
         r#"{"execute": "qom-set", "arguments": {"path": "b", "property": "guest-stats-polling-interval", "value": 1}}"#,
@@ -263,7 +263,7 @@ fn socket_ports_and_qmp_quit_work() {
     );
 }
 
-/// Linux's own driver reads them from the PC's keyboard, and its console has the text.
+/// Linux's PS/2 driver reads the keys, and its console receives the text.
 #[test]
 #[ignore = "system test"]
 fn send_key_reaches_guest() {
@@ -292,7 +292,7 @@ fn send_key_reaches_guest() {
     assert!(machine.wait().unwrap().success());
 }
 
-/// A RAM disk that runs commands, with an interface that has no address yet.
+/// An initramfs that runs commands, with an interface that has no address yet.
 fn boot_with_initramfs(commands: &str) -> TempFile {
     let given = TempFile::new("initrd", b"");
     let tap = ["--net", "virtio", "--net-tap", "unused", "--run", commands];
@@ -301,7 +301,7 @@ fn boot_with_initramfs(commands: &str) -> TempFile {
     given
 }
 
-/// Boots Debian's kernel with that RAM disk, and further options.
+/// Boots Debian's kernel with that initramfs, and further options.
 fn linux(given: &TempFile, options: &str) -> RunOutput {
     let kernel = debian::obtain(Flavour::Cloud, None).unwrap().kernel;
     let usual = "-nodefaults -m 256M -no-reboot -serial stdio -initrd initrd";

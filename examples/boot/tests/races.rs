@@ -1,4 +1,4 @@
-//! `--races`: a program whose parts get in each other's way now and then. Skipped without apt.
+//! `--races`, with a program that has an occasional race. Skipped without apt.
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
@@ -23,8 +23,8 @@ fn races(dir: &tempfile::TempDir, arguments: &[&str]) -> RunOutput {
 fn lost_update_is_found_and_replayed() {
     require!(program "apt-get");
     let dir = tempfile::tempdir().unwrap();
-    // Both add one, by reading and writing; the second starts when the first should be done. What
-    // the program prints goes through a module.
+    // Both increment without a lock; the second starts when the first should be done. The program's
+    // output passes through a kernel module.
     let add = "read n < count; echo $((n + 1)) > count";
     let script = format!(
         "#!/bin/sh\necho 0 > count\n({add}) &\n(:); ({add})\nwait\necho added\nread n < count\n[ $n = 2 ] || exit 9\n"

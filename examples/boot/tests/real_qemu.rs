@@ -1,5 +1,4 @@
-//! The same command lines for QEMU itself, which is the judge. Skipped where it, or apt, is not
-//! there.
+//! Differential tests with the real QEMU as the oracle. Skipped without QEMU or apt.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -11,7 +10,7 @@ use test_support::require;
 
 use crate::common::run;
 
-/// QEMU, and not a link to this program.
+/// Finds the real QEMU, not a link to this program.
 fn real() -> Option<PathBuf> {
     let path = std::env::var_os("PATH")?;
     let mut files = std::env::split_paths(&path).map(|dir| dir.join(NAME));
@@ -21,10 +20,10 @@ fn real() -> Option<PathBuf> {
     })
 }
 
-/// What the guest says between two marks, and QEMU's exit code.
+/// The guest's output between two markers, and the exit code.
 fn outcome(program: &Path, dir: &Path, line: &str) -> (Vec<String>, Option<i32>) {
     let mut command = Command::new(program);
-    // A value with spaces is written with tildes.
+    // A tilde stands for a space within a value.
     let words = line.split_whitespace().map(|word| word.replace('~', " "));
     let command = command.args(words).current_dir(dir);
     let output = command.stdin(Stdio::null()).output().unwrap();
@@ -49,7 +48,7 @@ fn results_match_real_qemu() {
     let kernel = debian::obtain(Flavour::Full, None).unwrap().kernel;
     symlink(kernel, dir.join("kernel")).unwrap();
     let initrd = dir.join("initrd");
-    // Port 501h is where QEMU has its device for the end, unless told otherwise.
+    // 0x501 is the default port of `isa-debug-exit`.
     let commands = "dmesg -n 1; echo begin; cat /sys/class/net/*/address /etc/resolv.conf; ip -4 address show dev eth0 | grep -o 'inet [0-9./]*'
         ip route; nproc; cat /sys/block/sd?/device/model; printf '\\003' | dd of=/dev/port bs=1 seek=1281 2> /dev/null; echo end";
     let made = run(&[

@@ -1,5 +1,5 @@
-//! A booting Debian is saved at random instructions and goes on in another machine: nothing may
-//! differ from then on.
+//! Snapshots of a booting Debian, taken at random instructions, must continue exactly like the
+//! original.
 
 use linux_guests::initramfs::{Addressing, RamDisk};
 use linux_guests::{Flavour, Net, debian};
@@ -8,12 +8,12 @@ use machine::kernel::KernelImage;
 use machine::{Machine, MachineBuilder, VirtioDisk, VirtioEntropy, VirtioSlot};
 use test_support::require;
 
-/// How often a run is saved; `SAVED_POINTS` sets another number, for longer tests.
+/// Snapshots per run. `SAVED_POINTS` overrides it for longer tests.
 const POINTS: u64 = 3;
-/// Instructions that both machines run before they are compared.
+/// Instructions that both VMs run before they are compared.
 const TOGETHER: u64 = 10_000_000;
 
-/// Debian's kernel with a RAM disk that runs a script or has a shell, if its packages can be had.
+/// Debian's kernel with an initramfs that runs a script or a shell, if the packages are available.
 struct Guest {
     kernel: KernelImage,
     initrd: Vec<u8>,
@@ -47,7 +47,7 @@ impl Guest {
     }
 }
 
-/// Saves `build`'s machine at random points of its run and compares what comes after.
+/// Takes snapshots at random points, and compares each restored VM with the original.
 fn compare(build: impl Fn() -> Machine, seed: u64) {
     let points = std::env::var("SAVED_POINTS").map_or(POINTS, |text| text.parse().unwrap());
     let mut machine = build();

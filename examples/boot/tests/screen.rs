@@ -1,4 +1,4 @@
-//! `--screen`, `--sound`: Linux draws and beeps, and the files have it. Skipped without apt.
+//! `--screen` and `--sound` with the framebuffer and the PC speaker. Skipped without apt.
 
 use std::fs::File;
 use std::io::BufReader;
@@ -15,7 +15,7 @@ fn screenshot_shows_framebuffer() {
     require!(program "apt-get");
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("screen.png");
-    // An empty screen without a cursor, and two red cells at its beginning, of 8 by 16 points each.
+    // Clears the screen, hides the cursor, and draws two red cells of 8 by 16 pixels.
     let draw = r"printf '\033[2J\033[?25l\033[H\033[41m  \033[0m' > /dev/tty1";
     let mut command = Command::new(env!("CARGO_BIN_EXE_boot"));
     let command = command.arg("--screen").arg(&path).args(["--run", draw]);
@@ -26,7 +26,7 @@ fn screenshot_shows_framebuffer() {
     assert_eq!((width, height), (1024, 768));
     for (place, colour) in points.chunks_exact(3).enumerate() {
         let (x, y) = (place % 1024, place / 1024);
-        // The rest of the first line has the kernel's last words.
+        // The rest of the first line has the kernel's final message.
         if x >= 16 && y < 16 {
             continue;
         }
@@ -35,7 +35,7 @@ fn screenshot_shows_framebuffer() {
     }
 }
 
-/// The size of a picture, and red, green and blue of its points.
+/// An image's size and RGB pixels.
 pub(crate) fn picture(path: &Path) -> ((u32, u32), Vec<u8>) {
     let decoder = png::Decoder::new(BufReader::new(File::open(path).unwrap()));
     let mut picture = decoder.read_info().unwrap();
@@ -58,8 +58,8 @@ fn wav_contains_speaker_tone() {
     let ended = RunOutput::from(command.output().unwrap());
     assert_eq!(ended.code, Some(0), "{ended:?}");
 
-    // The console's bell: 750 Hz for an eighth of a second, which a timer of 250 Hz ends. The
-    // guest's time is that of its instructions, so a busy host doesn't make the tone longer.
+    // The console bell is 750 Hz for 125 ms, ended by a 250 Hz timer. Virtual time keeps its length
+    // independent of host load.
     let samples: Vec<i8> = hound::WavReader::open(path)
         .unwrap()
         .into_samples()

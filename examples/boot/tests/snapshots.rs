@@ -1,4 +1,4 @@
-//! Machines that are saved to a file, and go on from it.
+//! Snapshot files and recordings.
 
 use std::io::{Read, Write};
 use std::os::unix::process::ExitStatusExt;
@@ -10,7 +10,7 @@ use test_support::require;
 
 use crate::common::{RunOutput, TempFile, boot, kernel, print, run};
 
-/// A run with something typed.
+/// Runs with console input.
 fn typed(arguments: &[&str], text: &str) -> RunOutput {
     let mut child = boot(arguments)
         .stdin(Stdio::piped())
@@ -43,7 +43,7 @@ fn snapshot_restores_repeatedly() {
     assert_eq!(saved.code, Some(0), "{}", saved.errors);
     assert!(saved.errors.contains("saved:   "), "{}", saved.errors);
     for (number, threads) in [("6", &[][..]), ("7", &["--threads"])] {
-        // From each processor, and so on each pair of queues.
+        // From each vCPU, and so on each pair of queues.
         let text = format!(
             "echo is $(({number} * 7)); taskset 1 ping -c 1 10.0.2.2; taskset 2 ping -c 1 10.0.2.2
             grep virtio /proc/interrupts; poweroff\n"
@@ -99,7 +99,7 @@ fn recording_replays() {
             "{}",
             again.errors
         );
-        // Bytes of the log: 0.02 for 1000 instructions, and what was typed.
+        // The log may take 0.02 bytes per 1000 instructions, plus the input.
         let log = std::fs::metadata(format!("{}.log", place.path()))
             .unwrap()
             .len();
@@ -107,7 +107,7 @@ fn recording_replays() {
     }
 }
 
-/// Prints a letter, and then nothing for ever.
+/// A kernel that prints one letter and hangs.
 fn hanging() -> TempFile {
     let image = kernel(|a| {
         a.mov(iced_x86::code_asm::eax, u32::from(b'h')).unwrap();
@@ -119,8 +119,7 @@ fn hanging() -> TempFile {
     TempFile::new("hanging.elf", &image)
 }
 
-/// Records a guest that hangs, and ends the program once it has, and `is_enough` says so of the
-/// log.
+/// Records a hanging guest, and signals `boot` once `is_enough` accepts the log.
 fn record_until(file: &str, signal: Signal, is_enough: impl Fn(u64) -> bool) {
     let guest = hanging();
     let mut child = boot(&["--kernel", guest.path(), "--record", file])
@@ -141,7 +140,7 @@ fn record_until(file: &str, signal: Signal, is_enough: impl Fn(u64) -> bool) {
     assert_eq!(status.signal(), Some(signal.as_raw()));
 }
 
-/// Bytes of a log in which nothing has come.
+/// The size of a log without events.
 const EMPTY: u64 = 80;
 
 #[test]
@@ -162,7 +161,7 @@ fn interrupted_recording_replays() {
         again.errors
     );
 
-    // One that cannot be caught: all but its last second.
+    // SIGKILL loses at most the last second.
     record_until(&file, Signal::KILL, |length| length > EMPTY);
     let again = run(&["--replay", &file]);
     assert_eq!(
@@ -177,7 +176,7 @@ fn interrupted_recording_replays() {
         again.errors
     );
 
-    // A wrong byte, and nothing at all.
+    // A corrupt log, and an empty one.
     let log = format!("{file}.log");
     let mut bytes = std::fs::read(&log).unwrap();
     *bytes.last_mut().unwrap() ^= 1;

@@ -1,6 +1,5 @@
-//! A guest on a network of the host's, whose frames come at times of their own: the run is
-//! recorded, and had again without that network. Skipped without root, which a tap device and a
-//! network namespace need.
+//! Records a guest on a TAP network, and replays it without that network. Skipped without root,
+//! which the TAP device and the network namespace need.
 
 use std::io::Write;
 use std::net::{Ipv4Addr, TcpListener};
@@ -14,8 +13,7 @@ use test_support::require;
 const HOST: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 1);
 const TALK: &str = "ip address add 10.9.0.2/24 dev eth0; ping -c 2 10.9.0.1; nc 10.9.0.1 7000";
 
-/// Puts this thread, and what it starts, into a network of its own with the tap device `tap0`; why
-/// not, if it cannot.
+/// Moves this thread and its children into a new network namespace with the device `tap0`.
 fn enter_network() -> Result<(), String> {
     // SAFETY: this thread's table of files stays the one of all.
     unsafe { unshare_unsafe(UnshareFlags::NEWNET) }.map_err(|error| error.to_string())?;
@@ -30,7 +28,7 @@ fn enter_network() -> Result<(), String> {
     Ok(())
 }
 
-/// Tells who connects the time, in pieces: what no second run would hear.
+/// Sends the current time in several chunks, so that no two runs get the same input.
 fn serve_time(listener: &TcpListener) {
     let (mut guest, _) = listener.accept().unwrap();
     for _ in 0..50 {

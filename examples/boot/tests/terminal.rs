@@ -1,4 +1,4 @@
-//! A terminal is as it was once the program has ended, however it ended.
+//! The terminal's mode is restored however the program ends.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
@@ -11,7 +11,7 @@ use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{LocalModes, tcgetattr};
 use test_support::require;
 
-/// A terminal: the end that a user has, and the program's.
+/// Opens a pseudo-terminal, and returns both sides.
 fn terminal() -> (File, File) {
     let user = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
     grantpt(&user).unwrap();
@@ -61,7 +61,7 @@ fn signal_restores_terminal_mode() {
     }
 }
 
-/// The guest has no program yet that could get it.
+/// No guest process can receive Ctrl-C yet.
 #[test]
 #[ignore = "system test"]
 fn ctrl_c_interrupts_boot() {
@@ -88,7 +88,7 @@ fn ctrl_c_interrupts_boot() {
 fn runs_as_background_job() {
     require!(program "setsid");
     let (_user, terminal) = terminal();
-    // A shell whose terminal this is, and which gives a job of its own no part in it.
+    // A shell with job control that owns the terminal, and runs `boot` in the background.
     let program = env!("CARGO_BIN_EXE_boot");
     let job = format!(
         "set -m; {program} --guest embedded --timeout 60 & wait $!; echo \"ended with $?\""

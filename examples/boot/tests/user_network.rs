@@ -1,5 +1,4 @@
-//! Connections by sockets of this process, all of them on the loopback interface. Skipped without
-//! apt.
+//! User networking through host sockets, on loopback only. Skipped without apt.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
@@ -9,7 +8,8 @@ use test_support::require;
 
 use crate::common::{boot, run};
 
-/// Answers each connection's first line with as many bytes as it says, and a last line.
+/// Responds to each connection with the number of bytes that its first line requests, and a
+/// trailer.
 fn server() -> u16 {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -82,7 +82,7 @@ fn host_reaches_forwarded_port() {
     }
     let port = line.split([':', ' ']).nth(3).unwrap().parse().unwrap();
     let rest = thread::spawn(move || std::io::copy(&mut said, &mut std::io::sink()));
-    // Until the guest listens it breaks connections off.
+    // Connections are reset until the guest listens.
     let answer = (0..10_000).find_map(|_| {
         let mut socket = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).ok()?;
         socket.write_all(b"from the host\n").ok()?;

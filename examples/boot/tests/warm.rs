@@ -1,4 +1,4 @@
-//! Commands in a machine that is kept. Skipped without apt.
+//! `--warm`. Skipped without apt.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -18,8 +18,7 @@ fn warm_run_reuses_snapshot() {
         let mut command = boot(&["--warm", "--verbose", "--", "sh", "-c", &script]);
         command.current_dir(dir).output().unwrap().into()
     };
-    // The first may have to make it, if no earlier run has; the second finds it, from another
-    // folder.
+    // The first run may create the snapshot. The second reuses it from another directory.
     let (first, second) = (run_in(&here, 0), run_in(&there, 7));
     assert_eq!((first.code, second.code), (Some(0), Some(7)), "{second:?}");
     assert!(!second.errors.contains("booting a machine"), "{second:?}");

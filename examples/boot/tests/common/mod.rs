@@ -1,4 +1,4 @@
-//! The program, and small guests for it.
+//! Helpers that run `boot`, and build small guests.
 #![allow(dead_code, reason = "each test file uses its part")]
 
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use machine::layout::{ACPI_PM, COM1, S5_SLEEP_TYPE};
 use tempfile::TempDir;
 use test_support::skip;
 
-/// The program with these arguments, on our own engine, and nothing typed.
+/// A `boot` command on the emulator, without input.
 pub(crate) fn boot(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_boot"));
     if !arguments.contains(&"--engine") {
@@ -22,7 +22,7 @@ pub(crate) fn boot(arguments: &[&str]) -> Command {
     command
 }
 
-/// How a run ended: its exit code, and what it wrote.
+/// A run's exit code and output.
 #[derive(Debug)]
 pub(crate) struct RunOutput {
     pub(crate) code: Option<i32>,
@@ -44,7 +44,7 @@ impl From<Output> for RunOutput {
     }
 }
 
-/// A folder with one file in it.
+/// A directory with one file in it.
 pub(crate) struct TempFile {
     dir: TempDir,
     path: PathBuf,
@@ -67,8 +67,7 @@ impl TempFile {
     }
 }
 
-/// What gcc makes of the C that is `given`; `None` where it cannot make any program with these
-/// options.
+/// Compiles a C file. Returns `None` if gcc cannot build any program with these options.
 pub(crate) fn compile(given: &TempFile, options: &[&str]) -> Option<PathBuf> {
     let gcc = |source: &str, program: &Path| {
         let mut command = Command::new("gcc");
@@ -98,7 +97,7 @@ pub(crate) fn elf(wide: bool, header: &[u32], code: &[u8], distance: u32) -> Vec
     let contents: Vec<u8> = header.iter().flat_map(|word| word.to_le_bytes()).collect();
     let length = u32::try_from(contents.len() + code.len()).unwrap();
     let entry = LOAD_ADDRESS + distance + 4 * u32::try_from(header.len()).unwrap();
-    // Addresses, offsets and sizes are as wide as the class says.
+    // The ELF class determines the width of addresses, offsets and sizes.
     let field = |value: u32| {
         let bytes = u64::from(value).to_le_bytes();
         bytes[..if wide { 8 } else { 4 }].to_vec()
@@ -144,7 +143,7 @@ pub(crate) fn kernel(write: impl FnOnce(&mut CodeAssembler)) -> Vec<u8> {
     elf(false, &MULTIBOOT, &code(write), 0)
 }
 
-/// What `write` assembles, with a stack, and power-off after it.
+/// Assembles the code of `write`, between stack setup and power-off.
 pub(crate) fn code(write: impl FnOnce(&mut CodeAssembler)) -> Vec<u8> {
     let mut a = CodeAssembler::new(32).unwrap();
     a.mov(esp, 0x70_0000).unwrap();
@@ -156,7 +155,7 @@ pub(crate) fn code(write: impl FnOnce(&mut CodeAssembler)) -> Vec<u8> {
     a.assemble(u64::from(LOAD_ADDRESS) + 12).unwrap()
 }
 
-/// Prints what is in AL.
+/// Prints the byte in AL.
 pub(crate) fn print(a: &mut CodeAssembler) {
     a.mov(edx, u32::from(COM1)).unwrap();
     a.out(dx, al).unwrap();

@@ -7,7 +7,7 @@ use test_support::{require, skip};
 use super::{NO_CPUID_FAULT, counter};
 use crate::common::{RunOutput, TempFile};
 
-/// With CPUID faulting, and as many without.
+/// Runs with CPUID faulting; as many follow without it.
 const RUNS: usize = 25;
 
 fn assert_output_of_host(tool: &str, source: &TempFile, script: &str) {

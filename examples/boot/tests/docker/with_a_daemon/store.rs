@@ -1,4 +1,4 @@
-//! The store stays usable after its machine was killed, and after the host ran out of space.
+//! The store stays usable after its VM was killed, and after the host ran out of space.
 
 use std::os::unix::net::UnixStream;
 
