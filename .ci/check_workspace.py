@@ -112,8 +112,7 @@ def tests() -> Iterator[str]:
         if path.suffix != ".rs" or str(path) in TESTED_BY_SHARDS:
             continue
         package = next((members[p]["name"] for p in path.parents if p in members), None)
-        # Several packages include the files that lie directly in examples/.
-        known = built[package] if package else set().union(*built.values())
+        known = built[package]
         for name in re.findall(r"#\[test\]\s*(?:#\[[^\]]*\]\s*)*fn (\w+)", path.read_text()):
             if name not in known | TESTED_BY_SHARDS:
                 yield f"{path}: no command runs {name}: check its module, target and features"

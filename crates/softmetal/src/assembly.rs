@@ -65,7 +65,7 @@ fn user_network(config: &Config) -> anyhow::Result<linux_guests::outside::Outsid
         network = qemu.configure_network(network);
     }
     if config.network.net_outside {
-        network = network.leading_out();
+        network = network.allow_outbound();
     }
     for &Forward { from, to } in &config.network.forward {
         let port = network.forward(from, to);

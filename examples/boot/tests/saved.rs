@@ -53,9 +53,7 @@ fn compare(build: impl Fn() -> Machine, seed: u64) {
     let mut machine = build();
     let mut random = seed;
     for _ in 0..points {
-        random ^= random << 13;
-        random ^= random >> 7;
-        random ^= random << 17;
+        seeded_rng::xorshift64(&mut random);
         if machine.run_for(random % 200_000_000).is_some() {
             machine = build();
             continue;

@@ -42,10 +42,7 @@ impl Frames {
 
     /// Marsaglia's xorshift64 (2003).
     fn below(&mut self, limit: usize) -> usize {
-        self.random ^= self.random << 13;
-        self.random ^= self.random >> 7;
-        self.random ^= self.random << 17;
-        (self.random >> 16) as usize % limit
+        (seeded_rng::xorshift64(&mut self.random) >> 16) as usize % limit
     }
 
     /// Returns the next frame to try, with 14 to 1,514 bytes.

@@ -35,11 +35,8 @@ fn narrow(number: u64) -> u32 {
     u32::try_from(number).unwrap_or(0)
 }
 
-fn mix(number: u64) -> u64 {
-    let number = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let number = (number ^ (number >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    number ^ (number >> 31)
+fn mix(mut seed: u64) -> u64 {
+    seeded_rng::splitmix64(&mut seed)
 }
 
 const BURST: u64 = 32;

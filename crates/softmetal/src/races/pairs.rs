@@ -25,10 +25,7 @@ impl Pairs {
         // Shuffle, so that a search that runs out of time is likely to have covered each program.
         let mut random = 1_u64;
         for last in (1..order.len()).rev() {
-            // Marsaglia's xorshift64 (2003).
-            random ^= random << 13;
-            random ^= random >> 7;
-            random ^= random << 17;
+            seeded_rng::xorshift64(&mut random);
             order.swap(last, (random >> 16) as usize % (last + 1));
         }
         Self {
