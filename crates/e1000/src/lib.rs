@@ -26,9 +26,9 @@ pub use transmit::{PACKET_MAX, TransmitState};
 pub use vm_memory;
 
 /// The former name of [`E1000Counters`].
-#[deprecated(note = "renamed to `E1000Counters`")]
+#[deprecated(since = "0.1.0", note = "renamed to `E1000Counters`")]
 pub type E1000Counts = E1000Counters;
 
 /// The former name of [`InterruptCounters`].
-#[deprecated(note = "renamed to `InterruptCounters`")]
+#[deprecated(since = "0.1.0", note = "renamed to `InterruptCounters`")]
 pub type InterruptCounts = InterruptCounters;

@@ -92,7 +92,7 @@ impl Engine {
     }
 
     /// The former name of [`advance_clock`](Self::advance_clock).
-    #[deprecated(note = "use `advance_clock`")]
+    #[deprecated(since = "0.1.0", note = "use `advance_clock`")]
     pub fn let_pass(&mut self, time: Duration) {
         self.advance_clock(time);
     }

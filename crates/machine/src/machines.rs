@@ -84,7 +84,7 @@ pub struct ClusterCheckpoint {
 }
 
 /// The former name of [`ClusterCheckpoint`].
-#[deprecated(note = "use `ClusterCheckpoint`")]
+#[deprecated(since = "0.1.0", note = "use `ClusterCheckpoint`")]
 pub type CommonMoment = ClusterCheckpoint;
 
 impl ClusterCheckpoint {
@@ -352,7 +352,7 @@ impl Machines {
     /// # Errors
     ///
     /// As `checkpoint`.
-    #[deprecated(note = "use `checkpoint`")]
+    #[deprecated(since = "0.1.0", note = "use `checkpoint`")]
     pub fn moment(&mut self) -> Result<ClusterCheckpoint, ClusterCheckpointError> {
         self.checkpoint()
     }

@@ -17,7 +17,10 @@ pub enum Error {
     #[error("the guest's memory is not in files that a stub process could map")]
     Memory,
     /// The host has features that it cannot hide.
-    #[deprecated(note = "never returned: guests with x86-64-v3 run natively on all hosts")]
+    #[deprecated(
+        since = "0.1.0",
+        note = "never returned: guests with x86-64-v3 run natively on all hosts"
+    )]
     #[error("programs of a guest with x86-64-v3 cannot run directly on a host with {0}")]
     Features(&'static str),
     /// The host cannot run a stub process.

@@ -125,7 +125,7 @@ impl Raft {
     }
 
     /// The former name of [`next_deadline`](Self::next_deadline).
-    #[deprecated(note = "renamed to `next_deadline`")]
+    #[deprecated(since = "0.1.0", note = "renamed to `next_deadline`")]
     pub fn deadline(&self) -> Time {
         self.next_deadline()
     }

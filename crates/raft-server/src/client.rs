@@ -83,7 +83,7 @@ impl<P: Program> Client<P> {
     }
 
     /// The former name of [`with_tls`](Self::with_tls).
-    #[deprecated = "renamed to `with_tls`"]
+    #[deprecated(since = "0.1.0", note = "renamed to `with_tls`")]
     #[must_use]
     pub fn over(self, tls: Option<&Tls>) -> Self {
         self.with_tls(tls)
@@ -189,7 +189,7 @@ impl<P: Program> Client<P> {
     }
 
     /// The former name of [`admin`](Self::admin).
-    #[deprecated = "renamed to `admin`"]
+    #[deprecated(since = "0.1.0", note = "renamed to `admin`")]
     pub fn order(&mut self, request: &Request<'_, P::Operation<'_>>) -> Result<(), ClientError> {
         self.admin(request)
     }

@@ -20,7 +20,7 @@ pub type DataDirId = u64;
 pub type ClusterId = u64;
 
 /// The former name of [`DataDirId`].
-#[deprecated = "renamed to `DataDirId`"]
+#[deprecated(since = "0.1.0", note = "renamed to `DataDirId`")]
 pub type FolderId = DataDirId;
 
 const FILE: &str = "identity";

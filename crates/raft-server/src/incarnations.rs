@@ -76,7 +76,7 @@ impl IncarnationHistory {
     }
 
     /// The former name of [`current`](Self::current).
-    #[deprecated = "renamed to `current`"]
+    #[deprecated(since = "0.1.0", note = "renamed to `current`")]
     pub fn life(&self) -> IncarnationId {
         self.current()
     }

@@ -23,13 +23,13 @@ pub use error::Error;
 pub use program::{Outcome, Program, Values};
 
 /// The former name of [`data_dir`].
-#[deprecated = "renamed to `data_dir`"]
+#[deprecated(since = "0.1.0", note = "renamed to `data_dir`")]
 pub mod folder {
     pub use crate::data_dir::{Opened, flip_a_bit, open};
 }
 
 /// The former name of [`incarnations`].
-#[deprecated = "renamed to `incarnations`"]
+#[deprecated(since = "0.1.0", note = "renamed to `incarnations`")]
 pub mod lives {
     use crate::incarnations::{IncarnationHistory, IncarnationId, PeerView, RecordedIncarnation};
 
@@ -37,15 +37,21 @@ pub mod lives {
     pub use crate::incarnations::DataDirState as Standing;
 
     /// The former name of [`IncarnationId`].
-    #[deprecated = "renamed to `incarnations::IncarnationId`"]
+    #[deprecated(since = "0.1.0", note = "renamed to `incarnations::IncarnationId`")]
     pub type LifeId = IncarnationId;
     /// The former name of [`IncarnationHistory`].
-    #[deprecated = "renamed to `incarnations::IncarnationHistory`"]
+    #[deprecated(
+        since = "0.1.0",
+        note = "renamed to `incarnations::IncarnationHistory`"
+    )]
     pub type Past = IncarnationHistory;
     /// The former name of [`RecordedIncarnation`].
-    #[deprecated = "renamed to `incarnations::RecordedIncarnation`"]
+    #[deprecated(
+        since = "0.1.0",
+        note = "renamed to `incarnations::RecordedIncarnation`"
+    )]
     pub type Recorded = RecordedIncarnation;
     /// The former name of [`PeerView`].
-    #[deprecated = "renamed to `incarnations::PeerView`"]
+    #[deprecated(since = "0.1.0", note = "renamed to `incarnations::PeerView`")]
     pub type View = PeerView;
 }

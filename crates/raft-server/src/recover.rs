@@ -32,7 +32,7 @@ pub struct RecoverySource<P> {
 }
 
 /// The former name of [`RecoverySource`].
-#[deprecated = "renamed to `RecoverySource`"]
+#[deprecated(since = "0.1.0", note = "renamed to `RecoverySource`")]
 pub type Remains<P> = RecoverySource<P>;
 
 impl<P: Program> RecoverySource<P> {

@@ -26,7 +26,7 @@ pub(crate) use registry::MemberRegistry;
 use sessions::ApplyContext;
 
 /// The former name of [`ClusterIdentity`].
-#[deprecated = "renamed to `ClusterIdentity`"]
+#[deprecated(since = "0.1.0", note = "renamed to `ClusterIdentity`")]
 pub type Roll = ClusterIdentity;
 
 const VALUES: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("values");
@@ -176,7 +176,7 @@ impl<P: Program> Store<P> {
     }
 
     /// The former name of [`cluster_identity`](Self::cluster_identity).
-    #[deprecated = "renamed to `cluster_identity`"]
+    #[deprecated(since = "0.1.0", note = "renamed to `cluster_identity`")]
     pub fn roll(&self) -> &ClusterIdentity {
         self.cluster_identity()
     }

@@ -60,7 +60,7 @@ impl Stream {
     /// # Errors
     ///
     /// As `connect`.
-    #[deprecated = "use `connect`"]
+    #[deprecated(since = "0.1.0", note = "use `connect`")]
     pub fn dial(name: &str, address: SocketAddr, tls: Option<&Tls>) -> anyhow::Result<Self> {
         Ok(Self::connect(name, address, tls)?)
     }
@@ -70,7 +70,7 @@ impl Stream {
     /// # Errors
     ///
     /// As `accept`.
-    #[deprecated = "use `accept`"]
+    #[deprecated(since = "0.1.0", note = "use `accept`")]
     pub fn accepted(socket: TcpStream, tls: Option<&Tls>) -> anyhow::Result<Self> {
         Ok(Self::accept(socket, tls)?)
     }

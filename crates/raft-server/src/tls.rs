@@ -38,7 +38,7 @@ impl Tls {
     /// # Errors
     ///
     /// As `from_pem`.
-    #[deprecated = "use `from_pem`"]
+    #[deprecated(since = "0.1.0", note = "use `from_pem`")]
     pub fn load(authority: &Path, certificate: &Path, key: &Path) -> Result<Self> {
         Self::read(authority, certificate, key)
     }

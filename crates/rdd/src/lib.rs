@@ -77,5 +77,5 @@ pub use threads::{ThreadOptions, Threads};
 
 /// The former name of [`RunCounters`].
 #[cfg(any(feature = "threads", feature = "processes"))]
-#[deprecated(note = "renamed to `RunCounters`")]
+#[deprecated(since = "0.1.0", note = "renamed to `RunCounters`")]
 pub type RunCounts = RunCounters;

@@ -25,9 +25,9 @@ pub use virtio::Cable;
 pub use virtqueue;
 
 /// The former name of [`NetCounters`].
-#[deprecated(note = "renamed to `NetCounters`")]
+#[deprecated(since = "0.1.0", note = "renamed to `NetCounters`")]
 pub type NetCounts = NetCounters;
 
 /// The former name of [`InvalidState`].
-#[deprecated(note = "renamed to `InvalidState`")]
+#[deprecated(since = "0.1.0", note = "renamed to `InvalidState`")]
 pub type NetStateError = InvalidState;

@@ -48,13 +48,13 @@ pub use virtio_device::{Identity, Serve, VirtioDevice};
 pub use vm_memory;
 
 /// The former name of [`DriverCounters`].
-#[deprecated(note = "renamed to `DriverCounters`")]
+#[deprecated(since = "0.1.0", note = "renamed to `DriverCounters`")]
 pub type DriverCounts = DriverCounters;
 
 /// The former name of [`NotifyCounters`].
-#[deprecated(note = "renamed to `NotifyCounters`")]
+#[deprecated(since = "0.1.0", note = "renamed to `NotifyCounters`")]
 pub type NotifyCounts = NotifyCounters;
 
 /// The former name of [`DeviceCounters`].
-#[deprecated(note = "renamed to `DeviceCounters`")]
+#[deprecated(since = "0.1.0", note = "renamed to `DeviceCounters`")]
 pub type DeviceCounts = DeviceCounters;

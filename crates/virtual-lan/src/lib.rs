@@ -13,5 +13,5 @@ pub use link::Link;
 pub use rng::SplitMix64;
 
 /// The former name of [`SplitMix64`].
-#[deprecated = "renamed to `SplitMix64`"]
+#[deprecated(since = "0.1.0", note = "renamed to `SplitMix64`")]
 pub type Luck = SplitMix64;

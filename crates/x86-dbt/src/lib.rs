@@ -73,13 +73,13 @@ pub mod native {
 }
 
 /// The former name of [`Counters`].
-#[deprecated(note = "renamed to `Counters`")]
+#[deprecated(since = "0.1.0", note = "renamed to `Counters`")]
 pub type Stats = Counters;
 
 /// The former name of [`TlbCounters`].
-#[deprecated(note = "renamed to `TlbCounters`")]
+#[deprecated(since = "0.1.0", note = "renamed to `TlbCounters`")]
 pub type TlbStats = TlbCounters;
 
 /// The former name of [`TranslatorCounters`].
-#[deprecated(note = "renamed to `TranslatorCounters`")]
+#[deprecated(since = "0.1.0", note = "renamed to `TranslatorCounters`")]
 pub type TranslatorStats = TranslatorCounters;

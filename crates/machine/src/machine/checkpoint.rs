@@ -21,7 +21,7 @@ impl Machine {
     /// # Errors
     ///
     /// As `checkpoint`.
-    #[deprecated(note = "use `checkpoint`")]
+    #[deprecated(since = "0.1.0", note = "use `checkpoint`")]
     pub fn moment(&mut self) -> Result<Checkpoint, MachineStateError> {
         self.checkpoint()
     }

@@ -14,7 +14,10 @@ use crate::dbt::DbtEngine;
 use crate::snapshot::{FileError, MachineStateError, SavedMachine, SavedState};
 
 /// A snapshot and its log position.
-#[deprecated = "keep a `SyncPoint` beside the `SavedMachine` or `SavedState`"]
+#[deprecated(
+    since = "0.1.0",
+    note = "keep a `SyncPoint` beside the `SavedMachine` or `SavedState`"
+)]
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Placed<T> {
     state: T,
@@ -22,11 +25,11 @@ pub struct Placed<T> {
 }
 
 /// A snapshot from which a backup can start.
-#[deprecated = "keep a `SyncPoint` beside the `SavedMachine`"]
+#[deprecated(since = "0.1.0", note = "keep a `SyncPoint` beside the `SavedMachine`")]
 pub type MachineCopy = Placed<SavedMachine>;
 
 /// Like [`MachineCopy`], but without guest memory.
-#[deprecated = "keep a `SyncPoint` beside the `SavedState`"]
+#[deprecated(since = "0.1.0", note = "keep a `SyncPoint` beside the `SavedState`")]
 pub type StateCopy = Placed<SavedState>;
 
 impl Replicated {
@@ -35,7 +38,10 @@ impl Replicated {
     /// # Errors
     ///
     /// If a device cannot be saved.
-    #[deprecated = "take the machine's state by `SavedMachine::of`, and `sync_point`"]
+    #[deprecated(
+        since = "0.1.0",
+        note = "take the machine's state by `SavedMachine::of`, and `sync_point`"
+    )]
     pub fn copy(
         &mut self,
         engine: &mut DbtEngine,
@@ -52,7 +58,10 @@ impl Replicated {
     /// # Errors
     ///
     /// If a device cannot be saved.
-    #[deprecated = "take the machine's state by `SavedState::of`, and `sync_point`"]
+    #[deprecated(
+        since = "0.1.0",
+        note = "take the machine's state by `SavedState::of`, and `sync_point`"
+    )]
     pub fn copy_state(
         &mut self,
         engine: &mut DbtEngine,
@@ -69,7 +78,7 @@ impl Replicated {
     /// # Errors
     ///
     /// If the machine configurations differ.
-    #[deprecated = "restore the machine, and call `join_at`"]
+    #[deprecated(since = "0.1.0", note = "restore the machine, and call `join_at`")]
     pub fn join(
         &mut self,
         engine: &mut DbtEngine,
@@ -85,7 +94,7 @@ impl Replicated {
     /// # Errors
     ///
     /// As [`join`](Self::join).
-    #[deprecated = "restore the machine, and call `join_at`"]
+    #[deprecated(since = "0.1.0", note = "restore the machine, and call `join_at`")]
     pub fn join_state(
         &mut self,
         engine: &mut DbtEngine,

@@ -11,7 +11,7 @@ use crate::processors::Round;
 pub type Checkpoint = Snapshot<Undo>;
 
 /// The former name of [`Checkpoint`].
-#[deprecated(note = "use `Checkpoint`")]
+#[deprecated(since = "0.1.0", note = "use `Checkpoint`")]
 pub type Moment = Checkpoint;
 
 /// A checkpoint's positions in the memory undo log, the vCPU schedule and the console log.

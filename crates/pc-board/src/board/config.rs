@@ -267,7 +267,7 @@ impl Board {
     ///
     /// If there is one already.
     #[cfg(feature = "boot")]
-    #[deprecated(note = "use `attach_ata`")]
+    #[deprecated(since = "0.1.0", note = "use `attach_ata`")]
     #[expect(deprecated, reason = "so is its argument")]
     pub fn attach_disk(&mut self, disk: crate::DiskImage) {
         self.attach_ata(AtaDisk::new(disk.0));

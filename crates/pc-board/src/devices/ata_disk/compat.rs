@@ -10,13 +10,16 @@ use pc_devices::{SECTOR, Sectors};
 
 /// A disk whose writes stay in memory and are lost when it is dropped.
 #[derive(Debug)]
-#[deprecated(note = "open a `disk_image::DiskImage` with `Access::Snapshot`, for `AtaDisk::new`")]
+#[deprecated(
+    since = "0.1.0",
+    note = "open a `disk_image::DiskImage` with `Access::Snapshot`, for `AtaDisk::new`"
+)]
 pub struct DiskImage(pub(crate) disk_image::DiskImage);
 
 /// Why a file cannot be a disk.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-#[deprecated(note = "a `disk_image::DiskImage` has `OpenError`")]
+#[deprecated(since = "0.1.0", note = "a `disk_image::DiskImage` has `OpenError`")]
 pub enum DiskError {
     /// The file cannot be read.
     #[error("cannot read the disk {path}")]
