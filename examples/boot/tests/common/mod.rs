@@ -16,7 +16,8 @@ pub(crate) fn boot(arguments: &[&str]) -> Command {
         command.args(["--engine", "dbt"]);
     }
     command
-        .args(["--timeout", "120"])
+        // Only ends a hung guest. Two nested boots take minutes on a busy host.
+        .args(["--timeout", "500"])
         .args(arguments)
         .stdin(Stdio::null());
     command
