@@ -1,4 +1,4 @@
-//! The deprecated ATA image API of releases up to 0.2.
+//! The deprecated ATA image API of the releases up to f8814f3.
 #![allow(deprecated, reason = "this module defines the deprecated API")]
 
 use std::io;

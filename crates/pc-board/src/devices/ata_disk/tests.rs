@@ -5,7 +5,7 @@ use pc_platform::PortIo;
 use super::*;
 use crate::{Board, BoardConfig};
 
-/// States saved by release 0.2 after the guest wrote sector 1.
+/// States saved by release f8814f3 after the guest wrote sector 1.
 const OVER_A_FILE: &[u8] = include_bytes!("written-to-a-file.cbor");
 const IN_MEMORY: &[u8] = include_bytes!("in-memory.cbor");
 
