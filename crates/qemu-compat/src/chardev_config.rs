@@ -84,7 +84,7 @@ impl ChardevConfig {
             }
             "null" => Backend::Null,
             other => {
-                bail!("there is no chardev {other} here: stdio, file, pipe, socket and null are")
+                bail!("chardev {other} is not supported: use stdio, file, pipe, socket or null")
             }
         };
         Ok(Self {
@@ -116,7 +116,7 @@ impl ChardevConfig {
             "pipe" => Backend::Pipe(rest.into()),
             "unix" => socket(|properties| Address::Unix(properties.first_path().into())),
             "tcp" => socket(|properties| Address::Tcp(properties.first.clone())),
-            _ => bail!("a line leads to stdio, file:, pipe:, unix:, tcp:, null or none here"),
+            _ => bail!("expected stdio, file:, pipe:, unix:, tcp:, null or none"),
         };
         Ok(Self::to(to))
     }

@@ -16,9 +16,7 @@ pub struct DebugExit {
 impl DebugExit {
     pub(crate) fn new(properties: &Properties) -> Result<Self> {
         let number = |name: &str, default| match properties.get(name) {
-            Some(text) => {
-                number(text).with_context(|| format!("{name}={text}: no number of a port"))
-            }
+            Some(text) => number(text).with_context(|| format!("{name}={text}: not a port number")),
             None => Ok(default),
         };
         Ok(Self {

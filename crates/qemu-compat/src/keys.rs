@@ -19,7 +19,7 @@ impl Keys {
         });
         let codes = codes.collect::<Result<Vec<_>, _>>()?;
         if codes.len() > COMBINATION_MAX {
-            return Err(format!("nobody presses {} keys at a time", codes.len()));
+            return Err(format!("too many keys in one combination: {}", codes.len()));
         }
         let mut queue = self.lock();
         let queue = queue.as_mut().ok_or(INPUT_DISABLED)?;
@@ -79,7 +79,7 @@ fn bytes(code: u16, is_pressed: bool) -> Vec<u8> {
 }
 
 const INPUT_DISABLED: &str =
-    "nobody can type here: the machine has not begun, or its run is recorded";
+    "keyboard input is unavailable: the VM has not started, or is being recorded";
 /// The most keys in one combination.
 const COMBINATION_MAX: usize = 16;
 /// The most queued key events.

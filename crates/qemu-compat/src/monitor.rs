@@ -211,7 +211,7 @@ fn screendump(screendumps: &Screendumps, arguments: &Value) -> Result<(), String
     let file = arguments["filename"].as_str();
     let file = file.ok_or("Parameter 'filename' is missing")?;
     let format = Format::of(arguments["format"].as_str().unwrap_or("ppm"));
-    let format = format.ok_or("Parameter 'format' is to be ppm or png")?;
+    let format = format.ok_or("Parameter 'format' must be ppm or png")?;
     screendumps.request(Path::new(file), format)
 }
 
@@ -278,7 +278,7 @@ fn screendump_or_sendkey(line: &str, shared: &Shared) -> Result<(), String> {
             let arguments = json!({"filename": file, "format": format});
             screendump(&shared.screendumps, &arguments)
         }
-        _ => Err(format!("{line:?} has other words than it takes")),
+        _ => Err(format!("{line:?} has invalid arguments: see help")),
     }
 }
 

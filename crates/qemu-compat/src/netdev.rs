@@ -47,7 +47,7 @@ impl SocketNetdev {
         };
         let address = match value("addr.type")? {
             "unix" if properties.is_on("addr.abstract", false) => {
-                bail!("a socket needs a file here")
+                bail!("abstract sockets are not supported: use a path")
             }
             "unix" => Address::Unix(
                 properties

@@ -161,7 +161,7 @@ impl Parser {
             "M" | "machine" => self.machine_type(&properties)?,
             "cpu" => self.wants_v3 = processors::has_v3(&properties.first),
             "display" if text.starts_with("vnc=") => {
-                let note = "there is no VNC server; screendump of -qmp takes pictures";
+                let note = "there is no VNC server; screendump of -qmp takes screenshots";
                 self.vm.notes.push(note.to_owned());
             }
             "display" | "vga" => self.has_no_display |= text == "none",
@@ -229,7 +229,7 @@ impl Parser {
             // Deferred, because a device may precede its backend.
             "device" => self.devices.push(text.into_owned()),
             "net" | "nic" | "netdev" => self.network(name, &properties)?,
-            "parallel" if text != "none" => bail!("there is none here but \"none\""),
+            "parallel" if text != "none" => bail!("only \"none\" is supported"),
             "bios" => self.vm.bios = Some(value.into()),
             // The remaining options are accepted and have no effect.
             _ => {}
@@ -251,7 +251,7 @@ impl Parser {
         self.finish_network();
         self.vm.qemu.waits = self.waits;
         if self.waits && self.vm.gdb_port.is_none() {
-            bail!("-S: with -s gdb has the guest begin; no monitor here does, so leave it out");
+            bail!("-S: only gdb can resume the guest: add -s, or omit -S");
         }
         if self.snapshot {
             let disks = self.vm.disks.iter_mut();
@@ -286,7 +286,7 @@ impl Parser {
         if self.serials.is_empty() {
             return match self.has_no_display {
                 _ if self.has_no_defaults => Ok(vec![ChardevConfig::to(Backend::Null)]),
-                false => bail!("there is no screen here: add -nographic or -serial stdio"),
+                false => bail!("there is no graphical display: add -nographic or -serial stdio"),
                 true => Ok(vec![ChardevConfig {
                     is_multiplexed: self.is_shared,
                     ..ChardevConfig::to(Backend::Stdio)
@@ -329,7 +329,7 @@ impl Parser {
 
 fn dir(properties: &Properties, tag: &str) -> Result<SharedDir> {
     if properties.first != "local" {
-        bail!("folders are local here");
+        bail!("only the fsdev driver \"local\" is supported");
     }
     Ok(SharedDir {
         tag: tag.to_owned(),
@@ -340,7 +340,7 @@ fn dir(properties: &Properties, tag: &str) -> Result<SharedDir> {
 
 fn help() -> String {
     format!(
-        "{VERSION}Tests that start QEMU run on softmetal's engine by this name. Options, each as QEMU has it:\n  -{}\nWith a value:\n  -{}\n",
+        "{VERSION}Runs QEMU command lines on softmetal. Supported flags:\n  -{}\nWith a value:\n  -{}\n",
         FLAGS.join(" -"),
         VALUES.replace(' ', " -")
     )

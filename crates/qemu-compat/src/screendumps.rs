@@ -47,7 +47,7 @@ impl Screendumps {
             None => return Err(NO_SCREEN.to_owned()),
         }
         let answer = answer.recv();
-        answer.unwrap_or_else(|_| Err("the machine has ended".to_owned()))
+        answer.unwrap_or_else(|_| Err("the VM has stopped".to_owned()))
     }
 
     /// Serves the pending requests.

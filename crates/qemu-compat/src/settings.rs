@@ -96,7 +96,7 @@ impl VirtioSerial {
         let device = VirtioPorts::new(ports);
         let device = device.with_context(|| {
             let most = Port::MAX;
-            format!("ports of a device have numbers of their own, up to {most}")
+            format!("virtio-serial ports need distinct numbers, up to {most}")
         })?;
         board
             .plug(|socket| VirtioSlot::new(device, ram, socket))

@@ -53,7 +53,7 @@ fn check_chipset(config: &Config) -> anyhow::Result<Chipset> {
         bail!("virtio disks, --share, --gpu and --console virtio need --machine m1: m0 has no PCI");
     }
     if config.processor.cpus > 1 {
-        bail!("--cpus needs --machine m1: m0 has no APICs to start processors with");
+        bail!("--cpus needs --machine m1: m0 has no APICs to start more vCPUs");
     }
     Ok(Chipset::Legacy)
 }
@@ -328,7 +328,7 @@ fn option_rom(path: &Path) -> anyhow::Result<(String, Vec<u8>)> {
     let bytes = kernel::read_file(path)?;
     if !bytes.starts_with(&[0x55, 0xaa]) {
         bail!(
-            "{} is no option ROM: it does not begin with 55 aa",
+            "{} is not an option ROM: it does not begin with 55 aa",
             path.display()
         );
     }

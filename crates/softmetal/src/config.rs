@@ -55,13 +55,13 @@ pub(crate) struct Config {
     pub(crate) program: ProgramArgs,
     #[command(flatten, next_help_heading = "Kernel and packages")]
     pub(crate) payload: PayloadArgs,
-    #[command(flatten, next_help_heading = "Disks and folders")]
+    #[command(flatten, next_help_heading = "Disks and directories")]
     pub(crate) storage: StorageArgs,
     #[command(flatten, next_help_heading = "Network")]
     pub(crate) network: NetworkArgs,
     #[command(flatten, next_help_heading = "Other devices")]
     pub(crate) devices: DeviceArgs,
-    #[command(flatten, next_help_heading = "Processors, memory and time")]
+    #[command(flatten, next_help_heading = "vCPUs, memory and time")]
     pub(crate) processor: CpuArgs,
     #[command(flatten, next_help_heading = "Save, record and debug")]
     pub(crate) state: StateArgs,

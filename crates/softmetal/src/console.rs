@@ -146,7 +146,7 @@ impl Console {
     /// Writes to this channel on behalf of the host.
     pub(crate) fn print(&mut self, bytes: &[u8]) {
         self.write_all(bytes)
-            .expect("it notes what it cannot write");
+            .expect("write errors are recorded, not returned");
     }
 
     /// Starts watching for `text`. A match is remembered however much output follows.

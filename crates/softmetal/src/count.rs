@@ -62,7 +62,7 @@ fn count_and_compare(config: &Config) -> Result<ExitCode> {
     // Checked after the run, when the writer of a pipe has had time.
     let input = std::io::stdin();
     if !input.is_terminal() && rustix::io::ioctl_fionread(input).is_ok_and(|bytes| bytes > 0) {
-        warn("warning: --count does not pass standard input on: let the program read a file");
+        warn("warning: a counted program gets no standard input: let the program read a file");
     }
     let results = match counted {
         Ok(results) => results,
@@ -138,7 +138,7 @@ fn run_once(
         .state
         .restore
         .clone()
-        .context("no machine was kept")?;
+        .context("the warm snapshot is missing")?;
     let (saved, config) = snapshot::read(&file, config)?;
     let mut session = assembly::prepare(&config, Some(saved))?;
     let Engine::Dbt(engine) = &mut session.engine else {

@@ -90,7 +90,7 @@ impl Devices {
     pub(crate) fn open(config: &Config, ram: &Ram, console: &Console) -> anyhow::Result<Self> {
         if config.processor.check == Some(Check::Lockstep) && need_virtio(config) {
             bail!(
-                "--check lockstep needs two machines alike, and a virtio disk or a shared folder has one user"
+                "--check lockstep runs two VMs, which cannot share virtio devices: remove those devices"
             );
         }
         let qemu = config.qemu.as_ref();
@@ -278,6 +278,6 @@ fn entropy(config: &Config) -> anyhow::Result<VirtioEntropy> {
     if config.state.record.is_none() && config.state.gdb.is_none() {
         return Ok(VirtioEntropy::of_the_host());
     }
-    getrandom::fill(&mut seed).context("the host gives no random numbers")?;
+    getrandom::fill(&mut seed).context("cannot read the host's RNG")?;
     Ok(VirtioEntropy::seeded(seed))
 }

@@ -113,7 +113,7 @@ impl Options {
                 false => "raise the limit".to_owned(),
             };
             bail!(
-                "this container may use {limit} MiB (memory.max), and a machine of {memory} MiB needs {}: {remedy}",
+                "this container may use {limit} MiB (memory.max), and a VM of {memory} MiB needs {}: {remedy}",
                 memory + OVERHEAD_MIB
             );
         }
@@ -168,7 +168,7 @@ pub(crate) fn main(line: &DockerArgs) -> Result<ExitCode> {
 
 /// The current directory and those of `--share`, parents first.
 fn dirs(shares: &[OsString]) -> Result<Vec<SharedFolder>> {
-    let here = env::current_dir().context("cannot find the current folder")?;
+    let here = env::current_dir().context("cannot find the current directory")?;
     // Shells use the logical path with its symbolic links; other programs use the physical one.
     let typed = env::var_os("PWD").map(PathBuf::from);
     let typed =

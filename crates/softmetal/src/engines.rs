@@ -28,9 +28,7 @@ pub(crate) fn choose(
         } else {
             "--vmx"
         };
-        bail!(
-            "{option} needs the dbt engine: what the kvm engine's guest sees of it is the host's matter"
-        );
+        bail!("{option} needs the dbt engine: on KVM, nested virtualization depends on the host");
     }
     let is_recorded = config.state.is_recorded();
     if is_recorded && config.processor.engine == EngineArg::Kvm {
@@ -40,16 +38,16 @@ pub(crate) fn choose(
         is_recorded || config.state.save.is_some() || config.state.restore.is_some();
     if config.processor.cpus > 1 && uses_snapshot && config.processor.engine == EngineArg::Kvm {
         bail!(
-            "--cpus with --save or --restore needs the dbt engine: of KVM's machines those with one processor can be saved"
+            "--cpus with --save or --restore needs the dbt engine: snapshots on KVM support only one vCPU"
         );
     }
     if config.processor.v3 && !uses_snapshot && config.processor.engine == EngineArg::Kvm {
-        bail!("--x86-64-v3 needs the dbt engine: the kvm engine's guest has what the host has");
+        bail!("--x86-64-v3 needs the dbt engine: on KVM, the guest has the host's CPU features");
     }
     if config.processor.clusters.is_some()
         && (config.processor.cpus > 1 || config.processor.engine != EngineArg::Kvm)
     {
-        bail!("--clusters needs --engine kvm, and one processor: our own has no exits to save");
+        bail!("--clusters needs --engine kvm, and one vCPU: the emulator has no exits to save");
     }
     let only_dbt = config.processor.svm
         || config.processor.vmx
@@ -68,7 +66,7 @@ pub(crate) fn choose(
             bail!("--icount needs the dbt engine: KVM counts no instructions")
         }
         (_, Some(_), EngineArg::Kvm) => {
-            bail!("--iommu needs the dbt engine: KVM's own interrupt controllers bypass the unit")
+            bail!("--iommu needs the dbt engine: KVM's irqchip bypasses the IOMMU")
         }
         (_, _, EngineArg::Kvm) if config.state.gdb.is_none() => EngineChoice::Kvm.decide(),
         _ if only_dbt => EngineChoice::Dbt.decide(),
@@ -100,9 +98,9 @@ pub(crate) fn choose(
     } else {
         let engine = create_emulator(&config.processor, ram, start, chipset)?;
         let name = match engine.direct_counters() {
-            None => "dbt (our own: no virtualization hardware used)",
+            None => "dbt (emulator: no virtualization hardware used)",
             Some(_) => {
-                "dbt (our own: no virtualization hardware used; programs that compute for long run on the processor itself)"
+                "dbt (emulator: no virtualization hardware used; compute-bound programs run natively)"
             }
         };
         (name, Engine::Dbt(Box::new(engine)))
@@ -120,7 +118,7 @@ fn warn_of_slow_kvm() {
     let probe = Probe::run();
     if matches!(probe, Probe::Measured { .. }) && !probe.is_hardware() {
         warn(format_args!(
-            "{probe}; the guest may take minutes to start, or never do: leave --engine kvm out for our own engine",
+            "{probe}; the guest may take minutes to start, or hang: omit --engine kvm to use the emulator",
         ));
     }
 }
@@ -159,7 +157,7 @@ pub(crate) fn processors(
 ) -> anyhow::Result<DbtEngine> {
     let engine = DbtEngine::with_processors(processor.cpus, ram, start, chipset, model(processor))?;
     if processor.svm && processor.cpu == CpuArg::MaxIntel {
-        bail!("--svm is AMD's: --cpu max-intel has --vmx in its place");
+        bail!("--svm needs an AMD CPU: use --vmx with --cpu max-intel");
     }
     let engine = match (processor.svm, processor.vmx) {
         (true, _) => engine.with_svm()?,

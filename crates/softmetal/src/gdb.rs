@@ -103,7 +103,7 @@ fn debug(session: &mut Session, stream: TcpStream, from_end: bool) -> Result<Lef
         session.input_mode = InputMode::Replayed(replay);
     }
     if left == Left::Running {
-        say("gdb has left: the guest goes on, and another gdb can come");
+        say("gdb has detached: the guest continues, and gdb can reconnect");
     }
     Ok(left)
 }

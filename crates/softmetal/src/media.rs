@@ -46,7 +46,7 @@ impl Media {
     pub(crate) fn write(&mut self, board: &mut Board) -> Vec<String> {
         let picture = self.picture.as_ref().map(|picture| picture.write(board));
         let sound = self.sound.as_mut().map(|sound| sound.write(board));
-        let results = [("picture", picture), ("sound", sound)].into_iter();
+        let results = [("screenshot", picture), ("sound", sound)].into_iter();
         let missing = results.filter_map(|(what, written)| {
             let error = written?.err()?;
             Some(format!("there is no {what}: {error:#}"))

@@ -69,7 +69,7 @@ fn obstacle(config: &Config) -> Option<String> {
     let reason = if config.processor.engine == EngineArg::Kvm {
         "--direct needs the dbt engine: on KVM all code runs on the host's processor"
     } else if config.processor.cpus > 1 && !config.processor.threads {
-        "--direct with several processors needs --threads"
+        "--direct with several vCPUs needs --threads"
     } else {
         return None;
     };
@@ -182,7 +182,7 @@ pub(crate) fn recommend(config: &Config, engine: &Engine) {
         && allows_native(config)
     {
         say(
-            "Programs that compute for long take a third of this time with --direct: they run on this host's processor itself then.",
+            "With --direct, compute-bound programs run natively and take about a third of this time.",
         );
     }
 }

@@ -123,7 +123,7 @@ impl Payload {
     ) -> anyhow::Result<(kernel::Ram, StartState)> {
         match self {
             Self::Saved(_) => {
-                let ram = allocate(size).context("no memory for the saved machine")?;
+                let ram = allocate(size).context("cannot allocate memory for the snapshot")?;
                 Ok((ram, StartState::reset()))
             }
             Self::Firmware(image) => {
@@ -180,7 +180,7 @@ impl Kernel {
 /// Bytes from the host's RNG.
 pub(crate) fn random<const N: usize>() -> anyhow::Result<[u8; N]> {
     let mut bytes = [0; N];
-    getrandom::fill(&mut bytes).context("the host gives no random numbers")?;
+    getrandom::fill(&mut bytes).context("cannot read the host's RNG")?;
     Ok(bytes)
 }
 
@@ -232,7 +232,7 @@ const HEAP: usize = 40 << 20;
 fn linux(config: &Config) -> anyhow::Result<Kernel> {
     if config.payload.initrd.is_some() {
         bail!(
-            "--initrd needs --kernel, and neither --run, --share nor --root: those come with a RAM disk made here"
+            "--initrd needs --kernel, and neither --run, --share nor --root: those use the generated initramfs"
         );
     }
     let files = match files(config) {
@@ -246,9 +246,7 @@ fn linux(config: &Config) -> anyhow::Result<Kernel> {
         }
         Err(error) => {
             inform(format_args!("{error:#}"));
-            inform(
-                "booting the small guest that is built in instead; the exit code will be 3, not 0",
-            );
+            inform("booting the embedded guest instead; the exit code will be 3, not 0");
             let guest = embedded_guest(config)?;
             return Ok(Kernel {
                 is_fallback: true,
@@ -260,7 +258,7 @@ fn linux(config: &Config) -> anyhow::Result<Kernel> {
     let image = read(&config.payload, &files.kernel)?;
     if config.payload.custom_kernel().is_some() && !is_linux(&image) {
         bail!(
-            "{} is no Linux: --run, --share and --root need one",
+            "{} is not a Linux kernel: --run, --share and --root need one",
             image.name
         );
     }
@@ -301,11 +299,11 @@ pub(crate) fn files(config: &Config) -> anyhow::Result<debian::Files> {
     Ok(match config.payload.origin() {
         Origin::File(kernel) => debian::beside(kernel, net)?,
         Origin::Host => host::obtain(net)?,
-        _ if config.payload.guest == GuestArg::Embedded => bail!("the embedded guest is no Linux"),
+        _ if config.payload.guest == GuestArg::Embedded => bail!("the embedded guest is not Linux"),
         Origin::Debian => current_debian(config)?,
         Origin::DebianVersion(version) => debian::obtain_version(version, flavour(config), net)?,
         Origin::HostWithoutApt => {
-            say("guest:   this host's own kernel, since there is no apt to get Debian's with");
+            say("guest:   this host's own kernel, since Debian's needs apt");
             host::obtain(net)?
         }
     })
@@ -315,14 +313,14 @@ pub(crate) fn files(config: &Config) -> anyhow::Result<debian::Files> {
 fn flavour(config: &Config) -> Flavour {
     let lacks = match config.payload.guest {
         GuestArg::Full => return Flavour::Full,
-        _ if !config.storage.share.is_empty() => "shared folders (9p)",
+        _ if !config.storage.share.is_empty() => "9p driver for shared directories",
         _ if config.devices.gpu.is_some() || config.devices.ac97 => {
             "drivers for graphics and sound"
         }
         _ => return Flavour::Cloud,
     };
     say(format_args!(
-        "guest:   Debian's full kernel, since the one for clouds has no {lacks}"
+        "guest:   Debian's full kernel, since the cloud kernel has no {lacks}"
     ));
     Flavour::Full
 }
@@ -339,7 +337,7 @@ fn current_debian(config: &Config) -> anyhow::Result<debian::Files> {
         return Ok(files);
     }
     say(
-        "guest:   Debian's full kernel, since this one for clouds would have the same random numbers each time it is restored",
+        "guest:   Debian's full kernel, since the cloud kernel would not reseed its RNG after a restore",
     );
     Ok(debian::obtain(Flavour::Full, config.network.net)?)
 }

@@ -107,7 +107,7 @@ pub(crate) fn exit_or_reboot(qemu: &QemuSettings, stop: Stop) -> ExitCode {
         }
         // QEMU would hang until it is killed.
         Stop::Halted => {
-            warn("the guest halted for good");
+            warn("the guest halted permanently");
             ExitCode::FAILURE
         }
         _ => ExitCode::SUCCESS,

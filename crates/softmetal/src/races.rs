@@ -149,7 +149,7 @@ pub(crate) fn run(config: &Config) -> ExitCode {
                 .progress()
                 .map_or_else(String::new, |of| format!(" of {of}"));
             complain(format_args!(
-                "{races} race{} in {schedules} schedules{pairs}, {:.0} s ({:.1} billion instructions in {:.1} s of processor time)",
+                "{races} race{} in {schedules} schedules{pairs}, {:.0} s ({:.1} billion instructions in {:.1} s of CPU time)",
                 if races == 1 { "" } else { "s" },
                 started.elapsed().as_secs_f32(),
                 shared.instructions.load(Ordering::Relaxed) as f64 / 1e9,

@@ -52,7 +52,7 @@ impl InputMode {
             return Ok(Self::Live);
         };
         if !config.storage.share.is_empty() {
-            bail!("--record and --share: files of the host change, and are in no log");
+            bail!("--record cannot be used with --share: host files are not recorded");
         }
         let header = Header {
             ns_per_tick: config.processor.ns_per_instruction,
@@ -268,11 +268,11 @@ fn verdict(played: Played, replay: &Replay, (begin, now): (u64, u64)) -> (String
             damaged => (format!("{so_far}, and no more: {damaged}"), false),
         },
         Played::Stopped(stop) => (
-            format!("the guest ended ({stop:?}) where it had not"),
+            format!("the guest ended ({stop:?}) earlier than in the recording"),
             false,
         ),
         Played::Diverged { ticks } => (
-            format!("the run goes another way than it went, from about instruction {ticks} on"),
+            format!("the replay diverges from the recording near instruction {ticks}"),
             false,
         ),
         _ => (so_far, true),

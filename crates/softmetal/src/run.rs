@@ -44,7 +44,7 @@ fn run_vm(config: &Config) -> Result<ExitCode> {
 fn write_initrd(config: &Config, path: &Path) -> Result<()> {
     if config.storage.root.is_some() && config.program.run.is_some() {
         bail!(
-            "--write-initrd takes --root or --run: elsewhere nobody would hear of the commands' end"
+            "--write-initrd takes --root or --run: with both, another VMM could not detect the command's exit"
         );
     }
     let initrd = payload::initrd(config, &payload::files(config)?)?;

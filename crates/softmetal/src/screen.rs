@@ -48,7 +48,7 @@ impl Screenshot {
             (config.state.replay.is_some(), "--replay"),
         ] {
             if is_so && screen.is_some() {
-                bail!("--screen with {option} needs a machine with a graphics card: --gpu");
+                bail!("--screen with {option} needs a VM with a GPU: --gpu");
             }
         }
         linux_guests::output::can_write(Some(&path))?;
@@ -81,7 +81,7 @@ impl Screenshot {
         let pixels = screen.read(ram)?;
         ensure!(
             pixels.iter().any(|&colour| colour != 0),
-            "the guest has drawn nothing on its screen: Linux does with CONFIG_FB_EFI and CONFIG_FRAMEBUFFER_CONSOLE"
+            "the guest has drawn nothing on its screen: Linux needs CONFIG_FB_EFI and CONFIG_FRAMEBUFFER_CONSOLE"
         );
         let (width, height) = screen.size();
         Ok(write_png(

@@ -127,7 +127,7 @@ impl Session {
             code = code.max(FAILURE);
         }
         if self.is_fallback {
-            verdict = format!("{verdict}; it was the one that is built in, not Linux");
+            verdict = format!("{verdict}; it was the embedded guest, not Linux");
             code = if code == 0 { FALLBACK } else { code };
         }
         let (engine, seconds) = (engines::name(&self.engine), report::seconds(elapsed));

@@ -63,8 +63,7 @@ pub(crate) fn save_to(
 ) -> Result<()> {
     let started = Instant::now();
     let written = write(engine, board, options, path);
-    let bytes =
-        written.with_context(|| format!("cannot save the machine to {}", path.display()))?;
+    let bytes = written.with_context(|| format!("cannot write the snapshot {}", path.display()))?;
     say(format_args!(
         "\r\nsaved:   {}, {} MiB in {:.2} s",
         path.display(),
@@ -113,14 +112,16 @@ pub(crate) fn restore(
     engine.restore(board, saved).map_err(|error| {
         let what = match &error {
             MachineStateError::Board(SaveError::OtherDevices { .. }) => {
-                "the saved machine wants its disks and shared folders again, in the same order"
+                "the snapshot needs its disks and shared directories again, in the same order"
             }
-            _ => "the saved machine does not fit what it is given",
+            _ => "the snapshot does not match this configuration",
         };
         anyhow::Error::from(error).context(what)
     })?;
     if let Some(engine) = saved.engine() {
-        say(format_args!("goes on: what the {engine} engine saved"));
+        say(format_args!(
+            "restored: a snapshot from the {engine} engine"
+        ));
     }
     // Replays and deterministic runs must resume with the exact saved state.
     if config.state.replay.is_none() && !config.processor.icount {
@@ -185,7 +186,7 @@ fn warn_of_images(saved: &StoredMachine<File>, storage: &StorageArgs) {
         let is_newer = file.modified().is_ok_and(|modified| modified > saved_at);
         if is_newer && file.len() > FULLY_COMPARED_MAX {
             say(format_args!(
-                "warning: {} was copied or written after the machine was saved; the parts of it that were compared are the same",
+                "warning: {} was copied or written after the snapshot was taken; the sampled parts are unchanged",
                 disk.file.display()
             ));
         }

@@ -57,7 +57,7 @@ pub(crate) fn check(config: &Config) -> Result<()> {
     let has_input = config.program.streams.is_some_and(StreamsArg::has_input);
     if has_input && config.state.record.is_some() && config.devices.console == ConsoleArg::Virtio {
         bail!(
-            "--record with --console virtio has no way for the commands' input: leave --console virtio out, or write < /dev/null"
+            "--record with --console virtio cannot record the command's input: leave --console virtio out, or write < /dev/null"
         );
     }
     Ok(())

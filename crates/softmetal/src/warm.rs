@@ -49,7 +49,7 @@ pub(crate) fn prepare(config: &Config, preamble: &str) -> Result<Config> {
 
 /// Boots a VM until it waits for commands, and saves it.
 fn create_snapshot(config: &Config) -> Result<()> {
-    say("warm:    booting a machine to keep; the next run goes on from it");
+    say("warm:    creating a snapshot; later runs restore it");
     let started = Instant::now();
     let limit = config.program.timeout.map(Duration::from_secs);
     let mut session = crate::assembly::prepare(config, None)?;
@@ -65,7 +65,7 @@ fn create_snapshot(config: &Config) -> Result<()> {
         session.console.write_pending();
         if stop != Stop::TimeLimit {
             let output = session.console.last_lines();
-            bail!("the guest ended before it could have commands:\n{output}");
+            bail!("the guest ended before it was ready for commands:\n{output}");
         }
         if signals::pending().is_some() {
             bail!("ended by a signal");
@@ -77,7 +77,9 @@ fn create_snapshot(config: &Config) -> Result<()> {
     if !config.processor.icount {
         snapshot::settle(&mut session.engine, &mut session.board);
     }
-    let snapshot = session.snapshot.context("a machine to keep is saved")?;
+    let snapshot = session
+        .snapshot
+        .context("the warm VM has no snapshot path")?;
     snapshot.save(&mut session.engine, &mut session.board)
 }
 
@@ -85,7 +87,7 @@ fn create_snapshot(config: &Config) -> Result<()> {
 fn snapshot_name(config: &Config, files: &debian::Files) -> Result<String> {
     let program = std::env::current_exe()?;
     let initramfs = payload::with_initramfs(config, files, |disk| disk.identity())?;
-    let initramfs = initramfs.context("cannot make the initial RAM disk")?;
+    let initramfs = initramfs.context("cannot build the initramfs")?;
     let mut sum = Sha256::new();
     for file in [&program, &files.kernel] {
         let metadata = file.metadata();

@@ -62,14 +62,17 @@ fn long_a_running_guest_switches_to_kvm_and_back() {
     let inside = run(&[&host[..], &["--run", "sh go-on.sh"]].concat());
     assert_eq!(inside.code, Some(0), "{}\n{}", inside.out, inside.errors);
     let on_kvm = inside.out;
-    assert!(on_kvm.contains("what the dbt engine saved"), "{on_kvm}");
+    assert!(
+        on_kvm.contains("a snapshot from the dbt engine"),
+        "{on_kvm}"
+    );
     assert!(on_kvm.contains("word: kept"), "{on_kvm}");
     assert!(on_kvm.contains("1 packets received"), "{on_kvm}");
 
     let end = format!("{CHECKS}; poweroff\n");
     let back = typed(&["--restore", &last], &end);
     assert_eq!(back.code, Some(0), "{}", back.errors);
-    assert!(back.errors.contains("what the kvm engine saved"));
+    assert!(back.errors.contains("a snapshot from the kvm engine"));
     assert!(back.out.contains("word: kept"), "{}", back.out);
     assert!(back.out.contains("1 packets received"), "{}", back.out);
 

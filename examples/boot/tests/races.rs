@@ -90,11 +90,11 @@ fn invalid_search_reports_reason() {
         (
             "--check",
             "race-1.vm",
-            "needs a race's folder from --report",
+            "needs a race's directory from --report",
         ),
         ("--check", ".", "line 1 is not"),
         ("--report", "positions/out", "cannot create"),
-        ("--source", "positions", "is not a folder"),
+        ("--source", "positions", "is not a directory"),
     ] {
         let wrong = races(&dir, &["--races", option, value, "--run", "true"]);
         assert_eq!(wrong.code, Some(2));

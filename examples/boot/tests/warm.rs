@@ -21,7 +21,7 @@ fn warm_run_reuses_snapshot() {
     // The first run may create the snapshot. The second reuses it from another directory.
     let (first, second) = (run_in(&here, 0), run_in(&there, 7));
     assert_eq!((first.code, second.code), (Some(0), Some(7)), "{second:?}");
-    assert!(!second.errors.contains("booting a machine"), "{second:?}");
+    assert!(!second.errors.contains("creating a snapshot"), "{second:?}");
     assert!(second.errors.contains("error\n"), "{second:?}");
     let (first, second): (Vec<_>, Vec<_>) =
         (first.out.lines().collect(), second.out.lines().collect());

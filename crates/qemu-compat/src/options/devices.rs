@@ -17,7 +17,7 @@ impl Parser {
         let name = on_pci.as_deref().unwrap_or(&properties.first);
         if !DEVICES.contains(&name) {
             let name = &properties.first;
-            bail!("there is no device {name} here; -device help lists those that are");
+            bail!("device {name} is not supported; see -device help");
         }
         match name {
             "pc-testdev" => self.vm.test_device = true,
@@ -60,8 +60,8 @@ impl Parser {
                             .get("bus")
                             .map(|bus| bus.trim_start_matches("ide."));
                         let number = |text: Option<&str>| text.map(str::parse::<u32>).transpose();
-                        let index = number(bus).context("bus: it is to be ide.0 or so")?;
-                        let unit = number(properties.get("unit")).context("unit: no number")?;
+                        let index = number(bus).context("bus: expected a name such as ide.0")?;
+                        let unit = number(properties.get("unit")).context("unit: not a number")?;
                         let index = index.map(|bus| 2 * bus + unit.unwrap_or(0));
                         self.add_ide(index, disk, name == "ide-cd");
                     }
@@ -114,7 +114,7 @@ impl Parser {
         let device = device.context("it needs a -device virtio-serial-pci before it")?;
         let is_free = |number: &u16| device.lines.iter().all(|line| line.number != *number);
         let number = match properties.get("nr") {
-            Some(number) => number.parse().context("no number of a port")?,
+            Some(number) => number.parse().context("not a port number")?,
             // Port 0 is reserved for a console.
             None => (u16::from(!is_console)..).find(is_free).unwrap_or(u16::MAX),
         };

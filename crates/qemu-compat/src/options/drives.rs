@@ -68,7 +68,7 @@ impl Parser {
             }
             None | Some("ide") => {
                 let index = properties.get("index").map(str::parse).transpose();
-                let index = index.context("index: no number")?;
+                let index = index.context("index: not a number")?;
                 // QEMU has the first CD-ROM on the second channel.
                 let default = (is_cdrom && self.is_free(CDROM)).then_some(CDROM);
                 let index = index.or(default);
@@ -78,7 +78,7 @@ impl Parser {
                 let id = properties.get("id").context("it needs an id")?;
                 self.drives.insert(id.to_owned(), disk);
             }
-            Some(other) => bail!("if={other}: disks are at virtio, ide or none here"),
+            Some(other) => bail!("if={other}: expected virtio, ide or none"),
         }
         Ok(())
     }
@@ -102,7 +102,7 @@ impl Parser {
         self.ide.sort_by_key(|disk| disk.index);
         if let Some(twice) = self.ide.windows(2).find(|two| two[0].index == two[1].index) {
             let file = twice[1].disk.file.display();
-            bail!("{file}: another disk has its place; index=1, 2 and 3 are others");
+            bail!("{file}: another disk has this index; choose a free one from 0 to 3");
         }
         self.choose_boot_disk();
         for (number, ide) in (1..).zip(std::mem::take(&mut self.ide)) {
@@ -153,11 +153,11 @@ impl Parser {
             return Ok(());
         }
         if let Some(other) = order.chars().find(|letter| !"acdn".contains(*letter)) {
-            bail!("{other}: disks (c), a CD-ROM (d) and the network (n) can be started");
+            bail!("{other}: expected c (disk), d (CD-ROM) or n (network)");
         }
         if order.starts_with('n') && !self.has_kernel() {
             bail!(
-                "the network's ROM is started by boot --firmware BIOS --option-rom ROM --net e1000, and not by this name"
+                "network boot is not supported: use softmetal run --firmware BIOS --option-rom ROM --net e1000"
             );
         }
         self.boot_order = Some(order.to_owned());

@@ -19,8 +19,8 @@ pub(super) fn remedy(option: &str) -> String {
         names.any(|name| name == option)
     });
     match known {
-        Some((_, remedy)) => format!("is not here: {remedy}"),
-        None => "is not known here; -help lists those that are".to_owned(),
+        Some((_, remedy)) => format!("is not supported: {remedy}"),
+        None => "is unknown; -help lists the supported options".to_owned(),
     }
 }
 
@@ -31,15 +31,15 @@ const REMEDIES: [(&str, &str); 11] = [
     ),
     (
         "vnc spice curses",
-        "there is no screen to look at; -nographic has the serial line, and screendump of -qmp takes pictures",
+        "there is no display; -nographic shows the serial console, and screendump of -qmp takes screenshots",
     ),
     (
         "incoming loadvm",
-        "boot --restore starts a machine that boot --save has saved",
+        "softmetal run has snapshots, with --save and --restore",
     ),
     (
         "pflash",
-        "there is no UEFI firmware; -kernel, or a disk that a BIOS starts, goes without",
+        "there is no UEFI firmware; use -kernel, or a disk with a BIOS boot loader",
     ),
     (
         "fda fdb",
@@ -47,14 +47,14 @@ const REMEDIES: [(&str, &str); 11] = [
     ),
     (
         "smbios",
-        "guests read no such table; hand settings over by -append, or on a disk",
+        "there are no SMBIOS tables; pass settings with -append, or on a disk",
     ),
-    ("fw_cfg", "hand settings over by -append, or on a disk"),
+    ("fw_cfg", "pass settings with -append, or on a disk"),
     (
         "runas chroot",
-        "start this program as the user, and where it is to be",
+        "start this program as that user, or in that root",
     ),
-    ("icount", "boot --icount has runs that repeat"),
+    ("icount", "softmetal run --icount is deterministic"),
     (
         "no-shutdown",
         "a guest that powers off ends this program; leave it out",

@@ -35,7 +35,7 @@ impl Parser {
                 (Backend::Socket(_), _) => self.vm.qemu.monitors.push((mode, stream)),
                 // A monitor on the serial port's terminal is omitted.
                 (Backend::Null, _) | (Backend::Stdio, MonitorMode::Human) => {}
-                _ => bail!("-{name} {}: it leads to a socket here", line.display()),
+                _ => bail!("-{name} {}: the backend must be a socket", line.display()),
             }
         }
         Ok(())

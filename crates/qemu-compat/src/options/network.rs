@@ -31,7 +31,7 @@ impl Parser {
             "stream" => self.vm.qemu.netdev = Some(SocketNetdev::from_stream(properties)?),
             "socket" => self.vm.qemu.netdev = Some(SocketNetdev::from_socket(properties)?),
             "tap" => self.network.tap = Some(tap(properties)?),
-            _ => bail!("there is no such network here: user, stream, socket, tap and none are"),
+            _ => bail!("unsupported network backend: use user, stream, socket, tap or none"),
         }
         self.network.is_configured = true;
         // `-net nic` and `-nic` create the NIC; `-netdev` needs a `-device`.
@@ -56,7 +56,7 @@ impl Parser {
         }
         self.network.outbound = !properties.is_on("restrict", false);
         if !properties.is_on("ipv4", true) {
-            bail!("ipv4=off: there is no IPv6 here, so that nothing would be left");
+            bail!("ipv4=off: IPv6 is not supported, so IPv4 is required");
         }
         if let Some(name) = ["tftp", "bootfile", "smb"]
             .into_iter()
@@ -80,10 +80,10 @@ impl Parser {
             "virtio" | "virtio-net" | "virtio-net-pci" | "virtio-net-pci-non-transitional" => {
                 Net::Virtio
             }
-            other => bail!("there is no adapter {other} here: e1000 and virtio-net-pci are"),
+            other => bail!("NIC model {other} is not supported: use e1000 or virtio-net-pci"),
         };
         if self.network.adapter.replace(adapter).is_some() {
-            bail!("a guest has one network adapter here: leave the others out");
+            bail!("only one NIC is supported: remove the others");
         }
         self.network.mac = mac.map(parse_mac).transpose()?;
         Ok(())
@@ -119,7 +119,7 @@ fn tap(properties: &Properties) -> Result<String> {
         .get("script")
         .is_some_and(|script| !matches!(script, "no" | ""))
     {
-        bail!("no script is run here: set the device up first, and write script=no");
+        bail!("scripts are not supported: set the device up first, and write script=no");
     }
     let name = properties.get("ifname").context("it needs an ifname")?;
     Ok(name.to_owned())
@@ -140,7 +140,7 @@ fn of_network(text: &str) -> Result<UserAddresses> {
         mask if mask.contains('.') => {
             let mask = u32::from(mask.parse::<Ipv4Addr>()?);
             if mask.leading_ones() + mask.trailing_zeros() != u32::BITS {
-                bail!("{length} is no mask of a network");
+                bail!("{length} is not a netmask");
             }
             u8::try_from(mask.leading_ones())?
         }
@@ -196,7 +196,7 @@ fn parse_mac(text: &str) -> Result<[u8; 6]> {
     let address = address
         .with_context(|| format!("mac={text}: it must be six bytes, such as 52:54:00:12:34:56"))?;
     if address[0] & 1 == 1 {
-        bail!("mac={text}: it is the address of a group, as its first byte is odd");
+        bail!("mac={text}: this is a multicast address: make its first byte even");
     }
     Ok(address)
 }
@@ -210,6 +210,6 @@ fn parse_hostfwd(rule: &str) -> Result<(u16, u16)> {
         is_loopback.then_some((from.trim().parse().ok()?, to.trim().parse().ok()?))
     });
     ports.with_context(|| {
-        format!("hostfwd={rule}: it is to be tcp::PORT-:PORT, and leads here from this host alone")
+        format!("hostfwd={rule}: expected tcp::PORT-:PORT, with at most a loopback address")
     })
 }

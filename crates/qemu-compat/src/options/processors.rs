@@ -18,7 +18,7 @@ pub(super) fn has_v3(model: &str) -> bool {
 impl Parser {
     pub(super) fn machine_type(&mut self, properties: &Properties) -> Result<()> {
         if properties.is_on("smm", false) {
-            bail!("there is no system management mode here: leave smm out");
+            bail!("SMM is not supported: leave smm out");
         }
         let kind = properties.get("type").unwrap_or(&properties.first);
         if kind.starts_with("microvm") {
@@ -34,7 +34,7 @@ impl Parser {
     pub(super) fn finish_processors(&mut self) {
         let lacks_kvm = !std::path::Path::new("/dev/kvm").exists();
         if self.wants_kvm && lacks_kvm {
-            let note = "there is no KVM here: the processor is in software";
+            let note = "KVM is unavailable: the vCPUs are emulated";
             self.vm.notes.push(note.to_owned());
         }
         // On KVM the guest has the host's features.
@@ -47,7 +47,7 @@ impl Parser {
     pub(super) fn processors(&mut self, properties: &Properties) -> Result<()> {
         let number = |text: &str| match text.parse() {
             Ok(count @ 1..) => Ok(count),
-            _ => bail!("{text} is no number of processors"),
+            _ => bail!("{text} is not a number of processors"),
         };
         let named = |name| properties.get(name).map(number).transpose();
         let mut parts = 1_u64;
@@ -62,7 +62,7 @@ impl Parser {
         let count = count.or(named("maxcpus")?).unwrap_or(parts);
         let most = u64::from(Board::MAX_PROCESSORS);
         if count > most {
-            let note = format!("the guest has {most} processors, not {count}");
+            let note = format!("the guest has {most} vCPUs, not {count}");
             self.vm.notes.push(note);
         }
         self.vm.vcpus = count.min(most);

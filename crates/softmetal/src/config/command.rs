@@ -34,7 +34,7 @@ impl Config {
         if !at_terminal && self.payload.custom_kernel().is_none() {
             self.devices.console = ConsoleArg::Virtio;
         }
-        let here = env::current_dir().context("this folder cannot be had")?;
+        let here = env::current_dir().context("cannot read the current directory")?;
         let exec = format!("exec{}", words(&self.program.command));
         if self.storage.root.is_some() {
             self.program.run = Some(exec);

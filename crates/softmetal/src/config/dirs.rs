@@ -32,13 +32,13 @@ impl Config {
             };
             let Some(at) = at.to_str().map(str::to_owned) else {
                 bail!(
-                    "the guest's place for {} is not UTF-8: name another, as in --share DIR:/mnt/two",
+                    "the mount point for {} is not UTF-8: name another, as in --share DIR:/mnt/two",
                     path.display()
                 );
             };
             if dirs.iter().any(|other| other.at == at) {
                 bail!(
-                    "two shared folders cannot both be at {at}: name a place, as in --share DIR:/mnt/two"
+                    "two shared directories cannot both be at {at}: name a mount point, as in --share DIR:/mnt/two"
                 );
             }
             dirs.push(SharedDir {

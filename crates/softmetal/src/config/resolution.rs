@@ -21,7 +21,7 @@ pub(super) fn resolution(text: &str) -> Result<Resolution, String> {
     });
     sides.ok_or_else(|| {
         let (least, most) = (VirtioGpu::SIDES.start(), VirtioGpu::SIDES.end());
-        format!("points in a row and rows, {least} to {most} each, as 1920x1080")
+        format!("width and height in pixels, {least} to {most} each, such as 1920x1080")
     })
 }
 

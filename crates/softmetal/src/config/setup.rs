@@ -31,7 +31,7 @@ impl Config {
         {
             if self.program.setup.is_some() {
                 bail!(
-                    "--setup is for the RAM disk that boot makes, and this guest has none: leave it out"
+                    "--setup applies to the generated initramfs, and this guest has none: leave it out"
                 );
             }
             return Ok(self);

@@ -58,7 +58,7 @@ pub(super) fn forward(text: &str) -> Result<Forward, String> {
         let (from, to) = (from.trim().parse().ok()?, to.trim().parse().ok()?);
         (to > 0).then_some(Forward { from, to })
     });
-    ports.ok_or_else(|| "two ports, this host's and the guest's, as 2222:22".to_owned())
+    ports.ok_or_else(|| "a host port and a guest port, such as 2222:22".to_owned())
 }
 
 /// Parses flags from the right, because the file name may contain commas.
@@ -80,7 +80,7 @@ pub(super) fn disk(text: &OsStr) -> Result<DiskConfig, String> {
             _ => break,
         };
         if access.is_some_and(|other| other == Access::Write || asked == Access::Write) {
-            return Err("rw goes with neither ro nor snapshot".to_owned());
+            return Err("rw cannot be combined with ro or snapshot".to_owned());
         }
         // `ro` overrides `snapshot`: a read-only disk needs no overlay.
         access = match access {
@@ -90,7 +90,7 @@ pub(super) fn disk(text: &OsStr) -> Result<DiskConfig, String> {
         file = before;
     }
     if file.is_empty() {
-        return Err("there is no file's name".to_owned());
+        return Err("the file name is missing".to_owned());
     }
     Ok(DiskConfig {
         file: PathBuf::from(file),
@@ -157,7 +157,7 @@ pub(super) fn root(text: &str) -> Result<RootArg, String> {
     }
     let name = text.strip_prefix("/dev/").unwrap_or_default();
     let plain = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric());
-    let message = "a disk of the guest's, such as /dev/vda, UUID=..., LABEL=... or PARTUUID=...";
+    let message = "a guest disk, such as /dev/vda, UUID=..., LABEL=... or PARTUUID=...";
     plain
         .then(|| RootArg::Device(text.to_owned()))
         .ok_or_else(|| message.to_owned())

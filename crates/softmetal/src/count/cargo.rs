@@ -24,11 +24,11 @@ pub(super) fn is_command(config: &Config) -> bool {
 /// Runs cargo, and joins the results of its programs.
 pub(super) fn run(config: &Config) -> Result<Counted> {
     let words = guest::words(config)?;
-    let dir = tempfile::tempdir().context("cannot make a temporary folder")?;
+    let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
     let (script, parts) = (dir.path().join("runner"), dir.path().join("parts"));
     // Cargo splits the variable at white space.
     if text(&script)?.contains(char::is_whitespace) {
-        bail!("cargo cannot start {script:?}: set TMPDIR to a folder without spaces");
+        bail!("cargo cannot start {script:?}: set TMPDIR to a directory without spaces");
     }
     fs::write(&script, runner(config, &parts)?).with_context(|| script.display().to_string())?;
     fs::write(&parts, "").with_context(|| parts.display().to_string())?;

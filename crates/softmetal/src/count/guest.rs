@@ -41,7 +41,7 @@ impl Program {
         let mut arguments = words(config)?;
         let dir = match &config.count.count_in {
             Some(dir) => dir.clone(),
-            None => env::current_dir().context("cannot read the current folder")?,
+            None => env::current_dir().context("cannot read the current directory")?,
         };
         let path = find(&arguments.remove(0), &dir)?;
         let is_run_by_cargo = config.count.count_into.is_some();
@@ -104,7 +104,7 @@ fn find(name: &str, dir: &Path) -> Result<PathBuf> {
 /// prepares the guest before it mounts shared directories.
 pub(super) fn configure(config: &Config, program: &Program) -> Result<(Config, Setting, String)> {
     let mut config = config.clone();
-    let here = env::current_dir().context("cannot read the current folder")?;
+    let here = env::current_dir().context("cannot read the current directory")?;
     let mut preparation = PREPARATION.to_owned();
     // Sorted, so that no mount hides a nested one.
     let mut dirs = vec![here.clone(), program.dir.clone()];

@@ -93,12 +93,16 @@ impl Results {
     pub(super) fn read(file: &Path) -> Result<Self> {
         let name = file.display();
         let text = fs::read_to_string(file).with_context(|| format!("cannot read {name}"))?;
-        let invalid = || format!("{name} has no results of --count: name another file");
+        let invalid =
+            || format!("{name} has no results of an instruction count: name another file");
         let value: serde_json::Value =
             serde_json::from_str(text.trim_start_matches('\u{feff}')).with_context(invalid)?;
         match value["format"].as_u64() {
             Some(format) if format > FORMAT.into() => {
-                bail!("{name} has format {format}, which is newer than this program: update boot")
+                let program = crate::invocation::name().trim_end_matches(" count");
+                bail!(
+                    "{name} has format {format}, which is newer than this program: update {program}"
+                )
             }
             _ => serde_json::from_value(value).with_context(invalid),
         }

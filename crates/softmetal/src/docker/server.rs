@@ -141,7 +141,7 @@ fn accept(control: &UnixListener, events: &Sender<Event>) {
         let started = limits::spawn(move || {
             let mut stream = BufReader::new(&*own);
             let Some(request) = receive(&mut stream) else {
-                let reason = "the daemon belongs to another release of boot: stop it with that one";
+                let reason = "the daemon belongs to another version of this program: stop it with that version";
                 let _ = send(&own, &Response::Err(reason.to_owned()));
                 return;
             };

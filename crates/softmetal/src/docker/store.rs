@@ -34,7 +34,7 @@ impl Store {
         let store = Self { parent, dir };
         if store.socket().as_os_str().len() > SOCKET_PATH_MAX {
             bail!(
-                "{} is too long for a socket: name a shorter folder with --store",
+                "{} is too long for a socket: name a shorter directory with --store",
                 store.socket().display()
             );
         }
@@ -52,11 +52,12 @@ impl Store {
                     .create(&self.dir)
             })
             .and_then(|()| fs::symlink_metadata(&self.dir));
-        let found =
-            made.with_context(|| format!("cannot make {name}; --store names another place"))?;
+        let found = made.with_context(|| {
+            format!("cannot create {name}; choose another directory with --store")
+        })?;
         if !found.is_dir() || found.uid() != geteuid().as_raw() || found.mode() & 0o077 != 0 {
             bail!(
-                "{name} must be a folder of this user with mode 700; --store names another place"
+                "{name} must be a directory of this user with mode 700; choose another with --store"
             );
         }
         Ok(())
@@ -107,7 +108,7 @@ impl Store {
         if !path.exists() {
             fs::create_dir_all(&machines).with_context(|| machines.display().to_string())?;
             cache::keep_newest(&machines, 1);
-            say("docker:  making the daemon's machine from Debian's packages; this is done once");
+            say("docker:  building the daemon's VM from Debian's packages; this is done once");
             system.make(&path)?;
         }
         Ok(path)

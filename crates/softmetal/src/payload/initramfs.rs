@@ -12,7 +12,7 @@ use crate::{devices, volumes};
 /// Builds the initramfs.
 pub(crate) fn initrd(config: &Config, files: &debian::Files) -> anyhow::Result<Vec<u8>> {
     let initrd = with_initramfs(config, files, |disk| disk.build())?;
-    let mut initrd = initrd.context("cannot make the initial RAM disk")?;
+    let mut initrd = initrd.context("cannot build the initramfs")?;
     // The kernel unpacks one archive after the other.
     let packages = packages(&config.payload)?;
     if !packages.is_empty() {
@@ -24,7 +24,7 @@ pub(crate) fn initrd(config: &Config, files: &debian::Files) -> anyhow::Result<V
 /// The unpacked packages of `--install`.
 pub(crate) fn packages(payload: &PayloadArgs) -> anyhow::Result<Vec<PathBuf>> {
     let names: Vec<_> = payload.install.iter().map(String::as_str).collect();
-    debian::packages(&names).context("cannot get what --install names")
+    debian::packages(&names).context("cannot get the packages of --install")
 }
 
 /// Passes the description of the initramfs to `make`.

@@ -27,7 +27,7 @@ impl Check {
         let path = dir.join(POSITIONS);
         let text = fs::read_to_string(&path).with_context(|| {
             format!(
-                "--check needs a race's folder from --report, such as DIR/race-1: {}",
+                "--check needs a race's directory from --report, such as DIR/race-1: {}",
                 path.display()
             )
         })?;

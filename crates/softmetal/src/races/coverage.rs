@@ -46,7 +46,7 @@ impl Coverage {
                 format!("{count} of {} functions of {name}", functions.len())
             })
             .collect();
-        let mut text = format!("what ran: {}", all.join(", "));
+        let mut text = format!("covered: {}", all.join(", "));
         let missing: Vec<_> = first
             .iter()
             .filter(|(_, has_run)| !**has_run)
@@ -55,7 +55,7 @@ impl Coverage {
         if !missing.is_empty() {
             let more = missing.len().saturating_sub(NAMES);
             text += &format!(
-                "\nwhat did not, of {name}: {}",
+                "\nnot covered in {name}: {}",
                 missing[..missing.len() - more].join(", ")
             );
             if more > 0 {

@@ -17,7 +17,7 @@ use crate::streams::GuestStatus;
 /// also returns the pairs for the search threads to share.
 pub(super) fn configure(config: &Config, searches: usize) -> Result<(Config, Option<Pairs>)> {
     let mut config = config.clone();
-    let here = std::env::current_dir().context("this folder cannot be had")?;
+    let here = std::env::current_dir().context("cannot read the current directory")?;
     let search = &config.search;
     let others = [&search.report, &search.check_race, &search.source];
     let others = others.map(|path| path.as_ref()?.canonicalize().ok());
@@ -42,10 +42,10 @@ pub(super) fn configure(config: &Config, searches: usize) -> Result<(Config, Opt
                 .collect();
             words?.into_iter().map(quoted).collect::<Vec<_>>().join(" ")
         }
-        (None, None) => bail!(
-            "the search needs a program: {} -- PROGRAM",
-            crate::invocation::command("races")
-        ),
+        (None, None) => {
+            let command = crate::invocation::command("races");
+            bail!("{command} needs a program: name it after --, or use --run")
+        }
     };
     let here = quoted(text(&here)?);
     let begin = format!("mkdir -p {here}; cd {here} || exit\n");
@@ -102,7 +102,7 @@ fn programs(dir: &Path) -> Result<Vec<String>> {
         }
     }
     if programs.is_empty() {
-        bail!("--pairs tries the programs in this folder against each other, and there is none");
+        bail!("--pairs runs the programs in this directory against each other, and there is none");
     }
     programs.sort();
     Ok(programs)

@@ -35,7 +35,7 @@ pub(super) fn save(
         let _ = fs::remove_file(&path);
     })?;
     let Engine::Dbt(engine) = engine else {
-        bail!("another engine than that which was searched with");
+        bail!("a race can be recorded only on the dbt engine");
     };
     let mut recording = Recording::new(&Header {
         ns_per_tick: config.processor.ns_per_instruction,

@@ -88,7 +88,7 @@ impl Reporter {
             let _ = write!(text, "\n    {missing}: {}", advice(missing));
         }
         if programs.is_empty() {
-            text += "\n    the command names no file in this folder, so no program was copied";
+            text += "\n    the command names no file in this directory, so no program was copied";
         }
         Ok(text)
     }
@@ -187,7 +187,7 @@ fn sources_of(programs: &BTreeSet<PathBuf>) -> Vec<(String, String)> {
 fn advice(missing: &Missing) -> &'static str {
     match missing {
         Missing::DebugInformation(Some(_)) => {
-            "install binutils, and put a module with it into this folder. Debian's are in linux-image-VERSION-dbg, below usr/lib/debug, and their source is in linux-source"
+            "install binutils, and put a module with debug information into this directory. Debian's are in linux-image-VERSION-dbg, below usr/lib/debug, and their source is in linux-source"
         }
         Missing::DebugInformation(None) => {
             "install binutils, and give -k a kernel with its vmlinux beside it. Debian's vmlinux is in linux-image-VERSION-dbg, and its source in linux-source"

@@ -29,11 +29,11 @@ pub(super) fn search(
     };
     if number == 0 && !kernel.watches_memory() {
         complain(
-            "this kernel does not describe its types (CONFIG_DEBUG_INFO_BTF), so that only what it notices by itself is found",
+            "this kernel has no BTF (CONFIG_DEBUG_INFO_BTF), so only errors that it reports itself are found",
         );
     } else if number == 0 && !kernel.watches_pages() {
         complain(
-            "this kernel frees pages by a function that is not known here, so that uses of freed pages are not found; those of smaller objects are",
+            "this kernel frees pages with an unknown function, so use after free is detected only for smaller objects",
         );
     }
     let kernel = Arc::new(kernel);
@@ -166,7 +166,7 @@ impl Searcher<'_> {
                 return Ok((machine, None));
             }
             bail!(
-                "{what}, with the processors' usual turns, too: see why with \"{}\"",
+                "{what}, also under the default schedule: see why with \"{}\"",
                 crate::invocation::command("run")
             );
         }
@@ -181,7 +181,7 @@ impl Searcher<'_> {
             files = written.with_context(|| format!("{text}\nwas found, but not reported"))?;
         }
         let kept = recordings::save(self.config, search, machine, (&shrunk, &text));
-        let (machine, kept) = kept.with_context(|| format!("{text}\nwas found, but not kept"))?;
+        let (machine, kept) = kept.with_context(|| format!("{text}\nwas found, but not saved"))?;
         let run = crate::invocation::command("run");
         text += &format!("\n  again: {run} --replay {kept} --gdb 1234{files}");
         Ok((machine, Some(text)))

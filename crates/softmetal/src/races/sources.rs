@@ -19,7 +19,7 @@ pub(super) struct HostSources {
 pub(super) fn validate(search: &SearchArgs) -> Result<()> {
     match &search.source {
         Some(tree) if !tree.is_dir() => bail!(
-            "--source {} is not a folder: name the top of the unpacked source",
+            "--source {} is not a directory: name the top of the unpacked source",
             tree.display()
         ),
         _ => Ok(()),

@@ -39,7 +39,7 @@ impl Session {
     fn classify(&self, end: ExitReason, config: &Config) -> (String, u8) {
         let printed = |words: &[&str]| words.iter().any(|words| self.console.kernel_printed(words));
         let stop = match end {
-            _ if self.save_failed => return ("the machine was not saved".to_owned(), FAILURE),
+            _ if self.save_failed => return ("the snapshot was not saved".to_owned(), FAILURE),
             ExitReason::Expected => return ("the expected text was printed".to_owned(), 0),
             ExitReason::Quit => return ("quit by Ctrl-A x".to_owned(), 0),
             ExitReason::Killed => return ("gdb killed the guest".to_owned(), 0),
@@ -47,7 +47,7 @@ impl Session {
             ExitReason::Interrupted => {
                 return ("ended by Ctrl-C while booting".to_owned(), INTERRUPTED);
             }
-            ExitReason::ConsoleClosed => return ("nobody reads its output any more".to_owned(), 0),
+            ExitReason::ConsoleClosed => return ("the output pipe was closed".to_owned(), 0),
             ExitReason::TimedOut => {
                 let limit = config.program.timeout.unwrap_or(0);
                 return (
@@ -64,7 +64,7 @@ impl Session {
             return ("the kernel panicked".to_owned(), FAILURE);
         }
         if printed(&[CANNOT]) {
-            let text = "the guest could not have what it was to have: see its last line";
+            let text = "the guest's setup failed: see its last line";
             return (text.to_owned(), FAILURE);
         }
         if let Some(code) = self.status.code().filter(|&code| code != 0) {
@@ -94,20 +94,17 @@ impl Session {
             }
             Stop::Outcome(Outcome::Reset) => ("the guest reset the machine".to_owned(), 0),
             Stop::Outcome(Outcome::DebugExit(code)) => {
-                let text = format!("the guest left with code {code}");
+                let text = format!("the guest exited with code {code}");
                 (text, failed_if(code != 0))
             }
             Stop::Outcome(Outcome::Sleep(state)) => {
                 (format!("the guest went to sleep (SLP_TYP {state})"), 0)
             }
             Stop::Halted => {
-                let text = "the guest halted for good".to_owned();
+                let text = "the guest halted permanently".to_owned();
                 (text, failed_if(!self.halted_cleanly()))
             }
-            Stop::Shutdown => (
-                "the processor shut down: a triple fault".to_owned(),
-                FAILURE,
-            ),
+            Stop::Shutdown => ("the vCPU shut down: a triple fault".to_owned(), FAILURE),
             Stop::TimeLimit => unreachable!("a slice's end does not end the session"),
         }
     }

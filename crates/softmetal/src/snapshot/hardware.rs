@@ -44,7 +44,7 @@ pub(super) fn check(options: &[String]) -> Result<()> {
         .iter()
         .find(|option| !HARDWARE_OPTIONS.contains(&name(option)))
     {
-        Some(option) => bail!("it has an option {option:?}, which no machine is saved with"),
+        Some(option) => bail!("it contains {option:?}, which is not a hardware option"),
         None => Ok(()),
     }
 }
@@ -60,10 +60,10 @@ pub(super) fn conflict(given: &Config, saved: &[String]) -> Option<String> {
     let own = saved.iter().find(|option| self::name(option) == name);
     Some(match own {
         Some(own) => format!(
-            "the saved machine has {}, and keeps it: leave {name} out",
+            "the snapshot has {}, and keeps it: leave {name} out",
             own.replacen('=', " ", 1)
         ),
-        None => format!("the saved machine has no {name}, and gets none: leave it out"),
+        None => format!("the snapshot has no {name}, and it cannot be added: leave it out"),
     })
 }
 

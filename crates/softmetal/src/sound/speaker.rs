@@ -22,7 +22,7 @@ impl Speaker {
     pub(super) fn write(&self, board: &mut Board) -> Result<()> {
         let tones = board.with_device(I8254::take_tones).unwrap_or_default();
         let Some(first) = tones.first() else {
-            bail!("the guest has played nothing: Debian's full kernel does with --load pcspkr");
+            bail!("the guest has played nothing: use Debian's full kernel with --load pcspkr");
         };
         let begin = first.at;
         // The silence after the last tone is left out.
