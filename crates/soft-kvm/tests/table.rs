@@ -21,10 +21,9 @@ fn api_table_matches_source() {
         rows.flat_map(|row| names(row.split('|').nth(index).unwrap(), "`"))
             .collect()
     };
-    assert_eq!(
-        column(1),
-        names(include_str!("../src/requests/codes.rs"), "const ").collect()
-    );
+    let source = include_str!("../src/requests/codes.rs");
+    let (_, codes) = source.split_once("codes! {").unwrap();
+    assert_eq!(column(1), names(codes, "\n    ").collect());
     assert_eq!(
         column(2),
         names(include_str!("../src/requests/system.rs"), "KVM_CAP_").collect()
