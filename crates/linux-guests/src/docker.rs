@@ -62,7 +62,7 @@ impl SharedFolder {
     ///
     /// # Errors
     ///
-    /// If it is not a folder, or would hide the guest's system files.
+    /// If it is not a directory, or would hide the guest's system files.
     pub fn new(path: &Path, read_only: bool) -> Result<Self> {
         let invalid = |reason| Error::invalid(path.display(), reason);
         let resolved = fs::canonicalize(path).at(path)?;

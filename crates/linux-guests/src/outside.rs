@@ -156,7 +156,7 @@ impl Outside {
     fn handle_request(&mut self, request: PortRequest) {
         match request {
             PortRequest::Forward { address, to, reply } => {
-                drop(reply.send(self.listen(address, to)))
+                drop(reply.send(self.listen(address, to)));
             }
             PortRequest::Close { address, reply } => {
                 self.ports.remove(&address);

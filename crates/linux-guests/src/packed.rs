@@ -126,7 +126,7 @@ impl Packed {
         Ok(())
     }
 
-    /// Adds a program unless it is already present, resolving its name as a shell in `folder` would.
+    /// Adds a program unless already present, resolving its name as a shell in `folder` would.
     ///
     /// # Errors
     ///

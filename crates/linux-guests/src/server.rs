@@ -20,7 +20,7 @@ use crate::error::ErrorContext;
 use crate::outside::Outside;
 
 pub(crate) use generations::Generations;
-pub(crate) use ready::{beginning, boot};
+pub(crate) use ready::{boot, stamp_boot_time};
 
 /// A server guest's configuration.
 #[derive(Debug)]

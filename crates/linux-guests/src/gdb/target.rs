@@ -190,13 +190,13 @@ impl<'s> DebugTarget<'s> {
         self.with_output_muted(|travel, engine, board| travel.go_to(engine, board, ticks))
     }
 
-    /// Runs `action` with guest output muted.
+    /// Calls `run` with guest output muted.
     fn with_output_muted<T>(
         &mut self,
-        action: impl FnOnce(&mut Travel, &mut DbtEngine, &mut Board) -> Result<T, MachineStateError>,
+        run: impl FnOnce(&mut Travel, &mut DbtEngine, &mut Board) -> Result<T, MachineStateError>,
     ) -> Result<T, Failure> {
         self.screen.mute(true);
-        let done = action(&mut self.travel, self.engine, self.board);
+        let done = run(&mut self.travel, self.engine, self.board);
         self.screen.mute(false);
         Ok(done?)
     }

@@ -14,7 +14,7 @@ use super::{Program, Share};
 use crate::error::ErrorContext;
 use crate::output::say;
 use crate::realtime::{Network, RealtimeVm};
-use crate::server::{Description, beginning};
+use crate::server::{Description, stamp_boot_time};
 use crate::{Error, Result, share};
 
 /// Runs a program to completion, with its output on standard output. `kernel` is an image that
