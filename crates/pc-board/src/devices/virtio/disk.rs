@@ -27,14 +27,14 @@ impl VirtioDisk {
         Self::movable(image.into())
     }
 
-    /// Like [`new`](Self::new), for a VM that may migrate. An image written in place is not part of
+    /// Like `new`, for a VM that may migrate. An image written in place is not part of
     /// the saved state: the destination must open the same image after the source has closed it.
     #[must_use]
     pub fn movable(image: MovableImage) -> Self {
         Self::with_serial(image, "")
     }
 
-    /// Like [`movable`](Self::movable), with a serial number for `/dev/disk/by-id`. Only its first
+    /// Like `movable`, with a serial number for `/dev/disk/by-id`. Only its first
     /// 20 bytes are used.
     #[must_use]
     pub fn with_serial(image: MovableImage, serial: &str) -> Self {

@@ -32,7 +32,7 @@ impl VirtioScsiDisks {
         Self::described(described.collect())
     }
 
-    /// Like [`new`](Self::new), with a full description of each disk.
+    /// Like `new`, with a full description of each disk.
     #[must_use]
     pub fn described(disks: Vec<(MovableImage, ScsiDisk)>) -> Self {
         let described = disks.iter().map(|(image, disk)| match image.access() {
