@@ -12,7 +12,7 @@ use crate::crash_state::{Left, States};
 ///
 /// - [`sync`](Self::sync) (`fsync` of a file) makes its bytes and its length durable, but not its
 ///   name.
-/// - [`sync_names`](Self::sync_names) (`fsync` of a directory) makes creations, renames and removals
+/// - [`sync_names`](Self::sync_names) (`fsync` of the parent) makes creations, renames and removals
 ///   durable. Without it, those up to any point have happened.
 /// - Other writes reach the disk in any order, sector by sector, with or without the new length.
 ///   What was never written reads as zeros.
