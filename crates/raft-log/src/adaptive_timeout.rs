@@ -10,7 +10,7 @@ use crate::{Ticket, Time};
 
 /// Estimates from earlier writes and elections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Pace {
+pub(crate) struct TimeoutEstimates {
     /// The time of a write: that of the last one, or half of the previous estimate if that is more.
     write: Time,
     /// Number of consecutive elections that ended while votes were still missing: the voters may
@@ -31,7 +31,7 @@ impl Raft {
     /// [`stored`](Self::stored). Elections wait for a multiple of it if that exceeds the election
     /// timeout.
     pub fn write_time(&self) -> Time {
-        self.pace.write
+        self.estimates.write
     }
 
     /// Everything up to `ticket` is on disk: uses the time that this took as estimate for the next
@@ -43,40 +43,40 @@ impl Raft {
             self.writing.pop_front();
             let most = self.options.election_timeout.saturating_mul(WRITE_MAX);
             let took = self.now.saturating_sub(since).min(most);
-            let before = self.pace.write;
-            self.pace.write = took.max(before / 2);
+            let before = self.estimates.write;
+            self.estimates.write = took.max(before / 2);
         }
     }
 
     /// The time after which a disk counts as blocked, and after which another candidate tries.
-    pub(crate) fn patience(&self) -> Time {
-        let disk = self.pace.write.saturating_mul(WRITES);
+    pub(crate) fn adaptive_timeout(&self) -> Time {
+        let disk = self.estimates.write.saturating_mul(WRITES);
         self.options.election_timeout.max(disk)
     }
 
     /// A vote is on disk and is sent: from now on the candidate needs time, at least as much as
     /// this server's disk took.
     pub(crate) fn await_leader(&mut self) {
-        if self.patience() > self.options.election_timeout {
+        if self.adaptive_timeout() > self.options.election_timeout {
             self.restart_election_timer();
         }
     }
 
     /// The election timer has expired; returns whether the current election gets more time.
-    pub(crate) fn votes_are_on_their_way(&mut self) -> bool {
+    pub(crate) fn extend_election(&mut self) -> bool {
         if self.is_voting() {
             self.restart_election_timer();
             return true;
         }
         if matches!(self.role, Role::Candidate(_)) {
-            self.pace.unfinished = (self.pace.unfinished + 1).min(UNFINISHED_MAX);
+            self.estimates.unfinished = (self.estimates.unfinished + 1).min(UNFINISHED_MAX);
         }
         false
     }
 
     /// There is a leader.
     pub(crate) fn election_is_over(&mut self) {
-        self.pace.unfinished = 0;
+        self.estimates.unfinished = 0;
     }
 
     /// Chooses the next random timeout. A follower notices a silent leader after the election
@@ -84,7 +84,9 @@ impl Raft {
     pub(crate) fn restart_election_timer(&mut self) {
         let timeout = match self.leader {
             Some(_) => self.options.election_timeout,
-            None => self.patience().saturating_mul(1 << self.pace.unfinished),
+            None => self
+                .adaptive_timeout()
+                .saturating_mul(1 << self.estimates.unfinished),
         };
         let wait = timeout.saturating_add(self.rng.below(timeout));
         self.election_deadline = self.now.saturating_add(wait);

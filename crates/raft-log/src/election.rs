@@ -29,25 +29,25 @@ impl Raft {
                 }
         );
         if term > self.hard.term && !asks_only {
-            self.follow(term, None);
+            self.become_follower(term, None);
         }
         match body {
-            Body::RequestVote { pre, last, .. } => self.hear_request(from, term, pre, last),
-            Body::Vote { pre, granted } => self.hear_vote(from, term, pre, granted),
+            Body::RequestVote { pre, last, .. } => self.handle_vote_request(from, term, pre, last),
+            Body::Vote { pre, granted } => self.handle_vote_response(from, term, pre, granted),
             Body::Append { .. }
             | Body::Committed { .. }
             | Body::Heartbeat { .. }
             | Body::Chunk { .. } => {
-                self.hear_leader(from)?;
-                self.follow_leader(from, body)?;
+                self.record_leader_contact(from)?;
+                self.step_follower(from, body)?;
             }
-            Body::TimeoutNow => self.hear_timeout_now(),
+            Body::TimeoutNow => self.handle_timeout_now(),
             Body::Appended { .. }
             | Body::Regained { .. }
             | Body::Rejected { .. }
             | Body::HeartbeatAck { .. }
             | Body::ChunkAck { .. } => {
-                self.lead_follower(from, &body)?;
+                self.step_leader(from, &body)?;
             }
         }
         Ok(())
@@ -62,10 +62,10 @@ impl Raft {
                 transfer: false,
                 ..
             }
-        ) && self.hears_leader()
+        ) && self.has_active_leader()
     }
 
-    pub(crate) fn hears_leader(&self) -> bool {
+    pub(crate) fn has_active_leader(&self) -> bool {
         let recent = |contact| self.now < self.options.election_timeout.saturating_add(contact);
         self.options.check_quorum
             && (matches!(self.role, Role::Leader(_)) || self.contact.is_some_and(recent))
@@ -99,11 +99,11 @@ impl Raft {
             },
             _ => return,
         };
-        self.promise(from, self.hard.term, answer);
+        self.send_when_durable(from, self.hard.term, answer);
     }
 
     /// Becomes a follower, in a new term or of a leader that was found.
-    pub(crate) fn follow(&mut self, term: Term, leader: Option<NodeId>) {
+    pub(crate) fn become_follower(&mut self, term: Term, leader: Option<NodeId>) {
         if term != self.hard.term {
             self.change_hard_state(HardState {
                 term,
@@ -120,12 +120,12 @@ impl Raft {
         }
     }
 
-    fn hear_leader(&mut self, from: NodeId) -> Result<(), StepError> {
+    fn record_leader_contact(&mut self, from: NodeId) -> Result<(), StepError> {
         if matches!(self.role, Role::Leader(_)) || self.leader.is_some_and(|leader| leader != from)
         {
             return Err(StepError::SecondLeader(from));
         }
-        self.follow(self.hard.term, Some(from));
+        self.become_follower(self.hard.term, Some(from));
         self.contact = Some(self.now);
         self.election_is_over();
         self.restart_election_timer();
@@ -134,16 +134,16 @@ impl Raft {
 
     pub(crate) fn election_timeout(&mut self) {
         self.restart_election_timer();
-        if self.may_stand() {
+        if self.may_campaign() {
             self.leader = None;
-            self.stand(self.options.pre_vote, false);
+            self.start_campaign(self.options.pre_vote, false);
         }
     }
 
     /// Whether it may be elected: it must be a voter with all the entries that it has ever
     /// acknowledged. If the entry that removes its vote may not be committed, no other server may
     /// have it, so this one must still be able to replicate it (Ongaro 2014, section 4.2.2).
-    pub(crate) fn may_stand(&self) -> bool {
+    pub(crate) fn may_campaign(&self) -> bool {
         let id = self.options.id;
         let whole = self.log.last() >= self.hard.floor || broken!(self.options, ForgetFloor);
         let begins = self.log.membership_index();
@@ -153,7 +153,7 @@ impl Raft {
     }
 
     /// Asks all voters for their vote, or with `pre` whether they would give it.
-    pub(crate) fn stand(&mut self, pre: bool, transfer: bool) {
+    pub(crate) fn start_campaign(&mut self, pre: bool, transfer: bool) {
         let Some(term) = self.hard.term.checked_add(1) else {
             return;
         };
@@ -187,18 +187,18 @@ impl Raft {
                     transfer,
                 }
             };
-            self.promise(id, term, body);
+            self.send_when_durable(id, term, body);
         }
     }
 
     /// Processes its own vote, once that is on disk.
-    pub(crate) fn hear_self(&mut self, message: &Message) {
+    pub(crate) fn handle_own_vote(&mut self, message: &Message) {
         if let Body::Vote { pre, granted } = message.body {
-            self.hear_vote(self.options.id, message.term, pre, granted);
+            self.handle_vote_response(self.options.id, message.term, pre, granted);
         }
     }
 
-    fn hear_request(&mut self, from: NodeId, term: Term, pre: bool, last: Position) {
+    fn handle_vote_request(&mut self, from: NodeId, term: Term, pre: bool, last: Position) {
         let free = match self.hard.voted_for {
             None => true,
             Some(id) => id == from || broken!(self.options, VoteTwice),
@@ -213,7 +213,7 @@ impl Raft {
             });
             self.restart_election_timer();
         }
-        self.promise(from, answered_in, Body::Vote { pre, granted });
+        self.send_when_durable(from, answered_in, Body::Vote { pre, granted });
     }
 
     /// Section 5.4.1, taking into account entries that this server has acknowledged and lost.
@@ -230,7 +230,7 @@ impl Raft {
         last >= self.log.last().max(self.hard.floor)
     }
 
-    fn hear_vote(&mut self, from: NodeId, term: Term, pre: bool, granted: bool) {
+    fn handle_vote_response(&mut self, from: NodeId, term: Term, pre: bool, granted: bool) {
         let asked = if pre {
             self.hard.term.checked_add(1)
         } else {
@@ -252,7 +252,7 @@ impl Raft {
         }
         match self.log.membership().tally(|id| votes.get(&id).copied()) {
             Tally::Won => self.win(pre),
-            Tally::Lost => self.follow(self.hard.term, None),
+            Tally::Lost => self.become_follower(self.hard.term, None),
             Tally::Open => {}
         }
     }
@@ -268,14 +268,14 @@ impl Raft {
 
     fn win(&mut self, pre: bool) {
         if pre {
-            self.stand(false, false);
+            self.start_campaign(false, false);
         } else {
-            self.lead();
+            self.become_leader();
         }
     }
 
     /// Becomes leader, and appends an entry that commits all before it.
-    fn lead(&mut self) {
+    fn become_leader(&mut self) {
         let last = self.log.last().index;
         let mut leader = Leader::new(last + 1, self.now, self.options.election_timeout);
         let mut others = self.log.membership().members();
@@ -287,7 +287,7 @@ impl Raft {
         if !broken!(self.options, NoEmptyEntry) {
             self.append_own(self.first_payload());
         }
-        self.lead_on();
+        self.tick_leader();
         self.replicate_to_all();
     }
 

@@ -14,26 +14,26 @@ use crate::{
 const INDEX_MAX: Index = 1 << 62;
 
 impl Raft {
-    pub(crate) fn follow_leader(&mut self, from: NodeId, body: Body) -> Result<(), StepError> {
+    pub(crate) fn step_follower(&mut self, from: NodeId, body: Body) -> Result<(), StepError> {
         match body {
             Body::Append {
                 prev,
                 commit,
                 entries,
             } => {
-                let answer = self.hear_append(prev, commit, entries)?;
-                self.promise(from, self.hard.term, answer);
+                let answer = self.handle_append(prev, commit, entries)?;
+                self.send_when_durable(from, self.hard.term, answer);
                 Ok(())
             }
             Body::Committed { last, index } => {
-                let answer = self.hear_append(last, index, Entries::new())?;
+                let answer = self.handle_append(last, index, Entries::new())?;
                 if matches!(answer, Body::Rejected { .. }) {
-                    self.promise(from, self.hard.term, answer);
+                    self.send_when_durable(from, self.hard.term, answer);
                 }
                 Ok(())
             }
             Body::Heartbeat { commit, round } => {
-                self.hear_commit(commit);
+                self.handle_leader_commit(commit);
                 self.answer(from, Body::HeartbeatAck { round });
                 Ok(())
             }
@@ -48,13 +48,13 @@ impl Raft {
                     membership,
                     data: bytes,
                 };
-                self.hear_chunk(from, offset, piece)
+                self.handle_chunk(from, offset, piece)
             }
             _ => Ok(()),
         }
     }
 
-    fn hear_append(
+    fn handle_append(
         &mut self,
         prev: Position,
         commit: Index,
@@ -96,7 +96,7 @@ impl Raft {
         } else {
             Body::Rejected {
                 prev: prev.index,
-                hint: self.log.agree_before(prev.index, prev.term),
+                hint: self.log.find_conflict_by_term(prev.index, prev.term),
                 lost: self.log.last() < self.hard.floor,
             }
         };
@@ -115,7 +115,7 @@ impl Raft {
 
     /// Updates the commit index from the leader's, limited to the entries that this server has
     /// acknowledged.
-    fn hear_commit(&mut self, commit: Index) {
+    fn handle_leader_commit(&mut self, commit: Index) {
         let last = self.log.last();
         if commit > last.index && last >= self.hard.floor {
             // The leader assumes more entries than this server has: its disk has returned to an
@@ -174,13 +174,13 @@ impl Raft {
         } else {
             self.write.entries.extend(entries.drain(known..));
         }
-        Ok(self.regain())
+        Ok(self.restore_after_gap())
     }
 
     /// Restores the entries that the disk has after a gap, once that is filled. The last entry must
     /// be the one that was there: then all before it are the same, too (section 5.3), and this is
     /// the log from before the loss. Any other entry invalidates the rest.
-    fn regain(&mut self) -> bool {
+    fn restore_after_gap(&mut self) -> bool {
         if self.beyond.is_empty() {
             return false;
         }
@@ -209,7 +209,12 @@ impl Raft {
         self.commit = self.commit.max(index);
     }
 
-    fn hear_chunk(&mut self, from: NodeId, offset: u64, piece: Incoming) -> Result<(), StepError> {
+    fn handle_chunk(
+        &mut self,
+        from: NodeId,
+        offset: u64,
+        piece: Incoming,
+    ) -> Result<(), StepError> {
         let id = piece.id;
         let end = offset
             .checked_add(piece.received())
@@ -245,7 +250,7 @@ impl Raft {
             }
             id.last.index
         };
-        self.promise(from, self.hard.term, Body::Appended { index });
+        self.send_when_durable(from, self.hard.term, Body::Appended { index });
         Ok(())
     }
 
@@ -302,7 +307,7 @@ impl Raft {
         self.archive = Index::MAX;
         self.beyond.clear();
         self.commit = index;
-        self.applied = self.handed;
+        self.applied = self.applying;
         self.write.snapshot = Some(snapshot);
         self.write.discard_log = true;
     }

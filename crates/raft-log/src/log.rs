@@ -64,7 +64,7 @@ impl Log {
 
     /// The entry at `index`, if it is in memory.
     pub fn entry(&self, index: Index) -> Option<&Entry> {
-        self.place(index).map(|place| &self.entries[place])
+        self.offset_of(index).map(|place| &self.entries[place])
     }
 
     /// Whether this log contains the entry at `at`.
@@ -75,7 +75,7 @@ impl Log {
     /// Entries from `first` to `last`, as many as fit into `bytes` and at least one; none if
     /// `first` is not in memory.
     pub fn slice(&self, first: Index, last: Index, bytes: u64) -> Entries {
-        let Some(start) = self.place(first).filter(|_| first <= last) else {
+        let Some(start) = self.offset_of(first).filter(|_| first <= last) else {
             return Entries::new();
         };
         let mut left = bytes;
@@ -94,7 +94,7 @@ impl Log {
     }
 
     /// The index of an entry in the list of entries in memory.
-    fn place(&self, index: Index) -> Option<usize> {
+    fn offset_of(&self, index: Index) -> Option<usize> {
         let place = index.checked_sub(self.base.index)?.checked_sub(1)?;
         let place = usize::try_from(place).ok()?;
         (place < self.entries.len()).then_some(place)
@@ -102,7 +102,7 @@ impl Log {
 
     /// The last position up to `index` whose term is at most `term`: below it the logs may agree
     /// (section 5.3).
-    pub(crate) fn agree_before(&self, index: Index, term: Term) -> Position {
+    pub(crate) fn find_conflict_by_term(&self, index: Index, term: Term) -> Position {
         let mut at = index.min(self.last().index);
         while let Some(known) = self.term(at).filter(|_| at > self.base.index) {
             if known <= term {
@@ -208,7 +208,7 @@ impl Log {
 
     /// Renumbers tickets, so that `stored` is the latest one on disk.
     #[cfg(feature = "model")]
-    pub(crate) fn forget_tickets(&mut self, stored: Ticket) {
+    pub(crate) fn renumber_tickets(&mut self, stored: Ticket) {
         for (ticket, _) in &mut self.writing {
             *ticket -= stored;
         }
@@ -273,7 +273,7 @@ mod tests {
     #[test]
     fn conflict_hint_skips_later_terms() {
         let log = log(&[1, 1, 3, 3, 5]);
-        let agree = |index, term| log.agree_before(index, term).index;
+        let agree = |index, term| log.find_conflict_by_term(index, term).index;
         assert_eq!(agree(5, 4), 4);
         assert_eq!(agree(5, 2), 2);
         assert_eq!(agree(9, 9), 5);

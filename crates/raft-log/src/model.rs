@@ -83,7 +83,7 @@ pub struct Explored {
 pub fn explore(bounds: Bounds, states_max: usize) -> Explored {
     let hasher = BuildHasherDefault::<DefaultHasher>::default();
     let start = State::new(bounds);
-    let mut seen = HashSet::with_hasher(BuildHasherDefault::<Already>::default());
+    let mut seen = HashSet::with_hasher(BuildHasherDefault::<IdentityHasher>::default());
     seen.insert(hasher.hash_one(&start));
     // The effect of an event on a server depends on nothing else, and recurs in many states.
     let mut steps = HashMap::<(u64, u64), Step>::new();
@@ -130,9 +130,9 @@ pub fn explore(bounds: Bounds, states_max: usize) -> Explored {
 
 /// Uses a hash directly as its own hash.
 #[derive(Default)]
-struct Already(u64);
+struct IdentityHasher(u64);
 
-impl Hasher for Already {
+impl Hasher for IdentityHasher {
     fn finish(&self) -> u64 {
         self.0
     }

@@ -40,11 +40,11 @@ pub struct Progress {
     in_flight_bytes: u64,
     /// The commit index has advanced since it was last sent to it. Entries that are sent in the
     /// same round include it.
-    pub(crate) has_news: bool,
+    pub(crate) has_unsent_commit: bool,
     /// Its disk has lost entries, and it has not accepted one since.
     pub(crate) has_gap: bool,
     /// The last heartbeat before the chunk of a snapshot that is in transit.
-    pub(crate) piece_after: u64,
+    pub(crate) chunk_after: u64,
     /// The size of the snapshot that the follower last reported: less than before, if it has
     /// restarted.
     pub(crate) arrived: u64,
@@ -64,9 +64,9 @@ impl Progress {
             acked_round: 0,
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
-            has_news: false,
+            has_unsent_commit: false,
             has_gap: false,
-            piece_after: 0,
+            chunk_after: 0,
             arrived: 0,
             reading: None,
             needs_snapshot: false,
@@ -131,7 +131,7 @@ impl Progress {
     }
 
     /// Sent messages may be lost: permits another one, to find out.
-    pub(crate) fn nudge(&mut self) {
+    pub(crate) fn allow_probe(&mut self) {
         if let Mode::Probe { sent } = &mut self.mode {
             *sent = false;
         }

@@ -5,7 +5,7 @@ use alloc::collections::VecDeque;
 use alloc::vec::{self, Vec};
 use core::mem;
 
-use crate::adaptive_timeout::Pace;
+use crate::adaptive_timeout::TimeoutEstimates;
 use crate::log::Log;
 use crate::mutation::broken;
 use crate::rng::Rng;
@@ -26,7 +26,7 @@ pub struct Raft {
     pub(crate) log: Log,
     pub(crate) commit: Index,
     /// The last entry passed to the state machine, and the last one applied.
-    pub(crate) handed: Index,
+    pub(crate) applying: Index,
     pub(crate) applied: Index,
     pub(crate) role: Role,
     pub(crate) leader: Option<NodeId>,
@@ -47,7 +47,7 @@ pub struct Raft {
     /// Writes in progress, and when they were requested.
     pub(crate) writing: VecDeque<(Ticket, Time)>,
     /// The time that writes take, and elections with them.
-    pub(crate) pace: Pace,
+    pub(crate) estimates: TimeoutEstimates,
     /// Messages with promises, which wait for the write that fulfils them.
     held: VecDeque<(Ticket, NodeId, Message)>,
     pub(crate) out: Vec<Action>,
@@ -68,7 +68,7 @@ impl Raft {
             now,
             hard: boot.hard_state,
             commit: boot.applied,
-            handed: boot.applied,
+            applying: boot.applied,
             applied: boot.applied,
             log,
             role: Role::Follower,
@@ -88,7 +88,7 @@ impl Raft {
             stored: 0,
             term_write: 0,
             writing: VecDeque::new(),
-            pace: Pace::default(),
+            estimates: TimeoutEstimates::default(),
             held: VecDeque::new(),
             out: Vec::new(),
         };
@@ -101,14 +101,14 @@ impl Raft {
 
     /// The actions to execute now, in order. Call this after every other method.
     pub fn actions(&mut self) -> vec::Drain<'_, Action> {
-        self.tell_commit();
+        self.broadcast_commit();
         self.out.drain(..)
     }
 
     /// Appends them to a list, whose memory can be reused: for drivers that call this server while
     /// executing actions.
     pub fn actions_into(&mut self, list: &mut Vec<Action>) {
-        self.tell_commit();
+        self.broadcast_commit();
         if list.is_empty() {
             mem::swap(&mut self.out, list);
         } else {
@@ -134,8 +134,8 @@ impl Raft {
     pub fn tick(&mut self, now: Time) {
         self.advance(now);
         if let Role::Leader(_) = self.role {
-            self.lead_on();
-        } else if self.now >= self.election_deadline && !self.votes_are_on_their_way() {
+            self.tick_leader();
+        } else if self.now >= self.election_deadline && !self.extend_election() {
             self.election_timeout();
         }
         self.flush();
@@ -184,7 +184,7 @@ impl Raft {
     ///
     /// If it did not get that entry.
     pub fn applied(&mut self, now: Time, index: Index) {
-        assert!(index <= self.handed, "entry {index} was never handed out");
+        assert!(index <= self.applying, "entry {index} was never handed out");
         self.advance(now);
         self.applied = self.applied.max(index);
         self.flush();
@@ -274,11 +274,11 @@ impl Raft {
     /// Renumbers tickets from the last write on disk, whose number it returns, and merges repeated
     /// held messages.
     #[cfg(feature = "model")]
-    pub(crate) fn forget_tickets(&mut self) -> Ticket {
+    pub(crate) fn renumber_tickets(&mut self) -> Ticket {
         let stored = mem::take(&mut self.stored);
         self.issued -= stored;
         self.term_write = self.term_write.saturating_sub(stored);
-        self.log.forget_tickets(stored);
+        self.log.renumber_tickets(stored);
         let mut once: VecDeque<(Ticket, NodeId, Message)> = VecDeque::new();
         for (after, to, message) in self.held.drain(..) {
             if !once
@@ -320,12 +320,12 @@ impl Raft {
         if self.term_write <= self.stored {
             self.send(to, body);
         } else {
-            self.promise(to, self.hard.term, body);
+            self.send_when_durable(to, self.hard.term, body);
         }
     }
 
     /// Sends once everything so far is on disk. Messages to itself are processed at that time.
-    pub(crate) fn promise(&mut self, to: NodeId, term: Term, body: Body) {
+    pub(crate) fn send_when_durable(&mut self, to: NodeId, term: Term, body: Body) {
         let early = match body {
             Body::Appended { .. } | Body::Regained { .. } => {
                 broken!(self.options, AcknowledgeBeforeDurable)
@@ -373,12 +373,12 @@ impl Raft {
     /// Adds the actions for the write, for messages that do not wait for it, and for entries to
     /// apply.
     pub(crate) fn flush(&mut self) {
-        self.hand_out_write();
+        self.emit_write();
         while self.release() {
             // It has processed its own message, and may have more actions.
-            self.hand_out_write();
+            self.emit_write();
         }
-        self.hand_out_committed();
+        self.emit_committed();
     }
 
     /// Whether a vote of its own is still being written.
@@ -400,7 +400,7 @@ impl Raft {
         !write.entries.is_empty() || write.hard_state.is_some() || write.snapshot.is_some()
     }
 
-    fn hand_out_write(&mut self) {
+    fn emit_write(&mut self) {
         if !self.has_write() {
             return;
         }
@@ -431,7 +431,7 @@ impl Raft {
                 self.await_leader();
             }
             if to == self.options.id {
-                self.hear_self(&message);
+                self.handle_own_vote(&message);
                 heard = true;
             } else {
                 self.out.push(Action::Send { to, message });
@@ -442,22 +442,22 @@ impl Raft {
 
     /// Passes entries to the state machine that are committed and on this disk, up to the size
     /// limit.
-    fn hand_out_committed(&mut self) {
+    fn emit_committed(&mut self) {
         let ready = self.commit.min(self.log.durable());
-        if self.handed != self.applied || self.handed >= ready {
+        if self.applying != self.applied || self.applying >= ready {
             return;
         }
         let snapshot = self.log.snapshot();
-        if self.handed < snapshot.last().index {
-            self.handed = snapshot.last().index;
+        if self.applying < snapshot.last().index {
+            self.applying = snapshot.last().index;
             self.out.push(Action::Restore(snapshot.clone()));
             return;
         }
         let entries = self
             .log
-            .slice(self.handed + 1, ready, self.options.apply_bytes);
+            .slice(self.applying + 1, ready, self.options.apply_bytes);
         if let Some(last) = entries.last() {
-            self.handed = last.at.index;
+            self.applying = last.at.index;
             self.out.push(Action::Apply(entries));
         }
     }

@@ -61,8 +61,8 @@ impl Raft {
             // If it is the only voter, this may commit immediately.
             self.advance_commit();
         } else if !membership.is_voter(self.options.id) {
-            self.tell_commit();
-            self.follow(self.hard.term, None);
+            self.broadcast_commit();
+            self.become_follower(self.hard.term, None);
         }
     }
 }

@@ -7,7 +7,7 @@ use crate::role::Role;
 use crate::{Body, Entries, Entry, Index, NodeId, Position, SnapshotId, StepError};
 
 impl Raft {
-    pub(crate) fn lead_follower(&mut self, from: NodeId, body: &Body) -> Result<(), StepError> {
+    pub(crate) fn step_leader(&mut self, from: NodeId, body: &Body) -> Result<(), StepError> {
         let last = self.log.last().index;
         let Role::Leader(leader) = &mut self.role else {
             return Ok(());
@@ -21,20 +21,20 @@ impl Raft {
                 return Err(StepError::NeverSent(index));
             }
             Body::Regained { last, .. } if self.log.has(last) => {
-                self.hear_appended(from, last.index);
+                self.handle_appended(from, last.index);
             }
             Body::Appended { index } | Body::Regained { index, .. } => {
-                self.hear_appended(from, index);
+                self.handle_appended(from, index);
             }
-            Body::Rejected { prev, hint, lost } => self.hear_rejected(from, prev, hint, lost),
-            Body::HeartbeatAck { round } => self.hear_heartbeat_ack(from, round),
-            Body::ChunkAck { of, offset } => self.hear_chunk_ack(from, of, offset),
+            Body::Rejected { prev, hint, lost } => self.handle_rejected(from, prev, hint, lost),
+            Body::HeartbeatAck { round } => self.handle_heartbeat_ack(from, round),
+            Body::ChunkAck { of, offset } => self.handle_chunk_ack(from, of, offset),
             _ => {}
         }
         Ok(())
     }
 
-    fn hear_appended(&mut self, from: NodeId, index: Index) {
+    fn handle_appended(&mut self, from: NodeId, index: Index) {
         let Role::Leader(leader) = &mut self.role else {
             return;
         };
@@ -56,8 +56,8 @@ impl Raft {
         self.continue_transfer(from);
     }
 
-    fn hear_rejected(&mut self, from: NodeId, prev: Index, hint: Position, lost: bool) {
-        let agreed = self.log.agree_before(hint.index, hint.term).index;
+    fn handle_rejected(&mut self, from: NodeId, prev: Index, hint: Position, lost: bool) {
+        let agreed = self.log.find_conflict_by_term(hint.index, hint.term).index;
         let Role::Leader(leader) = &mut self.role else {
             return;
         };
@@ -92,7 +92,7 @@ impl Raft {
         self.replicate(from, true);
     }
 
-    fn hear_chunk_ack(&mut self, from: NodeId, of: SnapshotId, arrived: u64) {
+    fn handle_chunk_ack(&mut self, from: NodeId, of: SnapshotId, arrived: u64) {
         let Role::Leader(leader) = &mut self.role else {
             return;
         };
@@ -114,7 +114,7 @@ impl Raft {
                 self.send_chunk(from);
             } else {
                 // The follower reports it once the whole snapshot is on its disk.
-                progress.piece_after = leader.round;
+                progress.chunk_after = leader.round;
             }
         }
     }
@@ -202,7 +202,7 @@ impl Raft {
             && let Some(progress) = leader.followers.get_mut(to)
         {
             progress.sent(sent_last, entries.iter().map(Entry::size).sum());
-            progress.has_news = false;
+            progress.has_unsent_commit = false;
         }
         let body = Body::Append {
             prev,
@@ -244,7 +244,7 @@ impl Raft {
             return;
         };
         if let Mode::Snapshot { snapshot, offset } = &progress.mode {
-            progress.piece_after = leader.round;
+            progress.chunk_after = leader.round;
             let body = Body::Chunk {
                 of: snapshot.id(),
                 membership: snapshot.membership().clone(),
@@ -293,7 +293,7 @@ impl Raft {
         }
         self.commit = reached;
         for progress in leader.followers.iter_mut() {
-            progress.has_news = true;
+            progress.has_unsent_commit = true;
         }
         self.continue_change();
         self.begin_reads();
@@ -302,7 +302,7 @@ impl Raft {
 
     /// Sends the new commit index to followers that were not sent it with entries: without entries
     /// if they have been sent all.
-    pub(crate) fn tell_commit(&mut self) {
+    pub(crate) fn broadcast_commit(&mut self) {
         let (last, index) = (self.log.last(), self.commit);
         let mut place = 0;
         while let Some(id) = self.follower(place) {
@@ -313,11 +313,11 @@ impl Raft {
             let Some(progress) = leader.followers.get_mut(id) else {
                 return;
             };
-            if !progress.has_news {
+            if !progress.has_unsent_commit {
                 continue;
             }
             if matches!(progress.mode, Mode::Replicate) && progress.next > last.index {
-                progress.has_news = false;
+                progress.has_unsent_commit = false;
                 self.send(id, Body::Committed { last, index });
             } else {
                 // Followers to which nothing may be sent now get it later.
@@ -327,8 +327,8 @@ impl Raft {
     }
 
     /// Sends heartbeats, and checks that a majority and the disk still respond.
-    pub(crate) fn lead_on(&mut self) {
-        let (timeout, patience) = (self.options.election_timeout, self.patience());
+    pub(crate) fn tick_leader(&mut self) {
+        let (timeout, patience) = (self.options.election_timeout, self.adaptive_timeout());
         let Role::Leader(leader) = &mut self.role else {
             return;
         };
@@ -354,7 +354,7 @@ impl Raft {
                         .is_some_and(|progress| progress.active)
             };
             if hung || !self.log.membership().agreed(heard) {
-                return self.follow(self.hard.term, None);
+                return self.become_follower(self.hard.term, None);
             }
             let all = leader.followers.iter_mut();
             all.for_each(|progress| progress.active = false);
@@ -364,7 +364,7 @@ impl Raft {
         }
     }
 
-    fn hear_heartbeat_ack(&mut self, from: NodeId, round: u64) {
+    fn handle_heartbeat_ack(&mut self, from: NodeId, round: u64) {
         let last = self.log.last().index;
         let Role::Leader(leader) = &mut self.role else {
             return;
@@ -375,13 +375,13 @@ impl Raft {
         if round <= leader.round {
             progress.acked_round = progress.acked_round.max(round);
         }
-        progress.nudge();
+        progress.allow_probe();
         let probing = matches!(progress.mode, Mode::Probe { .. });
         let behind = probing || progress.matched < last;
         if let Mode::Snapshot { offset, .. } = &mut progress.mode {
             // A heartbeat that was sent after the chunk was answered before it: the chunk or its
             // answer is lost.
-            if round > progress.piece_after {
+            if round > progress.chunk_after {
                 *offset = progress.arrived;
                 self.send_chunk(from);
             }

@@ -158,14 +158,14 @@ pub enum Return {
 /// and the members do not change.
 pub fn run_emptying(scenario: &Scenario, comes_back: Return) -> Outcome {
     let copies = false;
-    run_forgetting(scenario, Forgetting { comes_back, copies })
+    run_with_disk_loss(scenario, DiskLoss { comes_back, copies })
 }
 
 /// Likewise, but crashes restore a disk to its contents at an earlier crash, like a restored
 /// backup.
 pub fn run_restoring(scenario: &Scenario, comes_back: Return) -> Outcome {
     let copies = true;
-    run_forgetting(scenario, Forgetting { comes_back, copies })
+    run_with_disk_loss(scenario, DiskLoss { comes_back, copies })
 }
 
 /// Runs a scenario in which compactions leave entries on the disks, and leaders read them for
@@ -182,19 +182,19 @@ pub fn run_syncing(scenario: &Scenario, sync: u64) -> Outcome {
 
 /// Additional effects of crashes on disks.
 #[derive(Clone, Copy, Debug)]
-struct Forgetting {
+struct DiskLoss {
     comes_back: Return,
     /// A disk returns to its earlier contents, instead of being emptied.
     copies: bool,
 }
 
-fn run_forgetting(scenario: &Scenario, forgetting: Forgetting) -> Outcome {
+fn run_with_disk_loss(scenario: &Scenario, disk_loss: DiskLoss) -> Outcome {
     let mut scenario = scenario.clone();
     scenario.witness = false;
     let stays = |fault: &Fault| !matches!(fault, Fault::Rot | Fault::Reconfigure | Fault::Crash);
     scenario.faults.retain(stays);
     scenario.faults.push(Fault::Crash);
-    cluster::Cluster::new(&scenario, Some(forgetting)).run(&mut |_| {})
+    cluster::Cluster::new(&scenario, Some(disk_loss)).run(&mut |_| {})
 }
 
 /// Likewise, and passes every event to `trace` in order.

@@ -7,10 +7,10 @@ use crate::{Membership, Position, SnapshotId};
 
 /// The state after an entry. Clones share their data.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Snapshot(Arc<Whole>);
+pub struct Snapshot(Arc<SnapshotInner>);
 
 #[derive(Debug, PartialEq, Eq, Hash)]
-struct Whole {
+struct SnapshotInner {
     id: SnapshotId,
     membership: Arc<Membership>,
     data: Arc<[u8]>,
@@ -25,7 +25,7 @@ impl Snapshot {
             size: u64::try_from(data.len()).unwrap_or(u64::MAX),
             fingerprint: fnv1a(&data),
         };
-        Self(Arc::new(Whole {
+        Self(Arc::new(SnapshotInner {
             id,
             membership,
             data,

@@ -58,10 +58,10 @@ impl Raft {
     }
 
     /// The leader asks this server to take over.
-    pub(crate) fn hear_timeout_now(&mut self) {
-        if matches!(self.role, Role::Follower) && self.may_stand() {
+    pub(crate) fn handle_timeout_now(&mut self) {
+        if matches!(self.role, Role::Follower) && self.may_campaign() {
             self.restart_election_timer();
-            self.stand(false, true);
+            self.start_campaign(false, true);
         }
     }
 
@@ -81,7 +81,7 @@ impl Raft {
     pub fn campaign(&mut self, now: Time) {
         self.advance(now);
         self.forget_leader();
-        let leased = self.options.lease_drift_percent.is_some() && self.hears_leader();
+        let leased = self.options.lease_drift_percent.is_some() && self.has_active_leader();
         if !matches!(self.role, Role::Leader(_)) && !leased {
             self.election_timeout();
         }

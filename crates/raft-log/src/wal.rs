@@ -75,7 +75,7 @@ pub struct Wal<S> {
     pending_hard_state: HardState,
     ticket: Option<Ticket>,
     /// Second headers were written since their last sync.
-    unsettled: bool,
+    has_unsynced_ids: bool,
     poisoned: bool,
 }
 
@@ -188,7 +188,7 @@ impl<S: Storage> Wal<S> {
             pending: Vec::new(),
             pending_hard_state: HardState::default(),
             ticket: None,
-            unsettled: false,
+            has_unsynced_ids: false,
             poisoned: false,
         }
     }
@@ -351,14 +351,14 @@ impl<S: Storage> Wal<S> {
 
     /// Whether [`settle`](Self::settle) has nothing to do.
     pub fn is_settled(&self) -> bool {
-        !self.unsettled
+        !self.has_unsynced_ids
     }
 
     /// Makes the second headers durable, if there are new ones.
     fn sync_ids(&mut self) -> Result<(), WalError> {
-        if self.unsettled {
+        if self.has_unsynced_ids {
             self.storage.sync(&ids_name(self.current.number))?;
-            self.unsettled = false;
+            self.has_unsynced_ids = false;
         }
         Ok(())
     }
@@ -444,7 +444,7 @@ impl<S: Storage> Wal<S> {
         self.storage.sync(&log_name)?;
         // Not before the sync: they prove that the log was synced.
         self.storage.write(&ids_name, slot * header_bytes(), &ids)?;
-        self.unsettled = true;
+        self.has_unsynced_ids = true;
         Ok(())
     }
 
@@ -457,7 +457,7 @@ impl<S: Storage> Wal<S> {
         self.storage.write(&log_name, start, &bodies)?;
         self.storage.write(&ids_name, slot * header_bytes(), &ids)?;
         self.storage.sync_both(&log_name, &ids_name)?;
-        self.unsettled = false;
+        self.has_unsynced_ids = false;
         Ok(())
     }
 

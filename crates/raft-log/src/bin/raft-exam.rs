@@ -58,7 +58,7 @@ fn answer(question: &Question) -> ExitCode {
     winners(question);
     if let Answer::Yes(happened) = answer {
         println!("there can be such logs:");
-        tell(&happened);
+        print_history(&happened);
         return ExitCode::SUCCESS;
     }
     println!("whether there can be such logs would take too long to find out");
@@ -168,7 +168,7 @@ fn winners(question: &Question) {
     }
 }
 
-fn tell(happened: &[Happened]) {
+fn print_history(happened: &[Happened]) {
     for one in happened {
         println!("  {one}");
     }

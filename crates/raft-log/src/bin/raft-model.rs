@@ -30,7 +30,7 @@ fn main() -> ExitCode {
     );
     match explored.violation {
         Some((_, path)) => {
-            tell(bounds, &shortened(bounds, path));
+            print_trace(bounds, &shortened(bounds, path));
             ExitCode::FAILURE
         }
         None if explored.complete => {
@@ -79,7 +79,7 @@ fn shortened(bounds: Bounds, mut path: Vec<Event>) -> Vec<Event> {
 }
 
 /// Prints the events, and after them the elections, commits and the violated rule that they cause.
-fn tell(bounds: Bounds, path: &[Event]) {
+fn print_trace(bounds: Bounds, path: &[Event]) {
     let states = replay(bounds, path).unwrap_or_default();
     for (event, states) in path.iter().zip(states.windows(2)) {
         let (text, server) = (event.to_string(), event.server());

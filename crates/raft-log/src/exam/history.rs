@@ -109,7 +109,7 @@ impl Question {
         };
         let begin = self.servers().iter().map(|_| Log::new()).collect();
         let mut happened = Vec::new();
-        match search.go_on(0, &begin, &mut happened) {
+        match search.search_from(0, &begin, &mut happened) {
             Some(true) => {
                 happened.reverse();
                 Answer::Yes(happened)
@@ -232,14 +232,19 @@ fn received<'a>(log: &Log, leader: &'a Log) -> impl Iterator<Item = Log> + use<'
 }
 
 /// Section 5.4.1: the last term, then the length.
-fn ahead(log: &Log) -> (Option<Term>, usize) {
+fn is_more_up_to_date(log: &Log) -> (Option<Term>, usize) {
     (log.last().copied(), log.len())
 }
 
 impl Search<'_> {
     /// Whether the final logs can be reached from here, after this number of terms. The history is
     /// collected from the end.
-    fn go_on(&mut self, terms: usize, logs: &Logs, happened: &mut Vec<Happened>) -> Option<bool> {
+    fn search_from(
+        &mut self,
+        terms: usize,
+        logs: &Logs,
+        happened: &mut Vec<Happened>,
+    ) -> Option<bool> {
         let servers = self.question.servers();
         if logs
             .iter()
@@ -259,7 +264,7 @@ impl Search<'_> {
             return None;
         }
         let left = self.leaders[terms].clone();
-        if left.is_none() && self.go_on(terms + 1, logs, happened)? {
+        if left.is_none() && self.search_from(terms + 1, logs, happened)? {
             return Some(true);
         }
         for leader in 0..logs.len() {
@@ -270,7 +275,10 @@ impl Search<'_> {
                 None if self.rule == Leaders::AddAnEntry => added(own, terms as Term + 1),
                 None => own.clone(),
             };
-            let voters = logs.iter().filter(|log| ahead(log) <= ahead(own)).count();
+            let voters = logs
+                .iter()
+                .filter(|log| is_more_up_to_date(log) <= is_more_up_to_date(own))
+                .count();
             if !self.question.is_majority(voters) || !self.useful[terms + 1][leader].contains(&log)
             {
                 continue;
@@ -294,9 +302,9 @@ impl Search<'_> {
         happened: &mut Vec<Happened>,
     ) -> Option<bool> {
         if place == before.len() {
-            let found = self.go_on(terms + 1, after, happened)?;
+            let found = self.search_from(terms + 1, after, happened)?;
             if found {
-                happened.push(self.tell(terms, leader, before, after));
+                happened.push(self.describe(terms, leader, before, after));
             }
             return Some(found);
         }
@@ -319,10 +327,12 @@ impl Search<'_> {
         Some(false)
     }
 
-    fn tell(&self, terms: usize, leader: usize, before: &Logs, after: &Logs) -> Happened {
+    fn describe(&self, terms: usize, leader: usize, before: &Logs, after: &Logs) -> Happened {
         let name = |place: usize| self.question.servers()[place].name.clone();
-        let votes =
-            |place: &usize| *place != leader && ahead(&before[*place]) <= ahead(&before[leader]);
+        let votes = |place: &usize| {
+            *place != leader
+                && is_more_up_to_date(&before[*place]) <= is_more_up_to_date(&before[leader])
+        };
         let needed = before.len() / 2;
         let changed = |place: &usize| before[*place] != after[*place];
         Happened {

@@ -9,7 +9,7 @@ use crate::{Entry, Raft, Standing};
 
 type Check = Result<(), String>;
 
-fn must(holds: bool, what: impl FnOnce() -> String) -> Check {
+fn ensure(holds: bool, what: impl FnOnce() -> String) -> Check {
     if holds { Ok(()) } else { Err(what()) }
 }
 
@@ -17,7 +17,7 @@ pub(super) fn check(state: &State) -> Check {
     for known in &state.servers {
         let raft = &known.server.raft;
         elected_once(state, raft)?;
-        runs_the_same(state, raft)?;
+        state_machine_safety(state, raft)?;
     }
     latest_leader_is_complete(state)?;
     committed_is_durable(state)?;
@@ -27,19 +27,19 @@ pub(super) fn check(state: &State) -> Check {
 fn elected_once(state: &State, raft: &Raft) -> Check {
     let leads = raft.standing() == Standing::Leader;
     let elected = state.past.leaders.get(&raft.term());
-    must(!leads || elected == Some(&raft.id()), || {
+    ensure(!leads || elected == Some(&raft.id()), || {
         format!("election safety: two leaders in term {}", raft.term())
     })
 }
 
-fn runs_the_same(state: &State, raft: &Raft) -> Check {
+fn state_machine_safety(state: &State, raft: &Raft) -> Check {
     state
         .past
         .committed
         .iter()
         .take_while(|entry| entry.at.index <= raft.commit())
         .try_for_each(|entry| {
-            must(raft.log().entry(entry.at.index) == Some(entry), || {
+            ensure(raft.log().entry(entry.at.index) == Some(entry), || {
                 format!(
                     "state machine safety: server S{} has another entry {}",
                     raft.id(),
@@ -58,7 +58,7 @@ fn latest_leader_is_complete(state: &State) -> Check {
             continue;
         }
         for entry in &state.past.committed {
-            must(raft.log().entry(entry.at.index) == Some(entry), || {
+            ensure(raft.log().entry(entry.at.index) == Some(entry), || {
                 format!(
                     "leader completeness: leader S{} lacks committed entry {}",
                     raft.id(),
@@ -75,7 +75,7 @@ fn committed_is_durable(state: &State) -> Check {
         let disks = state.servers.iter().map(|known| &known.server.disk);
         let holding = disks.filter(|disk| disk.entries.get(place) == Some(entry));
         let majority = usize::try_from(SERVERS / 2 + 1).unwrap_or(usize::MAX);
-        must(holding.count() >= majority, || {
+        ensure(holding.count() >= majority, || {
             format!(
                 "entry {} is committed without a majority of disks",
                 entry.at.index
@@ -101,7 +101,7 @@ fn pair_matches(one: &Raft, other: &Raft) -> Check {
             continue;
         };
         same |= a.at == b.at;
-        must(!same || a == b, || {
+        ensure(!same || a == b, || {
             let (one, other) = (one.id(), other.id());
             format!("log matching: S{one} and S{other} agree after entry {index} but not there")
         })?;
@@ -119,7 +119,7 @@ pub(super) fn append_only(before: &Server, after: &Server, crashed: bool) -> Che
     let all = (1..=before.raft.log().last().index)
         .filter_map(|index| before.raft.log().entry(index))
         .all(kept);
-    must(all, || {
+    ensure(all, || {
         format!(
             "leader append-only: leader S{} changes its log",
             before.raft.id()

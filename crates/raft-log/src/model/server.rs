@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use super::Bounds;
 use super::state::Packet;
-use crate::adaptive_timeout::Pace;
+use crate::adaptive_timeout::TimeoutEstimates;
 use crate::rng::Rng;
 use crate::role::Role;
 use crate::{
@@ -32,12 +32,12 @@ pub(super) struct Disk {
 
 /// The results of an event at a server.
 #[derive(Debug, Default)]
-pub(super) struct Done {
+pub(super) struct Effects {
     pub(super) sent: Vec<Arc<Packet>>,
     /// The index that each permitted read must observe.
     pub(super) reads: Vec<(u64, Index)>,
     /// It has sent a promise about data that is not on its disk.
-    pub(super) empty_promise: bool,
+    pub(super) sent_before_durable: bool,
 }
 
 impl Server {
@@ -72,8 +72,8 @@ impl Server {
     }
 
     /// Executes its actions, and drops data that only depends on how this state was reached.
-    pub(super) fn settle(&mut self, bounds: Bounds) -> Done {
-        let mut done = Done::default();
+    pub(super) fn settle(&mut self, bounds: Bounds) -> Effects {
+        let mut done = Effects::default();
         loop {
             let actions: Vec<_> = self.raft.actions().collect();
             if actions.is_empty() {
@@ -86,16 +86,16 @@ impl Server {
                 self.write_next();
             }
         }
-        self.forget_path();
+        self.normalize();
         let lost = |packet: &Arc<Packet>| bounds.heartbeats == 0 && is_heartbeat(&packet.message);
         done.sent.retain(|packet| !lost(packet));
         done
     }
 
-    fn act(&mut self, action: Action, done: &mut Done) {
+    fn act(&mut self, action: Action, done: &mut Effects) {
         match action {
             Action::Send { to, message } => {
-                done.empty_promise |= !self.disk.holds(to, &message);
+                done.sent_before_durable |= !self.disk.holds(to, &message);
                 let packet = Packet::new(self.raft.id(), to, message);
                 done.sent.push(Arc::new(packet));
             }
@@ -111,7 +111,7 @@ impl Server {
 
     /// Whether a message can ever have an effect here. Answers only concern the server that asked
     /// in that term.
-    pub(super) fn may_hear(&self, message: &Message) -> bool {
+    pub(super) fn may_accept(&self, message: &Message) -> bool {
         let durable = self.disk.hard_state.term;
         let asks = match message.body {
             Body::Vote { .. } => self.raft.standing() == Standing::Candidate,
@@ -126,13 +126,13 @@ impl Server {
     }
 
     /// Timers can expire at any time; tickets are counted from the last write on disk.
-    fn forget_path(&mut self) {
+    fn normalize(&mut self) {
         let raft = &mut self.raft;
         raft.rng = Rng(0);
         raft.election_deadline = 0;
         raft.contact = None;
-        raft.pace = Pace::default();
-        let stored = raft.forget_tickets();
+        raft.estimates = TimeoutEstimates::default();
+        let stored = raft.renumber_tickets();
         for write in &mut self.writing {
             write.ticket -= stored;
         }

@@ -12,23 +12,23 @@ use std::hash::DefaultHasher;
 
 use super::Bounds;
 use super::rules;
-use super::server::{Done, SERVERS, Server};
+use super::server::{Effects, SERVERS, Server};
 use crate::{Body, Entry, Index, Message, NodeId, Position, ReadMode, Term};
 
 /// Three servers, the messages in the network, and the past events that the rules refer to.
 #[derive(Clone, Debug)]
 pub struct State {
     bounds: Bounds,
-    pub(super) servers: [Arc<Known>; 3],
+    pub(super) servers: [Arc<HashedServer>; 3],
     /// In the order of their hashes.
     network: Arc<Vec<Arc<Packet>>>,
-    pub(super) past: Arc<Past>,
+    pub(super) past: Arc<History>,
     used: Used,
     broken: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Past {
+pub(super) struct History {
     pub(super) leaders: BTreeMap<Term, NodeId>,
     pub(super) committed: Vec<Entry>,
     /// The committed entries at the time of each read's request.
@@ -44,12 +44,12 @@ struct Used {
     heartbeats: u64,
     crashes: u64,
     /// Number of servers that have stood for election.
-    stood: u64,
+    candidates: u64,
 }
 
 /// A server with its hash, which is computed once for all states that contain it.
 #[derive(Debug)]
-pub(super) struct Known {
+pub(super) struct HashedServer {
     pub(super) server: Server,
     hash: u64,
 }
@@ -105,7 +105,7 @@ pub enum Event {
 /// The effect of an event on its server, independent of the others.
 #[derive(Debug)]
 pub(super) struct Step {
-    after: Arc<Known>,
+    after: Arc<HashedServer>,
     sent: Vec<Arc<Packet>>,
     reads: Vec<(u64, Index)>,
     broken: Option<String>,
@@ -114,7 +114,7 @@ pub(super) struct Step {
 impl State {
     /// The initial state: all disks are empty, and there is no leader.
     pub fn new(bounds: Bounds) -> Self {
-        let server = |id| Arc::new(Known::new(Server::new(id, bounds)));
+        let server = |id| Arc::new(HashedServer::new(Server::new(id, bounds)));
         Self {
             bounds,
             servers: [1, 2, SERVERS].map(server),
@@ -152,7 +152,7 @@ impl State {
             }
         } else if server.raft.term() < bounds.terms
             && used.elections < bounds.elections
-            && id <= used.stood + 1
+            && id <= used.candidates + 1
         {
             events.push(Event::Timeout(id));
         }
@@ -172,7 +172,7 @@ impl State {
         (self.known(event.server()).hash, event.hash())
     }
 
-    pub(super) fn known(&self, id: NodeId) -> &Arc<Known> {
+    pub(super) fn known(&self, id: NodeId) -> &Arc<HashedServer> {
         &self.servers[place(id)]
     }
 
@@ -213,26 +213,26 @@ impl State {
     fn is_new(&self, packet: &Packet) -> bool {
         let network = &self.network;
         let found = network.binary_search_by_key(&packet.hash, |packet| packet.hash);
-        found.is_err() && self.may_hear(packet)
+        found.is_err() && self.may_accept(packet)
     }
 
     fn send(&mut self, packet: &Arc<Packet>) {
         let network = &self.network;
         let found = network.binary_search_by_key(&packet.hash, |packet| packet.hash);
         if let Err(place) = found
-            && self.may_hear(packet)
+            && self.may_accept(packet)
         {
             Arc::make_mut(&mut self.network).insert(place, packet.clone());
         }
     }
 
-    fn may_hear(&self, packet: &Packet) -> bool {
-        self.known(packet.to).server.may_hear(&packet.message)
+    fn may_accept(&self, packet: &Packet) -> bool {
+        self.known(packet.to).server.may_accept(&packet.message)
     }
 
     /// Drops messages that a changed server will always ignore.
     fn forget(&mut self, changed: NodeId) {
-        let dead = |packet: &Arc<Packet>| packet.to == changed && !self.may_hear(packet);
+        let dead = |packet: &Arc<Packet>| packet.to == changed && !self.may_accept(packet);
         if self.network.iter().any(dead) {
             let live = self.network.iter().filter(|packet| !dead(packet));
             self.network = Arc::new(live.cloned().collect());
@@ -304,7 +304,7 @@ impl PartialEq for State {
 
 impl Eq for State {}
 
-impl Past {
+impl History {
     fn committed_index(&self) -> Index {
         self.committed.last().map_or(0, |entry| entry.at.index)
     }
@@ -315,7 +315,7 @@ impl Used {
         match event {
             Event::Timeout(_) if leads => self.heartbeats += 1,
             Event::Timeout(id) => {
-                self.stood = self.stood.max(*id);
+                self.candidates = self.candidates.max(*id);
                 // Without a bound, counting would only distinguish equal states.
                 self.elections += u64::from(bounds.elections < u64::MAX);
             }
@@ -328,7 +328,7 @@ impl Used {
     }
 }
 
-impl Known {
+impl HashedServer {
     fn new(server: Server) -> Self {
         let hash = hash(&server);
         Self { server, hash }
@@ -336,13 +336,13 @@ impl Known {
 
     pub(super) fn step(&self, event: &Event, bounds: Bounds) -> Step {
         let mut server = self.server.clone();
-        let mut broken = happen(event, &mut server, bounds).err();
-        let Done {
+        let mut broken = apply_event(event, &mut server, bounds).err();
+        let Effects {
             sent,
             reads,
-            empty_promise,
+            sent_before_durable,
         } = server.settle(bounds);
-        if empty_promise {
+        if sent_before_durable {
             let id = event.server();
             broken = Some(format!("server S{id} promises what is not on its disk"));
         }
@@ -357,7 +357,7 @@ impl Known {
     }
 }
 
-fn happen(event: &Event, server: &mut Server, bounds: Bounds) -> Result<(), String> {
+fn apply_event(event: &Event, server: &mut Server, bounds: Bounds) -> Result<(), String> {
     match event {
         Event::Timeout(_) => server.raft.tick(0),
         Event::Stored(_) => server.write_next(),
@@ -412,7 +412,7 @@ impl fmt::Display for Event {
                 write!(
                     f,
                     "{} (term {})",
-                    told(*from, *to, &message.body),
+                    describe_message(*from, *to, &message.body),
                     message.term
                 )
             }
@@ -427,7 +427,7 @@ impl fmt::Display for Event {
 }
 
 /// What a message says, when it arrives.
-fn told(from: NodeId, to: NodeId, body: &Body) -> String {
+fn describe_message(from: NodeId, to: NodeId, body: &Body) -> String {
     let (from, to) = (format!("S{from}"), format!("S{to}"));
     match body {
         Body::RequestVote { pre, last, .. } => {

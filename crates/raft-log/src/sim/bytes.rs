@@ -70,7 +70,7 @@ impl Bytes {
     }
 
     /// Damages the entry at `at` in one of a segment's two files.
-    pub(super) fn rot(&mut self, at: Position) -> Result<Recovery, String> {
+    pub(super) fn corrupt(&mut self, at: Position) -> Result<Recovery, String> {
         let mut disk = self.wal.take().expect(GOOD).into_storage();
         let before = Recovery::read(&disk).map_err(|error| format!("no log: {error}"))?;
         let mut records = before.segments.iter().flat_map(|segment| {

@@ -14,9 +14,9 @@ use core::fmt;
 
 use super::clients::{Clients, Request};
 use super::disk::Disk;
-use super::invariants::Truth;
+use super::invariants::InvariantChecker;
 use super::machine::{Command, Machine};
-use super::{Fault, Forgetting, Outcome, Scenario, Violation};
+use super::{DiskLoss, Fault, Outcome, Scenario, Violation};
 use crate::rng::Rng;
 use crate::{
     Action, Boot, Index, Membership, Message, NodeId, Options, Payload, Position, Raft, ReadMode,
@@ -125,7 +125,7 @@ struct Limits {
 }
 
 impl Limits {
-    fn draw(rng: &mut Rng) -> Self {
+    fn sample(rng: &mut Rng) -> Self {
         let coin = rng.below(2) == 0;
         Self {
             append_bytes: if rng.below(2) == 0 { 70 } else { 400 },
@@ -145,10 +145,10 @@ pub(crate) struct Cluster<'a> {
     disks: BTreeMap<NodeId, Disk>,
     /// Connections, by direction, that transfer nothing.
     cut: BTreeSet<(NodeId, NodeId)>,
-    truth: Truth,
+    checker: InvariantChecker,
     clients: Clients,
     healed: bool,
-    forgetting: Option<Forgetting>,
+    disk_loss: Option<DiskLoss>,
     /// The contents of disks at earlier crashes.
     copies: BTreeMap<NodeId, Boot>,
     emptied: u64,
@@ -165,18 +165,18 @@ pub(crate) struct Cluster<'a> {
 }
 
 impl<'a> Cluster<'a> {
-    pub(super) fn new(scenario: &'a Scenario, forgetting: Option<Forgetting>) -> Self {
-        Self::with_history(scenario, forgetting, false)
+    pub(super) fn new(scenario: &'a Scenario, disk_loss: Option<DiskLoss>) -> Self {
+        Self::with_history(scenario, disk_loss, false)
     }
 
     pub(super) fn with_history(
         scenario: &'a Scenario,
-        forgetting: Option<Forgetting>,
+        disk_loss: Option<DiskLoss>,
         archives: bool,
     ) -> Self {
         let mut cluster = Self {
             scenario,
-            limits: Limits::draw(&mut Rng(scenario.seed ^ 0x11_11)),
+            limits: Limits::sample(&mut Rng(scenario.seed ^ 0x11_11)),
             rng: Rng(scenario.seed ^ 0x5eed),
             now: 0,
             order: 0,
@@ -184,10 +184,10 @@ impl<'a> Cluster<'a> {
             servers: BTreeMap::new(),
             disks: BTreeMap::new(),
             cut: BTreeSet::new(),
-            truth: Truth::default(),
+            checker: InvariantChecker::default(),
             clients: Clients::new(),
             healed: false,
-            forgetting,
+            disk_loss,
             copies: BTreeMap::new(),
             emptied: 0,
             silent: None,
@@ -239,11 +239,11 @@ impl<'a> Cluster<'a> {
                 break;
             }
             trace(format_args!("{:>6} {:?}", self.now, next.event));
-            if let Err(what) = self.happen(next.event) {
+            if let Err(what) = self.handle_event(next.event) {
                 self.fail(what);
             }
         }
-        let (committed, answered) = (self.truth.committed(), self.clients.answered);
+        let (committed, answered) = (self.checker.committed(), self.clients.answered);
         if self.violation.is_none()
             && self.is_recoverable()
             && let Err(what) = self.check_recovery()
@@ -331,7 +331,7 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    fn happen(&mut self, event: Event) -> Result<(), String> {
+    fn handle_event(&mut self, event: Event) -> Result<(), String> {
         match event {
             Event::Deliver { to, from, message } => {
                 let later = (to, Event::Deliver { to, from, message });
@@ -343,13 +343,13 @@ impl<'a> Cluster<'a> {
                         .map_err(|error| format!("server {}: {error}", raft.id()))
                 })
             }
-            Event::Tick { node, life } if self.lives(node, life) => {
+            Event::Tick { node, life } if self.is_current(node, life) => {
                 self.on((node, Event::Tick { node, life }), |raft, now, _| {
                     raft.tick(now);
                     Ok(())
                 })
             }
-            Event::Stored { node, life, ticket } if self.lives(node, life) => {
+            Event::Stored { node, life, ticket } if self.is_current(node, life) => {
                 if let Some(disk) = self.disks.get_mut(&node) {
                     disk.store(ticket);
                 }
@@ -363,7 +363,7 @@ impl<'a> Cluster<'a> {
                     },
                 )
             }
-            Event::Applied { node, life, index } if self.lives(node, life) => self.on(
+            Event::Applied { node, life, index } if self.is_current(node, life) => self.on(
                 (node, Event::Applied { node, life, index }),
                 |raft, now, event| {
                     if let Event::Applied { index, .. } = event {
@@ -394,14 +394,14 @@ impl<'a> Cluster<'a> {
                 Ok(())
             }
             Event::Start { node } => self.start(node),
-            Event::Mischief => self.mischief(),
-            Event::LetIn => self.ask_to_let_in(),
+            Event::Mischief => self.inject_fault(),
+            Event::LetIn => self.request_admission(),
             Event::Read { node, life } => self.supply(node, life),
             _ => Ok(()),
         }
     }
 
-    fn lives(&self, node: NodeId, life: u64) -> bool {
+    fn is_current(&self, node: NodeId, life: u64) -> bool {
         self.servers
             .get(&node)
             .is_some_and(|server| server.life == life && server.raft.is_some())
@@ -446,10 +446,10 @@ impl<'a> Cluster<'a> {
             return Ok(());
         };
         let actions: Vec<_> = raft.actions().collect();
-        self.truth.observe(raft, &self.disks)?;
+        self.checker.observe(raft, &self.disks)?;
         for action in actions {
             if let Some(disk) = self.disks.get(&node) {
-                self.truth.act(node, &action, disk)?;
+                self.checker.act(node, &action, disk)?;
             }
             self.act(node, action)?;
         }
@@ -560,7 +560,7 @@ impl<'a> Cluster<'a> {
                 .clients
                 .answer_command(command.client, command.sequence, effect)
         {
-            self.truth.acknowledged = self.truth.acknowledged.max(at.index);
+            self.checker.acknowledged = self.checker.acknowledged.max(at.index);
             self.clients.redirect(command.client, node);
         }
     }
@@ -644,7 +644,7 @@ impl<'a> Cluster<'a> {
                 } else {
                     ReadMode::Quorum
                 };
-                let id = number << 32 | self.truth.acknowledged;
+                let id = number << 32 | self.checker.acknowledged;
                 server.reads.insert(id, (client, key));
                 let _refused = raft.read(clock, id, mode).is_err();
             }

@@ -178,7 +178,7 @@ impl Disk {
     }
 
     /// Damages an entry. Recovery keeps those before it and remembers the former end of the log.
-    pub(crate) fn rot(&mut self, rng: &mut Rng) -> bool {
+    pub(crate) fn corrupt(&mut self, rng: &mut Rng) -> bool {
         let entries = &mut self.image.entries;
         let Some(last) = entries.last().map(|entry| entry.at) else {
             return false;
@@ -186,7 +186,7 @@ impl Disk {
         let count = u64::try_from(entries.len()).unwrap_or(u64::MAX);
         let place = usize::try_from(rng.below(count)).unwrap_or(0);
         if let Some(bytes) = &mut self.bytes {
-            let found = bytes.rot(entries[place].at);
+            let found = bytes.corrupt(entries[place].at);
             self.recovered(found, |image, found| {
                 // A damaged sector may contain the snapshot, too: the one before it and the entries
                 // since hold the same state.

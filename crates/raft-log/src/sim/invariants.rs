@@ -12,7 +12,7 @@ use crate::{
 
 /// Facts about the whole cluster so far.
 #[derive(Debug, Default)]
-pub(crate) struct Truth {
+pub(crate) struct InvariantChecker {
     leaders: BTreeMap<Term, NodeId>,
     /// The end of each leader's log at the last check.
     led: BTreeMap<Term, Position>,
@@ -41,11 +41,11 @@ struct Seen {
 
 type Check = Result<(), String>;
 
-fn must(holds: bool, what: impl FnOnce() -> String) -> Check {
+fn ensure(holds: bool, what: impl FnOnce() -> String) -> Check {
     if holds { Ok(()) } else { Err(what()) }
 }
 
-impl Truth {
+impl InvariantChecker {
     /// Number of committed entries.
     pub(crate) fn committed(&self) -> Index {
         Index::try_from(self.committed.len()).unwrap_or(Index::MAX)
@@ -72,19 +72,19 @@ impl Truth {
             standing: Some(raft.standing()),
         };
         let (id, log) = (raft.id(), raft.log());
-        must(now.term >= seen.term, || {
+        ensure(now.term >= seen.term, || {
             format!(
                 "server {id} went back from term {} to {}",
                 seen.term, now.term
             )
         })?;
-        must(now.commit >= seen.commit, || {
+        ensure(now.commit >= seen.commit, || {
             format!("server {id} uncommitted entries")
         })?;
         let ordered = log.base().index <= log.snapshot().last().index
             && log.snapshot().last().index <= now.commit
             && now.commit <= log.last().index;
-        must(ordered, || {
+        ensure(ordered, || {
             format!("server {id}: snapshot, commit and log are out of order")
         })?;
         if now.commit > seen.commit {
@@ -103,7 +103,7 @@ impl Truth {
     fn observe_leader(&mut self, raft: &Raft, new: bool) -> Check {
         let (id, term, log) = (raft.id(), raft.term(), raft.log());
         let first = *self.leaders.entry(term).or_insert(id);
-        must(first == id, || {
+        ensure(first == id, || {
             format!("election safety: servers {first} and {id} lead term {term}")
         })?;
         if new {
@@ -112,7 +112,7 @@ impl Truth {
             let has = last <= log.base().index
                 || last.checked_sub(1).is_none()
                 || log.term(last) == Some(self.term(last));
-            must(has, || {
+            ensure(has, || {
                 format!(
                     "leader completeness: leader {id} of term {term} lacks committed entry {last}"
                 )
@@ -120,7 +120,7 @@ impl Truth {
         }
         let before = self.led.insert(term, log.last()).unwrap_or_default();
         let kept = before.index <= log.base().index || log.has(before);
-        must(kept, || {
+        ensure(kept, || {
             format!(
                 "leader append-only: leader {id} of term {term} lost entry {}",
                 before.index
@@ -134,7 +134,7 @@ impl Truth {
         let changes = changes
             .iter()
             .filter(|entry| matches!(entry.payload, Payload::Membership(_)));
-        must(changes.count() <= 1, || {
+        ensure(changes.count() <= 1, || {
             format!("leader {id} changes the membership twice at once")
         })
     }
@@ -156,7 +156,7 @@ impl Truth {
                 self.same(raft.id(), &entry)?;
                 continue;
             }
-            must(entry.at.index == self.committed() + 1, || {
+            ensure(entry.at.index == self.committed() + 1, || {
                 format!(
                     "entry {} is committed before those before it",
                     entry.at.index
@@ -187,7 +187,7 @@ impl Truth {
                 && !log.membership().is_joint()
                 && on_disks(membership, joint);
             let enough = on_disks(membership, last) || left && on_disks(log.membership(), last);
-            must(enough, || {
+            ensure(enough, || {
                 format!(
                     "entry {} is committed without a majority of disks",
                     last.index
@@ -211,7 +211,7 @@ impl Truth {
         }
         let same = *term == entry.at.term
             && (entry.payload == Payload::Withheld || payload.as_ref() == Some(&entry.payload));
-        must(same, || {
+        ensure(same, || {
             format!(
                 "state machine safety: server {id} has another entry {}",
                 entry.at.index
@@ -232,7 +232,7 @@ impl Truth {
                     } => {
                         let kept = hard.term > message.term
                             || (hard.term == message.term && hard.voted_for == Some(*to));
-                        must(kept, || {
+                        ensure(kept, || {
                             format!("server {id} sends a vote that is not on its disk")
                         })
                     }
@@ -245,7 +245,7 @@ impl Truth {
                         // this. That is equivalent to a slow network: it counts in the old term
                         // only.
                         let kept = hard.term > message.term || disk.last().index >= index;
-                        must(kept, || {
+                        ensure(kept, || {
                             format!(
                                 "server {id} acknowledges entry {index}, which is not on its disk"
                             )

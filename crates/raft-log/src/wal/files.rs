@@ -43,7 +43,7 @@ impl Files {
         }
     }
 
-    fn sync_folder(&self) -> Result<(), StorageError> {
+    fn sync_dir(&self) -> Result<(), StorageError> {
         Ok(File::open(&self.folder)?.sync_all()?)
     }
 }
@@ -94,7 +94,7 @@ impl Storage for Files {
         opened.file.sync_data()?;
         opened.is_clean = true;
         if !core::mem::replace(&mut opened.is_known, true) {
-            self.sync_folder()?;
+            self.sync_dir()?;
         }
         Ok(())
     }
@@ -124,13 +124,13 @@ impl Storage for Files {
     fn remove(&mut self, name: &str) -> Result<(), StorageError> {
         self.open.remove(name);
         fs::remove_file(self.folder.join(name))?;
-        self.sync_folder()
+        self.sync_dir()
     }
 
     fn rename(&mut self, name: &str, new: &str) -> Result<(), StorageError> {
         self.open.remove(name);
         fs::rename(self.folder.join(name), self.folder.join(new))?;
-        self.sync_folder()
+        self.sync_dir()
     }
 }
 

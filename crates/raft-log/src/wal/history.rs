@@ -158,7 +158,7 @@ pub(super) struct History {
     bytes: u64,
     parts: BTreeMap<Index, (Part, u64)>,
     /// The positions of the entries in the file that was read last.
-    places: Option<(String, u64, BTreeMap<Index, u64>)>,
+    offsets: Option<(String, u64, BTreeMap<Index, u64>)>,
 }
 
 impl History {
@@ -236,14 +236,14 @@ impl History {
         let Some(mut file) = Window::new(storage, &name) else {
             return Vec::new();
         };
-        let known = self.places.take();
+        let known = self.offsets.take();
         let known = known.filter(|(of, records, _)| *of == name && *records == part.records);
-        let known = known.map(|(_, _, places)| places);
-        let Some(places) = known.or_else(|| places(&mut file, part)) else {
+        let known = known.map(|(_, _, offsets)| offsets);
+        let Some(offsets) = known.or_else(|| entry_offsets(&mut file, part)) else {
             return Vec::new();
         };
         let mut entries: Vec<Entry> = Vec::new();
-        for ((&index, &offset), next) in places.range(first..=part.last).zip(first..) {
+        for ((&index, &offset), next) in offsets.range(first..=part.last).zip(first..) {
             let entry = file.entry(offset).filter(|_| index == next);
             let Some(entry) = entry.filter(|entry| entry.at.index == index) else {
                 break;
@@ -255,7 +255,7 @@ impl History {
             *left = left.saturating_sub(entry.size());
             entries.push(entry);
         }
-        self.places = Some((name, part.records, places));
+        self.offsets = Some((name, part.records, offsets));
         entries
     }
 }
@@ -270,8 +270,8 @@ pub(super) fn remove(storage: &mut impl Storage, name: &str) -> Result<(), WalEr
 
 /// The position of each entry in a file; `None` if a record is unreadable, as it may have replaced
 /// all entries before it.
-fn places(file: &mut Window<'_, impl Storage>, part: &Part) -> Option<BTreeMap<Index, u64>> {
-    let mut places = BTreeMap::new();
+fn entry_offsets(file: &mut Window<'_, impl Storage>, part: &Part) -> Option<BTreeMap<Index, u64>> {
+    let mut offsets = BTreeMap::new();
     let mut offset = 0;
     for slot in 0..part.records {
         let header = file.header(offset)?;
@@ -279,16 +279,16 @@ fn places(file: &mut Window<'_, impl Storage>, part: &Part) -> Option<BTreeMap<I
             return None;
         }
         match header.kind {
-            Kind::SnapshotInstead => places.clear(),
+            Kind::SnapshotInstead => offsets.clear(),
             kind if kind.is_entry() => {
-                places.split_off(&header.at.index);
-                places.insert(header.at.index, offset);
+                offsets.split_off(&header.at.index);
+                offsets.insert(header.at.index, offset);
             }
             _ => {}
         }
         offset = header.end()?;
     }
-    Some(places)
+    Some(offsets)
 }
 
 /// A file that is read in parts.

@@ -7,13 +7,13 @@ use core::cmp::Reverse;
 use super::{Cluster, Event};
 use crate::sim::disk::Disk;
 use crate::sim::machine::Command;
-use crate::sim::{Forgetting, Return};
+use crate::sim::{DiskLoss, Return};
 use crate::{Boot, Membership, NodeId};
 
 /// The client name of entries that admit a server again.
 const RECORDER: u64 = u64::MAX;
 /// Milliseconds after which this is requested again.
-const ASK_AGAIN: u64 = 50;
+const RETRY_INTERVAL: u64 = 50;
 
 /// A server that may not send anything before an entry with its number is committed.
 #[derive(Clone, Copy, Debug)]
@@ -24,34 +24,34 @@ pub(super) struct Silent {
 
 impl Cluster<'_> {
     /// Another majority must have all relevant data: one server at a time.
-    fn may_forget(&mut self, node: NodeId) -> bool {
+    fn may_wipe_disk(&mut self, node: NodeId) -> bool {
         let others = self.disks.iter().filter(|(id, _)| **id != node);
         let whole = others.map(|(_, disk)| disk).all(|disk| !disk.has_lost());
         whole && self.silent.is_none() && self.scenario.servers > 2 && self.rng.below(3) == 0
     }
 
     /// Removes a stopped server's state, if that is permitted.
-    pub(super) fn forget(&mut self, node: NodeId, forgetting: Forgetting) {
+    pub(super) fn wipe_disk(&mut self, node: NodeId, disk_loss: DiskLoss) {
         let Some(disk) = self.disks.get(&node) else {
             return;
         };
         let (held, present) = (disk.last(), disk.image.clone());
-        let copy = match forgetting.copies {
+        let copy = match disk_loss.copies {
             true => self.copies.get(&node).cloned(),
             false => Some(Boot::first(Membership::of(1..=self.scenario.servers))),
         };
-        let Some(copy) = copy.filter(|_| self.may_forget(node)) else {
+        let Some(copy) = copy.filter(|_| self.may_wipe_disk(node)) else {
             self.copies.entry(node).or_insert(present);
             return;
         };
-        let comes_back = forgetting.comes_back;
+        let comes_back = disk_loss.comes_back;
         let boot = match comes_back {
             Return::AtOnce => copy,
             Return::LetIn => Boot::forgotten(),
         };
         let number = self.rng.next();
         let disk = Disk::emptied(boot, self.scenario.bytes.then_some(number), held);
-        self.truth.stopped(node, &disk);
+        self.checker.stopped(node, &disk);
         // Its connections have ended, and earlier messages must not be taken for later ones.
         self.events.retain(
             |Reverse(next)| !matches!(&next.event, Event::Deliver { from, .. } if *from == node),
@@ -61,7 +61,7 @@ impl Cluster<'_> {
             self.emptied += 1;
             let number = self.emptied;
             self.silent = Some(Silent { node, number });
-            self.schedule(ASK_AGAIN, Event::LetIn);
+            self.schedule(RETRY_INTERVAL, Event::LetIn);
         }
     }
 
@@ -70,11 +70,11 @@ impl Cluster<'_> {
     }
 
     /// The leader proposes an entry that names the server, which cannot help to commit it.
-    pub(super) fn ask_to_let_in(&mut self) -> Result<(), String> {
+    pub(super) fn request_admission(&mut self) -> Result<(), String> {
         let Some(silent) = self.silent else {
             return Ok(());
         };
-        self.schedule(ASK_AGAIN, Event::LetIn);
+        self.schedule(RETRY_INTERVAL, Event::LetIn);
         let mut nodes = self.servers.keys().copied();
         let Some(leader) = nodes.find(|node| self.leads(*node)) else {
             return Ok(());

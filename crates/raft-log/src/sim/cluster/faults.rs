@@ -52,16 +52,16 @@ impl Cluster<'_> {
         server.reads.clear();
         server.ready.clear();
         disk.crash(&mut self.rng);
-        self.truth.stopped(node, disk);
-        if let Some(forgetting) = self.forgetting {
-            self.forget(node, forgetting);
+        self.checker.stopped(node, disk);
+        if let Some(disk_loss) = self.disk_loss {
+            self.wipe_disk(node, disk_loss);
         }
         if self.scenario.has(Fault::Rot)
             && self.rng.below(2) == 0
-            && self.may_rot(node)
+            && self.may_corrupt(node)
             && let Some(disk) = self.disks.get_mut(&node)
         {
-            disk.rot(&mut self.rng);
+            disk.corrupt(&mut self.rng);
         }
         let most = if self.rng.below(2) == 0 { 10 } else { 1_500 };
         let down = self.rng.below(most);
@@ -71,7 +71,7 @@ impl Cluster<'_> {
     /// The assumption of the fault atlas: only one server at a time has lost entries, and another
     /// has them all. If members change or a witness votes, one disk may hold the only copy: then
     /// disks decay without a limit, and only safety is checked.
-    fn may_rot(&self, node: NodeId) -> bool {
+    fn may_corrupt(&self, node: NodeId) -> bool {
         let Some(last) = self.disks.get(&node).map(Disk::last) else {
             return false;
         };
@@ -101,7 +101,7 @@ impl Cluster<'_> {
         }
     }
 
-    pub(super) fn mischief(&mut self) -> Result<(), String> {
+    pub(super) fn inject_fault(&mut self) -> Result<(), String> {
         if self.healed {
             return Ok(());
         }
@@ -119,7 +119,7 @@ impl Cluster<'_> {
             [usize::try_from(self.rng.below(u64::try_from(nodes.len()).unwrap_or(1))).unwrap_or(0)];
         let victim = leader.filter(|_| self.rng.below(2) == 0).unwrap_or(any);
         match fault {
-            Fault::Part => self.part(&nodes),
+            Fault::Part => self.partition(&nodes),
             Fault::Crash | Fault::Rot => self.crash(victim),
             Fault::Pause => {
                 let until = self.now + self.rng.below(600);
@@ -180,7 +180,7 @@ impl Cluster<'_> {
         self.settle(node)
     }
 
-    fn part(&mut self, nodes: &[NodeId]) {
+    fn partition(&mut self, nodes: &[NodeId]) {
         self.cut.clear();
         if self.rng.below(3) == 0 {
             return;
