@@ -149,14 +149,14 @@ impl<T: Data> Rdd<T> {
     ///
     /// [`JobError`] if the job fails.
     pub fn take(&self, count: usize) -> Result<Vec<T>, JobError> {
-        let (mut all, mut looked_at) = (Vec::new(), 0);
-        while all.len() < count && looked_at < self.num_partitions() {
-            let next = (looked_at + (4 * looked_at).max(1)).min(self.num_partitions());
+        let (mut all, mut checked_at) = (Vec::new(), 0);
+        while all.len() < count && checked_at < self.num_partitions() {
+            let next = (checked_at + (4 * checked_at).max(1)).min(self.num_partitions());
             all.extend(
-                self.some(looked_at..next)
+                self.some(checked_at..next)
                     .first_of_each(count - all.len())?,
             );
-            looked_at = next;
+            checked_at = next;
         }
         all.truncate(count);
         Ok(all)

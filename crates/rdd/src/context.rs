@@ -92,7 +92,7 @@ impl Context {
             move |partition, task, sink| {
                 let bound = |i: usize| i * values.len() / partitions;
                 for batch in values[bound(partition)..bound(partition + 1)].chunks(BATCH) {
-                    task.took(batch.len())?;
+                    task.count_records(batch.len())?;
                     sink(batch.to_vec())?;
                 }
                 Ok(())

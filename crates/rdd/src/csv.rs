@@ -50,7 +50,7 @@ impl Context {
                 let wrong = |error| failed(io::Error::other(error));
                 for batch in reader().build(text).map_err(wrong)? {
                     let batch = batch.map_err(wrong)?;
-                    task.took(batch.num_rows())?;
+                    task.count_records(batch.num_rows())?;
                     sink(rows(&batch))?;
                 }
                 Ok(())

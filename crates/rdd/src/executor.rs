@@ -44,12 +44,12 @@ pub struct RunCounters {
 
 /// The counters, and the outputs that differed.
 #[derive(Debug, Default)]
-pub(crate) struct Tally {
+pub(crate) struct ExecutorStats {
     counts: Mutex<RunCounters>,
     differed: Mutex<Vec<NotDeterministic>>,
 }
 
-impl Tally {
+impl ExecutorStats {
     pub(crate) fn counts(&self) -> RunCounters {
         *locked(&self.counts)
     }
@@ -86,7 +86,7 @@ impl Clock {
     }
 
     /// How long to wait for events before the scheduler needs a tick.
-    pub(crate) fn patience(&self, scheduler: &Scheduler) -> Duration {
+    pub(crate) fn tick_timeout(&self, scheduler: &Scheduler) -> Duration {
         let deadline = scheduler.next_deadline().unwrap_or(u64::MAX);
         let wait = deadline.saturating_sub(self.now());
         Duration::from_micros(wait.clamp(1_000, 1_000_000))

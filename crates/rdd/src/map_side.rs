@@ -104,7 +104,7 @@ impl<'a, K: Key, C: Data> MapSide<'a, K, C> {
                 self.records += 1;
                 table.add(key, value, create, add)?;
             }
-            return self.judge();
+            return self.check_combine_ratio();
         }
         for (key, value) in pairs {
             match self.heavy.get_mut(&key) {
@@ -145,7 +145,7 @@ impl<'a, K: Key, C: Data> MapSide<'a, K, C> {
 
     /// Drops the table if more than half of the records had a new key: it then costs more than it
     /// saves.
-    pub(crate) fn judge(&mut self) -> Result<(), Halt> {
+    pub(crate) fn check_combine_ratio(&mut self) -> Result<(), Halt> {
         let keys = self.table.as_ref().map_or(0, Combiner::keys);
         if self.records < TRIAL || keys <= self.records / 2 {
             return Ok(());
@@ -222,7 +222,7 @@ impl<'a, 'm, K: Key, V: Data> Pairs<'a, 'm, K, V> {
     pub(crate) fn finish(self) -> Result<(), Halt> {
         match self.failed {
             Some(failed) => Err(failed),
-            None => self.side.judge(),
+            None => self.side.check_combine_ratio(),
         }
     }
 }

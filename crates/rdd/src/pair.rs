@@ -290,7 +290,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
             .rdd(operator, count, dependencies, id, move |p, task, sink| {
                 for map in 0..shuffle.maps() {
                     let block = fetch::<(K, V)>(&shuffle, map, p, task)?;
-                    task.took(block.len())?;
+                    task.count_records(block.len())?;
                     match Arc::try_unwrap(block) {
                         Ok(own) => sink(own)?,
                         Err(shared) => shared
@@ -391,7 +391,7 @@ impl<T: Data> Rdd<T> {
                             combiner.add(pair.0, pair.1, &|c| c, &*merge)
                         })?;
                     }
-                    task.took(total)?;
+                    task.count_records(total)?;
                     combiner.flush(&mut *sink)?;
                 }
                 Ok(())

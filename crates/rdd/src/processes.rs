@@ -19,10 +19,10 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use crate::block::Block;
 use crate::context::Runner;
 use crate::data::{RddId, ShuffleId};
-use crate::executor::{Clock, Faults, NotDeterministic, RunCounters, Tally, input_lost};
+use crate::executor::{Clock, ExecutorStats, Faults, NotDeterministic, RunCounters, input_lost};
 use crate::job::{Job, JobError};
 use crate::scheduler::{Action, AttemptId, Event, Limits, Scheduler, StageId, WorkerId};
-use wire::{FromWorker, Place, Settings, ToWorker};
+use wire::{FromWorker, MapOutputLocation, Settings, ToWorker};
 pub use worker::serve_if_worker;
 
 /// Options of [`Processes`].
@@ -65,7 +65,7 @@ impl Default for ProcessOptions {
 #[derive(Debug)]
 pub struct Processes {
     options: ProcessOptions,
-    tally: Tally,
+    stats: ExecutorStats,
     folder: tempfile::TempDir,
 }
 
@@ -79,20 +79,20 @@ impl Processes {
         let folder = tempfile::Builder::new().prefix("rdd-").tempdir()?;
         Ok(Self {
             options,
-            tally: Tally::default(),
+            stats: ExecutorStats::default(),
             folder,
         })
     }
 
     /// The counters since the start.
     pub fn counts(&self) -> RunCounters {
-        self.tally.counts()
+        self.stats.counts()
     }
 
     /// Outputs that differed when they were recomputed. Everything derived from the first version
     /// was recomputed too.
     pub fn not_deterministic(&self) -> Vec<NotDeterministic> {
-        self.tally.not_deterministic()
+        self.stats.not_deterministic()
     }
 }
 
@@ -136,7 +136,7 @@ struct Driver<'a> {
     reports: Sender<Report>,
     workers: BTreeMap<WorkerId, Child>,
     started: u32,
-    places: HashMap<(ShuffleId, usize), Place>,
+    places: HashMap<(ShuffleId, usize), MapOutputLocation>,
     counted: HashSet<(StageId, usize)>,
     results: HashMap<AttemptId, Vec<u8>>,
     committed: Vec<Block>,
@@ -148,7 +148,7 @@ impl Driver<'_> {
     fn drive(&mut self, reported: &Receiver<Report>) -> Result<Vec<Block>, JobError> {
         (0..self.executor.options.workers).for_each(|_| self.start());
         while self.outcome.is_none() {
-            match reported.recv_timeout(self.clock.patience(&self.scheduler)) {
+            match reported.recv_timeout(self.clock.tick_timeout(&self.scheduler)) {
                 Ok((worker, Some(report))) => self.report(worker, report),
                 Ok((worker, None)) => self.lost(worker),
                 Err(RecvTimeoutError::Timeout) => self.handle(Event::Tick, None),
@@ -180,7 +180,7 @@ impl Driver<'_> {
         };
         let mut child = Command::new(std::env::current_exe()?)
             .args(std::env::args_os().skip(1))
-            .env(worker::FOLDER, &folder)
+            .env(worker::DIR_VARIABLE, &folder)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()?;
@@ -220,7 +220,7 @@ impl Driver<'_> {
         let _ = child.kill();
         let _ = child.wait();
         let _ = std::fs::remove_dir_all(self.folder(worker));
-        self.executor.tally.count(|counts| counts.workers_lost += 1);
+        self.executor.stats.count(|counts| counts.workers_lost += 1);
         self.handle(Event::WorkerLost { worker }, None);
         if self.outcome.is_none() {
             if self.started > LOST_FACTOR * self.executor.options.workers {
@@ -295,7 +295,7 @@ impl Driver<'_> {
                 );
             }
         }
-        self.executor.tally.count(|counts| counts.finished += 1);
+        self.executor.stats.count(|counts| counts.finished += 1);
         if self.executor.options.faults.lose_worker_at == Some(self.executor.counts().finished) {
             self.lost(worker);
         }
@@ -318,7 +318,7 @@ impl Driver<'_> {
                 worker,
                 backup,
             } => {
-                self.executor.tally.count(|counts| {
+                self.executor.stats.count(|counts| {
                     counts.attempts += 1;
                     counts.backups += u64::from(backup);
                 });
@@ -354,7 +354,7 @@ impl Driver<'_> {
                     self.results.insert(attempt, done.result);
                     return;
                 };
-                let place = Place {
+                let place = MapOutputLocation {
                     shuffle: shuffle.0,
                     map: partition,
                     path: map_file::path(&self.folder(worker), shuffle, partition, attempt),
@@ -363,7 +363,7 @@ impl Driver<'_> {
             }
             Action::NotDeterministic { stage, partition } => {
                 let operator = self.job.name(stage);
-                self.executor.tally.differed(operator, partition);
+                self.executor.stats.differed(operator, partition);
             }
             Action::Commit { attempt, .. } => {
                 let bytes = self.results.remove(&attempt).expect("used before");

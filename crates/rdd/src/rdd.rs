@@ -18,7 +18,7 @@ pub struct Rdd<T> {
     pub(crate) lineage: Arc<Lineage>,
     pub(crate) compute: Arc<Compute<T>>,
     /// Set if batches can be passed by reference, so that their memory is reused.
-    pub(crate) lend: Option<Arc<Lend<T>>>,
+    pub(crate) lend: Option<Arc<ComputeRef<T>>>,
 }
 
 /// Receives a partition in batches. Narrow operators call each other through it once per batch, not
@@ -28,7 +28,7 @@ pub(crate) type Compute<T> =
     dyn Fn(usize, &TaskContext<'_>, Sink<'_, T>) -> Result<(), Halt> + Send + Sync;
 /// Receives batches by reference.
 pub(crate) type Reader<'a, T> = &'a mut dyn FnMut(&[T]) -> Result<(), Halt>;
-pub(crate) type Lend<T> =
+pub(crate) type ComputeRef<T> =
     dyn Fn(usize, &TaskContext<'_>, Reader<'_, T>) -> Result<(), Halt> + Send + Sync;
 
 /// Number of elements in a source's batch: large enough to make the call's cost negligible, small
@@ -47,7 +47,7 @@ pub(crate) fn in_batches<T>(
         if batch.is_empty() {
             return Ok(());
         }
-        task.took(batch.len())?;
+        task.count_records(batch.len())?;
         sink(batch)?;
     }
 }
@@ -148,10 +148,10 @@ impl<T: Data> Rdd<T> {
         task: &TaskContext<'_>,
         sink: Sink<'_, T>,
     ) -> Result<(), Halt> {
-        match self.kept(partition, task)? {
+        match self.get_or_compute(partition, task)? {
             None => (self.compute)(partition, task, sink),
             Some(values) => values.chunks(BATCH).try_for_each(|batch| {
-                task.took(batch.len())?;
+                task.count_records(batch.len())?;
                 sink(batch.to_vec())
             }),
         }
@@ -165,18 +165,22 @@ impl<T: Data> Rdd<T> {
         task: &TaskContext<'_>,
         sink: Reader<'_, T>,
     ) -> Result<(), Halt> {
-        match (self.kept(partition, task)?, &self.lend) {
+        match (self.get_or_compute(partition, task)?, &self.lend) {
             (None, Some(lend)) => lend(partition, task, sink),
             (None, None) => (self.compute)(partition, task, &mut |batch| sink(&batch)),
             (Some(values), _) => values.chunks(BATCH).try_for_each(|batch| {
-                task.took(batch.len())?;
+                task.count_records(batch.len())?;
                 sink(batch)
             }),
         }
     }
 
     /// Returns a partition of a persisted dataset, and computes it first if necessary.
-    fn kept(&self, partition: usize, task: &TaskContext<'_>) -> Result<Option<Arc<Vec<T>>>, Halt> {
+    fn get_or_compute(
+        &self,
+        partition: usize,
+        task: &TaskContext<'_>,
+    ) -> Result<Option<Arc<Vec<T>>>, Halt> {
         let level = self.lineage.level();
         if level == StorageLevel::None {
             return Ok(None);

@@ -56,7 +56,7 @@ impl Context {
                     let wrong = |error| failed(io::Error::other(error));
                     let batch = batch.map_err(wrong)?;
                     let batch = batch.project(&groups[p].order).map_err(wrong)?;
-                    task.took(batch.num_rows())?;
+                    task.count_records(batch.num_rows())?;
                     sink(rows(&batch))?;
                 }
                 Ok(())

@@ -148,12 +148,12 @@ pub(crate) fn split<T: Data>(
     each_line(bytes, (p as u64, of as u64), |line| {
         batch.push(f(line));
         if batch.len() == BATCH {
-            task.took(BATCH)?;
+            task.count_records(BATCH)?;
             sink(std::mem::replace(&mut batch, Vec::with_capacity(BATCH)))?;
         }
         Ok(())
     })?;
-    task.took(batch.len())?;
+    task.count_records(batch.len())?;
     sink(batch)
 }
 
@@ -165,19 +165,19 @@ pub(crate) fn lend(
     task: &TaskContext<'_>,
     reader: Reader<'_, String>,
 ) -> Result<(), Halt> {
-    let (mut lines, mut filled) = (vec![String::new(); LENT], 0);
+    let (mut lines, mut filled) = (vec![String::new(); LINES_PER_BATCH], 0);
     each_line(bytes, (p as u64, of as u64), |line| {
         lines[filled].clear();
         lines[filled].push_str(line);
         filled += 1;
-        if filled == LENT {
+        if filled == LINES_PER_BATCH {
             filled = 0;
-            task.took(LENT)?;
+            task.count_records(LINES_PER_BATCH)?;
             reader(&lines)?;
         }
         Ok(())
     })?;
-    task.took(filled)?;
+    task.count_records(filled)?;
     reader(&lines[..filled])
 }
 
@@ -228,7 +228,7 @@ fn lines_between(
         path: bytes.path(),
         source,
     };
-    let packed = is_packed(&bytes.path());
+    let packed = is_compressed(&bytes.path());
     if packed && at > 0 {
         return Ok(());
     }
@@ -302,7 +302,7 @@ fn read_line(reader: &mut impl BufRead, format: Format, line: &mut Vec<u8>) -> i
 /// format. Fails if the content is not text.
 pub(crate) fn text_of(path: &Path, from: Box<dyn Read>) -> io::Result<(Box<dyn Read>, Format)> {
     #[cfg(feature = "gzip")]
-    let from = if is_packed(path) {
+    let from = if is_compressed(path) {
         Box::new(flate2::read::MultiGzDecoder::new(from))
     } else {
         from
@@ -323,7 +323,7 @@ pub(crate) fn text_of(path: &Path, from: Box<dyn Read>) -> io::Result<(Box<dyn R
 
 /// Returns whether a file must be decompressed. This is determined by its name, as in Spark: a task
 /// in the middle of the file has no other way.
-fn is_packed(path: &Path) -> bool {
+fn is_compressed(path: &Path) -> bool {
     cfg!(feature = "gzip")
         && path
             .extension()
@@ -331,5 +331,5 @@ fn is_packed(path: &Path) -> bool {
 }
 
 /// Number of lines passed together: they fit into the second-level cache.
-const LENT: usize = 256;
+const LINES_PER_BATCH: usize = 256;
 const READ_BYTES: usize = 256 * 1024;

@@ -14,7 +14,7 @@ use crate::task::{Output, StorageLevel};
 
 /// A block that is kept. Dropping it frees its memory or file.
 #[derive(Debug)]
-pub(crate) enum Kept {
+pub(crate) enum StoredBlock {
     Memory {
         output: Output,
         used: Arc<AtomicUsize>,
@@ -22,7 +22,7 @@ pub(crate) enum Kept {
     Disk(tempfile::TempPath),
 }
 
-impl Kept {
+impl StoredBlock {
     /// Reads the block; `None` if its file is gone.
     pub(crate) fn block(&self) -> Option<Block> {
         match self {
@@ -34,7 +34,7 @@ impl Kept {
     }
 }
 
-impl Drop for Kept {
+impl Drop for StoredBlock {
     fn drop(&mut self) {
         if let Self::Memory { output, used } = self {
             used.fetch_sub(output.bytes_shallow(), Ordering::Relaxed);
@@ -59,10 +59,10 @@ struct Cached {
 
 #[derive(Debug)]
 struct Entry {
-    kept: Kept,
+    kept: StoredBlock,
     level: StorageLevel,
     /// The threads that have the block.
-    keepers: Vec<usize>,
+    holders: Vec<usize>,
     used_at: u64,
 }
 
@@ -77,8 +77,8 @@ impl BlockStore {
     }
 
     /// Keeps an output, on disk if the memory budget is used up.
-    pub(crate) fn keep(&self, output: Output) -> io::Result<Kept> {
-        self.make_room(output.bytes_shallow(), None);
+    pub(crate) fn keep(&self, output: Output) -> io::Result<StoredBlock> {
+        self.evict(output.bytes_shallow(), None);
         if self.fits(output.bytes_shallow()) {
             Ok(self.in_memory(output))
         } else {
@@ -102,10 +102,10 @@ impl BlockStore {
         (rdd, partition): (RddId, usize),
         level: StorageLevel,
         output: Output,
-        keepers: Vec<usize>,
+        holders: Vec<usize>,
     ) {
         if level != StorageLevel::DiskOnly {
-            self.make_room(output.bytes_shallow(), Some(rdd));
+            self.evict(output.bytes_shallow(), Some(rdd));
         }
         let in_memory = level != StorageLevel::DiskOnly && self.fits(output.bytes_shallow());
         let kept = match level {
@@ -125,7 +125,7 @@ impl BlockStore {
             Entry {
                 kept,
                 level,
-                keepers,
+                holders,
                 used_at,
             },
         );
@@ -146,8 +146,8 @@ impl BlockStore {
             .unwrap_or_else(PoisonError::into_inner)
             .entries
             .retain(|_, entry| {
-                entry.keepers.retain(|keeper| *keeper != thread);
-                !entry.keepers.is_empty()
+                entry.holders.retain(|keeper| *keeper != thread);
+                !entry.holders.is_empty()
             });
     }
 
@@ -162,21 +162,21 @@ impl BlockStore {
 
     /// Drops the least recently used blocks or moves them to disk, except those of the dataset that
     /// is being kept: it would evict its own partitions one after the other.
-    fn make_room(&self, bytes: usize, of: Option<RddId>) {
+    fn evict(&self, bytes: usize, of: Option<RddId>) {
         while !self.fits(bytes) {
             let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
             let oldest = cached
                 .entries
                 .iter()
                 .filter(|((rdd, _), entry)| {
-                    Some(*rdd) != of && matches!(entry.kept, Kept::Memory { .. })
+                    Some(*rdd) != of && matches!(entry.kept, StoredBlock::Memory { .. })
                 })
                 .min_by_key(|(_, entry)| entry.used_at)
                 .map(|(key, _)| *key);
             let Some(entry) = oldest.and_then(|key| cached.entries.remove(&key)) else {
                 return;
             };
-            if let (StorageLevel::MemoryAndDisk, Kept::Memory { output, .. }) =
+            if let (StorageLevel::MemoryAndDisk, StoredBlock::Memory { output, .. }) =
                 (entry.level, &entry.kept)
                 && let (Ok(kept), Some(key)) = (self.on_disk(output), oldest)
             {
@@ -185,20 +185,20 @@ impl BlockStore {
         }
     }
 
-    fn in_memory(&self, output: Output) -> Kept {
+    fn in_memory(&self, output: Output) -> StoredBlock {
         self.used
             .fetch_add(output.bytes_shallow(), Ordering::Relaxed);
-        Kept::Memory {
+        StoredBlock::Memory {
             output,
             used: self.used.clone(),
         }
     }
 
-    fn on_disk(&self, output: &Output) -> io::Result<Kept> {
+    fn on_disk(&self, output: &Output) -> io::Result<StoredBlock> {
         let mut file = tempfile::Builder::new()
             .prefix("rdd-block-")
             .tempfile_in(&self.folder)?;
         file.write_all(&output.bytes())?;
-        Ok(Kept::Disk(file.into_temp_path()))
+        Ok(StoredBlock::Disk(file.into_temp_path()))
     }
 }

@@ -107,7 +107,7 @@ impl<'a> TaskContext<'a> {
 
     /// Counts records read from a source or a shuffle, and stops a task whose result is no longer
     /// needed.
-    pub(crate) fn took(&self, records: usize) -> Result<(), Halt> {
+    pub(crate) fn count_records(&self, records: usize) -> Result<(), Halt> {
         self.records.set(self.records.get() + records as u64);
         self.env.progress(self.records.get());
         if self.env.cancelled() {

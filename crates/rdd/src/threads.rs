@@ -15,12 +15,12 @@ use std::sync::{Arc, PoisonError, RwLock};
 use crate::block::Block;
 use crate::context::{Context, Runner};
 use crate::data::{RddId, ShuffleId};
-use crate::executor::{Faults, NotDeterministic, RunCounters, Tally};
+use crate::executor::{ExecutorStats, Faults, NotDeterministic, RunCounters};
 use crate::job::{Job, JobError};
 use crate::scheduler::{Limits, Sharing, WorkerId};
-use crate::store::{BlockStore, Kept};
+use crate::store::{BlockStore, StoredBlock};
 use driver::Driver;
-use job_selection::{SharedPool, Turns};
+use job_selection::{JobScheduling, SharedPool};
 use worker::Worker;
 
 /// Options of [`Threads`].
@@ -68,7 +68,7 @@ pub struct Threads {
     options: ThreadOptions,
     // Declared before the folder, so that its files are deleted first.
     shared: Shared,
-    tally: Tally,
+    stats: ExecutorStats,
     last_worker: AtomicU64,
     /// Set if jobs share workers.
     pool: Option<SharedPool>,
@@ -84,7 +84,7 @@ struct Shared {
 #[derive(Debug)]
 struct MapOutput {
     worker: WorkerId,
-    blocks: Arc<Vec<Kept>>,
+    blocks: Arc<Vec<StoredBlock>>,
 }
 
 impl Context {
@@ -130,7 +130,7 @@ impl Threads {
         Ok(Self {
             options,
             shared,
-            tally: Tally::default(),
+            stats: ExecutorStats::default(),
             last_worker,
             pool: None,
             folder,
@@ -164,7 +164,7 @@ impl Threads {
 
     /// The counters since the start.
     pub fn counts(&self) -> RunCounters {
-        self.tally.counts()
+        self.stats.counts()
     }
 
     /// Size of the blocks in memory, in bytes.
@@ -180,7 +180,7 @@ impl Threads {
     /// Outputs that differed when they were recomputed. Everything derived from the first version
     /// was recomputed too.
     pub fn not_deterministic(&self) -> Vec<NotDeterministic> {
-        self.tally.not_deterministic()
+        self.stats.not_deterministic()
     }
 }
 
@@ -189,14 +189,14 @@ impl Runner for Threads {
         let (reports, reported) = channel();
         let scheduler = driver::scheduler(self, job);
         let seat;
-        let turns = if let Some(pool) = &self.pool {
+        let scheduling = if let Some(pool) = &self.pool {
             seat = pool.submit(scheduler, reports.clone());
-            Turns::Shared(&seat)
+            JobScheduling::Shared(&seat)
         } else {
-            Turns::alone(scheduler)
+            JobScheduling::alone(scheduler)
         };
         std::thread::scope(|scope| {
-            let mut driver = Driver::new(self, job, turns);
+            let mut driver = Driver::new(self, job, scheduling);
             for thread in 0..self.options.workers as usize {
                 let (tasks, given) = channel();
                 let reports = reports.clone();

@@ -69,7 +69,7 @@ impl<T: Data> Rdd<T> {
                 let mut all = Vec::new();
                 for map in 0..shuffle.maps() {
                     let block = crate::pair::fetch::<T>(&shuffle, map, p, task)?;
-                    task.took(block.len())?;
+                    task.count_records(block.len())?;
                     all.extend(crate::pair::owned(block));
                 }
                 if descending {

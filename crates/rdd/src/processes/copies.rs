@@ -14,7 +14,7 @@ pub(super) fn write(
     copies: usize,
     block: &[u8],
 ) -> io::Result<()> {
-    let others = folders(own)?;
+    let others = peer_dirs(own)?;
     // Starts with the worker after this one and wraps around, so that copies are distributed
     // evenly.
     let next = others.partition_point(|other| number(other) < number(own));
@@ -35,7 +35,7 @@ pub(super) fn write(
 
 /// Reads the copy of any worker. The block's reader checks whether it is intact.
 pub(super) fn read(own: &Path, rdd: RddId, partition: usize) -> Option<Vec<u8>> {
-    let others = folders(own).unwrap_or_default();
+    let others = peer_dirs(own).unwrap_or_default();
     let mut all = std::iter::once(own).chain(others.iter().map(PathBuf::as_path));
     all.find_map(|folder| fs::read(path(folder, rdd, partition)).ok())
 }
@@ -45,7 +45,7 @@ fn path(folder: &Path, rdd: RddId, partition: usize) -> PathBuf {
 }
 
 /// The folders of the other workers, in order.
-fn folders(own: &Path) -> io::Result<Vec<PathBuf>> {
+fn peer_dirs(own: &Path) -> io::Result<Vec<PathBuf>> {
     let all = own.parent().ok_or(io::ErrorKind::NotFound)?;
     let mut folders: Vec<_> = fs::read_dir(all)?
         .flatten()

@@ -13,7 +13,7 @@ pub(super) enum ToWorker {
         attempt: u64,
         stage: usize,
         partition: usize,
-        places: Vec<Place>,
+        places: Vec<MapOutputLocation>,
     },
     Cancel {
         attempt: u64,
@@ -30,7 +30,7 @@ pub(super) struct Settings {
 
 /// Location of the blocks of a map task.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Place {
+pub(super) struct MapOutputLocation {
     pub(super) shuffle: u64,
     pub(super) map: usize,
     pub(super) path: PathBuf,

@@ -7,7 +7,7 @@ use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use super::wire::{FromWorker, Place, Settings, ToWorker, receive, send};
+use super::wire::{FromWorker, MapOutputLocation, Settings, ToWorker, receive, send};
 use super::{copies, map_file};
 use crate::accumulator::Counts;
 use crate::block::{Block, digest};
@@ -25,7 +25,7 @@ use crate::task::{FetchError, Output, StorageLevel, TaskEnv, TaskError};
 /// `build` must create the same datasets in the same order as the program does in its own context,
 /// and run no action.
 pub fn serve_if_worker(build: impl FnOnce(&Context) -> Job) {
-    let Some(folder) = std::env::var_os(FOLDER) else {
+    let Some(folder) = std::env::var_os(DIR_VARIABLE) else {
         return;
     };
     let job = build(&Context::new(Arc::new(NoJobs), 1));
@@ -34,7 +34,7 @@ pub fn serve_if_worker(build: impl FnOnce(&Context) -> Job) {
     std::process::exit(0);
 }
 
-pub(super) const FOLDER: &str = "RDD_WORKER_FOLDER";
+pub(super) const DIR_VARIABLE: &str = "RDD_WORKER_FOLDER";
 
 fn serve(job: &Job, folder: &Path) -> io::Result<()> {
     let Some(ToWorker::Begin(settings)) = receive(&mut io::stdin().lock())? else {
@@ -77,9 +77,9 @@ fn serve(job: &Job, folder: &Path) -> io::Result<()> {
     while let Ok((attempt, stage, partition, places)) = given.recv() {
         let places = places
             .into_iter()
-            .map(|place: Place| ((ShuffleId(place.shuffle), place.map), place.path))
+            .map(|place: MapOutputLocation| ((ShuffleId(place.shuffle), place.map), place.path))
             .collect();
-        remade(folder)?;
+        recreate_dir(folder)?;
         let env = Env {
             attempt,
             places,
@@ -139,7 +139,7 @@ fn report(
         };
     };
     let path = map_file::path(folder, shuffle, partition, AttemptId(attempt));
-    match remade(folder).and_then(|()| map_file::write(&path, &blocks)) {
+    match recreate_dir(folder).and_then(|()| map_file::write(&path, &blocks)) {
         Ok(()) => FromWorker::Done {
             attempt,
             records,
@@ -153,7 +153,7 @@ fn report(
 
 /// Creates the worker's folder, replacing an existing one. Its parent is private to this user and
 /// is not created again.
-fn remade(folder: &Path) -> io::Result<()> {
+fn recreate_dir(folder: &Path) -> io::Result<()> {
     match std::fs::create_dir(folder) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
         made => made,
@@ -174,7 +174,7 @@ struct Env<'a> {
 struct State<'a> {
     stdout: &'a mut io::StdoutLock<'static>,
     records: u64,
-    told_at: Instant,
+    reported_at: Instant,
     last: Instant,
 }
 
@@ -183,7 +183,7 @@ impl<'a> State<'a> {
         Self {
             stdout,
             records: 0,
-            told_at: Instant::now(),
+            reported_at: Instant::now(),
             last: Instant::now(),
         }
     }
@@ -264,8 +264,8 @@ impl TaskEnv for Env<'_> {
             }
             state.last = Instant::now();
         }
-        if state.told_at.elapsed() > Duration::from_millis(20) {
-            state.told_at = Instant::now();
+        if state.reported_at.elapsed() > Duration::from_millis(20) {
+            state.reported_at = Instant::now();
             // If the pipe is closed, the reader of the other pipe exits this process.
             let _ = send(
                 state.stdout,

@@ -9,7 +9,7 @@ impl Scheduler {
         for s in self.runnable() {
             let waiting: Vec<usize> = self.stages[s].pending.iter().copied().collect();
             for partition in waiting {
-                let Some(worker) = self.place(s, partition) else {
+                let Some(worker) = self.select_worker(s, partition) else {
                     break;
                 };
                 self.start(s, partition, worker, false, now, out);
@@ -19,13 +19,13 @@ impl Scheduler {
 
     /// Launches backups of slow tasks on otherwise free slots (LATE: chosen by estimated end, not
     /// by duration).
-    pub(super) fn back_up(&mut self, now: u64, out: &mut Vec<Action>) {
+    pub(super) fn launch_backups(&mut self, now: u64, out: &mut Vec<Action>) {
         if self.limits.backup_percent == 0
-            || now < self.looked_at.saturating_add(self.limits.backup_interval)
+            || now < self.checked_at.saturating_add(self.limits.backup_interval)
         {
             return;
         }
-        self.looked_at = now;
+        self.checked_at = now;
         if self
             .runnable()
             .iter()
@@ -37,7 +37,7 @@ impl Scheduler {
             .attempts
             .iter()
             .filter(|(_, attempt)| !attempt.cancelled)
-            .filter_map(|(id, attempt)| self.left(attempt, now).map(|left| (left, *id)))
+            .filter_map(|(id, attempt)| self.time_left(attempt, now).map(|left| (left, *id)))
             .collect();
         slow.sort_by_key(|(left, id)| (std::cmp::Reverse(*left), *id));
         for (_, id) in slow {
@@ -88,7 +88,7 @@ impl Scheduler {
 
     /// Selects a worker with a free slot: one that holds the input, otherwise the least busy, if
     /// possible not the one where the task failed.
-    pub(super) fn place(&self, s: usize, partition: usize) -> Option<WorkerId> {
+    pub(super) fn select_worker(&self, s: usize, partition: usize) -> Option<WorkerId> {
         let plan = &self.stages[s].plan;
         let Task { avoid, .. } = &self.stages[s].tasks[partition];
         let turn = |id: WorkerId| {
@@ -147,7 +147,7 @@ impl Scheduler {
 
     /// Returns the remaining time of an attempt if it exceeds the duration of a new attempt by the
     /// configured factor.
-    fn left(&self, attempt: &Attempt, now: u64) -> Option<u64> {
+    fn time_left(&self, attempt: &Attempt, now: u64) -> Option<u64> {
         let finished = &self.stages[attempt.stage].finished;
         if finished.is_empty() || finished.len() * 2 < self.stages[attempt.stage].tasks.len() {
             return None;

@@ -236,7 +236,7 @@ pub struct Scheduler {
     attempts: BTreeMap<AttemptId, Attempt>,
     last_attempt: u64,
     no_workers_since: Option<u64>,
-    looked_at: u64,
+    checked_at: u64,
     rollbacks: u32,
     over: bool,
 }
@@ -268,7 +268,7 @@ impl Scheduler {
             attempts: BTreeMap::new(),
             last_attempt: 0,
             no_workers_since: None,
-            looked_at: 0,
+            checked_at: 0,
             rollbacks: 0,
             over: false,
         }
@@ -318,7 +318,7 @@ impl Scheduler {
         }
         if !self.over {
             self.launch(now, out);
-            self.back_up(now, out);
+            self.launch_backups(now, out);
         }
     }
 
@@ -331,7 +331,7 @@ impl Scheduler {
             .no_workers_since
             .map(|since| since.saturating_add(self.limits.no_workers_for));
         let look = (!self.attempts.is_empty() && self.limits.backup_percent > 0)
-            .then(|| self.looked_at.saturating_add(self.limits.backup_interval));
+            .then(|| self.checked_at.saturating_add(self.limits.backup_interval));
         [workers, look].into_iter().flatten().min()
     }
 

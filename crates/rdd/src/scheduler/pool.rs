@@ -67,9 +67,9 @@ impl Pool {
         self.jobs.insert(job, Shared { scheduler, running });
         let workers: Vec<_> = self.free.keys().copied().collect();
         for worker in workers {
-            self.tell(job, joined(worker), now, out);
+            self.dispatch(job, joined(worker), now, out);
         }
-        self.tell(job, Event::Tick, now, out);
+        self.dispatch(job, Event::Tick, now, out);
         self.assign(now, out);
         job
     }
@@ -83,7 +83,7 @@ impl Pool {
         out: &mut Vec<(JobId, Action)>,
     ) {
         self.free.insert(worker, slots);
-        self.tell_all(&joined(worker), now, out);
+        self.dispatch_to_all(&joined(worker), now, out);
         self.assign(now, out);
     }
 
@@ -96,7 +96,7 @@ impl Pool {
             self.running.remove(&key);
             self.count_down(key.0);
         }
-        self.tell_all(&Event::WorkerLost { worker }, now, out);
+        self.dispatch_to_all(&Event::WorkerLost { worker }, now, out);
         self.assign(now, out);
     }
 
@@ -115,7 +115,7 @@ impl Pool {
                 *free += 1;
             }
         }
-        self.tell(job, event, now, out);
+        self.dispatch(job, event, now, out);
         self.assign(now, out);
     }
 
@@ -136,7 +136,7 @@ impl Pool {
 
     /// Processes the passing of time.
     pub fn tick(&mut self, now: u64, out: &mut Vec<(JobId, Action)>) {
-        self.tell_all(&Event::Tick, now, out);
+        self.dispatch_to_all(&Event::Tick, now, out);
     }
 
     /// When to call [`tick`](Self::tick) if nothing else happens: jobs that wait too long for a
@@ -162,15 +162,15 @@ impl Pool {
         }
     }
 
-    fn tell_all(&mut self, event: &Event, now: u64, out: &mut Vec<(JobId, Action)>) {
+    fn dispatch_to_all(&mut self, event: &Event, now: u64, out: &mut Vec<(JobId, Action)>) {
         let jobs: Vec<_> = self.jobs.keys().copied().collect();
         for job in jobs {
-            self.tell(job, event.clone(), now, out);
+            self.dispatch(job, event.clone(), now, out);
         }
     }
 
     /// The job's own scheduler sees workers without slots, so it launches nothing by itself.
-    fn tell(&mut self, job: JobId, event: Event, now: u64, out: &mut Vec<(JobId, Action)>) {
+    fn dispatch(&mut self, job: JobId, event: Event, now: u64, out: &mut Vec<(JobId, Action)>) {
         let Some(Shared { scheduler, .. }) = self.jobs.get_mut(&job) else {
             return;
         };
@@ -238,7 +238,7 @@ impl Scheduler {
         let mut stages = self.runnable().into_iter();
         let first = stages.find_map(|stage| Some((stage, *self.stages[stage].pending.first()?)));
         if let Some((stage, partition)) = first
-            && let Some(worker) = self.place(stage, partition)
+            && let Some(worker) = self.select_worker(stage, partition)
         {
             self.start(stage, partition, worker, false, now, out);
         }

@@ -5,18 +5,18 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, PoisonError};
 
-use super::job_selection::Turns;
+use super::job_selection::JobScheduling;
 use super::{MapOutput, Threads};
 use crate::accumulator::Counts;
 use crate::block::Block;
 use crate::executor::{input_lost, with_source};
 use crate::job::{Job, JobError};
 use crate::scheduler::{Action, AttemptId, Event, Scheduler, StageId, WorkerId};
-use crate::store::Kept;
+use crate::store::StoredBlock;
 use crate::task::TaskError;
 
 /// A task for a thread.
-pub(super) struct Given {
+pub(super) struct TaskAssignment {
     pub(super) attempt: AttemptId,
     pub(super) stage: StageId,
     pub(super) partition: usize,
@@ -31,13 +31,13 @@ pub(super) struct Signals {
 
 pub(super) struct Report {
     pub(super) attempt: AttemptId,
-    pub(super) result: Result<(Vec<Kept>, Counts), TaskError>,
+    pub(super) result: Result<(Vec<StoredBlock>, Counts), TaskError>,
     pub(super) records: u64,
     pub(super) digest: Option<u64>,
 }
 
 /// A message to a driver.
-pub(super) enum News {
+pub(super) enum DriverMessage {
     /// From a worker.
     Report(Report),
     /// From the pool that its job shares with others.
@@ -47,13 +47,13 @@ pub(super) enum News {
 pub(super) struct Driver<'a> {
     executor: &'a Threads,
     job: &'a Job,
-    turns: Turns<'a>,
-    pub(super) threads: Vec<Sender<Given>>,
+    scheduling: JobScheduling<'a>,
+    pub(super) threads: Vec<Sender<TaskAssignment>>,
     running: HashMap<AttemptId, Arc<Signals>>,
     /// Outputs of finished attempts, until they are used.
-    done: HashMap<AttemptId, (Vec<Kept>, Counts)>,
+    done: HashMap<AttemptId, (Vec<StoredBlock>, Counts)>,
     /// Outputs of the result stage, by attempt.
-    results: HashMap<AttemptId, Arc<Vec<Kept>>>,
+    results: HashMap<AttemptId, Arc<Vec<StoredBlock>>>,
     counted: HashSet<(StageId, usize)>,
     committed: Vec<Block>,
     outcome: Option<Result<(), JobError>>,
@@ -78,11 +78,11 @@ pub(super) fn scheduler(executor: &Threads, job: &Job) -> Scheduler {
 }
 
 impl<'a> Driver<'a> {
-    pub(super) fn new(executor: &'a Threads, job: &'a Job, turns: Turns<'a>) -> Self {
+    pub(super) fn new(executor: &'a Threads, job: &'a Job, scheduling: JobScheduling<'a>) -> Self {
         Self {
             executor,
             job,
-            turns,
+            scheduling,
             threads: Vec::new(),
             running: HashMap::new(),
             done: HashMap::new(),
@@ -93,9 +93,12 @@ impl<'a> Driver<'a> {
         }
     }
 
-    pub(super) fn drive(&mut self, reported: &Receiver<News>) -> Result<Vec<Block>, JobError> {
+    pub(super) fn drive(
+        &mut self,
+        reported: &Receiver<DriverMessage>,
+    ) -> Result<Vec<Block>, JobError> {
         // Shared workers have already joined the pool.
-        if let Turns::Alone { .. } = self.turns {
+        if let JobScheduling::Alone { .. } = self.scheduling {
             for thread in 0..self.threads.len() {
                 self.join(
                     WorkerId(u32::try_from(thread).expect("as many as a u32 says")),
@@ -104,9 +107,9 @@ impl<'a> Driver<'a> {
             }
         }
         while self.outcome.is_none() {
-            match reported.recv_timeout(self.turns.patience()) {
-                Ok(News::Report(report)) => self.report(report),
-                Ok(News::Act(action)) => self.act(action),
+            match reported.recv_timeout(self.scheduling.tick_timeout()) {
+                Ok(DriverMessage::Report(report)) => self.report(report),
+                Ok(DriverMessage::Act(action)) => self.act(action),
                 Err(RecvTimeoutError::Timeout) => self.tick(),
                 Err(RecvTimeoutError::Disconnected) => unreachable!("the executor holds a sender"),
             }
@@ -121,7 +124,7 @@ impl<'a> Driver<'a> {
     }
 
     fn join(&mut self, worker: WorkerId, thread: usize) {
-        self.turns.put(worker, thread);
+        self.scheduling.put(worker, thread);
         self.handle(Event::WorkerJoined {
             worker,
             slots: 1,
@@ -157,7 +160,7 @@ impl<'a> Driver<'a> {
                     records,
                     digest,
                 });
-                if let Turns::Alone { .. } = self.turns {
+                if let JobScheduling::Alone { .. } = self.scheduling {
                     // Another attempt was faster. With a pool, the scheduler's answer arrives
                     // later.
                     self.done.remove(&attempt);
@@ -172,14 +175,14 @@ impl<'a> Driver<'a> {
                 message: with_source(&error),
             }),
         }
-        self.executor.tally.count(|counts| counts.finished += 1);
+        self.executor.stats.count(|counts| counts.finished += 1);
         if self.executor.options.faults.lose_worker_at == Some(self.executor.counts().finished) {
             self.lose_a_worker();
         }
     }
 
     fn lose_a_worker(&mut self) {
-        let Some((worker, thread)) = self.turns.take() else {
+        let Some((worker, thread)) = self.scheduling.take() else {
             return;
         };
         let mut shuffles = self
@@ -191,7 +194,7 @@ impl<'a> Driver<'a> {
         shuffles.retain(|_, output| output.worker != worker);
         drop(shuffles);
         self.executor.shared.store.lose(thread);
-        self.executor.tally.count(|counts| counts.workers_lost += 1);
+        self.executor.stats.count(|counts| counts.workers_lost += 1);
         self.handle(Event::WorkerLost { worker });
         let number = self.executor.last_worker.fetch_add(1, Ordering::Relaxed);
         self.join(
@@ -201,7 +204,7 @@ impl<'a> Driver<'a> {
     }
 
     fn handle(&mut self, event: Event) {
-        for action in self.turns.handle(event) {
+        for action in self.scheduling.handle(event) {
             self.act(action);
         }
     }
@@ -215,17 +218,17 @@ impl<'a> Driver<'a> {
                 worker,
                 backup,
             } => {
-                let Some(thread) = self.turns.thread(worker) else {
+                let Some(thread) = self.scheduling.thread(worker) else {
                     // The worker was lost in the meantime, which the scheduler knows.
                     return;
                 };
                 let signals = Arc::new(Signals::default());
                 self.running.insert(attempt, signals.clone());
-                self.executor.tally.count(|counts| {
+                self.executor.stats.count(|counts| {
                     counts.attempts += 1;
                     counts.backups += u64::from(backup);
                 });
-                let given = Given {
+                let given = TaskAssignment {
                     attempt,
                     stage,
                     partition,
@@ -257,7 +260,7 @@ impl<'a> Driver<'a> {
             }
             Action::NotDeterministic { stage, partition } => {
                 let operator = self.job.name(stage);
-                self.executor.tally.differed(operator, partition);
+                self.executor.stats.differed(operator, partition);
             }
             Action::Commit { attempt, .. } => match self.results[&attempt][0].block() {
                 Some(block) => self.committed.push(block),
@@ -279,7 +282,7 @@ impl<'a> Driver<'a> {
         map: usize,
         attempt: AttemptId,
         worker: WorkerId,
-        blocks: Arc<Vec<Kept>>,
+        blocks: Arc<Vec<StoredBlock>>,
     ) {
         match self.job.shuffle(stage) {
             Some(shuffle) => {

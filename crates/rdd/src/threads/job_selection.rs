@@ -6,12 +6,12 @@ use std::sync::mpsc::Sender;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use super::driver::News;
+use super::driver::DriverMessage;
 use crate::executor::Clock;
 use crate::scheduler::{Action, Event, JobId, Pool, Scheduler, Sharing, WorkerId};
 
 /// The scheduling of one job.
-pub(super) enum Turns<'a> {
+pub(super) enum JobScheduling<'a> {
     /// The job has all workers.
     Alone {
         scheduler: Box<Scheduler>,
@@ -19,10 +19,10 @@ pub(super) enum Turns<'a> {
         thread_of: BTreeMap<WorkerId, usize>,
     },
     /// The job shares the workers with others.
-    Shared(&'a Seat<'a>),
+    Shared(&'a PoolMembership<'a>),
 }
 
-impl Turns<'_> {
+impl JobScheduling<'_> {
     pub(super) fn alone(scheduler: Scheduler) -> Self {
         Self::Alone {
             scheduler: Box::new(scheduler),
@@ -32,17 +32,17 @@ impl Turns<'_> {
     }
 
     /// How long to wait for messages.
-    pub(super) fn patience(&self) -> Duration {
+    pub(super) fn tick_timeout(&self) -> Duration {
         match self {
             Self::Alone {
                 scheduler, clock, ..
-            } => clock.patience(scheduler),
+            } => clock.tick_timeout(scheduler),
             Self::Shared(_) => Duration::from_secs(1),
         }
     }
 
     /// Processes an event and returns the resulting actions. With a pool they arrive as
-    /// [`News::Act`] instead, in order with the actions caused by other jobs.
+    /// [`DriverMessage::Act`] instead, in order with the actions caused by other jobs.
     pub(super) fn handle(&mut self, event: Event) -> Vec<Action> {
         let mut actions = Vec::new();
         match self {
@@ -88,7 +88,7 @@ pub(super) struct SharedPool {
 #[derive(Debug)]
 struct State {
     pool: Pool,
-    drivers: BTreeMap<JobId, Sender<News>>,
+    drivers: BTreeMap<JobId, Sender<DriverMessage>>,
     thread_of: BTreeMap<WorkerId, usize>,
 }
 
@@ -114,12 +114,16 @@ impl SharedPool {
     }
 
     /// Adds a job, whose driver receives the pool's actions.
-    pub(super) fn submit(&self, scheduler: Scheduler, driver: Sender<News>) -> Seat<'_> {
+    pub(super) fn submit(
+        &self,
+        scheduler: Scheduler,
+        driver: Sender<DriverMessage>,
+    ) -> PoolMembership<'_> {
         let (mut state, mut actions) = (self.lock(), Vec::new());
         let job = state.pool.submit(scheduler, self.clock.now(), &mut actions);
         state.drivers.insert(job, driver);
-        state.tell(actions);
-        Seat { pool: self, job }
+        state.dispatch(actions);
+        PoolMembership { pool: self, job }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -129,11 +133,11 @@ impl SharedPool {
 
 impl State {
     /// Sends actions to the drivers in the pool's order: the lock is held until all are sent.
-    fn tell(&self, actions: Vec<(JobId, Action)>) {
+    fn dispatch(&self, actions: Vec<(JobId, Action)>) {
         for (job, action) in actions {
             if let Some(driver) = self.drivers.get(&job) {
                 // A driver whose job has failed no longer receives actions.
-                let _ = driver.send(News::Act(action));
+                let _ = driver.send(DriverMessage::Act(action));
             }
         }
     }
@@ -141,12 +145,12 @@ impl State {
 
 /// A job's place in a pool. It must outlive the job's threads, since dropping it frees their slots
 /// for other jobs.
-pub(super) struct Seat<'a> {
+pub(super) struct PoolMembership<'a> {
     pool: &'a SharedPool,
     job: JobId,
 }
 
-impl Seat<'_> {
+impl PoolMembership<'_> {
     fn handle(&self, event: Event) {
         let (mut state, mut actions) = (self.pool.lock(), Vec::new());
         let (now, pool) = (self.pool.clock.now(), &mut state.pool);
@@ -158,16 +162,16 @@ impl Seat<'_> {
             Event::Tick => pool.tick(now, &mut actions),
             event => pool.handle(self.job, event, now, &mut actions),
         }
-        state.tell(actions);
+        state.dispatch(actions);
     }
 }
 
-impl Drop for Seat<'_> {
+impl Drop for PoolMembership<'_> {
     fn drop(&mut self) {
         let (mut state, mut actions) = (self.pool.lock(), Vec::new());
         state.drivers.remove(&self.job);
         let now = self.pool.clock.now();
         state.pool.withdraw(self.job, now, &mut actions);
-        state.tell(actions);
+        state.dispatch(actions);
     }
 }

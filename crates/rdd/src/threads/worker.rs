@@ -8,7 +8,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::Threads;
-use super::driver::{Given, News, Report, Signals};
+use super::driver::{DriverMessage, Report, Signals, TaskAssignment};
 use crate::block::Block;
 use crate::data::{RddId, ShuffleId};
 use crate::executor::digest_of;
@@ -23,7 +23,7 @@ pub(super) struct Worker<'a> {
 }
 
 impl Worker<'_> {
-    pub(super) fn work(&self, given: &Receiver<Given>, reports: &Sender<News>) {
+    pub(super) fn work(&self, given: &Receiver<TaskAssignment>, reports: &Sender<DriverMessage>) {
         while let Ok(task) = given.recv() {
             let env = Env {
                 worker: self,
@@ -57,7 +57,7 @@ impl Worker<'_> {
             };
             let records = task.signals.records.load(Ordering::Relaxed);
             // After a failed job the driver is gone, and the result is not needed.
-            let _ = reports.send(News::Report(Report {
+            let _ = reports.send(DriverMessage::Report(Report {
                 attempt: task.attempt,
                 result,
                 records,
