@@ -26,7 +26,7 @@ impl<M: Clone> Process<M> {
         if !self.cuts.contains_key(&id) {
             self.begin(id);
         }
-        self.came(from, id);
+        self.input_done(from, id);
     }
 
     fn align(&mut self, from: Channel, id: SnapshotId) {
@@ -77,7 +77,7 @@ impl<M: Clone> Process<M> {
     }
 
     /// This input has ended, and will not deliver a marker either.
-    pub(crate) fn no_longer_wait(&mut self, from: Channel) {
+    pub(crate) fn stop_waiting(&mut self, from: Channel) {
         let waiting = self
             .cuts
             .iter()

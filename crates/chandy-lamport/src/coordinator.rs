@@ -103,21 +103,21 @@ pub struct Coordinator {
     next_id: u64,
     next_begin: Time,
     not_before: Time,
-    under_way: BTreeMap<SnapshotId, Gathering>,
+    in_progress: BTreeMap<SnapshotId, PendingSnapshot>,
     retained: VecDeque<Manifest>,
     /// Files that no retained snapshot uses, with the snapshots in progress that may still build on
     /// them.
-    doomed: BTreeMap<String, BTreeSet<SnapshotId>>,
+    obsolete: BTreeMap<String, BTreeSet<SnapshotId>>,
     /// Snapshots that were aborted while the manifest was being written, with their files: the
     /// manifest may still appear.
     late: BTreeMap<SnapshotId, Vec<String>>,
     failures: u32,
-    to_do: VecDeque<Action>,
+    pending_actions: VecDeque<Action>,
 }
 
 /// A snapshot in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Gathering {
+struct PendingSnapshot {
     deadline: Time,
     parts: BTreeMap<Task, Part>,
     /// All parts have arrived, and the manifest is being written.
@@ -148,12 +148,12 @@ impl Coordinator {
             notes: None,
             tasks: tasks.into_iter().collect(),
             next_id: newest.max(last.0).saturating_add(1),
-            under_way: BTreeMap::new(),
+            in_progress: BTreeMap::new(),
             retained: retained.into(),
-            doomed: BTreeMap::new(),
+            obsolete: BTreeMap::new(),
             late: BTreeMap::new(),
             failures: 0,
-            to_do: VecDeque::new(),
+            pending_actions: VecDeque::new(),
         }
     }
 
@@ -184,19 +184,22 @@ impl Coordinator {
 
     /// The actions to execute, in this order.
     pub fn actions(&mut self) -> impl Iterator<Item = Action> + use<'_> {
-        self.to_do.drain(..)
+        self.pending_actions.drain(..)
     }
 
     /// When [`Event::Tick`] is due.
     #[must_use]
     pub fn next_deadline(&self) -> Time {
-        let timeouts = self.under_way.values().map(|gathering| gathering.deadline);
+        let timeouts = self
+            .in_progress
+            .values()
+            .map(|gathering| gathering.deadline);
         timeouts.fold(self.next_begin.max(self.not_before), Time::min)
     }
 
     /// The snapshots in progress.
     pub fn under_way(&self) -> impl Iterator<Item = SnapshotId> + '_ {
-        self.under_way.keys().copied()
+        self.in_progress.keys().copied()
     }
 
     /// The complete snapshots that are kept, the oldest first.
@@ -211,9 +214,9 @@ impl Coordinator {
     }
 
     fn tick(&mut self, now: Time) {
-        let late = |gathering: &Gathering| gathering.deadline <= now;
+        let late = |gathering: &PendingSnapshot| gathering.deadline <= now;
         let ids: Vec<_> = self
-            .under_way
+            .in_progress
             .iter()
             .filter(|(_, g)| late(g))
             .map(|(&id, _)| id)
@@ -228,18 +231,18 @@ impl Coordinator {
     }
 
     fn begin(&mut self, now: Time) {
-        if self.under_way.len() >= self.schedule.concurrent {
+        if self.in_progress.len() >= self.schedule.concurrent {
             return;
         }
         let id = SnapshotId(self.next_id);
         self.next_id += 1;
-        let gathering = Gathering {
+        let gathering = PendingSnapshot {
             deadline: now.saturating_add(self.schedule.timeout),
             parts: BTreeMap::new(),
             writing: None,
         };
-        self.under_way.insert(id, gathering);
-        self.to_do.push_back(Action::Initiate(id));
+        self.in_progress.insert(id, gathering);
+        self.pending_actions.push_back(Action::Initiate(id));
     }
 
     fn acknowledged(&mut self, now: Time, task: Task, id: SnapshotId, part: Part) {
@@ -247,19 +250,19 @@ impl Coordinator {
             return;
         }
         let gone = self.builds_on_nothing(id, &part);
-        let Some(gathering) = self.under_way.get_mut(&id) else {
+        let Some(gathering) = self.in_progress.get_mut(&id) else {
             return;
         };
         if gathering.writing.is_some() {
             return;
         }
         if gone {
-            self.to_do.push_back(Action::Rebase(task));
+            self.pending_actions.push_back(Action::Rebase(task));
             self.give_up(now, id);
             return;
         }
         for file in part.files() {
-            if let Some(waiting) = self.doomed.get_mut(&file.name) {
+            if let Some(waiting) = self.obsolete.get_mut(&file.name) {
                 waiting.insert(id);
             }
         }
@@ -284,17 +287,18 @@ impl Coordinator {
         };
         gathering.writing = Some(manifest);
         if broken!(self.schedule, CommitEarly) {
-            self.to_do.push_back(Action::Completed(id));
+            self.pending_actions.push_back(Action::Completed(id));
         }
         let name = Manifest::name(id);
-        self.to_do.push_back(Action::Write { id, name, bytes });
+        self.pending_actions
+            .push_back(Action::Write { id, name, bytes });
     }
 
     /// Whether the part refers to a file of an earlier snapshot that is neither retained nor
     /// waiting to be deleted.
     fn builds_on_nothing(&self, id: SnapshotId, part: &Part) -> bool {
         let mut older = part.files().filter(|file| file.since != id.0);
-        older.any(|file| !self.is_retained(&file.name) && !self.doomed.contains_key(&file.name))
+        older.any(|file| !self.is_retained(&file.name) && !self.obsolete.contains_key(&file.name))
     }
 
     fn is_retained(&self, name: &str) -> bool {
@@ -303,23 +307,23 @@ impl Coordinator {
     }
 
     fn written(&mut self, now: Time, id: SnapshotId) {
-        let Some(manifest) = self.under_way.get_mut(&id).and_then(|g| g.writing.take()) else {
+        let Some(manifest) = self.in_progress.get_mut(&id).and_then(|g| g.writing.take()) else {
             self.forget_late(id);
             return;
         };
-        self.under_way.remove(&id);
+        self.in_progress.remove(&id);
         self.failures = 0;
         self.not_before = now.saturating_add(self.schedule.pause);
         self.retained.push_back(manifest);
-        self.to_do.push_back(Action::Completed(id));
-        let subsumed: Vec<_> = self.under_way.range(..id).map(|(&id, _)| id).collect();
+        self.pending_actions.push_back(Action::Completed(id));
+        let subsumed: Vec<_> = self.in_progress.range(..id).map(|(&id, _)| id).collect();
         for older in subsumed {
-            self.drop_gathering(older);
+            self.drop_pending(older);
         }
         while self.retained.len() > self.schedule.retained.max(1) {
             self.expire();
         }
-        self.delete_doomed(id);
+        self.delete_obsolete(id);
     }
 
     /// The manifest is deleted first, so that it never exists without its files.
@@ -328,36 +332,36 @@ impl Coordinator {
             return;
         };
         let name = Manifest::name(SnapshotId(oldest.id));
-        self.to_do.push_back(Action::Delete(name));
-        self.doom(oldest.files().map(|file| file.name.clone()));
+        self.pending_actions.push_back(Action::Delete(name));
+        self.mark_obsolete(oldest.files().map(|file| file.name.clone()));
     }
 
     /// Marks files for deletion, once no snapshot in progress can build on them.
-    fn doom(&mut self, names: impl Iterator<Item = String>) {
-        let under_way: BTreeSet<_> = self.under_way.keys().copied().collect();
+    fn mark_obsolete(&mut self, names: impl Iterator<Item = String>) {
+        let in_progress: BTreeSet<_> = self.in_progress.keys().copied().collect();
         for name in names {
-            self.doomed.entry(name).or_default().extend(&under_way);
+            self.obsolete.entry(name).or_default().extend(&in_progress);
         }
     }
 
     fn give_up(&mut self, now: Time, id: SnapshotId) {
-        if self.under_way.contains_key(&id) {
+        if self.in_progress.contains_key(&id) {
             self.failures = self.failures.saturating_add(1);
             self.not_before = now.saturating_add(self.schedule.pause);
-            self.drop_gathering(id);
-            self.delete_doomed(id);
+            self.drop_pending(id);
+            self.delete_obsolete(id);
         }
     }
 
-    fn drop_gathering(&mut self, id: SnapshotId) {
-        if let Some(gathering) = self.under_way.remove(&id) {
-            self.to_do.push_back(Action::Abort(id));
+    fn drop_pending(&mut self, id: SnapshotId) {
+        if let Some(gathering) = self.in_progress.remove(&id) {
+            self.pending_actions.push_back(Action::Abort(id));
             let parts = gathering.parts.into_values();
             let files: Vec<_> = parts.flat_map(own_files(id)).collect();
             if gathering.writing.is_some() {
                 self.late.insert(id, files);
             } else {
-                self.doom(files.into_iter());
+                self.mark_obsolete(files.into_iter());
             }
         }
     }
@@ -365,27 +369,28 @@ impl Coordinator {
     /// No task was notified that it is complete. Its manifest must not exist without its files.
     fn forget_late(&mut self, id: SnapshotId) {
         if let Some(files) = self.late.remove(&id) {
-            self.to_do.push_back(Action::Delete(Manifest::name(id)));
-            self.doom(files.into_iter());
-            self.delete_doomed(id);
+            self.pending_actions
+                .push_back(Action::Delete(Manifest::name(id)));
+            self.mark_obsolete(files.into_iter());
+            self.delete_obsolete(id);
         }
     }
 
-    fn delete_doomed(&mut self, over: SnapshotId) {
-        let mut doomed = core::mem::take(&mut self.doomed);
-        doomed.retain(|name, waiting| {
+    fn delete_obsolete(&mut self, over: SnapshotId) {
+        let mut obsolete = core::mem::take(&mut self.obsolete);
+        obsolete.retain(|name, waiting| {
             waiting.remove(&over);
-            waiting.retain(|id| self.under_way.contains_key(id));
+            waiting.retain(|id| self.in_progress.contains_key(id));
             let needed = self.is_retained(name) && !broken!(self.schedule, DeleteShared);
             if needed {
                 return false;
             }
             if waiting.is_empty() {
-                self.to_do.push_back(Action::Delete(name.clone()));
+                self.pending_actions.push_back(Action::Delete(name.clone()));
             }
             !waiting.is_empty()
         });
-        self.doomed = doomed;
+        self.obsolete = obsolete;
     }
 }
 

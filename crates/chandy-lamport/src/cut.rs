@@ -109,7 +109,7 @@ impl<M: Clone> Process<M> {
         cut.taken = true;
         let overtakes = cut.overtakes;
         self.colour = self.colour.max(id);
-        self.to_do.push_back(Output::TakeState(id));
+        self.pending_actions.push_back(Output::TakeState(id));
         for to in 0..self.outputs.len() {
             let output = &mut self.outputs[to];
             if output.finished {
@@ -144,7 +144,7 @@ impl<M: Clone> Process<M> {
             let after = cut.taken && broken!(self.options, RecordAfterMarker);
             let between = cut.taken && cut.waiting.contains(&from);
             if !cut.overtakes && (between || before || after) {
-                self.to_do.push_back(Output::Record {
+                self.pending_actions.push_back(Output::Record {
                     id,
                     place: Place::In(from),
                     message: message.clone(),
@@ -154,7 +154,7 @@ impl<M: Clone> Process<M> {
     }
 
     /// The snapshot no longer waits for this input.
-    pub(crate) fn came(&mut self, from: Channel, id: SnapshotId) {
+    pub(crate) fn input_done(&mut self, from: Channel, id: SnapshotId) {
         if let Some(cut) = self.cuts.get_mut(&id) {
             cut.waiting.remove(&from);
             self.complete_if_done(id);
@@ -169,7 +169,7 @@ impl<M: Clone> Process<M> {
         let queued = cut.deadline.is_some() && !cut.overtakes && self.has_barrier_queued(id);
         if cut.taken && cut.waiting.is_empty() && !queued {
             self.close(id);
-            self.to_do.push_back(Output::Complete(id));
+            self.pending_actions.push_back(Output::Complete(id));
         }
     }
 
@@ -181,7 +181,7 @@ impl<M: Clone> Process<M> {
     /// A newer snapshot, or too many of them, make this one impossible.
     pub(crate) fn decline(&mut self, id: SnapshotId) {
         self.close(id);
-        self.to_do.push_back(Output::Declined(id));
+        self.pending_actions.push_back(Output::Declined(id));
     }
 
     pub(crate) fn abort(&mut self, id: SnapshotId) {

@@ -21,7 +21,7 @@ impl<M: Clone> Process<M> {
                 count.received += 1;
             }
             if !broken!(self.options, ForgetChannels) {
-                self.to_do.push_back(Output::Record {
+                self.pending_actions.push_back(Output::Record {
                     id,
                     place: Place::In(from),
                     message: message.clone(),
@@ -29,7 +29,8 @@ impl<M: Clone> Process<M> {
             }
         }
         self.complete_counted(from);
-        self.to_do.push_back(Output::Deliver { from, message });
+        self.pending_actions
+            .push_back(Output::Deliver { from, message });
     }
 
     /// A sender reports the number of messages before its cut.
@@ -78,7 +79,7 @@ impl<M: Clone> Process<M> {
                 count.sent == Some(count.received) || (ignore && count.sent.is_some())
             };
             if counts.is_some_and(all) {
-                self.came(from, id);
+                self.input_done(from, id);
             }
         }
     }

@@ -36,7 +36,7 @@ pub struct Process<M> {
     pub(crate) colour: SnapshotId,
     pub(crate) stopped: Option<SnapshotId>,
     pub(crate) now: Time,
-    pub(crate) to_do: VecDeque<Output<M>>,
+    pub(crate) pending_actions: VecDeque<Output<M>>,
 }
 
 /// An input and its queue.
@@ -91,7 +91,7 @@ impl<M: Clone> Process<M> {
             colour: SnapshotId::default(),
             stopped: None,
             now: 0,
-            to_do: VecDeque::new(),
+            pending_actions: VecDeque::new(),
         })
     }
 
@@ -167,7 +167,7 @@ impl<M: Clone> Process<M> {
 
     /// The actions to execute, in this order.
     pub fn outputs(&mut self) -> impl Iterator<Item = Output<M>> + use<'_, M> {
-        self.to_do.drain(..)
+        self.pending_actions.drain(..)
     }
 
     fn initiate(&mut self, id: SnapshotId) -> Result<(), StepError> {
@@ -208,14 +208,14 @@ impl<M: Clone> Process<M> {
         match wire {
             Wire::Marker { id, .. } if id == SnapshotId::default() => return Err(StepError::Zero),
             Wire::Marker { id, marker } => match marker {
-                Marker::Overtaking if protocol.knows_overtaking() => self.overtaken(from, id),
+                Marker::Overtaking if protocol.supports_overtaking() => self.overtaken(from, id),
                 Marker::Count(sent) if protocol == Protocol::LaiYang => {
                     return self.counted(from, id, sent);
                 }
-                Marker::InTurn if protocol.knows_turns() => {
+                Marker::InTurn if protocol.supports_in_order_markers() => {
                     if self.cuts.get(&id).is_some_and(|cut| cut.overtakes) {
                         // The cut was made: all later messages are after it, in any queue.
-                        self.came(from, id);
+                        self.input_done(from, id);
                     } else {
                         input.admit(from, wire, self.options.queue_max)?;
                         self.barrier_arrived(id);
@@ -264,8 +264,8 @@ impl<M: Clone> Process<M> {
     /// then sends are also after the cut.
     fn end(&mut self, from: Channel) {
         self.inputs[from].ended = true;
-        self.no_longer_wait(from);
-        self.to_do.push_back(Output::Ended(from));
+        self.stop_waiting(from);
+        self.pending_actions.push_back(Output::Ended(from));
     }
 
     fn deliver(&mut self, from: Channel, colour: SnapshotId, message: M) {
@@ -274,7 +274,8 @@ impl<M: Clone> Process<M> {
             return;
         }
         self.record_delivery(from, &message);
-        self.to_do.push_back(Output::Deliver { from, message });
+        self.pending_actions
+            .push_back(Output::Deliver { from, message });
     }
 
     fn send(&mut self, to: Channel, message: M) -> Result<(), StepError> {
@@ -331,7 +332,8 @@ impl<M: Clone> Process<M> {
             Wire::Marker { id, .. } => Some(id),
             _ => None,
         };
-        self.to_do.push_back(Output::Transmit { to, wire });
+        self.pending_actions
+            .push_back(Output::Transmit { to, wire });
         if let Some(id) = marker {
             self.complete_if_done(id);
         }

@@ -7,11 +7,11 @@ use crate::mutation::broken;
 use crate::{Channel, Marker, Output, Place, Process, Protocol, SnapshotId, Wire};
 
 impl Protocol {
-    pub(crate) fn knows_overtaking(self) -> bool {
+    pub(crate) fn supports_overtaking(self) -> bool {
         self.overtakes() || matches!(self, Self::AlignedWithTimeout { .. })
     }
 
-    pub(crate) fn knows_turns(self) -> bool {
+    pub(crate) fn supports_in_order_markers(self) -> bool {
         self == Self::ChandyLamport || self.aligns()
     }
 }
@@ -32,7 +32,7 @@ impl<M: Clone> Process<M> {
         if !cut.overtakes {
             self.overtake(id);
         }
-        self.came(from, id);
+        self.input_done(from, id);
     }
 
     /// From now on the markers of this snapshot overtake: here, and in all downstream processes.
@@ -81,7 +81,7 @@ impl<M: Clone> Process<M> {
         }
         let queue = self.outputs[to].queue.iter().take(count);
         let recorded = queue.filter_map(|wire| record(id, Place::Out(to), wire));
-        self.to_do.extend(recorded);
+        self.pending_actions.extend(recorded);
     }
 
     /// Records the messages at an input before its marker, which may be in the same queue.
@@ -96,7 +96,7 @@ impl<M: Clone> Process<M> {
         if !forget {
             let before = queue.iter().take(count);
             let recorded = before.filter_map(|wire| record(id, Place::In(from), wire));
-            self.to_do.extend(recorded);
+            self.pending_actions.extend(recorded);
         }
         if let Some(place) = place {
             queue.remove(place);
@@ -115,7 +115,7 @@ impl<M: Clone> Process<M> {
         }
         for (&id, cut) in &self.cuts {
             if cut.overtakes && cut.waiting.contains(&from) {
-                self.to_do.push_back(Output::Record {
+                self.pending_actions.push_back(Output::Record {
                     id,
                     place: Place::In(from),
                     message: message.clone(),
@@ -129,7 +129,7 @@ impl<M: Clone> Process<M> {
         let overtaking = self.cuts.iter().filter(|(_, cut)| cut.overtakes);
         let ids: Vec<_> = overtaking.map(|(&id, _)| id).collect();
         for id in ids {
-            self.came(from, id);
+            self.input_done(from, id);
         }
     }
 

@@ -99,7 +99,7 @@ struct Job {
     to_write: Vec<(SnapshotId, String, Vec<u8>)>,
     position: u64,
     output: u64,
-    newest_told: u64,
+    newest_notified: u64,
     outcome: JobOutcome,
 }
 
@@ -116,7 +116,7 @@ impl Job {
             to_write: Vec::new(),
             position: 0,
             output: 0,
-            newest_told: 0,
+            newest_notified: 0,
             outcome: JobOutcome::default(),
         }
     }
@@ -126,7 +126,7 @@ impl Job {
             0..10 => self.position += 1,
             10..15 => {
                 self.now += 1;
-                self.tell(Event::Tick);
+                self.dispatch(Event::Tick);
             }
             15..28 => self.take()?,
             28..32 => self.write(),
@@ -134,10 +134,10 @@ impl Job {
             37 => {
                 let oldest = self.coordinator.under_way().next();
                 if let Some(id) = oldest {
-                    self.tell(Event::Declined(id));
+                    self.dispatch(Event::Declined(id));
                 }
             }
-            38 => self.tell(Event::Trigger),
+            38 => self.dispatch(Event::Trigger),
             _ => {
                 if self.random.below(8) == 0 {
                     self.crash()?;
@@ -147,15 +147,15 @@ impl Job {
         Ok(())
     }
 
-    fn tell(&mut self, event: Event) {
+    fn dispatch(&mut self, event: Event) {
         self.coordinator.step(self.now, event);
         let actions: Vec<_> = self.coordinator.actions().collect();
         for action in actions {
-            self.obey(action);
+            self.execute(action);
         }
     }
 
-    fn obey(&mut self, action: Action) {
+    fn execute(&mut self, action: Action) {
         match action {
             Action::Initiate(id) => {
                 let all = 0..TASKS.len();
@@ -210,7 +210,7 @@ impl Job {
         let state = (part.state.clone(), position);
         self.workers[at].parts.insert(id.0, state);
         let task = TASKS[at];
-        self.tell(Event::Acknowledged { task, id, part });
+        self.dispatch(Event::Acknowledged { task, id, part });
         Ok(())
     }
 
@@ -237,11 +237,11 @@ impl Job {
         let (id, name, bytes) = self.to_write.swap_remove(0);
         if self.random.below(8) == 0 {
             self.tear(&name, &bytes);
-            self.tell(Event::NotWritten(id));
+            self.dispatch(Event::NotWritten(id));
         } else {
             let Ok(()) = self.storage.put(&name, &bytes);
             let before = self.coordinator.retained().map(|m| m.id).max();
-            self.tell(Event::Written(id));
+            self.dispatch(Event::Written(id));
             let after = self.coordinator.retained().map(|m| m.id).max();
             self.outcome.completed += u64::from(after > before);
         }
@@ -263,7 +263,7 @@ impl Job {
         let at = self.random.below(TASKS.len());
         match self.workers[at].control.pop_front() {
             Some(Action::Completed(id)) => {
-                self.newest_told = self.newest_told.max(id.0);
+                self.newest_notified = self.newest_notified.max(id.0);
                 let Some((files, position)) = self.workers[at].parts.get(&id.0).cloned() else {
                     return Ok(());
                 };
@@ -317,8 +317,8 @@ impl Job {
             .manifest
             .as_ref()
             .map_or(0, |manifest| manifest.id);
-        if found < self.newest_told {
-            let wanted = self.newest_told;
+        if found < self.newest_notified {
+            let wanted = self.newest_notified;
             return Err(JobViolation::Lost { wanted, found });
         }
         let Ok(names) = self.storage.names();

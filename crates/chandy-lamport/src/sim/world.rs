@@ -80,7 +80,7 @@ pub struct World {
     pub(super) programs: Vec<Program>,
     network: Vec<VecDeque<Wire<Item>>>,
     control: Vec<VecDeque<Input<Item>>>,
-    under_way: BTreeMap<SnapshotId, Recording>,
+    in_progress: BTreeMap<SnapshotId, Recording>,
     last: Option<Recording>,
     now: Time,
     begun: u64,
@@ -107,7 +107,7 @@ impl World {
             network: Vec::new(),
             control: Vec::new(),
             processes: Vec::new(),
-            under_way: BTreeMap::new(),
+            in_progress: BTreeMap::new(),
             last: None,
             now: 0,
             begun: 0,
@@ -135,7 +135,7 @@ impl World {
             if self.may_emit(at) {
                 steps.push(Step::Emit(at));
             }
-            if self.has_room(at) {
+            if self.has_capacity(at) {
                 let inputs = 0..self.programs[at].received.len();
                 steps.extend(
                     inputs
@@ -166,7 +166,7 @@ impl World {
     }
 
     fn add_faults(&self, steps: &mut Vec<Step>) {
-        if self.begun < self.setup.snapshots && self.under_way.len() < self.setup.concurrent {
+        if self.begun < self.setup.snapshots && self.in_progress.len() < self.setup.concurrent {
             let anywhere = if self.setup.anywhere {
                 self.processes.len()
             } else {
@@ -174,7 +174,7 @@ impl World {
             };
             steps.extend((0..anywhere).map(Step::Snapshot));
         }
-        if self.aborted < self.setup.aborts && !self.under_way.is_empty() {
+        if self.aborted < self.setup.aborts && !self.in_progress.is_empty() {
             steps.push(Step::Abort);
         }
         if self.crashed < self.setup.crashes {
@@ -204,31 +204,31 @@ impl World {
                 self.programs[at].cursor += 1;
                 self.visit(at, program::item(at, cursor), self.setup.hops)?;
             }
-            Step::Next(at, input) => self.tell(at, Input::Next(input))?,
-            Step::Transmit(at, output) => self.tell(at, Input::Transmit(output))?,
+            Step::Next(at, input) => self.dispatch(at, Input::Next(input))?,
+            Step::Transmit(at, output) => self.dispatch(at, Input::Transmit(output))?,
             Step::Arrive(link, place) => {
                 if let Some(wire) = self.network[link].remove(place) {
                     let to = self.setup.graph.links[link].to;
                     let from = self.setup.graph.input_of(link);
-                    self.tell(to, Input::Arrive { from, wire })?;
+                    self.dispatch(to, Input::Arrive { from, wire })?;
                 }
             }
             Step::Control(at) => {
                 if let Some(input) = self.control[at].pop_front() {
-                    self.tell(at, input)?;
+                    self.dispatch(at, input)?;
                 }
             }
             Step::Snapshot(at) => self.begin(at),
             Step::Abort => {
                 self.aborted += 1;
-                if let Some(&id) = self.under_way.keys().next() {
+                if let Some(&id) = self.in_progress.keys().next() {
                     self.give_up(id);
                 }
             }
             Step::Wait => {
                 self.now = self.deadline().unwrap_or(self.now);
                 for at in 0..self.processes.len() {
-                    self.tell(at, Input::Tick)?;
+                    self.dispatch(at, Input::Tick)?;
                 }
             }
             Step::Crash => {
@@ -243,10 +243,10 @@ impl World {
         program::emits(&self.setup.graph, at)
             && self.programs[at].cursor < self.setup.items
             && self.processes[at].stopped().is_none()
-            && self.has_room(at)
+            && self.has_capacity(at)
     }
 
-    fn has_room(&self, at: usize) -> bool {
+    fn has_capacity(&self, at: usize) -> bool {
         let mut outputs = 0..self.programs[at].sent.len();
         // A process in a cycle that waits for space may wait for itself.
         self.setup.graph.has_cycle()
@@ -255,23 +255,23 @@ impl World {
 
     fn visit(&mut self, at: usize, value: u64, hops: u8) -> Result<(), Violation> {
         if let Some((to, message)) = self.programs[at].visit(at, value, hops) {
-            self.tell(at, Input::Send { to, message })?;
+            self.dispatch(at, Input::Send { to, message })?;
         }
         Ok(())
     }
 
-    fn tell(&mut self, at: usize, input: Input<Item>) -> Result<(), Violation> {
+    fn dispatch(&mut self, at: usize, input: Input<Item>) -> Result<(), Violation> {
         self.processes[at]
             .step(self.now, input)
             .map_err(Violation::Refused)?;
         let outputs: Vec<_> = self.processes[at].outputs().collect();
         for output in outputs {
-            self.obey(at, output)?;
+            self.execute(at, output)?;
         }
         Ok(())
     }
 
-    fn obey(&mut self, at: usize, output: Output<Item>) -> Result<(), Violation> {
+    fn execute(&mut self, at: usize, output: Output<Item>) -> Result<(), Violation> {
         match output {
             Output::Deliver { from, message } => {
                 if !self.programs[at].received[from].add(message.number) {
@@ -290,12 +290,12 @@ impl World {
                     recorded: Vec::new(),
                     complete: false,
                 };
-                if let Some(recording) = self.under_way.get_mut(&id) {
+                if let Some(recording) = self.in_progress.get_mut(&id) {
                     recording.insert(at, part);
                 }
             }
             Output::Record { id, place, message } => {
-                if let Some(recording) = self.under_way.get_mut(&id) {
+                if let Some(recording) = self.in_progress.get_mut(&id) {
                     let part = recording.get_mut(&at).ok_or(Violation::NoState(at))?;
                     part.recorded.push((place, message));
                 }
@@ -308,7 +308,7 @@ impl World {
     }
 
     fn complete(&mut self, at: usize, id: SnapshotId) -> Result<(), Violation> {
-        let Some(recording) = self.under_way.get_mut(&id) else {
+        let Some(recording) = self.in_progress.get_mut(&id) else {
             return Ok(());
         };
         let part = recording.get_mut(&at).ok_or(Violation::NoState(at))?;
@@ -325,7 +325,7 @@ impl World {
         if self.setup.options.protocol == Protocol::StopTheWorld && recording.iter().any(moved) {
             return Err(Violation::NotStopped(id));
         }
-        self.last = self.under_way.remove(&id);
+        self.last = self.in_progress.remove(&id);
         self.completed += 1;
         for control in &mut self.control {
             control.push_back(Input::Resume(id));
@@ -336,7 +336,7 @@ impl World {
     fn begin(&mut self, at: usize) {
         self.begun += 1;
         let id = SnapshotId(self.begun);
-        self.under_way.insert(id, Recording::new());
+        self.in_progress.insert(id, Recording::new());
         for process in 0..self.processes.len() {
             let asked = process == at || !self.setup.anywhere;
             if asked {
@@ -346,7 +346,7 @@ impl World {
     }
 
     fn give_up(&mut self, id: SnapshotId) {
-        self.under_way.remove(&id);
+        self.in_progress.remove(&id);
         for control in &mut self.control {
             control.push_back(Input::Abort(id));
         }
@@ -363,7 +363,7 @@ impl World {
             if emitted && !self.finished[at] && self.processes[at].all_ended() {
                 self.finished[at] = true;
                 for output in 0..self.programs[at].sent.len() {
-                    self.tell(at, Input::Finish(output))?;
+                    self.dispatch(at, Input::Finish(output))?;
                 }
             }
         }
@@ -389,7 +389,7 @@ impl World {
         self.network = std::vec![VecDeque::new(); graph.links.len()];
         self.control = std::vec![VecDeque::new(); graph.processes];
         self.finished = std::vec![false; graph.processes];
-        self.under_way.clear();
+        self.in_progress.clear();
         if !last.is_empty() {
             self.last = Some(last);
         }
@@ -402,7 +402,7 @@ impl World {
     /// A snapshot that was never completed, or a result that differs from that of an undisturbed
     /// run.
     pub fn judge(&self) -> Result<(), Violation> {
-        if let Some((&id, _)) = self.under_way.iter().next() {
+        if let Some((&id, _)) = self.in_progress.iter().next() {
             return Err(Violation::Unfinished(id));
         }
         let expected = program::oracle(&self.setup.graph, self.setup.items, self.setup.hops);

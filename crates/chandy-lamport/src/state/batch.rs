@@ -5,7 +5,7 @@ use core::hash::Hash;
 
 use serde::Serialize;
 
-use super::table::{At, Keyed};
+use super::table::{KeyLocation, Keyed};
 
 impl<K: Hash + Eq + Clone + Serialize, V: Clone + Serialize> Keyed<K, V> {
     /// Changes the values of the keys of several records in their order, like
@@ -22,12 +22,12 @@ impl<K: Hash + Eq + Clone + Serialize, V: Clone + Serialize> Keyed<K, V> {
         mut change: impl FnMut(&K, &mut V, T),
     ) -> Option<()> {
         if !self.walks.is_empty() {
-            return self.change_kept(records.into_iter(), key, first, change);
+            return self.change_during_snapshot(records.into_iter(), key, first, change);
         }
         let epoch = self.epoch;
         for record in records {
             let key = key(&record);
-            let at = At::of(&key);
+            let at = KeyLocation::of(&key);
             let table = &mut self.tables[at.table].table;
             if let Some(entry) = table.find_mut(at.hash, |entry| entry.key == key) {
                 entry.changed = epoch;
@@ -41,7 +41,7 @@ impl<K: Hash + Eq + Clone + Serialize, V: Clone + Serialize> Keyed<K, V> {
 
     /// Likewise while a snapshot is being written.
     #[inline(never)]
-    fn change_kept<T>(
+    fn change_during_snapshot<T>(
         &mut self,
         mut records: IntoIter<T>,
         key: impl Fn(&T) -> K,

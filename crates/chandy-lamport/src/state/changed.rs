@@ -36,7 +36,7 @@ impl Keys {
     }
 
     /// The offsets of the keys.
-    fn places(&self) -> impl Iterator<Item = usize> {
+    fn offsets(&self) -> impl Iterator<Item = usize> {
         let next = |at: &usize| Some(self.read(*at)?.1);
         iter::successors(Some(0), next).take_while(|at| *at < self.0.len())
     }
@@ -103,7 +103,7 @@ pub(super) fn sorted<T>(
 ) -> impl Iterator<Item = T> {
     let numbered = (0_u32..).zip(&lists);
     let places = numbered.flat_map(|(list, keys)| {
-        let places = keys.places().filter_map(|at| u32::try_from(at).ok());
+        let places = keys.offsets().filter_map(|at| u32::try_from(at).ok());
         places.map(move |at| (list, at))
     });
     let mut places: Vec<_> = places.collect();

@@ -136,7 +136,7 @@ impl Section {
 
     /// Sets the capacity to exactly `whole` bytes.
     #[cfg(feature = "fjall")]
-    pub(super) fn make_room(&mut self, whole: usize) {
+    pub(super) fn reserve_total(&mut self, whole: usize) {
         let more = whole.saturating_sub(self.bytes.len());
         self.bytes.reserve_exact(more);
     }

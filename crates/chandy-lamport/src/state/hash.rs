@@ -5,21 +5,21 @@ use core::hash::{Hash, Hasher};
 /// The hash of a key. It determines the key's group, and so is part of the format of snapshots.
 /// Numbers are hashed as little-endian words; other keys as their `Hash` defines it.
 pub fn stable_hash<K: Hash + ?Sized>(key: &K) -> u64 {
-    let mut hasher = Folding(SEED);
+    let mut hasher = FoldHasher(SEED);
     key.hash(&mut hasher);
     hasher.finish()
 }
 
 /// Multiplies and folds the upper half of the product into the lower one, word by word.
-struct Folding(u64);
+struct FoldHasher(u64);
 
-impl Folding {
+impl FoldHasher {
     fn add(&mut self, word: u64) {
         self.0 = fold(self.0 ^ word, MULTIPLIER);
     }
 }
 
-impl Hasher for Folding {
+impl Hasher for FoldHasher {
     fn write(&mut self, bytes: &[u8]) {
         let (words, rest) = bytes.as_chunks();
         for word in words {

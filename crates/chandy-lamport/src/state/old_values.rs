@@ -8,7 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use fjall::{UserKey, UserValue};
 
 /// Old values for an increment, passed from the owner of a tree to the reader of its files.
-pub(super) struct Aside(Mutex<Values>);
+pub(super) struct OldValues(Mutex<Values>);
 
 struct Values {
     by_key: HashMap<UserKey, UserValue>,
@@ -18,7 +18,7 @@ struct Values {
     is_partial: bool,
 }
 
-impl Aside {
+impl OldValues {
     fn new(room: usize) -> Self {
         Self(Mutex::new(Values {
             by_key: HashMap::new(),
@@ -59,19 +59,19 @@ impl Aside {
 
 /// The increments that may still be read.
 #[derive(Default)]
-pub(super) struct Asides(Vec<Increment>);
+pub(super) struct OldValueSets(Vec<Increment>);
 
 struct Increment {
     since: u32,
     epoch: u32,
-    values: Weak<Aside>,
+    values: Weak<OldValues>,
 }
 
-impl Asides {
+impl OldValueSets {
     /// Adds one with the changes after `since` and up to `epoch`.
-    pub(super) fn add(&mut self, since: u32, epoch: u32, room: usize) -> Arc<Aside> {
+    pub(super) fn add(&mut self, since: u32, epoch: u32, room: usize) -> Arc<OldValues> {
         self.0.retain(|open| open.values.strong_count() > 0);
-        let aside = Arc::new(Aside::new(room));
+        let aside = Arc::new(OldValues::new(room));
         self.0.push(Increment {
             since,
             epoch,

@@ -91,7 +91,7 @@ impl<K: Hash + Eq + Clone + Serialize, V: Clone + Serialize> Keyed<K, V> {
         first: impl FnOnce() -> V,
         change: impl FnOnce(&mut V) -> R,
     ) -> Option<R> {
-        let (at, epoch) = (At::of(key), self.epoch);
+        let (at, epoch) = (KeyLocation::of(key), self.epoch);
         if let Some(entry) = self.entry(at, key) {
             entry.changed = epoch;
             return Some(change(&mut entry.value));
@@ -118,7 +118,7 @@ impl<K: Hash + Eq + Clone + Serialize, V: Clone + Serialize> Keyed<K, V> {
     }
 
     pub(super) fn set(&mut self, key: K, value: V) {
-        let (at, epoch) = (At::of(&key), self.epoch);
+        let (at, epoch) = (KeyLocation::of(&key), self.epoch);
         match self.entry(at, &key) {
             Some(entry) => (entry.value, entry.changed) = (value, epoch),
             None => self.add(at, key, value),
@@ -127,7 +127,7 @@ impl<K: Hash + Eq + Clone + Serialize, V: Clone + Serialize> Keyed<K, V> {
 
     /// Removes a key, if it exists.
     pub fn remove(&mut self, key: &K) -> Option<V> {
-        let at = At::of(key);
+        let at = KeyLocation::of(key);
         self.entry(at, key)?;
         let part = &mut self.tables[at.table];
         let found = part.table.find_entry(at.hash, |entry| entry.key == *key);
@@ -206,18 +206,18 @@ impl<K: Hash + Eq + Clone + Serialize, V: Clone + Serialize> Keyed<K, V> {
 
     /// The entry of a key that is about to change.
     #[inline]
-    fn entry(&mut self, at: At, key: &K) -> Option<&mut Entry<K, V>> {
+    fn entry(&mut self, at: KeyLocation, key: &K) -> Option<&mut Entry<K, V>> {
         if self.walks.is_empty() {
             let table = &mut self.tables[at.table].table;
             return table.find_mut(at.hash, |entry| entry.key == *key);
         }
-        self.entry_kept(at, key)
+        self.entry_during_snapshot(at, key)
     }
 
     /// Like [`entry`](Self::entry), after saving the old value for snapshots that are being
     /// written.
     #[inline(never)]
-    fn entry_kept(&mut self, at: At, key: &K) -> Option<&mut Entry<K, V>> {
+    fn entry_during_snapshot(&mut self, at: KeyLocation, key: &K) -> Option<&mut Entry<K, V>> {
         let table = &mut self.tables[at.table].table;
         let bucket = table.find_bucket_index(at.hash, |entry| entry.key == *key)?;
         let entry = table.get_bucket_mut(bucket)?;
@@ -231,7 +231,7 @@ impl<K: Hash + Eq + Clone + Serialize, V: Clone + Serialize> Keyed<K, V> {
 
     /// Adds a new key.
     #[cold]
-    fn add(&mut self, at: At, key: K, value: V) {
+    fn add(&mut self, at: KeyLocation, key: K, value: V) {
         let table = &self.tables[at.table].table;
         if table.len() == table.capacity()
             && let Some(walk) = self.walks.front_mut()
@@ -244,7 +244,7 @@ impl<K: Hash + Eq + Clone + Serialize, V: Clone + Serialize> Keyed<K, V> {
             changed: self.epoch,
         };
         let table = &mut self.tables[at.table].table;
-        table.insert_unique(at.hash, entry, |entry| At::of(&entry.key).hash);
+        table.insert_unique(at.hash, entry, |entry| KeyLocation::of(&entry.key).hash);
     }
 
     #[cold]
@@ -272,7 +272,7 @@ impl<K: Hash + Eq, V> Keyed<K, V> {
     }
 
     fn find(&self, key: &K) -> Option<&Entry<K, V>> {
-        let At { table, hash } = At::of(key);
+        let KeyLocation { table, hash } = KeyLocation::of(key);
         let table = &self.tables[table].table;
         table.find(hash, |entry| entry.key == *key)
     }
@@ -326,12 +326,12 @@ impl<K, V> fmt::Debug for Part<K, V> {
 /// The place of a key. Snapshots do not contain it, so that a fast hash can be used; that of key
 /// groups takes twice as long.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct At {
+pub(super) struct KeyLocation {
     pub(super) table: usize,
     pub(super) hash: u64,
 }
 
-impl At {
+impl KeyLocation {
     #[inline]
     pub(super) fn of<K: Hash>(key: &K) -> Self {
         let mut hasher = FxHasher::default();

@@ -19,7 +19,7 @@ use serde::de::DeserializeOwned;
 use super::changed::Changed;
 use super::file::{StateError, put, read};
 use super::hash::stable_hash;
-use super::old_values::Asides;
+use super::old_values::OldValueSets;
 use super::tree_files::TreeFiles;
 use super::view::{Search, View};
 use crate::KeyGroups;
@@ -73,7 +73,7 @@ pub struct KeyedTree<K, V> {
     /// Number of snapshots so far, with which changes are marked.
     epoch: u32,
     changed: Changed,
-    asides: Asides,
+    old_values: OldValueSets,
     entries: PhantomData<fn() -> (K, V)>,
 }
 
@@ -151,7 +151,7 @@ where
             gathered: 0,
             epoch: 0,
             changed: Changed::new(changed_bytes),
-            asides: Asides::default(),
+            old_values: OldValueSets::default(),
             entries: PhantomData,
         })
     }
@@ -167,7 +167,7 @@ where
         first: impl FnOnce() -> V,
         change: impl FnOnce(&mut V) -> R,
     ) -> Result<R, TreeError> {
-        let place = self.place_of(key)?;
+        let place = self.tree_key_of(key)?;
         let found = self.find_to_change(&place)?;
         let is_new = found.as_ref().is_none_or(|(epoch, _)| *epoch < self.epoch);
         let mut value = found.map_or_else(first, |(_, value)| value);
@@ -182,7 +182,7 @@ where
     ///
     /// Like [`change`](Self::change).
     pub fn remove(&mut self, key: &K) -> Result<Option<V>, TreeError> {
-        let place = self.place_of(key)?;
+        let place = self.tree_key_of(key)?;
         let Some((epoch, value)) = self.find_to_change(&place)? else {
             return Ok(None);
         };
@@ -199,7 +199,7 @@ where
     ///
     /// Like [`change`](Self::change).
     pub fn get(&self, key: &K) -> Result<Option<V>, TreeError> {
-        let found = self.find(&self.place_of(key)?)?;
+        let found = self.find(&self.tree_key_of(key)?)?;
         Ok(found.map(|(_, value)| value))
     }
 
@@ -209,7 +209,7 @@ where
         entries.map(|entry| {
             let (place, value) = entry?;
             let key = parse(place.get(GROUP..))?;
-            Ok((key, parse(Some(dated(&value)?.1))?))
+            Ok((key, parse(Some(split_epoch(&value)?.1))?))
         })
     }
 
@@ -224,7 +224,7 @@ where
         let files = match since {
             Some(since) => {
                 let room = usize::try_from(self.trees.write_bytes).unwrap_or(usize::MAX);
-                let aside = self.asides.add(since, epoch, room);
+                let aside = self.old_values.add(since, epoch, room);
                 let search = Search::new(self.tree.clone(), epoch, aside, view);
                 TreeFiles::increment(search, self.changed.since(since))
             }
@@ -252,7 +252,7 @@ where
     /// Bytes that were not written by a snapshot, or an I/O error; some of the contents may have
     /// been added to the state.
     pub fn load(&mut self, bytes: &[u8]) -> Result<(), TreeError> {
-        self.asides.lose();
+        self.old_values.lose();
         let tree = self.tree.clone();
         // Trees write their files in order. Such entries directly become a file of this tree,
         // without being written to a journal or merged again. Short files are better collected with
@@ -261,7 +261,7 @@ where
         let mut run = is_long.then(|| tree.start_ingestion()).transpose()?;
         let mut last = None;
         read(bytes, |key: K, value: Option<V>| {
-            let place = match self.place_of(&key) {
+            let place = match self.tree_key_of(&key) {
                 Err(TreeError::Elsewhere(_)) => return Ok(()),
                 place => place?,
             };
@@ -287,7 +287,7 @@ where
         let Some(bytes) = self.tree.get(place)? else {
             return Ok(None);
         };
-        let (epoch, value) = dated(&bytes)?;
+        let (epoch, value) = split_epoch(&bytes)?;
         Ok(Some((epoch, parse(Some(value))?)))
     }
 
@@ -296,9 +296,9 @@ where
         let Some(bytes) = self.tree.get(place)? else {
             return Ok(None);
         };
-        let (epoch, value) = dated(&bytes)?;
+        let (epoch, value) = split_epoch(&bytes)?;
         if epoch < self.epoch {
-            self.asides.keep(place, epoch, &bytes);
+            self.old_values.keep(place, epoch, &bytes);
         }
         Ok(Some((epoch, parse(Some(value))?)))
     }
@@ -330,17 +330,17 @@ where
         Ok(())
     }
 
-    fn place_of(&self, key: &K) -> Result<UserKey, TreeError> {
+    fn tree_key_of(&self, key: &K) -> Result<UserKey, TreeError> {
         let group = self.groups.of_hash(stable_hash(key));
         if !self.range.contains(&group) {
             return Err(TreeError::Elsewhere(group));
         }
-        place(group, key)
+        tree_key(group, key)
     }
 }
 
 /// A key in the tree: keys of a group are adjacent, and groups are in order.
-fn place<K: Serialize>(group: u32, key: &K) -> Result<UserKey, TreeError> {
+fn tree_key<K: Serialize>(group: u32, key: &K) -> Result<UserKey, TreeError> {
     let mut bytes = Vec::from(group.to_be_bytes());
     put(&mut bytes, key);
     if bytes.len() > KEY_MAX {
@@ -350,7 +350,7 @@ fn place<K: Serialize>(group: u32, key: &K) -> Result<UserKey, TreeError> {
 }
 
 /// The epoch of a value's last change, and the value.
-pub(super) fn dated(value: &[u8]) -> Result<(u32, &[u8]), StateError> {
+pub(super) fn split_epoch(value: &[u8]) -> Result<(u32, &[u8]), StateError> {
     let (epoch, value) = value.split_first_chunk().ok_or(StateError::Form)?;
     Ok((u32::from_le_bytes(*epoch), value))
 }

@@ -10,7 +10,7 @@ use fjall::{UserKey, UserValue};
 
 use super::changed::{Keys, sorted};
 use super::file::{MAGIC, Section};
-use super::tree::{GROUP, TreeError, dated};
+use super::tree::{GROUP, TreeError, split_epoch};
 use super::view::{Search, View};
 
 /// The files of a snapshot, read from the tree on demand: on any thread, independent of its owner.
@@ -49,11 +49,11 @@ impl TreeFiles {
             let (key, value) = entry?;
             let key = &key[GROUP..];
             match value {
-                Some(value) => kept.bytes(key, Some(dated(&value)?.1)),
+                Some(value) => kept.bytes(key, Some(split_epoch(&value)?.1)),
                 None => removed.bytes(key, None),
             }
             if kept.length() > LONG {
-                kept.make_room(FILE + SLACK);
+                kept.reserve_total(FILE + SLACK);
             }
         }
         // In place: a second copy of a file would take as much memory again.

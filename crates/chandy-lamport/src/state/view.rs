@@ -8,8 +8,8 @@ use core::ops::Bound;
 use fjall::{AbstractTree, Keyspace, UserKey, UserValue};
 use lsm_tree::Tree;
 
-use super::old_values::Aside;
-use super::tree::{TreeError, Trees, dated};
+use super::old_values::OldValues;
+use super::tree::{TreeError, Trees, split_epoch};
 
 /// The contents of a tree in memory and on disk at one time, and no other data.
 ///
@@ -55,13 +55,13 @@ pub(super) struct Search {
     tree: Keyspace,
     /// The epoch of the last changes in the view.
     epoch: u32,
-    aside: Arc<Aside>,
+    aside: Arc<OldValues>,
     view: View,
     entries: Option<Peekable<Entries>>,
 }
 
 impl Search {
-    pub(super) fn new(tree: Keyspace, epoch: u32, aside: Arc<Aside>, view: View) -> Self {
+    pub(super) fn new(tree: Keyspace, epoch: u32, aside: Arc<OldValues>, view: View) -> Self {
         Self {
             tree,
             epoch,
@@ -77,7 +77,7 @@ impl Search {
         // the tree, so that the saved values must be checked second. The view contains all values,
         // but takes many times as long.
         if let Some(value) = self.tree.get(key)?
-            && dated(&value)?.0 <= self.epoch
+            && split_epoch(&value)?.0 <= self.epoch
         {
             return Ok(Some(value));
         }

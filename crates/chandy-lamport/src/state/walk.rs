@@ -179,7 +179,7 @@ impl Sections {
 
     fn remove(&mut self, key: &impl Serialize) {
         self.last.remove(key);
-        self.go_on();
+        self.start_section_if_full();
     }
 
     /// Writes an entry; returns its length in bytes.
@@ -188,13 +188,13 @@ impl Sections {
         let before = self.last.length();
         self.last.entry(&entry.key, &entry.value);
         let length = self.last.length() - before;
-        self.go_on();
+        self.start_section_if_full();
         length
     }
 
     /// Begins another section before this one would have to move to grow.
     #[inline]
-    fn go_on(&mut self) {
+    fn start_section_if_full(&mut self) {
         if self.last.length() > PIECE / 2 {
             let whole = core::mem::replace(&mut self.last, Section::new(PIECE));
             self.whole.push(whole.end());
