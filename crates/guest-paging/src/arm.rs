@@ -360,7 +360,13 @@ impl<const GRANULE: u8> Format for Arm<GRANULE> {
             && (!Self::maps(level, entry) || entry & ACCESS_FLAG != 0)
     }
 
-    fn refusal(context: &Context, _: u64, level: u8, entry: u64, access: Request) -> Option<Fault> {
+    fn invalid_entry_fault(
+        context: &Context,
+        _: u64,
+        level: u8,
+        entry: u64,
+        access: Request,
+    ) -> Option<Fault> {
         let kind = if !Self::is_valid(level, entry) {
             FaultKind::Translation
         } else if Self::address(entry) & context.too_wide != 0 {
@@ -395,7 +401,7 @@ impl<const GRANULE: u8> Format for Arm<GRANULE> {
         access.permits(denied, leaf)
     }
 
-    fn denial(_: &Context, _: u64, denied: u64, _: u64, _: Request) -> Fault {
+    fn permission_fault(_: &Context, _: u64, denied: u64, _: u64, _: Request) -> Fault {
         let level = u8::try_from(denied >> 8 & 15).expect("four bits");
         Fault::at(FaultKind::Permission, level)
     }

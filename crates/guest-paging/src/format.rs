@@ -52,7 +52,7 @@ pub(crate) trait Format {
     }
 
     /// Returns the fault for an absent or malformed `entry`, if it is one.
-    fn refusal(
+    fn invalid_entry_fault(
         context: &Self::Context,
         input: u64,
         level: u8,
@@ -79,7 +79,7 @@ pub(crate) trait Format {
     ) -> bool;
 
     /// Returns the fault for an `access` that is not permitted.
-    fn denial(
+    fn permission_fault(
         context: &Self::Context,
         input: u64,
         denied: Self::Entry,

@@ -176,7 +176,7 @@ impl<const FLAGS: bool> Format for SecondStage<FLAGS> {
         context.is_valid(level, entry) && (!FLAGS || !marking || entry & ACCESSED != 0)
     }
 
-    fn refusal(
+    fn invalid_entry_fault(
         context: &Context,
         _: u64,
         level: u8,
@@ -212,7 +212,7 @@ impl<const FLAGS: bool> Format for SecondStage<FLAGS> {
         denied & needed == 0
     }
 
-    fn denial(_: &Context, _: u64, _: u64, _: u64, access: StageAccess) -> Fault {
+    fn permission_fault(_: &Context, _: u64, _: u64, _: u64, access: StageAccess) -> Fault {
         Fault::denied(access)
     }
 

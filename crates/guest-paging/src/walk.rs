@@ -61,7 +61,7 @@ pub(crate) fn walk<F: Format, M: TableMemory, O: Observer, const MARKING: bool>(
             return Ok(translation);
         }
     }
-    walk_on::<F, M, O, MARKING>(memory, context, input, access, observer)
+    walk_slow::<F, M, O, MARKING>(memory, context, input, access, observer)
 }
 
 /// The fast path for the usual case: the access is permitted, and every flag is already set. Any
@@ -108,7 +108,7 @@ pub(crate) fn glance<F: Format, M: TableMemory, const MARKING: bool>(
 /// The slow path: tries the second place, then does full walks until no other processor interferes.
 #[cold]
 #[inline(never)]
-fn walk_on<F: Format, M: TableMemory, O: Observer, const MARKING: bool>(
+fn walk_slow<F: Format, M: TableMemory, O: Observer, const MARKING: bool>(
     memory: &M,
     context: &F::Context,
     input: u64,
@@ -222,7 +222,9 @@ impl<F: Format, M: TableMemory, O: Observer, const MARKING: bool> Walk<'_, F, M,
     /// Handles an entry that does not simply pass. A leaf's flags are set only after the access is
     /// known to be permitted.
     fn settle(&mut self, level: u8, at: Gpa, entry: F::Entry) -> Descent<F::Entry, F, M> {
-        if let Some(fault) = F::refusal(self.context, self.input, level, entry, self.access) {
+        if let Some(fault) =
+            F::invalid_entry_fault(self.context, self.input, level, entry, self.access)
+        {
             return Err(Stop::Failed(WalkError::Fault(fault)));
         }
         if F::is_leaf(self.context, level, entry) {
@@ -239,7 +241,7 @@ impl<F: Format, M: TableMemory, O: Observer, const MARKING: bool> Walk<'_, F, M,
         mut leaf: F::Entry,
     ) -> Descent<F::Translation, F, M> {
         if !F::permits(self.context, denied, leaf, self.access) {
-            let denial = F::denial(self.context, self.input, denied, leaf, self.access);
+            let denial = F::permission_fault(self.context, self.input, denied, leaf, self.access);
             return Err(Stop::Failed(WalkError::Fault(denial)));
         }
         let marked = F::mark_leaf(leaf, self.access);

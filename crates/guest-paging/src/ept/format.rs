@@ -159,7 +159,7 @@ impl<const LEVELS: u8> Format for Ept<LEVELS> {
         context.is_plain_leaf(level, entry)
     }
 
-    fn refusal(
+    fn invalid_entry_fault(
         context: &Context,
         input: u64,
         level: u8,
@@ -196,7 +196,13 @@ impl<const LEVELS: u8> Format for Ept<LEVELS> {
     }
 
     #[cold]
-    fn denial(context: &Context, input: u64, denied: u64, _: u64, access: Request) -> Fault {
+    fn permission_fault(
+        context: &Context,
+        input: u64,
+        denied: u64,
+        _: u64,
+        access: Request,
+    ) -> Fault {
         access.violation(context, input, !denied)
     }
 

@@ -135,9 +135,9 @@ pub trait Layer: TableMemory<Error = Failure<Self::Bottom>> {
 }
 
 /// A layer as a [`TableMemory`] for fast loads by the stage above.
-struct Beneath<'l, L>(&'l L);
+struct LowerLayer<'l, L>(&'l L);
 
-impl<L: Layer> TableMemory for Beneath<'_, L> {
+impl<L: Layer> TableMemory for LowerLayer<'_, L> {
     type Error = L::Error;
 
     fn load_u32(&self, at: Gpa) -> Result<u32, Self::Error> {
@@ -331,7 +331,7 @@ impl<'s, S: Structures, L: Layer, O: Observer + Copy> Stage<'s, S, L, O> {
             None
         } else if place == Place::First && self.marking {
             self.structures
-                .glance::<_, true>(&Beneath(&self.below), place, input, access)
+                .glance::<_, true>(&LowerLayer(&self.below), place, input, access)
         } else {
             self.glance_apart(place, input, access)
         }
@@ -340,7 +340,7 @@ impl<'s, S: Structures, L: Layer, O: Observer + Copy> Stage<'s, S, L, O> {
     /// The less common cases, not inlined.
     #[inline(never)]
     fn glance_apart(&self, place: Place, input: Gpa, access: StageAccess) -> Option<Gpa> {
-        let below = Beneath(&self.below);
+        let below = LowerLayer(&self.below);
         if self.marking {
             self.structures
                 .glance::<_, true>(&below, place, input, access)

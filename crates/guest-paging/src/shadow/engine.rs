@@ -264,7 +264,7 @@ impl<S: ShadowSink> Shadow<S> {
         {
             self.refresh(guest, entry, false);
         }
-        self.note(Flush::Range {
+        self.queue_flush(Flush::Range {
             base: Gva(gva.0 & !0xfff),
             size: 0x1000,
         });
@@ -275,7 +275,7 @@ impl<S: ShadowSink> Shadow<S> {
     pub fn invalidate_all<M: TableMemory, P: MachineMap>(&mut self, guest: Guest<'_, M, P>) {
         self.counters.exits_invalidate += 1;
         self.resync_all(guest);
-        self.note(Flush::All);
+        self.queue_flush(Flush::All);
         self.flush();
     }
 
@@ -283,7 +283,7 @@ impl<S: ShadowSink> Shadow<S> {
     pub fn reset(&mut self) {
         self.drop_roots();
         self.current = None;
-        self.note(Flush::All);
+        self.queue_flush(Flush::All);
         self.flush();
     }
 
@@ -392,7 +392,7 @@ impl<S: ShadowSink> Shadow<S> {
         self.drop_stale_pdptes(table, shape);
         self.sink.load_root(table, tag);
         if flush || switch == Switch::Miss {
-            self.note(Flush::Root(tag));
+            self.queue_flush(Flush::Root(tag));
         }
         switch
     }
@@ -433,10 +433,10 @@ impl<S: ShadowSink> Shadow<S> {
         if self.config.roots == RootPolicy::DiscardOnSwitch {
             self.drop_roots();
         }
-        self.make_room();
+        self.reclaim_tables();
         let slot = self.slot_for_new();
         self.drop_root(slot);
-        let table = self.obtain(guest, role);
+        let table = self.get_or_create_table(guest, role);
         self.store.table_mut(table).roots += 1;
         self.roots[slot] = Some(Root {
             pcid,
@@ -471,7 +471,7 @@ impl<S: ShadowSink> Shadow<S> {
     }
 
     /// Frees tables until there are enough for any single access.
-    pub(super) fn make_room(&mut self) {
+    pub(super) fn reclaim_tables(&mut self) {
         while self.store.free_tables() < TABLES_MIN / 2 {
             match self.oldest_other_root() {
                 Some(slot) => self.drop_root(slot),
@@ -521,7 +521,7 @@ impl<S: ShadowSink> Shadow<S> {
     }
 
     /// Records a flush to pass to the sink.
-    pub(super) fn note(&mut self, flush: Flush) {
+    pub(super) fn queue_flush(&mut self, flush: Flush) {
         self.pending = Some(match self.pending {
             None => flush,
             Some(pending) if pending == flush => flush,
@@ -536,14 +536,14 @@ impl<S: ShadowSink> Shadow<S> {
     }
 
     /// Records that all translations through `id` must be flushed.
-    pub(super) fn note_entry(&mut self, id: EntryId) {
+    pub(super) fn queue_entry_flush(&mut self, id: EntryId) {
         match self.reach(id) {
             Reach::Nowhere => {}
             Reach::Range(base) => {
                 let size = 1 << shift(self.store.table(id.table()).role.level);
-                self.note(Flush::Range { base, size });
+                self.queue_flush(Flush::Range { base, size });
             }
-            Reach::Many => self.note(Flush::All),
+            Reach::Many => self.queue_flush(Flush::All),
         }
     }
 

@@ -38,7 +38,7 @@ impl<S: ShadowSink> Shadow<S> {
         }
         let gfn = self.gfn(translation.gpa).ok_or(Cause::Device)?;
         let block = guest.map.block(translation.gpa).ok_or(Cause::Device)?;
-        self.make_room();
+        self.reclaim_tables();
         let table = self.descend(guest, gva, root, path, shape);
         if self.store.frame(gfn).access_traces != 0 && self.keeps(Step::HideTraced) {
             return Err(Cause::Trace);
@@ -217,7 +217,7 @@ impl<S: ShadowSink> Shadow<S> {
         if old.is_present() {
             self.clear(id);
         }
-        let child = self.obtain(guest, role);
+        let child = self.get_or_create_table(guest, role);
         let entry = ShadowEntry::table(child, rights);
         self.store.insert(id, entry, child.0);
         self.sink.write_entry(id.table(), id.index(), entry);
@@ -247,7 +247,7 @@ impl<S: ShadowSink> Shadow<S> {
             return;
         }
         if !old.is_within(entry) {
-            self.note_entry(id);
+            self.queue_entry_flush(id);
         }
         self.store.rewrite(id, entry);
         self.sink.write_entry(id.table(), id.index(), entry);
@@ -255,7 +255,7 @@ impl<S: ShadowSink> Shadow<S> {
 
     /// Makes a present entry absent, and frees its table if this was the last reference.
     pub(super) fn clear(&mut self, id: EntryId) {
-        self.note_entry(id);
+        self.queue_entry_flush(id);
         let level = self.store.table(id.table()).role.level;
         let old = self.store.remove(id);
         self.sink
@@ -267,7 +267,7 @@ impl<S: ShadowSink> Shadow<S> {
 
     /// Returns the table of `role`, in sync with the guest's. A table out of sync is only correct
     /// for addresses with stale TLB entries, which a new path to it does not have.
-    pub(super) fn obtain<M: TableMemory, P: MachineMap>(
+    pub(super) fn get_or_create_table<M: TableMemory, P: MachineMap>(
         &mut self,
         guest: Guest<'_, M, P>,
         role: Role,

@@ -111,13 +111,13 @@ impl<S: ShadowSink> Shadow<S> {
         if frame.synced_tables == 0 {
             return Ok(());
         }
-        let mut synced = self.store.tables_of(gfn).filter(|&id| self.is_in_step(id));
+        let mut synced = self.store.tables_of(gfn).filter(|&id| self.is_in_sync(id));
         let above = synced.any(|id| self.store.table(id).role.level != 1);
         drop(synced);
         if above || self.config.sync == SyncPolicy::WriteProtect {
             return Err(Cause::GuestTable);
         }
-        while let Some(table) = self.table_in_step(gfn) {
+        while let Some(table) = self.synced_table(gfn) {
             self.store.table_mut(table).unsync = true;
             self.unsync.push(table);
             self.counters.unsyncs += 1;
@@ -126,13 +126,13 @@ impl<S: ShadowSink> Shadow<S> {
         Ok(())
     }
 
-    fn is_in_step(&self, id: TableId) -> bool {
+    fn is_in_sync(&self, id: TableId) -> bool {
         let table = self.store.table(id);
         table.role.is_guest() && !table.unsync
     }
 
-    fn table_in_step(&self, gfn: u32) -> Option<TableId> {
-        self.store.tables_of(gfn).find(|&id| self.is_in_step(id))
+    fn synced_table(&self, gfn: u32) -> Option<TableId> {
+        self.store.tables_of(gfn).find(|&id| self.is_in_sync(id))
     }
 
     /// Changes the reasons for a frame's protection, and protects it if there were none before.

@@ -211,12 +211,12 @@ impl<S: ShadowSink> Shadow<S> {
         guest: Guest<'_, M, P>,
         gfn: u32,
     ) {
-        while let Some(id) = self.table_out_of_step(gfn) {
+        while let Some(id) = self.unsync_table(gfn) {
             self.resync(guest, id);
         }
     }
 
-    fn table_out_of_step(&self, gfn: u32) -> Option<TableId> {
+    fn unsync_table(&self, gfn: u32) -> Option<TableId> {
         let mut tables = self.store.tables_of(gfn);
         tables.find(|&id| self.store.table(id).unsync)
     }

@@ -100,7 +100,7 @@ impl Tlb {
                 self.counters.hits += 1;
                 return Ok(hit);
             }
-            self.forget_address(tag, gva);
+            self.evict_address(tag, gva);
         }
         let long = matches!(
             context.mode(),
@@ -108,7 +108,7 @@ impl Tlb {
         );
         let start = self.structures.deepest(tag, gva).filter(|_| long);
         if let Some(start) = start {
-            let mut seen = Seen::new(observer);
+            let mut seen = WalkRecorder::new(observer);
             let walked = x86::walk_from(memory, context, gva, access, &mut seen, start);
             self.counters.references += seen.loads;
             if let Ok(translation) = walked {
@@ -117,9 +117,9 @@ impl Tlb {
                 self.keep(tag, gva, translation, &kept, Some(start.denied));
                 return Ok(translation);
             }
-            self.forget_address(tag, gva);
+            self.evict_address(tag, gva);
         }
-        let mut seen = Seen::new(observer);
+        let mut seen = WalkRecorder::new(observer);
         let walked = x86::walk(memory, context, gva, access, &mut seen);
         self.counters.full_walks += 1;
         self.counters.references += seen.loads;
@@ -159,13 +159,13 @@ impl Tlb {
     /// paging-structure caches of the PCID (SDM 4.10.4.1). Affects combined mappings with every
     /// nested root.
     pub fn invlpg(&mut self, tag: Tag, gva: Gva) {
-        self.forget(|entry| {
+        self.evict_if(|entry| {
             entry.tag.vpid == tag.vpid
                 && (entry.tag.pcid == tag.pcid || entry.is_global())
                 && entry.covers(gva)
         });
         self.structures
-            .forget(|cached| cached.tag.vpid == tag.vpid && cached.tag.pcid == tag.pcid);
+            .evict_if(|cached| cached.tag.vpid == tag.vpid && cached.tag.pcid == tag.pcid);
     }
 
     /// INVPCID in the VPID of `tag`.
@@ -177,7 +177,7 @@ impl Tlb {
                     Invpcid::AllContexts | Invpcid::AllExceptGlobals => true,
                 }
         };
-        self.forget(|entry| {
+        self.evict_if(|entry| {
             named(entry.tag)
                 && match what {
                     Invpcid::Address(_, gva) => entry.covers(gva) && !entry.is_global(),
@@ -185,7 +185,7 @@ impl Tlb {
                     Invpcid::AllContexts => true,
                 }
         });
-        self.structures.forget(|cached| named(cached.tag));
+        self.structures.evict_if(|cached| named(cached.tag));
     }
 
     /// INVVPID.
@@ -196,7 +196,7 @@ impl Tlb {
             | Invvpid::SingleExceptGlobals(vpid) => tag.vpid == vpid,
             Invvpid::AllContexts => tag.vpid != 0,
         };
-        self.forget(|entry| {
+        self.evict_if(|entry| {
             named(entry.tag)
                 && match what {
                     Invvpid::Address(_, gva) => entry.covers(gva),
@@ -204,7 +204,7 @@ impl Tlb {
                     Invvpid::SingleContext(_) | Invvpid::AllContexts => true,
                 }
         });
-        self.structures.forget(|cached| named(cached.tag));
+        self.structures.evict_if(|cached| named(cached.tag));
     }
 
     /// INVLPGA: like [`invlpg`](Self::invlpg), but for a given ASID and all its PCIDs (APM volume
@@ -219,8 +219,8 @@ impl Tlb {
             Invept::SingleContext(root) => tag.nested_root == root && root != 0,
             Invept::AllContexts => tag.nested_root != 0,
         };
-        self.forget(|entry| named(entry.tag));
-        self.structures.forget(|cached| named(cached.tag));
+        self.evict_if(|entry| named(entry.tag));
+        self.structures.evict_if(|cached| named(cached.tag));
     }
 
     /// Number of translations so far, by their source.
@@ -229,13 +229,13 @@ impl Tlb {
     }
 
     /// Drops what a page fault invalidates (SDM 4.10.4.1).
-    fn forget_address(&mut self, tag: Tag, gva: Gva) {
-        self.forget(|entry| entry.serves(tag) && entry.covers(gva));
+    fn evict_address(&mut self, tag: Tag, gva: Gva) {
+        self.evict_if(|entry| entry.serves(tag) && entry.covers(gva));
         self.structures
-            .forget(|cached| cached.tag == tag && cached.covers(gva));
+            .evict_if(|cached| cached.tag == tag && cached.covers(gva));
     }
 
-    fn forget(&mut self, goes: impl Fn(&Entry) -> bool) {
+    fn evict_if(&mut self, goes: impl Fn(&Entry) -> bool) {
         for slot in &mut self.slots {
             if slot.as_ref().is_some_and(&goes) {
                 *slot = None;
@@ -271,7 +271,7 @@ impl Tlb {
         let page = gva.0 & !translation.size.offset_mask();
         // Removes an older translation of the address, which must not take precedence over this
         // one.
-        self.forget(|entry| entry.serves(tag) && entry.covers(gva));
+        self.evict_if(|entry| entry.serves(tag) && entry.covers(gva));
         let set = self.set(page, translation.size);
         self.next_way = (self.next_way + 1) % self.size.ways;
         let ways = &mut self.slots[set];
@@ -317,13 +317,13 @@ impl Entry {
 }
 
 /// Observes a walk, records the last entry of each level, and passes everything on.
-struct Seen<'o, O> {
+struct WalkRecorder<'o, O> {
     observer: &'o mut O,
     entries: [Option<u64>; 6],
     loads: u64,
 }
 
-impl<'o, O> Seen<'o, O> {
+impl<'o, O> WalkRecorder<'o, O> {
     fn new(observer: &'o mut O) -> Self {
         Self {
             observer,
@@ -333,7 +333,7 @@ impl<'o, O> Seen<'o, O> {
     }
 }
 
-impl<O: Observer> Observer for Seen<'_, O> {
+impl<O: Observer> Observer for WalkRecorder<'_, O> {
     fn reference(&mut self, reference: Reference) {
         let entry = match reference.kind {
             ReferenceKind::Update(written) => written,

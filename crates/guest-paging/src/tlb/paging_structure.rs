@@ -72,7 +72,7 @@ impl PagingStructureCaches {
     }
 
     /// Removes the entries selected by `goes`.
-    pub(super) fn forget(&mut self, goes: impl Fn(&Cached) -> bool) {
+    pub(super) fn evict_if(&mut self, goes: impl Fn(&Cached) -> bool) {
         for slot in &mut self.slots {
             if slot.as_ref().is_some_and(&goes) {
                 *slot = None;

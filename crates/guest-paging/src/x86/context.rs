@@ -225,7 +225,7 @@ impl Context {
     }
 
     /// Returns the fault for an invalid entry (SDM 4.7).
-    pub(super) fn refusal(&self, gva: u64, entry: u64, access: Access) -> PageFault {
+    pub(super) fn invalid_entry_fault(&self, gva: u64, entry: u64, access: Access) -> PageFault {
         let mut error_code = ErrorCode::of_access(access, self.fetch_is_reported);
         // Reserved bits are not checked in an entry that is not present.
         if entry & PRESENT != 0 {
@@ -238,7 +238,13 @@ impl Context {
     }
 
     /// Returns the fault for an access that permissions or the key deny (SDM 4.7).
-    pub(super) fn denial(&self, gva: u64, attributes: u8, key: u8, access: Access) -> PageFault {
+    pub(super) fn permission_fault(
+        &self,
+        gva: u64,
+        attributes: u8,
+        key: u8,
+        access: Access,
+    ) -> PageFault {
         let mut error_code = ErrorCode::of_access(access, self.fetch_is_reported);
         error_code |= ErrorCode::PRESENT;
         // PK reports the key's decision, even if the permissions alone also deny the access.

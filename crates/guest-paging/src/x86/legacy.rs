@@ -37,14 +37,14 @@ impl Format for Legacy {
         super::long_mode::passes(context, marking, level, entry.into())
     }
 
-    fn refusal(
+    fn invalid_entry_fault(
         context: &Context,
         input: u64,
         level: u8,
         entry: u32,
         access: Access,
     ) -> Option<PageFault> {
-        super::long_mode::refusal(context, input, level, entry.into(), access)
+        super::long_mode::invalid_entry_fault(context, input, level, entry.into(), access)
     }
 
     fn is_leaf(context: &Context, level: u8, entry: u32) -> bool {
@@ -64,8 +64,14 @@ impl Format for Legacy {
     }
 
     #[cold]
-    fn denial(context: &Context, input: u64, denied: u32, _: u32, access: Access) -> PageFault {
-        context.denial(input, attribute_bits(denied.into()), 0, access)
+    fn permission_fault(
+        context: &Context,
+        input: u64,
+        denied: u32,
+        _: u32,
+        access: Access,
+    ) -> PageFault {
+        context.permission_fault(input, attribute_bits(denied.into()), 0, access)
     }
 
     fn mark_table(entry: u32) -> u32 {

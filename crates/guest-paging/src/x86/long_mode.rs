@@ -39,14 +39,14 @@ impl<const LEVELS: u8> Format for LongMode<LEVELS> {
         passes(context, marking, level, entry)
     }
 
-    fn refusal(
+    fn invalid_entry_fault(
         context: &Context,
         input: u64,
         level: u8,
         entry: u64,
         access: Access,
     ) -> Option<PageFault> {
-        refusal(context, input, level, entry, access)
+        invalid_entry_fault(context, input, level, entry, access)
     }
 
     #[inline(always)]
@@ -70,8 +70,14 @@ impl<const LEVELS: u8> Format for LongMode<LEVELS> {
     }
 
     #[cold]
-    fn denial(context: &Context, input: u64, denied: u64, leaf: u64, access: Access) -> PageFault {
-        context.denial(input, attribute_bits(denied), context.key_of(leaf), access)
+    fn permission_fault(
+        context: &Context,
+        input: u64,
+        denied: u64,
+        leaf: u64,
+        access: Access,
+    ) -> PageFault {
+        context.permission_fault(input, attribute_bits(denied), context.key_of(leaf), access)
     }
 
     fn mark_table(entry: u64) -> u64 {
@@ -106,14 +112,14 @@ pub(super) fn passes(context: &Context, marking: bool, level: u8, entry: u64) ->
     }
 }
 
-pub(super) fn refusal(
+pub(super) fn invalid_entry_fault(
     context: &Context,
     input: u64,
     level: u8,
     entry: u64,
     access: Access,
 ) -> Option<PageFault> {
-    (!context.is_valid(level, entry)).then(|| context.refusal(input, entry, access))
+    (!context.is_valid(level, entry)).then(|| context.invalid_entry_fault(input, entry, access))
 }
 
 /// R/W and U/S deny if clear, XD if set. The other bits of the result are meaningless.

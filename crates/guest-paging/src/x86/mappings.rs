@@ -79,7 +79,7 @@ pub fn mappings<M: TableMemory>(
     std::iter::from_fn(move || {
         while let Some(at) = next.filter(|&at| at <= last) {
             let at = canonical(&context, at);
-            let (found, bits) = look(&memory, &context, at);
+            let (found, bits) = lookup(&memory, &context, at);
             let start = at >> bits << bits;
             next = start.checked_add(1 << bits);
             if let Some(mapping) = found.filter(|_| at <= last) {
@@ -91,7 +91,7 @@ pub fn mappings<M: TableMemory>(
 }
 
 /// Returns the mapping at an address, and the number of address bits inside the page or the hole.
-fn look<M: TableMemory>(memory: &M, context: &Context, at: u64) -> (Option<Mapping>, u8) {
+fn lookup<M: TableMemory>(memory: &M, context: &Context, at: u64) -> (Option<Mapping>, u8) {
     let read = Access::new(AccessKind::Read, Privilege::Supervisor).with_ac(true);
     let mut lowest = Lowest(None);
     match probe(memory, context, Gva(at), read, &mut lowest) {

@@ -3,7 +3,7 @@
 use super::access::Access;
 use super::context::{Context, Pdptes, Processor, pdpte_reserved};
 use super::fault::PageFault;
-use super::long_mode::{attribute_bits, deny, mark_leaf, passes, refusal, translation};
+use super::long_mode::{attribute_bits, deny, invalid_entry_fault, mark_leaf, passes, translation};
 use super::spec::{ACCESSED, PRESENT};
 use super::translation::Translation;
 use crate::format::Format;
@@ -73,7 +73,7 @@ impl Format for Pae {
             Pdptes::Memory => Ok((PDPTE, context.root())),
             Pdptes::Latched(pdptes) => {
                 let pdpte = pdptes[(input >> 30 & 3) as usize];
-                match Self::refusal(context, input, PDPTE, pdpte, access) {
+                match Self::invalid_entry_fault(context, input, PDPTE, pdpte, access) {
                     Some(fault) => Err(fault),
                     None => Ok((PDPTE - 1, Self::table(pdpte))),
                 }
@@ -93,7 +93,7 @@ impl Format for Pae {
         }
     }
 
-    fn refusal(
+    fn invalid_entry_fault(
         context: &Context,
         input: u64,
         level: u8,
@@ -101,9 +101,10 @@ impl Format for Pae {
         access: Access,
     ) -> Option<PageFault> {
         if level == PDPTE {
-            (!context.is_valid_pdpte(entry)).then(|| context.refusal(input, entry, access))
+            (!context.is_valid_pdpte(entry))
+                .then(|| context.invalid_entry_fault(input, entry, access))
         } else {
-            refusal(context, input, level, entry, access)
+            invalid_entry_fault(context, input, level, entry, access)
         }
     }
 
@@ -128,8 +129,14 @@ impl Format for Pae {
     }
 
     #[cold]
-    fn denial(context: &Context, input: u64, denied: u64, _: u64, access: Access) -> PageFault {
-        context.denial(input, attribute_bits(denied), 0, access)
+    fn permission_fault(
+        context: &Context,
+        input: u64,
+        denied: u64,
+        _: u64,
+        access: Access,
+    ) -> PageFault {
+        context.permission_fault(input, attribute_bits(denied), 0, access)
     }
 
     /// Never called for a PDPTE, as every valid one passes unchanged.
