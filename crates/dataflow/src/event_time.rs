@@ -19,7 +19,7 @@ pub(crate) struct EventTime<F, T> {
     reads: bool,
     splits: BTreeMap<u32, Split>,
     /// The last watermark.
-    said: Option<Time>,
+    last_watermark: Option<Time>,
     /// The last one before the end.
     reached: Time,
     next: Box<dyn Push<T>>,
@@ -31,7 +31,7 @@ struct Split {
     /// The time of its latest record, if there was one.
     latest: Option<Time>,
     /// When its last record arrived, or when the operator began to wait for it.
-    heard: Option<Time>,
+    last_record_at: Option<Time>,
     idle: bool,
     /// The times of its last records, if these were ahead of the clock.
     ahead: Vec<Time>,
@@ -40,7 +40,7 @@ struct Split {
 impl Split {
     /// Processes a record with `time`. A time later than `now` only counts once several records in
     /// a row are that late.
-    fn hear(&mut self, time: Time, now: Time) {
+    fn observe(&mut self, time: Time, now: Time) {
         if time <= now {
             self.ahead.clear();
             self.latest = self.latest.max(Some(time));
@@ -69,7 +69,7 @@ impl<F, T> EventTime<F, T> {
             timing,
             reads,
             splits: BTreeMap::new(),
-            said: None,
+            last_watermark: None,
             reached: 0,
             next,
         }
@@ -83,7 +83,7 @@ impl<F, T> EventTime<F, T> {
 
     /// The latest time at which a record does not count as ahead: the watermark is then no later
     /// than the clock.
-    fn believed(&self, now: Time) -> Time {
+    fn latest_plausible(&self, now: Time) -> Time {
         match self.timing.clock {
             Some(_) => now.saturating_add(self.timing.late),
             None => Time::MAX,
@@ -96,18 +96,18 @@ impl<F, T> EventTime<F, T> {
     }
 
     /// Emits the progress of event time. `silent` means that the source has no records now.
-    fn say(&mut self, silent: bool, out: &mut Emitter) -> Result<(), TaskError> {
+    fn emit_progress(&mut self, silent: bool, out: &mut Emitter) -> Result<(), TaskError> {
         let now = self.now(out);
-        let believed = self.believed(now);
+        let believed = self.latest_plausible(now);
         for split in self.splits.values_mut() {
-            let heard = *split.heard.get_or_insert(now);
+            let last_record_at = *split.last_record_at.get_or_insert(now);
             let after = self.timing.idle_after;
-            split.idle |= after.is_some_and(|after| now.saturating_sub(heard) >= after);
+            split.idle |= after.is_some_and(|after| now.saturating_sub(last_record_at) >= after);
             split.catch_up(believed);
         }
         let step = self.step();
         let reached = |split: &Split| {
-            let since = now.saturating_sub(split.heard.unwrap_or(now));
+            let since = now.saturating_sub(split.last_record_at.unwrap_or(now));
             let since = if silent && step.is_some() { since } else { 0 };
             split.latest.map(|latest| latest.saturating_add(since))
         };
@@ -117,12 +117,12 @@ impl<F, T> EventTime<F, T> {
         match (least, step) {
             // The first record of a split has not arrived yet.
             (Some(None), _) => Ok(()),
-            (Some(Some(least)), _) => self.tell(least, silent, out),
+            (Some(Some(least)), _) => self.emit_watermark(least, silent, out),
             // All splits are idle, so the most advanced one counts.
-            (None, Some(_)) => most.map_or(Ok(()), |most| self.tell(most, silent, out)),
+            (None, Some(_)) => most.map_or(Ok(()), |most| self.emit_watermark(most, silent, out)),
             (None, None) => {
-                if let Some(most) = most.filter(|_| self.said != Some(IDLE)) {
-                    self.tell(most, silent, out)?;
+                if let Some(most) = most.filter(|_| self.last_watermark != Some(IDLE)) {
+                    self.emit_watermark(most, silent, out)?;
                 }
                 self.pass(IDLE, out)
             }
@@ -130,7 +130,12 @@ impl<F, T> EventTime<F, T> {
     }
 
     /// Emits `time` as the progress of event time.
-    fn tell(&mut self, time: Time, silent: bool, out: &mut Emitter) -> Result<(), TaskError> {
+    fn emit_watermark(
+        &mut self,
+        time: Time,
+        silent: bool,
+        out: &mut Emitter,
+    ) -> Result<(), TaskError> {
         let time = time.saturating_sub(self.timing.late);
         let step = self.step().filter(|_| silent).unwrap_or(0);
         if step > 0 && time < self.reached.saturating_add(step) {
@@ -140,9 +145,10 @@ impl<F, T> EventTime<F, T> {
     }
 
     fn pass(&mut self, time: Time, out: &mut Emitter) -> Result<(), TaskError> {
-        let is_new = |said| time > said || (said == IDLE && time != IDLE);
-        if self.said.is_none_or(is_new) {
-            self.said = Some(time);
+        let is_new =
+            |last_watermark| time > last_watermark || (last_watermark == IDLE && time != IDLE);
+        if self.last_watermark.is_none_or(is_new) {
+            self.last_watermark = Some(time);
             if time != IDLE {
                 self.reached = self.reached.max(time);
             }
@@ -165,12 +171,12 @@ impl<T: Record, F: Fn(&T) -> Time + Send> Push<T> for EventTime<F, T> {
         self.splits
             .retain(|split, of| of.latest.is_some() || known.contains(split));
         let now = self.now(out);
-        let believed = self.believed(now);
+        let believed = self.latest_plausible(now);
         let clock = self.timing.clock.as_ref();
         let last = clock.map_or(Time::MAX, |clock| clock.latest().max(believed));
         let own = known.first().copied().unwrap_or(0);
         let own = self.splits.entry(own).or_default();
-        (own.heard, own.idle) = (Some(now), false);
+        (own.last_record_at, own.idle) = (Some(now), false);
         let (mut late, mut ahead) = (0, 0);
         records.retain(|record| {
             let time = (self.time)(record);
@@ -179,12 +185,12 @@ impl<T: Record, F: Fn(&T) -> Time + Send> Push<T> for EventTime<F, T> {
                 return false;
             }
             late += u64::from(time < self.reached);
-            own.hear(time, believed);
+            own.observe(time, believed);
             true
         });
         self.timing.left_out.add(late, ahead);
         self.next.batch(records, out)?;
-        self.say(false, out)
+        self.emit_progress(false, out)
     }
 
     fn watermark(&mut self, time: Time, out: &mut Emitter) -> Result<(), TaskError> {
@@ -196,7 +202,7 @@ impl<T: Record, F: Fn(&T) -> Time + Send> Push<T> for EventTime<F, T> {
             IDLE => {
                 self.splits.entry(0).or_default();
                 self.splits.values_mut().for_each(|split| split.idle = true);
-                self.say(false, out)
+                self.emit_progress(false, out)
             }
             _ => Ok(()),
         }
@@ -207,7 +213,7 @@ impl<T: Record, F: Fn(&T) -> Time + Send> Push<T> for EventTime<F, T> {
             self.splits.insert(0, Split::default());
         }
         if self.timing.idle_after.is_some() || self.timing.clock.is_some() {
-            self.say(true, out)?;
+            self.emit_progress(true, out)?;
         }
         self.next.idle(out)
     }

@@ -78,7 +78,7 @@ impl FileOutput {
             let options = options.write(true).create(true).truncate(false);
             let file = options.open(&self.path)?;
             if file.metadata()?.len() == 0 {
-                keep_name(&self.path)?;
+                sync_dir_entry(&self.path)?;
             }
             self.file = Some(file);
         }
@@ -88,7 +88,7 @@ impl FileOutput {
 
 /// Makes the name of a new file durable: a snapshot refers to its contents, which must survive a
 /// loss of power.
-fn keep_name(path: &Path) -> io::Result<()> {
+fn sync_dir_entry(path: &Path) -> io::Result<()> {
     let folder = path
         .parent()
         .filter(|folder| !folder.as_os_str().is_empty());

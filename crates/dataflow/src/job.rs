@@ -230,7 +230,7 @@ impl Job {
         self
     }
 
-    pub(crate) fn held_to(self, clock: Option<Clock>) -> Self {
+    pub(crate) fn with_clock(self, clock: Option<Clock>) -> Self {
         Self { clock, ..self }
     }
 
@@ -239,7 +239,7 @@ impl Job {
         self.clock.as_ref().map(Clock::latest)
     }
 
-    pub(crate) fn starts_anew(&self) -> bool {
+    pub(crate) fn starts_fresh(&self) -> bool {
         self.anew
     }
 

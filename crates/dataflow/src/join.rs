@@ -30,12 +30,12 @@ pub(crate) struct Within {
 /// The records of a key that may still have partners, by time.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Waiting<L, R> {
-    left: Vec<One<L>>,
-    right: Vec<One<R>>,
+    left: Vec<BufferedRecord<L>>,
+    right: Vec<BufferedRecord<R>>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct One<T> {
+struct BufferedRecord<T> {
     time: Time,
     record: T,
     /// Whether it has been paired.
@@ -50,7 +50,7 @@ impl Within {
     }
 
     /// The same range from the perspective of the second stream.
-    fn turned(self) -> Self {
+    fn reversed(self) -> Self {
         Self {
             least: self.most.saturating_neg(),
             most: self.least.saturating_neg(),
@@ -94,14 +94,14 @@ impl<L: Clone, R: Clone> Waiting<L, R> {
             Err(right) if late => context.emit(Joined::Right(right)),
             Ok(left) => {
                 let pair = |right: &R| Joined::Both(left.clone(), right.clone());
-                let paired = meet(&mut self.right, within.of(time), context, pair);
+                let paired = emit_pairs(&mut self.right, within.of(time), context, pair);
                 insert(&mut self.left, time, left, paired);
                 context.call_by(within.end(time));
             }
             Err(right) => {
-                let within = within.turned();
+                let within = within.reversed();
                 let pair = |left: &L| Joined::Both(left.clone(), right.clone());
-                let paired = meet(&mut self.left, within.of(time), context, pair);
+                let paired = emit_pairs(&mut self.left, within.of(time), context, pair);
                 insert(&mut self.right, time, right, paired);
                 context.call_by(within.end(time));
             }
@@ -110,8 +110,8 @@ impl<L: Clone, R: Clone> Waiting<L, R> {
 
     /// Removes the records that can get no more partners.
     pub(crate) fn end(&mut self, within: Within, context: &mut Context<'_, Joined<L, R>>) {
-        let left = leave(&mut self.left, within, context, Joined::Left);
-        let right = leave(&mut self.right, within.turned(), context, Joined::Right);
+        let left = evict_expired(&mut self.left, within, context, Joined::Left);
+        let right = evict_expired(&mut self.right, within.reversed(), context, Joined::Right);
         match left.into_iter().chain(right).min() {
             Some(next) => context.call_by(next),
             None => context.clear(),
@@ -120,8 +120,8 @@ impl<L: Clone, R: Clone> Waiting<L, R> {
 }
 
 /// Emits all pairs with a new record; returns whether there were any.
-fn meet<T, U>(
-    others: &mut [One<T>],
+fn emit_pairs<T, U>(
+    others: &mut [BufferedRecord<T>],
     times: Range<Time>,
     context: &mut Context<'_, U>,
     pair: impl Fn(&T) -> U,
@@ -138,9 +138,9 @@ fn meet<T, U>(
 }
 
 /// Inserts a record after those with the same time.
-fn insert<T>(all: &mut Vec<One<T>>, time: Time, record: T, paired: bool) {
+fn insert<T>(all: &mut Vec<BufferedRecord<T>>, time: Time, record: T, paired: bool) {
     let place = all.partition_point(|other| other.time <= time);
-    let one = One {
+    let one = BufferedRecord {
         time,
         record,
         paired,
@@ -149,8 +149,8 @@ fn insert<T>(all: &mut Vec<One<T>>, time: Time, record: T, paired: bool) {
 }
 
 /// Removes expired records; returns when the next one expires.
-fn leave<T, U>(
-    all: &mut Vec<One<T>>,
+fn evict_expired<T, U>(
+    all: &mut Vec<BufferedRecord<T>>,
     within: Within,
     context: &mut Context<'_, U>,
     alone: impl Fn(T) -> U,

@@ -19,4 +19,4 @@ fn use_group(config: &mut ClientConfig) {
 }
 
 /// The time limit for a broker's answer.
-const PATIENCE: Duration = Duration::from_secs(10);
+const BROKER_TIMEOUT: Duration = Duration::from_secs(10);

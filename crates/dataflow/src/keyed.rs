@@ -11,13 +11,13 @@ use crate::push::{Push, pass_on};
 use crate::{Record, TaskError, Time};
 
 /// Keyed state and the numbers of its snapshots.
-pub(crate) struct Backed<K, V> {
+pub(crate) struct BackedState<K, V> {
     pub(crate) table: Table<K, V>,
     /// The last complete snapshot and those after it, each with the one that it builds on.
     snapshots: BTreeMap<SnapshotId, (u32, Option<SnapshotId>)>,
 }
 
-impl<K, V> Backed<K, V>
+impl<K, V> BackedState<K, V>
 where
     K: Record + Hash + Eq,
     V: Record,
@@ -44,7 +44,7 @@ where
     }
 }
 
-impl<K, V> State for Backed<K, V>
+impl<K, V> State for BackedState<K, V>
 where
     K: Record + Hash + Eq,
     V: Record,
@@ -73,7 +73,7 @@ where
 /// Updates the state of a record's key, and emits the results.
 pub(crate) struct Stateful<G, K, V, U, I, F> {
     pub(crate) key: G,
-    pub(crate) backed: Backed<K, V>,
+    pub(crate) backed: BackedState<K, V>,
     pub(crate) first: I,
     pub(crate) change: F,
     pub(crate) next: Box<dyn Push<U>>,
@@ -114,7 +114,7 @@ where
 /// Like [`Stateful`], but records may return to the operator.
 pub(crate) struct Looped<G, K, V, T, U, I, F> {
     pub(crate) key: G,
-    pub(crate) backed: Backed<K, V>,
+    pub(crate) backed: BackedState<K, V>,
     pub(crate) first: I,
     pub(crate) change: F,
     pub(crate) again: crate::router::Edge<T>,

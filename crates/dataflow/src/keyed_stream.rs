@@ -6,8 +6,8 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use crate::join::{Joined, Waiting, Within};
-use crate::keyed::{Backed, Looped, Stateful};
-use crate::router::{Edge, Spread, deal};
+use crate::keyed::{BackedState, Looped, Stateful};
+use crate::router::{Edge, Partitioning, key_partitioner};
 use crate::sessions::Sessions;
 use crate::timers::{Context, Process};
 use crate::window::{Aggregate, Windowed, Windows};
@@ -39,7 +39,7 @@ where
         self.exchange(name, tasks, 0).then(move |place, _, next| {
             Box::new(Stateful {
                 key: key.clone(),
-                backed: Backed::new(place),
+                backed: BackedState::new(place),
                 first: first.clone(),
                 change: change.clone(),
                 next,
@@ -66,10 +66,10 @@ where
                 let back = ports.back();
                 Box::new(Looped {
                     key: key.clone(),
-                    backed: Backed::new(place),
+                    backed: BackedState::new(place),
                     first: first.clone(),
                     change: change.clone(),
-                    again: Edge::new(Spread::Hash(deal(hashed)), back, groups, 0),
+                    again: Edge::new(Partitioning::Hash(key_partitioner(hashed)), back, groups, 0),
                     next,
                 })
             })
@@ -121,7 +121,7 @@ where
                     first: first.clone(),
                     add: add.clone(),
                 },
-                backed: Backed::new(place),
+                backed: BackedState::new(place),
                 due: BTreeMap::new(),
                 watermark: 0,
                 next,
@@ -363,7 +363,7 @@ where
     }
 
     fn exchange(self, name: &str, tasks: u32, loops: usize) -> Stream<T> {
-        let spread = Spread::Hash(deal(self.key));
+        let spread = Partitioning::Hash(key_partitioner(self.key));
         self.stream.exchange(name, tasks, &spread, loops).keeping()
     }
 }

@@ -8,7 +8,7 @@ use chandy_lamport::KeyGroups;
 
 use crate::job::{Job, Vertex};
 use crate::source::{Source, SourceBody};
-use crate::stream::{Head, Stretch};
+use crate::stream::{Head, OpenVertex};
 use crate::timing::Clock;
 use crate::{Backend, Record, Stream};
 
@@ -69,7 +69,7 @@ impl Program {
                 polled: 0,
             })
         });
-        let stretch = Stretch {
+        let stretch = OpenVertex {
             vertex: self.reserve(),
             name: name.into(),
             tasks,
@@ -92,7 +92,7 @@ impl Program {
         let vertices: Vec<_> = vertices.into_iter().flatten().collect();
         let ended = !vertices.is_empty() && vertices.len() == reserved;
         assert!(ended, "a stream without an end does nothing");
-        Job::new(self.groups, self.backend, vertices).held_to(self.clock.take())
+        Job::new(self.groups, self.backend, vertices).with_clock(self.clock.take())
     }
 
     pub(crate) fn reserve(&self) -> usize {
@@ -105,7 +105,7 @@ impl Program {
         self.vertices.borrow_mut()[place] = Some(vertex);
     }
 
-    pub(crate) fn hold_to(&self, clock: &Clock) {
+    pub(crate) fn set_clock(&self, clock: &Clock) {
         *self.clock.borrow_mut() = Some(clock.clone());
     }
 

@@ -25,7 +25,7 @@ where
     S::Error: Display,
 {
     let recovered = recover(storage, schedule).map_err(failed)?;
-    if recovered.skipped.is_empty() || (recovered.manifest.is_none() && job.starts_anew()) {
+    if recovered.skipped.is_empty() || (recovered.manifest.is_none() && job.starts_fresh()) {
         return Ok(recovered);
     }
     for (id, why) in &recovered.skipped {

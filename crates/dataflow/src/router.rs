@@ -10,10 +10,12 @@ use crate::push::Push;
 use crate::{Message, Record, TaskError, Time};
 
 /// Assigns each of these records to the task that has its key's group: one call for a batch.
-pub(crate) type Deal<T> = Arc<dyn Fn(Vec<T>, &Owners, &mut [Vec<T>]) + Send + Sync>;
+pub(crate) type KeyPartitioner<T> = Arc<dyn Fn(Vec<T>, &Owners, &mut [Vec<T>]) + Send + Sync>;
 
 /// Assigns records by this key.
-pub(crate) fn deal<T, K: Hash>(key: impl Fn(&T) -> K + Send + Sync + 'static) -> Deal<T> {
+pub(crate) fn key_partitioner<T, K: Hash>(
+    key: impl Fn(&T) -> K + Send + Sync + 'static,
+) -> KeyPartitioner<T> {
     Arc::new(move |records, owners, tasks| {
         for record in records {
             let owner = owners.of(stable_hash(&key(&record)));
@@ -44,16 +46,16 @@ impl Owners {
 }
 
 /// How records are distributed to the tasks of the next operator.
-pub(crate) enum Spread<T> {
+pub(crate) enum Partitioning<T> {
     /// To the task of the same number.
     Forward,
     /// Round-robin, by batches.
     Rebalance,
     /// By the key's group.
-    Hash(Deal<T>),
+    Hash(KeyPartitioner<T>),
 }
 
-impl<T> Clone for Spread<T> {
+impl<T> Clone for Partitioning<T> {
     fn clone(&self) -> Self {
         match self {
             Self::Forward => Self::Forward,
@@ -70,7 +72,7 @@ pub(crate) struct Router<T> {
 
 /// One downstream operator.
 pub(crate) struct Edge<T> {
-    spread: Spread<T>,
+    spread: Partitioning<T>,
     /// The first of its channels, which are consecutive.
     first: Channel,
     /// The number of its tasks.
@@ -82,7 +84,7 @@ pub(crate) struct Edge<T> {
 
 impl<T: Record> Edge<T> {
     pub(crate) fn new(
-        spread: Spread<T>,
+        spread: Partitioning<T>,
         (first, tasks): (Channel, u32),
         groups: KeyGroups,
         turn: usize,
@@ -99,8 +101,8 @@ impl<T: Record> Edge<T> {
     pub(crate) fn send(&mut self, records: Vec<T>, out: &mut Emitter) {
         let channels = usize::try_from(self.tasks).unwrap_or(usize::MAX);
         match &self.spread {
-            Spread::Forward => self.put(0, records, out),
-            Spread::Rebalance => {
+            Partitioning::Forward => self.put(0, records, out),
+            Partitioning::Rebalance => {
                 let to = self.turn % channels;
                 self.turn = self.turn.wrapping_add(1);
                 for other in (0..channels).filter(|other| *other != to) {
@@ -108,8 +110,8 @@ impl<T: Record> Edge<T> {
                 }
                 self.put(to, records, out);
             }
-            Spread::Hash(_) if channels == 1 => self.put(0, records, out),
-            Spread::Hash(deal) => {
+            Partitioning::Hash(_) if channels == 1 => self.put(0, records, out),
+            Partitioning::Hash(deal) => {
                 let expected = records.len() / channels + records.len() / 8;
                 let mut buckets: Vec<Vec<T>> = Vec::with_capacity(channels);
                 buckets.resize_with(channels, || Vec::with_capacity(expected));

@@ -8,7 +8,7 @@ use crate::chain::Chain;
 use crate::event_time::EventTime;
 use crate::job::{Input, Ports, Shape, Vertex};
 use crate::push::{Filter, FlatMap, Fork, Map, Push};
-use crate::router::{Edge, Router, Spread};
+use crate::router::{Edge, Partitioning, Router};
 use crate::sink::{ForEach, Output, Transactional};
 use crate::timing::Timing;
 use crate::{KeyedStream, Message, Program, Record, Time};
@@ -22,11 +22,11 @@ pub(crate) type Head<T> =
 pub struct Stream<T> {
     pub(crate) program: Program,
     /// One, or for a union one for each of its streams: later operators run in the tasks of all.
-    stretches: Vec<Stretch<T>>,
+    open_vertices: Vec<OpenVertex<T>>,
 }
 
 /// Tasks whose operators are not all known yet.
-pub(crate) struct Stretch<T> {
+pub(crate) struct OpenVertex<T> {
     pub(crate) vertex: usize,
     pub(crate) name: String,
     pub(crate) tasks: u32,
@@ -37,10 +37,10 @@ pub(crate) struct Stretch<T> {
 }
 
 impl<T: Record> Stream<T> {
-    pub(crate) fn of(program: Program, stretch: Stretch<T>) -> Self {
+    pub(crate) fn of(program: Program, stretch: OpenVertex<T>) -> Self {
         Self {
             program,
-            stretches: vec![stretch],
+            open_vertices: vec![stretch],
         }
     }
 
@@ -76,7 +76,7 @@ impl<T: Record> Stream<T> {
     pub fn union(mut self, other: Self) -> Self {
         let same = self.program.is(&other.program);
         assert!(same, "the streams of a union are of one program");
-        self.stretches.extend(other.stretches);
+        self.open_vertices.extend(other.open_vertices);
         self
     }
 
@@ -114,12 +114,12 @@ impl<T: Record> Stream<T> {
     ) -> (Stream<A>, Stream<B>) {
         let program = self.program.clone();
         let (own, groups) = (program.reserve(), program.groups);
-        let counts = || self.stretches.iter().map(|stretch| stretch.tasks);
+        let counts = || self.open_vertices.iter().map(|stretch| stretch.tasks);
         let tasks = counts().max().unwrap_or(1);
         let spread = if counts().all(|count| count == tasks) {
-            Spread::Forward
+            Partitioning::Forward
         } else {
-            Spread::Rebalance
+            Partitioning::Rebalance
         };
         let inputs = self.inputs::<B>(&spread);
         let fork = self.then_each(move |input| {
@@ -174,7 +174,7 @@ impl<T: Record> Stream<T> {
         timing: Timing,
     ) -> Self {
         if let Some(clock) = &timing.clock {
-            self.program.hold_to(clock);
+            self.program.set_clock(clock);
         }
         self.then(move |_, ports, next| {
             let reads = ports.forward_inputs == 0;
@@ -195,7 +195,7 @@ impl<T: Record> Stream<T> {
     /// Distributes batches evenly to `tasks` tasks.
     #[must_use]
     pub fn rebalance(self, name: &str, tasks: u32) -> Self {
-        self.exchange(name, tasks, &Spread::Rebalance, 0)
+        self.exchange(name, tasks, &Partitioning::Rebalance, 0)
     }
 
     /// Ends the stream in outputs that contain each record exactly once in spite of crashes: one
@@ -242,10 +242,10 @@ impl<T: Record> Stream<T> {
     where
         F: Fn(&Place, &Ports, Box<dyn Push<U>>) -> Box<dyn Push<T>> + Send + Sync + 'static,
     {
-        let stretches = self.stretches.into_iter().enumerate();
-        let stretches = stretches.map(|(number, stretch)| {
+        let open_vertices = self.open_vertices.into_iter().enumerate();
+        let open_vertices = open_vertices.map(|(number, stretch)| {
             let (head, operator) = (stretch.head, operator(number));
-            Stretch {
+            OpenVertex {
                 vertex: stretch.vertex,
                 name: stretch.name,
                 tasks: stretch.tasks,
@@ -257,7 +257,7 @@ impl<T: Record> Stream<T> {
             }
         });
         Stream {
-            stretches: stretches.collect(),
+            open_vertices: open_vertices.collect(),
             program: self.program,
         }
     }
@@ -267,12 +267,15 @@ impl<T: Record> Stream<T> {
         writes: bool,
         sink: impl Fn(&Place, &Ports) -> Box<dyn Push<T>> + Send + Sync + 'static,
     ) {
-        let [stretch] = match <[Stretch<T>; 1]>::try_from(self.stretches) {
+        let [stretch] = match <[OpenVertex<T>; 1]>::try_from(self.open_vertices) {
             Ok(one) => one,
-            Err(stretches) => {
-                let tasks = stretches.first().map_or(1, |stretch| stretch.tasks);
+            Err(open_vertices) => {
+                let tasks = open_vertices.first().map_or(1, |stretch| stretch.tasks);
                 let program = self.program;
-                let all = Self { program, stretches };
+                let all = Self {
+                    program,
+                    open_vertices,
+                };
                 return all.rebalance("union", tasks).end(writes, sink);
             }
         };
@@ -282,12 +285,18 @@ impl<T: Record> Stream<T> {
 
     /// Ends the task here and begins another with these records as input. `loops` of its outputs
     /// are back edges.
-    pub(crate) fn exchange(self, name: &str, tasks: u32, spread: &Spread<T>, loops: usize) -> Self {
+    pub(crate) fn exchange(
+        self,
+        name: &str,
+        tasks: u32,
+        spread: &Partitioning<T>,
+        loops: usize,
+    ) -> Self {
         assert!(tasks > 0, "{name} has no tasks");
         let (program, groups) = (self.program.clone(), self.program.groups);
         let own = program.reserve();
         let mut inputs = self.inputs::<T>(spread);
-        for (input, stretch) in self.stretches.into_iter().enumerate() {
+        for (input, stretch) in self.open_vertices.into_iter().enumerate() {
             let (vertex, spread) = (stretch.vertex, spread.clone());
             let ended = stretch.ended(false, move |place, ports| {
                 let edge = Edge::new(spread.clone(), ports.to(own, input), groups, turn(place));
@@ -311,7 +320,7 @@ impl<T: Record> Stream<T> {
         (name, tasks): (&str, u32),
         inputs: Vec<Input>,
     ) -> Self {
-        let stretch = Stretch {
+        let stretch = OpenVertex {
             vertex,
             name: name.into(),
             tasks,
@@ -323,31 +332,31 @@ impl<T: Record> Stream<T> {
     }
 
     /// The inputs of a task that receives the records of this stream.
-    fn inputs<U: Record>(&self, spread: &Spread<impl Sized>) -> Vec<Input> {
-        let shape = if matches!(spread, Spread::Forward) {
+    fn inputs<U: Record>(&self, spread: &Partitioning<impl Sized>) -> Vec<Input> {
+        let shape = if matches!(spread, Partitioning::Forward) {
             Shape::Forward
         } else {
             Shape::All
         };
-        let input = |stretch: &Stretch<T>| Input {
+        let input = |stretch: &OpenVertex<T>| Input {
             from: stretch.vertex,
             shape,
             back: false,
             decode: Message::from_bytes::<U>,
         };
-        self.stretches.iter().map(input).collect()
+        self.open_vertices.iter().map(input).collect()
     }
 
     /// The same stream, in tasks with keyed state.
     pub(crate) fn keeping(mut self) -> Self {
-        for stretch in &mut self.stretches {
+        for stretch in &mut self.open_vertices {
             stretch.keeps = true;
         }
         self
     }
 }
 
-impl<T: Record> Stretch<T> {
+impl<T: Record> OpenVertex<T> {
     fn ended(
         self,
         writes: bool,
@@ -372,7 +381,7 @@ fn turn(place: &Place) -> usize {
 
 impl<T> std::fmt::Debug for Stream<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let each = self.stretches.iter();
+        let each = self.open_vertices.iter();
         let each = each.map(|stretch| format!("{} tasks of {}", stretch.tasks, stretch.name));
         let all: Vec<_> = each.collect();
         write!(f, "a stream of {}", all.join(" and "))

@@ -151,7 +151,7 @@ impl Task {
         from: Channel,
         wire: Wire<Message>,
     ) -> Result<(), TaskError> {
-        self.tell(now, Input::Arrive { from, wire })
+        self.dispatch(now, Input::Arrive { from, wire })
     }
 
     /// Whether an input whose queue has this capacity accepts more. While the world is stopped, no
@@ -180,7 +180,7 @@ impl Task {
         for output in outputs {
             match output {
                 Output::Transmit { wire, .. } => sent = Some(wire),
-                other => self.obey(now, other)?,
+                other => self.execute(now, other)?,
             }
         }
         Ok(sent)
@@ -198,7 +198,7 @@ impl Task {
             .next_deadline()
             .is_some_and(|deadline| deadline <= now)
         {
-            self.tell(now, Input::Tick)?;
+            self.dispatch(now, Input::Tick)?;
         }
         self.emitter.now = now;
         if self.source == Source::Reads && self.process.stopped().is_none() {
@@ -208,7 +208,7 @@ impl Task {
             let from = self.next_input;
             self.next_input = (from + 1) % self.inputs.len();
             if self.process.is_ready(from) {
-                self.tell(now, Input::Next(from))?;
+                self.dispatch(now, Input::Next(from))?;
                 self.finish_if_ended(now)?;
                 return Ok(true);
             }
@@ -302,7 +302,7 @@ impl Task {
         }
         self.finished = true;
         for to in 0..self.outputs {
-            self.tell(now, Input::Finish(to))?;
+            self.dispatch(now, Input::Finish(to))?;
         }
         self.events.push_back(TaskEvent::Finished);
         Ok(())
@@ -314,7 +314,7 @@ impl Task {
     ///
     /// A sink that cannot prepare its output.
     pub fn initiate(&mut self, now: Time, id: SnapshotId) -> Result<(), TaskError> {
-        self.tell(now, Input::Initiate(id))
+        self.dispatch(now, Input::Initiate(id))
     }
 
     /// The coordinator has aborted a snapshot.
@@ -324,7 +324,7 @@ impl Task {
     /// Those of [`initiate`](Self::initiate).
     pub fn abort(&mut self, now: Time, id: SnapshotId) -> Result<(), TaskError> {
         self.forget(id);
-        self.tell(now, Input::Abort(id))
+        self.dispatch(now, Input::Abort(id))
     }
 
     /// A snapshot is complete.
@@ -336,7 +336,7 @@ impl Task {
         self.body.completed(id)?;
         self.base = self.increments.contains_key(&id).then_some(id);
         self.increments.retain(|other, _| *other >= id);
-        self.tell(now, Input::Resume(id))
+        self.dispatch(now, Input::Resume(id))
     }
 
     /// No later failure can cause a restore: sinks commit their remaining output.
@@ -379,13 +379,13 @@ impl Task {
                 parts.writes = false;
                 parts.capture.state = Some(written);
             }
-            self.hand_in(id);
+            self.emit_capture(id);
         }
         true
     }
 
     /// Emits the capture for a snapshot, if it is complete.
-    fn hand_in(&mut self, id: SnapshotId) {
+    fn emit_capture(&mut self, id: SnapshotId) {
         let parts = self.captured.get(&id);
         if parts.is_some_and(|parts| !parts.records && !parts.writes)
             && let Some(parts) = self.captured.remove(&id)
@@ -417,7 +417,7 @@ impl Task {
     pub fn take_from(&mut self, now: Time, from: Channel) -> Result<bool, TaskError> {
         let ready = self.process.is_ready(from);
         if ready {
-            self.tell(now, Input::Next(from))?;
+            self.dispatch(now, Input::Next(from))?;
             self.finish_if_ended(now)?;
         }
         Ok(ready)
@@ -452,16 +452,16 @@ impl Task {
         self.process.next_deadline()
     }
 
-    fn tell(&mut self, now: Time, input: Input<Message>) -> Result<(), TaskError> {
+    fn dispatch(&mut self, now: Time, input: Input<Message>) -> Result<(), TaskError> {
         self.process.step(now, input)?;
         let outputs: Vec<_> = self.process.outputs().collect();
         for output in outputs {
-            self.obey(now, output)?;
+            self.execute(now, output)?;
         }
         Ok(())
     }
 
-    fn obey(&mut self, now: Time, output: Output<Message>) -> Result<(), TaskError> {
+    fn execute(&mut self, now: Time, output: Output<Message>) -> Result<(), TaskError> {
         match output {
             Output::Deliver { from, message } => {
                 self.body.message(from, message, &mut self.emitter)?;
@@ -500,7 +500,7 @@ impl Task {
                 if let Some(parts) = self.captured.get_mut(&id) {
                     parts.records = false;
                 }
-                self.hand_in(id);
+                self.emit_capture(id);
             }
             Output::Declined(id) => {
                 self.forget(id);

@@ -6,7 +6,7 @@ use std::hash::Hash;
 use serde::{Deserialize, Serialize};
 
 use crate::body::{Emitter, Place, Restored};
-use crate::keyed::Backed;
+use crate::keyed::BackedState;
 use crate::message::IDLE;
 use crate::push::{Push, pass_on};
 use crate::watermarks::least;
@@ -80,7 +80,7 @@ impl<U> Context<'_, U> {
 
 /// The state of a key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Clocked<V> {
+pub(crate) struct TimedState<V> {
     /// Sorted. Timers that were set after all sources had ended are later by [`AT_END`].
     timers: Vec<Time>,
     value: V,
@@ -117,7 +117,7 @@ pub(crate) struct Process<G, K, V, U, I, F, D> {
 }
 
 struct Keys<K, V> {
-    backed: Backed<K, Clocked<V>>,
+    backed: BackedState<K, TimedState<V>>,
     due: Due<K>,
     watermark: Time,
     /// Buffer for [`Context`], empty between calls.
@@ -144,7 +144,7 @@ where
             change,
             on_timer,
             keys: Keys {
-                backed: Backed::new(place),
+                backed: BackedState::new(place),
                 due: Due::new(),
                 watermark: 0,
                 changes: Vec::new(),
@@ -169,7 +169,7 @@ where
         f: impl FnOnce(&mut V, &mut Context<'_, U>),
     ) -> Result<(), TaskError> {
         let (watermark, changes) = (self.watermark, &mut self.changes);
-        let begin = || Clocked {
+        let begin = || TimedState {
             timers: Vec::new(),
             value: first(),
         };
@@ -210,7 +210,7 @@ where
 
     /// The job continues after an end that is in the snapshot: timers that were set there become
     /// normal ones.
-    fn go_on(&mut self) -> Result<(), TaskError> {
+    fn resume_after_end(&mut self) -> Result<(), TaskError> {
         for (time, key) in std::mem::take(&mut self.held) {
             let unset = || unreachable!("who has a timer is there");
             self.backed.table.change(&key, unset, |kept| {
@@ -284,7 +284,7 @@ where
     fn watermark(&mut self, time: Time, out: &mut Emitter) -> Result<(), TaskError> {
         if time != IDLE {
             if time != Time::MAX {
-                self.keys.go_on()?;
+                self.keys.resume_after_end()?;
             }
             self.keys.watermark = self.keys.watermark.max(time);
             let made = self.fire()?;

@@ -12,7 +12,7 @@ pub(crate) struct Watermarks {
     /// The last emitted watermark, other than the end.
     least: Time,
     /// The combined state of all inputs.
-    said: State,
+    emitted: State,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -37,14 +37,14 @@ impl Watermarks {
         Self {
             inputs: vec![input; inputs],
             least: 0,
-            said: State::Active,
+            emitted: State::Active,
         }
     }
 
     /// The messages to emit: a new watermark, and then that the inputs are idle.
     pub(crate) fn advance(&mut self, input: Channel, time: Time) -> impl Iterator<Item = Time> {
-        let said = self.step(input, time).unwrap_or_default();
-        said.into_iter().flatten()
+        let emitted = self.step(input, time).unwrap_or_default();
+        emitted.into_iter().flatten()
     }
 
     fn step(&mut self, input: Channel, time: Time) -> Option<[Option<Time>; 2]> {
@@ -58,7 +58,7 @@ impl Watermarks {
             input.time = input.time.max(time);
         }
         let all = self.inputs.iter().map(|input| input.state).min()?;
-        let before = std::mem::replace(&mut self.said, all);
+        let before = std::mem::replace(&mut self.emitted, all);
         if all == State::Ended {
             return Some([None, (before != all).then_some(Time::MAX)]);
         }

@@ -5,7 +5,7 @@ use std::hash::Hash;
 use std::sync::Arc;
 
 use crate::body::{Emitter, Restored};
-use crate::keyed::Backed;
+use crate::keyed::BackedState;
 use crate::message::IDLE;
 use crate::push::{Push, pass_on};
 use crate::watermarks::least;
@@ -80,7 +80,7 @@ pub(crate) struct Windowed<G, K, T, A> {
     pub(crate) key: G,
     pub(crate) windows: Windows,
     pub(crate) aggregate: Aggregate<T, A>,
-    pub(crate) backed: Backed<K, Vec<(Time, A)>>,
+    pub(crate) backed: BackedState<K, Vec<(Time, A)>>,
     /// Keys by the ends of their windows. Derived from the state at a restore.
     pub(crate) due: BTreeMap<Time, BTreeSet<K>>,
     pub(crate) watermark: Time,

@@ -9,7 +9,7 @@ use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 use rdkafka::util::Timeout;
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 
-use super::{PATIENCE, use_group};
+use super::{BROKER_TIMEOUT, use_group};
 use crate::Output;
 
 /// A partition that receives each line of a sink as a message, exactly once for `read_committed`
@@ -64,7 +64,7 @@ impl KafkaOutput {
         }
         let producer: BaseProducer = config.create()?;
         // From here on, writes of earlier producers are rejected.
-        producer.init_transactions(PATIENCE)?;
+        producer.init_transactions(BROKER_TIMEOUT)?;
         Ok((producer, self.length()?))
     }
 
@@ -76,7 +76,8 @@ impl KafkaOutput {
         config.set("enable.auto.commit", "false");
         config.set("enable.partition.eof", "true");
         let consumer: BaseConsumer = config.create()?;
-        let (first, end) = consumer.fetch_watermarks(&self.topic, self.partition, PATIENCE)?;
+        let (first, end) =
+            consumer.fetch_watermarks(&self.topic, self.partition, BROKER_TIMEOUT)?;
         let nothing = (first == 0).then_some(0);
         if first == end {
             return Ok(nothing);
@@ -98,7 +99,7 @@ impl KafkaOutput {
         consumer.assign(&list)?;
         let mut last = None;
         loop {
-            match consumer.poll(PATIENCE) {
+            match consumer.poll(BROKER_TIMEOUT) {
                 Some(Ok(message)) => {
                     let headers = message.headers().into_iter().flat_map(Headers::iter);
                     let end = headers.filter(|header| header.key == END);
@@ -133,7 +134,7 @@ impl KafkaOutput {
                 if error.rdkafka_error_code() != Some(RDKafkaErrorCode::QueueFull) {
                     return Err(error);
                 }
-                producer.poll(PATIENCE);
+                producer.poll(BROKER_TIMEOUT);
                 record = back;
             }
         }

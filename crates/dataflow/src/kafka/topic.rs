@@ -13,7 +13,7 @@ use rdkafka::message::{BorrowedMessage, Message};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 use serde::{Deserialize, Serialize};
 
-use super::{PATIENCE, use_group};
+use super::{BROKER_TIMEOUT, use_group};
 use crate::message::{from_bytes, to_bytes};
 use crate::{Poll, Source, TaskError};
 
@@ -151,7 +151,11 @@ impl<T, F: FnMut(&BorrowedMessage<'_>) -> T> KafkaTopic<F> {
                 while records.len() < max && !place.has_ended() && !reader.done.contains(partition)
                 {
                     let is_silent = reader.silent.contains_key(partition);
-                    match queue.poll(if is_silent { PAUSE } else { Duration::ZERO }) {
+                    match queue.poll(if is_silent {
+                        POLL_TIMEOUT
+                    } else {
+                        Duration::ZERO
+                    }) {
                         None => break,
                         Some(Ok(message)) => match place.end {
                             // It was written later: the position before it belongs to the end of a
@@ -196,7 +200,7 @@ impl<T, F: FnMut(&BorrowedMessage<'_>) -> T> KafkaTopic<F> {
         let consumer: BaseConsumer = config.create()?;
         let (mut list, mut silent) = (TopicPartitionList::new(), BTreeMap::new());
         for partition in self.partitions(&consumer)? {
-            let (first, end) = consumer.fetch_watermarks(&self.topic, partition, PATIENCE)?;
+            let (first, end) = consumer.fetch_watermarks(&self.topic, partition, BROKER_TIMEOUT)?;
             let beginning = || Place {
                 next: first,
                 end: (self.until == Until::End).then_some(end),
@@ -235,14 +239,14 @@ impl<T, F: FnMut(&BorrowedMessage<'_>) -> T> KafkaTopic<F> {
             queues,
             turn: 0,
             silent,
-            until: Instant::now() + PATIENCE,
+            until: Instant::now() + BROKER_TIMEOUT,
             done: BTreeSet::new(),
         })
     }
 
     /// The partitions that this task reads.
     fn partitions(&self, consumer: &BaseConsumer) -> KafkaResult<Vec<i32>> {
-        let metadata = consumer.fetch_metadata(Some(&self.topic), PATIENCE)?;
+        let metadata = consumer.fetch_metadata(Some(&self.topic), BROKER_TIMEOUT)?;
         let topics = metadata.topics().iter();
         let partitions = topics.flat_map(|topic| topic.partitions());
         let all: Vec<_> = partitions
@@ -357,4 +361,4 @@ const OWN_CONFIG: &[(&str, &str)] = &[
 const COUNTS_ENDS: u8 = 1;
 
 /// How long a read waits for one partition before it tries the next.
-const PAUSE: Duration = Duration::from_millis(5);
+const POLL_TIMEOUT: Duration = Duration::from_millis(5);

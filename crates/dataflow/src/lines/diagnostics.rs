@@ -14,7 +14,7 @@ impl Notes {
         Self(Some(AssertUnwindSafe(Box::new(take))))
     }
 
-    pub(super) fn say(&mut self, text: &str) {
+    pub(super) fn warn(&mut self, text: &str) {
         if let Some(take) = &mut self.0 {
             take(text);
         }

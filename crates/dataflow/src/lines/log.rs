@@ -9,7 +9,7 @@ use plain_lines::Format;
 
 use super::checked::{Checked, last, remember};
 use super::diagnostics::{LinesCut, Notes};
-use super::rotated::{Next, Old, beside, is_same, rotated, successor};
+use super::rotated::{Next, Old, is_same, rotated, siblings, successor};
 use crate::TaskError;
 
 /// The point up to which a log is read.
@@ -128,10 +128,10 @@ impl Log {
         loop {
             if self.reader.is_none() {
                 self.reader = Some(self.open()?);
-                self.format = self.look()?;
+                self.format = self.detect_format()?;
             } else if self.offset == 0 && self.is_text {
                 // The file may have been too short to tell its format.
-                let format = self.look()?;
+                let format = self.detect_format()?;
                 if std::mem::replace(&mut self.format, format) != format {
                     self.line.clear();
                     self.reader = None;
@@ -179,7 +179,7 @@ impl Log {
             self.end = Some((self.offset, last(&self.seen).to_vec()));
             self.offset = 0;
             self.seen.clear();
-            self.format = self.look()?;
+            self.format = self.detect_format()?;
         }
     }
 
@@ -189,7 +189,7 @@ impl Log {
     }
 
     /// Detects the format by the first bytes of the file.
-    fn look(&self) -> io::Result<Format> {
+    fn detect_format(&self) -> io::Result<Format> {
         let Some(reader) = self.reader.as_ref().filter(|_| self.is_text) else {
             return Ok(Format::default());
         };
@@ -265,7 +265,7 @@ impl Log {
         }
         if found.is_none() && self.until != Until::End && self.seen.len() >= SEEN_ANYWHERE {
             // The file may have any name, but no other file has the same lines at the same offset.
-            let others = beside(&self.path)?.into_iter();
+            let others = siblings(&self.path)?.into_iter();
             found = others
                 .map(|(path, _)| path)
                 .find_map(|path| self.try_open(&path));
@@ -291,17 +291,17 @@ impl Log {
     /// Opens an old file that may contain the lines read so far. Unreadable files are skipped.
     fn try_open(&mut self, path: &Path) -> Option<Checked> {
         let opened = Checked::open(path, self.offset, &self.seen);
-        opened.unwrap_or_else(|error| self.pass_over(path, &error))
+        opened.unwrap_or_else(|error| self.skip_file(path, &error))
     }
 
     fn try_unpack(&mut self, old: &Old) -> Option<Checked> {
         let opened = Checked::unpack(&old.path, self.offset, &self.seen);
-        opened.unwrap_or_else(|error| self.pass_over(&old.path, &error))
+        opened.unwrap_or_else(|error| self.skip_file(&old.path, &error))
     }
 
-    fn pass_over(&mut self, path: &Path, error: &io::Error) -> Option<Checked> {
+    fn skip_file(&mut self, path: &Path, error: &io::Error) -> Option<Checked> {
         let name = path.display();
-        self.notes.say(&format!(
+        self.notes.warn(&format!(
             "{name} cannot be read, and is passed over: {error}"
         ));
         None
@@ -359,9 +359,11 @@ impl Log {
             None => Next::Log,
         };
         let looked = self.seen_there.take();
-        if matches!(next, Next::Unknown) && looked.is_none_or(|at| at.elapsed() > MOMENT) {
+        if matches!(next, Next::Unknown)
+            && looked.is_none_or(|at| at.elapsed() > ROTATION_INTERVAL_MIN)
+        {
             let path = self.path.display();
-            self.notes.say(&format!(
+            self.notes.warn(&format!(
                 "{path} was rotated, and the old file is gone or has a name that does not tell which one comes next. If it was rotated \
                  more than once since it was last read, lines are missing"
             ));
@@ -393,4 +395,4 @@ const BUFFER: usize = 64 << 10;
 /// Number of bytes that identify a file at any offset.
 const SEEN_ANYWHERE: usize = 64;
 /// A log is not rotated twice within this time.
-const MOMENT: Duration = Duration::from_millis(50);
+const ROTATION_INTERVAL_MIN: Duration = Duration::from_millis(50);

@@ -90,7 +90,7 @@ impl PipedLines {
     }
 
     /// Detects the format, if enough of the first line has arrived.
-    fn look(&mut self) -> io::Result<Option<Format>> {
+    fn detect_format(&mut self) -> io::Result<Option<Format>> {
         while self.format.is_none() {
             let is_enough = self.ended || self.bytes.len() >= HEAD_BYTES;
             if is_enough || self.bytes.contains(&b'\n') {
@@ -151,7 +151,7 @@ impl PipedLines {
 
     /// The next line, if it has arrived.
     fn line(&mut self) -> io::Result<Option<String>> {
-        let Some(format) = self.look()? else {
+        let Some(format) = self.detect_format()? else {
             return Ok(None);
         };
         let mut looked = 0;

@@ -45,7 +45,7 @@ impl Old {
 pub(super) fn rotated(path: &Path) -> io::Result<Vec<Old>> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let mut all = Vec::new();
-    for (path, metadata) in beside(path)? {
+    for (path, metadata) in siblings(path)? {
         let other = path.file_name().unwrap_or_default().to_string_lossy();
         let plain = PACKED.iter().find_map(|(end, _)| other.strip_suffix(end));
         if let Some((place, age)) = age(&name, plain.unwrap_or(&other)) {
@@ -100,7 +100,7 @@ fn sort(all: &mut [Old], log: Option<(i64, i64)>) {
 
 /// Other files in the same folder. Files that disappear meanwhile are skipped, and so is everything
 /// that is not a file.
-pub(super) fn beside(path: &Path) -> io::Result<Vec<(PathBuf, Metadata)>> {
+pub(super) fn siblings(path: &Path) -> io::Result<Vec<(PathBuf, Metadata)>> {
     let folder = path
         .parent()
         .filter(|folder| !folder.as_os_str().is_empty());
@@ -122,7 +122,7 @@ pub(super) fn beside(path: &Path) -> io::Result<Vec<(PathBuf, Metadata)>> {
 #[cfg(feature = "unpack")]
 pub(super) fn log_of(old: &Path) -> io::Result<PathBuf> {
     let mut logs = Vec::new();
-    for (path, _) in beside(old)? {
+    for (path, _) in siblings(old)? {
         if rotated(&path)?
             .iter()
             .any(|other| other.path.file_name() == old.file_name())

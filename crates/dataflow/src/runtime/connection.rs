@@ -14,9 +14,9 @@ use crate::job::Decode;
 #[derive(Debug)]
 pub(super) struct Outgoing {
     stream: TcpStream,
-    /// Frames, of which the first `gone` bytes were sent.
+    /// Frames, of which the first `sent_bytes` bytes were sent.
     bytes: Vec<u8>,
-    gone: usize,
+    sent_bytes: usize,
 }
 
 /// The receiving end.
@@ -38,12 +38,12 @@ impl Outgoing {
         Ok(Self {
             stream,
             bytes: Vec::new(),
-            gone: 0,
+            sent_bytes: 0,
         })
     }
 
     pub(super) fn has_room(&self) -> bool {
-        self.bytes.len() - self.gone < QUEUED_MAX
+        self.bytes.len() - self.sent_bytes < QUEUED_MAX
     }
 
     pub(super) fn push(&mut self, wire: &Wire<Message>) {
@@ -63,20 +63,20 @@ impl Outgoing {
     }
 
     pub(super) fn flush(&mut self) -> io::Result<bool> {
-        let before = self.gone;
-        while self.gone < self.bytes.len() {
-            match self.stream.write(&self.bytes[self.gone..]) {
+        let before = self.sent_bytes;
+        while self.sent_bytes < self.bytes.len() {
+            match self.stream.write(&self.bytes[self.sent_bytes..]) {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),
-                Ok(sent) => self.gone += sent,
+                Ok(sent) => self.sent_bytes += sent,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
         }
-        let moved = self.gone > before;
-        if self.gone == self.bytes.len() {
+        let moved = self.sent_bytes > before;
+        if self.sent_bytes == self.bytes.len() {
             self.bytes.clear();
-            self.gone = 0;
+            self.sent_bytes = 0;
         }
         Ok(moved)
     }

@@ -14,7 +14,7 @@ use super::channel::{Pipe, Ring};
 use super::driver::Driver;
 use super::restore::restored;
 use super::stopper::{Ended, Stopper};
-use super::thread_pool::{Crew, Share};
+use super::thread_pool::{Share, ThreadPool};
 use crate::operators::notes;
 use crate::persist::begun;
 use crate::recovery;
@@ -115,9 +115,9 @@ impl Continuous {
         let (coordinator, report) = found.begin(self.schedule(), job);
         thread::scope(|scope| {
             let (news_in, news) = mpsc::channel();
-            let crew = Crew::hire(scope, self, share, &mut storage, &news_in);
+            let pool = ThreadPool::start_threads(scope, self, share, &mut storage, &news_in);
             drop(news_in);
-            Driver::new(self, job, coordinator, crew, report).run(&news, stopper)
+            Driver::new(self, job, coordinator, pool, report).run(&news, stopper)
         })
     }
 

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::snapshot_writer::Done;
 use super::stopper::Ended;
 use super::termination::Counts;
-use super::worker::{News, Order};
+use super::worker::{Command, WorkerEvent};
 use crate::TaskError;
 use crate::message::{from_bytes, to_bytes};
 
@@ -34,7 +34,7 @@ pub(super) enum Purpose {
 
 /// Messages from the first process to the others.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) enum Told {
+pub(super) enum LeaderMessage {
     Alive,
     Initiate(u64),
     Abort(u64),
@@ -47,7 +47,7 @@ pub(super) enum Told {
 
 /// Their answers.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) enum Said {
+pub(super) enum FollowerMessage {
     Alive,
     /// A part of a snapshot is durable, or cannot be written.
     Kept {
@@ -67,12 +67,12 @@ pub(super) enum Said {
 
 /// A connection for control messages.
 #[derive(Debug)]
-pub(super) struct Line {
+pub(super) struct ControlLink {
     stream: TcpStream,
     bytes: Vec<u8>,
 }
 
-impl Line {
+impl ControlLink {
     /// The connection fails after a silence of `silence_max`.
     pub(super) fn new(stream: TcpStream, silence_max: Duration) -> io::Result<Self> {
         Self::resume(stream, Vec::new(), silence_max)
@@ -92,14 +92,14 @@ impl Line {
     }
 
     /// The same connection, for sending from another thread.
-    pub(super) fn speaker(&self) -> io::Result<Self> {
+    pub(super) fn clone_sender(&self) -> io::Result<Self> {
         Ok(Self {
             stream: self.stream.try_clone()?,
             bytes: Vec::new(),
         })
     }
 
-    pub(super) fn say(&mut self, what: &impl Serialize) -> io::Result<()> {
+    pub(super) fn send(&mut self, what: &impl Serialize) -> io::Result<()> {
         let wire = Wire::Data {
             colour: SnapshotId(0),
             message: &to_bytes(what)[..],
@@ -109,10 +109,10 @@ impl Line {
         self.stream.write_all(&bytes)
     }
 
-    pub(super) fn hear<T: DeserializeOwned>(&mut self) -> io::Result<T> {
+    pub(super) fn receive<T: DeserializeOwned>(&mut self) -> io::Result<T> {
         let mut read = [0; 4 << 10];
         loop {
-            let decoded = frame::decode(&self.bytes, SAID_MAX).map_err(io::Error::other)?;
+            let decoded = frame::decode(&self.bytes, MESSAGE_MAX).map_err(io::Error::other)?;
             if let Some((wire, length)) = decoded {
                 self.bytes.drain(..length);
                 let Wire::Data { message, .. } = wire else {
@@ -130,7 +130,7 @@ impl Line {
     }
 
     /// Closes the connection, which ends all pending reads on it.
-    pub(super) fn hang_up(&self) {
+    pub(super) fn shutdown(&self) {
         // It may be closed already.
         _ = self.stream.shutdown(std::net::Shutdown::Both);
     }
@@ -141,45 +141,45 @@ impl Line {
     }
 }
 
-impl Told {
-    pub(super) fn of(order: Order) -> Self {
+impl LeaderMessage {
+    pub(super) fn of(order: Command) -> Self {
         match order {
-            Order::Initiate(id) => Self::Initiate(id.0),
-            Order::Abort(id) => Self::Abort(id.0),
-            Order::Completed(id) => Self::Completed(id.0),
-            Order::Rebase(task) => Self::Rebase(task),
-            Order::CloseCycles => Self::CloseCycles,
-            Order::Hand { .. } => unreachable!("a task stays in its process"),
-            Order::Count(round) => Self::Count(round),
-            Order::Stop(ended) => Self::Stop {
+            Command::Initiate(id) => Self::Initiate(id.0),
+            Command::Abort(id) => Self::Abort(id.0),
+            Command::Completed(id) => Self::Completed(id.0),
+            Command::Rebase(task) => Self::Rebase(task),
+            Command::CloseCycles => Self::CloseCycles,
+            Command::Hand { .. } => unreachable!("a task stays in its process"),
+            Command::Count(round) => Self::Count(round),
+            Command::Stop(ended) => Self::Stop {
                 finished: ended == Ended::Finished,
             },
         }
     }
 
     /// `None` for a keep-alive.
-    pub(super) fn order(self) -> Option<Order> {
+    pub(super) fn into_command(self) -> Option<Command> {
         Some(match self {
             Self::Alive => return None,
-            Self::Initiate(id) => Order::Initiate(SnapshotId(id)),
-            Self::Abort(id) => Order::Abort(SnapshotId(id)),
-            Self::Completed(id) => Order::Completed(SnapshotId(id)),
-            Self::Rebase(task) => Order::Rebase(task),
-            Self::CloseCycles => Order::CloseCycles,
-            Self::Count(round) => Order::Count(round),
-            Self::Stop { finished: true } => Order::Stop(Ended::Finished),
-            Self::Stop { finished: false } => Order::Stop(Ended::Stopped),
+            Self::Initiate(id) => Command::Initiate(SnapshotId(id)),
+            Self::Abort(id) => Command::Abort(SnapshotId(id)),
+            Self::Completed(id) => Command::Completed(SnapshotId(id)),
+            Self::Rebase(task) => Command::Rebase(task),
+            Self::CloseCycles => Command::CloseCycles,
+            Self::Count(round) => Command::Count(round),
+            Self::Stop { finished: true } => Command::Stop(Ended::Finished),
+            Self::Stop { finished: false } => Command::Stop(Ended::Stopped),
         })
     }
 }
 
-impl Said {
+impl FollowerMessage {
     /// `None` for messages that the process handles itself.
-    pub(super) fn of(news: News) -> Option<Self> {
+    pub(super) fn of(news: WorkerEvent) -> Option<Self> {
         Some(match news {
-            News::Captured(_) => return None,
-            News::Declined(id) => Self::Declined(id.0),
-            News::Kept(Done {
+            WorkerEvent::Captured(_) => return None,
+            WorkerEvent::Declined(id) => Self::Declined(id.0),
+            WorkerEvent::Kept(Done {
                 event,
                 bytes,
                 error,
@@ -196,15 +196,15 @@ impl Said {
                     error,
                 }
             }
-            News::Finished => Self::Finished,
-            News::Counted(round, counts) => Self::Counted(round, counts),
-            News::Paused(time) => Self::Paused(time),
-            News::Failed(error) => Self::Failed(error.to_string()),
+            WorkerEvent::Finished => Self::Finished,
+            WorkerEvent::Counted(round, counts) => Self::Counted(round, counts),
+            WorkerEvent::Paused(time) => Self::Paused(time),
+            WorkerEvent::Failed(error) => Self::Failed(error.to_string()),
         })
     }
 
     /// `None` for a keep-alive, and for the last message.
-    pub(super) fn news(self) -> Option<News> {
+    pub(super) fn into_event(self) -> Option<WorkerEvent> {
         Some(match self {
             Self::Alive | Self::Bye => return None,
             Self::Kept {
@@ -218,22 +218,22 @@ impl Said {
                     Some((task, part)) => Event::Acknowledged { task, id, part },
                     None => Event::Declined(id),
                 };
-                News::Kept(Done {
+                WorkerEvent::Kept(Done {
                     event,
                     bytes,
                     error,
                 })
             }
-            Self::Declined(id) => News::Declined(SnapshotId(id)),
-            Self::Finished => News::Finished,
-            Self::Counted(round, counts) => News::Counted(round, counts),
-            Self::Paused(time) => News::Paused(time),
+            Self::Declined(id) => WorkerEvent::Declined(SnapshotId(id)),
+            Self::Finished => WorkerEvent::Finished,
+            Self::Counted(round, counts) => WorkerEvent::Counted(round, counts),
+            Self::Paused(time) => WorkerEvent::Paused(time),
             Self::Failed(why) => {
-                News::Failed(TaskError::io("another process")(io::Error::other(why)))
+                WorkerEvent::Failed(TaskError::io("another process")(io::Error::other(why)))
             }
         })
     }
 }
 
 /// A snapshot part contains the prepared output of a sink, so it may be long.
-const SAID_MAX: usize = 1 << 30;
+const MESSAGE_MAX: usize = 1 << 30;

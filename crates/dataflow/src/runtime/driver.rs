@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 use chandy_lamport::{Action, Coordinator, Event, SnapshotId};
 
 use super::continuous::{Continuous, Report};
-use super::snapshot_writer::{Chore, Done};
+use super::snapshot_writer::{Done, WriterCommand};
 use super::stopper::{Ended, Stopper};
 use super::termination::Termination;
-use super::thread_pool::Crew;
-use super::worker::{News, Order};
+use super::thread_pool::ThreadPool;
+use super::worker::{Command, WorkerEvent};
 use crate::{Job, TaskError};
 
 /// Starts snapshots, collects their parts, and ends the job.
@@ -19,7 +19,7 @@ pub(super) struct Driver<'a> {
     job: &'a Job,
     began: Instant,
     coordinator: Coordinator,
-    crew: Crew,
+    pool: ThreadPool,
     report: Report,
     /// Number of tasks that have finished.
     finished: usize,
@@ -40,7 +40,7 @@ impl<'a> Driver<'a> {
         options: &'a Continuous,
         job: &'a Job,
         coordinator: Coordinator,
-        crew: Crew,
+        pool: ThreadPool,
         report: Report,
     ) -> Self {
         Self {
@@ -48,7 +48,7 @@ impl<'a> Driver<'a> {
             job,
             began: Instant::now(),
             coordinator,
-            crew,
+            pool,
             report,
             finished: 0,
             asked: Vec::new(),
@@ -61,15 +61,15 @@ impl<'a> Driver<'a> {
 
     pub(super) fn run(
         mut self,
-        news: &Receiver<News>,
+        news: &Receiver<WorkerEvent>,
         stopper: &Stopper,
     ) -> Result<Report, TaskError> {
         let mut result = self.rounds(news, stopper);
         let ended = result.as_ref().copied();
-        self.crew.dismiss(ended.unwrap_or(Ended::Stopped));
+        self.pool.shut_down(ended.unwrap_or(Ended::Stopped));
         // The last message of a worker may be that a sink cannot commit.
         while let Ok(late) = news.recv() {
-            if let News::Failed(error) = late {
+            if let WorkerEvent::Failed(error) = late {
                 result = result.and(Err(error));
             }
         }
@@ -79,16 +79,20 @@ impl<'a> Driver<'a> {
         })
     }
 
-    fn rounds(&mut self, news: &Receiver<News>, stopper: &Stopper) -> Result<Ended, TaskError> {
+    fn rounds(
+        &mut self,
+        news: &Receiver<WorkerEvent>,
+        stopper: &Stopper,
+    ) -> Result<Ended, TaskError> {
         loop {
             if stopper.is_stopped() {
                 return Ok(Ended::Stopped);
             }
             match news.recv_timeout(TICK) {
                 Ok(first) => {
-                    let mut ended = self.hear(first)?;
+                    let mut ended = self.handle_event(first)?;
                     while let Ok(more) = news.try_recv() {
-                        ended |= self.hear(more)?;
+                        ended |= self.handle_event(more)?;
                     }
                     if ended {
                         return Ok(Ended::Finished);
@@ -111,13 +115,15 @@ impl<'a> Driver<'a> {
     }
 
     /// Processes a message; returns whether a snapshot after the end is complete.
-    fn hear(&mut self, news: News) -> Result<bool, TaskError> {
+    fn handle_event(&mut self, news: WorkerEvent) -> Result<bool, TaskError> {
         match news {
-            News::Captured(capture) => self.crew.chore(Chore::Capture(capture)),
-            News::Declined(id) => {
+            WorkerEvent::Captured(capture) => {
+                self.pool.send_to_writer(WriterCommand::Capture(capture));
+            }
+            WorkerEvent::Declined(id) => {
                 self.coordinate(Event::Declined(id));
             }
-            News::Kept(Done {
+            WorkerEvent::Kept(Done {
                 event,
                 bytes,
                 error,
@@ -126,10 +132,10 @@ impl<'a> Driver<'a> {
                 self.failure = self.failure.take().or(error);
                 return Ok(self.coordinate(event));
             }
-            News::Finished => self.finished += 1,
-            News::Counted(round, counts) => self.termination.answer(round, counts),
-            News::Failed(error) => return Err(error),
-            News::Paused(time) => self.report.pauses.push(time),
+            WorkerEvent::Finished => self.finished += 1,
+            WorkerEvent::Counted(round, counts) => self.termination.answer(round, counts),
+            WorkerEvent::Failed(error) => return Err(error),
+            WorkerEvent::Paused(time) => self.report.pauses.push(time),
         }
         Ok(false)
     }
@@ -148,20 +154,21 @@ impl<'a> Driver<'a> {
                     if self.all_finished {
                         self.last.push(id);
                     }
-                    self.crew.order(Order::Initiate(id));
+                    self.pool.order(Command::Initiate(id));
                 }
                 Action::Abort(id) => {
                     self.report.failed += 1;
-                    self.crew.order(Order::Abort(id));
+                    self.pool.order(Command::Abort(id));
                 }
                 Action::Write { id, name, bytes } => {
-                    self.crew.chore(Chore::Manifest { id, name, bytes });
+                    self.pool
+                        .send_to_writer(WriterCommand::Manifest { id, name, bytes });
                 }
                 Action::Completed(id) => {
                     ended |= self.completed(id);
                 }
-                Action::Rebase(task) => self.crew.order(Order::Rebase(task)),
-                Action::Delete(name) => self.crew.chore(Chore::Delete(name)),
+                Action::Rebase(task) => self.pool.order(Command::Rebase(task)),
+                Action::Delete(name) => self.pool.send_to_writer(WriterCommand::Delete(name)),
             }
         }
         ended
@@ -173,9 +180,9 @@ impl<'a> Driver<'a> {
             .snapshots
             .extend(asked.map(|(_, at)| at.elapsed()));
         self.asked.retain(|(other, _)| *other > id);
-        self.crew.order(Order::Completed(id));
+        self.pool.order(Command::Completed(id));
         if !self.all_finished {
-            self.crew.balance();
+            self.pool.balance();
         }
         self.last.contains(&id)
     }
@@ -200,17 +207,17 @@ impl<'a> Driver<'a> {
             return;
         }
         let under_way = self.coordinator.under_way().next().is_some();
-        let Some(counts) = self.crew.idle_at().filter(|_| !under_way) else {
+        let Some(counts) = self.pool.idle_at().filter(|_| !under_way) else {
             self.termination.restart();
             return;
         };
-        if let Some(round) = self.termination.begin(self.crew.processes()) {
-            self.crew.ask(round);
+        if let Some(round) = self.termination.begin(self.pool.processes()) {
+            self.pool.ask(round);
             self.termination.answer(round, Some(counts));
         }
         if self.termination.is_reached() {
             self.termination.restart();
-            self.crew.order(Order::CloseCycles);
+            self.pool.order(Command::CloseCycles);
         }
     }
 }

@@ -147,9 +147,9 @@ struct Run<'a> {
 }
 
 /// Ends the other workers if one ends without an order, for any reason.
-struct Alarm<'a>(&'a AtomicBool);
+struct AbortGuard<'a>(&'a AtomicBool);
 
-impl Drop for Alarm<'_> {
+impl Drop for AbortGuard<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Release);
     }
@@ -158,7 +158,7 @@ impl Drop for Alarm<'_> {
 impl Run<'_> {
     /// Processes any task that has work and no worker, until there are none.
     fn work(&self, own: usize, storage: &mut AnyStorage<'_>) -> Result<Ended, TaskError> {
-        let alarm = Alarm(&self.failed);
+        let alarm = AbortGuard(&self.failed);
         let mut next = own;
         loop {
             let (mut moved, mut finished) = (false, true);

@@ -43,7 +43,7 @@ pub struct BatchReport {
 
 /// The state of a task between batches.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-struct Kept {
+struct TaskState {
     cursor: Vec<u8>,
     transactions: Vec<u8>,
     /// Files of keyed state.
@@ -53,9 +53,9 @@ struct Kept {
 /// The input of a task for one batch: plain data, so that it can be processed anywhere, and
 /// repeatedly.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct Given {
+struct TaskInput {
     task: usize,
-    kept: Kept,
+    kept: TaskState,
     messages: Vec<(usize, Vec<u8>)>,
     /// The inputs have ended.
     ended: bool,
@@ -64,9 +64,9 @@ struct Given {
 
 /// The output of a task.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-enum Made {
+enum TaskOutput {
     Done {
-        kept: Kept,
+        kept: TaskState,
         messages: Vec<(usize, Vec<u8>)>,
         ended: bool,
     },
@@ -117,7 +117,7 @@ struct Run<'a, S> {
     options: &'a MicroBatch,
     job: &'a Job,
     storage: &'a mut S,
-    kept: Vec<Kept>,
+    kept: Vec<TaskState>,
     last: SnapshotId,
     /// The files of the last snapshot, which are deleted when the next is complete.
     names: Vec<String>,
@@ -132,7 +132,7 @@ where
     fn begin(options: &'a MicroBatch, job: &'a Job, storage: &'a mut S) -> Result<Self, TaskError> {
         let schedule = Schedule::every(1);
         let recovered = recovery::find(job, storage, &schedule)?;
-        let mut kept = vec![Kept::default(); job.tasks()];
+        let mut kept = vec![TaskState::default(); job.tasks()];
         let mut names = Vec::new();
         if let Some(manifest) = &recovered.manifest {
             names.push(Manifest::name(SnapshotId(manifest.id)));
@@ -189,7 +189,7 @@ where
             let end = first + usize::try_from(count).unwrap_or(0);
             let given = (first..end).map(|task| {
                 let inputs = &self.job.site(task).inputs;
-                Given {
+                TaskInput {
                     task,
                     kept: std::mem::take(&mut self.kept[task]),
                     messages: std::mem::take(&mut waiting[task]),
@@ -207,12 +207,13 @@ where
                 let task = given.task;
                 (
                     task,
-                    run_task(&job, &given).unwrap_or_else(|error| Made::Failed(error.to_string())),
+                    run_task(&job, &given)
+                        .unwrap_or_else(|error| TaskOutput::Failed(error.to_string())),
                 )
             });
             for (task, made) in made.collect().map_err(failed)? {
                 match made {
-                    Made::Done {
+                    TaskOutput::Done {
                         kept,
                         messages,
                         ended: no_more,
@@ -224,7 +225,7 @@ where
                             waiting[link.to].push((link.input, message));
                         }
                     }
-                    Made::Failed(why) => return Err(failed(why)),
+                    TaskOutput::Failed(why) => return Err(failed(why)),
                 }
             }
             first = end;
@@ -285,16 +286,16 @@ where
     }
 }
 
-fn commit_of(kept: &Kept) -> Vec<&[u8]> {
+fn commit_of(kept: &TaskState) -> Vec<&[u8]> {
     let made = !kept.transactions.is_empty();
     made.then_some(&kept.transactions[..]).into_iter().collect()
 }
 
 /// Runs one task of a batch, from plain data only.
-fn run_task(job: &Job, given: &Given) -> Result<Made, TaskError> {
+fn run_task(job: &Job, given: &TaskInput) -> Result<TaskOutput, TaskError> {
     let mut body = job.body(given.task);
     let source = job.is_source(given.task);
-    let Kept { cursor, state, .. } = &given.kept;
+    let TaskState { cursor, state, .. } = &given.kept;
     let read = |file| -> Read<'_> { Box::new(move || Ok(Cow::Borrowed(file))) };
     let (cursor, extra) = if source {
         cursor_of(cursor)
@@ -343,8 +344,8 @@ fn run_task(job: &Job, given: &Given) -> Result<Made, TaskError> {
             .flat_map(|written| written.files)
             .collect::<Result<_, _>>()?;
     }
-    Ok(Made::Done {
-        kept: Kept {
+    Ok(TaskOutput::Done {
+        kept: TaskState {
             cursor: captured.position(source),
             transactions: captured.transactions,
             state: files,

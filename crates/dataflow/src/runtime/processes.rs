@@ -14,12 +14,12 @@ use super::any_storage::AnyStorage;
 use super::channel::Pipe;
 use super::connection::{Incoming, Outgoing};
 use super::continuous::{Continuous, Report};
-use super::control_link::{Hello, Line, Purpose, Said, Told};
+use super::control_link::{ControlLink, FollowerMessage, Hello, LeaderMessage, Purpose};
 use super::driver::Driver;
-use super::snapshot_writer::Chore;
+use super::snapshot_writer::WriterCommand;
 use super::stopper::{Ended, Stopper};
-use super::thread_pool::{Crew, Share};
-use super::worker::{News, Order};
+use super::thread_pool::{Share, ThreadPool};
+use super::worker::{Command, WorkerEvent};
 use crate::{Job, TaskError, recovery};
 
 /// One of several processes that run a job together. All of them must have the same job and access
@@ -71,12 +71,12 @@ impl Processes {
         let job = &recovery::begin(job, &storage);
         let listener = TcpListener::bind(address);
         let listener = listener.map_err(TaskError::io(format!("listening at {address}")))?;
-        let meeting = Meeting {
+        let meeting = Rendezvous {
             processes: self,
             job,
             fingerprint: stable_hash(&job.operators().collect::<Vec<_>>()),
             listener,
-            until: Instant::now() + PATIENCE,
+            until: Instant::now() + CONNECT_TIMEOUT,
             stopper,
         };
         if self.own == 0 {
@@ -88,78 +88,80 @@ impl Processes {
 
     fn lead(
         &self,
-        meeting: &Meeting<'_>,
+        meeting: &Rendezvous<'_>,
         mut storage: AnyStorage<'_>,
     ) -> Result<Report, TaskError> {
-        let Meeting { job, stopper, .. } = *meeting;
+        let Rendezvous { job, stopper, .. } = *meeting;
         let found = self.continuous.recover(job, &storage)?;
         let mut lines = meeting.gather()?;
         for line in &mut lines {
             let id = found.manifest().map(|manifest| manifest.id);
-            line.say(&id).map_err(lost)?;
+            line.send(&id).map_err(lost)?;
         }
         let share = self.share(meeting, &mut storage, found.manifest())?;
         found.clean(&mut storage)?;
         let (coordinator, report) = found.begin(self.continuous.schedule(), job);
         thread::scope(|scope| {
             let (news_in, news) = mpsc::channel();
-            let mut crew = Crew::hire(scope, &self.continuous, share, &mut storage, &news_in);
+            let mut pool =
+                ThreadPool::start_threads(scope, &self.continuous, share, &mut storage, &news_in);
             let mut others = Vec::new();
             for (process, line) in (1..).zip(lines) {
-                let speaker = line.speaker().map_err(lost)?;
+                let sender = line.clone_sender().map_err(lost)?;
                 let (orders, orders_out) = mpsc::channel();
                 others.push(orders);
-                scope.spawn(move || tell(speaker, &orders_out));
+                scope.spawn(move || forward_to_follower(sender, &orders_out));
                 let news = news_in.clone();
                 scope.spawn(move || listen(process, line, &news));
             }
-            crew.tell_too(others);
+            pool.add_remote_processes(others);
             drop(news_in);
-            Driver::new(&self.continuous, job, coordinator, crew, report).run(&news, stopper)
+            Driver::new(&self.continuous, job, coordinator, pool, report).run(&news, stopper)
         })
     }
 
     fn follow(
         &self,
-        meeting: &Meeting<'_>,
+        meeting: &Rendezvous<'_>,
         mut storage: AnyStorage<'_>,
     ) -> Result<Report, TaskError> {
         let began = Instant::now();
-        let mut line = meeting.call(0, Purpose::Orders(self.own))?;
-        let id: Option<u64> = line.hear().map_err(lost)?;
+        let mut line = meeting.dial(0, Purpose::Orders(self.own))?;
+        let id: Option<u64> = line.receive().map_err(lost)?;
         let manifest = id.map(|id| read_manifest(&storage, SnapshotId(id)));
         let manifest = manifest.transpose()?;
         let share = self.share(meeting, &mut storage, manifest.as_ref())?;
         let restore = began.elapsed();
         let ended = thread::scope(|scope| {
             let (news_in, news) = mpsc::channel();
-            let crew = Crew::hire(scope, &self.continuous, share, &mut storage, &news_in);
+            let pool =
+                ThreadPool::start_threads(scope, &self.continuous, share, &mut storage, &news_in);
             drop(news_in);
-            let mut speaker = line.speaker().map_err(lost)?;
+            let mut sender = line.clone_sender().map_err(lost)?;
             let (orders_in, orders) = mpsc::channel();
-            scope.spawn(move || take_orders(line, &orders_in));
+            scope.spawn(move || forward_commands(line, &orders_in));
             let mut follower = Follower {
-                crew,
-                speaker: &mut speaker,
-                spoke: Instant::now(),
+                pool,
+                sender: &mut sender,
+                last_sent: Instant::now(),
             };
             let mut result = follower.rounds(&orders, &news, meeting.stopper);
             let ended = result.as_ref().copied();
-            follower.crew.dismiss(ended.unwrap_or(Ended::Stopped));
+            follower.pool.shut_down(ended.unwrap_or(Ended::Stopped));
             while let Ok(late) = news.recv() {
-                if let News::Failed(error) = late {
+                if let WorkerEvent::Failed(error) = late {
                     result = result.and(Err(error));
                 }
             }
             let last = match &result {
-                Err(error) => Some(Said::Failed(error.to_string())),
+                Err(error) => Some(FollowerMessage::Failed(error.to_string())),
                 // Like a crash: without a message.
                 Ok(_) if meeting.stopper.is_stopped() => None,
-                Ok(_) => Some(Said::Bye),
+                Ok(_) => Some(FollowerMessage::Bye),
             };
             // If the other process cannot receive this, it already knows of an error.
-            _ = last.map(|last| speaker.say(&last));
-            speaker.hang_up();
+            _ = last.map(|last| sender.send(&last));
+            sender.shutdown();
             result
         })?;
         Ok(Report {
@@ -172,7 +174,7 @@ impl Processes {
     /// This process's tasks, and its channels to those of the others.
     fn share(
         &self,
-        meeting: &Meeting<'_>,
+        meeting: &Rendezvous<'_>,
         storage: &mut AnyStorage<'_>,
         manifest: Option<&Manifest>,
     ) -> Result<Share, TaskError> {
@@ -190,7 +192,7 @@ impl Processes {
 }
 
 /// Connects the processes.
-struct Meeting<'a> {
+struct Rendezvous<'a> {
     processes: &'a Processes,
     job: &'a Job,
     fingerprint: u64,
@@ -199,13 +201,13 @@ struct Meeting<'a> {
     stopper: &'a Stopper,
 }
 
-impl Meeting<'_> {
+impl Rendezvous<'_> {
     /// Waits for all other processes; returns them in their order.
-    fn gather(&self) -> Result<Vec<Line>, TaskError> {
+    fn gather(&self) -> Result<Vec<ControlLink>, TaskError> {
         let others = 1..self.processes.addresses.len();
         let mut lines: Vec<_> = others.map(|_| None).collect();
         while lines.iter().any(Option::is_none) {
-            if let (Purpose::Orders(process), line) = self.answer()?
+            if let (Purpose::Orders(process), line) = self.accept_peer()?
                 && let Some(free) = process.checked_sub(1).and_then(|at| lines.get_mut(at))
             {
                 *free = Some(line);
@@ -222,7 +224,7 @@ impl Meeting<'_> {
             pipes.push(match (homes[link.from], homes[link.to]) {
                 (from, to) if from == own && to == own => self.processes.continuous.ring(link.back),
                 (from, to) if from == own => {
-                    let line = self.call(to, Purpose::Records(number))?;
+                    let line = self.dial(to, Purpose::Records(number))?;
                     let outgoing = Outgoing::new(line.into_parts().0).map_err(lost)?;
                     Pipe::Outgoing(Mutex::new(outgoing))
                 }
@@ -233,7 +235,7 @@ impl Meeting<'_> {
             });
         }
         while missing > 0 {
-            let (Purpose::Records(number), line) = self.answer()? else {
+            let (Purpose::Records(number), line) = self.accept_peer()? else {
                 continue;
             };
             let link = self.job.links().get(number);
@@ -251,13 +253,13 @@ impl Meeting<'_> {
     }
 
     /// Connects to a process, and retries until it answers.
-    fn call(&self, process: usize, purpose: Purpose) -> Result<Line, TaskError> {
+    fn dial(&self, process: usize, purpose: Purpose) -> Result<ControlLink, TaskError> {
         let address = self.processes.addresses[process];
         loop {
-            let called = TcpStream::connect_timeout(&address, PATIENCE);
+            let called = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT);
             let called = called.and_then(|stream| {
-                let mut line = Line::new(stream, SILENCE_MAX)?;
-                line.say(&self.hello(purpose))?;
+                let mut line = ControlLink::new(stream, HEARTBEAT_TIMEOUT)?;
+                line.send(&self.hello(purpose))?;
                 Ok(line)
             });
             match called {
@@ -268,20 +270,20 @@ impl Meeting<'_> {
     }
 
     /// Accepts the next connection from a process of this run. Others are rejected.
-    fn answer(&self) -> Result<(Purpose, Line), TaskError> {
+    fn accept_peer(&self) -> Result<(Purpose, ControlLink), TaskError> {
         self.listener.set_nonblocking(true).map_err(lost)?;
         loop {
             let Ok((stream, _)) = self.listener.accept() else {
                 self.wait(|| io::ErrorKind::TimedOut.into())?;
                 continue;
             };
-            let line = Line::new(stream, HELLO_MAX);
-            let heard = line.and_then(|mut line| Ok((line.hear::<Hello>()?, line)));
+            let line = ControlLink::new(stream, HELLO_MAX);
+            let heard = line.and_then(|mut line| Ok((line.receive::<Hello>()?, line)));
             if let Ok((hello, line)) = heard
                 && hello == self.hello(hello.purpose)
             {
                 let (stream, bytes) = line.into_parts();
-                let line = Line::resume(stream, bytes, SILENCE_MAX).map_err(lost)?;
+                let line = ControlLink::resume(stream, bytes, HEARTBEAT_TIMEOUT).map_err(lost)?;
                 return Ok((hello.purpose, line));
             }
         }
@@ -307,35 +309,37 @@ impl Meeting<'_> {
 
 /// A process that executes the orders of the first one.
 struct Follower<'a> {
-    crew: Crew,
-    speaker: &'a mut Line,
-    spoke: Instant,
+    pool: ThreadPool,
+    sender: &'a mut ControlLink,
+    last_sent: Instant,
 }
 
 impl Follower<'_> {
     fn rounds(
         &mut self,
-        orders: &Receiver<Order>,
-        news: &Receiver<News>,
+        orders: &Receiver<Command>,
+        news: &Receiver<WorkerEvent>,
         stopper: &Stopper,
     ) -> Result<Ended, TaskError> {
         while !stopper.is_stopped() {
             match orders.try_recv() {
-                Ok(Order::Stop(ended)) => return Ok(ended),
-                Ok(Order::Count(round)) => {
-                    let counts = self.crew.idle_at();
-                    self.say(Said::of(News::Counted(round, counts)))?;
+                Ok(Command::Stop(ended)) => return Ok(ended),
+                Ok(Command::Count(round)) => {
+                    let counts = self.pool.idle_at();
+                    self.send(FollowerMessage::of(WorkerEvent::Counted(round, counts)))?;
                 }
-                Ok(order) => self.crew.order(order),
+                Ok(order) => self.pool.order(order),
                 Err(TryRecvError::Empty) => {}
                 Err(TryRecvError::Disconnected) => return Err(gone(0)),
             }
             match news.recv_timeout(TICK) {
-                Ok(News::Failed(error)) => return Err(error),
-                Ok(News::Captured(capture)) => self.crew.chore(Chore::Capture(capture)),
-                Ok(other) => self.say(Said::of(other))?,
-                Err(RecvTimeoutError::Timeout) if self.spoke.elapsed() > ALIVE => {
-                    self.say(Some(Said::Alive))?;
+                Ok(WorkerEvent::Failed(error)) => return Err(error),
+                Ok(WorkerEvent::Captured(capture)) => {
+                    self.pool.send_to_writer(WriterCommand::Capture(capture));
+                }
+                Ok(other) => self.send(FollowerMessage::of(other))?,
+                Err(RecvTimeoutError::Timeout) if self.last_sent.elapsed() > HEARTBEAT_INTERVAL => {
+                    self.send(Some(FollowerMessage::Alive))?;
                 }
                 Err(_) => {}
             }
@@ -343,21 +347,21 @@ impl Follower<'_> {
         Ok(Ended::Stopped)
     }
 
-    fn say(&mut self, said: Option<Said>) -> Result<(), TaskError> {
-        self.spoke = Instant::now();
-        said.map_or(Ok(()), |said| self.speaker.say(&said).map_err(lost))
+    fn send(&mut self, said: Option<FollowerMessage>) -> Result<(), TaskError> {
+        self.last_sent = Instant::now();
+        said.map_or(Ok(()), |said| self.sender.send(&said).map_err(lost))
     }
 }
 
 /// Forwards orders to another process.
-fn tell(mut line: Line, orders: &Receiver<Order>) {
+fn forward_to_follower(mut line: ControlLink, orders: &Receiver<Command>) {
     loop {
-        let told = match orders.recv_timeout(ALIVE) {
-            Ok(order) => Told::of(order),
-            Err(RecvTimeoutError::Timeout) => Told::Alive,
+        let told = match orders.recv_timeout(HEARTBEAT_INTERVAL) {
+            Ok(order) => LeaderMessage::of(order),
+            Err(RecvTimeoutError::Timeout) => LeaderMessage::Alive,
             Err(RecvTimeoutError::Disconnected) => return,
         };
-        if line.say(&told).is_err() {
+        if line.send(&told).is_err() {
             // The thread that reads from it detects the error as well.
             return;
         }
@@ -365,14 +369,14 @@ fn tell(mut line: Line, orders: &Receiver<Order>) {
 }
 
 /// Forwards messages from another process.
-fn listen(process: usize, mut line: Line, news: &Sender<News>) {
+fn listen(process: usize, mut line: ControlLink, news: &Sender<WorkerEvent>) {
     loop {
-        let heard = match line.hear() {
-            Ok(Said::Bye) => return,
-            Ok(said) => said.news(),
+        let heard = match line.receive() {
+            Ok(FollowerMessage::Bye) => return,
+            Ok(said) => said.into_event(),
             Err(_) => {
                 // There is no receiver when the job is being stopped.
-                _ = news.send(News::Failed(gone(process)));
+                _ = news.send(WorkerEvent::Failed(gone(process)));
                 return;
             }
         };
@@ -381,10 +385,10 @@ fn listen(process: usize, mut line: Line, news: &Sender<News>) {
 }
 
 /// Forwards messages from the first process, until the connection ends.
-fn take_orders(mut line: Line, orders: &Sender<Order>) {
-    while let Ok(told) = line.hear::<Told>() {
+fn forward_commands(mut line: ControlLink, orders: &Sender<Command>) {
+    while let Ok(told) = line.receive::<LeaderMessage>() {
         if told
-            .order()
+            .into_command()
             .is_some_and(|order| orders.send(order).is_err())
         {
             return;
@@ -412,8 +416,8 @@ fn lost(error: io::Error) -> TaskError {
 
 const TICK: Duration = Duration::from_millis(1);
 /// How long the processes wait for each other at the start.
-const PATIENCE: Duration = Duration::from_secs(30);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// A process that sends nothing for this long is considered lost.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
-const ALIVE: Duration = Duration::from_secs(1);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(30);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 const HELLO_MAX: Duration = Duration::from_secs(5);

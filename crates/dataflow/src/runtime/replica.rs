@@ -92,8 +92,8 @@ impl<'a> Replica<'a> {
     }
 
     /// The threads' shares of the tasks.
-    pub(super) fn hands(&self) -> Result<Vec<Hand<'_>>, TaskError> {
-        let hand = |number| Hand {
+    pub(super) fn threads(&self) -> Result<Vec<ReplicaThread<'_>>, TaskError> {
+        let hand = |number| ReplicaThread {
             replica: self,
             number,
             tasks: Vec::new(),
@@ -108,7 +108,7 @@ impl<'a> Replica<'a> {
             let mut task = Task::new(self.job, number, options, None)?;
             task.keep_empty_batches();
             let thread = number % hands.len();
-            hands[thread].tasks.push(Own {
+            hands[thread].tasks.push(OwnedTask {
                 number,
                 task,
                 turn: 0,
@@ -132,7 +132,7 @@ impl<'a> Replica<'a> {
     }
 
     /// Reads a source once, if no other replica is too far behind.
-    fn read(&self, task: &mut Own) -> Result<bool, TaskError> {
+    fn read(&self, task: &mut OwnedTask) -> Result<bool, TaskError> {
         let reads = |peer: &Peer| peer.reads[task.number].load(Ordering::Acquire);
         let own = reads(self.peer());
         let peers = self.replicas.peers.iter();
@@ -172,14 +172,14 @@ impl<'a> Replica<'a> {
 }
 
 /// One thread of a replica, and its tasks.
-pub(super) struct Hand<'a> {
+pub(super) struct ReplicaThread<'a> {
     replica: &'a Replica<'a>,
     number: usize,
-    tasks: Vec<Own>,
+    tasks: Vec<OwnedTask>,
     is_finished: bool,
 }
 
-struct Own {
+struct OwnedTask {
     number: usize,
     task: Task,
     /// The next input to process.
@@ -187,7 +187,7 @@ struct Own {
 }
 
 /// If a thread ends for any reason, the replica is lost.
-impl Drop for Hand<'_> {
+impl Drop for ReplicaThread<'_> {
     fn drop(&mut self) {
         if !self.is_finished {
             self.replica.peer().gone.store(true, Ordering::Release);
@@ -195,7 +195,7 @@ impl Drop for Hand<'_> {
     }
 }
 
-impl Hand<'_> {
+impl ReplicaThread<'_> {
     pub(super) fn run(mut self) -> Result<Ended, TaskError> {
         let mut written = Instant::now();
         let done = &self.replica.done[self.number];
@@ -225,7 +225,7 @@ impl Hand<'_> {
     }
 }
 
-impl Own {
+impl OwnedTask {
     /// Reads sources, or processes messages, and sends the results; returns whether there was any
     /// work.
     fn round(&mut self, replica: &Replica<'_>, front: u64) -> Result<bool, TaskError> {
@@ -239,7 +239,7 @@ impl Own {
                     self.task.arrive(0, input, wire)?;
                 }
             }
-            while self.take_in_turn(site.inputs.len())? {
+            while self.receive_round_robin(site.inputs.len())? {
                 moved = true;
             }
         }
@@ -270,7 +270,7 @@ impl Own {
     }
 
     /// Processes one message of each input that has not ended, in turn.
-    fn take_in_turn(&mut self, inputs: usize) -> Result<bool, TaskError> {
+    fn receive_round_robin(&mut self, inputs: usize) -> Result<bool, TaskError> {
         for _ in 0..inputs {
             let next = (self.turn + 1) % inputs;
             if self.task.has_ended(self.turn) {

@@ -83,7 +83,7 @@ impl Replicated {
         // All outputs are truncated before any is written.
         let hands: Vec<_> = replicas
             .iter()
-            .map(Replica::hands)
+            .map(Replica::threads)
             .collect::<Result<_, _>>()?;
         let results: Vec<_> = thread::scope(|scope| {
             let mut running: Vec<Vec<_>> = Vec::new();

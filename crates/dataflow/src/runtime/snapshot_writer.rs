@@ -5,13 +5,13 @@ use std::sync::mpsc::{Receiver, Sender};
 use chandy_lamport::{Event, SnapshotId, Storage};
 
 use super::any_storage::AnyStorage;
-use super::worker::News;
+use super::worker::WorkerEvent;
 use crate::persist::Persister;
 use crate::task::Capture;
 
 /// Its orders.
 #[derive(Debug)]
-pub(super) enum Chore {
+pub(super) enum WriterCommand {
     Capture(Capture),
     Manifest {
         id: SnapshotId,
@@ -33,31 +33,35 @@ pub(super) struct Done {
     pub(super) error: Option<String>,
 }
 
-pub(super) fn keep(storage: &mut AnyStorage<'_>, chores: &Receiver<Chore>, news: &Sender<News>) {
+pub(super) fn keep(
+    storage: &mut AnyStorage<'_>,
+    writer_commands: &Receiver<WriterCommand>,
+    news: &Sender<WorkerEvent>,
+) {
     let mut persister = Persister::default();
-    for chore in chores {
+    for chore in writer_commands {
         let before = persister.bytes();
         let (event, error) = match chore {
-            Chore::Capture(capture) => {
+            WriterCommand::Capture(capture) => {
                 let id = capture.id;
                 match persister.write(storage, capture) {
                     Ok(event) => (event, None),
                     Err(error) => (Event::Declined(id), Some(error.to_string())),
                 }
             }
-            Chore::Manifest { id, name, bytes } => match storage.put(&name, &bytes) {
+            WriterCommand::Manifest { id, name, bytes } => match storage.put(&name, &bytes) {
                 Ok(()) => (Event::Written(id), None),
                 Err(error) => (Event::NotWritten(id), Some(error.to_string())),
             },
-            Chore::Completed(id) => {
+            WriterCommand::Completed(id) => {
                 persister.completed(id);
                 continue;
             }
-            Chore::Aborted(id) => {
+            WriterCommand::Aborted(id) => {
                 persister.aborted(id);
                 continue;
             }
-            Chore::Delete(name) => {
+            WriterCommand::Delete(name) => {
                 // The next recovery removes files that remain.
                 _ = storage.delete(&name);
                 continue;
@@ -68,7 +72,7 @@ pub(super) fn keep(storage: &mut AnyStorage<'_>, chores: &Receiver<Chore>, news:
             bytes: persister.bytes() - before,
             error,
         };
-        if news.send(News::Kept(done)).is_err() {
+        if news.send(WorkerEvent::Kept(done)).is_err() {
             return;
         }
     }

@@ -10,25 +10,25 @@ use super::any_storage::AnyStorage;
 use super::balance::{Balance, Load};
 use super::channel::Pipe;
 use super::continuous::Continuous;
-use super::snapshot_writer::{Chore, keep};
+use super::snapshot_writer::{WriterCommand, keep};
 use super::stopper::Ended;
 use super::termination::Counts;
-use super::worker::{Beat, Hands, NOBODY, News, Order, Worker};
+use super::worker::{Command, NO_WORKER, TaskPlacement, Worker, WorkerEvent, WorkerStatus};
 use crate::{Job, Task};
 
-/// The channels to the threads. They answer with [`News`].
-pub(super) struct Crew {
-    orders: Vec<Sender<Order>>,
+/// The channels to the threads. They answer with [`WorkerEvent`].
+pub(super) struct ThreadPool {
+    orders: Vec<Sender<Command>>,
     /// The channels to other processes.
-    others: Vec<Sender<Order>>,
-    chores: Sender<Chore>,
-    beats: Arc<Vec<Beat>>,
+    others: Vec<Sender<Command>>,
+    writer_commands: Sender<WriterCommand>,
+    statuses: Arc<Vec<WorkerStatus>>,
     /// Number of orders sent to each worker.
     ordered: u64,
     /// The steps and nanoseconds of each task at the last check.
     seen: Vec<(u64, u64)>,
     balance: Balance,
-    hands: Arc<Hands>,
+    placement: Arc<TaskPlacement>,
     job: Arc<Job>,
 }
 
@@ -40,25 +40,26 @@ pub(super) struct Share {
     pub(super) pipes: Vec<Pipe>,
 }
 
-impl Crew {
+impl ThreadPool {
     /// Starts the threads.
-    pub(super) fn hire<'scope>(
+    pub(super) fn start_threads<'scope>(
         scope: &'scope Scope<'scope, '_>,
         options: &Continuous,
         share: Share,
         storage: &'scope mut AnyStorage<'_>,
-        news: &Sender<News>,
+        news: &Sender<WorkerEvent>,
     ) -> Self {
         let Share { job, tasks, pipes } = share;
-        let (chores, chores_out) = mpsc::channel();
+        let (writer_commands, writer_receiver) = mpsc::channel();
         let kept = news.clone();
-        scope.spawn(move || keep(storage, &chores_out, &kept));
+        scope.spawn(move || keep(storage, &writer_receiver, &kept));
         let workers = options.workers.clamp(1, tasks.len().max(1));
-        let beats: Arc<Vec<Beat>> = Arc::new((0..workers).map(|_| Beat::default()).collect());
+        let statuses: Arc<Vec<WorkerStatus>> =
+            Arc::new((0..workers).map(|_| WorkerStatus::default()).collect());
         let pipes = Arc::new(pipes);
         // Tasks with the same number are together, so that forwarded records stay with their
         // worker.
-        let mut worker_of = vec![NOBODY; job.tasks()];
+        let mut worker_of = vec![NO_WORKER; job.tasks()];
         let mut parts: Vec<Vec<(usize, Task)>> = (0..workers).map(|_| Vec::new()).collect();
         let mut numbers: Vec<_> = tasks.iter().map(|(_, task)| task.id().subtask).collect();
         numbers.sort_unstable();
@@ -69,13 +70,13 @@ impl Crew {
             worker_of[place] = worker;
             parts[worker].push((place, task));
         }
-        let (givers, given): (Vec<_>, Vec<_>) = (0..workers).map(|_| mpsc::channel()).unzip();
+        let (task_senders, given): (Vec<_>, Vec<_>) = (0..workers).map(|_| mpsc::channel()).unzip();
         let none = || (0..job.tasks()).map(|_| AtomicU64::new(0)).collect();
-        let hands = Arc::new(Hands {
+        let placement = Arc::new(TaskPlacement {
             worker_of: worker_of.into_iter().map(AtomicUsize::new).collect(),
             steps: none(),
             nanos: none(),
-            givers,
+            task_senders,
             over: AtomicBool::new(false),
         });
         let began = Instant::now();
@@ -89,9 +90,9 @@ impl Crew {
                 stopped: vec![None; tasks.len()],
                 tasks,
                 pipes: pipes.clone(),
-                beats: beats.clone(),
+                statuses: statuses.clone(),
                 own,
-                hands: hands.clone(),
+                placement: placement.clone(),
                 given,
                 early: Vec::new(),
                 awaited: None,
@@ -105,54 +106,55 @@ impl Crew {
         Self {
             orders,
             others: Vec::new(),
-            chores,
-            beats,
+            writer_commands,
+            statuses,
             ordered: 0,
             seen: vec![(0, 0); job.tasks()],
             balance: Balance::new(workers),
-            hands,
+            placement,
             job,
         }
     }
 
     /// Lets a slow worker hand tasks to others.
     pub(super) fn balance(&mut self) {
-        let own = |task: &usize| self.hands.worker_of[*task].load(Ordering::Acquire) != NOBODY;
+        let own =
+            |task: &usize| self.placement.worker_of[*task].load(Ordering::Acquire) != NO_WORKER;
         let tasks: Vec<_> = (0..self.job.tasks()).filter(own).collect();
         let mut loads = Vec::new();
         for &task in &tasks {
-            let [steps, nanos] = [&self.hands.steps, &self.hands.nanos]
+            let [steps, nanos] = [&self.placement.steps, &self.placement.nanos]
                 .map(|counts| counts[task].load(Ordering::Relaxed));
             let before = std::mem::replace(&mut self.seen[task], (steps, nanos));
             loads.push(Load {
                 operator: self.job.site(task).id.operator,
-                worker: self.hands.worker_of[task].load(Ordering::Acquire),
+                worker: self.placement.worker_of[task].load(Ordering::Acquire),
                 steps: steps - before.0,
                 nanos: nanos - before.1,
             });
         }
         for (place, to) in self.balance.moves(&loads) {
             let task = tasks[place];
-            self.order(Order::Hand { task, to });
+            self.order(Command::Hand { task, to });
         }
     }
 
     /// Adds other processes that receive all orders.
     #[cfg(feature = "processes")]
-    pub(super) fn tell_too(&mut self, others: Vec<Sender<Order>>) {
+    pub(super) fn add_remote_processes(&mut self, others: Vec<Sender<Command>>) {
         self.others = others;
     }
 
-    pub(super) fn order(&mut self, order: Order) {
+    pub(super) fn order(&mut self, order: Command) {
         match order {
-            Order::Completed(id) => self.chore(Chore::Completed(id)),
-            Order::Abort(id) => self.chore(Chore::Aborted(id)),
+            Command::Completed(id) => self.send_to_writer(WriterCommand::Completed(id)),
+            Command::Abort(id) => self.send_to_writer(WriterCommand::Aborted(id)),
             _ => {}
         }
         self.ordered += 1;
         // A task stays in its process.
         let others = &self.others[..];
-        let others = if matches!(order, Order::Hand { .. }) {
+        let others = if matches!(order, Command::Hand { .. }) {
             &[]
         } else {
             others
@@ -161,20 +163,20 @@ impl Crew {
             // A receiver that has ended has already reported the reason.
             _ = receiver.send(order);
         }
-        self.beats.iter().for_each(Beat::wake);
+        self.statuses.iter().for_each(WorkerStatus::wake);
     }
 
-    pub(super) fn chore(&self, chore: Chore) {
+    pub(super) fn send_to_writer(&self, chore: WriterCommand) {
         // The storekeeper runs as long as this channel exists.
-        _ = self.chores.send(chore);
+        _ = self.writer_commands.send(chore);
     }
 
     /// Stops all threads. They may still send news.
-    pub(super) fn dismiss(mut self, ended: Ended) {
-        self.hands
+    pub(super) fn shut_down(mut self, ended: Ended) {
+        self.placement
             .over
             .store(ended != Ended::Finished, Ordering::Release);
-        self.order(Order::Stop(ended));
+        self.order(Command::Stop(ended));
     }
 
     /// The number of processes.
@@ -186,20 +188,21 @@ impl Crew {
     pub(super) fn ask(&self, round: u64) {
         for other in &self.others {
             // As with orders.
-            _ = other.send(Order::Count(round));
+            _ = other.send(Command::Count(round));
         }
     }
 
     /// The number of messages sent and received, if all workers have executed their orders and are
     /// idle.
     pub(super) fn idle_at(&self) -> Option<Counts> {
-        let sum = |count: fn(&Beat) -> u64| self.beats.iter().map(count).sum::<u64>();
+        let sum = |count: fn(&WorkerStatus) -> u64| self.statuses.iter().map(count).sum::<u64>();
         // Received messages first: a message that moves between the two reads then counts as in
         // flight.
         let received = sum(|beat| beat.received.load(Ordering::Acquire));
         let sent = sum(|beat| beat.sent.load(Ordering::Acquire));
-        let idle = self.beats.iter().all(|beat| {
-            beat.obeyed.load(Ordering::Acquire) == self.ordered && beat.idle.load(Ordering::Acquire)
+        let idle = self.statuses.iter().all(|beat| {
+            beat.executed.load(Ordering::Acquire) == self.ordered
+                && beat.idle.load(Ordering::Acquire)
         });
         idle.then_some(Counts { sent, received })
     }

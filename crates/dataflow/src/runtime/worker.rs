@@ -19,7 +19,7 @@ use crate::{Job, TaskError, Time};
 
 /// Orders for workers, and for other processes.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Order {
+pub(super) enum Command {
     Initiate(SnapshotId),
     Abort(SnapshotId),
     Completed(SnapshotId),
@@ -50,7 +50,7 @@ pub(super) enum Order {
 
 /// Messages from workers.
 #[derive(Debug)]
-pub(super) enum News {
+pub(super) enum WorkerEvent {
     Captured(Capture),
     Declined(SnapshotId),
     /// A file of a snapshot was written, or could not be.
@@ -69,18 +69,18 @@ pub(super) enum News {
 
 /// The state of a worker that others can read.
 #[derive(Debug, Default)]
-pub(super) struct Beat {
+pub(super) struct WorkerStatus {
     thread: OnceLock<Thread>,
     /// Messages given to channels and taken from them.
     pub(super) sent: AtomicU64,
     pub(super) received: AtomicU64,
     /// Number of executed orders.
-    pub(super) obeyed: AtomicU64,
+    pub(super) executed: AtomicU64,
     /// Its last round moved no message, and none of its sources has more records.
     pub(super) idle: AtomicBool,
 }
 
-impl Beat {
+impl WorkerStatus {
     pub(super) fn wake(&self) {
         if let Some(thread) = self.thread.get() {
             thread.unpark();
@@ -90,20 +90,20 @@ impl Beat {
 
 /// Tasks that move between workers: the state that all workers of a process share.
 #[derive(Debug)]
-pub(super) struct Hands {
+pub(super) struct TaskPlacement {
     /// The worker of each task in this process.
     pub(super) worker_of: Vec<AtomicUsize>,
     /// The number of steps of each task, and their duration in nanoseconds.
     pub(super) steps: Vec<AtomicU64>,
     pub(super) nanos: Vec<AtomicU64>,
     /// The channels to each worker, for tasks.
-    pub(super) givers: Vec<Sender<(usize, Task)>>,
+    pub(super) task_senders: Vec<Sender<(usize, Task)>>,
     /// The run has been stopped: no worker need wait for a task that may not arrive.
     pub(super) over: AtomicBool,
 }
 
 /// The worker of a task in another process.
-pub(super) const NOBODY: usize = usize::MAX;
+pub(super) const NO_WORKER: usize = usize::MAX;
 
 pub(super) struct Worker {
     pub(super) job: Arc<Job>,
@@ -111,17 +111,17 @@ pub(super) struct Worker {
     pub(super) tasks: Vec<(usize, Task)>,
     /// The channels, by link.
     pub(super) pipes: Arc<Vec<Pipe>>,
-    pub(super) beats: Arc<Vec<Beat>>,
+    pub(super) statuses: Arc<Vec<WorkerStatus>>,
     pub(super) own: usize,
-    pub(super) hands: Arc<Hands>,
+    pub(super) placement: Arc<TaskPlacement>,
     pub(super) given: Receiver<(usize, Task)>,
     /// Tasks that arrived before the corresponding order.
     pub(super) early: Vec<(usize, Task)>,
     /// A task that must arrive before any other order is executed: it has processed the orders so
     /// far.
     pub(super) awaited: Option<usize>,
-    pub(super) orders: Receiver<Order>,
-    pub(super) news: Sender<News>,
+    pub(super) orders: Receiver<Command>,
+    pub(super) news: Sender<WorkerEvent>,
     pub(super) began: Instant,
     pub(super) capacity: usize,
     /// For each task, the longest time for which the current snapshot has blocked it.
@@ -133,13 +133,13 @@ pub(super) struct Worker {
 impl Worker {
     pub(super) fn run(mut self) {
         // Only this thread sets it.
-        _ = self.beats[self.own].thread.set(thread::current());
+        _ = self.statuses[self.own].thread.set(thread::current());
         let news = self.news.clone();
         // After a panic, nothing of a worker is used except its channels.
         let rounds = panic::catch_unwind(AssertUnwindSafe(|| self.rounds()));
         if let Err(error) = rounds.unwrap_or(Err(TaskError::Panicked)) {
             // There is no receiver when the job is being stopped.
-            _ = news.send(News::Failed(error));
+            _ = news.send(WorkerEvent::Failed(error));
         }
     }
 
@@ -147,18 +147,18 @@ impl Worker {
         loop {
             while self.receive() {
                 match self.orders.try_recv() {
-                    Ok(Order::Stop(_)) | Err(TryRecvError::Disconnected) => return Ok(()),
+                    Ok(Command::Stop(_)) | Err(TryRecvError::Disconnected) => return Ok(()),
                     Ok(order) => {
-                        self.obey(order)?;
+                        self.execute(order)?;
                         self.not_idle();
                         if self.awaited.is_none() {
-                            self.obeyed();
+                            self.count_executed();
                         }
                     }
                     Err(TryRecvError::Empty) => break,
                 }
             }
-            if self.awaited.is_some() && self.hands.over.load(Ordering::Acquire) {
+            if self.awaited.is_some() && self.placement.over.load(Ordering::Acquire) {
                 return Ok(());
             }
             let mut moved = false;
@@ -166,7 +166,7 @@ impl Worker {
                 moved |= self.round(at)?;
             }
             let reads = self.tasks.iter().any(|(_, task)| task.reads());
-            self.beats[self.own]
+            self.statuses[self.own]
                 .idle
                 .store(!moved && !reads, Ordering::Release);
             if !moved {
@@ -175,8 +175,10 @@ impl Worker {
         }
     }
 
-    fn obeyed(&self) {
-        self.beats[self.own].obeyed.fetch_add(1, Ordering::AcqRel);
+    fn count_executed(&self) {
+        self.statuses[self.own]
+            .executed
+            .fetch_add(1, Ordering::AcqRel);
     }
 
     /// Receives the awaited task, if there is one; returns whether none is missing.
@@ -191,45 +193,45 @@ impl Worker {
             self.pauses.push(None);
             self.stopped.push(None);
             self.awaited = None;
-            self.obeyed();
+            self.count_executed();
         }
         place.is_some()
     }
 
     /// Hands a task to another worker, or awaits it.
-    fn hand(&mut self, task: usize, to: usize) {
+    fn hand_over(&mut self, task: usize, to: usize) {
         if let Some(at) = self.tasks.iter().position(|(place, _)| *place == task) {
             let given = self.tasks.swap_remove(at);
             self.pauses.swap_remove(at);
             self.stopped.swap_remove(at);
-            self.hands.worker_of[task].store(to, Ordering::Release);
+            self.placement.worker_of[task].store(to, Ordering::Release);
             // A receiver that has ended has already reported the reason.
-            _ = self.hands.givers[to].send(given);
-            self.beats[to].wake();
+            _ = self.placement.task_senders[to].send(given);
+            self.statuses[to].wake();
         }
         if to == self.own {
             self.awaited = Some(task);
         }
     }
 
-    fn obey(&mut self, order: Order) -> Result<(), TaskError> {
-        if let Order::Hand { task, to } = order {
-            self.hand(task, to);
+    fn execute(&mut self, order: Command) -> Result<(), TaskError> {
+        if let Command::Hand { task, to } = order {
+            self.hand_over(task, to);
             return Ok(());
         }
         for at in 0..self.tasks.len() {
             self.timed(at, |task, now| match order {
-                Order::Initiate(id) => task.initiate(now, id),
-                Order::Abort(id) => task.abort(now, id),
-                Order::Completed(id) => task.completed(now, id),
-                Order::Rebase(id) => {
+                Command::Initiate(id) => task.initiate(now, id),
+                Command::Abort(id) => task.abort(now, id),
+                Command::Completed(id) => task.completed(now, id),
+                Command::Rebase(id) => {
                     if id == task.id() {
                         task.rebase();
                     }
                     Ok(())
                 }
-                Order::CloseCycles => task.close_cycles(now),
-                Order::Hand { .. } | Order::Count(_) | Order::Stop(_) => Ok(()),
+                Command::CloseCycles => task.close_cycles(now),
+                Command::Hand { .. } | Command::Count(_) | Command::Stop(_) => Ok(()),
             })?;
         }
         Ok(())
@@ -249,8 +251,8 @@ impl Worker {
         if steps > 0 {
             let (place, took) = (self.tasks[at].0, began.elapsed().as_nanos());
             let took = u64::try_from(took).unwrap_or(u64::MAX);
-            self.hands.steps[place].fetch_add(steps, Ordering::Relaxed);
-            self.hands.nanos[place].fetch_add(took, Ordering::Relaxed);
+            self.placement.steps[place].fetch_add(steps, Ordering::Relaxed);
+            self.placement.nanos[place].fetch_add(took, Ordering::Relaxed);
         }
         Ok(self.transmit(at)? || moved || steps > 0)
     }
@@ -265,7 +267,7 @@ impl Worker {
             return Ok(true);
         }
         if let Some(pause) = self.pauses[at].take() {
-            self.tell(News::Paused(pause));
+            self.report(WorkerEvent::Paused(pause));
         }
         Ok(false)
     }
@@ -285,7 +287,7 @@ impl Worker {
         }
         if received > 0 {
             self.not_idle();
-            let beat = &self.beats[self.own];
+            let beat = &self.statuses[self.own];
             beat.received.fetch_add(received, Ordering::AcqRel);
         }
         Ok(received > 0)
@@ -294,7 +296,7 @@ impl Worker {
     /// Clears the idle flag. Must come before the received messages are counted: a reader that sees
     /// the count then sees this, too.
     fn not_idle(&self) {
-        self.beats[self.own].idle.store(false, Ordering::Release);
+        self.statuses[self.own].idle.store(false, Ordering::Release);
     }
 
     fn outputs_full(&self, at: usize) -> bool {
@@ -315,7 +317,7 @@ impl Worker {
                 let wire = self.timed(at, |task, now| task.transmit(now, output))?;
                 if let Some(wire) = wire {
                     // Counted first, so that the number of messages in flight is never too low.
-                    self.beats[self.own].sent.fetch_add(1, Ordering::AcqRel);
+                    self.statuses[self.own].sent.fetch_add(1, Ordering::AcqRel);
                     pipes[link].push(wire);
                     sent += 1;
                 }
@@ -330,9 +332,9 @@ impl Worker {
 
     /// Wakes the worker of a task that has work.
     fn wake(&self, task: usize) {
-        let worker = self.hands.worker_of[task].load(Ordering::Acquire);
-        if worker != self.own && worker != NOBODY {
-            self.beats[worker].wake();
+        let worker = self.placement.worker_of[task].load(Ordering::Acquire);
+        if worker != self.own && worker != NO_WORKER {
+            self.statuses[worker].wake();
         }
     }
 
@@ -356,22 +358,22 @@ impl Worker {
             None if stopped => self.stopped[at] = Some(now),
             Some(since) if !stopped => {
                 self.stopped[at] = None;
-                self.tell(News::Paused(since.elapsed()));
+                self.report(WorkerEvent::Paused(since.elapsed()));
             }
             _ => {}
         }
         let events: Vec<_> = self.tasks[at].1.events().collect();
         for event in events {
-            self.tell(match event {
-                TaskEvent::Captured(capture) => News::Captured(capture),
-                TaskEvent::Declined(id) => News::Declined(id),
-                TaskEvent::Finished => News::Finished,
+            self.report(match event {
+                TaskEvent::Captured(capture) => WorkerEvent::Captured(capture),
+                TaskEvent::Declined(id) => WorkerEvent::Declined(id),
+                TaskEvent::Finished => WorkerEvent::Finished,
             });
         }
         Ok(result)
     }
 
-    fn tell(&self, news: News) {
+    fn report(&self, news: WorkerEvent) {
         // There is no receiver when the job is being stopped.
         _ = self.news.send(news);
     }

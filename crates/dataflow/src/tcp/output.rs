@@ -31,12 +31,12 @@ impl TcpOutput {
 
     /// Sends a piece, and retries until it is confirmed: the receiver may be restarting.
     fn send(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let until = Instant::now() + SILENCE_MAX;
+        let until = Instant::now() + ACK_TIMEOUT;
         loop {
             let connection = self.connection.take().map_or_else(|| self.connect(), Ok);
             match connection.and_then(|to| self.exchange(to, offset, bytes)) {
                 Err(error) if error.kind() != ErrorKind::InvalidData && Instant::now() < until => {
-                    thread::sleep(PAUSE);
+                    thread::sleep(RETRY_DELAY);
                 }
                 done => return done,
             }
@@ -44,10 +44,10 @@ impl TcpOutput {
     }
 
     fn connect(&self) -> io::Result<TcpStream> {
-        let connection = TcpStream::connect_timeout(&self.address, SILENCE_MAX)?;
+        let connection = TcpStream::connect_timeout(&self.address, ACK_TIMEOUT)?;
         connection.set_nodelay(true)?;
-        connection.set_read_timeout(Some(SILENCE_MAX))?;
-        connection.set_write_timeout(Some(SILENCE_MAX))?;
+        connection.set_read_timeout(Some(ACK_TIMEOUT))?;
+        connection.set_write_timeout(Some(ACK_TIMEOUT))?;
         Ok(connection)
     }
 
@@ -86,5 +86,5 @@ impl Output for TcpOutput {
 }
 
 /// A receiver that does not answer for this long is considered lost.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
-const PAUSE: Duration = Duration::from_millis(10);
+const ACK_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
