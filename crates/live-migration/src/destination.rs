@@ -255,18 +255,18 @@ impl Destination {
     ) -> Result<(), LinkError> {
         match event {
             DestinationEvent::Message { epoch, message } => match message {
-                Message::Hello(hello) => self.greeted(&hello, out)?,
+                Message::Hello(hello) => self.handle_hello(&hello, out)?,
                 message if self.connected && epoch == self.epoch => self.message(message, out)?,
                 _ => {}
             },
-            DestinationEvent::LinkDown => self.cut(),
+            DestinationEvent::LinkDown => self.connection_lost(),
             DestinationEvent::Pages {
                 epoch,
                 batch,
                 bytes,
                 pages,
             } if self.connected && epoch == self.epoch => {
-                self.pages_came(batch, Writing { pages, bytes }, out)?;
+                self.handle_pages(batch, Writing { pages, bytes }, out)?;
             }
             DestinationEvent::Written { epoch, batch } if epoch == self.epoch => {
                 self.written(batch, out);
@@ -291,7 +291,7 @@ impl Destination {
                 self.before_load()?;
                 part.add_to(&mut self.missing)?;
             }
-            Message::State(bytes) => self.state_came(&bytes)?,
+            Message::State(bytes) => self.handle_state(&bytes)?,
             Message::Load { pages } => {
                 self.before_load()?;
                 self.load_after = Some(pages);

@@ -54,7 +54,7 @@ impl std::fmt::Debug for PageSet {
 }
 
 /// The word of a page, and its bit. The words of an existing set can be counted by `usize`.
-fn place(page: u64) -> (usize, u64) {
+fn word_and_bit(page: u64) -> (usize, u64) {
     let word = usize::try_from(page / 64).unwrap_or(usize::MAX);
     (word, 1 << (page % 64))
 }
@@ -63,7 +63,7 @@ impl PageSet {
     /// An empty set for a guest with `pages` pages.
     pub fn new(pages: u64) -> Self {
         Self {
-            words: vec![0; place(pages.div_ceil(64) * 64).0],
+            words: vec![0; word_and_bit(pages.div_ceil(64) * 64).0],
             pages,
             len: 0,
         }
@@ -96,7 +96,7 @@ impl PageSet {
 
     /// Whether `page` is in the set.
     pub fn contains(&self, page: u64) -> bool {
-        let (word, bit) = place(page);
+        let (word, bit) = word_and_bit(page);
         self.words.get(word).is_some_and(|word| word & bit != 0)
     }
 
@@ -105,7 +105,7 @@ impl PageSet {
         if page >= self.pages {
             return false;
         }
-        let (word, bit) = place(page);
+        let (word, bit) = word_and_bit(page);
         let absent = self.words[word] & bit == 0;
         self.words[word] |= bit;
         self.len += u64::from(absent);
@@ -117,7 +117,7 @@ impl PageSet {
         if !self.contains(page) {
             return false;
         }
-        let (word, bit) = place(page);
+        let (word, bit) = word_and_bit(page);
         self.words[word] &= !bit;
         self.len -= 1;
         true
@@ -174,7 +174,7 @@ impl PageSet {
 
     /// The first page of the set that is not lower than `page`.
     pub fn at_or_after(&self, page: u64) -> Option<u64> {
-        let (first, bit) = place(page);
+        let (first, bit) = word_and_bit(page);
         let start = self.words.get(first)? & !(bit - 1);
         let rest = self.words[first + 1..].iter().copied();
         let (offset, word) = std::iter::once(start)
@@ -187,7 +187,7 @@ impl PageSet {
     /// The last page of the set that is not higher than `page`.
     pub fn at_or_before(&self, page: u64) -> Option<u64> {
         let page = page.min(self.pages.checked_sub(1)?);
-        let (last, bit) = place(page);
+        let (last, bit) = word_and_bit(page);
         let start = self.words[last] & (bit | (bit - 1));
         let rest = self.words[..last].iter().rev().copied();
         let (offset, word) = std::iter::once(start)

@@ -73,7 +73,7 @@ impl Prepager {
         }
         let count = self.around.saturating_add(1);
         match (&self.policy, self.pivots.first_mut()) {
-            (Prepaging::Bubble { .. }, Some(pivot)) => take_on(left, pivot, count),
+            (Prepaging::Bubble { .. }, Some(pivot)) => take_from_pivot(left, pivot, count),
             _ => left.take_from(page, count),
         }
     }
@@ -113,7 +113,7 @@ impl Prepager {
             self.turn = (self.turn + 1) % self.pivots.len();
             let pivot = &mut self.pivots[self.turn];
             if !pivot.over {
-                let taken = take_on(left, pivot, max);
+                let taken = take_from_pivot(left, pivot, max);
                 pivot.over = taken.is_empty();
                 if !pivot.over {
                     return taken;
@@ -130,7 +130,7 @@ impl Prepager {
 }
 
 /// Takes up to `max` pages from a place on, in its direction.
-fn take_on(left: &mut PageSet, pivot: &mut Pivot, max: u32) -> Vec<PageRange> {
+fn take_from_pivot(left: &mut PageSet, pivot: &mut Pivot, max: u32) -> Vec<PageRange> {
     if !pivot.down {
         let taken = left.take_from(pivot.next, max);
         pivot.next = taken.last().map_or(pivot.next, |range| range.end());

@@ -89,7 +89,7 @@ impl Handshake {
         let state = secret.builder().build_initiator();
         let mut state = state.expect("all that the pattern needs");
         let mut out = SEAL.to_vec();
-        put_record(&mut out, GREETING_MAX, |body| {
+        put_record(&mut out, HANDSHAKE_MAX, |body| {
             state.write_message(&[], body).expect("room for a message")
         });
         (Self(Box::new(state)), out)
@@ -121,7 +121,7 @@ pub fn answer(secret: &Secret, body: &[u8]) -> Result<(Vec<u8>, Sealer, Opener),
     let read = state.read_message(body, &mut []);
     read.map_err(|_| SealError::Broken)?;
     let mut out = Vec::new();
-    put_record(&mut out, GREETING_MAX, |body| {
+    put_record(&mut out, HANDSHAKE_MAX, |body| {
         state.write_message(&[], body).expect("room for a message")
     });
     let (sealer, opener) = pair(state)?;
@@ -182,7 +182,7 @@ pub const RECORD_MAX: usize = u16::MAX as usize - TAG;
 /// The length of the authentication tag.
 const TAG: usize = 16;
 /// The length of the handshake's messages: a public key and a tag.
-const GREETING_MAX: usize = 32 + TAG;
+const HANDSHAKE_MAX: usize = 32 + TAG;
 
 impl Sealer {
     /// Appends a record with `bytes` to `out`.

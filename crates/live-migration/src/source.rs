@@ -122,7 +122,7 @@ enum Link {
 
 /// A request to the VMM that was not answered yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Asked {
+enum VmmRequest {
     Dirty,
     Pause { post_copy: bool },
 }
@@ -204,15 +204,15 @@ pub struct Source {
     link: Link,
     epoch: u32,
     channels: u16,
-    asked: Option<Asked>,
+    asked: Option<VmmRequest>,
     /// The connection was lost since, so that the answer will be ignored.
-    asked_in_vain: bool,
+    is_request_stale: bool,
     /// Whether writes are logged.
     tracking: bool,
     /// Pages whose contents the destination lacks, except those in transit.
     left: PageSet,
-    under_way: BTreeMap<u32, Vec<PageRange>>,
-    pages_under_way: u32,
+    in_flight: BTreeMap<u32, Vec<PageRange>>,
+    pages_in_flight: u32,
     next_batch: u32,
     /// Number of pages sent over this connection.
     sent: u64,
@@ -226,7 +226,7 @@ pub struct Source {
     throttle: u16,
     post_copy_now: bool,
     /// The pages that the destination reports as missing, until the list is complete.
-    told: PageSet,
+    reported_missing: PageSet,
     /// The time after which the destination has been silent for too long.
     deadline: u64,
     /// The time since which there has been no connection with a message from the destination.
@@ -252,11 +252,11 @@ impl Source {
             epoch: 0,
             channels: 0,
             asked: None,
-            asked_in_vain: false,
+            is_request_stale: false,
             tracking: false,
             left: PageSet::full(layout.pages),
-            under_way: BTreeMap::new(),
-            pages_under_way: 0,
+            in_flight: BTreeMap::new(),
+            pages_in_flight: 0,
             next_batch: 0,
             sent: 0,
             cursor: 0,
@@ -266,7 +266,7 @@ impl Source {
             round_trip: 0,
             throttle: 0,
             post_copy_now: false,
-            told: PageSet::new(layout.pages),
+            reported_missing: PageSet::new(layout.pages),
             deadline: u64::MAX,
             lost_at: None,
             fence_asked: false,
@@ -304,7 +304,7 @@ impl Source {
         if self.link == Link::Down && self.epoch > 0 {
             self.lost_at.get_or_insert(now);
         }
-        self.go_on(now, &mut out);
+        self.make_progress(now, &mut out);
         out
     }
 
@@ -315,8 +315,8 @@ impl Source {
         out: &mut Vec<SourceAction>,
     ) -> Result<(), LinkError> {
         match event {
-            SourceEvent::LinkUp { channels } => self.greet(channels, now, out),
-            SourceEvent::LinkDown => self.cut(out),
+            SourceEvent::LinkUp { channels } => self.send_hello(channels, now, out),
+            SourceEvent::LinkDown => self.connection_lost(out),
             SourceEvent::Message { epoch, message } => {
                 if epoch == self.epoch && self.link != Link::Down {
                     self.lost_at = None;
@@ -342,10 +342,12 @@ impl Source {
         out: &mut Vec<SourceAction>,
     ) -> Result<(), LinkError> {
         match message {
-            Message::Missing(part) if self.link != Link::Up => part.add_to(&mut self.told)?,
+            Message::Missing(part) if self.link != Link::Up => {
+                part.add_to(&mut self.reported_missing)?;
+            }
             Message::Accept(holds) => self.accepted(holds, now, out)?,
             Message::Refuse(refusal @ Refusal::Features(lacking))
-                if self.phase == SourcePhase::Live && self.does_without(lacking) =>
+                if self.phase == SourcePhase::Live && self.can_drop_features(lacking) =>
             {
                 // The next connection uses fewer features.
                 return Err(refusal.into());
@@ -359,8 +361,8 @@ impl Source {
             Message::Prepared => self.prepared(out)?,
             Message::Running => self.running(now, out)?,
             Message::LoadFailed => self.fail(Failure::LoadFailed, out),
-            Message::GaveUp => self.stays(Failure::GaveUp, out),
-            Message::State(bytes) if bytes.is_empty() && self.preparation.is_asked_for() => {
+            Message::GaveUp => self.keep_guest(Failure::GaveUp, out),
+            Message::State(bytes) if bytes.is_empty() && self.preparation.is_requested() => {
                 self.prepared_ahead(now, out);
             }
             _ => return Err(LinkError::Unexpected("a message of a source")),
@@ -401,6 +403,6 @@ impl Source {
     /// Number of pages that the destination lacks or has in an old version, as far as is known
     /// here.
     pub fn pages_left(&self) -> u64 {
-        self.left.len() + u64::from(self.pages_under_way)
+        self.left.len() + u64::from(self.pages_in_flight)
     }
 }

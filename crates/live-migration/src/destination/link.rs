@@ -6,7 +6,7 @@ use crate::{Failure, LinkError, Message};
 
 impl Destination {
     /// A source opens a connection.
-    pub(super) fn greeted(
+    pub(super) fn handle_hello(
         &mut self,
         hello: &Hello,
         out: &mut Vec<DestinationAction>,
@@ -15,11 +15,11 @@ impl Destination {
             // A late message from an older connection.
             return Ok(());
         }
-        if let Err(refusal) = self.judge(hello) {
+        if let Err(refusal) = self.check_hello(hello) {
             out.push(DestinationAction::Send(Message::Refuse(refusal)));
             return Err(refusal.into());
         }
-        self.cut();
+        self.connection_lost();
         self.session = Some(hello.session);
         self.epoch = hello.epoch;
         self.fence = hello.features.has(Features::FENCE);
@@ -47,7 +47,7 @@ impl Destination {
         Ok(())
     }
 
-    fn judge(&self, hello: &Hello) -> Result<(), Refusal> {
+    fn check_hello(&self, hello: &Hello) -> Result<(), Refusal> {
         let lacking = hello.features.without(self.accepts.features);
         if hello.version != VERSION {
             Err(Refusal::Version(VERSION))
@@ -64,7 +64,7 @@ impl Destination {
         }
     }
 
-    pub(super) fn cut(&mut self) {
+    pub(super) fn connection_lost(&mut self) {
         self.connected = false;
         self.writing.clear();
         self.written = 0;
@@ -79,7 +79,7 @@ impl Destination {
     }
 
     pub(super) fn close(&mut self, error: LinkError, out: &mut Vec<DestinationAction>) {
-        self.cut();
+        self.connection_lost();
         out.push(DestinationAction::Close(error));
     }
 

@@ -4,7 +4,7 @@ use super::{Destination, DestinationAction, DestinationPhase, Writing};
 use crate::{LinkError, Message, PageRange};
 
 impl Destination {
-    pub(super) fn pages_came(
+    pub(super) fn handle_pages(
         &mut self,
         batch: u32,
         writing: Writing,

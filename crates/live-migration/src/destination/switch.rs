@@ -26,7 +26,7 @@ impl Destination {
         }
     }
 
-    pub(super) fn state_came(&mut self, bytes: &[u8]) -> Result<(), LinkError> {
+    pub(super) fn handle_state(&mut self, bytes: &[u8]) -> Result<(), LinkError> {
         let state = match self.phase {
             // Or data to prepare by, if the source runs the guest again after a lost connection.
             DestinationPhase::Prepared => &mut self.arrivals,

@@ -53,9 +53,9 @@ impl Channel {
         // A host that has lost power or its network sends nothing: without this, its connection
         // would stay open for hours.
         sockopt::set_socket_keepalive(&stream, true)?;
-        sockopt::set_tcp_keepidle(&stream, SILENCE / 2)?;
-        sockopt::set_tcp_keepintvl(&stream, SILENCE / 5)?;
-        let silence = u32::try_from(SILENCE.as_millis()).unwrap_or(u32::MAX);
+        sockopt::set_tcp_keepidle(&stream, PEER_TIMEOUT / 2)?;
+        sockopt::set_tcp_keepintvl(&stream, PEER_TIMEOUT / 5)?;
+        let silence = u32::try_from(PEER_TIMEOUT.as_millis()).unwrap_or(u32::MAX);
         sockopt::set_tcp_user_timeout(&stream, silence)?;
         let (reader, closer) = (stream.try_clone()?, stream.try_clone()?);
         let socket = Some(stream.try_clone()?.into());
@@ -86,6 +86,6 @@ impl Channel {
 }
 
 /// The time without an answer after which a TCP connection is closed.
-const SILENCE: Duration = Duration::from_secs(10);
+const PEER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time limit for the first message after a connection by a socket.
-pub(super) const GREETING: Duration = Duration::from_secs(2);
+pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);

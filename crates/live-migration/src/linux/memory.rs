@@ -74,7 +74,7 @@ impl Memory {
     }
 
     /// Records that these pages have arrived.
-    pub(super) fn came(&self, ranges: &[PageRange]) {
+    pub(super) fn mark_received(&self, ranges: &[PageRange]) {
         let mut due = lock(&self.due);
         let (pages, next) = &mut *due;
         for &range in ranges {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use twox_hash::XxHash3_64;
 
-use super::channel::{Close, GREETING};
+use super::channel::{Close, HANDSHAKE_TIMEOUT};
 use super::connection::{Clock, Writer, invalid, lock, read_frame, read_some};
 use super::memory::Memory;
 use super::sys::Faults;
@@ -144,10 +144,10 @@ impl<V: DestinationVmm> Receiver<V> {
     /// after two seconds; other kinds of streams must have time limits of their own.
     pub fn run(&self, mut accept: impl FnMut() -> io::Result<Channel>) -> io::Result<End> {
         let shared = &self.0;
-        let (hello, first) = greet(accept()?)?;
+        let (hello, first) = read_hello(accept()?)?;
         let mut streams = vec![(hello, first)];
         for _ in 1..hello.channels {
-            let (other, stream) = greet(accept()?)?;
+            let (other, stream) = read_hello(accept()?)?;
             if (other.session, other.epoch) != (hello.session, hello.epoch) {
                 return Err(io::Error::other("streams of two connections"));
             }
@@ -178,7 +178,7 @@ impl<V: DestinationVmm> Receiver<V> {
         shared.act(DestinationEvent::Message { epoch, message }, Pages::None);
         std::thread::scope(|scope| {
             let (over, is_over) = mpsc::channel();
-            scope.spawn(move || shared.keep_time(&is_over));
+            scope.spawn(move || shared.run_timer(&is_over));
             let threads = readers.into_iter().map(|(stream, socket, frames)| {
                 scope.spawn(move || shared.read(stream, socket.as_ref(), frames))
             });
@@ -202,7 +202,7 @@ impl<V: DestinationVmm> Receiver<V> {
 }
 
 /// A stream whose first message was read.
-struct Greeted {
+struct AcceptedStream {
     reader: Box<dyn Read + Send>,
     writer: Box<dyn io::Write + Send>,
     close: Close,
@@ -210,9 +210,9 @@ struct Greeted {
     frames: FrameReader,
 }
 
-fn greet(mut channel: Channel) -> io::Result<(Hello, Greeted)> {
+fn read_hello(mut channel: Channel) -> io::Result<(Hello, AcceptedStream)> {
     let mut frames = FrameReader::new();
-    channel.set_read_timeout(Some(GREETING))?;
+    channel.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
     let frame = read_frame(&mut channel.reader, &mut frames);
     let message = frame.map(|frame| frame.map(|frame| Message::decode(frame.payload)));
     if message.is_err()
@@ -232,7 +232,7 @@ fn greet(mut channel: Channel) -> io::Result<(Hello, Greeted)> {
     let Some(Ok(Message::Hello(hello))) = message else {
         return Err(io::Error::other("a stream without a greeting"));
     };
-    let greeted = Greeted {
+    let greeted = AcceptedStream {
         reader: channel.reader,
         writer: channel.writer,
         close: channel.close,
@@ -439,7 +439,7 @@ impl<V: DestinationVmm> Shared<V> {
         let epoch = frames.read_elsewhere(sum.finish()).map_err(invalid)?;
         match PageBatch::of_one_range(&records) {
             Some((batch, pages)) if pages == place => {
-                self.memory.came(&[pages]);
+                self.memory.mark_received(&[pages]);
                 let event = DestinationEvent::Pages {
                     epoch,
                     batch,
@@ -473,7 +473,7 @@ impl<V: DestinationVmm> Shared<V> {
         let batch = PageBatch::parse(payload, &self.accepts.layout);
         let batch = batch.map_err(invalid)?;
         let pages = batch.ranges();
-        self.memory.came(&pages);
+        self.memory.mark_received(&pages);
         let event = DestinationEvent::Pages {
             epoch,
             batch: batch.number(),
@@ -485,7 +485,7 @@ impl<V: DestinationVmm> Shared<V> {
     }
 
     /// Reports the time to the state machine, until the connection is over.
-    fn keep_time(self: &Arc<Self>, is_over: &mpsc::Receiver<()>) {
+    fn run_timer(self: &Arc<Self>, is_over: &mpsc::Receiver<()>) {
         loop {
             let deadline = lock(&self.destination).next_deadline();
             let now = self.clock.now();

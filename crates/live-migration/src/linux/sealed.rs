@@ -3,7 +3,7 @@
 use std::io::{self, Read, Write};
 
 use super::Channel;
-use super::channel::GREETING;
+use super::channel::HANDSHAKE_TIMEOUT;
 use super::connection::{invalid, read_frame};
 use crate::Message;
 use crate::sealed::{Handshake, Opener, RECORD_MAX, SealError, Sealer, Secret, answer, refusal};
@@ -17,7 +17,7 @@ impl Channel {
     /// [`PermissionDenied`](io::ErrorKind::PermissionDenied): further connections would fail in the
     /// same way.
     pub fn sealed_by_source(mut self, secret: &Secret) -> io::Result<Self> {
-        self.set_read_timeout(Some(GREETING))?;
+        self.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
         let (handshake, first) = Handshake::new(secret);
         self.writer.write_all(&first)?;
         self.writer.flush()?;
@@ -31,11 +31,11 @@ impl Channel {
     /// Encrypts a new stream of a source. A source without a secret, or with another, is rejected
     /// and notified, with [`PermissionDenied`](io::ErrorKind::PermissionDenied) here.
     pub fn sealed_by_destination(mut self, secret: &Secret) -> io::Result<Self> {
-        self.set_read_timeout(Some(GREETING))?;
+        self.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
         let mut begin = [0; SEAL.len()];
         self.reader.read_exact(&mut begin)?;
         if begin != SEAL {
-            self.refuse_open(&begin)?;
+            self.reject_plaintext(&begin)?;
             return Err(io::Error::new(
                 io::ErrorKind::PermissionDenied,
                 "the source has no secret",
@@ -63,7 +63,7 @@ impl Channel {
 
     /// Rejects a source that sends its greeting unencrypted, with a message that every version
     /// supports.
-    fn refuse_open(&mut self, begin: &[u8]) -> io::Result<()> {
+    fn reject_plaintext(&mut self, begin: &[u8]) -> io::Result<()> {
         let mut frames = FrameReader::new();
         let mut all = begin.chain(&mut self.reader);
         let Some(frame) = read_frame(&mut all, &mut frames)? else {
@@ -110,7 +110,7 @@ struct Writer {
 
 impl Write for Writer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let bytes = &bytes[..bytes.len().min(AT_ONCE)];
+        let bytes = &bytes[..bytes.len().min(CHUNK_MAX)];
         self.records.clear();
         for part in bytes.chunks(RECORD_MAX) {
             self.sealer.seal(part, &mut self.records);
@@ -137,7 +137,7 @@ struct Reader {
 impl Reader {
     fn new(stream: Box<dyn Read + Send>, opener: Opener) -> Self {
         Self {
-            stream: io::BufReader::with_capacity(AT_ONCE, stream),
+            stream: io::BufReader::with_capacity(CHUNK_MAX, stream),
             opener,
             body: vec![0; usize::from(u16::MAX)],
             plain: vec![0; usize::from(u16::MAX)],
@@ -178,4 +178,4 @@ impl Read for Reader {
 }
 
 /// Maximum number of bytes that are encrypted before they are sent.
-const AT_ONCE: usize = 4 * RECORD_MAX;
+const CHUNK_MAX: usize = 4 * RECORD_MAX;

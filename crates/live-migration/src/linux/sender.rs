@@ -64,14 +64,14 @@ pub trait SourceVmm: Send {
 #[derive(Debug)]
 pub struct Sender<V> {
     shared: Shared<V>,
-    control: mpsc::Sender<Order>,
-    orders: mpsc::Receiver<Order>,
+    control: mpsc::Sender<Command>,
+    orders: mpsc::Receiver<Command>,
     layout: Layout,
     config: Config,
 }
 
 /// A request from another thread; `None` ends the connection.
-type Order = Option<SourceEvent>;
+type Command = Option<SourceEvent>;
 
 /// State that several threads share during a connection.
 #[derive(Debug)]
@@ -82,7 +82,7 @@ struct Shared<V> {
     vmm: Mutex<Tracked<V>>,
     ram: GuestRam,
     /// Whether guest memory is not written here: the guest is paused or has moved.
-    is_still: AtomicBool,
+    is_quiescent: AtomicBool,
     /// Whether data that reaches the paused guest is sent with it.
     arrivals: bool,
     /// Whether memory is copied while the guest runs.
@@ -101,7 +101,7 @@ struct Tracked<V> {
 
 /// Controls a migration from another thread.
 #[derive(Clone, Debug)]
-pub struct Control(mpsc::Sender<Order>);
+pub struct Control(mpsc::Sender<Command>);
 
 impl Control {
     /// Cancel the migration, if the guest was not handed over yet.
@@ -173,7 +173,7 @@ impl<V: SourceVmm> Sender<V> {
                 source: Mutex::new(Source::new(config.clone(), layout, session)?),
                 vmm: Mutex::new(Tracked { vmm, tracks: false }),
                 ram,
-                is_still: AtomicBool::new(false),
+                is_quiescent: AtomicBool::new(false),
                 arrivals: false,
                 copies_live: config.live_rounds > 0,
                 preparation: 0,
@@ -270,7 +270,7 @@ impl<V: SourceVmm> Sender<V> {
             shared.act(SourceEvent::LinkUp { channels: count }, &link);
             let (over, is_over) = mpsc::channel();
             let other = Arc::clone(&link);
-            scope.spawn(move || shared.keep_time(&is_over, &other));
+            scope.spawn(move || shared.run_timer(&is_over, &other));
             let other = Arc::clone(&link);
             scope.spawn(move || {
                 while let Ok(Some(event)) = orders.recv() {
@@ -393,8 +393,8 @@ impl<V: SourceVmm> Shared<V> {
             | SourceAction::AskFence => {
                 // A VMM whose operation fails keeps its guest.
                 let answer = lock(&self.vmm).answer(&action, &self.ram);
-                let is_still = matches!(answer, Ok(Some(SourceEvent::Paused { .. })));
-                self.is_still.fetch_or(is_still, Ordering::Release);
+                let is_quiescent = matches!(answer, Ok(Some(SourceEvent::Paused { .. })));
+                self.is_quiescent.fetch_or(is_quiescent, Ordering::Release);
                 return Ok(answer.unwrap_or_else(|error| {
                     *lock(&self.failed) = Some(error);
                     Some(SourceEvent::Cancel)
@@ -403,7 +403,7 @@ impl<V: SourceVmm> Shared<V> {
             SourceAction::Resume => {
                 // A frame in progress may then be inconsistent. Usually the connection ends
                 // together with the pause.
-                self.is_still.store(false, Ordering::Release);
+                self.is_quiescent.store(false, Ordering::Release);
                 lock(&self.vmm).vmm.resume();
             }
             SourceAction::Throttle(thousandths) => lock(&self.vmm).vmm.throttle(thousandths),
@@ -424,7 +424,7 @@ impl<V: SourceVmm> Shared<V> {
         let read = |page, bytes: &mut [u8]| self.ram.read(page, bytes);
         if let Some(socket) = &writer.socket
             && encoder.is_plain()
-            && self.is_still.load(Ordering::Acquire)
+            && self.is_quiescent.load(Ordering::Acquire)
         {
             let frame = encoder.frame_around(&mut writer.frames, batch, read);
             return socket::send(socket, &self.ram, frame);
@@ -490,7 +490,7 @@ impl<V: SourceVmm> Shared<V> {
     }
 
     /// Reports the time to the state machine, until the connection is over.
-    fn keep_time(&self, is_over: &mpsc::Receiver<()>, link: &Link<'_>) {
+    fn run_timer(&self, is_over: &mpsc::Receiver<()>, link: &Link<'_>) {
         let mut last = false;
         loop {
             let deadline = lock(&self.source).next_deadline();

@@ -49,7 +49,7 @@ unsafe fn update<const OPCODE: Opcode, T>(fd: &OwnedFd, argument: &mut T) -> io:
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Accesses {
     /// Those of the process's own code, which any user may handle.
-    OfPrograms,
+    UserMode,
     /// Those of the kernel on its behalf as well, such as reads into guest memory. That needs a
     /// privilege, or `/dev/userfaultfd`.
     All,
@@ -59,7 +59,7 @@ enum Accesses {
 fn open(features: u32, accesses: Accesses) -> io::Result<OwnedFd> {
     let flags = UserfaultfdFlags::CLOEXEC | UserfaultfdFlags::NONBLOCK;
     let fd = match accesses {
-        Accesses::OfPrograms => {
+        Accesses::UserMode => {
             let flags = flags | UserfaultfdFlags::from_bits_retain(UFFD_USER_MODE_ONLY);
             // SAFETY: a descriptor does not affect memory until ranges are registered.
             unsafe { userfaultfd(flags) }?

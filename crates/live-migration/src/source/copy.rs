@@ -1,13 +1,13 @@
 //! Copying memory: rounds, and the limit on pages in transit.
 
-use super::{Asked, Link, Source, SourceAction, SourcePhase};
+use super::{Link, Source, SourceAction, SourcePhase, VmmRequest};
 use crate::convergence::{Decision, Round, decide, downtime};
 use crate::{Batch, Failure, LinkError, PageRange, PageSet, PostCopy};
 
 impl Source {
     /// Does everything that is possible now.
-    pub(super) fn go_on(&mut self, now: u64, out: &mut Vec<SourceAction>) {
-        let idle = self.left.is_empty() && self.under_way.is_empty();
+    pub(super) fn make_progress(&mut self, now: u64, out: &mut Vec<SourceAction>) {
+        let idle = self.left.is_empty() && self.in_flight.is_empty();
         if self.phase == SourcePhase::Serving && idle {
             self.phase = SourcePhase::Done;
             out.push(SourceAction::Finished(Ok(())));
@@ -25,12 +25,12 @@ impl Source {
 
     fn copy_live(&mut self, now: u64, out: &mut Vec<SourceAction>) {
         if self.config.live_rounds == 0 {
-            return self.ask_pause(self.config.post_copy == PostCopy::Always, out);
+            return self.request_pause(self.config.post_copy == PostCopy::Always, out);
         }
         if self.post_copy_now {
             // Pages in transit must arrive first: only one version of a page may be on the wire.
-            if self.under_way.is_empty() {
-                self.ask_pause(true, out);
+            if self.in_flight.is_empty() {
+                self.request_pause(true, out);
             }
             return;
         }
@@ -38,9 +38,9 @@ impl Source {
             return;
         }
         self.fill_window(out);
-        if self.left.is_empty() && self.under_way.is_empty() {
+        if self.left.is_empty() && self.in_flight.is_empty() {
             self.round.time = now.saturating_sub(self.round_began);
-            self.asked = Some(Asked::Dirty);
+            self.asked = Some(VmmRequest::Dirty);
             out.push(SourceAction::ReadDirty);
         }
     }
@@ -62,11 +62,11 @@ impl Source {
     /// All pages were sent, and those in `dirty` must be sent again.
     pub(super) fn round_over(&mut self, dirty: &PageSet, now: u64, out: &mut Vec<SourceAction>) {
         self.left.union_with(dirty);
-        if self.asked != Some(Asked::Dirty) {
+        if self.asked != Some(VmmRequest::Dirty) {
             return;
         }
         self.asked = None;
-        let in_vain = std::mem::take(&mut self.asked_in_vain);
+        let in_vain = std::mem::take(&mut self.is_request_stale);
         if in_vain || self.phase != SourcePhase::Live {
             return;
         }
@@ -80,8 +80,8 @@ impl Source {
         out.push(SourceAction::Report(self.round));
         match decide(&self.config, &self.round, self.throttle) {
             Decision::StopAndCopy if self.preparation.wait(now) => return,
-            Decision::StopAndCopy => return self.ask_pause(false, out),
-            Decision::PostCopy => return self.ask_pause(true, out),
+            Decision::StopAndCopy => return self.request_pause(false, out),
+            Decision::PostCopy => return self.request_pause(true, out),
             Decision::Fail => return self.fail(Failure::NotConverging, out),
             Decision::Throttle(throttle) => {
                 self.throttle = throttle;
@@ -97,7 +97,7 @@ impl Source {
     fn fill_window(&mut self, out: &mut Vec<SourceAction>) {
         let config = &self.config;
         let (batch, window) = (config.batch_pages, config.window_pages);
-        while !self.left.is_empty() && self.pages_under_way + batch <= window {
+        while !self.left.is_empty() && self.pages_in_flight + batch <= window {
             let mut pages = self.take_first(batch);
             if pages.is_empty() {
                 pages = self.left.take_from(self.cursor, batch);
@@ -130,7 +130,7 @@ impl Source {
     fn push(&mut self, out: &mut Vec<SourceAction>) {
         let config = &self.config;
         let (batch, window) = (config.push_batch_pages, config.push_window_pages);
-        while !self.left.is_empty() && self.pages_under_way + batch <= window {
+        while !self.left.is_empty() && self.pages_in_flight + batch <= window {
             let pages = self.prepager.take(&mut self.left, batch);
             let others = u32::from(self.channels - 1).max(1);
             let channel = (self.next_batch % others + 1) % u32::from(self.channels);
@@ -159,12 +159,12 @@ impl Source {
         out: &mut Vec<SourceAction>,
     ) {
         let count = pages.iter().map(|range| range.count).sum::<u32>();
-        self.pages_under_way += count;
+        self.pages_in_flight += count;
         self.sent += u64::from(count);
         self.round.pages += u64::from(count);
         let number = self.next_batch;
         self.next_batch = number.wrapping_add(1);
-        self.under_way.insert(number, pages.clone());
+        self.in_flight.insert(number, pages.clone());
         let batch = Batch {
             number,
             pages,
@@ -175,10 +175,10 @@ impl Source {
 
     pub(super) fn acknowledged(&mut self, batch: u32, bytes: u32) -> Result<(), LinkError> {
         let pages = self
-            .under_way
+            .in_flight
             .remove(&batch)
             .ok_or(LinkError::Batch(batch))?;
-        self.pages_under_way -= pages.iter().map(|range| range.count).sum::<u32>();
+        self.pages_in_flight -= pages.iter().map(|range| range.count).sum::<u32>();
         self.round.bytes += u64::from(bytes);
         Ok(())
     }

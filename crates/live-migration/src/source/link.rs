@@ -5,9 +5,9 @@ use crate::wire::{Features, Hello, Holds, VERSION};
 use crate::{Failure, LinkError, Message, PageSet, PostCopy};
 
 impl Source {
-    pub(super) fn greet(&mut self, channels: u16, now: u64, out: &mut Vec<SourceAction>) {
+    pub(super) fn send_hello(&mut self, channels: u16, now: u64, out: &mut Vec<SourceAction>) {
         if self.link != Link::Down {
-            self.cut(out);
+            self.connection_lost(out);
         }
         if matches!(self.phase, SourcePhase::Done | SourcePhase::Failed(_)) {
             return;
@@ -17,7 +17,7 @@ impl Source {
         self.channels = channels.max(1);
         self.sent = 0;
         self.next_batch = 0;
-        self.told.clear();
+        self.reported_missing.clear();
         self.preparation.begin();
         out.push(SourceAction::Send(Message::Hello(self.hello(0))));
     }
@@ -37,7 +37,7 @@ impl Source {
         if self.arrivals {
             features = features.and(Features::ARRIVALS);
         }
-        if self.preparation.is_asked_for() {
+        if self.preparation.is_requested() {
             features = features.and(Features::PREPARED_AHEAD);
         }
         Hello {
@@ -64,7 +64,7 @@ impl Source {
         self.link = Link::Up;
         self.round_trip = now.saturating_sub(since);
         match (self.phase, holds) {
-            (_, Holds::GaveUp) => self.stays(Failure::GaveUp, out),
+            (_, Holds::GaveUp) => self.keep_guest(Failure::GaveUp, out),
             (SourcePhase::Live, Holds::Running { .. }) => {
                 return Err(LinkError::Unexpected("a guest that was not given away"));
             }
@@ -79,13 +79,14 @@ impl Source {
                 out.push(SourceAction::Send(Message::Commit));
             }
             (SourcePhase::Committed | SourcePhase::Serving, Holds::Running { missing }) => {
-                let found = self.told.len();
+                let found = self.reported_missing.len();
                 if found != missing {
                     let said = missing;
                     return Err(LinkError::Missing { found, said });
                 }
                 // Pages in transit may have arrived or not: only the destination knows.
-                self.left = std::mem::replace(&mut self.told, PageSet::new(self.layout.pages));
+                self.left =
+                    std::mem::replace(&mut self.reported_missing, PageSet::new(self.layout.pages));
                 self.phase = SourcePhase::Serving;
             }
             _ => return Err(LinkError::Forgot),
@@ -95,13 +96,13 @@ impl Source {
 
     /// The connection was lost. If the guest was not handed over yet, it runs here again; otherwise
     /// a lost connection alone never causes that.
-    pub(super) fn cut(&mut self, out: &mut Vec<SourceAction>) {
+    pub(super) fn connection_lost(&mut self, out: &mut Vec<SourceAction>) {
         self.link = Link::Down;
-        self.asked_in_vain = self.asked.is_some();
-        for range in std::mem::take(&mut self.under_way).into_values().flatten() {
+        self.is_request_stale = self.asked.is_some();
+        for range in std::mem::take(&mut self.in_flight).into_values().flatten() {
             self.left.insert_range(range);
         }
-        self.pages_under_way = 0;
+        self.pages_in_flight = 0;
         self.preparation.begin();
         if let SourcePhase::Switching { .. } = self.phase {
             self.phase = SourcePhase::Live;
@@ -110,12 +111,12 @@ impl Source {
     }
 
     /// Whether the migration can continue without these features, which the destination lacks.
-    pub(super) fn does_without(&mut self, lacking: Features) -> bool {
+    pub(super) fn can_drop_features(&mut self, lacking: Features) -> bool {
         let mut spared = Features::default();
         if self.config.post_copy == PostCopy::WhenNeeded {
             spared = spared.and(Features::POST_COPY);
         }
-        if self.preparation.is_asked_for() {
+        if self.preparation.is_requested() {
             spared = spared.and(Features::PREPARED_AHEAD);
         }
         if lacking.without(spared) != Features::default() {
@@ -132,7 +133,7 @@ impl Source {
 
     pub(super) fn close(&mut self, error: LinkError, out: &mut Vec<SourceAction>) {
         if self.link != Link::Down {
-            self.cut(out);
+            self.connection_lost(out);
             out.push(SourceAction::Close(error));
         }
     }

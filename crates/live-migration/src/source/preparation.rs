@@ -17,7 +17,7 @@ pub(super) struct Preparation {
 }
 
 impl Preparation {
-    pub(super) fn is_asked_for(&self) -> bool {
+    pub(super) fn is_requested(&self) -> bool {
         self.most > 0 && !self.is_refused
     }
 
@@ -37,7 +37,7 @@ impl Preparation {
 
     /// The guest could move now: returns whether it waits.
     pub(super) fn wait(&mut self, now: u64) -> bool {
-        let waits = self.is_asked_for() && !self.is_over;
+        let waits = self.is_requested() && !self.is_over;
         self.until = waits.then(|| now.saturating_add(self.most));
         waits
     }

@@ -1,6 +1,6 @@
 //! Handing the guest over, such that it never runs on both sides.
 
-use super::{Asked, Link, Source, SourceAction, SourcePhase};
+use super::{Link, Source, SourceAction, SourcePhase, VmmRequest};
 use crate::wire::SetPart;
 use crate::{Failure, LinkError, Message, PageSet, Section, section};
 
@@ -8,9 +8,9 @@ use crate::{Failure, LinkError, Message, PageSet, Section, section};
 pub(crate) const STATE_BYTES: usize = 1 << 20;
 
 impl Source {
-    pub(super) fn ask_pause(&mut self, post_copy: bool, out: &mut Vec<SourceAction>) {
+    pub(super) fn request_pause(&mut self, post_copy: bool, out: &mut Vec<SourceAction>) {
         self.preparation.begin();
-        self.asked = Some(Asked::Pause { post_copy });
+        self.asked = Some(VmmRequest::Pause { post_copy });
         out.push(SourceAction::Pause);
     }
 
@@ -23,11 +23,11 @@ impl Source {
         out: &mut Vec<SourceAction>,
     ) {
         self.left.union_with(dirty);
-        let Some(Asked::Pause { post_copy }) = self.asked else {
+        let Some(VmmRequest::Pause { post_copy }) = self.asked else {
             return;
         };
         self.asked = None;
-        let in_vain = std::mem::take(&mut self.asked_in_vain);
+        let in_vain = std::mem::take(&mut self.is_request_stale);
         if in_vain || self.phase != SourcePhase::Live {
             return self.resume(out);
         }
@@ -86,7 +86,7 @@ impl Source {
     /// The fence, or an operator, has given the guest to one side.
     pub(super) fn fenced(&mut self, won: bool, out: &mut Vec<SourceAction>) {
         match self.phase {
-            SourcePhase::Committed if won => self.stays(Failure::LinkLost, out),
+            SourcePhase::Committed if won => self.keep_guest(Failure::LinkLost, out),
             SourcePhase::Committed => self.phase = SourcePhase::Serving,
             _ => {}
         }
@@ -94,7 +94,7 @@ impl Source {
 
     /// The destination does not run the guest and never will: this resolves an unconfirmed
     /// hand-over.
-    pub(super) fn stays(&mut self, failure: Failure, out: &mut Vec<SourceAction>) {
+    pub(super) fn keep_guest(&mut self, failure: Failure, out: &mut Vec<SourceAction>) {
         if self.phase == SourcePhase::Committed {
             self.phase = SourcePhase::Switching { post_copy: false };
         }

@@ -99,7 +99,7 @@ impl SoftDirty {
         let mut memory = vec![1_u8; length];
         // The first page that starts inside this memory.
         let page = (memory.as_ptr().addr() as u64).div_ceil(self.page_size);
-        forget()?;
+        clear_refs()?;
         let mut before = false;
         self.each_written(page, 1, |_| before = true)?;
         memory.fill(2);
@@ -122,7 +122,7 @@ impl SoftDirty {
             })?;
             before += count;
         }
-        forget()?;
+        clear_refs()?;
         Ok(written)
     }
 
@@ -145,7 +145,7 @@ impl SoftDirty {
 }
 
 /// Resets the log for all memory of this process.
-fn forget() -> io::Result<()> {
+fn clear_refs() -> io::Result<()> {
     fs::write("/proc/self/clear_refs", "4")
 }
 

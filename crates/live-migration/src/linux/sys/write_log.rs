@@ -29,7 +29,7 @@ impl WriteLog {
         let features =
             UFFD_FEATURE_WP_ASYNC | UFFD_FEATURE_WP_UNPOPULATED | UFFD_FEATURE_WP_HUGETLBFS_SHMEM;
         // The kernel does not report its own writes either: they are only recorded.
-        let fd = open(features, Accesses::OfPrograms)?;
+        let fd = open(features, Accesses::UserMode)?;
         for region in ram.regions() {
             register(&fd, region, UFFDIO_REGISTER_MODE_WP)?;
         }
