@@ -24,7 +24,7 @@ pub(crate) struct Access {
 
 /// How to test a pair of accesses.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Meeting {
+pub(crate) struct PairTest {
     /// The instructions: the one that is held back, and the other.
     pub(crate) pair: (u64, u64),
     /// Start address of the common memory.
@@ -53,7 +53,7 @@ impl Tried {
         accesses: &[Access],
         switches: &[Switch],
         began: u64,
-    ) -> Vec<Meeting> {
+    ) -> Vec<PairTest> {
         let mut nearest: HashMap<(u64, u64), (u64, &Access, &Access)> = HashMap::new();
         // The latest accesses to each word.
         let mut latest: HashMap<u64, Vec<&Access>> = HashMap::new();
@@ -70,7 +70,7 @@ impl Tried {
                 }
             }
             here.retain(|before| (before.processor, before.rip) != (access.processor, access.rip));
-            if here.len() == EACH {
+            if here.len() == ACCESSES_PER_WORD {
                 here.remove(0);
             }
             here.push(access);
@@ -78,11 +78,11 @@ impl Tried {
         let mut all: Vec<_> = nearest.into_iter().collect();
         // Pairs with the fewest tests come first.
         all.sort_by_key(|(pair, (distance, ..))| (self.0.get(pair).copied(), *distance, *pair));
-        all.truncate(AT_ONCE);
+        all.truncate(PAIRS_PER_RUN);
         let meeting = |(pair, (distance, first, second)): (_, (u64, &Access, &Access))| {
             let tries = self.0.entry(pair).or_default();
             *tries += 1;
-            Meeting {
+            PairTest {
                 pair,
                 start: first.start,
                 length: first.length,
@@ -140,13 +140,13 @@ pub(crate) const PROCESSORS: usize = 8;
 /// Accesses are compared if they begin in the same word.
 pub(crate) const WORD: u64 = 8;
 /// Number of accesses kept per word.
-const EACH: usize = 8;
+const ACCESSES_PER_WORD: usize = 8;
 /// Maximum number of instructions up to the second access, while the other processor is held back.
 const FAR: u64 = 60_000;
 /// Number of instructions allowed in addition.
 const SLACK: u64 = 20_000;
 /// Maximum number of pairs tested from one moment.
-const AT_ONCE: usize = 12;
+const PAIRS_PER_RUN: usize = 12;
 /// Maximum number of tests per pair: most are always ordered by locks.
 const TRIES: u32 = 6;
 

@@ -9,7 +9,7 @@ use std::ops::Range;
 use machine::DbtEngine;
 use machine::x86_dbt::{Cpu, Registers, WatchKind, WatchedAddress, Watchpoint};
 
-use crate::kernel::{Asked, Kernel};
+use crate::kernel::{Kernel, SizeArgument};
 use crate::registers::{RAX, RDI, RSP};
 use crate::stack::Stack;
 
@@ -17,31 +17,31 @@ use crate::stack::Stack;
 #[derive(Debug, Default)]
 pub(crate) struct Calls {
     /// The size argument of each call, by the address of the call.
-    asked: HashMap<u64, Asked>,
+    size_arguments: HashMap<u64, SizeArgument>,
 }
 
 impl Calls {
     /// Searches the code of all watched modules.
     pub(crate) fn find(kernel: &Kernel, cpu: &Cpu) -> Self {
-        let mut asked = HashMap::new();
+        let mut size_arguments = HashMap::new();
         for code in &kernel.watched {
             let length = usize::try_from(code.end - code.start).unwrap_or(0);
             let mut bytes = vec![0; length];
             let read = cpu.read_linear(code.start, &mut bytes);
             let calls = bytes[..read].windows(CALL).zip(code.start..);
-            asked.extend(calls.filter_map(|(call, at)| {
+            size_arguments.extend(calls.filter_map(|(call, at)| {
                 let distance = i32::from_le_bytes(*call[1..].first_chunk()?);
                 let target = (at + CALL as u64).wrapping_add_signed(distance.into());
-                let asked = kernel.allocators.get(&target)?;
-                (call[0] == 0xe8).then_some((at, *asked))
+                let argument = kernel.allocators.get(&target)?;
+                (call[0] == 0xe8).then_some((at, *argument))
             }));
         }
-        Self { asked }
+        Self { size_arguments }
     }
 
     /// Addresses at which a processor must stop: before and after each call.
     pub(crate) fn stops(&self) -> impl Iterator<Item = u64> {
-        let calls = self.asked.keys();
+        let calls = self.size_arguments.keys();
         calls.flat_map(|&at| [at, at + CALL as u64])
     }
 }
@@ -52,7 +52,7 @@ pub(crate) struct Bounds {
     /// Calls that have not returned yet.
     calls: Vec<Call>,
     /// Oldest first.
-    objects: Vec<Owned>,
+    objects: Vec<Allocation>,
     /// Whether accesses around objects are watched, instead of only tracking the objects.
     is_watched: bool,
 }
@@ -67,7 +67,7 @@ struct Call {
 
 /// An allocated object.
 #[derive(Clone, Debug)]
-pub(crate) struct Owned {
+pub(crate) struct Allocation {
     pub(crate) start: u64,
     /// The requested size.
     pub(crate) size: u64,
@@ -77,7 +77,7 @@ pub(crate) struct Owned {
     all: Range<u64>,
 }
 
-impl Owned {
+impl Allocation {
     /// Watchpoints for the space before and after the object.
     fn watchpoints(&self) -> impl Iterator<Item = Watchpoint> {
         let around = [
@@ -112,12 +112,12 @@ impl Bounds {
         let here = (rip, gpr[RSP]);
         let back = self.calls.iter().position(|call| call.back == here);
         let back = back.map(|at| self.calls.swap_remove(at));
-        if let Some(asked) = calls.asked.get(&rip) {
-            let size = match *asked {
-                Asked::Register(register) => Some(gpr[register]),
-                Asked::OfCache => object_size(gpr[RDI]),
+        if let Some(argument) = calls.size_arguments.get(&rip) {
+            let size = match *argument {
+                SizeArgument::Register(register) => Some(gpr[register]),
+                SizeArgument::OfCache => object_size(gpr[RDI]),
             };
-            if self.calls.len() == MOST {
+            if self.calls.len() == OBJECTS_MAX {
                 self.calls.remove(0);
             }
             let back = (rip + CALL as u64, gpr[RSP]);
@@ -143,7 +143,7 @@ impl Bounds {
         if start < all.start || start.saturating_add(size) > all.end {
             return;
         }
-        let object = Owned {
+        let object = Allocation {
             start,
             size,
             by,
@@ -152,7 +152,7 @@ impl Bounds {
         if object.watchpoints().next().is_none() {
             return;
         }
-        if self.objects.len() == MOST {
+        if self.objects.len() == OBJECTS_MAX {
             let oldest = self.objects[0].start;
             self.remove(engine, oldest, 1);
         }
@@ -166,7 +166,7 @@ impl Bounds {
 
     /// The object at these bytes was freed, or its owner may use the whole space.
     pub(crate) fn remove(&mut self, engine: &mut DbtEngine, start: u64, length: u64) {
-        let overlaps = |object: &Owned| object.overlaps(start, length);
+        let overlaps = |object: &Allocation| object.overlaps(start, length);
         while let Some(at) = self.objects.iter().position(overlaps) {
             let object = self.objects.remove(at);
             for watchpoint in object.watchpoints().filter(|_| self.is_watched) {
@@ -178,13 +178,13 @@ impl Bounds {
     }
 
     /// Returns the object next to these bytes.
-    pub(crate) fn find(&self, start: u64, length: u64) -> Option<&Owned> {
+    pub(crate) fn find(&self, start: u64, length: u64) -> Option<&Allocation> {
         let mut objects = self.objects.iter();
         objects.find(|object| object.overlaps(start, length))
     }
 
     /// Like [`find`](Self::find), if accesses around objects are watched.
-    pub(crate) fn find_watched(&self, start: u64, length: u64) -> Option<&Owned> {
+    pub(crate) fn find_watched(&self, start: u64, length: u64) -> Option<&Allocation> {
         self.find(start, length).filter(|_| self.is_watched)
     }
 
@@ -196,7 +196,7 @@ impl Bounds {
 
     pub(crate) fn watchpoints(&self) -> impl Iterator<Item = Watchpoint> {
         let objects = self.objects.iter().filter(|_| self.is_watched);
-        objects.flat_map(Owned::watchpoints)
+        objects.flat_map(Allocation::watchpoints)
     }
 }
 
@@ -210,6 +210,6 @@ pub(crate) fn is_object(address: u64) -> bool {
 const CALL: usize = 5;
 /// Maximum number of tracked objects: while they are watched, each slows down all accesses to its
 /// page.
-const MOST: usize = 64;
+const OBJECTS_MAX: usize = 64;
 /// Number of stack words kept to identify the allocating code.
 const NEAR: u64 = 64;

@@ -20,7 +20,7 @@ use crate::finding::Finding;
 use crate::freed::{Freed, Sizes};
 use crate::instructions::Instructions;
 use crate::kernel::Kernel;
-use data_races::Spot;
+use data_races::RaceRegion;
 use lockups::Busy;
 pub use sleeps::Sleep;
 use sleeps::Sleeps;
@@ -29,7 +29,7 @@ use sleeps::Sleeps;
 #[derive(Debug)]
 pub struct Detectors {
     kernel: Arc<Kernel>,
-    pub(crate) known: Known,
+    pub(crate) known: DetectorState,
     sizes: Sizes,
     /// Calls of allocators in modules.
     calls: Calls,
@@ -46,14 +46,14 @@ pub struct Detectors {
     has_sleeps: bool,
     pub(crate) sleeps: Sleeps,
     /// Memory in which two conflicting accesses are to be detected.
-    spot: Option<Spot>,
+    race_region: Option<RaceRegion>,
     /// The state of each processor at the end of the last run.
     busy: Vec<Option<Busy>>,
 }
 
 /// The accesses to detect in a run, besides uses of freed memory.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Looks {
+pub(crate) enum WatchMode {
     /// None.
     Nowhere,
     /// None, but objects of modules are tracked for the next moment, and their sleeps recorded.
@@ -70,7 +70,7 @@ pub(crate) enum Looks {
 
 /// The state of the detectors at a moment of the machine.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Known {
+pub(crate) struct DetectorState {
     pub(crate) freed: Freed,
     bounds: Bounds,
 }
@@ -98,7 +98,7 @@ impl Detectors {
         let instructions = Instructions::find(&kernel, machine.processor());
         let mut detectors = Self {
             kernel,
-            known: Known::default(),
+            known: DetectorState::default(),
             sizes: Sizes::default(),
             calls,
             instructions,
@@ -108,7 +108,7 @@ impl Detectors {
             traced: None,
             has_sleeps: false,
             sleeps: Sleeps::default(),
-            spot: None,
+            race_region: None,
             busy: Vec::new(),
         };
         detectors.watch(machine, true);
@@ -145,14 +145,19 @@ impl Detectors {
     /// Must be called whenever the machine was reset to an earlier state, as the detectors know
     /// nothing about its memory then.
     pub fn begin(&mut self, machine: &mut Machine) {
-        self.begin_with(machine, &Known::default(), Looks::AroundObjects);
+        self.begin_with(machine, &DetectorState::default(), WatchMode::AroundObjects);
     }
 
-    /// Like [`begin`](Self::begin), for a moment whose state of the detectors is `known`; `looks`
-    /// selects the accesses to detect from now on.
-    pub(crate) fn begin_with(&mut self, machine: &mut Machine, known: &Known, looks: Looks) {
-        let has_bounds = matches!(looks, Looks::AroundObjects);
-        let has_owners = has_bounds || matches!(looks, Looks::AtOwners);
+    /// Like [`begin`](Self::begin), for a moment whose state of the detectors is `known`;
+    /// `watch_mode` selects the accesses to detect from now on.
+    pub(crate) fn begin_with(
+        &mut self,
+        machine: &mut Machine,
+        known: &DetectorState,
+        watch_mode: WatchMode,
+    ) {
+        let has_bounds = matches!(watch_mode, WatchMode::AroundObjects);
+        let has_owners = has_bounds || matches!(watch_mode, WatchMode::AtOwners);
         self.busy.clear();
         self.known.freed = known.freed.clone();
         self.known.bounds = match has_owners {
@@ -160,12 +165,12 @@ impl Detectors {
             false => Bounds::default(),
         };
         self.known.bounds.set_watched(has_bounds);
-        self.wanted = match looks {
-            Looks::AtAccess(processor, ticks) => Some((processor, ticks)),
+        self.wanted = match watch_mode {
+            WatchMode::AtAccess(processor, ticks) => Some((processor, ticks)),
             _ => None,
         };
-        let notes = matches!(looks, Looks::AtAccesses | Looks::AtAccess(..));
-        let has_sleeps = matches!(looks, Looks::AtOwners);
+        let notes = matches!(watch_mode, WatchMode::AtAccesses | WatchMode::AtAccess(..));
+        let has_sleeps = matches!(watch_mode, WatchMode::AtOwners);
         let before = (self.accesses.is_some(), self.has_owners, self.has_sleeps);
         self.accesses = notes.then(Vec::new);
         (self.has_owners, self.has_sleeps) = (has_owners, has_sleeps);
@@ -175,20 +180,20 @@ impl Detectors {
                 cpu.set_stops(&stops);
             }
         }
-        self.spot = match looks {
-            Looks::At(start, length) => {
-                let mut spot = Spot::new(start, length);
-                spot.look(machine.processor());
-                Some(spot)
+        self.race_region = match watch_mode {
+            WatchMode::At(start, length) => {
+                let mut race_region = RaceRegion::new(start, length);
+                race_region.look(machine.processor());
+                Some(race_region)
             }
             _ => None,
         };
         let freed = self.known.freed.watchpoints();
         let around = self.known.bounds.watchpoints();
-        let spot = self.spot.iter().map(Spot::watchpoint);
-        let all: Vec<_> = freed.chain(around).chain(spot).collect();
+        let race_region = self.race_region.iter().map(RaceRegion::watchpoint);
+        let all: Vec<_> = freed.chain(around).chain(race_region).collect();
         // A data race may also occur in the allocator's functions, so they are not exempt then.
-        let exempt = match self.spot {
+        let exempt = match self.race_region {
             Some(_) => &[][..],
             None => &self.kernel.lists,
         };
@@ -206,14 +211,14 @@ impl Detectors {
             .unwrap_or_default()
     }
 
-    /// Returns the call stack of the access of [`Looks::AtAccess`], if it was made.
+    /// Returns the call stack of the access of [`WatchMode::AtAccess`], if it was made.
     pub(crate) fn take_traced(&mut self) -> Option<Vec<u64>> {
         self.traced.take()
     }
 
     /// Returns the detectors' state at this moment, for runs that continue from it.
-    pub(crate) fn known(&self) -> Known {
-        Known {
+    pub(crate) fn known(&self) -> DetectorState {
+        DetectorState {
             freed: self.known.freed.latest(),
             bounds: self.known.bounds.clone(),
         }
@@ -236,19 +241,19 @@ impl Detectors {
         let mut look = |engine: &mut DbtEngine, reason| self.look(engine, reason);
         let ran = run(machine, instructions, is_awake, &mut look);
         let ran = match ran {
-            Ran::Paused => match self.look_for_lockup(machine) {
+            Ran::Paused => match self.detect_lockup(machine) {
                 Ok(None) => ran,
                 Ok(Some(lockup)) => Ran::Found(Box::new(lockup)),
                 Err(other) => Ran::Found(other),
             },
             _ => ran,
         };
-        self.hear_allocator(machine.parts_mut().0);
+        self.handle_allocator_writes(machine.parts_mut().0);
         ran
     }
 
     /// Processes the allocator's own writes to watched memory, which do not stop a processor.
-    fn hear_allocator(&mut self, engine: &mut DbtEngine) {
+    fn handle_allocator_writes(&mut self, engine: &mut DbtEngine) {
         for cpu in engine.all_processors() {
             for (linear, length) in cpu.take_exempt_accesses() {
                 self.known.freed.list(linear, length);
@@ -258,7 +263,7 @@ impl Detectors {
 
     /// Examines why a processor has stopped.
     fn look(&mut self, engine: &mut DbtEngine, reason: StopReason) -> Option<Finding> {
-        self.hear_allocator(engine);
+        self.handle_allocator_writes(engine);
         let number = engine.stopped_processor();
         let mut found = self.judge(engine, number, reason);
         // One instruction may have made several accesses.
@@ -286,7 +291,7 @@ impl Detectors {
                     let cpu = engine.all_processors().nth(number)?;
                     self.sleeps.note(&self.kernel, cpu);
                 }
-                self.note_access(engine, number, address);
+                self.record_access(engine, number, address);
                 if self.has_owners {
                     self.step_owned(engine, number);
                 }
@@ -298,7 +303,7 @@ impl Detectors {
                 write,
                 ..
             } => {
-                let met = self.meet(engine, number, (linear, length), write);
+                let met = self.handle_race_access(engine, number, (linear, length), write);
                 met.or_else(|| self.accessed(engine, number, (linear, length), write))
             }
             _ => None,
@@ -313,7 +318,7 @@ impl Detectors {
         let of_cache = |cache| sizes.of_cache(&slabs, cpu, cache);
         let object = bounds.step(&self.calls, cpu, number, of_cache)?;
         if is_object(object.0) {
-            let room = sizes.room(&slabs, cpu, object.0)?;
+            let room = sizes.slot_range(&slabs, cpu, object.0)?;
             bounds.add(engine, object, room);
         }
         Some(())

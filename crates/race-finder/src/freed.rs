@@ -57,7 +57,7 @@ impl Freed {
     }
 
     pub(crate) fn add(&mut self, engine: &mut DbtEngine, object: Object) {
-        if self.objects.len() == MOST {
+        if self.objects.len() == OBJECTS_MAX {
             let oldest = self.objects[0].start;
             self.remove(engine, oldest, 1);
         }
@@ -128,7 +128,7 @@ impl Freed {
 
     /// Records a delayed free of `object`, requested by `by`.
     pub(crate) fn add_later(&mut self, object: u64, by: (usize, Stack)) {
-        if self.later.len() == MOST {
+        if self.later.len() == OBJECTS_MAX {
             self.later.remove(0);
         }
         self.later.push((object, by));
@@ -175,7 +175,12 @@ impl Sizes {
 
     /// Returns the whole space that the allocator reserves for an object, including the free space
     /// around it.
-    pub(crate) fn room(&mut self, slabs: &Slabs, cpu: &Cpu, object: u64) -> Option<Range<u64>> {
+    pub(crate) fn slot_range(
+        &mut self,
+        slabs: &Slabs,
+        cpu: &Cpu,
+        object: u64,
+    ) -> Option<Range<u64>> {
         let cache = self.cache(slabs, cpu, object)?;
         self.of(slabs, cpu, object, Some(cache))?;
         let field = |at: u64| Some(word(cpu, cache.wrapping_add(at))? & 0xffff_ffff);
@@ -183,7 +188,7 @@ impl Sizes {
             0 => 0,
             _ => field(slabs.pad?)?,
         };
-        let after = field(slabs.in_use)?.min(2 * LONGEST);
+        let after = field(slabs.in_use)?.min(2 * OBJECT_SIZE_MAX);
         Some(object.checked_sub(before)?..object.checked_add(after)?)
     }
 
@@ -235,7 +240,8 @@ impl Slabs {
         let size = word(cpu, cache.wrapping_add(self.object_size))? & 0xffff_ffff;
         let flags = word(cpu, cache.wrapping_add(self.flags))? & 0xffff_ffff;
         let has_constructor = word(cpu, cache.wrapping_add(self.constructor))? != 0;
-        let fits = (1..=LONGEST).contains(&size) && !has_constructor && flags & self.typesafe == 0;
+        let fits =
+            (1..=OBJECT_SIZE_MAX).contains(&size) && !has_constructor && flags & self.typesafe == 0;
         fits.then_some(size)
     }
 }
@@ -247,9 +253,9 @@ pub(crate) fn word(cpu: &Cpu, address: u64) -> Option<u64> {
 }
 
 /// Maximum number of watched objects: each slows down all accesses to its page.
-const MOST: usize = 64;
+const OBJECTS_MAX: usize = 64;
 /// Number of objects that remain watched in all schedules from the next moment.
 const LATEST: usize = 8;
 /// Maximum size of an object in a cache; larger ones are pages.
-const LONGEST: u64 = 8 << 10;
+const OBJECT_SIZE_MAX: u64 = 8 << 10;
 pub(crate) const PAGE: u64 = 4096;

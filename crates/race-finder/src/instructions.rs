@@ -97,7 +97,7 @@ impl Operand {
 
 /// Returns the addresses of the instructions in a function.
 pub(crate) fn starts(cpu: &Cpu, (start, end): (u64, u64)) -> Vec<u64> {
-    let mut bytes = vec![0; usize::try_from((end - start).min(LONGEST)).unwrap_or(0)];
+    let mut bytes = vec![0; usize::try_from((end - start).min(FUNCTION_BYTES_MAX)).unwrap_or(0)];
     let read = cpu.read_linear(start, &mut bytes);
     let decoder = Decoder::with_ip(64, &bytes[..read], start, DecoderOptions::NONE);
     decoder
@@ -113,7 +113,7 @@ pub(crate) fn was_atomic(cpu: &Cpu, symbols: &Symbols, address: u64) -> bool {
         return false;
     };
     let length = address.wrapping_sub(start);
-    let mut bytes = vec![0; usize::try_from(length.min(LONGEST)).unwrap_or(0)];
+    let mut bytes = vec![0; usize::try_from(length.min(FUNCTION_BYTES_MAX)).unwrap_or(0)];
     let read = cpu.read_linear(start, &mut bytes);
     let decoder = Decoder::with_ip(64, &bytes[..read], start, DecoderOptions::NONE);
     let mut instructions = decoder.into_iter();
@@ -122,7 +122,7 @@ pub(crate) fn was_atomic(cpu: &Cpu, symbols: &Symbols, address: u64) -> bool {
 
 /// Returns the possible addresses of the next instruction. `None` if the instruction changes
 /// memory, or is a call.
-pub(crate) fn ways_on(cpu: &Cpu, address: u64) -> Option<Vec<u64>> {
+pub(crate) fn successors(cpu: &Cpu, address: u64) -> Option<Vec<u64>> {
     let mut bytes = [0; 15];
     let read = cpu.read_linear(address, &mut bytes);
     let mut decoder = Decoder::with_ip(64, &bytes[..read], address, DecoderOptions::NONE);
@@ -153,7 +153,7 @@ fn is_atomic(instruction: &Instruction) -> bool {
 /// The same value as in [`Stack`](crate::stack::Stack).
 const STACK: u64 = 16 << 10;
 /// Maximum length of a function in bytes.
-const LONGEST: u64 = 1 << 17;
+const FUNCTION_BYTES_MAX: u64 = 1 << 17;
 
 #[cfg(test)]
 mod tests {

@@ -22,7 +22,7 @@ pub struct Kernel {
     /// Code ranges of those that keep lists in free memory.
     pub(crate) lists: Vec<Range<u64>>,
     /// Functions that allocate memory, and the argument with the size.
-    pub(crate) allocators: HashMap<u64, Asked>,
+    pub(crate) allocators: HashMap<u64, SizeArgument>,
     pub(crate) slabs: Option<Slabs>,
     /// Offset in `task_struct` of the stack pointer of a task that is not running.
     pub(crate) task_stack: Option<u64>,
@@ -71,7 +71,7 @@ pub(crate) enum Hook {
     /// free.
     FreePages,
     /// `__free_pages(page, order)`: drops one reference to the pages.
-    LetGoPages,
+    PutPages,
     /// `__vunmap_range_noflush(start, end)`: the addresses are unmapped, for instance by `vfree`.
     Unmap,
     /// `__vmap_pages_range_noflush(start, end, ...)` and similar: the addresses are mapped.
@@ -104,7 +104,7 @@ pub(crate) enum Role {
 
 /// The argument that determines the size of an allocation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Asked {
+pub(crate) enum SizeArgument {
     /// The size is in this register.
     Register(usize),
     /// An object of the cache in RDI.
@@ -156,7 +156,7 @@ impl Kernel {
         let [Some(start), Some(end)] = part else {
             return Self::of(symbols, None);
         };
-        let length = end.saturating_sub(start).min(TYPES_MOST);
+        let length = end.saturating_sub(start).min(TYPES_SIZE_MAX);
         let mut types = vec![0; usize::try_from(length).unwrap_or(0)];
         let read = machine.processor().read_linear(start, &mut types);
         Self::of(symbols, Some(&types[..read]))
@@ -305,7 +305,7 @@ impl Slabs {
 const TYPESAFE_BY_RCU: u64 = 0x8_0000;
 const RED_ZONE: u64 = 0x400;
 /// Maximum size of the types; those of Linux have 4 to 8 MiB.
-const TYPES_MOST: u64 = 64 << 20;
+const TYPES_SIZE_MAX: u64 = 64 << 20;
 
 #[cfg(test)]
 mod tests {

@@ -1,6 +1,6 @@
 //! Names of kernel functions, and their meaning for detectors.
 
-use crate::kernel::{Asked, Hook, Role};
+use crate::kernel::{Hook, Role, SizeArgument};
 use crate::registers::{RCX, RDI, RDX, RSI};
 
 /// Returns why a function may access free memory, by its name.
@@ -27,7 +27,7 @@ pub(crate) const HOOKS: [(&str, Hook); 31] = [
     ("free_frozen_pages", Hook::FreePages),
     ("__free_frozen_pages", Hook::FreePages),
     ("__free_pages_ok", Hook::FreePages),
-    ("__free_pages", Hook::LetGoPages),
+    ("__free_pages", Hook::PutPages),
     ("__vunmap_range_noflush", Hook::Unmap),
     ("__vmap_pages_range_noflush", Hook::Map),
     ("ioremap_page_range", Hook::Map),
@@ -109,34 +109,37 @@ const CLEARS: [&str; 5] = [
 ];
 /// Functions that modules call to allocate memory. The variants with `_noprof` are used by kernels
 /// since 6.10.
-pub(crate) const ALLOCATORS: [(&str, Asked); 27] = [
-    ("__kmalloc", Asked::Register(RDI)),
-    ("__kmalloc_noprof", Asked::Register(RDI)),
-    ("__kmalloc_node", Asked::Register(RDI)),
-    ("__kmalloc_node_noprof", Asked::Register(RDI)),
-    ("__kmalloc_track_caller", Asked::Register(RDI)),
-    ("__kmalloc_node_track_caller", Asked::Register(RDI)),
-    ("__kmalloc_node_track_caller_noprof", Asked::Register(RDI)),
-    ("kvmalloc_node", Asked::Register(RDI)),
-    ("__kvmalloc_node_noprof", Asked::Register(RDI)),
-    ("krealloc", Asked::Register(RSI)),
-    ("krealloc_noprof", Asked::Register(RSI)),
-    ("kmemdup", Asked::Register(RSI)),
-    ("kmemdup_noprof", Asked::Register(RSI)),
-    ("memdup_user", Asked::Register(RSI)),
-    ("kmalloc_trace", Asked::Register(RDX)),
-    ("kmalloc_trace_noprof", Asked::Register(RDX)),
-    ("__kmalloc_cache_noprof", Asked::Register(RDX)),
-    ("kmem_cache_alloc_trace", Asked::Register(RDX)),
-    ("kmalloc_node_trace", Asked::Register(RCX)),
-    ("kmalloc_node_trace_noprof", Asked::Register(RCX)),
-    ("__kmalloc_cache_node_noprof", Asked::Register(RCX)),
-    ("kmem_cache_alloc", Asked::OfCache),
-    ("kmem_cache_alloc_noprof", Asked::OfCache),
-    ("kmem_cache_alloc_node", Asked::OfCache),
-    ("kmem_cache_alloc_node_noprof", Asked::OfCache),
-    ("kmem_cache_alloc_lru", Asked::OfCache),
-    ("kmem_cache_alloc_lru_noprof", Asked::OfCache),
+pub(crate) const ALLOCATORS: [(&str, SizeArgument); 27] = [
+    ("__kmalloc", SizeArgument::Register(RDI)),
+    ("__kmalloc_noprof", SizeArgument::Register(RDI)),
+    ("__kmalloc_node", SizeArgument::Register(RDI)),
+    ("__kmalloc_node_noprof", SizeArgument::Register(RDI)),
+    ("__kmalloc_track_caller", SizeArgument::Register(RDI)),
+    ("__kmalloc_node_track_caller", SizeArgument::Register(RDI)),
+    (
+        "__kmalloc_node_track_caller_noprof",
+        SizeArgument::Register(RDI),
+    ),
+    ("kvmalloc_node", SizeArgument::Register(RDI)),
+    ("__kvmalloc_node_noprof", SizeArgument::Register(RDI)),
+    ("krealloc", SizeArgument::Register(RSI)),
+    ("krealloc_noprof", SizeArgument::Register(RSI)),
+    ("kmemdup", SizeArgument::Register(RSI)),
+    ("kmemdup_noprof", SizeArgument::Register(RSI)),
+    ("memdup_user", SizeArgument::Register(RSI)),
+    ("kmalloc_trace", SizeArgument::Register(RDX)),
+    ("kmalloc_trace_noprof", SizeArgument::Register(RDX)),
+    ("__kmalloc_cache_noprof", SizeArgument::Register(RDX)),
+    ("kmem_cache_alloc_trace", SizeArgument::Register(RDX)),
+    ("kmalloc_node_trace", SizeArgument::Register(RCX)),
+    ("kmalloc_node_trace_noprof", SizeArgument::Register(RCX)),
+    ("__kmalloc_cache_node_noprof", SizeArgument::Register(RCX)),
+    ("kmem_cache_alloc", SizeArgument::OfCache),
+    ("kmem_cache_alloc_noprof", SizeArgument::OfCache),
+    ("kmem_cache_alloc_node", SizeArgument::OfCache),
+    ("kmem_cache_alloc_node_noprof", SizeArgument::OfCache),
+    ("kmem_cache_alloc_lru", SizeArgument::OfCache),
+    ("kmem_cache_alloc_lru_noprof", SizeArgument::OfCache),
 ];
 
 #[cfg(test)]

@@ -15,8 +15,8 @@ use std::sync::Arc;
 
 use machine::{Checkpoint, Machine, MachineStateError, Turns};
 
-use crate::access_pairs::{Meeting, Tried};
-use crate::detectors::{Detectors, Known, Looks, Ran, Sleep};
+use crate::access_pairs::{PairTest, Tried};
+use crate::detectors::{DetectorState, Detectors, Ran, Sleep, WatchMode};
 use crate::finding::{Certainty, Fault, Finding};
 use crate::kernel::Kernel;
 use focus::{Focus, Preemption};
@@ -32,9 +32,9 @@ pub struct Search {
     detectors: Detectors,
     /// The start of the search, and the current moment.
     first: Checkpoint,
-    moment: Checkpoint,
+    checkpoint: Checkpoint,
     /// The detectors' state at the current moment.
-    known: Known,
+    known: DetectorState,
     /// Number of instructions before it.
     began: u64,
     seed: u64,
@@ -50,11 +50,11 @@ pub struct Search {
     /// The tasks that sleep at the current moment because the search has made them.
     holds: Vec<Delay>,
     /// The moment before these holds, from which the search continues.
-    unheld: Option<(Checkpoint, Known)>,
+    unheld: Option<(Checkpoint, DetectorState)>,
     focus: Vec<Focus>,
     /// Number of moments until accesses are recorded again, and the previous such number: it grows
     /// as long as nothing new is found.
-    rest: (u32, u32),
+    backoff: (u32, u32),
     /// Number of consecutive schedules that found a fault.
     found: u32,
     /// Number of moments completed.
@@ -72,7 +72,7 @@ enum Plan {
     /// Record the accesses by modules, for finding data races. This is just as slow.
     Accesses,
     /// Test a pair of accesses for a data race.
-    Meet(Meeting),
+    TestPair(PairTest),
     /// Record when processors reach the positions in focus.
     Visits,
     /// End a processor's turn at one of them.
@@ -93,13 +93,13 @@ impl Search {
         step: u64,
     ) -> Result<Self, MachineStateError> {
         let detectors = Detectors::new(Arc::clone(&kernel), machine);
-        let moment = machine.checkpoint()?;
+        let checkpoint = machine.checkpoint()?;
         Ok(Self {
             kernel,
             detectors,
-            first: moment.clone(),
-            moment,
-            known: Known::default(),
+            first: checkpoint.clone(),
+            checkpoint,
+            known: DetectorState::default(),
             began: 0,
             seed: first,
             step: step.max(1),
@@ -111,7 +111,7 @@ impl Search {
             holds: Vec::new(),
             unheld: None,
             focus: Vec::new(),
-            rest: (0, 0),
+            backoff: (0, 0),
             found: 0,
             moments: 0,
             schedules: 0,
@@ -122,8 +122,8 @@ impl Search {
     /// Continues from the start of the search, with new schedules.
     pub fn begin_anew(&mut self) {
         self.release();
-        (self.moment, self.left, self.found) = (self.first.clone(), 0, 0);
-        self.known = Known::default();
+        (self.checkpoint, self.left, self.found) = (self.first.clone(), 0, 0);
+        self.known = DetectorState::default();
         self.plans.clear();
     }
 
@@ -156,19 +156,19 @@ impl Search {
         }
         let plan = if goes_on { None } else { self.plans.pop() };
         let found = match plan {
-            Some(Plan::Accesses) => self.note_accesses(machine, program)?,
-            Some(Plan::Meet(meeting)) => self.meet(machine, program, meeting)?,
-            Some(Plan::Visits) => self.note_visits(machine, program)?,
+            Some(Plan::Accesses) => self.record_accesses(machine, program)?,
+            Some(Plan::TestPair(meeting)) => self.test_pair(machine, program, meeting)?,
+            Some(Plan::Visits) => self.record_visits(machine, program)?,
             Some(Plan::Preempt(preemption)) => self.preempt(machine, program, preemption)?,
             Some(Plan::Bounds) | None => {
-                let (instructions, looks) = match plan {
-                    Some(_) => (FORWARD, Looks::AroundObjects),
-                    None if !goes_on => (length(self.seed), Looks::Nowhere),
-                    None if self.moments < COLD => (COLD_FORWARD, Looks::AtOwners),
-                    None => (FORWARD, Looks::AtOwners),
+                let (instructions, watch_mode) = match plan {
+                    Some(_) => (FORWARD, WatchMode::AroundObjects),
+                    None if !goes_on => (length(self.seed), WatchMode::Nowhere),
+                    None if self.moments < COLD => (COLD_FORWARD, WatchMode::AtOwners),
+                    None => (FORWARD, WatchMode::AtOwners),
                 };
                 let turns = Turns::Seeded(self.seed);
-                self.run(machine, program, turns, instructions, looks)?
+                self.run(machine, program, turns, instructions, watch_mode)?
             }
         };
         if let Some(found) = found {
@@ -178,7 +178,7 @@ impl Search {
         }
         self.found = 0;
         if goes_on {
-            self.take_moment(machine)?;
+            self.take_checkpoint(machine)?;
         } else {
             self.left -= 1;
         }
@@ -186,8 +186,8 @@ impl Search {
     }
 
     /// Makes the machine's state the current moment, and plans its schedules.
-    fn take_moment(&mut self, machine: &mut Machine) -> Result<(), MachineStateError> {
-        let before = std::mem::replace(&mut self.moment, machine.checkpoint()?);
+    fn take_checkpoint(&mut self, machine: &mut Machine) -> Result<(), MachineStateError> {
+        let before = std::mem::replace(&mut self.checkpoint, machine.checkpoint()?);
         if before != self.first {
             machine.forget(&before);
         }
@@ -196,7 +196,7 @@ impl Search {
         self.left = if self.moments < COLD { 0 } else { SCHEDULES };
         self.plans.clear();
         if self.left > 0 {
-            let (left, _) = &mut self.rest;
+            let (left, _) = &mut self.backoff;
             let is_due = *left == 0;
             *left = left.saturating_sub(1);
             self.plans.extend(is_due.then_some(Plan::Accesses));
@@ -214,9 +214,9 @@ impl Search {
         program: &mut dyn Program,
         turns: Turns,
         instructions: u64,
-        looks: Looks,
+        watch_mode: WatchMode,
     ) -> Result<Option<Found>, MachineStateError> {
-        self.go_back(machine, &turns, looks)?;
+        self.roll_back(machine, &turns, watch_mode)?;
         program.forget();
         let begin = machine.engine().ticks();
         self.began = begin;
@@ -227,7 +227,7 @@ impl Search {
             if now >= end {
                 break None;
             }
-            match self.detectors.run(machine, LOOK.min(end - now)) {
+            match self.detectors.run(machine, CHECK_INTERVAL.min(end - now)) {
                 Ran::Found(finding) => break Some(*finding),
                 Ran::Ended(stop) => {
                     let failure = program.failure();
@@ -262,7 +262,7 @@ impl Search {
     ///
     /// If the machine cannot be reset.
     pub fn lend(&mut self, machine: &mut Machine, found: &Found) -> Result<(), MachineStateError> {
-        self.go_back(machine, &found.turns, Looks::Nowhere)?;
+        self.roll_back(machine, &found.turns, WatchMode::Nowhere)?;
         self.detectors.watch(machine, false);
         Ok(())
     }
@@ -275,24 +275,24 @@ impl Search {
     /// Ends the search. The machine keeps its current state, and drops the saved ones.
     pub fn end(mut self, machine: &mut Machine) {
         if self.unheld.is_some() {
-            machine.forget(&self.moment);
+            machine.forget(&self.checkpoint);
             self.release();
         }
-        machine.forget(&self.moment);
-        if self.first != self.moment {
+        machine.forget(&self.checkpoint);
+        if self.first != self.checkpoint {
             machine.forget(&self.first);
         }
     }
 
     /// Resets the machine to the current moment of the search, and sets its turns.
-    fn go_back(
+    fn roll_back(
         &mut self,
         machine: &mut Machine,
         turns: &Turns,
-        looks: Looks,
+        watch_mode: WatchMode,
     ) -> Result<(), MachineStateError> {
-        machine.go_back(&self.moment)?;
-        self.detectors.begin_with(machine, &self.known, looks);
+        machine.go_back(&self.checkpoint)?;
+        self.detectors.begin_with(machine, &self.known, watch_mode);
         machine.parts_mut().0.set_turns(turns.clone());
         Ok(())
     }
@@ -353,6 +353,6 @@ const COLD_FORWARD: u64 = 5_000_000;
 /// Number of schedules per moment.
 const SCHEDULES: u32 = 60;
 /// Number of instructions between checks for a failure of the program.
-const LOOK: u64 = 200_000;
+const CHECK_INTERVAL: u64 = 200_000;
 /// Number of consecutive schedules with a fault after which it must have existed before.
 const BROKEN: u32 = 10;

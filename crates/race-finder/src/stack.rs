@@ -39,7 +39,7 @@ impl Stack {
         let mut frames = vec![self.rip];
         let mut inner = symbols.start(self.rip.wrapping_sub(1));
         let mut at = 0;
-        while at < self.words.len() && frames.len() < DEEPEST {
+        while at < self.words.len() && frames.len() < DEPTH_MAX {
             let rest = &self.words[at..];
             let near = rest.iter().take(FAR).enumerate();
             let callers = near.filter_map(|(distance, &word)| {
@@ -128,6 +128,6 @@ const JUMPS: u32 = 2;
 /// Size and alignment of the stacks of processes and interrupts.
 const STACK: u64 = 16 << 10;
 /// Maximum number of reported calls.
-const DEEPEST: usize = 10;
+const DEPTH_MAX: usize = 10;
 /// Maximum number of words between two return addresses.
 const FAR: usize = 64;

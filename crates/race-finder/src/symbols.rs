@@ -118,7 +118,7 @@ impl Symbols {
             .functions
             .partition_point(|function| function.start < last.start);
         // The space after the last function of a module does not belong to it.
-        (address - last.start < LONGEST).then(|| &self.functions[first])
+        (address - last.start < FUNCTION_BYTES_MAX).then(|| &self.functions[first])
     }
 
     /// Functions with their addresses.
@@ -132,7 +132,7 @@ impl Symbols {
     pub(crate) fn code_at(&self, is_one: impl Fn(u64) -> bool) -> Vec<Range<u64>> {
         let all = self.functions_in(&(0..u64::MAX));
         let some = all.filter(|&(start, end)| start < end && is_one(start));
-        some.map(|(start, end)| start..end.min(start.saturating_add(LONGEST)))
+        some.map(|(start, end)| start..end.min(start.saturating_add(FUNCTION_BYTES_MAX)))
             .collect()
     }
 
@@ -206,7 +206,7 @@ impl fmt::Display for Place<'_> {
 }
 
 /// Maximum length of a kernel function in bytes.
-const LONGEST: u64 = 1 << 17;
+const FUNCTION_BYTES_MAX: u64 = 1 << 17;
 const PAGE: u64 = 0x1000;
 
 #[cfg(test)]

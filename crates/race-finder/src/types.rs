@@ -111,7 +111,7 @@ impl Types {
     /// structures.
     #[must_use]
     pub fn offset(&self, structure: &str, field: &str) -> Option<u64> {
-        self.find(*self.structures.get(structure)?, field, DEEPEST)
+        self.find(*self.structures.get(structure)?, field, DEPTH_MAX)
     }
 
     fn find(&self, number: usize, name: &str, depth: u32) -> Option<u64> {
@@ -163,7 +163,7 @@ const SECTION: u32 = 15;
 const TAG: u32 = 17;
 const ENUM64: u32 = 19;
 /// Maximum nesting depth of anonymous structures.
-const DEEPEST: u32 = 8;
+const DEPTH_MAX: u32 = 8;
 
 #[cfg(test)]
 mod tests {

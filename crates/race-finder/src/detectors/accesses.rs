@@ -45,7 +45,7 @@ impl Detectors {
                 // REP STOS ends at RDI.
                 let cleared = registers.gpr[RDI].wrapping_sub(linear);
                 let length = match cleared {
-                    ..=CLEARED_MOST => length.max(cleared),
+                    ..=CLEARED_MAX => length.max(cleared),
                     _ => length,
                 };
                 self.known.freed.remove(engine, linear, length);
@@ -104,4 +104,4 @@ impl Detectors {
 
 /// Maximum number of bytes that one instruction clears before interrupts are checked, with its
 /// largest operand size.
-const CLEARED_MOST: u64 = 8 * 4096;
+const CLEARED_MAX: u64 = 8 * 4096;

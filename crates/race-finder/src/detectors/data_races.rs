@@ -13,7 +13,7 @@ use crate::stack::Stack;
 
 /// Memory in which two accesses may conflict.
 #[derive(Clone, Debug)]
-pub(crate) struct Spot {
+pub(crate) struct RaceRegion {
     start: u64,
     length: u64,
     /// Its content before and after the latest instruction that has accessed it.
@@ -23,7 +23,7 @@ pub(crate) struct Spot {
     latest: (usize, u64),
     /// The time of each processor's last read, if it has not written since.
     read: [Option<u64>; PROCESSORS],
-    met: Option<Met>,
+    met: Option<ConcurrentAccess>,
     /// The processor that made the latest access while another was held back, and its instruction
     /// count then.
     came: Option<(u8, u64)>,
@@ -31,7 +31,7 @@ pub(crate) struct Spot {
 
 /// An access while another processor was held back.
 #[derive(Clone, Debug)]
-struct Met {
+struct ConcurrentAccess {
     /// The processor that is held back, and whether its next instruction reads and writes.
     held: usize,
     reads: bool,
@@ -42,7 +42,7 @@ struct Met {
     found: u64,
 }
 
-impl Spot {
+impl RaceRegion {
     pub(crate) fn new(start: u64, length: u64) -> Self {
         Self {
             start,
@@ -90,7 +90,7 @@ impl Spot {
 
     /// Decides whether there is a fault, after the processor that was held back has made its
     /// access. `read` is the time of its previous read.
-    fn judge(&self, met: &Met, read: Option<u64>) -> Option<Fault> {
+    fn judge(&self, met: &ConcurrentAccess, read: Option<u64>) -> Option<Fault> {
         let [found, left, now] = [met.found, self.before, self.value];
         let was_read = met.reads || read.is_some_and(|read| read + NEAR > self.latest.1);
         let is_lost = met.by_writes && met.writes && was_read;
@@ -111,7 +111,7 @@ impl Spot {
 
 impl Detectors {
     /// Records the access of an instruction in a watched module that is about to be executed.
-    pub(super) fn note_access(&mut self, engine: &mut DbtEngine, number: usize, rip: u64) {
+    pub(super) fn record_access(&mut self, engine: &mut DbtEngine, number: usize, rip: u64) {
         let (Some(accesses), Some(operand)) = (&mut self.accesses, self.instructions.at(rip))
         else {
             return;
@@ -143,20 +143,20 @@ impl Detectors {
     /// Returns the position at which a processor should lose its turn to bring the two accesses as
     /// close together as possible.
     pub(crate) fn came(&self) -> Option<(u8, u64)> {
-        self.spot.as_ref()?.came
+        self.race_region.as_ref()?.came
     }
 
     /// Handles an access to watched memory by the previous instruction: detects a data race, if
     /// this is the memory being tested.
-    pub(super) fn meet(
+    pub(super) fn handle_race_access(
         &mut self,
         engine: &mut DbtEngine,
         number: usize,
         (start, length): (u64, u64),
         write: bool,
     ) -> Option<Finding> {
-        let spot = self.spot.as_mut()?;
-        if !spot.overlaps(start, length) {
+        let race_region = self.race_region.as_mut()?;
+        if !race_region.overlaps(start, length) {
             return None;
         }
         let symbols = &self.kernel.symbols;
@@ -164,37 +164,40 @@ impl Detectors {
         let cpu = *cpus.get(number)?;
         // One instruction may read and write.
         let latest = (number, cpu.ticks());
-        if spot.latest != latest {
-            (spot.before, spot.latest) = (spot.value, latest);
+        if race_region.latest != latest {
+            (race_region.before, race_region.latest) = (race_region.value, latest);
         }
-        spot.look(cpu);
+        race_region.look(cpu);
         let registers = cpu.registers();
         let stack = || Stack::take(cpu, registers.rip, registers.gpr[RSP], DEEP);
-        let read = spot.read.get(number).copied().flatten();
-        if let Some(last) = spot.read.get_mut(number) {
+        let read = race_region.read.get(number).copied().flatten();
+        if let Some(last) = race_region.read.get_mut(number) {
             *last = (!write).then_some(latest.1);
         }
-        if let Some(met) = spot.met.take_if(|met| met.held == number) {
+        if let Some(met) = race_region.met.take_if(|met| met.held == number) {
             return Some(Finding {
-                fault: spot.judge(&met, read)?,
+                fault: race_region.judge(&met, read)?,
                 certainty: Certainty::Likely,
                 processor: number,
                 stack: stack().frames(cpu, symbols),
                 origin: Some((met.by.0, met.by.1.frames(cpu, symbols))),
             });
         }
-        let is_more = spot.met.as_ref().is_none_or(|met| write && !met.by_writes);
-        let (held, reads, writes) = spot.held(&cpus, &self.instructions)?;
+        let is_more = race_region
+            .met
+            .as_ref()
+            .is_none_or(|met| write && !met.by_writes);
+        let (held, reads, writes) = race_region.held(&cpus, &self.instructions)?;
         let conflicts = held != number && (write || writes);
         if is_more && conflicts && !was_atomic(cpu, symbols, registers.rip) {
-            spot.came = Some((u8::try_from(number).unwrap_or(u8::MAX), latest.1));
-            spot.met = Some(Met {
+            race_region.came = Some((u8::try_from(number).unwrap_or(u8::MAX), latest.1));
+            race_region.met = Some(ConcurrentAccess {
                 held,
                 reads,
                 writes,
                 by: (number, stack()),
                 by_writes: write,
-                found: spot.before,
+                found: race_region.before,
             });
         }
         None

@@ -90,7 +90,7 @@ impl Detectors {
             let object = Object {
                 kind: Kind::Pages,
                 start,
-                size: PAGE << if order > LARGEST { 0 } else { order },
+                size: PAGE << if order > ORDER_MAX { 0 } else { order },
                 by: (number, stack),
                 is_listed: false,
             };
@@ -101,7 +101,7 @@ impl Detectors {
 
     /// Handles a call that drops a reference to pages: others may remain, but the pages must not be
     /// free.
-    pub(super) fn let_go_pages(
+    pub(super) fn put_pages(
         &mut self,
         engine: &mut DbtEngine,
         number: usize,
@@ -157,7 +157,7 @@ impl Detectors {
     }
 
     /// Returns the fault for an access to an unmapped address that was mapped before.
-    pub(super) fn gone(
+    pub(super) fn unmapped_fault(
         &self,
         cpu: &Cpu,
         number: usize,
@@ -191,6 +191,6 @@ impl Detectors {
 
 /// Maximum order of an allocation. Before 5.14, one of the functions freed single pages and had no
 /// order argument.
-const LARGEST: u64 = 10;
+const ORDER_MAX: u64 = 10;
 /// Number of stack words between a function that frees a page and its caller.
 const NEAREST: usize = 16;

@@ -50,7 +50,7 @@ impl Detectors {
             Hook::Free => self.free(engine, number, &[first], None),
             Hook::FreeOf => self.free(engine, number, &[second], Some(first)),
             Hook::FreeMany => {
-                let places = (0..second.min(MANY)).map(|at| third.wrapping_add(8 * at));
+                let places = (0..second.min(BULK_MAX)).map(|at| third.wrapping_add(8 * at));
                 let objects: Vec<_> = places.filter_map(|at| word(cpu, at)).collect();
                 self.free(engine, number, &objects, None)
             }
@@ -74,7 +74,7 @@ impl Detectors {
                 None
             }
             Hook::FreePages => self.free_pages(engine, number, first, second),
-            Hook::LetGoPages => self.let_go_pages(engine, number, first),
+            Hook::PutPages => self.put_pages(engine, number, first),
             Hook::Unmap => self.unmap(engine, number, first, second),
             Hook::Map => {
                 let length = second.saturating_sub(first);
@@ -88,7 +88,7 @@ impl Detectors {
             Hook::PageFault => {
                 let stack = before(first);
                 let is_write = second & FAULT_BY_WRITE != 0;
-                let freed = self.gone(cpu, number, third, is_write, &stack);
+                let freed = self.unmapped_fault(cpu, number, third, is_write, &stack);
                 freed.or_else(|| {
                     let what = format!("access to missing memory at {third:#x}");
                     says(&what, &stack)
@@ -131,6 +131,6 @@ const RSP_IN_FRAME: u64 = 152;
 /// (`struct inactive_task_frame`).
 const SAVED_BY_SWITCH: u64 = 48;
 /// Maximum number of objects freed by one call.
-const MANY: u64 = 512;
+const BULK_MAX: u64 = 512;
 /// Number of stack words examined for each freed object.
 pub(super) const NEAR: u64 = 64;

@@ -26,7 +26,7 @@ pub(super) struct Busy {
 
 impl Busy {
     /// Returns `None` if the processor is in user mode, asleep, or not started.
-    fn see(kernel: &Kernel, cpu: &Cpu) -> Option<Self> {
+    fn sample(kernel: &Kernel, cpu: &Cpu) -> Option<Self> {
         let state = cpu.state();
         if state.cpl != 0 || state.halted || cpu.ticks() == 0 {
             return None;
@@ -46,7 +46,7 @@ impl Busy {
 
     /// Returns whether the processor may have been in the same loop since `before`.
     fn may_wait(&self, before: &Self) -> bool {
-        self.is_alone && self.rsp == before.rsp && self.rip.abs_diff(before.rip) < NEAR
+        self.is_alone && self.rsp == before.rsp && self.rip.abs_diff(before.rip) < LOOP_BYTES_MAX
     }
 }
 
@@ -54,11 +54,11 @@ impl Detectors {
     /// Checks for a deadlock at the end of a run. Returns `Err` if another fault was found during
     /// the check. Usually it is enough to see that all processors have made progress since the
     /// previous run.
-    pub(super) fn look_for_lockup(
+    pub(super) fn detect_lockup(
         &mut self,
         machine: &mut Machine,
     ) -> Result<Option<Finding>, Box<Finding>> {
-        let now = self.see_all(machine.parts_mut().0);
+        let now = self.sample_all(machine.parts_mut().0);
         let before = std::mem::replace(&mut self.busy, now);
         let pairs = self.busy.iter().zip(&before).enumerate();
         let waiting = pairs.filter_map(|(number, (now, before))| {
@@ -70,17 +70,19 @@ impl Detectors {
             return Ok(None);
         }
         // The processor may be waiting for a device.
-        self.go_on(machine, LONG)?;
+        self.resume(machine, LONG)?;
         let is_endless = self.is_endless(machine, &waiting)?;
-        Ok(is_endless.then(|| self.tell_lockup(machine, &waiting)))
+        Ok(is_endless.then(|| self.report_lockup(machine, &waiting)))
     }
 
-    fn see_all(&self, engine: &mut DbtEngine) -> Vec<Option<Busy>> {
+    fn sample_all(&self, engine: &mut DbtEngine) -> Vec<Option<Busy>> {
         let processors = engine.all_processors();
-        processors.map(|cpu| Busy::see(&self.kernel, cpu)).collect()
+        processors
+            .map(|cpu| Busy::sample(&self.kernel, cpu))
+            .collect()
     }
 
-    fn go_on(&mut self, machine: &mut Machine, instructions: u64) -> Result<(), Box<Finding>> {
+    fn resume(&mut self, machine: &mut Machine, instructions: u64) -> Result<(), Box<Finding>> {
         let mut look = |engine: &mut _, reason| self.look(engine, reason);
         match super::run(machine, instructions, false, &mut look) {
             Ran::Found(found) => Err(found),
@@ -108,7 +110,7 @@ impl Detectors {
         }
         // Continues to the end of the round of turns.
         let is_endless = is_endless?;
-        self.go_on(machine, 1)?;
+        self.resume(machine, 1)?;
         Ok(is_endless)
     }
 
@@ -149,7 +151,7 @@ impl Detectors {
                 return Ok(false);
             }
             if one.rounds > rounds {
-                let all = self.see_all(engine).into_iter().enumerate();
+                let all = self.sample_all(engine).into_iter().enumerate();
                 let is_waiting = |number| loops.iter().any(|(one, _)| *one == number);
                 let mut others = all.filter(|(number, _)| !is_waiting(*number));
                 quiet += u32::from(others.all(|(_, other)| other.is_none()));
@@ -158,7 +160,7 @@ impl Detectors {
         Ok(true)
     }
 
-    fn tell_lockup(&self, machine: &mut Machine, waiting: &[usize]) -> Finding {
+    fn report_lockup(&self, machine: &mut Machine, waiting: &[usize]) -> Finding {
         let processors = machine.parts_mut().0.all_processors().enumerate();
         let waiting = processors.filter(|(number, _)| waiting.contains(number));
         let mut stacks = waiting.map(|(number, cpu)| {
@@ -188,7 +190,7 @@ const INTERRUPTS: u64 = 1 << 9;
 /// meaning.
 const COUNTS: u32 = 0xff_ffff;
 /// Maximum length of a loop in bytes.
-const NEAR: u64 = 64;
+const LOOP_BYTES_MAX: u64 = 64;
 /// Number of iterations that must be observed for each loop, with no other processor in kernel
 /// code.
 const ROUNDS: u32 = 4;

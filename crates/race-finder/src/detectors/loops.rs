@@ -2,7 +2,7 @@
 
 use machine::x86_dbt::{Cpu, Registers};
 
-use crate::instructions::ways_on;
+use crate::instructions::successors;
 
 /// A loop in which a processor changes neither memory nor, after an iteration, its own registers:
 /// only others can end it.
@@ -41,7 +41,7 @@ impl Loop {
             self.rounds += 1;
             return now == self.start;
         }
-        self.steps < LONGEST && self.stop_after(cpu, now.rip)
+        self.steps < LOOP_INSTRUCTIONS_MAX && self.stop_after(cpu, now.rip)
     }
 
     /// Returns whether a stop exists only for this loop.
@@ -50,7 +50,7 @@ impl Loop {
     }
 
     fn stop_after(&mut self, cpu: &mut Cpu, address: u64) -> bool {
-        let Some(next) = ways_on(cpu, address) else {
+        let Some(next) = successors(cpu, address) else {
             return false;
         };
         let new = next.into_iter().filter(|&at| cpu.add_stop(at));
@@ -67,4 +67,4 @@ impl Loop {
 }
 
 /// Maximum number of instructions in a waiting loop, including an interrupt's return to it.
-const LONGEST: u32 = 32;
+const LOOP_INSTRUCTIONS_MAX: u32 = 32;

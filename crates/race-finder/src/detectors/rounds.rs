@@ -18,7 +18,7 @@ impl Detectors {
                 None
             })
         });
-        self.hear_allocator(machine.parts_mut().0);
+        self.handle_allocator_writes(machine.parts_mut().0);
         ran
     }
 

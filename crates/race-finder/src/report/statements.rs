@@ -103,7 +103,7 @@ impl<'a> Parser<'a> {
     }
 
     fn statement(&mut self, is_bare: bool, depth: usize) {
-        if depth > DEEPEST {
+        if depth > DEPTH_MAX {
             return self.skip();
         }
         if self.peek(0) == "{" {
@@ -234,7 +234,7 @@ fn literal(text: &str, quote: char) -> Option<usize> {
 }
 
 /// Maximum depth of statements within statements.
-const DEEPEST: usize = 200;
+const DEPTH_MAX: usize = 200;
 
 #[cfg(test)]
 mod tests {

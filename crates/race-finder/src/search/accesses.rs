@@ -3,19 +3,25 @@
 use machine::{Machine, MachineStateError, Turns};
 
 use super::{Found, Plan, Program, Search};
-use crate::access_pairs::Meeting;
-use crate::detectors::Looks;
+use crate::access_pairs::PairTest;
+use crate::detectors::WatchMode;
 
 impl Search {
     /// Runs once to record the accesses by modules, and plans which pairs to test.
-    pub(super) fn note_accesses(
+    pub(super) fn record_accesses(
         &mut self,
         machine: &mut Machine,
         program: &mut dyn Program,
     ) -> Result<Option<Found>, MachineStateError> {
         machine.parts_mut().0.note_switches(true);
         let turns = Turns::Seeded(self.seed);
-        let found = self.run(machine, program, turns, NOTED, Looks::AtAccesses)?;
+        let found = self.run(
+            machine,
+            program,
+            turns,
+            RECORDED_INSTRUCTIONS,
+            WatchMode::AtAccesses,
+        )?;
         let engine = machine.parts_mut().0;
         let switches = engine.take_switches();
         engine.note_switches(false);
@@ -23,24 +29,24 @@ impl Search {
         let accesses = self.detectors.take_accesses();
         self.trials.add_accesses(&accesses);
         let meetings = self.tried.plan(&accesses, &switches, began);
-        let rest = match meetings.is_empty() {
-            true => (2 * self.rest.1 + 1).min(LONGEST_REST),
+        let backoff = match meetings.is_empty() {
+            true => (2 * self.backoff.1 + 1).min(BACKOFF_MAX),
             false => 0,
         };
-        self.rest = (rest, rest);
+        self.backoff = (backoff, backoff);
         self.plans
-            .extend(meetings.into_iter().rev().map(Plan::Meet));
+            .extend(meetings.into_iter().rev().map(Plan::TestPair));
         Ok(found)
     }
 
     /// Tests a pair of accesses, which fail to conflict if they are ordered.
-    pub(super) fn meet(
+    pub(super) fn test_pair(
         &mut self,
         machine: &mut Machine,
         program: &mut dyn Program,
-        meeting: Meeting,
+        meeting: PairTest,
     ) -> Result<Option<Found>, MachineStateError> {
-        let looks = Looks::At(meeting.start, meeting.length);
+        let watch_mode = WatchMode::At(meeting.start, meeting.length);
         let (mut places, instructions) = (meeting.places, meeting.instructions);
         // Lets one processor make its access, then the other its own and related ones, and then the
         // first continue with its old value.
@@ -55,13 +61,13 @@ impl Search {
             program,
             Turns::Until(late),
             instructions + AFTER,
-            Looks::Nowhere,
+            WatchMode::Nowhere,
         )?;
         if found.is_some() || !self.has_data_races {
             return Ok(found);
         }
         let turns = Turns::Until(places.clone());
-        let mut found = self.run(machine, program, turns, instructions, looks)?;
+        let mut found = self.run(machine, program, turns, instructions, watch_mode)?;
         // At the end of its turn, the other processor may have undone its change.
         let came = self
             .detectors
@@ -69,7 +75,13 @@ impl Search {
             .filter(|_| found.as_ref().is_none_or(Found::is_data_race));
         if let Some(came) = came {
             places.push(came);
-            let nearer = self.run(machine, program, Turns::Until(places), instructions, looks)?;
+            let nearer = self.run(
+                machine,
+                program,
+                Turns::Until(places),
+                instructions,
+                watch_mode,
+            )?;
             found = nearer.or(found);
         }
         if found.as_ref().is_some_and(Found::is_data_race) {
@@ -85,6 +97,6 @@ const MORE: [u64; 6] = [0, 100, 300, 1_000, 3_000, 10_000];
 /// Number of instructions within which the use of an outdated value has consequences.
 pub(super) const AFTER: u64 = 200_000;
 /// Maximum number of moments between recordings of accesses.
-const LONGEST_REST: u32 = 15;
+const BACKOFF_MAX: u32 = 15;
 /// Number of instructions for which accesses are recorded.
-pub(super) const NOTED: u64 = 400_000;
+pub(super) const RECORDED_INSTRUCTIONS: u64 = 400_000;

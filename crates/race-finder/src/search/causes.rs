@@ -4,7 +4,7 @@ use machine::{Machine, MachineStateError};
 
 use super::{Found, Program, Search};
 use crate::access_pairs::Access;
-use crate::detectors::Looks;
+use crate::detectors::WatchMode;
 use crate::finding::Fault;
 
 impl Search {
@@ -21,14 +21,14 @@ impl Search {
             return Ok(());
         }
         let (turns, instructions) = (&found.turns, found.instructions);
-        let looks = Looks::AtAccesses;
-        self.run(machine, program, turns.clone(), instructions, looks)?;
+        let watch_mode = WatchMode::AtAccesses;
+        self.run(machine, program, turns.clone(), instructions, watch_mode)?;
         let accesses = self.detectors.take_accesses();
         let Some(write) = cause(&accesses, finding.processor) else {
             return Ok(());
         };
-        let looks = Looks::AtAccess(write.processor, write.ticks[write.processor]);
-        self.run(machine, program, turns.clone(), instructions, looks)?;
+        let watch_mode = WatchMode::AtAccess(write.processor, write.ticks[write.processor]);
+        self.run(machine, program, turns.clone(), instructions, watch_mode)?;
         let stack = self.detectors.take_traced();
         found.finding.origin = stack.map(|stack| (write.processor, stack));
         Ok(())

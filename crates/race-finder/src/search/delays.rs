@@ -5,7 +5,7 @@ use machine::{Machine, MachineStateError, Turns};
 
 use super::accesses::AFTER;
 use super::{Delay, Found, Program, Search, Shrunk};
-use crate::detectors::{Looks, Ran};
+use crate::detectors::{Ran, WatchMode};
 
 impl Search {
     /// Returns where tasks must be late for a finding: its [holds](Self::holds), its switches in
@@ -51,7 +51,7 @@ impl Search {
         machine: &mut Machine,
         found: &Found,
     ) -> Result<Option<Delay>, MachineStateError> {
-        self.go_back(machine, &found.turns, Looks::Nowhere)?;
+        self.roll_back(machine, &found.turns, WatchMode::Nowhere)?;
         let (kernel, victim) = (&self.kernel, &found.finding);
         // Unlike `schedule`, this is also called when a task yields to the one that it waits for.
         let scheduler = kernel.symbols.address("__schedule");
@@ -96,13 +96,13 @@ impl Search {
         };
         let (processor, ticks) = places[at];
         let next = places[at + 1..].iter().find(|next| next.0 == processor);
-        let room = next.map_or(FARTHEST, |next| next.1.saturating_sub(ticks));
-        let (mut good, mut bad) = (0, room.min(FARTHEST));
+        let room = next.map_or(POSTPONE_MAX, |next| next.1.saturating_sub(ticks));
+        let (mut good, mut bad) = (0, room.min(POSTPONE_MAX));
         while good + 1 < bad {
             // Small steps first, to stay in the same iteration of the program's loop.
             let distance = (2 * good + 1).min(u64::midpoint(good, bad));
             let (turns, limit) = (Turns::Until(later(distance)), found.instructions + AFTER);
-            let again = self.run(machine, program, turns, limit, found.looks())?;
+            let again = self.run(machine, program, turns, limit, found.watch_mode())?;
             match again.is_some_and(|again| again.finding.key(&self.kernel) == key) {
                 true => good = distance,
                 false => bad = distance,
@@ -119,7 +119,7 @@ impl Search {
         at: usize,
     ) -> Result<Option<Delay>, MachineStateError> {
         let (processor, ticks) = (usize::from(places[at].0), places[at].1);
-        self.go_back(machine, &Turns::Until(places), Looks::Nowhere)?;
+        self.roll_back(machine, &Turns::Until(places), WatchMode::Nowhere)?;
         let end = machine.engine().ticks() + LONGEST;
         while machine.engine().ticks() < end {
             let ran = self.detectors.run_round(machine, &mut |_, _, _| {});
@@ -137,6 +137,6 @@ impl Search {
 }
 
 /// Maximum number of instructions by which a switch is moved.
-const FARTHEST: u64 = 1 << 14;
+const POSTPONE_MAX: u64 = 1 << 14;
 /// More instructions than any schedule has.
 const LONGEST: u64 = 50_000_000;

@@ -3,10 +3,10 @@
 use machine::x86_dbt::StopReason;
 use machine::{Machine, MachineStateError, Turns};
 
-use super::accesses::{AFTER, NOTED};
+use super::accesses::{AFTER, RECORDED_INSTRUCTIONS};
 use super::{Found, Plan, Program, Search};
 use crate::access_pairs::{Access, PROCESSORS};
-use crate::detectors::{Looks, Ran};
+use crate::detectors::{Ran, WatchMode};
 
 /// A position in focus.
 #[derive(Clone, Debug)]
@@ -53,13 +53,13 @@ impl Search {
     }
 
     /// Runs once to record when processors reach the positions, and plans switches there.
-    pub(super) fn note_visits(
+    pub(super) fn record_visits(
         &mut self,
         machine: &mut Machine,
         program: &mut dyn Program,
     ) -> Result<Option<Found>, MachineStateError> {
         let turns = Turns::Seeded(self.seed);
-        self.go_back(machine, &turns, Looks::Nowhere)?;
+        self.roll_back(machine, &turns, WatchMode::Nowhere)?;
         program.forget();
         let stops: Vec<_> = self.focus.iter().flat_map(Focus::addresses).collect();
         let engine = machine.parts_mut().0;
@@ -69,7 +69,7 @@ impl Search {
         let mut visits = vec![Vec::new(); self.focus.len()];
         let mut ran = Ran::Paused;
         let is_early = |used, visits: &[Vec<_>]| {
-            used < NOTED || used < RARE && visits.iter().any(Vec::is_empty)
+            used < RECORDED_INSTRUCTIONS || used < RARE && visits.iter().any(Vec::is_empty)
         };
         while ran == Ran::Paused && is_early(machine.engine().ticks() - began, &visits) {
             ran = self.detectors.run_round(machine, &mut |_, engine, reason| {
@@ -99,7 +99,7 @@ impl Search {
         self.detectors.stop_also_at(engine, &[]);
         self.instructions += used;
         if ran != Ran::Paused || program.failure().is_some() {
-            return self.run(machine, program, turns, used + 1, Looks::Nowhere);
+            return self.run(machine, program, turns, used + 1, WatchMode::Nowhere);
         }
         self.schedules += 1;
 
@@ -133,7 +133,13 @@ impl Search {
     ) -> Result<Option<Found>, MachineStateError> {
         self.focus[plan.focus].preemptions += 1;
         let turns = Turns::Until(plan.places);
-        self.run(machine, program, turns, plan.instructions, Looks::Nowhere)
+        self.run(
+            machine,
+            program,
+            turns,
+            plan.instructions,
+            WatchMode::Nowhere,
+        )
     }
 }
 

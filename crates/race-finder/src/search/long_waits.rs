@@ -12,7 +12,7 @@ use machine::{DbtEngine, Machine, MachineStateError, Turns};
 
 use super::focus::Focus;
 use super::{Delay, Found, Program, Search};
-use crate::detectors::{DEEP, Detectors, Looks, Ran};
+use crate::detectors::{DEEP, Detectors, Ran, WatchMode};
 use crate::kernel::Kernel;
 use crate::registers::RSP;
 use crate::stack::Stack;
@@ -138,7 +138,7 @@ impl Search {
     pub(super) fn release(&mut self) {
         self.holds.clear();
         if let Some(unheld) = self.unheld.take() {
-            (self.moment, self.known) = unheld;
+            (self.checkpoint, self.known) = unheld;
         }
     }
 
@@ -163,7 +163,7 @@ impl Search {
         let turns = Turns::Seeded(self.trials.seed);
         let (arrival, left) = self.send_tasks_to_sleep(machine, program, &turns)?;
         let mut found = match left {
-            Some(left) => self.run(machine, program, turns.clone(), left, Looks::Nowhere)?,
+            Some(left) => self.run(machine, program, turns.clone(), left, WatchMode::Nowhere)?,
             None => {
                 self.schedules += 1;
                 None
@@ -174,9 +174,9 @@ impl Search {
         } else if found.is_none() && arrival > 2 * NEAR {
             // Rarely executed code: the next trials, and other schedules, start shortly before it.
             self.release();
-            found = self.run(machine, program, turns, arrival - NEAR, Looks::AtOwners)?;
+            found = self.run(machine, program, turns, arrival - NEAR, WatchMode::AtOwners)?;
             if found.is_none() {
-                self.take_moment(machine)?;
+                self.take_checkpoint(machine)?;
             }
         }
         self.trials.spend(self.instructions - before);
@@ -192,7 +192,7 @@ impl Search {
         program: &mut dyn Program,
         turns: &Turns,
     ) -> Result<(u64, Option<u64>), MachineStateError> {
-        self.go_back(machine, turns, Looks::Nowhere)?;
+        self.roll_back(machine, turns, WatchMode::Nowhere)?;
         program.forget();
         let stops: Vec<_> = self.trials.untried.iter().copied().collect();
         self.detectors.stop_also_at(machine.parts_mut().0, &stops);
@@ -220,12 +220,12 @@ impl Search {
                 break Ok(trial.holds.is_empty().then_some(now - since + 1));
             }
             if !trial.holds.is_empty() {
-                let moment = match machine.checkpoint() {
-                    Ok(moment) => std::mem::replace(&mut self.moment, moment),
+                let checkpoint = match machine.checkpoint() {
+                    Ok(checkpoint) => std::mem::replace(&mut self.checkpoint, checkpoint),
                     Err(error) => break Err(error),
                 };
                 let known = std::mem::replace(&mut self.known, self.detectors.known());
-                self.unheld.get_or_insert((moment, known));
+                self.unheld.get_or_insert((checkpoint, known));
                 self.holds.append(&mut trial.holds);
                 arrival.get_or_insert(now - begin);
                 since = now;

@@ -5,7 +5,7 @@ use std::fmt::Write;
 use machine::x86_dbt::{Cpu, Registers};
 use machine::{Machine, Switch, Turns};
 
-use crate::detectors::{self, DEEP, Looks};
+use crate::detectors::{self, DEEP, WatchMode};
 use crate::finding::{Fault, Finding};
 use crate::instructions;
 use crate::kernel::Kernel;
@@ -110,11 +110,11 @@ impl Found {
     }
 
     /// The accesses to detect for reproducing it.
-    pub(super) fn looks(&self) -> Looks {
+    pub(super) fn watch_mode(&self) -> WatchMode {
         match self.finding.fault {
-            Fault::OutOfBounds { .. } => Looks::AroundObjects,
-            Fault::DataRace { start, length, .. } => Looks::At(start, length),
-            _ => Looks::Nowhere,
+            Fault::OutOfBounds { .. } => WatchMode::AroundObjects,
+            Fault::DataRace { start, length, .. } => WatchMode::At(start, length),
+            _ => WatchMode::Nowhere,
         }
     }
 }

@@ -25,7 +25,7 @@ impl Search {
             .map(|switch| (switch.processor, switch.ticks))
             .collect();
         let limit = 4 * found.instructions + LEAST;
-        let looks = found.looks();
+        let watch_mode = found.watch_mode();
         let mut failed = None;
         let mut latest = None;
         let mut shows = |places: Vec<(u8, u64)>| match self.run(
@@ -33,7 +33,7 @@ impl Search {
             program,
             Turns::Until(places),
             limit,
-            looks,
+            watch_mode,
         ) {
             Ok(Some(again)) if again.finding.key(&self.kernel) == key => {
                 latest = Some(again);
@@ -66,7 +66,7 @@ impl Search {
             left = shrink(left, TRIES, |some| shows(with(some)));
             shows(with(&left));
         }
-        let usual = self.run(machine, program, Turns::Even, limit, looks)?;
+        let usual = self.run(machine, program, Turns::Even, limit, watch_mode)?;
         let is_usual = self.holds.is_empty()
             && usual.is_some_and(|again| again.finding.key(&self.kernel) == key);
         if let Some(error) = failed {
@@ -96,7 +96,7 @@ impl Search {
     ) -> Result<Vec<Switch>, MachineStateError> {
         machine.parts_mut().0.note_switches(true);
         let (turns, instructions) = (found.turns.clone(), found.instructions);
-        self.run(machine, program, turns, instructions, found.looks())?;
+        self.run(machine, program, turns, instructions, found.watch_mode())?;
         let engine = machine.parts_mut().0;
         let switches = engine.take_switches();
         engine.note_switches(false);
