@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
-use super::events::{Pause, Ready, Waiter};
+use super::events::{Ready, WaitMode, Waiter};
 use super::region::{RegionError, Shared};
 use super::service::Service;
 use super::statistics::Moment;
@@ -57,7 +57,7 @@ impl Engine {
     }
 
     fn serve(&self) -> Result<Vec<Moment>, RegionError> {
-        let mut pause = Pause::Look;
+        let mut pause = WaitMode::Poll;
         loop {
             let ready = self.shared.events.wait(Waiter::Service, pause);
             let mut state = self.lock();
@@ -65,17 +65,17 @@ impl Engine {
                 return Err(failure);
             }
             let service = state.service.as_mut().ok_or(RegionError::Ended)?;
-            service.turn(ready.map_err(RegionError::Memory)?, true)?;
+            service.run_once(ready.map_err(RegionError::Memory)?, true)?;
             if service.is_over {
                 return Ok(service.history());
             }
-            pause = service.pause();
-            self.tell(&state)?;
+            pause = service.wait_mode();
+            self.publish(&state)?;
         }
     }
 
     /// Makes the results of the service thread visible to the threads of the application.
-    fn tell(&self, state: &State) -> Result<(), RegionError> {
+    fn publish(&self, state: &State) -> Result<(), RegionError> {
         if state.followers > 0 {
             self.changed.notify_all();
         }
@@ -91,7 +91,7 @@ impl Engine {
 
     /// Runs the service on the calling thread, which lacks a right to a page. Returns `true` if the
     /// access can be retried, and `false` if the service has ended.
-    pub(super) fn serve_myself(&self, page: PageId, access: Option<Access>) -> bool {
+    pub(super) fn serve_inline(&self, page: PageId, access: Option<Access>) -> bool {
         let mut state = self.lock();
         let service = state.service.as_ref();
         if service.is_none_or(|service| service.is_broken(page)) {
@@ -128,7 +128,7 @@ impl Engine {
         if !service.unread.is_empty() || service.is_over || service.has_loss() {
             // This only fails if the process has run out of descriptors, and then the service
             // thread fails, too.
-            let _ = self.shared.events.ring();
+            let _ = self.shared.events.notify();
         }
     }
 
@@ -141,12 +141,12 @@ impl Engine {
                 .is_none_or(|service| service.is_over || service.has_loss());
         if needs_service {
             // This only fails without descriptors, and then the service thread fails by itself.
-            let _ = self.shared.events.ring();
+            let _ = self.shared.events.notify();
         }
         if needs_service || state.leader.is_some() {
             return self.follow(state);
         }
-        let pause = (state.service.as_mut()).map_or(Pause::Not, Service::pause);
+        let pause = (state.service.as_mut()).map_or(WaitMode::Not, Service::wait_mode);
         state.leader = Some(page);
         drop(state);
         let ready = self.shared.events.wait(Waiter::Thread, pause);
@@ -155,7 +155,7 @@ impl Engine {
         if let Some(service) = &mut state.service {
             let turned = ready
                 .map_err(RegionError::Memory)
-                .and_then(|ready: Ready| service.turn(ready, false));
+                .and_then(|ready: Ready| service.run_once(ready, false));
             if let Err(error) = turned {
                 state.failure.get_or_insert(error);
             }
@@ -186,6 +186,6 @@ impl Drop for End<'_> {
         let mut state = self.0.lock();
         state.service = None;
         // Waiting threads see that the service has ended.
-        let _ = self.0.tell(&state);
+        let _ = self.0.publish(&state);
     }
 }

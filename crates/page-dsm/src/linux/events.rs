@@ -16,7 +16,7 @@ use crate::{NodeId, NodeSet, Time};
 #[derive(Debug)]
 pub(super) struct Events {
     all: OwnedFd,
-    bell: OwnedFd,
+    wakeup: OwnedFd,
     clock: OwnedFd,
     /// Only messages, for threads that serve their own faults.
     messages: Option<Messages>,
@@ -27,16 +27,16 @@ pub(super) struct Events {
 #[derive(Debug)]
 struct Messages {
     sockets: OwnedFd,
-    bell: OwnedFd,
+    wakeup: OwnedFd,
 }
 
 /// What to do before the next turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Pause {
+pub(super) enum WaitMode {
     /// Nothing: there is enough work.
     Not,
     /// Check for events without waiting.
-    Look,
+    Poll,
     /// Wait for an event.
     Wait,
 }
@@ -63,7 +63,7 @@ pub(super) struct Ready {
 
 /// Event names for sources that are not nodes.
 const FAULTS: u64 = 64;
-const BELL: u64 = 65;
+const WAKEUP: u64 = 65;
 const CLOCK: u64 = 66;
 
 impl Events {
@@ -72,12 +72,12 @@ impl Events {
         let flags = TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK;
         let events = Self {
             all: epoll::create(CreateFlags::CLOEXEC)?,
-            bell: new_bell()?,
+            wakeup: new_eventfd()?,
             clock: timerfd_create(TimerfdClockId::Monotonic, flags)?,
             messages: threads.then(Messages::new).transpose()?,
         };
         watch(&events.all, faults, FAULTS, EventFlags::IN)?;
-        watch(&events.all, events.bell.as_fd(), BELL, EventFlags::IN)?;
+        watch(&events.all, events.wakeup.as_fd(), WAKEUP, EventFlags::IN)?;
         watch(&events.all, events.clock.as_fd(), CLOCK, EventFlags::IN)?;
         Ok(events)
     }
@@ -121,12 +121,12 @@ impl Events {
     pub(super) fn wake_thread(&self) -> io::Result<()> {
         self.messages
             .as_ref()
-            .map_or(Ok(()), |messages| ring(&messages.bell))
+            .map_or(Ok(()), |messages| notify(&messages.wakeup))
     }
 
     /// Announces a command.
-    pub(super) fn ring(&self) -> io::Result<()> {
-        ring(&self.bell)
+    pub(super) fn notify(&self) -> io::Result<()> {
+        notify(&self.wakeup)
     }
 
     /// Wakes the waiting thread at this time.
@@ -148,8 +148,8 @@ impl Events {
     }
 
     /// Waits for events, as `pause` says, and returns them.
-    pub(super) fn wait(&self, waiter: Waiter, pause: Pause) -> io::Result<Ready> {
-        if pause == Pause::Not {
+    pub(super) fn wait(&self, waiter: Waiter, pause: WaitMode) -> io::Result<Ready> {
+        if pause == WaitMode::Not {
             return Ok(Ready::default());
         }
         let source = match &self.messages {
@@ -165,7 +165,7 @@ impl Events {
             tv_sec: 0,
             tv_nsec: 0,
         };
-        let limit = if pause == Pause::Wait {
+        let limit = if pause == WaitMode::Wait {
             None
         } else {
             Some(&now)
@@ -180,7 +180,7 @@ impl Events {
             let (name, flags) = (event.data.u64(), event.flags);
             match name {
                 FAULTS => ready.faults = true,
-                BELL => ready.commands = true,
+                WAKEUP => ready.commands = true,
                 CLOCK => {}
                 _ => {
                     let node = NodeId(u8::try_from(name).unwrap_or(u8::MAX));
@@ -199,20 +199,20 @@ impl Messages {
     fn new() -> io::Result<Self> {
         let messages = Self {
             sockets: epoll::create(CreateFlags::CLOEXEC)?,
-            bell: new_bell()?,
+            wakeup: new_eventfd()?,
         };
-        let bell = messages.bell.as_fd();
-        watch(&messages.sockets, bell, CLOCK, EventFlags::IN)?;
+        let wakeup = messages.wakeup.as_fd();
+        watch(&messages.sockets, wakeup, CLOCK, EventFlags::IN)?;
         Ok(messages)
     }
 }
 
-fn new_bell() -> io::Result<OwnedFd> {
+fn new_eventfd() -> io::Result<OwnedFd> {
     Ok(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?)
 }
 
-fn ring(bell: &OwnedFd) -> io::Result<()> {
-    match rustix::io::write(bell, &1u64.to_ne_bytes()) {
+fn notify(wakeup: &OwnedFd) -> io::Result<()> {
+    match rustix::io::write(wakeup, &1u64.to_ne_bytes()) {
         Ok(_) | Err(Errno::AGAIN) => Ok(()),
         Err(error) => Err(error.into()),
     }

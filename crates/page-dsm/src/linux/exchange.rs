@@ -30,7 +30,7 @@ impl Service {
         }
         while let Some(link) = &mut self.links[place] {
             match link.inbox.next() {
-                Ok(Some(packet)) => self.hear(from, packet)?,
+                Ok(Some(packet)) => self.handle_packet(from, packet)?,
                 Ok(None) => break,
                 Err(_) => return self.lose(from),
             }
@@ -41,15 +41,15 @@ impl Service {
         Ok(())
     }
 
-    fn hear(&mut self, from: NodeId, packet: Packet) -> Result<(), RegionError> {
+    fn handle_packet(&mut self, from: NodeId, packet: Packet) -> Result<(), RegionError> {
         let wire = match packet {
             Packet::Release(message) => {
-                let heard = self.hear_release(from, message);
-                return self.judge(heard, Some(from));
+                let heard = self.handle_release(from, message);
+                return self.finish_input(heard, Some(from));
             }
             Packet::Sequential(message) if self.cuts.is_empty() => {
-                let heard = self.hear_sequential(from, message);
-                return self.judge(heard, Some(from));
+                let heard = self.handle_sequential(from, message);
+                return self.finish_input(heard, Some(from));
             }
             Packet::Sequential(message) => Wire::Data {
                 colour: SnapshotId(0),
@@ -69,7 +69,7 @@ impl Service {
         }
     }
 
-    fn hear_release(
+    fn handle_release(
         &mut self,
         from: NodeId,
         message: ReleaseMessage<ByteBuf>,
@@ -83,7 +83,7 @@ impl Service {
             .receive(from, message, &mut self.release_pages)
     }
 
-    fn hear_sequential(
+    fn handle_sequential(
         &mut self,
         from: NodeId,
         message: Message<ByteBuf>,
@@ -110,8 +110,8 @@ impl Service {
         for one in seen {
             match one {
                 Seen::Receive(from, message) => {
-                    let heard = self.hear_sequential(from, message);
-                    self.judge(heard, Some(from))?;
+                    let heard = self.handle_sequential(from, message);
+                    self.finish_input(heard, Some(from))?;
                 }
                 Seen::Send(to, Wire::Data { message, .. }) => {
                     self.write(to, &Packet::Sequential(message))?;
@@ -136,7 +136,7 @@ impl Service {
 
     /// Sends the results of an input before the next input, so that no marker gets between the two.
     /// A node that violates the protocol is treated as lost.
-    pub(super) fn judge(
+    pub(super) fn finish_input(
         &mut self,
         result: Result<(), ProtocolError>,
         from: Option<NodeId>,
@@ -200,7 +200,7 @@ impl Service {
             self.lost.push(node);
         }
         let heard = self.node.down(now(), node, &mut self.pages);
-        self.judge(heard, None)
+        self.finish_input(heard, None)
     }
 
     /// Sends as much as the sockets accept.

@@ -65,7 +65,7 @@ impl Inbox {
 
     /// Buffer space for more bytes; [`fill`](Self::fill) reports how many were received. It grows
     /// with the received data, not with the length that a frame announces.
-    pub(super) fn room(&mut self) -> &mut [u8] {
+    pub(super) fn spare_capacity(&mut self) -> &mut [u8] {
         if self.read > 0 {
             self.bytes.copy_within(self.read..self.filled, 0);
             self.filled -= self.read;

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use rustix::net::sockopt;
 
 use super::frame::{self, Hello, Inbox};
-use super::peer_memory::{self, Lent};
+use super::peer_memory::{self, PeerMemory};
 use crate::ConfigError;
 
 /// The addresses of the nodes of a memory.
@@ -69,7 +69,7 @@ pub(super) struct Link {
     /// The socket's buffer is full.
     pub(super) is_full: bool,
     /// The other node's memory, if it can be read from here.
-    pub(super) lent: Option<Lent>,
+    pub(super) peer_memory: Option<PeerMemory>,
 }
 
 /// The result of receiving data.
@@ -109,8 +109,8 @@ pub(super) fn connect(
     let listener = listen(peers, me)?;
     let mut links: Vec<Option<Link>> = (0..nodes).map(|_| None).collect();
     for node in 0..me {
-        let stream = call(peers, node, deadline)?;
-        let (link, other) = greet(stream, hello, limit, deadline, memory)?;
+        let stream = dial(peers, node, deadline)?;
+        let (link, other) = handshake(stream, hello, limit, deadline, memory)?;
         if other != node {
             return Err(JoinError::OtherOptions(node));
         }
@@ -118,7 +118,7 @@ pub(super) fn connect(
     }
     for _ in me + 1..nodes {
         let stream = accept(&listener, deadline).map_err(JoinError::Connect)?;
-        let (link, node) = greet(stream, hello, limit, deadline, memory)?;
+        let (link, node) = handshake(stream, hello, limit, deadline, memory)?;
         match links.get_mut(usize::from(node)) {
             Some(place @ None) if node > me => *place = Some(link),
             _ => return Err(JoinError::OtherOptions(node)),
@@ -177,7 +177,7 @@ fn bind(path: &Path) -> io::Result<UnixListener> {
 }
 
 /// Retries until the other node listens.
-fn call(peers: &Peers, node: u8, deadline: Instant) -> Result<Stream, JoinError> {
+fn dial(peers: &Peers, node: u8, deadline: Instant) -> Result<Stream, JoinError> {
     loop {
         let stream = match peers {
             Peers::Folder(folder) => {
@@ -189,7 +189,7 @@ fn call(peers: &Peers, node: u8, deadline: Instant) -> Result<Stream, JoinError>
                 let left = deadline.saturating_duration_since(Instant::now());
                 let left = left.max(Duration::from_millis(1));
                 TcpStream::connect_timeout(address, left)
-                    .and_then(|stream| not_itself(stream, address))
+                    .and_then(|stream| reject_self_connection(stream, address))
                     .map(Stream::Tcp)
             }
         };
@@ -202,7 +202,7 @@ fn call(peers: &Peers, node: u8, deadline: Instant) -> Result<Stream, JoinError>
 }
 
 /// If no process listens at an ephemeral port, a connection to it can connect to itself.
-fn not_itself(stream: TcpStream, address: &SocketAddr) -> io::Result<TcpStream> {
+fn reject_self_connection(stream: TcpStream, address: &SocketAddr) -> io::Result<TcpStream> {
     if stream.local_addr()? == *address {
         return Err(io::ErrorKind::ConnectionRefused.into());
     }
@@ -228,14 +228,14 @@ fn accept(listener: &Listener, deadline: Instant) -> io::Result<Stream> {
 }
 
 /// Exchanges the options of both sides.
-fn greet(
+fn handshake(
     mut stream: Stream,
     hello: &Hello,
     limit: usize,
     deadline: Instant,
     memory: BorrowedFd<'_>,
 ) -> Result<(Link, u8), JoinError> {
-    let mut lent = None;
+    let mut peer_memory = None;
     let mut talk = || {
         let left = deadline.saturating_duration_since(Instant::now());
         stream.prepare(left.max(Duration::from_millis(1)))?;
@@ -248,9 +248,9 @@ fn greet(
                 return Ok((inbox, other));
             }
             // Byte by byte: the next bytes belong to the protocol.
-            lent = stream
-                .borrow(&mut inbox.room()[..1])?
-                .or_else(|| lent.take());
+            peer_memory = stream
+                .borrow(&mut inbox.spare_capacity()[..1])?
+                .or_else(|| peer_memory.take());
             inbox.fill(1);
         }
     };
@@ -269,7 +269,7 @@ fn greet(
         outbox: Vec::new(),
         sent: 0,
         is_full: false,
-        lent,
+        peer_memory,
     };
     Ok((link, node))
 }
@@ -297,7 +297,7 @@ impl Link {
     }
 
     fn receive_once(&mut self) -> Received {
-        let room = self.inbox.room();
+        let room = self.inbox.spare_capacity();
         let length = room.len();
         match self.stream.read(room) {
             Ok(0) => Received::End,
@@ -378,7 +378,7 @@ impl Stream {
         }
     }
 
-    fn borrow(&mut self, byte: &mut [u8]) -> io::Result<Option<Lent>> {
+    fn borrow(&mut self, byte: &mut [u8]) -> io::Result<Option<PeerMemory>> {
         match self {
             Self::Unix(stream) => peer_memory::receive(stream, byte),
             Self::Tcp(stream) => stream.read_exact(byte).map(|()| None),

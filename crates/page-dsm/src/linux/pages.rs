@@ -8,7 +8,7 @@ use rustix::io::Errno;
 use rustix::time::{ClockId, clock_gettime};
 use serde_bytes::ByteBuf;
 
-use super::peer_memory::Lent;
+use super::peer_memory::PeerMemory;
 use super::region::Shared;
 use super::statistics::{Moment, count};
 use super::view::PAGE_SIZE;
@@ -28,7 +28,7 @@ pub(super) struct Pages {
     words: usize,
     history: Option<Vec<Moment>>,
     /// The memory of other nodes, if it can be read.
-    lent: Vec<Option<Lent>>,
+    peer_memory: Vec<Option<PeerMemory>>,
     /// Lost pages for which threads may still wait.
     pub(super) broken: Vec<PageId>,
     /// The first error of the kernel. No page is valid after that.
@@ -44,15 +44,18 @@ impl Pages {
             rights: (0..count).map(|_| Access::None).collect(),
             words,
             history: records.then(Vec::new),
-            lent: Vec::new(),
+            peer_memory: Vec::new(),
             broken: Vec::new(),
             failure: None,
         }
     }
 
     /// Reads pages of these nodes without a request.
-    pub(super) fn with_lent(self, lent: Vec<Option<Lent>>) -> Self {
-        Self { lent, ..self }
+    pub(super) fn with_peer_memory(self, peer_memory: Vec<Option<PeerMemory>>) -> Self {
+        Self {
+            peer_memory,
+            ..self
+        }
     }
 
     /// The page's number in this range, if it belongs to it.
@@ -202,8 +205,8 @@ impl Merge for Pages {
     }
 
     fn reach(&mut self, home: NodeId, page: PageId) -> Option<ByteBuf> {
-        let lent = self.lent.get(usize::from(home.0))?.as_ref()?;
-        let bytes = lent.read(self.start(page) * WORD, self.words * WORD)?;
+        let peer_memory = self.peer_memory.get(usize::from(home.0))?.as_ref()?;
+        let bytes = peer_memory.read(self.start(page) * WORD, self.words * WORD)?;
         Some(ByteBuf::from(bytes))
     }
 }

@@ -21,8 +21,8 @@ pub(super) fn keep(links: &mut [Option<Link>], faults: Faults) -> Result<(), Joi
             continue;
         };
         if faults != Faults::OneSided {
-            link.lent = None;
-        } else if link.lent.is_none() {
+            link.peer_memory = None;
+        } else if link.peer_memory.is_none() {
             return Err(JoinError::Connect(io::Error::new(
                 io::ErrorKind::Unsupported,
                 format!(
@@ -37,9 +37,9 @@ pub(super) fn keep(links: &mut [Option<Link>], faults: Faults) -> Result<(), Joi
 
 /// Memory of another node.
 #[derive(Debug)]
-pub(super) struct Lent(OwnedFd);
+pub(super) struct PeerMemory(OwnedFd);
 
-impl Lent {
+impl PeerMemory {
     /// Reads bytes in their current state; `None` if the memory is too short.
     pub(super) fn read(&self, place: usize, count: usize) -> Option<Vec<u8>> {
         let mut bytes = vec![0; count];
@@ -54,12 +54,12 @@ pub(super) fn send(socket: &UnixStream, words: &[u8], memory: BorrowedFd<'_>) ->
 }
 
 /// Fills `room`, of at least one byte, and returns the memory that was sent with it.
-pub(super) fn receive(socket: &UnixStream, room: &mut [u8]) -> io::Result<Option<Lent>> {
+pub(super) fn receive(socket: &UnixStream, room: &mut [u8]) -> io::Result<Option<PeerMemory>> {
     let files = scm_rights::receive_exact(socket, room)?;
     let files = files.ok_or(io::ErrorKind::UnexpectedEof)?;
     // Only memory files have seals. Reading any other file might block forever.
     let memory = files.into_iter().next_back();
     Ok(memory
         .filter(|file| fcntl_get_seals(file).is_ok())
-        .map(Lent))
+        .map(PeerMemory))
 }

@@ -181,7 +181,7 @@ impl Region {
         peer_memory::keep(&mut links, faults)?;
         if let Some(Snapshots { folder, node, .. }) = &snapshots {
             let nodes = hello.sequential.nodes;
-            let prepared = store::go_on_from(folder, hello.snapshot, *node, nodes);
+            let prepared = store::resume_from(folder, hello.snapshot, *node, nodes);
             prepared.map_err(JoinError::Snapshot)?;
         }
         let (commands, queue) = mpsc::channel();
@@ -267,7 +267,7 @@ impl Region {
             .commands
             .send(Command::Snapshot(SnapshotId(number), done));
         sent.map_err(|_| RegionError::Ended)?;
-        self.ring()?;
+        self.notify()?;
         let pages = wait.recv().map_err(|_| RegionError::NoSnapshot)?;
         store::save(folder, number, *node, &pages).map_err(RegionError::Write)
     }
@@ -316,12 +316,12 @@ impl Region {
         let (done, wait) = mpsc::channel();
         let sent = self.commands.send(command(done));
         sent.map_err(|_| RegionError::Ended)?;
-        self.ring()?;
+        self.notify()?;
         wait.recv().map_err(|_| RegionError::Ended)
     }
 
-    fn ring(&self) -> Result<(), RegionError> {
-        self.shared.events.ring().map_err(RegionError::Memory)
+    fn notify(&self) -> Result<(), RegionError> {
+        self.shared.events.notify().map_err(RegionError::Memory)
     }
 }
 
@@ -363,7 +363,7 @@ impl Drop for Region {
     fn drop(&mut self) {
         if let Some(service) = self.service.take() {
             let _ = self.commands.send(Command::Crash);
-            let _ = self.ring();
+            let _ = self.notify();
             let _ = service.join();
         }
     }

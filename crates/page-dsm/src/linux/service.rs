@@ -9,13 +9,13 @@ use std::sync::mpsc::{Receiver, Sender};
 use chandy_lamport::SnapshotId;
 use serde_bytes::ByteBuf;
 
-use super::events::{Pause, Ready};
+use super::events::{Ready, WaitMode};
 use super::frame::Hello;
 use super::links::{JoinError, Link};
 use super::pages::{Pages, now};
 use super::region::{RegionError, Shared};
 use super::statistics::{Moment, count};
-use super::view::MOST_FAULTS;
+use super::view::FAULTS_MAX;
 use crate::{
     Access, Channels, Node, NodeId, NodeSet, PageId, ProtocolError, ReleaseNode, Saved, Time,
 };
@@ -94,13 +94,16 @@ impl Service {
                 added.map_err(JoinError::Connect)?;
             }
         }
-        let lent = links.iter_mut().map(|link| link.as_mut()?.lent.take());
-        let lent = lent.collect();
+        let peer_memory = links
+            .iter_mut()
+            .map(|link| link.as_mut()?.peer_memory.take());
+        let peer_memory = peer_memory.collect();
         Ok(Self {
             node: Node::new(hello.sequential.clone(), me)?.in_order(),
             pages: Pages::new(Arc::clone(&shared), 0, first, records),
             release_node: ReleaseNode::new(hello.release.clone(), me)?,
-            release_pages: Pages::new(Arc::clone(&shared), first, more, records).with_lent(lent),
+            release_pages: Pages::new(Arc::clone(&shared), first, more, records)
+                .with_peer_memory(peer_memory),
             channels: channels.map_err(|error| JoinError::Memory(io::Error::other(error)))?,
             shared,
             links,
@@ -126,7 +129,7 @@ impl Service {
     }
 
     /// Processes the events. Only the service thread may report a loss to the application.
-    pub(super) fn turn(&mut self, ready: Ready, is_service: bool) -> Result<(), RegionError> {
+    pub(super) fn run_once(&mut self, ready: Ready, is_service: bool) -> Result<(), RegionError> {
         if ready.faults {
             self.serve_faults()?;
         }
@@ -141,21 +144,21 @@ impl Service {
     }
 
     /// How to wait before the next turn.
-    pub(super) fn pause(&mut self) -> Pause {
+    pub(super) fn wait_mode(&mut self) -> WaitMode {
         let asked = std::mem::take(&mut self.asked);
         let is_idle = self.unread.is_empty();
         self.unread = self.unread.union(asked);
         match (is_idle, asked.is_empty()) {
-            (true, true) => Pause::Wait,
-            (true, false) => Pause::Not,
-            (false, _) => Pause::Look,
+            (true, true) => WaitMode::Wait,
+            (true, false) => WaitMode::Not,
+            (false, _) => WaitMode::Poll,
         }
     }
 
     fn finish(&mut self, is_service: bool) -> Result<(), RegionError> {
         if self.node.next_deadline().is_some_and(|at| at <= now()) {
             let ticked = self.node.tick(now(), &mut self.pages);
-            self.judge(ticked, None)?;
+            self.finish_input(ticked, None)?;
         }
         self.send()?;
         self.set_alarm()?;
@@ -191,7 +194,7 @@ impl Service {
             }
             self.send()?;
             faults.iter().for_each(|&(page, _)| self.prepare(page));
-            if faults.len() < MOST_FAULTS {
+            if faults.len() < FAULTS_MAX {
                 return Ok(());
             }
         }
@@ -270,7 +273,7 @@ impl Service {
         } else {
             Err(ProtocolError::NoSuchPage(page))
         };
-        self.judge(served, None)
+        self.finish_input(served, None)
     }
 
     fn serve_commands(&mut self) -> Result<(), RegionError> {
@@ -288,11 +291,11 @@ impl Service {
                 Command::Leave(done) => {
                     self.leaving = Some(done);
                     let left = self.node.leave(now(), &mut self.pages);
-                    self.judge(left, None)?;
+                    self.finish_input(left, None)?;
                 }
                 Command::Crash => self.is_over = true,
             }
-            self.judge(Ok(()), None)?;
+            self.finish_input(Ok(()), None)?;
         }
         Ok(())
     }

@@ -23,7 +23,7 @@ use crate::Access;
 /// The engine of each region of this process.
 static ENGINES: RwLock<Vec<Arc<Engine>>> = RwLock::new(Vec::new());
 /// The previous action for SIGBUS.
-static BEFORE: OnceLock<libc::sigaction> = OnceLock::new();
+static PREVIOUS_ACTION: OnceLock<libc::sigaction> = OnceLock::new();
 
 /// Lets threads handle their own faults as long as the value exists.
 #[derive(Debug)]
@@ -47,7 +47,7 @@ impl Drop for Served {
 }
 
 fn install() -> io::Result<()> {
-    if BEFORE.get().is_some() {
+    if PREVIOUS_ACTION.get().is_some() {
         return Ok(());
     }
     let mut before = MaybeUninit::zeroed();
@@ -55,7 +55,7 @@ fn install() -> io::Result<()> {
     check(unsafe { libc::sigaction(libc::SIGBUS, null(), before.as_mut_ptr()) })?;
     // SAFETY: all zeros are a valid action, and the call above has written the real one.
     let before = unsafe { before.assume_init() };
-    BEFORE.get_or_init(|| before);
+    PREVIOUS_ACTION.get_or_init(|| before);
     let handler: extern "C" fn(c_int, *mut siginfo_t, *mut c_void) = handle;
     let mut action = default_action();
     action.sa_sigaction = handler as *const () as usize;
@@ -86,7 +86,7 @@ extern "C" fn handle(signal: c_int, info: *mut siginfo_t, context: *mut c_void) 
     // SAFETY: the kernel passes a valid structure to handlers with SA_SIGINFO.
     let info_of = unsafe { &*info };
     if !serve(info_of, context) {
-        pass_on(signal, info, context);
+        chain_to_previous(signal, info, context);
     }
     // SAFETY: as above. The interrupted code may be about to read it.
     unsafe { *errno = before };
@@ -109,7 +109,7 @@ fn serve(info: &siginfo_t, context: *mut c_void) -> bool {
         .zip(engines.iter())
         .find_map(|(page, engine)| Some((page?, Arc::clone(engine))));
     drop(engines);
-    found.is_some_and(|(page, engine)| engine.serve_myself(page, wanted(context)))
+    found.is_some_and(|(page, engine)| engine.serve_inline(page, wanted(context)))
 }
 
 /// The kind of the thread's access, if the processor reports it.
@@ -134,8 +134,11 @@ fn wanted(_: *mut c_void) -> Option<Access> {
 }
 
 /// Executes the previous action for the signal.
-fn pass_on(signal: c_int, info: *mut siginfo_t, context: *mut c_void) {
-    let before = BEFORE.get().copied().unwrap_or_else(default_action);
+fn chain_to_previous(signal: c_int, info: *mut siginfo_t, context: *mut c_void) {
+    let before = PREVIOUS_ACTION
+        .get()
+        .copied()
+        .unwrap_or_else(default_action);
     match before.sa_sigaction {
         libc::SIG_DFL | libc::SIG_IGN => {
             // SAFETY: the structure is valid, as above.

@@ -68,13 +68,13 @@ pub(super) fn last(folder: &Path, nodes: u8) -> io::Result<u64> {
         )));
     }
     let mut last = 0;
-    while is_whole(folder, last + 1, nodes)? {
+    while is_complete(folder, last + 1, nodes)? {
         last += 1;
     }
     Ok(last)
 }
 
-fn is_whole(folder: &Path, number: u64, nodes: u8) -> io::Result<bool> {
+fn is_complete(folder: &Path, number: u64, nodes: u8) -> io::Result<bool> {
     for node in 0..nodes {
         if !path(folder, number, node).try_exists()? {
             return Ok(false);
@@ -102,7 +102,7 @@ fn nodes_with_files(folder: &Path) -> io::Result<u32> {
 
 /// Prepares the folder for snapshots after `number`, on which all nodes have agreed. This node's
 /// part of any later one is removed: it was never completed, and must not be mixed with a new one.
-pub(super) fn go_on_from(folder: &Path, number: u64, node: u8, nodes: u8) -> io::Result<()> {
+pub(super) fn resume_from(folder: &Path, number: u64, node: u8, nodes: u8) -> io::Result<()> {
     let count = format!("{nodes}\n");
     put(folder, node, &folder.join(NODES), count.as_bytes())?;
     let mut later = number + 1;

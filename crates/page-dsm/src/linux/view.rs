@@ -28,14 +28,14 @@ use crate::{Access, PageId};
 /// The unit of hardware protection.
 pub(super) const PAGE_SIZE: usize = 4096;
 /// Maximum number of faults that one call returns.
-pub(super) const MOST_FAULTS: usize = 16;
+pub(super) const FAULTS_MAX: usize = 16;
 const WORD: usize = size_of::<AtomicU64>();
 /// The preferred address of the memory for threads, the same in all processes. Programs, libraries,
 /// heaps and stacks are far from it.
 #[cfg(target_pointer_width = "64")]
-const PLACE: usize = 0x2000_0000_0000;
+const PREFERRED_ADDRESS: usize = 0x2000_0000_0000;
 #[cfg(not(target_pointer_width = "64"))]
-const PLACE: usize = 0;
+const PREFERRED_ADDRESS: usize = 0;
 
 /// Memory with reports of missing rights.
 ///
@@ -91,7 +91,7 @@ impl View {
         // SAFETY: the descriptor is only used for this value's own mapping.
         let faults = unsafe { userfaultfd(flags)? };
         let protection = ProtFlags::READ | ProtFlags::WRITE;
-        let place = std::ptr::without_provenance_mut(PLACE);
+        let place = std::ptr::without_provenance_mut(PREFERRED_ADDRESS);
         // SAFETY: a new mapping; the kernel chooses another address if this one is in use.
         let user = unsafe { mmap(place, all, protection, MapFlags::SHARED, &file, 0)? };
         // SAFETY: as above.
@@ -165,7 +165,7 @@ impl View {
     /// The rights for which threads wait; there may be more than one call returns.
     pub(super) fn next_faults(&self) -> io::Result<Vec<(PageId, Access)>> {
         const SIZE: usize = size_of::<raw::uffd_msg>();
-        let mut messages = [[0; SIZE]; MOST_FAULTS];
+        let mut messages = [[0; SIZE]; FAULTS_MAX];
         let count = match rustix::io::read(&self.faults, messages.as_flattened_mut()) {
             Ok(length) => length / SIZE,
             Err(Errno::AGAIN) => 0,
@@ -209,7 +209,7 @@ impl View {
             mode,
             mapped: 0,
         };
-        self.again::<CONTINUE, _>(&mut command)
+        self.retry_on_eagain::<CONTINUE, _>(&mut command)
     }
 
     /// Changes the right to a page that threads can access.
@@ -218,7 +218,7 @@ impl View {
             range: self.range_of(page),
             mode: u64::from(!is_writable),
         };
-        self.again::<WRITE_PROTECT, _>(&mut command)
+        self.retry_on_eagain::<WRITE_PROTECT, _>(&mut command)
     }
 
     /// Revokes all rights to a page.
@@ -242,7 +242,7 @@ impl View {
             mode: 0,
             updated: 0,
         };
-        self.again::<POISON, _>(&mut command)
+        self.retry_on_eagain::<POISON, _>(&mut command)
     }
 
     fn address_of(&self, page: PageId) -> *mut u8 {
@@ -258,7 +258,7 @@ impl View {
     }
 
     /// The kernel may return `EAGAIN` while the process's mappings change.
-    fn again<const CODE: Opcode, T>(&self, command: &mut T) -> rustix::io::Result<()> {
+    fn retry_on_eagain<const CODE: Opcode, T>(&self, command: &mut T) -> rustix::io::Result<()> {
         loop {
             match self.control::<CODE, T>(command) {
                 Err(Errno::AGAIN) => std::thread::yield_now(),

@@ -51,7 +51,7 @@ impl<P> Copies<P> {
     }
 
     /// After a loss, no message is in flight.
-    pub(super) fn begin_again(&mut self) {
+    pub(super) fn reset_after_loss(&mut self) {
         self.unconfirmed = NodeSet::EMPTY;
         self.ready.clear();
         self.waiting.clear();
@@ -118,7 +118,7 @@ impl<P> Node<P> {
             .zip(&mut self.pages)
             .filter_map(|(page, held)| std::mem::take(&mut held.is_new).then_some(page))
             .collect();
-        let keepers = self.keepers();
+        let keepers = self.replica_nodes();
         if pages.is_empty() || keepers.is_empty() {
             return self.send_ready();
         }
@@ -149,7 +149,7 @@ impl<P> Node<P> {
     }
 
     /// The nodes after this one, as many as needed.
-    fn keepers(&self) -> NodeSet {
+    fn replica_nodes(&self) -> NodeSet {
         let others = self.others();
         let after = others.iter().filter(|&node| node > self.me);
         let before = others.iter().filter(|&node| node < self.me);
@@ -180,7 +180,7 @@ impl<P> Node<P> {
         Ok(())
     }
 
-    pub(super) fn hear_kept(
+    pub(super) fn handle_kept(
         &mut self,
         from: NodeId,
         batch: u64,

@@ -11,7 +11,7 @@ use crate::{NodeId, NodeSet, PageId, ProtocolError, Time};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Departure {
     is_leaving: bool,
-    has_said_farewell: bool,
+    has_sent_farewell: bool,
     /// Nodes that have received everything that this node handed to them.
     goodbyes: NodeSet,
     /// Other nodes that are leaving, and accept no more pages.
@@ -25,7 +25,7 @@ pub(super) struct Departure {
 
 impl Departure {
     /// After a loss, pages in transit are void, and are not counted.
-    pub(super) fn begin_again(&mut self) {
+    pub(super) fn reset_after_loss(&mut self) {
         *self = Self {
             is_leaving: self.is_leaving,
             leaving: self.leaving,
@@ -57,7 +57,7 @@ impl<P> Node<P> {
     #[must_use]
     pub fn has_left(&self) -> bool {
         let departure = &self.departure;
-        departure.has_said_farewell && departure.goodbyes.includes(self.others())
+        departure.has_sent_farewell && departure.goodbyes.includes(self.others())
     }
 
     /// Whether this node has announced its departure, and so does not count as lost.
@@ -70,7 +70,7 @@ impl<P> Node<P> {
         self.departure.is_leaving
     }
 
-    fn heirs(&self) -> NodeSet {
+    fn successors(&self) -> NodeSet {
         self.others().minus(self.departure.leaving)
     }
 
@@ -84,7 +84,7 @@ impl<P> Node<P> {
         if !self.held(page).is_ok_and(is_needed) {
             return;
         }
-        let heirs = self.heirs();
+        let heirs = self.successors();
         let turn = usize::try_from(page.0).unwrap_or(0) % heirs.len().max(1);
         if let Some(heir) = heirs.iter().nth(turn) {
             self.post(heir, Body::Offer { page });
@@ -106,7 +106,11 @@ impl<P> Node<P> {
         Ok(())
     }
 
-    pub(super) fn hear_decline(&mut self, from: NodeId, page: PageId) -> Result<(), ProtocolError> {
+    pub(super) fn handle_decline(
+        &mut self,
+        from: NodeId,
+        page: PageId,
+    ) -> Result<(), ProtocolError> {
         self.held(page)?;
         if !self.is_leaving() {
             return Err(ProtocolError::NoDeparture(from));
@@ -131,24 +135,28 @@ impl<P> Node<P> {
 
     /// Once no page is left to hand over, or no node to receive it, asks for confirmation that all
     /// have arrived.
-    pub(super) fn say_farewell(&mut self) {
+    pub(super) fn send_farewell(&mut self) {
         let is_busy = |held: &Held| held.want.is_some() || is_needed(held);
         if !self.is_leaving()
             || !self.copies.is_idle()
             || !self.is_recovered()
-            || self.departure.has_said_farewell
-            || (self.pages.iter().any(is_busy) && !self.heirs().is_empty())
+            || self.departure.has_sent_farewell
+            || (self.pages.iter().any(is_busy) && !self.successors().is_empty())
         {
             return;
         }
-        self.departure.has_said_farewell = true;
+        self.departure.has_sent_farewell = true;
         for node in self.others().iter() {
             let pages = self.departure.sent.get(&node).copied().unwrap_or(0);
             self.post(node, Body::Farewell { pages });
         }
     }
 
-    pub(super) fn hear_farewell(&mut self, from: NodeId, pages: u64) -> Result<(), ProtocolError> {
+    pub(super) fn handle_farewell(
+        &mut self,
+        from: NodeId,
+        pages: u64,
+    ) -> Result<(), ProtocolError> {
         self.departure.leaving = self.departure.leaving.with(from);
         self.departure.farewells.insert(from, pages);
         self.answer_farewell(from);
@@ -164,8 +172,8 @@ impl<P> Node<P> {
         }
     }
 
-    pub(super) fn hear_goodbye(&mut self, from: NodeId) -> Result<(), ProtocolError> {
-        if !self.departure.has_said_farewell {
+    pub(super) fn handle_goodbye(&mut self, from: NodeId) -> Result<(), ProtocolError> {
+        if !self.departure.has_sent_farewell {
             return Err(ProtocolError::NoDeparture(from));
         }
         self.departure.goodbyes = self.departure.goodbyes.with(from);

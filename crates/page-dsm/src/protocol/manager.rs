@@ -19,12 +19,12 @@ pub(super) struct Entry {
     pub(super) busy: Option<NodeId>,
     /// It sends no confirmation: it is enough that this node has sent everything that it needs.
     pub(super) is_implied: bool,
-    pub(super) queue: VecDeque<Ask>,
+    pub(super) queue: VecDeque<PageRequest>,
 }
 
 /// A request for a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Ask {
+pub(super) struct PageRequest {
     pub(super) page: PageId,
     pub(super) write: bool,
     pub(super) origin: NodeId,
@@ -45,7 +45,7 @@ impl Entry {
 }
 
 impl<P> Node<P> {
-    pub(super) fn request(&mut self, ask: Ask) -> Result<(), ProtocolError> {
+    pub(super) fn request(&mut self, ask: PageRequest) -> Result<(), ProtocolError> {
         self.check_node(ask.origin)?;
         let (manager, since) = self.held(ask.page)?.manager;
         if let Some(entry) = self.directory.get_mut(&ask.page) {
@@ -56,7 +56,8 @@ impl<P> Node<P> {
             self.serve(ask.page);
         } else if manager == self.me || since < ask.since {
             // The sender knows that the page is granted to this node; it has not arrived yet.
-            let is_same = |other: &Ask| other.page == ask.page && other.origin == ask.origin;
+            let is_same =
+                |other: &PageRequest| other.page == ask.page && other.origin == ask.origin;
             if self.early.iter().any(is_same) {
                 return Err(twice(ask));
             }
@@ -94,7 +95,7 @@ impl<P> Node<P> {
 
     /// Serves the next request, unless one is in progress.
     pub(super) fn serve(&mut self, page: PageId) {
-        if !self.unheard.is_empty() {
+        if !self.unacknowledged.is_empty() {
             return;
         }
         while let Some(entry) = self.directory.get_mut(&page) {
@@ -112,7 +113,7 @@ impl<P> Node<P> {
         }
     }
 
-    fn serve_reader(&mut self, ask: Ask) {
+    fn serve_reader(&mut self, ask: PageRequest) {
         let manager = self.me;
         let Some(entry) = self.directory.get_mut(&ask.page) else {
             return;
@@ -133,7 +134,7 @@ impl<P> Node<P> {
         self.hand_over(owner, ask.origin, grant, has_copy);
     }
 
-    fn serve_writer(&mut self, ask: Ask) {
+    fn serve_writer(&mut self, ask: PageRequest) {
         let manager = self.me;
         let Some(entry) = self.directory.get_mut(&ask.page) else {
             return;
@@ -154,7 +155,7 @@ impl<P> Node<P> {
             entry.busy = None;
         }
         if self.config.is_dynamic() {
-            self.hand_on(page, writer, version);
+            self.transfer_manager(page, writer, version);
         }
         for copy in others.iter() {
             self.post(
@@ -214,7 +215,7 @@ impl<P> Node<P> {
     }
 
     /// Makes the next writer the manager of the page, and passes the waiting requests on.
-    fn hand_on(&mut self, page: PageId, writer: NodeId, version: u64) {
+    fn transfer_manager(&mut self, page: PageId, writer: NodeId, version: u64) {
         self.learn_manager(page, writer, version);
         let waiting = self.directory.remove(&page).map(|entry| entry.queue);
         for ask in waiting.into_iter().flatten() {
@@ -222,8 +223,8 @@ impl<P> Node<P> {
         }
     }
 
-    fn forward(&mut self, ask: Ask, to: NodeId, since: u64) {
-        let Ask {
+    fn forward(&mut self, ask: PageRequest, to: NodeId, since: u64) {
+        let PageRequest {
             page,
             write,
             origin,
@@ -253,7 +254,7 @@ impl<P> Node<P> {
     }
 }
 
-fn twice(ask: Ask) -> ProtocolError {
+fn twice(ask: PageRequest) -> ProtocolError {
     ProtocolError::Twice {
         from: ask.origin,
         page: ask.page,

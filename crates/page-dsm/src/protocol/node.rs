@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::copies::Copies;
 use super::departure::Departure;
-use super::manager::{Ask, Entry};
+use super::manager::{Entry, PageRequest};
 use super::message::{Body, Message, Report};
 use crate::{Access, Config, ConfigError, NodeId, NodeSet, PageId, ProtocolError, Time};
 
@@ -81,7 +81,7 @@ pub struct Node<P> {
     /// The pages that this node manages.
     pub(super) directory: BTreeMap<PageId, Entry>,
     /// Requests that arrived before their page, or before all reports after a loss.
-    pub(super) early: Vec<Ask>,
+    pub(super) early: Vec<PageRequest>,
     /// Messages that wait until a page has been held for its minimum time.
     pub(super) late: Vec<(Time, NodeId, Body<P>)>,
     pub(super) reports: BTreeMap<NodeId, Vec<Report>>,
@@ -93,7 +93,7 @@ pub struct Node<P> {
     pub(super) verdicts: NodeSet,
     pub(super) condemned: Vec<PageId>,
     /// Nodes that have not confirmed this manager's verdict.
-    pub(super) unheard: NodeSet,
+    pub(super) unacknowledged: NodeSet,
     pub(super) to_self: VecDeque<Body<P>>,
     pub(super) out: VecDeque<(NodeId, Message<P>)>,
 }
@@ -182,7 +182,7 @@ impl<P> Node<P> {
             lost_pages: BTreeSet::new(),
             verdicts: NodeSet::EMPTY,
             condemned: Vec::new(),
-            unheard: NodeSet::EMPTY,
+            unacknowledged: NodeSet::EMPTY,
             to_self: VecDeque::new(),
             out: VecDeque::new(),
             config,
@@ -397,7 +397,7 @@ impl<P> Node<P> {
         while let Some(body) = self.to_self.pop_front() {
             self.handle(now, self.me, body, memory)?;
         }
-        self.say_farewell();
+        self.send_farewell();
         Ok(())
     }
 
@@ -414,7 +414,7 @@ impl<P> Node<P> {
                 write,
                 origin,
                 since,
-            } => self.request(Ask {
+            } => self.request(PageRequest {
                 page,
                 write,
                 origin,
@@ -431,13 +431,13 @@ impl<P> Node<P> {
             Body::Gone { page } => self.count_gone(now, from, page, memory),
             Body::Offer { page } => self.take_over(from, page),
             Body::Keep { batch, pages } => self.keep(from, batch, pages),
-            Body::Kept { batch } => self.hear_kept(from, batch, memory),
-            Body::Decline { page } => self.hear_decline(from, page),
-            Body::Farewell { pages } => self.hear_farewell(from, pages),
-            Body::Goodbye => self.hear_goodbye(from),
-            Body::Report(reports) => self.hear_report(from, reports),
-            Body::Heard => self.count_heard(from),
-            Body::Verdict { lost, restored } => self.hear_verdict(from, lost, restored, memory),
+            Body::Kept { batch } => self.handle_kept(from, batch, memory),
+            Body::Decline { page } => self.handle_decline(from, page),
+            Body::Farewell { pages } => self.handle_farewell(from, pages),
+            Body::Goodbye => self.handle_goodbye(from),
+            Body::Report(reports) => self.handle_report(from, reports),
+            Body::Heard => self.count_verdict_ack(from),
+            Body::Verdict { lost, restored } => self.handle_verdict(from, lost, restored, memory),
         }
     }
 }

@@ -26,8 +26,8 @@ enum Found {
 impl<P> Node<P> {
     pub(super) fn lose_nodes(&mut self, nodes: NodeSet) {
         self.gone = self.gone.union(nodes);
-        self.departure.begin_again();
-        self.copies.begin_again();
+        self.departure.reset_after_loss();
+        self.copies.reset_after_loss();
         self.directory.clear();
         self.early.clear();
         self.late.clear();
@@ -35,7 +35,7 @@ impl<P> Node<P> {
         self.to_self.clear();
         self.condemned.clear();
         self.verdicts = NodeSet::EMPTY;
-        self.unheard = NodeSet::EMPTY;
+        self.unacknowledged = NodeSet::EMPTY;
         self.is_rebuilding = true;
         self.report();
         for page in (0..self.config.pages).map(PageId) {
@@ -82,7 +82,7 @@ impl<P> Node<P> {
         }
     }
 
-    pub(super) fn hear_report(
+    pub(super) fn handle_report(
         &mut self,
         from: NodeId,
         reports: Vec<Report>,
@@ -118,7 +118,7 @@ impl<P> Node<P> {
                 found.entry(report.page).or_default().push((node, report));
             }
         }
-        self.unheard = self.others().with(self.me);
+        self.unacknowledged = self.others().with(self.me);
         let mut lost = Vec::new();
         let mut restored: BTreeMap<NodeId, Vec<(PageId, u64)>> = BTreeMap::new();
         for (page, reports) in found {
@@ -197,7 +197,7 @@ impl<P> Node<P> {
 
     /// Processes a manager's report on its pages. Once all managers have reported, the lost pages
     /// are known.
-    pub(super) fn hear_verdict(
+    pub(super) fn handle_verdict(
         &mut self,
         from: NodeId,
         lost: Vec<PageId>,
@@ -236,13 +236,13 @@ impl<P> Node<P> {
     }
 
     /// Once all copies but the current ones are dropped on all nodes, a page can move again.
-    pub(super) fn count_heard(&mut self, from: NodeId) -> Result<(), ProtocolError> {
-        if !self.unheard.contains(from) {
+    pub(super) fn count_verdict_ack(&mut self, from: NodeId) -> Result<(), ProtocolError> {
+        if !self.unacknowledged.contains(from) {
             let page = PageId(0);
             return Err(ProtocolError::Unasked { from, page });
         }
-        self.unheard = self.unheard.without(from);
-        if self.unheard.is_empty() {
+        self.unacknowledged = self.unacknowledged.without(from);
+        if self.unacknowledged.is_empty() {
             let pages: Vec<PageId> = self.directory.keys().copied().collect();
             pages.into_iter().for_each(|page| self.serve(page));
         }

@@ -197,7 +197,7 @@ impl<P: Clone> Channels<P> {
             Output::Deliver { from, message } => Some(Seen::Receive(self.peers[from], message)),
             Output::Transmit { to, wire } => Some(Seen::Send(self.peers[to], wire)),
             Output::TakeState(id) => Some(Seen::TakeState(id)),
-            Output::Record { id, message, .. } => Some(Seen::Add(id, on_its_way(message)?)),
+            Output::Record { id, message, .. } => Some(Seen::Add(id, in_transit(message)?)),
             Output::Complete(id) => Some(Seen::Complete(id)),
             Output::Declined(_) | Output::Ended(_) => None,
         }
@@ -205,7 +205,7 @@ impl<P: Clone> Channels<P> {
 }
 
 /// The page in a message, if it contains one.
-fn on_its_way<P>(message: Message<P>) -> Option<Saved<P>> {
+fn in_transit<P>(message: Message<P>) -> Option<Saved<P>> {
     let Body::Give { grant, contents } = message.body else {
         return None;
     };
