@@ -14,7 +14,7 @@ pub(crate) struct Arbiter {
     /// Unique per host, even if two users chose the same host name.
     own: String,
     /// The arbiter's answer is ignored, so each host believes that it was first.
-    is_unheard: bool,
+    is_ignored: bool,
 }
 
 impl Arbiter {
@@ -29,14 +29,14 @@ impl Arbiter {
         Ok(Self {
             folder,
             own,
-            is_unheard: false,
+            is_ignored: false,
         })
     }
 
     /// An arbiter that lets every host continue, to show the consequences.
-    pub(crate) fn unheard(self) -> Self {
-        let is_unheard = true;
-        Self { is_unheard, ..self }
+    pub(crate) fn ignored(self) -> Self {
+        let is_ignored = true;
+        Self { is_ignored, ..self }
     }
 
     /// Leaves a mark that lets the other host of pair `epoch` check that it uses the same folder.
@@ -56,7 +56,7 @@ impl Arbiter {
     /// The complete file gets its name through a hard link, which is atomic on network file systems
     /// too.
     pub(crate) fn test_and_set(&self, epoch: u64) -> io::Result<bool> {
-        if self.is_unheard {
+        if self.is_ignored {
             return Ok(true);
         }
         let taken = self.folder.join(format!("pair-{epoch}"));

@@ -26,12 +26,12 @@ pub(crate) struct Checkpoint {
     pub(crate) pages: Vec<Pages>,
     pub(crate) blocks: Vec<Pages>,
     /// The guest's output since the previous checkpoint, with the log's length at that time.
-    outputs: Vec<(u64, Given)>,
+    outputs: Vec<(u64, WireOutput)>,
 }
 
 /// Output in the format in which it is sent.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-enum Given {
+enum WireOutput {
     Frame(ByteBuf),
     Text(ByteBuf),
 }
@@ -43,7 +43,7 @@ pub(crate) struct Checkpoints {
     every: Duration,
     /// When the last one was taken, and the guest's position then; `None` if one is due at once.
     taken: Option<(Instant, Pos)>,
-    outputs: Vec<(u64, Given)>,
+    outputs: Vec<(u64, WireOutput)>,
 }
 
 impl Checkpoints {
@@ -58,7 +58,7 @@ impl Checkpoints {
     }
 
     /// Makes the next part of the log end with a checkpoint.
-    pub(crate) fn hurry(&mut self) {
+    pub(crate) fn expedite(&mut self) {
         self.taken = None;
     }
 
@@ -73,8 +73,8 @@ impl Checkpoints {
     ) -> Result<Option<Checkpoint>> {
         for output in &part.outputs {
             let given = match output {
-                Output::Frame(frame) => Given::Frame(ByteBuf::from(frame.clone())),
-                other => Given::Text(ByteBuf::from(other.bytes().to_vec())),
+                Output::Frame(frame) => WireOutput::Frame(ByteBuf::from(frame.clone())),
+                other => WireOutput::Text(ByteBuf::from(other.bytes().to_vec())),
             };
             self.outputs.push((part.log.events, given));
         }
@@ -109,8 +109,8 @@ impl Checkpoint {
     pub(crate) fn take_outputs(&mut self) -> Vec<(u64, Output)> {
         let outputs = mem::take(&mut self.outputs).into_iter();
         let outputs = outputs.map(|(events, given)| match given {
-            Given::Frame(frame) => (events, Output::Frame(frame.into_vec())),
-            Given::Text(text) => (events, Output::Text(text.into_vec())),
+            WireOutput::Frame(frame) => (events, Output::Frame(frame.into_vec())),
+            WireOutput::Text(text) => (events, Output::Text(text.into_vec())),
         });
         outputs.collect()
     }
@@ -139,7 +139,7 @@ mod tests {
         assert!(is_taken(&mut checkpoints, 10, 0));
         assert!(!is_taken(&mut checkpoints, 20, 0));
         assert!(is_taken(&mut checkpoints, 30, 10));
-        checkpoints.hurry();
+        checkpoints.expedite();
         assert!(is_taken(&mut checkpoints, 40, 10));
     }
 }

@@ -21,7 +21,7 @@ use twox_hash::XxHash3_64;
 use virtio_blk::{BlkConfig, BlkState, VirtioBlk};
 
 use crate::memory::{self, Paged, Pages};
-use original::FirstContent;
+use original::OriginalContent;
 
 /// A host's copy of the disk. Clones share the same copy: one belongs to the guest, one to the
 /// thread that sends the disk to a new backup.
@@ -37,7 +37,7 @@ struct State {
     /// Blocks written since they were sent to a new backup.
     changed: Option<PageSet>,
     /// The disk's original content, if the guest may have to start again from it.
-    first: Option<FirstContent>,
+    first: Option<OriginalContent>,
     /// Whether the guest's output is released. Until then flushes can wait: nobody relies on this
     /// copy yet.
     leads: bool,
@@ -70,7 +70,7 @@ impl DiskCopy {
     }
 
     /// Like [`open`](Self::open), for a follower in a cluster, whose guest may have to [start
-    /// again](Self::begin_anew).
+    /// again](Self::reset_to_start).
     pub(crate) fn of_member(file: &Path) -> Result<Self> {
         let disk = Self::open(file)?;
         ensure!(
@@ -80,13 +80,13 @@ impl DiskCopy {
         );
         let mut state = disk.lock();
         state.leads = false;
-        state.first = Some(FirstContent::new(folder(file))?);
+        state.first = Some(OriginalContent::new(folder(file))?);
         drop(state);
         Ok(disk)
     }
 
     /// Undoes all writes of the guest.
-    pub(crate) fn begin_anew(&self) -> Result<()> {
+    pub(crate) fn reset_to_start(&self) -> Result<()> {
         let mut state = self.lock();
         let State { image, first, .. } = &mut *state;
         let put_back = first.as_mut().map_or(Ok(()), |first| first.put_back(image));
@@ -104,7 +104,7 @@ impl DiskCopy {
     }
 
     /// Returns the blocks that turn a disk with the same original content into this one.
-    pub(crate) fn since_first(&self) -> Vec<Pages> {
+    pub(crate) fn changes_from_original(&self) -> Vec<Pages> {
         let mut written = PageSet::new(self.layout().0);
         if let Some(first) = &self.lock().first {
             for block in first.written() {
@@ -184,25 +184,25 @@ impl Paged for DiskCopy {
 
     fn read_pages(&self, first: u64, into: &mut [u8]) {
         let mut state = self.lock();
-        let there = there(&state.image, first, into.len());
+        let there = bytes_within_disk(&state.image, first, into.len());
         let read = state.image.read(first * SECTORS, &mut into[..there]);
         state.keep(read);
     }
 
     fn write_pages(&self, first: u64, from: &[u8]) {
         let mut state = self.lock();
-        let there = there(&state.image, first, from.len());
-        state.keep_first(first * SECTORS, there);
+        let there = bytes_within_disk(&state.image, first, from.len());
+        state.save_original(first * SECTORS, there);
         let written = state.image.write(first * SECTORS, &from[..there]);
         state.keep(written);
         state.unflushed += there;
-        state.flush_in_time();
+        state.flush_if_due();
     }
 }
 
 impl State {
     /// Flushes early, so that little is left to do at a takeover.
-    fn flush_in_time(&mut self) {
+    fn flush_if_due(&mut self) {
         if self.leads || self.unflushed >= UNFLUSHED_MAX {
             self.unflushed = 0;
             let flushed = self.image.flush();
@@ -229,7 +229,7 @@ impl State {
     }
 
     /// Saves the original content of blocks that are about to be written.
-    fn keep_first(&mut self, sector: u64, bytes: usize) {
+    fn save_original(&mut self, sector: u64, bytes: usize) {
         if let Some(first) = &mut self.first {
             let kept = first.keep(&self.image, blocks(sector, bytes));
             self.keep(kept);
@@ -238,7 +238,7 @@ impl State {
 
     /// Records a write by the guest; `what` is a hash of it.
     fn note(&mut self, sector: u64, bytes: usize, what: u64) {
-        self.keep_first(sector, bytes);
+        self.save_original(sector, bytes);
         let parts = [self.written, sector, what].map(u64::to_le_bytes);
         self.written = XxHash3_64::oneshot(parts.as_flattened());
         self.unflushed += bytes;
@@ -269,7 +269,7 @@ impl Disk for DiskCopy {
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.lock().flush_in_time();
+        self.lock().flush_if_due();
         Ok(())
     }
 
@@ -322,13 +322,13 @@ impl DiskCopy {
 
 /// A copy that is being received. The existing file is kept until the copy is complete.
 #[derive(Debug)]
-pub(crate) struct Arriving {
+pub(crate) struct IncomingDisk {
     copy: DiskCopy,
     temporary: NamedTempFile,
     file: PathBuf,
 }
 
-impl Arriving {
+impl IncomingDisk {
     pub(crate) fn new(file: &Path, sectors: u64) -> Result<Self> {
         let named = || format!("cannot create a copy of the disk at {}", file.display());
         if let Ok(found) = file.metadata() {
@@ -384,7 +384,7 @@ fn blocks(sector: u64, bytes: usize) -> Range<u64> {
 
 /// How many of `length` bytes from block `first` on belong to the disk, which may end inside its
 /// last block.
-fn there(image: &DiskImage, first: u64, length: usize) -> usize {
+fn bytes_within_disk(image: &DiskImage, first: u64, length: usize) -> usize {
     let left = image.sectors().saturating_sub(first * SECTORS);
     let left = usize::try_from(left).unwrap_or(usize::MAX);
     length.min(left.saturating_mul(SECTOR))

@@ -65,18 +65,18 @@ impl Guest {
     /// runs.
     pub(crate) fn copy(&mut self) -> Result<impl FnOnce() -> Result<Vec<u8>> + Send + use<>> {
         let machine = self.machine.save()?;
-        let blocks = self.disk.as_ref().map(DiskCopy::since_first);
+        let blocks = self.disk.as_ref().map(DiskCopy::changes_from_original);
         let rest = Section::new(1, &(self.point(), blocks.unwrap_or_default()));
         Ok(move || Ok(machine.write(Vec::new(), &rest)?))
     }
 
     /// Turns into a [copy](Self::copy) of a guest with the same configuration; returns its position
     /// in the log.
-    pub(crate) fn become_copy(&mut self, copy: &[u8]) -> Result<Progress> {
+    pub(crate) fn restore_copy(&mut self, copy: &[u8]) -> Result<Progress> {
         let (machine, rest) = SavedMachine::open(copy)?;
         let (point, blocks): (SyncPoint, Vec<Pages>) = rest.get(1)?;
         if let Some(disk) = &self.disk {
-            disk.begin_anew()?;
+            disk.reset_to_start()?;
             memory::write(disk, &blocks)?;
             disk.check()?;
         }
@@ -170,7 +170,7 @@ impl Guest {
 
     /// Runs for a short time.
     pub(crate) fn run(&mut self) -> RunOutcome {
-        self.twin.on(&mut self.machine).run(SLICE, NAP)
+        self.twin.on(&mut self.machine).run(SLICE, IDLE_SLEEP)
     }
 }
 
@@ -182,7 +182,7 @@ pub(crate) fn length(ram: &Ram) -> u64 {
 /// Instructions between two checks for guest output: output waits for half of them on average,
 /// about 0.2 ms.
 const SLICE: u64 = 200_000;
-const NAP: Duration = Duration::from_millis(2);
+const IDLE_SLEEP: Duration = Duration::from_millis(2);
 
 #[cfg(test)]
 mod tests;

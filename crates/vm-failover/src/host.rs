@@ -27,7 +27,7 @@ use crate::event::{Event, Observer};
 use crate::guest::{Guest, Loaded};
 use crate::network::Cable;
 use following::Following;
-use gate::Gate;
+use gate::OutputGate;
 use leading::Leading;
 use member::Member;
 
@@ -152,7 +152,7 @@ impl Host {
             None => {
                 let disk = self.disk.as_deref().map(DiskCopy::open).transpose()?;
                 let guest = self.boot(disk)?;
-                let gate = Gate::new(Primary::alone(), Outbox::default(), self.clone());
+                let gate = OutputGate::new(Primary::alone(), Outbox::default(), self.clone());
                 (guest, gate)
             }
             Some(other) => match Following::join(self, pair, other)?.run()? {
@@ -203,7 +203,7 @@ impl Pair {
     fn arbiter(&self) -> Result<Arbiter> {
         let arbiter = Arbiter::new(self.arbiter.clone(), &self.name)?;
         Ok(match self.faults.split_brain {
-            true => arbiter.unheard(),
+            true => arbiter.ignored(),
             false => arbiter,
         })
     }

@@ -97,7 +97,7 @@ impl Cable {
     }
 
     /// Drops the frames that another host, last heard from at `time`, has received too.
-    pub(crate) fn forget_heard(&self, time: Instant) {
+    pub(crate) fn drop_frames_before(&self, time: Instant) {
         let since = time.checked_sub(OVERLAP).unwrap_or(time);
         self.arrived().retain(|(at, _)| *at >= since);
     }
@@ -112,13 +112,13 @@ impl Cable {
 #[derive(Debug)]
 pub(crate) struct GuestCable {
     cable: Cable,
-    look_at: u64,
+    poll_at: u64,
 }
 
 impl GuestCable {
     pub(crate) fn new(cable: Cable) -> Self {
-        let look_at = 0;
-        Self { cable, look_at }
+        let poll_at = 0;
+        Self { cable, poll_at }
     }
 }
 
@@ -128,12 +128,12 @@ impl Wire for GuestCable {
     }
 
     fn advance(&mut self, now: u64, frames: &mut VecDeque<Vec<u8>>) {
-        self.look_at = now.saturating_add(LOOK_NS);
+        self.poll_at = now.saturating_add(POLL_INTERVAL_NS);
         frames.extend(std::iter::from_fn(|| self.cable.take()));
     }
 
     fn next_deadline(&self) -> Option<u64> {
-        Some(self.look_at)
+        Some(self.poll_at)
     }
 }
 
@@ -216,7 +216,7 @@ fn half(port: usize, frame: &[u8]) -> Option<usize> {
 /// network.
 const OVERLAP: Duration = Duration::from_millis(200);
 /// Interval at which a guest's adapter checks for frames.
-const LOOK_NS: u64 = 500_000;
+const POLL_INTERVAL_NS: u64 = 500_000;
 const FRAME_MAX: usize = 65_535;
 /// Maximum number of waiting frames.
 const WAITING_MAX: usize = 4_096;

@@ -10,24 +10,24 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use machine::disk_image::{BLOCK, DiskImage};
 
-use super::{SECTORS, there};
+use super::{SECTORS, bytes_within_disk};
 
 /// The original content of every block written since, in an unnamed file.
 #[derive(Debug)]
-pub(super) struct FirstContent {
+pub(super) struct OriginalContent {
     file: File,
     /// The position of each block in the file.
-    places: BTreeMap<u64, u64>,
+    offsets: BTreeMap<u64, u64>,
 }
 
-impl FirstContent {
+impl OriginalContent {
     /// Starts with no blocks written.
     pub(super) fn new(folder: &Path) -> Result<Self> {
         let file = tempfile::tempfile_in(folder);
         let named = || format!("cannot create a file in {}", folder.display());
         Ok(Self {
             file: file.with_context(named)?,
-            places: BTreeMap::new(),
+            offsets: BTreeMap::new(),
         })
     }
 
@@ -35,13 +35,13 @@ impl FirstContent {
     pub(super) fn keep(&mut self, image: &DiskImage, blocks: Range<u64>) -> io::Result<()> {
         let end = image.sectors().div_ceil(SECTORS);
         for block in blocks.start..blocks.end.min(end) {
-            let next = self.places.len() as u64;
-            if !self.places.contains_key(&block) {
+            let next = self.offsets.len() as u64;
+            if !self.offsets.contains_key(&block) {
                 let mut bytes = [0; BLOCK];
-                let length = there(image, block, BLOCK);
+                let length = bytes_within_disk(image, block, BLOCK);
                 image.read(block * SECTORS, &mut bytes[..length])?;
                 self.file.write_all_at(&bytes, next * BLOCK as u64)?;
-                self.places.insert(block, next);
+                self.offsets.insert(block, next);
             }
         }
         Ok(())
@@ -49,18 +49,18 @@ impl FirstContent {
 
     /// Restores the disk's original content.
     pub(super) fn put_back(&mut self, image: &mut DiskImage) -> io::Result<()> {
-        for (&block, place) in &self.places {
+        for (&block, place) in &self.offsets {
             let mut bytes = [0; BLOCK];
             self.file.read_exact_at(&mut bytes, place * BLOCK as u64)?;
-            let length = there(image, block, BLOCK);
+            let length = bytes_within_disk(image, block, BLOCK);
             image.write(block * SECTORS, &bytes[..length])?;
         }
-        self.places.clear();
+        self.offsets.clear();
         Ok(())
     }
 
     /// The blocks that were written.
     pub(super) fn written(&self) -> impl Iterator<Item = u64> {
-        self.places.keys().copied()
+        self.offsets.keys().copied()
     }
 }

@@ -11,8 +11,8 @@ fn disk(file: &Path, sectors: usize) -> DiskCopy {
 }
 
 /// Sends a whole disk, and then the blocks written in the meantime.
-fn send(from: &mut DiskCopy, to: &Path) -> Arriving {
-    let arriving = Arriving::new(to, from.sectors()).unwrap();
+fn send(from: &mut DiskCopy, to: &Path) -> IncomingDisk {
+    let arriving = IncomingDisk::new(to, from.sectors()).unwrap();
     from.watch();
     let all: Vec<_> = memory::read_all(from).collect();
     memory::write(arriving.copy(), &all).unwrap();
@@ -83,8 +83,8 @@ fn host_errors_are_hidden_from_guest() {
 fn busy_files_and_directories_are_not_replaced() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("file");
-    assert!(Arriving::new(folder.path(), 8).is_err());
+    assert!(IncomingDisk::new(folder.path(), 8).is_err());
     // Another host uses the file.
     let _disk = disk(&file, 80);
-    assert!(Arriving::new(&file, 80).is_err());
+    assert!(IncomingDisk::new(&file, 80).is_err());
 }

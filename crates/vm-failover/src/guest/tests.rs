@@ -88,9 +88,9 @@ fn disks_match_at_every_log_position() {
 
     // A cluster host's guest turns into a copy of another, or starts again.
     let write_down = guests[0].copy().unwrap();
-    guests[1].become_copy(&write_down().unwrap()).unwrap();
+    guests[1].restore_copy(&write_down().unwrap()).unwrap();
     (0..5).for_each(|_| step(&mut guests).unwrap());
     assert_eq!(fs::read(&here).unwrap(), fs::read(&there).unwrap());
-    disk.begin_anew().unwrap();
+    disk.reset_to_start().unwrap();
     assert_eq!(fs::read(&first).unwrap(), fs::read(&there).unwrap());
 }

@@ -15,7 +15,7 @@ use machine::disk_image::Disk;
 use machine::vm_replay::Pos;
 
 use super::Host;
-use super::gate::{Gate, Resigned};
+use super::gate::{OutputGate, Resigned};
 use crate::checkpoint::{Checkpoint, Checkpoints};
 use crate::disk::DiskCopy;
 use crate::event::Event;
@@ -45,7 +45,7 @@ struct Copying {
 
 /// A job for the sending thread.
 enum Job {
-    Say(Message),
+    Send(Message),
     /// Read this and send it, while the guest runs; `None` means everything.
     Copy(Option<Changed>),
 }
@@ -68,7 +68,7 @@ impl ToBackup {
         host: &Host,
         stream: TcpStream,
         guest: &Guest,
-        gate: &Arc<Gate>,
+        gate: &Arc<OutputGate>,
         every: Option<Duration>,
     ) -> Result<Self> {
         host.report(Event::Joins);
@@ -95,7 +95,7 @@ impl ToBackup {
         });
         let gate = Arc::clone(gate);
         thread::spawn(move || {
-            let _ = hear(&gate, number, answers);
+            let _ = receive_acks(&gate, number, answers);
             gate.lose(number);
         });
         let _ = jobs.send(Job::Copy(None));
@@ -115,9 +115,9 @@ impl ToBackup {
         })
     }
 
-    pub(super) fn say(&self, message: Message) {
+    pub(super) fn send_message(&self, message: Message) {
         // A backup that no longer receives is noticed by its silence.
-        let _ = self.jobs.send(Job::Say(message));
+        let _ = self.jobs.send(Job::Send(message));
     }
 
     /// Sends a part of the log, once the backup has the guest. Returns the number of bytes if a
@@ -146,14 +146,14 @@ impl ToBackup {
             })),
         };
         if let Some(message) = message {
-            self.say(message);
+            self.send_message(message);
         }
         Ok(bytes)
     }
 
     /// Makes the next part of the log reach the backup at once, also if checkpoints are sent.
-    pub(super) fn hurry(&mut self) {
-        self.checkpoints.iter_mut().for_each(Checkpoints::hurry);
+    pub(super) fn expedite(&mut self) {
+        self.checkpoints.iter_mut().for_each(Checkpoints::expedite);
     }
 
     /// Continues copying. Returns whether so little is left that the guest should be paused for it:
@@ -170,7 +170,7 @@ impl ToBackup {
         }
         let changed = copying.take()?;
         // If little was written this time, even less will be written while that is sent.
-        let is_last = changed.len() <= FEW;
+        let is_last = changed.len() <= FINAL_PAGES_MAX;
         copying.rounds = if is_last { ROUNDS } else { copying.rounds + 1 };
         let _ = self.jobs.send(Job::Copy(Some(changed)));
         Ok(false)
@@ -191,9 +191,9 @@ impl ToBackup {
         };
         for (message, length) in source.read(&changed) {
             bytes += length;
-            self.say(message);
+            self.send_message(message);
         }
-        self.say(Message::State(state));
+        self.send_message(Message::State(state));
         let written = copying.written;
         let checkpoints = self.every.map(|every| Checkpoints::new(written, every));
         self.checkpoints = checkpoints;
@@ -269,7 +269,7 @@ fn send(
         match job {
             Job::Copy(None) => source.read_all().try_for_each(&mut copy)?,
             Job::Copy(Some(changed)) => source.read(&changed).try_for_each(&mut copy)?,
-            Job::Say(message) => {
+            Job::Send(message) => {
                 link::send(&message, &mut stream)?;
                 continue;
             }
@@ -280,7 +280,7 @@ fn send(
     stream.shutdown(Shutdown::Both)
 }
 
-fn hear(gate: &Gate, number: u64, stream: TcpStream) -> io::Result<()> {
+fn receive_acks(gate: &OutputGate, number: u64, stream: TcpStream) -> io::Result<()> {
     let mut stream = BufReader::new(stream);
     loop {
         match link::read(&mut stream)? {
@@ -294,6 +294,6 @@ fn hear(gate: &Gate, number: u64, stream: TcpStream) -> io::Result<()> {
 }
 
 /// Number of pages that are sent before the guest can write as many again: 2 MiB.
-const FEW: u64 = 512;
+const FINAL_PAGES_MAX: u64 = 512;
 /// Maximum number of rounds of resending written memory before the guest is paused.
 const ROUNDS: u32 = 6;

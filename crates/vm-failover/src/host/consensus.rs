@@ -10,7 +10,7 @@ use raft_log::{
     Action, Boot, Entry, Membership, NodeId, Options, Payload, Position, Raft, Standing, Term,
 };
 
-use super::mesh::Word;
+use super::mesh::PeerMessage;
 use crate::link::LogPart;
 
 /// An input.
@@ -19,15 +19,15 @@ pub(super) enum Input {
     /// Time has passed.
     Tick,
     /// Another host has sent a message.
-    Heard(NodeId, Word),
+    Heard(NodeId, PeerMessage),
     /// The local machine reports something, after so many [`Order::Halt`]s. Late reports from
     /// before a halt are ignored.
-    Machine(u64, Told),
+    Machine(u64, MachineReport),
 }
 
 /// A report of the local machine.
 #[derive(Clone, Debug)]
-pub(super) enum Told {
+pub(super) enum MachineReport {
     /// It follows, and has replayed the log up to here.
     Ran(Ack),
     /// It leads, from this position on.
@@ -41,7 +41,7 @@ pub(super) enum Told {
 /// An order to carry out.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Order {
-    Send(NodeId, Word),
+    Send(NodeId, PeerMessage),
     /// Replay this part of the log, which is committed.
     Play(LogPart),
     /// Replay everything that any host may have acted on, then lead.
@@ -65,7 +65,7 @@ pub(super) struct Consensus {
     ack: Ack,
     /// The positions of the parts of the log applied last, and up to where output has been
     /// released.
-    places: VecDeque<(Progress, Position)>,
+    positions: VecDeque<(Progress, Position)>,
     left: u64,
     /// A copy of the machine that is to replace a part of the log.
     copy: Option<(Progress, Arc<[u8]>)>,
@@ -79,7 +79,7 @@ pub(super) struct Consensus {
     gave_up: Option<Term>,
     wait_until: u64,
     /// How often the local machine was halted.
-    life: u64,
+    incarnation: u64,
     orders: Vec<Order>,
 }
 
@@ -107,7 +107,7 @@ impl Consensus {
             options,
             leads_in: None,
             ack: Ack::default(),
-            places: VecDeque::new(),
+            positions: VecDeque::new(),
             left: 0,
             copy: None,
             kept,
@@ -116,7 +116,7 @@ impl Consensus {
             lag_ns,
             gave_up: None,
             wait_until: 0,
-            life: 0,
+            incarnation: 0,
             orders: Vec::new(),
         })
     }
@@ -130,50 +130,52 @@ impl Consensus {
     pub(super) fn step(&mut self, now: u64, event: Input) -> Result<Vec<Order>> {
         match event {
             Input::Tick => self.raft.tick(now),
-            Input::Heard(from, Word::Raft(message)) => {
+            Input::Heard(from, PeerMessage::Raft(message)) => {
                 // A message that no correct host sends is ignored.
                 let _ = self.raft.receive(now, from, message);
             }
-            Input::Heard(from, Word::Ran(ack)) => {
+            Input::Heard(from, PeerMessage::Ran(ack)) => {
                 self.others.insert(from, ack.ran_to);
                 self.has_run(ack.ran_to);
             }
-            Input::Heard(_, Word::Hello(_)) => {}
-            Input::Machine(life, told) if life == self.life => self.hear_machine(now, told)?,
+            Input::Heard(_, PeerMessage::Hello(_)) => {}
+            Input::Machine(incarnation, told) if incarnation == self.incarnation => {
+                self.handle_machine_report(now, told)?;
+            }
             Input::Machine(..) => {}
         }
         self.act(now)?;
-        if self.compact(now) || self.come_to_lead(now) {
+        if self.compact(now) || self.try_to_lead(now) {
             self.act(now)?;
         }
         if self.leads_in.is_some() && !self.leads() {
-            self.begin_anew(now)?;
+            self.reset_to_start(now)?;
         }
         Ok(std::mem::take(&mut self.orders))
     }
 
-    fn hear_machine(&mut self, now: u64, told: Told) -> Result<()> {
+    fn handle_machine_report(&mut self, now: u64, told: MachineReport) -> Result<()> {
         match told {
             // Sent to all: any of them may lead next, and should know which machine is furthest.
-            Told::Ran(ack) => {
+            MachineReport::Ran(ack) => {
                 self.ran_to = ack.ran_to;
                 let members = self.raft.log().membership().members();
                 let others = members.into_iter().filter(|node| *node != self.raft.id());
-                let sent = others.map(|node| Order::Send(node, Word::Ran(ack)));
+                let sent = others.map(|node| Order::Send(node, PeerMessage::Ran(ack)));
                 self.orders.extend(sent);
             }
-            Told::Leads(at) => {
+            MachineReport::Leads(at) => {
                 self.ack = at;
                 self.orders.push(Order::Acknowledge(at));
             }
-            Told::Part(part) => {
+            MachineReport::Part(part) => {
                 let command = postcard::to_stdvec(&part)?;
                 // If a part cannot be added to the log, the log no longer matches this machine.
                 if self.raft.propose(now, [command.into()]).is_err() {
-                    self.begin_anew(now)?;
+                    self.reset_to_start(now)?;
                 }
             }
-            Told::Copy(log, copy) => self.copy = Some((log, copy)),
+            MachineReport::Copy(log, copy) => self.copy = Some((log, copy)),
         }
         Ok(())
     }
@@ -186,7 +188,7 @@ impl Consensus {
 
     /// The local machine has executed something that is not in the log: it starts again, and
     /// replays everything.
-    fn begin_anew(&mut self, now: u64) -> Result<()> {
+    fn reset_to_start(&mut self, now: u64) -> Result<()> {
         let log = self.raft.log();
         let snapshot = log.snapshot().clone();
         let first = log.base().index + 1;
@@ -199,11 +201,11 @@ impl Consensus {
         };
         self.raft = Raft::new(self.options, &boot, now)?;
         self.leads_in = None;
-        self.places.clear();
+        self.positions.clear();
         self.copy = None;
         self.ack = Ack::default();
         self.ran_to = Pos::default();
-        self.life += 1;
+        self.incarnation += 1;
         self.orders.push(Order::Halt);
         if !snapshot.data().is_empty() {
             self.orders.push(Order::Become(Arc::clone(snapshot.data())));
@@ -228,7 +230,8 @@ impl Consensus {
             for action in actions {
                 match action {
                     Action::Send { to, message } => {
-                        self.orders.push(Order::Send(to, Word::Raft(message)));
+                        self.orders
+                            .push(Order::Send(to, PeerMessage::Raft(message)));
                     }
                     // A host that exits also loses its machine, and never returns under its name,
                     // so nothing needs to be stored.
@@ -260,8 +263,8 @@ impl Consensus {
         let Some((log, _)) = &self.copy else {
             return false;
         };
-        let mut places = self.places.iter();
-        let place = places.find(|(applied, _)| applied == log).copied();
+        let mut positions = self.positions.iter();
+        let place = positions.find(|(applied, _)| applied == log).copied();
         let Some((_, at)) = place.filter(|(log, _)| log.events <= self.left) else {
             return false;
         };
@@ -275,10 +278,10 @@ impl Consensus {
         let term = entry.at.term;
         if let Payload::Command(command) = &entry.payload {
             let part: LogPart = postcard::from_bytes(command)?;
-            if self.places.len() == PLACES {
-                self.places.pop_front();
+            if self.positions.len() == POSITIONS_MAX {
+                self.positions.pop_front();
             }
-            self.places.push_back((part.log, entry.at));
+            self.positions.push_back((part.log, entry.at));
             self.left = self.left.max(part.left);
             match self.leads_in {
                 None => self.orders.push(Order::Play(part)),
@@ -296,7 +299,7 @@ impl Consensus {
 
     /// Orders the machine to lead once this host leads the log, or transfers leadership to another
     /// host. Returns whether it did the latter.
-    fn come_to_lead(&mut self, now: u64) -> bool {
+    fn try_to_lead(&mut self, now: u64) -> bool {
         let term = self.raft.term();
         // The leader's own first entry is committed, and with it everything that earlier leaders
         // had acknowledged.
@@ -328,7 +331,7 @@ impl Consensus {
 }
 
 /// Number of recorded log positions: more than are added while a machine is copied.
-const PLACES: usize = 4_096;
+const POSITIONS_MAX: usize = 4_096;
 
 #[cfg(test)]
 mod tests;

@@ -13,11 +13,11 @@ use machine::vm_replay::{Ack, Backup, BackupRole, Outbox, Primary, Progress};
 use machine::{Board, Divergence, Output, SavedState, kernel};
 use serde_bytes::ByteBuf;
 
-use super::gate::{Gate, Held};
+use super::gate::{Held, OutputGate};
 use super::{Host, Pair};
 use crate::arbiter::Arbiter;
 use crate::checkpoint::Checkpoint;
-use crate::disk::Arriving;
+use crate::disk::IncomingDisk;
 use crate::event::Event;
 use crate::guest::Guest;
 use crate::link::{self, LogPart, Message};
@@ -32,7 +32,7 @@ pub(super) struct Following {
     pages: GuestRam,
     state: Option<ByteBuf>,
     link: Arc<Link>,
-    came: mpsc::Receiver<Came>,
+    jobs: mpsc::Receiver<ReplayJob>,
     /// The guest's output, until the primary is known to have released it.
     kept: Outbox<Held>,
     epoch: Option<u64>,
@@ -48,7 +48,7 @@ struct Link {
 }
 
 /// A job for the machine's thread.
-enum Came {
+enum ReplayJob {
     Log(LogPart),
     Checkpoint(Checkpoint),
     Paired(u64),
@@ -87,7 +87,7 @@ impl Following {
                 .context("the other host's guest was not received completely")?
             {
                 Message::Pages(part) => memory::write(&pages, &[part])?,
-                Message::Disk { sectors } => disk = Some(arriving(host, sectors)?),
+                Message::Disk { sectors } => disk = Some(incoming_disk(host, sectors)?),
                 Message::Blocks(part) => {
                     let disk = disk
                         .as_ref()
@@ -97,7 +97,7 @@ impl Following {
                 Message::State(state) => break state,
                 _ => bail!("unexpected message from the other host before its guest"),
             }
-            if told.elapsed() > ALIVE {
+            if told.elapsed() > HEARTBEAT_INTERVAL {
                 // A large disk takes a while, so the other host gets a sign of life.
                 told = Instant::now();
                 link::send(&Message::Ack(Ack::default()), &answers)?;
@@ -107,10 +107,10 @@ impl Following {
             disk.is_some() || host.disk.is_none(),
             "the other host's guest has no disk"
         );
-        let copy = disk.as_ref().map(Arriving::copy);
+        let copy = disk.as_ref().map(IncomingDisk::copy);
         let joined = Guest::join(&ram, processors, &state, host.cable.clone(), copy.cloned());
         let (guest, at) = joined.context("the other host's guest")?;
-        disk.map_or(Ok(()), Arriving::finish)?;
+        disk.map_or(Ok(()), IncomingDisk::finish)?;
         let answers = Mutex::new(answers);
         let link = Arc::new(Link {
             backup: Mutex::new(Backup::joining(at)),
@@ -121,11 +121,11 @@ impl Following {
             events: at.events,
             ran_to: at.pos,
         });
-        let (sender, came) = mpsc::channel();
+        let (sender, jobs) = mpsc::channel();
         let reader = Arc::clone(&link);
         thread::spawn(move || {
             let _ = reader.read(stream, &sender);
-            let _ = sender.send(Came::End);
+            let _ = sender.send(ReplayJob::End);
         });
         Ok(Self {
             host: host.clone(),
@@ -134,7 +134,7 @@ impl Following {
             state: None,
             guest,
             link,
-            came,
+            jobs,
             kept: Outbox::default(),
             epoch: None,
             flip: pair.faults.flip,
@@ -143,7 +143,7 @@ impl Following {
     }
 
     /// Follows until this host must lead, and returns the guest then; `None` if it never will.
-    pub(super) fn run(mut self) -> Result<Option<(Guest, Gate)>> {
+    pub(super) fn run(mut self) -> Result<Option<(Guest, OutputGate)>> {
         let mut silent = None;
         loop {
             let role = self.link.backup().role();
@@ -160,23 +160,23 @@ impl Following {
                 .host
                 .silence
                 .saturating_sub(self.link.heard().elapsed());
-            let came = match self.came.recv_timeout(patience.max(AGAIN)) {
-                Ok(came) => came,
+            let job = match self.jobs.recv_timeout(patience.max(RETRY_DELAY)) {
+                Ok(job) => job,
                 Err(RecvTimeoutError::Timeout)
                     if self.link.heard().elapsed() < self.host.silence =>
                 {
                     continue;
                 }
-                Err(_) => Came::End,
+                Err(_) => ReplayJob::End,
             };
-            match came {
-                Came::Log(part) => {
+            match job {
+                ReplayJob::Log(part) => {
                     if let Err(divergence) = self.follow(&part) {
                         return self.resign(&divergence);
                     }
                     self.guest.check_disk()?;
                 }
-                Came::Checkpoint(mut checkpoint) => {
+                ReplayJob::Checkpoint(mut checkpoint) => {
                     memory::write(&self.pages, &checkpoint.pages)?;
                     if let Some(disk) = &self.guest.disk {
                         memory::write(disk, &checkpoint.blocks)?;
@@ -186,7 +186,7 @@ impl Following {
                     self.state = Some(checkpoint.state);
                     self.has_come(checkpoint.log, checkpoint.left, given);
                 }
-                Came::Paired(epoch) => {
+                ReplayJob::Paired(epoch) => {
                     ensure!(
                         self.arbiter.is_shared(epoch),
                         "{} is not the other host's arbiter folder: both hosts would continue the guest. Give both hosts the same shared folder as --arbiter",
@@ -196,10 +196,10 @@ impl Following {
                     self.link.backup().paired();
                     self.flip_at = self.flip.map(|after| Instant::now() + after);
                 }
-                Came::End if self.epoch.is_none() => {
+                ReplayJob::End if self.epoch.is_none() => {
                     bail!("the other host was lost before this one could take over")
                 }
-                Came::End => {
+                ReplayJob::End => {
                     if self.link.backup().silence() {
                         self.host.report(Event::Silent);
                         silent = Some(Instant::now());
@@ -251,12 +251,12 @@ impl Following {
                 self.link.backup().decided(won);
             }
             // Neither host may decide alone: the arbiter is asked again.
-            Err(_) => thread::sleep(AGAIN),
+            Err(_) => thread::sleep(RETRY_DELAY),
         }
     }
 
     /// Reports to the primary that this machine has diverged and will never take over.
-    fn resign(self, divergence: &Divergence) -> Result<Option<(Guest, Gate)>> {
+    fn resign(self, divergence: &Divergence) -> Result<Option<(Guest, OutputGate)>> {
         let why = divergence.to_string();
         let compared = match divergence {
             Divergence::State { check, parts, .. } => Some((*check, parts.clone())),
@@ -269,24 +269,28 @@ impl Following {
         Ok(None)
     }
 
-    fn take_over(mut self) -> Result<(Guest, Gate)> {
+    fn take_over(mut self) -> Result<(Guest, OutputGate)> {
         if let Some(state) = &self.state {
             let state = SavedState::from_bytes(state)?;
             self.guest.machine.restore_state(&state)?;
         }
         self.guest.take_over()?;
         // The primary had received the earlier frames, and logged them.
-        self.host.cable.forget_heard(*self.link.heard());
-        let gate = Gate::new(Primary::alone(), self.kept, self.host);
+        self.host.cable.drop_frames_before(*self.link.heard());
+        let gate = OutputGate::new(Primary::alone(), self.kept, self.host);
         Ok((self.guest, gate))
     }
 }
 
 impl Link {
     /// Acknowledges each part of the log on receipt, before the machine has replayed it.
-    fn read(&self, mut stream: BufReader<TcpStream>, to: &mpsc::Sender<Came>) -> io::Result<()> {
+    fn read(
+        &self,
+        mut stream: BufReader<TcpStream>,
+        to: &mpsc::Sender<ReplayJob>,
+    ) -> io::Result<()> {
         loop {
-            let came = match link::read(&mut stream)? {
+            let job = match link::read(&mut stream)? {
                 Message::Log(part) => {
                     *self.heard() = Instant::now();
                     // Parts that arrive too late are not replayed.
@@ -294,7 +298,7 @@ impl Link {
                         return Ok(());
                     };
                     self.answer(ack);
-                    Came::Log(part)
+                    ReplayJob::Log(part)
                 }
                 Message::Checkpoint(checkpoint) => {
                     *self.heard() = Instant::now();
@@ -302,12 +306,12 @@ impl Link {
                         return Ok(());
                     };
                     self.answer(ack);
-                    Came::Checkpoint(checkpoint)
+                    ReplayJob::Checkpoint(checkpoint)
                 }
-                Message::Paired { epoch } => Came::Paired(epoch),
+                Message::Paired { epoch } => ReplayJob::Paired(epoch),
                 _ => return Err(io::Error::other("unexpected message from a primary")),
             };
-            to.send(came).map_err(io::Error::other)?;
+            to.send(job).map_err(io::Error::other)?;
         }
     }
 
@@ -328,16 +332,16 @@ impl Link {
 }
 
 /// Returns the destination of the disk's copy.
-fn arriving(host: &Host, sectors: u64) -> Result<Arriving> {
+fn incoming_disk(host: &Host, sectors: u64) -> Result<IncomingDisk> {
     let file = host
         .disk
         .as_deref()
         .context("the other host's guest has a disk: give --disk a path for this host's copy")?;
-    Arriving::new(file, sectors)
+    IncomingDisk::new(file, sectors)
 }
 
 /// Interval at which a host reports that it is still receiving.
-const ALIVE: Duration = Duration::from_secs(1);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum memory size of a guest.
 const MEMORY_MAX: u64 = 2 << 30;
-const AGAIN: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);

@@ -11,7 +11,7 @@ use super::{Host, nanos};
 use crate::event::Traffic;
 
 #[derive(Debug)]
-pub(super) struct Gate {
+pub(super) struct OutputGate {
     state: Mutex<State>,
     acknowledged: Condvar,
 }
@@ -46,7 +46,7 @@ pub(super) struct Resigned {
     pub(super) compared: Option<(u64, Vec<u32>)>,
 }
 
-impl Gate {
+impl OutputGate {
     /// Creates a gate whose output waits until `primary` releases it.
     pub(super) fn new(primary: Primary, outbox: Outbox<Held>, host: Host) -> Self {
         let state = State {
@@ -70,7 +70,7 @@ impl Gate {
     }
 
     /// From now on output does not wait.
-    pub(super) fn drop_rule(&self) {
+    pub(super) fn disable_output_rule(&self) {
         self.lock().rule = false;
     }
 
@@ -173,7 +173,7 @@ impl Gate {
     /// can still take over later.
     pub(super) fn wait(&self, moment: Duration) -> bool {
         let state = self.lock();
-        if !state.primary.must_wait() || state.ran.elapsed() > STUCK {
+        if !state.primary.must_wait() || state.ran.elapsed() > STALL_TIMEOUT {
             return false;
         }
         let began = Instant::now();
@@ -203,7 +203,7 @@ impl Gate {
 }
 
 /// How long to wait for a machine without progress.
-const STUCK: Duration = Duration::from_secs(1);
+const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl State {
     fn release(&mut self) {

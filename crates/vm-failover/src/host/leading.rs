@@ -10,7 +10,7 @@ use machine::RunOutcome;
 use machine::vm_replay::{Primary, PrimaryRole};
 
 use super::backup::ToBackup;
-use super::gate::{Gate, Resigned};
+use super::gate::{OutputGate, Resigned};
 use super::meter::Meter;
 use super::{Host, Pair};
 use crate::arbiter::Arbiter;
@@ -23,13 +23,13 @@ pub(super) struct Leading {
     arbiter: Arbiter,
     checkpoints: Option<Duration>,
     guest: Guest,
-    gate: Arc<Gate>,
+    gate: Arc<OutputGate>,
     joins: mpsc::Receiver<TcpStream>,
     backup: Option<ToBackup>,
     epoch: u64,
     /// When the last part of the log was taken, and when the arbiter was last asked without
     /// success.
-    parted: Instant,
+    last_part_at: Instant,
     asked: Option<Instant>,
     meter: Meter,
 }
@@ -39,11 +39,11 @@ impl Leading {
         host: &Host,
         pair: &Pair,
         guest: Guest,
-        gate: Gate,
+        gate: OutputGate,
         joins: mpsc::Receiver<TcpStream>,
     ) -> Result<Self> {
         if pair.faults.no_output_rule {
-            gate.drop_rule();
+            gate.disable_output_rule();
         }
         Ok(Self {
             host: host.clone(),
@@ -54,7 +54,7 @@ impl Leading {
             joins,
             backup: None,
             epoch: 0,
-            parted: Instant::now(),
+            last_part_at: Instant::now(),
             asked: None,
             meter: Meter::new(host.clone()),
         })
@@ -63,16 +63,16 @@ impl Leading {
     /// Runs the guest until it ends, or another host has taken over.
     pub(super) fn run(mut self) -> Result<()> {
         loop {
-            if !self.gate.wait(BEAT)
+            if !self.gate.wait(LOG_INTERVAL)
                 && let RunOutcome::Ended(stop) = self.guest.run()
             {
                 self.part()?;
                 bail!("the guest has ended: {stop:?}");
             }
-            if self.guest.twin.has_output() || self.parted.elapsed() >= BEAT {
+            if self.guest.twin.has_output() || self.last_part_at.elapsed() >= LOG_INTERVAL {
                 self.part()?;
             }
-            if self.look_after_backup()?.is_break() {
+            if self.supervise_backup()?.is_break() {
                 self.host.report(Event::Halted);
                 return Ok(());
             }
@@ -84,7 +84,7 @@ impl Leading {
     fn part(&mut self) -> Result<()> {
         let part = self.guest.part()?;
         let left = self.gate.put(&part);
-        self.parted = Instant::now();
+        self.last_part_at = Instant::now();
         self.meter.count(&part);
         if let Some(backup) = &mut self.backup {
             let bytes = backup.tell(&mut self.guest, part, left, self.gate.applied())?;
@@ -94,7 +94,7 @@ impl Leading {
     }
 
     /// Returns whether to stop because the backup has taken over.
-    fn look_after_backup(&mut self) -> Result<ControlFlow<()>> {
+    fn supervise_backup(&mut self) -> Result<ControlFlow<()>> {
         // A backup with checkpoints is always behind by one, and has nothing to replay when it takes
         // over.
         let lag = self.checkpoints.map_or(self.host.lag, |_| Duration::MAX);
@@ -116,7 +116,7 @@ impl Leading {
         }
         if !backup.is_paired {
             // The backup must receive all of the guest's memory first.
-            if self.gate.is_silent(JOINING) {
+            if self.gate.is_silent(JOIN_TIMEOUT) {
                 self.backup = None;
             } else if backup.copy()? {
                 self.part()?;
@@ -131,10 +131,10 @@ impl Leading {
                 // If the mark is missing, the backup reports it and does not follow.
                 let _ = self.arbiter.mark(epoch);
                 // Output has left until now: the backup needs all of it before it may take over.
-                backup.hurry();
+                backup.expedite();
                 self.part()?;
                 if let Some(backup) = &self.backup {
-                    backup.say(Message::Paired { epoch });
+                    backup.send_message(Message::Paired { epoch });
                 }
                 self.host.report(Event::Paired { epoch });
             }
@@ -144,7 +144,11 @@ impl Leading {
             self.host.report(Event::Silent);
         }
         let asks = self.gate.decide(|primary| primary.role()) == PrimaryRole::Asking;
-        if asks && self.asked.is_none_or(|asked| asked.elapsed() >= AGAIN) {
+        if asks
+            && self
+                .asked
+                .is_none_or(|asked| asked.elapsed() >= RETRY_DELAY)
+        {
             return Ok(self.ask());
         }
         Ok(ControlFlow::Continue(()))
@@ -177,8 +181,8 @@ impl Leading {
 }
 
 /// Interval at which a part of the log is sent when nothing happens.
-pub(super) const BEAT: Duration = Duration::from_millis(10);
+pub(super) const LOG_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a new backup may take until its first message.
-const JOINING: Duration = Duration::from_secs(60);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait before asking an unreachable arbiter again.
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);

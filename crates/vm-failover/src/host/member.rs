@@ -13,9 +13,9 @@ use machine::RunOutcome;
 use machine::vm_replay::{Ack, Backup, Outbox, Primary, Progress};
 use raft_log::NodeId;
 
-use super::consensus::{Consensus, Input, Order, Told};
-use super::gate::{Gate, Held};
-use super::leading::BEAT;
+use super::consensus::{Consensus, Input, MachineReport, Order};
+use super::gate::{Held, OutputGate};
+use super::leading::LOG_INTERVAL;
 use super::mesh::{Hello, Mesh};
 use super::meter::Meter;
 use super::{Cluster, Host, millis, nanos};
@@ -28,7 +28,7 @@ pub(super) struct Member {
     host: Host,
     guest: Guest,
     /// How often the machine was halted.
-    life: u64,
+    incarnation: u64,
     backup: Backup,
     kept: Outbox<Held>,
     /// Orders from the log, with their times.
@@ -39,7 +39,7 @@ pub(super) struct Member {
     copy_after: u64,
     uncopied: u64,
     /// The gate for output once this host leads.
-    gate: Arc<Mutex<Option<Arc<Gate>>>>,
+    gate: Arc<Mutex<Option<Arc<OutputGate>>>>,
     /// When the last part of the log arrived.
     heard: Instant,
 }
@@ -93,7 +93,7 @@ impl Member {
         Ok(Self {
             host: host.clone(),
             guest,
-            life: 0,
+            incarnation: 0,
             backup: Backup::new(),
             kept: Outbox::default(),
             orders,
@@ -120,14 +120,14 @@ impl Member {
                         bail!("{divergence}");
                     }
                     self.guest.check_disk()?;
-                    self.copy_in_time(part.log, part.bytes.len())?;
+                    self.copy_if_due(part.log, part.bytes.len())?;
                 }
-                Order::Become(copy) => self.become_copy(&copy)?,
+                Order::Become(copy) => self.restore_copy(&copy)?,
                 Order::Lead => {
                     self.lead()?;
-                    self.begin_anew()?;
+                    self.reset_to_start()?;
                 }
-                Order::Halt => self.begin_anew()?,
+                Order::Halt => self.reset_to_start()?,
                 Order::Send(..) | Order::Acknowledge(_) => {}
             }
         }
@@ -135,11 +135,11 @@ impl Member {
 
     /// Replaces the machine, which has executed something that is not in the log, by a new one that
     /// replays the log.
-    fn begin_anew(&mut self) -> Result<()> {
+    fn reset_to_start(&mut self) -> Result<()> {
         self.host.report(Event::Halted);
-        self.life += 1;
+        self.incarnation += 1;
         let disk = self.guest.disk.take();
-        disk.as_ref().map_or(Ok(()), DiskCopy::begin_anew)?;
+        disk.as_ref().map_or(Ok(()), DiskCopy::reset_to_start)?;
         self.guest = first_guest(&self.host, disk)?;
         self.backup = Backup::new();
         self.kept = Outbox::default();
@@ -147,9 +147,9 @@ impl Member {
         Ok(())
     }
 
-    fn tell(&self, told: Told) {
+    fn tell(&self, told: MachineReport) {
         // Without the log's thread there are no more orders either, and this ends.
-        let _ = self.events.send(Input::Machine(self.life, told));
+        let _ = self.events.send(Input::Machine(self.incarnation, told));
     }
 
     fn play(&mut self, part: &LogPart) -> Result<(), machine::Divergence> {
@@ -163,33 +163,33 @@ impl Member {
         self.backup.left(part.left);
         self.kept.forget(&self.backup);
         let ack = self.backup.ran(part.log);
-        self.tell(Told::Ran(ack));
+        self.tell(MachineReport::Ran(ack));
         Ok(())
     }
 
     /// Copies the machine when the log since the last copy is longer than `copy_after`. The log's
     /// memory use stays bounded that way.
-    fn copy_in_time(&mut self, log: Progress, bytes: usize) -> Result<()> {
+    fn copy_if_due(&mut self, log: Progress, bytes: usize) -> Result<()> {
         self.uncopied += ENTRY + bytes as u64;
         if self.uncopied < self.copy_after {
             return Ok(());
         }
         self.uncopied = 0;
         let copy = self.guest.copy()?;
-        let (events, life) = (self.events.clone(), self.life);
+        let (events, incarnation) = (self.events.clone(), self.incarnation);
         // The guest continues while the copy is serialized.
         thread::spawn(move || {
             if let Ok(bytes) = copy() {
-                let told = Told::Copy(log, bytes.into());
-                let _ = events.send(Input::Machine(life, told));
+                let told = MachineReport::Copy(log, bytes.into());
+                let _ = events.send(Input::Machine(incarnation, told));
             }
         });
         Ok(())
     }
 
     /// Continues from a copy, as the log before it no longer exists.
-    fn become_copy(&mut self, copy: &[u8]) -> Result<()> {
-        let became = self.guest.become_copy(copy);
+    fn restore_copy(&mut self, copy: &[u8]) -> Result<()> {
+        let became = self.guest.restore_copy(copy);
         let at = became.context("the other hosts' guest")?;
         self.backup = Backup::joining(at);
         self.backup.paired();
@@ -203,38 +203,38 @@ impl Member {
     fn lead(&mut self) -> Result<()> {
         let Progress { events, pos } = self.guest.take_over()?;
         self.host.report(Event::Live { played_us: 0 });
-        self.host.cable.forget_heard(self.heard);
+        self.host.cable.drop_frames_before(self.heard);
         // A majority has the log up to the kept output, so it is released. New output waits for the
         // same.
         let kept = mem::take(&mut self.kept);
-        let gate = Gate::new(Primary::alone(), kept, self.host.clone());
+        let gate = OutputGate::new(Primary::alone(), kept, self.host.clone());
         let gate = Arc::new(gate);
         let ran_to = pos;
         let ack = Ack { events, ran_to };
         assert_eq!(gate.expect_backup(), BACKUPS, "it is the only one");
         gate.begin(ack, self.host.lag);
         *lock(&self.gate) = Some(Arc::clone(&gate));
-        self.tell(Told::Leads(ack));
+        self.tell(MachineReport::Leads(ack));
         let mut meter = Meter::new(self.host.clone());
-        let mut parted = Instant::now();
+        let mut last_part_at = Instant::now();
         loop {
-            if !gate.wait(BEAT)
+            if !gate.wait(LOG_INTERVAL)
                 && let RunOutcome::Ended(stop) = self.guest.run()
             {
                 bail!("the guest has ended: {stop:?}");
             }
-            if self.guest.twin.has_output() || parted.elapsed() >= BEAT {
-                parted = Instant::now();
+            if self.guest.twin.has_output() || last_part_at.elapsed() >= LOG_INTERVAL {
+                last_part_at = Instant::now();
                 let part = self.guest.part()?;
                 let left = gate.put(&part);
                 meter.count(&part);
                 let (log, length) = (part.log, part.bytes.len());
-                self.tell(Told::Part(LogPart {
+                self.tell(MachineReport::Part(LogPart {
                     bytes: part.bytes,
                     log,
                     left,
                 }));
-                self.copy_in_time(log, length)?;
+                self.copy_if_due(log, length)?;
             }
             // The only order for a leading machine is to halt.
             if self.orders.try_recv().is_ok() {
@@ -256,7 +256,7 @@ struct Log {
     mesh: Mesh,
     events: mpsc::Receiver<Input>,
     machine: mpsc::Sender<(Instant, Order)>,
-    gate: Arc<Mutex<Option<Arc<Gate>>>>,
+    gate: Arc<Mutex<Option<Arc<OutputGate>>>>,
 }
 
 impl Log {

@@ -19,7 +19,7 @@ use crate::link;
 
 /// A message between hosts.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(super) enum Word {
+pub(super) enum PeerMessage {
     /// The sender's identity: the first message of a connection.
     Hello(Hello),
     Raft(raft_log::Message),
@@ -40,22 +40,25 @@ pub(super) struct Hello {
 
 /// The accepted start of each host: the first one seen.
 #[derive(Clone, Debug)]
-struct Known {
+struct KnownPeers {
     own: Hello,
-    lives: Arc<Mutex<BTreeMap<NodeId, u64>>>,
+    incarnations: Arc<Mutex<BTreeMap<NodeId, u64>>>,
 }
 
-impl Known {
+impl KnownPeers {
     /// Returns why messages from another host must be ignored, if so.
-    fn judge(&self, other: Hello) -> Result<(), String> {
+    fn check_hello(&self, other: Hello) -> Result<(), String> {
         let Hello { node, .. } = other;
         if other.machine != self.own.machine {
             return Err(format!(
                 "host {node} started with another guest: use the same options and the same versions of Debian's packages on all hosts"
             ));
         }
-        let mut lives = self.lives.lock().unwrap_or_else(PoisonError::into_inner);
-        if *lives.entry(node).or_insert(other.life) != other.life {
+        let mut incarnations = self
+            .incarnations
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if *incarnations.entry(node).or_insert(other.life) != other.life {
             return Err(format!(
                 "host {node} was restarted and has lost its votes and its log: it is ignored until all hosts are restarted"
             ));
@@ -65,7 +68,7 @@ impl Known {
 }
 
 #[derive(Debug)]
-pub(super) struct Mesh(BTreeMap<NodeId, mpsc::Sender<Word>>);
+pub(super) struct Mesh(BTreeMap<NodeId, mpsc::Sender<PeerMessage>>);
 
 impl Mesh {
     /// Connects this host with the others, given their addresses. Received messages go to `heard`.
@@ -74,17 +77,17 @@ impl Mesh {
         own: Hello,
         listener: TcpListener,
         others: &BTreeMap<NodeId, String>,
-        heard: impl Fn(NodeId, Word) -> bool + Clone + Send + 'static,
+        heard: impl Fn(NodeId, PeerMessage) -> bool + Clone + Send + 'static,
     ) -> Self {
-        let known = Known {
+        let known = KnownPeers {
             own,
-            lives: Arc::default(),
+            incarnations: Arc::default(),
         };
         let observer = Arc::clone(&host.observer);
         thread::spawn(move || {
             for stream in listener.incoming() {
                 let Ok(stream) = stream else {
-                    thread::sleep(AGAIN);
+                    thread::sleep(RETRY_DELAY);
                     continue;
                 };
                 let (heard, known) = (heard.clone(), known.clone());
@@ -96,13 +99,13 @@ impl Mesh {
         let ways = others.iter().map(|(&node, address)| {
             let (words, queue) = mpsc::channel();
             let address = address.clone();
-            thread::spawn(move || while talk(own, &address, &queue) {});
+            thread::spawn(move || while send_queued(own, &address, &queue) {});
             (node, words)
         });
         Self(ways.collect())
     }
 
-    pub(super) fn send(&self, to: NodeId, word: Word) {
+    pub(super) fn send(&self, to: NodeId, word: PeerMessage) {
         if let Some(way) = self.0.get(&to) {
             let _ = way.send(word);
         }
@@ -111,17 +114,17 @@ impl Mesh {
 
 fn listen(
     stream: TcpStream,
-    known: &Known,
+    known: &KnownPeers,
     observer: &dyn Observer,
-    heard: &impl Fn(NodeId, Word) -> bool,
+    heard: &impl Fn(NodeId, PeerMessage) -> bool,
 ) -> io::Result<()> {
     let mut stream = BufReader::new(stream);
-    let Word::Hello(hello) = link::read(&mut stream)? else {
+    let PeerMessage::Hello(hello) = link::read(&mut stream)? else {
         return Err(io::Error::other(
             "the first message of a connection must identify the host",
         ));
     };
-    if let Err(why) = known.judge(hello) {
+    if let Err(why) = known.check_hello(hello) {
         observer.problem(&why);
         // Keeps the connection open and ignores its messages: otherwise the other end would
         // reconnect at once.
@@ -134,10 +137,10 @@ fn listen(
 
 /// Sends the queue's messages over one connection until it breaks. Returns whether there may be
 /// more messages.
-fn talk(own: Hello, address: &str, queue: &mpsc::Receiver<Word>) -> bool {
+fn send_queued(own: Hello, address: &str, queue: &mpsc::Receiver<PeerMessage>) -> bool {
     let sent = TcpStream::connect(address).and_then(|mut stream| {
         stream.set_nodelay(true)?;
-        link::send(&Word::Hello(own), &mut stream)?;
+        link::send(&PeerMessage::Hello(own), &mut stream)?;
         while let Ok(word) = queue.recv() {
             link::send(&word, &mut stream)?;
         }
@@ -146,7 +149,7 @@ fn talk(own: Hello, address: &str, queue: &mpsc::Receiver<Word>) -> bool {
     if sent.is_ok() {
         return false;
     }
-    thread::sleep(AGAIN);
+    thread::sleep(RETRY_DELAY);
     // Drops outdated messages.
     loop {
         match queue.try_recv() {
@@ -157,7 +160,7 @@ fn talk(own: Hello, address: &str, queue: &mpsc::Receiver<Word>) -> bool {
     }
 }
 
-const AGAIN: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 #[cfg(test)]
 mod tests {
@@ -170,17 +173,17 @@ mod tests {
             life,
             machine,
         };
-        let known = Known {
+        let known = KnownPeers {
             own: hello(1, 5, 9),
-            lives: Arc::default(),
+            incarnations: Arc::default(),
         };
-        assert_eq!(known.judge(hello(2, 6, 9)), Ok(()));
-        assert_eq!(known.judge(hello(3, 6, 9)), Ok(()));
+        assert_eq!(known.check_hello(hello(2, 6, 9)), Ok(()));
+        assert_eq!(known.check_hello(hello(3, 6, 9)), Ok(()));
         // Another connection of the same start.
-        assert_eq!(known.judge(hello(2, 6, 9)), Ok(()));
-        let again = known.judge(hello(2, 7, 9)).unwrap_err();
+        assert_eq!(known.check_hello(hello(2, 6, 9)), Ok(()));
+        let again = known.check_hello(hello(2, 7, 9)).unwrap_err();
         assert!(again.contains("host 2 was restarted"), "{again}");
-        let other = known.judge(hello(3, 6, 8)).unwrap_err();
+        let other = known.check_hello(hello(3, 6, 8)).unwrap_err();
         assert!(
             other.contains("host 3 started with another guest"),
             "{other}"

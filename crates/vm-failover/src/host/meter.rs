@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 use machine::LogSegment;
 
 use super::Host;
-use super::gate::Gate;
+use super::gate::OutputGate;
 use crate::event::{Event, Traffic};
 use crate::guest::Guest;
 
 #[derive(Debug)]
 pub(super) struct Meter {
-    told: Instant,
+    reported_at: Instant,
     host: Host,
     log_bytes: u64,
     state_bytes: u64,
@@ -20,7 +20,7 @@ pub(super) struct Meter {
 impl Meter {
     pub(super) fn new(host: Host) -> Self {
         Self {
-            told: Instant::now(),
+            reported_at: Instant::now(),
             host,
             log_bytes: 0,
             state_bytes: 0,
@@ -36,11 +36,11 @@ impl Meter {
         self.state_bytes += bytes;
     }
 
-    pub(super) fn tell(&mut self, guest: &Guest, gate: &Gate) {
-        if self.told.elapsed() < INTERVAL {
+    pub(super) fn tell(&mut self, guest: &Guest, gate: &OutputGate) {
+        if self.reported_at.elapsed() < INTERVAL {
             return;
         }
-        self.told = Instant::now();
+        self.reported_at = Instant::now();
         self.host.report(Event::Traffic(Traffic {
             instructions: guest.machine.engine().ticks(),
             guest_ns: guest.machine.board().now(),

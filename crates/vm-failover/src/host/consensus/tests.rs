@@ -70,7 +70,7 @@ struct Host {
     counted: u64,
     /// Orders that the machine has not processed yet, and when it will: it runs independently.
     unseen: VecDeque<(u64, Order)>,
-    life: u64,
+    incarnation: u64,
     /// How often it continued from a copy.
     restored: u64,
     is_up: bool,
@@ -92,7 +92,7 @@ impl Host {
     }
 
     /// Carries out the order and returns the machine's report.
-    fn obey(&mut self, order: Order) -> Option<Told> {
+    fn obey(&mut self, order: Order) -> Option<MachineReport> {
         match order {
             Order::Send(..) | Order::Acknowledge(_) => None,
             Order::Play(part) => {
@@ -101,14 +101,14 @@ impl Host {
                 assert_eq!(self.count(question), part.log, "the log goes another way");
                 self.backup.left(part.left);
                 self.outbox.forget(&self.backup);
-                Some(Told::Ran(self.backup.ran(part.log)))
+                Some(MachineReport::Ran(self.backup.ran(part.log)))
             }
             Order::Lead => {
                 let Progress { events, pos } = progress(self.counted);
                 let mut primary = Primary::alone();
                 primary.sent(pos);
                 self.primary = Some(primary);
-                Some(Told::Leads(Ack {
+                Some(MachineReport::Leads(Ack {
                     events,
                     ran_to: pos,
                 }))
@@ -126,7 +126,7 @@ impl Host {
                 self.outbox = Outbox::default();
                 self.primary = None;
                 self.counted = 0;
-                self.life += 1;
+                self.incarnation += 1;
                 None
             }
         }
@@ -138,7 +138,7 @@ struct World {
     random: Random,
     now: u64,
     /// Messages in transit, by arrival time.
-    network: BTreeMap<(u64, u64), (NodeId, NodeId, Word)>,
+    network: BTreeMap<(u64, u64), (NodeId, NodeId, PeerMessage)>,
     sent: u64,
     /// The host that is cut off.
     cut: Option<NodeId>,
@@ -162,7 +162,7 @@ impl World {
                 primary: None,
                 counted: 0,
                 unseen: VecDeque::new(),
-                life: 0,
+                incarnation: 0,
                 restored: 0,
                 is_up: true,
                 is_stuck: false,
@@ -225,15 +225,15 @@ impl World {
             let Some(told) = host.obey(order) else {
                 continue;
             };
-            let life = host.life;
-            if let Told::Leads(ack) = told {
+            let incarnation = host.incarnation;
+            if let MachineReport::Leads(ack) = told {
                 self.led += 1;
                 // Kept output is released; from now on output waits.
                 self.release(id);
                 let primary = self.hosts.get_mut(&id).unwrap().primary.as_mut();
                 assert!(primary.unwrap().pair(ack, u64::MAX));
             }
-            self.happen(id, Input::Machine(life, told));
+            self.happen(id, Input::Machine(incarnation, told));
         }
     }
 
@@ -283,8 +283,8 @@ impl World {
     fn copy(&mut self, id: NodeId) {
         let host = &self.hosts[&id];
         let (at, copy) = (progress(host.counted), host.counted.to_le_bytes());
-        let told = Told::Copy(at, copy[..].into());
-        self.happen(id, Input::Machine(host.life, told));
+        let told = MachineReport::Copy(at, copy[..].into());
+        self.happen(id, Input::Machine(host.incarnation, told));
     }
 
     fn accidents(&mut self) {
@@ -338,8 +338,8 @@ impl World {
                     host.outbox.left()
                 },
             };
-            let life = host.life;
-            self.happen(id, Input::Machine(life, Told::Part(part)));
+            let incarnation = host.incarnation;
+            self.happen(id, Input::Machine(incarnation, MachineReport::Part(part)));
         }
     }
 }
