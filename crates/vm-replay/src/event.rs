@@ -3,7 +3,7 @@
 use std::fmt;
 
 use crate::pos::Pos;
-use crate::varint::{fold, put, take, take_bytes, unfold};
+use crate::varint::{put, take, take_bytes, zigzag_decode, zigzag_encode};
 use crate::wires::Deadline;
 
 /// An input of the machine, or a value for comparison.
@@ -149,7 +149,7 @@ impl Last {
                 put(out, frames.count as u64);
                 out.extend(frames.bytes);
             }
-            Event::Idle { until } => put(out, fold(until.wrapping_sub(pos.ns))),
+            Event::Idle { until } => put(out, zigzag_encode(until.wrapping_sub(pos.ns))),
             Event::Output { hash } | Event::Digest(hash) | Event::Check(hash) => {
                 out.extend(hash.to_le_bytes());
             }
@@ -173,7 +173,7 @@ impl Last {
             put(out, pos.faults.into());
         }
         if first & HAS_TIME != 0 {
-            put(out, fold(pos.ns.wrapping_sub(expected.ns)));
+            put(out, zigzag_encode(pos.ns.wrapping_sub(expected.ns)));
         }
         self.pos = pos;
     }
@@ -213,7 +213,7 @@ impl Last {
             LOOK => self.take_look(bytes)?,
             BUTTON => Event::Button,
             IDLE => Event::Idle {
-                until: pos.ns.wrapping_add(unfold(take(bytes)?)),
+                until: pos.ns.wrapping_add(zigzag_decode(take(bytes)?)),
             },
             OUTPUT => Event::Output {
                 hash: take_hash(bytes)?,
@@ -234,7 +234,7 @@ impl Last {
             pos.faults = take_u32(bytes)?;
         }
         if first & HAS_TIME != 0 {
-            pos.ns = pos.ns.wrapping_add(unfold(take(bytes)?));
+            pos.ns = pos.ns.wrapping_add(zigzag_decode(take(bytes)?));
         }
         self.pos = pos;
         Some(pos)

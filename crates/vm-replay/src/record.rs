@@ -145,7 +145,7 @@ impl Recorder {
     }
 
     /// Takes over the networks' last answers from a replayed log.
-    pub(crate) fn go_on_from(&mut self, mark: &Mark) {
+    pub(crate) fn resume_from(&mut self, mark: &Mark) {
         self.mark.calls = mark.calls;
         self.mark.wires.clone_from(&mark.wires);
     }

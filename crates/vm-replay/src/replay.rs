@@ -204,7 +204,7 @@ impl<L: AsRef<[u8]>> Replayer<L> {
         {
             recorder.record(pos, &event);
         }
-        recorder.go_on_from(&self.mark);
+        recorder.resume_from(&self.mark);
         recorder
     }
 }

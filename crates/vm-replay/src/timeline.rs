@@ -126,7 +126,7 @@ impl<I: Clone> Timeline<I> {
             Ok(index) => Some(std::mem::replace(&mut self.kept[index].1, snapshot)),
             Err(index) => {
                 self.kept.insert(index, (pos, snapshot));
-                (self.kept.len() > self.spacing.limit).then(|| self.drop_one())
+                (self.kept.len() > self.spacing.limit).then(|| self.evict_one())
             }
         }
     }
@@ -182,7 +182,7 @@ impl<I: Clone> Timeline<I> {
 
     /// Drops the least useful snapshot: the one whose neighbours are closest together, relative to
     /// their distance from the current position.
-    fn drop_one(&mut self) -> I {
+    fn evict_one(&mut self) -> I {
         let cost = |index: usize| {
             let before = self.kept[index - 1].0.ticks;
             let after = self.kept.get(index + 1);

@@ -18,13 +18,13 @@ pub(crate) fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
 }
 
 /// Maps small positive and negative differences to small numbers.
-pub(crate) fn fold(difference: u64) -> u64 {
+pub(crate) fn zigzag_encode(difference: u64) -> u64 {
     let sign = if difference >> 63 == 1 { u64::MAX } else { 0 };
     (difference << 1) ^ sign
 }
 
-/// The inverse of [`fold`].
-pub(crate) fn unfold(folded: u64) -> u64 {
+/// The inverse of [`zigzag_encode`].
+pub(crate) fn zigzag_decode(folded: u64) -> u64 {
     let sign = if folded & 1 == 1 { u64::MAX } else { 0 };
     (folded >> 1) ^ sign
 }
@@ -42,9 +42,12 @@ mod tests {
             assert_eq!(bytes.len(), needed as usize);
             assert_eq!(take(&mut &bytes[..]), Some(value));
             assert_eq!(take(&mut &bytes[..bytes.len() - 1]), None);
-            assert_eq!(unfold(fold(value)), value);
+            assert_eq!(zigzag_decode(zigzag_encode(value)), value);
         }
-        assert_eq!([fold(0), fold(u64::MAX), fold(1)], [0, 1, 2]);
+        assert_eq!(
+            [zigzag_encode(0), zigzag_encode(u64::MAX), zigzag_encode(1)],
+            [0, 1, 2]
+        );
         // A number of 65 bits.
         let mut long = [0xff; 10];
         long[9] = 2;

@@ -28,7 +28,7 @@ pub struct Memory<S> {
 
 /// The location of a page.
 #[derive(Clone, Copy)]
-struct Place {
+struct PageLocation {
     /// Index of the snapshot with its run.
     level: usize,
     run: Run,
@@ -80,7 +80,7 @@ impl<S: ReadAt> Memory<S> {
         loop {
             let next = runs.get(runs.partition_point(|run| run.end() <= at))?;
             at = at.max(next.first);
-            let place = self.place(at)?;
+            let place = self.locate(at)?;
             if place.run.pages != Pages::Zero {
                 return Some(at..place.end);
             }
@@ -99,7 +99,7 @@ impl<S: ReadAt> Memory<S> {
         }
         let (mut at, mut rest) = (first, buffer);
         while !rest.is_empty() {
-            let place = self.place(at).ok_or(ReadError::NoPage(at))?;
+            let place = self.locate(at).ok_or(ReadError::NoPage(at))?;
             let wanted = usize::try_from(place.end - at).unwrap_or(usize::MAX);
             let length = wanted.saturating_mul(PAGE).min(rest.len());
             let (part, after) = rest.split_at_mut(length);
@@ -111,8 +111,13 @@ impl<S: ReadAt> Memory<S> {
     }
 
     /// Fills `part` with pages from a single run.
-    fn read_part(&mut self, place: Place, at: u64, part: &mut [u8]) -> Result<(), ReadError> {
-        let Place { level, run, .. } = place;
+    fn read_part(
+        &mut self,
+        place: PageLocation,
+        at: u64,
+        part: &mut [u8],
+    ) -> Result<(), ReadError> {
+        let PageLocation { level, run, .. } = place;
         if run.pages == Pages::Zero {
             part.fill(0);
             return Ok(());
@@ -133,13 +138,13 @@ impl<S: ReadAt> Memory<S> {
         Ok(())
     }
 
-    fn place(&self, page: u64) -> Option<Place> {
+    fn locate(&self, page: u64) -> Option<PageLocation> {
         let mut end = u64::MAX;
         for (level, snapshot) in self.snapshots.iter().enumerate() {
             let run = *snapshot.run_of(page)?;
             end = end.min(run.end());
             if run.pages != Pages::Parent {
-                return Some(Place { level, run, end });
+                return Some(PageLocation { level, run, end });
             }
         }
         None

@@ -93,10 +93,10 @@ impl Run {
 
     /// Decodes a run from the front of `index`. Its data must be between the header and `end`.
     pub(crate) fn take(index: &mut &[u8], end: u64) -> Result<Self, OpenError> {
-        const CUT: OpenError = OpenError::Invalid("a run's entry is truncated");
+        const TRUNCATED: OpenError = OpenError::Invalid("a run's entry is truncated");
         let [first, count, offset, checksum] =
-            take_array(index).ok_or(CUT)?.map(u64::from_le_bytes);
-        let [kind, length] = take_array(index).ok_or(CUT)?.map(u32::from_le_bytes);
+            take_array(index).ok_or(TRUNCATED)?.map(u64::from_le_bytes);
+        let [kind, length] = take_array(index).ok_or(TRUNCATED)?.map(u32::from_le_bytes);
         let after = first.checked_add(count);
         if count == 0 || after.is_none_or(|after| after > PAGES_END) {
             return Err(OpenError::Invalid("a run has pages that no machine has"));

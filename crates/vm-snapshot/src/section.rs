@@ -90,12 +90,13 @@ impl StoredSection {
 
     /// Decodes a section from the front of `index`. Its data must be between the header and `end`.
     pub(crate) fn take(index: &mut &[u8], end: u64) -> Result<Self, OpenError> {
-        const CUT: OpenError = OpenError::Invalid("a section's entry is truncated");
-        let [offset, length, checksum] = take_array(index).ok_or(CUT)?.map(u64::from_le_bytes);
+        const TRUNCATED: OpenError = OpenError::Invalid("a section's entry is truncated");
+        let [offset, length, checksum] =
+            take_array(index).ok_or(TRUNCATED)?.map(u64::from_le_bytes);
         let [instance, version, oldest_reader] =
-            take_array(index).ok_or(CUT)?.map(u32::from_le_bytes);
-        let [[flags], [name]] = take_array(index).ok_or(CUT)?;
-        let (name, rest) = index.split_at_checked(name.into()).ok_or(CUT)?;
+            take_array(index).ok_or(TRUNCATED)?.map(u32::from_le_bytes);
+        let [[flags], [name]] = take_array(index).ok_or(TRUNCATED)?;
+        let (name, rest) = index.split_at_checked(name.into()).ok_or(TRUNCATED)?;
         *index = rest;
         let name = str::from_utf8(name);
         let name = name.map_err(|_| OpenError::Invalid("a section's name is not text"))?;

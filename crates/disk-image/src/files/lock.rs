@@ -36,7 +36,7 @@ impl Lock {
 impl Drop for Lock {
     fn drop(&mut self) {
         if let Some(file) = &self.0 {
-            for byte in [DOES, FORBIDS] {
+            for byte in [PERMISSION_BASE, UNSHARED_BASE] {
                 let _ = set(file, byte, RESIZE + 1, F_UNLCK);
             }
         }
@@ -52,18 +52,24 @@ pub(crate) fn lock(file: &File, write: bool) -> Result<Lock, Conflict> {
     };
     let forbids = [WRITE, RESIZE];
     let lock = Lock(file.try_clone().ok());
-    let ours = does.iter().map(|what| DOES + what);
-    for byte in ours.chain(forbids.map(|what| FORBIDS + what)) {
+    let ours = does.iter().map(|what| PERMISSION_BASE + what);
+    for byte in ours.chain(forbids.map(|what| UNSHARED_BASE + what)) {
         if set(file, byte, 1, F_RDLCK).is_err() {
             return Ok(lock);
         }
     }
     // Takes our locks first, then checks for conflicts: of two simultaneous attempts, both may
     // fail, but never both succeed.
-    if forbids.iter().any(|what| is_locked(file, DOES + what)) {
+    if forbids
+        .iter()
+        .any(|what| is_locked(file, PERMISSION_BASE + what))
+    {
         return Err(Conflict::Writer);
     }
-    if does.iter().any(|what| is_locked(file, FORBIDS + what)) {
+    if does
+        .iter()
+        .any(|what| is_locked(file, UNSHARED_BASE + what))
+    {
         return Err(Conflict::Reader);
     }
     Ok(lock)
@@ -94,8 +100,8 @@ fn area(byte: i64, length: i64, kind: c_int) -> flock {
 }
 
 // The first byte of each group of locks.
-const DOES: i64 = 100;
-const FORBIDS: i64 = 200;
+const PERMISSION_BASE: i64 = 100;
+const UNSHARED_BASE: i64 = 200;
 
 // Operations that a program uses or forbids.
 const READ: i64 = 0;

@@ -123,7 +123,7 @@ fn open(
 ) -> Result<(FormatAccess<Storage>, Vec<Lock>), OpenError> {
     let failed = RefCell::new(None);
     let locks = RefCell::new(Vec::new());
-    let gate = Gate {
+    let gate = FileOpener {
         path,
         backing,
         write,
@@ -145,7 +145,7 @@ fn open(
 
 /// Opens the files that an image refers to: backing files and external data.
 #[derive(Clone)]
-struct Gate<'a> {
+struct FileOpener<'a> {
     path: &'a Path,
     backing: Backing,
     /// Whether the image is written in place.
@@ -162,7 +162,7 @@ struct Gate<'a> {
     locks: &'a RefCell<Vec<Lock>>,
 }
 
-impl Gate<'_> {
+impl FileOpener<'_> {
     /// Opens external data, or a backing file.
     fn open(&mut self, needed: &Path, is_data: bool) -> Result<fs::File, OpenError> {
         let path = self.path.to_owned();
@@ -172,7 +172,7 @@ impl Gate<'_> {
             source,
         };
         let real = needed.canonicalize().map_err(named)?;
-        if self.backing == Backing::SameFolder && !self.is_in_folder(&real) {
+        if self.backing == Backing::SameFolder && !self.is_in_directory(&real) {
             let needed = needed.to_owned();
             return Err(OpenError::Elsewhere { path, needed });
         }
@@ -196,7 +196,7 @@ impl Gate<'_> {
         }
     }
 
-    fn is_in_folder(&self, needed: &Path) -> bool {
+    fn is_in_directory(&self, needed: &Path) -> bool {
         let image = self.path.canonicalize().unwrap_or_else(|_| PathBuf::new());
         image
             .parent()
@@ -211,7 +211,7 @@ impl Gate<'_> {
     }
 }
 
-impl ImplicitOpenGate<Storage> for Gate<'_> {
+impl ImplicitOpenGate<Storage> for FileOpener<'_> {
     fn open_format<F: FormatDriverBuilder<Storage>>(
         &mut self,
         builder: F,
@@ -223,7 +223,7 @@ impl ImplicitOpenGate<Storage> for Gate<'_> {
             let path = self.path.to_owned();
             return Err(self.fail(OpenError::File { path, source }));
         }
-        let image = builder.open(Gate {
+        let image = builder.open(FileOpener {
             depth,
             recorded: self.below.take(),
             ..self.clone()
