@@ -24,7 +24,7 @@ pub struct Virtio9p {
     /// Whether a call reached its limit with requests left in the queue.
     pub(crate) pending: bool,
     /// Whether the server has not been told of a reset yet.
-    pub(crate) forgets: bool,
+    pub(crate) reset_pending: bool,
     /// Reused storage.
     chain: Option<Chain>,
     request: Vec<u8>,
@@ -74,7 +74,7 @@ impl Virtio9p {
             tag: tag.into(),
             features: Negotiated::new(offered.known()),
             pending: false,
-            forgets: false,
+            reset_pending: false,
             chain: None,
             request: Vec::new(),
             reply: Vec::new(),
@@ -105,7 +105,7 @@ impl Virtio9p {
     pub fn reset(&mut self) {
         self.features.reset();
         self.pending = false;
-        self.forgets = true;
+        self.reset_pending = true;
         self.chain = None;
     }
 
@@ -154,7 +154,7 @@ impl Virtio9p {
         memory: &M,
         server: &mut dyn Server,
     ) -> Result<Notify, QueueError> {
-        if std::mem::take(&mut self.forgets) {
+        if std::mem::take(&mut self.reset_pending) {
             server.reset();
         }
         let mut chain = self
@@ -166,7 +166,7 @@ impl Virtio9p {
         let limit = queue.config().config().size;
         queue.disable_kicks()?;
         let served = queue.serve(&mut chain, limit, |chain| {
-            self.answer(chain, memory, server)
+            self.handle_request(chain, memory, server)
         });
         self.chain = Some(chain);
         served?;
@@ -175,7 +175,7 @@ impl Virtio9p {
     }
 
     /// Processes one request; returns the number of reply bytes written.
-    fn answer<M: GuestMemory + ?Sized>(
+    fn handle_request<M: GuestMemory + ?Sized>(
         &mut self,
         chain: &Chain,
         memory: &M,

@@ -49,7 +49,7 @@ impl Virtio9p {
         };
         self.reset();
         self.features = features;
-        self.forgets = false;
+        self.reset_pending = false;
         self.pending = state.pending;
         Ok(())
     }

@@ -6,7 +6,7 @@ use virtqueue::{
 };
 
 use crate::features::BalloonFeatures;
-use crate::pages::{MemoryOwner, PAGE, PageNumbers, stretches, whole_pages};
+use crate::pages::{MemoryOwner, PAGE, PageNumbers, contiguous_ranges, whole_pages};
 use crate::statistics::{BYTES_MAX, Statistics};
 
 /// A memory balloon without a transport: queues, memory and the owner of the memory are passed to
@@ -216,7 +216,7 @@ impl VirtioBalloon {
         self.server.serve(queue, |chain| {
             let named = numbers.read(chain, memory);
             let mut left = named.map_or(1, <[u32]>::len) as u64;
-            for (start, length) in stretches(named.unwrap_or_default(), memory) {
+            for (start, length) in contiguous_ranges(named.unwrap_or_default(), memory) {
                 owner.give_back(start, length);
                 counts.inflated += length / PAGE;
                 left -= length / PAGE;

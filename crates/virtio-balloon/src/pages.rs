@@ -53,7 +53,7 @@ impl PageNumbers {
 }
 
 /// Returns the contiguous ranges of those pages that are in `memory`: start address and length.
-pub(crate) fn stretches<M: GuestMemory + ?Sized>(
+pub(crate) fn contiguous_ranges<M: GuestMemory + ?Sized>(
     numbers: &[u32],
     memory: &M,
 ) -> impl Iterator<Item = (GuestAddress, u64)> {

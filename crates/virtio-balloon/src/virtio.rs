@@ -31,7 +31,7 @@ impl VirtioDevice for VirtioBalloon {
 
 /// The purpose of a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Purpose {
+enum QueueKind {
     Inflate,
     Deflate,
     Statistics,
@@ -41,14 +41,14 @@ enum Purpose {
 impl VirtioBalloon {
     /// 5.5.2 gives each queue a fixed number. Linux, like QEMU, counts only the queues that it
     /// uses; no number has two meanings.
-    fn purpose(&self, index: u16) -> Option<Purpose> {
+    fn queue_kind(&self, index: u16) -> Option<QueueKind> {
         let reporting = self.features().contains(BalloonFeatures::REPORTING);
         let statistics = self.features().contains(BalloonFeatures::STATS_VQ);
         match index {
-            0 => Some(Purpose::Inflate),
-            1 => Some(Purpose::Deflate),
-            2 if statistics => Some(Purpose::Statistics),
-            2..=4 => reporting.then_some(Purpose::Reporting),
+            0 => Some(QueueKind::Inflate),
+            1 => Some(QueueKind::Deflate),
+            2 if statistics => Some(QueueKind::Statistics),
+            2..=4 => reporting.then_some(QueueKind::Reporting),
             _ => None,
         }
     }
@@ -73,11 +73,11 @@ impl<O: MemoryOwner> Serve<O> for VirtioBalloon {
         owner: &mut O,
         _: u64,
     ) -> Result<Notify, QueueError> {
-        match self.purpose(index) {
-            Some(Purpose::Inflate) => self.inflate(queue, memory, owner),
-            Some(Purpose::Deflate) => self.deflate(queue, memory),
-            Some(Purpose::Statistics) => self.exchange_statistics(queue, memory),
-            Some(Purpose::Reporting) => self.take_reported(queue, memory, owner),
+        match self.queue_kind(index) {
+            Some(QueueKind::Inflate) => self.inflate(queue, memory, owner),
+            Some(QueueKind::Deflate) => self.deflate(queue, memory),
+            Some(QueueKind::Statistics) => self.exchange_statistics(queue, memory),
+            Some(QueueKind::Reporting) => self.take_reported(queue, memory, owner),
             None => Ok(Notify::Idle),
         }
     }

@@ -100,7 +100,7 @@ impl BlkConfig {
     }
 
     /// Panics if the configuration is invalid.
-    pub(crate) fn assert_sound(&self) {
+    pub(crate) fn assert_valid(&self) {
         let block = self.block_size;
         let sector = u32::try_from(SECTOR).unwrap_or(u32::MAX);
         assert!(

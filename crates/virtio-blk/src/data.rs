@@ -8,14 +8,14 @@ use virtqueue::vm_memory::{Bytes, GuestAddress, GuestMemory, GuestMemoryError};
 pub(crate) struct Data<'c> {
     segments: &'c [Segment],
     /// Number of bytes already used in the first buffer.
-    behind: u64,
+    consumed: u64,
 }
 
 impl<'c> Data<'c> {
     /// Starts after the first `skip` bytes.
     pub(crate) fn new(segments: &'c [Segment], skip: u64) -> Self {
-        let behind = skip;
-        Self { segments, behind }
+        let consumed = skip;
+        Self { segments, consumed }
     }
 
     /// Fills `into` with the next bytes. The caller guarantees that there are enough.
@@ -54,14 +54,14 @@ impl<'c> Data<'c> {
         loop {
             let (first, rest) = self.segments.split_first()?;
             let length = u64::from(first.length);
-            if self.behind < length {
-                let there = usize::try_from(length - self.behind).unwrap_or(usize::MAX);
+            if self.consumed < length {
+                let there = usize::try_from(length - self.consumed).unwrap_or(usize::MAX);
                 let taken = there.min(most);
-                let address = GuestAddress(first.address.0 + self.behind);
-                self.behind += taken as u64;
+                let address = GuestAddress(first.address.0 + self.consumed);
+                self.consumed += taken as u64;
                 return Some((address, taken));
             }
-            self.behind -= length;
+            self.consumed -= length;
             self.segments = rest;
         }
     }

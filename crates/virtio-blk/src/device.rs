@@ -65,7 +65,7 @@ impl VirtioBlk {
     /// If the block size is not a power of two of at least 512, or there is no queue.
     #[must_use]
     pub fn new(config: BlkConfig) -> Self {
-        config.assert_sound();
+        config.assert_valid();
         Self {
             features: Negotiated::new(config.offered()),
             config,

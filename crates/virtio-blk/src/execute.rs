@@ -189,7 +189,7 @@ impl VirtioBlk {
             return Err(Failure::Unsupported);
         }
         for range in &ranges {
-            self.check_place(range.sector, range.count.into(), disk)?;
+            self.check_range(range.sector, range.count.into(), disk)?;
             if range.count > self.config.range_sectors_max {
                 return Err(Failure::Refused);
             }
@@ -226,10 +226,10 @@ impl VirtioBlk {
         if other_way != 0 || !length.is_multiple_of(SECTOR as u64) {
             return Err(Failure::Refused);
         }
-        self.check_place(sector, length / SECTOR as u64, disk)
+        self.check_range(sector, length / SECTOR as u64, disk)
     }
 
-    fn check_place(
+    fn check_range(
         &self,
         sector: u64,
         count: u64,
@@ -254,13 +254,13 @@ impl VirtioBlk {
 
 /// Splits `length` bytes from `sector` on into pieces that fit into the buffer.
 fn pieces(sector: u64, length: u64) -> impl Iterator<Item = (u64, usize)> {
-    let cuts = (0..length).step_by(PIECE);
+    let cuts = (0..length).step_by(CHUNK_MAX);
     cuts.map(move |at| {
         let left = usize::try_from(length - at).unwrap_or(usize::MAX);
-        (sector + at / SECTOR as u64, left.min(PIECE))
+        (sector + at / SECTOR as u64, left.min(CHUNK_MAX))
     })
 }
 
 /// Maximum size of a transfer to or from the disk in bytes: more than in most requests, less than a
 /// processor's cache.
-const PIECE: usize = 256 * 1024;
+const CHUNK_MAX: usize = 256 * 1024;

@@ -18,7 +18,7 @@ pub struct VirtioConsole {
     pub(crate) receiver: Receiver,
     pub(crate) transmitter: Transmitter,
     /// Whether interrupts for output are delayed, and sent only if the driver still waits for them.
-    pub(crate) is_patient: bool,
+    pub(crate) delays_interrupts: bool,
     pub(crate) counts: ConsoleCounters,
 }
 
@@ -64,7 +64,7 @@ impl VirtioConsole {
             changed: false,
             receiver: Receiver::default(),
             transmitter: Transmitter::default(),
-            is_patient: false,
+            delays_interrupts: false,
             counts: ConsoleCounters::default(),
         }
     }
@@ -77,7 +77,7 @@ impl VirtioConsole {
         Self {
             // On packed queues Linux requests all interrupts, instead of those at a position.
             features: Negotiated::new(self.offered().without(ConsoleFeatures::RING_PACKED)),
-            is_patient: true,
+            delays_interrupts: true,
             ..self
         }
     }

@@ -45,7 +45,7 @@ pub(crate) struct Transmitter {
 
 impl Transmitter {
     /// Shows the driver's output on a terminal; output that does not fit waits in the queue.
-    pub(crate) fn show_on<R: Ring, M: GuestMemory + ?Sized>(
+    pub(crate) fn write_to<R: Ring, M: GuestMemory + ?Sized>(
         &mut self,
         terminal: &mut dyn Terminal,
         queue: &mut DeviceQueue<R>,
@@ -59,9 +59,9 @@ impl Transmitter {
         self.serve(queue, memory, &mut |text| terminal.show(text), counts)
     }
 
-    /// Like [`show_on`](Self::show_on), but interrupts the driver only after it had time to see
+    /// Like [`write_to`](Self::write_to), but interrupts the driver only after it had time to see
     /// that its buffers are free.
-    pub(crate) fn show_patiently_on<R: Ring, M: GuestMemory + ?Sized>(
+    pub(crate) fn write_to_delaying_interrupt<R: Ring, M: GuestMemory + ?Sized>(
         &mut self,
         terminal: &mut dyn Terminal,
         queue: &mut DeviceQueue<R>,
@@ -70,7 +70,7 @@ impl Transmitter {
         now: u64,
     ) -> Result<Notify, QueueError> {
         // Must come before new output, which the driver has not seen yet.
-        let notify = match self.settles_at() {
+        let notify = match self.interrupt_deadline() {
             Some(at) if at <= now => {
                 self.owed_since = None;
                 queue.settle()?
@@ -89,8 +89,8 @@ impl Transmitter {
     }
 
     /// Returns when to check whether the driver is waiting for an interrupt.
-    pub(crate) fn settles_at(&self) -> Option<u64> {
-        Some(self.owed_since? + PATIENCE_NS)
+    pub(crate) fn interrupt_deadline(&self) -> Option<u64> {
+        Some(self.owed_since? + INTERRUPT_DELAY_NS)
     }
 
     pub(crate) fn serve<R: Ring, M: GuestMemory + ?Sized>(
@@ -113,13 +113,13 @@ impl Transmitter {
     ) -> Result<(), QueueError> {
         let chain = self.chain.take();
         let mut chain = chain.unwrap_or_else(|| Chain::new(queue.config()));
-        let served = self.show_all(queue, &mut chain, memory, show, counts);
+        let served = self.write_pending(queue, &mut chain, memory, show, counts);
         self.chain = Some(chain);
         self.end_run(show, counts);
         served
     }
 
-    fn show_all<R: Ring, M: GuestMemory + ?Sized>(
+    fn write_pending<R: Ring, M: GuestMemory + ?Sized>(
         &mut self,
         queue: &mut DeviceQueue<R>,
         chain: &mut Chain,
@@ -185,6 +185,6 @@ pub const CALL_MAX: u64 = 1024 * 1024;
 /// Longer output is passed on in parts, unless it comes from a single buffer.
 const RUN_MAX: usize = 64 * 1024;
 /// Far more time than a driver needs to see that its buffer is free.
-const PATIENCE_NS: u64 = 20_000;
+const INTERRUPT_DELAY_NS: u64 = 20_000;
 /// Number of buffers to process before checking the limits.
 const BATCH: u16 = 16;

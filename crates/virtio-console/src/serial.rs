@@ -24,14 +24,14 @@ pub use state::{InvalidSerialState, SerialState};
 #[derive(Debug)]
 pub struct VirtioSerial {
     features: Negotiated<SerialFeatures>,
-    ends: Vec<End>,
+    ends: Vec<PortEndpoint>,
     /// Whether the driver supports ports.
     is_ready: bool,
     /// Whether kicks for control message buffers are enabled: there are messages, and there were
     /// too few buffers.
     waits_for_buffers: bool,
     /// Whether a call reached its limit with control messages left in the queue.
-    says_more: bool,
+    control_pending: bool,
     /// Reused storage, by direction.
     chains: [Option<Chain>; 2],
     counts: ConsoleCounters,
@@ -47,7 +47,7 @@ pub struct Port {
 
 /// The device's end of a port.
 #[derive(Debug)]
-struct End {
+struct PortEndpoint {
     port: Port,
     talk: Talk,
     receiver: Receiver,
@@ -108,20 +108,20 @@ impl VirtioSerial {
     /// exceeds [`Port::MAX`].
     #[must_use]
     pub fn new(ports: impl IntoIterator<Item = Port>) -> Option<Self> {
-        let mut ends: Vec<End> = Vec::new();
+        let mut ends: Vec<PortEndpoint> = Vec::new();
         for port in ports {
             let is_taken = ends.iter().any(|end| end.port.number == port.number);
             if is_taken || port.number > Port::MAX {
                 return None;
             }
-            ends.push(End::new(port));
+            ends.push(PortEndpoint::new(port));
         }
         Some(Self {
             features: Negotiated::new(SerialFeatures::ALL),
             ends,
             is_ready: false,
             waits_for_buffers: false,
-            says_more: false,
+            control_pending: false,
             chains: [None, None],
             counts: ConsoleCounters::default(),
         })
@@ -147,14 +147,14 @@ impl VirtioSerial {
         memory: &M,
         ports: &mut impl Ports,
     ) -> Result<Notify, QueueError> {
-        let of_queue = |end: &End| end.queues().contains(&index);
+        let of_queue = |end: &PortEndpoint| end.queues().contains(&index);
         let Some(at) = self.ends.iter().position(of_queue) else {
             return Ok(Notify::Idle);
         };
         let (end, terminal) = (&mut self.ends[at], ports.at_mut(at));
         if index % 2 == 1 {
             let counts = &mut self.counts;
-            return end.transmitter.show_on(terminal, queue, memory, counts);
+            return end.transmitter.write_to(terminal, queue, memory, counts);
         }
         if end.talk.is_open {
             end.receiver.take_from(terminal);
@@ -163,7 +163,7 @@ impl VirtioSerial {
     }
 }
 
-impl End {
+impl PortEndpoint {
     fn new(port: Port) -> Self {
         Self {
             port,

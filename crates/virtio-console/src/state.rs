@@ -73,7 +73,7 @@ impl VirtioConsole {
         self.receiver.waits_for_buffers = state.waits_for_buffers;
         self.transmitter.is_pending = state.transmit_pending;
         // The queue's state contains the chains for which there was no interrupt yet.
-        self.transmitter.owed_since = self.is_patient.then_some(0);
+        self.transmitter.owed_since = self.delays_interrupts.then_some(0);
         Ok(())
     }
 }

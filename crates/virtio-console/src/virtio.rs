@@ -90,11 +90,12 @@ impl<T: Terminal> Serve<T> for VirtioConsole {
     ) -> Result<Notify, QueueError> {
         if usize::from(index) == TRANSMIT {
             let counts = &mut self.counts;
-            if self.is_patient {
+            if self.delays_interrupts {
                 let transmitter = &mut self.transmitter;
-                return transmitter.show_patiently_on(terminal, queue, memory, counts, now);
+                return transmitter
+                    .write_to_delaying_interrupt(terminal, queue, memory, counts, now);
             }
-            return self.transmitter.show_on(terminal, queue, memory, counts);
+            return self.transmitter.write_to(terminal, queue, memory, counts);
         }
         self.receiver.take_from(terminal);
         self.receive(queue, memory)
@@ -108,7 +109,7 @@ impl<T: Terminal> Serve<T> for VirtioConsole {
     }
 
     fn next_deadline(&self) -> Option<u64> {
-        self.transmitter.settles_at()
+        self.transmitter.interrupt_deadline()
     }
 
     fn take_configuration_change(&mut self) -> bool {

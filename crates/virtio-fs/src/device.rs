@@ -87,7 +87,7 @@ impl VirtioFs {
     }
 
     /// Processes one request; returns the number of bytes written.
-    fn answer<M: GuestMemory + ?Sized>(
+    fn handle_request<M: GuestMemory + ?Sized>(
         &mut self,
         chain: &Chain,
         memory: &M,
@@ -193,7 +193,7 @@ impl<S: Server> Serve<S> for VirtioFs {
         let limit = queue.config().config().size;
         queue.disable_kicks()?;
         queue.serve(&mut chain, limit, |chain| {
-            self.answer(chain, memory, server)
+            self.handle_request(chain, memory, server)
         })?;
         self.chains[index] = Some(chain);
         let has_more = queue.enable_kicks()? == Pending::More;

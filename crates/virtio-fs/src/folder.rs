@@ -68,7 +68,7 @@ impl ReadOnlyFolder {
         self
     }
 
-    fn answer(&mut self, request: Request<'_>, reply: &mut Vec<u8>) -> Result<()> {
+    fn handle_request(&mut self, request: Request<'_>, reply: &mut Vec<u8>) -> Result<()> {
         let (node, mut fields) = (request.node, Fields(request.arguments));
         match request.opcode {
             wire::INIT => {
@@ -92,13 +92,13 @@ impl ReadOnlyFolder {
                 let target = readlinkat(self.nodes.find(node)?.file, "", [])?;
                 reply.extend(target.as_bytes());
             }
-            wire::READ => read(self.nodes.file(node)?, stretch(fields)?, reply)?,
+            wire::READ => read(self.nodes.file(node)?, read_range(fields)?, reply)?,
             // Nothing is kept: each READDIR says where it continues.
             wire::OPENDIR => {
                 self.nodes.find(node)?.reopen(Metadata::is_dir)?;
                 put(reply, &[0, 0], &[]);
             }
-            wire::READDIR => self.list(node, stretch(fields)?, reply)?,
+            wire::READDIR => self.list(node, read_range(fields)?, reply)?,
             wire::RELEASEDIR => {}
             wire::STATFS => {
                 let of = fstatvfs(self.nodes.find(node)?.file)?;
@@ -109,7 +109,7 @@ impl ReadOnlyFolder {
             wire::GETXATTR | wire::LISTXATTR => {
                 let room = fields.u64()? & 0xffff_ffff;
                 let name = (request.opcode == wire::GETXATTR).then(|| fields.name());
-                let value = self.extended(node, name.transpose()?)?;
+                let value = self.xattr(node, name.transpose()?)?;
                 match room {
                     0 => put(reply, &[], &[value.len() as u64, 0]),
                     _ if room < value.len() as u64 => return Err(Errno::RANGE),
@@ -193,7 +193,7 @@ impl ReadOnlyFolder {
     }
 
     /// The value of the extended attribute `name`, or without one the names of all.
-    fn extended(&self, node: u64, name: Option<&[u8]>) -> Result<Vec<u8>> {
+    fn xattr(&self, node: u64, name: Option<&[u8]>) -> Result<Vec<u8>> {
         if name.is_some_and(|name| !name.starts_with(XATTR_PREFIX)) {
             return Err(Errno::OPNOTSUPP);
         }
@@ -215,7 +215,7 @@ impl Server for ReadOnlyFolder {
         request: Request<'_>,
         reply: &mut Vec<u8>,
     ) -> core::result::Result<(), u16> {
-        let answered = self.answer(request, reply);
+        let answered = self.handle_request(request, reply);
         answered.map_err(|error| u16::try_from(error.raw_os_error()).unwrap_or(u16::MAX))
     }
 }
@@ -237,7 +237,7 @@ fn init(mut fields: Fields<'_>, reply: &mut Vec<u8>) -> Result<()> {
 }
 
 /// The offset and the length of `struct fuse_read_in`.
-fn stretch(mut fields: Fields<'_>) -> Result<(u64, usize)> {
+fn read_range(mut fields: Fields<'_>) -> Result<(u64, usize)> {
     let (_handle, offset, length) = (fields.u64()?, fields.u64()?, fields.u32()?);
     let length = usize::try_from(length).ok().filter(|&it| it <= READ_MAX);
     Ok((offset, length.ok_or(Errno::INVAL)?))

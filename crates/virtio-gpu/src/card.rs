@@ -72,14 +72,14 @@ impl Card {
         request: &Request,
         chain: &Chain,
         memory: &M,
-    ) -> Result<Answer, Refusal> {
+    ) -> Result<Response, RequestError> {
         match request.kind() {
-            GET_DISPLAY_INFO => return Ok(Answer::display(self.display_info())),
+            GET_DISPLAY_INFO => return Ok(Response::display(self.display_info())),
             GET_EDID => {
                 let [scanout, _] = request.fields()?;
-                is_there(scanout)?;
+                check_scanout(scanout)?;
                 let (width, height) = self.monitor;
-                return Ok(Answer::edid(edid::answer(width, height)));
+                return Ok(Response::edid(edid::answer(width, height)));
             }
             CREATE_2D => {
                 let [id, format, width, height] = request.fields()?;
@@ -103,7 +103,7 @@ impl Card {
             }
             SET_SCANOUT => {
                 let [x, y, width, height, scanout, id] = request.fields()?;
-                is_there(scanout)?;
+                check_scanout(scanout)?;
                 self.show(id, area([x, y, width, height]))?;
             }
             TRANSFER_TO_HOST => {
@@ -113,7 +113,7 @@ impl Card {
                 let resource = self.resource(id)?;
                 check(resource, area)?;
                 if !resource.has_backing() {
-                    return Err(Refusal::Unspecified);
+                    return Err(RequestError::Unspecified);
                 }
                 resource.transfer(memory, area, offset)?;
             }
@@ -122,37 +122,43 @@ impl Card {
                 let area = area([x, y, width, height]);
                 check(self.resource(id)?, area)?;
                 if let Some((_, on_screen)) = self.shown.filter(|(shown, _)| *shown == id) {
-                    self.note(on_screen.within(area));
+                    self.add_damage(on_screen.within(area));
                 }
             }
             UPDATE_CURSOR => {
                 let [scanout, x, y, _, id, hot_x, hot_y, _] = request.fields()?;
-                is_there(scanout)?;
+                check_scanout(scanout)?;
                 self.set_pointer(id, (hot_x, hot_y))?;
                 self.move_pointer(x, y);
             }
             MOVE_CURSOR => {
                 let [scanout, x, y, _] = request.fields()?;
-                is_there(scanout)?;
+                check_scanout(scanout)?;
                 self.move_pointer(x, y);
             }
-            _ => return Err(Refusal::Unspecified),
+            _ => return Err(RequestError::Unspecified),
         }
-        Ok(Answer::DONE)
+        Ok(Response::DONE)
     }
 
-    fn resource(&mut self, id: u32) -> Result<&mut Resource, Refusal> {
-        self.resources.get_mut(&id).ok_or(Refusal::ResourceId)
+    fn resource(&mut self, id: u32) -> Result<&mut Resource, RequestError> {
+        self.resources.get_mut(&id).ok_or(RequestError::ResourceId)
     }
 
-    fn create(&mut self, id: u32, format: u32, width: u32, height: u32) -> Result<(), Refusal> {
+    fn create(
+        &mut self,
+        id: u32,
+        format: u32,
+        width: u32,
+        height: u32,
+    ) -> Result<(), RequestError> {
         if id == 0 || self.resources.contains_key(&id) {
-            return Err(Refusal::ResourceId);
+            return Err(RequestError::ResourceId);
         }
-        let bytes = Resource::bytes(width, height).ok_or(Refusal::Parameter)?;
+        let bytes = Resource::bytes(width, height).ok_or(RequestError::Parameter)?;
         if self.resources.len() == RESOURCES_MAX || self.memory().saturating_add(bytes) > MEMORY_MAX
         {
-            return Err(Refusal::OutOfMemory);
+            return Err(RequestError::OutOfMemory);
         }
         let resource = Resource::new(format, width, height)?;
         self.resources.insert(id, resource);
@@ -170,19 +176,19 @@ impl Card {
         count: u32,
         chain: &Chain,
         memory: &M,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), RequestError> {
         let pieces: usize = self.resources.values().map(Resource::pieces).sum();
         if self.resource(id)?.has_backing() {
-            return Err(Refusal::Unspecified);
+            return Err(RequestError::Unspecified);
         }
         let together = pieces.saturating_add(usize::try_from(count).unwrap_or(usize::MAX));
         if count > ENTRIES_MAX || together > 4 * ENTRIES {
-            return Err(Refusal::OutOfMemory);
+            return Err(RequestError::OutOfMemory);
         }
         self.resource(id)?.attach(chain, memory, count)
     }
 
-    fn show(&mut self, id: u32, area: Area) -> Result<(), Refusal> {
+    fn show(&mut self, id: u32, area: Area) -> Result<(), RequestError> {
         if id == 0 {
             self.turn_off();
             return Ok(());
@@ -190,7 +196,7 @@ impl Card {
         check(self.resource(id)?, area)?;
         self.shown = Some((id, area));
         self.damage = None;
-        self.note(Some(Area { x: 0, y: 0, ..area }));
+        self.add_damage(Some(Area { x: 0, y: 0, ..area }));
         Ok(())
     }
 
@@ -205,7 +211,7 @@ impl Card {
         (self.shown, self.damage) = (None, None);
     }
 
-    fn note(&mut self, area: Option<Area>) {
+    fn add_damage(&mut self, area: Option<Area>) {
         self.damage = match (self.damage, area) {
             (Some(damage), Some(area)) => Some(damage.and(area)),
             (damage, area) => damage.or(area),
@@ -213,12 +219,12 @@ impl Card {
     }
 
     /// The pointer keeps its picture even if the resource is changed or removed later.
-    fn set_pointer(&mut self, id: u32, hot_spot: (u32, u32)) -> Result<(), Refusal> {
+    fn set_pointer(&mut self, id: u32, hot_spot: (u32, u32)) -> Result<(), RequestError> {
         if id == 0 {
             self.pointer = None;
             return Ok(());
         }
-        let pointer = Pointer::of(self.resource(id)?).ok_or(Refusal::Parameter)?;
+        let pointer = Pointer::of(self.resource(id)?).ok_or(RequestError::Parameter)?;
         self.pointer = Some(Pointer {
             hot_spot,
             ..pointer
@@ -263,7 +269,7 @@ impl Card {
             (
                 resources
                     .clone()
-                    .all(|(&id, resource)| id != 0 && resource.is_sound()),
+                    .all(|(&id, resource)| id != 0 && resource.is_valid()),
                 "a resource",
             ),
             (self.memory() <= MEMORY_MAX, "size of the resources"),
@@ -288,15 +294,15 @@ fn area([x, y, width, height]: [u32; 4]) -> Area {
     }
 }
 
-fn check(resource: &Resource, area: Area) -> Result<(), Refusal> {
+fn check(resource: &Resource, area: Area) -> Result<(), RequestError> {
     let (width, height) = resource.size();
     let fits = area.is_in(width, height);
-    fits.then_some(()).ok_or(Refusal::Parameter)
+    fits.then_some(()).ok_or(RequestError::Parameter)
 }
 
 /// There is only one monitor.
-fn is_there(scanout: u32) -> Result<(), Refusal> {
-    (scanout == 0).then_some(()).ok_or(Refusal::ScanoutId)
+fn check_scanout(scanout: u32) -> Result<(), RequestError> {
+    (scanout == 0).then_some(()).ok_or(RequestError::ScanoutId)
 }
 
 /// Valid width and height of a monitor. EDID cannot represent more.

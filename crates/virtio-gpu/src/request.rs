@@ -13,7 +13,7 @@ pub(crate) struct Request {
 
 /// Why a request was rejected: the errors of the specification.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Refusal {
+pub(crate) enum RequestError {
     Unspecified = 0x1200,
     OutOfMemory = 0x1201,
     ScanoutId = 0x1202,
@@ -23,7 +23,7 @@ pub(crate) enum Refusal {
 
 /// The answer to a request.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct Response {
     kind: u32,
     /// The data after the header.
     pub(crate) body: Vec<u8>,
@@ -51,14 +51,14 @@ impl Request {
     }
 
     /// Returns the fields after the header.
-    pub(crate) fn fields<const N: usize>(&self) -> Result<[u32; N], Refusal> {
+    pub(crate) fn fields<const N: usize>(&self) -> Result<[u32; N], RequestError> {
         let sent = &self.words[Self::HEADER..self.length];
         let fields = sent.first_chunk().copied();
-        fields.ok_or(Refusal::Parameter)
+        fields.ok_or(RequestError::Parameter)
     }
 
     /// 5.7.6.7: an answer repeats the fence of its request. Everything is done by then.
-    pub(crate) fn answer(&self, answer: Result<Answer, Refusal>) -> Vec<u8> {
+    pub(crate) fn answer(&self, answer: Result<Response, RequestError>) -> Vec<u8> {
         let (kind, body) = match answer {
             Ok(answer) => (answer.kind, answer.body),
             Err(refusal) => (refusal as u32, Vec::new()),
@@ -74,7 +74,7 @@ impl Request {
     }
 }
 
-impl Answer {
+impl Response {
     pub(crate) const DONE: Self = Self {
         kind: 0x1100,
         body: Vec::new(),

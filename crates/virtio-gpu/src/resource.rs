@@ -4,7 +4,7 @@ use virtqueue::Chain;
 use virtqueue::vm_memory::{Bytes, GuestAddress, GuestMemory};
 
 use crate::pixels::{Area, Format};
-use crate::request::{Refusal, Request};
+use crate::request::{Request, RequestError};
 
 /// Maximum number of resources.
 pub const RESOURCES_MAX: usize = 1024;
@@ -44,10 +44,10 @@ impl Resource {
     }
 
     /// Creates a black resource. The caller has checked the size.
-    pub(crate) fn new(format: u32, width: u32, height: u32) -> Result<Self, Refusal> {
-        Format::of(format).ok_or(Refusal::Parameter)?;
-        let bytes = Self::bytes(width, height).ok_or(Refusal::Parameter)?;
-        let bytes = usize::try_from(bytes).map_err(|_| Refusal::OutOfMemory)?;
+    pub(crate) fn new(format: u32, width: u32, height: u32) -> Result<Self, RequestError> {
+        Format::of(format).ok_or(RequestError::Parameter)?;
+        let bytes = Self::bytes(width, height).ok_or(RequestError::Parameter)?;
+        let bytes = usize::try_from(bytes).map_err(|_| RequestError::OutOfMemory)?;
         Ok(Self {
             format,
             width,
@@ -58,7 +58,7 @@ impl Resource {
     }
 
     /// Returns whether the fields of a restored resource are consistent.
-    pub(crate) fn is_sound(&self) -> bool {
+    pub(crate) fn is_valid(&self) -> bool {
         let bytes = Self::bytes(self.width, self.height);
         let mut next = 0;
         let is_in_order = self.backing.iter().all(|piece| {
@@ -106,11 +106,11 @@ impl Resource {
         chain: &Chain,
         memory: &M,
         count: u32,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), RequestError> {
         let mut bytes = vec![0; 16 * usize::try_from(count).unwrap_or(0)];
         let read = chain.read(memory, Request::LIST, &mut bytes);
         if read.ok() != Some(bytes.len()) {
-            return Err(Refusal::Parameter);
+            return Err(RequestError::Parameter);
         }
         let mut before = 0;
         let mut backing = Vec::with_capacity(bytes.len() / 16);
@@ -120,7 +120,7 @@ impl Resource {
             let [a, b, c, d, ..] = fields[1];
             let length = u32::from_le_bytes([a, b, c, d]);
             let end = address.checked_add(length.into());
-            end.ok_or(Refusal::Parameter)?;
+            end.ok_or(RequestError::Parameter)?;
             backing.push(Piece {
                 address,
                 length,
@@ -143,7 +143,7 @@ impl Resource {
         memory: &M,
         area: Area,
         offset: u64,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), RequestError> {
         let stride = 4 * u64::from(self.width);
         // Whole rows are contiguous.
         let (rows, length) = match area.width == self.width {
@@ -153,7 +153,7 @@ impl Resource {
         let length = usize::try_from(length).unwrap_or(0);
         for row in 0..rows {
             let from = offset.checked_add(stride * u64::from(row));
-            let from = from.ok_or(Refusal::Parameter)?;
+            let from = from.ok_or(RequestError::Parameter)?;
             let to = self.offset(area.x, area.y + row);
             let into = &mut self.pixels[to..to + length];
             fetch(&self.backing, memory, from, into)?;
@@ -168,7 +168,7 @@ fn fetch<M: GuestMemory + ?Sized>(
     memory: &M,
     offset: u64,
     mut into: &mut [u8],
-) -> Result<(), Refusal> {
+) -> Result<(), RequestError> {
     let first = pieces.partition_point(|piece| piece.before + u64::from(piece.length) <= offset);
     let mut skipped = offset;
     for piece in &pieces[first..] {
@@ -179,7 +179,7 @@ fn fetch<M: GuestMemory + ?Sized>(
         let there = usize::try_from(u64::from(piece.length) - skip).unwrap_or(usize::MAX);
         let (now, rest) = into.split_at_mut(there.min(into.len()));
         let read = memory.read_slice(now, GuestAddress(piece.address + skip));
-        read.map_err(|_| Refusal::Unspecified)?;
+        read.map_err(|_| RequestError::Unspecified)?;
         skipped += now.len() as u64;
         into = rest;
     }

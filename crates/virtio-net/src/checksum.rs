@@ -1,13 +1,13 @@
 //! Verification of a frame's checksums.
 
-use crate::offload::{folded, ones};
+use crate::offload::{folded, ones_complement_sum};
 
 /// Returns whether the frame contains unfragmented TCP or UDP over IPv4 or IPv6, with all checksums
 /// correct.
-pub(crate) fn is_sound(frame: &[u8]) -> bool {
+pub(crate) fn is_valid(frame: &[u8]) -> bool {
     payload(frame).is_some_and(|(kind, at)| match kind {
-        IPV4 => is_sound_v4(&frame[at..]) == Some(true),
-        IPV6 => is_sound_v6(&frame[at..]) == Some(true),
+        IPV4 => is_valid_v4(&frame[at..]) == Some(true),
+        IPV6 => is_valid_v6(&frame[at..]) == Some(true),
         _ => false,
     })
 }
@@ -25,26 +25,27 @@ pub(crate) fn payload(frame: &[u8]) -> Option<([u8; 2], usize)> {
 }
 
 /// RFC 791.
-fn is_sound_v4(packet: &[u8]) -> Option<bool> {
+fn is_valid_v4(packet: &[u8]) -> Option<bool> {
     let fields = packet.first_chunk::<20>()?;
     let header = packet.get(..usize::from(fields[0] & 0xf) * 4)?;
     let total = u16::from_be_bytes([fields[2], fields[3]]);
     let payload = packet.get(header.len()..total.into())?;
     let whole = u16::from_be_bytes([fields[6], fields[7]]) & MORE_OR_OFFSET == 0;
-    let is_header = fields[0] >> 4 == 4 && header.len() >= 20 && ones(header) == 0xffff;
-    Some(is_header && whole && is_payload_sound(fields[9], &fields[12..20], payload))
+    let is_header =
+        fields[0] >> 4 == 4 && header.len() >= 20 && ones_complement_sum(header) == 0xffff;
+    Some(is_header && whole && is_payload_valid(fields[9], &fields[12..20], payload))
 }
 
 /// RFC 8200, without extension headers.
-fn is_sound_v6(packet: &[u8]) -> Option<bool> {
+fn is_valid_v6(packet: &[u8]) -> Option<bool> {
     let fields = packet.first_chunk::<40>()?;
     let length = usize::from(u16::from_be_bytes([fields[4], fields[5]]));
     let payload = packet.get(40..40 + length)?;
-    Some(fields[0] >> 4 == 6 && is_payload_sound(fields[6], &fields[8..40], payload))
+    Some(fields[0] >> 4 == 6 && is_payload_valid(fields[6], &fields[8..40], payload))
 }
 
 /// Verifies the checksum including its pseudo-header: RFC 9293, 3.1; RFC 768; RFC 8200, 8.1.
-fn is_payload_sound(protocol: u8, addresses: &[u8], payload: &[u8]) -> bool {
+fn is_payload_valid(protocol: u8, addresses: &[u8], payload: &[u8]) -> bool {
     let has_checksum = match protocol {
         TCP => payload.len() >= 20,
         // A UDP checksum of zero means that there is none.
@@ -52,7 +53,12 @@ fn is_payload_sound(protocol: u8, addresses: &[u8], payload: &[u8]) -> bool {
         _ => false,
     };
     let length = u16::try_from(payload.len()).unwrap_or(u16::MAX);
-    let parts = [ones(addresses), protocol.into(), length, ones(payload)];
+    let parts = [
+        ones_complement_sum(addresses),
+        protocol.into(),
+        length,
+        ones_complement_sum(payload),
+    ];
     has_checksum && folded(parts.map(u32::from).iter().sum()) == 0xffff
 }
 

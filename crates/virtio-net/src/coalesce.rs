@@ -2,10 +2,10 @@
 
 use std::ops::Range;
 
-use crate::checksum::{IPV4, is_sound, payload};
+use crate::checksum::{IPV4, is_valid, payload};
 use crate::features::NetFeatures;
 use crate::header::{DATA_VALID, GSO_TCPV4, GSO_TCPV6, Header, LENGTH, NEEDS_CSUM, TCP_CHECKSUM};
-use crate::offload::{folded, ones, segments};
+use crate::offload::{folded, ones_complement_sum, segments};
 
 /// The pending work for a packet: computing its checksum, and splitting it into segments.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -95,7 +95,7 @@ impl Joiner {
         let mut run = Run::new(segment);
         for next in frames {
             let next = Segment::parse(next, features);
-            let Some(next) = next.filter(|next| run.goes_on_with(next)) else {
+            let Some(next) = next.filter(|next| run.can_merge(next)) else {
                 break;
             };
             if joined.count == 1 {
@@ -135,7 +135,7 @@ impl<'a> Segment<'a> {
             (NetFeatures::GUEST_TSO6, 40, 6)
         };
         let is_tcp = frame.get(ip + protocol) == Some(&TCP);
-        if !features.contains(feature) || !is_tcp || !is_sound(frame) {
+        if !features.contains(feature) || !is_tcp || !is_valid(frame) {
             return None;
         }
         let length = |at| usize::from(u16::from_be_bytes([frame[at], frame[at + 1]]));
@@ -229,7 +229,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    fn goes_on_with(&self, next: &Segment<'_>) -> bool {
+    fn can_merge(&self, next: &Segment<'_>) -> bool {
         let first = &self.first;
         let length = u32::try_from(self.length).unwrap_or(u32::MAX);
         let (data, headers) = (next.data().len(), first.data - first.ip);
@@ -266,7 +266,7 @@ impl<'a> Run<'a> {
         let (segmentation, addresses) = if is_v4 {
             put(packet, ip + 2, whole);
             put(packet, ip + 10, 0);
-            let sum = !ones(&packet[ip..tcp]);
+            let sum = !ones_complement_sum(&packet[ip..tcp]);
             put(packet, ip + 10, sum);
             (GSO_TCPV4, ip + 12..tcp)
         } else {
@@ -274,7 +274,11 @@ impl<'a> Run<'a> {
             (GSO_TCPV6, ip + 8..tcp)
         };
         packet[tcp + 13] = self.flags;
-        let parts = [ones(&packet[addresses]), TCP.into(), transport];
+        let parts = [
+            ones_complement_sum(&packet[addresses]),
+            TCP.into(),
+            transport,
+        ];
         let sum = folded(parts.map(u32::from).iter().sum());
         put(packet, tcp + usize::from(TCP_CHECKSUM), sum);
         let place = |at| u16::try_from(at).unwrap_or(u16::MAX);

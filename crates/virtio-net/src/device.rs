@@ -224,7 +224,7 @@ impl VirtioNet {
         let mut bytes = vec![0; length.min(COMMAND_MAX)];
         let read = chain.read(memory, 0, &mut bytes);
         let ack = match read {
-            Ok(count) if count == length => self.obey(&bytes),
+            Ok(count) if count == length => self.execute_command(&bytes),
             _ => Ack::Error,
         };
         let byte = match ack {
@@ -237,7 +237,7 @@ impl VirtioNet {
         }
     }
 
-    fn obey(&mut self, command: &[u8]) -> Ack {
+    fn execute_command(&mut self, command: &[u8]) -> Ack {
         match command {
             [MQ, MQ_VQ_PAIRS_SET, low, high] => self.use_pairs(u16::from_le_bytes([*low, *high])),
             _ => self.filter.command(command),

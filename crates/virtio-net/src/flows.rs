@@ -11,9 +11,9 @@ impl Flows {
     /// Records that a frame was sent on `pair`.
     pub(crate) fn learn(&mut self, frame: &[u8], pair: u16) {
         if self.0.is_empty() {
-            self.0 = vec![UNKNOWN; PLACES];
+            self.0 = vec![UNKNOWN; BUCKETS];
         }
-        self.0[place(frame)] = pair;
+        self.0[bucket(frame)] = pair;
     }
 
     /// Returns the pair for the flow of an incoming frame. Flows without any sent frame are
@@ -22,7 +22,7 @@ impl Flows {
         if active <= 1 {
             return 0;
         }
-        let place = place(frame);
+        let place = bucket(frame);
         match self.0.get(place) {
             Some(&pair) if pair < active => pair,
             _ => u16::try_from(place % usize::from(active)).unwrap_or(0),
@@ -31,17 +31,17 @@ impl Flows {
 }
 
 /// The index is the same for both directions of a flow: the order of the two ends does not matter.
-fn place(frame: &[u8]) -> usize {
-    let (Some(a), Some(b)) = ends(frame) else {
+fn bucket(frame: &[u8]) -> usize {
+    let (Some(a), Some(b)) = endpoints(frame) else {
         return 0;
     };
     let [a, b] = [a, b].map(mixed);
     let sum = mixed_word(a.wrapping_add(b));
-    usize::try_from(sum >> (64 - PLACES.trailing_zeros())).unwrap_or(0)
+    usize::try_from(sum >> (64 - BUCKETS.trailing_zeros())).unwrap_or(0)
 }
 
 /// Returns address and port of source and destination.
-fn ends(frame: &[u8]) -> (Option<End<'_>>, Option<End<'_>>) {
+fn endpoints(frame: &[u8]) -> (Option<Endpoint<'_>>, Option<Endpoint<'_>>) {
     let Some((kind, at)) = payload(frame) else {
         return (None, None);
     };
@@ -66,9 +66,9 @@ fn ends(frame: &[u8]) -> (Option<End<'_>>, Option<End<'_>>) {
     (end(0), end(1))
 }
 
-type End<'a> = (&'a [u8], &'a [u8]);
+type Endpoint<'a> = (&'a [u8], &'a [u8]);
 
-fn mixed((address, port): End<'_>) -> u64 {
+fn mixed((address, port): Endpoint<'_>) -> u64 {
     let bytes = address.iter().chain(port);
     bytes.fold(0, |word, byte| mixed_word(word ^ u64::from(*byte)))
 }
@@ -80,7 +80,7 @@ fn mixed_word(word: u64) -> u64 {
     word ^ word >> 32
 }
 
-const PLACES: usize = 4096;
+const BUCKETS: usize = 4096;
 const UNKNOWN: u16 = u16::MAX;
 const TCP: u8 = 6;
 const UDP: u8 = 17;

@@ -45,7 +45,7 @@ pub(crate) fn fill_checksum(header: Header, packet: &mut [u8]) -> bool {
         return false;
     };
     // In UDP, a checksum of zero means "none": RFC 768.
-    let sum = match !ones(covered) {
+    let sum = match !ones_complement_sum(covered) {
         0 => 0xffff,
         sum => sum,
     };
@@ -88,7 +88,7 @@ fn send_segments(
         frame.clear();
         frame.extend_from_slice(prototype);
         frame.extend_from_slice(piece);
-        fit_ip(ip, &mut frame[start..], index);
+        update_ip_header(ip, &mut frame[start..], index);
         let sequence = add(u32_at(frame, tcp + 4), index * segment);
         frame[tcp + 4..tcp + 8].copy_from_slice(&sequence.to_be_bytes());
         if index + 1 < count {
@@ -108,7 +108,7 @@ fn send_segments(
 }
 
 /// Updates length, identification and checksum of the IP header at the start of `packet`.
-fn fit_ip(ip: Ip, packet: &mut [u8], index: usize) {
+fn update_ip_header(ip: Ip, packet: &mut [u8], index: usize) {
     match ip {
         Ip::V4 => {
             put_u16(packet, 2, low(packet.len()));
@@ -117,7 +117,7 @@ fn fit_ip(ip: Ip, packet: &mut [u8], index: usize) {
             let length = usize::from(packet[0] & 0xf) * 4;
             let end = packet.len().min(length.max(20));
             put_u16(packet, 10, 0);
-            let sum = !ones(&packet[..end]);
+            let sum = !ones_complement_sum(&packet[..end]);
             put_u16(packet, 10, sum);
         }
         Ip::V6 => put_u16(packet, 4, low(packet.len() - 40)),
@@ -125,7 +125,7 @@ fn fit_ip(ip: Ip, packet: &mut [u8], index: usize) {
 }
 
 /// The ones' complement sum of RFC 1071.
-pub(crate) fn ones(bytes: &[u8]) -> u16 {
+pub(crate) fn ones_complement_sum(bytes: &[u8]) -> u16 {
     let (words, rest) = bytes.as_chunks::<4>();
     let mut tail = [0; 4];
     tail[..rest.len()].copy_from_slice(rest);

@@ -3,7 +3,7 @@
 use virtqueue::vm_memory::GuestMemory;
 use virtqueue::{Chain, DeviceQueue, Fault, Notify, Pending, QueueError, Ring, UsedError};
 
-use crate::checksum::is_sound;
+use crate::checksum::is_valid;
 use crate::coalesce::Offload;
 use crate::device::{PACKET_MAX, VirtioNet};
 use crate::features::NetFeatures;
@@ -138,10 +138,10 @@ impl VirtioNet {
         let stash = &self.pairs[usize::from(pair)].stash;
         let room = stash.first().map_or(0, |(_, c)| c.writable_bytes());
         let whole = if merges || room >= needed {
-            self.give_back(pair, queue, memory, frame, header)?
+            self.complete_frame(pair, queue, memory, frame, header)?
         } else {
             // 5.1.6.3.1: such a driver must provide buffers that are large enough for any frame.
-            self.give_back_empty(pair, queue)?;
+            self.complete_empty(pair, queue)?;
             false
         };
         if !whole {
@@ -196,7 +196,7 @@ impl VirtioNet {
 
     /// Writes a frame to the first chains of the stash and completes them. Returns whether all
     /// buffers are in memory.
-    fn give_back<R: Ring, M: GuestMemory + ?Sized>(
+    fn complete_frame<R: Ring, M: GuestMemory + ?Sized>(
         &mut self,
         pair: u16,
         queue: &mut DeviceQueue<R>,
@@ -215,7 +215,7 @@ impl VirtioNet {
         let used = chains.count();
         if !header.needs_checksum() {
             let believes = self.features.accepted().contains(NetFeatures::GUEST_CSUM);
-            header.set_checked(believes && (header.is_checked() || is_sound(frame)));
+            header.set_checked(believes && (header.is_checked() || is_valid(frame)));
         }
         self.counts.rx_checked += u64::from(header.is_checked());
         let header = header.for_driver(u16::try_from(used).unwrap_or(u16::MAX));
@@ -234,7 +234,7 @@ impl VirtioNet {
     }
 
     /// Returns the first chain unused.
-    fn give_back_empty<R: Ring>(
+    fn complete_empty<R: Ring>(
         &mut self,
         pair: u16,
         queue: &mut DeviceQueue<R>,

@@ -5,7 +5,7 @@ use pci_config::{BarKind, ConfigSpace, Header, MsixTable, add_integrated_express
 use virtqueue::{Identity, Ring, VirtioDevice};
 
 use crate::transport::{
-    COMMON, DEVICE, ISR, NOTIFY, NOTIFY_MULTIPLIER, PENDING, Sharing, TABLE, VirtioPci, WINDOW,
+    COMMON, DEVICE, ISR, NOTIFY, NOTIFY_MULTIPLIER, PENDING, SriovRole, TABLE, VirtioPci, WINDOW,
 };
 
 impl<R: Ring> VirtioPci<R> {
@@ -14,7 +14,7 @@ impl<R: Ring> VirtioPci<R> {
     /// MSI-X table.
     pub(crate) fn function(
         identity: &Identity,
-        sharing: Sharing,
+        sriov_role: SriovRole,
         messages: bool,
     ) -> (ConfigSpace, u8, Option<MsixTable>) {
         let header = Header {
@@ -26,9 +26,9 @@ impl<R: Ring> VirtioPci<R> {
             subsystem: 0x1100,
             ..Header::default()
         };
-        let mut space = match sharing {
+        let mut space = match sriov_role {
             // Its memory window is part of one that the physical function allocates.
-            Sharing::Virtual => ConfigSpace::virtual_function(header),
+            SriovRole::Virtual => ConfigSpace::virtual_function(header),
             _ => {
                 let mut space = ConfigSpace::new(header);
                 space.add_bar(0, MEMORY, WINDOW).expect("32 KiB");
@@ -73,7 +73,7 @@ impl<R: Ring> VirtioPci<R> {
         let window = space
             .add_capability(VENDOR_SPECIFIC, &contents, &writable)
             .expect("room for a fifth");
-        if sharing != Sharing::Alone {
+        if sriov_role != SriovRole::Alone {
             add_integrated_express(&mut space).expect("room for PCI Express");
         }
         let msix = messages.then(|| {

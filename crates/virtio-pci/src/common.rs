@@ -3,7 +3,7 @@
 use virtqueue::{Config, Layout, Ring, RingFeatures, VirtioDevice};
 
 use crate::transport::{
-    DRIVER_OK, FEATURES_OK, NO_VECTOR, Programmed, STATUS_WRITABLE, Sharing, VirtioPci,
+    DRIVER_OK, FEATURES_OK, NO_VECTOR, Programmed, STATUS_WRITABLE, SriovRole, VirtioPci,
 };
 
 impl<R: Ring> VirtioPci<R> {
@@ -28,7 +28,7 @@ impl<R: Ring> VirtioPci<R> {
     /// Features offered by the transport.
     fn own_features(&self) -> u64 {
         let platform = if self.translated { ACCESS_PLATFORM } else { 0 };
-        let has_virtual = self.sharing == Sharing::Physical;
+        let has_virtual = self.sriov_role == SriovRole::Physical;
         platform | if has_virtual { SR_IOV } else { 0 }
     }
 

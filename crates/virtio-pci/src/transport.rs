@@ -37,7 +37,7 @@ pub struct VirtioPci<R> {
     pub(crate) driver_features: u64,
     /// Whether the device's addresses are translated by the platform, which the driver must accept.
     pub(crate) translated: bool,
-    pub(crate) sharing: Sharing,
+    pub(crate) sriov_role: SriovRole,
     pub(crate) status: u8,
     pub(crate) isr: u8,
     /// `None` if the device only uses INTA#.
@@ -58,7 +58,7 @@ pub struct VirtioPci<R> {
 
 /// The function's role if several devices share an adapter (SR-IOV).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Sharing {
+pub(crate) enum SriovRole {
     Alone,
     /// It has virtual functions.
     Physical,
@@ -84,19 +84,19 @@ impl<R: Ring> VirtioPci<R> {
     /// If `identity` exceeds its limits.
     #[must_use]
     pub fn new(identity: Identity, messages: bool, make_ring: MakeRing<R>) -> (Self, ConfigSpace) {
-        Self::shared(identity, Sharing::Alone, messages, make_ring)
+        Self::shared(identity, SriovRole::Alone, messages, make_ring)
     }
 
     /// Creates the configuration space of a function of its own, with MSI-X, as [`new`](Self::new)
     /// returns it.
     #[must_use]
     pub fn configuration(identity: &Identity) -> ConfigSpace {
-        Self::function(identity, Sharing::Alone, true).0
+        Self::function(identity, SriovRole::Alone, true).0
     }
 
     pub(crate) fn shared(
         identity: Identity,
-        sharing: Sharing,
+        sriov_role: SriovRole,
         messages: bool,
         make_ring: MakeRing<R>,
     ) -> (Self, ConfigSpace) {
@@ -105,7 +105,7 @@ impl<R: Ring> VirtioPci<R> {
             "{} queues",
             identity.queues
         );
-        let (function, window, msix) = Self::function(&identity, sharing, messages);
+        let (function, window, msix) = Self::function(&identity, sriov_role, messages);
         let count = usize::from(identity.queues);
         let transport = Self {
             identity,
@@ -117,7 +117,7 @@ impl<R: Ring> VirtioPci<R> {
             driver_feature_select: 0,
             driver_features: 0,
             translated: false,
-            sharing,
+            sriov_role,
             status: 0,
             isr: 0,
             msix,
@@ -297,7 +297,7 @@ impl<R: Ring> VirtioPci<R> {
                     self.isr |= ISR_CONFIGURATION;
                 }
                 // A virtual function has no interrupt pin.
-                self.isr != 0 && self.sharing != Sharing::Virtual
+                self.isr != 0 && self.sriov_role != SriovRole::Virtual
             }
         }
     }

@@ -35,12 +35,12 @@ where
         &self.memory
     }
 
-    fn load<T: AtomicAccess>(&self, at: Place, order: Ordering) -> Result<T, Fault> {
+    fn load<T: AtomicAccess>(&self, at: Location, order: Ordering) -> Result<T, Fault> {
         let address = at.address::<T>(&self.areas)?;
         self.memory.load(address, order).map_err(|_| at.fault())
     }
 
-    fn store<T: AtomicAccess>(&self, at: Place, value: T, order: Ordering) -> Result<(), Fault> {
+    fn store<T: AtomicAccess>(&self, at: Location, value: T, order: Ordering) -> Result<(), Fault> {
         let address = at.address::<T>(&self.areas)?;
         self.memory
             .store(value, address, order)
@@ -53,27 +53,27 @@ where
     H: Deref<Target: GuestMemory>,
 {
     fn load_u16(&self, area: Area, index: usize, order: Ordering) -> Result<u16, Fault> {
-        self.load(Place { area, index }, order).map(u16::from_le)
+        self.load(Location { area, index }, order).map(u16::from_le)
     }
 
     fn load_u32(&self, area: Area, index: usize, order: Ordering) -> Result<u32, Fault> {
-        self.load(Place { area, index }, order).map(u32::from_le)
+        self.load(Location { area, index }, order).map(u32::from_le)
     }
 
     fn load_u64(&self, area: Area, index: usize, order: Ordering) -> Result<u64, Fault> {
-        self.load(Place { area, index }, order).map(u64::from_le)
+        self.load(Location { area, index }, order).map(u64::from_le)
     }
 
     fn store_u16(&self, area: Area, index: usize, value: u16, o: Ordering) -> Result<(), Fault> {
-        self.store(Place { area, index }, value.to_le(), o)
+        self.store(Location { area, index }, value.to_le(), o)
     }
 
     fn store_u32(&self, area: Area, index: usize, value: u32, o: Ordering) -> Result<(), Fault> {
-        self.store(Place { area, index }, value.to_le(), o)
+        self.store(Location { area, index }, value.to_le(), o)
     }
 
     fn store_u64(&self, area: Area, index: usize, value: u64, o: Ordering) -> Result<(), Fault> {
-        self.store(Place { area, index }, value.to_le(), o)
+        self.store(Location { area, index }, value.to_le(), o)
     }
 
     fn fence(&self) -> Result<(), Fault> {
@@ -92,12 +92,12 @@ where
 
 /// The location of an access.
 #[derive(Clone, Copy)]
-struct Place {
+struct Location {
     area: Area,
     index: usize,
 }
 
-impl Place {
+impl Location {
     fn address<T>(self, areas: &[u64; 3]) -> Result<GuestAddress, Fault> {
         let base = areas[self.area as usize];
         // The conversion is lossless: usize has at most 64 bits.

@@ -281,7 +281,7 @@ impl<R: Ring> PackedDevice<R> {
     #[inline(always)]
     pub(crate) fn flush(&mut self) -> Result<Notify, Fault> {
         match self.publish()? {
-            true => self.consider(),
+            true => self.decide_interrupt(),
             false => Ok(Notify::Idle),
         }
     }
@@ -289,7 +289,7 @@ impl<R: Ring> PackedDevice<R> {
     pub(crate) fn settle(&mut self) -> Result<Notify, Fault> {
         match self.unsignalled {
             Some(0) => Ok(Notify::Idle),
-            _ => self.consider(),
+            _ => self.decide_interrupt(),
         }
     }
 
@@ -308,7 +308,7 @@ impl<R: Ring> PackedDevice<R> {
 
     /// Decides whether to interrupt the driver.
     #[inline(always)]
-    fn consider(&mut self) -> Result<Notify, Fault> {
+    fn decide_interrupt(&mut self) -> Result<Notify, Fault> {
         // The driver writes its event suppression and then reads descriptors; one side must see the
         // other's write.
         self.ring.fence()?;
@@ -328,12 +328,12 @@ impl<R: Ring> PackedDevice<R> {
 
     pub(crate) fn disable_kicks(&mut self) -> Result<(), Fault> {
         self.kicks_enabled = false;
-        self.wish(PackedEvent::Disable)
+        self.write_event_suppression(PackedEvent::Disable)
     }
 
     pub(crate) fn enable_kicks(&mut self) -> Result<Pending, QueueError> {
         self.kicks_enabled = true;
-        self.wish(if self.features.event_idx {
+        self.write_event_suppression(if self.features.event_idx {
             PackedEvent::Descriptor(self.next_avail)
         } else {
             PackedEvent::Enable
@@ -350,7 +350,7 @@ impl<R: Ring> PackedDevice<R> {
         }
     }
 
-    fn wish(&self, event: PackedEvent) -> Result<(), Fault> {
+    fn write_event_suppression(&self, event: PackedEvent) -> Result<(), Fault> {
         self.ring
             .store_u32(Area::Device, 0, event.encode(), Relaxed)
     }

@@ -143,7 +143,7 @@ impl<R: Ring> PackedDriver<R> {
             at = at.advanced(1, self.size);
         }
         let (slot, word) = first.expect("a chain has a buffer");
-        self.show(slot, word)
+        self.make_available(slot, word)
     }
 
     fn write_indirect(
@@ -177,12 +177,12 @@ impl<R: Ring> PackedDriver<R> {
         };
         let [address, word] = descriptor.encode();
         self.store(at.slot(), 0, address)?;
-        Ok(self.show(at.slot(), word)?)
+        Ok(self.make_available(at.slot(), word)?)
     }
 
     /// Makes a chain available, unless it is the first of its batch.
     #[inline(always)]
-    fn show(&mut self, slot: u16, word: u64) -> Result<(), Fault> {
+    fn make_available(&mut self, slot: u16, word: u64) -> Result<(), Fault> {
         if self.first.is_none() {
             self.first = Some((slot, word));
             return Ok(());
@@ -297,12 +297,12 @@ impl<R: Ring> PackedDriver<R> {
     }
 
     pub(crate) fn disable_interrupts(&mut self) -> Result<(), Fault> {
-        self.wish(PackedEvent::Disable)
+        self.write_event_suppression(PackedEvent::Disable)
     }
 
     /// Requests an interrupt after more than `count` further slots.
     pub(crate) fn enable_interrupts(&mut self, count: u16) -> Result<Pending, DeviceFault> {
-        self.wish(if self.features.event_idx {
+        self.write_event_suppression(if self.features.event_idx {
             PackedEvent::Descriptor(self.next_used.advanced(count, self.size))
         } else {
             PackedEvent::Enable
@@ -319,7 +319,7 @@ impl<R: Ring> PackedDriver<R> {
         }
     }
 
-    fn wish(&self, event: PackedEvent) -> Result<(), Fault> {
+    fn write_event_suppression(&self, event: PackedEvent) -> Result<(), Fault> {
         self.ring
             .store_u32(Area::Driver, 0, event.encode(), Relaxed)
     }

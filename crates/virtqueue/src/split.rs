@@ -52,7 +52,7 @@ pub(crate) struct Positions(u64);
 /// One of the counters.
 #[derive(Clone, Copy, Debug)]
 #[repr(u32)]
-enum Place {
+enum Counter {
     NextAvail = 0,
     SeenAvail = 16,
     NextUsed = 32,
@@ -69,59 +69,59 @@ impl Positions {
     /// The next entry of the available ring to read.
     #[inline(always)]
     pub(crate) fn next_avail(self) -> u16 {
-        self.at(Place::NextAvail)
+        self.at(Counter::NextAvail)
     }
 
     /// The last value read from `avail.idx`.
     #[inline(always)]
     pub(crate) fn seen_avail(self) -> u16 {
-        self.at(Place::SeenAvail)
+        self.at(Counter::SeenAvail)
     }
 
     /// The next entry of the used ring to write; ahead of `used.idx` until a flush.
     #[inline(always)]
     pub(crate) fn next_used(self) -> u16 {
-        self.at(Place::NextUsed)
+        self.at(Counter::NextUsed)
     }
 
     /// The value of `used.idx` in the ring.
     #[inline(always)]
     pub(crate) fn published(self) -> u16 {
-        self.at(Place::Published)
+        self.at(Counter::Published)
     }
 
     #[inline(always)]
     #[must_use]
     pub(crate) fn with_next_avail(self, value: u16) -> Self {
-        self.with(Place::NextAvail, value)
+        self.with(Counter::NextAvail, value)
     }
 
     #[inline(always)]
     #[must_use]
     pub(crate) fn with_seen_avail(self, value: u16) -> Self {
-        self.with(Place::SeenAvail, value)
+        self.with(Counter::SeenAvail, value)
     }
 
     #[inline(always)]
     #[must_use]
     pub(crate) fn with_next_used(self, value: u16) -> Self {
-        self.with(Place::NextUsed, value)
+        self.with(Counter::NextUsed, value)
     }
 
     #[inline(always)]
     #[must_use]
     pub(crate) fn with_published(self, value: u16) -> Self {
-        self.with(Place::Published, value)
+        self.with(Counter::Published, value)
     }
 
     #[inline(always)]
     #[expect(clippy::cast_possible_truncation, reason = "one counter is cut out")]
-    fn at(self, place: Place) -> u16 {
+    fn at(self, place: Counter) -> u16 {
         (self.0 >> place as u32) as u16
     }
 
     #[inline(always)]
-    fn with(self, place: Place, value: u16) -> Self {
+    fn with(self, place: Counter, value: u16) -> Self {
         let shift = place as u32;
         Self(self.0 & !(0xffff << shift) | u64::from(value) << shift)
     }

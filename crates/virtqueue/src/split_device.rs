@@ -76,7 +76,7 @@ impl<R: Ring> SplitDevice<R> {
         let mut positions = self.positions;
         let position = positions.next_avail();
         if position == positions.seen_avail() {
-            let entries = self.look()?;
+            let entries = self.reload_avail_idx()?;
             if entries == 0 {
                 return Ok(None);
             }
@@ -100,7 +100,7 @@ impl<R: Ring> SplitDevice<R> {
 
     /// Reads `avail.idx` again; returns the number of entries to pop.
     #[inline(always)]
-    fn look(&self) -> Result<u16, QueueError> {
+    fn reload_avail_idx(&self) -> Result<u16, QueueError> {
         let index = self.ring.load_u16(Area::Driver, AVAIL_IDX, Acquire)?;
         let next = self.positions.next_avail();
         let entries = index.wrapping_sub(next);
@@ -224,7 +224,7 @@ impl<R: Ring> SplitDevice<R> {
         limit: u16,
         mut device: impl FnMut(&Chain) -> u32,
     ) -> Result<u16, QueueError> {
-        let count = self.look()?.min(limit);
+        let count = self.reload_avail_idx()?.min(limit);
         // Chains that were popped one by one may be in flight, and their heads must not appear
         // again. With VIRTIO_F_IN_ORDER, elements are held back.
         let positions = self.positions;
@@ -340,14 +340,14 @@ impl<R: Ring> SplitDevice<R> {
 
     #[inline(always)]
     pub(crate) fn flush(&mut self) -> Result<Notify, Fault> {
-        let Some((old, index)) = self.show()? else {
+        let Some((old, index)) = self.publish_used()? else {
             return Ok(Notify::Idle);
         };
-        self.consider(old, index)
+        self.decide_interrupt(old, index)
     }
 
     pub(crate) fn publish(&mut self) -> Result<bool, Fault> {
-        let shown = self.show()?;
+        let shown = self.publish_used()?;
         if let (Some((old, _)), Signalled::AtFlush) = (shown, self.signalled) {
             self.signalled = Signalled::Restored(Some(old));
         }
@@ -359,12 +359,12 @@ impl<R: Ring> SplitDevice<R> {
             return Ok(Notify::Idle);
         }
         let index = self.positions.published();
-        self.consider(index, index)
+        self.decide_interrupt(index, index)
     }
 
     /// Publishes completed chains; returns the old and the new index.
     #[inline(always)]
-    fn show(&mut self) -> Result<Option<(u16, u16)>, Fault> {
+    fn publish_used(&mut self) -> Result<Option<(u16, u16)>, Fault> {
         if self.features.in_order
             && let Some(held) = self.held.take()
         {
@@ -382,7 +382,7 @@ impl<R: Ring> SplitDevice<R> {
 
     /// Decides whether to interrupt the driver.
     #[inline(always)]
-    fn consider(&mut self, old: u16, index: u16) -> Result<Notify, Fault> {
+    fn decide_interrupt(&mut self, old: u16, index: u16) -> Result<Notify, Fault> {
         // The driver writes its event suppression and then reads used.idx; one side must see the
         // other's write.
         self.ring.fence()?;
@@ -441,7 +441,7 @@ impl<R: Ring> SplitDevice<R> {
         // The driver writes avail.idx and then reads this event suppression; one side must see the
         // other's write.
         self.ring.fence()?;
-        match self.look()? {
+        match self.reload_avail_idx()? {
             0 => Ok(Pending::None),
             _ => Ok(Pending::More),
         }

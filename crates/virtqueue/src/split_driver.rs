@@ -206,7 +206,7 @@ impl<R: Ring> SplitDriver<R> {
 
     #[inline(always)]
     pub(crate) fn take_used(&mut self) -> Result<Option<Used>, DeviceFault> {
-        if self.next_used == self.seen_used && self.look()? == 0 {
+        if self.next_used == self.seen_used && self.reload_used_idx()? == 0 {
             return Ok(None);
         }
         let used = if self.features.in_order {
@@ -228,7 +228,7 @@ impl<R: Ring> SplitDriver<R> {
 
     /// Reads `used.idx` again; returns the number of chains to take.
     #[inline(always)]
-    fn look(&mut self) -> Result<u16, DeviceFault> {
+    fn reload_used_idx(&mut self) -> Result<u16, DeviceFault> {
         let index = self.ring.load_u16(Area::Device, USED_IDX, Acquire)?;
         let entries = index.wrapping_sub(self.next_used);
         if entries > self.published.wrapping_sub(self.next_used) {
@@ -312,7 +312,7 @@ impl<R: Ring> SplitDriver<R> {
         // The device writes used.idx and then reads this event suppression; one side must see the
         // other's write.
         self.ring.fence()?;
-        if self.look()? > count {
+        if self.reload_used_idx()? > count {
             Ok(Pending::More)
         } else {
             Ok(Pending::None)

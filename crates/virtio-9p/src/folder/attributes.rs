@@ -36,7 +36,7 @@ impl Folder {
             (metadata.mtime(), metadata.mtime_nsec()),
             (metadata.ctime(), metadata.ctime_nsec()),
         ];
-        if self.is_repeatable {
+        if self.is_deterministic {
             times[0] = times[1];
         }
         for value in [
@@ -116,7 +116,7 @@ impl Folder {
 
 /// Changes the owner of a new file to the user who created it, if the host permits that, and sets
 /// the requested mode regardless of this process's umask.
-pub(super) fn hand_over(
+pub(super) fn chown_to_creator(
     owners: &mut Owners,
     made: &Fid,
     gid: u32,

@@ -20,7 +20,7 @@ impl Folder {
     /// A renamed file gets another inode number, so this has no effect on a writable folder.
     #[must_use]
     pub fn repeatable(mut self) -> Self {
-        self.is_repeatable = self.read_only;
+        self.is_deterministic = self.read_only;
         self
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use rustix::fs::{FileType, Mode, OFlags, RawDir, SeekFrom, open, openat, seek};
 use rustix::io::Errno;
 
-use super::attributes::{PERMISSIONS, hand_over, qid_kind};
+use super::attributes::{PERMISSIONS, chown_to_creator, qid_kind};
 use super::fids::{Fid, Open, errno, link_of};
 use super::wire::{Fields, Put, Qid};
 use super::write_back::Opened;
@@ -50,7 +50,7 @@ impl Folder {
                     Mode::empty(),
                 )?;
                 let mut fid = Fid::new(path.into(), folder.user)?;
-                hand_over(&mut self.owners, &fid, gid, Some(mode))?;
+                chown_to_creator(&mut self.owners, &fid, gid, Some(mode))?;
                 fid.open = Open::File(Arc::new(file));
                 (fid, Opened::NewFile)
             }
@@ -91,7 +91,7 @@ impl Folder {
     }
 
     /// Returns the maximum amount of data in a reply, after its header and count.
-    fn room(&self, count: u32) -> usize {
+    fn payload_max(&self, count: u32) -> usize {
         let most = self.msize - HEADER - COUNT;
         usize::try_from(count).unwrap_or(usize::MAX).min(most)
     }
@@ -103,7 +103,7 @@ impl Folder {
     ) -> Result<(), Errno> {
         let (number, offset, count) = (fields.u32()?, fields.u64()?, fields.u32()?);
         let fid = self.fids.get(number)?;
-        let count = self.room(count);
+        let count = self.payload_max(count);
         let start = reply.len() + COUNT;
         reply.put_u32(0);
         let read = match &fid.open {
@@ -157,8 +157,8 @@ impl Folder {
         reply: &mut Vec<u8>,
     ) -> Result<(), Errno> {
         let (number, offset, count) = (fields.u32()?, fields.u64()?, fields.u32()?);
-        let room = self.room(count);
-        if self.is_repeatable {
+        let room = self.payload_max(count);
+        if self.is_deterministic {
             return deterministic::list(self.fids.get(number)?.file()?, offset, room, reply);
         }
         let metadata = self.fids.get(number)?.path.metadata().map_err(errno)?;

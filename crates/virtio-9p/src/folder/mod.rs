@@ -43,7 +43,7 @@ pub struct Folder {
     device: u64,
     inode: u64,
     read_only: bool,
-    is_repeatable: bool,
+    is_deterministic: bool,
     /// The negotiated message length.
     msize: usize,
     fids: Fids,
@@ -114,7 +114,7 @@ impl Folder {
             device: metadata.dev(),
             inode: metadata.ino(),
             read_only,
-            is_repeatable: false,
+            is_deterministic: false,
             msize: MSIZE_MAX,
             fids: Fids::default(),
             owners: Owners::default(),
@@ -129,14 +129,14 @@ impl Folder {
         self.read_only
     }
 
-    fn answer(
+    fn handle_request(
         &mut self,
         kind: u8,
         mut fields: Fields<'_>,
         reply: &mut Vec<u8>,
     ) -> Result<(), Errno> {
         let fields = &mut fields;
-        if self.read_only && !ONLY_READS.contains(&kind) {
+        if self.read_only && !READ_ONLY_REQUESTS.contains(&kind) {
             return Err(Errno::ROFS);
         }
         match kind {
@@ -264,7 +264,7 @@ impl Folder {
         Ok(Qid {
             kind,
             version: attributes::version(&metadata),
-            path: match self.is_repeatable {
+            path: match self.is_deterministic {
                 true => deterministic::inode(file)?,
                 false => metadata.ino() ^ self.device_bits(metadata.dev()),
             },
@@ -299,7 +299,7 @@ impl Server for Folder {
         let body = body.get(..length.saturating_sub(HEADER)).unwrap_or(body);
         let head = [0, 0, 0, 0, kind.wrapping_add(1), low, high];
         reply.extend_from_slice(&head);
-        if let Err(error) = self.answer(kind, Fields(body), reply) {
+        if let Err(error) = self.handle_request(kind, Fields(body), reply) {
             reply.truncate(HEADER);
             reply[4] = RLERROR;
             reply.put_u32(error.raw_os_error().unsigned_abs());
@@ -324,7 +324,7 @@ fn lookup(folder: &Fid, name: &[u8]) -> Result<Fid, Errno> {
 }
 
 /// Requests that change nothing; `Tlopen` checks its own flags, and `Tremove` must remove its fid.
-const ONLY_READS: [u8; 16] = [
+const READ_ONLY_REQUESTS: [u8; 16] = [
     TVERSION, TATTACH, TFLUSH, TWALK, TCLUNK, TREMOVE, TLOPEN, TREAD, TREADDIR, TFSYNC, TLOCK,
     TGETLOCK, TGETATTR, TSTATFS, TREADLINK, TXATTRWALK,
 ];

@@ -6,7 +6,7 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-use super::attributes::{PERMISSIONS, hand_over};
+use super::attributes::{PERMISSIONS, chown_to_creator};
 use super::wire::{Fields, Put};
 use super::{Folder, lookup};
 
@@ -31,7 +31,7 @@ impl Folder {
         let (number, name) = (fields.u32()?, fields.name()?);
         let (target, gid) = (fields.string()?, fields.u32()?);
         symlinkat(target, &*self.fids.get(number)?.path, name)?;
-        self.put_made(number, name, gid, None, reply)
+        self.put_created(number, name, gid, None, reply)
     }
 
     pub(super) fn mkdir(
@@ -43,7 +43,7 @@ impl Folder {
         let (mode, gid) = (fields.u32()?, fields.u32()?);
         let permissions = Mode::from_raw_mode(mode & PERMISSIONS);
         mkdirat(&*self.fids.get(number)?.path, name, permissions)?;
-        self.put_made(number, name, gid, Some(mode), reply)
+        self.put_created(number, name, gid, Some(mode), reply)
     }
 
     /// Creates files, pipes and sockets; a device would give access to one of the host's.
@@ -63,10 +63,10 @@ impl Folder {
         }
         let permissions = Mode::from_raw_mode(mode & PERMISSIONS);
         mknodat(&*self.fids.get(number)?.path, name, kind, permissions, 0)?;
-        self.put_made(number, name, gid, Some(mode), reply)
+        self.put_created(number, name, gid, Some(mode), reply)
     }
 
-    fn put_made(
+    fn put_created(
         &mut self,
         folder: u32,
         name: &[u8],
@@ -75,7 +75,7 @@ impl Folder {
         reply: &mut Vec<u8>,
     ) -> Result<(), Errno> {
         let made = lookup(self.fids.get(folder)?, name)?;
-        hand_over(&mut self.owners, &made, gid, mode)?;
+        chown_to_creator(&mut self.owners, &made, gid, mode)?;
         reply.put_qid(self.qid(&made.path)?);
         Ok(())
     }

@@ -3,7 +3,7 @@
 use virtqueue::vm_memory::GuestMemory;
 use virtqueue::{Chain, DeviceQueue, Notify, Pending, QueueError, Ring};
 
-use super::{End, Port, Ports, VirtioSerial};
+use super::{Port, PortEndpoint, Ports, VirtioSerial};
 use crate::input::complete;
 
 /// The state of a port's control messages. Messages to the driver are derived from it, so they do
@@ -34,7 +34,7 @@ enum Message {
 
 impl VirtioSerial {
     /// Processes the driver's messages.
-    pub(super) fn hear<R: Ring, M: GuestMemory + ?Sized>(
+    pub(super) fn receive_control<R: Ring, M: GuestMemory + ?Sized>(
         &mut self,
         queue: &mut DeviceQueue<R>,
         memory: &M,
@@ -53,7 +53,7 @@ impl VirtioSerial {
             }
             0
         })?;
-        self.says_more = queue.enable_kicks()? == Pending::More;
+        self.control_pending = queue.enable_kicks()? == Pending::More;
         self.chains[1] = Some(chain);
         Ok(queue.flush()?)
     }
@@ -69,7 +69,7 @@ impl VirtioSerial {
             }
             return;
         }
-        let named = |end: &End| u32::from(end.port.number) == number;
+        let named = |end: &PortEndpoint| u32::from(end.port.number) == number;
         let Some(at) = self.ends.iter().position(named) else {
             self.counts.malformed += 1;
             return;
@@ -92,7 +92,7 @@ impl VirtioSerial {
     }
 
     /// Sends the driver messages about changes, as long as there are buffers.
-    pub(super) fn tell<R: Ring, M: GuestMemory + ?Sized>(
+    pub(super) fn send_control<R: Ring, M: GuestMemory + ?Sized>(
         &mut self,
         queue: &mut DeviceQueue<R>,
         memory: &M,
@@ -112,7 +112,7 @@ impl VirtioSerial {
             let bytes = message.bytes(&end.port);
             let written = chain.write(memory, 0, &bytes).unwrap_or(0);
             self.counts.malformed += u64::from(written < bytes.len());
-            end.talk.told(message);
+            end.talk.mark_sent(message);
             complete(queue, head, written)?;
         }
         if self.next_message(ports).is_none() && std::mem::take(&mut self.waits_for_buffers) {
@@ -123,7 +123,7 @@ impl VirtioSerial {
     }
 
     /// Returns whether there are messages to send, and possibly buffers for them.
-    pub(super) fn has_news(&self, ports: &impl Ports) -> bool {
+    pub(super) fn has_control_messages(&self, ports: &impl Ports) -> bool {
         !self.waits_for_buffers && self.next_message(ports).is_some()
     }
 
@@ -155,7 +155,7 @@ impl Talk {
         (self.is_connected_told != is_connected).then_some(Message::Open(is_connected))
     }
 
-    fn told(&mut self, message: Message) {
+    fn mark_sent(&mut self, message: Message) {
         match message {
             Message::Add => self.is_added = true,
             Message::Console => self.is_console_told = true,

@@ -1,7 +1,7 @@
 //! Saving and restoring the device.
 
 use super::control::Talk;
-use super::{End, VirtioSerial};
+use super::{PortEndpoint, VirtioSerial};
 use crate::features::SerialFeatures;
 use crate::input::INPUT_MAX;
 
@@ -58,7 +58,7 @@ impl VirtioSerial {
             features: self.features.accepted(),
             is_ready: self.is_ready,
             waits_for_buffers: self.waits_for_buffers,
-            ports: self.ends.iter().map(End::state).collect(),
+            ports: self.ends.iter().map(PortEndpoint::state).collect(),
         }
     }
 
@@ -84,10 +84,10 @@ impl VirtioSerial {
         self.is_ready = state.is_ready;
         self.waits_for_buffers = state.waits_for_buffers;
         // An unnecessary check is harmless.
-        self.says_more = true;
+        self.control_pending = true;
         self.chains = [None, None];
         for (end, port) in self.ends.iter_mut().zip(state.ports) {
-            *end = End::new(end.port.clone());
+            *end = PortEndpoint::new(end.port.clone());
             end.talk = port.talk;
             end.receiver.input = port.input.into();
             end.receiver.waits_for_buffers = port.waits_for_buffers;
@@ -97,7 +97,7 @@ impl VirtioSerial {
     }
 }
 
-impl End {
+impl PortEndpoint {
     fn state(&self) -> PortState {
         PortState {
             talk: self.talk,

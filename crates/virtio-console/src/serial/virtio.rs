@@ -3,7 +3,7 @@
 use virtqueue::vm_memory::GuestMemory;
 use virtqueue::{DeviceQueue, Identity, Notify, QueueError, Ring, Serve, VirtioDevice};
 
-use super::{End, Ports, VirtioSerial};
+use super::{PortEndpoint, Ports, VirtioSerial};
 use crate::device::VirtioConsole;
 use crate::features::SerialFeatures;
 
@@ -31,10 +31,10 @@ impl VirtioDevice for VirtioSerial {
         self.features.reset();
         self.is_ready = false;
         self.waits_for_buffers = false;
-        self.says_more = false;
+        self.control_pending = false;
         self.chains = [None, None];
         for end in &mut self.ends {
-            *end = End::new(end.port.clone());
+            *end = PortEndpoint::new(end.port.clone());
         }
     }
 }
@@ -59,15 +59,15 @@ impl<P: Ports> Serve<P> for VirtioSerial {
         _: u64,
     ) -> Result<Notify, QueueError> {
         match index {
-            CONTROL_RECEIVE => self.tell(queue, memory, ports),
-            CONTROL_TRANSMIT => self.hear(queue, memory, ports),
+            CONTROL_RECEIVE => self.send_control(queue, memory, ports),
+            CONTROL_TRANSMIT => self.receive_control(queue, memory, ports),
             _ => self.serve_port(index.into(), queue, memory, ports),
         }
     }
 
     fn wants(&self, ports: &P) -> u64 {
-        let mut wanted = u64::from(self.has_news(ports)) << CONTROL_RECEIVE
-            | u64::from(self.says_more) << CONTROL_TRANSMIT;
+        let mut wanted = u64::from(self.has_control_messages(ports)) << CONTROL_RECEIVE
+            | u64::from(self.control_pending) << CONTROL_TRANSMIT;
         for (at, end) in self.ends.iter().enumerate() {
             let (terminal, [receive, transmit]) = (ports.at(at), end.queues());
             let input = end.talk.is_open && end.receiver.room() > 0 && terminal.has_input();
