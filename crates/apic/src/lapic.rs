@@ -404,7 +404,7 @@ impl LocalApic {
         let rising = level && !self.s.lint[pin];
         self.s.lint[pin] = level;
         if rising {
-            self.lint_rose(pin);
+            self.lint_rising_edge(pin);
         }
     }
 
@@ -511,7 +511,7 @@ impl LocalApic {
         if !contains(&self.s.tmr, vector) {
             return None;
         }
-        self.lint_ended(vector);
+        self.lint_eoi(vector);
         (self.s.svr & SVR_NO_EOI_BROADCAST == 0).then_some(Output::EndOfInterrupt(vector))
     }
 

@@ -216,7 +216,7 @@ impl E1000 {
         self.transmitter = TransmitState::default();
         self.looped.clear();
         self.kicked = false;
-        self.show_link();
+        self.update_link_status();
     }
 
     /// Reads BAR 0, and fills all of `data`.
@@ -242,7 +242,7 @@ impl E1000 {
             // Saturates, so that no access wraps around to the first register.
             words = words.saturating_add(4);
         }
-        self.settle();
+        self.update_irq();
     }
 
     /// Writes BAR 0. Only aligned 32-bit writes have an effect, and 64-bit writes to two registers.
@@ -256,7 +256,7 @@ impl E1000 {
         for (index, word) in (0..).zip(words) {
             self.write_register(offset.saturating_add(4 * index), u32::from_le_bytes(*word));
         }
-        self.settle();
+        self.update_irq();
     }
 
     /// Sets whether the host maps the first page of registers as readable memory for the guest.
@@ -277,7 +277,7 @@ impl E1000 {
         data.fill(0);
         let count = data.len().min(4);
         data[..count].copy_from_slice(&value.to_le_bytes()[..count]);
-        self.settle();
+        self.update_irq();
     }
 
     /// Writes BAR 1.
@@ -293,7 +293,7 @@ impl E1000 {
             4 => self.write_register(self.io_address.into(), value),
             _ => {}
         }
-        self.settle();
+        self.update_irq();
     }
 
     /// Returns whether a write has left work for [`process`](Self::process).
@@ -311,7 +311,7 @@ impl E1000 {
         while let Some(frame) = self.looped.pop_front() {
             let _ = self.take_frame(memory, &frame);
         }
-        self.settle();
+        self.update_irq();
     }
 
     /// Advances time to `now` nanoseconds; an earlier time has no effect.
@@ -320,10 +320,10 @@ impl E1000 {
         self.interrupts.advance(self.now);
         if self.phy.advance(self.now) {
             self.phy.set_link(self.cable);
-            self.show_link();
+            self.update_link_status();
             self.interrupts.raise(ICR_LSC);
         }
-        self.settle();
+        self.update_irq();
     }
 
     /// Returns when the adapter needs [`advance`](Self::advance) next, in nanoseconds.
@@ -344,9 +344,9 @@ impl E1000 {
         if self.cable != cable {
             self.cable = cable;
             self.phy.set_link(cable && !self.phy.is_negotiating());
-            self.show_link();
+            self.update_link_status();
             self.interrupts.raise(ICR_LSC);
-            self.settle();
+            self.update_irq();
         }
     }
 
@@ -463,7 +463,7 @@ impl E1000 {
         }
         self.set_register(CTRL, value & !(CTRL_RST | CTRL_PHY_RST));
         let was_up = self.link();
-        self.show_link();
+        self.update_link_status();
         if self.link() != was_up {
             self.interrupts.raise(ICR_LSC);
         }
@@ -473,7 +473,7 @@ impl E1000 {
         let was_up = self.link();
         let answer = self.phy.access(value, self.now);
         self.set_register(MDIC, answer);
-        self.show_link();
+        self.update_link_status();
         if self.link() != was_up {
             self.interrupts.raise(ICR_LSC);
         }
@@ -507,7 +507,7 @@ impl E1000 {
     }
 
     /// Updates the link status in STATUS: cable, SLU, and no negotiation in progress.
-    fn show_link(&mut self) {
+    fn update_link_status(&mut self) {
         let up = self.cable && !self.phy.is_negotiating() && self.register(CTRL) & CTRL_SLU != 0;
         let status = self.register(STATUS) & !STATUS_LU;
         self.set_register(STATUS, if up { status | STATUS_LU } else { status });
@@ -521,11 +521,11 @@ impl E1000 {
         self.register(RCTL) >> RCTL_LBM_SHIFT & 0b11 != 0 || self.phy.is_loopback()
     }
 
-    pub(crate) fn settle(&mut self) {
+    pub(crate) fn update_irq(&mut self) {
         let interval = self.register(ITR);
         let now = self.now;
         self.interrupts
-            .settle(interval, now, &mut self.counts.interrupts);
+            .update_irq(interval, now, &mut self.counts.interrupts);
     }
 
     pub(crate) fn receive_delay(&self) -> Delay {
@@ -587,7 +587,7 @@ impl TryFrom<E1000State> for E1000 {
         device.io_address = state.io_address;
         device.now = state.now;
         let shown = device.register(STATUS);
-        device.show_link();
+        device.update_link_status();
         check(device.register(STATUS) == shown, "cable")?;
         Ok(device)
     }

@@ -116,7 +116,7 @@ impl InterruptState {
     }
 
     /// Updates INTA# according to the causes. `interval` is ITR, in units of 256 ns.
-    pub(crate) fn settle(&mut self, interval: u32, now: u64, counts: &mut InterruptCounters) {
+    pub(crate) fn update_irq(&mut self, interval: u32, now: u64, counts: &mut InterruptCounters) {
         let wanted = self.icr & self.ims != 0;
         if !wanted {
             self.line = false;

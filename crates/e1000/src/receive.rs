@@ -30,7 +30,7 @@ impl E1000 {
     /// bytes.
     #[must_use]
     pub fn can_receive(&self, length: usize) -> bool {
-        self.receiver_is_on() && self.fits(length + self.check_sequence())
+        self.is_receiver_enabled() && self.fits(length + self.check_sequence())
     }
 
     /// Receives a frame from the network, without its frame check sequence.
@@ -38,7 +38,7 @@ impl E1000 {
     /// Frames shorter than 60 bytes are padded, as their sender would have done.
     pub fn receive<M: GuestMemory + ?Sized>(&mut self, memory: &M, frame: &[u8]) -> RxOutcome {
         let outcome = self.take_frame(memory, frame);
-        self.settle();
+        self.update_irq();
         outcome
     }
 
@@ -47,7 +47,7 @@ impl E1000 {
         memory: &M,
         frame: &[u8],
     ) -> RxOutcome {
-        if !self.receiver_is_on() {
+        if !self.is_receiver_enabled() {
             return RxOutcome::Disabled;
         }
         if frame.len() < ADDRESSES + 2 {
@@ -180,7 +180,7 @@ impl E1000 {
         }
     }
 
-    fn receiver_is_on(&self) -> bool {
+    fn is_receiver_enabled(&self) -> bool {
         self.register(RCTL) & RCTL_EN != 0 && (self.link() || self.loops_back())
     }
 
@@ -243,14 +243,15 @@ impl E1000 {
             return true;
         }
         if destination == BROADCAST {
-            return control & (RCTL_BAM | RCTL_MPE) != 0 || self.is_own(destination);
+            return control & (RCTL_BAM | RCTL_MPE) != 0
+                || self.matches_receive_address(destination);
         }
         if destination[0] & 1 != 0 {
             return control & RCTL_MPE != 0
-                || self.is_own(destination)
+                || self.matches_receive_address(destination)
                 || self.multicast_is_wanted(destination);
         }
-        control & RCTL_UPE != 0 || self.is_own(destination)
+        control & RCTL_UPE != 0 || self.matches_receive_address(destination)
     }
 
     fn vlan_is_wanted(&self, frame: &[u8]) -> bool {
@@ -263,7 +264,7 @@ impl E1000 {
         self.bit_of_table(VFTA, tag & 0xfff)
     }
 
-    fn is_own(&self, destination: [u8; 6]) -> bool {
+    fn matches_receive_address(&self, destination: [u8; 6]) -> bool {
         let [a, b, c, d, e, f] = destination;
         let low = u32::from_le_bytes([a, b, c, d]);
         let high = u32::from(u16::from_le_bytes([e, f]));

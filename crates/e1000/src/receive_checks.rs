@@ -31,7 +31,7 @@ impl Checks {
             checks.add(STATUS_IPCS, ERROR_IPE, sum(packet.header) == 0xffff);
         }
         if control & RXCSUM_TUOFL != 0
-            && let Some(is_sound) = packet.is_payload_sound()
+            && let Some(is_sound) = packet.is_payload_valid()
         {
             checks.add(STATUS_TCPCS, ERROR_TCPE, is_sound);
         }
@@ -65,7 +65,7 @@ impl<'a> Ipv4<'a> {
 
     /// Returns `None` for packets that are not verified: fragments, other protocols, and UDP
     /// without a checksum.
-    fn is_payload_sound(&self) -> Option<bool> {
+    fn is_payload_valid(&self) -> Option<bool> {
         let fragment = u16::from_be_bytes([self.header[6], self.header[7]]);
         let protocol = self.header[9];
         let has_checksum = match protocol {

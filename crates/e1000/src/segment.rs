@@ -57,7 +57,7 @@ impl Context {
     /// Converts the prototype headers at the start of `frame` to those of a segment: 3.5.9.
     ///
     /// `sent` is the length of the payload in earlier segments.
-    pub(crate) fn fit_headers(&self, frame: &mut [u8], index: u16, sent: u32, last: bool) {
+    pub(crate) fn update_headers(&self, frame: &mut [u8], index: u16, sent: u32, last: bool) {
         let ip = usize::from(self.ip_start);
         let transport = usize::from(self.transport_start);
         let length = frame.len();

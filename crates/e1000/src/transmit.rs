@@ -63,7 +63,7 @@ impl E1000 {
             done = true;
             let base = u64::from(self.register(TDBAH)) << 32 | u64::from(self.register(TDBAL));
             let at = base.wrapping_add(u64::from(head) * 16);
-            self.one_descriptor(memory, at, send);
+            self.process_descriptor(memory, at, send);
             let next = if head + 1 >= length { 0 } else { head + 1 };
             self.set_register(TDH, next);
         }
@@ -72,7 +72,7 @@ impl E1000 {
         }
     }
 
-    fn one_descriptor<M: GuestMemory + ?Sized>(
+    fn process_descriptor<M: GuestMemory + ?Sized>(
         &mut self,
         memory: &M,
         at: u64,
@@ -220,7 +220,7 @@ impl E1000 {
             frame.clear();
             frame.extend_from_slice(headers);
             frame.extend_from_slice(piece);
-            context.fit_headers(&mut frame, index, sent, number >= count);
+            context.update_headers(&mut frame, index, sent, number >= count);
             let insert = self.transmitter.insert;
             context.insert_checksums(insert, &mut frame);
             self.send_frame(&mut frame, tag, send);

@@ -114,25 +114,25 @@ impl AcpiTables {
     pub fn bytes(&self) -> Vec<u8> {
         let (processors, pci) = (self.processors, self.pci);
         let mut image = vec![0; 64];
-        let facs = place(&mut image, &bytes(&FACS::new()));
-        let dsdt = place(&mut image, self.dsdt().as_slice());
+        let facs = append_table(&mut image, &bytes(&FACS::new()));
+        let dsdt = append_table(&mut image, self.dsdt().as_slice());
         let events = if self.has_generation_id {
             GENERATION_EVENTS
         } else {
             ACPI_PM + ACPI_PM_GPE0
         };
-        let fadt = place(&mut image, &fadt(facs, dsdt, events));
-        let madt = place(&mut image, madt(processors, pci).as_slice());
+        let fadt = append_table(&mut image, &fadt(facs, dsdt, events));
+        let madt = append_table(&mut image, madt(processors, pci).as_slice());
         let mut xsdt = XSDT::new(Self::OEM, Self::OEM_TABLE, 1);
         xsdt.add_entry(fadt);
         xsdt.add_entry(madt);
         if self.has_ecam {
-            xsdt.add_entry(place(&mut image, &mcfg()));
+            xsdt.add_entry(append_table(&mut image, &mcfg()));
         }
         for table in &self.more {
-            xsdt.add_entry(place(&mut image, table));
+            xsdt.add_entry(append_table(&mut image, table));
         }
-        let xsdt = place(&mut image, &bytes(&xsdt));
+        let xsdt = append_table(&mut image, &bytes(&xsdt));
         let rsdp = bytes(&Rsdp::new(Self::OEM, xsdt));
         image[..rsdp.len()].copy_from_slice(&rsdp);
         let room = usize::try_from(MP_TABLE - ACPI_TABLES).expect("64 KiB");
@@ -147,7 +147,7 @@ impl AcpiTables {
 }
 
 /// Appends a table at the next multiple of 64, as required for the FACS, and returns its address.
-fn place(image: &mut Vec<u8>, table: &[u8]) -> u64 {
+fn append_table(image: &mut Vec<u8>, table: &[u8]) -> u64 {
     image.resize(image.len().next_multiple_of(64), 0);
     let at = ACPI_TABLES + u64::try_from(image.len()).expect("tables are small");
     image.extend_from_slice(table);

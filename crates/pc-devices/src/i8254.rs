@@ -159,7 +159,7 @@ impl I8254 {
             counter => self.channels[counter].write(value),
         }
         if self.tones.is_some() {
-            self.hear();
+            self.record_tone();
         }
     }
 

@@ -119,8 +119,8 @@ impl Mc146818 {
         let before = self.s.now;
         self.s.now = now;
         if self.divider_runs() {
-            self.pass_periods(before);
-            self.pass_seconds();
+            self.advance_periods(before);
+            self.advance_seconds();
         }
         self.interrupts += u64::from(!was_up && self.irq());
     }
@@ -211,7 +211,7 @@ impl Mc146818 {
                 irqf | std::mem::take(&mut self.s.flags)
             }
             REGISTER_D => D_VALID,
-            _ if !self.is_set() && is_time(index) => self.shown()[time_slot(index)],
+            _ if !self.is_set() && is_time(index) => self.time_bytes()[time_slot(index)],
             _ => self.s.ram[index],
         }
     }
@@ -223,9 +223,9 @@ impl Mc146818 {
             REGISTER_B => self.write_b(value),
             REGISTER_C | REGISTER_D => {}
             _ if !self.is_set() && is_time(index) => {
-                self.store_shown();
+                self.store_time_bytes();
                 self.s.ram[index] = value;
-                self.take_shown();
+                self.load_time_bytes();
             }
             _ => self.s.ram[index] = value,
         }
@@ -243,7 +243,7 @@ impl Mc146818 {
     fn write_b(&mut self, value: u8) {
         let was_set = self.is_set();
         if !was_set && value & B_SET != 0 {
-            self.store_shown();
+            self.store_time_bytes();
         }
         // "SET ... UIE is cleared when the SET bit is written to a one."
         let value = if value & B_SET != 0 {
@@ -253,19 +253,19 @@ impl Mc146818 {
         };
         self.s.ram[REGISTER_B] = value;
         if was_set && value & B_SET == 0 {
-            self.take_shown();
+            self.load_time_bytes();
         }
     }
 
     /// Writes the current time to the memory bytes.
-    fn store_shown(&mut self) {
-        for (&index, value) in TIME_BYTES.iter().zip(self.shown()) {
+    fn store_time_bytes(&mut self) {
+        for (&index, value) in TIME_BYTES.iter().zip(self.time_bytes()) {
             self.s.ram[index] = value;
         }
     }
 
     /// Returns the time bytes for the guest, in the order of [`TIME_BYTES`].
-    fn shown(&self) -> [u8; 8] {
+    fn time_bytes(&self) -> [u8; 8] {
         let time = Calendar::from_seconds(self.s.seconds);
         let weekday = (time.weekday + self.s.weekday_offset) % 7 + 1;
         let fields = [
@@ -291,7 +291,7 @@ impl Mc146818 {
 
     /// Sets the clock from the memory bytes. Values out of range are replaced by the nearest valid
     /// one.
-    fn take_shown(&mut self) {
+    fn load_time_bytes(&mut self) {
         let [second, minute, hour, weekday, day, month, year, century] =
             TIME_BYTES.map(|index| self.s.ram[index]);
         let time = Calendar {
@@ -356,7 +356,7 @@ impl Mc146818 {
         self.divider_runs() && !self.is_set() && phase >= SECOND - UPDATE_NS
     }
 
-    fn pass_periods(&mut self, before: u64) {
+    fn advance_periods(&mut self, before: u64) {
         let Some(period) = self.period_ticks() else {
             return;
         };
@@ -365,7 +365,7 @@ impl Mc146818 {
         }
     }
 
-    fn pass_seconds(&mut self) {
+    fn advance_seconds(&mut self) {
         let passed = (signed(self.s.now) - self.s.second_began) / SECOND;
         if passed <= 0 {
             return;

@@ -30,7 +30,7 @@ impl Ecam {
 
     /// Reads at `offset` in the window. If there is no function, all bits read as ones.
     pub fn read<F: Function>(&self, bus: &mut Bus<F>, offset: u64, data: &mut [u8]) {
-        match self.place(offset, data.len()) {
+        match self.decode_offset(offset, data.len()) {
             Some((bdf, register)) => bus.read(bdf, register, data),
             None => data.fill(0xff),
         }
@@ -38,14 +38,14 @@ impl Ecam {
 
     /// Writes at `offset` in the window.
     pub fn write<F: Function>(&self, bus: &mut Bus<F>, offset: u64, data: &[u8]) {
-        if let Some((bdf, register)) = self.place(offset, data.len()) {
+        if let Some((bdf, register)) = self.decode_offset(offset, data.len()) {
             bus.write(bdf, register, data);
         }
     }
 
     /// Table 7-1: bus in bits 27:20, device in 19:15, function in 14:12, register in 11:0. Returns
     /// `None` for an access that crosses the end of the function's space.
-    fn place(&self, offset: u64, length: usize) -> Option<(Bdf, u16)> {
+    fn decode_offset(&self, offset: u64, length: usize) -> Option<(Bdf, u16)> {
         let register = u16::try_from(offset & 0xfff).ok()?;
         let fits = usize::from(register) + length <= 0x1000;
         let requester = u16::try_from(offset >> 12).ok()?;

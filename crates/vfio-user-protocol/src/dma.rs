@@ -92,7 +92,7 @@ impl DmaTable {
         if i64::try_from(end).is_err() {
             return Err(range);
         }
-        if self.touching(address, last).next().is_some() {
+        if self.overlapping(address, last).next().is_some() {
             return Err(DmaError::Overlap { address });
         }
         if self.0.len() == DMA_REGIONS_MAX {
@@ -118,7 +118,7 @@ impl DmaTable {
             offset: 0,
         };
         let end = last(address, size).ok_or(range)?;
-        let regions: Vec<_> = self.touching(address, end).copied().collect();
+        let regions: Vec<_> = self.overlapping(address, end).copied().collect();
         let inside = |region: &&DmaRegion| region.address >= address && region.last() <= end;
         if let Some(part) = regions.iter().find(|region| !inside(region)) {
             let address = part.address;
@@ -146,7 +146,7 @@ impl DmaTable {
             return size == 0;
         };
         let mut next = address;
-        for region in self.touching(address, end) {
+        for region in self.overlapping(address, end) {
             let permitted = if write {
                 region.direction.write
             } else {
@@ -164,7 +164,7 @@ impl DmaTable {
     }
 
     /// Returns the regions that overlap the range, in ascending order.
-    fn touching(&self, first: u64, last: u64) -> impl Iterator<Item = &DmaRegion> {
+    fn overlapping(&self, first: u64, last: u64) -> impl Iterator<Item = &DmaRegion> {
         let before = self.0.range(..first).next_back();
         let before = before.filter(|(_, region)| region.last() >= first);
         before

@@ -114,12 +114,12 @@ pub struct Answer {
     header: Header,
     asked: Request,
     reply: Reply,
-    then: Then,
+    then: StateChange,
 }
 
 /// The change of the session's state after the effect has succeeded.
 #[derive(Debug, PartialEq, Eq)]
-enum Then {
+enum StateChange {
     Nothing,
     Mapped(DmaRegion),
     Unmapped(Vec<DmaRegion>),
@@ -275,9 +275,9 @@ impl<F> Server<F> {
             Err(error) => header.refuse(error),
             Ok(data) => {
                 match then {
-                    Then::Nothing => {}
-                    Then::Mapped(region) => self.dma.insert(region),
-                    Then::Unmapped(regions) => self.dma.remove(&regions),
+                    StateChange::Nothing => {}
+                    StateChange::Mapped(region) => self.dma.insert(region),
+                    StateChange::Unmapped(regions) => self.dma.remove(&regions),
                 }
                 let reply = match &asked {
                     Request::RegionRead(access) => {
@@ -304,9 +304,9 @@ impl<F> Server<F> {
         &mut self,
         request: &Request,
         mut descriptors: Vec<F>,
-    ) -> Result<(Effect<F>, Reply, Then), SessionError> {
-        let done = |effect| Ok((effect, Reply::Done, Then::Nothing));
-        let says = |reply| Ok((Effect::None, reply, Then::Nothing));
+    ) -> Result<(Effect<F>, Reply, StateChange), SessionError> {
+        let done = |effect| Ok((effect, Reply::Done, StateChange::Nothing));
+        let says = |reply| Ok((Effect::None, reply, StateChange::Nothing));
         if matches!(request, Request::Version(_)) == self.client.is_some() {
             return Err(SessionError::Order);
         }
@@ -317,7 +317,7 @@ impl<F> Server<F> {
                     return Err(SessionError::Version { major, minor });
                 }
                 self.client = Some(version.capabilities);
-                let ours = Version::ours(FDS_SAID);
+                let ours = Version::ours(FDS_ADVERTISED);
                 says(Reply::Version(Version {
                     // A server must not reply with a higher minor version than the client's.
                     minor: ours.minor.min(version.minor),
@@ -327,7 +327,7 @@ impl<F> Server<F> {
             Request::DmaMap(map) => {
                 let region = self.dma.check(map)?;
                 let effect = Effect::Map(region, descriptors.pop());
-                Ok((effect, Reply::Done, Then::Mapped(region)))
+                Ok((effect, Reply::Done, StateChange::Mapped(region)))
             }
             &Request::DmaUnmap { all, address, size } => {
                 let regions = if all {
@@ -336,7 +336,7 @@ impl<F> Server<F> {
                     self.dma.within(address, size)?
                 };
                 let effect = Effect::Unmap(regions.clone());
-                Ok((effect, Reply::Done, Then::Unmapped(regions)))
+                Ok((effect, Reply::Done, StateChange::Unmapped(regions)))
             }
             Request::DeviceInfo => says(Reply::Device(DeviceInfo {
                 resets: self.device.resets,
@@ -405,7 +405,7 @@ fn count<T>(items: &[T]) -> u32 {
 /// Maximum number of descriptors in a message: one per interrupt.
 pub const FDS_MAX: u32 = 64;
 /// The maximum reported to clients: QEMU rejects servers that report more.
-const FDS_SAID: u32 = 16;
+const FDS_ADVERTISED: u32 = 16;
 
 #[cfg(test)]
 mod tests;

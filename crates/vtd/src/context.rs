@@ -33,23 +33,25 @@ pub(crate) struct Context {
     /// below.
     pub(crate) unused: u8,
     pub(crate) canonical: bool,
-    pub(crate) way: Way,
+    pub(crate) way: TranslationType,
 }
 
 impl Context {
     /// Creates a context with only these settings.
-    fn new(source_id: SourceId, pasid: Pasid, domain: DomainId, way: Way) -> Self {
+    fn new(source_id: SourceId, pasid: Pasid, domain: DomainId, way: TranslationType) -> Self {
         let kind = match &way {
-            Way::PassThrough => None,
-            Way::Second(second) if second.flags => Some(Kind::SecondFlags),
-            Way::Second(_) => Some(Kind::Second),
-            Way::First(_) => Some(Kind::First),
-            Way::Nested(..) => Some(Kind::Nested),
+            TranslationType::PassThrough => None,
+            TranslationType::Second(second) if second.flags => Some(Kind::SecondFlags),
+            TranslationType::Second(_) => Some(Kind::Second),
+            TranslationType::First(_) => Some(Kind::First),
+            TranslationType::Nested(..) => Some(Kind::Nested),
         };
         let (unused, canonical) = match &way {
-            Way::PassThrough => (0, false),
-            Way::Second(second) => (64 - second.width, false),
-            Way::First(first) | Way::Nested(first, _) => (64 - (12 + 9 * first.levels), true),
+            TranslationType::PassThrough => (0, false),
+            TranslationType::Second(second) => (64 - second.width, false),
+            TranslationType::First(first) | TranslationType::Nested(first, _) => {
+                (64 - (12 + 9 * first.levels), true)
+            }
         };
         Self {
             source_id,
@@ -75,7 +77,7 @@ impl Context {
 
 /// How addresses are translated.
 #[derive(Clone, Debug)]
-pub(crate) enum Way {
+pub(crate) enum TranslationType {
     PassThrough,
     Second(Second),
     First(First),
@@ -100,12 +102,12 @@ pub(crate) struct First {
 
 /// Why there is no context, and whether the fault must not be recorded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Refusal {
+pub(crate) struct ContextFault {
     pub(crate) reason: Reason,
     pub(crate) unrecorded: bool,
 }
 
-impl From<Reason> for Refusal {
+impl From<Reason> for ContextFault {
     fn from(reason: Reason) -> Self {
         Self {
             reason,
@@ -122,7 +124,7 @@ pub(crate) struct Lookup<'a, T> {
     pub(crate) root: u64,
 }
 
-type Found<T> = Result<T, Refusal>;
+type Found<T> = Result<T, ContextFault>;
 
 impl<T: TableMemory> Lookup<'_, T> {
     pub(crate) fn find(&self, source_id: SourceId, pasid: Option<Pasid>) -> Found<Context> {
@@ -142,7 +144,7 @@ impl<T: TableMemory> Lookup<'_, T> {
             *word = self
                 .memory
                 .load_u64(at)
-                .map_err(|_| Refusal::from(otherwise))?;
+                .map_err(|_| ContextFault::from(otherwise))?;
         }
         Ok(words)
     }
@@ -164,7 +166,7 @@ impl<T: TableMemory> Lookup<'_, T> {
         let offset = u64::from(source_id.function()) * 16;
         let entry = self.load(low, offset, Reason::ContextInaccessible)?;
         self.legacy_context(source_id, entry)
-            .map_err(|reason| Refusal {
+            .map_err(|reason| ContextFault {
                 reason,
                 unrecorded: entry[0] & FPD != 0,
             })
@@ -192,9 +194,9 @@ impl<T: TableMemory> Lookup<'_, T> {
         let second = second.filter(|_| supported).ok_or(Reason::ContextInvalid)?;
         let domain = self.domain(u16_at(high, 8)).ok_or(Reason::ContextInvalid)?;
         let way = if translation_type == 2 {
-            Way::PassThrough
+            TranslationType::PassThrough
         } else {
-            Way::Second(second)
+            TranslationType::Second(second)
         };
         Ok(Context {
             unrecorded: low & FPD != 0,
@@ -248,7 +250,7 @@ impl<T: TableMemory> Lookup<'_, T> {
     ) -> Found<Context> {
         let [low, high, ..] = entry;
         let refuse = |reason| {
-            Err(Refusal {
+            Err(ContextFault {
                 reason,
                 unrecorded: low & FPD != 0,
             })
@@ -295,7 +297,7 @@ impl<T: TableMemory> Lookup<'_, T> {
         let offset = (number >> 6) * 8;
         let [entry] = self.load(directory, offset, Reason::DirectoryInaccessible)?;
         let refuse = |reason| {
-            Err(Refusal {
+            Err(ContextFault {
                 reason,
                 unrecorded: entry & FPD != 0,
             })
@@ -311,7 +313,7 @@ impl<T: TableMemory> Lookup<'_, T> {
         let unrecorded = (entry | words[0]) & FPD != 0;
         let mut context = self
             .pasid_entry(source_id, pasid, &words)
-            .map_err(|reason| Refusal { reason, unrecorded })?;
+            .map_err(|reason| ContextFault { reason, unrecorded })?;
         context.unrecorded = unrecorded;
         Ok(context)
     }
@@ -339,10 +341,12 @@ impl<T: TableMemory> Lookup<'_, T> {
         let first = || self.first(w2);
         let has = |feature| self.capabilities.has(feature);
         let way = match w0 >> 6 & 7 {
-            1 if has(Features::FIRST_STAGE) => first().map(Way::First),
-            2 => second().map(Way::Second),
-            3 if has(Features::NESTED) => first().zip(second()).map(|(f, s)| Way::Nested(f, s)),
-            4 if has(Features::PASS_THROUGH) => Some(Way::PassThrough),
+            1 if has(Features::FIRST_STAGE) => first().map(TranslationType::First),
+            2 => second().map(TranslationType::Second),
+            3 if has(Features::NESTED) => first()
+                .zip(second())
+                .map(|(f, s)| TranslationType::Nested(f, s)),
+            4 if has(Features::PASS_THROUGH) => Some(TranslationType::PassThrough),
             _ => None,
         };
         let domain = self.domain(u16_at(w1, 0));

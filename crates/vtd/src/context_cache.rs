@@ -11,8 +11,8 @@ const WAYS: usize = 4;
 /// A cache of contexts with a fixed size. Absent entries are never cached.
 #[derive(Clone, Debug)]
 pub(crate) struct ContextCache {
-    /// The [`name`] of each entry, or 0: a cache line contains those of two sets.
-    names: Vec<[u64; WAYS]>,
+    /// The [`tag_of`] of each entry, or 0: a cache line contains those of two sets.
+    tags: Vec<[u64; WAYS]>,
     sets: Vec<[Option<Context>; WAYS]>,
     victim: usize,
 }
@@ -20,7 +20,7 @@ pub(crate) struct ContextCache {
 impl ContextCache {
     pub(crate) fn new() -> Self {
         Self {
-            names: vec![[0; WAYS]; SETS],
+            tags: vec![[0; WAYS]; SETS],
             sets: (0..SETS).map(|_| [const { None }; WAYS]).collect(),
             victim: 0,
         }
@@ -28,21 +28,21 @@ impl ContextCache {
 
     #[inline]
     pub(crate) fn get(&self, source_id: SourceId, pasid: Option<Pasid>) -> Option<&Context> {
-        let name = name(source_id, pasid);
+        let name = tag_of(source_id, pasid);
         let set = set(name);
-        let way = self.names[set].iter().position(|&one| one == name)?;
+        let way = self.tags[set].iter().position(|&one| one == name)?;
         self.sets[set][way].as_ref()
     }
 
     pub(crate) fn insert(&mut self, context: Context) {
-        let name = name(context.source_id, context.named);
+        let name = tag_of(context.source_id, context.named);
         let set = set(name);
-        let names = &mut self.names[set];
-        let way = names.iter().position(|&one| one == 0).unwrap_or_else(|| {
+        let tags = &mut self.tags[set];
+        let way = tags.iter().position(|&one| one == 0).unwrap_or_else(|| {
             self.victim = (self.victim + 1) % WAYS;
             self.victim
         });
-        names[way] = name;
+        tags[way] = name;
         self.sets[set][way] = Some(context);
     }
 
@@ -66,8 +66,8 @@ impl ContextCache {
     }
 
     fn retain(&mut self, keep: impl Fn(&Context) -> bool) {
-        let names = self.names.iter_mut().flatten();
-        for (name, way) in names.zip(self.sets.iter_mut().flatten()) {
+        let tags = self.tags.iter_mut().flatten();
+        for (name, way) in tags.zip(self.sets.iter_mut().flatten()) {
             if way.as_ref().is_some_and(|context| !keep(context)) {
                 (*name, *way) = (0, None);
             }
@@ -77,7 +77,7 @@ impl ContextCache {
 
 /// Returns a tag, which is never 0.
 #[inline]
-fn name(source_id: SourceId, pasid: Option<Pasid>) -> u64 {
+fn tag_of(source_id: SourceId, pasid: Option<Pasid>) -> u64 {
     let pasid = pasid.map_or(1, |pasid| u64::from(pasid.number()) + 2);
     pasid << 16 | u64::from(source_id.0)
 }

@@ -160,7 +160,7 @@ impl Unit {
         if self.is_reserved(low, high) {
             return Err(refuse(Reason::InterruptEntryReserved));
         }
-        if !is_from(source_id, high) {
+        if !is_valid_source(source_id, high) {
             return Err(refuse(Reason::InterruptSource));
         }
         self.interrupt_entries.insert(index, [low, high]);
@@ -253,7 +253,7 @@ fn remappable(address: u64, data: u32) -> Remappable {
 }
 
 /// Source validation: checks SVT, SQ and SID of an entry (VT-d 9.10).
-fn is_from(source_id: SourceId, high: u64) -> bool {
+fn is_valid_source(source_id: SourceId, high: u64) -> bool {
     let (sid, qualifier) = (SourceId(u16_at(high, 0)), high >> 16 & 3);
     match high >> 18 & 3 {
         0 => true,

@@ -12,7 +12,7 @@ use crate::unit::Unit;
 
 impl Unit {
     /// Returns whether the queue must wait until [events](Self::next_event) are taken.
-    fn waits_for_machine(&self, descriptor: &Descriptor) -> bool {
+    fn waits_for_vmm(&self, descriptor: &Descriptor) -> bool {
         let full = self.events.len() >= EVENTS_MAX;
         let outstanding =
             |event: &Event| matches!(event, Event::DeviceTlb(_) | Event::MappingsChanged(_));
@@ -37,7 +37,7 @@ impl Unit {
             }
             let head = self.file.quad(IQH) % size;
             match self.fetch(memory, (address & !0xfff).wrapping_add(head), wide) {
-                Ok(descriptor) if self.waits_for_machine(&descriptor) => return,
+                Ok(descriptor) if self.waits_for_vmm(&descriptor) => return,
                 Ok(descriptor) => self.execute(memory, descriptor),
                 Err(error) => return self.stop_queue(error),
             }

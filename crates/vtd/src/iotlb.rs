@@ -237,13 +237,13 @@ impl Iotlb {
     /// Invalidates everything.
     pub fn invalidate_all(&mut self) {
         self.counters.global_invalidations += 1;
-        self.spaces.forget_all();
+        self.spaces.invalidate_all();
     }
 
     /// Invalidates all translations of a domain.
     pub fn invalidate_domain(&mut self, domain: u16) {
         self.counters.space_invalidations += 1;
-        self.spaces.forget_domain(domain);
+        self.spaces.invalidate_domain(domain);
     }
 
     /// Invalidates the first-stage and nested translations of a PASID in a domain.
@@ -265,7 +265,7 @@ impl Iotlb {
     /// For more than [`PRECISE_PAGES_MAX`] pages, invalidates the domain's whole second stage.
     pub fn invalidate_second_pages(&mut self, domain: u16, iova: u64, mask: u8) {
         self.counters.page_invalidations += 1;
-        self.spaces.forget_nested(domain);
+        self.spaces.invalidate_nested(domain);
         for kind in [Kind::Second, Kind::SecondFlags] {
             self.invalidate_pages(
                 Space {

@@ -8,7 +8,7 @@ use guest_paging::x86::AccessKind as PagingKind;
 use guest_paging::{Gpa, Observer, Reference, SearchedMemory, probe};
 use vm_memory::GuestMemory;
 
-use crate::context::{Second, Way};
+use crate::context::{Second, TranslationType};
 use crate::event::Scope;
 use crate::fault::AccessKind;
 use crate::ids::{DomainId, Iova, SourceId};
@@ -61,7 +61,7 @@ pub struct Shadow {
 
 /// Maximum number of entries read per possible mapping: tables with 512 entries each may be empty.
 const STEPS_PER_MAPPING: usize = 8;
-const STEPS_BESIDES: usize = 1 << 16;
+const EXTRA_STEPS: usize = 1 << 16;
 
 impl Shadow {
     /// Creates an empty copy for at most `mappings_max` mappings. Call [`update`](Self::update)
@@ -156,9 +156,11 @@ impl Shadow {
             return Ok(None);
         }
         match &context.way {
-            Way::PassThrough => Ok(Some(BTreeMap::from([(0, identity)]))),
-            Way::Second(second) => self.enumerate(memory, second, first, last).map(Some),
-            Way::First(_) | Way::Nested(..) => Err(ShadowError::FirstStage),
+            TranslationType::PassThrough => Ok(Some(BTreeMap::from([(0, identity)]))),
+            TranslationType::Second(second) => {
+                self.enumerate(memory, second, first, last).map(Some)
+            }
+            TranslationType::First(_) | TranslationType::Nested(..) => Err(ShadowError::FirstStage),
         }
     }
 
@@ -174,11 +176,11 @@ impl Shadow {
         let mut found = BTreeMap::new();
         let mut at = first;
         let steps_max = self.mappings_max.saturating_mul(STEPS_PER_MAPPING);
-        for _ in 0..steps_max.saturating_add(STEPS_BESIDES) {
+        for _ in 0..steps_max.saturating_add(EXTRA_STEPS) {
             if at > end {
                 return Ok(found);
             }
-            let (mapping, inside_bits) = look(&memory, second, at);
+            let (mapping, inside_bits) = lookup(&memory, second, at);
             let begin = at >> inside_bits << inside_bits;
             if let Some(mapping) = mapping {
                 found.insert(begin, mapping);
@@ -229,7 +231,7 @@ fn concerns(scope: Scope, domain: DomainId) -> bool {
 }
 
 /// Returns the mapping of an address, and the number of address bits inside the page or the hole.
-fn look<M: GuestMemory + ?Sized>(
+fn lookup<M: GuestMemory + ?Sized>(
     memory: &SearchedMemory<'_, M>,
     second: &Second,
     at: u64,

@@ -5,7 +5,7 @@ use guest_paging::x86::{Access, AccessKind as PagingKind, Attributes, Privilege}
 use guest_paging::{Gpa, Gva, Reference, SearchedMemory, Unbacked, WalkError, vtd, walk};
 use vm_memory::GuestMemory;
 
-use crate::context::{Context, First, Lookup, Second, Way};
+use crate::context::{Context, First, Lookup, Second, TranslationType};
 use crate::fault::{AccessKind, Fault, Reason};
 use crate::ids::{Iova, Pasid, SourceId};
 use crate::iotlb::{Entry, Rights};
@@ -129,7 +129,7 @@ impl Unit {
         let context = self.contexts.get(request.source_id, request.pasid)?;
         let space = context.space?;
         let privileged = request.privileged && request.pasid.is_some();
-        if !context.takes(request.address.0) || privileged && !context.privileged {
+        if !context.is_valid_address(request.address.0) || privileged && !context.privileged {
             return None;
         }
         let entry = self.iotlb.lookup(space, request.address.0)?;
@@ -190,7 +190,7 @@ impl Unit {
         if request.privileged && request.pasid.is_some() && !context.privileged {
             return Err(fault(Reason::PrivilegeDisabled));
         }
-        if !context.takes(request.address.0) {
+        if !context.is_valid_address(request.address.0) {
             return Err(fault(beyond));
         }
         let Some(space) = context.space else {
@@ -220,7 +220,7 @@ fn pass_through(host_address_bits: u8, address: u64) -> Option<Translation> {
 impl Context {
     /// Returns whether an address is valid for the structures.
     #[inline]
-    fn takes(&self, address: u64) -> bool {
+    fn is_valid_address(&self, address: u64) -> bool {
         let unused = self.unused;
         let high = (address << unused).cast_signed() >> unused;
         if self.canonical {
@@ -232,7 +232,7 @@ impl Context {
 
     fn beyond(&self) -> Reason {
         match &self.way {
-            Way::First(_) | Way::Nested(..) => Reason::NotCanonical,
+            TranslationType::First(_) | TranslationType::Nested(..) => Reason::NotCanonical,
             _ if self.scalable => Reason::ScalableBeyondWidth,
             _ => Reason::BeyondWidth,
         }
@@ -252,10 +252,10 @@ impl Context {
         request: &Request,
     ) -> Walked {
         match &self.way {
-            Way::PassThrough => unreachable!("nothing is walked"),
-            Way::Second(second) => self.walk_second(memory, second, request),
-            Way::First(first) => walk_first(memory, first, request),
-            Way::Nested(first, second) => walk_nested(memory, first, second, request),
+            TranslationType::PassThrough => unreachable!("nothing is walked"),
+            TranslationType::Second(second) => self.walk_second(memory, second, request),
+            TranslationType::First(first) => walk_first(memory, first, request),
+            TranslationType::Nested(first, second) => walk_nested(memory, first, second, request),
         }
     }
 

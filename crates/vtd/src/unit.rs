@@ -201,7 +201,7 @@ impl Unit {
     fn write_word<M: GuestMemory + ?Sized>(&mut self, memory: &M, offset: u64, value: u32) {
         if offset >= FRCD {
             self.faults.write(offset - FRCD, value);
-            return self.settle_fault_event();
+            return self.update_fault_event();
         }
         self.file.write(&self.capabilities, offset, value);
         match offset {
@@ -209,12 +209,12 @@ impl Unit {
             CCMD_HIGH if value >> 31 != 0 => self.context_command(),
             IOTLB_HIGH if value >> 31 != 0 => self.iotlb_command(),
             FSTS => {
-                self.settle_fault_event();
+                self.update_fault_event();
                 // A queue that stopped because of an error continues when the error is cleared.
                 self.run_queue(memory);
             }
-            ICS => self.settle_completion_event(),
-            PRS => self.settle_page_request_event(),
+            ICS => self.update_completion_event(),
+            PRS => self.update_page_request_event(),
             FECTL | IECTL | PECTL => self.send_pending(offset),
             IQT => self.run_queue(memory),
             _ => {}
@@ -306,7 +306,7 @@ impl Unit {
     }
 
     /// A pending message is dropped when software has cleared all conditions.
-    fn settle_fault_event(&mut self) {
+    fn update_fault_event(&mut self) {
         if !self.faults.is_pending() {
             self.file.clear(FSTS, FSTS_PPF);
         }
@@ -315,7 +315,7 @@ impl Unit {
         }
     }
 
-    fn settle_completion_event(&mut self) {
+    fn update_completion_event(&mut self) {
         if self.file.get(ICS) & ICS_IWC == 0 {
             self.file.clear(IECTL, INTERRUPT_PENDING);
         }
@@ -381,7 +381,7 @@ impl Unit {
         self.file.raise(IOTLB_HIGH, iaig);
     }
 
-    fn settle_page_request_event(&mut self) {
+    fn update_page_request_event(&mut self) {
         if self.file.get(PRS) & (PRS_PPR | PRS_PRO) == 0 {
             self.file.clear(PECTL, INTERRUPT_PENDING);
         }

@@ -33,7 +33,7 @@ impl LocalApic {
         }
     }
 
-    pub(super) fn lint_rose(&mut self, pin: usize) {
+    pub(super) fn lint_rising_edge(&mut self, pin: usize) {
         if self.mode() == super::LapicMode::Disabled {
             self.s.nmi |= pin == 1;
             return;
@@ -70,7 +70,7 @@ impl LocalApic {
         }
     }
 
-    pub(super) fn lint_ended(&mut self, vector: u8) {
+    pub(super) fn lint_eoi(&mut self, vector: u8) {
         for pin in 0..2 {
             let entry = &mut self.s.lvt[LINT0 + pin];
             if entry.to_le_bytes()[0] == vector && *entry & LVT_REMOTE_IRR != 0 {

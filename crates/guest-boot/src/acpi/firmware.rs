@@ -17,14 +17,14 @@ impl AcpiTables {
         // The last table ends with an address, whose upper bytes are 0.
         let end = image.iter().rposition(|&byte| byte != 0);
         image.truncate(end.map_or(0, |end| end + 8));
-        let mut script = Script::default();
+        let mut script = TableLoader::default();
         script.allocate(TABLES, 64, HIGH_MEMORY);
         script.allocate(RSDP, 16, LOW_MEMORY);
         let xsdt = relative(&mut image, 24, 8);
         let tables: Vec<usize> = (xsdt + HEADER..xsdt + length_at(&image, xsdt + 4))
             .step_by(8)
             .map(|entry| {
-                script.point(TABLES, entry, 8);
+                script.add_pointer(TABLES, entry, 8);
                 relative(&mut image, entry, 8)
             })
             .collect();
@@ -32,14 +32,14 @@ impl AcpiTables {
             if image[table..].starts_with(b"FACP") {
                 for (field, size) in FADT_POINTERS {
                     if relative(&mut image, table + field, size) != 0 {
-                        script.point(TABLES, table + field, size);
+                        script.add_pointer(TABLES, table + field, size);
                     }
                 }
             }
             script.sum(TABLES, table + 9, table, length_at(&image, table + 4));
         }
         let rsdp = image[..RSDP_LENGTH].to_vec();
-        script.point(RSDP, 24, 8);
+        script.add_pointer(RSDP, 24, 8);
         script.sum(RSDP, 8, 0, 20);
         script.sum(RSDP, 32, 0, RSDP_LENGTH);
         let files = [(RSDP, rsdp), (TABLES, image), (SCRIPT, script.0)];
@@ -65,15 +65,15 @@ fn length_at(image: &[u8], at: usize) -> usize {
 
 /// Instructions of 128 bytes each.
 #[derive(Default)]
-struct Script(Vec<u8>);
+struct TableLoader(Vec<u8>);
 
-impl Script {
+impl TableLoader {
     fn allocate(&mut self, file: &str, alignment: u32, zone: u8) {
         self.add(1, &[file], &alignment.to_le_bytes(), &[zone]);
     }
 
     /// Adds the tables' address to a field.
-    fn point(&mut self, file: &str, at: usize, size: u8) {
+    fn add_pointer(&mut self, file: &str, at: usize, size: u8) {
         self.add(2, &[file, TABLES], &word(at), &[size]);
     }
 

@@ -17,18 +17,18 @@ use crate::layout::{
 };
 use crate::start_state::BOOT_DESCRIPTORS;
 
-pub(super) const COMMAND_LINE_ROOM: usize = COMMAND_LINE_MAX;
+pub(super) const COMMAND_LINE_CAPACITY: usize = COMMAND_LINE_MAX;
 
 /// The memory layout of one guest.
 pub(super) struct BootData {
     ram: u64,
     needed: u64,
-    modules: Vec<Placed>,
+    modules: Vec<PlacedModule>,
 }
 
 /// The address of a module.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Placed {
+pub(super) struct PlacedModule {
     pub(super) address: u64,
     pub(super) length: u64,
     /// Address of its text, which ends with a zero byte.
@@ -52,7 +52,7 @@ impl BootData {
         let mut address = top.saturating_sub(size);
         let mut text = MODULE_TEXTS;
         let place = |module: &super::loader::Module<'_>| {
-            let placed = Placed {
+            let placed = PlacedModule {
                 address,
                 length: length(module.bytes),
                 text,
@@ -82,7 +82,7 @@ impl BootData {
     }
 
     /// The addresses of the modules.
-    pub(super) fn modules(&self) -> &[Placed] {
+    pub(super) fn modules(&self) -> &[PlacedModule] {
         &self.modules
     }
 

@@ -101,7 +101,7 @@ impl Header {
 
     fn command_line_limit(&self) -> usize {
         usize::try_from(self.command_line_size)
-            .map_or(0, |size| size.min(super::boot_data::COMMAND_LINE_ROOM))
+            .map_or(0, |size| size.min(super::boot_data::COMMAND_LINE_CAPACITY))
     }
 }
 

@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use linux_loader::loader::{Elf, KernelLoader, elf::PvhBootCapability};
 
-use super::boot_data::{BootData, COMMAND_LINE_ROOM, low_ram};
+use super::boot_data::{BootData, COMMAND_LINE_CAPACITY, low_ram};
 use super::bzimage::synthetic_header;
 use super::image::Image;
 use super::loader::Protocol;
@@ -29,7 +29,7 @@ pub(super) fn load(
     let name = || guest.kernel.name.clone();
     let bytes = &guest.kernel.bytes;
     // Linux's COMMAND_LINE_SIZE includes the terminating zero.
-    check_command_line(guest.command_line, COMMAND_LINE_ROOM.min(2047))?;
+    check_command_line(guest.command_line, COMMAND_LINE_CAPACITY.min(2047))?;
     let extent = Extent::of(bytes).ok_or_else(|| LoadError::NotAKernel { name: name() })?;
     if extent.file_end > length(bytes) {
         let (needed, found) = (extent.file_end, length(bytes));

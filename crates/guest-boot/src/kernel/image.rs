@@ -6,14 +6,14 @@ use object::{LittleEndian, elf};
 
 /// Bytes of the file and their address in memory.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Piece {
+pub(super) struct LoadSegment {
     pub(super) offset: u64,
     pub(super) size: u64,
     pub(super) address: u64,
     pub(super) memory: u64,
 }
 
-impl Piece {
+impl LoadSegment {
     pub(super) fn file_end(&self) -> u64 {
         self.offset.saturating_add(self.size)
     }
@@ -32,7 +32,7 @@ impl Piece {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Image {
     pub(super) entry: u64,
-    pub(super) pieces: Vec<Piece>,
+    pub(super) pieces: Vec<LoadSegment>,
 }
 
 impl Image {
@@ -55,7 +55,7 @@ fn read<H: FileHeader<Endian = LittleEndian>>(bytes: &[u8]) -> Option<Image> {
         if segment.p_type(LittleEndian) != elf::PT_LOAD {
             continue;
         }
-        let piece = Piece {
+        let piece = LoadSegment {
             offset: segment.p_offset(LittleEndian).into(),
             size: segment.p_filesz(LittleEndian).into(),
             address: segment.p_paddr(LittleEndian).into(),

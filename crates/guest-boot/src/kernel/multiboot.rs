@@ -7,9 +7,9 @@
 use vm_memory::{Bytes, GuestAddress, GuestMemoryError};
 
 use super::boot_data::{
-    BootData, COMMAND_LINE_ROOM, e820_type, low_ram, total, write_descriptors, write_text,
+    BootData, COMMAND_LINE_CAPACITY, e820_type, low_ram, total, write_descriptors, write_text,
 };
-use super::image::{Image, Piece};
+use super::image::{Image, LoadSegment};
 use super::{LoadError, Loader, Ram, check_command_line, length, u32_at};
 use crate::layout::{CONVENTIONAL_END, HIGH_MEMORY, MULTIBOOT_INFO, memory_map};
 use crate::start_state::{MULTIBOOT_DESCRIPTORS, StartState};
@@ -22,12 +22,12 @@ pub(super) fn load(ram: &Ram, loader: &Loader<'_>) -> Result<StartState, LoadErr
     let kernel = loader.guest.kernel;
     let (bytes, name) = (&kernel.bytes, || kernel.name.clone());
     let command_line = format!("{} {}", kernel.name, loader.guest.command_line);
-    check_command_line(&command_line, COMMAND_LINE_ROOM)?;
+    check_command_line(&command_line, COMMAND_LINE_CAPACITY)?;
     let image = Header::find(bytes)
         .and_then(|header| header.image(bytes))
         .ok_or_else(|| LoadError::NotAKernel { name: name() })?;
     let room = low_ram(ram);
-    let end = image.pieces.iter().map(Piece::memory_end).max();
+    let end = image.pieces.iter().map(LoadSegment::memory_end).max();
     let boot_data = BootData::plan(ram, loader, end.unwrap_or(0))?;
     for piece in &image.pieces {
         let (needed, found) = (piece.file_end(), length(bytes));
@@ -147,7 +147,7 @@ impl Header {
             0 => length(bytes).checked_sub(offset)?,
             end => end.checked_sub(load)?,
         };
-        let piece = Piece {
+        let piece = LoadSegment {
             offset,
             size,
             address: load,

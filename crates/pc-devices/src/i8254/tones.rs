@@ -29,7 +29,7 @@ impl I8254 {
     }
 
     /// Records the current tone, if it has changed.
-    pub(super) fn hear(&mut self) {
+    pub(super) fn record_tone(&mut self) {
         let hertz = self.hertz();
         let at = ns_of(self.tick);
         if let Some(tones) = &mut self.tones

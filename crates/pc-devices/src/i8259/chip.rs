@@ -123,12 +123,12 @@ impl Chip {
 
     /// The INT output.
     pub(crate) fn output(&self) -> bool {
-        self.winner().is_some()
+        self.pending_irq().is_some()
     }
 
     /// Handles an acknowledge cycle; returns `None` if no request is left.
     pub(crate) fn acknowledge(&mut self) -> Option<u8> {
-        let irq = self.winner()?;
+        let irq = self.pending_irq()?;
         let bit = 1 << irq;
         let s = &mut self.state;
         s.edges &= !bit;
@@ -169,19 +169,19 @@ impl Chip {
 
     /// Returns the request to deliver: the unmasked one with the highest priority that is not
     /// blocked by a level in service.
-    fn winner(&self) -> Option<u8> {
+    fn pending_irq(&self) -> Option<u8> {
         let s = &self.state;
         if !s.initialized {
             return None;
         }
-        let request = self.most_urgent(self.irr() & !s.imr)?;
+        let request = self.highest_priority(self.irr() & !s.imr)?;
         // In special mask mode, masked levels in service do not block others.
         let holding = if s.special_mask {
             s.isr & !s.imr
         } else {
             s.isr
         };
-        let Some(serving) = self.most_urgent(holding) else {
+        let Some(serving) = self.highest_priority(holding) else {
             return Some(request);
         };
         let urgent = self.rank(request) < self.rank(serving);
@@ -197,7 +197,7 @@ impl Chip {
         irq.wrapping_sub(self.state.lowest_priority + 1) & 7
     }
 
-    fn most_urgent(&self, set: u8) -> Option<u8> {
+    fn highest_priority(&self, set: u8) -> Option<u8> {
         (0..8)
             .filter(|irq| set & (1 << irq) != 0)
             .min_by_key(|&irq| self.rank(irq))
@@ -277,7 +277,7 @@ impl Chip {
         } else {
             s.isr
         };
-        let irq = self.most_urgent(candidates)?;
+        let irq = self.highest_priority(candidates)?;
         self.state.isr &= !(1 << irq);
         Some(irq)
     }

@@ -66,7 +66,7 @@ impl Client {
             descriptors_max: 1,
             interrupts: None,
         };
-        client.greet()?;
+        client.negotiate_version()?;
         Ok(client)
     }
 
@@ -95,7 +95,7 @@ impl Client {
         memory: &dyn DmaMemory,
     ) -> Result<()> {
         let request = Request::RegionRead(access(region, offset, data.len())?);
-        match self.ask(&request, &[], memory)? {
+        match self.call(&request, &[], memory)? {
             Reply::Data(read) => data.copy_from_slice(&read),
             _ => unreachable!("a read is answered with data"),
         }
@@ -116,7 +116,7 @@ impl Client {
     ) -> Result<()> {
         let access = access(region, offset, data.len())?;
         let request = Request::RegionWrite(access, data.to_vec());
-        self.ask(&request, &[], memory).map(drop)
+        self.call(&request, &[], memory).map(drop)
     }
 
     /// Enables up to `count` interrupts of the kind `index`, and disables those of any other kind.
@@ -193,7 +193,7 @@ impl Client {
     /// If the function has no room for another region, or has disconnected.
     pub fn map(&mut self, memory: DmaMap, file: Option<BorrowedFd<'_>>) -> Result<()> {
         let request = Request::DmaMap(memory);
-        self.ask(&request, file.as_slice(), &NoDma).map(drop)
+        self.call(&request, file.as_slice(), &NoDma).map(drop)
     }
 
     /// Lets the function request any address; each access is checked when it happens.
@@ -226,12 +226,12 @@ impl Client {
             address,
             size,
         };
-        self.ask(&unmap, &[], &NoDma).map(drop)
+        self.call(&unmap, &[], &NoDma).map(drop)
     }
 
-    fn greet(&mut self) -> Result<()> {
+    fn negotiate_version(&mut self) -> Result<()> {
         let version = Request::Version(Version::ours(FDS_MAX));
-        let Reply::Version(theirs) = self.ask(&version, &[], &NoDma)? else {
+        let Reply::Version(theirs) = self.call(&version, &[], &NoDma)? else {
             unreachable!("a version is answered with one");
         };
         if !theirs.is_understood() {
@@ -239,7 +239,7 @@ impl Client {
             return Err(ConnectionError::Version { major, minor });
         }
         self.descriptors_max = theirs.capabilities.max_msg_fds.clamp(1, FDS_MAX) as usize;
-        let Reply::Device(info) = self.ask(&Request::DeviceInfo, &[], &NoDma)? else {
+        let Reply::Device(info) = self.call(&Request::DeviceInfo, &[], &NoDma)? else {
             unreachable!("a question for the device is answered with it");
         };
         if !info.pci || info.regions <= region::CONFIG || info.irqs == 0 {
@@ -247,30 +247,30 @@ impl Client {
         }
         for index in 0..info.regions.min(region::COUNT) {
             let room = 32;
-            match self.ask(&Request::RegionInfo { index, room }, &[], &NoDma)? {
+            match self.call(&Request::RegionInfo { index, room }, &[], &NoDma)? {
                 Reply::Region(info) => self.regions.push(info),
                 _ => unreachable!("answered with a region"),
             }
         }
         for index in 0..info.irqs.min(irq::COUNT) {
-            match self.ask(&Request::IrqInfo { index }, &[], &NoDma)? {
+            match self.call(&Request::IrqInfo { index }, &[], &NoDma)? {
                 Reply::Irq(info) => self.irqs.push(info),
                 _ => unreachable!("answered with a kind of interrupt"),
             }
         }
         if info.resets {
-            self.ask(&Request::Reset, &[], &NoDma)?;
+            self.call(&Request::Reset, &[], &NoDma)?;
         }
         Ok(())
     }
 
-    fn ask(
+    fn call(
         &mut self,
         request: &Request,
         descriptors: &[BorrowedFd<'_>],
         memory: &dyn DmaMemory,
     ) -> Result<Reply> {
-        self.link.ask(request, descriptors, |socket, message| {
+        self.link.call(request, descriptors, |socket, message| {
             serve(socket, &message, memory).map(|()| None)
         })
     }
@@ -290,7 +290,7 @@ impl Client {
             bools: Vec::new(),
         });
         let events: Vec<_> = events.iter().map(AsFd::as_fd).collect();
-        self.ask(&request, &events, &NoDma).map(drop)
+        self.call(&request, &events, &NoDma).map(drop)
     }
 }
 

@@ -140,7 +140,7 @@ impl ClientMemory {
             Backing::Client => {
                 self.count(|counts| counts.messages += 1);
                 let data = data.to_vec();
-                self.ask(&Request::DmaWrite { address, data }).map(drop)
+                self.call(&Request::DmaWrite { address, data }).map(drop)
             }
         }
     }
@@ -156,7 +156,7 @@ impl ClientMemory {
                 self.count(|counts| counts.messages += 1);
                 let address = mapped.region.address + offset;
                 let count = data.len() as u64;
-                match self.ask(&Request::DmaRead { address, count })? {
+                match self.call(&Request::DmaRead { address, count })? {
                     Reply::Data(read) => data.copy_from_slice(&read),
                     _ => unreachable!("a read is answered with data"),
                 }
@@ -166,9 +166,9 @@ impl ClientMemory {
     }
 
     /// Meanwhile, commands from the client are queued.
-    fn ask(&self, request: &Request) -> Result<Reply, ConnectionError> {
+    fn call(&self, request: &Request) -> Result<Reply, ConnectionError> {
         let mut link = self.link.borrow_mut();
-        link.ask(request, &[], |_, message| Ok(Some(message)))
+        link.call(request, &[], |_, message| Ok(Some(message)))
     }
 
     fn region(&self, address: u64) -> Option<(&Mapped, u64)> {
@@ -196,7 +196,7 @@ impl ClientMemory {
         }
         let count = count.min(DATA_MAX);
         // The device must see its own writes.
-        if reads(access) || !self.bounce.has_room(count) {
+        if reads(access) || !self.bounce.has_capacity(count) {
             self.flush();
         }
         let at = self.bounce.take(count);
@@ -243,14 +243,14 @@ impl ClientMemory {
 }
 
 impl Bounce {
-    fn has_room(&self, count: usize) -> bool {
+    fn has_capacity(&self, count: usize) -> bool {
         self.used.get() + count <= BOUNCE
     }
 
     /// Allocates space in the buffer, and starts again from its beginning when it is full: pieces
     /// are only needed until they are copied.
     fn take(&self, count: usize) -> usize {
-        let at = if self.has_room(count) {
+        let at = if self.has_capacity(count) {
             self.used.get()
         } else {
             0

@@ -30,7 +30,7 @@ impl Link {
 
     /// Sends a request, and waits for the reply. Commands that arrive meanwhile are passed to
     /// `serve`; if it returns them, they are queued.
-    pub(super) fn ask(
+    pub(super) fn call(
         &mut self,
         request: &Request,
         descriptors: &[BorrowedFd<'_>],

@@ -23,10 +23,11 @@ pub(super) struct Received {
 }
 
 impl Socket {
-    /// If the rest of a message does not arrive within [`PATIENCE`], the connection is unusable.
+    /// If the rest of a message does not arrive within [`MESSAGE_TIMEOUT`], the connection is
+    /// unusable.
     pub(super) fn new(stream: UnixStream) -> io::Result<Self> {
-        stream.set_read_timeout(Some(PATIENCE))?;
-        stream.set_write_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(MESSAGE_TIMEOUT))?;
+        stream.set_write_timeout(Some(MESSAGE_TIMEOUT))?;
         Ok(Self(stream))
     }
 
@@ -74,4 +75,4 @@ impl Socket {
 }
 
 /// Time limit for the rest of a message.
-const PATIENCE: Duration = Duration::from_secs(5);
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -25,13 +25,13 @@ fn device() -> Device {
 
 fn greeted() -> Server<u8> {
     let mut server = Server::new(device());
-    let _ = ask(&mut server, &Request::Version(Version::ours(1)), &[]).unwrap();
+    let _ = call(&mut server, &Request::Version(Version::ours(1)), &[]).unwrap();
     server
 }
 
 type Refused = (SessionError, Option<Vec<u8>>);
 
-fn ask(
+fn call(
     server: &mut Server<u8>,
     request: &Request,
     descriptors: &[u8],
@@ -56,21 +56,21 @@ fn map(address: u64) -> Request {
 #[test]
 fn version_is_negotiated_first_and_once() {
     let mut server = Server::<u8>::new(device());
-    let (error, answer) = ask(&mut server, &Request::DeviceInfo, &[]).unwrap_err();
+    let (error, answer) = call(&mut server, &Request::DeviceInfo, &[]).unwrap_err();
     assert_eq!(error, SessionError::Order);
     let header = Header::decode(*answer.unwrap().first_chunk().unwrap()).unwrap();
     let error = Some(errno::EINVAL);
     assert_eq!(header.kind, Kind::Reply { error });
     let version = Request::Version(Version::ours(1));
-    let outcome = ask(&mut server, &version, &[]).unwrap();
+    let outcome = call(&mut server, &version, &[]).unwrap();
     assert_eq!(outcome.effect, Effect::None);
     let message = server.answer(outcome.answer, Ok(vec![])).unwrap();
     let header = Header::decode(*message.first_chunk().unwrap()).unwrap();
     let reply = Reply::decode(&version, &header, &message[Header::LENGTH..]).unwrap();
     assert_eq!(reply, Reply::Version(Version::ours(16)));
-    ask(&mut server, &version, &[]).expect_err("once");
+    call(&mut server, &version, &[]).expect_err("once");
     server.disconnect();
-    let _ = ask(&mut server, &version, &[]).expect("another client");
+    let _ = call(&mut server, &version, &[]).expect("another client");
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn older_client_version_is_accepted() {
         minor: 0,
         ..Version::ours(8)
     });
-    let outcome = ask(&mut server, &version, &[]).unwrap();
+    let outcome = call(&mut server, &version, &[]).unwrap();
     let message = server.answer(outcome.answer, Ok(vec![])).unwrap();
     let header = Header::decode(*message.first_chunk().unwrap()).unwrap();
     let Reply::Version(ours) =
@@ -103,9 +103,9 @@ fn set_irqs_without_fd_disables_irq() {
         bools: vec![],
     });
     let mut server = greeted();
-    let _ = ask(&mut server, &irqs, &[7]).unwrap();
+    let _ = call(&mut server, &irqs, &[7]).unwrap();
     assert!(server.interrupts_mut().is_enabled(0));
-    let _ = ask(&mut server, &irqs, &[]).unwrap();
+    let _ = call(&mut server, &irqs, &[]).unwrap();
     assert!(!server.interrupts_mut().is_enabled(0));
 }
 
@@ -116,7 +116,7 @@ fn another_major_version_is_refused() {
         major: 1,
         ..Version::ours(1)
     };
-    let (error, _) = ask(&mut server, &Request::Version(version), &[]).unwrap_err();
+    let (error, _) = call(&mut server, &Request::Version(version), &[]).unwrap_err();
     assert_eq!(error, SessionError::Version { major: 1, minor: 1 });
     assert_eq!(server.client(), None);
 }
@@ -135,7 +135,7 @@ fn accesses_stay_in_their_regions() {
         } else {
             Request::RegionRead(access)
         };
-        ask(&mut server, &request, &[]).map(|outcome| outcome.effect)
+        call(&mut server, &request, &[]).map(|outcome| outcome.effect)
     };
     tried(0, 0xffc, 4, false).unwrap();
     tried(0, 0xffc, 4, true).unwrap();
@@ -154,23 +154,23 @@ fn accesses_stay_in_their_regions() {
 #[test]
 fn memory_is_mapped_when_the_effect_has_succeeded() {
     let mut server = greeted();
-    let outcome = ask(&mut server, &map(0x1000), &[9]).unwrap();
+    let outcome = call(&mut server, &map(0x1000), &[9]).unwrap();
     let Effect::Map(region, Some(9)) = outcome.effect else {
         panic!("{:?}", outcome.effect);
     };
     assert_eq!(region.address, 0x1000);
     server.answer(outcome.answer, Err(errno::EIO)).unwrap();
     assert_eq!(server.dma().count(), 0);
-    let outcome = ask(&mut server, &map(0x1000), &[]).unwrap();
+    let outcome = call(&mut server, &map(0x1000), &[]).unwrap();
     server.answer(outcome.answer, Ok(vec![])).unwrap();
     assert!(server.may_access(0x1000, 0x1000, true));
-    ask(&mut server, &map(0x1000), &[]).expect_err("mapped");
+    call(&mut server, &map(0x1000), &[]).expect_err("mapped");
     let unmap = Request::DmaUnmap {
         all: true,
         address: 0,
         size: 0,
     };
-    let outcome = ask(&mut server, &unmap, &[]).unwrap();
+    let outcome = call(&mut server, &unmap, &[]).unwrap();
     assert_eq!(
         outcome.effect,
         Effect::Unmap(vec![DmaRegion {
@@ -206,7 +206,7 @@ fn irqs_persist_until_disconnect() {
         flags: SetIrqs::EVENTFD | SetIrqs::TRIGGER,
         bools: vec![],
     });
-    let outcome = ask(&mut server, &irqs, &[4]).unwrap();
+    let outcome = call(&mut server, &irqs, &[4]).unwrap();
     let changed = InterruptAction::Changed { index: 0 };
     assert_eq!(outcome.effect, Effect::Interrupts(changed));
     assert_eq!(server.interrupts_mut().raise(0, 0), Some(&4));

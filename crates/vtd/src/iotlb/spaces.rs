@@ -32,7 +32,7 @@ pub enum Kind {
 #[derive(Clone, Debug)]
 pub(super) struct Spaces {
     domains: Vec<Domain>,
-    pasids: Vec<[Named; 4]>,
+    pasids: Vec<[PasidSlot; 4]>,
     victim: u8,
     /// The last incarnation assigned.
     last: u64,
@@ -52,7 +52,7 @@ struct Domain {
 
 /// The incarnation of a PASID's space.
 #[derive(Clone, Copy, Debug, Default)]
-struct Named {
+struct PasidSlot {
     /// The [`name`] of the space, or 0.
     name: u64,
     incarnation: u64,
@@ -65,7 +65,7 @@ impl Spaces {
     pub(super) fn new(domain_bits: u8) -> Self {
         Self {
             domains: vec![Domain::default(); 1 << domain_bits],
-            pasids: vec![[Named::default(); 4]; SETS],
+            pasids: vec![[PasidSlot::default(); 4]; SETS],
             victim: 0,
             last: 0,
             floor: 0,
@@ -125,14 +125,14 @@ impl Spaces {
             self.victim = (self.victim + 1) % 4;
             usize::from(self.victim)
         });
-        ways[way] = Named { name, incarnation };
+        ways[way] = PasidSlot { name, incarnation };
     }
 
-    pub(super) fn forget_all(&mut self) {
+    pub(super) fn invalidate_all(&mut self) {
         self.floor = self.last;
     }
 
-    pub(super) fn forget_domain(&mut self, domain: u16) {
+    pub(super) fn invalidate_domain(&mut self, domain: u16) {
         let domain = self.domain(domain);
         self.domains[domain] = Domain {
             second: [0; 2],
@@ -141,7 +141,7 @@ impl Spaces {
         };
     }
 
-    pub(super) fn forget_nested(&mut self, domain: u16) {
+    pub(super) fn invalidate_nested(&mut self, domain: u16) {
         let domain = self.domain(domain);
         self.domains[domain].nested_floor = self.last;
     }
@@ -155,7 +155,7 @@ impl Spaces {
                 let name = name(space);
                 for one in &mut self.pasids[set(name)] {
                     if one.name == name {
-                        *one = Named::default();
+                        *one = PasidSlot::default();
                     }
                 }
             }
@@ -165,7 +165,7 @@ impl Spaces {
     /// Restarts the numbering. The cache must be empty.
     pub(super) fn restart(&mut self) {
         self.domains.fill(Domain::default());
-        self.pasids.fill([Named::default(); 4]);
+        self.pasids.fill([PasidSlot::default(); 4]);
         (self.last, self.floor) = (0, 0);
     }
 
