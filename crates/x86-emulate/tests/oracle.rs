@@ -75,7 +75,9 @@ impl Memory for Pages {
 /// The first byte from which an operand can reach the end of 4 GiB.
 const LAST: u64 = (1 << 32) - 15;
 
-impl Subject for Emulator {
+struct EmulatorSubject(Emulator);
+
+impl Subject for EmulatorSubject {
     fn step(&mut self, case: &State) -> Option<Outcome> {
         let registers = Registers {
             gpr: case.gpr,
@@ -97,7 +99,7 @@ impl Subject for Emulator {
         let at = (case.code_address() - CODE) as usize;
         memory.code[at..at + case.len].copy_from_slice(case.bytes());
         let mut outcome = case.unchanged();
-        match self.execute(&mut state, case.bytes(), &mut memory) {
+        match self.0.execute(&mut state, case.bytes(), &mut memory) {
             Ok(_) => {}
             // The host has loaded a part of the registers.
             Err(Error::Exception(_))
@@ -153,7 +155,7 @@ fn segment(selector: u16) -> Segment {
 
 #[test]
 fn random_instructions_match_host() {
-    let mut emulator = Emulator::new().unwrap();
+    let mut emulator = EmulatorSubject(Emulator::new().unwrap());
     let cases = run::cases(Effort::from_environment(1));
     let report = test_support::require!("single-step", run::compare_cases(&mut emulator, cases));
     eprintln!("{} cases of {} forms", report.cases, report.forms.len());
