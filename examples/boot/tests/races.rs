@@ -111,7 +111,7 @@ fn long_a_check_passes_only_if_each_position_is_reached() {
         let positions = format!("\tvfs_write\tvfs_write\t\t0\t\n\t{function}\t{function}\t\t0\t\n");
         std::fs::write(dir.path().join("positions"), positions).unwrap();
         let program = "while :; do echo > /dev/null; done";
-        races(&dir, &["--races=10", "--check", ".", "--run", program])
+        races(&dir, &["--races=30", "--check", ".", "--run", program])
     };
     let passed = check("write_null");
     assert_eq!(passed.code, Some(0), "{passed:?}");
