@@ -5,8 +5,6 @@
 
 #![expect(
     clippy::cast_possible_truncation,
-    clippy::cast_possible_wrap,
-    clippy::cast_sign_loss,
     reason = "registers and their parts are reinterpreted throughout"
 )]
 
