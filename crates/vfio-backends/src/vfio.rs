@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
-use machine::kernel::Ram;
-use machine::{AssignedDevice, DeviceMemory, DmaRange, Signalling};
+use pc_board::memory::Ram;
+use pc_board::{AssignedDevice, DeviceMemory, DmaRange, Signalling};
 use vfio_bindings::bindings::vfio::{
     VFIO_BASE, VFIO_DMA_MAP_FLAG_READ, VFIO_DMA_MAP_FLAG_WRITE, VFIO_PCI_INTX_IRQ_INDEX, VFIO_TYPE,
     vfio_iommu_type1_dma_map,
@@ -21,7 +21,7 @@ use vfio_ioctls::{VfioContainer, VfioDevice, VfioError};
 use vm_memory::{GuestAddress, GuestMemoryBackend};
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
-use crate::pinned::PinnedMemory;
+use crate::{PinnedMemory, region_index};
 
 /// The function, unbound from the host's own drivers.
 pub struct VfioPciDevice {
@@ -41,20 +41,20 @@ impl fmt::Debug for VfioPciDevice {
 }
 
 impl VfioPciDevice {
-    /// Opens the function at `place`, such as 0000:01:00.0, which must be bound to vfio-pci, and
+    /// Opens the function at `address`, such as 0000:01:00.0, which must be bound to vfio-pci, and
     /// resets it.
     ///
     /// # Errors
     ///
     /// If the host does not support VFIO, the function does not exist, or access is denied.
-    pub fn open(place: &str, ram: Ram) -> Result<Self> {
-        let path = function_path(place)?;
+    pub fn open(address: &str, ram: Ram) -> Result<Self> {
+        let path = function_path(address)?;
         let container = VfioContainer::new(None);
         let container = container.context("the host has no VFIO, or does not let us use it")?;
         let container = Arc::new(container);
         let device = VfioDevice::new(&path, Arc::clone(&container) as _, true);
         let device =
-            device.with_context(|| format!("cannot open {place}: is it bound to vfio-pci?"))?;
+            device.with_context(|| format!("cannot open {address}: is it bound to vfio-pci?"))?;
         device.reset();
         Ok(Self {
             device,
@@ -79,8 +79,8 @@ impl VfioPciDevice {
         let Some((index, count)) = way.vectors() else {
             return Ok(());
         };
-        let there = self.device.get_irq_info(index).map_or(0, |irq| irq.count);
-        let events = (0..count.min(there)).map(|_| EventFd::new(EFD_NONBLOCK));
+        let available = self.device.get_irq_info(index).map_or(0, |irq| irq.count);
+        let events = (0..count.min(available)).map(|_| EventFd::new(EFD_NONBLOCK));
         let events: Vec<_> = events
             .collect::<io::Result<_>>()
             .map_err(|_| VfioError::VfioDeviceEnableIrq)?;
@@ -104,7 +104,7 @@ impl AssignedDevice for VfioPciDevice {
         data: &mut [u8],
         _: &dyn DeviceMemory,
     ) -> io::Result<()> {
-        self.device.region_read(number(region), data, offset);
+        self.device.region_read(region_index(region), data, offset);
         Ok(())
     }
 
@@ -115,7 +115,7 @@ impl AssignedDevice for VfioPciDevice {
         data: &[u8],
         _: &dyn DeviceMemory,
     ) -> io::Result<()> {
-        self.device.region_write(number(region), data, offset);
+        self.device.region_write(region_index(region), data, offset);
         Ok(())
     }
 
@@ -135,10 +135,10 @@ impl AssignedDevice for VfioPciDevice {
 
     fn poll(&mut self, vectors: &mut Vec<u16>, _: &dyn DeviceMemory) -> io::Result<()> {
         if let Some((_, events)) = &self.signalling {
-            let told = (0u16..)
+            let signalled = (0u16..)
                 .zip(events)
                 .filter(|(_, event)| event.read().is_ok());
-            vectors.extend(told.map(|(vector, _)| vector));
+            vectors.extend(signalled.map(|(vector, _)| vector));
         }
         Ok(())
     }
@@ -162,8 +162,8 @@ impl AssignedDevice for VfioPciDevice {
         // SAFETY: the container is open; VFIO_IOMMU_MAP_DMA reads one `vfio_iommu_type1_dma_map`,
         // and the pages that it names are the guest's RAM, which `ram` keeps mapped and nobody here
         // refers to as Rust values.
-        let answer = unsafe { libc::ioctl(self.container.as_raw_fd(), request, &map) };
-        if answer < 0 {
+        let result = unsafe { libc::ioctl(self.container.as_raw_fd(), request, &map) };
+        if result < 0 {
             return Err(io::Error::last_os_error());
         }
         self.pinned.add(range.size);
@@ -179,22 +179,18 @@ impl AssignedDevice for VfioPciDevice {
     }
 }
 
-fn function_path(place: &str) -> Result<PathBuf> {
-    let name = !place.is_empty()
-        && place
+fn function_path(address: &str) -> Result<PathBuf> {
+    let is_valid = !address.is_empty()
+        && address
             .bytes()
             .all(|byte| byte.is_ascii_hexdigit() || b":.".contains(&byte));
     ensure!(
-        name,
-        "{place:?} is not the address of a PCI function, such as 0000:01:00.0"
+        is_valid,
+        "{address:?} is not the address of a PCI function, such as 0000:01:00.0"
     );
-    let path = Path::new("/sys/bus/pci/devices").join(place);
-    ensure!(path.exists(), "the host has no PCI function {place}");
+    let path = Path::new("/sys/bus/pci/devices").join(address);
+    ensure!(path.exists(), "the host has no PCI function {address}");
     Ok(path)
-}
-
-fn number(region: usize) -> u32 {
-    u32::try_from(region).expect("one of nine")
 }
 
 /// After `VFIO_BASE`, `linux/vfio.h`.

@@ -7,17 +7,17 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use clap::ValueEnum;
-use machine::kernel::Ram;
-use machine::{AssignedDevice, DeviceMemory, DmaRange, Signalling};
+use pc_board::memory::Ram;
+use pc_board::{AssignedDevice, DeviceMemory, DmaRange, Signalling};
 use vfio_user_protocol::linux::{Client, DmaMemory};
 use vfio_user_protocol::{Direction, DmaMap, IrqInfo, RegionInfo};
 use vm_memory::{GuestAddress, GuestMemoryBackend, GuestMemoryRegion};
 
-use crate::pinned::PinnedMemory;
+use crate::{PinnedMemory, region_index};
 
 /// How the device accesses the guest's memory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 pub enum DmaWay {
     /// The device sends a request for each access, which is checked against the guest's current
     /// tables.
@@ -27,7 +27,7 @@ pub enum DmaWay {
     Mapped,
 }
 
-/// The device.
+/// A PCI function in another process.
 pub struct VfioUserDevice {
     client: Client,
     ram: Ram,
@@ -100,7 +100,7 @@ impl VfioUserDevice {
 
     fn dma_map(&mut self, range: &DmaRange) -> Result<()> {
         let region = self.ram.find_region(GuestAddress(range.address));
-        let region = region.context("a range of RAM is in RAM")?;
+        let region = region.context("the DMA range is outside guest RAM")?;
         let file = region
             .file_offset()
             .context("no file contains the guest's RAM")?;
@@ -131,7 +131,7 @@ impl AssignedDevice for VfioUserDevice {
     ) -> io::Result<()> {
         let read = self
             .client
-            .read(number(region), offset, data, &DmaAccess(memory));
+            .read(region_index(region), offset, data, &DmaAccess(memory));
         read.map_err(io::Error::other)
     }
 
@@ -144,7 +144,7 @@ impl AssignedDevice for VfioUserDevice {
     ) -> io::Result<()> {
         let written = self
             .client
-            .write(number(region), offset, data, &DmaAccess(memory));
+            .write(region_index(region), offset, data, &DmaAccess(memory));
         written.map_err(io::Error::other)
     }
 
@@ -178,8 +178,4 @@ impl AssignedDevice for VfioUserDevice {
         self.pinned.remove(range.size);
         Ok(())
     }
-}
-
-fn number(region: usize) -> u32 {
-    u32::try_from(region).expect("one of nine")
 }
