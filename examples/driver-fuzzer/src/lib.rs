@@ -1,9 +1,3 @@
-//! A fuzzing target: Debian with a driver that receives a frame, and always starts again from the
-//! same state.
-#![forbid(unsafe_code)]
+//! The former name of [`driver_fuzzing`]. New programs use that crate.
 
-mod fault;
-mod guest;
-
-pub use fault::{Fault, plant};
-pub use guest::Target;
+pub use driver_fuzzing::{Fault, Target, plant};

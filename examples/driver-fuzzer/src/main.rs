@@ -17,7 +17,7 @@ use comfy_table::Table;
 use linux_guests::output::say;
 
 use coverage::Seen;
-use example_driver_fuzzer::{Fault, Target, plant};
+use driver_fuzzing::{Fault, Target, plant};
 use frames::Frames;
 
 /// Sends frames to Debian's virtio network driver until one triggers an error in the kernel.

@@ -1,6 +1,6 @@
 //! An executor for LibAFL that runs the machine.
 
-use example_driver_fuzzer::Target;
+use driver_fuzzing::Target;
 use libafl::executors::{Executor, ExitKind, HasObservers};
 use libafl::inputs::{BytesInput, HasTargetBytes};
 use libafl::mutators::Tokens;

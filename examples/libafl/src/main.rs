@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result};
 use clap::Parser;
-use example_driver_fuzzer::{Fault, Target, plant};
+use driver_fuzzing::{Fault, Target, plant};
 use libafl::corpus::{Corpus, InMemoryCorpus};
 use libafl::events::SimpleEventManager;
 use libafl::feedbacks::{CrashFeedback, MaxMapFeedback};

@@ -1,12 +1,12 @@
 //! A bug that is added to a driver, for the search to find.
 
 use anyhow::{Result, ensure};
-use clap::ValueEnum;
 
 use crate::guest::Target;
 
 /// The kind of bug.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 pub enum Fault {
     /// Executes an invalid instruction, like `BUG()`.
     InvalidInstruction,
@@ -30,15 +30,15 @@ pub enum Fault {
 /// If this kernel's driver differs from the expected one.
 pub fn plant(target: &mut Target, fault: Fault) -> Result<()> {
     let function = target.function("receive_buf")?;
-    let room = target.function(NAME)?;
+    let patch_address = target.function(NAME)?;
     let allocate = target.function("__kmalloc");
     let allocate = allocate.or_else(|_| target.function("__kmalloc_noprof"))?;
-    let code = code(fault, room, allocate, target.function("kfree")?)?;
+    let code = code(fault, patch_address, allocate, target.function("kfree")?)?;
     let processor = target.machine.processor();
-    let mut found = [0xcc; ROOM];
-    let read = processor.read_linear(room, &mut found);
+    let mut found = [0xcc; PATCH_SIZE];
+    let read = processor.read_linear(patch_address, &mut found);
     ensure!(
-        read == ROOM && (found == [0; ROOM] || found == [0xcc; ROOM]),
+        read == PATCH_SIZE && (found == [0; PATCH_SIZE] || found == [0xcc; PATCH_SIZE]),
         "there is not enough space after the driver's code"
     );
     let mut start = [0; 5];
@@ -48,11 +48,11 @@ pub fn plant(target: &mut Target, fault: Fault) -> Result<()> {
         "receive_buf does not start like a function that can be traced"
     );
     ensure!(
-        processor.write_linear(room, &code) == code.len()
-            && processor.write_linear(function, &call(function, room)?) == 5,
+        processor.write_linear(patch_address, &code) == code.len()
+            && processor.write_linear(function, &call(function, patch_address)?) == 5,
         "the driver's code is not in memory"
     );
-    target.begin_here()
+    target.replace_checkpoint()
 }
 
 /// A call instruction at address `from`.
@@ -108,4 +108,4 @@ fn code(fault: Fault, at: u64, allocate: u64, free: u64) -> Result<Vec<u8>> {
 /// Name of the new code in reports.
 pub(crate) const NAME: &str = "planted_fault";
 /// Its maximum length.
-pub(crate) const ROOM: usize = 96;
+pub(crate) const PATCH_SIZE: usize = 96;

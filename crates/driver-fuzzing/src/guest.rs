@@ -59,13 +59,13 @@ impl Wire for Injector {
 }
 
 impl Target {
-    /// Boots Debian until it waits for frames. `has_room` tells whether a bug will be
+    /// Boots Debian until it waits for frames. `will_plant` tells whether a bug will be
     /// [planted](crate::plant).
     ///
     /// # Errors
     ///
     /// If Debian's kernel is not available, or does not provide enough information about itself.
-    pub fn boot(has_room: bool) -> Result<Self> {
+    pub fn boot(will_plant: bool) -> Result<Self> {
         let files = debian::obtain(Flavour::Cloud, Some(Net::Virtio))?;
         let busybox = std::fs::read(&files.busybox).context("busybox")?;
         let initrd = RamDisk::new(&busybox, Addressing::Manual)
@@ -85,11 +85,11 @@ impl Target {
             .find_map(|line| line.strip_suffix(SYMBOLS_END));
         let symbols = symbols.context("the guest did not print its symbols")?;
         let mut symbols = unpack(symbols.trim()).context("the guest's symbols")?;
-        if has_room {
+        if will_plant {
             let last = Symbols::parse(&symbols).last_function(DRIVER);
             let last = last.with_context(|| format!("the guest has no module {DRIVER}"))?;
-            let room = (last | 0xfff) + 1 - fault::ROOM as u64;
-            symbols += &format!("\n{room:x} t {} [{DRIVER}]\n", fault::NAME);
+            let patch_address = (last | 0xfff) + 1 - fault::PATCH_SIZE as u64;
+            symbols += &format!("\n{patch_address:x} t {} [{DRIVER}]\n", fault::NAME);
         }
         let kernel = Kernel::in_machine(&symbols, &mut machine)?;
         ensure!(
@@ -114,7 +114,7 @@ impl Target {
     }
 
     /// Uses the current state of the machine as the start of all runs.
-    pub(crate) fn begin_here(&mut self) -> Result<()> {
+    pub(crate) fn replace_checkpoint(&mut self) -> Result<()> {
         self.machine.forget(&self.ready);
         // There may be new calls of the allocator.
         self.detectors = Detectors::new(Arc::clone(&self.kernel), &mut self.machine);
