@@ -35,7 +35,8 @@ pub use kvm::ClusterCounters;
 pub use kvm::{Controllers, KvmEngine, KvmStateError};
 pub use lockstep::Lockstep;
 pub use machine::{
-    BuildError, Machine, MachineBuilder, Progress, Reason, Running, RunningError, Unfinished,
+    BuildError, Machine, MachineBuilder, Pretranslator, Progress, Reason, Running, RunningError,
+    Unfinished,
 };
 #[cfg(feature = "network")]
 pub use machines::{ClusterCheckpoint, ClusterCheckpointError, Machines};

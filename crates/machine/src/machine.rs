@@ -4,6 +4,7 @@ mod builder;
 mod checkpoint;
 mod fork;
 mod output;
+mod pretranslator;
 mod running;
 mod saved;
 mod shell;
@@ -25,6 +26,7 @@ use builder::Guest;
 pub(crate) use output::{ConsoleLog, TextSearch};
 
 pub use builder::{BuildError, MachineBuilder};
+pub use pretranslator::Pretranslator;
 pub use running::{Running, RunningError};
 pub use steps::Progress;
 pub use unfinished::{Reason, Unfinished};

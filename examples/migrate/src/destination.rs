@@ -3,7 +3,7 @@
 use std::io;
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread;
 use std::time::Duration;
 
@@ -11,9 +11,8 @@ use anyhow::{Context, Result, bail};
 use linux_guests::output::say;
 use live_migration::linux::{Channel, DestinationVmm, End, GuestRam, Receiver};
 use live_migration::{Accepts, Config, Section};
-use machine::HotCode;
+use machine::{Engine, HotCode, Pretranslator};
 
-use crate::ahead::Pretranslator;
 use crate::engine::EngineArg;
 use crate::guest::Guest;
 use crate::line::{Faults, Line};
@@ -34,7 +33,7 @@ struct DestinationSide {
     /// Translates code of the incoming guest.
     prepares: AtomicBool,
     /// KVM does not need this.
-    ahead: Option<Pretranslator>,
+    pretranslator: Option<Arc<Pretranslator<Engine>>>,
 }
 
 impl DestinationSide {
@@ -65,20 +64,22 @@ impl DestinationVmm for DestinationSide {
             code.unwrap_or_default()
         };
         let (recent, hot) = (code(RECENT_CODE), code(HOT_CODE));
-        let Some(ahead) = self.ahead.clone() else {
+        let Some(pretranslator) = self.pretranslator.clone() else {
             return;
         };
         // KVM does not report this.
         if !hot.is_empty() && !self.prepares.swap(true, Ordering::Relaxed) {
             // The source keeps the guest running until this returns.
-            if ahead.translate_recent(&recent) {
-                thread::spawn(move || ahead.translate_all(&recent, &hot));
+            if pretranslator.translate_recent(&recent) {
+                thread::spawn(move || pretranslator.translate_all(&recent, &hot));
             }
         }
     }
 
     fn load(&self, state: Vec<Section>) -> bool {
-        self.ahead.iter().for_each(Pretranslator::guest_comes);
+        if let Some(pretranslator) = &self.pretranslator {
+            pretranslator.stop();
+        }
         self.came().whole = now();
         let is_ready = self.drives.virtio.are_in_use();
         let is_ready = is_ready.map_err(anyhow::Error::from);
@@ -153,7 +154,7 @@ pub(crate) fn receive(
         line: line.clone(),
         came: Mutex::default(),
         prepares: AtomicBool::new(false),
-        ahead: (engine == EngineArg::Dbt).then(|| Pretranslator::new(&guest)),
+        pretranslator: (engine == EngineArg::Dbt).then(|| Arc::new(guest.pretranslator())),
     };
     let mut accepts = Accepts::new(ram.layout(machine));
     accepts.state_max += drives.memory_max();

@@ -2,13 +2,14 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use linux_guests::output::say;
 use machine::kernel::{self, Ram};
-use machine::{Engine, HotCode, IdleTime, Machine, Running, SavedState, StartState, UserNetwork};
+use machine::{
+    Engine, HotCode, IdleTime, Machine, Pretranslator, Running, SavedState, StartState, UserNetwork,
+};
 
 use crate::engine::EngineArg;
 use crate::network::HostLink;
@@ -120,21 +121,8 @@ impl Guest {
         self.ask(|machine| Ok(machine.recent_code()))
     }
 
-    /// Translates `code` for a guest that has not arrived yet, until `comes` is set. Returns the
-    /// number of new blocks.
-    pub(crate) fn translate_ahead(
-        &self,
-        mut code: HotCode,
-        comes: Arc<AtomicBool>,
-    ) -> io::Result<usize> {
-        self.ask(move |machine| {
-            let mut all = 0;
-            while !code.is_empty() && !comes.load(Ordering::Relaxed) {
-                let made = machine.translate_ahead(&mut code, BLOCKS);
-                all += made.map_err(io::Error::other)?;
-            }
-            Ok(all)
-        })
+    pub(crate) fn pretranslator(&self) -> Pretranslator<Engine> {
+        Pretranslator::new(Arc::clone(&self.0))
     }
 
     pub(crate) fn run(&self) {
@@ -164,7 +152,5 @@ impl Guest {
     }
 }
 
-/// Translated code is needed at once: the guest waits while it is loaded.
-const BLOCKS: usize = 16;
 /// How long a guest may take until it is ready to migrate.
 const TIMEOUT: Duration = Duration::from_secs(120);

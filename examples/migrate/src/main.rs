@@ -2,7 +2,6 @@
 //! communicating over TCP.
 #![forbid(unsafe_code)]
 
-mod ahead;
 mod back;
 mod curves;
 mod demo;
