@@ -3,6 +3,7 @@
 
 pub mod config_space;
 mod error;
+pub mod frontend;
 pub mod memory;
 pub mod ring;
 pub mod served;

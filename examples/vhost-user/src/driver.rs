@@ -9,10 +9,9 @@ use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::io::{read, write};
-use vhost_user::{
-    ProtocolFeatures, Region, Reply, Request, VHOST_USER_F_PROTOCOL_FEATURES, VringAddresses,
-};
-use virtqueue::{Config, DriverQueue, HostRing, Layout, Notify, Pending, Segment};
+use vhost_user::linux::frontend;
+use vhost_user::{Region, Reply, Request};
+use virtqueue::{Config, DriverQueue, HostRing, Notify, Pending, Segment};
 use vm_memory::{Bytes, GuestAddress};
 
 use crate::frames::{PACKET, number, packet};
@@ -96,7 +95,7 @@ impl Driver {
         share(&mut socket, &file)?;
         let [a, b] = [RECEIVE, SEND].map(|index| {
             let ring = DriverRing::new(index, options, features, &memory)?;
-            ring.announce(&mut socket, index)?;
+            ring.start(&mut socket, index)?;
             Ok(ring)
         });
         let rings: Result<_> = a.and_then(|a| Ok([a, b?]));
@@ -121,12 +120,7 @@ impl Driver {
     ///
     /// If the device has disconnected or reports an error.
     pub fn enable(&mut self, ring: u32, enabled: bool) -> Result<()> {
-        let enable = Request::SetVringEnable { ring, enabled };
-        self.socket.ask(&enable, &[])?;
-        // This request has no reply. Requests are handled in order, so after the reply to another
-        // request the change has taken effect.
-        self.socket.ask(&Request::Features, &[])?;
-        Ok(())
+        Ok(frontend::enable_ring(&mut self.socket, ring, enabled)?)
     }
 
     /// Transfers `count` packets in each direction that `traffic` uses.
@@ -323,68 +317,24 @@ impl DriverRing {
         }
     }
 
-    /// There is no guest, so the user addresses are also used as guest addresses.
-    fn announce(&self, socket: &mut Socket, index: usize) -> Result<()> {
+    fn start(&self, socket: &mut Socket, index: usize) -> Result<()> {
         let config = self.queue.config().config();
-        let ring = u32::try_from(index)?;
-        let byte = u8::try_from(index)?;
-        let base = match config.layout {
-            Layout::Split => 0,
-            // Both positions are at the start of a lap with wrap counter 1.
-            Layout::Packed => 0x8000_8000,
-        };
-        let size = config.size.into();
-        socket.ask(&Request::SetVringSize { ring, size }, &[])?;
-        socket.ask(&Request::SetVringBase { ring, base }, &[])?;
-        let addresses = VringAddresses {
-            ring,
-            flags: 0,
-            descriptors: config.descriptors + USER,
-            device: config.device + USER,
-            driver: config.driver + USER,
-            log: 0,
-        };
-        socket.ask(&Request::SetVringAddresses(addresses), &[])?;
-        let call = Request::SetVringCall {
-            ring: byte,
-            has_fd: true,
-        };
-        socket.ask(&call, &[self.call.as_fd()])?;
-        let kick = Request::SetVringKick {
-            ring: byte,
-            has_fd: true,
-        };
-        socket.ask(&kick, &[self.kick.as_fd()])?;
+        let (kick, call) = (self.kick.as_fd(), self.call.as_fd());
+        frontend::start_ring(socket, index.try_into()?, &config, USER, kick, call)?;
         Ok(())
     }
 }
 
 fn negotiate(socket: &mut Socket, options: DriverOptions) -> Result<u64> {
-    socket.ask(&Request::SetOwner, &[])?;
-    let Reply::Number(offered) = socket.ask(&Request::Features, &[])? else {
-        unreachable!("a number was asked for");
-    };
     let packed = match options.kind {
         RingKind::Split => 0,
         RingKind::Packed => RING_PACKED,
     };
-    let needed = VERSION_1 | packed;
-    ensure!(
-        offered & needed == needed,
-        "the device offers {offered:#x}, without {:#x}",
-        needed & !offered
-    );
-    let protocol = offered & VHOST_USER_F_PROTOCOL_FEATURES;
-    if protocol != 0 {
-        let Reply::Number(known) = socket.ask(&Request::ProtocolFeatures, &[])? else {
-            unreachable!("a number was asked for");
-        };
-        let chosen = known & ProtocolFeatures::MQ.0;
-        socket.ask(&Request::SetProtocolFeatures(chosen), &[])?;
-    }
-    let features = needed | protocol | offered & options.wanted;
-    socket.ask(&Request::SetFeatures(features), &[])?;
-    Ok(features)
+    Ok(frontend::negotiate(
+        socket,
+        VERSION_1 | packed,
+        options.wanted,
+    )?)
 }
 
 fn share(socket: &mut Socket, file: &File) -> Result<()> {
