@@ -9,5 +9,7 @@ pub mod chart;
 pub mod cli;
 #[cfg(feature = "code-file")]
 pub mod code_file;
+#[cfg(feature = "load")]
+pub mod load;
 #[cfg(feature = "under-kvm")]
 pub mod under_kvm;

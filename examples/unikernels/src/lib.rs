@@ -9,7 +9,6 @@ pub mod graph;
 pub mod image;
 pub mod kv;
 pub mod linux_modules;
-pub mod load;
 pub mod lookup;
 pub mod modules;
 pub mod on_demand;
@@ -19,4 +18,5 @@ pub mod saved;
 pub mod systems;
 pub mod web;
 
+pub use example_support::load;
 pub use linux_guests::{server as guest, unikernel as program};
