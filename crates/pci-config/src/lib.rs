@@ -30,3 +30,8 @@ pub use moves::{BarMove, BarPlaces};
 pub use msi::{Msi, MsiError, MsiMessage};
 pub use msix::{MsixError, MsixState, MsixTable};
 pub use sriov::{PhysicalFunction, PhysicalFunctionState, SriovConfig, SriovError};
+
+/// The version of the serialized form of this crate's types. Store it in the header of your
+/// snapshot: the types do not contain it, because serde formats without field names cannot add one.
+#[cfg(feature = "serde")]
+pub const STATE_VERSION: u32 = 1;

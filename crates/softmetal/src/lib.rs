@@ -13,6 +13,7 @@ mod docker;
 mod doctor;
 mod embedded;
 mod engines;
+mod format_version;
 mod gdb;
 mod invocation;
 mod kernels;

@@ -47,6 +47,9 @@ fn invalid_input_fails_before_download() {
     fs::write(store.join("Dockerfile"), "").unwrap();
     assert_eq!(run(here, here, &["remove"]).code, Some(0));
     assert!(store.join("Dockerfile").exists());
+    fs::write(store.join("format-version"), "2\n").unwrap();
+    refused(here, &["--", "true"], "format version");
+    refused(here, &["remove"], "format version");
 }
 
 mod with_a_daemon {

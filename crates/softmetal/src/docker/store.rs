@@ -14,6 +14,8 @@ use rustix::io::Errno;
 use rustix::process::geteuid;
 use sha2::{Digest, Sha256};
 
+use crate::format_version;
+
 /// A directory that only this user can enter, since a client of the daemon can change shared
 /// directories.
 #[derive(Debug)]
@@ -41,7 +43,7 @@ impl Store {
         Ok(store)
     }
 
-    /// Makes the directory, or checks that it is private.
+    /// Makes the directory, or checks that it is private and has a known format.
     pub(super) fn create(&self) -> Result<()> {
         let name = self.dir.display();
         let made = fs::create_dir_all(&self.parent)
@@ -60,7 +62,7 @@ impl Store {
                 "{name} must be a directory of this user with mode 700; choose another with --store"
             );
         }
-        Ok(())
+        format_version::check(&self.dir)
     }
 
     /// The socket of Docker's API.
@@ -95,6 +97,7 @@ impl Store {
     /// Returns the snapshot for this executable and VM size, and builds it if needed. The caller
     /// holds the lock.
     pub(super) fn machine(&self, system: System) -> Result<PathBuf> {
+        format_version::write(&self.dir)?;
         let program = std::env::current_exe().and_then(fs::metadata)?;
         let identity = format!("{system:?} {} {}", program.len(), program.mtime());
         let sum = Sha256::digest(identity);
@@ -149,7 +152,9 @@ impl Store {
         };
         let mut own = vec![self.socket(), self.control(), self.log()];
         own.extend([MACHINES, CLIENT, NEW_DISK, RESERVE].map(|name| self.dir.join(name)));
-        own.extend((!keep_images).then(|| self.disk()));
+        if !keep_images {
+            own.extend([self.disk(), self.dir.join(format_version::FILE)]);
+        }
         for path in own {
             let removed = match path.is_dir() {
                 true => fs::remove_dir_all(&path),

@@ -66,6 +66,7 @@ impl Reporter {
         let commands = self.commands(pair);
         write("run.sh", &format!("{SCRIPT_HEADER}{commands}"))?;
         fs::set_permissions(dir.join("run.sh"), Permissions::from_mode(0o755))?;
+        crate::format_version::write(&dir)?;
         write(POSITIONS, &Landmark::write_all(report.landmarks()))?;
         if let Some(patch) = report.patch() {
             write("delay.patch", patch)?;
