@@ -11,11 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use process::child_time;
-
-#[path = "dbt_vs_tcg/process.rs"]
-#[expect(dead_code, reason = "threads are timed by others")]
-mod process;
+use cpu_time::child_time;
 
 /// Commands that take a few seconds.
 const WORK: &str = "\

@@ -3,13 +3,10 @@
 //!
 //! `avx2_vs_tcg [SECONDS]`. Needs gcc, qemu-system-x86_64, and a host with x86-64-v3.
 
-#[path = "../dbt_vs_tcg/process.rs"]
-mod process;
-
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use process::{child_time, thread_time};
+use cpu_time::{child_time, thread_time};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use x86_dbt::{Cpu, Cpuid, Exit, Features, Isolated, Ram, Segment, Vendor};
 

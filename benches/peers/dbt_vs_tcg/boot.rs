@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use crate::median;
-use crate::process::child_time;
+use cpu_time::child_time;
 
 /// Only the boot, `runs` times each, with the default kernel parameters and without the crypto
 /// self-tests.

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use x86_dbt::{Cpu, Cpuid, Exit, Features, Isolated, Ram, Segment, Vendor};
 
-use crate::process::{child_time, thread_time};
+use cpu_time::{child_time, thread_time};
 
 const BASE: u64 = 0x40_0000;
 const RAM: usize = 64 << 20;

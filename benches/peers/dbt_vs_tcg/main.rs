@@ -10,7 +10,6 @@
 mod boot;
 mod image;
 mod kernels;
-mod process;
 #[cfg(feature = "servers")]
 mod programs;
 #[cfg(feature = "servers")]

@@ -15,8 +15,8 @@ use linux_guests::initramfs::{Addressing, RamDisk};
 use linux_guests::{Flavour, debian};
 
 use crate::median;
-use crate::process::child_output;
 use counts::Counts;
+use cpu_time::child_output;
 use root::Root;
 
 /// A server, and the operations of its client.
@@ -184,7 +184,8 @@ pub(crate) fn run(runs: usize, older: Option<&Path>, only: &str) {
     {
         let packages: Vec<_> = PYTHON.iter().chain(server.packages).copied().collect();
         let root = Root::new(&packages, &files.busybox);
-        let guests = [1, 1 + server.operations].map(|count| Guest::new(server, count, &root, &files));
+        let guests =
+            [1, 1 + server.operations].map(|count| Guest::new(server, count, &root, &files));
         let mut seconds: [Vec<f64>; ENGINES.len()] = Default::default();
         let mut counts = [Counts::default(); 2];
         let mut host = None;

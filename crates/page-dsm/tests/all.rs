@@ -3,8 +3,6 @@
 mod exhaustive;
 mod garbage;
 mod hostile;
-#[cfg(target_arch = "x86_64")]
-mod moving;
 mod regions;
 mod schedules;
 mod signals;

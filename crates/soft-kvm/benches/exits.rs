@@ -5,11 +5,16 @@ use std::fs::File;
 use std::os::fd::AsRawFd;
 use std::time::Instant;
 
-#[path = "../tests/guest/mod.rs"]
-#[expect(dead_code, reason = "tests use the rest")]
-mod guest;
+use kvm_bindings::kvm_userspace_memory_region;
+use kvm_ioctls::Kvm;
+use soft_kvm as _;
 
-use guest::{CODE, Guest};
+/// The code is at the start of RAM. All addresses outside RAM are MMIO.
+const RAM_START: u64 = 0x1000;
+const PAGE_DIRECTORY: usize = 0x1000;
+
+#[repr(align(4096))]
+struct Ram([u8; 0x4000]);
 
 /// Loops around one access to a device.
 const LOOPS: [(&str, &[u8]); 4] = [
@@ -27,11 +32,7 @@ fn main() {
         "millions per second", "with paging", "in real mode"
     );
     for (name, code) in LOOPS {
-        let [paged, real] = [with_paging(Guest::new(code)), Guest::new(code)].map(|mut guest| {
-            rate(calls, || {
-                guest.vcpu.run().expect("an exit");
-            })
-        });
+        let [paged, real] = [true, false].map(|has_paging| exit_rate(code, has_paging, calls));
         println!("{name:24}{paged:12.1}{real:16.1}");
     }
     let null = File::open("/dev/null").expect("/dev/null");
@@ -43,15 +44,33 @@ fn main() {
     println!("{:24}{limit:12.1}", "an empty system call");
 }
 
-/// Maps the first 4 MiB to themselves.
-fn with_paging(mut guest: Guest) -> Guest {
-    const DIRECTORY: usize = 0x1000;
-    const LARGE_PAGE: u8 = 0x83;
-    guest.memory.0[DIRECTORY] = LARGE_PAGE;
-    let mut sregs = guest.vcpu.get_sregs().expect("registers");
-    (sregs.cr0, sregs.cr3, sregs.cr4) = (0x8000_0011, CODE + DIRECTORY as u64, 0x10);
-    guest.vcpu.set_sregs(&sregs).expect("valid registers");
-    guest
+fn exit_rate(code: &[u8], has_paging: bool, calls: u32) -> f64 {
+    let mut ram = Box::new(Ram([0; 0x4000]));
+    ram.0[..code.len()].copy_from_slice(code);
+    // One large page maps the first 4 MiB to themselves.
+    ram.0[PAGE_DIRECTORY] = 0x83;
+    let vm = Kvm::new().and_then(|kvm| kvm.create_vm()).expect("a VM");
+    let region = kvm_userspace_memory_region {
+        guest_phys_addr: RAM_START,
+        memory_size: size_of::<Ram>() as u64,
+        userspace_addr: ram.0.as_mut_ptr() as u64,
+        ..Default::default()
+    };
+    // SAFETY: `ram` outlives the VM, and only the guest accesses it from here on.
+    unsafe { vm.set_user_memory_region(region) }.expect("a valid slot");
+    let mut vcpu = vm.create_vcpu(0).expect("a vCPU");
+    let mut sregs = vcpu.get_sregs().expect("registers");
+    (sregs.cs.base, sregs.cs.selector) = (0, 0);
+    if has_paging {
+        (sregs.cr0, sregs.cr3, sregs.cr4) = (0x8000_0011, RAM_START + PAGE_DIRECTORY as u64, 0x10);
+    }
+    vcpu.set_sregs(&sregs).expect("valid registers");
+    let mut regs = vcpu.get_regs().expect("registers");
+    (regs.rip, regs.rdx, regs.rax) = (RAM_START, 0x3f8, 1);
+    vcpu.set_regs(&regs).expect("valid registers");
+    rate(calls, || {
+        vcpu.run().expect("an exit");
+    })
 }
 
 /// Millions of calls per second: the median of nine rounds.

@@ -3,6 +3,8 @@
 //! `cargo run --release -p page-dsm --features linux --example moving-thread`
 #![expect(clippy::print_stdout, reason = "its output is what it is for")]
 
+#[cfg(all(test, target_arch = "x86_64"))]
+mod tests;
 #[cfg(target_arch = "x86_64")]
 mod thread;
 

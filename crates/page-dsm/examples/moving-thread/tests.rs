@@ -1,11 +1,10 @@
-//! The thread of the example `moving-thread`, between processes of this test.
+//! Migrates the thread between three processes.
 
 use std::process::Command;
 
 use page_dsm::linux::{JoinError, Options, Peers, Region};
 
-#[path = "../examples/moving-thread/thread.rs"]
-mod thread;
+use crate::thread;
 
 const SKIPPED: i32 = 78;
 /// Passes its number, and the addresses of the others, to a process of this test.
@@ -22,7 +21,7 @@ fn thread_migrates_to_another_process() {
     let start = |node: u8| {
         let mut process = Command::new(std::env::current_exe().unwrap());
         let which = format!("{node} {}", folder.path().display());
-        process.args(["moving::thread_migrates_to_another_process", "--exact"]);
+        process.args(["tests::thread_migrates_to_another_process", "--exact"]);
         process.env(WHICH, which).spawn().unwrap()
     };
     for mut process in (0..3).map(start).collect::<Vec<_>>() {

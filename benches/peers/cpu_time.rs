@@ -1,10 +1,10 @@
-//! Measures the processor time of this thread and of child processes.
+//! Measures the CPU time of this thread and of child processes.
 
 use std::mem::MaybeUninit;
 use std::process::Command;
 
-/// Processor time of this thread in seconds.
-pub(crate) fn thread_time() -> f64 {
+/// CPU time of this thread in seconds.
+pub fn thread_time() -> f64 {
     let mut time = MaybeUninit::<libc::timespec>::uninit();
     // SAFETY: the call fills the structure.
     let failed = unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, time.as_mut_ptr()) };
@@ -15,16 +15,15 @@ pub(crate) fn thread_time() -> f64 {
 }
 
 /// User and system time in seconds that `command` used in all its threads.
-pub(crate) fn child_time(command: &mut Command) -> f64 {
+pub fn child_time(command: &mut Command) -> f64 {
     let before = children();
     let status = command.status().expect("the command can be started");
     let _ = status;
     children() - before
 }
 
-/// The same, with its output.
-#[cfg(feature = "servers")]
-pub(crate) fn child_output(command: &mut Command) -> (f64, std::process::Output) {
+/// Like [`child_time`], with the command's output.
+pub fn child_output(command: &mut Command) -> (f64, std::process::Output) {
     let before = children();
     let output = command.stdin(std::process::Stdio::null()).output();
     (
