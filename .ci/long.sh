@@ -2,7 +2,7 @@
 # The slow suites. Each shard installs its own peers, so shards can run on separate machines.
 
 shards=(slow seeds toolchains tools dpdk pyspark selftests threads kafka parquet ballista semver
-  benches iommu features alone outside publish packages libafl)
+  benches iommu features alone platforms msrv outside publish packages libafl)
 
 # Long tests that need large peers have shards of their own.
 toolchain_tests='test(/^direct::toolchains::/)'
@@ -113,6 +113,9 @@ step_alone() {
       cargo check -q --manifest-path "$manifest" --no-default-features
   done
 }
+
+step_platforms() { .ci/platforms.py targets; }
+step_msrv() { .ci/platforms.py versions; }
 
 # The first example of each README works outside this workspace.
 step_outside() { .ci/outside; }

@@ -46,6 +46,7 @@ jobs:
           - semver publish
           - benches iommu
           - features alone
+          - platforms msrv
           - outside
           - packages libafl
     steps:

@@ -1,0 +1,92 @@
+#!/usr/bin/env python3
+"""Checks the platforms and the minimum Rust version that each crate's README states.
+
+usage: platforms.py targets|versions...
+"""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections import defaultdict
+from pathlib import Path
+
+HOST = "x86_64-unknown-linux-gnu"
+ARM_LINUX = "aarch64-unknown-linux-gnu"
+MACOS = "aarch64-apple-darwin"
+WINDOWS = "x86_64-pc-windows-msvc"
+TARGETS = {
+    "Linux, macOS and Windows": [ARM_LINUX, MACOS, WINDOWS],
+    "Linux and macOS": [ARM_LINUX, MACOS],
+    "Linux": [ARM_LINUX],
+    "Linux on x86-64": [],
+}
+# conda-forge has this version's standard library for all of the targets.
+CROSS_VERSION = "1.94"
+STATEMENT = re.compile(
+    r"^Platforms: ([^.]+)\. Minimum Rust: (\d+\.\d+)( without default features)?", re.MULTILINE
+)
+
+
+def statements() -> dict[str, tuple[str, str, bool]]:
+    """Each crate's platforms, minimum Rust version, and whether these cover default features."""
+    metadata = subprocess.check_output(["cargo", "metadata", "--no-deps", "--format-version=1"])
+    found = {}
+    for package in json.loads(metadata)["packages"]:
+        readme = Path("crates", package["name"], "README.md")
+        if not readme.exists():
+            continue
+        match, version = STATEMENT.search(readme.read_text()), package["rust_version"]
+        if not match or match[1] not in TARGETS or match[2] != version:
+            line = f"Platforms: {'|'.join(TARGETS)}. Minimum Rust: {version}."
+            sys.exit(f"{readme} does not agree with its manifest: it needs the line '{line}'")
+        found[package["name"]] = (match[1], version, not match[3])
+    return found
+
+
+def install_rustc(version: str, target: str) -> str:
+    """Installs a compiler from conda-forge, or else with rustup, and returns its path."""
+    if not shutil.which("micromamba"):
+        install = ["rustup", "toolchain", "install", "--profile=minimal", "--no-self-update"]
+        subprocess.check_call([*install, f"--target={target}", version])
+        which = ["rustup", "which", f"--toolchain={version}", "rustc"]
+        return subprocess.check_output(which, text=True).strip()
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+    prefix = cache / "softmetal-tools" / f"rust-{version}"
+    if not (prefix / "lib/rustlib" / target).exists():
+        action = "install" if prefix.exists() else "create"
+        options = ["--yes", "--quiet", "--no-deps", "--channel=conda-forge", f"--prefix={prefix}"]
+        names = {"rust", f"rust-std-{HOST}", f"rust-std-{target}"}
+        packages = [f"{name}={version}.0" for name in sorted(names)]
+        subprocess.check_call(["micromamba", action, *options, *packages])
+    return str(prefix / "bin/rustc")
+
+
+def main() -> None:
+    os.chdir(Path(__file__).resolve().parents[1])
+    parts = set(sys.argv[1:])
+    if not parts or not parts <= {"targets", "versions"}:
+        sys.exit(__doc__)
+    builds = defaultdict(list)
+    for name, (platforms, version, has_defaults) in statements().items():
+        if "versions" in parts:
+            builds[version, HOST, has_defaults].append(name)
+        if "targets" in parts:
+            for target in TARGETS[platforms]:
+                builds[CROSS_VERSION, target, has_defaults].append(name)
+    failed = []
+    for (version, target, has_defaults), names in sorted(builds.items()):
+        print(f"Rust {version}, {target}: {len(names)} crates", flush=True)
+        command = ["cargo", "check", "--quiet", "--locked", "--keep-going", f"--target={target}"]
+        command += ["--target-dir=target/platforms", *(f"--package={name}" for name in names)]
+        command += [] if has_defaults else ["--no-default-features"]
+        if subprocess.call(command, env=os.environ | {"RUSTC": install_rustc(version, target)}):
+            failed.append(f"Rust {version}, {target} fails: fix the crate, or correct its README")
+    if failed:
+        sys.exit("\n".join(failed))
+
+
+if __name__ == "__main__":
+    main()
