@@ -63,13 +63,16 @@ impl From<BarPlaces> for Addresses {
 }
 
 impl BarPlaces {
+    /// The index of the expansion ROM, after those of the six BARs.
+    pub const ROM: usize = ROM;
+
     /// Where the VMM has mapped this one; `None` if it has not.
     #[must_use]
     pub fn get(&self, index: usize) -> Option<u64> {
         *self.addresses.get(index)?
     }
 
-    /// Writes an address to a BAR (0 to 5) or to the ROM's register (6), as firmware does, and
+    /// Writes an address to a BAR (0 to 5) or to the [ROM](Self::ROM)'s register, as firmware does, and
     /// notes that the VMM has mapped the range there. Other indices are ignored.
     pub fn put(&mut self, space: &mut ConfigSpace, index: usize, address: u64) {
         let Some(place) = self.addresses.get_mut(index) else {

@@ -24,6 +24,14 @@ pub struct State {
 }
 
 impl State {
+    /// A value for [`vectors`](Self::vectors): all registers zero, and all exceptions masked.
+    pub const INITIAL_VECTORS: [u8; 512] = {
+        let mut area = [0; 512];
+        // FCW is 0x037f, and MXCSR is 0x1f80 (SDM volume 1, 10.5.1).
+        (area[0], area[1], area[24], area[25]) = (0x7f, 0x03, 0x80, 0x1f);
+        area
+    };
+
     /// A state with 48-bit linear addresses and without vector registers.
     #[must_use]
     pub fn new(registers: Registers, segments: [Segment; 6], cr0: u64, efer: u64) -> Self {
