@@ -30,6 +30,8 @@ mod options;
 mod process;
 mod process_io;
 mod recovery;
+pub mod savepoint;
+pub mod schema;
 #[cfg(feature = "sim")]
 pub mod sim;
 mod state;
@@ -56,5 +58,5 @@ pub use recovery::{PlanError, Recovered, Restore, Unusable, plan, recover};
 pub use state::{Keyed, StateError, Written, stable_hash};
 #[cfg(feature = "fjall")]
 pub use state::{KeyedTree, TreeError, TreeFiles, Trees};
-pub use storage::{MemoryStorage, Storage};
+pub use storage::{MemoryStorage, Storage, StorageLock};
 pub use wire::{Channel, Marker, Place, SnapshotId, Time, Wire};

@@ -8,7 +8,7 @@ use core::ops::Range;
 use crate::coordinator::Schedule;
 use crate::mutation::broken;
 use crate::name::Named;
-use crate::{KeyGroups, Manifest, ManifestError, Part, SnapshotId, Storage, Task};
+use crate::{KeyGroups, Manifest, ManifestError, Part, SnapshotId, Storage, Task, savepoint};
 
 /// Why a snapshot was skipped.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -69,8 +69,11 @@ pub fn recover<S: Storage>(storage: &S, schedule: &Schedule) -> Result<Recovered
 }
 
 /// The highest snapshot number in any of these names.
-fn last_number(names: &[String]) -> SnapshotId {
-    let ids = names.iter().filter_map(|name| {
+pub(crate) fn last_number(names: &[String]) -> SnapshotId {
+    let names = names
+        .iter()
+        .filter(|name| !name.starts_with(savepoint::PREFIX));
+    let ids = names.filter_map(|name| {
         let numbers = name.split(['-', '.']).filter_map(|part| part.parse().ok());
         // Files of other programs may contain any number. It must leave enough numbers for new
         // snapshots.

@@ -11,6 +11,8 @@ mod table;
 #[cfg(feature = "fjall")]
 mod tree;
 #[cfg(feature = "fjall")]
+mod tree_error;
+#[cfg(feature = "fjall")]
 mod tree_files;
 #[cfg(feature = "fjall")]
 mod view;
@@ -20,7 +22,9 @@ pub use file::StateError;
 pub use hash::stable_hash;
 pub use table::Keyed;
 #[cfg(feature = "fjall")]
-pub use tree::{KeyedTree, TreeError, Trees};
+pub use tree::{KeyedTree, Trees};
+#[cfg(feature = "fjall")]
+pub use tree_error::TreeError;
 #[cfg(feature = "fjall")]
 pub use tree_files::TreeFiles;
 pub use walk::Written;

@@ -1,9 +1,11 @@
 //! The interface for the storage of snapshots.
 
+use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::convert::Infallible;
+use core::fmt::Debug;
 
 /// Named files that are written once.
 pub trait Storage {
@@ -43,6 +45,31 @@ pub trait Storage {
     /// first run.
     fn is_lasting(&self) -> bool {
         true
+    }
+
+    /// Reserves the storage for one job until the result is dropped. By default nothing is locked.
+    ///
+    /// # Errors
+    ///
+    /// Another job holds the lock, or any error of the storage.
+    fn lock_for_job(&self) -> Result<StorageLock, Self::Error> {
+        Ok(StorageLock::new(()))
+    }
+}
+
+/// The result of [`Storage::lock_for_job`].
+#[derive(Debug)]
+#[must_use = "dropping it releases the lock"]
+pub struct StorageLock {
+    _guard: Box<dyn Debug + Send + Sync>,
+}
+
+impl StorageLock {
+    /// Wraps a guard that releases the lock when it is dropped.
+    pub fn new(guard: impl Debug + Send + Sync + 'static) -> Self {
+        Self {
+            _guard: Box::new(guard),
+        }
     }
 }
 

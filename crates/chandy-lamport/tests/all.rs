@@ -5,6 +5,8 @@ mod coordination;
 mod lai_yang;
 mod planted_bugs;
 mod random_graphs;
+mod savepoints;
+mod schemas;
 mod state;
 mod storages;
 mod trees;

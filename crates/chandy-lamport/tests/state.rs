@@ -152,7 +152,11 @@ fn increment_size_is_proportional_to_changes() {
     }
     let increment = written(&mut state, Some(0));
     assert!(first.len() > 300_000);
-    assert!(increment.len() < 2 * 8 + 5 + 100 * 4, "{}", increment.len());
+    assert!(
+        increment.len() < 2 * 12 + 15 + 100 * 4,
+        "{}",
+        increment.len()
+    );
 }
 
 #[test]

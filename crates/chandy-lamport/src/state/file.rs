@@ -3,11 +3,11 @@
 use alloc::vec::Vec;
 use core::hash::Hash;
 
-use postcard::ser_flavors::Flavor;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::table::Keyed;
+use crate::schema::{Decoder, Encoder, Run, SchemaError, take};
 
 /// Why bytes are not valid state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -15,7 +15,7 @@ pub enum StateError {
     /// They begin with another signature.
     #[error("not a file of keyed state")]
     Magic,
-    /// They end too early, or contain a number that is too large.
+    /// They end too early, contain a number that is too large, or have an incompatible type.
     #[error("not well formed")]
     Form,
 }
@@ -25,20 +25,41 @@ where
     K: Hash + Eq + Clone + Serialize + DeserializeOwned,
     V: Clone + Serialize + DeserializeOwned,
 {
+    /// Makes snapshots read back the first key and value with each field or variant, so that a type
+    /// that could not be restored fails in [`Written::try_into_bytes`](super::Written::try_into_bytes).
+    #[must_use]
+    pub fn verified(mut self) -> Self {
+        self.encoders = Encoders::verified::<K, V>();
+        self
+    }
+
+    /// Like [`restore`](Self::restore), with less detailed errors.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`restore`](Self::restore); a refused type is [`StateError::Form`].
+    pub fn load(&mut self, bytes: &[u8]) -> Result<(), StateError> {
+        self.restore(bytes).map_err(|error| match error {
+            SchemaError::Damaged(error) => error,
+            _ => StateError::Form,
+        })
+    }
+
     /// Adds the contents of a file: first the base, then each increment. Keys of other groups are
     /// skipped, so that files of other tasks can be passed, too.
     ///
     /// # Errors
     ///
-    /// Bytes that were not written by a snapshot; some of them may have been added to the state.
-    pub fn load(&mut self, bytes: &[u8]) -> Result<(), StateError> {
+    /// Bytes that were not written by a snapshot, or types that cannot be [migrated](crate::schema);
+    /// some entries may have been added to the state.
+    pub fn restore(&mut self, bytes: &[u8]) -> Result<(), SchemaError> {
         read(bytes, |key, value| {
             match value {
                 _ if !self.is_here(&key) => {}
                 Some(value) => self.set(key, value),
                 None => _ = self.remove(&key),
             }
-            Ok(())
+            Ok::<_, SchemaError>(())
         })?;
         self.settle();
         Ok(())
@@ -59,13 +80,25 @@ pub(super) fn read<K, V, E>(
     mut each: impl FnMut(K, Option<V>) -> Result<(), E>,
 ) -> Result<(), E>
 where
-    K: DeserializeOwned,
+    K: Serialize + DeserializeOwned,
     V: DeserializeOwned,
-    E: From<StateError>,
+    E: From<StateError> + From<SchemaError>,
 {
-    let mut rest = bytes.strip_prefix(MAGIC).ok_or(StateError::Magic)?;
+    let (version, mut rest) = bytes.split_first_chunk().ok_or(StateError::Magic)?;
+    let schemas = match version {
+        MAGIC => Some(take::<[_; 2]>(&mut rest)?),
+        MAGIC_WITHOUT_SCHEMA => None,
+        _ => return Err(StateError::Magic.into()),
+    };
+    let mut decoders = schemas
+        .as_ref()
+        .map(|[keys, values]| (Decoder::new(keys, "key"), Decoder::new(values, "value")));
     while !rest.is_empty() {
         let counts = take::<[[u8; 4]; 2]>(&mut rest)?;
+        let unflagged = &mut match decoders {
+            Some(_) => u32::from_le_bytes(take(&mut rest)?),
+            None => 0,
+        };
         let [gone, kept] = counts.map(u32::from_le_bytes);
         // Each entry takes at least a byte, except the single value of a type without contents.
         let most = u32::try_from(rest.len().max(1)).unwrap_or(u32::MAX);
@@ -74,28 +107,72 @@ where
         }
         for _ in 0..gone {
             let before = rest.len();
-            each(take::<K>(&mut rest)?, None)?;
+            let key = match &mut decoders {
+                Some((keys, _)) => keys.read_key(&mut rest, unflagged)?,
+                None => take(&mut rest)?,
+            };
+            each(key, None)?;
             if rest.len() == before {
                 // A key without bytes is the only value of its type, even if it was removed
                 // repeatedly.
+                *unflagged = unflagged.saturating_sub(gone - 1);
                 break;
             }
         }
         for _ in 0..kept {
-            let (key, value) = take::<(K, V)>(&mut rest)?;
+            let (key, value) = match &mut decoders {
+                Some((keys, values)) => (
+                    keys.read_key(&mut rest, unflagged)?,
+                    values.read(&mut rest, unflagged)?,
+                ),
+                None => take(&mut rest)?,
+            };
             each(key, Some(value))?;
         }
     }
     Ok(())
 }
 
-/// A section of a file: the number of removed keys and the number of entries, in four bytes each
-/// because they are only known at the end, followed by both.
+/// The encoders of a file.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Encoders {
+    keys: Encoder,
+    values: Encoder,
+    /// The first error. Entries are also written during changes, which cannot return it.
+    pub(super) error: Option<SchemaError>,
+}
+
+impl Encoders {
+    fn verified<K: Serialize + DeserializeOwned, V: Serialize + DeserializeOwned>() -> Self {
+        Self {
+            keys: Encoder::verified::<K>(),
+            values: Encoder::verified::<V>(),
+            error: None,
+        }
+    }
+
+    pub(super) fn into_header(self) -> Result<Vec<u8>, SchemaError> {
+        self.error
+            .map_or_else(|| Ok(header(&self.keys, &self.values)), Err)
+    }
+}
+
+/// The beginning of a file: the signature, and the schemas of keys and values.
+pub(super) fn header(keys: &Encoder, values: &Encoder) -> Vec<u8> {
+    let mut bytes = Vec::from(*MAGIC);
+    keys.write_schema(&mut bytes);
+    values.write_schema(&mut bytes);
+    bytes
+}
+
+/// A section of a file: the numbers of removed keys, of entries, and of keys and values without a
+/// flag, in four bytes each because they are only known at the end; then removed keys and entries.
 #[derive(Clone, Debug)]
 pub(super) struct Section {
     bytes: Vec<u8>,
     gone: u32,
     kept: u32,
+    run: Run,
 }
 
 impl Section {
@@ -107,19 +184,32 @@ impl Section {
             bytes,
             gone: 0,
             kept: 0,
+            run: Run::default(),
         }
     }
 
     /// Adds a removed key. These come before all entries, as a key may have been added again.
-    pub(super) fn remove(&mut self, key: &impl Serialize) {
+    pub(super) fn remove(&mut self, encoders: &mut Encoders, key: &impl Serialize) {
         self.gone += 1;
-        put(&mut self.bytes, key);
+        if let Err(error) = encoders.keys.write(key, &mut self.run, &mut self.bytes) {
+            encoders.error.get_or_insert(error);
+        }
     }
 
     #[inline]
-    pub(super) fn entry(&mut self, key: &impl Serialize, value: &impl Serialize) {
+    pub(super) fn entry(
+        &mut self,
+        encoders: &mut Encoders,
+        key: &impl Serialize,
+        value: &impl Serialize,
+    ) {
         self.kept += 1;
-        put(&mut self.bytes, &(key, value));
+        if let Err(error) = encoders.keys.write(key, &mut self.run, &mut self.bytes) {
+            encoders.error.get_or_insert(error);
+        }
+        if let Err(error) = encoders.values.write(value, &mut self.run, &mut self.bytes) {
+            encoders.error.get_or_insert(error);
+        }
     }
 
     /// Like [`remove`](Self::remove) or [`entry`](Self::entry), for encoded data.
@@ -130,8 +220,10 @@ impl Section {
             None => &mut self.gone,
         };
         *count += 1;
-        self.bytes.extend(key);
-        self.bytes.extend(value.unwrap_or_default());
+        self.run.append(key, &mut self.bytes);
+        if let Some(value) = value {
+            self.run.append(value, &mut self.bytes);
+        }
     }
 
     /// Sets the capacity to exactly `whole` bytes.
@@ -151,55 +243,12 @@ impl Section {
         if self.gone == 0 && self.kept == 0 {
             return Vec::new();
         }
-        self.bytes[..4].copy_from_slice(&self.gone.to_le_bytes());
-        self.bytes[4..COUNTS].copy_from_slice(&self.kept.to_le_bytes());
+        let counts = [self.gone, self.kept, self.run.unflagged].map(u32::to_le_bytes);
+        self.bytes[..COUNTS].copy_from_slice(counts.as_flattened());
         self.bytes
     }
 }
 
-#[inline]
-pub(super) fn put(bytes: &mut Vec<u8>, value: &impl Serialize) {
-    // Writing to a vector does not fail. A type that cannot be serialized is an error of the
-    // programmer.
-    postcard::serialize_with_flavor(value, Append(bytes))
-        .expect("a type that serde can write without names");
-}
-
-/// postcard's own flavours consume a vector, or extend one byte by byte.
-struct Append<'a>(&'a mut Vec<u8>);
-
-impl Flavor for Append<'_> {
-    type Output = ();
-
-    #[inline]
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
-        self.0.push(byte);
-        Ok(())
-    }
-
-    #[inline]
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
-        // Numbers take a few bytes, for which a call of memcpy would take longer.
-        if bytes.len() <= 4 {
-            for byte in bytes {
-                self.0.push(*byte);
-            }
-        } else {
-            self.0.extend_from_slice(bytes);
-        }
-        Ok(())
-    }
-
-    fn finalize(self) -> postcard::Result<()> {
-        Ok(())
-    }
-}
-
-fn take<T: DeserializeOwned>(rest: &mut &[u8]) -> Result<T, StateError> {
-    let (value, after) = postcard::take_from_bytes(rest).map_err(|_| StateError::Form)?;
-    *rest = after;
-    Ok(value)
-}
-
-pub(super) const MAGIC: &[u8; 5] = b"CLKS\x03";
-const COUNTS: usize = 8;
+const MAGIC: &[u8; 5] = b"CLKS\x04";
+const MAGIC_WITHOUT_SCHEMA: &[u8; 5] = b"CLKS\x03";
+const COUNTS: usize = 12;

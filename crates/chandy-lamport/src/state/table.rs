@@ -10,6 +10,7 @@ use hashbrown::HashTable;
 use rustc_hash::FxHasher;
 use serde::Serialize;
 
+use super::file::Encoders;
 use super::hash::stable_hash;
 use super::walk::{Walk, Written};
 use crate::KeyGroups;
@@ -31,6 +32,8 @@ pub struct Keyed<K, V> {
     pub(super) walks: VecDeque<Walk<K, V>>,
     /// The snapshot up to which removed keys can be dropped, once no snapshot is being written.
     forget: Option<u32>,
+    /// The schemas of earlier snapshots, so that each new field or variant is verified once.
+    pub(super) encoders: Encoders,
 }
 
 /// Some of the keys.
@@ -65,6 +68,7 @@ impl<K: Hash + Eq + Clone + Serialize, V: Clone + Serialize> Keyed<K, V> {
             epoch: 0,
             walks: VecDeque::new(),
             forget: None,
+            encoders: Encoders::default(),
         }
     }
 
@@ -143,7 +147,8 @@ impl<K: Hash + Eq + Clone + Serialize, V: Clone + Serialize> Keyed<K, V> {
     pub fn snapshot(&mut self, since: Option<u32>) -> u32 {
         let epoch = self.epoch;
         self.epoch += 1;
-        self.walks.push_back(Walk::new(epoch, since));
+        self.walks
+            .push_back(Walk::new(epoch, since, self.encoders.clone()));
         epoch
     }
 
@@ -153,6 +158,9 @@ impl<K: Hash + Eq + Clone + Serialize, V: Clone + Serialize> Keyed<K, V> {
         let walk = self.walks.front_mut()?;
         if !walk.step(&self.tables, places) {
             return None;
+        }
+        if walk.encoders.error.is_none() {
+            self.encoders.clone_from(&walk.encoders);
         }
         let written = self.walks.pop_front().map(Walk::finish);
         if self.walks.is_empty()
@@ -187,7 +195,7 @@ impl<K: Hash + Eq + Clone + Serialize, V: Clone + Serialize> Keyed<K, V> {
     /// The whole state at once, in the format of a snapshot's file.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
-        let mut walk = Walk::new(self.epoch, None);
+        let mut walk = Walk::new(self.epoch, None, self.encoders.clone());
         while !walk.step(&self.tables, usize::MAX) {}
         walk.finish().into_bytes()
     }

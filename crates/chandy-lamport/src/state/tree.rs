@@ -11,18 +11,21 @@ use core::sync::atomic::{AtomicU64, Ordering};
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, UserKey};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::changed::Changed;
-use super::file::{StateError, put, read};
+use super::file::{StateError, header, read};
 use super::hash::stable_hash;
 use super::old_values::OldValueSets;
+use super::tree_error::TreeError;
 use super::tree_files::TreeFiles;
 use super::view::{Search, View};
 use crate::KeyGroups;
+use crate::schema::Encoder;
 
 /// A folder with trees, which share a cache and threads. Its contents exist as long as the trees: a
 /// job that resumes from a snapshot loads its state from that.
@@ -36,26 +39,6 @@ pub struct Trees {
     count: Arc<AtomicU64>,
     /// Prevents other processes from using the folder.
     _lock: Arc<File>,
-}
-
-/// Errors of state on disk.
-#[derive(Debug, thiserror::Error)]
-pub enum TreeError {
-    /// A key whose encoding is longer than trees accept.
-    #[error("a key of {0} bytes; the maximum is {KEY_MAX}")]
-    LongKey(usize),
-    /// A key of a group that this state does not have.
-    #[error("a key of group {0}, which belongs to another task")]
-    Elsewhere(u32),
-    /// A file of a snapshot, or a value on disk, with invalid contents.
-    #[error("damaged state")]
-    Damaged(#[from] StateError),
-    /// The folder is in use, or cannot be created or emptied.
-    #[error("cannot open or clear the state directory")]
-    Folder(#[from] io::Error),
-    /// An error of the tree, such as a full disk.
-    #[error("the tree of the state")]
-    Tree(#[from] fjall::Error),
 }
 
 /// Values by key, for some key groups, on disk. Its snapshots have the same format as those of
@@ -74,6 +57,9 @@ pub struct KeyedTree<K, V> {
     epoch: u32,
     changed: Changed,
     old_values: OldValueSets,
+    /// Locked because a look-up may add to the schema.
+    keys: Mutex<Encoder>,
+    values: Encoder,
     entries: PhantomData<fn() -> (K, V)>,
 }
 
@@ -152,6 +138,8 @@ where
             epoch: 0,
             changed: Changed::new(changed_bytes),
             old_values: OldValueSets::default(),
+            keys: Mutex::new(Encoder::verified::<K>()),
+            values: Encoder::verified::<V>(),
             entries: PhantomData,
         })
     }
@@ -208,8 +196,10 @@ where
         let entries = View::new(&self.trees, &self.tree).entries();
         entries.map(|entry| {
             let (place, value) = entry?;
-            let key = parse(place.get(GROUP..))?;
-            Ok((key, parse(Some(split_epoch(&value)?.1))?))
+            let key = self
+                .key_encoder()
+                .read_single(place.get(GROUP..).unwrap_or_default())?;
+            Ok((key, self.values.read_single(split_epoch(&value)?.1)?))
         })
     }
 
@@ -221,14 +211,15 @@ where
         self.epoch += 1;
         self.changed.end(epoch);
         let view = View::new(&self.trees, &self.tree);
+        let header = header(&self.key_encoder(), &self.values);
         let files = match since {
             Some(since) => {
                 let room = usize::try_from(self.trees.write_bytes).unwrap_or(usize::MAX);
                 let aside = self.old_values.add(since, epoch, room);
                 let search = Search::new(self.tree.clone(), epoch, aside, view);
-                TreeFiles::increment(search, self.changed.since(since))
+                TreeFiles::increment(header, search, self.changed.since(since))
             }
-            None => TreeFiles::whole(view),
+            None => TreeFiles::whole(header, view),
         };
         (epoch, files)
     }
@@ -245,7 +236,7 @@ where
         self.changed.forget(upto);
     }
 
-    /// Adds the contents of a file, like [`Keyed::load`](super::Keyed::load).
+    /// Adds the contents of a file, like [`Keyed::restore`](super::Keyed::restore).
     ///
     /// # Errors
     ///
@@ -268,7 +259,7 @@ where
             match (&mut run, &value) {
                 (Some(run), Some(value)) if last.as_ref().is_none_or(|last| *last < place) => {
                     last = Some(place.clone());
-                    return Ok(run.write(place, self.entry(value))?);
+                    return Ok(run.write(place, self.entry(value)?)?);
                 }
                 (Some(_), None) if last.is_none() => {}
                 // Later entries take precedence over those in the run.
@@ -288,7 +279,7 @@ where
             return Ok(None);
         };
         let (epoch, value) = split_epoch(&bytes)?;
-        Ok(Some((epoch, parse(Some(value))?)))
+        Ok(Some((epoch, self.values.read_single(value)?)))
     }
 
     /// Like [`find`](Self::find), after saving the old value for increments that are being read.
@@ -300,21 +291,28 @@ where
         if epoch < self.epoch {
             self.old_values.keep(place, epoch, &bytes);
         }
-        Ok(Some((epoch, parse(Some(value))?)))
+        Ok(Some((epoch, self.values.read_single(value)?)))
     }
 
     fn set(&mut self, place: UserKey, is_new: bool, value: &V) -> Result<(), TreeError> {
+        let entry = self.entry(value)?;
         if is_new {
             self.changed.add(&place);
         }
-        self.insert(place, self.entry(value))
+        self.insert(place, entry)
     }
 
     /// The encoding of a value in the tree.
-    fn entry(&self, value: &V) -> Vec<u8> {
-        let mut bytes = Vec::from(self.epoch.to_le_bytes());
-        put(&mut bytes, value);
-        bytes
+    fn entry(&mut self, value: &V) -> Result<Vec<u8>, TreeError> {
+        let mut bytes = Vec::with_capacity(ENTRY_CAPACITY);
+        bytes.extend(self.epoch.to_le_bytes());
+        self.values.write_single(value, &mut bytes)?;
+        Ok(bytes)
+    }
+
+    fn key_encoder(&self) -> MutexGuard<'_, Encoder> {
+        // The schema stays valid if a key's `Serialize` panics.
+        self.keys.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// fjall requests its own threads to write a full memtable. While these merge files, which
@@ -330,34 +328,26 @@ where
         Ok(())
     }
 
+    /// A key in the tree: keys of a group are adjacent, and groups are in order.
     fn tree_key_of(&self, key: &K) -> Result<UserKey, TreeError> {
         let group = self.groups.of_hash(stable_hash(key));
         if !self.range.contains(&group) {
             return Err(TreeError::Elsewhere(group));
         }
-        tree_key(group, key)
+        let mut bytes = Vec::with_capacity(ENTRY_CAPACITY);
+        bytes.extend(group.to_be_bytes());
+        self.key_encoder().write_single(key, &mut bytes)?;
+        if bytes.len() > KEY_MAX {
+            return Err(TreeError::LongKey(bytes.len()));
+        }
+        Ok(bytes.into())
     }
-}
-
-/// A key in the tree: keys of a group are adjacent, and groups are in order.
-fn tree_key<K: Serialize>(group: u32, key: &K) -> Result<UserKey, TreeError> {
-    let mut bytes = Vec::from(group.to_be_bytes());
-    put(&mut bytes, key);
-    if bytes.len() > KEY_MAX {
-        return Err(TreeError::LongKey(bytes.len()));
-    }
-    Ok(bytes.into())
 }
 
 /// The epoch of a value's last change, and the value.
 pub(super) fn split_epoch(value: &[u8]) -> Result<(u32, &[u8]), StateError> {
     let (epoch, value) = value.split_first_chunk().ok_or(StateError::Form)?;
     Ok((u32::from_le_bytes(*epoch), value))
-}
-
-fn parse<T: DeserializeOwned>(bytes: Option<&[u8]>) -> Result<T, StateError> {
-    let parsed = bytes.and_then(|bytes| postcard::from_bytes(bytes).ok());
-    parsed.ok_or(StateError::Form)
 }
 
 impl<K, V> Drop for KeyedTree<K, V> {
@@ -384,7 +374,9 @@ impl<K, V> fmt::Debug for KeyedTree<K, V> {
 const TREES: &str = "chandy-lamport-trees";
 /// The length of the group, which precedes the key.
 pub(super) const GROUP: usize = 4;
-const KEY_MAX: usize = 65_535;
+pub(super) const KEY_MAX: usize = 65_535;
 /// A lower value causes many small files, and a higher one is not faster.
 const WRITE_MIN: u64 = 1 << 20;
 const WRITE_MAX: u64 = 64 << 20;
+/// Most keys and values fit without a second allocation.
+const ENTRY_CAPACITY: usize = 64;

@@ -9,12 +9,14 @@ use core::iter::{self, Peekable};
 use fjall::{UserKey, UserValue};
 
 use super::changed::{Keys, sorted};
-use super::file::{MAGIC, Section};
-use super::tree::{GROUP, TreeError, split_epoch};
+use super::file::Section;
+use super::tree::{GROUP, split_epoch};
+use super::tree_error::TreeError;
 use super::view::{Search, View};
 
 /// The files of a snapshot, read from the tree on demand: on any thread, independent of its owner.
 pub struct TreeFiles {
+    header: Vec<u8>,
     entries: Peekable<Entries>,
 }
 
@@ -22,21 +24,23 @@ pub struct TreeFiles {
 type Entries = Box<dyn Iterator<Item = Result<(UserKey, Option<UserValue>), TreeError>> + Send>;
 
 impl TreeFiles {
-    pub(super) fn whole(view: View) -> Self {
+    pub(super) fn whole(header: Vec<u8>, view: View) -> Self {
         let entries = iter::once_with(move || view.entries()).flatten();
-        Self::new(Box::new(
-            entries.map(|entry| entry.map(|(key, value)| (key, Some(value)))),
-        ))
+        Self::new(
+            header,
+            Box::new(entries.map(|entry| entry.map(|(key, value)| (key, Some(value))))),
+        )
     }
 
-    pub(super) fn increment(mut search: Search, changed: Vec<Arc<Keys>>) -> Self {
+    pub(super) fn increment(header: Vec<u8>, mut search: Search, changed: Vec<Arc<Keys>>) -> Self {
         let entry = move |key: &[u8]| Ok((key.into(), search.find(key)?));
         let entries = iter::once_with(move || sorted(changed, entry));
-        Self::new(Box::new(entries.flatten()))
+        Self::new(header, Box::new(entries.flatten()))
     }
 
-    fn new(entries: Entries) -> Self {
+    fn new(header: Vec<u8>, entries: Entries) -> Self {
         Self {
+            header,
             entries: entries.peekable(),
         }
     }
@@ -58,7 +62,7 @@ impl TreeFiles {
         }
         // In place: a second copy of a file would take as much memory again.
         let (removed, mut file) = (removed.end(), kept.end());
-        file.splice(..0, MAGIC.iter().copied().chain(removed));
+        file.splice(..0, self.header.iter().copied().chain(removed));
         Ok(file)
     }
 }

@@ -9,7 +9,8 @@ use fjall::{AbstractTree, Keyspace, UserKey, UserValue};
 use lsm_tree::Tree;
 
 use super::old_values::OldValues;
-use super::tree::{TreeError, Trees, split_epoch};
+use super::tree::{Trees, split_epoch};
+use super::tree_error::TreeError;
 
 /// The contents of a tree in memory and on disk at one time, and no other data.
 ///

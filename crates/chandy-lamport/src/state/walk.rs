@@ -4,8 +4,9 @@ use alloc::vec::Vec;
 
 use serde::Serialize;
 
-use super::file::{MAGIC, Section};
+use super::file::{Encoders, Section};
 use super::table::{Entry, Part};
+use crate::schema::SchemaError;
 
 /// The progress of writing a snapshot. A change of an entry that is not written yet saves the old
 /// value.
@@ -13,6 +14,7 @@ use super::table::{Entry, Part};
 pub(super) struct Walk<K, V> {
     wanted: Wanted,
     next: Position,
+    pub(super) encoders: Encoders,
     removed: Sections,
     entries: Sections,
     /// Saved entries, in several vectors, so that none has to be moved.
@@ -48,26 +50,44 @@ struct Sections {
 pub struct Written<K, V> {
     /// The snapshot's number.
     pub epoch: u32,
+    encoders: Encoders,
     pieces: Vec<Vec<u8>>,
     aside: Vec<Vec<(K, V)>>,
 }
 
 impl<K: Serialize, V: Serialize> Written<K, V> {
     /// The file.
+    ///
+    /// # Panics
+    ///
+    /// If [`try_into_bytes`](Self::try_into_bytes) would fail.
     #[must_use]
-    pub fn into_bytes(mut self) -> Vec<u8> {
+    pub fn into_bytes(self) -> Vec<u8> {
+        self.try_into_bytes()
+            .unwrap_or_else(|error| panic!("{error}"))
+    }
+
+    /// The file.
+    ///
+    /// # Errors
+    ///
+    /// A key or value that cannot be serialized or, in [verified](super::Keyed::verified) state,
+    /// read back.
+    pub fn try_into_bytes(mut self) -> Result<Vec<u8>, SchemaError> {
         let mut aside = Section::new(0);
         for (key, value) in self.aside.iter().flatten() {
-            aside.entry(key, value);
+            aside.entry(&mut self.encoders, key, value);
         }
         self.pieces.push(aside.end());
-        self.pieces.concat()
+        self.pieces.insert(0, self.encoders.into_header()?);
+        Ok(self.pieces.concat())
     }
 }
 
 impl<K: Clone + Serialize, V: Clone + Serialize> Walk<K, V> {
-    pub(super) fn new(epoch: u32, since: Option<u32>) -> Self {
+    pub(super) fn new(epoch: u32, since: Option<u32>, encoders: Encoders) -> Self {
         Self {
+            encoders,
             wanted: Wanted { epoch, since },
             next: Position::default(),
             removed: Sections::new(0),
@@ -82,13 +102,14 @@ impl<K: Clone + Serialize, V: Clone + Serialize> Walk<K, V> {
 
     /// Removed keys come first, as a key may have been removed and added again.
     pub(super) fn finish(self) -> Written<K, V> {
-        let mut pieces = Vec::from([Vec::from(*MAGIC)]);
+        let mut pieces = Vec::new();
         for Sections { whole, last } in [self.removed, self.entries] {
             pieces.extend(whole);
             pieces.push(last.end());
         }
         Written {
             epoch: self.wanted.epoch,
+            encoders: self.encoders,
             pieces,
             aside: self.aside,
         }
@@ -101,7 +122,7 @@ impl<K: Clone + Serialize, V: Clone + Serialize> Walk<K, V> {
             return;
         }
         if core::mem::needs_drop::<(K, V)>() {
-            self.entries.entry(entry);
+            self.entries.entry(&mut self.encoders, entry);
             return;
         }
         // Saved without encoding it: with less work for each change, a processor overlaps more of
@@ -144,7 +165,7 @@ impl<K: Clone + Serialize, V: Clone + Serialize> Walk<K, V> {
         self.next.removed += worth;
         for (epoch, key) in gone {
             if self.wanted.has(*epoch) {
-                self.removed.remove(key);
+                self.removed.remove(&mut self.encoders, key);
             }
         }
         let buckets = part.table.num_buckets();
@@ -154,7 +175,7 @@ impl<K: Clone + Serialize, V: Clone + Serialize> Walk<K, V> {
             if let Some(entry) = part.table.get_bucket(bucket)
                 && self.wanted.has(entry.changed)
             {
-                worth += self.entries.entry(entry) / PLACE;
+                worth += self.entries.entry(&mut self.encoders, entry) / PLACE;
             }
             bucket += 1;
         }
@@ -177,16 +198,20 @@ impl Sections {
         }
     }
 
-    fn remove(&mut self, key: &impl Serialize) {
-        self.last.remove(key);
+    fn remove(&mut self, encoders: &mut Encoders, key: &impl Serialize) {
+        self.last.remove(encoders, key);
         self.start_section_if_full();
     }
 
     /// Writes an entry; returns its length in bytes.
     #[inline]
-    fn entry<K: Serialize, V: Serialize>(&mut self, entry: &Entry<K, V>) -> usize {
+    fn entry<K: Serialize, V: Serialize>(
+        &mut self,
+        encoders: &mut Encoders,
+        entry: &Entry<K, V>,
+    ) -> usize {
         let before = self.last.length();
-        self.last.entry(&entry.key, &entry.value);
+        self.last.entry(encoders, &entry.key, &entry.value);
         let length = self.last.length() - before;
         self.start_section_if_full();
         length

@@ -1,0 +1,197 @@
+//! Savepoints: named copies of snapshots, which stay in the storage until they are deleted.
+//!
+//! A savepoint consists of the manifest `savepoint-NAME.manifest`, which is written last, and its
+//! files in order, `savepoint-NAME.0.data` and so on. They can be copied to another storage.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use crate::recovery::last_number;
+use crate::{File, Manifest, Schedule, SnapshotId, Storage, recover};
+
+/// Why an operation on a savepoint has failed.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum SavepointError<E> {
+    /// An error of the storage, including a lock that a running job holds.
+    #[error("{0}")]
+    Storage(E),
+    /// The name cannot be part of a file name.
+    #[error(
+        "invalid savepoint name {0:?}: use 1 to {NAME_MAX} ASCII letters, digits, '-', '_' and '.'"
+    )]
+    Name(String),
+    /// The name is taken.
+    #[error("savepoint {0:?} already exists: delete it, or choose another name")]
+    Exists(String),
+    /// No savepoint has this name.
+    #[error("there is no savepoint {0:?}: list the savepoints to see their names")]
+    NotFound(String),
+    /// The storage has no complete snapshot.
+    #[error("there is no complete snapshot to save: run the job until it has taken one")]
+    NoSnapshot,
+    /// The running job has repeatedly deleted the snapshot that was being copied.
+    #[error("the job replaces its snapshots faster than they can be copied: stop it first")]
+    Busy,
+    /// A file of the savepoint is missing or has other contents.
+    #[error("{0} is missing or damaged: restore it from a backup, or use another savepoint")]
+    Damaged(String),
+}
+
+impl<E> From<E> for SavepointError<E> {
+    fn from(error: E) -> Self {
+        Self::Storage(error)
+    }
+}
+
+/// Saves the newest complete snapshot under a name, and returns its number. The job may be running.
+///
+/// # Errors
+///
+/// An invalid or existing name, no snapshot that can be copied, or an error of the storage.
+pub fn create<S: Storage>(
+    storage: &mut S,
+    name: &str,
+) -> Result<SnapshotId, SavepointError<S::Error>> {
+    let target = manifest_name(name)?;
+    if storage.read(&target)?.is_some() {
+        return Err(SavepointError::Exists(name.into()));
+    }
+    let mut error = SavepointError::NoSnapshot;
+    for _ in 0..ATTEMPTS {
+        let Some(manifest) = recover(storage, &Schedule::every(1))?.manifest else {
+            continue;
+        };
+        let id = SnapshotId(manifest.id);
+        if let Some(bytes) = storage.read(&Manifest::name(id))?
+            && copy_files(storage, &manifest, name)?
+        {
+            storage.put(&target, &bytes)?;
+            return Ok(id);
+        }
+        delete_files(storage, name)?;
+        error = SavepointError::Busy;
+    }
+    Err(error)
+}
+
+/// Makes a savepoint the newest snapshot, from which the next run resumes, and returns the number
+/// of that snapshot. The savepoint is kept.
+///
+/// # Errors
+///
+/// A running job, a missing or damaged savepoint, or an error of the storage. The newest snapshot
+/// is then unchanged.
+pub fn restore<S: Storage>(
+    storage: &mut S,
+    name: &str,
+) -> Result<SnapshotId, SavepointError<S::Error>> {
+    let source = manifest_name(name)?;
+    let _lock = storage.lock_for_job()?;
+    let Some(bytes) = storage.read(&source)? else {
+        return Err(SavepointError::NotFound(name.into()));
+    };
+    let Ok((mut manifest, notes)) = Manifest::from_bytes_with(&bytes) else {
+        return Err(SavepointError::Damaged(source));
+    };
+    let id = SnapshotId(last_number(&storage.names()?).0 + 1);
+    manifest.id = id.0;
+    let mut index = 0;
+    for (task, part) in &mut manifest.parts {
+        for (number, file) in (0..).zip(part.state.iter_mut().chain(&mut part.channels)) {
+            let source = data_name(name, index);
+            let Some(bytes) = storage.read(&source)?.filter(|bytes| file.matches(bytes)) else {
+                return Err(SavepointError::Damaged(source));
+            };
+            (file.name, file.since) = (File::state_name(*task, id, number), id.0);
+            storage.put(&file.name, &bytes)?;
+            index += 1;
+        }
+    }
+    storage.put(&Manifest::name(id), &manifest.to_bytes_with(&notes))?;
+    Ok(id)
+}
+
+/// The names of all savepoints, sorted.
+///
+/// # Errors
+///
+/// An error of the storage.
+pub fn list<S: Storage>(storage: &S) -> Result<Vec<String>, S::Error> {
+    let name = |file: &String| Some(file.strip_prefix(PREFIX)?.strip_suffix(MANIFEST)?.into());
+    let mut names: Vec<String> = storage.names()?.iter().filter_map(name).collect();
+    names.sort_unstable();
+    Ok(names)
+}
+
+/// Deletes a savepoint, or the files that an interrupted [`create`] has left.
+///
+/// # Errors
+///
+/// A missing savepoint, or an error of the storage.
+pub fn delete<S: Storage>(storage: &mut S, name: &str) -> Result<(), SavepointError<S::Error>> {
+    let manifest = manifest_name(name)?;
+    let exists = storage.read(&manifest)?.is_some();
+    storage.delete(&manifest)?;
+    delete_files(storage, name)?;
+    exists
+        .then_some(())
+        .ok_or_else(|| SavepointError::NotFound(name.into()))
+}
+
+/// Returns `false` if the job has deleted one of the files meanwhile.
+fn copy_files<S: Storage>(
+    storage: &mut S,
+    manifest: &Manifest,
+    name: &str,
+) -> Result<bool, S::Error> {
+    let (mut buffered, mut size) = (Vec::new(), 0);
+    let mut files = manifest.files().enumerate().peekable();
+    while let Some((index, file)) = files.next() {
+        let Some(bytes) = storage
+            .read(&file.name)?
+            .filter(|bytes| file.matches(bytes))
+        else {
+            return Ok(false);
+        };
+        size += bytes.len();
+        buffered.push((index, bytes));
+        if size >= READ_AHEAD || files.peek().is_none() {
+            for (index, bytes) in buffered.drain(..) {
+                storage.put(&data_name(name, index), &bytes)?;
+            }
+            size = 0;
+        }
+    }
+    Ok(true)
+}
+
+fn delete_files<S: Storage>(storage: &mut S, name: &str) -> Result<(), S::Error> {
+    for file in storage.names()? {
+        let index = file.rsplit('.').nth(1).and_then(|index| index.parse().ok());
+        if index.is_some_and(|index| file == data_name(name, index)) {
+            storage.delete(&file)?;
+        }
+    }
+    Ok(())
+}
+
+fn manifest_name<E>(name: &str) -> Result<String, SavepointError<E>> {
+    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    if !(1..=NAME_MAX).contains(&name.len()) || !name.bytes().all(allowed) {
+        return Err(SavepointError::Name(name.into()));
+    }
+    Ok(format!("{PREFIX}{name}{MANIFEST}"))
+}
+
+fn data_name(name: &str, index: usize) -> String {
+    format!("{PREFIX}{name}.{index}.data")
+}
+
+pub(crate) const PREFIX: &str = "savepoint-";
+const MANIFEST: &str = ".manifest";
+const NAME_MAX: usize = 100;
+const ATTEMPTS: usize = 8;
+/// Reading is faster than durable writing, so this many bytes are read before the job deletes them.
+const READ_AHEAD: usize = 128 << 20;

@@ -1,0 +1,217 @@
+//! Passes the members of stored containers and enums to serde's visitors.
+
+use alloc::string::ToString;
+
+use serde::Deserializer;
+use serde::de::value::BorrowedStrDeserializer;
+use serde::de::{DeserializeSeed, EnumAccess, MapAccess, SeqAccess, VariantAccess, Visitor};
+
+use super::de::Stored;
+use super::error::Error;
+use super::graph::{Kind, Member, Node};
+use super::reader::{Reader, Result};
+
+/// The members of a sequence, map, tuple or struct. Keys and values of maps count separately.
+pub(super) struct Members<'a, 'de> {
+    reader: &'a mut Reader<'de>,
+    node: &'de Node,
+    read: usize,
+    /// In the tagged form, `usize::MAX` until the end is found.
+    count: usize,
+    /// Maps `read` to the position of the member in the node.
+    mask: usize,
+    /// The field whose name was read last.
+    field: Option<&'de Member>,
+}
+
+impl<'a, 'de> Members<'a, 'de> {
+    #[inline]
+    pub(super) fn new(reader: &'a mut Reader<'de>, node: &'de Node) -> Result<Self> {
+        let (count, mask) = match node.kind {
+            _ if reader.tagged => (usize::MAX, 0),
+            Kind::Sequence => (reader.unsigned()?, 0),
+            Kind::Map => (reader.unsigned::<usize>()?.saturating_mul(2), 1),
+            _ => (node.arity, usize::MAX),
+        };
+        Ok(Self {
+            reader,
+            node,
+            read: 0,
+            count,
+            mask,
+            field: None,
+        })
+    }
+
+    #[inline]
+    fn next(&mut self) -> Result<Option<&'de Member>> {
+        if self.read == self.count {
+            return Ok(None);
+        }
+        let mut position = self.read & self.mask;
+        if self.reader.tagged {
+            let Some(tag) = self.reader.tag()?.checked_sub(1) else {
+                self.count = self.read;
+                return Ok(None);
+            };
+            position = tag;
+        }
+        self.read += 1;
+        self.node
+            .members
+            .get(position)
+            .map(Some)
+            .ok_or_else(Error::damaged)
+    }
+
+    #[inline]
+    fn value<S: DeserializeSeed<'de>>(&mut self, member: &Member, seed: S) -> Result<S::Value> {
+        match seed.deserialize(Stored::new(self.reader, member.node)?) {
+            Ok(value) => Ok(value),
+            Err(error) => Err(locate(error, self.node, member)),
+        }
+    }
+
+    #[inline]
+    pub(super) fn finish(mut self) -> Result<()> {
+        match self.next()? {
+            None => Ok(()),
+            Some(_) => Err(Error::new("more elements were written than are read")),
+        }
+    }
+}
+
+#[cold]
+fn locate(error: Error, node: &Node, member: &Member) -> Error {
+    match node.kind {
+        Kind::Tuple => error.within(&member.index.to_string()),
+        _ => error.within(&member.name),
+    }
+}
+
+impl<'de> SeqAccess<'de> for Members<'_, 'de> {
+    type Error = Error;
+
+    #[inline]
+    fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>> {
+        match self.next()? {
+            Some(member) => self.value(member, seed).map(Some),
+            None => Ok(None),
+        }
+    }
+
+    #[inline]
+    fn size_hint(&self) -> Option<usize> {
+        Some(self.count - self.read).filter(|left| *left <= self.reader.rest.len())
+    }
+}
+
+impl<'de> MapAccess<'de> for Members<'_, 'de> {
+    type Error = Error;
+
+    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>> {
+        let Some(member) = self.next()? else {
+            return Ok(None);
+        };
+        if self.node.kind == Kind::Map {
+            return self.value(member, seed).map(Some);
+        }
+        self.field = Some(member);
+        identifier(&member.name, seed).map(Some)
+    }
+
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value> {
+        let member = match self.field.take() {
+            Some(field) => field,
+            None => self.next()?.ok_or_else(Error::damaged)?,
+        };
+        self.value(member, seed)
+    }
+
+    fn size_hint(&self) -> Option<usize> {
+        SeqAccess::size_hint(self)
+            .filter(|_| self.node.kind == Kind::Map)
+            .map(|left| left / 2)
+    }
+}
+
+fn identifier<'de, S: DeserializeSeed<'de>>(name: &'de str, seed: S) -> Result<S::Value> {
+    seed.deserialize(BorrowedStrDeserializer::new(name))
+}
+
+/// A stored variant, which the program's enum finds by name.
+pub(super) struct Variant<'a, 'de> {
+    pub(super) name: &'de str,
+    pub(super) contents: Stored<'a, 'de>,
+}
+
+impl<'a, 'de> Variant<'a, 'de> {
+    #[inline]
+    pub(super) fn new(reader: &'a mut Reader<'de>, node: &'de Node) -> Result<Self> {
+        let member = reader.variant(node)?;
+        Ok(Self {
+            name: &member.name,
+            contents: Stored::new(reader, member.node)?,
+        })
+    }
+
+    pub(super) fn into_entry(self) -> VariantEntry<'a, 'de> {
+        VariantEntry(Some(self))
+    }
+}
+
+impl<'de> EnumAccess<'de> for Variant<'_, 'de> {
+    type Error = Error;
+    type Variant = Self;
+
+    fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self)> {
+        Ok((identifier(self.name, seed)?, self))
+    }
+}
+
+impl<'de> VariantAccess<'de> for Variant<'_, 'de> {
+    type Error = Error;
+
+    fn unit_variant(self) -> Result<()> {
+        let result = self.contents.require(Kind::Unit);
+        result.map_err(|error| error.within(self.name))
+    }
+
+    fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value> {
+        let result = seed.deserialize(self.contents);
+        result.map_err(|error| error.within(self.name))
+    }
+
+    fn tuple_variant<V: Visitor<'de>>(self, arity: usize, visitor: V) -> Result<V::Value> {
+        let result = self.contents.deserialize_tuple(arity, visitor);
+        result.map_err(|error| error.within(self.name))
+    }
+
+    fn struct_variant<V: Visitor<'de>>(
+        self,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value> {
+        let result = self.contents.deserialize_struct("", fields, visitor);
+        result.map_err(|error| error.within(self.name))
+    }
+}
+
+/// A variant as a map from its name to its contents.
+pub(super) struct VariantEntry<'a, 'de>(Option<Variant<'a, 'de>>);
+
+impl<'de> MapAccess<'de> for VariantEntry<'_, 'de> {
+    type Error = Error;
+
+    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>> {
+        let variant = self.0.as_ref();
+        variant
+            .map(|variant| identifier(variant.name, seed))
+            .transpose()
+    }
+
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value> {
+        let variant = self.0.take().ok_or_else(Error::damaged)?;
+        variant.newtype_variant_seed(seed)
+    }
+}

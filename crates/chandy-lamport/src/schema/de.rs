@@ -1,0 +1,252 @@
+//! Reads a value by its stored schema, into the type that the program has now.
+
+use serde::Deserializer;
+use serde::de::Visitor;
+use serde::de::value::SeqDeserializer;
+
+use super::access::{Members, Variant};
+use super::error::Error;
+use super::graph::{Kind, Node};
+use super::reader::{EMPTY_VALUES_MAX, Reader, Result};
+
+/// The deserializer of one value.
+pub(super) struct Stored<'a, 'de> {
+    reader: &'a mut Reader<'de>,
+    node: &'de Node,
+}
+
+impl<'a, 'de> Stored<'a, 'de> {
+    #[inline]
+    pub(super) fn new(reader: &'a mut Reader<'de>, id: usize) -> Result<Self> {
+        let node = reader.node(id)?;
+        Ok(Self { reader, node })
+    }
+
+    #[inline]
+    pub(super) fn require(&self, wanted: Kind) -> Result<()> {
+        if self.node.kind == wanted {
+            return Ok(());
+        }
+        Err(mismatch(self.node.kind, wanted))
+    }
+
+    #[cold]
+    fn convert<V: Visitor<'de>>(self, wanted: Kind, visitor: V) -> Result<V::Value> {
+        if !self.node.kind.converts_to(wanted) {
+            return Err(mismatch(self.node.kind, wanted));
+        }
+        self.reader.may_differ = true;
+        self.reader.scalar(self.node.kind, visitor)
+    }
+
+    #[inline]
+    fn sequence<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        let mut members = Members::new(self.reader, self.node)?;
+        let value = visitor.visit_seq(&mut members)?;
+        members.finish()?;
+        Ok(value)
+    }
+
+    fn map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        let mut members = Members::new(self.reader, self.node)?;
+        let value = visitor.visit_map(&mut members)?;
+        members.finish()?;
+        Ok(value)
+    }
+}
+
+#[cold]
+fn mismatch(stored: Kind, wanted: Kind) -> Error {
+    let (stored, wanted) = (stored.name(), wanted.name());
+    Error::new(format_args!(
+        "it was written as {stored} and is read as {wanted}"
+    ))
+}
+
+/// A renamed field with a default would silently lose its value.
+fn refuse_rename(node: &Node, fields: &[&str]) -> Result<()> {
+    let stored = || node.members.iter().map(|member| &*member.name);
+    if let Some(old) = stored().find(|name| !fields.contains(name))
+        && let Some(new) = fields.iter().find(|new| stored().all(|name| name != **new))
+    {
+        let error = Error::new(format_args!(
+            "the field is gone and `{new}` is new; a renamed field needs \
+             #[serde(alias = \"{old}\")], and other fields must be removed and added in two runs"
+        ));
+        return Err(error.within(old));
+    }
+    Ok(())
+}
+
+macro_rules! scalars {
+    ($($method:ident $kind:ident $visit:ident $read:ident $($from:path)?;)*) => {$(
+        #[inline]
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+            if self.node.kind != Kind::$kind {
+                return self.convert(Kind::$kind, visitor);
+            }
+            visitor.$visit(self.reader.$read()$(.map($from))??)
+        }
+    )*};
+}
+
+impl<'de> Deserializer<'de> for Stored<'_, 'de> {
+    type Error = Error;
+
+    scalars! {
+        deserialize_bool Bool visit_bool flag;
+        deserialize_char Char visit_char character;
+        deserialize_u8 U8 visit_u8 array u8::from_le_bytes;
+        deserialize_u16 U16 visit_u16 unsigned;
+        deserialize_u32 U32 visit_u32 unsigned;
+        deserialize_u64 U64 visit_u64 unsigned;
+        deserialize_u128 U128 visit_u128 array u128::from_le_bytes;
+        deserialize_i8 I8 visit_i8 array i8::from_le_bytes;
+        deserialize_i16 I16 visit_i16 signed;
+        deserialize_i32 I32 visit_i32 signed;
+        deserialize_i64 I64 visit_i64 signed;
+        deserialize_i128 I128 visit_i128 array i128::from_le_bytes;
+        deserialize_f32 F32 visit_f32 array f32::from_le_bytes;
+        deserialize_f64 F64 visit_f64 array f64::from_le_bytes;
+        deserialize_str String visit_borrowed_str text;
+        deserialize_string String visit_borrowed_str text;
+        deserialize_bytes Bytes visit_borrowed_bytes bytes;
+        deserialize_byte_buf Bytes visit_borrowed_bytes bytes;
+    }
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        (self.reader.may_differ, self.reader.inferred) = (true, true);
+        match self.node.kind {
+            Kind::Option => self.deserialize_option(visitor),
+            Kind::Sequence | Kind::Tuple => self.sequence(visitor),
+            Kind::Map | Kind::Struct => self.map(visitor),
+            Kind::Enum => {
+                // serde's buffer for untagged enums expects variants in the form that JSON has.
+                let variant = Variant::new(self.reader, self.node)?;
+                if variant.contents.node.kind == Kind::Unit {
+                    return visitor.visit_borrowed_str(variant.name);
+                }
+                visitor.visit_map(variant.into_entry())
+            }
+            scalar => self.reader.scalar(scalar, visitor),
+        }
+    }
+
+    #[inline]
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        if self.node.kind != Kind::Option {
+            self.reader.may_differ = true;
+            return visitor.visit_some(self);
+        }
+        if !self.reader.flag()? {
+            return visitor.visit_none();
+        }
+        let member = self.node.members.first().ok_or_else(Error::damaged)?;
+        visitor.visit_some(Stored::new(self.reader, member.node)?)
+    }
+
+    fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        self.require(Kind::Unit)?;
+        visitor.visit_unit()
+    }
+
+    fn deserialize_unit_struct<V: Visitor<'de>>(self, _: &str, visitor: V) -> Result<V::Value> {
+        self.deserialize_unit(visitor)
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &str, visitor: V) -> Result<V::Value> {
+        visitor.visit_newtype_struct(self)
+    }
+
+    #[inline]
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        // Handwritten implementations often write bytes and read a `Vec<u8>`.
+        if self.node.kind == Kind::Bytes {
+            let bytes = self.reader.bytes()?.iter().copied();
+            return SeqDeserializer::new(bytes).deserialize_any(visitor);
+        }
+        self.require(Kind::Sequence)?;
+        self.sequence(visitor)
+    }
+
+    #[inline]
+    fn deserialize_tuple<V: Visitor<'de>>(self, arity: usize, visitor: V) -> Result<V::Value> {
+        self.require(Kind::Tuple)?;
+        let stored = self.node.arity;
+        if stored != arity {
+            return Err(Error::new(format_args!(
+                "it was written with {stored} elements and is read with {arity}"
+            )));
+        }
+        self.sequence(visitor)
+    }
+
+    fn deserialize_tuple_struct<V: Visitor<'de>>(
+        self,
+        _: &str,
+        arity: usize,
+        visitor: V,
+    ) -> Result<V::Value> {
+        self.deserialize_tuple(arity, visitor)
+    }
+
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        self.require(Kind::Map)?;
+        self.reader.may_differ = true;
+        self.map(visitor)
+    }
+
+    #[inline]
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: &str,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value> {
+        self.require(Kind::Struct)?;
+        if self.reader.has_fields(self.node, fields) {
+            return self.sequence(visitor);
+        }
+        self.reader.may_differ = true;
+        refuse_rename(self.node, fields)?;
+        self.map(visitor)
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        _: &str,
+        _: &[&str],
+        visitor: V,
+    ) -> Result<V::Value> {
+        self.require(Kind::Enum)?;
+        self.reader.may_differ = true;
+        visitor.visit_enum(Variant::new(self.reader, self.node)?)
+    }
+
+    fn deserialize_identifier<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        self.deserialize_any(visitor)
+    }
+
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+        // Here the stored schema alone determines the depth and the number of values.
+        let Self { reader, node } = self;
+        if reader.skip_depth == 0 {
+            reader.skipped_empty = 0;
+        }
+        if reader.skip_depth >= SKIP_DEPTH_MAX || reader.skipped_empty > EMPTY_VALUES_MAX {
+            return Err(Error::new("the removed field is too large to skip"));
+        }
+        let before = reader.rest.len();
+        reader.skip_depth += 1;
+        let value = Stored { reader, node }.deserialize_any(visitor);
+        reader.skip_depth -= 1;
+        reader.skipped_empty += usize::from(reader.rest.len() == before);
+        value
+    }
+
+    fn is_human_readable(&self) -> bool {
+        false
+    }
+}
+
+const SKIP_DEPTH_MAX: usize = 128;

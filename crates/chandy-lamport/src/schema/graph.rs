@@ -1,0 +1,169 @@
+//! The schema: a graph with a node for each type that has occurred in the values.
+//!
+//! A schema only grows, so it also describes all values that were written earlier.
+
+use alloc::borrow::Cow;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use serde::{Deserialize, Serialize};
+
+/// The kinds of serde's data model. Their order is part of the stored format.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Serialize, Deserialize)]
+pub(super) enum Kind {
+    /// No value has been written yet.
+    #[default]
+    Unknown,
+    U8,
+    I8,
+    U16,
+    I16,
+    U32,
+    I32,
+    U64,
+    I64,
+    U128,
+    I128,
+    F32,
+    F64,
+    Bool,
+    Char,
+    String,
+    Bytes,
+    Unit,
+    Option,
+    Sequence,
+    Map,
+    Tuple,
+    Struct,
+    Enum,
+}
+
+impl Kind {
+    /// Whether a stored scalar may be read as another kind. No two numbers convert in both
+    /// directions, so that swapped elements of a tuple are refused.
+    pub(super) fn converts_to(self, wanted: Self) -> bool {
+        use Kind::{Bytes, Char, F32, F64, I8, I16, I32, I64, I128, U8, U16, U32, U64, U128};
+        match wanted {
+            I8 | I16 | I32 | I64 | I128 => (U8..wanted).contains(&self),
+            U16 | U32 | U64 | U128 => matches!(self, U8 | U16 | U32 | U64) && self < wanted,
+            F32 => (U8..=I16).contains(&self),
+            F64 => (U8..=I32).contains(&self) || self == F32,
+            Self::String => matches!(self, Char | Bytes),
+            Bytes => self == Self::String,
+            _ => false,
+        }
+    }
+
+    pub(super) fn name(self) -> String {
+        format!("{self:?}").to_lowercase()
+    }
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Node {
+    pub(super) kind: Kind,
+    /// The number of fields of a tuple or struct; otherwise 0.
+    pub(super) arity: usize,
+    pub(super) members: Vec<Member>,
+    /// The next node for the same type, if its values differ in kind or arity.
+    alternative: Option<usize>,
+    /// Lets a recursive type refer to its own node.
+    #[serde(skip)]
+    rust_type: Option<&'static str>,
+}
+
+/// A field, a variant, or the element, key or value of a container.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Member {
+    /// Empty except for fields of structs and for variants.
+    pub(super) name: Cow<'static, str>,
+    /// The index of a variant or of an unnamed member.
+    pub(super) index: usize,
+    pub(super) node: usize,
+}
+
+impl Member {
+    #[inline]
+    pub(super) fn is(&self, name: &str, index: usize) -> bool {
+        let own = &*self.name;
+        self.index == index && (core::ptr::eq(own, name) || own == name)
+    }
+}
+
+/// The nodes, of which the first is the root.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Schema {
+    pub(super) nodes: Vec<Node>,
+    /// Set by each addition.
+    #[serde(skip)]
+    pub(super) has_grown: bool,
+}
+
+impl Default for Schema {
+    fn default() -> Self {
+        Self {
+            nodes: Vec::from([Node::default()]),
+            has_grown: false,
+        }
+    }
+}
+
+impl Schema {
+    /// Whether all references lead to nodes, and all chains of alternatives end.
+    pub(super) fn is_valid(&self) -> bool {
+        let count = self.nodes.len();
+        let is_valid = |(id, node): (usize, &Node)| {
+            node.members.iter().all(|member| member.node < count)
+                && node
+                    .alternative
+                    .is_none_or(|next| id < next && next < count)
+        };
+        count > 0 && self.nodes.iter().enumerate().all(is_valid)
+    }
+
+    /// Finds or adds the alternative of node `id` that has this kind and arity.
+    pub(super) fn alternative(&mut self, mut id: usize, kind: Kind, arity: usize) -> usize {
+        loop {
+            let count = self.nodes.len();
+            let node = &mut self.nodes[id];
+            if node.kind == Kind::Unknown {
+                (node.kind, node.arity, self.has_grown) = (kind, arity, true);
+            }
+            if (node.kind, node.arity) == (kind, arity) {
+                return id;
+            }
+            id = *node.alternative.get_or_insert(count);
+            if id == count {
+                self.nodes.push(Node::default());
+            }
+        }
+    }
+
+    /// Finds or adds a member of node `id`; returns its position and its node.
+    pub(super) fn member(
+        &mut self,
+        id: usize,
+        (name, index): (&'static str, usize),
+        rust_type: Option<&'static str>,
+    ) -> (usize, usize) {
+        let members = &self.nodes[id].members;
+        if let Some(position) = members.iter().position(|member| member.is(name, index)) {
+            return (position, members[position].node);
+        }
+        let position = members.len();
+        let is_same = |node: &Node| rust_type.is_some() && node.rust_type == rust_type;
+        let node = self.nodes.iter().position(is_same).unwrap_or_else(|| {
+            self.nodes.push(Node {
+                rust_type,
+                ..Node::default()
+            });
+            self.nodes.len() - 1
+        });
+        let name = Cow::Borrowed(name);
+        self.nodes[id].members.push(Member { name, index, node });
+        self.has_grown = true;
+        (position, node)
+    }
+}

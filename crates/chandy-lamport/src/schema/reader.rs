@@ -1,0 +1,159 @@
+//! The position in encoded bytes, and the decoding of scalars.
+
+use serde::de::Visitor;
+
+use super::error::Error;
+use super::graph::{Kind, Member, Node, Schema};
+
+pub(super) type Result<T> = core::result::Result<T, Error>;
+
+pub(super) struct Reader<'de> {
+    nodes: &'de [Node],
+    pub(super) rest: &'de [u8],
+    pub(super) tagged: bool,
+    /// The type that has read a value may differ from the one that wrote it.
+    pub(super) may_differ: bool,
+    /// A type has called `deserialize_any`, and so has chosen its variant by the data.
+    pub(super) inferred: bool,
+    /// The nesting depth within a removed field.
+    pub(super) skip_depth: usize,
+    /// The number of values without bytes that were skipped in the current removed field.
+    pub(super) skipped_empty: usize,
+    /// A cache of structs whose stored fields equal those of the program.
+    unchanged: [Option<(&'de Node, &'static [&'static str])>; 4],
+}
+
+impl<'de> Reader<'de> {
+    pub(super) fn new(schema: &'de Schema) -> Self {
+        Self {
+            nodes: &schema.nodes,
+            rest: &[],
+            tagged: false,
+            may_differ: false,
+            inferred: false,
+            skip_depth: 0,
+            skipped_empty: 0,
+            unchanged: [None; 4],
+        }
+    }
+
+    /// The node of the next value, which is node `id` in the compact form.
+    #[inline]
+    pub(super) fn node(&mut self, id: usize) -> Result<&'de Node> {
+        let id = if self.tagged { self.tag()? } else { id };
+        self.nodes.get(id).ok_or_else(Error::damaged)
+    }
+
+    #[cold]
+    pub(super) fn tag(&mut self) -> Result<usize> {
+        self.unsigned()
+    }
+
+    #[inline]
+    pub(super) fn variant(&mut self, node: &'de Node) -> Result<&'de Member> {
+        let position: usize = self.unsigned()?;
+        node.members.get(position).ok_or_else(Error::damaged)
+    }
+
+    /// Whether the next value has exactly these fields in this order.
+    #[inline]
+    pub(super) fn has_fields(&mut self, node: &'de Node, fields: &'static [&'static str]) -> bool {
+        let mut cached = self.unchanged.iter().flatten();
+        !self.tagged
+            && (cached.any(|known| core::ptr::eq(known.0, node) && core::ptr::eq(known.1, fields))
+                || self.compare_fields(node, fields))
+    }
+
+    fn compare_fields(&mut self, node: &'de Node, fields: &'static [&'static str]) -> bool {
+        let stored = node.members.iter().take(node.arity);
+        let equal = stored.map(|member| &member.name).eq(fields);
+        if equal && let Some(free) = self.unchanged.iter_mut().find(|slot| slot.is_none()) {
+            *free = Some((node, fields));
+        }
+        equal
+    }
+
+    #[inline]
+    pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
+        let (bytes, rest) = self.rest.split_first_chunk().ok_or_else(Error::damaged)?;
+        self.rest = rest;
+        Ok(*bytes)
+    }
+
+    #[inline]
+    fn varint(&mut self) -> Result<u64> {
+        let (mut number, mut shift, mut rest) = (0, 0, self.rest);
+        while shift < u64::BITS
+            && let [byte, after @ ..] = rest
+        {
+            number |= u64::from(byte & 0x7f) << shift;
+            if *byte < 0x80 {
+                self.rest = after;
+                return Ok(number);
+            }
+            (shift, rest) = (shift + 7, after);
+        }
+        Err(Error::damaged())
+    }
+
+    #[inline]
+    pub(super) fn unsigned<T: TryFrom<u64>>(&mut self) -> Result<T> {
+        self.varint()?.try_into().map_err(|_| Error::damaged())
+    }
+
+    #[inline]
+    pub(super) fn signed<T: TryFrom<i64>>(&mut self) -> Result<T> {
+        let zigzag = self.varint()?;
+        let number = (zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed();
+        number.try_into().map_err(|_| Error::damaged())
+    }
+
+    #[inline]
+    pub(super) fn flag(&mut self) -> Result<bool> {
+        match self.array()? {
+            [0] => Ok(false),
+            [1] => Ok(true),
+            _ => Err(Error::damaged()),
+        }
+    }
+
+    #[inline]
+    pub(super) fn bytes(&mut self) -> Result<&'de [u8]> {
+        let length = self.unsigned()?;
+        self.rest.split_off(..length).ok_or_else(Error::damaged)
+    }
+
+    #[inline]
+    pub(super) fn text(&mut self) -> Result<&'de str> {
+        str::from_utf8(self.bytes()?).map_err(|_| Error::damaged())
+    }
+
+    pub(super) fn character(&mut self) -> Result<char> {
+        char::from_u32(self.unsigned()?).ok_or_else(Error::damaged)
+    }
+
+    /// Passes a scalar of any kind to a visitor, which checks the range of numbers.
+    pub(super) fn scalar<V: Visitor<'de>>(&mut self, kind: Kind, visitor: V) -> Result<V::Value> {
+        match kind {
+            Kind::U8 => visitor.visit_u64(u8::from_le_bytes(self.array()?).into()),
+            Kind::I8 => visitor.visit_i64(i8::from_le_bytes(self.array()?).into()),
+            Kind::U16 | Kind::U32 | Kind::U64 => visitor.visit_u64(self.varint()?),
+            Kind::I16 | Kind::I32 | Kind::I64 => visitor.visit_i64(self.signed()?),
+            Kind::U128 => visitor.visit_u128(u128::from_le_bytes(self.array()?)),
+            Kind::I128 => visitor.visit_i128(i128::from_le_bytes(self.array()?)),
+            Kind::F32 => visitor.visit_f32(f32::from_le_bytes(self.array()?)),
+            Kind::F64 => visitor.visit_f64(f64::from_le_bytes(self.array()?)),
+            Kind::Bool => visitor.visit_bool(self.flag()?),
+            Kind::Char => visitor.visit_char(self.character()?),
+            Kind::String => visitor.visit_borrowed_str(self.text()?),
+            Kind::Bytes => visitor.visit_borrowed_bytes(self.bytes()?),
+            Kind::Unit => visitor.visit_unit(),
+            _ => Err(Error::damaged()),
+        }
+    }
+}
+
+/// Limits loops over values without bytes, which the length of the input does not limit.
+pub(super) const EMPTY_VALUES_MAX: usize = 1 << 24;
+/// The number of elements for which memory is reserved before they are read.
+pub(super) const PREALLOCATED_MAX: usize = 1 << 12;

@@ -1,0 +1,406 @@
+//! Writes a value and adds its types to the schema.
+//!
+//! The compact form contains only data, lengths and variants. A value that deviates from the first
+//! one of its type, as with untagged enums or skipped fields, needs the tagged form: there each
+//! value begins with its node, each member with its position plus 1, and 0 ends a container.
+
+use alloc::vec::Vec;
+use core::any::type_name;
+
+use serde::{Serialize, Serializer, ser};
+
+use super::error::Error;
+use super::graph::{Kind, Schema};
+
+type Result<T = ()> = core::result::Result<T, Error>;
+
+/// Appends a value. After an error, `out` may contain a part of it.
+#[inline]
+pub(super) fn write<T: Serialize>(
+    value: &T,
+    schema: &mut Schema,
+    tagged: bool,
+    out: &mut Vec<u8>,
+) -> Result {
+    let writer = &mut Writer {
+        schema,
+        tagged,
+        out,
+    };
+    value.serialize(Slot { writer, node: 0 })
+}
+
+/// Appends a number as LEB128.
+#[inline]
+pub(super) fn varint(out: &mut Vec<u8>, mut number: u64) {
+    while number >= 0x80 {
+        out.push(number.to_le_bytes()[0] | 0x80);
+        number >>= 7;
+    }
+    out.push(number.to_le_bytes()[0]);
+}
+
+#[inline]
+fn zigzag(out: &mut Vec<u8>, number: i64) {
+    varint(out, ((number << 1) ^ (number >> 63)).cast_unsigned());
+}
+
+#[inline]
+fn slice(out: &mut Vec<u8>, bytes: &[u8]) {
+    varint(out, bytes.len() as u64);
+    out.extend_from_slice(bytes);
+}
+
+/// Ends an attempt to write the compact form.
+fn needs_tags() -> Error {
+    Error::new("")
+}
+
+struct Writer<'a> {
+    schema: &'a mut Schema,
+    tagged: bool,
+    out: &'a mut Vec<u8>,
+}
+
+impl Writer<'_> {
+    /// Begins a value; returns the alternative of `node` that describes it.
+    #[inline]
+    fn begin(&mut self, node: usize, kind: Kind, arity: usize) -> Result<usize> {
+        let known = &self.schema.nodes[node];
+        if known.kind == kind && (kind < Kind::Tuple || known.arity == arity) && !self.tagged {
+            return Ok(node);
+        }
+        self.begin_other(node, kind, arity)
+    }
+
+    #[cold]
+    fn begin_other(&mut self, node: usize, kind: Kind, arity: usize) -> Result<usize> {
+        let found = self.schema.alternative(node, kind, arity);
+        if self.tagged {
+            varint(self.out, found as u64);
+        } else if found != node {
+            return Err(needs_tags());
+        }
+        Ok(found)
+    }
+
+    /// Begins a member that the compact form has at `position`; returns its node.
+    #[inline]
+    fn member(
+        &mut self,
+        node: usize,
+        position: usize,
+        name: Option<&'static str>,
+        rust_type: &'static str,
+    ) -> Result<usize> {
+        match self.schema.nodes[node].members.get(position) {
+            Some(member) if !self.tagged && name.is_none_or(|name| member.is(name, 0)) => {
+                Ok(member.node)
+            }
+            _ => self.other_member(node, position, name, rust_type),
+        }
+    }
+
+    #[cold]
+    fn other_member(
+        &mut self,
+        node: usize,
+        position: usize,
+        name: Option<&'static str>,
+        rust_type: &'static str,
+    ) -> Result<usize> {
+        let label = name.map_or(("", position), |name| (name, 0));
+        let (found, node) = self.schema.member(node, label, Some(rust_type));
+        if self.tagged {
+            varint(self.out, found as u64 + 1);
+        } else if found != position {
+            return Err(needs_tags());
+        }
+        Ok(node)
+    }
+}
+
+/// The serializer of one value.
+struct Slot<'a, 'b> {
+    writer: &'a mut Writer<'b>,
+    node: usize,
+}
+
+impl<'a, 'b> Slot<'a, 'b> {
+    /// Writes a variant; returns the slot of its contents.
+    #[inline]
+    fn variant(
+        self,
+        name: &'static str,
+        index: u32,
+        rust_type: Option<&'static str>,
+    ) -> Result<Self> {
+        let writer = self.writer;
+        let node = writer.begin(self.node, Kind::Enum, 0)?;
+        let (position, node) = writer
+            .schema
+            .member(node, (name, index as usize), rust_type);
+        varint(writer.out, position as u64);
+        Ok(Self { writer, node })
+    }
+
+    #[inline]
+    fn fields(self, kind: Kind, arity: usize) -> Result<Container<'a, 'b>> {
+        Ok(Container {
+            node: self.writer.begin(self.node, kind, arity)?,
+            writer: self.writer,
+            announced: arity,
+            written: 0,
+        })
+    }
+
+    #[inline]
+    fn collection(self, kind: Kind, length: Option<usize>) -> Result<Container<'a, 'b>> {
+        let mut container = self.fields(kind, 0)?;
+        if !container.writer.tagged {
+            container.announced = length.ok_or_else(needs_tags)?;
+            varint(container.writer.out, container.announced as u64);
+        }
+        Ok(container)
+    }
+}
+
+macro_rules! scalars {
+    ($($method:ident($type:ty) $kind:ident $write:expr;)*) => {$(
+        #[inline]
+        fn $method(self, value: $type) -> Result {
+            self.writer.begin(self.node, Kind::$kind, 0)?;
+            $write(self.writer.out, value.into());
+            Ok(())
+        }
+    )*};
+}
+
+macro_rules! fixed_width {
+    ($($method:ident($type:ty) $kind:ident;)*) => {$(
+        #[inline]
+        fn $method(self, value: $type) -> Result {
+            self.writer.begin(self.node, Kind::$kind, 0)?;
+            self.writer.out.extend_from_slice(&value.to_le_bytes());
+            Ok(())
+        }
+    )*};
+}
+
+impl<'a, 'b> Serializer for Slot<'a, 'b> {
+    type Ok = ();
+    type Error = Error;
+    type SerializeSeq = Container<'a, 'b>;
+    type SerializeTuple = Container<'a, 'b>;
+    type SerializeTupleStruct = Container<'a, 'b>;
+    type SerializeTupleVariant = Container<'a, 'b>;
+    type SerializeMap = Container<'a, 'b>;
+    type SerializeStruct = Container<'a, 'b>;
+    type SerializeStructVariant = Container<'a, 'b>;
+
+    scalars! {
+        serialize_bool(bool) Bool varint;
+        serialize_char(char) Char varint;
+        serialize_u16(u16) U16 varint;
+        serialize_u32(u32) U32 varint;
+        serialize_u64(u64) U64 varint;
+        serialize_i16(i16) I16 zigzag;
+        serialize_i32(i32) I32 zigzag;
+        serialize_i64(i64) I64 zigzag;
+        serialize_bytes(&[u8]) Bytes slice;
+    }
+
+    fixed_width! {
+        serialize_u8(u8) U8;
+        serialize_i8(i8) I8;
+        serialize_u128(u128) U128;
+        serialize_i128(i128) I128;
+        serialize_f32(f32) F32;
+        serialize_f64(f64) F64;
+    }
+
+    #[inline]
+    fn serialize_str(self, value: &str) -> Result {
+        self.writer.begin(self.node, Kind::String, 0)?;
+        slice(self.writer.out, value.as_bytes());
+        Ok(())
+    }
+
+    #[inline]
+    fn serialize_none(self) -> Result {
+        self.writer.begin(self.node, Kind::Option, 0)?;
+        self.writer.out.push(0);
+        Ok(())
+    }
+
+    #[inline]
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result {
+        let mut option = self.fields(Kind::Option, 0)?;
+        // In the tagged form, the position of the member gives the same byte.
+        if !option.writer.tagged {
+            option.writer.out.push(1);
+        }
+        option.write(0, None, value)
+    }
+
+    #[inline]
+    fn serialize_unit(self) -> Result {
+        self.writer.begin(self.node, Kind::Unit, 0).map(drop)
+    }
+
+    fn serialize_unit_struct(self, _: &'static str) -> Result {
+        self.serialize_unit()
+    }
+
+    fn serialize_unit_variant(self, _: &'static str, index: u32, name: &'static str) -> Result {
+        self.variant(name, index, None)?.serialize_unit()
+    }
+
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &'static str, value: &T) -> Result {
+        value.serialize(self)
+    }
+
+    fn serialize_newtype_variant<T: Serialize + ?Sized>(
+        self,
+        _: &'static str,
+        index: u32,
+        name: &'static str,
+        value: &T,
+    ) -> Result {
+        value.serialize(self.variant(name, index, Some(type_name::<T>()))?)
+    }
+
+    #[inline]
+    fn serialize_seq(self, length: Option<usize>) -> Result<Container<'a, 'b>> {
+        self.collection(Kind::Sequence, length)
+    }
+
+    #[inline]
+    fn serialize_map(self, length: Option<usize>) -> Result<Container<'a, 'b>> {
+        self.collection(Kind::Map, length)
+    }
+
+    #[inline]
+    fn serialize_tuple(self, arity: usize) -> Result<Container<'a, 'b>> {
+        self.fields(Kind::Tuple, arity)
+    }
+
+    #[inline]
+    fn serialize_tuple_struct(self, _: &'static str, arity: usize) -> Result<Container<'a, 'b>> {
+        self.fields(Kind::Tuple, arity)
+    }
+
+    #[inline]
+    fn serialize_struct(self, _: &'static str, arity: usize) -> Result<Container<'a, 'b>> {
+        self.fields(Kind::Struct, arity)
+    }
+
+    #[inline]
+    fn serialize_tuple_variant(
+        self,
+        _: &'static str,
+        index: u32,
+        name: &'static str,
+        arity: usize,
+    ) -> Result<Container<'a, 'b>> {
+        self.variant(name, index, None)?.fields(Kind::Tuple, arity)
+    }
+
+    #[inline]
+    fn serialize_struct_variant(
+        self,
+        _: &'static str,
+        index: u32,
+        name: &'static str,
+        arity: usize,
+    ) -> Result<Container<'a, 'b>> {
+        self.variant(name, index, None)?.fields(Kind::Struct, arity)
+    }
+
+    fn is_human_readable(&self) -> bool {
+        false
+    }
+}
+
+/// The serializer of the members of a value.
+struct Container<'a, 'b> {
+    writer: &'a mut Writer<'b>,
+    node: usize,
+    announced: usize,
+    written: usize,
+}
+
+impl Container<'_, '_> {
+    #[inline]
+    fn write<T: Serialize + ?Sized>(
+        &mut self,
+        position: usize,
+        name: Option<&'static str>,
+        value: &T,
+    ) -> Result {
+        let writer = &mut *self.writer;
+        let node = writer.member(self.node, position, name, type_name::<T>())?;
+        value.serialize(Slot { writer, node })
+    }
+
+    #[inline]
+    fn finish(self) -> Result {
+        if self.writer.tagged {
+            self.writer.out.push(0);
+        } else if self.written != self.announced {
+            return Err(needs_tags());
+        }
+        Ok(())
+    }
+}
+
+macro_rules! containers {
+    ($($trait:ident $method:ident($($key:ident)?) $name:expr, $by_position:expr;)*) => {$(
+        impl ser::$trait for Container<'_, '_> {
+            type Ok = ();
+            type Error = Error;
+
+            #[inline]
+            fn $method<T>(&mut self, $($key: &'static str,)? value: &T) -> Result
+            where
+                T: Serialize + ?Sized,
+            {
+                let position = if $by_position { self.written } else { 0 };
+                self.written += 1;
+                self.write(position, $name, value)
+            }
+
+            #[inline]
+            fn end(self) -> Result {
+                self.finish()
+            }
+        }
+    )*};
+}
+
+containers! {
+    SerializeSeq serialize_element() None, false;
+    SerializeTuple serialize_element() None, true;
+    SerializeTupleStruct serialize_field() None, true;
+    SerializeTupleVariant serialize_field() None, true;
+    SerializeStruct serialize_field(name) Some(name), true;
+    SerializeStructVariant serialize_field(name) Some(name), true;
+}
+
+impl ser::SerializeMap for Container<'_, '_> {
+    type Ok = ();
+    type Error = Error;
+
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result {
+        self.written += 1;
+        self.write(0, None, key)
+    }
+
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result {
+        self.write(1, None, value)
+    }
+
+    fn end(self) -> Result {
+        self.finish()
+    }
+}
