@@ -7,6 +7,7 @@ use chandy_lamport::Keyed;
 use crate::body::{Files, Place};
 #[cfg(feature = "fjall")]
 use crate::disk::Disk;
+use crate::restore_error::schema_failed;
 use crate::{Record, TaskError};
 
 /// The storage of a program's keyed state. Snapshots have the same format for all backends, so that
@@ -23,7 +24,8 @@ pub enum Backend {
 
 /// The keyed state of one task.
 pub(crate) enum Table<K, V> {
-    Memory(Keyed<K, V>),
+    /// The state, and the name of its operator.
+    Memory(Box<Keyed<K, V>>, String),
     #[cfg(feature = "fjall")]
     Disk(Box<Disk<K, V>>),
 }
@@ -33,11 +35,14 @@ where
     K: Record + Hash + Eq,
     V: Record,
 {
-    pub(crate) fn new(place: &Place) -> Self {
+    pub(crate) fn new(place: &Place, operator: &str) -> Self {
         match &place.backend {
-            Backend::Memory => Self::Memory(Keyed::new(place.key_groups, place.groups.clone())),
+            Backend::Memory => {
+                let table = Keyed::new(place.key_groups, place.groups.clone());
+                Self::Memory(Box::new(table.verified()), operator.into())
+            }
             #[cfg(feature = "fjall")]
-            Backend::Disk(trees) => Self::Disk(Box::new(Disk::new(trees.clone(), place))),
+            Backend::Disk(trees) => Self::Disk(Box::new(Disk::new(trees.clone(), place, operator))),
         }
     }
 
@@ -49,7 +54,7 @@ where
         change: impl FnOnce(&mut V) -> R,
     ) -> Result<R, TaskError> {
         match self {
-            Self::Memory(table) => {
+            Self::Memory(table, _) => {
                 let changed = table.try_change(key, first, change);
                 changed.ok_or(TaskError::Misrouted)
             }
@@ -67,7 +72,7 @@ where
         change: impl FnMut(&K, &mut V, T),
     ) -> Result<(), TaskError> {
         match self {
-            Self::Memory(table) => {
+            Self::Memory(table, _) => {
                 let changed = table.change_each(records, key, first, change);
                 changed.ok_or(TaskError::Misrouted)
             }
@@ -78,7 +83,7 @@ where
 
     pub(crate) fn remove(&mut self, key: &K) -> Result<Option<V>, TaskError> {
         match self {
-            Self::Memory(table) => Ok(table.remove(key)),
+            Self::Memory(table, _) => Ok(table.remove(key)),
             #[cfg(feature = "fjall")]
             Self::Disk(disk) => disk.remove(key),
         }
@@ -86,7 +91,9 @@ where
 
     pub(crate) fn load(&mut self, file: &[u8]) -> Result<(), TaskError> {
         match self {
-            Self::Memory(table) => table.load(file).map_err(|_| TaskError::Snapshot),
+            Self::Memory(table, operator) => table
+                .restore(file)
+                .map_err(|error| schema_failed(operator, error)),
             #[cfg(feature = "fjall")]
             Self::Disk(disk) => disk.load(file),
         }
@@ -95,7 +102,7 @@ where
     /// Calls a function with each key and value.
     pub(crate) fn each(&mut self, mut f: impl FnMut(&K, &V)) -> Result<(), TaskError> {
         match self {
-            Self::Memory(table) => {
+            Self::Memory(table, _) => {
                 table.iter().for_each(|(key, value)| f(key, value));
                 Ok(())
             }
@@ -109,7 +116,7 @@ where
     /// [`write`](Self::write).
     pub(crate) fn snapshot(&mut self, since: Option<u32>) -> Result<(u32, bool), TaskError> {
         match self {
-            Self::Memory(table) => Ok((table.snapshot(since), since.is_some())),
+            Self::Memory(table, _) => Ok((table.snapshot(since), since.is_some())),
             #[cfg(feature = "fjall")]
             Self::Disk(disk) => disk.snapshot(since),
         }
@@ -119,10 +126,15 @@ where
     /// Returns the oldest snapshot once it is complete.
     pub(crate) fn write(&mut self, places: usize) -> Option<(u32, Files)> {
         match self {
-            Self::Memory(table) => {
+            Self::Memory(table, operator) => {
                 let written = table.write(places.max(table.pace()))?;
                 let epoch = written.epoch;
-                let file = move || Ok(written.into_bytes());
+                let operator = operator.clone();
+                let file = move || {
+                    written
+                        .try_into_bytes()
+                        .map_err(|error| schema_failed(&operator, error))
+                };
                 Some((epoch, Box::new(std::iter::once_with(file))))
             }
             #[cfg(feature = "fjall")]
@@ -132,7 +144,7 @@ where
 
     pub(crate) fn abandon(&mut self, epoch: u32) {
         match self {
-            Self::Memory(table) => table.abandon(epoch),
+            Self::Memory(table, _) => table.abandon(epoch),
             #[cfg(feature = "fjall")]
             Self::Disk(disk) => disk.abandon(epoch),
         }
@@ -141,7 +153,7 @@ where
     /// Releases earlier snapshots, as no later one builds on them.
     pub(crate) fn forget(&mut self, upto: u32) {
         match self {
-            Self::Memory(table) => table.forget_removed(upto),
+            Self::Memory(table, _) => table.forget_removed(upto),
             #[cfg(feature = "fjall")]
             Self::Disk(disk) => disk.forget(upto),
         }

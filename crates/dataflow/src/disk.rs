@@ -6,12 +6,14 @@ use std::hash::Hash;
 use chandy_lamport::{KeyedTree, TreeError, TreeFiles, Trees};
 
 use crate::body::{Files, Place};
+use crate::restore_error::schema_failed;
 use crate::{Record, TaskError};
 
 /// The tree of one task, created on first use: runtimes also create tasks only to commit outputs.
 pub(crate) struct Disk<K, V> {
     trees: Trees,
     place: Place,
+    operator: String,
     tree: Option<KeyedTree<K, V>>,
     /// Snapshots whose files were not fetched yet.
     taken: VecDeque<(u32, TreeFiles)>,
@@ -22,10 +24,11 @@ where
     K: Record + Hash,
     V: Record,
 {
-    pub(crate) fn new(trees: Trees, place: &Place) -> Self {
+    pub(crate) fn new(trees: Trees, place: &Place, operator: &str) -> Self {
         Self {
             trees,
             place: place.clone(),
+            operator: operator.into(),
             tree: None,
             taken: VecDeque::new(),
         }
@@ -37,7 +40,9 @@ where
         first: impl FnOnce() -> V,
         change: impl FnOnce(&mut V) -> R,
     ) -> Result<R, TaskError> {
-        self.tree()?.change(key, first, change).map_err(failed)
+        self.tree()?
+            .change(key, first, change)
+            .map_err(failed(&self.operator))
     }
 
     pub(crate) fn change_each<T>(
@@ -54,16 +59,17 @@ where
     }
 
     pub(crate) fn remove(&mut self, key: &K) -> Result<Option<V>, TaskError> {
-        self.tree()?.remove(key).map_err(failed)
+        self.tree()?.remove(key).map_err(failed(&self.operator))
     }
 
     pub(crate) fn load(&mut self, file: &[u8]) -> Result<(), TaskError> {
-        self.tree()?.load(file).map_err(failed)
+        self.tree()?.load(file).map_err(failed(&self.operator))
     }
 
     pub(crate) fn each(&mut self, mut f: impl FnMut(&K, &V)) -> Result<(), TaskError> {
+        let operator = self.operator.clone();
         for entry in self.tree()?.iter() {
-            let (key, value) = entry.map_err(failed)?;
+            let (key, value) = entry.map_err(failed(&operator))?;
             f(&key, &value);
         }
         Ok(())
@@ -81,7 +87,9 @@ where
     /// demand.
     pub(crate) fn write(&mut self) -> Option<(u32, Files)> {
         let (epoch, files) = self.taken.pop_front()?;
-        Some((epoch, Box::new(files.map(|file| file.map_err(failed)))))
+        let operator = self.operator.clone();
+        let files = files.map(move |file| file.map_err(failed(&operator)));
+        Some((epoch, Box::new(files)))
     }
 
     pub(crate) fn abandon(&mut self, epoch: u32) {
@@ -100,16 +108,17 @@ where
             none => {
                 let (groups, range) = (self.place.key_groups, self.place.groups.clone());
                 let tree = KeyedTree::new(&self.trees, groups, range);
-                Ok(none.insert(tree.map_err(failed)?))
+                Ok(none.insert(tree.map_err(failed(&self.operator))?))
             }
         }
     }
 }
 
-fn failed(error: TreeError) -> TaskError {
-    match error {
-        TreeError::Damaged(_) => TaskError::Snapshot,
-        TreeError::Elsewhere(_) => TaskError::Misrouted,
-        other => TaskError::io("keeping state on disk")(std::io::Error::other(other)),
+fn failed(operator: &str) -> impl Fn(TreeError) -> TaskError {
+    move |error| match (error.schema_error().cloned(), error) {
+        (Some(cause), _) => schema_failed(operator, cause),
+        (_, TreeError::Damaged(_)) => TaskError::Snapshot,
+        (_, TreeError::Elsewhere(_)) => TaskError::Misrouted,
+        (_, other) => TaskError::io("keeping state on disk")(std::io::Error::other(other)),
     }
 }

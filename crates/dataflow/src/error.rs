@@ -44,4 +44,12 @@ impl TaskError {
         let what = what.into();
         |source| Self::Io { what, source }
     }
+
+    /// The message with its cause, for errors that are passed on as text.
+    pub(crate) fn with_cause(&self) -> String {
+        match self {
+            Self::Io { what, source } => format!("{what}: {source}"),
+            other => other.to_string(),
+        }
+    }
 }

@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use chandy_lamport::schema::SchemaError;
 use chandy_lamport::{Channel, Edge, KeyGroups, Task as TaskId};
 
 use crate::body::{Body, Place};
 use crate::operators::Operator;
+use crate::restore_error::schema_failed;
 use crate::timing::Clock;
 use crate::{Backend, Message, TaskError, Time};
 
@@ -42,7 +44,7 @@ pub(crate) struct Vertex {
 }
 
 /// Decodes a channel's message from a snapshot.
-pub(crate) type Decode = fn(&[u8]) -> Result<Message, TaskError>;
+pub(crate) type Decode = fn(&[u8]) -> Result<Message, SchemaError>;
 
 /// An input of a vertex.
 #[derive(Clone)]
@@ -63,6 +65,8 @@ pub(crate) enum Shape {
 /// The channels of a task, for the function that creates its body.
 #[derive(Clone, Debug, Default)]
 pub struct Ports {
+    /// The name of the task's operator, for errors.
+    pub(crate) operator: String,
     /// The number of inputs that are not back edges.
     pub(crate) forward_inputs: usize,
     outputs: Vec<Outgoing>,
@@ -149,7 +153,10 @@ impl Job {
                 id: TaskId { operator, subtask },
                 inputs: Vec::new(),
                 outputs: Vec::new(),
-                ports: Ports::default(),
+                ports: Ports {
+                    operator: vertex.name.clone(),
+                    ..Ports::default()
+                },
             }));
         }
         for to in 0..job.vertices.len() {
@@ -302,6 +309,12 @@ impl Job {
 
     pub(crate) fn links(&self) -> &[Link] {
         &self.links
+    }
+
+    /// Decodes a stored message of a link.
+    pub(crate) fn decode(&self, link: &Link, bytes: &[u8]) -> Result<Message, TaskError> {
+        let receiver = &self.tasks[link.to].ports.operator;
+        (link.decode)(bytes).map_err(|error| schema_failed(receiver, error))
     }
 
     pub(crate) fn edges(&self, task: usize) -> impl Iterator<Item = Edge> + '_ {

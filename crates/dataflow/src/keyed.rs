@@ -22,9 +22,9 @@ where
     K: Record + Hash + Eq,
     V: Record,
 {
-    pub(crate) fn new(place: &Place) -> Self {
+    pub(crate) fn new(place: &Place, operator: &str) -> Self {
         Self {
-            table: Table::new(place),
+            table: Table::new(place, operator),
             snapshots: BTreeMap::new(),
         }
     }

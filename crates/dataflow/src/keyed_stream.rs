@@ -36,15 +36,16 @@ where
         change: impl Fn(&K, &mut V, T, &mut Vec<U>) + Clone + Send + Sync + 'static,
     ) -> Stream<U> {
         let key = self.key.clone();
-        self.exchange(name, tasks, 0).then(move |place, _, next| {
-            Box::new(Stateful {
-                key: key.clone(),
-                backed: BackedState::new(place),
-                first: first.clone(),
-                change: change.clone(),
-                next,
+        self.exchange(name, tasks, 0)
+            .then(move |place, ports, next| {
+                Box::new(Stateful {
+                    key: key.clone(),
+                    backed: BackedState::new(place, &ports.operator),
+                    first: first.clone(),
+                    change: change.clone(),
+                    next,
+                })
             })
-        })
     }
 
     /// Like [`stateful`](Self::stateful), but records may iterate: those in the first vector return
@@ -66,7 +67,7 @@ where
                 let back = ports.back();
                 Box::new(Looped {
                     key: key.clone(),
-                    backed: BackedState::new(place),
+                    backed: BackedState::new(place, &ports.operator),
                     first: first.clone(),
                     change: change.clone(),
                     again: Edge::new(Partitioning::Hash(key_partitioner(hashed)), back, groups, 0),
@@ -112,21 +113,22 @@ where
     {
         let key = self.key.clone();
         let (time, first, add) = (Arc::new(time), Arc::new(first), Arc::new(add));
-        self.exchange(name, tasks, 0).then(move |place, _, next| {
-            Box::new(Windowed {
-                key: key.clone(),
-                windows,
-                aggregate: Aggregate {
-                    time: time.clone(),
-                    first: first.clone(),
-                    add: add.clone(),
-                },
-                backed: BackedState::new(place),
-                due: BTreeMap::new(),
-                watermark: 0,
-                next,
+        self.exchange(name, tasks, 0)
+            .then(move |place, ports, next| {
+                Box::new(Windowed {
+                    key: key.clone(),
+                    windows,
+                    aggregate: Aggregate {
+                        time: time.clone(),
+                        first: first.clone(),
+                        add: add.clone(),
+                    },
+                    backed: BackedState::new(place, &ports.operator),
+                    due: BTreeMap::new(),
+                    watermark: 0,
+                    next,
+                })
             })
-        })
     }
 
     /// Aggregates in two phases: first each batch at its origin, then by key. A key with many
@@ -177,10 +179,17 @@ where
         K: Ord,
     {
         let key = self.key.clone();
-        self.exchange(name, tasks, 0).then(move |place, _, next| {
-            let functions = (first.clone(), change.clone(), on_timer.clone());
-            Box::new(Process::new(place, key.clone(), functions, next))
-        })
+        self.exchange(name, tasks, 0)
+            .then(move |place, ports, next| {
+                let functions = (first.clone(), change.clone(), on_timer.clone());
+                Box::new(Process::new(
+                    place,
+                    &ports.operator,
+                    key.clone(),
+                    functions,
+                    next,
+                ))
+            })
     }
 
     /// Like [`stateful`](Self::stateful), but the value of a key expires after `keep` of event time

@@ -191,6 +191,10 @@ macro_rules! source {
                 self.log.cursor()
             }
 
+            fn cursor_format(&self) -> Option<&str> {
+                Some("file offset")
+            }
+
             fn seek(&mut self, cursor: &[u8]) -> Result<(), TaskError> {
                 self.log.seek(cursor)
             }

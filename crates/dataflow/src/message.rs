@@ -2,9 +2,11 @@
 //! watermarks.
 
 use std::any::Any;
-use std::fmt;
 use std::sync::Arc;
+use std::{fmt, io};
 
+use chandy_lamport::StateError;
+use chandy_lamport::schema::{self, SchemaError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -34,8 +36,12 @@ pub trait Batch: Send + Sync {
     fn is_empty(&self) -> bool {
         self.len() == 0
     }
-    /// Its bytes, for a snapshot.
+    /// Its bytes in postcard's encoding, without a schema.
     fn to_bytes(&self) -> Vec<u8>;
+    /// Its bytes as [`schema::to_bytes`] writes them, if it supports this encoding.
+    fn to_bytes_with_schema(&self) -> Option<Result<Vec<u8>, SchemaError>> {
+        None
+    }
     /// Converts it to the vector of records.
     fn into_any(self: Arc<Self>) -> Arc<dyn Any + Send + Sync>;
 }
@@ -47,6 +53,10 @@ impl<T: Record> Batch for Vec<T> {
 
     fn to_bytes(&self) -> Vec<u8> {
         to_bytes(self)
+    }
+
+    fn to_bytes_with_schema(&self) -> Option<Result<Vec<u8>, SchemaError>> {
+        Some(schema::to_bytes(self))
     }
 
     fn into_any(self: Arc<Self>) -> Arc<dyn Any + Send + Sync> {
@@ -75,20 +85,43 @@ impl Message {
         }
     }
 
+    /// Like [`to_bytes`](Self::to_bytes), but records are written as `2` and their encoding with a
+    /// schema. Snapshots and connections use this form.
+    ///
+    /// # Errors
+    ///
+    /// Records that cannot be serialized, or that their type cannot read back.
+    pub fn encode(&self) -> Result<Vec<u8>, TaskError> {
+        if let Self::Batch(batch) = self
+            && let Some(bytes) = batch.to_bytes_with_schema()
+        {
+            let failed = |error| TaskError::io("encoding records")(io::Error::other(error));
+            return Ok([&[2][..], &bytes.map_err(failed)?].concat());
+        }
+        Ok(self.to_bytes())
+    }
+
     /// Decodes a message of a channel with records of type `T`.
     ///
     /// # Errors
     ///
     /// Bytes with other contents.
     pub fn from_bytes<T: Record>(bytes: &[u8]) -> Result<Self, TaskError> {
-        match bytes.split_first() {
-            Some((0, time)) => {
-                let time = time.try_into().map_err(|_| TaskError::Snapshot)?;
-                Ok(Self::Watermark(Time::from_le_bytes(time)))
-            }
-            Some((1, records)) => Ok(Self::of::<T>(from_bytes(records)?)),
-            _ => Err(TaskError::Snapshot),
-        }
+        Self::decode::<T>(bytes).map_err(|_| TaskError::Snapshot)
+    }
+
+    pub(crate) fn decode<T: Record>(bytes: &[u8]) -> Result<Self, SchemaError> {
+        let message = match bytes.split_first() {
+            Some((0, time)) => time
+                .try_into()
+                .ok()
+                .map(Time::from_le_bytes)
+                .map(Self::Watermark),
+            Some((1, records)) => from_bytes(records).ok().map(Self::of::<T>),
+            Some((2, records)) => Some(Self::of::<T>(schema::from_bytes(records)?)),
+            _ => None,
+        };
+        Ok(message.ok_or(StateError::Form)?)
     }
 }
 

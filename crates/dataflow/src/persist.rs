@@ -22,7 +22,7 @@ pub enum PersistError<E> {
     #[error("{0}")]
     Storage(E),
     /// The state itself could not be read.
-    #[error("{0}")]
+    #[error("{}", .0.with_cause())]
     State(TaskError),
 }
 
@@ -76,7 +76,7 @@ impl Persister {
             part.state = files;
         }
         if !capture.channels.is_empty() {
-            let bytes = channels_to_bytes(&capture.channels);
+            let bytes = channels_to_bytes(&capture.channels).map_err(PersistError::State)?;
             let file = self.put(storage, File::channels_name(task, id), id, &bytes)?;
             part.channels.push(file);
         }
@@ -202,12 +202,15 @@ fn load<'a>(
     Ok((restored, recorded))
 }
 
-fn channels_to_bytes(channels: &[(Place, Message)]) -> Vec<u8> {
-    let encode = |(place, message): &(Place, Message)| match place {
-        Place::In(channel) => (true, *channel, message.to_bytes()),
-        Place::Out(channel) => (false, *channel, message.to_bytes()),
-    };
-    to_bytes(&channels.iter().map(encode).collect::<Vec<_>>())
+fn channels_to_bytes(channels: &[(Place, Message)]) -> Result<Vec<u8>, TaskError> {
+    let mut encoded = Vec::new();
+    for (place, message) in channels {
+        encoded.push(match place {
+            Place::In(channel) => (true, *channel, message.encode()?),
+            Place::Out(channel) => (false, *channel, message.encode()?),
+        });
+    }
+    Ok(to_bytes(&encoded))
 }
 
 fn channels_from_bytes(job: &Job, task: usize, bytes: &[u8]) -> Result<Recorded, TaskError> {
@@ -220,7 +223,7 @@ fn channels_from_bytes(job: &Job, task: usize, bytes: &[u8]) -> Result<Recorded,
             &site.outputs
         };
         let link = *links.get(channel).ok_or(TaskError::Snapshot)?;
-        let message = (job.links()[link].decode)(&bytes)?;
+        let message = job.decode(&job.links()[link], &bytes)?;
         let place = if incoming {
             Place::In(channel)
         } else {

@@ -62,6 +62,7 @@ impl Program {
         let head: Head<S::Item> = Arc::new(move |place, ports, head| {
             Box::new(SourceBody {
                 source: open(place.subtask),
+                operator: ports.operator.clone(),
                 batch: batch.max(1),
                 head,
                 ended: false,

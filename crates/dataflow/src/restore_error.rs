@@ -2,6 +2,7 @@
 
 use std::io;
 
+use chandy_lamport::schema::SchemaError;
 use chandy_lamport::{SnapshotId, Unusable};
 
 use crate::TaskError;
@@ -101,6 +102,41 @@ pub enum RestoreError {
     /// Stateless workers rely on their storage alone, and this one does not outlive the process.
     #[error("stateless workers need a storage that lasts, such as a folder")]
     Fleeting,
+    /// The type of an operator's state, keys or in-flight records, or the format of a source's
+    /// cursor, has changed in a way that cannot be [migrated](chandy_lamport::schema).
+    #[error(
+        "`{field}` of operator \"{operator}\" does not match the snapshot: {reason}. Use a \
+         compatible type, or discard the state: rename the operator and call \
+         Job::leave_out(\"{operator}\")"
+    )]
+    Schema {
+        /// The name of the operator.
+        operator: String,
+        /// The path to the field. It begins with `key`, `value`, `record` or `cursor`.
+        field: String,
+        /// The difference.
+        reason: String,
+    },
+}
+
+/// Adds the name of the operator whose data cannot be written or read.
+pub(crate) fn schema_failed(operator: &str, error: SchemaError) -> TaskError {
+    match error {
+        SchemaError::Damaged(_) => TaskError::Snapshot,
+        SchemaError::Incompatible { field, reason } => {
+            let operator = operator.into();
+            RestoreError::Schema {
+                operator,
+                field,
+                reason,
+            }
+            .into()
+        }
+        other => {
+            let what = format!("storing the state of operator \"{operator}\"");
+            TaskError::io(what)(io::Error::other(other))
+        }
+    }
 }
 
 impl From<RestoreError> for TaskError {

@@ -3,8 +3,9 @@
 use chandy_lamport::{Channel, SnapshotId};
 
 use crate::body::{Body, Captured, Emitter, Poll, Restored};
+use crate::message::to_bytes;
 use crate::push::Push;
-use crate::{Message, Record, TaskError, Time};
+use crate::{Message, Record, RestoreError, TaskError, Time};
 
 /// A source of a stream, read by one task.
 pub trait Source: Send {
@@ -19,8 +20,15 @@ pub trait Source: Send {
     /// the source is available again.
     fn read(&mut self, records: &mut Vec<Self::Item>, max: usize) -> Result<Poll, TaskError>;
 
-    /// The position of the next read.
+    /// The position of the next read. [`chandy_lamport::schema`] can encode a position whose type
+    /// may change.
     fn cursor(&self) -> Vec<u8>;
+
+    /// The name of the format of its cursors, which snapshots record. A cursor is refused if it was
+    /// stored with another name.
+    fn cursor_format(&self) -> Option<&str> {
+        None
+    }
 
     /// Continues from a cursor.
     ///
@@ -80,6 +88,10 @@ impl<T, F: FnMut(u64) -> T + Send> Source for Generator<F> {
         self.next.to_le_bytes().to_vec()
     }
 
+    fn cursor_format(&self) -> Option<&str> {
+        Some("generator")
+    }
+
     fn seek(&mut self, cursor: &[u8]) -> Result<(), TaskError> {
         let next = cursor.try_into().map_err(|_| TaskError::Snapshot)?;
         self.next = u64::from_le_bytes(next);
@@ -90,6 +102,7 @@ impl<T, F: FnMut(u64) -> T + Send> Source for Generator<F> {
 /// The task of a source.
 pub(crate) struct SourceBody<S, T> {
     pub(crate) source: S,
+    pub(crate) operator: String,
     pub(crate) batch: usize,
     pub(crate) head: Box<dyn Push<T>>,
     pub(crate) ended: bool,
@@ -151,7 +164,7 @@ impl<T: Record, S: Source<Item = T>> Body for SourceBody<S, T> {
 
     fn capture(&mut self, id: SnapshotId) -> Result<Captured, TaskError> {
         let mut captured = Captured {
-            cursor: self.source.cursor(),
+            cursor: with_format(self.source.cursor(), self.source.cursor_format()),
             ..Captured::default()
         };
         self.head.capture(id, &mut captured)?;
@@ -161,7 +174,10 @@ impl<T: Record, S: Source<Item = T>> Body for SourceBody<S, T> {
     fn restore(&mut self, from: &Restored<'_>) -> Result<(), TaskError> {
         match from.cursors[..] {
             [] => {}
-            [cursor] => self.source.seek(cursor)?,
+            [stored] => {
+                let cursor = check_format(stored, self.source.cursor_format(), &self.operator)?;
+                self.source.seek(cursor)?;
+            }
             // One source cannot continue from two positions.
             _ => return Err(TaskError::Snapshot),
         }
@@ -176,3 +192,34 @@ impl<T: Record, S: Source<Item = T>> Body for SourceBody<S, T> {
         self.head.finish()
     }
 }
+
+/// Prepends the name of its format to a cursor.
+fn with_format(cursor: Vec<u8>, format: Option<&str>) -> Vec<u8> {
+    match format {
+        Some(format) => [FORMAT_MARK, &to_bytes(&format), &cursor].concat(),
+        None => cursor,
+    }
+}
+
+/// Returns the cursor without the name of its format.
+fn check_format<'a>(
+    stored: &'a [u8],
+    format: Option<&str>,
+    operator: &str,
+) -> Result<&'a [u8], TaskError> {
+    let Some(rest) = stored.strip_prefix(FORMAT_MARK) else {
+        return Ok(stored);
+    };
+    let (old, cursor) = postcard::take_from_bytes::<&str>(rest).map_err(|_| TaskError::Snapshot)?;
+    match format {
+        Some(new) if new != old => Err(TaskError::from(RestoreError::Schema {
+            operator: operator.into(),
+            field: "cursor".into(),
+            reason: format!("it was written as \"{old}\" and is read as \"{new}\""),
+        })),
+        _ => Ok(cursor),
+    }
+}
+
+/// Distinguishes cursors with the name of their format from those without.
+const FORMAT_MARK: &[u8] = b"\0cursor format\x01";

@@ -308,7 +308,7 @@ impl<T: Record> Stream<T> {
             from: own,
             shape: Shape::All,
             back: true,
-            decode: Message::from_bytes::<T>,
+            decode: Message::decode::<T>,
         }));
         Self::begin(program, own, (name, tasks), inputs)
     }
@@ -342,7 +342,7 @@ impl<T: Record> Stream<T> {
             from: stretch.vertex,
             shape,
             back: false,
-            decode: Message::from_bytes::<U>,
+            decode: Message::decode::<U>,
         };
         self.open_vertices.iter().map(input).collect()
     }

@@ -134,6 +134,7 @@ where
 {
     pub(crate) fn new(
         place: &Place,
+        operator: &str,
         key: G,
         (first, change, on_timer): (I, F, D),
         next: Box<dyn Push<U>>,
@@ -144,7 +145,7 @@ where
             change,
             on_timer,
             keys: Keys {
-                backed: BackedState::new(place),
+                backed: BackedState::new(place, operator),
                 due: Due::new(),
                 watermark: 0,
                 changes: Vec::new(),

@@ -18,6 +18,7 @@ mod processes;
 mod released;
 mod rescaling;
 mod restarts;
+mod schemas;
 mod sessions;
 mod tcp;
 mod threads;

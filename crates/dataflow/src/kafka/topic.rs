@@ -289,6 +289,10 @@ impl<T, F: FnMut(&BorrowedMessage<'_>) -> T + Send> Source for KafkaTopic<F> {
         cursor
     }
 
+    fn cursor_format(&self) -> Option<&str> {
+        Some("Kafka offsets")
+    }
+
     fn seek(&mut self, cursor: &[u8]) -> Result<(), TaskError> {
         self.are_old = from_bytes::<BTreeMap<i32, Place>>(cursor).is_ok();
         let places = cursor.strip_suffix(&[COUNTS_ENDS]);

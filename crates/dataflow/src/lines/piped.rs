@@ -229,6 +229,10 @@ impl Source for PipedLines {
         to_bytes(self.before.as_ref().unwrap_or(&self.place))
     }
 
+    fn cursor_format(&self) -> Option<&str> {
+        Some("pipe offset")
+    }
+
     fn seek(&mut self, cursor: &[u8]) -> Result<(), TaskError> {
         self.before = Some(from_bytes(cursor)?);
         Ok(())

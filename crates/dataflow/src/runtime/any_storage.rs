@@ -3,7 +3,7 @@
 
 use std::fmt::Display;
 
-use chandy_lamport::Storage;
+use chandy_lamport::{Storage, StorageLock};
 
 /// A borrowed storage whose errors are strings.
 pub(super) struct AnyStorage<'a>(&'a mut (dyn Plain + Send));
@@ -15,6 +15,7 @@ trait Plain {
     fn names(&self) -> Result<Vec<String>, String>;
     fn delete(&mut self, name: &str) -> Result<(), String>;
     fn is_lasting(&self) -> bool;
+    fn lock_for_job(&self) -> Result<StorageLock, String>;
 }
 
 impl<S: Storage> Plain for S
@@ -39,6 +40,10 @@ where
 
     fn is_lasting(&self) -> bool {
         Storage::is_lasting(self)
+    }
+
+    fn lock_for_job(&self) -> Result<StorageLock, String> {
+        Storage::lock_for_job(self).map_err(|error| error.to_string())
     }
 }
 
@@ -72,5 +77,9 @@ impl Storage for AnyStorage<'_> {
 
     fn is_lasting(&self) -> bool {
         self.0.is_lasting()
+    }
+
+    fn lock_for_job(&self) -> Result<StorageLock, String> {
+        self.0.lock_for_job()
     }
 }

@@ -9,7 +9,7 @@ use chandy_lamport::Wire;
 
 #[cfg(feature = "processes")]
 use super::connection::{Incoming, Outgoing};
-use crate::Message;
+use crate::{Message, TaskError};
 
 /// The end or ends of a channel in this process.
 #[derive(Debug)]
@@ -38,14 +38,15 @@ impl Pipe {
         }
     }
 
-    pub(super) fn push(&self, wire: Wire<Message>) {
+    pub(super) fn push(&self, wire: Wire<Message>) -> Result<(), TaskError> {
         match self {
             Self::Ring(ring) => ring.push(wire),
             #[cfg(feature = "processes")]
-            Self::Outgoing(outgoing) => lock(outgoing).push(&wire),
+            Self::Outgoing(outgoing) => lock(outgoing).push(&wire)?,
             #[cfg(feature = "processes")]
             Self::Incoming(_) | Self::Elsewhere => unreachable!("a task sends to its own outputs"),
         }
+        Ok(())
     }
 
     pub(super) fn pop(&self) -> io::Result<Option<Wire<Message>>> {

@@ -7,8 +7,8 @@ use std::net::TcpStream;
 use chandy_lamport::Wire;
 use chandy_lamport::frame::{self, FrameError};
 
-use crate::Message;
 use crate::job::Decode;
+use crate::{Message, TaskError};
 
 /// The sending end. It never blocks.
 #[derive(Debug)]
@@ -46,11 +46,11 @@ impl Outgoing {
         self.bytes.len() - self.sent_bytes < QUEUED_MAX
     }
 
-    pub(super) fn push(&mut self, wire: &Wire<Message>) {
+    pub(super) fn push(&mut self, wire: &Wire<Message>) -> Result<(), TaskError> {
         let encoded;
         let wire = match wire {
             Wire::Data { colour, message } => {
-                encoded = message.to_bytes();
+                encoded = message.encode()?;
                 Wire::Data {
                     colour: *colour,
                     message: &encoded[..],
@@ -60,6 +60,7 @@ impl Outgoing {
             Wire::End => Wire::End,
         };
         frame::encode(&wire, &mut self.bytes);
+        Ok(())
     }
 
     pub(super) fn flush(&mut self) -> io::Result<bool> {

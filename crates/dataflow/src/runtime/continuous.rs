@@ -102,6 +102,7 @@ impl Continuous {
         mut storage: AnyStorage<'_>,
         stopper: &Stopper,
     ) -> Result<Report, TaskError> {
+        let _lock = storage.lock_for_job().map_err(recovery::failed)?;
         let job = &recovery::begin(job, &storage);
         let found = self.recover(job, &storage)?;
         let tasks = self.tasks(job, &mut storage, found.manifest(), |_| true)?;

@@ -199,7 +199,7 @@ impl FollowerMessage {
             WorkerEvent::Finished => Self::Finished,
             WorkerEvent::Counted(round, counts) => Self::Counted(round, counts),
             WorkerEvent::Paused(time) => Self::Paused(time),
-            WorkerEvent::Failed(error) => Self::Failed(error.to_string()),
+            WorkerEvent::Failed(error) => Self::Failed(error.with_cause()),
         })
     }
 

@@ -14,7 +14,7 @@ use super::stage::{Link, Stage};
 use super::steps;
 use super::stopper::{Ended, Stopper};
 use crate::restore_error::RestoreError;
-use crate::{Job, TaskError};
+use crate::{Job, TaskError, recovery};
 
 /// Runs a job on workers without state of their own: every change is written before results are
 /// passed on.
@@ -84,6 +84,7 @@ impl Durable {
         if !storage.is_lasting() {
             return Err(RestoreError::Fleeting.into());
         }
+        let _lock = storage.lock_for_job().map_err(recovery::failed)?;
         let found = steps::find(job, &mut storage)?;
         let restored = found.iter().any(|steps| !steps.is_empty());
         let links = Link::all(job, &found)?;

@@ -95,6 +95,7 @@ impl MicroBatch {
     {
         assert!(!job.has_cycle(), "small batches cannot go round");
         let began = Instant::now();
+        let _lock = storage.lock_for_job().map_err(recovery::failed)?;
         let job = &recovery::begin(job, storage);
         let mut run = Run::begin(self, job, storage)?;
         run.report.restore = began.elapsed();
@@ -208,7 +209,7 @@ where
                 (
                     task,
                     run_task(&job, &given)
-                        .unwrap_or_else(|error| TaskOutput::Failed(error.to_string())),
+                        .unwrap_or_else(|error| TaskOutput::Failed(error.with_cause())),
                 )
             });
             for (task, made) in made.collect().map_err(failed)? {
@@ -314,7 +315,7 @@ fn run_task(job: &Job, given: &TaskInput) -> Result<TaskOutput, TaskError> {
     let site = job.site(given.task);
     for (input, message) in &given.messages {
         let link = job.links()[site.inputs[*input]];
-        body.message(*input, (link.decode)(message)?, &mut out)?;
+        body.message(*input, job.decode(&link, message)?, &mut out)?;
     }
     let mut ended = given.ended;
     if source {
@@ -352,8 +353,8 @@ fn run_task(job: &Job, given: &TaskInput) -> Result<TaskOutput, TaskError> {
         },
         messages: out
             .drain()
-            .map(|(to, m): (usize, Message)| (to, m.to_bytes()))
-            .collect(),
+            .map(|(to, m): (usize, Message)| Ok((to, m.encode()?)))
+            .collect::<Result<_, TaskError>>()?,
         ended,
     })
 }

@@ -92,6 +92,8 @@ impl Processes {
         mut storage: AnyStorage<'_>,
     ) -> Result<Report, TaskError> {
         let Rendezvous { job, stopper, .. } = *meeting;
+        // The first process holds the lock for all of them.
+        let _lock = storage.lock_for_job().map_err(recovery::failed)?;
         let found = self.continuous.recover(job, &storage)?;
         let mut lines = meeting.gather()?;
         for line in &mut lines {
@@ -154,7 +156,7 @@ impl Processes {
                 }
             }
             let last = match &result {
-                Err(error) => Some(FollowerMessage::Failed(error.to_string())),
+                Err(error) => Some(FollowerMessage::Failed(error.with_cause())),
                 // Like a crash: without a message.
                 Ok(_) if meeting.stopper.is_stopped() => None,
                 Ok(_) => Some(FollowerMessage::Bye),

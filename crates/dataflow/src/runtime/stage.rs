@@ -43,7 +43,7 @@ impl Link {
                 for (number, message) in (*first..).zip(messages) {
                     // Messages that a first step repeats, or that were received since.
                     if number == own.next() {
-                        own.messages.push_back((link.decode)(message)?);
+                        own.messages.push_back(job.decode(link, message)?);
                     } else if number > own.next() {
                         return Err(TaskError::Snapshot);
                     }
@@ -246,7 +246,8 @@ impl<'a> Stage<'a> {
             } else {
                 link.next()
             };
-            (first, old.chain(new).map(Message::to_bytes).collect())
+            let messages = old.chain(new).map(Message::encode);
+            Ok((first, messages.collect::<Result<_, _>>()?))
         });
         let step = Step {
             base: base.is_none().then(|| notes(self.job)),
@@ -254,7 +255,7 @@ impl<'a> Stage<'a> {
             cursor: captured.position(self.job.is_source(self.task)),
             transactions: captured.transactions,
             state,
-            sent: sent.collect(),
+            sent: sent.collect::<Result<_, TaskError>>()?,
         };
         let (bytes, name) = (step.to_bytes(), name(self.id, number));
         storage.put(&name, &bytes).map_err(failed)?;

@@ -318,7 +318,7 @@ impl Worker {
                 if let Some(wire) = wire {
                     // Counted first, so that the number of messages in flight is never too low.
                     self.statuses[self.own].sent.fetch_add(1, Ordering::AcqRel);
-                    pipes[link].push(wire);
+                    pipes[link].push(wire)?;
                     sent += 1;
                 }
             }

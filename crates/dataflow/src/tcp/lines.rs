@@ -232,6 +232,10 @@ macro_rules! source {
                 self.lines.cursor()
             }
 
+            fn cursor_format(&self) -> Option<&str> {
+                Some("file offset")
+            }
+
             fn seek(&mut self, cursor: &[u8]) -> Result<(), TaskError> {
                 self.lines.seek(cursor)
             }
