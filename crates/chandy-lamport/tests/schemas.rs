@@ -235,3 +235,33 @@ fn stored_formats_are_stable() {
         assert_eq!(table.to_bytes(), version_4);
     }
 }
+
+#[test]
+fn later_values_may_differ_from_the_first() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Sparse {
+        #[serde(skip_serializing_if = "Option::is_none")]
+        first: Option<i8>,
+        second: (i64, f32, u16, bool),
+    }
+    let values = [Some(1), Some(-2), None, Some(3)].map(|first| Sparse {
+        first,
+        second: (-300, 0.5, 300, true),
+    });
+    assert_eq!(
+        from_bytes::<Sparse>(&to_bytes(&values).unwrap()).unwrap(),
+        values
+    );
+
+    let bytes = to_bytes(&[(vec![], Some(1u64)), (vec![2u64], None), (vec![3], Some(4))]).unwrap();
+    assert_eq!(
+        from_bytes::<(Vec<i64>, Option<u64>)>(&bytes).unwrap()[2].0,
+        [3]
+    );
+    let bytes = to_bytes(&[None, Some(4u64), Some(4)]).unwrap();
+    assert_eq!(from_bytes(&bytes), Ok(vec![None, Some(4i64), Some(4)]));
+    assert_eq!(
+        from_bytes(&to_bytes(&[300u128; 2]).unwrap()),
+        Ok(vec![300u128; 2])
+    );
+}

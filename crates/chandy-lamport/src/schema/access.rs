@@ -33,6 +33,7 @@ impl<'a, 'de> Members<'a, 'de> {
             Kind::Map => (reader.unsigned::<usize>()?.saturating_mul(2), 1),
             _ => (node.arity, usize::MAX),
         };
+        reader.is_partial |= count == 0;
         Ok(Self {
             reader,
             node,

@@ -10,7 +10,7 @@ use super::de::Stored;
 use super::error::{Error, SchemaError};
 use super::graph::Schema;
 use super::reader::Reader;
-use super::ser::write;
+use super::ser::{write, write_known};
 use crate::StateError;
 
 /// A series of encoded values. From the first one in the tagged form on, each begins with a flag
@@ -39,7 +39,7 @@ impl Run {
     }
 }
 
-type Verify = fn(&Schema, &[u8], bool) -> Result<(), Error>;
+type Verify = fn(&Schema, &[u8], bool) -> Result<bool, Error>;
 
 /// Writes values of one type and collects their schema.
 #[derive(Clone, Debug, Default)]
@@ -48,6 +48,8 @@ pub(crate) struct Encoder {
     verify: Option<Verify>,
     /// The schema contains parts of a refused value, so all later values must be verified.
     has_failed: bool,
+    /// The type has one fixed form, which the schema describes.
+    is_known: bool,
 }
 
 impl Encoder {
@@ -61,6 +63,27 @@ impl Encoder {
 
     #[inline]
     pub(crate) fn write<T: Serialize>(
+        &mut self,
+        value: &T,
+        run: &mut Run,
+        out: &mut Vec<u8>,
+    ) -> Result<(), SchemaError> {
+        if self.is_known {
+            let start = out.len();
+            if run.has_flags {
+                out.push(COMPACT);
+            }
+            if write_known(value, &mut self.schema, out).is_ok() {
+                run.unflagged += u32::from(!run.has_flags);
+                return Ok(());
+            }
+            out.truncate(start);
+        }
+        self.write_checked(value, run, out)
+    }
+
+    #[inline(never)]
+    fn write_checked<T: Serialize>(
         &mut self,
         value: &T,
         run: &mut Run,
@@ -98,10 +121,13 @@ impl Encoder {
             write(value, &mut self.schema, true, out)?;
         }
         let bytes = &out[start + usize::from(run.has_flags)..];
-        match self.verify {
-            Some(verify) if self.schema.has_grown => verify(&self.schema, bytes, tagged),
-            _ => Ok(()),
+        if self.schema.has_grown {
+            self.is_known |= match self.verify {
+                Some(verify) => verify(&self.schema, bytes, tagged)?,
+                None => self.schema.describes_builtin(type_name::<T>()),
+            };
         }
+        Ok(())
     }
 
     /// Writes a value that can be read on its own. Equal values always give equal bytes.
@@ -123,6 +149,11 @@ impl Encoder {
 
     #[cfg(feature = "fjall")]
     pub(crate) fn read_single<T: DeserializeOwned>(&self, bytes: &[u8]) -> Result<T, SchemaError> {
+        if self.is_known
+            && let [COMPACT, value @ ..] = bytes
+        {
+            return Ok(take(&mut &*value)?);
+        }
         Decoder::new(&self.schema, "value").read(&mut &*bytes, &mut 0)
     }
 
@@ -132,11 +163,12 @@ impl Encoder {
     }
 }
 
+/// Reads a value back; returns whether it has shown the whole type.
 fn verify<T: Serialize + DeserializeOwned>(
     schema: &Schema,
     bytes: &[u8],
     tagged: bool,
-) -> Result<(), Error> {
+) -> Result<bool, Error> {
     let mut reader = Reader::new(schema);
     (reader.rest, reader.tagged) = (bytes, tagged);
     let value = T::deserialize(Stored::new(&mut reader, 0)?)?;
@@ -148,7 +180,7 @@ fn verify<T: Serialize + DeserializeOwned>(
     if differs || !reader.rest.is_empty() {
         return Err(Error::new("it is read as another value"));
     }
-    Ok(())
+    Ok(reader.has_matched_whole_type())
 }
 
 /// A summary of bytes that does not depend on the order in which a hash map was written.
@@ -166,6 +198,8 @@ pub(crate) struct Decoder<'de> {
     reader: Reader<'de>,
     /// The first name in the paths of errors.
     root: &'static str,
+    /// The type matches the schema, and postcard can read its compact form.
+    is_known: bool,
     /// A copy of the schema and a buffer, for writing keys again.
     scratch: Option<(Schema, Vec<u8>)>,
 }
@@ -176,8 +210,14 @@ impl<'de> Decoder<'de> {
             schema,
             reader: Reader::new(schema),
             root,
+            is_known: false,
             scratch: None,
         }
+    }
+
+    /// Whether [`take`] can read the values without a flag.
+    pub(crate) fn is_known(&self) -> bool {
+        self.is_known
     }
 
     /// Reads the next value of a [`Run`], in which `unflagged` values without a flag are left.
@@ -187,13 +227,30 @@ impl<'de> Decoder<'de> {
         rest: &mut &'de [u8],
         unflagged: &mut u32,
     ) -> Result<T, SchemaError> {
-        let reader = &mut self.reader;
-        reader.rest = rest;
-        reader.tagged = *unflagged == 0 && reader.flag().map_err(|_| StateError::Form)?;
-        *unflagged = unflagged.saturating_sub(1);
-        let value = Stored::new(reader, 0).and_then(T::deserialize);
-        *rest = reader.rest;
+        if self.is_known
+            && *unflagged > 0
+            && let Ok(value) = take(rest)
+        {
+            *unflagged -= 1;
+            return Ok(value);
+        }
+        let value = self.read_checked(rest, *unflagged == 0);
+        (*rest, *unflagged) = (self.reader.rest, unflagged.saturating_sub(1));
         value.map_err(|error| error.at_root(self.root))
+    }
+
+    #[inline(never)]
+    fn read_checked<T: DeserializeOwned>(
+        &mut self,
+        rest: &'de [u8],
+        has_flag: bool,
+    ) -> Result<T, Error> {
+        let reader = &mut self.reader;
+        (reader.rest, reader.is_partial) = (rest, false);
+        reader.tagged = has_flag && reader.flag()?;
+        let value = T::deserialize(Stored::new(reader, 0)?)?;
+        self.is_known = reader.has_matched_whole_type();
+        Ok(value)
     }
 
     /// Like [`read`](Self::read), but refuses every migration: a changed key may belong to another
@@ -230,6 +287,7 @@ impl<'de> Decoder<'de> {
 }
 
 /// Reads a header, or a value of a format without a schema, in postcard's encoding.
+#[inline]
 pub(crate) fn take<T: DeserializeOwned>(rest: &mut &[u8]) -> Result<T, StateError> {
     let (value, after) = postcard::take_from_bytes(rest).map_err(|_| StateError::Form)?;
     *rest = after;

@@ -85,6 +85,7 @@ macro_rules! scalars {
             if self.node.kind != Kind::$kind {
                 return self.convert(Kind::$kind, visitor);
             }
+            self.reader.is_partial |= matches!(Kind::$kind, Kind::Char | Kind::U128 | Kind::I128);
             visitor.$visit(self.reader.$read()$(.map($from))??)
         }
     )*};
@@ -139,6 +140,7 @@ impl<'de> Deserializer<'de> for Stored<'_, 'de> {
             return visitor.visit_some(self);
         }
         if !self.reader.flag()? {
+            self.reader.is_partial = true;
             return visitor.visit_none();
         }
         let member = self.node.members.first().ok_or_else(Error::damaged)?;
@@ -162,6 +164,7 @@ impl<'de> Deserializer<'de> for Stored<'_, 'de> {
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         // Handwritten implementations often write bytes and read a `Vec<u8>`.
         if self.node.kind == Kind::Bytes {
+            self.reader.is_partial = true;
             let bytes = self.reader.bytes()?.iter().copied();
             return SeqDeserializer::new(bytes).deserialize_any(visitor);
         }
@@ -187,12 +190,13 @@ impl<'de> Deserializer<'de> for Stored<'_, 'de> {
         arity: usize,
         visitor: V,
     ) -> Result<V::Value> {
+        // serde does not tell serializers when it skips a field of a tuple struct.
+        self.reader.is_partial = true;
         self.deserialize_tuple(arity, visitor)
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         self.require(Kind::Map)?;
-        self.reader.may_differ = true;
         self.map(visitor)
     }
 

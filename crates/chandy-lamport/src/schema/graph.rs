@@ -123,6 +123,19 @@ impl Schema {
         count > 0 && self.nodes.iter().enumerate().all(is_valid)
     }
 
+    /// Whether the type consists only of numbers, strings, tuples and arrays, or is a vector of
+    /// those whose element has been seen. All its values then have the same schema.
+    pub(super) fn describes_builtin(&self, rust_type: &str) -> bool {
+        let element = rust_type
+            .strip_prefix("alloc::vec::Vec<")
+            .filter(|_| self.nodes.len() > 1);
+        // The name of every other type has a path.
+        !element
+            .unwrap_or(rust_type)
+            .replace("alloc::string::String", "")
+            .contains([':', '&'])
+    }
+
     /// Finds or adds the alternative of node `id` that has this kind and arity.
     pub(super) fn alternative(&mut self, mut id: usize, kind: Kind, arity: usize) -> usize {
         loop {

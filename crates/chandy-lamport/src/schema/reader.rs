@@ -15,6 +15,9 @@ pub(super) struct Reader<'de> {
     pub(super) may_differ: bool,
     /// A type has called `deserialize_any`, and so has chosen its variant by the data.
     pub(super) inferred: bool,
+    /// The last value does not show the whole type, as `None` does not, or postcard encodes it
+    /// differently.
+    pub(super) is_partial: bool,
     /// The nesting depth within a removed field.
     pub(super) skip_depth: usize,
     /// The number of values without bytes that were skipped in the current removed field.
@@ -31,10 +34,17 @@ impl<'de> Reader<'de> {
             tagged: false,
             may_differ: false,
             inferred: false,
+            is_partial: false,
             skip_depth: 0,
             skipped_empty: 0,
             unchanged: [None; 4],
         }
+    }
+
+    /// Whether the last value proves that the type has one fixed form, which the schema describes.
+    /// Further values in the compact form then need no comparison with the schema.
+    pub(super) fn has_matched_whole_type(&self) -> bool {
+        !(self.tagged || self.may_differ || self.is_partial)
     }
 
     /// The node of the next value, which is node `id` in the compact form.

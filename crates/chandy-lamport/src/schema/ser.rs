@@ -30,14 +30,52 @@ pub(super) fn write<T: Serialize>(
     value.serialize(Slot { writer, node: 0 })
 }
 
+/// Appends the compact form without consulting the schema, which must describe the whole type.
+#[inline]
+pub(super) fn write_known<T: Serialize>(
+    value: &T,
+    schema: &mut Schema,
+    out: &mut Vec<u8>,
+) -> Result {
+    let writer = &mut Writer {
+        schema,
+        tagged: false,
+        out,
+    };
+    value.serialize(Slot {
+        writer,
+        node: KNOWN,
+    })
+}
+
+/// Stands for every node in [`write_known`].
+const KNOWN: usize = usize::MAX;
+
 /// Appends a number as LEB128.
 #[inline]
-pub(super) fn varint(out: &mut Vec<u8>, mut number: u64) {
-    while number >= 0x80 {
-        out.push(number.to_le_bytes()[0] | 0x80);
-        number >>= 7;
+pub(super) fn varint(out: &mut Vec<u8>, number: u64) {
+    if number < 0x80 {
+        out.push(number.to_le_bytes()[0]);
+    } else {
+        long_varint(out, number);
     }
-    out.push(number.to_le_bytes()[0]);
+}
+
+/// Appends a fixed number of bytes and truncates them, which checks the capacity only once.
+#[inline]
+fn long_varint(out: &mut Vec<u8>, mut number: u64) {
+    let mut end = out.len();
+    out.extend_from_slice(&[0; 10]);
+    for byte in &mut out[end..] {
+        end += 1;
+        *byte = number.to_le_bytes()[0];
+        number >>= 7;
+        if number == 0 {
+            break;
+        }
+        *byte |= 0x80;
+    }
+    out.truncate(end);
 }
 
 #[inline]
@@ -66,8 +104,16 @@ impl Writer<'_> {
     /// Begins a value; returns the alternative of `node` that describes it.
     #[inline]
     fn begin(&mut self, node: usize, kind: Kind, arity: usize) -> Result<usize> {
+        if node == KNOWN {
+            return Ok(KNOWN);
+        }
+        self.begin_checked(node, kind, arity)
+    }
+
+    #[inline(never)]
+    fn begin_checked(&mut self, node: usize, kind: Kind, arity: usize) -> Result<usize> {
         let known = &self.schema.nodes[node];
-        if known.kind == kind && (kind < Kind::Tuple || known.arity == arity) && !self.tagged {
+        if known.kind == kind && known.arity == arity && !self.tagged {
             return Ok(node);
         }
         self.begin_other(node, kind, arity)
@@ -85,7 +131,7 @@ impl Writer<'_> {
     }
 
     /// Begins a member that the compact form has at `position`; returns its node.
-    #[inline]
+    #[inline(never)]
     fn member(
         &mut self,
         node: usize,
@@ -135,6 +181,9 @@ impl<'a, 'b> Slot<'a, 'b> {
         index: u32,
         rust_type: Option<&'static str>,
     ) -> Result<Self> {
+        if self.node == KNOWN {
+            return Err(needs_tags());
+        }
         let writer = self.writer;
         let node = writer.begin(self.node, Kind::Enum, 0)?;
         let (position, node) = writer
@@ -339,7 +388,10 @@ impl Container<'_, '_> {
         value: &T,
     ) -> Result {
         let writer = &mut *self.writer;
-        let node = writer.member(self.node, position, name, type_name::<T>())?;
+        let node = match self.node {
+            KNOWN => KNOWN,
+            node => writer.member(node, position, name, type_name::<T>())?,
+        };
         value.serialize(Slot { writer, node })
     }
 
@@ -369,6 +421,10 @@ macro_rules! containers {
                 self.written += 1;
                 self.write(position, $name, value)
             }
+
+            $(fn skip_field(&mut self, $key: &'static str) -> Result {
+                if self.node == KNOWN { Err(needs_tags().within($key)) } else { Ok(()) }
+            })?
 
             #[inline]
             fn end(self) -> Result {

@@ -120,6 +120,16 @@ where
             }
         }
         for _ in 0..kept {
+            if let Some((keys, values)) = &decoders
+                && keys.is_known()
+                && values.is_known()
+                && *unflagged >= 2
+                && let Ok((key, value)) = take(&mut rest)
+            {
+                *unflagged -= 2;
+                each(key, Some(value))?;
+                continue;
+            }
             let (key, value) = match &mut decoders {
                 Some((keys, values)) => (
                     keys.read_key(&mut rest, unflagged)?,
