@@ -26,7 +26,8 @@ use crate::{Poll, Source, TaskError};
 ///
 /// The text must be UTF-8, with or without a byte-order mark, or UTF-16 with one. Other bytes are
 /// an error that reports their position; [`bytes`](Self::bytes) returns lines as bytes, and
-/// [`lossy`](Self::lossy) replaces invalid text.
+/// [`lossy`](Self::lossy) replaces invalid text. A line of more than 64 MiB is an error, but a
+/// hole of that size before a line, which `copytruncate` can leave, is skipped.
 #[derive(Debug)]
 pub struct Lines {
     log: Log,
@@ -86,6 +87,13 @@ impl Lines {
     #[must_use]
     pub fn so_far(path: &Path) -> Self {
         Self::until(path, Until::Now)
+    }
+
+    /// Like [`so_far`](Self::so_far), but includes a last line without a line ending: for the last
+    /// run on a log that is no longer written.
+    #[must_use]
+    pub fn complete(path: &Path) -> Self {
+        Self::until(path, Until::Complete)
     }
 
     fn until(path: &Path, until: Until) -> Self {
@@ -160,6 +168,13 @@ fn text(format: Format, line: &[u8], offset: u64, lossy: bool) -> io::Result<Str
     Ok(line.into_owned())
 }
 
+const LINE_MAX: usize = 64 << 20;
+
+fn line_too_long(offset: u64) -> io::Error {
+    let text = format!("the line at byte {offset} has more than 64 MiB: check that this is text");
+    io::Error::new(io::ErrorKind::InvalidData, text)
+}
+
 macro_rules! source {
     ($lines:ty, $item:ty) => {
         impl $lines {
@@ -183,7 +198,7 @@ macro_rules! source {
                 Ok(match (records.is_empty(), self.log.until()) {
                     (false, _) => Poll::Emitted,
                     (true, Until::Stopped) => Poll::Idle,
-                    (true, Until::Now | Until::End) => Poll::Ended,
+                    (true, Until::Now | Until::Complete | Until::End) => Poll::Ended,
                 })
             }
 

@@ -1,7 +1,8 @@
 //! Files that grow, and are rotated, or copied and truncated, read as one log.
 
 use std::fs::{self, Metadata};
-use std::io::{self, BufRead, BufReader, ErrorKind};
+use std::io::{self, BufRead, BufReader, ErrorKind, Read};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -10,6 +11,7 @@ use plain_lines::Format;
 use super::checked::{Checked, last, remember};
 use super::diagnostics::{LinesCut, Notes};
 use super::rotated::{Next, Old, is_same, rotated, siblings, successor};
+use super::{LINE_MAX, line_too_long};
 use crate::TaskError;
 
 /// The point up to which a log is read.
@@ -19,6 +21,8 @@ pub(super) enum Until {
     End,
     /// To the current end of the file and of those that follow it.
     Now,
+    /// Like `Now`, including a last line without an ending.
+    Complete,
     /// Without end.
     Stopped,
 }
@@ -49,6 +53,8 @@ pub(super) struct Log {
     /// A new file has replaced the one that is read, which may have received more lines just
     /// before.
     replaced: bool,
+    /// The inodes of the file that is read and of an empty new log, if no file is between them.
+    adjacent: Option<(u64, u64)>,
     /// The length of the previous file, and its last bytes, until a line of the current one was
     /// returned.
     end: Option<(u64, Vec<u8>)>,
@@ -71,6 +77,7 @@ impl Log {
             line: Vec::new(),
             given: false,
             replaced: false,
+            adjacent: None,
             end: None,
         }
     }
@@ -144,7 +151,9 @@ impl Log {
             // The beginning of an incomplete line stays in `line`.
             let mut read = 0;
             loop {
-                let more = reader.read_until(self.format.last_byte(), &mut self.line)?;
+                let room = (LINE_MAX + 1).saturating_sub(self.line.len());
+                let mut limited = reader.by_ref().take(room as u64);
+                let more = limited.read_until(self.format.last_byte(), &mut self.line)?;
                 read += more;
                 if more == 0 || self.format.has_ended(&self.line) {
                     break;
@@ -152,6 +161,10 @@ impl Log {
             }
             if self.format.has_ended(&self.line) {
                 return Ok(Some(self.give()));
+            }
+            if self.line.len() > LINE_MAX {
+                self.skip_hole()?;
+                continue;
             }
             if reader.get_ref().has_changed() {
                 // The file that now holds the lines contains this one, too.
@@ -165,7 +178,8 @@ impl Log {
             let may_have_more = read > 0 && self.until == Until::Stopped;
             if may_have_more || !self.is_replaced()? {
                 self.replaced = false;
-                return Ok(None);
+                let has_last = self.until == Until::Complete && !self.line.is_empty();
+                return Ok(has_last.then(|| self.give()));
             }
             if !std::mem::replace(&mut self.replaced, true) {
                 continue;
@@ -181,6 +195,24 @@ impl Log {
             self.seen.clear();
             self.format = self.detect_format()?;
         }
+    }
+
+    /// Removes the zeros at the beginning of an overlong line.
+    fn skip_hole(&mut self) -> io::Result<()> {
+        let zeros = self.line.iter().take_while(|byte| **byte == 0).count();
+        if zeros == 0 || !self.is_text || !self.format.is_plain() {
+            return Err(line_too_long(self.offset));
+        }
+        let (path, offset) = (self.path.display(), self.offset);
+        if self.seen.last() != Some(&0) {
+            self.notes.warn(&format!(
+                "{path} has a hole at byte {offset}, which is skipped"
+            ));
+        }
+        remember(&mut self.seen, &self.line[..zeros]);
+        self.line.drain(..zeros);
+        self.offset += zeros as u64;
+        Ok(())
     }
 
     /// The last line returned, with its ending.
@@ -329,7 +361,19 @@ impl Log {
                 if !is_other {
                     self.seen_there = Some(Instant::now());
                 }
-                Ok(there.len() > 0 && is_other)
+                if !is_other || there.len() > 0 {
+                    return Ok(is_other);
+                }
+                // The new log is still empty, but there may be rotated files before it.
+                let files = (own.ino(), there.ino());
+                if self.adjacent == Some(files) {
+                    return Ok(false);
+                }
+                let all = rotated(&self.path)?;
+                let is_listed = all.iter().any(|old| is_same(&old.metadata, &own));
+                let has_next = is_listed && matches!(successor(all, &own)?, Next::Old(_));
+                self.adjacent = (!has_next).then_some(files);
+                Ok(has_next)
             }
         }
     }

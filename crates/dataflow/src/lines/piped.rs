@@ -7,7 +7,7 @@ use std::{fmt, thread};
 use plain_lines::{Format, HEAD_BYTES};
 use serde::{Deserialize, Serialize};
 
-use super::text;
+use super::{LINE_MAX, line_too_long, text};
 use crate::message::{from_bytes, to_bytes};
 use crate::{Poll, Source, TaskError};
 
@@ -168,9 +168,7 @@ impl PipedLines {
                 Some(end) => end,
                 None if self.ended => left.len(),
                 None if left.len() > LINE_MAX => {
-                    return Err(io::Error::other(
-                        "a line has more than 64 MiB: this is no text",
-                    ));
+                    return Err(line_too_long(self.place.position));
                 }
                 None => {
                     looked = left.len();
@@ -250,4 +248,3 @@ const CHUNK: usize = 64 << 10;
 const AHEAD: usize = 4;
 /// Number of bytes that identify a text.
 const HEAD: usize = 256;
-const LINE_MAX: usize = 64 << 20;
