@@ -80,8 +80,9 @@ pub(crate) struct Windowed<G, K, T, A> {
     pub(crate) key: G,
     pub(crate) windows: Windows,
     pub(crate) aggregate: Aggregate<T, A>,
+    /// The open windows of each key, sorted by start.
     pub(crate) backed: BackedState<K, Vec<(Time, A)>>,
-    /// Keys by the ends of their windows. Derived from the state at a restore.
+    /// Each key at least by the end of its first window. Derived from the state at a restore.
     pub(crate) due: BTreeMap<Time, BTreeSet<K>>,
     pub(crate) watermark: Time,
     pub(crate) next: Box<dyn Push<Emitted<K, A, T>>>,
@@ -97,58 +98,67 @@ where
     /// Adds a record to its windows; returns whether it is too late for all of them.
     fn add(&mut self, record: &T) -> Result<bool, TaskError> {
         let time = (self.aggregate.time)(record);
-        let key = (self.key)(record);
-        let (mut late, mut open) = (false, false);
-        for start in self.windows.of(time) {
-            let end = self.windows.end(start);
-            if end <= self.watermark {
-                late = true;
-                continue;
-            }
-            open = true;
-            let Aggregate { first, add, .. } = &self.aggregate;
-            let new = self.backed.table.change(&key, Vec::new, |open| {
-                let at = open.iter().position(|(other, _)| *other == start);
-                let place = at.unwrap_or(open.len());
-                if at.is_none() {
-                    open.push((start, first()));
-                }
-                add(&mut open[place].1, record.clone());
-                at.is_none()
-            })?;
-            if new {
-                self.due.entry(end).or_default().insert(key.clone());
-            }
+        let (windows, watermark) = (self.windows, self.watermark);
+        let is_open = |start: &Time| windows.end(*start) > watermark;
+        let mut starts = windows.of(time).peekable();
+        if !starts.peek().is_some_and(is_open) {
+            return Ok(starts.peek().is_some());
         }
-        Ok(late && !open)
+        let key = (self.key)(record);
+        let Aggregate { first, add, .. } = &self.aggregate;
+        let new_first = self.backed.table.change(&key, Vec::new, |open| {
+            let mut new_first = None;
+            for start in starts.take_while(is_open) {
+                let found = open.binary_search_by_key(&start, |(start, _)| *start);
+                let (Ok(position) | Err(position)) = found;
+                if found.is_err() {
+                    open.insert(position, (start, first()));
+                }
+                if found == Err(0) {
+                    new_first = Some(start);
+                }
+                add(&mut open[position].1, record.clone());
+            }
+            new_first
+        })?;
+        if let Some(start) = new_first {
+            self.due.entry(windows.end(start)).or_default().insert(key);
+        }
+        Ok(false)
     }
 
-    /// Removes the windows that end at or before the watermark, ordered by end and key.
-    fn close(&mut self) -> Result<Vec<Emitted<K, A, T>>, TaskError> {
-        let mut closed = Vec::new();
-        while let Some(entry) = self.due.first_entry() {
-            if *entry.key() > self.watermark {
-                break;
-            }
+    /// Emits the windows that end at or before the watermark, ordered by end and key.
+    fn close(&mut self, out: &mut Emitter) -> Result<(), TaskError> {
+        let (windows, mut closed) = (self.windows, Vec::new());
+        while let Some(entry) = self.due.first_entry()
+            && *entry.key() <= self.watermark
+        {
             let (end, keys) = entry.remove_entry();
             for key in keys {
-                let windows = self.windows;
-                let empty = self.backed.table.change(&key, Vec::new, |open| {
-                    let at = open
-                        .iter()
-                        .position(|(start, _)| windows.end(*start) == end);
-                    if let Some(at) = at {
-                        let (start, value) = open.remove(at);
+                let next_end = self.backed.table.change(&key, Vec::new, |open| {
+                    if open
+                        .first()
+                        .is_some_and(|(start, _)| windows.end(*start) == end)
+                    {
+                        let (start, value) = open.remove(0);
                         closed.push(Ok((key.clone(), start, value)));
                     }
-                    open.is_empty()
+                    open.first().map(|(start, _)| windows.end(*start))
                 })?;
-                if empty {
-                    self.backed.table.remove(&key)?;
+                match next_end {
+                    Some(end) => _ = self.due.entry(end).or_default().insert(key),
+                    None => _ = self.backed.table.remove(&key)?,
                 }
             }
+            // Replicas read their inputs in turn, so additional batches would unbalance them.
+            if closed.len() >= BATCH && !out.keep_empty {
+                self.next.batch(std::mem::take(&mut closed), out)?;
+            }
         }
-        Ok(closed)
+        if closed.is_empty() {
+            return Ok(());
+        }
+        self.next.batch(closed, out)
     }
 }
 
@@ -177,22 +187,34 @@ where
             return self.next.watermark(time, out);
         }
         self.watermark = self.watermark.max(time);
-        let closed = self.close()?;
-        if !closed.is_empty() {
-            self.next.batch(closed, out)?;
-        }
+        self.close(out)?;
         self.next.watermark(time, out)
     }
 
     fn restore(&mut self, from: &Restored<'_>) -> Result<(), TaskError> {
         self.backed.restore(from)?;
         let (windows, due) = (self.windows, &mut self.due);
+        // Earlier releases stored windows in the order of their creation.
+        let mut unsorted = Vec::new();
         self.backed.table.each(|key, open| {
-            for (start, _) in open {
-                let end = windows.end(*start);
-                due.entry(end).or_default().insert(key.clone());
+            let starts = || open.iter().map(|(start, _)| *start);
+            if let Some(start) = starts().min() {
+                due.entry(windows.end(start))
+                    .or_default()
+                    .insert(key.clone());
+            }
+            if !starts().is_sorted() {
+                unsorted.push(key.clone());
             }
         })?;
+        for key in unsorted {
+            self.backed.table.change(&key, Vec::new, |open| {
+                // A slice's sort would be compiled again for each window operator.
+                for window in std::mem::take(open) {
+                    open.insert(open.partition_point(|other| other.0 < window.0), window);
+                }
+            })?;
+        }
         self.watermark = least(&from.extra)?;
         self.next.restore(from)
     }
@@ -201,3 +223,5 @@ where
 }
 
 const OVERLAP_MAX: Time = 1_000;
+/// Closed windows are passed on once there are this many, to limit their memory.
+const BATCH: usize = 4_096;
