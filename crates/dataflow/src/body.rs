@@ -114,6 +114,8 @@ pub struct Emitter {
     pub(crate) keep_empty: bool,
     /// The runtime's present time.
     pub(crate) now: Time,
+    /// The source has ended for this run only.
+    pub(crate) paused: bool,
     /// The result of [`Source::splits`](crate::Source::splits).
     pub(crate) splits: Vec<u32>,
 }

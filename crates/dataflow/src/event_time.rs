@@ -7,7 +7,8 @@ use chandy_lamport::SnapshotId;
 use crate::body::{Captured, Emitter, Restored};
 use crate::message::{IDLE, from_bytes, to_bytes};
 use crate::push::{Push, pass_on};
-use crate::timing::Timing;
+use crate::split::{Limits, Split};
+use crate::timing::{Jumps, Timing};
 use crate::{Record, TaskError, Time};
 
 /// Emits watermarks: the time of the latest record of the slowest split, less the permitted delay.
@@ -25,42 +26,11 @@ pub(crate) struct EventTime<F, T> {
     next: Box<dyn Push<T>>,
 }
 
-/// A part of the source with its own order of records.
-#[derive(Clone, Debug, Default)]
-struct Split {
-    /// The time of its latest record, if there was one.
-    latest: Option<Time>,
-    /// When its last record arrived, or when the operator began to wait for it.
-    last_record_at: Option<Time>,
-    idle: bool,
-    /// The times of its last records, if these were ahead of the clock.
-    ahead: Vec<Time>,
-}
+/// The number and the latest time of each split, as snapshots store them.
+type StoredSplits = Vec<(u32, Option<Time>)>;
 
-impl Split {
-    /// Processes a record with `time`. A time later than `now` only counts once several records in
-    /// a row are that late.
-    fn observe(&mut self, time: Time, now: Time) {
-        if time <= now {
-            self.ahead.clear();
-            self.latest = self.latest.max(Some(time));
-            return;
-        }
-        self.ahead.push(time);
-        if self.ahead.len() > AGREE {
-            self.ahead.remove(0);
-        }
-        if self.ahead.len() == AGREE {
-            self.latest = self.latest.max(self.ahead.iter().min().copied());
-        }
-    }
-
-    /// Accepts records that were ahead of the clock and no longer are.
-    fn catch_up(&mut self, now: Time) {
-        let due = self.ahead.extract_if(.., |time| *time <= now).max();
-        self.latest = self.latest.max(due);
-    }
-}
+/// May follow [`StoredSplits`]: the watermark, and each split's `read_at` and unconfirmed times.
+type StoredProgress = (Time, Vec<(Option<Time>, Vec<Time>)>);
 
 impl<F, T> EventTime<F, T> {
     pub(crate) fn new(time: F, timing: Timing, reads: bool, next: Box<dyn Push<T>>) -> Self {
@@ -90,6 +60,31 @@ impl<F, T> EventTime<F, T> {
         }
     }
 
+    fn limits(&self, now: Time) -> Limits {
+        Limits {
+            now,
+            plausible: self.latest_plausible(now),
+            late: self.timing.late,
+        }
+    }
+
+    /// Called while the source has no records. After its end there is nothing to wait for.
+    fn confirm_jumps(&mut self, has_ended: bool, out: &mut Emitter) -> Result<(), TaskError> {
+        let is_waiting = self
+            .splits
+            .values()
+            .any(|split| !split.unconfirmed.is_empty());
+        let Some(jumps) = self.timing.jumps.filter(|_| is_waiting) else {
+            return Ok(());
+        };
+        let wait = if has_ended { 0 } else { jumps.wait };
+        let limits = self.limits(self.now(out));
+        for split in self.splits.values_mut() {
+            split.confirm_when_idle(limits, Jumps { wait, ..jumps });
+        }
+        self.emit_progress(false, out)
+    }
+
     /// The step by which event time advances while the source is idle.
     fn step(&self) -> Option<Time> {
         self.timing.step.filter(|_| self.timing.clock.is_some())
@@ -107,9 +102,16 @@ impl<F, T> EventTime<F, T> {
         }
         let step = self.step();
         let reached = |split: &Split| {
-            let since = now.saturating_sub(split.last_record_at.unwrap_or(now));
-            let since = if silent && step.is_some() { since } else { 0 };
-            split.latest.map(|latest| latest.saturating_add(since))
+            let latest = split.latest?;
+            let last = if out.paused {
+                split.read_at
+            } else {
+                split.last_record_at
+            };
+            let age = split.read_at.unwrap_or(now).saturating_sub(latest);
+            let is_recent = self.timing.age_max.is_none_or(|age_max| age <= age_max);
+            let last = last.filter(|_| silent && step.is_some() && is_recent);
+            Some(latest.saturating_add(last.map_or(0, |last| now.saturating_sub(last))))
         };
         let active = self.splits.values().filter(|split| !split.idle);
         let least = active.map(reached).min();
@@ -168,16 +170,18 @@ impl<T: Record, F: Fn(&T) -> Time + Send> Push<T> for EventTime<F, T> {
             self.splits.entry(*split).or_default();
         }
         // The splits that seemed to have messages may only have had the ends of transactions.
-        self.splits
-            .retain(|split, of| of.latest.is_some() || known.contains(split));
+        self.splits.retain(|split, of| {
+            of.latest.is_some() || !of.unconfirmed.is_empty() || known.contains(split)
+        });
         let now = self.now(out);
-        let believed = self.latest_plausible(now);
+        let limits = self.limits(now);
         let clock = self.timing.clock.as_ref();
-        let last = clock.map_or(Time::MAX, |clock| clock.latest().max(believed));
+        let last = clock.map_or(Time::MAX, |clock| clock.latest().max(limits.plausible));
         let own = known.first().copied().unwrap_or(0);
         let own = self.splits.entry(own).or_default();
         (own.last_record_at, own.idle) = (Some(now), false);
-        let (mut late, mut ahead) = (0, 0);
+        own.read_at = Some(now);
+        let (mut late, mut ahead, mut jumps) = (0, 0, 0);
         records.retain(|record| {
             let time = (self.time)(record);
             if time > last {
@@ -185,10 +189,14 @@ impl<T: Record, F: Fn(&T) -> Time + Send> Push<T> for EventTime<F, T> {
                 return false;
             }
             late += u64::from(time < self.reached);
-            own.observe(time, believed);
+            if self.timing.jumps.is_some() {
+                jumps += u64::from(own.observe_with_neighbours(time, limits));
+            } else {
+                own.observe(time, limits.plausible);
+            }
             true
         });
-        self.timing.left_out.add(late, ahead);
+        self.timing.left_out.add([late, ahead, jumps]);
         self.next.batch(records, out)?;
         self.emit_progress(false, out)
     }
@@ -196,6 +204,7 @@ impl<T: Record, F: Fn(&T) -> Time + Send> Push<T> for EventTime<F, T> {
     fn watermark(&mut self, time: Time, out: &mut Emitter) -> Result<(), TaskError> {
         match time {
             Time::MAX => {
+                self.confirm_jumps(true, out)?;
                 (self.timing.idle_after, self.timing.step) = (None, None);
                 self.next.watermark(time, out)
             }
@@ -209,6 +218,10 @@ impl<T: Record, F: Fn(&T) -> Time + Send> Push<T> for EventTime<F, T> {
     }
 
     fn idle(&mut self, out: &mut Emitter) -> Result<(), TaskError> {
+        self.confirm_jumps(out.paused, out)?;
+        if out.paused && self.timing.age_max.is_none() {
+            return self.next.idle(out);
+        }
         if self.timing.idle_after.is_some() && self.splits.is_empty() {
             self.splits.insert(0, Split::default());
         }
@@ -220,17 +233,33 @@ impl<T: Record, F: Fn(&T) -> Time + Send> Push<T> for EventTime<F, T> {
 
     fn capture(&mut self, id: SnapshotId, into: &mut Captured) -> Result<(), TaskError> {
         let is_plain = self.timing.clock.is_none() && self.splits.keys().all(|split| *split == 0);
-        if self.reads && !is_plain {
+        let has_progress = self.timing.jumps.is_some() || self.timing.age_max.is_some();
+        if self.reads && (has_progress || !is_plain) {
             let latest = self.splits.iter();
             let latest = latest.map(|(split, of)| (*split, of.latest));
-            into.extra = to_bytes(&latest.collect::<Vec<_>>());
+            into.extra = to_bytes(&latest.collect::<StoredSplits>());
+            if has_progress {
+                let stored = |split: &Split| {
+                    (
+                        split.read_at,
+                        split.unconfirmed.iter().map(|(time, _)| *time).collect(),
+                    )
+                };
+                let progress: StoredProgress =
+                    (self.reached, self.splits.values().map(stored).collect());
+                into.extra.extend(to_bytes(&progress));
+            }
         }
         self.next.capture(id, into)
     }
 
     fn restore(&mut self, from: &Restored<'_>) -> Result<(), TaskError> {
         if self.reads && !from.extra.is_empty() {
-            let splits: Vec<(u32, Option<Time>)> = from_bytes(&from.extra)?;
+            let (splits, (reached, progress)): (StoredSplits, StoredProgress) =
+                match from_bytes(&from.extra) {
+                    Ok(splits) => (splits, StoredProgress::default()),
+                    Err(_) => from_bytes(&from.extra)?,
+                };
             let clock = self.timing.clock.as_ref();
             let last = clock.map_or(Time::MAX, |clock| clock.latest());
             let split = |latest: Option<Time>| Split {
@@ -241,13 +270,15 @@ impl<T: Record, F: Fn(&T) -> Time + Send> Push<T> for EventTime<F, T> {
                 .into_iter()
                 .map(|(number, latest)| (number, split(latest)))
                 .collect();
+            self.reached = if reached <= last { reached } else { 0 };
+            let now = clock.map_or(0, |clock| clock.now());
+            for (split, (read_at, times)) in self.splits.values_mut().zip(progress) {
+                split.read_at = read_at;
+                split.unconfirmed = times.into_iter().map(|time| (time, now)).collect();
+            }
         }
         self.next.restore(from)
     }
 
     pass_on!(ends);
 }
-
-/// After this many records in a row that are ahead of the clock, they are not considered to be
-/// errors.
-const AGREE: usize = 3;

@@ -33,6 +33,7 @@ mod sessions;
 mod sink;
 mod skew;
 mod source;
+mod split;
 mod stream;
 mod task;
 #[cfg(feature = "tcp")]

@@ -130,7 +130,10 @@ impl<T: Record, S: Source<Item = T>> Body for SourceBody<S, T> {
         }
         if poll == Poll::Ended {
             self.ended = true;
-            if !self.pauses {
+            if self.pauses {
+                out.paused = true;
+                self.head.idle(out)?;
+            } else {
                 self.head.watermark(Time::MAX, out)?;
             }
         }

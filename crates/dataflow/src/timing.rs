@@ -17,12 +17,21 @@ pub struct Timing {
     pub(crate) idle_after: Option<Time>,
     pub(crate) clock: Option<Clock>,
     pub(crate) step: Option<Time>,
+    pub(crate) age_max: Option<Time>,
+    pub(crate) jumps: Option<Jumps>,
     pub(crate) left_out: LeftOut,
+}
+
+/// The arguments of [`Timing::confirm_jumps`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Jumps {
+    pub(crate) wait: Time,
+    pub(crate) span: Time,
 }
 
 /// Counts dropped records.
 #[derive(Clone, Debug, Default)]
-pub struct LeftOut(Arc<[AtomicU64; 2]>);
+pub struct LeftOut(Arc<[AtomicU64; 3]>);
 
 /// The program's clock, and how much later records may be.
 #[derive(Clone)]
@@ -40,6 +49,8 @@ impl Timing {
             idle_after: None,
             clock: None,
             step: None,
+            age_max: None,
+            jumps: None,
             left_out: LeftOut::default(),
         }
     }
@@ -84,6 +95,31 @@ impl Timing {
         }
     }
 
+    /// Like [`advance_when_idle`](Self::advance_when_idle), but only if the last record was at most
+    /// `age_max` old when it was read, so that a pause in replaying an old log has no effect. The
+    /// time between the runs of a job that [pauses](crate::Job::pause_at_end) also counts.
+    #[must_use]
+    pub fn advance_when_recent(self, step: Time, age_max: Time) -> Self {
+        Self {
+            age_max: Some(age_max),
+            ..self.advance_when_idle(step)
+        }
+    }
+
+    /// Compares each record with its neighbours, so that a sender whose clock is ahead does not make
+    /// the records of others late. No record is dropped.
+    ///
+    /// Event time follows a jump of more than the permitted delay only if no record returns to the
+    /// earlier time: within the next 4,096 or, if the source has no more, within `wait`. A jump to
+    /// the time of the clock does not wait. A jump beyond it also needs records that cover `span`.
+    #[must_use]
+    pub fn confirm_jumps(self, wait: Time, span: Time) -> Self {
+        Self {
+            jumps: Some(Jumps { wait, span }),
+            ..self
+        }
+    }
+
     /// Counts the records that are too late or too far ahead.
     #[must_use]
     pub fn count(self, left_out: &LeftOut) -> Self {
@@ -109,8 +145,14 @@ impl LeftOut {
         self.0[1].load(Ordering::Relaxed)
     }
 
-    pub(crate) fn add(&self, late: u64, ahead: u64) {
-        for (count, more) in self.0.iter().zip([late, ahead]) {
+    /// The number of [jumps](Timing::confirm_jumps) that event time did not follow.
+    #[must_use]
+    pub fn jumps(&self) -> u64 {
+        self.0[2].load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn add(&self, counts: [u64; 3]) {
+        for (count, more) in self.0.iter().zip(counts) {
             if more > 0 {
                 count.fetch_add(more, Ordering::Relaxed);
             }

@@ -208,3 +208,40 @@ fn a_run_that_pauses_leaves_windows_open() {
         assert_eq!(String::from_utf8(output.bytes()).unwrap(), expected);
     }
 }
+
+#[test]
+fn refuted_jumps_do_not_close_windows() {
+    // In an old log, at its beginning, and ahead of the clock.
+    for (now, position, burst) in [(500, 5, 1), (500, 0, 3), (30, 5, 40)] {
+        let (clock, output, left_out) = (Clock::default(), Shared::default(), LeftOut::default());
+        let mut records: Vec<_> = (0..25).map(|time| (now, time)).collect();
+        records.splice(position..position, vec![(now, 120); burst]);
+        let timing = held_to(&clock, &left_out).confirm_jumps(2, 20);
+        let job = job(&Live::new(&clock, &records, 2_000), Some(timing), &output);
+        assert_eq!(
+            run(&job, &output, &mut MemoryStorage::default()),
+            "0:10 10:10 "
+        );
+        assert_eq!((left_out.jumps(), left_out.late()), (1, 0));
+    }
+}
+
+#[test]
+fn time_between_paused_runs_counts_for_recent_records() {
+    for (start, expected) in [(5, "0:5 "), (500, "")] {
+        let (clock, output) = (Clock::default(), Shared::default());
+        let mut storage = MemoryStorage::default();
+        for (elapsed, expected) in [(0, ""), (4, ""), (8, expected)] {
+            clock.set(start + elapsed);
+            let timing = held_to(&clock, &LeftOut::default()).advance_when_recent(1, 100);
+            let program = Program::new(KeyGroups::new(4).expect("allowed"));
+            let times = program.source("times", 1, 8, |_| Generator::new(0, 1, 5, |n| n));
+            count(times.timed(|n| *n, timing), &output);
+            let job = program.job().pause_at_end();
+            Local::new(Protocol::AlignedCyclic, 1)
+                .run_on(&job, &mut storage)
+                .unwrap();
+            assert_eq!(output.bytes(), expected.as_bytes());
+        }
+    }
+}
