@@ -19,15 +19,19 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use chandy_lamport::{Directory, KeyGroups};
-use clap::Parser;
+use clap::{Parser, Subcommand};
 use dataflow::{Continuous, Ended, FileOutput, Generator, Job, Processes, Program, Stopper};
+use example_fraud::Savepoint;
 
 use cards::Payment;
 use rule::{Reason, Recent};
 
 /// Reject payments with stolen cards.
 #[derive(Debug, Parser)]
+#[command(args_conflicts_with_subcommands = true)]
 struct Args {
+    #[command(subcommand)]
+    action: Option<Action>,
     /// Number of payments in the stream.
     #[arg(long, default_value_t = 2_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     payments: u64,
@@ -55,11 +59,19 @@ struct Args {
     run: u64,
 }
 
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Manage the savepoints in a directory of --run-in.
+    #[command(subcommand)]
+    Savepoint(Savepoint),
+}
+
 fn main() -> ExitCode {
     let args: Args = cli_output::arguments();
-    let done = match &args.run_in {
-        Some(folder) => run(&args, folder),
-        None => watch(&args),
+    let done = match (&args.action, &args.run_in) {
+        (Some(Action::Savepoint(savepoint)), _) => savepoint.run(),
+        (None, Some(folder)) => run(&args, folder),
+        (None, None) => watch(&args),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,

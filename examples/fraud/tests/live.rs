@@ -224,7 +224,7 @@ fn far_future_line_is_skipped() {
     let folder = tempfile::tempdir().expect("a folder");
     let line = |minute| format!("2020-12-21 10:{minute:02}:00 web-1 cpu 95");
     let mut lines: Vec<_> = (0..30).map(line).collect();
-    lines.insert(6, "2096-12-21 10:00:00 web-1 cpu 95".to_owned());
+    lines.insert(6, "2096-12-21 10:05:00 web-1 cpu 95".to_owned());
     let monitor = |lines: &[String]| {
         let answers = live(&["monitor", "--silent", "90", &file(&folder, lines)]);
         let alerts = answers.lines().filter(|line| line.contains("is 95.0"));

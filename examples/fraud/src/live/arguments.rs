@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
+use example_fraud::Savepoint;
 
 use crate::monitor;
 use crate::topic::Topic;
@@ -12,7 +13,16 @@ use crate::topic::Topic;
 #[derive(Debug, Parser)]
 pub(crate) struct Arguments {
     #[command(subcommand)]
-    pub(crate) question: Question,
+    pub(crate) command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    #[command(flatten)]
+    Question(Question),
+    /// Manage the savepoints in a directory of --keep.
+    #[command(subcommand)]
+    Savepoint(Savepoint),
 }
 
 #[derive(Debug, Subcommand)]

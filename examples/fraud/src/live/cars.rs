@@ -2,14 +2,18 @@
 
 use dataflow::{Stream, Time, Windows};
 
+use crate::text::field;
 use crate::time::{clock, time};
 
 /// A car on a junction: `2026-12-21T10:00:00Z A7/B12 car-5120`. It may be reported again while it
 /// is there.
 pub(crate) fn report(line: &str) -> Option<(Time, (String, String))> {
     let (time, rest) = time(line)?;
-    let (junction, car) = rest.split_once(char::is_whitespace)?;
-    Some((time, (junction.to_owned(), car.trim().to_owned())))
+    let (junction, rest) = field(rest)?;
+    let (car, rest) = field(rest)?;
+    // A further word could belong to the junction, to the car, or to another column.
+    rest.is_empty()
+        .then(|| (time, (junction.to_owned(), car.to_owned())))
 }
 
 /// Counts per minute: each car counts once on each junction where it was.

@@ -1,8 +1,8 @@
 //! Counts the lines that are not included in any answer, and reports them to the user.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
+use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -16,6 +16,8 @@ use crate::arguments::Lines;
 pub(crate) struct Counts {
     known: Arc<AtomicU64>,
     others: Arc<AtomicU64>,
+    /// The beginning of the first line that was not understood.
+    example: Arc<OnceLock<String>>,
     pub(crate) left_out: LeftOut,
 }
 
@@ -26,18 +28,31 @@ pub(crate) struct Watch {
 }
 
 impl Counts {
-    pub(crate) fn add(&self, is_known: bool) {
+    pub(crate) fn add(&self, line: &str, is_known: bool) {
+        if !is_known {
+            self.example
+                .get_or_init(|| line.chars().take(EXAMPLE_MAX).collect());
+        }
         let count = if is_known { &self.known } else { &self.others };
         count.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// The messages for lines in another format, lines from the future, and late lines.
-    fn notes(&self, lines: &Lines) -> [(u64, String); 3] {
+    /// The messages for lines in another format, lines from the future, jumps, and late lines.
+    fn notes(&self, lines: &Lines) -> [(u64, String); 4] {
+        let others = self.others.load(Ordering::Relaxed);
+        let example = self.example.get().map_or("", String::as_str);
         let (ahead, late) = (lines.ahead, lines.late);
         [
             (
-                self.others.load(Ordering::Relaxed),
-                "lines have a different format, and are ignored".to_owned(),
+                others,
+                format!("lines have a different format, and are ignored; the first is {example:?}"),
+            ),
+            (
+                self.left_out.jumps(),
+                format!(
+                    "times a line was dated more than {late} s before the preceding ones; each \
+                     counts at its own time: check the clocks and time zones of the senders"
+                ),
             ),
             (
                 self.left_out.ahead(),
@@ -60,7 +75,7 @@ impl Counts {
         let (end, ended) = mpsc::channel();
         let (counts, lines) = (self.clone(), lines.clone());
         let thread = thread::spawn(move || {
-            let mut said = [0; 3];
+            let mut said = [0; 4];
             let mut pause = Duration::from_secs(1);
             loop {
                 let is_over = ended.recv_timeout(pause) != Err(RecvTimeoutError::Timeout);
@@ -105,3 +120,4 @@ impl Watch {
 }
 
 const PAUSE: Duration = Duration::from_secs(10);
+const EXAMPLE_MAX: usize = 100;

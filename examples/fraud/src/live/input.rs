@@ -15,6 +15,7 @@ use tempfile::TempDir;
 
 use crate::arguments::Lines;
 use crate::counts::Counts;
+use crate::text::clean;
 use crate::time::now;
 use crate::topic::Topic;
 
@@ -40,7 +41,7 @@ enum Origin {
 type Pipe = Arc<Mutex<Option<Box<dyn Read + Send>>>>;
 
 /// A function that parses the event of a line, and its time.
-type Parse<T> = fn(&str) -> Option<(Time, T)>;
+type Parse<'a, T> = &'a dyn Fn(&str) -> Option<(Time, T)>;
 
 /// Lines received over TCP are written to a log before they are processed.
 struct Socket {
@@ -148,8 +149,7 @@ impl Input {
         })
     }
 
-    /// Lets event time follow the host's clock while no lines arrive, if the lines are read as they
-    /// are written.
+    /// Lets event time follow the host's clock while no lines arrive, unless an old log is replayed.
     pub(crate) fn advances_alone(self) -> Self {
         Self {
             alone: true,
@@ -161,8 +161,9 @@ impl Input {
     pub(crate) fn events<T: Record>(
         &self,
         program: &Program,
-        parse: Parse<T>,
+        parse: impl Fn(&str) -> Option<(Time, T)> + Clone + Send + Sync + 'static,
     ) -> Result<Stream<(Time, T)>> {
+        let timing = self.timing(&parse)?;
         let lines = match &self.origin {
             Origin::Socket(Socket { listener, log, .. }) => {
                 let (listener, log) = (listener.clone(), log.clone());
@@ -192,18 +193,18 @@ impl Input {
         };
         let counts = self.counts.clone();
         let events = lines.flat_map(move |line, events| {
-            let line = line.trim_start_matches('\u{feff}').trim();
-            let event = parse(line);
-            if event.is_some() || !line.is_empty() {
-                counts.add(event.is_some());
+            let line = clean(&line);
+            let event = parse(&line);
+            if !line.is_empty() {
+                counts.add(&line, event.is_some());
             }
             events.extend(event);
         });
-        Ok(events.timed(|(time, _)| *time, self.timing(parse)?))
+        Ok(events.timed(|(time, _)| *time, timing))
     }
 
     /// Compares the lines with the host's clock.
-    pub(crate) fn clock<T>(&self, parse: Parse<T>) -> Result<Clock> {
+    pub(crate) fn clock<T>(&self, parse: Parse<'_, T>) -> Result<Clock> {
         let is_of_now = match &self.origin {
             Origin::File(path) if !self.is_live() => {
                 !is_ahead(path, parse, self.lines.ahead * SECOND)?
@@ -219,14 +220,18 @@ impl Input {
         self.lines.follow || self.lines.from.listen.is_some()
     }
 
-    fn timing<T: Record>(&self, parse: Parse<T>) -> Result<Timing> {
+    fn timing<T: Record>(&self, parse: Parse<'_, T>) -> Result<Timing> {
         let (lines, is_live) = (&self.lines, self.is_live());
-        let mut timing = Timing::new(lines.late * SECOND).count(&self.counts.left_out);
+        let mut timing = Timing::new(lines.late * SECOND)
+            .confirm_jumps(SECOND, OTHER_ZONE_SPAN)
+            .count(&self.counts.left_out);
         if self.clock(parse)?.is_of_now {
             timing = timing.clock(now, lines.ahead * SECOND);
         }
         if is_live && self.alone {
             timing = timing.advance_when_idle(SECOND);
+        } else if self.alone {
+            timing = timing.advance_when_recent(SECOND, RECENT);
         }
         if is_live && matches!(self.origin, Origin::Topic(_)) {
             // Partitions without new messages must not delay the answers for all others.
@@ -241,6 +246,8 @@ fn file(path: &Path, lines: &Lines) -> FileLines {
         FileLines::follow(path)
     } else if lines.keep.is_some() && !lines.complete {
         FileLines::so_far(path)
+    } else if lines.keep.is_some() {
+        FileLines::complete(path)
     } else {
         FileLines::of(path)
     };
@@ -258,15 +265,19 @@ fn as_wanted(file: FileLines, lines: &Lines) -> FileLines {
 
 /// Returns whether a file starts with events from the future, for example from a simulation: then
 /// the clock cannot be used to check single events.
-fn is_ahead<T>(path: &Path, parse: Parse<T>, allowed: Time) -> Result<bool> {
+fn is_ahead<T>(path: &Path, parse: Parse<'_, T>, allowed: Time) -> Result<bool> {
     let mut lines = Vec::new();
     let read = FileLines::of(path).lossy().read(&mut lines, SAMPLE);
     read.with_context(|| path.display().to_string())?;
     let last = now().saturating_add(allowed);
-    let times = lines.iter().filter_map(|line| parse(line.trim()));
+    let times = lines.iter().filter_map(|line| parse(&clean(line)));
     let (ahead, others): (Vec<_>, Vec<_>) = times.partition(|(time, _)| *time > last);
     Ok(ahead.len() > others.len())
 }
 
 const SAMPLE: usize = 256;
 const SECOND: Time = 1_000;
+/// If all lines of this period are ahead of the host's clock, they are from another time zone.
+const OTHER_ZONE_SPAN: Time = 300 * SECOND;
+/// A log whose last line is older is being replayed, so its end says nothing about silence.
+const RECENT: Time = 86_400 * SECOND;

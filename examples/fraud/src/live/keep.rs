@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use chandy_lamport::{Directory, Storage};
 
 use crate::arguments::Lines;
 
@@ -39,6 +40,14 @@ impl Pauses {
         }
         Ok(())
     }
+}
+
+/// Fails if another run uses the directory, before this one opens its input or changes a file.
+pub(crate) fn open_snapshots(folder: &Path) -> Result<Directory> {
+    let storage =
+        Directory::open(&folder.join("snapshots")).with_context(|| folder.display().to_string())?;
+    drop(storage.lock_for_job()?);
+    Ok(storage)
 }
 
 fn has_snapshots(folder: &Path) -> bool {

@@ -8,6 +8,8 @@ mod counts;
 mod input;
 mod keep;
 mod monitor;
+mod report;
+mod text;
 mod time;
 mod topic;
 mod trending;
@@ -18,16 +20,20 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Error, Result, anyhow};
-use chandy_lamport::{Directory, KeyGroups, MemoryStorage};
+use chandy_lamport::{KeyGroups, MemoryStorage};
 use dataflow::{Continuous, LinesCut, Program, RestoreError, Stopper, TaskError};
 
 use answers::Answers;
-use arguments::{Arguments, Lines, Question};
+use arguments::{Arguments, Command, Lines, Question};
 use input::Input;
 use keep::Pauses;
 
 fn main() -> ExitCode {
-    match run(cli_output::arguments::<Arguments>().question) {
+    let result = match cli_output::arguments::<Arguments>().command {
+        Command::Question(question) => run(question),
+        Command::Savepoint(savepoint) => savepoint.run(),
+    };
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("live: {error:#}");
@@ -37,6 +43,12 @@ fn main() -> ExitCode {
 }
 
 fn run(mut question: Question) -> Result<()> {
+    let storage = question
+        .lines()
+        .keep
+        .as_deref()
+        .map(keep::open_snapshots)
+        .transpose()?;
     let pauses = Pauses::settle(question.lines())?;
     let groups = KeyGroups::new(128).context("128 is allowed")?;
     let program = Program::new(groups);
@@ -67,8 +79,10 @@ fn run(mut question: Question) -> Result<()> {
         } => {
             // All machines may be silent at the same time.
             let input = Input::new(&lines)?.advances_alone();
-            let reports = input.events(&program, monitor::report)?;
-            let clock = input.clock(monitor::report)?;
+            let limited: Vec<_> = above.iter().map(|(name, _)| name.clone()).collect();
+            let parse = move |line: &str| report::parse(line, &limited);
+            let reports = input.events(&program, parse.clone())?;
+            let clock = input.clock(&parse)?;
             let answers = monitor::answers(reports, above, silent * 1_000, clock);
             (lines, input, answers)
         }
@@ -85,12 +99,8 @@ fn run(mut question: Question) -> Result<()> {
         ..Continuous::new()
     };
     let watch = input.counts.watch(&lines);
-    let done = match &lines.keep {
-        Some(folder) => {
-            let storage = Directory::open(&folder.join("snapshots"))
-                .with_context(|| folder.display().to_string())?;
-            continuous.run(&job, storage, &stopper)
-        }
+    let done = match storage {
+        Some(storage) => continuous.run(&job, storage, &stopper),
         None => continuous.run(&job, MemoryStorage::default(), &stopper),
     };
     watch.end();

@@ -6,15 +6,9 @@ use dataflow::{Joined, Stream, Time, Windows};
 use serde::{Deserialize, Serialize};
 
 use crate::input::Clock;
-use crate::time::{clock, time};
-
-/// A report of a machine.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Report {
-    machine: String,
-    name: String,
-    value: String,
-}
+use crate::report::{Report, number};
+use crate::text::clean;
+use crate::time::clock;
 
 /// An alert.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -24,60 +18,12 @@ struct Alert {
     text: String,
 }
 
-/// `2026-12-21T10:00:00Z web-1 cpu 93.5`. A value that is not a number describes a change to the
-/// machine: `... web-1 deploy 2.4.1`.
-pub(crate) fn report(line: &str) -> Option<(Time, Report)> {
-    let (time, rest) = time(line)?;
-    let mut words = rest.splitn(3, char::is_whitespace).map(str::trim);
-    let (machine, name, value) = (words.next()?, words.next()?, words.next()?);
-    if is_unclear(value) {
-        return None;
-    }
-    let plain = |word: &str| word.trim_matches('"').to_owned();
-    let [machine, name, value] = [machine, name, value].map(plain);
-    let report = Report {
-        machine,
-        name,
-        value,
-    };
-    Some((time, report))
-}
-
-/// Parses a number in common formats: `93.5`, `93,5` from locales with a decimal comma, and
-/// `93.5 %`.
-fn number(text: &str) -> Option<f64> {
-    let text = text.strip_suffix('%').map_or(text, str::trim_end);
-    let decimal = match (text.rfind(','), text.rfind('.')) {
-        (Some(comma), None) if text.find(',') == Some(comma) => text.replace(',', "."),
-        // The last separator is the decimal one, and the others group thousands.
-        (Some(comma), Some(point)) if comma > point => text.replace('.', "").replace(',', "."),
-        (Some(_), _) => text.replace(',', ""),
-        (None, _) => text.to_owned(),
-    };
-    decimal
-        .parse()
-        .ok()
-        .filter(|number: &f64| number.is_finite())
-}
-
-/// Returns whether the value is ambiguous, such as `1,234`, or not a number, such as `NaN`.
-fn is_unclear(text: &str) -> bool {
-    let text = text.strip_suffix('%').map_or(text, str::trim_end);
-    let thousands = text.split_once(',').is_some_and(|(before, after)| {
-        let are_digits = [before, after]
-            .iter()
-            .all(|part| part.bytes().all(|digit| digit.is_ascii_digit()));
-        are_digits && after.len() == 3 && (1..=3).contains(&before.len()) && before != "0"
-    });
-    thousands || text.parse().is_ok_and(|number: f64| !number.is_finite())
-}
-
 pub(crate) fn limit(text: &str) -> Result<(String, f64)> {
     let (name, value) = text
         .split_once('=')
         .context("expected NAME=VALUE, such as cpu=90")?;
     let value = number(value).with_context(|| format!("{value} is not a number"))?;
-    Ok((name.to_owned(), value))
+    Ok((clean(name).into_owned(), value))
 }
 
 pub(crate) fn answers(
@@ -147,8 +93,8 @@ fn silences(reports: Stream<(Time, Report)>, silent: Time, clock: Clock) -> Stre
         machine: machine.clone(),
         text,
     };
-    reports
-        .key_by(|(_, report)| report.machine.clone())
+    in_time_order(reports)
+        .key_by(|(_, machine)| machine.clone())
         .process(
             "silent",
             1,
@@ -184,6 +130,29 @@ fn silences(reports: Stream<(Time, Report)>, silent: Time, clock: Clock) -> Stre
                 }
             },
         )
+}
+
+/// The time and machine of each report, sorted by time: a report that is dated ahead would otherwise
+/// look like the end of a silence.
+fn in_time_order(reports: Stream<(Time, Report)>) -> Stream<(Time, String)> {
+    let reports = reports.map(|(time, report)| (time, report.machine));
+    reports.key_by(Clone::clone).process(
+        "sort",
+        1,
+        || (),
+        |_, (), report, context| {
+            if report.0 > context.watermark() {
+                context.set_timer(report.0);
+            } else {
+                context.emit(report);
+                context.clear();
+            }
+        },
+        |report, (), _, context| {
+            context.emit(report.clone());
+            context.clear();
+        },
+    )
 }
 
 fn since(latest: Time) -> String {

@@ -1,8 +1,9 @@
 //! Parses times in many common formats.
 
+use std::borrow::Cow;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use chrono::{DateTime, NaiveDateTime, TimeZone, Utc};
+use chrono::{DateTime, NaiveDate, NaiveDateTime, TimeZone, Utc};
 use dataflow::Time;
 
 /// The time of the host's clock in milliseconds since 1970.
@@ -18,24 +19,63 @@ pub(crate) fn now() -> Time {
 /// second; the same with spaces between its parts; or a number since 1970.
 pub(crate) fn time(line: &str) -> Option<(Time, &str)> {
     let (first, rest) = word(line)?;
-    if let Some(time) = date_time(first).or_else(|| since_1970(first)) {
-        return Some((time, rest));
+    if let Some(time) = since_1970(first) {
+        // A short number before a time is a line number or an identifier.
+        let next = word(rest).map_or("", |(next, _)| next);
+        let is_prefix = first.len() < 9 && next.len() >= 8 && next.starts_with(char::is_numeric);
+        return (!is_prefix && !is_compact_date(first)).then_some((time, rest));
     }
-    let (second, rest) = word(rest)?;
-    let time = format!("{first}T{second}");
-    if let Some((zone, rest)) = word(rest)
-        && let Some(zone) = zone_of(zone)
-        && let Some(time) = date_time(&format!("{time}{zone}"))
+    let (text, rest) = if first.contains(':') {
+        (Cow::Borrowed(first), rest)
+    } else {
+        let (second, rest) = word(rest)?;
+        (format!("{first}T{second}").into(), rest)
+    };
+    let (next, after) = word(rest).unwrap_or_default();
+    if let Some(zone) = zone_of(next)
+        && let Some(time) = date_time(&format!("{text}{zone}"))
     {
-        return Some((time, rest));
+        // Go prints the name of the zone after its offset.
+        let name = word(after).filter(|(name, _)| zone != "Z" && changes_time(name));
+        return Some((time, name.map_or(after, |(_, rest)| rest)));
     }
-    Some((date_time(&time)?, rest))
+    let lacks_zone = || date_time(&format!("{text}Z")).is_some();
+    if changes_time(next) && lacks_zone() {
+        return None;
+    }
+    Some((date_time(&text)?, rest))
 }
 
 /// The first word, and the rest.
 fn word(text: &str) -> Option<(&str, &str)> {
     let (word, rest) = text.split_once(char::is_whitespace)?;
     Some((word, rest.trim_start()))
+}
+
+/// Whether a word after a time may be a zone or a half of the day. Abbreviations do not determine an
+/// offset: `CST` and `IST` have three each.
+fn changes_time(word: &str) -> bool {
+    let word = word.trim_matches(['(', ')', '[', ']', ',']);
+    let is_abbreviation =
+        (2..=4).contains(&word.len()) && word.bytes().all(|byte| byte.is_ascii_uppercase());
+    (is_abbreviation && ZONES.split(' ').any(|zone| zone == word))
+        || ["am", "pm", "a.m.", "p.m."]
+            .iter()
+            .any(|half| word.eq_ignore_ascii_case(half))
+        || ["UTC+", "UTC-", "GMT+", "GMT-", "+0", "-0"]
+            .iter()
+            .any(|start| word.starts_with(start))
+        || word
+            .split_once('/')
+            .is_some_and(|(area, _)| AREAS.split(' ').any(|known| known == area))
+}
+
+/// Whether a number also reads as a date, such as `20261221` or `20261221100000`.
+fn is_compact_date(number: &str) -> bool {
+    let digits = number.bytes().take_while(u8::is_ascii_digit).count();
+    matches!(digits, 8 | 12 | 14 | 17)
+        && number.starts_with("20")
+        && NaiveDate::parse_from_str(&number[..8], "%Y%m%d").is_ok()
 }
 
 /// A separate time zone: `+0100`, `+01:00` or `UTC`.
@@ -96,3 +136,10 @@ pub(crate) fn clock(time: Time) -> String {
 
 /// Dates that start with the year, and German dates, in which the day always comes first.
 const DATES: [&str; 3] = ["%Y-%m-%d", "%Y/%m/%d", "%d.%m.%Y"];
+/// Common abbreviations of time zones.
+const ZONES: &str = "ACDT ACST ADT AEDT AEST AKDT AKST ART AST AWST BRT BST CAT CDT CEST CET CLT \
+    COT CST CT EAT EDT EEST EET EST ET GMT GST HDT HKT HST ICT IDT IRST IST JST KST MDT MEST MESZ \
+    MET MEZ MSK MST MT MYT NDT NPT NST NZDT NZST PDT PHT PKT PST PT SAST SGT SST TRT UTC WAT WEST \
+    WET WIB WIT WITA";
+/// The first parts of names such as `Europe/Berlin`.
+const AREAS: &str = "Africa America Antarctica Asia Atlantic Australia Etc Europe Indian Pacific";

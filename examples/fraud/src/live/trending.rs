@@ -1,20 +1,74 @@
 //! Trending topics: the most frequent hashtags in the posts of the last hour.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use dataflow::{Stream, Time, Windows};
+use unicode_normalization::UnicodeNormalization;
+use unicode_normalization::char::is_combining_mark;
 
 use crate::time::{clock, time};
 
 /// The topics of a post, without duplicates: `2026-12-21T10:00:00Z I like #rust`.
 pub(crate) fn post(line: &str) -> Option<(Time, BTreeSet<String>)> {
     let (time, text) = time(line)?;
-    let topics = text.split('#').skip(1).filter_map(|after| {
-        let end = after.find(|letter: char| !letter.is_alphanumeric() && letter != '_');
-        let topic = after[..end.unwrap_or(after.len())].to_lowercase();
-        (!topic.is_empty()).then_some(topic)
-    });
-    Some((time, topics.collect()))
+    let mut topics = BTreeSet::new();
+    for word in text.split_whitespace() {
+        // The fragment of a URL is no topic, and neither is a character reference such as `&#39;`.
+        let word = word.split_once("://").map_or(word, |(before, _)| before);
+        for (start, sign) in word.match_indices(['#', '\u{ff03}']) {
+            let after = &word[start + sign.len()..];
+            let (topic, rest) =
+                after.split_at(after.find(|c| !is_in_topic(c)).unwrap_or(after.len()));
+            if rest.starts_with(char::REPLACEMENT_CHARACTER) {
+                return None;
+            }
+            let is_reference = word[..start].ends_with('&') && rest.starts_with(';');
+            if !is_reference && topic.starts_with(|c: char| c.is_alphanumeric() || c == '_') {
+                topics.insert(fold(topic.trim_end_matches(JOINERS)));
+            }
+        }
+    }
+    Some((time, topics))
+}
+
+fn is_in_topic(c: char) -> bool {
+    c.is_alphanumeric() || c == '_' || is_combining_mark(c) || JOINERS.contains(&c)
+}
+
+/// One spelling for all cases and widths of a topic.
+fn fold(topic: &str) -> String {
+    if topic.is_ascii() {
+        return topic.to_ascii_lowercase();
+    }
+    let mut folded = String::new();
+    for c in topic.chars() {
+        match c {
+            // Only these: the compatibility forms would also split Thai and Lao vowels.
+            '\u{fb00}'..='\u{ffef}' => folded.extend(c.nfkc()),
+            // The lowercase form of the Turkish dotted I would get a second dot.
+            '\u{130}' => folded.push('i'),
+            _ => folded.push(c),
+        }
+    }
+    folded.to_lowercase().nfc().collect()
+}
+
+/// The most frequent topics first, and those with the same count by name.
+type Ranking = BTreeSet<(Reverse<u64>, String)>;
+
+/// Adds a topic; returns whether it is among the first `top` so far.
+fn rank(best: &mut Ranking, topic: &str, count: u64, top: usize) -> bool {
+    let beats = |(last, name): &(_, String)| (Reverse(count), topic) < (*last, name);
+    let is_ranked = best.len() < top || best.last().is_none_or(beats);
+    if is_ranked {
+        best.insert((Reverse(count), topic.to_owned()));
+        if best.len() > top {
+            best.pop_last();
+        }
+    }
+    is_ranked
 }
 
 pub(crate) fn answers(
@@ -34,20 +88,24 @@ pub(crate) fn answers(
         || 0u64,
         |count, _| *count += 1,
     );
+    // Counts that are already beaten would only fill the queue of the next task. Snapshots need not
+    // contain this ranking: without it, more counts pass.
+    let current = Arc::new(Mutex::new((0, Ranking::new())));
+    let counts = counts.filter(move |(topic, start, count)| {
+        let mut current = current.lock().unwrap_or_else(PoisonError::into_inner);
+        if current.0 != *start {
+            *current = (*start, Ranking::new());
+        }
+        rank(&mut current.1, topic, *count, top)
+    });
     // All windows that end at the same time are combined in that minute.
     let ranks = counts.key_by(|_| ()).window(
         "rank",
         1,
         Windows::tumbling(MINUTE),
         move |(_, start, _)| start + length - 1,
-        BTreeSet::new,
-        move |best, (topic, _, count)| {
-            // The most frequent first; topics with the same count by name.
-            best.insert((std::cmp::Reverse(count), topic));
-            if best.len() > top {
-                best.pop_last();
-            }
-        },
+        Ranking::new,
+        move |best, (topic, _, count)| _ = rank(best, &topic, count, top),
     );
     ranks.map(|((), start, best)| {
         let best = best
@@ -59,3 +117,7 @@ pub(crate) fn answers(
 }
 
 const MINUTE: Time = 60_000;
+/// Characters within words of Persian, Indic scripts, Catalan, Hebrew, Tibetan and Japanese.
+const JOINERS: [char; 8] = [
+    '\u{200c}', '\u{200d}', '\u{b7}', '\u{5be}', '\u{5f3}', '\u{5f4}', '\u{f0b}', '\u{30fb}',
+];

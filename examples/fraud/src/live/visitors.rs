@@ -1,6 +1,6 @@
 //! Counts current visitors, and how long former visitors stayed.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use chrono::DateTime;
 use dataflow::{Stream, Time, Windows};
@@ -20,29 +20,58 @@ enum Seen {
 /// Parses a request in the access log of a web server: the visitor and the time.
 /// `192.0.2.1 - - [21/Dec/2026:10:00:00 +0000] "GET / HTTP/1.1" 200 512`
 pub(crate) fn hit(line: &str) -> Option<(Time, String)> {
-    let (before, rest) = line.split_once('[')?;
-    let (time, _) = rest.split_once(']')?;
-    let time = DateTime::parse_from_str(time, "%d/%b/%Y:%H:%M:%S %z").ok()?;
-    let visitor = visitor(before)?;
-    Some((time.timestamp_millis().try_into().ok()?, visitor.to_owned()))
+    // An IPv6 address or a process ID may also be in brackets.
+    let (before, time) = line.match_indices('[').find_map(|(start, _)| {
+        let parsed = DateTime::parse_and_remainder(&line[start..], "[%d/%b/%Y:%H:%M:%S %z]");
+        Some((&line[..start], parsed.ok()?.0))
+    })?;
+    Some((time.timestamp_millis().try_into().ok()?, visitor(before)?))
 }
 
 /// The visitor, from the fields before the time: an address or a name, followed by two fields for
-/// users. Some logs start with the name of the site, such as Debian's `other_vhosts_access.log`,
-/// and some have the addresses of proxies after the visitor's.
-fn visitor(before: &str) -> Option<&str> {
-    let fields = before
-        .split([' ', '\t', ','])
-        .filter(|field| !field.is_empty());
-    let fields: Vec<_> = fields.map(|field| field.trim_matches('"')).collect();
-    let is_address = |field: &&str| field.parse::<IpAddr>().is_ok();
-    let last = fields.len().checked_sub(3).map(|place| fields[place]);
-    let has_site = fields.len() > 3 && fields[0].contains(':') && !is_address(&fields[0]);
-    let has_proxies = before.contains(',');
-    let by_place = last.filter(|last| is_address(last) && !has_proxies);
-    let by_form = || fields.iter().copied().find(is_address);
-    let named = || fields.get(usize::from(has_site)).copied();
-    by_place.or_else(by_form).or_else(named)
+/// users. Some logs start with the site and its port, such as Debian's `other_vhosts_access.log`,
+/// and some list proxies after the visitor. `None` if several fields could be the visitor.
+fn visitor(before: &str) -> Option<String> {
+    let mut fields = Vec::new();
+    let mut is_proxy = false;
+    for word in before.split_whitespace() {
+        if !is_proxy {
+            fields.extend(word.split(',').next().map(|first| first.trim_matches('"')));
+        }
+        is_proxy = word.ends_with(',');
+    }
+    let is_site = |first, second| {
+        host_of(first).is_some() && (address(first).is_none() || address(second).is_some())
+    };
+    let client = match fields[..] {
+        [first, second, _, _] if is_site(first, second) => second,
+        _ => {
+            let mut addresses = fields.iter().filter(|field| address(field).is_some());
+            match (addresses.next(), addresses.next(), &fields[..]) {
+                (Some(only), None, _) | (None, _, [only] | [only, "-", _]) => only,
+                _ => return None,
+            }
+        }
+    };
+    if let Some(address) = address(client) {
+        return Some(address.to_canonical().to_string());
+    }
+    let name = host_of(client).unwrap_or(client);
+    let is_name =
+        name.contains(char::is_alphanumeric) && !name.contains([':', char::REPLACEMENT_CHARACTER]);
+    is_name.then(|| name.trim_end_matches('.').to_lowercase())
+}
+
+/// An IP address, with or without a port.
+fn address(field: &str) -> Option<IpAddr> {
+    let plain = field.trim_matches(['[', ']']).parse().ok();
+    plain.or_else(|| Some(field.parse::<SocketAddr>().ok()?.ip()))
+}
+
+/// The host of `host:port`.
+fn host_of(field: &str) -> Option<&str> {
+    let (host, port) = field.rsplit_once(':')?;
+    (port.parse::<u16>().is_ok() && field.parse::<IpAddr>().is_err()).then_some(host)
 }
 
 pub(crate) fn answers(hits: Stream<(Time, String)>) -> Stream<String> {

@@ -1,0 +1,34 @@
+//! Normalizes lines and splits them into fields.
+
+use std::borrow::Cow;
+
+use unicode_normalization::UnicodeNormalization;
+
+/// A line in Unicode's composed form, without invisible marks, and without the zeros that
+/// `copytruncate` can leave before it.
+pub(crate) fn clean(line: &str) -> Cow<'_, str> {
+    let line = line.trim_start_matches('\0').trim();
+    if line.is_ascii() {
+        return line.into();
+    }
+    let visible: String = line.chars().filter(|c| !is_invisible(*c)).nfc().collect();
+    visible.trim().to_owned().into()
+}
+
+/// Soft hyphens, direction marks, variation selectors and byte-order marks.
+fn is_invisible(c: char) -> bool {
+    matches!(c, '\u{ad}' | '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{fe00}'..='\u{fe0f}' | '\u{feff}')
+}
+
+/// The first field, which is a word or in double quotes, and the rest. `None` for a separator such
+/// as `|`, and for a name with invalid bytes, which cannot be told from other such names.
+pub(crate) fn field(text: &str) -> Option<(&str, &str)> {
+    let (field, rest) = match text.strip_prefix('"') {
+        Some(quoted) => quoted.split_once('"')?,
+        None => text.split_once(char::is_whitespace).unwrap_or((text, "")),
+    };
+    let field = field.trim_end_matches([':', ',', ';']);
+    let is_separator = field.bytes().all(|byte| byte.is_ascii_punctuation());
+    let is_name = !is_separator && !field.contains(char::REPLACEMENT_CHARACTER);
+    is_name.then(|| (field, rest.trim_start()))
+}
