@@ -32,6 +32,7 @@ mod error;
 mod graph;
 mod reader;
 mod ser;
+mod writer;
 
 use alloc::vec::Vec;
 
@@ -57,8 +58,8 @@ pub fn to_bytes<T: Serialize + DeserializeOwned>(values: &[T]) -> Result<Vec<u8>
     }
     let mut bytes = Vec::from([VERSION]);
     encoder.write_schema(&mut bytes);
-    ser::varint(&mut bytes, values.len() as u64);
-    ser::varint(&mut bytes, run.unflagged.into());
+    writer::varint(&mut bytes, values.len() as u64);
+    writer::varint(&mut bytes, run.unflagged.into());
     bytes.extend(body);
     Ok(bytes)
 }
@@ -77,8 +78,18 @@ pub fn from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> Result<Vec<T>, SchemaErr
     }
     let mut decoder = Decoder::new(&schema, "record");
     let mut values = Vec::with_capacity(count.min(reader::PREALLOCATED_MAX));
-    for _ in 0..count {
+    while values.len() < count {
         values.push(decoder.read(&mut rest, &mut unflagged)?);
+        if decoder.is_known() {
+            let (before, mut bytes) = (values.len(), rest);
+            for _ in 0..(count - before).min(unflagged as usize) {
+                // The decoder repeats a failed read, and names the field.
+                let Ok(value) = take(&mut bytes) else { break };
+                values.push(value);
+            }
+            unflagged -= u32::try_from(values.len() - before).unwrap_or(unflagged);
+            rest = bytes;
+        }
     }
     if !rest.is_empty() {
         return Err(StateError::Form.into());

@@ -195,9 +195,7 @@ fn irregular_types_move_between_memory_and_disk() {
 #[test]
 fn value_that_reads_back_differently_is_not_written() {
     let error = to_bytes(&[Untagged::Number(1), Untagged::Shadowed(1)]).unwrap_err();
-    assert!(
-        matches!(error, SchemaError::Unreadable { type_name, .. } if type_name.ends_with("Untagged"))
-    );
+    assert!(error.to_string().contains("::Untagged` cannot be stored"));
 }
 
 #[test]
@@ -263,5 +261,29 @@ fn later_values_may_differ_from_the_first() {
     assert_eq!(
         from_bytes(&to_bytes(&[300u128; 2]).unwrap()),
         Ok(vec![300u128; 2])
+    );
+}
+
+#[test]
+fn each_skipped_field_must_have_a_default() {
+    #[derive(Serialize, Deserialize)]
+    struct Sparse {
+        #[serde(skip_serializing_if = "String::is_empty")]
+        a: String,
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        b: String,
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        c: String,
+    }
+    let values = [["a", "b", ""], ["a", "", "c"], ["", "b", "c"]];
+    let values = values
+        .map(|fields| fields.map(String::from))
+        .map(|[a, b, c]| Sparse { a, b, c });
+    assert!(to_bytes(&values[..2]).is_ok());
+    assert!(
+        to_bytes(&values)
+            .unwrap_err()
+            .to_string()
+            .contains("`value.a`")
     );
 }

@@ -136,6 +136,7 @@ impl<'de> MapAccess<'de> for Members<'_, 'de> {
     }
 }
 
+#[inline]
 fn identifier<'de, S: DeserializeSeed<'de>>(name: &'de str, seed: S) -> Result<S::Value> {
     seed.deserialize(BorrowedStrDeserializer::new(name))
 }
@@ -165,6 +166,7 @@ impl<'de> EnumAccess<'de> for Variant<'_, 'de> {
     type Error = Error;
     type Variant = Self;
 
+    #[inline]
     fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self)> {
         Ok((identifier(self.name, seed)?, self))
     }
@@ -173,11 +175,13 @@ impl<'de> EnumAccess<'de> for Variant<'_, 'de> {
 impl<'de> VariantAccess<'de> for Variant<'_, 'de> {
     type Error = Error;
 
+    #[inline]
     fn unit_variant(self) -> Result<()> {
         let result = self.contents.require(Kind::Unit);
         result.map_err(|error| error.within(self.name))
     }
 
+    #[inline]
     fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value> {
         let result = seed.deserialize(self.contents);
         result.map_err(|error| error.within(self.name))
@@ -188,6 +192,7 @@ impl<'de> VariantAccess<'de> for Variant<'_, 'de> {
         result.map_err(|error| error.within(self.name))
     }
 
+    #[inline]
     fn struct_variant<V: Visitor<'de>>(
         self,
         fields: &'static [&'static str],

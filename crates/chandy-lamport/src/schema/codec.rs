@@ -94,10 +94,10 @@ impl Encoder {
             out.push(COMPACT);
         }
         let tagged = write(value, &mut self.schema, false, out).is_err();
-        if tagged || self.schema.has_grown {
+        if tagged || self.schema.is_unverified() {
             let result = self.finish_unusual(value, tagged, start, run, out);
             self.has_failed |= result.is_err();
-            self.schema.has_grown = self.has_failed;
+            (self.schema.has_grown, self.schema.has_new_skip) = (self.has_failed, false);
             result.map_err(|error| error.unreadable(type_name::<T>()))?;
         }
         run.unflagged += u32::from(!run.has_flags);
@@ -121,7 +121,7 @@ impl Encoder {
             write(value, &mut self.schema, true, out)?;
         }
         let bytes = &out[start + usize::from(run.has_flags)..];
-        if self.schema.has_grown {
+        if self.schema.is_unverified() {
             self.is_known |= match self.verify {
                 Some(verify) => verify(&self.schema, bytes, tagged)?,
                 None => self.schema.describes_builtin(type_name::<T>()),
@@ -216,6 +216,7 @@ impl<'de> Decoder<'de> {
     }
 
     /// Whether [`take`] can read the values without a flag.
+    #[inline]
     pub(crate) fn is_known(&self) -> bool {
         self.is_known
     }

@@ -216,6 +216,7 @@ impl<'de> Deserializer<'de> for Stored<'_, 'de> {
         self.map(visitor)
     }
 
+    #[inline]
     fn deserialize_enum<V: Visitor<'de>>(
         self,
         _: &str,

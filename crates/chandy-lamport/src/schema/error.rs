@@ -91,6 +91,6 @@ impl serde::de::Error for Error {
     }
 
     fn missing_field(field: &'static str) -> Self {
-        Self::new("the field is new and needs #[serde(default)]").within(field)
+        Self::new("the field was not written and needs #[serde(default)]").within(field)
     }
 }

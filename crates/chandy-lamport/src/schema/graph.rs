@@ -72,6 +72,9 @@ pub(super) struct Node {
     /// Lets a recursive type refer to its own node.
     #[serde(skip)]
     rust_type: Option<&'static str>,
+    /// The fields that some value has left out.
+    #[serde(skip)]
+    skipped: Vec<&'static str>,
 }
 
 /// A field, a variant, or the element, key or value of a container.
@@ -96,6 +99,9 @@ impl Member {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Schema {
     pub(super) nodes: Vec<Node>,
+    /// A field was left out for the first time. It may lack a default.
+    #[serde(skip)]
+    pub(super) has_new_skip: bool,
     /// Set by each addition.
     #[serde(skip)]
     pub(super) has_grown: bool,
@@ -105,6 +111,7 @@ impl Default for Schema {
     fn default() -> Self {
         Self {
             nodes: Vec::from([Node::default()]),
+            has_new_skip: false,
             has_grown: false,
         }
     }
@@ -154,7 +161,23 @@ impl Schema {
         }
     }
 
+    /// Records that a value of node `id` leaves out a field.
+    pub(super) fn skip(&mut self, id: usize, name: &'static str) {
+        let skipped = &mut self.nodes[id].skipped;
+        if !skipped.contains(&name) {
+            skipped.push(name);
+            self.has_new_skip = true;
+        }
+    }
+
+    /// Whether the last value differs from all earlier ones, and so must be verified.
+    #[inline]
+    pub(super) fn is_unverified(&self) -> bool {
+        self.has_grown || self.has_new_skip
+    }
+
     /// Finds or adds a member of node `id`; returns its position and its node.
+    #[inline]
     pub(super) fn member(
         &mut self,
         id: usize,
@@ -165,7 +188,16 @@ impl Schema {
         if let Some(position) = members.iter().position(|member| member.is(name, index)) {
             return (position, members[position].node);
         }
-        let position = members.len();
+        (members.len(), self.add_member(id, (name, index), rust_type))
+    }
+
+    #[cold]
+    fn add_member(
+        &mut self,
+        id: usize,
+        (name, index): (&'static str, usize),
+        rust_type: Option<&'static str>,
+    ) -> usize {
         let is_same = |node: &Node| rust_type.is_some() && node.rust_type == rust_type;
         let node = self.nodes.iter().position(is_same).unwrap_or_else(|| {
             self.nodes.push(Node {
@@ -177,6 +209,6 @@ impl Schema {
         let name = Cow::Borrowed(name);
         self.nodes[id].members.push(Member { name, index, node });
         self.has_grown = true;
-        (position, node)
+        node
     }
 }

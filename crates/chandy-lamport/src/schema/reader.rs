@@ -43,6 +43,7 @@ impl<'de> Reader<'de> {
 
     /// Whether the last value proves that the type has one fixed form, which the schema describes.
     /// Further values in the compact form then need no comparison with the schema.
+    #[inline]
     pub(super) fn has_matched_whole_type(&self) -> bool {
         !(self.tagged || self.may_differ || self.is_partial)
     }

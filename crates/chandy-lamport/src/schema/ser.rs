@@ -11,8 +11,7 @@ use serde::{Serialize, Serializer, ser};
 
 use super::error::Error;
 use super::graph::{Kind, Schema};
-
-type Result<T = ()> = core::result::Result<T, Error>;
+use super::writer::{KNOWN, Result, Writer, needs_tags, slice, varint, zigzag};
 
 /// Appends a value. After an error, `out` may contain a part of it.
 #[inline]
@@ -46,124 +45,6 @@ pub(super) fn write_known<T: Serialize>(
         writer,
         node: KNOWN,
     })
-}
-
-/// Stands for every node in [`write_known`].
-const KNOWN: usize = usize::MAX;
-
-/// Appends a number as LEB128.
-#[inline]
-pub(super) fn varint(out: &mut Vec<u8>, number: u64) {
-    if number < 0x80 {
-        out.push(number.to_le_bytes()[0]);
-    } else {
-        long_varint(out, number);
-    }
-}
-
-/// Appends a fixed number of bytes and truncates them, which checks the capacity only once.
-#[inline]
-fn long_varint(out: &mut Vec<u8>, mut number: u64) {
-    let mut end = out.len();
-    out.extend_from_slice(&[0; 10]);
-    for byte in &mut out[end..] {
-        end += 1;
-        *byte = number.to_le_bytes()[0];
-        number >>= 7;
-        if number == 0 {
-            break;
-        }
-        *byte |= 0x80;
-    }
-    out.truncate(end);
-}
-
-#[inline]
-fn zigzag(out: &mut Vec<u8>, number: i64) {
-    varint(out, ((number << 1) ^ (number >> 63)).cast_unsigned());
-}
-
-#[inline]
-fn slice(out: &mut Vec<u8>, bytes: &[u8]) {
-    varint(out, bytes.len() as u64);
-    out.extend_from_slice(bytes);
-}
-
-/// Ends an attempt to write the compact form.
-fn needs_tags() -> Error {
-    Error::new("")
-}
-
-struct Writer<'a> {
-    schema: &'a mut Schema,
-    tagged: bool,
-    out: &'a mut Vec<u8>,
-}
-
-impl Writer<'_> {
-    /// Begins a value; returns the alternative of `node` that describes it.
-    #[inline]
-    fn begin(&mut self, node: usize, kind: Kind, arity: usize) -> Result<usize> {
-        if node == KNOWN {
-            return Ok(KNOWN);
-        }
-        self.begin_checked(node, kind, arity)
-    }
-
-    #[inline(never)]
-    fn begin_checked(&mut self, node: usize, kind: Kind, arity: usize) -> Result<usize> {
-        let known = &self.schema.nodes[node];
-        if known.kind == kind && known.arity == arity && !self.tagged {
-            return Ok(node);
-        }
-        self.begin_other(node, kind, arity)
-    }
-
-    #[cold]
-    fn begin_other(&mut self, node: usize, kind: Kind, arity: usize) -> Result<usize> {
-        let found = self.schema.alternative(node, kind, arity);
-        if self.tagged {
-            varint(self.out, found as u64);
-        } else if found != node {
-            return Err(needs_tags());
-        }
-        Ok(found)
-    }
-
-    /// Begins a member that the compact form has at `position`; returns its node.
-    #[inline(never)]
-    fn member(
-        &mut self,
-        node: usize,
-        position: usize,
-        name: Option<&'static str>,
-        rust_type: &'static str,
-    ) -> Result<usize> {
-        match self.schema.nodes[node].members.get(position) {
-            Some(member) if !self.tagged && name.is_none_or(|name| member.is(name, 0)) => {
-                Ok(member.node)
-            }
-            _ => self.other_member(node, position, name, rust_type),
-        }
-    }
-
-    #[cold]
-    fn other_member(
-        &mut self,
-        node: usize,
-        position: usize,
-        name: Option<&'static str>,
-        rust_type: &'static str,
-    ) -> Result<usize> {
-        let label = name.map_or(("", position), |name| (name, 0));
-        let (found, node) = self.schema.member(node, label, Some(rust_type));
-        if self.tagged {
-            varint(self.out, found as u64 + 1);
-        } else if found != position {
-            return Err(needs_tags());
-        }
-        Ok(node)
-    }
 }
 
 /// The serializer of one value.
@@ -301,6 +182,7 @@ impl<'a, 'b> Serializer for Slot<'a, 'b> {
         self.serialize_unit()
     }
 
+    #[inline]
     fn serialize_unit_variant(self, _: &'static str, index: u32, name: &'static str) -> Result {
         self.variant(name, index, None)?.serialize_unit()
     }
@@ -423,7 +305,11 @@ macro_rules! containers {
             }
 
             $(fn skip_field(&mut self, $key: &'static str) -> Result {
-                if self.node == KNOWN { Err(needs_tags().within($key)) } else { Ok(()) }
+                if self.node == KNOWN {
+                    return Err(needs_tags());
+                }
+                self.writer.schema.skip(self.node, $key);
+                Ok(())
             })?
 
             #[inline]

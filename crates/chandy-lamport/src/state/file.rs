@@ -26,7 +26,8 @@ where
     V: Clone + Serialize + DeserializeOwned,
 {
     /// Makes snapshots read back the first key and value with each field or variant, so that a type
-    /// that could not be restored fails in [`Written::try_into_bytes`](super::Written::try_into_bytes).
+    /// that could not be restored fails in
+    /// [`Written::try_into_bytes`](super::Written::try_into_bytes).
     #[must_use]
     pub fn verified(mut self) -> Self {
         self.encoders = Encoders::verified::<K, V>();
@@ -50,8 +51,8 @@ where
     ///
     /// # Errors
     ///
-    /// Bytes that were not written by a snapshot, or types that cannot be [migrated](crate::schema);
-    /// some entries may have been added to the state.
+    /// Bytes that were not written by a snapshot, or types that cannot be
+    /// [migrated](crate::schema); some entries may have been added to the state.
     pub fn restore(&mut self, bytes: &[u8]) -> Result<(), SchemaError> {
         read(bytes, |key, value| {
             match value {
@@ -119,17 +120,8 @@ where
                 break;
             }
         }
-        for _ in 0..kept {
-            if let Some((keys, values)) = &decoders
-                && keys.is_known()
-                && values.is_known()
-                && *unflagged >= 2
-                && let Ok((key, value)) = take(&mut rest)
-            {
-                *unflagged -= 2;
-                each(key, Some(value))?;
-                continue;
-            }
+        let mut left = kept;
+        while left > 0 {
             let (key, value) = match &mut decoders {
                 Some((keys, values)) => (
                     keys.read_key(&mut rest, unflagged)?,
@@ -138,9 +130,34 @@ where
                 None => take(&mut rest)?,
             };
             each(key, Some(value))?;
+            left -= 1;
+            if decoders
+                .as_ref()
+                .is_some_and(|(keys, values)| keys.is_known() && values.is_known())
+            {
+                let count = read_known(&mut rest, left.min(*unflagged / 2), &mut each)?;
+                left -= count;
+                *unflagged -= 2 * count;
+            }
         }
     }
     Ok(())
+}
+
+/// Reads up to `count` entries whose types match the schema; returns their number. It stops before
+/// an invalid entry, for which the decoders give the better error.
+fn read_known<K: DeserializeOwned, V: DeserializeOwned, E>(
+    rest: &mut &[u8],
+    count: u32,
+    each: &mut impl FnMut(K, Option<V>) -> Result<(), E>,
+) -> Result<u32, E> {
+    for read in 0..count {
+        let Ok((key, value)) = take(rest) else {
+            return Ok(read);
+        };
+        each(key, Some(value))?;
+    }
+    Ok(count)
 }
 
 /// The encoders of a file.

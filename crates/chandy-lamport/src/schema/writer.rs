@@ -1,0 +1,129 @@
+//! The encoding of numbers, and the comparison of a value with the schema.
+
+use alloc::vec::Vec;
+
+use super::error::Error;
+use super::graph::{Kind, Schema};
+
+pub(super) type Result<T = ()> = core::result::Result<T, Error>;
+
+/// Stands for every node in [`write_known`](super::ser::write_known).
+pub(super) const KNOWN: usize = usize::MAX;
+
+/// Appends a number as LEB128.
+#[inline]
+pub(super) fn varint(out: &mut Vec<u8>, number: u64) {
+    if number < 0x80 {
+        out.push(number.to_le_bytes()[0]);
+    } else if number < 0x4000 {
+        let [low, high] = [number | 0x80, number >> 7].map(|bits| bits.to_le_bytes()[0]);
+        out.extend_from_slice(&[low, high]);
+    } else {
+        long_varint(out, number);
+    }
+}
+
+/// Appends a fixed number of bytes and truncates them, which checks the capacity only once.
+#[inline]
+fn long_varint(out: &mut Vec<u8>, mut number: u64) {
+    let mut end = out.len();
+    out.extend_from_slice(&[0; 10]);
+    for byte in &mut out[end..] {
+        end += 1;
+        *byte = number.to_le_bytes()[0];
+        number >>= 7;
+        if number == 0 {
+            break;
+        }
+        *byte |= 0x80;
+    }
+    out.truncate(end);
+}
+
+#[inline]
+pub(super) fn zigzag(out: &mut Vec<u8>, number: i64) {
+    varint(out, ((number << 1) ^ (number >> 63)).cast_unsigned());
+}
+
+#[inline]
+pub(super) fn slice(out: &mut Vec<u8>, bytes: &[u8]) {
+    varint(out, bytes.len() as u64);
+    out.extend_from_slice(bytes);
+}
+
+/// Ends an attempt to write the compact form.
+pub(super) fn needs_tags() -> Error {
+    Error::new("")
+}
+
+pub(super) struct Writer<'a> {
+    pub(super) schema: &'a mut Schema,
+    pub(super) tagged: bool,
+    pub(super) out: &'a mut Vec<u8>,
+}
+
+impl Writer<'_> {
+    /// Begins a value; returns the alternative of `node` that describes it.
+    #[inline]
+    pub(super) fn begin(&mut self, node: usize, kind: Kind, arity: usize) -> Result<usize> {
+        if node == KNOWN {
+            return Ok(KNOWN);
+        }
+        self.begin_checked(node, kind, arity)
+    }
+
+    #[inline(never)]
+    fn begin_checked(&mut self, node: usize, kind: Kind, arity: usize) -> Result<usize> {
+        let known = &self.schema.nodes[node];
+        if known.kind == kind && known.arity == arity && !self.tagged {
+            return Ok(node);
+        }
+        self.begin_other(node, kind, arity)
+    }
+
+    #[cold]
+    fn begin_other(&mut self, node: usize, kind: Kind, arity: usize) -> Result<usize> {
+        let found = self.schema.alternative(node, kind, arity);
+        if self.tagged {
+            varint(self.out, found as u64);
+        } else if found != node {
+            return Err(needs_tags());
+        }
+        Ok(found)
+    }
+
+    /// Begins a member that the compact form has at `position`; returns its node.
+    #[inline(never)]
+    pub(super) fn member(
+        &mut self,
+        node: usize,
+        position: usize,
+        name: Option<&'static str>,
+        rust_type: &'static str,
+    ) -> Result<usize> {
+        match self.schema.nodes[node].members.get(position) {
+            Some(member) if !self.tagged && name.is_none_or(|name| member.is(name, 0)) => {
+                Ok(member.node)
+            }
+            _ => self.other_member(node, position, name, rust_type),
+        }
+    }
+
+    #[cold]
+    fn other_member(
+        &mut self,
+        node: usize,
+        position: usize,
+        name: Option<&'static str>,
+        rust_type: &'static str,
+    ) -> Result<usize> {
+        let label = name.map_or(("", position), |name| (name, 0));
+        let (found, node) = self.schema.member(node, label, Some(rust_type));
+        if self.tagged {
+            varint(self.out, found as u64 + 1);
+        } else if found != position {
+            return Err(needs_tags());
+        }
+        Ok(node)
+    }
+}
