@@ -106,8 +106,8 @@ impl Timing {
         }
     }
 
-    /// Compares each record with its neighbours, so that a sender whose clock is ahead does not make
-    /// the records of others late. No record is dropped.
+    /// Compares each record with its neighbours, so that a sender whose clock is ahead does not
+    /// make the records of others late. No record is dropped.
     ///
     /// Event time follows a jump of more than the permitted delay only if no record returns to the
     /// earlier time: within the next 4,096 or, if the source has no more, within `wait`. A jump to

@@ -149,7 +149,7 @@ impl Input {
         })
     }
 
-    /// Lets event time follow the host's clock while no lines arrive, unless an old log is replayed.
+    /// Lets event time follow the host's clock while no lines arrive, except in an old log.
     pub(crate) fn advances_alone(self) -> Self {
         Self {
             alone: true,

@@ -132,8 +132,8 @@ fn silences(reports: Stream<(Time, Report)>, silent: Time, clock: Clock) -> Stre
         )
 }
 
-/// The time and machine of each report, sorted by time: a report that is dated ahead would otherwise
-/// look like the end of a silence.
+/// The time and machine of each report, sorted by time: a report that is dated ahead would
+/// otherwise look like the end of a silence.
 fn in_time_order(reports: Stream<(Time, Report)>) -> Stream<(Time, String)> {
     let reports = reports.map(|(time, report)| (time, report.machine));
     reports.key_by(Clone::clone).process(

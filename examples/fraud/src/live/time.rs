@@ -52,8 +52,8 @@ fn word(text: &str) -> Option<(&str, &str)> {
     Some((word, rest.trim_start()))
 }
 
-/// Whether a word after a time may be a zone or a half of the day. Abbreviations do not determine an
-/// offset: `CST` and `IST` have three each.
+/// Whether a word after a time may be a zone or a half of the day. Abbreviations do not determine
+/// an offset: `CST` and `IST` have three each.
 fn changes_time(word: &str) -> bool {
     let word = word.trim_matches(['(', ')', '[', ']', ',']);
     let is_abbreviation =
