@@ -14,7 +14,9 @@ pub fn snapshot_restore(data: &[u8]) {
         assert_eq!(again, Ok(manifest));
     }
     let _refused = state().load(data).is_err();
-    let _refused = state().load(&[b"CLKS\x02", data].concat()).is_err();
+    for magic in [b"CLKS\x03", b"CLKS\x04"] {
+        let _refused = state().load(&[magic, data].concat()).is_err();
+    }
     let _ended = damage(&mut Unstructured::new(data)).is_err();
 }
 
