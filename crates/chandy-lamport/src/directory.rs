@@ -1,21 +1,19 @@
 //! A folder as storage.
 
+#[cfg(unix)]
+mod lock;
+
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::thread;
-use std::time::Duration;
 
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use rustix::fs::{FlockOperation, flock};
-use rustix::io::Errno;
-
+use crate::Storage;
 use crate::name::UNFINISHED;
-use crate::{Storage, StorageLock};
 
 /// Files in a folder. Each is first written under another name, synchronized, and renamed; then the
 /// folder is synchronized.
@@ -89,29 +87,9 @@ impl Storage for Directory {
         }
     }
 
-    /// Locks the directory itself with `flock`, so a crash leaves no stale lock.
-    fn lock_for_job(&self) -> io::Result<StorageLock> {
-        let directory = File::open(&self.0)?;
-        for _ in 0..LOCK_ATTEMPTS {
-            match flock(&directory, FlockOperation::NonBlockingLockExclusive) {
-                Ok(()) => return Ok(StorageLock::new(Locked(directory))),
-                Err(Errno::WOULDBLOCK) => thread::sleep(LOCK_PAUSE),
-                Err(error) => return Err(error.into()),
-            }
-        }
-        let path = self.0.display();
-        let text = format!("{path} is in use by another job: stop it, or use another directory");
-        Err(io::Error::new(io::ErrorKind::WouldBlock, text))
-    }
-}
-
-#[derive(Debug)]
-struct Locked(File);
-
-impl Drop for Locked {
-    fn drop(&mut self) {
-        // Closing is not enough while a forked child has a copy of the descriptor.
-        _ = flock(&self.0, FlockOperation::Unlock);
+    #[cfg(unix)]
+    fn lock_for_job(&self) -> io::Result<crate::StorageLock> {
+        lock::acquire(&self.0)
     }
 }
 
@@ -120,7 +98,3 @@ fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.write_all(bytes)?;
     file.sync_all()
 }
-
-/// A job that was just killed holds its lock until the kernel has freed its memory.
-const LOCK_ATTEMPTS: u32 = 25;
-const LOCK_PAUSE: Duration = Duration::from_millis(20);
