@@ -1,6 +1,8 @@
-//! A throwaway certificate authority (CA) for the demonstration and the tests.
+//! A throwaway certificate authority (CA) for demonstrations and tests.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
@@ -9,13 +11,13 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 /// Signs certificates, and writes them to a directory.
 #[derive(Debug)]
 pub struct Authority {
-    folder: PathBuf,
+    dir: PathBuf,
     issuer: Issuer<'static, KeyPair>,
 }
 
 /// The TLS credentials of one server or client, as PEM files.
 #[derive(Clone, Debug)]
-pub struct Papers {
+pub struct Credentials {
     /// The CA's certificate.
     pub authority: PathBuf,
     /// The holder's certificate.
@@ -25,21 +27,21 @@ pub struct Papers {
 }
 
 impl Authority {
-    /// Creates the directory `folder`, and a CA whose certificate is written there.
+    /// Creates the directory `dir`, and a CA whose certificate is written there.
     ///
     /// # Errors
     ///
     /// If the files cannot be written.
-    pub fn new(folder: &Path) -> Result<Self> {
-        fs::create_dir_all(folder)?;
+    pub fn new(dir: &Path) -> Result<Self> {
+        fs::create_dir_all(dir)?;
         let mut own = CertificateParams::default();
         own.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         own.distinguished_name
-            .push(DnType::CommonName, "raft-kv on the spot");
+            .push(DnType::CommonName, "raft-server test CA");
         let key = KeyPair::generate()?;
-        fs::write(folder.join("authority.pem"), own.self_signed(&key)?.pem())?;
+        fs::write(dir.join("authority.pem"), own.self_signed(&key)?.pem())?;
         Ok(Self {
-            folder: folder.to_path_buf(),
+            dir: dir.to_path_buf(),
             issuer: Issuer::new(own, key),
         })
     }
@@ -49,16 +51,20 @@ impl Authority {
     /// # Errors
     ///
     /// As [`new`](Self::new), or if a host name is invalid.
-    pub fn certify(&self, party: &str, hosts: &[String]) -> Result<Papers> {
+    pub fn certify(&self, party: &str, hosts: &[String]) -> Result<Credentials> {
         let key = KeyPair::generate()?;
         let signed = CertificateParams::new(hosts)?.signed_by(&key, &self.issuer)?;
-        let credentials = Papers {
-            authority: self.folder.join("authority.pem"),
-            certificate: self.folder.join(format!("{party}.pem")),
-            key: self.folder.join(format!("{party}.key")),
+        let credentials = Credentials {
+            authority: self.dir.join("authority.pem"),
+            certificate: self.dir.join(format!("{party}.pem")),
+            key: self.dir.join(format!("{party}.key")),
         };
         fs::write(&credentials.certificate, signed.pem())?;
-        fs::write(&credentials.key, key.serialize_pem())?;
+        let mut options = File::options();
+        options.write(true).create(true).truncate(true).mode(0o600);
+        options
+            .open(&credentials.key)?
+            .write_all(key.serialize_pem().as_bytes())?;
         Ok(credentials)
     }
 }

@@ -1,8 +1,8 @@
 //! The key-value state machine and its write operations.
 
-use raft_server::{Outcome, Program, Values};
 use serde::{Deserialize, Serialize};
 
+use crate::program::{Outcome, Program, Values};
 use crate::protocol::{KEY_MAX, VALUE_MAX};
 use crate::store::StoreError;
 
@@ -63,7 +63,8 @@ impl Operation<'_> {
     }
 }
 
-/// The replicated state machine: one value per key.
+/// The program of `raft-kv`: one value per key. It logs to standard error. For another name or
+/// log, call [`KeyValue::run`] from your own [`Program`].
 #[derive(Clone, Copy, Debug)]
 pub struct KeyValue;
 

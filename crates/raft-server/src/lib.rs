@@ -2,6 +2,8 @@
 #![forbid(unsafe_code)]
 
 mod applied_index;
+#[cfg(feature = "authority")]
+pub mod authority;
 pub mod client;
 pub mod data_dir;
 mod error;
@@ -9,6 +11,7 @@ mod foreign_protocol;
 pub mod frame;
 pub mod identity;
 pub mod incarnations;
+pub mod key_value;
 pub mod message;
 pub mod names;
 mod program;

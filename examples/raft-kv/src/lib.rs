@@ -2,16 +2,19 @@
 //! this store and with `anyhow` errors.
 #![forbid(unsafe_code)]
 
-pub mod authority;
 pub mod folder;
-mod key_value;
 pub mod recover;
 pub mod server;
 
-pub use key_value::KeyValue;
+pub use raft_server::key_value::KeyValue;
 #[expect(deprecated, reason = "re-exported for existing users")]
 pub use raft_server::lives;
 pub use raft_server::{frame, incarnations, message, names, stream, tls};
+
+/// A throwaway certificate authority.
+pub mod authority {
+    pub use raft_server::authority::{Authority, Credentials as Papers};
+}
 
 /// A client.
 pub mod client {
@@ -42,11 +45,10 @@ pub mod identity {
 
 /// The messages of clients, and the contents of the log.
 pub mod protocol {
+    pub use raft_server::key_value::Operation;
     pub use raft_server::protocol::{
         Currency, Effect, Hello, KEY_MAX, Lost, Numbered, ReadConsistency, Reply, Status, VALUE_MAX,
     };
-
-    pub use crate::key_value::Operation;
 
     /// A request of a client.
     pub type Request<'a> = raft_server::protocol::Request<'a, Operation<'a>>;
