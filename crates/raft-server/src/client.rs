@@ -20,6 +20,8 @@ use transport::Transport;
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 /// Timeout of one attempt on one server.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+/// A century. Longer timeouts could overflow `Instant`.
+const TIMEOUT_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 /// Why a request failed.
 #[derive(Debug, thiserror::Error)]
@@ -27,7 +29,7 @@ pub enum ClientError {
     /// The request timed out. A write may have been applied, or may be applied later.
     #[error("request timed out: {0}")]
     Timeout(String),
-    /// A server rejected the request.
+    /// A server rejected the request, or it cannot be sent.
     #[error("refused: {0}")]
     Refused(String),
     /// The session expired. Its last write may have been applied.
@@ -195,7 +197,11 @@ impl<P: Program> Client<P> {
     }
 
     fn call(&mut self, request: &Request<'_, P::Operation<'_>>) -> Result<Reply, ClientError> {
-        let deadline = Instant::now() + self.timeout;
+        if self.addresses.is_empty() {
+            let reason = "the client has no server address: pass at least one to `Client::new`";
+            return Err(ClientError::Refused(reason.to_owned()));
+        }
+        let deadline = Instant::now() + self.timeout.min(TIMEOUT_MAX);
         loop {
             let problem = match self.attempt(request, deadline) {
                 Ok(Reply::NotLeader { leader }) => {
@@ -259,6 +265,10 @@ impl<P: Program> Client<P> {
         let until = Instant::now() + remaining.min(ATTEMPT_TIMEOUT).max(Duration::from_millis(1));
         self.request_id += 1;
         let mut frames = Vec::new();
+        let (number, body) = (self.request_id, request);
+        if let Err(error) = frame::push(&Numbered { number, body }, &mut frames) {
+            return Ok(Reply::Refused(format!("cannot send the request: {error}")));
+        }
         if self.stream.is_none() {
             let name = &self.addresses[self.target];
             let stream = connect(name, until)?;
@@ -266,12 +276,12 @@ impl<P: Program> Client<P> {
             stream.set_read_timeout(Some(ATTEMPT_TIMEOUT))?;
             let stream = Transport::new(stream, name, self.tls.as_ref())?;
             let cluster = self.cluster.clone();
-            frame::push(&Hello::Client { cluster }, &mut frames)?;
+            let mut hello = Vec::new();
+            frame::push(&Hello::Client { cluster }, &mut hello)?;
+            frames = [hello, frames].concat();
             self.input.clear();
             self.stream = Some(stream);
         }
-        let (number, body) = (self.request_id, request);
-        frame::push(&Numbered { number, body }, &mut frames)?;
         if let Some(stream) = &mut self.stream
             && let Err(error) = stream.write_all(&frames)
         {

@@ -55,6 +55,9 @@ pub(crate) fn open_or_create<P: Program>(
     id: NodeId,
     members: &Membership,
 ) -> Result<Opened<P>> {
+    if *members != Membership::default() {
+        members.validate().context("invalid initial members")?;
+    }
     create_dir_durably(&dir.join("log")).with_context(|| dir.display().to_string())?;
     let identity = identity::read(dir, cluster, id)?;
     let mut store = open_state(&dir.join("state.redb"))?;

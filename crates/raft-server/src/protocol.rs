@@ -197,6 +197,9 @@ pub struct Status {
 pub const KEY_MAX: usize = 4 << 10;
 /// Maximum length of a value in bytes.
 pub const VALUE_MAX: usize = 1 << 20;
+/// Maximum length of an encoded request or reply in bytes. The rest of a frame is reserved for the
+/// headers that replication adds.
+pub const MESSAGE_MAX: usize = crate::frame::PAYLOAD_MAX - (4 << 10);
 
 /// A command in the log. An entry holds the leader's timestamp, followed by a batch of commands.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -76,6 +76,10 @@ impl Clients {
         self.batch.len() >= BATCH_BYTES
     }
 
+    pub(super) fn batch_bytes(&self) -> usize {
+        self.batch.len()
+    }
+
     fn extend(&mut self, value: &impl Serialize) {
         let batch = mem::take(&mut self.batch);
         self.batch = postcard::to_extend(value, batch).expect("serializing to a Vec cannot fail");

@@ -107,7 +107,11 @@ impl Log {
     /// if Raft needs none or a sync is in progress, in which case the request stays pending.
     pub(super) fn fetch_entries(&mut self) -> Option<u64> {
         let wanted = self.raft.wanted()?;
-        let entries = self.wal_writer.wal()?.entries(wanted.first, wanted.bytes);
+        let mut entries = self.wal_writer.wal()?.entries(wanted.first, wanted.bytes);
+        // The WAL may exceed the requested size by one entry, which could overflow the frame.
+        if entries.len() > 2 && entries.iter().map(Entry::size).sum::<u64>() > wanted.bytes {
+            entries.pop();
+        }
         let count = u64::try_from(entries.len()).unwrap_or(0);
         let now = self.now();
         self.raft.supply(now, wanted.to, entries);

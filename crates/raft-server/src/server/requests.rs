@@ -9,7 +9,10 @@ use super::connection::Remote;
 use super::dispatch::ReceiveError;
 use crate::frame;
 use crate::program::Program;
-use crate::protocol::{Command, KEY_MAX, Numbered, ReadConsistency, Reply, Request};
+use crate::protocol::{Command, KEY_MAX, MESSAGE_MAX, Numbered, ReadConsistency, Reply, Request};
+
+/// Maximum length of a server's address: a DNS name and a port. Each status reply lists them all.
+const ADDRESS_MAX: usize = 260;
 
 impl<P: Program> Server<P> {
     pub(super) fn reply_handle(&self, slot: usize, request_id: u64) -> ReplyHandle {
@@ -34,6 +37,15 @@ impl<P: Program> Server<P> {
             return self.reject_excess_client(slot);
         }
         let reply_to = self.reply_handle(slot, number);
+        if payload.len() > MESSAGE_MAX {
+            let reason = format!("the request is too long: the limit is {MESSAGE_MAX} bytes");
+            self.reply(reply_to, Reply::Refused(reason));
+            return Ok(());
+        }
+        if self.clients.batch_bytes() + payload.len() > MESSAGE_MAX {
+            // No frame could carry the combined entry to the followers.
+            self.propose();
+        }
         let is_write = matches!(body, Request::Open | Request::Write { .. });
         if is_write && self.log.is_leader() && self.log.is_disk_low() {
             let id = self.settings.id;
@@ -119,6 +131,10 @@ impl<P: Program> Server<P> {
 
     /// Proposes a server's address, unless another member already uses it.
     fn propose_address(&mut self, reply_to: ReplyHandle, node: NodeId, address: &str) {
+        if address.len() > ADDRESS_MAX {
+            let reason = format!("the address is too long: the limit is {ADDRESS_MAX} bytes");
+            return self.reply(reply_to, Reply::Refused(reason));
+        }
         let members = self.log.raft.log().membership().members();
         let mut others = members.into_iter().filter(|other| *other != node);
         let owner = others.find(|other| self.peers.links.address(*other) == Some(address));
@@ -259,6 +275,14 @@ impl<P: Program> Server<P> {
 
     /// Queues a reply, if the request's connection is still open.
     pub(super) fn reply(&mut self, reply_to: ReplyHandle, reply: Reply) {
+        let reply = match reply {
+            Reply::Value(Some(value)) if value.len() > MESSAGE_MAX => Reply::Refused(format!(
+                "the request was executed, but its result of {} bytes exceeds the limit of \
+                 {MESSAGE_MAX}",
+                value.len()
+            )),
+            reply => reply,
+        };
         if self.is_connected(reply_to) {
             let (number, body) = (reply_to.request_id, reply);
             self.sockets.push(reply_to.slot, &Numbered { number, body });

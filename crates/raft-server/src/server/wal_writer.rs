@@ -150,7 +150,9 @@ impl WalWriter {
         }
         let mut done = match self.done.recv_timeout(timeout) {
             Err(RecvTimeoutError::Timeout) => {
-                self.needs_wakeup.store(true, Ordering::Release);
+                // A swap synchronizes with the thread's swap. A store could be reordered with the
+                // check below, and both sides would miss each other.
+                self.needs_wakeup.swap(true, Ordering::AcqRel);
                 // Check again to avoid a lost wakeup: the thread may have finished after the
                 // timeout, but before the flag was set.
                 match self.done.try_recv() {
