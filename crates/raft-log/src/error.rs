@@ -86,3 +86,17 @@ pub enum BootError {
     #[error("the state machine has run entry {0}, which the log does not hold")]
     Applied(Index),
 }
+
+/// A snapshot exceeds [`Options::snapshot_bytes`](crate::Options), so followers would reject it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "a snapshot of {size} bytes exceeds the limit of {limit}: use snapshot files, or raise \
+     `Options::snapshot_bytes` on all servers"
+)]
+#[non_exhaustive]
+pub struct SnapshotTooLarge {
+    /// The size of the snapshot in bytes.
+    pub size: u64,
+    /// The limit in bytes.
+    pub limit: u64,
+}

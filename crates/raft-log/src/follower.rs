@@ -309,6 +309,7 @@ impl Raft {
         self.commit = index;
         self.applied = self.applying;
         self.write.snapshot = Some(snapshot);
+        self.snapshot_write = self.issued + 1;
         self.write.discard_log = true;
     }
 }

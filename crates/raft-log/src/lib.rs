@@ -15,6 +15,7 @@ mod error;
 #[cfg(feature = "model")]
 pub mod exam;
 mod follower;
+pub mod follower_reads;
 mod leader;
 mod log;
 mod membership;
@@ -36,6 +37,8 @@ mod serialize;
 #[cfg(feature = "sim")]
 pub mod sim;
 mod snapshot;
+#[cfg(feature = "wal")]
+pub mod snapshot_files;
 mod transfer;
 #[cfg(feature = "wal")]
 pub mod wal;
@@ -43,7 +46,7 @@ pub mod wal;
 pub use archive::Wanted;
 pub use boot::{Beyond, Boot};
 pub use entry::{Entries, Entry, HardState, Index, NodeId, Payload, Position, Term, Time};
-pub use error::{BootError, ProposeError, ReadError, StepError};
+pub use error::{BootError, ProposeError, ReadError, SnapshotTooLarge, StepError};
 pub use log::Log;
 pub use membership::{Membership, MembershipError, Tally};
 pub use message::{Action, Body, Message, SnapshotId, Ticket, Write};

@@ -36,7 +36,7 @@ pub struct Options {
     pub apply_bytes: u64,
     /// Size of a snapshot's chunks.
     pub chunk_bytes: usize,
-    /// Maximum size of a snapshot that is accepted.
+    /// Maximum size of a snapshot that is accepted in memory. Snapshot files do not count.
     pub snapshot_bytes: u64,
     /// Maximum number of reads that wait for their majority.
     pub reads: usize,

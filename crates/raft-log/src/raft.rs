@@ -2,6 +2,7 @@
 //! not on disk.
 
 use alloc::collections::VecDeque;
+use alloc::sync::Arc;
 use alloc::vec::{self, Vec};
 use core::mem;
 
@@ -13,7 +14,7 @@ use crate::role::Role;
 use crate::snapshot::Incoming;
 use crate::{
     Action, Beyond, Body, Boot, BootError, Entry, HardState, Index, Message, NodeId, Options,
-    Position, Progress, Snapshot, Standing, StepError, Term, Ticket, Time, Write,
+    Position, Progress, Snapshot, SnapshotTooLarge, Standing, StepError, Term, Ticket, Time, Write,
 };
 
 /// One server of a cluster. Every method with a time parameter may add [`actions`](Self::actions).
@@ -44,6 +45,8 @@ pub struct Raft {
     pub(crate) stored: Ticket,
     /// The write that makes the term durable.
     term_write: Ticket,
+    /// The write that makes the latest snapshot durable.
+    pub(crate) snapshot_write: Ticket,
     /// Writes in progress, and when they were requested.
     pub(crate) writing: VecDeque<(Ticket, Time)>,
     /// The time that writes take, and elections with them.
@@ -87,6 +90,7 @@ impl Raft {
             issued: 0,
             stored: 0,
             term_write: 0,
+            snapshot_write: 0,
             writing: VecDeque::new(),
             estimates: TimeoutEstimates::default(),
             held: VecDeque::new(),
@@ -192,12 +196,13 @@ impl Raft {
 
     /// Replaces the entries up to `last`, except the last `keep`, by the state machine's state at
     /// `last`. The kept entries let slow followers catch up without the snapshot. A snapshot older
-    /// than the current one is ignored.
+    /// than the current one is ignored. Prefer [`try_compact`](Self::try_compact), which checks
+    /// that followers will accept the snapshot.
     ///
     /// # Panics
     ///
     /// If the state machine has not applied that entry, or the entry differs.
-    pub fn compact(&mut self, now: Time, last: Position, data: alloc::sync::Arc<[u8]>, keep: u64) {
+    pub fn compact(&mut self, now: Time, last: Position, data: Arc<[u8]>, keep: u64) {
         assert!(
             last.index <= self.applied,
             "entry {} has not run",
@@ -212,7 +217,39 @@ impl Raft {
         let snapshot = Snapshot::new(last, membership, data);
         self.log.compact(snapshot.clone(), keep);
         self.write.snapshot = Some(snapshot);
+        self.snapshot_write = self.issued + 1;
+        self.replace_unusable_snapshots();
         self.flush();
+    }
+
+    /// Like [`compact`](Self::compact), unless followers with the same options would reject the
+    /// snapshot.
+    ///
+    /// # Errors
+    ///
+    /// [`SnapshotTooLarge`]. The log is unchanged, so followers can still catch up from it.
+    ///
+    /// # Panics
+    ///
+    /// As `compact`.
+    pub fn try_compact(
+        &mut self,
+        now: Time,
+        last: Position,
+        data: Arc<[u8]>,
+        keep: u64,
+    ) -> Result<(), SnapshotTooLarge> {
+        let (size, limit) = (data.len() as u64, self.options.snapshot_bytes);
+        if size > limit {
+            return Err(SnapshotTooLarge { size, limit });
+        }
+        self.compact(now, last, data, keep);
+        Ok(())
+    }
+
+    /// Whether the write of the latest snapshot has been confirmed.
+    pub fn is_snapshot_durable(&self) -> bool {
+        self.snapshot_write <= self.stored
     }
 
     /// A server could not be reached: before more is sent, it is asked where its log ends.
@@ -278,6 +315,7 @@ impl Raft {
         let stored = mem::take(&mut self.stored);
         self.issued -= stored;
         self.term_write = self.term_write.saturating_sub(stored);
+        self.snapshot_write = self.snapshot_write.saturating_sub(stored);
         self.log.renumber_tickets(stored);
         let mut once: VecDeque<(Ticket, NodeId, Message)> = VecDeque::new();
         for (after, to, message) in self.held.drain(..) {

@@ -1,5 +1,7 @@
 //! The messages of a leader, and how it processes the answers (section 5.3).
 
+use alloc::vec::Vec;
+
 use crate::mutation::broken;
 use crate::progress::Mode;
 use crate::raft::Raft;
@@ -41,10 +43,13 @@ impl Raft {
         let Some(progress) = leader.followers.get_mut(from) else {
             return;
         };
+        let has_advanced = index > progress.matched;
         progress.arrived(index);
         let caught_up = match &progress.mode {
             Mode::Probe { .. } => true,
             Mode::Replicate => false,
+            // It has installed the files of an earlier snapshot, so entries may be enough now.
+            Mode::Snapshot { snapshot, .. } if has_advanced && snapshot.is_manifest() => true,
             Mode::Snapshot { snapshot, .. } => index >= snapshot.last().index,
         };
         if caught_up {
@@ -232,6 +237,19 @@ impl Raft {
             progress.needs_snapshot = false;
         }
         self.send_chunk(to);
+    }
+
+    /// After a compaction, switches to the new snapshot where the old one could never arrive: it is
+    /// too large, or its files may be removed.
+    pub(crate) fn replace_unusable_snapshots(&mut self) {
+        let limit = self.options.snapshot_bytes;
+        let unusable = self.progress().filter(|(_, progress)| {
+            matches!(&progress.mode, Mode::Snapshot { snapshot, .. }
+                if snapshot.is_manifest() || snapshot.id().size > limit)
+        });
+        for to in unusable.map(|(to, _)| to).collect::<Vec<_>>() {
+            self.begin_snapshot(to, false);
+        }
     }
 
     /// Sends the next chunk of the snapshot.

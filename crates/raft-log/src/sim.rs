@@ -174,6 +174,31 @@ pub fn run_archiving(scenario: &Scenario) -> (Outcome, u64) {
     cluster::Cluster::with_history(scenario, None, true).run_reading()
 }
 
+/// How often a run of [`run_extended`] used each extension.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Coverage {
+    /// Read indexes that followers received.
+    pub follower_reads: u64,
+    /// Snapshots that were restored from received files.
+    pub installations: u64,
+    /// Downloads that continued within a file after a crash.
+    pub resumptions: u64,
+}
+
+/// Runs a scenario with [follower reads](crate::follower_reads) and
+/// [snapshot files](crate::snapshot_files), whose unsynced writes are torn by crashes.
+///
+/// With [`Scenario::bytes`], [`Fault::Rot`] is left out: a log that falls back to an earlier
+/// snapshot may name removed files, which is the driver's to handle.
+pub fn run_extended(scenario: &Scenario) -> (Outcome, Coverage) {
+    let mut scenario = scenario.clone();
+    scenario
+        .faults
+        .retain(|fault| !scenario.bytes || *fault != Fault::Rot);
+    cluster::Cluster::new(&scenario, None).run_extended()
+}
+
 /// Runs a scenario on disks that take `sync` milliseconds for each sync, even after the faults have
 /// ended: the cluster must still recover. Servers miss a leader after 150 ms.
 pub fn run_syncing(scenario: &Scenario, sync: u64) -> Outcome {

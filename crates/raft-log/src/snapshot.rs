@@ -5,6 +5,10 @@ use alloc::vec::Vec;
 
 use crate::{Membership, Position, SnapshotId};
 
+/// Starts the data of a snapshot that lists files. The first bytes are invalid as UTF-8 and as a
+/// varint, so that a program without snapshot files fails to decode them as its state.
+pub(crate) const MANIFEST_MAGIC: &[u8] = b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\xffRAFTSNP";
+
 /// The state after an entry. Clones share their data.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Snapshot(Arc<SnapshotInner>);
@@ -57,9 +61,19 @@ impl Snapshot {
         Self::new(self.last(), self.membership().clone(), Arc::from([]))
     }
 
-    /// Up to `limit` bytes from `offset` on.
+    pub(crate) fn is_manifest(&self) -> bool {
+        self.data().starts_with(MANIFEST_MAGIC)
+    }
+
+    /// Up to `limit` bytes from `offset` on. A manifest is not split, because the follower needs
+    /// all of it to fetch the files.
     pub(crate) fn chunk(&self, offset: u64, limit: usize) -> Vec<u8> {
         let data = self.data();
+        let limit = if self.is_manifest() {
+            data.len()
+        } else {
+            limit
+        };
         let start = usize::try_from(offset).map_or(data.len(), |start| start.min(data.len()));
         let end = data.len().min(start.saturating_add(limit));
         data[start..end].to_vec()

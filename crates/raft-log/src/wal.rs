@@ -34,7 +34,7 @@ use header::{HEADER_BYTES, Header, VERSION, checksum};
 use history::{History, Span};
 use record::Record;
 use recovery::{Recovered, recover};
-use segment::{Segment, header_bytes, ids_name, log_name};
+use segment::{FILE_BYTES_MAX, Segment, header_bytes, ids_name, log_name};
 
 /// The log of one server.
 ///
@@ -107,7 +107,7 @@ pub enum WalError {
         /// Its version.
         found: u8,
     },
-    /// A file is longer than any segment.
+    /// A file exceeds 4 GiB, or a new segment or commit would.
     #[error("a file is too long")]
     TooLong,
     /// A write or a sync has failed: only opening the log again shows which data is durable (a
@@ -410,6 +410,10 @@ impl<S: Storage> Wal<S> {
     fn start_segment(&mut self, number: u64, needed: u64) -> Result<(), WalError> {
         self.sync_ids()?;
         let bytes = self.segment_bytes.max(needed + 2 * header_bytes() * 4);
+        if bytes > FILE_BYTES_MAX {
+            // Such a log could not be opened again.
+            return Err(WalError::TooLong);
+        }
         let bytes = bytes.next_multiple_of(4096);
         for (name, bytes) in [
             (log_name(number), bytes),

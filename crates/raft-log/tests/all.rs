@@ -2,6 +2,7 @@
 
 mod etcd_scripts;
 mod exam;
+mod extensions;
 mod model;
 mod mutations;
 mod programs;

@@ -1,6 +1,7 @@
 //! Whole clusters under faults.
 use raft_log::sim::{
-    FAULTS, Fault, Return, Scenario, run, run_archiving, run_emptying, run_restoring, run_syncing,
+    FAULTS, Fault, Return, Scenario, run, run_archiving, run_emptying, run_extended, run_restoring,
+    run_syncing,
 };
 
 const SCHEDULES: u64 = 2_000;
@@ -60,6 +61,33 @@ fn lagging_followers_catch_up_from_leader_disk() {
         read += entries;
     }
     assert!(read > 10 * SCHEDULES, "{read} entries were read");
+}
+
+fn check_extensions(schedules: u64) {
+    let (mut reads, mut installations, mut resumptions) = (0, 0, 0);
+    for seed in 0..schedules {
+        let mut scenario = Scenario::from_seed(seed);
+        scenario.bytes = seed % 8 == 0;
+        scenario.faults.push(Fault::Compact);
+        let (outcome, coverage) = run_extended(&scenario);
+        assert_eq!(outcome.violation, None, "seed {seed}");
+        reads += coverage.follower_reads;
+        installations += coverage.installations;
+        resumptions += coverage.resumptions;
+    }
+    eprintln!("{reads} follower reads, {installations} installations, {resumptions} resumptions");
+    assert!(reads > 50 * schedules && installations > schedules / 2 && resumptions > 0);
+}
+
+#[test]
+fn follower_reads_and_snapshot_files_are_linearizable() {
+    check_extensions(300);
+}
+
+#[test]
+#[ignore = "long test"]
+fn long_follower_reads_and_snapshot_files_are_linearizable() {
+    check_extensions(5_000);
 }
 
 /// Seeds whose runs once ended in a violation, of the server or of the checker.

@@ -2,6 +2,7 @@
 
 mod archive;
 mod disk_loss;
+mod extensions;
 mod faults;
 mod syncs;
 
@@ -16,13 +17,14 @@ use super::clients::{Clients, Request};
 use super::disk::Disk;
 use super::invariants::InvariantChecker;
 use super::machine::{Command, Machine};
-use super::{DiskLoss, Fault, Outcome, Scenario, Violation};
+use super::{Coverage, DiskLoss, Fault, Outcome, Scenario, Violation};
 use crate::rng::Rng;
 use crate::{
     Action, Boot, Index, Membership, Message, NodeId, Options, Payload, Position, Raft, ReadMode,
     Standing, Ticket,
 };
 use disk_loss::Silent;
+use extensions::{Extensions, Packet};
 use syncs::Syncs;
 
 const CLIENTS: u64 = 4;
@@ -38,6 +40,11 @@ enum Event {
         to: NodeId,
         from: NodeId,
         message: Message,
+    },
+    DeliverExtension {
+        to: NodeId,
+        from: NodeId,
+        packet: Packet,
     },
     Tick {
         node: NodeId,
@@ -115,6 +122,8 @@ struct Server {
     ready: Vec<(Index, u64, u64, u64)>,
     /// Its disk is reading entries that it requested.
     reads_disk: bool,
+    /// Present in extended runs, from the first start on.
+    extensions: Option<Extensions>,
 }
 
 /// Size limits of messages, small ones so that many messages are sent; and probabilities of faults.
@@ -160,6 +169,9 @@ pub(crate) struct Cluster<'a> {
     sync: u64,
     /// Number of entries read from disk again.
     read: u64,
+    /// Whether servers use follower reads and snapshot files.
+    is_extended: bool,
+    coverage: Coverage,
     steps: u64,
     violation: Option<Violation>,
 }
@@ -194,6 +206,8 @@ impl<'a> Cluster<'a> {
             archives,
             sync: 0,
             read: 0,
+            is_extended: false,
+            coverage: Coverage::default(),
             steps: 0,
             violation: None,
         };
@@ -309,6 +323,7 @@ impl<'a> Cluster<'a> {
             reads: BTreeMap::new(),
             ready: Vec::new(),
             reads_disk: false,
+            extensions: None,
         };
         self.servers.insert(node, server);
         self.schedule(0, Event::Start { node });
@@ -379,7 +394,10 @@ impl<'a> Cluster<'a> {
             } => self.ask(client, of, request),
             Event::Turn { client } => {
                 let servers: Vec<_> = self.servers.keys().copied().collect();
-                let (of, request) = self.clients.turn(client, &servers, &mut self.rng);
+                let (mut of, request) = self.clients.turn(client, &servers, &mut self.rng);
+                if self.is_extended && matches!(request, Request::Read { .. }) {
+                    of = 1 + self.rng.below(servers.len() as u64);
+                }
                 let wait = self.network_delay();
                 self.schedule(
                     wait,
@@ -393,6 +411,7 @@ impl<'a> Cluster<'a> {
                 self.schedule(next, Event::Turn { client });
                 Ok(())
             }
+            Event::DeliverExtension { to, from, packet } => self.deliver(to, from, packet),
             Event::Start { node } => self.start(node),
             Event::Mischief => self.inject_fault(),
             Event::LetIn => self.request_admission(),
@@ -451,7 +470,10 @@ impl<'a> Cluster<'a> {
             if let Some(disk) = self.disks.get(&node) {
                 self.checker.act(node, &action, disk)?;
             }
-            self.act(node, action)?;
+            match self.is_extended {
+                true => self.act_extended(node, action)?,
+                false => self.act(node, action)?,
+            }
         }
         self.read_wanted(node);
         let Some(server) = self.servers.get_mut(&node) else {
@@ -473,7 +495,11 @@ impl<'a> Cluster<'a> {
 
     fn act(&mut self, node: NodeId, action: Action) -> Result<(), String> {
         match action {
-            Action::Send { to, message } => self.send(node, to, &message),
+            Action::Send { to, message } => self.send(node, to, &|| Event::Deliver {
+                to,
+                from: node,
+                message: message.clone(),
+            }),
             Action::Write(write) => {
                 let slow =
                     self.scenario.has(Fault::SlowDisk) && !self.healed && self.rng.below(40) == 0;
@@ -514,7 +540,8 @@ impl<'a> Cluster<'a> {
                 let Some(server) = self.servers.get_mut(&node) else {
                     return Ok(());
                 };
-                server.machine = Machine::decode(snapshot.data());
+                server.machine = server.load(&snapshot)?;
+                self.coverage.installations += u64::from(snapshot.is_manifest());
                 server.machine_at = snapshot.last().index;
                 self.confirm(node, snapshot.last().index);
             }
@@ -573,7 +600,7 @@ impl<'a> Cluster<'a> {
         1 + self.rng.below(5)
     }
 
-    fn send(&mut self, from: NodeId, to: NodeId, message: &Message) {
+    fn send(&mut self, from: NodeId, to: NodeId, delivery: &dyn Fn() -> Event) {
         let quiet = self.healed;
         let lost = self.scenario.has(Fault::Lose) && !quiet && self.rng.below(8) == 0;
         if lost || self.cut.contains(&(from, to)) {
@@ -585,14 +612,7 @@ impl<'a> Cluster<'a> {
             if twice && self.rng.below(4) == 0 {
                 delay += self.rng.below(1_500);
             }
-            self.schedule(
-                delay,
-                Event::Deliver {
-                    to,
-                    from,
-                    message: message.clone(),
-                },
-            );
+            self.schedule(delay, delivery());
         }
     }
 
@@ -646,7 +666,9 @@ impl<'a> Cluster<'a> {
                 };
                 let id = number << 32 | self.checker.acknowledged;
                 server.reads.insert(id, (client, key));
-                let _refused = raft.read(clock, id, mode).is_err();
+                if raft.read(clock, id, mode).is_err() {
+                    self.request_read_index(of, id);
+                }
             }
         }
         self.settle(of)

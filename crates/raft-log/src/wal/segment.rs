@@ -72,7 +72,7 @@ pub(super) struct Segment {
 }
 
 /// A longer file is no segment.
-const FILE_BYTES_MAX: u64 = 1 << 32;
+pub(super) const FILE_BYTES_MAX: u64 = 1 << 32;
 
 pub(super) fn log_name(number: u64) -> String {
     format!("{number:016x}.log")

@@ -8,7 +8,6 @@ use alloc::vec::Vec;
 use super::{Cluster, Event, STEPS_MAX};
 use crate::sim::Fault;
 use crate::sim::disk::Disk;
-use crate::sim::machine::Machine;
 use crate::{Boot, NodeId, Position, Raft, Standing};
 
 impl Cluster<'_> {
@@ -30,7 +29,10 @@ impl Cluster<'_> {
         }
         let raft = Raft::new(options, &disk.image, clock)
             .map_err(|error| format!("server {node} does not start: {error}"))?;
-        server.machine = Machine::decode(disk.image.snapshot.data());
+        if self.is_extended {
+            server.restart_extensions(self.rng.next());
+        }
+        server.machine = server.load(&disk.image.snapshot)?;
         server.machine_at = disk.image.snapshot.last().index;
         server.raft = Some(raft);
         server.life += 1;
@@ -203,10 +205,10 @@ impl Cluster<'_> {
     }
 
     fn compact(&mut self, node: NodeId, keep: u64) -> Result<(), String> {
-        let Some(server) = self.servers.get(&node) else {
+        let Some(server) = self.servers.get_mut(&node) else {
             return Ok(());
         };
-        let (state, index) = (server.machine.encode(), server.machine_at);
+        let (state, index) = (server.save(&mut self.rng)?, server.machine_at);
         self.direct(node, |raft, clock| {
             // The state machine may be further than the last report to the server.
             raft.applied(clock, index);

@@ -1,0 +1,128 @@
+//! Linearizable reads on followers and learners (Ongaro 2014, section 6.4).
+//!
+//! The follower asks the leader for a read index, which the leader confirms with a quorum. The
+//! follower serves the read once it has applied that index. On every server, the driver
+//!
+//! 1. starts a read with [`FollowerReads::request`] if the server is not the leader,
+//! 2. passes each received [`ReadMessage`] to [`FollowerReads::receive`], and
+//! 3. passes each [`Action`] through [`FollowerReads::route`].
+//!
+//! A read ends with [`Action::ReadReady`] or [`Action::ReadFailed`], as on the leader. A lost
+//! message leaves it unanswered, so the driver needs a timeout; a repeated one answers it twice.
+
+use alloc::collections::BTreeMap;
+
+use crate::{Action, Index, NodeId, Raft, ReadError, ReadMode, Time};
+
+/// The driver's own IDs for [`Raft::read`] must be below this. Higher ones stand for followers.
+pub const FIRST_RESERVED_ID: u64 = 1 << 63;
+
+/// A request for a read index, or the response. It may be lost, repeated or late.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub struct ReadMessage {
+    incarnation: u64,
+    id: u64,
+    kind: Kind,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+enum Kind {
+    Request,
+    Ready(Index),
+    Failed,
+}
+
+/// The driver's next step.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Routed {
+    /// Execute this action as usual.
+    Local(Action),
+    /// Send the message to this server.
+    Send(NodeId, ReadMessage),
+}
+
+/// One server's part in follower reads, both as follower and as leader.
+#[derive(Clone, Debug)]
+pub struct FollowerReads {
+    incarnation: u64,
+    /// Followers' requests that wait for a quorum; at most `Options::reads`.
+    pending: BTreeMap<u64, (NodeId, ReadMessage)>,
+    next_id: u64,
+}
+
+impl FollowerReads {
+    /// `incarnation` must differ at each start of the server, for example by being random.
+    /// Otherwise a late response could answer a newer read that has the same ID.
+    pub fn new(incarnation: u64) -> Self {
+        Self {
+            incarnation,
+            pending: BTreeMap::new(),
+            next_id: FIRST_RESERVED_ID,
+        }
+    }
+
+    /// Starts a read whose `id` is new in this incarnation. Returns the leader, and the message to
+    /// send there.
+    ///
+    /// # Errors
+    ///
+    /// [`ReadError::NotLeader`] if no other server is known to lead, or this one is a witness.
+    pub fn request(&self, raft: &Raft, id: u64) -> Result<(NodeId, ReadMessage), ReadError> {
+        let has_state = !raft.log().membership().is_witness(raft.id());
+        match raft.leader() {
+            Some(leader) if leader != raft.id() && has_state => {
+                let (incarnation, kind) = (self.incarnation, Kind::Request);
+                Ok((
+                    leader,
+                    ReadMessage {
+                        incarnation,
+                        id,
+                        kind,
+                    },
+                ))
+            }
+            leader => Err(ReadError::NotLeader { leader }),
+        }
+    }
+
+    /// Processes a message. This may also add [`Raft::actions`].
+    pub fn receive(
+        &mut self,
+        raft: &mut Raft,
+        now: Time,
+        from: NodeId,
+        message: ReadMessage,
+    ) -> Option<Routed> {
+        let id = message.id;
+        match message.kind {
+            Kind::Request => {
+                if raft.read(now, self.next_id, ReadMode::Quorum).is_err() {
+                    let kind = Kind::Failed;
+                    return Some(Routed::Send(from, ReadMessage { kind, ..message }));
+                }
+                self.pending.insert(self.next_id, (from, message));
+                self.next_id += 1;
+                None
+            }
+            _ if message.incarnation != self.incarnation => None,
+            Kind::Ready(index) => Some(Routed::Local(Action::ReadReady { id, index })),
+            Kind::Failed => Some(Routed::Local(Action::ReadFailed { id })),
+        }
+    }
+
+    /// Turns the result of a follower's read into the response. Returns other actions unchanged.
+    #[inline]
+    pub fn route(&mut self, action: Action) -> Routed {
+        let (id, kind) = match action {
+            Action::ReadReady { id, index } => (id, Kind::Ready(index)),
+            Action::ReadFailed { id } => (id, Kind::Failed),
+            _ => return Routed::Local(action),
+        };
+        match self.pending.remove(&id) {
+            Some((to, request)) => Routed::Send(to, ReadMessage { kind, ..request }),
+            None => Routed::Local(action),
+        }
+    }
+}

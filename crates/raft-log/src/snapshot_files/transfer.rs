@@ -1,0 +1,268 @@
+//! Transfers snapshot files. The follower requests one block at a time.
+//!
+//! The leader repeats its offer after each heartbeat until the follower has the snapshot, so lost
+//! messages need no timer of their own.
+//!
+//! Each server has different files, so a download stays with its source when the leader changes.
+//! The snapshot is committed, and therefore a prefix of every later leader's log.
+
+use alloc::collections::BTreeSet;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use super::{FileError, Manifest, SnapshotFile};
+use crate::snapshot::MANIFEST_MAGIC;
+use crate::wal::Storage;
+use crate::{Body, Index, Message, NodeId, Raft, StepError, Time};
+
+/// Election timeouts without a block, after which a download gives up on a former leader.
+const SOURCE_TIMEOUTS: Time = 10;
+
+/// A message of a file transfer. It may be lost, repeated or late.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[non_exhaustive]
+pub enum FileMessage {
+    /// The leader's message with a manifest, which Raft receives once the files are durable.
+    Offer(Message),
+    /// The follower requests a block.
+    Request {
+        /// The ID of the file.
+        file: u64,
+        /// The number of the block.
+        block: u64,
+    },
+    /// The requested block.
+    Block {
+        /// The ID of the file.
+        file: u64,
+        /// The number of the block.
+        block: u64,
+        /// The contents and their checksum.
+        #[cfg_attr(feature = "serde", serde(with = "crate::serialize::bytes"))]
+        bytes: Vec<u8>,
+    },
+}
+
+impl FileMessage {
+    /// If `message` contains a manifest, returns the offer that must be sent in its place.
+    pub fn offer(message: &Message) -> Option<Self> {
+        let has_manifest = matches!(&message.body, Body::Chunk { offset: 0, bytes, .. }
+            if bytes.starts_with(MANIFEST_MAGIC));
+        has_manifest.then(|| Self::Offer(message.clone()))
+    }
+}
+
+#[derive(Debug)]
+struct Download {
+    /// The server that has the files.
+    source: NodeId,
+    leader: NodeId,
+    /// The source's message, with the term of `leader`.
+    offer: Message,
+    last: Index,
+    files: Vec<SnapshotFile>,
+    /// The file and block that were requested last.
+    awaited: Option<(SnapshotFile, u64)>,
+    requested_at: Time,
+    received_at: Time,
+}
+
+/// One server's part in file transfers, both as follower and as leader.
+#[derive(Debug)]
+pub struct SnapshotFiles<S> {
+    storage: S,
+    download: Option<Download>,
+}
+
+impl<S: Storage> SnapshotFiles<S> {
+    /// Uses the files in `storage` whose names end with `.snap` or `.part`.
+    pub fn new(storage: S) -> Self {
+        Self {
+            storage,
+            download: None,
+        }
+    }
+
+    /// The disk.
+    pub fn storage(&self) -> &S {
+        &self.storage
+    }
+
+    /// The disk, to write and remove files.
+    pub fn storage_mut(&mut self) -> &mut S {
+        &mut self.storage
+    }
+
+    /// The last index of the snapshot that is being fetched, if any.
+    pub fn downloading(&self, raft: &Raft) -> Option<Index> {
+        let last = self.download.as_ref()?.last;
+        (last > raft.commit()).then_some(last)
+    }
+
+    /// Processes a message, and returns the next one with its receiver. This reads or writes at
+    /// most one block, and may add [`Raft::actions`].
+    ///
+    /// # Errors
+    ///
+    /// [`FileError`]. The transfer continues with the next offer.
+    pub fn receive(
+        &mut self,
+        raft: &mut Raft,
+        now: Time,
+        from: NodeId,
+        message: FileMessage,
+    ) -> Result<Option<(NodeId, FileMessage)>, FileError> {
+        if self.downloading(raft).is_none() {
+            self.download = None;
+        }
+        let should_continue = match message {
+            FileMessage::Request { file, block } => {
+                return Ok(self.serve(raft, file, block)?.map(|block| (from, block)));
+            }
+            FileMessage::Offer(offer) => self.handle_offer(raft, now, from, offer)?,
+            FileMessage::Block { file, block, bytes } => self.store(now, file, block, &bytes)?,
+        };
+        let Some(mut download) = self.download.take_if(|_| should_continue) else {
+            return Ok(None);
+        };
+        download.awaited = download.awaited.or_else(|| {
+            let missing = download
+                .files
+                .iter()
+                .find(|file| !file.is_in(&self.storage))?;
+            Some((*missing, missing.resume_block(&self.storage)))
+        });
+        let Some((SnapshotFile { id: file, .. }, block)) = download.awaited else {
+            if download.offer.term < raft.term() {
+                // Raft would reject it. The next leader's offer supplies the term.
+                self.download = Some(download);
+            } else {
+                raft.receive(now, download.leader, download.offer)?;
+            }
+            return Ok(None);
+        };
+        download.requested_at = now;
+        let source = self.download.insert(download).source;
+        Ok(Some((source, FileMessage::Request { file, block })))
+    }
+
+    /// Lists the files that neither the snapshot nor a download needs; none until
+    /// [`Raft::is_snapshot_durable`]. The driver must spare files that it is writing or restoring.
+    /// Between a restart and the next offer, the list includes an interrupted download.
+    ///
+    /// # Errors
+    ///
+    /// [`FileError`].
+    pub fn unused(&self, raft: &Raft) -> Result<Vec<String>, FileError> {
+        if !raft.is_snapshot_durable() {
+            return Ok(Vec::new());
+        }
+        let mut used: BTreeSet<_> = files_of(raft)?.iter().map(SnapshotFile::name).collect();
+        if let Some(download) = &self.download
+            && self.downloading(raft).is_some()
+        {
+            used.extend(
+                download
+                    .files
+                    .iter()
+                    .flat_map(|file| [file.name(), file.partial_name()]),
+            );
+        }
+        let mut names = self.storage.list()?;
+        names.retain(|name| {
+            (name.ends_with(".snap") || name.ends_with(".part")) && !used.contains(name)
+        });
+        Ok(names)
+    }
+
+    fn serve(&self, raft: &Raft, file: u64, block: u64) -> Result<Option<FileMessage>, FileError> {
+        // The file may belong to an earlier snapshot. The next offer has the current one.
+        let Some(found) = files_of(raft)?.into_iter().find(|found| found.id == file) else {
+            return Ok(None);
+        };
+        if block >= found.blocks() {
+            return Err(StepError::Chunk.into());
+        }
+        let bytes = found.read_stored(&self.storage, block)?;
+        Ok(Some(FileMessage::Block { file, block, bytes }))
+    }
+
+    /// Returns whether a request is due.
+    fn handle_offer(
+        &mut self,
+        raft: &mut Raft,
+        now: Time,
+        leader: NodeId,
+        offer: Message,
+    ) -> Result<bool, FileError> {
+        let Body::Chunk { of, bytes, .. } = &offer.body else {
+            return Err(StepError::Chunk.into());
+        };
+        let last = of.last.index;
+        if offer.term < raft.term() || last <= raft.commit() || raft.log().has(of.last) {
+            // Raft answers without restoring the snapshot.
+            raft.receive(now, leader, offer)?;
+            return Ok(false);
+        }
+        if let Some(current) = &mut self.download {
+            let timeout = raft.options.election_timeout;
+            let should_keep = match leader == current.source {
+                true => offer.term == current.offer.term && last <= current.last,
+                false => now.saturating_sub(current.received_at) / SOURCE_TIMEOUTS < timeout,
+            };
+            if offer.term < current.offer.term {
+                return Ok(false);
+            }
+            if should_keep {
+                (current.leader, current.offer.term) = (leader, offer.term);
+                return Ok(now.saturating_sub(current.requested_at) >= timeout / 2);
+            }
+        }
+        let Manifest { files } = Manifest::decode(bytes)?.ok_or(FileError::Manifest)?;
+        let awaited = self.download.take().and_then(|previous| previous.awaited);
+        let awaited = awaited.filter(|(file, _)| files.contains(file));
+        self.download = Some(Download {
+            source: leader,
+            leader,
+            offer,
+            last,
+            files,
+            awaited,
+            requested_at: now,
+            received_at: now,
+        });
+        Ok(true)
+    }
+
+    /// Writes a block if it is the awaited one, and returns whether it was. Answering a repeated
+    /// block would start a second sequence of requests.
+    fn store(&mut self, now: Time, id: u64, block: u64, bytes: &[u8]) -> Result<bool, FileError> {
+        let Some(download) = &mut self.download else {
+            return Ok(false);
+        };
+        let Some((file, _)) = download
+            .awaited
+            .take_if(|(file, next)| (file.id, *next) == (id, block))
+        else {
+            return Ok(false);
+        };
+        if !file.is_valid(block, bytes) {
+            return Err(StepError::Chunk.into());
+        }
+        download.received_at = now;
+        let name = file.partial_name();
+        file.write_stored(&mut self.storage, &name, block, bytes)?;
+        if block + 1 < file.blocks() {
+            download.awaited = Some((file, block + 1));
+        } else {
+            self.storage.rename(&name, &file.name())?;
+        }
+        Ok(true)
+    }
+}
+
+fn files_of(raft: &Raft) -> Result<Vec<SnapshotFile>, FileError> {
+    let manifest = Manifest::decode(raft.log().snapshot().data())?;
+    Ok(manifest.unwrap_or_default().files)
+}
