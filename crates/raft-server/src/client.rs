@@ -7,6 +7,7 @@ use std::net::TcpStream;
 use std::thread;
 use std::time::{Duration, Instant};
 
+mod state_machine;
 mod transport;
 
 use crate::frame::{self, FrameError};
@@ -112,6 +113,13 @@ impl<P: Program> Client<P> {
         sequence: u64,
         operation: P::Operation<'_>,
     ) -> Result<Effect, ClientError> {
+        match self.submit(sequence, operation)? {
+            Reply::Effect(effect) => Ok(effect),
+            other => Err(ClientError::Unexpected(Box::new(other))),
+        }
+    }
+
+    fn submit(&mut self, sequence: u64, operation: P::Operation<'_>) -> Result<Reply, ClientError> {
         let session = self.session()?;
         self.sequence = self.sequence.max(sequence);
         let request = Request::Write {
@@ -128,8 +136,7 @@ impl<P: Program> Client<P> {
             Reply::Effect(Effect::TooLong) => Err(ClientError::Refused(
                 "the value would become too long".to_owned(),
             )),
-            Reply::Effect(effect) => Ok(effect),
-            other => Err(ClientError::Unexpected(Box::new(other))),
+            reply => Ok(reply),
         }
     }
 

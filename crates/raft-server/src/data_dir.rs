@@ -1,7 +1,8 @@
 //! Opens and creates a server's data directory.
 //!
 //! - `log/`: the write-ahead log (WAL) with snapshots, which is the source of truth.
-//! - `state.redb`: the state machine, which can be rebuilt from the WAL.
+//! - `snapshots/`: the files of a snapshot that is too large for the WAL.
+//! - `state.redb`: the state machine, which can be rebuilt from these two.
 //! - `identity`: cluster name, node ID and directory ID; see [`identity`].
 //! - `lives`: the server's recent [incarnations](crate::incarnations).
 //! - `ran`: the last applied entry, for diagnostics.
@@ -10,6 +11,7 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
 
 use anyhow::{Context, Result, bail, ensure};
 use raft_log::wal::{Files, Kind, Recovery, State, Wal, WalError};
@@ -20,6 +22,9 @@ use crate::identity;
 use crate::program::Program;
 use crate::protocol::Lost;
 use crate::store::{Store, StoreError};
+
+/// The subdirectory with snapshot files.
+pub(crate) const SNAPSHOTS: &str = "snapshots";
 
 /// The state recovered from a data directory at startup.
 #[derive(Debug)]
@@ -75,7 +80,11 @@ pub(crate) fn open_or_create<P: Program>(
         first: *missing.start(),
         last: *missing.end(),
     });
-    boot.applied = reconcile_store(&mut store, &boot)?;
+    create_dir_durably(&dir.join(SNAPSHOTS))?;
+    boot.applied = reconcile_store(&mut store, &boot, dir).context(
+        "cannot rebuild the state from the snapshot (if it is damaged, remove this server from the \
+         cluster, and add it again with an empty data directory)",
+    )?;
     Ok(Opened {
         wal,
         store,
@@ -175,14 +184,18 @@ fn open_log(
 
 /// Returns the applied index. If the last applied entry is not in the recovered log, first resets
 /// the state machine to the snapshot.
-fn reconcile_store<P: Program>(store: &mut Store<P>, boot: &Boot) -> Result<u64> {
+fn reconcile_store<P: Program>(store: &mut Store<P>, boot: &Boot, dir: &Path) -> Result<u64> {
     let applied = store.applied();
     let snapshot_last = boot.snapshot.last();
     let in_log = boot.entries.iter().any(|entry| entry.at == applied);
     if applied == snapshot_last || in_log && applied.index > snapshot_last.index {
         return Ok(applied.index);
     }
-    store.restore(snapshot_last, boot.snapshot.data())?;
+    store.install(
+        &boot.snapshot,
+        &dir.join(SNAPSHOTS),
+        &AtomicBool::new(false),
+    )?;
     Ok(snapshot_last.index)
 }
 

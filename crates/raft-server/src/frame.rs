@@ -30,7 +30,10 @@ pub enum FrameError {
 pub fn push<T: Serialize>(value: &T, out: &mut Vec<u8>) -> Result<(), FrameError> {
     let start = out.len();
     out.extend_from_slice(&[0; HEADER_BYTES]);
-    *out = postcard::to_extend(value, std::mem::take(out)).map_err(|_| FrameError::Payload)?;
+    if postcard::to_io(value, &mut *out).is_err() {
+        out.truncate(start);
+        return Err(FrameError::Payload);
+    }
     let payload = &out[start + HEADER_BYTES..];
     let (bytes, checksum) = (payload.len(), XxHash3_64::oneshot(payload));
     let Some(length) = u32::try_from(bytes).ok().filter(|_| bytes <= PAYLOAD_MAX) else {

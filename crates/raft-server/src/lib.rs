@@ -18,6 +18,7 @@ mod program;
 pub mod protocol;
 pub mod recover;
 pub mod server;
+pub mod state_machine;
 pub mod store;
 pub mod stream;
 pub mod tls;

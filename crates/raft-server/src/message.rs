@@ -1,11 +1,28 @@
 //! The wire encoding of Raft messages.
 
 use raft_log::Message;
+use raft_log::follower_reads::ReadMessage;
+use raft_log::snapshot_files::FileMessage;
 use serde::{Deserialize, Serialize};
 
 /// A message between servers.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Envelope(pub Message);
+
+/// A message that earlier releases do not know. They would close the connection, so it is sent only
+/// to a peer whose messages started with `ANNOUNCEMENT`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Extension {
+    Read(ReadMessage),
+    File(FileMessage),
+}
+
+impl Extension {
+    /// Precedes each extension. No `Envelope` starts with these bytes.
+    pub(crate) const PREFIX: [u8; 2] = [0, 127];
+    /// To earlier releases, this is a heartbeat acknowledgement of term 0, which they ignore.
+    pub(crate) const ANNOUNCEMENT: [u8; 3] = [0, 8, 1];
+}
 
 #[cfg(test)]
 mod tests {
@@ -92,6 +109,15 @@ mod tests {
             let (payload, _) = frame::first(&out).unwrap().unwrap();
             assert_eq!(frame::decode::<Envelope>(payload).unwrap().0, message);
         }
+    }
+
+    #[test]
+    fn announcement_is_a_stale_message_to_earlier_releases() {
+        let Envelope(message) = frame::decode(&Extension::ANNOUNCEMENT).unwrap();
+        assert_eq!(
+            (message.term, message.body),
+            (0, Body::HeartbeatAck { round: 1 })
+        );
     }
 
     /// The expected bytes are those of the first release.

@@ -1,16 +1,19 @@
 //! The interface between the server and the application's state machine.
 
 use std::fmt::Debug;
+use std::ops::RangeBounds;
 
 use raft_log::NodeId;
 use redb::{ReadableTable, Table};
 use serde::{Deserialize, Serialize};
 
 use crate::protocol::Effect;
+use crate::state_machine::Instance;
 use crate::store::StoreError;
 
 /// An application's replicated state machine. Its state is a map of byte strings, which each server
-/// stores on disk.
+/// stores on disk. For your own state, replies and queries, implement
+/// [`StateMachine`](crate::state_machine::StateMachine) instead.
 pub trait Program: Debug + 'static {
     /// A write operation, as sent by clients and stored in the log. Stored logs must stay readable,
     /// so later releases may only add variants.
@@ -21,6 +24,10 @@ pub trait Program: Debug + 'static {
 
     /// Names the supported clients in the message that is logged when a Redis client connects.
     const CLIENTS: &'static str = "its own clients";
+
+    /// Set by `Replicated`: creates the state machine that handles writes and reads.
+    #[doc(hidden)]
+    const STATE_MACHINE: Option<fn() -> Box<dyn Instance>> = None;
 
     /// Whether a write is within the program's size limits. If not, it is rejected before it is
     /// proposed.
@@ -43,6 +50,9 @@ pub trait Program: Debug + 'static {
 #[derive(Debug)]
 pub struct Values<'t>(pub(crate) Table<'t, &'static [u8], &'static [u8]>);
 
+/// A key and its value.
+type Row = (Vec<u8>, Vec<u8>);
+
 impl Values<'_> {
     /// Returns a key's value.
     ///
@@ -52,6 +62,21 @@ impl Values<'_> {
     pub fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
         let value = self.0.get(key)?;
         Ok(value.map(|value| value.value().to_vec()))
+    }
+
+    /// Iterates over the keys in `keys` and their values, in key order.
+    ///
+    /// # Errors
+    ///
+    /// If the disk fails.
+    pub fn range<'k>(
+        &self,
+        keys: impl RangeBounds<&'k [u8]> + 'k,
+    ) -> Result<impl DoubleEndedIterator<Item = Result<Row, StoreError>>, StoreError> {
+        Ok(self.0.range::<&[u8]>(keys)?.map(|row| {
+            let (key, value) = row?;
+            Ok((key.value().to_vec(), value.value().to_vec()))
+        }))
     }
 
     /// Sets a key's value.

@@ -63,7 +63,7 @@ pub enum Request<'a, O> {
     },
     /// Reads a value.
     Get {
-        /// The key.
+        /// The key, or the encoded query of a state machine.
         #[serde(with = "serde_bytes")]
         key: &'a [u8],
         /// The consistency level of the read.
@@ -104,7 +104,8 @@ pub enum Request<'a, O> {
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 #[serde(rename = "Currency")]
 pub enum ReadConsistency {
-    /// The latest value: the leader confirms its leadership with a quorum (read index).
+    /// The latest value, served by the leader or a follower after a quorum has confirmed the
+    /// leader's commit index (read index).
     Linearizable,
     /// The latest value, served under the leader's lease. Assumes that clock rates differ by less
     /// than one percent.
@@ -140,7 +141,7 @@ pub enum Effect {
 pub enum Reply {
     /// The result of a write.
     Effect(Effect),
-    /// The value, or `None` if there is none.
+    /// The value, or `None` if there is none; or the encoded result from a state machine.
     Value(#[serde(with = "serde_bytes")] Option<Vec<u8>>),
     /// The server is not the leader. A write that it had already proposed may still commit.
     NotLeader {
@@ -165,7 +166,7 @@ pub struct Status {
     /// The current term.
     pub term: u64,
     /// `leader`, `follower`, `candidate`, `asks` (pre-candidate), `waits` (not yet admitted),
-    /// `copy` (fenced) or `removed`.
+    /// `installing` (fetching or restoring a snapshot), `copy` (fenced) or `removed`.
     pub role: String,
     /// The leader, if known.
     pub leader: Option<NodeId>,

@@ -7,8 +7,9 @@
 use std::fs::{self, File};
 use std::io;
 use std::marker::PhantomData;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use anyhow::{Context, Result, bail, ensure};
 use raft_log::wal::{Files, Recovery, Wal, WalError};
@@ -19,13 +20,15 @@ use rustix::io::Errno;
 use crate::error::Error;
 use crate::program::Program;
 use crate::protocol::Lost;
-use crate::store::Store;
+use crate::store::{SnapshotWriter, Store};
+use crate::tls::random;
 use crate::{data_dir, identity};
 
 /// A read-only view of a surviving data directory.
 #[derive(Debug)]
 pub struct RecoverySource<P> {
     log: Recovery,
+    snapshot_dir: PathBuf,
     program: PhantomData<fn() -> P>,
     /// Keeps a server from starting on the directory while it is being read.
     _lock: Option<File>,
@@ -62,6 +65,7 @@ impl<P: Program> RecoverySource<P> {
         );
         Ok(Self {
             log,
+            snapshot_dir: dir.join(data_dir::SNAPSHOTS),
             program: PhantomData,
             _lock: lock,
         })
@@ -101,7 +105,7 @@ impl<P: Program> RecoverySource<P> {
         let boot = &self.log.boot;
         let snapshot_last = boot.snapshot.last();
         let mut store = Store::open(path)?;
-        store.restore(snapshot_last, boot.snapshot.data())?;
+        store.install(&boot.snapshot, &self.snapshot_dir, &AtomicBool::new(false))?;
         let first_unapplied = boot
             .entries
             .partition_point(|entry| entry.at.index <= snapshot_last.index);
@@ -142,7 +146,14 @@ impl<P: Program> RecoverySource<P> {
         let data = {
             let mut store = self.replay(&dir.join("state.redb"))?;
             store.reset_cluster_metadata()?;
-            store.snapshot()?()?
+            store.commit()?;
+            let snapshot_dir = dir.join(data_dir::SNAPSHOTS);
+            data_dir::create_dir_durably(&snapshot_dir)?;
+            let mut storage = Files::new(&snapshot_dir);
+            let mut writer =
+                SnapshotWriter::new(&mut storage, random()?, last, SnapshotWriter::INLINE_MAX);
+            store.view()?.write(&mut writer)?;
+            writer.finish()?
         };
         let members = Arc::new(Membership::of([id]));
         let boot = Boot {
@@ -151,7 +162,7 @@ impl<P: Program> RecoverySource<P> {
                 term: self.term() + 1,
                 ..HardState::default()
             },
-            snapshot: Snapshot::new(last, members, data.into()),
+            snapshot: Snapshot::new(last, members, data),
             entries: Vec::new(),
             applied: last.index,
             ..Boot::joining()

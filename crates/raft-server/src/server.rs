@@ -2,7 +2,7 @@
 //!
 //! Each iteration batches the received commands into one entry. The leader replicates it in
 //! parallel with its own disk write (Raft dissertation, section 10.2.1). WAL syncs, database
-//! commits, snapshot serialization and DNS lookups run on background threads.
+//! commits, snapshots and DNS lookups run on background threads.
 
 mod admission;
 mod clients;
@@ -15,14 +15,18 @@ mod links;
 mod log;
 mod membership;
 mod metrics;
+mod peer_messages;
 mod peers;
+mod reads;
 mod registration;
 mod requests;
 mod resources;
+mod snapshots;
 mod sockets;
 mod state;
 mod status;
 mod stopper;
+mod task;
 mod wal_writer;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -54,8 +58,9 @@ use log::Log;
 use metrics::Metrics;
 use peers::Peers;
 pub use resources::raise_file_limit;
+use snapshots::Snapshots;
 use sockets::Sockets;
-use state::{COMMIT_INTERVAL, StateMachine};
+use state::{COMMIT_INTERVAL, State};
 pub use stopper::Stopper;
 
 /// The settings of a server.
@@ -77,7 +82,7 @@ pub struct Settings {
     pub election_timeout: Duration,
     /// The address at which `/metrics` is served.
     pub metrics: Option<SocketAddr>,
-    /// Bytes of entries between two snapshots.
+    /// Bytes of entries between two snapshots. These entries are kept in memory.
     pub snapshot_bytes: u64,
     /// The mutual TLS configuration. Without it, connections are neither encrypted nor
     /// authenticated.
@@ -123,7 +128,7 @@ const WAKER: Token = Token(1);
 const ADMISSION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Delay between attempts to reopen the data directory.
 const REOPEN_BACKOFF: Duration = Duration::from_secs(1);
-/// How long a restart waits for a background snapshot to release the database lock.
+/// How long a restart waits for another process to release the database lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 /// Idle time before the WAL syncs its redundant record headers (`Wal::settle`).
 const SETTLE_AFTER: Duration = Duration::from_millis(20);
@@ -138,7 +143,9 @@ pub struct Server<P> {
     log: Log,
     clients: Clients,
     peers: Peers,
-    state: StateMachine<P>,
+    /// Dropped before `state`, which holds the lock on the data directory.
+    snapshots: Snapshots,
+    state: State<P>,
     /// Messages already logged by `report_once`.
     reported: BTreeSet<String>,
     metrics: Arc<Metrics>,
@@ -188,7 +195,7 @@ impl<P: Program> Server<P> {
         let waker = Arc::new(Waker::new(poll.registry(), WAKER)?);
         stopper.set_waker(waker.clone());
         let started = Uptime::now();
-        let log = Log::new(
+        let mut log = Log::new(
             &settings,
             &opened.boot,
             opened.wal,
@@ -207,6 +214,8 @@ impl<P: Program> Server<P> {
         incarnations.history.asks = admission.is_probing();
         let (known, history) = (opened.store.addresses(), incarnations.history.clone());
         let links = Links::new(&settings, known, waker.clone(), history);
+        let applied_bytes = log.committed_bytes();
+        let snapshots = Snapshots::new(&settings, &log.raft, applied_bytes, waker.clone())?;
         let at_start = (log.raft.log().last().index, registry);
         Ok(Self {
             started,
@@ -215,7 +224,8 @@ impl<P: Program> Server<P> {
             log,
             clients: Clients::default(),
             peers: Peers::new(links, dir_id, incarnations, admission),
-            state: StateMachine::new(opened.store, at_start, waker),
+            snapshots,
+            state: State::new(opened.store, at_start, waker),
             reported: BTreeSet::new(),
             metrics,
             stopper,
@@ -260,7 +270,7 @@ impl<P: Program> Server<P> {
         while !stopper.is_stopped() {
             match Self::open(settings.clone(), metrics.clone(), stopper.clone()) {
                 Err(error) if resources::caused_by_exhaustion(&error) => {}
-                // A snapshot thread from before the restart may still have the database open.
+                // A `RecoverySource` may have locked the directory meanwhile.
                 Err(error) if data_dir::is_locked(&error) && !lock_wait_left.is_zero() => {
                     lock_wait_left = lock_wait_left.saturating_sub(REOPEN_BACKOFF);
                 }
@@ -285,6 +295,9 @@ impl<P: Program> Server<P> {
             } else {
                 ADMISSION_POLL_INTERVAL
             };
+            let wait = self.clients.next_deadline().map_or(wait, |(_, deadline)| {
+                wait.min(deadline.saturating_sub(self.started.elapsed()))
+            });
             // Settling delays the next sync, so require a longer idle period on a slow disk.
             let settle_delay = SETTLE_AFTER.max(Duration::from_micros(self.log.raft.write_time()));
             let should_settle = !self.log.wal_writer.is_settled() && wait >= settle_delay;
@@ -310,7 +323,7 @@ impl<P: Program> Server<P> {
                 match event.token() {
                     LISTENER => should_accept = true,
                     WAKER => {
-                        self.poll_commit()?;
+                        self.poll_state()?;
                         for error in self.peers.links.poll_dns(self.started.elapsed()) {
                             self.report_once(&error);
                         }

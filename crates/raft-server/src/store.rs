@@ -4,9 +4,12 @@
 //! which is committed every few seconds, atomically with the applied index. The WAL provides
 //! durability in between: after a crash, the later entries are applied again.
 
+mod apply;
 mod registry;
+mod saved_state;
 mod sessions;
 mod snapshot;
+mod snapshot_files;
 #[cfg(test)]
 mod tests;
 
@@ -14,26 +17,38 @@ use std::fmt;
 use std::io;
 use std::marker::PhantomData;
 use std::path::Path;
+use std::sync::Arc;
 
 use raft_log::{Boot, Entry, NodeId, Payload, Position};
 use redb::{Database, DatabaseError, Durability, ReadableTable, TableDefinition, WriteTransaction};
 use serde::{Deserialize, Serialize};
 
 use crate::program::{Program, Values};
-use crate::protocol::{Command, Effect};
+use crate::protocol::{Command, Reply};
+use crate::state_machine::Instance;
 pub use registry::ClusterIdentity;
 pub(crate) use registry::MemberRegistry;
-use sessions::ApplyContext;
+pub(crate) use snapshot::StateView;
+pub(crate) use snapshot_files::{SnapshotWriter, write_delta};
 
 /// The former name of [`ClusterIdentity`].
 #[deprecated(since = "0.1.0", note = "renamed to `ClusterIdentity`")]
 pub type Roll = ClusterIdentity;
 
-const VALUES: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("values");
+type BytesTable = TableDefinition<'static, &'static [u8], &'static [u8]>;
+
+const VALUES: BytesTable = TableDefinition::new("values");
+/// Maps a big-endian session ID to the state machine's last reply in that session.
+const REPLIES: BytesTable = TableDefinition::new("replies");
+/// The output of `StateMachine::save`, by big-endian chunk number.
+const SAVED_STATE: BytesTable = TableDefinition::new("saved state");
 /// Maps a session ID to the sequence number, timestamp and outcome of its last write.
 const SESSIONS: TableDefinition<'_, u64, (u64, u64, u8)> = TableDefinition::new("sessions");
 const ADDRESSES: TableDefinition<'_, u64, &str> = TableDefinition::new("addresses");
 const APPLY_STATE: TableDefinition<'_, (), (u64, u64, u64, u64)> = TableDefinition::new("head");
+
+/// Size of the database's own cache. The kernel's page cache serves the rest.
+const CACHE_BYTES: usize = 64 << 20;
 
 /// Idle time after which a session expires, in milliseconds of log time.
 pub const SESSION_MS: u64 = 3_600_000;
@@ -82,7 +97,9 @@ struct ApplyState {
 pub struct Store<P> {
     /// Must be dropped before `database`, whose destructor waits for open transactions.
     transaction: Option<Box<WriteTransaction>>,
-    database: Database,
+    database: Arc<Database>,
+    /// The in-memory state, if `P` is a `Replicated` state machine.
+    machine: Option<Box<dyn Instance>>,
     apply_state: ApplyState,
     addresses: Vec<(NodeId, String)>,
     registry: MemberRegistry,
@@ -106,12 +123,13 @@ impl<P: Program> Store<P> {
     /// [`StoreError`], for example [`StoreError::Locked`].
     pub fn open(path: &Path) -> Result<Self, StoreError> {
         let database = Database::builder()
-            .set_cache_size(256 << 20)
+            .set_cache_size(CACHE_BYTES)
             .create(path)
             .map_err(|error: DatabaseError| StoreError::from(error))?;
         let mut store = Self {
             transaction: None,
-            database,
+            database: Arc::new(database),
+            machine: None,
             apply_state: ApplyState::default(),
             addresses: Vec::new(),
             registry: MemberRegistry::default(),
@@ -126,6 +144,9 @@ impl<P: Program> Store<P> {
         let transaction = self.take_transaction()?;
         transaction.open_table(VALUES)?;
         transaction.open_table(SESSIONS)?;
+        transaction.open_table(REPLIES)?;
+        transaction.open_table(SAVED_STATE)?;
+        self.load_machine(&transaction)?;
         let addresses = read_addresses(&transaction.open_table(ADDRESSES)?)?;
         let apply_state = {
             let table = transaction.open_table(APPLY_STATE)?;
@@ -143,6 +164,27 @@ impl<P: Program> Store<P> {
             sessions,
         };
         Ok(())
+    }
+
+    fn load_machine(&mut self, transaction: &WriteTransaction) -> Result<(), StoreError> {
+        self.machine = P::STATE_MACHINE.map(|new| new());
+        match &mut self.machine {
+            Some(machine) => saved_state::load(&mut **machine, transaction),
+            None => Ok(()),
+        }
+    }
+
+    /// Moves the state out, for a background thread. Until the result is assigned back, `self`
+    /// provides only the applied index, the addresses and the registry.
+    pub(crate) fn detach(&mut self) -> Self {
+        Self {
+            transaction: self.transaction.take(),
+            database: self.database.clone(),
+            machine: self.machine.take(),
+            addresses: self.addresses.clone(),
+            registry: self.registry.clone(),
+            ..*self
+        }
     }
 
     fn take_transaction(&mut self) -> Result<Box<WriteTransaction>, StoreError> {
@@ -231,74 +273,21 @@ impl<P: Program> Store<P> {
         self.registry_version
     }
 
-    /// Applies entries in order. Calls `on_result` for each command, with its entry's position and
-    /// its result.
-    ///
-    /// # Errors
-    ///
-    /// [`StoreError`]. The state cannot be used after it.
-    pub fn run(
-        &mut self,
-        entries: &[Entry],
-        mut on_result: impl FnMut(Position, Effect),
-    ) -> Result<(), StoreError> {
+    /// Answers a client's read, which is a key or a state machine's query.
+    pub(crate) fn read(&mut self, request: &[u8]) -> Result<Reply, StoreError> {
         let transaction = self.take_transaction()?;
-        let mut registry_changed = false;
-        let new_addresses = {
-            let mut context = ApplyContext {
-                values: Values(transaction.open_table(VALUES)?),
-                sessions: transaction.open_table(SESSIONS)?,
-                apply_state: self.apply_state,
-            };
-            let mut addresses = None;
-            for entry in entries {
-                let Position { term, index } = entry.at;
-                (context.apply_state.term, context.apply_state.index) = (term, index);
-                let bytes = match &entry.payload {
-                    Payload::Command(bytes) => bytes,
-                    Payload::Membership(members) => {
-                        registry_changed |= self.registry.retain_members(members);
-                        continue;
-                    }
-                    Payload::Empty | Payload::Withheld => continue,
-                };
-                let mut rest = &**bytes;
-                let clock = decode_next(&mut rest, ENTRY)?;
-                context.advance_clock(clock)?;
-                while !rest.is_empty() {
-                    let effect = match decode_next(&mut rest, ENTRY)? {
-                        Command::Open => context.open_session()?,
-                        Command::Run {
-                            session,
-                            sequence,
-                            operation,
-                        } => context.apply_once::<P>(session, sequence, &operation)?,
-                        Command::Address { node, address } => {
-                            let mut table = transaction.open_table(ADDRESSES)?;
-                            table.insert(node, address)?;
-                            addresses = Some(read_addresses(&table)?);
-                            Effect::Done
-                        }
-                        Command::Folder { node, folder } => {
-                            registry_changed |= self.registry.record(node, folder, index);
-                            Effect::Done
-                        }
-                    };
-                    on_result(entry.at, effect);
-                }
+        let reply = {
+            let values = Values(transaction.open_table(VALUES)?);
+            match &self.machine {
+                None => Reply::Value(values.get(request)?),
+                Some(machine) => match machine.query(request, &values)? {
+                    None => Reply::Refused(format!("not a query of this release of {}", P::NAME)),
+                    answer => Reply::Value(answer),
+                },
             }
-            self.apply_state = context.apply_state;
-            addresses
         };
-        if let Some(addresses) = new_addresses {
-            self.addresses = addresses;
-        }
-        if registry_changed {
-            self.registry_version += 1;
-            self.registry.write(&transaction)?;
-        }
         self.transaction = Some(transaction);
-        Ok(())
+        Ok(reply)
     }
 
     /// Returns a key's value as of the last applied entry.
@@ -352,19 +341,10 @@ impl<P: Program> Store<P> {
     ///
     /// [`StoreError`].
     pub fn commit(&mut self) -> Result<(), StoreError> {
-        self.begin_commit()?()
-    }
-
-    /// Returns a function that writes the state to the disk. Until it returns, the state cannot be
-    /// used.
-    ///
-    /// # Errors
-    ///
-    /// [`StoreError`].
-    pub(crate) fn begin_commit(
-        &mut self,
-    ) -> Result<impl FnOnce() -> Result<(), StoreError> + Send + 'static, StoreError> {
         let mut transaction = self.take_transaction()?;
+        if let Some(machine) = &self.machine {
+            saved_state::save(&**machine, &transaction)?;
+        }
         let ApplyState {
             term,
             index,
@@ -377,7 +357,7 @@ impl<P: Program> Store<P> {
         transaction.set_durability(Durability::Immediate);
         // redb's quick repair stays off. Opening after a crash then scans the file, but commits
         // take half as long.
-        Ok(move || Ok(transaction.commit()?))
+        Ok(transaction.commit()?)
     }
 }
 
@@ -392,16 +372,6 @@ fn decode_next<'a, T: Deserialize<'a>>(
     let (value, rest) = decoded.map_err(|_| StoreError::Format(subject))?;
     *bytes = rest;
     Ok(value)
-}
-
-/// Decodes a part that snapshots of earlier releases lack.
-fn decode_or_default<'a, T: Default + Deserialize<'a>>(
-    bytes: &mut &'a [u8],
-) -> Result<T, StoreError> {
-    match bytes {
-        [] => Ok(T::default()),
-        _ => decode_next(bytes, "a snapshot"),
-    }
 }
 
 fn read_addresses(

@@ -2,3 +2,4 @@
 
 mod deprecated;
 mod server;
+mod state_machine;

@@ -22,7 +22,8 @@ pub(crate) enum Admin {
         #[command(flatten)]
         to: ClientArgs,
     },
-    /// Add a server that was started with --join: as a learner, then as a voter.
+    /// Add a server that was started with --join: as a learner, then as a voter. The timeout
+    /// restarts while the server makes progress.
     Add {
         id: u64,
         #[arg(value_parser = parse_address)]
@@ -179,13 +180,7 @@ fn add(to: &ClientArgs, id: u64, address: &str) -> Result<()> {
         learners.insert(id);
         Ok(())
     })?;
-    let caught_up = |status: &Status| {
-        let has = status.matched.iter().find(|(node, _)| *node == id);
-        // In a short log, a learner that has never responded would otherwise seem caught up.
-        has.is_some_and(|(_, matched)| *matched > 0 && *matched + 100 >= status.commit)
-    };
-    let found = wait(to, |status| status.role == "leader" && caught_up(status));
-    found.with_context(|| {
+    wait_for_learner(to, id).with_context(|| {
         format!(
             "server {id} at {address} does not have the log yet. It receives it, but does not vote: see whether it runs there, \
              and add it again, or remove it"
@@ -196,6 +191,35 @@ fn add(to: &ClientArgs, id: u64, address: &str) -> Result<()> {
         voters.insert(id);
         Ok(())
     })
+}
+
+/// Polls until a learner has caught up. That takes long for a large state, so only time without
+/// progress counts towards the timeout.
+fn wait_for_learner(to: &ClientArgs, id: u64) -> Result<()> {
+    let (mut last_progress, mut highest) = (Instant::now(), 0);
+    loop {
+        let all = statuses(to)?;
+        let is_installing = all
+            .iter()
+            .any(|status| status.node == id && status.role == "installing");
+        let leaders = all.iter().filter(|status| status.role == "leader");
+        if let Some(leader) = leaders.max_by_key(|status| status.term)
+            && let Some(&(_, matched)) = leader.matched.iter().find(|(node, _)| *node == id)
+        {
+            // In a short log, a learner that has never responded would otherwise seem caught up.
+            if matched > 0 && matched + 100 >= leader.commit && !is_installing {
+                return Ok(());
+            }
+            if is_installing || matched > highest {
+                (last_progress, highest) = (Instant::now(), matched);
+            }
+        }
+        ensure!(
+            last_progress.elapsed() < Duration::from_millis(to.timeout),
+            "timed out waiting for progress"
+        );
+        thread::sleep(Duration::from_millis(100));
+    }
 }
 
 /// Validates a HOST:PORT argument.

@@ -193,6 +193,13 @@ impl<'a> LoadGenerator<'a> {
             Reply::Effect(Effect::Done) | Reply::Value(_) => {
                 self.latencies.push(client.sent_at.elapsed());
             }
+            // Backpressure: the retry counts towards the latency of the first attempt.
+            Reply::Busy(why) if why.starts_with("writes arrive faster") => {
+                let sent_at = client.sent_at;
+                self.send_request(number)?;
+                self.clients[number].sent_at = sent_at;
+                return Ok(());
+            }
             Reply::Busy(why) => bail!("the server rejected a client: {why}"),
             Reply::NotLeader { .. } => bail!("another server leads now"),
             other => bail!("unexpected: {other:?}"),

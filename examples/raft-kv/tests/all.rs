@@ -4,6 +4,7 @@ mod commands;
 mod compatibility;
 mod copies;
 mod failures;
+mod large_state;
 mod limits;
 mod membership;
 mod names;

@@ -7,12 +7,13 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 use std::sync::Arc;
+use std::time::Duration;
 
 use raft_log::{Index, Position, ReadMode, Term};
 use serde::Serialize;
 
 use super::membership::PendingChange;
-use crate::protocol::Effect;
+use crate::protocol::Reply;
 
 /// Size at which a batch is proposed. Its last command may exceed the limit.
 const BATCH_BYTES: usize = 1 << 20;
@@ -53,8 +54,10 @@ pub(super) struct Clients {
     /// Rounds that Raft has not confirmed yet.
     unconfirmed_reads: BTreeMap<u64, Vec<PendingRead>>,
     last_round: u64,
-    /// Confirmed reads, waiting for the applied index to reach their read index.
-    confirmed_reads: VecDeque<(Index, Vec<PendingRead>)>,
+    /// Confirmed rounds, waiting for the applied index to reach their read index.
+    confirmed_reads: VecDeque<(Index, u64, Vec<PendingRead>)>,
+    /// When each unserved round of a follower is redirected to the leader.
+    read_deadlines: BTreeMap<u64, Duration>,
     /// The most recently requested membership change.
     pub(super) change: Option<PendingChange>,
 }
@@ -81,8 +84,7 @@ impl Clients {
     }
 
     fn extend(&mut self, value: &impl Serialize) {
-        let batch = mem::take(&mut self.batch);
-        self.batch = postcard::to_extend(value, batch).expect("serializing to a Vec cannot fail");
+        postcard::to_io(value, &mut self.batch).expect("serializing to a Vec cannot fail");
     }
 
     /// Takes the next entry and its requests.
@@ -105,22 +107,22 @@ impl Clients {
     /// must then retry.
     pub(super) fn take_completed(
         &mut self,
-        effects: &[(Position, Effect)],
-    ) -> Vec<(ReplyHandle, Option<Effect>)> {
+        replies: &[(Position, Reply)],
+    ) -> Vec<(ReplyHandle, Option<Reply>)> {
         let mut completed = Vec::new();
-        for entry_effects in effects.chunk_by(|a, b| a.0 == b.0) {
-            let at = entry_effects[0].0;
+        for entry_replies in replies.chunk_by(|a, b| a.0 == b.0) {
+            let at = entry_replies[0].0;
             while let Some(first) = self.proposals.first_entry() {
                 if *first.key() > at.index {
                     break;
                 }
                 let (index, (term, waiters)) = first.remove_entry();
-                if index != at.index || term != at.term || waiters.len() != entry_effects.len() {
+                if index != at.index || term != at.term || waiters.len() != entry_replies.len() {
                     completed.extend(waiters.into_iter().map(|reply_to| (reply_to, None)));
                     continue;
                 }
-                let effects = entry_effects.iter().map(|(_, effect)| Some(*effect));
-                completed.extend(waiters.into_iter().zip(effects));
+                let replies = entry_replies.iter().map(|(_, reply)| Some(reply.clone()));
+                completed.extend(waiters.into_iter().zip(replies));
             }
         }
         completed
@@ -150,19 +152,37 @@ impl Clients {
 
     /// Ends a round. Returns its reads.
     pub(super) fn end_round(&mut self, round: u64) -> Vec<PendingRead> {
-        self.unconfirmed_reads.remove(&round).unwrap_or_default()
+        self.read_deadlines.remove(&round);
+        let reads = self.unconfirmed_reads.remove(&round).or_else(|| {
+            let at = self
+                .confirmed_reads
+                .iter()
+                .position(|(_, id, _)| *id == round)?;
+            self.confirmed_reads.remove(at).map(|(.., reads)| reads)
+        });
+        reads.unwrap_or_default()
+    }
+
+    pub(super) fn set_deadline(&mut self, round: u64, deadline: Duration) {
+        self.read_deadlines.insert(round, deadline);
+    }
+
+    /// The round that expires first, and its deadline.
+    pub(super) fn next_deadline(&self) -> Option<(u64, Duration)> {
+        let (round, deadline) = self.read_deadlines.first_key_value()?;
+        Some((*round, *deadline))
     }
 
     /// Marks a round as confirmed, with the read index `index`.
     pub(super) fn confirm_round(&mut self, round: u64, index: Index) {
         if let Some(reads) = self.unconfirmed_reads.remove(&round) {
-            self.confirmed_reads.push_back((index, reads));
+            self.confirmed_reads.push_back((index, round, reads));
         }
     }
 
     /// Queues a stale read until the database commit in progress finishes.
     pub(super) fn defer_stale_read(&mut self, get: PendingRead) {
-        self.confirmed_reads.push_front((0, vec![get]));
+        self.confirmed_reads.push_front((0, 0, vec![get]));
     }
 
     /// Takes the next round, if its read index is at most `applied`.
@@ -171,6 +191,8 @@ impl Clients {
         if first.0 > applied {
             return None;
         }
-        self.confirmed_reads.pop_front().map(|(_, reads)| reads)
+        let (_, round, reads) = self.confirmed_reads.pop_front()?;
+        self.read_deadlines.remove(&round);
+        Some(reads)
     }
 }

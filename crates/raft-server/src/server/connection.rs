@@ -50,5 +50,7 @@ pub(super) struct Connection {
     pub(super) last_received: Duration,
     /// Buffer capacity charged to the clients' memory limit.
     pub(super) buffer_bytes: usize,
+    /// Whether `Extension::ANNOUNCEMENT` was sent (outbound) or received (inbound).
+    pub(super) has_extensions: bool,
     pub(super) closing: bool,
 }

@@ -7,6 +7,7 @@ use super::Server;
 use super::connection::Remote;
 use crate::foreign_protocol::ForeignProtocol;
 use crate::frame::{self, FrameError};
+use crate::message::Extension;
 use crate::program::Program;
 use crate::protocol::{Hello, Reply};
 use crate::tls::{describe_error, is_tls};
@@ -137,7 +138,14 @@ impl<P: Program> Server<P> {
     ) -> Result<(), ReceiveError> {
         match *remote {
             Remote::Unknown => self.handle_hello(slot, remote, payload),
-            Remote::InboundPeer(from) => self.handle_raft_message(from, payload),
+            // A refused peer may be accepted later on the same connection.
+            Remote::InboundPeer(_) | Remote::Refused if payload == Extension::ANNOUNCEMENT => {
+                if let Some(connection) = self.sockets.get_mut(slot) {
+                    connection.has_extensions = true;
+                }
+                Ok(())
+            }
+            Remote::InboundPeer(from) => self.handle_peer_message(slot, from, payload),
             Remote::Client | Remote::ExcessClient => self.handle_request(slot, *remote, payload),
             Remote::OutboundPeer(to) => self.handle_handshake_reply(to, payload),
             Remote::Refused => Ok(()),

@@ -1,4 +1,4 @@
-//! Drives the Raft node: feeds it messages, proposals and ticks, and executes the actions that it
+//! Drives the Raft node: feeds it proposals and ticks, and executes the actions that it
 //! returns. This corresponds to the `Ready` loop of etcd and raft-rs.
 //!
 //! `raft-log` holds back votes and acknowledgements until `Raft::stored` confirms the writes that
@@ -7,16 +7,17 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use raft_log::{Action, Body, Entry, Message, NodeId, Standing, StepError};
+use raft_log::follower_reads::Routed;
+use raft_log::{Action, Entry, Standing};
 
 use super::Server;
-use super::dispatch::ReceiveError;
-use crate::frame;
-use crate::incarnations::DataDirState;
-use crate::message::Envelope;
+use super::resources::caused_by_exhaustion;
+use super::state::Work;
+use crate::message::Extension;
 use crate::program::Program;
-use crate::protocol::Reply;
 
+/// Bytes by which the log in memory may exceed `Settings::snapshot_bytes`.
+const LOG_HEADROOM_BYTES: u64 = 32 << 20;
 const SLOW_DISK: &str = "slow disk";
 
 impl<P: Program> Server<P> {
@@ -29,17 +30,19 @@ impl<P: Program> Server<P> {
         self.propose_registrations();
         self.propose();
         self.begin_reads();
-        self.process_actions()?;
         self.compact_log()?;
+        self.process_actions()?;
         self.sync_wal()?;
         self.flush();
         self.handle_role_change();
         self.report_overwritten();
         self.log.transfer_if_disk_low();
-        let snapshot_index = self.log.raft.log().snapshot().last().index;
-        self.state
-            .maybe_start_commit(self.settings.snapshot_bytes, snapshot_index)?;
         let applied = self.state.store.applied().index;
+        self.state
+            .maybe_start_commit(self.snapshots.is_due(&self.log.raft, applied))?;
+        if !self.state.is_installing() {
+            self.snapshots.clean_up(&self.log.raft)?;
+        }
         self.metrics.observe(&self.log.raft, applied);
         Ok(())
     }
@@ -56,6 +59,8 @@ impl<P: Program> Server<P> {
                 Some(ticket) => {
                     let now = self.log.now();
                     self.log.raft.stored(now, ticket);
+                    // Under load, the WAL is idle only here.
+                    self.compact_log()?;
                     self.process_actions()?;
                 }
                 // The thread has just finished settling; sync the writes queued meanwhile.
@@ -104,9 +109,18 @@ impl<P: Program> Server<P> {
                 has_read = true;
             }
             for action in actions {
-                self.process_action(action)?;
+                let routed = self.log.reads.route(action);
+                self.process_routed(routed)?;
             }
         }
+    }
+
+    pub(super) fn process_routed(&mut self, routed: Routed) -> Result<()> {
+        match routed {
+            Routed::Local(action) => self.process_action(action)?,
+            Routed::Send(to, message) => self.send_extension(to, &Extension::Read(message)),
+        }
+        Ok(())
     }
 
     fn process_action(&mut self, action: Action) -> Result<()> {
@@ -118,26 +132,18 @@ impl<P: Program> Server<P> {
                 }
                 self.log.wal_writer.append(write)?;
             }
-            Action::Apply(entries) if self.state.is_committing() => self.state.defer(entries),
+            Action::Apply(entries) if self.state.is_busy() => self.state.defer(entries),
             Action::Apply(entries) => self.apply(&entries)?,
             Action::Restore(snapshot) => {
-                self.state.restore(snapshot.last(), snapshot.data())?;
-                self.peers
-                    .links
-                    .update_addresses(self.state.store.addresses());
-                let now = self.log.now();
-                self.log.raft.applied(now, snapshot.last().index);
+                self.snapshots.reset();
+                self.state.install(snapshot, self.snapshots.dir.clone())?;
                 self.metrics.snapshots_installed.add(1);
             }
             Action::ReadReady { id, index } => {
                 self.clients.confirm_round(id, index);
                 self.serve_reads()?;
             }
-            Action::ReadFailed { id } => {
-                for get in self.clients.end_round(id) {
-                    self.reply_not_leader(get.reply_to);
-                }
-            }
+            Action::ReadFailed { id } => self.redirect_round(id),
         }
         Ok(())
     }
@@ -149,84 +155,28 @@ impl<P: Program> Server<P> {
         read.is_some()
     }
 
-    fn send(&mut self, to: NodeId, message: Message) {
-        if self.peers.partitioned.contains(&to) {
-            return;
-        }
-        let (now, local) = (self.started.elapsed(), self.handshake_info());
-        let slot = self.peers.links.connect(to, now, local, &mut self.sockets);
-        if let Some(slot) = slot {
-            self.sockets.push(slot, &Envelope(message));
-            self.metrics.messages_sent.add(1);
-        }
-    }
-
-    /// Passes a peer's message to Raft.
-    pub(super) fn handle_raft_message(
-        &mut self,
-        from: NodeId,
-        payload: &[u8],
-    ) -> Result<(), ReceiveError> {
-        let Envelope(message) = frame::decode(payload)?;
-        if self.peers.partitioned.contains(&from) {
-            return Ok(());
-        }
-        self.peers
-            .links
-            .record_message(from, self.started.elapsed());
-        if self.peers.admission.may_bootstrap(true) || self.peers.admission.was_removed() {
-            // A Raft message means that the peer has already bootstrapped, or that this server was
-            // added again.
-            self.peers.admission.activate();
-        }
-        if !self.peers.admission.is_active() {
-            return Ok(());
-        }
-        let grows_log = match &message.body {
-            Body::Append { entries, .. } => !entries.is_empty(),
-            Body::Chunk { .. } => true,
-            _ => false,
-        };
-        if grows_log && self.log.is_disk_low() {
-            // Drop the message; the leader will retransmit it.
-            self.report_once("the disk is nearly full; dropping new entries and snapshots");
-            return Ok(());
-        }
-        let now = self.log.now();
-        match self.log.raft.receive(now, from, message) {
-            Err(StepError::ContradictsCommitted(index)) => {
-                let reason = format!(
-                    "entry {index}, which this server had applied, conflicts with the log of \
-                     leader {from}. A majority of the servers has lost it, for example by \
-                     restoring backups. Client writes from that entry on are lost"
-                );
-                self.fence(DataDirState::Old, reason)?;
-            }
-            Err(error) => {
-                self.report(&format!("invalid message from server {from}: {error}"));
-                self.metrics.bad_messages.add(1);
-            }
-            Ok(()) => {}
-        }
-        Ok(())
+    /// Whether new entries must wait for a snapshot or a commit, which bounds the log in memory.
+    pub(super) fn is_log_full(&mut self) -> bool {
+        let limit = self
+            .settings
+            .snapshot_bytes
+            .saturating_add(LOG_HEADROOM_BYTES);
+        (self.state.is_busy() || self.snapshots.is_building()) && self.log.committed_bytes() > limit
     }
 
     fn apply(&mut self, entries: &[Entry]) -> Result<()> {
         let had_cluster = self.state.store.cluster_identity().cluster.is_some();
-        let changes = self.state.apply(entries, self.started.elapsed())?;
-        if changes.registry {
+        let registry_version = self.state.store.registry_version();
+        let replies = self.state.apply(entries, self.started.elapsed())?;
+        self.snapshots.record_applied(entries);
+        if registry_version != self.state.store.registry_version() {
             self.handle_registry_change(had_cluster);
         }
-        if changes.addresses {
-            self.peers
-                .links
-                .update_addresses(self.state.store.addresses());
-        }
-        let commands = u64::try_from(changes.effects.len()).unwrap_or(0);
-        self.metrics.commands.add(commands);
-        for (reply_to, effect) in self.clients.take_completed(&changes.effects) {
-            match effect {
-                Some(effect) => self.reply(reply_to, Reply::Effect(effect)),
+        self.update_addresses();
+        self.metrics.commands.add(replies.len() as u64);
+        for (reply_to, reply) in self.clients.take_completed(&replies) {
+            match reply {
+                Some(reply) => self.reply(reply_to, reply),
                 None => self.reply_not_leader(reply_to),
             }
         }
@@ -238,12 +188,32 @@ impl<P: Program> Server<P> {
         self.serve_reads()
     }
 
-    /// Resumes applying entries and serving reads if a database commit has finished.
-    pub(super) fn poll_commit(&mut self) -> Result<()> {
-        match self.state.poll_commit()? {
-            None => Ok(()),
-            Some(deferred) if deferred.is_empty() => self.serve_reads(),
-            Some(deferred) => self.apply(&deferred),
+    fn update_addresses(&mut self) {
+        let changed = self.state.take_changed_addresses();
+        self.peers.links.update_addresses(&changed);
+    }
+
+    /// Resumes applying entries and serving reads if a commit or an installation has finished.
+    pub(super) fn poll_state(&mut self) -> Result<()> {
+        let Some(work) = self.state.poll()? else {
+            return Ok(());
+        };
+        let applied = self.state.store.applied();
+        match work {
+            Work::Commit => {}
+            Work::CommitForSnapshot => {
+                let view = self.state.store.view()?;
+                self.snapshots.start(&self.log.raft, applied, view)?;
+            }
+            Work::Install => {
+                self.update_addresses();
+                let now = self.log.now();
+                self.log.raft.applied(now, applied.index);
+            }
+        }
+        match self.state.take_deferred().as_slice() {
+            [] => self.serve_reads(),
+            deferred => self.apply(deferred),
         }
     }
 
@@ -252,14 +222,17 @@ impl<P: Program> Server<P> {
         if self.log.wal_writer.wal().is_none() {
             return Ok(());
         }
-        let Some((last, data)) = self.state.poll_snapshot()? else {
-            return Ok(());
-        };
-        let bytes = u64::try_from(data.len()).unwrap_or(u64::MAX);
-        if !self.log.disk.has_space_for(bytes) {
-            self.report_once("the disk is too full for a snapshot; skipping log compaction");
-        } else if self.log.compact(last, data, self.settings.snapshot_bytes)? {
-            self.metrics.snapshots_taken.add(1);
+        match self.snapshots.poll() {
+            Ok(None) => {}
+            Ok(Some((last, data))) if self.log.disk.has_space_for(data.len() as u64) => {
+                if self.log.compact(last, data, self.settings.snapshot_bytes)? {
+                    self.metrics.snapshots_taken.add(1);
+                }
+            }
+            Err(error) if !caused_by_exhaustion(&error) => {
+                return Err(error.context("cannot build a snapshot"));
+            }
+            _ => self.report_once("the disk is too full for a snapshot; skipping log compaction"),
         }
         Ok(())
     }

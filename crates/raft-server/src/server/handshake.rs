@@ -268,7 +268,8 @@ impl<P: Program> Server<P> {
             Decision::Rejoin(at, term) => {
                 self.report("readmitted to the cluster; resynchronizing from the leader");
                 // The local state may include entries that the cluster has since overwritten.
-                self.state.restore(Position::default(), &[])?;
+                self.state.quiesce()?;
+                self.state.store.restore(Position::default(), &[])?;
                 self.log.applied_index.reset();
                 self.join(Some(term))?;
                 self.peers.incarnations.readmit(at)?;
@@ -288,7 +289,8 @@ impl<P: Program> Server<P> {
 
     /// Starts participating with an empty log, after the cluster has admitted this server.
     fn join(&mut self, term: Option<Term>) -> Result<()> {
-        self.state.clear_deferred();
+        self.state.quiesce()?;
+        self.snapshots.reset();
         self.log.reset_for_join(&self.settings, term)?;
         self.peers.admission.activate();
         Ok(())

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use mio::Waker;
+use raft_log::follower_reads::FollowerReads;
+use raft_log::snapshot_files::SnapshotFile;
 use raft_log::wal::{Files, Wal};
 use raft_log::{
     Boot, Entry, HardState, Index, Membership, NodeId, Options, Position, Raft, Standing, Term,
@@ -13,14 +15,17 @@ use raft_log::{
 use super::Settings;
 use super::clock::Uptime;
 use super::resources::Disk;
+use super::snapshots::files_of;
 use super::wal_writer::WalWriter;
 use crate::applied_index::AppliedIndexFile;
 use crate::data_dir;
 use crate::protocol::Lost;
+use crate::tls::random;
 
 /// Maximum number of entries kept in memory after compaction, for slow followers. They are also
-/// limited to half of `Settings::snapshot_bytes`.
+/// limited to half of `Settings::snapshot_bytes`, and to `CATCH_UP_BYTES`.
 const CATCH_UP_ENTRIES: usize = 1_000;
+const CATCH_UP_BYTES: u64 = 8 << 20;
 /// A learner may be promoted once it is at most this many entries behind the commit index.
 const PROMOTION_LAG_MAX: u64 = 100;
 /// Interval between leadership transfer attempts while disk space is low.
@@ -30,6 +35,7 @@ const TRANSFER_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) struct Log {
     started: Uptime,
     pub(super) raft: Raft,
+    pub(super) reads: FollowerReads,
     pub(super) wal_writer: WalWriter,
     pub(super) applied_index: AppliedIndexFile,
     pub(super) disk: Disk,
@@ -38,6 +44,8 @@ pub(super) struct Log {
     /// The term and role at the last call of `take_role_change`.
     last_role: (Term, Standing),
     transfer_after: Duration,
+    /// The snapshot index, commit index and result of the last call of `committed_bytes`.
+    counted: (Index, Index, u64),
 }
 
 impl Log {
@@ -50,7 +58,7 @@ impl Log {
         waker: Arc<Waker>,
     ) -> Result<Self> {
         let mut raft = Raft::new(options(settings), boot, 0)?;
-        keep_history(&mut wal, boot.snapshot.data().len())?;
+        keep_history(&mut wal, boot.snapshot.data())?;
         raft.set_archive(wal.first_index());
         Ok(Self {
             started,
@@ -61,6 +69,8 @@ impl Log {
             disk: Disk::new(&settings.folder),
             lost,
             transfer_after: Duration::ZERO,
+            reads: FollowerReads::new(random()?),
+            counted: (0, 0, 0),
         })
     }
 
@@ -81,6 +91,20 @@ impl Log {
     /// Whether free disk space is too low to accept new entries.
     pub(super) fn is_disk_low(&mut self) -> bool {
         self.disk.is_low(self.started.elapsed())
+    }
+
+    /// The size of the committed entries after the snapshot.
+    pub(super) fn committed_bytes(&mut self) -> u64 {
+        let (log, commit) = (self.raft.log(), self.raft.commit());
+        let snapshot = log.snapshot().last().index;
+        let (counted, before) = match self.counted {
+            (from, to, bytes) if from == snapshot => (to, bytes),
+            _ => (snapshot, 0),
+        };
+        let new = (counted + 1..=commit).filter_map(|index| log.entry(index));
+        let bytes = before + new.map(Entry::size).sum::<u64>();
+        self.counted = (snapshot, commit, bytes);
+        bytes
     }
 
     /// Time until Raft's next timer expires.
@@ -165,13 +189,13 @@ impl Log {
             return Ok(false);
         }
         let wal = self.wal_writer.wait_for_wal()?;
-        keep_history(wal, data.len())?;
+        keep_history(wal, &data)?;
         let first = wal.first_index();
         let (now, keep) = (
             self.now(),
-            self.entries_to_retain(last.index, snapshot_bytes / 2),
+            self.entries_to_retain(last.index, CATCH_UP_BYTES.min(snapshot_bytes / 2)),
         );
-        self.raft.compact(now, last, data, keep);
+        self.raft.try_compact(now, last, data, keep)?;
         self.raft.set_archive(first);
         Ok(true)
     }
@@ -203,14 +227,16 @@ impl Log {
         }
         data_dir::reset_log(self.wal_writer.wait_for_wal()?, &mut boot, initial)?;
         self.raft = Raft::new(options(settings), &boot, self.now())?;
+        self.counted = (0, 0, 0);
         Ok(())
     }
 }
 
-/// Retains compacted entries in the WAL for lagging followers, up to the size of the snapshot.
+/// Retains compacted entries in the WAL for lagging followers, up to the size of the state.
 /// Beyond that, sending the snapshot is cheaper.
-fn keep_history(wal: &mut Wal<Files>, snapshot_bytes: usize) -> Result<()> {
-    let bytes = u64::try_from(snapshot_bytes).unwrap_or(u64::MAX);
+fn keep_history(wal: &mut Wal<Files>, snapshot: &[u8]) -> Result<()> {
+    let base = files_of(snapshot)?.first().map(SnapshotFile::size);
+    let bytes = base.unwrap_or(snapshot.len() as u64);
     wal.keep_history(bytes).context("cannot trim the WAL")
 }
 

@@ -18,6 +18,8 @@ pub(super) struct Peers {
     pub(super) links: Links,
     /// Servers from which a test has isolated this one.
     pub(super) partitioned: BTreeSet<NodeId>,
+    /// Whether the release of each server has follower reads and snapshot files.
+    pub(super) has_extensions: BTreeMap<NodeId, bool>,
     /// The ID of this server's data directory.
     pub(super) dir_id: DataDirId,
     pub(super) incarnations: IncarnationFile,
@@ -38,6 +40,7 @@ impl Peers {
         Self {
             links,
             partitioned: BTreeSet::new(),
+            has_extensions: BTreeMap::new(),
             dir_id,
             incarnations,
             admission,

@@ -1,15 +1,15 @@
 //! Handles client requests.
 
 use anyhow::Result;
-use raft_log::{Membership, NodeId, Position, ProposeError, ReadError, ReadMode};
+use raft_log::{Membership, NodeId, Position, ProposeError};
 
 use super::Server;
-use super::clients::{PendingRead, ReplyHandle};
+use super::clients::ReplyHandle;
 use super::connection::Remote;
 use super::dispatch::ReceiveError;
 use crate::frame;
 use crate::program::Program;
-use crate::protocol::{Command, KEY_MAX, MESSAGE_MAX, Numbered, ReadConsistency, Reply, Request};
+use crate::protocol::{Command, KEY_MAX, MESSAGE_MAX, Numbered, Reply, Request};
 
 /// Maximum length of a server's address: a DNS name and a port. Each status reply lists them all.
 const ADDRESS_MAX: usize = 260;
@@ -55,6 +55,10 @@ impl<P: Program> Server<P> {
             return Ok(());
         }
         match body {
+            _ if is_write && self.log.is_leader() && self.is_log_full() => {
+                let reason = "writes arrive faster than the disk stores snapshots";
+                self.reply(reply_to, Reply::Busy(reason.to_owned()));
+            }
             Request::Open => self.enqueue_command(reply_to, &Command::Open),
             Request::Write {
                 session,
@@ -69,13 +73,18 @@ impl<P: Program> Server<P> {
                 self.enqueue_command(reply_to, &command);
             }
             Request::Write { .. } => {
-                self.reply(
-                    reply_to,
-                    Reply::Refused("key or value is too long".to_owned()),
-                );
+                let reason = match P::STATE_MACHINE {
+                    Some(_) => format!("not a command of this release of {}", P::NAME),
+                    None => "key or value is too long".to_owned(),
+                };
+                self.reply(reply_to, Reply::Refused(reason));
             }
             Request::Get { key, .. } if key.len() > KEY_MAX => {
-                self.reply(reply_to, Reply::Refused("the key is too long".to_owned()));
+                let subject = P::STATE_MACHINE.map_or("key", |_| "query");
+                self.reply(
+                    reply_to,
+                    Reply::Refused(format!("the {subject} is too long")),
+                );
             }
             Request::Get { key, currency } => self.handle_get(reply_to, key, currency)?,
             Request::Status => {
@@ -99,7 +108,7 @@ impl<P: Program> Server<P> {
                 self.reply_to_proposal(reply_to, result);
             }
             Request::Snapshot => {
-                self.state.request_snapshot();
+                self.snapshots.request();
                 self.reply(reply_to, Reply::Accepted);
             }
             Request::Cut { from } if self.settings.faults => {
@@ -198,68 +207,6 @@ impl<P: Program> Server<P> {
             Err(error) => Reply::Refused(error.to_string()),
         };
         self.reply(reply_to, reply);
-    }
-
-    fn handle_get(
-        &mut self,
-        reply_to: ReplyHandle,
-        key: &[u8],
-        consistency: ReadConsistency,
-    ) -> Result<()> {
-        let key = key.to_vec();
-        let get = PendingRead { reply_to, key };
-        match consistency {
-            ReadConsistency::Stale if self.state.is_committing() => {
-                self.clients.defer_stale_read(get);
-            }
-            ReadConsistency::Stale => self.serve_read(&get)?,
-            _ if !self.log.is_leader() => self.reply_not_leader(reply_to),
-            ReadConsistency::Linearizable => self.clients.read(get, ReadMode::Quorum),
-            ReadConsistency::Lease => self.clients.read(get, ReadMode::Lease),
-        }
-        Ok(())
-    }
-
-    /// Requests a read index for the queued reads of each mode.
-    pub(super) fn begin_reads(&mut self) {
-        for mode in [ReadMode::Quorum, ReadMode::Lease] {
-            let Some(round) = self.clients.begin_round(mode) else {
-                continue;
-            };
-            let now = self.log.now();
-            let Err(error) = self.log.raft.read(now, round, mode) else {
-                continue;
-            };
-            for get in self.clients.end_round(round) {
-                match error {
-                    ReadError::NotLeader { .. } => self.reply_not_leader(get.reply_to),
-                    ReadError::Overloaded => {
-                        self.reply(get.reply_to, Reply::Busy(error.to_string()));
-                    }
-                }
-            }
-        }
-    }
-
-    /// Serves the reads whose read index is applied, unless a database commit is in progress.
-    pub(super) fn serve_reads(&mut self) -> Result<()> {
-        if self.state.is_committing() {
-            return Ok(());
-        }
-        let applied = self.state.store.applied().index;
-        while let Some(reads) = self.clients.take_ready(applied) {
-            for get in &reads {
-                self.serve_read(get)?;
-            }
-        }
-        Ok(())
-    }
-
-    fn serve_read(&mut self, get: &PendingRead) -> Result<()> {
-        let value = self.state.store.value(&get.key)?;
-        self.metrics.reads.add(1);
-        self.reply(get.reply_to, Reply::Value(value));
-        Ok(())
     }
 
     pub(super) fn reply_not_leader(&mut self, reply_to: ReplyHandle) {

@@ -5,6 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use raft_log::snapshot_files::FileError;
 use raft_log::wal::{StorageError, WalError};
 use rustix::fs::statvfs;
 use rustix::io::Errno;
@@ -90,12 +91,15 @@ pub(super) fn caused_by_exhaustion(error: &anyhow::Error) -> bool {
         if let Some(StoreError::Redb(error)) = cause.downcast_ref() {
             return matches!(&**error, redb::Error::Io(error) if is_exhaustion(error));
         }
-        match cause.downcast_ref() {
-            Some(WalError::Storage(StorageError::NoSpace)) => true,
-            Some(WalError::Storage(StorageError::Failed { code })) => {
-                is_exhaustion(&io::Error::from_raw_os_error(*code))
-            }
-            _ => false,
+        let ((Some(WalError::Storage(error)), _) | (_, Some(FileError::Storage(error)))) =
+            (cause.downcast_ref(), cause.downcast_ref())
+        else {
+            return false;
+        };
+        match error {
+            StorageError::NoSpace => true,
+            StorageError::Failed { code } => is_exhaustion(&io::Error::from_raw_os_error(*code)),
+            StorageError::NotFound => false,
         }
     })
 }

@@ -171,6 +171,7 @@ impl Sockets {
             generation: self.generation,
             last_received: Duration::ZERO,
             buffer_bytes: 0,
+            has_extensions: false,
             closing: false,
         });
         Some(slot)

@@ -1,104 +1,102 @@
-//! Applies entries, and schedules database commits and snapshots.
+//! Applies entries, and schedules database commits and the installation of snapshots.
 //!
-//! In this module, "commit" means a database commit, not Raft's. Commits and snapshots run on
-//! background threads. A commit takes the only write transaction, so applying entries and serving
-//! reads wait for it, while replication and heartbeats continue.
+//! In this module, "commit" means a database commit, not Raft's. A commit or an installation moves
+//! the store to a background thread. Applying entries and serving reads wait for it, while
+//! replication and heartbeats continue.
 
 use std::mem;
+use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::mpsc::{self, Receiver, TryRecvError};
-use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use mio::Waker;
-use raft_log::{Entries, Entry, Index, Position};
+use raft_log::{Entries, Entry, Index, NodeId, Position, Snapshot};
 
 use super::clock::LogClock;
+use super::task::Task;
 use crate::program::Program;
-use crate::protocol::Effect;
+use crate::protocol::Reply;
 use crate::store::{MemberRegistry, Store};
 
 /// Interval between database commits. After a crash, later entries are replayed from the WAL.
 pub(super) const COMMIT_INTERVAL: Duration = Duration::from_secs(5);
+/// Saving a large in-memory state is slow, so the interval is at least this many times as long.
+const INTERVAL_PER_SAVE: u32 = 20;
 
-/// A snapshot's last entry, and its bytes.
-type BuiltSnapshot = (Position, Arc<[u8]>);
+/// Why a background thread has the store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Work {
+    Commit,
+    CommitForSnapshot,
+    Install,
+}
 
 #[derive(Debug)]
-pub(super) struct StateMachine<P> {
+pub(super) struct State<P> {
     pub(super) store: Store<P>,
     /// The last log index at startup, and the registry as of that index.
     at_start: (Index, MemberRegistry),
     pub(super) clock: LogClock,
     waker: Arc<Waker>,
-    commit: CommitState,
-    snapshot: SnapshotState,
-}
-
-#[derive(Debug)]
-struct CommitState {
-    started_at: Instant,
-    /// The last applied entry included in the latest commit.
-    last: Position,
-    in_progress: Option<Receiver<Result<()>>>,
-    /// Entries to apply once the commit finishes.
+    background: Option<(Work, Task<Store<P>>)>,
+    /// A snapshot and its directory, to install when the background work ends.
+    next_install: Option<(Snapshot, PathBuf)>,
+    /// Entries to apply when the background work ends.
     deferred: Vec<Entry>,
+    /// When the latest commit started, and its last applied entry.
+    last_commit: (Instant, Position),
+    commit_interval: Duration,
+    /// The addresses at the last call of `take_changed_addresses`.
+    addresses: Vec<(NodeId, String)>,
 }
 
-#[derive(Debug, Default)]
-struct SnapshotState {
-    in_progress: Option<Receiver<Result<BuiltSnapshot>>>,
-    /// Whether to build a snapshot when the commit in progress finishes.
-    follows_commit: bool,
-    is_requested: bool,
-    /// Bytes of entries applied since the last snapshot.
-    bytes: u64,
-}
-
-/// The results of applied commands, and whether the peer addresses or the registry changed.
-#[derive(Debug)]
-pub(super) struct ApplyResult {
-    pub(super) effects: Vec<(Position, Effect)>,
-    pub(super) addresses: bool,
-    pub(super) registry: bool,
-}
-
-impl<P: Program> StateMachine<P> {
+impl<P: Program> State<P> {
     pub(super) fn new(
         store: Store<P>,
         at_start: (Index, MemberRegistry),
         waker: Arc<Waker>,
     ) -> Self {
-        let (last, clock) = (store.applied(), LogClock::new(store.clock()));
         Self {
-            store,
             at_start,
-            clock,
+            clock: LogClock::new(store.clock()),
             waker,
-            commit: CommitState {
-                started_at: Instant::now(),
-                last,
-                in_progress: None,
-                deferred: Vec::new(),
-            },
-            snapshot: SnapshotState::default(),
+            background: None,
+            next_install: None,
+            deferred: Vec::new(),
+            last_commit: (Instant::now(), store.applied()),
+            commit_interval: COMMIT_INTERVAL,
+            addresses: store.addresses().to_vec(),
+            store,
         }
     }
 
-    /// Whether a database commit is in progress, which makes the store unavailable.
-    pub(super) fn is_committing(&self) -> bool {
-        self.commit.in_progress.is_some()
+    /// Whether a background thread has the store.
+    pub(super) fn is_busy(&self) -> bool {
+        self.background.is_some()
     }
 
-    /// Queues entries to be applied after the commit.
+    pub(super) fn is_installing(&self) -> bool {
+        self.next_install.is_some() || matches!(self.background, Some((Work::Install, _)))
+    }
+
+    /// Queues entries to be applied after the background work.
     pub(super) fn defer(&mut self, entries: Entries) {
-        self.commit.deferred.extend(entries);
+        self.deferred.extend(entries);
     }
 
-    /// Drops the deferred entries when the log is reset.
-    pub(super) fn clear_deferred(&mut self) {
-        self.commit.deferred.clear();
+    pub(super) fn take_deferred(&mut self) -> Vec<Entry> {
+        mem::take(&mut self.deferred)
+    }
+
+    /// Waits for the background work and drops the queued work, before the log is reset.
+    pub(super) fn quiesce(&mut self) -> Result<()> {
+        self.deferred.clear();
+        self.next_install = None;
+        if let Some((_, task)) = self.background.take() {
+            self.store = task.wait()?;
+        }
+        Ok(())
     }
 
     /// Returns the member registry. After a restart the store lags behind the log, so the registry
@@ -111,101 +109,87 @@ impl<P: Program> StateMachine<P> {
         }
     }
 
+    /// Returns the reply to each command, with the position of its entry.
     pub(super) fn apply(
         &mut self,
         entries: &[Entry],
         since_start: Duration,
-    ) -> Result<ApplyResult> {
-        let before = (self.store.addresses().len(), self.store.registry_version());
-        let mut effects = Vec::new();
+    ) -> Result<Vec<(Position, Reply)>> {
+        let mut replies = Vec::new();
         self.store
-            .run(entries, |at, effect| effects.push((at, effect)))?;
-        self.snapshot.bytes += entries.iter().map(Entry::size).sum::<u64>();
+            .apply(entries, &mut |at, reply| replies.push((at, reply)))?;
         self.clock.observe(self.store.clock(), since_start);
-        Ok(ApplyResult {
-            effects,
-            addresses: before.0 != self.store.addresses().len(),
-            registry: before.1 != self.store.registry_version(),
-        })
+        Ok(replies)
     }
 
-    pub(super) fn restore(&mut self, last: Position, data: &[u8]) -> Result<()> {
-        self.snapshot.bytes = 0;
-        Ok(self.store.restore(last, data)?)
+    /// Returns the addresses that changed since the last call. The others are left out, because a
+    /// server that has moved may have announced a newer one in its handshake.
+    pub(super) fn take_changed_addresses(&mut self) -> Vec<(NodeId, String)> {
+        let current = self.store.addresses();
+        if current == self.addresses {
+            return Vec::new();
+        }
+        let before = mem::replace(&mut self.addresses, current.to_vec());
+        current
+            .iter()
+            .filter(|row| !before.contains(row))
+            .cloned()
+            .collect()
     }
 
-    pub(super) fn request_snapshot(&mut self) {
-        self.snapshot.is_requested = true;
-    }
-
-    /// Starts a commit if the interval has elapsed or a snapshot is due. A snapshot is due on
-    /// request or after `snapshot_bytes` of entries, if the applied index is past `snapshot_index`.
-    pub(super) fn maybe_start_commit(
-        &mut self,
-        snapshot_bytes: u64,
-        snapshot_index: Index,
-    ) -> Result<()> {
-        let applied = self.store.applied();
-        let is_due = self.snapshot.is_requested || self.snapshot.bytes >= snapshot_bytes;
-        let start_snapshot =
-            is_due && applied.index > snapshot_index && self.snapshot.in_progress.is_none();
-        let commit_is_due =
-            self.commit.started_at.elapsed() >= COMMIT_INTERVAL && applied != self.commit.last;
-        if self.is_committing() || !start_snapshot && !commit_is_due {
+    /// Starts to replace the state by a snapshot, which supersedes all queued work.
+    pub(super) fn install(&mut self, snapshot: Snapshot, dir: PathBuf) -> Result<()> {
+        self.deferred.clear();
+        if self.is_busy() {
+            self.next_install = Some((snapshot, dir));
             return Ok(());
         }
-        if start_snapshot {
-            self.snapshot = SnapshotState {
-                follows_commit: true,
-                ..SnapshotState::default()
-            };
-        }
-        (self.commit.started_at, self.commit.last) = (Instant::now(), applied);
-        let commit = self.store.begin_commit()?;
-        self.commit.in_progress = Some(self.spawn_task(move || Ok(commit()?)));
+        let mut store = self.store.detach();
+        let task = Task::spawn(&self.waker, move |cancelled| {
+            store.install(&snapshot, &dir, cancelled)?;
+            Ok(store)
+        })?;
+        self.background = Some((Work::Install, task));
         Ok(())
     }
 
-    /// Returns the deferred entries if a commit has finished since the last call.
-    pub(super) fn poll_commit(&mut self) -> Result<Option<Vec<Entry>>> {
-        let Some(result) = self.commit.in_progress.as_ref().map(Receiver::try_recv) else {
-            return Ok(None);
+    /// Starts a commit if the interval has elapsed or a snapshot is due.
+    pub(super) fn maybe_start_commit(&mut self, is_snapshot_due: bool) -> Result<()> {
+        let ((started, committed), applied) = (self.last_commit, self.store.applied());
+        let is_due = started.elapsed() >= self.commit_interval && applied != committed;
+        if self.is_busy() || !is_snapshot_due && !is_due {
+            return Ok(());
+        }
+        let work = match is_snapshot_due {
+            true => Work::CommitForSnapshot,
+            false => Work::Commit,
         };
-        match result {
-            Err(TryRecvError::Empty) => return Ok(None),
-            result => result.context("the database commit thread has exited")??,
-        }
-        self.commit.in_progress = None;
-        if mem::take(&mut self.snapshot.follows_commit) {
-            let (last, serialize) = (self.commit.last, self.store.snapshot_committed()?);
-            let snapshot = self.spawn_task(move || Ok((last, Arc::from(serialize()?))));
-            self.snapshot.in_progress = Some(snapshot);
-        }
-        Ok(Some(mem::take(&mut self.commit.deferred)))
+        self.last_commit = (Instant::now(), applied);
+        let mut store = self.store.detach();
+        let task = Task::spawn(&self.waker, move |_| {
+            store.commit()?;
+            Ok(store)
+        })?;
+        self.background = Some((work, task));
+        Ok(())
     }
 
-    /// Returns the snapshot if the background thread has finished building it.
-    pub(super) fn poll_snapshot(&mut self) -> Result<Option<BuiltSnapshot>> {
-        let built = self.snapshot.in_progress.as_ref();
-        let Some(built) = built.and_then(|built| built.try_recv().ok()) else {
+    /// Returns the finished work if the store has become available since the last call.
+    pub(super) fn poll(&mut self) -> Result<Option<Work>> {
+        let background = self.background.as_ref();
+        let Some((work, store)) = background.and_then(|(work, task)| Some((*work, task.poll()?)))
+        else {
             return Ok(None);
         };
-        self.snapshot.in_progress = None;
-        built.context("cannot build a snapshot").map(Some)
-    }
-
-    /// Runs `work` on a new thread, and wakes the event loop when it is done.
-    fn spawn_task<T: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> Result<T> + Send + 'static,
-    ) -> Receiver<Result<T>> {
-        let (sender, receiver) = mpsc::channel();
-        let waker = self.waker.clone();
-        thread::spawn(move || {
-            let sent = sender.send(work());
-            // The server may have stopped.
-            let _gone = sent.is_err() || waker.wake().is_err();
-        });
-        receiver
+        (self.store, self.background) = (store?, None);
+        if let Some((snapshot, dir)) = self.next_install.take() {
+            self.install(snapshot, dir)?;
+            return Ok(None);
+        }
+        if P::STATE_MACHINE.is_some() && work != Work::Install {
+            self.commit_interval =
+                COMMIT_INTERVAL.max(self.last_commit.0.elapsed() * INTERVAL_PER_SAVE);
+        }
+        Ok(Some(work))
     }
 }

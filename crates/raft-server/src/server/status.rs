@@ -12,11 +12,20 @@ impl<P: Program> Server<P> {
             _ if self.peers.admission.is_uninitialized() => "waits",
             _ if self.peers.admission.was_removed() => "removed",
             _ if self.peers.admission.is_fenced() => "copy",
+            Standing::Follower if self.is_installing() => "installing",
             Standing::Follower => "follower",
             Standing::PreCandidate => "asks",
             Standing::Candidate => "candidate",
             Standing::Leader => "leader",
         }
+    }
+
+    /// Whether a snapshot from the leader is being fetched or restored.
+    pub(super) fn is_installing(&self) -> bool {
+        let is_downloading = self.snapshots.files.downloading(&self.log.raft).is_some();
+        let snapshot = self.log.raft.log().snapshot().last();
+        is_downloading && self.snapshots.is_transferring()
+            || self.state.store.applied().index < snapshot.index
     }
 
     pub(super) fn status(&self) -> Status {

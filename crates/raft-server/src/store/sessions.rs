@@ -5,13 +5,15 @@
 use redb::{ReadableTable, Table};
 
 use super::{ApplyState, SESSION_MS, SWEEP_MS, StoreError};
-use crate::program::{Outcome, Program, Values};
-use crate::protocol::Effect;
+use crate::program::{Outcome, Values};
+use crate::protocol::{Effect, Reply};
 
 /// The tables that commands change.
 pub(super) struct ApplyContext<'t> {
     pub(super) values: Values<'t>,
     pub(super) sessions: Table<'t, u64, (u64, u64, u8)>,
+    /// `None` for a plain `Program`, whose outcomes fit into `sessions`.
+    pub(super) replies: Option<Table<'t, &'static [u8], &'static [u8]>>,
     pub(super) apply_state: ApplyState,
 }
 
@@ -23,8 +25,16 @@ impl ApplyContext<'_> {
         self.apply_state.clock = before.max(clock);
         if before / SWEEP_MS != self.apply_state.clock / SWEEP_MS {
             let oldest = self.apply_state.clock.saturating_sub(SESSION_MS);
-            self.sessions
-                .retain(|_, (_, last_used, _)| last_used >= oldest)?;
+            let mut expired = Vec::new();
+            self.sessions.retain(|session, (_, last_used, _)| {
+                expired.extend((last_used < oldest).then_some(session.to_be_bytes()));
+                last_used >= oldest
+            })?;
+            if let Some(replies) = &mut self.replies {
+                for session in expired {
+                    replies.remove(session.as_slice())?;
+                }
+            }
         }
         Ok(())
     }
@@ -37,24 +47,34 @@ impl ApplyContext<'_> {
         Ok(Effect::Opened(session))
     }
 
-    pub(super) fn apply_once<P: Program>(
+    /// Calls `run` unless the write is a retry. `run` returns the outcome, and a state machine's
+    /// encoded reply.
+    pub(super) fn apply_once(
         &mut self,
         session: u64,
         sequence: u64,
-        operation: &P::Operation<'_>,
-    ) -> Result<Effect, StoreError> {
-        let Some((last, _, effect)) = self.sessions.get(session)?.map(|row| row.value()) else {
-            return Ok(Effect::Expired);
+        run: impl FnOnce(&mut Values<'_>) -> Result<(Outcome, Option<Vec<u8>>), StoreError>,
+    ) -> Result<Reply, StoreError> {
+        let Some((last, _, code)) = self.sessions.get(session)?.map(|row| row.value()) else {
+            return Ok(Reply::Effect(Effect::Expired));
         };
         if sequence < last {
-            return Ok(Effect::Superseded);
+            return Ok(Reply::Effect(Effect::Superseded));
         }
+        let key: &[u8] = &session.to_be_bytes();
         if sequence == last {
-            return Ok(Outcome::from_code(effect).into());
+            return Ok(match &self.replies {
+                Some(replies) => Reply::Value(replies.get(key)?.map(|row| row.value().to_vec())),
+                None => Reply::Effect(Outcome::from_code(code).into()),
+            });
         }
-        let outcome = P::run(operation, &mut self.values)?;
+        let (outcome, reply) = run(&mut self.values)?;
         let row = (sequence, self.apply_state.clock, outcome.code());
         self.sessions.insert(session, row)?;
-        Ok(outcome.into())
+        let Some((replies, reply)) = self.replies.as_mut().zip(reply) else {
+            return Ok(Reply::Effect(outcome.into()));
+        };
+        replies.insert(key, reply.as_slice())?;
+        Ok(Reply::Value(Some(reply)))
     }
 }

@@ -1,29 +1,64 @@
-//! Serializes and restores snapshots of the state machine (Raft paper, section 7).
+//! Streams the whole state to and from a snapshot (Raft paper, section 7).
+//!
+//! The format is a sequence of postcard values: apply state, addresses, sessions, values, cluster
+//! identity, incarnations, replies and saved state. Earlier releases write only some of the last
+//! four, and ignore the others.
+
+use std::io::{BufRead, Read, Write};
 
 use raft_log::{NodeId, Position};
-use redb::ReadableTable;
-use serde::{Deserialize, Serialize};
+use redb::{ReadTransaction, ReadableTable, ReadableTableMetadata, WriteTransaction};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::registry::MemberRegistry;
 use super::{
-    ADDRESSES, ApplyState, SESSIONS, Store, StoreError, VALUES, decode_next, decode_or_default,
+    ADDRESSES, ApplyState, BytesTable, REPLIES, SAVED_STATE, SESSIONS, Store, StoreError, VALUES,
+    read_addresses,
 };
 use crate::program::Program;
 
-/// The first part of a snapshot. It is followed by the [`ClusterIdentity`](super::ClusterIdentity)
-/// and the members' incarnations, which snapshots of earlier releases lack.
-#[derive(Debug, Serialize, Deserialize)]
-struct SnapshotData<'a> {
+pub(super) const MALFORMED: StoreError = StoreError::Format("a snapshot");
+
+/// A committed state, which later entries do not change.
+pub(crate) struct StateView {
+    transaction: ReadTransaction,
     apply_state: ApplyState,
     addresses: Vec<(NodeId, String)>,
-    sessions: Vec<(u64, (u64, u64, u8))>,
-    #[serde(borrow)]
-    values: Vec<(&'a serde_bytes::Bytes, &'a serde_bytes::Bytes)>,
+    registry: MemberRegistry,
+}
+
+impl StateView {
+    pub(crate) fn write(&self, output: &mut dyn Write) -> Result<(), StoreError> {
+        write_value(&(self.apply_state, &self.addresses), output)?;
+        let sessions = self.transaction.open_table(SESSIONS)?;
+        write_length(sessions.len()?, output)?;
+        for row in sessions.iter()? {
+            let (id, session) = row?;
+            write_value(&(id.value(), session.value()), output)?;
+        }
+        self.write_table(VALUES, output)?;
+        write_value(&self.registry.identity, output)?;
+        write_value(&self.registry.incarnations, output)?;
+        self.write_table(REPLIES, output)?;
+        self.write_table(SAVED_STATE, output)
+    }
+
+    fn write_table(&self, table: BytesTable, output: &mut dyn Write) -> Result<(), StoreError> {
+        let table = self.transaction.open_table(table)?;
+        write_length(table.len()?, output)?;
+        for row in table.iter()? {
+            let (key, value) = row?;
+            write_bytes(key.value(), output)?;
+            write_bytes(value.value(), output)?;
+        }
+        Ok(())
+    }
 }
 
 impl<P: Program> Store<P> {
-    /// Writes the state to the disk, and returns a function that serializes it, for example on
-    /// another thread. The state can be used meanwhile.
+    /// Writes the state to the disk, and returns a function that serializes it in memory, for
+    /// example on another thread. The state can be used meanwhile.
     ///
     /// # Errors
     ///
@@ -32,92 +67,143 @@ impl<P: Program> Store<P> {
         &mut self,
     ) -> Result<impl FnOnce() -> Result<Vec<u8>, StoreError> + Send + 'static, StoreError> {
         self.commit()?;
-        self.snapshot_committed()
-    }
-
-    /// Like [`snapshot`](Self::snapshot), for a state that was just committed.
-    pub(crate) fn snapshot_committed(
-        &self,
-    ) -> Result<impl FnOnce() -> Result<Vec<u8>, StoreError> + Send + 'static, StoreError> {
-        let transaction = self.database.begin_read()?;
-        let (apply_state, addresses) = (self.apply_state, self.addresses.clone());
-        let MemberRegistry {
-            identity,
-            incarnations,
-        } = self.registry.clone();
+        let view = self.view()?;
         Ok(move || {
-            let sessions = transaction.open_table(SESSIONS)?;
-            let sessions = sessions.iter()?.map(|row| {
-                let (id, session) = row?;
-                Ok((id.value(), session.value()))
-            });
-            let sessions = sessions.collect::<Result<_, redb::StorageError>>()?;
-            let table = transaction.open_table(VALUES)?;
-            let rows = table.iter()?.collect::<Result<Vec<_>, _>>()?;
-            let values = rows.iter().map(|(key, value)| {
-                let (key, value) = (key.value(), value.value());
-                (serde_bytes::Bytes::new(key), serde_bytes::Bytes::new(value))
-            });
-            let snapshot = SnapshotData {
-                apply_state,
-                addresses,
-                sessions,
-                values: values.collect(),
-            };
-            let bytes = postcard::to_allocvec(&snapshot);
-            let bytes = bytes.and_then(|bytes| postcard::to_extend(&identity, bytes));
-            let bytes = bytes.and_then(|bytes| postcard::to_extend(&incarnations, bytes));
-            bytes.map_err(|_| StoreError::Format("the state"))
+            let mut bytes = Vec::new();
+            view.write(&mut bytes)?;
+            Ok(bytes)
         })
     }
 
-    /// Replaces the state by a snapshot; an empty one is the state before the first entry.
+    /// Returns a view of the state, which must have just been committed.
+    pub(crate) fn view(&self) -> Result<StateView, StoreError> {
+        Ok(StateView {
+            transaction: self.database.begin_read()?,
+            apply_state: self.apply_state,
+            addresses: self.addresses.clone(),
+            registry: self.registry.clone(),
+        })
+    }
+
+    /// Replaces the state by the output of [`snapshot`](Self::snapshot). No bytes stand for the
+    /// state before the first entry.
     ///
     /// # Errors
     ///
     /// [`StoreError`].
-    pub fn restore(&mut self, last: Position, bytes: &[u8]) -> Result<(), StoreError> {
-        let empty = SnapshotData {
-            apply_state: ApplyState::default(),
-            addresses: Vec::new(),
-            sessions: Vec::new(),
-            values: Vec::new(),
-        };
-        let mut rest = bytes;
-        let snapshot = match bytes {
-            [] => empty,
-            _ => decode_next(&mut rest, "a snapshot")?,
-        };
-        let registry = MemberRegistry {
-            identity: decode_or_default(&mut rest)?,
-            incarnations: decode_or_default(&mut rest)?,
-        };
+    pub fn restore(&mut self, last: Position, mut bytes: &[u8]) -> Result<(), StoreError> {
+        // A malformed snapshot aborts the transaction, which must not take applied entries along.
+        self.commit()?;
+        self.read_state(last, &mut bytes)?;
+        self.commit()
+    }
+
+    /// Replaces the state, without a commit.
+    pub(super) fn read_state(
+        &mut self,
+        last: Position,
+        input: &mut dyn BufRead,
+    ) -> Result<(), StoreError> {
         let transaction = self.take_transaction()?;
-        transaction.delete_table(VALUES)?;
-        transaction.delete_table(SESSIONS)?;
-        transaction.delete_table(ADDRESSES)?;
-        {
-            let mut values = transaction.open_table(VALUES)?;
-            for (key, value) in &snapshot.values {
-                values.insert(&***key, &***value)?;
-            }
-            let mut sessions = transaction.open_table(SESSIONS)?;
-            for (id, session) in &snapshot.sessions {
-                sessions.insert(id, session)?;
-            }
-            let mut addresses = transaction.open_table(ADDRESSES)?;
-            for (node, address) in &snapshot.addresses {
-                addresses.insert(node, address.as_str())?;
-            }
-        }
-        registry.write(&transaction)?;
-        self.transaction = Some(transaction);
-        (self.addresses, self.registry) = (snapshot.addresses, registry);
+        let (apply_state, registry) = read_tables(&transaction, input)?;
+        self.load_machine(&transaction)?;
+        self.addresses = read_addresses(&transaction.open_table(ADDRESSES)?)?;
+        (self.transaction, self.registry) = (Some(transaction), registry);
         self.apply_state = ApplyState {
             term: last.term,
             index: last.index,
-            ..snapshot.apply_state
+            ..apply_state
         };
-        self.commit()
+        Ok(())
+    }
+}
+
+fn read_tables(
+    transaction: &WriteTransaction,
+    input: &mut dyn BufRead,
+) -> Result<(ApplyState, MemberRegistry), StoreError> {
+    transaction.delete_table(ADDRESSES)?;
+    transaction.delete_table(SESSIONS)?;
+    let mut addresses = transaction.open_table(ADDRESSES)?;
+    let mut sessions = transaction.open_table(SESSIONS)?;
+    let (mut apply_state, mut values) = (ApplyState::default(), 0);
+    if !input.fill_buf()?.is_empty() {
+        apply_state = read_value(input)?;
+        let mut address = Vec::new();
+        for _ in 0..read_value::<u64>(input)? {
+            let node: NodeId = read_value(input)?;
+            read_bytes(input, &mut address)?;
+            addresses.insert(node, str::from_utf8(&address).map_err(|_| MALFORMED)?)?;
+        }
+        for _ in 0..read_value::<u64>(input)? {
+            let (id, session): (u64, (u64, u64, u8)) = read_value(input)?;
+            sessions.insert(id, session)?;
+        }
+        values = read_value(input)?;
+    }
+    read_table(transaction, VALUES, values, input)?;
+    let registry = MemberRegistry {
+        identity: read_or_default(input)?,
+        incarnations: read_or_default(input)?,
+    };
+    registry.write(transaction)?;
+    read_table(transaction, REPLIES, read_or_default(input)?, input)?;
+    read_table(transaction, SAVED_STATE, read_or_default(input)?, input)?;
+    Ok((apply_state, registry))
+}
+
+fn read_table(
+    transaction: &WriteTransaction,
+    table: BytesTable,
+    rows: u64,
+    input: &mut dyn BufRead,
+) -> Result<(), StoreError> {
+    transaction.delete_table(table)?;
+    let mut table = transaction.open_table(table)?;
+    let (mut key, mut value) = (Vec::new(), Vec::new());
+    for _ in 0..rows {
+        read_bytes(input, &mut key)?;
+        read_bytes(input, &mut value)?;
+        table.insert(key.as_slice(), value.as_slice())?;
+    }
+    Ok(())
+}
+
+/// Encodes in memory first, because postcard would hide the cause of an I/O error.
+fn write_value(value: &impl Serialize, output: &mut dyn Write) -> Result<(), StoreError> {
+    Ok(output.write_all(&postcard::to_allocvec(value).map_err(|_| MALFORMED)?)?)
+}
+
+fn write_length(length: u64, output: &mut dyn Write) -> Result<(), StoreError> {
+    Ok(output.write_all(postcard::to_slice(&length, &mut [0; 10]).map_err(|_| MALFORMED)?)?)
+}
+
+pub(super) fn write_bytes(bytes: &[u8], output: &mut dyn Write) -> Result<(), StoreError> {
+    write_length(bytes.len() as u64, output)?;
+    Ok(output.write_all(bytes)?)
+}
+
+/// Reads a value that contains no strings.
+fn read_value<T: DeserializeOwned>(input: &mut dyn BufRead) -> Result<T, StoreError> {
+    let (value, _) = postcard::from_io((input, &mut [])).map_err(|_| MALFORMED)?;
+    Ok(value)
+}
+
+fn read_or_default<T: Default + DeserializeOwned>(
+    input: &mut dyn BufRead,
+) -> Result<T, StoreError> {
+    match input.fill_buf()? {
+        [] => Ok(T::default()),
+        _ => read_value(input),
+    }
+}
+
+/// Replaces `bytes`. Memory grows with the data that arrives, not with the stated length.
+pub(super) fn read_bytes(input: &mut dyn BufRead, bytes: &mut Vec<u8>) -> Result<(), StoreError> {
+    let length = read_value(input)?;
+    bytes.clear();
+    match input.take(length).read_to_end(bytes)? as u64 == length {
+        true => Ok(()),
+        false => Err(MALFORMED),
     }
 }

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::program::Outcome;
+use crate::protocol::Effect;
 
 /// A program whose clients only append to the value of `k`.
 #[derive(Debug)]
@@ -96,7 +97,7 @@ fn registry_keeps_directory_id_and_latest_incarnation() {
         assert_eq!(store.cluster_identity().folders[&3], 70);
         assert_eq!(store.registry().incarnation(3), Some((72, 4)));
     }
-    let payload = Payload::Membership(std::sync::Arc::new(raft_log::Membership::of([1])));
+    let payload = Payload::Membership(Arc::new(raft_log::Membership::of([1])));
     let at = Position { term: 1, index: 5 };
     run(&mut store, Entry { at, payload });
     assert_eq!(store.registry().incarnation(3), None);

@@ -1,0 +1,169 @@
+//! Sends and receives the messages of Raft, follower reads and snapshot transfers.
+
+use std::mem;
+
+use anyhow::Result;
+use raft_log::snapshot_files::{FileError, FileMessage};
+use raft_log::{Body, Message, NodeId, StepError};
+use serde::Serialize;
+
+use super::Server;
+use super::clients::ReplyHandle;
+use super::dispatch::ReceiveError;
+use crate::frame;
+use crate::incarnations::DataDirState;
+use crate::message::{Envelope, Extension};
+use crate::program::Program;
+use crate::protocol::Command;
+
+impl<P: Program> Server<P> {
+    pub(super) fn send(&mut self, to: NodeId, message: Message) {
+        let Some(offer) = FileMessage::offer(&message) else {
+            return self.send_frame(to, &Envelope(message));
+        };
+        match self.peers.has_extensions.get(&to) {
+            Some(true) => self.send_extension(to, &Extension::File(offer)),
+            Some(false) => self.report_once(&format!(
+                "server {to} needs snapshot files, which its release cannot receive: upgrade it"
+            )),
+            // The offer is repeated once the peer has answered a heartbeat.
+            None => {}
+        }
+    }
+
+    pub(super) fn send_extension(&mut self, to: NodeId, extension: &Extension) {
+        self.send_frame(to, &(Extension::PREFIX, extension));
+    }
+
+    fn send_frame(&mut self, to: NodeId, payload: &impl Serialize) {
+        if self.peers.partitioned.contains(&to) {
+            return;
+        }
+        let (now, local) = (self.started.elapsed(), self.handshake_info());
+        let Some(slot) = self.peers.links.connect(to, now, local, &mut self.sockets) else {
+            return;
+        };
+        // Not with the handshake: earlier releases take any Raft message as a sign of admission.
+        if let Some(connection) = self.sockets.get_mut(slot)
+            && !mem::replace(&mut connection.has_extensions, true)
+        {
+            self.sockets.push(slot, &Extension::ANNOUNCEMENT);
+        }
+        self.sockets.push(slot, payload);
+        self.metrics.messages_sent.add(1);
+    }
+
+    pub(super) fn handle_peer_message(
+        &mut self,
+        slot: usize,
+        from: NodeId,
+        payload: &[u8],
+    ) -> Result<(), ReceiveError> {
+        let Some(payload) = payload.strip_prefix(&Extension::PREFIX) else {
+            let Envelope(message) = frame::decode(payload)?;
+            if self.admit_message(slot, from) {
+                self.handle_raft_message(from, message)?;
+            }
+            return Ok(());
+        };
+        match frame::decode(payload)? {
+            _ if !self.admit_message(slot, from) => {}
+            Extension::File(message) => self.handle_file_message(from, message)?,
+            Extension::Read(message) => {
+                let (now, log) = (self.log.now(), &mut self.log);
+                if let Some(routed) = log.reads.receive(&mut log.raft, now, from, message) {
+                    self.process_routed(routed)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Records that a peer is alive. Returns whether to process its message.
+    fn admit_message(&mut self, slot: usize, from: NodeId) -> bool {
+        let peers = &mut self.peers;
+        if peers.partitioned.contains(&from) {
+            return false;
+        }
+        if let Some(connection) = self.sockets.get(slot) {
+            peers.has_extensions.insert(from, connection.has_extensions);
+        }
+        peers.links.record_message(from, self.started.elapsed());
+        if peers.admission.may_bootstrap(true) || peers.admission.was_removed() {
+            // A Raft message means that the peer has already bootstrapped, or that this server was
+            // added again.
+            peers.admission.activate();
+        }
+        peers.admission.is_active()
+    }
+
+    fn handle_raft_message(&mut self, from: NodeId, message: Message) -> Result<()> {
+        let grows_log = match &message.body {
+            Body::Append { entries, .. } => !entries.is_empty(),
+            Body::Chunk { .. } => true,
+            _ => false,
+        };
+        if grows_log && (self.lacks_disk_space() || self.is_log_full()) {
+            // Drop the message; the leader will retransmit it.
+            return Ok(());
+        }
+        let now = self.log.now();
+        let result = self.log.raft.receive(now, from, message);
+        result.or_else(|error| self.handle_invalid_message(from, error))
+    }
+
+    fn handle_file_message(&mut self, from: NodeId, message: FileMessage) -> Result<()> {
+        if matches!(message, FileMessage::Block { .. }) && self.lacks_disk_space() {
+            return Ok(());
+        }
+        if !matches!(message, FileMessage::Offer(_)) {
+            self.snapshots.record_transfer();
+        }
+        let now = self.log.now();
+        match self
+            .snapshots
+            .files
+            .receive(&mut self.log.raft, now, from, message)
+        {
+            Ok(Some((to, response))) => self.send_extension(to, &Extension::File(response)),
+            Ok(None) => {}
+            Err(error @ FileError::Damaged(_)) => {
+                self.report_once(&format!("{error}; taking a new snapshot"));
+                self.snapshots.replace_damaged();
+                let log = self.log.raft.log();
+                if log.last() == log.snapshot().last() {
+                    // A new snapshot needs a new entry. An unused session expires by itself.
+                    self.enqueue_command(ReplyHandle::NONE, &Command::Open);
+                }
+            }
+            Err(FileError::Step(error)) => self.handle_invalid_message(from, error)?,
+            Err(error @ FileError::Storage(_)) => {
+                return Err(anyhow::Error::from(error).context("cannot write a snapshot file"));
+            }
+            Err(error) => self.report_once(&format!("invalid offer from server {from}: {error}")),
+        }
+        Ok(())
+    }
+
+    fn lacks_disk_space(&mut self) -> bool {
+        let is_low = self.log.is_disk_low();
+        if is_low {
+            self.report_once("the disk is nearly full; dropping new entries and snapshots");
+        }
+        is_low
+    }
+
+    fn handle_invalid_message(&mut self, from: NodeId, error: StepError) -> Result<()> {
+        if let StepError::ContradictsCommitted(index) = error {
+            let reason = format!(
+                "entry {index}, which this server had applied, conflicts with the log of leader \
+                 {from}. A majority of the servers has lost it, for example by restoring backups. \
+                 Client writes from that entry on are lost"
+            );
+            return self.fence(DataDirState::Old, reason);
+        }
+        self.report(&format!("invalid message from server {from}: {error}"));
+        self.metrics.bad_messages.add(1);
+        Ok(())
+    }
+}

@@ -1,0 +1,195 @@
+//! A replicated state machine with its own state, commands, replies and queries.
+
+use std::any::type_name;
+use std::fmt;
+use std::io::{self, Read, Write};
+use std::marker::PhantomData;
+
+use raft_log::NodeId;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_bytes::Bytes;
+
+use crate::frame::decode;
+use crate::program::{Outcome, Program, Values};
+use crate::store::StoreError;
+
+/// An application's state machine, for `Server<Replicated<Self>>` and `Client<Replicated<Self>>`.
+///
+/// The state has two parts, and either may stay empty. `self` is in memory and starts as
+/// `default()`. It is saved as a whole while commands wait, so bulk data belongs in [`Values`], an
+/// ordered map on disk.
+///
+/// The four types are encoded with postcard, which stores no field names or types. Commands and
+/// replies are stored, so later releases may only append enum variants to them. Types that need a
+/// self-describing format, such as untagged enums, fail at first use.
+pub trait StateMachine: Default + Send + Sync + 'static {
+    /// A request that changes the state.
+    type Command: Serialize + DeserializeOwned;
+    /// The result of a command. The client's session caches it to answer retries.
+    type Reply: Serialize + DeserializeOwned;
+    /// A request that only reads the state; at most 4 KiB when encoded.
+    type Query: Serialize + DeserializeOwned;
+    /// The result of a query.
+    type Answer: Serialize + DeserializeOwned;
+
+    /// The application's name, used in messages and as the prefix of metric names.
+    const NAME: &'static str;
+
+    /// Applies a committed command. The result may depend only on the arguments, not on clocks,
+    /// random numbers or the order of a `HashMap`. A panic would recur on every server.
+    ///
+    /// # Errors
+    ///
+    /// Only storage errors from `values`, which stop the server. Put others into the reply.
+    fn apply(
+        &mut self,
+        command: Self::Command,
+        values: &mut Values<'_>,
+    ) -> Result<Self::Reply, StoreError>;
+
+    /// Answers a query.
+    ///
+    /// # Errors
+    ///
+    /// As [`apply`](Self::apply).
+    fn query(&self, query: Self::Query, values: &Values<'_>) -> Result<Self::Answer, StoreError>;
+
+    /// Streams `self` to disk in any format, for example with [`save_value`].
+    ///
+    /// # Errors
+    ///
+    /// An error stops the server before the log is compacted.
+    fn save(&self, output: &mut dyn Write) -> io::Result<()>;
+
+    /// Reads the output of [`save`](Self::save), which may come from another server or release.
+    ///
+    /// # Errors
+    ///
+    /// An error stops the server.
+    fn load(input: &mut dyn Read) -> io::Result<Self>;
+
+    /// Receives a log message for the operator. The default implementation discards it.
+    fn report(_server: NodeId, _message: &str) {}
+}
+
+/// Writes a value with postcard, through a copy in memory. Write large collections item by item.
+/// The type is not stored: if it may change, write a version number first.
+///
+/// # Errors
+///
+/// If `output` fails, or [`load_value`] could not read the value back.
+pub fn save_value<T: Serialize + DeserializeOwned>(
+    value: &T,
+    output: &mut dyn Write,
+) -> io::Result<()> {
+    let bytes = encode_checked(value).map_err(io::Error::other)?;
+    output.write_all(&(bytes.len() as u64).to_le_bytes())?;
+    output.write_all(&bytes)
+}
+
+/// Reads a value that [`save_value`] wrote.
+///
+/// # Errors
+///
+/// If `input` fails, or the bytes are no valid `T`.
+pub fn load_value<T: DeserializeOwned>(input: &mut dyn Read) -> io::Result<T> {
+    let (mut length, mut bytes) = ([0; 8], Vec::new());
+    input.read_exact(&mut length)?;
+    input
+        .take(u64::from_le_bytes(length))
+        .read_to_end(&mut bytes)?;
+    decode_named(&bytes).map_err(io::Error::other)
+}
+
+/// Encodes a value, and checks that it can be decoded.
+pub(crate) fn encode_checked<T: Serialize + DeserializeOwned>(
+    value: &T,
+) -> Result<Vec<u8>, String> {
+    let bytes = postcard::to_allocvec(value).map_err(|_| unsupported(type_name::<T>()))?;
+    decode_named::<T>(&bytes)?;
+    Ok(bytes)
+}
+
+pub(crate) fn decode_named<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+    decode(bytes).map_err(|_| unsupported(type_name::<T>()))
+}
+
+fn unsupported(name: &str) -> String {
+    format!(
+        "`{name}` cannot be decoded: use the same type for writing and reading, without untagged \
+         enums, flattened fields or conditionally skipped fields"
+    )
+}
+
+/// The type argument of `Server`, `Client` and `RecoverySource` for the state machine `M`.
+pub struct Replicated<M>(PhantomData<fn() -> M>);
+
+impl<M> fmt::Debug for Replicated<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(type_name::<Self>())
+    }
+}
+
+impl<M: StateMachine> Program for Replicated<M> {
+    /// An encoded command.
+    type Operation<'a> = &'a Bytes;
+
+    const NAME: &'static str = M::NAME;
+    const STATE_MACHINE: Option<fn() -> Box<dyn Instance>> =
+        Some(|| Box::new(Encoded(M::default())));
+
+    fn fits(command: &&Bytes) -> bool {
+        decode::<M::Command>(command).is_ok()
+    }
+
+    /// Fails, because a command also needs the instance of `M`. Use `Store::run`.
+    fn run(_: &&Bytes, _: &mut Values<'_>) -> Result<Outcome, StoreError> {
+        Err(StoreError::Format("a command without its state machine"))
+    }
+
+    fn report(server: NodeId, message: &str) {
+        M::report(server, message);
+    }
+}
+
+/// A [`StateMachine`] with encoded arguments and results. Not part of the stable API.
+#[doc(hidden)]
+pub trait Instance: Send + Sync {
+    fn apply(&mut self, command: &[u8], values: &mut Values<'_>) -> Result<Vec<u8>, StoreError>;
+    /// Returns `None` if the query cannot be decoded.
+    fn query(&self, query: &[u8], values: &Values<'_>) -> Result<Option<Vec<u8>>, StoreError>;
+    fn save(&self, output: &mut dyn Write) -> io::Result<()>;
+    fn load(&mut self, input: &mut dyn Read) -> io::Result<()>;
+}
+
+struct Encoded<M>(M);
+
+impl<M: StateMachine> Instance for Encoded<M> {
+    fn apply(&mut self, command: &[u8], values: &mut Values<'_>) -> Result<Vec<u8>, StoreError> {
+        let command = decode(command).map_err(|_| StoreError::Format("a committed command"))?;
+        Ok(encode_result(&self.0.apply(command, values)?))
+    }
+
+    fn query(&self, query: &[u8], values: &Values<'_>) -> Result<Option<Vec<u8>>, StoreError> {
+        let Ok(query) = decode(query) else {
+            return Ok(None);
+        };
+        Ok(Some(encode_result(&self.0.query(query, values)?)))
+    }
+
+    fn save(&self, output: &mut dyn Write) -> io::Result<()> {
+        self.0.save(output)
+    }
+
+    fn load(&mut self, input: &mut dyn Read) -> io::Result<()> {
+        self.0 = M::load(input)?;
+        Ok(())
+    }
+}
+
+/// A result that cannot be encoded becomes empty, so that the client fails to decode it and names
+/// the type. An error here would stop every server at the same entry.
+fn encode_result(result: &impl Serialize) -> Vec<u8> {
+    postcard::to_allocvec(result).unwrap_or_default()
+}

@@ -1,0 +1,356 @@
+//! Clusters of a state machine with its own state, replies and queries, in one process.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io::{self, Read, Write};
+use std::net::TcpListener;
+use std::sync::Mutex;
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use linearizability::{Budget, Model, Outcome, Recorder, check};
+use raft_server::client::{Client, ClientError};
+use raft_server::protocol::ReadConsistency::{Linearizable, Stale};
+use raft_server::protocol::{MESSAGE_MAX, Request};
+use raft_server::server::{Server, Settings, Stopper};
+use raft_server::state_machine::{Replicated, StateMachine, load_value, save_value};
+use raft_server::store::StoreError;
+use raft_server::{Error, Values};
+use serde::{Deserialize, Serialize};
+use serde_bytes::{ByteBuf, Bytes};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Makes the saved state span several chunks, and snapshots use files.
+const PADDING: [u8; 1_000] = [7; 1_000];
+
+/// A queue whose items are on disk, and whose next key is in memory.
+#[derive(Default)]
+struct Queue {
+    next_key: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+enum Command {
+    Push(u8),
+    Pop,
+    /// Replies with these bytes, this many times.
+    Repeat(ByteBuf, usize),
+}
+
+impl StateMachine for Queue {
+    type Command = Command;
+    type Reply = ByteBuf;
+    type Query = ();
+    type Answer = ByteBuf;
+    const NAME: &'static str = "queue";
+
+    fn apply(&mut self, command: Command, values: &mut Values<'_>) -> Result<ByteBuf, StoreError> {
+        Ok(ByteBuf::from(match command {
+            Command::Push(item) => {
+                self.next_key += 1;
+                values.insert(&self.next_key.to_be_bytes(), &[item])?;
+                Vec::new()
+            }
+            Command::Pop => {
+                let (key, item) = values.range(..)?.next().transpose()?.unwrap_or_default();
+                values.remove(&key)?;
+                item
+            }
+            Command::Repeat(bytes, count) => bytes.repeat(count),
+        }))
+    }
+
+    fn query(&self, (): (), values: &Values<'_>) -> Result<ByteBuf, StoreError> {
+        let rows = values
+            .range(..=&self.next_key.to_be_bytes()[..])?
+            .collect::<Result<Vec<_>, _>>()?;
+        Ok(rows
+            .iter()
+            .map(|(_, item)| item[0])
+            .collect::<Vec<_>>()
+            .into())
+    }
+
+    fn save(&self, output: &mut dyn Write) -> io::Result<()> {
+        save_value(&ByteBuf::from(PADDING.repeat(70)), output)?;
+        save_value(&self.next_key, output)
+    }
+
+    fn load(input: &mut dyn Read) -> io::Result<Self> {
+        assert_eq!(load_value::<ByteBuf>(input)?, PADDING.repeat(70));
+        load_value(input).map(|next_key| Self { next_key })
+    }
+
+    fn report(server: u64, message: &str) {
+        eprintln!("server {server}: {message}");
+    }
+}
+
+/// The sequential specification. `None` is the query.
+struct QueueModel;
+
+impl Model for QueueModel {
+    type Input = Option<Command>;
+    type Output = ByteBuf;
+    type State = VecDeque<u8>;
+    type Part = ();
+
+    fn part(&self, _: &Self::Input) {}
+
+    fn initial(&self) -> Self::State {
+        VecDeque::new()
+    }
+
+    fn step(
+        &self,
+        state: &Self::State,
+        input: &Self::Input,
+        output: Option<&ByteBuf>,
+        next: &mut Vec<Self::State>,
+    ) {
+        let (mut state, mut expected) = (state.clone(), Vec::new());
+        match input {
+            Some(Command::Push(item)) => state.push_back(*item),
+            Some(Command::Pop) => expected.extend(state.pop_front()),
+            Some(Command::Repeat(bytes, count)) => expected = bytes.repeat(*count),
+            None => expected.extend(&state),
+        }
+        next.extend(
+            output
+                .is_none_or(|output| *output == expected)
+                .then_some(state),
+        );
+    }
+}
+
+struct Cluster {
+    dir: tempfile::TempDir,
+    peers: BTreeMap<u64, String>,
+    snapshot_bytes: u64,
+    running: BTreeMap<u64, (Stopper, JoinHandle<Result<(), Error>>)>,
+}
+
+impl Cluster {
+    /// Each test has its own loopback `host`, so that no other takes a stopped server's port.
+    fn new(host: &str, servers: u64, snapshot_bytes: u64) -> Self {
+        let free: Vec<_> = (0..servers)
+            .map(|_| TcpListener::bind((host, 0)).unwrap())
+            .collect();
+        let addresses = free
+            .into_iter()
+            .map(|free| free.local_addr().unwrap().to_string());
+        let mut cluster = Self {
+            dir: tempfile::tempdir().unwrap(),
+            peers: (1..).zip(addresses).collect(),
+            snapshot_bytes,
+            running: BTreeMap::new(),
+        };
+        (1..=servers).for_each(|id| cluster.start(id));
+        cluster
+    }
+
+    fn start(&mut self, id: u64) {
+        let dir = self.dir.path().join(id.to_string());
+        let mut settings = Settings::new(id, self.peers.clone(), &dir).unwrap();
+        (settings.snapshot_bytes, settings.faults) = (self.snapshot_bytes, true);
+        let server = Server::<Replicated<Queue>>::start(settings).unwrap();
+        self.running
+            .insert(id, (server.stopper(), thread::spawn(|| server.run())));
+    }
+
+    fn stop(&mut self, id: u64) {
+        let (stopper, thread) = self.running.remove(&id).unwrap();
+        stopper.stop();
+        thread.join().unwrap().unwrap();
+    }
+
+    /// A client that tries server `first` before the others.
+    fn client(&self, first: u64) -> Client<Replicated<Queue>> {
+        let peers = self.peers.range(first..).chain(self.peers.range(..first));
+        let addresses: Vec<_> = peers.map(|(_, address)| address.clone()).collect();
+        Client::new("", &addresses, TIMEOUT)
+    }
+
+    /// A client that leaves server `id` only if it is redirected.
+    fn only(&self, id: u64) -> Client<Replicated<Queue>> {
+        Client::new("", std::slice::from_ref(&self.peers[&id]), TIMEOUT)
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        for (stopper, thread) in std::mem::take(&mut self.running).into_values() {
+            stopper.stop();
+            let result = thread.join();
+            assert!(
+                matches!(result, Ok(Ok(()))) || thread::panicking(),
+                "{result:?}"
+            );
+        }
+    }
+}
+
+#[track_caller]
+fn until(mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
+    while !condition() {
+        assert!(Instant::now() < deadline, "the condition never held");
+        thread::sleep(Duration::from_millis(10));
+    }
+}
+
+fn repeat(length: usize, count: usize) -> Command {
+    Command::Repeat(vec![1; length].into(), count)
+}
+
+#[test]
+fn queue_is_linearizable_across_follower_reads_and_restarts() {
+    let mut cluster = Cluster::new("127.0.92.1", 3, 500);
+    let history = Mutex::new(Recorder::default());
+    let record = |process, client: &mut Client<Replicated<Queue>>, input: Option<Command>| {
+        history
+            .lock()
+            .unwrap()
+            .invoke(process, input.clone())
+            .unwrap();
+        let output = match input {
+            Some(command) => client.execute(&command),
+            None => client.query(&(), Linearizable),
+        };
+        history
+            .lock()
+            .unwrap()
+            .respond(process, output.unwrap())
+            .unwrap();
+    };
+    // A read that is redirected leaves the client at the leader.
+    until(|| {
+        (1..=3).any(|id| {
+            let mut client = cluster.client(id);
+            record(0, &mut client, None);
+            client.status().unwrap().role == "follower"
+        })
+    });
+    for victim in 1..=3 {
+        thread::scope(|scope| {
+            for process in 1..=3u8 {
+                let id = process.into();
+                let (mut writer, mut reader) = (cluster.client(id), cluster.client(id));
+                scope.spawn(move || {
+                    for step in 0..6 {
+                        record(id, &mut writer, Some(Command::Push(process * 10 + step)));
+                        record(id, &mut reader, None);
+                        record(id, &mut writer, Some(Command::Pop));
+                    }
+                });
+            }
+            cluster.stop(victim);
+        });
+        cluster.start(victim);
+    }
+    // An isolated server must not answer from its outdated state.
+    cluster
+        .only(3)
+        .admin(&Request::Cut {
+            from: [1, 2].into(),
+        })
+        .unwrap();
+    record(0, &mut cluster.client(1), Some(Command::Push(99)));
+    record(0, &mut cluster.client(3), None);
+    let history = history.into_inner().unwrap().finish();
+    let outcome = check(&QueueModel, &history, Budget::default());
+    assert!(matches!(outcome, Outcome::Linearizable(_)), "{outcome:?}");
+}
+
+#[test]
+fn snapshot_files_carry_state_and_cached_replies() {
+    let mut cluster = Cluster::new("127.0.92.2", 3, 30_000);
+    let (mut client, mut filler) = (cluster.client(1), cluster.client(1));
+    client.execute(&Command::Push(1)).unwrap();
+    until(|| cluster.only(3).query(&(), Stale).unwrap() == [1]);
+    cluster.stop(3);
+    client.execute(&Command::Push(2)).unwrap();
+    assert_eq!(client.execute_as(3, &Command::Pop).unwrap(), [1]);
+    // Deltas accumulate until a rewritten base replaces the earliest files.
+    let dir = cluster.dir.path().to_path_buf();
+    let files = |id: u64| {
+        dir.join(format!("{id}/snapshots"))
+            .read_dir()
+            .unwrap()
+            .map(|file| file.unwrap().path())
+    };
+    let mut fill = || filler.execute(&repeat(30_000, 0)).unwrap().is_empty();
+    until(|| fill() && cluster.only(1).status().unwrap().snapshot > 0);
+    let earliest: Vec<_> = files(1).collect();
+    until(|| fill() && earliest.iter().all(|file| !file.exists()));
+    cluster.start(3);
+    until(|| cluster.only(3).query(&(), Stale).unwrap() == [2]);
+    (1..=3).for_each(|id| cluster.stop(id));
+    for id in 1..=3 {
+        std::fs::remove_file(dir.join(format!("{id}/state.redb"))).unwrap();
+        cluster.start(id);
+    }
+    assert_eq!(client.execute_as(3, &Command::Pop).unwrap(), [1]);
+    client.execute(&Command::Push(3)).unwrap();
+    for id in 1..=3 {
+        until(|| cluster.only(id).query(&(), Stale).unwrap() == [2, 3]);
+    }
+}
+
+#[track_caller]
+fn assert_refused<T>(result: Result<T, ClientError>, expected: &str) {
+    let error = result.err();
+    assert!(
+        matches!(&error, Some(ClientError::Refused(reason)) if reason.contains(expected)),
+        "{error:?}"
+    );
+}
+
+#[test]
+fn requests_are_replicated_or_refused() {
+    let cluster = Cluster::new("127.0.92.3", 2, 64 << 20);
+    let mut client = cluster.client(1);
+    assert_refused(client.write(Bytes::new(&[9])), "not a command");
+    assert_refused(client.get(&[9], Linearizable), "not a query");
+    assert_refused(
+        client.execute(&repeat(MESSAGE_MAX, 0)),
+        "request is too long",
+    );
+    assert_refused(client.execute(&repeat(9 << 20, 0)), "cannot send");
+    let set_address = |address: &str| Request::Address {
+        node: 9,
+        address: address.to_owned(),
+    };
+    assert_refused(
+        client.admin(&set_address(&"a".repeat(300))),
+        "address is too long",
+    );
+    // The second change keeps the number of addresses.
+    let unused = [(); 2].map(|()| TcpListener::bind("127.0.92.3:0").unwrap());
+    for listener in &unused {
+        let row = (9, listener.local_addr().unwrap().to_string());
+        client.admin(&set_address(&row.1)).unwrap();
+        until(|| (1..=2).all(|id| cluster.only(id).status().unwrap().addresses.contains(&row)));
+    }
+    assert_refused(client.execute(&repeat(1, MESSAGE_MAX)), "was executed, but");
+    let mut without_servers = Client::<Replicated<Queue>>::new("", &[], Duration::MAX);
+    assert_refused(without_servers.status(), "no server address");
+}
+
+#[test]
+#[ignore = "long test"]
+fn long_largest_request_is_replicated() {
+    let cluster = Cluster::new("127.0.92.4", 2, 64 << 20);
+    let reply = cluster.client(1).execute(&repeat(MESSAGE_MAX - 30, 1));
+    assert_eq!(reply.unwrap().len(), MESSAGE_MAX - 30);
+}
+
+#[test]
+fn type_that_cannot_be_read_back_fails_when_saved() {
+    #[derive(Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Untagged {
+        Number(u8),
+    }
+    let error = save_value(&Untagged::Number(1), &mut io::sink()).unwrap_err();
+    assert!(error.to_string().contains("Untagged` cannot be"), "{error}");
+}
