@@ -11,14 +11,8 @@ use guest_paging::PinnedMemory;
 use guest_paging::x86::{Access, AccessKind, Pdptes, Privilege, Processor, Registers, Vendor};
 use unicorn_engine::{Arch, Mode, Prot, RegisterX86, Unicorn};
 
-use arena::Random;
-use model::{Image, Outcome, Question};
-
-#[path = "../../crates/guest-paging/tests/support/arena.rs"]
-#[expect(dead_code, reason = "other tests need it")]
-mod arena;
-#[path = "../../crates/guest-paging/tests/support/model.rs"]
-mod model;
+use paging_model::arena::Random;
+use paging_model::model::{Image, Outcome, WalkRequest};
 
 fn main() {
     let seed = std::env::args()
@@ -107,29 +101,29 @@ impl Paging {
             let memory = arena::memory(&image);
             let pinned = PinnedMemory::new(&memory).expect("memory");
             for _ in 0..ACCESSES {
-                let question = self.question(random, &mut image);
+                let request = self.request(random, &mut image);
                 arena::store(&memory, &image);
-                let walked = arena::walk(&pinned, &question);
+                let walked = arena::walk(&pinned, &request);
                 if let Outcome::Absent { .. } = walked {
                     agreed.absent += 1;
                     continue;
                 }
                 let mut theirs = image.clone();
-                let translated = translate(&mut unicorn, &question, &mut theirs);
+                let translated = translate(&mut unicorn, &request, &mut theirs);
                 let ours = arena::read_back(&memory, &image);
                 let same_flags = ours == theirs;
                 match walked {
                     Outcome::Mapped(mapped) => {
-                        assert_eq!(translated, Some(mapped.gpa), "{question:x?}");
-                        assert!(same_flags, "flags differ after {question:x?}");
+                        assert_eq!(translated, Some(mapped.gpa), "{request:x?}");
+                        assert!(same_flags, "flags differ after {request:x?}");
                         agreed.mapped += 1;
                     }
                     _ => {
-                        assert_eq!(translated, None, "{question:x?} {walked:x?}");
+                        assert_eq!(translated, None, "{request:x?} {walked:x?}");
                         let marks_unchecked = self.efer != 0;
                         assert!(
                             same_flags || marks_unchecked,
-                            "flags differ after {question:x?}"
+                            "flags differ after {request:x?}"
                         );
                         agreed.refused += 1;
                     }
@@ -140,7 +134,7 @@ impl Paging {
         agreed
     }
 
-    fn question(&self, random: &mut Random, image: &mut Image) -> Question {
+    fn request(&self, random: &mut Random, image: &mut Image) -> WalkRequest {
         let mut registers = arena::registers(random, self.cr4, self.efer);
         // Protection keys are excluded too: see above.
         registers.cr4 &= !(1 << 22 | 1 << 24);
@@ -152,7 +146,7 @@ impl Paging {
         let bits = if self.cr4 & 1 << 12 != 0 { 57 } else { 48 };
         let canonical = (random.next() << (64 - bits)).cast_signed() >> (64 - bits);
         let gva = canonical.cast_unsigned();
-        Question {
+        WalkRequest {
             processor: PROCESSOR,
             registers: Registers {
                 pdptes: Pdptes::Memory,
@@ -178,14 +172,18 @@ const ICELAKE_SERVER: i32 = 26;
 const IA32_EFER: u32 = 0xc000_0080;
 
 /// Translates with Unicorn, which reads and writes memory in `image`.
-fn translate(unicorn: &mut Unicorn<'_, ()>, question: &Question, image: &mut Image) -> Option<u64> {
+fn translate(
+    unicorn: &mut Unicorn<'_, ()>,
+    request: &WalkRequest,
+    image: &mut Image,
+) -> Option<u64> {
     let Registers {
         cr0,
         cr3,
         cr4,
         efer,
         ..
-    } = question.registers;
+    } = request.registers;
     // Disables paging, so that the mode is entered again.
     let write = |unicorn: &mut Unicorn<'_, ()>, register, value| {
         unicorn.reg_write(register, value).expect("register");
@@ -203,18 +201,18 @@ fn translate(unicorn: &mut Unicorn<'_, ()>, question: &Question, image: &mut Ima
     write(
         unicorn,
         RegisterX86::EFLAGS,
-        2 | u64::from(question.access.ac) << 18,
+        2 | u64::from(request.access.ac) << 18,
     );
     for (base, bytes) in &image.0 {
         unicorn.mem_write(*base, bytes).expect("memory");
     }
     unicorn.ctl_flush_tlb().expect("TLB");
-    let access = match question.access.kind {
+    let access = match request.access.kind {
         AccessKind::Read => Prot::READ,
         AccessKind::Write => Prot::WRITE,
         AccessKind::Fetch => Prot::EXEC,
     };
-    let translated = unicorn.vmem_translate(question.gva, access).ok();
+    let translated = unicorn.vmem_translate(request.gva, access).ok();
     for (base, bytes) in &mut image.0 {
         unicorn.mem_read(*base, bytes).expect("memory");
     }

@@ -1,10 +1,6 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
-// Lets tests inside and outside the crate share their models.
-#[cfg(test)]
-extern crate self as guest_paging;
-
 mod address;
 pub mod arm;
 mod bits;

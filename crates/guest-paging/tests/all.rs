@@ -13,16 +13,13 @@ mod nested_model;
 mod rights;
 mod shadow;
 mod shadow_allocations;
+mod shadow_mutations;
 mod tlb;
 mod two_stages;
 mod vtd;
 mod walk;
 
 mod support {
-    pub(crate) mod arena;
     pub(crate) mod guest;
-    pub(crate) mod model;
-    pub(crate) mod random;
-    pub(crate) mod shadow_world;
     pub(crate) mod tables;
 }

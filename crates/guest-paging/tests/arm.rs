@@ -1,10 +1,10 @@
 //! Armv8 translation tables compared with a slow model, with every granule.
 
-use crate::support::random::Random;
 use guest_paging::arm::{self, Access, Context, Fault, FaultKind, Granule, Registers, Stage};
 use guest_paging::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use guest_paging::x86::AccessKind;
 use guest_paging::{Gpa, PinnedMemory, Reference, WalkError};
+use paging_model::arena::Random;
 use proptest::prelude::*;
 
 /// 64 KiB pages in memory.

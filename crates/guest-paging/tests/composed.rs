@@ -1,6 +1,5 @@
 //! EPT, nested page tables and control blocks of nested guests, and traces on guest physical pages.
 
-use crate::support::random::Random;
 use guest_paging::nested::{
     self, Cause, Composed, ComposedEpt, ComposedNpt, ControlBlock, ControlBlocks, Ground, Layer,
     Operation, Purpose, Shadowing, Stage, StageAccess, StageFault, Traced,
@@ -9,6 +8,7 @@ use guest_paging::shadow::Trace;
 use guest_paging::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use guest_paging::x86::{AccessKind, Processor, Registers, Vendor};
 use guest_paging::{Gpa, PinnedMemory, ept, npt};
+use paging_model::arena::Random;
 use proptest::prelude::*;
 
 pub(super) const CAPABILITIES: ept::Capabilities = ept::Capabilities {

@@ -2,10 +2,10 @@
 
 use std::cell::Cell;
 
-use crate::support::random::Random;
 use guest_paging::direct::{BatchError, Direct, FrameType, Refusal, Update};
 use guest_paging::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use guest_paging::{Gva, Hpa, PinnedMemory, direct};
+use paging_model::arena::Random;
 use proptest::prelude::*;
 
 const FRAMES: u32 = 32;

@@ -4,11 +4,11 @@
 //! check permissions. A failed walk sets no flags in KVM, while this crate follows the SDM and
 //! marks the tables that it has passed: in that case only the results are compared.
 
-use crate::support::arena::{self, Random};
 use crate::support::guest::Guest;
-use crate::support::model::{Outcome, Question};
 use guest_paging::PinnedMemory;
 use guest_paging::x86::{Access, AccessKind, Privilege, Registers};
+use paging_model::arena::{self, Random};
+use paging_model::model::{Outcome, WalkRequest};
 
 /// Number of cases on which both agreed.
 #[derive(Debug, Default)]
@@ -32,7 +32,7 @@ fn compare(maxphyaddr: Option<u8>, seed: u64) -> Option<Agreed> {
         arena::store(&memory, &image);
         load(&guest, &registers);
         for _ in 0..ADDRESSES {
-            let question = Question {
+            let request = WalkRequest {
                 processor: guest.processor,
                 registers,
                 gva: (random.next() << 16)
@@ -42,24 +42,24 @@ fn compare(maxphyaddr: Option<u8>, seed: u64) -> Option<Agreed> {
                 access: Access::new(AccessKind::Read, Privilege::Supervisor),
                 marking: true,
             };
-            let walked = arena::walk(&pinned, &question);
+            let walked = arena::walk(&pinned, &request);
             let flags = arena::read_back(&memory, &image);
             arena::store(&memory, &image);
-            let translated = translate(&guest, question.gva);
+            let translated = translate(&guest, request.gva);
             match walked {
                 Outcome::Mapped(mapped) => {
-                    assert_eq!(translated, Some(mapped.gpa), "{question:x?}");
+                    assert_eq!(translated, Some(mapped.gpa), "{request:x?}");
                     assert!(
                         arena::read_back(&memory, &image) == flags,
-                        "flags: {question:x?}"
+                        "flags: {request:x?}"
                     );
                     agreed.mapped += 1;
                 }
                 _ => {
-                    assert_eq!(translated, None, "{question:x?} {walked:x?}");
+                    assert_eq!(translated, None, "{request:x?} {walked:x?}");
                     assert!(
                         arena::read_back(&memory, &image) == image,
-                        "marks: {question:x?}"
+                        "marks: {request:x?}"
                     );
                     agreed.refused += 1;
                 }

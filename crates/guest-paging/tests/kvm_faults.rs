@@ -9,18 +9,18 @@
     reason = "random numbers are cut to size"
 )]
 
-use crate::support::arena::{self, Random};
 use crate::support::guest::Guest;
-use crate::support::model::{Image, Mapped, Outcome, Question};
 use guest_paging::PinnedMemory;
 use guest_paging::x86::{Access, AccessKind, Privilege, Processor, Registers};
 use kvm_bindings::{kvm_dtable, kvm_regs, kvm_segment};
 use kvm_ioctls::VcpuExit;
+use paging_model::arena::{self, Random};
+use paging_model::model::{Image, Mapped, Outcome, WalkRequest};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 
 /// The result of a guest's access.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Met {
+enum EventCounts {
     /// The access succeeded; the address if it was outside memory.
     Done(Option<u64>),
     PageFault {
@@ -148,10 +148,10 @@ fn gate(handler: u64) -> [u8; 16] {
 }
 
 /// Makes the access in the guest.
-fn run(guest: &mut Guest, memory: &GuestMemoryMmap, question: &Question) -> Met {
-    let user = question.access.privilege == Privilege::User;
-    load(guest, &question.registers, user);
-    let (offset, _) = match question.access.kind {
+fn run(guest: &mut Guest, memory: &GuestMemoryMmap, request: &WalkRequest) -> EventCounts {
+    let user = request.access.privilege == Privilege::User;
+    load(guest, &request.registers, user);
+    let (offset, _) = match request.access.kind {
         AccessKind::Read => READ,
         AccessKind::Write => WRITE,
         AccessKind::Fetch => FETCH,
@@ -163,7 +163,7 @@ fn run(guest: &mut Guest, memory: &GuestMemoryMmap, question: &Question) -> Met 
     };
     let regs = kvm_regs {
         rip: code + offset,
-        rbx: question.gva,
+        rbx: request.gva,
         rax: u64::from(WRITTEN),
         rflags: 2,
         rsp: system::gva(system::STACK) + 0x800,
@@ -181,19 +181,19 @@ fn run(guest: &mut Guest, memory: &GuestMemoryMmap, question: &Question) -> Met 
             }
             VcpuExit::MmioWrite(at, _) => outside = Some(at),
             VcpuExit::Hlt => break,
-            exit => panic!("{exit:?} after {question:x?}"),
+            exit => panic!("{exit:?} after {request:x?}"),
         }
     }
     let rip = guest.vcpu.get_regs().unwrap().rip;
     let page_fault = system::gva(system::HANDLERS) + PAGE_FAULT * 16 + 1;
     if rip != page_fault {
-        return Met::Done(outside);
+        return EventCounts::Done(outside);
     }
     // Below SS, RSP, RFLAGS, CS and RIP.
     let error_code = memory
         .read_obj(GuestAddress(system::STACK + 0x1000 - 6 * 8))
         .unwrap();
-    Met::PageFault {
+    EventCounts::PageFault {
         error_code,
         cr2: guest.vcpu.get_sregs().unwrap().cr2,
     }
@@ -261,24 +261,28 @@ fn load(guest: &Guest, registers: &Registers, user: bool) {
 fn compare(
     guest: &mut Guest,
     memory: &GuestMemoryMmap,
-    question: &Question,
+    request: &WalkRequest,
     shape: &Image,
     agreed: &mut Agreed,
 ) {
     let before = arena::read_back(memory, shape);
     let ours = arena::memory(&before);
-    let walked = arena::walk(&PinnedMemory::new(&ours).unwrap(), question);
-    if !can_be_run(&walked, question, &before) {
+    let walked = arena::walk(&PinnedMemory::new(&ours).unwrap(), request);
+    if !can_be_run(&walked, request, &before) {
         agreed.skipped += 1;
         return;
     }
-    let met = run(guest, memory, question);
+    let events = run(guest, memory, request);
     match walked {
         Outcome::Mapped(Mapped { gpa, .. }) => {
             let inside = holds(&before, gpa);
             let expected = if inside { None } else { Some(gpa) };
-            assert_eq!(met, Met::Done(expected), "{question:x?} {walked:x?}");
-            if inside && question.access.kind == AccessKind::Write {
+            assert_eq!(
+                events,
+                EventCounts::Done(expected),
+                "{request:x?} {walked:x?}"
+            );
+            if inside && request.access.kind == AccessKind::Write {
                 ours.write_obj(WRITTEN, GuestAddress(gpa)).unwrap();
             }
             let (ours, theirs) = (
@@ -287,13 +291,17 @@ fn compare(
             );
             assert!(
                 ours.0[..2] == theirs.0[..2],
-                "flags differ after {question:x?}"
+                "flags differ after {request:x?}"
             );
             agreed.done += 1;
         }
         Outcome::PageFault { error_code, cr2 } => {
-            assert_eq!(met, Met::PageFault { error_code, cr2 }, "{question:x?}");
-            agreed.add_fault(error_code, question.access.privilege);
+            assert_eq!(
+                events,
+                EventCounts::PageFault { error_code, cr2 },
+                "{request:x?}"
+            );
+            agreed.add_fault(error_code, request.access.privilege);
         }
         Outcome::Absent { .. } => unreachable!("not run"),
     }
@@ -309,8 +317,8 @@ fn holds(image: &Image, gpa: u64) -> bool {
 
 /// A permitted fetch would execute the bytes that it finds, and a write must not change the guest's
 /// own pages and the entries that map them.
-fn can_be_run(walked: &Outcome, question: &Question, image: &Image) -> bool {
-    match (walked, question.access.kind) {
+fn can_be_run(walked: &Outcome, request: &WalkRequest, image: &Image) -> bool {
+    match (walked, request.access.kind) {
         (Outcome::Absent { .. }, _) | (Outcome::Mapped(_), AccessKind::Fetch) => false,
         (Outcome::Mapped(Mapped { gpa, .. }), AccessKind::Write) => {
             !holds(image, *gpa) || (*gpa < system::BASE && gpa & 0xfff < 0xff8)
@@ -319,7 +327,7 @@ fn can_be_run(walked: &Outcome, question: &Question, image: &Image) -> bool {
     }
 }
 
-fn question(random: &mut Random, processor: Processor) -> Question {
+fn request(random: &mut Random, processor: Processor) -> WalkRequest {
     let mut registers = arena::registers(random, 1 << 5, 1 << 10);
     registers.cr4 &= 1 << 5 | 1 << 7;
     registers.cr3 &= !0xfff;
@@ -333,7 +341,7 @@ fn question(random: &mut Random, processor: Processor) -> Question {
     } else {
         u64::MAX
     };
-    Question {
+    WalkRequest {
         processor,
         registers,
         gva: canonical.cast_unsigned() & half,
@@ -358,8 +366,8 @@ fn kvm_page_faults_match_walk() {
             return;
         };
         for _ in 0..ACCESSES {
-            let question = question(&mut random, guest.processor);
-            compare(&mut guest, &memory, &question, &image, &mut agreed);
+            let request = request(&mut random, guest.processor);
+            compare(&mut guest, &memory, &request, &image, &mut agreed);
         }
     }
     eprintln!("{agreed:?}");

@@ -5,7 +5,6 @@
 use std::cell::{Cell, RefCell};
 
 use crate::composed::{CAPABILITIES, four_levels};
-use crate::support::random::Random;
 use guest_paging::nested::{
     self, Cause, Composed, ComposedEpt, Failure, Ground, Mapping, Stage, StageAccess, StageFault,
     Structures,
@@ -13,6 +12,7 @@ use guest_paging::nested::{
 use guest_paging::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use guest_paging::x86::{self, Access, AccessKind, Privilege, Vendor};
 use guest_paging::{Gpa, Gva, Observer, PinnedMemory, TableMemory, WalkError, ept};
+use paging_model::arena::Random;
 use proptest::prelude::*;
 
 /// Number of memory pages. Both EPTs are in the first [`EPT_PAGES`], which neither maps.

@@ -5,14 +5,14 @@
     reason = "random numbers are cut to size"
 )]
 
-use crate::support::arena::{self, Random};
-use crate::support::model::{Image, Outcome, Question};
 use guest_paging::x86::{Access, Pdptes};
+use paging_model::arena::{self, Random};
+use paging_model::model::{Image, Outcome, WalkRequest};
 use proptest::prelude::*;
 
 /// The results of a run, so that a test can check its own coverage.
 #[derive(Clone, Copy, Debug, Default)]
-struct Met {
+struct EventCounts {
     mapped: u32,
     not_present: u32,
     reserved: u32,
@@ -20,7 +20,7 @@ struct Met {
     absent: u32,
 }
 
-impl Met {
+impl EventCounts {
     fn add(&mut self, outcome: Outcome) {
         match outcome {
             Outcome::Mapped(_) => self.mapped += 1,
@@ -46,20 +46,20 @@ impl Met {
 }
 
 /// Compares `count` accesses in one random memory.
-fn run(seed: u64, cr4: u64, efer: u64, entry: fn(&mut Random) -> u64, count: u32) -> Met {
+fn run(seed: u64, cr4: u64, efer: u64, entry: fn(&mut Random) -> u64, count: u32) -> EventCounts {
     let mut random = Random(seed);
     let mut image = arena::image(&mut random, entry);
     let memory = arena::memory(&image);
-    let mut met = Met::default();
+    let mut events = EventCounts::default();
     for _ in 0..count {
-        let question = question(&mut random, &mut image, cr4, efer);
+        let request = request(&mut random, &mut image, cr4, efer);
         arena::store(&memory, &image);
-        met.add(arena::compare(&memory, &mut image, &question));
+        events.add(arena::compare(&memory, &mut image, &request));
     }
-    met
+    events
 }
 
-fn question(random: &mut Random, image: &mut Image, cr4: u64, efer: u64) -> Question {
+fn request(random: &mut Random, image: &mut Image, cr4: u64, efer: u64) -> WalkRequest {
     let mut registers = arena::registers(random, cr4, efer);
     if cr4 & 1 << 5 != 0 && efer == 0 {
         arena::plant_pdptes(random, image, registers.cr3 & 0xffff_ffe0, u64::MAX);
@@ -68,7 +68,7 @@ fn question(random: &mut Random, image: &mut Image, cr4: u64, efer: u64) -> Ques
         }
     }
     let access = Access::ALL[random.below(18) as usize];
-    Question {
+    WalkRequest {
         processor: arena::processor(random),
         registers,
         gva: random.next(),

@@ -2,10 +2,10 @@
 //!
 //! Inspired by `access` of kvm-unit-tests; the cases and expected results come from the model.
 
-use crate::support::arena;
-use crate::support::model::{Image, Outcome, Question};
 use guest_paging::x86::{Access, Pdptes, Processor, Registers, Vendor};
 use guest_paging::{Gva, PinnedMemory};
+use paging_model::arena;
+use paging_model::model::{Image, Outcome, WalkRequest};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 
 const PML4: u64 = 0x1000;
@@ -49,14 +49,14 @@ impl Tables {
     }
 
     /// Compares the results, and the entries afterwards.
-    fn ask(&mut self, question: &Question) -> Outcome {
+    fn ask(&mut self, request: &WalkRequest) -> Outcome {
         self.restore();
-        let expected = question.answer(&mut self.image);
+        let expected = request.translate_in(&mut self.image);
         let pinned = PinnedMemory::new(&self.memory).unwrap();
         assert_eq!(
-            arena::walk(&pinned, question),
+            arena::walk(&pinned, request),
             expected,
-            "{question:x?} {:x?}",
+            "{request:x?} {:x?}",
             self.entries
         );
         for (at, _) in self.entries {
@@ -65,7 +65,7 @@ impl Tables {
             assert_eq!(
                 entry,
                 self.image.0[0].1[offset..offset + 8],
-                "{question:x?} at {at:#x}"
+                "{request:x?} at {at:#x}"
             );
         }
         expected
@@ -80,8 +80,8 @@ fn spread(case: u64, places: &[u8]) -> u64 {
         .fold(0, |all, (n, place)| all | (case >> n & 1) << place)
 }
 
-fn question(cr0_wp: u64, cr4: u64, nxe: u64, keys: [u32; 2], access: Access) -> Question {
-    Question {
+fn request(cr0_wp: u64, cr4: u64, nxe: u64, keys: [u32; 2], access: Access) -> WalkRequest {
+    WalkRequest {
         processor: Processor {
             vendor: Vendor::Intel,
             maxphyaddr: 40,
@@ -114,7 +114,7 @@ fn rights_of_two_entries_under_every_control_bit() {
         for control in 0..1 << 4 {
             for access in Access::ALL {
                 let cr4 = spread(control, &[20, 21]);
-                let asked = question(control >> 2 & 1, cr4, control >> 3, [0, 0], access);
+                let asked = request(control >> 2 & 1, cr4, control >> 3, [0, 0], access);
                 mapped += u32::from(matches!(tables.ask(&asked), Outcome::Mapped(_)));
             }
         }
@@ -133,7 +133,7 @@ fn protection_keys_under_every_control_bit() {
                 for access in Access::ALL {
                     let cr4 = spread(control, &[21, 22, 24]);
                     let keys = [keys & 3, keys >> 2];
-                    tables.ask(&question(control >> 3, cr4, 1, keys, access));
+                    tables.ask(&request(control >> 3, cr4, 1, keys, access));
                 }
             }
         }
@@ -152,7 +152,7 @@ fn accessed_and_dirty_flags_of_two_entries() {
         tables.entries[3].1 = PAGE | 0x4 | spread(case >> 4, &[0, 1, 5, 6, 8, 45]);
         for access in Access::ALL.into_iter().take(9) {
             for wp in 0..2 {
-                let mut asked = question(wp, 1 << 7, 1, [0, 0], access);
+                let mut asked = request(wp, 1 << 7, 1, [0, 0], access);
                 tables.ask(&asked);
                 asked.marking = false;
                 tables.ask(&asked);
@@ -174,7 +174,7 @@ fn every_entry_bit_is_checked() {
             for vendor in [Vendor::Intel, Vendor::Amd] {
                 for maxphyaddr in [32, 36, 39, 40, 48, 51, 52] {
                     for options in 0..1 << 2 {
-                        let mut asked = question(0, 0, options & 1, [0, 0], read);
+                        let mut asked = request(0, 0, options & 1, [0, 0], read);
                         let gib_pages = options >> 1 == 1;
                         let pse36 = false;
                         asked.processor = Processor {
@@ -200,7 +200,7 @@ fn cached_translation_permissions_match_walk() {
         tables.entries[3].1 = PAGE | 3 << 59 | 0x61 | spread(case, &[1, 2, 63]);
         for control in 0..1 << 6 {
             let cr4 = spread(control, &[20, 22, 24]);
-            let asked = question(control >> 3 & 1, cr4, 1, [0; 2], Access::ALL[0]);
+            let asked = request(control >> 3 & 1, cr4, 1, [0; 2], Access::ALL[0]);
             let mut registers = asked.registers;
             registers.pkru = u32::try_from(control >> 4).unwrap() << 6;
             registers.pkrs = u32::try_from(control >> 4).unwrap() << 6;

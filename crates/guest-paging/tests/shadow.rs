@@ -1,8 +1,8 @@
 //! The shadow engine under random guests, with every policy.
 
-use crate::support::random::Random;
-use crate::support::shadow_world::{FRAMES, Met, Mode, World};
 use guest_paging::shadow::{Config, RootPolicy, SyncPolicy, WritePolicy};
+use paging_model::arena::Random;
+use paging_model::shadow_world::{EventCounts, FRAMES, Mode, World};
 use proptest::prelude::*;
 
 fn config() -> impl Strategy<Value = Config> {
@@ -69,17 +69,17 @@ fn meets_everything(mode: Mode) {
         1,
         20_000,
     );
-    let Met {
+    let EventCounts {
         filled,
         faults,
         emulated,
         silent_writes,
         stale,
         large,
-    } = world.met;
+    } = world.events;
     let counters = *world.shadow.counters();
     for count in [filled, faults, emulated, silent_writes, stale, large] {
-        assert!(count > 20, "{mode:?}: {:?}", world.met);
+        assert!(count > 20, "{mode:?}: {:?}", world.events);
     }
     for count in [
         counters.unsyncs,

@@ -7,8 +7,8 @@ use guest_paging::shadow::{Config, Guest};
 use guest_paging::x86::{Access, AccessKind, Privilege};
 use guest_paging::{Gpa, Gva};
 
-use crate::support::random::Random;
-use crate::support::shadow_world::{FRAMES, Mode, World};
+use paging_model::arena::Random;
+use paging_model::shadow_world::{FRAMES, Mode, World};
 
 struct Counting;
 

@@ -2,7 +2,6 @@
 
 use std::cell::RefCell;
 
-use crate::support::random::Random;
 use crate::support::tables::{EPT, Pages, Tree, X86};
 use guest_paging::nested::{self, Ground, Stage, Trace};
 use guest_paging::tlb::{Invept, Invpcid, Invvpid, StageCache, Tag, Tlb, TlbSize};
@@ -11,6 +10,7 @@ use guest_paging::x86::{
     Vendor,
 };
 use guest_paging::{Exchange, Gpa, Gva, PinnedMemory, Reference, TableMemory, Unbacked, ept};
+use paging_model::arena::Random;
 use proptest::prelude::*;
 use vm_memory::{GuestAddress, GuestMemoryMmap};
 

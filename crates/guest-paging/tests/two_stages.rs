@@ -1,7 +1,6 @@
 //! Arm's stage 1 over stage 2, and VT-d's first stage over its second, compared with separate walks
 //! of each stage.
 
-use crate::support::random::Random;
 use guest_paging::arm::{self, Granule, Registers, Stage as ArmStage};
 use guest_paging::nested::{
     self, Cause, Failure, Ground, GuestPaging, Purpose, Stage, StageAccess, StageFault, Structures,
@@ -12,6 +11,7 @@ use guest_paging::x86::{Access, AccessKind, Privilege};
 use guest_paging::{
     Exchange, Gpa, Gva, Paging, PinnedMemory, Reference, TableMemory, Unbacked, WalkError, vtd,
 };
+use paging_model::arena::Random;
 use proptest::prelude::*;
 
 /// Number of pages on the ground; the upper half contains the tables of the lower stage.

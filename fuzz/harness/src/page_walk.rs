@@ -4,17 +4,8 @@
 use arbitrary::{Result, Unstructured};
 use guest_paging::x86::{Access, Pdptes, Processor, Registers, Vendor};
 
-use arena::{REGIONS, Random};
-use model::{Image, Question};
-
-#[path = "../../../crates/guest-paging/tests/support/arena.rs"]
-#[expect(
-    dead_code,
-    reason = "the entries here are the input's, not random ones"
-)]
-mod arena;
-#[path = "../../../crates/guest-paging/tests/support/model.rs"]
-mod model;
+use paging_model::arena::{REGIONS, Random};
+use paging_model::model::{Image, WalkRequest};
 
 /// Reads a processor, its registers, paging structures and accesses from `data`, in this order.
 pub fn page_walk(data: &[u8]) {
@@ -28,14 +19,14 @@ fn walk_all(input: &mut Unstructured<'_>) -> Result<()> {
     let mut image = image(input)?;
     let memory = arena::memory(&image);
     for _ in 0..ACCESSES_MAX {
-        let question = Question {
+        let request = WalkRequest {
             processor,
             registers,
             gva: input.arbitrary()?,
             access: *input.choose(&Access::ALL)?,
             marking: input.arbitrary()?,
         };
-        arena::compare(&memory, &mut image, &question);
+        arena::compare(&memory, &mut image, &request);
     }
     Ok(())
 }

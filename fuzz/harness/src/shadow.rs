@@ -2,10 +2,7 @@
 
 use arbitrary::{Result, Unstructured};
 use guest_paging::shadow::{Config, RootPolicy, SyncPolicy, WritePolicy};
-use shadow_world::{FRAMES, Mode, World};
-
-#[path = "../../../crates/guest-paging/tests/support/shadow_world.rs"]
-mod shadow_world;
+use paging_model::shadow_world::{FRAMES, Mode, World};
 
 /// Reads policies, then events, from `data`.
 pub fn shadow(data: &[u8]) {

@@ -127,8 +127,8 @@ pub struct Shadow<S> {
     pub(super) clock: u64,
     pub(super) pending: Option<Flush>,
     /// A deliberate bug for the checker to find.
-    #[cfg(test)]
-    pub(super) omitted: Option<Step>,
+    #[cfg(feature = "mutation")]
+    omitted: Option<Step>,
 }
 
 /// A cached root.
@@ -141,7 +141,12 @@ pub(super) struct Root {
 
 /// The steps that keep a shadow correct; tests omit one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+#[doc(hidden)]
+#[cfg_attr(
+    not(feature = "mutation"),
+    expect(unreachable_pub, reason = "only tests name it")
+)]
+pub enum Step {
     ProtectNewTable,
     ProtectFill,
     DirtyBeforeWritable,
@@ -185,7 +190,7 @@ impl<S: ShadowSink> Shadow<S> {
             unsync: Vec::with_capacity(config.tables_max as usize),
             clock: 0,
             pending: None,
-            #[cfg(test)]
+            #[cfg(feature = "mutation")]
             omitted: None,
         }
     }
@@ -579,14 +584,21 @@ impl<S: ShadowSink> Shadow<S> {
         }
     }
 
+    /// Plants a bug, to test a checker. Not part of the stable API.
+    #[cfg(feature = "mutation")]
+    #[doc(hidden)]
+    pub fn omit(&mut self, step: Step) {
+        self.omitted = Some(step);
+    }
+
     /// Returns whether a step is carried out; tests omit one to check that the checker notices.
     #[cfg_attr(
-        not(test),
+        not(feature = "mutation"),
         expect(clippy::unused_self, reason = "tests look at a field of it")
     )]
     #[inline(always)]
     pub(super) fn keeps(&self, step: Step) -> bool {
-        #[cfg(test)]
+        #[cfg(feature = "mutation")]
         if self.omitted == Some(step) {
             return false;
         }

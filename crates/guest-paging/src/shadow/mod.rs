@@ -17,10 +17,10 @@ mod shape;
 mod sink;
 mod store;
 mod sync;
-#[cfg(test)]
-mod tests;
 
 pub use checker::Violation;
+#[cfg(feature = "mutation")]
+pub use engine::Step;
 pub use engine::{Cause, Guest, Lookup, Resolution, Shadow, Switch};
 pub use entry::ShadowEntry;
 pub use policy::{Config, Counters, RootPolicy, SyncPolicy, TABLES_LIMIT, TABLES_MIN, WritePolicy};

@@ -11,25 +11,29 @@ use guest_paging::{
 };
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 
-use super::model::{Image, Mapped, Outcome, Question};
+use super::model::{Image, Mapped, Outcome, WalkRequest};
 
 /// Two regions with a hole between them.
-pub(crate) const REGIONS: [(u64, usize); 2] = [(0, 0x8000), (0x10_0000, 0x8000)];
+pub const REGIONS: [(u64, usize); 2] = [(0, 0x8000), (0x10_0000, 0x8000)];
 
 /// Random numbers derived from a seed (`SplitMix64`, Steele et al. 2014).
-pub(crate) struct Random(pub(crate) u64);
+#[derive(Debug)]
+pub struct Random(pub u64);
 
 impl Random {
-    pub(crate) fn next(&mut self) -> u64 {
+    /// The next number.
+    #[expect(clippy::should_implement_trait, reason = "the sequence never ends")]
+    pub fn next(&mut self) -> u64 {
         seeded_rng::splitmix64(&mut self.0)
     }
 
-    pub(crate) fn below(&mut self, bound: u64) -> u64 {
+    /// A number below `bound`.
+    pub fn below(&mut self, bound: u64) -> u64 {
         self.next() % bound
     }
 
     /// Returns true in `of_100` of 100 cases.
-    pub(crate) fn chance(&mut self, of_100: u64) -> bool {
+    pub fn chance(&mut self, of_100: u64) -> bool {
         self.below(100) < of_100
     }
 }
@@ -46,7 +50,7 @@ fn table_page(random: &mut Random) -> u64 {
 }
 
 /// A 64-bit entry that is valid in more than half of the cases.
-pub(crate) fn entry_64(random: &mut Random) -> u64 {
+pub fn entry_64(random: &mut Random) -> u64 {
     let mut entry = table_page(random);
     for (bit, of_100) in [
         (0, 93),
@@ -73,7 +77,7 @@ pub(crate) fn entry_64(random: &mut Random) -> u64 {
 }
 
 /// A 64-bit entry for PAE paging: without protection key.
-pub(crate) fn entry_pae(random: &mut Random) -> u64 {
+pub fn entry_pae(random: &mut Random) -> u64 {
     let mut entry = entry_64(random);
     if random.chance(96) {
         entry &= !(0x7ff << 52);
@@ -82,7 +86,7 @@ pub(crate) fn entry_pae(random: &mut Random) -> u64 {
 }
 
 /// A page-directory-pointer entry.
-pub(crate) fn pdpte(random: &mut Random) -> u64 {
+pub fn pdpte(random: &mut Random) -> u64 {
     let mut entry = table_page(random) & 0xf_ffff_ffff | u64::from(random.chance(95));
     if random.chance(5) {
         entry |= 1 << random.below(64);
@@ -92,7 +96,7 @@ pub(crate) fn pdpte(random: &mut Random) -> u64 {
 
 /// Writes page-directory-pointer entries at `at`, limited to the bits in `allowed`, as other random
 /// entries are mostly invalid.
-pub(crate) fn plant_pdptes(random: &mut Random, image: &mut Image, at: u64, allowed: u64) {
+pub fn plant_pdptes(random: &mut Random, image: &mut Image, at: u64, allowed: u64) {
     let (base, bytes) = image.0.iter_mut().rfind(|(base, _)| *base <= at).unwrap();
     let offset = (at - *base) as usize;
     for pdpte in bytes[offset..offset + 32].chunks_exact_mut(8) {
@@ -101,13 +105,13 @@ pub(crate) fn plant_pdptes(random: &mut Random, image: &mut Image, at: u64, allo
 }
 
 /// Two 32-bit entries.
-pub(crate) fn entries_32(random: &mut Random) -> u64 {
+pub fn entries_32(random: &mut Random) -> u64 {
     let low = entry_64(random) & 0xffff_ffff;
     low | entry_64(random) << 32
 }
 
 /// The image of a memory full of one kind of entries.
-pub(crate) fn image(random: &mut Random, entry: impl Fn(&mut Random) -> u64) -> Image {
+pub fn image(random: &mut Random, entry: impl Fn(&mut Random) -> u64) -> Image {
     Image(
         REGIONS
             .iter()
@@ -120,7 +124,7 @@ pub(crate) fn image(random: &mut Random, entry: impl Fn(&mut Random) -> u64) -> 
 }
 
 /// Paging registers for a mode, with random values for everything else.
-pub(crate) fn registers(random: &mut Random, cr4: u64, efer: u64) -> Registers {
+pub fn registers(random: &mut Random, cr4: u64, efer: u64) -> Registers {
     let (base, size) = REGIONS[random.below(2) as usize];
     let mut cr3 = base + random.below(size as u64 / 4096) * 4096;
     cr3 |= random.next() & 0xfff;
@@ -137,7 +141,8 @@ pub(crate) fn registers(random: &mut Random, cr4: u64, efer: u64) -> Registers {
     }
 }
 
-pub(crate) fn processor(random: &mut Random) -> Processor {
+/// A CPU with a random vendor and features.
+pub fn processor(random: &mut Random) -> Processor {
     Processor {
         vendor: if random.chance(50) {
             Vendor::Intel
@@ -151,7 +156,7 @@ pub(crate) fn processor(random: &mut Random) -> Processor {
 }
 
 /// Writes the image to a memory that can be walked.
-pub(crate) fn memory(image: &Image) -> GuestMemoryMmap {
+pub fn memory(image: &Image) -> GuestMemoryMmap {
     let ranges: Vec<_> = image
         .0
         .iter()
@@ -162,14 +167,15 @@ pub(crate) fn memory(image: &Image) -> GuestMemoryMmap {
     memory
 }
 
-pub(crate) fn store(memory: &GuestMemoryMmap, image: &Image) {
+/// Copies the image to `memory`.
+pub fn store(memory: &GuestMemoryMmap, image: &Image) {
     for (base, bytes) in &image.0 {
         memory.write_slice(bytes, GuestAddress(*base)).unwrap();
     }
 }
 
 /// Reads the content of `memory`, in the same pieces as `like`.
-pub(crate) fn read_back(memory: &GuestMemoryMmap, like: &Image) -> Image {
+pub fn read_back(memory: &GuestMemoryMmap, like: &Image) -> Image {
     let mut image = like.clone();
     for (base, bytes) in &mut image.0 {
         memory.read_slice(bytes, GuestAddress(*base)).unwrap();
@@ -178,7 +184,7 @@ pub(crate) fn read_back(memory: &GuestMemoryMmap, like: &Image) -> Image {
 }
 
 /// Converts the walker's result to the model's type.
-pub(crate) fn outcome(walked: Result<Translation, WalkError<PageFault, Unbacked>>) -> Outcome {
+pub fn outcome(walked: Result<Translation, WalkError<PageFault, Unbacked>>) -> Outcome {
     match walked {
         Ok(Translation {
             gpa,
@@ -205,18 +211,18 @@ pub(crate) fn outcome(walked: Result<Translation, WalkError<PageFault, Unbacked>
 }
 
 /// Returns the walker's result for an access of the model.
-pub(crate) fn walk<M: TableMemory<Error = Unbacked>>(memory: &M, question: &Question) -> Outcome {
-    walk_with(memory, question, &mut ())
+pub fn walk<M: TableMemory<Error = Unbacked>>(memory: &M, request: &WalkRequest) -> Outcome {
+    walk_with(memory, request, &mut ())
 }
 
-fn walk_with<M, O>(memory: &M, question: &Question, observer: &mut O) -> Outcome
+fn walk_with<M, O>(memory: &M, request: &WalkRequest, observer: &mut O) -> Outcome
 where
     M: TableMemory<Error = Unbacked>,
     O: Observer,
 {
-    let context = Context::new(&question.processor, &question.registers);
-    let (gva, access) = (Gva(question.gva), question.access);
-    outcome(if question.marking {
+    let context = Context::new(&request.processor, &request.registers);
+    let (gva, access) = (Gva(request.gva), request.access);
+    outcome(if request.marking {
         x86::walk(memory, &context, gva, access, observer)
     } else {
         x86::probe(memory, &context, gva, access, observer)
@@ -229,9 +235,9 @@ where
 /// # Panics
 ///
 /// Panics with the access if they differ.
-pub(crate) fn compare(memory: &GuestMemoryMmap, image: &mut Image, question: &Question) -> Outcome {
+pub fn compare(memory: &GuestMemoryMmap, image: &mut Image, request: &WalkRequest) -> Outcome {
     let before = image.clone();
-    let expected = question.answer(image);
+    let expected = request.translate_in(image);
     let mut seen: Vec<Reference> = Vec::new();
     let mut preferring = REGIONS.map(|_| PinnedMemory::new(memory).unwrap());
     for (pinned, (base, _)) in preferring.iter_mut().zip(REGIONS) {
@@ -239,17 +245,17 @@ pub(crate) fn compare(memory: &GuestMemoryMmap, image: &mut Image, question: &Qu
     }
     let [low, high] = preferring;
     let ways: [&mut dyn FnMut() -> Outcome; 4] = [
-        &mut || walk(&low, question),
-        &mut || walk(&high, question),
-        &mut || walk(&SearchedMemory(memory), question),
-        &mut || walk_with(&low, question, &mut seen),
+        &mut || walk(&low, request),
+        &mut || walk(&high, request),
+        &mut || walk(&SearchedMemory(memory), request),
+        &mut || walk_with(&low, request, &mut seen),
     ];
     for (way, n) in ways.into_iter().zip(0..) {
         store(memory, &before);
-        assert_eq!(way(), expected, "way {n}: {question:x?}");
+        assert_eq!(way(), expected, "way {n}: {request:x?}");
         assert!(
             read_back(memory, image) == *image,
-            "way {n}: flags differ after {question:x?}"
+            "way {n}: flags differ after {request:x?}"
         );
     }
     expected

@@ -1,21 +1,15 @@
 //! The checker finds a deliberate bug in each step.
 
-use super::engine::Step;
-use super::{Config, Violation};
-use random::Random;
-use world::{FRAMES, Mode, World};
-
-#[path = "../../tests/support/random.rs"]
-mod random;
-#[path = "../../tests/support/shadow_world.rs"]
-mod world;
+use guest_paging::shadow::{Config, Step, Violation};
+use paging_model::arena::Random;
+use paging_model::shadow_world::{FRAMES, Mode, World};
 
 /// Runs until a check fails; a panic in the model's own checks counts too.
 fn finds(step: Step, mode: Mode, config: Config) -> bool {
     (0..RUNS_MAX).any(|seed| {
         let outcome = std::panic::catch_unwind(|| {
             let mut world = World::new(config, mode);
-            world.shadow.omitted = Some(step);
+            world.shadow.omit(step);
             run(&mut world, seed)
         });
         !matches!(outcome, Ok(Ok(())))
@@ -71,7 +65,7 @@ fn no_false_positive_without_planted_bug() {
         for seed in 0..RUNS {
             let mut world = World::new(Config::new(FRAMES, 64), mode);
             run(&mut world, seed).unwrap();
-            stale += world.met.stale;
+            stale += world.events.stale;
         }
         assert!(stale > 100, "{mode:?}: the TLB was never behind: {stale}");
     }

@@ -18,17 +18,18 @@ use guest_paging::x86::{
 use guest_paging::{Exchange, Gpa, Gva, Hpa, TableMemory, Unbacked};
 
 /// Number of guest frames; the last 512 may be one large page.
-pub(crate) const FRAMES: u32 = 1024;
+pub const FRAMES: u32 = 1024;
 /// Number of frames at the start that contain tables.
 const TABLE_FRAMES: u64 = 12;
 /// Number of frames with actual memory: the content of the others does not matter.
 const KEPT_FRAMES: u64 = 24;
 
 /// Numbers that determine the actions; `None` ends the run.
-pub(crate) type Numbers<'n> = dyn FnMut() -> Option<u64> + 'n;
+pub type Numbers<'n> = dyn FnMut() -> Option<u64> + 'n;
 
 /// The first frames of guest memory.
-pub(crate) struct Memory(RefCell<Vec<u64>>);
+#[derive(Debug)]
+pub struct Memory(RefCell<Vec<u64>>);
 
 impl Memory {
     fn load(&self, at: Gpa) -> Result<u64, Unbacked> {
@@ -43,7 +44,8 @@ impl Memory {
         self.store(at, others | u64::from(value) << shift);
     }
 
-    pub(crate) fn store(&self, at: Gpa, value: u64) {
+    /// Writes a word, unless its frame has no memory.
+    pub fn store(&self, at: Gpa, value: u64) {
         let word = usize::try_from(at.0 / 8).unwrap();
         if let Some(word) = self.0.borrow_mut().get_mut(word) {
             *word = value;
@@ -84,7 +86,8 @@ impl TableMemory for Memory {
 }
 
 /// Frame n is at `moved[n]`; the upper half is contiguous until one of its frames is moved.
-pub(crate) struct Machine {
+#[derive(Debug)]
+pub struct Machine {
     moved: Vec<Option<u64>>,
     large: bool,
     read_only: u64,
@@ -103,7 +106,8 @@ impl MachineMap for Machine {
 }
 
 /// A processor's TLB: the translations read from the shadow, by root.
-pub(crate) struct Tlb {
+#[derive(Debug)]
+pub struct Tlb {
     root: u16,
     cached: HashMap<(u16, u64), Lookup>,
     root_table: Option<TableId>,
@@ -165,14 +169,18 @@ impl ShadowSink for Tlb {
 
 /// The guest's paging mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mode {
+pub enum Mode {
+    /// 4-level paging.
     FourLevel,
+    /// PAE paging.
     Pae,
+    /// 32-bit paging.
     Legacy,
 }
 
 impl Mode {
-    pub(crate) const ALL: [Self; 3] = [Self::FourLevel, Self::Pae, Self::Legacy];
+    /// All modes.
+    pub const ALL: [Self; 3] = [Self::FourLevel, Self::Pae, Self::Legacy];
 
     fn registers(self) -> Registers {
         let (cr4, efer) = match self {
@@ -239,30 +247,43 @@ const PROCESSOR: Processor = Processor {
 };
 
 /// The whole model.
-pub(crate) struct World {
+#[derive(Debug)]
+pub struct World {
     mode: Mode,
-    pub(crate) memory: Memory,
-    pub(crate) machine: Machine,
-    pub(crate) context: Context,
-    pub(crate) shadow: Shadow<Tlb>,
+    /// Guest memory.
+    pub memory: Memory,
+    /// The mapping of guest frames to host frames.
+    pub machine: Machine,
+    /// The guest's paging registers.
+    pub context: Context,
+    /// The engine under test.
+    pub shadow: Shadow<Tlb>,
     /// By page, the results of walks since the guest's last flush of it.
     history: HashMap<u64, Vec<Translation>>,
-    pub(crate) met: Met,
+    /// The events so far.
+    pub events: EventCounts,
 }
 
 /// The events of a run.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Met {
-    pub(crate) filled: u32,
-    pub(crate) faults: u32,
-    pub(crate) emulated: u32,
-    pub(crate) silent_writes: u32,
-    pub(crate) stale: u32,
-    pub(crate) large: u32,
+pub struct EventCounts {
+    /// Shadow entries filled.
+    pub filled: u32,
+    /// Page faults injected into the guest.
+    pub faults: u32,
+    /// Emulated accesses.
+    pub emulated: u32,
+    /// Writes that caused no exit.
+    pub silent_writes: u32,
+    /// Translations that were outdated but still allowed.
+    pub stale: u32,
+    /// Translations through large pages.
+    pub large: u32,
 }
 
 impl World {
-    pub(crate) fn new(config: Config, mode: Mode) -> Self {
+    /// Creates a guest with valid initial page tables.
+    pub fn new(config: Config, mode: Mode) -> Self {
         let memory = Memory(RefCell::new(vec![
             0;
             usize::try_from(KEPT_FRAMES * 512)
@@ -282,7 +303,7 @@ impl World {
             context: Context::new(&PROCESSOR, &mode.registers()),
             shadow: Shadow::new(config, Tlb::new()),
             history: HashMap::new(),
-            met: Met::default(),
+            events: EventCounts::default(),
         };
         world.lay_out();
         world.switch(0, true);
@@ -332,7 +353,7 @@ impl World {
     }
 
     /// Runs one event, and then the checks. `None` if there are no more numbers.
-    pub(crate) fn step(&mut self, next: &mut Numbers<'_>) -> Option<Result<(), Violation>> {
+    pub fn step(&mut self, next: &mut Numbers<'_>) -> Option<Result<(), Violation>> {
         match next()? % 16 {
             0..=3 => self.access(next)?,
             4..=7 => self.write_table(next)?,
@@ -393,7 +414,7 @@ impl World {
         for _ in 0..4 {
             if let Some(hpa) = self.hit(gva, access) {
                 if access.kind == AccessKind::Write {
-                    self.met.silent_writes += 1;
+                    self.events.silent_writes += 1;
                     self.store_machine(hpa, value);
                 }
                 return;
@@ -409,10 +430,10 @@ impl World {
             self.remember();
             match resolution {
                 Resolution::Filled => {
-                    self.met.filled += 1;
+                    self.events.filled += 1;
                     let seen = self.shadow.lookup(Gva(gva)).expect("just filled");
                     assert!(access.kind != AccessKind::Write || seen.writable);
-                    self.met.large += u32::from(seen.size > 0x1000);
+                    self.events.large += u32::from(seen.size > 0x1000);
                     let tag = self.shadow.sink().root;
                     let tlb = self.shadow.sink_mut();
                     tlb.cached.insert((tag, gva & !0xfff), seen);
@@ -420,7 +441,7 @@ impl World {
                     self.remember_page(gva & !0xfff);
                 }
                 Resolution::Emulate { gpa, cause } => {
-                    self.met.emulated += 1;
+                    self.events.emulated += 1;
                     if access.kind == AccessKind::Write && cause != Cause::ReadOnly {
                         self.memory.store(Gpa(gpa.0 & !7), value);
                         let guest = Guest {
@@ -433,7 +454,7 @@ impl World {
                     return;
                 }
                 Resolution::GuestFault(_) | Resolution::Unreachable { .. } => {
-                    self.met.faults += 1;
+                    self.events.faults += 1;
                     return;
                 }
                 Resolution::Contended => panic!("nobody else writes this memory"),
@@ -483,7 +504,8 @@ impl World {
         Some(())
     }
 
-    pub(crate) fn switch(&mut self, process: u64, flush: bool) {
+    /// Loads the CR3 of a process.
+    pub fn switch(&mut self, process: u64, flush: bool) {
         let cr3 = self.mode.cr3(process);
         if self.mode == Mode::Pae {
             let pdptes = self.pdptes(cr3);
@@ -524,7 +546,8 @@ impl World {
         pages.try_for_each(|page| self.shadow.check_address(self.guest(), page))
     }
 
-    pub(crate) fn invlpg(&mut self, gva: u64) -> Result<(), Violation> {
+    /// Executes INVLPG.
+    pub fn invlpg(&mut self, gva: u64) -> Result<(), Violation> {
         let guest = Guest {
             memory: &self.memory,
             map: &self.machine,
@@ -655,7 +678,7 @@ impl World {
     }
 
     /// Checks all invariants, and that the TLB has no entry that it should have been told to drop.
-    pub(crate) fn check(&mut self) -> Result<(), Violation> {
+    pub fn check(&mut self) -> Result<(), Violation> {
         self.remember();
         self.shadow.check(self.guest())?;
         let tlb = self.shadow.sink();
@@ -679,7 +702,7 @@ impl World {
                 return Err(Violation::Translation { gva: Gva(page) });
             }
             if history.len() > 1 {
-                self.met.stale += 1;
+                self.events.stale += 1;
             }
         }
         Ok(())

@@ -10,37 +10,63 @@ use guest_paging::x86::{Access, AccessKind, Pdptes, Privilege, Processor, Regist
 
 /// Memory as a list of pieces, each with its start address and bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Image(pub(crate) Vec<(u64, Vec<u8>)>);
+pub struct Image(pub Vec<(u64, Vec<u8>)>);
 
 /// The result of an access.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub enum Outcome {
+    /// The access is allowed.
     Mapped(Mapped),
-    PageFault { error_code: u32, cr2: u64 },
-    Absent { level: u8, at: u64 },
+    /// The access raises #PF.
+    PageFault {
+        /// The error code.
+        error_code: u32,
+        /// The faulting address.
+        cr2: u64,
+    },
+    /// An entry is outside memory.
+    Absent {
+        /// The level of its table.
+        level: u8,
+        /// The entry's address.
+        at: u64,
+    },
 }
 
+/// A successful translation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Mapped {
-    pub(crate) gpa: u64,
-    pub(crate) size: u64,
-    pub(crate) writable: bool,
-    pub(crate) user: bool,
-    pub(crate) executable: bool,
-    pub(crate) global: bool,
-    pub(crate) dirty: bool,
-    pub(crate) key: u8,
+pub struct Mapped {
+    /// The guest physical address.
+    pub gpa: u64,
+    /// The page size in bytes.
+    pub size: u64,
+    /// R/W is set at every level.
+    pub writable: bool,
+    /// U/S is set at every level.
+    pub user: bool,
+    /// No level forbids execution.
+    pub executable: bool,
+    /// The page is global.
+    pub global: bool,
+    /// The leaf's dirty flag.
+    pub dirty: bool,
+    /// The protection key.
+    pub key: u8,
 }
 
 /// The processor, its registers, and one access.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Question {
-    pub(crate) processor: Processor,
-    pub(crate) registers: Registers,
-    pub(crate) gva: u64,
-    pub(crate) access: Access,
+pub struct WalkRequest {
+    /// The CPU's vendor and features.
+    pub processor: Processor,
+    /// The paging registers.
+    pub registers: Registers,
+    /// The linear address.
+    pub gva: u64,
+    /// The kind and privilege of the access.
+    pub access: Access,
     /// Whether accessed and dirty flags are set.
-    pub(crate) marking: bool,
+    pub marking: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,8 +84,9 @@ struct Used {
     value: u64,
 }
 
-impl Question {
-    pub(crate) fn answer(&self, image: &mut Image) -> Outcome {
+impl WalkRequest {
+    /// Translates the address, and updates the flags in `image`.
+    pub fn translate_in(&self, image: &mut Image) -> Outcome {
         let Some(mode) = self.mode() else {
             return Outcome::Mapped(self.unpaged());
         };
