@@ -1,4 +1,4 @@
-//! The build script of every image: the runtime says how it is linked.
+//! The build script of every image: forwards the linker arguments of `unikernel`.
 
 fn main() {
     let argument = std::env::var("DEP_UNIKERNEL_LINK").expect("an image depends on `unikernel`");

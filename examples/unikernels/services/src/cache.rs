@@ -1,6 +1,5 @@
-//! Files that are kept in memory. Which to give up the application decides: the one that was asked
-//! for least, not the one that was asked for longest ago, so that somebody who reads everything
-//! once costs the others nothing.
+//! A file cache. It evicts the least frequently used entry rather than the least recently used, so
+//! that one scan of all files does not flush the popular ones.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -22,7 +21,7 @@ struct Entry<T> {
 }
 
 impl<T> Cache<T> {
-    /// An empty one.
+    /// Creates an empty cache of `limit` bytes.
     #[must_use]
     pub fn new(limit: usize) -> Self {
         Self {
@@ -32,7 +31,7 @@ impl<T> Cache<T> {
         }
     }
 
-    /// Bytes that values may still take.
+    /// Unused cache capacity in bytes.
     #[must_use]
     pub fn room(&self) -> usize {
         self.limit - self.used
@@ -45,7 +44,7 @@ impl<T> Cache<T> {
         Some(Arc::clone(&entry.value))
     }
 
-    /// Keeps a value that has `size` bytes, if others that were asked for less can make room.
+    /// Inserts a value of `size` bytes, evicting the least frequently used entries as needed.
     pub fn insert(&mut self, name: &str, value: Arc<T>, size: usize) {
         if size > self.limit {
             return;
@@ -56,7 +55,7 @@ impl<T> Cache<T> {
                 return;
             };
             self.remove(&least);
-            // What was popular once does not stay for ever.
+            // Age the counters, so that formerly popular entries are evicted eventually.
             for entry in self.entries.values_mut() {
                 entry.asked -= entry.asked / 8;
             }

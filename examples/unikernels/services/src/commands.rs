@@ -1,4 +1,4 @@
-//! Which commands there are, and what a client has begun with them.
+//! The command table, and per-client transaction state.
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -11,24 +11,24 @@ use crate::store::{DATABASES, Store, copy};
 use crate::text::integer;
 use crate::{server, values};
 
-/// What a client has said of itself, and what it has begun.
+/// A client's settings and transaction state.
 #[derive(Debug, Default)]
 pub(crate) struct Client {
     introduction: Introduction,
     database: usize,
-    /// Since MULTI.
+    /// The transaction opened by MULTI, if any.
     transaction: Option<Transaction>,
     /// Watched keys: if one of them changes, EXEC does nothing.
     watched: Vec<Watched>,
 }
 
-/// Requests that are done at once, or not at all.
+/// Queued requests that execute atomically.
 #[derive(Debug, Default)]
 struct Transaction {
-    /// As they came.
+    /// The requests in wire format.
     requests: Vec<u8>,
     count: usize,
-    /// One of them cannot be done.
+    /// Whether a request was rejected, so that EXEC must fail.
     is_spoiled: bool,
 }
 
@@ -36,7 +36,7 @@ struct Transaction {
 struct Watched {
     database: usize,
     key: Box<[u8]>,
-    /// Of its value then, if it had one.
+    /// Hash of the value at the time of WATCH; `None` if the key was absent.
     fingerprint: Option<u64>,
 }
 
@@ -110,7 +110,7 @@ impl Client {
                 let mut size = SHORT;
                 while let Ok(Parsed::Whole(request, length)) = Request::parse(rest) {
                     let name = request.arguments().next().and_then(find);
-                    // What was stored just before may be asked for.
+                    // A GET may return a value that this transaction stores.
                     let stored = transaction.requests.len();
                     size += size_of_answer(name.map_or(b"", |(name, ..)| *name), store, &request);
                     size += if name.is_some_and(|(name, ..)| name.starts_with(b"get")) {
@@ -127,14 +127,14 @@ impl Client {
         }
     }
 
-    /// A request was refused before it was looked at: what it belongs to cannot be done.
+    /// Makes the open transaction fail, because one of its requests was rejected unparsed.
     pub(crate) fn spoil(&mut self) {
         if let Some(transaction) = &mut self.transaction {
             transaction.is_spoiled = true;
         }
     }
 
-    /// Does what a request asks for, and appends the answer. `raw` is the request as it came.
+    /// Executes a request and appends the reply. `raw` is the request in wire format.
     pub(crate) fn answer(
         &mut self,
         store: &mut Store,
@@ -198,7 +198,7 @@ impl Client {
         Ok(())
     }
 
-    /// Does all that was asked for since MULTI, unless a key that the client watches has changed.
+    /// Executes the requests queued since MULTI, unless a watched key has changed.
     fn execute(&mut self, store: &mut Store, output: &mut Vec<u8>) -> Result<(), Over> {
         let Some(transaction) = self.transaction.take() else {
             return Ok(());
@@ -314,5 +314,5 @@ fn size_of_answer(command: &[u8], store: &Store, request: &Request<'_>) -> usize
     }
 }
 
-/// Bytes of an answer beside what was stored: a length, the ends of lines, or an error of a line.
+/// Upper bound in bytes for a reply's framing or a one-line error.
 const SHORT: usize = 96;

@@ -1,12 +1,12 @@
-//! Walks through a graph whose edges are somebody else's to keep.
+//! Graph workloads; the caller stores the edges.
 
 use alloc::vec;
 use core::mem::swap;
 
-/// The vertices that edges lead to from one.
+/// The targets of a vertex's outgoing edges.
 pub type Neighbours = [u32; 16];
 
-/// Passes ranks on along all edges, some times over. Ranks are in memory.
+/// Propagates ranks along all edges for several iterations. Ranks stay in memory.
 pub fn passes(vertices: usize, neighbours: &dyn Fn(usize) -> Neighbours) -> u64 {
     let mut ranks = vec![1_u32; vertices].into_boxed_slice();
     let mut next = ranks.clone();
@@ -23,7 +23,7 @@ pub fn passes(vertices: usize, neighbours: &dyn Fn(usize) -> Neighbours) -> u64 
     ranks.iter().map(|&rank| u64::from(rank)).sum()
 }
 
-/// Goes from neighbour to neighbour, and somewhere else now and then.
+/// A random walk with occasional jumps.
 pub fn random_walk(vertices: usize, neighbours: &dyn Fn(usize) -> Neighbours) -> u64 {
     let (mut random, mut vertex, mut sum) = (1_u64, 0, 0);
     for _ in 0..20_000 {

@@ -6,36 +6,35 @@ use core::fmt::Write;
 
 use crate::text::append;
 
-/// A request of which every byte is there.
+/// A completely received request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
     /// The file's name: the path without its first `/`, with `index.html` where it names a folder.
     pub name: String,
-    /// The head alone is wanted.
+    /// Whether the method is HEAD.
     pub is_head: bool,
-    /// The client asks for more on this connection.
+    /// Whether the connection is kept alive.
     pub stays: bool,
-    /// The tag of what the client has already.
+    /// The entity tag from `If-None-Match`.
     pub known: Option<String>,
-    /// A client of HTTP/1.0 has to be told that the connection stays.
+    /// Whether the client uses HTTP/1.0, which needs an explicit keep-alive header.
     pub is_old: bool,
     /// The path as it came, without what follows a `?`.
     path: String,
 }
 
-/// What is answered.
+/// The response status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Status {
     /// The file follows.
     Ok,
-    /// The client has it.
+    /// The client's cached copy is current.
     NotModified,
-    /// It names a folder, and lacks the `/` at the end, without which a page's links lead
-    /// elsewhere.
+    /// Redirects a directory path to the form with a trailing `/`, which relative links need.
     Moved,
     /// No such file.
     NotFound,
-    /// Nothing that HTTP knows.
+    /// The request is malformed.
     BadRequest,
     /// Something else than GET and HEAD.
     MethodNotAllowed,
@@ -51,7 +50,7 @@ impl Request {
     ///
     /// # Errors
     ///
-    /// With what to answer.
+    /// The status with which to reject the request.
     pub fn parse(input: &[u8]) -> Result<Option<(Self, usize)>, Status> {
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
         let mut request = httparse::Request::new(&mut headers);
@@ -78,7 +77,7 @@ impl Request {
             return Err(Status::BadRequest);
         }
         let is_old = request.version == Some(0);
-        // RFC 9112, 3.2: one for each request of HTTP/1.1.
+        // RFC 9112, 3.2: an HTTP/1.1 request has exactly one Host header.
         let hosts = all("host").count();
         if hosts > 1 || hosts == 0 && !is_old {
             return Err(Status::BadRequest);
@@ -101,7 +100,7 @@ impl Request {
         Ok(Some((request, length)))
     }
 
-    /// The name of the page that a browser sees if this names a folder.
+    /// The name of the index page, if the path is a directory.
     #[must_use]
     pub fn page_below(&self) -> String {
         let mut name = self.name.clone();
@@ -109,8 +108,8 @@ impl Request {
         name
     }
 
-    /// Appends the head of the answer; `length` bytes follow it, unless the client has them or
-    /// wants none.
+    /// Appends the response header for a body of `length` bytes. HEAD and 304 responses omit the
+    /// body.
     pub fn answer(&self, output: &mut Vec<u8>, status: Status, length: usize, tag: &str) {
         begin(output, status, length);
         if status == Status::Moved {
@@ -133,8 +132,7 @@ impl Request {
     }
 }
 
-/// Appends all of the answer to what is no request, or cannot be heard now. The connection ends
-/// with it.
+/// Appends a complete error response, after which the connection must be closed.
 pub fn refuse(output: &mut Vec<u8>, status: Status) {
     begin(output, status, 0);
     output.extend(b"Connection: close\r\n\r\n");
@@ -157,7 +155,7 @@ fn begin(output: &mut Vec<u8>, status: Status, length: usize) {
     }
 }
 
-/// The tag of contents with this digest.
+/// The entity tag for a content digest.
 #[must_use]
 pub fn tag(digest: &[u8; 32]) -> String {
     let mut tag = String::from("\"");
@@ -168,7 +166,7 @@ pub fn tag(digest: &[u8; 32]) -> String {
     tag
 }
 
-/// The path of a request's target, which proxies are sent whole: RFC 9112, 3.2.2.
+/// The path of a request target, which may be in absolute form: RFC 9112, 3.2.2.
 fn path(target: &str) -> Option<&str> {
     let target = target.split(['?', '#']).next()?;
     match target.split_once("://") {
@@ -199,7 +197,7 @@ fn name(path: &str) -> Option<String> {
     Some(name)
 }
 
-/// The type of a file by its name, with which browsers decide whether to show it.
+/// The media type for a file name.
 fn kind(name: &str) -> &'static str {
     let extension = name.rsplit_once('.').map_or("", |(_, extension)| extension);
     let known = KINDS.iter().find(|(extensions, _)| {

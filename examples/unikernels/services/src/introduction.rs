@@ -7,7 +7,7 @@ use crate::resp::Request;
 use crate::server::VERSION;
 use crate::store::Store;
 
-/// What a client has said of itself.
+/// A client's name, ID and protocol version.
 #[derive(Debug, Default)]
 pub(crate) struct Introduction {
     pub(crate) is_resp3: bool,
@@ -56,7 +56,7 @@ impl Introduction {
         }
     }
 
-    /// CLIENT.
+    /// Handles the CLIENT command.
     pub(crate) fn describe(
         &mut self,
         store: &mut Store,

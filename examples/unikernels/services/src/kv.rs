@@ -10,18 +10,18 @@ pub use crate::store::Store;
 use crate::store::allocate;
 use crate::text::append;
 
-/// One client's requests, as they come.
+/// The request parser and state of one connection.
 #[derive(Debug)]
 pub struct Session {
     input: Vec<u8>,
-    /// Where the next bytes go.
+    /// Number of buffered input bytes.
     end: usize,
     client: Client,
-    /// The request under way is passed over.
+    /// Set while a rejected request is being discarded.
     skip: Option<Skip>,
 }
 
-/// The client is done, or cannot be understood; the answers so far should still reach it.
+/// The client quit or violated the protocol. Send the pending replies, then close.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Over;
 
@@ -44,7 +44,7 @@ impl Default for Session {
 }
 
 impl Session {
-    /// Nothing has come yet.
+    /// Creates the session for a new connection.
     #[must_use]
     pub fn new() -> Self {
         Self {
@@ -55,12 +55,12 @@ impl Session {
         }
     }
 
-    /// Where to read the next bytes to. There is always some room.
+    /// The free part of the input buffer, which is never empty.
     pub fn room(&mut self) -> &mut [u8] {
         &mut self.input[self.end..]
     }
 
-    /// So many bytes were read: answers all requests that are whole now.
+    /// Accounts for newly read bytes, and replies to all complete requests.
     ///
     /// # Errors
     ///
@@ -79,8 +79,8 @@ impl Session {
         Ok(())
     }
 
-    /// The same where only `spare` more bytes of memory may be taken: for requests, for what they
-    /// store, and for answers.
+    /// Like [`received`](Self::received), but allocates at most `spare` more bytes for requests,
+    /// stored values and replies.
     ///
     /// A request whose answer does not fit waits, and with it those that came after it.
     ///
@@ -105,7 +105,7 @@ impl Session {
                     if self.resize(length, store) {
                         return Ok(Next::Read);
                     }
-                    // What has come of it is passed over with the rest.
+                    // Out of memory: discard the request, including its buffered part.
                     self.skip = Some(Skip::new(Why::Memory));
                     at = 0;
                 }
@@ -125,7 +125,7 @@ impl Session {
         }
     }
 
-    /// Takes the next request, or the next part of one that is passed over.
+    /// Processes the next request, or discards more of a rejected one.
     fn step(
         &mut self,
         at: &mut usize,
@@ -147,7 +147,7 @@ impl Session {
         let (request, length) = match Request::parse(input) {
             Ok(Parsed::Part(length)) => return Ok(Step::Needs(length)),
             Ok(Parsed::Whole(request, length)) => (request, length),
-            // What is too long for this server may be a request all the same.
+            // An oversized request may still be well-formed.
             Err(ProtocolError::Length) if input.first() == Some(&b'*') => {
                 self.skip = Some(Skip::new(Why::TooLong));
                 return Ok(Step::Done);
@@ -178,7 +178,7 @@ impl Session {
         self.end -= count;
     }
 
-    /// Answers a request that came in another form.
+    /// Parses and executes a request that was converted to a RESP array.
     fn answer(
         &mut self,
         request: &[u8],
@@ -191,12 +191,11 @@ impl Session {
         }
     }
 
-    /// Makes room for a request of `needed` bytes, and gives up what only a longer one before it
-    /// needed.
+    /// Grows the input buffer for a request of `needed` bytes, or shrinks it after a large one.
     fn resize(&mut self, needed: usize, store: &mut Store) -> bool {
         let length = match needed {
             ..=INPUT => INPUT,
-            // A line says nothing of its length before it ends.
+            // An inline command has no length prefix, so grow geometrically.
             needed if needed == self.end + 1 => needed.next_power_of_two(),
             needed => needed,
         };
@@ -217,7 +216,7 @@ impl Session {
 /// What became of the next request.
 enum Step {
     Done,
-    /// It has so many bytes at least, and not all of them are there.
+    /// The request is incomplete and has at least this many bytes.
     Needs(usize),
     Stops(Next),
 }
@@ -231,8 +230,7 @@ impl Why {
     }
 }
 
-/// Makes room for so many more bytes of answers. Where many come together, there is soon room for
-/// more.
+/// Reserves `needed` more bytes for replies, doubling the capacity if memory allows.
 fn make_room(output: &mut Vec<u8>, needed: usize, store: &mut Store) -> bool {
     if output.capacity() - output.len() >= needed {
         return true;
@@ -251,7 +249,7 @@ fn refuse(error: ProtocolError, output: &mut Vec<u8>) -> Over {
 
 /// Bytes of requests that are read at once.
 const INPUT: usize = 4 << 10;
-/// Bytes of answers that there is room for from the first one on.
+/// Minimum capacity of the reply buffer in bytes.
 const ANSWERS: usize = 1 << 10;
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! What the images do, and their counterparts on Linux: bytes come in, bytes go out. Sockets,
-//! threads and disks are the callers'.
+//! Application logic shared by the images and their Linux counterparts. It does no I/O: callers own
+//! sockets, threads and disks.
 #![no_std]
 #![forbid(unsafe_code)]
 

@@ -3,7 +3,7 @@
 /// Whether all of `text` is as `pattern` says.
 pub(crate) fn matches(pattern: &[u8], text: &[u8]) -> bool {
     let (mut rest, mut at) = (pattern, 0);
-    // After the last `*`: what follows it, and how much it has taken.
+    // Backtracking point: the pattern after the last `*`, and the text offset to resume at.
     let mut star: Option<(&[u8], usize)> = None;
     loop {
         if let [b'*', after @ ..] = rest {
@@ -21,7 +21,7 @@ pub(crate) fn matches(pattern: &[u8], text: &[u8]) -> bool {
             continue;
         }
         match &mut star {
-            // It takes one more.
+            // Backtrack: the `*` consumes one more byte.
             Some((after, taken)) if *taken < text.len() => {
                 *taken += 1;
                 (rest, at) = (after, *taken);
@@ -31,7 +31,7 @@ pub(crate) fn matches(pattern: &[u8], text: &[u8]) -> bool {
     }
 }
 
-/// What is left of a pattern whose first part stands for `byte`.
+/// The rest of the pattern, if its first element matches `byte`.
 fn one(pattern: &[u8], byte: u8) -> Option<&[u8]> {
     match pattern {
         [b'?', rest @ ..] => Some(rest),

@@ -67,7 +67,7 @@ impl<'a> Replies<'a> {
         self.output.truncate(mark);
     }
 
-    /// Instead of the answers to a transaction that was not done.
+    /// The null array: the reply to an aborted transaction.
     pub(crate) fn no_array(&mut self) {
         self.output.extend(if self.is_resp3 {
             &b"_\r\n"[..]
@@ -76,12 +76,12 @@ impl<'a> Replies<'a> {
         });
     }
 
-    /// So many answers follow as one.
+    /// Starts an array of `length` elements.
     pub(crate) fn array(&mut self, length: usize) {
         append(self.output, format_args!("*{length}\r\n"));
     }
 
-    /// So many pairs follow as one answer.
+    /// Starts a map of `length` pairs.
     pub(crate) fn map(&mut self, length: usize) {
         if self.is_resp3 {
             append(self.output, format_args!("%{length}\r\n"));

@@ -5,7 +5,7 @@ use core::fmt;
 
 use crate::text::append;
 
-/// A request of which every byte is there.
+/// A completely received request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Request<'a> {
     kind: Kind,
@@ -19,19 +19,19 @@ enum Kind {
     Line,
 }
 
-/// What the bytes so far are.
+/// The result of parsing buffered input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Parsed<'a> {
     /// A request, and how many bytes it has.
     Whole(Request<'a>, usize),
-    /// The beginning of a request that has at least so many bytes.
+    /// The request is incomplete and has at least this many bytes.
     Part(usize),
 }
 
-/// What no client sends.
+/// A violation of the RESP syntax.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProtocolError {
-    /// A number that is none, or too large.
+    /// A length is not a number, or is too large.
     Length,
     /// Something else where `$` or the end of a line should be.
     Byte(u8),
@@ -56,7 +56,7 @@ impl<'a> Request<'a> {
     ///
     /// # Errors
     ///
-    /// When no bytes could make it a request.
+    /// If `input` is not a prefix of any valid request.
     pub fn parse(input: &'a [u8]) -> Result<Parsed<'a>, ProtocolError> {
         match input.first() {
             None => Ok(Parsed::Part(1)),
@@ -175,7 +175,7 @@ pub fn unquoted(line: &[u8]) -> Result<Vec<u8>, ProtocolError> {
     Ok(array)
 }
 
-/// Takes what is between quotes; what follows the last of them.
+/// Parses a quoted string, and returns the input after the closing quote.
 fn quoted<'a>(
     mut rest: &'a [u8],
     quote: u8,
@@ -226,7 +226,7 @@ fn words(line: &[u8]) -> impl Iterator<Item = &[u8]> {
 enum Found<'a> {
     /// A string, and where it ends.
     Whole(&'a [u8], usize),
-    /// It ends there or later.
+    /// An incomplete string, and a lower bound for its end offset.
     Part(usize),
 }
 

@@ -22,7 +22,7 @@ pub(crate) fn answer(
         b"ping" if argument.is_none() => replies.word("PONG"),
         b"ping" | b"echo" => replies.string(argument),
         b"dbsize" => replies.count(store.count()),
-        // It is done at once, whichever is asked for.
+        // Flushing is synchronous, even with ASYNC.
         b"flushdb" | b"flushall" if argument.is_some() && !is(b"async") && !is(b"sync") => {
             replies.error(format_args!("ERR syntax error"));
         }

@@ -1,19 +1,18 @@
-//! A request that is refused for its length before it is there: its bytes are passed over as they
-//! come, and the client's next request is answered.
+//! Discards an oversized request as it arrives, so that the connection stays usable.
 
 use crate::resp::{ARGUMENTS_MAX, ProtocolError, number};
 
-/// Where the request under way is.
+/// Parser state within the request being discarded.
 #[derive(Debug)]
 pub(crate) struct Skip {
     pub(crate) why: Why,
-    /// Strings that have not begun; `None` before their number is there.
+    /// Bulk strings still to come; `None` until the array header is parsed.
     strings: Option<usize>,
-    /// What is left of one that has, with the end of its line.
+    /// Remaining bytes of the current string, including CRLF.
     bytes: usize,
 }
 
-/// Why a request is passed over.
+/// Why a request is discarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Why {
     /// One of its strings is longer than any may be.
@@ -35,7 +34,7 @@ impl Skip {
     ///
     /// # Errors
     ///
-    /// When it is none.
+    /// If the request is malformed.
     pub(crate) fn pass(&mut self, input: &[u8]) -> Result<(usize, bool), ProtocolError> {
         let mut at = 0;
         loop {
@@ -68,8 +67,7 @@ impl Skip {
     }
 }
 
-/// Bytes of the longest string that Redis' clients may send anywhere; who announces more speaks
-/// something else.
+/// Redis' own limit for a string, in bytes. A larger length is a protocol error.
 const LENGTH_MAX: usize = 512 << 20;
 
 #[cfg(test)]

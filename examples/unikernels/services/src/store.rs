@@ -16,14 +16,14 @@ use crate::resp::Request;
 #[derive(Debug)]
 pub struct Store {
     databases: [Values; DATABASES],
-    /// The one that commands are about.
+    /// Index of the selected database.
     selected: usize,
     /// Bytes of keys and values, and what is needed to keep them.
     used: usize,
     limit: usize,
     /// Bytes that may be allocated during the present call.
     pub(crate) spare: usize,
-    /// Clients that have asked who they are.
+    /// Number of client IDs assigned.
     clients: i64,
     /// Milliseconds; nothing expires without a clock.
     now: Option<u64>,
@@ -42,22 +42,22 @@ pub(crate) struct Value {
 /// What a key held before, if anything.
 type Before = Option<Value>;
 
-/// Until when a value stays.
+/// When a value expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Until {
-    /// As long as the one before it.
+    /// Retains the previous value's expiry time.
     Kept,
     /// This time by the store's clock.
     At(u64),
 }
 
-/// The end of a value that does not expire.
+/// The expiry time of a persistent value.
 pub(crate) const NEVER: u64 = u64::MAX;
 
 /// Databases, as many as Redis has.
 pub(crate) const DATABASES: usize = 16;
 
-/// Nobody who sends keys should know where they end up.
+/// A secret hash seed, against hash flooding.
 #[derive(Clone, Copy, Debug)]
 struct Seed(u64, u64);
 
@@ -69,7 +69,7 @@ impl BuildHasher for Seed {
     }
 }
 
-/// Room for `length` bytes, if there is any: whoever sends long requests must not end the server.
+/// Allocates `length` bytes fallibly, so that a large request cannot crash the server.
 pub(crate) fn allocate(length: usize) -> Option<Vec<u8>> {
     let mut room = Vec::new();
     room.try_reserve_exact(length).ok()?;
@@ -104,8 +104,8 @@ impl Store {
         self.limit - self.used
     }
 
-    /// Says how late it is, in milliseconds from any moment on. Without that, values cannot expire,
-    /// and requests that ask for it are refused.
+    /// Sets the current time in milliseconds since an arbitrary epoch. Until it is set, requests
+    /// that set an expiry are refused.
     pub fn set_time(&mut self, now: u64) {
         self.now = Some(now);
         if now >= self.sweep_at {
@@ -138,7 +138,7 @@ impl Store {
         self.clients
     }
 
-    /// Chooses the database that all that follows is about.
+    /// Selects the database for subsequent operations.
     pub(crate) fn select(&mut self, database: usize) {
         self.selected = database;
     }
@@ -175,12 +175,11 @@ impl Store {
         self.used -= sizes.sum::<usize>();
     }
 
-    /// Does what a request asks for, and appends the answer, for a client that has asked for
-    /// nothing else.
+    /// Executes a request as if from a new client, and appends the reply.
     ///
     /// # Errors
     ///
-    /// [`Over`], when the client wants no more.
+    /// [`Over`] if the client quits.
     pub fn answer(&mut self, request: &Request<'_>, output: &mut Vec<u8>) -> Result<(), Over> {
         Client::default().answer(self, request, &[], output)
     }
@@ -198,12 +197,12 @@ impl Store {
         self.find(key).map(|value| &*value.bytes)
     }
 
-    /// Until when a key stays, if it is there.
+    /// A key's expiry time; `None` if the key is absent.
     pub(crate) fn until(&self, key: &[u8]) -> Option<u64> {
         self.find(key).map(|value| value.until)
     }
 
-    /// Has a key stay until then. `false` if it is not there.
+    /// Sets a key's expiry time. Returns `false` if the key is absent.
     pub(crate) fn keep_until(&mut self, key: &[u8], until: u64) -> bool {
         let is_there = self.find(key).is_some();
         if is_there && let Some(value) = self.values_mut().get_mut(key) {
@@ -275,7 +274,7 @@ impl Store {
         if used > self.limit || !self.may_take(room(key) + room(value) + self.growth()) {
             return None;
         }
-        // Within the limit there may still be no piece of memory that is large enough.
+        // Allocation can fail below the limit, because of fragmentation.
         let bytes = copy(value)?;
         let new = Value { bytes, until };
         let values = &mut self.databases[self.selected];
@@ -290,7 +289,7 @@ impl Store {
         Some(before)
     }
 
-    /// Bytes that the table takes anew if it is full.
+    /// Estimated bytes that the next insertion allocates to grow the hash table.
     fn growth(&self) -> usize {
         let values = self.values();
         match values.len() < values.capacity() {
@@ -299,7 +298,7 @@ impl Store {
         }
     }
 
-    /// Whether so many bytes may be allocated now.
+    /// Deducts `bytes` from this call's allocation budget; `false` if it is insufficient.
     pub(crate) fn may_take(&mut self, bytes: usize) -> bool {
         let left = self.spare.checked_sub(bytes);
         self.spare = left.unwrap_or(self.spare);
@@ -320,7 +319,7 @@ fn size(key: &[u8], value: &[u8]) -> usize {
     ENTRY + room(key) + room(value)
 }
 
-/// What an allocator takes for a string if it has a power of two for short ones, and whole pages.
+/// A string's allocated size: a power of two if it is short, otherwise whole pages.
 fn room(string: &[u8]) -> usize {
     match string.len() {
         length @ ..=2048 => length.next_power_of_two().max(16),
@@ -328,8 +327,7 @@ fn room(string: &[u8]) -> usize {
     }
 }
 
-/// Bytes that a key needs beside: two pointers with lengths and an end, in a table that is half
-/// empty.
+/// Overhead per key in bytes: two slice pointers and an expiry time, at a load factor of 50%.
 pub(crate) const ENTRY: usize = 80;
-/// Milliseconds between two looks for values that have expired. Nobody sees them meanwhile.
+/// Milliseconds between sweeps for expired values. Lookups already ignore them.
 const SWEEP_EVERY: u64 = 1_000;

@@ -106,10 +106,10 @@ fn exchange(store: &mut Store, key: &[u8], new: &[u8], until: Until, replies: &m
     }
 }
 
-/// What SET may be asked besides.
+/// The options of SET.
 #[derive(Default)]
 struct Options {
-    /// Only if the key is there, or is not.
+    /// `Some(true)` for XX (the key must exist), `Some(false)` for NX.
     if_there: Option<bool>,
     /// Answer with the old value.
     is_get: bool,
@@ -194,7 +194,7 @@ impl Wrong {
     }
 }
 
-/// When a value ends that shall stay for so many units of `unit` milliseconds.
+/// The expiry time for a TTL of `length` times `unit` milliseconds.
 fn end(store: &Store, length: &[u8], unit: u64) -> Result<u64, Wrong> {
     let now = store.time().ok_or(Wrong::NoClock)?;
     let length = integer(length).ok_or(Wrong::Number)?;

@@ -1,5 +1,5 @@
-//! Allocates and frees as a server does, with the allocator that the command line names:
-//! nanoseconds for each, and the bytes that are in use when memory runs out.
+//! Benchmarks the allocator named on the command line with a server-like workload. Prints
+//! nanoseconds per operation, and the bytes in use when memory runs out.
 #![no_std]
 #![no_main]
 
@@ -16,7 +16,7 @@ static POOLS: Pools = Pools::new();
 
 unikernel::image!(main);
 
-/// Blocks that there may be at once, and those that come and go.
+/// Maximum number of live blocks.
 const PLACES: usize = 8_192;
 const CHANGES: usize = 200_000;
 
@@ -31,9 +31,9 @@ fn main() -> ExitCode {
         }
     };
     let places = Layout::new::<[Option<Block>; PLACES]>();
-    // SAFETY: the layout has a size.
+    // SAFETY: the layout's size is not zero.
     let memory = unsafe { heap.alloc(places) }.cast::<[Option<Block>; PLACES]>();
-    // SAFETY: it is as large, and its values are written before they are read.
+    // SAFETY: the allocation fits the array, whose elements are written before they are read.
     let places = unsafe {
         memory.write([const { None }; PLACES]);
         &mut *memory
@@ -46,7 +46,7 @@ fn main() -> ExitCode {
         changes += 1;
     }
     let ns = began.elapsed().as_nanos() as usize / changes;
-    // Now nothing is freed, and each place is used once more at most.
+    // Fill the empty slots, without freeing, until memory runs out.
     for place in places.iter_mut().filter(|place| place.is_none()) {
         *place = load.allocate();
         if place.is_none() {
@@ -85,12 +85,12 @@ impl Load {
             _ => 16 + choice / 32 % 1_000,
         };
         let layout = Layout::from_size_align(size, 8).ok()?;
-        // SAFETY: the layout has a size.
+        // SAFETY: the layout's size is not zero.
         let start = unsafe { self.heap.alloc(layout) };
         (!start.is_null()).then_some(Block { start, layout })
     }
 
-    /// Frees what is in one of the places, or puts something there; `false` without memory.
+    /// Frees a random slot's block, or allocates one if it is empty; `false` if out of memory.
     fn change(&mut self, places: &mut [Option<Block>]) -> bool {
         let place = self.next() % places.len();
         match places[place].take() {

@@ -1,4 +1,4 @@
-//! Asks for the time over and over: what is a system call elsewhere is a function here.
+//! Reads the clock in a loop, to measure a function call that replaces a system call.
 #![no_std]
 #![no_main]
 

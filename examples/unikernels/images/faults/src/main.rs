@@ -1,4 +1,4 @@
-//! Goes wrong in the way that its command line names.
+//! Triggers the fault named on the command line.
 #![no_std]
 #![no_main]
 
@@ -17,7 +17,7 @@ fn main() -> ExitCode {
         "panic" => panic!("on purpose"),
         "index" => println!("{}", [1, 2, 3][black_box(3)]),
         "null" => {
-            // SAFETY: none: nothing is mapped there, and this is what is shown.
+            // SAFETY: deliberately unsound: the address is unmapped, to demonstrate a page fault.
             let value = unsafe { black_box(with_exposed_provenance::<u64>(8)).read_volatile() };
             println!("{value}");
         }

@@ -1,8 +1,7 @@
 //! The walks of `graph` as a program for Linux: the edges are mapped from the disk, and the kernel
 //! chooses which of their pages stay in memory.
 //!
-//! It gives itself a group whose memory is just enough for its ranks and as many pages of edges as
-//! it is told.
+//! It joins a cgroup whose memory limit fits the ranks and the requested number of edge pages.
 
 use std::fs::{self, File};
 use std::io::{Error, Result};
@@ -51,14 +50,14 @@ impl Edges {
 
     fn neighbours(&self, vertex: usize) -> Neighbours {
         assert!(vertex < self.vertices());
-        // SAFETY: as many vertices are mapped, and any bits are numbers.
+        // SAFETY: `vertex` is within the mapping, and any bit pattern is a valid integer.
         unsafe { self.start.add(vertex).read_volatile() }
     }
 
     /// Pages that are in memory.
     fn resident(&self) -> usize {
         let mut pages = vec![0_u8; self.pages];
-        // SAFETY: the mapping, and a byte for each of its pages.
+        // SAFETY: the range is our mapping, and the output has one byte per page.
         let asked = unsafe {
             libc::mincore(
                 self.start.cast_mut().cast(),
@@ -71,11 +70,11 @@ impl Edges {
     }
 }
 
-/// Faults so far for which a page was read.
+/// Number of major page faults so far.
 fn faults() -> i64 {
-    // SAFETY: plain numbers, which the call fills in.
+    // SAFETY: `rusage` contains only integers, so all zeros is valid.
     let mut usage: libc::rusage = unsafe { std::mem::zeroed() };
-    // SAFETY: likewise.
+    // SAFETY: `usage` is valid for writes.
     let asked = unsafe { libc::getrusage(libc::RUSAGE_SELF, &raw mut usage) };
     assert_eq!(asked, 0, "{}", Error::last_os_error());
     usage.ru_majflt
@@ -94,8 +93,8 @@ fn main() -> Result<()> {
     let edges = Edges::map(&File::open("/dev/vda")?, pages)?;
     for walk in [passes, random_walk] {
         let walk = || walk(edges.vertices(), &|vertex| edges.neighbours(vertex));
-        // A group's memory is counted with what the kernel needs for it, in batches of 64 pages:
-        // its limit is moved until about as many pages fit.
+        // A cgroup is also charged for kernel memory, in batches of 64 pages, so adjust the limit
+        // until about `frames` pages are resident.
         let mut limit = (frames + 512) * PAGE;
         for _ in 0..10 {
             fs::write(format!("{GROUP}/memory.max"), limit.to_string())?;

@@ -43,15 +43,14 @@ fn main() -> Result<(), VirtioError> {
     Ok(())
 }
 
-/// Which page goes when another one is needed.
+/// The page eviction policy.
 #[derive(Clone, Copy, Debug)]
 enum Policy {
-    /// One that was not used lately.
+    /// Evicts a page that was not used recently.
     Usual,
-    /// The one that came last. Whoever passes over all pages in turn needs it again after all
-    /// others.
+    /// Evicts the page loaded last, which a cyclic scan will need last.
     LastLoaded,
-    /// The one whose vertices the fewest others lead to.
+    /// Evicts the page whose vertices have the fewest incoming edges.
     LeastPopular,
 }
 
@@ -92,7 +91,7 @@ impl Graph {
     fn neighbours(&self, vertex: usize) -> Neighbours {
         assert!(vertex < self.vertices());
         let edges = self.0.as_ptr().cast::<Neighbours>();
-        // SAFETY: as many vertices are in the paged memory, and any bits are numbers.
+        // SAFETY: `vertex` is within the mapping, and any bit pattern is a valid integer.
         unsafe { edges.add(vertex).read_volatile() }
     }
 }

@@ -45,15 +45,15 @@ fn main() -> Result<(), net::Error> {
         }
         // Without memory for a thread the connection ends.
         let _ = Builder::new().try_spawn(move || {
-            // A client that is gone is nobody's trouble.
+            // An I/O error only ends this connection.
             let _ = serve(stream, &store);
         });
     }
     Ok(())
 }
 
-/// Whether there is room for another client beside what keys and values may still take. Those who
-/// just left may not be quite gone.
+/// Whether another client fits in the heap, besides the store's unused quota. Retries, because
+/// threads of closed connections may not have freed their memory yet.
 fn has_room(store: &Mutex<Store>) -> bool {
     for _ in 0..500 {
         if HEAP.free() >= RESERVE + store.lock().unwrap().room() {
@@ -66,9 +66,9 @@ fn has_room(store: &Mutex<Store>) -> bool {
 
 /// Bytes that are left free for what the system and other clients need at any time.
 const RESERVE: usize = 256 << 10;
-/// Bytes of answers that a client's thread keeps room for.
+/// Capacity in bytes that a connection's reply buffer may retain.
 const OUTPUT_KEPT: usize = 16 << 10;
-/// Milliseconds that a client waits for memory until it is refused an answer.
+/// Milliseconds that a request waits for memory before it is refused.
 const PATIENCE: u32 = 5_000;
 
 fn serve(mut stream: TcpStream, store: &Mutex<Store>) -> Result<(), net::Error> {
@@ -93,7 +93,7 @@ fn answer(
 ) -> Result<Result<(), Over>, net::Error> {
     let mut waited = 0;
     loop {
-        // A long answer's memory is for others to use.
+        // Release the buffer of a large reply.
         if output.capacity() > OUTPUT_KEPT {
             *output = Vec::new();
         }

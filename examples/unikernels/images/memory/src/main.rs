@@ -1,5 +1,5 @@
-//! Holds the functions that compilers call for memory to loops that go byte by byte, for all short
-//! lengths and distances.
+//! Checks the compiler's memory intrinsics against bytewise loops, for all small lengths and
+//! offsets.
 #![no_std]
 #![no_main]
 
@@ -46,7 +46,7 @@ fn pattern() -> [u8; ROOM] {
 fn moves(to: usize, from: usize, length: usize) -> bool {
     let (old, mut new) = (pattern(), pattern());
     let start = new.as_mut_ptr();
-    // SAFETY: both places are in the array.
+    // SAFETY: both ranges are within the array.
     let answer = unsafe { memmove(start.add(to), start.add(from), length) };
     let expected = |at: usize| {
         if (to..to + length).contains(&at) {
@@ -65,7 +65,7 @@ fn moves(to: usize, from: usize, length: usize) -> bool {
 
 fn sets(length: usize) -> bool {
     let (old, mut new) = (pattern(), pattern());
-    // SAFETY: the place is in the array.
+    // SAFETY: the range is within the array.
     unsafe { memset(new.as_mut_ptr().add(PLACE), 0x1ee, length) };
     let expected = |at: usize| {
         if (PLACE..PLACE + length).contains(&at) {
@@ -85,7 +85,7 @@ fn compares(length: usize) -> bool {
         for change in [-1_i8, 0, 1, 100] {
             let mut other = one;
             other[PLACE + at] = one[PLACE + at].wrapping_add_signed(change);
-            // SAFETY: both places are in the arrays.
+            // SAFETY: both ranges are within their arrays.
             let answer =
                 unsafe { memcmp(one.as_ptr().add(PLACE), other.as_ptr().add(PLACE), length) };
             let expected = if at < length {

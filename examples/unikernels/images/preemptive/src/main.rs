@@ -1,4 +1,4 @@
-//! Threads that never wait for each other, and all get their turn.
+//! Shows that preemption schedules threads that never yield.
 #![no_std]
 #![no_main]
 

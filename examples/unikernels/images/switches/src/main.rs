@@ -1,5 +1,5 @@
-//! Two threads take turns, first with what a call keeps, then with the floating-point state as
-//! well, which neither uses.
+//! Measures context switches between two threads: first saving only callee-saved registers, then
+//! also the unused floating-point state.
 #![no_std]
 #![no_main]
 
@@ -31,7 +31,7 @@ fn turns(change: fn()) {
     }
 }
 
-/// As an operating system does that cannot know.
+/// Also saves the floating-point state, as a general-purpose kernel must.
 fn save_everything() {
     #[repr(align(16))]
     struct State([u8; 512]);

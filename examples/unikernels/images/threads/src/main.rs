@@ -30,7 +30,7 @@ fn main() {
             thread::spawn(move || {
                 for round in 0..50 {
                     let mut words = words.lock().unwrap();
-                    // Whoever comes now waits for the lock.
+                    // Yield with the lock held, to force contention.
                     thread::yield_now();
                     *words.entry((round % 7).to_string()).or_default() += 1;
                 }
@@ -67,7 +67,7 @@ fn main() {
     let slept = began.elapsed().as_millis();
     println!("woken: {:?} after {slept} ms", order.lock().unwrap());
 
-    // Far more than there is memory, one after the other.
+    // In total, these allocations far exceed memory.
     let mut largest = 0;
     for size in (1..2_000_000).step_by(40_000) {
         let block = alloc::vec![7_u8; size];

@@ -1,5 +1,4 @@
-//! Who is connected. When memory runs short, whoever has asked for nothing the longest makes room
-//! for who comes.
+//! Open connections. When memory is short, the one idle longest is closed to admit a new one.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -12,7 +11,7 @@ use unikernel::time::{Duration, Instant};
 
 pub struct Client {
     pub stream: TcpStream,
-    /// Nanoseconds, from the start on; [`BUSY`] while a request is answered.
+    /// Nanoseconds since boot; [`BUSY`] while a request is being served.
     idle_since: AtomicU64,
 }
 
@@ -27,7 +26,7 @@ impl Client {
         }
     }
 
-    /// Says whether the next request has still to begin.
+    /// Marks the connection as waiting for its next request, or as busy.
     pub fn set_idle(&self, is_idle: bool) {
         let since = if is_idle {
             Instant::now().as_nanos()
@@ -51,13 +50,12 @@ impl Clients {
         self.0.retain(|other| !Arc::ptr_eq(other, client));
     }
 
-    /// Drops those for whom there was no thread.
+    /// Removes clients whose thread could not be spawned.
     pub fn forget_gone(&mut self) {
         self.0.retain(|client| Arc::strong_count(client) > 1);
     }
 
-    /// Closes connections on which nothing is asked for until there is room. `false` if there are
-    /// not enough.
+    /// Closes idle connections until `has_room` holds. Returns `false` on timeout.
     pub fn make_room(clients: &Mutex<Self>, has_room: impl Fn() -> bool) -> bool {
         for _ in 0..TRIES {
             if has_room() {
@@ -71,7 +69,7 @@ impl Clients {
                 let _ = client.stream.abort();
             }
             drop(all);
-            // Its thread has to hear of it; and those who just left may not be quite gone.
+            // Let the threads of closed connections exit and free their memory.
             thread::sleep(Duration::from_millis(1));
         }
         false
@@ -79,5 +77,5 @@ impl Clients {
 }
 
 const BUSY: u64 = u64::MAX;
-/// Milliseconds that a client waits for room.
+/// Attempts, 1 ms apart, to free memory for a new connection.
 const TRIES: usize = 50;

@@ -52,7 +52,7 @@ impl From<VirtioError> for Error {
 }
 
 impl Files {
-    /// The volume on the first disk. So many bytes of its files stay in memory.
+    /// Opens the volume on the first disk, with a file cache of `cached` bytes.
     pub fn open(cached: usize) -> Result<Self, Error> {
         let mut disk = Disk::find(0)?;
         let mut header = [0; SECTOR];
@@ -66,13 +66,13 @@ impl Files {
         })
     }
 
-    /// Bytes that files in memory may still take.
+    /// Unused cache capacity in bytes.
     pub fn room(&self) -> usize {
         self.cache.room()
     }
 
-    /// A file by its name: from memory, or by two reads of the disk. What is large is read piece by
-    /// piece as it is sent.
+    /// Looks up a file in the cache, or loads it with two disk reads. Large files are instead read
+    /// in chunks while they are sent.
     pub fn get(&mut self, name: &str) -> Result<Option<Arc<File>>, Error> {
         if let Some(file) = self.cache.get(name) {
             return Ok(Some(file));
@@ -115,7 +115,7 @@ impl Files {
     }
 }
 
-/// Zeros, if there is memory for them: whoever asks for a file must not end the server.
+/// Allocates a zeroed buffer fallibly, so that a request cannot crash the server.
 pub fn buffer(length: usize) -> Result<Vec<u8>, Error> {
     let mut buffer = Vec::new();
     buffer
@@ -126,5 +126,5 @@ pub fn buffer(length: usize) -> Result<Vec<u8>, Error> {
 }
 
 const SECTORS: u64 = (BLOCK / SECTOR) as u64;
-/// Bytes of a large file that are in memory while it is sent.
+/// Chunk size in bytes for sending large files.
 pub const PIECE: usize = 32 << 10;

@@ -46,7 +46,7 @@ fn serve(files: &Arc<Mutex<Files>>) -> Result<(), net::Error> {
     let clients = Arc::new(Mutex::new(Clients::default()));
     for stream in listener.incoming() {
         let mut stream = stream?;
-        // What the files in memory may still take is theirs.
+        // The file cache's unused capacity counts as reserved.
         let has_room = || HEAP.free() >= RESERVE + files.lock().unwrap().room();
         if !Clients::make_room(&clients, has_room) {
             let mut output = Vec::new();
@@ -59,7 +59,7 @@ fn serve(files: &Arc<Mutex<Files>>) -> Result<(), net::Error> {
         let (ours, files) = (Arc::clone(&clients), Arc::clone(files));
         // Without memory for a thread the connection ends.
         let _ = Builder::new().try_spawn(move || {
-            // A client that is gone is nobody's trouble.
+            // An I/O error only ends this connection.
             let _ = answer(&client, &files);
             ours.lock().unwrap().remove(&client);
         });
@@ -79,7 +79,7 @@ fn answer(client: &Client, files: &Mutex<Files>) -> Result<(), net::Error> {
             return stream.write_all(&output);
         }
         input.resize(end + READ, 0);
-        // Between requests it may be closed for others.
+        // An idle connection may be closed to admit a new one.
         client.set_idle(end == 0);
         let count = stream.read(&mut input[end..])?;
         client.set_idle(false);
@@ -113,7 +113,7 @@ fn answer(client: &Client, files: &Mutex<Files>) -> Result<(), net::Error> {
     }
 }
 
-/// Answers a request. What is short waits in `output` for others to go with it.
+/// Responds to a request. Short responses are batched in `output`.
 fn send(
     client: &Client,
     output: &mut Vec<u8>,
@@ -174,7 +174,7 @@ fn send_file(
         let read = files.lock().unwrap().read(file, at, &mut piece);
         if let Err(error) = read {
             println!("{}: {error}", request.name);
-            // The client has the length, and sees that some is missing.
+            // Content-Length was already sent, so the client detects the truncation.
             return client.stream.abort();
         }
         stream.write_all(&piece)?;
@@ -195,9 +195,9 @@ fn fail(output: &mut Vec<u8>, request: &Request, error: &files::Error) {
 
 /// Bytes of files that stay in memory, unless the command line has `cache=`.
 const CACHE: usize = 2 << 20;
-/// Bytes that are left free for those who are served, when another client comes.
+/// Heap bytes that must stay free for existing connections when a new one is accepted.
 const RESERVE: usize = 768 << 10;
 /// Bytes of requests that are read at once.
 const READ: usize = 2048;
-/// Bytes of answers that go out together.
+/// Size in bytes of a batch of responses.
 const TOGETHER: usize = 8 << 10;

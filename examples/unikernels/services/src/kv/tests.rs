@@ -1,4 +1,4 @@
-//! What clients are answered, as Redis would.
+//! Checks that replies match those of Redis.
 
 use super::*;
 use crate::resp::STRING_MAX;
@@ -51,7 +51,7 @@ fn commands_do_what_redis_does() {
     assert!(ask(store, "set k v ex 5\r\n").starts_with("-ERR nothing can expire"));
 }
 
-/// What programs send before they begin, and what they count with.
+/// Handshake commands of client libraries, and counters.
 #[test]
 fn clients_get_answers_that_they_take() {
     let store = &mut Store::new(1 << 20, [1, 2]);
@@ -96,7 +96,7 @@ fn databases_are_apart() {
     );
     let keyspace = "db0:keys=1,expires=0,avg_ttl=0\r\ndb15:keys=1,";
     assert!(ask(store, "info\r\n").contains(keyspace));
-    // Another client begins with the first.
+    // A new client starts in database 0.
     assert_eq!(
         ask(store, "select 15\r\nflushdb\r\ndbsize\r\n"),
         "+OK\r\n+OK\r\n:0\r\n"
@@ -273,7 +273,7 @@ fn a_value_that_is_too_long_is_refused_and_the_client_goes_on() {
     assert!(send(&mut session, store, &within).contains("\r\n-EXECABORT "));
 }
 
-/// What is allocated beside what is stored stays within what may be.
+/// Buffer allocations stay within the memory budget.
 #[test]
 fn requests_and_answers_wait_for_memory() {
     let store = &mut Store::new(8 << 20, [1, 2]);
