@@ -170,7 +170,7 @@ impl Interrupts {
 
     fn settle(&mut self) {
         let Self { lapics, ioapic, .. } = self;
-        // As writes, for remapping, pins send the same.
+        // The MSI writes used for interrupt remapping must match the direct messages.
         let (mut writes, mut messages) = (Vec::new(), Vec::new());
         ioapic.clone().send_pending_writes(|address, data| {
             writes.extend(msi_message(address, data));
@@ -184,7 +184,7 @@ impl Interrupts {
         ioapic.send_pending(|_| panic!("each pin sends once until something happens"));
     }
 
-    /// What the processor is offered is above its priority, and goes into service.
+    /// Checks that a pending vector exceeds the vCPU's priority, and enters service when accepted.
     fn check(&mut self, who: usize) {
         let lapic = &mut self.lapics[who];
         let before = lapic.processor_priority();

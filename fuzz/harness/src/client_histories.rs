@@ -1,4 +1,4 @@
-//! The readers of what clients print, of versions, and of the kind of a history, on hostile text.
+//! Fuzzes the parsers for client logs and versioned events, and history format detection.
 
 use linearizability::{
     NIL, Register, VersionedRegister, form, nullable_register_history, nullable_registers,
@@ -47,8 +47,8 @@ const EVENTS: [&str; 16] = [
     ":value 3}\n",
 ];
 
-/// Reads `data` as each kind of history: once as it is, and twice as a choice of the readers' own
-/// words, by the first half of each byte.
+/// Parses `data` in each history format: once raw, and twice mapped to keywords by each byte's high
+/// nibble.
 pub fn client_histories(data: &[u8]) {
     let raw = String::from_utf8_lossy(data);
     let choose = |words: [&str; 16]| -> String {
@@ -61,7 +61,7 @@ pub fn client_histories(data: &[u8]) {
     };
     let versioned = VersionedRegister { initial };
     for text in [raw.into_owned(), choose(LINES), choose(EVENTS)] {
-        // A wrong kind is an error, or gives another verdict, and must not do more.
+        // The wrong format may give an error or another verdict, but must not panic.
         let _ = form(&text);
         if let Ok(history) = nullable_register_history(&text) {
             judge(&register, &history);

@@ -86,7 +86,7 @@ fn step(
     Ok(())
 }
 
-/// One lap at most, and no frame that the wire could not carry.
+/// Runs the NIC, and checks the bounds on descriptors processed and on frame sizes.
 fn process(memory: &GuestMemoryMmap, nic: &mut E1000) {
     let before = nic.counts().tx_descriptors;
     nic.process(memory, &mut |frame| {
@@ -97,7 +97,7 @@ fn process(memory: &GuestMemoryMmap, nic: &mut E1000) {
     assert!(!nic.has_work());
 }
 
-/// A register, those that start things more often.
+/// Picks a register, biased towards those that trigger work.
 fn register(u: &mut Unstructured<'_>) -> Result<u64> {
     const OFTEN: [u32; 18] = [
         CTRL, MDIC, EECD, EERD, ICS, IMS, RCTL, TCTL, TDBAL, TDLEN, TDH, TDT, RDBAL, RDLEN, RDH,

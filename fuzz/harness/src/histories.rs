@@ -11,7 +11,7 @@ const BUDGET: Budget = Budget {
     configurations: 5_000,
 };
 
-/// Words that the readers know, to be put together by the first half of each byte.
+/// Parser keywords, indexed by each input byte's high nibble.
 const WORDS: [&str; 16] = [
     "{:process 0 ",
     "{:process 1 ",
@@ -31,7 +31,7 @@ const WORDS: [&str; 16] = [
     "INFO  jepsen.util - 1\t:invoke\t:read\tnil\n",
 ];
 
-/// Reads `data` as each kind of history: once as it is, once as a choice of the readers' own words.
+/// Parses `data` in each history format: once raw, and once mapped to keywords.
 pub fn histories(data: &[u8]) {
     let raw = String::from_utf8_lossy(data);
     let words: String = data

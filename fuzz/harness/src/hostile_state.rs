@@ -1,10 +1,10 @@
-//! Saved states that nobody saved: a good one with some of its leaves replaced.
+//! Forges saved states by replacing leaves of a valid one.
 
 use arbitrary::{Result, Unstructured};
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
-/// Replaces up to four leaves of `state`; `None` when the outcome has another shape than a state.
+/// Replaces up to four leaves of `state`; `None` if the result does not deserialize.
 pub(crate) fn hostile<S>(u: &mut Unstructured<'_>, state: &S) -> Result<Option<S>>
 where
     S: Serialize + DeserializeOwned,

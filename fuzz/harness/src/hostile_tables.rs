@@ -1,4 +1,4 @@
-//! Memory full of the same few entries, so that walks through it go far, in circles and out of it.
+//! Fills memory with a few repeated page-table entries, so that walks go deep, loop and leave RAM.
 
 use arbitrary::{Result, Unstructured};
 use guest_paging::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
@@ -6,7 +6,7 @@ use guest_paging::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 /// Bytes of memory.
 pub(crate) const SIZE: usize = 0x1_0000;
 
-/// Each of `entries` at places that `which` decides; there is at least one.
+/// Scatters `entries`, which must not be empty, over memory; `which` seeds the placement.
 pub(crate) fn scatter(entries: &[u64], mut which: u64) -> GuestMemoryMmap {
     let memory = GuestMemoryMmap::from_ranges(&[(GuestAddress(0), SIZE)]).expect("64 KiB");
     for at in (0..SIZE as u64).step_by(8) {

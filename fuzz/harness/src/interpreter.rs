@@ -1,5 +1,5 @@
-//! Random code in a random state: the processor must not panic, must come back, and must do the
-//! same again.
+//! Runs random code from a random CPU state. The emulator must terminate, be deterministic and not
+//! panic.
 
 use arbitrary::{Result, Unstructured};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
@@ -14,7 +14,7 @@ use x86_dbt::{
 ///
 /// When the runs differ.
 pub fn interpreter(data: &[u8]) {
-    // What is missing in the input reads as zeros, so there is no failure to look at.
+    // Exhausted input reads as zeros, so the result can be ignored.
     let _ = run_thrice(&mut Unstructured::new(data));
 }
 
@@ -81,7 +81,7 @@ impl<'a> Seed<'a> {
 
     fn machine(&self, vendor: Vendor) -> Machine {
         let memory = new_memory();
-        // The input's bytes are code, tables and data, again and again.
+        // Fill RAM with copies of the input, which serve as code, tables and data.
         for at in (0..RAM_BYTES).step_by(self.memory.len().max(64)) {
             let len = self.memory.len().min(RAM_BYTES - at);
             memory
@@ -122,7 +122,7 @@ struct Machine {
 }
 
 impl Machine {
-    /// The state, the memory and what went outside, after a bounded run.
+    /// The CPU state, memory and device output after a bounded run.
     fn run(mut self, budget: u64) -> (State, Option<VectorState>, u64, u64, u64) {
         while self.outside.retired < INSTRUCTIONS_MAX {
             let left = INSTRUCTIONS_MAX - self.outside.retired;
@@ -181,7 +181,7 @@ impl PortIo for Outside {
 impl Mmio for Outside {
     fn mmio_read(&mut self, gpa: u64, data: &mut [u8]) {
         assert!((1..=8).contains(&data.len()) && gpa % 4096 + data.len() as u64 <= 4096);
-        // The same again: code in a device is read once more where a run was cut.
+        // Reads must be idempotent: code in MMIO is fetched again when a run resumes.
         for (at, byte) in (gpa..).zip(data) {
             *byte = at.wrapping_mul(0x5851_f42d_4c95_7f2d).to_be_bytes()[1];
         }
@@ -213,7 +213,7 @@ impl Clock for Outside {
         Some(SteadyTsc { start: 0, rate: 3 })
     }
     fn deadline(&mut self) -> u64 {
-        // Where an interrupt comes, a run stops and looks.
+        // Stop at the instruction count of the next interrupt.
         (self.retired / 64) * 64 + if self.retired % 64 < 63 { 63 } else { 64 + 63 }
     }
 }
@@ -298,7 +298,7 @@ fn mode(state: &mut State, input: &mut Unstructured<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Small, or near the edges that matter, or anything.
+/// Picks a small value, a boundary value or a random one.
 fn number(input: &mut Unstructured<'_>) -> Result<u64> {
     Ok(match input.int_in_range(0..=3)? {
         0 => u64::from(input.arbitrary::<u16>()?),

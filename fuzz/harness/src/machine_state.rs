@@ -1,5 +1,5 @@
-//! Saved machines that nobody saved: a good one of which a value here and there is another, as a
-//! forged file or a peer would have it. It is refused, or gives a machine that runs on.
+//! Fuzzes restore with mutated snapshots, as from a forged file or a hostile peer. Each must be
+//! rejected or yield a VM that can run.
 
 mod change;
 mod driver;
@@ -17,18 +17,18 @@ use machine::{
 use virtio_net::NetFeatures;
 
 const RAM: u64 = 4 << 20;
-/// One processor with a virtio network, and two behind a remapping unit with an e1000 and the test
+/// VM configurations: one vCPU with virtio-net, or two with an IOMMU, an e1000 and the test
 /// devices.
 const KINDS: u8 = 2;
 
-/// Restores machines that `data` changes, and goes on with them.
+/// Restores snapshots mutated by `data`, and resumes them.
 pub fn machine_state(data: &[u8]) {
     // The end of the input is the end of the run.
     let _ = restore_all(&mut Unstructured::new(data));
 }
 
 thread_local! {
-    /// A machine of each kind, and what it was at first: making one takes longer than a hundred
+    /// One cached VM per configuration, with its initial state: creation costs more than a hundred
     /// restores.
     static MACHINES: RefCell<BTreeMap<u8, (Machine, SavedState)>> = const { RefCell::new(BTreeMap::new()) };
 }
@@ -44,7 +44,7 @@ fn restore_all(u: &mut Unstructured<'_>) -> Result<()> {
             (machine, good)
         });
         while !u.is_empty() {
-            // Whatever became of it, a good state makes it a machine again.
+            // A valid snapshot must restore, whatever state the VM was left in.
             machine.restore_state(good).expect("as it was saved");
             let bytes = change::changed(u, &good.bytes())?;
             let forged = SavedState::from_bytes(&bytes);
@@ -101,7 +101,7 @@ fn machine(kind: u8) -> Machine {
     machine
 }
 
-/// What a guest, its devices and its host do next.
+/// Exercises the restored VM with guest, device and host operations.
 fn go_on(machine: &mut Machine, u: &mut Unstructured<'_>) -> Result<()> {
     for _ in 0..u.int_in_range(1..=6)? {
         let (engine, board) = machine.parts_mut();
@@ -132,7 +132,7 @@ fn go_on(machine: &mut Machine, u: &mut Unstructured<'_>) -> Result<()> {
                 board.press_power_button();
             }
             _ => {
-                // It may be busy, and be told so.
+                // Saving may fail because the VM is busy.
                 let _ = SavedState::of(engine, board);
             }
         }

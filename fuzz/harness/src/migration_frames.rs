@@ -1,5 +1,5 @@
-//! The bytes of a live migration's channel: any of them give frames, messages and pages, or an
-//! error; and both sides of a migration stand any peer.
+//! Fuzzes the migration stream: decoding must succeed or return an error, and both source and
+//! destination must survive a hostile peer.
 
 use ::live_migration::wire::{FrameReader, FrameWriter, Holds, Kind, PAYLOAD_MAX};
 use ::live_migration::{
@@ -30,8 +30,8 @@ pub fn migration_frames(data: &[u8]) {
     destination(messages().flatten());
 }
 
-/// A source whose destination says anything. The guest runs here unless it was given away or is
-/// being moved.
+/// Feeds arbitrary messages to a source. Its guest must be running unless it was handed over or is
+/// being migrated.
 fn source(messages: impl Iterator<Item = Message>) {
     let mut source = Source::new(Config::AUTOMATIC, LAYOUT, 1).expect("sound");
     let mut runs = true;
@@ -64,14 +64,14 @@ fn source(messages: impl Iterator<Item = Message>) {
     }
 }
 
-/// A destination whose source says anything.
+/// Feeds arbitrary messages to a destination.
 fn destination(messages: impl Iterator<Item = Message>) {
     let source = Source::new(Config::POST_COPY, LAYOUT, 1).expect("sound");
     let mut destination = Destination::new(Accepts::new(LAYOUT));
     let (mut epoch, mut connected) = (0, false);
     for message in messages {
         let mut events = vec![];
-        // Whenever it hung up, the source calls again.
+        // The source reconnects after every disconnect.
         if !std::mem::replace(&mut connected, true) {
             epoch += 1;
             let mut hello = source.hello(0);

@@ -66,7 +66,7 @@ fn check(outcome: NativeOutcome, before: &FxState, after: &FxState) {
     }
 }
 
-/// Mostly of the maps that hold x87, MMX and SSE.
+/// Generates instruction bytes, biased towards the x87, MMX and SSE opcode maps.
 fn arbitrary_bytes(u: &mut Unstructured<'_>) -> Result<[u8; 15]> {
     let mut bytes: [u8; 15] = u.arbitrary()?;
     let escapes: [&[u8]; 7] = [
@@ -102,6 +102,6 @@ fn arbitrary_state(u: &mut Unstructured<'_>) -> Result<FxState> {
     Ok(state)
 }
 
-/// Small, so that long inputs flush.
+/// A small code cache, so that long inputs force a flush.
 const BUDGET: usize = 4096;
 const INSTRUCTIONS_MAX: usize = 64;

@@ -1,5 +1,5 @@
-//! Hostile tables in every dimension: each walk ends after as many references as the levels allow,
-//! with and without an observer the same, and EPT composed for a nested guest lets no more through.
+//! Fuzzes nested page walks. Memory references must be bounded by the levels, an observer must not
+//! change the result, and composed EPT must not grant extra access.
 
 use arbitrary::{Result, Unstructured};
 use guest_paging::nested::{
@@ -13,7 +13,7 @@ use crate::hostile_tables::{near, scatter};
 
 /// Reads tables, their roots and accesses from `data`, in this order.
 pub fn nested_walk(data: &[u8]) {
-    // An input that ends early has said all that it had to say.
+    // Running out of data ends the run.
     let _ = walk_all(&mut Unstructured::new(data));
 }
 
@@ -32,7 +32,7 @@ fn walk_all(input: &mut Unstructured<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Probes, so that no walk changes what the next one finds; then one that marks.
+/// Compares walks without side effects, then runs one that sets accessed and dirty bits.
 fn compare(
     memory: &GuestMemoryMmap,
     guest: &Context,
@@ -59,7 +59,8 @@ fn compare(
         nested::walk(&marking, guest, gva, access, &mut ()),
         expected,
     ) {
-        // Flags may have changed an entry that a table elsewhere consists of, but not the place.
+        // Setting A/D bits may alter an entry that another table aliases, so compare only page
+        // sizes.
         assert_eq!(marked.guest.size, probed.guest.size);
     }
 }
@@ -78,7 +79,7 @@ fn compose(
         user_address: false,
     };
     let pinned = PinnedMemory::new(memory).expect("one aligned region");
-    // Whatever was marked since may have been an entry of these tables too.
+    // A/D updates may have changed entries of these tables too.
     composed.invept();
     let outcome = composed.violation(&pinned, lower, upper, gpa, access);
     let hardware = ept::Context::new(&CAPABILITIES, ComposedEpt::eptp(upper));

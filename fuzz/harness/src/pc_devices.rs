@@ -92,7 +92,8 @@ impl Devices {
         Ok(())
     }
 
-    /// Lets time pass, or jump to the next deadline, which must then lie behind.
+    /// Changes the clock, possibly to the next deadline, and checks that no deadline is left
+    /// overdue.
     fn pass(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
         let earliest = self.deadlines().into_iter().flatten().min();
         self.now = match (earliest, u.int_in_range(0..=3)?) {

@@ -11,8 +11,7 @@ type Element = (u64, (String, Option<Vec<u8>>));
 /// change.
 pub fn rdd_blocks(data: &[u8]) {
     read(data);
-    // Bytes are decoded as themselves, so this is `data` as the payload of a whole block of another
-    // type.
+    // Bytes encode as themselves, so this wraps `data` in a valid block, to decode as another type.
     let mut framed = encode(data);
     if decode::<Element>(&framed).is_ok() {
         assert_eq!(decode::<u8>(&framed).as_deref(), Ok(data));

@@ -50,15 +50,15 @@ fn change(u: &mut Unstructured<'_>) -> Result<()> {
     follow(u, &log)
 }
 
-/// A backup gets the log in parts, and forgets what it has played: it comes by the same events as
-/// who has all of it.
+/// Checks that a backup, which streams the log and discards replayed parts, sees the same events as
+/// a replay of the complete log.
 fn follow(u: &mut Unstructured<'_>, log: &[u8]) -> Result<()> {
     let Ok(mut whole) = Replayer::new(log) else {
         return Ok(());
     };
     let header = whole.header().clone();
     let mut backup = Replayer::joining(&header, whole.mark());
-    // It has the header from elsewhere.
+    // The backup receives the header separately.
     let mut rest = &log[Recorder::new(&header).take().len()..];
     loop {
         while let Some((pos, event)) = backup.play() {
@@ -79,8 +79,7 @@ fn follow(u: &mut Unstructured<'_>, log: &[u8]) -> Result<()> {
     }
 }
 
-/// Plays all there is, as a machine that asks its networks whenever it can. Returns how many events
-/// there were.
+/// Replays the whole log, polling the network as often as possible. Returns the number of events.
 fn play(log: &[u8]) -> u64 {
     let Ok(mut replayer) = Replayer::new(log) else {
         return 0;
@@ -92,7 +91,7 @@ fn play(log: &[u8]) -> u64 {
         assert!(pos >= last && pos <= end);
         last = pos;
     }
-    // Looks alone, by their numbers; a forged log may have them anywhere.
+    // Poll the network by call index; a forged log may have polls anywhere.
     for call in 0..200 {
         let look = replayer.look(0, call);
         assert!(look.deadline.is_none_or(|deadline| deadline >= call));

@@ -19,7 +19,7 @@ fn change(u: &mut Unstructured<'_>) -> Result<()> {
     let (_, mut file) = write(u, Some(id))?;
     assert!(read_all(&file, &parent), "what was written can be read");
     while !u.is_empty() {
-        // Most that matters is in the index.
+        // Bias mutations towards the index at the end of the file.
         let from_end = if u.ratio(7, 8)? { 512 } else { file.len() };
         let at = file.len() - u.int_in_range(1..=from_end.min(file.len()))?;
         file[at] = u.arbitrary()?;
@@ -41,7 +41,7 @@ fn write(u: &mut Unstructured<'_>, parent: Option<SnapshotId>) -> Result<(Snapsh
     }
     for _ in 0..u.int_in_range(0..=3)? {
         let count = u.int_in_range(1..=2)?;
-        // Some are there already.
+        // Fails for pages that were already written.
         let _ = writer.pages(
             u.int_in_range(0..=PAGES - 2)?,
             &vec![u.arbitrary()?; count * PAGE],
@@ -52,7 +52,7 @@ fn write(u: &mut Unstructured<'_>, parent: Option<SnapshotId>) -> Result<(Snapsh
     Ok(writer.finish().expect("to memory"))
 }
 
-/// Reads what there is; whether all of it could be.
+/// Reads the whole snapshot; returns whether every read succeeded.
 fn read_all(file: &[u8], parent: &[u8]) -> bool {
     let limits = Limits {
         index: 1 << 16,

@@ -1,5 +1,4 @@
-//! Volumes by somebody who knows the format and its seed: every entry has a right checksum, and may
-//! say anything else.
+//! Fuzzes shfs with forged entries that have valid checksums.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -65,7 +64,7 @@ fn forge(u: &mut Unstructured<'_>, block: u64, entry: &mut [u8]) -> Result<()> {
         entry[65] = u8::try_from(name.len()).expect("short");
         entry[72..72 + name.len()].copy_from_slice(name.as_bytes());
     }
-    // Sequence, first block, length: near each end of what there can be.
+    // Use boundary values for sequence number, first block and length.
     for field in [8, 16, 24] {
         let number: u64 = u.int_in_range(0..=5 * BLOCK as u64)?;
         let number = match u.int_in_range(0..=3)? {
@@ -127,7 +126,7 @@ impl Device for Memory {
     }
 }
 
-/// Outside the device is a panic: nobody may ask for that.
+/// The byte offset of a sector. An access beyond the device is a bug, and panics.
 fn place(sector: u64) -> usize {
     usize::try_from(sector).expect("a sector of the device") * SECTOR
 }

@@ -6,8 +6,8 @@ use chandy_lamport::{
     recover,
 };
 
-/// Reads `data` as it is, and restores from a storage that it damages: what is found is one of
-/// those that were written.
+/// Parses `data` directly, then uses it to corrupt a storage. A restore may only yield a snapshot
+/// that was written.
 pub fn snapshot_restore(data: &[u8]) {
     if let Ok(manifest) = Manifest::from_bytes(data) {
         let again = Manifest::from_bytes(&manifest.to_bytes());

@@ -67,7 +67,7 @@ fn step(bus: &mut Bus<PhysicalFunction>, u: &mut Unstructured<'_>) -> Result<()>
     Ok(())
 }
 
-/// What is enabled is what the registers say, windows lie apart, and a state is taken up again.
+/// Checks that the enabled VFs match the registers, BARs do not overlap, and the state restores.
 fn check(function: &PhysicalFunction, own: Bdf) {
     let state = function.state();
     let enabled = function.enabled();

@@ -30,7 +30,7 @@ struct Taken {
 }
 
 impl Taken {
-    /// One that has something of everything.
+    /// Finds a snapshot with both recorded messages and prepared output.
     fn new() -> Self {
         let mut all = (0..100).filter_map(Self::after);
         let whole = all.find(|taken| {
@@ -41,7 +41,7 @@ impl Taken {
         whole.expect("a snapshot with recorded messages and prepared output")
     }
 
-    /// The last snapshot of a run whose source goes away.
+    /// The last snapshot of a run whose source fails.
     fn after(seed: u64) -> Option<Self> {
         let outputs = outputs();
         let mut storage = MemoryStorage::default();
@@ -55,7 +55,7 @@ impl Taken {
         })
     }
 
-    /// Whether anything may be other than it was.
+    /// Corrupts the snapshot; returns whether anything may have changed.
     fn damage(&mut self, u: &mut Unstructured<'_>) -> Result<bool> {
         let changes = u.int_in_range(0..=4)?;
         for _ in 0..changes {
@@ -101,7 +101,7 @@ fn replace(u: &mut Unstructured<'_>, storage: &mut MemoryStorage, file: &mut Fil
     Ok(())
 }
 
-/// Puts some bytes in the place of others.
+/// Replaces a range of `bytes` with fuzz input.
 fn edit(u: &mut Unstructured<'_>, bytes: &mut Vec<u8>) -> Result<()> {
     let begin = u.int_in_range(0..=bytes.len())?;
     let end = begin + u.int_in_range(0..=(bytes.len() - begin).min(16))?;
@@ -118,7 +118,7 @@ fn local(seed: u64) -> Local {
     }
 }
 
-/// Counts by key and window, which then go round a few times.
+/// A job that counts by key and window, and feeds the counts through a loop.
 fn job(outputs: &[Shared; 2], numbers: u64) -> Job {
     let outputs = outputs.clone();
     let program = Program::new(KeyGroups::new(8).expect("8 is allowed"));
@@ -158,7 +158,7 @@ fn job(outputs: &[Shared; 2], numbers: u64) -> Job {
     program.job()
 }
 
-/// Numbers, of which each task can read so many before they are gone.
+/// A source of integers that fails after a fixed number per task.
 struct Numbers {
     generator: Generator<fn(u64) -> u64>,
     left: u64,

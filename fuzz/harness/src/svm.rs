@@ -1,6 +1,5 @@
-//! A guest of a guest whose control block, permission maps, nested tables and memory are made up:
-//! it must reach nothing of its host's but what the nested tables lead to, and run translated as it
-//! does interpreted.
+//! Fuzzes an SVM guest's VMCB, permission maps, nested page tables and memory. It must access only
+//! host memory that the nested tables map, and behave the same translated and interpreted.
 
 use arbitrary::{Result, Unstructured};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
@@ -13,9 +12,9 @@ use x86_dbt::{
 ///
 /// # Panics
 ///
-/// When the runs differ, or the guest has written where it has nothing.
+/// If the runs differ, or the guest wrote outside its memory.
 pub fn svm(data: &[u8]) {
-    // What is missing in the input reads as zeros, so there is no failure to look at.
+    // Exhausted input reads as zeros, so the result can be ignored.
     let _ = run_all(&mut Unstructured::new(data));
 }
 
@@ -82,7 +81,7 @@ impl<'a> Seed<'a> {
         let mut nested = Vec::new();
         for page in 0..GUEST_PAGES {
             let own = (GUEST + (page << 12)) | 7;
-            // Where the input has ended, the guest has the page.
+            // Exhausted input yields 0, which maps the page normally.
             nested.push(match input.int_in_range(0..=15u8)? {
                 1 => 0,
                 // Another of its pages, with any rights and reserved bits.
@@ -146,7 +145,7 @@ impl<'a> Seed<'a> {
         // mov eax, VMCB; vmrun; hlt
         load(CODE, &[0xb8, 0x00, 0x40, 0, 0, 0x0f, 0x01, 0xd8, 0xf4]);
         let entries = [
-            // The host's own tables: 1 GiB at its own address.
+            // Host page tables: identity-map 1 GiB.
             (HOST_ROOT, (HOST_ROOT + 0x1000) | 7),
             (HOST_ROOT + 0x1000, 0x87),
             (NESTED_ROOT, (NESTED_ROOT + 0x1000) | 7),
@@ -159,13 +158,13 @@ impl<'a> Seed<'a> {
         }
         load(VMCB, &self.vmcb);
         load(MAPS, &vec![self.maps; 0x5000]);
-        // The input's bytes are code, tables and data, again and again.
+        // Fill RAM with copies of the input, which serve as code, tables and data.
         let length = self.memory.len().clamp(1, GUEST_BYTES);
         for at in (0..GUEST_BYTES).step_by(length.max(64)) {
             let length = self.memory.len().min(GUEST_BYTES - at);
             load(GUEST + at as u64, &self.memory[..length]);
         }
-        // Tables of the guest's in its last pages: 2 MiB at their own address.
+        // Guest page tables, in its last pages: identity-map 2 MiB.
         for (at, entry) in [
             (GUEST_ROOT, (GUEST_ROOT + 0x1000) | 7),
             (GUEST_ROOT + 0x1000, (GUEST_ROOT + 0x2000) | 7),
@@ -223,9 +222,8 @@ fn vmcb(mode: u8) -> Vec<u8> {
     vmcb
 }
 
-/// What a host must see to that wants to keep its memory to itself: nested paging by its own
-/// tables, maps where it has them, and no instruction that takes the machine's addresses: VMRUN,
-/// VMLOAD, VMSAVE.
+/// Forces the VMCB settings that isolation needs: the host's nested tables and permission maps, and
+/// intercepts for VMRUN, VMLOAD and VMSAVE, which take host-physical addresses.
 fn contain(vmcb: &mut [u8]) {
     vmcb[0x090] |= 1;
     vmcb[0x010] |= 0b1101;
@@ -237,7 +235,7 @@ fn contain(vmcb: &mut [u8]) {
 const CODE: u64 = 0x1000;
 const HOST_ROOT: u64 = 0x2000;
 const VMCB: u64 = 0x4000;
-/// For ports, then for MSRs.
+/// Address of the I/O permission map, followed by the MSR permission map.
 const MAPS: u64 = 0x5000;
 const NESTED_ROOT: u64 = 0xa000;
 /// The nested tables, one of each level.

@@ -1,6 +1,6 @@
-//! Hostile tables in both stages of Arm, of VT-d and of nested page tables: each walk ends after as
-//! many references as the levels allow, with and without an observer the same, and a walk that
-//! marks leaves one that does not the same place.
+//! Fuzzes two-stage walks for Arm, VT-d and nested page tables. Memory references must be bounded
+//! by the levels, an observer must not change the result, and walks that set A/D bits must
+//! terminate.
 
 use std::fmt::Debug;
 
@@ -15,7 +15,7 @@ use crate::hostile_tables::{near, scatter};
 
 /// Reads tables, a pair of stages and accesses from `data`, in this order.
 pub fn two_stages(data: &[u8]) {
-    // An input that ends early has said all that it had to say.
+    // Running out of data ends the run.
     let _ = walk_all(&mut Unstructured::new(data));
 }
 
@@ -71,8 +71,7 @@ fn compare<C, S>(
     assert_eq!(found, expected, "with an observer");
     let references = trace.take().len();
     assert!(references < 6 * 6, "{references} references");
-    // May write to an entry that it has passed before: a table elsewhere may consist of it. It
-    // ends.
+    // Setting A/D bits may alter entries that another table aliases, so only check termination.
     let marking = Stage::new(1, lower, Ground::new(&pinned, 1), ());
     let _end = nested::walk(&marking, upper, input, access, &mut ());
 }

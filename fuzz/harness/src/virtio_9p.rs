@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use ::virtio_9p::{Folder, Server};
 use arbitrary::{Result, Unstructured};
 
-/// What one run can make: each message makes one thing at most.
+/// Message limit per run, which also bounds the files created.
 const MESSAGES_MAX: usize = 64;
 pub(crate) const SECRET: &str = "beside the share";
 
@@ -49,7 +49,7 @@ fn drive(u: &mut Unstructured<'_>, share: &Path) -> Result<()> {
         assert!(reply.len() <= MSIZE, "{}", reply.len());
         assert_eq!(reply.is_empty(), request.len() < 7);
         if u.ratio(1, 16)? {
-            // A file may be closed to us by its mode since it was opened.
+            // Reopening may fail if a file's mode changed after it was opened.
             let _ = folder.restore(folder.state());
         }
     }
@@ -59,7 +59,7 @@ fn drive(u: &mut Unstructured<'_>, share: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A type, and fields that may be meant: small numbers, names, any bytes.
+/// Generates a message type and plausible fields: small numbers, names, random bytes.
 fn message(u: &mut Unstructured<'_>) -> Result<Vec<u8>> {
     if u.ratio(1, 16)? {
         let length = u.int_in_range(0..=40)?;
@@ -109,7 +109,7 @@ pub(crate) const NAMES: [&[u8]; 12] = [
     b"\xff\n",
 ];
 
-/// A folder that is gone when this is.
+/// A directory that is removed on drop.
 struct Temporary(PathBuf);
 
 impl Temporary {
@@ -125,7 +125,7 @@ impl Temporary {
 
 impl Drop for Temporary {
     fn drop(&mut self) {
-        // Whatever it is, it is no other's.
+        // Cleanup is best effort.
         let _ = fs::remove_dir_all(&self.0);
     }
 }

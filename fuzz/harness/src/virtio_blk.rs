@@ -87,7 +87,7 @@ fn cut(u: &mut Unstructured<'_>, mut left: u32, at: &mut u64) -> Result<Vec<Segm
         } else {
             u.int_in_range(1..=left)?
         };
-        // A few are in no memory.
+        // Occasionally point a buffer outside guest memory.
         let lost = u.ratio(1, 64)?;
         let address = GuestAddress(if lost { 0x100_0000 } else { *at });
         *at += u64::from(length) + u64::from(u.int_in_range(0..=3_u8)?);
@@ -133,14 +133,14 @@ fn sector(u: &mut Unstructured<'_>) -> Result<u64> {
     u.int_in_range(0..=SECTORS)
 }
 
-/// What a disk is after requests: one vector of bytes in, one out, and no thought for speed.
+/// A simple reference model of the disk, with requests and responses as flat byte vectors.
 struct Model {
     disk: Vec<u8>,
     features: BlkFeatures,
     read_only: bool,
 }
 
-/// What a request leads to: its status, and what is written ahead of it.
+/// A request's status, and the data that precedes the status byte.
 type Outcome = (u8, Vec<u8>);
 
 impl Model {

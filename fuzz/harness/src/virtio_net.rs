@@ -59,7 +59,7 @@ fn drive(u: &mut Unstructured<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Frames as a tap device may hand them in, and what was sent, joined.
+/// Delivers an arbitrary tap frame, or the coalesced `sent` frames, to the receive queue.
 fn receive(
     u: &mut Unstructured<'_>,
     net: &mut VirtioNet,

@@ -7,7 +7,7 @@ use ::virtio_console::virtqueue::{Segment, Serve, VirtioDevice, testing};
 use ::virtio_console::{Port, SerialFeatures, Terminal, VirtioSerial};
 use arbitrary::{Result, Unstructured};
 
-/// Somebody who comes, goes, and types.
+/// A host-side client that connects, disconnects and sends input.
 #[derive(Default)]
 struct Peer {
     typed: VecDeque<u8>,
@@ -55,7 +55,7 @@ fn drive(u: &mut Unstructured<'_>) -> Result<()> {
     let mut queues: Vec<_> = ends.collect();
     while !u.is_empty() {
         let index = u.int_in_range(0..=QUEUES - 1)?;
-        // Most messages are near ones that mean something.
+        // Bias towards nearly valid control messages.
         let message = [u.int_in_range(0..=3)?, 0, 0, 0, u.int_in_range(0..=8)?, 0];
         let value = [u.arbitrary::<bool>()?.into(), 0];
         let address = GuestAddress(0x8000 + 0x100 * index as u64);

@@ -194,7 +194,7 @@ fn write_descriptor(
     Ok(())
 }
 
-/// Into the driver's own area above all: indices, entries, event positions.
+/// Writes random data, mostly to the driver area: indices, ring entries and event fields.
 fn write_anything(
     u: &mut Unstructured<'_>,
     config: &Config,
@@ -216,7 +216,7 @@ fn write_anything(
     Ok(())
 }
 
-/// A state from anywhere is refused, or makes a queue.
+/// Checks that an arbitrary saved state is either rejected or yields a queue.
 fn refuse_or_take(u: &mut Unstructured<'_>, config: &Config) -> Result<()> {
     let state = QueueState {
         config: Config {

@@ -22,7 +22,7 @@ pub fn virtqueue_driver(data: &[u8]) {
     let Ok(mut queue) = queue(&mut u, &memory) else {
         return;
     };
-    // What the device has, by id: the writable bytes.
+    // Writable length of each in-flight chain, by ID.
     let mut out = [None; 16];
     while !u.is_empty() {
         if step(&mut u, &memory, &mut queue, &mut out).is_err() {

@@ -1,5 +1,5 @@
-//! A remapping unit under a guest that writes anything into registers, tables and the queue, with
-//! devices that ask for anything under any source id.
+//! Fuzzes the IOMMU's registers, tables and invalidation queue, with arbitrary requests from any
+//! source ID.
 
 use ::vtd::registers::*;
 use ::vtd::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
@@ -11,7 +11,7 @@ use arbitrary::{Result, Unstructured};
 
 use crate::hostile_state::hostile;
 
-/// Pages of memory: few, so that tables meet each other.
+/// Few pages of memory, so that tables often alias.
 const PAGES: u64 = 16;
 
 struct Machine {
@@ -56,7 +56,7 @@ impl Machine {
         Ok(machine)
     }
 
-    /// As drivers begin, so that a run gets far.
+    /// Initializes the IOMMU as a driver would, to reach deeper code.
     fn begin(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
         let scalable = u64::from(u.arbitrary::<bool>()?) << 10;
         for (register, value) in [
@@ -94,7 +94,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Mostly entries that lead on.
+    /// Writes to guest memory, mostly entries that point to further tables.
     fn change_memory(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
         let page = u.int_in_range(0..=PAGES - 1)?;
         let offset = if u.arbitrary()? {
@@ -172,8 +172,8 @@ impl Machine {
         })
     }
 
-    /// What goes through has the rights that it asked for, and is not in the interrupt range; and
-    /// it goes through again.
+    /// Checks that a successful translation has the requested permissions, avoids the interrupt
+    /// range and succeeds again.
     fn dma(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
         let request = self.request(u)?;
         let Ok(found) = self.unit.translate(&self.memory, &request) else {

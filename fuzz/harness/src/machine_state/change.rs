@@ -3,7 +3,7 @@
 use arbitrary::{Result, Unstructured};
 use ciborium::Value;
 
-/// `state` with up to three values that are others.
+/// Returns `state` with up to three values mutated.
 pub(super) fn changed(u: &mut Unstructured<'_>, state: &[u8]) -> Result<Vec<u8>> {
     let mut value = decoded(state).expect("a state is CBOR");
     for _ in 0..u.int_in_range(1..=3)? {
@@ -12,7 +12,7 @@ pub(super) fn changed(u: &mut Unstructured<'_>, state: &[u8]) -> Result<Vec<u8>>
     Ok(encoded(&value))
 }
 
-/// Goes down by chance, so that each part is changed as often as another, however large it is.
+/// Descends into a random child, so that siblings are mutated equally often whatever their size.
 fn change(u: &mut Unstructured<'_>, value: &mut Value) -> Result<()> {
     match value {
         Value::Array(items) if !items.is_empty() => {
@@ -38,7 +38,7 @@ fn change(u: &mut Unstructured<'_>, value: &mut Value) -> Result<()> {
                 bytes[chosen] = u.arbitrary()?;
             }
         },
-        // Names of variants and devices: another is no state at all.
+        // Changing a variant or device name would only make the state unparsable.
         Value::Text(_) => {}
         Value::Bool(set) => *set = !*set,
         Value::Null => *value = number(u, 0)?,
@@ -54,7 +54,7 @@ fn change(u: &mut Unstructured<'_>, value: &mut Value) -> Result<()> {
     Ok(())
 }
 
-/// Near what it was, at an end of some width, a power of two, or any.
+/// Picks a value near `before`, an integer type's limit, a power of two, or a random value.
 fn number(u: &mut Unstructured<'_>, before: i128) -> Result<Value> {
     let number = match u.int_in_range(0..=5)? {
         0 => before.saturating_add(i128::from(u.int_in_range(-2..=2)?)),

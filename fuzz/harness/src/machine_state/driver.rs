@@ -1,4 +1,4 @@
-//! Drivers of the PCI functions, as short as they can be: windows, messages and queues that run.
+//! Minimal PCI drivers that set up BARs, MSI-X and virtqueues.
 
 use arbitrary::{Result, Unstructured};
 use machine::Board;
@@ -11,7 +11,7 @@ pub(super) fn start_all(board: &mut Board) {
         if identity == u32::MAX {
             continue;
         }
-        // Memory, ports, and the function may reach memory itself.
+        // Enable memory decoding, I/O decoding and bus mastering.
         write_config(board, function, 4, 7);
         enable_messages(board, function);
         if identity & 0xffff == VIRTIO {
@@ -21,7 +21,7 @@ pub(super) fn start_all(board: &mut Board) {
     }
 }
 
-/// One access to the window of some function.
+/// Accesses the BAR of a random function.
 pub(super) fn access(u: &mut Unstructured<'_>, board: &mut Board) -> Result<()> {
     let functions: Vec<_> = functions().collect();
     let base = read_config(board, *u.choose(&functions)?, 0x10);
@@ -40,7 +40,7 @@ pub(super) fn access(u: &mut Unstructured<'_>, board: &mut Board) -> Result<()> 
     Ok(())
 }
 
-/// The mechanism's addresses of the functions on bus 0.
+/// The configuration addresses (mechanism #1) of the functions on bus 0.
 fn functions() -> impl Iterator<Item = u32> {
     (1..12).map(|device| 1 << 31 | device << 11)
 }
