@@ -33,7 +33,7 @@ impl Console {
         }
     }
 
-    /// Likewise, followed by the end of the line.
+    /// Prints formatted text and a newline.
     pub fn print_line(mut self, text: fmt::Arguments<'_>) {
         self.print(text);
         self.write(b"\n");
@@ -83,7 +83,7 @@ fn send(bytes: &[u8]) {
         while unsafe { in8(COM1 + LINE_STATUS) } & QUEUE_EMPTY == 0 {
             core::hint::spin_loop();
         }
-        // SAFETY: likewise.
+        // SAFETY: a UART does not change memory.
         unsafe { out8_all(COM1 + DATA, piece) };
     }
 }

@@ -1,6 +1,5 @@
-//! The processor's tables: segments, interrupt gates, and the stack for interrupts and exceptions.
-//! That is not the interrupted stack, which may itself be the reason for a fault, and below whose
-//! pointer functions keep values.
+//! The GDT, the IDT and a dedicated interrupt stack. The interrupted stack cannot be used: it may
+//! have caused the fault, and its red zone holds live values.
 #![expect(unsafe_code, reason = "tables that the processor reads")]
 
 use core::cell::UnsafeCell;
@@ -35,7 +34,7 @@ pub(crate) fn install() {
         limit: size_of_val(&tables.gates) as u16 - 1,
         base: tables.gates.as_ptr() as u64,
     };
-    // SAFETY: both tables are static; the selectors are those of the first instructions.
+    // SAFETY: both tables are static, and the selectors match those of the boot code.
     unsafe { load_segments(&segments, TASK_SELECTOR) };
     // SAFETY: gates without an entry are not present, and cause a fault.
     unsafe { load_gates(&gates) };
@@ -64,7 +63,7 @@ pub(crate) unsafe fn lead_apart(vector: usize, entry: *const u8) {
     set_gate(vector, entry, 1);
 }
 
-/// `stack` is the number of a stack, as used in gates.
+/// Sets an IDT entry; `stack` selects its interrupt stack.
 fn set_gate(vector: usize, entry: *const u8, stack: u64) {
     let at = entry as u64;
     let gate = [

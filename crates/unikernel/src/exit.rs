@@ -51,7 +51,7 @@ impl<E: Debug> From<Result<(), E>> for ExitCode {
 pub fn exit(code: ExitCode) -> ! {
     // SAFETY: these commands do not make a device change memory.
     unsafe { out32(DEBUG_EXIT, code.0.into()) };
-    // SAFETY: likewise.
+    // SAFETY: these commands do not make a device change memory.
     unsafe { out8(KEYBOARD_CONTROLLER, PULSE_RESET) };
     halt()
 }

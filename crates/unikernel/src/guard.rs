@@ -54,8 +54,7 @@ pub(crate) fn is_guard(address: u64) -> bool {
     table.is_some_and(|table| table[index(address as usize)].load(Ordering::Relaxed) == 0)
 }
 
-/// Maps a page of memory at its own address, or unmaps it. `None` if there is no memory for a
-/// table.
+/// Identity-maps or unmaps a page. `None` if there is no memory for a page table.
 fn map(page: usize, is_there: bool) -> Option<()> {
     let table = small_pages(page).or_else(|| split(page))?;
     let entry = if is_there {
@@ -70,7 +69,7 @@ fn map(page: usize, is_there: bool) -> Option<()> {
     Some(())
 }
 
-/// The table of the pages around an address, unless they are one large page.
+/// The page table that covers `address`; `None` if a large page maps it.
 fn small_pages(address: usize) -> Option<&'static [AtomicU64; 512]> {
     let entry = MEMORY.0[address / LARGE_PAGE as usize].load(Ordering::Relaxed);
     if entry & LARGE != 0 || entry & PRESENT == 0 {

@@ -70,7 +70,7 @@ struct Free {
 
 // SAFETY: there is one processor, and no other thread runs while one is `Held`.
 unsafe impl Sync for Bump {}
-// SAFETY: likewise.
+// SAFETY: there is one processor, and no other thread runs while one is `Held`.
 unsafe impl Sync for Pools {}
 
 impl Bump {
@@ -97,7 +97,7 @@ impl Pools {
     #[must_use]
     pub fn free(&self) -> usize {
         let _held = Held::new();
-        // SAFETY: `Held`, and no reference outlives a call.
+        // SAFETY: `Held` disables preemption, and no reference outlives this call.
         let lists = unsafe { &mut *self.0.get() };
         lists.start();
         lists.pages.free()
@@ -141,14 +141,14 @@ impl Region {
 unsafe impl GlobalAlloc for Bump {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let _held = Held::new();
-        // SAFETY: `Held`, and no reference outlives a call.
+        // SAFETY: `Held` disables preemption, and no reference outlives this call.
         let region = unsafe { &mut *self.0.get() };
         region.take(layout.size(), layout.align())
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         let _held = Held::new();
-        // SAFETY: likewise.
+        // SAFETY: `Held` disables preemption, and no reference outlives this call.
         let region = unsafe { &mut *self.0.get() };
         if block.addr() + layout.size() == region.next {
             region.next = block.addr();
@@ -219,14 +219,14 @@ fn pool(layout: Layout) -> usize {
 unsafe impl GlobalAlloc for Pools {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let _held = Held::new();
-        // SAFETY: `Held`, and no reference outlives a call.
+        // SAFETY: `Held` disables preemption, and no reference outlives this call.
         let lists = unsafe { &mut *self.0.get() };
         lists.take(layout)
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         let _held = Held::new();
-        // SAFETY: `Held`, and no reference outlives a call.
+        // SAFETY: `Held` disables preemption, and no reference outlives this call.
         let lists = unsafe { &mut *self.0.get() };
         match pool(layout) {
             pool @ ..LARGE => lists.give(block, pool),

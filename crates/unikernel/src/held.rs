@@ -15,7 +15,7 @@ impl Held {
         Self(())
     }
 
-    /// Called by a new thread, which replaces one that was held: the new one is not.
+    /// Releases the preemption guard that a new thread inherits from the context switch.
     #[cfg(feature = "threads")]
     pub(crate) fn taken_over() {}
 }
@@ -27,7 +27,7 @@ impl Held {
         Self(())
     }
 
-    /// Called by a new thread, which replaces one that was held: the new one is not.
+    /// Releases the preemption guard that a new thread inherits from the context switch.
     pub(crate) fn taken_over() {
         drop(Self(()));
     }

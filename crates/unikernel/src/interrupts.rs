@@ -92,7 +92,7 @@ pub(crate) fn set_timer(deadline: Instant) {
     }
 }
 
-/// Address and data of a message that interrupts this processor with `vector`. SDM volume 3, 12.11.
+/// The MSI address and data that deliver `vector` to this CPU. SDM volume 3, 12.11.
 #[cfg(feature = "virtio")]
 pub(crate) fn message(vector: u8) -> (u64, u32) {
     (APIC as u64, vector.into())
@@ -108,7 +108,7 @@ pub(crate) fn lead_line(input: u8, vector: u8) -> bool {
     let window = with_exposed_provenance_mut::<u32>(IO_APIC + 0x10);
     // SAFETY: the I/O APIC exists if a device uses one of its inputs, and is mapped as a device.
     unsafe { select.write_volatile(VERSION) };
-    // SAFETY: likewise.
+    // SAFETY: the I/O APIC's registers exist and are mapped as device memory.
     let last = unsafe { window.read_volatile() } >> 16 & 0xff;
     if u32::from(input) > last {
         return false;
@@ -117,9 +117,9 @@ pub(crate) fn lead_line(input: u8, vector: u8) -> bool {
     // Destination is the processor with number 0, and the input is not masked: that bit is in the
     // lower half, which is written last.
     for (register, value) in [(entry + 1, 0), (entry, vector.into())] {
-        // SAFETY: likewise.
+        // SAFETY: the I/O APIC's registers exist and are mapped as device memory.
         unsafe { select.write_volatile(register) };
-        // SAFETY: likewise.
+        // SAFETY: the I/O APIC's registers exist and are mapped as device memory.
         unsafe { window.write_volatile(value) };
     }
     true
@@ -224,7 +224,7 @@ static HAS_DEADLINES: AtomicBool = AtomicBool::new(false);
 /// How long a thread runs while others are ready.
 #[cfg(feature = "preemptive")]
 pub(crate) const SLICE: crate::time::Duration = crate::time::Duration::from_millis(2);
-/// The vectors for devices; the last is for interrupts that were withdrawn.
+/// The first device vector. The last one is the spurious interrupt vector.
 const FIRST: usize = 32;
 const COUNT: usize = 16;
 const TIMER_VECTOR: u8 = 32;

@@ -192,7 +192,7 @@ fn prepare(heap: &'static Pools) -> core::result::Result<(Arc<Task>, Registers),
     open_standard(&process, input)?;
     entry::install(calls::call, calls::fault);
     let task = Task::new(number, process).register();
-    // Its memory is written to from here on.
+    // Switch to the process's address space before loading the program.
     task.begin();
     let process = &task.process;
     let program = elf::load(process, path)?;
@@ -226,7 +226,7 @@ fn open_standard(process: &Process, input: Option<&[u8]>) -> core::result::Resul
     Ok(())
 }
 
-/// The seed for random numbers in the RAM disk, which is removed so that programs cannot read it.
+/// Reads the RNG seed from the initramfs, and removes it so that programs cannot read it.
 fn take_seed() -> Vec<u8> {
     let Ok(place) = tree::find(b"/", SEED, true) else {
         return Vec::new();

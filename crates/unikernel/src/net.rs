@@ -152,7 +152,7 @@ impl TcpListener {
     ///
     /// # Errors
     ///
-    /// None.
+    /// Never fails.
     pub fn local_addr(&self) -> Result<SocketAddr, Error> {
         Ok(SocketAddr::from((Ipv4Addr::UNSPECIFIED, self.port)))
     }
@@ -161,7 +161,7 @@ impl TcpListener {
     ///
     /// # Errors
     ///
-    /// None yet.
+    /// Never fails.
     pub fn accept(&self) -> Result<(TcpStream, SocketAddr), Error> {
         loop {
             let accepted = with(|stack| Ok(stack.accept(self.port)))?;
@@ -223,7 +223,7 @@ impl TcpStream {
     ///
     /// # Errors
     ///
-    /// None.
+    /// Never fails.
     pub fn abort(&self) -> Result<(), Error> {
         self.with(tcp::Socket::abort)
     }
@@ -233,7 +233,7 @@ impl TcpStream {
     ///
     /// # Errors
     ///
-    /// None.
+    /// Never fails.
     pub fn set_nodelay(&self, at_once: bool) -> Result<(), Error> {
         self.with(|socket| socket.set_nagle_enabled(!at_once))
     }

@@ -16,7 +16,7 @@ pub(crate) struct Stack {
 
 // SAFETY: there is one processor, and `change` is called by one thread at a time.
 unsafe impl Send for Stack {}
-// SAFETY: likewise.
+// SAFETY: there is one processor, and `change` is called by one thread at a time.
 unsafe impl Sync for Stack {}
 
 impl Stack {
@@ -51,7 +51,7 @@ impl Stack {
     pub(crate) unsafe fn change(from: *const Self, to: *const Self) {
         // SAFETY: guaranteed by the caller.
         let from = unsafe { &*from };
-        // SAFETY: likewise.
+        // SAFETY: the caller guarantees that `to` is a live stack.
         let to = unsafe { &*to };
         // SAFETY: `to` was left by this function, or was prepared in the same way.
         unsafe { change(from.pointer.as_ptr(), to.pointer.get()) };

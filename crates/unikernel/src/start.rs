@@ -103,15 +103,14 @@ pub(crate) fn first_module() -> &'static [u8] {
 #[cfg(feature = "linux")]
 pub(crate) fn acpi_tables() -> impl Iterator<Item = &'static [u8]> {
     let pointer = start_info().and_then(|info| bytes_at(info.acpi, 36));
-    // 5.2.5.3: the pointer of ACPI 1 is shorter, and contains no list of this kind.
+    // ACPI 5.2.5.3: the RSDP of ACPI 1 is shorter and has no XSDT address.
     let pointer = pointer.filter(|pointer| pointer[15] >= 2);
     let list = pointer.and_then(|pointer| table(number(&pointer[24..])));
     let list = list.filter(|list| list.starts_with(b"XSDT"));
     let addresses = list.unwrap_or_default().get(36..).unwrap_or_default();
     addresses.chunks_exact(8).flat_map(|address| {
         let found = table(number(address));
-        // ACPI 6.5, 5.2.9: the fixed description contains the DSDT's address twice, the longer one
-        // since ACPI 2.
+        // ACPI 6.5, 5.2.9: the FADT has a 32-bit DSDT address and, since ACPI 2, a 64-bit one.
         let fixed = found.filter(|table| table.starts_with(b"FACP"));
         let places = [
             fixed.and_then(|t| t.get(140..148)),
@@ -130,7 +129,7 @@ fn table(address: u64) -> Option<&'static [u8]> {
     bytes_at(address, number(&header[4..8]))
 }
 
-/// Up to eight bytes, the lowest first.
+/// Decodes a little-endian integer of up to eight bytes.
 #[cfg(feature = "linux")]
 fn number(bytes: &[u8]) -> u64 {
     let bytes = bytes.iter().take(8).rev();

@@ -128,16 +128,16 @@ fn measured() -> u64 {
         (0x42, high),
         (0x61, gate | 1),
     ] {
-        // SAFETY: likewise.
+        // SAFETY: an 8254 does not change memory.
         unsafe { out8(port, value) };
     }
     let began = counter();
-    // SAFETY: likewise. On machines without a speaker this port does not exist, and all bits are
-    // set.
+    // SAFETY: reading this port does not change memory. It reads as all ones on machines without a
+    // speaker.
     if unsafe { in8(0x61) } == 0xff {
         count_first(COUNT);
     }
-    // SAFETY: likewise.
+    // SAFETY: an 8254 does not change memory.
     while unsafe { in8(0x61) } & 1 << 5 == 0 {
         core::hint::spin_loop();
     }
@@ -153,9 +153,10 @@ fn count_first(count: u16) {
         unsafe { out8(port, value) };
     }
     for _ in 0..1_000_000 {
-        // SAFETY: likewise. The latched count does not change until both of its bytes are read.
+        // SAFETY: an 8254 does not change memory. The latched count is stable until both bytes are
+        // read.
         unsafe { out8(0x43, 0) };
-        // SAFETY: likewise.
+        // SAFETY: an 8254 does not change memory.
         let left = [(); 2].map(|()| unsafe { in8(0x40) });
         if u16::MAX - u16::from_le_bytes(left) >= count {
             break;

@@ -147,7 +147,7 @@ impl Blocks {
             unsafe { (*before).next = next };
         }
         if !next.is_null() {
-            // SAFETY: likewise.
+            // SAFETY: the lists contain only free blocks.
             unsafe { (*next).before = before };
         }
     }
@@ -163,7 +163,7 @@ fn order(layout: Layout) -> usize {
 unsafe impl GlobalAlloc for Buddy {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let _held = Held::new();
-        // SAFETY: `Held`, and no reference outlives a call.
+        // SAFETY: `Held` disables preemption, and no reference outlives this call.
         let blocks = unsafe { &mut *self.0.get() };
         if blocks.start == 0 {
             let (start, length) = free_memory();
@@ -178,7 +178,7 @@ unsafe impl GlobalAlloc for Buddy {
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         let _held = Held::new();
-        // SAFETY: `Held`, and no reference outlives a call.
+        // SAFETY: `Held` disables preemption, and no reference outlives this call.
         let blocks = unsafe { &mut *self.0.get() };
         blocks.give(block.expose_provenance(), order(layout));
     }
@@ -213,7 +213,7 @@ mod tests {
         const UNIT: usize = 1 << SMALLEST;
         const COUNT: usize = 4096;
         let layout = Layout::from_size_align(COUNT * UNIT, COUNT * UNIT).unwrap();
-        // SAFETY: the layout has a size.
+        // SAFETY: the layout's size is not zero.
         let memory = unsafe { alloc(layout) };
         // It need not begin or end at a large block.
         let (start, length) = (memory.expose_provenance() + 3 * UNIT, (COUNT - 8) * UNIT);

@@ -81,13 +81,13 @@ impl Pages {
         }
         let (mut size, mut next) = (size, after);
         if after.addr() == start + size {
-            // SAFETY: likewise.
+            // SAFETY: the list contains only free ranges.
             let piece = unsafe { *after };
             size += piece.size;
             next = piece.next;
         }
         if !before.is_null() {
-            // SAFETY: likewise.
+            // SAFETY: the list contains only free ranges.
             let piece = unsafe { *before };
             if before.addr() + piece.size == start {
                 write(before.addr(), piece.size + size, next);
@@ -129,7 +129,7 @@ mod tests {
     fn allocations_are_disjoint_and_coalesce() {
         const COUNT: usize = 64;
         let layout = Layout::from_size_align(COUNT * PAGE, 16 * PAGE).unwrap();
-        // SAFETY: the layout has a size.
+        // SAFETY: the layout's size is not zero.
         let memory = unsafe { alloc(layout) };
         let start = memory.expose_provenance();
         let mut pages = Pages::new();
@@ -163,7 +163,7 @@ mod tests {
             }
         }
         for (first, count) in taken {
-            // SAFETY: likewise.
+            // SAFETY: it was taken, and is no longer used.
             unsafe { pages.give(start + first * PAGE, count * PAGE) };
         }
         assert_eq!(pages.free(), COUNT * PAGE);

@@ -14,7 +14,7 @@ pub(super) struct Action {
     pub(super) blocked: u64,
 }
 
-/// By signal.
+/// Signal dispositions, indexed by signal number.
 #[derive(Debug)]
 pub(super) struct Actions(Shared<[Action; 65]>);
 

@@ -61,7 +61,7 @@ impl Hears {
     }
 }
 
-/// By process and number.
+/// Armed timers, keyed by process ID and timer ID.
 static TIMERS: Shared<BTreeMap<(u32, u32), Timer>> = Shared::new(BTreeMap::new());
 /// Wakes the thread that sends signals, once it exists.
 static SENDER: Shared<Option<Waker>> = Shared::new(None);

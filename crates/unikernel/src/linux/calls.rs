@@ -81,7 +81,7 @@ pub(super) extern "C" fn fault(address: usize, is_write: bool) -> bool {
     is_there
 }
 
-/// The exit code that a shell reports for a program that Linux kills for this.
+/// The exit code that a shell reports after SIGKILL.
 const KILLED: u8 = 137;
 
 fn answer(task: &Arc<Task>, number: Option<Sysno>, arguments: [usize; 6]) -> Result {

@@ -88,7 +88,7 @@ fn battery_clock() -> u64 {
 fn register(index: u8) -> u8 {
     // SAFETY: the clock does not change memory.
     unsafe { out8(0x70, index) };
-    // SAFETY: likewise.
+    // SAFETY: the clock does not change memory.
     unsafe { in8(0x71) }
 }
 

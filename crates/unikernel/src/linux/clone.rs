@@ -53,8 +53,8 @@ pub(super) fn fork(task: &Arc<Task>, registers: &Registers) -> Result {
     start_process(task, registers, 0, 0)
 }
 
-/// Likewise in the memory of the current process, which waits until the new one executes another
-/// program or ends.
+/// Like `fork`, but the child shares the parent's memory, and the parent blocks until the child
+/// calls `execve` or exits.
 pub(super) fn vfork(task: &Arc<Task>, registers: &Registers) -> Result {
     start_process(task, registers, CLONE_VM | CLONE_VFORK, 0)
 }
@@ -82,8 +82,7 @@ fn start_process(
     let started = Builder::new().stack_size(STACK).try_spawn(move || {
         task.begin();
         if flags & CLONE_CHILD_SETTID != 0 {
-            // In the new process's memory, at the address from which the C library reads its
-            // number.
+            // Store the child's thread ID in its memory, for the C library.
             let _ = task.process.write(child_place, number);
         }
         run(&task, &registers);

@@ -31,7 +31,7 @@ impl Descriptors {
         self.add_from(0, open, flags & O_CLOEXEC != 0)
     }
 
-    /// Likewise, but not below `lowest`.
+    /// Assigns the lowest free descriptor that is at least `lowest`.
     pub(super) fn add_from(&self, lowest: usize, open: Arc<Open>, closes_on_exec: bool) -> Result {
         if lowest >= FILES_MAX {
             return Err(Errno::EINVAL);

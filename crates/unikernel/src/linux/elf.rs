@@ -140,7 +140,7 @@ impl File {
         segments.filter(|segment| segment.p_type(LE) == PT_LOAD && segment.p_memsz(LE) > 0)
     }
 
-    /// The value that is added to all of its addresses.
+    /// Chooses the load bias, which is added to all addresses in the ELF file.
     fn place(&self, process: &Process) -> Result<usize, String> {
         if self.header.e_type.get(LE) == ET_EXEC {
             return Ok(0);

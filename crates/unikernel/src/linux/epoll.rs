@@ -39,7 +39,7 @@ struct Queue {
 /// A file that is watched.
 struct Interest {
     open: Weak<Open>,
-    /// With its options; 0 after an event that was requested once.
+    /// The event mask and flags; 0 after an `EPOLLONESHOT` event.
     events: AtomicU32,
     data: AtomicU64,
     is_queued: AtomicBool,

@@ -25,7 +25,7 @@ use crate::shared::Shared;
 pub(super) use folder::{chdir, enter, fchdir, getcwd, umask, whole};
 pub(super) use status::{fstat, fstatat, statfs, statx};
 
-/// Used instead of a folder's number: the current directory.
+/// `AT_FDCWD`: stands for the current directory in place of a descriptor.
 pub(super) const HERE: usize = AT_FDCWD.cast_unsigned() as usize;
 
 fn is_here(folder: usize) -> bool {

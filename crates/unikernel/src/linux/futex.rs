@@ -20,7 +20,7 @@ use crate::time::{Duration, Instant};
 
 struct Waiter {
     waker: Waker,
-    /// The wake-ups that apply to it.
+    /// The bitset that a wake-up must match.
     bits: u32,
     is_woken: AtomicBool,
 }

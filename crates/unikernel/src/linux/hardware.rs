@@ -1,4 +1,4 @@
-//! The base of FS and the timer, which the processor has once for all threads.
+//! Per-CPU state that all threads share: the FS base and the timer.
 
 use core::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 

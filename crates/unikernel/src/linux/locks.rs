@@ -13,7 +13,7 @@ use crate::shared::Shared;
 pub(super) enum Owner {
     /// An open file, identified by its address, with `flock`.
     Whole(usize),
-    /// Likewise with a lock on a range.
+    /// An open file, identified by its address, with a byte-range (OFD) lock.
     Open(usize),
     Process(u32),
 }

@@ -17,7 +17,7 @@ pub(super) fn call(number: Option<Sysno>, arguments: &[usize; 6]) -> Result {
     Err(Errno::ENOSYS)
 }
 
-/// A second process of a program with a fixed address.
+/// Reports that a program linked at a fixed address cannot fork.
 pub(super) fn fork() -> Result<()> {
     if SAID.with(|said| said.insert(Sysno::fork)) {
         println!(

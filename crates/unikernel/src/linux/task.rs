@@ -22,7 +22,7 @@ pub(super) struct Task {
     pub(super) is_over: AtomicBool,
     /// The base of FS.
     pub(super) base: AtomicUsize,
-    /// The address at which zero is written when it ends, for waiting threads.
+    /// The `clear_child_tid` address, which is zeroed when the thread exits.
     pub(super) clears: AtomicUsize,
     /// Blocked signals, and pending ones.
     pub(super) blocked: AtomicU64,
@@ -205,7 +205,7 @@ impl Task {
         }
     }
 
-    /// It becomes the only thread of a new program.
+    /// Resets the thread's state for `execve`.
     pub(super) fn begin_again(&self) {
         end_all(self.process.number, Some(self.number));
         let words = [&self.base, &self.clears];

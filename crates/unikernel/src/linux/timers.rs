@@ -20,7 +20,7 @@ struct Made {
     hears: Option<Hears>,
 }
 
-/// By process and number.
+/// POSIX timers, keyed by process ID and timer ID.
 static MADE: Shared<BTreeMap<(u32, u32), Made>> = Shared::new(BTreeMap::new());
 /// Number 0 is the timer that each process has.
 static NUMBERS: AtomicU32 = AtomicU32::new(1);

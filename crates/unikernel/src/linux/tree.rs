@@ -23,7 +23,7 @@ pub(super) struct Node {
     pub(super) mode: AtomicU32,
     /// Seconds since 1970.
     pub(super) modified: AtomicU64,
-    /// The number of its names.
+    /// The hard link count.
     names: AtomicU64,
 }
 
@@ -167,7 +167,7 @@ impl Node {
         }
     }
 
-    /// The number of its names. A folder has one in itself, and one in each of its subfolders.
+    /// The hard link count. A directory's includes its `.` and each subdirectory's `..`.
     pub(super) fn links(&self) -> u64 {
         let Kind::Folder(entries) = &self.kind else {
             return self.names.load(Ordering::Relaxed);
@@ -185,7 +185,7 @@ impl Node {
     }
 }
 
-/// The replaced or removed node has one name less.
+/// Decrements the link count of a replaced or removed node.
 fn lose_name(node: Option<Arc<Node>>) {
     if let Some(node) = node {
         node.names.fetch_sub(1, Ordering::Relaxed);

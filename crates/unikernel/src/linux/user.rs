@@ -88,7 +88,7 @@ impl Process {
         Ok(())
     }
 
-    /// Likewise, unless the address is null.
+    /// Writes a value, unless the address is null.
     pub(super) fn write_if<T: Plain>(&self, address: usize, value: T) -> Result<()> {
         match address {
             0 => Ok(()),
@@ -96,7 +96,7 @@ impl Process {
         }
     }
 
-    /// A string that ends with a zero, without that.
+    /// Reads a NUL-terminated string, without the terminator.
     pub(super) fn text<'a>(&self, address: usize) -> Result<&'a [u8]> {
         self.check(address, 1, false)?;
         // SAFETY: it begins in the program's memory. A string without an end causes a fault, like

@@ -28,7 +28,7 @@ impl Watchers {
     pub(super) fn wake_all(&self) {
         let mut wakers = self.0.with(core::mem::take);
         wakers.drain(..).for_each(Waker::wake);
-        // Its memory is reused.
+        // Put the vector back, to reuse its allocation.
         self.0.with(|place| {
             if place.is_empty() {
                 *place = wakers;

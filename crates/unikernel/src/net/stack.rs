@@ -207,7 +207,7 @@ impl Stack {
         self.interface.update_ip_addrs(|addresses| {
             addresses.clear();
             let loopback = Ipv4Cidr::new(Ipv4Addr::LOCALHOST, 8);
-            // There is space for two.
+            // The interface has capacity for two addresses.
             addresses.extend(own.into_iter().chain([loopback]).map(IpCidr::Ipv4));
         });
         if let Some(own) = own {

@@ -14,7 +14,7 @@ pub(super) struct Mapped {
     input: u8,
 }
 
-/// All such devices.
+/// All virtio-mmio devices on the command line.
 pub(super) fn all() -> impl Iterator<Item = Mapped> {
     let named = command_line().split_whitespace().filter_map(named);
     named.filter(|mapped| mapped.read(MAGIC) == VIRT)
@@ -25,7 +25,7 @@ fn named(option: &str) -> Option<Mapped> {
     let (_length, place) = option
         .strip_prefix("virtio_mmio.device=")?
         .split_once('@')?;
-    // A number may follow.
+    // An optional device ID may follow the IRQ.
     let mut parts = place.split(':');
     let address = parts.next()?.strip_prefix("0x")?;
     let registers = usize::from_str_radix(address, 16).ok()?;
@@ -88,7 +88,7 @@ mod tests {
     #[test]
     fn linux_device_syntax_is_parsed() {
         let mapped = |registers, input| Some(Mapped { registers, input });
-        // Those of Firecracker and of QEMU.
+        // The formats that Firecracker and QEMU generate.
         let found = named("virtio_mmio.device=4K@0xc0001000:5");
         assert_eq!(found, mapped(0xc000_1000, 5));
         let found = named("virtio_mmio.device=512@0xfeb00e00:12");

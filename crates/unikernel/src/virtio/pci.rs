@@ -13,7 +13,7 @@ impl Function {
     pub(super) fn find(numbers: [u32; 2], nth: usize) -> Option<Self> {
         let functions = (0..32).flat_map(|device| {
             let first = Self(device << 3);
-            // Functions other than the first exist only if that declares it.
+            // Functions 1 to 7 exist only if function 0 has the multi-function bit.
             let count = match first.read(0) {
                 u32::MAX => 0,
                 _ if first.read(HEADER) >> 23 & 1 != 0 => 8,
@@ -49,7 +49,7 @@ impl Function {
         })
     }
 
-    /// The address of memory window `index`; `None` if the machine has assigned none.
+    /// The address of memory BAR `index`; `None` if it is unassigned.
     pub(super) fn window(self, index: u8) -> Option<u64> {
         let register = WINDOWS + index.min(5) * 4;
         let low = self.read(register);
@@ -62,7 +62,7 @@ impl Function {
         (address != 0).then_some(address)
     }
 
-    /// Enables its windows, and its access to memory.
+    /// Enables BAR decoding and bus mastering.
     pub(super) fn enable(self) {
         let command = self.read(COMMAND) & 0xffff;
         self.write(COMMAND, command | MEMORY | BUS_MASTER);

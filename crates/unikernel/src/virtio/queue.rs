@@ -82,7 +82,7 @@ impl<const SIZE: usize> Queue<SIZE> {
     pub(super) fn new(kick: Kick, number: u16) -> Self {
         const { assert!(SIZE.is_power_of_two() && SIZE <= 1 << 15) };
         let layout = Layout::new::<Rings<SIZE>>();
-        // SAFETY: the layout has a size.
+        // SAFETY: the layout's size is not zero.
         let rings = unsafe { alloc_zeroed(layout) };
         let Some(rings) = NonNull::new(rings.cast()) else {
             handle_alloc_error(layout)

@@ -237,7 +237,7 @@ pub(super) fn read_at<T>(address: usize) -> T {
 /// Writes a register.
 pub(super) fn write_at<T>(address: usize, value: T) {
     let register = with_exposed_provenance_mut::<T>(address);
-    // SAFETY: likewise.
+    // SAFETY: `address` is a device register of this width.
     unsafe { register.write_volatile(value) };
 }
 

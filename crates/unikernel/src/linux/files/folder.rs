@@ -1,4 +1,4 @@
-//! The current directory of a process, and its mask for new files.
+//! A process's working directory and umask.
 
 use alloc::vec::Vec;
 

@@ -17,7 +17,7 @@ impl Space {
         let root = pages::new_root().ok_or(Errno::ENOMEM)?;
         let mut copy = Map::new(root);
         let copied = self.0.with(|map| fill(&mut copy, map));
-        // Pages that could be written to no longer can.
+        // Flush the TLB, because pages were write-protected.
         pages::forget_all();
         copied.map(|()| Self(Shared::new(copy)))
     }
