@@ -1,4 +1,4 @@
-//! The VMM's memory as the processor's surroundings.
+//! Adapts the VMM's memory to the emulator's platform traits.
 
 use x86_dbt::{Clock, InterruptSource, LinearMemory, Mmio, PortIo};
 

@@ -72,7 +72,7 @@ impl Emulator {
         };
         Err(match (incomplete, accesses.failed) {
             (Incomplete::Refused { writes }, Some((address, error))) => {
-                // A processor checks an operand that it will write for the write at once.
+                // Hardware reports a fault on a read-modify-write operand as a write fault.
                 refused(address, error, if writes { WRITE } else { 0 })
             }
             (Incomplete::Truncated, _) => return Ok(None),
@@ -108,7 +108,7 @@ impl Emulator {
                 return Ok(progress);
             }
         }
-        // Fifteen bytes are an instruction, or too many.
+        // No valid instruction is longer than 15 bytes.
         Err(Error::Unsupported)
     }
 }

@@ -1,4 +1,4 @@
-//! Instructions that are not executed: whose fault it is, and what stays as it was.
+//! Failing instructions: the error reported, and the state left unchanged.
 
 use x86_emulate::{
     Access, Emulator, Error, Exception, Memory, MemoryError, Pages, Translate, Vector,
