@@ -1,12 +1,12 @@
-//! How the lines of a file are written.
+//! Detection of a file's encoding and line endings.
 
 use alloc::borrow::Cow;
 use alloc::string::String;
 
 use crate::{HEAD_BYTES, TextError, UTF8_MARK, ends_in_carriage_returns, refuse_binary, utf8};
 
-/// How the lines of a file are written, as its first bytes tell, for readers that take one line at
-/// a time and count in the file's own bytes.
+/// A file's encoding and line endings, detected from its first bytes, for line-by-line readers that
+/// track byte offsets.
 ///
 /// Unless told otherwise, text is UTF-8 in lines that end in LF or CRLF.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub struct Format {
 enum Kind {
     #[default]
     Utf8,
-    /// UTF-8, in lines that end as Mac OS 9 ended them.
+    /// UTF-8 with CR line endings (Mac OS 9).
     CarriageReturns,
     Utf16Little,
     Utf16Big,
@@ -42,9 +42,8 @@ impl Format {
         })
     }
 
-    /// As [`of`](Self::of), of a file that still grows: where nothing but carriage returns has
-    /// ended a line, as with a bar of progress, a line feed may come, until there are
-    /// [`HEAD_BYTES`].
+    /// Like [`of`](Self::of), for a file that is still growing. CR line endings are not inferred
+    /// from fewer than [`HEAD_BYTES`], because a progress bar may yet be followed by LF.
     ///
     /// # Errors
     ///
@@ -92,8 +91,8 @@ impl Format {
         }
     }
 
-    /// Whether the last bytes of `line`, which begins where a line does or at the file's first
-    /// byte, end it.
+    /// Whether `line` ends with a line terminator. It must start at the beginning of a line or of
+    /// the file.
     #[must_use]
     pub fn has_ended(self, line: &[u8]) -> bool {
         match self.kind {
@@ -108,7 +107,7 @@ impl Format {
     ///
     /// # Errors
     ///
-    /// What is not text in this format, with the place where that is known.
+    /// If the bytes are invalid in this encoding; includes the offset if known.
     pub fn line(self, bytes: &[u8], offset: u64) -> Result<Cow<'_, str>, TextError> {
         let Some(order) = self.order() else {
             return utf8(self.without_end(bytes), offset).map(Cow::Borrowed);
@@ -117,7 +116,7 @@ impl Format {
         Ok(Cow::Owned(without_utf16_end(text)))
     }
 
-    /// As [`line`](Self::line), where all that is no text is replaced.
+    /// Like [`line`](Self::line), but replaces invalid sequences.
     #[must_use]
     pub fn line_lossy(self, bytes: &[u8]) -> Cow<'_, str> {
         let Some(order) = self.order() else {

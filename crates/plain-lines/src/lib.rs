@@ -31,7 +31,7 @@ pub enum TextError {
         "the text is {encoding}, not UTF-8: convert it first, as by `iconv -f {encoding} -t UTF-8`"
     )]
     Encoding {
-        /// As `iconv` calls it.
+        /// The encoding's name in `iconv`.
         encoding: &'static str,
     },
     /// A compressed file.
@@ -49,12 +49,12 @@ pub enum TextError {
     /// A file that another program writes and exports as text.
     #[error("the file is {kind}, not text: {export}")]
     Binary {
-        /// What wrote it.
+        /// The kind of file.
         kind: &'static str,
         /// How to make text of it.
         export: &'static str,
     },
-    /// Lines that end as Mac OS 9 ended them.
+    /// CR line endings (Mac OS 9).
     #[error("lines end in a carriage return alone: convert them first, as by `tr '\\r' '\\n'`")]
     CarriageReturns,
     /// Bytes that are no UTF-8, probably an encoding of one byte for each character.
@@ -62,7 +62,7 @@ pub enum TextError {
         "byte {offset} is not UTF-8: convert the text first, as by `iconv -f ISO-8859-1 -t UTF-8`"
     )]
     NotUtf8 {
-        /// The first of them, from the beginning of the input.
+        /// Offset of the first invalid byte in the input.
         offset: u64,
     },
 }
@@ -108,7 +108,7 @@ pub fn line(bytes: &[u8], offset: u64) -> Result<&str, TextError> {
 ///
 /// # Errors
 ///
-/// What is neither UTF-8 nor UTF-16 with a byte-order mark.
+/// If the input is neither UTF-8 nor UTF-16 with a byte-order mark.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
     refuse_binary(bytes)?;
     let text = match utf16_or_32(bytes) {
@@ -158,7 +158,7 @@ fn utf8(bytes: &[u8], offset: u64) -> Result<&str, TextError> {
     })
 }
 
-/// How a unit of two bytes is read.
+/// Decodes a UTF-16 code unit in one byte order.
 type Order = fn([u8; 2]) -> u16;
 
 fn utf16(bytes: &[u8], order: Order) -> Option<String> {
@@ -167,14 +167,14 @@ fn utf16(bytes: &[u8], order: Order) -> Option<String> {
     String::from_utf16(&units).ok().filter(|_| rest.is_empty())
 }
 
-/// The encoding that is not UTF-8, with the way to read it if a mark tells it.
+/// Detects UTF-16 or UTF-32. Returns the name, and the byte order for UTF-16 with a BOM.
 fn utf16_or_32(head: &[u8]) -> Option<(&'static str, Option<Order>)> {
     match head {
         [0xff, 0xfe, 0, 0, ..] => Some(("UTF-32LE", None)),
         [0, 0, 0xfe, 0xff, ..] => Some(("UTF-32BE", None)),
         [0xff, 0xfe, ..] => Some(("UTF-16", Some(u16::from_le_bytes))),
         [0xfe, 0xff, ..] => Some(("UTF-16", Some(u16::from_be_bytes))),
-        // Without a mark, zeros between letters give it away.
+        // Without a BOM, alternating zero bytes indicate UTF-16.
         [a, 0, b, 0, ..] if *a > 0 && *b > 0 => Some(("UTF-16LE", None)),
         [0, a, 0, b, ..] if *a > 0 && *b > 0 => Some(("UTF-16BE", None)),
         _ => None,
@@ -210,7 +210,7 @@ fn other_files(head: &[u8]) -> Option<TextError> {
     };
     let archive = |unpack| TextError::Archive { unpack };
     Some(match head {
-        // The name of the first file inside tells.
+        // A spreadsheet is recognized by the name of its first ZIP entry.
         [b'P', b'K', 3, 4, rest @ ..] if is_spreadsheet(rest) => SPREADSHEET,
         [0xd0, 0xcf, 0x11, 0xe0, ..] => SPREADSHEET,
         [b'7', b'z', 0xbc, 0xaf, ..] => archive("7z x"),
@@ -226,7 +226,7 @@ fn other_files(head: &[u8]) -> Option<TextError> {
 
 fn is_spreadsheet(archive: &[u8]) -> bool {
     let names: [&[u8]; 3] = [b"xl/", b"[Content_Types].xml", b"opendocument.spreadsheet"];
-    // After a header of 30 bytes.
+    // The entry's name follows the 30-byte ZIP header.
     let start = &archive[..archive.len().min(128)];
     names
         .iter()

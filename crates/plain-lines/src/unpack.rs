@@ -9,12 +9,12 @@ use flate2::read::MultiGzDecoder;
 use liblzma::read::XzDecoder;
 use ruzstd::decoding::{FrameDecoder, StreamingDecoder};
 
-/// What `from` has or, where that is gzip, xz or zstd, what it unpacks to. Other compressed files
-/// come as they are, and [`opening`](crate::opening) names them.
+/// A reader that decompresses gzip, xz and zstd. Other input passes through unchanged;
+/// [`opening`](crate::opening) reports unsupported compression formats.
 pub struct Unpacked<R>(State<R>);
 
 type Reader = Box<dyn Read + Send>;
-/// One that is read, unless all have ended.
+/// The decoder of the current zstd frame; `None` after the last.
 type Frame = Option<Box<StreamingDecoder<Reader, FrameDecoder>>>;
 
 enum State<R> {

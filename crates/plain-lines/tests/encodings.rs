@@ -135,7 +135,7 @@ proptest! {
     #[test]
     fn any_bytes_are_text_or_an_error(bytes: Vec<u8>) {
         if let (Ok(lines), Ok(whole)) = (by_lines(&bytes), decode(&bytes)) {
-            // Of the ends of lines in UTF-16 only a whole text may have CR alone.
+            // CR line endings in UTF-16 are supported only when decoding a whole text.
             let whole = whole.replace('\r', "");
             prop_assert!(lines.concat().replace('\r', "") == whole.replace('\n', ""));
         }
