@@ -1,4 +1,4 @@
-//! Mapped owners, with a server that may not give files away.
+//! Mapped owners, with a server that lacks `CAP_CHOWN`.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;

@@ -132,7 +132,7 @@ pub(super) fn chown_to_creator(
 
 fn change_mode(fid: &Fid, mode: u32) -> Result<(), Errno> {
     let now = fid.path.metadata().map_err(errno)?.mode() & ALL_MODE;
-    // A folder whose group is inherited by its content keeps this property.
+    // Preserve a directory's set-group-ID bit.
     let inherits = if fid.kind == FileType::Directory {
         SETGID
     } else {

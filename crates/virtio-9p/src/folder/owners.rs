@@ -1,4 +1,4 @@
-//! File owners as the guest sees them, for a server that may not give files away.
+//! Maps file owners for the guest, for a server without `CAP_CHOWN`.
 
 use std::collections::HashMap;
 use std::fmt;

@@ -35,7 +35,7 @@ pub struct FolderState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct FidState {
-    /// The number.
+    /// The fid.
     pub number: u32,
     /// The names on the path from the folder; each may contain any bytes.
     pub path: Vec<Vec<u8>>,
@@ -49,7 +49,7 @@ pub struct FidState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum OpenState {
-    /// Not at all.
+    /// The fid is not open.
     No,
     /// A file or a folder.
     File {
@@ -87,13 +87,13 @@ pub enum InvalidFolderState {
     /// A number is used twice, or there are too many.
     #[error("fid {number} is a duplicate, or exceeds the limit")]
     Number {
-        /// The number.
+        /// The fid.
         number: u32,
     },
     /// The file of a fid cannot be opened again.
     #[error("fid {number} cannot be opened again: {path:?}")]
     Open {
-        /// The number.
+        /// The fid.
         number: u32,
         /// Its path in the folder.
         path: PathBuf,
