@@ -22,7 +22,7 @@ use wire::{Fields, put};
 /// Seconds for which the guest may cache a name and its attributes. They do not expire, as Linux
 /// drops the mounts on a name that the host has replaced.
 const FOUND_SECONDS: u64 = 1 << 30;
-/// Likewise that a name is missing: a compiler probes hundreds for each file.
+/// Seconds for which the guest may cache a failed lookup: a compiler probes hundreds per file.
 const MISSING_SECONDS: u64 = 5;
 const READ_MAX: usize = 1 << 20;
 /// The longest value of an extended attribute, and the longest list of names.

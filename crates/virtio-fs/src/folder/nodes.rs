@@ -27,7 +27,7 @@ pub(super) struct Nodes {
     by_path: HashMap<Arc<Path>, u64>,
     /// The number of the latest node; numbers are not used again.
     latest: u64,
-    /// The one read last comes first.
+    /// Open files by node ID, most recently read first.
     open: VecDeque<(u64, File)>,
 }
 
@@ -123,7 +123,7 @@ impl Nodes {
         Ok((self.latest, found))
     }
 
-    /// Takes back so many lookups, and drops the node after the last.
+    /// Decrements a node's lookup count, and drops the node at zero.
     pub(super) fn forget(&mut self, number: u64, lookups: u64) {
         let Some(node) = self.known.get_mut(&number) else {
             return;
