@@ -170,7 +170,7 @@ fn main() -> Result<(), Error> {
         if only.as_ref().is_some_and(|only| only != name) {
             continue;
         }
-        // In turns, and the fastest of each: other load on the host slows both.
+        // Interleave the runs and take each one's best, because host load slows both.
         let (mut raw, mut rows) = (0.0, Vec::new());
         for _ in 0..TURNS {
             raw = raw_stream(usize::try_from(mebibytes << 20)?)?.max(raw);

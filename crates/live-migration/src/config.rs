@@ -5,9 +5,9 @@ use crate::{BATCH_PAGES_MAX, Layout, Prepaging};
 /// Whether the guest may run at the destination before all its memory has arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum PostCopy {
-    /// It may not.
+    /// All memory arrives before the guest runs.
     Never,
-    /// It does, after the rounds of copying.
+    /// Switch to post-copy after the pre-copy rounds.
     Always,
     /// It does if the guest writes its memory faster than it can be sent, so that the downtime
     /// would exceed the goal. If the destination does not support waiting for pages, this is
@@ -51,10 +51,9 @@ pub struct Config {
     pub batch_pages: u32,
     /// Maximum number of pages that are sent and not acknowledged.
     pub window_pages: u32,
-    /// The same two limits while the guest runs at the destination: requested pages wait behind
-    /// these.
+    /// Replaces `batch_pages` during post-copy, when demand-fetched pages queue behind pushed ones.
     pub push_batch_pages: u32,
-    /// See `push_batch_pages`.
+    /// Replaces `window_pages` during post-copy.
     pub push_window_pages: u32,
     /// Number of pages whose sent version is cached, so that they can be sent as deltas the next
     /// time. 0 disables deltas. They are not used with several channels.

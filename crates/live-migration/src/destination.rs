@@ -166,7 +166,7 @@ pub struct Destination {
     takes_over: bool,
     missing: PageSet,
     state: Vec<u8>,
-    /// Complete data to prepare by that was not taken yet.
+    /// Completely received preparation data that the VMM has not taken yet.
     ahead: Vec<u8>,
     arrivals: Vec<u8>,
     /// Number of pages that must arrive before the devices are loaded.
@@ -321,8 +321,8 @@ impl Destination {
         self.fence
     }
 
-    /// The data that the source has sent for the VMM to prepare by, while the guest still runs
-    /// there; `None` if no new complete data has arrived since the last call.
+    /// Takes the preparation data that the source sent while the guest still runs there; `None` if
+    /// no new complete data has arrived since the last call.
     pub fn take_ahead(&mut self) -> Option<Vec<Section>> {
         let ahead = std::mem::take(&mut self.ahead);
         let sections = section::decode(&ahead).ok()?;

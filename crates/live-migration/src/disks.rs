@@ -32,7 +32,7 @@ pub enum DiskError {
     /// Its size cannot be read.
     #[error("cannot use {} as a disk", path.display())]
     Size {
-        /// Its file.
+        /// Path of the disk image.
         path: PathBuf,
         /// The host's reason.
         source: io::Error,
@@ -40,7 +40,7 @@ pub enum DiskError {
     /// It is not the disk that the guest had before.
     #[error("{} has changed", path.display())]
     Changed {
-        /// Its file.
+        /// Path of the disk image.
         path: PathBuf,
         /// What is different.
         source: OtherImage,
@@ -52,7 +52,7 @@ pub enum DiskError {
         path.display()
     )]
     NotShared {
-        /// Its file.
+        /// Path of the disk image.
         path: PathBuf,
     },
 }
@@ -118,7 +118,7 @@ impl Disks {
     ///
     /// # Errors
     ///
-    /// Those of the storage.
+    /// If the storage reports an I/O error.
     pub fn flush(&self) -> io::Result<()> {
         self.in_place().try_for_each(|disk| disk.image.flush())
     }

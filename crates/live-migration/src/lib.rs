@@ -3,7 +3,7 @@
     not(all(feature = "linux", target_os = "linux")),
     doc = "Moves a running guest to another host. The manual, README.md, is here with the feature `linux`."
 )]
-// The one module that needs it, `linux::sys`, says so.
+// Only `linux::sys` opts in to unsafe code.
 #![cfg_attr(not(feature = "linux"), forbid(unsafe_code))]
 #![deny(unsafe_code)]
 

@@ -10,20 +10,20 @@ pub enum Prepaging {
     Sequential,
     /// Continues after the page that was requested last.
     ForwardFrom,
-    /// Continues at each of the last places of requests, in turns, and in the direction in which
-    /// the guest moved there.
+    /// Pushes pages round-robin from the most recent fault locations (pivots), each in the
+    /// direction of the guest's accesses.
     Bubble {
-        /// Number of places.
+        /// Number of fault locations to track.
         pivots: u8,
     },
-    /// These first, such as those that the guest used before, then the others.
+    /// Sends these pages first, for example a recorded working set, and then the rest.
     Recorded(Vec<PageRange>),
 }
 
-/// Maximum distance of a request from a place to count as its continuation.
+/// Maximum distance in pages at which a fault belongs to an existing pivot.
 const NEAR: u64 = 64;
 
-/// A place where the guest requests pages.
+/// A location of recent page faults, from which pages are pushed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Pivot {
     /// The page that was requested last.
@@ -40,7 +40,7 @@ struct Pivot {
 pub struct Prepager {
     policy: Prepaging,
     around: u32,
-    /// The last requested first.
+    /// Ordered by most recent fault first.
     pivots: Vec<Pivot>,
     turn: usize,
     next: u64,
@@ -78,7 +78,7 @@ impl Prepager {
         }
     }
 
-    /// Moves the place to which `page` belongs to the front.
+    /// Moves the pivot near `page` to the front.
     fn learn(&mut self, page: u64, max: usize) {
         let near = |pivot: &Pivot| {
             let (low, high) = (pivot.asked.min(pivot.next), pivot.asked.max(pivot.next));
@@ -129,7 +129,7 @@ impl Prepager {
     }
 }
 
-/// Takes up to `max` pages from a place on, in its direction.
+/// Takes up to `max` pages from a pivot, in its direction.
 fn take_from_pivot(left: &mut PageSet, pivot: &mut Pivot, max: u32) -> Vec<PageRange> {
     if !pivot.down {
         let taken = left.take_from(pivot.next, max);
@@ -143,7 +143,7 @@ fn take_from_pivot(left: &mut PageSet, pivot: &mut Pivot, max: u32) -> Vec<PageR
     {
         left.remove(page);
         pages.push(page);
-        // This is page 0: the place has reached its end.
+        // A descending pivot stops at page 0.
         pivot.next = page.saturating_sub(1);
     }
     let mut taken = Vec::new();

@@ -159,7 +159,7 @@ pub struct Sealer {
     next: u64,
 }
 
-/// Decrypts the other.
+/// Decrypts one direction.
 pub struct Opener {
     state: Arc<StatelessTransportState>,
     next: u64,

@@ -378,7 +378,7 @@ impl Source {
             .map(|at| at.saturating_add(self.config.patience));
         match (self.phase, self.link) {
             (SourcePhase::Done | SourcePhase::Failed(_), _) => None,
-            // The VMM has no time limit.
+            // Requests to the VMM do not time out.
             _ if self.asked.is_some() => None,
             (SourcePhase::Live, Link::Down) => give_up,
             (SourcePhase::Committed, Link::Down) => {

@@ -70,7 +70,7 @@ fn zero_pages_encode_compactly() {
         bytes.fill(0);
     });
     assert_eq!(frame.len(), 32 + 8 + 3);
-    // One of them is the worst case.
+    // Worst case: zero and raw pages alternate, so each needs its own record.
     let alternate = |page: u64, bytes: &mut [u8]| bytes.fill(u8::from(page & 1 == 0));
     let frame = encoder.encode(&mut writer, &batch(0, &[range(0, 64)]), alternate);
     assert_eq!(frame.len(), 32 * 4096 + 32 + 8 + 64 * 2);

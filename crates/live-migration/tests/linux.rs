@@ -83,7 +83,7 @@ fn migrate(
         receives.join().unwrap();
     });
     assert_eq!(receiver.phase(), DestinationPhase::Running);
-    // It finds its memory unchanged, now and until the end.
+    // The migrated guest's memory must hold exactly what it wrote.
     let mut guest = receiver.vmm().take();
     guest.check();
     assert!(sender.into_vmm().paused_once());

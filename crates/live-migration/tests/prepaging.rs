@@ -58,14 +58,14 @@ fn bubble_prepaging_follows_access_direction() {
     let mut prepager = Prepager::new(Prepaging::Bubble { pivots: 2 }, 3);
     assert_eq!(prepager.ask(1000, &mut left), [range(1000, 4)]);
     assert_eq!(prepager.ask(5000, &mut left), [range(5000, 4)]);
-    // Downwards at the first place, upwards at the second.
+    // The guest's faults descend near the first pivot, and ascend near the second.
     assert_eq!(prepager.ask(990, &mut left), [range(987, 4)]);
     assert_eq!(prepager.ask(5010, &mut left), [range(5010, 4)]);
     assert_eq!(prepager.take(&mut left, 8), [range(979, 8)]);
     assert_eq!(prepager.take(&mut left, 8), [range(5014, 8)]);
     // That page is in transit, and shows that the guest moves upwards again.
     assert_eq!(prepager.ask(1000, &mut left), []);
-    // A third place replaces the least recently used one, and has no pages ahead.
+    // A third pivot evicts the least recently used one, and has no pages ahead of it.
     assert_eq!(prepager.ask(9999, &mut left), [range(9999, 1)]);
     assert_eq!(prepager.take(&mut left, 8), [range(1004, 8)]);
     assert_eq!(prepager.take(&mut left, 8), [range(1012, 8)]);

@@ -74,7 +74,7 @@ impl Destination {
         }
         self.load_after = None;
         self.state.clear();
-        // A source that has not received the message that the guest runs sends this again.
+        // The source resends the buffered input if it missed the `Running` message.
         self.arrivals.clear();
     }
 

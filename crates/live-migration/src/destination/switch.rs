@@ -28,7 +28,8 @@ impl Destination {
 
     pub(super) fn handle_state(&mut self, bytes: &[u8]) -> Result<(), LinkError> {
         let state = match self.phase {
-            // Or data to prepare by, if the source runs the guest again after a lost connection.
+            // This may also be preparation data, if the source resumed the guest after a
+            // disconnect.
             DestinationPhase::Prepared => &mut self.arrivals,
             // The source hands the guest over a second time, after a lost connection.
             DestinationPhase::Fencing | DestinationPhase::Running => return Ok(()),
@@ -85,7 +86,7 @@ impl Destination {
                 out.push(DestinationAction::AskFence);
             }
             DestinationPhase::Prepared => self.run(out),
-            // It did so over two connections.
+            // A duplicate commit, resent after a reconnect.
             DestinationPhase::Fencing | DestinationPhase::Running => {}
             DestinationPhase::Failed(_) => out.push(DestinationAction::Send(Message::GaveUp)),
             _ => return Err(LinkError::Unexpected("a guest that is not loaded")),

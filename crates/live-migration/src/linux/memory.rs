@@ -35,9 +35,8 @@ impl Memory {
         }
     }
 
-    /// The expected place of the pages in a payload of `length` bytes, if they are likely to be raw
-    /// pages that follow the last ones. None of these pages has arrived before, so that a wrong
-    /// guess does no harm.
+    /// Predicts which pages a payload of `length` bytes holds, assuming raw pages that follow the
+    /// previous batch. Only pages not yet received qualify, so a misprediction is harmless.
     pub(super) fn guess(&self, length: usize) -> Option<PageRange> {
         let count = length / self.page_size;
         let records = length % self.page_size;

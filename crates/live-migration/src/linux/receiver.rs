@@ -246,7 +246,7 @@ fn read_hello(mut channel: Channel) -> io::Result<(Hello, AcceptedStream)> {
 #[derive(Clone, Copy)]
 enum Pages<'a> {
     None,
-    /// They are already at their place.
+    /// The pages were received directly into guest memory.
     InPlace,
     Of(&'a PageBatch<'a>),
 }
@@ -269,7 +269,7 @@ impl<V: DestinationVmm> Shared<V> {
             let mut destination = lock(&self.destination);
             for action in destination.step(event, self.clock.now()) {
                 if self.perform(action, &destination, &mut writes).is_err() {
-                    // The thread that reads from it notices that too.
+                    // The reader thread sees the closed connection too.
                     lock(&self.link).close(Shutdown::Both);
                 }
             }

@@ -132,15 +132,15 @@ struct Link<'a> {
     first: Mutex<(Writer, PageEncoder)>,
     others: Vec<mpsc::Sender<Batch>>,
     close: &'a [Close],
-    /// Data by which the destination prepares.
+    /// Preparation data for the destination's VMM.
     ahead: Vec<u8>,
     /// The destination was notified that the guest is paused. Changes while `first` is locked.
     has_switched: AtomicBool,
 }
 
 impl Link<'_> {
-    /// Sends the data to prepare by, unless the guest is paused: such data would then be taken as
-    /// its state.
+    /// Sends the preparation data, unless the guest is paused: it would be mistaken for device
+    /// state.
     fn send_ahead(&self) -> io::Result<()> {
         let writer = &mut lock(&self.first).0;
         if self.ahead.is_empty() || self.has_switched.load(Ordering::Acquire) {
@@ -467,8 +467,8 @@ impl<V: SourceVmm> Shared<V> {
         Ok(())
     }
 
-    /// Data by which the destination prepares, if the guest still runs here for a while. The pages
-    /// for it are sent first.
+    /// Collects the preparation data if there is a pre-copy phase, and prioritizes the pages it
+    /// needs.
     fn ahead(&self) -> Vec<u8> {
         if !self.copies_live || lock(&self.source).phase() != SourcePhase::Live {
             return Vec::new();

@@ -19,7 +19,7 @@ pub(super) fn send(
     ram: &GuestRam,
     (header, pages, records): ([u8; HEADER_LEN], Vec<PageRange>, &[u8]),
 ) -> io::Result<()> {
-    // The parts are sent together.
+    // `MSG_MORE` lets the kernel coalesce header, pages and records into full packets.
     send_all(socket, &header, SendFlags::MORE)?;
     for range in pages {
         for (_, slice) in ram.slices(range) {
@@ -63,7 +63,7 @@ pub(super) fn receive(
                 }
                 Err(error) => return Err(io::Error::other(error)),
             };
-            // While they are still in the processor's cache.
+            // Hash the received bytes while they are still in the CPU cache.
             for start in (done..done + count).step_by(PIECE) {
                 let bytes = &mut copy[..PIECE.min(done + count - start)];
                 ram.read_at(page, start, bytes);

@@ -41,7 +41,8 @@ const fn opcode(number: u32) -> Opcode {
 unsafe fn update<const OPCODE: Opcode, T>(fd: &OwnedFd, argument: &mut T) -> io::Result<()> {
     // SAFETY: guaranteed by the caller.
     let updater = unsafe { Updater::<OPCODE, T>::new(argument) };
-    // SAFETY: as above.
+    // SAFETY: the caller guarantees the argument type, and that the effects on memory are
+    // permitted.
     Ok(unsafe { call(fd, updater) }?)
 }
 
@@ -65,7 +66,7 @@ fn open(features: u32, accesses: Accesses) -> io::Result<OwnedFd> {
             unsafe { userfaultfd(flags) }?
         }
         Accesses::All => open_device(flags).or_else(|_| {
-            // SAFETY: as above.
+            // SAFETY: a descriptor does not affect memory until ranges are registered.
             unsafe { userfaultfd(flags) }
         })?,
     };
@@ -108,7 +109,7 @@ unsafe impl Ioctl for New {
     }
 
     unsafe fn output_from_ptr(output: IoctlOutput, _: *mut c_void) -> rustix::io::Result<OwnedFd> {
-        // SAFETY: as above.
+        // SAFETY: the ioctl returned a new descriptor, which nothing else owns.
         Ok(unsafe { OwnedFd::from_raw_fd(output) })
     }
 }

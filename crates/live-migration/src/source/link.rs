@@ -74,7 +74,7 @@ impl Source {
                 }
                 self.begin_round(now, out);
             }
-            // It also reports this while it asks the fence.
+            // The destination also reports `Prepared` while it waits for the fence.
             (SourcePhase::Committed | SourcePhase::Serving, Holds::Prepared) => {
                 out.push(SourceAction::Send(Message::Commit));
             }

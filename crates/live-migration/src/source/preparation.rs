@@ -12,7 +12,7 @@ pub(super) struct Preparation {
     is_refused: bool,
     /// The destination has reported it over this connection, or has exceeded the time limit.
     is_over: bool,
-    /// The guest could move, and waits until then.
+    /// Deadline for the switchover, set once only the preparation delays it.
     until: Option<u64>,
 }
 
@@ -35,7 +35,7 @@ impl Preparation {
         self.until
     }
 
-    /// The guest could move now: returns whether it waits.
+    /// Called when the switchover is possible; returns whether to delay it for the preparation.
     pub(super) fn wait(&mut self, now: u64) -> bool {
         let waits = self.is_requested() && !self.is_over;
         self.until = waits.then(|| now.saturating_add(self.most));

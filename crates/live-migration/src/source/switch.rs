@@ -71,7 +71,7 @@ impl Source {
     ) -> Result<(), LinkError> {
         match self.phase {
             SourcePhase::Committed => {}
-            // The fence or the greeting has already reported it.
+            // Already known from the fence or the reconnect handshake.
             SourcePhase::Serving => return Ok(()),
             _ => return Err(LinkError::Unexpected("that the guest runs")),
         }

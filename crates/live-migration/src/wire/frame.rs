@@ -111,7 +111,7 @@ impl FrameWriter {
         self.header_of(kind, payload.len(), XxHash3_64::oneshot(payload))
     }
 
-    /// Likewise for a payload in several parts: its length and checksum.
+    /// Builds the header for a scattered payload from its total length and checksum.
     pub(crate) fn header_of(&mut self, kind: Kind, length: usize, sum: u64) -> [u8; HEADER_LEN] {
         assert!(length <= PAYLOAD_MAX, "a payload too long for a frame");
         let length = u32::try_from(length).expect("shorter than PAYLOAD_MAX");

@@ -12,7 +12,7 @@ pub const SEALED_VERSION: u16 = 0x8000 | VERSION;
 pub const SEAL: [u8; 8] = *b"\xffsealed1";
 /// Sent by a destination instead of the length of its first record, if it has another secret.
 pub const OTHER_SECRET: u16 = 0;
-/// Likewise if it has no secret.
+/// Sent in place of the first record's length by a destination that has no secret.
 pub const NO_SECRET: u16 = u16::MAX;
 
 /// The guest's memory, which must be equal on both sides.
@@ -61,7 +61,7 @@ impl Features {
     /// prepared: the source waits for that.
     pub const PREPARED_AHEAD: Self = Self(16);
 
-    /// The features in both sets.
+    /// The union of both sets.
     #[must_use]
     pub const fn and(self, other: Self) -> Self {
         Self(self.0 | other.0)

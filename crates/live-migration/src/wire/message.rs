@@ -10,8 +10,7 @@ pub enum Holds {
     Nothing,
     /// The acknowledged pages. The guest does not run there.
     Pages,
-    /// Those, and the loaded devices. The guest does not run there, but will once the source
-    /// commits.
+    /// The acknowledged pages and the loaded devices. The guest runs once the source commits.
     Prepared,
     /// The guest runs there, and some pages are missing.
     Running {

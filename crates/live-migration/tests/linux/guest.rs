@@ -25,8 +25,8 @@ pub(crate) fn memory() -> GuestMemoryMmap {
     GuestMemoryMmap::from_ranges(&regions).unwrap()
 }
 
-/// Likewise with huge pages, if the kernel has some: a write then also allocates memory for
-/// neighbouring pages.
+/// Creates guest memory with huge pages if available, so that a write also populates neighbouring
+/// pages.
 #[expect(unsafe_code, reason = "advice about mappings has no safe interface")]
 pub(crate) fn huge_memory() -> GuestMemoryMmap {
     let memory = memory();
@@ -41,7 +41,7 @@ pub(crate) fn huge_memory() -> GuestMemoryMmap {
     memory
 }
 
-/// Likewise in a memory file, which other programs could map.
+/// Creates guest memory backed by a memfd, which other processes could map.
 pub(crate) fn shared_memory() -> GuestMemoryMmap {
     let file = |length| {
         let file = File::from(memfd_create("guest", MemfdFlags::CLOEXEC).unwrap());

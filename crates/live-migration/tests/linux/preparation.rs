@@ -53,7 +53,7 @@ struct There {
 }
 
 impl DestinationVmm for There {
-    /// Takes until the guest could move.
+    /// Blocks until the source has completed a pre-copy round.
     fn prepare(&self, _: Vec<Section>) {
         self.copied.lock().unwrap().recv().unwrap();
         self.has_prepared.store(true, Ordering::Release);
@@ -86,7 +86,7 @@ fn the_source_pauses_its_guest_when_the_destination_has_prepared() {
         rounds: 0,
     };
     let sender = Sender::new(Config::PRE_COPY, ram, source, 7, 1).unwrap();
-    // The result does not depend on time.
+    // A timeout that never expires keeps the test independent of timing.
     let mut sender = sender.with_preparation(Duration::from_secs(3600));
     let (near, far) = UnixStream::pair().unwrap();
     std::thread::scope(|scope| {
@@ -95,6 +95,6 @@ fn the_source_pauses_its_guest_when_the_destination_has_prepared() {
         let end = sender.run(vec![Channel::unix(near).unwrap()]);
         assert_eq!(end, End::Finished(Ok(())));
     });
-    // All pages, those written until the destination had prepared, and the rest.
+    // Rounds: all pages, pages dirtied during the preparation, and the final stop-and-copy.
     assert_eq!(sender.into_vmm().rounds, 3);
 }

@@ -57,7 +57,7 @@ fn the_guest_is_not_paused_before_the_destination_has_prepared() {
         source.step(said(1, ack.clone()), 12 * MS);
         let actions = source.step(SourceEvent::Dirty(PageSet::new(100)), 12 * MS);
         assert_eq!(actions[1..], [SourceAction::Pause]);
-        // It arrives too late, or repeatedly.
+        // A late or duplicate "prepared" message is ignored.
         assert_eq!(source.step(said(1, HAS_PREPARED), 12 * MS), []);
     }
 }

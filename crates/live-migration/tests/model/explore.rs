@@ -53,7 +53,7 @@ pub(crate) fn explore(start: World) -> Found {
         }
     }
     found.states = before.len();
-    // Backwards from the states with a valid result, or without a possible one.
+    // Liveness: search backwards from the states where the guest runs for good or is lost.
     let mut fine = vec![false; before.len()];
     let mut stack = [good, lost].concat();
     while let Some(number) = stack.pop() {

@@ -129,7 +129,7 @@ impl World {
         }
     }
 
-    /// Likewise with a source that waits until its destination has prepared.
+    /// Makes the source wait until the destination has prepared.
     pub(crate) fn preparing(mut self) -> Self {
         self.source.as_mut().unwrap().wait_for_preparation(1);
         self
@@ -378,7 +378,7 @@ impl World {
         self.budget.writes -= 1;
         let side = usize::from(self.runs[1]);
         if side == 1 && !self.present.contains(page) {
-            // It waits, and will write later.
+            // The guest faults on the missing page, and retries the write later.
             return self.destination(DestinationEvent::Fault(page));
         }
         self.writes += 1;

@@ -42,7 +42,7 @@ pub(super) struct Region {
 // SAFETY: the memory stays mapped while the region exists, and is only accessed by copies of the
 // kernel and the processor, which may race with the guest: see `GuestRam::read`.
 unsafe impl Send for Region {}
-// SAFETY: as above.
+// SAFETY: shared access only copies bytes, and never creates references into the mapping.
 unsafe impl Sync for Region {}
 
 impl Region {

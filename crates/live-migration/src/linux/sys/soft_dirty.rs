@@ -46,7 +46,7 @@ impl DirtyLog {
     ///
     /// # Errors
     ///
-    /// Those of the kernel, and of `at_rest`.
+    /// If the kernel or `at_rest` returns an error.
     pub fn take(
         &mut self,
         at_rest: impl FnOnce(Box<dyn FnOnce() -> io::Result<PageSet> + Send>) -> io::Result<PageSet>,
