@@ -30,7 +30,8 @@ pub(crate) struct PairTest {
     /// Start address of the common memory.
     pub(crate) start: u64,
     pub(crate) length: u64,
-    /// The turns that lead there.
+    /// The preemption points (vCPU, instruction count) that reproduce the run up to the first
+    /// access.
     pub(crate) places: Vec<(u8, u64)>,
     /// The position after the other's access, if only that processor continues.
     pub(crate) then: (u8, u64),
@@ -47,7 +48,7 @@ pub(crate) struct Tried(HashMap<(u64, u64), u32>);
 impl Tried {
     /// Returns the pairs of a run that are worth testing.
     ///
-    /// The run began after this many instructions.
+    /// `began` is the instruction count at the start of the run.
     pub(crate) fn plan(
         &mut self,
         accesses: &[Access],
@@ -117,7 +118,7 @@ impl Access {
             && other.start < self.start.saturating_add(self.length)
     }
 
-    /// Returns turns that repeat the run up to here, where the processor loses its turn.
+    /// Returns the preemption points that reproduce the run and preempt this access's vCPU here.
     pub(crate) fn turns(&self, switches: &[Switch]) -> Vec<(u8, u64)> {
         let forced = switches.iter().filter(|switch| switch.is_forced);
         let before = forced.filter(|switch| {
@@ -128,7 +129,7 @@ impl Access {
         places.chain([self.place()]).collect()
     }
 
-    /// The position of its processor.
+    /// The vCPU index and its instruction count at this access.
     fn place(&self) -> (u8, u64) {
         let number = u8::try_from(self.processor).unwrap_or(u8::MAX);
         (number, self.ticks[self.processor])
@@ -143,9 +144,9 @@ pub(crate) const WORD: u64 = 8;
 const ACCESSES_PER_WORD: usize = 8;
 /// Maximum number of instructions up to the second access, while the other processor is held back.
 const FAR: u64 = 60_000;
-/// Number of instructions allowed in addition.
+/// Extra instructions that a pair test may run.
 const SLACK: u64 = 20_000;
-/// Maximum number of pairs tested from one moment.
+/// Maximum number of pairs tested per checkpoint.
 const PAIRS_PER_RUN: usize = 12;
 /// Maximum number of tests per pair: most are always ordered by locks.
 const TRIES: u32 = 6;

@@ -54,9 +54,10 @@ pub struct Detectors {
 /// The accesses to detect in a run, besides uses of freed memory.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum WatchMode {
-    /// None.
+    /// No additional accesses.
     Nowhere,
-    /// None, but objects of modules are tracked for the next moment, and their sleeps recorded.
+    /// No additional accesses, but tracks modules' allocations for the next checkpoint, and records
+    /// their sleeps.
     AtOwners,
     /// Accesses out of bounds.
     AroundObjects,
@@ -68,7 +69,7 @@ pub(crate) enum WatchMode {
     At(u64, u64),
 }
 
-/// The state of the detectors at a moment of the machine.
+/// The detectors' state at a checkpoint.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DetectorState {
     pub(crate) freed: Freed,
@@ -115,7 +116,7 @@ impl Detectors {
         detectors
     }
 
-    /// Enables or disables the stops of the processors for the detectors.
+    /// Enables or disables the detectors' breakpoints on all vCPUs.
     pub fn watch(&mut self, machine: &mut Machine, watches: bool) {
         self.begin(machine);
         let addresses = match watches {
@@ -148,8 +149,8 @@ impl Detectors {
         self.begin_with(machine, &DetectorState::default(), WatchMode::AroundObjects);
     }
 
-    /// Like [`begin`](Self::begin), for a moment whose state of the detectors is `known`;
-    /// `watch_mode` selects the accesses to detect from now on.
+    /// Like [`begin`](Self::begin), but restores the detector state `known` of a checkpoint.
+    /// `watch_mode` selects the accesses to detect.
     pub(crate) fn begin_with(
         &mut self,
         machine: &mut Machine,
@@ -261,7 +262,7 @@ impl Detectors {
         }
     }
 
-    /// Examines why a processor has stopped.
+    /// Handles a vCPU's breakpoint or watchpoint hit.
     fn look(&mut self, engine: &mut DbtEngine, reason: StopReason) -> Option<Finding> {
         self.handle_allocator_writes(engine);
         let number = engine.stopped_processor();
@@ -334,8 +335,7 @@ pub(crate) fn run(
     look: &mut dyn FnMut(&mut DbtEngine, StopReason) -> Option<Finding>,
 ) -> Ran {
     let end = machine.engine().ticks().saturating_add(instructions);
-    // If a processor has stopped in the middle of its turn, the machine can be reset to an earlier
-    // state, but not saved.
+    // A VM stopped in the middle of a time slice can be rolled back, but not saved.
     let mut is_inside = false;
     loop {
         let left = end.saturating_sub(machine.engine().ticks());

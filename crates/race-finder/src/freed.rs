@@ -22,7 +22,7 @@ pub(crate) struct Freed {
 pub(crate) enum Kind {
     /// An object of a cache, as freed by `kfree`.
     Object,
-    /// Whole pages, in the mapping of all memory.
+    /// Whole pages in the kernel's direct map.
     Pages,
     /// Unmapped addresses, for instance after `vfree`. Processors may still have cached
     /// translations.
@@ -254,7 +254,7 @@ pub(crate) fn word(cpu: &Cpu, address: u64) -> Option<u64> {
 
 /// Maximum number of watched objects: each slows down all accesses to its page.
 const OBJECTS_MAX: usize = 64;
-/// Number of objects that remain watched in all schedules from the next moment.
+/// Number of freed objects that stay watched after the next checkpoint.
 const LATEST: usize = 8;
 /// Maximum size of an object in a cache; larger ones are pages.
 const OBJECT_SIZE_MAX: u64 = 8 << 10;

@@ -150,7 +150,7 @@ fn is_atomic(instruction: &Instruction) -> bool {
     instruction.has_lock_prefix() || exchanges
 }
 
-/// The same value as in [`Stack`](crate::stack::Stack).
+/// The kernel stack size, as in [`Stack`](crate::stack::Stack).
 const STACK: u64 = 16 << 10;
 /// Maximum length of a function in bytes.
 const FUNCTION_BYTES_MAX: u64 = 1 << 17;

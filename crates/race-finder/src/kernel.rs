@@ -19,7 +19,7 @@ pub struct Kernel {
     pub(crate) hooks: HashMap<u64, Hook>,
     /// Functions that may access free memory, by start address.
     pub(crate) roles: HashMap<u64, Role>,
-    /// Code ranges of those that keep lists in free memory.
+    /// Code ranges of the allocator functions that store free lists in freed memory.
     pub(crate) lists: Vec<Range<u64>>,
     /// Functions that allocate memory, and the argument with the size.
     pub(crate) allocators: HashMap<u64, SizeArgument>,
@@ -192,7 +192,7 @@ impl Kernel {
                 Some(thread + types.offset("thread_struct", "sp")?)
             }),
             preempt_count: symbols.address("__preempt_count").or_else(|| {
-                // From 6.2 to 6.14 it is in a structure.
+                // From Linux 6.2 to 6.14, the preemption count is a field of `pcpu_hot`.
                 let count = types.as_ref()?.offset("pcpu_hot", "preempt_count")?;
                 Some(symbols.address("pcpu_hot")? + count)
             }),

@@ -238,7 +238,7 @@ fn choose_frame<'a>(
 
 /// The longest delay for a switch, in milliseconds: enough for several system calls in an emulator.
 const SHORT: u32 = 5;
-/// That before an operation with a wait, which is about as long.
+/// Delay in milliseconds before an operation that itself waits about this long.
 const ENTRY: u32 = 20;
 /// Parts of the paths of code that the whole kernel uses.
 const GENERAL: [&str; 6] = [

@@ -1,5 +1,4 @@
-//! The search: runs one schedule after the other from a moment of the machine, then advances to the
-//! next moment.
+//! The search: runs many schedules from one checkpoint, then advances to the next checkpoint.
 
 mod accesses;
 mod causes;
@@ -23,51 +22,50 @@ use focus::{Focus, Preemption};
 pub use results::{Delay, Found, Next, Program, Shrunk};
 use trials::Trials;
 
-/// Runs a machine again and again, each time with different turns of its processors. Its workload
-/// should run forever: the search advances through it moment by moment, so that programs have
-/// warmed up when their races are searched.
+/// Runs a VM repeatedly with different vCPU schedules. The workload should run forever: the search
+/// advances through it checkpoint by checkpoint, so programs are warmed up when tested.
 #[derive(Debug)]
 pub struct Search {
     kernel: Arc<Kernel>,
     detectors: Detectors,
-    /// The start of the search, and the current moment.
+    /// The checkpoint at which the search started.
     first: Checkpoint,
     checkpoint: Checkpoint,
-    /// The detectors' state at the current moment.
+    /// The detectors' state at the current checkpoint.
     known: DetectorState,
-    /// Number of instructions before it.
+    /// The instruction count at the current checkpoint.
     began: u64,
     seed: u64,
     step: u64,
-    /// Number of schedules left from the current moment.
+    /// Number of schedules left to run from the current checkpoint.
     left: u32,
-    /// The special tasks of some of them, in reverse order.
+    /// Pending special-purpose schedules, in reverse order.
     plans: Vec<Plan>,
     /// The pairs of accesses tested so far.
     tried: Tried,
     has_data_races: bool,
     trials: Trials,
-    /// The tasks that sleep at the current moment because the search has made them.
+    /// Tasks that the search has put to sleep, as of the current checkpoint.
     holds: Vec<Delay>,
-    /// The moment before these holds, from which the search continues.
+    /// The checkpoint before these holds, from which the search continues.
     unheld: Option<(Checkpoint, DetectorState)>,
     focus: Vec<Focus>,
-    /// Number of moments until accesses are recorded again, and the previous such number: it grows
-    /// as long as nothing new is found.
+    /// Checkpoints until accesses are recorded again, and the previous interval, which grows while
+    /// nothing new is found.
     backoff: (u32, u32),
     /// Number of consecutive schedules that found a fault.
     found: u32,
-    /// Number of moments completed.
+    /// Number of checkpoints completed.
     moments: u32,
     schedules: u64,
     instructions: u64,
 }
 
-/// The task of a schedule.
+/// The purpose of a schedule.
 #[derive(Clone, Debug)]
 enum Plan {
-    /// Detect accesses out of bounds. They depend little on the turns, and detecting them is ten
-    /// times slower, so this is done in one schedule per moment.
+    /// Detect out-of-bounds accesses. This is ten times slower and hardly depends on the schedule,
+    /// so it runs once per checkpoint.
     Bounds,
     /// Record the accesses by modules, for finding data races. This is just as slow.
     Accesses,
@@ -75,7 +73,7 @@ enum Plan {
     TestPair(PairTest),
     /// Record when processors reach the positions in focus.
     Visits,
-    /// End a processor's turn at one of them.
+    /// Preempt a vCPU at a position in focus.
     Preempt(Preemption),
 }
 
@@ -136,14 +134,14 @@ impl Search {
     ///
     /// # Errors
     ///
-    /// If the machine cannot be reset to the current moment.
+    /// If the VM cannot be rolled back to the current checkpoint.
     pub fn next(
         &mut self,
         machine: &mut Machine,
         program: &mut dyn Program,
     ) -> Result<Next, MachineStateError> {
         self.release();
-        // A fault that already exists shows up with any turns.
+        // A fault that predates the checkpoint shows up in every schedule.
         if self.found >= BROKEN {
             self.begin_anew();
         }
@@ -185,7 +183,7 @@ impl Search {
         Ok(Next::Nothing)
     }
 
-    /// Makes the machine's state the current moment, and plans its schedules.
+    /// Takes a new checkpoint, and plans its schedules.
     fn take_checkpoint(&mut self, machine: &mut Machine) -> Result<(), MachineStateError> {
         let before = std::mem::replace(&mut self.checkpoint, machine.checkpoint()?);
         if before != self.first {
@@ -207,7 +205,7 @@ impl Search {
         Ok(())
     }
 
-    /// Resets the machine to the current moment, and runs it.
+    /// Rolls the VM back to the current checkpoint, and runs it.
     fn run(
         &mut self,
         machine: &mut Machine,
@@ -284,7 +282,7 @@ impl Search {
         }
     }
 
-    /// Resets the machine to the current moment of the search, and sets its turns.
+    /// Rolls the VM back to the current checkpoint, and sets its schedule.
     fn roll_back(
         &mut self,
         machine: &mut Machine,
@@ -345,12 +343,12 @@ fn length(seed: u64) -> u64 {
     }
 }
 
-/// Number of instructions to the next moment.
+/// Number of instructions between checkpoints.
 const FORWARD: u64 = 1_000_000;
-/// Number of moments during which a program is still starting, and the distance between them.
+/// Number of checkpoints in the program's warm-up phase, `COLD_FORWARD` instructions apart.
 const COLD: u32 = 12;
 const COLD_FORWARD: u64 = 5_000_000;
-/// Number of schedules per moment.
+/// Number of schedules per checkpoint.
 const SCHEDULES: u32 = 60;
 /// Number of instructions between checks for a failure of the program.
 const CHECK_INTERVAL: u64 = 200_000;

@@ -11,7 +11,7 @@ use crate::registers::{RDI, RSP};
 use crate::symbols::Symbols;
 use crate::types::Types;
 
-/// The addresses and offsets for this.
+/// The kernel addresses and offsets needed to put a task to sleep.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Tasks {
     /// Offset of the pointer to the running task in each processor's own data.

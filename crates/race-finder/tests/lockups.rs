@@ -102,7 +102,7 @@ fn lock_inversion_reports_both_cpus() {
     let both = run(
         |a| {
             take(a, LOCKS[0]);
-            // By then the other processor has its own lock.
+            // Spin until the other vCPU holds the second lock, so that the deadlock is certain.
             let mut wait = a.create_label();
             a.set_label(&mut wait).unwrap();
             a.cmp(byte_ptr(LOCKS[1]), 1).unwrap();

@@ -126,7 +126,7 @@ fn shrunk_failure_is_reproducible_and_minimal() {
     let instructions = machine.engine().ticks() - began;
     assert_eq!(instructions, shrunk.found.instructions);
     search.resume(&mut machine);
-    // The last two of each processor only end the run.
+    // The last two preemption points of each vCPU only end the run.
     let places = &places[..places.len() - 4];
     for (needed, _) in &shrunk.switches {
         let mut others = places.to_vec();

@@ -162,7 +162,7 @@ fn a_race_across_a_grace_period_is_found_and_repeats_without_the_search() {
 
 #[test]
 fn no_task_sleeps_under_a_spin_lock_or_in_a_reader_of_rcu() {
-    // The last counter has no meaning, so that the race is found.
+    // Control case: the third address does not forbid sleeping, so the race is found.
     for (guard, is_found) in [(PREEMPT_COUNT, false), (TASK + 8, false), (TASK + 16, true)] {
         let (mut machine, mut search, _) = search(Some(guard));
         // The instructions of the reader's loop, and one that never runs.

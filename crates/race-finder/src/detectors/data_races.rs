@@ -140,8 +140,7 @@ impl Detectors {
         }));
     }
 
-    /// Returns the position at which a processor should lose its turn to bring the two accesses as
-    /// close together as possible.
+    /// Returns the preemption point that brings the two accesses closest together.
     pub(crate) fn came(&self) -> Option<(u8, u64)> {
         self.race_region.as_ref()?.came
     }

@@ -84,7 +84,7 @@ impl Detectors {
             return None;
         }
         let start = self.sizes.memory_of(&slabs, cpu, page)?;
-        // One such function may call another.
+        // Page-freeing functions call each other, so this free may be recorded already.
         let before = self.known.freed.find(start, 1);
         if before.is_none_or(|before| before.kind != Kind::Pages) {
             let object = Object {

@@ -108,7 +108,7 @@ impl Detectors {
                 one.leave(cpu);
             }
         }
-        // Continues to the end of the round of turns.
+        // Finish the current scheduling round.
         let is_endless = is_endless?;
         self.resume(machine, 1)?;
         Ok(is_endless)
@@ -196,5 +196,5 @@ const LOOP_BYTES_MAX: u64 = 64;
 const ROUNDS: u32 = 4;
 /// Maximum number of instructions for this check.
 const SHORT: u64 = 300_000;
-/// Number of instructions within which each device has answered. Waiting in turns is slow.
+/// Instructions within which any device responds. Small, because time-sliced spinning is slow.
 const LONG: u64 = 100_000;

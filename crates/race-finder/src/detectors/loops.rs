@@ -44,7 +44,7 @@ impl Loop {
         self.steps < LOOP_INSTRUCTIONS_MAX && self.stop_after(cpu, now.rip)
     }
 
-    /// Returns whether a stop exists only for this loop.
+    /// Returns whether the breakpoint at `address` was set only for this loop.
     pub(super) fn has_stop(&self, address: u64) -> bool {
         self.stops.contains(&address)
     }
@@ -58,7 +58,7 @@ impl Loop {
         true
     }
 
-    /// Removes the processor's stops for this loop.
+    /// Removes this loop's breakpoints from the vCPU.
     pub(super) fn leave(self, cpu: &mut Cpu) {
         for stop in self.stops {
             cpu.remove_stop(stop);

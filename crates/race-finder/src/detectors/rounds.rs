@@ -1,4 +1,4 @@
-//! Runs round by round, for a search that has stops and watchpoints of its own.
+//! Runs one scheduling round at a time, for searches with their own breakpoints and watchpoints.
 
 use machine::x86_dbt::StopReason;
 use machine::{DbtEngine, Machine};
@@ -6,7 +6,7 @@ use machine::{DbtEngine, Machine};
 use super::{Detectors, Ran};
 
 impl Detectors {
-    /// Runs one round of turns. `stopped` sees each stop after the detectors have.
+    /// Runs one scheduling round. `stopped` sees each vCPU stop after the detectors.
     pub(crate) fn run_round(
         &mut self,
         machine: &mut Machine,

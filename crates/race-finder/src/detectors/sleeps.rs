@@ -1,5 +1,5 @@
-//! Records where watched modules sleep. A processor is held back for a turn at most, which is far
-//! shorter than such a wait, so the search then also makes tasks sleep.
+//! Records where watched modules sleep. Preempting a vCPU delays it by one time slice at most, far
+//! less than such a wait, so the search must also put tasks to sleep.
 
 use std::collections::{BTreeSet, HashSet};
 

@@ -96,7 +96,7 @@ impl Search {
 const MORE: [u64; 6] = [0, 100, 300, 1_000, 3_000, 10_000];
 /// Number of instructions within which the use of an outdated value has consequences.
 pub(super) const AFTER: u64 = 200_000;
-/// Maximum number of moments between recordings of accesses.
+/// Maximum number of checkpoints between recordings of accesses.
 const BACKOFF_MAX: u32 = 15;
 /// Number of instructions for which accesses are recorded.
 pub(super) const RECORDED_INSTRUCTIONS: u64 = 400_000;

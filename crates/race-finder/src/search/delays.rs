@@ -28,7 +28,7 @@ impl Search {
         let Turns::Until(places) = &shrunk.found.turns else {
             return Ok(delays);
         };
-        // The last two places of each processor only end the run.
+        // The last two preemption points of each vCPU only end the run.
         let ending = 2 * machine.parts_mut().0.all_processors().len();
         let places = &places[..places.len().saturating_sub(ending)];
         for (switch, _) in &shrunk.switches {

@@ -13,7 +13,7 @@ use crate::detectors::{Ran, WatchMode};
 pub(super) struct Focus {
     /// Its instructions, in order.
     addresses: Vec<u64>,
-    /// Number of schedules that have ended a turn there.
+    /// Number of schedules that preempted a vCPU at this position.
     preemptions: u64,
 }
 
@@ -23,7 +23,7 @@ impl Focus {
     }
 }
 
-/// A schedule that ends a turn at a position in focus.
+/// A schedule that preempts a vCPU at a position in focus.
 #[derive(Clone, Debug)]
 pub(super) struct Preemption {
     focus: usize,
@@ -109,7 +109,8 @@ impl Search {
         let reached = reached.filter(|(_, visits)| !visits.is_empty());
         for (focus, visits) in reached.cycle().take(PREEMPTIONS) {
             let visit = &visits[next_random(&mut random) % visits.len()];
-            // Any length up to a power of two, so that short turns are as likely as long ones.
+            // Pick a random power of two as the bound, so that short time slices are as likely as
+            // long ones.
             let most = SHORTEST << (next_random(&mut random) % DOUBLINGS);
             let length = (1 + next_random(&mut random) % most) as u64;
             let mut places = visit.turns(&switches);
@@ -151,7 +152,7 @@ fn next_random(state: &mut u64) -> usize {
     (*state >> 33) as usize
 }
 
-/// Number of such schedules per moment.
+/// Number of focused schedules per checkpoint.
 const PREEMPTIONS: usize = 30;
 /// Maximum number of instructions for reaching every position.
 const RARE: u64 = 2_000_000;

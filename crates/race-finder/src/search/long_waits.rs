@@ -127,14 +127,14 @@ impl Trial<'_> {
 }
 
 impl Search {
-    /// The tasks that the search made sleep before the latest schedule, in order. A finding of this
-    /// schedule starts from a moment at which they are asleep.
+    /// The tasks that the search put to sleep before the latest schedule, in order. A finding of
+    /// this schedule starts from a checkpoint at which they are asleep.
     #[must_use]
     pub fn holds(&self) -> &[Delay] {
         &self.holds
     }
 
-    /// Returns to the moment before the holds.
+    /// Returns to the checkpoint before the holds.
     pub(super) fn release(&mut self) {
         self.holds.clear();
         if let Some(unheld) = self.unheld.take() {
@@ -183,9 +183,9 @@ impl Search {
         Ok(found)
     }
 
-    /// Advances the current moment to just after each hold, so that a finding can be shrunk and
-    /// replayed like any other. Returns the number of instructions up to the first hold, and how
-    /// many from the last moment may show a fault.
+    /// Takes a checkpoint after each hold, so that a finding can be shrunk and replayed like any
+    /// other. Returns the instructions up to the first hold, and those after the last checkpoint in
+    /// which a fault may show.
     fn send_tasks_to_sleep(
         &mut self,
         machine: &mut Machine,
@@ -216,7 +216,7 @@ impl Search {
                 });
             let now = machine.engine().ticks();
             if ran != Ran::Paused || program.failure().is_some() {
-                // A hold in this very round is in no moment, and cannot be repeated.
+                // A hold made in this round is not in any checkpoint, so it cannot be replayed.
                 break Ok(trial.holds.is_empty().then_some(now - since + 1));
             }
             if !trial.holds.is_empty() {
@@ -253,5 +253,5 @@ const VARIANTS: [(u32, bool); 4] = [(1, false), (1, true), (2, false), (2, true)
 const ARRIVAL: u64 = 40_000_000;
 const CHANGE: u64 = 2_000_000;
 const WAKING: u64 = 600_000;
-/// Number of instructions between a new moment and the rarely executed code: more than a round.
+/// Instructions between a new checkpoint and the rarely executed code: more than one round.
 const NEAR: u64 = 300_000;

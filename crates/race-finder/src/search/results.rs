@@ -38,12 +38,12 @@ pub enum Next {
     Found(Box<Found>),
 }
 
-/// A finding, and how to reproduce it from the current moment.
+/// A finding, and how to reproduce it from the current checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
     /// The finding.
     pub finding: Finding,
-    /// The turns that lead to it.
+    /// The vCPU schedule that triggers the fault.
     pub turns: Turns,
     /// Number of instructions until the fault.
     pub instructions: u64,
@@ -58,7 +58,7 @@ pub struct Shrunk {
     /// The last switches that preempted a processor and are necessary for the fault, each with the
     /// next switch of another processor.
     pub switches: Vec<(Switch, Option<Switch>)>,
-    /// Whether the fault also occurs with the default turns, so that it may not be a race.
+    /// Whether the fault also occurs with the default schedule, and so may not be a race.
     pub is_usual: bool,
 }
 

@@ -12,7 +12,7 @@ use crate::access_pairs::{Access, WORD};
 pub(super) struct Trials {
     /// The instructions that this pass has not tried yet.
     pub(super) untried: HashSet<u64>,
-    /// The seed of this pass: with the same turns, the same code is reached again.
+    /// The seed of this pass: the same schedule reaches the same code again.
     pub(super) seed: u64,
     passes: usize,
     /// For each recorded instruction, whether another processor has written its memory.
@@ -76,11 +76,11 @@ impl Trials {
     }
 }
 
-/// Trials get one of this many instructions.
+/// Trials may use 1/`SHARE` of the search's instructions.
 const SHARE: u64 = 5;
 /// Number of instructions in a series. The first ones are short, as most races are found at once.
 const SERIES: RangeInclusive<u64> = 15_000_000..=60_000_000;
-/// The time for changing stops and saving moments in a trial, in instructions.
+/// The cost of a trial's breakpoint changes and checkpoints, in instructions.
 const OVERHEAD: u64 = 400_000;
-/// One of this many passes tries all instructions.
+/// Every `COMPLETE`-th pass tries all instructions.
 const COMPLETE: usize = 3;
