@@ -367,10 +367,10 @@ impl IncomingDisk {
     }
 }
 
-/// Waits until the storage has the name of a file.
+/// Makes a file's directory entry durable, by syncing its parent directory.
 fn sync_name(file: &Path) -> io::Result<()> {
     match File::open(folder(file))?.sync_all() {
-        // Some file systems have nothing to sync there.
+        // Some file systems do not support fsync on a directory.
         Err(error) if error.kind() != ErrorKind::InvalidInput => Err(error),
         _ => Ok(()),
     }

@@ -26,9 +26,9 @@ pub enum Event {
     /// The backup has a copy of the guest: how long the guest was paused, and how much memory was
     /// sent.
     Copied {
-        /// Microseconds.
+        /// How long the guest was paused, in microseconds.
         pause_us: u64,
-        /// Number of bytes.
+        /// Number of bytes sent.
         bytes: u64,
     },
     /// The backup can take over from now on.

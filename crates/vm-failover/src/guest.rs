@@ -70,8 +70,8 @@ impl Guest {
         Ok(move || Ok(machine.write(Vec::new(), &rest)?))
     }
 
-    /// Turns into a [copy](Self::copy) of a guest with the same configuration; returns its position
-    /// in the log.
+    /// Restores a [snapshot](Self::copy) of a guest with the same configuration; returns its log
+    /// position.
     pub(crate) fn restore_copy(&mut self, copy: &[u8]) -> Result<Progress> {
         let (machine, rest) = SavedMachine::open(copy)?;
         let (point, blocks): (SyncPoint, Vec<Pages>) = rest.get(1)?;

@@ -86,7 +86,7 @@ fn disks_match_at_every_log_position() {
     let names = guests[0].twin.differences(check, &parts);
     assert_eq!(names, ["replicated disk"]);
 
-    // A cluster host's guest turns into a copy of another, or starts again.
+    // A cluster member restores another guest's snapshot, or restarts from the beginning.
     let write_down = guests[0].copy().unwrap();
     guests[1].restore_copy(&write_down().unwrap()).unwrap();
     (0..5).for_each(|_| step(&mut guests).unwrap());

@@ -13,7 +13,7 @@ use raft_log::{
 use super::mesh::PeerMessage;
 use crate::link::LogPart;
 
-/// An input.
+/// An input of the consensus state machine.
 #[derive(Clone, Debug)]
 pub(super) enum Input {
     /// Time has passed.
@@ -51,7 +51,7 @@ pub(super) enum Order {
     /// Another host leads the log, or will: release no more output, and start again. The log to
     /// replay follows.
     Halt,
-    /// Turn into this copy: the log before it no longer exists.
+    /// Restore this snapshot, because the log before it was compacted.
     Become(Arc<[u8]>),
 }
 
@@ -322,7 +322,7 @@ impl Consensus {
         false
     }
 
-    /// Returns the host whose machine is furthest, if clients would have to wait for the local one.
+    /// Returns the host that has replayed furthest, if the local VM lags enough to delay clients.
     fn further(&self) -> Option<NodeId> {
         let (other, ran_to) = self.others.iter().max_by_key(|(_, ran_to)| **ran_to)?;
         let further = ran_to.ns.saturating_sub(self.ran_to.ns);

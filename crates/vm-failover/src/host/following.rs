@@ -98,7 +98,7 @@ impl Following {
                 _ => bail!("unexpected message from the other host before its guest"),
             }
             if told.elapsed() > HEARTBEAT_INTERVAL {
-                // A large disk takes a while, so the other host gets a sign of life.
+                // Receiving a large disk takes a while, so send the primary a heartbeat.
                 told = Instant::now();
                 link::send(&Message::Ack(Ack::default()), &answers)?;
             }

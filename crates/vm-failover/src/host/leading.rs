@@ -130,7 +130,8 @@ impl Leading {
                 self.epoch = epoch;
                 // If the mark is missing, the backup reports it and does not follow.
                 let _ = self.arbiter.mark(epoch);
-                // Output has left until now: the backup needs all of it before it may take over.
+                // Output was released unacknowledged so far, so the backup needs the log up to here
+                // before it may take over.
                 backup.expedite();
                 self.part()?;
                 if let Some(backup) = &self.backup {

@@ -307,9 +307,9 @@ fn numbered(addresses: &[String], own: usize) -> (NodeId, BTreeMap<NodeId, Strin
     (own, all.filter(|(node, _)| *node != own).collect())
 }
 
-/// Entries that remain in the log before a copy: those of ten seconds.
+/// Log entries retained before a snapshot: ten seconds' worth.
 const KEPT: u64 = 1_000;
 /// Memory overhead of a log entry in bytes.
 const ENTRY: u64 = 150;
-/// The number that stands for all other hosts at the gate.
+/// The backup ID under which the output gate tracks all other hosts.
 const BACKUPS: u64 = 1;

@@ -38,7 +38,7 @@ pub(super) struct Hello {
     pub(super) machine: u64,
 }
 
-/// The accepted start of each host: the first one seen.
+/// The accepted incarnation of each peer: the first one seen.
 #[derive(Clone, Debug)]
 struct KnownPeers {
     own: Hello,
@@ -179,7 +179,7 @@ mod tests {
         };
         assert_eq!(known.check_hello(hello(2, 6, 9)), Ok(()));
         assert_eq!(known.check_hello(hello(3, 6, 9)), Ok(()));
-        // Another connection of the same start.
+        // A reconnect by the same incarnation.
         assert_eq!(known.check_hello(hello(2, 6, 9)), Ok(()));
         let again = known.check_hello(hello(2, 7, 9)).unwrap_err();
         assert!(again.contains("host 2 was restarted"), "{again}");
