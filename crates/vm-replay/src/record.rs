@@ -6,7 +6,7 @@ use crate::header::Header;
 use crate::pos::Pos;
 use crate::wires::Mark;
 
-/// Size of a block of events in bytes, unless it is taken earlier.
+/// Size of a block of events in bytes, unless the log is drained earlier.
 const BLOCK: usize = 4096;
 
 /// Records the input of a machine. Record an event first, then pass it to the machine.

@@ -522,7 +522,7 @@ fn two_hosts_appear_as_one_vm_under_faults() {
 
 #[test]
 fn three_hosts_take_over_from_each_other() {
-    // Two take minutes.
+    // Two requests take minutes to explore.
     let questions = if std::env::var_os("REPLAY_MODEL").is_some() {
         2
     } else {

@@ -11,7 +11,7 @@ fn positions(timeline: &Timeline<u64>) -> Vec<u64> {
     timeline.kept().map(|(pos, _)| pos.ticks).collect()
 }
 
-/// 45,000 distances are an hour, if each is 80 ms.
+/// 45,000 snapshot intervals of 80 ms are one hour.
 #[test]
 fn older_snapshots_are_thinned() {
     const DISTANCE: u64 = 40_000_000;
