@@ -343,7 +343,7 @@ fn snapshots_with_other_node_count_are_kept() {
     }
 }
 
-/// Like the folders of build machines.
+/// Build hosts often have paths too long for a Unix socket address.
 #[test]
 fn directory_path_may_be_long() {
     let folder = tempfile::tempdir().unwrap();

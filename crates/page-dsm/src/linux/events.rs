@@ -30,10 +30,10 @@ struct Messages {
     wakeup: OwnedFd,
 }
 
-/// What to do before the next turn.
+/// How to wait before the next event-loop iteration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WaitMode {
-    /// Nothing: there is enough work.
+    /// Skip polling, because work is pending.
     Not,
     /// Check for events without waiting.
     Poll,
@@ -218,7 +218,7 @@ fn notify(wakeup: &OwnedFd) -> io::Result<()> {
     }
 }
 
-/// Each change is reported once.
+/// Registers `source` with epoll, edge-triggered.
 fn watch(by: &OwnedFd, source: BorrowedFd<'_>, name: u64, flags: EventFlags) -> io::Result<()> {
     Ok(epoll::add(
         by,

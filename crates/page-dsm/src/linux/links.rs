@@ -247,7 +247,7 @@ fn handshake(
             if let Some(other) = inbox.next::<Hello>()? {
                 return Ok((inbox, other));
             }
-            // Byte by byte: the next bytes belong to the protocol.
+            // Read byte by byte, so as not to consume data that follows the handshake.
             peer_memory = stream
                 .borrow(&mut inbox.spare_capacity()[..1])?
                 .or_else(|| peer_memory.take());
@@ -370,7 +370,7 @@ impl Stream {
         }
     }
 
-    /// Sends these bytes, with the memory if possible.
+    /// Sends the bytes, and passes the memory's descriptor if the socket supports that.
     fn lend(&mut self, said: &[u8], memory: BorrowedFd<'_>) -> io::Result<()> {
         match self {
             Self::Unix(stream) => peer_memory::send(stream, said, memory),

@@ -14,7 +14,7 @@ use rustix::io::pread;
 use super::links::{JoinError, Link};
 use super::options::Faults;
 
-/// Drops the memory of other nodes, or requires that of all of them.
+/// Requires every peer's memory descriptor for one-sided reads; otherwise drops them all.
 pub(super) fn keep(links: &mut [Option<Link>], faults: Faults) -> Result<(), JoinError> {
     for (node, link) in links.iter_mut().enumerate() {
         let Some(link) = link else {

@@ -140,7 +140,7 @@ impl Region {
         Self::join_with(options, Faults::default())
     }
 
-    /// Likewise, with a choice of the thread that handles faults; nodes of one memory may choose
+    /// Like [`join`](Self::join), but selects the thread that handles faults. Each node may choose
     /// differently.
     ///
     /// # Errors
@@ -173,7 +173,7 @@ impl Region {
         // The longest message reports a node's state of every page.
         let mut limit = 4 * PAGE_SIZE + 64 * pages * usize::from(options.parts);
         if options.copies > 1 {
-            // Or it contains all pages.
+            // With replication, one message may carry the contents of all pages.
             limit += pages * PAGE_SIZE;
         }
         let memory = shared.view.file();

@@ -143,7 +143,7 @@ impl Service {
         self.finish(is_service)
     }
 
-    /// How to wait before the next turn.
+    /// How to wait before the next event-loop iteration.
     pub(super) fn wait_mode(&mut self) -> WaitMode {
         let asked = std::mem::take(&mut self.asked);
         let is_idle = self.unread.is_empty();

@@ -81,14 +81,15 @@ fn default_action() -> libc::sigaction {
 extern "C" fn handle(signal: c_int, info: *mut siginfo_t, context: *mut c_void) {
     // SAFETY: the C library provides an errno for each thread, at a fixed address.
     let errno = unsafe { libc::__errno_location() };
-    // SAFETY: as above.
+    // SAFETY: `errno` points to this thread's errno.
     let before = unsafe { *errno };
     // SAFETY: the kernel passes a valid structure to handlers with SA_SIGINFO.
     let info_of = unsafe { &*info };
     if !serve(info_of, context) {
         chain_to_previous(signal, info, context);
     }
-    // SAFETY: as above. The interrupted code may be about to read it.
+    // SAFETY: `errno` points to this thread's errno, which the interrupted code may be about to
+    // read.
     unsafe { *errno = before };
 }
 
@@ -141,7 +142,7 @@ fn chain_to_previous(signal: c_int, info: *mut siginfo_t, context: *mut c_void) 
         .unwrap_or_else(default_action);
     match before.sa_sigaction {
         libc::SIG_DFL | libc::SIG_IGN => {
-            // SAFETY: the structure is valid, as above.
+            // SAFETY: the kernel passed `info` to a handler with SA_SIGINFO, so it is valid.
             let is_sent = unsafe { (*info).si_code } <= 0;
             if before.sa_sigaction == libc::SIG_IGN && is_sent {
                 return;

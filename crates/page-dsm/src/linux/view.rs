@@ -54,7 +54,7 @@ pub(super) struct View {
 // SAFETY: the pointers refer to mappings that exist as long as the value; all accesses to them are
 // atomic.
 unsafe impl Send for View {}
-// SAFETY: as above.
+// SAFETY: all accesses to the mappings are atomic.
 unsafe impl Sync for View {}
 
 const API: Opcode = opcode::read_write::<raw::uffdio_api>(0xaa, 0x3f);
@@ -94,7 +94,7 @@ impl View {
         let place = std::ptr::without_provenance_mut(PREFERRED_ADDRESS);
         // SAFETY: a new mapping; the kernel chooses another address if this one is in use.
         let user = unsafe { mmap(place, all, protection, MapFlags::SHARED, &file, 0)? };
-        // SAFETY: as above.
+        // SAFETY: a new mapping, at an address that the kernel chooses.
         let service = unsafe { mmap(null_mut(), length, protection, MapFlags::SHARED, &file, 0) };
         let view = Self {
             user: user.cast(),
@@ -148,7 +148,8 @@ impl View {
 
     /// The contents, to which the service thread always has access.
     pub(super) fn contents(&self) -> &[AtomicU64] {
-        // SAFETY: as above, for the other mapping.
+        // SAFETY: the service mapping has this length, is aligned, lives as long as `self`, and is
+        // only accessed atomically.
         unsafe { std::slice::from_raw_parts(self.service.cast(), self.length / WORD) }
     }
 
@@ -281,7 +282,7 @@ impl Drop for View {
         // SAFETY: all slices were borrowed from `self`, and no longer exist.
         let _ = unsafe { munmap(self.user.cast(), self.length * self.parts) };
         if !self.service.is_null() {
-            // SAFETY: as above.
+            // SAFETY: all slices were borrowed from `self`, and no longer exist.
             let _ = unsafe { munmap(self.service.cast(), self.length) };
         }
     }

@@ -40,7 +40,7 @@ impl<P> Node<P> {
     ///
     /// # Errors
     ///
-    /// None of its own; those of [`tick`](Self::tick).
+    /// The same errors as [`tick`](Self::tick).
     pub fn leave(
         &mut self,
         now: Time,

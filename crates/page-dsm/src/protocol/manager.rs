@@ -17,7 +17,7 @@ pub(super) struct Entry {
     pub(super) version: u64,
     /// The node that must confirm before another is served.
     pub(super) busy: Option<NodeId>,
-    /// It sends no confirmation: it is enough that this node has sent everything that it needs.
+    /// Whether the `busy` node's confirmation is implied once this node has sent all its messages.
     pub(super) is_implied: bool,
     pub(super) queue: VecDeque<PageRequest>,
 }

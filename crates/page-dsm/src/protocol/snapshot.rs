@@ -23,7 +23,7 @@ pub struct Saved<P> {
     pub page: PageId,
     /// The number of writers that it had had.
     pub version: u64,
-    /// What was in it.
+    /// The page's contents.
     pub contents: P,
 }
 

@@ -117,7 +117,7 @@ impl World {
         }
     }
 
-    /// Likewise with a network that keeps the order of messages, as sockets do.
+    /// Makes the network deliver messages in order, as sockets do.
     pub(crate) fn in_order(mut self) -> Self {
         self.is_ordered = true;
         for machine in self.machines.iter_mut().flatten() {
