@@ -1,4 +1,4 @@
-//! Transfers to and from guest memory are those of a buffer.
+//! Transfers to and from guest memory must match buffered ones.
 
 use disk_image::vm_memory::bitmap::{AtomicBitmap, Bitmap};
 use disk_image::vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryMmap};

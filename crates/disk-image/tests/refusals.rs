@@ -59,7 +59,7 @@ fn unsupported_formats_are_identified() {
     }
 }
 
-/// The same for images created by QEMU.
+/// Images created by `qemu-img` are rejected with their format's name too.
 #[test]
 #[ignore = "system test"]
 fn qemu_img_formats_are_identified() {

@@ -110,8 +110,8 @@ impl fmt::Display for ForeignFormat {
 /// The magic number of all copy-on-write formats of QEMU, followed by a version.
 pub(crate) const QCOW: &[u8] = b"QFI\xfb";
 
-/// Offsets of magic numbers, and their formats. A tar archive is not among them: guests are given
-/// files by one in place of a disk.
+/// Offsets of magic numbers, and their formats. tar is deliberately absent: an archive may be
+/// attached as a raw disk to pass files to a guest.
 const MAGICS: [(usize, &[u8], ForeignFormat); 15] = [
     (0, b"QED\0", ForeignFormat::Qed),
     (0, b"KDMV", ForeignFormat::Vmdk),

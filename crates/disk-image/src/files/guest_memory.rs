@@ -46,7 +46,7 @@ impl DiskImage {
         Ok(())
     }
 
-    /// Like [`write`](Self::write), but from guest memory, likewise.
+    /// Like [`write`](Self::write), but from guest memory, without a bounce buffer where possible.
     ///
     /// # Errors
     ///

@@ -52,7 +52,7 @@ impl Header {
             header.refcount_order = number4(96)?;
             extensions = number4(100)?;
         }
-        // The name of the backing file follows them.
+        // The header extensions end where the backing file's name begins.
         let end = match number8(8)? {
             0 => u64::MAX,
             name => name,

@@ -154,7 +154,7 @@ struct FileOpener<'a> {
     depth: u32,
     /// The format of the next backing file, if recorded in its image.
     recorded: Option<String>,
-    /// Likewise, for the image below that.
+    /// The format that the next backing file records for its own backing file.
     below: Option<String>,
     /// The original error, which the library would only return as text.
     failed: &'a RefCell<Option<OpenError>>,
