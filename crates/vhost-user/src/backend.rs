@@ -63,9 +63,9 @@ pub struct RingSetup {
     pub size: u16,
     /// Guest physical address of the descriptor area. Only its first byte is known to be in memory.
     pub descriptors: u64,
-    /// Guest physical address of the driver area, likewise.
+    /// Guest physical address of the driver area. Only its first byte is known to be in memory.
     pub driver: u64,
-    /// Guest physical address of the device area, likewise.
+    /// Guest physical address of the device area. Only its first byte is known to be in memory.
     pub device: u64,
     /// The start position, as in [`Request::SetVringBase`].
     pub base: u32,
