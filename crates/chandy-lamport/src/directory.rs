@@ -69,7 +69,7 @@ impl Storage for Directory {
         let mut names = Vec::new();
         for entry in fs::read_dir(&self.0)? {
             let entry = entry?;
-            // `lost+found`, for example.
+            // Skip subdirectories such as `lost+found`.
             if entry.file_type()?.is_dir() {
                 continue;
             }

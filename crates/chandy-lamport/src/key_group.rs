@@ -10,7 +10,7 @@ use twox_hash::XxHash3_64;
 pub struct KeyGroups(u32);
 
 impl KeyGroups {
-    /// The maximum number.
+    /// The maximum number of key groups.
     pub const MAX: u32 = 32_768;
 
     /// Creates `count` key groups, from 1 to [`MAX`](Self::MAX).

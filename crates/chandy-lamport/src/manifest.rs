@@ -53,7 +53,7 @@ pub struct Part {
 /// A complete snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Manifest {
-    /// Its number.
+    /// The snapshot ID.
     pub id: u64,
     /// The number of key groups of the job.
     pub key_groups: u32,

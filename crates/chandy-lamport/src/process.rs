@@ -260,8 +260,8 @@ impl<M: Clone> Process<M> {
         Ok(())
     }
 
-    /// The cut of an end comes before the application is notified of it, so that messages that it
-    /// then sends are also after the cut.
+    /// Take the cut before reporting the end of input, so that messages sent in response fall after
+    /// the cut.
     fn end(&mut self, from: Channel) {
         self.inputs[from].ended = true;
         self.stop_waiting(from);

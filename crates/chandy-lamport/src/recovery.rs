@@ -167,9 +167,9 @@ pub enum PlanError {
     /// The number of key groups differs.
     #[error("the snapshot has {snapshot} key groups, the job has {job}")]
     KeyGroups {
-        /// The snapshot's.
+        /// The number of key groups in the snapshot.
         snapshot: u32,
-        /// The job's.
+        /// The number of key groups in the job.
         job: u32,
     },
     /// An operator with no tasks.
@@ -255,5 +255,5 @@ fn restore<'a>(
     }
 }
 
-/// All snapshot numbers are lower.
+/// Exclusive upper bound for snapshot IDs.
 pub(crate) const ID_MAX: u64 = 1 << 62;

@@ -56,7 +56,7 @@ fn writes_during_pending_snapshots_use_bounded_memory() {
     let before = 0..KEYS / 8;
     count(&mut tree, before.clone());
     let (first, whole) = tree.snapshot(None);
-    // Some are close to each other, and some are not.
+    // Change a dense range of keys and a sparse one.
     let is_changed = |key: &u32| key.is_multiple_of(if *key < KEYS / 16 { 3 } else { 40 });
     let changed = before.clone().filter(is_changed);
     count(&mut tree, changed.clone());

@@ -207,7 +207,7 @@ fn snapshot_files_keep_directory_alive() {
     let folder = tempfile::tempdir().unwrap();
     let trees = Trees::open(folder.path(), 1 << 20).unwrap();
     let mut tree = KeyedTree::new(&trees, groups(), 0..16).unwrap();
-    // More than waits in memory to be written.
+    // Write more than the memtable holds.
     for key in 0..8_000u32 {
         tree.change(&key, String::new, |value| *value = format!("{key:01000}"))
             .unwrap();

@@ -34,6 +34,6 @@ impl Drop for Locked {
     }
 }
 
-/// A job that was just killed holds its lock until the kernel has freed its memory.
+/// Retry, because a killed job holds its lock until the kernel has freed its memory.
 const LOCK_ATTEMPTS: u32 = 25;
 const LOCK_BACKOFF: Duration = Duration::from_millis(20);

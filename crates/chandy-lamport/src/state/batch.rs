@@ -39,7 +39,7 @@ impl<K: Hash + Eq + Clone + Serialize, V: Clone + Serialize> Keyed<K, V> {
         Some(())
     }
 
-    /// Likewise while a snapshot is being written.
+    /// The variant of the batch update that is used while a snapshot is being written.
     #[inline(never)]
     fn change_during_snapshot<T>(
         &mut self,

@@ -80,7 +80,7 @@ impl OldValueSets {
         aside
     }
 
-    /// Must come before a key changes that was last changed in this epoch.
+    /// Saves a key's old value, last changed in `epoch`. Call it before changing the key.
     pub(super) fn keep(&self, key: &UserKey, epoch: u32, value: &[u8]) {
         for open in &self.0 {
             if (open.since + 1..=open.epoch).contains(&epoch)
@@ -91,7 +91,7 @@ impl OldValueSets {
         }
     }
 
-    /// Keys change whose old values are not recorded.
+    /// Marks the saved values as incomplete, because keys change without being recorded.
     pub(super) fn lose(&self) {
         for values in self.0.iter().filter_map(|open| open.values.upgrade()) {
             values.lock().is_partial = true;

@@ -24,7 +24,7 @@ use crate::KeyGroups;
 pub struct Keyed<K, V> {
     pub(super) groups: KeyGroups,
     pub(super) range: Range<u32>,
-    /// Several, so that the time to grow one is short.
+    /// Sharded, so that rehashing one table causes only a short pause.
     pub(super) tables: Vec<Part<K, V>>,
     /// Number of snapshots so far, with which changes are marked.
     pub(super) epoch: u32,
@@ -36,7 +36,7 @@ pub struct Keyed<K, V> {
     pub(super) encoders: Encoders,
 }
 
-/// Some of the keys.
+/// One shard of the keys.
 #[derive(Clone)]
 pub(super) struct Part<K, V> {
     pub(super) table: HashTable<Entry<K, V>>,
@@ -152,8 +152,8 @@ impl<K: Hash + Eq + Clone + Serialize, V: Clone + Serialize> Keyed<K, V> {
         epoch
     }
 
-    /// Continues to write snapshots until `places` places for keys were visited, or fewer if values
-    /// are large. Returns the oldest snapshot once it is complete.
+    /// Continues writing snapshots for up to `places` hash buckets, or fewer if values are large.
+    /// Returns the oldest snapshot once it is complete.
     pub fn write(&mut self, places: usize) -> Option<Written<K, V>> {
         let walk = self.walks.front_mut()?;
         if !walk.step(&self.tables, places) {
@@ -262,9 +262,8 @@ impl<K: Hash + Eq + Clone + Serialize, V: Clone + Serialize> Keyed<K, V> {
 }
 
 impl<K: Hash + Eq, V> Keyed<K, V> {
-    /// Looks up keys that are about to change, if a snapshot is being written. Writing slows down
-    /// changes by more than its own work, as a processor that waits for memory overlaps fewer of
-    /// them; it overlaps many plain look-ups.
+    /// Prefetches keys that are about to change, if a snapshot is being written. The CPU overlaps
+    /// the cache misses of plain lookups better than those of updates that save old values.
     pub fn fetch(&self, keys: impl Iterator<Item = K>) {
         if self.walks.is_empty() {
             return;
@@ -351,5 +350,5 @@ impl KeyLocation {
     }
 }
 
-/// A power of two.
+/// The number of shards; must be a power of two.
 const TABLES: u64 = 64;

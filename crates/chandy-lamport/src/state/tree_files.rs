@@ -87,5 +87,5 @@ const FILE: usize = 16 << 20;
 /// From this length on, capacity for a whole file is allocated: a vector that doubles would take
 /// twice as much.
 const LONG: usize = 1 << 20;
-/// For the last entry, and the header.
+/// Extra capacity for the last entry and the header.
 const SLACK: usize = 1 << 16;

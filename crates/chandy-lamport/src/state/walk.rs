@@ -56,7 +56,7 @@ pub struct Written<K, V> {
 }
 
 impl<K: Serialize, V: Serialize> Written<K, V> {
-    /// The file.
+    /// Encodes the snapshot file.
     ///
     /// # Panics
     ///
@@ -67,7 +67,7 @@ impl<K: Serialize, V: Serialize> Written<K, V> {
             .unwrap_or_else(|error| panic!("{error}"))
     }
 
-    /// The file.
+    /// Encodes the snapshot file.
     ///
     /// # Errors
     ///
@@ -138,8 +138,8 @@ impl<K: Clone + Serialize, V: Clone + Serialize> Walk<K, V> {
         }
     }
 
-    /// Writes until `places` places for keys were visited, or the amount of written data takes as
-    /// long. Returns whether it is complete.
+    /// Writes up to `places` hash buckets, or an equivalent amount of data. Returns whether the
+    /// snapshot is complete.
     pub(super) fn step(&mut self, tables: &[Part<K, V>], places: usize) -> bool {
         let mut left = places;
         while let Some(part) = tables.get(self.next.table) {
@@ -158,7 +158,7 @@ impl<K: Clone + Serialize, V: Clone + Serialize> Walk<K, V> {
         }
     }
 
-    /// Continues to write a table; returns the equivalent number of places.
+    /// Continues writing a table; returns the work done, in buckets.
     fn write(&mut self, part: &Part<K, V>, most: usize) -> usize {
         let gone = part.removed.iter().skip(self.next.removed).take(most);
         let mut worth = gone.len();
@@ -235,5 +235,5 @@ impl Wanted {
 
 /// The size of the pieces of a file, before they are joined.
 const PIECE: usize = 64 << 10;
-/// Writing this many bytes takes as long as visiting a place.
+/// Writing this many bytes costs as much as visiting one bucket.
 const PLACE: usize = 32;
