@@ -63,7 +63,7 @@ where
         }
     }
 
-    /// Likewise for the keys of several records, in their order.
+    /// Updates the values for the keys of several records, in record order.
     pub(crate) fn change_each<T>(
         &mut self,
         records: Vec<T>,
@@ -122,8 +122,8 @@ where
         }
     }
 
-    /// Continues to write snapshots until at least `places` places for keys have been visited.
-    /// Returns the oldest snapshot once it is complete.
+    /// Continues writing snapshots for at least `places` hash buckets. Returns the oldest snapshot
+    /// once it is complete.
     pub(crate) fn write(&mut self, places: usize) -> Option<(u32, Files)> {
         match self {
             Self::Memory(table, operator) => {

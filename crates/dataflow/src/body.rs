@@ -181,8 +181,8 @@ pub trait State {
     /// State on disk that cannot be read.
     fn capture(&mut self, id: SnapshotId, since: Option<SnapshotId>) -> Result<bool, TaskError>;
 
-    /// Continues to write the oldest snapshot until `places` places for keys have been visited.
-    /// Returns it once it is complete.
+    /// Continues writing the oldest snapshot for `places` hash buckets. Returns it once it is
+    /// complete.
     fn write(&mut self, places: usize) -> Option<Written>;
 
     /// Drops a snapshot that is not written yet.

@@ -21,7 +21,7 @@ pub(crate) struct EventTime<F, T> {
     splits: BTreeMap<u32, Split>,
     /// The last watermark.
     last_watermark: Option<Time>,
-    /// The last one before the end.
+    /// The last watermark before the end of input.
     reached: Time,
     next: Box<dyn Push<T>>,
 }
@@ -169,7 +169,7 @@ impl<T: Record, F: Fn(&T) -> Time + Send> Push<T> for EventTime<F, T> {
         for split in known.iter().skip(1) {
             self.splits.entry(*split).or_default();
         }
-        // The splits that seemed to have messages may only have had the ends of transactions.
+        // Splits that seemed non-empty may have held only transaction markers.
         self.splits.retain(|split, of| {
             of.latest.is_some() || !of.unconfirmed.is_empty() || known.contains(split)
         });

@@ -15,7 +15,7 @@ pub enum Joined<L, R> {
     /// A record of the first stream without a partner, either because there was none, or because it
     /// came too late.
     Left(L),
-    /// Likewise for the second stream.
+    /// A record of the second stream that had no partner, or arrived too late.
     Right(R),
 }
 

@@ -345,5 +345,5 @@ impl<'a> Attempt<'a> {
     }
 }
 
-/// Number of places for keys that are visited in a step that writes state.
+/// Number of hash buckets visited per step when writing state.
 const SAVED: usize = 8;

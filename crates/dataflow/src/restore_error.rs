@@ -50,9 +50,9 @@ pub enum RestoreError {
     Ambiguous {
         /// Their name.
         name: String,
-        /// Their number in the job.
+        /// The number of operators with this name in the job.
         job: usize,
-        /// Their number in the snapshot.
+        /// The number of operators with this name in the snapshot.
         snapshot: usize,
     },
     /// The snapshot does not name its operators, and the job has others.
@@ -70,7 +70,7 @@ pub enum RestoreError {
         name: String,
         /// The number of its tasks in the job.
         job: u32,
-        /// Their number in the snapshot.
+        /// The number of the source's tasks in the snapshot.
         snapshot: u32,
     },
     /// There are fewer outputs than before.

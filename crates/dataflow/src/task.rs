@@ -365,9 +365,9 @@ impl Task {
         self.captured.values().any(|parts| parts.writes)
     }
 
-    /// Continues to write its keyed state for the snapshots that captured it, until `places` places
-    /// for keys were visited. Returns whether there was anything to write. Call this between any
-    /// two calls of [`work`](Self::work).
+    /// Continues writing keyed state for pending snapshots, for `places` hash buckets. Returns
+    /// whether there was anything to write. Call this between any two calls of
+    /// [`work`](Self::work).
     pub fn save(&mut self, places: usize) -> bool {
         if !self.is_saving() {
             return false;

@@ -109,8 +109,7 @@ pub(crate) fn for_inputs(bytes: &[u8], inputs: usize) -> Result<Vec<u8>, TaskErr
     Ok(least(bytes)?.to_le_bytes().to_vec())
 }
 
-/// Likewise, but times later than `latest` are dropped: they were caused by a record with a time
-/// far in the future.
+/// Drops stored watermarks later than `latest`, which a record dated far in the future caused.
 pub(crate) fn believed(bytes: Vec<u8>, latest: Option<Time>) -> Result<Vec<u8>, TaskError> {
     let Some(latest) = latest else {
         return Ok(bytes);

@@ -82,7 +82,7 @@ pub(crate) struct Windowed<G, K, T, A> {
     pub(crate) aggregate: Aggregate<T, A>,
     /// The open windows of each key, sorted by start.
     pub(crate) backed: BackedState<K, Vec<(Time, A)>>,
-    /// Each key at least by the end of its first window. Derived from the state at a restore.
+    /// Keys by due time, with an entry for the end of each key's first window. Rebuilt on restore.
     pub(crate) due: BTreeMap<Time, BTreeSet<K>>,
     pub(crate) watermark: Time,
     pub(crate) next: Box<dyn Push<Emitted<K, A, T>>>,

@@ -103,7 +103,7 @@ fn deleted_transaction_marker_is_tolerated() {
     while topic.cursor() != cursor {
         assert_eq!(read(&mut topic).unwrap(), [""; 0]);
     }
-    // As releases before this one stored it.
+    // The cursor format of earlier releases.
     let old = [1, 0, 6, 0];
     broker.delete_before(4);
     for cursor in [&cursor[..], &old] {
@@ -188,7 +188,7 @@ impl log::Log for Told {
     fn flush(&self) {}
 }
 
-/// It may be the only group that the brokers' rules permit.
+/// The configured group may be the only one that the brokers' ACLs permit.
 #[test]
 fn configured_consumer_group_is_used() {
     log::set_logger(&Told).unwrap();

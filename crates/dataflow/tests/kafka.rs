@@ -97,7 +97,7 @@ fn expected(numbers: u64) -> Vec<String> {
     sorted((0..numbers).map(|n| format!("{:?}", (n % 101, n / 101 + 1))))
 }
 
-/// Of all that is expected.
+/// The length in bytes of the complete expected output.
 fn length(numbers: u64) -> u64 {
     let lines = expected(numbers);
     lines.iter().map(|line| line.len() as u64 + 1).sum()

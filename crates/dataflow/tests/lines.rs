@@ -41,7 +41,7 @@ impl Log {
         fs::rename(&self.path, self.old(more)).unwrap();
     }
 
-    /// Its behaviour with `copytruncate`.
+    /// Rotates the log like `logrotate` with `copytruncate`.
     fn copy_and_empty(&self, more: &str) {
         fs::copy(&self.path, self.old(more)).unwrap();
         File::create(&self.path).unwrap();
@@ -138,7 +138,7 @@ fn copied_logs_are_ordered_by_name() {
     assert_eq!(read(&mut lines).unwrap(), ["a3", "b1", "b2", "c1"]);
 }
 
-/// As PowerShell writes one: with a mark at its beginning, and none in the middle.
+/// PowerShell writes such logs, with a byte-order mark only at the start.
 #[test]
 fn a_log_in_utf16_is_followed() {
     let log = Log::new(b"");

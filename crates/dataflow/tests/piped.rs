@@ -58,7 +58,7 @@ fn restart_accepts_repeated_or_continued_input() {
         next.seek(&lines.cursor()).unwrap();
         read(&mut next)
     };
-    // `zcat`, and `tail -f`.
+    // After a restart, a pipe either repeats its text (`zcat`) or has only new lines (`tail -f`).
     let whole = [&first[..], &second].concat();
     for text in [&whole, &second] {
         assert!(again(text).unwrap().iter().eq(second.lines()));

@@ -152,7 +152,7 @@ fn all_snapshots_damaged_fails_by_default() {
     let report = place.run(&counts(&place, 80).start_anew()).unwrap();
     assert_eq!(report.restored, None);
     assert_eq!(place.output(), expected(80));
-    // From here on it has no effect.
+    // Once a valid snapshot exists, `start_anew` has no effect.
     let report = place.run(&counts(&place, 90).start_anew()).unwrap();
     assert!(report.restored.is_some());
     assert_eq!(place.output(), expected(90));
@@ -189,7 +189,7 @@ fn is_manifest(path: &Path) -> bool {
 fn state_survives_adding_and_removing_stages() {
     let place = Place::new();
     place.run(&counts(&place, 50)).unwrap();
-    // Before the operator with the state, after it, both, and none of them again.
+    // Insert an operator before the stateful one, after it, and on both sides; then remove them.
     let before = job(&place, |program| {
         let spread = numbers(program, 60).rebalance("spread", 1);
         count(spread.key_by(|n| n % 10), "count")

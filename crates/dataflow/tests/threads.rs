@@ -70,7 +70,7 @@ fn quick(protocol: Protocol) -> Continuous {
 #[derive(Clone, Debug, Default)]
 struct Disk {
     files: std::sync::Arc<std::sync::Mutex<MemoryStorage>>,
-    /// Its remaining contents.
+    /// The storage's capacity limit, if any.
     room: Option<usize>,
     /// The time to write a file.
     delay: Duration,

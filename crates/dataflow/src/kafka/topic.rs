@@ -24,8 +24,7 @@ use crate::{Poll, Source, TaskError};
 pub struct KafkaTopic<F> {
     config: ClientConfig,
     topic: String,
-    /// This task reads the partitions whose number, divided by the second value, leaves the first
-    /// as remainder.
+    /// `(index, count)`: this task reads the partitions where `partition % count == index`.
     share: (u32, u32),
     until: Until,
     /// Messages that were deleted before they were read are not an error.
@@ -158,15 +157,15 @@ impl<T, F: FnMut(&BorrowedMessage<'_>) -> T> KafkaTopic<F> {
                     }) {
                         None => break,
                         Some(Ok(message)) => match place.end {
-                            // It was written later: the position before it belongs to the end of a
-                            // transaction.
+                            // This message is past the end offset; the last offset in range was a
+                            // transaction marker.
                             Some(end) if message.offset() >= end => place.next = end,
                             _ => {
                                 place.next = message.offset() + 1;
                                 records.push((self.decode)(&message));
                             }
                         },
-                        // The last offsets may belong to the ends of transactions, not to messages.
+                        // The last offsets may be transaction markers rather than messages.
                         Some(Err(KafkaError::PartitionEOF(_))) => {
                             let reached = position(&reader.consumer, &self.topic, *partition)?;
                             place.next = place.next.max(reached).max(place.end.unwrap_or(0));
@@ -298,7 +297,7 @@ impl<T, F: FnMut(&BorrowedMessage<'_>) -> T + Send> Source for KafkaTopic<F> {
         let places = cursor.strip_suffix(&[COUNTS_ENDS]);
         self.places = from_bytes(places.filter(|_| !self.are_old).unwrap_or(cursor))?;
         if self.until != Until::End {
-            // The end belongs to an earlier run.
+            // Discard the end offsets of the earlier run.
             self.places.values_mut().for_each(|place| place.end = None);
         }
         self.reader = None;

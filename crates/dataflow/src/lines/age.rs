@@ -14,7 +14,7 @@ pub(super) enum Age {
     Count(Vec<u64>),
 }
 
-/// The position of that part in the name.
+/// The position of the rotation number or date in a file name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Place {
     at: usize,
@@ -22,7 +22,7 @@ pub(super) struct Place {
 }
 
 impl Place {
-    /// `app.log.1`, and not `app.1.log`.
+    /// Whether the number is a suffix, as in `app.log.1` but not `app.1.log`.
     pub(super) fn is_end(self) -> bool {
         self.is_end
     }

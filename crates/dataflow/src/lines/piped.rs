@@ -117,7 +117,7 @@ impl PipedLines {
                 .zip(&before.head)
                 .all(|(one, other)| one == other);
             if !same {
-                // These are new lines, which follow those.
+                // The input differs from the earlier run's, so treat it as new lines.
                 self.before = None;
                 return Ok(true);
             }

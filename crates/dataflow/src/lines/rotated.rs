@@ -168,8 +168,8 @@ pub(super) fn successor(all: Vec<Old>, own: &Metadata) -> io::Result<Next> {
             let next = all.next().filter(|old| Some(old.place) == form);
             next.map_or(Next::Log, |old| Next::Old(Box::new(old)))
         }
-        // It has disappeared, and existed a moment ago: the modification times are still original.
-        // Files with a number before the extension may belong to other logs.
+        // The file being read has just disappeared, so modification times are still reliable. Files
+        // with a number before the extension may belong to other logs.
         None => all
             .find(|old| old.place.is_end() && written(&old.metadata) > written(own))
             .map_or(Next::Unknown, |old| Next::Old(Box::new(old))),

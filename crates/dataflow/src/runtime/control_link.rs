@@ -45,7 +45,7 @@ pub(super) enum LeaderMessage {
     Stop { finished: bool },
 }
 
-/// Their answers.
+/// Messages from the other processes to the first.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum FollowerMessage {
     Alive,

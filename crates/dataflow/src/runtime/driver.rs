@@ -27,7 +27,7 @@ pub(super) struct Driver<'a> {
     asked: Vec<(SnapshotId, Instant)>,
     /// All tasks have finished: the next requested snapshot is the last.
     all_finished: bool,
-    /// Snapshots requested since.
+    /// Snapshots requested after all tasks finished.
     last: Vec<SnapshotId>,
     /// Detects whether messages still circulate.
     termination: Termination,

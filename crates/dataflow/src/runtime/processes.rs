@@ -157,7 +157,7 @@ impl Processes {
             }
             let last = match &result {
                 Err(error) => Some(FollowerMessage::Failed(error.with_cause())),
-                // Like a crash: without a message.
+                // A stop simulates a crash, so send no final message.
                 Ok(_) if meeting.stopper.is_stopped() => None,
                 Ok(_) => Some(FollowerMessage::Bye),
             };

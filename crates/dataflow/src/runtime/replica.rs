@@ -19,7 +19,7 @@ use crate::{Job, TaskError};
 #[derive(Debug)]
 pub(super) struct Replicas {
     peers: Vec<Peer>,
-    /// By task.
+    /// The agreed sequence of batches, indexed by task.
     agreed: Vec<Mutex<Agreed>>,
 }
 

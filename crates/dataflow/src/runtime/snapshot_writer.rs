@@ -9,7 +9,7 @@ use super::worker::WorkerEvent;
 use crate::persist::Persister;
 use crate::task::Capture;
 
-/// Its orders.
+/// A command for the snapshot writer thread.
 #[derive(Debug)]
 pub(super) enum WriterCommand {
     Capture(Capture),
@@ -23,7 +23,7 @@ pub(super) enum WriterCommand {
     Delete(String),
 }
 
-/// Its answers.
+/// A result from the snapshot writer thread.
 #[derive(Debug)]
 pub(super) struct Done {
     pub(super) event: Event,

@@ -41,7 +41,7 @@ impl Link {
             for (_, step) in &found[link.from] {
                 let (first, messages) = step.sent.get(link.output).ok_or(TaskError::Snapshot)?;
                 for (number, message) in (*first..).zip(messages) {
-                    // Messages that a first step repeats, or that were received since.
+                    // Skip messages that a base step repeats, or that were already received.
                     if number == own.next() {
                         own.messages.push_back(job.decode(link, message)?);
                     } else if number > own.next() {
@@ -74,9 +74,9 @@ pub(super) struct Stage<'a> {
     finished: bool,
     /// The number of its next step.
     number: u64,
-    /// The number of the last first step; `None` if the next step must be one.
+    /// The index of the latest base step (full state); `None` if the next step must be one.
     base: Option<u64>,
-    /// The files of steps before that.
+    /// The files of steps before the latest base step.
     older: Vec<String>,
     written: (u64, u64),
 }

@@ -16,8 +16,8 @@ use crate::{Job, TaskError};
 /// One step of a task.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Step {
-    /// For a first step, which contains the whole state and all sent messages that were not
-    /// received yet: the job's operators.
+    /// The job's operators, if this is a base step: one that holds the full state and all messages
+    /// sent but not yet received.
     pub(super) base: Option<Vec<u8>>,
     /// By input: number of messages that the task has received since the job began.
     pub(super) taken: Vec<u64>,
@@ -71,8 +71,8 @@ fn parse(name: &str) -> Option<(TaskId, u64)> {
     (self::name(task, number) == name).then_some((task, number))
 }
 
-/// By task: its last first step and those after it, with their numbers. Steps that these replace
-/// are deleted.
+/// Returns each task's latest base step and its successors, with their indices. Deletes superseded
+/// steps.
 pub(super) fn find(
     job: &Job,
     storage: &mut AnyStorage<'_>,

@@ -133,7 +133,7 @@ mod tests {
             while !network.under_way.is_empty() {
                 network.receive(0);
             }
-            // The current round, and two more.
+            // Termination must be detected within the current round and two more.
             (0..3 * PROCESSES).for_each(|_| ask(&network, &mut termination, 0));
             prop_assert!(termination.is_reached());
         }

@@ -167,11 +167,11 @@ impl ThreadPool {
     }
 
     pub(super) fn send_to_writer(&self, chore: WriterCommand) {
-        // The storekeeper runs as long as this channel exists.
+        // The snapshot writer runs as long as this channel exists.
         _ = self.writer_commands.send(chore);
     }
 
-    /// Stops all threads. They may still send news.
+    /// Stops all threads. They may still send events.
     pub(super) fn shut_down(mut self, ended: Ended) {
         self.placement
             .over
@@ -187,7 +187,7 @@ impl ThreadPool {
     /// Asks the other processes to report when they are idle, after all orders sent before.
     pub(super) fn ask(&self, round: u64) {
         for other in &self.others {
-            // As with orders.
+            // A process that has ended has already reported the reason.
             _ = other.send(Command::Count(round));
         }
     }

@@ -385,6 +385,5 @@ fn lost(error: io::Error) -> TaskError {
 
 const PARK: Duration = Duration::from_micros(500);
 const STEPS: u64 = 8;
-/// Minimum number of places for keys that are visited between two batches to write their state:
-/// half of them are in use.
+/// Minimum number of hash buckets written between two batches; about half are occupied.
 const PLACES: usize = 256;

@@ -13,7 +13,7 @@ pub(super) struct Sender {
     connection: TcpStream,
     /// Received bytes that are not in the log yet.
     pub(super) bytes: Vec<u8>,
-    /// Whether there may be more.
+    /// Whether the connection is still open.
     pub(super) open: bool,
     /// Number of earlier bytes that were processed.
     pub(super) taken: u64,
