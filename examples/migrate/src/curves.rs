@@ -194,7 +194,7 @@ impl Curves {
         let place = receiver.vmm();
         let steps = place.first.load(Ordering::Relaxed)..guest.steps();
         let waits = place.waits.load(Ordering::Relaxed);
-        // The last pause ends with a step.
+        // Let the guest run: downtime is only recorded at its next step.
         thread::sleep(SETTLED);
         guest.pause();
         Ok(Cost {

@@ -32,7 +32,7 @@ struct DestinationSide {
     came: Mutex<ReceiveReport>,
     /// Translates code of the incoming guest.
     prepares: AtomicBool,
-    /// KVM does not need this.
+    /// `None` with KVM, which translates no code.
     pretranslator: Option<Arc<Pretranslator<Engine>>>,
 }
 
@@ -67,7 +67,7 @@ impl DestinationVmm for DestinationSide {
         let Some(pretranslator) = self.pretranslator.clone() else {
             return;
         };
-        // KVM does not report this.
+        // A source on KVM sends no hot code.
         if !hot.is_empty() && !self.prepares.swap(true, Ordering::Relaxed) {
             // The source keeps the guest running until this returns.
             if pretranslator.translate_recent(&recent) {

@@ -195,7 +195,7 @@ impl State {
         loop {
             let before = frames.len();
             self.tap.advance(0, &mut frames);
-            // On a busy network the guest must not wait for an end of the frames.
+            // Bound the loop, because a busy network may never run dry.
             if frames.len() == before || frames.len() >= KEPT_MAX {
                 return frames;
             }

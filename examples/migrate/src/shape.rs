@@ -93,7 +93,7 @@ fn sum(bytes: &[u8]) -> u64 {
     }
 }
 
-/// A part of this number.
+/// A bit field of the configuration fingerprint.
 struct Part {
     shift: u32,
     bits: u32,

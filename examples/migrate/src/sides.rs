@@ -128,7 +128,7 @@ impl SourceVmm for SourceSide {
 
     fn ahead(&mut self) -> Vec<Section> {
         let hot = self.guest.hot_code().unwrap_or_default();
-        // KVM does not report this.
+        // KVM does not report hot code.
         if hot.is_empty() || self.guest.watch_code().is_err() {
             return Vec::new();
         }
@@ -219,7 +219,7 @@ pub(crate) struct Running {
     pub(crate) drives: Drives,
     pub(crate) cable: Option<HostLink>,
     pub(crate) ram: GuestRam,
-    /// Its configuration as a number.
+    /// The fingerprint of its configuration.
     pub(crate) machine: u64,
     pub(crate) secret: Option<Secret>,
 }
@@ -351,8 +351,8 @@ fn connect_until_over(
         if attempts >= ATTEMPTS && !has_asked {
             has_asked = true;
             let control = sender.control();
-            // Before anybody can know that this signal is expected: without a handler it would end
-            // the process.
+            // Install the handlers before printing the hint: by default these signals kill the
+            // process.
             let signals = Signals::new([SIGUSR1, SIGUSR2]);
             let process = std::process::id();
             say(format_args!(

@@ -153,7 +153,7 @@ fn gaps(one: &MigrationResult) -> Vec<(f64, f64)> {
 
 const WIDTH: u32 = 1120;
 const HEIGHT: u32 = 400;
-/// The data of one strategy.
+/// The height of one strategy's lane.
 const LANE: u32 = 34;
 /// The height of the legend, which is below the lanes.
 const LEGEND: u32 = 26;
