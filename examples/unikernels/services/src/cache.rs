@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reading_everything_once_leaves_what_is_popular() {
+    fn scan_does_not_evict_popular_entries() {
         let mut cache = Cache::new(10);
         cache.insert("popular", Arc::new(1), 2);
         for _ in 0..1000 {

@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn others_are_refused() {
+    fn invalid_requests_are_rejected() {
         for (text, status) in [
             ("POST / HTTP/1.1\r\n\r\n", Status::MethodNotAllowed),
             ("GET /%zz HTTP/1.0\r\n\r\n", Status::BadRequest),
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_has_its_length_and_type() {
+    fn response_has_length_and_type() {
         assert_eq!(tag(&[0xab; 32]), "\"abababababababababababab\"");
         let text = answer("GET /a.css HTTP/1.1\r\nHost: x\r\n\r\n", Status::Ok);
         let expected = "Content-Length: 7\r\nContent-Type: text/css\r\nETag: \"tag\"\r\n\r\n";
@@ -327,7 +327,7 @@ mod tests {
 
     /// `ab -k` waits for the end of an answer that does not say that the connection stays.
     #[test]
-    fn clients_hear_whether_the_connection_stays() {
+    fn response_reports_keep_alive() {
         for (version, header, says) in [
             ("1.0", "Connection: Keep-Alive\r\n", Some("keep-alive")),
             ("1.0", "", Some("close")),
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_is_named_with_its_slash() {
+    fn directory_redirects_to_trailing_slash() {
         let request = "GET /my%20docs?a=b HTTP/1.1\r\nHost: x\r\n\r\n";
         let text = answer(request, Status::Moved);
         assert!(text.contains("\r\nLocation: /my%20docs/\r\n"), "{text}");

@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_are_those_of_redis() {
+    fn glob_patterns_match_redis() {
         for (pattern, text, expected) in [
             ("*", "", true),
             ("user:*:name", "user:7:8:name", true),

@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn what_clients_send_is_understood() {
+    fn valid_requests_parse() {
         let set = b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$4\r\na\r\nb\r\nrest";
         assert_eq!(
             parsed(set),
@@ -322,7 +322,7 @@ mod tests {
 
     /// As typed by hand, and sent by `redis-cli` from a file.
     #[test]
-    fn quotes_are_taken_off() {
+    fn inline_arguments_are_unquoted() {
         for (line, array) in [
             (
                 "set a \"b c\"\r\n",
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_client_sends_is_refused() {
+    fn malformed_requests_are_rejected() {
         for (input, error) in [
             (&b"*-1\r\n"[..], ProtocolError::Byte(b'-')),
             (b"*\r\n", ProtocolError::Length),
@@ -361,7 +361,7 @@ mod tests {
     proptest! {
         /// Requests that come byte by byte are those that were sent, and none is seen too early.
         #[test]
-        fn requests_arrive_whole(strings in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..20), 0..5)) {
+        fn fragmented_requests_parse_intact(strings in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..20), 0..5)) {
             let mut sent = format!("*{}\r\n", strings.len()).into_bytes();
             for string in &strings {
                 sent.extend(format!("${}\r\n", string.len()).bytes());
@@ -378,7 +378,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_are_too_strange(input in "[*$\\r\\n0-9a]{0,40}") {
+        fn arbitrary_input_does_not_panic(input in "[*$\\r\\n0-9a]{0,40}") {
             if let Ok(Parsed::Whole(request, length)) = Request::parse(input.as_bytes()) {
                 prop_assert!(length <= input.len());
                 prop_assert_eq!(request.arguments().count(), request.len());

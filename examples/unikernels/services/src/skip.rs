@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_is_passed_over_to_its_end_however_it_comes() {
+    fn skip_handles_any_fragmentation() {
         let request = b"*3\r\n$3\r\nset\r\n$1\r\nk\r\n$13\r\nabc\r\n*1\r\n$4\r\n\r\n";
         let mut input = request.to_vec();
         input.extend(b"*1\r\n");

@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn integers_are_those_of_redis() {
+    fn integer_parsing_matches_redis() {
         for (text, number) in [("0", 0), ("-7", -7), ("-9223372036854775808", i64::MIN)] {
             assert_eq!(integer(text.as_bytes()), Some(number));
         }

@@ -53,7 +53,7 @@ fn commands_do_what_redis_does() {
 
 /// Handshake commands of client libraries, and counters.
 #[test]
-fn clients_get_answers_that_they_take() {
+fn handshake_and_counter_commands_work() {
     let store = &mut Store::new(1 << 20, [1, 2]);
     assert!(ask(store, "info\r\n").contains("\r\nloading:0\r\n"));
     assert!(ask(store, "hello 2\r\n").starts_with("*12\r\n$6\r\nserver\r\n"));
@@ -87,7 +87,7 @@ fn clients_get_answers_that_they_take() {
 
 /// Emptying a database leaves the others as they are.
 #[test]
-fn databases_are_apart() {
+fn databases_are_isolated() {
     let store = &mut Store::new(1 << 20, [1, 2]);
     let all = store.room();
     assert_eq!(
@@ -110,7 +110,7 @@ fn databases_are_apart() {
 }
 
 #[test]
-fn what_is_not_done_is_no_ok() {
+fn unsupported_commands_return_errors() {
     let store = &mut Store::new(1 << 20, [1, 2]);
     for request in [
         "select 16\r\n",
@@ -126,7 +126,7 @@ fn what_is_not_done_is_no_ok() {
 }
 
 #[test]
-fn a_transaction_is_done_at_once_or_not_at_all() {
+fn transactions_are_atomic() {
     let store = &mut Store::new(1 << 20, [1, 2]);
     assert_eq!(
         ask(store, "multi\r\nset a 'b c'\r\nget a\r\nexec\r\n"),
@@ -142,7 +142,7 @@ fn a_transaction_is_done_at_once_or_not_at_all() {
 }
 
 #[test]
-fn a_long_request_has_room_only_while_it_comes() {
+fn input_buffer_shrinks_after_large_request() {
     let store = &mut Store::new(1 << 20, [1, 2]);
     let mut session = Session::new();
     let value = "v".repeat(100_000);
@@ -211,7 +211,7 @@ fn values_expire() {
 }
 
 #[test]
-fn a_transaction_is_not_done_if_a_key_that_it_watches_has_changed() {
+fn watched_key_change_aborts_transaction() {
     let store = &mut Store::new(1 << 20, [1, 2]);
     let mut session = Session::new();
     let mut say = |store: &mut Store, requests: &str| {
@@ -255,7 +255,7 @@ fn set(length: usize) -> Vec<u8> {
 }
 
 #[test]
-fn a_value_that_is_too_long_is_refused_and_the_client_goes_on() {
+fn connection_survives_oversized_value() {
     let store = &mut Store::new(8 << 20, [1, 2]);
     let mut session = Session::new();
     for length in [STRING_MAX + 1, 2_500_000, 5_000_000] {
@@ -306,7 +306,7 @@ fn requests_and_answers_wait_for_memory() {
 }
 
 #[test]
-fn what_does_not_fit_changes_nothing() {
+fn rejected_write_leaves_store_unchanged() {
     let store = &mut Store::new(4 * (ENTRY + 32), [1, 2]);
     ask(store, "mset a 1 b 2 c 3\r\nset n 99\r\n");
     let long = "x".repeat(40);
@@ -334,7 +334,7 @@ fn what_does_not_fit_changes_nothing() {
 }
 
 #[test]
-fn a_full_store_refuses_and_goes_on() {
+fn full_store_stays_usable() {
     let store = &mut Store::new(3 * (ENTRY + 32), [1, 2]);
     assert_eq!(ask(store, "mset a 1 b 2 c 3\r\n"), "+OK\r\n");
     assert!(ask(store, "set d 4\r\n").starts_with("-OOM"));
