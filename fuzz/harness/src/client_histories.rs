@@ -5,7 +5,7 @@ use linearizability::{
     versioned_register_history, versioned_registers,
 };
 
-use crate::histories::judge;
+use crate::histories::compare_checkers;
 
 /// Parts of lines as `raft-kv clients` prints them.
 const LINES: [&str; 16] = [
@@ -64,16 +64,16 @@ pub fn client_histories(data: &[u8]) {
         // The wrong format may give an error or another verdict, but must not panic.
         let _ = form(&text);
         if let Ok(history) = nullable_register_history(&text) {
-            judge(&register, &history);
+            compare_checkers(&register, &history);
         }
         for history in nullable_registers(&text).into_iter().flatten() {
-            judge(&register, &history.1);
+            compare_checkers(&register, &history.1);
         }
         if let Ok(history) = versioned_register_history(&text) {
-            judge(&versioned, &history);
+            compare_checkers(&versioned, &history);
         }
         for history in versioned_registers(&text).into_iter().flatten() {
-            judge(&versioned, &history.1);
+            compare_checkers(&versioned, &history.1);
         }
     }
 }

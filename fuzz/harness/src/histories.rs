@@ -40,22 +40,22 @@ pub fn histories(data: &[u8]) {
         .collect();
     for text in [raw.as_ref(), words.as_str()] {
         if let Ok(history) = jepsen_log(text) {
-            judge(&Register::default(), &history);
+            compare_checkers(&Register::default(), &history);
         }
         if let Ok(history) = register_history(text) {
-            judge(&Register::default(), &history);
+            compare_checkers(&Register::default(), &history);
         }
         for history in independent_registers(text).into_iter().flatten() {
-            judge(&Register::default(), &history.1);
+            compare_checkers(&Register::default(), &history.1);
         }
         if let Ok(history) = key_value_history(text) {
-            judge(&KeyValue, &history);
+            compare_checkers(&KeyValue, &history);
         }
     }
 }
 
 /// The engines never contradict each other, and every witness holds.
-pub(crate) fn judge<M: Model>(model: &M, history: &History<M::Input, M::Output>)
+pub(crate) fn compare_checkers<M: Model>(model: &M, history: &History<M::Input, M::Output>)
 where
     M::Input: std::fmt::Debug,
     M::Output: std::fmt::Debug,

@@ -49,7 +49,7 @@ fn restore_all(u: &mut Unstructured<'_>) -> Result<()> {
             let bytes = change::changed(u, &good.bytes())?;
             let forged = SavedState::from_bytes(&bytes);
             if forged.is_ok_and(|state| machine.restore_state(&state).is_ok()) {
-                go_on(machine, u)?;
+                exercise_vm(machine, u)?;
             }
         }
         Ok(())
@@ -102,7 +102,7 @@ fn machine(kind: u8) -> Machine {
 }
 
 /// Exercises the restored VM with guest, device and host operations.
-fn go_on(machine: &mut Machine, u: &mut Unstructured<'_>) -> Result<()> {
+fn exercise_vm(machine: &mut Machine, u: &mut Unstructured<'_>) -> Result<()> {
     for _ in 0..u.int_in_range(1..=6)? {
         let (engine, board) = machine.parts_mut();
         match u.int_in_range(0..=6)? {

@@ -5,7 +5,7 @@ use vm_replay::{Event, Header, Pos, Recorder, Replayer};
 
 /// Plays `data` as a log, then one that a recorder made and `data` changes.
 pub fn replay_log(data: &[u8]) {
-    play(data);
+    replay_all(data);
     let _ = change(&mut Unstructured::new(data));
 }
 
@@ -40,13 +40,13 @@ fn change(u: &mut Unstructured<'_>) -> Result<()> {
     }
     log.extend(recorder.take());
     let events = recorder.mark().events;
-    assert_eq!(play(&log), events, "what was recorded is played");
+    assert_eq!(replay_all(&log), events, "what was recorded is played");
     follow(u, &log)?;
     let length = u.int_in_range(0..=log.len())?;
-    assert!(play(&log[..length]) <= events);
+    assert!(replay_all(&log[..length]) <= events);
     let at = u.choose_index(log.len())?;
     log[at] ^= u.int_in_range(1..=255)?;
-    assert!(play(&log) <= events);
+    assert!(replay_all(&log) <= events);
     follow(u, &log)
 }
 
@@ -80,7 +80,7 @@ fn follow(u: &mut Unstructured<'_>, log: &[u8]) -> Result<()> {
 }
 
 /// Replays the whole log, polling the network as often as possible. Returns the number of events.
-fn play(log: &[u8]) -> u64 {
+fn replay_all(log: &[u8]) -> u64 {
     let Ok(mut replayer) = Replayer::new(log) else {
         return 0;
     };

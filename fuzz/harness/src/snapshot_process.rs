@@ -12,10 +12,10 @@ const STEPS_MAX: usize = 300;
 /// Any inputs in any order: no panic, and what comes out makes sense in itself.
 pub fn snapshot_process(data: &[u8]) {
     // The end of the input is the end of the run.
-    let _ended = play(&mut Unstructured::new(data)).is_err();
+    let _ended = drive_process(&mut Unstructured::new(data)).is_err();
 }
 
-fn play(u: &mut Unstructured<'_>) -> Result<()> {
+fn drive_process(u: &mut Unstructured<'_>) -> Result<()> {
     let protocol = *u.choose(&[
         Protocol::ChandyLamport,
         Protocol::Aligned,

@@ -15,7 +15,7 @@ pub fn stream_restore(data: &[u8]) {
     static TAKEN: OnceLock<Taken> = OnceLock::new();
     let mut taken = TAKEN.get_or_init(Taken::new).clone();
     let damaged = taken.damage(&mut Unstructured::new(data)).unwrap_or(true);
-    let written = taken.go_on();
+    let written = taken.resume_job();
     if !damaged {
         assert_eq!(written.expect("a snapshot as it was"), expected());
     }
@@ -80,7 +80,7 @@ impl Taken {
         Ok(changes > 0)
     }
 
-    fn go_on(mut self) -> std::result::Result<Vec<String>, TaskError> {
+    fn resume_job(mut self) -> std::result::Result<Vec<String>, TaskError> {
         let name = Manifest::name(SnapshotId(self.manifest.id));
         let Ok(()) = self.storage.put(&name, &self.manifest.to_bytes());
         let mut outputs = outputs();

@@ -72,7 +72,7 @@ fn step(
         2 => {
             let _ = queue.publish();
         }
-        3..=4 => lie(u, memory)?,
+        3..=4 => corrupt_ring(u, memory)?,
         5..=7 => {
             if let Ok(Some(used)) = queue.take_used() {
                 let writable = out[usize::from(used.id)].take();
@@ -119,7 +119,7 @@ fn add(
 }
 
 /// Anything in the device's area, or in the descriptors, which a packed device writes too.
-fn lie(u: &mut Unstructured<'_>, memory: &GuestMemoryMmap) -> Result<()> {
+fn corrupt_ring(u: &mut Unstructured<'_>, memory: &GuestMemoryMmap) -> Result<()> {
     let small = u16::from(u.int_in_range(0..=17_u8)?);
     let value: u16 = *u.choose(&[small, 0x8080, 0x8082, 0, u16::MAX])?;
     let at = match u.int_in_range(0..=2)? {
