@@ -84,7 +84,7 @@ fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
-struct Here {
+struct SourceSide {
     ram: GuestRam,
     memory: GuestMemoryMmap,
     guest: Arc<Guest>,
@@ -95,7 +95,7 @@ struct Here {
     clock: Instant,
 }
 
-impl SourceVmm for Here {
+impl SourceVmm for SourceSide {
     fn track_dirty(&mut self) -> io::Result<()> {
         self.log = Some(WriteLog::start(&self.ram)?);
         Ok(())
@@ -122,7 +122,7 @@ impl SourceVmm for Here {
 }
 
 /// The processor's state is not transferred, as both sides are in one process.
-struct There {
+struct DestinationSide {
     memory: GuestMemoryMmap,
     guest: Arc<Guest>,
     pages: u64,
@@ -130,7 +130,7 @@ struct There {
     clock: Instant,
 }
 
-impl DestinationVmm for There {
+impl DestinationVmm for DestinationSide {
     fn load(&self, _: Vec<Section>) -> bool {
         true
     }
@@ -262,7 +262,7 @@ fn migrate(config: Config, mebibytes: u64, rate: u64) -> Result<Row, Error> {
         GuestRam::new(&there).ok_or("the memory size is not a multiple of the page size")?;
     let (guest, clock) = (Arc::new(Guest::default()), Instant::now());
     guest.run(&here, pages, rate, clock);
-    let place = There {
+    let place = DestinationSide {
         memory: there.clone(),
         guest: Arc::clone(&guest),
         pages,
@@ -270,7 +270,7 @@ fn migrate(config: Config, mebibytes: u64, rate: u64) -> Result<Row, Error> {
         clock,
     };
     let receiver = Receiver::new(Accepts::new(ram.layout(0)), &target, place);
-    let vmm = Here {
+    let vmm = SourceSide {
         ram: ram.clone(),
         memory: here,
         guest: Arc::clone(&guest),

@@ -48,13 +48,13 @@ fn migrate(
     memory: fn() -> GuestMemoryMmap,
     mut connect: impl FnMut() -> Vec<Channel>,
     mut accept: impl FnMut() -> io::Result<Channel> + Send,
-) -> Receiver<guest::Place> {
+) -> Receiver<guest::DestinationHost> {
     let (here, there) = (memory(), memory());
     let ram = GuestRam::new(&here).unwrap();
     let mut accepts = Accepts::new(ram.layout(7));
     accepts.features = accepts.features.and(Features::FENCE);
     let target = GuestRam::new(&there).unwrap();
-    let receiver = Receiver::new(accepts, &target, guest::Place::new(&there));
+    let receiver = Receiver::new(accepts, &target, guest::DestinationHost::new(&there));
     let guest = Guest::start(&here);
     let source = guest::Source::new(&ram, guest);
     let mut sender = Sender::new(config, ram, source, 7, 1).unwrap();
@@ -281,7 +281,7 @@ fn silent_peer_times_out() {
     let memory = guest::memory();
     let ram = GuestRam::new(&memory).unwrap();
     let accepts = Accepts::new(ram.layout(7));
-    let receiver = Receiver::new(accepts, &ram, guest::Place::new(&memory));
+    let receiver = Receiver::new(accepts, &ram, guest::DestinationHost::new(&memory));
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let _stranger = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
     let error = receiver.run(|| Channel::tcp(listener.accept()?.0));

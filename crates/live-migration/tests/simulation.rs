@@ -3,10 +3,10 @@
 
 mod hosts;
 
-use hosts::{Accident, Outcome, Simulation};
+use hosts::{LinkFault, Outcome, Simulation};
 
 /// Runs a seed, and prints it if the run fails.
-fn run(seed: u64, accident: Accident) -> Outcome {
+fn run(seed: u64, accident: LinkFault) -> Outcome {
     let result = std::panic::catch_unwind(|| Simulation::new(seed, accident).run());
     result.unwrap_or_else(|_| panic!("seed {seed}, {accident:?}"))
 }
@@ -18,7 +18,7 @@ fn memory_and_devices_arrive_intact() {
     let seeds = seeds.map_or(300, |seeds| seeds.parse().expect("a number"));
     let mut moved = 0;
     for seed in 0..seeds {
-        moved += u64::from(run(seed, Accident::Random).moved);
+        moved += u64::from(run(seed, LinkFault::Random).moved);
     }
     assert!(moved > seeds / 2, "{moved} of {seeds} guests moved");
 }
@@ -28,11 +28,11 @@ fn memory_and_devices_arrive_intact() {
 #[test]
 fn session_survives_disconnect_or_corruption_at_every_byte() {
     for seed in 0..4 {
-        let whole = run(seed, Accident::None);
+        let whole = run(seed, LinkFault::None);
         assert!(whole.moved);
         for byte in 0..whole.bytes {
-            assert!(run(seed, Accident::Cut(byte)).moved);
-            assert!(run(seed, Accident::Flip(byte)).moved);
+            assert!(run(seed, LinkFault::Cut(byte)).moved);
+            assert!(run(seed, LinkFault::Flip(byte)).moved);
         }
     }
 }

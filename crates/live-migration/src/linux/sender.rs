@@ -106,21 +106,21 @@ pub struct Control(mpsc::Sender<Command>);
 impl Control {
     /// Cancel the migration, if the guest was not handed over yet.
     pub fn cancel(&self) {
-        self.tell(SourceEvent::Cancel);
+        self.send_event(SourceEvent::Cancel);
     }
 
     /// Move the guest now, and its memory afterwards.
     pub fn post_copy_now(&self) {
-        self.tell(SourceEvent::PostCopyNow);
+        self.send_event(SourceEvent::PostCopyNow);
     }
 
     /// An operator decides which side the guest belongs to, after a hand-over that was not
     /// confirmed: see [`SourceEvent::Fence`].
     pub fn decide(&self, is_ours: bool) {
-        self.tell(SourceEvent::Fence(is_ours));
+        self.send_event(SourceEvent::Fence(is_ours));
     }
 
-    fn tell(&self, event: SourceEvent) {
+    fn send_event(&self, event: SourceEvent) {
         // There is no receiver when the migration is over.
         let _ = self.0.send(Some(event));
     }

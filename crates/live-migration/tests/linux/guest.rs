@@ -99,12 +99,12 @@ impl Processor {
     }
 
     fn check(&self, memory: &GuestMemoryMmap, page: u64) {
-        let (found, expected) = self.look(memory, page);
+        let (found, expected) = self.sample_page(memory, page);
         assert_eq!(found, [expected; 3], "page {page}");
     }
 
     /// The contents of three places in the page, and the expected ones.
-    fn look(&self, memory: &GuestMemoryMmap, page: u64) -> ([u64; 3], u64) {
+    fn sample_page(&self, memory: &GuestMemoryMmap, page: u64) -> ([u64; 3], u64) {
         let version = self.versions[usize::try_from(page).unwrap()];
         let expected = if version == 0 {
             0
@@ -258,14 +258,14 @@ pub(crate) fn hint() -> Vec<Section> {
 }
 
 /// The VMM at the destination.
-pub(crate) struct Place {
+pub(crate) struct DestinationHost {
     memory: GuestMemoryMmap,
     pub(crate) prepared: OnceLock<Vec<Section>>,
     loaded: Mutex<Option<Processor>>,
     guest: Mutex<Option<Guest>>,
 }
 
-impl Place {
+impl DestinationHost {
     pub(crate) fn new(memory: &GuestMemoryMmap) -> Self {
         Self {
             memory: memory.clone(),
@@ -280,7 +280,7 @@ impl Place {
     }
 }
 
-impl DestinationVmm for Place {
+impl DestinationVmm for DestinationHost {
     fn prepare(&self, ahead: Vec<Section>) {
         // It is sent again after a lost connection.
         self.prepared.get_or_init(|| ahead);
@@ -291,7 +291,7 @@ impl DestinationVmm for Place {
         let processor = Processor::load(&state[0].bytes);
         // A device that reads the guest's memory while it is loaded. If the connection is lost
         // meanwhile, that changes.
-        let (found, expected) = processor.look(&self.memory, 17);
+        let (found, expected) = processor.sample_page(&self.memory, 17);
         *self.loaded.lock().unwrap() = Some(processor);
         found == [expected; 3]
     }

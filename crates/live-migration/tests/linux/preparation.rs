@@ -11,14 +11,14 @@ use live_migration::{Accepts, Config, PageSet, Round, Section};
 
 use super::guest;
 
-struct Here {
+struct SourceSide {
     has_prepared: Arc<AtomicBool>,
     /// Receives an event for each round.
     copied: mpsc::Sender<()>,
     rounds: u32,
 }
 
-impl SourceVmm for Here {
+impl SourceVmm for SourceSide {
     fn track_dirty(&mut self) -> io::Result<()> {
         Ok(())
     }
@@ -47,12 +47,12 @@ impl SourceVmm for Here {
     }
 }
 
-struct There {
+struct DestinationSide {
     has_prepared: Arc<AtomicBool>,
     copied: Mutex<mpsc::Receiver<()>>,
 }
 
-impl DestinationVmm for There {
+impl DestinationVmm for DestinationSide {
     /// Blocks until the source has completed a pre-copy round.
     fn prepare(&self, _: Vec<Section>) {
         self.copied.lock().unwrap().recv().unwrap();
@@ -75,12 +75,12 @@ fn the_source_pauses_its_guest_when_the_destination_has_prepared() {
     );
     let has_prepared = Arc::<AtomicBool>::default();
     let (copied, is_copied) = mpsc::channel();
-    let place = There {
+    let place = DestinationSide {
         has_prepared: Arc::clone(&has_prepared),
         copied: Mutex::new(is_copied),
     };
     let receiver = Receiver::new(Accepts::new(ram.layout(7)), &target, place);
-    let source = Here {
+    let source = SourceSide {
         has_prepared,
         copied,
         rounds: 0,

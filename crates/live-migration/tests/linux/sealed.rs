@@ -95,7 +95,7 @@ fn wrong_secret_is_rejected_before_memory_transfer() {
         let target = guest::memory();
         let place = GuestRam::new(&target).unwrap();
         let accepts = Accepts::new(place.layout(7));
-        let receiver = Receiver::new(accepts, &place, guest::Place::new(&target));
+        let receiver = Receiver::new(accepts, &place, guest::DestinationHost::new(&target));
         let (near, far) = UnixStream::pair().unwrap();
         let refused = thread::scope(|scope| {
             let refused = scope.spawn(|| {

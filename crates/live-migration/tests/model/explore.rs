@@ -35,8 +35,8 @@ pub(crate) fn explore(start: World) -> Found {
             panic!("{error}\n{}", path(start, &from, number));
         }
         found.moved += usize::from(world.has_moved());
-        found.stayed += usize::from(world.has_stayed());
-        if world.has_moved() || world.has_stayed() {
+        found.stayed += usize::from(world.ended_at_source());
+        if world.has_moved() || world.ended_at_source() {
             good.push(number);
         } else if world.is_lost() {
             lost.push(number);

@@ -185,7 +185,7 @@ impl World {
     }
 
     /// The guest runs at the source, and the migration is over.
-    pub(crate) fn has_stayed(&self) -> bool {
+    pub(crate) fn ended_at_source(&self) -> bool {
         let phase = self.source.as_ref().map(Source::phase);
         self.runs[0]
             && (matches!(phase, Some(SourcePhase::Failed(_))) || self.destination.is_none())

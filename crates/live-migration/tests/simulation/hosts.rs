@@ -13,7 +13,7 @@ const SIZE: usize = 64;
 
 /// A fault in the data, counted over all channels together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Accident {
+pub(crate) enum LinkFault {
     None,
     Random,
     /// The connection is lost before this byte.
@@ -70,7 +70,7 @@ fn place(page: u64) -> std::ops::Range<usize> {
 
 pub(crate) struct Simulation {
     random: Random,
-    accident: Accident,
+    accident: LinkFault,
     layout: Layout,
     channels: u16,
     now: u64,
@@ -124,9 +124,9 @@ fn strategy(random: &mut Random, seed: u64) -> Config {
 }
 
 impl Simulation {
-    pub(crate) fn new(seed: u64, accident: Accident) -> Self {
+    pub(crate) fn new(seed: u64, accident: LinkFault) -> Self {
         let mut random = Random((seed + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        let short = accident != Accident::Random;
+        let short = accident != LinkFault::Random;
         let pages = if short { 5 } else { 1 + random.below(150) };
         let layout = Layout {
             pages,
@@ -180,7 +180,7 @@ impl Simulation {
             if self.random.one_in(self.busy) {
                 self.guest();
             }
-            self.carry();
+            self.transfer_bytes();
         }
         panic!("{:?} {:?}", self.source, self.destination);
     }
@@ -253,7 +253,7 @@ impl Simulation {
     }
 
     /// Transfers some bytes of one channel.
-    fn carry(&mut self) {
+    fn transfer_bytes(&mut self) {
         let Some(down) = &mut self.down else { return };
         let channel = usize::try_from(self.random.below(self.up.len() as u64 + 1)).unwrap();
         let pipe = self.up.get_mut(channel).unwrap_or(down);
@@ -265,11 +265,11 @@ impl Simulation {
         self.carried = here.end;
         self.now += 100 * count as u64;
         match self.accident {
-            Accident::Cut(byte) if here.contains(&byte) => return self.cut(),
-            Accident::Flip(byte) if here.contains(&byte) => {
+            LinkFault::Cut(byte) if here.contains(&byte) => return self.cut(),
+            LinkFault::Flip(byte) if here.contains(&byte) => {
                 bytes[usize::try_from(byte - here.start).unwrap()] ^= 1 << (byte % 8);
             }
-            Accident::Random if self.random.one_in(3000) => return self.cut(),
+            LinkFault::Random if self.random.one_in(3000) => return self.cut(),
             _ => {}
         }
         self.read(channel, &bytes);
