@@ -184,7 +184,7 @@ impl Detectors {
         self.race_region = match watch_mode {
             WatchMode::At(start, length) => {
                 let mut race_region = RaceRegion::new(start, length);
-                race_region.look(machine.processor());
+                race_region.sample_value(machine.processor());
                 Some(race_region)
             }
             _ => None,
@@ -239,8 +239,8 @@ impl Detectors {
     }
 
     fn run_through(&mut self, machine: &mut Machine, instructions: u64, is_awake: bool) -> Ran {
-        let mut look = |engine: &mut DbtEngine, reason| self.look(engine, reason);
-        let ran = run(machine, instructions, is_awake, &mut look);
+        let mut handle_stop = |engine: &mut DbtEngine, reason| self.handle_stop(engine, reason);
+        let ran = run(machine, instructions, is_awake, &mut handle_stop);
         let ran = match ran {
             Ran::Paused => match self.detect_lockup(machine) {
                 Ok(None) => ran,
@@ -263,21 +263,21 @@ impl Detectors {
     }
 
     /// Handles a vCPU's breakpoint or watchpoint hit.
-    fn look(&mut self, engine: &mut DbtEngine, reason: StopReason) -> Option<Finding> {
+    fn handle_stop(&mut self, engine: &mut DbtEngine, reason: StopReason) -> Option<Finding> {
         self.handle_allocator_writes(engine);
         let number = engine.stopped_processor();
-        let mut found = self.judge(engine, number, reason);
+        let mut found = self.check_stop(engine, number, reason);
         // One instruction may have made several accesses.
         loop {
             let cpu = engine.all_processors().nth(number)?;
             let Some(reason) = cpu.take_stop() else {
                 return found;
             };
-            found = found.or_else(|| self.judge(engine, number, reason));
+            found = found.or_else(|| self.check_stop(engine, number, reason));
         }
     }
 
-    fn judge(
+    fn check_stop(
         &mut self,
         engine: &mut DbtEngine,
         number: usize,
@@ -326,13 +326,13 @@ impl Detectors {
     }
 }
 
-/// Runs a machine as described for [`Detectors::run`] and [`Detectors::run_awake`]; `look` is
-/// called when a processor has stopped.
+/// Runs a machine as described for [`Detectors::run`] and [`Detectors::run_awake`]; `handle_stop`
+/// is called when a processor has stopped.
 pub(crate) fn run(
     machine: &mut Machine,
     instructions: u64,
     is_awake: bool,
-    look: &mut dyn FnMut(&mut DbtEngine, StopReason) -> Option<Finding>,
+    handle_stop: &mut dyn FnMut(&mut DbtEngine, StopReason) -> Option<Finding>,
 ) -> Ran {
     let end = machine.engine().ticks().saturating_add(instructions);
     // A VM stopped in the middle of a time slice can be rolled back, but not saved.
@@ -346,7 +346,7 @@ pub(crate) fn run(
         is_inside = matches!(progress, Progress::Stopped(_));
         match progress {
             Progress::Stopped(reason) => {
-                if let Some(finding) = look(machine.parts_mut().0, reason) {
+                if let Some(finding) = handle_stop(machine.parts_mut().0, reason) {
                     return Ran::Found(Box::new(finding));
                 }
             }

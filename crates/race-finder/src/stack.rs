@@ -48,7 +48,7 @@ impl Stack {
                 // next one, then an indirect call. If none matches, the nearest one is used.
                 let misfit = match target {
                     Some(target) if symbols.start(target) == inner => 0,
-                    Some(target) if leads(cpu, symbols, target, inner, JUMPS) => 1,
+                    Some(target) if may_jump_to(cpu, symbols, target, inner, JUMPS) => 1,
                     None => 2,
                     Some(_) => 3,
                 };
@@ -101,7 +101,7 @@ fn call(cpu: &Cpu, symbols: &Symbols, word: u64) -> Option<Option<u64>> {
 
 /// Returns whether the function at `from` may have jumped to the one at `to`, for instance with a
 /// tail call, through at most `jumps` functions.
-fn leads(cpu: &Cpu, symbols: &Symbols, from: u64, to: Option<u64>, jumps: u32) -> bool {
+fn may_jump_to(cpu: &Cpu, symbols: &Symbols, from: u64, to: Option<u64>, jumps: u32) -> bool {
     let mut code = vec![0; usize::try_from(symbols.length(from)).unwrap_or(0)];
     let read = cpu.read_linear(from, &mut code);
     let code = &code[..read];
@@ -118,7 +118,7 @@ fn leads(cpu: &Cpu, symbols: &Symbols, from: u64, to: Option<u64>, jumps: u32) -
         let is_there = || symbols.start(target) == to;
         is_function
             && target != from
-            && (is_there() || jumps > 1 && leads(cpu, symbols, target, to, jumps - 1))
+            && (is_there() || jumps > 1 && may_jump_to(cpu, symbols, target, to, jumps - 1))
     })
 }
 

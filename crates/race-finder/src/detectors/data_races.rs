@@ -26,7 +26,7 @@ pub(crate) struct RaceRegion {
     met: Option<ConcurrentAccess>,
     /// The processor that made the latest access while another was held back, and its instruction
     /// count then.
-    came: Option<(u8, u64)>,
+    closest_preemption: Option<(u8, u64)>,
 }
 
 /// An access while another processor was held back.
@@ -52,7 +52,7 @@ impl RaceRegion {
             latest: (0, 0),
             read: [None; PROCESSORS],
             met: None,
-            came: None,
+            closest_preemption: None,
         }
     }
 
@@ -65,7 +65,7 @@ impl RaceRegion {
     }
 
     /// Reads the current content.
-    pub(super) fn look(&mut self, cpu: &Cpu) {
+    pub(super) fn sample_value(&mut self, cpu: &Cpu) {
         let mut bytes = [0; 8];
         let length = usize::try_from(self.length).map_or(8, |length| length.min(8));
         cpu.read_linear(self.start, &mut bytes[..length]);
@@ -90,7 +90,7 @@ impl RaceRegion {
 
     /// Decides whether there is a fault, after the processor that was held back has made its
     /// access. `read` is the time of its previous read.
-    fn judge(&self, met: &ConcurrentAccess, read: Option<u64>) -> Option<Fault> {
+    fn classify_race(&self, met: &ConcurrentAccess, read: Option<u64>) -> Option<Fault> {
         let [found, left, now] = [met.found, self.before, self.value];
         let was_read = met.reads || read.is_some_and(|read| read + NEAR > self.latest.1);
         let is_lost = met.by_writes && met.writes && was_read;
@@ -141,8 +141,8 @@ impl Detectors {
     }
 
     /// Returns the preemption point that brings the two accesses closest together.
-    pub(crate) fn came(&self) -> Option<(u8, u64)> {
-        self.race_region.as_ref()?.came
+    pub(crate) fn closest_preemption(&self) -> Option<(u8, u64)> {
+        self.race_region.as_ref()?.closest_preemption
     }
 
     /// Handles an access to watched memory by the previous instruction: detects a data race, if
@@ -166,7 +166,7 @@ impl Detectors {
         if race_region.latest != latest {
             (race_region.before, race_region.latest) = (race_region.value, latest);
         }
-        race_region.look(cpu);
+        race_region.sample_value(cpu);
         let registers = cpu.registers();
         let stack = || Stack::take(cpu, registers.rip, registers.gpr[RSP], DEEP);
         let read = race_region.read.get(number).copied().flatten();
@@ -175,7 +175,7 @@ impl Detectors {
         }
         if let Some(met) = race_region.met.take_if(|met| met.held == number) {
             return Some(Finding {
-                fault: race_region.judge(&met, read)?,
+                fault: race_region.classify_race(&met, read)?,
                 certainty: Certainty::Likely,
                 processor: number,
                 stack: stack().frames(cpu, symbols),
@@ -189,7 +189,8 @@ impl Detectors {
         let (held, reads, writes) = race_region.held(&cpus, &self.instructions)?;
         let conflicts = held != number && (write || writes);
         if is_more && conflicts && !was_atomic(cpu, symbols, registers.rip) {
-            race_region.came = Some((u8::try_from(number).unwrap_or(u8::MAX), latest.1));
+            race_region.closest_preemption =
+                Some((u8::try_from(number).unwrap_or(u8::MAX), latest.1));
             race_region.met = Some(ConcurrentAccess {
                 held,
                 reads,

@@ -83,8 +83,8 @@ impl Detectors {
     }
 
     fn resume(&mut self, machine: &mut Machine, instructions: u64) -> Result<(), Box<Finding>> {
-        let mut look = |engine: &mut _, reason| self.look(engine, reason);
-        match super::run(machine, instructions, false, &mut look) {
+        let mut handle_stop = |engine: &mut _, reason| self.handle_stop(engine, reason);
+        match super::run(machine, instructions, false, &mut handle_stop) {
             Ran::Found(found) => Err(found),
             Ran::Ended(_) | Ran::Paused => Ok(()),
         }
@@ -138,7 +138,7 @@ impl Detectors {
                 _ => None,
             };
             if !address.is_some_and(is_own)
-                && let Some(found) = self.look(engine, reason)
+                && let Some(found) = self.handle_stop(engine, reason)
             {
                 return Err(Box::new(found));
             }

@@ -13,7 +13,7 @@ impl Detectors {
         stopped: &mut dyn FnMut(&Self, &mut DbtEngine, StopReason),
     ) -> Ran {
         let ran = super::run(machine, 1, false, &mut |engine, reason| {
-            self.look(engine, reason).or_else(|| {
+            self.handle_stop(engine, reason).or_else(|| {
                 stopped(self, engine, reason);
                 None
             })

@@ -69,12 +69,12 @@ impl Search {
         let turns = Turns::Until(places.clone());
         let mut found = self.run(machine, program, turns, instructions, watch_mode)?;
         // At the end of its turn, the other processor may have undone its change.
-        let came = self
+        let closest_preemption = self
             .detectors
-            .came()
+            .closest_preemption()
             .filter(|_| found.as_ref().is_none_or(Found::is_data_race));
-        if let Some(came) = came {
-            places.push(came);
+        if let Some(closest_preemption) = closest_preemption {
+            places.push(closest_preemption);
             let nearer = self.run(
                 machine,
                 program,
