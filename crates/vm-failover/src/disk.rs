@@ -363,12 +363,12 @@ impl IncomingDisk {
         self.copy.check()?;
         self.copy.lock().image.flush().with_context(named)?;
         self.temporary.persist(&self.file).with_context(named)?;
-        sync_name(&self.file).with_context(named)
+        sync_parent_dir(&self.file).with_context(named)
     }
 }
 
 /// Makes a file's directory entry durable, by syncing its parent directory.
-fn sync_name(file: &Path) -> io::Result<()> {
+fn sync_parent_dir(file: &Path) -> io::Result<()> {
     match File::open(folder(file))?.sync_all() {
         // Some file systems do not support fsync on a directory.
         Err(error) if error.kind() != ErrorKind::InvalidInput => Err(error),

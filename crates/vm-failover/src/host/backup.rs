@@ -96,7 +96,7 @@ impl ToBackup {
         let gate = Arc::clone(gate);
         thread::spawn(move || {
             let _ = receive_acks(&gate, number, answers);
-            gate.lose(number);
+            gate.mark_disconnected(number);
         });
         let _ = jobs.send(Job::Copy(None));
         Ok(Self {
@@ -122,7 +122,7 @@ impl ToBackup {
 
     /// Sends a part of the log, once the backup has the guest. Returns the number of bytes if a
     /// checkpoint was sent. The backup's guest is at `applied`.
-    pub(super) fn tell(
+    pub(super) fn send_segment(
         &mut self,
         guest: &mut Guest,
         part: LogSegment,

@@ -309,7 +309,7 @@ impl Consensus {
             return false;
         }
         if self.gave_up != Some(term)
-            && let Some(other) = self.further()
+            && let Some(other) = self.peer_far_ahead()
             && self.raft.transfer(now, other).is_ok()
         {
             self.gave_up = Some(term);
@@ -323,7 +323,7 @@ impl Consensus {
     }
 
     /// Returns the host that has replayed furthest, if the local VM lags enough to delay clients.
-    fn further(&self) -> Option<NodeId> {
+    fn peer_far_ahead(&self) -> Option<NodeId> {
         let (other, ran_to) = self.others.iter().max_by_key(|(_, ran_to)| **ran_to)?;
         let further = ran_to.ns.saturating_sub(self.ran_to.ns);
         (further > self.lag_ns).then_some(*other)

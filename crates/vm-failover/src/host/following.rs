@@ -184,7 +184,7 @@ impl Following {
                     }
                     let given = checkpoint.take_outputs();
                     self.state = Some(checkpoint.state);
-                    self.has_come(checkpoint.log, checkpoint.left, given);
+                    self.record_progress(checkpoint.log, checkpoint.left, given);
                 }
                 ReplayJob::Paired(epoch) => {
                     ensure!(
@@ -224,13 +224,13 @@ impl Following {
             self.host.report(Event::Flipped);
         }
         let given = self.guest.follow(part)?;
-        self.has_come(part.log, part.left, given);
+        self.record_progress(part.log, part.left, given);
         Ok(())
     }
 
     /// Called when the machine has reached the primary's position; `given` is the output that the
     /// primary had produced by then.
-    fn has_come(&mut self, log: Progress, left: u64, given: Vec<(u64, Output)>) {
+    fn record_progress(&mut self, log: Progress, left: u64, given: Vec<(u64, Output)>) {
         let now = Instant::now();
         for (events, output) in given {
             self.kept.put(events, (now, output));

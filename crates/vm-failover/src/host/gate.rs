@@ -136,7 +136,7 @@ impl OutputGate {
     }
 
     /// The connection to the backup has ended.
-    pub(super) fn lose(&self, backup: u64) {
+    pub(super) fn mark_disconnected(&self, backup: u64) {
         let mut state = self.lock();
         state.lost |= state.backup == backup;
     }

@@ -76,7 +76,7 @@ impl Leading {
                 self.host.report(Event::Halted);
                 return Ok(());
             }
-            self.meter.tell(&self.guest, &self.gate);
+            self.meter.report_if_due(&self.guest, &self.gate);
         }
     }
 
@@ -87,7 +87,7 @@ impl Leading {
         self.last_part_at = Instant::now();
         self.meter.count(&part);
         if let Some(backup) = &mut self.backup {
-            let bytes = backup.tell(&mut self.guest, part, left, self.gate.applied())?;
+            let bytes = backup.send_segment(&mut self.guest, part, left, self.gate.applied())?;
             self.meter.count_state(bytes);
         }
         Ok(())

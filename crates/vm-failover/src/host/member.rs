@@ -115,7 +115,7 @@ impl Member {
             match order {
                 Order::Play(part) => {
                     self.heard = at;
-                    if let Err(divergence) = self.play(&part) {
+                    if let Err(divergence) = self.replay_part(&part) {
                         self.host.report(Event::Diverged(divergence.to_string()));
                         bail!("{divergence}");
                     }
@@ -147,12 +147,12 @@ impl Member {
         Ok(())
     }
 
-    fn tell(&self, told: MachineReport) {
+    fn send_report(&self, told: MachineReport) {
         // Without the log's thread there are no more orders either, and this ends.
         let _ = self.events.send(Input::Machine(self.incarnation, told));
     }
 
-    fn play(&mut self, part: &LogPart) -> Result<(), machine::Divergence> {
+    fn replay_part(&mut self, part: &LogPart) -> Result<(), machine::Divergence> {
         // A majority has it: nothing else needs acknowledgement.
         let _ = self.backup.received(part.log);
         let given = self.guest.follow(part)?;
@@ -163,7 +163,7 @@ impl Member {
         self.backup.left(part.left);
         self.kept.forget(&self.backup);
         let ack = self.backup.ran(part.log);
-        self.tell(MachineReport::Ran(ack));
+        self.send_report(MachineReport::Ran(ack));
         Ok(())
     }
 
@@ -214,7 +214,7 @@ impl Member {
         assert_eq!(gate.expect_backup(), BACKUPS, "it is the only one");
         gate.begin(ack, self.host.lag);
         *lock(&self.gate) = Some(Arc::clone(&gate));
-        self.tell(MachineReport::Leads(ack));
+        self.send_report(MachineReport::Leads(ack));
         let mut meter = Meter::new(self.host.clone());
         let mut last_part_at = Instant::now();
         loop {
@@ -229,7 +229,7 @@ impl Member {
                 let left = gate.put(&part);
                 meter.count(&part);
                 let (log, length) = (part.log, part.bytes.len());
-                self.tell(MachineReport::Part(LogPart {
+                self.send_report(MachineReport::Part(LogPart {
                     bytes: part.bytes,
                     log,
                     left,
@@ -244,7 +244,7 @@ impl Member {
                 });
                 return Ok(());
             }
-            meter.tell(&self.guest, &gate);
+            meter.report_if_due(&self.guest, &gate);
         }
     }
 }

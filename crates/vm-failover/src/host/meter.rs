@@ -36,7 +36,7 @@ impl Meter {
         self.state_bytes += bytes;
     }
 
-    pub(super) fn tell(&mut self, guest: &Guest, gate: &OutputGate) {
+    pub(super) fn report_if_due(&mut self, guest: &Guest, gate: &OutputGate) {
         if self.reported_at.elapsed() < INTERVAL {
             return;
         }

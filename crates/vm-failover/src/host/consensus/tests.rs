@@ -46,7 +46,7 @@ const SILENCE: u64 = 100;
 /// Number of requests by which a machine may lag behind another one and still lead.
 const LAG: u64 = 3;
 /// How long a client waits for an answer.
-const PATIENCE: u64 = 400;
+const CLIENT_TIMEOUT: u64 = 400;
 
 /// Xorshift: the same seed gives the same run.
 struct Random(u64);
@@ -92,7 +92,7 @@ impl Host {
     }
 
     /// Carries out the order and returns the machine's report.
-    fn obey(&mut self, order: Order) -> Option<MachineReport> {
+    fn execute_order(&mut self, order: Order) -> Option<MachineReport> {
         match order {
             Order::Send(..) | Order::Acknowledge(_) => None,
             Order::Play(part) => {
@@ -222,7 +222,7 @@ impl World {
             let Some((_, order)) = host.unseen.pop_front() else {
                 return;
             };
-            let Some(told) = host.obey(order) else {
+            let Some(told) = host.execute_order(order) else {
                 continue;
             };
             let incarnation = host.incarnation;
@@ -310,7 +310,7 @@ impl World {
     fn clients(&mut self) {
         let now = self.now;
         let late = self.waiting.iter();
-        let late = late.filter(|(_, since)| **since + PATIENCE < now);
+        let late = late.filter(|(_, since)| **since + CLIENT_TIMEOUT < now);
         let late: Vec<u64> = late.map(|(question, _)| *question).collect();
         for question in late {
             self.waiting.remove(&question);
