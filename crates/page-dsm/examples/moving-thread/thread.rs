@@ -148,12 +148,12 @@ extern "C" fn begin() -> ! {
     words[FOUND].store(found, SeqCst);
     words[TURN].store(OVER, SeqCst);
     loop {
-        rest(words);
+        yield_to_host(words);
     }
 }
 
 /// Stops here, and continues in the process whose turn is next.
-fn rest(words: &[AtomicU64]) {
+fn yield_to_host(words: &[AtomicU64]) {
     // SAFETY: this process waits at that stack pointer, in `host`.
     unsafe { change_stack(words[STACK].as_ptr(), HOME.load(SeqCst)) };
 }
@@ -169,7 +169,7 @@ struct Queen<'a> {
 fn solve(words: &[AtomicU64], above: Option<&Queen<'_>>, row: u64) -> u64 {
     if row == QUEENS {
         words[MOVES].fetch_add(1, SeqCst);
-        rest(words);
+        yield_to_host(words);
         return 1;
     }
     let mut found = 0;

@@ -32,11 +32,11 @@ impl Service {
             match link.inbox.next() {
                 Ok(Some(packet)) => self.handle_packet(from, packet)?,
                 Ok(None) => break,
-                Err(_) => return self.lose(from),
+                Err(_) => return self.disconnect_peer(from),
             }
         }
         if received == Received::End {
-            return self.lose(from);
+            return self.disconnect_peer(from);
         }
         Ok(())
     }
@@ -65,7 +65,7 @@ impl Service {
         };
         match self.channels.receive(from, wire) {
             Ok(seen) => self.follow(seen),
-            Err(_) => self.lose(from),
+            Err(_) => self.disconnect_peer(from),
         }
     }
 
@@ -152,7 +152,7 @@ impl Service {
         match (result, from) {
             (Ok(()), _) => self.post(),
             (Err(error @ ProtocolError::Excluded(_)), _) => Err(RegionError::Excluded(error)),
-            (Err(_), Some(from)) => self.lose(from),
+            (Err(_), Some(from)) => self.disconnect_peer(from),
             (Err(error), None) => Err(RegionError::Memory(io::Error::other(error))),
         }
     }
@@ -182,7 +182,7 @@ impl Service {
         Ok(())
     }
 
-    fn lose(&mut self, node: NodeId) -> Result<(), RegionError> {
+    fn disconnect_peer(&mut self, node: NodeId) -> Result<(), RegionError> {
         if self.links[usize::from(node.0)].take().is_none() {
             return Ok(());
         }
@@ -218,7 +218,7 @@ impl Service {
                 sent = removed.and_then(|()| events.add(node, link.as_fd(), is_full));
             }
             if sent.is_err() {
-                self.lose(node)?;
+                self.disconnect_peer(node)?;
             }
         }
         Ok(())

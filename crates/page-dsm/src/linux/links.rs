@@ -241,7 +241,7 @@ fn handshake(
         stream.prepare(left.max(Duration::from_millis(1)))?;
         let mut said = Vec::new();
         frame::write(hello, &mut said)?;
-        stream.lend(&said, memory)?;
+        stream.send_with_memory(&said, memory)?;
         let mut inbox = Inbox::new(limit);
         loop {
             if let Some(other) = inbox.next::<Hello>()? {
@@ -371,7 +371,7 @@ impl Stream {
     }
 
     /// Sends the bytes, and passes the memory's descriptor if the socket supports that.
-    fn lend(&mut self, said: &[u8], memory: BorrowedFd<'_>) -> io::Result<()> {
+    fn send_with_memory(&mut self, said: &[u8], memory: BorrowedFd<'_>) -> io::Result<()> {
         match self {
             Self::Unix(stream) => peer_memory::send(stream, said, memory),
             Self::Tcp(stream) => stream.write_all(said),

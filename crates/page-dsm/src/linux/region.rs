@@ -60,7 +60,7 @@ pub(super) struct Shared {
 
 impl Shared {
     /// Records the lost pages, then lets accesses to them fail.
-    pub(super) fn lose(&self, nodes: &[NodeId], pages: &[PageId]) -> io::Result<()> {
+    pub(super) fn record_loss(&self, nodes: &[NodeId], pages: &[PageId]) -> io::Result<()> {
         let mut lost = self.lost.lock().unwrap_or_else(PoisonError::into_inner);
         let new = pages.iter().filter(|page| lost.insert(page.0));
         let loss = Loss {

@@ -332,7 +332,7 @@ impl Service {
             // the same time.
             return Ok(());
         }
-        let lost = self.shared.lose(&nodes, &pages);
+        let lost = self.shared.record_loss(&nodes, &pages);
         self.broken.extend(pages);
         lost.map_err(RegionError::Memory)
     }

@@ -220,7 +220,7 @@ impl World {
             }
         } else if !self.stops.is_empty() {
             let value = machine.memory.values[page];
-            return self.judge(here, page, value);
+            return self.check_read(here, page, value);
         } else if machine.memory.values[page] != self.truth[page] {
             let (read, written) = (machine.memory.values[page], self.truth[page]);
             return Err(format!(
@@ -233,7 +233,7 @@ impl World {
     /// After a crash a page may be older than its last write, if the node that wrote it is lost,
     /// and if there is one time at which that node could have stopped that explains all values ever
     /// read from it.
-    fn judge(&mut self, here: usize, page: usize, value: u8) -> Result<(), String> {
+    fn check_read(&mut self, here: usize, page: usize, value: u8) -> Result<(), String> {
         let mut writes = (1..).zip(&self.writes).filter(|(_, write)| write.1 == page);
         let later = writes.clone().find(|&(written, _)| written > value);
         if let Some((next, &(writer, _))) = later {
