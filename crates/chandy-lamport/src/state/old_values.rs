@@ -13,16 +13,16 @@ pub(super) struct OldValues(Mutex<Values>);
 struct Values {
     by_key: HashMap<UserKey, UserValue>,
     /// Remaining space in bytes.
-    room: usize,
+    free_bytes: usize,
     /// Some values did not fit: missing keys may have had a value nevertheless.
     is_partial: bool,
 }
 
 impl OldValues {
-    fn new(room: usize) -> Self {
+    fn new(free_bytes: usize) -> Self {
         Self(Mutex::new(Values {
             by_key: HashMap::new(),
-            room,
+            free_bytes,
             is_partial: false,
         }))
     }
@@ -37,7 +37,7 @@ impl OldValues {
         match values.by_key.remove(key) {
             None if values.is_partial => None,
             Some(value) => {
-                values.room += size(key, &value);
+                values.free_bytes += size(key, &value);
                 Some(Some(value))
             }
             none => Some(none),
@@ -46,9 +46,9 @@ impl OldValues {
 
     fn keep(&self, key: &UserKey, value: &[u8]) {
         let mut values = self.lock();
-        match values.room.checked_sub(size(key, value)) {
-            Some(room) => {
-                values.room = room;
+        match values.free_bytes.checked_sub(size(key, value)) {
+            Some(free_bytes) => {
+                values.free_bytes = free_bytes;
                 // Copied, as the value may be part of a large block of the tree.
                 values.by_key.insert(key.clone(), value.into());
             }
@@ -69,9 +69,9 @@ struct Increment {
 
 impl OldValueSets {
     /// Adds one with the changes after `since` and up to `epoch`.
-    pub(super) fn add(&mut self, since: u32, epoch: u32, room: usize) -> Arc<OldValues> {
+    pub(super) fn add(&mut self, since: u32, epoch: u32, free_bytes: usize) -> Arc<OldValues> {
         self.0.retain(|open| open.values.strong_count() > 0);
-        let aside = Arc::new(OldValues::new(room));
+        let aside = Arc::new(OldValues::new(free_bytes));
         self.0.push(Increment {
             since,
             epoch,
@@ -92,7 +92,7 @@ impl OldValueSets {
     }
 
     /// Marks the saved values as incomplete, because keys change without being recorded.
-    pub(super) fn lose(&self) {
+    pub(super) fn mark_partial(&self) {
         for values in self.0.iter().filter_map(|open| open.values.upgrade()) {
             values.lock().is_partial = true;
         }

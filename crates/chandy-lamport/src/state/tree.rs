@@ -243,7 +243,7 @@ where
     /// Bytes that were not written by a snapshot, or an I/O error; some of the contents may have
     /// been added to the state.
     pub fn load(&mut self, bytes: &[u8]) -> Result<(), TreeError> {
-        self.old_values.lose();
+        self.old_values.mark_partial();
         let tree = self.tree.clone();
         // Trees write their files in order. Such entries directly become a file of this tree,
         // without being written to a journal or merged again. Short files are better collected with
