@@ -16,12 +16,12 @@ pub(super) enum Age {
 
 /// The position of the rotation number or date in a file name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Place {
+pub(super) struct NamePosition {
     at: usize,
     is_end: bool,
 }
 
-impl Place {
+impl NamePosition {
     /// Whether the number is a suffix, as in `app.log.1` but not `app.1.log`.
     pub(super) fn is_end(self) -> bool {
         self.is_end
@@ -33,7 +33,7 @@ type Written = (i64, i64);
 
 /// The additional part of `other` compared with `name`: at its end, before one of its dots, or at
 /// its beginning.
-pub(super) fn age(name: &str, other: &str) -> Option<(Place, Age)> {
+pub(super) fn age(name: &str, other: &str) -> Option<(NamePosition, Age)> {
     let dots = name.rmatch_indices('.').map(|(at, _)| at);
     let mut places = std::iter::once(name.len()).chain(dots).chain([0]);
     places.find_map(|at| {
@@ -48,7 +48,7 @@ pub(super) fn age(name: &str, other: &str) -> Option<(Place, Age)> {
         // `app2.log` is another log.
         let is_own = is_separated || numbers.iter().any(|number| number.digits >= 6);
         let is_end = at == name.len();
-        is_own.then(|| (Place { at, is_end }, date(&numbers)))
+        is_own.then(|| (NamePosition { at, is_end }, date(&numbers)))
     })
 }
 

@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::age::{Age, Place, age, order};
+use super::age::{Age, NamePosition, age, order};
 
 /// A rotated file.
 #[derive(Debug)]
@@ -15,7 +15,7 @@ pub(super) struct Old {
     pub(super) metadata: Metadata,
     /// The additional part of its name, and its position.
     age: Age,
-    place: Place,
+    place: NamePosition,
     /// Whether its rank among files with such names is known.
     is_ordered: bool,
 }
