@@ -43,7 +43,8 @@ pub(crate) fn run(demo: &Demo, strategy: Strategy) -> Result<()> {
         all.len() > AFTER,
         "the client received no answer before the move"
     );
-    seen.goes_on(&home).context("after the move back")?;
+    seen.wait_for_readback(&home)
+        .context("after the move back")?;
     drop(home);
     work.check()?;
     say(format_args!(

@@ -266,7 +266,7 @@ impl Demo {
         for (&(_, number), expected) in after.iter().zip(next..) {
             ensure!(number == expected, "answer {number} came for {expected}");
         }
-        seen.goes_on(&destination)?;
+        seen.wait_for_readback(&destination)?;
         drop(destination);
         work.check()?;
         Ok(MigrationResult {

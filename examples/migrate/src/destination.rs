@@ -94,7 +94,7 @@ impl DestinationVmm for DestinationSide {
 
     fn arrived(&self, arrivals: Vec<u8>) {
         if let Some(cable) = &self.cable {
-            cable.take_along(&arrivals);
+            cable.inject_arrivals(&arrivals);
         }
     }
 
@@ -214,8 +214,8 @@ fn tell_source(
         while !matches!(receiver.run(&connect), Ok(End::Finished(_))) {}
         let _ = heard.send(());
     });
-    let _ = has_heard.recv_timeout(FAREWELL);
+    let _ = has_heard.recv_timeout(RECONNECT_TIMEOUT);
 }
 
 /// A source whose connection was cut reconnects within this time.
-const FAREWELL: Duration = Duration::from_secs(5);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(5);

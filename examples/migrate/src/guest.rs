@@ -33,7 +33,7 @@ impl Guest {
         let start = payload::load(&ram, shape, task)?;
         let guest = Self::start(engine, ram, shape, (drives, cable), start)?;
         guest.run();
-        let text = format!("\n{}", task.sign());
+        let text = format!("\n{}", task.ready_marker());
         let heard = guest.0.wait_for(&text, TIMEOUT);
         heard.context("the guest did not print the expected text")?;
         Ok(guest)

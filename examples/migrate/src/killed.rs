@@ -25,7 +25,7 @@ pub(crate) fn run(demo: &Demo, end: End, strategy: Strategy) -> Result<()> {
         End::Destination => (&mut destination, &source),
     };
     let had_moved = killed.killed_after(RUNS)?;
-    let verdict = match (end, had_moved, goes_on(other)) {
+    let verdict = match (end, had_moved, still_responds(other)) {
         (End::Destination, false, true) => {
             "the guest had not moved, and continues at the source with its client"
         }
@@ -59,7 +59,7 @@ pub(crate) fn run(demo: &Demo, end: End, strategy: Strategy) -> Result<()> {
 }
 
 /// Returns whether the client receives more answers from now on.
-fn goes_on(side: &MigrateProcess) -> bool {
+fn still_responds(side: &MigrateProcess) -> bool {
     // Answers from before may still be in transit.
     answers(side.out.try_iter()).for_each(drop);
     let until = Instant::now() + TIMEOUT;

@@ -161,7 +161,7 @@ impl HostLink {
     }
 
     /// The guest stays here after all: it gets the frames that arrived since it was paused.
-    pub(crate) fn stays(&self) {
+    pub(crate) fn resume_at_source(&self) {
         let mut state = self.lock();
         state.arrivals.is_known_elsewhere = false;
         state.announce(self.mac);
@@ -169,7 +169,7 @@ impl HostLink {
     }
 
     /// The frames for the guest that arrived since it was paused, for
-    /// [`take_along`](Self::take_along) at the destination.
+    /// [`inject_arrivals`](Self::inject_arrivals) at the destination.
     pub(crate) fn arrivals(&self) -> Vec<u8> {
         let mut state = self.lock();
         for frame in state.read() {
@@ -179,7 +179,7 @@ impl HostLink {
     }
 
     /// Delivers the frames that arrived at the source, before those that arrive here.
-    pub(crate) fn take_along(&self, arrivals: &[u8]) {
+    pub(crate) fn inject_arrivals(&self, arrivals: &[u8]) {
         self.lock().arrivals.add(arrivals);
     }
 

@@ -32,8 +32,8 @@ pub(crate) fn run(demo: &Demo, strategy: Strategy) -> Result<()> {
     };
     let is_over = AtomicBool::new(false);
     let (moves, answers) = thread::scope(|scope| {
-        let client = scope.spawn(|| lan.client.within(|| talk(&is_over)));
-        let moves = route.travel();
+        let client = scope.spawn(|| lan.client.within(|| run_echo_client(&is_over)));
+        let moves = route.run_migrations();
         // Also after an error: the client must not wait forever.
         is_over.store(true, Ordering::Relaxed);
         let answers = client
@@ -140,7 +140,7 @@ struct Route<'a> {
 impl Route<'_> {
     /// Migrates the guest as often as requested. Returns the times of each migration, and the
     /// process that runs the guest in the end.
-    fn travel(&self) -> Result<(Vec<MigrationResult>, MigrateProcess)> {
+    fn run_migrations(&self) -> Result<(Vec<MigrationResult>, MigrateProcess)> {
         let mut next = Some(self.receive(1, self.accident(1))?);
         let (to, name) = (listens(1), self.strategy.name());
         let send = ["send", "--to", &to, "--strategy", &name];
@@ -178,18 +178,22 @@ impl Route<'_> {
             last = here;
         }
         if let Some(lost) = next {
-            self.lose(&last, lost)?;
+            self.recover_lost_handover(&last, lost)?;
         }
         Ok((moves, last))
     }
 
     /// The destination is killed after it was given the guest: only an operator knows that the
     /// guest does not run there, and tells the source to continue it.
-    fn lose(&self, source: &MigrateProcess, mut destination: MigrateProcess) -> Result<()> {
+    fn recover_lost_handover(
+        &self,
+        source: &MigrateProcess,
+        mut destination: MigrateProcess,
+    ) -> Result<()> {
         let had_run = destination.killed_after(RUNS)?;
         ensure!(!had_run, "the guest ran there");
         source.said(UNKNOWN)?;
-        source.has_the_guest()?;
+        source.confirm_ownership()?;
         source.said(STAYS)?;
         say(format_args!(
             "{}: a destination was killed in the hand-over, and the guest continues at the source as the operator decided",
@@ -247,7 +251,7 @@ fn listens(place: usize) -> String {
 
 /// Sends a number to the guest, waits until it comes back, and repeats this until told to stop.
 /// Returns when each answer arrived.
-fn talk(is_over: &AtomicBool) -> Result<Vec<u64>> {
+fn run_echo_client(is_over: &AtomicBool) -> Result<Vec<u64>> {
     let mut stream = connect(is_over)?;
     stream.set_nodelay(true)?;
     stream.set_read_timeout(Some(TIMEOUT))?;

@@ -37,9 +37,12 @@ pub(crate) struct Task<'a> {
 
 impl Task<'_> {
     /// The text that the guest prints when it is ready to migrate.
-    pub(crate) fn sign(&self) -> &str {
-        self.after
-            .unwrap_or(if self.serves { SERVES } else { TALKS })
+    pub(crate) fn ready_marker(&self) -> &str {
+        self.after.unwrap_or(if self.serves {
+            SERVES
+        } else {
+            CLIENT_CONNECTED
+        })
     }
 
     fn script(&self) -> String {
@@ -57,7 +60,7 @@ impl Task<'_> {
 
 const RENEW: &str = "udhcpc -f -i eth0 -s /etc/udhcpc >/dev/null 2>&1 &\n";
 /// An answer that shows that the client is connected.
-const TALKS: &str = "tick 100";
+const CLIENT_CONNECTED: &str = "tick 100";
 /// Printed by the guest when clients can connect.
 pub(crate) const SERVES: &str = "serves at port 7";
 

@@ -47,7 +47,7 @@ impl MigrateProcess {
     }
 
     /// Tells the process, in the role of an operator, that it owns the guest.
-    pub(crate) fn has_the_guest(&self) -> Result<()> {
+    pub(crate) fn confirm_ownership(&self) -> Result<()> {
         Ok(kill_process(Pid::from_child(&self.child), Signal::USR1)?)
     }
 

@@ -168,7 +168,7 @@ impl SourceVmm for SourceSide {
 
     fn resume(&mut self) {
         if let Some(cable) = &self.cable {
-            cable.stays();
+            cable.resume_at_source();
         }
         if let Err(error) = self.drives.virtio.take().map_err(anyhow::Error::from) {
             say(format_args!(

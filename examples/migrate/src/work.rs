@@ -85,7 +85,7 @@ impl Work {
             let mut bytes = vec![0; BLOCKS * BLOCK];
             disk.read(0, &mut bytes)?;
             let numbers: Vec<_> = bytes.chunks(BLOCK).map(number).collect();
-            let checked = are_whole(&numbers);
+            let checked = check_block_sequence(&numbers);
             checked.with_context(|| format!("{} has lost writes", file.display()))?;
         }
         Ok(())
@@ -122,7 +122,7 @@ fn number(block: &[u8]) -> usize {
 }
 
 /// Blocks are written in order, so each position must contain the latest of its numbers.
-fn are_whole(numbers: &[usize]) -> Result<()> {
+fn check_block_sequence(numbers: &[usize]) -> Result<()> {
     let last = numbers.iter().max().copied().unwrap_or(0);
     ensure!(last > 0, "it contains no blocks");
     for (place, &found) in numbers.iter().enumerate() {
@@ -160,7 +160,7 @@ impl WorkProgress {
 
     /// Waits until the guest has written enough blocks to have read back, at this end, data from
     /// before the migration.
-    pub(crate) fn goes_on(&mut self, side: &MigrateProcess) -> Result<()> {
+    pub(crate) fn wait_for_readback(&mut self, side: &MigrateProcess) -> Result<()> {
         let wanted: Vec<_> = self
             .blocks
             .values()
@@ -219,10 +219,10 @@ mod tests {
     #[test]
     fn a_lost_write_is_found() {
         for whole in [&[0, 1, 0, 0][..], &[4, 1, 2, 3], &[4, 5, 6, 3]] {
-            are_whole(whole).unwrap();
+            check_block_sequence(whole).unwrap();
         }
         for broken in [&[0, 0, 0, 0][..], &[4, 5, 2, 7], &[0, 1, 0, 3]] {
-            assert!(are_whole(broken).is_err(), "{broken:?}");
+            assert!(check_block_sequence(broken).is_err(), "{broken:?}");
         }
         assert_eq!(number(b"softmetal block 12\n\0\0"), 12);
         assert_eq!(number(b"another file system"), 0);
