@@ -5,10 +5,11 @@ use std::collections::HashMap;
 use crate::block::Block;
 use crate::data::{Data, Key};
 use crate::job::{Job, JobError};
+use crate::output::Output;
 use crate::pair::owned;
 use crate::partitioner::Parts;
 use crate::rdd::Rdd;
-use crate::task::{Halt, Output};
+use crate::task::Halt;
 
 /// The job behind [`Rdd::collect`], for programs that rebuild it in another process.
 pub fn collect_job<T: Data>(rdd: &Rdd<T>) -> Job {
@@ -203,7 +204,45 @@ impl<T: Data> Rdd<T> {
             .map(|_| ())
     }
 
-    fn folded<C: Data>(
+    /// The first `count` elements in the order of `compare`, which tasks find in bounded memory.
+    pub(crate) fn least(
+        &self,
+        count: usize,
+        compare: impl Fn(&T, &T) -> std::cmp::Ordering + Copy + Send + Sync + 'static,
+    ) -> Result<Vec<T>, JobError> {
+        let shorten = move |all: &mut Vec<T>| {
+            all.sort_by(compare);
+            all.truncate(count);
+        };
+        let step = move |all: &mut Vec<T>, mut batch: Vec<T>| {
+            all.append(&mut batch);
+            if all.len() / 2 >= count {
+                shorten(all);
+            }
+        };
+        let mut all = self.folded(Vec::new(), step)?.concat();
+        shorten(&mut all);
+        Ok(all)
+    }
+
+    /// Folds the batches of each partition into one element.
+    pub(crate) fn fold_partitions<C: Data>(
+        &self,
+        zero: C,
+        step: impl Fn(&mut C, Vec<T>) + Send + Sync + 'static,
+    ) -> Rdd<C> {
+        let parent = self.clone();
+        self.narrow("mapPartitions", None, move |p, task, sink| {
+            let mut all = zero.clone();
+            parent.partition(p, task, &mut |batch| {
+                step(&mut all, batch);
+                Ok(())
+            })?;
+            sink(vec![all])
+        })
+    }
+
+    pub(crate) fn folded<C: Data>(
         &self,
         zero: C,
         step: impl Fn(&mut C, Vec<T>) + Send + Sync + 'static,
@@ -255,12 +294,7 @@ impl<T: Data + Ord> Rdd<T> {
     ///
     /// [`JobError`] if the job fails.
     pub fn take_ordered(&self, count: usize) -> Result<Vec<T>, JobError> {
-        let least = move |mut all: Vec<T>| {
-            all.sort();
-            all.truncate(count);
-            all
-        };
-        Ok(least(self.run(least)?.concat()))
+        self.least(count, Ord::cmp)
     }
 
     /// Returns the `count` greatest elements, greatest first.
@@ -269,12 +303,7 @@ impl<T: Data + Ord> Rdd<T> {
     ///
     /// [`JobError`] if the job fails.
     pub fn top(&self, count: usize) -> Result<Vec<T>, JobError> {
-        let greatest = move |mut all: Vec<T>| {
-            all.sort_by(|a, b| b.cmp(a));
-            all.truncate(count);
-            all
-        };
-        Ok(greatest(self.run(greatest)?.concat()))
+        self.least(count, |a, b| b.cmp(a))
     }
 }
 

@@ -7,19 +7,23 @@
 //! +--------+--------+--------+----------------------+-----------
 //! ```
 //! Integers are little-endian. The checksum covers count, length and payload, so a corrupt header
-//! is detected too.
+//! is detected too. Values that postcard cannot read back, such as `serde_json::Value` and untagged
+//! enums, are a sequence of CBOR items instead, after the magic number "RDB2".
 
-use std::any::Any;
+use std::any::{Any, type_name};
+use std::io;
 use std::sync::Arc;
 
 use twox_hash::XxHash3_64;
 
 use crate::data::Data;
+use crate::disk_block::DiskBlock;
+use crate::size::Measurement;
 
 /// Values shared in memory, or their encoded form.
 #[derive(Clone)]
 pub enum Block {
-    /// An `Arc<Vec<T>>`.
+    /// An `Arc<Vec<T>>`, or a handle of values that were spilled. [`Block::values`] reads both.
     Values(Arc<dyn Any + Send + Sync>),
     /// The output of [`encode`].
     Bytes(Arc<[u8]>),
@@ -32,12 +36,22 @@ impl Block {
     ///
     /// [`BlockError`] if the bytes are damaged, or the values are of another type.
     pub fn values<T: Data>(&self) -> Result<Arc<Vec<T>>, BlockError> {
+        if let Some(block) = self.on_disk() {
+            return block.read_all(0).map(Arc::new);
+        }
         match self {
             Self::Values(any) => any
                 .clone()
                 .downcast::<Vec<T>>()
                 .map_err(|_| BlockError::OtherType),
             Self::Bytes(bytes) => decode(bytes).map(Arc::new),
+        }
+    }
+
+    pub(crate) fn on_disk(&self) -> Option<&DiskBlock> {
+        match self {
+            Self::Values(any) => any.downcast_ref(),
+            Self::Bytes(_) => None,
         }
     }
 }
@@ -86,15 +100,96 @@ pub enum BlockError {
 ///
 /// # Panics
 ///
-/// If a value's own `Serialize` fails.
+/// If a value cannot be serialized, or not be deserialized again.
 pub fn encode<T: Data>(values: &[T]) -> Vec<u8> {
+    try_encode(values).unwrap_or_else(|error| panic!("{error}"))
+}
+
+/// Encodes `values` as a block that is known to be readable. The error names the type.
+pub(crate) fn try_encode<T: Data>(values: &[T]) -> io::Result<Vec<u8>> {
+    if let Some(bytes) = encode_postcard(values) {
+        return Ok(with_header(bytes, POSTCARD, values.len()));
+    }
+    match encode_cbor(values) {
+        Ok(bytes) => Ok(with_header(bytes, CBOR, values.len())),
+        Err(cause) => Err(unreadable_type(type_name::<T>(), &cause)),
+    }
+}
+
+/// Whether postcard can read a value back depends on the value, so each one is tried.
+fn encode_postcard<T: Data>(values: &[T]) -> Option<Vec<u8>> {
+    let verify = !is_standard_type(type_name::<T>());
     let mut bytes = vec![0; HEADER];
     for value in values {
-        bytes = postcard::to_extend(value, bytes).expect("values serialize into memory");
+        let start = bytes.len();
+        postcard::serialize_with_flavor(value, Append(&mut bytes)).ok()?;
+        if verify
+            && (Measurement::of(value).skips_fields
+                || !matches!(postcard::take_from_bytes::<T>(&bytes[start..]), Ok((_, []))))
+        {
+            return None;
+        }
     }
+    // `decode` refuses a count that no payload bounds.
+    (bytes.len() > HEADER || size_of_val(values) == 0).then_some(bytes)
+}
+
+/// Postcard output that copies strings as slices; `postcard::to_extend` iterates over their bytes.
+struct Append<'a>(&'a mut Vec<u8>);
+
+impl postcard::ser_flavors::Flavor for Append<'_> {
+    type Output = ();
+
+    #[inline]
+    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+        self.0.push(byte);
+        Ok(())
+    }
+
+    #[inline]
+    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+        self.0.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    #[inline]
+    fn finalize(self) -> postcard::Result<()> {
+        Ok(())
+    }
+}
+
+fn encode_cbor<T: Data>(values: &[T]) -> Result<Vec<u8>, Box<dyn std::error::Error>> {
+    let mut bytes = vec![0; HEADER];
+    for value in values {
+        let start = bytes.len();
+        ciborium::into_writer(value, &mut bytes)?;
+        let copy: T = ciborium::from_reader(&mut &bytes[start..])?;
+        if Measurement::of(&copy).somes < Measurement::of(value).somes {
+            return Err("`Some` of a null value would become `None`".into());
+        }
+    }
+    Ok(bytes)
+}
+
+/// Whether a type consists only of types of the standard library, all of which postcard reads.
+fn is_standard_type(name: &str) -> bool {
+    name.split(['<', '(', '[', ' '])
+        .filter_map(|path| path.split_once("::"))
+        .all(|(root, _)| matches!(root, "alloc" | "core" | "std"))
+}
+
+fn unreadable_type(name: &str, cause: &dyn std::fmt::Display) -> io::Error {
+    let message = format!(
+        "a value of type {name} cannot be read back ({cause}): make its Deserialize restore the \
+         output of its Serialize, or convert it to another type first"
+    );
+    io::Error::new(io::ErrorKind::InvalidData, message)
+}
+
+fn with_header(mut bytes: Vec<u8>, magic: &[u8; 4], count: usize) -> Vec<u8> {
     let length = bytes.len() - HEADER;
-    bytes[..4].copy_from_slice(MAGIC);
-    bytes[4..12].copy_from_slice(&(values.len() as u64).to_le_bytes());
+    bytes[..4].copy_from_slice(magic);
+    bytes[4..12].copy_from_slice(&(count as u64).to_le_bytes());
     bytes[12..20].copy_from_slice(&(length as u64).to_le_bytes());
     let checksum = checksum(&bytes);
     bytes[20..28].copy_from_slice(&checksum.to_le_bytes());
@@ -114,11 +209,20 @@ pub fn decode<T: Data>(bytes: &[u8]) -> Result<Vec<T>, BlockError> {
     if size_of::<T>() > 0 && rest.is_empty() && count > 0 {
         return Err(BlockError::Payload { count });
     }
+    let is_cbor = bytes.starts_with(CBOR);
     for _ in 0..count {
-        let (value, left) =
-            postcard::take_from_bytes(rest).map_err(|_| BlockError::Payload { count })?;
-        values.push(value);
-        rest = left;
+        if is_cbor {
+            let Ok(value) = ciborium::from_reader(&mut rest) else {
+                return Err(BlockError::Payload { count });
+            };
+            values.push(value);
+        } else {
+            let Ok((value, left)) = postcard::take_from_bytes(rest) else {
+                return Err(BlockError::Payload { count });
+            };
+            values.push(value);
+            rest = left;
+        }
     }
     if rest.is_empty() {
         Ok(values)
@@ -132,13 +236,14 @@ pub fn digest(bytes: &[u8]) -> u64 {
     checksum(bytes)
 }
 
-fn check(bytes: &[u8]) -> Result<(u64, &[u8]), BlockError> {
+/// Verifies a block; returns its count and payload.
+pub(crate) fn check(bytes: &[u8]) -> Result<(u64, &[u8]), BlockError> {
     if bytes.len() < HEADER {
         return Err(BlockError::Truncated {
             length: bytes.len(),
         });
     }
-    if &bytes[..4] != MAGIC {
+    if !bytes.starts_with(POSTCARD) && !bytes.starts_with(CBOR) {
         return Err(BlockError::NoBlock);
     }
     let word = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"));
@@ -160,8 +265,9 @@ fn checksum(bytes: &[u8]) -> u64 {
     XxHash3_64::oneshot(&bytes[4..20]) ^ XxHash3_64::oneshot(&bytes[HEADER..]).rotate_left(1)
 }
 
-const MAGIC: &[u8; 4] = b"RDB1";
-const HEADER: usize = 28;
+const POSTCARD: &[u8; 4] = b"RDB1";
+const CBOR: &[u8; 4] = b"RDB2";
+pub(crate) const HEADER: usize = 28;
 
 #[cfg(test)]
 mod tests {

@@ -9,13 +9,15 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::block::{Block, decode, digest, encode};
+use crate::batch::in_batches;
+use crate::block::{Block, decode, digest, encode, try_encode};
 use crate::context::Context;
 use crate::data::Data;
 use crate::job::{Job, JobError};
+use crate::output::Output;
 use crate::partitioner::PartitionerId;
-use crate::rdd::{Rdd, in_batches};
-use crate::task::{Output, TaskContext, TaskError};
+use crate::rdd::Rdd;
+use crate::task::{TaskContext, TaskError};
 
 /// Storage for checkpoints. It must outlive the workers.
 pub trait Storage: Send + Sync {
@@ -88,7 +90,7 @@ impl<T: Data> Rdd<T> {
         }
         let (rdd, into, own_name) = (self.clone(), storage.clone(), name.to_owned());
         let write = move |p: usize, task: &TaskContext<'_>| {
-            let bytes = encode(&rdd.collected(p, task)?);
+            let bytes = try_encode(&rdd.collected(p, task)?).map_err(TaskError::encoding)?;
             let digest = digest(&bytes);
             let part = part_name(&own_name, p, digest);
             into.write(&part, &bytes)

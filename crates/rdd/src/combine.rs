@@ -1,55 +1,68 @@
 //! Combining by key: in a table if it fits, otherwise in runs sorted by hash.
 
 use std::borrow::Borrow;
-use std::cmp::Reverse;
-use std::collections::BinaryHeap;
 use std::collections::hash_map::Entry;
 use std::hash::Hash;
-use std::path::PathBuf;
+use std::mem::needs_drop;
 
 use rustc_hash::FxHashMap;
 
+use crate::batch::{BATCH, Batcher};
 use crate::data::{Data, Key, key_hash};
-use crate::rdd::{BATCH, Sink};
-use crate::run_file::{RunFile, RunReader};
+use crate::rdd::Sink;
+use crate::run_file::Runs;
+use crate::size::deep_size;
 use crate::task::{Halt, TaskContext, TaskError};
 
 /// Combines values by key.
 pub(crate) struct Combiner<'a, K, C> {
     table: FxHashMap<K, C>,
-    entries_max: usize,
-    bytes_max: usize,
-    folder: Option<PathBuf>,
-    runs: Vec<RunFile>,
+    /// Estimated memory of the table. Between measurements, states grow by their values' size.
+    bytes: usize,
+    limit: usize,
+    /// Memory per entry for free slots and for sorting a run.
+    overhead: usize,
+    /// Number of values added to states with heap data.
+    updates: usize,
+    /// A state may grow faster than its values suggest, so it is measured at growing intervals.
+    next_measurement: usize,
+    /// `None` if there is no directory to spill to.
+    runs: Option<Runs>,
     merge: &'a dyn Fn(&mut C, C),
 }
 
 impl<'a, K: Key, C: Data> Combiner<'a, K, C> {
-    /// Creates a combiner with capacity for `expected` keys. The memory budget comes from the
-    /// environment, and excludes data that entries point to.
+    /// Creates a combiner with capacity for `expected` keys, and the task's memory budget.
     pub(crate) fn new(
         task: &TaskContext<'_>,
         expected: usize,
         merge: &'a dyn Fn(&mut C, C),
     ) -> Self {
-        let bytes_max = task.env().table_bytes();
-        let entries_max = (bytes_max / size_of::<(K, C)>().max(1)).max(1);
+        let limit = task.env().table_bytes();
+        let runs = task
+            .env()
+            .spill_folder()
+            .map(|directory| Runs::new(limit, directory));
+        let entry = size_of::<(K, C)>().max(1);
         Self {
             table: FxHashMap::with_capacity_and_hasher(
-                expected.min(entries_max),
+                expected.min(limit / entry / 4),
                 rustc_hash::FxBuildHasher,
             ),
-            entries_max,
-            bytes_max,
-            folder: task.env().spill_folder(),
-            runs: Vec::new(),
+            bytes: 0,
+            limit,
+            overhead: if runs.is_some() { entry + 16 } else { 0 },
+            updates: 0,
+            next_measurement: 0,
+            runs,
             merge,
         }
     }
 
     /// Adds a value: `create` turns a key's first value into the initial state, `add` adds the
     /// others.
-    pub(crate) fn add<V>(
+    #[inline]
+    pub(crate) fn add<V: Data>(
         &mut self,
         key: K,
         value: V,
@@ -57,19 +70,20 @@ impl<'a, K: Key, C: Data> Combiner<'a, K, C> {
         add: &dyn Fn(&mut C, V),
     ) -> Result<(), Halt> {
         match self.table.entry(key) {
-            Entry::Occupied(mut entry) => add(entry.get_mut(), value),
+            Entry::Occupied(mut entry) => {
+                let growth = Self::growth(&value);
+                add(entry.get_mut(), value);
+                self.updated(growth)
+            }
             Entry::Vacant(entry) => {
-                entry.insert(create(value));
-                if self.table.len() > self.entries_max {
-                    self.spill()?;
-                }
+                let bytes = deep_size(entry.key()) + deep_size(entry.insert(create(value)));
+                self.inserted(bytes)
             }
         }
-        Ok(())
     }
 
     /// Like [`Self::add`], but copies the key only if it is new.
-    pub(crate) fn add_borrowed<Q, V>(
+    pub(crate) fn add_borrowed<Q, V: Data>(
         &mut self,
         key: &Q,
         value: V,
@@ -81,14 +95,63 @@ impl<'a, K: Key, C: Data> Combiner<'a, K, C> {
         Q: Hash + Eq + ?Sized,
     {
         if let Some(sum) = self.table.get_mut(key) {
+            let growth = Self::growth(&value);
             add(sum, value);
-            return Ok(());
+            return self.updated(growth);
         }
-        self.table.insert(K::from(key), create(value));
-        if self.table.len() > self.entries_max {
-            self.spill()?;
+        self.add(K::from(key), value, create, add)
+    }
+
+    #[inline]
+    fn growth<V: Data>(value: &V) -> usize {
+        if const { needs_drop::<C>() } {
+            deep_size(value)
+        } else {
+            0
+        }
+    }
+
+    #[inline]
+    fn inserted(&mut self, bytes: usize) -> Result<(), Halt> {
+        self.bytes += bytes + self.overhead;
+        if self.bytes > self.limit {
+            self.measure()
+        } else {
+            Ok(())
+        }
+    }
+
+    #[inline]
+    fn updated(&mut self, growth: usize) -> Result<(), Halt> {
+        if const { needs_drop::<C>() } {
+            self.bytes += growth;
+            self.updates += 1;
+            if self.bytes > self.limit || self.updates > self.next_measurement {
+                return self.measure();
+            }
         }
         Ok(())
+    }
+
+    /// Replaces the estimate by the measured size, and spills if little room is left.
+    #[cold]
+    fn measure(&mut self) -> Result<(), Halt> {
+        self.bytes = 0;
+        for (key, state) in &self.table {
+            self.bytes += deep_size(key) + deep_size(state) + self.overhead;
+        }
+        self.next_measurement = self.updates + self.updates / 2 + 64;
+        // A table that is nearly full would be measured again after a few values.
+        let reserve = if self.runs.is_some() {
+            self.limit / 4
+        } else {
+            0
+        };
+        if self.bytes > self.limit - reserve {
+            self.spill()
+        } else {
+            Ok(())
+        }
     }
 
     /// Number of keys in the table.
@@ -96,68 +159,52 @@ impl<'a, K: Key, C: Data> Combiner<'a, K, C> {
         self.table.len()
     }
 
-    /// Outputs everything, each key once, and is empty afterwards. The table keeps its capacity.
+    /// Outputs everything, each key once, and is empty afterwards.
     pub(crate) fn flush(&mut self, sink: Sink<'_, (K, C)>) -> Result<(), Halt> {
-        if self.runs.is_empty() {
+        if self.runs.as_ref().is_none_or(Runs::is_empty) {
+            self.reset_estimate();
             return sink(self.table.drain().collect());
         }
         self.spill()?;
-        let runs = std::mem::take(&mut self.runs);
-        merge_runs(&runs, self.merge, sink)
+        self.table = FxHashMap::default();
+        let runs = self.runs.as_mut().expect("a run was just written");
+        // Keys with the same hash meet, and are then compared.
+        let (mut same, mut same_hash) = (Vec::<(K, C)>::new(), 0);
+        let mut out = Batcher::new(BATCH, sink);
+        runs.merge::<(K, C)>(
+            &|a, b| key_hash(&a.0).cmp(&key_hash(&b.0)),
+            &mut |(key, state)| {
+                let hash = key_hash(&key);
+                if std::mem::replace(&mut same_hash, hash) != hash {
+                    while let Some(pair) = same.pop() {
+                        out.push(pair)?;
+                    }
+                }
+                match same.iter_mut().find(|(other, _)| *other == key) {
+                    Some((_, into)) => (self.merge)(into, state),
+                    None => same.push((key, state)),
+                }
+                Ok(())
+            },
+        )?;
+        for pair in same {
+            out.push(pair)?;
+        }
+        out.flush()
     }
 
-    fn spill(&mut self) -> Result<(), TaskError> {
-        let folder = self.folder.as_deref().ok_or(TaskError::Budget {
-            budget: self.bytes_max,
-        })?;
-        let mut run: Vec<(u64, (K, C))> = self
-            .table
-            .drain()
-            .map(|(k, c)| (key_hash(&k), (k, c)))
-            .collect();
-        run.sort_by_key(|(hash, _)| *hash);
-        self.runs.push(RunFile::write(folder, &run)?);
-        Ok(())
+    fn reset_estimate(&mut self) {
+        (self.bytes, self.updates, self.next_measurement) = (0, 0, 0);
     }
-}
 
-/// Merges runs sorted by hash: keys with the same hash meet, and are then compared.
-fn merge_runs<K: Key, C: Data>(
-    runs: &[RunFile],
-    merge: &dyn Fn(&mut C, C),
-    sink: Sink<'_, (K, C)>,
-) -> Result<(), Halt> {
-    type Reader<K, C> = RunReader<(u64, (K, C)), std::io::BufReader<std::fs::File>>;
-    let mut readers: Vec<Reader<K, C>> =
-        runs.iter().map(RunFile::read).collect::<Result<_, _>>()?;
-    let mut heads: Vec<Option<(K, C)>> = Vec::new();
-    let mut heap = BinaryHeap::new();
-    for (i, reader) in readers.iter_mut().enumerate() {
-        heads.push(None);
-        if let Some(head) = reader.next().transpose()? {
-            heap.push(Reverse((head.0, i)));
-            heads[i] = Some(head.1);
-        }
+    fn spill(&mut self) -> Result<(), Halt> {
+        self.reset_estimate();
+        let runs = self
+            .runs
+            .as_mut()
+            .ok_or(TaskError::Budget { budget: self.limit })?;
+        let mut run: Vec<(K, C)> = self.table.drain().collect();
+        run.sort_by_cached_key(|(key, _)| key_hash(key));
+        runs.add(&run)
     }
-    let (mut out, mut same, mut same_hash) = (Vec::new(), Vec::<(K, C)>::new(), None);
-    while let Some(Reverse((hash, i))) = heap.pop() {
-        if same_hash != Some(hash) {
-            out.append(&mut same);
-            same_hash = Some(hash);
-            if out.len() >= BATCH {
-                sink(std::mem::take(&mut out))?;
-            }
-        }
-        let (key, value) = heads[i].take().expect("a run in the heap has a head");
-        match same.iter_mut().find(|(other, _)| *other == key) {
-            Some((_, into)) => merge(into, value),
-            None => same.push((key, value)),
-        }
-        if let Some(head) = readers[i].next().transpose()? {
-            heap.push(Reverse((head.0, i)));
-            heads[i] = Some(head.1);
-        }
-    }
-    out.append(&mut same);
-    sink(out)
 }

@@ -3,15 +3,17 @@
 use std::any::type_name;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use crate::accumulator::Accumulators;
+use crate::batch::{in_batches, in_slices};
 use crate::block::Block;
 use crate::data::{Data, RddId, ShuffleId};
+use crate::deep_drop::DeepDrop;
 use crate::job::{Job, JobError};
 use crate::lineage::{Dependency, Lineage, MapWork, Shuffle};
 use crate::partitioner::PartitionerId;
-use crate::rdd::{BATCH, Rdd, in_batches};
+use crate::rdd::{Compute, Rdd};
 
 /// Runs jobs. Implemented by executors.
 pub trait Runner: Send + Sync {
@@ -91,11 +93,8 @@ impl Context {
             None,
             move |partition, task, sink| {
                 let bound = |i: usize| i * values.len() / partitions;
-                for batch in values[bound(partition)..bound(partition + 1)].chunks(BATCH) {
-                    task.count_records(batch.len())?;
-                    sink(batch.to_vec())?;
-                }
-                Ok(())
+                let values = &values[bound(partition)..bound(partition + 1)];
+                in_slices(values, task, &mut |batch| sink(batch.to_vec()))
             },
         )
     }
@@ -118,6 +117,41 @@ impl Context {
             vec![],
             None,
             move |partition, task, sink| in_batches(make(partition), task, sink),
+        )
+    }
+
+    /// The partitions of all `datasets`, in order; one empty partition if there are none.
+    ///
+    /// # Panics
+    ///
+    /// If a dataset is of another context.
+    pub fn union<T: Data>(&self, datasets: impl IntoIterator<Item = Rdd<T>>) -> Rdd<T> {
+        let (mut parents, mut dependencies, mut count) = (Vec::new(), Vec::new(), 0usize);
+        let mut ends = Vec::new();
+        for parent in datasets {
+            assert!(
+                self.is(&parent.context),
+                "datasets of two contexts cannot be combined"
+            );
+            dependencies.push(Dependency::Narrow(parent.lineage.clone()));
+            count += parent.num_partitions();
+            ends.push(count);
+            parents.push(parent);
+        }
+        self.rdd(
+            "union",
+            count.max(1),
+            dependencies,
+            None,
+            move |p, task, sink| match parents.as_slice() {
+                [] => Ok(()),
+                // The usual case in a chain of unions.
+                [first, ..] if p < first.num_partitions() => first.partition(p, task, sink),
+                _ => {
+                    let i = ends.partition_point(|end| *end <= p);
+                    parents[i].partition(p - ends[i - 1], task, sink)
+                }
+            },
         )
     }
 
@@ -149,7 +183,28 @@ impl Context {
         + Sync
         + 'static,
     ) -> Rdd<T> {
+        self.boxed_rdd(
+            operator,
+            partitions,
+            dependencies,
+            partitioner,
+            Box::new(compute),
+        )
+    }
+
+    /// The part of [`Self::rdd`] that is compiled once per element type instead of per closure.
+    fn boxed_rdd<T: Data>(
+        &self,
+        operator: &'static str,
+        partitions: usize,
+        dependencies: Vec<Dependency>,
+        partitioner: Option<PartitionerId>,
+        compute: Box<Compute<T>>,
+    ) -> Rdd<T> {
+        let compute = DeepDrop::new(compute);
         let lineage = Arc::new(Lineage {
+            stack_bytes: stack_bytes(&dependencies, size_of::<T>()),
+            read_persisted: OnceLock::new(),
             id: RddId(self.0.rdds.fetch_add(1, Ordering::Relaxed)),
             operator,
             element: type_name::<T>(),
@@ -163,7 +218,7 @@ impl Context {
         Rdd {
             context: self.clone(),
             lineage,
-            compute: Arc::new(compute),
+            compute: Arc::new(move |p, task, sink| compute.get()(p, task, sink)),
             lend: None,
         }
     }
@@ -187,6 +242,18 @@ impl Context {
     pub(crate) fn is(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
+}
+
+/// Operators of one task call each other. The constants cover their frames without optimization.
+fn stack_bytes(dependencies: &[Dependency], element_bytes: usize) -> usize {
+    let parents = dependencies.iter().map(|dependency| match dependency {
+        Dependency::Narrow(parent) => parent.stack_bytes,
+        Dependency::Wide(_) => 0,
+    });
+    parents
+        .max()
+        .unwrap_or(0)
+        .saturating_add((8 << 10) + 32 * element_bytes)
 }
 
 /// A value shared by all tasks. Threads of one process share one copy.

@@ -3,10 +3,14 @@
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use twox_hash::XxHash3_64;
+
 use crate::accumulator::locked;
 use crate::data::ShuffleId;
 use crate::job::Job;
+use crate::output::Output;
 use crate::scheduler::{AttemptId, Event, Scheduler};
+use crate::task::TaskError;
 
 /// Faults to inject, for examples and tests.
 #[derive(Clone, Copy, Debug, Default)]
@@ -119,10 +123,23 @@ pub(crate) fn with_source(error: &dyn std::error::Error) -> String {
     text
 }
 
-#[cfg(feature = "threads")]
 /// Digest of all outputs of a task, in order.
-pub(crate) fn digest_of(outputs: &[crate::task::Output]) -> u64 {
-    outputs.iter().fold(0, |all: u64, output| {
-        all.rotate_left(5) ^ crate::block::digest(&output.bytes())
-    })
+pub(crate) fn digest_of(outputs: &[Output]) -> Result<u64, TaskError> {
+    let mut all = 0u64;
+    let mut add = |digest: u64| all = (all.rotate_left(5) ^ digest).wrapping_mul(0x100_0000_01b3);
+    for output in outputs {
+        let result = output.each_chunk(&mut |_, _, bytes| {
+            add(XxHash3_64::oneshot(bytes));
+            Ok(())
+        });
+        result.map_err(TaskError::encoding)?;
+        add(1);
+    }
+    Ok(all)
+}
+
+/// The limit of each table, sort buffer and shuffle buffer. Shuffle blocks take up to half of the
+/// budget, and a task may fill one buffer while it empties another.
+pub(crate) fn buffer_bytes(memory_bytes: usize, workers: u32) -> usize {
+    (memory_bytes / 3 / workers as usize).max(256 << 10)
 }

@@ -15,32 +15,24 @@ use crate::rdd::Rdd;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(bound = "K: Key")]
 struct Sketch<K> {
-    counts: Vec<(K, u64)>,
+    counts: FxHashMap<K, u64>,
     missed: u64,
     records: u64,
 }
 
 impl<K: Key> Sketch<K> {
-    fn of(pairs: impl Iterator<Item = K>, room: usize) -> Self {
-        let (mut counts, mut missed, mut records) = (FxHashMap::<K, u64>::default(), 0, 0);
-        for key in pairs {
-            records += 1;
-            if let Some(count) = counts.get_mut(&key) {
-                *count += 1;
-            } else if counts.len() < room {
-                counts.insert(key, 1);
-            } else {
-                missed += 1;
-                counts.retain(|_, count| {
-                    *count -= 1;
-                    *count > 0
-                });
-            }
-        }
-        Self {
-            counts: counts.into_iter().collect(),
-            missed,
-            records,
+    fn add(&mut self, key: K, room: usize) {
+        self.records += 1;
+        if let Some(count) = self.counts.get_mut(&key) {
+            *count += 1;
+        } else if self.counts.len() < room {
+            self.counts.insert(key, 1);
+        } else {
+            self.missed += 1;
+            self.counts.retain(|_, count| {
+                *count -= 1;
+                *count > 0
+            });
         }
     }
 }
@@ -72,8 +64,14 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
             reason = "saturates, and asks for a great deal of memory only for tiny shares"
         )]
         let room = (10.0 / share).ceil() as usize;
-        let sketches =
-            self.run(move |pairs| Sketch::of(pairs.into_iter().map(|(k, _)| k), room))?;
+        let empty = Sketch {
+            counts: FxHashMap::default(),
+            missed: 0,
+            records: 0,
+        };
+        let sketches = self.folded(empty, move |sketch, pairs| {
+            pairs.into_iter().for_each(|(key, _)| sketch.add(key, room));
+        })?;
         let (mut counts, mut missed, mut records) = (FxHashMap::<K, u64>::default(), 0, 0);
         for sketch in sketches {
             missed += sketch.missed;
@@ -114,16 +112,17 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
             .collect();
         let ways = self.context().broadcast(ways);
         let there = ways.clone();
-        let dealt = self.whole("deal", move |p, pairs| {
+        let dealt = self.scan("deal", move |p| {
+            let ways = ways.clone();
             let mut turn = u32::try_from(p).unwrap_or(0);
-            let deal = |(key, value): (K, V)| {
+            let mut deal = move |(key, value): (K, V)| {
                 let piece = ways.get(&key).map_or(0, |ways| {
                     turn = turn.wrapping_add(1);
                     turn % ways
                 });
                 ((key, piece), value)
             };
-            pairs.into_iter().map(deal).collect::<Vec<_>>()
+            move |pairs| pairs.into_iter().map(&mut deal).collect()
         });
         let copied = other.flat_map(move |(key, value)| {
             let pieces = there.get(&key).copied().unwrap_or(1);

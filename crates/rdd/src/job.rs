@@ -4,18 +4,21 @@
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::thread::{self, Scope, ScopedJoinHandle};
 
 use crate::accumulator::{Accumulators, Counts, counted};
 use crate::block::BlockError;
 use crate::data::{Data, ShuffleId};
 use crate::lineage::{Dependency, Lineage, Shuffle};
+use crate::output::Output;
 use crate::rdd::Rdd;
 use crate::scheduler::{Failure, StageId, StagePlan};
-use crate::task::{Halt, Output, TaskContext, TaskEnv, TaskError};
+use crate::task::{Halt, TaskContext, TaskEnv, TaskError};
 
 /// The stages of one action: one for each shuffle in the lineage, and the result stage last.
 pub struct Job {
     stages: Vec<Stage>,
+    last: Arc<Lineage>,
     fingerprint: u64,
     accumulators: Accumulators,
 }
@@ -102,7 +105,14 @@ pub enum JobError {
 impl Job {
     /// Creates a job that returns `result` of each partition of a dataset.
     pub(crate) fn new<T: Data>(rdd: &Rdd<T>, result: Box<ResultWork>) -> Self {
-        let last = rdd.lineage();
+        Self::of_lineage(rdd.lineage(), rdd.context().accumulators(), result)
+    }
+
+    fn of_lineage(
+        last: &Arc<Lineage>,
+        accumulators: &Accumulators,
+        result: Box<ResultWork>,
+    ) -> Self {
         let mut stages: Vec<Stage> = Vec::new();
         let mut numbers: BTreeMap<ShuffleId, StageId> = BTreeMap::new();
         // Parents come first, so that a shuffle's own parents already have numbers.
@@ -137,8 +147,9 @@ impl Job {
         });
         Self {
             stages,
+            last: last.clone(),
             fingerprint: last.fingerprint(),
-            accumulators: rdd.context().accumulators().clone(),
+            accumulators: accumulators.clone(),
         }
     }
 
@@ -192,6 +203,60 @@ impl Job {
     /// The name of a stage's last operator.
     pub fn name(&self, stage: StageId) -> &str {
         &self.stages[stage.0].name
+    }
+
+    /// Whether task `p` of a stage reads only partition `p` of its shuffles. After `union` or
+    /// `coalesce`, for example, it reads others.
+    pub fn reads_own_partition(&self, stage: StageId) -> bool {
+        let stage = &self.stages[stage.0];
+        let datasets = datasets_of_stage(self.last_dataset(stage));
+        datasets.iter().all(|rdd| rdd.partitions == stage.tasks)
+    }
+
+    fn last_dataset<'a>(&'a self, stage: &'a Stage) -> &'a Arc<Lineage> {
+        match &stage.work {
+            Work::Shuffle(shuffle) => &shuffle.parent,
+            Work::Result(_) => &self.last,
+        }
+    }
+
+    /// Runs `f` on a thread whose stack suffices for [`Self::run_task`], however many operators a
+    /// stage has.
+    ///
+    /// # Errors
+    ///
+    /// [`JobError::Executor`] if the thread cannot be started.
+    pub fn with_stack<R: Send>(&self, f: impl FnOnce() -> R + Send) -> Result<R, JobError> {
+        let result = thread::scope(|scope| self.spawn(scope, f).map(ScopedJoinHandle::join))?;
+        Ok(result.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    }
+
+    pub(crate) fn spawn<'scope, R: Send + 'scope>(
+        &self,
+        scope: &'scope Scope<'scope, '_>,
+        f: impl FnOnce() -> R + Send + 'scope,
+    ) -> Result<ScopedJoinHandle<'scope, R>, JobError> {
+        // Closures get the stack of a main thread, or the size that the user set for all threads.
+        let configured = std::env::var("RUST_MIN_STACK")
+            .ok()
+            .and_then(|text| text.parse().ok());
+        let stages = self
+            .stages
+            .iter()
+            .map(|stage| self.last_dataset(stage).stack_bytes);
+        let bytes = stages
+            .max()
+            .unwrap_or(0)
+            .saturating_add(configured.unwrap_or(8 << 20));
+        let spawned = thread::Builder::new()
+            .stack_size(bytes)
+            .spawn_scoped(scope, f);
+        spawned.map_err(|error| JobError::Executor {
+            message: format!(
+                "cannot start a thread with a stack of {bytes} bytes ({error}): use fewer \
+                 workers, or shorten the lineage with checkpoint or Context::union"
+            ),
+        })
     }
 
     /// Converts a scheduler's failure to an error of this job.
@@ -265,22 +330,33 @@ impl Job {
 /// The shuffles that a task of this dataset reads: the nearest one on each path to its ancestors.
 fn shuffles_below(last: &Arc<Lineage>) -> Vec<ShuffleId> {
     let mut found = Vec::new();
-    let mut seen = std::collections::BTreeSet::new();
-    let mut stack = vec![last.clone()];
-    while let Some(rdd) = stack.pop() {
-        if !seen.insert(rdd.id) {
-            continue;
-        }
+    for rdd in datasets_of_stage(last) {
         for dependency in &rdd.dependencies {
-            match dependency {
-                Dependency::Narrow(parent) => stack.push(parent.clone()),
-                Dependency::Wide(shuffle) => found.push(shuffle.id),
+            if let Dependency::Wide(shuffle) = dependency {
+                found.push(shuffle.id);
             }
         }
     }
     found.sort();
     found.dedup();
     found
+}
+
+/// This dataset, and the ancestors that are computed in the same task.
+fn datasets_of_stage(last: &Lineage) -> Vec<&Lineage> {
+    let mut found = BTreeMap::new();
+    let mut stack = vec![last];
+    while let Some(rdd) = stack.pop() {
+        if found.insert(rdd.id, rdd).is_some() {
+            continue;
+        }
+        for dependency in &rdd.dependencies {
+            if let Dependency::Narrow(parent) = dependency {
+                stack.push(parent);
+            }
+        }
+    }
+    found.into_values().collect()
 }
 
 fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {

@@ -3,18 +3,24 @@
 
 mod accumulator;
 mod action;
+mod batch;
 mod block;
+#[cfg(feature = "processes")]
+mod block_file;
 mod checkpoint;
 mod combine;
 mod context;
 #[cfg(feature = "csv")]
 mod csv;
 mod data;
+mod deep_drop;
 mod directory;
+mod disk_block;
 #[cfg(any(feature = "threads", feature = "processes"))]
 mod executor;
 mod heavy;
 mod job;
+mod join;
 mod lineage;
 mod lineage_graph;
 mod map_side;
@@ -22,6 +28,7 @@ mod more_actions;
 mod narrow;
 #[cfg(feature = "object-store")]
 mod objects;
+mod output;
 mod pair;
 mod partitioner;
 #[cfg(feature = "processes")]
@@ -31,6 +38,9 @@ mod rdd;
 mod row_groups;
 mod run_file;
 pub mod scheduler;
+mod shuffle;
+mod size;
+mod sort;
 mod source;
 mod stats;
 #[cfg(any(feature = "threads", feature = "processes"))]
@@ -60,18 +70,19 @@ pub use directory::Directory;
 pub use executor::{Faults, NotDeterministic, RunCounters};
 pub use heavy::Joined;
 pub use job::{Job, JobError};
+pub use join::{Either, Groups};
 pub use lineage::{Dependency, Lineage, Shuffle};
 pub use map_side::Pairs;
 #[cfg(feature = "object-store")]
 pub use objects::Objects;
-pub use pair::{Either, Groups};
+pub use output::Output;
 pub use partitioner::{HashPartitioner, Partitioner, PartitionerId, Parts, RangePartitioner};
 #[cfg(feature = "processes")]
 pub use processes::{ProcessOptions, Processes, serve_if_worker};
 pub use rdd::Rdd;
 pub use run_file::RunReader;
 pub use stats::Stats;
-pub use task::{FetchError, Output, StorageLevel, TaskContext, TaskEnv, TaskError};
+pub use task::{FetchError, StorageLevel, TaskContext, TaskEnv, TaskError};
 #[cfg(feature = "threads")]
 pub use threads::{ThreadOptions, Threads};
 

@@ -1,18 +1,20 @@
 //! Lineage: how each dataset is computed, without its element type.
 
+use std::any::Any;
 use std::fmt::Write;
 use std::sync::atomic::{AtomicU8, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use twox_hash::XxHash3_64;
 
 use crate::context::Runner;
 use crate::data::{RddId, ShuffleId};
+use crate::deep_drop::drop_iteratively;
+use crate::output::Output;
 use crate::partitioner::PartitionerId;
-use crate::task::{Halt, Output, StorageLevel, TaskContext};
+use crate::task::{Halt, StorageLevel, TaskContext};
 
 /// One dataset in the lineage.
-#[derive(Debug)]
 pub struct Lineage {
     pub(crate) id: RddId,
     pub(crate) operator: &'static str,
@@ -24,7 +26,34 @@ pub struct Lineage {
     /// Number of workers that keep each partition.
     pub(crate) copies: AtomicU8,
     pub(crate) name: Mutex<Option<String>>,
+    /// The function that reads persisted partitions. `persist` sets it, so that the code for blocks
+    /// is compiled only for element types that need it.
+    pub(crate) read_persisted: OnceLock<Box<dyn Any + Send + Sync>>,
+    /// Upper bound of the stack that the operators of one task need to compute this dataset.
+    pub(crate) stack_bytes: usize,
 }
+
+impl Drop for Lineage {
+    fn drop(&mut self) {
+        drop_iteratively(Box::new(std::mem::take(&mut self.dependencies)));
+    }
+}
+
+impl std::fmt::Debug for Lineage {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let parents: Vec<_> = self.dependencies.iter().map(|d| d.parent().id).collect();
+        f.debug_struct("Lineage")
+            .field("id", &self.id)
+            .field("operator", &self.operator)
+            .field("element", &self.element)
+            .field("partitions", &self.partitions)
+            .field("parents", &parents)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Deeper datasets are not indented further: the text would grow with the square of the depth.
+const INDENT_MAX: usize = 256;
 
 /// An input of a dataset.
 #[derive(Clone, Debug)]
@@ -132,7 +161,7 @@ impl Lineage {
             let _ = write!(
                 text,
                 "{}{edge}({}) {} [{}]",
-                "  ".repeat(depth),
+                "  ".repeat(depth.min(INDENT_MAX)),
                 rdd.partitions,
                 rdd.label(),
                 rdd.id.0

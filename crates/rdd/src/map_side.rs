@@ -11,8 +11,11 @@ use rustc_hash::FxHashMap;
 
 use crate::combine::Combiner;
 use crate::data::{Data, Key, key_hash};
+use crate::output::Output;
 use crate::partitioner::Parts;
-use crate::task::{Halt, Output, TaskContext};
+use crate::shuffle::BlockWriter;
+use crate::size::deep_size;
+use crate::task::{Halt, TaskContext};
 
 /// Number of pieces per block for a shuffle with this many partitions.
 pub(crate) fn pieces(partitions: usize) -> usize {
@@ -24,37 +27,34 @@ pub(crate) struct Buckets<'a, K, C> {
     parts: &'a Parts<K>,
     by_hash: bool,
     pieces: usize,
-    buckets: Vec<Vec<(K, C)>>,
+    buckets: usize,
+    writer: BlockWriter<(K, C)>,
 }
 
 impl<'a, K: Key, C: Data> Buckets<'a, K, C> {
-    fn new(parts: &'a Parts<K>) -> Self {
+    fn new(task: &TaskContext<'_>, parts: &'a Parts<K>) -> Self {
         let partitions = parts.0.partitions();
         let pieces = pieces(partitions);
         Self {
             by_hash: parts.id() == Parts::<K>::from(partitions).id(),
             parts,
             pieces,
-            buckets: vec![Vec::new(); partitions * pieces],
+            buckets: partitions * pieces,
+            writer: BlockWriter::in_pieces(task, partitions, pieces, Output::pieces),
         }
     }
 
-    fn push(&mut self, key: K, value: C) {
+    #[inline]
+    fn push(&mut self, key: K, value: C) -> Result<(), Halt> {
         // If the partition is also derived from the hash, the pieces subdivide the partition's hash
         // range.
         let (before, ways) = if self.by_hash {
-            (0, self.buckets.len())
+            (0, self.buckets)
         } else {
             (self.parts.0.partition(&key) * self.pieces, self.pieces)
         };
-        self.buckets[before + scaled(key_hash(&key), ways)].push((key, value));
-    }
-
-    fn finish(self) -> Vec<Output> {
-        let mut buckets = self.buckets.into_iter();
-        (0..self.parts.0.partitions())
-            .map(|_| Output::pieces(buckets.by_ref().take(self.pieces).collect()))
-            .collect()
+        self.writer
+            .push(before + scaled(key_hash(&key), ways), (key, value))
     }
 }
 
@@ -72,6 +72,7 @@ pub(crate) struct MapSide<'a, K, C> {
     heavy: FxHashMap<K, Option<C>>,
     sampled: FxHashMap<K, usize>,
     records: usize,
+    keeps_table: bool,
     buckets: Buckets<'a, K, C>,
 }
 
@@ -86,11 +87,12 @@ impl<'a, K: Key, C: Data> MapSide<'a, K, C> {
             heavy: FxHashMap::default(),
             sampled: FxHashMap::default(),
             records: 0,
-            buckets: Buckets::new(parts),
+            keeps_table: false,
+            buckets: Buckets::new(task, parts),
         }
     }
 
-    pub(crate) fn add_all<V>(
+    pub(crate) fn add_all<V: Data>(
         &mut self,
         pairs: Vec<(K, V)>,
         create: &dyn Fn(V) -> C,
@@ -99,7 +101,7 @@ impl<'a, K: Key, C: Data> MapSide<'a, K, C> {
         if let Some(table) = &mut self.table {
             for (key, value) in pairs {
                 if self.records < TRIAL && self.records.is_multiple_of(SAMPLE_EVERY) {
-                    *self.sampled.entry(key.clone()).or_insert(0) += 1;
+                    sample(&mut self.sampled, key.clone());
                 }
                 self.records += 1;
                 table.add(key, value, create, add)?;
@@ -110,14 +112,14 @@ impl<'a, K: Key, C: Data> MapSide<'a, K, C> {
             match self.heavy.get_mut(&key) {
                 Some(Some(sum)) => add(sum, value),
                 Some(none) => *none = Some(create(value)),
-                None => self.buckets.push(key, create(value)),
+                None => self.buckets.push(key, create(value))?,
             }
         }
         Ok(())
     }
 
     /// Like [`Self::add_all`] for one pair, but copies the key only if it is new.
-    pub(crate) fn add_borrowed<Q, V>(
+    pub(crate) fn add_borrowed<Q, V: Data>(
         &mut self,
         key: &Q,
         value: V,
@@ -131,14 +133,14 @@ impl<'a, K: Key, C: Data> MapSide<'a, K, C> {
         self.records += 1;
         if let Some(table) = &mut self.table {
             if self.records <= TRIAL && self.records.is_multiple_of(SAMPLE_EVERY) {
-                *self.sampled.entry(K::from(key)).or_insert(0) += 1;
+                sample(&mut self.sampled, K::from(key));
             }
             return table.add_borrowed(key, value, create, add);
         }
         match self.heavy.get_mut(key) {
             Some(Some(sum)) => add(sum, value),
             Some(none) => *none = Some(create(value)),
-            None => self.buckets.push(K::from(key), create(value)),
+            None => self.buckets.push(K::from(key), create(value))?,
         }
         Ok(())
     }
@@ -147,7 +149,7 @@ impl<'a, K: Key, C: Data> MapSide<'a, K, C> {
     /// saves.
     pub(crate) fn check_combine_ratio(&mut self) -> Result<(), Halt> {
         let keys = self.table.as_ref().map_or(0, Combiner::keys);
-        if self.records < TRIAL || keys <= self.records / 2 {
+        if self.keeps_table || self.records < TRIAL || keys <= self.records / 2 {
             return Ok(());
         }
         let samples: usize = self.sampled.values().sum();
@@ -156,6 +158,12 @@ impl<'a, K: Key, C: Data> MapSide<'a, K, C> {
             .filter(|(_, count)| count * HEAVY_PART >= samples && *count > 1)
             .map(|(key, _)| (key, None))
             .collect();
+        // States with heap data may grow without bound, and only the table can spill them.
+        if std::mem::needs_drop::<C>() && !self.heavy.is_empty() {
+            self.heavy.clear();
+            self.keeps_table = true;
+            return Ok(());
+        }
         self.spread()
     }
 
@@ -163,10 +171,10 @@ impl<'a, K: Key, C: Data> MapSide<'a, K, C> {
         self.spread()?;
         for (key, sum) in self.heavy {
             if let Some(sum) = sum {
-                self.buckets.push(key, sum);
+                self.buckets.push(key, sum)?;
             }
         }
-        Ok(self.buckets.finish())
+        self.buckets.writer.finish()
     }
 
     fn spread(&mut self) -> Result<(), Halt> {
@@ -175,10 +183,17 @@ impl<'a, K: Key, C: Data> MapSide<'a, K, C> {
         };
         table.flush(&mut |batch| {
             for (key, sum) in batch {
-                self.buckets.push(key, sum);
+                self.buckets.push(key, sum)?;
             }
             Ok(())
         })
+    }
+}
+
+/// The sample is outside the memory budget, so large keys are left out.
+fn sample<K: Key>(sampled: &mut FxHashMap<K, usize>, key: K) {
+    if deep_size(&key) <= 1024 {
+        *sampled.entry(key).or_insert(0) += 1;
     }
 }
 

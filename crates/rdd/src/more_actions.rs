@@ -10,9 +10,10 @@ use crate::data::{Data, Key};
 use crate::job::JobError;
 use crate::lineage::Dependency;
 use crate::narrow::Random;
+use crate::output::Output;
 use crate::partitioner::Parts;
 use crate::rdd::Rdd;
-use crate::task::{Output, TaskContext, TaskError};
+use crate::task::{TaskContext, TaskError};
 
 impl<T: Data> Rdd<T> {
     /// Returns exactly `count` elements, or all if there are fewer. Every set of them is equally
@@ -23,16 +24,12 @@ impl<T: Data> Rdd<T> {
     /// [`JobError`] if the job fails.
     pub fn take_sample(&self, count: usize, seed: u64) -> Result<Vec<T>, JobError> {
         // Each element draws a random number; the lowest are chosen.
-        let lowest = move |mut drawn: Vec<(u64, T)>| {
-            drawn.sort_by_key(|(number, _)| *number);
-            drawn.truncate(count);
-            drawn
-        };
-        let drawn = self.whole("takeSample", move |p, all| {
+        let drawn = self.scan("takeSample", move |p| {
             let mut random = Random::new(seed, p as u64);
-            lowest(all.into_iter().map(|v| (random.next(), v)).collect())
+            move |batch| batch.into_iter().map(|v| (random.next(), v)).collect()
         });
-        Ok(lowest(drawn.collect()?)
+        Ok(drawn
+            .least(count, |a, b| a.0.cmp(&b.0))?
             .into_iter()
             .map(|(_, value)| value)
             .collect())
@@ -54,7 +51,9 @@ impl<T: Data> Rdd<T> {
             (Some(a), Some(b)) => Some(g(a, b)),
             (a, b) => a.or(b),
         };
-        let parts = self.map_partitions(move |all| [all.into_iter().reduce(&f)]);
+        let parts = self.fold_partitions(None, move |all: &mut Option<T>, batch| {
+            *all = all.take().into_iter().chain(batch).reduce(&f);
+        });
         Ok(parts.joined(depth, join)?.flatten())
     }
 
@@ -72,10 +71,8 @@ impl<T: Data> Rdd<T> {
         merge: impl Fn(&mut C, C) + Send + Sync + Clone + 'static,
     ) -> Result<C, JobError> {
         let none = zero.clone();
-        let parts = self.map_partitions(move |all| {
-            let mut sum = zero.clone();
-            all.into_iter().for_each(|value| add(&mut sum, value));
-            [sum]
+        let parts = self.fold_partitions(zero, move |sum, batch| {
+            batch.into_iter().for_each(|value| add(sum, value));
         });
         let join = move |mut a: C, b: C| {
             merge(&mut a, b);
@@ -225,11 +222,8 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
         fraction: impl Fn(&K) -> f64 + Send + Sync + 'static,
         seed: u64,
     ) -> Self {
-        self.whole("sampleByKey", move |p, all| {
-            let mut random = Random::new(seed, p as u64);
-            all.into_iter()
-                .filter(|(key, _)| random.unit() < fraction(key))
-                .collect::<Vec<_>>()
+        self.filter_random("sampleByKey", seed, move |(key, _), unit| {
+            unit < fraction(key)
         })
     }
 }

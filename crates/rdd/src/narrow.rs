@@ -1,10 +1,9 @@
 //! Operators that compute each partition from a bounded number of parent partitions.
 
-use std::sync::Arc;
-
+use crate::batch::{BATCH, Batcher, batch_of, map_batch};
 use crate::data::Data;
 use crate::lineage::Dependency;
-use crate::rdd::{Rdd, batch_of};
+use crate::rdd::Rdd;
 use crate::task::TaskError;
 
 impl<T: Data> Rdd<T> {
@@ -12,9 +11,7 @@ impl<T: Data> Rdd<T> {
     pub fn map<U: Data>(&self, f: impl Fn(T) -> U + Send + Sync + 'static) -> Rdd<U> {
         let parent = self.clone();
         self.narrow("map", None, move |p, task, sink| {
-            parent.partition(p, task, &mut |batch| {
-                sink(batch.into_iter().map(&f).collect())
-            })
+            parent.partition(p, task, &mut |batch| map_batch(batch, &f, sink))
         })
     }
 
@@ -25,16 +22,14 @@ impl<T: Data> Rdd<T> {
     ) -> Rdd<U> {
         let parent = self.clone();
         self.narrow("flatMap", None, move |p, task, sink| {
-            let room = batch_of::<U>();
             parent.partition(p, task, &mut |batch| {
-                let mut out = Vec::with_capacity(room);
-                for made in batch.into_iter().flat_map(&f) {
-                    out.push(made);
-                    if out.len() == room {
-                        sink(std::mem::replace(&mut out, Vec::with_capacity(room)))?;
+                let mut out = Batcher::new(batch_of::<U>(), sink);
+                for value in batch {
+                    for made in f(value) {
+                        out.push(made)?;
                     }
                 }
-                sink(out)
+                out.flush()
             })
         })
     }
@@ -84,32 +79,14 @@ impl<T: Data> Rdd<T> {
         self.map(move |value| (f(&value), value))
     }
 
-    /// The elements of both datasets, with this one's partitions first.
+    /// The elements of both datasets, with this one's partitions first. For many datasets,
+    /// [`Context::union`](crate::Context::union) is faster.
     ///
     /// # Panics
     ///
     /// If the contexts differ.
     pub fn union(&self, other: &Self) -> Self {
-        self.same_context(other);
-        let (left, right) = (self.clone(), other.clone());
-        let count = left.num_partitions();
-        let dependencies = vec![
-            Dependency::Narrow(self.lineage.clone()),
-            Dependency::Narrow(other.lineage.clone()),
-        ];
-        self.context.rdd(
-            "union",
-            count + right.num_partitions(),
-            dependencies,
-            None,
-            move |p, task, sink| {
-                if p < count {
-                    left.partition(p, task, sink)
-                } else {
-                    right.partition(p - count, task, sink)
-                }
-            },
-        )
+        self.context.union([self.clone(), other.clone()])
     }
 
     /// All pairs of an element of this dataset and one of the other.
@@ -189,12 +166,8 @@ impl<T: Data> Rdd<T> {
     /// job.
     pub fn zip_with_unique_id(&self) -> Rdd<(T, u64)> {
         let n = self.num_partitions() as u64;
-        self.whole("zipWithUniqueId", move |p, all| {
-            let p = p as u64;
-            all.into_iter()
-                .enumerate()
-                .map(move |(i, value)| (value, i as u64 * n + p))
-                .collect::<Vec<_>>()
+        self.numbered("zipWithUniqueId", move |p, i, value| {
+            (value, i * n + p as u64)
         })
     }
 
@@ -209,12 +182,7 @@ impl<T: Data> Rdd<T> {
             (0.0..=1.0).contains(&fraction),
             "a fraction is between 0 and 1"
         );
-        self.whole("sample", move |p, all| {
-            let mut random = Random::new(seed, p as u64);
-            all.into_iter()
-                .filter(|_| random.unit() < fraction)
-                .collect::<Vec<_>>()
-        })
+        self.filter_random("sample", seed, move |_, unit| unit < fraction)
     }
 
     /// Splits the dataset at random by weight: each element goes to exactly one of the results.
@@ -236,14 +204,8 @@ impl<T: Data> Rdd<T> {
             .map(|(i, weight)| {
                 let range = (low, if i == last { 2.0 } else { low + weight / total });
                 low = range.1;
-                self.whole("randomSplit", move |p, all| {
-                    let mut random = Random::new(seed, p as u64);
-                    all.into_iter()
-                        .filter(|_| {
-                            let unit = random.unit();
-                            range.0 <= unit && unit < range.1
-                        })
-                        .collect::<Vec<_>>()
+                self.filter_random("randomSplit", seed, move |_, unit| {
+                    range.0 <= unit && unit < range.1
                 })
             })
             .collect()
@@ -267,6 +229,52 @@ impl<T: Data> Rdd<T> {
             })
     }
 
+    /// Transforms the batches of partition `p` by `start(p)`, which may keep state between them.
+    pub(crate) fn scan<U: Data, F: FnMut(Vec<T>) -> Vec<U>>(
+        &self,
+        operator: &'static str,
+        start: impl Fn(usize) -> F + Send + Sync + 'static,
+    ) -> Rdd<U> {
+        let parent = self.clone();
+        self.narrow(operator, None, move |p, task, sink| {
+            let mut f = start(p);
+            parent.partition(p, task, &mut |batch| sink(f(batch)))
+        })
+    }
+
+    /// Applies `f` to each element with its partition and its position there.
+    pub(crate) fn numbered<U: Data>(
+        &self,
+        operator: &'static str,
+        f: impl Fn(usize, u64, T) -> U + Send + Sync + 'static,
+    ) -> Rdd<U> {
+        let parent = self.clone();
+        self.narrow(operator, None, move |p, task, sink| {
+            let mut positions = 0..;
+            parent.partition(p, task, &mut |batch| {
+                let numbered = batch.into_iter().zip(&mut positions);
+                sink(numbered.map(|(value, i)| f(p, i, value)).collect())
+            })
+        })
+    }
+
+    /// Filters by each element and a random number in `0.0..1.0`.
+    pub(crate) fn filter_random(
+        &self,
+        operator: &'static str,
+        seed: u64,
+        keep: impl Fn(&T, f64) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        let parent = self.clone();
+        self.narrow(operator, None, move |p, task, sink| {
+            let mut random = Random::new(seed, p as u64);
+            parent.partition(p, task, &mut |mut batch| {
+                batch.retain(|value| keep(value, random.unit()));
+                sink(batch)
+            })
+        })
+    }
+
     pub(crate) fn whole<U: Data, I: IntoIterator<Item = U>>(
         &self,
         operator: &'static str,
@@ -275,7 +283,11 @@ impl<T: Data> Rdd<T> {
         let parent = self.clone();
         self.narrow(operator, None, move |p, task, sink| {
             let all = parent.collected(p, task)?;
-            sink(f(p, all).into_iter().collect())
+            let mut out = Batcher::new(batch_of::<U>(), sink);
+            for value in f(p, all) {
+                out.push(value)?;
+            }
+            out.flush()
         })
     }
 
@@ -332,7 +344,7 @@ impl<K: Data, V: Data> Rdd<(K, V)> {
             self.lineage.partitioner.clone(),
             move |p, task, sink| {
                 parent.partition(p, task, &mut |batch| {
-                    sink(batch.into_iter().map(|(k, v)| (k, f(v))).collect())
+                    map_batch(batch, |(k, v)| (k, f(v)), sink)
                 })
             },
         )
@@ -343,17 +355,19 @@ impl<K: Data, V: Data> Rdd<(K, V)> {
         &self,
         f: impl Fn(V) -> I + Send + Sync + 'static,
     ) -> Rdd<(K, W)> {
-        let (parent, f) = (self.clone(), Arc::new(f));
+        let parent = self.clone();
         self.narrow(
             "flatMapValues",
             self.lineage.partitioner.clone(),
             move |p, task, sink| {
                 parent.partition(p, task, &mut |batch| {
-                    let mut out = Vec::with_capacity(batch.len());
+                    let mut out = Batcher::new(BATCH, sink);
                     for (key, value) in batch {
-                        out.extend(f(value).into_iter().map(|w| (key.clone(), w)));
+                        for made in f(value) {
+                            out.push((key.clone(), made))?;
+                        }
                     }
-                    sink(out)
+                    out.flush()
                 })
             },
         )

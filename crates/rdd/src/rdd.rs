@@ -1,13 +1,17 @@
 //! `Rdd<T>`: a lazy dataset, and how its partitions are computed.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use crate::batch::in_slices;
 use crate::context::Context;
 use crate::data::Data;
+use crate::disk_block::DiskBlock;
 use crate::lineage::{Dependency, Lineage};
 use crate::partitioner::PartitionerId;
-use crate::task::{Halt, Output, StorageLevel, TaskContext};
+use crate::shuffle::{BlockWriter, OpenBlock};
+use crate::task::{Halt, StorageLevel, TaskContext};
 
 /// A partitioned dataset, described by how it is computed. Nothing is computed until an action
 /// runs.
@@ -31,31 +35,8 @@ pub(crate) type Reader<'a, T> = &'a mut dyn FnMut(&[T]) -> Result<(), Halt>;
 pub(crate) type ComputeRef<T> =
     dyn Fn(usize, &TaskContext<'_>, Reader<'_, T>) -> Result<(), Halt> + Send + Sync;
 
-/// Number of elements in a source's batch: large enough to make the call's cost negligible, small
-/// enough for the first-level cache.
-pub(crate) const BATCH: usize = 1024;
-
-/// Outputs the elements of a source in batches.
-pub(crate) fn in_batches<T>(
-    values: impl IntoIterator<Item = T>,
-    task: &TaskContext<'_>,
-    sink: Sink<'_, T>,
-) -> Result<(), Halt> {
-    let mut values = values.into_iter();
-    loop {
-        let batch: Vec<T> = values.by_ref().take(BATCH).collect();
-        if batch.is_empty() {
-            return Ok(());
-        }
-        task.count_records(batch.len())?;
-        sink(batch)?;
-    }
-}
-
-/// Like [`BATCH`], but less for large elements: allocators treat more than 64 KiB specially.
-pub(crate) fn batch_of<T>() -> usize {
-    (32 * 1024 / size_of::<T>().max(1)).clamp(16, BATCH)
-}
+type CowSink<'a, T> = &'a mut dyn FnMut(Cow<'_, [T]>) -> Result<(), Halt>;
+type ReadPersisted<T> = fn(&Rdd<T>, usize, &TaskContext<'_>, CowSink<'_, T>) -> Result<(), Halt>;
 
 impl<T> Clone for Rdd<T> {
     fn clone(&self) -> Self {
@@ -130,6 +111,8 @@ impl<T: Data> Rdd<T> {
             StorageLevel::MemoryAndDisk => 2,
             StorageLevel::DiskOnly => 3,
         };
+        let read: ReadPersisted<T> = Self::read_persisted;
+        self.lineage.read_persisted.get_or_init(|| Box::new(read));
         self.lineage.level.store(number, Ordering::Relaxed);
         self.lineage.copies.store(copies.max(1), Ordering::Relaxed);
         self
@@ -148,12 +131,9 @@ impl<T: Data> Rdd<T> {
         task: &TaskContext<'_>,
         sink: Sink<'_, T>,
     ) -> Result<(), Halt> {
-        match self.get_or_compute(partition, task)? {
+        match self.persisted_reader() {
             None => (self.compute)(partition, task, sink),
-            Some(values) => values.chunks(BATCH).try_for_each(|batch| {
-                task.count_records(batch.len())?;
-                sink(batch.to_vec())
-            }),
+            Some(read) => read(self, partition, task, &mut |batch| sink(batch.into_owned())),
         }
     }
 
@@ -165,12 +145,31 @@ impl<T: Data> Rdd<T> {
         task: &TaskContext<'_>,
         sink: Reader<'_, T>,
     ) -> Result<(), Halt> {
-        match (self.get_or_compute(partition, task)?, &self.lend) {
+        match (self.persisted_reader(), &self.lend) {
             (None, Some(lend)) => lend(partition, task, sink),
             (None, None) => (self.compute)(partition, task, &mut |batch| sink(&batch)),
-            (Some(values), _) => values.chunks(BATCH).try_for_each(|batch| {
-                task.count_records(batch.len())?;
-                sink(batch)
+            (Some(read), _) => read(self, partition, task, &mut |batch| sink(&batch)),
+        }
+    }
+
+    fn persisted_reader(&self) -> Option<ReadPersisted<T>> {
+        if self.lineage.level() == StorageLevel::None {
+            return None;
+        }
+        self.lineage.read_persisted.get()?.downcast_ref().copied()
+    }
+
+    fn read_persisted(
+        &self,
+        partition: usize,
+        task: &TaskContext<'_>,
+        sink: CowSink<'_, T>,
+    ) -> Result<(), Halt> {
+        match self.get_or_compute(partition, task)? {
+            OpenBlock::Memory(values) => in_slices(&values, task, &mut |batch| sink(batch.into())),
+            OpenBlock::Disk(block) => block.chunks.iter().try_for_each(|chunk| {
+                task.count_records(chunk.count)?;
+                sink(Cow::Owned(block.read(chunk)?))
             }),
         }
     }
@@ -180,24 +179,28 @@ impl<T: Data> Rdd<T> {
         &self,
         partition: usize,
         task: &TaskContext<'_>,
-    ) -> Result<Option<Arc<Vec<T>>>, Halt> {
+    ) -> Result<OpenBlock<T>, Halt> {
         let level = self.lineage.level();
-        if level == StorageLevel::None {
-            return Ok(None);
-        }
-        if let Some(values) = task
-            .env()
-            .cached(self.lineage.id, partition)
-            .and_then(|block| block.values::<T>().ok())
+        // A file is verified first: once elements are passed on, it is too late to recompute them.
+        if let Some(block) = task.env().cached(self.lineage.id, partition)
+            && block.on_disk().is_none_or(DiskBlock::is_intact)
+            && let Ok(block) = OpenBlock::new(&block)
         {
-            return Ok(Some(values));
+            return Ok(block);
         }
-        let values = Arc::new(self.computed(partition, task)?);
+        let mut writer = BlockWriter::new(task, 1);
+        (self.compute)(partition, task, &mut |batch| {
+            for value in batch {
+                writer.push(0, value)?;
+            }
+            Ok(())
+        })?;
+        let output = writer.finish()?.remove(0);
+        let block = OpenBlock::new(&output.block())?;
         let copies = self.lineage.copies.load(Ordering::Relaxed);
-        let output = Output::shared(values.clone());
         task.env()
             .cache_copies(self.lineage.id, partition, (level, copies), output);
-        Ok(Some(values))
+        Ok(block)
     }
 
     /// Returns all elements of one partition.
@@ -208,15 +211,6 @@ impl<T: Data> Rdd<T> {
     ) -> Result<Vec<T>, Halt> {
         let mut all = Vec::new();
         self.partition(partition, task, &mut |batch| {
-            append(&mut all, batch);
-            Ok(())
-        })?;
-        Ok(all)
-    }
-
-    fn computed(&self, partition: usize, task: &TaskContext<'_>) -> Result<Vec<T>, Halt> {
-        let mut all = Vec::new();
-        (self.compute)(partition, task, &mut |batch| {
             append(&mut all, batch);
             Ok(())
         })?;

@@ -11,9 +11,10 @@ use parquet::arrow::arrow_reader::{
     ParquetRecordBatchReaderBuilder,
 };
 
+use crate::batch::BATCH;
 use crate::context::Context;
 use crate::data::Data;
-use crate::rdd::{BATCH, Rdd};
+use crate::rdd::Rdd;
 use crate::task::TaskError;
 
 impl Context {

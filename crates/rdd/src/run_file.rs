@@ -1,52 +1,122 @@
 //! Runs: sorted elements on disk, in checksummed blocks, each preceded by a 32-bit little-endian
 //! length.
 
+use std::cmp::Ordering;
 use std::fs::File;
-use std::io::{self, BufReader, BufWriter, Read, Write};
-use std::path::{Path, PathBuf};
+use std::io::{self, Read, Write};
+use std::path::PathBuf;
 
-use crate::block::{BlockError, decode, encode};
+use tempfile::TempPath;
+
+use crate::batch::{BATCH, Batcher};
+use crate::block::{BlockError, decode};
 use crate::data::Data;
-use crate::task::TaskError;
+use crate::disk_block::{CHUNK_BYTES, encode_chunks};
+use crate::task::{Halt, TaskError};
 
-/// A complete run in a temporary file, which is deleted when this value is dropped.
-pub(crate) struct RunFile {
-    file: tempfile::NamedTempFile,
+/// The order of the elements in runs.
+pub(crate) type Compare<'a, T> = &'a dyn Fn(&T, &T) -> Ordering;
+type Each<'a, T> = &'a mut dyn FnMut(T) -> Result<(), Halt>;
+
+/// Sorted runs in temporary files.
+pub(crate) struct Runs {
+    directory: PathBuf,
+    files: Vec<TempPath>,
+    /// Memory for merging, which holds one block of each run.
+    limit: usize,
+    largest_block: usize,
 }
 
-impl RunFile {
-    /// Writes a run in the given order.
-    pub(crate) fn write<T: Data>(folder: &Path, values: &[T]) -> Result<Self, TaskError> {
-        let spill = |source| TaskError::Spill {
-            path: folder.to_owned(),
-            source,
-        };
-        let file = tempfile::Builder::new()
-            .prefix("rdd-run-")
-            .tempfile_in(folder)
-            .map_err(spill)?;
-        let mut writer = BufWriter::new(file.as_file());
-        for chunk in values.chunks(CHUNK) {
-            let block = encode(chunk);
-            let length = u32::try_from(block.len())
-                .map_err(|_| spill(io::Error::from(io::ErrorKind::FileTooLarge)))?;
-            writer.write_all(&length.to_le_bytes()).map_err(spill)?;
-            writer.write_all(&block).map_err(spill)?;
+impl Runs {
+    pub(crate) fn new(limit: usize, directory: PathBuf) -> Self {
+        Self {
+            directory,
+            files: Vec::new(),
+            limit,
+            largest_block: CHUNK_BYTES,
         }
-        writer.flush().map_err(spill)?;
-        drop(writer);
-        Ok(Self { file })
     }
 
-    /// Reads the run from the start.
-    pub(crate) fn read<T: Data>(&self) -> Result<RunReader<T, BufReader<File>>, TaskError> {
-        let path = self.file.path();
-        let file = File::open(path).map_err(|source| TaskError::Spill {
-            path: path.to_owned(),
-            source,
-        })?;
-        Ok(RunReader::new(BufReader::new(file), path.to_owned()))
+    pub(crate) fn is_empty(&self) -> bool {
+        self.files.is_empty()
     }
+
+    /// Writes sorted values as a new run.
+    pub(crate) fn add<T: Data>(&mut self, values: &[T]) -> Result<(), Halt> {
+        let mut file = self.create()?;
+        self.append(&mut file, values)
+    }
+
+    fn create(&mut self) -> Result<File, TaskError> {
+        let file = tempfile::Builder::new()
+            .prefix("rdd-run-")
+            .tempfile_in(&self.directory);
+        let (file, path) = file
+            .map_err(TaskError::spill(&self.directory))?
+            .into_parts();
+        self.files.push(path);
+        Ok(file)
+    }
+
+    fn append<T: Data>(&mut self, file: &mut File, values: &[T]) -> Result<(), Halt> {
+        let written = encode_chunks(0, values, &mut |_, _, block| {
+            self.largest_block = self.largest_block.max(block.len());
+            let length = u32::try_from(block.len()).or(Err(io::ErrorKind::FileTooLarge))?;
+            file.write_all(&length.to_le_bytes())?;
+            file.write_all(block)
+        });
+        Ok(written.map_err(TaskError::spill(&self.directory))?)
+    }
+
+    /// Outputs all elements in order, equal ones in the order of their runs, and deletes the runs.
+    pub(crate) fn merge<T: Data>(
+        &mut self,
+        compare: Compare<'_, T>,
+        each: Each<'_, T>,
+    ) -> Result<(), Halt> {
+        // The upper bound limits open files.
+        let fan_in = (self.limit / self.largest_block).clamp(8, 64);
+        while self.files.len() > fan_in {
+            for group in std::mem::take(&mut self.files).chunks(fan_in) {
+                let mut file = self.create()?;
+                let mut append = |batch: Vec<T>| self.append(&mut file, &batch);
+                let mut out = Batcher::new(BATCH, &mut append);
+                merge_files(group, compare, &mut |value| out.push(value))?;
+                out.flush()?;
+            }
+        }
+        merge_files(&std::mem::take(&mut self.files), compare, each)
+    }
+}
+
+fn merge_files<T: Data>(
+    files: &[TempPath],
+    compare: Compare<'_, T>,
+    each: Each<'_, T>,
+) -> Result<(), Halt> {
+    let mut readers = Vec::new();
+    for path in files {
+        let file = File::open(path).map_err(TaskError::spill(path))?;
+        readers.push(RunReader::<T, _>::new(file, path.to_path_buf()));
+    }
+    // The next element of each run, least last.
+    let mut heads = Vec::new();
+    let mut advance = |heads: &mut Vec<(T, usize)>, run: usize| {
+        if let Some(value) = readers[run].next().transpose()? {
+            let at = heads
+                .partition_point(|head| compare(&head.0, &value).then(head.1.cmp(&run)).is_gt());
+            heads.insert(at, (value, run));
+        }
+        Ok::<(), TaskError>(())
+    };
+    for run in 0..files.len() {
+        advance(&mut heads, run)?;
+    }
+    while let Some((value, run)) = heads.pop() {
+        each(value)?;
+        advance(&mut heads, run)?;
+    }
+    Ok(())
 }
 
 /// Reads the elements of a run, with one block in memory at a time.
@@ -84,8 +154,8 @@ impl<T: Data, R: Read> RunReader<T, R> {
             }
         }
         let length = u32::from_le_bytes(length);
-        // Memory is allocated for the bytes read, not for the stated length.
-        let mut bytes = Vec::new();
+        // Beyond one chunk, memory is allocated for the bytes read, not for the stated length.
+        let mut bytes = Vec::with_capacity(CHUNK_BYTES.min(length as usize));
         self.from
             .by_ref()
             .take(u64::from(length))
@@ -117,5 +187,3 @@ impl<T: Data, R: Read> Iterator for RunReader<T, R> {
         }
     }
 }
-
-const CHUNK: usize = 1024;

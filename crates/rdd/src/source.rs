@@ -7,9 +7,10 @@ use std::sync::Arc;
 
 use plain_lines::{Format, HEAD_BYTES};
 
+use crate::batch::{BATCH, BATCH_BYTES, Batcher, counting};
 use crate::context::Context;
 use crate::data::Data;
-use crate::rdd::{BATCH, Rdd, Reader, Sink};
+use crate::rdd::{Rdd, Reader, Sink};
 use crate::task::{Halt, TaskContext, TaskError};
 
 impl Context {
@@ -144,17 +145,10 @@ pub(crate) fn split<T: Data>(
     f: &dyn Fn(&str) -> T,
     sink: Sink<'_, T>,
 ) -> Result<(), Halt> {
-    let mut batch = Vec::with_capacity(BATCH);
-    each_line(bytes, (p as u64, of as u64), |line| {
-        batch.push(f(line));
-        if batch.len() == BATCH {
-            task.count_records(BATCH)?;
-            sink(std::mem::replace(&mut batch, Vec::with_capacity(BATCH)))?;
-        }
-        Ok(())
-    })?;
-    task.count_records(batch.len())?;
-    sink(batch)
+    let mut sink = counting(task, sink);
+    let mut out = Batcher::new(BATCH, &mut sink);
+    each_line(bytes, (p as u64, of as u64), &mut |line| out.push(f(line)))?;
+    out.flush()
 }
 
 /// Like [`split`], for readers that need no ownership: the memory of a batch's lines is reused for
@@ -166,14 +160,19 @@ pub(crate) fn lend(
     reader: Reader<'_, String>,
 ) -> Result<(), Halt> {
     let (mut lines, mut filled) = (vec![String::new(); LINES_PER_BATCH], 0);
-    each_line(bytes, (p as u64, of as u64), |line| {
+    let mut capacity = 0;
+    each_line(bytes, (p as u64, of as u64), &mut |line| {
         lines[filled].clear();
         lines[filled].push_str(line);
+        capacity += lines[filled].capacity();
         filled += 1;
-        if filled == LINES_PER_BATCH {
-            filled = 0;
-            task.count_records(LINES_PER_BATCH)?;
-            reader(&lines)?;
+        if filled == LINES_PER_BATCH || capacity > BATCH_BYTES {
+            task.count_records(filled)?;
+            reader(&lines[..filled])?;
+            if capacity > BATCH_BYTES {
+                lines.fill_with(String::new);
+            }
+            (filled, capacity) = (0, 0);
         }
         Ok(())
     })?;
@@ -184,7 +183,7 @@ pub(crate) fn lend(
 fn each_line(
     bytes: &dyn Bytes,
     (p, of): (u64, u64),
-    mut f: impl FnMut(&str) -> Result<(), Halt>,
+    f: &mut dyn FnMut(&str) -> Result<(), Halt>,
 ) -> Result<(), Halt> {
     let failed = |source: io::Error| TaskError::Source {
         path: bytes.path(),
@@ -210,7 +209,7 @@ fn each_line(
     let (mut begin, mut end) = (bound(p), bound(p + 1));
     for (file, length) in files.into_iter().zip(lengths) {
         if begin < length && end > 0 {
-            lines_between(file, begin, end.min(length), &mut f)?;
+            lines_between(file, begin, end.min(length), f)?;
         }
         (begin, end) = (begin.saturating_sub(length), end.saturating_sub(length));
     }
@@ -222,7 +221,7 @@ fn lines_between(
     bytes: &dyn Bytes,
     mut at: u64,
     mut end: u64,
-    f: &mut impl FnMut(&str) -> Result<(), Halt>,
+    f: &mut dyn FnMut(&str) -> Result<(), Halt>,
 ) -> Result<(), Halt> {
     let failed = |source: io::Error| TaskError::Source {
         path: bytes.path(),

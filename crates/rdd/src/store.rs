@@ -1,44 +1,47 @@
 //! Blocks kept by an executor within a memory budget: in memory while they fit, then on disk.
-//!
-//! Sizes exclude data that the values point to, so a budget for strings is a lower bound.
 
 use std::collections::HashMap;
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::block::Block;
 use crate::data::RddId;
-use crate::task::{Output, StorageLevel};
+use crate::disk_block::{ChunkWriter, DiskBlock};
+use crate::output::Output;
+use crate::task::StorageLevel;
 
 /// A block that is kept. Dropping it frees its memory or file.
 #[derive(Debug)]
 pub(crate) enum StoredBlock {
     Memory {
         output: Output,
-        used: Arc<AtomicUsize>,
+        _reservation: Reservation,
     },
-    Disk(tempfile::TempPath),
+    /// A block outside the budget: on disk, or a result that the program is about to receive.
+    Uncounted(Block),
 }
 
 impl StoredBlock {
-    /// Reads the block; `None` if its file is gone.
-    pub(crate) fn block(&self) -> Option<Block> {
+    pub(crate) fn block(&self) -> Block {
         match self {
-            Self::Memory { output, .. } => Some(output.block()),
-            Self::Disk(path) => std::fs::read(path)
-                .ok()
-                .map(|bytes| Block::Bytes(bytes.into())),
+            Self::Memory { output, .. } => output.block(),
+            Self::Uncounted(block) => block.clone(),
         }
     }
 }
 
-impl Drop for StoredBlock {
+/// A part of the budget, returned on drop.
+#[derive(Debug)]
+pub(crate) struct Reservation {
+    bytes: usize,
+    used: Arc<AtomicUsize>,
+}
+
+impl Drop for Reservation {
     fn drop(&mut self) {
-        if let Self::Memory { output, used } = self {
-            used.fetch_sub(output.bytes_shallow(), Ordering::Relaxed);
-        }
+        self.used.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
@@ -76,13 +79,16 @@ impl BlockStore {
         }
     }
 
-    /// Keeps an output, on disk if the memory budget is used up.
-    pub(crate) fn keep(&self, output: Output) -> io::Result<StoredBlock> {
-        self.evict(output.bytes_shallow(), None);
-        if self.fits(output.bytes_shallow()) {
-            Ok(self.in_memory(output))
-        } else {
-            self.on_disk(&output)
+    /// Keeps the blocks of a map task: in memory while half of the budget remains for the buffers
+    /// of tasks, otherwise on disk.
+    pub(crate) fn keep(&self, outputs: &[Output]) -> io::Result<Vec<StoredBlock>> {
+        let in_memory = |output: &Output| match output.block() {
+            block if block.on_disk().is_some() => Some(StoredBlock::Uncounted(block)),
+            _ => self.in_memory(output, output.deep_size(), self.budget / 2),
+        };
+        match outputs.iter().map(in_memory).collect() {
+            Some(blocks) => Ok(blocks),
+            None => self.write(outputs),
         }
     }
 
@@ -92,7 +98,7 @@ impl BlockStore {
         let clock = cached.clock;
         let entry = cached.entries.get_mut(&(rdd, partition))?;
         entry.used_at = clock;
-        entry.kept.block()
+        Some(entry.kept.block())
     }
 
     /// Keeps a partition of a persisted dataset according to its level. If the disk is full, it is
@@ -101,18 +107,19 @@ impl BlockStore {
         &self,
         (rdd, partition): (RddId, usize),
         level: StorageLevel,
-        output: Output,
+        output: &Output,
         holders: Vec<usize>,
     ) {
-        if level != StorageLevel::DiskOnly {
-            self.evict(output.bytes_shallow(), Some(rdd));
+        let bytes = output.deep_size();
+        let mut in_memory = None;
+        if level != StorageLevel::DiskOnly && bytes <= self.budget {
+            self.evict(bytes, rdd);
+            in_memory = self.in_memory(output, bytes, self.budget);
         }
-        let in_memory = level != StorageLevel::DiskOnly && self.fits(output.bytes_shallow());
-        let kept = match level {
-            StorageLevel::None => return,
-            _ if in_memory => self.in_memory(output),
-            StorageLevel::MemoryOnly => return,
-            StorageLevel::MemoryAndDisk | StorageLevel::DiskOnly => match self.on_disk(&output) {
+        let kept = match (level, in_memory) {
+            (StorageLevel::None, _) | (StorageLevel::MemoryOnly, None) => return,
+            (_, Some(kept)) => kept,
+            (_, None) => match self.on_disk(output) {
                 Ok(kept) => kept,
                 Err(_) => return,
             },
@@ -162,14 +169,14 @@ impl BlockStore {
 
     /// Drops the least recently used blocks or moves them to disk, except those of the dataset that
     /// is being kept: it would evict its own partitions one after the other.
-    fn evict(&self, bytes: usize, of: Option<RddId>) {
+    fn evict(&self, bytes: usize, of: RddId) {
         while !self.fits(bytes) {
             let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
             let oldest = cached
                 .entries
                 .iter()
                 .filter(|((rdd, _), entry)| {
-                    Some(*rdd) != of && matches!(entry.kept, StoredBlock::Memory { .. })
+                    *rdd != of && matches!(entry.kept, StoredBlock::Memory { .. })
                 })
                 .min_by_key(|(_, entry)| entry.used_at)
                 .map(|(key, _)| *key);
@@ -185,20 +192,43 @@ impl BlockStore {
         }
     }
 
-    fn in_memory(&self, output: Output) -> StoredBlock {
-        self.used
-            .fetch_add(output.bytes_shallow(), Ordering::Relaxed);
-        StoredBlock::Memory {
-            output,
+    /// Keeps an output of `bytes` in memory, unless more than `limit` would then be in use.
+    fn in_memory(&self, output: &Output, bytes: usize, limit: usize) -> Option<StoredBlock> {
+        let before = self.used.fetch_add(bytes, Ordering::Relaxed);
+        let reservation = Reservation {
+            bytes,
             used: self.used.clone(),
-        }
+        };
+        (before + bytes <= limit).then(|| StoredBlock::Memory {
+            output: output.loaded(),
+            _reservation: reservation,
+        })
     }
 
     fn on_disk(&self, output: &Output) -> io::Result<StoredBlock> {
-        let mut file = tempfile::Builder::new()
-            .prefix("rdd-block-")
-            .tempfile_in(&self.folder)?;
-        file.write_all(&output.bytes())?;
-        Ok(StoredBlock::Disk(file.into_temp_path()))
+        match output.block() {
+            block if block.on_disk().is_some() => Ok(StoredBlock::Uncounted(block)),
+            _ => Ok(self.write(std::slice::from_ref(output))?.remove(0)),
+        }
+    }
+
+    /// Writes outputs to one file.
+    fn write(&self, outputs: &[Output]) -> io::Result<Vec<StoredBlock>> {
+        let mut file = ChunkWriter::temporary(&self.folder)?;
+        let mut blocks = vec![Vec::new(); outputs.len()];
+        for (output, chunks) in outputs.iter().zip(&mut blocks) {
+            output.each_chunk(&mut |piece, count, bytes| {
+                chunks.push(file.write(piece, count, bytes)?);
+                Ok(())
+            })?;
+        }
+        let path = file.finish()?;
+        let blocks = blocks.into_iter().map(|chunks| DiskBlock {
+            path: path.clone(),
+            chunks: chunks.into(),
+        });
+        Ok(blocks
+            .map(|block| StoredBlock::Uncounted(block.into()))
+            .collect())
     }
 }

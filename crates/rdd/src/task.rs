@@ -1,13 +1,12 @@
 //! A task: computes one partition of one stage, in an environment that provides its inputs.
 
-use std::any::Any;
 use std::cell::Cell;
 use std::io;
-use std::path::PathBuf;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
 
-use crate::block::{Block, BlockError, encode};
-use crate::data::{Data, RddId, ShuffleId};
+use crate::block::{Block, BlockError};
+use crate::data::{RddId, ShuffleId};
+use crate::output::Output;
 
 /// Provides the outputs of other tasks. The executor creates one for each attempt.
 pub trait TaskEnv {
@@ -46,7 +45,8 @@ pub trait TaskEnv {
         let _ = records;
     }
 
-    /// Size limit in bytes for the tables of one task, before they are written to disk.
+    /// Size limit in bytes for each table, sort buffer and shuffle buffer of a task, heap data
+    /// included, before it is written to disk.
     fn table_bytes(&self) -> usize {
         usize::MAX
     }
@@ -105,6 +105,14 @@ impl<'a> TaskContext<'a> {
         self.env
     }
 
+    /// A buffer's limit and the directory for the excess. Without a directory it is unlimited.
+    pub(crate) fn spill_policy(&self) -> (usize, PathBuf) {
+        match self.env.spill_folder() {
+            Some(directory) => (self.env.table_bytes(), directory),
+            None => (usize::MAX, PathBuf::new()),
+        }
+    }
+
     /// Counts records read from a source or a shuffle, and stops a task whose result is no longer
     /// needed.
     pub(crate) fn count_records(&self, records: usize) -> Result<(), Halt> {
@@ -115,68 +123,6 @@ impl<'a> TaskContext<'a> {
         } else {
             Ok(())
         }
-    }
-}
-
-/// The output of a task: values, and a function to encode them.
-#[derive(Clone)]
-pub struct Output {
-    values: Arc<dyn Any + Send + Sync>,
-    encode: fn(&(dyn Any + Send + Sync)) -> Vec<u8>,
-    bytes_shallow: usize,
-}
-
-impl Output {
-    /// Creates an output from values.
-    pub fn of<T: Data>(values: Vec<T>) -> Self {
-        Self::shared(Arc::new(values))
-    }
-
-    pub(crate) fn shared<T: Data>(values: Arc<Vec<T>>) -> Self {
-        let bytes_shallow = values.len() * size_of::<T>();
-        let encode = |any: &(dyn Any + Send + Sync)| {
-            encode(any.downcast_ref::<Vec<T>>().expect("made from a Vec<T>"))
-        };
-        Self {
-            values,
-            encode,
-            bytes_shallow,
-        }
-    }
-
-    /// Creates an output of values in pieces, which a reader gets as a `Vec<Vec<T>>`.
-    pub(crate) fn pieces<T: Data>(pieces: Vec<Vec<T>>) -> Self {
-        let bytes_shallow = pieces
-            .iter()
-            .map(|piece| size_of_val(piece.as_slice()))
-            .sum();
-        Self {
-            bytes_shallow,
-            ..Self::of(pieces)
-        }
-    }
-
-    /// The output as a block of values.
-    pub fn block(&self) -> Block {
-        Block::Values(self.values.clone())
-    }
-
-    /// The output as an encoded block.
-    pub fn bytes(&self) -> Vec<u8> {
-        (self.encode)(&*self.values)
-    }
-
-    /// Size of the values, excluding data that they point to.
-    pub fn bytes_shallow(&self) -> usize {
-        self.bytes_shallow
-    }
-}
-
-impl std::fmt::Debug for Output {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Output")
-            .field("bytes_shallow", &self.bytes_shallow)
-            .finish_non_exhaustive()
     }
 }
 
@@ -222,7 +168,7 @@ pub enum TaskError {
     /// A shuffle block is missing or damaged.
     #[error(transparent)]
     Fetch(#[from] FetchError),
-    /// A part of a checkpoint cannot be written or read.
+    /// A block, or a part of a checkpoint or saved dataset, cannot be written or read.
     #[error("cannot write or read {name}")]
     Storage {
         /// The part.
@@ -258,6 +204,22 @@ pub enum TaskError {
     /// Another attempt was faster, or the job ended.
     #[error("the attempt was cancelled")]
     Cancelled,
+}
+
+impl TaskError {
+    pub(crate) fn encoding(source: io::Error) -> Self {
+        Self::Storage {
+            name: "a block".to_owned(),
+            source,
+        }
+    }
+
+    pub(crate) fn spill(path: &Path) -> impl Fn(io::Error) -> Self {
+        move |source| Self::Spill {
+            path: path.to_owned(),
+            source,
+        }
+    }
 }
 
 /// Why a computation stops early.

@@ -28,10 +28,11 @@ use worker::Worker;
 pub struct ThreadOptions {
     /// Number of threads; each runs one task at a time.
     pub workers: u32,
-    /// Memory for shuffle blocks and persisted partitions in bytes; the rest goes to disk.
+    /// Memory budget in bytes for shuffle blocks, persisted partitions and the buffers of tasks,
+    /// with the heap data of their elements; the rest goes to disk.
     pub memory_bytes: usize,
-    /// Size limit in bytes of the table in which one task combines values, before it is written to
-    /// disk.
+    /// Size limit in bytes of each table, sort buffer and shuffle buffer of a task. A third of the
+    /// worker's share of `memory_bytes` applies if that is less.
     pub table_bytes: usize,
     /// Folder for temporary files; by default the system's.
     pub folder: Option<PathBuf>,
@@ -47,7 +48,7 @@ pub struct ThreadOptions {
 }
 
 impl Default for ThreadOptions {
-    /// 2 workers, 1 GiB for blocks, 256 MiB for a table, no faults.
+    /// 2 workers, a budget of 1 GiB, 256 MiB for a table, no faults.
     fn default() -> Self {
         Self {
             workers: 2,
@@ -211,7 +212,7 @@ impl Runner for Threads {
                     thread,
                     slow,
                 };
-                scope.spawn(move || worker.work(&given, &reports));
+                job.spawn(scope, move || worker.work(&given, &reports))?;
                 driver.threads.push(tasks);
             }
             // Returning drops the senders, which ends the workers.

@@ -1,42 +1,38 @@
-//! The output file of a map task: a 64-bit little-endian end offset for each partition, then the
-//! blocks.
+//! The output file of a map task: the blocks, then a 64-bit little-endian end offset for each.
 
 use std::fs::File;
-use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use crate::block::Block;
+use crate::block_file;
 use crate::data::ShuffleId;
+use crate::disk_block::read_range;
+use crate::output::Output;
 use crate::scheduler::AttemptId;
 
 pub(super) fn path(folder: &Path, shuffle: ShuffleId, map: usize, attempt: AttemptId) -> PathBuf {
     folder.join(format!("{}-{map}-{}", shuffle.0, attempt.0))
 }
 
-pub(super) fn write(path: &Path, blocks: &[Vec<u8>]) -> io::Result<()> {
-    let mut file = io::BufWriter::new(File::create(path)?);
-    let mut end = 8 * blocks.len() as u64;
-    for block in blocks {
-        end += block.len() as u64;
-        file.write_all(&end.to_le_bytes())?;
-    }
-    blocks.iter().try_for_each(|block| file.write_all(block))?;
-    file.flush()
+pub(super) fn write(path: &Path, outputs: &[Output]) -> io::Result<()> {
+    let mut file = File::create(path)?;
+    let ends = block_file::write(&mut file, outputs)?;
+    let ends: Vec<u8> = ends.into_iter().flat_map(u64::to_le_bytes).collect();
+    file.write_all(&ends)
 }
 
-/// Reads the bytes of one block, without checking them.
-pub(super) fn read(path: &Path, reduce: usize, reduces: usize) -> io::Result<Vec<u8>> {
-    let mut file = File::open(path)?;
-    let mut ends = vec![0; 8 * reduces];
-    file.read_exact(&mut ends)?;
-    let end = |i: usize| u64::from_le_bytes(ends[8 * i..8 * i + 8].try_into().expect("8 bytes"));
-    let from = if reduce == 0 {
-        ends.len() as u64
-    } else {
-        end(reduce - 1)
-    };
-    file.seek(SeekFrom::Start(from))?;
-    let mut bytes = Vec::new();
-    file.take(end(reduce).saturating_sub(from))
-        .read_to_end(&mut bytes)?;
-    Ok(bytes)
+/// Opens one block; `None` if the file is missing or damaged.
+pub(super) fn read(path: &Path, reduce: usize, reduces: usize) -> Option<Block> {
+    let length = 8 * reduces as u64;
+    let start = path.metadata().ok()?.len().checked_sub(length)?;
+    let bytes = read_range(path, start, length).ok()?;
+    let ends: Vec<u64> = bytes
+        .as_chunks()
+        .0
+        .iter()
+        .copied()
+        .map(u64::from_le_bytes)
+        .collect();
+    block_file::open(path, block_file::range(&ends, reduce)?)
 }

@@ -10,14 +10,15 @@ use std::time::{Duration, Instant};
 use super::wire::{FromWorker, MapOutputLocation, Settings, ToWorker, receive, send};
 use super::{copies, map_file};
 use crate::accumulator::Counts;
-use crate::block::{Block, digest};
+use crate::block::Block;
 use crate::context::{Context, Runner};
 use crate::data::{RddId, ShuffleId};
-use crate::executor::with_source;
+use crate::executor::{buffer_bytes, digest_of, with_source};
 use crate::job::{Job, JobError};
+use crate::output::Output;
 use crate::scheduler::{AttemptId, StageId};
 use crate::store::BlockStore;
-use crate::task::{FetchError, Output, StorageLevel, TaskEnv, TaskError};
+use crate::task::{FetchError, StorageLevel, TaskEnv, TaskError};
 
 /// In a process started by [`super::Processes`], builds the job, serves its tasks and exits. In any
 /// other process, returns at once.
@@ -30,7 +31,7 @@ pub fn serve_if_worker(build: impl FnOnce(&Context) -> Job) {
     };
     let job = build(&Context::new(Arc::new(NoJobs), 1));
     // An error means that the driver or its pipe is gone, so it cannot be reported.
-    let _ = serve(&job, Path::new(&folder));
+    let _ = job.with_stack(|| serve(&job, Path::new(&folder)));
     std::process::exit(0);
 }
 
@@ -124,22 +125,22 @@ fn report(
         }
         Err(error) => return failed(&error),
     };
-    let mut blocks: Vec<Vec<u8>> = outputs.iter().map(Output::bytes).collect();
     let counts = counts.encode();
-    let digest = blocks
-        .iter()
-        .fold(0, |all: u64, block| all.rotate_left(5) ^ digest(block));
+    let digest = match digest_of(&outputs) {
+        Ok(digest) => digest,
+        Err(error) => return failed(&error),
+    };
     let Some(shuffle) = job.shuffle(StageId(stage)) else {
         return FromWorker::Done {
             attempt,
             records,
             digest,
             counts,
-            result: blocks.swap_remove(0),
+            result: outputs[0].bytes(),
         };
     };
     let path = map_file::path(folder, shuffle, partition, AttemptId(attempt));
-    match recreate_dir(folder).and_then(|()| map_file::write(&path, &blocks)) {
+    match recreate_dir(folder).and_then(|()| map_file::write(&path, &outputs)) {
         Ok(()) => FromWorker::Done {
             attempt,
             records,
@@ -202,9 +203,7 @@ impl TaskEnv for Env<'_> {
         else {
             return Err(gone);
         };
-        map_file::read(path, reduce, reduces)
-            .map(|bytes| Block::Bytes(bytes.into()))
-            .map_err(|_| gone)
+        map_file::read(path, reduce, reduces).ok_or(gone)
     }
 
     fn cached(&self, rdd: RddId, partition: usize) -> Option<Block> {
@@ -215,7 +214,7 @@ impl TaskEnv for Env<'_> {
     }
 
     fn cache(&self, rdd: RddId, partition: usize, level: StorageLevel, values: Output) {
-        self.store.cache((rdd, partition), level, values, vec![0]);
+        self.store.cache((rdd, partition), level, &values, vec![0]);
     }
 
     fn cache_copies(
@@ -238,7 +237,7 @@ impl TaskEnv for Env<'_> {
     }
 
     fn table_bytes(&self) -> usize {
-        self.settings.table_bytes
+        buffer_bytes(self.settings.memory_bytes, 1).min(self.settings.table_bytes)
     }
 
     fn spill_folder(&self) -> Option<PathBuf> {

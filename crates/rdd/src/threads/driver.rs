@@ -262,13 +262,9 @@ impl<'a> Driver<'a> {
                 let operator = self.job.name(stage);
                 self.executor.stats.differed(operator, partition);
             }
-            Action::Commit { attempt, .. } => match self.results[&attempt][0].block() {
-                Some(block) => self.committed.push(block),
-                None => {
-                    let message = "a result's temporary file is gone".to_owned();
-                    self.outcome = Some(Err(JobError::Executor { message }));
-                }
-            },
+            Action::Commit { attempt, .. } => {
+                self.committed.push(self.results[&attempt][0].block());
+            }
             Action::JobDone => {
                 self.outcome.get_or_insert(Ok(()));
             }

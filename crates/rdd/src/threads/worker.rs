@@ -1,6 +1,5 @@
 //! A thread that runs tasks.
 
-use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, Sender};
@@ -11,9 +10,11 @@ use super::Threads;
 use super::driver::{DriverMessage, Report, Signals, TaskAssignment};
 use crate::block::Block;
 use crate::data::{RddId, ShuffleId};
-use crate::executor::digest_of;
+use crate::executor::{buffer_bytes, digest_of};
 use crate::job::Job;
-use crate::task::{FetchError, Output, StorageLevel, TaskEnv, TaskError};
+use crate::output::Output;
+use crate::store::StoredBlock;
+use crate::task::{FetchError, StorageLevel, TaskEnv, TaskError};
 
 pub(super) struct Worker<'a> {
     pub(super) threads: &'a Threads,
@@ -38,19 +39,14 @@ impl Worker<'_> {
                     .run_task(task.stage, task.partition, &env)
                     .and_then(|(outputs, counts)| {
                         if self.threads.options.check_determinism {
-                            digest = Some(digest_of(&outputs));
+                            digest = Some(digest_of(&outputs)?);
                         }
-                        let store = &self.threads.shared.store;
-                        let kept = outputs
-                            .into_iter()
-                            .map(|output| store.keep(output))
-                            .collect::<io::Result<_>>();
-                        let path = self.threads.folder.path();
+                        if self.job.shuffle(task.stage).is_none() {
+                            return Ok((vec![StoredBlock::Uncounted(outputs[0].block())], counts));
+                        }
+                        let kept = self.threads.shared.store.keep(&outputs);
                         Ok((
-                            kept.map_err(|source| TaskError::Spill {
-                                path: path.to_owned(),
-                                source,
-                            })?,
+                            kept.map_err(TaskError::spill(self.threads.folder()))?,
                             counts,
                         ))
                     })
@@ -87,7 +83,7 @@ impl TaskEnv for Env<'_> {
             .map(|output| output.blocks.clone());
         drop(shuffles);
         blocks
-            .and_then(|blocks| blocks[reduce].block())
+            .map(|blocks| blocks[reduce].block())
             .ok_or(FetchError {
                 shuffle,
                 map,
@@ -119,7 +115,9 @@ impl TaskEnv for Env<'_> {
             .map(|thread| thread % threads)
             .take(threads.min(copies.into()));
         let keepers = keepers.collect();
-        shared.store.cache((rdd, partition), level, values, keepers);
+        shared
+            .store
+            .cache((rdd, partition), level, &values, keepers);
     }
 
     fn cancelled(&self) -> bool {
@@ -134,7 +132,8 @@ impl TaskEnv for Env<'_> {
     }
 
     fn table_bytes(&self) -> usize {
-        self.worker.threads.options.table_bytes
+        let options = &self.worker.threads.options;
+        buffer_bytes(options.memory_bytes, options.workers).min(options.table_bytes)
     }
 
     fn spill_folder(&self) -> Option<PathBuf> {

@@ -1,0 +1,156 @@
+//! Batches, in which operators pass elements on. They are bounded in number and in bytes.
+
+use std::mem::needs_drop;
+
+use crate::data::Data;
+use crate::rdd::{Reader, Sink};
+use crate::size::deep_size;
+use crate::task::{Halt, TaskContext};
+
+/// Number of elements in a source's batch: large enough to make the call's cost negligible, small
+/// enough for the first-level cache.
+pub(crate) const BATCH: usize = 1024;
+/// A batch ends early when its elements take about this much memory.
+pub(crate) const BATCH_BYTES: usize = 512 << 10;
+
+/// Like [`BATCH`], but less for large elements: allocators treat more than 64 KiB specially.
+pub(crate) fn batch_of<T>() -> usize {
+    (32 * 1024 / size_of::<T>().max(1)).clamp(16, BATCH)
+}
+
+/// Collects elements, and passes them on whenever a batch is full.
+pub(crate) struct Batcher<'a, T> {
+    batch: Vec<T>,
+    capacity: usize,
+    bytes: usize,
+    sink: Sink<'a, T>,
+}
+
+impl<'a, T: Data> Batcher<'a, T> {
+    pub(crate) fn new(capacity: usize, sink: Sink<'a, T>) -> Self {
+        Self {
+            batch: Vec::new(),
+            capacity,
+            bytes: 0,
+            sink,
+        }
+    }
+
+    #[inline]
+    pub(crate) fn push(&mut self, value: T) -> Result<(), Halt> {
+        // A vector of zero-sized elements has unlimited capacity.
+        let capacity = if size_of::<T>() == 0 {
+            self.capacity
+        } else {
+            self.batch.capacity()
+        };
+        if self.batch.len() == capacity {
+            self.start_batch()?;
+        }
+        if const { needs_drop::<T>() } {
+            self.bytes += deep_size(&value);
+        }
+        self.batch.push(value);
+        if needs_drop::<T>() && self.bytes > BATCH_BYTES {
+            return self.flush();
+        }
+        Ok(())
+    }
+
+    #[cold]
+    fn start_batch(&mut self) -> Result<(), Halt> {
+        self.flush()?;
+        self.batch = Vec::with_capacity(self.capacity);
+        Ok(())
+    }
+
+    /// Passes the remaining elements on.
+    pub(crate) fn flush(&mut self) -> Result<(), Halt> {
+        self.bytes = 0;
+        if self.batch.is_empty() {
+            return Ok(());
+        }
+        (self.sink)(std::mem::take(&mut self.batch))
+    }
+}
+
+/// Outputs `f` of each element. The results may be far larger than the elements.
+pub(crate) fn map_batch<T, U: Data>(
+    batch: Vec<T>,
+    f: impl Fn(T) -> U,
+    sink: Sink<'_, U>,
+) -> Result<(), Halt> {
+    if const { needs_drop::<U>() } {
+        let mut out = Batcher::new(batch.len().min(BATCH), sink);
+        for value in batch {
+            out.push(f(value))?;
+        }
+        out.flush()
+    } else {
+        sink(batch.into_iter().map(f).collect())
+    }
+}
+
+/// Outputs the elements of a source in batches.
+pub(crate) fn in_batches<T: Data>(
+    values: impl IntoIterator<Item = T>,
+    task: &TaskContext<'_>,
+    sink: Sink<'_, T>,
+) -> Result<(), Halt> {
+    let mut sink = counting(task, sink);
+    if const { needs_drop::<T>() } {
+        let mut out = Batcher::new(BATCH, &mut sink);
+        for value in values {
+            out.push(value)?;
+        }
+        out.flush()
+    } else {
+        let mut values = values.into_iter();
+        loop {
+            let batch: Vec<T> = values.by_ref().take(BATCH).collect();
+            if batch.is_empty() {
+                return Ok(());
+            }
+            sink(batch)?;
+        }
+    }
+}
+
+/// A sink that counts the task's records.
+pub(crate) fn counting<T>(
+    task: &TaskContext<'_>,
+    sink: Sink<'_, T>,
+) -> impl FnMut(Vec<T>) -> Result<(), Halt> {
+    move |batch| {
+        task.count_records(batch.len())?;
+        sink(batch)
+    }
+}
+
+/// Passes `values` on in slices that are small enough to copy.
+pub(crate) fn in_slices<T: Data>(
+    mut values: &[T],
+    task: &TaskContext<'_>,
+    reader: Reader<'_, T>,
+) -> Result<(), Halt> {
+    while !values.is_empty() {
+        let length = prefix_length(&values[..values.len().min(BATCH)], BATCH_BYTES);
+        task.count_records(length)?;
+        reader(&values[..length])?;
+        values = &values[length..];
+    }
+    Ok(())
+}
+
+/// The number of leading values that take about `limit` bytes; at least one, if there is one.
+pub(crate) fn prefix_length<T: Data>(values: &[T], limit: usize) -> usize {
+    if const { !needs_drop::<T>() } {
+        return values.len().min(limit.div_ceil(size_of::<T>().max(1)));
+    }
+    let (mut length, mut bytes) = (0, 0);
+    while length < values.len() && bytes < limit {
+        bytes += deep_size(&values[length]);
+        length += 1;
+    }
+    length
+}

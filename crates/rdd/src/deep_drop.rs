@@ -1,0 +1,53 @@
+//! Drops chains of datasets without recursion: each owns its parents, also through closures.
+
+use std::any::Any;
+use std::cell::RefCell;
+
+thread_local! {
+    /// Values that the outermost call of [`drop_iteratively`] on this thread has yet to drop.
+    static PENDING: RefCell<Option<Vec<Box<dyn Any>>>> = const { RefCell::new(None) };
+}
+
+/// Drops `value` before the outermost call of this function returns.
+pub(crate) fn drop_iteratively(value: Box<dyn Any>) {
+    let outermost = PENDING.try_with(|pending| {
+        let mut pending = pending.borrow_mut();
+        let outermost = pending.is_none();
+        pending.get_or_insert_default().push(value);
+        outermost
+    });
+    if outermost == Ok(true) {
+        let _reset = Reset;
+        while let Some(value) = PENDING.with_borrow_mut(|pending| pending.as_mut()?.pop()) {
+            drop(value);
+        }
+    }
+}
+
+/// Ends the outermost call, also if a destructor panics.
+struct Reset;
+
+impl Drop for Reset {
+    fn drop(&mut self) {
+        drop(PENDING.take());
+    }
+}
+
+/// A value that is dropped by [`drop_iteratively`].
+pub(crate) struct DeepDrop<T: 'static>(Option<T>);
+
+impl<T> DeepDrop<T> {
+    pub(crate) fn new(value: T) -> Self {
+        Self(Some(value))
+    }
+
+    pub(crate) fn get(&self) -> &T {
+        self.0.as_ref().expect("taken only on drop")
+    }
+}
+
+impl<T> Drop for DeepDrop<T> {
+    fn drop(&mut self) {
+        drop_iteratively(Box::new(self.0.take()));
+    }
+}

@@ -1,0 +1,200 @@
+//! The output of a task, without its element type.
+#![cfg_attr(
+    not(any(feature = "threads", feature = "processes")),
+    expect(
+        dead_code,
+        reason = "only the executors of this crate store outputs in chunks"
+    )
+)]
+
+use std::io;
+use std::sync::Arc;
+
+use crate::block::{Block, HEADER, try_encode};
+use crate::data::Data;
+use crate::disk_block::{ChunkSink, DiskBlock, encode_chunks};
+use crate::size::total_size;
+
+/// The output of a task: values in memory, or in a temporary file if they exceeded its budget.
+#[derive(Clone)]
+pub struct Output {
+    contents: Arc<dyn Contents>,
+    bytes_shallow: usize,
+}
+
+trait Contents: Send + Sync {
+    fn block(&self) -> Block;
+    fn encode(&self) -> io::Result<Vec<u8>>;
+    fn each_chunk(&self, sink: ChunkSink<'_>) -> io::Result<()>;
+    fn deep_size(&self) -> usize;
+    /// Reads spilled values; `None` if they are in memory already, or damaged.
+    fn load(&self) -> Option<Output> {
+        None
+    }
+}
+
+/// Creates an output in memory from the pieces of a block.
+pub(crate) type Assemble<T> = fn(Vec<Vec<T>>) -> Output;
+
+impl Output {
+    /// Creates an output from values.
+    pub fn of<T: Data>(values: Vec<T>) -> Self {
+        Self {
+            bytes_shallow: size_of_val(values.as_slice()),
+            contents: Arc::new(Values(Arc::new(values))),
+        }
+    }
+
+    /// Creates an output of values in pieces, which a reader gets as a `Vec<Vec<T>>`.
+    pub(crate) fn pieces<T: Data>(pieces: Vec<Vec<T>>) -> Self {
+        Self {
+            bytes_shallow: pieces.iter().map(Vec::len).sum::<usize>() * size_of::<T>(),
+            contents: Arc::new(Pieces(Arc::new(pieces))),
+        }
+    }
+
+    pub(crate) fn spilled<T: Data>(
+        block: DiskBlock,
+        pieces: usize,
+        deep_size: usize,
+        assemble: Assemble<T>,
+    ) -> Self {
+        Self {
+            bytes_shallow: 0,
+            contents: Arc::new(Spilled {
+                block,
+                pieces,
+                deep_size,
+                assemble,
+            }),
+        }
+    }
+
+    /// The output as a block of values.
+    pub fn block(&self) -> Block {
+        self.contents.block()
+    }
+
+    /// The output as an encoded block. If it was spilled and its file is damaged, so is the block.
+    ///
+    /// # Panics
+    ///
+    /// As [`encode`](crate::encode) does.
+    pub fn bytes(&self) -> Vec<u8> {
+        self.try_bytes().unwrap_or_else(|error| panic!("{error}"))
+    }
+
+    /// Size of the values in memory, excluding data that they point to.
+    pub fn bytes_shallow(&self) -> usize {
+        self.bytes_shallow
+    }
+
+    pub(crate) fn try_bytes(&self) -> io::Result<Vec<u8>> {
+        self.contents.encode()
+    }
+
+    pub(crate) fn each_chunk(&self, sink: ChunkSink<'_>) -> io::Result<()> {
+        self.contents.each_chunk(sink)
+    }
+
+    /// Estimated memory of the values, also if they are on disk now.
+    pub(crate) fn deep_size(&self) -> usize {
+        self.contents.deep_size()
+    }
+
+    /// The same output in memory, if it can be read.
+    pub(crate) fn loaded(&self) -> Self {
+        self.contents.load().unwrap_or_else(|| self.clone())
+    }
+}
+
+impl std::fmt::Debug for Output {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Output")
+            .field("bytes_shallow", &self.bytes_shallow)
+            .finish_non_exhaustive()
+    }
+}
+
+struct Values<T>(Arc<Vec<T>>);
+
+impl<T: Data> Contents for Values<T> {
+    fn block(&self) -> Block {
+        Block::Values(self.0.clone())
+    }
+
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        try_encode(&self.0)
+    }
+
+    fn each_chunk(&self, sink: ChunkSink<'_>) -> io::Result<()> {
+        encode_chunks(0, &self.0, sink)
+    }
+
+    fn deep_size(&self) -> usize {
+        total_size(&self.0)
+    }
+}
+
+struct Pieces<T>(Arc<Vec<Vec<T>>>);
+
+impl<T: Data> Contents for Pieces<T> {
+    fn block(&self) -> Block {
+        Block::Values(self.0.clone())
+    }
+
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        try_encode(&self.0)
+    }
+
+    fn each_chunk(&self, sink: ChunkSink<'_>) -> io::Result<()> {
+        for (piece, values) in self.0.iter().enumerate() {
+            encode_chunks(piece, values, sink)?;
+        }
+        Ok(())
+    }
+
+    fn deep_size(&self) -> usize {
+        self.0.iter().map(|piece| total_size(piece)).sum()
+    }
+}
+
+struct Spilled<T> {
+    block: DiskBlock,
+    pieces: usize,
+    deep_size: usize,
+    assemble: Assemble<T>,
+}
+
+impl<T: Data> Contents for Spilled<T> {
+    fn block(&self) -> Block {
+        self.block.clone().into()
+    }
+
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        match self.load() {
+            Some(output) => output.try_bytes(),
+            // The reader finds no magic number, and has the block recomputed.
+            None => Ok(vec![0; HEADER]),
+        }
+    }
+
+    fn each_chunk(&self, sink: ChunkSink<'_>) -> io::Result<()> {
+        for chunk in self.block.chunks.iter() {
+            sink(chunk.piece, chunk.count, &self.block.bytes(chunk)?)?;
+        }
+        Ok(())
+    }
+
+    fn deep_size(&self) -> usize {
+        self.deep_size
+    }
+
+    fn load(&self) -> Option<Output> {
+        let mut pieces = Vec::new();
+        for piece in 0..self.pieces {
+            pieces.push(self.block.read_all(piece).ok()?);
+        }
+        Some((self.assemble)(pieces))
+    }
+}

@@ -1,0 +1,201 @@
+//! Estimates the memory of values, heap included, by visiting them through `Serialize`.
+
+use std::fmt::Error;
+use std::mem::needs_drop;
+
+use serde::ser::{self, Serialize, Serializer};
+
+/// Estimated bytes of `value` and its heap data. Spare capacity and skipped fields are not seen.
+#[inline]
+pub(crate) fn deep_size<T: Serialize>(value: &T) -> usize {
+    if const { needs_drop::<T>() } {
+        Measurement::of(value).bytes
+    } else {
+        size_of::<T>()
+    }
+}
+
+/// The sum of [`deep_size`] over `values`.
+pub(crate) fn total_size<T: Serialize>(values: &[T]) -> usize {
+    if const { !needs_drop::<T>() } {
+        return size_of_val(values);
+    }
+    let mut bytes = 0;
+    for value in values {
+        bytes += deep_size(value);
+    }
+    bytes
+}
+
+/// The result of visiting a value.
+#[derive(Default)]
+pub(crate) struct Measurement {
+    bytes: usize,
+    /// Whether a field was left out, as by `skip_serializing_if`.
+    pub(crate) skips_fields: bool,
+    /// Number of options that are `Some`.
+    pub(crate) somes: usize,
+}
+
+impl Measurement {
+    #[inline]
+    pub(crate) fn of<T: Serialize>(value: &T) -> Self {
+        let mut measurement = Self::default();
+        // A failing `Serialize` is reported when the value is encoded.
+        let _ = measurement.field(value);
+        measurement
+    }
+
+    /// A field takes at least the size of its type, also if it is `None` or a small variant.
+    #[inline]
+    fn field<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
+        let least = self.bytes + size_of_val(value);
+        let result = value.serialize(&mut *self);
+        self.bytes = self.bytes.max(least);
+        result
+    }
+
+    /// Collections pass references to their elements, so the size of the type says nothing.
+    #[inline]
+    fn element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
+        value.serialize(self)
+    }
+}
+
+/// Pointer, length and capacity, and the allocator's header and rounding.
+const ALLOCATION: usize = 48;
+/// An enum's tag with its padding.
+const TAG: usize = 8;
+/// A map has room for at least this many entries: a B-tree node has eleven.
+const MAP_SLOTS_MIN: usize = 11;
+/// Assumed overhead of each slot of a map.
+const MAP_SLOT: usize = 40;
+
+type Name = &'static str;
+
+macro_rules! leaves {
+    ($($method:ident($($name:tt: $type:ty),*) => $bytes:expr;)*) => {$(
+        #[inline]
+        fn $method(self, $($name: $type),*) -> Result<(), Error> {
+            self.bytes += $bytes;
+            Ok(())
+        }
+    )*};
+}
+
+macro_rules! containers {
+    ($($state:ident, $method:ident($($name:tt: $type:ty),*) => $bytes:expr;)*) => {$(
+        type $state = Self;
+
+        #[inline]
+        fn $method(self, $($name: $type),*) -> Result<Self, Error> {
+            self.bytes += $bytes;
+            Ok(self)
+        }
+    )*};
+}
+
+impl Serializer for &mut Measurement {
+    type Ok = ();
+    type Error = Error;
+
+    leaves! {
+        serialize_bool(_: bool) => 1;
+        serialize_i8(_: i8) => 1;
+        serialize_i16(_: i16) => 2;
+        serialize_i32(_: i32) => 4;
+        serialize_i64(_: i64) => 8;
+        serialize_i128(_: i128) => 16;
+        serialize_u8(_: u8) => 1;
+        serialize_u16(_: u16) => 2;
+        serialize_u32(_: u32) => 4;
+        serialize_u64(_: u64) => 8;
+        serialize_u128(_: u128) => 16;
+        serialize_f32(_: f32) => 4;
+        serialize_f64(_: f64) => 8;
+        serialize_char(_: char) => 4;
+        serialize_str(text: &str) => ALLOCATION + text.len();
+        serialize_bytes(bytes: &[u8]) => ALLOCATION + bytes.len();
+        serialize_none() => 2 * TAG;
+        serialize_unit() => 0;
+        serialize_unit_struct(_: Name) => 0;
+        serialize_unit_variant(_: Name, _: u32, _: Name) => TAG;
+    }
+
+    containers! {
+        SerializeSeq, serialize_seq(_: Option<usize>) => ALLOCATION;
+        SerializeTuple, serialize_tuple(_: usize) => 0;
+        SerializeTupleStruct, serialize_tuple_struct(_: Name, _: usize) => 0;
+        SerializeTupleVariant, serialize_tuple_variant(_: Name, _: u32, _: Name, _: usize) => TAG;
+        SerializeMap, serialize_map(length: Option<usize>) =>
+            ALLOCATION + MAP_SLOT * length.unwrap_or(0).max(MAP_SLOTS_MIN);
+        SerializeStruct, serialize_struct(_: Name, _: usize) => 0;
+        SerializeStructVariant, serialize_struct_variant(_: Name, _: u32, _: Name, _: usize) => TAG;
+    }
+
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), Error> {
+        self.somes += 1;
+        self.bytes += TAG;
+        self.field(value)
+    }
+
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(
+        self,
+        _: Name,
+        value: &T,
+    ) -> Result<(), Error> {
+        self.field(value)
+    }
+
+    fn serialize_newtype_variant<T: Serialize + ?Sized>(
+        self,
+        _: Name,
+        _: u32,
+        _: Name,
+        value: &T,
+    ) -> Result<(), Error> {
+        self.bytes += TAG;
+        self.field(value)
+    }
+
+    fn is_human_readable(&self) -> bool {
+        false
+    }
+}
+
+macro_rules! members {
+    ($($state:ident: $($method:ident($($key:ty)?) => $visit:ident),* $(| $skip:ident)?;)*) => {$(
+        impl ser::$state for &mut Measurement {
+            type Ok = ();
+            type Error = Error;
+
+            $(#[inline]
+            fn $method<T>(&mut self, $(_: $key,)? value: &T) -> Result<(), Error>
+            where
+                T: Serialize + ?Sized,
+            {
+                self.$visit(value)
+            })*
+
+            $(fn $skip(&mut self, _: Name) -> Result<(), Error> {
+                self.skips_fields = true;
+                Ok(())
+            })?
+
+            #[inline]
+            fn end(self) -> Result<(), Error> {
+                Ok(())
+            }
+        }
+    )*};
+}
+
+members! {
+    SerializeSeq: serialize_element() => element;
+    SerializeTuple: serialize_element() => field;
+    SerializeTupleStruct: serialize_field() => field;
+    SerializeTupleVariant: serialize_field() => field;
+    SerializeMap: serialize_key() => element, serialize_value() => element;
+    SerializeStruct: serialize_field(Name) => field | skip_field;
+    SerializeStructVariant: serialize_field(Name) => field | skip_field;
+}

@@ -1,0 +1,255 @@
+//! Data beyond the memory budget, element types that postcard cannot read, and deep lineages.
+#![cfg(feature = "threads")]
+
+use std::process::Command;
+use std::sync::Arc;
+
+use rdd::{Context, Data, Rdd, StorageLevel, ThreadOptions, Threads, decode, encode};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+fn threads(bytes: usize) -> Arc<Threads> {
+    let options = ThreadOptions {
+        memory_bytes: bytes,
+        table_bytes: bytes,
+        ..ThreadOptions::default()
+    };
+    Arc::new(Threads::new(options).unwrap())
+}
+
+fn with_budget(bytes: usize) -> Context {
+    Context::new(threads(bytes), 2)
+}
+
+#[test]
+fn spilling_changes_no_result() {
+    let results = |bytes| {
+        let pairs = with_budget(bytes).parallelize((0..1_500u64).map(|n| (n * 31 % 701, n)), 12);
+        let pairs = pairs.persist(StorageLevel::MemoryAndDisk);
+        // Depends on the order of the values.
+        let hash = |values: &[u64]| values.iter().fold(0, |all, n| all * 3 + n);
+        let unordered = [
+            pairs.reduce_by_key(1, |a, b| a + b),
+            pairs
+                .group_by_key(2)
+                .map_values(move |values| hash(&values)),
+            pairs
+                .cogroup(&pairs, 2)
+                .map_values(move |(a, b)| hash(&a) + hash(&b)),
+            pairs.join(&pairs, 2).map_values(|(a, b)| a * 10_000 + b),
+        ];
+        let unordered = unordered.map(|rdd| {
+            let mut all = rdd.collect().unwrap();
+            all.sort();
+            all
+        });
+        let ordered = [
+            pairs.sort_by(1, true, |pair| pair.0).unwrap(),
+            pairs.sort_by_key(3, false).unwrap(),
+            pairs.repartition_and_sort_within_partitions(2),
+            pairs.repartition(5),
+        ];
+        (unordered, ordered.map(|rdd| rdd.collect().unwrap()))
+    };
+    assert!(results(1_500) == results(1 << 30));
+}
+
+#[test]
+fn budget_counts_heap_bytes_and_damaged_files_are_recomputed() {
+    let threads = threads(1 << 20);
+    let context = Context::new(threads.clone(), 2);
+    let rows = context.generate(4, |_| (0..40u64).map(|n| (n, "x".repeat(10_000))));
+    let rows = rows.persist(StorageLevel::MemoryAndDisk);
+    let moved = rows.partition_by(2);
+    assert_eq!(moved.count(), Ok(160));
+    // Two of the four partitions fit.
+    assert!((800_000..820_000).contains(&threads.memory_used()));
+    for file in threads.folder().read_dir().unwrap() {
+        let file = std::fs::File::options()
+            .write(true)
+            .open(file.unwrap().path());
+        file.unwrap().set_len(300_000).unwrap();
+    }
+    assert_eq!((moved.count(), rows.count()), (Ok(160), Ok(160)));
+}
+
+#[test]
+fn peak_memory_is_within_twice_the_budget() {
+    // Rows of 20 kB keep an unoptimized build fast.
+    check_peak(
+        "peak_memory_is_within_twice_the_budget",
+        16 << 20,
+        4,
+        &[(20_000, 2)],
+    );
+}
+
+#[test]
+#[ignore = "long test"]
+fn long_peak_memory_with_ten_times_the_budget() {
+    check_peak(
+        "long_peak_memory_with_ten_times_the_budget",
+        128 << 20,
+        10,
+        &[(1_000, 2), (100_000, 64)],
+    );
+}
+
+/// Sorts and groups `factor` times `budget` for each row length and number of partitions. The test
+/// runs again in a child process, so that other tests do not count.
+fn check_peak(test: &str, budget: usize, factor: usize, cases: &[(usize, usize)]) {
+    let status = || std::fs::read_to_string("/proc/self/status");
+    test_support::require!("procfs", status());
+    if std::env::var_os("RDD_TEST_CHILD").is_none() {
+        let output = Command::new(std::env::current_exe().unwrap())
+            .args(["--exact", "--include-ignored", &format!("memory::{test}")])
+            .env("RDD_TEST_CHILD", "1")
+            .output()
+            .unwrap();
+        let text = String::from_utf8_lossy(&output.stdout);
+        assert!(text.contains(" 1 passed"), "{text}");
+        return;
+    }
+    let bytes = |field: &str| {
+        let status = status().unwrap();
+        let kib = status
+            .split(field)
+            .nth(1)
+            .unwrap()
+            .split_whitespace()
+            .next();
+        kib.unwrap().parse::<usize>().unwrap() << 10
+    };
+    for &(length, partitions) in cases {
+        let count = (factor * budget / length) as u64;
+        let numbers = with_budget(budget)
+            .generate(partitions, move |p| (p as u64..count).step_by(partitions));
+        let rows: Rdd<(u64, String)> = numbers.map(move |n| {
+            let prefix = format!("{:010}", n * 1_000_003 % count);
+            (n % 1_000, prefix.repeat(length / 10))
+        });
+        let sorted = rows
+            .values()
+            .sort_by(partitions, false, String::clone)
+            .unwrap();
+        let order = sorted
+            .map(|row| row[..10].parse::<u64>().unwrap())
+            .collect();
+        assert!(order.unwrap().into_iter().eq(0..count));
+        drop(sorted);
+        let sizes = rows
+            .group_by_key(partitions)
+            .map(|(_, rows)| rows.len() as u64);
+        let sizes = sizes.collect().unwrap();
+        assert_eq!((sizes.len(), sizes.iter().sum()), (1_000, count));
+    }
+    // The code of the test program is not data.
+    let peak = bytes("VmHWM:") - bytes("RssFile:");
+    assert!(peak < 2 * budget, "peak of {} MiB", peak >> 20);
+}
+
+#[test]
+fn json_values_survive_a_spill() {
+    let rows: Vec<(u64, Value)> = (0..100)
+        .map(|n| (n, json!({"id": n, "tags": [null, -1.5, "a"]})))
+        .collect();
+    let moved = with_budget(1_000)
+        .parallelize(rows.clone(), 2)
+        .partition_by(1);
+    assert_eq!(moved.collect(), Ok(rows));
+}
+
+#[test]
+fn serde_attributes_survive_encoding() {
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Untagged {
+        Number(u64),
+        Text(String),
+    }
+
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    enum Row {
+        Plain(u64),
+        Untagged(Untagged),
+        Skipping {
+            #[serde(default, skip_serializing_if = "Option::is_none")]
+            first: Option<u8>,
+            rest: Vec<u8>,
+        },
+        Flat {
+            #[serde(flatten)]
+            rest: Value,
+        },
+    }
+
+    fn round_trip<T: Data + PartialEq + std::fmt::Debug>(values: &[T], magic: &[u8]) {
+        let bytes = encode(values);
+        assert_eq!(decode::<T>(&bytes).as_deref(), Ok(values));
+        assert!(bytes.starts_with(magic));
+    }
+
+    round_trip(&[Row::Plain(1)], b"RDB1");
+    for row in [
+        Row::Untagged(Untagged::Text("x".repeat(5_000))),
+        Row::Skipping {
+            first: None,
+            rest: vec![0],
+        },
+        Row::Flat {
+            rest: json!({"a": 1}),
+        },
+    ] {
+        round_trip(&[Row::Plain(1), row], b"RDB2");
+    }
+}
+
+#[test]
+fn unreadable_type_is_named_with_any_budget() {
+    #[derive(Clone, Serialize, Deserialize)]
+    struct WriteOnly {
+        #[serde(skip_serializing)]
+        _field: u64,
+    }
+
+    for bytes in [1, 1 << 30] {
+        let rows = with_budget(bytes).parallelize([(1u64, WriteOnly { _field: 1 })], 1);
+        let error = rows.partition_by(1).count().unwrap_err().to_string();
+        assert!(error.contains("WriteOnly) cannot be read back"), "{error}");
+    }
+}
+
+#[test]
+fn deep_lineages_run_print_and_drop() {
+    let context = Context::local(2).unwrap();
+    let one = |n: u64| context.parallelize([(0u64, n)], 1);
+    let unions = (1..10_000).fold(one(0), |all, n| all.union(&one(n)));
+    assert_eq!(unions.first(), Ok(Some((0, 0))));
+    assert!(format!("{:?}", unions.lineage()).contains("union"));
+    let maps = (0..10_000).fold(one(0), |all, _| all.map_values(|n| n + 1));
+    assert_eq!(maps.collect(), Ok(vec![(0, 10_000)]));
+    // Already partitioned, so all of these are in one stage.
+    let sums = (0..2_000).fold(one(7), |all, _| all.reduce_by_key(1, |a, b| a + b).cache());
+    assert_eq!(sums.collect(), Ok(vec![(0, 7)]));
+    let shuffles = (0..10_000).fold(one(0), |all, n| all.partition_by(1 + n % 2));
+    assert_eq!(rdd::collect_job(&shuffles).plan().len(), 10_001);
+    // The lineage alone is dropped last.
+    let lineage = shuffles.lineage().clone();
+    drop((shuffles, lineage));
+    assert_eq!(
+        context.union((0..50).map(one)).values().collect(),
+        Ok((0..50).collect())
+    );
+    assert_eq!(context.union((0..0).map(one)).count(), Ok(0));
+}
+
+#[test]
+#[ignore = "long test"]
+fn long_chains_of_unions_and_shuffles_are_counted() {
+    let context = Context::local(2).unwrap();
+    let one = |n: u64| context.parallelize([(0u64, n)], 1);
+    let unions = (1..5_000).fold(one(0), |all, n| all.union(&one(n)));
+    assert_eq!(unions.count(), Ok(5_000));
+    let shuffles = (0..1_000).fold(one(0), |all, n| all.partition_by(1 + n % 2));
+    assert_eq!(shuffles.count(), Ok(1));
+}
