@@ -9,6 +9,7 @@ use arrow_csv::ReaderBuilder;
 
 use crate::context::Context;
 use crate::data::Data;
+use crate::listing;
 use crate::rdd::Rdd;
 use crate::task::TaskError;
 
@@ -16,6 +17,7 @@ impl Context {
     /// The rows of CSV files, with one partition per file, since quoting can only be followed from
     /// its start. `reader` sets how they are read, `rows` converts a batch of columns to elements.
     ///
+    /// A path may be a directory or a pattern, as for [`Self::text_file`]; it is listed at once.
     /// Files whose names end in `.gz` are decompressed (feature `gzip`). An action fails if a file
     /// cannot be read, is not UTF-8 text, or has a row that does not match the schema.
     ///
@@ -28,7 +30,15 @@ impl Context {
         reader: impl Fn() -> ReaderBuilder + Send + Sync + 'static,
         rows: impl Fn(&RecordBatch) -> Vec<T> + Send + Sync + 'static,
     ) -> Rdd<T> {
-        let paths: Vec<PathBuf> = paths.into_iter().map(|p| p.as_ref().to_owned()).collect();
+        let mut files: Vec<(PathBuf, Option<String>)> = Vec::new();
+        for path in paths {
+            match listing::files(path.as_ref(), true) {
+                Ok(found) => files.extend(found.into_iter().map(|file| (file, None))),
+                // The file may exist by the time of the action.
+                Err(error) => files.push((path.as_ref().to_owned(), Some(error.to_string()))),
+            }
+        }
+        let (paths, errors): (Vec<_>, Vec<_>) = files.into_iter().unzip();
         assert!(!paths.is_empty(), "a dataset has at least one partition");
         self.rdd(
             "csvFiles",
@@ -40,6 +50,9 @@ impl Context {
                     path: paths[p].clone(),
                     source,
                 };
+                if let Some(error) = errors[p].as_deref().filter(|_| !paths[p].is_file()) {
+                    return Err(failed(io::Error::other(error)).into());
+                }
                 let file = File::open(&paths[p]).map_err(failed)?;
                 let (text, format) =
                     crate::source::text_of(&paths[p], Box::new(file)).map_err(failed)?;

@@ -23,6 +23,7 @@ mod job;
 mod join;
 mod lineage;
 mod lineage_graph;
+mod listing;
 mod map_side;
 mod more_actions;
 mod narrow;
@@ -37,6 +38,9 @@ mod rdd;
 #[cfg(feature = "parquet")]
 mod row_groups;
 mod run_file;
+mod save;
+#[cfg(feature = "parquet")]
+mod save_parquet;
 pub mod scheduler;
 mod shuffle;
 mod size;
@@ -50,14 +54,14 @@ mod task;
 mod threads;
 mod wide;
 
-#[cfg(any(feature = "csv", feature = "parquet"))]
-pub use arrow_array;
+#[cfg(feature = "csv")]
+pub use arrow_csv;
 #[cfg(feature = "object-store")]
 pub use object_store;
 #[cfg(feature = "parquet")]
 pub use parquet;
-#[cfg(feature = "csv")]
-pub use {arrow_csv, arrow_schema};
+#[cfg(any(feature = "csv", feature = "parquet"))]
+pub use {arrow_array, arrow_schema};
 
 pub use accumulator::{Accumulator, Counts};
 pub use action::collect_job;

@@ -1,19 +1,13 @@
-//! Actions that need several jobs or stages, and those that write files.
+//! Actions that need several jobs or stages.
 
-use std::fmt::Display;
-use std::fs;
-use std::io::{self, Write};
 use std::ops::Range;
-use std::path::Path;
 
 use crate::data::{Data, Key};
 use crate::job::JobError;
 use crate::lineage::Dependency;
 use crate::narrow::Random;
-use crate::output::Output;
 use crate::partitioner::Parts;
 use crate::rdd::Rdd;
-use crate::task::{TaskContext, TaskError};
 
 impl<T: Data> Rdd<T> {
     /// Returns exactly `count` elements, or all if there are fewer. Every set of them is equally
@@ -143,59 +137,6 @@ impl<T: Data> Rdd<T> {
             None,
             move |p, task, sink| parent.partition(start + p, task, sink),
         )
-    }
-}
-
-impl<T: Data + Display> Rdd<T> {
-    /// Writes each partition to a file `part-00000` and so on in a new folder, one line per
-    /// element. An empty file `_SUCCESS` marks a complete folder.
-    ///
-    /// # Errors
-    ///
-    /// [`JobError`] if the job fails or the folder exists.
-    pub fn save_as_text_file(&self, folder: impl AsRef<Path>) -> Result<(), JobError> {
-        let folder = folder.as_ref().to_owned();
-        let failed = |error: io::Error| JobError::Executor {
-            message: format!("cannot write {}: {error}", folder.display()),
-        };
-        fs::create_dir(&folder).map_err(failed)?;
-        let (rdd, into) = (self.clone(), folder.clone());
-        let write = move |p: usize, task: &TaskContext<'_>| {
-            let path = into.join(format!("part-{p:05}"));
-            let failed = |source| TaskError::Source {
-                path: path.clone(),
-                source,
-            };
-            // Written under a temporary name until it is complete, since two attempts may write at
-            // once.
-            let mut builder = tempfile::Builder::new();
-            #[cfg(unix)]
-            builder.permissions(std::os::unix::fs::PermissionsExt::from_mode(0o666));
-            let mut file = builder
-                .prefix(".part-")
-                .tempfile_in(&into)
-                .map_err(failed)?;
-            let mut writer = io::BufWriter::new(file.as_file_mut());
-            rdd.partition(p, task, &mut |batch| {
-                for value in batch {
-                    writeln!(writer, "{value}").map_err(failed)?;
-                }
-                Ok(())
-            })?;
-            writer.flush().map_err(failed)?;
-            drop(writer);
-            // After a power failure, the name must not exist without the content.
-            file.as_file().sync_all().map_err(failed)?;
-            file.persist(&path).map_err(|error| failed(error.error))?;
-            Ok(Output::of(vec![()]))
-        };
-        let job = crate::job::Job::new(self, Box::new(write));
-        self.context.runner().run(&job)?;
-        let synchronize = || fs::File::open(&folder)?.sync_all();
-        synchronize().map_err(failed)?;
-        fs::File::create(folder.join("_SUCCESS")).map_err(failed)?;
-        synchronize().map_err(failed)?;
-        Ok(())
     }
 }
 

@@ -1,5 +1,7 @@
 //! Text and checkpoints in object stores.
 
+mod upload;
+
 use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::path::PathBuf;
@@ -7,11 +9,13 @@ use std::sync::Arc;
 
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, ObjectStoreScheme};
+use percent_encoding::percent_decode_str;
 use tokio::runtime::Handle;
 use url::Url;
 
 use crate::checkpoint::Storage;
 use crate::context::Context;
+use crate::listing::{Selection, Selector, is_pattern};
 use crate::rdd::Rdd;
 use crate::source::Bytes;
 
@@ -63,6 +67,58 @@ impl Objects {
         self.below.parts().chain(Path::from(name).parts()).collect()
     }
 
+    /// The objects below `name`.
+    pub(crate) fn child(&self, name: &str) -> Self {
+        Self {
+            below: self.path(name),
+            ..self.clone()
+        }
+    }
+
+    fn exists(&self, path: &Path) -> io::Result<bool> {
+        if path.as_ref().is_empty() {
+            return Ok(false);
+        }
+        match self.wait(self.store.head(path)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            result => result.map(|_| true),
+        }
+    }
+
+    /// The objects below the prefix `name` or matching the pattern `name`, in order.
+    fn list(&self, name: &str) -> io::Result<Vec<Path>> {
+        let components: Vec<_> = name.split('/').filter(|name| !name.is_empty()).collect();
+        let literal = components
+            .iter()
+            .take_while(|name| !is_pattern(name))
+            .count();
+        let selector = Selector::new(components[literal..].iter().copied())?;
+        let base = self.path(&components[..literal].join("/"));
+        let depth = base.parts().count();
+        let select = |path: &Path| {
+            let names = path.parts().skip(depth).map(|name| {
+                percent_decode_str(name.as_ref())
+                    .decode_utf8_lossy()
+                    .into_owned()
+            });
+            selector.select(&names.collect::<Vec<_>>())
+        };
+        let (mut found, mut prefixes) = (Vec::new(), vec![base]);
+        while let Some(prefix) = prefixes.pop() {
+            let listed = self.wait(self.store.list_with_delimiter(Some(&prefix)))?;
+            let objects = listed.objects.into_iter().map(|object| object.location);
+            found.extend(objects.filter(|path| select(path) == Selection::Yes));
+            let below = listed.common_prefixes.into_iter();
+            prefixes.extend(below.filter(|path| select(path) != Selection::No));
+        }
+        if found.is_empty() {
+            let message = "no object has this name or prefix, or matches this pattern";
+            return Err(io::Error::new(io::ErrorKind::NotFound, message));
+        }
+        found.sort_unstable();
+        Ok(found)
+    }
+
     fn wait<T>(&self, future: impl Future<Output = object_store::Result<T>>) -> io::Result<T> {
         let done = match &self.runtime {
             Some(runtime) => runtime.block_on(future),
@@ -94,13 +150,15 @@ impl Storage for Objects {
 }
 
 impl Context {
-    /// The lines of the object `name`, read like a file by [`Self::text_file`].
+    /// The lines of the object `name`, read like a file by [`Self::text_file`]. If there is no
+    /// such object, `name` is a prefix, which is read like a directory, or a pattern.
     ///
     /// # Panics
     ///
     /// If `partitions` is 0.
     pub fn text_object(&self, objects: &Objects, name: &str, partitions: usize) -> Rdd<String> {
         let object = Object {
+            name: name.into(),
             path: objects.path(name),
             objects: objects.clone(),
         };
@@ -111,12 +169,32 @@ impl Context {
 #[derive(Clone)]
 struct Object {
     objects: Objects,
+    /// The name as the program gave it; `path` escapes the characters of patterns.
+    name: Arc<str>,
     path: Path,
 }
 
 impl Bytes for Object {
     fn path(&self) -> PathBuf {
-        self.path.as_ref().into()
+        percent_decode_str(self.path.as_ref())
+            .decode_utf8_lossy()
+            .into_owned()
+            .into()
+    }
+
+    fn files(&self, _: bool) -> io::Result<Vec<Box<dyn Bytes>>> {
+        if self.objects.exists(&self.path)? {
+            return Ok(vec![Box::new(self.clone())]);
+        }
+        let paths = self.objects.list(&self.name)?.into_iter();
+        Ok(paths
+            .map(|path| {
+                Box::new(Self {
+                    path,
+                    ..self.clone()
+                }) as _
+            })
+            .collect())
     }
 
     fn length(&self) -> io::Result<u64> {
@@ -149,7 +227,7 @@ impl Read for Ranges {
         if self.read == self.have.len() && self.at < self.length {
             let range = self.at..self.length.min(self.at + RANGE_BYTES);
             self.at = range.end;
-            let Object { objects, path } = &self.object;
+            let Object { objects, path, .. } = &self.object;
             self.have = objects.wait(objects.store.get_range(path, range))?.into();
             self.read = 0;
         }

@@ -14,6 +14,7 @@ use parquet::arrow::arrow_reader::{
 use crate::batch::BATCH;
 use crate::context::Context;
 use crate::data::Data;
+use crate::listing::{self, with_path};
 use crate::rdd::Rdd;
 use crate::task::TaskError;
 
@@ -22,6 +23,7 @@ impl Context {
     /// that order, or all if none are given; `rows` converts a batch of them to elements. A nested
     /// column is read as a whole, by its outer name.
     ///
+    /// A path may be a directory or a pattern, as for [`Self::text_file`]; it is listed at once.
     /// An action fails if a row group cannot be read.
     ///
     /// # Errors
@@ -37,10 +39,11 @@ impl Context {
         let mut groups = Vec::new();
         for path in paths {
             let path = path.as_ref();
-            let found = RowGroup::all_of(path, columns).map_err(|error| {
-                io::Error::new(error.kind(), format!("{}: {error}", path.display()))
-            })?;
-            groups.extend(found);
+            for file in listing::files(path, true).map_err(|error| with_path(path, &error))? {
+                groups.extend(
+                    RowGroup::all_of(&file, columns).map_err(|error| with_path(&file, &error))?,
+                );
+            }
         }
         if groups.is_empty() {
             let message = "these files have no row groups";

@@ -18,14 +18,17 @@ impl Context {
     /// first byte. The file is opened by the tasks, and must not change while datasets derived from
     /// it are used.
     ///
-    /// For a folder, such as one written by [`Rdd::save_as_text_file`], the lines of all its files
-    /// in the order of their names, except those that begin with `_` or `.`. Files whose names end
-    /// in `.gz` are decompressed (feature `gzip`); they cannot be split, so one task reads each, as
-    /// it does text in UTF-16 and text whose lines end in CR alone. A dangling symbolic link is
-    /// skipped, with a note on standard error.
+    /// For a directory, such as one written by [`Rdd::save_as_text_file`], the lines of all files
+    /// in it and its subdirectories in the order of their names, except for names that begin with
+    /// `_` or `.`. A path that does not exist may be a pattern with `*`, `?`, `[a-z]` and `**`,
+    /// such as `logs/**/*.gz`. A dangling symbolic link in a directory is skipped, with a note on
+    /// standard error.
     ///
-    /// An action fails if the file cannot be read, or is neither UTF-8 text nor UTF-16 text with a
-    /// byte-order mark.
+    /// Files whose names end in `.gz` are decompressed (feature `gzip`); they cannot be split, so
+    /// one task reads each, as it does text in UTF-16 and text whose lines end in CR alone.
+    ///
+    /// An action fails if there is no file, or if one cannot be read, is a pipe or device, has a
+    /// line of more than 256 MiB, or is neither UTF-8 text nor UTF-16 text with a byte-order mark.
     ///
     /// # Panics
     ///
@@ -82,11 +85,8 @@ pub(crate) trait Bytes: Send + Sync {
     fn length(&self) -> io::Result<u64>;
     /// Opens the bytes from `at` on.
     fn open(&self, at: u64) -> io::Result<Box<dyn Read>>;
-    /// The files that contain the bytes, in order; `None` if this is a single file. Dangling
-    /// symbolic links are left out, and passed to the callback.
-    fn files(&self, _skipped: &dyn Fn(&Path)) -> io::Result<Option<Vec<PathBuf>>> {
-        Ok(None)
-    }
+    /// The files that this path names, in order. `notes` enables notes on skipped entries.
+    fn files(&self, notes: bool) -> io::Result<Vec<Box<dyn Bytes>>>;
 }
 
 impl Bytes for PathBuf {
@@ -104,36 +104,9 @@ impl Bytes for PathBuf {
         Ok(Box::new(file))
     }
 
-    fn files(&self, skipped: &dyn Fn(&Path)) -> io::Result<Option<Vec<PathBuf>>> {
-        if !fs::metadata(self)?.is_dir() {
-            return Ok(None);
-        }
-        let mut files = Vec::new();
-        for entry in fs::read_dir(self)? {
-            let entry = entry?;
-            let name = entry.file_name();
-            let is_hidden = name.as_encoded_bytes().starts_with(b"_")
-                || name.as_encoded_bytes().starts_with(b".");
-            if is_hidden {
-                continue;
-            }
-            let path = entry.path();
-            match fs::metadata(&path) {
-                Ok(metadata) => files.extend(metadata.is_file().then_some(path)),
-                Err(error)
-                    if path.is_symlink() && error.kind() != io::ErrorKind::PermissionDenied =>
-                {
-                    skipped(&path);
-                }
-                Err(error) => return Err(error),
-            }
-        }
-        if files.is_empty() {
-            let message = "the folder has no files to read";
-            return Err(io::Error::new(io::ErrorKind::NotFound, message));
-        }
-        files.sort_unstable();
-        Ok(Some(files))
+    fn files(&self, notes: bool) -> io::Result<Vec<Box<dyn Bytes>>> {
+        let files = crate::listing::files(self, notes)?.into_iter();
+        Ok(files.map(|file| Box::new(file) as _).collect())
     }
 }
 
@@ -190,26 +163,24 @@ fn each_line(
         source,
     };
     // Every split lists the directory; one note is enough.
-    let skipped = |link: &Path| {
-        if p == 0 {
-            eprintln!("rdd: skipped {}, a dangling symbolic link", link.display());
-        }
-    };
-    let files = bytes.files(&skipped).map_err(failed)?;
-    let files: Vec<&dyn Bytes> = match &files {
-        Some(files) => files.iter().map(|file| file as _).collect(),
-        None => vec![bytes],
-    };
+    let files = bytes.files(p == 0).map_err(failed)?;
     let lengths = files.iter().map(|file| file.length());
     let lengths: Vec<u64> = lengths.collect::<Result<_, _>>().map_err(failed)?;
-    // Splits are computed over all files together.
-    let whole = lengths.iter().sum::<u64>();
+    // Splits are computed over all files together. A file of length 0 counts as one byte and is
+    // read to its end, since files like those in /proc have content nevertheless.
+    let whole = lengths.iter().map(|length| length.max(&1)).sum::<u64>();
     let bound =
         |i: u64| u64::try_from(u128::from(whole) * u128::from(i) / u128::from(of)).unwrap_or(whole);
     let (mut begin, mut end) = (bound(p), bound(p + 1));
     for (file, length) in files.into_iter().zip(lengths) {
-        if begin < length && end > 0 {
-            lines_between(file, begin, end.min(length), f)?;
+        let stop = if length == 0 {
+            u64::MAX
+        } else {
+            end.min(length)
+        };
+        let length = length.max(1);
+        if begin < length && begin < end {
+            lines_between(&*file, begin, stop, f)?;
         }
         (begin, end) = (begin.saturating_sub(length), end.saturating_sub(length));
     }
@@ -290,7 +261,12 @@ fn seems_plain(bytes: &[u8]) -> bool {
 /// Reads up to the end of a line; returns the number of bytes.
 fn read_line(reader: &mut impl BufRead, format: Format, line: &mut Vec<u8>) -> io::Result<usize> {
     loop {
-        let read = reader.read_until(format.last_byte(), line)?;
+        let room = (LINE_BYTES_MAX + 1 - line.len()) as u64;
+        let read = reader.take(room).read_until(format.last_byte(), line)?;
+        if line.len() > LINE_BYTES_MAX {
+            let message = "a line is longer than 256 MiB: split the text into lines";
+            return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+        }
         if read == 0 || format.has_ended(line) {
             return Ok(line.len());
         }
@@ -332,3 +308,4 @@ fn is_compressed(path: &Path) -> bool {
 /// Number of lines passed together: they fit into the second-level cache.
 const LINES_PER_BATCH: usize = 256;
 const READ_BYTES: usize = 256 * 1024;
+const LINE_BYTES_MAX: usize = 256 << 20;

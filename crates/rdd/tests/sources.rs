@@ -1,4 +1,4 @@
-//! Sources other than plain text files: CSV and Parquet through Arrow, and objects.
+//! Input and output: directories, patterns, CSV, Parquet and objects.
 #![cfg(feature = "threads")]
 
 #[cfg(feature = "csv")]
@@ -45,6 +45,18 @@ mod csv {
     }
 
     #[test]
+    fn csv_paths_may_be_patterns_but_not_devices() {
+        let directory = tempfile::tempdir().unwrap();
+        for name in ["a.csv", "b.csv", "c.txt"] {
+            std::fs::write(directory.path().join(name), "town,people\nOne,6\n").unwrap();
+        }
+        let context = Context::local(2).unwrap();
+        let count = |name| towns(&context, vec![directory.path().join(name)]).count();
+        assert_eq!((count("*.csv"), count("")), (Ok(2), Ok(3)));
+        assert!(count("*.tsv").is_err() && count("/dev/null").is_err());
+    }
+
+    #[test]
     fn invalid_row_reports_file_and_line() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("bad.csv");
@@ -84,6 +96,30 @@ mod objects {
         let error = context.text_object(&objects, "other", 2).count();
         let error = error.expect_err("absent").to_string();
         assert!(error.contains("cannot read below/other"), "{error}");
+    }
+
+    #[test]
+    fn saved_objects_are_read_by_prefix_and_pattern() {
+        let directory = tempfile::tempdir().unwrap();
+        let url = format!("file://{}", directory.path().display());
+        let context = Context::local(2).unwrap();
+        // The second part needs a multipart upload.
+        let lines = ["a".to_owned(), "b".repeat(9 << 20), "c".to_owned()];
+        for url in ["memory:///", &url] {
+            let objects = Objects::at(url).unwrap();
+            let save = || {
+                context
+                    .parallelize(lines.clone(), 3)
+                    .save_as_text_objects(&objects, "out/köln")
+            };
+            save().unwrap();
+            assert!(save().unwrap_err().to_string().contains("exists"));
+            assert_eq!(objects.read("out/köln/_SUCCESS").unwrap(), b"");
+            let read = |name| context.text_object(&objects, name, 2).collect();
+            assert!(read("out").unwrap() == lines);
+            assert_eq!(read("*/kö?n/part-*[02]").unwrap(), ["a", "c"]);
+            assert!(read("out/*.gz").unwrap_err().to_string().contains("*.gz"));
+        }
     }
 
     #[test]
@@ -142,6 +178,40 @@ mod parquet {
             .as_primitive::<UInt64Type>()
             .values()
             .to_vec()
+    }
+
+    #[test]
+    fn saved_parquet_is_read_back() {
+        use rdd::arrow_schema::{DataType, Field, Schema};
+
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name| directory.path().join(name);
+        let schema = |kind| Arc::new(Schema::new(vec![Field::new("n", kind, false)]));
+        let columns = |rows: &[u64]| vec![Arc::new(UInt64Array::from(rows.to_vec())) as ArrayRef];
+        let context = Context::local(2).unwrap();
+        // The last partition is empty.
+        let rows = context.parallelize(0..9_000u64, 3).filter(|n| *n < 5_000);
+        let read = |name| {
+            context
+                .parquet_files([path(name)], &[], numbers)
+                .unwrap()
+                .collect()
+        };
+        rows.save_as_parquet(path("files"), schema(DataType::UInt64), columns)
+            .unwrap();
+        assert_eq!(read("files"), Ok((0..5_000).collect()));
+        assert_eq!(read("files/*1.parquet"), Ok((3_000..5_000).collect()));
+        let mismatch = rows.save_as_parquet(path("bad"), schema(DataType::Utf8), columns);
+        assert!(mismatch.unwrap_err().to_string().contains("Utf8"));
+        assert_eq!(path("bad").read_dir().unwrap().count(), 0);
+        #[cfg(feature = "object-store")]
+        {
+            let objects =
+                rdd::Objects::at(&format!("file://{}", directory.path().display())).unwrap();
+            rows.save_as_parquet_objects(&objects, "objects", schema(DataType::UInt64), columns)
+                .unwrap();
+            assert_eq!(read("objects"), Ok((0..5_000).collect()));
+        }
     }
 
     #[test]
@@ -230,4 +300,79 @@ fn dangling_links_in_a_directory_are_skipped() {
             .collect()
             .is_err()
     );
+}
+
+#[test]
+fn subdirectories_and_patterns_are_read() {
+    let directory = tempfile::tempdir().unwrap();
+    let names = [
+        "[x]/e.log",
+        "a.log",
+        "b.txt",
+        "old/c.log",
+        "old/older/d.log",
+        "_tmp/f.log",
+        "old/.g.log",
+    ];
+    for name in names {
+        let path = directory.path().join(name);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, &name[name.len() - 5..][..1]).unwrap();
+    }
+    std::fs::write(directory.path().join("empty.log"), "").unwrap();
+    let context = rdd::Context::local(2).unwrap();
+    for splits in [1, 2, 9] {
+        let read = |name| {
+            context
+                .text_file(directory.path().join(name), splits)
+                .collect()
+        };
+        for (name, expected) in [
+            ("", "eabcd"),
+            ("*", "eabcd"),
+            ("*.log", "a"),
+            ("**/*.log", "eacd"),
+            ("o?d", "cd"),
+            ("old/**", "cd"),
+            ("*/*.log", "ec"),
+            ("[ab].*", "ab"),
+            ("[x]/*", "e"),
+            ("_*/*", "f"),
+            ("empty.log", ""),
+        ] {
+            assert_eq!(read(name).unwrap().concat(), expected, "{name}");
+        }
+        for name in ["*.gz", "missing/*", "[a"] {
+            assert!(read(name).unwrap_err().to_string().contains(name));
+        }
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn special_files_are_read_or_refused() {
+    use std::os::fd::AsRawFd;
+    use std::os::unix::fs::symlink;
+
+    let context = rdd::Context::local(2).unwrap();
+    assert_eq!(context.text_file("/proc/self/comm", 3).count(), Ok(1));
+    let (pipe, _writer) = std::io::pipe().unwrap();
+    let pipe = format!("/proc/self/fd/{}", pipe.as_raw_fd());
+    for (target, expected) in [
+        (&*pipe, "not a regular file"),
+        ("/dev/zero", "not a regular file"),
+        (".", "cycle"),
+    ] {
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::write(directory.path().join("a"), "line\n").unwrap();
+        symlink(target, directory.path().join("special")).unwrap();
+        for name in ["", "*", "special"] {
+            let error = context.text_file(directory.path().join(name), 2).count();
+            let error = error.unwrap_err().to_string();
+            assert!(
+                error.contains(expected) && error.contains("special"),
+                "{error}"
+            );
+        }
+    }
 }
