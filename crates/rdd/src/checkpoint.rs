@@ -83,11 +83,12 @@ impl<T: Data> Rdd<T> {
             name: name.to_owned(),
             message: message.to_owned(),
         };
-        match storage.read(&manifest_name(name)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(failed(&error.to_string())),
-            Ok(_) => return Err(failed("a checkpoint of this name already exists")),
-        }
+        self.context
+            .on_driver(|| match storage.read(&manifest_name(name)) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+                Err(error) => Err(failed(&error.to_string())),
+                Ok(_) => Err(failed("a checkpoint of this name already exists")),
+            })?;
         let (rdd, into, own_name) = (self.clone(), storage.clone(), name.to_owned());
         let write = move |p: usize, task: &TaskContext<'_>| {
             let bytes = try_encode(&rdd.collected(p, task)?).map_err(TaskError::encoding)?;
@@ -106,12 +107,11 @@ impl<T: Data> Rdd<T> {
             element: type_name::<T>().to_owned(),
             digests,
         };
-        storage
-            .write(
-                &manifest_name(name),
-                &encode(std::slice::from_ref(&manifest)),
-            )
-            .map_err(|error| failed(&error.to_string()))?;
+        self.context.on_driver(|| {
+            let bytes = encode(std::slice::from_ref(&manifest));
+            let written = storage.write(&manifest_name(name), &bytes);
+            written.map_err(|error| failed(&error.to_string()))
+        })?;
         let partitioner = self.lineage.partitioner.clone();
         Ok(read(
             &self.context,
@@ -135,7 +135,7 @@ impl Context {
         storage: Arc<dyn Storage>,
         name: &str,
     ) -> Result<Rdd<T>, JobError> {
-        let manifest = Manifest::read(&*storage, name)?;
+        let manifest = self.on_driver(|| Manifest::read(&*storage, name))?;
         if manifest.element != type_name::<T>() {
             return Err(JobError::Checkpoint {
                 name: name.to_owned(),
@@ -152,6 +152,11 @@ impl Context {
 ///
 /// [`JobError::Checkpoint`] if it does not exist or cannot be removed.
 pub fn remove_checkpoint(storage: &dyn Storage, name: &str) -> Result<(), JobError> {
+    // The driver has removed it already, and may have reused the name since.
+    #[cfg(all(unix, feature = "cluster"))]
+    if crate::Cluster::is_worker() {
+        return Ok(());
+    }
     let manifest = Manifest::read(storage, name)?;
     let parts = manifest.digests.iter().enumerate();
     let parts = parts.map(|(p, digest)| part_name(name, p, *digest));

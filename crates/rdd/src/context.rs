@@ -14,6 +14,7 @@ use crate::job::{Job, JobError};
 use crate::lineage::{Dependency, Lineage, MapWork, Shuffle};
 use crate::partitioner::PartitionerId;
 use crate::rdd::{Compute, Rdd};
+use crate::replay::ReplayLog;
 
 /// Runs jobs. Implemented by executors.
 pub trait Runner: Send + Sync {
@@ -37,6 +38,7 @@ pub struct Context(Arc<Inner>);
 
 struct Inner {
     runner: Arc<dyn Runner>,
+    replay_log: Option<Arc<dyn ReplayLog>>,
     accumulators: Accumulators,
     parallelism: usize,
     rdds: AtomicU64,
@@ -59,9 +61,18 @@ impl Context {
     ///
     /// If `parallelism` is 0.
     pub fn new(runner: Arc<dyn Runner>, parallelism: usize) -> Self {
+        Self::with_replay_log(runner, parallelism, None)
+    }
+
+    pub(crate) fn with_replay_log(
+        runner: Arc<dyn Runner>,
+        parallelism: usize,
+        replay_log: Option<Arc<dyn ReplayLog>>,
+    ) -> Self {
         assert!(parallelism > 0, "a dataset has at least one partition");
         Self(Arc::new(Inner {
             runner,
+            replay_log,
             accumulators: Accumulators::default(),
             parallelism,
             rdds: AtomicU64::new(0),
@@ -85,7 +96,9 @@ impl Context {
         partitions: usize,
     ) -> Rdd<T> {
         assert!(partitions > 0, "a dataset has at least one partition");
-        let values: Arc<Vec<T>> = Arc::new(values.into_iter().collect());
+        // Workers consume the iterator too, since the rest of the program may depend on that.
+        let values: Vec<T> = values.into_iter().collect();
+        let values = self.values_of_driver(Box::new(|| values));
         self.rdd(
             "parallelize",
             partitions,
@@ -162,6 +175,10 @@ impl Context {
 
     pub(crate) fn runner(&self) -> &Arc<dyn Runner> {
         &self.0.runner
+    }
+
+    pub(crate) fn replay_log(&self) -> Option<&dyn ReplayLog> {
+        self.0.replay_log.as_deref()
     }
 
     pub(crate) fn accumulators(&self) -> &Accumulators {

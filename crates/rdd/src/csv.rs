@@ -9,7 +9,6 @@ use arrow_csv::ReaderBuilder;
 
 use crate::context::Context;
 use crate::data::Data;
-use crate::listing;
 use crate::rdd::Rdd;
 use crate::task::TaskError;
 
@@ -32,7 +31,7 @@ impl Context {
     ) -> Rdd<T> {
         let mut files: Vec<(PathBuf, Option<String>)> = Vec::new();
         for path in paths {
-            match listing::files(path.as_ref(), true) {
+            match self.files_of_driver(path.as_ref()) {
                 Ok(found) => files.extend(found.into_iter().map(|file| (file, None))),
                 // The file may exist by the time of the action.
                 Err(error) => files.push((path.as_ref().to_owned(), Some(error.to_string()))),

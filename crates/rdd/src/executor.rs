@@ -32,7 +32,7 @@ pub struct NotDeterministic {
 }
 
 /// Counters of an executor.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct RunCounters {
     /// Attempts launched.
     pub attempts: u64,

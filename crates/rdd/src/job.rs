@@ -45,7 +45,7 @@ impl std::fmt::Debug for Job {
 }
 
 /// Why a job failed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize, thiserror::Error)]
 pub enum JobError {
     /// A task reached the maximum number of failures.
     #[error("stage {stage} ({name}), partition {partition}, attempt {attempt}: {message}")]

@@ -5,9 +5,11 @@ mod accumulator;
 mod action;
 mod batch;
 mod block;
-#[cfg(feature = "processes")]
+#[cfg(any(feature = "processes", all(unix, feature = "cluster")))]
 mod block_file;
 mod checkpoint;
+#[cfg(all(unix, feature = "cluster"))]
+mod cluster;
 mod combine;
 mod context;
 #[cfg(feature = "csv")]
@@ -35,6 +37,7 @@ mod partitioner;
 #[cfg(feature = "processes")]
 mod processes;
 mod rdd;
+mod replay;
 #[cfg(feature = "parquet")]
 mod row_groups;
 mod run_file;
@@ -67,6 +70,11 @@ pub use accumulator::{Accumulator, Counts};
 pub use action::collect_job;
 pub use block::{Block, BlockError, decode, digest, encode};
 pub use checkpoint::{Storage, remove_checkpoint};
+#[cfg(all(unix, feature = "cluster"))]
+#[doc(hidden)]
+pub use cluster::protocol as cluster_protocol;
+#[cfg(all(unix, feature = "cluster"))]
+pub use cluster::{Cluster, ClusterOptions};
 pub use context::{Broadcast, Context, Runner};
 pub use data::{Data, Key, RddId, ShuffleId};
 pub use directory::Directory;

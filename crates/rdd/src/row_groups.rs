@@ -14,7 +14,7 @@ use parquet::arrow::arrow_reader::{
 use crate::batch::BATCH;
 use crate::context::Context;
 use crate::data::Data;
-use crate::listing::{self, with_path};
+use crate::listing::with_path;
 use crate::rdd::Rdd;
 use crate::task::TaskError;
 
@@ -39,7 +39,10 @@ impl Context {
         let mut groups = Vec::new();
         for path in paths {
             let path = path.as_ref();
-            for file in listing::files(path, true).map_err(|error| with_path(path, &error))? {
+            for file in self
+                .files_of_driver(path)
+                .map_err(|error| with_path(path, &error))?
+            {
                 groups.extend(
                     RowGroup::all_of(&file, columns).map_err(|error| with_path(&file, &error))?,
                 );

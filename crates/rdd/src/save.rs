@@ -40,7 +40,7 @@ impl<T: Data + Display> Rdd<T> {
     ///
     /// [`JobError`] if the job fails or the folder exists.
     pub fn save_as_text_file(&self, folder: impl AsRef<Path>) -> Result<(), JobError> {
-        self.save_text(Arc::new(folder.as_ref().to_owned()))
+        self.save_text(Arc::new(self.context.path_of_driver(folder.as_ref())))
     }
 
     pub(crate) fn save_text(&self, destination: Arc<dyn Destination>) -> Result<(), JobError> {
@@ -70,8 +70,10 @@ impl<T: Data> Rdd<T> {
         let part_name = move |p: usize| format!("part-{p:05}{suffix}");
         let (rdd, target) = (self.clone(), destination.clone());
         let step = move |step: &dyn Fn(&dyn Destination) -> io::Result<()>| {
-            step(&*destination).map_err(|error| JobError::Executor {
-                message: format!("cannot write {}: {error}", destination.name()),
+            self.context.on_driver(|| {
+                step(&*destination).map_err(|error| JobError::Executor {
+                    message: format!("cannot write {}: {error}", destination.name()),
+                })
             })
         };
         step(&|destination| destination.create())?;

@@ -31,7 +31,11 @@ impl<T: Data> Rdd<T> {
         schema: SchemaRef,
         columns: impl Fn(&[T]) -> Vec<ArrayRef> + Send + Sync + 'static,
     ) -> Result<(), JobError> {
-        self.save_parquet(Arc::new(directory.as_ref().to_owned()), schema, columns)
+        self.save_parquet(
+            Arc::new(self.context.path_of_driver(directory.as_ref())),
+            schema,
+            columns,
+        )
     }
 
     /// Like [`Self::save_as_parquet`], to objects below `name`.

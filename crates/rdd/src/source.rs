@@ -34,7 +34,7 @@ impl Context {
     ///
     /// If `partitions` is 0.
     pub fn text_file(&self, path: impl AsRef<Path>, partitions: usize) -> Rdd<String> {
-        self.lines(Arc::new(path.as_ref().to_owned()), partitions)
+        self.lines(Arc::new(self.path_of_driver(path.as_ref())), partitions)
     }
 
     /// Like [`Self::text_file`], but returns `f` of each line: lines are not copied unless `f` does
@@ -50,7 +50,7 @@ impl Context {
         f: impl Fn(&str) -> T + Send + Sync + 'static,
     ) -> Rdd<T> {
         assert!(partitions > 0, "a dataset has at least one partition");
-        let path = path.as_ref().to_owned();
+        let path = self.path_of_driver(path.as_ref());
         self.rdd(
             "textFile",
             partitions,

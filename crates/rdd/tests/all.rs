@@ -1,6 +1,7 @@
 //! All tests in one program, so that shared code is compiled once.
 
 mod checkpoints;
+mod cluster;
 mod memory;
 mod operators;
 mod pool;

@@ -1,4 +1,6 @@
 //! Operators compared with plain iterators, and random lineages with an eager interpreter.
+//!
+//! The tests of `rdd-ballista` run each of these on a cluster too, by setting `RDD_ADDRESS`.
 #![cfg(feature = "threads")]
 
 use std::collections::BTreeMap;
@@ -12,7 +14,11 @@ fn sorted<T: Ord>(mut values: Vec<T>) -> Vec<T> {
     values
 }
 
-fn context() -> Context {
+pub(crate) fn context() -> Context {
+    #[cfg(all(unix, feature = "cluster"))]
+    if std::env::var_os("RDD_ADDRESS").is_some() {
+        return Context::from_env().expect("a cluster");
+    }
     Context::local(2).expect("a temporary folder")
 }
 
@@ -342,8 +348,20 @@ fn eagerly(values: &Pairs, op: &Op) -> Pairs {
     }
 }
 
+/// The workers of a cluster must draw the same cases as the driver.
+fn config() -> ProptestConfig {
+    match std::env::var("RDD_TEST_SEED") {
+        Ok(seed) => ProptestConfig {
+            rng_seed: proptest::test_runner::RngSeed::Fixed(seed.parse().expect("a number")),
+            failure_persistence: None,
+            ..ProptestConfig::with_cases(40)
+        },
+        Err(_) => ProptestConfig::with_cases(150),
+    }
+}
+
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(150))]
+    #![proptest_config(config())]
     #[test]
     fn random_lineages_match_eager_interpreter(
         values in proptest::collection::vec((0..20u64, 0..100u64), 0..60),
@@ -497,7 +515,7 @@ fn samples_trees_and_iterators_see_every_element() {
 #[test]
 fn lines_are_saved_once_and_read_again() {
     let folder = tempfile::tempdir().expect("a folder");
-    let into = folder.path().join("lines");
+    let into = context().on_driver(|| folder.path().join("lines"));
     let numbers = context().parallelize(0..10u64, 3);
     numbers.save_as_text_file(&into).expect("written");
     let mut names: Vec<_> = std::fs::read_dir(&into)

@@ -1,0 +1,231 @@
+//! The messages between a program and the servers of `rdd-ballista`. Not a stable interface.
+//!
+//! A message is a 64-bit little-endian length, then a postcard value.
+
+use std::ffi::OsString;
+use std::io::{self, Read, Write};
+use std::net::{IpAddr, TcpStream};
+use std::ops::Range;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+pub use serde_bytes::ByteBuf;
+
+/// The environment variable with the address of `Context::from_env`.
+pub const ADDRESS_VARIABLE: &str = "RDD_ADDRESS";
+/// The environment variable with the Unix socket of a worker's executor.
+pub const WORKER_VARIABLE: &str = "RDD_CLUSTER_WORKER";
+/// The first bytes in both directions. The number changes with the messages.
+const GREETING: &[u8; 8] = b"rdd-gw/1";
+
+/// A request to the gateway. Each reply is a `Result<_, String>`.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Request {
+    /// Starts a session that lasts as long as the connection. Replies with its number.
+    Open,
+    /// Selects the session for the following requests.
+    Attach(u64),
+    /// Replies with a [`Status`].
+    Status,
+    /// Stores a blob.
+    Put(Blob, ByteBuf),
+    /// Replies with a blob.
+    Get(Blob),
+    /// Runs these partitions of [`Blob::Stage`] as a Ballista job. Replies with the
+    /// [`Blob::Report`] of each, if there is one.
+    Run(u64, Vec<u64>),
+    /// Replies when the session has ended. Without a session, waits for the gateway to end.
+    AwaitEnd,
+}
+
+/// The state of a cluster.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Status {
+    /// The port of Ballista's scheduler, on the gateway's host.
+    pub scheduler_port: u16,
+    /// The Arrow Flight addresses of the executors.
+    pub executors: Vec<String>,
+    /// Number of tasks that can run at once.
+    pub slots: usize,
+}
+
+/// The name of data that the gateway keeps for a session.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub enum Blob {
+    /// The driver's executable.
+    Program,
+    /// Its [`Invocation`].
+    Invocation,
+    /// A recorded step of the driver.
+    Step(u64),
+    /// The description of a submitted stage.
+    Stage(u64),
+    /// The outcome of a stage's partition, as a `Result<_, String>`.
+    Report(u64, u64),
+    /// A copy of a persisted partition, by the number of its file.
+    Copy(u64),
+}
+
+/// How the driver was started.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Invocation {
+    /// The arguments, with the program's name first.
+    pub arguments: Vec<OsString>,
+    /// The environment variables for workers.
+    pub variables: Vec<(OsString, OsString)>,
+    /// The working directory.
+    pub directory: OsString,
+    /// The cluster's slots at the start.
+    pub slots: usize,
+}
+
+/// A file of blocks on an executor.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Location {
+    /// The executor's Arrow Flight address.
+    pub executor: String,
+    /// A random number that names the file.
+    pub file: u64,
+}
+
+/// An executor's first message to a worker. Each task is then a pair of stage and partition.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct WorkerSetup {
+    /// Host and port of the gateway.
+    pub gateway: String,
+    /// The session's number.
+    pub session: u64,
+    /// The directory for spills.
+    pub directory: PathBuf,
+}
+
+/// A worker's message to its executor during a task.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum WorkerRequest {
+    /// Replies with the [`Location`] and path for a new file.
+    Create,
+    /// Replies with a local path and range that have these bytes until the task ends, or an error.
+    Fetch(Location, Range<u64>),
+    /// The task's report is at the gateway.
+    Done,
+}
+
+/// Returns the `HOST:PORT` of a cluster's address.
+pub fn parse_address(address: &str) -> io::Result<&str> {
+    let has_port = |rest: &&str| {
+        rest.rsplit_once(':')
+            .is_some_and(|(_, port)| port.parse::<u16>().is_ok())
+    };
+    address
+        .strip_prefix("ballista://")
+        .filter(has_port)
+        .ok_or_else(|| {
+            let message = format!("invalid address {address:?}: a cluster is ballista://HOST:PORT");
+            io::Error::new(io::ErrorKind::InvalidInput, message)
+        })
+}
+
+/// Encodes a message or blob.
+pub fn to_bytes(value: &impl Serialize) -> io::Result<Vec<u8>> {
+    postcard::to_stdvec(value).map_err(io::Error::other)
+}
+
+/// Decodes a message or blob.
+pub fn from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
+    postcard::from_bytes(bytes).map_err(io::Error::other)
+}
+
+/// Writes one message.
+pub fn send(stream: &mut dyn Write, message: &impl Serialize) -> io::Result<()> {
+    write_frame(stream, &to_bytes(message)?)
+}
+
+/// Reads one message.
+pub fn receive<T: DeserializeOwned>(stream: &mut dyn Read) -> io::Result<T> {
+    from_bytes(&read_frame(stream)?)
+}
+
+/// Writes one encoded message.
+pub fn write_frame(stream: &mut dyn Write, bytes: &[u8]) -> io::Result<()> {
+    let mut stream = io::BufWriter::new(stream);
+    stream.write_all(&(bytes.len() as u64).to_le_bytes())?;
+    stream.write_all(bytes)?;
+    stream.flush()
+}
+
+/// Reads one encoded message. Allocates for the bytes that arrive, not for the stated length.
+pub fn read_frame(stream: &mut dyn Read) -> io::Result<Vec<u8>> {
+    let (mut length, mut bytes) = ([0; 8], Vec::new());
+    stream.read_exact(&mut length)?;
+    let length = u64::from_le_bytes(length);
+    if stream.take(length).read_to_end(&mut bytes)? as u64 != length {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    Ok(bytes)
+}
+
+/// Checks that the peer of a new connection speaks this protocol.
+pub fn greet(mut stream: &TcpStream) -> io::Result<()> {
+    let mut greeting = [0; GREETING.len()];
+    stream.set_nodelay(true)?;
+    stream.set_read_timeout(Some(Duration::from_secs(30)))?;
+    stream.write_all(GREETING)?;
+    if stream.read_exact(&mut greeting).is_err() || greeting != *GREETING {
+        return Err(io::Error::other("the peer is another server or version"));
+    }
+    stream.set_read_timeout(None)
+}
+
+/// A connection to the gateway.
+#[derive(Debug)]
+pub struct Gateway(TcpStream);
+
+impl Gateway {
+    /// Connects to `HOST:PORT`.
+    pub fn connect(address: &str) -> io::Result<Self> {
+        let stream = TcpStream::connect(address).and_then(|stream| greet(&stream).map(|()| stream));
+        stream.map(Self).map_err(|error| {
+            let message = format!(
+                "cannot connect to {address} ({error}): start `rdd-ballista cluster` there"
+            );
+            io::Error::new(error.kind(), message)
+        })
+    }
+
+    /// Connects to an existing session.
+    pub fn attach(address: &str, session: u64) -> io::Result<Self> {
+        let mut gateway = Self::connect(address)?;
+        gateway.call::<()>(&Request::Attach(session))?;
+        Ok(gateway)
+    }
+
+    /// This host's address on the route to the gateway, and the gateway's.
+    pub fn addresses(&self) -> io::Result<(IpAddr, IpAddr)> {
+        Ok((self.0.local_addr()?.ip(), self.0.peer_addr()?.ip()))
+    }
+
+    /// Sends a request and returns its reply.
+    pub fn call<T: DeserializeOwned>(&mut self, request: &Request) -> io::Result<T> {
+        from_bytes::<Result<T, String>>(&self.exchange(request)?)?.map_err(io::Error::other)
+    }
+
+    fn exchange(&mut self, request: &Request) -> io::Result<Vec<u8>> {
+        let reply = send(&mut self.0, request).and_then(|()| read_frame(&mut self.0));
+        reply.map_err(|error| {
+            let message = format!("the scheduler is gone ({error}): restart it and the program");
+            io::Error::new(error.kind(), message)
+        })
+    }
+
+    /// Stores a blob.
+    pub fn put(&mut self, blob: Blob, bytes: Vec<u8>) -> io::Result<()> {
+        self.call(&Request::Put(blob, bytes.into()))
+    }
+
+    /// Reads a blob.
+    pub fn get(&mut self, blob: Blob) -> io::Result<Vec<u8>> {
+        self.call(&Request::Get(blob)).map(ByteBuf::into_vec)
+    }
+}

@@ -1,0 +1,97 @@
+//! The contents of the blobs that driver and workers exchange. The servers do not read them.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::protocol::{ByteBuf, Location};
+use super::{ClusterRunner, executor_error};
+use crate::accumulator::locked;
+use crate::block::Block;
+use crate::executor::RunCounters;
+use crate::job::{Job, JobError};
+
+/// A shuffle or a persisted dataset, by its number.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Stored {
+    Shuffle(u64),
+    Persisted(u64),
+}
+
+/// The output of a map task, or a persisted partition.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct BlockFile {
+    pub(super) location: Location,
+    /// The end of each block in the file.
+    pub(super) ends: Vec<u64>,
+    /// Whether the gateway has a copy.
+    pub(super) has_copy: bool,
+}
+
+/// Files by the partition of the task that wrote them.
+pub(super) type BlockFiles = BTreeMap<(Stored, usize), BlockFile>;
+
+/// One submission of a stage.
+#[derive(Serialize, Deserialize)]
+pub(super) enum Submission {
+    Stage(Stage),
+    /// An injected fault: the worker deletes its files and exits.
+    LoseWorker,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Stage {
+    /// The step of the action.
+    pub(super) step: u64,
+    pub(super) label: String,
+    /// The stage's number in the job.
+    pub(super) number: usize,
+    pub(super) buffer_bytes: usize,
+    pub(super) inputs: BlockFiles,
+}
+
+/// The outcome of a task that did not fail by itself.
+#[derive(Serialize, Deserialize)]
+pub(super) enum Report {
+    Done {
+        files: BlockFiles,
+        counts: ByteBuf,
+        /// Empty unless this is the last stage.
+        result: ByteBuf,
+    },
+    InputLost {
+        executor: String,
+        cause: String,
+    },
+}
+
+/// The effects of an action on the program.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Outcome {
+    pub(super) results: Result<Vec<ByteBuf>, JobError>,
+    /// The amounts for accumulators, once per task.
+    pub(super) counts: Vec<ByteBuf>,
+    pub(super) counters: RunCounters,
+}
+
+impl Outcome {
+    pub(super) fn apply(self, runner: &ClusterRunner, job: &Job) -> Result<Vec<Block>, JobError> {
+        *locked(&runner.counts) = self.counters;
+        for counts in self.counts {
+            job.count(&counts).map_err(executor_error)?;
+        }
+        let blocks = self.results?.into_iter();
+        Ok(blocks
+            .map(|bytes| Block::Bytes(bytes.into_vec().into()))
+            .collect())
+    }
+}
+
+/// The label of an action's step.
+pub(super) fn label(runner: &ClusterRunner, job: &Job) -> String {
+    format!(
+        "an action on lineage {:016x} of context {}",
+        job.fingerprint(),
+        runner.number
+    )
+}

@@ -1,0 +1,145 @@
+//! Behaviour that must be the same on threads and on a cluster. The tests of `rdd-ballista` run
+//! each of these with `RDD_ADDRESS` set.
+#![cfg(all(unix, feature = "cluster"))]
+
+use std::io::Write;
+use std::net::TcpListener;
+use std::process::id;
+use std::sync::Arc;
+
+use rdd::{Cluster, ClusterOptions, Context, Directory, StorageLevel};
+
+use crate::operators::context;
+
+#[test]
+fn address_selects_threads_or_is_refused() {
+    assert_eq!(Context::connect("local[3]").unwrap().parallelism(), 3);
+    assert_eq!(
+        Context::connect("local")
+            .unwrap()
+            .parallelize(0..5u64, 2)
+            .count(),
+        Ok(5)
+    );
+    for address in ["", "local[0]", "ballista://no-port", "threads"] {
+        let error = Context::connect(address).unwrap_err().to_string();
+        assert!(error.contains("invalid address"), "{error}");
+    }
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = format!("ballista://{}", listener.local_addr().unwrap());
+    let server = std::thread::spawn(move || {
+        let (mut stream, _) = listener.accept().unwrap();
+        stream.write_all(b"rdd-gw/0").unwrap();
+        stream
+    });
+    let error = Context::connect(&address).unwrap_err().to_string();
+    assert!(error.contains("another server or version"), "{error}");
+    server.join().unwrap();
+}
+
+#[test]
+fn tasks_read_other_partitions_of_shuffles() {
+    let pairs = context().parallelize((0..40u64).map(|n| (n % 8, 1u64)), 3);
+    let sums = || pairs.reduce_by_key(4, |a, b| a + b);
+    let merged = sums().union(&sums()).coalesce(4);
+    assert_eq!(merged.values().collect(), Ok(vec![5; 16]));
+    assert_eq!(
+        merged.reduce_by_key(4, |a, b| a + b).values().collect(),
+        Ok(vec![10; 8])
+    );
+    assert_eq!(sums().cartesian(&sums()).count(), Ok(64));
+    assert_eq!(sums().zip(&sums()).filter(|(a, b)| a == b).count(), Ok(8));
+}
+
+#[test]
+fn closures_see_the_values_of_the_driver() {
+    let context = context();
+    let process = u64::from(id());
+    let captured = context.broadcast(context.on_driver(|| process));
+    let numbers = context.parallelize([process; 2], 2);
+    let counter = context.counter();
+    let of_tasks = counter.clone();
+    numbers.foreach(move |_| of_tasks.add(10)).unwrap();
+    let earlier = numbers.count().unwrap() + counter.value().unsigned_abs();
+    assert_eq!(
+        numbers.map(move |n| n + *captured + earlier).collect(),
+        Ok(vec![2 * process + 22; 2])
+    );
+}
+
+#[test]
+fn checkpoints_are_written_restored_and_removed() {
+    let (context, directory) = (context(), tempfile::tempdir().unwrap());
+    let path = context.on_driver(|| directory.path().to_owned());
+    let storage = Arc::new(Directory::new(path).unwrap());
+    for count in [10u64, 20] {
+        let kept = context
+            .parallelize(0..count, 3)
+            .checkpoint(storage.clone(), "numbers");
+        assert_eq!(kept.unwrap().count(), Ok(count));
+        let restored = context.restore::<u64>(storage.clone(), "numbers").unwrap();
+        assert_eq!(restored.collect(), Ok((0..count).collect()));
+        rdd::remove_checkpoint(&*storage, "numbers").unwrap();
+    }
+}
+
+#[test]
+fn program_continues_after_a_failed_action() {
+    let numbers = context().parallelize(0..4u64, 2);
+    let error = numbers.map(|n| 1 / n).count().unwrap_err().to_string();
+    assert!(
+        error.contains("partition 0") && error.contains("divide by zero"),
+        "{error}"
+    );
+    let deep = (0..20_000).fold(numbers, |all, _| all.map(|n| n + 1));
+    assert_eq!(deep.first(), Ok(Some(20_000)));
+}
+
+#[test]
+fn spilled_blocks_and_copies_survive_a_lost_worker() {
+    let mut options = ClusterOptions::default();
+    (options.memory_bytes, options.lose_worker_at) = (0, Some(4));
+    let context = match std::env::var("RDD_ADDRESS") {
+        Ok(address) => Cluster::connect(&address, options)
+            .unwrap()
+            .context()
+            .clone(),
+        Err(_) => context(),
+    };
+    let counter = context.counter();
+    let of_tasks = counter.clone();
+    let rows = context.generate(4, move |_| {
+        of_tasks.add(1);
+        (0..300u64).map(|n| (n % 10, "x".repeat(10_000)))
+    });
+    let rows = rows.persist_copies(StorageLevel::MemoryOnly, 2);
+    let sizes = rows.group_by_key(2).map(|(_, rows)| rows.len() as u64);
+    assert_eq!(sizes.collect(), Ok(vec![120; 10]));
+    assert_eq!((rows.count(), counter.value()), (Ok(1_200), 4));
+}
+
+#[test]
+fn programs_that_cannot_be_replayed_fail_only_on_a_cluster() {
+    let check = |result: Result<u64, rdd::JobError>, message: &str| {
+        if std::env::var_os("RDD_ADDRESS").is_some() {
+            let error = result.unwrap_err().to_string();
+            assert!(error.contains(message), "{error}");
+        } else {
+            assert_eq!(result, Ok(4));
+        }
+    };
+    let numbers = context().parallelize(0..4u64, 2);
+    let exits = numbers.filter(|_| {
+        if Cluster::is_worker() {
+            std::process::exit(7);
+        }
+        true
+    });
+    check(exits.count(), "exit status: 7");
+    let partitions = 1 + usize::from(Cluster::is_worker());
+    check(numbers.coalesce(partitions).count(), "diverged");
+    check(
+        std::thread::spawn(move || numbers.count()).join().unwrap(),
+        "several threads",
+    );
+}
