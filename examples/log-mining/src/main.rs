@@ -9,16 +9,20 @@ mod log;
 mod own;
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use clap::Parser;
 use comfy_table::{Table, presets};
-use rdd::{Context, Faults, Rdd, StorageLevel, ThreadOptions, Threads};
+use rdd::{
+    Cluster, ClusterOptions, Context, Faults, Rdd, RunCounters, StorageLevel, ThreadOptions,
+    Threads,
+};
+use serde::{Deserialize, Serialize};
 
 /// Query the errors of a log, which are read once and kept in memory.
 #[derive(Debug, Parser)]
@@ -33,6 +37,9 @@ struct Args {
     /// Number of threads.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=64))]
     workers: u32,
+    /// Run on the Ballista cluster at this address, which `rdd-ballista cluster` prints.
+    #[arg(long, value_name = "ballista://HOST:PORT", conflicts_with = "workers")]
+    address: Option<String>,
     /// Number of splits of the log; each is a task of a query.
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     partitions: u32,
@@ -48,7 +55,9 @@ struct Args {
 
 fn main() -> ExitCode {
     let args: Args = cli_output::arguments();
-    let own = match args.log.as_deref().map(own::Log::open).transpose() {
+    // A cluster's workers run this program too. They get the path of the log from the driver.
+    let log = args.log.as_deref().filter(|_| !Cluster::is_worker());
+    let own = match log.map(own::Log::open).transpose() {
         Ok(own) => own,
         Err(error) => {
             eprintln!("log-mining: {error:#}");
@@ -64,32 +73,57 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(args: &Args, own: Option<&own::Log>) -> Result<()> {
-    let generated = tempfile::NamedTempFile::new()?;
-    let path = match own {
-        Some(own) => own.path(),
-        None => {
-            log::write(&generated, args.lines)?;
-            generated.path()
-        }
-    };
+type Counters = Box<dyn Fn() -> RunCounters>;
+
+/// The context that the arguments select, and its executor's counters.
+fn executor(args: &Args) -> Result<(Context, Counters)> {
     let kill_at = args
         .kill_worker_at
         .unwrap_or_else(|| 2 * u64::from(args.partitions));
+    let lose_worker_at = (kill_at > 0).then_some(kill_at);
+    if let Some(address) = &args.address {
+        let mut options = ClusterOptions::default();
+        options.lose_worker_at = lose_worker_at;
+        let cluster = Cluster::connect(address, options)?;
+        return Ok((
+            cluster.context().clone(),
+            Box::new(move || cluster.counts()),
+        ));
+    }
     let threads = Arc::new(Threads::new(ThreadOptions {
         workers: args.workers,
         faults: Faults {
-            lose_worker_at: (kill_at > 0).then_some(kill_at),
+            lose_worker_at,
             ..Faults::default()
         },
         ..ThreadOptions::default()
     })?);
     let context = Context::new(threads.clone(), args.workers as usize);
-    let read = Arc::new(AtomicU64::new(0));
+    Ok((context, Box::new(move || threads.counts())))
+}
+
+fn run(args: &Args, own: Option<&own::Log>) -> Result<()> {
+    let (context, counts) = executor(args)?;
+    // Keeps a generated log until the end of the run.
+    let mut generated = None;
+    let mut prepare = || -> Result<(OsString, Plain)> {
+        let path = match own {
+            Some(own) => own.path(),
+            None => {
+                let file = generated.insert(tempfile::NamedTempFile::new()?);
+                log::write(&*file, args.lines)?;
+                file.path()
+            }
+        };
+        Ok((path.into(), Plain::of(path)?))
+    };
+    let prepared = context.on_driver(|| prepare().map_err(|error| format!("{error:#}")));
+    let (path, plain) = prepared.map_err(anyhow::Error::msg)?;
+    let read = context.accumulator(0u64, |sum, lines| *sum += lines);
     let counted = read.clone();
     let errors = context
         .text_lines(path, args.partitions as usize, move |line| {
-            counted.fetch_add(1, Ordering::Relaxed);
+            counted.add(1);
             (line::is_error(line) == Some(true)).then(|| line.to_owned())
         })
         .flat_map(|line| line)
@@ -97,7 +131,6 @@ fn run(args: &Args, own: Option<&own::Log>) -> Result<()> {
         .persist_copies(StorageLevel::MemoryOnly, args.copies);
     println!("{}", errors.to_debug_string());
 
-    let plain = Plain::of(path)?;
     let mut table = Table::new();
     table.load_style(presets::ASCII_MARKDOWN).set_header([
         "query",
@@ -108,12 +141,12 @@ fn run(args: &Args, own: Option<&own::Log>) -> Result<()> {
     ]);
     let mut rows = Vec::new();
     for (name, query, expected) in queries(&plain) {
-        let (lines, began) = (read.load(Ordering::Relaxed), Instant::now());
+        let (lines, began) = (read.value(), Instant::now());
         let answer = query(&errors)?;
         let row = Row {
             time: began.elapsed(),
-            lines: read.load(Ordering::Relaxed) - lines,
-            lost: threads.counts().workers_lost,
+            lines: read.value() - lines,
+            lost: counts().workers_lost,
         };
         ensure!(
             answer == expected,
@@ -134,9 +167,9 @@ fn run(args: &Args, own: Option<&own::Log>) -> Result<()> {
         plain.lines,
         plain.time.as_secs_f64() * 1e3
     );
-    let lost = threads.counts().workers_lost;
+    let lost = counts().workers_lost;
     ensure!(
-        args.kill_worker_at.is_some() || lost == 1,
+        args.kill_worker_at.is_some() || lost > 0,
         "no worker was lost"
     );
     let again: u64 = rows.iter().skip(1).map(|row| row.lines).sum();
@@ -192,7 +225,7 @@ fn queries(plain: &Plain) -> [(&'static str, Query, String); 6] {
 }
 
 /// The same queries as a loop over the file, in one thread.
-#[derive(Default)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 struct Plain {
     lines: u64,
     errors: u64,

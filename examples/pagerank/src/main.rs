@@ -6,7 +6,6 @@ extern crate cli_output;
 
 mod graph;
 
-use std::path::Path;
 use std::process::{Command, ExitCode};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,7 +15,9 @@ use anyhow::{Result, ensure};
 use clap::{Parser, ValueEnum};
 use comfy_table::{Table, presets};
 use indicatif::ProgressBar;
-use rdd::{Context, Faults, ProcessOptions, Processes, Runner, ThreadOptions, Threads};
+use rdd::{
+    ClusterOptions, Context, Faults, ProcessOptions, Processes, RunCounters, ThreadOptions, Threads,
+};
 
 /// Rank pages by the pages that link to them.
 #[derive(Clone, Debug, Parser)]
@@ -27,12 +28,15 @@ struct Args {
     /// Number of iterations.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=50))]
     iterations: u32,
-    /// Number of threads or processes.
+    /// Number of threads, processes or executors.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=64))]
     workers: u32,
     /// Where tasks run.
     #[arg(long, value_enum, default_value_t = Cluster::Local)]
     cluster: Cluster,
+    /// Run on the Ballista cluster at this address, which `rdd-ballista cluster` prints.
+    #[arg(long, value_name = "ballista://HOST:PORT", conflicts_with_all = ["cluster", "workers", "straggler"])]
+    address: Option<String>,
     /// Lose a worker and all its data after this many tasks.
     #[arg(long, value_name = "N")]
     kill_worker_at: Option<u64>,
@@ -50,14 +54,17 @@ enum Cluster {
     Local,
     /// Child processes on this host.
     Processes,
-    /// A Ballista cluster with a scheduler and two executors, in a separately built program.
+    /// A Ballista cluster on this host that `rdd-ballista` starts for this run.
     Ballista,
 }
 
 fn main() -> ExitCode {
-    let args: Args = cli_output::arguments();
+    let mut args: Args = cli_output::arguments();
     if args.cluster == Cluster::Ballista {
-        return on_ballista(&args);
+        match std::env::var("RDD_ADDRESS") {
+            Ok(address) => args.address = Some(address),
+            Err(_) => return start_ballista(&args),
+        }
     }
     // In a worker process, this runs tasks and does not return.
     let program = args.clone();
@@ -77,70 +84,80 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the program with Ballista support, if it has been built.
-fn on_ballista(args: &Args) -> ExitCode {
-    let built = BALLISTA_PROGRAM.map(|folder| {
-        Path::new(env!("CARGO_MANIFEST_DIR"))
-            .join("../../crates/rdd-ballista/target")
-            .join(folder)
+/// Has `rdd-ballista` start a cluster, and run this program again with its address.
+fn start_ballista(args: &Args) -> ExitCode {
+    let status = std::env::current_exe().and_then(|program| {
+        Command::new("rdd-ballista")
+            .args(["cluster", "--listen", "127.0.0.1:0", "--slots", "1"])
+            .args(["--executors", &args.workers.to_string(), "--"])
+            .arg(program)
+            .args(std::env::args_os().skip(1))
+            .status()
     });
-    let Some(program) = built.iter().find(|program| program.exists()) else {
-        eprintln!(
-            "pagerank: Ballista takes a quarter of an hour to build, so that is done by itself:\n\
-             cargo build --manifest-path crates/rdd-ballista/Cargo.toml --example cluster"
-        );
-        return ExitCode::from(2);
-    };
-    let mut command = Command::new(program);
-    command.args(["pagerank", "--size", &args.edges.to_string()]);
-    if args.kill_worker_at.is_some() {
-        command.arg("--kill");
-    }
-    match command.status() {
+    match status {
         Ok(status) if status.success() => ExitCode::SUCCESS,
         Ok(_) => ExitCode::FAILURE,
         Err(error) => {
-            eprintln!("pagerank: {}: {error}", program.display());
-            ExitCode::FAILURE
+            eprintln!(
+                "pagerank: cannot run rdd-ballista ({error}). Install it first:\n\
+                 cargo install --debug --locked --path crates/rdd-ballista"
+            );
+            ExitCode::from(2)
         }
     }
 }
 
-const BALLISTA_PROGRAM: [&str; 2] = ["release/examples/cluster", "debug/examples/cluster"];
+type Counters = Box<dyn Fn() -> RunCounters + Sync>;
 
-fn run(args: &Args) -> Result<()> {
-    four_pages()?;
+/// The context that the arguments select, and its executor's counters.
+fn executor(args: &Args) -> Result<(Context, Counters)> {
+    if let Some(address) = &args.address {
+        ensure!(
+            !args.straggler,
+            "Ballista starts no backup tasks: omit --straggler"
+        );
+        let mut options = ClusterOptions::default();
+        options.lose_worker_at = args.kill_worker_at;
+        let cluster = rdd::Cluster::connect(address, options)?;
+        return Ok((
+            cluster.context().clone(),
+            Box::new(move || cluster.counts()),
+        ));
+    }
     let slow_first_worker = if args.straggler { 10 } else { 0 };
     let faults = Faults {
         lose_worker_at: args.kill_worker_at,
         slow_first_worker,
     };
+    if args.cluster == Cluster::Processes {
+        let processes = Arc::new(Processes::new(ProcessOptions {
+            workers: args.workers,
+            faults,
+            ..Default::default()
+        })?);
+        return Ok((
+            Context::new(processes.clone(), 4),
+            Box::new(move || processes.counts()),
+        ));
+    }
     let threads = Arc::new(Threads::new(ThreadOptions {
         workers: args.workers,
         faults,
         ..Default::default()
     })?);
-    let processes = Arc::new(Processes::new(ProcessOptions {
-        workers: args.workers,
-        faults,
-        ..Default::default()
-    })?);
-    let runner: Arc<dyn Runner> = match args.cluster {
-        Cluster::Local => threads.clone(),
-        Cluster::Processes | Cluster::Ballista => processes.clone(),
-    };
-    let context = Context::new(runner, 4);
+    Ok((
+        Context::new(threads.clone(), 4),
+        Box::new(move || threads.counts()),
+    ))
+}
+
+fn run(args: &Args) -> Result<()> {
+    four_pages()?;
+    let (context, counts) = executor(args)?;
     let ranks = graph::ranks(&graph::generated(&context, args.edges), args.iterations);
     if args.dot {
         println!("{}", ranks.lineage().to_dot());
     }
-    let counts = || {
-        if args.cluster == Cluster::Local {
-            threads.counts()
-        } else {
-            processes.counts()
-        }
-    };
     let tasks = u64::from(args.iterations + 2) * 4;
     let began = Instant::now();
     let mut ranked = with_progress(tasks, || counts().finished, || ranks.collect())?;
@@ -163,7 +180,7 @@ fn run(args: &Args) -> Result<()> {
         counts.attempts, counts.backups, counts.workers_lost
     );
     ensure!(
-        args.kill_worker_at.is_none_or(|at| at > tasks) || counts.workers_lost == 1,
+        args.kill_worker_at.is_none_or(|at| at > tasks) || counts.workers_lost > 0,
         "no worker was lost"
     );
     Ok(())

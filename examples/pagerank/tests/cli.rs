@@ -29,5 +29,11 @@ fn lost_and_slow_workers_change_no_rank() {
 fn errors_set_exit_code() {
     succeeds_unread(PROGRAM, &["--edges", "1000", "--iterations", "2"]);
     ends_with(2, PROGRAM, &["--iterations", "0"]);
-    ends_with(2, PROGRAM, &["--cluster", "ballista"]);
+    ends_with(1, PROGRAM, &["--address", "no-scheme"]);
+    let without_server = std::process::Command::new(PROGRAM)
+        .args(["--cluster", "ballista"])
+        .env("PATH", "/nonexistent")
+        .env_remove("RDD_ADDRESS")
+        .output();
+    assert_eq!(without_server.unwrap().status.code(), Some(2));
 }
