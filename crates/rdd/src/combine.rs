@@ -66,8 +66,8 @@ impl<'a, K: Key, C: Data> Combiner<'a, K, C> {
         &mut self,
         key: K,
         value: V,
-        create: &dyn Fn(V) -> C,
-        add: &dyn Fn(&mut C, V),
+        create: &impl Fn(V) -> C,
+        add: &impl Fn(&mut C, V),
     ) -> Result<(), Halt> {
         match self.table.entry(key) {
             Entry::Occupied(mut entry) => {

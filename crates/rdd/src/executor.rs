@@ -138,8 +138,7 @@ pub(crate) fn digest_of(outputs: &[Output]) -> Result<u64, TaskError> {
     Ok(all)
 }
 
-/// The limit of each table, sort buffer and shuffle buffer. Shuffle blocks take up to half of the
-/// budget, and a task may fill one buffer while it empties another.
+/// The limit of each table, sort buffer and shuffle buffer. Blocks take the other two thirds.
 pub(crate) fn buffer_bytes(memory_bytes: usize, workers: u32) -> usize {
     (memory_bytes / 3 / workers as usize).max(256 << 10)
 }

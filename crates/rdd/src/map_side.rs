@@ -95,8 +95,8 @@ impl<'a, K: Key, C: Data> MapSide<'a, K, C> {
     pub(crate) fn add_all<V: Data>(
         &mut self,
         pairs: Vec<(K, V)>,
-        create: &dyn Fn(V) -> C,
-        add: &dyn Fn(&mut C, V),
+        create: &impl Fn(V) -> C,
+        add: &impl Fn(&mut C, V),
     ) -> Result<(), Halt> {
         if let Some(table) = &mut self.table {
             for (key, value) in pairs {

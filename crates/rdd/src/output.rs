@@ -8,6 +8,7 @@
 )]
 
 use std::io;
+use std::mem::needs_drop;
 use std::sync::Arc;
 
 use crate::block::{Block, HEADER, try_encode};
@@ -27,10 +28,8 @@ trait Contents: Send + Sync {
     fn encode(&self) -> io::Result<Vec<u8>>;
     fn each_chunk(&self, sink: ChunkSink<'_>) -> io::Result<()>;
     fn deep_size(&self) -> usize;
-    /// Reads spilled values; `None` if they are in memory already, or damaged.
-    fn load(&self) -> Option<Output> {
-        None
-    }
+    /// A copy in memory; `None` if a file is damaged, or a copy would be no smaller.
+    fn load(&self) -> Option<Output>;
 }
 
 /// Creates an output in memory from the pieces of a block.
@@ -102,8 +101,8 @@ impl Output {
         self.contents.deep_size()
     }
 
-    /// The same output in memory, if it can be read.
-    pub(crate) fn loaded(&self) -> Self {
+    /// The same output in memory, if it can be read, without spare capacity in its elements.
+    pub(crate) fn compacted(&self) -> Self {
         self.contents.load().unwrap_or_else(|| self.clone())
     }
 }
@@ -134,6 +133,10 @@ impl<T: Data> Contents for Values<T> {
     fn deep_size(&self) -> usize {
         total_size(&self.0)
     }
+
+    fn load(&self) -> Option<Output> {
+        needs_drop::<T>().then(|| Output::of(self.0.to_vec()))
+    }
 }
 
 struct Pieces<T>(Arc<Vec<Vec<T>>>);
@@ -156,6 +159,10 @@ impl<T: Data> Contents for Pieces<T> {
 
     fn deep_size(&self) -> usize {
         self.0.iter().map(|piece| total_size(piece)).sum()
+    }
+
+    fn load(&self) -> Option<Output> {
+        needs_drop::<T>().then(|| Output::pieces(self.0.to_vec()))
     }
 }
 

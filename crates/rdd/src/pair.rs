@@ -214,7 +214,7 @@ impl<T: Data> Rdd<T> {
                         lengths.fold((0, 0), |(sum, max), length| (sum + length, length.max(max)));
                     let combiner =
                         combiner.get_or_insert_with(|| Combiner::new(task, expected, &*merge));
-                    let mut add = |(key, state)| combiner.add(key, state, &|c| c, &*merge);
+                    let mut add = |(key, state)| combiner.add(key, state, &|c| c, &&*merge);
                     for (map, block) in blocks.iter().enumerate() {
                         match block {
                             // Values are copied, since another attempt may read the block again.

@@ -32,7 +32,7 @@ pub struct ProcessOptions {
     pub workers: u32,
     /// When the job fails, and when backups start.
     pub limits: Limits,
-    /// Memory of each worker for persisted partitions, in bytes.
+    /// Memory budget of each worker for persisted partitions and the buffers of tasks, in bytes.
     pub memory_bytes: usize,
     /// Size limit in bytes of the table in which one task combines values, before it is written to
     /// disk.
@@ -44,7 +44,7 @@ pub struct ProcessOptions {
 }
 
 impl Default for ProcessOptions {
-    /// 2 workers, each with 1 GiB for persisted partitions and 256 MiB for a table, no faults.
+    /// 2 workers, each with a budget of 1 GiB and 256 MiB for a table, no faults.
     fn default() -> Self {
         Self {
             workers: 2,

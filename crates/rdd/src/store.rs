@@ -79,8 +79,7 @@ impl BlockStore {
         }
     }
 
-    /// Keeps the blocks of a map task: in memory while half of the budget remains for the buffers
-    /// of tasks, otherwise on disk.
+    /// Keeps the blocks of a map task: in memory up to half of the budget, otherwise on disk.
     pub(crate) fn keep(&self, outputs: &[Output]) -> io::Result<Vec<StoredBlock>> {
         let in_memory = |output: &Output| match output.block() {
             block if block.on_disk().is_some() => Some(StoredBlock::Uncounted(block)),
@@ -112,9 +111,9 @@ impl BlockStore {
     ) {
         let bytes = output.deep_size();
         let mut in_memory = None;
-        if level != StorageLevel::DiskOnly && bytes <= self.budget {
+        if level != StorageLevel::DiskOnly && bytes <= self.capacity() {
             self.evict(bytes, rdd);
-            in_memory = self.in_memory(output, bytes, self.budget);
+            in_memory = self.in_memory(output, bytes, self.capacity());
         }
         let kept = match (level, in_memory) {
             (StorageLevel::None, _) | (StorageLevel::MemoryOnly, None) => return,
@@ -163,8 +162,13 @@ impl BlockStore {
         self.used.load(Ordering::Relaxed)
     }
 
+    /// The part of the budget for all blocks. The rest is for the buffers of tasks.
+    fn capacity(&self) -> usize {
+        self.budget - self.budget / 3
+    }
+
     fn fits(&self, bytes: usize) -> bool {
-        self.used().saturating_add(bytes) <= self.budget
+        self.used().saturating_add(bytes) <= self.capacity()
     }
 
     /// Drops the least recently used blocks or moves them to disk, except those of the dataset that
@@ -199,8 +203,15 @@ impl BlockStore {
             bytes,
             used: self.used.clone(),
         };
+        // Estimates miss spare capacity, which may double a string. Removing it costs a copy, so
+        // that is done only when a significant part of the budget is in use.
+        let compact = before + bytes > self.budget / 8 || output.block().on_disk().is_some();
         (before + bytes <= limit).then(|| StoredBlock::Memory {
-            output: output.loaded(),
+            output: if compact {
+                output.compacted()
+            } else {
+                output.clone()
+            },
             _reservation: reservation,
         })
     }

@@ -56,7 +56,7 @@ fn spilling_changes_no_result() {
 
 #[test]
 fn budget_counts_heap_bytes_and_damaged_files_are_recomputed() {
-    let threads = threads(1 << 20);
+    let threads = threads(1_300_000);
     let context = Context::new(threads.clone(), 2);
     let rows = context.generate(4, |_| (0..40u64).map(|n| (n, "x".repeat(10_000))));
     let rows = rows.persist(StorageLevel::MemoryAndDisk);
@@ -126,7 +126,8 @@ fn check_peak(test: &str, budget: usize, factor: usize, cases: &[(usize, usize)]
             .generate(partitions, move |p| (p as u64..count).step_by(partitions));
         let rows: Rdd<(u64, String)> = numbers.map(move |n| {
             let prefix = format!("{:010}", n * 1_000_003 % count);
-            (n % 1_000, prefix.repeat(length / 10))
+            // Appending doubles the capacity.
+            (n % 1_000, prefix.repeat(length / 10) + ".")
         });
         let sorted = rows
             .values()
