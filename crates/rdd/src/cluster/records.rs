@@ -26,6 +26,8 @@ pub(super) struct BlockFile {
     pub(super) ends: Vec<u64>,
     /// Whether the gateway has a copy.
     pub(super) has_copy: bool,
+    /// Whether the executor is dead, so that a reader would only wait for a timeout.
+    pub(super) is_lost: bool,
 }
 
 /// Files by the partition of the task that wrote them.

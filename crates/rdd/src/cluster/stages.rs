@@ -75,8 +75,10 @@ impl Run<'_> {
             }
             for executor in self.session.lost_executors().map_err(executor_error)? {
                 locked(&self.runner.counts).workers_lost += 1;
-                self.files
-                    .retain(|_, file| file.has_copy || file.location.executor != executor);
+                self.files.retain(|_, file| {
+                    file.is_lost |= file.location.executor == executor;
+                    file.has_copy || !file.is_lost
+                });
             }
         }
         Ok(())

@@ -99,6 +99,7 @@ impl Env<'_> {
                 location,
                 ends,
                 has_copy,
+                is_lost: false,
             },
         );
         Ok(())
@@ -145,6 +146,9 @@ impl TaskEnv for Env<'_> {
     fn cached(&self, rdd: RddId, partition: usize) -> Option<Block> {
         let (key, written) = ((Stored::Persisted(rdd.0), partition), self.written.borrow());
         let file = written.get(&key).or_else(|| self.stage.inputs.get(&key))?;
+        if file.is_lost {
+            return self.read_copy(file);
+        }
         match self.read(file, 0) {
             Err(_) if file.has_copy => self.read_copy(file),
             result => result.ok(),
