@@ -1,5 +1,9 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
+#![expect(
+    deprecated,
+    reason = "the library implements the deprecated interface of named jobs"
+)]
 
 mod cluster;
 mod error;

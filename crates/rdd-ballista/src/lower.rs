@@ -59,11 +59,11 @@ impl Lowering<'_> {
     fn stored(&self, stages: &[StagePlan]) -> Vec<bool> {
         let mut readers = vec![0; stages.len()];
         let mut stored = vec![false; stages.len()];
-        for stage in stages {
+        for (number, stage) in stages.iter().enumerate() {
+            let reads_others = !self.job.reads_own_partition(StageId(number));
             for parent in &stage.parents {
                 readers[parent.0] += 1;
-                stored[parent.0] |=
-                    readers[parent.0] > 1 || self.reduces(parent.0) != Some(stage.tasks);
+                stored[parent.0] |= readers[parent.0] > 1 || reads_others;
             }
         }
         stored

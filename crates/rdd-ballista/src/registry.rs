@@ -11,6 +11,10 @@ type Build = dyn Fn(&Context, &[u8]) -> Job + Send + Sync;
 
 /// The jobs that driver, scheduler and executors share. All of them must be built from the same
 /// source code.
+#[deprecated(
+    since = "0.1.0",
+    note = "start `rdd-ballista cluster`, and use `rdd::Context::connect`"
+)]
 #[derive(Default)]
 pub struct Registry {
     builds: BTreeMap<&'static str, Box<Build>>,

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::sync::Arc;
 
+use datafusion::error::DataFusionError;
 use rdd::scheduler::StageId;
 use rdd::{
     Block, FetchError, Job, Objects, Output, RddId, ShuffleId, Storage, StorageLevel, TaskEnv,
@@ -44,6 +45,11 @@ impl Work {
                 name: self.job.clone(),
             });
         }
+        let made = job.with_stack(|| self.run_tasks(&job, rows));
+        made.map_err(|error| DataFusionError::External(error.into()))?
+    }
+
+    fn run_tasks(&self, job: &Job, rows: BTreeMap<u32, Vec<Row>>) -> Result<Vec<Row>, Error> {
         let store: Arc<dyn Storage> = Arc::new(open(&self.store)?);
         let mut made = Vec::new();
         for (partition, rows) in rows {
@@ -64,7 +70,7 @@ impl Work {
                     partition: partition as usize,
                     source,
                 })?;
-            made.extend(self.rows(&job, partition, &outputs, &*store)?);
+            made.extend(self.rows(job, partition, &outputs, &*store)?);
         }
         Ok(made)
     }

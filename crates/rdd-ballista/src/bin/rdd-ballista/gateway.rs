@@ -1,0 +1,184 @@
+//! The gateway: submits the stages of programs to Ballista, and keeps the blobs of their sessions.
+
+use std::collections::HashMap;
+use std::io::{self, Write};
+use std::net::TcpStream;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+use std::{fs, thread};
+
+use anyhow::{Context, Result, ensure};
+use rdd::cluster_protocol::{Blob, ByteBuf, Request, greet, receive, send};
+use serde::Serialize;
+use tempfile::{NamedTempFile, TempDir};
+use tokio::net::TcpListener;
+use tokio::runtime::Handle;
+
+use crate::plan::Submission;
+use crate::scheduler::Scheduler;
+use crate::{locked, private_directory, random_number};
+
+struct Gateway {
+    scheduler: Arc<Scheduler>,
+    runtime: Handle,
+    directory: PathBuf,
+    sessions: Mutex<HashMap<u64, Arc<Session>>>,
+}
+
+struct Session {
+    number: u64,
+    directory: TempDir,
+    ended: OnceLock<()>,
+}
+
+impl Session {
+    fn path(&self, blob: Blob) -> PathBuf {
+        self.directory.path().join(format!("{blob:?}"))
+    }
+}
+
+pub(crate) async fn serve(listener: TcpListener, scheduler: Arc<Scheduler>, directory: PathBuf) {
+    let gateway = Arc::new(Gateway {
+        scheduler,
+        runtime: Handle::current(),
+        directory,
+        sessions: Mutex::default(),
+    });
+    loop {
+        let started = listener.accept().await.and_then(|(stream, _)| {
+            let mut connection = Connection {
+                gateway: gateway.clone(),
+                stream: stream.into_std()?,
+                session: None,
+                is_owner: false,
+            };
+            thread::Builder::new().spawn(move || connection.serve())
+        });
+        if let Err(error) = started {
+            eprintln!("rdd-ballista: cannot accept a connection: {error}");
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+    }
+}
+
+struct Connection {
+    gateway: Arc<Gateway>,
+    stream: TcpStream,
+    session: Option<Arc<Session>>,
+    /// Whether the session ends with this connection.
+    is_owner: bool,
+}
+
+impl Connection {
+    /// Serves until the peer disconnects or sends an invalid message.
+    fn serve(&mut self) -> io::Result<()> {
+        self.stream.set_nonblocking(false)?;
+        greet(&self.stream)?;
+        loop {
+            let request = receive(&mut self.stream)?;
+            if let Err(error) = self.handle(request) {
+                send(&mut self.stream, &Err::<(), _>(format!("{error:#}")))?;
+            }
+        }
+    }
+
+    fn handle(&mut self, request: Request) -> Result<()> {
+        match request {
+            Request::Open => {
+                ensure!(self.session.is_none(), "the connection has a session");
+                let number = random_number();
+                let session = Arc::new(Session {
+                    number,
+                    directory: private_directory(&self.gateway.directory)?,
+                    ended: OnceLock::new(),
+                });
+                locked(&self.gateway.sessions).insert(number, session.clone());
+                (self.session, self.is_owner) = (Some(session), true);
+                self.reply(number)
+            }
+            Request::Attach(number) => {
+                ensure!(self.session.is_none(), "the connection has a session");
+                self.session = locked(&self.gateway.sessions).get(&number).cloned();
+                self.session()?;
+                self.reply(())
+            }
+            Request::Status => self.reply(
+                self.gateway
+                    .runtime
+                    .block_on(self.gateway.scheduler.status()),
+            ),
+            Request::Put(blob, bytes) => {
+                let session = self.session()?;
+                // Two attempts of a task may report at once.
+                let mut file = NamedTempFile::new_in(&session.directory)?;
+                file.write_all(&bytes)?;
+                file.persist(session.path(blob))?;
+                self.reply(())
+            }
+            Request::Get(blob) => {
+                let bytes = fs::read(self.session()?.path(blob));
+                self.reply(ByteBuf::from(
+                    bytes.with_context(|| format!("cannot read {blob:?}"))?,
+                ))
+            }
+            Request::Run(number, partitions) => self.reply(self.run(number, &partitions)?),
+            Request::AwaitEnd => {
+                match &self.session {
+                    Some(session) if !self.is_owner => *session.ended.wait(),
+                    // An executor waits for the end of this process, unless it disconnects first.
+                    _ => _ = self.stream.peek(&mut [0])?,
+                }
+                self.reply(())
+            }
+        }
+    }
+
+    fn run(&self, number: u64, partitions: &[u64]) -> Result<Vec<Option<ByteBuf>>> {
+        ensure!(!partitions.is_empty(), "a stage needs a partition");
+        let session = self.session()?;
+        let submission = Submission {
+            session: session.number,
+            number,
+        };
+        // The driver sends nothing while it waits, so any event means that it is gone.
+        let abandoned = || {
+            !self
+                .stream
+                .peek(&mut [0])
+                .is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+        };
+        self.stream.set_nonblocking(true)?;
+        let run = self
+            .gateway
+            .scheduler
+            .run(submission, partitions, &abandoned);
+        let result = self.gateway.runtime.block_on(run);
+        self.stream.set_nonblocking(false)?;
+        result?;
+        fs::remove_file(session.path(Blob::Stage(number)))?;
+        let take_report = |partition: &u64| {
+            let path = session.path(Blob::Report(number, *partition));
+            let report = fs::read(&path).ok()?;
+            fs::remove_file(path).ok().map(|()| report.into())
+        };
+        Ok(partitions.iter().map(take_report).collect())
+    }
+
+    fn session(&self) -> Result<&Session> {
+        self.session.as_deref().context("the program has ended")
+    }
+
+    fn reply(&self, value: impl Serialize) -> Result<()> {
+        Ok(send(&mut &self.stream, &Ok::<_, String>(value))?)
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        if let Some(session) = self.session.as_ref().filter(|_| self.is_owner) {
+            locked(&self.gateway.sessions).remove(&session.number);
+            session.ended.get_or_init(|| ());
+        }
+    }
+}

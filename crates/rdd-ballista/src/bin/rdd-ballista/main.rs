@@ -1,0 +1,185 @@
+//! Starts the servers of a Ballista cluster that runs programs of `rdd`.
+#![forbid(unsafe_code)]
+
+mod executor;
+mod flight;
+mod gateway;
+mod plan;
+mod scheduler;
+mod workers;
+
+use std::ffi::OsString;
+use std::net::SocketAddr;
+use std::num::NonZeroU16;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::{ExitCode, Stdio};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use clap::{Parser, Subcommand};
+use rdd::cluster_protocol::ADDRESS_VARIABLE;
+use tokio::net::{TcpListener, TcpSocket};
+use tokio::process::Command;
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::scheduler::Scheduler;
+
+/// Run programs of rdd on Apache DataFusion Ballista.
+///
+/// Anyone who reaches these servers can run programs as this user: use a trusted network.
+#[derive(Parser)]
+#[command(version)]
+struct Args {
+    #[command(subcommand)]
+    role: Role,
+    /// Where to keep programs and blocks [default: the temporary directory].
+    #[arg(long, global = true)]
+    directory: Option<PathBuf>,
+}
+
+#[derive(Subcommand)]
+enum Role {
+    /// Start a scheduler and executors on this host, and print the cluster's address.
+    Cluster(ClusterArgs),
+    /// Add an executor to a cluster. It ends with the scheduler.
+    Executor(executor::Args),
+}
+
+#[derive(clap::Args)]
+struct ClusterArgs {
+    /// Address for programs and executors. The next port is used too; port 0 selects free ones.
+    #[arg(long, default_value = "127.0.0.1:50050")]
+    listen: SocketAddr,
+    /// Number of executors on this host.
+    #[arg(long, default_value_t = 2)]
+    executors: u16,
+    /// Concurrent tasks per executor [default: its share of the processors].
+    #[arg(long)]
+    slots: Option<NonZeroU16>,
+    /// Run this command with RDD_ADDRESS set, then stop with its exit code.
+    #[arg(last = true)]
+    command: Vec<OsString>,
+}
+
+fn main() -> ExitCode {
+    run(cli_output::arguments()).unwrap_or_else(|error| {
+        eprintln!("rdd-ballista: {error:#}");
+        ExitCode::FAILURE
+    })
+}
+
+fn run(args: Args) -> Result<ExitCode> {
+    let parent = args.directory.unwrap_or_else(std::env::temp_dir);
+    let directory = private_directory(&parent)?;
+    let runtime = tokio::runtime::Runtime::new()?;
+    let result = runtime.block_on(async {
+        let mut terminate = signal(SignalKind::terminate())?;
+        let serve = async {
+            match &args.role {
+                Role::Cluster(args) => cluster(args, directory.path()).await,
+                Role::Executor(args) => executor::serve(args, directory.path())
+                    .await
+                    .map(|()| ExitCode::SUCCESS),
+            }
+        };
+        tokio::select! {
+            result = serve => result,
+            _ = tokio::signal::ctrl_c() => Ok(ExitCode::from(130)),
+            _ = terminate.recv() => Ok(ExitCode::from(143)),
+        }
+    });
+    // Threads that wait for workers and connections use the runtime until the process exits.
+    std::mem::forget(runtime);
+    result
+}
+
+async fn cluster(args: &ClusterArgs, directory: &Path) -> Result<ExitCode> {
+    if args.listen.ip().is_unspecified() {
+        bail!(
+            "other hosts cannot connect to {}: pass this host's address to --listen",
+            args.listen.ip()
+        );
+    }
+    let listener = listen(args.listen)?;
+    let address = format!("ballista://{}", listener.local_addr()?);
+    let scheduler_address = SocketAddr::new(args.listen.ip(), next_port(args.listen.port())?);
+    let scheduler = Scheduler::start(listen(scheduler_address)?).await?;
+    tokio::spawn(gateway::serve(
+        listener,
+        scheduler.clone(),
+        directory.to_owned(),
+    ));
+    let mut executors = Vec::new();
+    for _ in 0..args.executors {
+        let slots = slots(args.slots, args.executors).to_string();
+        let mut command = Command::new(std::env::current_exe()?);
+        command.args(["executor", &address, "--slots", &slots]);
+        command.arg("--directory").arg(directory);
+        command.stdin(Stdio::null()).kill_on_drop(true);
+        executors.push(command.spawn().context("cannot start an executor")?);
+    }
+    while scheduler.status().await.executors.len() < executors.len() {
+        for executor in &mut executors {
+            if let Some(status) = executor.try_wait()? {
+                bail!("an executor ended with {status}");
+            }
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    let Some((program, arguments)) = args.command.split_first() else {
+        cli_output::println!("{address}");
+        return std::future::pending().await;
+    };
+    let mut command = Command::new(program);
+    command.args(arguments).env(ADDRESS_VARIABLE, address);
+    let status = command.kill_on_drop(true).status().await;
+    let status = status.with_context(|| format!("cannot run {}", program.display()))?;
+    let code = status.code().and_then(|code| u8::try_from(code).ok());
+    Ok(code.map_or(ExitCode::FAILURE, ExitCode::from))
+}
+
+/// Connections inherit the options. Ballista's scheduler does not disable Nagle's algorithm itself.
+fn listen(address: SocketAddr) -> Result<TcpListener> {
+    let socket = if address.is_ipv4() {
+        TcpSocket::new_v4()
+    } else {
+        TcpSocket::new_v6()
+    }?;
+    socket.set_reuseaddr(true)?;
+    socket.set_nodelay(true)?;
+    socket.set_keepalive(true)?;
+    let listener = socket.bind(address).and_then(|()| socket.listen(1024));
+    listener.with_context(|| format!("cannot listen on {address}"))
+}
+
+/// The second port of a server; any free one if the first is.
+fn next_port(port: u16) -> Result<u16> {
+    let next = port.checked_add(u16::from(port > 0));
+    next.context("the next port is needed too: choose one below 65535")
+}
+
+fn slots(chosen: Option<NonZeroU16>, executors: u16) -> usize {
+    let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    chosen.map_or(processors.div_ceil(executors.into()), |slots| {
+        slots.get().into()
+    })
+}
+
+fn private_directory(parent: &Path) -> Result<tempfile::TempDir> {
+    let directory = tempfile::Builder::new()
+        .prefix("rdd-ballista-")
+        .permissions(PermissionsExt::from_mode(0o700))
+        .tempdir_in(parent);
+    directory.with_context(|| format!("cannot create a directory in {}", parent.display()))
+}
+
+/// A number that names a session or file, also across restarts.
+fn random_number() -> u64 {
+    uuid::Uuid::new_v4().as_u64_pair().1
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

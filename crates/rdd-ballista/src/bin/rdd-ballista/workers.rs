@@ -1,0 +1,258 @@
+//! An executor's workers: processes of a session's program, one per concurrent task.
+
+use std::collections::HashMap;
+use std::fs::{self, File};
+use std::io::{ErrorKind, Read, Seek, SeekFrom};
+use std::net::Shutdown;
+use std::ops::Range;
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::{Arc, Mutex, Weak};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use rdd::cluster_protocol::{
+    Blob, Gateway, Invocation, Location, Request, WORKER_VARIABLE, WorkerRequest, WorkerSetup,
+    from_bytes, receive, send, to_bytes,
+};
+use tempfile::NamedTempFile;
+
+use crate::flight::BlockFiles;
+use crate::plan::Submission;
+use crate::{locked, private_directory, random_number};
+
+#[derive(Debug)]
+pub(crate) struct Workers {
+    gateway: String,
+    files: BlockFiles,
+    /// Also held while a program is written or started: a child that inherited the open file would
+    /// make its start fail with `ETXTBSY`.
+    sessions: Mutex<HashMap<u64, Arc<Session>>>,
+}
+
+#[derive(Debug)]
+struct Session {
+    number: u64,
+    directory: PathBuf,
+    invocation: Invocation,
+    idle: Mutex<Vec<Worker>>,
+    /// The connections to all workers, to interrupt their tasks when the session ends.
+    streams: Mutex<Vec<Weak<UnixStream>>>,
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        locked(&self.idle).clear();
+        // Remaining files go with the executor's directory.
+        let _ = fs::remove_dir_all(&self.directory);
+    }
+}
+
+#[derive(Debug)]
+struct Worker {
+    process: Process,
+    stream: Arc<UnixStream>,
+}
+
+impl Workers {
+    pub(crate) fn new(gateway: &str, files: BlockFiles) -> Self {
+        Self {
+            gateway: gateway.to_owned(),
+            files,
+            sessions: Mutex::default(),
+        }
+    }
+
+    /// Runs a task. Its failure goes to the driver, since Ballista would abort the whole stage.
+    pub(crate) fn run(self: &Arc<Self>, submission: Submission, partition: u64) {
+        let Err(error) = self.try_run(submission, partition) else {
+            return;
+        };
+        let message = format!("executor {}: {error:#}", self.files.address);
+        let reported =
+            Gateway::attach(&self.gateway, submission.session).and_then(|mut gateway| {
+                let report = to_bytes(&Err::<(), _>(&message))?;
+                gateway.put(Blob::Report(submission.number, partition), report)
+            });
+        if let Err(error) = reported {
+            eprintln!("rdd-ballista: {message} (not reported: {error})");
+        }
+    }
+
+    fn try_run(self: &Arc<Self>, submission: Submission, partition: u64) -> Result<()> {
+        let session = self.session(submission.session)?;
+        let idle = locked(&session.idle).pop();
+        let mut worker = idle.map_or_else(|| self.start_worker(&session), Ok)?;
+        let (mut stream, mut downloads) = (&*worker.stream, None);
+        let mut sent = send(&mut stream, &(submission.number, partition));
+        loop {
+            sent = match sent.and_then(|()| receive(&mut stream)) {
+                Ok(WorkerRequest::Create) => {
+                    let (executor, file) = (self.files.address.clone(), random_number());
+                    let path = self.files.path(session.number, file)?;
+                    fs::create_dir_all(path.with_file_name(""))?;
+                    send(&mut stream, &(Location { executor, file }, path))
+                }
+                Ok(WorkerRequest::Fetch(location, range)) => {
+                    let fetched = self.fetch(&session, &location, range, &mut downloads);
+                    send(&mut stream, &fetched.map_err(|error| format!("{error:#}")))
+                }
+                Ok(WorkerRequest::Done) => break,
+                Err(_) => return Err(worker.process.failure()?),
+            };
+        }
+        locked(&session.idle).push(worker);
+        Ok(())
+    }
+
+    fn fetch(
+        &self,
+        session: &Session,
+        location: &Location,
+        range: Range<u64>,
+        downloads: &mut Option<NamedTempFile>,
+    ) -> Result<(PathBuf, Range<u64>)> {
+        if location.executor == self.files.address {
+            return Ok((self.files.path(session.number, location.file)?, range));
+        }
+        let file = match downloads {
+            Some(file) => file,
+            None => downloads.insert(NamedTempFile::new_in(&session.directory)?),
+        };
+        let start = file.stream_position()?;
+        self.files
+            .download(session.number, location, range, file.as_file())?;
+        Ok((file.path().to_owned(), start..file.stream_position()?))
+    }
+
+    /// Returns a session. The first call downloads its program.
+    fn session(self: &Arc<Self>, number: u64) -> Result<Arc<Session>> {
+        let mut sessions = locked(&self.sessions);
+        if let Some(session) = sessions.get(&number) {
+            return Ok(session.clone());
+        }
+        let mut gateway = Gateway::attach(&self.gateway, number)?;
+        let session = Arc::new(Session {
+            number,
+            directory: self.files.directory(number),
+            invocation: from_bytes(&gateway.get(Blob::Invocation)?)?,
+            idle: Mutex::default(),
+            streams: Mutex::default(),
+        });
+        let program = session.directory.join(PROGRAM);
+        fs::create_dir_all(&session.directory)?;
+        fs::write(&program, gateway.get(Blob::Program)?)?;
+        fs::set_permissions(program, PermissionsExt::from_mode(0o700))?;
+        let (workers, watched) = (self.clone(), session.clone());
+        thread::Builder::new().spawn(move || {
+            // An error means that the gateway is gone, and the session with it.
+            let _ = gateway.call::<()>(&Request::AwaitEnd);
+            locked(&workers.sessions).remove(&number);
+            for stream in locked(&watched.streams).iter().filter_map(Weak::upgrade) {
+                let _ = stream.shutdown(Shutdown::Both);
+            }
+        })?;
+        sessions.insert(number, session.clone());
+        Ok(session)
+    }
+
+    fn start_worker(&self, session: &Session) -> Result<Worker> {
+        // The session's directory may be too long for a socket address.
+        let directory = private_directory(&std::env::temp_dir())?;
+        let socket = directory.path().join("socket");
+        let listener = UnixListener::bind(&socket)?;
+        listener.set_nonblocking(true)?;
+        let mut process = {
+            let _sessions = locked(&self.sessions);
+            Process::start(session, &socket)?
+        };
+        loop {
+            thread::sleep(Duration::from_millis(2));
+            let sessions = locked(&self.sessions);
+            ensure!(
+                sessions.contains_key(&session.number),
+                "the program has ended"
+            );
+            match listener.accept() {
+                Ok((mut stream, _)) => {
+                    stream.set_nonblocking(false)?;
+                    let setup = WorkerSetup {
+                        gateway: self.gateway.clone(),
+                        session: session.number,
+                        directory: session.directory.clone(),
+                    };
+                    send(&mut stream, &setup)?;
+                    let stream = Arc::new(stream);
+                    locked(&session.streams).push(Arc::downgrade(&stream));
+                    return Ok(Worker { process, stream });
+                }
+                Err(error) if error.kind() != ErrorKind::WouldBlock => return Err(error.into()),
+                Err(_) if process.child.try_wait()?.is_some() => {
+                    let advice = "the program must connect in a worker too, with only its \
+                                  arguments and the variables that begin with RDD_";
+                    return Err(process.failure()?.context(advice));
+                }
+                Err(_) => {}
+            }
+        }
+    }
+}
+
+/// The file name of a session's executable.
+const PROGRAM: &str = "rdd-worker";
+
+/// A process that is killed on drop.
+#[derive(Debug)]
+struct Process {
+    child: Child,
+    stderr: File,
+}
+
+impl Process {
+    fn start(session: &Session, socket: &Path) -> Result<Self> {
+        let invocation = &session.invocation;
+        let stderr = tempfile::tempfile_in(&session.directory)?;
+        let mut command = Command::new(session.directory.join(PROGRAM));
+        if let Some((name, arguments)) = invocation.arguments.split_first() {
+            command.arg0(name).args(arguments);
+        }
+        if Path::new(&invocation.directory).is_dir() {
+            command.current_dir(&invocation.directory);
+        }
+        let child = command
+            .envs(invocation.variables.iter().cloned())
+            .env(WORKER_VARIABLE, socket)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(stderr.try_clone()?)
+            .spawn()
+            .context("cannot start the program: build it for this host")?;
+        Ok(Self { child, stderr })
+    }
+
+    /// Describes the end of the process, with the last part of its standard error.
+    fn failure(&mut self) -> Result<anyhow::Error> {
+        self.child.kill()?;
+        let status = self.child.wait()?;
+        let start = self.stderr.metadata()?.len().saturating_sub(2_000);
+        self.stderr.seek(SeekFrom::Start(start))?;
+        let mut text = Vec::new();
+        self.stderr.read_to_end(&mut text)?;
+        let text = format!(
+            "the worker ended ({status}) {}",
+            String::from_utf8_lossy(&text)
+        );
+        Ok(anyhow!("{}", text.trim_end()))
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
