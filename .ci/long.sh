@@ -78,11 +78,8 @@ step_sources() {
 }
 
 step_ballista() {
-  local cluster=(cargo run -q --manifest-path crates/rdd-ballista/Cargo.toml --example cluster --)
-  "${cluster[@]}" sums | grep "100000 keys, sum 1500000"
-  "${cluster[@]}" sums --kill | grep "an executor died"
-  "${cluster[@]}" pagerank --size 100000 | grep "pages ranked"
-  "${cluster[@]}" pagerank --size 100000 --kill | grep "an executor died"
+  install_programs ip:iproute2
+  cargo test --manifest-path crates/rdd-ballista/Cargo.toml
 }
 
 # Compares the APIs of the published crates with the last release.
