@@ -8,7 +8,6 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 

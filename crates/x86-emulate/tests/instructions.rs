@@ -109,7 +109,7 @@ fn vector_registers_are_fetched_on_demand() {
     assert_eq!(done, Err(Error::NeedsVectors));
     assert_eq!(state, before);
 
-    let mut vectors = x86_emulate::State::INITIAL_VECTORS;
+    let mut vectors = State::INITIAL_VECTORS;
     vectors[176..192].copy_from_slice(&[0x11; 16]);
     state.vectors = Some(vectors);
     let done = emulator.execute(&mut state, movups, &mut memory);

@@ -320,7 +320,7 @@ impl DriverRing {
     fn start(&self, socket: &mut Socket, index: usize) -> Result<()> {
         let config = self.queue.config().config();
         let (kick, call) = (self.kick.as_fd(), self.call.as_fd());
-        frontend::start_ring(socket, index.try_into()?, &config, USER, kick, call)?;
+        frontend::start_ring(socket, index.try_into()?, config, USER, kick, call)?;
         Ok(())
     }
 }

@@ -4,7 +4,7 @@
 use arbitrary::{Result, Unstructured};
 use guest_paging::x86::{Access, Pdptes, Processor, Registers, Vendor};
 
-use paging_model::arena::{REGIONS, Random};
+use paging_model::arena::{self, REGIONS, Random};
 use paging_model::model::{Image, WalkRequest};
 
 /// Reads a processor, its registers, paging structures and accesses from `data`, in this order.
