@@ -250,8 +250,7 @@ impl<S: Storage> Wal<S> {
         } = Segment::read(&self.storage, number)?;
         let names = [log_name(number), ids_name(number)];
         for ((name, bytes), holes) in names.iter().zip([log, ids]).zip(holes) {
-            let zeros = bytes.iter().rev().take_while(|&&byte| byte == 0).count();
-            let end = bytes.len() - zeros;
+            let end = used_length(&bytes);
             let mut start = 0;
             // Data that cannot be read now may be readable later.
             for hole in holes.into_iter().chain(iter::once(end..end)) {
@@ -546,6 +545,14 @@ impl<S: Storage> Wal<S> {
         history::remove(&mut self.storage, &ids_name(number))?;
         history::remove(&mut self.storage, &log_name(number))
     }
+}
+
+/// The length without trailing zeros. Compares whole blocks, because most of a segment is zeros.
+fn used_length(mut bytes: &[u8]) -> usize {
+    while let Some(rest) = bytes.strip_suffix(&ZEROS[..512]) {
+        bytes = rest;
+    }
+    bytes.len() - bytes.iter().rev().take_while(|&&byte| byte == 0).count()
 }
 
 fn record_bytes(payload: &[u8]) -> u64 {
