@@ -87,7 +87,10 @@ impl Raft {
         // The entries there are only on disk: the end of the follower's own log is the best guess,
         // and if it is wrong a snapshot is sent.
         let only_on_disk = hint.index < self.log.base().index && self.archive <= hint.index.max(1);
-        let agreed = if only_on_disk && hint.index < prev {
+        // A log that ends before the archive needs the snapshot. Probing backwards would read the
+        // whole archive first, one entry per round trip.
+        let before_archive = hint.index < self.archive && self.archive <= self.log.base().index;
+        let agreed = if (only_on_disk || before_archive) && hint.index < prev {
             hint.index
         } else {
             progress.needs_snapshot = only_on_disk;

@@ -112,3 +112,27 @@ fn snapshot_chunks_are_sent_once() {
     let line_time = size / BYTES_PER_MICROSECOND;
     assert!(done < Some(line_time + line_time / 4), "{done:?} us");
 }
+
+#[test]
+fn follower_behind_the_archive_gets_the_snapshot_without_disk_reads() {
+    let empty = Boot::first(Membership::of([1, 2]));
+    let (mut boot, last) = (empty.clone(), Position { term: 1, index: 90 });
+    boot.snapshot = Snapshot::new(last, empty.snapshot.membership().clone(), Arc::from([7]));
+    (boot.hard_state.term, boot.applied) = (1, last.index);
+    let (mut leader, mut follower) = (server(1, &boot), server(2, &empty));
+    let (mut there, mut back) = (Line::default(), Line::default());
+    leader.set_archive(50);
+    leader.campaign(0);
+    for now in (0..5_000).step_by(50) {
+        while let Some(message) = back.arrived(now) {
+            leader.receive(now, 2, message).unwrap();
+        }
+        settle(&mut leader, now, 2, &mut there);
+        assert_eq!(leader.wanted(), None);
+        while let Some(message) = there.arrived(now) {
+            follower.receive(now, 1, message).unwrap();
+        }
+        settle(&mut follower, now, 1, &mut back);
+    }
+    assert_eq!(follower.log().snapshot().last(), last);
+}
