@@ -209,6 +209,7 @@ impl<P: Program> Client<P> {
             return Err(ClientError::Refused(reason.to_owned()));
         }
         let deadline = Instant::now() + self.timeout.min(TIMEOUT_MAX);
+        let mut previous = String::new();
         loop {
             let problem = match self.attempt(request, deadline) {
                 Ok(Reply::NotLeader { leader }) => {
@@ -225,9 +226,14 @@ impl<P: Program> Client<P> {
                 }
             };
             if Instant::now() + RETRY_BACKOFF >= deadline {
-                return Err(ClientError::Timeout(problem));
+                // The deadline may have cut the last attempt short, which would hide the cause.
+                let mut problems = vec![previous, problem];
+                problems.dedup();
+                problems.retain(|problem| !problem.is_empty());
+                return Err(ClientError::Timeout(problems.join("; then ")));
             }
             if !problem.is_empty() {
+                previous = problem;
                 thread::sleep(RETRY_BACKOFF);
             }
         }
