@@ -285,12 +285,13 @@ impl Contender for ByHand<'_> {
         // borrows.
         let avail = unsafe { std::slice::from_raw_parts(self.avail, usize::from(SIZE) + 3) };
         let descriptors =
-            // SAFETY: as above, for the descriptor table of `SIZE` entries.
+            // SAFETY: the descriptor table of `SIZE` entries is in the memory that `driver`
+            // borrows.
             unsafe { std::slice::from_raw_parts(self.descriptors, 2 * usize::from(SIZE)) };
-        // SAFETY: as above, for the used ring.
+        // SAFETY: `used` points to the used ring, which is in the memory that `driver` borrows.
         let used = unsafe { std::slice::from_raw_parts(self.used, 4 * usize::from(SIZE) + 3) };
         let elements =
-            // SAFETY: as above; the ring starts at a multiple of 4.
+            // SAFETY: the used ring is 4-byte aligned, and in the memory that `driver` borrows.
             unsafe { std::slice::from_raw_parts(self.elements, 2 * usize::from(SIZE) + 1) };
         let mut next = self.next;
         let old = next;

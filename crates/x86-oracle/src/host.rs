@@ -310,7 +310,7 @@ extern "C" fn handler(_signal: i32, _info: *mut libc::siginfo_t, context: *mut l
     }
     child.started = true;
     child.steps = 0;
-    // SAFETY: `current < count`, as above.
+    // SAFETY: `current < count`, since the child exits when `current` reaches `count`.
     let slot = unsafe { &*child.shared.slot(header.current) };
     load(context, &slot.state, child.code);
 }
@@ -397,20 +397,20 @@ fn load(context: &mut libc::ucontext_t, state: &State, code: *mut u8) {
     let xstate_bv = fpregs.wrapping_add(512);
     // SAFETY: frames are XSAVE images on processors with FSGSBASE, because they all have XSAVE.
     let components = unsafe { xstate_bv.read() };
-    // SAFETY: as above.
+    // SAFETY: `xstate_bv` is in the XSAVE header of the signal frame, which is writable.
     unsafe { xstate_bv.write(components | 3) };
     if is_x86_feature_detected!("avx") {
         let upper = fpregs.wrapping_add(YMM_UPPER);
         // SAFETY: as in `capture`.
         unsafe { ptr::copy_nonoverlapping(state.ymm_upper.as_ptr(), upper, 256) };
-        // SAFETY: as above; bit 2 is AVX.
+        // SAFETY: `xstate_bv` is in the signal frame's XSAVE header. Bit 2 is AVX.
         unsafe { xstate_bv.write(components | 7) };
     }
     let offset = (state.code_address() - CODE) as usize;
     assert!(offset + state.len <= PAGE);
     // SAFETY: `code` is the writable mapping of the code page.
     unsafe { ptr::write_bytes(code, 0xcc, PAGE) };
-    // SAFETY: as above, and the range was checked.
+    // SAFETY: `code` is the writable mapping of the code page, and the range was just checked.
     unsafe { ptr::copy_nonoverlapping(state.code.as_ptr(), code.wrapping_add(offset), state.len) };
     for (at, bytes) in [(DATA, &state.data), (STACK, &state.stack)] {
         let page = ptr::without_provenance_mut::<u8>(at as usize);
@@ -467,7 +467,7 @@ fn set_segments(state: &State) {
             in(reg) ds, in(reg) es, in(reg) fs, in(reg) gs);
     }
     if state.mode == Mode::Long {
-        // SAFETY: as above.
+        // SAFETY: nothing here uses GS, so its base may change.
         unsafe { asm!("wrgsbase {}", in(reg) state.gs_base) };
     }
 }

@@ -82,7 +82,7 @@ extern "C" fn plain(signal: c_int) {
 
 extern "C" fn detailed(signal: c_int, details: *mut libc::siginfo_t, context: *mut c_void) {
     on_signal();
-    // SAFETY: as above.
+    // SAFETY: `sigaction` was given a three-argument (`SA_SIGINFO`) handler for this signal.
     let handler: Detailed = unsafe { transmute(handler(signal)) };
     handler(signal, details, context);
 }

@@ -24,7 +24,8 @@ unsafe fn redirected(path: *const c_char) -> *const c_char {
 unsafe fn status_at(dirfd: c_int, path: *const c_char, to: *mut c_void, flags: c_int) -> c_int {
     // SAFETY: the caller upholds this function's contract.
     let path = unsafe { redirected(path) };
-    // SAFETY: as above; on x86-64 the C library's structure is the kernel's.
+    // SAFETY: `path` is the caller's C string or a static one, and the caller provides a writable
+    // `stat` at `to`. On x86-64 the C library's structure is the kernel's.
     to_int(unsafe { libc::syscall(libc::SYS_newfstatat, dirfd, path, to, flags) })
 }
 
@@ -35,7 +36,7 @@ unsafe fn access_at(dirfd: c_int, path: *const c_char, mode: c_int, flags: c_int
     // SAFETY: the caller upholds this function's contract.
     let path = unsafe { redirected(path) };
     if flags != 0 {
-        // SAFETY: as above.
+        // SAFETY: `path` is the caller's C string or a static one, and is only read.
         let result =
             to_int(unsafe { libc::syscall(libc::SYS_faccessat2, dirfd, path, mode, flags) });
         // Linux has this call since 5.8.
@@ -43,7 +44,7 @@ unsafe fn access_at(dirfd: c_int, path: *const c_char, mode: c_int, flags: c_int
             return result;
         }
     }
-    // SAFETY: as above.
+    // SAFETY: `path` is the caller's C string or a static one, and is only read.
     to_int(unsafe { libc::syscall(libc::SYS_faccessat, dirfd, path, mode) })
 }
 
@@ -76,6 +77,7 @@ unsafe extern "C" fn statx(
 ) -> c_int {
     // SAFETY: the caller upholds this function's contract.
     let path = unsafe { redirected(path) };
-    // SAFETY: as above.
+    // SAFETY: `path` is the caller's C string or a static one, and the caller provides a writable
+    // `statx` at `to`.
     to_int(unsafe { libc::syscall(libc::SYS_statx, dirfd, path, flags, mask, to) })
 }

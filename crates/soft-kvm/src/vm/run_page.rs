@@ -55,7 +55,7 @@ pub(crate) struct RunPage(*mut kvm_run);
 // SAFETY: all accesses use raw pointers, never references, since the VMM's signal handlers may
 // write to the pages at any time.
 unsafe impl Send for RunPage {}
-// SAFETY: as above.
+// SAFETY: threads access the pages through raw pointers, which assume no exclusive access.
 unsafe impl Sync for RunPage {}
 
 impl RunPage {
@@ -89,7 +89,7 @@ impl RunPage {
     }
 
     fn write<T>(&self, offset: usize, value: T) {
-        // SAFETY: as above.
+        // SAFETY: all offsets are of fields in the writable mapping, each aligned for its type.
         unsafe { self.field::<T>(offset).write_volatile(value) };
     }
 
@@ -279,7 +279,7 @@ impl CoalescedRing {
         // SAFETY: the page starts with two words: the VMM's read index and our write index.
         let first = unsafe { self.0.read_volatile() };
         let last_ptr = self.0.wrapping_add(1);
-        // SAFETY: as above.
+        // SAFETY: `last_ptr` is the write index, the second word of the mapped page.
         let last = unsafe { last_ptr.read_volatile() } % RING_ENTRIES;
         let next = (last + 1) % RING_ENTRIES;
         if next == first {
@@ -296,7 +296,7 @@ impl CoalescedRing {
         let to = self.0.cast::<u8>().wrapping_add(at).cast();
         // SAFETY: an entry of the page, which is aligned for it.
         unsafe { ptr::write_volatile(to, entry) };
-        // SAFETY: as above.
+        // SAFETY: `last_ptr` is the write index, the second word of the mapped page.
         unsafe { last_ptr.write_volatile(next) };
         true
     }

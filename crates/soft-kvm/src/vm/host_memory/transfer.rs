@@ -54,7 +54,7 @@ fn restore_properties(old: &Mapping) {
         unsafe { libc::madvise(start, length, advice) };
     }
     if old.is_locked() {
-        // SAFETY: as above.
+        // SAFETY: `mlock` does not change the contents of memory.
         unsafe { libc::mlock(start, length) };
     }
 }
