@@ -128,7 +128,7 @@ fn calls_avoid_interpreter() {
         guest.cpu.set_translation(Some(2));
         assert_eq!(guest.run(), Exit::Halt);
         let stats = guest.cpu.translator_stats();
-        // Of 120 calls.
+        // The guest makes 120 calls.
         assert!(
             stats.simulated < 10 && stats.entries < 40,
             "{way:?}: {stats:?}"

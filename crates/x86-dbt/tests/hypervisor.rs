@@ -18,7 +18,7 @@ type Access = (u32, Option<u64>, bool);
 struct Host {
     calls: Vec<([u64; 5], u8, bool)>,
     accesses: Vec<Access>,
-    /// What it answers to the next accesses.
+    /// Responses to the next MSR accesses.
     answers: Vec<Option<MsrAnswer>>,
 }
 
@@ -113,7 +113,7 @@ fn hypervisor_handles_msrs_now_or_deferred() {
     const LSTAR: u32 = 0xc000_0082;
     let mut guest = Guest::long_mode(copy_to_lstar);
     let mut host = Host {
-        // From the last one.
+        // Responses are consumed in reverse order.
         answers: vec![
             Some(MsrAnswer::Done(0)),
             Some(MsrAnswer::Done(0x1234_0000_5678)),

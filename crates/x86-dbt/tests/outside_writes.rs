@@ -1,5 +1,5 @@
-//! Code that others change without notice: it runs once its page is mapped anew, and without paging
-//! once such changes are expected.
+//! Externally modified code takes effect once its page is remapped or, without paging, once
+//! external writes are announced.
 
 use crate::common::{CODE, Guest};
 use iced_x86::code_asm::*;

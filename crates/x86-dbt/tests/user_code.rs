@@ -1,5 +1,5 @@
-//! User code that is executed elsewhere: where runs end for it, the state that is handed over, and
-//! what the other side must flush.
+//! Native execution of user code: where runs stop for it, the state that is handed over, and the
+//! invalidations that are reported.
 
 use crate::common::{CODE, Guest, assembled};
 use iced_x86::code_asm::*;

@@ -240,7 +240,7 @@ fn avx_must_be_offered_and_enabled() {
         a.xor(ecx, ecx).unwrap();
         a.xgetbv().unwrap();
     };
-    // CPUID does not report them.
+    // CPUID does not report AVX or BMI.
     for assemble in [avx, bmi] {
         assert_eq!(
             exception(Guest::long_mode(assemble)),

@@ -35,7 +35,7 @@ pub(super) struct Access {
     /// The registers that the address is made of.
     pub(super) base: Register,
     pub(super) index: Register,
-    /// Their distance from the address; with RIP as base the address.
+    /// The displacement that is added to the registers; the absolute address if the base is RIP.
     pub(super) displacement: u64,
 }
 
@@ -110,7 +110,7 @@ impl Access {
         }
     }
 
-    /// What LEAVE pops.
+    /// The stack access with which LEAVE pops the frame pointer.
     pub(super) fn leave(word: u8) -> Self {
         Self {
             is_on_stack: false,
@@ -152,7 +152,8 @@ impl Lowering<'_> {
         }
     }
 
-    /// Likewise of a 16-bit address, whose registers are all in the host's of the same name.
+    /// Like `offset`, for 16-bit addressing, whose registers all live in the host registers of the
+    /// same name.
     fn short_offset(&mut self, i: &Instruction) {
         let constant = i.memory_displacement64() & 0xffff;
         let displacement = constant as i32;
@@ -172,7 +173,7 @@ impl Lowering<'_> {
         self.code.movzx16(S0, S0);
     }
 
-    /// Cuts what is in S0 to as many bits as `op`'s address has.
+    /// Truncates S0 to the address size of instruction `op`.
     pub(super) fn wrap_address(&mut self, op: usize) {
         match self.guest.details[op].address_mask {
             0xffff => self.code.movzx16(S0, S0),
@@ -189,15 +190,15 @@ impl Lowering<'_> {
         }
     }
 
-    /// Likewise, with a check that is not shared.
+    /// Like `reach`, but never shares its TLB check with another access.
     pub(super) fn reach_alone(&mut self, op: usize, i: &Instruction, access: Access) {
         self.offset(op, i);
         self.enter_segment(i.memory_segment(), access);
         self.check(access);
     }
 
-    /// From the linear address in S0 to a host address, or exits to the interpreter. Clobbers S1
-    /// and the flags.
+    /// Translates the linear address in S0 to a host address, or exits to the interpreter. Clobbers
+    /// S1 and the flags.
     pub(super) fn check(&mut self, access: Access) {
         self.release_flags();
         match self.pin(access) {
@@ -354,8 +355,8 @@ impl Lowering<'_> {
         })
     }
 
-    /// One of the pins of loops: the same for one base register in one unit, wherever its page is
-    /// mapped.
+    /// Selects the pin (a one-page TLB entry) for a loop's accesses through `base`. The choice does
+    /// not depend on the address at which the unit's page is mapped.
     fn loop_pin(&self, base: Register) -> usize {
         let base = if base == Register::None {
             0
@@ -367,7 +368,7 @@ impl Lowering<'_> {
     }
 }
 
-/// The pin of a program's stack; those of loops are the others.
+/// Index of the pin for a program's stack page. Loops use the remaining pins.
 const STACK_PIN: usize = PINS_EACH - 1;
 
 /// `look_up_page` turns a page number into an entry's place by a shift.

@@ -64,7 +64,7 @@ pub(super) enum Counted {
 /// A repeated string instruction without a condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Text {
-    /// It copies, rather than fills.
+    /// True for MOVS, false for STOS.
     pub(super) moves: bool,
     /// Bytes of an element.
     pub(super) size: u8,
@@ -100,7 +100,7 @@ pub(super) enum Registers {
     Ymm,
     /// The x87 registers, and with them the XMM registers; the x87 pointers stay.
     Mmx,
-    /// Likewise, and the pointers change.
+    /// Like `Mmx`, but the instruction also updates the x87 pointers.
     X87,
 }
 
@@ -431,7 +431,7 @@ fn is_plain_mov(i: &Instruction) -> bool {
             | Code::Mov_moffs32_EAX
             | Code::Mov_moffs64_RAX
     );
-    // But for 64-bit code any address fits where a register's displacement stands.
+    // Outside 64-bit code, every absolute address fits in a ModRM displacement.
     plain(0) && plain(1) && (!absolute || i.code_size() != CodeSize::Code64)
 }
 

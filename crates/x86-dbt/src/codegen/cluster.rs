@@ -12,7 +12,7 @@ use iced_x86::{
     ConditionCode, Decoder, DecoderOptions, FlowControl, Instruction, Mnemonic, OpKind,
 };
 
-/// When instructions are near enough to be one cluster.
+/// Limits within which nearby exiting instructions are merged into one cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClusterPolicy {
     /// Most instructions that do not exit between two that do.
@@ -22,7 +22,7 @@ pub struct ClusterPolicy {
 }
 
 impl Default for ClusterPolicy {
-    /// For exits of some microseconds, as hardware virtualization has.
+    /// Limits suited to exits that cost a few microseconds, as under hardware virtualization.
     fn default() -> Self {
         Self {
             gap: 16,
@@ -36,22 +36,22 @@ impl Default for ClusterPolicy {
 pub struct Cluster {
     /// Offsets in the code segment, from the first instruction to after the last.
     pub rip: Range<u64>,
-    /// Instructions in it.
+    /// Number of instructions in the cluster.
     pub instructions: usize,
-    /// How many of them exit.
+    /// Number of instructions in the cluster that cause an exit.
     pub exits: usize,
     /// Whether it ends in a branch back into itself: a polling loop, most often.
     pub is_loop: bool,
 }
 
-/// What an instruction is to a [cluster](Cluster::by_role).
+/// The role of an instruction in a [cluster](Cluster::by_role).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterRole {
-    /// It exits.
+    /// The instruction causes an exit.
     Exits,
-    /// It may stand between two that do.
+    /// The instruction causes no exit, and may lie between two that do.
     Stays,
-    /// The cluster ends before it.
+    /// The cluster ends before this instruction.
     Ends,
 }
 
@@ -102,7 +102,7 @@ impl Cluster {
     ) -> Self {
         let mut is_first = true;
         Self::find(code, (rip, bits), policy, |instruction| {
-            // It has exited, whether or not `exits` says so.
+            // The first instruction caused the exit, regardless of what `exits` returns.
             let exit =
                 std::mem::take(&mut is_first) || !instruction.is_invalid() && exits(instruction);
             match instruction.flow_control() {
@@ -174,7 +174,7 @@ impl Cluster {
         cluster
     }
 
-    /// Whether one exit for all of it saves any.
+    /// Whether handling the whole cluster in one exit avoids further exits.
     #[must_use]
     pub fn is_worth_it(&self) -> bool {
         self.exits > 1 || self.is_loop

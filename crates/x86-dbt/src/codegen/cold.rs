@@ -17,9 +17,9 @@ use crate::memory::layout::Header;
 pub(super) struct LoopIteration {
     /// The state of the flags at the start of an iteration.
     pub(super) flags: Flags,
-    /// Its start, once the code is placed.
+    /// Code offset of the iteration, once it has been emitted.
     pub(super) start: Option<usize>,
-    /// Jumps to it from earlier code.
+    /// Jumps to the iteration from earlier code.
     pub(super) from: Vec<Fixup>,
 }
 
@@ -37,7 +37,7 @@ pub(super) enum Cold {
         flags: Flags,
         x87: Latest,
     },
-    /// Likewise for an instruction whose check is shared by others.
+    /// Like `Simulate`, for an instruction whose TLB check other accesses share.
     Lead {
         lead: Lead,
         op: usize,
@@ -46,7 +46,7 @@ pub(super) enum Cold {
         flags: Flags,
         x87: Latest,
     },
-    /// The stretch of `op` crosses a page, or its page cannot be accessed.
+    /// The range that `op` checks for its followers crosses a page, or its page cannot be accessed.
     Unshare { miss: Miss, op: usize },
     /// The unit is left after branch `op` in its rare direction.
     Leave {
@@ -232,10 +232,10 @@ impl Lowering<'_> {
         self.exit_loop();
     }
 
-    /// Likewise with the flags in the header.
+    /// Like `turn`, but with the guest's flags saved in the header.
     pub(super) fn turn_to_top(&mut self, executed: usize) {
         self.change_budget(Alu::Sub, executed);
-        // The unit is valid as long as it runs.
+        // No entry check is needed: a unit stays valid while it runs.
         let from = self.code.jcc(GREATER_EQUAL);
         self.code.bind(from, self.top);
         self.exit_loop();

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 
 use iced_x86::{Code, Encoder, Instruction, OpKind, Register};
 
-/// By instruction and operand, two bits each: whether it is known, and the answer.
+/// Cache for `takes_memory`, indexed by opcode. Each operand has a valid bit and a result bit.
 static KNOWN: [AtomicU8; CODES] = [const { AtomicU8::new(0) }; CODES];
 
 /// Whether memory can stand where `i` has general register `n`, one of the first four operands.

@@ -53,8 +53,8 @@ pub(crate) struct Code {
     pub(super) bound: Vec<(usize, usize)>,
     /// Words that hold addresses near the guest's code: see [`super::moved`].
     pub(super) addresses: PerOp<usize>,
-    /// Likewise in exits that also pass the number of their link or unit: the handler adds the
-    /// distance by which the unit has moved.
+    /// Like `addresses`, but in exits that also pass the number of their link or unit: the handler
+    /// adds the distance by which the unit has moved.
     pub(super) exits: PerOp<usize>,
     /// Half words that hold a [`super::site::Site`].
     pub(super) sites: PerOp<usize>,
@@ -68,14 +68,14 @@ pub(super) fn is_spilled(number: Reg) -> bool {
     matches!(number, 13..=15)
 }
 
-/// Where guest register `number` lives, of those that [`is_spilled`] names.
+/// Frame offset of guest register `number`, for which [`is_spilled`] must hold.
 pub(super) fn spill_slot(number: Reg) -> usize {
     offset_of!(Header, spill_slots) + usize::from(number - 13) * 8
 }
 
 impl Code {
-    /// Empty, with room for about so many bytes: a boot makes some 20,000 units, and would
-    /// otherwise grow these vectors a dozen times for each.
+    /// Creates an empty buffer preallocated for about `bytes` bytes: a boot translates some 20,000
+    /// units, and would otherwise grow these vectors a dozen times for each.
     pub(super) fn with_capacity(bytes: usize) -> Self {
         Self {
             bytes: Vec::with_capacity(bytes),
@@ -105,12 +105,12 @@ impl Code {
         self.rr(0x48, &[0x89], from, to);
     }
 
-    /// `mov to, from` of 32 bits, which clears the others.
+    /// 32-bit `mov to, from`, which clears the upper half of `to`.
     pub(super) fn mov32(&mut self, to: Reg, from: Reg) {
         self.rr(0, &[0x89], from, to);
     }
 
-    /// `mov to, from` of 16 bits, which leaves the others.
+    /// 16-bit `mov to, from`, which preserves the upper bits of `to`.
     pub(super) fn mov16(&mut self, to: Reg, from: Reg) {
         self.put(&[0x66]);
         self.rr(0, &[0x89], from, to);
@@ -188,7 +188,7 @@ impl Code {
         }
     }
 
-    /// The same on the way out through a link, or an entry check.
+    /// Like `mov_address`, for the exit path of a link or of an entry check.
     pub(super) fn mov_exit(&mut self, to: Reg, value: u64) {
         self.mov_address(to, value);
         if self.addresses.last().map(|at| at + size_of::<u64>()) == Some(self.here()) {
@@ -384,9 +384,9 @@ impl Code {
         self.mov(RAX, S1);
     }
 
-    /// The host's carry flag to the header; the others are lost. Clobbers S1.
+    /// Saves only the host's carry flag to the header; the other flags are lost. Clobbers S1.
     pub(super) fn save_carry(&mut self) {
-        // All ones or zeroes: AH has it in its lowest bit.
+        // SBB copies CF into every bit, including bit 0 of AH, where the saved image keeps it.
         self.alu(Alu::Sbb, true, S1, S1);
         self.store(S1, offset_of!(Header, flags));
     }
@@ -415,7 +415,7 @@ const WORD_MOVE: usize = 10;
 pub(crate) const LINK_BYTES: usize = 5;
 /// A link: a [`NOP`] for that jump, and the way out until then.
 pub(crate) const WHOLE_LINK: usize = 2 * LINK_BYTES;
-/// One of [`LINK_BYTES`].
+/// A NOP that is [`LINK_BYTES`] long.
 pub(crate) const NOP: [u8; LINK_BYTES] = [0x0f, 0x1f, 0x44, 0, 0];
 
 /// The jump from `at` to `target`.
@@ -424,14 +424,14 @@ pub(crate) fn jump(at: usize, target: usize) -> [u8; LINK_BYTES] {
     [0xe9, a, b, c, d]
 }
 
-/// The same as a call.
+/// Encodes a call from `at` to `target`.
 pub(crate) fn call(at: usize, target: usize) -> [u8; LINK_BYTES] {
     let [_, distance @ ..] = jump(at, target);
     let [a, b, c, d] = distance;
     [0xe8, a, b, c, d]
 }
 
-/// Where the call `code` at `at` leads.
+/// Decodes the target of the call instruction `code`, located at `at`.
 pub(crate) fn called(at: usize, code: [u8; LINK_BYTES]) -> usize {
     let [_, a, b, c, d] = code;
     (at + LINK_BYTES).wrapping_add_signed(i32::from_le_bytes([a, b, c, d]) as isize)

@@ -13,9 +13,9 @@ use crate::memory::layout::{AWAY, FETCH_PAGES, Header, PRESENT, UnitPages};
 /// Where code is entered, as offsets from its start.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Entries {
-    /// From anywhere. The code before it is for calls.
+    /// Entry point that checks the page's mapping first. The code before it is the entry for calls.
     pub(crate) checked: usize,
-    /// From code that knows that the page is mapped.
+    /// Entry point for code that knows that the page is mapped.
     pub(crate) start: usize,
 }
 

@@ -23,7 +23,8 @@ const RSP: Reg = 4;
 /// The registers that have changed places in a loop.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Exchanges {
-    /// A register of the header, and the one whose host register it has.
+    /// Pairs of a guest register that is normally spilled to the header, and the guest register
+    /// whose host register it borrows.
     pairs: Vec<(Reg, Reg)>,
     /// The number of instructions in the loop; 0 without pairs.
     pub(super) length: usize,
@@ -32,7 +33,7 @@ pub(crate) struct Exchanges {
 /// How a loop uses the general registers.
 #[derive(Default)]
 struct Uses {
-    /// The cost of each if it were in the header.
+    /// For each register, the cost of spilling it to the header.
     costs: [u32; 16],
     /// Registers that an instruction needs under their own name.
     fixed: [bool; 16],
@@ -75,7 +76,7 @@ impl Exchanges {
         }
     }
 
-    /// The same part of the register that `register` has changed places with.
+    /// Maps `register` to the same subregister of its exchange partner.
     fn other(&self, register: Register) -> Register {
         if !register.is_gpr() {
             return register;
@@ -127,7 +128,8 @@ impl Uses {
         }
     }
 
-    /// Pairs the most costly registers of the header with the least costly of the others.
+    /// Pairs the most costly spilled registers with the least costly ones that have a host
+    /// register.
     fn best_pairs(&self) -> Vec<(Reg, Reg)> {
         let cost = |number: &Reg| self.costs[usize::from(*number)];
         let (mut spilled, mut hosts): (Vec<_>, Vec<_>) = (0..16).partition(|&n| is_spilled(n));

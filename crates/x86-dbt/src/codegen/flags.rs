@@ -28,9 +28,9 @@ pub(super) struct Flags {
 /// The instruction from which the flags can be recomputed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Source {
-    /// The instruction that set them.
+    /// The instruction that set the flags.
     pub(super) op: usize,
-    /// One of its registers that has changed since: its old value is in
+    /// A register operand that has changed since: its old value is in
     /// [`crate::memory::layout::Header::operand`].
     pub(super) moved: Option<Register>,
 }
@@ -64,7 +64,8 @@ impl Flags {
 }
 
 impl Lowering<'_> {
-    /// Before code that clobbers the host's flags, and may need the guest's out of line.
+    /// Call before emitting code that clobbers the host's flags and whose slow path may need the
+    /// guest's flags.
     pub(super) fn release_flags(&mut self) {
         if self.flags.source.is_none() {
             self.spill_flags();
@@ -101,7 +102,7 @@ impl Lowering<'_> {
         }
     }
 
-    /// Before an instruction that needs the guest's flags in the host's. Clobbers S1.
+    /// Loads the guest's flags into the host's, for an instruction that needs them. Clobbers S1.
     pub(super) fn fill_flags(&mut self) {
         if self.flags.host {
             return;
@@ -117,7 +118,7 @@ impl Lowering<'_> {
         self.flags.host = true;
     }
 
-    /// Before instruction `op`, whose memory operand is at S0. Clobbers S1.
+    /// Prepares the flags for instruction `op`, whose memory operand is at S0. Clobbers S1.
     pub(super) fn prepare_flags(&mut self, op: usize, i: &Instruction) {
         self.define_flags(i);
         let needed = match flag_use(i) {
@@ -137,7 +138,7 @@ impl Lowering<'_> {
     /// count where [`Undefined::ByCount`] needs it. Clobbers S1.
     pub(super) fn keep_count(&mut self, op: usize, i: &Instruction) {
         if is_by_cl(i) {
-            // By the count that is already saved.
+            // Resolve undefined flags with the previously saved count before overwriting it.
             self.define_flags(i);
             if !self.are_flags_dead(op + 1) {
                 self.code.store(RCX, offset_of!(Header, count));
@@ -188,7 +189,7 @@ impl Lowering<'_> {
         self.is_loop
     }
 
-    /// After instruction `op`.
+    /// Updates the tracked location of the flags after instruction `op`.
     pub(super) fn settle_flags(&mut self, op: usize, i: &Instruction) {
         if matches!(flag_use(i), FlagUse::Overwrites | FlagUse::Changes { .. }) {
             let is_kept = is_remade(i)

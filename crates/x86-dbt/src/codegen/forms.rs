@@ -39,7 +39,7 @@ pub(super) fn long_form(code: Opcode) -> Opcode {
     }
 }
 
-/// The same operation with a register as destination and anything as source.
+/// Converts an `op r/m, reg` opcode to its `op reg, r/m` form.
 fn load_form(store_form: Opcode) -> Option<Opcode> {
     use Opcode as C;
     Some(match store_form {

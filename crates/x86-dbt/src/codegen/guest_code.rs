@@ -9,7 +9,7 @@ use crate::native::NativeOp;
 /// Consecutive instructions, of which only the last may jump out of the block.
 #[derive(Debug)]
 pub(crate) struct GuestCode<'a> {
-    /// Where the first is in linear memory, and in the code segment.
+    /// Linear address of the first instruction; `rip` is its offset in the code segment.
     pub(crate) linear: u64,
     pub(crate) rip: u64,
     /// Decoded from `bytes`, with the names of `exchanges` exchanged.
@@ -46,7 +46,7 @@ impl GuestCode<'_> {
 /// The interpreter's information about an instruction.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Detail<'a> {
-    /// Where it is in the bytes.
+    /// Offset of the instruction in the block's bytes.
     pub(crate) start: usize,
     /// As far as is known, it always jumps to the next instruction of the block, which lies
     /// elsewhere.
@@ -55,15 +55,15 @@ pub(crate) struct Detail<'a> {
     pub(crate) address_mask: u64,
     /// Operand size in bytes.
     pub(crate) size: u8,
-    /// It has a REP or REPNE prefix.
+    /// The instruction has a REP or REPNE prefix.
     pub(crate) is_repeated: bool,
-    /// It is XCHG with R8, though it is decoded as PAUSE.
+    /// The instruction is XCHG with R8, though it is decoded as PAUSE.
     pub(crate) is_exchange: bool,
     /// An x87, MMX, SSE or VEX-encoded instruction.
     pub(crate) native: Option<&'a NativeOp>,
-    /// As the x87 opcode register has it, for x87 instructions.
+    /// For an x87 instruction, its value in the x87 opcode register (FOP).
     pub(crate) x87_opcode: u16,
-    /// It traps so often that the interpreter executes it.
+    /// The instruction traps so often that the interpreter executes it.
     pub(crate) is_trapping: bool,
     /// It is a branch that may be taken half of the time, as far as is known.
     pub(crate) is_taken: bool,

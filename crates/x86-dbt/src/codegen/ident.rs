@@ -123,7 +123,7 @@ impl Lowering<'_> {
         self.encode_at(i, at, free);
     }
 
-    /// Likewise with the memory operand somewhere else.
+    /// Like `encode_moved`, but with the memory operand at `at`.
     pub(super) fn encode_at(&mut self, i: &Instruction, at: At, free: &[Reg]) {
         self.encode_with(i, free, |moved, _| {
             moved.set_memory_base(at.base);
@@ -134,8 +134,9 @@ impl Lowering<'_> {
         });
     }
 
-    /// Likewise with the value of the memory operand in S1, where it was loaded to be saved.
-    /// Another processor may have changed memory since, and recomputed flags would then differ.
+    /// Like `encode_moved`, but with the value of the memory operand in S1, where it was loaded to
+    /// be saved. Another processor may have changed memory since, and recomputed flags would then
+    /// differ.
     fn encode_loaded(&mut self, i: &Instruction) {
         let loaded = sized(i.memory_size().size(), S1);
         self.encode_with(i, &[S0], |moved, n| {
@@ -144,7 +145,7 @@ impl Lowering<'_> {
         });
     }
 
-    /// Likewise with a function that replaces the memory operand, given its number.
+    /// Like `encode_moved`, but a callback replaces the memory operand, given its operand index.
     fn encode_with(
         &mut self,
         i: &Instruction,
@@ -187,8 +188,8 @@ impl Lowering<'_> {
         }
     }
 
-    /// `i` with the one register of it that lives in the header as a memory operand, if that does
-    /// the same.
+    /// Rewrites `i` to access its one spilled register as a memory operand in the header, if that
+    /// is equivalent.
     fn with_slot_operand(&mut self, i: &Instruction) -> Option<Instruction> {
         let lives_there = |n: &u32| {
             i.op_kind(*n) == OpKind::Register
@@ -279,7 +280,7 @@ impl Lowering<'_> {
         self.set_register(register);
     }
 
-    /// What is in S0, zero-extended, to `register`; of a register of 16 bits the rest stays.
+    /// Writes S0, zero-extended, to `register`. A 16-bit write preserves the upper bits.
     pub(super) fn set_register(&mut self, register: Register) {
         let number = gpr_number(register);
         let host = if number == 4 { STACK } else { number };

@@ -39,7 +39,7 @@ pub(crate) struct Lowering<'a> {
     pub(super) mode: Mode,
     pub(super) unit: UnitId,
     pub(super) registers: Registers,
-    /// It has VEX-encoded instructions on vectors.
+    /// The unit contains VEX-encoded vector instructions.
     uses_ymm: bool,
     pub(super) x87: Latest,
     pub(super) code: Code,
@@ -62,15 +62,16 @@ pub(crate) struct Lowering<'a> {
     pub(super) shares: Shares,
     /// The check of the current instruction that others share.
     pub(super) lead: Option<Lead>,
-    /// The slot whose value is in S0 after the current instruction, and the one before it.
+    /// The shared-check slot whose guest-to-host address offset is left in S0 by the current
+    /// instruction. `was_held` is the same for the previous instruction, and avoids a reload.
     pub(super) held: Option<usize>,
     pub(super) was_held: Option<usize>,
     /// The unit branches back to its own start.
     pub(super) is_loop: bool,
     /// The encoder cannot encode the current instruction with its operands moved.
     pub(super) refused: bool,
-    /// It counts coverage edges, and so may only be left in the middle if the interpreter completes
-    /// it.
+    /// The unit counts coverage edges, and so may only be left in the middle if the interpreter
+    /// completes it.
     pub(super) counts_edges: bool,
     /// Other processors may change memory between two instructions of host code.
     pub(super) is_parallel: bool,
@@ -78,7 +79,7 @@ pub(crate) struct Lowering<'a> {
     marks: Option<Vec<Mark>>,
 }
 
-/// Settings for a unit, all but the last from the user.
+/// Translation settings for a unit. All but `checks_alone` are configured by the user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Policy {
     /// PAUSE may end a run, or be intercepted.
@@ -87,7 +88,7 @@ pub(crate) struct Policy {
     pub(crate) counts_edges: bool,
     /// Other processors run at the same time.
     pub(crate) is_parallel: bool,
-    /// Accesses share no checks.
+    /// Every memory access has its own TLB check.
     pub(crate) checks_alone: bool,
 }
 
@@ -169,8 +170,8 @@ impl<'a> Lowering<'a> {
         }
     }
 
-    /// Likewise, with the purpose of each piece of the code, and how each instruction is
-    /// translated.
+    /// Generates the host code, and also returns the purpose of each code range and how each
+    /// instruction is translated.
     pub(crate) fn list(mut self) -> (Lowered, Vec<Mark>, Vec<Treatment>) {
         self.marks = Some(Vec::new());
         let ops = self.classes.iter().zip(&self.untranslated);

@@ -1,4 +1,4 @@
-//! The result of code generation, before it has a place.
+//! The result of code generation, before it is copied into the code cache.
 
 use std::ops::Range;
 
@@ -9,7 +9,7 @@ use super::emit::Code;
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Lowered {
     pub(crate) code: Code,
-    /// Its rarely executed parts.
+    /// Byte ranges of rarely executed code.
     pub(crate) cold: Few<Range<usize>>,
     pub(crate) links: Vec<Link>,
     /// Instructions without a template.
@@ -32,7 +32,7 @@ pub(crate) struct Link {
 pub(crate) struct Mark {
     pub(crate) at: usize,
     pub(crate) op: Option<usize>,
-    /// It belongs to the later iterations of a loop.
+    /// The marked code belongs to the later iterations of a loop.
     pub(crate) is_later: bool,
 }
 
@@ -44,6 +44,6 @@ pub(crate) enum LinkKind {
     Call,
     /// The return address of a call, entered from any page.
     Return,
-    /// A unit in which accesses share no checks.
+    /// The variant of a unit in which every access has its own TLB check.
     Alone,
 }

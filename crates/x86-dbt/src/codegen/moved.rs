@@ -38,7 +38,8 @@ pub(crate) struct Pattern {
 }
 
 impl Pattern {
-    /// Of `lowered`, for the block at `linear`; `None` if it cannot be moved.
+    /// Creates a relocatable copy of `lowered`, the translation of the block at `linear`; `None` if
+    /// it cannot be moved.
     pub(crate) fn new(
         lowered: &Lowered,
         linear: u64,

@@ -40,7 +40,7 @@ impl Code {
         self.scaled(opcode, reg, (index, 0), offset);
     }
 
-    /// The same with the index shifted up by its second part.
+    /// `opcode reg, [rsp + (index << shift) + offset]`, 64-bit.
     fn scaled(&mut self, opcode: u8, reg: Reg, (index, shift): (Reg, u8), offset: usize) {
         self.put(&[
             0x48 | (reg >> 3) << 2 | (index >> 3) << 1,
@@ -90,7 +90,7 @@ impl Code {
         self.alu_frame_sized(op, true, reg, offset);
     }
 
-    /// Likewise, of 32 or 64 bits.
+    /// `op reg, [rsp + offset]`: 64-bit if `wide`, otherwise 32-bit.
     pub(super) fn alu_frame_sized(&mut self, op: Alu, wide: bool, reg: Reg, offset: usize) {
         self.frame_sized(u8::from(wide) << 3, &[(op as u8) << 3 | 3], reg, offset);
     }
@@ -149,7 +149,7 @@ impl Code {
         self.put(&[0xc3]);
     }
 
-    /// The same for word `index` from `offset` on.
+    /// Like `return_indexed`, but with the target at `[rsp + index * 8 + offset]`.
     pub(super) fn return_to_word(&mut self, index: Reg, offset: usize) {
         self.scaled(0xff, 6, (index, 3), offset);
         self.put(&[0xc3]);
@@ -212,7 +212,7 @@ impl Code {
         self.below_frame((op as u8) << 3 | 3, reg, place);
     }
 
-    /// `mov reg, [rsp + place]`, likewise.
+    /// `mov reg, [rsp + place]`, for the area below the frame.
     pub(super) fn load_below(&mut self, reg: Reg, place: i8) {
         self.below_frame(0x8b, reg, place);
     }

@@ -34,7 +34,7 @@ enum Remake {
     Test,
     /// ADD and SUB: undo it, and execute it once more.
     Undo,
-    /// INC and DEC: likewise, with the carry flag from the header.
+    /// INC and DEC: like `Undo`, with the carry flag from the header.
     Count,
     /// Shifts by a constant: shift the old value, which is in the header, once more.
     Shift,
@@ -53,7 +53,7 @@ impl Remake {
         let is_same = is_register(1) && i.op_register(1) == i.op_register(0);
         Some(match i.mnemonic() {
             M::Test if is_same => Self::Test,
-            // One of them can be loaded into a free register.
+            // One spilled operand can be loaded into a free register.
             M::Cmp | M::Test if in_slots() < 2 => Self::Repeat,
             M::And | M::Or | M::Xor if is_register(0) => Self::Test,
             M::Add | M::Sub if is_whole && !is_same => Self::Undo,
@@ -246,7 +246,7 @@ fn in_memory(i: &Instruction, register: Register) -> Option<Instruction> {
     Some(moved)
 }
 
-/// The same comparison with an immediate, for any register.
+/// Converts the accumulator form of a comparison with an immediate to the form for any register.
 fn general_form(of_accumulator: Opcode) -> Opcode {
     use Opcode as C;
     match of_accumulator {

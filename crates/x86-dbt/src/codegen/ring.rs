@@ -45,7 +45,7 @@ impl Lowering<'_> {
         self.code.jump_indexed(S1, cache + offset_of!(Jump, code));
     }
 
-    /// SYSRET, likewise.
+    /// SYSRET, the unit's last instruction.
     pub(super) fn system_return(&mut self) {
         self.spill_flags();
         self.settle_x87(self.x87);
@@ -59,7 +59,7 @@ impl Lowering<'_> {
         self.code
             .load_indexed(S1, S1, cache + offset_of!(Jump, code));
         self.code.store(S1, offset_of!(Header, temporary));
-        // As `image` does.
+        // Convert the RFLAGS in R11 to the header's flag format, as `image` does.
         self.code.mov32(S0, R11);
         self.code.shr(S0, 11);
         self.code.alu_imm(Alu::And, false, S0, 1);
@@ -96,7 +96,7 @@ impl Lowering<'_> {
     }
 }
 
-/// Flags of the lower half.
+/// The low 32 bits of an RFLAGS mask, as an immediate.
 fn low(flags: u64) -> i32 {
     i32::try_from(flags).expect("these are below bit 31")
 }

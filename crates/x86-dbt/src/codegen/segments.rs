@@ -14,8 +14,8 @@ use super::unit::Shape;
 use crate::memory::layout::{Header, Reach};
 
 impl Lowering<'_> {
-    /// From an offset in S0 to the linear address, or exits to the interpreter. Clobbers S1, and
-    /// outside 64-bit code the flags.
+    /// Converts the segment offset in S0 to the linear address, or exits to the interpreter.
+    /// Clobbers S1, and outside 64-bit code the flags.
     pub(super) fn enter_segment(&mut self, segment: Register, access: Access) {
         match self.mode.shape() {
             Shape::Long => self.add_base(segment),
@@ -28,7 +28,8 @@ impl Lowering<'_> {
         }
     }
 
-    /// Likewise, where S1 has the offset after the last byte and the flags are released.
+    /// Like `enter_segment`, if S1 already holds the offset after the last byte and `release_flags`
+    /// was called.
     pub(super) fn enter_below(&mut self, segment: Register, write: bool) {
         let end = if write {
             offset_of!(Reach, write_end)

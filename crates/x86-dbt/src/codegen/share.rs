@@ -23,7 +23,7 @@ use super::stack_pin::RepinStack;
 use super::values::{Place, Values};
 use crate::memory::layout::{Entry, Header, REACH, SHARES};
 
-/// Which of an instruction's accesses.
+/// Selects one of an instruction's memory accesses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Operand {
     Memory,
@@ -34,21 +34,21 @@ pub(super) enum Operand {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Share {
     Lead(Stretch),
-    /// By the distance in the slot.
+    /// Adds the guest-to-host address offset that the leader saved in this slot.
     Follow(usize),
 }
 
-/// The stretch that a leader checks.
+/// The address range that a leader checks for itself and its followers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Stretch {
     pub(super) slot: usize,
-    /// Distance from the start of the stretch to the leader's own address.
+    /// Distance from the start of the checked range to the leader's own address.
     pub(super) below: u64,
     pub(super) length: u16,
     pub(super) write: bool,
 }
 
-/// The sharing accesses of a unit.
+/// The accesses of a unit that share a TLB check.
 #[derive(Default)]
 pub(super) struct Shares(PerOp<(usize, Operand, Share)>);
 
@@ -60,11 +60,11 @@ struct Seen {
     place: Place,
     span: u16,
     write: bool,
-    /// Branches before it in the unit.
+    /// Number of branches that precede the access in the unit.
     branches: usize,
 }
 
-/// The check of one instruction that others share.
+/// A TLB check whose result later accesses reuse.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Lead {
     way: Way,
@@ -217,8 +217,8 @@ impl Lowering<'_> {
         }
     }
 
-    /// Looks up the page of a stretch that begins at the address in S0, and fills its slot; the
-    /// distance stays in S0.
+    /// Looks up the page of the range that starts at the address in S0, and saves the guest-to-host
+    /// offset in the range's slot. The offset also stays in S0.
     fn fill_slot(&mut self, stretch: Stretch) -> Miss {
         let access = stretch.access();
         let miss = self.look_up_page(access);
@@ -251,8 +251,8 @@ impl Lowering<'_> {
         self.flags = Flags::ENTRY;
     }
 
-    /// Handles the failed check of a leader: returns a jump for a stretch that crosses a page
-    /// boundary. Otherwise the header holds the start of the stretch.
+    /// Handles the failed check of a leader: returns the jump taken if the range crosses a page
+    /// boundary. Otherwise the header holds the start of the range.
     pub(super) fn look_for_stretch(&mut self, lead: Lead) -> Fixup {
         let miss = match lead.way {
             Way::Tlb(miss) => miss,
@@ -275,7 +275,7 @@ impl Lowering<'_> {
 }
 
 impl Stretch {
-    /// The whole stretch as one access.
+    /// The whole checked range as one access.
     fn access(self) -> Access {
         Access {
             span: self.length,
@@ -328,7 +328,7 @@ fn may_lead(seen: &[Seen], at: usize) -> bool {
 
 struct Followers {
     members: PerOp<usize>,
-    /// Start and end of the stretch, relative to the leader's address.
+    /// Start and end of the checked range, relative to the leader's address.
     low: i64,
     high: i64,
     write: bool,

@@ -19,7 +19,7 @@ impl Site {
         Self(unit.0 << UNIT | u32::from(untranslated) << UNTRANSLATED | numbers)
     }
 
-    /// The same instructions of `unit`.
+    /// This site with its unit ID replaced by `unit`.
     pub(super) fn of(self, unit: UnitId) -> Self {
         Self(self.0 & ((1 << UNIT) - 1) | unit.0 << UNIT)
     }

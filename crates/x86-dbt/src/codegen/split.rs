@@ -9,7 +9,7 @@ use crate::arena::Parts;
 /// A unit's code, of which some ranges are cold.
 pub(crate) struct Split {
     code: Code,
-    /// In ascending order.
+    /// The cold ranges, in ascending order.
     cold: Vec<Range<usize>>,
 }
 

@@ -42,8 +42,8 @@ impl Lowering<'_> {
         }
     }
 
-    /// From the linear address in S0 to the distance from there to the host address, also in S0.
-    /// Clobbers the flags.
+    /// Replaces the linear address in S0 by the offset from it to the host address. Clobbers the
+    /// flags.
     pub(super) fn reach_pinned(&mut self, pin: Bank, access: Access) -> RepinStack {
         let limit = if access.span > 16 {
             offset_of!(StackPin, wide_limit)

@@ -298,7 +298,7 @@ impl Lowering<'_> {
         self.look_up_in(self.jump_cache());
     }
 
-    /// Likewise in the jump cache at `cache`.
+    /// Like `look_up`, in the jump cache at frame offset `cache`.
     pub(super) fn look_up_in(&mut self, cache: usize) {
         debug_assert!(self.flags.header);
         // The bits that select the slot are already in the position of its offset.

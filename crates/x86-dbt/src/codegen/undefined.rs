@@ -15,9 +15,10 @@ use crate::native::{rflags, undefined_flags};
 /// The host's flags that the guest must not see.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Undefined {
-    /// These flags, as in RFLAGS.
+    /// These RFLAGS bits are always undefined.
     Always(u64),
-    /// These if the count in the header is above 1, all but OF with a count of 1, and none with 0.
+    /// `flags` are undefined if the count in the header is above 1, all but OF with a count of 1,
+    /// and none with 0.
     ByCount { flags: u64, mask: u8 },
 }
 

@@ -30,7 +30,7 @@ pub(crate) enum Shape {
     Word,
 }
 
-/// Modes for code of one size.
+/// Number of translation modes for each code size.
 pub(crate) const VARIANTS: usize = 16;
 const FLOATS: u8 = 1 << 2;
 const SHAPE: u32 = 3;
@@ -68,7 +68,7 @@ impl Mode {
         usize::from(self.0) & (MODES - 1)
     }
 
-    /// Its number among those for code of one size.
+    /// Index of this mode among the modes of its code size.
     pub(crate) fn variant(self) -> usize {
         self.index() & (VARIANTS - 1)
     }

@@ -80,7 +80,7 @@ impl Values {
             });
         }
         let (base, displacement) = (i.memory_base(), i.memory_displacement64());
-        // The start of a stretch is also encoded in 32 bits.
+        // The start of a checked range is also encoded in 32 bits.
         let is_near = displacement.cast_signed().unsigned_abs() < 1 << 30;
         (base.is_gpr64() && is_near).then(|| self.registers[base.number()].moved(displacement))
     }
@@ -114,7 +114,7 @@ impl Values {
                 }
             }
             Class::Nothing | Class::Branch | Class::BitString | Class::System(_) => {}
-            // The interpreter may change any of them; the other classes end the unit, or are rare.
+            // The interpreter may change any register; the other classes end the unit, or are rare.
             _ => (0..16).for_each(|n| self.forget_number(n)),
         }
     }

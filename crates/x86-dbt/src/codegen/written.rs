@@ -14,7 +14,8 @@ impl Written {
         Self::common(i).unwrap_or_else(|| Self::listed(i, factory))
     }
 
-    /// Likewise for the most common instructions, for which the decoder's list costs too much.
+    /// Fast path of `by` for the most common instructions, for which the decoder's list costs too
+    /// much.
     fn common(i: &Instruction) -> Option<Self> {
         use Mnemonic as M;
         let first = match i.op0_kind() {
@@ -48,12 +49,12 @@ impl Written {
         }
     }
 
-    /// Whether `register`, of any size, is one of them.
+    /// Whether `register`, of any size, is in the set.
     pub(super) fn has(self, register: Register) -> bool {
         register.is_gpr() && self.with(register) == self
     }
 
-    /// Their numbers.
+    /// The numbers of the registers in the set.
     pub(super) fn numbers(self) -> impl Iterator<Item = usize> {
         let mut left = self.0;
         std::iter::from_fn(move || {

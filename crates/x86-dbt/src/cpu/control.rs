@@ -12,7 +12,7 @@ pub(crate) const CR0_AM: u64 = 1 << 18;
 pub(crate) const CR0_NW: u64 = 1 << 29;
 pub(crate) const CR0_CD: u64 = 1 << 30;
 pub(crate) const CR0_PG: u64 = 1 << 31;
-/// All of these.
+/// Mask of all defined CR0 bits.
 pub(crate) const CR0_KNOWN: u64 = 0xe005_003f;
 
 // CR4.

@@ -67,7 +67,7 @@ pub(crate) struct RunState {
     /// The tick at which the current run's budget ends.
     pub(crate) limit: u64,
     pub(crate) partial_reps: u64,
-    /// Since construction.
+    /// Number of system calls since the vCPU was created.
     pub(crate) system_calls: u64,
     /// The platform has no interrupt pending.
     pub(crate) quiet: bool,

@@ -40,7 +40,8 @@ use crate::native::{FxState, NativeUnit};
 
 /// Index of the register that always reads zero: the base or index an address does not have.
 pub(crate) const ZERO: u8 = 16;
-/// Likewise for the base of RIP-relative operands: the address of the next instruction.
+/// Index of the pseudo-register that is the base of RIP-relative operands: the address of the next
+/// instruction.
 pub(crate) const NEXT: u8 = 17;
 
 /// The operating mode that decides how code is decoded and segments are used.
@@ -102,7 +103,7 @@ pub struct Cpu {
     pub(crate) vmx: Box<Vmx>,
     pub(crate) user: UserCode,
     pub(crate) stats: Counters,
-    /// The translations from which it was restored.
+    /// The saved TLB from which this vCPU was restored; speeds up the next restore.
     origin: Option<Box<SavedTlb>>,
 }
 

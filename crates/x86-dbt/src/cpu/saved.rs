@@ -48,7 +48,7 @@ pub struct SavedCpu {
     pub nmi_blocked: bool,
     /// The tick at which the last exception was delivered.
     pub fault_tick: u64,
-    /// How many were delivered at that tick.
+    /// Number of exceptions delivered at `fault_tick`.
     pub faults: u32,
     /// The PDPTEs as they were when CR3 was loaded, under PAE paging.
     pub pdptes: Option<[u64; 4]>,
@@ -60,7 +60,7 @@ pub struct SavedCpu {
     pub a20: bool,
     /// Whether PAUSE ends a run.
     pub pause_exit: bool,
-    /// Translations.
+    /// The TLB contents.
     pub tlb: SavedTlb,
     /// The state of SVM, for a processor that has it.
     #[cfg_attr(
@@ -150,7 +150,7 @@ impl Cpu {
             stats: _,
             observers: _,
             user: _,
-            // Only for runs that do not repeat.
+            // Only used in nondeterministic runs.
             recent_spaces: _,
             // Only speeds up the next restore.
             origin: _,

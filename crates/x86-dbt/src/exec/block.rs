@@ -62,7 +62,7 @@ pub(crate) struct Block {
     /// The page into which its only instruction crosses.
     second_page: Option<Rc<MappedPage>>,
     valid: Cell<bool>,
-    /// Number of lookups to run it.
+    /// Number of times that the block was looked up for execution.
     heat: Cell<u32>,
     /// Value of `heat` at the latest [`BlockCache::forget_cold`].
     seen: Cell<u32>,
@@ -77,9 +77,9 @@ pub(crate) struct Block {
     units: [UnitCell; VARIANTS],
     /// The translation for places where accesses cannot share a check.
     alone: UnitCell,
-    /// It ends at its first branch, as it has hardly run: see [`longer`].
+    /// The block ends at its first branch, as it has hardly run: see [`longer`].
     is_short: Cell<bool>,
-    /// A call has led to it.
+    /// The block has been the target of a call.
     is_called: Cell<bool>,
     /// Whether its bytes were at another linear address before.
     is_moved: bool,
@@ -119,7 +119,7 @@ struct Key {
 }
 
 impl Hash for Key {
-    /// One word, as pages are looked up often.
+    /// Hashes a single word, as pages are looked up often.
     fn hash<H: Hasher>(&self, state: &mut H) {
         let page = self.linear ^ self.gpa.rotate_left(24);
         state.write_u64(page ^ self.base << 12 ^ u64::from(self.code_bits));
@@ -183,7 +183,7 @@ impl Block {
         }
     }
 
-    /// The same bytes on `page`, with `heat` as the number of past runs.
+    /// Copies this block for the same bytes on `page`, with `heat` as the number of past runs.
     fn moved(&self, page: Rc<MappedPage>, heat: u32) -> Self {
         Self {
             heat: Cell::new(heat),
@@ -258,7 +258,7 @@ impl Block {
         self.second_page.as_ref().map(|page| page.gpa())
     }
 
-    /// Where that page is mapped.
+    /// The mapping of the block's second page, if it crosses a page boundary.
     pub(crate) fn second_mapped(&self) -> Option<&MappedPage> {
         self.second_page.as_deref()
     }
@@ -272,7 +272,7 @@ impl Block {
         self.valid.get()
     }
 
-    /// Number of lookups to run it.
+    /// Number of times that the block was looked up for execution.
     pub(crate) fn runs(&self) -> u32 {
         self.heat.get()
     }
@@ -323,12 +323,12 @@ impl Block {
         self.reached.set(self.reached.get().max(reached as u8));
     }
 
-    /// Records that a call has led to it.
+    /// Records that the block has been the target of a call.
     pub(crate) fn note_call(&self) {
         self.is_called.set(true);
     }
 
-    /// Whether a call has led to it.
+    /// Whether the block has been the target of a call.
     pub(crate) fn is_called(&self) -> bool {
         self.is_called.get()
     }

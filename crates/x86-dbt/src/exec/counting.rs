@@ -15,11 +15,12 @@ const RSP: usize = 4;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct InstructionCounts {
-    /// In ring 3.
+    /// Instructions executed in ring 3.
     pub user: u64,
-    /// In other rings: system calls, exceptions and the kernel's own threads.
+    /// Instructions executed in other rings: system calls, exceptions and the kernel's own threads.
     pub kernel: u64,
-    /// In other rings from an interrupt on, until the interrupted code or any user code continues.
+    /// Instructions executed in other rings from an interrupt on, until the interrupted code or any
+    /// user code continues.
     pub interrupts: u64,
 }
 
@@ -49,7 +50,8 @@ enum Code {
     User,
     #[default]
     Kernel,
-    /// With the stack pointer of the interrupted code, by which its IRET is recognized.
+    /// An interrupt handler, with the stack pointer of the interrupted code, by which its IRET is
+    /// recognized.
     Interrupt(u64),
 }
 

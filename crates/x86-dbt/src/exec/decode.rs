@@ -14,7 +14,7 @@ macro_rules! sized {
     };
 }
 
-/// The same for sizes from 2 bytes on.
+/// Like `sized`, for operand sizes of at least 2 bytes.
 macro_rules! wide {
     ($size:expr, $f:path $(, $($generic:tt),*)?) => { wide!(@ $size, $f, [$($($generic),*)?]) };
     (@ $size:expr, $f:path, [$($generic:tt),*]) => {

@@ -5,7 +5,7 @@ use crate::arena::HUGE_PAGE;
 use crate::cpu::Cpu;
 use crate::memory::page_set::PageSet;
 
-/// The monitor's function, and the huge pages that it was called for.
+/// The VMM's first-write callback, and the huge pages that it was called for.
 pub(crate) struct FirstWrites {
     notify: Box<dyn FnMut(u64) + Send>,
     told: PageSet,

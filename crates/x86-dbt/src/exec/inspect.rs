@@ -60,7 +60,7 @@ impl Cpu {
         self.look_up(&self.permissive_context(), address)
     }
 
-    /// The same in the address space that CR3 would select with `root` in it.
+    /// Like `physical_address`, but as if CR3 held `root`.
     pub(crate) fn physical_address_in(&self, root: u64, address: u64) -> Option<u64> {
         let mut context = self.permissive_context().into_owned();
         context.set_cr3(root);

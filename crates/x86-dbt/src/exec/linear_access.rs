@@ -10,7 +10,7 @@ use crate::platform::Platform;
 pub(crate) struct LinearAccess {
     /// Operands, or their parts on a second page, that the instruction may write and has not.
     pub(super) unwritten: [Option<u64>; 4],
-    /// The failed access was to one of them.
+    /// The failed access was to an operand in `unwritten`.
     pub(super) failed_as_write: bool,
 }
 

@@ -56,17 +56,17 @@ struct Known {
     op: Op,
 }
 
-/// What surrounds an [`InstructionUnit`].
+/// The memory and devices that are accessed by an [`InstructionUnit`].
 pub trait LinearMemory: Platform {
     /// Checks that the byte at `linear` can be written: some instructions fault without writing.
     /// [`must_wait`](crate::PortIo::must_wait) then tells whether it can.
     fn check_write(&mut self, linear: u64);
 }
 
-/// How far an instruction came.
+/// How much of an instruction has been executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// It is complete, and RIP is at the next one.
+    /// The instruction is complete, and RIP is at the next one.
     Complete,
     /// A repeated string instruction has done 4,096 iterations, and continues with the next call.
     Repeats,
@@ -78,7 +78,7 @@ pub enum Progress {
 pub enum Incomplete {
     /// The instruction is longer than the given bytes.
     Truncated,
-    /// It raises this exception in the guest.
+    /// The instruction raises this exception in the guest.
     Raises(Exception),
     /// The platform failed an access: one of an operand that the instruction `writes`, if only
     /// after reading it.
@@ -86,9 +86,10 @@ pub enum Incomplete {
         /// Whether a page fault has the bit W/R in its error code.
         writes: bool,
     },
-    /// It uses x87, MMX or SSE registers, which were not given.
+    /// The instruction uses x87, MMX or SSE registers, which were not given.
     NeedsVectors,
-    /// It needs state that a unit lacks, such as descriptor tables, or registers of AVX.
+    /// The instruction needs state that a unit lacks, such as descriptor tables, or registers of
+    /// AVX.
     Unsupported,
 }
 

@@ -107,7 +107,7 @@ where
     let _ = walk(&stage, guest, Gva(linear), access, &mut ());
 }
 
-/// Likewise, without setting any bit: the address in the machine's memory to which `linear` leads.
+/// Translates `linear` through both paging stages without setting accessed or dirty bits.
 pub(super) fn probe_both<C>(
     ram: &Ram,
     guest: &Context,

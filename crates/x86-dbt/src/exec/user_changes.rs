@@ -1,4 +1,5 @@
-//! Which user code runs outside this crate, and what its mappings there have missed.
+//! Tracks which user code runs natively, outside this crate, and the invalidations pending for its
+//! mappings.
 
 /// The address spaces whose programs run outside.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -6,9 +7,9 @@ pub enum UserStops {
     /// None: changes of page tables are not recorded either.
     #[default]
     Never,
-    /// Those whose page tables begin at one of these addresses. Changes are recorded.
+    /// Address spaces whose page tables begin at one of these addresses. Changes are recorded.
     In(Vec<u64>),
-    /// All.
+    /// All address spaces.
     Always,
 }
 
@@ -20,7 +21,7 @@ pub struct UserChanges {
     pub everything: bool,
     /// All translations of the address spaces whose page tables begin here.
     pub spaces: Vec<u64>,
-    /// These linear pages, of all address spaces.
+    /// Linear pages that were invalidated in all address spaces.
     pub pages: Vec<u64>,
     /// Guest-physical pages from which code was decoded: writes to them must be reported from now
     /// on.
@@ -29,7 +30,7 @@ pub struct UserChanges {
 
 /// Maximum number of entries of each kind before they become "everything".
 const CHANGES_MAX: usize = 4096;
-/// What is known of the user code that runs outside.
+/// Tracking state for user code that runs natively, outside this crate.
 #[derive(Debug, Default)]
 pub(crate) struct UserCode {
     pub(super) stops: UserStops,

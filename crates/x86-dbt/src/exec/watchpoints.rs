@@ -27,7 +27,7 @@ impl Watchpoint {
         (start, start.saturating_add(self.length))
     }
 
-    /// Its linear pages, if they are known and few.
+    /// The watchpoint's linear pages, if they are known and few.
     fn few_pages(&self) -> Option<impl Iterator<Item = u64>> {
         match self.start {
             WatchedAddress::Linear(start) if self.length <= 4 * PAGE => {
@@ -261,7 +261,7 @@ impl Cpu {
 
     /// Removes a watchpoint; returns whether there was an equal one.
     pub fn unwatch(&mut self, watchpoint: &Watchpoint) -> bool {
-        // Its pages return to the fast path at their next access.
+        // The watchpoint's pages return to the fast path at their next access.
         match watchpoint.few_pages() {
             Some(pages) => pages.for_each(|page| self.tlb.frame.close_part(page)),
             None => self.tlb.frame.close_parts(),

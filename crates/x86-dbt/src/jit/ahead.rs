@@ -54,7 +54,7 @@ impl Cpu {
         self.hot_code_of(|_| true)
     }
 
-    /// Likewise, for the units that `is_wanted` selects.
+    /// Like `hot_code`, for the units that `is_wanted` selects.
     pub(super) fn hot_code_of(&self, is_wanted: impl Fn(&Unit) -> bool) -> HotCode {
         let units = self.translator.units.iter().enumerate().rev();
         let present = units.filter(|(number, unit)| {
@@ -99,7 +99,7 @@ impl Cpu {
         made
     }
 
-    /// The same for blocks of one page.
+    /// Translates `blocks`, which lie on one page; returns the number of new translations.
     fn translate_page(&mut self, blocks: &[HotBlock]) -> usize {
         let gpa = blocks[0].page();
         let Some(page) = self.copy_ahead(gpa) else {

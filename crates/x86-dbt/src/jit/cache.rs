@@ -46,7 +46,7 @@ pub(crate) struct Translator {
     pub(super) arena: Arena,
     pub(super) units: Vec<Unit>,
     pub(super) links: Vec<Link>,
-    /// Some unit has moved.
+    /// At least one unit has been relocated.
     pub(super) has_moved: bool,
     /// Places of addresses near the guest's code in host code, as offsets in the arena.
     pub(super) words: Vec<u32>,
@@ -66,8 +66,8 @@ pub(crate) struct Translator {
 }
 
 impl Translator {
-    /// For a guest with this RAM: a guest that can hold more programs gets more space for their
-    /// code.
+    /// Creates a translator whose code cache is sized by `ram`: a guest that can hold more programs
+    /// gets more space for their code.
     pub(crate) fn new(ram: &Ram) -> io::Result<Self> {
         let [least, most] = ARENA_BYTES;
         Ok(Self {
@@ -107,7 +107,7 @@ impl Translator {
         runs.min(threshold.saturating_sub(THRESHOLD_ELSEWHERE))
     }
 
-    /// Removes all ways to `unit`: its bytes have changed.
+    /// Makes `unit` unreachable, because its guest code has changed.
     pub(crate) fn detach(&mut self, frame: &mut Frame, unit: UnitId) {
         self.units[unit.0 as usize].forget(frame);
         self.unchain(unit);
@@ -117,7 +117,7 @@ impl Translator {
     /// interpreter ran it. An instruction that often traps is left to the interpreter from the next
     /// translation on, until it often does not.
     pub(super) fn adapt(&mut self, frame: &mut Frame, unit: UnitId, op: usize, trapped: bool) {
-        // The interpreter may have dropped it.
+        // The interpreter may have dropped the unit.
         let Some(here) = self.units.get_mut(unit.0 as usize) else {
             return;
         };
@@ -262,7 +262,7 @@ impl Translator {
         Lowering::new(&guest, *mode, id, self.policy(*is_alone)).list()
     }
 
-    /// Places host code for `block`, whose code is `bytes`; `None` if there is no room.
+    /// Places host code for `block`, whose code is `bytes`; `None` if the code cache is full.
     pub(super) fn place(
         &mut self,
         block: &Rc<Block>,

@@ -248,7 +248,7 @@ pub(super) unsafe extern "sysv64" fn load_x87() {
     )
 }
 
-/// The assembly code finds the others relative to the first of them.
+/// The assembly code addresses `x87_live` and `x87_saved` relative to `xmm_live`.
 const _: () = assert!(
     offset_of!(Header, x87_live) == offset_of!(Header, xmm_live) + 8
         && offset_of!(Header, x87_saved) == offset_of!(Header, xmm_live) + 16

@@ -16,11 +16,11 @@ const STRAYS_MAX: u8 = 32;
 /// A direct jump out of a unit.
 #[derive(Clone, Copy)]
 pub(super) struct Link {
-    /// The unit that it leaves.
+    /// The unit that contains the jump.
     pub(super) from: UnitId,
     /// Offset in the arena of the code that leaves.
     pub(super) at: u32,
-    /// The bytes that were there before it was chained.
+    /// The original code bytes, for unchaining.
     unchained: [u8; LINK_BYTES],
     /// Its target follows immediately.
     is_followed: bool,
@@ -134,7 +134,7 @@ impl Translator {
         self.stats.chained += 1;
     }
 
-    /// Likewise for a call, if `unit` has an entry for calls. From now on returns may reach the
+    /// Like `lead`, for a call, if `unit` has an entry for calls. From now on returns may reach the
     /// code after the call, so that only that code may exit there.
     fn lead_call(&mut self, number: u32, unit: UnitId) {
         let link = self.links[number as usize];

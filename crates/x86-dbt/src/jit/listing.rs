@@ -42,15 +42,15 @@ pub struct HostCode {
     /// The index of the guest's instruction that they implement; `None` for code that the whole
     /// block needs, such as the count of instructions before an interrupt.
     pub instruction: Option<usize>,
-    /// It lies apart from the rest, since it is rarely executed.
+    /// This code lies apart from the rest, since it is rarely executed.
     pub is_rare: bool,
-    /// It belongs to the later iterations of a block that jumps to its own start: the same code
-    /// once more, starting from flags that are not computed yet.
+    /// This code belongs to the later iterations of a block that jumps to its own start: the same
+    /// code once more, starting from flags that are not computed yet.
     pub is_later_turn: bool,
     /// Position-independent machine code.
     pub bytes: Vec<u8>,
-    /// It is replaced by a jump to the host code of the block at this instruction pointer, once
-    /// that exists.
+    /// This code is replaced by a jump to the host code of the block at this instruction pointer,
+    /// once that exists.
     pub leads_to: Option<u64>,
 }
 

@@ -48,7 +48,8 @@ pub(crate) use second_way::{second_ways, stack_pins};
 
 /// Number of times that a block is interpreted before it is translated.
 const THRESHOLD: u32 = 16;
-/// Likewise, at least, at each further linear address: much of a library runs once in each program.
+/// Minimum number of interpreted runs before a block is translated at another linear address: much
+/// of a library runs once in each program.
 const THRESHOLD_ELSEWHERE: u32 = 4;
 
 /// Work counters of the translator.
@@ -56,9 +57,9 @@ const THRESHOLD_ELSEWHERE: u32 = 4;
 pub struct TranslatorCounters {
     /// Blocks translated.
     pub units: u64,
-    /// Guest instructions in them.
+    /// Guest instructions in translated blocks.
     pub instructions: u64,
-    /// Of those, left to the interpreter.
+    /// Instructions in translated blocks that are left to the interpreter.
     pub left_to_interpreter: u64,
     /// Bytes of host code made.
     pub code_bytes: u64,
@@ -79,8 +80,7 @@ pub struct TranslatorCounters {
     pub cooled: u64,
     /// Links chained.
     pub chained: u64,
-    /// Times all translations were dropped, to be made again: there was no room, or the guest had
-    /// settled down.
+    /// Number of code cache flushes: the cache was full, or the guest had reached a steady state.
     pub resets: u64,
 }
 
@@ -271,7 +271,7 @@ impl Cpu {
     }
 
     /// Places host code for `block`, whose code is `bytes` and fetched through `bank`; `None` if
-    /// there is no room.
+    /// the code cache is full.
     fn place(
         &mut self,
         block: &Rc<Block>,

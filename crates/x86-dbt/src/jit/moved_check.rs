@@ -11,7 +11,7 @@ use crate::exec::block::MappedPage;
 pub(super) struct Origin {
     /// Branches that were expected to be taken, a bit each.
     pub(super) taken: u64,
-    /// Instructions that were expected to trap, likewise.
+    /// Instructions that were expected to trap, a bit each.
     pub(super) trapping: u64,
     pub(super) at: Parts,
     pub(super) first_link: usize,

@@ -27,7 +27,7 @@ impl Cpu {
         self.translator.stats.resets == resets
     }
 
-    /// Likewise for one unit, which is returned.
+    /// One step of `translate_onward`: translates a successor of `unit` and returns it.
     fn translate_next(&mut self, unit: UnitId, mode: Mode, runs: u32) -> Option<UnitId> {
         let resets = self.translator.stats.resets;
         let (link, block) = self.next_block(unit, mode, runs)?;

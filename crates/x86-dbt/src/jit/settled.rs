@@ -33,7 +33,7 @@ pub(super) struct Settling {
     calls: u64,
     /// Checks in a row that found hardly any new units.
     looks: usize,
-    /// The latest of them that found many system calls, too.
+    /// Number of the latest such checks that also found many system calls.
     serving: usize,
     /// Checks that are still to be skipped.
     rest: u32,

@@ -49,7 +49,7 @@ impl Cpu {
             && at + 1 == end
             && ahead > 1
             && block.is_valid()
-            // The unit's checks are still valid.
+            // No TLB invalidation or write protection has outdated the unit's address checks.
             && self.tlb.epoch == epoch
             && self.tlb.protections == protections
             && self.translation_mode() == Some(mode)

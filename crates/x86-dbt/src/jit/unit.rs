@@ -16,20 +16,20 @@ use crate::memory::layout::UnitPages;
 pub(super) struct Unit {
     pub(super) block: Rc<Block>,
     pub(super) mode: Mode,
-    /// Its accesses share no checks: only links from places where sharing failed lead to it.
+    /// Every access has its own TLB check. Only reached through links from failed shared checks.
     pub(super) is_alone: bool,
     pub(super) pages: UnitPages,
     /// The distance by which its block has moved since the translation was made.
     pub(super) moved_by: u64,
-    /// Its entry for jumps from other pages, an offset in the arena.
+    /// The entry point for jumps from other pages, an offset in the arena.
     pub(super) checked_entry: u32,
-    /// Its entry for calls, if it has one.
+    /// The entry point for calls, if it has one.
     pub(super) call_entry: Option<u32>,
     /// The start of its code, after the entry check.
     pub(super) code: u32,
     /// The end of its hot part.
     pub(super) end: u32,
-    /// Links that are chained to it.
+    /// Links that are chained to this unit.
     pub(super) incoming: SmallVec<[u32; 4]>,
     /// Whether it has run since the [watch](super::Cpu::watch_code) began.
     pub(super) is_recent: bool,

@@ -101,7 +101,8 @@ unsafe extern "sysv64" fn exit_ymm() {
     )
 }
 
-/// [`simulate_entry`] likewise. Its return address is below the header.
+/// [`simulate_entry`] while the guest's YMM registers are loaded. Its return address is below the
+/// header.
 #[unsafe(naked)]
 unsafe extern "sysv64" fn simulate_ymm() {
     naked_asm!(
@@ -119,8 +120,9 @@ unsafe extern "sysv64" fn simulate_ymm() {
     )
 }
 
-/// [`refill_entry`] likewise: always reports that the page is absent, by the comparison of RSP with
-/// all ones. The interpreter then handles the access, after the registers were saved.
+/// [`refill_entry`] while the guest's YMM registers are loaded: always reports that the page is
+/// absent, by the comparison of RSP with all ones. The interpreter then handles the access, after
+/// the registers were saved.
 #[unsafe(naked)]
 unsafe extern "sysv64" fn refill_ymm() {
     naked_asm!("cmp rsp, -1", "ret")

@@ -24,9 +24,9 @@ use super::runs::Runs;
 /// "everything".
 const INVALIDATIONS_MAX: usize = 1024;
 
-/// The pages of one RAM.
+/// Tracks which pages of a guest's RAM contain decoded code, and which vCPUs hold it.
 pub(crate) struct CodePages {
-    /// Pages that have a holder.
+    /// Pages from which at least one vCPU holds decoded code.
     held: HeldPages,
     shared: Mutex<Shared>,
     /// Whether there are notifications for a holder.
@@ -74,14 +74,14 @@ pub(crate) struct Invalidations {
 pub(crate) struct PageHolder {
     pages: Arc<CodePages>,
     number: usize,
-    /// For a processor that runs in parallel with others.
+    /// Only present if this vCPU runs in parallel with others.
     parallel: Option<RefCell<Unsettled>>,
 }
 
-/// What the other processors must notice before this one runs again.
+/// Code page changes that the other vCPUs must observe before this one runs again.
 #[derive(Default)]
 struct Unsettled {
-    /// Pages with code of which not all of them know.
+    /// New code pages that some vCPUs do not know yet.
     found: Vec<u64>,
     /// Pages that all know to have code, and that this processor has begun to hold. Writes between
     /// its decoding and that moment were reported to the earlier holders only.
@@ -192,8 +192,7 @@ impl PageHolder {
         }
     }
 
-    /// The same for a processor whose runs are in parallel with those of others; `kicker` ends
-    /// them.
+    /// Like `join`, for a vCPU that runs in parallel with others. `kicker` interrupts its runs.
     pub(crate) fn join_parallel(pages: Arc<CodePages>, kicker: Kicker) -> Self {
         let mut holder = Self::join(pages);
         holder.parallel = Some(RefCell::default());
@@ -273,8 +272,8 @@ impl PageHolder {
         }
     }
 
-    /// Must follow each run: waits until the others have noticed what they must. Returns the pages
-    /// whose code must be dropped, as it may have been written meanwhile.
+    /// Call after each run: waits until the other vCPUs have observed this one's code page changes.
+    /// Returns the pages whose code must be dropped, as it may have been written meanwhile.
     #[inline]
     pub(crate) fn end_run(&self) -> Vec<u64> {
         let Some(unsettled) = &self.parallel else {
@@ -300,7 +299,7 @@ impl PageHolder {
         found.append(&mut unsettled.joined);
         let mut shared = self.pages.shared();
         for (at, page) in found.iter().enumerate() {
-            // It may have been released since.
+            // The page may have been released since.
             let held = shared.pages.get_mut(page);
             if let Some(held) = held.filter(|held| held.holders & self.own() != 0) {
                 held.is_known |= at < awaited;
@@ -329,7 +328,7 @@ impl PageHolder {
         }
     }
 
-    /// The same for a page that was written before any code was decoded there again.
+    /// Like `release`, for a page that was written before any code was decoded there again.
     pub(crate) fn release_reserved(&self, page: u64) {
         if let Some(unsettled) = &self.parallel
             && unsettled.borrow_mut().reserved.remove(&page)

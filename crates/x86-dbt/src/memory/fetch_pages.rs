@@ -17,7 +17,7 @@ pub(crate) struct FetchPage {
     linear: u64,
     gpa: u64,
     bank: Bank,
-    /// Its translations move along when it is mapped elsewhere.
+    /// The page's translated code is relocated when the page is mapped at another address.
     can_move: bool,
 }
 
@@ -149,7 +149,7 @@ impl FetchPages {
         }
     }
 
-    /// Likewise in a world that is not the current one.
+    /// Like `revoke_page`, for an inactive ASID.
     pub(crate) fn revoke_page_in(&self, presence: &mut Presence, linear: u64) {
         for fetch_page in self.numbers(linear) {
             presence.revoke(fetch_page);
@@ -182,7 +182,7 @@ impl FetchPages {
         self.local.clear();
     }
 
-    /// Forgets the numbers; no code that contains them may remain.
+    /// Discards all fetch page IDs. No translated code that embeds one may remain.
     pub(crate) fn clear(&mut self, frame: &mut Frame) {
         self.revoke_all(frame);
         self.by_linear.clear();

@@ -19,7 +19,7 @@ type Chunk = Box<[AtomicU64]>;
 /// address.
 pub(crate) struct HeldPages {
     chunks: Box<[OnceLock<Chunk>]>,
-    /// Those from `DENSE` on, and their number.
+    /// Pages at or above `DENSE`; `other_count` is their number.
     others: Mutex<FxHashSet<u64>>,
     other_count: AtomicUsize,
 }

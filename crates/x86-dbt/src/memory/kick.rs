@@ -98,7 +98,8 @@ impl Kicker {
                 if event < 0 {
                     return Err(io::Error::last_os_error());
                 }
-                // SAFETY: as above.
+                // SAFETY: `eventfd` succeeded, so `event` is an open descriptor without another
+                // owner.
                 let event = unsafe { OwnedFd::from_raw_fd(event) };
                 self.bell.event.get_or_init(|| event)
             }
@@ -119,7 +120,7 @@ impl Kicker {
         *place = Some(relay);
     }
 
-    /// Ends what [`listen`](Self::listen) has begun. Kicks until now are answered.
+    /// Undoes [`listen`](Self::listen), and clears pending kicks.
     pub fn ignore(&self) {
         self.bell.is_heard.store(false, Ordering::SeqCst);
         self.answer();
@@ -133,13 +134,13 @@ impl Kicker {
         }
     }
 
-    /// Whether a kick waits.
+    /// Whether a kick is pending.
     #[inline]
     pub(crate) fn is_kicked(&self) -> bool {
         self.kicked().load(Ordering::Relaxed) != 0
     }
 
-    /// The run ends for a kick.
+    /// Clears the pending kick.
     pub(crate) fn answer(&self) {
         self.kicked().store(0, Ordering::SeqCst);
     }

@@ -148,7 +148,7 @@ pub(crate) struct Header {
     /// [`Reach`].
     pub(crate) ring_selectors: [[u64; 2]; 2],
     pub(crate) temporary: [u64; 2],
-    /// The start of the stretch whose shared check has failed.
+    /// The start of the checked range whose shared check has failed.
     pub(crate) stretch: u64,
     /// The return address of the routine that searches the second way.
     pub(crate) back: u64,
@@ -209,7 +209,7 @@ pub(crate) struct Header {
     pub(crate) refilled: u64,
     /// The value of the time-stamp counter at the end of the budget.
     pub(crate) tsc_end: u64,
-    /// Its increment for each instruction; 0 if that is unknown, or RDTSC not permitted.
+    /// The TSC increment for each instruction; 0 if that is unknown, or RDTSC not permitted.
     pub(crate) tsc_rate: u64,
     /// The value that RDTSCP loads into RCX; all ones if there is none.
     pub(crate) tsc_aux: u64,
@@ -230,7 +230,7 @@ pub(crate) struct Reach {
     pub(crate) base: u64,
     /// All bytes below this offset may be read; those beyond need a check.
     pub(crate) read_end: u64,
-    /// Likewise written.
+    /// All bytes below this offset may be written; those beyond need a check.
     pub(crate) write_end: u64,
     /// The selector in bits 32 to 47, its position in the x87 pointers.
     pub(crate) selector: u64,
@@ -255,19 +255,19 @@ pub(crate) const AWAY: u32 = 1 << 30;
 #[derive(Clone, Copy)]
 #[repr(C)]
 pub(crate) struct Pin {
-    /// Its linear address.
+    /// Linear address of the pinned page.
     pub(crate) page: u64,
     pub(crate) host: u64,
     /// Offsets below this are in the page; 0 for an empty pin.
     pub(crate) limit: u64,
-    /// Likewise for accesses of more than 16 bytes.
+    /// Like `limit`, for accesses of more than 16 bytes.
     pub(crate) wide_limit: u64,
 }
 
 impl Pin {
     /// The limit of a page: 16 bytes from any offset below it are in the page.
     pub(crate) const LIMIT: u32 = 4081;
-    /// The same for 32 bytes.
+    /// Like `LIMIT`, for 32-byte accesses.
     pub(crate) const WIDE_LIMIT: u32 = 4065;
 }
 
@@ -275,13 +275,13 @@ impl Pin {
 #[derive(Clone, Copy)]
 #[repr(C)]
 pub(crate) struct StackPin {
-    /// Its linear address.
+    /// Linear address of the pinned page.
     pub(crate) page: u64,
     /// Distance from there to the host address.
     pub(crate) distance: u64,
     /// From offsets below this, 16 bytes are in the page; 0 for an empty pin.
     pub(crate) limit: u64,
-    /// Likewise with [`REACH`] bytes.
+    /// Like `limit`, for [`REACH`] bytes.
     pub(crate) wide_limit: u64,
 }
 
@@ -345,7 +345,7 @@ pub(crate) struct Entry {
 #[derive(Clone, Copy)]
 #[repr(C)]
 pub(crate) struct Part {
-    /// As in an [`Entry`].
+    /// The read tag. This and the next two fields are as in an [`Entry`].
     pub(crate) read: u64,
     pub(crate) write: u64,
     pub(crate) host: HostPage,

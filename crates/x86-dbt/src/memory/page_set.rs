@@ -13,7 +13,7 @@ const DENSE: u64 = (64 << 30) / PAGE;
 pub(crate) struct PageSet {
     /// A bit for each page, up to the highest that was ever in the set.
     dense: Vec<u64>,
-    /// Those from `DENSE` on.
+    /// Pages at or above `DENSE`.
     sparse: FxHashSet<u64>,
 }
 

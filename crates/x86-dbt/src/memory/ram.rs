@@ -38,7 +38,7 @@ pub struct Ram {
     tracked: Arc<[Range<u64>]>,
     /// Ranges that the guest can only read.
     read_only: Arc<[Range<u64>]>,
-    /// Others write to it without notice.
+    /// The RAM may be written externally, without notifying the vCPUs.
     is_written_outside: bool,
     is_parallel: bool,
     /// Serializes locked instructions whose operand is on two pages.
@@ -225,7 +225,7 @@ impl Ram {
         self.is_parallel.then(|| Arc::clone(&self.split))
     }
 
-    /// Whether others write to it without notice.
+    /// Whether the RAM may be written externally, without notifying the vCPUs.
     #[inline]
     pub(crate) fn is_written_outside(&self) -> bool {
         self.is_written_outside

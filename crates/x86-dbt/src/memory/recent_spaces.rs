@@ -1,4 +1,5 @@
-//! The pages that recent address spaces use in each of their turns, for a guest without PCIDs.
+//! Working sets of recent address spaces, to prefill the TLB for a guest without PCIDs. A turn
+//! lasts from the load of an address space into CR3 until the switch to another.
 
 use super::layout::Bank;
 use super::translations::Translations;
@@ -9,7 +10,8 @@ const SPACES_MAX: usize = 4;
 const PAGES_MAX: usize = 64;
 /// Turns without walks in advance, which show the pages that a program uses each time.
 const WATCHED: u8 = 2;
-/// Turns after which the pages are found anew, as the use of a page that was walked is not seen.
+/// Number of entries into an address space after which its working set is measured again, since
+/// accesses to a prefetched translation are not observed.
 const TURNS: u8 = 64;
 
 /// The address spaces that were entered last, the latest first.

@@ -27,7 +27,7 @@ impl Runs {
     pub(super) fn set_kicker(&self, kicker: Option<Kicker>) {
         *self.kicker() = kicker;
         if self.count.load(Ordering::SeqCst) % 2 == 1 {
-            // It was dropped during a run, by a panic.
+            // A panic dropped the vCPU in the middle of a run.
             self.end();
         }
     }

@@ -42,7 +42,7 @@ pub(crate) struct Table {
 struct Missed {
     /// All entries became invalid.
     all: bool,
-    /// Those that are not global became invalid.
+    /// All non-global entries became invalid.
     local: bool,
     /// Linear pages whose global translations became invalid.
     pages: Vec<u64>,
@@ -50,17 +50,17 @@ struct Missed {
     hidden: Vec<u64>,
     /// Guest-physical pages that lost their write permission.
     protected: Vec<u64>,
-    /// All pages lost it.
+    /// All pages lost their write permission.
     all_protected: bool,
 }
 
 /// The slot's first way may be in use; if clear, it is empty.
 const FIRST: u8 = 1 << 0;
-/// Likewise the second.
+/// The slot's second way may be in use; if clear, it is empty.
 const SECOND: u8 = 1 << 1;
-/// It is in [`Table::filled`].
+/// The slot is in [`Table::filled`].
 const IS_FILLED: u8 = 1 << 2;
-/// It is in [`Table::local`].
+/// The slot is in [`Table::local`].
 const IS_LOCAL: u8 = 1 << 3;
 
 /// Maximum number of missed pages; with more the table is flushed.
@@ -75,7 +75,7 @@ fn bucket(page: u64) -> usize {
 }
 
 impl Table {
-    /// For the current view of `frame`, which is new: its entries are zeroes.
+    /// Creates a table for the current view of `frame`, which is new: its entries are zeroes.
     pub(crate) fn new(frame: &mut Frame) -> Self {
         // In all other slots, zeroes are an empty entry.
         for (slot, entry) in frame.entries_mut().iter_mut().enumerate().step_by(SETS) {
@@ -241,14 +241,14 @@ impl Table {
         self.forget_space();
     }
 
-    /// Likewise a flush of the entries that are not global.
+    /// Records a missed flush of the entries that are not global.
     pub(crate) fn forget_space(&mut self) {
         self.missed.local = true;
         self.pcid = None;
         self.fetch_pages.clear();
     }
 
-    /// Likewise a missed [`flush_page`](Self::flush_page): in other spaces, only global entries
+    /// Records a missed [`flush_page`](Self::flush_page): in other spaces, only global entries
     /// become invalid.
     pub(crate) fn miss_page(&mut self, page: u64) {
         if self.missed.pages.len() == MISSED_MAX {
@@ -259,7 +259,7 @@ impl Table {
         }
     }
 
-    /// Likewise a missed [`flush_page`](Self::flush_page) for a watched page, which applies to all
+    /// Records a missed [`flush_page`](Self::flush_page) for a watched page, which applies to all
     /// spaces.
     pub(crate) fn miss_watch(&mut self, page: u64) {
         if self.missed.hidden.len() == MISSED_MAX {
@@ -270,7 +270,7 @@ impl Table {
         }
     }
 
-    /// Likewise a missed [`protect`](Self::protect).
+    /// Records a missed [`protect`](Self::protect).
     pub(crate) fn miss_protection(&mut self, page: u64) {
         if self.missed.protected.len() == MISSED_MAX {
             self.miss_protections();
@@ -280,7 +280,7 @@ impl Table {
         }
     }
 
-    /// Likewise a missed [`protect_all`](Self::protect_all).
+    /// Records a missed [`protect_all`](Self::protect_all).
     pub(crate) fn miss_protections(&mut self) {
         self.missed.all_protected = true;
     }
@@ -316,7 +316,7 @@ impl Table {
             self.protect(frame, &protected);
         }
         protected.clear();
-        // Their memory is reused.
+        // Reuse the vectors' allocations.
         (self.missed.pages, self.missed.protected) = (pages, protected);
         self.missed.hidden = hidden;
         frame.unpin();

@@ -45,9 +45,9 @@ pub(crate) struct Tlb {
     pub(crate) frame: Frame,
     /// The table of the current address space.
     table: Table,
-    /// Those of other address spaces, least recently used first.
+    /// The tables of other address spaces, least recently used first.
     away: Vec<Table>,
-    /// Other ASIDs, likewise.
+    /// The state of inactive ASIDs, least recently used first.
     #[expect(clippy::vec_box, reason = "they change places at each world switch")]
     worlds: Vec<Box<AsidContext>>,
     /// Empty ones, whose memory is reused.
@@ -175,7 +175,8 @@ impl Tlb {
             .allow_fetch(&mut self.frame, fetch_page, is_global);
     }
 
-    /// Likewise for all code that was translated for the page which `translation` maps at `linear`.
+    /// Like `allow_fetch`, for all code that was translated for the page which `translation` maps
+    /// at `linear`.
     pub(crate) fn allow_fetches(&mut self, bank: Bank, linear: u64, translation: Translation) {
         for can_move in [false, true] {
             let page = FetchPage::new((linear, can_move), translation.gpa(), bank);
@@ -238,7 +239,7 @@ impl Tlb {
         self.changed();
     }
 
-    /// The same for one page in every bank.
+    /// Like `forget_entries`, for one page in every bank.
     pub(crate) fn forget_page(&mut self, linear: u64) {
         let page = linear & PAGE_MASK;
         self.table.flush_page(&mut self.frame, page, false);

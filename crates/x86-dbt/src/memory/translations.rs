@@ -151,7 +151,7 @@ pub(crate) struct Translations {
     pub(crate) global: Pages,
     /// The translations of the current address space.
     pub(crate) here: Pages,
-    /// Those of others by PCID, least recently used first.
+    /// The translations of other address spaces by PCID, least recently used first.
     pub(crate) away: Vec<(u16, Pages)>,
 }
 
@@ -166,7 +166,7 @@ impl Translation {
     /// The size of the guest's page: 0 for 4 KiB, else 1 + its index in [`LARGE_SIZES`].
     pub(crate) const SIZE: u64 = 3 << Self::SIZE_SHIFT;
     const SIZE_SHIFT: u32 = 5;
-    /// All of these.
+    /// Mask of all defined bits.
     pub(crate) const KNOWN: u64 = 0x7f;
 
     /// A translation to the 4 KiB around `gpa`, which the guest maps with a page of `size`.
@@ -295,7 +295,7 @@ impl Translations {
         }
     }
 
-    /// Changes from one PCID to another; returns the one that was dropped to make room.
+    /// Switches from PCID `left` to `entered`; returns the PCID that was evicted, if any.
     pub(crate) fn change_space(&mut self, left: u16, entered: u16, keep: bool) -> Option<u16> {
         let known = self.away.iter().position(|(pcid, _)| *pcid == entered);
         let is_full = self.away.len() + 1 == SPACES_MAX;

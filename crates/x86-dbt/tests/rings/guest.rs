@@ -130,7 +130,7 @@ fn load_handlers(guest: &Guest) {
             a.pop(rcx).unwrap();
             a.pop(rax).unwrap();
         }),
-        // #GP passes one byte.
+        // The #GP handler skips one byte.
         (13, true, &|a| a.inc(qword_ptr(rsp)).unwrap()),
         // #PF gives all pages to user code, and lets the kernel have them.
         (14, true, &|a| {

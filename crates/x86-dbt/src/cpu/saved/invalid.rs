@@ -1,4 +1,4 @@
-//! What can be wrong with a saved processor.
+//! Validation errors for saved vCPU state.
 
 /// Why a saved processor cannot be restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

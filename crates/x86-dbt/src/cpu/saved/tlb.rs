@@ -12,11 +12,11 @@ use crate::memory::translations::{PAGES_MAX, Pages, SPACES_MAX, Translation, Tra
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct SavedTlb {
-    /// Those of all address spaces.
+    /// Global translations, shared by all address spaces.
     pub global: Vec<SavedTranslation>,
-    /// Those of the current address space.
+    /// Translations of the current address space.
     pub present: Vec<SavedTranslation>,
-    /// Those of other address spaces, least recently used first.
+    /// Translations of other address spaces, least recently used first.
     pub others: Vec<SavedSpace>,
 }
 
@@ -110,7 +110,7 @@ impl SavedTlb {
     }
 }
 
-/// In a fixed order, so that equal processors are saved equally.
+/// Sorts the translations, so that equal vCPU states produce equal snapshots.
 fn sorted(pages: &Pages) -> Vec<SavedTranslation> {
     let all = pages
         .iter()

@@ -29,7 +29,7 @@ pub(crate) struct HotBlock {
     base: u64,
     /// Instructions that trap, a bit each.
     trapping: u64,
-    /// Branches that are taken, likewise; from bit [`LENGTH`] on the number of instructions, and
+    /// A bit for each taken branch; from bit [`LENGTH`] on the number of instructions, and
     /// [`CALLED`]. Data from older versions lacks the last two.
     taken: u64,
 }

@@ -33,12 +33,12 @@ pub(super) struct Numbered {
 /// The blocks with bytes on a page.
 #[derive(Default)]
 pub(super) struct OnPage {
-    /// Each with its [`lines`], so that a write need not load the others.
+    /// Each block with its [`lines`] mask, so that a write need not dereference unaffected blocks.
     blocks: Vec<(Rc<Block>, u64)>,
     /// The lines in which they have or had bytes. A starting kernel patches 100,000 places
     /// beside code that has run.
     pub(super) lines: u64,
-    /// Of those lines, if they [may change without notice](super::outside).
+    /// A copy of those lines, if they [may change without notice](super::outside).
     pub(super) copy: CodeCopy,
 }
 
@@ -52,11 +52,11 @@ pub(super) fn lines(offset: u64, len: u64) -> u64 {
 }
 
 pub(crate) struct BlockCache {
-    /// By [`MappedPage::number_of`].
+    /// Blocks, keyed by [`MappedPage::number_of`].
     pub(super) blocks: FxHashMap<u64, Rc<Block>>,
     /// Pages with blocks by their mapping, with [`Key::of_page`] as key.
     pub(super) mapped: FxHashMap<Key, Numbered>,
-    /// Those of them that can move, by physical address.
+    /// The relocatable pages in `mapped`, keyed by physical address.
     pub(super) movable: FxHashMap<u64, Vec<Rc<MappedPage>>>,
     /// The number of pages ever inserted into `mapped`.
     numbered: u64,

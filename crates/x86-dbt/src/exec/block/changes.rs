@@ -64,8 +64,7 @@ impl Cpu {
         self.catch_up();
     }
 
-    /// Must follow each run: the other processors notice its changes of code, if they run in
-    /// parallel.
+    /// Call after each run, so that vCPUs that run in parallel see this one's code modifications.
     #[inline]
     pub(crate) fn end_run(&mut self) {
         for page in self.blocks.holder.end_run() {

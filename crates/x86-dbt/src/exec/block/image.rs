@@ -28,11 +28,11 @@ pub(crate) struct MappedPage {
     units: RefCell<Vec<UnitId>>,
 }
 
-/// Pages that move together.
+/// Code pages whose translations are relocated together.
 pub(crate) struct Image {
     pages: RefCell<Vec<Weak<MappedPage>>>,
     users: RefCell<Vec<User>>,
-    /// It cannot move.
+    /// The image cannot be relocated.
     is_fixed: Cell<bool>,
 }
 
@@ -114,7 +114,7 @@ impl MappedPage {
         self.is_movable
     }
 
-    /// Whether it was last fetched from another address space.
+    /// Whether the page was last fetched from another address space.
     pub(super) fn is_new_to(&self, root: u64) -> bool {
         self.latest_root.replace(root) != root
     }
@@ -178,7 +178,7 @@ impl Image {
     }
 
     /// Records `user`. If there are too many users, those whose address space no longer maps the
-    /// image, by `is_there`, make room.
+    /// image, by `is_there`, are evicted.
     pub(super) fn note(&self, user: User, is_there: impl Fn(User) -> bool) {
         if self.is_used_in(user.root) {
             return;

@@ -43,7 +43,7 @@ impl Block {
         self.ops.len().min(first + joint + 1)
     }
 
-    /// Its runs of adjacent instructions.
+    /// The block's runs of adjacent instructions.
     pub(crate) fn parts(&self) -> impl Iterator<Item = Range<usize>> {
         let next = |part: &Range<usize>| {
             let rest = part.end < self.ops.len();
@@ -52,7 +52,7 @@ impl Block {
         std::iter::successors(Some(0..self.straight_end(0)), next)
     }
 
-    /// Its code on the first page: offsets from the page's start, and lengths in bytes.
+    /// The block's code on the first page: offsets from the page's start, and lengths in bytes.
     pub(crate) fn stretches(&self) -> impl Iterator<Item = (u64, u64)> {
         self.parts().map(|part| {
             let start = u64::from(self.offset).wrapping_add(self.start(part.start));

@@ -17,7 +17,7 @@ type Line = [u8; LINE as usize];
 pub(super) struct CodeCopy {
     /// The lines that are copied, a bit each.
     lines: u64,
-    /// Their bytes, in ascending order.
+    /// The contents of the copied lines, in ascending order.
     bytes: Vec<Line>,
 }
 

@@ -464,7 +464,7 @@ pub(crate) fn ud(_: &mut Cpu, _: &mut dyn Platform, _: &Op) -> Result {
     Err(crate::cpu::exception::UD)
 }
 
-/// More than 15 bytes.
+/// Handler for an instruction that exceeds the 15-byte length limit.
 pub(crate) fn too_long(_: &mut Cpu, _: &mut dyn Platform, _: &Op) -> Result {
     Err(GP0)
 }

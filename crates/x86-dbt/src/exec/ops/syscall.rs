@@ -35,7 +35,7 @@ impl Cpu {
 
     fn ring_changed(&mut self) {
         self.events |= EVENT_BREAK;
-        // As after STI.
+        // IF may have been set: poll for interrupts, as after STI.
         if !self.run.quiet {
             self.events |= EVENT_POLL;
         }

@@ -16,7 +16,7 @@ use crate::platform::Platform;
 pub(crate) const ALL: u8 = 0;
 /// XSAVEOPT: without components that are not in use.
 pub(crate) const USED: u8 = 1;
-/// XSAVEC: likewise, one component after the other.
+/// XSAVEC: like XSAVEOPT, but in the compacted format.
 pub(crate) const PACKED: u8 = 2;
 
 /// Offsets in an XSAVE area. Intel SDM volume 1, 13.4.

@@ -1,10 +1,10 @@
-//! Which instructions can be executed alone: with nothing but the state of a program.
+//! Classifies instructions by whether they can be emulated with user-level state alone.
 
 use iced_x86::{EncodingKind, FlowControl, Instruction, Mnemonic, OpKind};
 
 use crate::native::{NativeClass, NativeOp};
 
-/// What an instruction needs.
+/// The CPU state that is needed to emulate an instruction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Scope {
     /// General registers, flags and memory.

@@ -30,14 +30,14 @@ impl Addresses {
         new
     }
 
-    /// Returns whether it was absent.
+    /// Returns whether `address` was absent.
     pub(super) fn insert(&mut self, address: u64) -> bool {
         let (word, bit) = place(address);
         self.near[word] |= 1 << bit;
         self.all.insert(address)
     }
 
-    /// Returns whether it was present.
+    /// Returns whether `address` was present.
     pub(super) fn remove(&mut self, address: u64) -> bool {
         self.all.remove(&address)
     }

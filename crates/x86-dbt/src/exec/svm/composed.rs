@@ -27,7 +27,7 @@ use crate::cpu::control::{CR0_PG, CR0_WP, CR4_PAE, EFER_LMA, EFER_NXE};
 use crate::exec::two_dimensions::{AllOnes, Ended, last, of_guest, of_host};
 use crate::memory::ram::Ram;
 
-/// How the physical addresses of a guest's guest are translated while that is
+/// How the physical addresses of a nested guest are translated while that is
 /// [measured](Cpu::measure_nested_walks).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
@@ -212,7 +212,7 @@ impl Cpu {
         .map_err(of_guest)?;
         let last = last(access.kind, &found);
         composing.translate(found.gpa, last).map_err(of_host)?;
-        // The entries were counted; a processor reads them once.
+        // Do not count the repeated walk: hardware reads these entries only once.
         let once = counts.walked.get();
         let guest = x86::walk(&stage(), &self.derived.paging, Gva(linear), access, &mut ())
             .map_err(of_guest)?;

@@ -17,7 +17,7 @@ impl Cpu {
         self.intercept_with(code, [0; 2])
     }
 
-    /// Likewise, with the values of EXITINFO1 and EXITINFO2.
+    /// Like `intercept`, with the values of EXITINFO1 and EXITINFO2.
     #[inline(always)]
     pub(crate) fn intercept_with(&mut self, code: u32, info: [u64; 2]) -> Result {
         if self.system.efer & EFER_SVME != 0 {

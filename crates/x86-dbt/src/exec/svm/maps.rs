@@ -127,7 +127,7 @@ impl PortAccess {
         }
     }
 
-    /// The same by INS or OUTS.
+    /// Marks the access as string I/O (INS or OUTS).
     pub(crate) fn of_string(self) -> Self {
         let is_string = true;
         Self { is_string, ..self }

@@ -34,7 +34,7 @@ pub struct SavedSvm {
     pub(crate) worlds: Vec<SavedWorld>,
 }
 
-/// An ASID that is not the current one.
+/// The saved TLB state of an inactive ASID.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct SavedWorld {

@@ -140,7 +140,7 @@ impl Cpu {
         })
     }
 
-    /// WRMSR likewise; `None` if the write is not virtualized.
+    /// WRMSR to an x2APIC register; `None` if the write is not virtualized.
     pub(crate) fn write_apic_msr(&mut self, index: u32, value: u64) -> Option<Result> {
         let controls = self.vmx.guest.as_ref()?.controls;
         let delivers = controls.has_secondary(bits::VIRTUAL_INTERRUPTS);
@@ -328,7 +328,7 @@ fn reads(controls: &Controls, at: u64) -> bool {
     matches!(at, 0x20 | 0x30 | 0x80 | 0xb0 | 0xd0..=0x270 | 0x280 | 0x300..=0x380 | 0x3e0)
 }
 
-/// Whether it is written there.
+/// Whether a write to the APIC register at offset `at` goes to the virtual-APIC page.
 fn writes(controls: &Controls, at: u64) -> bool {
     let delivers = controls.has_secondary(bits::VIRTUAL_INTERRUPTS);
     match at {

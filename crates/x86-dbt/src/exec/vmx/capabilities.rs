@@ -247,7 +247,7 @@ impl Cpu {
         }
     }
 
-    /// Likewise with CR4.
+    /// Checks that MOV to CR4 may set `value` in the current VMX state.
     pub(crate) fn check_vmx_cr4(&self, value: u64) -> Result {
         let is_held = self.vmx.on.is_some();
         if is_held && value & CR4_HELD != CR4_HELD {

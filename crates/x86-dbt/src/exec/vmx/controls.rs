@@ -11,11 +11,11 @@ use super::vmcs::Vmcs;
 pub(crate) struct Controls {
     pub(super) pin: u32,
     pub(super) processor: u32,
-    /// 0 if the processor-based controls do not enable them.
+    /// Secondary processor-based controls; 0 unless the primary controls activate them.
     pub(super) secondary: u32,
     pub(super) exit: u32,
     pub(super) entry: u32,
-    /// By vector.
+    /// The exception bitmap: one bit for each vector.
     pub(super) exceptions: u32,
     pub(super) fault_mask: u32,
     pub(super) fault_match: u32,
@@ -23,7 +23,7 @@ pub(crate) struct Controls {
     pub(super) cr4: Owned,
     pub(super) cr3_target_count: u32,
     pub(super) cr3_targets: [u64; CR3_TARGETS_MAX as usize],
-    /// For ports below 8000h, and for the others.
+    /// Addresses of I/O bitmaps A (ports below 8000h) and B (the remaining ports).
     pub(super) port_bitmaps: [u64; 2],
     pub(super) msr_bitmap: u64,
     pub(super) tsc_offset: u64,
@@ -38,7 +38,7 @@ pub(crate) struct Controls {
     pub(super) tpr_threshold: u32,
     pub(super) vpid: u16,
     pub(super) eptp: u64,
-    /// For VMREAD and VMWRITE.
+    /// Addresses of the VMREAD and VMWRITE bitmaps.
     pub(super) vmcs_bitmaps: [u64; 2],
     /// The VMCS that the guest may read and write without exits.
     pub(super) link: u64,

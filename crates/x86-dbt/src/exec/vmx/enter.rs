@@ -60,7 +60,7 @@ impl Host {
     }
 }
 
-/// Why an entry has failed.
+/// Why a VM entry has failed.
 pub(super) enum Refusal {
     /// The instruction fails with this number.
     Fails(u32),
@@ -188,7 +188,7 @@ impl Cpu {
         self.instruction.stepping = false;
         self.system.pdptes = None;
         if self.is_pae(self.system.cr0, self.system.cr4) {
-            // They were checked with the rest.
+            // The PDPTEs were validated with the rest of the guest state.
             self.system.pdptes = if controls.has_ept() {
                 Some(vmcs.pdptes())
             } else {

@@ -73,7 +73,7 @@ impl Cpu {
         self.begin_vmx_about(reason, 0, op, registers)
     }
 
-    /// The same for an instruction on a field.
+    /// Like `begin_vmx`, for an instruction that accesses VMCS field `field`.
     fn begin_vmx_about(&mut self, reason: u32, field: u64, op: &Op, registers: [u8; 2]) -> Result {
         self.require_vmx_mode()?;
         if self.vmx.on.is_none() {

@@ -173,7 +173,7 @@ impl Cpu {
         self.control_written(0, value, register)
     }
 
-    /// Likewise with CR4.
+    /// The new value of CR4 after a MOV.
     pub(crate) fn vmx_cr4(&mut self, value: u64, register: u64) -> Result<u64> {
         self.control_written(4, value, register)
     }

@@ -69,7 +69,7 @@ impl Cpu {
             let posts = controls.pin & bits::POSTED_INTERRUPTS != 0;
             if posts && u16::from(vector) == controls.posted_vector {
                 self.take_posted(p, &controls);
-                // They are delivered before the next instruction.
+                // Posted interrupts are delivered before the next instruction.
                 self.events |= EVENT_POLL;
                 return;
             }

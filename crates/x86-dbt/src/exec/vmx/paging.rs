@@ -36,7 +36,7 @@ const ROOT: u64 = !0xfff;
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct Spaces {
     known: Vec<(u16, u64)>,
-    /// The one to replace next.
+    /// Index of the next entry to evict.
     next: usize,
 }
 

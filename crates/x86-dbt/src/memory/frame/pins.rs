@@ -21,7 +21,7 @@ impl Frame {
         self.close_parts();
     }
 
-    /// The same for one linear page.
+    /// Like `unpin`, for one linear page.
     pub(crate) fn unpin_page(&mut self, page: u64) {
         let filled = *self.filled_pins();
         self.unpin_groups(filled, |pin| pin.page == page);
@@ -109,7 +109,7 @@ impl Frame {
         parts.used[bank] |= 1 << slot;
     }
 
-    /// The same for all of them.
+    /// Revokes translated code's access to all partly watched pages.
     pub(crate) fn close_parts(&mut self) {
         let parts = self.parts();
         for (bank, used) in parts.banks.iter_mut().zip(&mut parts.used) {

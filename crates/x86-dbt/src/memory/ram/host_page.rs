@@ -66,7 +66,7 @@ impl HostPage {
         found != 0
     }
 
-    /// Likewise with 8 bytes, or with 16 that are aligned.
+    /// Like `replace`, for 8 bytes, or for 16 aligned bytes.
     pub(crate) fn replace_bytes(self, offset: u64, old: &[u8], new: &[u8]) -> bool {
         let word = |bytes: &[u8], at: usize| u64::from_bytes(&bytes[at..]);
         if new.len() == 8 {

@@ -45,7 +45,7 @@ struct Pinned {
 
 // SAFETY: it is an address; code that reads or writes there argues why that is sound.
 unsafe impl Send for Pinned {}
-// SAFETY: as above.
+// SAFETY: a shared `Pinned` only exposes an address; each dereference has its own safety argument.
 unsafe impl Sync for Pinned {}
 
 /// Why a region cannot be pinned as RAM.

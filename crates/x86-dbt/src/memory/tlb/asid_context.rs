@@ -37,7 +37,7 @@ pub(crate) struct Left {
 }
 
 impl Left {
-    /// For a world that was never entered.
+    /// The initial state of an ASID that was never entered.
     pub(crate) fn nowhere() -> Self {
         Self {
             asid: u32::MAX,

@@ -32,8 +32,8 @@ impl Tlb {
         }
     }
 
-    /// Likewise for the address spaces that are not the current one; their tables apply the changes
-    /// later. `global` are the changed global pages.
+    /// Like `put_back`, for inactive address spaces; their tables apply the changes later. `global`
+    /// are the changed global pages.
     fn put_back_others(&mut self, saved: &SavedTlb, global: &[u64]) {
         let mut away = std::mem::take(&mut self.translations.away);
         let mut changes = Vec::with_capacity(saved.others.len());

@@ -19,7 +19,7 @@ struct Elements {
     host: HostPage,
     gpa: u64,
     count: u64,
-    /// Bytes of all.
+    /// Total size of the elements in bytes.
     length: usize,
 }
 
