@@ -74,7 +74,7 @@ impl Raft {
         false
     }
 
-    /// There is a leader.
+    /// Resets the count of failed elections, once a leader is known.
     pub(crate) fn election_is_over(&mut self) {
         self.estimates.unfinished = 0;
     }

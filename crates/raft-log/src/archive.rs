@@ -8,11 +8,11 @@ use crate::{Entries, Entry, Index, NodeId, Position, Time};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct Wanted {
-    /// The follower that needs them.
+    /// The follower that needs the entries.
     pub to: NodeId,
-    /// The first of them.
+    /// Index of the first requested entry.
     pub first: Index,
-    /// As many as fit into this number of bytes, but at least two.
+    /// Size limit for the entries in bytes; at least two entries are wanted regardless.
     pub bytes: u64,
 }
 

@@ -5,20 +5,20 @@ use crate::{Index, MembershipError, NodeId, OptionsError};
 /// A message that no correct server sends. It had no effect, except that a newer term was adopted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StepError {
-    /// It claims to come from this server itself.
+    /// The message claims to come from this server itself.
     #[error("a message to itself")]
     FromSelf,
     /// Entries with gaps, decreasing terms, or terms after that of the message.
     #[error("the entries do not follow each other")]
     Entries,
-    /// It contains another entry where this server knows one to be committed. One of the two has
-    /// lost data or violates the protocol.
+    /// The message contains another entry where this server knows one to be committed. One of the
+    /// two has lost data or violates the protocol.
     #[error("entry {0} contradicts a committed entry")]
     ContradictsCommitted(Index),
     /// Two leaders in one term.
     #[error("server {0} claims to lead a term that has another leader")]
     SecondLeader(NodeId),
-    /// It acknowledges an entry that was never sent.
+    /// The message acknowledges an entry that was never sent.
     #[error("entry {0} is acknowledged before it exists")]
     NeverSent(Index),
     /// A chunk outside of its snapshot, or a snapshot above the size limit.

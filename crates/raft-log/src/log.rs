@@ -44,7 +44,7 @@ impl Log {
         self.base
     }
 
-    /// The last index that is on disk with all before it.
+    /// The index up to which all entries are on disk.
     pub fn durable(&self) -> Index {
         self.durable
     }
@@ -131,7 +131,7 @@ impl Log {
         self.membership_from(index).1
     }
 
-    /// Likewise, with the index of its entry.
+    /// Like `membership_at`, but also returns the index of the membership's entry.
     pub(crate) fn membership_from(&self, index: Index) -> (Index, &Arc<Membership>) {
         let mut before = self.memberships.iter().rev();
         let found = before.find(|(from, _)| *from <= index);

@@ -134,7 +134,7 @@ impl Membership {
         self.before(target)
     }
 
-    /// Likewise, without a check whether a change is in progress.
+    /// Like `toward`, without a check whether a change is in progress.
     pub(crate) fn before(&self, target: &Self) -> Result<Self, MembershipError> {
         target.validate()?;
         if target.is_joint() {

@@ -28,7 +28,7 @@ pub enum Body {
         /// The leader requested this election, so that its activity is no objection.
         transfer: bool,
     },
-    /// The answer.
+    /// The response to `RequestVote`.
     Vote {
         /// The answer to a pre-vote.
         pre: bool,
@@ -37,7 +37,7 @@ pub enum Body {
     },
     /// The leader's entries.
     Append {
-        /// The entry before them, which the follower must have.
+        /// The entry that precedes the new ones, which the follower must have.
         prev: Position,
         /// The leader's commit index.
         commit: Index,
@@ -57,8 +57,8 @@ pub enum Body {
         /// The last index known to be equal.
         index: Index,
     },
-    /// Likewise from a follower whose disk had lost entries: after that index, its log is the one
-    /// from before the loss.
+    /// Like `Appended`, but from a follower whose disk had lost entries: after that index, its log
+    /// is the one from before the loss.
     Regained {
         /// The last index known to be equal.
         index: Index,
@@ -72,7 +72,7 @@ pub enum Body {
         /// The last position at which the logs may agree: its own entry there has a term no later
         /// than that of `prev`.
         hint: Position,
-        /// Its disk has lost entries that it had acknowledged: start over.
+        /// The follower's disk has lost entries that it had acknowledged: start over.
         lost: bool,
     },
     /// The leader is active.

@@ -80,7 +80,7 @@ pub enum Mutation {
 
 #[cfg(feature = "mutation")]
 impl Mutation {
-    /// All of them.
+    /// All mutations.
     pub const ALL: [Self; 34] = [
         Self::VoteForLongestLog,
         Self::VoteForAnyLog,

@@ -5,7 +5,7 @@ use crate::{NodeId, Time};
 /// The settings of a server. Times are in the unit of the clock that is passed to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Options {
-    /// Its name.
+    /// This server's node ID.
     pub id: NodeId,
     /// Time without a message from the leader after which a follower may stand for election:
     /// between one and two times this value, at random (section 5.2).

@@ -14,7 +14,8 @@ pub enum Mode {
     },
     /// As fast as the limits allow, without waiting for answers.
     Replicate,
-    /// The entries that it needs are no longer available: the snapshot is sent first, in chunks.
+    /// The entries that the follower needs are no longer available: the snapshot is sent first, in
+    /// chunks.
     Snapshot {
         /// The snapshot.
         snapshot: Snapshot,
@@ -30,18 +31,18 @@ pub struct Progress {
     pub matched: Index,
     /// The next index to send.
     pub next: Index,
-    /// How entries are sent to it.
+    /// How entries are sent to the follower.
     pub mode: Mode,
-    /// It has answered since the leader's last check.
+    /// The follower has answered since the leader's last check.
     pub active: bool,
-    /// The last heartbeat that it has answered.
+    /// The last heartbeat that the follower has answered.
     pub acked_round: u64,
     in_flight: VecDeque<(Index, u64)>,
     in_flight_bytes: u64,
     /// The commit index has advanced since it was last sent to it. Entries that are sent in the
     /// same round include it.
     pub(crate) has_unsent_commit: bool,
-    /// Its disk has lost entries, and it has not accepted one since.
+    /// The follower's disk has lost entries, and it has not accepted one since.
     pub(crate) has_gap: bool,
     /// The last heartbeat before the chunk of a snapshot that is in transit.
     pub(crate) chunk_after: u64,

@@ -49,7 +49,7 @@ pub struct Raft {
     pub(crate) snapshot_write: Ticket,
     /// Writes in progress, and when they were requested.
     pub(crate) writing: VecDeque<(Ticket, Time)>,
-    /// The time that writes take, and elections with them.
+    /// Estimates of disk write latency and of its effect on the duration of elections.
     pub(crate) estimates: TimeoutEstimates,
     /// Messages with promises, which wait for the write that fulfils them.
     held: VecDeque<(Ticket, NodeId, Message)>,
@@ -76,8 +76,8 @@ impl Raft {
             log,
             role: Role::Follower,
             leader: None,
-            // It may have acknowledged a heartbeat just before it stopped, on which the leader's
-            // lease relies.
+            // The server may have acknowledged a heartbeat just before it stopped, on which the
+            // leader's lease relies.
             contact: options
                 .lease_drift_percent
                 .filter(|_| boot.hard_state.term > 0)
@@ -262,7 +262,7 @@ impl Raft {
         }
     }
 
-    /// This server's name.
+    /// This server's node ID.
     pub fn id(&self) -> NodeId {
         self.options.id
     }
@@ -282,7 +282,7 @@ impl Raft {
         self.hard.term
     }
 
-    /// The state that it must never lose.
+    /// The state that must survive a crash, such as the term and vote.
     pub fn hard_state(&self) -> HardState {
         self.hard
     }
@@ -413,7 +413,7 @@ impl Raft {
     pub(crate) fn flush(&mut self) {
         self.emit_write();
         while self.release() {
-            // It has processed its own message, and may have more actions.
+            // The server has processed its own message, and may have more actions.
             self.emit_write();
         }
         self.emit_committed();

@@ -48,7 +48,8 @@ impl Raft {
         let caught_up = match &progress.mode {
             Mode::Probe { .. } => true,
             Mode::Replicate => false,
-            // It has installed the files of an earlier snapshot, so entries may be enough now.
+            // The follower has installed the files of an earlier snapshot, so entries may be enough
+            // now.
             Mode::Snapshot { snapshot, .. } if has_advanced && snapshot.is_manifest() => true,
             Mode::Snapshot { snapshot, .. } => index >= snapshot.last().index,
         };
@@ -341,7 +342,7 @@ impl Raft {
                 progress.has_unsent_commit = false;
                 self.send(id, Body::Committed { last, index });
             } else {
-                // Followers to which nothing may be sent now get it later.
+                // Followers to which nothing may be sent now receive the commit index later.
                 self.replicate(id, true);
             }
         }

@@ -21,13 +21,13 @@ pub(crate) enum Role {
 /// A server's role, for callers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Standing {
-    /// It follows the leader.
+    /// The server follows the leader.
     Follower,
-    /// It asks whether it could win an election.
+    /// The server asks whether it could win an election.
     PreCandidate,
-    /// It stands for election.
+    /// The server stands for election.
     Candidate,
-    /// It leads its term.
+    /// The server leads its term.
     Leader,
 }
 

@@ -46,7 +46,7 @@ pub enum Fault {
     Compact,
 }
 
-/// All of them.
+/// All kinds of faults.
 pub const FAULTS: [Fault; 12] = [
     Fault::Lose,
     Fault::Repeat,
@@ -69,7 +69,7 @@ pub struct Scenario {
     pub seed: u64,
     /// Number of servers at the start, 1 to 7.
     pub servers: u64,
-    /// One of them is a witness.
+    /// One of the servers is a witness.
     pub witness: bool,
     /// Reads use leases.
     pub lease: bool,
@@ -161,8 +161,8 @@ pub fn run_emptying(scenario: &Scenario, comes_back: Return) -> Outcome {
     run_with_disk_loss(scenario, DiskLoss { comes_back, copies })
 }
 
-/// Likewise, but crashes restore a disk to its contents at an earlier crash, like a restored
-/// backup.
+/// Like [`run_emptying`], but crashes restore a disk to its contents at an earlier crash, like a
+/// restored backup.
 pub fn run_restoring(scenario: &Scenario, comes_back: Return) -> Outcome {
     let copies = true;
     run_with_disk_loss(scenario, DiskLoss { comes_back, copies })
@@ -222,7 +222,7 @@ fn run_with_disk_loss(scenario: &Scenario, disk_loss: DiskLoss) -> Outcome {
     cluster::Cluster::new(&scenario, Some(disk_loss)).run(&mut |_| {})
 }
 
-/// Likewise, and passes every event to `trace` in order.
+/// Runs a scenario, and passes every event to `trace` in order.
 pub fn run_traced(scenario: &Scenario, trace: &mut dyn FnMut(fmt::Arguments<'_>)) -> Outcome {
     cluster::Cluster::new(scenario, None).run(trace)
 }

@@ -445,7 +445,8 @@ impl<S: Storage> Wal<S> {
         let (log_name, ids_name) = (log_name(self.current.number), ids_name(self.current.number));
         self.storage.write(&log_name, start, &bodies)?;
         self.storage.sync(&log_name)?;
-        // Not before the sync: they prove that the log was synced.
+        // The header copies are written only after the sync, because recovery takes them as proof
+        // that the log was synced.
         self.storage.write(&ids_name, slot * header_bytes(), &ids)?;
         self.has_unsynced_ids = true;
         Ok(())

@@ -132,7 +132,8 @@ fn rolled_back_server_rejoins_safely() {
         let outcome = run_restoring(&Scenario::from_seed(seed), Return::LetIn);
         assert_eq!(outcome.violation, None, "seed {seed}");
     }
-    // It has lost votes and acknowledgements, though it looks like any server that lags behind.
+    // The server has lost votes and acknowledgements, though it looks like any server that lags
+    // behind.
     let lost = |seed| {
         let outcome = run_restoring(&Scenario::from_seed(seed), Return::AtOnce);
         outcome.violation.map(|violation| violation.what)

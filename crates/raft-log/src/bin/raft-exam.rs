@@ -129,7 +129,7 @@ impl Boxes {
     }
 }
 
-/// Says who can win the next election, and what stays whoever does.
+/// Prints the servers that can win the next election, and the entries that survive in any case.
 fn winners(question: &Question) {
     let servers = question.servers();
     let width = servers
@@ -155,7 +155,7 @@ fn winners(question: &Question) {
         };
         println!("{:width$} {}  {says}", server.name, logs.row(&server.log));
     }
-    // Each of them has all committed entries.
+    // Every possible winner has all committed entries.
     let mut logs = winners.iter().map(|winner| &servers[*winner].log);
     if let Some(first) = logs.next() {
         let same = |other: &Vec<u64>| first.iter().zip(other).take_while(|(a, b)| a == b).count();

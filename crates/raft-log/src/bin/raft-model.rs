@@ -61,7 +61,7 @@ fn replay(bounds: Bounds, path: &[Event]) -> Option<Vec<State>> {
     None
 }
 
-/// Without the events that the violation does not need.
+/// Minimizes `path` by removing events that the violation does not need.
 fn shortened(bounds: Bounds, mut path: Vec<Event>) -> Vec<Event> {
     let mut place = path.len();
     while place > 0 {
@@ -71,7 +71,7 @@ fn shortened(bounds: Bounds, mut path: Vec<Event>) -> Vec<Event> {
         if let Some(states) = replay(bounds, &fewer) {
             fewer.truncate(states.len() - 1);
             path = fewer;
-            // Others may only have been needed by the removed one.
+            // Start over: other events may only have been needed by the removed one.
             place = path.len();
         }
     }

@@ -28,10 +28,10 @@ pub enum Answer {
 /// Whether leaders append an entry when they are elected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Leaders {
-    /// They do, as in section 8 of the paper and in this crate. Most exams assume this without
-    /// saying it.
+    /// A new leader appends an entry, as in section 8 of the paper and in this crate. Most exams
+    /// assume this without saying it.
     AddAnEntry,
-    /// They may append none, and still replicate their log.
+    /// A leader may append no entry, and still replicate its log.
     MayAddNothing,
 }
 
@@ -42,9 +42,9 @@ pub struct Happened {
     pub term: Term,
     /// The elected leader.
     pub leader: String,
-    /// Its voters, besides itself.
+    /// The other servers that voted for the leader.
     pub voters: Vec<String>,
-    /// Number of entries that it appended.
+    /// Number of entries that the leader appended in this term.
     pub added: usize,
     /// The logs that changed, in their new state.
     pub logs: Vec<(String, Vec<Term>)>,

@@ -36,7 +36,7 @@ pub(super) struct Effects {
     pub(super) sent: Vec<Arc<Packet>>,
     /// The index that each permitted read must observe.
     pub(super) reads: Vec<(u64, Index)>,
-    /// It has sent a promise about data that is not on its disk.
+    /// The server has sent a promise about data that is not on its disk.
     pub(super) sent_before_durable: bool,
 }
 

@@ -78,11 +78,11 @@ impl Packet {
 /// An event at one server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// Its timer expires: a leader sends heartbeats, others stand for election.
+    /// The server's timer expires: a leader sends heartbeats, others stand for election.
     Timeout(NodeId),
     /// A message arrives.
     Deliver(Arc<Packet>),
-    /// Its oldest write is complete.
+    /// The server's oldest write is complete.
     Stored(NodeId),
     /// A client sends a command to this leader.
     Propose(NodeId),
@@ -93,7 +93,7 @@ pub enum Event {
         /// The number of the read.
         number: u64,
     },
-    /// It stops and restarts.
+    /// The server stops and restarts.
     Crash {
         /// The server.
         id: NodeId,
@@ -426,7 +426,7 @@ impl fmt::Display for Event {
     }
 }
 
-/// What a message says, when it arrives.
+/// Describes the delivery of a message, for a trace.
 fn describe_message(from: NodeId, to: NodeId, body: &Body) -> String {
     let (from, to) = (format!("S{from}"), format!("S{to}"));
     match body {

@@ -1,4 +1,4 @@
-//! A folder of files.
+//! WAL storage in a directory of the file system.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Error, ErrorKind, Read, Seek, SeekFrom, Write};
@@ -24,7 +24,7 @@ pub struct Files {
 #[derive(Debug)]
 struct Opened {
     file: File,
-    /// Its name is durable in the folder.
+    /// The file's directory entry is durable.
     is_known: bool,
     /// All written data is durable.
     is_clean: bool,

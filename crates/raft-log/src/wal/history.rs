@@ -93,7 +93,7 @@ impl<S: Storage> Wal<S> {
 pub(super) struct Span {
     /// Number of its records. Later data was never acknowledged.
     pub(super) records: u64,
-    /// Their total size.
+    /// Total size of the records in bytes.
     pub(super) bytes: u64,
     /// The lowest and the highest entry, some of which later segments may have replaced.
     pub(super) entries: Option<(Index, Index)>,
@@ -106,7 +106,7 @@ impl Span {
 
     pub(super) fn take(&mut self, kind: Kind, index: Index) {
         match kind {
-            // Entries before it are void.
+            // An installed snapshot invalidates the entries before it.
             Kind::SnapshotInstead => self.entries = None,
             kind if kind.is_entry() => {
                 let (first, last) = self.entries.unwrap_or((index, index));

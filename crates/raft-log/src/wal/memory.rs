@@ -27,9 +27,9 @@ pub enum Fault {
     NoSpace,
     /// EIO. A sync has then dropped the data: the cache has it, the disk does not.
     Failed,
-    /// It reports a write as complete, and has not executed it.
+    /// The disk reports a write as complete without executing it.
     Lost,
-    /// It writes to another place: this many bytes further on.
+    /// The disk writes at the wrong offset, this many bytes further on.
     Misdirected(u64),
 }
 

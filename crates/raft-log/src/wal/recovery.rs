@@ -40,7 +40,7 @@ pub enum Damage {
     /// Records without a readable header, from this one on.
     #[error("record {sequence} and perhaps more after it are lost")]
     Lost {
-        /// The first of them.
+        /// The sequence number of the first lost record.
         sequence: u64,
     },
     /// A record that continues another log.

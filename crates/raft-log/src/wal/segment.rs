@@ -21,9 +21,9 @@ pub enum State {
     /// The record is valid, but one of its headers is not; opening writes that again. Either the
     /// write was interrupted, or the disk has lost one.
     Repairable,
-    /// It was never acknowledged: the crash came before it was completely written.
+    /// The record was never acknowledged: the crash came before it was completely written.
     Torn,
-    /// It was acknowledged, and its payload is lost: it must be restored from the quorum.
+    /// The record was acknowledged, and its payload is lost: it must be restored from the quorum.
     Corrupt,
     /// Acknowledged data is lost, and only the records after it prove that it existed.
     Lost,
@@ -46,7 +46,7 @@ pub struct Found {
     pub length: u64,
 }
 
-/// A record with what it says, if that can be read.
+/// A scanned record, with its contents if they are readable.
 pub(super) struct Scanned {
     pub(super) found: Found,
     pub(super) header: Option<Header>,
@@ -56,7 +56,7 @@ pub(super) struct Scanned {
     /// the rest of the sector.
     pub(super) is_stuck: bool,
     pub(super) record: Option<Record>,
-    /// Of what is lost without a trace: how far the log went, as headers after it say.
+    /// For records whose headers are lost: how far the log extended, according to later headers.
     pub(super) reach: Position,
 }
 
@@ -65,7 +65,7 @@ pub(super) struct Segment {
     pub(super) number: u64,
     pub(super) log: Vec<u8>,
     pub(super) ids: Vec<u8>,
-    /// What the disk does not give of each of them.
+    /// The unreadable byte ranges of `log` and of `ids`.
     pub(super) holes: [Vec<Range<usize>>; 2],
     /// The sequence of its first record; `None` if there is no record.
     pub(super) first: Option<u64>,
@@ -121,7 +121,7 @@ impl Segment {
         Ok(segment)
     }
 
-    /// Both files have to say another version: in one it is damage.
+    /// Fails only if both files have another format version: a mismatch in one file is corruption.
     fn check_version(&self) -> Result<(), WalError> {
         match (version(&self.log), version(&self.ids)) {
             (Some(found), Some(same)) if found == same && found != VERSION => {
@@ -131,7 +131,7 @@ impl Segment {
         }
     }
 
-    /// Whether more was written than what a crash while it was made can leave.
+    /// Whether the segment holds more data than a crash during its creation could leave.
     pub(super) fn was_used(&self) -> bool {
         let used = |file: &[u8]| {
             let rest = file.get(HEADER_BYTES..).unwrap_or_default();
@@ -140,8 +140,8 @@ impl Segment {
         used(&self.log) || used(&self.ids)
     }
 
-    /// Its records. The next segment knows how many there are; in the last one they end where the
-    /// crash came.
+    /// Scans the segment's records. The next segment knows how many there are; in the last one they
+    /// end where the crash came.
     pub(super) fn scan(&self, next_first: Option<u64>) -> Vec<Scanned> {
         let Some(first) = self.first else {
             return Vec::new();
@@ -233,7 +233,8 @@ impl Segment {
         }
     }
 
-    /// What stands for a few lost bytes may be right by chance, but it is not on the disk.
+    /// The record's payload, unless it overlaps an unreadable range: the filler bytes might pass
+    /// the checksum by chance, but are not on the disk.
     fn payload(&self, header: &Header) -> Option<&[u8]> {
         let start = header.offset.checked_add(header_bytes())?;
         let is_lost = header.length > 0 && lacks(&self.holes[0], start..header.end()?);
@@ -246,8 +247,8 @@ impl Segment {
         places.any(|(holes, start)| lacks(holes, start..start.saturating_add(header_bytes())))
     }
 
-    /// How many records were durable when the last commit began of which a header is after
-    /// `offset`.
+    /// The number of records that were durable at the start of the latest commit that has a header
+    /// after `offset`.
     fn durable_before(&self, first: u64, offset: u64) -> u64 {
         let headers = self.headers_after(first, offset);
         let begun = headers.map(|header| header.slot.saturating_sub(header.done));
@@ -298,7 +299,7 @@ pub(super) fn header_bytes() -> u64 {
     u64::try_from(HEADER_BYTES).unwrap_or(u64::MAX)
 }
 
-/// Whether a part of `place` is in one of the holes.
+/// Whether the byte range `place` overlaps one of `holes`.
 fn lacks(holes: &[Range<usize>], place: Range<u64>) -> bool {
     let at = |offset| usize::try_from(offset).unwrap_or(usize::MAX);
     let (start, end) = (at(place.start), at(place.end));
@@ -344,18 +345,17 @@ fn end_at_commit(records: &mut Vec<Scanned>) {
     }
 }
 
-/// Stands for what a disk does not give: it is no header, nor the zeros of a place where nobody has
-/// written.
+/// Filler for unreadable bytes. It can be mistaken neither for a header nor for unwritten zeros.
 const UNREADABLE: u8 = 0xff;
-/// Disks lose no less at once.
+/// The smallest unit of data that a disk loses.
 const SECTOR: usize = 512;
-/// With more unreadable sectors in a file, it is the disk that fails.
+/// More unreadable sectors than this in one file are treated as a disk failure.
 const HOLES_MAX: usize = 256;
 
 /// A file, and where it cannot be read: that is damage like any other.
 fn read_file(storage: &impl Storage, name: &str) -> Result<(Vec<u8>, Vec<Range<usize>>), WalError> {
     let length = match storage.len(name) {
-        // Its other half may have been removed, or not yet made.
+        // One of a segment's two files may have been removed, or not yet created.
         Err(StorageError::NotFound) => return Ok((Vec::new(), Vec::new())),
         length => length?,
     };
