@@ -14,7 +14,7 @@ enum FailedServer {
     Nobody,
     /// A follower that has acknowledged the entry, when the leader commits it.
     One,
-    /// The same, after as many others have failed as Raft tolerates.
+    /// Like `One`, after as many others have failed as Raft tolerates.
     Last,
 }
 

@@ -16,7 +16,7 @@ pub(crate) struct FailureRates {
     pub(crate) pause: u64,
 }
 
-/// Amount of simulation.
+/// The length and seed of the simulations for one timeout.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Effort {
     /// Number of server events while there are no crashes.

@@ -437,7 +437,7 @@ impl Demo {
             say("the connection between the hosts is cut");
         }
         if self.args.no_output_rule {
-            // It keeps answering, and is killed before it notices the cut.
+            // The leader keeps answering, and is killed before it notices the cut.
             self.wait_for_answers(LOST)?;
             let [.., leader, backup] = &mut self.sides[..] else {
                 unreachable!("there are two");

@@ -79,7 +79,7 @@ pub(crate) fn costs(kernel: &Path, args: &Args) -> Result<(String, Vec<(&'static
 struct Designs {
     memory: PinnedMemory<'static>,
     shadows: Vec<(&'static str, Shadowed<'static>)>,
-    /// How many of these must emulate the current write.
+    /// For each of `shadows`, whether it must emulate the current write.
     emulating: Vec<bool>,
     nested: Nested,
     tables: Tables,

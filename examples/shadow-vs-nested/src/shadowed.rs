@@ -142,7 +142,7 @@ pub(crate) enum AccessOutcome {
     Elsewhere,
 }
 
-/// The same for a guest that runs elsewhere and is observed: one method per event.
+/// Shadow paging for a guest that runs elsewhere and is observed: one method per event.
 impl Shadowed<'_> {
     /// Updates the guest's registers. Most of these changes only serve to flush the whole TLB.
     pub(crate) fn take_registers(&mut self, guest: &Context) {

@@ -57,7 +57,7 @@ pub(crate) fn run(job: &Job) -> Result<()> {
         away.round()?;
     }
     let mut cost = Cost {
-        // The first process counts them.
+        // The first process counts device accesses.
         accesses: 0,
         code: away.code.told,
         ..Cost::default()

@@ -12,7 +12,7 @@ use vm_memory::{Bytes, GuestAddress};
 /// The kind of sharing between vCPUs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Sharing {
-    /// Nothing: each has a word in its own page.
+    /// Nothing is shared: each vCPU has a word in its own page.
     Apart,
     /// A page, in which each vCPU has its own word: false sharing.
     Page,

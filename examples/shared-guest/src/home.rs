@@ -27,7 +27,7 @@ use crate::vcpu::{SliceOutcome, Vcpu};
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Setup {
     pub(crate) processors: u8,
-    /// 1 or 2.
+    /// Number of processes: 1 or 2.
     pub(crate) processes: u8,
     pub(crate) size: Size,
     /// Interpret all code, without translation.

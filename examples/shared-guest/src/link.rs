@@ -42,12 +42,12 @@ pub(crate) enum Message {
     End,
     /// To the first process, the last message: the cost.
     Cost(Cost),
-    /// One process found code on this page; and the answer when the other process watches the page
+    /// The sender decoded code on this page. The receiver replies `Held` once it watches the page
     /// for writes.
     Found(u64),
     Held(u64),
-    /// A page with code was written, or any page with code; and the answer when the other process
-    /// has dropped its translations.
+    /// This code page was written; `None` means any code page. The receiver replies `Dropped` once
+    /// it has dropped its translations.
     Written(Option<u64>),
     Dropped,
 }

@@ -3,7 +3,7 @@
 use machine::x86_dbt::{Cpu, Exit, Platform};
 use machine::{Signal, Waiting};
 
-/// Instructions per turn. Between turns the process reads messages from the other one.
+/// Instructions per time slice. Between slices the process reads messages from the other one.
 const TURN: u64 = 5_000;
 
 /// A vCPU that this process runs.
@@ -25,7 +25,7 @@ enum Activity {
     AwaitsStartUp,
 }
 
-/// Why a turn ended.
+/// Why a time slice ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum SliceOutcome {
     /// The vCPU waits for an interrupt.

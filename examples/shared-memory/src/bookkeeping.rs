@@ -20,7 +20,7 @@ const NODES: u8 = 2;
 /// Additional bytes that a process uses since it shares memory.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct MemoryOverhead {
-    /// In the process itself.
+    /// Bytes in the process's own memory.
     own: u64,
     /// In the kernel's page tables.
     tables: u64,

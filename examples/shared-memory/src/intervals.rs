@@ -23,7 +23,7 @@ pub(crate) struct Row {
     whole: u64,
     snapshots: u64,
     each: u64,
-    /// Average.
+    /// Average number of steps that are lost when a process fails.
     steps_lost: f64,
     milliseconds_lost: f64,
 }

@@ -25,7 +25,7 @@ pub(crate) struct Latency {
     pub(crate) shared: [u64; 3],
     /// The latencies if threads serve their own page faults.
     pub(crate) own: [u64; 3],
-    /// The last of these without a request to the other process.
+    /// Like the last entry of `own`, but without a request to the other process.
     pub(crate) one_sided: u64,
     /// Reading and writing pages that no other process has.
     pub(crate) faults: [u64; 2],
@@ -153,7 +153,7 @@ pub(crate) fn echo(size: usize, sockets: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A process with more than one socket must do this too.
+/// Polls `socket` until it is readable, as a process with several sockets would have to.
 fn wait(socket: &UnixStream) -> Result<()> {
     rustix::event::poll(&mut [PollFd::new(socket, PollFlags::IN)], None)?;
     Ok(())
@@ -165,7 +165,7 @@ fn time(act: impl FnOnce() -> u64) -> u64 {
     nanoseconds(begun.elapsed())
 }
 
-/// 0 if there are none.
+/// The median of `times`; 0 if it is empty.
 pub(crate) fn median(mut times: Vec<u64>) -> u64 {
     times.sort_unstable();
     times.get(times.len() / 2).copied().unwrap_or(0)

@@ -17,7 +17,7 @@ pub(super) struct Host {
 pub(super) enum Adapter {
     /// A virtual function, given by its number.
     Function(u8),
-    /// The same, behind an IOMMU of the nested guest.
+    /// A virtual function behind an IOMMU of the nested guest.
     Remapped(u8),
     /// Emulated by QEMU, on a bridge with the host's adapter.
     Virtio,

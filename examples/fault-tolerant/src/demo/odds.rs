@@ -1,4 +1,4 @@
-//! How often many hosts lose one of them, and a guest.
+//! Estimates how often a fleet loses a host, and how often it loses a replicated guest.
 
 use std::time::Duration;
 

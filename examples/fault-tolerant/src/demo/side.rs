@@ -24,7 +24,7 @@ pub(crate) struct HostProcess {
     lines: Receiver<String>,
     /// All its reports.
     pub(crate) reports: Vec<Report>,
-    /// Its last line that was not a report.
+    /// The last line of the process's output that was not a report.
     last_words: String,
     pub(crate) killed_at: Option<u64>,
 }
