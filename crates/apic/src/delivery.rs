@@ -71,7 +71,7 @@ pub enum ApicEvent {
     Take {
         /// The vector, as in the request.
         vector: u8,
-        /// Whether it had to wait until the guest allowed it.
+        /// Whether delivery had to wait until the guest could accept the interrupt.
         waited: bool,
     },
 }

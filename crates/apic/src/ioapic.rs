@@ -161,7 +161,7 @@ impl IoApic {
                 continue;
             };
             self.messages[pin] += 1;
-            // Only vectors that a local APIC will end keep the pin waiting.
+            // Remote IRR is only set for interrupts for which a local APIC will send an EOI.
             if accepted && is_level(*entry) && ends_with_eoi(*entry) {
                 *entry |= RTE_REMOTE_IRR;
             }

@@ -132,7 +132,7 @@ pub struct LapicState {
 pub struct LapicCounters {
     /// Number of reads by register: the index is the xAPIC offset / 16, or the MSR index - 0x800.
     pub reads: [u64; 64],
-    /// Number of writes by register, likewise.
+    /// Number of writes by register, indexed like `reads`.
     pub writes: [u64; 64],
     /// Vectors accepted into IRR.
     pub accepted: u64,

@@ -44,7 +44,7 @@ impl DeliveryMode {
 pub enum Trigger {
     /// Delivered once; its end is not reported.
     Edge,
-    /// Its end is reported to the I/O APICs.
+    /// Level-triggered: the EOI is broadcast to the I/O APICs.
     Level,
 }
 

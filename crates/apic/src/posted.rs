@@ -13,7 +13,7 @@ const DESTINATION_SHIFT: u32 = 32;
 /// The notification that a poster must send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct PostedNotification {
-    /// NV.
+    /// The notification vector (NV).
     pub vector: u8,
     /// NDST: an x2APIC id, or an xAPIC id in bits 15:8.
     pub destination: u32,
@@ -25,7 +25,7 @@ pub struct PostedNotification {
 /// threads.
 #[derive(Debug, Default)]
 pub struct PostedDescriptor {
-    /// PIR.
+    /// Posted-interrupt requests (PIR): one bit for each vector.
     requests: [AtomicU64; 4],
     /// ON, SN, NV, NDST.
     control: AtomicU64,

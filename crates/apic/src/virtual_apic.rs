@@ -215,7 +215,7 @@ impl VirtualApic {
         Some(vector)
     }
 
-    /// VPPR.
+    /// The virtual processor-priority register (VPPR).
     #[must_use]
     pub fn priority(&self) -> u8 {
         self.register(PPR).to_le_bytes()[0]

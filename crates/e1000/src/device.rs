@@ -25,7 +25,7 @@ use crate::transmit::TransmitState;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Compat {
-    /// The manual.
+    /// Behave as Intel's manual specifies.
     #[default]
     Datasheet,
     /// QEMU 7.2's `e1000`.
@@ -37,7 +37,7 @@ pub enum Compat {
 pub struct E1000Config {
     /// MAC address.
     pub mac: [u8; 6],
-    /// The reference to follow.
+    /// Whether to follow Intel's manual or QEMU where they differ.
     pub compat: Compat,
 }
 
@@ -117,7 +117,7 @@ pub struct E1000 {
     exits: Box<[[u64; 2]]>,
     /// Whether the guest reads the first page as memory.
     is_page_readable: bool,
-    // Reused storage.
+    // Scratch space, reused to avoid allocations.
     pub(crate) segment: Vec<u8>,
     pub(crate) received: Vec<u8>,
 }
@@ -126,7 +126,7 @@ pub struct E1000 {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct E1000State {
-    /// The reference to follow.
+    /// Whether to follow Intel's manual or QEMU where they differ.
     pub compat: Compat,
     /// The MAC address after reset.
     pub mac: [u8; 6],

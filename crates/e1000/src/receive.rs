@@ -12,11 +12,11 @@ use crate::transmit::FRAME_MIN;
 /// The result of receiving a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RxOutcome {
-    /// It was written to memory.
+    /// The frame was written to memory.
     Delivered,
-    /// It was rejected by the filters.
+    /// The frame was rejected by the filters.
     Filtered,
-    /// It is longer than the receiver accepts, or too short for two addresses and a type.
+    /// The frame is longer than the receiver accepts, or too short for two addresses and a type.
     BadLength,
     /// There are not enough descriptors, so it is lost, as on a network. To avoid this, hold frames
     /// back while [`E1000::can_receive`] returns false.

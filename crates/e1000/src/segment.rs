@@ -32,9 +32,9 @@ pub struct Context {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Insert {
-    /// IXSM.
+    /// Insert the IP checksum (IXSM).
     pub ip: bool,
-    /// TXSM.
+    /// Insert the TCP or UDP checksum (TXSM).
     pub transport: bool,
 }
 

@@ -310,7 +310,7 @@ impl Descriptor {
         context.insert_checksums(insert, frame);
     }
 
-    /// 3.3.6.
+    /// Decodes a TCP/IP context descriptor: 3.3.6.
     fn context(self) -> Context {
         let [
             ip_start,

@@ -1,4 +1,4 @@
-//! Fields of a word.
+//! Bit-field helpers.
 
 /// Bits `low` to `high`, inclusive; none if `low` is above `high`.
 pub(crate) const fn bits(low: u8, high: u8) -> u64 {

@@ -18,7 +18,7 @@ use crate::{Gva, TableMemory};
 pub enum FrameType {
     /// No type yet: the frame may become a table, or writable.
     None,
-    /// Writable mappings of it exist.
+    /// The frame has writable mappings.
     Writable,
     /// A table of this level: 1 to 4.
     Table(u8),

@@ -101,7 +101,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// The fault reason that the unit records.
+    /// The fault reason that the IOMMU records.
     pub fn reason(self) -> u8 {
         self as u8
     }

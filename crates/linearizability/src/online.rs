@@ -30,7 +30,8 @@ type Rejected<M> = OnlineError<<M as Model>::Input, <M as Model>::Output>;
 pub struct OnlineLimits {
     /// Maximum operations in a window, including those abandoned earlier.
     pub window: usize,
-    /// Maximum configurations, and states between windows.
+    /// Maximum number of search configurations in a window, and of possible model states that are
+    /// carried over to the next window.
     pub configurations: usize,
     /// Maximum search steps per window.
     pub steps: u64,

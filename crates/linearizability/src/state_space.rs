@@ -13,7 +13,7 @@ pub(crate) struct Entry<'a, M: Model> {
     pub(crate) input: &'a M::Input,
     pub(crate) output: Option<&'a M::Output>,
     pub(crate) invoked: u64,
-    /// `None`: pending.
+    /// The return time; `None` if the operation is pending.
     pub(crate) returned: Option<u64>,
 }
 

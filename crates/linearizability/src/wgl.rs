@@ -205,7 +205,7 @@ impl Wgl {
         }
     }
 
-    /// Remembers the configuration; false if it was known.
+    /// Records the current search configuration; returns false if it was already visited.
     fn is_new(&mut self) -> bool {
         self.key.clear();
         self.key.extend([self.state as u64, 0]);

@@ -768,7 +768,8 @@ fn entry(next: &mut Numbers<'_>) -> Option<u64> {
     Some(entry)
 }
 
-/// The same in 32 bits. A large page is then at 0, or at the address given by PSE-36 bits.
+/// Converts an entry to the 32-bit format. A large page is then at 0, or at the address given by
+/// PSE-36 bits.
 fn legacy(entry: u64) -> u64 {
     let large = if entry & 0x80 != 0 { 0x3f_e000 } else { 0 };
     entry & 0xffff_ffff & !large

@@ -6,19 +6,20 @@ use std::ops::RangeInclusive;
 use crate::config_space::{ConfigSpace, Header};
 use crate::registers::*;
 
-/// What a bridge passes on to its secondary side, as the guest has programmed it.
+/// The bus numbers and address windows that a bridge forwards to its secondary side, as programmed
+/// by the guest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Bridge {
     /// The bus on which the bridge is.
     pub primary_bus: u8,
-    /// The buses behind it, of which the first is next to it.
+    /// The bus numbers behind the bridge, from secondary to subordinate.
     pub buses: RangeInclusive<u8>,
     /// Ports, unless the command register or the window is off.
     pub ports: Option<RangeInclusive<u64>>,
-    /// Memory below 4 GiB, likewise.
+    /// The memory window below 4 GiB, unless it or memory decoding is disabled.
     pub memory: Option<RangeInclusive<u64>>,
-    /// Prefetchable memory at any address, likewise.
+    /// The 64-bit prefetchable memory window, unless it or memory decoding is disabled.
     pub prefetchable: Option<RangeInclusive<u64>>,
     /// The guest holds the devices behind the bridge in reset.
     pub resets_bus: bool,
@@ -72,7 +73,7 @@ impl ConfigSpace {
         space
     }
 
-    /// What the bridge passes on; `None` if the function is no bridge.
+    /// The bridge's forwarding configuration; `None` if the function is not a bridge.
     #[must_use]
     pub fn bridge(&self) -> Option<Bridge> {
         if !self.is_bridge() {

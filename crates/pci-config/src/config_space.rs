@@ -321,7 +321,7 @@ impl ConfigSpace {
         self.resets += 1;
     }
 
-    /// The bytes from `start` on without what the guest has written.
+    /// The reset values of the bytes from `start` on.
     fn after_reset(&self, start: usize) -> impl Iterator<Item = u8> + use<'_> {
         let bytes = self.bytes[start..].iter().zip(&self.writable[start..]);
         bytes.map(|(byte, by_guest)| byte & !by_guest)

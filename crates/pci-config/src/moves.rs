@@ -6,15 +6,15 @@ use crate::config_space::ConfigSpace;
 /// The index of the expansion ROM in a [`BarMove`].
 const ROM: usize = 6;
 
-/// A range that must move.
+/// A BAR that the VMM must remap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BarMove {
     /// The base address register, 0 to 5; 6 for the expansion ROM.
     pub index: usize,
-    /// Where the range is.
+    /// The address at which the BAR is mapped now.
     pub from: u64,
-    /// Where it must be.
+    /// The address that the guest has programmed.
     pub to: u64,
     /// Length in bytes.
     pub size: u64,
@@ -66,7 +66,7 @@ impl BarPlaces {
     /// The index of the expansion ROM, after those of the six BARs.
     pub const ROM: usize = ROM;
 
-    /// Where the VMM has mapped this one; `None` if it has not.
+    /// Where the VMM has mapped BAR `index`; `None` if it has not.
     #[must_use]
     pub fn get(&self, index: usize) -> Option<u64> {
         *self.addresses.get(index)?
@@ -105,8 +105,8 @@ impl BarPlaces {
         }
     }
 
-    /// The mapped ranges that the guest has moved, after a write to `space`. They are noted at
-    /// their new places. Nothing moves while the guest has disabled the range or asks for its size.
+    /// Returns the mapped BARs that a guest write to `space` has moved, and records their new
+    /// addresses. A BAR does not move while it is disabled or the guest probes its size.
     pub fn update(&mut self, space: &ConfigSpace) -> Vec<BarMove> {
         let wanted = |index| match index {
             ROM => space.rom(),

@@ -78,7 +78,7 @@ impl TryFrom<Whole> for ConfigSpace {
             && (SIZE..=EXTENDED_SIZE).contains(&whole.next_extended.into())
             && last_extended.is_none_or(|at| (SIZE..length.saturating_sub(3)).contains(&at));
         check(is_list, "capabilities")?;
-        // The fixed bits of an address decide what a range can be.
+        // A BAR's read-only bits encode its type and size, so they must match.
         let (registers, rom) = if is_bridge { (2, BRIDGE_ROM) } else { (6, ROM) };
         let mut addresses = (BAR_0..BAR_0 + 4 * registers).chain(rom..rom + 4);
         let are_right = addresses.all(|at| {

@@ -177,7 +177,7 @@ fn bar_moves_ignore_size_probes() {
     assert_eq!((places.get(0), places.get(2)), (Some(0xe100_0000), None));
     assert!(places.update(&space).is_empty());
 
-    // The VMM could not move it.
+    // The VMM could not move the BAR.
     places.undo(&mut space, moved.from, moved.to);
     assert_eq!(places.get(0), Some(0xe000_0000));
     assert_eq!(space.bar(0).unwrap().address, 0xe000_0000);

@@ -45,7 +45,7 @@ pub(crate) fn is_free(at: u64, length: u64) -> bool {
 }
 
 impl Order {
-    /// Merges a following order if it is contiguous with this one.
+    /// Merges `next` into this command if their ranges are contiguous.
     pub(crate) fn extend(&mut self, next: &Self) -> bool {
         let goes_on = match (self.from, next.from) {
             (None, None) => true,

@@ -9,7 +9,7 @@ pub enum StubError {
     /// The host does not support stubs.
     #[error("the host does not let a stub process {step}")]
     Unsupported {
-        /// The operation that it rejects.
+        /// The operation that the host rejected.
         step: &'static str,
     },
     /// The host could not provide a file or a process.

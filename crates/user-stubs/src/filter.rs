@@ -26,7 +26,7 @@ const ARCHITECTURE: u32 = 4;
 const FROM: u32 = 8;
 const ARGUMENTS: u32 = 16;
 
-/// A condition on a word.
+/// A seccomp filter condition on a 32-bit word of the system call's data.
 enum Must {
     Be(u32),
     NotBe(u32),

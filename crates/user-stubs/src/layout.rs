@@ -39,10 +39,10 @@ pub(crate) const ORDERS_MASK: u64 = ORDERS_END - ORDERS - CALL;
 pub(crate) const ORDERS_MAX: usize = ((ORDERS_END - ORDERS) / CALL) as usize - 1;
 const _: () = assert!((WINDOW + ORDERS).is_multiple_of(ORDERS_END - ORDERS));
 
-/// In [`SHARED`], instead of a signal: a call was made that was not ordered, or the host rejected
-/// one.
+/// Status in [`SHARED`], instead of a signal number: the stub made a system call that the VMM had
+/// not requested, or the host rejected one.
 pub(crate) const REFUSED: u64 = 255;
-/// Likewise: all orders were carried out.
+/// Status in [`SHARED`], instead of a signal number: all of the VMM's commands were executed.
 pub(crate) const OBEYED: u64 = 254;
 
 /// The system call with which a stub stops. It is answered by the monitor instead of the host's

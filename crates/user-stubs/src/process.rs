@@ -14,7 +14,7 @@ use rustix::io::fcntl_dupfd_cloexec;
 pub(crate) struct Process {
     pub(crate) pid: libc::pid_t,
     has_ended: bool,
-    /// Its clock of processor time: asking for it takes a system call.
+    /// The process's CPU-time clock ID, cached because obtaining it takes a system call.
     clock: OnceLock<libc::clockid_t>,
     /// The id for other threads, until the host may give it to another process.
     shared_pid: Arc<Mutex<Option<libc::pid_t>>>,
@@ -98,7 +98,8 @@ impl Process {
     /// A function by which any thread sends that signal.
     pub(crate) fn remote_alarm(&self) -> impl Fn() + Send + Sync + use<> {
         let pid = Arc::clone(&self.shared_pid);
-        // Its lock is held only by a thread that sends the same signal, or waits for the stub.
+        // `try_lock` suffices: the lock is held only by a thread that sends the same signal, or
+        // waits for the stub.
         move || {
             if let Ok(Some(pid)) = pid.try_lock().as_deref() {
                 // SAFETY: the process is not waited for while the lock is held.
@@ -187,7 +188,7 @@ impl Actions {
     }
 
     fn duplicate(&mut self, from: i32, to: i32) -> io::Result<()> {
-        // SAFETY: `new` has initialized it.
+        // SAFETY: `new` has initialized the file actions object.
         check(unsafe { libc::posix_spawn_file_actions_adddup2(&raw mut self.0, from, to) })
     }
 }

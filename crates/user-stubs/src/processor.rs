@@ -67,7 +67,7 @@ mod tests {
         let first = OneProcessor::here().unwrap();
         let own = sched_getcpu();
         let other = std::thread::spawn(move || {
-            // Threads begin with the pin of the one that starts them.
+            // A new thread inherits its creator's CPU affinity.
             sched_setaffinity(None, &allowed).unwrap();
             let _pin = OneProcessor::here().unwrap();
             sched_getcpu()

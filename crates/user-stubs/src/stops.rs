@@ -43,7 +43,7 @@ impl Stops {
         self.wait_unless(limit, None)
     }
 
-    /// The same, but returns early once `bell` is readable.
+    /// Like `wait`, but returns early once `bell` is readable.
     pub(crate) fn wait_unless(
         &mut self,
         limit: Duration,

@@ -37,12 +37,12 @@ pub struct Stub {
     has_lost_registers: bool,
     has_used_avx512: bool,
     files: usize,
-    /// How long to wait for it to stop after its time limit, on a busy host.
+    /// How long to wait for the stub to stop after its time limit, on a busy host.
     pub(crate) grace: Duration,
     orders: Vec<Order>,
     /// Whether CPUID is to be trapped from the next entry on, if that changes.
     cpuid_order: Option<bool>,
-    /// Likewise for RDTSC.
+    /// Whether RDTSC is to be trapped from the next entry on, if that changes.
     rdtsc_order: Option<bool>,
 }
 
@@ -50,9 +50,9 @@ pub struct Stub {
 pub const FILES_MAX: usize = 8;
 /// The default of `vm.mmap_min_addr`.
 const LOWEST: u64 = 64 << 10;
-/// How a process ends that lacks an instruction.
+/// Exit status of a process that executed an instruction that the host CPU lacks.
 const ILLEGAL: i32 = 128 + libc::SIGILL;
-/// How a process ends that a seccomp filter kills; the call is not reported.
+/// Exit status of a process that a seccomp filter kills; the call is not reported.
 const KILLED_BY_FILTER: i32 = 128 + libc::SIGSYS;
 const FILTERED: &str = "prepare itself: a seccomp filter killed it, and must allow the system \
     calls prctl, arch_prctl, close_range, mseal, sigaltstack, seccomp and sendmsg";

@@ -1,4 +1,5 @@
-//! Both ends on Unix sockets: [`Session`] serves a [`Function`], and [`Client`] uses one.
+//! The server and client over Unix sockets: [`Session`] serves a [`Function`], and [`Client`] uses
+//! one.
 
 mod client;
 mod client_memory;

@@ -38,7 +38,7 @@ pub struct DeviceInfo {
 /// Information about a region.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RegionInfo {
-    /// Its number.
+    /// The region index.
     pub index: u32,
     /// Whether it can be read.
     pub read: bool,
@@ -51,7 +51,7 @@ pub struct RegionInfo {
 /// Information about a kind of interrupt.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct IrqInfo {
-    /// Its number.
+    /// The VFIO IRQ index.
     pub index: u32,
     /// Whether it is signalled through an event descriptor.
     pub eventfd: bool,

@@ -12,9 +12,9 @@ use crate::version::{Capabilities, Version};
 /// A description of the server's device.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Device {
-    /// Its regions, numbered from 0.
+    /// The device's regions, numbered from 0.
     pub regions: Vec<RegionInfo>,
-    /// Its kinds of interrupts, numbered from 0.
+    /// The device's kinds of interrupts, numbered from 0.
     pub irqs: Vec<IrqInfo>,
     /// Whether it can be reset.
     pub resets: bool,

@@ -16,15 +16,15 @@ pub struct VirtioBalloon {
     pub(crate) features: Negotiated<BalloonFeatures>,
     /// Number of pages that the guest should give up.
     pub(crate) target: u32,
-    /// Number of pages that it has given up, according to its driver.
+    /// Number of pages that the guest has given up, according to its driver.
     pub(crate) actual: u32,
-    /// The value with which it fills free pages.
+    /// The value with which the guest fills free pages.
     pub(crate) poison: u32,
     pub(crate) figures: Figures,
     /// Whether the driver must be notified of a new target.
     pub(crate) changed: bool,
     counts: BalloonCounters,
-    /// Reused storage.
+    /// Scratch space, reused to avoid allocations.
     server: QueueServer,
     numbers: PageNumbers,
     chain: Option<Chain>,
@@ -348,7 +348,7 @@ impl Figures {
         if let Some(head) = queue.pop(chain)? {
             match queue.complete(head, 0) {
                 Err(UsedError::Ring(fault)) => return Err(fault.into()),
-                // Nothing was written, so it cannot be too much.
+                // `TooLong` cannot occur, since the used length is 0.
                 Ok(()) | Err(UsedError::TooLong { .. }) => {}
             }
         }

@@ -16,7 +16,7 @@ pub struct VirtioBlk {
     pub(crate) features: Negotiated<BlkFeatures>,
     /// Whether written data may stay in a cache until the driver flushes.
     pub(crate) writeback: bool,
-    /// Reused storage.
+    /// Scratch space, reused to avoid allocations.
     server: QueueServer,
     pub(crate) buffer: Vec<u8>,
     pub(crate) counts: BlkCounters,

@@ -46,7 +46,7 @@ pub(crate) struct Receiver {
     /// Whether kicks for receive buffers are enabled: there is input, and there were too few
     /// buffers.
     pub(crate) waits_for_buffers: bool,
-    /// Reused storage.
+    /// Scratch space, reused to avoid allocations.
     chain: Option<Chain>,
 }
 

@@ -38,7 +38,7 @@ pub(crate) struct Transmitter {
     pub(crate) is_pending: bool,
     /// The time of the last output for which the driver may still have to be interrupted.
     pub(crate) owed_since: Option<u64>,
-    /// Reused storage.
+    /// Scratch space, reused to avoid allocations.
     chain: Option<Chain>,
     run: Vec<u8>,
 }

@@ -7,7 +7,7 @@ use virtio_console::virtqueue::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap}
 use virtio_console::virtqueue::{DeviceQueue, DriverQueue, Segment, Serve, VirtioDevice, testing};
 use virtio_console::{InvalidSerialState, Port, SerialFeatures, Terminal, VirtioSerial};
 
-/// A user on the host.
+/// The host side of a port.
 #[derive(Default)]
 struct Peer {
     heard: Vec<u8>,

@@ -12,7 +12,7 @@ use crate::pixels::{Area, Picture};
 use crate::request::*;
 use crate::resource::{ENTRIES_MAX, MEMORY_MAX, RESOURCES_MAX, Resource};
 
-/// Resources, the one on the screen, and the pointer over it.
+/// The GPU's resources, the scanout and the cursor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct Card {

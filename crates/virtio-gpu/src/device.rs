@@ -20,7 +20,7 @@ pub struct VirtioGpu {
     /// Whether the driver must be notified of a new monitor size.
     pub(crate) changed: bool,
     counts: GpuCounters,
-    /// Reused storage.
+    /// Scratch space, reused to avoid allocations.
     server: QueueServer,
 }
 

@@ -68,7 +68,7 @@ pub struct Joined<'a> {
     pub count: usize,
     /// The packet.
     pub packet: &'a [u8],
-    /// Its pending work.
+    /// The checksum and segmentation offloads still to be applied to the packet.
     pub offload: Offload,
 }
 

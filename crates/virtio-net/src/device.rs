@@ -24,7 +24,7 @@ pub struct VirtioNet {
     pub(crate) active: u16,
     pub(crate) flows: Flows,
     pub(crate) joiner: Joiner,
-    /// Reused storage.
+    /// Scratch space, reused to avoid allocations.
     control: Option<Chain>,
     pub(crate) packet: Vec<u8>,
     pub(crate) segment: Vec<u8>,

@@ -32,7 +32,7 @@ virtqueue::feature_set! {
         /// The control queue can set the MAC address.
         CTRL_MAC_ADDR = 23,
     }
-    // 5.1.3.1.
+    // Feature dependencies: 5.1.3.1.
     needs {
         HOST_TSO4: CSUM,
         HOST_TSO6: CSUM,

@@ -13,11 +13,11 @@ use crate::offload::fill_checksum;
 /// The result of delivering a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RxOutcome {
-    /// It was written to memory; [`VirtioNet::flush_receive`] publishes it.
+    /// The frame was written to memory; [`VirtioNet::flush_receive`] publishes it.
     Delivered,
-    /// The driver's filter rejects it, or the link is down.
+    /// The driver's filter rejects the frame, or the link is down.
     Filtered,
-    /// It does not fit into any buffer, or its buffer is not in memory.
+    /// The frame does not fit into any buffer, or its buffer is not in memory.
     Dropped,
     /// There are too few buffers at the moment; kicks for new ones are enabled.
     NoBuffers,
@@ -97,7 +97,7 @@ impl VirtioNet {
         needed.is_some_and(|needed| self.features().contains(needed))
     }
 
-    /// For a driver that does not complete checksums itself.
+    /// Receives a frame for a driver that does not complete checksums itself.
     fn receive_finished<R: Ring, M: GuestMemory + ?Sized>(
         &mut self,
         pair: u16,

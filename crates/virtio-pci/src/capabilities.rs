@@ -27,7 +27,7 @@ impl<R: Ring> VirtioPci<R> {
             ..Header::default()
         };
         let mut space = match sriov_role {
-            // Its memory window is part of one that the physical function allocates.
+            // A VF's BAR is a slice of the region that its physical function allocates.
             SriovRole::Virtual => ConfigSpace::virtual_function(header),
             _ => {
                 let mut space = ConfigSpace::new(header);

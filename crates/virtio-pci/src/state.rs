@@ -52,7 +52,7 @@ pub struct SavedQueue {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("queue {queue} cannot be saved: the device has not completed all of its requests")]
 pub struct Unsaved {
-    /// Its number.
+    /// The queue's index.
     pub queue: u16,
     /// The reason.
     #[source]
@@ -89,7 +89,7 @@ pub enum InvalidState {
     /// A queue cannot be restored.
     #[error("queue {queue} cannot be restored")]
     Queue {
-        /// Its number.
+        /// The queue's index.
         queue: u16,
         /// The reason.
         source: RestoreError,

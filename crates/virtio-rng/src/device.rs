@@ -11,7 +11,7 @@ pub struct VirtioRng {
     pub(crate) features: Negotiated<RngFeatures>,
     /// Whether a call reached its limit with requests left in the queue.
     pub(crate) pending: bool,
-    /// Reused storage.
+    /// Scratch space, reused to avoid allocations.
     chain: Option<Chain>,
     bytes: Vec<u8>,
     counts: RngCounters,

@@ -9,7 +9,7 @@ pub struct Batch {
     pub chains: u16,
     /// Number of bytes written to them.
     pub bytes: u64,
-    /// When the first was completed, in the caller's unit of time.
+    /// When the first chain was completed, in the caller's unit of time.
     pub since: u64,
 }
 

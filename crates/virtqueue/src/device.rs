@@ -42,7 +42,7 @@ pub struct Head {
     pub(crate) writable: u32,
 }
 
-/// An error of the driver. The queue returns it from then on.
+/// A protocol violation by the driver. The error is sticky: the queue keeps returning it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum QueueError {
     /// The ring is inaccessible.

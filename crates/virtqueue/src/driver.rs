@@ -68,7 +68,7 @@ pub enum AddError {
     Ring(#[from] Fault),
 }
 
-/// An error of the device. The queue returns it from then on.
+/// A protocol violation by the device. The error is sticky: the queue keeps returning it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DeviceFault {
     /// The ring is inaccessible.

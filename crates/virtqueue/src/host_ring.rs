@@ -314,5 +314,5 @@ impl<A: AtomicInteger> Words<A> {
 // by the handle next to it, whose own `Send` the ring inherits.
 unsafe impl<A: Sync> Send for Words<A> {}
 
-// SAFETY: as above; `&Words` only provides `&A`.
+// SAFETY: `&Words` only provides `&A`, and `A` is `Sync`. The ring's handle keeps the memory alive.
 unsafe impl<A: Sync> Sync for Words<A> {}

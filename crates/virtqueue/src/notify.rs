@@ -26,7 +26,7 @@ pub enum Why {
 #[must_use = "entries that came before notifications were on cause none"]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Pending {
-    /// There are none: the next entry will cause a notification. It is safe to sleep.
+    /// No entries are pending: the next entry will cause a notification. It is safe to sleep.
     None,
     /// There are entries for which no notification may ever be sent: check the queue again.
     More,

@@ -293,7 +293,7 @@ impl<R: Ring> SplitDevice<R> {
         for served in 0..count {
             match self.pop(chain) {
                 Ok(Some(head)) => {
-                    // The caller has counted it.
+                    // The caller has counted this chain.
                     self.counts.chains -= 1;
                     let written = device(chain);
                     chain.assert_fits(written);

@@ -17,7 +17,7 @@ pub enum OpenError {
     /// The file is truncated, or still being written.
     #[error("the snapshot is incomplete: it was truncated, or is still being written")]
     Incomplete,
-    /// Its format is of a later major version.
+    /// The file's format is of a later major version.
     #[error("the snapshot has format version {found}, and this program reads {known}")]
     Version {
         /// The version of the file.
@@ -25,7 +25,7 @@ pub enum OpenError {
         /// The latest supported version.
         known: u16,
     },
-    /// It uses features that this program does not support.
+    /// The file uses features that this program does not support.
     #[error("the snapshot needs {0}, which this program does not have")]
     Feature(String),
     /// A checksum is wrong.
@@ -54,15 +54,15 @@ pub enum ReadError {
     /// The section does not exist.
     #[error("the snapshot has no section \"{name}\" number {instance}")]
     NoSection {
-        /// Its name.
+        /// The section's name.
         name: String,
-        /// Its number.
+        /// The section's instance number.
         instance: u32,
     },
     /// The section exceeds the limit.
     #[error("section \"{name}\" has {length} bytes; the limit is {limit}")]
     TooLarge {
-        /// Its name.
+        /// The section's name.
         name: String,
         /// Its length.
         length: u64,
@@ -72,9 +72,9 @@ pub enum ReadError {
     /// The section's checksum is wrong.
     #[error("section \"{name}\" number {instance} is damaged: its checksum does not match")]
     DamagedSection {
-        /// Its name.
+        /// The section's name.
         name: String,
-        /// Its number.
+        /// The section's instance number.
         instance: u32,
     },
     /// The machine has no such page.
@@ -100,7 +100,7 @@ pub enum ParentError {
     /// An ancestor was not found.
     #[error("the parent {id} cannot be found")]
     Missing {
-        /// Its id.
+        /// The parent's snapshot ID.
         id: SnapshotId,
         /// The error of the search.
         source: io::Error,
@@ -108,7 +108,7 @@ pub enum ParentError {
     /// An ancestor was found, but cannot be opened.
     #[error("the parent {id} cannot be opened")]
     Open {
-        /// Its id.
+        /// The parent's snapshot ID.
         id: SnapshotId,
         /// The cause.
         source: OpenError,
@@ -149,9 +149,9 @@ pub enum WriteError {
     /// The section already exists.
     #[error("there are two sections \"{name}\" number {instance}")]
     TwoSections {
-        /// Its name.
+        /// The section's name.
         name: String,
-        /// Its number.
+        /// The section's instance number.
         instance: u32,
     },
     /// The limit of 65,536 sections is reached.
@@ -178,9 +178,9 @@ pub enum RefusedSection {
     /// The reader does not know the section.
     #[error("the snapshot needs \"{name}\" number {instance}, which this program does not support")]
     Unknown {
-        /// Its name.
+        /// The section's name.
         name: String,
-        /// Its number.
+        /// The section's instance number.
         instance: u32,
     },
     /// The reader is too old for the section.
@@ -188,11 +188,11 @@ pub enum RefusedSection {
         "section \"{name}\" number {instance} needs a reader of version {needs}; this one has version {known}"
     )]
     TooNew {
-        /// Its name.
+        /// The section's name.
         name: String,
-        /// Its number.
+        /// The section's instance number.
         instance: u32,
-        /// The oldest version that supports it.
+        /// The oldest reader version that supports the section.
         needs: u32,
         /// The reader's version.
         known: u32,

@@ -132,7 +132,7 @@ impl<S: ReadAt> Memory<S> {
             load(source, &run, &mut self.bytes)?;
             self.held = Some((level, run.first));
         }
-        // Both are within one run.
+        // Both offsets are within one run of pages.
         let skipped = usize::try_from(at - run.first).unwrap_or(usize::MAX) * PAGE;
         part.copy_from_slice(&self.bytes[skipped..][..part.len()]);
         Ok(())

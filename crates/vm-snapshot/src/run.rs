@@ -19,7 +19,7 @@ pub struct Run {
     pub first: u64,
     /// Number of pages.
     pub count: u64,
-    /// Their content.
+    /// Where the pages' contents are stored.
     pub pages: Pages,
 }
 
@@ -29,11 +29,11 @@ pub struct Run {
 pub enum Pages {
     /// All zeros.
     Zero,
-    /// The same as in the parent.
+    /// The pages are unchanged from the parent snapshot.
     Parent,
     /// The uncompressed bytes are in the file.
     Raw {
-        /// Their offset: a multiple of [`PAGE`], so that they can be mapped.
+        /// File offset of the pages: a multiple of [`PAGE`], so that they can be mapped.
         offset: u64,
         /// Their XXH3 checksum.
         checksum: u64,

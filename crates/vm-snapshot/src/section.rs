@@ -8,11 +8,11 @@ use crate::format::HEADER;
 pub struct Section {
     /// Its name, such as `"cpu"`: 1 to 255 bytes.
     pub name: String,
-    /// Its number among those with the same name.
+    /// Distinguishes sections that have the same name.
     pub instance: u32,
     /// The version of its encoding.
     pub version: u32,
-    /// The oldest version of a reader that supports it.
+    /// The oldest reader version that supports the section.
     pub oldest_reader: u32,
     /// Whether the machine cannot be restored without it.
     pub required: bool,

@@ -77,9 +77,9 @@ pub struct Writer<W> {
 /// The content of pages that were not written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fill {
-    /// Zeros.
+    /// The pages read as zeros.
     Zero,
-    /// The same as in the parent.
+    /// The pages are unchanged from the parent snapshot.
     Parent,
 }
 

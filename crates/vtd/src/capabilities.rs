@@ -62,7 +62,7 @@ bitflags::bitflags! {
 /// [`scalable`](Self::scalable).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Capabilities {
-    /// The unit's features.
+    /// The IOMMU's features.
     pub features: Features,
     /// Host address width: number of physical address bits, 32 to 52.
     pub host_address_bits: u8,
@@ -114,7 +114,7 @@ impl Capabilities {
         }
     }
 
-    /// Returns whether the unit has all of `features`.
+    /// Returns whether the IOMMU has all of `features`.
     #[must_use]
     pub fn has(&self, features: Features) -> bool {
         self.features.contains(features)

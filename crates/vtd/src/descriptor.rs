@@ -49,7 +49,7 @@ pub(crate) enum Descriptor {
 /// A wait descriptor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Wait {
-    /// IF.
+    /// The interrupt flag (IF): raise an invalidation completion event.
     pub(crate) interrupt: bool,
     /// SW: the address and value to write.
     pub(crate) status: Option<(u64, u32)>,

@@ -1,4 +1,4 @@
-//! Events that the machine must handle for a unit.
+//! IOMMU events that the VMM must handle.
 
 use crate::ids::{DomainId, Iova, Pasid, SourceId};
 
@@ -78,11 +78,11 @@ pub enum ResponseCode {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Scope {
-    /// Those of every domain.
+    /// Translations of every domain.
     All,
-    /// Those of one domain.
+    /// Translations of one domain.
     Domain(DomainId),
-    /// Those of some pages in a domain's second stage.
+    /// Translations of some pages in a domain's second stage.
     Pages {
         /// The domain.
         domain: DomainId,
@@ -91,6 +91,6 @@ pub enum Scope {
         /// Number of bytes, a power of two.
         bytes: u64,
     },
-    /// Those of a process in a domain.
+    /// Translations of a process in a domain.
     Process(DomainId, Pasid),
 }

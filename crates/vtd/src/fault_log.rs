@@ -13,11 +13,11 @@ pub(crate) struct FaultLog {
 /// How a fault was recorded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Recorded {
-    /// It is in the record with this index.
+    /// The fault is in the record with this index.
     At(usize),
-    /// It was not recorded, as there is already a fault of the same requester.
+    /// The fault was not recorded, as there is already a fault of the same requester.
     Collapsed,
-    /// It was not recorded, as the next record is in use.
+    /// The fault was not recorded, as the next record is in use.
     Overflow,
 }
 

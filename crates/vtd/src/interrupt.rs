@@ -273,5 +273,5 @@ const SUBHANDLE_VALID: u64 = 1 << 3;
 const PRESENT: u64 = 1 << 0;
 const FPD: u64 = 1 << 1;
 const URGENT: u64 = 1 << 14;
-/// IM.
+/// The IRTE mode bit (IM): the interrupt is posted.
 const POSTED: u64 = 1 << 15;

@@ -250,7 +250,7 @@ impl Unit {
         if self.events.iter().any(covered) {
             return;
         }
-        // If there is no room for individual events, one event for everything replaces them.
+        // If the event queue is full, one global invalidation replaces the individual events.
         let full = self.events.len() >= EVENTS_MAX;
         let scope = if full { Scope::All } else { scope };
         if full {

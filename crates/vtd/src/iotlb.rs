@@ -38,7 +38,7 @@ pub struct Iotlb {
 pub struct IotlbCounters {
     /// Lookups that found an entry.
     pub hits: u64,
-    /// Lookups that found none.
+    /// Lookups that found no entry.
     pub misses: u64,
     /// Entries that were overwritten by others, including those of invalidated spaces.
     pub evictions: u64,

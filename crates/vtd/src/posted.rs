@@ -10,7 +10,7 @@ use crate::ids::u32_at;
 /// The interrupt that notifies a processor of posted ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Notification {
-    /// NV.
+    /// The notification vector (NV).
     pub vector: u8,
     /// NDST: an APIC id, with 32 bits for extended destinations.
     pub destination: u32,

@@ -95,7 +95,7 @@ fn index(offset: u64) -> Option<usize> {
     (index < WORDS).then_some(index)
 }
 
-/// Bits that are changed by the unit and not by software.
+/// Bits that are changed by the IOMMU and not by software.
 fn status(offset: u64) -> u32 {
     match offset {
         GSTS => TE | SRTP | QIE | IRE | SIRTP | CFI,

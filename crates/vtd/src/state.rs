@@ -34,7 +34,7 @@ pub struct InvalidState(
 );
 
 impl Unit {
-    /// Saves everything that a restored unit needs.
+    /// Saves everything that a restored IOMMU needs.
     #[must_use]
     pub fn state(&self) -> UnitState {
         UnitState {

@@ -16,7 +16,7 @@ use crate::iotlb::{Iotlb, IotlbCounters};
 use crate::register_file::{CCMD_HIGH, IOTLB_HIGH, RegisterFile};
 use crate::registers::*;
 
-/// Counters of a unit since its creation.
+/// Counters of an IOMMU since its creation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Counters {
@@ -52,7 +52,7 @@ pub struct Counters {
     pub interrupt_entry_hits: u64,
     /// Page requests added to the queue.
     pub page_requests: u64,
-    /// Messages sent by the unit itself.
+    /// Messages sent by the IOMMU itself.
     pub messages: u64,
 }
 
@@ -101,13 +101,13 @@ impl Unit {
         }
     }
 
-    /// The unit's configuration.
+    /// The IOMMU's configuration.
     #[must_use]
     pub fn capabilities(&self) -> &Capabilities {
         &self.capabilities
     }
 
-    /// Counters since the unit's creation.
+    /// Counters since the IOMMU's creation.
     #[must_use]
     pub fn counters(&self) -> Counters {
         self.counters

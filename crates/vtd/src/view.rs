@@ -1,4 +1,4 @@
-//! Guest memory as seen by a device behind a unit.
+//! Guest memory as seen by a device behind an IOMMU.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};

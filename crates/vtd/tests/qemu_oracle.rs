@@ -65,7 +65,7 @@ impl Qemu {
     }
 }
 
-/// Both units, with the same state.
+/// Both IOMMUs, with the same state.
 struct Pair {
     ours: Guest,
     qemu: Qemu,
@@ -73,7 +73,7 @@ struct Pair {
     step: u32,
     /// The content of `edu`'s buffer.
     buffer: u64,
-    /// The last access and its result in our unit.
+    /// The last access and its result in our IOMMU.
     last: String,
 }
 

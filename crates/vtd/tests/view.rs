@@ -1,4 +1,4 @@
-//! Guest memory behind a unit.
+//! Guest memory behind an IOMMU.
 #![cfg(feature = "iommu")]
 
 use std::sync::{Arc, Mutex};

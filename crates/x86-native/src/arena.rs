@@ -173,7 +173,8 @@ impl Arena {
         // SAFETY: the eight bytes are within the writable mapping (asserted), which `&mut self`
         // owns alone.
         let old = unsafe { word.read_unaligned() };
-        // SAFETY: as above.
+        // SAFETY: `word` lies within the writable mapping (asserted), and `&mut self` makes the
+        // access exclusive.
         unsafe { word.write_unaligned(old.wrapping_add(by)) };
         self.patched = true;
     }

@@ -187,22 +187,22 @@ impl NativeOp {
 /// How an operation runs.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Run {
-    /// With the XMM registers that it names.
+    /// In a stub, with the XMM registers that it names.
     Xmm {
         stub: StubHandle,
         first: u8,
         second: u8,
         mxcsr: bool,
     },
-    /// With the vector registers that it names, VEX-encoded.
+    /// In a stub, with the vector registers that it names, VEX-encoded.
     Vex {
         stub: StubHandle,
         vectors: [u8; 4],
         mxcsr: bool,
     },
-    /// With the whole state.
+    /// In a stub, with the whole FXSAVE state loaded.
     Fx { stub: StubHandle, kind: FxKind },
-    /// In Rust.
+    /// Emulated in Rust, without a stub.
     Soft(Soft),
 }
 
@@ -212,7 +212,7 @@ pub(super) enum FxKind {
     /// Updates FIP, FOP and (with a memory operand) FDP; stores are suppressed by unmasked
     /// exceptions.
     X87,
-    /// Keeps the pointers.
+    /// Preserves the x87 instruction and data pointers.
     Mmx,
     /// Keeps the pointers, and may raise SIMD floating-point exceptions.
     MmxSimd,

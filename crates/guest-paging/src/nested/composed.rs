@@ -31,7 +31,7 @@ pub trait Composable: Paging<Input = Gpa, Access = StageAccess> + Structures {
     /// Bits set in every entry that maps a page: flags, so that none need to be updated.
     const MARKED: u64;
 
-    /// Converts an access to the one that the lower stage sees, if this is the upper one.
+    /// Converts an access to this (upper) stage into the access that the lower stage sees.
     fn below(&self, access: StageAccess) -> StageAccess {
         access
     }
@@ -63,7 +63,7 @@ pub struct ComposedTables<C> {
     of: PhantomData<fn(&C)>,
 }
 
-/// EPT0-2.
+/// Shadow EPT (EPT0-2), which maps an L2 guest's physical addresses to the host's.
 pub type ComposedEpt = ComposedTables<ept::Context>;
 
 /// Nested page tables of level 2, composed of level 1's and the monitor's, in 4-level paging.

@@ -27,7 +27,7 @@ pub struct ControlBlock {
 pub enum Shadowing {
     /// VMREAD and VMWRITE exit to level 0.
     Trapping,
-    /// They use a shadow VMCS (SDM 3C, 24.10), except for fields that still cause exits.
+    /// Accesses use a shadow VMCS (SDM 3C, 24.10), except for fields that still cause exits.
     ShadowVmcs,
     /// The block is in memory, like a VMCB: loads and stores.
     Memory,

@@ -43,14 +43,15 @@ pub enum NestedSupport {
 /// The effect of an access at EL1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum El2Access {
-    /// It is undefined, and causes an exception in the hypervisor itself, which must be modified to
-    /// run there.
+    /// The instruction is undefined, and causes an exception in the hypervisor itself, which must
+    /// be modified to run there.
     Undefined,
-    /// It traps to the hypervisor below, which emulates it.
+    /// The access traps to the hypervisor below, which emulates it.
     Traps,
-    /// It becomes a load or store in a page that the hypervisor below has configured in `VNCR_EL2`.
+    /// The access becomes a load or store in a page that the hypervisor below has configured in
+    /// `VNCR_EL2`.
     Memory,
-    /// It accesses the corresponding EL1 register instead.
+    /// The instruction accesses the corresponding EL1 register instead.
     Redirected,
 }
 

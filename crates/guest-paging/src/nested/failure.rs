@@ -6,16 +6,16 @@ use crate::{Gpa, Unbacked, WalkError, arm, ept, npt, vtd};
 /// The fault of a stage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum StageFault {
-    /// Of EPT.
+    /// An EPT violation or misconfiguration.
     #[error(transparent)]
     Ept(#[from] ept::Fault),
-    /// Of nested page tables.
+    /// An AMD nested page fault.
     #[error(transparent)]
     Npt(#[from] npt::NestedPageFault),
-    /// Of VT-d's second stage.
+    /// A VT-d second-stage fault.
     #[error("{0}")]
     Vtd(#[from] vtd::Fault),
-    /// Of Arm's stage 2.
+    /// An Arm stage 2 fault.
     #[error("{0}")]
     Arm(#[from] arm::Fault),
     /// Caused by a trace: [`Traced`](super::Traced).

@@ -1,4 +1,4 @@
-//! Stages, and the ground below them.
+//! Translation stages, and the memory below the last stage (the ground).
 
 use super::failure::{Cause, Failure, StageFault};
 use super::trace::InDimension;

@@ -17,7 +17,7 @@ pub struct Guest<'g, M, P> {
     pub memory: &'g M,
     /// Maps its frames to the machine.
     pub map: &'g P,
-    /// Its registers, with the CR3 that was loaded last.
+    /// The guest's paging registers, with the CR3 that was loaded last.
     pub context: &'g Context,
 }
 
@@ -59,16 +59,16 @@ pub enum Resolution<E> {
 /// Why an instruction must be emulated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Cause {
-    /// It writes to a page that contains a shadowed table.
+    /// The guest writes to one of its page tables, which is write-protected because it is shadowed.
     GuestTable,
-    /// It accesses a traced page.
+    /// The guest accesses a traced page.
     Trace,
     /// No memory of the machine backs the address.
     Device,
-    /// It writes to a page that is read-only in the machine map.
+    /// The guest writes to a page that is read-only in the machine map.
     ReadOnly,
-    /// It writes to a page that is read-only for user mode, which the supervisor may do if CR0.WP
-    /// is clear.
+    /// The guest writes to a page that is read-only for user mode, which the supervisor may do if
+    /// CR0.WP is clear.
     WriteProtectOff,
     /// One of the tables is above [`Config::frames`], where it cannot be protected.
     TableOutside,

@@ -42,8 +42,8 @@ impl Config {
 pub enum RootPolicy {
     /// None: all are discarded and filled again.
     DiscardOnSwitch,
-    /// Those of this many roots, identified by table and PCID; the least recently used are dropped
-    /// first. At least 1.
+    /// Keeps the shadow tables of this many roots, identified by table and PCID; the least recently
+    /// used are dropped first. At least 1.
     Cache(u16),
 }
 
@@ -61,9 +61,9 @@ pub enum SyncPolicy {
 /// What happens to the shadow of a page-table entry that the guest has written to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum WritePolicy {
-    /// It is cleared; the next access fills it.
+    /// The shadow entry is cleared; the next access fills it.
     Zap,
-    /// It is updated at once, which avoids a fault at the next access.
+    /// The shadow entry is updated immediately, which avoids a fault at the next access.
     Update,
 }
 

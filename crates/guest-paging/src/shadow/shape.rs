@@ -24,9 +24,9 @@ pub(super) enum Shape {
 /// The meaning of a guest's entry for the shadow entry that corresponds to it, or to half of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Target {
-    /// It references the guest's table with this shadow.
+    /// The guest entry references the page table in frame `gfn`.
     Table { gfn: u64, quadrant: u8 },
-    /// It maps pages; those for the shadow entry start with this one.
+    /// The guest entry is a leaf; `gfn` is the first frame that the shadow entry covers.
     Page { gfn: u64 },
 }
 

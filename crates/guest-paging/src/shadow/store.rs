@@ -58,9 +58,9 @@ pub(super) struct Table {
 /// A guest frame.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Frame {
-    /// First entry that maps it as 4 KiB.
+    /// Head of the reverse-map list of 4 KiB shadow entries that map this frame.
     pub(super) maps: u32,
-    /// First shadow table that corresponds to it.
+    /// Head of the list of shadow tables for this frame.
     pub(super) tables: u32,
     /// Number of shadow tables that require the frame to be write-protected.
     pub(super) synced_tables: u16,
@@ -71,7 +71,7 @@ pub(super) struct Frame {
 /// 512 frames.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Region {
-    /// First entry that maps it as 2 MiB.
+    /// Head of the reverse-map list of 2 MiB shadow entries that map this region.
     pub(super) maps: u32,
     /// Number of its frames that must not be writable.
     pub(super) protected: u16,

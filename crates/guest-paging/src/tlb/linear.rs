@@ -23,11 +23,11 @@ pub struct TlbSize {
 /// Number of translations by their source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct TlbCounters {
-    /// From the TLB.
+    /// Translations served from the TLB.
     pub hits: u64,
-    /// By a walk that began below the root.
+    /// Translations served by a walk that began below the root.
     pub short_walks: u64,
-    /// By a walk from the root.
+    /// Translations served by a walk from the root.
     pub full_walks: u64,
     /// Entries loaded by walks.
     pub references: u64,

@@ -91,7 +91,7 @@ pub struct Context {
     /// By level, then by [`PAGE_SIZE`]: the bits that must match [`EASY`], which are PRESENT and
     /// the reserved ones.
     refused: [[u64; 2]; REFUSED_COUNT],
-    /// The same for a PDPTE of PAE paging, where R/W and U/S are reserved bits.
+    /// Like `refused`, for a PDPTE of PAE paging, where R/W and U/S are reserved bits.
     refused_pdpte: u64,
     /// Like `refused`, plus ACCESSED.
     unmarked: [[u64; 2]; REFUSED_COUNT],

@@ -59,7 +59,7 @@ impl Paging for Context {
         }
     }
 
-    /// Only in 4-level paging.
+    /// The fast path exists only for 4-level paging.
     #[inline(always)]
     fn glance<M: TableMemory, const MARKING: bool>(
         &self,

@@ -1,4 +1,4 @@
-//! One address of a stopped guest.
+//! Translates a single address of a stopped guest.
 
 use vm_memory::GuestMemory;
 

@@ -139,7 +139,7 @@ fn stub_commands_cannot_be_replayed() {
         return;
     };
     test.context.rip = CODE + 16;
-    // It once had the page, and its kernel has removed it since.
+    // The program once had the page, and its kernel has removed it since.
     test.stub
         .map(WANTED, PAGE, (0, SECRET * PAGE), WRITE)
         .unwrap();
@@ -207,7 +207,7 @@ fn program_blocking_signals_is_killed() {
     }
     test.context.gpr[0] = libc::SYS_rt_sigreturn.unsigned_abs();
     (test.context.gpr[4], test.context.gpr[5]) = (DATA + 8, sites().returned - 2);
-    // Only the processor time that it uses can end it so soon.
+    // With this grace period, only the CPU time limit can kill the program.
     test.stub.grace = Duration::from_secs(3600);
     let limit = Duration::from_millis(1);
     let ends = (0..3).find_map(|_| test.stub.enter(&mut test.context, limit).err());
@@ -222,7 +222,7 @@ fn feigned_stop(test: &mut Test) {
 
 #[test]
 fn faked_stop_grants_no_access() {
-    // It claims to have stopped, like the stub, and is thereby stopped.
+    // The program claims to have stopped, like the stub, and is thereby stopped.
     let Some(mut test) = thief() else {
         return;
     };
@@ -256,7 +256,7 @@ fn no_program_runs_once_its_monitor_believes_it_stopped() {
 
 #[test]
 fn forged_signal_frame_is_rejected() {
-    // It claims that its frame is elsewhere, and reports that it has stopped.
+    // The program claims that its frame is elsewhere, and reports that it has stopped.
     let Some(mut test) = Test::new(forger()) else {
         return;
     };

@@ -16,7 +16,7 @@ use crate::{
 
 type Result<T> = std::result::Result<T, ConnectionError>;
 
-/// The guest's memory, for a device that asks for each piece.
+/// The guest's memory, for a device that performs DMA by messages.
 pub trait DmaMemory {
     /// Reads. Returns `false` if the device may not read the whole range; `data` is then undefined.
     fn read(&self, address: u64, data: &mut [u8]) -> bool;

@@ -127,7 +127,7 @@ impl ClientMemory {
     }
 
     fn put(&self, address: u64, data: &[u8]) -> Result<(), ConnectionError> {
-        // It may have been unmapped meanwhile.
+        // The region may have been unmapped meanwhile.
         let (mapped, offset) = self
             .region(address)
             .ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;

@@ -18,7 +18,7 @@ type Result<T> = std::result::Result<T, ConnectionError>;
 
 /// A PCI function with one interrupt: its pin, or one message (MSI).
 pub trait Function {
-    /// Its regions and kinds of interrupts.
+    /// The device's regions and kinds of interrupts.
     fn description(&self) -> Device;
 
     /// Reads within the bounds of a region.
@@ -27,7 +27,7 @@ pub trait Function {
     /// Writes within the bounds of a region.
     fn write(&mut self, region: u32, offset: u64, data: &[u8]);
 
-    /// Resets it.
+    /// Resets the function.
     fn reset(&mut self);
 
     /// Does pending work, with the client's memory. Called after each request, and when

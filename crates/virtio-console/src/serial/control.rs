@@ -13,13 +13,13 @@ use crate::input::complete;
 pub(super) struct Talk {
     /// Whether the driver was told that the port exists.
     is_added: bool,
-    /// Whether the driver has made it ready.
+    /// Whether the driver has made the port ready.
     is_ready: bool,
     is_console_told: bool,
     is_name_told: bool,
     /// The state of the host's end as known to the driver.
     is_connected_told: bool,
-    /// Whether a program of the guest has it open.
+    /// Whether a program of the guest has the port open.
     pub(super) is_open: bool,
 }
 

@@ -46,7 +46,7 @@ struct Domain {
     second: [u64; 2],
     /// Incarnations of the domain's PASIDs up to this one are invalid.
     floor: u64,
-    /// Likewise, but only for nested spaces.
+    /// Incarnations of nested spaces up to this one are invalid.
     nested_floor: u64,
 }
 

@@ -1,4 +1,4 @@
-//! The guest's side of the unit: tables, queue, registers.
+//! The guest's side of the IOMMU: tables, queue, registers.
 
 use vtd::registers::*;
 use vtd::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};

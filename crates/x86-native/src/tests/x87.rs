@@ -144,7 +144,7 @@ fn fip_and_fdp_hold_guest_addresses() {
     m.io.fip = 0x3333;
     m.run(|a| a.fadd(dword_ptr(rax)));
     assert_eq!((m.fx.fip(), m.fx.fdp()), (0x3333, 0x2222));
-    // Neither control instructions nor MMX instructions change them.
+    // Neither control instructions nor MMX instructions change FIP and FDP.
     m.io.fip = 0x4444;
     m.run(|a| a.fnstcw(word_ptr(rax)));
     m.run(|a| a.fnclex());
