@@ -152,7 +152,7 @@ impl Shadow {
         let Ok(context) = unit.context(memory, &request) else {
             return Ok(Some(BTreeMap::new()));
         };
-        if !concerns(scope, context.domain) {
+        if !covers_domain(scope, context.domain) {
             return Ok(None);
         }
         match &context.way {
@@ -223,7 +223,7 @@ fn touches(iova: u64, mapping: &Mapping, first: u64, last: u64) -> bool {
     iova <= last && iova + (mapping.bytes - 1) >= first
 }
 
-fn concerns(scope: Scope, domain: DomainId) -> bool {
+fn covers_domain(scope: Scope, domain: DomainId) -> bool {
     match scope {
         Scope::All => true,
         Scope::Domain(of) | Scope::Pages { domain: of, .. } | Scope::Process(of, _) => of == domain,

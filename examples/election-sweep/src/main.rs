@@ -19,7 +19,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use comfy_table::{Table, presets};
 
-use sweep::{Effort, FailureRates, Point};
+use sweep::{FailureRates, Point, SimulationBudget};
 use world::Environment;
 
 /// Find a good election timeout.
@@ -137,19 +137,19 @@ fn run(args: &Arguments) -> Result<()> {
         println!("{}", ideas::answers(around, 150 * MS, args.crashes)?);
         return Ok(());
     }
-    let troubles = FailureRates {
+    let failure_rates = FailureRates {
         crash_every: args.crash_every_h * 3_600 * S,
         pause_every: args.pause_every_s * S,
         pause: args.pause_ms * MS,
     };
-    let effort = Effort {
+    let budget = SimulationBudget {
         steps: args.steps,
         crashes: args.crashes,
         seed: args.seed,
     };
     let mut points = Vec::new();
     for (timeout, _) in TIMEOUTS {
-        points.push(sweep::point(around, timeout, troubles, effort)?);
+        points.push(sweep::point(around, timeout, failure_rates, budget)?);
     }
     println!("{}", table(&points));
     if let Some(path) = &args.svg {

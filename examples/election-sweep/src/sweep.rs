@@ -18,7 +18,7 @@ pub(crate) struct FailureRates {
 
 /// The length and seed of the simulations for one timeout.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Effort {
+pub(crate) struct SimulationBudget {
     /// Number of server events while there are no crashes.
     pub(crate) steps: u64,
     /// Number of leader crashes, of leader pauses, and of pauses of other servers.
@@ -52,24 +52,24 @@ const MINUTE: f64 = 60e6;
 pub(crate) fn point(
     around: Environment,
     timeout: u64,
-    troubles: FailureRates,
-    effort: Effort,
+    failure_rates: FailureRates,
+    budget: SimulationBudget,
 ) -> Result<Point> {
-    let (mut disturbed, mut elections) = calm(around, timeout, effort)?;
+    let (mut disturbed, mut elections) = run_without_failures(around, timeout, budget)?;
     let others = (around.servers - 1) as f64;
     for (leader, servers) in [(true, 1.0), (false, others)] {
-        let paused = pauses(around, timeout, troubles, effort, leader)?;
-        let rate = servers / troubles.pause_every as f64;
+        let paused = pauses(around, timeout, failure_rates, budget, leader)?;
+        let rate = servers / failure_rates.pause_every as f64;
         disturbed += paused.0 * rate;
         elections += paused.1 * rate * MINUTE;
     }
     let disturbed = disturbed.min(1.0);
     let mut outages = 0.0;
-    for number in 0..effort.crashes {
-        outages += outage(around, timeout, effort.seed ^ (number + 1) << 32)?;
+    for number in 0..budget.crashes {
+        outages += outage(around, timeout, budget.seed ^ (number + 1) << 32)?;
     }
-    let outage = outages / effort.crashes as f64;
-    let crashed = outage / (outage + troubles.crash_every as f64);
+    let outage = outages / budget.crashes as f64;
+    let crashed = outage / (outage + failure_rates.crash_every as f64);
     Ok(Point {
         timeout,
         elections,
@@ -88,22 +88,22 @@ pub(crate) fn point(
 fn pauses(
     around: Environment,
     timeout: u64,
-    troubles: FailureRates,
-    effort: Effort,
+    failure_rates: FailureRates,
+    budget: SimulationBudget,
     leader: bool,
 ) -> Result<(f64, f64)> {
     let least = timeout / 2;
-    let weight = (-(least as f64) / troubles.pause as f64).exp() / effort.crashes as f64;
+    let weight = (-(least as f64) / failure_rates.pause as f64).exp() / budget.crashes as f64;
     if weight < 1e-12 {
         return Ok((0.0, 0.0));
     }
     let (mut without, mut elections) = (0.0, 0.0);
-    for number in 0..effort.crashes {
-        let seed = effort.seed ^ (number + 1) << 32;
+    for number in 0..budget.crashes {
+        let seed = budget.seed ^ (number + 1) << 32;
         let mut rng = SplitMix64(!seed);
         let mut world = led(around, timeout, rng.next())?;
         let (term, steps) = (world.term, world.steps + STEPS_MAX);
-        world.pause(leader, least + rng.exponential(troubles.pause));
+        world.pause(leader, least + rng.exponential(failure_rates.pause));
         // Until the cluster has been stable again for a while.
         let mut settled = world.resume;
         while world.steps < steps && world.now < settled.max(world.resume) + 5 * timeout {
@@ -119,13 +119,17 @@ fn pauses(
     Ok((without * weight, elections * weight))
 }
 
-fn calm(around: Environment, timeout: u64, effort: Effort) -> Result<(f64, f64)> {
-    let mut world = Simulation::new(around, timeout, effort.seed)?;
+fn run_without_failures(
+    around: Environment,
+    timeout: u64,
+    budget: SimulationBudget,
+) -> Result<(f64, f64)> {
+    let mut world = Simulation::new(around, timeout, budget.seed)?;
     // The first election is not part of the measurement.
-    while world.leader.is_none() && world.steps < effort.steps / 10 {
+    while world.leader.is_none() && world.steps < budget.steps / 10 {
         world.step()?;
     }
-    let (began, term, steps) = (world.now, world.term, world.steps + effort.steps);
+    let (began, term, steps) = (world.now, world.term, world.steps + budget.steps);
     let mut without = 0;
     while world.steps < steps {
         let led = world.leader.is_some();
@@ -194,17 +198,17 @@ mod tests {
 
     #[test]
     fn a_pause_deposes_the_leader_under_short_timeouts_only() {
-        let troubles = FailureRates {
+        let failure_rates = FailureRates {
             crash_every: 1,
             pause_every: 1,
             pause: 20_000,
         };
-        let effort = Effort {
+        let budget = SimulationBudget {
             steps: 1,
             crashes: 20,
             seed: 1,
         };
-        let of = |timeout, leader| pauses(LAN, timeout, troubles, effort, leader).unwrap();
+        let of = |timeout, leader| pauses(LAN, timeout, failure_rates, budget, leader).unwrap();
         assert!(of(2_000, true).1 > 0.5);
         assert!(of(1_000_000, true).1 < 1e-9);
         // Pre-vote: a follower that was paused does not disturb a leader that the others can reach.

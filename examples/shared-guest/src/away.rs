@@ -18,7 +18,7 @@ use crate::platform::{HostClock, RemoteDevices};
 use crate::vcpu::{SliceOutcome, Vcpu};
 
 /// The vCPUs, and what this process knows about the devices.
-struct Away {
+struct SecondaryProcess {
     engine: DbtEngine,
     vcpus: Vec<(Vcpu, Waiting)>,
     link: Link,
@@ -43,7 +43,7 @@ pub(crate) fn run(job: &Job) -> Result<()> {
         engine.set_translation(None);
     }
     let vcpus = job.first..job.processors;
-    let mut away = Away {
+    let mut away = SecondaryProcess {
         code: SharedCode::new(engine.processor().ram()),
         engine,
         vcpus: vcpus.map(|n| (Vcpu::new(n), Waiting::default())).collect(),
@@ -69,7 +69,7 @@ pub(crate) fn run(job: &Job) -> Result<()> {
     memory.leave()
 }
 
-impl Away {
+impl SecondaryProcess {
     fn round(&mut self) -> Result<()> {
         while let Some(message) = self.poll()? {
             self.take(&message)?;

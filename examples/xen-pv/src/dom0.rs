@@ -12,14 +12,14 @@ pub(crate) struct Dom0(Machine);
 
 /// Dom0 at the point where it is about to enter Xen.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Arrival {
+pub(crate) struct XenEntry {
     pub(crate) trap: Trap,
     /// The frame of the current level 4 table.
     pub(crate) root: u64,
     pub(crate) registers: Registers,
 }
 
-impl Arrival {
+impl XenEntry {
     /// Kernel and programs both run in ring 3; the kernel is in the upper half of the address
     /// space.
     pub(crate) fn is_kernel(&self) -> bool {
@@ -95,7 +95,7 @@ impl Dom0 {
     }
 
     /// Runs until Dom0 is about to enter Xen; returns `None` when it has powered off.
-    pub(crate) fn next_trap(&mut self) -> Result<Option<Arrival>> {
+    pub(crate) fn next_trap(&mut self) -> Result<Option<XenEntry>> {
         loop {
             let Some(stop) = self.run()? else {
                 return Ok(None);
@@ -114,7 +114,7 @@ impl Dom0 {
             let is_next = self.processor().registers().rip == state.registers.rip;
             // Xen runs in ring 0, and also causes faults.
             if state.cpl == 3 && is_next {
-                return Ok(Some(Arrival {
+                return Ok(Some(XenEntry {
                     trap,
                     root: state.cr3 >> 12 & 0xff_ffff_ffff,
                     registers: state.registers,

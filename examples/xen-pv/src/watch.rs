@@ -3,7 +3,7 @@
 use anyhow::{Result, bail};
 use machine::kernel::Ram;
 
-use crate::dom0::{Arrival, Dom0, Trap};
+use crate::dom0::{Dom0, Trap, XenEntry};
 use crate::hypercall::{Call, IRET, Reader};
 use crate::model::Model;
 use crate::script::{Part, part_of};
@@ -94,7 +94,7 @@ pub(crate) fn run(dom0: &mut Dom0, ram: &Ram) -> Result<Watched> {
 }
 
 /// The marker of the script at this point, if there is one.
-fn mark(arrival: &Arrival) -> Option<Option<Part>> {
+fn mark(arrival: &XenEntry) -> Option<Option<Part>> {
     let gpr = arrival.registers.gpr;
     let is_told = arrival.trap == Trap::SystemCall && !arrival.is_kernel() && gpr[0] == UMASK;
     is_told.then(|| part_of(gpr[7])).flatten()
@@ -102,7 +102,7 @@ fn mark(arrival: &Arrival) -> Option<Option<Part>> {
 
 fn note(
     dom0: &mut Dom0,
-    arrival: &Arrival,
+    arrival: &XenEntry,
     calls: Vec<Call>,
     beside: &mut ModelTracker<'_>,
     tally: &mut Tally,

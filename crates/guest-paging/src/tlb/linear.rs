@@ -235,9 +235,9 @@ impl Tlb {
             .evict_if(|cached| cached.tag == tag && cached.covers(gva));
     }
 
-    fn evict_if(&mut self, goes: impl Fn(&Entry) -> bool) {
+    fn evict_if(&mut self, should_evict: impl Fn(&Entry) -> bool) {
         for slot in &mut self.slots {
-            if slot.as_ref().is_some_and(&goes) {
+            if slot.as_ref().is_some_and(&should_evict) {
                 *slot = None;
             }
         }

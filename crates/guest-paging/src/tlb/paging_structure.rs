@@ -71,10 +71,10 @@ impl PagingStructureCaches {
         slots[slot] = Some(cached);
     }
 
-    /// Removes the entries selected by `goes`.
-    pub(super) fn evict_if(&mut self, goes: impl Fn(&Cached) -> bool) {
+    /// Removes the entries selected by `should_evict`.
+    pub(super) fn evict_if(&mut self, should_evict: impl Fn(&Cached) -> bool) {
         for slot in &mut self.slots {
-            if slot.as_ref().is_some_and(&goes) {
+            if slot.as_ref().is_some_and(&should_evict) {
                 *slot = None;
             }
         }

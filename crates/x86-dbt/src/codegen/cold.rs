@@ -7,7 +7,7 @@ use super::access::{Miss, Repin};
 use super::classify::Registers;
 use super::emit::*;
 use super::flags::Flags;
-use super::lower::{Latest, Lowering};
+use super::lower::{LastX87Op, Lowering};
 use super::lowered::LinkKind;
 use super::share::Lead;
 use crate::memory::layout::Header;
@@ -35,7 +35,7 @@ pub(super) enum Cold {
         resume: usize,
         before: Flags,
         flags: Flags,
-        x87: Latest,
+        x87: LastX87Op,
     },
     /// Like `Simulate`, for an instruction whose TLB check other accesses share.
     Lead {
@@ -44,7 +44,7 @@ pub(super) enum Cold {
         resume: usize,
         before: Flags,
         flags: Flags,
-        x87: Latest,
+        x87: LastX87Op,
     },
     /// The range that `op` checks for its followers crosses a page, or its page cannot be accessed.
     Unshare { miss: Miss, op: usize },
@@ -54,7 +54,7 @@ pub(super) enum Cold {
         op: usize,
         target: u64,
         flags: Flags,
-        x87: Latest,
+        x87: LastX87Op,
     },
     /// RET `op` does not return to the latest caller.
     Return { from: Fixup, op: usize },
@@ -133,7 +133,7 @@ impl Lowering<'_> {
                 flags,
                 x87,
             } => {
-                let across = self.look_for_stretch(lead);
+                let across = self.handle_leader_miss(lead);
                 self.spill_checked(before);
                 self.settle_x87(x87);
                 self.lead_again(op, lead);

@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use iced_x86::{Code, Encoder, Instruction, OpKind, Register};
 
 /// Cache for `takes_memory`, indexed by opcode. Each operand has a valid bit and a result bit.
-static KNOWN: [AtomicU8; CODES] = [const { AtomicU8::new(0) }; CODES];
+static TAKES_MEMORY: [AtomicU8; CODES] = [const { AtomicU8::new(0) }; CODES];
 
 /// Whether memory can stand where `i` has general register `n`, one of the first four operands.
 pub(super) fn takes_memory(i: &Instruction, n: u32) -> bool {
-    let known = &KNOWN[i.code() as usize];
+    let known = &TAKES_MEMORY[i.code() as usize];
     let bit = 1 << (2 * n);
     let answers = known.load(Ordering::Relaxed);
     if answers & bit != 0 {

@@ -129,7 +129,7 @@ impl Lowering<'_> {
         if needed {
             self.fill_flags();
         }
-        if needs_header(i) && self.are_flags_released(op + 1) {
+        if needs_header(i) && self.are_flags_live_at_clobber(op + 1) {
             self.keep_in_header(i);
         }
     }
@@ -165,7 +165,7 @@ impl Lowering<'_> {
 
     /// Whether instruction `op` saves its memory operand to the header.
     pub(super) fn copies_operand(&self, op: usize) -> bool {
-        needs_operand(&self.guest.instructions[op]) && self.are_flags_released(op + 1)
+        needs_operand(&self.guest.instructions[op]) && self.are_flags_live_at_clobber(op + 1)
     }
 
     /// Whether later code relies on that copy.
@@ -175,7 +175,7 @@ impl Lowering<'_> {
 
     /// Whether the flags before instruction `op` are still needed when other code clobbers the
     /// host's.
-    fn are_flags_released(&self, op: usize) -> bool {
+    fn are_flags_live_at_clobber(&self, op: usize) -> bool {
         for (i, class) in self.guest.translated().iter().zip(&self.classes).skip(op) {
             match class {
                 Class::Nothing | Class::Lea | Class::Branch => {}
@@ -193,7 +193,7 @@ impl Lowering<'_> {
     pub(super) fn settle_flags(&mut self, op: usize, i: &Instruction) {
         if matches!(flag_use(i), FlagUse::Overwrites | FlagUse::Changes { .. }) {
             let is_kept = is_remade(i)
-                && (!needs_header(i) || self.are_flags_released(op + 1))
+                && (!needs_header(i) || self.are_flags_live_at_clobber(op + 1))
                 // Otherwise the interpreter could not return into the middle of the unit.
                 && !(needs_operand(i) && self.counts_edges);
             let undefined = self.flags.undefined.after(i);
@@ -240,7 +240,7 @@ impl Lowering<'_> {
     fn lose(&mut self, op: usize, source: Source, changed: &[Register]) {
         let is_wanted = match self.flags {
             Flags { header: true, .. } => false,
-            Flags { host: true, .. } => self.are_flags_released(op),
+            Flags { host: true, .. } => self.are_flags_live_at_clobber(op),
             _ => !self.are_flags_dead(op),
         };
         match *changed {

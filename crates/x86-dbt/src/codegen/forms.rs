@@ -68,7 +68,7 @@ fn load_form(store_form: Opcode) -> Option<Opcode> {
 }
 
 /// Whether `i` has a memory operand, or would do something else if it had one.
-pub(super) fn is_otherwise_in_memory(i: &Instruction) -> bool {
+pub(super) fn differs_with_memory_operand(i: &Instruction) -> bool {
     use Mnemonic as M;
     i.op_kinds().any(|kind| kind == OpKind::Memory)
         || matches!(

@@ -9,7 +9,7 @@ use super::access::Access;
 use super::classify::{Ident, Registers, is_high_byte};
 use super::emit::*;
 use super::forms::{
-    gpr_number, is_gpr_operand, is_moved, is_otherwise_in_memory, long_form, same_size, sized,
+    differs_with_memory_operand, gpr_number, is_gpr_operand, is_moved, long_form, same_size, sized,
     with_either_operand,
 };
 use super::lower::Lowering;
@@ -203,7 +203,7 @@ impl Lowering<'_> {
         let register = i.op_register(n);
         let access = self.factory.info(i).op_access(n);
         // After a partial write, reading the whole word would be slow; 32 bits clear the rest.
-        if !(access == OpAccess::Read || register.size() == 8) || is_otherwise_in_memory(i) {
+        if !(access == OpAccess::Read || register.size() == 8) || differs_with_memory_operand(i) {
             return None;
         }
         let (mut moved, n) = with_either_operand(i, n)?;

@@ -27,7 +27,7 @@ use super::{Few, PerOp};
 use crate::memory::layout::{EDGE_COUNTS, Header, location};
 
 /// RIP and opcode of the latest x87 instruction of the unit.
-pub(super) type Latest = Option<(u64, u16)>;
+pub(super) type LastX87Op = Option<(u64, u16)>;
 
 pub(crate) struct Lowering<'a> {
     pub(super) guest: &'a GuestCode<'a>,
@@ -41,7 +41,7 @@ pub(crate) struct Lowering<'a> {
     pub(super) registers: Registers,
     /// The unit contains VEX-encoded vector instructions.
     uses_ymm: bool,
-    pub(super) x87: Latest,
+    pub(super) x87: LastX87Op,
     pub(super) code: Code,
     pub(super) encoder: Encoder,
     pub(super) flags: Flags,
@@ -63,9 +63,9 @@ pub(crate) struct Lowering<'a> {
     /// The check of the current instruction that others share.
     pub(super) lead: Option<Lead>,
     /// The shared-check slot whose guest-to-host address offset is left in S0 by the current
-    /// instruction. `was_held` is the same for the previous instruction, and avoids a reload.
-    pub(super) held: Option<usize>,
-    pub(super) was_held: Option<usize>,
+    /// instruction. `previous_slot_in_s0` is the same for the previous instruction.
+    pub(super) slot_in_s0: Option<usize>,
+    pub(super) previous_slot_in_s0: Option<usize>,
     /// The unit branches back to its own start.
     pub(super) is_loop: bool,
     /// The encoder cannot encode the current instruction with its operands moved.
@@ -160,8 +160,8 @@ impl<'a> Lowering<'a> {
             repins: Few::new(),
             shares,
             lead: None,
-            held: None,
-            was_held: None,
+            slot_in_s0: None,
+            previous_slot_in_s0: None,
             is_loop: instructions.iter().any(|i| is_branch_to(i, guest.rip)),
             refused: false,
             counts_edges: policy.counts_edges,
@@ -252,7 +252,7 @@ impl<'a> Lowering<'a> {
 
     /// All instructions, starting from the current state of the flags.
     pub(super) fn body(&mut self) {
-        self.held = None;
+        self.slot_in_s0 = None;
         let mut op = 0;
         let instructions = &self.guest.instructions[..];
         while let Some(i) = instructions.get(op) {
@@ -317,11 +317,11 @@ impl<'a> Lowering<'a> {
 
     /// Must come before translated code is left: updates the x87 pointers for the instructions
     /// executed so far.
-    pub(super) fn settle_x87(&mut self, latest: Latest) {
+    pub(super) fn settle_x87(&mut self, latest: LastX87Op) {
         let Some((rip, opcode)) = latest else {
             return;
         };
-        self.was_held = None;
+        self.previous_slot_in_s0 = None;
         self.code.mov_address(S0, rip);
         if self.mode.is_narrow() {
             self.load_selector(S1, Register::CS);
@@ -339,13 +339,13 @@ impl<'a> Lowering<'a> {
         let dies = self.keep_flags(op);
         let (start, flags, cold) = (self.code.here(), self.flags, self.cold.len());
         let x87 = self.x87;
-        self.was_held = self.held.take();
+        self.previous_slot_in_s0 = self.slot_in_s0.take();
         self.template(op, i, class);
         if self.leaves_s0(i, class) {
-            self.held = self.was_held;
+            self.slot_in_s0 = self.previous_slot_in_s0;
         }
         if std::mem::take(&mut self.refused) {
-            self.held = None;
+            self.slot_in_s0 = None;
             self.code.truncate(start);
             self.flags = flags;
             self.cold.truncate(cold);

@@ -28,7 +28,7 @@ impl Lowering<'_> {
         self.settle_x87(self.x87);
         self.unless(offset_of!(Header, fast_calls), 0);
         self.code.load(S0, offset_of!(Header, lstar));
-        let cache = self.look_up_beyond();
+        let cache = self.look_up_in_other_ring();
         self.load_rflags(R11, S0);
         for (word, kept) in [
             (SYSTEM, offset_of!(Header, kept_system)),
@@ -55,7 +55,7 @@ impl Lowering<'_> {
         let special = self.code.jcc(NOT_EQUAL);
         self.slow.push(special);
         self.code.mov(S0, RCX);
-        let cache = self.look_up_beyond();
+        let cache = self.look_up_in_other_ring();
         self.code
             .load_indexed(S1, S1, cache + offset_of!(Jump, code));
         self.code.store(S1, offset_of!(Header, temporary));
@@ -88,7 +88,7 @@ impl Lowering<'_> {
 
     /// Loads the offset of the slot for the RIP in S0 into S1, in the other ring's jump cache, and
     /// returns the offset of that cache. Exits to the interpreter if the target is unknown.
-    fn look_up_beyond(&mut self) -> usize {
+    fn look_up_in_other_ring(&mut self) -> usize {
         let mode = self.mode.other_ring().expect("the mode was looked at");
         let cache = jump_cache(mode);
         self.look_up_in(cache);

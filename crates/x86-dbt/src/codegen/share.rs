@@ -33,14 +33,14 @@ pub(super) enum Operand {
 /// How an access that shares its check finds its page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Share {
-    Lead(Stretch),
+    Lead(CheckedRange),
     /// Adds the guest-to-host address offset that the leader saved in this slot.
     Follow(usize),
 }
 
 /// The address range that a leader checks for itself and its followers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Stretch {
+pub(super) struct CheckedRange {
     pub(super) slot: usize,
     /// Distance from the start of the checked range to the leader's own address.
     pub(super) below: u64,
@@ -54,7 +54,7 @@ pub(super) struct Shares(PerOp<(usize, Operand, Share)>);
 
 /// An access whose address is known relative to a register.
 #[derive(Clone, Copy, Debug)]
-struct Seen {
+struct RelativeAccess {
     op: usize,
     operand: Operand,
     place: Place,
@@ -67,14 +67,14 @@ struct Seen {
 /// A TLB check whose result later accesses reuse.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Lead {
-    way: Way,
-    stretch: Stretch,
+    way: PageLookup,
+    stretch: CheckedRange,
     access: Access,
 }
 
 /// How a leader finds its page.
 #[derive(Clone, Copy, Debug)]
-enum Way {
+enum PageLookup {
     Tlb(Miss),
     Stack(RepinStack),
 }
@@ -91,7 +91,7 @@ impl Shares {
         let mut branches = 0;
         for (op, (i, &class)) in instructions.iter().zip(classes).enumerate() {
             for (operand, place, span, write) in registers.accesses(i, class) {
-                seen.push(Seen {
+                seen.push(RelativeAccess {
                     op,
                     operand,
                     place,
@@ -118,11 +118,11 @@ impl Lowering<'_> {
     /// leader.
     pub(super) fn reach_shared(&mut self, op: usize, operand: Operand, access: Access) -> bool {
         // The code of the instruction so far may have clobbered S0.
-        self.was_held = None;
+        self.previous_slot_in_s0 = None;
         let is_shared = self.find_distance(op, operand, access);
         if is_shared {
             self.near(access, 0, true);
-            self.held = None;
+            self.slot_in_s0 = None;
         }
         is_shared
     }
@@ -164,10 +164,10 @@ impl Lowering<'_> {
                 self.repins.push(Repin::Stack(repin));
             }
             Some(Share::Follow(slot)) => {
-                if self.was_held != Some(slot) {
+                if self.previous_slot_in_s0 != Some(slot) {
                     self.code.load(S0, place_of(slot));
                 }
-                self.held = Some(slot);
+                self.slot_in_s0 = Some(slot);
             }
             Some(Share::Lead(stretch)) => {
                 self.near(access, stretch.below, false);
@@ -175,12 +175,12 @@ impl Lowering<'_> {
                 let way = if let Some(pin) = pin {
                     let repin = self.reach_pinned(pin, stretch.access());
                     self.code.store(S0, place_of(stretch.slot));
-                    Way::Stack(repin)
+                    PageLookup::Stack(repin)
                 } else {
-                    Way::Tlb(self.fill_slot(stretch))
+                    PageLookup::Tlb(self.fill_slot(stretch))
                 };
                 // The code out of line comes back with the distance in S0, too.
-                self.held = Some(stretch.slot);
+                self.slot_in_s0 = Some(stretch.slot);
                 self.lead = Some(Lead {
                     way,
                     stretch,
@@ -219,7 +219,7 @@ impl Lowering<'_> {
 
     /// Looks up the page of the range that starts at the address in S0, and saves the guest-to-host
     /// offset in the range's slot. The offset also stays in S0.
-    fn fill_slot(&mut self, stretch: Stretch) -> Miss {
+    fn fill_slot(&mut self, stretch: CheckedRange) -> Miss {
         let access = stretch.access();
         let miss = self.look_up_page(access);
         let (host, tag) = (offset_of!(Entry, host), access.tag());
@@ -253,10 +253,10 @@ impl Lowering<'_> {
 
     /// Handles the failed check of a leader: returns the jump taken if the range crosses a page
     /// boundary. Otherwise the header holds the start of the range.
-    pub(super) fn look_for_stretch(&mut self, lead: Lead) -> Fixup {
+    pub(super) fn handle_leader_miss(&mut self, lead: Lead) -> Fixup {
         let miss = match lead.way {
-            Way::Tlb(miss) => miss,
-            Way::Stack(repin) => self.repin_stack(repin),
+            PageLookup::Tlb(miss) => miss,
+            PageLookup::Stack(repin) => self.repin_stack(repin),
         };
         self.handle_miss(miss);
         // An offset in the page, or all ones.
@@ -274,7 +274,7 @@ impl Lowering<'_> {
     }
 }
 
-impl Stretch {
+impl CheckedRange {
     /// The whole checked range as one access.
     fn access(self) -> Access {
         Access {
@@ -291,7 +291,7 @@ fn place_of(slot: usize) -> usize {
 }
 
 /// Finds a leader for each access that can have one.
-fn share(seen: &[Seen]) -> PerOp<(usize, Operand, Share)> {
+fn share(seen: &[RelativeAccess]) -> PerOp<(usize, Operand, Share)> {
     let mut shares: PerOp<(usize, Operand, Share)> = PerOp::new();
     let mut taken = PerOp::from_elem(false, seen.len());
     let mut slot = 0;
@@ -304,7 +304,7 @@ fn share(seen: &[Seen]) -> PerOp<(usize, Operand, Share)> {
         if followers.members.is_empty() {
             continue;
         }
-        let lead = Share::Lead(Stretch {
+        let lead = Share::Lead(CheckedRange {
             slot,
             below: u64::try_from(-followers.low).expect("within reach"),
             length: u16::try_from(followers.high - followers.low).expect("within reach"),
@@ -313,7 +313,7 @@ fn share(seen: &[Seen]) -> PerOp<(usize, Operand, Share)> {
         shares.push((leader.op, leader.operand, lead));
         for follower in followers.members {
             taken[follower] = true;
-            let Seen { op, operand, .. } = seen[follower];
+            let RelativeAccess { op, operand, .. } = seen[follower];
             shares.push((op, operand, Share::Follow(slot)));
         }
         slot += 1;
@@ -322,7 +322,7 @@ fn share(seen: &[Seen]) -> PerOp<(usize, Operand, Share)> {
 }
 
 /// A leader's check must be the first of its instruction: any later check relies on a filled slot.
-fn may_lead(seen: &[Seen], at: usize) -> bool {
+fn may_lead(seen: &[RelativeAccess], at: usize) -> bool {
     at == 0 || seen[at - 1].op != seen[at].op
 }
 
@@ -336,15 +336,15 @@ struct Followers {
 
 /// The accesses after `at` that its check can cover. A check for reading covers writes only if they
 /// follow without a branch: otherwise the page might never be written.
-fn followers(seen: &[Seen], taken: &[bool], at: usize) -> Followers {
+fn followers(seen: &[RelativeAccess], taken: &[bool], at: usize) -> Followers {
     let leader = &seen[at];
-    let distance = |other: &Seen| {
+    let distance = |other: &RelativeAccess| {
         let distance = other.place.offset.wrapping_sub(leader.place.offset);
         let near = other.place.value == leader.place.value && other.op != leader.op;
         near.then_some(distance.cast_signed())
             .filter(|distance| distance.unsigned_abs() < REACH)
     };
-    let is_written = |other: &Seen| {
+    let is_written = |other: &RelativeAccess| {
         other.write && other.branches == leader.branches && distance(other).is_some()
     };
     let mut found = Followers {

@@ -250,7 +250,7 @@ impl Lowering<'_> {
         self.code.load_indexed(S1, S1, code);
         self.code.store(S1, offset_of!(Header, temporary));
         let (word, back) = (stack_word(i), self.after(i));
-        self.was_held = None;
+        self.previous_slot_in_s0 = None;
         let at_hand = self.push_return(op, word, back);
         if self.is_wide() {
             let slot = self.expect_return(back, at_hand);

@@ -35,7 +35,7 @@ const KNOWN: usize = 16;
 /// return `true`, until the next call of [`execute`](Self::execute).
 pub struct InstructionUnit {
     cpu: Cpu,
-    known: [Option<Known>; KNOWN],
+    known: [Option<CachedInstruction>; KNOWN],
     /// The flags that the processor's mode was derived from.
     mode_flags: u64,
 }
@@ -46,7 +46,7 @@ pub struct InstructionUnit {
 unsafe impl Send for InstructionUnit {}
 
 /// A decoded instruction.
-struct Known {
+struct CachedInstruction {
     bytes: [u8; INSTRUCTION_MAX],
     code_bits: u8,
     rip: u64,
@@ -218,7 +218,7 @@ impl InstructionUnit {
         let op = decode::lower(&instruction, own, code_bits, &mut cpu.native);
         let mut kept = [0; INSTRUCTION_MAX];
         kept[..own.len()].copy_from_slice(own);
-        self.known[slot] = Some(Known {
+        self.known[slot] = Some(CachedInstruction {
             bytes: kept,
             code_bits,
             rip,

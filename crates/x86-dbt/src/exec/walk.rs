@@ -19,7 +19,7 @@ use crate::memory::tlb::Fill;
 use crate::memory::translations::Translation;
 
 /// The result of a walk.
-pub(crate) struct Found {
+pub(crate) struct WalkedPage {
     /// The address in the machine's memory.
     pub(crate) gpa: u64,
     /// The size of the page in the innermost guest's tables.
@@ -222,7 +222,7 @@ impl Cpu {
         linear: u64,
         bank: Bank,
         known: Option<Translation>,
-        found: &Found,
+        found: &WalkedPage,
     ) -> Translation {
         let gpa = found.gpa;
         let properties = [
@@ -255,7 +255,7 @@ impl Cpu {
         linear: u64,
         access: Access,
         bank: Bank,
-    ) -> core::result::Result<Found, WalkError<x86::PageFault, Unbacked>> {
+    ) -> core::result::Result<WalkedPage, WalkError<x86::PageFault, Unbacked>> {
         // A walk that faults marks nothing as accessed, as on the 386 and in KVM; the manual leaves
         // this undefined.
         let found = x86::probe(
@@ -278,11 +278,11 @@ impl Cpu {
     }
 
     /// The rights in `bank` to the page that a walk for `access` has found.
-    pub(super) fn found(&self, found: &x86::Translation, access: Access, bank: Bank) -> Found {
+    pub(super) fn found(&self, found: &x86::Translation, access: Access, bank: Bank) -> WalkedPage {
         let permits = |kind| self.derived.paging.permits(found, self::access(kind, bank));
         let is_dirty =
             access.kind == AccessKind::Write || found.attributes.contains(Attributes::DIRTY);
-        Found {
+        WalkedPage {
             gpa: found.gpa.0 & self.system.a20_mask,
             size: found.size,
             reads: permits(AccessKind::Read),

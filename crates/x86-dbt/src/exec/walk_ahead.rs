@@ -10,7 +10,7 @@
 use guest_paging::x86::spec::ACCESSED;
 use guest_paging::{Gva, Observer, Reference, x86};
 
-use super::walk::{Found, access};
+use super::walk::{WalkedPage, access};
 use crate::cpu::Cpu;
 use crate::cpu::control::{CR0_PG, CR4_PCIDE};
 use crate::memory::layout::Bank;
@@ -87,7 +87,7 @@ impl Cpu {
     }
 
     /// The readable page of RAM at `linear`, if a walk there would change no page table.
-    fn walk_without_marking(&self, bank: Bank, linear: u64) -> Option<Found> {
+    fn walk_without_marking(&self, bank: Bank, linear: u64) -> Option<WalkedPage> {
         let (access, mut accessed) = (access(Kind::Read, bank), AreAccessed(true));
         let paging = &self.derived.paging;
         let walked = x86::probe(&self.ram, paging, Gva(linear), access, &mut accessed).ok()?;

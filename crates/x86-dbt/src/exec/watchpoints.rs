@@ -73,12 +73,12 @@ impl WatchKind {
 #[derive(Debug, Default)]
 pub(crate) struct Watches {
     all: Vec<Watchpoint>,
-    linear: Stretches,
-    physical: Stretches,
+    linear: WatchedRanges,
+    physical: WatchedRanges,
 }
 
 #[derive(Debug, Default)]
-struct Stretches {
+struct WatchedRanges {
     reads: Spans,
     writes: Spans,
 }
@@ -134,7 +134,7 @@ impl Spans {
     }
 }
 
-impl Stretches {
+impl WatchedRanges {
     fn hit(&self, kind: Kind, first: u64, length: u64) -> bool {
         let spans = match kind {
             Kind::Read => &self.reads,
@@ -239,7 +239,7 @@ impl Watches {
             });
             Spans::new(stretches.collect())
         };
-        let stretches = |is_linear| Stretches {
+        let stretches = |is_linear| WatchedRanges {
             reads: spans(is_linear, Kind::Read),
             writes: spans(is_linear, Kind::Write),
         };

@@ -40,7 +40,7 @@ pub(crate) struct CodePages {
 
 #[derive(Default)]
 struct Shared {
-    pages: FxHashMap<u64, Held>,
+    pages: FxHashMap<u64, CodePage>,
     /// The pending notifications of each holder; `None` for a free slot.
     invalidations: Vec<Option<Invalidations>>,
     /// A bit for each holder that represents processors of other processes: see
@@ -50,7 +50,7 @@ struct Shared {
 
 /// A page with decoded code.
 #[derive(Default)]
-struct Held {
+struct CodePage {
     /// A bit for each holder.
     holders: u64,
     /// All processors that run in parallel have removed their write tags.
@@ -75,12 +75,12 @@ pub(crate) struct PageHolder {
     pages: Arc<CodePages>,
     number: usize,
     /// Only present if this vCPU runs in parallel with others.
-    parallel: Option<RefCell<Unsettled>>,
+    parallel: Option<RefCell<PendingCodeChanges>>,
 }
 
 /// Code page changes that the other vCPUs must observe before this one runs again.
 #[derive(Default)]
-struct Unsettled {
+struct PendingCodeChanges {
     /// New code pages that some vCPUs do not know yet.
     found: Vec<u64>,
     /// Pages that all know to have code, and that this processor has begun to hold. Writes between
@@ -251,7 +251,7 @@ impl PageHolder {
     /// Whether other processors must be notified before this one continues.
     #[inline]
     pub(crate) fn is_urgent(&self) -> bool {
-        let is_unsettled = |unsettled: &RefCell<Unsettled>| {
+        let is_unsettled = |unsettled: &RefCell<PendingCodeChanges>| {
             let unsettled = unsettled.borrow();
             !unsettled.found.is_empty() || !unsettled.joined.is_empty() || unsettled.written != 0
         };
@@ -288,7 +288,7 @@ impl PageHolder {
     }
 
     #[inline(never)]
-    fn settle(&self, unsettled: &mut Unsettled) -> Vec<u64> {
+    fn settle(&self, unsettled: &mut PendingCodeChanges) -> Vec<u64> {
         let mut found = std::mem::take(&mut unsettled.found);
         let written = std::mem::take(&mut unsettled.written);
         let others = if found.is_empty() { written } else { u64::MAX } & !self.own();
@@ -319,7 +319,7 @@ impl PageHolder {
 
     /// Records that this processor has no code on `page` any more.
     pub(crate) fn release(&self, page: u64) {
-        let is_reserved = |unsettled: &RefCell<Unsettled>| {
+        let is_reserved = |unsettled: &RefCell<PendingCodeChanges>| {
             let unsettled = unsettled.borrow();
             unsettled.reserved.contains(&page)
         };

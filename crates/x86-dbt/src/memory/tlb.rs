@@ -22,7 +22,7 @@ use super::pages::PAGE_MASK;
 use super::ram::HostPage;
 use super::table::{Physical, Table, no_tag};
 use super::translations::{Change, SPACES_MAX, Translation, Translations};
-pub(crate) use asid_context::{AsidContext, Left, Rights, WORLDS_MAX};
+pub(crate) use asid_context::{AsidContext, InactiveAsid, Rights, WORLDS_MAX};
 
 /// Number of hits in the second way after which translated code exchanges the two ways: two pages
 /// that are used in turn cost little, and one that is used alone moves to the first way.

@@ -45,12 +45,12 @@ struct Log {
 /// A checkpoint, and the pages that were first written between it and the next.
 struct Segment {
     checkpoint: Checkpoint,
-    pages: Vec<Kept>,
+    pages: Vec<PageCopy>,
 }
 
 /// A copy of a page.
 #[derive(Clone, Copy)]
-struct Kept {
+struct PageCopy {
     gpa: u64,
     copy: u32,
 }
@@ -80,7 +80,7 @@ impl Log {
     }
 
     /// The oldest copy of each page since checkpoint `at`.
-    fn oldest_since(&self, at: usize) -> Vec<Kept> {
+    fn oldest_since(&self, at: usize) -> Vec<PageCopy> {
         let mut known = FxHashSet::default();
         let pages = self.checkpoints[at..].iter().flat_map(|one| &one.pages);
         pages
@@ -167,7 +167,7 @@ impl Undo {
         if let Some(latest) = log.checkpoints.last_mut().filter(|_| self.is_clean(gpa)) {
             let copy = log.copies.take();
             page.read(0, log.copies.get_mut(copy));
-            latest.pages.push(Kept { gpa, copy });
+            latest.pages.push(PageCopy { gpa, copy });
             self.mark(gpa, true);
         }
     }
@@ -202,7 +202,7 @@ impl Undo {
         let mut restored = Restored::default();
         let mut idle = Vec::new();
         let pages = &mut log.checkpoints[at].pages;
-        for (number, &Kept { gpa, copy }) in pages.iter().enumerate() {
+        for (number, &PageCopy { gpa, copy }) in pages.iter().enumerate() {
             if !is_latest {
                 self.mark(gpa, true);
             }
@@ -268,7 +268,7 @@ impl Undo {
     pub(crate) fn changed_since(&self, checkpoint: Checkpoint) -> Option<Vec<u64>> {
         let log = self.log();
         let pages = log.oldest_since(log.position(checkpoint)?).into_iter();
-        let is_changed = |kept: &Kept| {
+        let is_changed = |kept: &PageCopy| {
             let page = self.regions.page(kept.gpa);
             page.is_some_and(|page| !page.equals(log.copies.get(kept.copy)))
         };

@@ -25,7 +25,7 @@ pub(crate) struct HostProcess {
     /// All its reports.
     pub(crate) reports: Vec<Report>,
     /// The last line of the process's output that was not a report.
-    last_words: String,
+    last_output: String,
     pub(crate) killed_at: Option<u64>,
 }
 
@@ -58,7 +58,7 @@ impl HostProcess {
             child,
             lines,
             reports: Vec::new(),
-            last_words: String::new(),
+            last_output: String::new(),
             killed_at: None,
         })
     }
@@ -88,7 +88,7 @@ impl HostProcess {
                 Err(_) => bail!(
                     "host {} exited or made no progress; its last output: {}",
                     self.name,
-                    self.last_words
+                    self.last_output
                 ),
             }
         }
@@ -116,7 +116,7 @@ impl HostProcess {
                 .recv_timeout(end.saturating_duration_since(Instant::now()))
             {
                 Ok(line) => self.hear(line),
-                Err(RecvTimeoutError::Disconnected) => return Ok(&self.last_words),
+                Err(RecvTimeoutError::Disconnected) => return Ok(&self.last_output),
                 Err(RecvTimeoutError::Timeout) => bail!("timed out: host {} still runs", self.name),
             }
         }
@@ -132,7 +132,7 @@ impl HostProcess {
     fn hear(&mut self, line: String) {
         match Report::read(&line) {
             Some(report) => self.reports.push(report),
-            None => self.last_words = line,
+            None => self.last_output = line,
         }
     }
 

@@ -37,10 +37,10 @@ pub(crate) fn mov_from_control(cpu: &mut Cpu, p: &mut dyn Platform, op: &Op) -> 
     require_ring0(cpu)?;
     cpu.intercept_with(codes::READ_CR0 + u32::from(op.r1 & 15), moved(op.r0))?;
     let value = match op.r1 {
-        0 => cpu.seen_cr0(),
+        0 => cpu.guest_visible_cr0(),
         2 => cpu.system.cr2,
         3 => cpu.system.cr3,
-        4 => cpu.seen_cr4(),
+        4 => cpu.guest_visible_cr4(),
         8 => cpu.task_priority(p).into(),
         _ => return Err(UD),
     };
@@ -256,7 +256,7 @@ pub(crate) fn lmsw<S: Source>(cpu: &mut Cpu, p: &mut dyn Platform, op: &Op) -> R
 pub(crate) fn smsw<T: Width>(cpu: &mut Cpu, _: &mut dyn Platform, op: &Op) -> Result {
     check_umip(cpu)?;
     cpu.intercept(codes::READ_CR0)?;
-    cpu.set_reg(op.r0, T::from_u64(cpu.seen_cr0()));
+    cpu.set_reg(op.r0, T::from_u64(cpu.guest_visible_cr0()));
     Ok(())
 }
 
@@ -264,7 +264,7 @@ pub(crate) fn smsw<T: Width>(cpu: &mut Cpu, _: &mut dyn Platform, op: &Op) -> Re
 pub(crate) fn smsw_mem(cpu: &mut Cpu, p: &mut dyn Platform, op: &Op) -> Result {
     check_umip(cpu)?;
     cpu.intercept(codes::READ_CR0)?;
-    let value = cpu.seen_cr0() as u16;
+    let value = cpu.guest_visible_cr0() as u16;
     cpu.write(p, op.segment, cpu.offset(op), value)
 }
 

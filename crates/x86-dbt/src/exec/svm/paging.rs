@@ -16,11 +16,11 @@ use crate::cpu::control::{CR0_PG, CR0_WP, CR4_PKE, CR4_PKS, EFER_LMA, EFER_NXE};
 use crate::cpu::exception::{Exception, GP0, Result, Vector};
 use crate::exec::block::INSTRUCTION_MAX;
 use crate::exec::two_dimensions::{AllOnes, Ended, probe_both, walk_both};
-use crate::exec::walk::{self, Found};
+use crate::exec::walk::{self, WalkedPage};
 use crate::memory::layout::Bank;
 use crate::memory::pages::{PAGE, by_page};
 use crate::memory::target::Kind;
-use crate::memory::tlb::{Left, Rights};
+use crate::memory::tlb::{InactiveAsid, Rights};
 
 /// The host's tables for the guest's physical addresses, and the controls from which they were
 /// derived.
@@ -53,8 +53,8 @@ impl Cpu {
     }
 
     /// Must come before the registers of another world are loaded.
-    pub(in crate::exec) fn begin_world_switch(&self) -> Left {
-        Left {
+    pub(in crate::exec) fn begin_world_switch(&self) -> InactiveAsid {
+        InactiveAsid {
             asid: self.asid(),
             pcid: self.pcid(),
             rights: self.rights(),
@@ -63,11 +63,11 @@ impl Cpu {
 
     /// Must follow once they are loaded: switches the TLB and the walker's context to the new
     /// world, in the state in which it was left.
-    pub(in crate::exec) fn end_world_switch(&mut self, left: Left) {
+    pub(in crate::exec) fn end_world_switch(&mut self, left: InactiveAsid) {
         let asid = self.asid();
         let was = self.tlb.change_world(left, asid, &mut self.derived.paging);
         let same = was.filter(|(was, _)| was.rights == self.rights() && !self.is_observed());
-        let Some((Left { pcid, .. }, has_context)) = same else {
+        let Some((InactiveAsid { pcid, .. }, has_context)) = same else {
             return self.paging_changed();
         };
         if !has_context {
@@ -146,7 +146,7 @@ impl Cpu {
         linear: u64,
         access: Access,
         bank: Bank,
-    ) -> Result<core::result::Result<Found, WalkError<x86::PageFault, Unbacked>>> {
+    ) -> Result<core::result::Result<WalkedPage, WalkError<x86::PageFault, Unbacked>>> {
         if self.is_in_vmx_guest() {
             return self.walk_ept(linear, access, bank);
         }
@@ -170,7 +170,7 @@ impl Cpu {
                 let is_dirty = [guest, host]
                     .iter()
                     .all(|found| found.attributes.contains(Attributes::DIRTY));
-                Ok(Ok(Found {
+                Ok(Ok(WalkedPage {
                     gpa: host.gpa.0,
                     size: guest.size,
                     reads: both(Kind::Read),

@@ -9,7 +9,7 @@ use crate::cpu::msr::is_pat;
 use crate::cpu::saved::{InvalidState, SavedCpu, SavedTlb};
 use crate::cpu::segment::{CS, LONG};
 use crate::flags;
-use crate::memory::tlb::{AsidContext, Left, Rights, WORLDS_MAX};
+use crate::memory::tlb::{AsidContext, InactiveAsid, Rights, WORLDS_MAX};
 use crate::memory::translations::Translations;
 
 /// The registers of SVM, and the host of the current guest, if there is one: the part of a
@@ -165,7 +165,7 @@ impl Cpu {
     pub(crate) fn check_worlds(
         &self,
         saved: &SavedCpu,
-    ) -> Result<Vec<(Left, Translations)>, InvalidState> {
+    ) -> Result<Vec<(InactiveAsid, Translations)>, InvalidState> {
         let (worlds, here) = match (&saved.svm, &saved.vmx) {
             (Some(svm), _) => {
                 let guest = svm.state.guest.as_ref();
@@ -193,7 +193,7 @@ impl Cpu {
             let translations = world
                 .tlb
                 .check(&self.ram, self.cpuid.address_bits(), world.pcid)?;
-            let left = Left {
+            let left = InactiveAsid {
                 asid: world.asid,
                 pcid: world.pcid,
                 rights: world.rights,

@@ -2,7 +2,7 @@
 
 use super::capabilities::{self as bits, CR3_TARGETS_MAX, LISTED_MSRS_MAX};
 use super::controls::{Controls, List};
-use super::enter::{Host, Refusal};
+use super::enter::{Host, VmEntryFailure};
 use super::exit::{BLOCKED_BY_MOV_SS, BLOCKED_BY_STI, BLOCKED_NMIS, HALTED};
 use super::vmcs::{GuestSegment, Vmcs};
 use super::{event, fields, paging, reasons};
@@ -25,13 +25,17 @@ const LINK: u64 = 4;
 
 impl Cpu {
     /// Intel SDM volume 3, 26.2.1.
-    pub(super) fn check_controls(&self, vmcs: Vmcs, controls: &Controls) -> Result<(), Refusal> {
+    pub(super) fn check_controls(
+        &self,
+        vmcs: Vmcs,
+        controls: &Controls,
+    ) -> Result<(), VmEntryFailure> {
         let are_legal = self.are_legal_vmx_controls(controls)
             && self.is_legal_injection(controls, vmcs.get(fields::GUEST_CR0));
         if are_legal {
             Ok(())
         } else {
-            Err(Refusal::Fails(BAD_CONTROLS))
+            Err(VmEntryFailure::Fails(BAD_CONTROLS))
         }
     }
 
@@ -133,12 +137,16 @@ impl Cpu {
     }
 
     /// Intel SDM volume 3, 26.2.2 to 26.2.4.
-    pub(super) fn check_host(&self, host: &Host, controls: &Controls) -> Result<(), Refusal> {
+    pub(super) fn check_host(
+        &self,
+        host: &Host,
+        controls: &Controls,
+    ) -> Result<(), VmEntryFailure> {
         let is_64_bit = controls.exit & bits::EXIT_TO_64_BIT != 0;
         if is_64_bit == self.is_long() && self.is_host_of(host, controls) {
             Ok(())
         } else {
-            Err(Refusal::Fails(BAD_HOST))
+            Err(VmEntryFailure::Fails(BAD_HOST))
         }
     }
 
@@ -179,8 +187,13 @@ impl Cpu {
     }
 
     /// Intel SDM volume 3, 26.3.1.
-    pub(super) fn check_guest(&self, vmcs: Vmcs, controls: &Controls) -> Result<(), Refusal> {
-        let refuse = |qualification| Err(Refusal::Exits(reasons::INVALID_GUEST, qualification));
+    pub(super) fn check_guest(
+        &self,
+        vmcs: Vmcs,
+        controls: &Controls,
+    ) -> Result<(), VmEntryFailure> {
+        let refuse =
+            |qualification| Err(VmEntryFailure::Exits(reasons::INVALID_GUEST, qualification));
         let is_long = controls.entry & bits::ENTRY_TO_LONG != 0;
         let flags = vmcs.get(fields::GUEST_RFLAGS);
         if !self.are_legal_guest_registers(vmcs, controls, is_long)
@@ -294,8 +307,14 @@ impl Cpu {
     }
 
     /// Intel SDM volume 3, 26.3.1.5.
-    fn check_activity(&self, vmcs: Vmcs, controls: &Controls, flags: u64) -> Result<(), Refusal> {
-        let refuse = |qualification| Err(Refusal::Exits(reasons::INVALID_GUEST, qualification));
+    fn check_activity(
+        &self,
+        vmcs: Vmcs,
+        controls: &Controls,
+        flags: u64,
+    ) -> Result<(), VmEntryFailure> {
+        let refuse =
+            |qualification| Err(VmEntryFailure::Exits(reasons::INVALID_GUEST, qualification));
         const BLOCKED: u32 = BLOCKED_BY_STI | BLOCKED_BY_MOV_SS;
         const SINGLE_STEP: u64 = 1 << 14;
         let blocked = vmcs.get32(fields::INTERRUPTIBILITY);

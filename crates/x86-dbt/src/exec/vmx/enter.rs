@@ -61,7 +61,7 @@ impl Host {
 }
 
 /// Why a VM entry has failed.
-pub(super) enum Refusal {
+pub(super) enum VmEntryFailure {
     /// The instruction fails with this number.
     Fails(u32),
     /// The guest exits immediately, for this reason and with this qualification.
@@ -75,7 +75,7 @@ impl Cpu {
         &mut self,
         p: &mut dyn Platform,
         vmcs: Vmcs,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), VmEntryFailure> {
         let (controls, host) = (Controls::of(vmcs), Host::of(vmcs));
         self.check_controls(vmcs, &controls)?;
         self.check_host(&host, &controls)?;
@@ -85,8 +85,8 @@ impl Cpu {
             vmcs.set_launched(true);
             self.begin_guest(p, vmcs, controls, host)
         });
-        let failed = matches!(entered, Err(Refusal::Exits(..)));
-        if let Err(Refusal::Exits(reason, qualification)) = entered {
+        let failed = matches!(entered, Err(VmEntryFailure::Exits(..)));
+        if let Err(VmEntryFailure::Exits(reason, qualification)) = entered {
             vmcs.put(fields::EXIT_REASON, (reason | reasons::ENTRY_FAILED).into());
             vmcs.put(fields::QUALIFICATION, qualification);
             self.begin_exit(reason.into());
@@ -108,7 +108,7 @@ impl Cpu {
         vmcs: Vmcs,
         controls: Controls,
         host: Host,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), VmEntryFailure> {
         if controls.has(bits::PAUSE_EXITS) {
             self.expect_waits();
         }
@@ -138,7 +138,7 @@ impl Cpu {
             self.vmx.guest = None;
             self.end_world_switch(left);
             self.nmi_blocked = host_blocks_nmis;
-            Refusal::Exits(reasons::MSR_LOADING, number)
+            VmEntryFailure::Exits(reasons::MSR_LOADING, number)
         })
     }
 

@@ -1,6 +1,6 @@
 //! The instructions of VMX. Intel SDM volume 3, chapter 30.
 
-use super::enter::Refusal;
+use super::enter::VmEntryFailure;
 use super::exit::Exit;
 use super::fields::Field;
 use super::vmcs::{IS_SHADOW, REVISION, Vmcs};
@@ -70,11 +70,17 @@ fn operands(op: &Op, [place, other]: [u8; 2]) -> u32 {
 impl Cpu {
     /// #UD outside VMX operation and in modes without VMX; an exit in a guest; #GP outside ring 0.
     fn begin_vmx(&mut self, reason: u32, op: &Op, registers: [u8; 2]) -> Result {
-        self.begin_vmx_about(reason, 0, op, registers)
+        self.begin_vmx_on_field(reason, 0, op, registers)
     }
 
     /// Like `begin_vmx`, for an instruction that accesses VMCS field `field`.
-    fn begin_vmx_about(&mut self, reason: u32, field: u64, op: &Op, registers: [u8; 2]) -> Result {
+    fn begin_vmx_on_field(
+        &mut self,
+        reason: u32,
+        field: u64,
+        op: &Op,
+        registers: [u8; 2],
+    ) -> Result {
         self.require_vmx_mode()?;
         if self.vmx.on.is_none() {
             return Err(UD);
@@ -200,7 +206,7 @@ impl Cpu {
         } else {
             (reasons::VMREAD, [op.r0, op.r1])
         };
-        self.begin_vmx_about(reason, encoding, op, registers)?;
+        self.begin_vmx_on_field(reason, encoding, op, registers)?;
         Ok(self.current_vmcs().ok_or(Failure::Invalid))
     }
 
@@ -220,8 +226,8 @@ impl Cpu {
         }
         self.enter_vmx_guest(p, vmcs)
             .map_err(|refusal| match refusal {
-                Refusal::Fails(number) => Failure::Valid(number),
-                Refusal::Exits(..) => Failure::Invalid,
+                VmEntryFailure::Fails(number) => Failure::Valid(number),
+                VmEntryFailure::Exits(..) => Failure::Invalid,
             })
     }
 

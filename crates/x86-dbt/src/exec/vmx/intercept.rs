@@ -212,7 +212,7 @@ impl Cpu {
     }
 
     /// CR0 as the guest reads it.
-    pub(crate) fn seen_cr0(&self) -> u64 {
+    pub(crate) fn guest_visible_cr0(&self) -> u64 {
         let guest = self.vmx.guest.as_ref();
         guest.map_or(self.system.cr0, |guest| {
             guest.controls.cr0.seen(self.system.cr0)
@@ -220,7 +220,7 @@ impl Cpu {
     }
 
     /// CR4 as the guest reads it.
-    pub(crate) fn seen_cr4(&self) -> u64 {
+    pub(crate) fn guest_visible_cr4(&self) -> u64 {
         let guest = self.vmx.guest.as_ref();
         guest.map_or(self.system.cr4, |guest| {
             guest.controls.cr4.seen(self.system.cr4)

@@ -13,7 +13,7 @@ use crate::cpu::cpuid::ASIDS;
 use crate::cpu::exception::{Exception, GP0, Result};
 use crate::exec::svm::EXIT;
 use crate::exec::two_dimensions::{AllOnes, Ended, mark_both, probe_both, walk_both};
-use crate::exec::walk::{self, Found};
+use crate::exec::walk::{self, WalkedPage};
 use crate::memory::layout::Bank;
 use crate::memory::pages::PAGE;
 use crate::memory::target::Kind;
@@ -155,7 +155,7 @@ impl Cpu {
         linear: u64,
         access: Access,
         bank: Bank,
-    ) -> Result<core::result::Result<Found, WalkError<PageFault, Unbacked>>> {
+    ) -> Result<core::result::Result<WalkedPage, WalkError<PageFault, Unbacked>>> {
         let Some(nesting) = &self.vmx.nesting else {
             return Ok(Err(WalkError::Contended));
         };
@@ -178,7 +178,7 @@ impl Cpu {
                 };
                 let is_marked = guest.attributes.contains(Attributes::DIRTY)
                     && (!ept.flags() || host.rights.contains(Rights::DIRTY));
-                Ok(Ok(Found {
+                Ok(Ok(WalkedPage {
                     gpa: host.address.0,
                     size: guest.size,
                     reads: permits(Kind::Read, Rights::READ),

@@ -30,13 +30,13 @@ pub(crate) struct Rights {
 
 /// The state of an ASID when it was left.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Left {
+pub(crate) struct InactiveAsid {
     pub(crate) asid: u32,
     pub(crate) pcid: u16,
     pub(crate) rights: Rights,
 }
 
-impl Left {
+impl InactiveAsid {
     /// The initial state of an ASID that was never entered.
     pub(crate) fn nowhere() -> Self {
         Self {
@@ -49,7 +49,7 @@ impl Left {
 
 /// The TLB's data for an ASID that is not the current one.
 pub(crate) struct AsidContext {
-    pub(crate) left: Left,
+    pub(crate) left: InactiveAsid,
     /// The walker's context when it was left; `None` for a world that was restored.
     context: Option<Context>,
     pub(crate) translations: Translations,
@@ -83,10 +83,10 @@ impl Tlb {
     /// `context` is still the same. `None` if nothing is cached for it.
     pub(crate) fn change_world(
         &mut self,
-        left: Left,
+        left: InactiveAsid,
         entered: u32,
         context: &mut Context,
-    ) -> Option<(Left, bool)> {
+    ) -> Option<(InactiveAsid, bool)> {
         let known = self.position(entered);
         let place = known.or_else(|| self.room_for_world());
         let Some(place) = place else {
@@ -137,7 +137,7 @@ impl Tlb {
             let table = Table::new(&mut self.frame);
             self.frame.show(self.table.view);
             self.worlds.push(Box::new(AsidContext {
-                left: Left::nowhere(),
+                left: InactiveAsid::nowhere(),
                 context: None,
                 translations: Translations::default(),
                 table,
@@ -176,7 +176,7 @@ impl Tlb {
     }
 
     /// Sets worlds that were saved, least recently used first.
-    pub(crate) fn replace_worlds(&mut self, worlds: Vec<(Left, Translations)>) {
+    pub(crate) fn replace_worlds(&mut self, worlds: Vec<(InactiveAsid, Translations)>) {
         self.forget_worlds();
         self.spare_worlds.append(&mut self.worlds);
         for (left, translations) in worlds {

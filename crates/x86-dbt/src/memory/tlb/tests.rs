@@ -149,7 +149,7 @@ proptest! {
                 }
                 Step::EnterWorld(entered) if entered == asid => {}
                 Step::EnterWorld(entered) => {
-                    let left = Left { asid, pcid: here, ..Left::nowhere() };
+                    let left = InactiveAsid { asid, pcid: here, ..InactiveAsid::nowhere() };
                     others.insert(asid, std::mem::take(&mut valid));
                     let was = tlb.change_world(left, entered, &mut context);
                     if let Some((was, _)) = was {
