@@ -68,9 +68,9 @@ pub trait TableMemory {
 /// The place where a fast load looks. A walk tries one place for all its entries, then the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Place {
-    /// The place where tables are most likely.
+    /// The memory region where tables are most likely.
     First,
-    /// The next most likely place.
+    /// The next most likely memory region.
     Second,
 }
 

@@ -18,7 +18,7 @@ use crate::x86::{AccessKind, PageSize};
 use crate::{Gpa, Observer, Paging, TableMemory, WalkError};
 pub use crate::{probe, walk};
 
-/// The unit's capabilities from its registers, and settings from the context or PASID entry.
+/// The IOMMU's capabilities from its registers, and settings from the context or PASID entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Capabilities {
     /// Host address width: number of physical address bits, 32 to 52.

@@ -22,7 +22,7 @@ pub struct BarMove {
     pub kind: BarKind,
 }
 
-/// The places of a function's BARs and ROM, for VMMs that keep them mapped and only move them.
+/// The addresses of a function's BARs and ROM, for VMMs that keep them mapped and only move them.
 #[derive(Clone, Debug, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[cfg_attr(feature = "serde", serde(from = "Addresses", into = "Addresses"))]

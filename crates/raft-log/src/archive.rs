@@ -102,7 +102,8 @@ fn follow(prev: Index, mut entries: Entries, base: Position) -> Option<(Position
         at = entries.first()?.at;
         entries.remove(0);
     }
-    // Entries in memory may not be on disk yet, where others can be in their place.
+    // Entries in memory may not be on disk yet, and the disk may still hold other entries at their
+    // indexes.
     entries.retain(|entry| entry.at.index <= base.index);
     let mut last = at;
     let follows = |entry: &Entry| {

@@ -33,7 +33,7 @@ enum Must {
     BeOneOf([u32; 2]),
 }
 
-/// Creates the filter that passes calls from one place to the monitor.
+/// Creates the seccomp filter that forwards system calls from one call site to the VMM.
 pub(crate) fn stops(sites: &Sites) -> Vec<Instruction> {
     vec![
         (LOAD, 0, 0, FROM),

@@ -89,7 +89,7 @@ pub trait Ring {
     fn write_table(&self, table: u64, from: &[RawDescriptor]) -> Result<(), Fault>;
 }
 
-/// An access to a place without memory.
+/// An access to an address that no memory backs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
     /// An access to one of the areas.

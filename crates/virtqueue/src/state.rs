@@ -16,7 +16,7 @@ pub struct QueueState {
     /// The next chain to pop. Split queue: an entry counter modulo 65536. Packed queue: a slot,
     /// with the wrap counter in bit 15.
     pub next_avail: u16,
-    /// The next place to write as used, in the same format.
+    /// The next used-ring position to write, in the same format.
     pub next_used: u16,
     /// Split queue: the value of `used.idx` at the last decision about an interrupt. Packed queue:
     /// any value if that decision included everything used. With `None`, the next interrupt is
@@ -45,7 +45,7 @@ pub enum RestoreError {
     InFlight {
         /// The next chain to pop.
         next_avail: u16,
-        /// The next place to write as used.
+        /// The next used-ring position to write.
         next_used: u16,
     },
     /// A position exceeds a packed ring.

@@ -1,4 +1,4 @@
-//! The unit's features, and the capability registers that report them to software (VT-d 11.4.2 and
+//! The IOMMU's features, and the capability registers that report them to software (VT-d 11.4.2 and
 //! 11.4.3).
 
 use crate::registers::{FRCD, IVA};
@@ -257,7 +257,7 @@ impl Capabilities {
 
 /// CAP.PSI: page-selective invalidation.
 const PSI: u64 = 1 << 39;
-/// ECAP.C: the unit's walks are coherent with the processors' caches.
+/// ECAP.C: the IOMMU's walks are coherent with the processors' caches.
 const COHERENT: u64 = 1 << 0;
 /// ECAP.MHMV: the largest index mask of an interrupt-entry-cache invalidation, all of them.
 const MHMV: u64 = 0xf << 20;

@@ -28,7 +28,7 @@ pub struct DeviceView<M> {
 }
 
 impl<M> DeviceView<M> {
-    /// Creates the view of `source_id`. `memory` contains the unit's tables.
+    /// Creates the view of `source_id`. `memory` contains the IOMMU's tables.
     pub fn new(unit: Arc<Mutex<Unit>>, memory: M, source_id: SourceId) -> Self {
         Self {
             unit,

@@ -3,7 +3,7 @@
 use crate::x86::spec::{ADDRESS, CR0_PG, CR0_WP, CR4_LA57, CR4_PAE, EFER_LMA, EFER_NXE};
 use crate::x86::{Context, Processor, Registers, Vendor};
 
-/// The settings of a first stage, from a scalable-mode PASID entry and the unit's registers.
+/// The settings of a first stage, from a scalable-mode PASID entry and the IOMMU's registers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FirstStage {
     /// FSPTPTR: bits 51:12 are the address of the top table.

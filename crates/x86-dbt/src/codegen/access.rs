@@ -62,7 +62,7 @@ pub(super) enum Repin {
     Stack(RepinStack),
 }
 
-/// A pin that belongs to the place in the code.
+/// Slow path that refills the pin (a one-page TLB entry) of an access site.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RepinPlace {
     from: Fixup,
@@ -223,7 +223,8 @@ impl Lowering<'_> {
         table(self.mode.bank().into())
     }
 
-    /// The entry's place to S1, the offset in its page to S0; a miss if it is another page's.
+    /// Loads the TLB entry's offset into S1 and the page offset into S0; misses if the entry maps
+    /// another page.
     pub(super) fn look_up_page(&mut self, access: Access) -> Miss {
         // Page number times 32, the size of an entry. The numbers are immediates: as words of the
         // frame they take fewer bytes, but a loop of stores takes half as long again.
@@ -371,5 +372,5 @@ impl Lowering<'_> {
 /// Index of the pin for a program's stack page. Loops use the remaining pins.
 const STACK_PIN: usize = PINS_EACH - 1;
 
-/// `look_up_page` turns a page number into an entry's place by a shift.
+/// `look_up_page` turns a page number into a TLB entry's offset by a shift.
 const _: () = assert!(size_of::<Entry>() == 32);

@@ -413,7 +413,7 @@ const WORD_MOVE: usize = 10;
 
 /// Bytes of the jump that chains a link.
 pub(crate) const LINK_BYTES: usize = 5;
-/// A link: a [`NOP`] for that jump, and the way out until then.
+/// A link: a [`NOP`] for that jump, and the exit that is taken until it is chained.
 pub(crate) const WHOLE_LINK: usize = 2 * LINK_BYTES;
 /// A NOP that is [`LINK_BYTES`] long.
 pub(crate) const NOP: [u8; LINK_BYTES] = [0x0f, 0x1f, 0x44, 0, 0];

@@ -5,7 +5,8 @@ use iced_x86::{Code as Opcode, Instruction, Mnemonic, OpKind, Register};
 use super::either::takes_memory;
 use super::emit::{Reg, is_spilled};
 
-/// `i` with its register operand `n` where a memory operand can stand, and its place there.
+/// Rewrites `i` so that register operand `n` is in an r/m position; also returns its new operand
+/// index.
 pub(super) fn with_either_operand(i: &Instruction, n: u32) -> Option<(Instruction, u32)> {
     let mut swapped = *i;
     if takes_memory(i, n) {

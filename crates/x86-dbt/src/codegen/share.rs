@@ -127,9 +127,9 @@ impl Lowering<'_> {
         is_shared
     }
 
-    /// Likewise, but loads the distance from guest to host address into S0, to be the index of an
-    /// operand with the returned host register and displacement. Returns `None` and emits nothing
-    /// if the access is neither, or if its register is not available.
+    /// For an access with a shared check or a pin: loads the offset from guest to host address into
+    /// S0, to be the index of an operand with the returned host register and displacement. Returns
+    /// `None` and emits nothing if the access is neither, or if its register is not available.
     pub(super) fn reach_beside(
         &mut self,
         op: usize,

@@ -24,7 +24,8 @@ impl Split {
         (self.code.here() - cold, cold)
     }
 
-    /// The new place of the byte at `offset`. An offset between two ranges belongs to the second.
+    /// The code cache offset of the byte at `offset`. An offset between two ranges belongs to the
+    /// second.
     pub(crate) fn place(&self, offset: usize, at: Parts) -> u32 {
         let before = self.cold.iter().take_while(|range| range.end <= offset);
         let skipped: usize = before.map(Range::len).sum();
@@ -36,8 +37,8 @@ impl Split {
         u32::try_from(place).expect("the arena's offsets have 32 bits")
     }
 
-    /// The new places of words that hold addresses near the guest's code; `None` if the code
-    /// contains other addresses and cannot move.
+    /// The code cache offsets of words that hold addresses near the guest's code; `None` if the
+    /// code contains other addresses and cannot move.
     pub(crate) fn addresses(&self, at: Parts) -> Option<impl Iterator<Item = u32>> {
         let addresses = self.code.addresses.iter();
         (!self.code.is_fixed).then(|| addresses.map(move |&word| self.place(word, at)))

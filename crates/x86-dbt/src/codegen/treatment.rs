@@ -21,7 +21,7 @@ pub enum Treatment {
     Dropped,
     /// Other instructions with the same effect on the guest's processor, and none on the host's.
     Replaced,
-    /// The way to another block's host code.
+    /// A jump to another block's host code.
     Linked,
     /// The interpreter executes it: there is no template for it.
     Interpreted,

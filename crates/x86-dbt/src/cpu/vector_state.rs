@@ -81,7 +81,7 @@ impl Cpu {
         }
     }
 
-    /// Must come after [`check_vectors`](Self::check_vectors).
+    /// Restores the vector state. Must come after [`check_vectors`](Self::check_vectors).
     pub(crate) fn restore_vectors(&mut self, saved: Option<&VectorState>) {
         let initial = VectorState::default();
         let restored = self.set_vector_state(saved.unwrap_or(&initial));

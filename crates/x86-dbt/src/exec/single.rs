@@ -188,7 +188,7 @@ impl InstructionUnit {
         cpu.mode_changed();
     }
 
-    /// The place of the decoded instruction.
+    /// Decodes `bytes`; returns the instruction's slot in the decode cache.
     fn decode(&mut self, bytes: &[u8]) -> Result<usize, Incomplete> {
         let cpu = &mut self.cpu;
         let (rip, code_bits) = (cpu.rip, cpu.derived.code_bits);

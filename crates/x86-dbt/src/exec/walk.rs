@@ -249,7 +249,7 @@ impl Cpu {
         translation
     }
 
-    /// Walks the tables of a world whose physical addresses are the machine's.
+    /// Walks the page tables without a second translation stage.
     pub(super) fn walk_once(
         &self,
         linear: u64,

@@ -1,4 +1,4 @@
-//! Translations: their places, the links and caches that lead to them, and their removal.
+//! The code cache: placement, lookup and invalidation of translations.
 
 use std::io;
 use std::ops::Range;

@@ -325,7 +325,8 @@ unsafe extern "sysv64" fn simulate(call: *mut Call<'_, '_>) -> u64 {
     if call.panic.is_some() {
         return LEAVE;
     }
-    // SAFETY: as `call`; nobody else uses the processor while `run` waits.
+    // SAFETY: `run` made `call.cpu` from a live reference, which it does not use while it waits in
+    // `enter`.
     let cpu = unsafe { &mut *call.cpu };
     let platform = &mut *call.platform;
     match catch_unwind(AssertUnwindSafe(|| cpu.simulate(platform))) {
@@ -346,9 +347,9 @@ unsafe extern "sysv64" fn simulate(call: *mut Call<'_, '_>) -> u64 {
 /// Fills the soft TLB for translated code, if that needs no interpreter; panics must not unwind
 /// through that.
 unsafe extern "sysv64" fn refill(call: *mut Call<'_, '_>, linear: u64, access: u64) -> u64 {
-    // SAFETY: as in `simulate`.
+    // SAFETY: `run` put the address of its own `Call` into the header, and waits in `enter`.
     let call = unsafe { &mut *call };
-    // SAFETY: as in `simulate`.
+    // SAFETY: `call.cpu` is valid, and nothing else uses the vCPU while `run` waits.
     let cpu = unsafe { &mut *call.cpu };
     let kind = match access & WRITES {
         0 => Kind::Read,

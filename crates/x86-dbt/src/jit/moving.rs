@@ -1,5 +1,5 @@
-//! Translations of code that is mapped elsewhere from now on: they stay in their place, with
-//! changed addresses in them.
+//! Relocates the translations of remapped guest code, by patching their embedded addresses in
+//! place.
 
 use std::cell::RefCell;
 

@@ -1,6 +1,6 @@
-//! Translates all code again once a guest has settled down. The code that it runs from then on lies
-//! side by side, in the order in which it runs. Before, startup code lies in between and wastes
-//! space in the host's caches.
+//! Translates all code again once a guest has reached a steady state. The code that it runs from
+//! then on lies side by side, in the order in which it runs. Before, startup code lies in between
+//! and wastes space in the host's caches.
 
 use super::cache::Translator;
 use crate::cpu::Cpu;
@@ -23,7 +23,7 @@ const REST: u32 = 64;
 /// Fewer units lie close enough together.
 const UNITS_MIN: usize = 4096;
 
-/// Tracks whether a guest has settled down.
+/// Tracks whether a guest has reached a steady state.
 pub(super) struct Settling {
     /// The number of instructions at the latest check.
     looked: u64,
@@ -104,7 +104,8 @@ impl Settling {
 }
 
 impl Cpu {
-    /// Drops all translations if the guest has settled down and they are to be made again.
+    /// Drops all translations if the guest has reached a steady state and they are to be made
+    /// again.
     pub(super) fn settle(&mut self) {
         let Translator {
             settling, units, ..

@@ -5,7 +5,8 @@ use super::layout::Bank;
 use super::pages::PAGE_MASK;
 use super::target::Kind;
 
-/// More pages than a guest uses in turn: a timer, the interrupt controllers, a card or two.
+/// Enough for the MMIO pages that a guest alternates between: a timer, the irqchip, and one or two
+/// other devices.
 const PAGES: usize = 8;
 
 /// Translations to addresses without RAM, each for one kind of access.

@@ -24,7 +24,7 @@ pub(crate) struct FetchPage {
 /// Set together with [`PRESENT`]: the page is in [`FetchPages::local`].
 const NOTED: u8 = 1 << 1;
 
-/// The pages that were present in a world that the processor has left.
+/// The fetch pages that were present under an ASID that is now inactive.
 #[derive(Default)]
 pub(crate) struct Presence {
     bytes: Vec<u8>,
@@ -168,7 +168,7 @@ impl FetchPages {
         }
     }
 
-    /// Exchanges the presence of pages between this world and another.
+    /// Exchanges the presence of pages between the current ASID and another.
     pub(crate) fn exchange(&mut self, frame: &mut Frame, other: &mut Presence) {
         // Pages that got a number since are absent there.
         other.bytes.resize(self.count, 0);

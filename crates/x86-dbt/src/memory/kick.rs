@@ -164,7 +164,8 @@ impl Kicker {
     }
 
     fn budget(&self) -> &AtomicI64 {
-        // SAFETY: as in `kicked`.
+        // SAFETY: the header lies in the view, which `self` keeps alive, and other threads only
+        // access the budget atomically.
         unsafe { AtomicI64::from_ptr(self.word(offset_of!(Header, budget)).cast()) }
     }
 }

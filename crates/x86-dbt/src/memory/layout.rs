@@ -251,7 +251,7 @@ pub(crate) const NO_LINK: u64 = u64::MAX;
 /// is absent. There are fewer links.
 pub(crate) const AWAY: u32 = 1 << 30;
 
-/// The page last used by code at one place. Zeroes are an empty pin.
+/// A one-page TLB entry: the page last used by one access site. All zeros is an empty pin.
 #[derive(Clone, Copy)]
 #[repr(C)]
 pub(crate) struct Pin {

@@ -273,7 +273,8 @@ impl Ram {
     pub(crate) fn atomic_u64(&self, gpa: u64) -> Option<&AtomicU64> {
         let page = self.page(gpa)?;
         assert!(gpa.is_multiple_of(8));
-        // SAFETY: as in `atomic_u32`.
+        // SAFETY: the aligned word lies in a page of a mapping that `self` keeps alive, and guest
+        // RAM is never behind a non-atomic Rust reference.
         Some(unsafe { AtomicU64::from_ptr(page.at(gpa % PAGE).cast()) })
     }
 }

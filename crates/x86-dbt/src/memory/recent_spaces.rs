@@ -6,7 +6,7 @@ use super::translations::Translations;
 
 /// Number of address spaces that are remembered.
 const SPACES_MAX: usize = 4;
-/// A turn with more pages is long enough to find them one by one.
+/// Larger working sets are not prefetched: such a turn is long enough to amortize its TLB misses.
 const PAGES_MAX: usize = 64;
 /// Turns without walks in advance, which show the pages that a program uses each time.
 const WATCHED: u8 = 2;

@@ -23,7 +23,7 @@ pub(super) struct Runs {
 }
 
 impl Runs {
-    /// A processor has this place from now on, or none.
+    /// Assigns this slot to the vCPU that `kicker` interrupts, or frees it with `None`.
     pub(super) fn set_kicker(&self, kicker: Option<Kicker>) {
         *self.kicker() = kicker;
         if self.count.load(Ordering::SeqCst) % 2 == 1 {

@@ -141,7 +141,7 @@ impl Undo {
                 .is_some_and(|(word, bit)| word.load(Ordering::Relaxed) & bit == 0)
     }
 
-    /// Must come before a write to the page of `gpa`.
+    /// Saves the page's contents for rollback. Call before a write to the page of `gpa`.
     #[inline]
     pub(crate) fn keep(&self, gpa: u64) {
         if self.is_clean(gpa) {

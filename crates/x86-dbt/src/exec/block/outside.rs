@@ -22,7 +22,7 @@ pub(super) struct CodeCopy {
 }
 
 impl CodeCopy {
-    /// The place in `bytes` of the line at `offset`.
+    /// The index in `bytes` of the line at `offset`.
     fn index(&self, offset: u64) -> usize {
         (self.lines & !(u64::MAX << (offset / LINE))).count_ones() as usize
     }

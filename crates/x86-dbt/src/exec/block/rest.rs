@@ -1,6 +1,6 @@
-//! The rest of a block in which a run has ended. Processors that take turns are stopped anywhere,
-//! and the instruction at which they resume is hardly ever reached otherwise. So the next run
-//! continues inside the block, and no new block is decoded.
+//! The rest of a block in which a run has ended. Time-sliced vCPUs are stopped anywhere, and the
+//! instruction at which they resume is hardly ever reached otherwise. So the next run continues
+//! inside the block, and no new block is decoded.
 
 use std::rc::Rc;
 

@@ -52,7 +52,8 @@ impl Cpu {
         }
     }
 
-    /// Must come before the registers of another world are loaded.
+    /// Captures the current ASID's paging state. Call before a VM entry or exit loads new
+    /// registers.
     pub(in crate::exec) fn begin_world_switch(&self) -> InactiveAsid {
         InactiveAsid {
             asid: self.asid(),
@@ -61,8 +62,8 @@ impl Cpu {
         }
     }
 
-    /// Must follow once they are loaded: switches the TLB and the walker's context to the new
-    /// world, in the state in which it was left.
+    /// Call after a VM entry or exit has loaded the registers: switches the TLB and the walker's
+    /// context to the new world, in the state in which it was left.
     pub(in crate::exec) fn end_world_switch(&mut self, left: InactiveAsid) {
         let asid = self.asid();
         let was = self.tlb.change_world(left, asid, &mut self.derived.paging);

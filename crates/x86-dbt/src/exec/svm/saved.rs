@@ -104,7 +104,8 @@ impl Cpu {
         })
     }
 
-    /// Must come before the registers, and after [`check_svm`](Self::check_svm).
+    /// Restores the SVM state. Call before restoring the registers, and after
+    /// [`check_svm`](Self::check_svm).
     pub(crate) fn restore_svm(&mut self, saved: Option<&SavedSvm>) {
         let tally = std::mem::take(&mut self.svm.tally);
         let mut measured = self.svm.measured.take();

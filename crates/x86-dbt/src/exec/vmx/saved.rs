@@ -35,7 +35,7 @@ impl VmxState {
         self.guest.is_some()
     }
 
-    /// The guest's number among the TLB's worlds; 0 is the host's.
+    /// The guest's ASID in the TLB; 0 is the host's.
     pub(crate) fn space(&self) -> u32 {
         self.guest.as_ref().map_or(0, |guest| guest.space)
     }
@@ -79,7 +79,8 @@ impl Cpu {
         })
     }
 
-    /// Must come before the registers, and after [`check_vmx`](Self::check_vmx).
+    /// Restores the VMX state. Call before restoring the registers, and after
+    /// [`check_vmx`](Self::check_vmx).
     pub(crate) fn restore_vmx(&mut self, saved: Option<&SavedVmx>) {
         self.vmx.reset();
         let Some(SavedVmx { state: saved, .. }) = saved else {

@@ -73,7 +73,7 @@ impl AsidContext {
 }
 
 impl Tlb {
-    /// The tables that are not in use, of this world and all others.
+    /// The tables that are not in use, of this ASID and all others.
     pub(super) fn others(&mut self) -> impl Iterator<Item = &mut Table> {
         let worlds = self.worlds.iter_mut().flat_map(|world| world.tables());
         self.away.iter_mut().chain(worlds)
@@ -126,7 +126,7 @@ impl Tlb {
         self.worlds.iter().position(|world| world.left.asid == asid)
     }
 
-    /// The index of a world that can be replaced.
+    /// The index of an ASID context that can be evicted.
     fn room_for_world(&mut self) -> Option<usize> {
         let count = self.worlds.len();
         if let Some(spare) = self.spare_worlds.pop() {
@@ -175,7 +175,7 @@ impl Tlb {
         }
     }
 
-    /// Sets worlds that were saved, least recently used first.
+    /// Restores saved ASID contexts, least recently used first.
     pub(crate) fn replace_worlds(&mut self, worlds: Vec<(InactiveAsid, Translations)>) {
         self.forget_worlds();
         self.spare_worlds.append(&mut self.worlds);
