@@ -296,6 +296,14 @@ mod tests {
     }
 
     #[test]
+    fn released_format_is_read_and_written() {
+        let bytes = b"RDB1\x01\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0\x9dej[\x19RI\xae\xac\x02\x03one";
+        let values = vec![(300u32, "one".to_owned())];
+        assert_eq!(encode(&values), bytes);
+        assert_eq!(decode(bytes), Ok(values));
+    }
+
+    #[test]
     fn zero_sized_values_are_counted() {
         assert_eq!(decode::<()>(&encode(&[(), ()])), Ok(vec![(), ()]));
     }
