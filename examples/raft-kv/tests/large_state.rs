@@ -83,8 +83,8 @@ impl Cluster {
         }
     }
 
-    /// The limit is 256 MiB beyond the state. The state is on disk, so only an eighth of it counts.
-    fn assert_memory(&self, id: u64, megabytes: usize) {
+    /// The limit is 256 MiB beyond the state, of which only the database's cache is in memory.
+    fn assert_memory(&self, id: u64) {
         let status =
             fs::read_to_string(format!("/proc/{}/status", self.running[&id].id())).unwrap();
         let mut words = status
@@ -92,7 +92,7 @@ impl Cluster {
             .skip_while(|word| *word != "VmHWM:");
         let peak = words.nth(1).unwrap().parse::<usize>().unwrap() >> 10;
         eprintln!("server {id}: peak of {peak} MiB");
-        assert!(peak <= 256 + megabytes / 8);
+        assert!(peak <= 256 + 64);
     }
 }
 
@@ -148,7 +148,7 @@ fn join_with_kill(cluster: &mut Cluster, megabytes: usize) {
             .filter_map(|file| Some(file.metadata().ok()?.len()));
         sizes.sum::<u64>() > megabytes as u64 * 333_333
     });
-    cluster.assert_memory(3, megabytes);
+    cluster.assert_memory(3);
     cluster.kill(3);
     cluster.spawn(3, &["--join"]);
     cluster.cli_ok(&["admin", "add", "3", &address, "--timeout", "120000"]);
@@ -191,7 +191,7 @@ fn join_under_writes(megabytes: usize, snapshot_mib: &str) {
             })
         })
     });
-    cluster.assert_memory(1, megabytes);
+    cluster.assert_memory(1);
     cluster.kill(1);
     write_and_read(
         history,
@@ -200,7 +200,7 @@ fn join_under_writes(megabytes: usize, snapshot_mib: &str) {
         &mut [[2, 3], [3, 2]].map(|ids| cluster.patient_client(&ids)),
     );
     cluster.assert_values(3, megabytes);
-    (2..=3).for_each(|id| cluster.assert_memory(id, megabytes));
+    (2..=3).for_each(|id| cluster.assert_memory(id));
     let history = std::mem::take(&mut *history.lock().unwrap()).finish();
     eprintln!("{} operations", history.operations().len());
     let outcome = check(&Register::default(), &history, Budget::default());
