@@ -276,7 +276,8 @@ impl ConfigSpace {
         self.bytes[offset..offset + 4].copy_from_slice(&value.to_le_bytes());
     }
 
-    /// Reads at `offset`. Bytes after the end of the space read as 0xff.
+    /// Reads at `offset`. Bytes after the end of the space read as 0xff. Takes `&mut self` because
+    /// it counts the reads.
     pub fn read(&mut self, offset: u16, data: &mut [u8]) {
         self.reads += 1;
         for (at, byte) in (usize::from(offset)..).zip(data) {
