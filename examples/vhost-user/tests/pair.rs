@@ -106,6 +106,10 @@ fn unsupported_ring_format_is_rejected() {
         waiting: Waiting::Poll,
     };
     let refused = Driver::connect(Socket::new(ours), options).unwrap_err();
-    assert!(refused.to_string().contains("does not support the features 0x400000000"));
+    assert!(
+        refused
+            .to_string()
+            .contains("does not support the features 0x400000000")
+    );
     device.join().unwrap().unwrap();
 }
