@@ -36,7 +36,7 @@ impl<'a, T: Data> Batcher<'a, T> {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn push(&mut self, value: T) -> Result<(), Halt> {
         // A vector of zero-sized elements has unlimited capacity.
         let capacity = if size_of::<T>() == 0 {

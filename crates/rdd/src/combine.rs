@@ -61,7 +61,7 @@ impl<'a, K: Key, C: Data> Combiner<'a, K, C> {
 
     /// Adds a value: `create` turns a key's first value into the initial state, `add` adds the
     /// others.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn add<V: Data>(
         &mut self,
         key: K,
@@ -99,7 +99,10 @@ impl<'a, K: Key, C: Data> Combiner<'a, K, C> {
             add(sum, value);
             return self.updated(growth);
         }
-        self.add(K::from(key), value, create, add)
+        let (key, state) = (K::from(key), create(value));
+        let bytes = deep_size(&key) + deep_size(&state);
+        self.table.insert(key, state);
+        self.inserted(bytes)
     }
 
     #[inline]

@@ -44,7 +44,7 @@ impl<'a, K: Key, C: Data> Buckets<'a, K, C> {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn push(&mut self, key: K, value: C) -> Result<(), Halt> {
         // If the partition is also derived from the hash, the pieces subdivide the partition's hash
         // range.

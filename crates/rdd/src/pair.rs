@@ -214,19 +214,22 @@ impl<T: Data> Rdd<T> {
                         lengths.fold((0, 0), |(sum, max), length| (sum + length, length.max(max)));
                     let combiner =
                         combiner.get_or_insert_with(|| Combiner::new(task, expected, &*merge));
-                    let mut add = |(key, state)| combiner.add(key, state, &|c| c, &&*merge);
+                    let merge = &*merge;
                     for (map, block) in blocks.iter().enumerate() {
                         match block {
                             // Values are copied, since another attempt may read the block again.
                             OpenBlock::Memory(pieces) => {
-                                for pair in pieces.get(piece).map_or(&[][..], Vec::as_slice) {
-                                    add(pair.clone())?;
+                                for (key, state) in pieces.get(piece).map_or(&[][..], Vec::as_slice)
+                                {
+                                    combiner.add(key.clone(), state.clone(), &|c| c, &merge)?;
                                 }
                             }
                             OpenBlock::Disk(block) => {
                                 for chunk in block.chunks_of(piece) {
-                                    for pair in block.read(chunk).map_err(shuffle.lost(map, p))? {
-                                        add(pair)?;
+                                    for (key, state) in
+                                        block.read(chunk).map_err(shuffle.lost(map, p))?
+                                    {
+                                        combiner.add(key, state, &|c| c, &merge)?;
                                     }
                                 }
                             }

@@ -53,7 +53,7 @@ impl<T: Data> BlockWriter<T> {
     }
 
     /// Adds a value to piece `bucket % pieces` of block `bucket / pieces`.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn push(&mut self, bucket: usize, value: T) -> Result<(), Halt> {
         self.bytes += deep_size(&value);
         self.buckets[bucket].push(value);
