@@ -111,6 +111,8 @@ def tests() -> Iterator[str]:
     for path in source_files():
         if path.suffix != ".rs" or str(path) in TESTED_BY_SHARDS:
             continue
+        if path.is_relative_to("crates/rdd-ballista"):
+            continue  # A workspace of its own, which the shard `ballista` tests.
         package = next((members[p]["name"] for p in path.parents if p in members), None)
         known = built[package]
         for name in re.findall(r"#\[test\]\s*(?:#\[[^\]]*\]\s*)*fn (\w+)", path.read_text()):
