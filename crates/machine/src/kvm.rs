@@ -41,7 +41,7 @@ use vcpu_threads::VcpuThreads;
 pub enum Controllers {
     /// In the kernel, by KVM, which is faster.
     Kernel,
-    /// In user space, by the board.
+    /// The board emulates the interrupt controllers in user space.
     Board,
 }
 

@@ -16,7 +16,7 @@ use crate::stop::{EngineError, Stop};
 pub enum Controllers {
     /// In the kernel, by KVM, which is faster.
     Kernel,
-    /// In user space, by the board.
+    /// The board emulates the interrupt controllers in user space.
     Board,
 }
 
