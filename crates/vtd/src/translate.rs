@@ -194,6 +194,9 @@ impl Unit {
             return Err(fault(beyond));
         }
         let Some(space) = context.space else {
+            if in_interrupt_range(request.address.0) {
+                return Err(fault(context.interrupt_range()));
+            }
             let passed = pass_through(host_address_bits, request.address.0);
             return passed.ok_or_else(|| fault(beyond));
         };

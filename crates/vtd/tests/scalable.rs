@@ -545,3 +545,12 @@ fn wide_descriptors_are_enforced() {
         "a page response is wide"
     );
 }
+
+#[test]
+fn pass_through_with_pasid_cannot_reach_interrupt_range() {
+    let mut guest = scalable();
+    pasid_entry(&guest, 7, [PASS | 1, 1, 0]);
+    assert_eq!(write(&mut guest, 0xfedf_ffff), Ok(0xfedf_ffff));
+    assert_eq!(write(&mut guest, 0xfee0_0000), Err(0x87));
+    assert_eq!(read(&mut guest, 0xfeef_ffff), Err(0x87));
+}
