@@ -188,7 +188,8 @@ impl Unit {
             self.counters.interrupt_entry_hits += 1;
             return Ok(entry);
         }
-        let at = (self.interrupt_table & !0xfff) + u64::from(index) * 16;
+        let at = (self.interrupt_table & !0xfff).checked_add(u64::from(index) * 16);
+        let at = at.ok_or(Reason::InterruptInaccessible)?;
         let memory = SearchedMemory(memory);
         let load = |at| {
             memory

@@ -252,3 +252,14 @@ fn posting_requires_capability() {
     posted(&guest, 0x20, false);
     assert_eq!(remap(&mut guest, handle(3), 0), Err(0x24));
 }
+
+#[test]
+fn table_does_not_wrap_around_the_address_space() {
+    let mut guest = remapping(true);
+    guest.poke(0, 0x41_0001);
+    guest.set_quad(IRTA, !0xfff | 15);
+    guest.command(SIRTP);
+    for index in [255, 256, 0xffff] {
+        assert_eq!(remap(&mut guest, handle(index), 0), Err(0x23));
+    }
+}
