@@ -214,10 +214,13 @@ impl Unit {
                     return None;
                 }
                 self.iotlb.invalidate_second_pages(domain.0, address, mask);
-                self.observe(Scope::Pages {
-                    domain,
-                    address: Iova(address),
-                    bytes: 1 << (12 + mask),
+                self.observe(match 1_u64.checked_shl(12 + u32::from(mask)) {
+                    Some(bytes) => Scope::Pages {
+                        domain,
+                        address: Iova(address),
+                        bytes,
+                    },
+                    None => Scope::Domain(domain),
                 });
             }
             _ => return None,

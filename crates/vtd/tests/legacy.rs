@@ -2,7 +2,7 @@
 
 use crate::common::{CONTEXTS, Guest, NIC, ROOT, STATUS, legacy};
 use vtd::registers::*;
-use vtd::{AccessKind, Capabilities, Event, Features, Message, SourceId};
+use vtd::{AccessKind, Capabilities, DomainId, Event, Features, Message, Scope, SourceId};
 
 #[test]
 fn disabled_translation_is_identity() {
@@ -351,4 +351,16 @@ fn largest_iotlb_reaches_full_capacity() {
         }
     }
     assert_eq!(guest.unit.counters().walks, 1_023);
+}
+
+#[test]
+fn largest_address_mask_reports_the_whole_domain() {
+    let mut capabilities = Capabilities::legacy();
+    capabilities.features |= Features::CACHING_MODE;
+    capabilities.address_mask_max = 52;
+    let mut guest = Guest::new(capabilities);
+    guest.enable_queue();
+    guest.submit(&[[0x1_0032, 52]]);
+    let scope = Scope::Domain(DomainId(1));
+    assert_eq!(guest.events(), [Event::MappingsChanged(scope)]);
 }
