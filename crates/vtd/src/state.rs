@@ -1,7 +1,7 @@
 //! Saved state.
 
 use crate::capabilities::{Capabilities, Features};
-use crate::event::{EVENTS_MAX, Event};
+use crate::event::{EVENTS_MAX, Event, Scope};
 use crate::register_file::RegisterFile;
 use crate::registers::IRTA_EIME;
 use crate::unit::{MESSAGES_MAX, Unit};
@@ -70,12 +70,24 @@ impl Unit {
         if state.interrupt_table & !allowed != 0 {
             return Err(InvalidState("interrupt_table"));
         }
-        if state.events.len() > EVENTS_MAX + MESSAGES_MAX {
+        if state.events.len() > EVENTS_MAX + MESSAGES_MAX || !state.events.iter().all(is_valid) {
             return Err(InvalidState("events"));
         }
         unit.root = state.root_table;
         unit.interrupt_table = state.interrupt_table;
         unit.events.extend(&state.events);
         Ok(unit)
+    }
+}
+
+/// Checks the ranges that users of an event rely on.
+fn is_valid(event: &Event) -> bool {
+    match *event {
+        Event::MappingsChanged(Scope::Pages { address, bytes, .. }) => {
+            bytes.is_power_of_two() && address.0.is_multiple_of(bytes)
+        }
+        Event::DeviceTlb(invalidation) => (12..=64).contains(&invalidation.inside_bits),
+        Event::PageResponse(response) => response.group <= 0x1ff,
+        Event::Message(_) | Event::MappingsChanged(_) => true,
     }
 }

@@ -1,8 +1,11 @@
 //! Saved states.
 
-use crate::common::{Guest, legacy};
+use crate::common::{Guest, NIC, legacy};
 use vtd::registers::*;
-use vtd::{Capabilities, InvalidState, Unit, UnitState};
+use vtd::{
+    Capabilities, DeviceTlbInvalidation, DomainId, Event, InvalidState, Iova, PageResponse,
+    ResponseCode, Scope, Unit, UnitState,
+};
 
 #[test]
 fn restored_iommu_resumes() {
@@ -47,4 +50,47 @@ fn forged_states_are_refused() {
     assert_eq!(refused(|s| s.root_table = 1), "root_table");
     assert_eq!(refused(|s| s.interrupt_table = 0x10), "interrupt_table");
     assert!(Unit::restore(Capabilities::scalable(), &good).is_err());
+}
+
+#[test]
+fn events_out_of_range_are_refused() {
+    let mut state = Unit::new(Capabilities::scalable()).state();
+    let pages = |address, bytes| {
+        Event::MappingsChanged(Scope::Pages {
+            domain: DomainId(1),
+            address: Iova(address),
+            bytes,
+        })
+    };
+    let device_tlb = |inside_bits| {
+        Event::DeviceTlb(DeviceTlbInvalidation {
+            source_id: NIC,
+            pasid: None,
+            address: Iova(0),
+            inside_bits,
+            global: false,
+        })
+    };
+    let response = |group| {
+        Event::PageResponse(PageResponse {
+            source_id: NIC,
+            pasid: None,
+            group,
+            code: ResponseCode::Success,
+        })
+    };
+    let mut error = |event| {
+        state.events = vec![event];
+        Unit::restore(Capabilities::scalable(), &state).err()
+    };
+    for (valid, invalid) in [
+        (pages(0, 0x1000), pages(0, 0)),
+        (pages(!0xfff, 0x1000), pages(!0xfff, 0x2000)),
+        (device_tlb(12), device_tlb(11)),
+        (device_tlb(64), device_tlb(65)),
+        (response(0x1ff), response(0x200)),
+    ] {
+        assert_eq!(error(valid), None);
+        assert_eq!(error(invalid), Some(InvalidState("events")));
+    }
 }
