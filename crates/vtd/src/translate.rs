@@ -351,7 +351,7 @@ fn second_reason(
 }
 
 fn first_access(request: &Request, kind: PagingKind) -> Access {
-    let privilege = if request.privileged {
+    let privilege = if request.privileged && request.pasid.is_some() {
         Privilege::Supervisor
     } else {
         Privilege::User

@@ -554,3 +554,15 @@ fn pass_through_with_pasid_cannot_reach_interrupt_range() {
     assert_eq!(write(&mut guest, 0xfee0_0000), Err(0x87));
     assert_eq!(read(&mut guest, 0xfeef_ffff), Err(0x87));
 }
+
+#[test]
+fn request_without_pasid_is_never_privileged() {
+    let mut guest = scalable();
+    let root = guest.table();
+    pasid_entry(&guest, 3, [FIRST | 1, 1, root]);
+    map_first(&mut guest, root, 0x1000, 0x5000 | 3);
+    map_first(&mut guest, root, 0x2000, 0x6000 | 5);
+    let mut privileged = |iova, kind| ask(&mut guest, None, iova, kind, true);
+    assert_eq!(privileged(0x1000, AccessKind::Read), Err(0x81));
+    assert_eq!(privileged(0x2000, AccessKind::Write), Err(0x85));
+}
