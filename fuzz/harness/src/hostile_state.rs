@@ -20,6 +20,17 @@ where
     Ok(serde_json::from_value(value).ok())
 }
 
+/// Applies [`hostile`] to one field of a state. Keeps the field if the result does not deserialize.
+pub(crate) fn forge_field<S>(u: &mut Unstructured<'_>, field: &mut S) -> Result<()>
+where
+    S: Serialize + DeserializeOwned,
+{
+    if let Some(forged) = hostile(u, field)? {
+        *field = forged;
+    }
+    Ok(())
+}
+
 fn leaves(value: &mut Value) -> Vec<&mut Value> {
     if value.as_array().is_some_and(|items| !items.is_empty()) {
         let items = value.as_array_mut().expect("just seen");

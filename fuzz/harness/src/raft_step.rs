@@ -1,271 +1,163 @@
-//! One Raft server among peers that say anything.
+//! A running Raft cluster whose messages are lost, repeated, reordered and forged.
+
+mod forge;
+mod server;
 
 use std::sync::Arc;
 
 use arbitrary::{Result, Unstructured};
-use raft_log::{
-    Action, Body, Boot, Entries, Entry, Membership, Message, Options, Payload, Position, Raft,
-    ReadMode, Snapshot, Standing,
-};
+use raft_log::snapshot_files::FileMessage;
+use raft_log::{NodeId, ReadMode};
 
-const CALLS_MAX: usize = 200;
+use self::server::{Network, Packet, Server};
+use crate::Reached;
 
-/// Messages, time, finished writes and requests in any order: no panic, terms and commits never go
-/// back, and whatever is handed out to run follows what was handed out before.
-pub fn raft_step(data: &[u8]) {
-    // The end of the input is the end of the run.
-    let _ended = play(&mut Unstructured::new(data)).is_err();
-}
+const STEPS_MAX: u64 = 200;
+const GOALS: &[&str] = &[
+    "commit in a later term",
+    "leader read",
+    "follower read",
+    "snapshot from chunks",
+    "snapshot from files",
+    "message refused",
+];
 
-struct Play {
-    raft: Raft,
-    now: u64,
-    issued: u64,
-    handed: u64,
-    last_handed: Position,
-}
-
-fn play(u: &mut Unstructured<'_>) -> Result<()> {
-    let options = Options {
-        lease_drift_percent: u.arbitrary::<bool>()?.then_some(10),
-        append_bytes: 100,
-        in_flight: 2,
-        chunk_bytes: 3,
-        snapshot_bytes: 100,
-        ..Options::new(1, 1)
-    };
-    let boot = Boot::first(Membership::of(1..=u.int_in_range(1..=4)?));
-    let raft = Raft::new(options, &boot, 0).expect("an empty disk is a good one");
-    let mut play = Play {
-        raft,
-        now: 0,
-        issued: 0,
-        handed: 0,
-        last_handed: Position::default(),
-    };
-    for _ in 0..CALLS_MAX {
-        play.call(u)?;
+/// Drives three servers with `data`. Forged messages can break agreement between servers, so only
+/// each server's own invariants are checked.
+pub fn raft_step(data: &[u8]) -> Reached {
+    let mut u = Unstructured::new(data);
+    let mut cluster = Cluster::new(u.arbitrary().unwrap_or(0));
+    for step in 0..STEPS_MAX {
+        if u.is_empty() || cluster.step(&mut u, step).is_err() {
+            break;
+        }
     }
-    Ok(())
+    cluster.reached
 }
 
-impl Play {
-    fn call(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
-        let before = (self.raft.term(), self.raft.commit());
-        let raft = &mut self.raft;
-        match u.int_in_range(0..=11)? {
-            0 => {
-                self.now += u.int_in_range(0..=200)?;
-                raft.tick(self.now);
-            }
-            1 => raft.stored(self.now, u.int_in_range(0..=self.issued)?),
-            2 => raft.applied(self.now, self.handed),
-            3 => {
-                let _refused = raft
-                    .propose(self.now, [Arc::from([0; 8]), Arc::from([1; 90])])
-                    .is_err();
-            }
-            4 => {
-                let _refused = raft.read(self.now, 0, ReadMode::Lease).is_err();
-            }
-            5 => {
-                let _refused = raft.change_membership(self.now, &membership(u)?).is_err();
-            }
-            6 => {
-                let _refused = raft.transfer(self.now, u.int_in_range(0..=5)?).is_err();
-            }
-            7 => {
-                raft.applied(self.now, self.handed);
-                raft.compact(
-                    self.now,
-                    self.last_handed,
-                    Arc::from(*b"state"),
-                    u.int_in_range(0..=2)?,
-                );
-            }
-            8 => raft.campaign(self.now),
-            _ => {
-                let from = u.int_in_range(0..=5)?;
-                let message = message(u, &self.raft)?;
-                let _refused = self.raft.receive(self.now, from, message).is_err();
+struct Cluster {
+    servers: [Server; 3],
+    network: Network,
+    now: u64,
+    reached: Reached,
+}
+
+impl Cluster {
+    /// Elects server 1 while server 3 is unreachable, so that server 3 may need a snapshot.
+    fn new(flags: u8) -> Self {
+        let flag = |bit: u8| flags >> bit & 1 != 0;
+        let voters = [3, 3, 3, 3, 3, 1, 2, 4][usize::from(flags >> 5)];
+        let mut cluster = Self {
+            servers: [1, 2, 3].map(|id| Server::new(id, voters, flag(0))),
+            network: Network::new(),
+            now: 0,
+            reached: Reached::new(GOALS),
+        };
+        cluster.servers[0].raft.campaign(0);
+        cluster.run(0);
+        while let Some((from, to, packet)) = cluster.network.pop_front() {
+            if to != 3 {
+                cluster.deliver(from, to, packet);
             }
         }
-        self.look(before);
+        if flag(1) || flag(2) {
+            cluster.servers[0].compact(0, flag(3), 0);
+        }
+        cluster.advance(30);
+        cluster
+    }
+
+    fn run(&mut self, server: usize) {
+        self.servers[server].run(self.now, &mut self.network, &mut self.reached);
+    }
+
+    fn advance(&mut self, time: u64) {
+        self.now += time;
+        for index in 0..self.servers.len() {
+            self.servers[index].raft.tick(self.now);
+            self.run(index);
+        }
+    }
+
+    fn deliver(&mut self, from: NodeId, to: NodeId, packet: Packet) {
+        if let Some(index) = self
+            .servers
+            .iter()
+            .position(|server| server.raft.id() == to)
+        {
+            let response = self.servers[index].receive(self.now, from, packet, &mut self.reached);
+            self.network
+                .extend(response.map(|(peer, packet)| (to, peer, packet)));
+            self.run(index);
+        }
+    }
+
+    fn step(&mut self, u: &mut Unstructured<'_>, read_id: u64) -> Result<()> {
+        let (now, index) = (self.now, u.choose_index(self.servers.len())?);
+        let server = &mut self.servers[index];
+        let raft = &mut server.raft;
+        let id = raft.id();
+        match u.int_in_range(0..=23_u8)? {
+            0..=7 => {
+                for _ in 0..u.int_in_range(1..=16_u8)? {
+                    if let Some((from, to, packet)) = self.network.pop_front() {
+                        self.deliver(from, to, packet);
+                    }
+                }
+            }
+            8 => self.advance(u.int_in_range(0..=200)?),
+            9 => _ = raft.propose(now, [Arc::from([0; 8]), Arc::from([1; 90])]),
+            10..=13 => match server.reads.request(raft, read_id) {
+                Ok((leader, request)) => {
+                    self.network.push_back((id, leader, Packet::Read(request)));
+                }
+                Err(_) => {
+                    _ = raft.read(
+                        now,
+                        read_id,
+                        *u.choose(&[ReadMode::Lease, ReadMode::Quorum])?,
+                    );
+                }
+            },
+            14 => _ = raft.change_membership(now, &forge::membership(u)?),
+            15..=16 => _ = raft.transfer(now, u.int_in_range(1..=4)?),
+            17 => raft.campaign(now),
+            18 => server.compact(now, u.arbitrary()?, u.int_in_range(0..=2)?),
+            19 => match u.int_in_range(0..=3_u8)? {
+                0 => server.is_stalled = true,
+                1 => raft.stored(now, u.int_in_range(0..=server.last_ticket)?),
+                2 => raft.unreachable(u.int_in_range(0..=5)?),
+                _ => {
+                    server.is_stalled = false;
+                    server.confirm(now);
+                }
+            },
+            20 if !self.network.is_empty() => self.disturb_network(u)?,
+            _ => {
+                let message = forge::message(u, raft)?;
+                let packet = if u.ratio(7, 8)? {
+                    Packet::Raft(message)
+                } else {
+                    Packet::File(FileMessage::Offer(message))
+                };
+                self.deliver(u.int_in_range(0..=5)?, id, packet);
+            }
+        }
+        self.run(index);
         Ok(())
     }
 
-    fn look(&mut self, before: (u64, u64)) {
-        for action in self.raft.actions() {
-            match action {
-                Action::Write(write) => self.issued = write.ticket,
-                Action::Apply(entries) => {
-                    for entry in entries {
-                        assert_eq!(entry.at.index, self.handed + 1, "entries run in order");
-                        self.handed = entry.at.index;
-                        self.last_handed = entry.at;
-                    }
-                }
-                Action::Restore(snapshot) => {
-                    assert!(
-                        snapshot.last().index > self.handed,
-                        "a snapshot goes forward"
-                    );
-                    self.handed = snapshot.last().index;
-                    self.last_handed = snapshot.last();
-                }
-                _ => {}
+    /// Loses or damages a packet, or copies it to any server.
+    fn disturb_network(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
+        let index = u.choose_index(self.network.len())?;
+        match (u.int_in_range(0..=2_u8)?, &mut self.network[index]) {
+            (0, _) => _ = self.network.remove(index),
+            (1, (_, _, Packet::File(message))) => forge::damage_file_message(u, message)?,
+            (_, (from, _, packet)) => {
+                let (from, packet) = (*from, packet.clone());
+                self.deliver(from, u.int_in_range(1..=3)?, packet);
             }
         }
-        assert!(
-            (self.raft.term(), self.raft.commit()) >= before,
-            "terms and commits stay"
-        );
-        assert!(self.raft.commit() >= before.1, "commits stay");
-        assert!(
-            self.raft.commit() <= self.raft.log().last().index,
-            "what is committed is there"
-        );
-        assert!(
-            self.handed <= self.raft.commit(),
-            "only what is committed runs"
-        );
-        let leads = self.raft.standing() == Standing::Leader;
-        assert_eq!(
-            leads,
-            self.raft.leader() == Some(1),
-            "a leader knows itself"
-        );
+        Ok(())
     }
-}
-
-/// Mostly near to what the server has, so that it is not refused at once.
-fn number(u: &mut Unstructured<'_>, near: u64) -> Result<u64> {
-    Ok(match u.int_in_range(0..=15)? {
-        0 => u.arbitrary()?,
-        1 => u64::MAX,
-        2 => 0,
-        other => near.saturating_add(other).saturating_sub(8),
-    })
-}
-
-fn position(u: &mut Unstructured<'_>, raft: &Raft) -> Result<Position> {
-    let known = if u.arbitrary()? {
-        raft.log().last()
-    } else {
-        Position {
-            term: raft.term(),
-            index: raft.commit(),
-        }
-    };
-    if u.arbitrary()? {
-        return Ok(known);
-    }
-    Ok(Position {
-        term: number(u, known.term)?,
-        index: number(u, known.index)?,
-    })
-}
-
-fn membership(u: &mut Unstructured<'_>) -> Result<Membership> {
-    let mut membership = Membership::default();
-    for id in 0..u.int_in_range(0..=6)? {
-        match u.int_in_range(0..=4)? {
-            0 => membership.learners.insert(id),
-            1 => membership.outgoing.insert(id),
-            2 => membership.witnesses.insert(id) && membership.voters.insert(id),
-            _ => membership.voters.insert(id),
-        };
-    }
-    Ok(membership)
-}
-
-fn message(u: &mut Unstructured<'_>, raft: &Raft) -> Result<Message> {
-    let term = if u.arbitrary()? {
-        raft.term()
-    } else {
-        number(u, raft.term())?
-    };
-    let near = raft.log().last().index;
-    let body = match u.int_in_range(0..=11)? {
-        0 => Body::RequestVote {
-            pre: u.arbitrary()?,
-            last: position(u, raft)?,
-            transfer: u.arbitrary()?,
-        },
-        1 => Body::Vote {
-            pre: u.arbitrary()?,
-            granted: u.arbitrary()?,
-        },
-        2 | 3 => {
-            let prev = position(u, raft)?;
-            let entries = entries(u, prev)?;
-            Body::Append {
-                prev,
-                commit: number(u, near)?,
-                entries,
-            }
-        }
-        4 => Body::Appended {
-            index: number(u, near)?,
-        },
-        5 => Body::Rejected {
-            prev: number(u, near)?,
-            hint: position(u, raft)?,
-            lost: u.arbitrary()?,
-        },
-        6 => Body::Heartbeat {
-            commit: number(u, near)?,
-            round: u.arbitrary()?,
-        },
-        7 => Body::HeartbeatAck {
-            round: number(u, 3)?,
-        },
-        8 => {
-            let snapshot = Snapshot::new(
-                position(u, raft)?,
-                Arc::new(membership(u)?),
-                Arc::from(*b"state"),
-            );
-            let offset = number(u, 2)?;
-            let skip = usize::try_from(offset).unwrap_or(usize::MAX).min(5);
-            let bytes = snapshot.data()[skip..].to_vec();
-            Body::Chunk {
-                of: snapshot.id(),
-                membership: snapshot.membership().clone(),
-                offset,
-                bytes,
-            }
-        }
-        9 => Body::Regained {
-            index: number(u, near)?,
-            last: position(u, raft)?,
-        },
-        10 => Body::Committed {
-            last: position(u, raft)?,
-            index: number(u, near)?,
-        },
-        _ => Body::TimeoutNow,
-    };
-    Ok(Message { term, body })
-}
-
-fn entries(u: &mut Unstructured<'_>, prev: Position) -> Result<Entries> {
-    let mut entries = Entries::new();
-    let mut at = prev;
-    for _ in 0..u.int_in_range(0..=3)? {
-        at.index = if u.ratio(1, 16)? {
-            u.arbitrary()?
-        } else {
-            at.index.wrapping_add(1)
-        };
-        at.term = at.term.wrapping_add(u.int_in_range(0..=1)?);
-        let payload = match u.int_in_range(0..=3)? {
-            0 => Payload::Membership(Arc::new(membership(u)?)),
-            1 => Payload::Withheld,
-            2 => Payload::Empty,
-            _ => Payload::Command(Arc::from([2; 4])),
-        };
-        entries.push(Entry { at, payload });
-    }
-    Ok(entries)
 }

@@ -1,112 +1,131 @@
-//! The device side of a virtqueue under a driver that writes anything, with a resolved ring and one
-//! that is looked up at each access: the two must agree.
+//! The device side of a virtqueue under a driver that submits valid chains and damages them. A
+//! resolved ring and a ring that is looked up at each access must agree.
 
 use arbitrary::{Result, Unstructured};
 use virtqueue::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use virtqueue::{
     Chain, Config, DeviceQueue, GuestRing, Head, HostRing, Layout, QueueError, QueueState, Ring,
-    RingFeatures,
 };
 
-const MEMORY: usize = 0x4000;
-const DESCRIPTORS: u64 = 0x1000;
-const DRIVER: u64 = 0x2000;
-const DEVICE: u64 = 0x2800;
+use crate::Reached;
+use crate::damage::{damaged, rarely_damaged};
+use crate::memory::Memory;
+use crate::virtqueue_setup::{
+    Buffers, DESCRIPTORS, DRIVER, Driver, GOALS, TABLES, chain_goal, config, driver,
+};
 
 struct Side<'m, R> {
     memory: &'m GuestMemoryMmap,
     queue: DeviceQueue<R>,
+    driver: Driver<'m>,
     chain: Chain,
     heads: Vec<(Head, u64)>,
 }
 
-/// Drives both with `data`.
-pub fn virtqueue_device(data: &[u8]) {
+/// Drives both rings with `data`.
+pub fn virtqueue_device(data: &[u8]) -> Reached {
+    let mut reached = Reached::new(GOALS);
     let mut u = Unstructured::new(data);
-    let memories = [(); 2]
-        .map(|()| GuestMemoryMmap::from_ranges(&[(GuestAddress(0), MEMORY)]).expect("memory"));
-    let Ok(config) = config(&mut u) else { return };
-    let Ok(active) = config.activate() else {
-        return;
-    };
-    let [a, b] = &memories;
-    let (Ok(host), guest) = (HostRing::new(&active, a), GuestRing::new(&active, b)) else {
-        return;
-    };
-    let mut host = Side {
-        memory: a,
-        queue: DeviceQueue::new(&active, host),
-        chain: Chain::new(&active),
-        heads: Vec::new(),
-    };
-    let mut guest = Side {
-        memory: b,
-        queue: DeviceQueue::new(&active, guest),
-        chain: Chain::new(&active),
-        heads: Vec::new(),
-    };
-    while !u.is_empty() {
-        if step(&mut u, &config, &mut host, &mut guest).is_err() {
-            break;
-        }
-    }
+    let memories = [Memory::zeroed(), Memory::zeroed()];
+    while !u.is_empty() && run_until_error(&mut u, &memories, &mut reached).is_ok() {}
+    reached
 }
 
-fn config(u: &mut Unstructured<'_>) -> Result<Config> {
-    let layout = *u.choose(&[Layout::Split, Layout::Packed])?;
-    let event_idx = u.arbitrary()?;
-    let indirect = u.arbitrary()?;
-    let in_order = u.arbitrary()?;
-    Ok(Config {
-        layout,
-        size: match u.int_in_range(0..=9)? {
-            9 => u.arbitrary()?,
-            _ => *u.choose(&[1, 2, 3, 4, 8, 16])?,
-        },
-        descriptors: DESCRIPTORS,
-        driver: DRIVER,
-        device: DEVICE,
-        features: RingFeatures {
-            event_idx,
-            indirect,
-            in_order,
-        },
-    })
-}
-
-fn step(
+/// Resets the queues, and runs them until they stop or the input ends.
+fn run_until_error(
     u: &mut Unstructured<'_>,
-    config: &Config,
-    host: &mut Side<'_, HostRing<&GuestMemoryMmap>>,
-    guest: &mut Side<'_, GuestRing<&GuestMemoryMmap>>,
+    memories: &[Memory; 2],
+    reached: &mut Reached,
 ) -> Result<()> {
-    match u.int_in_range(0..=9)? {
-        0..=2 => write_descriptor(u, config, [host.memory, guest.memory])?,
-        3 => write_anything(u, config, [host.memory, guest.memory])?,
-        4..=5 => assert_eq!(host.pop(config), guest.pop(config)),
-        6 => {
-            let (which, written) = (u.arbitrary()?, u.arbitrary()?);
-            host.complete(config, which, written);
-            guest.complete(config, which, written);
-        }
-        7 if host.heads.is_empty() => assert_eq!(host.serve(), guest.serve()),
-        7 => assert_eq!(host.queue.flush(), guest.queue.flush()),
-        8 => assert_eq!(host.queue.enable_kicks(), guest.queue.enable_kicks()),
-        _ => {
-            assert_eq!(host.queue.disable_kicks(), guest.queue.disable_kicks());
-            assert_eq!(host.queue.state(), guest.queue.state());
-            if let Ok(state) = host.queue.state() {
-                assert!(state.activate().is_ok(), "a queue's own state is sound");
+    let active = config(u)?;
+    let config = active.config();
+    let [a, b] = memories.each_ref().map(|memory| &**memory);
+    let ring = HostRing::new(&active, a).expect("inside memory");
+    let mut host = Side::new(a, DeviceQueue::new(&active, ring));
+    let mut guest = Side::new(b, DeviceQueue::new(&active, GuestRing::new(&active, b)));
+    while !u.is_empty() && host.queue.error().is_none() {
+        match u.int_in_range(0..=15_u8)? {
+            0..=3 => {
+                let buffers = Buffers::new(u)?;
+                host.submit(&buffers);
+                guest.submit(&buffers);
             }
-            refuse_or_take(u, config)?;
+            4..=6 => {
+                let put_back = u.ratio(1, 8)?;
+                let popped = host.pop(config, put_back);
+                assert_eq!(popped, guest.pop(config, put_back));
+                if let Ok(Some(_)) = popped {
+                    let buffers = host.chain.readable().len() + host.chain.writable().len();
+                    reached.add(chain_goal(config, buffers), true);
+                }
+            }
+            7..=8 => {
+                let (which, written) = (u.arbitrary()?, u.arbitrary()?);
+                host.complete(config, which, written);
+                guest.complete(config, which, written);
+            }
+            9 if host.heads.is_empty() || !config.features.in_order => {
+                assert_eq!(host.serve(), guest.serve());
+            }
+            9..=10 => assert_eq!(host.queue.flush(), guest.queue.flush()),
+            11..=12 => match u.int_in_range(0..=4_u8)? {
+                0 => assert_eq!(host.queue.enable_kicks(), guest.queue.enable_kicks()),
+                1 => assert_eq!(host.queue.disable_kicks(), guest.queue.disable_kicks()),
+                2 => assert_eq!(host.queue.publish(), guest.queue.publish()),
+                3 => assert_eq!(host.queue.settle(), guest.queue.settle()),
+                _ => {
+                    assert_eq!(host.queue.state(), guest.queue.state());
+                    if let Ok(state) = host.queue.state() {
+                        assert!(state.activate().is_ok(), "a queue's own state is valid");
+                    }
+                    restore_forged(u, config, memories)?;
+                }
+            },
+            13 => write_descriptor(u, config, [a, b])?,
+            14 => write_anything(u, config, [a, b])?,
+            _ => {
+                let address = u.choose(&[DESCRIPTORS, TABLES])? + 8 * u.int_in_range(0..=15_u64)?;
+                let word = damaged(u, memories[0].word(address))?;
+                for memory in memories {
+                    memory.set_words(address, [word]);
+                }
+            }
         }
+        assert_eq!(host.queue.counts(), guest.queue.counts());
     }
-    assert_eq!(host.queue.counts(), guest.queue.counts());
+    reached.add("notification", host.queue.counts().interrupts.sent);
+    if let Some(error) = host.queue.error() {
+        reached.add("damage detected", true);
+        assert_eq!(host.pop(config, false), Err(error));
+        assert_eq!(host.serve().0, Err(error));
+        assert_eq!(host.queue.enable_kicks(), Err(error));
+    }
     Ok(())
 }
 
-impl<R: Ring> Side<'_, R> {
-    fn pop(&mut self, config: &Config) -> std::result::Result<Option<u16>, QueueError> {
+impl<'m, R: Ring> Side<'m, R> {
+    fn new(memory: &'m GuestMemoryMmap, queue: DeviceQueue<R>) -> Self {
+        Self {
+            memory,
+            driver: driver(queue.config(), memory),
+            chain: Chain::new(queue.config()),
+            queue,
+            heads: Vec::new(),
+        }
+    }
+
+    fn submit(&mut self, buffers: &Buffers) {
+        while let Ok(Some(_)) = self.driver.take_used() {}
+        let _ = self.driver.add(buffers.readable(), buffers.writable());
+        let _ = self.driver.publish();
+        self.queue.count_kick();
+    }
+
+    fn pop(
+        &mut self,
+        config: &Config,
+        put_back: bool,
+    ) -> std::result::Result<Option<u16>, QueueError> {
         let Some(head) = self.queue.pop(&mut self.chain)? else {
             return Ok(None);
         };
@@ -120,9 +139,14 @@ impl<R: Ring> Side<'_, R> {
         assert!(chain.readable_bytes() + chain.writable_bytes() <= u64::from(u32::MAX));
         let mut bytes = [0; 64];
         let _ = chain.read(self.memory, 0, &mut bytes);
+        let _ = chain.write(self.memory, 16, &bytes);
         let id = head.id();
         assert!(self.heads.iter().all(|(out, _)| out.id() != id));
-        self.heads.push((head, chain.writable_bytes()));
+        if put_back {
+            self.queue.put_back(head);
+        } else {
+            self.heads.push((head, chain.writable_bytes()));
+        }
         assert!(self.heads.len() <= usize::from(config.size));
         Ok(Some(id))
     }
@@ -159,10 +183,10 @@ fn write_descriptor(
     memories: [&GuestMemoryMmap; 2],
 ) -> Result<()> {
     let index = u64::from(u.int_in_range(0..=16_u8)?);
-    let table = if u.ratio(1, 4)? { 0x3000 } else { DESCRIPTORS };
+    let table = if u.ratio(1, 4)? { TABLES } else { DESCRIPTORS };
     let address = match u.int_in_range(0..=5)? {
         0 => u.arbitrary()?,
-        1 => 0x3000,
+        1 => TABLES,
         _ => u64::from(u.arbitrary::<u16>()?) & 0x3fff,
     };
     let length: u32 = match u.int_in_range(0..=5)? {
@@ -216,24 +240,57 @@ fn write_anything(
     Ok(())
 }
 
-/// Checks that an arbitrary saved state is either rejected or yields a queue.
-fn refuse_or_take(u: &mut Unstructured<'_>, config: &Config) -> Result<()> {
+/// Checks that a forged state is either refused or yields a usable queue. Both memories get the
+/// same writes, so that they stay equal.
+fn restore_forged(u: &mut Unstructured<'_>, config: &Config, memories: &[Memory; 2]) -> Result<()> {
+    let [descriptors, driver, device] =
+        rarely_damaged(u, [config.descriptors, config.driver, config.device])?;
+    let size = if u.ratio(7, 8)? {
+        config.size
+    } else {
+        u.arbitrary()?
+    };
+    let next_used = u.arbitrary::<u16>()? & u.choose(&[0x8003, u16::MAX])?;
     let state = QueueState {
         config: Config {
-            size: u.arbitrary()?,
-            descriptors: u.arbitrary()?,
+            size,
+            descriptors,
+            driver,
+            device,
             ..*config
         },
-        next_avail: u.arbitrary()?,
-        next_used: u.arbitrary()?,
+        next_avail: if u.ratio(7, 8)? {
+            next_used
+        } else {
+            u.arbitrary()?
+        },
+        next_used,
         signalled: u.arbitrary()?,
         kicks_enabled: u.arbitrary()?,
     };
-    let memory: GuestMemoryMmap =
-        GuestMemoryMmap::from_ranges(&[(GuestAddress(0), MEMORY)]).expect("memory");
-    if let Ok(mut queue) = state.restore(|config| HostRing::new(config, &memory)) {
-        let mut chain = Chain::new(queue.config());
-        let _ = queue.pop(&mut chain);
+    let is_resolved = u.arbitrary()?;
+    for memory in memories {
+        let _ = if is_resolved {
+            state
+                .restore(|config| HostRing::new(config, &**memory))
+                .map(serve_once)
+        } else {
+            state
+                .restore(|config| Ok(GuestRing::new(config, &**memory)))
+                .map(serve_once)
+        };
     }
     Ok(())
+}
+
+fn serve_once(mut queue: DeviceQueue<impl Ring>) {
+    // Allocating a chain for a huge queue would take most of the fuzzer's time.
+    if queue.config().config().size <= 1024 {
+        let mut chain = Chain::new(queue.config());
+        if let Ok(Some(head)) = queue.pop(&mut chain) {
+            let _ = queue.complete(head, 0);
+        }
+    }
+    let _ = queue.flush();
+    let _ = queue.enable_kicks();
 }

@@ -1,121 +1,115 @@
-//! The driver side of a virtqueue under a device that writes anything.
+//! The driver side of a virtqueue under a device that completes chains and damages the ring.
 
 use arbitrary::{Result, Unstructured};
 use virtqueue::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
-use virtqueue::{
-    AddError, Config, DriverQueue, HostRing, IndirectTables, Layout, RingFeatures, Segment,
+use virtqueue::{AddError, Chain, DeviceQueue, HostRing};
+
+use crate::Reached;
+use crate::memory::Memory;
+use crate::virtqueue_setup::{
+    Buffers, DESCRIPTORS, DEVICE, Driver, GOALS, SIZE_MAX, chain_goal, config, driver,
 };
 
-const MEMORY: usize = 0x8000;
-const DESCRIPTORS: u64 = 0x1000;
-const DRIVER: u64 = 0x2000;
-const DEVICE: u64 = 0x2800;
-const TABLES: u64 = 0x4000;
-
-type Driver<'m> = DriverQueue<HostRing<&'m GuestMemoryMmap>>;
+/// A chain that the device has not returned yet.
+#[derive(Clone, Copy)]
+struct InFlight {
+    buffers: usize,
+    writable_bytes: u32,
+}
 
 /// Drives a queue with `data`.
-pub fn virtqueue_driver(data: &[u8]) {
+pub fn virtqueue_driver(data: &[u8]) -> Reached {
+    let mut reached = Reached::new(GOALS);
     let mut u = Unstructured::new(data);
-    let memory: GuestMemoryMmap =
-        GuestMemoryMmap::from_ranges(&[(GuestAddress(0), MEMORY)]).expect("memory");
-    let Ok(mut queue) = queue(&mut u, &memory) else {
-        return;
-    };
-    // Writable length of each in-flight chain, by ID.
-    let mut out = [None; 16];
-    while !u.is_empty() {
-        if step(&mut u, &memory, &mut queue, &mut out).is_err() {
-            break;
-        }
-        assert!(queue.free() <= queue.config().config().size);
-    }
+    let memory = Memory::zeroed();
+    while !u.is_empty() && run_until_fault(&mut u, &memory, &mut reached).is_ok() {}
+    reached
 }
 
-fn queue<'m>(u: &mut Unstructured<'_>, memory: &'m GuestMemoryMmap) -> Result<Driver<'m>> {
-    let layout = *u.choose(&[Layout::Split, Layout::Packed])?;
-    let sizes: &[u16] = match layout {
-        Layout::Split => &[1, 2, 4, 16],
-        Layout::Packed => &[1, 2, 3, 5, 16],
-    };
-    let size = *u.choose(sizes)?;
-    let features = RingFeatures {
-        event_idx: u.arbitrary()?,
-        indirect: u.arbitrary()?,
-        in_order: u.arbitrary()?,
-    };
-    let config = Config {
-        layout,
-        size,
-        descriptors: DESCRIPTORS,
-        driver: DRIVER,
-        device: DEVICE,
-        features,
-    };
-    let config = config.activate().expect("a good configuration");
-    let ring = HostRing::new(&config, memory).expect("it lies in memory");
-    let tables = features.indirect.then_some(IndirectTables {
-        address: TABLES,
-        entries: size,
-    });
-    Ok(DriverQueue::new(&config, ring, tables).expect("memory is there"))
-}
-
-fn step(
+/// Resets the queue, and runs it until it stops or the input ends.
+fn run_until_fault(
     u: &mut Unstructured<'_>,
     memory: &GuestMemoryMmap,
-    queue: &mut Driver<'_>,
-    out: &mut [Option<u32>; 16],
+    reached: &mut Reached,
 ) -> Result<()> {
-    match u.int_in_range(0..=9)? {
-        0..=1 => add(u, queue, out)?,
-        2 => {
-            let _ = queue.publish();
-        }
-        3..=4 => corrupt_ring(u, memory)?,
-        5..=7 => {
-            if let Ok(Some(used)) = queue.take_used() {
-                let writable = out[usize::from(used.id)].take();
-                let writable = writable.expect("the device had it");
-                assert!(used.written <= writable);
+    let active = config(u)?;
+    let config = active.config();
+    let mut queue = driver(&active, memory);
+    let mut device = DeviceQueue::new(
+        &active,
+        HostRing::new(&active, memory).expect("inside memory"),
+    );
+    let mut chain = Chain::new(&active);
+    let mut heads = Vec::new();
+    let mut in_flight = [None; SIZE_MAX as usize];
+    while !u.is_empty() && queue.fault().is_none() {
+        match u.int_in_range(0..=15_u8)? {
+            0..=2 => add(&Buffers::new(u)?, &mut queue, &mut in_flight),
+            3..=5 => {
+                let _ = queue.publish();
             }
+            6..=8 => {
+                while let Ok(Some(head)) = device.pop(&mut chain) {
+                    heads.push((
+                        head,
+                        u32::try_from(chain.writable_bytes()).expect("below 4 GiB"),
+                    ));
+                }
+                for _ in 0..heads.len().min(u.int_in_range(1..=4)?) {
+                    let index = if config.features.in_order {
+                        0
+                    } else {
+                        u.choose_index(heads.len())?
+                    };
+                    let (head, writable) = heads.remove(index);
+                    device.complete(head, writable).expect("the length fits");
+                }
+                let _ = device.flush();
+            }
+            9..=11 => {
+                if let Ok(Some(used)) = queue.take_used() {
+                    let added = in_flight[usize::from(used.id)]
+                        .take()
+                        .expect("the chain was in flight");
+                    assert!(used.written <= added.writable_bytes);
+                    reached.add(chain_goal(config, added.buffers), true);
+                }
+            }
+            12 => {
+                let _ = queue.enable_interrupts_delayed();
+            }
+            13 => {
+                let _ = queue.disable_interrupts();
+                if u.arbitrary()? {
+                    let _ = queue.enable_interrupts();
+                }
+            }
+            _ => corrupt_ring(u, memory)?,
         }
-        8 => {
-            let _ = queue.enable_interrupts_delayed();
-        }
-        _ => {
-            let _ = queue.disable_interrupts();
-            let _ = queue.enable_interrupts();
-        }
+        assert!(queue.free() <= config.size);
+    }
+    reached.add("notification", queue.counts().kicks.sent);
+    if let Some(fault) = queue.fault() {
+        reached.add("damage detected", true);
+        assert_eq!(queue.take_used(), Err(fault));
+        assert_eq!(queue.enable_interrupts(), Err(fault));
     }
     Ok(())
 }
 
-fn add(
-    u: &mut Unstructured<'_>,
-    queue: &mut Driver<'_>,
-    out: &mut [Option<u32>; 16],
-) -> Result<()> {
-    let mut segments = [Segment {
-        address: GuestAddress(0),
-        length: 1,
-    }; 8];
-    for segment in &mut segments {
-        segment.length = u32::from(u.arbitrary::<u8>()?);
-    }
-    let (readable, writable) = segments.split_at(4);
-    let readable = &readable[..u.int_in_range(0..=4)?];
-    let writable = &writable[..u.int_in_range(0..=4)?];
+fn add(buffers: &Buffers, queue: &mut Driver<'_>, in_flight: &mut [Option<InFlight>]) {
+    let (readable, writable) = (buffers.readable(), buffers.writable());
     match queue.add(readable, writable) {
         Ok(id) => {
-            let bytes = writable.iter().map(|s| s.length).sum();
-            let before = out[usize::from(id)].replace(bytes);
-            assert_eq!(before, None, "an id is given out once");
+            let before = in_flight[usize::from(id)].replace(InFlight {
+                buffers: readable.len() + writable.len(),
+                writable_bytes: writable.iter().map(|segment| segment.length).sum(),
+            });
+            assert!(before.is_none(), "chains in flight have distinct IDs");
         }
         Err(AddError::Full { needed, free }) => assert!(needed > free),
         Err(AddError::Malformed | AddError::Ring(_)) => {}
     }
-    Ok(())
 }
 
 /// Anything in the device's area, or in the descriptors, which a packed device writes too.

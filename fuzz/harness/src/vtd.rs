@@ -1,117 +1,170 @@
-//! Fuzzes the IOMMU's registers, tables and invalidation queue, with arbitrary requests from any
-//! source ID.
+//! A configured IOMMU whose driver damages registers, tables and the invalidation queue, with
+//! arbitrary requests from devices.
+
+mod tables;
 
 use ::vtd::registers::*;
-use ::vtd::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use ::vtd::{
-    AccessKind, Capabilities, EVENTS_MAX, Event, Features, Iova, PageRequest, Pasid, Request,
-    Shadow, SourceId, Unit,
+    AccessKind, Capabilities, DomainId, EVENTS_MAX, Event, Features, Iova, PageRequest, Pasid,
+    Request, Scope, Shadow, SourceId, Unit,
 };
 use arbitrary::{Result, Unstructured};
 
-use crate::hostile_state::hostile;
+use crate::Reached;
+use crate::damage::{damaged, rarely_damaged};
+use crate::memory::Memory;
 
-/// Few pages of memory, so that tables often alias.
-const PAGES: u64 = 16;
+const GOALS: &[&str] = &[
+    "legacy mode",
+    "second stage",
+    "first stage",
+    "nested",
+    "pass-through",
+    "device TLB filled",
+    "fault recorded",
+    "invalidation",
+    "interrupt remapped",
+    "interrupt posted",
+    "page request",
+    "shadow mapping",
+];
 
-struct Machine {
-    unit: Unit,
-    memory: GuestMemoryMmap,
+pub(crate) struct Machine {
+    pub(crate) unit: Unit,
+    memory: Memory,
+    scalable: bool,
     shadow: Shadow,
     mapped: Mapped,
+    /// Shadowing a large range takes thousands of table walks, so few inputs may do it, and once.
+    may_shadow_all: bool,
+    reached: Reached,
 }
 
 /// Drives a unit with `data`.
-pub fn vtd(data: &[u8]) {
+pub fn vtd(data: &[u8]) -> Reached {
     let mut u = Unstructured::new(data);
-    // Running out of data ends the run.
-    let Ok(mut machine) = Machine::new(&mut u) else {
-        return;
-    };
-    while !u.is_empty() && machine.step(&mut u).is_ok() {}
+    let mut machine = Machine::new(&mut u);
+    machine.run(&mut u, usize::MAX);
+    machine.check();
+    let (counters, mut reached) = (machine.unit.counters(), machine.reached);
+    reached.add("fault recorded", counters.faults_recorded);
+    reached.add("invalidation", counters.descriptors);
+    reached.add(
+        "interrupt remapped",
+        counters.interrupts_remapped - counters.interrupts_posted,
+    );
+    reached.add("interrupt posted", counters.interrupts_posted);
+    reached.add("page request", counters.page_requests);
+    reached
 }
 
 impl Machine {
-    fn new(u: &mut Unstructured<'_>) -> Result<Self> {
-        let mut capabilities = if u.arbitrary()? {
+    /// Enables translation, queued invalidation, interrupt remapping and all interrupts.
+    pub(crate) fn new(u: &mut Unstructured<'_>) -> Self {
+        // The length decides, because the fuzzer would keep a flag set that adds coverage.
+        let may_shadow_all = u.len() % 64 == 63;
+        let [flags, sizes]: [u8; 2] = u.arbitrary().unwrap_or_default();
+        let flag = |bit: u8| flags >> bit & 1 != 0;
+        let scalable = flag(0);
+        let mut capabilities = if scalable || flag(1) {
             Capabilities::scalable()
         } else {
             Capabilities::legacy()
         };
+        capabilities.features.set(Features::CACHING_MODE, flag(2));
         capabilities
             .features
-            .set(Features::CACHING_MODE, u.arbitrary()?);
-        capabilities.fault_records = u.int_in_range(1..=8)?;
-        capabilities.iotlb_entries = 1 << u.int_in_range(2..=8_u8)?;
+            .set(Features::COLLAPSE_FAULTS, flag(3));
+        capabilities.fault_records = u16::from(sizes % 8) + 1;
+        capabilities.iotlb_entries = 4 << (sizes / 8 % 7);
         capabilities.domain_bits = 4;
-        let size = usize::try_from(PAGES << 12).expect("small");
-        let memory = GuestMemoryMmap::from_ranges(&[(GuestAddress(0), size)]);
+        capabilities.address_mask_max = if flag(6) { 52 } else { 18 };
         let mut machine = Self {
             unit: Unit::new(capabilities),
-            memory: memory.expect("a small memory"),
-            shadow: Shadow::new(SourceId(0), 64),
+            memory: Memory::zeroed(),
+            scalable,
+            shadow: Shadow::new(SourceId(0), if flag(4) { 64 } else { 4 }),
             mapped: Mapped::default(),
+            may_shadow_all,
+            reached: Reached::new(GOALS),
         };
-        machine.begin(u)?;
-        Ok(machine)
+        tables::write(&machine.memory, scalable);
+        for (register, value) in [
+            (RTADDR, tables::ROOT | u64::from(scalable) << 10),
+            (
+                IQA,
+                tables::INVALIDATIONS | if scalable { IQA_DW } else { 0 },
+            ),
+            (
+                IRTA,
+                tables::INTERRUPTS | if flag(5) { IRTA_EIME } else { 0 } | 9,
+            ),
+            (PQA, tables::PAGE_REQUESTS),
+            (FECTL, 0),
+            (IECTL, 0),
+            (PECTL, 0),
+        ] {
+            machine.write_quad(register, value);
+        }
+        machine.enable();
+        machine
     }
 
-    /// Initializes the IOMMU as a driver would, to reach deeper code.
-    fn begin(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
-        let scalable = u64::from(u.arbitrary::<bool>()?) << 10;
-        for (register, value) in [
-            (RTADDR, 0x1000 | scalable),
-            (IQA, 0x2000 | scalable << 1),
-            (IRTA, 0x3807),
-            (PQA, 0x4000),
-        ] {
-            self.write_quad(register, value);
+    /// Runs at most `steps` steps.
+    pub(crate) fn run(&mut self, u: &mut Unstructured<'_>, steps: usize) {
+        for _ in 0..steps {
+            if u.is_empty() || self.step(u).is_err() {
+                break;
+            }
         }
-        for command in [SRTP, SIRTP, QIE, TE | QIE, TE | QIE | IRE] {
-            self.unit.write(&self.memory, GCMD, &command.to_le_bytes());
-        }
-        Ok(())
+    }
+
+    /// Also loads the table addresses, which empties the caches.
+    fn enable(&mut self) {
+        self.write_quad(GCMD, (SRTP | SIRTP | TE | QIE | IRE).into());
+    }
+
+    fn read_quad(&mut self, register: u64) -> u64 {
+        let mut bytes = [0; 8];
+        self.unit.read(register, &mut bytes);
+        u64::from_le_bytes(bytes)
     }
 
     fn write_quad(&mut self, register: u64, value: u64) {
         self.unit
-            .write(&self.memory, register, &value.to_le_bytes());
+            .write(&*self.memory, register, &value.to_le_bytes());
     }
 
     fn step(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
-        match u.int_in_range(0..=11)? {
-            0..=2 => self.change_memory(u)?,
-            3 => self.access_a_register(u)?,
-            4 => self.submit(u)?,
-            5..=6 => self.dma(u)?,
-            7 => self.interrupt(u)?,
+        match u.int_in_range(0..=15_u8)? {
+            0..=3 => self.dma(u)?,
+            4..=5 => self.submit(u)?,
+            6..=7 => self.interrupt(u)?,
             8 => self.translate_for_a_device(u)?,
             9 => self.ask_for_a_page(u)?,
             10 => self.take_events(),
-            _ => self.restore(u)?,
+            11..=12 => tables::damage(u, &self.memory)?,
+            13 => self.access_a_register(u)?,
+            14 => self.damage_a_register(u)?,
+            _ => self.update_shadow(Scope::Pages {
+                domain: DomainId(1),
+                address: Iova(address(u)? & !0xfff),
+                bytes: 0x1000,
+            }),
         }
-        self.check();
         Ok(())
     }
 
-    /// Writes to guest memory, mostly entries that point to further tables.
-    fn change_memory(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
-        let page = u.int_in_range(0..=PAGES - 1)?;
-        let offset = if u.arbitrary()? {
-            u.int_in_range(0..=15_u64)? * 8
-        } else {
-            u.int_in_range(0..=511_u64)? * 8
-        };
-        let target = u.int_in_range(0..=PAGES)? << 12;
-        let word = match u.int_in_range(0..=5)? {
-            0 => u.arbitrary()?,
-            1 => 0,
-            2 => 0x102,
-            3 => target | u.int_in_range(0..=0xfff_u64)?,
-            _ => target | 3,
-        };
-        let at = GuestAddress(page << 12 | offset);
-        self.memory.write_obj::<u64>(word, at).expect("inside");
+    fn damage_a_register(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
+        const REGISTERS: &[u64] = &[
+            RTADDR, IRTA, IQA, IQT, PQA, PQH, PQT, PRS, CCMD, IVA, IOTLB, FSTS, ICS, GCMD,
+        ];
+        let register = *u.choose(REGISTERS)?;
+        let value = damaged(u, self.read_quad(register))?;
+        self.write_quad(register, value);
+        if u.arbitrary()? {
+            self.enable();
+        }
         Ok(())
     }
 
@@ -123,50 +176,29 @@ impl Machine {
         };
         let length = *u.choose(&[4, 8, 8, 1, 3])?;
         let data = u.bytes(length)?;
-        self.unit.write(&self.memory, offset, data);
-        self.unit.read(offset, &mut vec![0; length]);
+        self.unit.write(&*self.memory, offset, data);
+        self.unit.read(offset, &mut [0; 8][..length]);
         Ok(())
     }
 
     fn submit(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
-        let mut tail = [0; 8];
-        self.unit.read(IQT, &mut tail);
-        let tail = u64::from_le_bytes(tail) & 0xff0;
-        let kind = u64::from(u.int_in_range(1..=9_u8)?);
-        let word = if u.ratio(1, 4)? {
-            u.arbitrary()?
-        } else {
-            kind | u64::from(u.int_in_range(0..=3_u8)?) << 4
-                | u64::from(u.int_in_range(0..=3_u8)?) << 16
-        };
-        let other = if u.arbitrary()? {
-            u.arbitrary()?
-        } else {
-            0_u64
-        };
-        for (offset, word) in [(0, word), (8, other), (16, 0), (24, 0)] {
-            let at = GuestAddress(0x2000 + (tail + offset) % 0x1000);
-            self.memory.write_obj(word, at).expect("inside");
-        }
-        let step = if u.arbitrary()? { 16 } else { 32 };
-        self.write_quad(IQT, (tail + step) % 0x1000);
+        let tail = self.read_quad(IQT) & 0xff0;
+        self.memory
+            .set_words(tables::INVALIDATIONS + tail, tables::descriptor(u)?);
+        let width = if self.scalable { 32 } else { 16 };
+        self.write_quad(IQT, (tail + width) % 0x1000);
         Ok(())
     }
 
     fn request(&self, u: &mut Unstructured<'_>) -> Result<Request> {
-        let address = if u.ratio(1, 6)? {
-            u.arbitrary()?
-        } else {
-            u64::from(u.int_in_range(0..=15_u8)?) << *u.choose(&[12, 21, 30, 39])?
-        };
         Ok(Request {
-            source_id: SourceId(u16::from(u.int_in_range(0..=3_u8)?)),
+            source_id: SourceId(id(u)?),
             pasid: if u.ratio(1, 3)? {
-                Pasid::new(u.int_in_range(0..=70)?)
+                Pasid::new(id(u)?.into())
             } else {
                 None
             },
-            address: Iova(address),
+            address: Iova(address(u)?),
             kind: *u.choose(&[AccessKind::Read, AccessKind::Write, AccessKind::ReadWrite])?,
             privileged: u.arbitrary()?,
         })
@@ -176,7 +208,7 @@ impl Machine {
     /// range and succeeds again.
     fn dma(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
         let request = self.request(u)?;
-        let Ok(found) = self.unit.translate(&self.memory, &request) else {
+        let Ok(found) = self.unit.translate(&*self.memory, &request) else {
             return Ok(());
         };
         assert!(found.read || request.kind == AccessKind::Write);
@@ -184,30 +216,41 @@ impl Machine {
         assert!(found.contiguous() > 0);
         if self.unit.translates() {
             assert_ne!(found.address >> 20, 0xfee);
-            let again = self.unit.translate(&self.memory, &request);
+            let again = self.unit.translate(&*self.memory, &request);
             assert_eq!(again.map(|found| found.address), Ok(found.address));
+            let pasid = request
+                .pasid
+                .map_or_else(|| request.source_id.0.into(), Pasid::number);
+            if !self.scalable {
+                self.reached.add("legacy mode", found.inside_bits == 12);
+            } else if let Some(goal) = tables::PASID_TYPES.get(pasid as usize) {
+                self.reached.add(goal, true);
+            }
         }
         Ok(())
     }
 
     fn interrupt(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
-        let address = 0xfee0_0000 | u64::from(u.arbitrary::<u32>()? & 0xf_ffff);
-        let source = SourceId(u.int_in_range(0..=3)?);
+        // The remappable format, with a handle.
+        let handle = u64::from(id(u)?);
+        let [offset] = rarely_damaged(u, [handle << 5 | 0x10])?;
+        let address = 0xfee0_0000 | offset & 0xf_ffff;
         let _ = self
             .unit
-            .remap(&self.memory, source, address, u.arbitrary()?);
+            .remap(&*self.memory, SourceId(id(u)?), address, u.arbitrary()?);
         Ok(())
     }
 
     fn translate_for_a_device(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
         let request = self.request(u)?;
-        if let Ok(found) = self.unit.translate_for_device(&self.memory, &request) {
+        if let Ok(found) = self.unit.translate_for_device(&*self.memory, &request) {
             assert!(request.kind != AccessKind::Read || !found.write);
+            self.reached.add("device TLB filled", found.read);
         }
         let (source, address) = (request.source_id, request.address.0);
         let _ = self
             .unit
-            .check_translated(&self.memory, source, address, request.kind);
+            .check_translated(&*self.memory, source, address, request.kind);
         Ok(())
     }
 
@@ -223,30 +266,34 @@ impl Machine {
             group: u.arbitrary()?,
             last: u.arbitrary()?,
         };
-        let _ = self.unit.request_page(&self.memory, &asked);
+        let _ = self.unit.request_page(&*self.memory, &asked);
         Ok(())
     }
 
     fn take_events(&mut self) {
         while let Some(event) = self.unit.next_event() {
             if let Event::MappingsChanged(scope) = event {
-                let (unit, memory) = (&mut self.unit, &self.memory);
-                let _ = self.shadow.update(unit, memory, scope, &mut self.mapped);
-                assert_eq!(self.mapped.0, self.shadow.mappings().count());
+                self.update_shadow(scope);
             }
         }
-        self.unit.process(&self.memory);
+        self.unit.process(&*self.memory);
     }
 
-    fn restore(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
-        let state = hostile(u, &self.unit.state())?;
-        let capabilities = *self.unit.capabilities();
-        if let Some(state) = state
-            && let Ok(unit) = Unit::restore(capabilities, &state)
-        {
-            self.unit = unit;
+    fn update_shadow(&mut self, scope: Scope) {
+        let is_small = matches!(
+            scope,
+            Scope::Pages {
+                bytes: ..=0x8000,
+                ..
+            }
+        );
+        if is_small || std::mem::take(&mut self.may_shadow_all) {
+            let _ = self
+                .shadow
+                .update(&mut self.unit, &*self.memory, scope, &mut self.mapped);
+            assert_eq!(self.mapped.0, self.shadow.mappings().count());
+            self.reached.add("shadow mapping", self.mapped.0 > 0);
         }
-        Ok(())
     }
 
     fn check(&self) {
@@ -258,6 +305,21 @@ impl Machine {
             "a unit can restore its own state: {restored:?}"
         );
     }
+}
+
+/// A source ID, PASID or interrupt handle, mostly one that the tables have.
+fn id(u: &mut Unstructured<'_>) -> Result<u16> {
+    match u.arbitrary::<u8>()? {
+        240.. => u.arbitrary(),
+        byte => Ok((byte % 4).into()),
+    }
+}
+
+/// An I/O virtual address, mostly a mapped one.
+fn address(u: &mut Unstructured<'_>) -> Result<u64> {
+    let base = *u.choose(&[0, 0, 0, 0, 1 << 21, 1 << 30, 0xfee0_0000])?;
+    let page = u.int_in_range(0..=16_u64)?;
+    rarely_damaged(u, [base | page << 12]).map(|[address]| address)
 }
 
 /// Counts mappings.

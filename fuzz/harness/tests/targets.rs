@@ -1,18 +1,44 @@
 //! Each fuzz target with random inputs for a moment, and with one input for each bug that was found
 //! and fixed: those are in `fuzz/regressions/<target>/`.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::iter::successors;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use fuzz_harness::Reached;
+
 type Target = fn(&[u8]);
 
-/// Runs inputs of growing length for a moment. `SOFTMETAL_FUZZ_SEED` selects other inputs.
-fn run_random_inputs(target: Target) {
+/// `SOFTMETAL_FUZZ_SEED` selects other inputs.
+fn seeded_rng() -> fastrand::Rng {
     let seed = std::env::var("SOFTMETAL_FUZZ_SEED");
     let seed = seed.map_or(1, |seed| seed.parse().expect("the seed must be a number"));
-    let mut rng = fastrand::Rng::with_seed(seed);
+    fastrand::Rng::with_seed(seed)
+}
+
+/// Runs a fixed number of inputs, and requires that each goal is reached.
+fn require_goals(target: fn(&[u8]) -> Reached, inputs: usize) {
+    let mut rng = seeded_rng();
+    let mut inputs_by_goal = BTreeMap::new();
+    for _ in 0..inputs {
+        let mut input = [0; 256];
+        rng.fill(&mut input);
+        for &(goal, count) in target(&input).counts() {
+            *inputs_by_goal.entry(goal).or_insert(0) += usize::from(count > 0);
+        }
+    }
+    eprintln!("inputs that reached each goal: {inputs_by_goal:?}");
+    assert!(!inputs_by_goal.is_empty(), "the target has no goals");
+    for (goal, count) in inputs_by_goal {
+        assert!(count > 0, "no input reached the goal {goal:?}");
+    }
+}
+
+/// Runs inputs of growing length for a moment.
+fn run_random_inputs(target: Target) {
+    let mut rng = seeded_rng();
     let start = Instant::now();
     let lengths = successors(Some(32_usize), |length| Some((length * 5 / 4).min(1 << 16)));
     for length in lengths.flat_map(|length| [length; 3]) {
@@ -25,13 +51,18 @@ fn run_random_inputs(target: Target) {
     }
 }
 
+/// A target that reports goals is listed with its number of inputs.
 macro_rules! targets {
-    ($($name:ident,)*) => {
-        const TARGETS: &[(&str, Target)] = &[$((stringify!($name), fuzz_harness::$name)),*];
+    (@run $name:ident) => { run_random_inputs(fuzz_harness::$name) };
+    (@run $name:ident $inputs:literal) => { require_goals(fuzz_harness::$name, $inputs) };
+    ($($name:ident $(: $inputs:literal)?,)*) => {
+        const TARGETS: &[(&str, Target)] = &[$((stringify!($name), |data| {
+            fuzz_harness::$name(data);
+        })),*];
 
         $(#[test]
         fn $name() {
-            run_random_inputs(fuzz_harness::$name);
+            targets!(@run $name $($inputs)?);
         })*
     };
 }
@@ -40,7 +71,8 @@ targets! {
     ac97,
     apic,
     client_histories,
-    e1000,
+    e1000: 256,
+    e1000_restore: 256,
     histories,
     interpreter,
     kv_frames,
@@ -51,7 +83,7 @@ targets! {
     page_walk,
     pc_devices,
     pci_config,
-    raft_step,
+    raft_step: 256,
     raft_wal,
     rdd_blocks,
     replay_log,
@@ -76,9 +108,10 @@ targets! {
     virtio_net,
     virtio_scsi,
     virtio_serial,
-    virtqueue_device,
-    virtqueue_driver,
-    vtd,
+    virtqueue_device: 256,
+    virtqueue_driver: 256,
+    vtd: 256,
+    vtd_restore: 256,
 }
 
 #[test]
