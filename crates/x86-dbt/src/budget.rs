@@ -1,10 +1,11 @@
-//! The length of runs where timers follow the host's clock: a processor counts only instructions.
+//! Instruction budgets for runs whose timers follow the host's clock: a vCPU counts only
+//! instructions.
 
 /// Nanoseconds that a run should take at most.
 const SLICE: u64 = 200_000;
-/// A timer may be late by so many instructions.
+/// Minimum budget. A timer may be late by this many instructions.
 const SHORTEST: u64 = 2_000;
-/// Speeds are instructions in so many nanoseconds.
+/// Speeds are measured in instructions per this many nanoseconds.
 const UNIT: u64 = 4;
 /// The highest speed that is expected: a guest that suddenly slows down is late for its timer.
 const SPEED_MAX: u64 = 4 * UNIT;
@@ -46,7 +47,8 @@ mod tests {
 
     const MILLISECOND: u64 = 1_000_000;
 
-    /// The budget after milliseconds with so many instructions each, `left` before a timer.
+    /// The budget at time `left` before a timer, after one-millisecond samples with the given
+    /// instruction counts.
     fn after(speeds: &[u64], left: u64) -> u64 {
         let (mut budget, mut ticks, mut now, mut length) = (RealTimeBudget::default(), 0, 0, 0);
         for instructions in speeds {

@@ -5,7 +5,7 @@ use pc_platform::{Clock, InterruptSource, Mmio, PortIo};
 /// A platform with nothing in it: reads give all ones, no interrupt comes, no deadline is set, and
 /// time stands still.
 ///
-/// For code that runs by itself, and to start a platform of one's own from.
+/// Use it for guest code that needs no devices, or as the starting point for a custom platform.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Isolated;
 

@@ -32,7 +32,7 @@ pub fn warm_up(heap: usize) {
 /// address range when the heap shrinks. The memory is allocated only when it is used.
 #[expect(unsafe_code, reason = "advice about memory has no safe interface")]
 pub fn grow_thread_heap() {
-    /// Less than glibc maps on its own.
+    /// Below glibc's mmap threshold.
     const SIZE: usize = 100 << 10;
     const BLOCKS: usize = 400;
     const HUGE: usize = 2 << 20;

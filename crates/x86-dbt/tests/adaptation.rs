@@ -120,6 +120,6 @@ fn run_cluster_serves_external_vmm() {
     assert_eq!(guest.cpu.registers().rip, cluster.rip.end);
     assert_eq!(guest.bare.ports, [(0x70, 60), (0x71, 195), (0x80, 195)]);
     assert!(guest.cpu.registers().rip > CODE);
-    // At any other instruction it does nothing.
+    // At any other instruction `run_cluster` does nothing.
     assert_eq!(guest.cpu.run_cluster(&mut guest.bare, &cluster, 100), 0);
 }

@@ -9,18 +9,18 @@ use x86_dbt::Exit;
 use crate::common::{Guest, STACK};
 use crate::translator::{run_in, step};
 
-/// How a piece continues to the next one.
+/// How a code fragment continues to the next one.
 #[derive(Clone, Copy, Debug)]
 enum Way {
     Jump,
-    /// With a branch that is always taken.
+    /// Continues with a branch that is always taken.
     Always,
-    /// With a branch in every second iteration, otherwise with a jump.
+    /// Continues with a branch in every second iteration, otherwise with a jump.
     Sometimes,
-    /// After a call.
+    /// Continues after a call.
     Call,
     CallIndirect,
-    /// After a call to code that it has modified.
+    /// Continues after calling code that the fragment has modified.
     Write,
 }
 

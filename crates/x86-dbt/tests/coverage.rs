@@ -72,8 +72,8 @@ fn loop_records_one_edge_per_path() {
             found.sort_unstable();
             counts.push(found);
         }
-        // The entry, the way to `even`, and the exit; odd iterations, even ones, and the ways back
-        // from each.
+        // The edges: the entry, the jump to `even`, and the exit; odd and even iterations, and the
+        // back edge of each.
         assert_eq!(counts[0], [1, 1, 1, 4, 4, 5, 5]);
         assert_eq!(counts[0], counts[1]);
         // Then `even`, `inc` and HLT: `again` was executed together with the start.

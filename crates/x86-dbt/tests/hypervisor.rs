@@ -199,7 +199,7 @@ fn injected_exception_pushes_correct_rip() {
         guest.cpu.inject_exception(&mut Isolated, vector, error);
         assert_eq!(guest.cpu.run(&mut Isolated, 100), Exit::Halt);
         assert_eq!(guest.cpu.registers().rip, 0x5001);
-        // Five words, and an error code.
+        // The exception frame has five words and an error code.
         let top = guest.gpr(4);
         let has_error = u64::from(error.is_some());
         assert_eq!(top, STACK - 40 - 8 * has_error);

@@ -1,4 +1,4 @@
-//! Loops that use R13 to R15 much: the translator gives them the host registers of others.
+//! Loops that use R13 to R15 heavily: the translator lends them other registers' host registers.
 
 use iced_x86::code_asm::*;
 use proptest::collection::vec;

@@ -48,7 +48,7 @@ fn ends_with(
 fn code_breakpoint_merges_with_delayed_trap() {
     let nop = |a: &mut CodeAssembler| a.nop().unwrap();
     assert_eq!(ends_with(32, Vendor::Amd, true, nop), (1, 0, 0b11));
-    // Intel's processors delay it as well.
+    // Intel's processors delay the code breakpoint as well.
     assert_eq!(ends_with(32, Vendor::Intel, true, nop), (1, 0, 0b01));
     assert_eq!(ends_with(32, Vendor::Amd, false, nop), (1, 0, 0b01));
 }

@@ -38,7 +38,7 @@ const ALL: [How; 3] = [How::Translated, How::Interpreted, How::Checked];
 
 type Body<'a> = &'a dyn Fn(&mut CodeAssembler);
 
-/// Waits until all processors are here. R8 counts arrivals.
+/// A barrier for all vCPUs. R8 counts arrivals.
 fn meet(a: &mut CodeAssembler, parties: i32) {
     let mut wait = a.create_label();
     let mut there = a.create_label();
@@ -106,7 +106,7 @@ fn race(how: How, bodies: &[Body<'_>]) -> (GuestMemoryMmap, Vec<Vec<u32>>) {
             How::Translated => cpu.set_translation(Some(1)),
             How::Interpreted => cpu.set_translation(None),
             How::Checked => {
-                // A write to 0x500, where nothing is.
+                // A write breakpoint at 0x500, which is never accessed.
                 (state.debug[0], state.debug[7]) = (0x500, 0x1_0401);
             }
         }
@@ -191,7 +191,8 @@ fn no_load_overtakes_a_store_through_a_fence() {
     let run = |how, fence: Body<'_>| {
         let side = |own, other| {
             move |a: &mut CodeAssembler| {
-                // These are in one set of the host's cache, so that the last store waits for them.
+                // These addresses are in one set of the host's cache, so that the last store waits
+                // for them.
                 for page in 0..16 {
                     store(a, FILL + own * 32 + page * 4096, 1);
                 }
@@ -284,7 +285,7 @@ fn locked_instructions_are_atomic() {
             a.jne(again).unwrap();
             a.lock().inc(qword_ptr(SPLIT)).unwrap();
             a.lock().sub(qword_ptr(X + 32), 1).unwrap();
-            // R9 counts the flags that say "became odd"; one processor makes each number.
+            // A locked ADD with an immediate.
             a.lock().add(dword_ptr(X + 40), 1).unwrap();
         };
         let (memory, _) = race(how, &[&body, &body]);
@@ -309,7 +310,7 @@ fn flags_come_from_single_load() {
                 a.xor(eax, eax).unwrap();
                 a.cmp(dword_ptr(X), 1).unwrap();
                 a.je(other).unwrap();
-                // An access, for which the flags leave the host's register.
+                // A memory access, whose TLB check evicts the guest's flags from the host's RFLAGS.
                 a.mov(rdx, qword_ptr(rsp)).unwrap();
                 a.je(wrong).unwrap();
                 a.jmp(end).unwrap();

@@ -9,7 +9,7 @@ use crate::common::{Bare, CODE, Guest, assembled, long_mode_state};
 
 /// The linear address of the 2 MiB page that the tests map.
 const WINDOW: u64 = 2 << 20;
-/// The entry that maps it.
+/// The page directory entry that maps `WINDOW`.
 const ENTRY: u64 = 0x10_2008;
 /// Present, writable, and 2 MiB long.
 const LARGE: u64 = 0x83;
@@ -112,7 +112,7 @@ fn ram_and_code_can_be_at_the_highest_addresses() {
         let ranges = [(GuestAddress(0), SIZE), (GuestAddress(high), SIZE)];
         let memory: GuestMemoryMmap = GuestMemoryMmap::from_ranges(&ranges).unwrap();
         let store = |at, word: u64| memory.write_obj(word, GuestAddress(at)).unwrap();
-        // All are marked as accessed, and the pages as dirty.
+        // All entries are marked as accessed, and the pages as dirty.
         store(0x10_0000, 0x10_1027);
         store(0x10_1000, 0x10_2027);
         store(0x10_2000, 0xe7);
@@ -148,7 +148,7 @@ fn ram_and_code_can_be_at_the_highest_addresses() {
             cpu.restore(&saved).unwrap();
             bare.retired = 0;
         }
-        // A device's notice of any length ends.
+        // Reporting a device write terminates for any length.
         cpu.memory_written(0, u64::MAX);
         ram.before_write(0, u64::MAX);
         cpu.run(&mut bare, 3);

@@ -99,7 +99,8 @@ fn prewalk_does_not_set_accessed_bit() {
     }
 }
 
-/// Enters the first address space; in each turn drops the translation of `page`, and runs `body`.
+/// Enters the first address space; in each iteration drops the translation of `page`, and runs
+/// `body`.
 fn after_invlpg(page: u64, body: impl FnOnce(&mut CodeAssembler), walks_ahead: bool) -> Guest {
     let code = |a: &mut CodeAssembler| {
         let mut top = a.create_label();

@@ -15,7 +15,7 @@ const FUNCTIONS: u64 = 0x6000;
 /// Offset of `n`.
 const OPERAND: u64 = 3;
 
-/// Processors that take turns.
+/// Time-sliced vCPUs that share RAM.
 struct Machine {
     cpus: Vec<(Cpu, Bare)>,
     memory: GuestMemoryMmap,
@@ -101,7 +101,7 @@ fn patch_is_visible_in_next_time_slice() {
     for after in [None, Some(1), Some(16)] {
         let mut machine = Machine::new(&caller(CODE), &patcher(OTHER), true, after);
         let mut expected = 0;
-        // The only instruction before its loop.
+        // Run the patcher's only instruction before its loop.
         machine.run(1, 1);
         for round in 1..100 {
             // A hundred iterations of call, add, ret, jmp.
@@ -199,8 +199,8 @@ fn program(at: u64, steps: &[Step]) -> Vec<u8> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Compares with processors that use the interpreter, and are told before each turn that all
-    /// memory was written.
+    /// Compares with processors that use the interpreter, and are told before each time slice that
+    /// all memory was written.
     #[test]
     fn time_slices_match_uncached_interpreter(
         programs in [vec(step(), 1..8), vec(step(), 1..8)],

@@ -7,7 +7,7 @@ use x86_dbt::Exit;
 
 /// Address after the page tables.
 const FAR: u32 = 0x11_0000;
-/// Number of functions: more than the number that is not renewed.
+/// Number of functions: above the threshold for retranslation.
 const FUNCTIONS: u32 = 5000;
 /// Additions in each function.
 const ADDS: u32 = 45;

@@ -150,7 +150,7 @@ fn a_second_nmi_waits_for_the_iret_of_the_first() {
     assert!(guest.cpu.save().nmi_blocked);
     let stack = guest.gpr(4);
     let guest = ends_like_its_twin(guest);
-    // Not nested.
+    // The two NMIs did not nest.
     assert_eq!((guest.gpr(3), guest.gpr(1)), (2, stack));
 }
 
@@ -322,7 +322,7 @@ fn zero_budget_run_aligns_step_with_run() {
     };
     for ticks in 1..12 {
         let (mut ran, mut stepped) = (guest(), guest());
-        // Raises it as the port would.
+        // Raises the interrupt as the port write would.
         let raise = |guest: &mut Guest| {
             if guest.cpu.ticks() == 3 && guest.gpr(2) == 0 {
                 guest.bare.vector = Some(0x20);
@@ -338,7 +338,7 @@ fn zero_budget_run_aligns_step_with_run() {
         ran.run_for(0);
         stepped.run_for(0);
         assert_eq!(stepped.cpu.save(), ran.cpu.save(), "{ticks}");
-        // Restoring it again changes nothing.
+        // Restoring the state again changes nothing.
         let saved = ran.cpu.save();
         ran.run_for(0);
         assert_eq!(ran.cpu.save(), saved);

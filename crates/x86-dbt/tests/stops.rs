@@ -212,7 +212,7 @@ fn exception_stop_precedes_delivery() {
         assert_eq!(guest.run(), Exit::Deadline);
         assert_eq!(guest.cpu.take_stop(), Some(plain(Vector::InvalidOpcode)));
         assert_eq!((guest.cpu.registers().rip, guest.gpr(7)), (CODE + 9, 1));
-        // There is no handler for it, nor for the exceptions that follow.
+        // There is no handler for this exception, nor for the exceptions that follow.
         let error = |vector, error| StopReason::Exception {
             vector,
             error: Some(error),
@@ -314,7 +314,7 @@ fn watchpoints_change_under_translated_code() {
         [0x5400, 0x5c38].map(|start| watch(WatchedAddress::Linear(start), 8, WatchKind::ReadWrite));
     guest.cpu.watch(first);
     for turn in 0..10 {
-        // Both instructions access it.
+        // Both instructions access the watched word.
         assert_eq!(next_access(&mut guest), Some((0x5400, turn)));
         assert_eq!(next_access(&mut guest), Some((0x5400, turn)));
     }

@@ -58,7 +58,7 @@ fn run_stops_on_entry_to_user_mode() {
             let mut context = guest.cpu.user_context().unwrap();
             let expected = if turn == 0 { USER } else { USER + 5 };
             assert_eq!(context.registers.rip, expected);
-            // The other side adds 10, and returns at the system call.
+            // Simulated native execution adds 10, and returns at the system call.
             context.registers.gpr[0] += 10;
             context.registers.rip = USER + 3;
             context.fs_base = 0x1234;

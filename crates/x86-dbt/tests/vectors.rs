@@ -252,7 +252,7 @@ fn avx_must_be_offered_and_enabled() {
         Some(Vector::InvalidOpcode)
     );
     let Some(cpuid) = cpuid() else { return };
-    // CPUID reports them, but they are not enabled.
+    // CPUID reports AVX and BMI, but they are not enabled.
     let offered = |assemble: fn(&mut CodeAssembler)| {
         Guest::long_mode(|a| {
             assemble(a);
@@ -355,7 +355,7 @@ fn unused_avx_keeps_snapshot_format() {
     let saved = serde_json::to_value(offered.cpu.save()).unwrap();
     assert_eq!(saved, serde_json::to_value(plain.cpu.save()).unwrap());
     assert_eq!(saved.get("vectors"), None::<&Value>);
-    // States that were saved before this was supported can be restored.
+    // States that were saved before AVX was supported can be restored.
     let saved: SavedCpu = serde_json::from_value(saved).unwrap();
     offered.cpu.restore(&saved).unwrap();
     assert_eq!(offered.cpu.vector_state(), Some(VectorState::default()));

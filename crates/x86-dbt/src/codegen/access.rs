@@ -1,10 +1,10 @@
-//! Memory operands: from a guest's address to a host's, or to the interpreter.
+//! Translates the guest address of a memory operand to a host address, or exits to the interpreter.
 //!
 //! A memory access looks up its page in the soft TLB in one of two ways. The usual one computes the
-//! entry's place from the address. The short one checks a [`Pin`], which belongs to the place in
-//! the code and holds the page last used there. Loops that walk through memory have pins, and so
-//! have programs for the stack accesses that [`stack_pin`](super::stack_pin) does not cover.
-//! Elsewhere pins do not pay: changes of address space empty them too often.
+//! entry's index from the address. The short one checks a [`Pin`], which belongs to the access site
+//! and holds the page last used there. Loops that walk through memory have pins, and so have
+//! programs for the stack accesses that [`stack_pin`](super::stack_pin) does not cover. Elsewhere
+//! pins are not profitable: changes of address space empty them too often.
 
 use core::mem::offset_of;
 
@@ -28,7 +28,7 @@ pub(super) struct Access {
     pub(super) span: u16,
     pub(super) write: bool,
     pub(super) aligned: bool,
-    /// The following code uses the page beyond the span.
+    /// Later code accesses other bytes of this page without another TLB check.
     pub(super) keeps_page: bool,
     /// The address is RSP plus a displacement.
     pub(super) is_on_stack: bool,
@@ -39,7 +39,7 @@ pub(super) struct Access {
     pub(super) displacement: u64,
 }
 
-/// The first way does not hold the page or jump: the second way is checked out of line.
+/// A miss in the first way of the TLB or jump cache. The second way is checked out of line.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Miss {
     from: Fixup,
@@ -55,7 +55,7 @@ enum LookupTarget {
     Jump(usize),
 }
 
-/// The long path for a pin that holds another page, out of line.
+/// Out-of-line slow path for a miss in a pin (a one-page TLB entry).
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Repin {
     Place(RepinPlace),
@@ -88,7 +88,7 @@ impl Access {
         }
     }
 
-    /// A word of the stack, of 4 or 8 bytes.
+    /// The stack access that pops 4 or 8 bytes.
     pub(super) fn pop(word: u8) -> Self {
         Self {
             span: word.into(),
@@ -143,7 +143,7 @@ impl Access {
 }
 
 impl Lowering<'_> {
-    /// The offset of `op`'s memory operand in its segment, to S0. Clobbers S1.
+    /// Loads the segment offset of `op`'s memory operand into S0. Clobbers S1.
     pub(super) fn offset(&mut self, op: usize, i: &Instruction) {
         match self.guest.details[op].address_mask {
             0xffff => self.short_offset(i),
@@ -182,8 +182,8 @@ impl Lowering<'_> {
         }
     }
 
-    /// The host address of `i`'s memory operand, to S0, or exits to the interpreter. Clobbers S1
-    /// and the flags.
+    /// Loads the host address of `i`'s memory operand into S0, or exits to the interpreter.
+    /// Clobbers S1 and the flags.
     pub(super) fn reach(&mut self, op: usize, i: &Instruction, access: Access) {
         if !self.reach_shared(op, Operand::Memory, access) {
             self.reach_alone(op, i, access);
@@ -227,12 +227,12 @@ impl Lowering<'_> {
     /// another page.
     pub(super) fn look_up_page(&mut self, access: Access) -> Miss {
         // Page number times 32, the size of an entry. The numbers are immediates: as words of the
-        // frame they take fewer bytes, but a loop of stores takes half as long again.
+        // frame they take fewer bytes, but a loop of stores takes 50% longer.
         self.code.mov_shifted(S1, S0, 7);
         self.code.alu_imm(Alu::And, false, S1, LAST_SET);
         self.code
             .alu_indexed(Alu::Xor, S0, S1, self.table() + access.tag());
-        // The rest is the offset in the page, if the tag is that of the page.
+        // If the TLB tag matches, the remaining value is the page offset.
         self.code.alu_imm(Alu::Cmp, true, S0, access.last_offset());
         let from = self.code.jcc(ABOVE);
         let back = self.code.here();
@@ -243,8 +243,8 @@ impl Lowering<'_> {
         }
     }
 
-    /// The slot at S1 of the jump cache at `cache` is not that of the RIP in S0: as
-    /// [`look_up_page`](Self::look_up_page).
+    /// Emits the branch on a miss for the RIP in S0 in slot S1 of the jump cache at `cache`, as
+    /// [`look_up_page`](Self::look_up_page) does for the TLB.
     pub(super) fn jump_miss(&mut self, cache: usize) -> Miss {
         let from = self.code.jcc(NOT_EQUAL);
         Miss {
@@ -364,7 +364,8 @@ impl Lowering<'_> {
         } else {
             usize::from(gpr_number(base))
         };
-        // Nearby units start elsewhere, so that the pins of an outer loop survive.
+        // Nearby units start at different pin indices, so that an outer loop's pins are not
+        // evicted.
         (base + (self.guest.rip % PAGE) as usize * 5) % STACK_PIN
     }
 }

@@ -11,8 +11,9 @@ use super::lower::Lowering;
 use crate::memory::layout::Header;
 
 impl Lowering<'_> {
-    /// The index is signed and reaches beyond the operand, by whole operands. What they add to the
-    /// guest's address is taken off the host's again, as the instruction itself adds it.
+    /// The signed bit index can address memory beyond the operand, in multiples of its size. That
+    /// offset is added to the guest address and subtracted from the host address, because the host
+    /// instruction adds it again.
     pub(super) fn bit_string(&mut self, op: usize, i: &Instruction) {
         let size = i.memory_size().size();
         let access = Access {
@@ -37,7 +38,7 @@ impl Lowering<'_> {
         self.settle_flags(op, i);
     }
 
-    /// `register`, sign-extended, to S0.
+    /// Sign-extends `register` into S0.
     fn signed_index(&mut self, register: Register) {
         let from = match gpr_number(register) {
             4 => STACK,

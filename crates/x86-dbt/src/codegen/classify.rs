@@ -19,7 +19,8 @@ use crate::native::{NativeClass, NativeMemory, NativeOp};
 pub(super) enum Class {
     /// No code is generated.
     Nothing,
-    /// The same instruction, with its registers and its memory operand moved; see [`Ident`].
+    /// The host executes the instruction with its registers and memory operand remapped; see
+    /// [`Ident`].
     Ident(Ident),
     /// LEA.
     Lea,
@@ -39,7 +40,7 @@ pub(super) enum Class {
     CallIndirect,
     /// REP STOS or REP MOVS.
     Text(Text),
-    /// BT and its like on memory, with the index in a register.
+    /// BT, BTS, BTR or BTC on memory, with the bit index in a register.
     BitString,
     /// RDTSC, and RDTSCP (`aux`).
     Clock {
@@ -47,7 +48,7 @@ pub(super) enum Class {
     },
     /// MOV from a segment register to a general one.
     Selector,
-    /// The interpreter executes it.
+    /// The interpreter executes the instruction.
     Simulate,
     System(System),
 }
@@ -66,13 +67,13 @@ pub(super) enum Counted {
 pub(super) struct Text {
     /// True for MOVS, false for STOS.
     pub(super) moves: bool,
-    /// Bytes of an element.
+    /// Element size in bytes.
     pub(super) size: u8,
     /// The segment of the source.
     pub(super) from: Register,
 }
 
-/// Properties of an instruction that is kept as it is.
+/// Properties of an instruction that the host executes with only its operands remapped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Ident {
     /// Bytes of the memory operand; 0 without one.
@@ -91,14 +92,14 @@ pub(super) const FENCE: Class = Class::Ident(Ident {
     registers: Registers::General,
 });
 
-/// Which of the host's registers must be the guest's, in addition to the general ones.
+/// The guest registers that must be loaded into host registers, besides the general-purpose ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Registers {
     General,
     Xmm,
     /// The YMM registers, and with them the XMM registers.
     Ymm,
-    /// The x87 registers, and with them the XMM registers; the x87 pointers stay.
+    /// The x87 registers, and with them the XMM registers; the x87 pointers are unchanged.
     Mmx,
     /// Like `Mmx`, but the instruction also updates the x87 pointers.
     X87,
@@ -107,14 +108,14 @@ pub(super) enum Registers {
 /// What an instruction does to the status flags.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FlagUse {
-    /// Neither reads nor writes them.
+    /// Neither reads nor writes the status flags.
     None,
-    /// Only reads them.
+    /// Only reads the status flags.
     Reads,
-    /// Writes all six, independent of their old values.
+    /// Writes all six status flags, independent of their old values.
     Overwrites,
-    /// Writes some of them, or writes depending on a count; `reads`: the result also depends on
-    /// them.
+    /// Writes some status flags, or writes them depending on a count. With `reads`, the result also
+    /// depends on the flags.
     Changes { reads: bool },
 }
 
@@ -295,8 +296,8 @@ fn plain(i: &Instruction, detail: &Detail<'_>) -> Class {
     let high_byte = (0..i.op_count())
         .filter(|&n| i.op_kind(n) == OpKind::Register)
         .any(|n| is_high_byte(i.op_register(n)));
-    // A moved address or register needs a REX prefix, which AH to BH cannot have. Instructions that
-    // only store such a register get a copy of it.
+    // A remapped address or register needs a REX prefix, which AH to BH cannot have. Instructions
+    // that only store such a register get a copy of it.
     if high_byte && !is_high_store(i) && (memory || (0..i.op_count()).any(|n| is_moved(i, n))) {
         return Class::Simulate;
     }
@@ -346,7 +347,7 @@ fn is_plain(i: &Instruction) -> bool {
         M::Tzcnt | M::Lzcnt => has_counts(),
         M::Movbe => is_x86_feature_detected!("movbe"),
         M::Adcx | M::Adox => is_x86_feature_detected!("adx"),
-        // Rotating by more than one place is slower than other instructions, and rare.
+        // Rotating by more than one bit is slower than other instructions, and rare.
         M::Rcl | M::Rcr => is_rotate_by_one(i),
         M::Bt
         | M::Bts

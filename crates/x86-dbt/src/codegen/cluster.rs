@@ -15,9 +15,9 @@ use iced_x86::{
 /// Limits within which nearby exiting instructions are merged into one cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClusterPolicy {
-    /// Most instructions that do not exit between two that do.
+    /// Maximum number of non-exiting instructions between two exiting ones.
     pub gap: usize,
-    /// Most instructions of a cluster.
+    /// Maximum number of instructions in a cluster.
     pub longest: usize,
 }
 
@@ -40,7 +40,7 @@ pub struct Cluster {
     pub instructions: usize,
     /// Number of instructions in the cluster that cause an exit.
     pub exits: usize,
-    /// Whether it ends in a branch back into itself: a polling loop, most often.
+    /// Whether the cluster ends in a branch back into itself: a polling loop, most often.
     pub is_loop: bool,
 }
 
@@ -56,9 +56,9 @@ pub enum ClusterRole {
 }
 
 impl ClusterRole {
-    /// For a VMM that hands over no more than general registers, flags, memory and segments as they
-    /// are: port accesses exit, and what would read or change anything else ends the cluster, as do
-    /// REP instructions and those with two operands in memory.
+    /// Classifies an instruction for a VMM that transfers only general registers, flags, memory and
+    /// read-only segments. Port accesses exit. The cluster ends at instructions that use other
+    /// state, have a REP prefix, or have two memory operands.
     #[must_use]
     pub fn of(instruction: &Instruction) -> Self {
         let is_general = |operand| match instruction.op_kind(operand) {
@@ -114,8 +114,8 @@ impl Cluster {
         })
     }
 
-    /// The cluster of the code at `rip`, by what its instructions are. The first need not have
-    /// exited: count [`exits`](Self::exits).
+    /// Finds the cluster at `rip` from the roles of its instructions. The first instruction need
+    /// not have exited: count [`exits`](Self::exits).
     ///
     /// Continues after a branch out of the cluster, as it is often not taken. If it is taken,
     /// execution leaves the cluster.
@@ -321,10 +321,10 @@ mod tests {
             let code = [b"\xee", between, b"\xee"].concat();
             assert_eq!(plain(&code, 32).exits, 1, "{between:x?}");
         }
-        // CMOVC, SETO, and XCHG with memory are no more than they look like.
+        // CMOVC, SETO and XCHG with memory use no other state, so they do not end a cluster.
         let code = b"\xee\x0f\x42\xc1\x0f\x90\xc0\x87\x08\xee";
         assert_eq!(plain(code, 32).instructions, 5);
-        // INSB may exit time and again.
+        // INSB may exit repeatedly.
         assert_eq!(plain(b"\x6c\xee", 32).exits, 0);
     }
 

@@ -23,7 +23,7 @@ pub(super) struct LoopIteration {
     pub(super) from: Vec<Fixup>,
 }
 
-/// Code out of line.
+/// A rarely executed path that is emitted out of line.
 pub(super) enum Cold {
     /// The interpreter executes instruction `op`; then, if possible, translated code continues at
     /// `resume`.
@@ -46,7 +46,8 @@ pub(super) enum Cold {
         flags: Flags,
         x87: LastX87Op,
     },
-    /// The range that `op` checks for its followers crosses a page, or its page cannot be accessed.
+    /// The range that `op` checks for later accesses crosses a page, or its page cannot be
+    /// accessed.
     Unshare { miss: Miss, op: usize },
     /// The unit is left after branch `op` in its rare direction.
     Leave {
@@ -60,7 +61,7 @@ pub(super) enum Cold {
     Return { from: Fixup, op: usize },
     /// The budget is too small for the whole unit.
     Budget { from: Fixup },
-    /// A link is not chained.
+    /// The exit path of a jump that is not yet chained to its target.
     Unchained { from: Fixup, link: usize },
 }
 

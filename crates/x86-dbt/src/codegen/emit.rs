@@ -19,7 +19,7 @@ pub(super) const S0: Reg = 14;
 /// Scratch between instructions.
 pub(super) const S1: Reg = 15;
 
-/// Conditions by their encoding.
+/// x86 condition codes.
 pub(super) const BELOW_EQUAL: u8 = 6;
 pub(super) const ABOVE: u8 = 7;
 pub(super) const ABOVE_EQUAL: u8 = 3;
@@ -28,7 +28,7 @@ pub(super) const NOT_EQUAL: u8 = 5;
 pub(super) const LESS: u8 = 12;
 pub(super) const GREATER_EQUAL: u8 = 13;
 
-/// Arithmetic by its number in the encoding.
+/// ALU operations, numbered as in the instruction encoding.
 #[derive(Clone, Copy)]
 pub(super) enum Alu {
     Add = 0,
@@ -49,21 +49,21 @@ pub(super) struct Fixup(pub(super) usize);
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Code {
     pub(crate) bytes: Vec<u8>,
-    /// Jumps to a known place: the offset of the displacement, and the target.
+    /// Resolved jumps: the offset of the displacement, and the target.
     pub(super) bound: Vec<(usize, usize)>,
-    /// Words that hold addresses near the guest's code: see [`super::moved`].
+    /// Relocations: words that hold addresses relative to the guest's RIP: see [`super::moved`].
     pub(super) addresses: PerOp<usize>,
     /// Like `addresses`, but in exits that also pass the number of their link or unit: the handler
     /// adds the distance by which the unit has moved.
     pub(super) exits: PerOp<usize>,
-    /// Half words that hold a [`super::site::Site`].
+    /// Offsets of the 32-bit fields that hold a [`super::site::Site`].
     pub(super) sites: PerOp<usize>,
-    /// An address near the guest's code does not take a word of its own, so that the code cannot
-    /// move.
+    /// The code is not relocatable: it embeds a guest RIP-relative address in less than a full
+    /// word.
     pub(super) is_fixed: bool,
 }
 
-/// Whether guest register `number` lives in the header.
+/// Whether guest register `number` is spilled to the frame header.
 pub(super) fn is_spilled(number: Reg) -> bool {
     matches!(number, 13..=15)
 }
@@ -177,7 +177,7 @@ impl Code {
         }
     }
 
-    /// `mov to, value`, which is an address near the guest's code.
+    /// `mov to, value`, for a relocatable guest RIP-relative address.
     pub(super) fn mov_address(&mut self, to: Reg, value: u64) {
         let start = self.here();
         self.mov_imm(to, value);
@@ -289,7 +289,7 @@ impl Code {
         }
     }
 
-    /// `lea to, [to + from]`: an addition that leaves the flags.
+    /// `lea to, [to + from]`: an addition that preserves the flags.
     pub(super) fn add_preserving_flags(&mut self, to: Reg, from: Reg) {
         debug_assert!(to & 7 != 5);
         self.put(&[
@@ -391,14 +391,14 @@ impl Code {
         self.store(S1, offset_of!(Header, flags));
     }
 
-    /// The carry flag from the header to the host's, which loses others.
+    /// Restores the carry flag from the frame header. Clobbers other host flags.
     pub(super) fn restore_carry(&mut self) {
         // bt dword, 8
         self.frame_sized(0, &[0x0f, 0xba], 4, offset_of!(Header, flags));
         self.put(&[8]);
     }
 
-    /// Flags from the header to the host's. Clobbers S1.
+    /// Restores the host's flags from the frame header. Clobbers S1.
     pub(super) fn restore_flags(&mut self) {
         self.mov(S1, RAX);
         self.frame_sized(0, &[0x0f, 0xb7], RAX, offset_of!(Header, flags));
@@ -408,12 +408,13 @@ impl Code {
     }
 }
 
-/// Bytes of a `mov` with a whole word.
+/// Length of a `mov` with a 64-bit immediate.
 const WORD_MOVE: usize = 10;
 
 /// Bytes of the jump that chains a link.
 pub(crate) const LINK_BYTES: usize = 5;
-/// A link: a [`NOP`] for that jump, and the exit that is taken until it is chained.
+/// Length of a link: a [`NOP`] that the chaining jump replaces, and the exit that is taken until it
+/// is chained.
 pub(crate) const WHOLE_LINK: usize = 2 * LINK_BYTES;
 /// A NOP that is [`LINK_BYTES`] long.
 pub(crate) const NOP: [u8; LINK_BYTES] = [0x0f, 0x1f, 0x44, 0, 0];

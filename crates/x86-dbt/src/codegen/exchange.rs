@@ -1,8 +1,8 @@
 //! Host registers for R13 to R15 in loops that use them much.
 //!
-//! Such a register changes places with one that the loop uses less, for as long as the loop runs.
-//! The loop is translated as if it had been written with the two names exchanged. They change back
-//! wherever the loop is left, and around each call of the interpreter.
+//! A spilled register borrows the host register of one that the loop uses less, while the loop
+//! runs. The loop is translated with the two names swapped. They are swapped back at each loop exit
+//! and around each call of the interpreter.
 
 use iced_x86::{
     FlowControl, Instruction, InstructionInfo, InstructionInfoFactory, OpKind, Register,
@@ -16,11 +16,12 @@ use super::written::Written;
 /// Estimated host instructions for a register in the header, each time it is read and written.
 const READ: u32 = 1;
 const WRITE: u32 = 2;
-/// The least saving in each iteration. Exchanging a pair and changing it back takes six.
+/// Minimum number of host instructions saved per iteration. Swapping a register pair and swapping
+/// it back takes six.
 const SAVING_MIN: u32 = 4;
 const RSP: Reg = 4;
 
-/// The registers that have changed places in a loop.
+/// The register pairs that are swapped while a loop runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Exchanges {
     /// Pairs of a guest register that is normally spilled to the header, and the guest register
@@ -35,7 +36,7 @@ pub(crate) struct Exchanges {
 struct Uses {
     /// For each register, the cost of spilling it to the header.
     costs: [u32; 16],
-    /// Registers that an instruction needs under their own name.
+    /// Registers that cannot be renamed, because an instruction requires them.
     fixed: [bool; 16],
 }
 
@@ -57,7 +58,7 @@ impl Exchanges {
         exchanges
     }
 
-    /// Whether `i`, instruction `op` of the unit, has another register than the guest wrote.
+    /// Whether `i`, instruction `op` of the unit, has a renamed register.
     pub(super) fn renames(&self, op: usize, i: &Instruction) -> bool {
         let is_paired = |number| self.pairs.iter().any(|&(a, b)| number == a || number == b);
         op < self.length && named(i).any(is_paired)
@@ -88,7 +89,7 @@ impl Exchanges {
 }
 
 impl Code {
-    /// Exchanges the values of each pair, or changes them back. Clobbers S0.
+    /// Swaps the values of each register pair, on loop entry or exit. Clobbers S0.
     pub(super) fn exchange(&mut self, exchanges: &Exchanges) {
         for &(spilled, host) in &exchanges.pairs {
             self.load(S0, spill_slot(spilled));
@@ -120,7 +121,7 @@ impl Uses {
         // AH to BH cannot be encoded together with a register from R8 on.
         let is_rigid = used().any(|used| is_high_byte(used) || is_implicit(gpr_number(used)));
         for number in used().map(gpr_number).chain(named(i)) {
-            // Some encodings name these three, and allow no other register.
+            // Some encodings require RAX, RCX or RDX, so these are never renamed.
             self.fixed[usize::from(number)] |= is_rigid || [RAX, RCX, RDX].contains(&number);
         }
         for number in named(i) {

@@ -30,13 +30,13 @@ pub(super) struct Flags {
 pub(super) struct Source {
     /// The instruction that set the flags.
     pub(super) op: usize,
-    /// A register operand that has changed since: its old value is in
+    /// A register operand that has changed since the flags were set: its old value is in
     /// [`crate::memory::layout::Header::operand`].
     pub(super) moved: Option<Register>,
 }
 
 impl Flags {
-    /// The state at the entry of every unit.
+    /// The location of the flags at the entry of every unit.
     pub(super) const ENTRY: Self = Self {
         host: false,
         header: true,
@@ -52,7 +52,7 @@ impl Flags {
         undefined: Undefined::NONE,
     };
 
-    /// The state at the second iteration of a loop.
+    /// The location of the flags at the second iteration of a loop.
     pub(super) fn left_to(source: Source) -> Self {
         Self {
             host: false,
@@ -94,8 +94,8 @@ impl Lowering<'_> {
         self.code.save_flags(undefined);
     }
 
-    /// Must come before `i`: saves the flags to the header if `i` would read undefined flags, or if
-    /// it could not be determined afterwards which flags are undefined. Clobbers S1.
+    /// Call before `i`: saves the flags to the header if `i` would read undefined flags, or if it
+    /// could not be determined afterwards which flags are undefined. Clobbers S1.
     pub(super) fn define_flags(&mut self, i: &Instruction) {
         if self.flags.host && self.flags.undefined.after(i).is_none() {
             self.spill_flags();
@@ -134,8 +134,8 @@ impl Lowering<'_> {
         }
     }
 
-    /// Must come before instruction `op`, and before its memory operand is looked up: saves the
-    /// count where [`Undefined::ByCount`] needs it. Clobbers S1.
+    /// Call before instruction `op`, and before its memory operand is looked up: saves the count
+    /// where [`Undefined::ByCount`] needs it. Clobbers S1.
     pub(super) fn keep_count(&mut self, op: usize, i: &Instruction) {
         if is_by_cl(i) {
             // Resolve undefined flags with the previously saved count before overwriting it.
@@ -168,7 +168,7 @@ impl Lowering<'_> {
         needs_operand(&self.guest.instructions[op]) && self.are_flags_live_at_clobber(op + 1)
     }
 
-    /// Whether later code relies on that copy.
+    /// Whether later code relies on the copy of the memory operand in the frame header.
     pub(super) fn keeps_operand(&self, op: usize) -> bool {
         !self.counts_edges && self.copies_operand(op)
     }
@@ -206,9 +206,9 @@ impl Lowering<'_> {
         }
     }
 
-    /// Must come before instruction `op`: if it changes registers from which the flags are
-    /// recomputed, the flags must be saved first. Returns whether they are dead instead, so that
-    /// only the checks of `op` still need their source.
+    /// Call before instruction `op`: if it changes registers from which the flags are recomputed,
+    /// the flags must be saved first. Returns whether they are dead instead, so that only the
+    /// checks of `op` still need their source.
     pub(super) fn keep_flags(&mut self, op: usize) -> bool {
         let Some(source) = self.flags.source else {
             return false;
@@ -235,8 +235,7 @@ impl Lowering<'_> {
         false
     }
 
-    /// Must come before instruction `op`, which changes registers from which the flags are
-    /// recomputed.
+    /// Call before instruction `op`, which changes registers from which the flags are recomputed.
     fn lose(&mut self, op: usize, source: Source, changed: &[Register]) {
         let is_wanted = match self.flags {
             Flags { header: true, .. } => false,
@@ -258,7 +257,7 @@ impl Lowering<'_> {
         }
     }
 
-    /// Must come after an instruction for which [`Self::keep_flags`] found the flags dead.
+    /// Call after an instruction for which [`Self::keep_flags`] found the flags dead.
     pub(super) fn drop_flags(&mut self) {
         self.flags = Flags::DEAD;
     }

@@ -48,10 +48,10 @@ impl GuestCode<'_> {
 pub(crate) struct Detail<'a> {
     /// Offset of the instruction in the block's bytes.
     pub(crate) start: usize,
-    /// As far as is known, it always jumps to the next instruction of the block, which lies
-    /// elsewhere.
+    /// As far as is known, this instruction always jumps to the next instruction of the block,
+    /// which lies elsewhere.
     pub(crate) is_joint: bool,
-    /// All ones in the bits that an address has.
+    /// Mask for the instruction's address size.
     pub(crate) address_mask: u64,
     /// Operand size in bytes.
     pub(crate) size: u8,
@@ -65,6 +65,6 @@ pub(crate) struct Detail<'a> {
     pub(crate) x87_opcode: u16,
     /// The instruction traps so often that the interpreter executes it.
     pub(crate) is_trapping: bool,
-    /// It is a branch that may be taken half of the time, as far as is known.
+    /// The instruction is a branch that may be taken half of the time, as far as is known.
     pub(crate) is_taken: bool,
 }

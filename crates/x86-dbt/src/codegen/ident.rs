@@ -46,7 +46,7 @@ impl Lowering<'_> {
     pub(super) fn ident_registers(&mut self, op: usize, i: &Instruction) {
         self.keep_count(op, i);
         self.prepare_flags(op, i);
-        // S0 comes last, as it may hold the distance of a shared check.
+        // S0 is used last, as it may hold the guest-to-host offset of a shared TLB check.
         self.keep(op, &[S1, S0]);
         self.settle_flags(op, i);
     }
@@ -69,7 +69,7 @@ impl Lowering<'_> {
             ..Access::read(ident.span, i)
         };
         let is_x87 = ident.registers == Registers::X87;
-        // These need the operand's own address in S0.
+        // The excluded instructions need the operand's own address in S0.
         if !(is_x87 || is_high_store(i) || self.copies_operand(op))
             && let Some((base, displacement)) = self.reach_beside(op, Operand::Memory, access)
         {
@@ -224,7 +224,7 @@ impl Lowering<'_> {
         Some(moved)
     }
 
-    /// Brings register `number`, which lives in the header, to one of the `free` ones for `i`.
+    /// Loads spilled guest register `number` into one of the `free` host registers for `i`.
     fn take_temp(
         &mut self,
         i: &Instruction,

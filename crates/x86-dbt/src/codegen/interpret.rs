@@ -30,13 +30,13 @@ impl Lowering<'_> {
     }
 }
 
-/// The end of each interpreter run by the instruction at which it starts: after it, or after its
-/// cluster.
+/// For each instruction, where an interpreter call that starts there ends: after the instruction,
+/// or after its cluster.
 pub(super) fn ends(simulated: &[bool], details: &[Detail]) -> PerOp<u8> {
     let after = |op: usize| u8::try_from(op + 1).expect("a block is short");
     let mut ends: PerOp<_> = (0..simulated.len()).map(after).collect();
     let mut first = 0;
-    // The run ends where the guest jumps elsewhere.
+    // An interpreter call ends at a guest jump.
     for part in details.split_inclusive(|detail| detail.is_joint) {
         let end = first + part.len();
         for cluster in clusters(&simulated[first..end], CLUSTERS) {

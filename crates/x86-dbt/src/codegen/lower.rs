@@ -60,7 +60,7 @@ pub(crate) struct Lowering<'a> {
     /// Pins of the current instruction that may hold another page.
     pub(super) repins: Few<Repin>,
     pub(super) shares: Shares,
-    /// The check of the current instruction that others share.
+    /// The current instruction's TLB check, if later accesses share it.
     pub(super) lead: Option<Lead>,
     /// The shared-check slot whose guest-to-host address offset is left in S0 by the current
     /// instruction. `previous_slot_in_s0` is the same for the previous instruction.
@@ -68,7 +68,7 @@ pub(crate) struct Lowering<'a> {
     pub(super) previous_slot_in_s0: Option<usize>,
     /// The unit branches back to its own start.
     pub(super) is_loop: bool,
-    /// The encoder cannot encode the current instruction with its operands moved.
+    /// The encoder cannot encode the current instruction with its operands remapped.
     pub(super) refused: bool,
     /// The unit counts coverage edges, and so may only be left in the middle if the interpreter
     /// completes it.
@@ -108,8 +108,8 @@ impl<'a> Lowering<'a> {
         let is_simulated = |class: &Class| *class == Class::Simulate;
         let untranslated = classes.iter().map(is_simulated).collect();
         for (class, detail) in classes.iter_mut().zip(&guest.details) {
-            // The target of a joint comes next: the interpreter would continue there even if the
-            // branch was not taken.
+            // In a joined block the branch target comes next: the interpreter would continue there
+            // even if the branch was not taken.
             if detail.is_joint {
                 if *class == Class::Jump {
                     *class = Class::Nothing;
@@ -250,7 +250,7 @@ impl<'a> Lowering<'a> {
         }
     }
 
-    /// All instructions, starting from the current state of the flags.
+    /// Emits all instructions, starting from the current state of the flags.
     pub(super) fn body(&mut self) {
         self.slot_in_s0 = None;
         let mut op = 0;
@@ -315,8 +315,8 @@ impl<'a> Lowering<'a> {
         self.code.bind(ready, here);
     }
 
-    /// Must come before translated code is left: updates the x87 pointers for the instructions
-    /// executed so far.
+    /// Call before translated code is left: updates the x87 pointers for the instructions executed
+    /// so far.
     pub(super) fn settle_x87(&mut self, latest: LastX87Op) {
         let Some((rip, opcode)) = latest else {
             return;
@@ -433,8 +433,7 @@ impl<'a> Lowering<'a> {
         }
     }
 
-    /// Moves the registers of a loop to their [other places](super::exchange), or back. Clobbers
-    /// S0.
+    /// Swaps a loop's [exchanged registers](super::exchange), or swaps them back. Clobbers S0.
     pub(super) fn exchange(&mut self) {
         self.code.exchange(&self.guest.exchanges);
     }

@@ -12,7 +12,7 @@ pub(crate) struct Lowered {
     /// Byte ranges of rarely executed code.
     pub(crate) cold: Few<Range<usize>>,
     pub(crate) links: Vec<Link>,
-    /// Instructions without a template.
+    /// Number of instructions that have no host code template.
     pub(crate) untranslated: usize,
 }
 
@@ -40,7 +40,7 @@ pub(crate) struct Mark {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LinkKind {
     Jump,
-    /// The target of a call, entered by a call of the host's.
+    /// The target of a guest call, entered by a host call.
     Call,
     /// The return address of a call, entered from any page.
     Return,

@@ -173,7 +173,8 @@ impl Code {
         self.scaled(0x8f, 0, (S1, 3), code);
     }
 
-    /// `mov qword [rsp + offset], value`, which is an address near the guest's code. Clobbers S1.
+    /// `mov qword [rsp + offset], value`, which is a relocatable guest RIP-relative address.
+    /// Clobbers S1.
     pub(super) fn store_address(&mut self, offset: usize, value: u64) {
         if let Ok(short) = i32::try_from(value.cast_signed()) {
             self.frame(&[0xc7], 0, offset);
@@ -196,7 +197,7 @@ impl Code {
         self.frame_sized(0, &[0xff], 2, offset);
     }
 
-    /// `opcode reg, [rsp + place]`, of 64 bits.
+    /// `opcode reg, [rsp + place]`, 64-bit.
     fn below_frame(&mut self, opcode: u8, reg: Reg, place: i8) {
         self.put(&[
             0x48 | (reg >> 3) << 2,

@@ -28,11 +28,11 @@ const KEPT_OPERAND: At = At {
 /// How the flags are recomputed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Remake {
-    /// CMP and TEST: execute it once more.
+    /// CMP and TEST: repeat the instruction.
     Repeat,
     /// AND, OR and XOR, and TEST of a register with itself: a TEST of the result.
     Test,
-    /// ADD and SUB: undo it, and execute it once more.
+    /// ADD and SUB: undo the operation, then repeat it.
     Undo,
     /// INC and DEC: like `Undo`, with the carry flag from the header.
     Count,
@@ -69,13 +69,13 @@ pub(super) fn is_remade(i: &Instruction) -> bool {
     Remake::of(i).is_some()
 }
 
-/// Whether the memory operand that `i` reads must be saved to the header for this.
+/// Whether the memory operand that `i` reads must be saved to the header to recompute the flags.
 pub(super) fn needs_operand(i: &Instruction) -> bool {
     let reads = i.op_kinds().any(|kind| kind == OpKind::Memory);
     reads && matches!(Remake::of(i), Some(Remake::Repeat | Remake::Undo))
 }
 
-/// Whether this needs more than the registers.
+/// Whether recomputing the flags needs values saved in the frame header.
 pub(super) fn needs_header(i: &Instruction) -> bool {
     needs_operand(i) || matches!(Remake::of(i), Some(Remake::Count | Remake::Shift))
 }

@@ -49,7 +49,7 @@ impl Lowering<'_> {
             && matches!(segment, Register::ES | Register::SS | Register::DS)
     }
 
-    /// 64-bit code has no limits, and two bases.
+    /// 64-bit code has no segment limits, and only FS and GS have a base.
     fn add_base(&mut self, segment: Register) {
         let base = match segment {
             Register::FS => offset_of!(Header, fs_base),

@@ -1,10 +1,10 @@
 //! Check sharing: of several accesses near each other through one register, only one looks up the
 //! TLB.
 //!
-//! The first access, the leader, checks the whole stretch, and saves the distance from guest to
-//! host addresses in a slot of the header. The followers add that distance. If the stretch crosses
-//! a page boundary, the unit is left for one in which each access is checked alone. If the page is
-//! not in the TLB, the leader is interpreted first.
+//! The first access, the leader, checks the whole range, and saves the distance from guest to host
+//! addresses in a slot of the header. The followers add that distance. If the range crosses a page
+//! boundary, the unit is left for one in which each access is checked alone. If the page is not in
+//! the TLB, the leader is interpreted first.
 
 use core::mem::offset_of;
 
@@ -72,7 +72,7 @@ pub(super) struct Lead {
     access: Access,
 }
 
-/// How a leader finds its page.
+/// How the first access of a shared TLB check finds its page.
 #[derive(Clone, Copy, Debug)]
 enum PageLookup {
     Tlb(Miss),
@@ -179,7 +179,7 @@ impl Lowering<'_> {
                 } else {
                     PageLookup::Tlb(self.fill_slot(stretch))
                 };
-                // The code out of line comes back with the distance in S0, too.
+                // The slow path also returns with the guest-to-host offset in S0.
                 self.slot_in_s0 = Some(stretch.slot);
                 self.lead = Some(Lead {
                     way,
@@ -191,9 +191,9 @@ impl Lowering<'_> {
         true
     }
 
-    /// The linear address of an access without an index, or the address `below` bytes before it, to
-    /// S0, or added to S0. Both are a 32-bit displacement from the register, which [`Values`]
-    /// guarantees. Clobbers S1.
+    /// Loads into S0, or adds to it, the linear address of an access without an index, or the
+    /// address `below` bytes before that. Both are a 32-bit displacement from the register, which
+    /// [`Values`] guarantees. Clobbers S1.
     pub(super) fn near(&mut self, access: Access, below: u64, add: bool) {
         let displacement = access.displacement.wrapping_sub(below);
         let (base, displacement) = if access.base == Register::RIP {
@@ -259,7 +259,7 @@ impl Lowering<'_> {
             PageLookup::Stack(repin) => self.repin_stack(repin),
         };
         self.handle_miss(miss);
-        // An offset in the page, or all ones.
+        // S0 is a page offset, or all ones after a miss.
         self.code.test(S0, 8);
         self.code.jcc(GREATER_EQUAL)
     }
@@ -290,7 +290,7 @@ fn place_of(slot: usize) -> usize {
     offset_of!(Header, shares) + slot * size_of::<u64>()
 }
 
-/// Finds a leader for each access that can have one.
+/// Assigns each access, where possible, to an earlier one whose TLB check it can share.
 fn share(seen: &[RelativeAccess]) -> PerOp<(usize, Operand, Share)> {
     let mut shares: PerOp<(usize, Operand, Share)> = PerOp::new();
     let mut taken = PerOp::from_elem(false, seen.len());

@@ -18,7 +18,7 @@ impl Split {
         Self { code, cold }
     }
 
-    /// Bytes of the hot part and of the cold one.
+    /// Lengths of the hot and the cold code, in bytes.
     pub(crate) fn lengths(&self) -> (usize, usize) {
         let cold = self.cold.iter().map(Range::len).sum();
         (self.code.here() - cold, cold)
@@ -37,8 +37,8 @@ impl Split {
         u32::try_from(place).expect("the arena's offsets have 32 bits")
     }
 
-    /// The code cache offsets of words that hold addresses near the guest's code; `None` if the
-    /// code contains other addresses and cannot move.
+    /// The code cache offsets of words that hold guest RIP-relative addresses; `None` if the code
+    /// contains other addresses and cannot move.
     pub(crate) fn addresses(&self, at: Parts) -> Option<impl Iterator<Item = u32>> {
         let addresses = self.code.addresses.iter();
         (!self.code.is_fixed).then(|| addresses.map(move |&word| self.place(word, at)))
@@ -54,7 +54,7 @@ impl Split {
         }
     }
 
-    /// The hot and the cold bytes, with their jumps adjusted to the places in `at`.
+    /// The hot and the cold bytes, with their jumps adjusted to the offsets in `at`.
     pub(crate) fn bytes(mut self, at: Parts) -> (Vec<u8>, Vec<u8>) {
         for (from, target) in std::mem::take(&mut self.code.bound) {
             let (from_place, target) = (self.place(from, at), self.place(target, at));

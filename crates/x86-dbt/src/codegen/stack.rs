@@ -24,8 +24,8 @@ pub(super) fn stack_word(i: &Instruction) -> u8 {
 }
 
 impl Lowering<'_> {
-    /// The host address of the word that `op` pushes or pops, to S0, or exits to the interpreter.
-    /// Clobbers S1 and the flags.
+    /// Loads the host address of the word that `op` pushes or pops into S0, or exits to the
+    /// interpreter. Clobbers S1 and the flags.
     pub(super) fn reach_stack(&mut self, op: usize, access: Access) {
         if !self.reach_shared(op, Operand::Stack, access) {
             self.near(access, 0, false);

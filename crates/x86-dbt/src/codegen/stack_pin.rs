@@ -1,6 +1,6 @@
-//! The page of the stack of 64-bit code: one for programs, one for their kernel, each in a few
-//! words next to the header. Most accesses are to the stack, and this check takes half the bytes of
-//! a TLB lookup.
+//! One-page TLB entries for the stack of 64-bit code: one for user mode, one for the kernel, each
+//! in a few words next to the header. Most accesses are to the stack, and this check takes half the
+//! bytes of a TLB lookup.
 
 use core::mem::offset_of;
 
@@ -13,7 +13,7 @@ use crate::memory::layout::{Bank, Header, REACH, STACK_PINS, StackPin};
 const SUPERVISOR: u8 = Bank::Supervisor as u8;
 const USER: u8 = Bank::User as u8;
 
-/// An access to another page than the pinned one, out of line.
+/// Slow path for a stack access outside the cached stack page.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RepinStack {
     from: Fixup,

@@ -1,5 +1,5 @@
-//! REP STOS and REP MOVS that stay in one page on each side: executed by the host's own
-//! instruction.
+//! REP STOS and REP MOVS whose source and destination each stay in one page: executed by the host's
+//! own instruction.
 
 use core::mem::offset_of;
 
@@ -86,7 +86,7 @@ impl Lowering<'_> {
         self.code.store(S1, BYTES);
     }
 
-    /// Loads the host address of one side into S0, if all of it is in one page.
+    /// Loads the host address of the source or destination into S0, if all of it is in one page.
     fn text_at(&mut self, pointer: Reg, (register, segment): (Register, Register), write: bool) {
         if self.is_wide() {
             self.code.mov(S0, pointer);

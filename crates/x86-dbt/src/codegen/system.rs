@@ -13,7 +13,7 @@ use super::unit::Mode;
 use crate::flags::{DF, IF};
 use crate::memory::layout::{Bank, Header};
 
-/// The effect of such an instruction if the privilege allows it.
+/// The effect of a system instruction if the privilege allows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum System {
     /// CLI, CLD.
@@ -35,14 +35,14 @@ pub(super) enum System {
     Return,
 }
 
-/// `i` as one of these, if it needs no check of the privilege in `mode`.
+/// Classifies `i` as a system instruction, if it needs no check of the privilege in `mode`.
 pub(super) fn system(i: &Instruction, mode: Mode) -> Option<System> {
     let supervisor = [Bank::Supervisor, Bank::SupervisorAc].map(|bank| bank as u8);
     let is_ring0 = supervisor.contains(&mode.bank());
     const FS_BASE: usize = offset_of!(Header, fs_base);
     const GS_BASE: usize = offset_of!(Header, gs_base);
     Some(match i.code() {
-        // These exist in 64-bit code only.
+        // The FSGSBASE instructions exist in 64-bit code only.
         Opcode::Rdfsbase_r32 | Opcode::Rdfsbase_r64 => System::ReadBase(FS_BASE),
         Opcode::Rdgsbase_r32 | Opcode::Rdgsbase_r64 => System::ReadBase(GS_BASE),
         Opcode::Wrfsbase_r32 | Opcode::Wrfsbase_r64 => System::WriteBase(FS_BASE),
@@ -131,7 +131,8 @@ impl Lowering<'_> {
             .alu_frame_imm(Alu::Or, offset_of!(Header, system), mask(IF));
     }
 
-    /// All of RFLAGS; the status flags are in the header, too. Clobbers `scratch` and the flags.
+    /// Loads all of RFLAGS; the status flags are in the header, too. Clobbers `scratch` and the
+    /// flags.
     pub(super) fn load_rflags(&mut self, to: Reg, scratch: Reg) {
         // As `status` does: AH has five of the six flags, AL the overflow flag.
         let image = offset_of!(Header, flags);

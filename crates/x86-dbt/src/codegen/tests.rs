@@ -57,7 +57,7 @@ fn guest_registers_map_to_host_except_rsp() {
     // add rax, rbx; add rsp, 8; jmp 0x2000
     let lowered = lower(b"\x48\x01\xd8\x48\x83\xc4\x08\xe9\xf4\x0f\x00\x00");
     let host = decode(&lowered.code.bytes, 0);
-    // The additions in memory belong to the budget.
+    // Additions to memory only update the instruction budget.
     let is_sum =
         |i: &&Instruction| i.mnemonic() == Mnemonic::Add && i.op0_kind() == OpKind::Register;
     let sums = host.iter().filter(is_sum);

@@ -1,4 +1,4 @@
-//! Transfers: direct ones become links, indirect ones go through a jump cache.
+//! Control transfers: direct ones become links, indirect ones go through a jump cache.
 //!
 //! A call becomes a call of the host, too, and the callee records the return address in the return
 //! cache. A return that finds it there is predicted by the host's return stack. The page after a
@@ -111,7 +111,7 @@ impl Lowering<'_> {
         self.settle_x87(self.x87);
         let at_hand = self.push_return(op, word, back);
         let slot = self.expect_return(back, at_hand);
-        // `take_return` stores the host's return address there.
+        // `take_return` stores the host's return address in this return cache slot.
         self.code.mov_imm(S1, slot as u64);
         self.link_as(i.near_branch_target(), LinkKind::Call);
         self.link_as(back, LinkKind::Return);
@@ -264,7 +264,7 @@ impl Lowering<'_> {
         self.code.jump_frame(offset_of!(Header, temporary));
     }
 
-    /// The target of an indirect transfer, to S0.
+    /// Loads the target of an indirect jump or call into S0.
     pub(super) fn indirect_target(&mut self, op: usize, i: &Instruction) {
         if i.op_kind(0) == OpKind::Memory {
             let size = i.memory_size().size() as u8;

@@ -10,22 +10,23 @@ use super::system::System;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Treatment {
-    /// The same instruction, on the same registers.
+    /// The host executes the instruction unchanged.
     Same,
-    /// The same, except for registers that the host's code uses itself: RSP and R13 to R15. In a
-    /// loop, others may change places with the last three.
+    /// The host executes the instruction with RSP and R13 to R15 remapped, as host code uses them
+    /// itself. In a loop, other registers may be swapped with R13 to R15.
     Moved,
-    /// The same, once its address is found in the TLB.
+    /// The host executes the instruction after a TLB lookup of its address.
     Checked,
     /// No code is generated.
     Dropped,
-    /// Other instructions with the same effect on the guest's processor, and none on the host's.
+    /// Replaced by instructions with the same effect on the guest's processor, and none on the
+    /// host's.
     Replaced,
     /// A jump to another block's host code.
     Linked,
-    /// The interpreter executes it: there is no template for it.
+    /// The instruction is interpreted, because it has no host code template.
     Interpreted,
-    /// The interpreter executes it, since it often accessed devices or traced pages.
+    /// The instruction is interpreted, since it often accessed devices or traced pages.
     Adapted,
 }
 

@@ -32,7 +32,7 @@ impl Undefined {
         use Mnemonic as M;
         let changed = changed_flags(i);
         let new = undefined_flags(i);
-        // INC and DEC leave the carry flag, which is saved unchanged to recompute theirs.
+        // INC and DEC leave the carry flag, which is saved unchanged to recompute their flags.
         let carries = matches!(i.mnemonic(), M::Inc | M::Dec);
         let read = rflags(i.rflags_read()) | if carries { CF } else { 0 };
         match self {
@@ -69,8 +69,8 @@ fn changed_flags(i: &Instruction) -> u64 {
     }
 }
 
-/// The status flags that `i` changes with such a count in CL, and those of them that a host may set
-/// differently than this crate.
+/// The status flags that `i` changes with the given count in CL, and those of them that a host may
+/// set differently than this crate.
 pub(crate) fn outcome(i: &Instruction, cl: u8) -> (u64, u64) {
     let changed = changed_flags(i);
     let undefined = match i.mnemonic() {
@@ -110,7 +110,7 @@ impl Code {
                 self.test_count(mask);
                 let none = self.jcc(EQUAL);
                 self.clear_flags(flags & !OF);
-                // Counts above 1.
+                // Handle shift counts above 1.
                 self.test_count(mask & !1);
                 let one = self.jcc(EQUAL);
                 self.clear_flags(OF);

@@ -41,7 +41,7 @@ impl Mode {
         Self(bank as u8 | floats | (shape as u8) << SHAPE)
     }
 
-    /// The mode of this [number](Self::number).
+    /// The translation mode with this [number](Self::number).
     pub(crate) fn numbered(number: u64) -> Option<Self> {
         let number = u8::try_from(number).ok()?;
         (usize::from(number) < MODES).then_some(Self(number))

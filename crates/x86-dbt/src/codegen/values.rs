@@ -37,8 +37,8 @@ impl Values {
         }
     }
 
-    /// The accesses of `i` in the order of its checks: the place, the number of bytes, and whether
-    /// it writes.
+    /// The accesses of `i` in the order of its checks: the address, the number of bytes, and
+    /// whether it writes.
     pub(super) fn accesses(
         &self,
         i: &Instruction,
@@ -66,7 +66,7 @@ impl Values {
         .flatten()
     }
 
-    /// The place of the memory operand, if it has neither a segment base nor an index.
+    /// The address of the memory operand, if it has neither a segment base nor an index.
     fn memory(&self, i: &Instruction) -> Option<Place> {
         if matches!(i.memory_segment(), Register::FS | Register::GS)
             || i.memory_index() != Register::None
@@ -85,7 +85,7 @@ impl Values {
         (base.is_gpr64() && is_near).then(|| self.registers[base.number()].moved(displacement))
     }
 
-    /// Executes `i`.
+    /// Updates the tracked register values for `i`.
     pub(super) fn step(
         &mut self,
         i: &Instruction,

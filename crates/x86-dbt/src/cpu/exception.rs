@@ -27,7 +27,7 @@ pub enum Vector {
 /// An exception an instruction raised.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Exception {
-    /// Which exception.
+    /// The exception vector.
     pub vector: Vector,
     /// The error code, for the vectors that push one.
     pub error: Option<u16>,
@@ -38,7 +38,7 @@ pub struct Exception {
 pub(crate) enum Origin {
     /// INT n, INT3, INTO: the gate's DPL counts.
     Software,
-    /// INT1 and interrupts from outside.
+    /// INT1 and external interrupts.
     External,
     /// A fault: RIP is the instruction that raised it.
     Fault,
@@ -66,7 +66,7 @@ impl Exception {
         }
     }
 
-    /// Whether it belongs to the contributory class of Intel SDM volume 3, table 6-4.
+    /// Whether the exception belongs to the contributory class of Intel SDM volume 3, table 6-4.
     fn is_contributory(self) -> bool {
         matches!(
             self.vector,

@@ -45,7 +45,7 @@ pub(crate) struct SystemRegisters {
 #[derive(Debug)]
 pub(crate) struct Derived {
     pub(crate) mode: Mode,
-    /// 16, 32 or 64.
+    /// The code size: 16, 32 or 64 bits.
     pub(crate) code_bits: u8,
     pub(crate) bank: Bank,
     /// Segments that need no check, by bit: all in 64-bit mode, flat writable ones elsewhere.
@@ -71,7 +71,7 @@ pub(crate) struct RunState {
     pub(crate) system_calls: u64,
     /// The platform has no interrupt pending.
     pub(crate) quiet: bool,
-    /// The platform's latest answer about its time-stamp counter.
+    /// The TSC parameters that the platform last reported.
     pub(crate) steady_tsc: Option<SteadyTsc>,
     /// PAUSE is the last instruction of a run.
     pub(crate) pause_ends_run: bool,
@@ -79,7 +79,7 @@ pub(crate) struct RunState {
     pub(crate) paused: bool,
     /// The interpreter's latest transfer, if it was a call and no translated code has run since.
     pub(crate) call: Call,
-    /// Set in a processor whose platform has all memory, by linear address.
+    /// Set if all memory accesses go to the platform, by linear address.
     pub(crate) linear: Option<LinearAccess>,
 }
 
@@ -88,7 +88,7 @@ pub(crate) struct RunState {
 pub(crate) enum Call {
     #[default]
     None,
-    /// At an address that is part of the instruction.
+    /// A direct call, whose target is encoded in the instruction.
     Direct,
     Indirect,
 }
@@ -109,7 +109,7 @@ pub(crate) struct InstructionState {
     pub(crate) io: Box<NativeIo>,
 }
 
-/// Observers from outside. They do not affect the guest.
+/// External observers, such as debuggers. They do not affect the guest.
 #[derive(Default)]
 pub(crate) struct Observers {
     pub(crate) watch: Watch,
@@ -120,7 +120,7 @@ pub(crate) struct Observers {
 }
 
 impl SystemRegisters {
-    /// After a reset (Intel SDM volume 3, table 10-1).
+    /// The system registers after a reset (Intel SDM volume 3, table 10-1).
     pub(super) fn reset() -> Self {
         let table = TableRegister {
             base: 0,

@@ -295,9 +295,9 @@ impl Cpu {
     }
 
     /// Sets whether PAUSE ends a [run](Self::run), which returns
-    /// [`Exit::Deadline`](crate::Exit::Deadline) after it: for processors that take turns, of which
-    /// one waits for another. The default is `false`. The first call makes translated code check at
-    /// each PAUSE; later calls are cheap.
+    /// [`Exit::Deadline`](crate::Exit::Deadline) after it: for time-sliced vCPUs, of which one may
+    /// spin on another. The default is `false`. The first call makes translated code check at each
+    /// PAUSE; later calls are cheap.
     pub fn set_pause_exit(&mut self, ends_run: bool) {
         self.run.pause_ends_run = ends_run;
         if ends_run {

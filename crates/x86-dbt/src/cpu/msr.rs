@@ -9,7 +9,7 @@ use super::segment::{FS, GS};
 use crate::memory::pages::PAGE;
 use crate::platform::Platform;
 
-/// Registers that hold a value of their own.
+/// The MSRs whose values are stored in the vCPU.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Msrs {
     pub(crate) star: u64,
@@ -57,7 +57,7 @@ const FS_BASE: u32 = 0xc000_0100;
 const GS_BASE: u32 = 0xc000_0101;
 const KERNEL_GS_BASE: u32 = 0xc000_0102;
 const TSC_AUX: u32 = 0xc000_0103;
-/// The features that it controls do not exist. Hypervisors read it at each entry.
+/// The features that this MSR controls are not implemented. Hypervisors read it at each entry.
 const DEBUGCTL: u32 = 0x1d9;
 const VM_CR: u32 = 0xc001_0114;
 const VM_HSAVE_PA: u32 = 0xc001_0117;
@@ -208,7 +208,7 @@ impl Cpu {
             MTRR_DEF_TYPE if Msrs::is_mtrr_default(value) => {
                 self.system.msr.mtrr_default = value;
             }
-            // The features that it controls cannot be changed.
+            // The features that this MSR controls cannot be changed.
             MISC_ENABLE if self.cpuid.vendor() == Vendor::Intel => {}
             BIOS_SIGN_ID | MCG_STATUS => {}
             DEBUGCTL if self.cpuid.has_svm() || self.cpuid.has_vmx() => {}

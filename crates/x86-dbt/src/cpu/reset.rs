@@ -1,4 +1,4 @@
-//! INIT and start-up IPIs: how a machine starts and stops its further processors.
+//! INIT and start-up IPIs: how a machine starts and stops its APs.
 
 use super::control::{CR0_CD, CR0_ET, CR0_NW, DR6_FIXED, DR7_FIXED};
 use super::events::EVENT_POLL;
@@ -11,9 +11,9 @@ impl Cpu {
     /// time-stamp counter and most MSRs are unchanged. Intel SDM volume 3, table 10-1; AMD APM
     /// volume 2, table 14-1 for EFER.
     ///
-    /// The bootstrap processor continues at the reset vector. Any other waits for a start-up
-    /// message, which the caller must track: it must not [run](Self::run) the processor before it
-    /// has [started](Self::start_up) it.
+    /// The bootstrap processor continues at the reset vector. Any other waits for a start-up IPI,
+    /// which the caller must track: it must not [run](Self::run) the processor before it has
+    /// [started](Self::start_up) it.
     pub fn init(&mut self) {
         self.regs = [0; 32];
         self.regs[2] = u64::from(self.cpuid.signature());
@@ -52,8 +52,8 @@ impl Cpu {
         self.mode_changed();
     }
 
-    /// A start-up message with `vector`, for a processor that waits after INIT: it starts in real
-    /// mode at the beginning of page `vector`. Intel SDM volume 3, 9.4.4.
+    /// Delivers a start-up IPI with `vector`, for a processor that waits after INIT: it starts in
+    /// real mode at the beginning of page `vector`. Intel SDM volume 3, 9.4.4.
     pub fn start_up(&mut self, vector: u8) {
         let base = u64::from(vector) << 12;
         self.system.seg[usize::from(CS)] = Segment {

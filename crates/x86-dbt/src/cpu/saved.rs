@@ -1,5 +1,5 @@
-//! A processor as plain data, and back: everything that its further execution depends on, including
-//! state that no program can read.
+//! Saves and restores a vCPU as plain data: everything that its further execution depends on,
+//! including state that no program can read.
 
 use super::Cpu;
 use super::control::CR4_PCIDE;
@@ -21,7 +21,7 @@ pub use invalid::InvalidState;
 pub(crate) use tlb::put_back;
 pub use tlb::{SavedSpace, SavedTlb, SavedTranslation};
 
-/// All of a processor except its memory, as [`Cpu::save`] returns and [`Cpu::restore`] takes it.
+/// The complete vCPU state, without memory, as [`Cpu::save`] returns and [`Cpu::restore`] takes it.
 ///
 /// In addition to the registers that programs see, which are in [`State`], it holds pending events,
 /// and the address translations looked up since the guest last flushed them. All fields are public,
@@ -30,7 +30,7 @@ pub use tlb::{SavedSpace, SavedTlb, SavedTranslation};
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub struct SavedCpu {
-    /// The registers.
+    /// The architectural registers.
     pub state: State,
     /// [`Cpu::ticks`].
     pub ticks: u64,
@@ -106,7 +106,7 @@ impl SavedCpu {
 impl Cpu {
     /// Everything that this processor's further execution depends on, as plain data.
     ///
-    /// It changes nothing here, and may be called between any two [runs](Self::run) or
+    /// Saving does not change the vCPU, and is possible between any two [runs](Self::run) or
     /// [steps](Self::step). The same place in a program can be saved in two ways: `run` may have
     /// delivered an interrupt that its last instruction brought, which `step` leaves to the next.
     /// To compare saved processors, first call `run` with a budget of 0 on each: it executes no
@@ -179,7 +179,7 @@ impl Cpu {
         let RunState {
             partial_reps,
             pause_ends_run,
-            // About the latest run, not the next.
+            // Describes the previous run and does not affect the next.
             paused: _,
             // The platform is asked again when a run begins.
             deadline: _,
@@ -187,9 +187,9 @@ impl Cpu {
             quiet: _,
             steady_tsc: _,
             call: _,
-            // A counter of this processor, like its others.
+            // Statistics are not saved.
             system_calls: _,
-            // Belongs to the type that owns such a processor.
+            // Used only by `InstructionUnit`.
             linear: _,
         } = run;
         let Msrs {
@@ -240,9 +240,9 @@ impl Cpu {
 
     /// Makes this processor continue as the saved one would have.
     ///
-    /// It must have been [made](Self::new) with an equal [`Cpuid`](crate::Cpuid), and over RAM with
-    /// the same contents as when the other was saved; if RAM changes after a processor has run,
-    /// call [`memory_written`](Self::memory_written). Counters, an observer and
+    /// This vCPU must have been [made](Self::new) with an equal [`Cpuid`](crate::Cpuid), and over
+    /// RAM with the same contents as when the other was saved; if RAM changes after a processor has
+    /// run, call [`memory_written`](Self::memory_written). Counters, an observer and
     /// [`set_translation`](Self::set_translation) are not changed.
     ///
     /// # Errors
@@ -381,5 +381,5 @@ fn pcid(state: &State) -> u16 {
     }
 }
 
-/// More would soon overflow; this is already centuries of execution.
+/// Maximum saved tick count, to prevent overflow. It allows for centuries of execution.
 const TICKS_MAX: u64 = 1 << 62;

@@ -169,8 +169,8 @@ impl Cpu {
         self.set_registers(&state.registers);
     }
 
-    /// `state` with the values that this processor supports. A guest of a guest can have paging in
-    /// real mode. AMD APM volume 2, 15.19.
+    /// `state` with the values that this processor supports. A nested guest can have paging in real
+    /// mode. AMD APM volume 2, 15.19.
     pub(crate) fn accepted(&self, state: &State, in_guest: bool) -> State {
         let mut state = state.clone();
         state.cr0 = state.cr0 & CR0_KNOWN | CR0_ET;

@@ -40,7 +40,7 @@ impl Cpu {
         })
     }
 
-    /// Replaces this part. [`set_state`](Self::set_state) does not change it.
+    /// Replaces the vector state. [`set_state`](Self::set_state) does not change it.
     ///
     /// # Errors
     ///

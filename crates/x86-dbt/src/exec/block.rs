@@ -51,15 +51,15 @@ pub(crate) const INSTRUCTION_MAX: usize = 15;
 /// If one run always jumps to the next, several form one block: see [`joined`].
 pub(crate) struct Block {
     pub(crate) page: Rc<MappedPage>,
-    /// Offset of its start in the page.
+    /// Page offset of the block's first instruction.
     offset: u16,
     /// Shared by blocks of the same bytes at several linear addresses.
     pub(crate) ops: Rc<[Op]>,
-    /// Instructions after which the next one is elsewhere on the page, a bit each.
+    /// Bitmap of the instructions whose successor in the block is not adjacent in memory.
     joints: u64,
-    /// Bytes of code.
+    /// Length of the guest code in bytes.
     len: u64,
-    /// The page into which its only instruction crosses.
+    /// The page into which the block's only instruction crosses.
     second_page: Option<Rc<MappedPage>>,
     valid: Cell<bool>,
     /// Number of times that the block was looked up for execution.
@@ -70,10 +70,10 @@ pub(crate) struct Block {
     trapping: Cell<u64>,
     /// Instructions after which the interpreter continued elsewhere, a bit each.
     left_after: Cell<u64>,
-    /// The highest number of its instructions that the interpreter has reached, including one after
-    /// the last that has run.
+    /// The highest number of the block's instructions that the interpreter has reached, including
+    /// one after the last that has run.
     reached: Cell<u8>,
-    /// Its translations by [`crate::codegen::unit::Mode`].
+    /// The block's translations by [`crate::codegen::unit::Mode`].
     units: [UnitCell; VARIANTS],
     /// The translation for places where accesses cannot share a check.
     alone: UnitCell,
@@ -81,7 +81,7 @@ pub(crate) struct Block {
     is_short: Cell<bool>,
     /// The block has been the target of a call.
     is_called: Cell<bool>,
-    /// Whether its bytes were at another linear address before.
+    /// Whether the block's bytes were at another linear address before.
     is_moved: bool,
     /// The pattern from which translations of these bytes at other linear addresses are made.
     pattern: OnceCell<Rc<Pattern>>,
@@ -215,7 +215,7 @@ impl Block {
         self.page.key(self.offset)
     }
 
-    /// The linear address of its first instruction.
+    /// The linear address of the block's first instruction.
     pub(crate) fn linear(&self) -> u64 {
         self.page.linear() + u64::from(self.offset)
     }
@@ -226,7 +226,7 @@ impl Block {
         i64::from(self.ops[op].start.cast_signed()).cast_unsigned()
     }
 
-    /// RIP at its first instruction.
+    /// RIP at the block's first instruction.
     pub(crate) fn rip(&self) -> u64 {
         if self.page.code_bits() == 64 {
             self.linear()
@@ -235,12 +235,12 @@ impl Block {
         }
     }
 
-    /// The jump cache's key for jumps to its first instruction.
+    /// The jump cache's key for jumps to the block's first instruction.
     pub(crate) fn entry(&self) -> u64 {
         self.entry_at(self.rip())
     }
 
-    /// The jump cache's key for jumps to `rip` in its code segment.
+    /// The jump cache's key for jumps to `rip` in the block's code segment.
     pub(crate) fn entry_at(&self, rip: u64) -> u64 {
         entry(self.page.base(), rip)
     }
@@ -253,7 +253,7 @@ impl Block {
         self.len as usize
     }
 
-    /// The physical page that its only instruction crosses into.
+    /// The physical page that the block's only instruction crosses into.
     pub(crate) fn second_page(&self) -> Option<u64> {
         self.second_page.as_ref().map(|page| page.gpa())
     }
@@ -263,7 +263,7 @@ impl Block {
         self.second_page.as_deref()
     }
 
-    /// Bytes before the end of its first page.
+    /// Number of the block's bytes that lie in its first page.
     pub(crate) fn len_in_first_page(&self) -> u64 {
         self.len.min(PAGE - u64::from(self.offset))
     }
@@ -277,7 +277,7 @@ impl Block {
         self.heat.get()
     }
 
-    /// Counts one more run; returns the number before.
+    /// Increments the block's execution count; returns the previous count.
     pub(crate) fn warm(&self) -> u32 {
         self.heat.replace(self.heat.get().saturating_add(1))
     }
@@ -305,7 +305,8 @@ impl Block {
         self.trapping.get()
     }
 
-    /// Records that the interpreter has run `done` of its instructions and continued at `rip`.
+    /// Records that the interpreter has run `done` of the block's instructions and continued at
+    /// `rip`.
     #[inline]
     pub(crate) fn note_way(&self, done: usize, rip: u64) {
         let last = done.wrapping_sub(1);
@@ -342,17 +343,17 @@ impl Block {
         self.left_after.get()
     }
 
-    /// Whether its bytes were at another linear address before, and may soon be at a third.
+    /// Whether the block's bytes were at another linear address before, and may soon be at a third.
     pub(crate) fn is_moved(&self) -> bool {
         self.is_moved
     }
 
-    /// The pattern for its translation, if it was translated at another linear address.
+    /// The block's relocatable host code, if it was translated at another linear address.
     pub(crate) fn pattern(&self) -> Option<&Pattern> {
         self.pattern.get().map(Rc::as_ref)
     }
 
-    /// Keeps the first pattern.
+    /// Stores relocatable host code for the block, unless it already has some.
     pub(crate) fn keep_pattern(&self, pattern: Pattern) {
         self.pattern.get_or_init(|| Rc::new(pattern));
     }
@@ -438,7 +439,8 @@ impl Cpu {
             || u64::from(self.system.seg[usize::from(CS)].limit) >= self.rip + block.len - 1
     }
 
-    /// Ends the run after this instruction if other processors must be notified of code first.
+    /// Ends the run after this instruction if other processors must be notified of newly decoded
+    /// code first.
     fn stop_for_others(&mut self) {
         if self.blocks.holder.is_urgent() {
             self.events |= EVENT_STOP;

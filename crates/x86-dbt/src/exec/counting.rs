@@ -115,7 +115,8 @@ impl Cpu {
         self.observers.counting.stops_at_clock = stops;
     }
 
-    /// Must come before CPUID changes a register.
+    /// Stops the run if the CPUID leaf is the marker leaf. Call before CPUID overwrites its input
+    /// registers.
     #[inline]
     pub(crate) fn report_cpuid(&mut self) {
         if self.observers.counting.marker == Some(self.reg(0)) {
@@ -131,7 +132,8 @@ impl Cpu {
         }
     }
 
-    /// Must follow the delivery of an event to code whose stack pointer was `stack`.
+    /// Updates the instruction counts. Call after the delivery of an event to code whose stack
+    /// pointer was `stack`.
     #[inline]
     pub(crate) fn count_delivery(&mut self, origin: Origin, stack: u64) {
         if !self.observers.counting.is_on {
@@ -147,7 +149,8 @@ impl Cpu {
         self.observers.counting.begin(code, retired);
     }
 
-    /// Must follow the effects of a system call, a return from one, or IRET.
+    /// Updates the instruction counts. Call after the effects of a system call, a return from one,
+    /// or IRET.
     #[inline]
     pub(crate) fn count_transfer(&mut self) {
         if !self.observers.counting.is_on {

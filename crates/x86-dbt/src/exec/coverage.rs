@@ -65,7 +65,7 @@ impl Frame {
         let (to, header) = (location(linear), self.header());
         let from = std::mem::replace(&mut header.edge, u64::from(to >> 1));
         let count = &mut self.edges_mut()[from as usize & (EDGES - 1) ^ to as usize];
-        // Never wraps to 0.
+        // An edge counter skips 0 when it wraps.
         *count = count.checked_add(1).unwrap_or(1);
     }
 }

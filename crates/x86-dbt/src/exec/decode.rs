@@ -26,7 +26,7 @@ macro_rules! wide {
     };
 }
 
-/// For handlers of one size.
+/// Selects a handler that has only one operand size.
 macro_rules! fixed {
     ($size:expr, $f:path $(, $($generic:tt),*)?) => { fixed!(@ $f, [$($($generic),*)?]) };
     (@ $f:path, [$($generic:tt),*]) => {{ use $f as f; f::<$($generic),*> as Handler }};

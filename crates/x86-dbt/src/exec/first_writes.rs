@@ -1,5 +1,5 @@
-//! Tells a monitor when the guest begins to use memory, so that the monitor can allocate a huge
-//! page there. Hosts do that by themselves for anonymous memory, but not for files.
+//! Notifies the VMM when the guest begins to use memory, so that the VMM can allocate a huge page
+//! there. Hosts do that by themselves for anonymous memory, but not for files.
 
 use crate::arena::HUGE_PAGE;
 use crate::cpu::Cpu;
@@ -23,7 +23,7 @@ impl Cpu {
         });
     }
 
-    /// Must come before a write that has missed the TLB.
+    /// Runs the first-write callback if it is due. Call before a write that has missed the TLB.
     #[inline]
     pub(super) fn note_write(&mut self, gpa: u64) {
         let page = gpa / HUGE_PAGE as u64;

@@ -1,4 +1,4 @@
-//! Memory accesses of a processor whose platform has all memory, by linear address.
+//! Memory accesses of a vCPU that forwards them all to its platform, by linear address.
 
 use crate::cpu::Cpu;
 use crate::cpu::exception::{Result, UD};

@@ -11,7 +11,7 @@ use crate::memory::pages::PAGE;
 
 /// Receives all events that concern the guest's page tables, while they happen.
 ///
-/// It may read guest memory; it may only write what a page walk would write.
+/// An observer may read guest memory; it may only write what a page walk would write.
 pub trait PagingObserver {
     /// An access missed the software TLB, and a page walk follows. An access to a device misses
     /// each time, and so does a write to a page that is [watched](Self::take_watched).

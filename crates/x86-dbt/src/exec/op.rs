@@ -31,7 +31,7 @@ pub(crate) struct Op {
     pub(crate) start: u16,
     /// The number of bits in a 64-bit word minus those of an address.
     pub(crate) unaddressed_bits: u8,
-    /// Bytes of the instruction.
+    /// Instruction length in bytes.
     pub(crate) len: u8,
     /// Operand size in bytes, for handlers that need it.
     pub(crate) size: u8,
@@ -50,7 +50,7 @@ pub(crate) struct Op {
 }
 
 impl Op {
-    /// All ones in the bits that an address has.
+    /// Mask for the instruction's address size.
     #[inline(always)]
     pub(crate) fn address_mask(&self) -> u64 {
         u64::MAX >> (self.unaddressed_bits & 63)

@@ -12,16 +12,17 @@ use crate::memory::translations::Translation;
 #[repr(u64)]
 pub(crate) enum Refilled {
     No = 0,
-    /// The page is in the first way.
+    /// The page is in the TLB's first way.
     Yes = 1,
-    /// For one access, in [`Header::passing`](crate::memory::layout::Header::passing).
+    /// The translation is valid for one access, in
+    /// [`Header::passing`](crate::memory::layout::Header::passing).
     Passes = 2,
 }
 
 impl Cpu {
     /// Loads the page of `linear` into the first way of the TLB for translated code, which has not
     /// found it there. Accesses that must be recorded are left to the interpreter, and so are page
-    /// walks where [runs must repeat](super::walk_ahead). An access that `keeps_page` will use the
+    /// walks in [deterministic runs](super::walk_ahead). An access that `keeps_page` will use the
     /// first way again without a check.
     pub(crate) fn refill(&mut self, linear: u64, kind: Kind, keeps_page: bool) -> Refilled {
         let bank = self.derived.bank;
@@ -33,7 +34,7 @@ impl Cpu {
             };
             tag == linear & !(PAGE - 1)
         };
-        // If the page is there, the access extends beyond it.
+        // If the page is already in the TLB, the access extends beyond it.
         if bank == Bank::Slow || is_there(self) {
             return Refilled::No;
         }

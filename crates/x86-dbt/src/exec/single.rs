@@ -25,7 +25,7 @@ use crate::platform::Platform;
 
 /// Iterations of a repeated string instruction in one call.
 const ITERATIONS_MAX: u32 = 4096;
-/// Instructions that stay decoded: a driver accesses a device by a few of them.
+/// Size of the decode cache: a driver accesses a device with only a few instructions.
 const KNOWN: usize = 16;
 
 /// Executes single instructions whose memory belongs to the caller.
@@ -80,8 +80,8 @@ pub enum Incomplete {
     Truncated,
     /// The instruction raises this exception in the guest.
     Raises(Exception),
-    /// The platform failed an access: one of an operand that the instruction `writes`, if only
-    /// after reading it.
+    /// The platform failed an access. `writes` is set if the instruction writes that operand, even
+    /// if it reads it first.
     Refused {
         /// Whether a page fault has the bit W/R in its error code.
         writes: bool,
@@ -103,7 +103,7 @@ impl InstructionUnit {
         let ranges = [(GuestAddress(0), PAGE as usize)];
         let memory = GuestMemoryMmap::<()>::from_ranges(&ranges).map_err(io::Error::other)?;
         let ram = Ram::new(memory).map_err(io::Error::other)?;
-        // Vendors do not differ in what a unit executes.
+        // The supported instructions behave alike on Intel and AMD.
         let mut cpu = Cpu::new(Cpuid::new(Vendor::Amd, Features::ALL, 0), ram)?;
         cpu.run.linear = Some(LinearAccess::default());
         Ok(Self {
@@ -113,8 +113,8 @@ impl InstructionUnit {
         })
     }
 
-    /// Sets what decides the mode and the addresses of the following instructions. Of CR4, only
-    /// LA57 counts: what else the instructions need is taken as enabled.
+    /// Sets the state that determines the operating mode and addressing of later instructions. Of
+    /// CR4, only LA57 is used: other features are assumed to be enabled.
     pub fn set_mode(&mut self, segments: &[Segment; 6], cr0: u64, cr4: u64, efer: u64) {
         let cr0 = cr0 & CR0_KNOWN | CR0_ET;
         let cr4 = cr4 & CR4_LA57 | CR4_OSFXSR | CR4_OSXMMEXCPT;
@@ -256,7 +256,7 @@ fn repeat(
         }
         match done {
             Ok(()) => {}
-            // It is a valid instruction, which the guest's processor has begun to execute.
+            // The instruction is valid: the hardware vCPU has begun to execute it.
             Err(Exception {
                 vector: Vector::InvalidOpcode,
                 ..

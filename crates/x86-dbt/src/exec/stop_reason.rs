@@ -13,25 +13,25 @@ pub enum StopReason {
     Watch {
         /// The linear address of the access, as far as it lies on one page.
         linear: u64,
-        /// The same address in guest-physical memory.
+        /// The guest-physical address of the access.
         gpa: u64,
-        /// Bytes that were accessed there.
+        /// Length of the access in bytes.
         length: u64,
-        /// Whether they were written.
+        /// Whether the access was a write.
         write: bool,
     },
     /// A device has written to watched guest-physical memory, as
     /// [`Mmio::take_written`](crate::Mmio::take_written) reported.
     DeviceWrite {
-        /// The first address.
+        /// The guest-physical start address of the write.
         gpa: u64,
-        /// Bytes that were written.
+        /// Length of the write in bytes.
         length: u64,
     },
     /// The next instruction raises an exception, one of
     /// [`Cpu::set_exception_stops`](crate::Cpu::set_exception_stops).
     Exception {
-        /// The exception.
+        /// The exception vector.
         vector: Vector,
         /// The error code, for the vectors that push one.
         error: Option<u16>,

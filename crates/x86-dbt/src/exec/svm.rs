@@ -1,7 +1,7 @@
 //! Secure Virtual Machine, AMD's hardware virtualization, in software: a hypervisor in the guest
 //! runs guests of its own. AMD APM volume 2, chapter 15.
 //!
-//! The world that VMRUN enters is this same processor with other registers: code is decoded and
+//! The nested guest that VMRUN enters is the same vCPU with other registers: code is decoded and
 //! translated as usual, and ordinary instructions need no checks. Instructions that can be
 //! intercepted are executed by the interpreter anyway, which calls [`Cpu::intercept`] at the point
 //! in the order of faults that the manual specifies. An exit is an error, [`EXIT`], that is
@@ -142,8 +142,8 @@ impl Svm {
 }
 
 impl Cpu {
-    /// INIT, or a state from outside: no guest runs any more, and all translations of other ASIDs
-    /// are dropped.
+    /// Resets SVM on INIT, or when the VMM sets the state: no guest runs any more, and all
+    /// translations of other ASIDs are dropped.
     pub(crate) fn reset_svm(&mut self) {
         self.svm.reset();
         self.vmx.reset();

@@ -1,4 +1,4 @@
-//! Walks for the guest of a hypervisor in the guest: through its own tables, and for each of its
+//! Two-dimensional page walks for a nested guest: through its own tables, and for each of its
 //! physical addresses through the hypervisor's.
 
 use guest_paging::nested::{

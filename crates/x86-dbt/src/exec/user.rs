@@ -45,7 +45,7 @@ pub struct UserContext {
     pub selectors: [u16; 6],
 }
 
-/// Why user code must run on this processor now.
+/// Why user code must run in the emulator now, not natively.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 #[non_exhaustive]
 pub enum UserUnfit {
@@ -58,7 +58,7 @@ pub enum UserUnfit {
     /// TF, breakpoints or stops.
     #[error("single-stepping or breakpoints")]
     Debugging,
-    /// Five levels, protection keys, or a guest of the guest's.
+    /// Five-level paging, protection keys, or a nested guest.
     #[error("five-level paging, protection keys or a nested guest")]
     Paging,
     /// The kernel has not loaded the vector registers yet.
@@ -83,7 +83,7 @@ impl Cpu {
         self.user.stops = stops;
     }
 
-    /// Whether the latest run ended because the kernel returned to such user code.
+    /// Whether the latest run ended because the kernel returned to user code that may run natively.
     #[must_use]
     pub fn has_come_to_user(&self) -> bool {
         self.user.has_come
@@ -126,11 +126,11 @@ impl Cpu {
         self.user.has_come
     }
 
-    /// The registers of user code, if it can run outside now.
+    /// The registers of user code, if it can run natively now.
     ///
     /// # Errors
     ///
-    /// The reason why it must run on this processor.
+    /// The reason why the user code cannot run natively.
     pub fn user_context(&self) -> Result<UserContext, UserUnfit> {
         if self.cpl != 3 || self.events & !(EVENT_POLL | EVENT_BREAK) != 0 {
             return Err(UserUnfit::Busy);
@@ -167,8 +167,8 @@ impl Cpu {
         })
     }
 
-    /// Whether the program has segments that LAR and LSL would not find outside: an LDT, or
-    /// thread-local ones in the GDT, where Linux stores them.
+    /// Whether the program has segments that LAR and LSL would not find in native execution: an
+    /// LDT, or thread-local ones in the GDT, where Linux stores them.
     fn has_own_descriptors(&self) -> bool {
         const THREAD_LOCAL: u16 = 12 * 8;
         let mut entries = [0; 3 * 8];
@@ -177,8 +177,8 @@ impl Cpu {
         !is_null(self.system.ldtr.selector) || entries[..read].iter().any(|&byte| byte != 0)
     }
 
-    /// Loads a segment that user code has loaded outside. A segment that is not in the guest's
-    /// tables becomes null.
+    /// Loads a segment that user code has loaded during native execution. A segment that is not in
+    /// the guest's tables becomes null.
     fn set_user_segment(&mut self, number: u8, selector: u16) {
         let mut entry = [0; 8];
         let found = self
@@ -217,26 +217,26 @@ impl Cpu {
         self.set_registers(&context.registers);
     }
 
-    /// Must come before user code runs outside, and before its [changes](Self::take_user_changes)
-    /// are read, if there are processors in parallel: until [`leave_user`](Self::leave_user) they
-    /// wait for it as for a run, and [kick](crate::Kicker::listen) it.
+    /// Call before user code runs natively, and before its [changes](Self::take_user_changes) are
+    /// read, if there are processors in parallel: until [`leave_user`](Self::leave_user) they wait
+    /// for it as for a run, and [kick](crate::Kicker::listen) it.
     pub fn enter_user(&mut self) {
         self.begin_run();
     }
 
-    /// Must follow user code that has run outside.
+    /// Call after user code has run natively.
     pub fn leave_user(&mut self) {
         self.end_run();
     }
 
-    /// The instruction before RIP was executed outside, and must trap because of TF.
+    /// The instruction before RIP was executed natively, and must trap because of TF.
     pub fn trap_after_step(&mut self) {
         self.note_debug_condition(DR6_SINGLE_STEP);
         self.events |= EVENT_TRAP;
     }
 
     /// The status flags that the next instruction changes if it is 64-bit code, and those of them
-    /// that it leaves undefined: outside they may differ.
+    /// that it leaves undefined: in native execution they may differ.
     #[must_use]
     pub fn next_status_flags(&self) -> (u64, u64) {
         let mut code = [0; 15];

@@ -1,10 +1,10 @@
 //! Tracks which user code runs natively, outside this crate, and the invalidations pending for its
 //! mappings.
 
-/// The address spaces whose programs run outside.
+/// The address spaces whose programs run natively.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum UserStops {
-    /// None: changes of page tables are not recorded either.
+    /// No address space runs natively: changes of page tables are not recorded either.
     #[default]
     Never,
     /// Address spaces whose page tables begin at one of these addresses. Changes are recorded.
@@ -17,9 +17,9 @@ pub enum UserStops {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UserChanges {
-    /// All translations of all address spaces.
+    /// All translations of all address spaces are invalid.
     pub everything: bool,
-    /// All translations of the address spaces whose page tables begin here.
+    /// Page table roots of the address spaces whose translations are all invalid.
     pub spaces: Vec<u64>,
     /// Linear pages that were invalidated in all address spaces.
     pub pages: Vec<u64>,
@@ -28,7 +28,7 @@ pub struct UserChanges {
     pub code: Vec<u64>,
 }
 
-/// Maximum number of entries of each kind before they become "everything".
+/// Maximum number of invalidations of each kind before they become a full flush.
 const CHANGES_MAX: usize = 4096;
 /// Tracking state for user code that runs natively, outside this crate.
 #[derive(Debug, Default)]
@@ -49,7 +49,7 @@ impl UserCode {
         self.stops != UserStops::Never
     }
 
-    /// Must come before a run.
+    /// Resets the per-run tracking of user code. Call before a run.
     pub(crate) fn begin(&mut self, ticks: u64) {
         self.was_inside = false;
         self.has_come = false;

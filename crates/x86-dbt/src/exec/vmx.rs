@@ -58,11 +58,11 @@ pub(crate) struct Vmx {
 pub(crate) struct Guest {
     pub(super) controls: Controls,
     host: Host,
-    /// The state of its virtual interrupts.
+    /// The nested guest's interrupt status (RVI and SVI), for virtual-interrupt delivery.
     status: apic::Status,
-    /// The time-stamp counter at which its timer expires, if it has one.
+    /// The TSC value at which the VMX-preemption timer expires, if it is enabled.
     timer_end: Option<u64>,
-    /// Its number among the [`Spaces`].
+    /// The nested guest's TLB tag, assigned by [`Spaces`].
     space: u32,
     /// With virtual NMIs, [`Cpu::nmi_blocked`](crate::Cpu) applies to the guest's; this flag holds
     /// whether the host's are blocked.
@@ -74,7 +74,7 @@ impl Vmx {
         *self = Self::default();
     }
 
-    /// The instruction will be executed again from its beginning.
+    /// Discards the undelivered event, as the instruction will be restarted.
     pub(crate) fn forget_undelivered(&mut self) {
         self.undelivered = event::ExitEventInfo::default();
     }
@@ -100,18 +100,18 @@ impl Cpu {
         self.vmx.guest.is_some()
     }
 
-    /// Whether that guest uses EPT.
+    /// Whether the running nested guest uses EPT.
     pub(crate) fn has_ept(&self) -> bool {
         let guest = self.vmx.guest.as_ref();
         guest.is_some_and(|guest| guest.controls.has_ept())
     }
 
-    /// The number of that guest's translations in the TLB.
+    /// The TLB tag of the running nested guest.
     pub(crate) fn vmx_space(&self) -> Option<u32> {
         self.vmx.guest.as_ref().map(|guest| guest.space)
     }
 
-    /// Whether that guest exits after each instruction.
+    /// Whether the monitor trap flag makes the nested guest exit after each instruction.
     pub(crate) fn has_monitor_trap(&self) -> bool {
         let guest = self.vmx.guest.as_ref();
         guest.is_some_and(|guest| guest.controls.has(capabilities::MONITOR_TRAP))

@@ -1,11 +1,11 @@
 //! Page walks before an instruction needs them, which spare translated code the interpreter.
 //!
-//! Without PCIDs, two programs that exchange data use the same few pages in each turn, and each
-//! load of CR3 drops them. So they are walked in a loop when their address space is entered. Other
-//! pages are walked when translated code checks them, which may be for a later access.
+//! Without PCIDs, two programs that exchange data use the same few pages in each time slice, and
+//! each load of CR3 drops them. So they are walked in a loop when their address space is entered.
+//! Other pages are walked when translated code checks them, which may be for a later access.
 //!
 //! Processors may walk at any time (Intel SDM volume 3, 4.10.2.3). But the interpreter would walk
-//! at other times, so this is for RAM that others write, with which runs do not repeat anyway.
+//! at other times, so this is for RAM that others write, where runs are nondeterministic anyway.
 
 use guest_paging::x86::spec::ACCESSED;
 use guest_paging::{Gva, Observer, Reference, x86};
@@ -38,14 +38,14 @@ impl Cpu {
         self.system.cr4 & CR4_PCIDE == 0 && self.may_walk_early()
     }
 
-    /// Must come before a load of CR3: records the pages of the turn that ends.
+    /// Call before a load of CR3: records the pages that the outgoing address space has used.
     pub(crate) fn leave_space(&mut self) {
         if self.walks_ahead() {
             (self.recent_spaces).leave(self.system.cr3, &self.tlb.translations);
         }
     }
 
-    /// Must follow a load of CR3: walks the pages that the address space is expected to use.
+    /// Call after a load of CR3: walks the pages that the address space is expected to use.
     pub(crate) fn enter_space(&mut self) {
         if !self.walks_ahead() {
             return;

@@ -12,9 +12,9 @@ use crate::memory::target::{Kind, Target};
 /// Memory whose accesses end a run: see [`Cpu::watch`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Watchpoint {
-    /// Its start, as a linear or a physical address.
+    /// The start of the watched range, as a linear or a physical address.
     pub start: WatchedAddress,
-    /// Its length in bytes; with 0 it watches nothing.
+    /// Length of the watched range in bytes; 0 watches nothing.
     pub length: u64,
     /// The kind of accesses that end a run.
     pub kind: WatchKind,
@@ -51,11 +51,11 @@ pub enum WatchedAddress {
 /// reads and writes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum WatchKind {
-    /// Reads.
+    /// Stop on reads.
     Read,
-    /// Writes.
+    /// Stop on writes.
     Write,
-    /// Reads and writes.
+    /// Stop on reads and writes.
     ReadWrite,
 }
 

@@ -14,14 +14,14 @@ const BLOCKS_MAX: usize = 1 << 16;
 /// The code that a processor has translated because it ran often: for another processor that
 /// continues with the guest and has translated nothing yet.
 ///
-/// It holds the addresses of code and its statistics, but no host code. Its contents do not affect
-/// the guest's behaviour.
+/// The list holds the addresses of code and its statistics, but no host code. Its contents do not
+/// affect the guest's behaviour.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct HotCode {
     /// Whether the guest was in several address spaces.
     has_spaces: bool,
-    /// By page.
+    /// The hot blocks, ordered by page.
     blocks: Vec<HotBlock>,
 }
 
@@ -38,7 +38,7 @@ impl HotCode {
         self.blocks.is_empty()
     }
 
-    /// The addresses of its guest-physical pages, in ascending order.
+    /// The addresses of the hot code's guest-physical pages, in ascending order.
     #[must_use]
     pub fn pages(&self) -> Vec<u64> {
         let mut pages: Vec<_> = self.blocks.iter().map(|block| block.page()).collect();

@@ -48,7 +48,7 @@ pub(crate) struct Translator {
     pub(super) links: Vec<Link>,
     /// At least one unit has been relocated.
     pub(super) has_moved: bool,
-    /// Places of addresses near the guest's code in host code, as offsets in the arena.
+    /// Relocations: code cache offsets of embedded guest RIP-relative addresses.
     pub(super) words: Vec<u32>,
     /// Number of units at the latest [`chain_all`](Self::chain_all).
     pub(super) all_chained: usize,
@@ -160,7 +160,7 @@ impl Translator {
         self.stats.resets += 1;
     }
 
-    /// Must come before code runs, if links were chained or unchained since the last call.
+    /// Call before code runs, if links were chained or unchained since the last call.
     pub(super) fn publish(&mut self) {
         self.arena.publish();
     }
@@ -334,7 +334,7 @@ impl Translator {
         Some(id)
     }
 
-    /// Records the places of addresses in the host code of `block`, if the code can be moved by
+    /// Records the offsets of addresses in the host code of `block`, if the code can be moved by
     /// changing only them.
     fn keep_words(&mut self, block: &Block, split: &Split, at: Parts) -> Option<Range<u32>> {
         // Coverage uses linear addresses.

@@ -1,4 +1,5 @@
-//! Links: direct jumps out of units, which are chained to other units once their places are known.
+//! Links: direct jumps out of units, which are chained to other units once their addresses are
+//! known.
 
 use rustc_hash::FxHashMap;
 
@@ -22,7 +23,7 @@ pub(super) struct Link {
     pub(super) at: u32,
     /// The original code bytes, for unchaining.
     unchained: [u8; LINK_BYTES],
-    /// Its target follows immediately.
+    /// The link's target follows immediately in the code cache.
     is_followed: bool,
     /// Distance of the target from the unit's start.
     pub(super) distance: u64,

@@ -29,9 +29,9 @@ pub struct Translation {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GuestInstruction {
-    /// Its bytes in the guest's memory.
+    /// The instruction's bytes in the guest's memory.
     pub bytes: Vec<u8>,
-    /// How it is translated.
+    /// How the instruction is translated.
     pub treatment: Treatment,
 }
 
@@ -39,8 +39,8 @@ pub struct GuestInstruction {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HostCode {
-    /// The index of the guest's instruction that they implement; `None` for code that the whole
-    /// block needs, such as the count of instructions before an interrupt.
+    /// The index of the guest's instruction that this host code implements; `None` for code that
+    /// the whole block needs, such as the count of instructions before an interrupt.
     pub instruction: Option<usize>,
     /// This code lies apart from the rest, since it is rarely executed.
     pub is_rare: bool,

@@ -67,10 +67,10 @@ pub struct TranslatorCounters {
     pub entries: u64,
     /// Instructions that translated code left to the interpreter.
     pub simulated: u64,
-    /// Of those, instructions without a template.
+    /// Interpreter fallbacks for instructions without a template.
     pub simulated_untranslated: u64,
-    /// Of those, instructions that accessed a device or wrote to a page with code; the rest had a
-    /// TLB miss or a fault.
+    /// Interpreter fallbacks for instructions that accessed a device or wrote to a page with code;
+    /// the rest had a TLB miss or a fault.
     pub simulated_trapped: u64,
     /// Calls of the interpreter that executed several instructions.
     pub clusters: u64,
@@ -225,7 +225,7 @@ impl Cpu {
         }
         let entry = entry(self.derived.base[usize::from(CS)], self.rip);
         let (mode, frame) = (mode.index(), &mut self.tlb.frame);
-        // Lets the next such call find it without leaving translated code.
+        // Lets the next indirect call find its target without leaving translated code.
         if self.run.call == Call::Indirect && frame.jump(call_cache(mode), entry).is_none() {
             return None;
         }

@@ -37,7 +37,8 @@ impl Translator {
             at,
             first_link,
         } = unit.origin;
-        // The block's other unit has adapted it. This one is still correct, but a new one differs.
+        // The block's other unit has changed the set of trapping instructions. This unit is still
+        // correct, but a new one differs.
         if trapping != unit.block.trapping() {
             return;
         }

@@ -11,11 +11,11 @@ use crate::exec::block::Block;
 
 /// Maximum number of units that are translated together: the guest waits for them.
 const UNITS_MAX: usize = 16;
-/// The following code is translated after this fraction of the runs that other code needs.
+/// A successor block is translated once it has reached the usual threshold divided by this value.
 const SHARE: u32 = 2;
 
 impl Cpu {
-    /// Must come after `unit` was placed: translates the code to which it leads, if that has no
+    /// Call after `unit` was placed: translates the code to which it leads, if that has no
     /// translation and has run often, and places it behind. Returns whether `unit` still exists:
     /// this adds blocks, and if there are too many, all are dropped.
     pub(super) fn translate_onward(&mut self, unit: UnitId, mode: Mode, threshold: u32) -> bool {

@@ -34,7 +34,7 @@ impl Translator {
             self.unchain(UnitId(number as u32));
         }
         frame.forget_returns(u32::MAX);
-        // Units that are added to them can be chained immediately.
+        // New units can be chained immediately.
         self.all_chained = 0;
         self.settling.postpone();
     }

@@ -12,33 +12,34 @@ const LOOK_AFTER: u64 = 1 << 27;
 /// off.
 const LOOKS: usize = 4;
 const OTHERS: usize = 64;
-/// Each of these checks must also find this many new system calls; servers make a few times more.
+/// Each steady-state check must also find this many new system calls; servers make a few times
+/// more.
 const CALLS: u64 = LOOK_AFTER / 100_000;
-/// A guest that computes gains up to a tenth, so it waits for one such check for this many units:
+/// A CPU-bound guest gains up to 10%, so it waits for one steady-state check per this many units:
 /// by then it would have gained about as much as translating them costs.
 const UNITS_PER_LOOK: usize = 384;
 /// Number of checks that are skipped after a caller has asked which code runs: the guest is about
 /// to migrate, which takes seconds, and its clients would wait while units are translated.
 const REST: u32 = 64;
-/// Fewer units lie close enough together.
+/// With fewer units, the code is dense enough without retranslation.
 const UNITS_MIN: usize = 4096;
 
 /// Tracks whether a guest has reached a steady state.
 pub(super) struct Settling {
     /// The number of instructions at the latest check.
     looked: u64,
-    /// The number of units at that check.
+    /// The number of units at the latest steady-state check.
     units: usize,
-    /// The number of system calls at that check.
+    /// The number of system calls at the latest steady-state check.
     calls: u64,
     /// Checks in a row that found hardly any new units.
     looks: usize,
-    /// Number of the latest such checks that also found many system calls.
+    /// Number of the latest steady-state checks that also found many system calls.
     serving: usize,
     /// Checks that are still to be skipped.
     rest: u32,
-    /// The number of units from which on they are translated again; `None` until the guest has
-    /// settled since the last time.
+    /// The number of units at which all are translated again; `None` until the guest has settled
+    /// since the last time.
     enough: Option<usize>,
 }
 
@@ -62,7 +63,7 @@ impl Settling {
         ticks.wrapping_sub(self.looked) >= LOOK_AFTER
     }
 
-    /// Must come when all units are ones that the guest presently needs.
+    /// Call when the code cache holds only units that the guest currently needs.
     pub(super) fn begin(&mut self) {
         self.enough = None;
     }
@@ -91,7 +92,7 @@ impl Settling {
             return false;
         }
         let Some(enough) = self.enough else {
-            // Half as many again must belong to another program.
+            // A growth by 50% indicates that another program has started.
             self.enough = Some(UNITS_MIN.max(units + units / 2));
             return false;
         };

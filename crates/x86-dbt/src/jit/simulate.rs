@@ -60,7 +60,7 @@ impl Cpu {
         }
         // The instructions that follow are already charged.
         let charged = if goes_on { whole - end as u64 } else { 0 };
-        // If user code runs outside, `run` must check when it continues.
+        // If user code runs natively, `run` must check when it continues.
         let stays = after.is_settled && !is_kicked && !self.user.is_elsewhere();
         let resumes = goes_on || stays && self.resume_elsewhere(p);
         if resumes {
@@ -154,6 +154,6 @@ impl Cpu {
 struct After {
     /// No event is pending.
     is_settled: bool,
-    /// In addition, execution continues at the next instruction.
+    /// No event is pending, and execution continues at the next instruction.
     is_straight: bool,
 }

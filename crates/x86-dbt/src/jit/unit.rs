@@ -19,33 +19,34 @@ pub(super) struct Unit {
     /// Every access has its own TLB check. Only reached through links from failed shared checks.
     pub(super) is_alone: bool,
     pub(super) pages: UnitPages,
-    /// The distance by which its block has moved since the translation was made.
+    /// The distance by which the unit's block has moved since the translation was made.
     pub(super) moved_by: u64,
     /// The entry point for jumps from other pages, an offset in the arena.
     pub(super) checked_entry: u32,
-    /// The entry point for calls, if it has one.
+    /// The entry point for calls, if the unit has one.
     pub(super) call_entry: Option<u32>,
-    /// The start of its code, after the entry check.
+    /// The start of the unit's code, after the entry check.
     pub(super) code: u32,
-    /// The end of its hot part.
+    /// The end of the unit's hot code.
     pub(super) end: u32,
     /// Links that are chained to this unit.
     pub(super) incoming: SmallVec<[u32; 4]>,
-    /// Whether it has run since the [watch](super::Cpu::watch_code) began.
+    /// Whether the unit has run since the [watch](super::Cpu::watch_code) began.
     pub(super) is_recent: bool,
-    /// How often its entry check was reached while another unit was at its address.
+    /// How often this unit's entry check was reached while another unit was at its address.
     pub(super) strays: u8,
     /// For each instruction the number of recent traps, or of recent runs without a trap if it is
     /// left to the interpreter.
     pub(super) heat: Vec<u8>,
-    /// The entries of [`words`](super::Translator::words) that belong to it, if it can move.
+    /// The entries of [`words`](super::Translator::words) that belong to this unit, if it is
+    /// relocatable.
     pub(super) words: Option<Range<u32>>,
     #[cfg(debug_assertions)]
     pub(super) origin: Origin,
 }
 
 impl Unit {
-    /// Whether it is the present translation of its block.
+    /// Whether this unit is the current translation of its block.
     pub(super) fn is_current(&self, id: UnitId) -> bool {
         self.block.unit_of_kind(self.mode, self.is_alone) == Some(id)
     }

@@ -1,9 +1,9 @@
 //! The assembly code around translated code that uses AVX: loads and saves the upper halves of the
 //! guest's YMM registers.
 //!
-//! They are in the host's registers only from the first unit that needs them until translated code
-//! exits; meanwhile its exits go through this module. So programs without AVX have no overhead, and
-//! no Rust code runs with a guest's value in a register that it may use itself.
+//! The upper halves are in the host's registers only from the first unit that needs them until
+//! translated code exits; meanwhile its exits go through this module. So programs without AVX have
+//! no overhead, and no Rust code runs with a guest's value in a register that it may use itself.
 
 use core::arch::naked_asm;
 use core::mem::offset_of;

@@ -4,10 +4,9 @@
 //! No TLB has a write tag for a held page: the first processor to hold it removes its own tag
 //! immediately, and the others remove theirs before they run.
 //!
-//! Processors that take turns read their notifications at the start of the next turn. For those
-//! that run in parallel, the run that causes notifications ends, and waits until the others have
-//! read them. Code that was decoded meanwhile is dropped, as another processor may have written
-//! there.
+//! Time-sliced vCPUs read their notifications at the start of their next time slice. For those that
+//! run in parallel, the run that causes notifications ends, and waits until the others have read
+//! them. Code that was decoded meanwhile is dropped, as another processor may have written there.
 
 use std::cell::RefCell;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,8 +19,7 @@ use super::kick::Kicker;
 use super::pages::PAGE;
 use super::runs::Runs;
 
-/// Maximum number of entries of each kind that wait for a processor before they become
-/// "everything".
+/// Maximum number of pending invalidations of each kind for a vCPU before they become a full flush.
 const INVALIDATIONS_MAX: usize = 1024;
 
 /// Tracks which pages of a guest's RAM contain decoded code, and which vCPUs hold it.
@@ -29,9 +27,9 @@ pub(crate) struct CodePages {
     /// Pages from which at least one vCPU holds decoded code.
     held: HeldPages,
     shared: Mutex<Shared>,
-    /// Whether there are notifications for a holder.
+    /// For each vCPU or other holder of decoded code, whether invalidations are pending.
     has_invalidations: Box<[AtomicBool]>,
-    /// The runs of each holder that is a processor.
+    /// The run state of each local vCPU.
     runs: Box<[Runs]>,
     /// A notification waits for processors of other processes, for which the current processor must
     /// stop.
@@ -51,7 +49,7 @@ struct Shared {
 /// A page with decoded code.
 #[derive(Default)]
 struct CodePage {
-    /// A bit for each holder.
+    /// Bitmap of the vCPUs and other holders that have decoded code from this page.
     holders: u64,
     /// All processors that run in parallel have removed their write tags.
     is_known: bool,
@@ -83,10 +81,10 @@ pub(crate) struct PageHolder {
 struct PendingCodeChanges {
     /// New code pages that some vCPUs do not know yet.
     found: Vec<u64>,
-    /// Pages that all know to have code, and that this processor has begun to hold. Writes between
-    /// its decoding and that moment were reported to the earlier holders only.
+    /// Pages that all vCPUs know to have code, and that this processor has begun to hold. Writes
+    /// between its decoding and that moment were reported to the earlier holders only.
     joined: Vec<u64>,
-    /// A bit for each that has code which was written.
+    /// Bitmap of the vCPUs whose decoded code was overwritten.
     written: u64,
     /// Pages that stay held without code, as it will be decoded again.
     reserved: FxHashSet<u64>,
@@ -259,12 +257,12 @@ impl PageHolder {
             || self.parallel.as_ref().is_some_and(is_unsettled)
     }
 
-    /// The other processes are being notified.
+    /// Clears the urgent flag, as the other processes are being notified.
     pub(crate) fn clear_urgency(&self) {
         self.pages.is_urgent.store(false, Ordering::Relaxed);
     }
 
-    /// Must come before each run, and before the notifications are read.
+    /// Marks the vCPU as running. Call before each run, and before the notifications are read.
     #[inline]
     pub(crate) fn begin_run(&self) {
         if self.parallel.is_some() {

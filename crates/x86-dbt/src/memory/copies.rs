@@ -13,7 +13,7 @@ const BYTES: usize = CHUNK * PAGE as usize;
 #[repr(C, align(0x20_0000))]
 struct Chunk([u8; BYTES]);
 
-/// Copies by number. Free slots are reused.
+/// Page copies by slot index. Free slots are reused.
 #[derive(Default)]
 pub(crate) struct Copies {
     chunks: Vec<Box<Chunk>>,
@@ -28,7 +28,7 @@ impl Chunk {
         unsafe { libc::madvise(at.cast(), BYTES, libc::MADV_HUGEPAGE) };
         // SAFETY: `at` is valid for one `Chunk`.
         unsafe { at.write_bytes(0, 1) };
-        // SAFETY: it consists of bytes, which were all just written.
+        // SAFETY: a `Chunk` consists of bytes, which were all just written.
         unsafe { chunk.assume_init() }
     }
 }

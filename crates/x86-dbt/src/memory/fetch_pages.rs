@@ -11,7 +11,7 @@ use super::frame::Frame;
 use super::layout::{Bank, FETCH_PAGES_MAX, FetchPageId, PRESENT};
 use super::pages::PAGE;
 
-/// The place at which code was found, and the bank through which it was fetched.
+/// The mapping of a code page, and the TLB bank through which it was fetched.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FetchPage {
     linear: u64,
@@ -65,14 +65,14 @@ impl FetchPage {
 }
 
 impl FetchPages {
-    /// The number of `fetch_page`, if it has one.
+    /// The ID of `fetch_page`, if it has one.
     pub(crate) fn find(&self, fetch_page: FetchPage) -> Option<FetchPageId> {
         let here = self.by_linear.get(&fetch_page.linear)?;
         let found = here.iter().find(|(known, _)| *known == fetch_page);
         found.map(|(_, id)| *id)
     }
 
-    /// The number of `fetch_page`; `None` if there are too many.
+    /// The ID of `fetch_page`; `None` if there are too many.
     pub(crate) fn number(&mut self, fetch_page: FetchPage) -> Option<FetchPageId> {
         if let Some(id) = self.find(fetch_page) {
             return Some(id);
@@ -87,7 +87,7 @@ impl FetchPages {
         Some(id)
     }
 
-    /// The numbers of the pages fetched at `linear`.
+    /// The IDs of the pages fetched at `linear`.
     pub(crate) fn numbers(&self, linear: u64) -> impl Iterator<Item = FetchPageId> {
         let here = self.by_linear.get(&linear);
         here.into_iter().flatten().map(|(_, number)| *number)
@@ -170,7 +170,7 @@ impl FetchPages {
 
     /// Exchanges the presence of pages between the current ASID and another.
     pub(crate) fn exchange(&mut self, frame: &mut Frame, other: &mut Presence) {
-        // Pages that got a number since are absent there.
+        // Pages that were assigned an ID while the other ASID was inactive are absent in it.
         other.bytes.resize(self.count, 0);
         frame.fetch_pages_mut()[..self.count].swap_with_slice(&mut other.bytes);
         std::mem::swap(&mut self.local, &mut other.local);

@@ -1,7 +1,7 @@
 //! The memory that translated code addresses through RSP; [`layout`](super::layout) defines it.
 //!
-//! There are several views of it, one for each recently used address space: pins and TLB entries
-//! belong to a view, and everything else is shared memory.
+//! The frame has several mappings (views), one for each recently used address space: pins and TLB
+//! entries belong to a view, and everything else is shared memory.
 
 mod pins;
 
@@ -67,7 +67,7 @@ impl Frame {
         Ok(frame)
     }
 
-    /// Must come before any code of `mode` is translated.
+    /// Initializes the mode's caches. Call before any code of `mode` is translated.
     pub(crate) fn begin_mode(&mut self, mode: usize) {
         if !std::mem::replace(&mut self.begun[mode], true) {
             // Zeroes match only the address zero, which belongs to this slot.

@@ -32,9 +32,9 @@ pub struct Kicker {
 struct KickEvent {
     event: OnceLock<OwnedFd>,
     is_heard: AtomicBool,
-    /// The descriptor may be readable.
+    /// The eventfd may be readable.
     has_rung: AtomicBool,
-    /// Called instead of writing to the descriptor.
+    /// Called instead of writing to the eventfd.
     relay: Mutex<Option<Relay>>,
 }
 
@@ -71,7 +71,8 @@ impl Kicker {
         }
         let budget = self.budget();
         let mut left = budget.load(Ordering::SeqCst);
-        // Translated code subtracts without a lock: it may undo this, but never loses count.
+        // Translated code decrements the budget without a lock: it may undo the kick, but the
+        // instruction count stays exact.
         while !is_kicked(left) {
             let swap =
                 budget.compare_exchange_weak(left, left - KICK, Ordering::SeqCst, Ordering::SeqCst);
@@ -82,9 +83,9 @@ impl Kicker {
         }
     }
 
-    /// An event descriptor that kicks make readable until [`ignore`](Self::ignore) is called: for a
-    /// thread that waits while user code of the processor runs elsewhere. `None` if there was a
-    /// kick already.
+    /// An eventfd that kicks make readable until [`ignore`](Self::ignore) is called: for a thread
+    /// that waits while user code of the processor runs elsewhere. `None` if there was a kick
+    /// already.
     ///
     /// # Errors
     ///
@@ -124,7 +125,8 @@ impl Kicker {
     pub fn ignore(&self) {
         self.bell.is_heard.store(false, Ordering::SeqCst);
         self.answer();
-        // Also if a kick has come too late to be seen there: the next one to listen is not stopped.
+        // Also drains a kick that arrived too late to be seen, so that it does not wake the next
+        // listener.
         if self.bell.has_rung.swap(false, Ordering::SeqCst)
             && let Some(event) = self.bell.event.get()
         {

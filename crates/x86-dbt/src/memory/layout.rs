@@ -32,7 +32,7 @@ pub(crate) const CACHES: usize = 2 * MODES;
 
 /// Maximum number of pages with translated code, a byte each: see [`super::fetch_pages`].
 pub(crate) const FETCH_PAGES_MAX: usize = 1 << 18;
-/// Offset of their bytes from RSP.
+/// Offset of the code pages' presence bytes from RSP.
 pub(crate) const FETCH_PAGES: usize = 4096;
 
 /// Number of recorded returns for one mode, indexed by the lowest byte of their linear address: the
@@ -44,7 +44,7 @@ pub(crate) const RETURN_CACHE_BYTES: usize = size_of::<Returns>();
 
 /// Coverage counters for edges between blocks: see [`crate::exec::coverage`].
 pub(crate) const EDGES: usize = 1 << 16;
-/// Offset of the first from RSP.
+/// Offset of the first edge counter from RSP.
 pub(crate) const EDGE_COUNTS: usize = RETURN_CACHES + MODES * RETURN_CACHE_BYTES;
 
 /// Space for signal handlers, which may need an AVX-512 frame and more.
@@ -64,12 +64,12 @@ const TLB_END: usize = TLB + WAYS * ENTRIES * size_of::<Entry>();
 
 /// Number of partly watched pages for each bank, indexed by the low bits of the page number.
 pub(crate) const PARTS_EACH: usize = 64;
-/// Offset of the first from RSP.
+/// Offset of the entries for partly watched pages from RSP.
 pub(crate) const PARTS: usize = TLB_END;
-/// Offset of the last part in a bank.
+/// Offset of a TLB bank's last entry for a partly watched page.
 pub(crate) const LAST_PART: usize = (PARTS_EACH - 1) * size_of::<Part>();
 /// Offset of a byte for each [`PIN_GROUP`] pins, which is set when one of them is filled. Clearing
-/// all pins would displace half of the host's first cache.
+/// all pins would displace half of the host's L1 cache.
 pub(crate) const FILLED_PINS: usize = (PARTS + size_of::<Parts>()).next_multiple_of(64);
 pub(crate) const PIN_GROUP: usize = 8;
 const VIEW_END: usize = FILLED_PINS + PIN_COUNT / PIN_GROUP;
@@ -88,10 +88,10 @@ pub(crate) const SECOND_WAY: usize = ENTRIES * size_of::<Entry>();
 
 /// Offset of the first jump cache from RSP.
 pub(crate) const JUMP_CACHES: usize = PINS + HUGE_PAGE;
-/// Bytes of one jump cache.
+/// Size of one jump cache in bytes.
 pub(crate) const JUMP_CACHE_BYTES: usize = JUMPS * size_of::<Jump>();
 
-/// Bytes of a view.
+/// Size of one mapping of the frame in bytes.
 pub(crate) const BYTES: usize = SIGNAL_STACK + JUMP_CACHES + CACHES * JUMP_CACHE_BYTES;
 const _: () = assert!(EDGE_COUNTS + EDGES <= PINS && VIEW_END <= JUMP_CACHES);
 
@@ -135,10 +135,10 @@ pub(crate) struct Header {
     pub(crate) kernel_gs_base: u64,
     /// 1 while SYSCALL and SYSRET have no effects beyond those of their templates.
     pub(crate) fast_calls: u64,
-    /// The ring that one of them has entered since the processor's state was last copied back, or
-    /// [`SAME_RING`].
+    /// The ring that SYSCALL or SYSRET has entered since the processor's state was last copied
+    /// back, or [`SAME_RING`].
     pub(crate) ring: u64,
-    /// Number of SYSCALLs since then.
+    /// Number of SYSCALLs since the vCPU state was last copied back.
     pub(crate) system_calls: u64,
     /// The target of SYSCALL, and the masks that it applies to `system` and `flags`.
     pub(crate) lstar: u64,
@@ -162,7 +162,7 @@ pub(crate) struct Header {
     pub(crate) link: u64,
     /// 1 while the guest's XMM registers and MXCSR are in the host's.
     pub(crate) xmm_live: u64,
-    /// 1 while its x87 registers are too.
+    /// 1 while the guest's x87 registers are in the host's.
     pub(crate) x87_live: u64,
     /// 1 if the x87 registers were saved, and the pointers below must be saved with them.
     pub(crate) x87_saved: u64,
@@ -239,16 +239,16 @@ pub(crate) struct Reach {
 /// Maximum number of shared checks in one unit.
 pub(crate) const SHARES: usize = 8;
 /// Maximum number of bytes that one check covers, which also suffices for any single access: longer
-/// stretches cross page boundaries more often.
+/// ranges cross page boundaries more often.
 pub(crate) const REACH: u64 = 256;
 
-/// [`Header::ring`]: the processor has CS, SS and its privilege as they are.
+/// [`Header::ring`]: translated code has not changed CS, SS or the privilege level.
 pub(crate) const SAME_RING: u64 = u64::MAX;
 
-/// [`Header::link`]: not left through a link.
+/// [`Header::link`]: translated code did not exit through a link.
 pub(crate) const NO_LINK: u64 = u64::MAX;
 /// [`Header::link`]: left by the entry check of the unit whose number is added to this, as its page
-/// is absent. There are fewer links.
+/// is absent. All link IDs are below this value.
 pub(crate) const AWAY: u32 = 1 << 30;
 
 /// A one-page TLB entry: the page last used by one access site. All zeros is an empty pin.
@@ -277,7 +277,7 @@ impl Pin {
 pub(crate) struct StackPin {
     /// Linear address of the pinned page.
     pub(crate) page: u64,
-    /// Distance from there to the host address.
+    /// Offset from the page's linear address to its host address.
     pub(crate) distance: u64,
     /// From offsets below this, 16 bytes are in the page; 0 for an empty pin.
     pub(crate) limit: u64,
@@ -359,11 +359,11 @@ const _: () = assert!(
         && core::mem::offset_of!(Part, host) == core::mem::offset_of!(Entry, host)
 );
 
-/// All parts of a view.
+/// The TLB entries for the partly watched pages of one address space.
 #[repr(C)]
 pub(crate) struct Parts {
     pub(crate) banks: [[Part; PARTS_EACH]; 4],
-    /// A bit for each part that may be in use.
+    /// Bitmap of the entries that may be in use.
     pub(crate) used: [u64; 4],
 }
 

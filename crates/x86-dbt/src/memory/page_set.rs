@@ -1,4 +1,4 @@
-//! A set of guest-physical pages that is fast where most RAM is, and small wherever that is.
+//! A set of guest-physical pages: a bitmap for low addresses, and a hash set for the rest.
 
 use rustc_hash::FxHashSet;
 

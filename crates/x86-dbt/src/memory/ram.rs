@@ -26,8 +26,8 @@ use regions::ask_for_huge_pages;
 /// The RAM of a machine, at fixed host addresses for as long as this value, or a clone of it,
 /// lives.
 ///
-/// Clones are the same RAM. Give one to each processor of a machine. They take turns, or run [in
-/// parallel](Ram::in_parallel). If one of them, or a device, writes to code that another has
+/// Clones are the same RAM. Give one to each processor of a machine. They are time-sliced, or run
+/// [in parallel](Ram::in_parallel). If one of them, or a device, writes to code that another has
 /// decoded, that one is notified before it runs again.
 #[derive(Clone)]
 pub struct Ram {
@@ -93,7 +93,7 @@ impl Ram {
         self
     }
 
-    /// For memory that others write without telling the processors, as the devices of a VMM do.
+    /// Declares that the memory is written without notifying the vCPUs, as by a VMM's devices.
     ///
     /// Code is then compared with memory each time the guest maps its page anew, and without paging
     /// after [`Cpu::expect_outside_writes`](crate::Cpu::expect_outside_writes). Otherwise
@@ -101,16 +101,17 @@ impl Ram {
     /// [`Cpu::memory_written`](crate::Cpu::memory_written) must report each write to a page that
     /// may have had code.
     ///
-    /// As such runs do not repeat, processors may also walk page tables in advance.
+    /// As runs with external writes are nondeterministic, vCPUs may also walk page tables
+    /// speculatively.
     #[must_use]
     pub fn with_outside_writes(mut self) -> Self {
         self.is_written_outside = true;
         self
     }
 
-    /// For processors that run at the same time, each on a thread of its own.
+    /// Prepares the RAM for vCPUs that run in parallel, each on its own thread.
     ///
-    /// Their locked instructions and fences then work between threads. When a processor finds or
+    /// Locked instructions and fences then work between threads. When a processor finds or
     /// overwrites code, its run waits until the others have ended theirs: they are
     /// [kicked](crate::Kicker), so no [`Platform`](crate::Platform) may wait for another
     /// processor's run. [Checkpoints](Self::checkpoint) need all processors stopped.
@@ -189,7 +190,8 @@ impl Ram {
         self.regions.page(gpa)
     }
 
-    /// Must come before each write to the page of `gpa` for which there is no write tag.
+    /// Preserves the page of `gpa` for checkpoints. Call before each write that has no TLB write
+    /// tag.
     #[inline]
     pub(crate) fn keep(&self, gpa: u64) {
         self.undo.keep(gpa);
@@ -202,7 +204,7 @@ impl Ram {
         self.undo.is_clean(gpa)
     }
 
-    /// Whether both use the same record of decoded code.
+    /// Whether both RAMs use the same record of decoded code.
     pub(crate) fn shares_code(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.code, &other.code)
     }
@@ -213,7 +215,7 @@ impl Ram {
         self.read_only.iter().any(|stretch| stretch.contains(&gpa))
     }
 
-    /// Whether its processors run at the same time.
+    /// Whether the vCPUs that use this RAM run in parallel.
     #[inline]
     #[must_use]
     pub fn is_parallel(&self) -> bool {

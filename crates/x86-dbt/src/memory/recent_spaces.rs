@@ -1,14 +1,15 @@
-//! Working sets of recent address spaces, to prefill the TLB for a guest without PCIDs. A turn
-//! lasts from the load of an address space into CR3 until the switch to another.
+//! Working sets of recent address spaces, to prefill the TLB for a guest without PCIDs. A time
+//! slice (`turn`) lasts from the load of an address space into CR3 until the switch to another.
 
 use super::layout::Bank;
 use super::translations::Translations;
 
 /// Number of address spaces that are remembered.
 const SPACES_MAX: usize = 4;
-/// Larger working sets are not prefetched: such a turn is long enough to amortize its TLB misses.
+/// Larger working sets are not prefetched: such a time slice is long enough to amortize its TLB
+/// misses.
 const PAGES_MAX: usize = 64;
-/// Turns without walks in advance, which show the pages that a program uses each time.
+/// Number of time slices without prefetching, in which a program's working set is measured.
 const WATCHED: u8 = 2;
 /// Number of entries into an address space after which its working set is measured again, since
 /// accesses to a prefetched translation are not observed.
@@ -20,14 +21,15 @@ pub(crate) struct RecentSpaces(Vec<Space>);
 
 struct Space {
     cr3: u64,
-    /// Completed turns, modulo [`TURNS`].
+    /// Completed time slices, modulo [`TURNS`].
     turns: u8,
-    /// The linear pages that each watched turn has used.
+    /// The linear pages that each measured time slice has used.
     pages: Vec<(Bank, u64)>,
 }
 
 impl RecentSpaces {
-    /// Begins a turn of `cr3`; returns the pages to walk in advance, unless the turn is watched.
+    /// Begins a time slice of `cr3`; returns the pages to prefetch, unless the working set is being
+    /// measured.
     pub(crate) fn enter(&mut self, cr3: u64) -> Option<&mut Vec<(Bank, u64)>> {
         let space = match self.0.iter().position(|space| space.cr3 == cr3) {
             Some(at) => self.0.remove(at),
@@ -43,7 +45,7 @@ impl RecentSpaces {
         (space.turns >= WATCHED).then_some(&mut space.pages)
     }
 
-    /// Ends the turn of `cr3`, which has used `translations`.
+    /// Ends the time slice of `cr3`, which has used `translations`.
     pub(crate) fn leave(&mut self, cr3: u64, translations: &Translations) {
         let Some(space) = self.0.first_mut().filter(|space| space.cr3 == cr3) else {
             return;

@@ -10,11 +10,11 @@ use std::thread;
 
 use super::kick::Kicker;
 
-/// Looks at another processor between two kicks, and before the thread offers its core to others.
+/// Number of times to poll another vCPU between two kicks, and before the thread yields.
 const LOOKS: u32 = 64;
 const PATIENCE: u32 = 1024;
 
-/// The runs of one processor.
+/// Tracks whether one vCPU is running.
 #[derive(Default)]
 pub(super) struct Runs {
     /// Twice the number of runs; odd during a run.

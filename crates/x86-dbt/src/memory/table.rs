@@ -21,7 +21,7 @@ pub(crate) struct Table {
     pub(crate) view: usize,
     /// The address space of the entries; `None` if only global ones are valid.
     pub(crate) pcid: Option<u16>,
-    /// Pages of that space whose translated code was enterable when it was left.
+    /// Pages of the table's address space whose translated code was enterable when it was left.
     pub(crate) fetch_pages: Vec<FetchPageId>,
     /// The physical pages of the entries.
     physical: Box<[u64]>,

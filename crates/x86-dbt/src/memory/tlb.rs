@@ -1,6 +1,6 @@
 //! The software TLB: a [`Table`] for each recently used address space.
 //!
-//! The guest cannot observe it: it is a cache of [`Translations`].
+//! The guest cannot observe this TLB: it is a cache of [`Translations`].
 //!
 //! A tag is a linear page number shifted up, so that one comparison is the whole permission check:
 //! an entry whose page may not be written simply has no write tag. Translated code finds the
@@ -50,7 +50,7 @@ pub(crate) struct Tlb {
     /// The state of inactive ASIDs, least recently used first.
     #[expect(clippy::vec_box, reason = "they change places at each world switch")]
     worlds: Vec<Box<AsidContext>>,
-    /// Empty ones, whose memory is reused.
+    /// Empty ASID contexts, kept to reuse their memory.
     #[expect(clippy::vec_box, reason = "as `worlds`")]
     spare_worlds: Vec<Box<AsidContext>>,
     /// Changes whenever a translation may have been removed: caches by linear address compare it.
@@ -138,7 +138,7 @@ impl Tlb {
         change != Change::None
     }
 
-    /// The number of a page that code is translated for; `None` if there are too many.
+    /// The ID of a page that code is translated for; `None` if there are too many.
     pub(crate) fn fetch_page(&mut self, fetch_page: FetchPage) -> Option<FetchPageId> {
         self.fetch_pages.number(fetch_page)
     }
@@ -187,7 +187,7 @@ impl Tlb {
         }
     }
 
-    /// Forgets the numbers of pages; no translated code may remain.
+    /// Discards the IDs of code pages; no translated code may remain.
     pub(crate) fn forget_fetch_pages(&mut self) {
         self.fetch_pages.clear(&mut self.frame);
         for table in self.others() {
@@ -350,7 +350,7 @@ impl Tlb {
         self.away.iter_mut().for_each(Table::forget_space);
     }
 
-    /// Must follow every removal of translations.
+    /// Call after every removal of translations.
     fn changed(&mut self) {
         self.frame.unpin();
         self.epoch += 1;

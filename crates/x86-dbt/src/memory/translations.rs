@@ -190,7 +190,7 @@ impl Translation {
         self.0
     }
 
-    /// Where the page begins.
+    /// The guest-physical address of the page.
     pub(crate) fn gpa(self) -> u64 {
         self.0 & PAGE_MASK
     }

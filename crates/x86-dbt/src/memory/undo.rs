@@ -35,7 +35,7 @@ pub(crate) struct Undo {
 
 #[derive(Default)]
 struct Log {
-    /// The oldest first.
+    /// The checkpoints, oldest first.
     checkpoints: Vec<Segment>,
     /// The number of checkpoints ever made.
     made: u64,
@@ -149,7 +149,7 @@ impl Undo {
         }
     }
 
-    /// Must come before a write by other code than a processor.
+    /// Preserves pages for checkpoints. Call before a write that does not come from a vCPU.
     pub(crate) fn before_write(&self, gpa: u64, len: u64) {
         for (start, len) in self.regions.parts(gpa, len) {
             by_page(start, len).for_each(|(at, _)| self.keep(at));
@@ -172,7 +172,7 @@ impl Undo {
         }
     }
 
-    /// The caller must remove all write tags before a processor runs.
+    /// Creates a checkpoint. The caller must remove all write tags before a processor runs.
     pub(crate) fn checkpoint(&self) -> Checkpoint {
         let mut log = self.log();
         for kept in log.checkpoints.last().iter().flat_map(|last| &last.pages) {
@@ -188,7 +188,7 @@ impl Undo {
         checkpoint
     }
 
-    /// Restores the pages that were written since, and removes later checkpoints.
+    /// Restores the pages that were written since the checkpoint, and removes later checkpoints.
     pub(crate) fn go_back(
         &self,
         to: Checkpoint,

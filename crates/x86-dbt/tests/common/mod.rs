@@ -107,12 +107,12 @@ impl Guest {
         }
     }
 
-    /// The same state on a processor from another vendor.
+    /// Returns this guest with its state on a processor from another vendor.
     pub(crate) fn with_vendor(self, vendor: Vendor) -> Self {
         self.with_cpuid(Cpuid::new(vendor, Features::ALL, 1_000_000_000))
     }
 
-    /// The same state on a processor with other features.
+    /// Returns this guest with its state on a processor with other features.
     pub(crate) fn with_cpuid(mut self, cpuid: Cpuid) -> Self {
         let ram = Ram::new(self.memory.clone()).unwrap();
         let mut cpu = Cpu::new(cpuid, ram).unwrap();
@@ -121,7 +121,7 @@ impl Guest {
         self
     }
 
-    /// The same processor with a copy of its memory that has an empty dirty bitmap.
+    /// Returns this guest with a copy of its memory that has an empty dirty bitmap.
     pub(crate) fn tracked(&self) -> (Cpu, GuestMemoryMmap<AtomicBitmap>) {
         let memory = GuestMemoryMmap::from_ranges(&[(GuestAddress(0), 2 << 20)]).unwrap();
         let mut bytes = vec![0; 2 << 20];

@@ -117,7 +117,7 @@ fn load_handlers(guest: &Guest) {
         (1, false, &|a| {
             a.and(qword_ptr(rsp + 16), !TF).unwrap();
         }),
-        // #UD turns SYSCALL on.
+        // The #UD handler enables SYSCALL.
         (6, false, &|a| {
             a.push(rax).unwrap();
             a.push(rcx).unwrap();
@@ -132,13 +132,13 @@ fn load_handlers(guest: &Guest) {
         }),
         // The #GP handler skips one byte.
         (13, true, &|a| a.inc(qword_ptr(rsp)).unwrap()),
-        // #PF gives all pages to user code, and lets the kernel have them.
+        // The #PF handler makes all pages accessible to both user code and the kernel.
         (14, true, &|a| {
             a.or(qword_ptr(TABLE), 4).unwrap();
             a.or(qword_ptr(TABLE + 8), 4).unwrap();
             a.or(qword_ptr(rsp + 16), AC).unwrap();
         }),
-        // #AC ends the checks.
+        // The #AC handler disables alignment checks.
         (17, true, &|a| {
             a.and(qword_ptr(rsp + 16), !AC).unwrap();
         }),

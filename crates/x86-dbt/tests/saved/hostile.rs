@@ -9,7 +9,7 @@ use x86_dbt::SavedCpu;
 
 use super::random::{Recorder, for_a_while, guest, steps};
 
-/// The numbers and truth values in `value`.
+/// The numbers and booleans in `value`.
 pub(crate) fn leaves(value: &mut Value) -> Vec<&mut Value> {
     match value {
         Value::Array(items) => items.iter_mut().flat_map(leaves).collect(),

@@ -75,7 +75,7 @@ impl InterruptSource for Recorder {
         Some(VECTOR)
     }
     fn take_nmi(&mut self) -> bool {
-        // Together with every seventh interrupt.
+        // An NMI arrives with every seventh interrupt.
         let comes = self.retired >= self.next && self.next.is_multiple_of(7);
         if comes {
             self.note("nmi", 0, &[]);

@@ -25,7 +25,7 @@ fn a_page_fault_that_is_intercepted_leaves_cr2_alone() {
     assert_eq!(host.run(), 0x4e);
     assert_eq!([host.get(INFO_1), host.get(INFO_2)], [2, 0x4000_0008]);
     assert_eq!((host.get(CR2), host.get(INT_INFO)), (77, 0));
-    // The same, handled by the guest.
+    // Without the intercept, the guest handles the page fault.
     host.ignore(0x4e);
     host.handle(Mode::Long, 14, |a| {
         a.mov(rax, cr2).unwrap();
@@ -37,7 +37,7 @@ fn a_page_fault_that_is_intercepted_leaves_cr2_alone() {
 
 #[test]
 fn fault_during_delivery_reports_original_event() {
-    // #UD, which has no gate: #GP. Nothing of it becomes a double fault.
+    // #UD, which has no gate: #GP. No double fault results.
     let mut host = Host::with_bytes(Mode::Long, &[0x0f, 0x0b]);
     host.intercept(0x4d);
     assert_eq!(host.run(), 0x4d);
@@ -45,7 +45,7 @@ fn fault_during_delivery_reports_original_event() {
         (host.get(INFO_1), host.get(INT_INFO)),
         (6 * 8 + 3, VALID | EXCEPTION | 6)
     );
-    // The same with INT n, and then the double fault.
+    // A fault during the delivery of INT n, and then the double fault.
     let mut host = Host::with_bytes(Mode::Long, &[0xcd, 0x42]);
     host.intercept(0x4d);
     assert_eq!(host.run(), 0x4d);
@@ -122,7 +122,7 @@ fn interrupt_exits_and_waits_for_stgi() {
         host.put(VIRTUAL_INTERRUPT, if masking { V_INTR_MASKING } else { 0 });
         host.put(RFLAGS, if guest_if { 0x202 } else { 2 });
         let mut registers = host.guest.cpu.registers();
-        // The host delays it by clearing GIF, as hypervisors do.
+        // The host delays the interrupt by clearing GIF, as hypervisors do.
         let code = assembled(64, CODE, |a| {
             a.db(&[0x0f, 0x01, 0xdd]).unwrap();
             if host_if {

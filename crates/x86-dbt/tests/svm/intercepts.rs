@@ -7,7 +7,7 @@ use super::*;
 /// An instruction, its exit code, and EXITINFO1 and 2.
 struct Case(&'static [u8], u64, [u64; 2]);
 
-/// In 64-bit mode, ring 0.
+/// Instructions to intercept in 64-bit mode, ring 0.
 const CASES: [Case; 47] = [
     Case(&[0x0f, 0x20, 0xc1], 0x00, [1 << 63 | 1, 0]),
     Case(&[0x0f, 0x20, 0xd1], 0x02, [1 << 63 | 1, 0]),

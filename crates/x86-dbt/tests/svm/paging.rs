@@ -307,7 +307,7 @@ fn virtual_vmload_and_vmsave_use_gpas() {
     assert_eq!(host.run(), EXIT_VMMCALL);
     assert_eq!(host.guest.cpu.state().msrs[0], 1);
     assert_eq!(host.entry(PAGE), ELSEWHERE | 7 | ACCESSED | DIRTY);
-    // If the page is read-only, the host is asked.
+    // If the page is read-only, the guest exits to the host.
     host.map(NPT, PAGE, ELSEWHERE | 1 | USER);
     host.put(RIP, GUEST_CODE);
     assert_eq!(host.run_again(), NPF);

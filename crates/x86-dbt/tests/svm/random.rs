@@ -108,7 +108,7 @@ fn host_code(a: &mut CodeAssembler) {
     a.jmp(again).unwrap();
 }
 
-/// Runs the guest of `random` one level deeper.
+/// Runs the guest of `random` as a nested guest.
 fn nested(case: &Case) -> Host {
     let cpuid = Cpuid::new(Vendor::Amd, Features::ALL, 1_000_000_000).with_svm();
     let guest = random::guest(&case.steps).with_cpuid(cpuid);

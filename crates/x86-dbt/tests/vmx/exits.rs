@@ -158,7 +158,7 @@ fn exceptions_and_interrupts_exit_when_enabled() {
     assert_eq!(host.run(), Some(1));
     assert_eq!(host.get(EVENT), 1 << 31 | 0x42);
 
-    // The guest's interrupts are enabled; the host has waited for this.
+    // An interrupt-window exit occurs once the guest enables interrupts.
     let mut host = Host::new(Mode::Long, |a| {
         a.sti().unwrap();
         a.nop().unwrap();
@@ -219,7 +219,7 @@ fn entry_msr_list_loads_efer() {
     });
     // So that RDMSR does not exit.
     host.add(PROCESSOR, 1 << 28);
-    // With SYSCALL, which the guest's other fields do not enable.
+    // The MSR list sets EFER.SCE, which the guest's other fields do not enable.
     list(&mut host, (0x200a, 0x4014), LISTS, [EFER, 0xd01]);
     assert_eq!(host.run(), Some(BY_VMCALL));
     assert_eq!(host.guest.gpr(0), 0xd01);

@@ -121,7 +121,7 @@ fn exited(a: &mut CodeAssembler) {
     a.jmp(EXITED).unwrap();
 }
 
-/// Runs the guest of `random` one level deeper.
+/// Runs the guest of `random` as a nested guest.
 fn nested(case: &Case) -> Host {
     let guest = random::guest(&case.steps).with_cpuid(cpuid());
     let inner = guest.cpu.state();

@@ -3,7 +3,7 @@
 use super::{Cpuid, Vendor};
 use crate::cpu::control::{CR4_OSXSAVE, CR4_PKE};
 
-/// The answer to one leaf of CPUID.
+/// The result of one CPUID leaf.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CpuidEntry {
     /// The input in EAX.
@@ -15,8 +15,8 @@ pub struct CpuidEntry {
 }
 
 impl Cpuid {
-    /// The same processor, whose CPUID instruction answers from `entries`. The processor's features
-    /// do not change, so the entries should offer no others.
+    /// Makes the CPUID instruction return `entries`. The processor's features do not change, so the
+    /// entries should offer no others.
     ///
     /// OSXSAVE, OSPKE and the size of the XSAVE area still follow the control registers.
     #[must_use]

@@ -24,7 +24,7 @@ pub struct InvalidPhysicalBits {
 }
 
 impl Cpuid {
-    /// The same processor with physical addresses of `bits` bits: 32 to 52, and 40 by default.
+    /// Sets the physical address width to `bits`: 32 to 52, and 40 by default.
     ///
     /// CPUID reports the width, and it decides which bits are reserved in CR3, page tables, nested
     /// page tables and MTRRs. With 52, all user addresses of a 64-bit program can be physical ones,

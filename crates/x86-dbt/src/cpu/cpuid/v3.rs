@@ -44,15 +44,15 @@ impl LacksV3 {
 }
 
 impl Cpuid {
-    /// The same processor with all of x86-64-v3: AVX, AVX2, BMI1, BMI2, F16C, FMA, LZCNT, MOVBE and
-    /// XSAVE, with XSAVEOPT and XSAVEC.
+    /// Enables all of x86-64-v3: AVX, AVX2, BMI1, BMI2, F16C, FMA, LZCNT, MOVBE and XSAVE, with
+    /// XSAVEOPT and XSAVEC.
     ///
-    /// The host executes these instructions itself. So a saved processor that uses them can only be
-    /// restored on a host that supports them, too.
+    /// The host executes x86-64-v3 instructions itself. So a vCPU snapshot that uses them can only
+    /// be restored on a host that supports them, too.
     ///
     /// # Errors
     ///
-    /// [`LacksV3`] if the host does not support them.
+    /// [`LacksV3`] if the host does not support x86-64-v3.
     pub fn with_x86_64_v3(mut self) -> Result<Self, LacksV3> {
         let features = missing();
         if !features.is_empty() {

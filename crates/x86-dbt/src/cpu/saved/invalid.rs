@@ -8,13 +8,13 @@ pub enum InvalidState {
     /// processor with other features.
     #[error("this processor's {register} cannot have the saved value")]
     Register {
-        /// The register.
+        /// The name of the invalid register.
         register: &'static str,
     },
     /// A count is out of range.
     #[error("the saved {field} exceed the possible maximum")]
     Count {
-        /// The field that holds it.
+        /// The name of the out-of-range field.
         field: &'static str,
     },
     /// A translation leads to an impossible address: the state is damaged, or the memory has

@@ -24,9 +24,9 @@ pub struct SavedTlb {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct SavedSpace {
-    /// Its PCID.
+    /// The PCID of the address space.
     pub pcid: u16,
-    /// In ascending order.
+    /// The TLB entries, in ascending order.
     pub translations: Vec<SavedTranslation>,
 }
 

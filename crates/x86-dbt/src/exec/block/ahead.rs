@@ -1,9 +1,9 @@
 //! Blocks that are decoded before the guest reaches them, since another processor has run them
 //! often.
 //!
-//! Their pages may change unnoticed until then: the memory of a guest that is still being
-//! transferred is written from outside. So a copy of each page is kept, from which its blocks are
-//! decoded. When the guest first reaches the page, the copy is compared with memory.
+//! The pages of predecoded blocks may change unnoticed before they run: the memory of a guest that
+//! is still being transferred is written from outside. So a copy of each page is kept, from which
+//! its blocks are decoded. When the guest first reaches the page, the copy is compared with memory.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -81,7 +81,7 @@ impl HotBlock {
         }
     }
 
-    /// The address of its guest-physical page.
+    /// The address of the block's guest-physical page.
     pub(crate) fn page(self) -> u64 {
         self.page & PAGE_MASK
     }
@@ -159,8 +159,8 @@ impl Cpu {
         Some(copy.into())
     }
 
-    /// Must follow the last block that was decoded from a copy of the page at `gpa`. Blocks may
-    /// have been dropped meanwhile; the current ones will be compared with this copy.
+    /// Call after the last block that was decoded from a copy of the page at `gpa`. Blocks may have
+    /// been dropped meanwhile; the current ones will be compared with this copy.
     pub(crate) fn keep_copy(&mut self, gpa: u64, copy: Rc<[u8]>) {
         self.blocks.ahead.insert(gpa, copy);
     }
@@ -184,8 +184,8 @@ impl Cpu {
         Some(block)
     }
 
-    /// Must come before blocks on the page of `gpa` are looked up: drops those that were decoded
-    /// ahead from other bytes than memory holds now.
+    /// Call before blocks on the page of `gpa` are looked up: drops those that were decoded ahead
+    /// from other bytes than memory holds now.
     #[inline]
     pub(crate) fn settle_ahead(&mut self, gpa: u64) {
         if !self.blocks.ahead.is_empty() {

@@ -24,7 +24,7 @@ pub(crate) struct Rest {
     pub(super) user: bool,
 }
 
-/// A page with its number, which is looked up more often than the rest of it.
+/// A code page with a copy of its ID, which is read more often than its other fields.
 pub(super) struct Numbered {
     number: u64,
     pub(super) page: Rc<MappedPage>,
@@ -35,14 +35,14 @@ pub(super) struct Numbered {
 pub(super) struct OnPage {
     /// Each block with its [`lines`] mask, so that a write need not dereference unaffected blocks.
     blocks: Vec<(Rc<Block>, u64)>,
-    /// The lines in which they have or had bytes. A starting kernel patches 100,000 places
-    /// beside code that has run.
+    /// Bitmap of the 64-byte lines that hold or held decoded code. A booting kernel patches 100,000
+    /// sites next to code that has run.
     pub(super) lines: u64,
-    /// A copy of those lines, if they [may change without notice](super::outside).
+    /// A copy of the cache lines with code, if they [may change without notice](super::outside).
     pub(super) copy: CodeCopy,
 }
 
-/// Bytes of a line.
+/// Size of a cache line in bytes.
 pub(super) const LINE: u64 = 64;
 
 /// A bit for each line of a page that `len` bytes at `offset` touch.
@@ -63,11 +63,11 @@ pub(crate) struct BlockCache {
     /// The latest block of programs' 64-bit code at each physical address: the next program may map
     /// it at another linear one.
     pub(super) latest: FxHashMap<u64, Rc<Block>>,
-    /// By physical page number.
+    /// The blocks on each page, by physical page number.
     pub(super) pages: FxHashMap<u64, OnPage>,
     /// Registers this processor's code on the pages in `pages`.
     pub(super) holder: PageHolder,
-    /// Further pages that `holder` holds.
+    /// Pages of natively executed code, which `holder` also registers.
     pub(super) watched: Watched,
     pub(super) recent: Recent,
     /// Copies of pages on which blocks were [decoded ahead](super::ahead).

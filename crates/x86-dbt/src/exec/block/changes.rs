@@ -9,7 +9,8 @@ use crate::memory::code_pages::Invalidations;
 use crate::memory::pages::{PAGE, by_page};
 
 impl Cpu {
-    /// Must follow every write to RAM for which the TLB had no write tag.
+    /// Invalidates decoded code in the written range. Call after every write to RAM for which the
+    /// TLB had no write tag.
     pub(crate) fn code_written(&mut self, gpa: u64, len: u64) {
         if self.observers.watch.has(gpa) {
             self.tell(|observer, context| observer.written(context, gpa, len));
@@ -58,7 +59,7 @@ impl Cpu {
         }
     }
 
-    /// Must come before each run: applies the changes of code that others have made.
+    /// Call before each run: applies the changes of code that others have made.
     pub(crate) fn begin_run(&mut self) {
         self.blocks.holder.begin_run();
         self.catch_up();
@@ -87,7 +88,7 @@ impl Cpu {
         self.tlb.frame.kicker().is_kicked()
     }
 
-    /// Whether the run ends because of that.
+    /// Whether the run ends because another thread has kicked the vCPU.
     #[inline]
     pub(crate) fn takes_kick(&self) -> bool {
         let is_kicked = self.is_kicked();

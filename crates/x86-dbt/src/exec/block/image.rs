@@ -21,7 +21,7 @@ pub(crate) struct MappedPage {
     base: u64,
     code_bits: u8,
     is_movable: bool,
-    /// The root of the address space from which it was last fetched.
+    /// The root of the address space from which the page was last fetched.
     latest_root: Cell<u64>,
     image: RefCell<Rc<Image>>,
     /// The translations of the blocks that begin here; only in an image that can move.
@@ -74,7 +74,7 @@ impl MappedPage {
         self.number * PAGE + gpa % PAGE
     }
 
-    /// The key of the code `offset` bytes from its start.
+    /// The key of the code `offset` bytes from the start of the page.
     pub(super) fn key(&self, offset: u16) -> Key {
         Key {
             gpa: self.gpa + u64::from(offset),
@@ -109,7 +109,7 @@ impl MappedPage {
         Rc::clone(&self.image.borrow())
     }
 
-    /// Whether it may also be mapped at another linear address, with the same code.
+    /// Whether the page may also be mapped at another linear address, with the same code.
     pub(crate) fn is_movable(&self) -> bool {
         self.is_movable
     }
@@ -119,7 +119,7 @@ impl MappedPage {
         self.latest_root.replace(root) != root
     }
 
-    /// Whether its whole image can move.
+    /// Whether the whole image that contains this page can be relocated.
     pub(crate) fn can_move(&self) -> bool {
         !self.image.borrow().is_fixed.get()
     }
@@ -128,8 +128,8 @@ impl MappedPage {
         &self.units
     }
 
-    /// Must come before code of one page is made to depend on the address of the other: from now on
-    /// they move together, or not at all.
+    /// Call before code of one page is made to depend on the address of the other: from now on they
+    /// move together, or not at all.
     pub(crate) fn join(&self, other: &Self) {
         let (here, there) = (self.image(), other.image());
         if Rc::ptr_eq(&here, &there) {
@@ -163,7 +163,7 @@ impl MappedPage {
 }
 
 impl Image {
-    /// Its pages that are still in use.
+    /// The image's pages that are still in use.
     pub(super) fn pages(&self) -> Vec<Rc<MappedPage>> {
         let mut pages = Vec::new();
         self.pages.borrow_mut().retain(|page| {
@@ -193,7 +193,7 @@ impl Image {
         users.push(user);
     }
 
-    /// Whether no address space maps it any more, as far as `is_there` can tell.
+    /// Whether no address space maps the image any more, as far as `is_there` can tell.
     pub(super) fn is_unmapped(&self, is_there: impl Fn(User) -> bool) -> bool {
         !self.is_fixed.get() && !self.users.borrow().iter().any(|&user| is_there(user))
     }

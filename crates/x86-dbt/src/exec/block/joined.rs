@@ -26,7 +26,7 @@ pub(super) fn joints(ops: &[Op]) -> u64 {
 }
 
 impl Block {
-    /// Whether some of its instructions are not adjacent in memory.
+    /// Whether some of the block's instructions are not adjacent in memory.
     pub(crate) fn is_joined(&self) -> bool {
         self.joints != 0
     }

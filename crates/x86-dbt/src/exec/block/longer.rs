@@ -11,8 +11,8 @@ use crate::memory::pages::PAGE;
 /// Runs after which the rest is decoded. The longer block must run a few times before it is
 /// translated, so that the directions of its branches are known.
 const LONG_AFTER: u32 = 4;
-/// Number of blocks at which this ends: a guest that runs for more than a moment runs much of its
-/// code often.
+/// Number of cached blocks from which new ones are decoded in full: a guest that runs for more than
+/// a moment runs much of its code often.
 const FEW: usize = 4096;
 
 impl Cpu {

@@ -13,7 +13,7 @@ use crate::codegen::moved;
 use crate::cpu::Cpu;
 use crate::memory::pages::PAGE_MASK;
 
-/// The root of address spaces that cannot be checked: a guest's guest has other page tables.
+/// The root of address spaces that cannot be checked: a nested guest has other page tables.
 const UNKNOWN: u64 = u64::MAX;
 
 impl Cpu {

@@ -1,7 +1,7 @@
 //! Code in memory that others write without notice, as the devices of a VMM do.
 //!
-//! A system maps a page anew before it runs other code there. So there is a copy of all decoded
-//! code, which is compared with memory when a page walk finds its page.
+//! An operating system remaps a page before it runs other code there. So there is a copy of all
+//! decoded code, which is compared with memory when a page walk finds its page.
 
 use super::cache::{LINE, lines};
 use crate::cpu::Cpu;
@@ -12,10 +12,11 @@ use crate::memory::ram::HostPage;
 
 type Line = [u8; LINE as usize];
 
-/// The lines of a page that have code. Most pages have few, and are compared at each task switch.
+/// A copy of the cache lines of a page that have code. Most pages have few, and are compared at
+/// each task switch.
 #[derive(Default)]
 pub(super) struct CodeCopy {
-    /// The lines that are copied, a bit each.
+    /// Bitmap of the cache lines that are copied.
     lines: u64,
     /// The contents of the copied lines, in ascending order.
     bytes: Vec<Line>,
@@ -83,7 +84,7 @@ fn read(host: HostPage, offset: u64) -> Line {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Reached {
     pages: [u64; 4],
-    /// Beyond the length of `pages` if there are more.
+    /// Number of code pages reached; may exceed the length of `pages`.
     count: usize,
     /// A device may have written, and there were too many pages to compare.
     is_postponed: bool,
@@ -99,7 +100,7 @@ impl Reached {
         }
     }
 
-    /// `None` if there are too many.
+    /// The code pages reached; `None` if there are too many.
     fn all(&self) -> Option<&[u64]> {
         self.pages.get(..self.count)
     }
@@ -117,7 +118,8 @@ impl Cpu {
         }
     }
 
-    /// Must follow a write that is noticed: `len` bytes at `gpa`, all on one page.
+    /// Refreshes the copy of decoded code after a reported write of `len` bytes at `gpa`, all on
+    /// one page.
     pub(super) fn copy_again(&mut self, gpa: u64, len: u64) {
         if self.ram.is_written_outside()
             && let Some(here) = self.blocks.pages.get_mut(&(gpa / PAGE))
@@ -172,7 +174,8 @@ impl Cpu {
         self.flush_tlb();
     }
 
-    /// For CPUID. User mode is exempt, as each program executes CPUID when it starts.
+    /// Runs the deferred check for modified code when the guest executes CPUID. User mode is
+    /// exempt, as each program executes CPUID when it starts.
     pub(crate) fn compare_postponed_code(&mut self) {
         if self.blocks.reached.is_postponed && self.cpl == 0 {
             self.compare_all_code();

@@ -15,9 +15,9 @@ use crate::memory::pages::PAGE;
 const SLOTS_MIN: usize = 1 << 12;
 const SLOTS_MAX: usize = 1 << u16::BITS;
 const LINE: usize = 64;
-/// Bytes of the counts of an `Rc`, which lie before its value.
+/// Size of the reference counts of an `Rc`, which lie before its value.
 const COUNTS: usize = 2 * size_of::<usize>();
-/// Bytes of the instructions that are loaded in advance: most runs end within them.
+/// Bytes of decoded instructions to prefetch: most executions of a block end within them.
 const OPS_AHEAD: usize = 5 * LINE;
 
 #[derive(Clone, Default)]
@@ -71,8 +71,7 @@ impl Recent {
         slot.block.as_ref()
     }
 
-    /// Records that the block at `linear` runs now, and has the host load the one that is expected
-    /// after it.
+    /// Records that the block at `linear` runs now, and prefetches its expected successor.
     #[inline]
     pub(super) fn follow(&mut self, linear: u64) {
         let here = self.index(linear);
@@ -81,7 +80,7 @@ impl Recent {
         self.slots[usize::from(before)].next = self.last;
     }
 
-    /// Records that `block` was found at `linear`, as one of so many `blocks`.
+    /// Records that `block` was found at `linear`, given the total number of `blocks`.
     pub(super) fn set(&mut self, linear: u64, block: &Rc<Block>, blocks: usize) {
         if blocks > self.slots.len() && self.slots.len() < SLOTS_MAX {
             self.slots = vec![Slot::default(); self.slots.len() * 4].into();
@@ -99,7 +98,7 @@ impl Recent {
     }
 }
 
-/// Makes the host start to load `bytes` at `address` into its caches.
+/// Prefetches `bytes` at `address` into the host's caches.
 #[inline]
 #[expect(unsafe_code, reason = "the instruction has no safe interface")]
 fn prefetch(address: usize, bytes: usize) {

@@ -27,7 +27,7 @@ impl Cpu {
         }
     }
 
-    /// The rest that was kept, if the guest still continues there.
+    /// The saved remainder of an interrupted block, if the guest resumes there.
     #[inline]
     pub(crate) fn take_rest(&mut self) -> Option<Rest> {
         let rest = self.blocks.rest.take()?;

@@ -8,7 +8,7 @@ use crate::memory::pages::{PAGE, PAGE_MASK};
 
 #[derive(Default)]
 pub(super) struct Watched {
-    /// Page numbers.
+    /// Page numbers of the watched code pages.
     pages: FxHashSet<u64>,
     /// Addresses of pages whose watch has ended.
     ended: Vec<u64>,
@@ -38,7 +38,7 @@ impl Cpu {
     /// Makes guest-physical pages count as [code](Self::has_code) until their next write, which
     /// [`take_written_code`](Self::take_written_code) reports.
     ///
-    /// Call it after [`enter_user`](Self::enter_user) and before reading the pages, and apply the
+    /// Call this after [`enter_user`](Self::enter_user) and before reading the pages, and apply the
     /// [changes](Self::take_user_changes) before user code runs.
     pub fn watch_user_code(&mut self, pages: &[u64]) {
         for gpa in pages.iter().map(|gpa| gpa & PAGE_MASK) {

@@ -200,7 +200,7 @@ mod tests {
 
     #[test]
     fn address_size_matches_decoder() {
-        // For those with an operand in memory, its size is used; no processor here has VIA's
+        // For instructions with an operand in memory, its size is used; no processor here has VIA's
         // instructions.
         let is_elsewhere = |code: Code| {
             let kinds = code.op_code().op_kinds().iter();

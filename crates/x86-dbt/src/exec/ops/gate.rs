@@ -45,7 +45,7 @@ fn base_mask(size: Size) -> u64 {
 impl Cpu {
     /// IP, CS and FLAGS from the stack.
     fn return_frame(&mut self, p: &mut dyn Platform, size: Size) -> Result<(u64, u16, u64)> {
-        // The order is visible in which of two page faults comes first.
+        // The order of the reads determines which of two page faults is raised.
         let image = self.peek_sized(p, size, 2)?;
         let selector = self.peek_sized(p, size, 1)? as u16;
         Ok((self.peek_sized(p, size, 0)?, selector, image))

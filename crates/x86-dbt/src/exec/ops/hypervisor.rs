@@ -55,7 +55,7 @@ impl Cpu {
     }
 
     /// Delivers an exception between two runs, as a hypervisor injects one. The handler returns to
-    /// the next instruction, or behind it if that is INT3 or INTO.
+    /// the next instruction, or after it if that is INT3 or INTO.
     pub fn inject_exception(&mut self, p: &mut dyn Platform, vector: u8, error: Option<u16>) {
         const TRAPS: [u8; 2] = [Vector::Breakpoint as u8, Vector::Overflow as u8];
         self.inject_event(p, vector, error, TRAPS.contains(&vector).into());
@@ -67,7 +67,7 @@ impl Cpu {
         self.inject_event(p, vector, None, 0);
     }
 
-    /// The handler returns `length` bytes behind RIP.
+    /// Injects an event whose handler returns to RIP + `length`.
     fn inject_event(&mut self, p: &mut dyn Platform, vector: u8, error: Option<u16>, length: u64) {
         self.begin_run();
         self.begin_stops();

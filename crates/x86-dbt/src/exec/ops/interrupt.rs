@@ -116,7 +116,7 @@ impl Cpu {
         self.faulted.1 > FAULTS_MAX
     }
 
-    /// Delivers an interrupt from outside; its own faults are exceptions at RIP.
+    /// Delivers an external interrupt; its own faults are exceptions at RIP.
     pub(crate) fn interrupt(&mut self, p: &mut dyn Platform, vector: u8) {
         if self.detect_fault_loop() {
             return self.shut_down(p);

@@ -25,7 +25,7 @@ macro_rules! shifts {
 }
 shifts!(Shl shl, Shr shr, Sar sar, Rol rol, Ror ror, Rcl rcl, Rcr rcr);
 
-/// The source of the count.
+/// The source of the shift count.
 pub(crate) trait Count {
     fn count(cpu: &Cpu, op: &Op) -> u8;
 }

@@ -50,7 +50,7 @@ impl Cpu {
         self.set_flat_segments(cs, ss, if is_user { 3 } else { 0 }, LONG);
     }
 
-    /// The selectors of CS and SS after this.
+    /// The selectors of CS and SS after SYSCALL or SYSRET.
     pub(crate) fn ring_selectors(&self, is_user: bool) -> (u16, u16) {
         let star = self.system.msr.star;
         if is_user {

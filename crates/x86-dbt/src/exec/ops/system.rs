@@ -48,7 +48,7 @@ pub(crate) fn mov_from_control(cpu: &mut Cpu, p: &mut dyn Platform, op: &Op) -> 
     Ok(())
 }
 
-/// These moves are 64-bit in 64-bit mode and 32-bit elsewhere, for all prefixes.
+/// Control register moves are 64-bit in 64-bit mode and 32-bit elsewhere, for all prefixes.
 fn set_control_width(cpu: &mut Cpu, register: u8, value: u64) {
     if cpu.derived.code_bits == 64 {
         cpu.set_reg(register, value);

@@ -29,7 +29,7 @@ struct Image {
     rip: u64,
     flags: u64,
     regs: [u64; 8],
-    /// In encoding order.
+    /// Segment selectors, in encoding order.
     selectors: [u16; 6],
     ldt: u16,
     trap: bool,

@@ -13,7 +13,7 @@ pub(super) enum Scope {
     Vectors,
     /// State that a [unit](super::InstructionUnit) lacks, such as descriptor tables.
     Outside,
-    /// No processor executes it: #UD.
+    /// The instruction is invalid on every CPU: #UD.
     Invalid,
 }
 

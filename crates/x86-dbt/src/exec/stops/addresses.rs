@@ -8,7 +8,7 @@ const WORDS: usize = 64;
 #[derive(Debug)]
 pub(super) struct Addresses {
     all: FxHashSet<u64>,
-    /// A bit for each address, which other addresses share.
+    /// A hashed bitmap of the breakpoint addresses; it may give false positives.
     near: [u64; WORDS],
 }
 

@@ -5,7 +5,7 @@ pub(crate) const READ_CR0: u32 = 0x00;
 pub(crate) const WRITE_CR0: u32 = 0x10;
 pub(crate) const READ_DR0: u32 = 0x20;
 pub(crate) const WRITE_DR0: u32 = 0x30;
-/// The code for vector 0.
+/// The exit code for exception vector 0.
 pub(crate) const EXCEPTION: u32 = 0x40;
 pub(crate) const INTR: u32 = 0x60;
 pub(crate) const NMI: u32 = 0x61;

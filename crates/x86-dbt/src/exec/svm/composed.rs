@@ -1,5 +1,5 @@
-//! Composed tables: a guest's guest walks one set of nested tables instead of its host's, and those
-//! of the host below.
+//! Composed (shadow) nested page tables: an L2 guest walks one set of nested tables instead of both
+//! L1's and L0's.
 //!
 //! This processor has no tables of its own below its guest, and its TLB holds the result of both
 //! walks, so it needs no composed tables. A hypervisor on hardware does: here its options are
@@ -32,30 +32,30 @@ use crate::memory::ram::Ram;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum NestedWalks {
-    /// By its host's nested tables, the default.
+    /// Through L1's nested page tables, the default.
     TwoDimensional,
-    /// By tables composed of those and the tables below. These have four levels, so a processor
-    /// with [more](crate::Cpuid::with_physical_bits) than 48 physical address bits uses
+    /// Through tables composed of L1's and L0's nested tables. These have four levels, so a
+    /// processor with [more](crate::Cpuid::with_physical_bits) than 48 physical address bits uses
     /// [`TwoDimensional`](Self::TwoDimensional) instead.
     Composed,
 }
 
-/// The cost of walks for the guests of a guest, under nested paging.
+/// The cost of page walks for nested guests, under nested paging.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NestedWalkCounters {
-    /// Walks: a translation was not in the TLB.
+    /// Number of page walks, each caused by a TLB miss.
     pub walks: u64,
-    /// Entries that they read in the guest's tables and in nested ones, either its host's or
+    /// Entries that the walks read in L2's page tables and in nested tables, either L1's or
     /// composed.
     pub references: u64,
-    /// Entries of the tables below that walks would read in addition, where there are any: none
+    /// Entries of L0's nested tables that walks would read in addition, where there are any: none
     /// with composed tables.
     pub references_below: u64,
     /// Entries of composed tables that were created.
     pub fills: u64,
-    /// Entries of all other tables that were read to create them, or to find that the host has no
-    /// entry there.
+    /// Entries of all other tables that were read to create composed entries, or to find that the
+    /// host has no entry there.
     pub fill_references: u64,
     /// Times that composed tables were emptied.
     pub emptied: u64,
@@ -107,7 +107,7 @@ impl Measured {
         }
     }
 
-    /// The tables from which these were composed may have changed.
+    /// Invalidates the composed tables, as their source tables may have changed.
     pub(super) fn invalidate(&mut self) {
         if self.made_for.take().is_some() {
             self.tables.invept();
@@ -116,14 +116,15 @@ impl Measured {
 }
 
 impl Cpu {
-    /// Makes walks for the guests of a guest follow `policy` from now on, and counts their cost.
-    /// Results are the same, except that with composed tables the host's entries are marked as
-    /// accessed and dirty at other times. The counters are not saved.
+    /// Makes walks for nested guests follow `policy` from now on, and counts their cost. Results
+    /// are the same, except that with composed tables the host's entries are marked as accessed and
+    /// dirty at other times. The counters are not saved.
     pub fn measure_nested_walks(&mut self, policy: NestedWalks) {
         self.svm.measured = Some(Box::new(Measured::new(policy)));
     }
 
-    /// The cost of such walks so far; `None` unless it is [measured](Self::measure_nested_walks).
+    /// The cost of nested page walks so far; `None` unless it is
+    /// [measured](Self::measure_nested_walks).
     #[must_use]
     pub fn nested_walks(&self) -> Option<NestedWalkCounters> {
         let measured = self.svm.measured.as_ref()?;
@@ -168,7 +169,7 @@ impl Cpu {
         walked
     }
 
-    /// Repeats the walk over the tables below as well, to count their entries, and marks nothing.
+    /// Repeats the walk over L0's tables as well, to count their entries, and marks nothing.
     fn count_references(
         &self,
         nesting: &Nesting,
@@ -222,7 +223,7 @@ impl Cpu {
     }
 }
 
-/// Entries that were read.
+/// Counts of the page table entries that were read.
 #[derive(Debug, Default)]
 struct Counts {
     walked: Cell<u64>,
@@ -308,7 +309,7 @@ impl TableMemory for CountedTables<'_> {
     }
 }
 
-/// RAM, with the tables below it behind its end, and a count of reads for both.
+/// RAM followed by L0's simulated page tables, with a count of reads for both.
 #[derive(Clone, Copy)]
 struct Counted<'a> {
     ram: AllOnes<'a>,
@@ -316,10 +317,11 @@ struct Counted<'a> {
     reads_below: &'a Cell<u64>,
 }
 
-/// The address of the tables below: beyond all addresses of a guest whose tables can be composed.
+/// The address of L0's simulated page tables: beyond all addresses of a guest whose tables can be
+/// composed.
 const BELOW: u64 = 1 << 50;
 
-/// The context of the tables below.
+/// The paging context of L0's simulated page tables.
 fn tables_below() -> npt::Context {
     let processor = Processor {
         vendor: Vendor::Amd,
@@ -337,7 +339,7 @@ fn tables_below() -> npt::Context {
     npt::Context::new(&processor, &registers)
 }
 
-/// An entry of the tables below, which are computed and not stored: each leads to the next level,
+/// An entry of L0's page tables, which are computed and not stored: each leads to the next level,
 /// and the last to 2 MiB at their own address. The level 4 table is at 0, level 3 tables begin at
 /// page 1 and level 2 tables at page 1,024.
 fn entry_below(at: u64) -> u64 {

@@ -70,12 +70,13 @@ impl Controls {
         word.is_some_and(|word| word >> (code % 32) & 1 != 0)
     }
 
-    /// Whether STGI and CLGI change the guest's own flag. AMD APM volume 2, 15.33.2.
+    /// Whether STGI and CLGI change the guest's virtual GIF. AMD APM volume 2, 15.33.2.
     pub(super) fn has_own_gif(&self) -> bool {
         self.virtual_interrupt & V_GIF_ENABLE != 0
     }
 
-    /// Whether VMLOAD and VMSAVE take addresses of the guest's. AMD APM volume 2, 15.33.1.
+    /// Whether VMLOAD and VMSAVE take the nested guest's physical addresses. AMD APM volume
+    /// 2, 15.33.1.
     pub(super) fn has_own_vmcbs(&self) -> bool {
         self.virtualized & V_VMLOAD_VMSAVE != 0 && self.has_nested_paging()
     }

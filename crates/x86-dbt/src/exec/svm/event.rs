@@ -91,7 +91,7 @@ impl Cpu {
         self.svm.undelivered = if has_failed { word(event) } else { 0 };
     }
 
-    /// The instruction will be executed again from its beginning.
+    /// Discards the undelivered event, as the instruction will be restarted.
     pub(crate) fn forget_undelivered(&mut self) {
         self.svm.undelivered = 0;
         self.vmx.forget_undelivered();

@@ -1,4 +1,4 @@
-//! Whether an event or an instruction of a guest ends its run.
+//! Decides whether an event or an instruction of a nested guest causes a #VMEXIT.
 
 use super::{Exit, codes};
 use crate::cpu::Cpu;
@@ -61,7 +61,7 @@ impl Cpu {
         self.is_intercepted(codes::RDTSC) || self.vmx.intercepts_clock()
     }
 
-    /// PAUSE, of which the host may permit some. AMD APM volume 2, 15.14.4.
+    /// Intercepts PAUSE, subject to the pause filter. AMD APM volume 2, 15.14.4.
     pub(crate) fn intercept_pause(&mut self) -> Result {
         if let Some(guest) = &mut self.svm.guest
             && guest.controls.pauses > 0

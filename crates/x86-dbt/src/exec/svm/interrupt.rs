@@ -66,7 +66,7 @@ impl Cpu {
         self.events |= EVENT_BREAK | EVENT_POLL;
     }
 
-    /// CR8: the platform's, or that of a guest with its own.
+    /// CR8: the platform's TPR, or the nested guest's virtual TPR.
     pub(crate) fn task_priority(&mut self, p: &mut dyn Platform) -> u8 {
         if let Some(class) = self.vmx_task_priority() {
             return class;

@@ -92,7 +92,7 @@ impl Cpu {
         self.intercept_with(codes::IOIO, [info, self.instruction.next_rip])
     }
 
-    /// A byte of a map; all ones if there is no memory.
+    /// A byte of an I/O or MSR permission map; all ones if there is no memory.
     fn map_byte(&self, gpa: u64) -> u8 {
         let page = self.ram.page(gpa);
         page.map_or(0xff, |page| page.load(gpa % PAGE))

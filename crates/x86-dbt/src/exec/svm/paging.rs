@@ -31,7 +31,7 @@ pub(super) struct Nesting {
 }
 
 impl Cpu {
-    /// The ASID of the current world: 0 is the host's.
+    /// The current ASID: 0 is the L1 hypervisor's.
     fn asid(&self) -> u32 {
         if let Some(space) = self.vmx_space() {
             return space;

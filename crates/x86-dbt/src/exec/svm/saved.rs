@@ -28,7 +28,7 @@ pub struct SvmState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct SavedSvm {
-    /// The registers.
+    /// The SVM registers.
     pub state: SvmState,
     /// The TLB's translations for other ASIDs, least recently used first.
     pub(crate) worlds: Vec<SavedWorld>,

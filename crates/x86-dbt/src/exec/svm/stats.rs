@@ -18,7 +18,7 @@ pub struct SvmCounters {
 pub struct ExitCost {
     /// The number of exits that the host has handled.
     pub count: u64,
-    /// Instructions that the host executed for them, VMRUN included.
+    /// Instructions that the host executed for these exits, VMRUN included.
     pub instructions: u64,
     /// Instructions that translated code left to the interpreter.
     pub simulated: u64,
@@ -28,14 +28,14 @@ pub struct ExitCost {
     pub sensitive: BTreeMap<Sensitive, u64>,
 }
 
-/// An instruction that a host below could intercept.
+/// An instruction that an L0 hypervisor could intercept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub struct Sensitive {
-    /// The exit code that it would have (AMD APM volume 2, appendix C), or under VMX the reason
-    /// (Intel SDM volume 3, appendix C).
+    /// The exit code that the instruction would have (AMD APM volume 2, appendix C), or under VMX
+    /// the reason (Intel SDM volume 3, appendix C).
     pub code: u32,
-    /// The MSR, port or VMCS field that it accesses.
+    /// The MSR, port or VMCS field that the instruction accesses.
     pub detail: u32,
 }
 
@@ -43,7 +43,7 @@ pub struct Sensitive {
 #[derive(Debug, Default)]
 pub(super) struct RunningCounters {
     pending: Pending,
-    /// By exit code: a host sees few different ones.
+    /// Costs by exit code. A vector suffices, as few different codes occur.
     exits: Vec<(u64, Sum)>,
 }
 
@@ -110,7 +110,7 @@ impl AddAssign<&Self> for SvmCounters {
 }
 
 impl Cpu {
-    /// The cost of the guest's guests so far.
+    /// The cost of nested guests' exits so far.
     #[must_use]
     pub fn svm_stats(&self) -> SvmCounters {
         let cost = |(code, sum): &(u64, Sum)| {

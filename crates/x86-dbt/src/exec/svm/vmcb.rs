@@ -118,13 +118,13 @@ impl Cpu {
         page.map(|page| Vmcb { gpa, page }).ok_or(GP0)
     }
 
-    /// Must come before a VMCB is written.
+    /// Preserves the VMCB's page for checkpoints and marks it dirty. Call before writing.
     pub(super) fn open_vmcb(&mut self, vmcb: Vmcb) {
         self.ram.keep(vmcb.gpa);
         self.ram.mark_dirty(vmcb.gpa);
     }
 
-    /// Must come after a VMCB was written: its page may hold code.
+    /// Call after a VMCB was written: its page may hold code.
     pub(super) fn close_vmcb(&mut self, vmcb: Vmcb) {
         self.code_written(vmcb.gpa, PAGE);
     }

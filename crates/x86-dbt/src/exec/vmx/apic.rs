@@ -15,7 +15,7 @@ use crate::memory::pages::PAGE;
 use crate::memory::target::{Kind, Target};
 use crate::platform::Platform;
 
-// Registers in the page.
+// Register offsets in the virtual-APIC page.
 const TPR: u64 = 0x80;
 const PPR: u64 = 0xa0;
 const EOI: u64 = 0xb0;
@@ -31,8 +31,8 @@ const MSR_TPR: u32 = 0x808;
 const MSR_EOI: u32 = 0x80b;
 const MSR_SELF: u32 = 0x83f;
 
-/// The state of virtual-interrupt delivery that is not in the page: the highest pending vector, and
-/// the highest in service.
+/// The state of virtual-interrupt delivery that is not in the virtual-APIC page: the highest
+/// pending vector, and the highest in service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub(super) struct Status {
@@ -55,7 +55,7 @@ impl Status {
 }
 
 impl Cpu {
-    /// 32 bits of the page; 0 if there is no memory.
+    /// Reads 32 bits of the virtual-APIC page; 0 if there is no memory.
     fn apic_register(&self, controls: &Controls, at: u64) -> u32 {
         let page = self.ram.page(controls.virtual_apic);
         page.map_or(0, |page| page.load(at))
@@ -71,12 +71,12 @@ impl Cpu {
         }
     }
 
-    /// The guest's task priority, if it has one of its own.
+    /// The nested guest's virtual TPR, if it has one.
     pub(super) fn virtual_tpr(&self, controls: &Controls) -> u8 {
         self.apic_register(controls, TPR) as u8
     }
 
-    /// MOV to CR8 has the effect of a write to the page.
+    /// MOV to CR8 has the effect of a write to the virtual-APIC page.
     pub(super) fn set_virtual_tpr(&mut self, controls: &Controls, tpr: u8) {
         self.set_apic_register(controls, TPR, tpr.into());
         self.vmx.apic_write = Some(TPR as u16);
@@ -162,8 +162,8 @@ impl Cpu {
         Some(Ok(()))
     }
 
-    /// The effect of a write to the page, after its instruction; returns an exit if the host must
-    /// be notified. Intel SDM volume 3, 29.1 and 29.4.3.2.
+    /// The effect of a write to the virtual-APIC page, after its instruction; returns an exit if
+    /// the host must be notified. Intel SDM volume 3, 29.1 and 29.4.3.2.
     pub(super) fn finish_apic_write(&mut self, controls: &Controls) -> Option<Exit> {
         let at = u64::from(self.vmx.apic_write.take()?);
         let delivers = controls.has_secondary(bits::VIRTUAL_INTERRUPTS);
@@ -180,7 +180,7 @@ impl Cpu {
                 return self.end_virtual_interrupt(controls);
             }
             SELF if delivers && command & 0xf0 != 0 => self.request(controls, command as u8),
-            // Fixed, edge-triggered, to itself: bit 14, the level, is ignored.
+            // A fixed, edge-triggered self-IPI: bit 14, the level, is ignored.
             ICR if delivers && command & 0xffff_bf00 == 0x4_0000 && command & 0xf0 != 0 => {
                 self.request(controls, command as u8);
             }
@@ -217,7 +217,7 @@ impl Cpu {
         self.set_apic_register(controls, PPR, priority.into());
     }
 
-    /// The highest vector in 256 bits of the page; 0 if no bit is set.
+    /// The highest vector in a 256-bit virtual-APIC register; 0 if no bit is set.
     fn highest(&self, controls: &Controls, at: u64) -> u8 {
         let found = (0..8u8).rev().find_map(|word| {
             let bits = self.apic_register(controls, at + 16 * u64::from(word));
@@ -271,8 +271,8 @@ impl Cpu {
         Some(vector)
     }
 
-    /// Handles an interrupt that announces posted ones: they become pending for the guest. Intel
-    /// SDM volume 3, 29.6.
+    /// Handles a posted-interrupt notification: the posted interrupts become pending for the guest.
+    /// Intel SDM volume 3, 29.6.
     pub(super) fn take_posted(&mut self, p: &mut dyn Platform, controls: &Controls) {
         const OUTSTANDING: u64 = 32;
         self.end_physical_interrupt(p);
@@ -317,10 +317,10 @@ impl Cpu {
     }
 }
 
-/// Stores writes by `MSR_SELF`: no register of the page.
+/// Offset at which writes to `MSR_SELF` are stored; not an xAPIC register.
 const SELF: u64 = 0x3f0;
 
-/// Whether the register at `at` is read from the page.
+/// Whether the register at `at` is read from the virtual-APIC page.
 fn reads(controls: &Controls, at: u64) -> bool {
     if !controls.has_secondary(bits::VIRTUAL_REGISTERS) {
         return at == TPR && controls.has(bits::TPR_SHADOW);

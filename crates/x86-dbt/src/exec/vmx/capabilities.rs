@@ -80,7 +80,7 @@ impl Allowed {
         value & self.must == self.must && value & !self.may == 0
     }
 
-    /// In the format of the MSRs.
+    /// The allowed settings in the format of the VMX capability MSRs.
     const fn msr(self) -> u64 {
         (self.may as u64) << 32 | self.must as u64
     }
@@ -171,7 +171,7 @@ const NO_FLAWS: u64 = 1 << 0
     | 1 << 26
     | 1 << 27;
 
-/// The timer of a guest counts down whenever this bit of the time-stamp counter changes.
+/// The VMX-preemption timer counts down whenever this bit of the time-stamp counter changes.
 pub(super) const TIMER_SHIFT: u32 = 5;
 
 /// The bits of CR0 and CR4 that must be set in VMX operation.

@@ -376,8 +376,8 @@ fn are_legal_flags(rflags: u64, controls: &Controls, cr0: u64, is_long: bool) ->
 }
 
 impl List {
-    /// Aligned, not longer than `IA32_VMX_MISC` permits, and within the address width. Longer lists
-    /// have undefined results, and are rejected here.
+    /// Whether the MSR list is aligned, not longer than `IA32_VMX_MISC` permits, and within the
+    /// address width. Longer lists have undefined results, and are rejected here.
     fn is_legal(self, width: u8) -> bool {
         let last = self.at.checked_add(u64::from(self.count) * 16);
         self.count == 0
@@ -407,7 +407,8 @@ impl GuestSegment {
         self.rights >> bit & 1 != 0
     }
 
-    /// Present, without reserved bits, and with a limit that fits the granularity.
+    /// Whether the segment is present, without reserved bits, and with a limit that fits the
+    /// granularity.
     fn is_whole(self) -> bool {
         let is_fine = self.limit & 0xfff == 0xfff || !self.has(15);
         let is_coarse = self.limit >> 20 == 0 || self.has(15);

@@ -4,8 +4,8 @@ use super::capabilities::{self as bits, CR3_TARGETS_MAX};
 use super::fields;
 use super::vmcs::Vmcs;
 
-/// The controls. The processor keeps a copy while the guest runs: changes of the VMCS by other
-/// processors take effect at the next entry.
+/// The VMCS control fields. The processor keeps a copy while the guest runs: changes of the VMCS by
+/// other processors take effect at the next entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct Controls {
@@ -28,7 +28,7 @@ pub(crate) struct Controls {
     pub(super) msr_bitmap: u64,
     pub(super) tsc_offset: u64,
     pub(super) virtual_apic: u64,
-    /// The page of the guest's APIC, wherever it is mapped.
+    /// The address of the APIC-access page.
     pub(super) apic_access: u64,
     /// Vectors whose end of interrupt causes an exit.
     pub(super) eoi_exits: [u64; 4],

@@ -62,7 +62,7 @@ impl Host {
 
 /// Why a VM entry has failed.
 pub(super) enum VmEntryFailure {
-    /// The instruction fails with this number.
+    /// The instruction fails with this VM-instruction error number.
     Fails(u32),
     /// The guest exits immediately, for this reason and with this qualification.
     Exits(u32, u64),
@@ -96,7 +96,7 @@ impl Cpu {
         }
         self.close_vmcs(vmcs);
         if failed {
-            // Like any other exit. Intel SDM volume 3, 26.8.
+            // A failed entry loads the host MSRs like any other exit. Intel SDM volume 3, 26.8.
             self.load_host_msrs(p, controls.exit_load);
         }
         Ok(())

@@ -18,7 +18,7 @@ pub(super) const PRIVILEGED_EXCEPTION: u32 = 5;
 /// INT3 and INTO.
 pub(super) const SOFTWARE_EXCEPTION: u32 = 6;
 
-/// Not an event, but an exit like after an instruction.
+/// Not an event, but a pending monitor trap flag (MTF) exit.
 pub(super) const MONITOR_TRAP: u32 = 7;
 
 pub(super) const KIND_SHIFT: u32 = 8;
@@ -30,7 +30,7 @@ pub(super) const VALID: u32 = 1 << 31;
 pub(super) struct ExitEventInfo {
     pub(super) event: u32,
     pub(super) error: u32,
-    /// The length of the instruction that caused it, if there is one.
+    /// The length of the instruction that caused the event, if there is one.
     pub(super) length: u32,
 }
 
@@ -58,7 +58,8 @@ impl Injection {
         self.event >> KIND_SHIFT & 7
     }
 
-    /// Whether an instruction of the guest caused it; its handler returns to the next instruction.
+    /// Whether an instruction of the guest caused the event; its handler returns to the next
+    /// instruction.
     pub(super) fn is_software(self) -> bool {
         matches!(
             self.kind(),

@@ -290,7 +290,7 @@ impl Cpu {
         Ok(())
     }
 
-    /// 8 bytes of a list; all ones if there is no memory.
+    /// Reads 8 bytes of an MSR list; all ones if there is no memory.
     fn listed(&self, at: u64) -> u64 {
         let page = self.ram.page(at);
         page.map_or(u64::MAX, |page| page.load(at % PAGE))
@@ -298,7 +298,7 @@ impl Cpu {
 }
 
 impl List {
-    /// The addresses of its entries, 16 bytes each.
+    /// The addresses of the MSR list's entries, 16 bytes each.
     fn places(self) -> impl Iterator<Item = u64> {
         (0..u64::from(self.count)).map(move |number| self.at + 16 * number)
     }

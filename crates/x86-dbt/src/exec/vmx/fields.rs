@@ -39,7 +39,7 @@ impl Field {
         )
     }
 
-    /// The index of its 8 bytes among all fields.
+    /// The index of the field's 8-byte slot in the VMCS.
     pub(super) const fn place(self) -> u64 {
         let (width, kind, index) = self.parts();
         let slot = match width {
@@ -49,7 +49,7 @@ impl Field {
         slot as u64 * 8
     }
 
-    /// The valid bits.
+    /// Mask of the field's valid bits.
     pub(super) const fn mask(self) -> u64 {
         match self.parts().0 {
             0 => 0xffff,
@@ -75,7 +75,7 @@ fields! {
     POSTED_VECTOR = 0x0002;
     /// ES; CS, SS, DS, FS, GS, LDTR and TR follow, here and below.
     GUEST_SELECTORS = 0x0800;
-    /// The state of the guest's interrupts.
+    /// The guest interrupt status field.
     STATUS = 0x0810;
     /// ES to GS and TR.
     HOST_SELECTORS = 0x0c00;

@@ -14,7 +14,7 @@ use crate::exec::op::Op;
 use crate::flags::{CF, STATUS, ZF};
 use crate::platform::Platform;
 
-/// Numbers of failures. Intel SDM volume 3, 30.4.
+/// VM-instruction error numbers. Intel SDM volume 3, 30.4.
 mod failures {
     pub(super) const VMCALL_IN_ROOT: u32 = 1;
     pub(super) const VMCLEAR_ADDRESS: u32 = 2;

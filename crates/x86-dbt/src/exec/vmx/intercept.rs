@@ -1,4 +1,5 @@
-//! Whether an event or an instruction of a guest ends its run. Intel SDM volume 3, chapter 25.
+//! Whether an event or an instruction of a nested guest causes a VM exit. Intel SDM volume 3,
+//! chapter 25.
 //!
 //! The interpreter passes SVM's [codes], which exist for everything that a host can intercept.
 
@@ -23,7 +24,8 @@ const READ_CR3: u32 = codes::READ_CR0 + 3;
 const READ_CR8: u32 = codes::READ_CR0 + 8;
 const WRITE_CR8: u32 = codes::WRITE_CR0 + 8;
 
-/// Instructions that exit to a host below in any case, for [`SvmCounters`](crate::SvmCounters).
+/// Instructions that would unconditionally exit to an L0 hypervisor, for
+/// [`SvmCounters`](crate::SvmCounters).
 const ALWAYS: [(u32, u32); 7] = [
     (codes::CPUID, reasons::CPUID),
     (codes::HLT, reasons::HLT),
@@ -160,7 +162,7 @@ impl Cpu {
         self.vmx.debug |= reasons;
     }
 
-    /// #DB is delivered to the guest. B0 to B3 are those of this one.
+    /// Updates DR6 for a #DB that is delivered to the guest; B0 to B3 are replaced.
     pub(crate) fn deliver_vmx_debug(&mut self) {
         let debug = std::mem::take(&mut self.vmx.debug);
         if debug != 0 {

@@ -78,13 +78,14 @@ impl Cpu {
         }
     }
 
-    /// The value of the time-stamp counter at which a timer that starts now with `value` expires.
+    /// The value of the time-stamp counter at which a VMX-preemption timer that starts now with
+    /// `value` expires.
     pub(super) fn timer_end(&self, p: &mut dyn Platform, value: u64) -> u64 {
         p.set_retired(self.ticks);
         (p.tsc() >> TIMER_SHIFT).saturating_add(value) << TIMER_SHIFT
     }
 
-    /// The remaining time of a timer.
+    /// The remaining time of the VMX-preemption timer.
     pub(super) fn timer_left(&self, p: &mut dyn Platform, end: u64) -> u64 {
         p.set_retired(self.ticks);
         (end >> TIMER_SHIFT).saturating_sub(p.tsc() >> TIMER_SHIFT)
@@ -115,14 +116,14 @@ impl Cpu {
         self.leave_vmx(p);
     }
 
-    /// CR8 of a guest with its own.
+    /// CR8 of a nested guest that uses the TPR shadow.
     pub(crate) fn vmx_task_priority(&self) -> Option<u8> {
         let guest = self.vmx.guest.as_ref()?;
         let has_own = guest.controls.has(bits::TPR_SHADOW);
         has_own.then(|| self.virtual_tpr(&guest.controls) >> 4)
     }
 
-    /// MOV to CR8, with 0 to 15; returns whether the guest has its own.
+    /// MOV to CR8, with 0 to 15; returns whether the guest uses the TPR shadow.
     pub(crate) fn set_vmx_task_priority(&mut self, class: u8) -> bool {
         let guest = self.vmx.guest.as_ref();
         let Some(guest) = guest.filter(|guest| guest.controls.has(bits::TPR_SHADOW)) else {
@@ -130,7 +131,7 @@ impl Cpu {
         };
         let controls = guest.controls;
         self.set_virtual_tpr(&controls, class << 4);
-        // The host may wait for a lower priority.
+        // The new priority may be below the TPR threshold.
         self.events |= EVENT_BREAK | EVENT_POLL;
         true
     }

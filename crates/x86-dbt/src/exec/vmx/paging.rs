@@ -43,7 +43,7 @@ pub(crate) struct Spaces {
 const SPACES_MAX: usize = ASIDS as usize - 1;
 
 impl Spaces {
-    /// The number of a space, and whether it belonged to another space before.
+    /// The TLB tag of an address space, and whether the tag belonged to another one before.
     fn number(&mut self, space: (u16, u64)) -> (u32, bool) {
         let known = self.known.iter().position(|known| *known == space);
         let (at, is_new) = match known {
@@ -89,7 +89,7 @@ pub(super) fn is_eptp(eptp: u64, maxphyaddr: u8) -> bool {
 }
 
 impl Cpu {
-    /// The number of the guest's translations. Those that an entry without a VPID must not use are
+    /// The nested guest's TLB tag. Translations that an entry without a VPID must not use are
     /// dropped.
     pub(super) fn space_for(&mut self, controls: &Controls) -> u32 {
         let root = if controls.has_ept() {
@@ -249,7 +249,7 @@ impl Cpu {
     }
 }
 
-/// Four entries that are not in memory.
+/// Four PDPTEs that are not in guest memory.
 struct Four([u64; 4]);
 
 impl TableMemory for Four {

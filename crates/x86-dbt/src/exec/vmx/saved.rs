@@ -22,7 +22,7 @@ pub struct VmxState {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct SavedVmx {
-    /// The registers, and other state.
+    /// The VMX registers and operating state.
     pub state: VmxState,
     /// The TLB's translations for other address spaces, least recently used first.
     pub(crate) worlds: Vec<SavedWorld>,

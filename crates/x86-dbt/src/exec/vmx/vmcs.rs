@@ -1,7 +1,7 @@
 //! The virtual machine control structure in memory. The layout of its page, except the first eight
 //! bytes, is up to the processor. Intel SDM volume 3, 24.2.
 //!
-//! The processor caches nothing of it while software sets it up, so that saving the machine's
+//! The processor caches no part of a VMCS while software sets it up, so that saving the machine's
 //! memory saves it, too.
 
 use super::fields::{self, Field};
@@ -132,13 +132,13 @@ impl Cpu {
         self.vmx.current.and_then(|gpa| self.vmcs(gpa))
     }
 
-    /// Must come before a VMCS is written.
+    /// Preserves the VMCS's page for checkpoints and marks it dirty. Call before writing.
     pub(super) fn open_vmcs(&mut self, vmcs: Vmcs) {
         self.ram.keep(vmcs.gpa);
         self.ram.mark_dirty(vmcs.gpa);
     }
 
-    /// Must come after a VMCS was written: its page may hold code.
+    /// Call after a VMCS was written: its page may hold code.
     pub(super) fn close_vmcs(&mut self, vmcs: Vmcs) {
         self.code_written(vmcs.gpa, PAGE);
     }

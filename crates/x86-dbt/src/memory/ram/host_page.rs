@@ -96,7 +96,8 @@ impl HostPage {
     /// Whether the page holds `bytes`, which must have its length.
     pub(crate) fn equals(self, bytes: &[u8]) -> bool {
         assert!(bytes.len() as u64 == PAGE);
-        // SAFETY: both are PAGE bytes long, and guest RAM is never behind a Rust reference.
+        // SAFETY: the page and `bytes` are PAGE bytes long, and guest RAM is never behind a Rust
+        // reference.
         unsafe { libc::memcmp(self.0.cast(), bytes.as_ptr().cast(), bytes.len()) == 0 }
     }
 

@@ -39,11 +39,12 @@ struct Pinned {
     gpa: u64,
     len: u64,
     host: *mut u8,
-    /// The number of pages in the regions before it.
+    /// The number of pages in the regions before this one.
     pages_before: u64,
 }
 
-// SAFETY: it is an address; code that reads or writes there argues why that is sound.
+// SAFETY: a `Pinned` only holds an address; code that reads or writes there argues why that is
+// sound.
 unsafe impl Send for Pinned {}
 // SAFETY: a shared `Pinned` only exposes an address; each dereference has its own safety argument.
 unsafe impl Sync for Pinned {}
@@ -56,7 +57,7 @@ pub enum RamError {
     Unaligned {
         /// Start of the region.
         gpa: u64,
-        /// Its length in bytes.
+        /// Length of the region in bytes.
         len: u64,
     },
     /// The region has no single host mapping.
@@ -91,7 +92,7 @@ impl Regions {
                 pages_before: 0,
             });
         }
-        // The largest first: most walks and misses look it up.
+        // The largest region comes first: most walks and misses look it up.
         regions.sort_by_key(|region| std::cmp::Reverse(region.len));
         let mut pages = 0;
         for region in &mut regions {

@@ -16,7 +16,7 @@ use crate::memory::translations::Translations;
 pub(crate) const WORLDS_MAX: usize = 4;
 
 /// The state that translations depend on in addition to the page tables: if it is the same as when
-/// a world was left, its translations are still valid.
+/// an ASID was left, its translations are still valid.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct Rights {
@@ -50,10 +50,10 @@ impl InactiveAsid {
 /// The TLB's data for an ASID that is not the current one.
 pub(crate) struct AsidContext {
     pub(crate) left: InactiveAsid,
-    /// The walker's context when it was left; `None` for a world that was restored.
+    /// The page walk context when the ASID was left; `None` after a restore.
     context: Option<Context>,
     pub(crate) translations: Translations,
-    /// The table of its PCID at that time.
+    /// The TLB table of the PCID that was current when the ASID was left.
     table: Table,
     away: Vec<Table>,
     presence: Presence,
@@ -64,7 +64,7 @@ impl AsidContext {
         std::iter::once(&mut self.table).chain(&mut self.away)
     }
 
-    /// Drops all its data.
+    /// Drops all cached data of this ASID.
     fn forget(&mut self) {
         self.translations.clear();
         self.tables().for_each(Table::miss_flush);

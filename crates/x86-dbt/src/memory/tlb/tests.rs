@@ -107,9 +107,9 @@ enum Step {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    // Three pages of two slots.
+    // Three pages that map to two TLB sets.
     let page = || prop::sample::select(vec![0x1000u64, 0x2000, 0x1000 + 4096 * SETS as u64]);
-    // Tables look for the write tags of the last two in the same place.
+    // The last two addresses share a bucket in the index of write tags.
     let gpa = || prop::sample::select(vec![0u64, 0x1000, 0x1000 + (1 << 30)]);
     let pcid = || 0..12u16;
     let filled = (page(), gpa(), any::<[bool; 2]>());
@@ -139,7 +139,7 @@ proptest! {
         let mut valid: Vec<(u16, Fill)> = Vec::new();
         let mut here = 0;
         let (mut asid, mut context) = (0, context());
-        // The entries of other worlds, with the PCID in which each was left.
+        // The entries of other ASIDs, with the PCID in which each was left.
         let mut others: FxHashMap<u32, Vec<(u16, Fill)>> = FxHashMap::default();
         for step in steps {
             match step {

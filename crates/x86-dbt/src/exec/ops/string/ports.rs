@@ -48,7 +48,7 @@ impl Cpu {
         };
         let count = ((PAGE - linear % PAGE) / T::BYTES as u64).min(count);
         let length = (count * T::BYTES as u64) as usize;
-        // All of them within the segment, and before the register wraps.
+        // All elements must lie within the segment, before the address register wraps.
         let is_inside = length > 0
             && offset + length as u64 - 1 <= op.address_mask()
             && self.linear(segment, offset, length, kind).is_ok();
