@@ -12,8 +12,7 @@ use crate::x86::AccessKind;
 use crate::{Gpa, Observer, Paging, TableMemory, WalkError};
 pub use crate::{probe, walk};
 
-/// The size of tables and of the smallest page. The discriminant is the number of address bits
-/// inside.
+/// The size of tables and of the smallest page. The discriminant is the number of page offset bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Granule {
@@ -42,7 +41,7 @@ pub enum Stage {
 /// The fields of TCR or VTCR and TTBR or VTTBR that a walk needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Registers {
-    /// The stage.
+    /// The translation stage.
     pub stage: Stage,
     /// TG0 or TG1.
     pub granule: Granule,

@@ -29,7 +29,7 @@ pub enum FrameType {
 pub struct Update {
     /// The address of the entry; aligned to 8 bytes.
     pub at: Hpa,
-    /// The new value.
+    /// The new value of the page table entry.
     pub entry: u64,
 }
 
@@ -42,9 +42,9 @@ pub enum Refusal {
     /// The frame has another type.
     #[error("frame {frame:#x} is {found:?} and cannot become {wanted:?}")]
     InUse {
-        /// The frame.
+        /// The machine frame number.
         frame: u64,
-        /// Its current type.
+        /// The frame's current type.
         found: FrameType,
         /// The requested type.
         wanted: FrameType,
@@ -82,7 +82,7 @@ pub struct BatchError {
     pub refusal: Refusal,
 }
 
-/// Counters since the start.
+/// Cumulative counters of direct paging.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Counters {
     /// Hypercalls of the guest: its only exits.
@@ -235,7 +235,7 @@ impl<F: FnMut()> Direct<F> {
         size_of::<Self>() + self.frames.len() * size_of::<Frame>()
     }
 
-    /// Counters since the start.
+    /// Cumulative counters of direct paging.
     pub fn counters(&self) -> &Counters {
         &self.counters
     }

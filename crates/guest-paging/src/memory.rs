@@ -65,7 +65,8 @@ pub trait TableMemory {
     fn compare_exchange_u64(&self, at: Gpa, current: u64, new: u64) -> Exchange<u64, Self::Error>;
 }
 
-/// The place where a fast load looks. A walk tries one place for all its entries, then the other.
+/// The memory region that a fast load checks. A walk tries one region for all its entries, then the
+/// other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Place {
     /// The memory region where tables are most likely.

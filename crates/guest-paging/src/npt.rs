@@ -1,7 +1,8 @@
 //! NPT: the nested page tables of SVM (APM volume 2, 15.25).
 //!
-//! They use the format of the host's own paging: 32-bit, PAE, 4-level or 5-level. Each access
-//! counts as a user-mode access, and each access to a guest page table as a write (APM 15.25.5).
+//! Nested page tables use the format of the host's own paging: 32-bit, PAE, 4-level or 5-level.
+//! Each access counts as a user-mode access, and each access to a guest page table as a write
+//! (APM 15.25.5).
 
 use crate::nested::{Mapping, Purpose, StageAccess};
 use crate::x86::spec::{CR0_PG, CR4_PKE, CR4_PKS};
@@ -58,7 +59,7 @@ impl Context {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[error("nested page fault at {exit_info_2}, EXITINFO1 {:#x}", .exit_info_1.bits())]
 pub struct NestedPageFault {
-    /// The reason.
+    /// The fault's error code (EXITINFO1).
     pub exit_info_1: ExitInfo1,
     /// The guest physical address passed to the walk.
     pub exit_info_2: Gpa,

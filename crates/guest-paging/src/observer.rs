@@ -32,7 +32,7 @@ pub struct Reference {
     pub at: Gpa,
     /// The value of the entry; 32-bit entries are zero-extended.
     pub entry: u64,
-    /// The kind of access to it.
+    /// The kind of access to the entry.
     pub kind: ReferenceKind,
 }
 

@@ -21,7 +21,7 @@ const _: () = assert!(usize::BITS >= u64::BITS);
 
 /// The regions of a guest memory, each with its host slice.
 ///
-/// Loads from two of them need no search: the one at address 0, and the largest of the others or
+/// Loads from two regions need no search: the one at address 0, and the largest of the others or
 /// the one chosen with [`prefer`](Self::prefer). Borrowing the memory keeps the mappings alive;
 /// regions added later are not visible. Each vCPU thread should pin the memory for itself.
 #[derive(Clone, Debug)]
@@ -133,7 +133,7 @@ impl<'m, B: BitmapSlice> PinnedMemory<'m, B> {
         near.or_else(|| self.search(at)?.load::<A>(at, 0))
     }
 
-    /// Loads the entry at byte `offset` of `table`, if it is in that place.
+    /// Loads the entry at byte `offset` of `table`, if it is in the selected region.
     #[inline(always)]
     fn peek<A: AtomicInteger>(&self, place: Place, table: Gpa, offset: u64) -> Option<A::V> {
         match place {

@@ -70,7 +70,7 @@ impl Context {
 /// The result of translating a device's address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Translation {
-    /// The address of the byte.
+    /// The translated address, including the page offset.
     pub address: Gpa,
     /// Size of the page that the leaf maps: 4 KiB, 2 MiB or 1 GiB.
     pub size: PageSize,

@@ -105,7 +105,8 @@ pub(crate) fn glance<F: Format, M: TableMemory, const MARKING: bool>(
     None
 }
 
-/// The slow path: tries the second place, then does full walks until no other processor interferes.
+/// The slow path: tries the second memory region, then does full walks until no other processor
+/// interferes.
 #[cold]
 #[inline(never)]
 fn walk_slow<F: Format, M: TableMemory, O: Observer, const MARKING: bool>(

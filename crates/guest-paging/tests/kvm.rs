@@ -10,7 +10,7 @@ use guest_paging::x86::{Access, AccessKind, Privilege, Registers};
 use paging_model::arena::{self, Random};
 use paging_model::model::{Outcome, WalkRequest};
 
-/// Number of cases on which both agreed.
+/// Number of cases on which KVM and the walker agreed.
 #[derive(Debug, Default)]
 struct Agreed {
     mapped: u32,

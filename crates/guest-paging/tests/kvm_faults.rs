@@ -29,13 +29,13 @@ enum EventCounts {
     },
 }
 
-/// Number of cases on which both agreed.
+/// Number of cases on which KVM and the walker agreed.
 #[derive(Debug, Default)]
 struct Agreed {
     done: u32,
     not_present: u32,
     reserved: u32,
-    /// For a user-mode access, and for a supervisor-mode access.
+    /// Counts of denied user-mode and supervisor-mode accesses.
     denied: [u32; 2],
     skipped: u32,
 }
@@ -189,7 +189,7 @@ fn run(guest: &mut Guest, memory: &GuestMemoryMmap, request: &WalkRequest) -> Ev
     if rip != page_fault {
         return EventCounts::Done(outside);
     }
-    // Below SS, RSP, RFLAGS, CS and RIP.
+    // The error code lies below SS, RSP, RFLAGS, CS and RIP.
     let error_code = memory
         .read_obj(GuestAddress(system::STACK + 0x1000 - 6 * 8))
         .unwrap();
@@ -201,7 +201,7 @@ fn run(guest: &mut Guest, memory: &GuestMemoryMmap, request: &WalkRequest) -> Ev
 
 /// On the handler's stack, below SS, RSP, RFLAGS, CS and RIP.
 const ERROR_CODE: u64 = system::STACK + 0x1000 - 6 * 8;
-/// The value there until a fault overwrites it.
+/// The value in the error code's stack slot until a fault overwrites it.
 const NO_ERROR_CODE: u64 = 0xdead;
 
 fn load(guest: &Guest, registers: &Registers, user: bool) {

@@ -105,7 +105,7 @@ fn compare(seed: u64) -> Result<[usize; 4], TestCaseError> {
     let mut random = Random(seed);
     let memory = random_memory(&mut random);
     let pinned = PinnedMemory::new(&memory).unwrap();
-    // Accessed and dirty flags are enabled in both, or in neither.
+    // Accessed and dirty flags are enabled in both EPTs, or in neither.
     let flags = (random.next() % 2) << 6;
     let context = |eptp| ept::Context::new(&CAPABILITIES, eptp);
     let [lower, upper] = [0, UPPER].map(|root| context(root << 12 | flags | 3 << 3 | 6));

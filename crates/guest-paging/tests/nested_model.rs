@@ -29,7 +29,7 @@ struct Model<'a> {
 }
 
 impl Model<'_> {
-    /// Returns the address on the ground for `input` in the space of `dimension`.
+    /// Returns the address in the backing memory for `input` in the space of `dimension`.
     fn down(&mut self, dimension: usize, input: u64, access: &str) -> Result<u64, Outcome> {
         let Some(&(root, flags)) = self.stages.get(dimension - 1) else {
             return Ok(input);

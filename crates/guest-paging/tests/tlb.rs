@@ -230,8 +230,8 @@ impl World {
         }
     }
 
-    /// Returns whether some combination of the values since then results in the translation.
-    /// `granted`: execute, user and write, from bit 2 down.
+    /// Returns whether some combination of the entry values from time `since` on results in the
+    /// translation. `granted`: execute, user and write, from bit 2 down.
     fn is_legal(
         &self,
         translation: &Translation,

@@ -14,7 +14,7 @@ use guest_paging::{
 use paging_model::arena::Random;
 use proptest::prelude::*;
 
-/// Number of pages on the ground; the upper half contains the tables of the lower stage.
+/// Number of pages in the backing memory; the upper half contains the tables of the lower stage.
 const PAGES: u64 = 32;
 const LOWER: u64 = PAGES / 2;
 
@@ -309,8 +309,8 @@ where
     assert_eq!((references.len(), upper), (24, 4));
 }
 
-/// Creates an identity mapping for all pages of the ground, with these flags in the tables and
-/// pages of a stage.
+/// Creates an identity mapping for all pages of the backing memory, with these flags in the tables
+/// and pages of a stage.
 fn identity(memory: &GuestMemoryMmap, first: u64, table: u64, page: u64) {
     let store = |at: u64, entry: u64| memory.write_obj(entry, GuestAddress(at)).unwrap();
     for level in 0..3 {

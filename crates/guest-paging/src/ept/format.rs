@@ -57,9 +57,9 @@ pub enum MemoryType {
 /// An access as entry bits.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Request {
-    /// The permissions that it needs, as entry bits.
+    /// The permissions that the access needs, as entry bits.
     needed: u64,
-    /// The flags that it sets in a leaf.
+    /// The flags that the access sets in a leaf.
     marks: u64,
     qualification: Qualification,
 }

@@ -53,8 +53,8 @@ pub struct Part {
 
 /// Composed structures in their own memory, with table n in page n and the root in page 0.
 ///
-/// They are a [`TableMemory`] that is walked with the hardware's context, so they can be used below
-/// a [`Stage`].
+/// Composed tables are a [`TableMemory`] that is walked with the hardware's context, so they can be
+/// used below a [`Stage`].
 #[derive(Clone, Debug)]
 pub struct ComposedTables<C> {
     words: Vec<u64>,
@@ -66,27 +66,26 @@ pub struct ComposedTables<C> {
 /// Shadow EPT (EPT0-2), which maps an L2 guest's physical addresses to the host's.
 pub type ComposedEpt = ComposedTables<ept::Context>;
 
-/// Nested page tables of level 2, composed of level 1's and the monitor's, in 4-level paging.
+/// Shadow nested page tables for L2, composed of L1's and L0's, in 4-level paging.
 pub type ComposedNpt = ComposedTables<npt::Context>;
 
 /// The result of handling a violation in composed structures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Composed<E = Unbacked, F = ept::Fault> {
-    /// The missing entry was filled: resume level 2.
+    /// The missing entry was filled: resume L2.
     Filled,
-    /// The structures of level 1 do not permit the access: pass this exit to level 1.
+    /// L1's tables do not permit the access: reflect this exit to L1.
     Reflect(F),
-    /// The monitor's structures do not permit it, or a table is absent: the monitor must handle
-    /// this.
+    /// L0's tables do not permit the access, or a table is absent: L0 must handle this.
     Own(Failure<E>),
 }
 
-/// Counters since the start.
+/// Cumulative counters of the composed tables.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ComposedCounters {
     /// Violations resolved by filling an entry.
     pub filled: u64,
-    /// Violations that level 1 must handle.
+    /// Violations that the L1 hypervisor must handle.
     pub reflected: u64,
     /// Violations of the monitor's own structures.
     pub own: u64,
@@ -102,7 +101,7 @@ impl ComposedEpt {
     /// otherwise accesses to the paging structures of level 2 would not count as writes. The actual
     /// flags are kept in the two source EPTs, and all flags are set here.
     ///
-    /// A monitor may offer such flags to level 1 if its own EPT has them.
+    /// A monitor may offer accessed and dirty flags to L1 if its own EPT has them.
     pub fn eptp(level_1_2: &ept::Context) -> u64 {
         let flags = if level_1_2.flags() { 1 << 6 } else { 0 };
         Self::EPTP | flags
@@ -178,7 +177,7 @@ where
         self.counters.emptied += 1;
     }
 
-    /// Counters since the start.
+    /// Cumulative counters of the composed tables.
     pub fn counters(&self) -> &ComposedCounters {
         &self.counters
     }

@@ -22,21 +22,21 @@ pub struct ControlBlock {
     pub tsc_offset: u64,
 }
 
-/// How level 1 accesses the control block that it keeps for level 2.
+/// How the L1 hypervisor accesses its VMCS or VMCB for L2.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Shadowing {
-    /// VMREAD and VMWRITE exit to level 0.
+    /// VMREAD and VMWRITE exit to L0.
     Trapping,
     /// Accesses use a shadow VMCS (SDM 3C, 24.10), except for fields that still cause exits.
     ShadowVmcs,
-    /// The block is in memory, like a VMCB: loads and stores.
+    /// The control block is accessed by loads and stores, like a VMCB.
     Memory,
 }
 
-/// An operation of level 1 while it handles an exit of level 2.
+/// An operation of L1 while it handles an exit of L2.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Operation {
-    /// Reads or writes a field of the block.
+    /// Reads or writes a field of the VMCS or VMCB.
     Field,
     /// Reads or writes a field that VMCS shadowing does not cover.
     UncoveredField,
@@ -44,15 +44,15 @@ pub enum Operation {
     Privileged,
 }
 
-/// Number of exits to level 0.
+/// Number of exits to L0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ControlCounters {
-    /// Exits of level 2.
+    /// Exits of the L2 guest.
     pub nested_exits: u64,
-    /// Exits of level 2 that were passed to level 1.
+    /// L2 exits that were reflected to L1.
     pub reflected: u64,
-    /// Exits of level 1 while handling them: for fields, for other operations, and to resume level
-    /// 2.
+    /// Exits of L1 while handling reflected exits: for fields, for other operations, and to resume
+    /// L2.
     pub level_1_exits: u64,
 }
 
@@ -87,7 +87,7 @@ impl ControlBlocks {
         }
     }
 
-    /// VMCS1-2, for changes by level 1.
+    /// VMCS1-2, for changes by L1.
     pub fn nested_mut(&mut self) -> &mut ControlBlock {
         &mut self.nested
     }
@@ -109,7 +109,7 @@ impl ControlBlocks {
         Some(self.nested.host_state)
     }
 
-    /// Counts the operations of level 1 for the exit, and its final VMRESUME or VMRUN.
+    /// Counts the operations of L1 for the exit, and its final VMRESUME or VMRUN.
     pub fn handled(&mut self, operations: &[Operation]) {
         let exits = operations
             .iter()
@@ -117,7 +117,7 @@ impl ControlBlocks {
         self.counters.level_1_exits += exits.count() as u64 + 1;
     }
 
-    /// Number of exits to level 0 so far.
+    /// Number of exits to L0 so far.
     pub fn counters(&self) -> &ControlCounters {
         &self.counters
     }
@@ -131,7 +131,7 @@ impl ControlBlocks {
 }
 
 impl ControlCounters {
-    /// Exits to level 0 per exit of level 2, rounded down; 0 without any.
+    /// Exits to L0 per L2 exit, rounded down; 0 without any.
     pub fn exits_for_each(&self) -> u64 {
         (self.nested_exits + self.level_1_exits)
             .checked_div(self.nested_exits)

@@ -19,7 +19,7 @@ pub enum El2Register {
     Ttbr0,
     /// `ELR_EL2`: the address at which the guest continues.
     Elr,
-    /// `SPSR_EL2`: the processor state in which it continues.
+    /// `SPSR_EL2`: the processor state in which the guest continues.
     Spsr,
     /// `ESR_EL2`: the cause of the exit.
     Esr,
@@ -89,7 +89,7 @@ impl El2Register {
         match (support, self) {
             (NestedSupport::None, _) => El2Access::Undefined,
             (NestedSupport::Traps, _) => El2Access::Traps,
-            // These take effect only when the guest is entered, which traps.
+            // These registers take effect only when the guest is entered, which traps.
             (NestedSupport::Memory, Self::Hcr | Self::Vttbr | Self::Vtcr) => El2Access::Memory,
             (NestedSupport::Memory, Self::Elr | Self::Spsr | Self::Esr | Self::Far) => {
                 El2Access::Redirected

@@ -33,7 +33,7 @@ pub enum StageFault {
 #[error("dimension {dimension}: {cause}")]
 pub struct Failure<E = Unbacked> {
     /// The dimension of the failure: 0 for the guest, 1 for the first stage, and so on. If the
-    /// ground lacks an entry or page, the dimension of the stage that it belongs to.
+    /// backing memory lacks an entry or page, the dimension of the stage that it belongs to.
     pub dimension: u8,
     /// The cause in that dimension.
     pub cause: Cause<E>,
@@ -51,10 +51,10 @@ pub enum Cause<E = Unbacked> {
     /// A stage's fault.
     #[error("{0}")]
     Stage(StageFault),
-    /// The ground has no memory for the entry.
+    /// No memory backs the entry.
     #[error("the entry at {at} cannot be reached")]
     Absent {
-        /// The address on the ground.
+        /// The entry's address in the backing memory.
         at: Gpa,
         /// The memory's error.
         source: E,

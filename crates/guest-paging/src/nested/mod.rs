@@ -67,7 +67,7 @@ impl GuestPaging for arm::Context {
 pub struct Nested<T = x86::Translation> {
     /// The translation by the guest's own tables.
     pub guest: T,
-    /// The address on the ground, the lowest layer of the stack.
+    /// The address in the backing memory, the lowest layer of the stack.
     pub address: Gpa,
 }
 

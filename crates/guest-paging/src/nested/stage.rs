@@ -116,10 +116,10 @@ where
 
 /// A layer that can be walked over: a [`Stage`], or the [`Ground`].
 pub trait Layer: TableMemory<Error = Failure<Self::Bottom>> {
-    /// Why memory on the ground is inaccessible.
+    /// Why the backing memory is inaccessible.
     type Bottom;
 
-    /// Translates `input`, the address of the actual access, down to the ground.
+    /// Translates `input`, the address of the actual access, down to the backing memory.
     ///
     /// # Errors
     ///
@@ -175,7 +175,7 @@ pub struct Ground<M> {
 }
 
 impl<M> Ground<M> {
-    /// Creates the ground below `stages` stages: 1 for two-dimensional walks.
+    /// Creates the backing memory layer below `stages` stages: 1 for two-dimensional walks.
     pub fn new(memory: M, stages: u8) -> Self {
         Self {
             memory,

@@ -34,7 +34,7 @@ impl<'s, S> Traced<'s, S> {
         self.traces.borrow_mut().push((whole, kind));
     }
 
-    /// Removes one such trace; returns whether there was one.
+    /// Removes one matching trace; returns whether there was one.
     pub fn untrace(&self, range: &Range<Gpa>, kind: Trace) -> bool {
         let whole = Gpa(range.start.0 & !0xfff)..Gpa(range.end.0.next_multiple_of(4096));
         let mut traces = self.traces.borrow_mut();

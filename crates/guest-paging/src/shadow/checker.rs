@@ -19,72 +19,72 @@ pub enum Violation {
     /// belong to it.
     #[error("the reverse map does not match entry {index} of {table:?}")]
     ReverseMap {
-        /// The table.
+        /// The shadow table that holds the entry.
         table: TableId,
-        /// The entry.
+        /// The index of the offending shadow entry.
         index: u32,
     },
     /// A counter does not match the entries.
     #[error("a count of {table:?} is wrong")]
     Count {
-        /// The table, or one that shadows the frame.
+        /// The miscounted shadow table, or one that shadows the miscounted frame.
         table: TableId,
     },
     /// The table has no references, or a free table has some.
     #[error("{table:?} is in use but not referenced, or referenced but not in use")]
     Unreferenced {
-        /// The table.
+        /// The shadow table with the wrong references.
         table: TableId,
     },
     /// A writable entry maps a frame that is write-protected.
     #[error("entry {index} of {table:?} lets the guest write to a protected frame")]
     Writable {
-        /// The table.
+        /// The shadow table that holds the entry.
         table: TableId,
-        /// The entry.
+        /// The index of the offending shadow entry.
         index: u32,
     },
     /// An entry maps a frame with a trace on all accesses.
     #[error("entry {index} of {table:?} maps a frame traced for reads")]
     Traced {
-        /// The table.
+        /// The shadow table that holds the entry.
         table: TableId,
-        /// The entry.
+        /// The index of the offending shadow entry.
         index: u32,
     },
-    /// The entry does not follow from the guest's entry and the machine map.
+    /// The shadow entry does not follow from the guest's entry and the GPA-to-HPA map.
     #[error("entry {index} of {table:?} grants what the guest's does not")]
     NotSubset {
-        /// The table.
+        /// The shadow table that holds the entry.
         table: TableId,
-        /// The entry.
+        /// The index of the offending shadow entry.
         index: u32,
     },
-    /// The page is mapped to another place than in the machine map.
+    /// The shadow entry's HPA differs from the one in the GPA-to-HPA map.
     #[error("entry {index} of {table:?} leads to another place in the machine")]
     Misplaced {
-        /// The table.
+        /// The shadow table that holds the entry.
         table: TableId,
-        /// The entry.
+        /// The index of the offending shadow entry.
         index: u32,
     },
     /// A table is out of sync though its frame is also shadowed at a higher level.
     #[error("{table:?} is out of sync though another shadow relies on its frame")]
     Unsync {
-        /// The table.
+        /// The out-of-sync shadow table.
         table: TableId,
     },
     /// The shadow translates an address differently from the guest's tables.
     #[error("the shadow of {gva} grants what a walk does not")]
     Translation {
-        /// The address.
+        /// The mistranslated guest virtual address.
         gva: Gva,
     },
 }
 
 impl<S: super::ShadowSink> Shadow<S> {
     /// Checks all invariants: every table that is in sync is a subset of the guest's table composed
-    /// with the machine map; no protected frame is writable and no traced one is mapped; the
+    /// with the GPA-to-HPA map; no protected frame is writable and no traced one is mapped; the
     /// reverse map is exact; no table is leaked.
     ///
     /// # Errors

@@ -10,12 +10,12 @@ use crate::address::Hpa;
 use crate::x86::{self, Access, Context, PageFault, Translation};
 use crate::{Gpa, Gva, TableMemory, WalkError};
 
-/// The guest at the time of an event: its memory, the machine map, and its registers.
+/// The guest at the time of an event: its memory, the GPA-to-HPA map, and its registers.
 #[derive(Debug)]
 pub struct Guest<'g, M, P> {
-    /// The memory that contains its tables.
+    /// The memory that contains the guest's page tables.
     pub memory: &'g M,
-    /// Maps its frames to the machine.
+    /// Maps guest frames to host frames.
     pub map: &'g P,
     /// The guest's paging registers, with the CR3 that was loaded last.
     pub context: &'g Context,
@@ -40,7 +40,7 @@ pub enum Resolution<E> {
     Emulate {
         /// Address of the access.
         gpa: Gpa,
-        /// The reason.
+        /// Why the instruction must be emulated.
         cause: Cause,
     },
     /// A guest table is at an address without memory.
@@ -63,9 +63,9 @@ pub enum Cause {
     GuestTable,
     /// The guest accesses a traced page.
     Trace,
-    /// No memory of the machine backs the address.
+    /// No host memory backs the address.
     Device,
-    /// The guest writes to a page that is read-only in the machine map.
+    /// The guest writes to a page that is read-only in the GPA-to-HPA map.
     ReadOnly,
     /// The guest writes to a page that is read-only for user mode, which the supervisor may do if
     /// CR0.WP is clear.
@@ -89,7 +89,7 @@ pub enum Switch {
 /// The translation of an address by the shadow tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Lookup {
-    /// The address of the byte in the machine.
+    /// The host physical address of the byte.
     pub hpa: Hpa,
     /// Size of the page in the shadow, in bytes.
     pub size: u64,
@@ -311,17 +311,17 @@ impl<S: ShadowSink> Shadow<S> {
         })
     }
 
-    /// Counters since the start.
+    /// Cumulative counters of the shadow MMU.
     pub fn counters(&self) -> &Counters {
         &self.counters
     }
 
-    /// The sink.
+    /// The sink that receives shadow entry updates and TLB flushes.
     pub fn sink(&self) -> &S {
         &self.sink
     }
 
-    /// The sink, for changes.
+    /// Mutable access to the sink that receives shadow entry updates and TLB flushes.
     pub fn sink_mut(&mut self) -> &mut S {
         &mut self.sink
     }

@@ -63,19 +63,19 @@ impl ShadowEntry {
         self.is_present() && (level == 1 || self.0 & PAGE_SIZE != 0)
     }
 
-    /// Returns whether it permits writes.
+    /// Returns whether the entry permits writes.
     #[inline]
     pub const fn is_writable(self) -> bool {
         self.0 & WRITE != 0
     }
 
-    /// Returns whether it permits user-mode accesses.
+    /// Returns whether the entry permits user-mode accesses.
     #[inline]
     pub const fn is_user(self) -> bool {
         self.0 & USER != 0
     }
 
-    /// Returns whether it permits fetches.
+    /// Returns whether the entry permits fetches.
     #[inline]
     pub const fn is_executable(self) -> bool {
         self.0 & NO_EXECUTE == 0
@@ -87,7 +87,7 @@ impl ShadowEntry {
         (self.0 >> KEY_SHIFT & 15) as u8
     }
 
-    /// The address of the page in the machine.
+    /// The host physical address of the page.
     #[inline]
     pub const fn frame(self) -> Hpa {
         Hpa(self.0 & ADDRESS)

@@ -40,7 +40,7 @@ impl Config {
 /// The shadow tables that are kept after a load of CR3.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum RootPolicy {
-    /// None: all are discarded and filled again.
+    /// All shadow tables are discarded and filled again.
     DiscardOnSwitch,
     /// Keeps the shadow tables of this many roots, identified by table and PCID; the least recently
     /// used are dropped first. At least 1.

@@ -5,14 +5,14 @@ use super::store::TableId;
 use crate::address::Hpa;
 use crate::{Gpa, Gva};
 
-/// Maps guest frames to the machine.
+/// Maps guest frames to host frames (GPA to HPA).
 pub trait MachineMap {
     /// Returns the machine's page for `gpa`; `None` if the guest has no memory there, for instance
     /// at a device.
     fn block(&self, gpa: Gpa) -> Option<Block>;
 }
 
-/// A page of guest memory in the machine.
+/// The host page that backs a page of guest memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Block {
     /// The address of the 4 KiB page that contains the requested address.
@@ -20,7 +20,7 @@ pub struct Block {
     /// Whether all 2 MiB around the requested address are in one aligned large page, and may be
     /// mapped at once.
     pub large: bool,
-    /// Whether the guest may write to it.
+    /// Whether the guest may write to the page.
     pub writable: bool,
 }
 
@@ -58,7 +58,7 @@ pub enum Flush {
     },
 }
 
-/// Ignores everything.
+/// A sink that ignores all updates and flushes.
 impl ShadowSink for () {
     fn write_entry(&mut self, _: TableId, _: u32, _: ShadowEntry) {}
     fn load_root(&mut self, _: TableId, _: u16) {}

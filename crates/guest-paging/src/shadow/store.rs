@@ -68,12 +68,12 @@ pub(super) struct Frame {
     pub(super) access_traces: u16,
 }
 
-/// 512 frames.
+/// A 2 MiB region of 512 guest frames.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Region {
     /// Head of the reverse-map list of 2 MiB shadow entries that map this region.
     pub(super) maps: u32,
-    /// Number of its frames that must not be writable.
+    /// Number of the region's frames that must not be writable.
     pub(super) protected: u16,
 }
 

@@ -302,7 +302,7 @@ impl Entry {
         gva.0 & !self.translation.size.offset_mask() == self.gva
     }
 
-    /// Returns whether an access with `tag` may use it: globals are valid in all PCIDs.
+    /// Returns whether an access with `tag` may use this TLB entry: globals are valid in all PCIDs.
     fn serves(&self, tag: Tag) -> bool {
         let whose = Tag {
             pcid: if self.is_global() {

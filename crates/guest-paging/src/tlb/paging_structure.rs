@@ -33,7 +33,7 @@ impl PagingStructureCaches {
         }
     }
 
-    /// Returns the deepest place where a walk of `gva` may begin.
+    /// Returns the deepest table where a walk of `gva` may begin.
     pub(super) fn deepest(&self, tag: Tag, gva: Gva) -> Option<Start<u64>> {
         let known = self.slots.iter().flatten();
         known

@@ -11,7 +11,7 @@ use crate::{Gpa, Gva, Observer, Reference, TableMemory, WalkError, probe};
 pub struct Mapping {
     /// Start address of the page.
     pub gva: Gva,
-    /// Its translation and permissions.
+    /// The page's translation and permissions.
     pub translation: Translation,
 }
 

@@ -17,7 +17,7 @@ pub enum PdpteError<E> {
     Reserved {
         /// The index of the entry.
         index: u8,
-        /// Its value.
+        /// The value of the invalid PDPTE.
         entry: u64,
     },
     /// No memory backs the entry.

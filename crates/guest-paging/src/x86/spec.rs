@@ -57,5 +57,5 @@ pub const ADDRESS: u64 = 0x000f_ffff_ffff_f000;
 pub const ADDRESS_32: u32 = 0xffff_f000;
 /// The low address bits of a 32-bit PDE for a 4 MiB page.
 pub const ADDRESS_4M: u32 = 0xffc0_0000;
-/// Bits 39:32 of the address in such a PDE, from bit 13 up (PSE-36).
+/// Bits 39:32 of the address in a 32-bit PDE for a 4 MiB page, from bit 13 up (PSE-36).
 pub const ADDRESS_4M_HIGH: u32 = 0x001f_e000;

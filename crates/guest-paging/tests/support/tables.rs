@@ -20,7 +20,7 @@ pub(crate) const EPT: Bits = Bits {
     leaf: 0x337,
 };
 
-/// A tree of tables, whose addresses are in a space that starts at `offset` on the ground.
+/// A tree of tables, whose addresses are in a space that starts at `offset` in the backing memory.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Tree {
     pub(crate) root: u64,
@@ -42,8 +42,8 @@ impl Pages<'_> {
         self.next - 0x1000
     }
 
-    /// Returns the address on the ground of the entry of `level` for `input`; tables are added as
-    /// needed.
+    /// Returns the address in the backing memory of the entry of `level` for `input`; tables are
+    /// added as needed.
     pub(crate) fn entry(&mut self, tree: &Tree, input: u64, level: u32) -> u64 {
         let mut table = tree.root;
         for above in (level + 1..=tree.levels).rev() {
