@@ -76,8 +76,8 @@ impl Unit {
     ///
     /// # Errors
     ///
-    /// Returns the fault if the device may not do so; it is recorded unless translation is
-    /// disabled.
+    /// Returns the fault if the device may not issue translated requests; it is recorded unless
+    /// translation is disabled.
     pub fn check_translated<M: GuestMemory + ?Sized>(
         &mut self,
         memory: &M,

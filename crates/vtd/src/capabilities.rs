@@ -4,7 +4,7 @@
 use crate::registers::{FRCD, IVA};
 
 bitflags::bitflags! {
-    /// Features of a unit besides second-stage translation and queued invalidation.
+    /// Features of an IOMMU besides second-stage translation and queued invalidation.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
     pub struct Features: u32 {
         /// CAP.SSLPS bit 0: 2 MiB pages in the second stage.
@@ -58,7 +58,7 @@ bitflags::bitflags! {
     }
 }
 
-/// The configuration of a unit. Start from [`legacy`](Self::legacy) or
+/// The configuration of an IOMMU. Start from [`legacy`](Self::legacy) or
 /// [`scalable`](Self::scalable).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Capabilities {

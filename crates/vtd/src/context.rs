@@ -27,7 +27,8 @@ pub(crate) struct Context {
     /// Whether requests may be privileged.
     pub(crate) privileged: bool,
     pub(crate) scalable: bool,
-    /// The IOTLB address space of its translations; `None` if addresses are not translated.
+    /// The IOTLB address space of this context's translations; `None` if addresses are not
+    /// translated.
     pub(crate) space: Option<Space>,
     /// Number of top address bits that must be clear or, for a canonical address, equal to the bit
     /// below.

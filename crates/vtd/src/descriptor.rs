@@ -7,12 +7,12 @@ use crate::ids::{DomainId, Iova, Pasid, SourceId, u16_at, u32_at};
 /// The command in a descriptor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Descriptor {
-    /// Granularity 1 to 3.
+    /// Context-cache invalidation, with granularity 1 to 3.
     Contexts {
         granularity: u64,
         word: u64,
     },
-    /// Granularity 1 to 3, the word with the domain, and address with mask.
+    /// IOTLB invalidation: granularity 1 to 3, the word with the domain, and address with mask.
     Iotlb {
         granularity: u64,
         word: u64,
@@ -25,7 +25,7 @@ pub(crate) enum Descriptor {
         size: bool,
         global: bool,
     },
-    /// Index and mask, or `None` for all entries.
+    /// Interrupt entry cache invalidation: index and mask, or `None` for all entries.
     InterruptEntries(Option<(u16, u32)>),
     Wait(Wait),
     PasidIotlb {

@@ -27,25 +27,25 @@ pub struct Dmar {
 pub struct HardwareUnit {
     /// Address of the registers, a multiple of 4 KiB.
     pub base: u64,
-    /// The PCI segment of its devices.
+    /// The PCI segment of the IOMMU's devices.
     pub segment: u16,
     /// `INCLUDE_PCI_ALL`: the unit is for all devices of the segment that belong to no other unit;
     /// `scopes` then only lists I/O APICs and HPETs.
     pub include_all: bool,
-    /// Its devices.
+    /// The devices behind this IOMMU.
     pub scopes: Vec<DeviceScope>,
 }
 
 /// RMRR: reserved memory (VT-d 8.4).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReservedMemory {
-    /// The PCI segment of its devices.
+    /// The PCI segment of the devices that use the reserved region.
     pub segment: u16,
     /// Address of the first byte, a multiple of 4 KiB.
     pub base: u64,
     /// Address of the last byte, one less than a multiple of 4 KiB.
     pub limit: u64,
-    /// The devices that use it.
+    /// The devices that use the reserved region.
     pub scopes: Vec<DeviceScope>,
 }
 

@@ -5,11 +5,11 @@ use crate::ids::{DomainId, Iova, Pasid, SourceId};
 /// Maximum number of pending events before the invalidation queue stops.
 pub const EVENTS_MAX: usize = 64;
 
-/// Something that the machine must do for the unit. Events must be handled in order.
+/// An action that the VMM must perform for the IOMMU. Events must be handled in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Event {
-    /// Send this message to the local APICs, without remapping it.
+    /// Send this MSI to the local APICs, without remapping it.
     Message(Message),
     /// Tell a device to invalidate its cached translations. A later wait descriptor completes only
     /// after this event was taken.
@@ -25,9 +25,9 @@ pub enum Event {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Message {
-    /// The address that it is written to.
+    /// The MSI address.
     pub address: u64,
-    /// The data that is written.
+    /// The MSI data.
     pub data: u32,
 }
 
@@ -35,15 +35,15 @@ pub struct Message {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct DeviceTlbInvalidation {
-    /// The device.
+    /// The source ID of the device whose TLB is invalidated.
     pub source_id: SourceId,
-    /// The process; `None` for requests without PASID.
+    /// The PASID; `None` for requests without PASID.
     pub pasid: Option<Pasid>,
     /// Address of the first byte.
     pub address: Iova,
     /// Number of low address bits covered by the range: 12 or more; 64 means everything.
     pub inside_bits: u8,
-    /// Whether this applies to all processes.
+    /// Whether the invalidation applies to all PASIDs.
     pub global: bool,
 }
 
@@ -51,13 +51,13 @@ pub struct DeviceTlbInvalidation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct PageResponse {
-    /// The device.
+    /// The source ID of the requesting device.
     pub source_id: SourceId,
-    /// The process, if the requests had a PASID.
+    /// The PASID of the requests, if they had one.
     pub pasid: Option<Pasid>,
-    /// The group, less than 512.
+    /// The page request group index, less than 512.
     pub group: u16,
-    /// The result.
+    /// The response code for the page request group.
     pub code: ResponseCode,
 }
 
@@ -84,7 +84,7 @@ pub enum Scope {
     Domain(DomainId),
     /// Translations of some pages in a domain's second stage.
     Pages {
-        /// The domain.
+        /// The domain whose pages are invalidated.
         domain: DomainId,
         /// Address of the first byte.
         address: Iova,

@@ -138,9 +138,9 @@ impl Reason {
 /// The kind of access of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum AccessKind {
-    /// Reads.
+    /// A DMA read.
     Read,
-    /// Writes.
+    /// A DMA write.
     Write,
     /// A combined read and write: an `AtomicOp`.
     ReadWrite,
@@ -160,12 +160,12 @@ impl AccessKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[error("{source_id} at {address}: {reason} ({:#x})", .reason.number())]
 pub struct Fault {
-    /// The reason.
+    /// Why the request was blocked.
     #[source]
     pub reason: Reason,
-    /// The requester.
+    /// The source ID of the requesting device.
     pub source_id: SourceId,
-    /// The process, if the request had a PASID.
+    /// The PASID of the request, if it had one.
     pub pasid: Option<Pasid>,
     /// The address of a DMA request; for an interrupt request, its index in bits 63:48.
     pub address: Iova,

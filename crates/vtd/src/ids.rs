@@ -54,7 +54,7 @@ impl Pasid {
         }
     }
 
-    /// The number.
+    /// The PASID as an integer.
     #[must_use]
     pub const fn number(self) -> u32 {
         self.0

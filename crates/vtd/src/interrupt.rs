@@ -16,16 +16,16 @@ pub enum RemappedInterrupt {
     /// The message is sent unchanged: remapping is disabled, or the message has the compatibility
     /// format and that is enabled.
     Compatibility {
-        /// The address that it was written to.
+        /// The MSI address.
         address: u64,
-        /// The data that was written.
+        /// The MSI data.
         data: u32,
     },
     /// A message for local APICs.
     Remapped(RemappedMessage),
     /// The interrupt was recorded in a posted-interrupt descriptor.
     Posted {
-        /// The vector.
+        /// The posted interrupt vector.
         vector: u8,
         /// The address of the descriptor.
         descriptor: u64,
@@ -37,7 +37,7 @@ pub enum RemappedInterrupt {
 /// An interrupt as described by an entry of the interrupt-remapping table (VT-d 9.10).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct RemappedMessage {
-    /// The vector.
+    /// The interrupt vector.
     pub vector: u8,
     /// DLM: three bits, coded as in the local APIC; not the reserved 3.
     pub delivery_mode: u8,

@@ -57,7 +57,7 @@ pub struct Entry {
     pub page: u64,
     /// Number of address bits inside the page: 12, 21 or 30.
     pub inside_bits: u8,
-    /// The permissions.
+    /// The accesses that the cached translation permits.
     pub rights: Rights,
 }
 
@@ -65,11 +65,12 @@ bitflags::bitflags! {
     /// The accesses that a cached translation permits.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
     pub struct Rights: u8 {
-        /// Reads.
+        /// DMA reads are permitted.
         const READ = 1 << 0;
-        /// Writes; the dirty flag is set if there is one.
+        /// DMA writes are permitted; the dirty flag is set if there is one.
         const WRITE = 1 << 1;
-        /// Unprivileged requests; always set for the second stage, which does not distinguish them.
+        /// Unprivileged requests are permitted; always set for the second stage, which does not
+        /// distinguish them.
         const USER = 1 << 2;
         /// Privileged requests may write.
         const PRIVILEGED_WRITE = 1 << 3;
@@ -132,7 +133,7 @@ impl Iotlb {
         }
     }
 
-    /// Counters since the start.
+    /// Cumulative IOTLB counters.
     #[must_use]
     pub fn counters(&self) -> IotlbCounters {
         self.counters
@@ -192,7 +193,7 @@ impl Iotlb {
     ///
     /// # Panics
     ///
-    /// Panics if the page size is not one of the three.
+    /// Panics if the page size is not 4 KiB, 2 MiB or 1 GiB.
     pub fn insert(&mut self, space: Space, iova: u64, entry: Entry) {
         let size = SIZES.iter().position(|&size| size == entry.inside_bits);
         let size = size.expect("pages of 4 KiB, 2 MiB and 1 GiB");

@@ -1,7 +1,7 @@
 //! Page requests: a device requests pages that are absent (VT-d 7.4 and 7.5).
 //!
-//! With them a hypervisor can swap out memory that devices use; without them, all such memory must
-//! always be present.
+//! With page requests a hypervisor can swap out memory that devices use; without them, all such
+//! memory must always be present.
 
 use vm_memory::{Bytes, GuestAddress, GuestMemory};
 
@@ -15,9 +15,9 @@ use crate::unit::Unit;
 /// A page request message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct PageRequest {
-    /// The device.
+    /// The source ID of the requesting device.
     pub source_id: SourceId,
-    /// The process.
+    /// The PASID of the request, if it has one.
     pub pasid: Option<Pasid>,
     /// The address of the page; bits 11:0 are ignored.
     pub address: Iova,

@@ -27,7 +27,7 @@ pub trait MappingObserver {
 /// The translation of a range of device addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Mapping {
-    /// The guest physical address of its first byte.
+    /// The guest physical address of the mapping's first byte.
     pub address: u64,
     /// Number of bytes, a power of two.
     pub bytes: u64,

@@ -18,7 +18,7 @@ pub struct Request {
     /// The requester. This must come from the bus: a device that could choose it could impersonate
     /// others.
     pub source_id: SourceId,
-    /// The process.
+    /// The PASID of the request, if it has one.
     pub pasid: Option<Pasid>,
     /// The address. A request must not extend beyond the page of its translation.
     pub address: Iova,

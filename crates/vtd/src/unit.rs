@@ -52,7 +52,7 @@ pub struct Counters {
     pub interrupt_entry_hits: u64,
     /// Page requests added to the queue.
     pub page_requests: u64,
-    /// Messages sent by the IOMMU itself.
+    /// MSIs sent by the IOMMU itself.
     pub messages: u64,
 }
 
@@ -113,7 +113,7 @@ impl Unit {
         self.counters
     }
 
-    /// Counters of its IOTLB.
+    /// Counters of the IOMMU's IOTLB.
     #[must_use]
     pub fn iotlb_counters(&self) -> IotlbCounters {
         self.iotlb.counters()
@@ -135,7 +135,7 @@ impl Unit {
         self.file.get(GSTS)
     }
 
-    /// Returns the oldest event that the machine must handle for the unit. Events are never lost:
+    /// Returns the oldest event that the VMM must handle for the IOMMU. Events are never lost:
     /// while [`EVENTS_MAX`] are pending, the queue stops. After taking all events, call
     /// [`process`](Self::process).
     pub fn next_event(&mut self) -> Option<Event> {

@@ -38,7 +38,7 @@ impl<M> DeviceView<M> {
         }
     }
 
-    /// Returns the same view for requests with a PASID.
+    /// Returns this device's view for requests with a PASID.
     #[must_use]
     pub fn with_pasid(self, pasid: Pasid) -> Self {
         Self {

@@ -520,7 +520,7 @@ impl Pair {
             let word = usize::from(self.one_in(2));
             descriptor[word] ^= 1 << self.below(64);
         }
-        // With both or neither, QEMU deviates from the manual.
+        // With both or neither of SW and IF set, QEMU deviates from the manual.
         if descriptor[0] & 0xf == 5 && matches!(descriptor[0] >> 4 & 3, 0 | 3) {
             descriptor[0] = descriptor[0] & !0x30 | 0x10;
         }

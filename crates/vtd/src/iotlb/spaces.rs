@@ -5,9 +5,9 @@ use super::INCARNATION_BITS;
 /// An address space whose translations are cached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Space {
-    /// The domain.
+    /// The ID of the domain that owns the address space.
     pub domain: u16,
-    /// Less than 2^20. Ignored for a second stage.
+    /// The PASID, less than 2^20. Ignored for a second stage.
     pub pasid: u32,
     /// The kind of translation.
     pub kind: Kind,
