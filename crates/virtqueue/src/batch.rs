@@ -7,7 +7,7 @@ use crate::{DeviceQueue, Fault, Notify, Ring};
 pub struct Batch {
     /// Number of chains.
     pub chains: u16,
-    /// Number of bytes written to them.
+    /// Number of bytes written to the batch's chains.
     pub bytes: u64,
     /// When the first chain was completed, in the caller's unit of time.
     pub since: u64,

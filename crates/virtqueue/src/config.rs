@@ -74,8 +74,8 @@ pub struct Config {
 
 /// A validated configuration that can no longer change.
 ///
-/// Queues can only be created from it. Since a queue keeps its own copy, registers written after
-/// activation do not affect a running queue.
+/// Queues can only be created from a validated configuration. Since a queue keeps its own copy,
+/// registers written after activation do not affect a running queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ActiveConfig(Config);
 
@@ -91,9 +91,9 @@ pub enum ConfigError {
     /// An area is not aligned as its format requires.
     #[error("{area:?} area at {address:#x} is not aligned to {alignment} bytes")]
     Misaligned {
-        /// The area.
+        /// The misaligned queue area.
         area: Area,
-        /// Its requested address.
+        /// The area's requested address.
         address: u64,
         /// The required alignment, in guest memory and in the host's mapping.
         alignment: u64,
@@ -101,17 +101,17 @@ pub enum ConfigError {
     /// The end of an area exceeds the address space.
     #[error("{area:?} area at {address:#x} wraps around")]
     Wraps {
-        /// The area.
+        /// The queue area that wraps around.
         area: Area,
-        /// Its requested address.
+        /// The area's requested address.
         address: u64,
     },
     /// An area is not in one region of memory: it overlaps a hole or a device, or spans regions.
     #[error("{area:?} area at {address:#x} is not in one region of memory")]
     NotInMemory {
-        /// The area.
+        /// The queue area that no single memory region contains.
         area: Area,
-        /// Its requested address.
+        /// The area's requested address.
         address: u64,
     },
 }

@@ -62,13 +62,14 @@ impl PackedDescriptor {
         [self.address, word]
     }
 
-    /// Returns whether the driver made it available on the lap with wrap counter `wrap`: 2.8.1.
+    /// Returns whether the driver made the descriptor available on the lap with wrap counter
+    /// `wrap`: 2.8.1.
     #[inline(always)]
     pub(crate) fn is_available(self, wrap: bool) -> bool {
         (self.flags & AVAIL != 0) == wrap && (self.flags & USED != 0) != wrap
     }
 
-    /// Returns whether the device used it on the lap with wrap counter `wrap`.
+    /// Returns whether the device used the descriptor on the lap with wrap counter `wrap`.
     #[inline(always)]
     pub(crate) fn is_used(self, wrap: bool) -> bool {
         (self.flags & AVAIL != 0) == wrap && (self.flags & USED != 0) == wrap

@@ -36,7 +36,8 @@ pub(crate) enum DeviceSide<R> {
 #[derive(Debug, PartialEq, Eq)]
 pub struct Head {
     pub(crate) id: u16,
-    /// Its position in the ring: an entry counter for a split queue, a slot for a packed one.
+    /// The chain's position in the ring: an entry counter for a split queue, a slot for a packed
+    /// one.
     pub(crate) position: u16,
     pub(crate) slots: u16,
     pub(crate) writable: u32,
@@ -59,13 +60,13 @@ pub enum QueueError {
     /// An entry of the available ring, or a buffer id, is not less than the queue size.
     #[error("head {head} is not below the queue size")]
     HeadOutOfRange {
-        /// The entry.
+        /// The out-of-range head index or buffer ID.
         head: u16,
     },
     /// A head or buffer id was made available again before it was used.
     #[error("head {head} is in flight already")]
     HeadInFlight {
-        /// The entry.
+        /// The head index or buffer ID that is already in flight.
         head: u16,
     },
     /// More descriptors of a packed queue are in flight than it has.
@@ -74,9 +75,9 @@ pub enum QueueError {
     /// A chain is malformed.
     #[error("chain at {head} is malformed")]
     Chain {
-        /// Its first descriptor.
+        /// The chain's first descriptor.
         head: u16,
-        /// The error.
+        /// How the descriptor chain is malformed.
         source: ChainError,
     },
 }
@@ -183,7 +184,7 @@ impl<R: Ring> DeviceQueue<R> {
     ///
     /// # Errors
     ///
-    /// The driver's error, from this call or an earlier one.
+    /// A protocol violation by the driver, from this call or an earlier one.
     #[inline(always)]
     pub fn pop(&mut self, chain: &mut Chain) -> Result<Option<Head>, QueueError> {
         if let Some(error) = self.broken {
@@ -248,7 +249,8 @@ impl<R: Ring> DeviceQueue<R> {
     ///
     /// # Errors
     ///
-    /// The driver's error, from this call or an earlier one. The chains before it are completed.
+    /// A protocol violation by the driver, from this call or an earlier one. The chains before it
+    /// are completed.
     ///
     /// # Panics
     ///
@@ -334,7 +336,7 @@ impl<R: Ring> DeviceQueue<R> {
     ///
     /// # Errors
     ///
-    /// The driver's error, from this call or an earlier one.
+    /// A protocol violation by the driver, from this call or an earlier one.
     pub fn enable_kicks(&mut self) -> Result<Pending, QueueError> {
         if let Some(error) = self.broken {
             return Err(error);

@@ -82,10 +82,10 @@ pub enum DeviceFault {
         /// The next element to read.
         next: u16,
     },
-    /// A used element refers to a chain that the device does not have.
+    /// A used element refers to a chain that is not in flight.
     #[error("the device does not have chain {id}")]
     UnknownId {
-        /// The id.
+        /// The unknown ID in the used element.
         id: u32,
     },
     /// The device claims to have written more bytes than were writable.
@@ -198,7 +198,7 @@ impl<R: Ring> DriverQueue<R> {
     ///
     /// # Errors
     ///
-    /// The device's error, from this call or an earlier one.
+    /// A protocol violation by the device, from this call or an earlier one.
     #[inline(always)]
     pub fn take_used(&mut self) -> Result<Option<Used>, DeviceFault> {
         if let Some(fault) = self.broken {

@@ -42,7 +42,7 @@ macro_rules! feature_set {
             $($(#[$about_bit])* pub const $bit: Self = Self(1 << $number);)*
             /// Descriptors may be indirect.
             pub const INDIRECT_DESC: Self = Self(1 << 28);
-            /// Notifications are sent at ring positions.
+            /// Notifications are suppressed by event index.
             pub const EVENT_IDX: Self = Self(1 << 29);
             /// Not a legacy device.
             pub const VERSION_1: Self = Self(1 << 32);

@@ -35,11 +35,11 @@ pub enum Pending {
 /// Number of notifications that one side sent and suppressed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct NotifyCounters {
-    /// Sent.
+    /// Notifications that were sent.
     pub sent: u64,
-    /// Suppressed by the peer's flag.
+    /// Notifications suppressed by the peer's flag.
     pub by_flag: u64,
-    /// Suppressed by the position that the peer is waiting for.
+    /// Notifications suppressed by the peer's event index.
     pub by_event: u64,
 }
 
@@ -73,7 +73,7 @@ pub(crate) fn passes(event: u16, old: u16, new: u16) -> bool {
     new.wrapping_sub(event).wrapping_sub(1) < new.wrapping_sub(old)
 }
 
-/// The decision for a peer that uses a position.
+/// Decides whether to notify a peer that uses an event index.
 #[inline(always)]
 pub(crate) fn by_event(passed: bool) -> Notify {
     if passed {
@@ -83,7 +83,7 @@ pub(crate) fn by_event(passed: bool) -> Notify {
     }
 }
 
-/// The decision for a peer that uses a flag.
+/// Decides whether to notify a peer that uses a suppression flag.
 #[inline(always)]
 pub(crate) fn by_flag(suppressed: bool) -> Notify {
     if suppressed {

@@ -40,7 +40,7 @@ pub(crate) struct PackedDriver<R> {
 struct InFlight {
     /// Number of slots in the ring; 0 if the device does not have the chain.
     slots: u16,
-    /// Its index in `ids`.
+    /// The chain's index in `ids`.
     place: u16,
     writable: u32,
 }
@@ -324,7 +324,7 @@ impl<R: Ring> PackedDriver<R> {
             .store_u32(Area::Driver, 0, event.encode(), Relaxed)
     }
 
-    /// Number of slots that the device has.
+    /// Number of slots in flight.
     pub(crate) fn busy_slots(&self) -> u16 {
         self.size - self.free
     }

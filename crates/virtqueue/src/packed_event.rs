@@ -117,7 +117,7 @@ const WRAP: u32 = 1 << 15;
 mod tests {
     use super::*;
 
-    /// Converts a position on an endless tape.
+    /// Converts an unbounded counter to a slot and wrap counter.
     fn at(tape: u32, size: u16) -> Position {
         let size = u32::from(size);
         Position::new((tape % size) as u16, (tape / size).is_multiple_of(2))

@@ -95,7 +95,7 @@ pub enum Fault {
     /// An access to one of the areas.
     #[error("unit {index} of the {area:?} area is outside guest memory")]
     Ring {
-        /// The area.
+        /// The queue area that was accessed.
         area: Area,
         /// The index of the access.
         index: usize,

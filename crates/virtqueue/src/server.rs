@@ -20,7 +20,7 @@ impl QueueServer {
     ///
     /// # Errors
     ///
-    /// The driver's error: the device needs a reset.
+    /// Fails if the driver violated the queue protocol: the device needs a reset.
     ///
     /// # Panics
     ///

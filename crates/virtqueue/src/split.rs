@@ -44,12 +44,12 @@ pub(crate) fn used_length(slot: u16) -> usize {
 
 /// The positions of a split queue's device side: four 16-bit entry counters in one word.
 ///
-/// They share a word because a processor only forwards a store to loads of the same width, and
-/// because the fence of a flush must wait for each store to memory.
+/// The counters share a word because a processor only forwards a store to loads of the same width,
+/// and because the fence of a flush must wait for each store to memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Positions(u64);
 
-/// One of the counters.
+/// Selects one of a split queue's four ring counters.
 #[derive(Clone, Copy, Debug)]
 #[repr(u32)]
 enum Counter {

@@ -32,8 +32,8 @@ pub(crate) struct SplitDevice<R> {
 enum Signalled {
     /// The last flush: equal to the published index.
     AtFlush,
-    /// An earlier one: from a saved state, or because later elements were only published; `None` if
-    /// unknown.
+    /// An index from before the last flush: from a saved state, or because later elements were only
+    /// published; `None` if unknown.
     Restored(Option<u16>),
 }
 

@@ -319,7 +319,7 @@ impl<R: Ring> SplitDriver<R> {
         }
     }
 
-    /// Number of chains that the device has.
+    /// Number of chains in flight.
     pub(crate) fn busy_chains(&self) -> u16 {
         self.published.wrapping_sub(self.next_used)
     }

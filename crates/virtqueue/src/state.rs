@@ -51,13 +51,13 @@ pub enum RestoreError {
     /// A position exceeds a packed ring.
     #[error("position {position:#x} is not in the ring")]
     OutOfRange {
-        /// The position.
+        /// The out-of-range ring position.
         position: u16,
     },
 }
 
 impl<R: Ring> DeviceQueue<R> {
-    /// Returns the state.
+    /// Returns the queue's state for a snapshot.
     ///
     /// # Errors
     ///
@@ -169,7 +169,7 @@ impl From<&virtio_queue::QueueState> for QueueState {
                 device: state.used_ring,
                 features: crate::RingFeatures {
                     event_idx: state.event_idx_enabled,
-                    // That crate always supports indirect descriptors, whatever was negotiated.
+                    // `virtio-queue` always supports indirect descriptors, whatever was negotiated.
                     indirect: true,
                     in_order: false,
                 },

@@ -46,8 +46,8 @@ impl Identity {
 
 /// A device that processes its queues over any transport.
 ///
-/// Its backend, of type `B`, is passed to each call, like the queue and its memory: the disk of a
-/// block device, the source of random numbers, or `()` for a device without one.
+/// The device's backend, of type `B`, is passed to each call, like the queue and its memory: the
+/// disk of a block device, the source of random numbers, or `()` for a device without one.
 pub trait Serve<B: ?Sized = ()>: VirtioDevice {
     /// The device's properties.
     fn identity(&self) -> Identity;
@@ -57,7 +57,7 @@ pub trait Serve<B: ?Sized = ()>: VirtioDevice {
     ///
     /// # Errors
     ///
-    /// The driver's error: the device needs a reset.
+    /// Fails if the driver violated the queue protocol: the device needs a reset.
     fn serve<R: Ring, M: GuestMemory + ?Sized>(
         &mut self,
         index: u16,

@@ -175,7 +175,7 @@ fn in_order_uses_one_element_per_batch() {
         driver.add(&[], &[segment(BUFFERS, 4)]).unwrap();
     }
     let _ = driver.publish().unwrap();
-    // The third is not filled completely, so it cannot be skipped.
+    // The third buffer is not filled completely, so it cannot be skipped.
     for written in [4, 4, 1, 4] {
         let head = device.pop(&mut chain).unwrap().unwrap();
         device.complete(head, written).unwrap();
