@@ -46,9 +46,9 @@ pub struct E1000Config {
 pub struct RegisterExits {
     /// Offset into BAR 0.
     pub register: u32,
-    /// Reads.
+    /// Exits caused by reads of the register.
     pub reads: u64,
-    /// Writes.
+    /// Exits caused by writes to the register.
     pub writes: u64,
 }
 
@@ -134,11 +134,11 @@ pub struct E1000State {
     pub registers: Vec<u32>,
     /// Interrupt causes, masks and timers.
     pub interrupts: InterruptState,
-    /// The EEPROM.
+    /// Saved state of the EEPROM.
     pub eeprom: EepromState,
-    /// The PHY.
+    /// Saved state of the PHY.
     pub phy: PhyState,
-    /// The transmitter.
+    /// Saved state of the transmitter.
     pub transmitter: TransmitState,
     /// Whether TDT was written but not processed yet.
     pub kicked: bool,
@@ -374,8 +374,8 @@ impl E1000 {
             .filter(|exits| exits.reads + exits.writes > 0)
     }
 
-    /// Returns the state. Pending work is included; frames waiting for loopback are lost, as on a
-    /// network.
+    /// Returns the NIC's state. Pending work is included; frames waiting for loopback are lost, as
+    /// on a network.
     #[must_use]
     pub fn state(&self) -> E1000State {
         E1000State {

@@ -8,7 +8,7 @@ pub(crate) const WORDS: usize = 64;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct EepromState {
-    /// The contents.
+    /// The EEPROM's contents.
     pub words: Vec<u16>,
     /// The pins driven by software: SK, CS, DI, and the request bit.
     pub pins: u32,

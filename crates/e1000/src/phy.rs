@@ -5,7 +5,7 @@
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct PhyState {
-    /// Its 32 registers.
+    /// The PHY's 32 registers.
     pub registers: Vec<u16>,
     /// When auto-negotiation ends, in nanoseconds.
     pub negotiated_at: Option<u64>,

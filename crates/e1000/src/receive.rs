@@ -18,8 +18,8 @@ pub enum RxOutcome {
     Filtered,
     /// The frame is longer than the receiver accepts, or too short for two addresses and a type.
     BadLength,
-    /// There are not enough descriptors, so it is lost, as on a network. To avoid this, hold frames
-    /// back while [`E1000::can_receive`] returns false.
+    /// There are not enough descriptors, so the frame is lost, as on a network. To avoid this, hold
+    /// frames back while [`E1000::can_receive`] returns false.
     NoBuffers,
     /// The receiver is disabled, or there is no link.
     Disabled,

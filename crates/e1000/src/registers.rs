@@ -3,7 +3,7 @@
 //! Intel PCI/PCI-X Family of Gigabit Ethernet Controllers Software Developer's Manual (317453-006),
 //! table 13-2 and the sections after it.
 
-// General.
+// General registers.
 pub const CTRL: u32 = 0x0000;
 pub const STATUS: u32 = 0x0008;
 pub const EECD: u32 = 0x0010;
@@ -16,13 +16,13 @@ pub const FCT: u32 = 0x0030;
 pub const VET: u32 = 0x0038;
 pub const LEDCTL: u32 = 0x0e00;
 pub const PBA: u32 = 0x1000;
-// Interrupts.
+// Interrupt registers.
 pub const ICR: u32 = 0x00c0;
 pub const ITR: u32 = 0x00c4;
 pub const ICS: u32 = 0x00c8;
 pub const IMS: u32 = 0x00d0;
 pub const IMC: u32 = 0x00d8;
-// Receive.
+// Receive registers.
 pub const RCTL: u32 = 0x0100;
 pub const FCTTV: u32 = 0x0170;
 pub const TXCW: u32 = 0x0178;
@@ -41,7 +41,7 @@ pub const RXCSUM: u32 = 0x5000;
 pub const MTA: u32 = 0x5200;
 pub const RAL: u32 = 0x5400;
 pub const VFTA: u32 = 0x5600;
-// Transmit.
+// Transmit registers.
 pub const TCTL: u32 = 0x0400;
 pub const TIPG: u32 = 0x0410;
 pub const AIFS: u32 = 0x0458;

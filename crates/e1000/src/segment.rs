@@ -6,13 +6,13 @@
 pub struct Context {
     /// IPCSS: start of the IP header.
     pub ip_start: u8,
-    /// IPCSO: position of its checksum.
+    /// IPCSO: position of the IP checksum.
     pub ip_offset: u8,
     /// IPCSE: the last byte covered by the checksum; 0 for the end of the frame.
     pub ip_end: u16,
     /// TUCSS: start of the TCP or UDP header.
     pub transport_start: u8,
-    /// TUCSO: position of its checksum.
+    /// TUCSO: position of the TCP or UDP checksum.
     pub transport_offset: u8,
     /// TUCSE: the last byte covered by the checksum; 0 for the end of the frame.
     pub transport_end: u16,
@@ -121,7 +121,7 @@ pub(crate) fn sum(bytes: &[u8]) -> u16 {
     let mut tail = [0; 4];
     tail[..rest.len()].copy_from_slice(rest);
     sum += u64::from(u32::from_be_bytes(tail));
-    // Twice, as the first addition may cause a carry beyond 32 bits.
+    // Fold twice, as the first addition may cause a carry beyond 32 bits.
     let sum = (sum >> 32) + (sum & 0xffff_ffff);
     let sum = (sum >> 32) + (sum & 0xffff_ffff);
     folded(u32::try_from(sum).unwrap_or(u32::MAX))

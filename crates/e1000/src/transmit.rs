@@ -21,7 +21,7 @@ pub struct TransmitState {
     pub begun: bool,
     /// The checksums requested by the packet's first data descriptor.
     pub insert: Insert,
-    /// Whether it requested segmentation.
+    /// Whether the packet's first data descriptor requested segmentation.
     pub segmented: bool,
     /// Whether to drop the packet at its end: it is too long, or not in memory.
     pub bad: bool,

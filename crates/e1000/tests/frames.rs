@@ -219,7 +219,7 @@ fn short_frames_are_padded() {
     assert_eq!((length, &bytes[42..]), (60, &[0; 18][..]));
 }
 
-/// On the network it had 60 bytes including its tag.
+/// On the wire the frame had 60 bytes including its tag.
 #[test]
 fn short_frame_is_padded_before_vlan_strip() {
     let mut machine = Machine::new(Compat::Datasheet);

@@ -274,7 +274,7 @@ fn the_self_test_of_linux_passes() {
             assert_eq!(machine.get(register), expected, "{}", name(register));
         }
     }
-    // Its interrupt test raises each of the first ten causes.
+    // The Linux driver's interrupt test raises each of the first ten causes.
     for cause in (0..10).map(|bit| 1 << bit) {
         machine.set(IMC, u32::MAX);
         machine.set(IMS, cause);
