@@ -16,23 +16,23 @@ pub enum Design {
     XApic,
     /// Registers are MSRs, whose accesses cause exits.
     X2Apic,
-    /// The processor has a virtual-APIC page: only ends of interrupts that an I/O APIC waits for
-    /// cause exits.
+    /// The processor has a virtual-APIC page: only EOIs that an I/O APIC waits for cause exits.
     VirtualPage,
-    /// In addition, another processor handles the device's interrupt and posts the request.
+    /// Like `VirtualPage`, and another processor handles the device's interrupt and posts the
+    /// request.
     Posted,
-    /// In addition, the IOMMU posts the interrupts of devices.
+    /// Like `Posted`, and the IOMMU posts the interrupts of devices.
     RemappedPosted,
 }
 
 /// The source of an interrupt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Source {
-    /// A device, by a message or a pin.
+    /// A device, by MSI or an interrupt pin.
     Device,
     /// The local APIC's timer, which the VMM implements with its own timer.
     Timer,
-    /// The guest itself, by the preceding write.
+    /// A self-IPI, sent by the preceding register write.
     Itself,
 }
 
@@ -53,16 +53,16 @@ pub enum ApicEvent {
     },
     /// The guest accesses a port of the 8259A pair.
     Port {
-        /// Whether this ends an interrupt.
+        /// Whether the access is an EOI.
         end: bool,
     },
     /// A vector is requested.
     Request {
         /// The vector; [`EXTERNAL`](Self::EXTERNAL) for any interrupt of an 8259A pair.
         vector: u8,
-        /// Whether an I/O APIC waits for its end.
+        /// Whether an I/O APIC waits for the interrupt's EOI.
         level: bool,
-        /// The source.
+        /// The source of the interrupt.
         source: Source,
         /// Whether the guest is running; otherwise it is halted.
         running: bool,
@@ -90,9 +90,9 @@ pub struct DeliveryCounters {
     pub interrupts: u64,
     /// Exits because the guest was running when the VMM had to inject an interrupt.
     pub interrupted: u64,
-    /// Exits because the guest became ready for a waiting interrupt.
+    /// Interrupt-window exits: the guest became ready for a pending interrupt.
     pub window: u64,
-    /// Exits for ends of interrupts.
+    /// Exits for EOIs.
     pub end_of_interrupt: u64,
     /// Exits for the task priority.
     pub task_priority: u64,
@@ -104,7 +104,8 @@ pub struct DeliveryCounters {
     pub other: u64,
     /// Interrupts handled by the host, on any processor.
     pub host_interrupts: u64,
-    /// Requests and deliveries for which the page and the history disagreed. Should be 0.
+    /// Requests and deliveries for which the virtual-APIC page and the history disagreed. Should
+    /// be 0.
     pub disagreements: u64,
 }
 
@@ -145,13 +146,13 @@ impl DeliveryModel {
         }
     }
 
-    /// The design.
+    /// The modelled interrupt delivery design.
     #[must_use]
     pub fn design(&self) -> Design {
         self.design
     }
 
-    /// The counters so far.
+    /// The exit counts so far.
     #[must_use]
     pub fn counters(&self) -> DeliveryCounters {
         self.counters

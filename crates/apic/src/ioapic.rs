@@ -134,7 +134,7 @@ impl IoApic {
 
     /// Returns address and data of the message for pin `pin`, whether it is pending or not; `None`
     /// while the pin is masked. For the routing table of a hypervisor with its own local APICs,
-    /// which then reports the ends of these interrupts.
+    /// which then reports the EOIs of these interrupts.
     ///
     /// # Panics
     ///
@@ -225,7 +225,7 @@ impl IoApic {
         &self.reads
     }
 
-    /// Number of writes by register, in the same order.
+    /// Number of writes by register: IOREGSEL, IOWIN, EOI, others.
     #[must_use]
     pub fn writes(&self) -> &[u64; 4] {
         &self.writes

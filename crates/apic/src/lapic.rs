@@ -107,7 +107,7 @@ pub struct LapicState {
     pub icr: u64,
     /// Local vector table: timer, thermal, performance, LINT0, LINT1, error.
     pub lvt: [u32; 6],
-    /// The timer.
+    /// Saved state of the local APIC timer.
     pub timer: TimerState,
     /// The current time in nanoseconds.
     pub now: u64,
@@ -123,7 +123,7 @@ pub struct LapicState {
     pub smi: bool,
     /// Whether an INIT is pending.
     pub init: bool,
-    /// The vector of a pending start-up message.
+    /// The vector of a pending start-up IPI.
     pub start_up: Option<u8>,
 }
 
@@ -363,7 +363,7 @@ impl LocalApic {
         self.s.init
     }
 
-    /// Returns whether a start-up message is pending.
+    /// Returns whether a start-up IPI is pending.
     #[must_use]
     pub fn has_start_up(&self) -> bool {
         self.s.start_up.is_some()
@@ -385,7 +385,7 @@ impl LocalApic {
         std::mem::take(&mut self.s.init)
     }
 
-    /// Returns and clears a pending start-up message: execution starts at `vector << 12`.
+    /// Returns and clears a pending start-up IPI: execution starts at `vector << 12`.
     pub fn take_start_up(&mut self) -> Option<u8> {
         self.s.start_up.take()
     }

@@ -42,7 +42,7 @@ impl DeliveryMode {
 /// Edge-triggered or level-triggered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Trigger {
-    /// Delivered once; its end is not reported.
+    /// Edge-triggered: delivered once, and its EOI is not broadcast.
     Edge,
     /// Level-triggered: the EOI is broadcast to the I/O APICs.
     Level,

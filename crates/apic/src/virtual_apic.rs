@@ -13,8 +13,8 @@ bitflags::bitflags! {
         /// APIC-register virtualization: reads return the page's content, writes cause an exit
         /// after the instruction.
         const REGISTERS = 1 << 1;
-        /// Virtual-interrupt delivery: ends of interrupts, self-IPIs and pending interrupts are
-        /// handled without exits.
+        /// Virtual-interrupt delivery: EOIs, self-IPIs and pending interrupts are handled without
+        /// exits.
         const DELIVERY = 1 << 2;
         /// Virtualize x2APIC mode: registers are MSRs.
         const X2APIC = 1 << 3;
@@ -41,16 +41,16 @@ pub enum ApicExit {
     TprBelowThreshold,
     /// The end of an interrupt whose bit in the EOI-exit bitmap is set (SDM 30.1.4).
     EoiInduced {
-        /// Its vector.
+        /// The vector that the EOI ended.
         vector: u8,
     },
 }
 
 /// A virtual-APIC page with the guest interrupt status and the EOI-exit bitmap of its VMCS.
 ///
-/// Pass the guest's accesses to it; if it cannot handle one itself, it returns the exit that a VMM
-/// would get. Only registers that a processor virtualizes have an effect here; the others are plain
-/// words.
+/// Pass the guest's accesses to this model; if it cannot handle one itself, it returns the exit
+/// that a VMM would get. Only registers that a processor virtualizes have an effect here; the
+/// others are plain words.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct VirtualApic {
     controls: VirtualApicControls,

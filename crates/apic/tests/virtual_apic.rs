@@ -234,7 +234,7 @@ fn count(taken: &mut [u32; 2], requests: [u64; 4]) {
     taken[1] += u32::from(requests[2] & 1 != 0);
 }
 
-/// An interrupt of a device while the guest is running, and its end.
+/// An interrupt of a device while the guest is running, and its EOI.
 fn life(level: bool) -> [ApicEvent; 3] {
     [
         ApicEvent::Request {
@@ -272,7 +272,7 @@ fn exit_counts_per_delivery_design() {
     ];
     let edge = designs.map(|design| exits(design, false));
     assert_eq!(edge, [(2, 1), (2, 1), (1, 1), (0, 1), (0, 0)]);
-    // The end is a port access here, not a write to the page.
+    // The EOI is a port access here, not a write to the page.
     let mut pic = DeliveryModel::new(D::Pic);
     life(false)[..2].iter().for_each(|&event| pic.step(event));
     pic.step(ApicEvent::Port { end: true });
@@ -280,7 +280,7 @@ fn exit_counts_per_delivery_design() {
         (pic.counters().exits(), pic.counters().end_of_interrupt),
         (2, 1)
     );
-    // Here an I/O APIC waits for the end.
+    // Here an I/O APIC waits for the EOI.
     let level = designs.map(|design| exits(design, true).0);
     assert_eq!(level, [2, 2, 2, 1, 1]);
 }

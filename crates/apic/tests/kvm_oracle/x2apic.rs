@@ -36,7 +36,7 @@ fn step() -> impl Strategy<Value = Step> {
         let entry = u32::try_from(entry).unwrap();
         Step::Write(0x832 + entry, bits & mask & !0xff | vector)
     });
-    // Physical or logical, to this processor, to all or to none.
+    // A physical or logical IPI, to this processor, to all or to none.
     let destination = prop::sample::select(vec![0u64, 1, 2, 0xffff_ffff, 0x0001_0001]);
     let icr = (vector.clone(), destination, 0u64..=2, any::<bool>()).prop_map(
         |(vector, destination, shorthand, logical)| {
