@@ -1,5 +1,5 @@
-//! A PC's timer on a thread of its own, with event descriptors, as a VMM on KVM has it: a write to
-//! the interrupt's descriptor would be an interrupt of the guest (`KVM_IRQFD`).
+//! A PIT on its own thread, with eventfds, as in a KVM-based VMM: with `KVM_IRQFD`, a write to the
+//! interrupt eventfd would interrupt the guest.
 //!
 //! `cargo run -p pc-devices --example timer_thread`
 #![expect(clippy::print_stdout, reason = "it is a program")]
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use pc_devices::I8254;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 
-/// What the processors' threads and the timer's share.
+/// State shared by the vCPU threads and the timer thread.
 struct Shared {
     timer: Mutex<I8254>,
     /// The guest has programmed the timer: its next change may come sooner.
@@ -23,12 +23,12 @@ struct Shared {
 }
 
 impl Shared {
-    /// Lets the time until now pass, and interrupts at each rise of the output. Returns how long
-    /// nothing changes by itself.
+    /// Advances the timer to now, and interrupts at each rising edge of its output. Returns the
+    /// time until the next deadline.
     fn advance(&self) -> io::Result<Option<Duration>> {
         let now = u64::try_from(self.start.elapsed().as_nanos()).unwrap_or(u64::MAX);
         let mut timer = self.timer.lock().unwrap_or_else(PoisonError::into_inner);
-        // One change after the other: a late thread misses none.
+        // Step through each deadline, so that a late thread misses no edge.
         while let Some(deadline) = timer.next_deadline().filter(|&at| at <= now) {
             let was_high = timer.irq();
             timer.advance(deadline);
@@ -41,7 +41,7 @@ impl Shared {
         Ok(left.map(Duration::from_nanos))
     }
 
-    /// A processor's exit for a port.
+    /// Handles a vCPU's exit for a port write.
     fn write_port(&self, port: u16, value: u8) -> io::Result<()> {
         self.advance()?;
         let mut timer = self.timer.lock().unwrap_or_else(PoisonError::into_inner);
@@ -66,7 +66,7 @@ fn signal(event: &OwnedFd) -> io::Result<()> {
     Ok(())
 }
 
-/// Waits for a signal, and returns how many there were.
+/// Waits on an eventfd, and returns its count.
 fn take(event: &OwnedFd) -> io::Result<u64> {
     let mut count = [0; 8];
     rustix::io::read(event, &mut count)?;

@@ -77,9 +77,9 @@ pub struct Ata<D> {
 /// Number of sectors transferred since construction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Moved {
-    /// To the guest.
+    /// Sectors read by the guest.
     pub read: u64,
-    /// From the guest.
+    /// Sectors written by the guest.
     pub written: u64,
 }
 
@@ -87,19 +87,19 @@ pub struct Moved {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct AtaRegisters {
-    /// Features.
+    /// The Features register.
     pub features: u8,
     /// Sector count, current and previous.
     pub count: [u8; 2],
     /// LBA low, middle and high, each current and previous.
     pub lba: [[u8; 2]; 3],
-    /// Device.
+    /// The Device register.
     pub device: u8,
-    /// Status.
+    /// The Status register.
     pub status: u8,
-    /// Error.
+    /// The Error register.
     pub error: u8,
-    /// Device control.
+    /// The Device Control register.
     pub control: u8,
 }
 
@@ -168,7 +168,7 @@ impl<D: Sectors> Ata<D> {
         self.sectors
     }
 
-    /// The disk.
+    /// The disk's backing storage.
     #[must_use]
     pub fn disk(&self) -> &D {
         &self.disk

@@ -24,7 +24,7 @@ pub struct FwCfg {
 pub struct FwCfgState {
     /// The selected key.
     pub key: u16,
-    /// Number of bytes read since it was selected.
+    /// Number of bytes read since the item was selected.
     pub offset: usize,
 }
 

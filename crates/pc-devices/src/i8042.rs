@@ -17,7 +17,7 @@ pub struct I8042State {
     pub output_port: u8,
     /// Byte in the output buffer.
     pub output: Option<u8>,
-    /// Whether that byte came from the mouse.
+    /// Whether the byte in the output buffer came from the mouse.
     pub output_is_aux: bool,
     /// The controller command that is waiting for a parameter at 0x60.
     pub awaiting: Option<u8>,
@@ -31,9 +31,9 @@ pub struct I8042State {
     pub now: u64,
     /// Whether a reset was requested and not handled yet.
     pub reset_requested: bool,
-    /// The keyboard.
+    /// Saved state of the PS/2 keyboard.
     pub keyboard: KeyboardState,
-    /// The mouse.
+    /// Saved state of the PS/2 mouse.
     pub mouse: MouseState,
 }
 

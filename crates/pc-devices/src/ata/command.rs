@@ -10,7 +10,7 @@ use super::{
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Progress {
-    /// None.
+    /// No data transfer is in progress.
     #[default]
     Idle,
     /// A block for the guest.

@@ -21,7 +21,7 @@ pub struct AtaState {
 }
 
 impl<D: Sectors> Ata<D> {
-    /// Returns the state.
+    /// Returns the device's state for a snapshot.
     #[must_use]
     pub fn state(&self) -> AtaState {
         AtaState {

@@ -26,9 +26,9 @@ pub struct ChannelState {
     pub initial: u32,
     /// Counting element: 0 to 65536.
     pub counting_element: u32,
-    /// OUT.
+    /// Level of the counter's OUT pin.
     pub out: bool,
-    /// GATE.
+    /// Level of the counter's GATE pin.
     pub gate: bool,
     /// Whether a complete count was written since the control word.
     pub count_written: bool,

@@ -6,7 +6,7 @@ use crate::state_error::{InvalidState, check};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum InitStep {
-    /// None: writes to the odd port set the interrupt mask.
+    /// No ICW is expected: writes to the odd port set the interrupt mask.
     #[default]
     Ready,
     /// ICW2, the vector base.
