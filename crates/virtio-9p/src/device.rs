@@ -25,7 +25,7 @@ pub struct Virtio9p {
     pub(crate) pending: bool,
     /// Whether the server has not been told of a reset yet.
     pub(crate) reset_pending: bool,
-    /// Reused storage.
+    /// Scratch space, reused to avoid allocations.
     chain: Option<Chain>,
     request: Vec<u8>,
     reply: Vec<u8>,
@@ -37,7 +37,7 @@ pub struct Virtio9p {
 pub struct P9Counters {
     /// Requests received from the driver.
     pub requests: u64,
-    /// Their total length in bytes.
+    /// Total length of the requests in bytes.
     pub request_bytes: u64,
     /// Total length of the replies in bytes.
     pub reply_bytes: u64,
@@ -51,7 +51,7 @@ pub struct P9Counters {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a mount tag of {length} bytes is too long")]
 pub struct TagTooLong {
-    /// Its length in bytes.
+    /// Length of the mount tag in bytes.
     pub length: usize,
 }
 
@@ -147,7 +147,7 @@ impl Virtio9p {
     ///
     /// # Errors
     ///
-    /// The driver's error: the device needs a reset.
+    /// Fails if the driver violated the queue protocol: the device needs a reset.
     pub fn serve<R: Ring, M: GuestMemory + ?Sized>(
         &mut self,
         queue: &mut DeviceQueue<R>,

@@ -5,7 +5,7 @@ use crate::features::P9Features;
 
 /// Saved state of the device; untrusted until [`Virtio9p::restore`] accepts it.
 ///
-/// Its queue has its own state, and so does the server.
+/// The device's queue has its own state, and so does the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct P9State {
@@ -21,13 +21,13 @@ pub enum InvalidState {
     /// The device does not offer the features, or they require others.
     #[error("features {features:#x} are not valid for this device")]
     Features {
-        /// The feature bits.
+        /// The rejected feature bits from the saved state.
         features: u64,
     },
 }
 
 impl Virtio9p {
-    /// Returns the state.
+    /// Returns the device's state for a snapshot.
     #[must_use]
     pub fn state(&self) -> P9State {
         P9State {

@@ -1,4 +1,4 @@
-//! Attempts to leave the folder, all of which fail.
+//! Attempts to leave the directory, all of which fail.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -9,7 +9,7 @@ use virtio_9p::{Folder, FolderError};
 use crate::client::Field::{Name, Word};
 use crate::client::{ACCES, Client, INVAL, NOENT, NOTDIR, ROOT};
 
-/// A shared folder, and a secret file next to it.
+/// A shared directory, and a secret file next to it.
 fn beside_a_secret() -> (TempDir, Client) {
     let outside = tempfile::tempdir().unwrap();
     fs::write(outside.path().join("secret"), "secret").unwrap();

@@ -1,4 +1,4 @@
-//! Files and folders, created and read by either side.
+//! Files and directories, created and read by either side.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -69,7 +69,7 @@ fn ten_thousand_entries_are_listed_once_each() {
             (format!("{index:05}").as_bytes(), 8)
         );
     }
-    // Lists the folder again from the start, after changes.
+    // Lists the directory again from the start, after changes.
     fs::remove_file(client.path("00000")).unwrap();
     assert_eq!(client.list(fid).len(), 9_999);
     assert_eq!(

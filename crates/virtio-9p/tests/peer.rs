@@ -1,4 +1,5 @@
-//! Compares the replies with those of the `p9` crate, whose server crosvm uses to share folders.
+//! Compares the replies with those of the `p9` crate, whose server crosvm uses to share
+//! directories.
 
 use std::fs;
 use std::io::Cursor;

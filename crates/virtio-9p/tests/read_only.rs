@@ -1,4 +1,4 @@
-//! A read-only folder: every message of the protocol, grouped by its effect.
+//! A read-only directory: every message of the protocol, grouped by its effect.
 
 use std::fs;
 

@@ -138,9 +138,9 @@ impl VirtioBalloon {
         u64::from(self.target) * PAGE
     }
 
-    /// Number of bytes that it has given up, according to its driver. If this is less than the
-    /// [target](Self::target), it is still working on it, or has taken pages back because it was
-    /// out of memory.
+    /// Number of bytes that the guest has given up, according to its driver. If this is less than
+    /// the [target](Self::target), it is still working on it, or has taken pages back because it
+    /// was out of memory.
     #[must_use]
     pub fn actual(&self) -> u64 {
         u64::from(self.actual) * PAGE
@@ -205,7 +205,7 @@ impl VirtioBalloon {
     ///
     /// # Errors
     ///
-    /// The driver's error: the device needs a reset.
+    /// Fails if the driver violated the queue protocol: the device needs a reset.
     pub fn inflate<R: Ring, M: GuestMemory + ?Sized>(
         &mut self,
         queue: &mut DeviceQueue<R>,

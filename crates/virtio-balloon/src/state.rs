@@ -21,13 +21,13 @@ pub enum InvalidState {
     /// The device does not offer the features, or they require others.
     #[error("features {features:#x} are not valid for this device")]
     Features {
-        /// The feature bits.
+        /// The rejected feature bits from the saved state.
         features: u64,
     },
 }
 
 impl VirtioBalloon {
-    /// Returns the state.
+    /// Returns the device's state for a snapshot.
     #[must_use]
     pub fn state(&self) -> BalloonState {
         BalloonState {

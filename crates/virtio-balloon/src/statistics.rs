@@ -10,9 +10,9 @@ pub enum Statistic {
     SwappedIn = 0,
     /// Bytes that were swapped out.
     SwappedOut = 1,
-    /// Page faults that required input.
+    /// Major page faults, which required I/O.
     MajorFaults = 2,
-    /// Page faults that required no input.
+    /// Minor page faults, which required no I/O.
     MinorFaults = 3,
     /// Unused memory in bytes.
     Free = 4,

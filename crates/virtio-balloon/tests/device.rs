@@ -185,7 +185,7 @@ fn statistics_arrive_on_request() {
             assert_eq!(machine.balloon.wants(&nobody), 0);
             machine.balloon.ask_statistics();
             assert_eq!(machine.balloon.wants(&nobody), 1 << STATISTICS);
-            // While it waits, no chain is in flight that would prevent saving.
+            // While the statistics buffer waits, no chain is in flight that would prevent saving.
             assert!(machine.queues[2].state().is_ok());
             machine.serve(STATISTICS);
             assert_eq!(free(&machine), Some((megabytes - 1) << 20), "the latest");

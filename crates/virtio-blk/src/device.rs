@@ -163,7 +163,7 @@ impl VirtioBlk {
     ///
     /// # Errors
     ///
-    /// The driver's error: the device needs a reset.
+    /// Fails if the driver violated the queue protocol: the device needs a reset.
     pub fn process<R: Ring, M: GuestMemory + ?Sized>(
         &mut self,
         queue: &mut DeviceQueue<R>,

@@ -91,7 +91,7 @@ pub(crate) const HEADER: usize = 16;
 /// Length of a range in bytes.
 pub(crate) const RANGE: usize = 16;
 
-// `type`.
+// Values of the request header's `type` field.
 pub(crate) const IN: u32 = 0;
 pub(crate) const OUT: u32 = 1;
 pub(crate) const FLUSH: u32 = 4;
@@ -102,7 +102,7 @@ pub(crate) const WRITE_ZEROES: u32 = 13;
 /// The flag of [`WRITE_ZEROES`] that permits deallocation.
 pub(crate) const UNMAP: u32 = 1;
 
-// `status`.
+// Values of a request's `status` byte.
 pub(crate) const STATUS_OK: u8 = 0;
 const STATUS_ERROR: u8 = 1;
 const STATUS_UNSUPPORTED: u8 = 2;

@@ -5,8 +5,8 @@ use crate::features::BlkFeatures;
 
 /// Saved state of the device; untrusted until [`VirtioBlk::restore`] accepts it.
 ///
-/// Its queues and the disk have their own states. Counters are not saved. Process each queue once
-/// after a restore: the kick for pending requests may have arrived before.
+/// The device's queues and the disk have their own states. Counters are not saved. Process each
+/// queue once after a restore: the kick for pending requests may have arrived before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct BlkState {
@@ -24,7 +24,7 @@ pub enum InvalidState {
     /// The device does not offer the features.
     #[error("features {features:#x} are not valid for this device")]
     Features {
-        /// The feature bits.
+        /// The rejected feature bits from the saved state.
         features: u64,
     },
     /// The size of the disk has changed.
@@ -38,7 +38,7 @@ pub enum InvalidState {
 }
 
 impl VirtioBlk {
-    /// Returns the state.
+    /// Returns the device's state for a snapshot.
     #[must_use]
     pub fn state(&self) -> BlkState {
         BlkState {

@@ -1,4 +1,4 @@
-//! The implementation of the transports' interface.
+//! Implements the traits through which virtio transports use the device.
 
 use disk_image::Disk;
 use virtqueue::vm_memory::GuestMemory;

@@ -140,7 +140,7 @@ fn batch_is_bounded_by_queue_size() {
     };
     let notify = machine.blk.process(&mut machine.queue, &memory, &mut disk);
     assert_eq!((notify, disk.kicks), (Ok(Notify::Send), 0));
-    // Each uses two of the 64 descriptors.
+    // Each request uses two of the 64 descriptors.
     assert_eq!(machine.blk.counts().reads, 32);
     while machine.driver.take_used().unwrap().is_some() {}
     add_one(&mut machine.driver);

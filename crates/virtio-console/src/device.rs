@@ -75,7 +75,7 @@ impl VirtioConsole {
     #[must_use]
     pub fn with_late_interrupts(self) -> Self {
         Self {
-            // On packed queues Linux requests all interrupts, instead of those at a position.
+            // On packed queues Linux requests all interrupts, instead of using an event index.
             features: Negotiated::new(self.offered().without(ConsoleFeatures::RING_PACKED)),
             delays_interrupts: true,
             ..self

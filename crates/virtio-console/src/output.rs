@@ -12,7 +12,8 @@ impl VirtioConsole {
     ///
     /// # Errors
     ///
-    /// The driver's error: the device needs a reset. Earlier output was shown.
+    /// Fails if the driver violated the queue protocol: the device needs a reset. Earlier output
+    /// was shown.
     pub fn transmit<R: Ring, M: GuestMemory + ?Sized>(
         &mut self,
         queue: &mut DeviceQueue<R>,
@@ -69,7 +70,7 @@ impl Transmitter {
         counts: &mut ConsoleCounters,
         now: u64,
     ) -> Result<Notify, QueueError> {
-        // Must come before new output, which the driver has not seen yet.
+        // Call before new output, which the driver has not seen yet.
         let notify = match self.interrupt_deadline() {
             Some(at) if at <= now => {
                 self.owed_since = None;

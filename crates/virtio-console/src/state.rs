@@ -6,7 +6,7 @@ use crate::input::INPUT_MAX;
 
 /// Saved state of the device; untrusted until [`VirtioConsole::restore`] accepts it.
 ///
-/// Its queues have their own states. Counters are not saved.
+/// The device's queues have their own states. Counters are not saved.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct ConsoleState {
@@ -28,19 +28,19 @@ pub enum InvalidState {
     /// The device does not offer the features, or they require others.
     #[error("features {features:#x} are not valid for this device")]
     Features {
-        /// The feature bits.
+        /// The rejected feature bits from the saved state.
         features: u64,
     },
     /// There is more pending input than allowed.
     #[error("{length} bytes of input exceed the limit")]
     Input {
-        /// Its length in bytes.
+        /// Length of the pending input in bytes.
         length: usize,
     },
 }
 
 impl VirtioConsole {
-    /// Returns the state.
+    /// Returns the device's state for a snapshot.
     #[must_use]
     pub fn state(&self) -> ConsoleState {
         ConsoleState {

@@ -12,7 +12,7 @@ use virtqueue::{
 pub struct Request<'a> {
     /// The operation: `enum fuse_opcode`.
     pub opcode: u32,
-    /// The file or folder that it applies to.
+    /// The node ID of the file or directory that the request applies to.
     pub node: u64,
     /// The bytes after the header.
     pub arguments: &'a [u8],
@@ -208,7 +208,7 @@ impl<S: Server> Serve<S> for VirtioFs {
 
 /// `VIRTIO_ID_FS`.
 const DEVICE_TYPE: u16 = 26;
-/// One for FORGET and INTERRUPT, and one for other requests.
+/// One queue for FORGET and INTERRUPT, and one for other requests.
 const QUEUES: u16 = 2;
 const TAG_MAX: usize = 36;
 /// The tag and the number of request queues.

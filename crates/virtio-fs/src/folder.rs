@@ -1,4 +1,4 @@
-//! A read-only FUSE server for a folder of the host.
+//! A read-only FUSE server for a directory of the host.
 
 mod nodes;
 mod wire;
@@ -30,13 +30,14 @@ const XATTR_MAX: usize = 1 << 16;
 /// Other attributes, such as capabilities, are meant for the host.
 const XATTR_PREFIX: &[u8] = b"user.";
 
-/// A folder of the host that a guest reads and caches: all its content, and nothing outside of it.
+/// A directory of the host that a guest reads and caches: all its content, and nothing outside of
+/// it.
 #[derive(Debug)]
 pub struct ReadOnlyFolder {
     nodes: Nodes,
-    /// The file systems that were found in the folder, beginning with its own.
+    /// The file systems that were found in the directory, beginning with its own.
     devices: Vec<u64>,
-    /// A user and group of the host, and those that the guest sees instead.
+    /// A host UID and GID, and the IDs that the guest sees instead.
     mapped_owner: [(u32, u32); 2],
 }
 
@@ -45,7 +46,7 @@ impl ReadOnlyFolder {
     ///
     /// # Errors
     ///
-    /// The host's error if `path` is not a folder that this process can reach. `Unsupported` if
+    /// The host's error if `path` is not a directory that this process can reach. `Unsupported` if
     /// `/proc`, through which files are opened, is not mounted.
     pub fn open(path: impl AsRef<Path>) -> std::io::Result<Self> {
         if !Path::new(DESCRIPTORS).is_dir() {
@@ -93,7 +94,7 @@ impl ReadOnlyFolder {
                 reply.extend(target.as_bytes());
             }
             wire::READ => read(self.nodes.file(node)?, read_range(fields)?, reply)?,
-            // Nothing is kept: each READDIR says where it continues.
+            // Directory handles are stateless: each READDIR carries its offset.
             wire::OPENDIR => {
                 self.nodes.find(node)?.reopen(Metadata::is_dir)?;
                 put(reply, &[0, 0], &[]);
@@ -118,7 +119,7 @@ impl ReadOnlyFolder {
             }
             wire::IOCTL => return Err(Errno::NOTTY),
             opcode if wire::CHANGES.contains(&opcode) => return Err(Errno::ROFS),
-            // Linux then does without the request: OPEN, FLUSH and FSYNC among others.
+            // After ENOSYS, Linux stops sending the request: OPEN, FLUSH and FSYNC among others.
             _ => return Err(Errno::NOSYS),
         }
         Ok(())
@@ -156,7 +157,8 @@ impl ReadOnlyFolder {
         put(reply, &[], &rest);
     }
 
-    /// The guest sees one file system, so inodes of the host's several must differ.
+    /// The guest sees one file system, so inode numbers from different host file systems must not
+    /// collide.
     fn inode(&mut self, device: u64, inode: u64) -> u64 {
         let known = self.devices.iter().position(|&known| known == device);
         let number = known.unwrap_or_else(|| {
@@ -166,7 +168,7 @@ impl ReadOnlyFolder {
         inode ^ (number as u64).reverse_bits()
     }
 
-    /// As many entries of a folder as fit, from `offset` on.
+    /// As many entries of a directory as fit, from `offset` on.
     fn list(&mut self, node: u64, (offset, room): (u64, usize), reply: &mut Vec<u8>) -> Result<()> {
         const BEFORE_NAME: usize = 24;
         let found = self.nodes.find(node)?;
@@ -243,7 +245,7 @@ fn read_range(mut fields: Fields<'_>) -> Result<(u64, usize)> {
     Ok((offset, length.ok_or(Errno::INVAL)?))
 }
 
-/// Reads all that there is: Linux takes a short reply for the end of the file.
+/// Retries short reads, because Linux treats a short reply as end of file.
 fn read(file: &File, (offset, length): (u64, usize), reply: &mut Vec<u8>) -> Result<()> {
     reply.resize(length, 0);
     let mut done = 0;

@@ -12,7 +12,7 @@ const ROOT: u64 = 1;
 const EINVAL: u16 = 22;
 const ESTALE: u16 = 116;
 
-/// A shared folder with the file `d/a`, and a file `secret` beside it.
+/// A shared directory with the file `d/a`, and a file `secret` beside it.
 struct Share {
     server: ReadOnlyFolder,
     path: PathBuf,
@@ -93,7 +93,7 @@ fn lookup_cannot_escape_directory() {
     let link = share.find("link").unwrap();
     assert_eq!(share.ask(5, link, &[], "").unwrap(), b"../secret");
     assert_eq!(share.read(link, 0, 99), Err(EINVAL));
-    // The host replaces a folder that the guest knows by a link.
+    // The host replaces a directory that the guest knows by a link.
     let folder = share.find("d").unwrap();
     fs::rename(share.path.join("d"), share.path.join("old")).unwrap();
     symlink("..", share.path.join("d")).unwrap();

@@ -218,7 +218,7 @@ impl Card {
         };
     }
 
-    /// The pointer keeps its picture even if the resource is changed or removed later.
+    /// The cursor keeps its image even if the resource is changed or removed later.
     fn set_pointer(&mut self, id: u32, hot_spot: (u32, u32)) -> Result<(), RequestError> {
         if id == 0 {
             self.pointer = None;

@@ -2,14 +2,14 @@
 
 use crate::resource::Resource;
 
-/// A pointer set by the guest.
+/// A mouse cursor set by the guest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Pointer {
     pub(crate) x: i32,
     pub(crate) y: i32,
     pub(crate) hot_spot: (u32, u32),
-    /// Red, green, blue and opacity.
+    /// The cursor's pixels in RGBA format.
     #[cfg_attr(feature = "serde", serde(with = "serde_bytes"))]
     pub(crate) rgba: Vec<u8>,
 }
@@ -22,7 +22,7 @@ impl Pointer {
     /// Returns `None` if the resource does not have the size of a pointer.
     pub(crate) fn of(resource: &Resource) -> Option<Self> {
         let format = resource.format();
-        // Linux uses a format without opacity, but the byte contains it.
+        // Linux declares a format without alpha, but stores alpha in the padding byte.
         let colour = |point: &[u8; 4]| {
             let [red, green, blue] = format.colours.map(|at| point[at]);
             [red, green, blue, point[format.opacity()]]
@@ -42,13 +42,13 @@ impl Pointer {
         })
     }
 
-    /// Position of its left edge, which may be outside the screen.
+    /// Position of the cursor's left edge, which may be outside the screen.
     #[must_use]
     pub fn x(&self) -> i32 {
         self.x
     }
 
-    /// Position of its top edge.
+    /// Position of the cursor's top edge.
     #[must_use]
     pub fn y(&self) -> i32 {
         self.y

@@ -169,7 +169,7 @@ impl VirtioGpu {
     ///
     /// # Errors
     ///
-    /// The driver's error: the device needs a reset.
+    /// Fails if the driver violated the queue protocol: the device needs a reset.
     pub fn serve<R: Ring, M: GuestMemory + ?Sized>(
         &mut self,
         queue: &mut DeviceQueue<R>,
@@ -184,7 +184,7 @@ impl VirtioGpu {
             let answer = card.serve(&request, chain, memory);
             counts.requests += u64::from(answer.is_ok());
             counts.refused += u64::from(answer.is_err());
-            // Requests for the pointer have no buffer for an answer.
+            // Cursor requests have no response buffer.
             let written = chain.write(memory, 0, &request.answer(answer));
             written.map_or(0, |bytes| u32::try_from(bytes).unwrap_or(0))
         })

@@ -1,6 +1,6 @@
 //! The monitor's description: one block of VESA's E-EDID, release A, revision 2 (EDID 1.4).
 
-/// The answer to a request for the description: its length, and the block padded to the size in the
+/// The response to an EDID request: its length, and the block padded to the size in the
 /// specification.
 pub(crate) fn answer(width: u16, height: u16) -> Vec<u8> {
     let block = block(width, height);

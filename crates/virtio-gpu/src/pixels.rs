@@ -17,7 +17,7 @@ pub struct Area {
     pub height: u32,
 }
 
-/// A picture of the screen.
+/// A screenshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Picture {
     width: u32,
@@ -69,7 +69,7 @@ impl Area {
 }
 
 impl Format {
-    /// 5.7.6.8, by number: the names are in byte order.
+    /// Decodes a pixel format number (5.7.6.8), whose name lists the channels in byte order.
     pub(crate) fn of(number: u32) -> Option<Self> {
         let colours = match number {
             1 | 2 => [2, 1, 0],
@@ -81,7 +81,7 @@ impl Format {
         Some(Self { colours })
     }
 
-    /// The position of the byte that is not a colour.
+    /// The position of the alpha or padding byte in a pixel.
     pub(crate) fn opacity(self) -> usize {
         6 - self.colours.iter().sum::<usize>()
     }
@@ -133,7 +133,7 @@ impl Picture {
             let at = usize::try_from((y * width + x) * 3).unwrap_or(0);
             let below = self.rgb[at..at + 3].iter_mut();
             for (below, colour) in below.zip([red, green, blue]) {
-                // The pointer's colours are already multiplied by their opacity.
+                // The cursor's colours have premultiplied alpha.
                 let rest = u16::from(*below) * u16::from(255 - opacity) / 255;
                 *below = colour.saturating_add(u8::try_from(rest).unwrap_or(255));
             }

@@ -57,7 +57,7 @@ impl Request {
         fields.ok_or(RequestError::Parameter)
     }
 
-    /// 5.7.6.7: an answer repeats the fence of its request. Everything is done by then.
+    /// 5.7.6.7: a response echoes the fence of its request, which is complete by then.
     pub(crate) fn answer(&self, answer: Result<Response, RequestError>) -> Vec<u8> {
         let (kind, body) = match answer {
             Ok(answer) => (answer.kind, answer.body),

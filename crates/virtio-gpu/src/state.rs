@@ -19,7 +19,7 @@ pub enum InvalidState {
     /// The device does not offer the features, or they require others.
     #[error("features {features:#x} are not valid for this device")]
     Features {
-        /// The feature bits.
+        /// The rejected feature bits from the saved state.
         features: u64,
     },
     /// A field has a value that no driver can cause.
@@ -31,7 +31,7 @@ pub enum InvalidState {
 }
 
 impl VirtioGpu {
-    /// Returns the state.
+    /// Returns the device's state for a snapshot.
     #[must_use]
     pub fn state(&self) -> GpuState {
         let mut card = self.card.clone();

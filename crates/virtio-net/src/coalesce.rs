@@ -12,7 +12,7 @@ use crate::offload::{folded, ones_complement_sum, segments};
 pub struct Offload(pub(crate) Header);
 
 impl Offload {
-    /// None: a frame as on the network.
+    /// No offload: a complete frame, as on the wire.
     pub const NONE: Self = Self(Header {
         flags: 0,
         segmentation: 0,
@@ -66,7 +66,7 @@ pub struct Joiner {
 pub struct Joined<'a> {
     /// Number of merged frames; 0 only if there was no frame.
     pub count: usize,
-    /// The packet.
+    /// The coalesced packet.
     pub packet: &'a [u8],
     /// The checksum and segmentation offloads still to be applied to the packet.
     pub offload: Offload,

@@ -20,7 +20,7 @@ pub struct VirtioNet {
     pub(crate) filter: Filter,
     pub(crate) link: bool,
     pub(crate) pairs: Vec<Pair>,
-    /// Number of pairs that the driver uses.
+    /// Number of queue pairs that the driver uses.
     pub(crate) active: u16,
     pub(crate) flows: Flows,
     pub(crate) joiner: Joiner,
@@ -65,7 +65,7 @@ impl VirtioNet {
     /// Length of the configuration in bytes: address, status, number of pairs, and a field for a
     /// feature that is not offered.
     pub const CONFIG_LENGTH: u64 = 12;
-    /// Maximum number of pairs.
+    /// Maximum number of queue pairs.
     pub const PAIRS_MAX: u16 = 0x7fff;
 
     /// Creates a device that offers those of `offered` that are in [`NetFeatures::ALL`] and
@@ -202,7 +202,7 @@ impl VirtioNet {
     ///
     /// # Errors
     ///
-    /// The driver's error: the device needs a reset.
+    /// Fails if the driver violated the queue protocol: the device needs a reset.
     pub fn control<R: Ring, M: GuestMemory + ?Sized>(
         &mut self,
         queue: &mut DeviceQueue<R>,

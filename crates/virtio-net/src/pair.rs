@@ -6,7 +6,7 @@ use crate::control::Ack;
 use crate::device::VirtioNet;
 use crate::features::NetFeatures;
 
-/// The device's state for a pair.
+/// The device's state for a queue pair.
 #[derive(Debug)]
 pub(crate) struct Pair {
     /// Receive chains that were popped for a frame that needs more of them.
@@ -33,13 +33,13 @@ impl Default for Pair {
 }
 
 impl VirtioNet {
-    /// Number of pairs of the device.
+    /// Number of queue pairs of the device.
     #[must_use]
     pub fn pairs(&self) -> u16 {
         u16::try_from(self.pairs.len()).unwrap_or(Self::PAIRS_MAX)
     }
 
-    /// Number of pairs that the driver uses, starting with the first. One, unless the driver
+    /// Number of queue pairs that the driver uses, starting with the first. One, unless the driver
     /// changes it.
     #[must_use]
     pub fn active_pairs(&self) -> u16 {

@@ -28,7 +28,7 @@ impl VirtioNet {
     ///
     /// # Errors
     ///
-    /// The driver's error: the device needs a reset.
+    /// Fails if the driver violated the queue protocol: the device needs a reset.
     pub fn receive<R: Ring, M: GuestMemory + ?Sized>(
         &mut self,
         queue: &mut DeviceQueue<R>,
@@ -46,7 +46,7 @@ impl VirtioNet {
     ///
     /// # Errors
     ///
-    /// The driver's error: the device needs a reset.
+    /// Fails if the driver violated the queue protocol: the device needs a reset.
     pub fn receive_large<R: Ring, M: GuestMemory + ?Sized>(
         &mut self,
         queue: &mut DeviceQueue<R>,
@@ -62,7 +62,7 @@ impl VirtioNet {
     ///
     /// # Errors
     ///
-    /// The driver's error: the device needs a reset.
+    /// Fails if the driver violated the queue protocol: the device needs a reset.
     ///
     /// # Panics
     ///
@@ -89,8 +89,8 @@ impl VirtioNet {
         self.deliver(pair, queue, memory, frame, header)
     }
 
-    /// Returns whether the driver accepts such packets. Those with an incomplete checksum are
-    /// always accepted, as the device can complete it.
+    /// Returns whether the driver accepts packets with this offload. Those with an incomplete
+    /// checksum are always accepted, as the device can complete it.
     #[must_use]
     pub fn takes(&self, offload: Offload) -> bool {
         let needed = offload.0.guest_feature();
@@ -140,7 +140,8 @@ impl VirtioNet {
         let whole = if merges || room >= needed {
             self.complete_frame(pair, queue, memory, frame, header)?
         } else {
-            // 5.1.6.3.1: such a driver must provide buffers that are large enough for any frame.
+            // 5.1.6.3.1: a driver without mergeable buffers must provide buffers that are large
+            // enough for any frame.
             self.complete_empty(pair, queue)?;
             false
         };

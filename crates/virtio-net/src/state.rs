@@ -6,7 +6,7 @@ use crate::features::NetFeatures;
 
 /// Saved state of the device; untrusted until [`VirtioNet::restore`] accepts it.
 ///
-/// Its queues have their own states. Counters are not saved.
+/// The device's queues have their own states. Counters are not saved.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct NetState {
@@ -31,7 +31,7 @@ pub struct NetState {
 pub struct PairsState {
     /// The state that a device with one pair has.
     pub net: NetState,
-    /// Number of pairs that the driver uses.
+    /// Number of queue pairs that the driver uses.
     pub active: u16,
     /// The states of all pairs except the first.
     pub others: Vec<PairState>,
@@ -53,15 +53,15 @@ pub enum InvalidPairs {
     /// The number of pairs does not match the device.
     #[error("the saved device has {saved} pairs of queues, this one has {here}")]
     Count {
-        /// Number of pairs in the state.
+        /// Number of queue pairs in the state.
         saved: usize,
-        /// Number of pairs of the device.
+        /// Number of queue pairs of the device.
         here: u16,
     },
     /// The number of pairs in use is 0 or too high.
     #[error("invalid number of active pairs: {active}")]
     Active {
-        /// The number.
+        /// The saved number of active queue pairs.
         active: u16,
     },
     /// An error in the rest of the state.
@@ -84,7 +84,7 @@ pub enum InvalidState {
     /// The device does not offer the features, or they require others.
     #[error("features {features:#x} are not valid for this device")]
     Features {
-        /// The feature bits.
+        /// The rejected feature bits from the saved state.
         features: u64,
     },
     /// There are more addresses than the table can hold.

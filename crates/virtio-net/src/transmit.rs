@@ -28,7 +28,7 @@ impl VirtioNet {
     ///
     /// # Errors
     ///
-    /// The driver's error: the device needs a reset.
+    /// Fails if the driver violated the queue protocol: the device needs a reset.
     pub fn transmit<R: Ring, M: GuestMemory + ?Sized>(
         &mut self,
         queue: &mut DeviceQueue<R>,
@@ -42,7 +42,7 @@ impl VirtioNet {
     ///
     /// # Errors
     ///
-    /// The driver's error: the device needs a reset.
+    /// Fails if the driver violated the queue protocol: the device needs a reset.
     ///
     /// # Panics
     ///

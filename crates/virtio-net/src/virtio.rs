@@ -1,4 +1,4 @@
-//! The implementation of the transports' interface.
+//! Implements the traits through which virtio transports use the device.
 
 use std::collections::VecDeque;
 
@@ -18,7 +18,7 @@ pub trait Cable {
     /// Pending frames for the driver, in order.
     fn waiting(&self) -> &VecDeque<Vec<u8>>;
 
-    /// Removes the first `count` of them, which were delivered or dropped.
+    /// Removes the first `count` pending frames, which were delivered or dropped.
     fn forget(&mut self, count: usize);
 }
 

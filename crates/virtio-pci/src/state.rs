@@ -27,24 +27,24 @@ pub struct VirtioPciState {
     pub pending: (u64, u64),
     /// The MSI-X table.
     pub msix: Option<MsixState>,
-    /// The queues.
+    /// The saved state of each virtqueue.
     pub queues: Vec<SavedQueue>,
 }
 
-/// One queue.
+/// The saved state of one virtqueue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub struct SavedQueue {
     /// Number of entries.
     pub size: u16,
-    /// Whether the driver enabled it.
+    /// Whether the driver enabled the queue.
     pub enabled: bool,
-    /// Its interrupt vector.
+    /// The queue's MSI-X vector.
     pub vector: u16,
-    /// The addresses of its three areas.
+    /// The addresses of the queue's descriptor, driver and device areas.
     pub addresses: [u64; 3],
-    /// Its state, if it was running.
+    /// The queue's state, if it was running.
     pub running: Option<QueueState>,
 }
 
@@ -54,7 +54,7 @@ pub struct SavedQueue {
 pub struct Unsaved {
     /// The queue's index.
     pub queue: u16,
-    /// The reason.
+    /// Why the queue cannot be saved.
     #[source]
     pub source: Undrained,
 }
@@ -83,7 +83,7 @@ pub enum InvalidState {
     /// An interrupt vector does not exist, so the driver cannot have set it.
     #[error("interrupt vector {vector} does not exist")]
     Vector {
-        /// The vector.
+        /// The nonexistent MSI-X vector.
         vector: u16,
     },
     /// A queue cannot be restored.
@@ -91,13 +91,13 @@ pub enum InvalidState {
     Queue {
         /// The queue's index.
         queue: u16,
-        /// The reason.
+        /// Why the queue cannot be restored.
         source: RestoreError,
     },
 }
 
 impl<R: Ring> VirtioPci<R> {
-    /// Returns the state.
+    /// Returns the device's state for a snapshot.
     ///
     /// # Errors
     ///

@@ -1,4 +1,4 @@
-//! The registers in the function's memory window, its queues and its interrupts.
+//! The registers in the function's MMIO BAR, its queues and its interrupts.
 
 use std::fmt;
 
@@ -21,7 +21,7 @@ pub struct VirtioPciCounters {
     pub isr: u64,
     /// Kicks per queue.
     pub kicks: Vec<u64>,
-    /// Number of times that INTA# was asserted, and messages sent.
+    /// Number of times that INTA# was asserted, and MSI-X messages sent.
     pub interrupts: u64,
 }
 
@@ -60,9 +60,9 @@ pub struct VirtioPci<R> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SriovRole {
     Alone,
-    /// It has virtual functions.
+    /// A physical function, which provides virtual functions.
     Physical,
-    /// It is a virtual function.
+    /// A virtual function.
     Virtual,
 }
 
@@ -149,7 +149,7 @@ impl<R: Ring> VirtioPci<R> {
         &self.counters
     }
 
-    /// Reads from the memory window.
+    /// Reads from the function's MMIO BAR.
     pub fn read(
         &mut self,
         offset: u64,
@@ -190,7 +190,7 @@ impl<R: Ring> VirtioPci<R> {
         }
     }
 
-    /// Writes to the memory window. Kicks are returned by [`take_kicked`](Self::take_kicked).
+    /// Writes to the function's MMIO BAR. Kicks are returned by [`take_kicked`](Self::take_kicked).
     pub fn write(&mut self, offset: u64, data: &[u8], device: &mut (impl VirtioDevice + ?Sized)) {
         let mut bytes = [0; 8];
         let length = data.len().min(8);
@@ -328,7 +328,7 @@ impl<R> fmt::Debug for VirtioPci<R> {
     }
 }
 
-// Offsets of the structures in the memory window.
+// Offsets of the structures in the MMIO BAR.
 pub(crate) const COMMON: u64 = 0x0000;
 pub(crate) const ISR: u64 = 0x1000;
 pub(crate) const DEVICE: u64 = 0x2000;

@@ -101,7 +101,7 @@ impl VirtioRng {
     ///
     /// # Errors
     ///
-    /// The driver's error: the device needs a reset.
+    /// Fails if the driver violated the queue protocol: the device needs a reset.
     pub fn serve<R: Ring, M: GuestMemory + ?Sized>(
         &mut self,
         queue: &mut DeviceQueue<R>,

@@ -5,7 +5,7 @@ use crate::features::RngFeatures;
 
 /// Saved state of the device; untrusted until [`VirtioRng::restore`] accepts it.
 ///
-/// Its queue has its own state, and so does the source, if it needs one.
+/// The device's queue has its own state, and so does the source, if it needs one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct RngState {
@@ -21,13 +21,13 @@ pub enum InvalidState {
     /// The device does not offer the features, or they require others.
     #[error("features {features:#x} are not valid for this device")]
     Features {
-        /// The feature bits.
+        /// The rejected feature bits from the saved state.
         features: u64,
     },
 }
 
 impl VirtioRng {
-    /// Returns the state.
+    /// Returns the device's state for a snapshot.
     #[must_use]
     pub fn state(&self) -> RngState {
         RngState {

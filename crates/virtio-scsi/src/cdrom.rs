@@ -122,7 +122,7 @@ const MEDIA: u8 = 4;
 const MEDIA_EVENTS: u8 = 1 << MEDIA;
 const NO_EVENT: u8 = 0x80;
 const DISC_PRESENT: u8 = 2;
-/// Profiles.
+/// MMC profile numbers.
 const CD_ROM: u8 = 0x08;
 const DVD_ROM: u8 = 0x10;
 const REMOVABLE_MEDIUM: u16 = 3;

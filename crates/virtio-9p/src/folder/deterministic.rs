@@ -1,4 +1,4 @@
-//! A folder that looks the same to a guest wherever the same files are at the same paths.
+//! A directory that looks the same to a guest wherever the same files are at the same paths.
 
 use std::fs::{self, File};
 use std::os::unix::ffi::OsStrExt;
@@ -14,10 +14,10 @@ use super::wire::Put;
 
 impl Folder {
     /// Hides what differs between two copies of the same files, so that a guest executes the same
-    /// instructions for both: inode numbers come from paths, folders are listed by name, and a
+    /// instructions for both: inode numbers come from paths, directories are listed by name, and a
     /// file's access time is that of its last modification.
     ///
-    /// A renamed file gets another inode number, so this has no effect on a writable folder.
+    /// A renamed file gets another inode number, so this has no effect on a writable directory.
     #[must_use]
     pub fn repeatable(mut self) -> Self {
         self.is_deterministic = self.read_only;
@@ -29,7 +29,7 @@ pub(super) fn inode(file: &File) -> Result<u64, Errno> {
     Ok(number(&path_of(file)?))
 }
 
-/// Writes the entries of an open folder from number `first` on, in `room` bytes at most.
+/// Writes the entries of an open directory from number `first` on, in `room` bytes at most.
 pub(super) fn list(
     folder: &File,
     first: u64,

@@ -25,7 +25,7 @@ pub(super) struct Fid {
 pub(super) enum Open {
     #[default]
     No,
-    /// A file or a folder.
+    /// A file or a directory.
     File(Arc<File>),
     /// The value of an attribute, or the names of all attributes.
     Value(Vec<u8>),

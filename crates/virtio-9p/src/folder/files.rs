@@ -1,4 +1,4 @@
-//! Open files and folders, and their content.
+//! Open files and directories, and their content.
 
 use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -29,7 +29,7 @@ impl Folder {
         self.finish_open(number, flags, Opened::ByOpen, reply)
     }
 
-    /// Creates a file; the folder's fid refers to the file from then on.
+    /// Creates a file; the directory's fid refers to the file from then on.
     pub(super) fn lcreate(
         &mut self,
         fields: &mut Fields<'_>,
@@ -227,8 +227,8 @@ impl Folder {
     }
 }
 
-/// Opens a fid's file. Only for files and folders: opening a pipe would wait for its other end, and
-/// devices belong to the host.
+/// Opens a fid's file. Only for files and directories: opening a pipe would wait for its other end,
+/// and devices belong to the host.
 pub(super) fn reopen(fid: &Fid, flags: OFlags) -> Result<File, Errno> {
     if !matches!(fid.kind, FileType::RegularFile | FileType::Directory) {
         return Err(Errno::ACCESS);
@@ -257,7 +257,7 @@ fn host_flags(flags: u32) -> Result<OFlags, Errno> {
     Ok(chosen.fold(access, |all, (_, flag)| all | *flag))
 }
 
-/// Writes an entry of a folder: its name, its type, and the offset of the next one.
+/// Writes an entry of a directory: its name, its type, and the offset of the next one.
 pub(super) fn put_entry(
     reply: &mut Vec<u8>,
     (name, kind, next): (&[u8], FileType, u64),

@@ -1,4 +1,4 @@
-//! A server of 9P2000.L for a folder of the host.
+//! A server of 9P2000.L for a directory of the host.
 
 mod attributes;
 mod deterministic;
@@ -32,10 +32,10 @@ use write_back::WriteBack;
 pub use owners::Owner;
 pub use state::{FidState, FolderState, InvalidFolderState, OpenState};
 
-/// A folder of the host that is shared with a guest: all its content, and nothing outside of it.
+/// A directory of the host that is shared with a guest: all its content, and nothing outside of it.
 ///
-/// Each name is looked up separately in a folder that is already open, and symbolic links are never
-/// followed.
+/// Each name is looked up separately in a directory that is already open, and symbolic links are
+/// never followed.
 #[derive(Debug)]
 pub struct Folder {
     root: File,
@@ -53,25 +53,25 @@ pub struct Folder {
     devices: Vec<u64>,
 }
 
-/// Why a folder cannot be shared.
+/// Why a directory cannot be shared.
 #[derive(Debug, thiserror::Error)]
 pub enum FolderError {
     /// The path does not exist.
     #[error("the folder {path:?} does not exist")]
     Missing {
-        /// The path.
+        /// The path that was to be shared.
         path: PathBuf,
     },
     /// The path, or a part of it, is a file.
     #[error("{path:?} is not a folder")]
     NotAFolder {
-        /// The path.
+        /// The path that was to be shared.
         path: PathBuf,
     },
     /// The host denies access.
     #[error("{path:?} cannot be opened")]
     Refused {
-        /// The path.
+        /// The path that was to be shared.
         path: PathBuf,
         /// The host's error.
         source: io::Error,
@@ -86,7 +86,7 @@ impl Folder {
     ///
     /// # Errors
     ///
-    /// Returns what is wrong with the folder.
+    /// Returns what is wrong with the directory.
     pub fn open(path: impl AsRef<Path>, read_only: bool) -> Result<Self, FolderError> {
         let path = path.as_ref();
         if !Path::new(FDS).is_dir() {
@@ -123,7 +123,7 @@ impl Folder {
         })
     }
 
-    /// Returns whether the folder is shared read-only.
+    /// Returns whether the directory is shared read-only.
     #[must_use]
     pub fn is_read_only(&self) -> bool {
         self.read_only
@@ -315,8 +315,8 @@ impl Server for Folder {
     }
 }
 
-/// Looks up `name`, which is [`checked`], in a folder, without following symbolic links. So it
-/// never leaves the folder, also on hosts that lack `openat2`, such as gVisor.
+/// Looks up `name`, which is [`checked`], in a directory, without following symbolic links. So it
+/// never leaves the directory, also on hosts that lack `openat2`, such as gVisor.
 fn lookup(folder: &Fid, name: &[u8]) -> Result<Fid, Errno> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let found = openat(&folder.path, name, flags, Mode::empty())?;

@@ -1,4 +1,4 @@
-//! Creating, renaming and removing names in folders.
+//! Creating, renaming and removing names in directories.
 
 use rustix::fs::{
     AtFlags, CWD, FileType, Mode, linkat, mkdirat, mknodat, readlinkat, renameat, symlinkat,

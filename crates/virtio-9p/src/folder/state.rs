@@ -20,8 +20,8 @@ use crate::device::MSIZE_MAX;
 
 /// Saved state of a [`Folder`]; untrusted until [`Folder::restore`] accepts it.
 ///
-/// Files are identified by their paths in the folder; their content is whatever it is at the time
-/// of the restore.
+/// Files are identified by their paths in the directory; their content is whatever it is at the
+/// time of the restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct FolderState {
@@ -35,13 +35,13 @@ pub struct FolderState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct FidState {
-    /// The fid.
+    /// The fid number that the guest chose.
     pub number: u32,
-    /// The names on the path from the folder; each may contain any bytes.
+    /// The names on the path from the directory; each may contain any bytes.
     pub path: Vec<Vec<u8>>,
     /// The guest's user who attached.
     pub user: Option<u32>,
-    /// How it was opened.
+    /// How the fid was opened.
     pub open: OpenState,
 }
 
@@ -51,11 +51,11 @@ pub struct FidState {
 pub enum OpenState {
     /// The fid is not open.
     No,
-    /// A file or a folder.
+    /// A file or a directory.
     File {
-        /// Whether it can be read.
+        /// Whether the fid is open for reading.
         reads: bool,
-        /// Whether it can be written.
+        /// Whether the fid is open for writing.
         writes: bool,
         /// Whether writes are appended.
         appends: bool,
@@ -64,7 +64,7 @@ pub enum OpenState {
     Value(Vec<u8>),
     /// An attribute that is being written.
     Attribute {
-        /// Its name.
+        /// The name of the extended attribute.
         name: Vec<u8>,
         /// `XATTR_CREATE` and `XATTR_REPLACE`.
         flags: u32,
@@ -84,18 +84,18 @@ pub enum InvalidFolderState {
         /// The message length.
         msize: usize,
     },
-    /// A number is used twice, or there are too many.
+    /// A fid number is used twice, or there are too many fids.
     #[error("fid {number} is a duplicate, or exceeds the limit")]
     Number {
-        /// The fid.
+        /// The rejected fid number.
         number: u32,
     },
     /// The file of a fid cannot be opened again.
     #[error("fid {number} cannot be opened again: {path:?}")]
     Open {
-        /// The fid.
+        /// The fid that cannot be reopened.
         number: u32,
-        /// Its path in the folder.
+        /// The file's path in the shared directory.
         path: PathBuf,
         /// The host's error.
         #[source]

@@ -41,13 +41,13 @@ impl<'a> Fields<'a> {
         self.bytes(count.into())
     }
 
-    /// A name in a folder, which cannot be a path.
+    /// A name in a directory, which cannot be a path.
     pub(super) fn name(&mut self) -> Result<&'a [u8], Errno> {
         checked(self.string()?)
     }
 }
 
-/// Rejects anything that is not the name of a single entry in a folder.
+/// Rejects anything that is not the name of a single entry in a directory.
 pub(super) fn checked(name: &[u8]) -> Result<&[u8], Errno> {
     match name {
         b"" | b"." | b".." => Err(Errno::INVAL),

@@ -1,4 +1,5 @@
-//! Tells the write-back of a guest's page cache from its `write` calls. Both arrive as `Twrite`.
+//! Distinguishes the write-back of a guest's page cache from its `write` calls. Both arrive as
+//! `Twrite`.
 //!
 //! Linux has two designs, and each corrupts files if all writes are taken literally:
 //!
@@ -26,10 +27,10 @@ const RECENT_MAX: usize = 64;
 /// Device and inode.
 type FileId = (u64, u64);
 
-/// The open regular files of a writable folder.
+/// The open regular files of a writable directory.
 #[derive(Debug, Default)]
 pub(super) struct WriteBack {
-    /// Whether the guest has the design of 6.12, once a `Tlopen` has shown that.
+    /// Whether the guest caches writes like Linux 6.12, once a `Tlopen` has shown that.
     caches_writes: Option<bool>,
     files: BTreeMap<FileId, OpenFile>,
     file_of_fid: BTreeMap<u32, FileId>,
@@ -52,17 +53,20 @@ struct OpenFile {
 enum Role {
     /// Needs no special treatment.
     Plain,
-    /// 6.1: carries `write` calls. The guest's cached pages may lack the `recent` ones.
+    /// Linux 6.1: the fid carries `write` calls. The guest's cached pages may lack the `recent`
+    /// ones.
     Uncached {
         recent: VecDeque<Range<u64>>,
-        /// The fid was created before the design was known, and may be like `Cached`.
+        /// The fid was created before the guest's caching behaviour was known, and may be like
+        /// `Cached`.
         may_cache: bool,
     },
-    /// 6.1: carries only write-back.
+    /// Linux 6.1: the fid carries only write-back.
     Dedicated,
-    /// 6.12: carries write-back at any offset.
+    /// Linux 6.12: the fid carries write-back at any offset.
     Cached,
-    /// 6.12: carries appends, and the write-back of pages below `mapped_end` if it is mapped.
+    /// Linux 6.12: the fid carries appends, and the write-back of pages below `mapped_end` if it is
+    /// mapped.
     Appending { mapped_end: u64 },
 }
 
@@ -163,7 +167,7 @@ impl WriteBack {
 
     /// Whether a `Tgetattr` should report the file's size. `is_stat` is false for a lookup.
     ///
-    /// 6.12 adopts the reported size even if it has extended the file in its cache since the
+    /// Linux 6.12 adopts the reported size even if it has extended the file in its cache since the
     /// request, and then loses data or hangs. So `stat` gets only a size that is new to the guest.
     pub(super) fn reports_size(&mut self, metadata: &Metadata, is_stat: bool) -> bool {
         let size = metadata.len();
@@ -271,7 +275,8 @@ impl OpenFile {
             // With `O_DIRECT`, Linux writes dirty pages back before the write.
             Role::Plain
         } else if may_cache && flags & DSYNC != 0 {
-            // 6.12 sends synchronous writes through their own fid, so they would look like 6.1's.
+            // Linux 6.12 sends synchronous writes through their own fid, so they would look
+            // like 6.1's.
             Role::Cached
         } else {
             Role::Uncached {

@@ -1,4 +1,4 @@
-//! A small 9P client for a folder created by the test.
+//! A small 9P client for a directory created by the test.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -175,7 +175,7 @@ impl Client {
         Ok(reply[4..].to_vec())
     }
 
-    /// Returns the sorted entries of an open folder, without `.` and `..`, with as many calls as
+    /// Returns the sorted entries of an open directory, without `.` and `..`, with as many calls as
     /// necessary.
     pub(crate) fn list(&mut self, fid: u32) -> Vec<Entry> {
         let mut entries = Vec::new();

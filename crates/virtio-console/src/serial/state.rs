@@ -31,7 +31,7 @@ pub enum InvalidSerialState {
     /// The device does not offer the features, or they require others.
     #[error("features {features:#x} are not valid for this device")]
     Features {
-        /// The feature bits.
+        /// The rejected feature bits from the saved state.
         features: u64,
     },
     /// The state is from a device with other ports.
@@ -45,13 +45,13 @@ pub enum InvalidSerialState {
     /// There is more pending input than allowed.
     #[error("{length} bytes of input exceed the limit")]
     Input {
-        /// Its length in bytes.
+        /// Length of the pending input in bytes.
         length: usize,
     },
 }
 
 impl VirtioSerial {
-    /// Returns the state.
+    /// Returns the device's state for a snapshot.
     #[must_use]
     pub fn state(&self) -> SerialState {
         SerialState {

@@ -1,4 +1,4 @@
-//! The files and folders that a guest has looked up, by their numbers.
+//! The files and directories that a guest has looked up, by node ID.
 //!
 //! A node is a path, so that a guest can visit more files than a process may keep open.
 
@@ -25,7 +25,7 @@ pub(super) struct Nodes {
     root: File,
     known: HashMap<u64, Node>,
     by_path: HashMap<Arc<Path>, u64>,
-    /// The number of the latest node; numbers are not used again.
+    /// The latest node ID; IDs are never reused.
     latest: u64,
     /// Open files by node ID, most recently read first.
     open: VecDeque<(u64, File)>,
@@ -33,15 +33,15 @@ pub(super) struct Nodes {
 
 #[derive(Debug)]
 struct Node {
-    /// Relative to the root.
+    /// The node's path, relative to the shared root.
     path: Arc<Path>,
-    /// The device and inode that were found there.
+    /// The device and inode that were found at the node's path.
     identity: (u64, u64),
     /// Lookups that the guest has not forgotten.
     lookups: u64,
 }
 
-/// A descriptor of a node that is good for its attributes only, and those attributes.
+/// An `O_PATH` descriptor of a node, and the node's attributes.
 pub(super) struct Found {
     pub(super) file: File,
     pub(super) metadata: Metadata,
@@ -80,14 +80,14 @@ impl Nodes {
         }
     }
 
-    /// Forgets all but the root.
+    /// Drops all nodes except the root.
     pub(super) fn clear(&mut self) {
         self.known.clear();
         self.by_path.clear();
         self.open.clear();
     }
 
-    /// Finds `name` in the folder `parent`; returns its node and its attributes.
+    /// Finds `name` in the directory `parent`; returns its node and its attributes.
     pub(super) fn look_up(&mut self, parent: u64, name: &[u8]) -> Result<(u64, Metadata)> {
         if matches!(name, b"" | b"." | b"..") || name.contains(&b'/') {
             return Err(Errno::INVAL);

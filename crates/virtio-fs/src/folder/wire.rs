@@ -3,7 +3,7 @@
 use rustix::io::{Errno, Result};
 
 pub(super) const MAJOR: u32 = 7;
-/// The first version with virtio-fs.
+/// The first FUSE minor version with virtio-fs.
 pub(super) const MINOR: u32 = 31;
 
 pub(super) const LOOKUP: u32 = 1;
