@@ -109,7 +109,7 @@ impl AcpiTables {
     ///
     /// # Panics
     ///
-    /// If they do not fit into the 64 KiB between the two.
+    /// If the ACPI tables do not fit into the 64 KiB below the MP table.
     #[must_use]
     pub fn bytes(&self) -> Vec<u8> {
         let (processors, pci) = (self.processors, self.pci);

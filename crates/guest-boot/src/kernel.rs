@@ -1,5 +1,5 @@
 //! Loads a kernel: a Linux bzImage, a 64-bit ELF image or a Multiboot image, with its command line,
-//! initial RAM disk or modules, and the tables that the boot protocols require.
+//! initramfs or modules, and the tables that the boot protocols require.
 //!
 //! References: Linux Documentation/arch/x86/boot.rst and zero-page.rst (boot protocol 2.15); Xen
 //! docs/misc/pvh.pandoc.
@@ -53,7 +53,7 @@ pub fn allocate_ram(size: u64) -> Result<Ram, LoadError> {
 ///
 /// # Errors
 ///
-/// If the host cannot provide it.
+/// If the host cannot provide the shared memory.
 pub fn allocate_shared_ram(size: u64) -> Result<Ram, LoadError> {
     let file = |length: usize| {
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
@@ -132,7 +132,7 @@ pub enum LoadError {
     /// A file cannot be read.
     #[error("cannot read {}", path.display())]
     File {
-        /// The file.
+        /// The path of the unreadable file.
         path: PathBuf,
         /// The host's error.
         source: io::Error,
@@ -140,7 +140,7 @@ pub enum LoadError {
     /// The image has neither a boot sector nor an ELF header.
     #[error("{name} is neither a Linux bzImage nor a 64-bit x86 ELF kernel nor a Multiboot image")]
     NotAKernel {
-        /// The image.
+        /// The name of the rejected image.
         name: String,
     },
     /// The image is not a ROM that a PC can start from.
@@ -148,13 +148,13 @@ pub enum LoadError {
         "{name} is not firmware: expected a ROM of a multiple of 64 KiB with a jump 16 bytes before its end"
     )]
     NotFirmware {
-        /// The image.
+        /// The name of the rejected image.
         name: String,
     },
     /// The image is shorter than its header says.
     #[error("{name} is truncated: {needed} bytes are needed, {found} are there")]
     Truncated {
-        /// The image.
+        /// The name of the truncated image.
         name: String,
         /// Length in bytes according to the header.
         needed: u64,
@@ -164,10 +164,10 @@ pub enum LoadError {
     /// A bzImage for 32-bit processors, or for a boot protocol before 2.12.
     #[error("{name} has no 64-bit entry point")]
     No64BitEntry {
-        /// The image.
+        /// The name of the rejected image.
         name: String,
     },
-    /// Kernel and RAM disk do not fit into memory.
+    /// Kernel and initramfs do not fit into memory.
     #[error("{}", too_little(*needed, *given))]
     TooLittleMemory {
         /// Number of bytes needed below 2 GiB.
@@ -178,7 +178,7 @@ pub enum LoadError {
     /// The command line exceeds the kernel's limit.
     #[error("the command line has {length} bytes, the kernel takes {limit}")]
     CommandLineTooLong {
-        /// Its length in bytes.
+        /// Length of the command line in bytes.
         length: usize,
         /// The kernel's limit in bytes.
         limit: usize,
@@ -186,13 +186,13 @@ pub enum LoadError {
     /// The command line contains a control character, such as a zero byte.
     #[error("the command line has a control character at byte {at}")]
     CommandLineCharacter {
-        /// Its position.
+        /// The position of the control character in the command line.
         at: usize,
     },
     /// The loader considers the image malformed.
     #[error("{name} cannot be loaded")]
     Loader {
-        /// The image.
+        /// The name of the malformed image.
         name: String,
         /// The loader's error.
         source: linux_loader::loader::Error,
@@ -202,7 +202,7 @@ pub enum LoadError {
     BootData(#[source] vm_memory::GuestMemoryError),
 }
 
-/// A RAM disk must end below 2 GiB, and more memory does not help beyond that.
+/// An initramfs must end below 2 GiB, and more memory does not help beyond that.
 fn too_little(needed: u64, given: u64) -> String {
     if needed > given {
         format!("{given} bytes of memory are too little: kernel and RAM disk need {needed}")
@@ -261,21 +261,22 @@ pub fn read_file(path: &Path) -> Result<Vec<u8>, LoadError> {
 /// Selects the entry point of an ELF image.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ElfEntry {
-    /// That of the PVH note if there is one, otherwise the header's as a 64-bit Linux entry point.
+    /// The entry point of the PVH note if there is one, otherwise the header's as a 64-bit Linux
+    /// entry point.
     #[default]
     Auto,
-    /// That of the ELF header, with the 64-bit Linux boot protocol.
+    /// The entry point of the ELF header, with the 64-bit Linux boot protocol.
     Linux64,
 }
 
 /// Everything to load for a guest.
 #[derive(Clone, Copy, Debug)]
 pub struct Guest<'a> {
-    /// The kernel.
+    /// The kernel image to boot.
     pub kernel: &'a KernelImage,
-    /// The initial RAM disk.
+    /// The initramfs.
     pub initrd: Option<&'a [u8]>,
-    /// The command line.
+    /// The kernel command line.
     pub command_line: &'a str,
     /// The entry point of an ELF image.
     pub entry: ElfEntry,

@@ -30,13 +30,13 @@ pub const COMMAND_LINE: u64 = 0x2_0000;
 /// Multiboot information, its module list, its memory map, and one page above them the command
 /// line: above the addresses of small kernels.
 pub const MULTIBOOT_INFO: u64 = 0x8_0000;
-/// The texts of a kernel's modules, up to [`CONVENTIONAL_END`].
+/// The command lines of a kernel's modules, up to [`CONVENTIONAL_END`].
 pub const MODULE_TEXTS: u64 = 0x9_2000;
 /// Maximum length of a command line in bytes, without its terminating zero.
 pub const COMMAND_LINE_MAX: usize = 0xffff;
 
-/// Offset of the control register in that block. The next ones are those of the timer and of the
-/// general-purpose events.
+/// Offset of the control register in the ACPI PM register block. The next ones are those of the
+/// timer and of the general-purpose events.
 pub const ACPI_PM_CONTROL: u16 = 4;
 /// See [`ACPI_PM_CONTROL`].
 pub const ACPI_PM_TIMER: u16 = 8;
@@ -72,7 +72,7 @@ pub struct MapEntry {
     pub start: u64,
     /// Length in bytes.
     pub size: u64,
-    /// Whether it is RAM for the guest; otherwise it is reserved.
+    /// Whether the range is RAM for the guest; otherwise it is reserved.
     pub usable: bool,
 }
 

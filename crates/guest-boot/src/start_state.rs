@@ -5,7 +5,7 @@ use crate::layout::{BOOT_GDT, BOOT_PAGE_TABLES, MULTIBOOT_INFO, PVH_START_INFO, 
 /// A segment register with its hidden part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Segment {
-    /// Selector.
+    /// The segment selector.
     pub selector: u16,
     /// Base address.
     pub base: u64,
@@ -40,7 +40,7 @@ pub struct StartState {
     pub rsi: u64,
     /// Stack pointer.
     pub rsp: u64,
-    /// Flags.
+    /// The initial RFLAGS.
     pub rflags: u64,
     /// Control register 0.
     pub cr0: u64,

@@ -1,4 +1,4 @@
-//! The traces of a PC's firmware in memory that kernels expect: the BIOS data area, and valid
+//! The data that kernels expect a PC's firmware to leave in memory: the BIOS data area, and valid
 //! interrupt vectors.
 //!
 //! Loaders such as QEMU's run a BIOS before a kernel, so kernels rely on its data: Xen and xv6 read

@@ -1,4 +1,4 @@
-//! The data next to the kernel: RAM disk and other modules, command line, zero page, PVH start
+//! The data next to the kernel: initramfs and other modules, command line, zero page, PVH start
 //! information, page tables and descriptors.
 
 use linux_loader::loader::bootparam::{boot_e820_entry, boot_params, setup_header};
@@ -31,7 +31,7 @@ pub(super) struct BootData {
 pub(super) struct PlacedModule {
     pub(super) address: u64,
     pub(super) length: u64,
-    /// Address of its text, which ends with a zero byte.
+    /// Address of the module's NUL-terminated command line.
     pub(super) text: u64,
 }
 
@@ -44,8 +44,8 @@ impl BootData {
             .max(HIGH_MEMORY)
             .saturating_add(size)
             .saturating_add(PAGE);
-        // boot.rst: a RAM disk may end at 0x7fff_ffff at most, unless the kernel specifies a higher
-        // limit.
+        // boot.rst: an initramfs may end at 0x7fff_ffff at most, unless the kernel specifies a
+        // higher limit.
         let low = low_ram(ram);
         let free = loader.screen.map_or(low, |screen| screen.start(low));
         let top = free.min(MODULES_END) & !(PAGE - 1);
@@ -112,8 +112,8 @@ impl BootData {
         write_boot_tables(ram)
     }
 
-    /// Writes the data for all kinds of kernels: the modules with their texts, the ACPI tables, and
-    /// the firmware's data.
+    /// Writes the data for all kinds of kernels: the modules with their command lines, the ACPI
+    /// tables, and the firmware's data.
     pub(super) fn write_files(
         &self,
         ram: &Ram,
@@ -204,7 +204,7 @@ fn write_seed(ram: &Ram, seed: &[u8]) -> Result<(), GuestMemoryError> {
     ram.write_slice(seed, GuestAddress(SETUP_DATA + 16))
 }
 
-/// Writes a text with a terminating zero byte.
+/// Writes a NUL-terminated string.
 pub(super) fn write_text(ram: &Ram, at: u64, text: &str) -> Result<(), GuestMemoryError> {
     ram.write_slice(text.as_bytes(), GuestAddress(at))?;
     ram.write_obj(0u8, GuestAddress(at + length(text.as_bytes())))
@@ -222,7 +222,7 @@ pub(super) fn write_descriptors(ram: &Ram, table: [u64; 4]) -> Result<(), GuestM
 ///
 /// # Errors
 ///
-/// If they are outside of RAM.
+/// If the tables are outside of RAM.
 ///
 /// [`StartState::linux_64`]: crate::StartState::linux_64
 pub fn write_boot_tables(ram: &Ram) -> Result<(), GuestMemoryError> {

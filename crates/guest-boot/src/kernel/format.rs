@@ -43,7 +43,7 @@ pub enum Format {
 }
 
 impl Format {
-    /// Returns the format of `bytes`, if it is one of these.
+    /// Returns the format of `bytes`, if it is recognized.
     #[must_use]
     pub fn of(bytes: &[u8]) -> Option<Self> {
         if bytes.starts_with(b"\x7fELF") {

@@ -77,9 +77,9 @@ fn read<H: FileHeader<Endian = LittleEndian>>(bytes: &[u8]) -> Option<Image> {
 /// Information in the notes of a 64-bit image.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Notes {
-    /// Whether it has a PVH entry point.
+    /// Whether the image has a PVH entry point.
     pub(super) pvh: bool,
-    /// Whether it is Linux.
+    /// Whether the image is a Linux kernel.
     pub(super) linux: bool,
 }
 

@@ -31,7 +31,7 @@ pub struct Loader<'a> {
     modules: Vec<Module<'a>>,
 }
 
-/// A file for the kernel, with its text.
+/// A boot module with its command line.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Module<'a> {
     pub(super) bytes: &'a [u8],
@@ -42,10 +42,10 @@ pub(super) struct Module<'a> {
 const SEED: usize = 32;
 
 impl<'a> Loader<'a> {
-    /// Maximum number of modules for a kernel, including its initial RAM disk.
+    /// Maximum number of modules for a kernel, including its initramfs.
     pub const MAX_MODULES: usize = 32;
 
-    /// Creates a loader for `guest`, whose initial RAM disk is the first module.
+    /// Creates a loader for `guest`, whose initramfs is the first module.
     #[must_use]
     pub fn new(guest: Guest<'a>) -> Self {
         let disk = guest.initrd.map(|bytes| Module { bytes, text: "" });
@@ -65,15 +65,16 @@ impl<'a> Loader<'a> {
         self
     }
 
-    /// Gives Linux a screen at the end of its memory below 3 GiB. Other kernels are not told about
-    /// it, and can use that memory.
+    /// Gives Linux a framebuffer at the end of its memory below 3 GiB. Other kernels are not told
+    /// about it, and can use that memory.
     #[must_use]
     pub fn with_screen(mut self, screen: Screen) -> Self {
         self.screen = Some(screen);
         self
     }
 
-    /// Adds a module with its text: by convention a name, followed by a space and its arguments.
+    /// Adds a module with its command line: by convention a name, followed by a space and its
+    /// arguments.
     #[must_use]
     pub fn with_module(mut self, bytes: &'a [u8], text: &'a str) -> Self {
         self.modules.push(Module { bytes, text });
@@ -156,7 +157,7 @@ impl Protocol {
         }
         let notes = Notes::of(bytes);
         if is_elf_64 && notes.pvh {
-            // PVH cannot pass a seed or a screen, while Linux supports both protocols.
+            // PVH cannot pass an RNG seed or a framebuffer, while Linux supports both protocols.
             let is_told_more = notes.linux && is_linux;
             return Some(if is_told_more { Self::Linux } else { Self::Pvh });
         }
@@ -186,9 +187,9 @@ pub enum GuestError {
     /// The file is neither a kernel nor firmware.
     #[error("{name} is {format}{}", advice(*format))]
     Format {
-        /// The image.
+        /// The name of the rejected image.
         name: String,
-        /// Its format.
+        /// The detected file format.
         format: Format,
     },
     /// The kernel's boot protocol does not support so many modules.
@@ -196,11 +197,11 @@ pub enum GuestError {
         "{given} modules for {name}, which takes {limit}: only Multiboot and PVH kernels take several"
     )]
     Modules {
-        /// The image.
+        /// The name of the kernel image.
         name: String,
-        /// Number of modules, including the initial RAM disk.
+        /// Number of modules, including the initramfs.
         given: usize,
-        /// Maximum number supported.
+        /// Maximum number of modules that the boot protocol supports.
         limit: usize,
     },
 }
