@@ -20,11 +20,11 @@ pub trait Width: Copy + Eq + Default + core::fmt::Debug + 'static {
     const BITS: u32;
     /// Mask for shift counts.
     const COUNT_MASK: u8;
-    /// Truncates.
+    /// Truncates a 64-bit value to this width.
     fn from_u64(value: u64) -> Self;
-    /// Zero-extends.
+    /// Zero-extends the value to 64 bits.
     fn to_u64(self) -> u64;
-    /// Sign-extends.
+    /// Sign-extends the value to 64 bits.
     fn to_i64(self) -> i64;
     /// Reads the value from the start of `bytes`, least significant byte first. Panics if there are
     /// too few bytes.
@@ -372,8 +372,7 @@ macro_rules! count {
     };
 }
 
-/// The flags on a host without these instructions: CF if the source is zero, ZF if the result is
-/// zero.
+/// The flags on a host without TZCNT and LZCNT: CF if the source is zero, ZF if the result is zero.
 fn count_flags(flags: &mut u64, source_zero: bool, result_zero: bool) {
     *flags &= !STATUS;
     *flags |= u64::from(source_zero) | (u64::from(result_zero) << 6);

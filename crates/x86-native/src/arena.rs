@@ -96,7 +96,7 @@ impl Arena {
         assert_eq!(self.room(hot.len(), cold.len()), Some(at));
         self.write(at.cold as usize, &cold);
         self.cold = self.writable.len - at.cold as usize;
-        // This also serializes.
+        // `push` also executes the serializing instruction that new code needs.
         self.push(&hot).expect("there is room");
     }
 
@@ -220,7 +220,7 @@ impl Arena {
     ///
     /// # Panics
     ///
-    /// If they are outside the arena.
+    /// If the bytes are outside the arena.
     pub fn bytes(&self, offset: u32, len: usize) -> &[u8] {
         let offset = offset as usize;
         assert!(offset + len <= self.writable.len);
@@ -336,7 +336,7 @@ pub fn memfd(len: usize) -> io::Result<OwnedFd> {
     let fd = memfd_create(libc::MFD_CLOEXEC | libc::MFD_EXEC)
         .or_else(|_| memfd_create(libc::MFD_CLOEXEC))?;
     let len = libc::off_t::try_from(len).map_err(io::Error::other)?;
-    // SAFETY: the call takes two numbers.
+    // SAFETY: `ftruncate` takes only integers and accesses no memory of this process.
     if unsafe { libc::ftruncate(fd.as_raw_fd(), len) } != 0 {
         return Err(io::Error::last_os_error());
     }

@@ -1,16 +1,16 @@
 //! RFLAGS bits. Intel SDM volume 1, 3.4.3.
 
-/// Carry.
+/// Carry flag.
 pub const CF: u64 = 1 << 0;
 /// Bit 1, which is always set.
 pub const FIXED: u64 = 1 << 1;
-/// Parity.
+/// Parity flag.
 pub const PF: u64 = 1 << 2;
-/// Auxiliary carry.
+/// Auxiliary carry flag.
 pub const AF: u64 = 1 << 4;
-/// Zero.
+/// Zero flag.
 pub const ZF: u64 = 1 << 6;
-/// Sign.
+/// Sign flag.
 pub const SF: u64 = 1 << 7;
 /// Trap: single-step.
 pub const TF: u64 = 1 << 8;
@@ -18,13 +18,13 @@ pub const TF: u64 = 1 << 8;
 pub const IF: u64 = 1 << 9;
 /// Direction of string instructions.
 pub const DF: u64 = 1 << 10;
-/// Overflow.
+/// Overflow flag.
 pub const OF: u64 = 1 << 11;
 /// I/O privilege level, two bits.
 pub const IOPL: u64 = 3 << 12;
 /// Where [`IOPL`] starts.
 pub const IOPL_SHIFT: u32 = 12;
-/// Nested task.
+/// Nested task flag.
 pub const NT: u64 = 1 << 14;
 /// Resume: instruction breakpoints are ignored.
 pub const RF: u64 = 1 << 16;

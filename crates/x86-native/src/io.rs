@@ -90,11 +90,11 @@ pub enum NativeClass {
 /// The memory operand: direction and size in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NativeMemory {
-    /// None.
+    /// The instruction has no memory operand.
     None,
-    /// Read before execution.
+    /// The memory operand is read before execution.
     Read(u16),
-    /// Written after execution, if the outcome says so.
+    /// The memory operand is written after execution, if the outcome says so.
     Write(u16),
     /// At DS:rDI (or the override); the bytes that [`NativeIo::byte_mask`] selects are written.
     Masked(u16),
@@ -148,12 +148,13 @@ pub struct NativeOp {
 }
 
 impl NativeOp {
-    /// Returns whether it accesses only the registers that it names and possibly MXCSR.
+    /// Returns whether the instruction accesses only the registers that it names and possibly
+    /// MXCSR.
     pub fn is_xmm(&self) -> bool {
         matches!(self.run, Run::Xmm { .. })
     }
 
-    /// Returns whether it is a VEX-encoded instruction whose result does not depend on the host.
+    /// Returns whether this is a VEX-encoded instruction whose result does not depend on the host.
     pub fn is_kept_with_vex(&self) -> bool {
         matches!(
             self.run,
@@ -161,7 +162,8 @@ impl NativeOp {
         )
     }
 
-    /// Returns whether it is an instruction on MMX registers that the host runs on the whole state.
+    /// Returns whether this is an instruction on MMX registers that the host runs on the whole
+    /// state.
     pub fn is_mmx(&self) -> bool {
         matches!(
             self.run,
@@ -172,7 +174,7 @@ impl NativeOp {
         )
     }
 
-    /// Returns whether it is an x87 instruction that the host runs on the whole state.
+    /// Returns whether this is an x87 instruction that the host runs on the whole state.
     pub fn is_x87(&self) -> bool {
         matches!(
             self.run,
@@ -187,20 +189,20 @@ impl NativeOp {
 /// How an operation runs.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Run {
-    /// In a stub, with the XMM registers that it names.
+    /// Runs in a stub, with the XMM registers that the instruction names.
     Xmm {
         stub: StubHandle,
         first: u8,
         second: u8,
         mxcsr: bool,
     },
-    /// In a stub, with the vector registers that it names, VEX-encoded.
+    /// Runs in a stub, with the vector registers that the VEX-encoded instruction names.
     Vex {
         stub: StubHandle,
         vectors: [u8; 4],
         mxcsr: bool,
     },
-    /// In a stub, with the whole FXSAVE state loaded.
+    /// Runs in a stub, with the whole FXSAVE state loaded.
     Fx { stub: StubHandle, kind: FxKind },
     /// Emulated in Rust, without a stub.
     Soft(Soft),
@@ -214,7 +216,7 @@ pub(super) enum FxKind {
     X87,
     /// Preserves the x87 instruction and data pointers.
     Mmx,
-    /// Keeps the pointers, and may raise SIMD floating-point exceptions.
+    /// Keeps the x87 pointers, and may raise SIMD floating-point exceptions.
     MmxSimd,
 }
 

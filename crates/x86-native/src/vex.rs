@@ -27,8 +27,8 @@ use super::{NativeUnit, host_supports, soft_op, undefined_flags};
 pub enum Vex {
     /// General registers: #UD in real-address and virtual-8086 mode.
     General,
-    /// YMM registers or MXCSR: the same, plus #UD unless CR4.OSXSAVE and XCR0 allow it, and #NM if
-    /// CR0.TS.
+    /// YMM registers or MXCSR: as for `General`, plus #UD unless CR4.OSXSAVE and XCR0 allow it, and
+    /// #NM if CR0.TS.
     Vector,
 }
 
@@ -262,7 +262,7 @@ impl Plan {
             store_ymm(&mut a, Register::RSI, 1)?;
         }
         if !self.vectors.is_empty() {
-            // Without this, the host's SSE code would be slow from here on.
+            // Without VZEROUPPER, the host's SSE code would be slow from here on.
             a.plain(Code::VEX_Vzeroupper)?;
         }
         a.finish()
