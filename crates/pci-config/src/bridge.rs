@@ -15,7 +15,7 @@ pub struct Bridge {
     pub primary_bus: u8,
     /// The bus numbers behind the bridge, from secondary to subordinate.
     pub buses: RangeInclusive<u8>,
-    /// Ports, unless the command register or the window is off.
+    /// The I/O port window, unless it or I/O decoding is disabled.
     pub ports: Option<RangeInclusive<u64>>,
     /// The memory window below 4 GiB, unless it or memory decoding is disabled.
     pub memory: Option<RangeInclusive<u64>>,

@@ -44,7 +44,7 @@ impl Bdf {
         self.0
     }
 
-    /// From a requester id.
+    /// Creates the address from a requester ID.
     #[must_use]
     pub const fn from_requester_id(id: u16) -> Self {
         Self(id)
@@ -63,7 +63,7 @@ impl fmt::Display for Bdf {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("there is already a function at {bdf}")]
 pub struct Occupied {
-    /// The address.
+    /// The occupied bus, device and function number.
     pub bdf: Bdf,
 }
 

@@ -255,7 +255,7 @@ impl ConfigSpace {
     ///
     /// # Panics
     ///
-    /// If it is outside the configuration space.
+    /// If the value is outside the configuration space.
     #[must_use]
     pub fn u16(&self, offset: usize) -> u16 {
         u16::from_le_bytes([self.bytes[offset], self.bytes[offset + 1]])
@@ -265,7 +265,7 @@ impl ConfigSpace {
     ///
     /// # Panics
     ///
-    /// If it is outside the configuration space.
+    /// If the value is outside the configuration space.
     #[must_use]
     pub fn u32(&self, offset: usize) -> u32 {
         u32::from(self.u16(offset + 2)) << 16 | u32::from(self.u16(offset))
@@ -339,7 +339,7 @@ impl ConfigSpace {
         (self.reads, self.writes)
     }
 
-    /// A copy of the bytes.
+    /// A copy of the configuration space's bytes.
     #[must_use]
     pub fn state(&self) -> ConfigSpaceState {
         ConfigSpaceState {

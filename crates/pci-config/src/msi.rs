@@ -19,7 +19,7 @@ pub enum MsiError {
     /// The number of vectors must be 1, 2, 4, 8, 16 or 32.
     #[error("{vectors} is not a valid number of MSI vectors: use 1, 2, 4, 8, 16 or 32")]
     Vectors {
-        /// The requested number.
+        /// The requested number of MSI vectors.
         vectors: u8,
     },
     /// The configuration space is full.

@@ -11,7 +11,7 @@ pub enum MsixError {
     /// The number of vectors must be 1 to 2048.
     #[error("{vectors} is not a valid number of MSI-X vectors: use 1 to 2048")]
     Vectors {
-        /// The requested number.
+        /// The requested number of MSI-X vectors.
         vectors: u16,
     },
     /// Table and pending bits must be at multiples of 8 in BAR 0 to 5.
@@ -105,8 +105,8 @@ impl MsixTable {
     ///
     /// # Errors
     ///
-    /// If it has a different number of vectors, or pending bits for vectors that do not exist.
-    /// Nothing is restored then.
+    /// If the saved table has a different number of vectors, or pending bits for vectors that do
+    /// not exist. Nothing is restored then.
     pub fn restore(&mut self, state: MsixState) -> Result<(), MsixError> {
         let vectors = self.s.entries.len();
         let lengths = (state.entries.len(), state.pending.len());

@@ -21,7 +21,7 @@ pub(crate) struct Whole {
     reset_by: Option<(u8, u16)>,
 }
 
-/// Saved data that no function has.
+/// Saved data that does not describe a valid PCI function.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("saved configuration space: its {0} cannot be those of a function")]
 pub(crate) struct Invalid(&'static str);

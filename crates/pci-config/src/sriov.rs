@@ -37,17 +37,17 @@ pub enum SriovError {
     Layout {
         /// Number of virtual functions.
         total: u16,
-        /// Offset of the first one.
+        /// Requester ID offset of the first virtual function.
         first_offset: u16,
-        /// Distance between consecutive ones.
+        /// Requester ID stride between virtual functions.
         stride: u16,
     },
     /// Virtual functions cannot have this base address register.
     #[error("window {index} of virtual functions")]
     Bar {
-        /// Its index.
+        /// The index of the rejected BAR.
         index: usize,
-        /// The cause. I/O ports are reported as [`BarError::Size`].
+        /// Why the BAR was rejected. I/O ports are reported as [`BarError::Size`].
         #[source]
         source: BarError,
     },
@@ -92,7 +92,7 @@ impl PhysicalFunction {
     ///
     /// # Errors
     ///
-    /// If such virtual functions are not possible.
+    /// If the configuration of the virtual functions is invalid.
     ///
     /// # Panics
     ///
