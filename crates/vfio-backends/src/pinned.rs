@@ -15,7 +15,7 @@ struct Counts {
 }
 
 impl PinnedMemory {
-    /// The maximum so far.
+    /// The peak number of bytes mapped for the device.
     #[must_use]
     pub fn most(&self) -> u64 {
         self.0.most.load(Ordering::Relaxed)

@@ -86,13 +86,13 @@ impl VfioUserDevice {
         self.pinned.clone()
     }
 
-    /// Information about its regions, by number.
+    /// Information about the device's regions, by index.
     #[must_use]
     pub fn regions(&self) -> &[RegionInfo] {
         self.client.regions()
     }
 
-    /// Information about its kinds of interrupts, by number.
+    /// Information about the device's interrupt types, by IRQ index.
     #[must_use]
     pub fn irqs(&self) -> &[IrqInfo] {
         self.client.irqs()

@@ -57,7 +57,7 @@ pub enum DmaError {
     /// The range contains only a part of a region.
     #[error("the region at {address:#x} cannot be unmapped in part")]
     Part {
-        /// Start address of that region.
+        /// Start address of the partly covered region.
         address: u64,
     },
 }

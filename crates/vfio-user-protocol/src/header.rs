@@ -25,7 +25,7 @@ pub struct Header {
 /// The kind of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// A command.
+    /// A command, as opposed to a reply.
     Command {
         /// Whether the sender expects a reply.
         wants_reply: bool,
@@ -55,7 +55,7 @@ pub enum HeaderError {
     /// The flags are unknown, or an invalid combination.
     #[error("flags {flags:#x} are not defined")]
     Flags {
-        /// All flags.
+        /// The header's whole flags field.
         flags: u32,
     },
 }
@@ -79,7 +79,7 @@ impl Header {
     ///
     /// # Errors
     ///
-    /// Returns what is wrong.
+    /// Returns why the header is invalid.
     pub fn decode(bytes: [u8; Self::LENGTH]) -> Result<Self, HeaderError> {
         let raw: RawHeader = transmute!(bytes);
         let (total, flags, error) = (raw.total_size.get(), raw.flags.get(), raw.error.get());

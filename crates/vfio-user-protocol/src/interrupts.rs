@@ -3,7 +3,7 @@
 use crate::message::SetIrqs;
 use crate::reply::IrqInfo;
 
-/// The interrupts of one device. `F` is an event descriptor, which this crate only stores.
+/// The interrupts of one device. `F` is an eventfd, which this crate only stores.
 #[derive(Debug)]
 pub struct Interrupts<F> {
     kinds: Vec<Kind<F>>,
@@ -19,7 +19,7 @@ struct Kind<F> {
 struct Vector<F> {
     event: Option<F>,
     masked: bool,
-    /// Whether it was raised while it was masked.
+    /// Whether the interrupt was raised while it was masked.
     pending: bool,
 }
 
@@ -29,12 +29,12 @@ pub enum InterruptAction {
     /// The signalling of this kind of interrupt has changed, or was unmasked: a device whose level
     /// is high must signal it now, as must everything returned by [`Interrupts::take_pending`].
     Changed {
-        /// The kind of interrupt.
+        /// The interrupt type (VFIO IRQ index).
         index: u32,
     },
     /// Raise these interrupts as if the device had done so.
     Raise {
-        /// The kind of interrupt.
+        /// The interrupt type (VFIO IRQ index).
         index: u32,
         /// The numbers of the interrupts.
         vectors: Vec<u32>,
@@ -47,9 +47,9 @@ pub enum IrqError {
     /// The device has no such interrupts.
     #[error("interrupts {start} to {start} + {count} of kind {index} do not exist")]
     Range {
-        /// The kind of interrupt.
+        /// The interrupt type (VFIO IRQ index).
         index: u32,
-        /// The first number.
+        /// The first requested vector.
         start: u32,
         /// The number of interrupts.
         count: u32,
@@ -57,13 +57,13 @@ pub enum IrqError {
     /// The flags must contain one action and one kind of data.
     #[error("flags {flags:#x} must name one action and one kind of data")]
     Flags {
-        /// All flags.
+        /// The request's whole flags field.
         flags: u32,
     },
     /// Interrupts of this kind cannot be masked.
     #[error("interrupts of kind {index} cannot be masked")]
     Unmaskable {
-        /// The kind of interrupt.
+        /// The interrupt type (VFIO IRQ index).
         index: u32,
     },
 }

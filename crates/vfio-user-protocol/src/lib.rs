@@ -50,7 +50,7 @@ pub mod irq {
     pub const ERROR: u32 = 3;
     /// Requests to release the device.
     pub const REQUEST: u32 = 4;
-    /// Number of kinds.
+    /// Number of IRQ indices.
     pub const COUNT: u32 = 5;
 }
 

@@ -30,14 +30,14 @@ pub enum Request {
     DeviceInfo,
     /// Request information about a region.
     RegionInfo {
-        /// The region.
+        /// The index of the device region.
         index: u32,
         /// Maximum length of the reply in bytes.
         room: u32,
     },
     /// Request information about a kind of interrupt.
     IrqInfo {
-        /// The kind of interrupt.
+        /// The interrupt type (VFIO IRQ index).
         index: u32,
     },
     /// Change interrupts.
@@ -80,16 +80,16 @@ pub struct DmaMap {
 /// The accesses that a device may make to memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Direction {
-    /// Reads.
+    /// The device may read the memory.
     pub read: bool,
-    /// Writes.
+    /// The device may write the memory.
     pub write: bool,
 }
 
 /// An access to a region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Access {
-    /// The region.
+    /// The index of the device region.
     pub region: u32,
     /// Offset of the first byte.
     pub offset: u64,
@@ -100,7 +100,7 @@ pub struct Access {
 /// Changes to some interrupts of one kind, as in `VFIO_DEVICE_SET_IRQS`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SetIrqs {
-    /// The kind of interrupt.
+    /// The interrupt type (VFIO IRQ index).
     pub index: u32,
     /// The first interrupt.
     pub start: u32,
@@ -137,7 +137,7 @@ pub enum RequestError {
     Flags {
         /// The command's number.
         command: u16,
-        /// All flags.
+        /// The request's whole flags field.
         flags: u32,
     },
     /// The request is for more data than a message can have.
@@ -432,7 +432,7 @@ impl Access {
 }
 
 impl SetIrqs {
-    /// No data: the action applies to all.
+    /// No data: the action applies to all interrupts in the range.
     pub const NONE: u32 = 1 << 0;
     /// One byte per interrupt.
     pub const BOOL: u32 = 1 << 1;

@@ -25,9 +25,9 @@ pub enum Reply {
 /// Information about a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeviceInfo {
-    /// Whether it can be reset.
+    /// Whether the device can be reset.
     pub resets: bool,
-    /// Whether it is a PCI function.
+    /// Whether the device is a PCI function.
     pub pci: bool,
     /// Number of regions.
     pub regions: u32,
@@ -40,9 +40,9 @@ pub struct DeviceInfo {
 pub struct RegionInfo {
     /// The region index.
     pub index: u32,
-    /// Whether it can be read.
+    /// Whether the region can be read.
     pub read: bool,
-    /// Whether it can be written.
+    /// Whether the region can be written.
     pub write: bool,
     /// Size in bytes; 0 if the region does not exist.
     pub size: u64,
@@ -53,11 +53,11 @@ pub struct RegionInfo {
 pub struct IrqInfo {
     /// The VFIO IRQ index.
     pub index: u32,
-    /// Whether it is signalled through an event descriptor.
+    /// Whether the interrupt is signalled through an eventfd.
     pub eventfd: bool,
-    /// Whether it can be masked.
+    /// Whether the interrupt can be masked.
     pub maskable: bool,
-    /// Whether it is masked automatically when it is signalled.
+    /// Whether the interrupt is masked automatically when it is signalled.
     pub automasked: bool,
     /// Number of interrupts; 0 if the device does not have this kind.
     pub count: u32,
@@ -66,7 +66,7 @@ pub struct IrqInfo {
 /// Why a message is not a valid reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReplyError {
-    /// It is a reply to another command.
+    /// The message is a reply to another command.
     #[error("reply to command {command} instead of {asked}")]
     Other {
         /// The command in the reply.
@@ -83,7 +83,7 @@ pub enum ReplyError {
     /// The payload is invalid.
     #[error("invalid reply of {size} bytes to command {command}")]
     Payload {
-        /// The command.
+        /// The command whose reply is invalid.
         command: u16,
         /// Length of the payload in bytes.
         size: usize,

@@ -16,7 +16,7 @@ pub struct Device {
     pub regions: Vec<RegionInfo>,
     /// The device's kinds of interrupts, numbered from 0.
     pub irqs: Vec<IrqInfo>,
-    /// Whether it can be reset.
+    /// Whether the device can be reset.
     pub resets: bool,
 }
 
@@ -81,7 +81,7 @@ pub struct Server<F> {
 /// The effect of a message, to be carried out by the caller.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Effect<F> {
-    /// Nothing.
+    /// The caller has nothing to do.
     None,
     /// Let the device access this memory: through the file, or without one by requests to the
     /// client.
@@ -151,7 +151,7 @@ pub enum SessionError {
     /// The access exceeds its region, or the region cannot be read or written.
     #[error("region {region} does not permit this access to {count} bytes at {offset:#x}")]
     Access {
-        /// The region.
+        /// The index of the device region.
         region: u32,
         /// Offset of the access.
         offset: u64,

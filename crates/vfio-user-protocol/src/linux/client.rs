@@ -18,11 +18,12 @@ type Result<T> = std::result::Result<T, ConnectionError>;
 
 /// The guest's memory, for a device that performs DMA by messages.
 pub trait DmaMemory {
-    /// Reads. Returns `false` if the device may not read the whole range; `data` is then undefined.
+    /// Reads guest memory. Returns `false` if the device may not read the whole range; `data` is
+    /// then undefined.
     fn read(&self, address: u64, data: &mut [u8]) -> bool;
 
-    /// Writes. Returns `false` if the device may not write the whole range; a part of it may have
-    /// been written.
+    /// Writes guest memory. Returns `false` if the device may not write the whole range; a part of
+    /// it may have been written.
     fn write(&self, address: u64, data: &[u8]) -> bool;
 }
 
@@ -70,13 +71,13 @@ impl Client {
         Ok(client)
     }
 
-    /// Information about its regions, by number.
+    /// Information about the device's regions, by index.
     #[must_use]
     pub fn regions(&self) -> &[RegionInfo] {
         &self.regions
     }
 
-    /// Information about its kinds of interrupts, by number.
+    /// Information about the device's interrupt types, by IRQ index.
     #[must_use]
     pub fn irqs(&self) -> &[IrqInfo] {
         &self.irqs

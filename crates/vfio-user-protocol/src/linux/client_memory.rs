@@ -165,7 +165,8 @@ impl ClientMemory {
         }
     }
 
-    /// Meanwhile, commands from the client are queued.
+    /// Sends a request to the client and waits for the reply. Meanwhile, commands from the client
+    /// are queued.
     fn call(&self, request: &Request) -> Result<Reply, ConnectionError> {
         let mut link = self.link.borrow_mut();
         link.call(request, &[], |_, message| Ok(Some(message)))

@@ -20,10 +20,10 @@ pub enum ConnectionError {
     /// The reply is an error, or does not fit the request.
     #[error("a request failed")]
     Reply(#[from] ReplyError),
-    /// A reply has the number of no pending request.
+    /// A reply's message ID matches no pending request.
     #[error("reply {id} has no request")]
     Unasked {
-        /// The reply's number.
+        /// The reply's message ID.
         id: u16,
     },
     /// The other side sent too many requests before it replied.

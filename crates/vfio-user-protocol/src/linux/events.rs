@@ -1,4 +1,4 @@
-//! Event file descriptors: counters of eight bytes.
+//! Helpers for eventfds.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -7,7 +7,7 @@ use rustix::event::{EventfdFlags, eventfd};
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 use rustix::io::Errno;
 
-/// A counter that is read without blocking.
+/// Creates a non-blocking eventfd.
 pub(super) fn new() -> io::Result<OwnedFd> {
     let flags = EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK;
     Ok(eventfd(0, flags)?)

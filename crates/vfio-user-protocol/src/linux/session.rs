@@ -34,12 +34,13 @@ pub trait Function {
     /// [`idle`](Self::idle) has passed.
     fn work(&mut self, memory: &ClientMemory);
 
-    /// Time until it needs to do something without a request; `None` if it only needs requests.
+    /// Time until the device needs to do something without a request; `None` if it only needs
+    /// requests.
     fn idle(&self) -> Option<Duration> {
         None
     }
 
-    /// The level of its interrupt pin. A rise also sends the message.
+    /// The level of the device's interrupt pin. A rising edge also sends the MSI.
     fn level(&self) -> bool;
 
     /// Called with each request that was rejected, for example for a log. The session continues.
@@ -56,9 +57,9 @@ pub enum Rejected {
     /// The client's memory cannot be used.
     #[error("memory at {address:#x}: {reason}")]
     Memory {
-        /// Its first address.
+        /// The start address of the rejected DMA region.
         address: u64,
-        /// The reason.
+        /// Why the memory cannot be used.
         reason: io::Error,
     },
 }
@@ -69,7 +70,7 @@ pub struct Session<D> {
     link: Rc<RefCell<Link>>,
     server: Server<OwnedFd>,
     memory: ClientMemory,
-    /// The function.
+    /// The PCI function that is served.
     pub function: D,
     /// The interrupt level at the last check: a message is sent when it rises.
     level: bool,
@@ -144,7 +145,7 @@ impl<D: Function> Session<D> {
             payload,
             descriptors,
         } = message;
-        // Some of them are event descriptors, which a session may signal at any time.
+        // Some of the received descriptors are eventfds, which a session may signal at any time.
         for descriptor in &descriptors {
             events::make_nonblocking(descriptor).map_err(io::Error::from)?;
         }
