@@ -262,7 +262,7 @@ fn damaged_images_do_no_harm() {
     assert!((50..250).contains(&opened), "{opened}");
 }
 
-/// The header and tables of such an image would be overwritten.
+/// The header and tables of an image with lost reference counts would be overwritten.
 #[test]
 #[ignore = "system test"]
 fn lost_reference_counts_must_be_repaired_first() {
@@ -310,8 +310,8 @@ fn process_exit_leaves_consistent_image() {
     }
 }
 
-/// Such an image results from a process that was killed between using a table and writing its
-/// reference count.
+/// A table without a reference count results from a process that was killed between using a table
+/// and writing its reference count.
 #[test]
 #[ignore = "system test"]
 fn table_without_refcount_needs_repair() {
@@ -337,7 +337,8 @@ fn table_without_refcount_needs_repair() {
     assert_eq!(data[0], 7);
 }
 
-/// The library would misread them as plain data, or reject them without advice.
+/// The library would misread images with unsupported features as plain data, or reject them without
+/// advice.
 #[test]
 #[ignore = "system test"]
 fn unsupported_feature_error_suggests_remedy() {

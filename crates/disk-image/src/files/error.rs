@@ -13,33 +13,33 @@ pub enum OpenError {
     /// The file does not exist.
     #[error("file {} does not exist", path.display())]
     NotFound {
-        /// The file.
+        /// The path of the missing file.
         path: PathBuf,
     },
-    /// It is a folder.
+    /// The path is a directory.
     #[error("{} is a folder, not a disk image", path.display())]
     Folder {
-        /// The folder.
+        /// The directory that was given as a disk image.
         path: PathBuf,
     },
     /// The file is empty.
     #[error("{} is empty: give it the size of the disk (truncate -s 10G)", path.display())]
     Empty {
-        /// The file.
+        /// The path of the empty file.
         path: PathBuf,
     },
     /// The file has an unsupported disk image format, or is compressed.
     #[error("{} is {format}: {}", path.display(), format.remedy())]
     Foreign {
-        /// The file.
+        /// The path of the unsupported image.
         path: PathBuf,
-        /// The format.
+        /// The detected, unsupported format.
         format: ForeignFormat,
     },
     /// The file is being written by another disk, of this program or another one.
     #[error("{} is already open for writing: close that disk or end its program, or copy the file", path.display())]
     Written {
-        /// The file.
+        /// The path of the locked file.
         path: PathBuf,
     },
     /// The file is being read by another disk, of this program or another one, and must not change
@@ -49,36 +49,36 @@ pub enum OpenError {
         path.display()
     )]
     Read {
-        /// The file.
+        /// The path of the locked file.
         path: PathBuf,
     },
     /// A file that the image needs, such as its backing file, cannot be opened.
     #[error("{} needs {}, which cannot be opened", path.display(), needed.display())]
     Needed {
-        /// The image.
+        /// The image that refers to the other file.
         path: PathBuf,
-        /// The file that it refers to.
+        /// The file that the image refers to.
         needed: PathBuf,
-        /// The cause.
+        /// Why the referenced file cannot be opened.
         source: io::Error,
     },
-    /// A file that the image needs is in another folder. This is not allowed by default, since an
-    /// image from elsewhere could refer to any file of this host.
+    /// A file that the image needs is in another directory. This is not allowed by default, since
+    /// an image from elsewhere could refer to any file of this host.
     #[error(
         "{} needs {}, which is not in its folder: move it there, or allow it if you trust the image",
         path.display(),
         needed.display()
     )]
     Elsewhere {
-        /// The image.
+        /// The image that refers to the other file.
         path: PathBuf,
-        /// The file that it refers to.
+        /// The file that the image refers to.
         needed: PathBuf,
     },
-    /// The host does not permit opening or reading it, or its format is damaged.
+    /// The host does not permit opening or reading the file, or its format is damaged.
     #[error("cannot use {} as a disk", path.display())]
     File {
-        /// The file.
+        /// The path of the unusable file.
         path: PathBuf,
         /// The error of the host, or of the format's reader.
         source: io::Error,

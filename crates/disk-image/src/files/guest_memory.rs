@@ -13,7 +13,7 @@ use super::image::{Access, DiskImage};
 use super::raw::RawFile;
 use crate::SECTOR;
 
-/// Bytes that are copied at a time where the image itself cannot be used.
+/// Size of the bounce buffer, for transfers that cannot access the image directly.
 const PART: usize = 64 * 1024;
 
 impl DiskImage {

@@ -26,22 +26,22 @@ pub struct DiskImage {
 /// How an image may be accessed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Access {
-    /// It is written in place. The file is locked against all other use.
+    /// The image is written in place. The file is locked against all other use.
     Write,
-    /// It is read-only; writes fail.
+    /// The image is read-only; writes fail.
     Read,
-    /// It is not changed: writes are kept in memory, and are lost with the disk.
+    /// The image is not changed: writes are kept in memory, and are lost with the disk.
     Snapshot,
 }
 
 /// The files that an image may refer to: a backing file, or external data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Backing {
-    /// Files in its own folder and its subfolders. An image from elsewhere could otherwise refer to
-    /// any file of this host, and expose it to the machine.
+    /// Files in the image's own directory and its subdirectories. An image from elsewhere could
+    /// otherwise refer to any file of this host, and expose it to the machine.
     #[default]
     SameFolder,
-    /// Any files.
+    /// The image may refer to any file of the host.
     Anywhere,
 }
 
@@ -52,7 +52,7 @@ pub struct Options {
     pub access: Access,
     /// The format, instead of the one detected from the first bytes.
     pub format: Option<Format>,
-    /// The files that it may refer to.
+    /// The files that the image may refer to.
     pub backing: Backing,
     /// Memory limit in bytes for writes to a snapshot; beyond it, writes fail as on a full disk.
     pub memory_max: u64,

@@ -1,6 +1,6 @@
 //! Advisory locks on image files: for one writer, or any number of readers.
 //!
-//! They are compatible with QEMU's programs: a read lock on one byte for each operation that a
+//! The locks are compatible with QEMU's programs: a read lock on one byte for each operation that a
 //! program uses, and on another for each operation that others must not use (`block/file-posix.c`).
 
 use std::fs::File;
@@ -21,8 +21,8 @@ pub(crate) enum Conflict {
 
 /// The locks on an open file.
 ///
-/// They belong to the open file description, which a child process shares until it executes its
-/// program. So closing our descriptor is not enough.
+/// The locks belong to the open file description, which a child process shares until it executes
+/// its program. So closing our descriptor is not enough.
 #[derive(Debug)]
 pub(crate) struct Lock(Option<File>);
 

@@ -1,4 +1,4 @@
-//! A disk image that can be detached while its machine moves to another host.
+//! A disk image that can be detached while its VM migrates to another host.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use super::image::{Access, DiskImage};
 use crate::Disk;
 
-/// A disk image whose machine may move to another host. Clones share the same image: one belongs to
-/// the machine, one to the code that moves it.
+/// A disk image whose VM may migrate to another host. Clones share the image: one belongs to the
+/// VM, one to the migration code.
 ///
 /// An image that is written in place can only have one user. So its machine must be paused, saved
 /// and [closed](Self::close) first, and only then may the other [open](Self::open) its own. In
@@ -32,7 +32,7 @@ pub struct OtherImage {
     pub found_access: Access,
     /// Number of sectors of the machine's disk.
     pub sectors: u64,
-    /// How the machine accesses it.
+    /// How the VM accesses its disk.
     pub access: Access,
 }
 
@@ -89,7 +89,7 @@ impl MovableImage {
     ///
     /// # Errors
     ///
-    /// If it cannot be the machine's image.
+    /// If the image's size or access mode differs from that of the VM's disk.
     pub fn open(&self, image: DiskImage) -> Result<(), OtherImage> {
         let (found, found_access) = (image.sectors(), image.access());
         if (found, found_access) != (self.sectors, self.access) {
@@ -138,7 +138,7 @@ impl MovableImage {
     }
 }
 
-/// An image that is never moved.
+/// An image that is never migrated.
 impl From<DiskImage> for MovableImage {
     fn from(image: DiskImage) -> Self {
         Self {

@@ -17,7 +17,7 @@ pub type Block = [u8; BLOCK];
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a block at sector {sector} is outside the disk, which has {sectors} sectors")]
 pub struct InvalidBlock {
-    /// Its first sector.
+    /// The block's first sector.
     pub sector: u64,
     /// Number of sectors of the disk.
     pub sectors: u64,
@@ -47,7 +47,7 @@ impl Overlay {
         let first = offset / BLOCK as u64;
         let count = pieces.clone().count();
         let mut ours = self.blocks.range(first..first + count as u64).peekable();
-        // Missing blocks are read from below with a single read.
+        // Missing blocks are read from the base image with a single read.
         if ours.clone().count() < count {
             base.read(offset, into)?;
         }
@@ -141,7 +141,8 @@ impl Overlay {
         Ok(())
     }
 
-    /// Returns the bytes of a piece for writing; the rest of its block is copied from below.
+    /// Returns the bytes of a piece for writing; the rest of its block is copied from the base
+    /// image.
     fn edit(&mut self, base: &Base, piece: &Piece) -> io::Result<&mut [u8]> {
         if !self.blocks.contains_key(&piece.block) {
             let mut block = [0; BLOCK];
@@ -162,7 +163,7 @@ impl Overlay {
 #[derive(Clone, Copy, Debug)]
 struct Piece {
     block: u64,
-    /// Its offsets in the block and in the transfer.
+    /// The piece's offsets in the block and in the transfer.
     start: usize,
     at: usize,
     length: usize,

@@ -21,7 +21,7 @@ use super::refcounts;
 use super::tables::Tables;
 use crate::SECTOR;
 
-/// A qcow2 image and the files below it.
+/// A qcow2 image and the files that it refers to.
 #[derive(Debug)]
 pub(crate) struct Qcow2Image {
     /// Writes its cached data when dropped, and so must come before the locks.

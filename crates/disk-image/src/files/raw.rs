@@ -13,7 +13,7 @@ use super::lock::Lock;
 #[derive(Debug)]
 pub(crate) struct RawFile {
     pub(super) file: File,
-    /// Length in bytes when it was opened.
+    /// Length of the file in bytes when it was opened.
     length: u64,
     /// Held until the file is closed.
     _lock: Lock,

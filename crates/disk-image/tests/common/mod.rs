@@ -5,7 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tempfile::TempDir;
 
-/// A folder that is deleted after the test.
+/// A directory that is deleted after the test.
 pub(crate) struct Folder(TempDir);
 
 impl Folder {
