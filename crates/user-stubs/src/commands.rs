@@ -1,4 +1,4 @@
-//! Orders for a stub to map and unmap memory, and to trap CPUID and RDTSC.
+//! Commands for a stub to map and unmap memory, and to trap CPUID and RDTSC.
 
 use crate::context::Rights;
 use crate::layout::{FIRST_RAM, PAGE, REACH, USER_END, WINDOW};

@@ -46,7 +46,7 @@ pub enum Exit {
     SystemCall,
     /// There is no page at the address, or it does not permit the access.
     PageFault {
-        /// The address.
+        /// The faulting linear address.
         address: u64,
         /// The processor's error code. Intel SDM volume 3, 4.7.
         error: u32,
@@ -54,7 +54,7 @@ pub enum Exit {
     /// Another exception, with its vector. After #DB, RIP is behind the instruction; INT1 is
     /// reported as a breakpoint (3), with RIP at the instruction.
     Exception {
-        /// The vector.
+        /// The exception vector.
         vector: u8,
     },
     /// The time limit was reached.
@@ -64,9 +64,9 @@ pub enum Exit {
 /// What guest code may do with a page, besides reading it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Rights {
-    /// Write to it.
+    /// Guest code may write to the page.
     pub write: bool,
-    /// Execute it.
+    /// Guest code may execute the page.
     pub execute: bool,
 }
 
@@ -77,15 +77,15 @@ pub struct Selectors {
     /// CS, which selects the kind of code. 64-bit Linux programs can switch to 32-bit code with
     /// 0x23.
     pub cs: u16,
-    /// SS.
+    /// The SS selector.
     pub ss: u16,
-    /// DS.
+    /// The DS selector.
     pub ds: u16,
-    /// ES.
+    /// The ES selector.
     pub es: u16,
-    /// FS.
+    /// The FS selector.
     pub fs: u16,
-    /// GS.
+    /// The GS selector.
     pub gs: u16,
 }
 

@@ -1,4 +1,4 @@
-//! The pages shared by a stub and its monitor.
+//! The pages shared by a stub and its VMM.
 
 use std::fs::File;
 use std::io;
@@ -19,7 +19,7 @@ use crate::layout::{
 #[derive(Debug)]
 pub(crate) struct Control {
     pages: MmapRegion,
-    /// Number of slots for orders that do not contain the end marker.
+    /// Number of slots for commands that do not contain the end marker.
     used: usize,
 }
 
@@ -51,7 +51,7 @@ impl Control {
         Ok((control, file))
     }
 
-    /// Replaces all previous orders, so that none of them can be repeated.
+    /// Replaces all previous commands, so that none of them can be repeated.
     pub(crate) fn order(&mut self, calls: impl IntoIterator<Item = Call>) {
         const END: u64 = u64::MAX;
         let mut bytes = Vec::with_capacity(4 * CALL as usize);
@@ -75,7 +75,7 @@ impl Control {
         self.write(in_control(frame.vectors_at), &frame.vectors);
     }
 
-    /// Makes the stub stop again after it has carried out its orders.
+    /// Makes the stub stop again after it has carried out its commands.
     pub(crate) fn stay(&mut self) {
         self.set_header(&[0]);
     }

@@ -1,8 +1,8 @@
 //! The system calls that a stub process can make: six, each from a single place in its code. All
 //! others cause a signal.
 //!
-//! The call with which it stops is answered by its monitor, so it needs a second filter. If the two
-//! filters disagree, the host sends the signal.
+//! The system call with which a stub stops is answered by the VMM, so it needs a second filter. If
+//! the two filters disagree, the host sends the signal.
 
 use crate::code::Sites;
 use crate::commands::ARCH_SET_CPUID;
@@ -58,7 +58,7 @@ pub(crate) fn filter(sites: &Sites) -> Vec<Instruction> {
     ];
     all.extend(site(sites.told, &[call(STOP)]));
     all.extend(site(sites.returned, &[call(libc::SYS_rt_sigreturn)]));
-    // The site of orders has three kinds of calls: after a mismatch the next kind is tried.
+    // The call site for commands has three kinds of calls: after a mismatch the next kind is tried.
     let traps = [
         (libc::SYS_arch_prctl, ARCH_SET_CPUID),
         (libc::SYS_prctl, libc::PR_SET_TSC.unsigned_abs()),

@@ -41,7 +41,7 @@ const FLAGS: u64 = 0x4_0dd5 | OWN_FLAGS;
 const OWN_FLAGS: u64 = 1 << 14 | 1 << 21;
 /// The resume flag, which applies to one instruction that may not have completed.
 const RF: u64 = 1 << 16;
-/// The page in which the host's kernel handles calls of old programs.
+/// The legacy vsyscall page, whose calls the host's kernel emulates.
 const VSYSCALL: u64 = 0xffff_ffff_ff60_0000;
 
 /// Returns the flags that a stub sets with POPF before it enters guest code.
@@ -99,8 +99,8 @@ impl Frame {
         set(&mut self.vectors, PRESENT, present | avx);
     }
 
-    /// Returns whether the host's frames contain the upper halves: the saved components are listed
-    /// in the part of the FXSAVE area that is reserved for software.
+    /// Returns whether the host's frames contain the upper halves of the YMM registers: the saved
+    /// components are listed in the part of the FXSAVE area that is reserved for software.
     fn has_avx(&self) -> bool {
         word(&self.vectors, SOFTWARE + 8) & AVX != 0
     }
@@ -163,7 +163,7 @@ fn exit(bytes: &[u8; FRAME], told: &Told, context: &mut Context) -> Exit {
         libc::SIGSYS => {
             let from = word(bytes, CALLED_FROM);
             if from & !0xfff == VSYSCALL {
-                // The host's kernel has already returned from the called page.
+                // The host's kernel has already returned from the vsyscall page.
                 context.rip = from;
                 context.gpr[4] = context.gpr[4].wrapping_sub(8);
             } else {

@@ -30,10 +30,10 @@ pub(crate) const SHARED: u64 = 0x20000;
 pub(crate) const STACK: u64 = 0x21000;
 pub(crate) const SHARED_END: u64 = 0x30000;
 
-/// Length of a system call in the script and among the orders: its number, six arguments, and the
+/// Length of a system call in the script and among the commands: its number, six arguments, and the
 /// required result.
 pub(crate) const CALL: u64 = 64;
-/// Mask for offsets of orders.
+/// Mask for offsets of commands.
 pub(crate) const ORDERS_MASK: u64 = ORDERS_END - ORDERS - CALL;
 /// One slot is reserved for the end marker.
 pub(crate) const ORDERS_MAX: usize = ((ORDERS_END - ORDERS) / CALL) as usize - 1;
@@ -45,8 +45,7 @@ pub(crate) const REFUSED: u64 = 255;
 /// Status in [`SHARED`], instead of a signal number: all of the VMM's commands were executed.
 pub(crate) const OBEYED: u64 = 254;
 
-/// The system call with which a stub stops. It is answered by the monitor instead of the host's
-/// kernel.
+/// The system call with which a stub stops. It is answered by the VMM instead of the host's kernel.
 pub(crate) const STOP: i64 = libc::SYS_getppid;
 
 /// Length of the file with these pages, which both sides map, and the offsets in it.
@@ -57,8 +56,8 @@ pub(crate) const SHARED_IN_CONTROL: u64 = ORDERS_END - HEADER;
 pub(crate) const SOCKET: i32 = 0;
 pub(crate) const CONTROL: i32 = 1;
 pub(crate) const FIRST_RAM: i32 = 2;
-/// The file for its stops, which it sends to the monitor: the lowest free number once [`CONTROL`]
-/// is closed.
+/// The seccomp notification descriptor, which the stub sends to the VMM: the lowest free number
+/// once [`CONTROL`] is closed.
 pub(crate) const STOPS: i32 = CONTROL;
 
 /// End of the address space for programs, with four levels of paging.

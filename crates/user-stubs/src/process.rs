@@ -16,7 +16,7 @@ pub(crate) struct Process {
     has_ended: bool,
     /// The process's CPU-time clock ID, cached because obtaining it takes a system call.
     clock: OnceLock<libc::clockid_t>,
-    /// The id for other threads, until the host may give it to another process.
+    /// The PID for use by other threads; cleared once the host may reuse it.
     shared_pid: Arc<Mutex<Option<libc::pid_t>>>,
 }
 
@@ -80,8 +80,7 @@ impl Process {
         Ok(*self.clock.get_or_init(|| clock))
     }
 
-    /// The part of it spent in the process's own code, not in the host's kernel. Zero if the host
-    /// does not report it.
+    /// The process's user-mode CPU time. Zero if the host does not report it.
     pub(crate) fn user_time(&self) -> Duration {
         /// The part of a clock id that selects the kind of time.
         const KIND: libc::clockid_t = 3;
@@ -95,7 +94,7 @@ impl Process {
         self.signal(libc::SIGALRM);
     }
 
-    /// A function by which any thread sends that signal.
+    /// Returns a function with which any thread can send the time-limit signal.
     pub(crate) fn remote_alarm(&self) -> impl Fn() + Send + Sync + use<> {
         let pid = Arc::clone(&self.shared_pid);
         // `try_lock` suffices: the lock is held only by a thread that sends the same signal, or
@@ -121,7 +120,7 @@ impl Process {
         self.has_ended
     }
 
-    /// Returns how it ended, if it has: its exit code, or 128 plus the signal.
+    /// Returns how the process ended, if it has: its exit code, or 128 plus the signal.
     pub(crate) fn ended(&mut self) -> Option<i32> {
         self.wait(libc::WNOHANG)
     }
@@ -195,7 +194,7 @@ impl Actions {
 
 impl Drop for Actions {
     fn drop(&mut self) {
-        // SAFETY: `new` has initialized it, and it is not used any more.
+        // SAFETY: `new` has initialized the file actions object, and it is not used any more.
         unsafe { libc::posix_spawn_file_actions_destroy(&raw mut self.0) };
     }
 }
@@ -212,8 +211,8 @@ impl Attributes {
         check(unsafe { libc::posix_spawnattr_init(all) })?;
         let flags = libc::POSIX_SPAWN_SETPGROUP | libc::POSIX_SPAWN_SETSIGMASK;
         let flags = i16::try_from(flags).expect("the flags fit");
-        // SAFETY: it is initialized; its group is 0, which means a new one, and its signal mask is
-        // empty, since everything was zero.
+        // SAFETY: the attributes object is initialized; its group is 0, which means a new one, and
+        // its signal mask is empty, since everything was zero.
         check(unsafe { libc::posix_spawnattr_setflags(all, flags) })?;
         Ok(attributes)
     }
@@ -221,7 +220,7 @@ impl Attributes {
 
 impl Drop for Attributes {
     fn drop(&mut self) {
-        // SAFETY: `new` has initialized it, and it is not used any more.
+        // SAFETY: `new` has initialized the attributes object, and it is not used any more.
         unsafe { libc::posix_spawnattr_destroy(&raw mut self.0) };
     }
 }

@@ -1,4 +1,4 @@
-//! Lets a stub and its monitor share one of the host's processors.
+//! Lets a stub and its VMM share one of the host's processors.
 
 use std::io;
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};

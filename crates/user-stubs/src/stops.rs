@@ -1,5 +1,5 @@
-//! Notifies a monitor when a stub has stopped, and lets the stub resume: the stub makes a system
-//! call that the host's kernel leaves to the monitor.
+//! Notifies a VMM when a stub has stopped, and lets the stub resume: the stub makes a system call
+//! that the host's kernel leaves to the VMM.
 //!
 //! The stub waits in that call until it is answered, so a program cannot report a stop and keep
 //! running.
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
 
-/// The stops of one stub.
+/// The seccomp notifications by which one stub reports that it has stopped.
 #[derive(Debug)]
 pub(crate) struct Stops {
     calls: OwnedFd,
@@ -21,7 +21,8 @@ pub(crate) struct Stops {
 }
 
 impl Stops {
-    /// Receives the file that a stub sends when it starts; `None` if there is none within `limit`.
+    /// Receives the seccomp notification descriptor that a stub sends when it starts; `None` if
+    /// there is none within `limit`.
     pub(crate) fn receive(socket: &OwnedFd, limit: Duration) -> io::Result<Option<Self>> {
         if !is_ready(socket.as_fd(), None, limit)? {
             return Ok(None);

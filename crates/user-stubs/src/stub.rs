@@ -1,4 +1,4 @@
-//! A stub process, as used by its monitor.
+//! A stub process, as used by its VMM.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -20,13 +20,13 @@ use crate::stops::Stops;
 
 /// A process that contains only the mappings requested here, and runs guest code.
 ///
-/// It ends when this value is dropped, or when the thread that created it ends.
+/// The stub process ends when this value is dropped, or when the thread that created it ends.
 ///
 /// The process starts with 60 assembly instructions (`stub.s`). They map two areas of shared
 /// memory, unmap and close everything else, and install signal handlers and a filter. Then each
-/// system call or fault of guest code is a signal, whose frame is in shared memory
-/// (`frame.rs`). The stub reports it by one system call; the monitor changes the frame and
-/// answers, and `rt_sigreturn` loads the registers.
+/// system call or fault of guest code is a signal, whose frame is in shared memory (`frame.rs`).
+/// The stub reports it by one system call; the VMM changes the frame and answers, and
+/// `rt_sigreturn` loads the registers.
 #[derive(Debug)]
 pub struct Stub {
     pub(crate) process: Process,
@@ -141,8 +141,7 @@ impl Stub {
         at >= LOWEST && is_free(at, length)
     }
 
-    /// Processor time used by its process: for guest code, and a little for each stop and each
-    /// order.
+    /// CPU time used by the stub process: for guest code, and a little for each stop and command.
     ///
     /// # Errors
     ///
@@ -156,7 +155,7 @@ impl Stub {
     ///
     /// # Errors
     ///
-    /// Like [`enter`](Self::enter), if there are so many orders that they must be carried out
+    /// Like [`enter`](Self::enter), if there are so many commands that they must be carried out
     /// first.
     ///
     /// # Panics
@@ -176,7 +175,7 @@ impl Stub {
         self.order(Order { at, length, from })
     }
 
-    /// Unmaps `length` bytes at `at`, in the same way.
+    /// Unmaps `length` bytes at `at`, before guest code runs again.
     ///
     /// # Errors
     ///
@@ -216,7 +215,7 @@ impl Stub {
             part.length = order.length.min(REACH - PAGE);
             let last = self.orders.last_mut();
             if !last.is_some_and(|last| last.extend(&part)) {
-                // Two slots are for the orders about traps.
+                // Two slots are reserved for the CPUID and RDTSC trap commands.
                 if self.orders.len() == ORDERS_MAX - 2 {
                     self.obey()?;
                 }
@@ -247,7 +246,7 @@ impl Stub {
         Ok(has_orders)
     }
 
-    /// Carries out the orders without running guest code.
+    /// Carries out the commands without running guest code.
     fn obey(&mut self) -> Result<(), StubError> {
         self.control.stay();
         self.resume()?;
@@ -272,8 +271,8 @@ impl Stub {
         self.enter_unless(context, limit, None)
     }
 
-    /// The same, but stops guest code early, with [`Exit::Time`], once `bell` is readable: an event
-    /// descriptor by which other threads interrupt the program.
+    /// Like `enter`, but stops guest code early, with [`Exit::Time`], once `bell` is readable: an
+    /// eventfd by which other threads interrupt the program.
     ///
     /// # Errors
     ///

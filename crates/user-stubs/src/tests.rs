@@ -177,7 +177,7 @@ fn cpuid_is_trapped_unless_the_monitor_allows_it() {
     assert_eq!(test.run().unwrap(), Exit::SystemCall);
     let vendor = std::arch::x86_64::__cpuid(0).ebx;
     assert_eq!(test.context.gpr[3], u64::from(vendor));
-    // With all slots for orders in use.
+    // With all slots for commands in use.
     for page in 0..crate::layout::ORDERS_MAX as u64 - 2 {
         test.stub
             .unmap(0x1000_0000 + 2 * page * PAGE, PAGE)
@@ -221,7 +221,7 @@ fn registers_are_lost_only_if_the_stub_is_killed_while_it_runs() {
                 while started == [0] {
                     memory.read_exact_at(&mut started, PAGE).unwrap();
                 }
-                // SAFETY: the stub runs, so the id is still its own.
+                // SAFETY: the stub is still running, so its PID has not been reused.
                 unsafe { libc::kill(pid, libc::SIGKILL) }
             })
         });

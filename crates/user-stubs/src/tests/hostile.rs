@@ -147,7 +147,7 @@ fn stub_commands_cannot_be_replayed() {
     assert_eq!(test.word(1), 0x77);
     test.memory.write_all_at(&[0], PAGE).unwrap();
     test.stub.unmap(WANTED, PAGE).unwrap();
-    // Repeats the same call, with RBX at each order.
+    // Repeats the same call, with RBX at each command.
     for order in 0..4 {
         let Some(mut again) = thief() else {
             return;
@@ -232,8 +232,8 @@ fn faked_stop_grants_no_access() {
 
 #[test]
 fn no_program_runs_once_its_monitor_believes_it_stopped() {
-    // With TF set, it is interrupted right after the call that reports a stop, and so reports it
-    // twice.
+    // With TF set, the program is interrupted right after the call that reports a stop, and so
+    // reports it twice.
     let Some(mut test) = Test::new(twice()) else {
         return;
     };
