@@ -13,9 +13,9 @@ use crate::{KeyGroups, Manifest, Part, SnapshotId, Task, Time};
 /// When snapshots are taken and how many are kept.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Schedule {
-    /// From the start of one to the start of the next.
+    /// Time from the start of one snapshot to the start of the next.
     pub interval: Time,
-    /// Minimum time from the end of one to the start of the next.
+    /// Minimum time from the end of one snapshot to the start of the next.
     pub pause: Time,
     /// The time after which a snapshot is aborted.
     pub timeout: Time,
@@ -29,7 +29,7 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// One at a time, aborted after ten intervals; the last two are kept.
+    /// A schedule of one snapshot at a time, aborted after ten intervals; the last two are kept.
     #[must_use]
     pub fn every(interval: Time) -> Self {
         Self {
@@ -53,11 +53,11 @@ pub enum Event {
     Trigger,
     /// A task has taken its part, and all its files are durable.
     Acknowledged {
-        /// The task.
+        /// The acknowledging task.
         task: Task,
-        /// The snapshot.
+        /// The acknowledged snapshot.
         id: SnapshotId,
-        /// Its contribution.
+        /// The task's part of the snapshot.
         part: Part,
     },
     /// A task does not contribute to this snapshot.
@@ -73,15 +73,16 @@ pub enum Event {
 pub enum Action {
     /// Request a snapshot from every task.
     Initiate(SnapshotId),
-    /// Notify every task that it was aborted. Sinks keep their prepared output for the next one.
+    /// Notify every task that the snapshot was aborted. Sinks keep their prepared output for the
+    /// next one.
     Abort(SnapshotId),
     /// Make a file durable, and confirm it.
     Write {
-        /// The snapshot.
+        /// The snapshot that the file belongs to.
         id: SnapshotId,
         /// The file's name.
         name: String,
-        /// Its bytes.
+        /// The file's contents.
         bytes: Vec<u8>,
     },
     /// Notify every task that the snapshot is complete: sinks commit the output prepared up to it,
@@ -366,7 +367,8 @@ impl Coordinator {
         }
     }
 
-    /// No task was notified that it is complete. Its manifest must not exist without its files.
+    /// No task was notified that the snapshot is complete. Its manifest must not exist without its
+    /// files.
     fn forget_late(&mut self, id: SnapshotId) {
         if let Some(files) = self.late.remove(&id) {
             self.pending_actions

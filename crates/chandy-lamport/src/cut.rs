@@ -14,11 +14,11 @@ const FINISHED_MAX: usize = 64;
 pub(crate) struct Cut {
     /// The application's state has been taken.
     pub(crate) taken: bool,
-    /// Its markers overtake the queues, which are recorded.
+    /// The snapshot's markers overtake the queues, which are recorded.
     pub(crate) overtakes: bool,
     /// The inputs whose marker has not arrived yet.
     pub(crate) waiting: BTreeSet<Channel>,
-    /// When its barriers begin to overtake.
+    /// When the alignment times out and the barriers begin to overtake queued messages.
     pub(crate) deadline: Option<Time>,
     /// For Lai and Yang's algorithm: how many messages from before the sender's cut have arrived,
     /// and their total number.
@@ -165,7 +165,8 @@ impl<M: Clone> Process<M> {
         let Some(cut) = self.cuts.get(&id) else {
             return;
         };
-        // Until then, a timeout may still require recording the messages before the barrier.
+        // While the barrier is in an output queue, a timeout may still require recording the
+        // messages before it.
         let queued = cut.deadline.is_some() && !cut.overtakes && self.has_barrier_queued(id);
         if cut.taken && cut.waiting.is_empty() && !queued {
             self.close(id);

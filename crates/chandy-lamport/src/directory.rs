@@ -1,4 +1,4 @@
-//! A folder as storage.
+//! A directory as storage.
 
 #[cfg(unix)]
 mod lock;
@@ -14,13 +14,13 @@ use alloc::vec::Vec;
 use crate::Storage;
 use crate::name::UNFINISHED;
 
-/// Files in a folder. Each is first written under another name, synchronized, and renamed; then the
-/// folder is synchronized.
+/// Files in a directory. Each is first written under another name, synchronized, and renamed; then
+/// the directory is synchronized.
 #[derive(Clone, Debug)]
 pub struct Directory(PathBuf);
 
 impl Directory {
-    /// Uses this folder, which is created if it does not exist.
+    /// Uses this directory, which is created if it does not exist.
     ///
     /// # Errors
     ///
@@ -29,7 +29,7 @@ impl Directory {
         let missing = path.ancestors().take_while(|folder| !folder.exists());
         let missing = missing.count();
         fs::create_dir_all(path)?;
-        // Snapshots are only durable if the names of their parent folders are.
+        // Snapshots are only durable if the names of their parent directories are.
         for folder in path.ancestors().skip(1).take(missing) {
             let is_here = folder.as_os_str().is_empty();
             File::open(if is_here { Path::new(".") } else { folder })?.sync_all()?;
@@ -51,7 +51,7 @@ impl Storage for Directory {
             .and_then(|()| fs::rename(&unfinished, self.0.join(name)))
             .and_then(|()| self.synchronize());
         if written.is_err() {
-            // It may not exist; the first error is the one to report.
+            // The temporary file may not exist; the first error is the one to report.
             _ = fs::remove_file(&unfinished);
         }
         written

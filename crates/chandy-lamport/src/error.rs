@@ -20,9 +20,9 @@ pub enum StepError {
     /// A sender that claims to have sent fewer messages than were received.
     #[error("input {from} claims {sent} messages, {received} were received")]
     Count {
-        /// The input.
+        /// The input channel of the marker.
         from: Channel,
-        /// The number in the marker.
+        /// The message count that the marker states.
         sent: u64,
         /// The number of received messages.
         received: u64,

@@ -15,7 +15,7 @@ use crate::recovery::ID_MAX;
 /// A task of a job: one of the parallel instances of an operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Task {
-    /// The operator.
+    /// The index of the task's operator.
     pub operator: u32,
     /// The index of this instance.
     pub subtask: u32,
@@ -24,25 +24,25 @@ pub struct Task {
 /// A file of a snapshot, which later snapshots may share.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct File {
-    /// Its name in the storage: letters, digits, `-`, `_` and `.`, at most [`NAME_MAX`] of them,
-    /// not a dot first.
+    /// The file's name in the storage: letters, digits, `-`, `_` and `.`, at most [`NAME_MAX`] of
+    /// them, not a dot first.
     pub name: String,
-    /// The snapshot that wrote it.
+    /// The snapshot that wrote the file.
     pub since: u64,
-    /// Its length in bytes.
+    /// The file's length in bytes.
     pub length: u64,
-    /// XXH3 of its bytes.
+    /// XXH3 of the file's contents.
     pub checksum: u64,
 }
 
 /// The contribution of one task to a snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Part {
-    /// The key groups of its state.
+    /// The key groups of the task's state.
     pub groups: Range<u32>,
-    /// The files of its state: a base and its increments, in this order.
+    /// The files of the task's state: a base and its increments, in this order.
     pub state: Vec<File>,
-    /// The messages recorded in its channels.
+    /// The messages recorded in the task's channels.
     pub channels: Vec<File>,
     /// For a source: the position at which it continues.
     pub cursor: Vec<u8>,
@@ -64,7 +64,7 @@ pub struct Manifest {
 /// Why bytes are not a manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ManifestError {
-    /// They are too short, or begin with another signature.
+    /// The bytes are too short, or begin with another signature.
     #[error("not a manifest")]
     Magic,
     /// The version is not supported.
@@ -76,7 +76,7 @@ pub enum ManifestError {
     /// The checksum is correct, but the contents are invalid.
     #[error("not well formed")]
     Form,
-    /// A file name that could refer to another folder.
+    /// A file name that could refer to another directory.
     #[error("the name of a file is not allowed")]
     Name,
     /// There are two parts of one task.
@@ -104,7 +104,7 @@ impl File {
 }
 
 impl Part {
-    /// All its files.
+    /// The part's state files and channel files.
     pub fn files(&self) -> impl Iterator<Item = &File> {
         self.state.iter().chain(&self.channels)
     }
@@ -125,7 +125,7 @@ impl Manifest {
         (id.0 < ID_MAX && Self::name(id) == name).then_some(id)
     }
 
-    /// Its encoding: `CLMF`, the version, postcard's encoding, and XXH3 of all that in
+    /// Encodes the manifest: `CLMF`, the version, postcard's encoding, and XXH3 of all that in
     /// little-endian order.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
@@ -135,7 +135,7 @@ impl Manifest {
         })
     }
 
-    /// Its encoding with notes of the program that runs the job, such as the names of its
+    /// Encodes the manifest with notes of the program that runs the job, such as the names of its
     /// operators: version 2 of the format.
     #[must_use]
     pub fn to_bytes_with(&self, notes: &[u8]) -> Vec<u8> {
@@ -206,7 +206,7 @@ impl Manifest {
         Ok(())
     }
 
-    /// All its files.
+    /// The files of all parts of the snapshot.
     pub fn files(&self) -> impl Iterator<Item = &File> {
         self.parts.iter().flat_map(|(_, part)| part.files())
     }

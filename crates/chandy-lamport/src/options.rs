@@ -36,7 +36,7 @@ pub enum Protocol {
 /// The settings of a process.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Options {
-    /// The protocol.
+    /// The snapshot protocol.
     pub protocol: Protocol,
     /// Maximum queue length of an input. Further arrivals are rejected.
     pub queue_max: usize,

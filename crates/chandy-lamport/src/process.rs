@@ -15,7 +15,7 @@ use crate::{
 pub enum Edge {
     /// A barrier arrives here independently of this process.
     Forward,
-    /// Its barrier may only arrive after this process has sent its own.
+    /// The barrier of a back edge may only arrive after this process has sent its own.
     Back,
 }
 
@@ -44,9 +44,9 @@ pub struct Process<M> {
 pub(crate) struct Incoming<M> {
     pub(crate) edge: Edge,
     pub(crate) queue: VecDeque<Wire<M>>,
-    /// The barrier behind which it waits.
+    /// The snapshot whose barrier blocks this input.
     pub(crate) behind: Option<SnapshotId>,
-    /// The end has arrived, at least in the queue.
+    /// The end of the channel has arrived, at least in the queue.
     closing: bool,
     /// The application was notified of the end.
     pub(crate) ended: bool,

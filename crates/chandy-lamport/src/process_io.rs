@@ -9,9 +9,9 @@ pub enum Input<M> {
     Initiate(SnapshotId),
     /// A message has arrived from the network, and is put into the queue of its input.
     Arrive {
-        /// The input.
+        /// The input channel that received the message.
         from: Channel,
-        /// The message.
+        /// The received data, marker or end of channel.
         wire: Wire<M>,
     },
     /// The application is ready for the next message of this input. Nothing is delivered if the
@@ -19,9 +19,9 @@ pub enum Input<M> {
     Next(Channel),
     /// The application sends a message, which is put into the queue of the output.
     Send {
-        /// The output.
+        /// The output channel to send on.
         to: Channel,
-        /// The message.
+        /// The application's message.
         message: M,
     },
     /// The application will send nothing more on this output.
@@ -41,27 +41,27 @@ pub enum Input<M> {
 pub enum Output<M> {
     /// Deliver this message to the application.
     Deliver {
-        /// The input from which it comes.
+        /// The input channel that received the message.
         from: Channel,
-        /// The message.
+        /// The application's message.
         message: M,
     },
-    /// Send this over the network.
+    /// Send this message over the network.
     Transmit {
-        /// The output.
+        /// The output channel to send on.
         to: Channel,
-        /// The message.
+        /// The data, marker or end of channel to send.
         wire: Wire<M>,
     },
     /// Take the application's state now.
     TakeState(SnapshotId),
     /// This message was in a channel at the cut: store it with the snapshot.
     Record {
-        /// The snapshot.
+        /// The snapshot that records the message.
         id: SnapshotId,
-        /// The place of the message.
+        /// The input or output at which the message was recorded.
         place: Place,
-        /// The message.
+        /// The in-flight message.
         message: M,
     },
     /// The part of this process is complete: the state and all recorded messages.

@@ -13,10 +13,10 @@ use crate::{KeyGroups, Manifest, ManifestError, Part, SnapshotId, Storage, Task,
 /// Why a snapshot was skipped.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unusable {
-    /// Its manifest is damaged.
+    /// The snapshot's manifest is damaged.
     #[error("the manifest: {0}")]
     Manifest(#[from] ManifestError),
-    /// Its manifest belongs to another snapshot.
+    /// The manifest belongs to another snapshot.
     #[error("the manifest belongs to snapshot {0}")]
     Misnamed(u64),
     /// A file is missing.
@@ -32,9 +32,9 @@ pub enum Unusable {
 pub struct Recovered {
     /// The newest complete snapshot.
     pub manifest: Option<Manifest>,
-    /// Newer ones that are damaged, the newest first.
+    /// Newer snapshots that are damaged, the newest first.
     pub skipped: Vec<(SnapshotId, Unusable)>,
-    /// The highest number found; new snapshots must have higher ones.
+    /// The highest snapshot ID found; new snapshots must have higher ones.
     pub last: SnapshotId,
 }
 
@@ -143,18 +143,18 @@ fn load<S: Storage>(
 /// The data with which a task starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Restore<'a> {
-    /// The task.
+    /// The task to restore.
     pub task: Task,
-    /// The key groups it now has.
+    /// The key groups that the task now owns.
     pub groups: Range<u32>,
-    /// The parts with state of these groups: the task uses the keys that belong to it.
+    /// The parts with state of the task's key groups: the task uses the keys that belong to it.
     pub state: Vec<&'a Part>,
-    /// The parts whose recorded messages it continues with. If the number of tasks has changed,
+    /// The parts whose recorded messages the task replays. If the number of tasks has changed,
     /// messages are routed again by their keys: the first task of an operator gets all of them.
     pub channels: Vec<&'a Part>,
-    /// The cursors at which its sources continue.
+    /// The cursors at which the task's sources continue.
     pub cursors: Vec<&'a [u8]>,
-    /// The output that it must commit before anything else, even if it was committed before.
+    /// The output that the task must commit before anything else, even if it was committed before.
     pub commit: Vec<&'a [u8]>,
 }
 

@@ -68,7 +68,7 @@ pub fn to_bytes<T: Serialize + DeserializeOwned>(values: &[T]) -> Result<Vec<u8>
 ///
 /// # Errors
 ///
-/// Other bytes, or a change that cannot be migrated.
+/// Bytes in another format, or a change that cannot be migrated.
 pub fn from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> Result<Vec<T>, SchemaError> {
     let mut rest = bytes.strip_prefix(&[VERSION]).ok_or(StateError::Magic)?;
     let schema = take(&mut rest)?;

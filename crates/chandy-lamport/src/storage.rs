@@ -9,7 +9,7 @@ use core::fmt::Debug;
 
 /// Named files that are written once.
 pub trait Storage {
-    /// The type of its errors.
+    /// The storage's error type.
     type Error;
 
     /// Writes a file. Once this returns, the file survives a crash; before that it may be absent,
@@ -41,8 +41,8 @@ pub trait Storage {
     /// Any error of the storage.
     fn delete(&mut self, name: &str) -> Result<(), Self::Error>;
 
-    /// Whether it outlives the process. If a job finds no snapshot in such a storage, this is its
-    /// first run.
+    /// Whether the storage outlives the process. If a job finds no snapshot in such a storage, this
+    /// is its first run.
     fn is_lasting(&self) -> bool {
         true
     }
@@ -80,7 +80,7 @@ pub struct MemoryStorage {
 }
 
 impl MemoryStorage {
-    /// Its size in bytes.
+    /// The total size of all files in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
         self.files.values().map(Vec::len).sum()

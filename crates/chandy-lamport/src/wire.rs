@@ -1,7 +1,7 @@
 //! Messages between processes, and identifiers.
 
-/// A snapshot. The coordinator assigns increasing numbers from 1; 0 is the colour of messages from
-/// before the first one.
+/// A snapshot ID. The coordinator assigns increasing numbers from 1; 0 is the colour of messages
+/// from before the first one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SnapshotId(pub u64);
 
@@ -17,16 +17,16 @@ pub type Channel = usize;
 pub enum Wire<M> {
     /// A message of the application.
     Data {
-        /// The sender's last snapshot, for Lai and Yang's algorithm; 0 with every other one.
+        /// The sender's last snapshot, for Lai and Yang's algorithm; 0 with every other protocol.
         colour: SnapshotId,
-        /// The message.
+        /// The application's payload.
         message: M,
     },
     /// The sender has taken its state.
     Marker {
-        /// For this snapshot.
+        /// The snapshot that the marker belongs to.
         id: SnapshotId,
-        /// How to process it.
+        /// How the receiver processes the marker.
         marker: Marker,
     },
     /// The end of the channel.
@@ -36,11 +36,11 @@ pub enum Wire<M> {
 /// How a marker is processed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Marker {
-    /// In order: every message before it belongs before the cut.
+    /// Processed in order: every message before the marker belongs before the cut.
     InTurn,
-    /// Immediately, before all messages in the receiver's queue.
+    /// Processed immediately, before all messages in the receiver's queue.
     Overtaking,
-    /// At any time: the sender sent this many messages before its cut.
+    /// Processed at any time: the sender sent this many messages before its cut.
     Count(u64),
 }
 
@@ -48,8 +48,8 @@ pub enum Marker {
 /// recorded at its receiver precede those recorded at its sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Place {
-    /// It was in transit to this input, or in its queue.
+    /// The message was in transit to this input, or in its queue.
     In(Channel),
-    /// It was in the queue of this output.
+    /// The message was in the queue of this output.
     Out(Channel),
 }

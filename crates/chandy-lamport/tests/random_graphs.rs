@@ -81,7 +81,7 @@ fn concurrently_initiated_snapshots_are_consistent() {
     }
 }
 
-/// Chandy and Lamport's own assumption: without it their algorithm is wrong.
+/// Chandy and Lamport assume FIFO channels: without them their algorithm is wrong.
 #[test]
 fn chandy_lamport_requires_fifo_channels() {
     let inconsistent = (0..100).any(|seed| {

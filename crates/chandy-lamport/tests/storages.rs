@@ -77,7 +77,7 @@ fn files_of_others_stay<S: Storage<Error: Debug>>(storage: &mut S) {
         }
         recovered
     };
-    // From a job that never completed a snapshot: perhaps another one.
+    // A file from a job that never completed a snapshot: perhaps another job.
     storage.put("state-0.0-1", b"half").unwrap();
     assert_eq!(clean(storage).manifest, None);
     assert_eq!(

@@ -105,7 +105,7 @@ fn increment_is_small_and_readable_without_its_tree() {
     assert!(increment < 16 * 9 + 5 + 100 * 3, "{increment}");
 }
 
-/// Some of the old values are then saved, and the rest must be searched.
+/// Only some of the old values are saved; the rest must be searched for in the tree.
 #[test]
 fn increment_is_isolated_from_later_changes() {
     let folder = tempfile::tempdir().unwrap();
@@ -234,7 +234,7 @@ fn foreign_files_in_directory_are_kept() {
     for path in &theirs {
         fs::write(path, "theirs").unwrap();
     }
-    // Left by a process that was killed.
+    // Simulate files left by a process that was killed.
     let left = folder.path().join("chandy-lamport-trees");
     fs::create_dir(&left).unwrap();
     fs::write(left.join("0.jnl"), "half").unwrap();

@@ -16,7 +16,7 @@ pub(super) struct Members<'a, 'de> {
     reader: &'a mut Reader<'de>,
     node: &'de Node,
     read: usize,
-    /// In the tagged form, `usize::MAX` until the end is found.
+    /// The number of members; in the tagged form, `usize::MAX` until the end is found.
     count: usize,
     /// Maps `read` to the position of the member in the node.
     mask: usize,

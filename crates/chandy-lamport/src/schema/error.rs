@@ -19,7 +19,7 @@ pub enum SchemaError {
     Incompatible {
         /// The path to the field, such as `value.balance.cents`.
         field: String,
-        /// The difference.
+        /// How the stored type differs from the current one.
         reason: String,
     },
     /// A value cannot be serialized, or its own type cannot read it back.

@@ -102,7 +102,7 @@ pub(crate) struct Schema {
     /// A field was left out for the first time. It may lack a default.
     #[serde(skip)]
     pub(super) has_new_skip: bool,
-    /// Set by each addition.
+    /// Set whenever the schema grows.
     #[serde(skip)]
     pub(super) has_grown: bool,
 }

@@ -13,9 +13,9 @@ pub enum Violation {
     /// A message was delivered twice.
     #[error("process {process} received a message of input {from} twice")]
     ReceivedTwice {
-        /// The receiver.
+        /// The receiving process.
         process: usize,
-        /// The input.
+        /// The input channel that delivered the duplicate.
         from: Channel,
     },
     /// A part is complete, but has no state.
@@ -43,10 +43,10 @@ pub enum Violation {
     /// The result of a restored run differs from that of an undisturbed one.
     #[error("process {process} did not compute what an undisturbed run computes")]
     WrongResult {
-        /// The process.
+        /// The process with the wrong result.
         process: usize,
     },
-    /// Too many steps.
+    /// The run exceeded the step limit.
     #[error("the run does not end")]
     Endless,
 }

@@ -8,11 +8,11 @@ use crate::{Channel, Edge};
 /// One channel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Link {
-    /// The sender.
+    /// The sending process.
     pub from: usize,
-    /// The receiver.
+    /// The receiving process.
     pub to: usize,
-    /// Its kind at the receiver.
+    /// Whether the channel is a forward edge or a back edge.
     pub edge: Edge,
 }
 
@@ -22,7 +22,7 @@ pub struct Link {
 pub struct Graph {
     /// Number of processes.
     pub processes: usize,
-    /// The channels.
+    /// The channels between the processes.
     pub links: Vec<Link>,
 }
 

@@ -36,9 +36,9 @@ pub enum JobViolation {
     /// A complete snapshot was not found.
     #[error("snapshot {wanted} is complete, but {found} was found")]
     Lost {
-        /// The newest one of which the tasks were notified.
+        /// The newest snapshot of which the tasks were notified.
         wanted: u64,
-        /// The recovered one, or 0.
+        /// The recovered snapshot, or 0.
         found: u64,
     },
     /// A counter's state differs from that in its snapshot.
@@ -76,9 +76,9 @@ pub fn run_job(schedule: &Schedule, seed: u64) -> Result<JobOutcome, JobViolatio
 /// The state of a task.
 #[derive(Debug, Default)]
 struct Worker {
-    /// Messages that it has not received yet.
+    /// Coordinator messages that the task has not received yet.
     control: VecDeque<Action>,
-    /// Its parts by snapshot, with the position that each covers.
+    /// The task's parts by snapshot, with the position that each covers.
     parts: BTreeMap<u64, (Vec<File>, u64)>,
     /// The base for increments.
     base: (Vec<File>, u64),

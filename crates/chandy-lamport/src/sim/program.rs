@@ -11,9 +11,9 @@ use seeded_rng::mix;
 /// A message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Item {
-    /// The number of this message on its channel, from 0.
+    /// The sequence number of this message on its channel, from 0.
     pub number: u64,
-    /// Its contents.
+    /// The item's payload.
     pub value: u64,
     /// The remaining number of hops.
     pub hops: u8,
@@ -26,7 +26,7 @@ pub struct Program {
     pub cursor: u64,
     /// Number of items that were received.
     pub visits: u64,
-    /// The sum of their contents.
+    /// The sum of the received items' payloads.
     pub digest: u64,
     /// Number of messages sent on each output.
     pub sent: Vec<u64>,
@@ -34,7 +34,7 @@ pub struct Program {
     pub received: Vec<Seen>,
 }
 
-/// A set of message numbers: all below one, and some above.
+/// A set of message numbers: all below a threshold, and some above.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Seen {
     below: u64,

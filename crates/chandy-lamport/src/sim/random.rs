@@ -14,12 +14,12 @@ impl Random {
         Self(seed)
     }
 
-    /// The next number.
+    /// The next random number.
     pub fn draw(&mut self) -> u64 {
         seeded_rng::splitmix64(&mut self.0)
     }
 
-    /// A number below `end`, or 0.
+    /// A random number below `end`; 0 if `end` is 0.
     pub fn below(&mut self, end: usize) -> usize {
         let end = u64::try_from(end).unwrap_or(u64::MAX).max(1);
         usize::try_from(self.draw() % end).unwrap_or(0)

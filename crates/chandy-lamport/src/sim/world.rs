@@ -61,9 +61,9 @@ pub enum Step {
 /// One process's part of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Part {
-    /// Its state.
+    /// The process's state at the cut.
     pub program: Program,
-    /// The messages in its channels.
+    /// The in-flight messages recorded in the process's channels.
     pub recorded: Vec<(Place, Item)>,
     /// The part is complete.
     pub complete: bool,

@@ -12,10 +12,10 @@ use crate::schema::{Decoder, Encoder, Run, SchemaError, take};
 /// Why bytes are not valid state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StateError {
-    /// They begin with another signature.
+    /// The bytes begin with another signature.
     #[error("not a file of keyed state")]
     Magic,
-    /// They end too early, contain a number that is too large, or have an incompatible type.
+    /// The bytes end too early, contain a number that is too large, or have an incompatible type.
     #[error("not well formed")]
     Form,
 }
@@ -260,12 +260,12 @@ impl Section {
         self.bytes.reserve_exact(more);
     }
 
-    /// Its length in bytes.
+    /// The section's length in bytes.
     pub(super) fn length(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Its bytes, which are empty if it has no contents.
+    /// Returns the section's bytes, which are empty if it has no contents.
     pub(super) fn end(mut self) -> Vec<u8> {
         if self.gone == 0 && self.kept == 0 {
             return Vec::new();

@@ -68,7 +68,7 @@ struct Increment {
 }
 
 impl OldValueSets {
-    /// Adds one with the changes after `since` and up to `epoch`.
+    /// Adds an increment with the changes after `since` and up to `epoch`.
     pub(super) fn add(&mut self, since: u32, epoch: u32, free_bytes: usize) -> Arc<OldValues> {
         self.0.retain(|open| open.values.strong_count() > 0);
         let aside = Arc::new(OldValues::new(free_bytes));

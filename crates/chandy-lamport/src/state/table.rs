@@ -48,7 +48,7 @@ pub(super) struct Part<K, V> {
 pub(super) struct Entry<K, V> {
     pub(super) key: K,
     pub(super) value: V,
-    /// The epoch of its last change.
+    /// The epoch of the entry's last change.
     pub(super) changed: u32,
 }
 
@@ -171,9 +171,9 @@ impl<K: Hash + Eq + Clone + Serialize, V: Clone + Serialize> Keyed<K, V> {
         written
     }
 
-    /// The recommended number of places for each call of [`write`](Self::write) between two batches
-    /// of changes: as many as there will be calls. Changes of a large table take longer, and so may
-    /// the calls.
+    /// The recommended number of hash buckets for each call of [`write`](Self::write) between two
+    /// batches of changes: as many as there will be calls. Changes of a large table take longer,
+    /// and so may the calls.
     #[must_use]
     pub fn pace(&self) -> usize {
         let tables = self.tables.iter();
@@ -330,7 +330,7 @@ impl<K, V> fmt::Debug for Part<K, V> {
     }
 }
 
-/// The place of a key. Snapshots do not contain it, so that a fast hash can be used; that of key
+/// The location of a key. Snapshots do not contain it, so that a fast hash can be used; that of key
 /// groups takes twice as long.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct KeyLocation {

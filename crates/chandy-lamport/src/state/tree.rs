@@ -27,8 +27,8 @@ use super::view::{Search, View};
 use crate::KeyGroups;
 use crate::schema::Encoder;
 
-/// A folder with trees, which share a cache and threads. Its contents exist as long as the trees: a
-/// job that resumes from a snapshot loads its state from that.
+/// A directory with trees, which share a cache and threads. Its contents exist as long as the
+/// trees: a job that resumes from a snapshot loads its state from that.
 #[derive(Clone)]
 pub struct Trees {
     pub(super) database: Database,
@@ -37,7 +37,7 @@ pub struct Trees {
     write_bytes: u64,
     /// Number of trees created so far.
     count: Arc<AtomicU64>,
-    /// Prevents other processes from using the folder.
+    /// Prevents other processes from using the directory.
     _lock: Arc<File>,
 }
 
@@ -64,8 +64,8 @@ pub struct KeyedTree<K, V> {
 }
 
 impl Trees {
-    /// Stores trees in a folder, which is created if it does not exist, and caches `cache_bytes` of
-    /// them in memory. In addition, each tree uses
+    /// Stores trees in a directory, which is created if it does not exist, and caches `cache_bytes`
+    /// of them in memory. In addition, each tree uses
     ///
     /// - an eighth of that for data that waits to be written, and five eighths while the disk is
     ///   slow: then changes block;
@@ -74,12 +74,12 @@ impl Trees {
     /// - a quarter for the keys changed since the last snapshot, and nearly as much again while
     ///   these are read. If they need more, the next snapshot contains the whole state.
     ///
-    /// An eighth is limited to between 1 and 64 MiB here. In the folder, only `lock` and
+    /// An eighth is limited to between 1 and 64 MiB here. In the directory, only `lock` and
     /// `chandy-lamport-trees` are used.
     ///
     /// # Errors
     ///
-    /// A folder that cannot be created or emptied, or that another process uses.
+    /// A directory that cannot be created or emptied, or that another process uses.
     #[clippy::msrv = "1.90"] // fjall's
     pub fn open(folder: impl AsRef<Path>, cache_bytes: u64) -> Result<Self, TreeError> {
         fs::create_dir_all(&folder)?;
@@ -90,7 +90,7 @@ impl Trees {
         lock.try_lock().map_err(io::Error::from)?;
         let place = folder.as_ref().join(TREES);
         if place.try_exists()? {
-            // Left by a process that was killed.
+            // Remove trees left by a process that was killed.
             fs::remove_dir_all(&place)?;
         }
         let database = Database::builder(place)
@@ -352,8 +352,8 @@ pub(super) fn split_epoch(value: &[u8]) -> Result<(u32, &[u8]), StateError> {
 
 impl<K, V> Drop for KeyedTree<K, V> {
     fn drop(&mut self) {
-        // Remaining files are deleted with the folder. Snapshot files that are still being created
-        // keep the data that they need.
+        // Remaining files are deleted with the directory. Snapshot files that are still being
+        // created keep the data that they need.
         _ = self.trees.database.delete_keyspace(self.tree.clone());
     }
 }
@@ -370,7 +370,7 @@ impl<K, V> fmt::Debug for KeyedTree<K, V> {
     }
 }
 
-/// The folder that is deleted. Only this crate uses this name.
+/// The directory that is deleted. Only this crate uses this name.
 const TREES: &str = "chandy-lamport-trees";
 /// The length of the group, which precedes the key.
 pub(super) const GROUP: usize = 4;

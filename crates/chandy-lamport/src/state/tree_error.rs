@@ -18,7 +18,7 @@ pub enum TreeError {
     /// A file of a snapshot, or a value on disk, with invalid contents.
     #[error("damaged state")]
     Damaged(#[from] StateError),
-    /// The folder is in use, or cannot be created or emptied.
+    /// The directory is in use, or cannot be created or emptied.
     #[error("cannot open or clear the state directory")]
     Folder(#[from] io::Error),
     /// An error of the tree, such as a full disk, or a [refused type](Self::schema_error).

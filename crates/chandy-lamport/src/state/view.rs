@@ -31,7 +31,7 @@ impl View {
         let versions = tree.tree.get_version_history_lock();
         let files = versions.get_version_for_snapshot(time);
         drop((versions, snapshot));
-        // The last of these references deletes the folder.
+        // The last of these references deletes the directory.
         let owners = (tree.clone(), trees.clone());
         Self(Box::new(move |from| {
             let range = (from, Bound::Unbounded);
