@@ -14,10 +14,10 @@ use crate::{Record, TaskError};
 /// a job can resume from a snapshot of another one.
 #[derive(Clone, Debug, Default)]
 pub enum Backend {
-    /// In tables in memory.
+    /// Keeps state in hash tables in memory.
     #[default]
     Memory,
-    /// In LSM trees on disk, for state larger than memory.
+    /// Keeps state in LSM trees on disk, for state larger than memory.
     #[cfg(feature = "fjall")]
     Disk(chandy_lamport::Trees),
 }

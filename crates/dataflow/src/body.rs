@@ -68,7 +68,7 @@ pub trait Body: Send {
     /// A sink that cannot prepare its output.
     fn capture(&mut self, id: SnapshotId) -> Result<Captured, TaskError>;
 
-    /// Its keyed state, if it has any.
+    /// The task's keyed state, if it has any.
     fn state(&mut self) -> Option<&mut dyn State> {
         None
     }
@@ -98,7 +98,7 @@ pub trait Body: Send {
 /// The result of reading a source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Poll {
-    /// It emitted something.
+    /// The source emitted records.
     Emitted,
     /// Nothing now, but there may be more later.
     Idle,
@@ -135,9 +135,9 @@ impl Emitter {
 /// The state of a task in a snapshot.
 #[derive(Debug, Default)]
 pub struct Captured {
-    /// The position at which its source continues.
+    /// The position at which the task's source continues.
     pub cursor: Vec<u8>,
-    /// The prepared output of its sink.
+    /// The prepared output of the task's sink.
     pub transactions: Vec<u8>,
     /// Small additional state: watermarks.
     pub extra: Vec<u8>,
@@ -191,11 +191,11 @@ pub trait State {
 
 /// Keyed state at the time of a snapshot.
 pub struct Written {
-    /// The snapshot.
+    /// The snapshot that the state belongs to.
     pub id: SnapshotId,
     /// Entries that have not changed since this snapshot are left out.
     pub since: Option<SnapshotId>,
-    /// Its files.
+    /// The files with the encoded state.
     pub files: Files,
 }
 
@@ -208,9 +208,9 @@ pub type Read<'a> = Box<dyn Fn() -> Result<Cow<'a, [u8]>, TaskError> + 'a>;
 /// The parts of snapshots from which a task resumes.
 #[derive(Default)]
 pub struct Restored<'a> {
-    /// The positions at which its sources continue.
+    /// The positions at which the task's sources continue.
     pub cursors: Vec<&'a [u8]>,
-    /// Output that its sink must commit.
+    /// Output that the task's sink must commit.
     pub commit: Vec<&'a [u8]>,
     /// Files of keyed state, bases before their increments.
     pub state: Vec<Read<'a>>,
@@ -223,17 +223,17 @@ pub struct Restored<'a> {
 /// The place of a task in its job, for the function that creates its body.
 #[derive(Clone, Debug)]
 pub struct Place {
-    /// Its number among the tasks of its operator.
+    /// The task's index among the tasks of its operator.
     pub subtask: u32,
-    /// The number of those tasks.
+    /// The number of tasks of the operator.
     pub tasks: u32,
-    /// The number of its inputs.
+    /// The number of input channels.
     pub inputs: usize,
-    /// Its key groups.
+    /// The key groups that the task owns.
     pub groups: std::ops::Range<u32>,
     /// The number of key groups of the job.
     pub key_groups: chandy_lamport::KeyGroups,
-    /// The storage of its keyed state.
+    /// The storage of the task's keyed state.
     pub backend: Backend,
 }
 

@@ -32,7 +32,7 @@ pub enum TaskError {
     Io {
         /// The operation that failed, and on which object.
         what: String,
-        /// The cause.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },

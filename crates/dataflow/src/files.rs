@@ -94,7 +94,7 @@ fn sync_dir_entry(path: &Path) -> io::Result<()> {
         .filter(|folder| !folder.as_os_str().is_empty());
     let folder = File::open(folder.unwrap_or_else(|| Path::new(".")));
     match folder.and_then(|folder| folder.sync_all()) {
-        // Not every folder can be opened or synchronized.
+        // Not every directory can be opened or synchronized.
         Err(error)
             if !matches!(
                 error.kind(),

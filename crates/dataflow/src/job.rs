@@ -36,9 +36,9 @@ pub(crate) struct Vertex {
     pub(crate) name: String,
     pub(crate) tasks: u32,
     pub(crate) inputs: Vec<Input>,
-    /// Whether it has keyed state.
+    /// Whether the vertex has keyed state.
     pub(crate) keeps: bool,
-    /// Whether it writes outputs.
+    /// Whether the vertex writes outputs.
     pub(crate) writes: bool,
     pub(crate) make: Make,
 }
@@ -290,7 +290,7 @@ impl Job {
     }
 
     /// Assigns a process to each task: the tasks of an operator are spread, and tasks with the same
-    /// number are together.
+    /// subtask index share a process.
     #[cfg(feature = "processes")]
     pub(crate) fn spread(&self, processes: usize) -> Vec<usize> {
         let of = |site: &Site| usize::try_from(site.id.subtask).unwrap_or(0) % processes;

@@ -38,7 +38,7 @@ pub(crate) struct Waiting<L, R> {
 struct BufferedRecord<T> {
     time: Time,
     record: T,
-    /// Whether it has been paired.
+    /// Whether the record has been paired.
     paired: bool,
 }
 

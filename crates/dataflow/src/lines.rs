@@ -53,8 +53,8 @@ impl Lines {
     ///
     /// When the file is rotated, the old one is read to its end, and then the new one. This also
     /// works if the job is stopped meanwhile, or if the file is copied and then truncated, as long
-    /// as the old lines are in the same folder, in a file whose name additionally contains a number
-    /// or a date: `app.log.1`, `app-1.log`, `app.log-20261220`, `app.2026-12-20.log`. Names
+    /// as the old lines are in the same directory, in a file whose name additionally contains a
+    /// number or a date: `app.log.1`, `app-1.log`, `app.log-20261220`, `app.2026-12-20.log`. Names
     /// determine which file comes next, and contents which one was read, so the files may also be
     /// copied elsewhere. If it is not clear in which direction numbers grow, the modification times
     /// decide. The feature `unpack` reads files that gzip, xz or zstd have compressed; others must
@@ -71,7 +71,7 @@ impl Lines {
     ///
     /// # Errors
     ///
-    /// Fails if the folder of `old` does not contain its log.
+    /// Fails if the directory of `old` does not contain its log.
     #[cfg(feature = "unpack")]
     pub fn follow_since(old: &Path) -> io::Result<Self> {
         let lines = Self::follow(&rotated::log_of(old)?);

@@ -38,11 +38,11 @@ pub struct Local {
 /// Counters of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LocalOutcome {
-    /// Steps.
+    /// Steps executed.
     pub steps: u64,
     /// Snapshots completed.
     pub completed: u64,
-    /// Crashes.
+    /// Crashes simulated.
     pub crashes: u64,
     /// Bytes of state and channels written.
     pub bytes: u64,

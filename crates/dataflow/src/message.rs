@@ -20,7 +20,7 @@ impl<T: Clone + Send + Sync + Serialize + DeserializeOwned + 'static> Record for
 /// One message of a channel.
 #[derive(Clone)]
 pub enum Message {
-    /// Records.
+    /// A batch of records.
     Batch(Arc<dyn Batch>),
     /// No record with an earlier event time follows on this channel. `Time::MAX - 1` means that
     /// none is expected for now, so that receivers do not wait for this channel until its next
@@ -32,17 +32,17 @@ pub enum Message {
 pub trait Batch: Send + Sync {
     /// The number of records.
     fn len(&self) -> usize;
-    /// Whether there are none.
+    /// Whether the batch has no records.
     fn is_empty(&self) -> bool {
         self.len() == 0
     }
-    /// Its bytes in postcard's encoding, without a schema.
+    /// The batch in postcard's encoding, without a schema.
     fn to_bytes(&self) -> Vec<u8>;
-    /// Its bytes as [`schema::to_bytes`] writes them, if it supports this encoding.
+    /// The records as [`schema::to_bytes`] writes them, if the batch supports this encoding.
     fn to_bytes_with_schema(&self) -> Option<Result<Vec<u8>, SchemaError>> {
         None
     }
-    /// Converts it to the vector of records.
+    /// Converts the batch to the vector of records.
     fn into_any(self: Arc<Self>) -> Arc<dyn Any + Send + Sync>;
 }
 
@@ -71,12 +71,12 @@ impl Message {
         Self::Batch(Arc::new(records))
     }
 
-    /// Whether it is a watermark beyond the latest time that the clock permits.
+    /// Whether this message is a watermark beyond the latest time that the clock permits.
     pub(crate) fn is_ahead(&self, latest: Time) -> bool {
         matches!(self, Self::Watermark(time) if *time > latest && *time < IDLE)
     }
 
-    /// Its bytes: a watermark as `0` and its time, records as `1` and their encoding.
+    /// Encodes the message: a watermark as `0` and its time, records as `1` and their encoding.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         match self {
@@ -105,7 +105,7 @@ impl Message {
     ///
     /// # Errors
     ///
-    /// Bytes with other contents.
+    /// Bytes that are not an encoded message of this type.
     pub fn from_bytes<T: Record>(bytes: &[u8]) -> Result<Self, TaskError> {
         Self::decode::<T>(bytes).map_err(|_| TaskError::Snapshot)
     }

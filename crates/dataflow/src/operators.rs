@@ -15,13 +15,14 @@ use crate::{Job, TaskError};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Operator {
     name: String,
-    /// Its number among the operators with this name.
+    /// The operator's index among the operators with this name.
     number: u32,
     /// The operator that reads the source of its records; a source refers to itself.
     source: u32,
-    /// Whether it has keyed state.
+    /// Whether the operator has keyed state.
     keeps: bool,
-    /// Whether it writes outputs. If one operator of a stream does, another can take over from it.
+    /// Whether the operator writes outputs. If one operator of a stream does, another can take over
+    /// from it.
     writes: bool,
 }
 
@@ -47,7 +48,7 @@ impl Operator {
         (&self.name, self.number) == (&other.name, other.number)
     }
 
-    /// The operator that reads its source.
+    /// The operator that reads this operator's source.
     fn source_in<'a>(&self, all: &'a [Self]) -> Option<&'a Self> {
         all.get(place(self.source))
     }

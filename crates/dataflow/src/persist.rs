@@ -135,7 +135,7 @@ pub fn tasks<S: Storage>(
         .collect()
 }
 
-/// These tasks of a job in their initial state, with their places.
+/// These tasks of a job in their initial state, with their indices.
 pub(crate) fn begun(
     job: &Job,
     options: &chandy_lamport::Options,

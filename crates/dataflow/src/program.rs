@@ -36,7 +36,7 @@ impl Program {
         }
     }
 
-    /// Sets the storage of its keyed state; the default is memory.
+    /// Sets the storage of the program's keyed state; the default is memory.
     #[must_use]
     pub fn with_state(self, backend: Backend) -> Self {
         Self { backend, ..self }
@@ -85,7 +85,7 @@ impl Program {
     ///
     /// # Panics
     ///
-    /// If there are no streams, or one of them has no end.
+    /// If there are no streams, or one of them has no sink.
     #[must_use]
     pub fn job(self) -> Job {
         let vertices = self.vertices.take();

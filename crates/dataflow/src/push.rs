@@ -37,7 +37,7 @@ pub trait Push<T>: Send {
     /// Like [`Body::capture`](crate::Body::capture).
     fn capture(&mut self, id: SnapshotId, into: &mut Captured) -> Result<(), TaskError>;
 
-    /// Its keyed state. Only the first operator of a task has any.
+    /// The operator's keyed state. Only the first operator of a task has any.
     fn state(&mut self) -> Option<&mut dyn State> {
         None
     }

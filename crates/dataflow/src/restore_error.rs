@@ -26,7 +26,7 @@ pub enum RestoreError {
         .id.0
     )]
     Newer {
-        /// The snapshot.
+        /// The snapshot with the newer format.
         id: SnapshotId,
         /// The format's version.
         version: u8,
@@ -48,7 +48,7 @@ pub enum RestoreError {
          ones names of their own; if some were taken out, Job::leave_out(\"{name}\") goes on with the first ones"
     )]
     Ambiguous {
-        /// Their name.
+        /// The name that the operators share.
         name: String,
         /// The number of operators with this name in the job.
         job: usize,
@@ -66,9 +66,9 @@ pub enum RestoreError {
         "source \"{name}\" was read by {snapshot} tasks, and the job has {job}: what is left to read cannot be dealt out anew"
     )]
     SourceTasks {
-        /// The source.
+        /// The source's name.
         name: String,
-        /// The number of its tasks in the job.
+        /// The number of the source's tasks in the job.
         job: u32,
         /// The number of the source's tasks in the snapshot.
         snapshot: u32,
@@ -78,9 +78,9 @@ pub enum RestoreError {
         "\"{name}\" goes on with {snapshot} outputs, and the job has {job} tasks for them: each output needs its own"
     )]
     Outputs {
-        /// The operator that writes them.
+        /// The operator that writes the outputs.
         name: String,
-        /// The number of its tasks.
+        /// The number of the operator's tasks in the job.
         job: u32,
         /// The number of outputs in the snapshot.
         snapshot: u32,
@@ -114,7 +114,7 @@ pub enum RestoreError {
         operator: String,
         /// The path to the field. It begins with `key`, `value`, `record` or `cursor`.
         field: String,
-        /// The difference.
+        /// How the stored type differs from the current one.
         reason: String,
     },
 }

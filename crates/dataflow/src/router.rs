@@ -47,11 +47,11 @@ impl Owners {
 
 /// How records are distributed to the tasks of the next operator.
 pub(crate) enum Partitioning<T> {
-    /// To the task of the same number.
+    /// Sends to the downstream task with the same subtask index.
     Forward,
     /// Round-robin, by batches.
     Rebalance,
-    /// By the key's group.
+    /// Sends each record to the task that owns its key group.
     Hash(KeyPartitioner<T>),
 }
 
@@ -73,9 +73,9 @@ pub(crate) struct Router<T> {
 /// One downstream operator.
 pub(crate) struct Edge<T> {
     spread: Partitioning<T>,
-    /// The first of its channels, which are consecutive.
+    /// The first of the downstream operator's channels, which are consecutive.
     first: Channel,
-    /// The number of its tasks.
+    /// The number of the downstream operator's tasks.
     tasks: u32,
     /// For round-robin: the next task.
     turn: usize,

@@ -9,7 +9,7 @@ use crate::{Message, Record, RestoreError, TaskError, Time};
 
 /// A source of a stream, read by one task.
 pub trait Source: Send {
-    /// The type of its records.
+    /// The type of the source's records.
     type Item;
 
     /// Appends the next records, at most `max`. Returns `Emitted` if there were any.
@@ -24,8 +24,8 @@ pub trait Source: Send {
     /// may change.
     fn cursor(&self) -> Vec<u8>;
 
-    /// The name of the format of its cursors, which snapshots record. A cursor is refused if it was
-    /// stored with another name.
+    /// The name of the format of the source's cursors, which snapshots record. A cursor is refused
+    /// if it was stored with another name.
     fn cursor_format(&self) -> Option<&str> {
         None
     }

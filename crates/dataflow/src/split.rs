@@ -18,14 +18,14 @@ pub(crate) struct Limits {
 /// A part of the source with its own order of records.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Split {
-    /// The time of its latest record, if there was one.
+    /// The time of the split's latest record, if there was one.
     pub(crate) latest: Option<Time>,
-    /// When its last record arrived, or when the operator began to wait for it.
+    /// When the split's last record arrived, or when the operator began to wait for it.
     pub(crate) last_record_at: Option<Time>,
     pub(crate) idle: bool,
-    /// The times of its last records, if these were ahead of the clock.
+    /// The times of the split's last records, if these were ahead of the clock.
     pub(crate) ahead: Vec<Time>,
-    /// When its last record was read, also by an earlier run.
+    /// When the split's last record was read, also by an earlier run.
     pub(crate) read_at: Option<Time>,
     /// The records since an unconfirmed jump: their times, and when they were read.
     pub(crate) unconfirmed: VecDeque<(Time, Time)>,

@@ -21,7 +21,8 @@ pub(crate) type Head<T> =
 /// one task.
 pub struct Stream<T> {
     pub(crate) program: Program,
-    /// One, or for a union one for each of its streams: later operators run in the tasks of all.
+    /// One vertex, or for a union one for each of its streams: later operators run in the tasks of
+    /// all.
     open_vertices: Vec<OpenVertex<T>>,
 }
 
@@ -31,7 +32,7 @@ pub(crate) struct OpenVertex<T> {
     pub(crate) name: String,
     pub(crate) tasks: u32,
     pub(crate) inputs: Vec<Input>,
-    /// Whether they have keyed state.
+    /// Whether the tasks have keyed state.
     pub(crate) keeps: bool,
     pub(crate) head: Head<T>,
 }
@@ -154,7 +155,7 @@ impl<T: Record> Stream<T> {
     /// Like [`event_time`](Self::event_time), but a task or split without records for `idle_after`
     /// does not hold up event time: its later records may be late. This time is that of the
     /// runtime: milliseconds under `Continuous` and `Processes`, steps under
-    /// [`Local`](crate::Local). In small batches and replicas nothing is idle.
+    /// [`Local`](crate::Local). In micro-batches and replicas nothing is idle.
     #[must_use]
     pub fn event_time_with_idleness(
         self,

@@ -38,7 +38,7 @@ pub struct Task {
 /// For a source: the result of its last read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Source {
-    /// The task has none.
+    /// The task has no source.
     None,
     Reads,
     Ended,
@@ -47,11 +47,11 @@ enum Source {
 /// An event of a task.
 #[derive(Debug)]
 pub enum TaskEvent {
-    /// Its part of a snapshot is complete, and can be written.
+    /// The task's part of a snapshot is complete, and can be written.
     Captured(Capture),
-    /// It does not contribute to this snapshot.
+    /// The task does not contribute to this snapshot.
     Declined(SnapshotId),
-    /// Its inputs have ended, and all its output was sent or committed, except for the last
+    /// The task's inputs have ended, and all its output was sent or committed, except for the last
     /// snapshot.
     Finished,
 }
@@ -59,28 +59,28 @@ pub enum TaskEvent {
 /// A task's part of a snapshot, before it is serialized.
 #[derive(Debug)]
 pub struct Capture {
-    /// The snapshot.
+    /// The snapshot that the capture belongs to.
     pub id: SnapshotId,
-    /// The task.
+    /// The captured task.
     pub task: TaskId,
-    /// Its key groups.
+    /// The key groups that the task owns.
     pub groups: std::ops::Range<u32>,
-    /// The position of its source, or its watermark.
+    /// The position of the task's source, or its watermark.
     pub cursor: Vec<u8>,
-    /// The prepared output of its sink.
+    /// The prepared output of the task's sink.
     pub transactions: Vec<u8>,
-    /// Its keyed state.
+    /// The task's keyed state, if any.
     pub state: Option<Written>,
-    /// The messages in its channels.
+    /// The in-flight messages recorded in the task's channels.
     pub channels: Vec<(ChannelPlace, Message)>,
 }
 
 /// An incomplete capture.
 struct Parts {
     capture: Capture,
-    /// Its channels are still recorded.
+    /// In-flight messages are still being recorded.
     records: bool,
-    /// Its keyed state is still being written.
+    /// The task's keyed state is still being written.
     writes: bool,
 }
 
@@ -227,9 +227,9 @@ impl Task {
         Ok(said)
     }
 
-    /// Reads its source once, in agreement with the other replicas: exactly `count` records, or, if
-    /// this replica is the first, all available ones. Returns their number, or `None` if there are
-    /// none now; 0 is the end.
+    /// Reads the task's source once, in agreement with the other replicas: exactly `count` records,
+    /// or, if this replica is the first, all available ones. Returns their number, or `None` if
+    /// there are none now; 0 is the end.
     ///
     /// # Errors
     ///
@@ -264,7 +264,7 @@ impl Task {
         Ok(poll != Poll::Idle)
     }
 
-    /// Whether it has a source that may have more records.
+    /// Whether the task has a source that may have more records.
     #[must_use]
     pub fn reads(&self) -> bool {
         self.source == Source::Reads
@@ -278,7 +278,7 @@ impl Task {
         self.source != Source::Reads && forward.all(|(from, _)| self.process.has_ended(from))
     }
 
-    /// Whether it has sent the end markers of its outputs.
+    /// Whether the task has sent the end markers of its outputs.
     #[must_use]
     pub fn is_finished(&self) -> bool {
         self.finished
@@ -348,18 +348,18 @@ impl Task {
         self.body.finish()
     }
 
-    /// Sets how many increments of its keyed state may build on each other before all of it is
-    /// written again. The default is 0.
+    /// Sets how many increments of the task's keyed state may build on each other before all of it
+    /// is written again. The default is 0.
     pub fn set_increments_max(&mut self, increments_max: usize) {
         self.increments_max = increments_max;
     }
 
-    /// The base of its state's increments is lost: the next snapshot will contain all of it.
+    /// The base of the keyed state's increments is lost: the next snapshot will contain all of it.
     pub fn rebase(&mut self) {
         self.base = None;
     }
 
-    /// Whether it has keyed state to write.
+    /// Whether the task has keyed state to write.
     #[must_use]
     pub fn is_saving(&self) -> bool {
         self.captured.values().any(|parts| parts.writes)
@@ -429,13 +429,13 @@ impl Task {
         self.process.has_ended(from)
     }
 
-    /// The number of captures of its state.
+    /// The number of captures of the task's state.
     #[must_use]
     pub fn captures(&self) -> u64 {
         self.captures
     }
 
-    /// Whether it is stopped until a snapshot of the stopped world is complete.
+    /// Whether the task is paused until a stop-the-world snapshot is complete.
     #[must_use]
     pub fn is_stopped(&self) -> bool {
         self.process.stopped().is_some()

@@ -1,9 +1,9 @@
 //! Streams over TCP: received lines are stored in a log before they count, and sinks send each
-//! piece with its offset in the output.
+//! chunk with its offset in the output.
 //!
-//! A sink's connection carries pieces: an offset (8 bytes), a length (4 bytes), and the bytes for
+//! A sink's connection carries chunks: an offset (8 bytes), a length (4 bytes), and the bytes for
 //! that offset; a length of 0 truncates the output there. The answer to each is the new length of
-//! the output (8 bytes), once that is durable, or 0 if the piece is rejected. All numbers are
+//! the output (8 bytes), once that is durable, or 0 if the chunk is rejected. All numbers are
 //! little-endian.
 
 mod lines;
@@ -23,5 +23,5 @@ fn is_temporary(error: &io::Error) -> bool {
 }
 
 const HEADER: usize = 8 + 4;
-/// Maximum length of a piece, and of a plain line.
+/// Maximum length of a chunk, and of a plain line.
 const PIECE_MAX: usize = 1 << 20;

@@ -81,7 +81,8 @@ impl<U> Context<'_, U> {
 /// The state of a key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct TimedState<V> {
-    /// Sorted. Timers that were set after all sources had ended are later by [`AT_END`].
+    /// The key's timers, sorted. Timers that were set after all sources had ended are later by
+    /// [`AT_END`].
     timers: Vec<Time>,
     value: V,
 }

@@ -176,7 +176,7 @@ mod tests {
         let mut after = Watermarks::new(2);
         after.restore(&bytes).unwrap();
         assert!(after.advance(1, 30).eq([25]));
-        // From two tasks that had the same inputs, and from an older release.
+        // Restore watermarks from two tasks that had the same inputs, and from an older release.
         assert!(restored(2, &[25, 5, 25, 5]).advance(1, 30).eq([25]));
         assert!(restored(2, &[5]).advance(1, 30).eq(NOTHING));
         assert!(restored(3, &[5, 7]).advance(1, 30).eq(NOTHING));

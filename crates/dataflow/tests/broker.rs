@@ -1,4 +1,4 @@
-//! Special conditions of a topic: ends of transactions, retention, compression, and forbidden
+//! Special conditions of a topic: transaction markers, retention, compression, and forbidden
 //! groups.
 #![cfg(feature = "kafka")]
 
@@ -41,7 +41,7 @@ impl Broker {
         Self { client, config }
     }
 
-    /// Writes these messages as one transaction; the offset of its end follows them.
+    /// Writes these messages as one transaction; its commit marker follows them.
     fn transaction(&self, texts: &[&str]) {
         let mut config = self.config.clone();
         config.set("transactional.id", "writer");
@@ -143,7 +143,7 @@ fn bounded_read_stops_at_end_offset() {
     broker.transaction(&["d"]);
     first.extend(read_until(&mut whole, Poll::Ended).unwrap());
     assert_eq!(first, ["a", "b", "c"]);
-    // It continues in the next run, and the other one does not.
+    // A `so_far` source reads the new messages in the next run; an `of` source does not.
     let lines = read_until(&mut so_far, Poll::Ended).unwrap();
     assert_eq!(lines, ["a", "b", "c", "d"]);
     broker.transaction(&["e"]);

@@ -158,17 +158,17 @@ fn uniform_clock_skew_drops_no_records() {
 #[test]
 fn watermark_advances_while_source_is_idle() {
     let (clock, output, left_out) = (Clock::default(), Shared::default(), LeftOut::default());
-    // Its records are older than the clock, like those of a log that is read later.
+    // The source's records are older than the clock, like those of a log that is read later.
     let source = Live::new(&clock, &[(1_000, 1), (1_001, 2)], 1_007);
     let timing = || held_to(&clock, &left_out).advance_when_idle(2);
     let mut storage = MemoryStorage::default();
     let first = job(&source, Some(timing()), &output);
     assert_eq!(run(&first, &output, &mut storage), "");
-    // Its position is in the snapshot.
+    // The second run resumes from the snapshot of the first.
     let longer = Live::new(&clock, &[(1_000, 1), (1_001, 2)], 1_100);
     let second = job(&longer, Some(timing()), &output);
     assert_eq!(run(&second, &output, &mut storage), "0:2 ");
-    // Without that, event time waits for the next record.
+    // Without `advance_when_idle`, event time waits for the next record.
     let (output, source) = (Shared::default(), Live::new(&clock, &[(1_000, 1)], 1_100));
     let third = job(&source, Some(held_to(&clock, &left_out)), &output);
     assert_eq!(run(&third, &output, &mut MemoryStorage::default()), "");
@@ -211,7 +211,7 @@ fn a_run_that_pauses_leaves_windows_open() {
 
 #[test]
 fn refuted_jumps_do_not_close_windows() {
-    // In an old log, at its beginning, and ahead of the clock.
+    // Jumps occur in an old log, at its beginning, and ahead of the clock.
     for (now, position, burst) in [(500, 5, 1), (500, 0, 3), (30, 5, 40)] {
         let (clock, output, left_out) = (Clock::default(), Shared::default(), LeftOut::default());
         let mut records: Vec<_> = (0..25).map(|time| (now, time)).collect();

@@ -1,4 +1,4 @@
-//! The same job under the other runtimes: small batches on datasets, and replicated operators.
+//! The same job under the other runtimes: micro-batches on RDDs, and replicated operators.
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -19,7 +19,7 @@ fn job(output: &Shared) -> Job {
     stopping(output, NUMBERS, &Stopper::default())
 }
 
-/// The same job, which is stopped when it reaches this number.
+/// Like `job`, but the run is stopped when it reaches this number.
 fn stopping(output: &Shared, at: u64, stopper: &Stopper) -> Job {
     let (output, stopper) = (output.clone(), stopper.clone());
     let program = Program::new(KeyGroups::new(16).expect("allowed"));

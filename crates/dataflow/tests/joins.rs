@@ -140,7 +140,7 @@ fn union_merges_and_fork_duplicates_records() {
         let [one, two, three, four] = sinks;
         odd.rebalance("write odd", 1)
             .sink(move |_| one.clone(), line);
-        // Its outputs are tasks of their own, as many as the first stream has.
+        // The union's outputs are tasks of their own, as many as the first stream has.
         even.sink(move |_| two.clone(), line);
         // A diamond: both paths lead to the same tasks.
         let (a, b) = copy.rebalance("meet", 1).fork("again");

@@ -36,7 +36,7 @@ impl Log {
         file.write_all(text.as_bytes()).unwrap();
     }
 
-    /// The default behaviour of `logrotate`.
+    /// Rotates the log by renaming it, as `logrotate` does by default.
     fn rename(&self, more: &str) {
         fs::rename(&self.path, self.old(more)).unwrap();
     }
@@ -165,7 +165,7 @@ fn a_log_in_utf16_is_followed() {
     }
 }
 
-/// A line feed may still come after a bar of progress, but not in a file that is at its end.
+/// A line feed may still come after a progress bar, but not in a file that is at its end.
 #[test]
 fn lines_may_end_in_carriage_returns_alone() {
     let log = Log::new(b"one\rtwo\r");
@@ -193,7 +193,7 @@ fn gzip(path: &Path) {
     fs::remove_file(path).unwrap();
 }
 
-/// As `logrotate` does with `compress`: the file that is read is packed, too.
+/// As `logrotate` does with `compress`: the file that is read is compressed, too.
 #[test]
 fn compressed_rotations_are_read_in_order() {
     let log = Log::new(b"a1\na2\n");
@@ -351,7 +351,7 @@ fn truncated_log_fails_by_default() {
     let log = Log::new(b"a1\na2\na3\n");
     let mut lines = Lines::follow(&log.path);
     assert_eq!(read(&mut lines).unwrap().len(), 3);
-    // It has its old length again when it is next checked.
+    // The truncated file has its old length again when it is next checked.
     File::create(&log.path).unwrap();
     log.append("b1\nb2\nb3\nb4\n");
     let mut restarted = again(&lines, &log.path);

@@ -160,7 +160,7 @@ fn output_is_exactly_once_after_any_process_loss() {
     }
 }
 
-/// Each process has its own folder. The state on the disk of a lost process is restored from the
+/// Each process has its own directory. The state on the disk of a lost process is restored from the
 /// snapshot.
 #[cfg(feature = "fjall")]
 #[test]

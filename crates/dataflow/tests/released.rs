@@ -62,7 +62,7 @@ fn job_resumes_from_released_snapshot() {
     assert_eq!(lines(&outputs), lines(&whole));
 }
 
-/// It does not name its operators, so the state cannot be assigned to others.
+/// The released snapshot does not name its operators, so the state cannot be assigned to others.
 #[test]
 fn different_job_rejects_released_snapshot() {
     let (mut storage, [output, _]) = released();

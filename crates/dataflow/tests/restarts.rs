@@ -1,5 +1,5 @@
-//! Jobs that are started in folders with unrelated files, with damaged snapshots, and after changes
-//! of the program.
+//! Jobs that are started in directories with unrelated files, with damaged snapshots, and after
+//! changes of the program.
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::fs;
@@ -297,7 +297,7 @@ fn modified_output_fails_restore() {
         let error = run.expect_err("this is not the output");
         error.source().expect("a cause").to_string()
     };
-    // Another folder for snapshots: the job does not know this file.
+    // Another directory for snapshots: the job does not know this file.
     let why = text(place.run_in(&counts(&place, 80), "others"));
     assert!(why.contains("did not write"), "{why}");
     assert_eq!(place.output(), expected(50));

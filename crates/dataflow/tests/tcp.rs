@@ -100,7 +100,7 @@ fn delivery_is_exactly_once_across_peer_crashes() {
             let enough = || length(&output) > all * third / 3;
             run_until(&receiver, folder.path(), "receiver", enough);
         }
-        // A job that restarts sends its last piece again.
+        // A job that restarts sends its last chunk again.
         let enough = || length(&output) >= all && sent.is_finished();
         run_until(&receiver, folder.path(), "receiver", enough);
         assert_eq!(sent.join().expect("no panic"), Ended::Finished);

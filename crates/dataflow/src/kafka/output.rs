@@ -68,8 +68,8 @@ impl KafkaOutput {
         Ok((producer, self.length()?))
     }
 
-    /// The end of the last committed line. The ends of transactions may follow it, and aborted
-    /// messages. `None` if the broker has deleted all messages.
+    /// The end of the last committed line. Transaction markers and aborted messages may follow it.
+    /// `None` if the broker has deleted all messages.
     fn length(&self) -> KafkaResult<Option<u64>> {
         let mut config = self.config.clone();
         use_group(&mut config);

@@ -31,7 +31,7 @@ pub struct KafkaTopic<F> {
     skip_deleted: bool,
     decode: F,
     places: BTreeMap<i32, Place>,
-    /// The offsets come from a release that did not count the ends of transactions.
+    /// The offsets come from a release that did not count transaction markers.
     are_old: bool,
     reader: Option<Reader>,
     /// The partition that was read last.
@@ -41,9 +41,9 @@ pub struct KafkaTopic<F> {
 /// The point up to which a topic is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Until {
-    /// To its end at the start of the job.
+    /// Up to the topic's end offsets at the start of the job.
     End,
-    /// To its end at the time when it is opened.
+    /// Up to the topic's end offsets at the time when it is opened.
     Now,
     Stopped,
 }
@@ -57,7 +57,8 @@ struct Reader {
     turn: usize,
     /// Partitions from which nothing has arrived yet, and whether they had messages.
     silent: BTreeMap<i32, bool>,
-    /// Time limit for them: an empty queue does not mean that a partition has no messages.
+    /// Deadline for partitions from which nothing has arrived yet: an empty queue does not mean
+    /// that a partition has no messages.
     until: Instant,
     /// Partitions that were read to their current ends, if the read stops there.
     done: BTreeSet<i32>,
@@ -325,7 +326,7 @@ impl<F> fmt::Debug for KafkaTopic<F> {
     }
 }
 
-/// The next offset of a partition, after the messages and ends of transactions that were taken from
+/// The next offset of a partition, after the messages and transaction markers that were taken from
 /// its queue.
 fn position(consumer: &BaseConsumer, topic: &str, partition: i32) -> KafkaResult<i64> {
     let positions = consumer.position()?;
@@ -359,8 +360,8 @@ const OWN_CONFIG: &[(&str, &str)] = &[
     ("auto.offset.reset", "error"),
 ];
 
-/// Marks a cursor whose offsets count the ends of transactions, too. Cursors of earlier releases
-/// lack this byte.
+/// Marks a cursor whose offsets count transaction markers, too. Cursors of earlier releases lack
+/// this byte.
 const COUNTS_ENDS: u8 = 1;
 
 /// How long a read waits for one partition before it tries the next.

@@ -151,7 +151,7 @@ fn sorted<K: Ord>(files: &[(&Age, Written)], key: impl Fn(usize) -> K) -> Vec<us
 #[derive(Clone, Copy, Debug)]
 struct Number {
     value: u64,
-    /// 0 for a month's name.
+    /// The number of digits; 0 for a month's name.
     digits: usize,
 }
 

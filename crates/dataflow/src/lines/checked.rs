@@ -21,7 +21,7 @@ pub(super) struct Checked {
 #[derive(Debug)]
 enum From {
     File(File),
-    /// The unpacked bytes, and the metadata of the packed file.
+    /// The decompressed bytes, and the metadata of the compressed file.
     #[cfg(feature = "unpack")]
     Packed(Box<super::compressed::Packed>, Metadata),
 }
@@ -43,7 +43,7 @@ impl Checked {
         }))
     }
 
-    /// As [`open`](Self::open), of a packed file. Positions count unpacked bytes.
+    /// Like [`open`](Self::open), for a compressed file. Positions count decompressed bytes.
     #[cfg(feature = "unpack")]
     pub(super) fn unpack(path: &Path, position: u64, seen: &[u8]) -> io::Result<Option<Self>> {
         let file = File::open(path)?;
@@ -60,7 +60,7 @@ impl Checked {
         }))
     }
 
-    /// Without the feature `unpack` no packed file can be opened.
+    /// Without the feature `unpack` no compressed file can be opened.
     #[cfg(not(feature = "unpack"))]
     pub(super) fn unpack(_path: &Path, _position: u64, _seen: &[u8]) -> io::Result<Option<Self>> {
         Ok(None)

@@ -1,4 +1,4 @@
-//! Old files of a log that were packed after their rotation, unpacked while they are read.
+//! Old files of a log that were compressed after their rotation, decompressed while they are read.
 
 use std::fs::File;
 use std::io::{self, Cursor, Read};
@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 
 use plain_lines::{HEAD_BYTES, Unpacked};
 
-/// The unpacked bytes of a file, from some position on.
+/// The decompressed bytes of a file, from some position on.
 #[derive(Debug)]
 pub(super) struct Packed {
     head: Vec<u8>,
@@ -15,7 +15,7 @@ pub(super) struct Packed {
 }
 
 impl Packed {
-    /// Unpacks `file` up to `position`. Also returns the last `before` bytes in front of that.
+    /// Decompresses `file` up to `position`. Also returns the last `before` bytes in front of that.
     pub(super) fn open(file: File, position: u64, before: usize) -> io::Result<(Self, Vec<u8>)> {
         let mut from = Unpacked::new(file);
         let mut head = Vec::new();

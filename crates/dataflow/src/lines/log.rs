@@ -23,7 +23,7 @@ pub(super) enum Until {
     Now,
     /// Like `Now`, including a last line without an ending.
     Complete,
-    /// Without end.
+    /// Follows the log until the job is stopped.
     Stopped,
 }
 
@@ -45,7 +45,7 @@ pub(super) struct Log {
     format: Format,
     /// The start of the next line, in the file that is read.
     offset: u64,
-    /// The last bytes before that, which identify the file.
+    /// The last bytes before `offset`, which identify the file.
     seen: Vec<u8>,
     /// The last line returned, or the beginning of the next one.
     line: Vec<u8>,
@@ -185,7 +185,7 @@ impl Log {
                 continue;
             }
             if !self.line.is_empty() {
-                // No writer will complete it any more.
+                // No writer will complete the line any more.
                 return Ok(Some(self.give()));
             }
             self.reader = Some(self.successor()?);
@@ -303,7 +303,7 @@ impl Log {
                 .find_map(|path| self.try_open(&path));
         }
         if found.is_none() {
-            // The newest packed file probably has the last lines.
+            // The newest compressed file probably has the last lines.
             let mut newest = packed.iter().rev().filter(|old| old.can_be_read());
             found = newest.find_map(|old| self.try_unpack(old));
         }
@@ -378,7 +378,8 @@ impl Log {
         }
     }
 
-    /// The packed copy that was made of the file that is read: its lines must not be read again.
+    /// The compressed copy that was made of the file that is read: its lines must not be read
+    /// again.
     fn packed_since(&self, all: &[Old], own: &Metadata) -> Option<Metadata> {
         if self.offset == 0 || all.iter().any(|old| is_same(&old.metadata, own)) {
             return None;

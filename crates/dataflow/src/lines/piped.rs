@@ -21,7 +21,7 @@ pub struct PipedLines {
     chunks: Receiver<io::Result<Vec<u8>>>,
     /// Bytes that were received and not returned yet.
     bytes: Vec<u8>,
-    /// The number of these bytes that were returned.
+    /// The number of buffered bytes that were returned.
     given: usize,
     /// The format of the text, once it is detected.
     format: Option<Format>,
@@ -35,7 +35,7 @@ pub struct PipedLines {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Place {
     position: u64,
-    /// The first bytes.
+    /// The first bytes of the text, which identify it.
     head: Vec<u8>,
 }
 

@@ -13,22 +13,22 @@ use super::age::{Age, NamePosition, age, order};
 pub(super) struct Old {
     pub(super) path: PathBuf,
     pub(super) metadata: Metadata,
-    /// The additional part of its name, and its position.
+    /// The rotation number or date in the file's name, and its position.
     age: Age,
     place: NamePosition,
-    /// Whether its rank among files with such names is known.
+    /// Whether the file's rank among files with such names is known.
     is_ordered: bool,
 }
 
 impl Old {
-    /// The command that decompresses it, if it is compressed.
+    /// The command that decompresses the file, if it is compressed.
     pub(super) fn unpack(&self) -> Option<&'static str> {
         let name = self.path.to_str()?;
         let packed = PACKED.iter().find(|(end, _)| name.ends_with(end));
         packed.map(|(_, unpack)| *unpack)
     }
 
-    /// Whether this file is packed in a format that is unpacked here.
+    /// Whether this file is compressed in a format that this crate can read.
     pub(super) fn can_be_read(&self) -> bool {
         let unpack = self.unpack();
         cfg!(feature = "unpack") && unpack.is_some_and(|unpack| UNPACKED.contains(&unpack))
@@ -98,8 +98,8 @@ fn sort(all: &mut [Old], log: Option<(i64, i64)>) {
     }
 }
 
-/// Other files in the same folder. Files that disappear meanwhile are skipped, and so is everything
-/// that is not a file.
+/// Other files in the same directory. Files that disappear meanwhile are skipped, and so is
+/// everything that is not a file.
 pub(super) fn siblings(path: &Path) -> io::Result<Vec<(PathBuf, Metadata)>> {
     let folder = path
         .parent()
@@ -142,7 +142,7 @@ pub(super) fn log_of(old: &Path) -> io::Result<PathBuf> {
 #[derive(Debug)]
 pub(super) enum Next {
     Old(Box<Old>),
-    /// The log itself.
+    /// The current, unrotated log file.
     Log,
     /// Probably the log itself: the current name of the file does not tell.
     Unknown,
@@ -196,7 +196,7 @@ const PACKED: [(&str, &str); 8] = [
     (".zip", "unzip"),
 ];
 
-/// The commands for the formats that are unpacked here.
+/// The commands for the formats that this crate can decompress.
 const UNPACKED: [&str; 3] = ["gunzip", "unxz", "unzstd"];
 
 #[cfg(test)]

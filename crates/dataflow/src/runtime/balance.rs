@@ -5,9 +5,9 @@
 pub(super) struct Load {
     pub(super) operator: u32,
     pub(super) worker: usize,
-    /// Messages taken, or reads of its source.
+    /// Messages taken, or reads of the task's source.
     pub(super) steps: u64,
-    /// Their total duration.
+    /// The total duration of the steps, in nanoseconds.
     pub(super) nanos: u64,
 }
 
@@ -87,7 +87,8 @@ impl Balance {
                 // Small differences are random, or caused by neighbours on the same processor.
                 if times < SLOW { 1.0 } else { times }
             } else {
-                // It may have recovered, but trying that too often costs more than it gains.
+                // A slow worker may have recovered, but trying that too often costs more than it
+                // gains.
                 1.0 + (*slowness - 1.0) * FORGET
             };
         }
@@ -111,9 +112,9 @@ fn usual(loads: &[Load], of: &Load) -> f64 {
 
 /// A worker that takes this many times as long counts as slow.
 const SLOW: f64 = 2.0;
-/// The part of a worker's slowness that remains after a snapshot without tasks.
+/// The fraction of a worker's slowness that remains after a snapshot without tasks.
 const FORGET: f64 = 0.9;
-/// Tasks are moved if the busiest worker's work drops below this part.
+/// Tasks are moved if the busiest worker's work drops below this fraction.
 const WORTH: f64 = 0.75;
 
 #[cfg(test)]

@@ -14,15 +14,15 @@ use crate::{Message, TaskError};
 /// The end or ends of a channel in this process.
 #[derive(Debug)]
 pub(super) enum Pipe {
-    /// Between threads.
+    /// A channel between two threads of this process.
     Ring(Ring),
-    /// To another process.
+    /// The sending end of a channel to another process.
     #[cfg(feature = "processes")]
     Outgoing(Mutex<Outgoing>),
-    /// From another process.
+    /// The receiving end of a channel from another process.
     #[cfg(feature = "processes")]
     Incoming(Mutex<Incoming>),
-    /// Between other processes.
+    /// A channel with neither end in this process.
     #[cfg(feature = "processes")]
     Elsewhere,
 }

@@ -46,11 +46,11 @@ pub struct Continuous {
 /// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// How it ended.
+    /// How the run ended.
     pub ended: Ended,
-    /// The snapshot from which it resumed.
+    /// The snapshot from which the run resumed.
     pub restored: Option<SnapshotId>,
-    /// The time to find and load that.
+    /// The time to find and load the snapshot.
     pub restore: Duration,
     /// Number of damaged snapshots that were skipped.
     pub skipped: usize,
@@ -129,7 +129,7 @@ impl Continuous {
         Ok(Found { began, recovered })
     }
 
-    /// The tasks of a job that belong to this process, with their places.
+    /// The tasks of a job that belong to this process, with their indices.
     pub(super) fn tasks(
         &self,
         job: &Job,
@@ -216,8 +216,8 @@ impl Found {
         Ok(())
     }
 
-    /// Creates the coordinator that continues from there, and the report so far. Called when all
-    /// tasks are restored.
+    /// Creates the coordinator that continues from the recovered snapshot, and the report so far.
+    /// Called when all tasks are restored.
     pub(super) fn begin(self, schedule: Schedule, job: &Job) -> (Coordinator, Report) {
         let report = Report {
             restored: self.manifest().map(|found| SnapshotId(found.id)),

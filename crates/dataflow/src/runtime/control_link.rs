@@ -26,7 +26,7 @@ pub(super) struct Hello {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Purpose {
-    /// Carries orders for this process, and its answers.
+    /// Carries commands for this process, and its answers.
     Orders(usize),
     /// Carries the records of this link.
     Records(usize),
@@ -61,7 +61,7 @@ pub(super) enum FollowerMessage {
     Counted(u64, Option<Counts>),
     Paused(Duration),
     Failed(String),
-    /// The last message.
+    /// The last message before the connection closes.
     Bye,
 }
 
@@ -131,7 +131,7 @@ impl ControlLink {
 
     /// Closes the connection, which ends all pending reads on it.
     pub(super) fn shutdown(&self) {
-        // It may be closed already.
+        // The socket may be closed already.
         _ = self.stream.shutdown(std::net::Shutdown::Both);
     }
 

@@ -27,13 +27,13 @@ pub struct Durable {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DurableReport {
-    /// How it ended.
+    /// How the run ended.
     pub ended: Ended,
-    /// Whether it resumed from data of an earlier run.
+    /// Whether the run resumed from data of an earlier run.
     pub restored: bool,
     /// Number of steps written.
     pub steps: u64,
-    /// Their total size in bytes.
+    /// The total size of the written steps in bytes.
     pub bytes: u64,
 }
 
@@ -147,7 +147,7 @@ struct Run<'a> {
     began: Instant,
 }
 
-/// Ends the other workers if one ends without an order, for any reason.
+/// Stops the other workers when one exits, for any reason.
 struct AbortGuard<'a>(&'a AtomicBool);
 
 impl Drop for AbortGuard<'_> {

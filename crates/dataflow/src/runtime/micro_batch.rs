@@ -1,4 +1,4 @@
-//! Small batches on `rdd` (Zaharia et al. 2013, discretized streams): state is extracted from the
+//! Micro-batches on `rdd` (Zaharia et al. 2013, discretized streams): state is extracted from the
 //! tasks and passed from batch to batch as data, so that a lost or slow task can simply be run
 //! again.
 
@@ -15,7 +15,7 @@ use crate::operators::notes;
 use crate::watermarks::for_inputs;
 use crate::{Message, TaskError, recovery};
 
-/// Runs a job in small batches.
+/// Runs a job in micro-batches.
 #[derive(Clone, Debug)]
 pub struct MicroBatch {
     /// The executor of the tasks.
@@ -29,11 +29,11 @@ pub struct MicroBatch {
 /// The result of a run.
 #[derive(Clone, Debug)]
 pub struct BatchReport {
-    /// How it ended.
+    /// How the run ended.
     pub ended: Ended,
-    /// The snapshot from which it resumed.
+    /// The snapshot from which the run resumed.
     pub restored: Option<SnapshotId>,
-    /// The time to find and load that.
+    /// The time to find and load the snapshot.
     pub restore: Duration,
     /// The time to compute each batch and to make it durable.
     pub batches: Vec<Duration>,

@@ -92,7 +92,7 @@ impl Processes {
         mut storage: AnyStorage<'_>,
     ) -> Result<Report, TaskError> {
         let Rendezvous { job, stopper, .. } = *meeting;
-        // The first process holds the lock for all of them.
+        // The first process holds the lock for all processes.
         let _lock = storage.lock_for_job().map_err(recovery::failed)?;
         let found = self.continuous.recover(job, &storage)?;
         let mut lines = meeting.gather()?;
@@ -309,7 +309,7 @@ impl Rendezvous<'_> {
     }
 }
 
-/// A process that executes the orders of the first one.
+/// A process that executes the commands of the coordinating process.
 struct Follower<'a> {
     pool: ThreadPool,
     sender: &'a mut ControlLink,
@@ -355,7 +355,7 @@ impl Follower<'_> {
     }
 }
 
-/// Forwards orders to another process.
+/// Forwards commands to another process.
 fn forward_to_follower(mut line: ControlLink, orders: &Receiver<Command>) {
     loop {
         let told = match orders.recv_timeout(HEARTBEAT_INTERVAL) {
@@ -364,7 +364,7 @@ fn forward_to_follower(mut line: ControlLink, orders: &Receiver<Command>) {
             Err(RecvTimeoutError::Disconnected) => return,
         };
         if line.send(&told).is_err() {
-            // The thread that reads from it detects the error as well.
+            // The thread that reads from the connection detects the error as well.
             return;
         }
     }

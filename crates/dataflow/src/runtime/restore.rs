@@ -12,7 +12,7 @@ use crate::recovery::fitted;
 use crate::task::Task;
 use crate::{Job, TaskError};
 
-/// The tasks in `here`, with their places. Only one thread at a time reads files.
+/// The tasks in `here`, with their indices. Only one thread at a time reads files.
 pub(super) fn restored<S: Storage + Send>(
     job: &Job,
     options: &Options,

@@ -66,13 +66,13 @@ pub(super) struct Stage<'a> {
     id: TaskId,
     body: Box<dyn Body>,
     emitter: Emitter,
-    /// Number of received messages, by input.
+    /// Number of received messages, by input channel.
     taken: Vec<u64>,
     ended: Vec<bool>,
     /// For a source: it may have more records.
     reads: bool,
     finished: bool,
-    /// The number of its next step.
+    /// The number of the task's next step.
     number: u64,
     /// The index of the latest base step (full state); `None` if the next step must be one.
     base: Option<u64>,
@@ -230,7 +230,7 @@ impl<'a> Stage<'a> {
         let mut captured = self.body.capture(id)?;
         let mut state = Vec::new();
         if let Some(keyed) = self.body.state() {
-            // Each step builds on the one before; this is that one's number as a snapshot.
+            // Each step builds on the previous one, whose number serves as the base snapshot's ID.
             let builds = keyed.capture(id, base.map(|_| SnapshotId(number)))?;
             base = base.filter(|_| builds);
             let written = keyed.write(usize::MAX).into_iter();

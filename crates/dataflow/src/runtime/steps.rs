@@ -21,9 +21,9 @@ pub(super) struct Step {
     pub(super) base: Option<Vec<u8>>,
     /// By input: number of messages that the task has received since the job began.
     pub(super) taken: Vec<u64>,
-    /// The position of its source, or its watermark.
+    /// The position of the task's source, or its watermark.
     pub(super) cursor: Vec<u8>,
-    /// The output that its sink writes after this step.
+    /// The output that the task's sink writes after this step.
     pub(super) transactions: Vec<u8>,
     /// Files of keyed state: all of it, or the changes.
     pub(super) state: Vec<Vec<u8>>,
@@ -32,7 +32,7 @@ pub(super) struct Step {
 }
 
 impl Step {
-    /// Its bytes: `DFST`, the version, postcard's encoding, and the XXH3 of all these in
+    /// Encodes the step: `DFST`, the version, postcard's encoding, and the XXH3 of all these in
     /// little-endian order.
     pub(super) fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = [MAGIC, &[VERSION], &to_bytes(self)[..]].concat();

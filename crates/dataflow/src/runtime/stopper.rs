@@ -24,6 +24,6 @@ impl Stopper {
 pub enum Ended {
     /// All sources have ended, and all results are committed.
     Finished,
-    /// It was stopped.
+    /// The run was stopped before its sources ended.
     Stopped,
 }

@@ -23,7 +23,7 @@ pub(super) struct ThreadPool {
     others: Vec<Sender<Command>>,
     writer_commands: Sender<WriterCommand>,
     statuses: Arc<Vec<WorkerStatus>>,
-    /// Number of orders sent to each worker.
+    /// Number of commands sent to each worker.
     ordered: u64,
     /// The steps and nanoseconds of each task at the last check.
     seen: Vec<(u64, u64)>,
@@ -32,7 +32,7 @@ pub(super) struct ThreadPool {
     job: Arc<Job>,
 }
 
-/// This process's share of a job: some tasks with their places, and the ends of channels, one for
+/// This process's share of a job: some tasks with their indices, and the ends of channels, one for
 /// each link.
 pub(super) struct Share {
     pub(super) job: Arc<Job>,
@@ -57,8 +57,8 @@ impl ThreadPool {
         let statuses: Arc<Vec<WorkerStatus>> =
             Arc::new((0..workers).map(|_| WorkerStatus::default()).collect());
         let pipes = Arc::new(pipes);
-        // Tasks with the same number are together, so that forwarded records stay with their
-        // worker.
+        // Tasks with the same subtask index share a worker, so that forwarded records stay with
+        // their worker.
         let mut worker_of = vec![NO_WORKER; job.tasks()];
         let mut parts: Vec<Vec<(usize, Task)>> = (0..workers).map(|_| Vec::new()).collect();
         let mut numbers: Vec<_> = tasks.iter().map(|(_, task)| task.id().subtask).collect();
@@ -139,7 +139,7 @@ impl ThreadPool {
         }
     }
 
-    /// Adds other processes that receive all orders.
+    /// Adds other processes that receive all commands.
     #[cfg(feature = "processes")]
     pub(super) fn add_remote_processes(&mut self, others: Vec<Sender<Command>>) {
         self.others = others;
@@ -184,7 +184,7 @@ impl ThreadPool {
         1 + self.others.len()
     }
 
-    /// Asks the other processes to report when they are idle, after all orders sent before.
+    /// Asks the other processes to report when they are idle, after all commands sent before.
     pub(super) fn ask(&self, round: u64) {
         for other in &self.others {
             // A process that has ended has already reported the reason.
@@ -192,8 +192,8 @@ impl ThreadPool {
         }
     }
 
-    /// The number of messages sent and received, if all workers have executed their orders and are
-    /// idle.
+    /// The number of messages sent and received, if all workers have executed their commands and
+    /// are idle.
     pub(super) fn idle_at(&self) -> Option<Counts> {
         let sum = |count: fn(&WorkerStatus) -> u64| self.statuses.iter().map(count).sum::<u64>();
         // Received messages first: a message that moves between the two reads then counts as in

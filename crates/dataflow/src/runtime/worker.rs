@@ -17,7 +17,7 @@ use super::termination::Counts;
 use crate::task::{Capture, Task, TaskEvent};
 use crate::{Job, TaskError, Time};
 
-/// Orders for workers, and for other processes.
+/// Commands for workers, and for other processes.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Command {
     Initiate(SnapshotId),
@@ -74,9 +74,9 @@ pub(super) struct WorkerStatus {
     /// Messages given to channels and taken from them.
     pub(super) sent: AtomicU64,
     pub(super) received: AtomicU64,
-    /// Number of executed orders.
+    /// Number of executed commands.
     pub(super) executed: AtomicU64,
-    /// Its last round moved no message, and none of its sources has more records.
+    /// The worker's last round moved no message, and none of its sources has more records.
     pub(super) idle: AtomicBool,
 }
 
@@ -115,10 +115,10 @@ pub(super) struct Worker {
     pub(super) own: usize,
     pub(super) placement: Arc<TaskPlacement>,
     pub(super) given: Receiver<(usize, Task)>,
-    /// Tasks that arrived before the corresponding order.
+    /// Tasks that arrived before the corresponding command.
     pub(super) early: Vec<(usize, Task)>,
-    /// A task that must arrive before any other order is executed: it has processed the orders so
-    /// far.
+    /// A task that must arrive before any other command is executed: it has processed the commands
+    /// so far.
     pub(super) awaited: Option<usize>,
     pub(super) orders: Receiver<Command>,
     pub(super) news: Sender<WorkerEvent>,
@@ -132,7 +132,7 @@ pub(super) struct Worker {
 
 impl Worker {
     pub(super) fn run(mut self) {
-        // Only this thread sets it.
+        // Only this thread sets the thread handle.
         _ = self.statuses[self.own].thread.set(thread::current());
         let news = self.news.clone();
         // After a panic, nothing of a worker is used except its channels.

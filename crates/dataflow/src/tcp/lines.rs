@@ -1,4 +1,4 @@
-//! The receiving end.
+//! The receiving end of a stream over TCP.
 
 use std::fs::File;
 use std::io;
@@ -13,7 +13,7 @@ use super::sender::Sender;
 use super::{HEADER, PIECE_MAX, is_temporary};
 use crate::{ByteLines, FileOutput, Lines, Output, Poll, Source, TaskError};
 
-/// Lines sent by others: in the pieces of [`TcpOutput`](super::TcpOutput) or, with
+/// Lines received over TCP: in the chunks of [`TcpOutput`](super::TcpOutput) or, with
 /// [`plain`](Self::plain), as text.
 ///
 /// They are first written to a log, which is synchronized before it is read, so that a job can
@@ -40,7 +40,7 @@ struct Receiver {
     plain: bool,
     /// Whether plain lines must be text.
     text: bool,
-    /// Invalid UTF-8 in them is replaced when they are read.
+    /// Invalid UTF-8 in plain lines is replaced when they are read.
     lossy: bool,
     path: PathBuf,
     log: FileOutput,

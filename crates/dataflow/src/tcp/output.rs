@@ -1,4 +1,4 @@
-//! The sending end.
+//! The sending end of a stream over TCP.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -11,7 +11,7 @@ use crate::Output;
 /// Sends the output of a sink to a receiver that stores it: [`TcpLines`](crate::TcpLines) of
 /// another job, for example.
 ///
-/// Each piece has its offset, and is confirmed when it is durable. Pieces that are sent again after
+/// Each chunk has its offset, and is confirmed when it is durable. Chunks that are sent again after
 /// a crash have the same offset, so they are stored once.
 #[derive(Debug)]
 pub struct TcpOutput {
@@ -29,7 +29,7 @@ impl TcpOutput {
         }
     }
 
-    /// Sends a piece, and retries until it is confirmed: the receiver may be restarting.
+    /// Sends a chunk, and retries until it is confirmed: the receiver may be restarting.
     fn send(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let until = Instant::now() + ACK_TIMEOUT;
         loop {
@@ -80,7 +80,7 @@ impl Output for TcpOutput {
 
     fn truncate(&mut self, length: u64) -> io::Result<()> {
         // If the receiver has already read lines beyond this length, it keeps them, and compares
-        // the next pieces with them.
+        // the next chunks with them.
         self.send(length, &[])
     }
 }

@@ -36,7 +36,7 @@ impl Sender {
         })
     }
 
-    /// Reads available data, up to one piece.
+    /// Reads available data, up to one chunk.
     pub(super) fn receive(&mut self) {
         let mut buffer = [0; 16 << 10];
         while self.open && self.bytes.len() < HEADER + PIECE_MAX {

@@ -8,7 +8,7 @@ use std::{fs, io};
 use dataflow::{FileOutput, Output, Poll, Source, Stopper, TaskError};
 use tempfile::TempDir;
 
-/// The outputs of a job, by task: files in a folder by default.
+/// The outputs of a job, by task: files in a directory by default.
 #[derive(Clone)]
 pub(crate) struct Outputs {
     folder: Arc<TempDir>,
