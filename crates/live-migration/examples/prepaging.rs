@@ -183,7 +183,7 @@ fn faults(trace: &[(u64, u64)], policy: Prepaging, around: u32) -> f64 {
             asked += 1;
             let pages = prepager.ask(page, &mut left);
             if pages.is_empty() {
-                // It is already in transit.
+                // The page is already in transit.
                 now = arrives;
             } else {
                 let count = pages

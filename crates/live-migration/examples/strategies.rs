@@ -26,13 +26,13 @@ type Error = Box<dyn std::error::Error>;
 #[derive(Default)]
 struct Guest {
     stop: AtomicBool,
-    /// The number of pages written: the state of its processor.
+    /// The number of pages written: the state of its vCPU.
     written: AtomicU64,
-    /// The time of its last step, in microseconds since the program began, and the longest time
-    /// between two.
+    /// The time of the guest's last step, in microseconds since the program began, and the longest
+    /// time between two.
     last: AtomicU64,
     gap: AtomicU64,
-    /// How long it waited for each missing page at the destination, in microseconds.
+    /// How long the guest waited for each missing page at the destination, in microseconds.
     waits: Mutex<Vec<u64>>,
 }
 
@@ -121,7 +121,7 @@ impl SourceVmm for SourceSide {
     }
 }
 
-/// The processor's state is not transferred, as both sides are in one process.
+/// The vCPU's state is not transferred, as both sides are in one process.
 struct DestinationSide {
     memory: GuestMemoryMmap,
     guest: Arc<Guest>,

@@ -1,6 +1,6 @@
-//! Measures the speed of a bulk memory transfer and of a plain stream between the same memories, in
-//! turns: in elapsed time, and in processor time of both ends together, which other load on the
-//! host hardly affects.
+//! Measures the speed of a bulk memory transfer and of a plain stream between the same memories,
+//! interleaved: in elapsed time, and in processor time of both ends together, which other load on
+//! the host hardly affects.
 //!
 //! ```console
 //! cargo run --release -p live-migration --features linux --example throughput -- \

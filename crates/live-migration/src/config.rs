@@ -9,8 +9,8 @@ pub enum PostCopy {
     Never,
     /// Switch to post-copy after the pre-copy rounds.
     Always,
-    /// It does if the guest writes its memory faster than it can be sent, so that the downtime
-    /// would exceed the goal. If the destination does not support waiting for pages, this is
+    /// Switch to post-copy if the guest writes its memory faster than it can be sent, so that the
+    /// downtime would exceed the goal. If the destination does not support post-copy, this is
     /// [`Never`](Self::Never).
     WhenNeeded,
 }
@@ -33,7 +33,7 @@ pub struct Config {
     pub post_copy: PostCopy,
     /// Copying ends early once the predicted downtime is no longer than this.
     pub downtime_goal: u64,
-    /// The migration fails, and the guest stays, if the downtime would exceed this.
+    /// The migration fails, and the guest stays at the source, if the downtime would exceed this.
     pub downtime_max: u64,
     /// The time to pause, save and load the devices: a part of the downtime that only the VMM
     /// knows.
@@ -43,7 +43,7 @@ pub struct Config {
     pub throttle_step: u16,
     /// The maximum throttling in thousandths.
     pub throttle_max: u16,
-    /// The order in which pages follow the guest after it has moved, while it requests none.
+    /// The order in which pages are pushed during post-copy, while the guest requests none.
     pub prepaging: Prepaging,
     /// Number of neighbours that are sent with a requested page.
     pub fault_around: u32,

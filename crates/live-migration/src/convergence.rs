@@ -6,13 +6,13 @@ use crate::{Config, PostCopy};
 /// One copy of memory, or of the pages written since the last.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Round {
-    /// Counted from 1. The last is the one while the guest is paused.
+    /// The round's number, from 1. The last round runs while the guest is paused.
     pub number: u32,
     /// Number of pages sent.
     pub pages: u64,
-    /// Their size in bytes on the wire.
+    /// The size of the sent pages in bytes on the wire.
     pub bytes: u64,
-    /// Its duration, in nanoseconds.
+    /// The round's duration, in nanoseconds.
     pub time: u64,
     /// Number of pages that the guest has written since, and that must be sent again.
     pub left: u64,
@@ -29,7 +29,7 @@ pub(crate) enum Decision {
     Throttle(u16),
     /// Pause the guest, and send the rest before it runs again.
     StopAndCopy,
-    /// Pause the guest, and send the rest after it.
+    /// Switch to post-copy: pause and move the guest, then send the remaining pages.
     PostCopy,
     /// The downtime would exceed its maximum.
     Fail,

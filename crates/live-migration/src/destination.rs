@@ -53,9 +53,10 @@ impl Accepts {
 pub enum DestinationEvent {
     /// A message was received over channel 0. [`Message::Hello`] begins a connection.
     Message {
-        /// The connection named in its frame. Late messages from older ones are ignored.
+        /// The connection epoch in the message's frame. Late messages from older connections are
+        /// ignored.
         epoch: u32,
-        /// The message.
+        /// The decoded control message.
         message: Message,
     },
     /// The connection was lost, or carried invalid data, and no page from it is being written any
@@ -63,18 +64,18 @@ pub enum DestinationEvent {
     LinkDown,
     /// A batch of pages was received over any channel.
     Pages {
-        /// The connection named in its frame.
+        /// The connection epoch in the batch's frame.
         epoch: u32,
         /// The batch's number.
         batch: u32,
-        /// The length of its frame.
+        /// The length of the batch's frame.
         bytes: u32,
-        /// Its pages.
+        /// The page ranges in the batch.
         pages: Vec<PageRange>,
     },
     /// [`DestinationAction::Write`] is complete.
     Written {
-        /// The connection.
+        /// The epoch of the connection that carried the batch.
         epoch: u32,
         /// The batch's number.
         batch: u32,
@@ -96,11 +97,11 @@ pub enum DestinationEvent {
 /// Actions that the destination requests, in this order.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum DestinationAction {
-    /// Send this over channel 0.
+    /// Send this message over channel 0.
     Send(Message),
     /// Write these pages of the received batch, and answer with [`DestinationEvent::Written`].
     Write {
-        /// The connection.
+        /// The epoch of the connection that carried the batch.
         epoch: u32,
         /// The batch's number.
         batch: u32,
@@ -131,21 +132,21 @@ pub enum DestinationAction {
     Finished(Result<(), Failure>),
 }
 
-/// The location of the guest.
+/// The phase of the migration, as the destination sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum DestinationPhase {
-    /// At the source. Its memory is being received.
+    /// The guest is at the source. Its memory is being received.
     Receiving,
-    /// At the source, paused. Its devices are being loaded here.
+    /// The guest is paused at the source. Its devices are being loaded here.
     Loading,
-    /// Unknown: it is loaded here, and the source has not handed it over, as far as is known here.
+    /// The guest is loaded at the destination, which has not seen the source hand it over.
     Prepared,
-    /// At neither side: the source has handed it over, and the fence is being asked, or its disks
-    /// are being opened.
+    /// The guest runs on neither side: the source has handed it over, and the fence is being asked,
+    /// or its disks are being opened.
     Fencing,
-    /// Here. Some of its pages may be missing.
+    /// The guest runs at the destination. Some of its pages may be missing.
     Running,
-    /// At the source, permanently.
+    /// The migration has failed: the guest stays at the source.
     Failed(Failure),
 }
 
@@ -311,7 +312,7 @@ impl Destination {
         (self.connected && !self.awaited.is_empty()).then_some(self.deadline)
     }
 
-    /// The location of the guest.
+    /// The current phase of the migration.
     pub fn phase(&self) -> DestinationPhase {
         self.phase
     }

@@ -1,4 +1,4 @@
-//! Disks of a guest that moves: their files are on storage that both hosts use, or are copied
+//! Disks of a migrating guest: their files are on storage that both hosts use, or are copied
 //! beforehand.
 //!
 //! Disks that the guest writes in place are handed over. The source flushes and closes them when
@@ -26,26 +26,26 @@ struct Disk {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DiskError {
-    /// It cannot be opened.
+    /// The disk image cannot be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// Its size cannot be read.
+    /// The disk image's size cannot be read.
     #[error("cannot use {} as a disk", path.display())]
     Size {
         /// Path of the disk image.
         path: PathBuf,
-        /// The host's reason.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// It is not the disk that the guest had before.
+    /// The image is not the disk that the guest had before.
     #[error("{} has changed", path.display())]
     Changed {
         /// Path of the disk image.
         path: PathBuf,
-        /// What is different.
+        /// How the image differs.
         source: OtherImage,
     },
-    /// No other process writes it, as the source would.
+    /// No other process writes the image, as the source would.
     #[error(
         "{} is not the file that the guest writes, or is on storage without locks: a disk that is written in place \
          moves on storage that both ends see; to move a copy, keep the changes in memory at both",
@@ -62,7 +62,7 @@ impl Disks {
     ///
     /// # Errors
     ///
-    /// When one of them cannot be opened.
+    /// When one of the disks cannot be opened.
     pub fn open(files: impl IntoIterator<Item = (PathBuf, Access)>) -> Result<Self, DiskError> {
         Self::make(files, |file| {
             Ok(MovableImage::new(DiskImage::open(file, Access::Write)?))
@@ -74,7 +74,7 @@ impl Disks {
     ///
     /// # Errors
     ///
-    /// When one of them cannot be used.
+    /// When one of the disks cannot be used.
     pub fn of_another(
         files: impl IntoIterator<Item = (PathBuf, Access)>,
     ) -> Result<Self, DiskError> {
@@ -95,7 +95,7 @@ impl Disks {
         disks.collect::<Result<_, _>>().map(Self)
     }
 
-    /// What the guest's devices read and write, in order.
+    /// The disk images for the guest's devices, in order.
     pub fn images(&self) -> impl Iterator<Item = &MovableImage> {
         self.0.iter().map(|disk| &disk.image)
     }
@@ -132,7 +132,7 @@ impl Disks {
     ///
     /// # Errors
     ///
-    /// When another process still has one, or it is not the same disk.
+    /// When another process still has a disk open, or it is not the same disk.
     pub fn take(&self) -> Result<(), DiskError> {
         for Disk { file, image } in self.in_place().filter(|disk| !disk.image.is_open()) {
             let opened = image.open(DiskImage::open(file, Access::Write)?);
@@ -149,7 +149,7 @@ impl Disks {
     ///
     /// # Errors
     ///
-    /// When no other process writes one of them.
+    /// When no other process writes one of the disks.
     pub fn are_in_use(&self) -> Result<(), DiskError> {
         for Disk { file, .. } in self.in_place() {
             match DiskImage::open(file, Access::Read) {

@@ -40,7 +40,7 @@ pub enum LinkError {
     Refused(#[from] Refusal),
 }
 
-/// Why the guest stays where it was.
+/// Why a migration failed, leaving the guest at the source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum Failure {
     /// The migration was cancelled on this side.

@@ -1,4 +1,4 @@
-//! The order in which pages follow a guest that has moved before them.
+//! The order in which pages are pushed during post-copy.
 
 use crate::{PageRange, PageSet};
 
@@ -31,7 +31,7 @@ struct Pivot {
     /// The next page to send.
     next: u64,
     down: bool,
-    /// No page is left in its direction.
+    /// No page is left in the pivot's direction.
     over: bool,
 }
 

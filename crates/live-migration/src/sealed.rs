@@ -189,7 +189,7 @@ impl Sealer {
     ///
     /// # Panics
     ///
-    /// If they are longer than [`RECORD_MAX`].
+    /// If `bytes` is longer than [`RECORD_MAX`].
     pub fn seal(&mut self, bytes: &[u8], out: &mut Vec<u8>) {
         assert!(bytes.len() <= RECORD_MAX, "too long for a record");
         let number = self.next;

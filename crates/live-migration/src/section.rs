@@ -1,13 +1,13 @@
-//! The state of devices and processors, as named bytes that only the VMM interprets.
+//! The state of devices and vCPUs, as named bytes that only the VMM interprets.
 
-/// The saved state of one device or processor.
+/// The saved state of one device or vCPU.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Section {
-    /// The name of the device or processor, such as `cpu0`. At most 255 bytes are sent.
+    /// The name of the device or vCPU, such as `cpu0`. At most 255 bytes are sent.
     pub name: String,
-    /// The version of its format.
+    /// The version of the section's format.
     pub version: u32,
-    /// The state itself.
+    /// The serialized state.
     pub bytes: Vec<u8>,
 }
 
@@ -16,7 +16,7 @@ pub struct Section {
 #[error("section {0} of the devices' state is malformed")]
 pub struct SectionError(pub usize);
 
-/// One after another: the name's length and the name, version, length, bytes.
+/// Encodes the sections one after another: the name's length and the name, version, length, bytes.
 pub(crate) fn encode(sections: &[Section]) -> Vec<u8> {
     let mut out = Vec::new();
     for section in sections {

@@ -1,4 +1,4 @@
-//! The side that has the guest.
+//! The source side of a migration.
 
 mod copy;
 mod link;
@@ -30,9 +30,10 @@ pub enum SourceEvent {
     LinkDown,
     /// A message was received over channel 0.
     Message {
-        /// The connection named in its frame. Late messages from older ones are ignored.
+        /// The connection epoch in the message's frame. Late messages from older connections are
+        /// ignored.
         epoch: u32,
-        /// The message.
+        /// The decoded control message.
         message: Message,
     },
     /// The answer to [`SourceAction::ReadDirty`].
@@ -41,14 +42,14 @@ pub enum SourceEvent {
     Paused {
         /// Pages written since the dirty log was last read.
         dirty: PageSet,
-        /// The devices and processors.
+        /// The saved state of the devices and vCPUs.
         state: Vec<Section>,
     },
     /// The answer to [`SourceAction::AskFence`], or an operator's decision. `true`: the guest
     /// belongs to this side, never ran at the destination and never will. `false`: it belongs to
     /// the destination.
     Fence(bool),
-    /// The guest must move now, and its memory follow. Ignored if the configuration says
+    /// Switch to post-copy now. Ignored if the configuration says
     /// [`PostCopy::Never`](crate::PostCopy::Never): the destination may not support it.
     PostCopyNow,
     /// The migration is cancelled. Ignored once the guest was handed over.
@@ -60,13 +61,13 @@ pub enum SourceEvent {
 /// Actions that the source requests, in this order.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum SourceAction {
-    /// Send this over channel 0.
+    /// Send this message over channel 0.
     Send(Message),
     /// Read these pages, and send them over this channel.
     SendPages {
-        /// The channel.
+        /// The channel to send on.
         channel: u16,
-        /// The pages.
+        /// The pages to read and send.
         batch: Batch,
     },
     /// Log written pages from now on, until [`SourceAction::Finished`].
@@ -90,25 +91,26 @@ pub enum SourceAction {
     Finished(Result<(), Failure>),
 }
 
-/// The location of the guest.
+/// The phase of the migration, as the source sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum SourcePhase {
-    /// It runs here, and its memory is copied.
+    /// Pre-copy: the guest runs at the source while its memory is copied.
     Live,
-    /// It is paused here, and the rest of its memory is copied.
+    /// The guest is paused at the source, and the rest of its memory is copied.
     Switching {
         /// Whether some memory will be sent afterwards.
         post_copy: bool,
     },
-    /// It was handed over, and the destination has not confirmed that it runs. While the connection
-    /// is lost, its state is unknown here: only a connection, the fence or an operator can resolve
-    /// this.
+    /// The guest was handed over, and the destination has not confirmed that it runs. While the
+    /// connection is lost, its state is unknown here: only a connection, the fence or an operator
+    /// can resolve this.
     Committed,
-    /// It runs at the destination, and this side still has memory that is missing there.
+    /// Post-copy: the guest runs at the destination, and the source serves the pages that are still
+    /// missing.
     Serving,
-    /// It runs at the destination and needs nothing from here.
+    /// The guest runs at the destination and no longer needs the source.
     Done,
-    /// It runs here and stays.
+    /// The migration has failed: the guest keeps running at the source.
     Failed(Failure),
 }
 
@@ -205,7 +207,7 @@ pub struct Source {
     epoch: u32,
     channels: u16,
     asked: Option<VmmRequest>,
-    /// The connection was lost since, so that the answer will be ignored.
+    /// The connection was lost after the request to the VMM, so the answer will be ignored.
     is_request_stale: bool,
     /// Whether writes are logged.
     tracking: bool,
@@ -389,7 +391,7 @@ impl Source {
         }
     }
 
-    /// The location of the guest.
+    /// The current phase of the migration.
     pub fn phase(&self) -> SourcePhase {
         self.phase
     }

@@ -101,7 +101,7 @@ fn resent_page_is_delta_encoded() {
     let mut scratch = vec![0; 4096];
     let content = record.content(&mut scratch, |bytes| bytes.copy_from_slice(&old));
     assert_eq!(content.unwrap(), new);
-    // With any other version it is rejected.
+    // The delta is rejected against any other version of the page.
     let content = record.content(&mut scratch, |bytes| bytes.copy_from_slice(&new));
     assert_eq!(content, Err(PageError::Delta(9)));
     // After a lost connection, the destination's versions are unknown.

@@ -277,8 +277,8 @@ fn destination_reports_missing_features() {
     }
 }
 
-/// On most hosts ordinary users may not wait for pages: the usual strategy then does without, and
-/// one that needs it reports an error.
+/// On most hosts userfaultfd is privileged: the default strategy then falls back to pre-copy, and
+/// one that needs post-copy reports an error.
 #[test]
 fn source_falls_back_without_post_copy() {
     let refusal = Refusal::Features(Features::POST_COPY);
@@ -420,7 +420,7 @@ fn input_during_pause_is_migrated() {
     destination.step(DestinationEvent::Loaded(true), 0);
     let frame = |text: &[u8]| Message::State(text.to_vec());
     destination.step(heard(1, frame(b"lost with ")), 0);
-    // The source sends all of it again over the next connection.
+    // The source sends all buffered input again over the next connection.
     destination.step(DestinationEvent::LinkDown, 0);
     destination.step(heard(2, hello(1, 2, Features::ARRIVALS)), 0);
     assert_eq!(destination.step(heard(2, frame(b"one, ")), 0), []);
@@ -438,7 +438,7 @@ fn early_sections_are_not_final_state() {
     let section = [&[0; 5][..], &1u64.to_le_bytes(), &[7]].concat();
     destination.step(heard(1, hello(1, 1, Features::default())), 0);
     destination.step(heard(1, state(&section[..9])), 0);
-    // Half of it is lost with the connection, and all is sent again.
+    // Half of the preparation data is lost with the connection, and all is sent again.
     destination.step(DestinationEvent::LinkDown, 0);
     destination.step(heard(2, hello(1, 2, Features::default())), 0);
     for part in [&section[..4], &section[4..], &[]] {

@@ -11,7 +11,7 @@ fn run(seed: u64, accident: LinkFault) -> Outcome {
     result.unwrap_or_else(|_| panic!("seed {seed}, {accident:?}"))
 }
 
-/// `MIGRATION_SEEDS=1000000` runs as many.
+/// `MIGRATION_SEEDS=1000000` runs a million seeds.
 #[test]
 fn memory_and_devices_arrive_intact() {
     let seeds = std::env::var("MIGRATION_SEEDS").ok();

@@ -22,16 +22,16 @@ pub struct PageBatch<'a> {
 /// Why a batch is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BatchError {
-    /// It ends within a record, or within the data of one.
+    /// The batch ends within a record, or within the data of one.
     #[error("a batch of pages ends too early")]
     Short,
-    /// It contains data without a record.
+    /// The batch contains data without a record.
     #[error("{0} bytes of a batch belong to no page")]
     Long(usize),
-    /// It contains a page that the guest does not have.
+    /// The batch contains a page that the guest does not have.
     #[error("page {0} is beyond the guest's memory")]
     Outside(u64),
-    /// It contains too many pages, or an empty record.
+    /// The batch contains too many pages, or an empty record.
     #[error("a batch of {0} pages")]
     Count(u64),
 }
@@ -53,9 +53,9 @@ pub enum PageError {
 /// The form in which a page was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Body<'a> {
-    /// All its bytes are 0.
+    /// A page of zeros.
     Zero,
-    /// Its bytes.
+    /// The page's uncompressed bytes.
     Raw(&'a [u8]),
     /// The delta against the destination's version.
     Delta(&'a [u8]),
@@ -66,9 +66,9 @@ pub enum Body<'a> {
 /// One page of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record<'a> {
-    /// Its number.
+    /// The page number.
     pub page: u64,
-    /// Its content.
+    /// The page's contents, as encoded.
     pub body: Body<'a>,
 }
 
@@ -179,12 +179,12 @@ impl<'a> PageBatch<'a> {
         }
     }
 
-    /// Its number, which the acknowledgement repeats.
+    /// The batch's number, which the acknowledgement repeats.
     pub fn number(&self) -> u32 {
         self.number
     }
 
-    /// Its pages, in the order of their data.
+    /// The batch's pages, in the order of their data.
     pub fn ranges(&self) -> Vec<PageRange> {
         let mut ranges = Vec::new();
         self.records()

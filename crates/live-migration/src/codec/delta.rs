@@ -10,7 +10,7 @@ use crate::wire::{get_varint, put_varint};
 #[derive(Clone, Debug)]
 pub struct DeltaCache {
     pages: HashMap<u64, Box<[u8]>>,
-    /// In order of insertion.
+    /// The cached page numbers, in order of insertion.
     order: VecDeque<u64>,
     max: usize,
 }

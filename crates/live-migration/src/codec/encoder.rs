@@ -12,9 +12,9 @@ use crate::{Config, Layout, PageRange};
 /// Pages that a source wants to send.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Batch {
-    /// Its number, which the acknowledgement repeats.
+    /// The batch's number, which the acknowledgement repeats.
     pub number: u32,
-    /// Its pages.
+    /// The page ranges to send.
     pub pages: Vec<PageRange>,
     /// Whether the destination keeps its current versions of these pages, so that deltas against
     /// them can be sent.
@@ -163,7 +163,7 @@ impl PageEncoder {
         (header, raw, &self.records)
     }
 
-    /// Appends the batch's number and the records' length to them.
+    /// Appends the batch's number and the records' length to the records.
     fn end_records(&mut self, number: u32) {
         let records = u32::try_from(self.records.len()).expect("some bytes for each page");
         self.records.extend_from_slice(&number.to_le_bytes());

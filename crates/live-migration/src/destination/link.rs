@@ -26,7 +26,7 @@ impl Destination {
         self.is_awaited = hello.features.has(Features::PREPARED_AHEAD);
         self.connected = true;
         let holds = match self.phase {
-            // A source that has sent pages has received an answer to its greeting, and knows that
+            // A source that has sent pages has received an answer to its handshake, and knows that
             // this side began with nothing. Without pages, it may still rely on an earlier
             // destination, which this one has replaced.
             DestinationPhase::Receiving if !self.has_pages => Holds::Nothing,

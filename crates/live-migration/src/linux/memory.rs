@@ -53,7 +53,7 @@ impl Memory {
         is_due.then_some(range)
     }
 
-    /// Reads these pages, whose place was guessed, from a socket.
+    /// Reads these pages, which the next batch is predicted to hold, from a socket.
     pub(super) fn receive(
         &self,
         socket: &OwnedFd,

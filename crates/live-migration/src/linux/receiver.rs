@@ -23,8 +23,8 @@ use crate::{
 
 /// The operations of the VMM at the destination.
 pub trait DestinationVmm: Send + Sync + 'static {
-    /// Load devices and processors, which replace any loaded before. Returns whether the guest can
-    /// run. Guest memory that this reads may first have to be requested from the source. If the
+    /// Load devices and vCPUs, which replace any loaded before. Returns whether the guest can run.
+    /// Guest memory that this reads may first have to be requested from the source. If the
     /// connection is lost meanwhile, memory changes during the call, its result is ignored, and it
     /// will be called again.
     fn load(&self, state: Vec<Section>) -> bool;
@@ -93,10 +93,10 @@ impl Link {
 
 impl<V: DestinationVmm> Receiver<V> {
     /// Waits for a source with equal memory and machine. The contents of `ram` will be overwritten,
-    /// and from now on only this may write to it. Memory that was populated before receives pages
-    /// faster.
+    /// and from now on only this receiver may write to it. Memory that was populated before
+    /// receives pages faster.
     ///
-    /// If the kernel does not permit this user to wait for pages, a source that requires
+    /// If the kernel does not permit this user to use userfaultfd, a source that requires
     /// [`Features::POST_COPY`] is rejected.
     ///
     /// # Panics
@@ -118,12 +118,12 @@ impl<V: DestinationVmm> Receiver<V> {
         }))
     }
 
-    /// The location of the guest.
+    /// The current phase of the migration.
     pub fn phase(&self) -> DestinationPhase {
         lock(&self.0.destination).phase()
     }
 
-    /// The VMM.
+    /// The destination's VMM.
     pub fn vmm(&self) -> &V {
         &self.0.vmm
     }
@@ -158,7 +158,7 @@ impl<V: DestinationVmm> Receiver<V> {
         let mut readers = Vec::new();
         for (hello, stream) in streams {
             link.close.push(stream.close);
-            // With several channels, pages of one are not consecutive.
+            // With several channels, the pages of one channel are not consecutive.
             let socket = stream.socket.filter(|_| hello.channels == 1);
             readers.push((stream.reader, socket, stream.frames));
             if hello.channel == 0 {

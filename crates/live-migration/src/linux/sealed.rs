@@ -61,7 +61,7 @@ impl Channel {
         }
     }
 
-    /// Rejects a source that sends its greeting unencrypted, with a message that every version
+    /// Rejects a source that sends its handshake unencrypted, with a message that every version
     /// supports.
     fn reject_plaintext(&mut self, begin: &[u8]) -> io::Result<()> {
         let mut frames = FrameReader::new();

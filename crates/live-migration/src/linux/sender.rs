@@ -29,8 +29,8 @@ pub trait SourceVmm: Send {
     fn ahead(&mut self) -> Vec<Section> {
         Vec::new()
     }
-    /// The guest-physical addresses of pages that are needed for that, which are sent before
-    /// others. Called after [`ahead`](Self::ahead).
+    /// The guest-physical addresses of pages that the destination needs for its preparation, which
+    /// are sent before others. Called after [`ahead`](Self::ahead).
     fn first(&mut self) -> Vec<u64> {
         Vec::new()
     }
@@ -95,7 +95,7 @@ struct Shared<V> {
 #[derive(Debug)]
 struct Tracked<V> {
     vmm: V,
-    /// Whether it logs writes.
+    /// Whether dirty logging is enabled.
     tracks: bool,
 }
 
@@ -109,7 +109,7 @@ impl Control {
         self.send_event(SourceEvent::Cancel);
     }
 
-    /// Move the guest now, and its memory afterwards.
+    /// Switch to post-copy now: move the guest first, and its memory afterwards.
     pub fn post_copy_now(&self) {
         self.send_event(SourceEvent::PostCopyNow);
     }
@@ -212,7 +212,7 @@ impl<V: SourceVmm> Sender<V> {
         Control(self.control.clone())
     }
 
-    /// The location of the guest.
+    /// The current phase of the migration.
     pub fn phase(&self) -> SourcePhase {
         lock(&self.shared.source).phase()
     }

@@ -49,10 +49,10 @@ unsafe fn update<const OPCODE: Opcode, T>(fd: &OwnedFd, argument: &mut T) -> io:
 /// The accesses that a userfaultfd handles.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Accesses {
-    /// Those of the process's own code, which any user may handle.
+    /// Accesses by the process's own code, which any user may handle.
     UserMode,
-    /// Those of the kernel on its behalf as well, such as reads into guest memory. That needs a
-    /// privilege, or `/dev/userfaultfd`.
+    /// Also accesses by the kernel on the process's behalf, such as reads into guest memory. That
+    /// needs a privilege, or `/dev/userfaultfd`.
     All,
 }
 
@@ -91,7 +91,7 @@ fn open_device(flags: UserfaultfdFlags) -> rustix::io::Result<OwnedFd> {
     unsafe { call(&device, New(flags)) }
 }
 
-/// `USERFAULTFD_IOC_NEW`.
+/// The `USERFAULTFD_IOC_NEW` ioctl, which creates a userfaultfd.
 struct New(UserfaultfdFlags);
 
 // SAFETY: the argument is a number, and the result is a descriptor that only this process owns.

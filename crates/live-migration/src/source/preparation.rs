@@ -6,11 +6,12 @@ use super::{Source, SourceAction};
 /// The state of the destination's preparation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Preparation {
-    /// Maximum time for which the guest waits. 0 if it does not wait.
+    /// Maximum delay of the switchover; 0 disables waiting.
     most: u64,
-    /// The destination does not support the message for this.
+    /// The destination does not support reporting that it has prepared.
     is_refused: bool,
-    /// The destination has reported it over this connection, or has exceeded the time limit.
+    /// The destination has reported that it has prepared over this connection, or has exceeded the
+    /// time limit.
     is_over: bool,
     /// Deadline for the switchover, set once only the preparation delays it.
     until: Option<u64>,
@@ -46,8 +47,7 @@ impl Preparation {
 impl Source {
     /// From the next connection on, the guest is not paused before the destination has prepared by
     /// the data sent ahead, but at most `most` nanoseconds after it could have moved. 0 disables
-    /// this. It has no effect if memory follows the guest, or if the destination does not support
-    /// it.
+    /// this. It has no effect with post-copy, or if the destination does not support it.
     pub fn wait_for_preparation(&mut self, most: u64) {
         self.preparation.most = most;
     }

@@ -121,7 +121,7 @@ impl Source {
     }
 
     pub(super) fn resume(&mut self, out: &mut Vec<SourceAction>) {
-        // Without a log, later writes of the guest would be unknown.
+        // Without a dirty log, later writes of the guest would be unknown.
         if !self.tracking {
             self.left = PageSet::full(self.layout.pages);
         }

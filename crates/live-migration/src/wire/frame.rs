@@ -26,7 +26,7 @@ pub struct Frame<'a> {
     pub kind: Kind,
     /// The number of the connection in this session, counted from 0.
     pub epoch: u32,
-    /// The payload.
+    /// The bytes after the frame header.
     pub payload: &'a [u8],
 }
 
@@ -62,9 +62,9 @@ pub enum FrameError {
     /// A frame from another connection.
     #[error("received a frame of connection {found} on connection {expected}")]
     Epoch {
-        /// The channel's connection.
+        /// The channel's connection epoch.
         expected: u32,
-        /// The connection in the frame.
+        /// The connection epoch in the frame.
         found: u32,
     },
 }
@@ -97,7 +97,7 @@ pub struct FrameWriter {
 }
 
 impl FrameWriter {
-    /// For a channel over which nothing was sent yet.
+    /// Creates a writer for a channel over which nothing was sent yet.
     pub fn new(epoch: u32) -> Self {
         Self { epoch, sequence: 0 }
     }
@@ -148,13 +148,13 @@ pub struct FrameReader {
     have: usize,
     /// The payload's length and type, once the header was read.
     announced: Option<(usize, Kind)>,
-    /// The connection, as named in the first frame.
+    /// The connection epoch, as named in the first frame.
     epoch: Option<u32>,
     sequence: u32,
 }
 
 impl FrameReader {
-    /// For a new channel. The first frame determines the connection.
+    /// Creates a reader for a new channel. The first frame determines the connection epoch.
     pub fn new() -> Self {
         Self::default()
     }

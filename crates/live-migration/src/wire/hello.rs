@@ -82,7 +82,7 @@ impl Features {
 /// The first message on each channel of a connection, from the source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Hello {
-    /// [`VERSION`].
+    /// The source's protocol version, [`VERSION`].
     pub version: u16,
     /// The number of this migration, which must be unique, such as a random one.
     pub session: u128,
@@ -92,7 +92,7 @@ pub struct Hello {
     pub channel: u16,
     /// The number of channels of the connection.
     pub channels: u16,
-    /// The source's memory.
+    /// The source's memory layout.
     pub layout: Layout,
     /// The features that the source uses.
     pub features: Features,
@@ -101,16 +101,16 @@ pub struct Hello {
 /// Why a destination rejects a guest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum Refusal {
-    /// It has another version of the protocol.
+    /// The destination has another version of the protocol.
     #[error("{}", spoken(*.0))]
     Version(u16),
-    /// Its memory or machine differs.
+    /// The destination's memory layout or machine configuration differs.
     #[error("the destination has {pages} pages of {page_size} bytes, machine {machine:#x}", pages = .0.pages, page_size = .0.page_size, machine = .0.machine)]
     Layout(Layout),
-    /// It lacks features that the source requires.
+    /// The destination lacks features that the source requires.
     #[error("the destination lacks features {:#x}", .0.0)]
     Features(Features),
-    /// It takes part in another migration.
+    /// The destination takes part in another migration.
     #[error("the destination takes part in another migration")]
     Busy,
     /// A later connection exists.

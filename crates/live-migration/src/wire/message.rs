@@ -6,18 +6,19 @@ use super::parts::SetPart;
 /// The destination's state of the guest when a connection begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Holds {
-    /// It does not know this migration.
+    /// The destination does not know this migration.
     Nothing,
-    /// The acknowledged pages. The guest does not run there.
+    /// The destination has the acknowledged pages. The guest does not run there.
     Pages,
-    /// The acknowledged pages and the loaded devices. The guest runs once the source commits.
+    /// The destination has the acknowledged pages and the loaded devices. The guest runs once the
+    /// source commits.
     Prepared,
-    /// The guest runs there, and some pages are missing.
+    /// The guest runs at the destination, and some pages are missing.
     Running {
-        /// Their number; [`Message::Missing`] has listed them.
+        /// The number of missing pages; [`Message::Missing`] has listed them.
         missing: u64,
     },
-    /// The guest never ran there and never will.
+    /// The guest never ran at the destination and never will.
     GaveUp,
 }
 
@@ -51,13 +52,13 @@ pub enum Message {
 
     /// The positive answer to [`Message::Hello`].
     Accept(Holds),
-    /// The negative answer.
+    /// The destination rejects the handshake.
     Refuse(Refusal),
     /// A batch was written to the guest's memory.
     Ack {
         /// The batch's number.
         batch: u32,
-        /// The length of its frame.
+        /// The length of the batch's frame.
         bytes: u32,
     },
     /// The devices are loaded, and the guest can run.
@@ -75,10 +76,10 @@ pub enum Message {
 /// Why a message is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MessageError {
-    /// It ends too early.
+    /// The message is truncated.
     #[error("a message ends within a field")]
     Short,
-    /// It has additional bytes after its last field.
+    /// The message has additional bytes after its last field.
     #[error("{0} bytes after a message")]
     Long(usize),
     /// A tag has an unknown value.

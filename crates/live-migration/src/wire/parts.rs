@@ -15,7 +15,7 @@ const LITERAL: u64 = 2;
 /// A part of a set of pages.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct SetPart {
-    /// The number of its first page, divided by 64.
+    /// The number of the part's first page, divided by 64.
     pub first_word: u64,
     /// Runs of words. They are decoded into an existing set, so that their claims cannot cause
     /// allocations.
@@ -25,10 +25,10 @@ pub struct SetPart {
 /// Why a part is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum PartError {
-    /// It covers pages that the guest does not have, or too many at once.
+    /// The part covers pages that the guest does not have, or too many at once.
     #[error("a part of a set goes beyond the guest's memory")]
     Outside,
-    /// It ends within a run, or contains a run of unknown kind.
+    /// The part ends within a run, or contains a run of unknown kind.
     #[error("a part of a set is malformed")]
     Malformed,
 }
@@ -54,7 +54,7 @@ impl SetPart {
             .collect()
     }
 
-    /// Adds its pages to `set`.
+    /// Adds the part's pages to `set`.
     pub fn add_to(&self, set: &mut PageSet) -> Result<(), PartError> {
         let mut bytes = &self.bytes[..];
         let mut next = self.first_word;

@@ -69,7 +69,7 @@ fn address(page: u64) -> GuestAddress {
     })
 }
 
-/// The processor: the state of its random numbers, and its last write to each page.
+/// The simulated vCPU: its RNG state, and its last write to each page.
 #[derive(Clone)]
 struct Processor {
     random: u64,
@@ -282,7 +282,7 @@ impl DestinationHost {
 
 impl DestinationVmm for DestinationHost {
     fn prepare(&self, ahead: Vec<Section>) {
-        // It is sent again after a lost connection.
+        // The preparation data is sent again after a lost connection.
         self.prepared.get_or_init(|| ahead);
     }
 

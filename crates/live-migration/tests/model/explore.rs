@@ -11,7 +11,7 @@ pub(crate) struct Found {
     pub(crate) states: usize,
     /// Number of final states in which the guest is at the destination with all its memory.
     pub(crate) moved: usize,
-    /// Number of final states in which it stays at the source.
+    /// Number of final states in which the guest stays at the source.
     pub(crate) stayed: usize,
 }
 

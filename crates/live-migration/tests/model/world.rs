@@ -60,7 +60,7 @@ pub(crate) struct World {
     /// The pages with contents at the destination.
     present: PageSet,
     dirty: PageSet,
-    /// The memory as the guest wrote it, and its number of writes: the state of its processor.
+    /// The memory as the guest wrote it, and its number of writes: the state of its vCPU.
     truth: Vec<u8>,
     writes: u8,
     loaded: Option<u8>,
@@ -135,8 +135,8 @@ impl World {
         self
     }
 
-    /// The guest must never run twice, and never with other memory or another processor state than
-    /// it had.
+    /// The guest must never run twice, and never with other memory or another vCPU state than it
+    /// had.
     pub(crate) fn check(&self) -> Result<(), &'static str> {
         if self.runs == [true; 2] {
             return Err("the guest runs twice");

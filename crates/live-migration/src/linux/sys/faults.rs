@@ -1,4 +1,4 @@
-//! Pages without contents, and threads that wait for them.
+//! Missing-page faults during post-copy, handled with userfaultfd.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -15,7 +15,7 @@ use super::ram::Region;
 use super::{Accesses, GuestRam, opcode, open, register, unregister, update};
 use crate::PageRange;
 
-/// Detects accesses to pages without contents.
+/// Catches accesses to missing pages with userfaultfd.
 #[derive(Debug)]
 pub(in crate::linux) struct Faults {
     fd: OwnedFd,
@@ -24,12 +24,12 @@ pub(in crate::linux) struct Faults {
 }
 
 impl Faults {
-    /// Whether the kernel permits this user to block threads.
+    /// Whether the kernel permits this user to handle missing-page faults with userfaultfd.
     pub(in crate::linux) fn are_allowed() -> bool {
         open(UFFD_FEATURE_MISSING_SHMEM, Accesses::All).is_ok()
     }
 
-    /// From now on, threads that access a page without contents wait.
+    /// Registers guest memory with userfaultfd: from now on, threads block on missing pages.
     pub(in crate::linux) fn watch(ram: &GuestRam) -> io::Result<Self> {
         let fd = open(UFFD_FEATURE_MISSING_SHMEM, Accesses::All)?;
         for region in ram.regions() {

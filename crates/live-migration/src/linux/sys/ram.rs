@@ -31,11 +31,11 @@ impl<T: Any + Send + Sync + std::fmt::Debug> Keep for T {}
 pub(super) struct Region {
     start: NonNull<u8>,
     len: usize,
-    /// The number of its first page.
+    /// The number of the region's first page.
     first: u64,
-    /// Its guest-physical address.
+    /// The region's guest-physical address.
     gpa: u64,
-    /// Whether it is a shared file mapping, which other processes may have, too.
+    /// Whether the region is a shared file mapping, which other processes may have, too.
     shared: bool,
 }
 
@@ -54,7 +54,7 @@ impl Region {
         self.shared
     }
 
-    /// The address of its byte `offset`, in the kernel's type.
+    /// The address of the region's byte `offset`, in the kernel's type.
     pub(super) fn address(&self, offset: usize) -> u64 {
         (self.start.as_ptr().addr() + offset) as u64
     }

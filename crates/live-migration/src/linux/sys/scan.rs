@@ -16,7 +16,7 @@ use crate::{PageRange, PageSet};
 /// Maximum number of ranges that one call returns.
 const RANGES: usize = 512;
 
-/// From `linux/fs.h`.
+/// The ioctl number, from `linux/fs.h`.
 const PAGEMAP_SCAN: Opcode = rustix::ioctl::opcode::read_write::<pm_scan_arg>(b'f', 16);
 
 /// The pages to search for.

@@ -10,11 +10,11 @@ use std::sync::Arc;
 use super::{GuestRam, WriteLog};
 use crate::PageSet;
 
-/// Finds the pages that were written since the last call, no matter whether a processor, a device
-/// or KVM wrote them.
+/// Finds the pages that were written since the last call, no matter whether a vCPU, a device or KVM
+/// wrote them.
 #[derive(Debug)]
 pub enum DirtyLog {
-    /// Userfaultfd's log, since Linux 6.7.
+    /// Userfaultfd write protection, since Linux 6.7.
     Protected(WriteLog),
     /// The soft-dirty bits of older kernels. They cannot be read and reset in one step, so the
     /// guest must not run meanwhile.

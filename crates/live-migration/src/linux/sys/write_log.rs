@@ -14,8 +14,8 @@ use super::scan::{WRITTEN, scan};
 use super::{Accesses, GuestRam, open, register, unregister};
 use crate::PageSet;
 
-/// A dirty log for any VMM: it records the writes of the whole process to guest memory by
-/// processors, devices and KVM. Writes of other processes that share the memory are not recorded.
+/// A dirty log for any VMM: it records the writes of the whole process to guest memory by vCPUs,
+/// devices and KVM. Writes of other processes that share the memory are not recorded.
 #[derive(Debug)]
 pub struct WriteLog {
     fd: OwnedFd,
