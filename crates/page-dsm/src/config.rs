@@ -37,11 +37,11 @@ pub enum Manager {
 /// The manager of each page as long as no node is lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Spread {
-    /// By a hash of the page's number.
+    /// Assigns managers by a hash of the page's number.
     Hashed,
-    /// Neighbouring pages together, the same number for each node.
+    /// Each node manages an equally large block of consecutive pages.
     Blocks,
-    /// One node manages all of them: the worst case of a hash.
+    /// One node manages all pages: the worst case of a hash.
     Central,
 }
 

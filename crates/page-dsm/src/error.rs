@@ -28,28 +28,28 @@ pub enum ProtocolError {
     /// A page, or a right to it, arrived without a request.
     #[error("node {} sent page {} without a request", from.0, page.0)]
     Unasked {
-        /// The sender.
+        /// The node that sent the grant.
         from: NodeId,
-        /// The page.
+        /// The page that was not requested.
         page: PageId,
     },
-    /// A message about a departure without one.
+    /// A message refers to a departure that is not in progress.
     #[error("node {} answered a departure, but nobody is leaving", .0.0)]
     NoDeparture(NodeId),
     /// A page was requested from a node that does not have it.
     #[error("node {} wants page {}, which is not here", from.0, page.0)]
     NotHere {
-        /// The sender.
+        /// The node that sent the request.
         from: NodeId,
-        /// The page.
+        /// The requested page.
         page: PageId,
     },
     /// A request or an answer arrived twice.
     #[error("node {} repeated a message about page {}", from.0, page.0)]
     Twice {
-        /// The sender.
+        /// The node that sent the duplicate.
         from: NodeId,
-        /// The page.
+        /// The page that the duplicate refers to.
         page: PageId,
     },
 }

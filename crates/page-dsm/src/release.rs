@@ -15,9 +15,9 @@ use crate::{Access, Config, ConfigError, Memory, NodeId, NodeSet, PageId, Protoc
 /// A word of a page that changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Change {
-    /// Its index in the page.
+    /// The word's index in the page.
     pub place: u32,
-    /// Its new value.
+    /// The word's new value.
     pub value: u64,
 }
 
@@ -42,15 +42,15 @@ pub trait Merge: Memory {
 pub enum ReleaseMessage<P> {
     /// To the home: the sender requests a copy.
     Read(PageId),
-    /// The copy.
+    /// From the home node: the requested copy of a page.
     Copy(PageId, P),
     /// To the home: the sender's writes.
     Changes(PageId, Vec<Change>),
-    /// The home has applied them.
+    /// The home has applied the changes to this page.
     Merged(PageId),
     /// To a home: which pages have others changed since this time of its clock?
     Since(u64),
-    /// Up to this time of the sender's clock, these pages.
+    /// From a home node: the pages that changed up to this time of its clock.
     Changed(u64, Vec<PageId>),
 }
 

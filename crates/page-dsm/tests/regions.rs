@@ -466,7 +466,7 @@ fn nodes_connect_over_tcp() {
             },
         );
     }
-    // The memory of another machine cannot be read without an adapter for that.
+    // The memory of another machine cannot be read without an RDMA adapter.
     let join = |node| {
         let peers = Peers::Tcp(addresses.clone());
         Region::join_with(Options::new(node, 2, peers, 1), Faults::OneSided).map(drop)

@@ -14,7 +14,7 @@ const SIGBUS: i32 = 7;
 /// The exit code of the process's own handler.
 const HANDLED: i32 = 77;
 const SKIPPED: i32 = 78;
-/// Passes its task to a process of this test.
+/// The environment variable that tells a child process of this test what to do.
 const WHAT: &str = "PAGE_DSM_TOUCHES_A_LOST_PAGE";
 
 #[test]

@@ -7,10 +7,11 @@ use page_dsm::linux::{JoinError, Options, Peers, Region};
 use crate::thread;
 
 const SKIPPED: i32 = 78;
-/// Passes its number, and the addresses of the others, to a process of this test.
+/// The environment variable that gives a child process its node ID and the peers' addresses.
 const WHICH: &str = "PAGE_DSM_HOSTS_A_THREAD";
 
-/// Its pointers to other frames of its stack, and its return addresses, are valid in all processes.
+/// The thread's pointers to other frames of its stack, and its return addresses, are valid in all
+/// processes.
 #[test]
 fn thread_migrates_to_another_process() {
     if let Ok(which) = std::env::var(WHICH) {

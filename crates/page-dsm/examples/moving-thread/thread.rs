@@ -37,7 +37,7 @@ static BASE: AtomicUsize = AtomicUsize::new(0);
 pub(crate) struct Trip {
     /// Number of solutions that the thread has found.
     pub(crate) found: u64,
-    /// How many times it has moved.
+    /// How many times the thread has moved.
     pub(crate) moves: u64,
     /// Number of pages that this process received.
     pub(crate) pages: u64,

@@ -44,9 +44,9 @@ pub(super) enum WaitMode {
 /// The thread that waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Waiter {
-    /// The service thread, for everything.
+    /// The service thread, which waits for all events.
     Service,
-    /// A thread that needs a page, for messages.
+    /// A faulting thread, which waits only for messages.
     Thread,
 }
 

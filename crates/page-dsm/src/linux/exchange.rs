@@ -191,7 +191,7 @@ impl Service {
             .retain(|_, cut| leaves && (cut.is_complete || cut.marked.contains(node)));
         self.release_node.down(node, &mut self.release_pages);
         if leaves {
-            // Its home pages are lost with it, as `leave` documents.
+            // A departed node's home pages are lost with it, as `leave` documents.
             let gone = std::mem::take(&mut self.release_pages.broken);
             let broken = self.shared.break_pages(&gone);
             self.broken.extend(gone);

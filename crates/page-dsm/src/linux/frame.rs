@@ -23,12 +23,12 @@ pub(super) struct Hello {
 /// Identifies this version of the protocol.
 pub(super) const MAGIC: [u8; 8] = *b"pagedsm2";
 
-/// All later messages.
+/// A message after the handshake.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Packet {
-    /// About pages with sequential consistency.
+    /// A message about pages with sequential consistency.
     Sequential(Message<ByteBuf>),
-    /// About pages with release consistency.
+    /// A message about pages with release consistency.
     Release(ReleaseMessage<ByteBuf>),
     /// The sender has taken its part of this snapshot.
     Marker(u64),

@@ -18,7 +18,8 @@ use crate::ConfigError;
 /// The addresses of the nodes of a memory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Peers {
-    /// All on this machine, by sockets in this folder. Any process that may write there may join.
+    /// All nodes are on this host, and use Unix sockets in this directory. Any process that may
+    /// write there may join.
     Folder(PathBuf),
     /// Node n listens at the n-th address. Any process that can connect may join, and the data can
     /// be read on the network.
@@ -37,7 +38,7 @@ pub enum JoinError {
     Parts {
         /// The number of pages.
         pages: u32,
-        /// The number of parts.
+        /// The number of parts per page.
         parts: u8,
     },
     /// The kernel does not provide userfaultfd.
@@ -75,11 +76,11 @@ pub(super) struct Link {
 /// The result of receiving data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Received {
-    /// Nothing.
+    /// No data was available.
     Nothing,
     /// All available data, possibly followed by the end of the connection.
     All,
-    /// There may be more.
+    /// Some data was read, and more may be waiting.
     Some,
     /// The connection has ended.
     End,
@@ -149,7 +150,7 @@ fn listen(peers: &Peers, me: u8) -> Result<Listener, JoinError> {
 }
 
 /// Uses the socket of a node. A path of more than 107 bytes does not fit into its address, and is
-/// replaced by one through the open folder.
+/// replaced by one through the open directory.
 fn at_socket<T>(
     folder: &Path,
     node: u8,

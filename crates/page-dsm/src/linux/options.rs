@@ -13,15 +13,16 @@ use crate::{Config, Manager, Spread};
 /// and `on_loss`.
 #[derive(Debug)]
 pub struct Options {
-    /// The number of this node.
+    /// The ID of this node.
     pub node: u8,
     /// Number of nodes.
     pub nodes: u8,
-    /// Their addresses.
+    /// The addresses of the nodes.
     pub peers: Peers,
     /// Pages with sequential consistency, of 4 KiB. They come first.
     pub pages: u32,
-    /// Pages with release consistency, after them: see [`Region::release`](super::Region::release).
+    /// Pages with release consistency, after the sequentially consistent ones: see
+    /// [`Region::release`](super::Region::release).
     pub release_pages: u32,
     /// Number of parts of each page, a power of two: different parts can be written by different
     /// nodes.
@@ -38,7 +39,7 @@ pub struct Options {
     pub copies: u8,
     /// How long to wait for the other nodes at the start.
     pub patience: Duration,
-    /// A folder for snapshots, the same for all nodes: the memory begins with the last complete
+    /// A directory for snapshots, the same for all nodes: the memory begins with the last complete
     /// one, if there is any, and [`Region::snapshot`](super::Region::snapshot) adds further ones.
     pub snapshots: Option<PathBuf>,
     /// Whether to record which node had which page, and when.
@@ -48,15 +49,15 @@ pub struct Options {
     pub on_loss: Option<OnLoss>,
 }
 
-/// The thread that handles a missing right to a page.
+/// The thread that handles page faults in the shared memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Faults {
-    /// The service thread, which the kernel notifies.
+    /// The service thread handles faults, which userfaultfd reports to it.
     #[default]
     Service,
-    /// The thread itself, in a handler of SIGBUS. That saves waking two threads for each received
-    /// page.
+    /// The faulting thread itself, in a handler of SIGBUS. That saves waking two threads for each
+    /// received page.
     ///
     /// The handler applies to the whole process, and remains installed; a handler that is installed
     /// later must call it. Any unrelated SIGBUS is passed to the handler that was installed before.
@@ -65,25 +66,25 @@ pub enum Faults {
     /// a missing page: programs that handle signals on one thread must not block this one on the
     /// others.
     Thread,
-    /// The thread itself, which also reads pages with release consistency from the memory of their
-    /// home, without a request to that node. Between machines, RDMA adapters do this; here all
-    /// nodes must be on one machine, with [`Peers::Folder`](super::Peers::Folder).
+    /// The faulting thread itself, which also reads pages with release consistency from the memory
+    /// of their home, without a request to that node. Between machines, RDMA adapters do this; here
+    /// all nodes must be on one machine, with [`Peers::Folder`](super::Peers::Folder).
     ///
     /// Pages with sequential consistency are handled as with [`Thread`](Self::Thread): the current
     /// holder must lose a right, and only its own process can revoke that.
     OneSided,
 }
 
-/// The data lost with a node that did not leave.
+/// The data lost with a node that crashed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Loss {
-    /// The nodes.
+    /// The lost nodes.
     pub nodes: Vec<u8>,
     /// The index of the first word of each page, or part of one, whose latest value is lost.
     pub words: Vec<usize>,
 }
 
-/// Called on the service thread.
+/// A callback for the loss of nodes, which runs on the service thread.
 pub struct OnLoss(pub Box<dyn Fn(&Loss) + Send + Sync>);
 
 impl fmt::Debug for OnLoss {

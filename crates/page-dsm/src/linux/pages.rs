@@ -20,7 +20,7 @@ const WORD: usize = size_of::<u64>();
 #[derive(Debug)]
 pub(super) struct Pages {
     shared: Arc<Shared>,
-    /// The number of its first page in the whole memory.
+    /// The number of the range's first page in the whole memory.
     first: u32,
     /// The rights of threads, as set in the kernel.
     rights: Vec<Access>,
@@ -100,7 +100,7 @@ impl Pages {
         }
     }
 
-    /// The index of its first word.
+    /// The index of the page's first word.
     fn start(&self, page: PageId) -> usize {
         usize::try_from(self.whole(page).0).unwrap_or(usize::MAX) * self.words
     }

@@ -35,7 +35,7 @@ pub enum RegionError {
     /// The other nodes consider this one lost, and have continued without it.
     #[error("the other nodes continued without this one")]
     Excluded(#[source] ProtocolError),
-    /// A snapshot needs all nodes, and a folder.
+    /// A snapshot needs all nodes, and a directory.
     #[error("no snapshot: a node is lost, or there is no folder for it")]
     NoSnapshot,
     /// The snapshot cannot be written.
@@ -107,7 +107,7 @@ impl Shared {
     }
 }
 
-/// The folder for snapshots, and the number of the last one.
+/// The directory for snapshots, and the number of the last one.
 #[derive(Debug)]
 struct Snapshots {
     folder: PathBuf,
@@ -118,7 +118,7 @@ struct Snapshots {
 /// Memory that this process shares with others: `region[i]` is the same word for the threads of all
 /// of them.
 ///
-/// For the other nodes, dropping it is a crash; [`leave`](Self::leave) is not.
+/// For the other nodes, dropping a region is a crash; [`leave`](Self::leave) is not.
 #[derive(Debug)]
 pub struct Region {
     shared: Arc<Shared>,
@@ -249,7 +249,7 @@ impl Region {
         self.command(Command::Acquire)
     }
 
-    /// Writes this node's part of a snapshot to the folder, and returns its size in bytes. Only
+    /// Writes this node's part of a snapshot to the directory, and returns its size in bytes. Only
     /// changed pages are written.
     ///
     /// Every node must call this after the same barrier, and not write to the memory in between.

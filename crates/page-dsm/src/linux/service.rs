@@ -59,7 +59,7 @@ pub(super) struct Service {
     leaving: Option<Sender<()>>,
     /// Nodes that are lost and not reported yet: the lost pages are not known immediately.
     pub(super) lost: Vec<NodeId>,
-    /// Threads that access these get SIGBUS.
+    /// Lost pages: threads that access them get SIGBUS.
     pub(super) broken: BTreeSet<PageId>,
     /// The time of the timer's next event.
     alarm: Time,

@@ -30,7 +30,7 @@ pub struct Moment {
     pub access: Access,
 }
 
-/// The same counters, while they are updated.
+/// The statistics counters, in a form that can be updated concurrently.
 #[derive(Debug, Default)]
 pub(super) struct Counters {
     pub(super) read_faults: AtomicU64,

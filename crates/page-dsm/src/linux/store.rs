@@ -1,4 +1,4 @@
-//! Snapshots in a folder that all nodes can read: a file for each node and each snapshot.
+//! Snapshots in a directory that all nodes can read: a file for each node and each snapshot.
 //!
 //! A snapshot exists once the files of all nodes do. Each builds on those before it.
 
@@ -42,8 +42,8 @@ fn put(folder: &Path, node: u8, path: &Path, bytes: &[u8]) -> io::Result<()> {
 ///
 /// # Errors
 ///
-/// If the folder has snapshots of another number of nodes, whose pages would be missing, or cannot
-/// be read.
+/// If the directory has snapshots of another number of nodes, whose pages would be missing, or
+/// cannot be read.
 pub(super) fn last(folder: &Path, nodes: u8) -> io::Result<u64> {
     let made_by = match fs::read_to_string(folder.join(NODES)) {
         // Earlier versions did not wait until the number was on disk: a power failure left its file
@@ -83,7 +83,7 @@ fn is_complete(folder: &Path, number: u64, nodes: u8) -> io::Result<bool> {
     Ok(true)
 }
 
-/// The number of nodes that have written to the folder, derived from the highest node number.
+/// The number of nodes that have written to the directory, derived from the highest node number.
 fn nodes_with_files(folder: &Path) -> io::Result<u32> {
     let entries = match fs::read_dir(folder) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
@@ -100,7 +100,7 @@ fn nodes_with_files(folder: &Path) -> io::Result<u32> {
     Ok(nodes)
 }
 
-/// Prepares the folder for snapshots after `number`, on which all nodes have agreed. This node's
+/// Prepares the directory for snapshots after `number`, on which all nodes have agreed. This node's
 /// part of any later one is removed: it was never completed, and must not be mixed with a new one.
 pub(super) fn resume_from(folder: &Path, number: u64, node: u8, nodes: u8) -> io::Result<()> {
     let count = format!("{nodes}\n");

@@ -37,7 +37,7 @@ const PREFERRED_ADDRESS: usize = 0x2000_0000_0000;
 #[cfg(not(target_pointer_width = "64"))]
 const PREFERRED_ADDRESS: usize = 0;
 
-/// Memory with reports of missing rights.
+/// Memory whose access faults are reported through userfaultfd.
 ///
 /// If pages are split, the application has one mapping of the file for each part of a page, one
 /// behind the other; each part is used through its own mapping, and so has rights of its own.
@@ -71,7 +71,7 @@ const FEATURES: u32 = raw::UFFD_FEATURE_MISSING_SHMEM
 const MODES: u32 = raw::UFFDIO_REGISTER_MODE_MISSING
     | raw::UFFDIO_REGISTER_MODE_MINOR
     | raw::UFFDIO_REGISTER_MODE_WP;
-/// Of `UFFDIO_CONTINUE`: the page is mapped without the right to write.
+/// A mode flag of `UFFDIO_CONTINUE`: the page is mapped without the right to write.
 const CONTINUE_READ_ONLY: u64 = 2;
 
 impl View {

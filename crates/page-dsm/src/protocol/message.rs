@@ -11,7 +11,7 @@ use crate::{Access, NodeId, NodeSet, PageId};
 pub struct Message<P> {
     /// The lost nodes known to the sender.
     pub lost: NodeSet,
-    /// The contents.
+    /// The protocol message itself.
     pub body: Body<P>,
 }
 
@@ -20,9 +20,9 @@ pub struct Message<P> {
 pub enum Body<P> {
     /// To a manager: a node requests a page.
     Request {
-        /// The page.
+        /// The requested page.
         page: PageId,
-        /// Whether to write it.
+        /// Whether write access is requested.
         write: bool,
         /// The requesting node; others forward the message.
         origin: NodeId,
@@ -33,72 +33,72 @@ pub enum Body<P> {
     Fetch {
         /// The requesting node.
         to: NodeId,
-        /// The right to send to it.
+        /// The access right to pass on to the requesting node.
         grant: Grant,
     },
     /// To the requesting node: the right to the page, and its contents unless the node has them.
     Give {
-        /// The right.
+        /// The granted access right.
         grant: Grant,
-        /// The contents.
+        /// The page's contents, unless the receiver has them.
         contents: Option<P>,
     },
     /// From the manager to a node with a copy: another node will write.
     Invalidate {
-        /// The page.
+        /// The page to invalidate.
         page: PageId,
         /// The next writer.
         writer: NodeId,
-        /// The version that its write creates.
+        /// The version that the next writer creates.
         version: u64,
     },
     /// To the writer: this copy is invalidated.
     Gone {
-        /// The page.
+        /// The invalidated page.
         page: PageId,
     },
     /// To the manager: the page has arrived, and the next request can be served.
     Confirm {
-        /// The page.
+        /// The page that has arrived.
         page: PageId,
     },
     /// From a leaving node: take this page over.
     Offer {
-        /// The page.
+        /// The offered page.
         page: PageId,
     },
     /// Store copies of the sender's writes.
     Keep {
         /// The number of the batch.
         batch: u64,
-        /// The pages.
+        /// The page copies to store.
         pages: Vec<Saved<P>>,
     },
     /// The copies are stored.
     Kept {
-        /// The batch.
+        /// The number of the stored batch.
         batch: u64,
     },
     /// To a node that offered a page: this node is leaving, too.
     Decline {
-        /// The page.
+        /// The declined page.
         page: PageId,
     },
     /// From a node that has handed over all pages, `pages` of them to the receiver.
     Farewell {
-        /// Number of pages since the last loss.
+        /// Number of pages handed over since the last loss.
         pages: u64,
     },
-    /// To a leaving node: those pages have arrived.
+    /// To a leaving node: the pages that it handed over have arrived.
     Goodbye,
     /// After a loss, to each manager: the sender's state of the manager's pages.
     Report(Vec<Report>),
     /// After a loss, from a manager to every node: the state of the manager's pages.
     Verdict {
-        /// Their latest values are lost.
+        /// Pages whose latest values are lost.
         lost: Vec<PageId>,
-        /// The receiver's copies of these are current, even if they were in transit to others. They
-        /// continue with this version.
+        /// The receiver's copies of these pages are current, even if they were in transit to
+        /// others. They continue with this version.
         restored: Vec<(PageId, u64)>,
     },
     /// To a manager: its verdict was received. It serves no request before all nodes have
@@ -109,9 +109,9 @@ pub enum Body<P> {
 /// The right to a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Grant {
-    /// The page.
+    /// The granted page.
     pub page: PageId,
-    /// Whether it may be written.
+    /// Whether the page may be written.
     pub write: bool,
     /// The number of writers that the page has had.
     pub version: u64,
@@ -124,11 +124,11 @@ pub struct Grant {
 /// A node's state of a page when it learns of a loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Report {
-    /// The page.
+    /// The reported page.
     pub page: PageId,
-    /// The version of its contents, valid or not.
+    /// The version of the page's contents, valid or not.
     pub version: u64,
-    /// The right of its threads.
+    /// The node's access right to the page.
     pub access: Access,
     /// Whether this node is the owner.
     pub owns: bool,

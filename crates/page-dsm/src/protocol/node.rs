@@ -101,9 +101,9 @@ pub struct Node<P> {
 /// A node's state of a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Holding {
-    /// The right of its threads.
+    /// The node's access right to the page.
     pub access: Access,
-    /// The number of writers that the page had had when it arrived.
+    /// The page's version (its number of writers so far) when it arrived.
     pub version: u64,
     /// Whether this node is the owner, from which others get the page.
     pub owns: bool,
@@ -122,11 +122,11 @@ pub(super) struct Held {
     pub(super) manager: (NodeId, u64),
     /// The end of the minimum holding time.
     pub(super) until: Time,
-    /// A leaving node has offered it.
+    /// A leaving node has offered the page.
     pub(super) is_offered: bool,
     /// The version that is already in a snapshot, and was not written since.
     pub(super) saved: Option<u64>,
-    /// It may have been written since copies were stored; always `false` without redundancy.
+    /// The page may have been written since copies were stored; always `false` without redundancy.
     pub(super) is_new: bool,
 }
 

@@ -66,7 +66,7 @@ impl<P> Node<P> {
                 continue;
             };
             held.manager = (home, 0);
-            // The nodes that stored its copies may be lost.
+            // The nodes that stored this page's copies may be lost.
             held.is_new |= has_copies && held.owns;
             reports.entry(home).or_default().push(Report {
                 page,

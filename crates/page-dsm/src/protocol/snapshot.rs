@@ -19,9 +19,9 @@ use crate::{Access, NodeId, PageId};
 /// A page in a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Saved<P> {
-    /// The page.
+    /// The ID of the saved page.
     pub page: PageId,
-    /// The number of writers that it had had.
+    /// The page's version: its number of writers so far.
     pub version: u64,
     /// The page's contents.
     pub contents: P,
@@ -112,7 +112,7 @@ pub struct Channels<P> {
 pub enum Seen<P> {
     /// Pass this message to the node.
     Receive(NodeId, Message<P>),
-    /// Send this.
+    /// Send this message or marker to the node.
     Send(NodeId, Wire<Message<P>>),
     /// Call [`Node::state`] now.
     TakeState(SnapshotId),
