@@ -1,9 +1,9 @@
 //! Plans which pairs of accesses to the same memory to test for data races, based on a recorded
 //! run.
 //!
-//! One run records the accesses by modules, and their times. If two processors accessed the same
-//! bytes one after the other, and one of them wrote, a later run holds the first back right before
-//! its access: if the second makes its access nevertheless, they are unordered.
+//! One run records the accesses by modules, and their times. If two vCPUs accessed the same bytes
+//! one after the other, and one of them wrote, a later run holds the first back right before its
+//! access: if the second makes its access nevertheless, they are unordered.
 
 use std::collections::HashMap;
 
@@ -18,7 +18,7 @@ pub(crate) struct Access {
     pub(crate) start: u64,
     pub(crate) length: u64,
     pub(crate) writes: bool,
-    /// The instruction count of each processor before it.
+    /// The instruction count of each vCPU before the access.
     pub(crate) ticks: [u64; PROCESSORS],
 }
 
@@ -33,7 +33,7 @@ pub(crate) struct PairTest {
     /// The preemption points (vCPU, instruction count) that reproduce the run up to the first
     /// access.
     pub(crate) places: Vec<(u8, u64)>,
-    /// The position after the other's access, if only that processor continues.
+    /// The preemption point after the second vCPU's access, if only that vCPU continues.
     pub(crate) then: (u8, u64),
     /// Number of earlier tests of this pair.
     pub(crate) tries: u32,
@@ -136,13 +136,13 @@ impl Access {
     }
 }
 
-/// Maximum number of processors of a machine.
+/// Maximum number of vCPUs of a machine.
 pub(crate) const PROCESSORS: usize = 8;
 /// Accesses are compared if they begin in the same word.
 pub(crate) const WORD: u64 = 8;
 /// Number of accesses kept per word.
 const ACCESSES_PER_WORD: usize = 8;
-/// Maximum number of instructions up to the second access, while the other processor is held back.
+/// Maximum number of instructions up to the second access, while the other vCPU is held back.
 const FAR: u64 = 60_000;
 /// Extra instructions that a pair test may run.
 const SLACK: u64 = 20_000;

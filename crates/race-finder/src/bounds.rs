@@ -39,7 +39,7 @@ impl Calls {
         Self { size_arguments }
     }
 
-    /// Addresses at which a processor must stop: before and after each call.
+    /// Addresses at which a vCPU must stop: before and after each call.
     pub(crate) fn stops(&self) -> impl Iterator<Item = u64> {
         let calls = self.size_arguments.keys();
         calls.flat_map(|&at| [at, at + CALL as u64])
@@ -51,7 +51,7 @@ impl Calls {
 pub(crate) struct Bounds {
     /// Calls that have not returned yet.
     calls: Vec<Call>,
-    /// Oldest first.
+    /// The tracked objects, oldest first.
     objects: Vec<Allocation>,
     /// Whether accesses around objects are watched, instead of only tracking the objects.
     is_watched: bool,
@@ -71,9 +71,10 @@ pub(crate) struct Allocation {
     pub(crate) start: u64,
     /// The requested size.
     pub(crate) size: u64,
-    /// The processor that allocated it, and its stack.
+    /// The vCPU that allocated the object, and its stack.
     pub(crate) by: (usize, Stack),
-    /// The object, and the free space that the allocator leaves around it.
+    /// The address range of the object, including the free space that the allocator leaves around
+    /// it.
     all: Range<u64>,
 }
 
@@ -188,7 +189,7 @@ impl Bounds {
         self.find(start, length).filter(|_| self.is_watched)
     }
 
-    /// Enables or disables watching. The caller must then update the processors with
+    /// Enables or disables watching. The caller must then update the vCPUs with
     /// [`watchpoints`](Self::watchpoints).
     pub(crate) fn set_watched(&mut self, is_watched: bool) {
         self.is_watched = is_watched;

@@ -39,7 +39,7 @@ pub struct Detectors {
     has_owners: bool,
     /// The recorded accesses of modules, if enabled.
     accesses: Option<Vec<Access>>,
-    /// The access whose call stack is wanted, as a processor and its instruction count.
+    /// The access whose call stack is wanted, as a vCPU and its instruction count.
     wanted: Option<(usize, u64)>,
     traced: Option<Vec<u64>>,
     /// Whether calls of the scheduler are examined.
@@ -47,7 +47,7 @@ pub struct Detectors {
     pub(crate) sleeps: Sleeps,
     /// Memory in which two conflicting accesses are to be detected.
     race_region: Option<RaceRegion>,
-    /// The state of each processor at the end of the last run.
+    /// The state of each vCPU at the end of the last run.
     busy: Vec<Option<Busy>>,
 }
 
@@ -63,7 +63,7 @@ pub(crate) enum WatchMode {
     AroundObjects,
     /// All accesses by modules, which are recorded.
     AtAccesses,
-    /// The access that this processor makes at this instruction count, whose stack is recorded.
+    /// The access that this vCPU makes at this instruction count, whose stack is recorded.
     AtAccess(usize, u64),
     /// Data races in memory with this start address and length.
     At(u64, u64),
@@ -89,8 +89,8 @@ pub enum Ran {
 }
 
 impl Detectors {
-    /// Creates detectors for a machine that runs `kernel`. Its processors stop at all relevant
-    /// addresses from now on.
+    /// Creates detectors for a machine that runs `kernel`. Its vCPUs stop at all relevant addresses
+    /// from now on.
     pub fn new(kernel: Arc<Kernel>, machine: &mut Machine) -> Self {
         let calls = match kernel.slabs {
             Some(_) => Calls::find(&kernel, machine.processor()),
@@ -131,7 +131,7 @@ impl Detectors {
         }
     }
 
-    /// The addresses at which processors must stop.
+    /// The addresses at which vCPUs must stop.
     fn stops(&self) -> Vec<u64> {
         let hooks = self.kernel.hooks.keys().copied();
         let calls = self.calls.stops().filter(|_| self.has_owners);
@@ -225,15 +225,14 @@ impl Detectors {
         }
     }
 
-    /// Runs the machine for `instructions` and then to the end of a round of turns, or until a
-    /// fault is found. Idle time is skipped. If a processor seems to wait forever, the machine runs
-    /// for up to a million more instructions to check this, which requires two consecutive runs.
+    /// Runs the machine for `instructions` and then to the end of a scheduling round, or until a
+    /// fault is found. Idle time is skipped. If a vCPU seems to wait forever, the machine runs for
+    /// up to a million more instructions to check this, which requires two consecutive runs.
     pub fn run(&mut self, machine: &mut Machine, instructions: u64) -> Ran {
         self.run_through(machine, instructions, false)
     }
 
-    /// Runs the machine for at most `instructions`, until all its processors sleep or a fault is
-    /// found.
+    /// Runs the machine for at most `instructions`, until all its vCPUs sleep or a fault is found.
     pub fn run_awake(&mut self, machine: &mut Machine, instructions: u64) -> Ran {
         self.run_through(machine, instructions, true)
     }
@@ -253,7 +252,7 @@ impl Detectors {
         ran
     }
 
-    /// Processes the allocator's own writes to watched memory, which do not stop a processor.
+    /// Processes the allocator's own writes to watched memory, which do not stop a vCPU.
     fn handle_allocator_writes(&mut self, engine: &mut DbtEngine) {
         for cpu in engine.all_processors() {
             for (linear, length) in cpu.take_exempt_accesses() {
@@ -327,7 +326,7 @@ impl Detectors {
 }
 
 /// Runs a machine as described for [`Detectors::run`] and [`Detectors::run_awake`]; `handle_stop`
-/// is called when a processor has stopped.
+/// is called when a vCPU has stopped.
 pub(crate) fn run(
     machine: &mut Machine,
     instructions: u64,

@@ -10,15 +10,15 @@ use crate::symbols::Place;
 pub struct Finding {
     /// The kind of fault.
     pub fault: Fault,
-    /// How certain it is.
+    /// How certain the finding is.
     pub certainty: Certainty,
-    /// The processor that caused it.
+    /// The vCPU that caused the fault.
     pub processor: usize,
-    /// Its call stack, innermost function first.
+    /// The faulting vCPU's call stack, innermost function first.
     pub stack: Vec<u64>,
-    /// For memory: the processor that freed it last, or that allocated it if it is in use, with its
-    /// call stack. For a fault that the kernel reports, after [shrinking](crate::Search::shrink):
-    /// the other processor whose write was read last, which is the likely cause.
+    /// For memory: the vCPU that freed it last, or that allocated it if it is in use, with its call
+    /// stack. For a fault that the kernel reports, after [shrinking](crate::Search::shrink): the
+    /// other vCPU whose write was read last, which is the likely cause.
     pub origin: Option<(usize, Vec<u64>)>,
 }
 
@@ -28,7 +28,7 @@ pub struct Finding {
 pub enum Fault {
     /// An access to freed memory that has not been allocated again.
     UseAfterFree {
-        /// Whether it is a write.
+        /// Whether the access is a write.
         write: bool,
         /// Offset in the object.
         offset: u64,
@@ -37,26 +37,26 @@ pub enum Fault {
     },
     /// An access to the free space before or after an object.
     OutOfBounds {
-        /// Whether it is a write.
+        /// Whether the access is a write.
         write: bool,
         /// Offset from the start of the object.
         offset: i64,
         /// The requested size of the object.
         size: u64,
     },
-    /// Two processors access the same memory at the same time without a common lock, and at least
-    /// one of them writes.
+    /// Two vCPUs access the same memory at the same time without a common lock, and at least one of
+    /// them writes.
     DataRace {
         /// Start address of the memory.
         start: u64,
-        /// Its length in bytes.
+        /// The memory's length in bytes.
         length: u64,
-        /// Whether the processor writes, and whether the other does.
+        /// Whether the vCPU writes, and whether the other does.
         writes: [bool; 2],
         /// The values before the other's access, after it, and at the end.
         values: [u64; 3],
-        /// Whether the other's write is lost: the processor then writes a value derived from the
-        /// old one.
+        /// Whether the other's write is lost: the vCPU then writes a value derived from the old
+        /// one.
         is_lost: bool,
     },
     /// Memory is freed that is already free.
@@ -64,10 +64,10 @@ pub enum Fault {
         /// Size of the object.
         size: u64,
     },
-    /// A deadlock: processors wait in loops that no other processor can end, such as for locks held
-    /// by each other.
+    /// A deadlock: vCPUs wait in loops that no other vCPU can end, such as for locks held by each
+    /// other.
     Lockup {
-        /// Number of processors. The stacks of two are reported.
+        /// Number of deadlocked vCPUs. The stacks of two are reported.
         processors: usize,
     },
     /// The kernel itself has reported the fault.
@@ -118,7 +118,7 @@ impl Finding {
         if let (Fault::DataRace { .. } | Fault::Lockup { .. }, Some((_, other))) =
             (&self.fault, &self.origin)
         {
-            // Either stack may come first. Processors in a deadlock are all in the same function.
+            // Either stack may come first. vCPUs in a deadlock are all in the same function.
             let both = [&self.stack, other].map(|stack| {
                 let mut stack = stack.iter();
                 let own = stack.clone().find(|at| kernel.is_in_watched_module(**at));

@@ -24,8 +24,7 @@ pub(crate) enum Kind {
     Object,
     /// Whole pages in the kernel's direct map.
     Pages,
-    /// Unmapped addresses, for instance after `vfree`. Processors may still have cached
-    /// translations.
+    /// Unmapped addresses, for instance after `vfree`. vCPUs may still have cached translations.
     Addresses,
 }
 
@@ -35,9 +34,9 @@ pub(crate) struct Object {
     pub(crate) kind: Kind,
     pub(crate) start: u64,
     pub(crate) size: u64,
-    /// The processor that freed it, and its stack.
+    /// The vCPU that freed the object, and its stack.
     pub(crate) by: (usize, Stack),
-    /// Whether the allocator has added it to one of its free lists.
+    /// Whether the allocator has added the object to one of its free lists.
     pub(crate) is_listed: bool,
 }
 
@@ -118,7 +117,7 @@ impl Freed {
         self.objects.iter().any(|object| object.kind == kind)
     }
 
-    /// The allocator has written there, as it does when it adds an object to a free list.
+    /// The allocator has written to these bytes, as it does when it adds an object to a free list.
     pub(crate) fn list(&mut self, start: u64, length: u64) {
         let mut objects = self.objects.iter_mut();
         if let Some(object) = objects.find(|object| object.overlaps(start, length)) {

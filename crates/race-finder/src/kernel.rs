@@ -29,14 +29,14 @@ pub struct Kernel {
     /// Functions that free the pages behind addresses. Their callers are not the users of the
     /// pages.
     pub(crate) unmappers: Vec<Range<u64>>,
-    /// Offset of each processor's preemption count in its own data.
+    /// Offset of each vCPU's preemption count in its own data.
     pub(crate) preempt_count: Option<u64>,
     /// The address of `schedule`, which a task calls to sleep.
     pub(crate) scheduler: Option<u64>,
     pub(crate) tasks: Option<Tasks>,
     /// Code whose freed memory is watched. Empty for all code.
     pub(crate) watched: Vec<Range<u64>>,
-    /// The range that contains all of this code.
+    /// The range that contains all watched code.
     span: Range<u64>,
 }
 
@@ -96,9 +96,9 @@ pub(crate) enum Hook {
 /// Why a function may access free memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// It keeps its own lists there.
+    /// The allocator keeps its own lists in free memory.
     Allocator,
-    /// It clears memory for its next owner, or for its caller.
+    /// The function clears memory for its next owner, or for its caller.
     Clears,
 }
 
@@ -107,7 +107,7 @@ pub(crate) enum Role {
 pub(crate) enum SizeArgument {
     /// The size is in this register.
     Register(usize),
-    /// An object of the cache in RDI.
+    /// The size is that of an object of the cache in RDI.
     OfCache,
 }
 

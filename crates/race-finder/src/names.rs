@@ -50,8 +50,8 @@ pub(crate) const HOOKS: [(&str, Hook); 31] = [
     ("sched_show_task", Hook::Hung),
 ];
 
-/// Those of them through which most freed pages pass, with one name per range of kernel versions:
-/// if none exists, pages are not watched.
+/// The hooked functions through which most freed pages pass, with one name per range of kernel
+/// versions: if none exists, pages are not watched.
 pub(crate) const PAGES_FREED: [&str; 3] = [
     "free_unref_page",
     "free_frozen_pages",

@@ -1,4 +1,4 @@
-//! Indices of the general registers in the processor's state.
+//! Indices of the general registers in the vCPU's state.
 
 pub(crate) const RAX: usize = 0;
 pub(crate) const RCX: usize = 1;

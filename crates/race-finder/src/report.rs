@@ -37,9 +37,9 @@ pub struct SourceLine {
 /// A source file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SourceFile {
-    /// Its path from the top of its source tree.
+    /// The file's path from the top of its source tree.
     pub name: String,
-    /// Its content.
+    /// The file's contents.
     pub text: String,
 }
 

@@ -47,7 +47,7 @@ pub struct Search {
     trials: Trials,
     /// Tasks that the search has put to sleep, as of the current checkpoint.
     holds: Vec<Delay>,
-    /// The checkpoint before these holds, from which the search continues.
+    /// The checkpoint before tasks were put to sleep, from which the search continues.
     unheld: Option<(Checkpoint, DetectorState)>,
     focus: Vec<Focus>,
     /// Checkpoints until accesses are recorded again, and the previous interval, which grows while
@@ -67,11 +67,11 @@ enum Plan {
     /// Detect out-of-bounds accesses. This is ten times slower and hardly depends on the schedule,
     /// so it runs once per checkpoint.
     Bounds,
-    /// Record the accesses by modules, for finding data races. This is just as slow.
+    /// Record the accesses by modules, for finding data races. This is as slow as checking bounds.
     Accesses,
     /// Test a pair of accesses for a data race.
     TestPair(PairTest),
-    /// Record when processors reach the positions in focus.
+    /// Record when vCPUs reach the positions in focus.
     Visits,
     /// Preempt a vCPU at a position in focus.
     Preempt(Preemption),

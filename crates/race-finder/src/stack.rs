@@ -7,8 +7,8 @@ use machine::x86_dbt::Cpu;
 
 use crate::symbols::Symbols;
 
-/// A processor's position and the content of its stack, from which the call stack can be
-/// reconstructed later.
+/// A vCPU's position and the content of its stack, from which the call stack can be reconstructed
+/// later.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Stack {
     rip: u64,
@@ -28,13 +28,13 @@ impl Stack {
         Self { rip, words }
     }
 
-    /// The processor's position, and all words on the stack.
+    /// The vCPU's position, and all words on the stack.
     pub(crate) fn words(&self) -> impl Iterator<Item = u64> {
         std::iter::once(self.rip).chain(self.words.iter().copied())
     }
 
-    /// Returns the return addresses from the innermost function outwards, starting with the
-    /// processor's position.
+    /// Returns the return addresses from the innermost function outwards, starting with the vCPU's
+    /// position.
     pub(crate) fn frames(&self, cpu: &Cpu, symbols: &Symbols) -> Vec<u64> {
         let mut frames = vec![self.rip];
         let mut inner = symbols.start(self.rip.wrapping_sub(1));

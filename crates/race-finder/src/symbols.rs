@@ -24,11 +24,11 @@ struct Function {
 /// A position in the code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place<'a> {
-    /// The function.
+    /// The function's name.
     pub function: &'a str,
     /// Offset in the function.
     pub offset: u64,
-    /// The module that contains it, if any.
+    /// The module that contains the function, if any.
     pub module: Option<&'a str>,
 }
 
@@ -194,7 +194,7 @@ impl Symbols {
     }
 }
 
-/// In the format of the kernel's own messages.
+/// Formats the position as in the kernel's own messages.
 impl fmt::Display for Place<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}+{:#x}", self.function, self.offset)?;

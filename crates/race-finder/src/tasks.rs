@@ -1,7 +1,7 @@
 //! Makes a kernel's running task sleep, as if it had been preempted for a long time.
 //!
-//! Stopping its processor instead would also stop RCU grace periods and calls between processors,
-//! for which the other side of a race may be waiting.
+//! Stopping its vCPU instead would also stop RCU grace periods and cross-CPU calls, for which the
+//! other side of a race may be waiting.
 
 use machine::x86_dbt::Cpu;
 
@@ -14,7 +14,7 @@ use crate::types::Types;
 /// The kernel addresses and offsets needed to put a task to sleep.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Tasks {
-    /// Offset of the pointer to the running task in each processor's own data.
+    /// Offset of the pointer to the running task in each vCPU's own data.
     current: u64,
     /// Offsets in `task_struct`.
     state: u64,

@@ -1,4 +1,4 @@
-//! Two processors that write to the same byte, with and without a lock.
+//! Two vCPUs that write to the same byte, with and without a lock.
 
 use std::sync::Arc;
 
@@ -10,15 +10,15 @@ use vm_memory::{Bytes, GuestAddress};
 
 const CODE: u64 = 0x2_0000;
 const MODULE: u64 = 0x2_1000;
-/// The start address of the second processor, and its endless loop: code that is the same in 16-bit
-/// and 64-bit mode.
+/// The start address of the second vCPU, and its endless loop: code that is the same in 16-bit and
+/// 64-bit mode.
 const START_UP: u64 = 0x8000;
 const OTHER: u64 = 0x3000;
 /// The shared byte.
 const SHARED: u64 = 0x7000;
 
-/// Returns the finding for a first processor that executes `work` in a loop, while the other
-/// increments the shared byte.
+/// Returns the finding for a first vCPU that executes `work` in a loop, while the other increments
+/// the shared byte.
 fn search(work: impl Fn(&mut CodeAssembler)) -> Option<Finding> {
     let ram = allocate_ram(2 << 20).unwrap();
     write_boot_tables(&ram).unwrap();
@@ -31,7 +31,7 @@ fn search(work: impl Fn(&mut CodeAssembler)) -> Option<Finding> {
     put(CODE, &|a| {
         a.mov(rsp, 0x7_0000_u64).unwrap();
         a.mov(edi, 0xfee0_0300_u32).unwrap();
-        // Sends INIT and a start-up message to all others.
+        // Sends INIT and a start-up IPI to all other vCPUs.
         a.mov(dword_ptr(rdi), 0xc_4500).unwrap();
         a.mov(dword_ptr(rdi), 0xc_4608).unwrap();
         a.jmp(MODULE).unwrap();

@@ -1,4 +1,4 @@
-//! Processors that wait for each other forever, and some that only seem to.
+//! vCPUs that wait for each other forever, and some that only seem to.
 
 use std::sync::Arc;
 
@@ -10,15 +10,15 @@ use vm_memory::{Bytes, GuestAddress};
 
 const CODE: u64 = 0x2_0000;
 const MODULE: u64 = 0x2_1000;
-/// The start address and code of the second processor: the code is the same in 16-bit and 64-bit
-/// mode, except for its addresses.
+/// The start address and code of the second vCPU: the code is the same in 16-bit and 64-bit mode,
+/// except for its addresses.
 const START_UP: u64 = 0x8000;
 const OTHER: u64 = 0x3000;
 /// The addresses of two locks.
 const LOCKS: [u64; 2] = [0x7000, 0x7001];
 
-/// Runs a first processor that executes `work`, and a second that executes `other`, with BX
-/// pointing to the first lock and DI to the second.
+/// Runs a first vCPU that executes `work`, and a second that executes `other`, with BX pointing to
+/// the first lock and DI to the second.
 fn run(work: impl FnOnce(&mut CodeAssembler), other: &[u8]) -> Ran {
     let ram = allocate_ram(2 << 20).unwrap();
     write_boot_tables(&ram).unwrap();
@@ -29,7 +29,7 @@ fn run(work: impl FnOnce(&mut CodeAssembler), other: &[u8]) -> Ran {
     let mut start = CodeAssembler::new(64).unwrap();
     start.mov(rsp, 0x7_0000_u64).unwrap();
     start.mov(edi, 0xfee0_0300_u32).unwrap();
-    // Sends INIT and a start-up message to all others.
+    // Sends INIT and a start-up IPI to all other vCPUs.
     start.mov(dword_ptr(rdi), 0xc_4500).unwrap();
     start.mov(dword_ptr(rdi), 0xc_4608).unwrap();
     start.jmp(MODULE).unwrap();
@@ -118,7 +118,7 @@ fn lock_inversion_reports_both_cpus() {
     assert!((OTHER..OTHER + 16).contains(&stack[0]));
 }
 
-/// The first processor waits for a lock that the other holds while it counts to half a million.
+/// The first vCPU waits for a lock that the other holds while it counts to half a million.
 #[test]
 fn waiting_on_busy_holder_is_not_lockup() {
     // mov byte [bx], 1; mov dx, 8; dec cx; jne; dec dx; jne; mov byte [bx], 0; hlt

@@ -110,7 +110,7 @@ fn use_after_unmap_reports_origin() {
         offset: 4104,
         size: 8192,
     };
-    // The processor may still have a cached translation, or not.
+    // The vCPU may still have a cached translation, or not.
     let known = found(run(|a| {
         unmap(a);
         a.mov(byte_ptr(0x10_1008), 1).unwrap();

@@ -1,4 +1,4 @@
-//! One processor frees an object that the other has just found to be in use.
+//! One vCPU frees an object that the other has just found to be in use.
 
 use std::sync::Arc;
 
@@ -9,20 +9,20 @@ use vm_memory::{Bytes, GuestAddress};
 
 use crate::common::{ALLOCATOR, CODE, KFREE, MODULE, OBJECT, kernel, put};
 
-/// The start address of the second processor, and its endless loop.
+/// The start address of the second vCPU, and its endless loop.
 const START_UP: u64 = 0x8000;
 const OTHER: u64 = 0x3000;
 /// Address of the flag for an object in use, in the same segment as the object.
 const USED: u64 = 0x3_0800;
 
-/// Two processors: one marks the object as unused, frees it and allocates it again, in a loop. The
-/// other checks whether it is in use, and then reads it.
+/// Two vCPUs: one marks the object as unused, frees it and allocates it again, in a loop. The other
+/// checks whether it is in use, and then reads it.
 fn search() -> (Machine, Search, Arc<race_finder::Kernel>) {
     let (ram, kernel) = kernel(&format!("{OTHER:x} t read [other]\n"));
     put(&ram, CODE, |a| {
         a.mov(rsp, 0x7_0000_u64).unwrap();
         a.mov(edi, 0xfee0_0300_u32).unwrap();
-        // Sends INIT and a start-up message to all others.
+        // Sends INIT and a start-up IPI to all other vCPUs.
         a.mov(dword_ptr(rdi), 0xc_4500).unwrap();
         a.mov(dword_ptr(rdi), 0xc_4608).unwrap();
         a.jmp(MODULE).unwrap();

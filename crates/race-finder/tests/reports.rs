@@ -12,12 +12,12 @@ use crate::common::{CODE, MODULE, kernel, put};
 const PANIC: u64 = 0x1_5000;
 const SCHEDULE: u64 = 0x1_6000;
 const WAIT: u64 = 0x1_7000;
-/// The start address of the second processor, and its endless loop.
+/// The start address of the second vCPU, and its endless loop.
 const START_UP: u64 = 0x8000;
 const OTHER: u64 = 0x3000;
 const STATE: u64 = 0x7000;
 
-/// The first processor runs `work` in a loop. The other clears [`STATE`] all the time.
+/// The first vCPU runs `work` in a loop. The other clears [`STATE`] all the time.
 fn search(work: impl Fn(&mut CodeAssembler)) -> (Machine, Search, Arc<Kernel>) {
     let (ram, kernel) = kernel(&format!(
         "{OTHER:x} t reset [other]\n{PANIC:x} T panic\n{SCHEDULE:x} T schedule\n{WAIT:x} T synchronize_rcu\n"
@@ -26,7 +26,7 @@ fn search(work: impl Fn(&mut CodeAssembler)) -> (Machine, Search, Arc<Kernel>) {
     put(&ram, CODE, |a| {
         a.mov(rsp, 0x6_ff00_u64).unwrap();
         a.mov(edi, 0xfee0_0300_u32).unwrap();
-        // Sends INIT and a start-up message to all others.
+        // Sends INIT and a start-up IPI to all other vCPUs.
         a.mov(dword_ptr(rdi), 0xc_4500).unwrap();
         a.mov(dword_ptr(rdi), 0xc_4608).unwrap();
         a.jmp(MODULE).unwrap();

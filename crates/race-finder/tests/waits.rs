@@ -1,5 +1,5 @@
 //! A race like that of `loop`: the writer waits for a grace period between its two steps, which
-//! does not end while the reader's processor stands still.
+//! does not end while the reader's vCPU stands still.
 
 use std::sync::Arc;
 

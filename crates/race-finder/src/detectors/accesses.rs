@@ -33,7 +33,7 @@ impl Detectors {
         let cpu = &*engine.all_processors().nth(number)?;
         let kernel = &self.kernel;
         let registers = cpu.registers();
-        // The processor may have jumped to an invalid address, through a pointer in freed memory.
+        // The vCPU may have jumped to an invalid address, through a pointer in freed memory.
         let function = kernel.symbols.start(registers.rip.wrapping_sub(1));
         match function.and_then(|start| kernel.roles.get(&start)) {
             Some(Role::Allocator) => {

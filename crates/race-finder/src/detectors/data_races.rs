@@ -1,4 +1,4 @@
-//! Detects two unordered accesses to the same memory: one processor is held back right before its
+//! Detects two unordered accesses to the same memory: one vCPU is held back right before its
 //! access, and another one makes its access nevertheless.
 
 use machine::DbtEngine;
@@ -16,29 +16,29 @@ use crate::stack::Stack;
 pub(crate) struct RaceRegion {
     start: u64,
     length: u64,
-    /// Its content before and after the latest instruction that has accessed it.
+    /// The region's content before and after the latest instruction that has accessed it.
     before: u64,
     value: u64,
-    /// The processor of that instruction, and its time.
+    /// The vCPU that executed the latest access, and its instruction count then.
     latest: (usize, u64),
-    /// The time of each processor's last read, if it has not written since.
+    /// The time of each vCPU's last read, if it has not written since.
     read: [Option<u64>; PROCESSORS],
     met: Option<ConcurrentAccess>,
-    /// The processor that made the latest access while another was held back, and its instruction
-    /// count then.
+    /// The vCPU that made the latest access while another was held back, and its instruction count
+    /// then.
     closest_preemption: Option<(u8, u64)>,
 }
 
-/// An access while another processor was held back.
+/// An access while another vCPU was held back.
 #[derive(Clone, Debug)]
 struct ConcurrentAccess {
-    /// The processor that is held back, and whether its next instruction reads and writes.
+    /// The vCPU that is held back, and whether its next instruction reads and writes.
     held: usize,
     reads: bool,
     writes: bool,
     by: (usize, Stack),
     by_writes: bool,
-    /// The content before that access.
+    /// The memory's content before the concurrent access.
     found: u64,
 }
 
@@ -76,8 +76,8 @@ impl RaceRegion {
         self.start < start.saturating_add(length) && start < self.start + self.length
     }
 
-    /// Returns the processor that is held back right before an access to this memory, and whether
-    /// that access reads and writes.
+    /// Returns the vCPU that is held back right before an access to this memory, and whether that
+    /// access reads and writes.
     fn held(&self, cpus: &[&Cpu], instructions: &Instructions) -> Option<(usize, bool, bool)> {
         cpus.iter().enumerate().find_map(|(at, cpu)| {
             let registers = cpu.registers();
@@ -88,8 +88,8 @@ impl RaceRegion {
         })
     }
 
-    /// Decides whether there is a fault, after the processor that was held back has made its
-    /// access. `read` is the time of its previous read.
+    /// Decides whether there is a fault, after the vCPU that was held back has made its access.
+    /// `read` is the time of its previous read.
     fn classify_race(&self, met: &ConcurrentAccess, read: Option<u64>) -> Option<Fault> {
         let [found, left, now] = [met.found, self.before, self.value];
         let was_read = met.reads || read.is_some_and(|read| read + NEAR > self.latest.1);

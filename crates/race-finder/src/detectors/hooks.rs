@@ -101,7 +101,8 @@ impl Detectors {
             Hook::Hung => {
                 let at = self.kernel.task_stack;
                 let stack = at.and_then(|at| word(cpu, first.wrapping_add(at)));
-                // A sleeping task has saved six registers there, followed by its return address.
+                // A sleeping task has saved six registers on its stack, followed by its return
+                // address.
                 let asleep = stack.map(|stack| {
                     let back = stack.wrapping_add(SAVED_BY_SWITCH);
                     let rip = word(cpu, back).unwrap_or(0);

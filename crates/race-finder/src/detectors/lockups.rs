@@ -1,9 +1,9 @@
-//! Detects deadlocks: processors that wait in a loop that no other can end, such as for a lock
-//! taken twice, or two locks taken in opposite order.
+//! Detects deadlocks: vCPUs that wait in a loop that no other can end, such as for a lock taken
+//! twice, or two locks taken in opposite order.
 //!
-//! While it cannot be preempted, a processor only waits for others that are executing kernel code:
-//! the holder of a spin lock neither sleeps nor returns to user mode. If all others are in user
-//! mode, asleep or in such a loop too, the wait never ends.
+//! While it cannot be preempted, a vCPU only waits for others that are executing kernel code: the
+//! holder of a spin lock neither sleeps nor returns to user mode. If all others are in user mode,
+//! asleep or in such a loop too, the wait never ends.
 
 use machine::x86_dbt::{Cpu, Registers, StopReason};
 use machine::{DbtEngine, Machine, Progress};
@@ -15,17 +15,17 @@ use crate::kernel::Kernel;
 use crate::registers::RSP;
 use crate::stack::Stack;
 
-/// The state of a processor that is executing kernel code.
+/// The state of a vCPU that is executing kernel code.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Busy {
     rip: u64,
     rsp: u64,
-    /// Whether it cannot be preempted: interrupts or preemption are disabled.
+    /// Whether the vCPU cannot be preempted: interrupts or preemption are disabled.
     is_alone: bool,
 }
 
 impl Busy {
-    /// Returns `None` if the processor is in user mode, asleep, or not started.
+    /// Returns `None` if the vCPU is in user mode, asleep, or not started.
     fn sample(kernel: &Kernel, cpu: &Cpu) -> Option<Self> {
         let state = cpu.state();
         if state.cpl != 0 || state.halted || cpu.ticks() == 0 {
@@ -44,7 +44,7 @@ impl Busy {
         })
     }
 
-    /// Returns whether the processor may have been in the same loop since `before`.
+    /// Returns whether the vCPU may have been in the same loop since `before`.
     fn may_wait(&self, before: &Self) -> bool {
         self.is_alone && self.rsp == before.rsp && self.rip.abs_diff(before.rip) < LOOP_BYTES_MAX
     }
@@ -52,8 +52,8 @@ impl Busy {
 
 impl Detectors {
     /// Checks for a deadlock at the end of a run. Returns `Err` if another fault was found during
-    /// the check. Usually it is enough to see that all processors have made progress since the
-    /// previous run.
+    /// the check. Usually it is enough to see that all vCPUs have made progress since the previous
+    /// run.
     pub(super) fn detect_lockup(
         &mut self,
         machine: &mut Machine,
@@ -69,7 +69,7 @@ impl Detectors {
         if waiting.is_empty() || !self.is_endless(machine, &waiting)? {
             return Ok(None);
         }
-        // The processor may be waiting for a device.
+        // The vCPU may be waiting for a device.
         self.resume(machine, LONG)?;
         let is_endless = self.is_endless(machine, &waiting)?;
         Ok(is_endless.then(|| self.report_lockup(machine, &waiting)))
@@ -90,8 +90,8 @@ impl Detectors {
         }
     }
 
-    /// Returns whether each processor in `waiting` changes nothing, and no other is executing
-    /// kernel code that could end the wait.
+    /// Returns whether each vCPU in `waiting` changes nothing, and no other is executing kernel
+    /// code that could end the wait.
     fn is_endless(
         &mut self,
         machine: &mut Machine,
@@ -114,8 +114,8 @@ impl Detectors {
         Ok(is_endless)
     }
 
-    /// Like [`is_endless`](Self::is_endless), while each of them stops at every instruction of its
-    /// loop.
+    /// Like [`is_endless`](Self::is_endless), while each waiting vCPU stops at every instruction of
+    /// its loop.
     fn follow(
         &mut self,
         machine: &mut Machine,
@@ -182,7 +182,7 @@ impl Detectors {
     }
 }
 
-/// Number of the segment register for per-processor data.
+/// Number of the segment register for per-CPU data.
 const GS: usize = 5;
 /// Interrupt flag in RFLAGS.
 const INTERRUPTS: u64 = 1 << 9;
@@ -191,8 +191,7 @@ const INTERRUPTS: u64 = 1 << 9;
 const COUNTS: u32 = 0xff_ffff;
 /// Maximum length of a loop in bytes.
 const LOOP_BYTES_MAX: u64 = 64;
-/// Number of iterations that must be observed for each loop, with no other processor in kernel
-/// code.
+/// Number of iterations that must be observed for each loop, with no other vCPU in kernel code.
 const ROUNDS: u32 = 4;
 /// Maximum number of instructions for this check.
 const SHORT: u64 = 300_000;

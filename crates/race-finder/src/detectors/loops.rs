@@ -1,16 +1,16 @@
-//! A waiting loop of a processor, followed instruction by instruction.
+//! A waiting loop of a vCPU, followed instruction by instruction.
 
 use machine::x86_dbt::{Cpu, Registers};
 
 use crate::instructions::successors;
 
-/// A loop in which a processor changes neither memory nor, after an iteration, its own registers:
-/// only others can end it.
+/// A loop in which a vCPU changes neither memory nor, after an iteration, its own registers: only
+/// others can end it.
 #[derive(Debug)]
 pub(super) struct Loop {
-    /// The processor's registers at one instruction of the loop.
+    /// The vCPU's registers at one instruction of the loop.
     start: Registers,
-    /// Number of instructions since then.
+    /// Number of instructions since the registers were recorded.
     steps: u32,
     /// Number of completed iterations.
     pub(super) rounds: u32,

@@ -22,7 +22,7 @@ impl Detectors {
         ran
     }
 
-    /// Makes the processors stop at these addresses, besides those of the detectors.
+    /// Makes the vCPUs stop at these addresses, besides those of the detectors.
     pub(crate) fn stop_also_at(&self, engine: &mut DbtEngine, addresses: &[u64]) {
         let all = [&self.stops(), addresses].concat();
         for cpu in engine.all_processors() {

@@ -15,7 +15,7 @@ use crate::kernel::Kernel;
 pub struct Sleep {
     /// The module's innermost function.
     pub function: String,
-    /// The function that it had called, such as `synchronize_rcu`.
+    /// The function that the module had called, such as `synchronize_rcu`.
     pub callee: String,
 }
 

@@ -27,10 +27,10 @@ pub struct Landmark {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Code {
-    /// Their addresses; none if the function is not there.
+    /// The addresses of the instructions; none if the function is not there.
     pub addresses: Vec<u64>,
-    /// The present number of their line. `None` if they are the whole function, because the line
-    /// has changed, or its source or debug information is missing.
+    /// The landmark's line number in the current source. `None` if the instructions cover the whole
+    /// function, because the line has changed, or its source or debug information is missing.
     pub line: Option<usize>,
 }
 
@@ -161,7 +161,7 @@ impl Landmark {
     }
 }
 
-/// As in `run (mine.c:20) [mine]`.
+/// Formats a landmark as `run (mine.c:20) [mine]`.
 impl fmt::Display for Landmark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.function)?;

@@ -5,10 +5,10 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Statement {
     pub(super) first: usize,
-    /// The line that its semicolon ends; `None` if it contains other statements.
+    /// The line that the statement's semicolon ends; `None` if it contains other statements.
     pub(super) last: Option<usize>,
     pub(super) kind: Kind,
-    /// Whether it is the body of an `if`, an `else` or a loop, without braces.
+    /// Whether the statement is the body of an `if`, an `else` or a loop, without braces.
     pub(super) is_bare: bool,
 }
 
@@ -20,7 +20,7 @@ pub(super) enum Kind {
     Other,
 }
 
-/// A word or a sign, and its line.
+/// A word or a punctuation mark, and its line.
 type Token<'a> = (&'a str, usize);
 
 /// Returns the innermost statement that contains a line. For a line without one, such as the head

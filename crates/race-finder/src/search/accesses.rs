@@ -48,7 +48,7 @@ impl Search {
     ) -> Result<Option<Found>, MachineStateError> {
         let watch_mode = WatchMode::At(meeting.start, meeting.length);
         let (mut places, instructions) = (meeting.places, meeting.instructions);
-        // Lets one processor make its access, then the other its own and related ones, and then the
+        // Lets one vCPU make its access, then the other its own and related ones, and then the
         // first continue with its old value.
         let mut late = places.clone();
         if let Some((_, ticks)) = late.last_mut() {
@@ -68,7 +68,7 @@ impl Search {
         }
         let turns = Turns::Until(places.clone());
         let mut found = self.run(machine, program, turns, instructions, watch_mode)?;
-        // At the end of its turn, the other processor may have undone its change.
+        // At the end of its time slice, the other vCPU may have undone its change.
         let closest_preemption = self
             .detectors
             .closest_preemption()

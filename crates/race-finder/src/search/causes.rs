@@ -8,8 +8,8 @@ use crate::detectors::WatchMode;
 use crate::finding::Fault;
 
 impl Search {
-    /// Completes a finding with the write of another processor that the failing one has read last.
-    /// Only accesses by watched modules are seen.
+    /// Completes a finding with the write of another vCPU that the failing one has read last. Only
+    /// accesses by watched modules are seen.
     pub(super) fn add_cause(
         &mut self,
         machine: &mut Machine,
@@ -35,7 +35,7 @@ impl Search {
     }
 }
 
-/// The write behind the victim's latest read of a value from another processor.
+/// The write behind the victim's latest read of a value from another vCPU.
 fn cause(accesses: &[Access], victim: usize) -> Option<&Access> {
     let latest = accesses.iter().enumerate().rev();
     let reads = latest.filter(|(_, access)| access.processor == victim && !access.writes);

@@ -111,7 +111,7 @@ impl Search {
         Ok(later(good))
     }
 
-    /// Runs to the place at index `at`. Returns `None` if that is not in the kernel.
+    /// Runs to the preemption point at index `at`. Returns `None` if that is not in the kernel.
     fn delay_at(
         &mut self,
         machine: &mut Machine,

@@ -11,7 +11,7 @@ use crate::detectors::{Ran, WatchMode};
 /// A position in focus.
 #[derive(Clone, Debug)]
 pub(super) struct Focus {
-    /// Its instructions, in order.
+    /// The addresses of the position's instructions, sorted.
     addresses: Vec<u64>,
     /// Number of schedules that preempted a vCPU at this position.
     preemptions: u64,
@@ -32,7 +32,7 @@ pub(super) struct Preemption {
 }
 
 impl Search {
-    /// Makes about half of all schedules switch processors, or [hold](Self::holds) a task, at these
+    /// Makes about half of all schedules switch vCPUs, or [hold](Self::holds) a task, at these
     /// positions. Each is a list of instructions, such as [`Code::addresses`](crate::Code).
     pub fn set_focus(&mut self, positions: impl IntoIterator<Item = Vec<u64>>) {
         let focus = positions.into_iter().map(|mut addresses| {
@@ -47,12 +47,12 @@ impl Search {
     }
 
     /// For each position [in focus](Self::set_focus), the number of schedules that have switched
-    /// processors there. A position with 0 is untested.
+    /// vCPUs there. A position with 0 is untested.
     pub fn preemptions(&self) -> impl Iterator<Item = u64> {
         self.focus.iter().map(|focus| focus.preemptions)
     }
 
-    /// Runs once to record when processors reach the positions, and plans switches there.
+    /// Runs once to record when vCPUs reach the positions, and plans switches there.
     pub(super) fn record_visits(
         &mut self,
         machine: &mut Machine,
@@ -156,6 +156,6 @@ fn next_random(state: &mut u64) -> usize {
 const PREEMPTIONS: usize = 30;
 /// Maximum number of instructions for reaching every position.
 const RARE: u64 = 2_000_000;
-/// The other processors then run for up to 1,024 to 131,072 instructions.
+/// The other vCPUs then run for up to 1,024 to 131,072 instructions.
 const SHORTEST: usize = 1 << 10;
 const DOUBLINGS: usize = 8;

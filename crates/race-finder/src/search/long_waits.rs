@@ -34,12 +34,12 @@ struct Trial<'a> {
 enum Stage {
     /// Waiting for a task that may sleep at an untried instruction.
     Arrival,
-    /// Waiting for changes of the memory that it is about to access.
+    /// Waiting for changes of the memory that the held task is about to access.
     Change {
         memory: Range<u64>,
         last_freed: Option<u64>,
     },
-    /// Waiting until the task on this processor, which has made the change, may sleep.
+    /// Waiting until the task on this vCPU, which has made the change, may sleep.
     Changer(usize),
     Done,
 }
@@ -114,7 +114,7 @@ impl Trial<'_> {
         Some(())
     }
 
-    /// Makes the task of the stopped processor sleep, if it may.
+    /// Makes the task of the stopped vCPU sleep, if it may.
     fn hold(&mut self, engine: &mut DbtEngine, milliseconds: u32) -> Option<()> {
         let processor = engine.stopped_processor();
         let cpu = engine.all_processors().nth(processor)?;

@@ -41,7 +41,7 @@ pub enum Next {
 /// A finding, and how to reproduce it from the current checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// The finding.
+    /// The detected fault, with its call stacks.
     pub finding: Finding,
     /// The vCPU schedule that triggers the fault.
     pub turns: Turns,
@@ -49,14 +49,14 @@ pub struct Found {
     pub instructions: u64,
 }
 
-/// A finding with only those switches between processors that are necessary.
+/// A finding with only those switches between vCPUs that are necessary.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shrunk {
-    /// The finding, with its turns and number of instructions, after which the machine is at the
-    /// end of a round of turns.
+    /// The finding, with its schedule and number of instructions, after which the machine is at the
+    /// end of a scheduling round.
     pub found: Found,
-    /// The last switches that preempted a processor and are necessary for the fault, each with the
-    /// next switch of another processor.
+    /// The last switches that preempted a vCPU and are necessary for the fault, each with the next
+    /// switch of another vCPU.
     pub switches: Vec<(Switch, Option<Switch>)>,
     /// Whether the fault also occurs with the default schedule, and so may not be a race.
     pub is_usual: bool,
@@ -66,19 +66,19 @@ pub struct Shrunk {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Delay {
-    /// The processor that ran the task.
+    /// The vCPU that ran the task.
     pub processor: usize,
     /// The task's call stack, like that of a [`Finding`].
     pub stack: Vec<u64>,
     /// For how long the search made the task sleep, in milliseconds. `None` for a switch between
-    /// processors.
+    /// vCPUs.
     pub sleep: Option<u32>,
     /// The stack one instruction earlier in the same function, with only its innermost frame.
     pub(crate) previous: Option<[u64; 1]>,
 }
 
 impl Delay {
-    /// The position of a processor that has these registers.
+    /// The position of a vCPU that has these registers.
     pub(super) fn new(
         kernel: &Kernel,
         (processor, cpu): (usize, &Cpu),
@@ -109,7 +109,7 @@ impl Found {
         matches!(self.finding.fault, Fault::DataRace { .. })
     }
 
-    /// The accesses to detect for reproducing it.
+    /// The accesses to detect for reproducing the finding.
     pub(super) fn watch_mode(&self) -> WatchMode {
         match self.finding.fault {
             Fault::OutOfBounds { .. } => WatchMode::AroundObjects,

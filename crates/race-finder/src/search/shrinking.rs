@@ -1,4 +1,4 @@
-//! Finds the switches between processors that are necessary for a finding.
+//! Finds the switches between vCPUs that are necessary for a finding.
 
 use machine::{Machine, MachineStateError, Switch, Turns};
 
@@ -57,7 +57,7 @@ impl Search {
                 }
             }
         }
-        // Earlier switches have brought the processors to their positions, so only the last few are
+        // Earlier switches have brought the vCPUs to their positions, so only the last few are
         // tested.
         let begin = end.saturating_sub(LAST);
         let with = |some: &[(u8, u64)]| [&places[..begin], some].concat();
@@ -104,7 +104,7 @@ impl Search {
     }
 }
 
-/// Ends the current round as soon as each processor has had its turn.
+/// Ends the current round as soon as each vCPU has had its time slice.
 fn ending_here(machine: &mut Machine, turns: Turns) -> Turns {
     let Turns::Until(mut places) = turns else {
         return turns;
@@ -116,7 +116,7 @@ fn ending_here(machine: &mut Machine, turns: Turns) -> Turns {
     Turns::Until(places)
 }
 
-/// The preempting switches, each with the next switch of another processor.
+/// The preempting switches, each with the next switch of another vCPU.
 fn with_next(switches: &[Switch]) -> Vec<(Switch, Option<Switch>)> {
     let all = switches.iter().enumerate();
     let forced = all.filter(|(_, switch)| switch.is_forced);
@@ -133,9 +133,10 @@ fn with_next(switches: &[Switch]) -> Vec<(Switch, Option<Switch>)> {
 
 /// Maximum number of runs per finding.
 const TRIES: usize = 200;
-/// Number of switches at its end that are tested.
+/// Number of switches at the end of a schedule that are tested.
 const LAST: usize = 4;
-/// Minimum limit of instructions: a fault that occurred early may take longer with other turns.
+/// Minimum limit of instructions: a fault that occurred early may take longer with another
+/// schedule.
 const LEAST: u64 = 2_000_000;
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ pub(super) struct Trials {
     /// The seed of this pass: the same schedule reaches the same code again.
     pub(super) seed: u64,
     passes: usize,
-    /// For each recorded instruction, whether another processor has written its memory.
+    /// For each recorded instruction, whether another vCPU has written its memory.
     is_shared: HashMap<u64, bool>,
     /// The cost of all trials, in instructions.
     spent: u64,
@@ -25,7 +25,7 @@ pub(super) struct Trials {
 
 impl Trials {
     pub(super) fn add_accesses(&mut self, accesses: &[Access]) {
-        // A bit for each processor that writes a word.
+        // A bit for each vCPU that writes a word.
         let mut writers: HashMap<u64, u8> = HashMap::new();
         for write in accesses.iter().filter(|access| access.writes) {
             *writers.entry(write.start / WORD).or_default() |= 1 << write.processor;
@@ -51,7 +51,7 @@ impl Trials {
     }
 
     /// Begins a pass over the instructions in `focus`, or else over `all`. Most passes leave out
-    /// those whose memory no other processor was seen to write.
+    /// those whose memory no other vCPU was seen to write.
     pub(super) fn begin_pass(
         &mut self,
         seed: u64,
@@ -63,7 +63,8 @@ impl Trials {
         let is_complete = self.passes.is_multiple_of(COMPLETE);
         self.untried = focus.filter(|_| !is_complete).collect();
         if self.untried.is_empty() {
-            // If no module writes any, the other side is in the kernel's core.
+            // If no module writes shared memory, the other side of the race is in the kernel's
+            // core.
             let is_complete = is_complete || !self.is_shared.values().any(|is_shared| *is_shared);
             let is_wanted = |at: &u64| is_complete || self.is_shared.get(at) != Some(&false);
             self.untried = all.filter(is_wanted).collect();
