@@ -1,8 +1,9 @@
 //! A log much larger than memory: `long_log FOLDER GIGABYTES`.
 //!
 //! A leader adds entries of 4 MiB and takes a snapshot after each gigabyte, with all of the log
-//! kept on disk. Then it is opened again, and a follower that has only the first entry gets all
-//! others. Commands are zeros, and the files sparse, so that the disk needs a thousandth of it.
+//! kept on disk. Then the log is opened again, and a follower that has only the first entry gets
+//! all others. Commands are zeros, and the files sparse, so that the disk needs a thousandth of the
+//! log's size.
 #![expect(clippy::print_stdout, reason = "its output is what it is for")]
 
 use std::fs::{self, File};

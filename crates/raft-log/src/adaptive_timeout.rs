@@ -11,14 +11,16 @@ use crate::{Ticket, Time};
 /// Estimates from earlier writes and elections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct TimeoutEstimates {
-    /// The time of a write: that of the last one, or half of the previous estimate if that is more.
+    /// Estimated write latency: that of the last write, or half of the previous estimate if that is
+    /// more.
     write: Time,
     /// Number of consecutive elections that ended while votes were still missing: the voters may
     /// have slow disks.
     unfinished: u32,
 }
 
-/// A vote may wait for a write in progress, then for its own; the third is for a slower voter.
+/// Write latencies to allow for a vote: one for a write in progress, one for the vote itself, and
+/// one for a slower voter.
 const WRITES: Time = 3;
 /// The wait doubles with each unfinished election, up to four times.
 const UNFINISHED_MAX: u32 = 2;
@@ -27,7 +29,7 @@ const UNFINISHED_MAX: u32 = 2;
 const WRITE_MAX: Time = 4;
 
 impl Raft {
-    /// The recent time of a write, from its [`Action::Write`](crate::Action::Write) to
+    /// The recent latency of a write, from its [`Action::Write`](crate::Action::Write) to
     /// [`stored`](Self::stored). Elections wait for a multiple of it if that exceeds the election
     /// timeout.
     pub fn write_time(&self) -> Time {

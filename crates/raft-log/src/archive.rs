@@ -21,7 +21,7 @@ impl Raft {
     /// that [`compact`](Self::compact) removes from memory. From now on a leader requests the
     /// entries that a follower lacks ([`wanted`](Self::wanted)), instead of sending its snapshot.
     ///
-    /// Call it again when older ones are removed, and after
+    /// Call this again when older entries are removed, and after
     /// [`Action::Restore`](crate::Action::Restore). `first` should not be so low that the log from
     /// there on is longer than the snapshot.
     pub fn set_archive(&mut self, first: Index) {

@@ -12,7 +12,7 @@ use crate::{BootError, Entry, HardState, Index, Membership, Payload, Position, S
 pub struct Boot {
     /// The last hard state written.
     pub hard_state: HardState,
-    /// The latest snapshot; for a new cluster, an empty one at position 0 with the first members.
+    /// The latest snapshot; for a new cluster, an empty one at position 0 with the initial members.
     pub snapshot: Snapshot,
     /// Entries without a gap. They may start before the end of the snapshot.
     pub entries: Vec<Entry>,
@@ -27,7 +27,7 @@ pub struct Boot {
 pub type Beyond = BTreeMap<Index, (Term, Option<Entry>)>;
 
 impl Boot {
-    /// The empty disk of one of the first servers. All of them must be given the same members.
+    /// The empty disk of an initial member. All initial members must be given the same membership.
     pub fn first(membership: Membership) -> Self {
         Self {
             hard_state: HardState::default(),
@@ -43,11 +43,11 @@ impl Boot {
         Self::first(Membership::default())
     }
 
-    /// The empty disk of a server that has lost its old one, and returns under its old name.
+    /// The empty disk of a server that has lost its old one, and returns under its old node ID.
     ///
-    /// It has forgotten which entries it acknowledged and for whom it voted. So it must not send
-    /// anything before an entry that names it was committed without its help: from then on a
-    /// majority of the others has everything that it may have promised. Messages that it sent
+    /// Such a server has forgotten which entries it acknowledged and for whom it voted. So it must
+    /// not send anything before an entry that names it was committed without its help: from then on
+    /// a majority of the others has everything that it may have promised. Messages that it sent
     /// before must not arrive after that either. It does not stand for election before it has a
     /// log, and tells its leader to start over.
     pub fn forgotten() -> Self {

@@ -140,7 +140,7 @@ impl Raft {
         }
     }
 
-    /// Whether it may be elected: it must be a voter with all the entries that it has ever
+    /// Whether this server may be elected: it must be a voter with all the entries that it has ever
     /// acknowledged. If the entry that removes its vote may not be committed, no other server may
     /// have it, so this one must still be able to replicate it (Ongaro 2014, section 4.2.2).
     pub(crate) fn may_campaign(&self) -> bool {
@@ -191,7 +191,7 @@ impl Raft {
         }
     }
 
-    /// Processes its own vote, once that is on disk.
+    /// Processes the candidate's own vote, once that is on disk.
     pub(crate) fn handle_own_vote(&mut self, message: &Message) {
         if let Body::Vote { pre, granted } = message.body {
             self.handle_vote_response(self.options.id, message.term, pre, granted);
@@ -216,7 +216,8 @@ impl Raft {
         self.send_when_durable(from, answered_in, Body::Vote { pre, granted });
     }
 
-    /// Section 5.4.1, taking into account entries that this server has acknowledged and lost.
+    /// The election restriction of section 5.4.1, taking into account entries that this server has
+    /// acknowledged and lost.
     fn is_up_to_date(&self, last: Position) -> bool {
         if broken!(self.options, VoteForLongestLog) {
             return last.index >= self.log.last().index.max(self.hard.floor.index);
@@ -291,8 +292,8 @@ impl Raft {
         self.replicate_to_all();
     }
 
-    /// The first members, for servers that join later and were not given them: they read them from
-    /// the log.
+    /// The payload of a leader's first entry. It may hold the initial members, which servers that
+    /// join later read from the log.
     fn first_payload(&self) -> Payload {
         if self.log.membership_index() == 0 {
             Payload::Membership(self.log.membership().clone())

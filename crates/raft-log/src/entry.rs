@@ -6,7 +6,7 @@ use smallvec::SmallVec;
 
 use crate::Membership;
 
-/// The name of a server; any number.
+/// The ID of a server; any number.
 pub type NodeId = u64;
 /// Raft's logical clock (Ongaro 2014, section 3.3); 0 before the first election.
 pub type Term = u64;
@@ -22,7 +22,7 @@ pub type Time = u64;
 pub struct Position {
     /// The term of the leader that created the entry.
     pub term: Term,
-    /// Its index.
+    /// The entry's log index.
     pub index: Index,
 }
 
@@ -30,9 +30,9 @@ pub struct Position {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Entry {
-    /// Its position.
+    /// The entry's index and term.
     pub at: Position,
-    /// Its contents.
+    /// The entry's contents, such as a command.
     pub payload: Payload,
 }
 
@@ -43,7 +43,7 @@ pub type Entries = SmallVec<[Entry; 1]>;
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Payload {
-    /// Nothing: a new leader's first entry, which commits all before it (section 8).
+    /// A no-op: a new leader's first entry, which commits all before it (section 8).
     Empty,
     /// A command for the state machine.
     Command(#[cfg_attr(feature = "serde", serde(with = "crate::serialize::bytes"))] Arc<[u8]>),
@@ -56,7 +56,7 @@ pub enum Payload {
 }
 
 impl Entry {
-    /// Its size for the limits: 24 bytes for the entry, plus the length of its command.
+    /// The entry's size for the limits: 24 bytes for the entry, plus the length of its command.
     pub fn size(&self) -> u64 {
         let command = match &self.payload {
             Payload::Command(bytes) => bytes.len(),
@@ -82,12 +82,12 @@ impl Entry {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct HardState {
-    /// The latest term it has seen.
+    /// The latest term the server has seen.
     pub term: Term,
-    /// The server it voted for in that term.
+    /// The candidate that received this server's vote in the current term.
     pub voted_for: Option<NodeId>,
-    /// The last position that it has acknowledged: an acknowledged entry that the disk has lost
-    /// since still counts when it votes, and it does not stand for election until its log is as up
-    /// to date again.
+    /// The last position that the server has acknowledged: an acknowledged entry that the disk has
+    /// lost since still counts when it votes, and it does not stand for election until its log is
+    /// as up to date again.
     pub floor: Position,
 }

@@ -44,8 +44,8 @@ pub enum ProposeError {
     /// Too much data waits to be committed: try again later.
     #[error("too many bytes are not yet committed")]
     Overloaded,
-    /// The last change is still in progress, or the leader has not yet committed an entry of its
-    /// own term (Ongaro, raft-dev, 10 July 2015).
+    /// The last membership change is still in progress, or the leader has not yet committed an
+    /// entry of its own term (Ongaro, raft-dev, 10 July 2015).
     #[error("another change of membership is under way")]
     ChangePending,
     /// The requested membership is invalid.

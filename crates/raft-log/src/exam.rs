@@ -16,8 +16,8 @@ use crate::{
 };
 
 impl Question {
-    /// The servers that vote for this one if it stands for election now: each is a real server of
-    /// this crate with such a log. Those that are down do not answer, and cannot stand.
+    /// The servers that vote for `candidate` if it stands for election now: each is a real server
+    /// of this crate with such a log. Those that are down do not answer, and cannot stand.
     #[must_use]
     pub fn votes_for(&self, candidate: usize) -> Vec<usize> {
         let servers = self.servers();

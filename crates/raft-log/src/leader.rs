@@ -8,8 +8,8 @@ use crate::read::Reads;
 use crate::transfer::Transfer;
 use crate::{Index, NodeId, Time};
 
-/// All other servers that receive the log, ordered by name. There are few, and they are looked up
-/// at every step.
+/// All other servers that receive the log, ordered by node ID. There are few, and they are looked
+/// up at every step.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Followers(Vec<(NodeId, Progress)>);
 

@@ -89,7 +89,7 @@ impl Log {
         if count == 1 {
             return Entries::from_buf([self.entries[start].clone()]);
         }
-        // With a known length, so that memory is allocated once.
+        // Collect from an iterator of known length, so that memory is allocated once.
         self.entries.range(start..start + count).cloned().collect()
     }
 
@@ -121,7 +121,7 @@ impl Log {
         &self.latest_membership().1
     }
 
-    /// The index of the entry with that membership; after a compaction perhaps a later one.
+    /// The index of the entry with the latest membership; after a compaction perhaps a later one.
     pub fn membership_index(&self) -> Index {
         self.latest_membership().0
     }

@@ -27,7 +27,7 @@ pub enum MembershipError {
     /// No server could lead, or there is a majority in which none could.
     #[error("too few voters store the log: witnesses would be a majority")]
     NoVoter,
-    /// More than [`Membership::MEMBERS_MAX`].
+    /// More members than [`Membership::MEMBERS_MAX`].
     #[error("too many members")]
     TooMany,
     /// The start or the target of a change is itself joint.
@@ -197,7 +197,7 @@ impl Membership {
     }
 }
 
-/// An empty set has reached nothing.
+/// The highest value that a majority of `set` has reached; 0 for an empty set.
 fn majority_reached(set: &BTreeSet<NodeId>, value: &impl Fn(NodeId) -> u64) -> u64 {
     // The higher half of the values, in descending order: sets are small.
     let mut highest: SmallVec<[u64; 8]> = SmallVec::new();

@@ -11,7 +11,7 @@ use crate::{Entries, HardState, Index, Membership, NodeId, Position, Snapshot, T
 pub struct Message {
     /// The sender's term; in a pre-vote, the term in which it would stand.
     pub term: Term,
-    /// Its contents.
+    /// The request or response.
     pub body: Body,
 }
 
@@ -23,9 +23,9 @@ pub enum Body {
     RequestVote {
         /// Only asks whether the vote would be given.
         pre: bool,
-        /// The last position of its log.
+        /// The last position of the candidate's log.
         last: Position,
-        /// The leader requested this election, so that its activity is no objection.
+        /// The leader requested this election, so servers vote even though it is active.
         transfer: bool,
     },
     /// The response to `RequestVote`.
@@ -52,25 +52,26 @@ pub enum Body {
         /// The leader's commit index.
         index: Index,
     },
-    /// The follower's log is equal to the leader's up to here, on disk.
+    /// The follower's log is equal to the leader's up to `index`, on disk.
     Appended {
-        /// The last index known to be equal.
+        /// The last index known to match the leader's log.
         index: Index,
     },
     /// Like `Appended`, but from a follower whose disk had lost entries: after that index, its log
     /// is the one from before the loss.
     Regained {
-        /// The last index known to be equal.
+        /// The last index known to match the leader's log.
         index: Index,
-        /// The last position of its log. A leader with that entry has all of them.
+        /// The last position of the follower's log. A leader with that entry also has all earlier
+        /// ones.
         last: Position,
     },
     /// The follower lacks the previous entry.
     Rejected {
         /// The index of the missing entry.
         prev: Index,
-        /// The last position at which the logs may agree: its own entry there has a term no later
-        /// than that of `prev`.
+        /// The last position at which the logs may agree: the follower's entry there has a term no
+        /// later than that of `prev`.
         hint: Position,
         /// The follower's disk has lost entries that it had acknowledged: start over.
         lost: bool,
@@ -79,19 +80,19 @@ pub enum Body {
     Heartbeat {
         /// The leader's commit index, limited to entries that the follower is known to have.
         commit: Index,
-        /// The number of the heartbeat.
+        /// The heartbeat's sequence number.
         round: u64,
     },
     /// The follower accepts the leader.
     HeartbeatAck {
-        /// The heartbeat that it answers.
+        /// The sequence number of the acknowledged heartbeat.
         round: u64,
     },
     /// A chunk of a snapshot.
     Chunk {
-        /// The snapshot.
+        /// The snapshot that the chunk belongs to.
         of: SnapshotId,
-        /// The members at its last entry.
+        /// The members at the snapshot's last entry.
         #[cfg_attr(feature = "serde", serde(with = "crate::serialize::shared"))]
         membership: Arc<Membership>,
         /// The offset of the chunk.
@@ -100,9 +101,9 @@ pub enum Body {
         #[cfg_attr(feature = "serde", serde(with = "crate::serialize::bytes"))]
         bytes: Vec<u8>,
     },
-    /// Chunks have arrived.
+    /// Acknowledges snapshot chunks.
     ChunkAck {
-        /// The snapshot.
+        /// The snapshot being received.
         of: SnapshotId,
         /// Number of bytes received without a gap.
         offset: u64,
@@ -115,21 +116,21 @@ pub enum Body {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct SnapshotId {
-    /// The last entry that it covers.
+    /// The last entry that the snapshot covers.
     pub last: Position,
-    /// Its size in bytes.
+    /// The snapshot's size in bytes.
     pub size: u64,
     /// FNV-1a of the bytes: state machines may encode equal states differently.
     pub fingerprint: u64,
 }
 
-/// The number of a write; writes are executed and confirmed in this order.
+/// The sequence number of a write; writes are executed and confirmed in this order.
 pub type Ticket = u64;
 
 /// Data to make durable atomically; then confirm it with [`Raft::stored`](crate::Raft::stored).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Write {
-    /// The number of this write.
+    /// The sequence number of this write.
     pub ticket: Ticket,
     /// The new hard state, if it changes.
     pub hard_state: Option<HardState>,
@@ -146,9 +147,9 @@ pub struct Write {
 pub enum Action {
     /// Send a message; it may be lost, repeated or late.
     Send {
-        /// The receiver.
+        /// The destination server.
         to: NodeId,
-        /// The message.
+        /// The message to send.
         message: Message,
     },
     /// Make data durable. Later messages may be sent meanwhile.
@@ -159,14 +160,14 @@ pub enum Action {
     Restore(Snapshot),
     /// A read may be served once the state machine has applied the entry at `index`.
     ReadReady {
-        /// The number passed with the read.
+        /// The ID that the caller gave the read.
         id: u64,
         /// The index that the state machine must have applied.
         index: Index,
     },
     /// A read will not be served: this server is no longer the leader.
     ReadFailed {
-        /// The number passed with the read.
+        /// The ID that the caller gave the read.
         id: u64,
     },
 }

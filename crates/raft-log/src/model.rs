@@ -1,4 +1,5 @@
-//! Every order of events in a cluster of three, with the production code, within bounds.
+//! A model checker that explores every order of events in a cluster of three, with the production
+//! code, within bounds.
 //!
 //! A timeout can occur at any time. A message can arrive at any later time, any number of times, or
 //! never: the network keeps all messages. A write can reach the disk at any later time, and a crash
@@ -45,7 +46,7 @@ pub struct Bounds {
 }
 
 impl Bounds {
-    /// Terms up to this one with any candidates, and no other events.
+    /// Bounds that allow any elections up to term `terms`, and no other events.
     pub const fn terms(terms: u64) -> Self {
         Self {
             terms,
@@ -128,7 +129,7 @@ pub fn explore(bounds: Bounds, states_max: usize) -> Explored {
     }
 }
 
-/// Uses a hash directly as its own hash.
+/// A hasher for keys that are hashes already.
 #[derive(Default)]
 struct IdentityHasher(u64);
 

@@ -36,7 +36,7 @@ pub enum Mutation {
     OverlappingChanges,
     /// A change skips the joint phase.
     NoJointPhase,
-    /// The entry before is not compared.
+    /// The follower skips the consistency check of the previous entry.
     NoPreviousCheck,
     /// Entries count as equal if their indexes are.
     CompareIndexOnly,

@@ -9,7 +9,7 @@ use crate::{Index, Options, Snapshot};
 pub enum Mode {
     /// One message at a time, until the position up to which the logs agree is known.
     Probe {
-        /// A message is in transit.
+        /// A probe is in flight.
         sent: bool,
     },
     /// As fast as the limits allow, without waiting for answers.
@@ -17,7 +17,7 @@ pub enum Mode {
     /// The entries that the follower needs are no longer available: the snapshot is sent first, in
     /// chunks.
     Snapshot {
-        /// The snapshot.
+        /// The snapshot being sent.
         snapshot: Snapshot,
         /// Number of bytes that have arrived.
         offset: u64,
@@ -27,7 +27,7 @@ pub enum Mode {
 /// The state of a follower, as known to its leader.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Progress {
-    /// The last index known to be equal and on its disk.
+    /// The last index known to match and to be durable on the follower.
     pub matched: Index,
     /// The next index to send.
     pub next: Index,
@@ -39,8 +39,8 @@ pub struct Progress {
     pub acked_round: u64,
     in_flight: VecDeque<(Index, u64)>,
     in_flight_bytes: u64,
-    /// The commit index has advanced since it was last sent to it. Entries that are sent in the
-    /// same round include it.
+    /// The commit index has advanced since it was last sent to the follower. Entries that are sent
+    /// in the same round include it.
     pub(crate) has_unsent_commit: bool,
     /// The follower's disk has lost entries, and it has not accepted one since.
     pub(crate) has_gap: bool,
@@ -49,7 +49,7 @@ pub struct Progress {
     /// The size of the snapshot that the follower last reported: less than before, if it has
     /// restarted.
     pub(crate) arrived: u64,
-    /// The entry before those that are being read from this server's disk for it.
+    /// The entry before those that are being read from this server's disk for the follower.
     pub(crate) reading: Option<Index>,
     /// The disk cannot provide the entries: a snapshot is sent first.
     pub(crate) needs_snapshot: bool,
@@ -98,8 +98,8 @@ impl Progress {
         }
     }
 
-    /// Maximum size of entries in its next message: after a gap of one entry, it may have all
-    /// others.
+    /// Maximum size of entries in the next message to the follower: after a gap of one entry, it
+    /// may have all others.
     pub(crate) fn append_bytes(&self, options: &Options) -> u64 {
         match self.has_gap {
             true => 0,

@@ -34,7 +34,7 @@ pub struct Raft {
     /// When the last message from a leader arrived; followers do not vote for a while after it.
     pub(crate) contact: Option<Time>,
     pub(crate) election_deadline: Time,
-    /// Entries on its disk after a gap.
+    /// Entries on this server's disk after a gap.
     pub(crate) beyond: Beyond,
     pub(crate) incoming: Option<Incoming>,
     /// The first entry that the driver can read from its disk.
@@ -51,7 +51,7 @@ pub struct Raft {
     pub(crate) writing: VecDeque<(Ticket, Time)>,
     /// Estimates of disk write latency and of its effect on the duration of elections.
     pub(crate) estimates: TimeoutEstimates,
-    /// Messages with promises, which wait for the write that fulfils them.
+    /// Messages such as votes and acknowledgements, held until the write they depend on is durable.
     held: VecDeque<(Ticket, NodeId, Message)>,
     pub(crate) out: Vec<Action>,
 }
@@ -109,8 +109,8 @@ impl Raft {
         self.out.drain(..)
     }
 
-    /// Appends them to a list, whose memory can be reused: for drivers that call this server while
-    /// executing actions.
+    /// Appends the pending actions to a list, whose memory can be reused: for drivers that call
+    /// this server while executing actions.
     pub fn actions_into(&mut self, list: &mut Vec<Action>) {
         self.broadcast_commit();
         if list.is_empty() {
@@ -149,7 +149,7 @@ impl Raft {
     ///
     /// # Errors
     ///
-    /// [`StepError`] if no correct server would have sent it; this one is not affected.
+    /// [`StepError`] if no correct server would have sent the message; this server is not affected.
     pub fn receive(&mut self, now: Time, from: NodeId, message: Message) -> Result<(), StepError> {
         self.advance(now);
         if from == self.options.id {
@@ -186,7 +186,7 @@ impl Raft {
     ///
     /// # Panics
     ///
-    /// If it did not get that entry.
+    /// If that entry was never passed to the state machine.
     pub fn applied(&mut self, now: Time, index: Index) {
         assert!(index <= self.applying, "entry {index} was never handed out");
         self.advance(now);
@@ -267,7 +267,7 @@ impl Raft {
         self.options.id
     }
 
-    /// Its role.
+    /// This server's role, such as leader or follower.
     pub fn standing(&self) -> Standing {
         self.role.standing()
     }
@@ -277,7 +277,7 @@ impl Raft {
         self.leader
     }
 
-    /// Its term.
+    /// The current term.
     pub fn term(&self) -> Term {
         self.hard.term
     }
@@ -287,12 +287,12 @@ impl Raft {
         self.hard
     }
 
-    /// Its log.
+    /// This server's in-memory log.
     pub fn log(&self) -> &Log {
         &self.log
     }
 
-    /// The last entry that it knows to be committed.
+    /// The commit index: the last entry that this server knows to be committed.
     pub fn commit(&self) -> Index {
         self.commit
     }
@@ -419,7 +419,7 @@ impl Raft {
         self.emit_committed();
     }
 
-    /// Whether a vote of its own is still being written.
+    /// Whether this server's vote is still being written.
     pub(crate) fn is_voting(&self) -> bool {
         let is_vote = |(_, _, message): &(Ticket, NodeId, Message)| {
             matches!(
@@ -449,7 +449,7 @@ impl Raft {
         self.out.push(Action::Write(mem::take(&mut self.write)));
     }
 
-    /// Sends messages whose promises are fulfilled; returns whether any of them was for this
+    /// Sends held messages whose writes are now durable; returns whether any of them was for this
     /// server.
     fn release(&mut self) -> bool {
         let mut heard = false;

@@ -58,7 +58,7 @@ impl Raft {
         if membership.is_joint() {
             let next = membership.leave();
             self.append_membership(next);
-            // If it is the only voter, this may commit immediately.
+            // If the leader is the only voter, this may commit immediately.
             self.advance_commit();
         } else if !membership.is_voter(self.options.id) {
             self.broadcast_commit();

@@ -122,7 +122,7 @@ impl Raft {
             if arrived < of.size {
                 self.send_chunk(from);
             } else {
-                // The follower reports it once the whole snapshot is on its disk.
+                // The follower acknowledges once the whole snapshot is on its disk.
                 progress.chunk_after = leader.round;
             }
         }
@@ -408,7 +408,7 @@ impl Raft {
                 self.send_chunk(from);
             }
         } else if behind {
-            // The answer to this shows which messages were lost.
+            // The response to this append shows which messages were lost.
             self.send_append(from, true, true);
         }
         self.confirm_rounds();

@@ -9,7 +9,7 @@ impl Rng {
         seeded_rng::splitmix64(&mut self.0)
     }
 
-    /// A number below `limit`; 0 if there is none.
+    /// A random number below `limit`; 0 if `limit` is 0.
     pub(crate) fn below(&mut self, limit: u64) -> u64 {
         self.next().checked_rem(limit).unwrap_or(0)
     }

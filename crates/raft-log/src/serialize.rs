@@ -10,7 +10,7 @@ use serde::ser::{Serialize, Serializer};
 
 use crate::{Entries, Entry};
 
-/// Byte strings of any type.
+/// Serializes any container of bytes as a byte string.
 pub(crate) mod bytes {
     use super::*;
 
@@ -51,7 +51,7 @@ pub(crate) mod bytes {
     }
 }
 
-/// The contents of an [`Arc`].
+/// Serializes the contents of an [`Arc`].
 pub(crate) mod shared {
     use super::*;
 
@@ -71,7 +71,7 @@ pub(crate) mod shared {
     }
 }
 
-/// A sequence of entries.
+/// Serializes entries as a sequence.
 pub(crate) mod entries {
     use super::*;
 

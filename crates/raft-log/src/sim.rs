@@ -125,9 +125,9 @@ pub struct Outcome {
 /// A violated guarantee.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// Its time in milliseconds.
+    /// The simulated time of the violation, in milliseconds.
     pub at: u64,
-    /// Its description.
+    /// A description of the violation.
     pub what: String,
 }
 
@@ -142,15 +142,16 @@ pub fn run(scenario: &Scenario) -> Outcome {
     cluster::Cluster::new(scenario, None).run(&mut |_| {})
 }
 
-/// How a server returns under its old name after its disk was emptied, or restored to an earlier
+/// How a server returns under its old node ID after its disk was emptied, or restored to an earlier
 /// state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Return {
-    /// Immediately, as if it were new, or as if nothing had happened. It has forgotten which
-    /// entries it acknowledged and for whom it voted, so this violates the protocol.
+    /// The server rejoins immediately, as if it were new, or as if nothing had happened. It has
+    /// forgotten which entries it acknowledged and for whom it voted, so this violates the
+    /// protocol.
     AtOnce,
-    /// With [`Boot::forgotten`](crate::Boot::forgotten), once an entry that names it was committed
-    /// without its help.
+    /// The server rejoins with [`Boot::forgotten`](crate::Boot::forgotten), once an entry that
+    /// names it was committed without its help.
     LetIn,
 }
 

@@ -36,22 +36,22 @@ impl Snapshot {
         }))
     }
 
-    /// Its identity.
+    /// The snapshot's ID: last entry, size and fingerprint.
     pub fn id(&self) -> SnapshotId {
         self.0.id
     }
 
-    /// The last entry that it covers.
+    /// The last entry that the snapshot covers.
     pub fn last(&self) -> Position {
         self.0.id.last
     }
 
-    /// The members at that entry.
+    /// The members at the snapshot's last entry.
     pub fn membership(&self) -> &Arc<Membership> {
         &self.0.membership
     }
 
-    /// The state.
+    /// The encoded state of the state machine.
     pub fn data(&self) -> &Arc<[u8]> {
         &self.0.data
     }

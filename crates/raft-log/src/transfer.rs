@@ -74,10 +74,10 @@ impl Raft {
         }
     }
 
-    /// Stands for election now, if it may be elected and is not the leader. The caller must know
-    /// that the leader has stopped, which is also forgotten. With leases this has no effect within
-    /// an election timeout of the leader's last message: the leader may rely on this server's not
-    /// voting, and standing would give the vote to itself.
+    /// Stands for election now, if this server may be elected and is not the leader. The caller
+    /// must know that the leader has stopped, which is also forgotten. With leases this has no
+    /// effect within an election timeout of the leader's last message: the leader may rely on this
+    /// server's not voting, and standing would give the vote to itself.
     pub fn campaign(&mut self, now: Time) {
         self.advance(now);
         self.forget_leader();

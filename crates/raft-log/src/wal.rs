@@ -74,7 +74,7 @@ pub struct Wal<S> {
     pending: Vec<Record>,
     pending_hard_state: HardState,
     ticket: Option<Ticket>,
-    /// Second headers were written since their last sync.
+    /// Header copies were written since their file was last synced.
     has_unsynced_ids: bool,
     poisoned: bool,
 }
@@ -97,14 +97,14 @@ pub enum WalError {
     /// There is a log already.
     #[error("there is already a log")]
     Exists,
-    /// The latest hard state may be lost, and with it the server's vote: it must not return under
-    /// its name.
+    /// The latest hard state may be lost, and with it the server's vote: it must not rejoin under
+    /// its old node ID.
     #[error("the hard state cannot be read")]
     Unreadable,
     /// The log has another version of the format; nothing was changed.
     #[error("the log has version {found} of its format, and this program reads {VERSION}")]
     Version {
-        /// Its version.
+        /// The format version found on disk.
         found: u8,
     },
     /// A file exceeds 4 GiB, or a new segment or commit would.
@@ -130,7 +130,7 @@ impl<S: Storage> Wal<S> {
     ///
     /// # Errors
     ///
-    /// [`WalError::Exists`] if there is one, or an error of the disk.
+    /// [`WalError::Exists`] if a log exists, or an error of the disk.
     pub fn create(storage: S, segment_bytes: u64, boot: &Boot) -> Result<Self, WalError> {
         let left = match recover(&storage) {
             Ok(_) => return Err(WalError::Exists),
@@ -161,7 +161,7 @@ impl<S: Storage> Wal<S> {
     ///
     /// # Errors
     ///
-    /// [`WalError`]: [`Empty`](WalError::Empty) if there is none,
+    /// [`WalError`]: [`Empty`](WalError::Empty) if there is no log,
     /// [`Unreadable`](WalError::Unreadable) if a vote may be lost.
     pub fn open(storage: S, segment_bytes: u64) -> Result<(Self, Recovery), WalError> {
         let recovered = recover(&storage)?;
@@ -331,9 +331,9 @@ impl<S: Storage> Wal<S> {
         Ok(self.ticket.take())
     }
 
-    /// Makes the second headers durable, too, if there are new ones: call this when there is
-    /// nothing else to do. Until then, if the machine crashes and the last commit is damaged at the
-    /// same time, that commit looks as if it had been interrupted.
+    /// Makes the header copies durable, too, if there are new ones: call this when there is nothing
+    /// else to do. Until then, if the machine crashes and the last commit is damaged at the same
+    /// time, that commit looks as if it had been interrupted.
     ///
     /// # Errors
     ///
@@ -353,7 +353,7 @@ impl<S: Storage> Wal<S> {
         !self.has_unsynced_ids
     }
 
-    /// Makes the second headers durable, if there are new ones.
+    /// Makes the header copies durable, if there are new ones.
     fn sync_ids(&mut self) -> Result<(), WalError> {
         if self.has_unsynced_ids {
             self.storage.sync(&ids_name(self.current.number))?;
@@ -362,7 +362,7 @@ impl<S: Storage> Wal<S> {
         Ok(())
     }
 
-    /// The disk.
+    /// The storage that holds the WAL.
     pub fn storage(&self) -> &S {
         &self.storage
     }
@@ -393,7 +393,7 @@ impl<S: Storage> Wal<S> {
         self.last = records
             .iter()
             .fold(self.last, |last, record| record.end_of_log(last));
-        // There is no other copy of a vote, so its second header is made durable, too.
+        // There is no other copy of a vote, so its header copy is made durable, too.
         if votes && matches!(records[..], [Record::HardState]) {
             return self.write_vote();
         }
@@ -525,8 +525,8 @@ impl<S: Storage> Wal<S> {
         {
             let is_kept = !instead && self.history.bytes_max > 0;
             let part = is_kept.then(|| self.part(number)).flatten();
-            // The removed segments have the only other copy: if the snapshot is damaged, its second
-            // header must prove that it existed.
+            // The removed segments have the only other copy: if the snapshot is damaged, its header
+            // copy must prove that it existed.
             self.sync_ids()?;
             self.segments.remove(&number);
             match part {
@@ -540,7 +540,7 @@ impl<S: Storage> Wal<S> {
         self.history.trim(&mut self.storage, self.history.bytes_max)
     }
 
-    /// The second headers are removed first: records without them are valid, but headers without
+    /// The header copies are removed first: records without them are valid, but headers without
     /// records would be holes.
     fn remove(&mut self, number: u64) -> Result<(), WalError> {
         history::remove(&mut self.storage, &ids_name(number))?;
@@ -561,7 +561,7 @@ fn record_bytes(payload: &[u8]) -> u64 {
     u64::try_from(bytes).unwrap_or(u64::MAX)
 }
 
-/// The size of the file of second headers for a segment of this size.
+/// The size of the file of header copies for a segment of this size.
 fn ids_bytes(segment_bytes: u64) -> u64 {
     segment_bytes / 4
 }

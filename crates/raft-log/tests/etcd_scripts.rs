@@ -1,8 +1,8 @@
 //! Runs the scripts that test etcd's Raft against this one.
 //!
-//! The scripts are not part of this repository: `ETCD_SCRIPTS` names a folder that contains etcd's
-//! `raft` or the repository etcd-io/raft; without it Debian's package is downloaded by `apt-get`.
-//! The known deviations and their reasons are in `doc/testing.md`.
+//! The scripts are not part of this repository: `ETCD_SCRIPTS` names a directory that contains
+//! etcd's `raft` or the repository etcd-io/raft; without it Debian's package is downloaded by
+//! `apt-get`. The known deviations and their reasons are in `doc/testing.md`.
 
 mod changes;
 mod cluster;

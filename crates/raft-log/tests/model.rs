@@ -67,7 +67,7 @@ fn planted_bugs_are_found() {
     }
 }
 
-/// These take 80,000 to 800,000 states each.
+/// Finding these bugs takes 80,000 to 800,000 states each.
 #[cfg(feature = "mutation")]
 #[test]
 #[ignore = "long test"]

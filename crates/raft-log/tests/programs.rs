@@ -26,7 +26,7 @@ fn model_checker_reports_incomplete_search_and_violations() {
     let program = env!("CARGO_BIN_EXE_raft-model");
     ends_with(0, program, &["terms=2", "elections=2"]);
     ends_with(1, program, &["terms=2", "states=1000"]);
-    // A rule that Raft rejects loses an entry. The events are told in words.
+    // A mutation that breaks a Raft rule loses an entry. The trace describes the events in words.
     let rule = ["terms=3", "elections=3", "mutation=VoteForAnyLog"];
     let ended = Command::new(program)
         .args(rule)

@@ -99,7 +99,7 @@ fn no_campaign_during_acknowledged_lease() {
     assert_eq!(raft.standing(), Standing::PreCandidate);
 }
 
-/// The answers say that the follower is alive, not what is on its disk.
+/// Heartbeat responses say that the follower is alive, not what is on its disk.
 #[test]
 fn heartbeats_are_answered_while_the_disk_is_busy() {
     let mut raft = server(&|options| options, false);
@@ -155,8 +155,8 @@ fn only_the_entry_that_a_disk_has_lost_is_sent_again() {
     assert_eq!(progress.matched, 10);
 }
 
-/// For example, its folder was restored from a backup. The server considers its log complete until
-/// the leader refers to entries that it lacks.
+/// For example, the follower's data directory was restored from a backup. The server considers its
+/// log complete until the leader refers to entries that it lacks.
 #[test]
 fn rolled_back_follower_resyncs_and_withholds_vote() {
     let all = ten_entries();
@@ -195,7 +195,8 @@ fn rolled_back_follower_resyncs_and_withholds_vote() {
     let (_, progress) = leader.progress().find(|(id, _)| *id == 2).unwrap();
     assert_eq!(progress.matched, 0);
 
-    // Until it has everything again, no server with less than it once had is elected with its vote.
+    // Until the follower has caught up, it votes for no candidate whose log is behind the log that
+    // it lost.
     let request = Body::RequestVote {
         pre: false,
         last: all[4].at,

@@ -37,7 +37,7 @@ fn invariants_hold_under_random_faults() {
 
 #[test]
 fn invariants_hold_under_byte_level_disk_faults() {
-    // 102954: a log that ended earlier than before was considered damaged.
+    // Seed 102954: a log that ended earlier than before was considered damaged.
     for seed in (0..SCHEDULES / 4).chain([102_954]) {
         let scenario = Scenario {
             bytes: true,
@@ -115,7 +115,8 @@ fn wiped_server_rejoins_safely() {
         answered += outcome.answered;
     }
     assert!(answered > 25 * SCHEDULES, "the clusters do work");
-    // As a new server it may vote for a candidate that lacks what it had acknowledged.
+    // If it rejoins as new, a wiped server may vote for a candidate that lacks what it had
+    // acknowledged.
     let lost = |seed| {
         let outcome = run_emptying(&Scenario::from_seed(seed), Return::AtOnce);
         outcome.violation.map(|violation| violation.what)

@@ -8,7 +8,7 @@ use raft_log::{
     Action, Body, Boot, Membership, Message, Options, Position, Raft, ReadMode, Snapshot, Standing,
 };
 
-/// In microseconds, as in `examples/raft-kv`.
+/// The election timeout in microseconds, as in `examples/raft-kv`.
 const ELECTION_TIMEOUT: u64 = 300_000;
 /// One gigabit per second.
 const BYTES_PER_MICROSECOND: u64 = 125;
@@ -71,7 +71,7 @@ fn settle(raft: &mut Raft, now: u64, to: u64, line: &mut Line) {
     }
 }
 
-/// Heartbeats, reads and their answers continue in the meantime, and must not cause a piece to be
+/// Heartbeats, reads and their answers continue in the meantime, and must not cause a chunk to be
 /// sent again.
 #[test]
 fn snapshot_chunks_are_sent_once() {

@@ -421,7 +421,7 @@ fn lost_snapshot_is_detected() {
     }
 }
 
-/// Of two commits whose second headers were not settled, the disk has lost the first, though it had
+/// Of two commits whose header copies were not synced, the disk has lost the first, though it had
 /// confirmed it.
 #[test]
 fn recovery_handles_commit_after_lost_commit() {

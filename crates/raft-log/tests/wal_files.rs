@@ -1,4 +1,4 @@
-//! The durable log in a folder.
+//! The durable log in a directory.
 use std::fs;
 use std::path::Path;
 use std::process::Command;

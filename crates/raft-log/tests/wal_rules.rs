@@ -46,7 +46,7 @@ fn payload_corruption_is_detected_and_header_corruption_tolerated() {
             }
         }
     }
-    // Five commands of 100 bytes, and the first members: three names and four sizes.
+    // Five commands of 100 bytes, and the initial members: three IDs and four sizes.
     assert_eq!(damaged, 500 + 56);
 }
 
@@ -86,7 +86,7 @@ fn unreadable_sector_is_hole_not_end_of_log() {
     assert_eq!(holes, 4);
 }
 
-/// In this case the disk fails, and no statement about the log is made.
+/// A wholly unreadable disk is reported as a storage error, not as damage to the log.
 #[test]
 fn unreadable_disk_gives_storage_error() {
     let wal = Wal::create(Memory::default(), 1 << 20, &image()).expect("a good disk");

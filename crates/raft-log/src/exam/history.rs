@@ -17,9 +17,9 @@ use crate::Term;
 /// Whether the logs are possible.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// Yes, with an example.
+    /// The logs are possible; holds an example history.
     Yes(Vec<Happened>),
-    /// No, with the reason.
+    /// The logs are impossible; holds the reason.
     No(String),
     /// The search would take too long.
     Unknown,
@@ -38,7 +38,7 @@ pub enum Leaders {
 /// The events of a term.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Happened {
-    /// The term.
+    /// The term in which these events happened.
     pub term: Term,
     /// The elected leader.
     pub leader: String,
@@ -169,8 +169,8 @@ impl Question {
         Ok(leaders)
     }
 
-    /// From the end: the logs from which each server can still reach its final one. For leaders
-    /// that appended no entry, any log is possible.
+    /// Computes, backwards from the last term, the logs from which each server can still reach its
+    /// final one. For leaders that appended no entry, any log is possible.
     fn useful(&self, leaders: &[Option<(Log, usize)>], rule: Leaders) -> Vec<Vec<BTreeSet<Log>>> {
         let servers = self.servers();
         let prefixes = |log: &Log| {
@@ -220,8 +220,8 @@ fn added(log: &Log, term: Term) -> Log {
     [&log[..], &[term]].concat()
 }
 
-/// The possible logs of a follower after a leader with this log: a longer common part of it, and
-/// nothing else.
+/// The logs that a follower can have after replication from `leader`: only longer prefixes of the
+/// leader's log.
 fn received<'a>(log: &Log, leader: &'a Log) -> impl Iterator<Item = Log> + use<'a> {
     let same = log
         .iter()
@@ -231,7 +231,7 @@ fn received<'a>(log: &Log, leader: &'a Log) -> impl Iterator<Item = Log> + use<'
     (same + 1..=leader.len()).map(|end| leader[..end].to_vec())
 }
 
-/// Section 5.4.1: the last term, then the length.
+/// The sort key for "more up-to-date" (section 5.4.1): the last term, then the log's length.
 fn is_more_up_to_date(log: &Log) -> (Option<Term>, usize) {
     (log.last().copied(), log.len())
 }

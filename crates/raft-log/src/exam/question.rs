@@ -1,4 +1,4 @@
-//! Logs in the notations that people use.
+//! Parses the logs of an exam question, in several common notations.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -14,11 +14,11 @@ pub struct Question(Vec<Server>);
 /// One server of a question.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Server {
-    /// Its name.
+    /// The server's name, such as `S1`.
     pub name: String,
-    /// The terms of its entries.
+    /// The terms of the server's log entries.
     pub log: Vec<Term>,
-    /// Whether it is running.
+    /// Whether the server is running.
     pub up: bool,
 }
 
@@ -42,7 +42,7 @@ pub enum QuestionError {
 }
 
 impl Question {
-    /// These servers.
+    /// Creates a question about the logs of these servers.
     ///
     /// # Errors
     ///
@@ -89,7 +89,7 @@ impl Question {
         Self::new(servers)
     }
 
-    /// All servers.
+    /// The servers of the question.
     #[must_use]
     pub fn servers(&self) -> &[Server] {
         &self.0
@@ -110,7 +110,7 @@ fn server(line: &str, number: usize) -> Server {
                 .iter()
                 .any(|down| word.starts_with(down))
     };
-    // `1: 1 1 2` has a name too.
+    // In `1: 1 1 2`, the first number is the server's name.
     let numbered = line.trim_start().split_once([':', ')']);
     let numbered = numbered
         .map(|(name, _)| name.trim())

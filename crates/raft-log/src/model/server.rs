@@ -71,7 +71,8 @@ impl Server {
         self.raft = self.disk.boot(self.raft.id(), bounds);
     }
 
-    /// Executes its actions, and drops data that only depends on how this state was reached.
+    /// Executes the server's actions, and drops data that only depends on how this state was
+    /// reached.
     pub(super) fn settle(&mut self, bounds: Bounds) -> Effects {
         let mut done = Effects::default();
         loop {

@@ -20,7 +20,7 @@ use crate::{Body, Entry, Index, Message, NodeId, Position, ReadMode, Term};
 pub struct State {
     bounds: Bounds,
     pub(super) servers: [Arc<HashedServer>; 3],
-    /// In the order of their hashes.
+    /// The messages in the network, sorted by hash.
     network: Arc<Vec<Arc<Packet>>>,
     pub(super) past: Arc<History>,
     used: Used,
@@ -35,7 +35,7 @@ pub(super) struct History {
     asked_at: Vec<Index>,
 }
 
-/// The used part of the bounds.
+/// Counts of the events so far, to compare with the bounds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Used {
     elections: u64,
@@ -88,16 +88,16 @@ pub enum Event {
     Propose(NodeId),
     /// A client requests a read from this leader.
     Read {
-        /// The leader.
+        /// The leader that receives the read.
         id: NodeId,
-        /// The number of the read.
+        /// The ID of the read.
         number: u64,
     },
     /// The server stops and restarts.
     Crash {
-        /// The server.
+        /// The server that crashes.
         id: NodeId,
-        /// Number of writes in progress that are on its disk.
+        /// Number of writes in progress that reach the disk before the crash.
         kept: usize,
     },
 }
@@ -283,7 +283,7 @@ fn place(id: NodeId) -> usize {
     usize::try_from(id - 1).unwrap_or(usize::MAX)
 }
 
-/// The data of the rules belongs to the state: violations depend on it.
+/// The hash includes the history that the rules check, because violations depend on it.
 impl Hash for State {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
         for known in &self.servers {
@@ -379,7 +379,7 @@ fn apply_event(event: &Event, server: &mut Server, bounds: Bounds) -> Result<(),
 }
 
 impl Event {
-    /// The server at which it happens.
+    /// The server at which the event happens.
     pub fn server(&self) -> NodeId {
         match self {
             Self::Timeout(id) | Self::Stored(id) | Self::Propose(id) => *id,
@@ -400,7 +400,7 @@ impl Event {
     }
 }
 
-/// A sentence, in which the servers are called S1, S2 and S3.
+/// Describes the event in a sentence, in which the servers are called S1, S2 and S3.
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -437,7 +437,8 @@ fn describe_message(from: NodeId, to: NodeId, body: &Body) -> String {
             };
             let log = match (last.index, last.term) {
                 (0, _) => "log is empty".to_owned(),
-                // No entry has term 0: the mutation `VoteForAnyLog` sends its commit index so.
+                // No entry has term 0: the mutation `VoteForAnyLog` sends its commit index in this
+                // form.
                 (index, 0) => format!("commit index is {index}"),
                 _ => format!("log ends with {}", entry_at(*last)),
             };

@@ -15,7 +15,7 @@ const GOOD: &str = "a disk in memory";
 
 #[derive(Debug)]
 pub(super) struct Bytes {
-    /// `None` only while it is being opened.
+    /// `None` only while the WAL is being opened.
     wal: Option<Wal<Memory>>,
     rng: Rng,
     history_bytes: u64,
@@ -99,7 +99,7 @@ impl Bytes {
             kind => {
                 let mut other: Vec<u8> = vec![0; usize::try_from(bytes).unwrap_or(0)];
                 if kind == 4 {
-                    // Zeros, if the other one is already lost.
+                    // The buffer stays zero if the first record is already unreadable.
                     let _lost = disk.read(&log, 0, &mut other).is_err();
                 }
                 disk.write(&log, found.offset, &other).expect(GOOD);

@@ -108,10 +108,10 @@ struct Server {
     raft: Option<Raft>,
     machine: Machine,
     machine_at: Index,
-    /// Number of its starts; events of earlier ones are void.
+    /// The server's incarnation; events of earlier incarnations are ignored.
     life: u64,
     paused_until: u64,
-    /// In percent of the true speed.
+    /// The clock's speed, in percent of the true speed.
     clock_speed: u64,
     tick_at: u64,
     stored_at: u64,
@@ -120,7 +120,7 @@ struct Server {
     reads: BTreeMap<u64, (u64, u64)>,
     /// Reads that wait for the state machine: index, client, number, key.
     ready: Vec<(Index, u64, u64, u64)>,
-    /// Its disk is reading entries that it requested.
+    /// The disk is reading archived entries that the server requested.
     reads_disk: bool,
     /// Present in extended runs, from the first start on.
     extensions: Option<Extensions>,
@@ -152,7 +152,7 @@ pub(crate) struct Cluster<'a> {
     events: BinaryHeap<Reverse<Scheduled>>,
     servers: BTreeMap<NodeId, Server>,
     disks: BTreeMap<NodeId, Disk>,
-    /// Connections, by direction, that transfer nothing.
+    /// The directed links that a network partition has cut.
     cut: BTreeSet<(NodeId, NodeId)>,
     checker: InvariantChecker,
     clients: Clients,
@@ -229,13 +229,15 @@ impl<'a> Cluster<'a> {
         self.run_on(trace)
     }
 
-    /// Likewise with disks that take `sync` milliseconds for each sync, or up to a quarter more.
+    /// Runs the scenario with disks that take `sync` milliseconds for each sync, or up to a quarter
+    /// more.
     pub(super) fn run_syncing(mut self, sync: u64) -> Outcome {
         self.sync = sync;
         self.run_on(&mut |_| {})
     }
 
-    /// Likewise; also returns the number of entries that servers read from their disks again.
+    /// Runs the scenario; also returns the number of entries that servers read from their disks
+    /// again.
     pub(super) fn run_reading(mut self) -> (Outcome, u64) {
         (self.run_on(&mut |_| {}), self.read)
     }

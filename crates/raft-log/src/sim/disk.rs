@@ -21,8 +21,8 @@ pub(crate) struct Disk {
     bytes: Option<Bytes>,
     /// The end of the log before the disk was emptied.
     held: Position,
-    /// Its snapshot is lost. Recovery reports this until there is another one, even if the log is
-    /// complete again.
+    /// The snapshot is lost. Recovery reports this until there is another snapshot, even if the log
+    /// is complete again.
     lacks_snapshot: bool,
     /// An error of recovery.
     pub(crate) broken: Option<String>,
@@ -61,7 +61,7 @@ impl Disk {
         self.history.is_some()
     }
 
-    /// The first entry from which on all are there.
+    /// The first index from which the disk has all entries.
     pub(crate) fn first_index(&self) -> Index {
         if let Some(bytes) = &self.bytes {
             return bytes.first_index();
@@ -231,7 +231,7 @@ impl Disk {
         }
     }
 
-    /// Whether it has lost entries that were not restored yet.
+    /// Whether the disk has lost entries that were not restored yet.
     pub(crate) fn has_lost(&self) -> bool {
         self.last() < self.image.hard_state.floor
     }
@@ -240,7 +240,7 @@ impl Disk {
         last(&self.image)
     }
 
-    /// Whether it has the entry, or had it and takes it into account in every vote.
+    /// Whether the disk has the entry, or had it and takes it into account in every vote.
     pub(crate) fn vouches_for(&self, at: Position) -> bool {
         let found = self
             .image

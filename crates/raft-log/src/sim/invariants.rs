@@ -27,7 +27,7 @@ pub(crate) struct InvariantChecker {
 #[derive(Debug)]
 struct Committed {
     term: Term,
-    /// The term in which it was committed.
+    /// The term in which the entry was committed.
     by: Term,
     payload: Option<Payload>,
 }
@@ -197,7 +197,7 @@ impl InvariantChecker {
         Ok(())
     }
 
-    /// Log matching and state machine safety.
+    /// Checks log matching and state machine safety for one entry.
     fn same(&mut self, id: NodeId, entry: &Entry) -> Check {
         let place = usize::try_from(entry.at.index - 1).unwrap_or(usize::MAX);
         let Some(Committed { term, payload, .. }) = self.committed.get_mut(place) else {
@@ -241,9 +241,9 @@ impl InvariantChecker {
                         last: Position { index, .. },
                         ..
                     } => {
-                        // A later leader may have replaced it before a paused server could send
-                        // this. That is equivalent to a slow network: it counts in the old term
-                        // only.
+                        // A later leader may have replaced the entry before a paused server could
+                        // send the acknowledgement. That is equivalent to a slow network: it counts
+                        // in the old term only.
                         let kept = hard.term > message.term || disk.last().index >= index;
                         ensure(kept, || {
                             format!(

@@ -27,7 +27,7 @@ pub struct SnapshotFile {
 }
 
 impl SnapshotFile {
-    /// The name in the storage.
+    /// The file's name in the storage.
     pub fn name(&self) -> String {
         Self::name_of(self.id)
     }

@@ -84,7 +84,7 @@ impl<S: Storage> SnapshotFiles<S> {
         }
     }
 
-    /// The disk.
+    /// The storage that holds the snapshot files.
     pub fn storage(&self) -> &S {
         &self.storage
     }
@@ -135,7 +135,7 @@ impl<S: Storage> SnapshotFiles<S> {
         });
         let Some((SnapshotFile { id: file, .. }, block)) = download.awaited else {
             if download.offer.term < raft.term() {
-                // Raft would reject it. The next leader's offer supplies the term.
+                // Raft would reject the offer. The next leader's offer supplies the term.
                 self.download = Some(download);
             } else {
                 raft.receive(now, download.leader, download.offer)?;

@@ -12,8 +12,8 @@ use alloc::vec::Vec;
 
 use super::{Storage, StorageError};
 
-/// A folder whose files are synced with `fdatasync` and, when new, with their folder. The caller
-/// must prevent access by a second process.
+/// A directory whose files are synced with `fdatasync` and, when new, with their directory. The
+/// caller must prevent access by a second process.
 #[derive(Debug)]
 pub struct Files {
     folder: PathBuf,

@@ -40,7 +40,7 @@ pub(super) struct Header {
     pub(super) segment: u64,
     pub(super) slot: u64,
     pub(super) offset: u64,
-    /// The number of the record in the whole log.
+    /// The sequence number of the record in the whole log.
     pub(super) sequence: u64,
     /// Number of later records of the same commit. A commit is only valid as a whole.
     pub(super) left: u64,

@@ -42,7 +42,7 @@ impl<S: Storage> Wal<S> {
         self.history.trim(&mut self.storage, bytes)
     }
 
-    /// The first of these entries from which on all are there, for
+    /// The first index from which the disk has all entries, for
     /// [`Raft::set_archive`](crate::Raft::set_archive).
     pub fn first_index(&self) -> Index {
         let (mut first, mut left) = (self.last.index + 1, self.history.bytes_max);
@@ -91,7 +91,7 @@ impl<S: Storage> Wal<S> {
 /// Information about a segment that needs no read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Span {
-    /// Number of its records. Later data was never acknowledged.
+    /// Number of the segment's records. Later data was never acknowledged.
     pub(super) records: u64,
     /// Total size of the records in bytes.
     pub(super) bytes: u64,
@@ -201,7 +201,7 @@ impl History {
         Ok(())
     }
 
-    /// The first entry from which on all are there up to `next`, within the size limit.
+    /// The first index from which all entries up to `next` are stored, within the size limit.
     fn first(&self, next: Index, mut left: u64) -> Index {
         let mut first = next;
         for (part, bytes) in self.parts.values().rev() {

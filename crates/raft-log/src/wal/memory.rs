@@ -23,7 +23,7 @@ pub struct Memory {
 /// A fault of a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Fault {
-    /// ENOSPC.
+    /// The disk is full (ENOSPC).
     NoSpace,
     /// EIO. A sync has then dropped the data: the cache has it, the disk does not.
     Failed,
@@ -172,7 +172,7 @@ impl Storage for Memory {
             Some(Fault::Misdirected(by)) => {
                 put(&mut file.cache, start, bytes);
                 let wrong = start.saturating_add(usize::try_from(by).unwrap_or(0));
-                // The other place may be beyond the end of the file.
+                // The misdirected offset may be beyond the end of the file.
                 if wrong < file.cache.len() {
                     file.waiting.push((wrong, bytes.to_vec()));
                 }
@@ -214,7 +214,7 @@ impl Storage for Memory {
 fn failure(fault: Option<Fault>) -> StorageError {
     match fault {
         Some(Fault::NoSpace) => StorageError::NoSpace,
-        // EIO.
+        // Error number 5 is EIO.
         _ => StorageError::Failed { code: 5 },
     }
 }

@@ -99,7 +99,7 @@ fn decode_snapshot(kind: Kind, at: Position, payload: &[u8]) -> Option<Record> {
     })
 }
 
-/// Each set as its size and its members, in little-endian words.
+/// Encodes each set as its size and its members, in little-endian words.
 fn encode_membership(membership: &Membership) -> Vec<u8> {
     let sets = [
         &membership.voters,

@@ -13,10 +13,10 @@ use crate::{Beyond, Boot, Entry, HardState, Index, Position, Snapshot};
 /// The result of a recovery, with the state from which to start a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovery {
-    /// For [`Raft::new`](crate::Raft::new). Its entries end before the first damaged one; if there
-    /// is damage, its floor is the former end of the log, so that the leader sends the rest again
-    /// and votes take it into account. `applied` is the end of the snapshot: set a higher value if
-    /// the state machine stores its own state.
+    /// The initial state for [`Raft::new`](crate::Raft::new). Its entries end before the first
+    /// damaged one; if there is damage, its floor is the former end of the log, so that the leader
+    /// sends the rest again and votes take it into account. `applied` is the end of the snapshot:
+    /// set a higher value if the state machine stores its own state.
     pub boot: Boot,
     /// Acknowledged data that is lost.
     pub damage: Vec<Damage>,
@@ -32,7 +32,7 @@ pub enum Damage {
     /// A record is unreadable; its header is known.
     #[error("record {sequence} is corrupt (entry {} of term {})", at.index, at.term)]
     Corrupt {
-        /// The number of the record.
+        /// The sequence number of the record.
         sequence: u64,
         /// The entry, or the last one of the snapshot.
         at: Position,
@@ -46,7 +46,7 @@ pub enum Damage {
     /// A record that continues another log.
     #[error("record {sequence} does not follow the one before it")]
     Foreign {
-        /// The number of the record.
+        /// The sequence number of the record.
         sequence: u64,
     },
     /// There is no snapshot to start from, not even the first.
@@ -63,11 +63,11 @@ pub enum Damage {
 /// The state of a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// Its number, which is in the names of its files.
+    /// The segment's number, which is in the names of its files.
     pub number: u64,
-    /// The size of its file of records.
+    /// The size of the segment's file of records.
     pub bytes: u64,
-    /// Its records.
+    /// The records found in the segment.
     pub records: Vec<Found>,
 }
 
@@ -166,7 +166,7 @@ struct Replay {
     snapshot: Option<Snapshot>,
     log: Beyond,
     damage: Vec<Damage>,
-    /// The number of the next record.
+    /// The sequence number of the next record.
     sequence: Option<u64>,
     /// The last record's checksum, if it is known.
     previous: Option<u64>,
@@ -189,8 +189,8 @@ impl Replay {
         self.sequence = Some(sequence.saturating_add(1));
         let Some(header) = scanned.header else {
             self.lose(Damage::Lost { sequence });
-            // The second headers of a new term are durable before it is used: a later one belongs
-            // to a command.
+            // The header copies of a new term are durable before the term is used, so an apparent
+            // header with a later term is part of a command.
             if scanned.reach.term <= self.hard_state.term {
                 self.end = self.end.max(scanned.reach);
             }

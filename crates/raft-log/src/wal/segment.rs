@@ -32,17 +32,17 @@ pub enum State {
 /// A record with its state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Found {
-    /// Its number among all records.
+    /// The record's sequence number in the whole log.
     pub sequence: u64,
-    /// Its state.
+    /// Whether the record is intact, torn or damaged.
     pub state: State,
-    /// Its type; `None` if its header is lost.
+    /// The record's type; `None` if its header is lost.
     pub kind: Option<Kind>,
     /// The position of the entry, or of a snapshot's last one.
     pub at: Position,
-    /// The offset of its header in the segment.
+    /// The offset of the record's header in the segment.
     pub offset: u64,
-    /// The size of its payload.
+    /// The payload size in bytes.
     pub length: u64,
 }
 
@@ -52,8 +52,8 @@ pub(super) struct Scanned {
     pub(super) header: Option<Header>,
     /// Whether the header's second copy is there: then the record was durable once.
     pub(super) durable: bool,
-    /// Whether one of its headers is where the disk cannot be read: writing it again would make up
-    /// the rest of the sector.
+    /// Whether one of the record's headers is in an unreadable sector: rewriting it would fill the
+    /// rest of the sector with made-up data.
     pub(super) is_stuck: bool,
     pub(super) record: Option<Record>,
     /// For records whose headers are lost: how far the log extended, according to later headers.
@@ -67,11 +67,11 @@ pub(super) struct Segment {
     pub(super) ids: Vec<u8>,
     /// The unreadable byte ranges of `log` and of `ids`.
     pub(super) holes: [Vec<Range<usize>>; 2],
-    /// The sequence of its first record; `None` if there is no record.
+    /// The sequence number of the segment's first record; `None` if there is no record.
     pub(super) first: Option<u64>,
 }
 
-/// A longer file is no segment.
+/// Maximum size of a segment file.
 pub(super) const FILE_BYTES_MAX: u64 = 1 << 32;
 
 pub(super) fn log_name(number: u64) -> String {
@@ -82,7 +82,7 @@ pub(super) fn ids_name(number: u64) -> String {
     format!("{number:016x}.ids")
 }
 
-/// The segments that there are, in order; other files are left alone.
+/// Lists the segment numbers in order, ignoring other files.
 pub(super) fn numbers(storage: &impl Storage) -> Result<Vec<u64>, WalError> {
     let mut numbers = Vec::new();
     for name in storage.list()? {
@@ -190,9 +190,9 @@ impl Segment {
         records
     }
 
-    /// The record in `slot`; `known` if there was one without doubt.
+    /// Scans the record in `slot`; `known` means that a record was certainly written there.
     ///
-    /// It starts at `offset`, or is not known to, but then not before that.
+    /// The record starts at `offset` or, if its start is unknown, not before `offset`.
     fn record(&self, first: u64, slot: u64, offset: Result<u64, u64>, known: bool) -> Scanned {
         let sequence = first.saturating_add(slot);
         let id = self.id(slot).filter(|id| {
@@ -261,8 +261,8 @@ impl Segment {
         ends.max().unwrap_or_default()
     }
 
-    /// Headers wherever they are. A command that looks like one is found only after damage, and
-    /// then makes more seem lost than was.
+    /// Searches for headers at any offset. A command that looks like a header is found only after
+    /// damage, and then overstates the loss.
     fn headers_after(&self, first: u64, offset: u64) -> impl Iterator<Item = Header> {
         let last = u64::try_from(self.log.len()).unwrap_or(u64::MAX);
         (offset..last).step_by(8).filter_map(move |offset| {
@@ -308,8 +308,9 @@ fn lacks(holes: &[Range<usize>], place: Range<u64>) -> bool {
         .any(|hole| start < hole.end && hole.start < end)
 }
 
-/// The last commit is there whole or was never acknowledged. Second headers follow all of a commit
-/// to the disk: if one of them is there and the rest of the commit is not, the rest was lost later.
+/// The last commit is either complete or was never acknowledged. Header copies are written after
+/// the whole commit is durable: if a copy exists and the rest of the commit does not, the rest was
+/// lost later.
 fn end_at_commit(records: &mut Vec<Scanned>) {
     let mut end = records.len();
     while let Some(last) = end.checked_sub(1).map(|last| &mut records[last]) {
@@ -352,7 +353,7 @@ const SECTOR: usize = 512;
 /// More unreadable sectors than this in one file are treated as a disk failure.
 const HOLES_MAX: usize = 256;
 
-/// A file, and where it cannot be read: that is damage like any other.
+/// Reads a file and returns its unreadable ranges too, which count as ordinary damage.
 fn read_file(storage: &impl Storage, name: &str) -> Result<(Vec<u8>, Vec<Range<usize>>), WalError> {
     let length = match storage.len(name) {
         // One of a segment's two files may have been removed, or not yet created.

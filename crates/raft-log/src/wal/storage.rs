@@ -86,7 +86,7 @@ pub enum StorageError {
     /// There is no such file.
     #[error("no such file")]
     NotFound,
-    /// ENOSPC.
+    /// The disk is full (ENOSPC).
     #[error("no space is left")]
     NoSpace,
     /// EIO, and all other errors.

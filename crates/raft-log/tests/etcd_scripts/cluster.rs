@@ -22,11 +22,11 @@ use super::server::{Server, TICK, Threads};
 pub(crate) struct Cluster {
     pub(crate) servers: BTreeMap<NodeId, Server>,
     network: VecDeque<(NodeId, NodeId, Message)>,
-    /// Commands that ours reject and etcd's accept.
+    /// Commands that our servers reject and etcd's accept.
     pub(crate) refused: BTreeSet<String>,
     /// The membership changes, so the number of entries differs.
     pub(crate) changes: bool,
-    /// etcd stays joint until told to leave; ours leave by themselves.
+    /// etcd stays joint until told to leave; our servers leave by themselves.
     pub(crate) held: bool,
     /// A leader that had to leave is gone by now, so the rest of the script is about a different
     /// cluster.
@@ -123,7 +123,7 @@ impl Cluster {
                 let ticks = number(&step.values("timeout").expect("a timeout")[0]);
                 self.with(ids[0], |server| server.ticks_left = Some(ticks));
             }
-            // These only print the reference's state.
+            // These commands only print etcd's state.
             "log-level" | "raft-log" | "raft-state" | "status" | "_breakpoint" => {}
             other => panic!("unknown command {other}"),
         }
@@ -149,8 +149,8 @@ impl Cluster {
                 "step-down-on-removal",
                 "async-storage-writes",
                 "read-only",
-                // Ours reject some changes that etcd can be configured to accept, and have no
-                // entries for a single change.
+                // Our servers reject some changes that etcd can be configured to accept, and have
+                // no entries for a single change.
                 "disable-conf-change-validation",
                 "max-committed-size-per-ready",
             ];
@@ -351,7 +351,7 @@ impl Cluster {
         self.changes = true;
         let ignored = step.expected.contains("ignoring conf change");
         if step.input.trim().is_empty() {
-            // A deviation: ours leave a joint membership by themselves.
+            // A deviation: our servers leave a joint membership by themselves.
             self.held &= ignored;
             return;
         }

@@ -29,7 +29,7 @@ pub(crate) enum Said {
 pub(crate) struct Members {
     pub(crate) voters: BTreeSet<NodeId>,
     pub(crate) joint: bool,
-    /// Includes those that become learners at the end of a joint membership.
+    /// The learners, including servers that become learners at the end of a joint membership.
     pub(crate) learners: BTreeSet<NodeId>,
 }
 
@@ -87,7 +87,7 @@ impl Reference {
         }
     }
 
-    /// `1: StateLeader (Voter) Term:1 Lead:1`
+    /// Parses lines such as `1: StateLeader (Voter) Term:1 Lead:1`.
     fn hear_states(&mut self, states: &str) {
         for line in states.lines() {
             let (id, state) = line.split_once(": ").expect("a server");
@@ -146,7 +146,7 @@ impl Known {
             .is_some_and(|members| !members.voters.contains(&id) && !members.learners.contains(&id))
     }
 
-    /// `Lead:1 State:StateLeader`, either of which may be missing.
+    /// Parses `Lead:1 State:StateLeader`; either part may be missing.
     fn hear_role(&mut self, line: &str) {
         if let Some(leader) = value(line, "Lead:") {
             self.leader = Some(Some(number(leader)).filter(|id| *id != 0));
@@ -169,7 +169,7 @@ impl Known {
 }
 
 impl Members {
-    /// `voters=(1 2)&&(1) learners=(3) learners_next=(4) autoleave`
+    /// Parses `voters=(1 2)&&(1) learners=(3) learners_next=(4) autoleave`.
     fn read(text: &str) -> Self {
         let mut members = Self::default();
         for part in text.split_inclusive(')') {
@@ -191,7 +191,7 @@ fn value<'a>(line: &'a str, name: &str) -> Option<&'a str> {
     line.split(' ').find_map(|word| word.strip_prefix(name))
 }
 
-/// `1/4 EntryNormal "foo"`
+/// Parses an entry such as `1/4 EntryNormal "foo"`.
 fn entry(at: &str, line: &str) -> Option<(Index, (Term, Said))> {
     let (term, index) = at.split_once('/')?;
     let (term, index) = (term.parse().ok()?, index.parse().ok()?);

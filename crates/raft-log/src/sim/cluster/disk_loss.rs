@@ -10,9 +10,9 @@ use crate::sim::machine::Command;
 use crate::sim::{DiskLoss, Return};
 use crate::{Boot, Membership, NodeId};
 
-/// The client name of entries that admit a server again.
+/// The client ID of entries that admit a server again.
 const RECORDER: u64 = u64::MAX;
-/// Milliseconds after which this is requested again.
+/// Milliseconds after which admission is requested again.
 const RETRY_INTERVAL: u64 = 50;
 
 /// A server that may not send anything before an entry with its number is committed.
@@ -23,7 +23,8 @@ pub(super) struct Silent {
 }
 
 impl Cluster<'_> {
-    /// Another majority must have all relevant data: one server at a time.
+    /// Only one server at a time may lose its disk, so that a majority of the others has all
+    /// relevant data.
     fn may_wipe_disk(&mut self, node: NodeId) -> bool {
         let others = self.disks.iter().filter(|(id, _)| **id != node);
         let whole = others.map(|(_, disk)| disk).all(|disk| !disk.has_lost());
@@ -52,7 +53,8 @@ impl Cluster<'_> {
         let number = self.rng.next();
         let disk = Disk::emptied(boot, self.scenario.bytes.then_some(number), held);
         self.checker.stopped(node, &disk);
-        // Its connections have ended, and earlier messages must not be taken for later ones.
+        // The server's connections have ended, and earlier messages must not be taken for later
+        // ones.
         self.events.retain(
             |Reverse(next)| !matches!(&next.event, Event::Deliver { from, .. } if *from == node),
         );

@@ -14,7 +14,7 @@ use crate::snapshot_files::{FileMessage, FileWriter, Manifest, SnapshotFiles};
 use crate::wal::{Memory, Storage};
 use crate::{Action, NodeId, Position, Snapshot};
 
-/// With these sizes, a state has two files, and the first is synced on the way.
+/// With these sizes, a state has two files, and the first is synced while it is being written.
 const FILE_BYTES: usize = 120;
 const BLOCK_BYTES: usize = 9;
 
